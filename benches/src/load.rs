@@ -205,7 +205,7 @@ fn follow(report: &mut Report, python: &Path, quick: bool) -> anyhow::Result<()>
     };
     followers.iter_mut().try_for_each(SteppedProcess::begin)?;
     wait_for_all(&mut followers)?;
-    (0..=FOLLOWERS).try_for_each(|at| hub.limit(at, MBIT)).context("`tc … tbf`")?;
+    (0..=FOLLOWERS).try_for_each(|at| hub.limit_rate(at, MBIT)).context("`tc … tbf`")?;
 
     let (mut received, mut publishing) = (Vec::new(), Vec::new());
     let mut samples = [Vec::new(), Vec::new()];

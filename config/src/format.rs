@@ -1,8 +1,8 @@
 //! The format version of a data directory, recorded in its file `format`.
 //!
-//! The file has two lines: the number of the format, and the release that wrote it. A release that writes
-//! something which earlier ones would misread raises [`FORMAT`]. They then refuse the directory before they
-//! change anything in it. Release 0.1.0 wrote no such file: its directories have format 1.
+//! The file has two lines: the format number, and the release that wrote it. Increase [`FORMAT`] for any
+//! change that older releases would misread. They then refuse the directory without modifying it. Release
+//! 0.1.0 wrote no such file: its directories have format 1.
 
 use std::fs::{self, File};
 use std::io::{self, Write as _};

@@ -85,8 +85,8 @@ pub(crate) fn check(config: &Config, locations: &Locations) -> Result<(), Config
         let expected = format!("at most {MAX_HOST_NAMES} host names, without ports");
         return fail("http.names", expected, format!("{:?}", http.names));
     }
-    for (at, listed_fabric) in net.fabrics.iter().enumerate() {
-        if net.fabrics[..at].contains(listed_fabric) {
+    for (index, listed_fabric) in net.fabrics.iter().enumerate() {
+        if net.fabrics[..index].contains(listed_fabric) {
             return fail(
                 "net.fabrics",
                 "a list of different fabrics".into(),
@@ -169,7 +169,7 @@ pub(crate) fn check(config: &Config, locations: &Locations) -> Result<(), Config
             store.dirs.len().to_string(),
         );
     }
-    for (at, dir) in store.dirs.iter().enumerate() {
+    for (index, dir) in store.dirs.iter().enumerate() {
         if !dir.is_absolute() {
             return fail(
                 "store.dirs",
@@ -177,7 +177,7 @@ pub(crate) fn check(config: &Config, locations: &Locations) -> Result<(), Config
                 format!("`{}`", dir.display()),
             );
         }
-        if store.dirs[..at].contains(dir) {
+        if store.dirs[..index].contains(dir) {
             return fail("store.dirs", "different directories".into(), format!("`{}` twice", dir.display()));
         }
     }

@@ -27,7 +27,7 @@ impl Config {
         overrides: &[(String, String)],
     ) -> Result<Self, ConfigError> {
         let env: BTreeMap<String, String> = env.into_iter().collect();
-        let mut merge = Merge::new();
+        let mut merge = ConfigBuilder::new();
         if let Some(path) = file {
             merge.merge_file(path, &read(path)?)?;
         }
@@ -48,7 +48,7 @@ impl Config {
     /// # Errors
     /// As [`Config::load`].
     pub fn from_toml(path: &Path, text: &str) -> Result<Self, ConfigError> {
-        let mut merge = Merge::new();
+        let mut merge = ConfigBuilder::new();
         merge.merge_file(path, text)?;
         merge.finish()
     }
@@ -76,15 +76,17 @@ fn default_data_dir(env: &BTreeMap<String, String>) -> Option<PathBuf> {
 }
 
 fn read(path: &Path) -> Result<String, ConfigError> {
-    let failed = |source| ConfigError::Read { path: path.to_owned(), source };
-    let size = std::fs::metadata(path).map_err(failed)?.len();
+    let read_error = |source| ConfigError::Read { path: path.to_owned(), source };
+    let size = std::fs::metadata(path).map_err(read_error)?.len();
     if size > MAX_FILE_BYTES {
-        return Err(failed(std::io::Error::other(format!("the configuration is too large ({size} bytes)"))));
+        return Err(read_error(std::io::Error::other(format!(
+            "the configuration is too large ({size} bytes)"
+        ))));
     }
-    std::fs::read_to_string(path).map_err(failed)
+    std::fs::read_to_string(path).map_err(read_error)
 }
 
-struct Merge {
+struct ConfigBuilder {
     /// Default values by dotted key. They are derived from the types, and define which keys exist.
     defaults: BTreeMap<String, Value>,
     /// The dotted names of all sections.
@@ -94,7 +96,7 @@ struct Merge {
     locations: Locations,
 }
 
-impl Merge {
+impl ConfigBuilder {
     fn new() -> Self {
         let table = Table::try_from(Config::default()).expect("the defaults can be written as TOML");
         let (mut defaults, mut sections) = (BTreeMap::new(), BTreeSet::new());

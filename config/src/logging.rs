@@ -40,21 +40,21 @@ pub fn start(service: &'static str, config: &Log) -> Result<(), String> {
         )
     })?;
     // The subscriber would report a failed write with `eprintln!`, which panics if standard error fails.
-    let lines = tracing_subscriber::fmt::layer().log_internal_errors(false).with_writer(std::io::stderr);
-    let lines = match config.format {
+    let layer = tracing_subscriber::fmt::layer().log_internal_errors(false).with_writer(std::io::stderr);
+    let layer = match config.format {
         LogFormat::Text if terminal::columns().is_some() => {
-            lines.with_ansi(false).event_format(RateLimited::new(terminal::Terminal::new(), false)).boxed()
+            layer.with_ansi(false).event_format(RateLimited::new(terminal::Terminal::new(), false)).boxed()
         }
         LogFormat::Text => {
             let colours = std::io::stderr().is_terminal() && terminal::allows_colours();
             let format = Format::default().with_target(false).with_ansi(colours);
-            lines.with_ansi(colours).event_format(RateLimited::new(format, false)).boxed()
+            layer.with_ansi(colours).event_format(RateLimited::new(format, false)).boxed()
         }
         LogFormat::Json => {
-            lines.json().event_format(RateLimited::new(Format::default().json(), true)).boxed()
+            layer.json().event_format(RateLimited::new(Format::default().json(), true)).boxed()
         }
     };
-    init(Registry::default().with(lines).with(filter), service, &config.collector)
+    init(Registry::default().with(layer).with(filter), service, &config.collector)
 }
 
 /// The filter that `log.level` describes. Spaces are ignored.
@@ -62,19 +62,19 @@ fn filter(level: &str) -> Result<EnvFilter, ParseError> {
     EnvFilter::try_new(level.split_whitespace().collect::<String>())
 }
 
-/// Installs `lines` as the global subscriber, with an exporter if `collector` is set.
-fn init<S>(lines: S, service: &'static str, collector: &str) -> Result<(), String>
+/// Installs `subscriber` globally, with an exporter if `collector` is set.
+fn init<S>(subscriber: S, service: &'static str, collector: &str) -> Result<(), String>
 where
     S: Subscriber + for<'a> LookupSpan<'a> + Send + Sync + 'static,
 {
     if collector.is_empty() {
         // An existing subscriber stays installed.
-        let _ = lines.try_init();
+        let _ = subscriber.try_init();
         return Ok(());
     }
     #[cfg(feature = "otlp")]
     {
-        let _ = lines.with(otlp::layer(service, collector)?).try_init();
+        let _ = subscriber.with(otlp::layer(service, collector)?).try_init();
         Ok(())
     }
     #[cfg(not(feature = "otlp"))]
@@ -162,9 +162,9 @@ mod tests {
     use super::*;
 
     #[derive(Clone, Default)]
-    struct Written(Arc<Mutex<Vec<u8>>>);
+    struct CapturedOutput(Arc<Mutex<Vec<u8>>>);
 
-    impl Write for Written {
+    impl Write for CapturedOutput {
         fn write(&mut self, bytes: &[u8]) -> std::io::Result<usize> {
             self.0.lock().extend_from_slice(bytes);
             Ok(bytes.len())
@@ -190,7 +190,7 @@ mod tests {
 
     #[test]
     fn repeated_lines_are_rate_limited() {
-        let written = Written::default();
+        let written = CapturedOutput::default();
         let to = written.clone();
         let subscriber = tracing_subscriber::fmt()
             .event_format(RateLimited::new(Format::default().with_ansi(false), false))

@@ -29,13 +29,13 @@ enum State {
 }
 
 #[cfg(target_arch = "x86_64")]
-fn is_chained() -> bool {
-    // The first processors with AVX-512 multiply 128 bits at a time, like those without.
+fn prefers_crc_instruction() -> bool {
+    // Early AVX-512 CPUs lack VPCLMULQDQ, so their carry-less multiplication is only 128 bits wide.
     kernels().level() < Level::Avx512 || !std::arch::is_x86_feature_detected!("vpclmulqdq")
 }
 
 #[cfg(not(target_arch = "x86_64"))]
-fn is_chained() -> bool {
+fn prefers_crc_instruction() -> bool {
     false
 }
 
@@ -48,7 +48,7 @@ impl Default for Crc32c {
 impl Crc32c {
     /// Starts a checksum.
     pub fn new() -> Self {
-        Self(if is_chained() {
+        Self(if prefers_crc_instruction() {
             State::Chained(0)
         } else {
             State::Multiplied(Digest::new(CrcAlgorithm::Crc32Iscsi))
@@ -109,7 +109,7 @@ pub fn crc32c(bytes: &[u8]) -> u32 {
         // SAFETY: SSE4.2 was detected above.
         return unsafe { crate::arch::crc32c::update_short(0, bytes) };
     }
-    if is_chained() {
+    if prefers_crc_instruction() {
         crc32c::crc32c(bytes)
     } else {
         crc_fast::checksum(CrcAlgorithm::Crc32Iscsi, bytes) as u32

@@ -101,7 +101,7 @@ unsafe fn lines_raw<V: Vector>(
 }
 
 /// Splits `len` into the bytes of full lines and the remainder.
-fn split(len: usize) -> (usize, usize) {
+fn split_at_full_lines(len: usize) -> (usize, usize) {
     (len / LINE_BYTES * LINE_BYTES, len % LINE_BYTES)
 }
 
@@ -126,7 +126,7 @@ pub(crate) unsafe fn xor_in_place<V: Vector>(dst: &mut [u8], b: &[u8]) {
 #[inline(always)]
 pub(crate) unsafe fn xor_stream<V: Vector>(dst: &mut [u8], a: &[u8], b: &[u8]) {
     let head_len = dst.as_ptr().align_offset(LINE_BYTES).min(dst.len());
-    let (aligned_len, rest) = split(dst.len() - head_len);
+    let (aligned_len, rest) = split_at_full_lines(dst.len() - head_len);
     let (pd, pa, pb) = (dst.as_mut_ptr(), a.as_ptr(), b.as_ptr());
     // SAFETY: three slices of equal length (checked by the public function); `pd + head_len` is aligned to a
     // line, which is a multiple of every vector.
@@ -171,7 +171,7 @@ pub(crate) unsafe fn copy_into<V: Vector>(dst: &mut [u8], src: &[u8]) {
 #[inline(always)]
 pub(crate) unsafe fn copy_stream<V: Vector>(dst: &mut [u8], src: &[u8]) {
     let head_len = dst.as_ptr().align_offset(LINE_BYTES).min(dst.len());
-    let (aligned_len, _) = split(dst.len() - head_len);
+    let (aligned_len, _) = split_at_full_lines(dst.len() - head_len);
     let (to, from) = (dst.as_mut_ptr(), src.as_ptr());
     let mut at = head_len;
     // SAFETY: two slices of equal length (checked by the public function); `to + head_len` is aligned to a
@@ -189,7 +189,7 @@ pub(crate) unsafe fn copy_stream<V: Vector>(dst: &mut [u8], src: &[u8]) {
 
 /// Sets bit `bit` if the partial last line differs. Does nothing for an empty line.
 #[inline(always)]
-unsafe fn last_line<V: Vector>(a: &[u8], b: &[u8], bit: usize, words: &mut [u64]) {
+unsafe fn mark_partial_line<V: Vector>(a: &[u8], b: &[u8], bit: usize, words: &mut [u64]) {
     if !a.is_empty() {
         // SAFETY: both slices have equal length; the caller guarantees the CPU features.
         let same = unsafe { crate::scan::first_difference::<V>(a, b) } == a.len();
@@ -201,33 +201,33 @@ unsafe fn last_line<V: Vector>(a: &[u8], b: &[u8], bit: usize, words: &mut [u64]
 /// Sets the bit of every 64-byte line in which `a` and `b` differ, and clears the others.
 #[inline(always)]
 pub(crate) unsafe fn differing_lines<V: Vector>(a: &[u8], b: &[u8], words: &mut [u64]) {
-    let (aligned_len, _) = split(a.len());
+    let (aligned_len, _) = split_at_full_lines(a.len());
     let full = &mut words[..aligned_len.div_ceil(PAGE_BYTES)];
     // SAFETY: slices of equal length, and enough words (checked by the public function).
     unsafe {
         lines_raw::<V>(a.as_ptr(), b.as_ptr(), aligned_len, full, true, |_, _| {});
-        last_line::<V>(&a[aligned_len..], &b[aligned_len..], aligned_len / LINE_BYTES, words);
+        mark_partial_line::<V>(&a[aligned_len..], &b[aligned_len..], aligned_len / LINE_BYTES, words);
     }
 }
 
 /// [`xor_into`] and [`differing_lines`] in one pass.
 #[inline(always)]
 pub(crate) unsafe fn xor_into_lines<V: Vector>(dst: &mut [u8], a: &[u8], b: &[u8], words: &mut [u64]) {
-    let (aligned_len, rest) = split(a.len());
+    let (aligned_len, rest) = split_at_full_lines(a.len());
     let full = &mut words[..aligned_len.div_ceil(PAGE_BYTES)];
     let to = dst.as_mut_ptr();
     // SAFETY: slices of equal length, and enough words (checked by the public function).
     unsafe {
         lines_raw::<V>(a.as_ptr(), b.as_ptr(), aligned_len, full, false, |at, x| x.store(to.add(at)));
         xor_raw::<V>(to.add(aligned_len), a.as_ptr().add(aligned_len), b.as_ptr().add(aligned_len), rest);
-        last_line::<V>(&a[aligned_len..], &b[aligned_len..], aligned_len / LINE_BYTES, words);
+        mark_partial_line::<V>(&a[aligned_len..], &b[aligned_len..], aligned_len / LINE_BYTES, words);
     }
 }
 
 /// [`xor_stream`] and [`differing_lines`] in one pass. `dst` must be aligned to a line.
 #[inline(always)]
 pub(crate) unsafe fn xor_stream_lines<V: Vector>(dst: &mut [u8], a: &[u8], b: &[u8], words: &mut [u64]) {
-    let (aligned_len, rest) = split(a.len());
+    let (aligned_len, rest) = split_at_full_lines(a.len());
     let full = &mut words[..aligned_len.div_ceil(PAGE_BYTES)];
     let to = dst.as_mut_ptr();
     // SAFETY: slices of equal length, enough words and an aligned `dst` (checked by the public function).
@@ -235,21 +235,21 @@ pub(crate) unsafe fn xor_stream_lines<V: Vector>(dst: &mut [u8], a: &[u8], b: &[
         lines_raw::<V>(a.as_ptr(), b.as_ptr(), aligned_len, full, true, |at, x| x.stream(to.add(at)));
         V::fence();
         xor_raw::<V>(to.add(aligned_len), a.as_ptr().add(aligned_len), b.as_ptr().add(aligned_len), rest);
-        last_line::<V>(&a[aligned_len..], &b[aligned_len..], aligned_len / LINE_BYTES, words);
+        mark_partial_line::<V>(&a[aligned_len..], &b[aligned_len..], aligned_len / LINE_BYTES, words);
     }
 }
 
-/// [`xor_in_place`], and the lines in which `dst` and `b` differed: those that are not zero afterwards.
+/// [`xor_in_place`] and [`differing_lines`] in one pass.
 #[inline(always)]
 pub(crate) unsafe fn xor_in_place_lines<V: Vector>(dst: &mut [u8], b: &[u8], words: &mut [u64]) {
-    let (aligned_len, _) = split(b.len());
+    let (aligned_len, _) = split_at_full_lines(b.len());
     let full = &mut words[..aligned_len.div_ceil(PAGE_BYTES)];
     let to = dst.as_mut_ptr();
     // SAFETY: slices of equal length, and enough words (checked by the public function). Each vector is read
     // before it is written.
     unsafe {
         lines_raw::<V>(to, b.as_ptr(), aligned_len, full, false, |at, x| x.store(to.add(at)));
-        last_line::<V>(&dst[aligned_len..], &b[aligned_len..], aligned_len / LINE_BYTES, words);
+        mark_partial_line::<V>(&dst[aligned_len..], &b[aligned_len..], aligned_len / LINE_BYTES, words);
         xor_in_place::<V>(&mut dst[aligned_len..], &b[aligned_len..]);
     }
 }

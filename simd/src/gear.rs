@@ -1,9 +1,9 @@
-//! The gear rolling hash: a hash of the last 64 bytes, brought up to date with one shift and one addition for
-//! each byte. Source: Xia et al., "Ddelta: A Deduplication-Inspired Fast Delta Compression Approach", 2014.
-//! Each step needs the one before it, so there is one implementation for all levels.
+//! The gear rolling hash: a hash of the last 64 bytes, updated with one shift and one addition per byte.
+//! Source: Xia et al., "Ddelta: A Deduplication-Inspired Fast Delta Compression Approach", 2014. Each step
+//! depends on the previous one, so there is no SIMD version.
 
-/// One random number for each byte value: SplitMix64 from 0. Part of every format that takes its boundaries
-/// from this hash.
+/// One random number for each byte value: SplitMix64 with seed 0. Changing the table changes every format
+/// whose chunk boundaries come from this hash.
 static GEAR: [u64; 256] = {
     let mut table = [0; 256];
     let mut state = 0u64;
@@ -27,7 +27,7 @@ impl Gear {
     /// Bytes that the hash depends on: older ones have been shifted out.
     pub const WINDOW: usize = 64;
 
-    /// Before the first byte.
+    /// Creates the hash of an empty input.
     pub const fn new() -> Self {
         Self(0)
     }

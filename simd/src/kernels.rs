@@ -9,19 +9,18 @@ use crate::table::{self, Table};
 /// Minimum size for non-temporal stores: three buffers of this size exceed the caches.
 const STREAM_BYTES: usize = 4 << 20;
 
-/// The kernels of one level. Copying it is free; most callers use the functions of the same names at the
-/// crate's root, which use the level of [`level`](crate::level()).
+/// A cheap handle to the kernels of one SIMD level. Most callers use the free functions of the same names,
+/// which run at the level selected by [`level`](crate::level()).
 #[derive(Debug, Clone, Copy)]
 pub struct Kernels {
     level: Level,
     table: &'static Table,
 }
 
-/// The kernels of the level that this process has chosen.
+/// Returns the kernels of this process's SIMD level.
 ///
 /// # Panics
-/// If `VELO_SIMD` names a level that cannot be used; a program learns that without a panic from
-/// [`level`](crate::level()).
+/// If `VELO_SIMD` is invalid. Call [`level`](crate::level()) first to get an error instead.
 #[inline]
 pub fn kernels() -> Kernels {
     static CHOSEN: OnceLock<Kernels> = OnceLock::new();
@@ -55,7 +54,7 @@ impl Kernels {
         Ok(Self { level, table })
     }
 
-    /// Their level.
+    /// Returns the SIMD level.
     pub fn level(&self) -> Level {
         self.level
     }
@@ -90,7 +89,7 @@ impl Kernels {
     /// If their lengths differ.
     #[inline]
     pub fn first_difference(&self, a: &[u8], b: &[u8]) -> Option<usize> {
-        assert_eq!(a.len(), b.len(), "buffers to compare have one length");
+        assert_eq!(a.len(), b.len(), "buffers to compare must have one length");
         // SAFETY: as in `leading_zeros`; the lengths are equal.
         let index = unsafe { (self.table.first_difference)(a, b) };
         (index < a.len()).then_some(index)
@@ -102,7 +101,7 @@ impl Kernels {
     /// If their lengths differ.
     #[inline]
     pub fn last_difference(&self, a: &[u8], b: &[u8]) -> Option<usize> {
-        assert_eq!(a.len(), b.len(), "buffers to compare have one length");
+        assert_eq!(a.len(), b.len(), "buffers to compare must have one length");
         // SAFETY: as in `leading_zeros`; the lengths are equal.
         unsafe { (self.table.end_of_differences)(a, b) }.checked_sub(1)
     }
@@ -113,7 +112,7 @@ impl Kernels {
     /// If their lengths differ.
     #[inline]
     pub fn equal_bytes(&self, a: &[u8], b: &[u8]) -> usize {
-        assert_eq!(a.len(), b.len(), "buffers to compare have one length");
+        assert_eq!(a.len(), b.len(), "buffers to compare must have one length");
         // SAFETY: as in `leading_zeros`; the lengths are equal.
         unsafe { (self.table.equal_bytes)(a, b) }
     }
@@ -143,7 +142,7 @@ impl Kernels {
     /// If the three lengths are not equal.
     #[inline]
     pub fn xor_into(&self, dst: &mut [u8], a: &[u8], b: &[u8]) {
-        assert!(dst.len() == a.len() && a.len() == b.len(), "buffers of a delta have one length");
+        assert!(dst.len() == a.len() && a.len() == b.len(), "buffers of a delta must have one length");
         // SAFETY: `at` has checked that the processor has this level; the lengths are equal.
         unsafe {
             if Self::exceeds_caches(dst.len()) {
@@ -160,7 +159,7 @@ impl Kernels {
     /// If the lengths differ.
     #[inline]
     pub fn xor_in_place(&self, dst: &mut [u8], b: &[u8]) {
-        assert_eq!(dst.len(), b.len(), "buffers of a delta have one length");
+        assert_eq!(dst.len(), b.len(), "buffers of a delta must have one length");
         // SAFETY: as in `xor_into`.
         unsafe { (self.table.xor_in_place)(dst, b) }
     }
@@ -169,11 +168,11 @@ impl Kernels {
     /// `a` and `b` differ there. Each word covers one 4 KiB page.
     ///
     /// # Panics
-    /// If the three lengths are not equal, or `lines` has not exactly [`line_words`] words.
+    /// If the three lengths are not equal, or `lines` does not have exactly [`line_words`] words.
     #[inline]
     pub fn xor_into_lines(&self, dst: &mut [u8], a: &[u8], b: &[u8], lines: &mut [u64]) {
-        assert!(dst.len() == a.len() && a.len() == b.len(), "buffers of a delta have one length");
-        assert_eq!(lines.len(), line_words(a.len()), "a bitmap of lines has a word for each 4 KiB");
+        assert!(dst.len() == a.len() && a.len() == b.len(), "buffers of a delta must have one length");
+        assert_eq!(lines.len(), line_words(a.len()), "a bitmap of lines needs a word for each 4 KiB");
         let aligned = dst.as_ptr().addr().is_multiple_of(LINE_BYTES);
         // SAFETY: as in `xor_into`; the bitmap is long enough; a streamed `dst` is aligned.
         unsafe {
@@ -185,15 +184,14 @@ impl Kernels {
         }
     }
 
-    /// [`Kernels::xor_in_place`], and the bitmap of the lines in which `dst` and `b` differed: those that are
-    /// not zero afterwards.
+    /// Like [`Kernels::xor_in_place`], and fills the bitmap `lines` as [`Kernels::xor_into_lines`] does.
     ///
     /// # Panics
-    /// If the lengths differ, or `lines` has not exactly [`line_words`] words.
+    /// If the lengths differ, or `lines` does not have exactly [`line_words`] words.
     #[inline]
     pub fn xor_in_place_lines(&self, dst: &mut [u8], b: &[u8], lines: &mut [u64]) {
-        assert_eq!(dst.len(), b.len(), "buffers of a delta have one length");
-        assert_eq!(lines.len(), line_words(b.len()), "a bitmap of lines has a word for each 4 KiB");
+        assert_eq!(dst.len(), b.len(), "buffers of a delta must have one length");
+        assert_eq!(lines.len(), line_words(b.len()), "a bitmap of lines needs a word for each 4 KiB");
         // SAFETY: as in `xor_into_lines`.
         unsafe { (self.table.xor_in_place_lines)(dst, b, lines) }
     }
@@ -201,11 +199,11 @@ impl Kernels {
     /// Computes only the bitmap of [`Kernels::xor_into_lines`], without writing the XOR.
     ///
     /// # Panics
-    /// If the lengths differ, or `lines` has not exactly [`line_words`] words.
+    /// If the lengths differ, or `lines` does not have exactly [`line_words`] words.
     #[inline]
     pub fn differing_lines(&self, a: &[u8], b: &[u8], lines: &mut [u64]) {
-        assert_eq!(a.len(), b.len(), "buffers to compare have one length");
-        assert_eq!(lines.len(), line_words(a.len()), "a bitmap of lines has a word for each 4 KiB");
+        assert_eq!(a.len(), b.len(), "buffers to compare must have one length");
+        assert_eq!(lines.len(), line_words(a.len()), "a bitmap of lines needs a word for each 4 KiB");
         // SAFETY: as in `xor_into_lines`.
         unsafe { (self.table.differing_lines)(a, b, lines) }
     }
@@ -214,11 +212,11 @@ impl Kernels {
     /// set bits. The comparison of a page stops at its first difference.
     ///
     /// # Panics
-    /// If the lengths differ, or `pages` has not exactly [`page_words`] words.
+    /// If the lengths differ, or `pages` does not have exactly [`page_words`] words.
     #[inline]
     pub fn differing_pages(&self, a: &[u8], b: &[u8], pages: &mut [u64]) -> usize {
-        assert_eq!(a.len(), b.len(), "buffers to compare have one length");
-        assert_eq!(pages.len(), page_words(a.len()), "a bitmap of pages has a word for each 256 KiB");
+        assert_eq!(a.len(), b.len(), "buffers to compare must have one length");
+        assert_eq!(pages.len(), page_words(a.len()), "a bitmap of pages needs a word for each 256 KiB");
         // SAFETY: as in `xor_into_lines`.
         unsafe { (self.table.differing_pages)(a, b, pages) }
     }

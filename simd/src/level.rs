@@ -25,14 +25,14 @@ pub enum LevelError {
     /// The name is unknown.
     #[error("VELO_SIMD={0} is not a level: use scalar, sse, avx2 or avx512, or leave it unset")]
     Unknown(String),
-    /// The processor lacks it.
+    /// The CPU does not support the level.
     #[error(
         "VELO_SIMD={requested} cannot be used: this processor has {best} at most; use that or leave it unset"
     )]
     Unsupported {
         /// The requested level.
         requested: Level,
-        /// The highest that the processor has.
+        /// The highest supported level.
         best: Level,
     },
 }
@@ -64,7 +64,7 @@ impl Level {
         }
     }
 
-    /// Whether this processor has it.
+    /// Whether this CPU supports the level.
     pub fn is_available(self) -> bool {
         self <= Self::best()
     }
@@ -100,9 +100,8 @@ fn select_level(variable: Option<&str>, best: Level) -> Result<Level, LevelError
     }
 }
 
-/// The level that this process uses, chosen at the first call: the highest that the processor has, or the one
-/// that the environment variable `VELO_SIMD` names. Programs call this at their start, so that a wrong value
-/// is an error there.
+/// Returns this process's SIMD level: the one in `VELO_SIMD`, or else the highest that the CPU supports. The
+/// result is cached. Programs call this at startup to report an invalid value early.
 ///
 /// # Errors
 /// [`LevelError`] if `VELO_SIMD` names no level, or one that the processor lacks.

@@ -36,7 +36,7 @@ pub enum PackError {
     /// The input is malformed, truncated or has trailing bytes.
     #[error("not a packed delta: {0}")]
     Format(&'static str),
-    /// It declares more than the caller allows.
+    /// The declared length exceeds the caller's limit.
     #[error("a packed delta declares {declared} bytes where at most {max_bytes} are allowed")]
     TooLong {
         /// The declared length.
@@ -104,9 +104,9 @@ impl Packer {
         let start = to.len();
         to.push(RUNS);
         write_varint(to, delta.len());
-        let head = to.len();
+        let header_end = to.len();
         encode_runs(delta, to);
-        let runs = &to[head..];
+        let runs = &to[header_end..];
         if runs.len() < MIN_COMPRESS_BYTES {
             return;
         }
@@ -161,16 +161,17 @@ fn may_compress(runs: &[u8]) -> bool {
 /// # Errors
 /// [`PackError::Format`].
 pub fn packed_len(packed: &[u8]) -> Result<u64, PackError> {
-    Header::parse(packed).map(|header| header.delta)
+    Header::parse(packed).map(|header| header.delta_len)
 }
 
-/// Unpacks a delta of at most `max_bytes` bytes. Decompression needs about as much memory again.
+/// Unpacks a delta of at most `max_bytes` bytes. Decompression needs a temporary buffer of up to about the
+/// same size.
 ///
 /// # Errors
-/// [`PackError::Format`] or [`PackError::TooLong`], before anything is allocated where it declares too much.
+/// [`PackError::Format`] or [`PackError::TooLong`]. The length is checked before any allocation.
 pub fn unpack(packed: &[u8], max_bytes: usize) -> Result<Vec<u8>, PackError> {
     let header = Header::parse(packed)?;
-    let len = header.len_within(max_bytes)?;
+    let len = header.checked_len(max_bytes)?;
     let mut delta = Vec::new();
     header.with_runs(len, |runs| {
         delta = vec![0; len];
@@ -183,13 +184,13 @@ pub fn unpack(packed: &[u8], max_bytes: usize) -> Result<Vec<u8>, PackError> {
     Ok(delta)
 }
 
-/// XORs a packed delta into `content`. `content` is untouched where this gives an error.
+/// XORs a packed delta into `content`. On error, `content` is unchanged.
 ///
 /// # Errors
 /// [`PackError::Format`], or [`PackError::Length`] if the delta is not as long as `content`.
 pub fn apply(packed: &[u8], content: &mut [u8]) -> Result<(), PackError> {
     let header = Header::parse(packed)?;
-    let len = header.len_within(MAX_DELTA_BYTES)?;
+    let len = header.checked_len(MAX_DELTA_BYTES)?;
     if len != content.len() {
         return Err(PackError::Length { delta: len, content: content.len() });
     }
@@ -209,7 +210,7 @@ const fn max_runs_bytes(len: usize) -> usize {
 }
 
 struct Header<'a> {
-    delta: u64,
+    delta_len: u64,
     /// The algorithm and the uncompressed length, if the runs are compressed.
     runs: Option<(Compression, u64)>,
     rest: &'a [u8],
@@ -217,21 +218,21 @@ struct Header<'a> {
 
 impl<'a> Header<'a> {
     fn parse(packed: &'a [u8]) -> Result<Self, PackError> {
-        let (&form, mut rest) = packed.split_first().ok_or(PackError::Format("it is empty"))?;
+        let (&encoding, mut rest) = packed.split_first().ok_or(PackError::Format("it is empty"))?;
         let delta = read_varint(&mut rest)?;
-        let runs = match form {
+        let runs = match encoding {
             RUNS => None,
             LZ4 => Some((Compression::Lz4, read_varint(&mut rest)?)),
             ZSTD => Some((Compression::Zstd, read_varint(&mut rest)?)),
             _ => return Err(PackError::Format("unknown encoding")),
         };
-        Ok(Self { delta, runs, rest })
+        Ok(Self { delta_len: delta, runs, rest })
     }
 
-    fn len_within(&self, max_bytes: usize) -> Result<usize, PackError> {
+    fn checked_len(&self, max_bytes: usize) -> Result<usize, PackError> {
         let max_bytes = max_bytes.min(MAX_DELTA_BYTES);
-        let len = usize::try_from(self.delta).ok().filter(|&len| len <= max_bytes);
-        len.ok_or(PackError::TooLong { declared: self.delta, max_bytes })
+        let len = usize::try_from(self.delta_len).ok().filter(|&len| len <= max_bytes);
+        len.ok_or(PackError::TooLong { declared: self.delta_len, max_bytes })
     }
 
     fn with_runs(

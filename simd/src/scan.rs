@@ -30,7 +30,7 @@ pub(crate) unsafe fn leading_zeros<V: Vector>(bytes: &[u8]) -> usize {
     bytes[at..].iter().position(|&byte| byte != 0).map_or(len, |offset| at + offset)
 }
 
-/// The first index at which two slices of equal length differ; their length if nowhere.
+/// Returns the first index at which two slices of equal length differ, or their length if they are equal.
 #[inline(always)]
 pub(crate) unsafe fn first_difference<V: Vector>(a: &[u8], b: &[u8]) -> usize {
     let len = a.len();
@@ -49,7 +49,7 @@ pub(crate) unsafe fn first_difference<V: Vector>(a: &[u8], b: &[u8]) -> usize {
     (at..len).find(|&index| a[index] != b[index]).unwrap_or(len)
 }
 
-/// One more than the last index at which two slices of equal length differ; 0 if nowhere.
+/// Returns the index after the last difference of two slices of equal length, or 0 if they are equal.
 #[inline(always)]
 pub(crate) unsafe fn end_of_differences<V: Vector>(a: &[u8], b: &[u8]) -> usize {
     let (pa, pb) = (a.as_ptr(), b.as_ptr());

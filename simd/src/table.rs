@@ -1,10 +1,9 @@
-//! Every kernel compiled for every level, and the table of them that is chosen at run time. Model for the
-//! idea: memchr's `src/arch`, one generic algorithm with a thin wrapper for each set of target features.
+//! The dispatch tables, one per SIMD level. As in memchr's `src/arch`, each kernel is one generic algorithm
+//! with a thin wrapper for each set of target features.
 
 use crate::{checksum, delta, scan};
 
-/// Writes, for one level, a wrapper with its target features around each generic kernel, and the table of the
-/// wrappers.
+/// Generates one level's dispatch table, and a `target_feature` wrapper for each generic kernel.
 macro_rules! level {
     ($(#[$meta:meta])* $level:ident, $vector:ty, $compiled:meta,
      $(fn $module:ident :: $name:ident($($arg:ident: $type:ty),*) $(-> $result:ty)?;)*) => {

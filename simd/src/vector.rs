@@ -60,7 +60,7 @@ pub(crate) unsafe trait Vector: Copy {
     /// # Safety
     /// See [`Vector`].
     unsafe fn prefetch(from: *const u8);
-    /// Orders streamed stores before what follows.
+    /// Orders non-temporal stores before later stores.
     /// # Safety
     /// See [`Vector`].
     unsafe fn fence();

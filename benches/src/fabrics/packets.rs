@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::ensure;
-use velo_fabric::packet::Packet;
+use velo_fabric::packet::PacketFabric;
 use velo_fabric::packet::port::Port;
 use velo_fabric::packet::port::udp::{Udp, UdpError, UdpOptions};
 use velo_fabric::packet::protocol::seal::{Cipher, PathKeys, PathName, PathSecret, Protection, Role};
@@ -35,7 +35,7 @@ pub(super) fn udp_pair(
     b: Side<'_>,
     protection: Protection,
     datagram_bytes: usize,
-) -> anyhow::Result<(Packet<Udp>, Packet<Udp>)> {
+) -> anyhow::Result<(PacketFabric<Udp>, PacketFabric<Udp>)> {
     pair(udp(a)?, udp(b)?, region, protection, datagram_bytes)
 }
 
@@ -46,11 +46,11 @@ pub(super) fn pair<P: Port>(
     region: &Arc<Region>,
     protection: Protection,
     datagram_bytes: usize,
-) -> anyhow::Result<(Packet<P>, Packet<P>)> {
+) -> anyhow::Result<(PacketFabric<P>, PacketFabric<P>)> {
     let fabric = |port, seed| {
         let options =
             EndpointOptions { seed, stall_timeout: Duration::from_secs(10), ..EndpointOptions::default() };
-        Packet::new(port, Box::new(InlineSource::new(region.clone())), options)
+        PacketFabric::new(port, Box::new(InlineSource::new(region.clone())), options)
     };
     let (mut serving, mut reading) = (fabric(serving, 1)?, fabric(reading, 2)?);
     let (to_serving, to_reading) = (serving.local(), reading.local());
@@ -61,7 +61,7 @@ pub(super) fn pair<P: Port>(
     while proven < 2 {
         serving.poll(Instant::now(), &mut done);
         reading.poll(Instant::now(), &mut done);
-        proven += done.drain(..).filter(|done| matches!(done, Completion::PathProven { .. })).count();
+        proven += done.drain(..).filter(|done| matches!(done, Completion::PathValidated { .. })).count();
         ensure!(started.elapsed() < Duration::from_secs(10), "the path was not proven");
     }
     Ok((serving, reading))

@@ -28,7 +28,7 @@ const GUEST_SECONDS: u32 = 1_800;
 const GUEST_MIN_BYTES: u64 = 5 << 30;
 /// Memory left for other processes, the page cache and the other measurements.
 const RESERVED_BYTES: u64 = 2 << 30;
-/// Size of the pool that the provider exposes for remote reads.
+/// Size of the pool that the server exposes for remote reads.
 const SEND_POOL_BYTES: u64 = 48 << 20;
 /// Maximum amount of memory to register.
 const REGISTERED_MAX_BYTES: u64 = 64 << 30;
@@ -141,16 +141,18 @@ fn pair(
     let fabric = || -> anyhow::Result<_> {
         let send_pool = Pool::new(SEND_POOL_BYTES)?;
         device.register(&send_pool, Purpose::Leased)?;
-        let supply = ThreadedSource::into_buffers(Arc::new(Region::new(COLD)), send_pool, 1)?;
+        let supply = ThreadedSource::copying_to_pool(Arc::new(Region::new(COLD)), send_pool, 1)?;
         let options = RdmaOptions { stall_timeout: Duration::from_secs(10), ..RdmaOptions::default() };
-        Ok(Rdma::new(device.completions(2)?, Box::new(supply), options)?)
+        Ok(Rdma::new(device.create_completion_queue(2)?, Box::new(supply), options)?)
     };
     let (mut serving, mut reading) = (fabric()?, fabric()?);
-    let (ours, theirs) =
-        (device.prepare(serving.verbs().queue(), 1)?, device.prepare(reading.verbs().queue(), 2)?);
+    let (ours, theirs) = (
+        device.create_queue_pair(serving.verbs().queue(), 1)?,
+        device.create_queue_pair(reading.verbs().queue(), 2)?,
+    );
     let end = |end: &ConnectionInfo| ConnectionInfo { gid: address.gid, ..*end };
-    ours.connect(address.gid_index, &end(theirs.end()))?;
-    theirs.connect(address.gid_index, &end(ours.end()))?;
+    ours.connect(address.gid_index, &end(theirs.connection_info()))?;
+    theirs.connect(address.gid_index, &end(ours.connection_info()))?;
     for (fabric, prepared, begins) in [(&mut serving, ours, false), (&mut reading, theirs, true)] {
         let qp = fabric.verbs_mut().adopt(prepared).context("duplicate queue pair number")?;
         let path = NewPath { id: PATH, peer: NodeId::from_bytes([1; 32]), qp, is_initiator: begins };
@@ -160,7 +162,7 @@ fn pair(
     while proven < 2 {
         serving.poll(Instant::now(), &mut done);
         reading.poll(Instant::now(), &mut done);
-        proven += done.drain(..).filter(|done| matches!(done, Completion::PathProven { .. })).count();
+        proven += done.drain(..).filter(|done| matches!(done, Completion::PathValidated { .. })).count();
         ensure!(started.elapsed() < Duration::from_secs(10), "the path was not proven");
     }
     Ok((serving, reading))
@@ -255,7 +257,7 @@ fn registration(report: &mut Report, plugin: Plugin, address: &Address) -> anyho
         let gib = registered.bytes as f64 / (1u64 << 30) as f64;
         let page_kind = if pool.is_huge() { "on huge pages" } else { "on small pages" };
         let name = format!("{name}, {page_kind}: {gib:.1} GiB in {} slices side by side", registered.regions);
-        report.info(&name, registered.took.as_secs_f64() * 1e3 / gib, "ms");
+        report.info(&name, registered.duration.as_secs_f64() * 1e3 / gib, "ms");
         Ok(())
     })();
     let _ = std::fs::write(pages, before.trim());

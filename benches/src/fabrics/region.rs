@@ -225,7 +225,7 @@ pub(super) fn read_all(
                     last_progress = now;
                 }
                 Completion::PathClosed { error, .. } => bail!("the path was closed: {error}"),
-                Completion::PathProven { .. } => {}
+                Completion::PathValidated { .. } => {}
             }
         }
         ensure!(

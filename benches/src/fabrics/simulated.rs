@@ -4,7 +4,9 @@
 use std::time::Duration;
 
 use anyhow::ensure;
-use velo_simulation::transfer::{INCAST_RATE, LOSSES, SETTINGS, TwoFlows, beside_tcp, incast, jain};
+use velo_simulation::transfer::{
+    INCAST_RATE, LOSSES, NETWORK_PROFILES, TwoFlows, compete_with_tcp, incast, jain,
+};
 
 use super::median;
 use crate::chart::{self, Curve, Scale};
@@ -26,7 +28,7 @@ pub(super) fn measure(report: &mut Report, quick: bool) -> anyhow::Result<()> {
 
 fn curves(report: &mut Report, seeds: u64, quick: bool) -> anyhow::Result<()> {
     let mut drawn = Vec::new();
-    for setting in SETTINGS {
+    for setting in NETWORK_PROFILES {
         let mut ratios = Vec::new();
         let mut clean = 0.0;
         for loss in LOSSES {
@@ -104,7 +106,7 @@ fn sharing(report: &mut Report) {
         );
     }
     let rate = 12_500_000;
-    let (ours, theirs) = beside_tcp(1, rate, ms(20));
+    let (ours, theirs) = compete_with_tcp(1, rate, ms(20));
     report.ratio(
         "simulated, two flows, the other is TCP (Reno)",
         (theirs.rate * 8e-9, "Gbit/s"),

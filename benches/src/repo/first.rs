@@ -255,7 +255,7 @@ fn shaped(
             return Ok(None);
         }
     };
-    (0..limited).try_for_each(|at| hub.limit(at, MBIT)).context("`tc … tbf`")?;
+    (0..limited).try_for_each(|at| hub.limit_rate(at, MBIT)).context("`tc … tbf`")?;
     let cluster = Cluster::within(&hub.ends, &settings(within));
     let mut ratios = Vec::new();
     for origin in origins {

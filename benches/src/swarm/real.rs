@@ -49,7 +49,7 @@ pub(super) fn measure(report: &mut Report, quick: bool) -> anyhow::Result<()> {
             return Ok(());
         }
     };
-    (0..=PULLERS).try_for_each(|at| hub.limit(at, MBIT)).context("`tc … tbf`")?;
+    (0..=PULLERS).try_for_each(|at| hub.limit_rate(at, MBIT)).context("`tc … tbf`")?;
     let bytes: u64 = if quick { 128 << 20 } else { 2 << 30 };
     let bound_s = bytes as f64 * 8.0 / (f64::from(MBIT) * 1e6);
     let size = if quick { "128 MiB" } else { "2 GiB" };
@@ -117,7 +117,7 @@ fn velo(report: &mut Report, hub: &Hub, bytes: u64, bound_s: f64, size: &str) ->
 
     let id = put(&cluster, 2)?;
     let (victim, slow) = (3, 6);
-    hub.limit(slow, MBIT / 10)?;
+    hub.limit_rate(slow, MBIT / 10)?;
     let started = Instant::now();
     let gets = pull(&cluster, &id)?;
     std::thread::sleep(Duration::from_secs_f64(bound_s / 3.0));
@@ -125,7 +125,7 @@ fn velo(report: &mut Report, hub: &Hub, bytes: u64, bound_s: f64, size: &str) ->
     let healthy_s = wait(started, gets, &[victim - 1, slow - 1]).with_context(|| stderr(&cluster))?;
     let name = format!("8 real nodes, {size}, one dies, one at a tenth: time / bound");
     report.at_most(&name, healthy_s / bound_s, "×", 1.4, 1.2);
-    hub.limit(slow, MBIT)?;
+    hub.limit_rate(slow, MBIT)?;
     Ok(all_s)
 }
 

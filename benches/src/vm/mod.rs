@@ -35,12 +35,12 @@ pub fn measure(report: &mut Report, quick: bool) -> anyhow::Result<()> {
     let images = ImageDir::new(report, 8 * bytes as u64 + (512 << 20))?;
     let dir = images.path();
     image::base(&dir.join("base"), bytes)?;
-    let base = Version::hashed(File::open(dir.join("base"))?, THREADS, &|_| true)?;
+    let base = Version::open_and_hash(File::open(dir.join("base"))?, THREADS, &|_| true)?;
     // New versions share extents with the base, as snapshots do, and the encoder skips shared extents. This
     // copy shares none.
     tools::run(Command::new("cp").arg("--reflink=never").args([dir.join("base"), dir.join("apart")]))?;
     let unshared = File::open(dir.join("apart"))?;
-    let unshared = Version::stored(unshared, 0, base.sized_blob(), base.outboard().cloned())?;
+    let unshared = Version::open_stored(unshared, 0, base.sized_blob(), base.outboard().cloned())?;
     for percent in [1, 5, 20] {
         if report.is_selected(&format!("{percent} % dirty")) {
             next_version(dir, bytes, percent, Pattern::Mixed)?;
@@ -108,8 +108,8 @@ fn measure_velo(dir: &Path, base: &Version, rounds: usize) -> anyhow::Result<Del
         // As on a node that stores the base, the outboard exists and is checked.
         let stored = File::open(dir.join("base"))?;
         let elapsed_s = seconds(|| {
-            let mut version = Version::stored(stored, 0, base.sized_blob(), base.outboard().cloned())?;
-            version.add(File::open(&delta)?, 0, delta_bytes)?;
+            let mut version = Version::open_stored(stored, 0, base.sized_blob(), base.outboard().cloned())?;
+            version.push_delta(File::open(&delta)?, 0, delta_bytes)?;
             Ok(version.write(
                 &File::options().read(true).write(true).create_new(true).open(&out)?,
                 THREADS,
@@ -302,7 +302,7 @@ fn against_reading(
     })?;
     let full = best_of(rounds, || {
         let file = File::open(dir.join("new"))?;
-        seconds(|| Ok(Version::hashed(file, THREADS, &|_| true)?))
+        seconds(|| Ok(Version::open_and_hash(file, THREADS, &|_| true)?))
     })?;
     report.ratio(
         "incremental id, 1 % dirty in clusters",

@@ -55,7 +55,7 @@ pub enum PlanDetail {
 pub struct PlanView {
     /// The missing blobs that a fetch into the store would try to build from deltas.
     pub builds: Vec<String>,
-    /// The versions from which deltas lead to the blob, a direct base first.
+    /// The versions from which deltas can build the blob, starting with a direct base.
     pub bases: Vec<String>,
     /// The size of a complete copy on a member or in the cache, if there is one. It is unverified.
     pub size_bytes: Option<u64>,
@@ -74,6 +74,6 @@ pub struct ChainView {
     pub missing: Vec<String>,
     /// Their total size.
     pub missing_bytes: u64,
-    /// An earlier version on this node, whose equal pieces need not be fetched.
+    /// An earlier version on this node. Pieces that are unchanged from it need not be fetched.
     pub seed: Option<String>,
 }

@@ -4,8 +4,9 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-/// A glob pattern. Without a slash it matches a name at any depth, and with one a path from the top. A
-/// trailing slash restricts it to directories. A matching directory stands for everything in it.
+/// A glob pattern. A pattern without a slash matches a name at any depth. A pattern with a slash matches a
+/// path from the root. A trailing slash matches only directories. If a directory matches, so do all its
+/// contents.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct PathPattern {

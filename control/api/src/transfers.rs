@@ -4,8 +4,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::{ErrorView, Priority};
 
-/// Request of `POST /v1/pull`. A waiting job is cancelled after an hour without a request for its state,
-/// events or sources.
+/// Request of `POST /v1/pull`. A waiting job is cancelled if no client requests its state, events or sources
+/// for an hour.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct PullRequest {

@@ -28,7 +28,7 @@ impl Control {
         Ok(self.0.get(path, query)?)
     }
 
-    pub fn bytes(&self, path: &str) -> anyhow::Result<Vec<u8>> {
+    pub fn get_bytes(&self, path: &str) -> anyhow::Result<Vec<u8>> {
         Ok(self.0.bytes(path)?)
     }
 

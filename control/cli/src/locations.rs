@@ -8,7 +8,7 @@ use velo_socket::{ErrorCode, Location};
 use crate::node::Node;
 
 /// Blobs in one request. Their paths must fit one frame.
-const BATCH: usize = 32;
+const BATCH_SIZE: usize = 32;
 /// The text lists at most this many paths.
 const MAX_LISTED_PATHS: usize = 10;
 
@@ -23,7 +23,7 @@ pub fn list(node: &Node, id: ObjectId, tree: Option<&Tree<Vec<u8>>>) -> anyhow::
         None => vec![id.blob],
     };
     let (mut velod, mut locations) = (node.velod()?, Vec::new());
-    for batch in blobs.chunks(BATCH) {
+    for batch in blobs.chunks(BATCH_SIZE) {
         match velod.locations(batch.to_vec()) {
             // An earlier release refuses the request and closes the connection.
             Err(error) if error.code() == Some(ErrorCode::Invalid) => break,

@@ -41,7 +41,8 @@ impl Node {
             })?;
             overrides.push(("node.data_dir".into(), text));
         }
-        // VELO_DATA_DIR and VELO_CONFIG name no section, so the configuration leaves them to the flags.
+        // `Config::load` ignores VELO_DATA_DIR and VELO_CONFIG, which name no section. clap reads them as
+        // flags.
         let env =
             std::env::vars_os().filter_map(|(k, v)| Some((k.into_string().ok()?, v.into_string().ok()?)));
         let mut config = Config::load(file.as_deref(), env, &overrides)?;

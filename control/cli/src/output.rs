@@ -94,7 +94,7 @@ impl Output {
 
     /// Prints the error of a failed command.
     pub fn print_error(&self, error: &anyhow::Error, status: u8) {
-        let message = format!("{error:#}{}", remedy(error));
+        let message = format!("{error:#}{}", disk_error_hint(error));
         print_stderr(&format!("error: {message}"));
         if self.json {
             print_json_error(status, &message);
@@ -102,9 +102,9 @@ impl Output {
     }
 }
 
-/// The remedy if the cause of an error is a read-only or full file system. Other error numbers can also come
-/// from sockets.
-fn remedy(error: &anyhow::Error) -> &'static str {
+/// Returns a hint if the error comes from a read-only or full file system. Other I/O errors get no hint,
+/// because they may come from sockets.
+fn disk_error_hint(error: &anyhow::Error) -> &'static str {
     use std::io::ErrorKind::{QuotaExceeded, ReadOnlyFilesystem, StorageFull};
     let cause = error.root_cause().downcast_ref::<std::io::Error>();
     let disk_error =
@@ -185,7 +185,7 @@ pub fn seconds(seconds: f64) -> String {
 
 /// Formats the known statistics of a path: ` (0.25 ms, 0.01 % retries)`. Retries that round to zero are
 /// omitted.
-pub fn link(rtt_us: Option<u64>, loss_ppm: Option<u64>) -> String {
+pub fn path_stats(rtt_us: Option<u64>, loss_ppm: Option<u64>) -> String {
     let rtt = rtt_us.map(|us| format!("{:.2} ms", us as f64 / 1000.0));
     let loss = loss_ppm.filter(|ppm| *ppm >= 50).map(|ppm| format!("{:.2} % retries", ppm as f64 / 10_000.0));
     let parts: Vec<_> = rtt.into_iter().chain(loss).collect();
@@ -254,8 +254,8 @@ mod tests {
         assert_eq!(count(1_020_000, "file"), "1,020,000 files");
         assert_eq!(seconds(250.0), "4 min 10 s");
         assert_eq!((duration(26), duration(250)), ("26 s".to_owned(), "4 min 10 s".to_owned()));
-        assert_eq!(link(Some(250), Some(100)), " (0.25 ms, 0.01 % retries)");
-        assert_eq!(link(None, None), "");
+        assert_eq!(path_stats(Some(250), Some(100)), " (0.25 ms, 0.01 % retries)");
+        assert_eq!(path_stats(None, None), "");
         assert_eq!(date(0), "1970-01-01 00:00:00");
     }
 

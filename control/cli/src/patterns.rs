@@ -15,7 +15,7 @@ pub struct Patterns {
 
 impl Patterns {
     /// The filter that applies the patterns below `path`.
-    pub fn below(&self, path: &str) -> PathFilter {
+    pub fn to_filter(&self, path: &str) -> PathFilter {
         let names: Vec<&str> = path.split('/').filter(|name| !["", "."].contains(name)).collect();
         PathFilter { path: names.join("/"), include: self.include.clone(), exclude: self.exclude.clone() }
     }
@@ -42,9 +42,13 @@ mod tests {
             ("a", "*", "ab/c", false),
         ] {
             let mut patterns = Patterns { include: vec![pattern.parse().unwrap()], exclude: Vec::new() };
-            assert_eq!(patterns.below(below).selects(path.as_bytes(), false), selected, "{pattern} {path}");
+            assert_eq!(
+                patterns.to_filter(below).selects(path.as_bytes(), false),
+                selected,
+                "{pattern} {path}"
+            );
             patterns.exclude.clone_from(&patterns.include);
-            assert!(!patterns.below(below).selects(path.as_bytes(), false), "{pattern} {path}");
+            assert!(!patterns.to_filter(below).selects(path.as_bytes(), false), "{pattern} {path}");
         }
         assert!(["", "/", "[a"].iter().all(|pattern| pattern.parse::<PathPattern>().is_err()));
     }

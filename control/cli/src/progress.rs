@@ -17,7 +17,7 @@ const MAX_INLINE_MESSAGE: usize = 16;
 #[derive(Debug)]
 pub struct Progress {
     bar: Option<ProgressBar>,
-    lines: bool,
+    print_lines: bool,
     phase: String,
     last_line: Instant,
     started: Instant,
@@ -38,7 +38,7 @@ impl Progress {
         let now = Instant::now();
         let progress = Self {
             bar,
-            lines: visible && !output.terminal,
+            print_lines: visible && !output.terminal,
             phase: phase.to_owned(),
             last_line: now,
             started: now,
@@ -119,7 +119,7 @@ impl Progress {
                 bar.set_message(message.to_owned());
             }
         }
-        if self.lines && self.last_line.elapsed() >= LINE_INTERVAL {
+        if self.print_lines && self.last_line.elapsed() >= LINE_INTERVAL {
             self.last_line = Instant::now();
             let rate = done as f64 / self.started.elapsed().as_secs_f64();
             let total_text =

@@ -16,7 +16,7 @@ pub fn of(path: &Path) -> Readers {
 }
 
 /// Notes that restricted permissions apply only on this node.
-pub fn warn(output: &Output, path: &Path, readers: Readers) {
+pub fn note_if_restricted(output: &Output, path: &Path, readers: Readers) {
     if readers != Readers::Everybody {
         output.note(format!(
             "{} is not world-readable: `velo get` keeps this restriction on this node, but other nodes apply their umask",

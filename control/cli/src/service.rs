@@ -16,7 +16,7 @@ use crate::supervise::Ready;
 const UNITS: [&str; 2] = ["velod.service", "velo-control.service"];
 
 /// Checks that the caller is root, and returns the metadata of the data directory.
-fn owner(node: &Node) -> anyhow::Result<Metadata> {
+fn require_root_and_data_dir(node: &Node) -> anyhow::Result<Metadata> {
     if !rustix::process::geteuid().is_root() {
         return Err(Failure::usage("--service needs root: run `sudo velo up --service`"));
     }
@@ -27,7 +27,7 @@ fn owner(node: &Node) -> anyhow::Result<Metadata> {
 
 /// Runs `velo` as the service user, so that this user owns the files that it creates.
 fn run_as_service_user(node: &Node, arguments: &[&str], token: &str) -> anyhow::Result<()> {
-    let owner = owner(node)?;
+    let owner = require_root_and_data_dir(node)?;
     let mut command = Command::new(std::env::current_exe().context("cannot find the velo executable")?);
     command.args(&node.flags).args(arguments).env("VELO_TOKEN", token).current_dir("/");
     command.uid(owner.uid()).gid(owner.gid()).stdin(Stdio::null()).stdout(Stdio::null());
@@ -52,7 +52,7 @@ pub fn join(node: &Node, address: &str, token: &str) -> anyhow::Result<()> {
 
 /// Starts both services, and returns when they are ready.
 pub fn start(node: &Node) -> anyhow::Result<Ready> {
-    owner(node)?;
+    require_root_and_data_dir(node)?;
     let status = Command::new("systemctl").arg("start").args(UNITS).status();
     if !status.context("cannot run systemctl: --service needs systemd")?.success() {
         bail!("the services failed to start: see `journalctl -u velod -u velo-control`");

@@ -47,8 +47,8 @@ impl Settings {
         (settings.pid == velod.pid && node.velod().is_ok()).then_some(settings)
     }
 
-    /// Records the configuration of this process, which is about to run velod. A directory that velod will
-    /// refuse stays unchanged.
+    /// Records the configuration of this process, which is about to run velod. Writes nothing if velod would
+    /// reject the data directory.
     pub fn record(node: &Node) -> io::Result<()> {
         let paths = node.paths();
         let is_in_use = std::os::unix::net::UnixStream::connect(paths.socket()).is_ok();

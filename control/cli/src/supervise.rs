@@ -23,7 +23,7 @@ const MAX_RESTART_DELAY: Duration = Duration::from_secs(30);
 const STABLE_UPTIME_FACTOR: u32 = 4;
 /// Time between SIGTERM and SIGKILL.
 const STOP_TIMEOUT: Duration = Duration::from_secs(20);
-const TICK: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Contents of `run/velod.json`, which velod writes when it is ready.
 #[derive(Debug, Clone, Deserialize)]
@@ -102,7 +102,7 @@ fn supervise(
             ready(&Ready { velod, control })?;
             announced = true;
         }
-        std::thread::sleep(if announced { TICK * 5 } else { TICK });
+        std::thread::sleep(if announced { POLL_INTERVAL * 5 } else { POLL_INTERVAL });
     }
     Ok(())
 }
@@ -201,7 +201,7 @@ fn stop(daemons: &mut [Daemon; 2]) {
         let signalled_at = Instant::now();
         loop {
             match child.try_wait() {
-                Ok(None) if signalled_at.elapsed() < STOP_TIMEOUT => std::thread::sleep(TICK),
+                Ok(None) if signalled_at.elapsed() < STOP_TIMEOUT => std::thread::sleep(POLL_INTERVAL),
                 Ok(None) => {
                     let _ = child.kill();
                     let _ = child.wait();

@@ -23,15 +23,15 @@ pub struct Driver<V> {
     /// Path of the driver's socket, as kubelet sees it.
     endpoint: PathBuf,
     /// Targets with an operation in progress.
-    busy: Busy,
+    busy: LockedTargets,
 }
 
-type Busy = Mutex<BTreeSet<PathBuf>>;
+type LockedTargets = Mutex<BTreeSet<PathBuf>>;
 
 impl<V: Volumes> Driver<V> {
     /// Creates the driver for the node named `node`. kubelet calls it at `endpoint`.
     pub fn new(volumes: V, node: String, endpoint: PathBuf) -> Self {
-        Self { volumes, node, endpoint, busy: Busy::default() }
+        Self { volumes, node, endpoint, busy: LockedTargets::default() }
     }
 
     pub(crate) fn handle(&self, path: &str, body: &[u8]) -> Result<Vec<u8>, Status> {
@@ -92,14 +92,14 @@ impl<V: Volumes> Driver<V> {
 
 /// Exclusive lock on a target path.
 struct TargetLock<'a> {
-    busy: &'a Busy,
+    busy: &'a LockedTargets,
     target: &'a Path,
 }
 
 impl<'a> TargetLock<'a> {
-    fn acquire(busy: &'a Busy, target: &'a Path) -> Result<Self, Status> {
+    fn acquire(busy: &'a LockedTargets, target: &'a Path) -> Result<Self, Status> {
         if !busy.lock().insert(target.to_owned()) {
-            let reason = format!("{} is being mounted or unmounted: ask again later", target.display());
+            let reason = format!("{} is being mounted or unmounted: retry later", target.display());
             return Err(Status::new(Code::Aborted, reason));
         }
         Ok(Self { busy, target })
@@ -194,7 +194,7 @@ mod tests {
 
     #[test]
     fn a_target_lock_is_exclusive() {
-        let busy = Busy::default();
+        let busy = LockedTargets::default();
         let lock = TargetLock::acquire(&busy, Path::new("/a")).expect("free");
         assert_eq!(
             TargetLock::acquire(&busy, Path::new("/a")).err().map(|status| status.code),

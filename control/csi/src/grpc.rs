@@ -6,7 +6,7 @@ use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
 use prost::Message;
 
 /// Maximum size of a request. Those of Kubernetes have a few hundred bytes.
-pub(crate) const MAX_BYTES: usize = 1 << 20;
+pub(crate) const MAX_REQUEST_BYTES: usize = 1 << 20;
 /// Size of the message prefix: a compression flag and the length.
 const PREFIX_BYTES: usize = 5;
 /// Maximum length of an error message. An encoded character takes up to 12 bytes.
@@ -75,7 +75,7 @@ pub(crate) fn read<M: Message + Default>(body: &[u8]) -> Result<M, Status> {
 }
 
 /// Adds the length prefix to a message.
-pub(crate) fn framed(message: &[u8]) -> Vec<u8> {
+pub(crate) fn add_length_prefix(message: &[u8]) -> Vec<u8> {
     let size = u32::try_from(message.len()).unwrap_or(u32::MAX);
     [&[0], &size.to_be_bytes()[..], message].concat()
 }
@@ -91,9 +91,9 @@ mod tests {
         #[test]
         fn messages_round_trip_and_garbage_is_refused(name: String, garbage: Vec<u8>) {
             let message = GetPluginInfoResponse { name, vendor_version: "1".to_owned() };
-            prop_assert_eq!(read(&framed(&message.encode_to_vec())), Ok(message));
+            prop_assert_eq!(read(&add_length_prefix(&message.encode_to_vec())), Ok(message));
             let _ = read::<GetPluginInfoResponse>(&garbage);
-            let _ = read::<GetPluginInfoResponse>(&framed(&garbage));
+            let _ = read::<GetPluginInfoResponse>(&add_length_prefix(&garbage));
         }
     }
 

@@ -22,7 +22,7 @@ const MAX_HEADER_BYTES: usize = 64 << 10;
 /// Maximum number of partly received requests per connection.
 const MAX_CALLS: usize = 64;
 /// Initial size of the connection's flow-control window.
-const WINDOW: i64 = 65_535;
+const INITIAL_WINDOW_BYTES: i64 = 65_535;
 
 /// Frame types.
 mod kind {
@@ -64,19 +64,19 @@ impl Frame {
         Ok(Self { kind: head[3], flags: head[4], stream, payload })
     }
 
-    fn has(&self, flag: u8) -> bool {
+    fn has_flag(&self, flag: u8) -> bool {
         self.flags & flag != 0
     }
 
     /// Returns the payload without padding and priority fields.
     fn content(&self) -> io::Result<&[u8]> {
         let mut content = &self.payload[..];
-        if self.has(PADDED) {
+        if self.has_flag(PADDED) {
             let (&padding, rest) = content.split_first().ok_or_else(|| invalid("missing pad length"))?;
             let size = rest.len().checked_sub(padding.into());
             content = &rest[..size.ok_or_else(|| invalid("padding exceeds the frame payload"))?];
         }
-        if self.kind == kind::HEADERS && self.has(PRIORITY) {
+        if self.kind == kind::HEADERS && self.has_flag(PRIORITY) {
             content = content.get(5..).ok_or_else(|| invalid("a frame is too short"))?;
         }
         Ok(content)
@@ -128,7 +128,7 @@ impl Sender {
     fn respond(&self, stream: u32, response: Result<Vec<u8>, Status>) -> io::Result<()> {
         let head = [(":status", "200"), ("content-type", "application/grpc")];
         let message = match response {
-            Ok(message) => grpc::framed(&message),
+            Ok(message) => grpc::add_length_prefix(&message),
             Err(status) => {
                 let (code, reason) = status.headers();
                 let all = [&head[..], &[("grpc-status", &*code), ("grpc-message", &*reason)]].concat();
@@ -165,8 +165,12 @@ pub(crate) fn serve(
     if preface != *PREFACE {
         return Err(invalid("the client sent no HTTP/2 preface"));
     }
-    let send_state =
-        SendState { stream: stream.try_clone()?, headers: Encoder::new(), window: WINDOW, ended: false };
+    let send_state = SendState {
+        stream: stream.try_clone()?,
+        headers: Encoder::new(),
+        window: INITIAL_WINDOW_BYTES,
+        ended: false,
+    };
     let sender = Arc::new(Sender { state: Mutex::new(send_state), window_changed: Condvar::new() });
     sender.state.lock().write_frame(kind::SETTINGS, 0, 0, &[])?;
     let received = receive(&mut stream, &sender, handler);
@@ -205,15 +209,15 @@ fn receive(
                 }
                 let Some(call) = calls.get_mut(&frame.stream) else { continue };
                 call.body.extend_from_slice(frame.content()?);
-                if call.body.len() > grpc::MAX_BYTES {
+                if call.body.len() > grpc::MAX_REQUEST_BYTES {
                     return Err(invalid("request body is too large"));
                 }
             }
             kind::RESET => _ = calls.remove(&frame.stream),
-            kind::SETTINGS if !frame.has(ACK) => {
+            kind::SETTINGS if !frame.has_flag(ACK) => {
                 sender.state.lock().write_frame(kind::SETTINGS, ACK, 0, &[])?
             }
-            kind::PING if !frame.has(ACK) => {
+            kind::PING if !frame.has_flag(ACK) => {
                 sender.state.lock().write_frame(kind::PING, ACK, 0, &frame.payload)?
             }
             kind::WINDOW_UPDATE if frame.stream == 0 => {
@@ -223,7 +227,7 @@ fn receive(
             }
             _ => {}
         }
-        let is_last = matches!(frame.kind, kind::HEADERS | kind::DATA) && frame.has(END_STREAM);
+        let is_last = matches!(frame.kind, kind::HEADERS | kind::DATA) && frame.has_flag(END_STREAM);
         if let Some(call) = is_last.then(|| calls.remove(&frame.stream)).flatten() {
             let (sender, handler) = (Arc::clone(sender), handler.clone());
             std::thread::Builder::new().name("velo-csi-call".to_owned()).spawn(move || {
@@ -238,7 +242,7 @@ fn receive(
 /// Reads a header block, including its CONTINUATION frames.
 fn read_header_block(stream: &mut impl io::Read, first: &Frame) -> io::Result<Vec<u8>> {
     let mut block = first.content()?.to_vec();
-    let mut is_last = first.has(END_HEADERS);
+    let mut is_last = first.has_flag(END_HEADERS);
     while !is_last {
         let next = Frame::read(stream)?;
         if next.kind != kind::CONTINUATION || next.stream != first.stream {
@@ -248,7 +252,7 @@ fn read_header_block(stream: &mut impl io::Read, first: &Frame) -> io::Result<Ve
         if block.len() > MAX_HEADER_BYTES {
             return Err(invalid("headers are too long"));
         }
-        is_last = next.has(END_HEADERS);
+        is_last = next.has_flag(END_HEADERS);
     }
     Ok(block)
 }
@@ -307,7 +311,7 @@ mod tests {
     }
 
     /// Extracts the messages and the last header block from the server's output.
-    fn parsed(response: &[u8]) -> (Vec<u8>, Vec<(String, String)>) {
+    fn parse_response(response: &[u8]) -> (Vec<u8>, Vec<(String, String)>) {
         let (mut rest, mut decoder) = (response, Decoder::new());
         let (mut messages, mut last) = (Vec::new(), Vec::new());
         while let Ok(frame) = Frame::read(&mut rest) {
@@ -326,10 +330,10 @@ mod tests {
         let has = |headers: &[(String, String)], name: &str, value: &str| {
             headers.contains(&(name.to_owned(), value.to_owned()))
         };
-        let (messages, last) = parsed(&exchange(&call("/echo", b"something")));
-        assert_eq!(messages, grpc::framed(b"something"));
+        let (messages, last) = parse_response(&exchange(&call("/echo", b"something")));
+        assert_eq!(messages, grpc::add_length_prefix(b"something"));
         assert!(has(&last, "grpc-status", "0"), "{last:?}");
-        let (messages, last) = parsed(&exchange(&call("/other", b"")));
+        let (messages, last) = parse_response(&exchange(&call("/other", b"")));
         assert!(messages.is_empty() && has(&last, "grpc-status", "5"), "{last:?}");
         assert!(has(&last, "grpc-message", "/other"), "{last:?}");
     }

@@ -7,15 +7,15 @@ use lru::LruCache;
 
 /// Holds at most `CAPACITY` entries, and allocates on demand.
 #[derive(Debug)]
-pub(crate) struct Bounded<K: Hash + Eq, V, const CAPACITY: usize>(LruCache<K, V>);
+pub(crate) struct BoundedCache<K: Hash + Eq, V, const CAPACITY: usize>(LruCache<K, V>);
 
-impl<K: Hash + Eq, V, const CAPACITY: usize> Default for Bounded<K, V, CAPACITY> {
+impl<K: Hash + Eq, V, const CAPACITY: usize> Default for BoundedCache<K, V, CAPACITY> {
     fn default() -> Self {
         Self(LruCache::unbounded())
     }
 }
 
-impl<K: Hash + Eq, V, const CAPACITY: usize> Bounded<K, V, CAPACITY> {
+impl<K: Hash + Eq, V, const CAPACITY: usize> BoundedCache<K, V, CAPACITY> {
     /// Returns an entry, and marks it as recently used.
     pub(crate) fn get<Q: Hash + Eq + ?Sized>(&mut self, key: &Q) -> Option<&V>
     where
@@ -45,7 +45,7 @@ mod tests {
 
     #[test]
     fn evicts_the_least_recently_used_entry() {
-        let mut table = Bounded::<u8, (), 3>::default();
+        let mut table = BoundedCache::<u8, (), 3>::default();
         for key in [7, 8, 9, 1, 2] {
             table.insert(key, ());
             assert!(table.get(&7).is_some());

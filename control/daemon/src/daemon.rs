@@ -63,7 +63,7 @@ pub fn run(config: Config) -> anyhow::Result<()> {
         .enable_all()
         .build()?;
     let error_file = config.paths().run_dir().join(ERROR_FILE);
-    let result = runtime.block_on(daemon(config));
+    let result = runtime.block_on(serve_until_signal(config));
     runtime.shutdown_timeout(Duration::from_secs(1));
     let _ = match &result {
         Ok(()) => std::fs::remove_file(error_file),
@@ -72,7 +72,7 @@ pub fn run(config: Config) -> anyhow::Result<()> {
     result
 }
 
-async fn daemon(config: Config) -> anyhow::Result<()> {
+async fn serve_until_signal(config: Config) -> anyhow::Result<()> {
     let (mut terminate, mut interrupt) = (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
     let (stop, stopped) = watch::channel(false);
     tokio::spawn(async move {
@@ -111,7 +111,7 @@ async fn serve(config: Config, stopped: watch::Receiver<bool>) -> anyhow::Result
     let velod = Velod::new(socket);
     let _lock = lock_data_dir(&data_paths)?;
 
-    let seeds = seeds(&data_paths);
+    let seeds = read_seeds(&data_paths);
     let gossip_socket = UdpSocket::bind(config.gossip.listen)
         .await
         .with_context(|| format!("gossip cannot listen on {} (UDP)", config.gossip.listen))?;
@@ -148,7 +148,7 @@ async fn serve(config: Config, stopped: watch::Receiver<bool>) -> anyhow::Result
         DuplicateProber::new(services.cluster.identity.load_full(), services.cluster.profile.gossip, started);
     let duplicate_prober = Arc::new(duplicate_prober.map_err(random_error)?);
     services.cluster.check_for_older_duplicate(Arc::clone(&duplicate_prober)).await?;
-    services.cluster.publish(false, true).await;
+    services.cluster.publish_own_record(false, true).await;
 
     let options = GossipOptions {
         node: services.node,
@@ -166,11 +166,11 @@ async fn serve(config: Config, stopped: watch::Receiver<bool>) -> anyhow::Result
     let _ = services.cluster.gossip.set(gossip.clone());
     let (hint_sender, hint_receiver) = mpsc::channel(HINT_QUEUE_CAPACITY);
     tokio::spawn(Arc::clone(&services.cluster).gossip_loop(events, hint_sender));
-    tokio::spawn(Arc::clone(&services.directory).hot_loop(hint_receiver));
-    let changes_guard = services.names.hold_changes().await;
+    tokio::spawn(Arc::clone(&services.directory).gossiped_holdings_loop(hint_receiver));
+    let changes_guard = services.names.pause_changes().await;
     let (ready_sender, peer_service_ready) = tokio::sync::oneshot::channel();
     tokio::spawn(Arc::clone(&services).serve_loop(ready_sender));
-    tokio::spawn(Arc::clone(&services.cluster).members_loop());
+    tokio::spawn(Arc::clone(&services.cluster).push_members_loop());
     let sync = Arc::clone(&services.sync);
     tokio::spawn(async move {
         // Sync before accepting changes. Otherwise a node that was restored from a backup would reuse version
@@ -180,8 +180,8 @@ async fn serve(config: Config, stopped: watch::Receiver<bool>) -> anyhow::Result
         sync.sync_loop().await;
     });
     tokio::spawn(Arc::clone(&services.admission).renewal_loop());
-    tokio::spawn(Arc::clone(&services.admission).holders_loop());
-    tokio::spawn(Arc::clone(&services.cluster).record_loop());
+    tokio::spawn(Arc::clone(&services.admission).authority_maintenance_loop());
+    tokio::spawn(Arc::clone(&services.cluster).refresh_record_loop());
     tokio::spawn(Arc::clone(&services.directory).directory_loop());
     tokio::spawn(Arc::clone(&services.replication).replication_loop());
     tokio::spawn(Arc::clone(&services.replication).refill_loop());
@@ -223,7 +223,7 @@ async fn serve(config: Config, stopped: watch::Receiver<bool>) -> anyhow::Result
         _ = stop.wait_for(|&stop| stop) => {}
         () = notify_watchdog(&services) => {}
         // Do not announce a departure: the other process with this identity keeps running.
-        duplicate = services.cluster.displaced() => {
+        duplicate = services.cluster.wait_for_older_duplicate() => {
             let _ = std::fs::remove_file(paths.control_ready());
             return Err(duplicate.into());
         }
@@ -232,8 +232,8 @@ async fn serve(config: Config, stopped: watch::Receiver<bool>) -> anyhow::Result
     let _ = sd_notify::notify(&[NotifyState::Stopping]);
     let _ = std::fs::remove_file(paths.control_ready());
     let announce_departure = async {
-        services.cluster.publish(true, true).await;
-        services.directory.save_stamp().await;
+        services.cluster.publish_own_record(true, true).await;
+        services.directory.save_timestamp().await;
         gossip.leave().await;
     };
     let _ = tokio::time::timeout(SHUTDOWN_GRACE, announce_departure).await;
@@ -305,7 +305,7 @@ async fn notify_watchdog(services: &Services) {
 }
 
 /// Reads the member list that this node received when it joined.
-fn seeds(paths: &Paths) -> Vec<Member> {
+fn read_seeds(paths: &Paths) -> Vec<Member> {
     let path = paths.identity_dir().join(SEEDS_FILE);
     let Ok(bytes) = std::fs::read(&path) else { return Vec::new() };
     postcard::from_bytes(&bytes).unwrap_or_else(|error| {

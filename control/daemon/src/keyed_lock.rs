@@ -13,11 +13,11 @@ pub(crate) struct KeyedLock(Mutex<HashMap<String, Arc<tokio::sync::Mutex<()>>>>)
 
 impl KeyedLock {
     /// Locks a key until the guard is dropped.
-    pub(crate) async fn lock(&self, name: &str) -> OwnedMutexGuard<()> {
+    pub(crate) async fn lock(&self, key: &str) -> OwnedMutexGuard<()> {
         let mutex = {
             let mut locks = self.0.lock();
             locks.retain(|_, mutex| Arc::strong_count(mutex) > 1);
-            Arc::clone(locks.entry(name.to_owned()).or_default())
+            Arc::clone(locks.entry(key.to_owned()).or_default())
         };
         mutex.lock_owned().await
     }

@@ -25,7 +25,7 @@ pub(crate) const POLICIES: &str = "policies";
 /// The table of single values, such as the gossip key.
 pub(crate) const CLUSTER: &str = "cluster";
 
-const SEAL_BYTES: usize = 16;
+const MAC_BYTES: usize = 16;
 
 /// A MAC key for verified values, derived from the node's private key.
 pub(crate) struct MacKey([u8; 32]);
@@ -38,14 +38,14 @@ impl std::fmt::Debug for MacKey {
 
 impl MacKey {
     pub(crate) fn new(signer: &Signer) -> Self {
-        Self(signer.secret("seal of checked values in the book"))
+        Self(signer.derive_secret("seal of checked values in the book"))
     }
 
-    fn mac(&self, table: &str, value: &[u8]) -> [u8; SEAL_BYTES] {
+    fn mac(&self, table: &str, value: &[u8]) -> [u8; MAC_BYTES] {
         let mut hasher = blake3::Hasher::new_keyed(&self.0);
         hasher.update(table.as_bytes()).update(&[0]).update(value);
-        let mut tag = [0; SEAL_BYTES];
-        tag.copy_from_slice(&hasher.finalize().as_bytes()[..SEAL_BYTES]);
+        let mut tag = [0; MAC_BYTES];
+        tag.copy_from_slice(&hasher.finalize().as_bytes()[..MAC_BYTES]);
         tag
     }
 
@@ -58,7 +58,7 @@ impl MacKey {
 
     /// Returns whether a stored value has a valid MAC.
     fn verify(&self, table: &str, value: &[u8]) -> bool {
-        value.split_last_chunk::<SEAL_BYTES>().is_some_and(|(value, tag)| *tag == self.mac(table, value))
+        value.split_last_chunk::<MAC_BYTES>().is_some_and(|(value, tag)| *tag == self.mac(table, value))
     }
 }
 
@@ -89,7 +89,7 @@ pub(crate) async fn load(
         }
     }
     let mut roster = Roster::default();
-    let members = statements(velod, mac_key, MEMBERS, |record, signed| {
+    let members = load_statements(velod, mac_key, MEMBERS, |record, signed| {
         CheckedMember::from_verified(record, signed, cluster)
     });
     for member in members.await? {
@@ -100,8 +100,9 @@ pub(crate) async fn load(
         }
     }
     let mut policies = Policies::default();
-    let stored =
-        statements(velod, mac_key, POLICIES, |record, signed| Policy::from_verified(record, signed, cluster));
+    let stored = load_statements(velod, mac_key, POLICIES, |record, signed| {
+        Policy::from_verified(record, signed, cluster)
+    });
     for policy in stored.await? {
         match policy {
             Ok(policy) => policies.merge(policy),
@@ -112,7 +113,7 @@ pub(crate) async fn load(
 }
 
 /// Loads and validates a table of signed statements.
-async fn statements<T: Statement, C>(
+async fn load_statements<T: Statement, C>(
     velod: &Velod,
     mac_key: &MacKey,
     table: &str,

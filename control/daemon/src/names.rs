@@ -45,9 +45,9 @@ pub(crate) struct Names {
     cluster: Arc<Cluster>,
     refs: Arc<Mutex<Refs>>,
     /// Serialises changes.
-    writes: tokio::sync::Mutex<()>,
+    write_lock: tokio::sync::Mutex<()>,
     /// Write-locked while local changes are paused.
-    open: Arc<RwLock<()>>,
+    change_gate: Arc<RwLock<()>>,
     /// Notified when a record from another node has changed a name.
     pub(crate) changed: Arc<Notify>,
 }
@@ -65,15 +65,15 @@ impl Names {
             peers,
             cluster,
             refs,
-            writes: tokio::sync::Mutex::new(()),
-            open: Arc::default(),
+            write_lock: tokio::sync::Mutex::new(()),
+            change_gate: Arc::default(),
             changed: Arc::new(Notify::new()),
         }
     }
 
     /// Pauses local changes until the guard is dropped. Records of other nodes are still merged.
-    pub(crate) async fn hold_changes(&self) -> OwnedRwLockWriteGuard<()> {
-        Arc::clone(&self.open).write_owned().await
+    pub(crate) async fn pause_changes(&self) -> OwnedRwLockWriteGuard<()> {
+        Arc::clone(&self.change_gate).write_owned().await
     }
 
     /// Changes a name, locally or through its writer. Returns its new state.
@@ -112,7 +112,7 @@ impl Names {
         self: &Arc<Self>,
         change: &Change,
     ) -> Result<Result<RefState, velo_object::NodeId>, ChangeError> {
-        self.write_ref_where(change, |node| self.cluster.revoked(node)).await
+        self.write_ref_where(change, |node| self.cluster.is_revoked(node)).await
     }
 
     /// Makes this node the writer of a name. The previous writer stops once it receives the record.
@@ -125,18 +125,18 @@ impl Names {
         change: &Change,
         may_replace_writer: impl Fn(&NodeId) -> bool,
     ) -> Result<Result<RefState, NodeId>, ChangeError> {
-        drop(self.open.read().await);
-        let guard = self.writes.lock().await;
+        drop(self.change_gate.read().await);
+        let guard = self.write_lock.lock().await;
         let identity = self.cluster.identity.load_full();
-        let step = self.refs().change(change, &identity.signer, now_ms(), may_replace_writer)?;
+        let step = self.refs().prepare_change(change, &identity.signer, now_ms(), may_replace_writer)?;
         let record = match step {
             Step::Write(record) => record,
             Step::Forward(writer) => return Ok(Err(writer)),
         };
-        let (_, state) = self.refs().preview(&record, now_ms());
+        let (_, state) = self.refs().preview_merge(&record, now_ms());
         let state = state.ok_or(RefError::Full)?;
         let key = change.name.as_str().as_bytes();
-        self.velod.metadata_put(REFS, key, Some(self.cluster.seal.append(REFS, state.encode()))).await?;
+        self.velod.metadata_put(REFS, key, Some(self.cluster.mac_key.append(REFS, state.encode()))).await?;
         self.refs().restore(state.clone());
         drop(guard);
         let (this, update) = (Arc::clone(self), SignedRecord::Ref(record.signed.clone()));
@@ -149,8 +149,8 @@ impl Names {
                 );
             }
         });
-        // Wait briefly, so that a following read on another member sees the change, but an unresponsive
-        // member does not block it.
+        // Wait for the broadcast, so that a following read on another member sees the change. The timeout
+        // keeps an unresponsive member from blocking the caller.
         let _ = tokio::time::timeout(BROADCAST_TIMEOUT, broadcast).await;
         Ok(Ok(state))
     }
@@ -193,10 +193,10 @@ impl Names {
 
     /// Merges verified records, and returns whether each was new. Each is stored before it becomes visible.
     async fn merge_in_batches(&self, records: &[CheckedRef]) -> Vec<Result<bool, ChangeError>> {
-        let _guard = self.writes.lock().await;
+        let _guard = self.write_lock.lock().await;
         let (mut results, mut rest) = (Vec::with_capacity(records.len()), records);
         while !rest.is_empty() {
-            let (batch, others) = rest.split_at(self.mergeable_together(rest));
+            let (batch, others) = rest.split_at(self.next_batch_len(rest));
             results.extend(self.merge_refs(batch).await);
             rest = others;
         }
@@ -208,7 +208,7 @@ impl Names {
 
     /// Returns the length of the prefix that can be merged as one batch: distinct names that all fit into the
     /// table.
-    fn mergeable_together(&self, records: &[CheckedRef]) -> usize {
+    fn next_batch_len(&self, records: &[CheckedRef]) -> usize {
         if self.refs().remaining_capacity() < records.len() {
             return 1;
         }
@@ -221,14 +221,14 @@ impl Names {
         for record in records {
             let merged =
                 record.check_numbers(now_ms()).map_err(ChangeError::Record).and_then(|()| {
-                    match self.refs().preview(record, now_ms()) {
+                    match self.refs().preview_merge(record, now_ms()) {
                         (Merged::Full, _) => Err(RefError::Full.into()),
                         merged => Ok(merged),
                     }
                 });
             if let Ok((_, Some(state))) = &merged {
                 let key = record.record.name.as_str().as_bytes().to_vec();
-                entries.push((key, Some(self.cluster.seal.append(REFS, state.encode()))));
+                entries.push((key, Some(self.cluster.mac_key.append(REFS, state.encode()))));
             }
             merges.push(merged);
         }
@@ -244,20 +244,20 @@ impl Names {
 
     /// Makes the stored result of merging `record` visible, and reports conflicts.
     fn make_visible(&self, record: &CheckedRef, merged: Merged, state: RefState) {
-        let displaced = {
+        let was_taken_over = {
             let mut refs = self.refs();
             let local_state =
                 refs.live(&record.record.name).filter(|previous| previous.current.writer() == self.node);
-            let displaced = local_state.is_some_and(|previous| {
+            let was_taken_over = local_state.is_some_and(|previous| {
                 state.current.writer() != self.node
                     && state.current.record.epoch > previous.current.record.epoch
             });
             refs.restore(state);
-            displaced
+            was_taken_over
         };
         // For a repository's log, this is a normal change of primary.
-        let displaced = displaced && !record.record.name.as_str().starts_with(REPOSITORIES);
-        if displaced {
+        let was_taken_over = was_taken_over && !record.record.name.as_str().starts_with(REPOSITORIES);
+        if was_taken_over {
             self.metrics.ref_conflicts.inc();
             tracing::warn!(
                 name = %record.record.name,
@@ -277,13 +277,13 @@ impl Names {
 
     /// Removes expired tombstones.
     pub(crate) async fn expire_tombstones(&self) {
-        let _guard = self.writes.lock().await;
+        let _guard = self.write_lock.lock().await;
         let expired = self.refs().expired_tombstones(self.node, now_ms());
         let entries = expired.iter().map(|name| (name.as_str().as_bytes().to_vec(), None)).collect();
         for (name, stored) in expired.iter().zip(self.velod.metadata_put_all(REFS, entries).await) {
             match stored {
                 Ok(()) => self.refs().remove_tombstone(name),
-                Err(error) => tracing::debug!(%error, %name, "cannot purge a deleted name; retrying later"),
+                Err(error) => tracing::debug!(%error, %name, "cannot remove a tombstone; retrying later"),
             }
         }
     }

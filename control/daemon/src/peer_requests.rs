@@ -63,8 +63,8 @@ impl Services {
 
     async fn attach(self: &Arc<Self>) -> Result<tokio::sync::mpsc::Receiver<Incoming>, VelodError> {
         let revoked = self.cluster.revocations().nodes();
-        self.velod.revoked(revoked).await?;
-        self.velod.members(self.cluster.members()).await?;
+        self.velod.set_revoked(revoked).await?;
+        self.velod.set_members(self.cluster.members()).await?;
         let calls = self.velod.serve().await?;
         self.cluster.refresh_addresses().await;
         // Jobs of a previous control service still need sources.
@@ -97,7 +97,7 @@ impl Services {
         node: NodeId,
         payload: &[u8],
     ) -> Result<PeerResponse, String> {
-        if self.cluster.revoked(&node) {
+        if self.cluster.is_revoked(&node) {
             return Err("this node is revoked".to_owned());
         }
         let peer_request: PeerRequest = messages::decode(payload).map_err(|error| error.to_string())?;
@@ -175,7 +175,7 @@ impl Services {
             }
             PeerRequest::Copies(ids) => self
                 .replication
-                .copies(&ids)
+                .copy_states(&ids)
                 .await
                 .map(PeerResponse::Copies)
                 .map_err(|error| error.to_string()),
@@ -211,7 +211,7 @@ impl Services {
                 .map(PeerResponse::Ids)
                 .map_err(|error| error.to_string()),
             PeerRequest::HoldAuthority(copy) => {
-                let result = self.admission.hold_authority(&copy).await;
+                let result = self.admission.store_authority_copy(&copy).await;
                 result.map(|()| PeerResponse::Done).map_err(|error| error.to_string())
             }
             PeerRequest::Clock => Ok(PeerResponse::Clock(now_ms())),

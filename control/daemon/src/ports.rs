@@ -123,7 +123,7 @@ impl Node for LocalNode {
     }
 
     fn secret(&self, purpose: &str) -> [u8; 32] {
-        self.services.cluster.identity.load().signer.secret(purpose)
+        self.services.cluster.identity.load().signer.derive_secret(purpose)
     }
 
     async fn imported(&self, file: &SourceFile) -> Option<SizedBlob> {
@@ -146,7 +146,7 @@ impl S3Node for LocalNode {
     }
 
     fn temporary_dir(&self) -> &Path {
-        self.services.cluster.files.data_dir()
+        self.services.cluster.paths.data_dir()
     }
 
     fn bucket(&self, name: &str) -> Result<Option<Arc<Bucket>>, RemoteError> {

@@ -77,7 +77,7 @@ impl Resolver {
         let holders = if is_resolved(&candidates) { Vec::new() } else { self.listed_holders(prefix).await };
         self.query_ids(prefix, &holders, &mut candidates).await;
         if !is_resolved(&candidates) && (candidates.is_empty() || candidates.values().any(Option::is_none)) {
-            let mut others = self.cluster.reachable();
+            let mut others = self.cluster.reachable_members();
             others.retain(|node| !holders.contains(node));
             self.query_ids(prefix, &others, &mut candidates).await;
         }
@@ -130,7 +130,7 @@ impl Resolver {
             }
         }
         holders.retain(|node| {
-            *node != self.node && self.cluster.was_member(node) && !self.cluster.revoked(node)
+            *node != self.node && self.cluster.was_member(node) && !self.cluster.is_revoked(node)
         });
         holders.sort();
         holders.dedup();

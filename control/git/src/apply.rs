@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use crate::flush::flush_refs;
 use crate::git::Input;
-use crate::refs::{StoredRefs, decode_name, symbolic_names};
+use crate::refs::{StoredRefs, decode_name, parse_symbolic_entry};
 use crate::{Git, GitError, Oid, RefChange, RefLocks, Refs};
 
 /// Prefix of the refs that preserve diverging changes: those that bypassed the log, or that a replaced
@@ -90,7 +90,7 @@ impl Git {
     /// [`GitError`]; nothing was changed then.
     pub fn apply(&self, desired: &DesiredRefs<'_>) -> Result<Applied, GitError> {
         let names: Vec<&str> = desired.refs.keys().map(String::as_str).collect();
-        let stored = self.find_refs(Some(&names))?;
+        let stored = self.read_stored_refs(Some(&names))?;
         let mut applied = Applied::default();
         let (mut conflicts, mut deletions, mut updates) =
             (Commands::default(), Commands::default(), Commands::default());
@@ -98,7 +98,7 @@ impl Git {
             |name: &String| desired.refs.get(name).map_or_else(|| stored.refs.get(name).copied(), |to| *to);
         let (mut links, mut unlinked) = (Vec::new(), BTreeSet::new());
         for (entry, target) in &desired.refs {
-            let Some((name, to)) = symbolic_names(entry) else { continue };
+            let Some((name, to)) = parse_symbolic_entry(entry) else { continue };
             let is_linked = stored.symbolic.get(&name) == Some(&to);
             if target.is_some()
                 && !is_linked
@@ -111,7 +111,7 @@ impl Git {
             }
         }
         for (name, target) in &desired.refs {
-            if symbolic_names(name).is_some() {
+            if parse_symbolic_entry(name).is_some() {
                 continue;
             }
             let current = stored.refs.get(name);
@@ -168,15 +168,15 @@ impl Git {
     ///
     /// # Errors
     /// [`GitError`]; nothing was changed then.
-    pub fn change(&self, changes: &[RefChange]) -> Result<(), GitError> {
+    pub fn change_refs(&self, changes: &[RefChange]) -> Result<(), GitError> {
         self.update_refs(&commands(changes), Duration::MAX, true)
     }
 
-    /// Performs a dry run of [`Git::change`].
+    /// Performs a dry run of [`Git::change_refs`].
     ///
     /// # Errors
     /// The error that the change would return.
-    pub fn try_change(&self, changes: &[RefChange]) -> Result<(), GitError> {
+    pub fn dry_run_changes(&self, changes: &[RefChange]) -> Result<(), GitError> {
         self.update_refs(&commands(changes), Duration::MAX, false)
     }
 
@@ -193,13 +193,14 @@ impl Git {
     }
 
     /// Runs one durable `git update-ref --stdin` transaction. Removes blocking locks that are older than
-    /// `stale`.
-    fn update_refs(&self, commands: &[u8], stale: Duration, commit: bool) -> Result<(), GitError> {
+    /// `stale_lock_age`.
+    fn update_refs(&self, commands: &[u8], stale_lock_age: Duration, commit: bool) -> Result<(), GitError> {
         let final_command: &[u8] = if commit { b"commit" } else { b"abort" };
         let commands = [b"start\n", commands, b"prepare\n", final_command, b"\n"].concat();
         for _ in 0..MAX_LOCKS {
             match self.run(&["update-ref", "--no-deref", "--stdin"], Input::Bytes(&commands)) {
-                Err(GitError::Failed { message, .. }) if RefLocks::new(self).unlock(&message, stale) => {}
+                Err(GitError::Failed { message, .. })
+                    if RefLocks::new(self).remove_reported_lock(&message, stale_lock_age) => {}
                 Ok(_) if commit => {
                     let lines = commands.split(|byte| *byte == b'\n');
                     let names = lines.filter_map(|line| line.split(|byte| *byte == b' ').nth(1));

@@ -37,7 +37,7 @@ const IGNORED_CHECKS: [&str; 24] = [
 const MAX_STDOUT_BYTES: u64 = 500;
 
 /// Returns whether Git reports only dangling symbolic refs, which do not indicate damage.
-fn is_harmless(message: &str) -> bool {
+fn reports_only_dangling_refs(message: &str) -> bool {
     let dangles =
         |line: &str| line.starts_with("error: refs/") && line.contains(": invalid sha1 pointer 0000000000");
     let lines: Vec<&str> = message.split("; ").collect();
@@ -66,7 +66,7 @@ impl Git {
                     .and_then(|()| output.by_ref().take(MAX_STDOUT_BYTES).read_to_end(&mut stdout));
                 let stdout =
                     if read.is_ok() { String::from_utf8_lossy(&stdout) } else { String::new().into() };
-                if stdout.is_empty() && read.is_ok() && is_harmless(&message) {
+                if stdout.is_empty() && read.is_ok() && reports_only_dangling_refs(&message) {
                     return Ok(());
                 }
                 let missing_objects = stdout.split_whitespace().collect::<Vec<_>>().join(" ");

@@ -184,7 +184,7 @@ impl Git {
     ///
     /// # Errors
     /// [`GitError`], also if the repository is shallow, partial or not bare.
-    pub fn format(&self) -> Result<ObjectFormat, GitError> {
+    pub fn object_format(&self) -> Result<ObjectFormat, GitError> {
         let output = self.run_line(&[
             "rev-parse",
             "--is-bare-repository",

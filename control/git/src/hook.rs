@@ -29,7 +29,7 @@ const SCRIPT: &str = "run";
 /// The section added to the repository's configuration. The path is relative to that file.
 pub(crate) const INCLUDE: &str = "[include]\n\tpath = velo/config\n";
 /// The hooks that Git may run in a bare repository and in working trees of one.
-const NAMES: [&str; 21] = [
+const HOOK_NAMES: [&str; 21] = [
     "applypatch-msg",
     "commit-msg",
     "post-applypatch",
@@ -89,7 +89,7 @@ fn shell_quote(path: &Path) -> Vec<u8> {
 }
 
 /// Returns the hook script, which dispatches on the name by which it is called.
-fn script(program: &Path) -> Vec<u8> {
+fn render_script(program: &Path) -> Vec<u8> {
     let (before, after) =
         include_str!("hook.sh").split_once("@VELO@").expect("hook.sh contains the placeholder");
     [before.as_bytes(), &shell_quote(program), after.as_bytes()].concat()
@@ -104,7 +104,7 @@ fn parse_program_path(script: &[u8]) -> Option<PathBuf> {
 }
 
 /// Returns the content of `velo/config`.
-fn settings(repository: &Path) -> Vec<u8> {
+fn render_config(repository: &Path) -> Vec<u8> {
     let mut text =
         b"# Every push goes through the hooks of Velo; `velo repo remove` takes them away.\n".to_vec();
     text.extend(b"[core]\n\thooksPath = \"");
@@ -188,7 +188,7 @@ impl<'a> Installer<'a> {
     }
 
     fn set_owner(&self, path: &Path) {
-        // Without the right to chown, this user or its group already owns the repository.
+        // Errors are ignored: if chown is not permitted, this user or its group already owns the repository.
         let _ = lchown(path, Some(self.owner.uid()), Some(self.owner.gid()));
     }
 
@@ -215,7 +215,7 @@ impl<'a> Installer<'a> {
         }
         self.remove_config_include()?;
         let path = self.dir.join("config");
-        self.append(&path).map_err(io_error(&path)).map(|()| true)
+        self.append_include(&path).map_err(io_error(&path)).map(|()| true)
     }
 
     fn remove_config_include(&self) -> Result<(), GitError> {
@@ -231,7 +231,7 @@ impl<'a> Installer<'a> {
     }
 
     /// Appends the include section to the configuration, under Git's lock file.
-    fn append(&self, config: &Path) -> io::Result<()> {
+    fn append_include(&self, config: &Path) -> io::Result<()> {
         let config = fs::canonicalize(config)?;
         let mut lock = config.clone().into_os_string();
         lock.push(".lock");
@@ -263,7 +263,7 @@ impl<'a> Installer<'a> {
     }
 
     /// Returns the hook directory that the repository's own configuration selects.
-    fn owners_hooks(&self) -> PathBuf {
+    fn owner_hooks_dir(&self) -> PathBuf {
         let configured = self.git.run_line(&["config", "--local", "--path", "--get", "core.hooksPath"]);
         self.dir.join(configured.ok().filter(|path| !path.is_empty()).unwrap_or_else(|| "hooks".to_owned()))
     }
@@ -271,7 +271,7 @@ impl<'a> Installer<'a> {
     /// Removes the hook of version 0.1.0 if `applies` accepts its text, and restores the owner's hook.
     /// Returns whether it did.
     fn remove_legacy_hook(&self, applies: impl Fn(&str) -> bool) -> Result<bool, GitError> {
-        let dir = self.owners_hooks();
+        let dir = self.owner_hooks_dir();
         let (hook, backup) = (dir.join(OLD_HOOK), dir.join(format!("{OLD_HOOK}{BACKUP_SUFFIX}")));
         let text =
             fs::read(&hook).map(|text| String::from_utf8_lossy(&text).into_owned()).unwrap_or_default();
@@ -328,11 +328,11 @@ pub fn install_hook(git: &Git, node: &HookNode, name: &RepositoryName) -> Result
     let retained_program = existing.filter(|existing| keeps_program(existing, &node.program));
     changed |= installer.write_if_changed(
         "velo/hooks/run",
-        &script(retained_program.as_ref().unwrap_or(&node.program)),
+        &render_script(retained_program.as_ref().unwrap_or(&node.program)),
         0o755,
     )?;
-    let owner_hooks_dir = installer.owners_hooks();
-    let names = NAMES
+    let owner_hooks_dir = installer.owner_hooks_dir();
+    let names = HOOK_NAMES
         .into_iter()
         .chain(OPTIONAL_HOOKS.into_iter().filter(|name| owner_hooks_dir.join(name).exists()));
     for name in names {
@@ -345,7 +345,7 @@ pub fn install_hook(git: &Git, node: &HookNode, name: &RepositoryName) -> Result
         installer.set_owner(&hook);
         changed = true;
     }
-    changed |= installer.write_if_changed("velo/config", &settings(dir), 0o644)?;
+    changed |= installer.write_if_changed("velo/config", &render_config(dir), 0o644)?;
     // Running pushes may still use the old hook, so the next call removes it.
     if installer.add_config_include()? {
         return Ok(true);
@@ -363,15 +363,15 @@ pub(crate) fn install_staged_hooks(
     let hooks = staging.join(HOOKS);
     // The caller flushes all files of the new repository together.
     let write = |path: &Path, content: &[u8], mode| write(path, content, mode, |_| Ok(()));
-    let put = || {
+    let write_files = || {
         fs::create_dir_all(&hooks)?;
         let watcher = Watcher { name: name.clone(), data_dir: node.data_dir.clone() };
         write(&staging.join("velo/nodes"), &encode_watchers(&[watcher]), 0o644)?;
-        write(&staging.join("velo/config"), &settings(dir), 0o644)?;
-        write(&hooks.join(SCRIPT), &script(&node.program), 0o755)?;
-        NAMES.into_iter().try_for_each(|name| symlink(SCRIPT, hooks.join(name)))
+        write(&staging.join("velo/config"), &render_config(dir), 0o644)?;
+        write(&hooks.join(SCRIPT), &render_script(&node.program), 0o755)?;
+        HOOK_NAMES.into_iter().try_for_each(|name| symlink(SCRIPT, hooks.join(name)))
     };
-    put().map_err(io_error(&hooks))
+    write_files().map_err(io_error(&hooks))
 }
 
 /// Removes this node from those that the hooks notify. The hooks are removed with the last node.
@@ -398,7 +398,7 @@ pub fn remove_hook(git: &Git, data_dir: &Path, name: &RepositoryName) -> Result<
 }
 
 /// Returns the owner's executable hook of this name, if there is one.
-pub(crate) fn owners_hook(folder: &Path, name: &str) -> Option<PathBuf> {
+pub(crate) fn find_owner_hook(folder: &Path, name: &str) -> Option<PathBuf> {
     let is_old = |path: &Path| {
         name == OLD_HOOK && fs::read(path).is_ok_and(|text| String::from_utf8_lossy(&text).contains(OLD_MARK))
     };

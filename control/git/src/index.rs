@@ -13,7 +13,7 @@ use crate::error::io_error;
 use crate::git::Input;
 use crate::{Git, GitError, ObjectFormat, Oid};
 
-const FILE: &str = "objects/pack/multi-pack-index";
+const INDEX_PATH: &str = "objects/pack/multi-pack-index";
 /// The repository setting that enables the index.
 const SETTING: &str = "velo.index";
 /// Limits for reading a possibly damaged index.
@@ -157,10 +157,10 @@ pub struct ObjectIndex<'a> {
 impl<'a> ObjectIndex<'a> {
     /// Creates a handle without accessing the repository.
     pub fn new(git: &'a Git) -> Self {
-        Self { git, path: git.dir().join(FILE) }
+        Self { git, path: git.dir().join(INDEX_PATH) }
     }
 
-    fn pack_index(&self) -> Option<PackIndex> {
+    fn open_pack_index(&self) -> Option<PackIndex> {
         PackIndex::open(&self.path).ok()
     }
 
@@ -171,7 +171,7 @@ impl<'a> ObjectIndex<'a> {
     pub fn enable(&self) -> Result<u64, GitError> {
         self.git.run(&["config", SETTING, "true"], Input::Nothing)?;
         self.refresh()?;
-        self.pack_index().map_or(Ok(0), |index| index.count().map_err(io_error(&self.path)))
+        self.open_pack_index().map_or(Ok(0), |index| index.count().map_err(io_error(&self.path)))
     }
 
     /// Rebuilds the index if it is enabled, and missing or outdated. Returns whether it did.
@@ -189,7 +189,7 @@ impl<'a> ObjectIndex<'a> {
             .filter(|name| name.starts_with("pack-") && name.ends_with(".pack"))
             .collect();
         packs.sort();
-        if packs.is_empty() || self.pack_index().is_some_and(|index| index.packs == packs) {
+        if packs.is_empty() || self.open_pack_index().is_some_and(|index| index.packs == packs) {
             return Ok(false);
         }
         self.git.run(&["multi-pack-index", "write", "--no-progress"], Input::Nothing).map(|_| true)
@@ -200,7 +200,7 @@ impl<'a> ObjectIndex<'a> {
     /// # Errors
     /// [`GitError::Io`] if the index cannot be read.
     pub fn locate(&self, oid: &Oid) -> Result<Option<ObjectLocation>, GitError> {
-        let packed = match self.pack_index() {
+        let packed = match self.open_pack_index() {
             Some(index) => index.find(oid).map_err(io_error(&self.path))?,
             None => None,
         };

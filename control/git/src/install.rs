@@ -39,7 +39,7 @@ const SKELETON: [&str; 13] = [
     ".",
 ];
 /// A replica is readable by the node's user and group.
-const MODE: u32 = 0o750;
+const REPLICA_MODE: u32 = 0o750;
 /// Prefix of staging directories.
 const STAGING_PREFIX: &str = ".incoming-";
 /// Device and inode of linked files whose flush has failed. Linux reports a lost write once: a second flush
@@ -122,7 +122,8 @@ pub fn install(
         git.fsck()?;
     }
     // The original may be private, so restrict access regardless of the umask.
-    fs::set_permissions(staging.path(), fs::Permissions::from_mode(MODE)).map_err(io_error(destination))?;
+    fs::set_permissions(staging.path(), fs::Permissions::from_mode(REPLICA_MODE))
+        .map_err(io_error(destination))?;
     fs::rename(staging.path(), destination).map_err(io_error(destination))?;
     let _ = staging.keep();
     File::open(parent).and_then(|dir| dir.sync_all()).map_err(io_error(parent))
@@ -167,7 +168,7 @@ fn link(source: &Source, size_bytes: u64, to: &Path) -> io::Result<File> {
 }
 
 /// Computes the blob id of a file.
-fn id_of(file: &File, size_bytes: u64) -> io::Result<BlobId> {
+fn hash_file(file: &File, size_bytes: u64) -> io::Result<BlobId> {
     let mut piece = Vec::new();
     if size_bytes <= PIECE_BYTES {
         copy_range(file, 0, size_bytes, &mut piece)?;
@@ -206,7 +207,9 @@ fn link_or_copy(
     let mut temporary = builder.tempfile_in(dir)?;
     copy_range(&source.file, source.offset_bytes, size_bytes, &mut temporary)?;
     // Some file systems also drop pages that they could not write.
-    if has_failed_flush(&source.file.metadata()?) && id_of(temporary.as_file(), size_bytes)? != content.blob {
+    if has_failed_flush(&source.file.metadata()?)
+        && hash_file(temporary.as_file(), size_bytes)? != content.blob
+    {
         return Err(io::Error::new(io::ErrorKind::InvalidData, LOST_WRITE_MESSAGE));
     }
     temporary.as_file().set_permissions(fs::Permissions::from_mode(0o444))?;
@@ -245,7 +248,7 @@ fn check_refs(git: &Git, snapshot: &Snapshot) -> Result<(), GitError> {
     let mut tips: Vec<Oid> = snapshot.refs.iter().map(|(_, oid)| *oid).collect();
     tips.sort();
     tips.dedup();
-    if !tips.is_empty() && ObjectStore::new(git).existing(&tips)?.len() != tips.len() {
+    if !tips.is_empty() && ObjectStore::new(git).filter_existing(&tips)?.len() != tips.len() {
         return Err(git.unusable("the snapshot has refs to missing objects"));
     }
     Ok(())

@@ -97,7 +97,7 @@ impl<'a> LfsStore<'a> {
         if wanted.is_empty() || !self.dir.is_dir() {
             return Ok(Vec::new());
         }
-        let excluded = ObjectStore::new(self.git).existing(excluded)?;
+        let excluded = ObjectStore::new(self.git).filter_existing(excluded)?;
         let filter = format!("--filter=combine:object:type=blob+blob:limit={}", MAX_POINTER_BYTES + 1);
         let command =
             ["rev-list", "--objects", "--no-object-names", "--stdin", &filter, "--filter-provided-objects"];
@@ -156,7 +156,7 @@ impl<'a> LfsStore<'a> {
             return Ok(());
         }
         let dir = path.parent().unwrap_or(&self.dir);
-        let put = || {
+        let write_verified = || {
             fs::create_dir_all(dir)?;
             let mut temporary = tempfile::Builder::new().prefix("tmp_velo_").tempfile_in(dir)?;
             if copy_hashed(from, offset_bytes, size_bytes, &mut temporary)? != oid {
@@ -167,7 +167,7 @@ impl<'a> LfsStore<'a> {
             temporary.persist(&path).map_err(|error| error.error)?;
             File::open(dir).and_then(|dir| dir.sync_all()).map(|()| true)
         };
-        match put().map_err(io_error(&path))? {
+        match write_verified().map_err(io_error(&path))? {
             true => Ok(()),
             false => Err(self
                 .git
@@ -187,12 +187,12 @@ impl StoredFile {
 }
 
 /// A writer that hashes the bytes that pass through it.
-struct Hashing<'a, W> {
+struct HashingWriter<'a, W> {
     to: &'a mut W,
     context: Context,
 }
 
-impl<W: Write> Write for Hashing<'_, W> {
+impl<W: Write> Write for HashingWriter<'_, W> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let written = self.to.write(bytes)?;
         self.context.update(&bytes[..written]);
@@ -205,7 +205,7 @@ impl<W: Write> Write for Hashing<'_, W> {
 }
 
 fn copy_hashed(from: &File, offset_bytes: u64, size_bytes: u64, to: &mut impl Write) -> io::Result<LfsOid> {
-    let mut hashing = Hashing { to, context: Context::new(&SHA256) };
+    let mut hashing = HashingWriter { to, context: Context::new(&SHA256) };
     copy_range(from, offset_bytes, size_bytes, &mut hashing)?;
     Ok(LfsOid(hashing.context.finish().as_ref().try_into().expect("32 bytes")))
 }

@@ -1,4 +1,4 @@
-//! Removes the ref locks of killed processes. Git does not, and refuses all later changes of those refs.
+//! Removes the ref locks of killed processes. Git never removes them, and refuses to change a locked ref.
 
 use std::collections::BTreeSet;
 use std::ffi::OsString;
@@ -15,7 +15,7 @@ use crate::refs::decode_name;
 
 /// Age at which a lock may be stale. Git holds locks only briefly.
 const STALE_AGE: Duration = Duration::from_secs(10);
-/// The stale age if Git may run in another PID namespace or on another host.
+/// Replaces [`STALE_AGE`] if Git may run in another PID namespace or on another host.
 const STALE_AGE_IF_HIDDEN: Duration = Duration::from_secs(3600);
 /// Maximum difference between file timestamps and the clock of process start times.
 const TIMESTAMP_TOLERANCE: Duration = Duration::from_millis(100);
@@ -60,7 +60,7 @@ pub(crate) fn all_processes_visible(dir: &Path) -> bool {
 }
 
 /// Long-running Git commands that change no refs.
-const READERS: [&str; 3] = ["upload-pack", "git-upload-pack", "pack-objects"];
+const READ_ONLY_COMMANDS: [&str; 3] = ["upload-pack", "git-upload-pack", "pack-objects"];
 
 /// Returns the age of a process.
 fn process_age(process: &Path) -> Option<Duration> {
@@ -86,7 +86,7 @@ fn oldest_git_age(dir: &Path) -> Option<Duration> {
         let arguments = fs::read(process.join("cmdline")).unwrap_or_default();
         if arguments
             .split(|byte| *byte == 0)
-            .any(|word| READERS.iter().any(|reader| reader.as_bytes() == word))
+            .any(|word| READ_ONLY_COMMANDS.iter().any(|reader| reader.as_bytes() == word))
         {
             return false;
         }
@@ -142,7 +142,7 @@ fn classify(lock: &Path, oldest_process: Option<Duration>, min_age: Duration) ->
     }
 }
 
-fn unlock_older(dir: &Path, min_age: Duration) -> usize {
+fn remove_abandoned_locks(dir: &Path, min_age: Duration) -> usize {
     let mut locks = vec![dir.join("HEAD.lock"), dir.join("packed-refs.lock")];
     collect_locks(&dir.join("refs"), 0, &mut locks);
     locks.retain(|lock| age(lock).is_some_and(|age| age >= min_age) || is_from_the_future(lock));
@@ -190,7 +190,7 @@ impl<'a> RefLocks<'a> {
     pub fn unlock_abandoned(&self) -> usize {
         let Ok(dir) = fs::canonicalize(self.git.dir()) else { return 0 };
         let min_age = if all_processes_visible(&dir) { STALE_AGE } else { STALE_AGE_IF_HIDDEN };
-        unlock_older(&dir, min_age)
+        remove_abandoned_locks(&dir, min_age)
     }
 
     /// Removes stale locks of refs that are about to change. If one is too recent, calls `wait` once and
@@ -210,21 +210,22 @@ impl<'a> RefLocks<'a> {
     /// Removes the locks of a dead process: those of these refs that are at least as old as its transaction.
     pub fn unlock_after_crash(&self, refs: &[&str], transaction_age: Duration) {
         let mut names: Vec<Vec<u8>> = refs.iter().map(|name| decode_name(name)).collect();
-        // Git locks HEAD only if it points to one of them. Otherwise that lock belongs to another process.
+        // Git locks HEAD only if HEAD points to one of these refs. Otherwise another process owns
+        // `HEAD.lock`.
         if names.contains(&self.git.head().into_bytes()) {
             names.push(b"HEAD".to_vec());
         }
-        names.into_iter().for_each(|name| self.unlock_old(OsString::from_vec(name), transaction_age));
+        names.into_iter().for_each(|name| self.remove_lock_if_old(OsString::from_vec(name), transaction_age));
     }
 
     /// Removes a dead process's lock of `packed-refs`. Call it only if the transaction deletes a ref. Git
     /// does not take this lock for other changes, so it could belong to a running `git pack-refs`.
     pub fn unlock_packed_after_crash(&self, transaction_age: Duration) {
-        self.unlock_old("packed-refs".into(), transaction_age);
+        self.remove_lock_if_old("packed-refs".into(), transaction_age);
     }
 
     /// Removes the lock of a file if the lock is at least `min_age` old.
-    fn unlock_old(&self, mut name: OsString, min_age: Duration) {
+    fn remove_lock_if_old(&self, mut name: OsString, min_age: Duration) {
         name.push(".lock");
         let lock = self.git.dir().join(name);
         if age(&lock).is_some_and(|age| age >= min_age) {
@@ -232,12 +233,12 @@ impl<'a> RefLocks<'a> {
         }
     }
 
-    /// Removes the lock named in a Git error if it is at least `stale` old. Returns whether it did.
-    pub(crate) fn unlock(&self, message: &str, stale: Duration) -> bool {
+    /// Removes the lock named in a Git error if it is at least `min_age` old. Returns whether it did.
+    pub(crate) fn remove_reported_lock(&self, message: &str, min_age: Duration) -> bool {
         let lock =
             message.split('\'').find(|part| part.ends_with(".lock") && part.starts_with('/')).map(Path::new);
         let lock = lock.filter(|lock| lock.starts_with(self.git.dir()));
-        lock.filter(|lock| age(lock).is_some_and(|age| age >= stale))
+        lock.filter(|lock| age(lock).is_some_and(|age| age >= min_age))
             .is_some_and(|lock| fs::remove_file(lock).is_ok())
     }
 }
@@ -304,13 +305,17 @@ mod tests {
     #[test]
     fn keeps_locks_that_a_running_process_may_hold() {
         let (dir, _) = locked(&["refs/heads/main", "packed-refs"], 60);
-        assert_eq!(unlock_older(dir.path(), STALE_AGE_IF_HIDDEN), 0, "in another container it may be held");
+        assert_eq!(
+            remove_abandoned_locks(dir.path(), STALE_AGE_IF_HIDDEN),
+            0,
+            "in another container it may be held"
+        );
         let oldest_process = FakeGit::new(dir.path(), &["600"]);
         fs::write(dir.path().join("refs/heads/new.lock"), "").expect("created a recent lock");
-        assert_eq!(unlock_older(dir.path(), Duration::ZERO), 2, "these are older than the process");
+        assert_eq!(remove_abandoned_locks(dir.path(), Duration::ZERO), 2, "these are older than the process");
         assert!(dir.path().join("refs/heads/new.lock").exists());
         drop(oldest_process);
-        assert_eq!(unlock_older(dir.path(), Duration::ZERO), 1);
+        assert_eq!(remove_abandoned_locks(dir.path(), Duration::ZERO), 1);
     }
 
     #[test]

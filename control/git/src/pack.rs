@@ -48,13 +48,14 @@ impl<'a> ObjectStore<'a> {
     ///
     /// # Errors
     /// [`GitError`].
-    pub fn pack(&self, wanted: &[Oid], excluded: &[Oid], to: &File) -> Result<bool, GitError> {
+    pub fn write_thin_pack(&self, wanted: &[Oid], excluded: &[Oid], to: &File) -> Result<bool, GitError> {
         const COMMAND: [&str; 6] =
             ["pack-objects", "--revs", "--thin", "--stdout", "--delta-base-offset", "-q"];
-        let first = self.git.run_into(&COMMAND, Input::Bytes(&revision_input(wanted, excluded)), Some(to));
-        if let Err(error) = first {
+        let first_attempt =
+            self.git.run_into(&COMMAND, Input::Bytes(&revision_input(wanted, excluded)), Some(to));
+        if let Err(error) = first_attempt {
             // After a forced push, an excluded object may have been pruned here.
-            let excluded = self.existing(excluded)?;
+            let excluded = self.filter_existing(excluded)?;
             let to_error = |source| GitError::Io { path: self.git.dir().to_owned(), source };
             to.set_len(0).and_then(|()| std::io::Seek::rewind(&mut &*to)).map_err(to_error)?;
             if self
@@ -71,7 +72,7 @@ impl<'a> ObjectStore<'a> {
         Ok(count != [0; 4])
     }
 
-    pub(crate) fn existing(&self, oids: &[Oid]) -> Result<Vec<Oid>, GitError> {
+    pub(crate) fn filter_existing(&self, oids: &[Oid]) -> Result<Vec<Oid>, GitError> {
         let input: String = oids.iter().map(|oid| format!("{oid}\n")).collect();
         let output =
             self.git.run(&["cat-file", "--batch-check=%(objectname)"], Input::Bytes(input.as_bytes()))?;
@@ -104,7 +105,7 @@ impl<'a> ObjectStore<'a> {
     ///
     /// # Errors
     /// [`GitError`].
-    pub fn object_files(&self, tips: &[Oid]) -> Result<Vec<ObjectFile>, GitError> {
+    pub fn export_object_files(&self, tips: &[Oid]) -> Result<Vec<ObjectFile>, GitError> {
         if tips.iter().any(is_empty_tree) {
             // Git knows the empty tree implicitly, but older nodes need it stored.
             self.git.run(&["hash-object", "-w", "-t", "tree", "--stdin"], Input::Nothing)?;

@@ -33,8 +33,8 @@ pub(crate) fn read_list(from: &mut impl Read) -> io::Result<Vec<Vec<u8>>> {
 }
 
 /// Returns whether a version line lists this capability.
-pub(crate) fn has_capability(version_line: &[u8], word: &[u8]) -> bool {
-    version_line.split(|byte| matches!(byte, 0 | b' ')).any(|other| other == word)
+pub(crate) fn has_capability(version_line: &[u8], capability: &[u8]) -> bool {
+    version_line.split(|byte| matches!(byte, 0 | b' ')).any(|other| other == capability)
 }
 
 /// Writes a line, truncated to the maximum size.

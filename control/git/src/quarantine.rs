@@ -60,7 +60,7 @@ impl Quarantine {
     ///
     /// # Errors
     /// [`GitError::Failed`] if an object is missing.
-    pub fn check(&self, tips: &[Oid]) -> Result<(), GitError> {
+    pub fn check_connected(&self, tips: &[Oid]) -> Result<(), GitError> {
         if tips.is_empty() {
             return Ok(());
         }

@@ -14,14 +14,14 @@ use std::os::unix::ffi::OsStrExt as _;
 use std::path::Path;
 use std::process::{Command, ExitStatus, Stdio};
 
-use crate::hook::owners_hook;
+use crate::hook::find_owner_hook;
 use crate::ref_update::{Outcome, RefUpdate};
 use crate::relay::{self, Pattern};
 use crate::transaction::Transaction;
 use crate::{Git, RefLocks, check_ref_name, flush_changes, pkt_line};
 
 /// Maximum depth of symbolic refs, as in Git.
-const MAX_LINKS: usize = 5;
+const MAX_SYMREF_DEPTH: usize = 5;
 /// The placeholder in the file HEAD if refs are not stored as files.
 const PLACEHOLDER_HEAD: &[u8] = b"refs/heads/.invalid";
 
@@ -50,7 +50,7 @@ struct Rules {
     /// The target of HEAD.
     head: Vec<u8>,
     /// The patterns of the owner's hook `proc-receive`.
-    relayed: Vec<String>,
+    relay_patterns: Vec<String>,
 }
 
 impl Rules {
@@ -64,13 +64,13 @@ impl Rules {
                 "receive.denydeletes" => rules.deny_deletes = is_true,
                 "receive.denynonfastforwards" => rules.deny_non_fast_forwards = is_true,
                 "receive.shallowupdate" => rules.leave_all_to_git = is_true,
-                "receive.procreceiverefs" => rules.relayed.push(value.to_owned()),
+                "receive.procreceiverefs" => rules.relay_patterns.push(value.to_owned()),
                 _ => {}
             }
         }
         // Drop Velo's own pattern, which comes last.
-        if let Some(index) = rules.relayed.iter().rposition(|value| value == "refs") {
-            rules.relayed.remove(index);
+        if let Some(index) = rules.relay_patterns.iter().rposition(|value| value == "refs") {
+            rules.relay_patterns.remove(index);
         }
         rules
     }
@@ -123,19 +123,18 @@ impl Push<'_> {
 
     /// Runs the owner's hook `reference-transaction`, if any. Returns whether it accepts.
     fn run_owner_hook(&self, phase: &str, changes: &[u8]) -> bool {
-        let Some(hook) = owners_hook(self.hooks, "reference-transaction") else { return true };
-        run(Command::new(hook).arg(phase), changes).is_ok_and(|status| status.success())
+        let Some(hook) = find_owner_hook(self.hooks, "reference-transaction") else { return true };
+        run_hook(Command::new(hook).arg(phase), changes).is_ok_and(|status| status.success())
     }
 
     /// Changes all these refs, or none.
-    fn change(&mut self, updates: &[RefUpdate]) -> Result<(), Refusal> {
+    fn run_transaction(&mut self, updates: &[RefUpdate]) -> Result<(), Refusal> {
         let transaction = Transaction::prepare(git(self.repository), updates.iter().map(RefUpdate::command));
         let transaction = transaction.map_err(Refusal::Some)?;
         let line = |update: &RefUpdate| {
             [update.line(&resolve_symbolic(self.repository, &update.name)).as_slice(), b"\n"].concat()
         };
-        let (process, changes): (u32, Vec<u8>) =
-            (transaction.process(), updates.iter().flat_map(line).collect());
+        let (process, changes): (u32, Vec<u8>) = (transaction.pid(), updates.iter().flat_map(line).collect());
         let refusal = if !self.run_owner_hook("prepared", &changes) {
             Some(Refusal::Some("error: the hook `reference-transaction` refuses the change".to_owned()))
         } else if let Err(reason) = self.observer.prepared(process, &changes) {
@@ -160,7 +159,7 @@ impl Push<'_> {
 
     /// Applies as many updates as possible. A failed transaction is split in half and retried.
     fn change_bisecting(&mut self, updates: &mut [RefUpdate]) {
-        let outcome = match self.change(updates) {
+        let outcome = match self.run_transaction(updates) {
             Ok(()) => Outcome::Changed,
             Err(Refusal::Some(_)) if updates.len() > 1 => {
                 let (first_half, second_half) = updates.split_at_mut(updates.len() / 2);
@@ -187,9 +186,9 @@ impl Push<'_> {
         {
             return Some(format!("cannot be replicated: {reason}"));
         }
-        let hook = owners_hook(self.hooks, "update")?;
+        let hook = find_owner_hook(self.hooks, "update")?;
         let name = OsStr::from_bytes(&update.name);
-        let allowed = run(Command::new(hook).arg(name).args([&update.old, &update.new]), b"");
+        let allowed = run_hook(Command::new(hook).arg(name).args([&update.old, &update.new]), b"");
         (!allowed.is_ok_and(|status| status.success())).then(|| "hook declined".to_owned())
     }
 
@@ -228,7 +227,7 @@ fn git(repository: &Path) -> Command {
 }
 
 /// Runs a hook of the owner, with its output sent to the pushing user.
-fn run(hook: &mut Command, input: &[u8]) -> io::Result<ExitStatus> {
+fn run_hook(hook: &mut Command, input: &[u8]) -> io::Result<ExitStatus> {
     let output = io::stderr().as_fd().try_clone_to_owned()?;
     let mut child = hook.stdin(Stdio::piped()).stdout(output).spawn()?;
     if let Some(mut stdin) = child.stdin.take() {
@@ -242,7 +241,7 @@ fn run(hook: &mut Command, input: &[u8]) -> io::Result<ExitStatus> {
 /// scan.
 fn resolve_symbolic(repository: &Path, name: &[u8]) -> Vec<u8> {
     let mut name = name.to_vec();
-    for _ in 0..MAX_LINKS {
+    for _ in 0..MAX_SYMREF_DEPTH {
         let text = fs::read(repository.join(OsStr::from_bytes(&name))).unwrap_or_default();
         let Some(next) = text.strip_prefix(b"ref: ") else { break };
         name = next.trim_ascii_end().to_vec();
@@ -279,7 +278,7 @@ pub fn receive(
     output: &mut impl Write,
 ) -> io::Result<()> {
     let version_line = pkt_line::read_list(input)?.into_iter().next().unwrap_or_default();
-    let owner_hook = owners_hook(hooks, "proc-receive");
+    let owner_hook = find_owner_hook(hooks, "proc-receive");
     // Only the owner's hook needs push options.
     let with_options = owner_hook.is_some() && pkt_line::has_capability(&version_line, b"push-options");
     let response = if with_options { &b"version=1\0push-options"[..] } else { b"version=1" };
@@ -303,7 +302,7 @@ pub fn receive(
 
     let mut reports = Vec::new();
     if let Some(hook) = owner_hook {
-        let patterns: Vec<Pattern> = rules.relayed.iter().map(|text| Pattern::parse(text)).collect();
+        let patterns: Vec<Pattern> = rules.relay_patterns.iter().map(|text| Pattern::parse(text)).collect();
         let is_relayed = |update: &RefUpdate| patterns.iter().any(|pattern| pattern.matches(update));
         let (relayed, others): (Vec<RefUpdate>, Vec<RefUpdate>) = updates.into_iter().partition(is_relayed);
         reports = relay::run(&hook, &version_line, &relayed, &options)?;

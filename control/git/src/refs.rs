@@ -23,8 +23,8 @@ const EMPTY_TREE: [&str; 2] = [
     "4b825dc642cb6eb9a060e54bf8d69288fbee4904",
     "6ef19b41225c5369f1c104d45d8d85efa9b057b53b14b4b9b939dd74decc5321",
 ];
-/// Maximum number of names passed to `for-each-ref`. More may not fit into a command line, and take as long
-/// as listing all refs.
+/// Maximum number of names passed to `for-each-ref`. A longer list may not fit into a command line, and is no
+/// faster than listing all refs.
 const MAX_PATTERNS: usize = 100;
 
 /// Encodes a ref name for the log.
@@ -69,12 +69,12 @@ fn symbolic_entry(name: &str, target: &str) -> Option<String> {
         name.strip_prefix("refs/")?,
         target.strip_prefix("refs/")?
     );
-    let read = symbolic_names(&entry).is_some_and(|read| read == (name.to_owned(), target.to_owned()));
+    let read = parse_symbolic_entry(&entry).is_some_and(|read| read == (name.to_owned(), target.to_owned()));
     (read && check_ref_name(&entry).is_ok()).then_some(entry)
 }
 
 /// Decodes a [`symbolic_entry`] into the symbolic ref and its target.
-pub(crate) fn symbolic_names(entry: &str) -> Option<(String, String)> {
+pub(crate) fn parse_symbolic_entry(entry: &str) -> Option<(String, String)> {
     let (name, target) = entry.strip_prefix(SYMBOLIC)?.split_once(TARGET_SEPARATOR)?;
     let (name, target) = (format!("refs/{name}"), format!("refs/{target}"));
     let is_ordinary = |name: &str| check_ref_name(name).is_ok() && !name.starts_with("refs/velo/");
@@ -91,7 +91,7 @@ pub fn is_reserved(name: &str) -> bool {
 /// The symbolic refs that a log has, with their targets.
 pub fn symbolic_refs(refs: &Refs) -> impl Iterator<Item = (String, String)> + '_ {
     let entries = refs.range(SYMBOLIC.to_owned()..).take_while(|(name, _)| name.starts_with(SYMBOLIC));
-    entries.filter_map(|(entry, _)| symbolic_names(entry))
+    entries.filter_map(|(entry, _)| parse_symbolic_entry(entry))
 }
 
 /// Adds changes for the symbolic refs whose target has changed, because Git reports only the target. Sorts by
@@ -151,7 +151,7 @@ impl StoredRefs {
             let (oid, name) = oid.zip(words.next()).ok_or_else(invalid_line)?;
             let utf8 = std::str::from_utf8(name).is_ok();
             let name = encode_name(name);
-            if utf8 && (is_byte_encoded(&name) || symbolic_names(&name).is_some()) {
+            if utf8 && (is_byte_encoded(&name) || parse_symbolic_entry(&name).is_some()) {
                 stored.encoded_entries.insert(name, oid);
                 continue;
             }
@@ -197,7 +197,7 @@ impl Git {
     /// # Errors
     /// [`GitError`].
     pub fn refs(&self, names: Option<&[&str]>) -> Result<Refs, GitError> {
-        let mut refs = self.find_refs(names)?.into_log_refs();
+        let mut refs = self.read_stored_refs(names)?.into_log_refs();
         if let Some(names) = names {
             let names: BTreeSet<&str> = names.iter().copied().collect();
             refs.retain(|name, _| names.contains(name.as_str()));
@@ -206,7 +206,7 @@ impl Git {
     }
 
     /// Reads the named refs, or all refs. The result may include additional ones.
-    pub(crate) fn find_refs(&self, names: Option<&[&str]>) -> Result<StoredRefs, GitError> {
+    pub(crate) fn read_stored_refs(&self, names: Option<&[&str]>) -> Result<StoredRefs, GitError> {
         if names.is_some_and(<[&str]>::is_empty) {
             return Ok(StoredRefs::default());
         }
@@ -214,7 +214,7 @@ impl Git {
         // Encoded names cannot be used as patterns, so all refs are listed.
         let patterns = names.filter(|names| names.len() <= MAX_PATTERNS);
         let patterns = patterns.filter(|names| {
-            names.iter().all(|name| !is_byte_encoded(name) && symbolic_names(name).is_none())
+            names.iter().all(|name| !is_byte_encoded(name) && parse_symbolic_entry(name).is_none())
         });
         arguments.extend(patterns.unwrap_or_default());
         let output = self.run(&arguments, Input::Nothing)?;
@@ -260,7 +260,7 @@ mod tests {
         for (name, target) in [("refs/heads/=/x", "refs/heads/y"), ("refs/heads/=", "refs/heads/y")] {
             assert_eq!(symbolic_entry(name, target), None, "ambiguous encoding");
         }
-        assert_eq!(symbolic_names("refs/velo/symbolic/../x/=/heads/main"), None);
+        assert_eq!(parse_symbolic_entry("refs/velo/symbolic/../x/=/heads/main"), None);
         let tree = empty_tree(ObjectFormat::Sha1);
         let refs = [("refs/heads/main", old), ("refs/heads/master", old), (&entry, tree)];
         let refs: Refs = refs.map(|(name, oid)| (name.to_owned(), oid)).into();

@@ -6,8 +6,8 @@ use std::thread::JoinHandle;
 
 use crate::git::stderr_tail;
 
-/// A process of Git that holds the locks of all refs that it is to change. If it is dropped, or this process
-/// ends, nothing is changed.
+/// A Git process that has locked all refs of a transaction. The transaction aborts if this value is dropped
+/// or the parent process exits.
 pub(crate) struct Transaction {
     child: Child,
     stdin: BufWriter<ChildStdin>,
@@ -38,7 +38,7 @@ impl Transaction {
     }
 
     /// The process that holds the locks.
-    pub(crate) fn process(&self) -> u32 {
+    pub(crate) fn pid(&self) -> u32 {
         self.child.id()
     }
 

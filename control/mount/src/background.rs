@@ -66,9 +66,9 @@ impl Background {
             let shared_clone = Arc::clone(&shared);
             Builder::new().name(name.to_owned()).spawn(move || run(&shared_clone))
         };
-        background.threads.push(start("velo-mount-hold", Shared::hold)?);
+        background.threads.push(start("velo-mount-hold", Shared::maintain_hold)?);
         if fill {
-            background.threads.push(start("velo-mount-fill", Shared::fill)?);
+            background.threads.push(start("velo-mount-fill", Shared::fetch_tree)?);
         }
         if shared.context.recorder.is_recording() {
             background.profile = Some(start("velo-mount-first", Shared::prefetch)?);
@@ -116,7 +116,7 @@ fn wait_for_threads(threads: &[JoinHandle<()>], limit: Duration) -> bool {
 
 impl Shared {
     /// Sleeps for `time`. Returns false as soon as the mount stops.
-    fn pause(&self, time: Duration) -> bool {
+    fn sleep_unless_stopped(&self, time: Duration) -> bool {
         let mut stopping = self.stopping.lock();
         self.stop.wait_while_for(&mut stopping, |stopping| !*stopping, time);
         !*stopping
@@ -124,25 +124,25 @@ impl Shared {
 
     /// Protects the tree's blobs from eviction. A hold belongs to a connection, so it is renewed after velod
     /// restarts.
-    fn hold(&self) {
-        let mut holding: Option<Client> = None;
-        let mut was_full: Option<Instant> = None;
+    fn maintain_hold(&self) {
+        let mut hold_client: Option<Client> = None;
+        let mut last_full_at: Option<Instant> = None;
         loop {
-            if self.context.full.swap(false, Ordering::AcqRel) {
+            if self.context.store_full.swap(false, Ordering::AcqRel) {
                 // Release the hold, so that older content can be evicted for current reads. It is fetched
                 // again on demand.
-                if was_full.replace(Instant::now()).is_none() {
+                if last_full_at.replace(Instant::now()).is_none() {
                     tracing::warn!(tree = %self.context.tree, "the store has no room for all of the content: parts of it are evicted and fetched again");
                 }
-                holding = None;
-            } else if was_full.is_none_or(|at| at.elapsed() >= HOLD_BACKOFF)
-                && holding.as_mut().is_none_or(|client| client.stat(Vec::new()).is_err())
+                hold_client = None;
+            } else if last_full_at.is_none_or(|at| at.elapsed() >= HOLD_BACKOFF)
+                && hold_client.as_mut().is_none_or(|client| client.stat(Vec::new()).is_err())
             {
                 let held = self.acquire_hold();
-                holding =
+                hold_client =
                     held.inspect_err(|error| tracing::debug!(%error, "the content is not protected")).ok();
             }
-            if !self.pause(POLL_INTERVAL) {
+            if !self.sleep_unless_stopped(POLL_INTERVAL) {
                 return;
             }
         }
@@ -150,15 +150,24 @@ impl Shared {
 
     fn prefetch(&self) {
         let Context { socket, tree, listing, demands, recorder, control, .. } = &self.context;
-        let pause = &|time| self.pause(time);
-        Prefetch { socket, tree: *tree, listing, demands, recorder, control: &**control, pause }.run();
+        let pause = &|time| self.sleep_unless_stopped(time);
+        Prefetch {
+            socket,
+            tree: *tree,
+            listing,
+            demands,
+            recorder,
+            control: &**control,
+            sleep_unless_stopped: pause,
+        }
+        .run();
     }
 
     fn acquire_hold(&self) -> Result<Client, ClientError> {
         let mut client = Client::connect_as(&self.context.socket, "velo mount")?;
         client.set_timeout(Some(RESPONSE_TIMEOUT));
         let mut all: Vec<BlobId> = vec![self.context.tree.blob];
-        all.extend(self.context.listing.named().map(|named| named.blob));
+        all.extend(self.context.listing.referenced_blobs().map(|sized_blob| sized_blob.blob));
         for batch in all.chunks(MAX_BLOBS_PER_HOLD) {
             client.hold(batch.to_vec())?;
         }
@@ -166,7 +175,7 @@ impl Shared {
     }
 
     /// Fetches the complete tree, retrying with exponential backoff.
-    fn fill(&self) {
+    fn fetch_tree(&self) {
         let mut pause = RETRY_DELAYS[0];
         loop {
             let started = Instant::now();
@@ -182,7 +191,7 @@ impl Shared {
             } else {
                 (pause * 2).min(RETRY_DELAYS[1])
             };
-            if !self.pause(pause) {
+            if !self.sleep_unless_stopped(pause) {
                 return;
             }
         }
@@ -213,7 +222,7 @@ impl Shared {
                 JobState::Cancelled => return Ok(Outcome::Done),
                 JobState::Failed(error) if error.code == ErrorCode::Full => {
                     tracing::warn!(tree = %self.context.tree, "the mount now fetches only on demand: {error}");
-                    self.context.full.store(true, Ordering::Release);
+                    self.context.store_full.store(true, Ordering::Release);
                     return Ok(Outcome::Done);
                 }
                 JobState::Failed(error) => return Ok(Outcome::Retry(error.message)),

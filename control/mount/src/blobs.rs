@@ -19,7 +19,7 @@ const MAX_RECENT: usize = 64;
 /// A blob that the mount reads from.
 #[derive(Debug)]
 pub(crate) struct Blob {
-    pub(crate) named: SizedBlob,
+    pub(crate) sized_blob: SizedBlob,
     opened: Mutex<Option<OpenFile>>,
 }
 
@@ -33,7 +33,7 @@ struct OpenFile {
     /// Metadata at the time when velod provided the file.
     metadata: Option<Metadata>,
     /// A transfer was writing the file at that time, so its timestamps cannot reveal a modification.
-    arriving: bool,
+    was_staged: bool,
 }
 
 /// Whether a file is still in staging. velod makes a file read-only when it commits it.
@@ -42,11 +42,11 @@ fn is_staged(metadata: &Metadata) -> bool {
 }
 
 impl OpenFile {
-    /// Whether velod's verification of the file is still valid. Quarantine ends it. After an eviction it
-    /// lasts until the next open: see [`Blobs::close_if_deleted`].
+    /// Whether velod's verification of the file is still valid. A quarantined file is invalid at once. An
+    /// evicted file stays valid until the next open: see [`Blobs::close_if_deleted`].
     fn is_current(&self) -> bool {
         let (Some(before), Ok(now)) = (&self.metadata, self.file.metadata()) else { return false };
-        if self.arriving {
+        if self.was_staged {
             return is_staged(&now);
         }
         let changed = |metadata: &Metadata| (metadata.ctime(), metadata.ctime_nsec());
@@ -64,12 +64,12 @@ pub(crate) struct FilePosition {
 }
 
 impl Blob {
-    fn new(named: SizedBlob) -> Self {
-        Self { named, opened: Mutex::default() }
+    fn new(sized_blob: SizedBlob) -> Self {
+        Self { sized_blob, opened: Mutex::default() }
     }
 
     /// Locks the open file. A modified file is closed first, so that velod verifies it again.
-    fn current(&self) -> MutexGuard<'_, Option<OpenFile>> {
+    fn lock_current(&self) -> MutexGuard<'_, Option<OpenFile>> {
         let mut opened = self.opened.lock();
         opened.take_if(|opened| !opened.is_current());
         opened
@@ -77,27 +77,27 @@ impl Blob {
 
     /// Returns the open file, if it is still valid.
     pub(crate) fn file(&self) -> Option<Arc<File>> {
-        self.current().as_ref().map(|opened| Arc::clone(&opened.file))
+        self.lock_current().as_ref().map(|opened| Arc::clone(&opened.file))
     }
 
     /// Identifies the open file, if it is still valid.
     pub(crate) fn source(&self) -> Option<Arc<SourceFile>> {
-        self.current().as_ref().map(|opened| Arc::clone(&opened.source))
+        self.lock_current().as_ref().map(|opened| Arc::clone(&opened.source))
     }
 
     /// The pieces that a range touches.
     pub(crate) fn pieces(&self, range: &Range<u64>) -> Range<u64> {
-        Pieces::new(self.named.size_bytes).covering(range.clone())
+        Pieces::new(self.sized_blob.size_bytes).covering(range.clone())
     }
 
     /// Returns the position of a range, if all its pieces are confirmed.
-    pub(crate) fn find(&self, range: &Range<u64>) -> Option<FilePosition> {
-        let opened = self.current();
+    pub(crate) fn confirmed_position(&self, range: &Range<u64>) -> Option<FilePosition> {
+        let opened = self.lock_current();
         let opened = opened.as_ref()?;
-        let here =
+        let is_confirmed =
             opened.ready.as_ref().is_none_or(|ready| self.pieces(range).all(|index| ready.contains(index)));
         let offset_bytes = opened.offset_bytes + range.start;
-        here.then(|| FilePosition {
+        is_confirmed.then(|| FilePosition {
             file: Arc::clone(&opened.file),
             source: Arc::clone(&opened.source),
             offset_bytes,
@@ -106,20 +106,20 @@ impl Blob {
 
     /// Returns the stored file, if the blob is complete and the file contains nothing else.
     pub(crate) fn whole_file(&self) -> Option<Arc<File>> {
-        let opened = self.current();
+        let opened = self.lock_current();
         let opened = opened.as_ref().filter(|opened| opened.ready.is_none() && opened.offset_bytes == 0)?;
         let len = opened.file.metadata().ok()?.len();
-        (len == self.named.size_bytes).then(|| Arc::clone(&opened.file))
+        (len == self.sized_blob.size_bytes).then(|| Arc::clone(&opened.file))
     }
 
     /// Whether all pieces are confirmed.
     pub(crate) fn is_complete(&self) -> bool {
-        self.current().as_ref().is_some_and(|opened| opened.ready.is_none())
+        self.lock_current().as_ref().is_some_and(|opened| opened.ready.is_none())
     }
 
     /// Requests the file from velod. Returns false if the node has no part of the blob yet.
     pub(crate) fn open(&self, client: &mut Client) -> Result<bool, ClientError> {
-        let SizedBlob { blob, size_bytes } = self.named;
+        let SizedBlob { blob, size_bytes } = self.sized_blob;
         let (file, offset_bytes, size, complete) = match client.open(blob, true) {
             Err(error) if error.code() == Some(ErrorCode::NotFound) => return Ok(false),
             opened => opened?,
@@ -135,19 +135,19 @@ impl Blob {
     /// Records the file that velod currently uses for the blob.
     fn set_file(&self, file: Arc<File>, offset_bytes: u64, complete: bool) {
         let inode = |file: &File| file.metadata().map(|metadata| (metadata.dev(), metadata.ino())).ok();
-        let mut opened = self.current();
+        let mut opened = self.lock_current();
         // Confirmed pieces stay valid if the inode is the same.
-        let known = opened.take().filter(|before| inode(&before.file) == inode(&file));
-        let (file, known) = known.map_or((file, None), |before| (before.file, Some(before.ready)));
+        let previous = opened.take().filter(|before| inode(&before.file) == inode(&file));
+        let (file, previous) = previous.map_or((file, None), |before| (before.file, Some(before.ready)));
         let ready = if complete {
             None
         } else {
-            known.unwrap_or_else(|| Some(PieceSet::new(Pieces::new(self.named.size_bytes).count())))
+            previous.unwrap_or_else(|| Some(PieceSet::new(Pieces::new(self.sized_blob.size_bytes).count())))
         };
         let metadata = file.metadata().ok();
-        let arriving = !complete && metadata.as_ref().is_some_and(is_staged);
+        let was_staged = !complete && metadata.as_ref().is_some_and(is_staged);
         *opened =
-            Some(OpenFile { source: SourceFile::of(&file), file, offset_bytes, ready, metadata, arriving });
+            Some(OpenFile { source: SourceFile::of(&file), file, offset_bytes, ready, metadata, was_staged });
     }
 
     /// Records pieces that velod has confirmed. The confirmation applies only to `requested_file`, the file
@@ -166,14 +166,14 @@ impl Blob {
     }
 
     fn confirm(&self, requested_file: &Arc<File>, pieces: Range<u64>) -> bool {
-        let mut opened = self.current();
+        let mut opened = self.lock_current();
         let Some(OpenFile { file, ready, .. }) = opened.as_mut() else { return false };
-        let Some(here) = ready else { return true };
+        let Some(confirmed) = ready else { return true };
         if !Arc::ptr_eq(file, requested_file) {
             return false;
         }
-        pieces.for_each(|index| _ = here.insert(index));
-        if here.is_full() {
+        pieces.for_each(|index| _ = confirmed.insert(index));
+        if confirmed.is_full() {
             *ready = None;
         }
         true
@@ -211,15 +211,15 @@ impl Blobs {
     }
 
     /// Returns the shared handle of a blob.
-    pub(crate) fn get(&self, named: SizedBlob) -> Arc<Blob> {
-        let mut known = self.0.lock();
-        let BlobTable { all, recent, prune_threshold: max } = &mut *known;
-        if let Some(blob) = recent.iter().find(|blob| blob.named.blob == named.blob) {
+    pub(crate) fn get(&self, sized_blob: SizedBlob) -> Arc<Blob> {
+        let mut table = self.0.lock();
+        let BlobTable { all, recent, prune_threshold: max } = &mut *table;
+        if let Some(blob) = recent.iter().find(|blob| blob.sized_blob.blob == sized_blob.blob) {
             return Arc::clone(blob);
         }
-        let blob = all.get(&named.blob).and_then(Weak::upgrade).unwrap_or_else(|| {
-            let blob = Arc::new(Blob::new(named));
-            all.insert(named.blob, Arc::downgrade(&blob));
+        let blob = all.get(&sized_blob.blob).and_then(Weak::upgrade).unwrap_or_else(|| {
+            let blob = Arc::new(Blob::new(sized_blob));
+            all.insert(sized_blob.blob, Arc::downgrade(&blob));
             blob
         });
         recent.push_back(Arc::clone(&blob));
@@ -254,17 +254,17 @@ mod tests {
     #[test]
     fn unused_blobs_are_dropped() {
         let blobs = Blobs::default();
-        let named = |number: u32| SizedBlob { blob: BlobId::of(&number.to_le_bytes()), size_bytes: 4 };
-        let in_use = blobs.get(named(0));
+        let sized_blob = |number: u32| SizedBlob { blob: BlobId::of(&number.to_le_bytes()), size_bytes: 4 };
+        let in_use = blobs.get(sized_blob(0));
         for number in 1..2000 {
-            drop(blobs.get(named(number)));
+            drop(blobs.get(sized_blob(number)));
         }
-        assert!(Arc::ptr_eq(&in_use, &blobs.get(named(0))), "it is in use");
-        let known = blobs.0.lock();
+        assert!(Arc::ptr_eq(&in_use, &blobs.get(sized_blob(0))), "it is in use");
+        let table = blobs.0.lock();
         assert!(
-            known.all.len() <= 4 * MAX_RECENT + 1 && known.recent.len() == MAX_RECENT,
+            table.all.len() <= 4 * MAX_RECENT + 1 && table.recent.len() == MAX_RECENT,
             "{}",
-            known.all.len()
+            table.all.len()
         );
     }
 
@@ -276,11 +276,11 @@ mod tests {
         let blob = Blob::new(SizedBlob { blob: BlobId::of(b"x"), size_bytes: 3 * velo_object::PIECE_BYTES });
         assert!(!blob.confirm(&old, 0..1), "it is not open");
         blob.set_file(Arc::clone(&old), 0, false);
-        assert!(blob.find(&(0..1)).is_none(), "nothing can be read before velod says so");
+        assert!(blob.confirmed_position(&(0..1)).is_none(), "nothing can be read before velod says so");
         blob.set_file(Arc::new(old.try_clone().expect("the same file")), 0, false);
-        assert!(blob.confirm(&old, 0..1) && blob.find(&(0..1)).is_some());
+        assert!(blob.confirm(&old, 0..1) && blob.confirmed_position(&(0..1)).is_some());
         blob.set_file(Arc::clone(&new), 0, false);
-        assert!(!blob.confirm(&old, 0..1) && blob.find(&(0..1)).is_none());
-        assert!(blob.confirm(&new, 0..1) && blob.find(&(0..1)).is_some());
+        assert!(!blob.confirm(&old, 0..1) && blob.confirmed_position(&(0..1)).is_none());
+        assert!(blob.confirm(&new, 0..1) && blob.confirmed_position(&(0..1)).is_some());
     }
 }

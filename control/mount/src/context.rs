@@ -21,5 +21,5 @@ pub(crate) struct Context {
     pub(crate) recorder: Arc<Recorder>,
     pub(crate) control: Arc<dyn Control>,
     /// Set when the store has run out of space.
-    pub(crate) full: Arc<AtomicBool>,
+    pub(crate) store_full: Arc<AtomicBool>,
 }

@@ -43,7 +43,7 @@ impl DataSource {
             demands,
             recorder,
             control,
-            full: Arc::new(AtomicBool::new(false)),
+            store_full: Arc::new(AtomicBool::new(false)),
         };
         Ok(Self { reads: Reads::new(&context, fetching.timeout), context, fetching })
     }

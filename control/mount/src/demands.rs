@@ -44,7 +44,7 @@ struct Demand {
 }
 
 impl Demand {
-    fn checked(self, state: &JobState, now: Instant) -> Self {
+    fn after_check(self, state: &JobState, now: Instant) -> Self {
         let is_building = self.is_build && *state == JobState::Running;
         Self { checked_at: now, building_at: is_building.then_some(now).or(self.building_at), ..self }
     }
@@ -81,7 +81,7 @@ impl Demands {
     }
 
     /// Starts a job for the blob unless one is active. Does not wait for the job.
-    pub(crate) fn ensure(&self, client: &mut Client, sized_blob: SizedBlob) -> Result<(), ClientError> {
+    pub(crate) fn ensure_job(&self, client: &mut Client, sized_blob: SizedBlob) -> Result<(), ClientError> {
         let known = self.jobs.lock().get(&sized_blob.blob).copied();
         if let Some(demand) = known {
             if demand.checked_at.elapsed() < POLL_INTERVAL {
@@ -94,7 +94,9 @@ impl Demands {
                     if status.state == JobState::Waiting {
                         self.request_sources(demand.job);
                     }
-                    self.jobs.lock().insert(sized_blob.blob, demand.checked(&status.state, Instant::now()));
+                    self.jobs
+                        .lock()
+                        .insert(sized_blob.blob, demand.after_check(&status.state, Instant::now()));
                     return Ok(());
                 }
                 Some(JobStatus { state: JobState::Failed(error), .. }) => {
@@ -129,7 +131,7 @@ impl Demands {
     }
 
     /// Stops tracking the job of a complete blob.
-    pub(crate) fn done(&self, blob: &BlobId) {
+    pub(crate) fn mark_complete(&self, blob: &BlobId) {
         self.jobs.lock().remove(blob);
     }
 
@@ -174,9 +176,9 @@ mod tests {
         let start = Instant::now();
         let later = start + Duration::from_secs(600);
         let plain = Demand { job: 1, checked_at: start, is_build: false, building_at: None };
-        assert_eq!(plain.checked(&JobState::Running, later).timeout_start(), None);
-        let build = Demand { is_build: true, ..plain }.checked(&JobState::Running, start);
-        assert!(build.checked(&JobState::Running, later).timeout_start() > Some(later));
-        assert_eq!(build.checked(&JobState::Waiting, later).timeout_start(), build.timeout_start());
+        assert_eq!(plain.after_check(&JobState::Running, later).timeout_start(), None);
+        let build = Demand { is_build: true, ..plain }.after_check(&JobState::Running, start);
+        assert!(build.after_check(&JobState::Running, later).timeout_start() > Some(later));
+        assert_eq!(build.after_check(&JobState::Waiting, later).timeout_start(), build.timeout_start());
     }
 }

@@ -36,12 +36,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_failure_concerns_one_range_for_a_moment() {
+    fn a_retry_must_match_inode_range_and_time_window() {
         let (mut failures, now) = (Failures::default(), Instant::now());
         failures.record(now, 5, 100..200);
         assert!(failures.is_retry(now + RETRY_WINDOW / 2, 5, 150));
         assert!(!failures.is_retry(now, 5, 200), "another part of the file");
         assert!(!failures.is_retry(now, 6, 150), "another file");
-        assert!(!failures.is_retry(now + RETRY_WINDOW, 5, 150), "a repetition does not prolong it");
+        assert!(!failures.is_retry(now + RETRY_WINDOW, 5, 150), "a retry does not extend the window");
     }
 }

@@ -27,7 +27,7 @@ const CACHE_TTL: Duration = Duration::from_secs(365 * 24 * 3600);
 /// Limit on the kernel's read-ahead requests. It is high so that reads of missing content do not block
 /// others.
 const MAX_BACKGROUND: u16 = 512;
-const BLOCK: u64 = 4096;
+const BLOCK_BYTES: u64 = 4096;
 /// Bytes dropped from the page cache per call. Smaller files stay cached.
 const INVALIDATE_BYTES: u64 = 16 << 20;
 
@@ -53,7 +53,7 @@ pub(crate) struct Passthrough {
     open_table: SharedOpenTable,
     /// Inherited backing ids that are no longer in use. They are closed during the next open, because `fuser`
     /// needs a `ReplyOpen` for that.
-    unused: Mutex<Vec<u32>>,
+    unused_backing_ids: Mutex<Vec<u32>>,
     /// Set once the session has started.
     notifier: Arc<OnceLock<Notifier>>,
 }
@@ -61,7 +61,7 @@ pub(crate) struct Passthrough {
 /// A stored file that is registered with the kernel for passthrough.
 struct BackingFile {
     id: BackingId,
-    number: u32,
+    raw_id: u32,
     /// The file and its modification time at registration. Unknown for an inherited backing id.
     registered: Option<(Arc<File>, SystemTime)>,
 }
@@ -104,8 +104,8 @@ impl TreeFilesystem {
     /// Drops the cached pages of a complete file after its last close. Later readers use passthrough, so the
     /// content would otherwise be in the page cache twice.
     fn drop_second_copy(&self, inode: u64) {
-        let Some(Content::Own(named)) = self.listing.content(inode) else { return };
-        if named.size_bytes < INVALIDATE_BYTES || !self.passthrough.enabled.load(Ordering::Relaxed) {
+        let Some(Content::Standalone(sized_blob)) = self.listing.content(inode) else { return };
+        if sized_blob.size_bytes < INVALIDATE_BYTES || !self.passthrough.enabled.load(Ordering::Relaxed) {
             return;
         }
         let passthrough = Arc::clone(&self.passthrough);
@@ -113,26 +113,26 @@ impl TreeFilesystem {
             if blob.is_complete() {
                 // If the thread cannot start, the kernel drops the pages under memory pressure.
                 let thread = std::thread::Builder::new().name("velo-mount-drop".to_owned());
-                let _ = thread.spawn(move || passthrough.drop_cached(inode, named.size_bytes));
+                let _ = thread.spawn(move || passthrough.drop_cached(inode, sized_blob.size_bytes));
             }
         };
-        self.reads.probe(named, Box::new(on_probed));
+        self.reads.probe(sized_blob, Box::new(on_probed));
     }
 
     fn attributes(&self, inode: u64) -> Option<FileAttr> {
         let Attributes { kind, mode, size_bytes, mtime_ns, links, .. } = self.listing.attributes(inode)?;
         let time =
             if mtime_ns == 0 { self.default_time } else { UNIX_EPOCH + Duration::from_nanos(mtime_ns) };
-        // As on a disk, where a link needs no block and a directory has one.
+        // Report block counts like a disk file system: none for a symbolic link, one for a directory.
         let (size, blocks) = match kind {
-            Kind::Directory => (BLOCK, 1),
-            Kind::File => (size_bytes, size_bytes.div_ceil(BLOCK)),
+            Kind::Directory => (BLOCK_BYTES, 1),
+            Kind::File => (size_bytes, size_bytes.div_ceil(BLOCK_BYTES)),
             Kind::Symlink => (size_bytes, 0),
         };
         Some(FileAttr {
             ino: INodeNo(inode),
             size,
-            blocks: blocks * (BLOCK / 512),
+            blocks: blocks * (BLOCK_BYTES / 512),
             atime: time,
             mtime: time,
             ctime: time,
@@ -169,7 +169,7 @@ impl Passthrough {
     /// open files.
     pub(crate) fn new(depth: u32, opens: Option<File>) -> std::io::Result<Self> {
         let (open_table, opens) = match opens {
-            Some(left) => SharedOpenTable::load(left)?,
+            Some(inherited) => SharedOpenTable::load(inherited)?,
             None => (SharedOpenTable::new()?, OpenFiles::default()),
         };
         let opens = Mutex::new(opens);
@@ -178,7 +178,7 @@ impl Passthrough {
             enabled: AtomicBool::new(false),
             opens,
             open_table,
-            unused: Mutex::default(),
+            unused_backing_ids: Mutex::default(),
             notifier: Arc::default(),
         })
     }
@@ -212,7 +212,7 @@ impl Passthrough {
         let wrap = |number| {
             // SAFETY: `number` is a backing id that is registered for this mount and has no other owner.
             let id = unsafe { reply.wrap_backing(number) };
-            BackingFile { id, number, registered: None }
+            BackingFile { id, raw_id: number, registered: None }
         };
         let register = || {
             let stored = stored.clone().filter(|_| self.enabled.load(Ordering::Relaxed))?;
@@ -231,7 +231,7 @@ impl Passthrough {
         };
         // Hold the lock until the reply is sent, so that concurrent opens of the file use the same mode.
         let mut opens = self.opens.lock();
-        self.unused.lock().drain(..).map(wrap).for_each(drop);
+        self.unused_backing_ids.lock().drain(..).map(wrap).for_each(drop);
         // The kernel allows no other source for this inode until its last close.
         if opens.backing(inode).is_some_and(|backing| backing.is_stale(stored.as_deref())) {
             tracing::error!(
@@ -241,7 +241,8 @@ impl Passthrough {
             return reply.error(Errno::EIO);
         }
         let (count, backing) = opens.open(inode, register, wrap);
-        if let Err(error) = self.open_table.open(inode, count, backing.as_ref().map(|backing| backing.number))
+        if let Err(error) =
+            self.open_table.record_open(inode, count, backing.as_ref().map(|backing| backing.raw_id))
         {
             tracing::warn!(%error, "cannot record an open file for the successor process");
         }
@@ -273,10 +274,10 @@ impl Filesystem for TreeFilesystem {
         wanted.into_iter().for_each(|flag| _ = config.add_capabilities(flag));
         self.no_opendir = config.add_capabilities(InitFlags::FUSE_NO_OPENDIR_SUPPORT).is_ok();
         let _ = config.set_max_background(MAX_BACKGROUND);
-        let works = self.passthrough.depth > 0
+        let is_supported = self.passthrough.depth > 0
             && config.add_capabilities(InitFlags::FUSE_PASSTHROUGH).is_ok()
             && config.set_max_stack_depth(self.passthrough.depth).is_ok();
-        self.passthrough.enabled.store(works, Ordering::Relaxed);
+        self.passthrough.enabled.store(is_supported, Ordering::Relaxed);
         let kernel = KernelInit { minor: config.kernel_abi().1, capabilities: config.capabilities().bits() };
         let _ = self.kernel.set(kernel);
         Ok(())
@@ -314,7 +315,9 @@ impl Filesystem for TreeFilesystem {
     fn open(&self, _: &Request, inode: INodeNo, _: OpenFlags, _: bool, reply: ReplyOpen) {
         let passthrough = Arc::clone(&self.passthrough);
         let (stored, wants_passthrough) = match self.listing.content(inode.0) {
-            Some(Content::Own(named)) => (named, passthrough.enabled.load(Ordering::Relaxed)),
+            Some(Content::Standalone(sized_blob)) => {
+                (sized_blob, passthrough.enabled.load(Ordering::Relaxed))
+            }
             // Passthrough needs a file of its own.
             Some(Content::Packed { pack, .. }) => (pack, false),
             None => return reply.error(Errno::EISDIR),
@@ -358,11 +361,11 @@ impl Filesystem for TreeFilesystem {
         // could count a close twice. A count that is too high is harmless.
         let mut opens = self.passthrough.opens.lock();
         reply.ok();
-        let (left, backing) = opens.close(inode.0);
+        let (open_count, backing) = opens.close(inode.0);
         // The entry was allocated by the open, so this write needs no new memory.
-        let _ = self.passthrough.open_table.close(inode.0, left);
+        let _ = self.passthrough.open_table.record_close(inode.0, open_count);
         match backing {
-            Some(Backing::Inherited(number)) => self.passthrough.unused.lock().push(number),
+            Some(Backing::Inherited(number)) => self.passthrough.unused_backing_ids.lock().push(number),
             Some(Backing::None) => {
                 drop(opens);
                 self.drop_second_copy(inode.0);
@@ -405,8 +408,8 @@ impl Filesystem for TreeFilesystem {
     }
 
     fn statfs(&self, _: &Request, _: INodeNo, reply: ReplyStatfs) {
-        let blocks = self.listing.total_bytes().div_ceil(BLOCK);
-        reply.statfs(blocks, 0, 0, self.listing.len(), 0, BLOCK as u32, 255, BLOCK as u32);
+        let blocks = self.listing.total_bytes().div_ceil(BLOCK_BYTES);
+        reply.statfs(blocks, 0, 0, self.listing.len(), 0, BLOCK_BYTES as u32, 255, BLOCK_BYTES as u32);
     }
 
     fn getxattr(&self, _: &Request, _: INodeNo, _: &OsStr, _: u32, reply: ReplyXattr) {

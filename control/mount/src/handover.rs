@@ -79,11 +79,11 @@ impl HandoverState {
         kernel: KernelInit,
         time: SystemTime,
     ) -> Self {
-        let mounted_ns = time.duration_since(UNIX_EPOCH).map_or(0, |since| since.as_nanos() as u64);
+        let default_time_ns = time.duration_since(UNIX_EPOCH).map_or(0, |since| since.as_nanos() as u64);
         Self {
             device,
             opens,
-            info: MountInfo { id, kernel, device_number: None, default_time_ns: mounted_ns, early_exits: 0 },
+            info: MountInfo { id, kernel, device_number: None, default_time_ns, early_exits: 0 },
         }
     }
 
@@ -95,8 +95,9 @@ impl HandoverState {
 
     /// Whether this is the topmost mount at `path`.
     pub(crate) fn is_at(&self, path: &Path) -> bool {
-        let own = self.info.device_number.as_ref();
-        !self.is_unmounted() && own.is_some_and(|own| device_at(path).as_ref() == Some(own))
+        let device_number = self.info.device_number.as_ref();
+        !self.is_unmounted()
+            && device_number.is_some_and(|device_number| device_at(path).as_ref() == Some(device_number))
     }
 
     /// Returns the id of the mounted content.
@@ -113,9 +114,9 @@ impl HandoverState {
     }
 
     /// Copies the exit count and device number from the predecessor's state.
-    pub(crate) fn inherit(&mut self, before: &Self) {
-        self.info.early_exits = before.info.early_exits;
-        self.info.device_number.clone_from(&before.info.device_number);
+    pub(crate) fn inherit(&mut self, predecessor: &Self) {
+        self.info.early_exits = predecessor.info.early_exits;
+        self.info.device_number.clone_from(&predecessor.info.device_number);
     }
 
     /// Removes the mount at `path`, unless something else is mounted there by now.
@@ -168,7 +169,7 @@ impl HandoverState {
         *early_exits = if started.elapsed() < STABLE_UPTIME { *early_exits + 1 } else { 0 };
         if *early_exits > MAX_EARLY_EXITS {
             tracing::error!(
-                "nobody serves the mount any more: {early_exits} processes in a row were killed within a minute each"
+                "the mount is no longer served: {early_exits} processes in a row were killed within a minute each"
             );
             return Ok(None);
         }
@@ -275,8 +276,8 @@ mod tests {
             test_state().send(&ours).expect("sent");
             ours.write_all(sent).expect("sent");
             drop(ours);
-            let left = HandoverState::wait(theirs, nowhere).expect("it was sent");
-            let found = left.map(|left| (left.id().to_owned(), left.info.early_exits));
+            let inherited = HandoverState::wait(theirs, nowhere).expect("it was sent");
+            let found = inherited.map(|inherited| (inherited.id().to_owned(), inherited.info.early_exits));
             assert_eq!(found, takes_over.then(|| ("tree:00".to_owned(), 1)), "{sent:?}");
         }
         let (ours, theirs) = UnixStream::pair().expect("sockets");
@@ -285,14 +286,14 @@ mod tests {
     }
 
     #[test]
-    fn successors_that_end_soon_are_limited() {
-        let (mut left, mut successors) = (Some(test_state()), 0);
-        while let Some(handover) = left {
+    fn handover_stops_in_a_crash_loop() {
+        let (mut inherited, mut successors) = (Some(test_state()), 0);
+        while let Some(handover) = inherited {
             let (ours, theirs) = UnixStream::pair().expect("sockets");
             handover.send(&ours).expect("sent");
             drop(ours);
-            left = HandoverState::wait(theirs, Path::new("/nowhere")).expect("it was sent");
-            successors += u32::from(left.is_some());
+            inherited = HandoverState::wait(theirs, Path::new("/nowhere")).expect("it was sent");
+            successors += u32::from(inherited.is_some());
         }
         assert_eq!(successors, MAX_EARLY_EXITS);
     }

@@ -72,7 +72,7 @@ pub struct Child<'a> {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Content {
     /// A separate blob.
-    Own(SizedBlob),
+    Standalone(SizedBlob),
     /// A range of a pack.
     Packed {
         /// The pack.
@@ -102,9 +102,9 @@ impl Listing {
     pub fn new(tree: Tree<Vec<u8>>, umask: u32, readers: Readers) -> Self {
         let mut directories = directories(&tree);
         directories[0].readers = directories[0].readers.min(readers);
-        let places = tree.pack_locations();
+        let pack_locations = tree.pack_locations();
         let packs = tree.packs().collect();
-        Self { tree, directories, pack_locations: places, packs, umask }
+        Self { tree, directories, pack_locations, packs, umask }
     }
 
     /// Creates a directory with a single file, which is read from its own blob even if it is small.
@@ -152,13 +152,13 @@ impl Listing {
     }
 
     /// Returns all blobs and packs that the tree refers to.
-    pub fn named(&self) -> impl Iterator<Item = SizedBlob> + '_ {
+    pub fn referenced_blobs(&self) -> impl Iterator<Item = SizedBlob> + '_ {
         self.packs.iter().copied().chain(self.tree.blobs())
     }
 
     /// Returns the path of an inode relative to the root.
     pub fn path(&self, inode: u64) -> &[u8] {
-        match self.find(inode) {
+        match self.inode_index(inode) {
             Some(InodeIndex::Entry(index)) => self.tree.entry(index).path,
             Some(InodeIndex::Directory(at)) => self.directory_path(at),
             None => b"",
@@ -167,7 +167,7 @@ impl Listing {
 
     /// Returns the attributes of an inode.
     pub fn attributes(&self, inode: u64) -> Option<Attributes> {
-        let (kind, mode, size_bytes, mtime_ns, links) = match self.find(inode)? {
+        let (kind, mode, size_bytes, mtime_ns, links) = match self.inode_index(inode)? {
             InodeIndex::Directory(at) => {
                 let Directory { readers, subdirectories: folders, .. } = self.directories[at];
                 (Kind::Directory, 0o777 & readers.mask(), 0, 0, folders + 2)
@@ -188,7 +188,7 @@ impl Listing {
 
     /// The inode of a name in a directory.
     pub fn lookup(&self, parent: u64, name: &[u8]) -> Option<u64> {
-        let Some(InodeIndex::Directory(at)) = self.find(parent) else { return None };
+        let Some(InodeIndex::Directory(at)) = self.inode_index(parent) else { return None };
         let mut path = self.directory_path(at).to_vec();
         if !path.is_empty() {
             path.push(b'/');
@@ -206,7 +206,7 @@ impl Listing {
 
     /// Returns the parent of an inode. The root is its own parent.
     pub fn parent(&self, inode: u64) -> u64 {
-        match self.find(inode) {
+        match self.inode_index(inode) {
             Some(InodeIndex::Directory(at)) => self.directory_inode(self.directories[at].parent as usize),
             Some(InodeIndex::Entry(index)) => {
                 let path = self.tree.entry(index).path;
@@ -220,7 +220,7 @@ impl Listing {
 
     /// Lists a directory from offset `from`, which is 0 or a [`Child::next`].
     pub fn children(&self, inode: u64, from: u64) -> impl Iterator<Item = Child<'_>> + '_ {
-        let directory = match self.find(inode) {
+        let directory = match self.inode_index(inode) {
             Some(InodeIndex::Directory(at)) => Some(self.directories[at]),
             _ => None,
         };
@@ -245,14 +245,14 @@ impl Listing {
 
     /// Returns the storage location of a file or link.
     pub fn content(&self, inode: u64) -> Option<Content> {
-        let Some(InodeIndex::Entry(index)) = self.find(inode) else { return None };
+        let Some(InodeIndex::Entry(index)) = self.inode_index(inode) else { return None };
         let entry = self.tree.entry(index);
         if !entry.has_content() {
             return None;
         }
         let content = SizedBlob { blob: entry.blob, size_bytes: entry.size_bytes };
         match self.pack_locations[index] {
-            None => Some(Content::Own(content)),
+            None => Some(Content::Standalone(content)),
             Some(PackLocation { pack, offset_bytes }) => {
                 let pack = *self.packs.get(pack as usize)?;
                 Some(Content::Packed { pack, offset_bytes: offset_bytes.into(), content })
@@ -260,7 +260,7 @@ impl Listing {
         }
     }
 
-    fn find(&self, inode: u64) -> Option<InodeIndex> {
+    fn inode_index(&self, inode: u64) -> Option<InodeIndex> {
         if inode == ROOT {
             return Some(InodeIndex::Directory(0));
         }
@@ -325,7 +325,7 @@ fn directories(tree: &Tree<Vec<u8>>) -> Vec<Directory> {
     let mut widest: Vec<Readers> = vec![Readers::Owner];
     for (index, entry) in tree.iter().enumerate() {
         while let Some(&at) = open.last().filter(|at| !is_descendant(tree, &all[**at], entry.path)) {
-            close(&mut all, &mut open, &mut widest, index);
+            pop_directory(&mut all, &mut open, &mut widest, index);
             debug_assert_ne!(at, 0, "everything lies in the top directory");
         }
         let mut from = open.last().map_or(0, |at| all[*at].path_bytes as usize);
@@ -345,7 +345,7 @@ fn directories(tree: &Tree<Vec<u8>>) -> Vec<Directory> {
         }
     }
     while !open.is_empty() {
-        close(&mut all, &mut open, &mut widest, tree.len());
+        pop_directory(&mut all, &mut open, &mut widest, tree.len());
     }
     if tree.is_empty() {
         all[0].readers = Readers::Everybody;
@@ -354,7 +354,7 @@ fn directories(tree: &Tree<Vec<u8>>) -> Vec<Directory> {
 }
 
 /// Pops the innermost directory, whose range ends at index `end`.
-fn close(all: &mut [Directory], open: &mut Vec<usize>, widest: &mut Vec<Readers>, end: usize) {
+fn pop_directory(all: &mut [Directory], open: &mut Vec<usize>, widest: &mut Vec<Readers>, end: usize) {
     let (Some(at), Some(readers)) = (open.pop(), widest.pop()) else { return };
     all[at].end = end as u32;
     all[at].readers = readers;

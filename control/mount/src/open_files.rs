@@ -78,8 +78,8 @@ impl<B> OpenFiles<B> {
     pub(crate) fn close(&mut self, inode: u64) -> (u32, Option<Backing<B>>) {
         let Some(open) = self.0.get_mut(&inode) else { return (0, None) };
         open.count -= 1;
-        let left = open.count;
-        (left, if left == 0 { self.0.remove(&inode).map(|open| open.backing) } else { None })
+        let remaining = open.count;
+        (remaining, if remaining == 0 { self.0.remove(&inode).map(|open| open.backing) } else { None })
     }
 }
 
@@ -115,15 +115,15 @@ impl SharedOpenTable {
         self.0.try_clone()
     }
 
-    /// Records an open. `backing_id` is the backing id, which is never 0.
-    pub(crate) fn open(&self, inode: u64, count: u32, backing_id: Option<u32>) -> io::Result<()> {
+    /// Records an open. A backing id is never 0, so 0 is stored for `None`.
+    pub(crate) fn record_open(&self, inode: u64, count: u32, backing_id: Option<u32>) -> io::Result<()> {
         let [count, backing_id] = [count, backing_id.unwrap_or(0)].map(u32::to_ne_bytes);
         self.0.write_all_at(&[count, backing_id].concat(), inode * 8)
     }
 
     /// Records the open count after a close.
-    pub(crate) fn close(&self, inode: u64, left: u32) -> io::Result<()> {
-        self.0.write_all_at(&left.to_ne_bytes(), inode * 8)
+    pub(crate) fn record_close(&self, inode: u64, remaining: u32) -> io::Result<()> {
+        self.0.write_all_at(&remaining.to_ne_bytes(), inode * 8)
     }
 }
 
@@ -142,12 +142,12 @@ mod tests {
     fn concurrent_opens_use_the_mode_of_the_first() {
         let (mut opens, stored) = (OpenFiles::default(), Some("file".to_owned()));
         assert_eq!(open(&mut opens, 5, None), None, "it is not complete");
-        assert_eq!(open(&mut opens, 5, Some("file")), None, "the other reader goes on");
+        assert_eq!(open(&mut opens, 5, Some("file")), None, "the first reader keeps the mode");
         assert_eq!(opens.close(5).0, 1);
         assert_eq!(open(&mut opens, 5, Some("file")), None);
         opens.close(5);
         assert_eq!(opens.close(5).0, 0);
-        assert_eq!(open(&mut opens, 5, Some("file")), stored, "nobody reads any more");
+        assert_eq!(open(&mut opens, 5, Some("file")), stored, "all readers have closed");
         assert_eq!(open(&mut opens, 5, None), stored);
         assert_eq!(open(&mut opens, 6, None), None, "another file");
         opens.close(5);
@@ -161,16 +161,19 @@ mod tests {
         for (inode, count, backing_id) in
             [(3, 1, None), (9, 1, Some(7)), (9, 2, Some(7)), (4, 1, Some(8)), (5, 1, Some(2))]
         {
-            open_table.open(inode, count, backing_id).expect("written");
+            open_table.record_open(inode, count, backing_id).expect("written");
         }
-        open_table.close(4, 0).expect("written");
-        open_table.close(9, 1).expect("written");
+        open_table.record_close(4, 0).expect("written");
+        open_table.record_close(9, 1).expect("written");
         let (_, mut opens) =
             SharedOpenTable::load(open_table.file().expect("a copy")).expect("it can be read");
         assert_eq!(open(&mut opens, 3, Some("file")), None, "its reader uses the cache");
         assert_eq!(open(&mut opens, 9, None).as_deref(), Some("number 7"));
         assert_eq!(open(&mut opens, 4, Some("file")).as_deref(), Some("file"), "it was closed");
         assert_eq!([opens.close(9), opens.close(9), opens.close(9)].map(|closed| closed.0), [1, 0, 0]);
-        assert!(matches!(opens.close(5), (0, Some(Backing::Inherited(2)))), "nobody has used it since");
+        assert!(
+            matches!(opens.close(5), (0, Some(Backing::Inherited(2)))),
+            "not reopened since the handover"
+        );
     }
 }

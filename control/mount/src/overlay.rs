@@ -38,13 +38,13 @@ pub(crate) struct Changes {
 pub(crate) struct Overlay {
     path: PathBuf,
     /// `/proc/self/mountinfo`, polled for changes.
-    table: File,
+    mount_table: File,
     /// Cached, because `poll` reports each change only once.
     ended: bool,
     _content: File,
 }
 
-fn refused(path: &Path, reason: impl ToString) -> MountError {
+fn changes_error(path: &Path, reason: impl ToString) -> MountError {
     MountError::Changes { path: path.to_owned(), reason: reason.to_string() }
 }
 
@@ -56,10 +56,10 @@ impl Changes {
     /// Opens and locks the directory at `path` for changes to the content `id`.
     pub(crate) fn open(path: &Path, id: ObjectId) -> Result<Self, MountError> {
         if !rustix::process::geteuid().is_root() {
-            return Err(refused(path, "only root can create a writable mount"));
+            return Err(changes_error(path, "only root can create a writable mount"));
         }
-        let content = claim(path, id)?;
-        let failed = |error: io::Error| refused(path, error);
+        let content = lock_for_content(path, id)?;
+        let failed = |error: io::Error| changes_error(path, error);
         let mut is_new = false;
         for folder in ["files", "work"] {
             match DirBuilder::new().mode(0o700).create(path.join(folder)) {
@@ -68,22 +68,22 @@ impl Changes {
                 Err(error) => return Err(failed(error)),
             }
         }
-        let [files, context] = ["files", "work"].map(|folder| open(&path.join(folder)).map_err(failed));
-        Ok(Self { path: path.to_owned(), files: files?, work: context?, is_new, content })
+        let [files, work] = ["files", "work"].map(|folder| open(&path.join(folder)).map_err(failed));
+        Ok(Self { path: path.to_owned(), files: files?, work: work?, is_new, content })
     }
 
     /// Mounts the overlay on top of the content at `path`.
     pub(crate) fn mount(self, path: &Path, exec: bool) -> Result<Overlay, MountError> {
-        let failed = |error: io::Error| refused(&self.path, error);
-        let below = open(path).map_err(failed)?;
-        let [files, context, content] =
-            [&self.files, &self.work, &below].map(|folder| format!("/proc/self/fd/{}", folder.as_raw_fd()));
+        let failed = |error: io::Error| changes_error(&self.path, error);
+        let lower = open(path).map_err(failed)?;
+        let [files, work, content] =
+            [&self.files, &self.work, &lower].map(|folder| format!("/proc/self/fd/{}", folder.as_raw_fd()));
         if self.is_new {
             let mode = fs::metadata(path).map_err(failed)?.permissions().mode();
             fs::set_permissions(&files, fs::Permissions::from_mode(mode | 0o200)).map_err(failed)?;
         }
         // Use descriptor paths, because commas and colons in real paths would act as separators.
-        let options = format!("lowerdir={content},upperdir={files},workdir={context}");
+        let options = format!("lowerdir={content},upperdir={files},workdir={work}");
         let mut flags = MsFlags::MS_NOSUID | MsFlags::MS_NODEV;
         flags.set(MsFlags::MS_NOEXEC, !exec);
         let source = overlay_source(std::process::id());
@@ -95,19 +95,19 @@ impl Changes {
             Err(Errno::EINVAL) => {
                 let reason =
                     "its file system cannot keep changes: use a directory on ext4, XFS, Btrfs or tmpfs";
-                return Err(refused(&self.path, reason));
+                return Err(changes_error(&self.path, reason));
             }
             Err(error) => return Err(failed(error.into())),
         }
         let table = File::open("/proc/self/mountinfo").map_err(MountError::Serve)?;
-        Ok(Overlay { path: path.to_owned(), table, ended: false, _content: self.content })
+        Ok(Overlay { path: path.to_owned(), mount_table: table, ended: false, _content: self.content })
     }
 }
 
 impl Overlay {
     /// Whether the overlay has been unmounted.
     pub(crate) fn has_ended(&mut self) -> bool {
-        let mut changed = [PollFd::from_borrowed_fd(self.table.as_fd(), PollFlags::PRI)];
+        let mut changed = [PollFd::from_borrowed_fd(self.mount_table.as_fd(), PollFlags::PRI)];
         if matches!(poll(&mut changed, Some(&Timespec { tv_sec: 0, tv_nsec: 0 })), Ok(1..)) {
             let table = fs::read("/proc/self/mountinfo");
             self.ended |= table.is_ok_and(|table| !is_overlay_of(&table, &self.path, std::process::id()));
@@ -125,8 +125,8 @@ impl Overlay {
 }
 
 /// Locks a directory and binds it to the content `id`. The lock lasts while the returned file is open.
-fn claim(changes: &Path, id: ObjectId) -> Result<File, MountError> {
-    let failed = |error: io::Error| refused(changes, error);
+fn lock_for_content(changes: &Path, id: ObjectId) -> Result<File, MountError> {
+    let failed = |error: io::Error| changes_error(changes, error);
     fs::create_dir_all(changes).map_err(failed)?;
     let mut options = OpenOptions::new();
     let file = options.read(true).append(true).create(true).open(changes.join("content"));
@@ -134,18 +134,19 @@ fn claim(changes: &Path, id: ObjectId) -> Result<File, MountError> {
     match file.try_lock() {
         Ok(()) => {}
         Err(TryLockError::WouldBlock) => {
-            return Err(refused(changes, "another mount uses it: choose another directory"));
+            return Err(changes_error(changes, "another mount uses it: choose another directory"));
         }
         Err(TryLockError::Error(error)) => return Err(failed(error)),
     }
-    let mut before = String::new();
-    file.read_to_string(&mut before).map_err(failed)?;
-    match before.trim() {
+    let mut recorded_id = String::new();
+    file.read_to_string(&mut recorded_id).map_err(failed)?;
+    match recorded_id.trim() {
         "" => file.write_all(format!("{id}\n").as_bytes()).and_then(|()| file.sync_all()).map_err(failed)?,
-        before if before == id.to_string() => {}
-        before => {
-            let reason = format!("it has changes of {before}, and {id} is mounted: choose another directory");
-            return Err(refused(changes, reason));
+        recorded_id if recorded_id == id.to_string() => {}
+        recorded_id => {
+            let reason =
+                format!("it has changes of {recorded_id}, and {id} is mounted: choose another directory");
+            return Err(changes_error(changes, reason));
         }
     }
     Ok(file)
@@ -162,12 +163,13 @@ mod tests {
         let folder = tempfile::tempdir().expect("a directory");
         let changes = folder.path().join("changes");
         let [one, other] = [b"1", b"2"].map(|of| ObjectId { kind: ObjectKind::Tree, blob: BlobId::of(of) });
-        let first = claim(&changes, one).expect("it is new");
-        let busy = claim(&changes, one).expect_err("it is in use").to_string();
+        let first = lock_for_content(&changes, one).expect("it is new");
+        let busy = lock_for_content(&changes, one).expect_err("it is in use").to_string();
         assert!(busy.contains("another mount uses it"), "{busy}");
         drop(first);
-        let refused = claim(&changes, other).expect_err("it has changes of something else").to_string();
+        let refused =
+            lock_for_content(&changes, other).expect_err("it has changes of something else").to_string();
         assert!(refused.contains(&one.to_string()), "{refused}");
-        assert!(claim(&changes, one).is_ok());
+        assert!(lock_for_content(&changes, one).is_ok());
     }
 }

@@ -35,14 +35,14 @@ pub(crate) struct Prefetch<'a> {
     pub(crate) control: &'a dyn Control,
     pub(crate) recorder: &'a Recorder,
     /// Sleeps, and returns false if the mount is stopping.
-    pub(crate) pause: &'a dyn Fn(Duration) -> bool,
+    pub(crate) sleep_unless_stopped: &'a dyn Fn(Duration) -> bool,
 }
 
 impl Prefetch<'_> {
     /// Prefetches, waits for the recording to end, and publishes it unless it resembles the stored profile.
     pub(crate) fn run(&self) {
-        let known = self.load_profile();
-        if let Some(profile) = &known {
+        let previous = self.load_profile();
+        if let Some(profile) = &previous {
             match self.fetch(profile) {
                 Ok(pieces) => {
                     tracing::info!(tree = %self.tree, pieces, "prefetched the pieces of the access profile")
@@ -53,13 +53,13 @@ impl Prefetch<'_> {
             }
         }
         let started = Instant::now();
-        while (self.pause)(POLL_INTERVAL) && started.elapsed() < MAX_RECORDING_TIME {
+        while (self.sleep_unless_stopped)(POLL_INTERVAL) && started.elapsed() < MAX_RECORDING_TIME {
             if self.recorder.idle_time().is_some_and(|idle| idle >= RECORDING_IDLE_TIMEOUT) {
                 break;
             }
         }
         let Some(recorded) = self.recorder.finish() else { return };
-        if known.is_some_and(|known| known.resembles(&recorded)) {
+        if previous.is_some_and(|previous| previous.resembles(&recorded)) {
             return;
         }
         let stored = recorded.encode().map_err(|error| error.to_string());
@@ -85,27 +85,30 @@ impl Prefetch<'_> {
     fn fetch(&self, profile: &Profile) -> Result<u64, ClientError> {
         let mut client = Client::connect_as(self.socket, "velo mount")?;
         client.set_timeout(Some(STEP_TIMEOUT));
-        let sizes: HashMap<BlobId, u64> =
-            self.listing.named().map(|named| (named.blob, named.size_bytes)).collect();
+        let sizes: HashMap<BlobId, u64> = self
+            .listing
+            .referenced_blobs()
+            .map(|sized_blob| (sized_blob.blob, sized_blob.size_bytes))
+            .collect();
         let mut in_flight: VecDeque<(SizedBlob, Range<u64>)> = VecDeque::new();
         let mut count = 0;
-        for (named, pieces) in profile.steps(&sizes, PIECES_PER_STEP) {
-            if !(self.pause)(Duration::ZERO) {
+        for (sized_blob, pieces) in profile.steps(&sizes, PIECES_PER_STEP) {
+            if !(self.sleep_unless_stopped)(Duration::ZERO) {
                 return Ok(count);
             }
             count += pieces.end - pieces.start;
-            let range = pieces.start * PIECE_BYTES..(pieces.end * PIECE_BYTES).min(named.size_bytes);
-            match client.demand(named.blob, range.clone(), Duration::ZERO) {
+            let range = pieces.start * PIECE_BYTES..(pieces.end * PIECE_BYTES).min(sized_blob.size_bytes);
+            match client.demand(sized_blob.blob, range.clone(), Duration::ZERO) {
                 Err(error) if error.code() == Some(ErrorCode::TimedOut) => {
-                    self.demands.ensure(&mut client, named)?;
-                    in_flight.push_back((named, range));
+                    self.demands.ensure_job(&mut client, sized_blob)?;
+                    in_flight.push_back((sized_blob, range));
                 }
                 result => result?,
             }
             if in_flight.len() >= MAX_IN_FLIGHT
-                && let Some((named, range)) = in_flight.pop_front()
+                && let Some((sized_blob, range)) = in_flight.pop_front()
             {
-                self.await_step(&mut client, named.blob, &range)?;
+                self.await_step(&mut client, sized_blob.blob, &range)?;
             }
         }
         Ok(count)
@@ -118,7 +121,7 @@ impl Prefetch<'_> {
                 Err(error)
                     if error.code() == Some(ErrorCode::TimedOut)
                         && Instant::now() < deadline
-                        && (self.pause)(Duration::ZERO) => {}
+                        && (self.sleep_unless_stopped)(Duration::ZERO) => {}
                 ended => return ended,
             }
         }

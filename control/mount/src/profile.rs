@@ -44,7 +44,7 @@ pub(crate) enum ProfileError {
     Json(#[from] serde_json::Error),
     #[error("its version is {0}, and this release reads version {VERSION}")]
     Version(u32),
-    #[error("read {0} of it names no pieces of a blob")]
+    #[error("read {0} has an invalid blob or piece range")]
     Read(usize),
 }
 
@@ -88,8 +88,8 @@ impl Profile {
             move |(run, size_bytes)| {
                 let end = run.pieces.end.min(Pieces::new(size_bytes).count());
                 let starts = (run.pieces.start..end).step_by(max as usize);
-                let named = SizedBlob { blob: run.blob, size_bytes };
-                starts.map(move |start| (named, start..(start + max).min(end)))
+                let sized_blob = SizedBlob { blob: run.blob, size_bytes };
+                starts.map(move |start| (sized_blob, start..(start + max).min(end)))
             },
         )
     }
@@ -137,26 +137,27 @@ impl Recorder {
     }
 
     /// Records a read of these pieces.
-    pub(crate) fn record(&self, named: &SizedBlob, pieces: Range<u64>) {
+    pub(crate) fn record(&self, sized_blob: &SizedBlob, pieces: Range<u64>) {
         let mut recorded = self.recorded.lock();
         let Recording { seen, runs, last, .. } = &mut *recorded;
-        let set =
-            seen.entry(named.blob).or_insert_with(|| PieceSet::new(Pieces::new(named.size_bytes).count()));
+        let set = seen
+            .entry(sized_blob.blob)
+            .or_insert_with(|| PieceSet::new(Pieces::new(sized_blob.size_bytes).count()));
         for index in pieces {
             if !set.insert(index) {
                 continue;
             }
             *last = Some(Instant::now());
             let is_full = runs.len() == MAX_RUNS;
-            match runs.last_mut().filter(|run| run.blob == named.blob && run.pieces.end == index) {
+            match runs.last_mut().filter(|run| run.blob == sized_blob.blob && run.pieces.end == index) {
                 Some(run) => run.pieces.end = index + 1,
                 None if is_full => return self.is_done.store(true, Ordering::Relaxed),
-                None => runs.push(Run { blob: named.blob, pieces: index..index + 1 }),
+                None => runs.push(Run { blob: sized_blob.blob, pieces: index..index + 1 }),
             }
         }
     }
 
-    /// Records that a reader had to wait. Otherwise a profile would not have helped.
+    /// Records that a reader had to wait. A profile is only useful in that case.
     pub(crate) fn record_wait(&self) {
         self.recorded.lock().has_waited = true;
     }
@@ -180,7 +181,7 @@ mod tests {
 
     const MIB: u64 = 1 << 20;
 
-    fn named(number: u8, pieces: u64) -> SizedBlob {
+    fn test_blob(number: u8, pieces: u64) -> SizedBlob {
         SizedBlob { blob: BlobId::of(&[number]), size_bytes: pieces * MIB }
     }
 
@@ -193,7 +194,7 @@ mod tests {
 
     #[test]
     fn first_reads_are_kept_in_their_order() {
-        let (a, b) = (named(1, 10), named(2, 3));
+        let (a, b) = (test_blob(1, 10), test_blob(2, 3));
         let profile = recorded(&[(a, 4..5), (a, 5..7), (b, 0..1), (a, 4..6), (a, 7..8)]);
         let run = |named: SizedBlob, pieces| Run { blob: named.blob, pieces };
         assert_eq!(profile.0, [run(a, 4..7), run(b, 0..1), run(a, 7..8)]);
@@ -202,9 +203,9 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_kept_where_nobody_waited() {
+    fn no_profile_is_kept_if_no_reader_waited() {
         let recorder = Recorder::default();
-        recorder.record(&named(1, 2), 0..1);
+        recorder.record(&test_blob(1, 2), 0..1);
         assert!(recorder.idle_time().is_some() && recorder.is_recording());
         assert_eq!(recorder.finish(), None);
         assert!(!recorder.is_recording());
@@ -212,7 +213,7 @@ mod tests {
 
     #[test]
     fn steps_stay_within_the_blobs_of_the_tree() {
-        let (a, gone) = (named(1, 10), named(2, 3));
+        let (a, gone) = (test_blob(1, 10), test_blob(2, 3));
         let profile = recorded(&[(a, 3..10), (gone, 0..1), (a, 0..1)]);
         // The tree has only the first 8 pieces of it.
         let a = SizedBlob { size_bytes: 8 * MIB, ..a };
@@ -223,14 +224,14 @@ mod tests {
 
     #[test]
     fn profiles_are_compared_by_their_pieces() {
-        let a = named(1, 10);
+        let a = test_blob(1, 10);
         let known = recorded(&[(a, 0..4)]);
         assert!(known.resembles(&recorded(&[(a, 3..4), (a, 2..3), (a, 8..9)])));
         assert!(!known.resembles(&recorded(&[(a, 3..4), (a, 6..10)])));
     }
 
     #[test]
-    fn other_bytes_are_refused_with_a_reason() {
+    fn invalid_profiles_are_rejected_with_a_reason() {
         let id = BlobId::of(b"a").to_hex();
         for (text, reason) in [
             ("", "JSON"),

@@ -109,7 +109,7 @@ struct Shared {
     task_ready: Condvar,
     stopping: AtomicBool,
     /// Set when the store has run out of space.
-    full: Arc<AtomicBool>,
+    store_full: Arc<AtomicBool>,
 }
 
 #[derive(Default)]
@@ -129,7 +129,7 @@ thread_local! {
 impl Reads {
     /// Creates the pool. A read waits up to `timeout` for its content.
     pub(crate) fn new(context: &Context, timeout: Duration) -> Self {
-        let Context { socket, listing, demands, recorder, full, .. } = context;
+        let Context { socket, listing, demands, recorder, store_full: full, .. } = context;
         let words = listing.len() / 64 + 1;
         Self(Arc::new(Shared {
             checked: (0..words).map(|_| AtomicU64::new(0)).collect(),
@@ -144,7 +144,7 @@ impl Reads {
             queue: Mutex::default(),
             task_ready: Condvar::new(),
             stopping: AtomicBool::new(false),
-            full: Arc::clone(full),
+            store_full: Arc::clone(full),
         }))
     }
 
@@ -152,9 +152,10 @@ impl Reads {
     pub(crate) fn read(&self, inode: u64, range: Range<u64>, callback: ReadCallback) {
         let shared = &self.0;
         if shared.recorder.is_recording()
-            && let Some((named, needed)) = shared.locate(inode, &range).filter(|(_, range)| !range.is_empty())
+            && let Some((sized_blob, needed)) =
+                shared.locate(inode, &range).filter(|(_, range)| !range.is_empty())
         {
-            shared.recorder.record(&named, Pieces::new(named.size_bytes).covering(needed));
+            shared.recorder.record(&sized_blob, Pieces::new(sized_blob.size_bytes).covering(needed));
         }
         self.read_unrecorded(inode, range, callback);
     }
@@ -182,8 +183,8 @@ impl Reads {
     }
 
     /// Checks whether a blob is complete. `callback` is always called, without waiting for content.
-    pub(crate) fn probe(&self, named: SizedBlob, callback: ProbeCallback) {
-        let blob = self.0.blobs.get(named);
+    pub(crate) fn probe(&self, sized_blob: SizedBlob, callback: ProbeCallback) {
+        let blob = self.0.blobs.get(sized_blob);
         if blob.is_complete() {
             return callback(&blob);
         }
@@ -218,9 +219,10 @@ impl Reads {
     /// Records the start of a file in the profile, because passthrough hides the actual reads.
     fn record_open(&self, blob: &Blob) {
         if self.0.recorder.is_recording() {
-            self.0
-                .recorder
-                .record(&blob.named, 0..OPENED_PIECES.min(Pieces::new(blob.named.size_bytes).count()));
+            self.0.recorder.record(
+                &blob.sized_blob,
+                0..OPENED_PIECES.min(Pieces::new(blob.sized_blob.size_bytes).count()),
+            );
         }
     }
 
@@ -247,7 +249,7 @@ impl Reads {
             queue.threads += 1;
             let shared_clone = Arc::clone(shared);
             let spawned =
-                Builder::new().name("velo-mount-read".to_owned()).spawn(move || shared_clone.work());
+                Builder::new().name("velo-mount-read".to_owned()).spawn(move || shared_clone.run_worker());
             if let Err(error) = spawned {
                 queue.threads -= 1;
                 tracing::warn!(%error, "cannot start another read thread");
@@ -274,7 +276,7 @@ impl Task {
 
 impl Shared {
     /// Waits for a task. Returns `None` if the thread should exit.
-    fn next(&self) -> Option<Task> {
+    fn next_task(&self) -> Option<Task> {
         let mut queue = self.queue.lock();
         loop {
             if let Some(task) = queue.tasks.pop_front() {
@@ -290,15 +292,15 @@ impl Shared {
         }
     }
 
-    fn work(&self) {
+    fn run_worker(&self) {
         let mut client = None;
-        while let Some(task) = self.next() {
+        while let Some(task) = self.next_task() {
             match task {
                 Task::Probe { blob, callback, deadline } => {
                     if Instant::now() < deadline
                         && let Err(error) = self.with_connection(&mut client, |client| blob.open(client))
                     {
-                        tracing::debug!(blob = %blob.named.blob, ?error, "a file was opened without velod");
+                        tracing::debug!(blob = %blob.sized_blob.blob, ?error, "cannot get a blob's file from velod");
                     }
                     callback(&blob);
                 }
@@ -315,8 +317,8 @@ impl Shared {
             queue.threads >= MAX_THREADS && queue.idle == 0
         };
         let started = Instant::now();
-        let left = deadline.saturating_duration_since(started);
-        let timeout = TIME_SLICES[usize::from(busy)].min(left);
+        let remaining = deadline.saturating_duration_since(started);
+        let timeout = TIME_SLICES[usize::from(busy)].min(remaining);
         let mut callback = Some(callback);
         // Send no request for a read that expired in the queue, because velod may be hung.
         let fetched = if started < deadline + RESPONSE_TIMEOUT {
@@ -331,8 +333,8 @@ impl Shared {
             Err(ReadError::Permanent(reason)) => return self.fail(inode, &range, &reason, callback),
         }
         if !read.is_retry
-            && let Some((named, _)) = self.locate(inode, &range)
-            && let Some(start) = self.demands.timeout_start(&named.blob)
+            && let Some((sized_blob, _)) = self.locate(inode, &range)
+            && let Some(start) = self.demands.timeout_start(&sized_blob.blob)
         {
             read.deadline = deadline.max(start + self.timeout);
         }
@@ -387,18 +389,18 @@ impl Shared {
         range: &Range<u64>,
         timeout: Duration,
     ) -> Result<(), ReadError> {
-        let Some((named, range)) = self.locate(inode, range) else { return Ok(()) };
-        let blob = self.blobs.get(named);
+        let Some((sized_blob, range)) = self.locate(inode, range) else { return Ok(()) };
+        let blob = self.blobs.get(sized_blob);
         let fetched = self.with_connection(client, |client| {
             if blob.file().is_none() {
                 blob.open(client)?;
             }
-            if blob.find(&range).is_none() {
+            if blob.confirmed_position(&range).is_none() {
                 let requested_file = blob.file();
-                match client.demand(named.blob, range.clone(), Duration::ZERO) {
+                match client.demand(sized_blob.blob, range.clone(), Duration::ZERO) {
                     Err(error) if error.code() == Some(ErrorCode::TimedOut) => {
-                        self.demands.ensure(client, named)?;
-                        client.demand(named.blob, range.clone(), timeout)?;
+                        self.demands.ensure_job(client, sized_blob)?;
+                        client.demand(sized_blob.blob, range.clone(), timeout)?;
                     }
                     result => result?,
                 }
@@ -410,17 +412,17 @@ impl Shared {
                     && blob.open(client)?
                     && let Some(requested_file) = blob.file()
                 {
-                    client.demand(named.blob, range.clone(), timeout)?;
+                    client.demand(sized_blob.blob, range.clone(), timeout)?;
                     blob.record_arrival(client, &requested_file, blob.pieces(&range))?;
                 }
             }
             if blob.is_complete() {
-                self.demands.done(&named.blob);
+                self.demands.mark_complete(&sized_blob.blob);
             }
             Ok(())
         });
         if fetched.as_ref().is_err_and(|error| error.code() == Some(ErrorCode::Full)) {
-            self.full.store(true, Ordering::Release);
+            self.store_full.store(true, Ordering::Release);
             self.blobs.close_unused();
         }
         Ok(fetched?)
@@ -429,9 +431,11 @@ impl Shared {
     /// Maps a read to a blob and a range in it. A packed file is read completely until its hash has been
     /// verified.
     fn locate(&self, inode: u64, range: &Range<u64>) -> Option<(SizedBlob, Range<u64>)> {
-        let clamp = |named: &SizedBlob| range.start.min(named.size_bytes)..range.end.min(named.size_bytes);
+        let clamp = |sized_blob: &SizedBlob| {
+            range.start.min(sized_blob.size_bytes)..range.end.min(sized_blob.size_bytes)
+        };
         match self.listing.content(inode)? {
-            Content::Own(named) => Some((named, clamp(&named))),
+            Content::Standalone(sized_blob) => Some((sized_blob, clamp(&sized_blob))),
             Content::Packed { pack, offset_bytes, content } => {
                 let part = if self.is_checked(inode) { clamp(&content) } else { 0..content.size_bytes };
                 Some((pack, offset_bytes + part.start..offset_bytes + part.end))
@@ -446,9 +450,9 @@ impl Shared {
         range: &Range<u64>,
         callback: &mut Option<ReadCallback>,
     ) -> Result<bool, ReadError> {
-        let (size_bytes, check) = match self.listing.content(inode) {
+        let (size_bytes, expected_id) = match self.listing.content(inode) {
             None => return Err(ReadError::Permanent("it has no content".to_owned())),
-            Some(Content::Own(named)) => (named.size_bytes, None),
+            Some(Content::Standalone(sized_blob)) => (sized_blob.size_bytes, None),
             Some(Content::Packed { content, .. }) => {
                 (content.size_bytes, (!self.is_checked(inode)).then_some(content.blob))
             }
@@ -461,12 +465,12 @@ impl Shared {
         };
         let range = range.start.min(size_bytes)..range.end.min(size_bytes);
         // Another thread may check the hash meanwhile. This read still needs the whole content.
-        let wanted = if check.is_some() { 0..size_bytes } else { range.clone() };
+        let wanted = if expected_id.is_some() { 0..size_bytes } else { range.clone() };
         let Some((stored, needed)) = self.locate(inode, &wanted).filter(|_| !range.is_empty()) else {
             return complete(&[]);
         };
         let blob = self.blobs.get(stored);
-        let Some(position) = blob.find(&needed) else { return Ok(false) };
+        let Some(position) = blob.confirmed_position(&needed) else { return Ok(false) };
         BUFFER.with_borrow_mut(|buffer| {
             let len = (needed.end - needed.start) as usize;
             if buffer.len() < len {
@@ -477,7 +481,7 @@ impl Shared {
                 blob.invalidate();
                 return Err(unreadable(&error, &stored.blob));
             }
-            let Some(id) = check else {
+            let Some(id) = expected_id else {
                 self.page_cache.record_read(inode, &position.source);
                 return complete(bytes);
             };
@@ -507,7 +511,7 @@ impl Shared {
     fn fail(&self, inode: u64, range: &Range<u64>, reason: &str, callback: Option<ReadCallback>) {
         if !self.stopping.load(Ordering::Acquire) {
             let path = path_text(self.listing.path(inode));
-            let missing = self.locate(inode, range).map(|(named, _)| named.blob.to_string());
+            let missing = self.locate(inode, range).map(|(sized_blob, _)| sized_blob.blob.to_string());
             tracing::error!(
                 path,
                 missing = missing.unwrap_or_default(),

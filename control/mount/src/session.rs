@@ -61,15 +61,15 @@ pub fn mount(
         return Err(MountError::NoFuse);
     }
     remove_stale(path)?;
-    let (id, listing) = list(path, subject, options)?;
+    let (id, listing) = build_listing(path, subject, options)?;
     let changes = options.changes.as_ref().map(|changes| Changes::open(changes, id)).transpose()?;
     let time = default_time(id);
-    let service = Service::new(id, listing, (socket, store), control, options, (time, None))?;
+    let service = MountParts::new(id, listing, (socket, store), control, options, (time, None))?;
     let (kernel, notifier, open_table) =
-        (service.files.kernel(), service.files.notifier(), service.open_table);
+        (service.filesystem.kernel(), service.filesystem.notifier(), service.open_table);
     let is_root = rustix::process::geteuid().is_root();
-    let mut session = Session::new(service.files, path, &config(options, is_root))
-        .map_err(|error| refused(path.to_owned(), &error))?;
+    let mut session = Session::new(service.filesystem, path, &config(options, is_root))
+        .map_err(|error| mount_error(path.to_owned(), &error))?;
     notifier.get_or_init(|| session.notifier());
     let handover = match changes {
         // A writable mount cannot be handed over, because its overlay is tied to this process.
@@ -82,7 +82,7 @@ pub fn mount(
     };
     let unmounter = session.unmount_callable();
     let mut mounted = Mounted::serve(path, session, Some(unmounter), handover, service.source)?;
-    read_ahead(path);
+    raise_read_ahead(path);
     if let Some(changes) = changes {
         mounted.overlay = Some(changes.mount(path, options.exec)?);
     }
@@ -101,13 +101,13 @@ pub fn take_over(
     options: &Options,
     inherited: &HandoverState,
 ) -> Result<Mounted, MountError> {
-    let (id, listing) = list(path, subject, options)?;
+    let (id, listing) = build_listing(path, subject, options)?;
     let opens = inherited.opens().try_clone().map_err(MountError::Serve)?;
     let time = inherited.default_time();
-    let service = Service::new(id, listing, paths, control, options, (time, Some(opens)))?;
+    let service = MountParts::new(id, listing, paths, control, options, (time, Some(opens)))?;
     let (kernel, notifier, open_table) =
-        (service.files.kernel(), service.files.notifier(), service.open_table);
-    let session = inherited.adopt(service.files, config(options, rustix::process::geteuid().is_root()));
+        (service.filesystem.kernel(), service.filesystem.notifier(), service.open_table);
+    let session = inherited.adopt(service.filesystem, config(options, rustix::process::geteuid().is_root()));
     let session = session.map_err(MountError::Serve)?;
     notifier.get_or_init(|| session.notifier());
     let mut handover =
@@ -129,28 +129,32 @@ fn default_time(id: ObjectId) -> SystemTime {
 }
 
 /// Returns the id and listing of the content to mount.
-fn list(path: &Path, subject: Subject, options: &Options) -> Result<(ObjectId, Listing), MountError> {
+fn build_listing(
+    path: &Path,
+    subject: Subject,
+    options: &Options,
+) -> Result<(ObjectId, Listing), MountError> {
     match subject {
         Subject::Tree(id, tree) => Ok((id, Listing::new(tree, umask(), options.readers))),
         Subject::File { name, content } => {
             let listing = Listing::of_file(&name, content, umask(), options.readers);
-            let unnamed = |error: TreeError| MountError::MountPoint {
+            let invalid_name = |error: TreeError| MountError::MountPoint {
                 path: path.to_owned(),
                 reason: error.to_string(),
             };
-            Ok((ObjectId { kind: ObjectKind::Blob, blob: content.blob }, listing.map_err(unnamed)?))
+            Ok((ObjectId { kind: ObjectKind::Blob, blob: content.blob }, listing.map_err(invalid_name)?))
         }
     }
 }
 
 /// The parts of a mount before its session starts.
-struct Service {
-    files: TreeFilesystem,
+struct MountParts {
+    filesystem: TreeFilesystem,
     source: DataSource,
     open_table: File,
 }
 
-impl Service {
+impl MountParts {
     fn new(
         id: ObjectId,
         listing: Listing,
@@ -167,7 +171,7 @@ impl Service {
         let passthrough = Passthrough::new(depth, opens).map_err(MountError::Serve)?;
         let open_table = passthrough.open_table().map_err(MountError::Serve)?;
         let files = TreeFilesystem::new(listing, source.reads.clone(), owner, time, passthrough);
-        Ok(Self { files, source, open_table })
+        Ok(Self { filesystem: files, source, open_table })
     }
 }
 
@@ -178,8 +182,8 @@ fn handover_state(
     (time, open_table): (SystemTime, File),
     kernel: &OnceLock<KernelInit>,
 ) -> io::Result<Option<HandoverState>> {
-    let repeats = |kernel: &&KernelInit| kernel.capabilities & InitFlags::FUSE_HAS_RESEND.bits() != 0;
-    let Some(&kernel) = kernel.get().filter(repeats) else { return Ok(None) };
+    let can_resend = |kernel: &&KernelInit| kernel.capabilities & InitFlags::FUSE_HAS_RESEND.bits() != 0;
+    let Some(&kernel) = kernel.get().filter(can_resend) else { return Ok(None) };
     let device = session.as_fd().try_clone_to_owned()?;
     Ok(Some(HandoverState::new(id.to_string(), device, open_table, kernel, time)))
 }
@@ -203,7 +207,7 @@ fn config(options: &Options, is_root: bool) -> fuser::Config {
     config
 }
 
-fn refused(path: PathBuf, error: &io::Error) -> MountError {
+fn mount_error(path: PathBuf, error: &io::Error) -> MountError {
     // `fuser` tries `fusermount3` only after the kernel has denied a direct mount.
     let has_no_helper = error.raw_os_error().is_none() && error.kind() == io::ErrorKind::NotFound;
     if has_no_helper && !rustix::process::geteuid().is_root() {
@@ -234,7 +238,7 @@ fn stack_depth(store: &Path) -> u32 {
 }
 
 /// Raises the mount's read-ahead size, if permitted.
-fn read_ahead(path: &Path) {
+fn raise_read_ahead(path: &Path) {
     let Ok(metadata) = std::fs::metadata(path) else { return };
     let (major, minor) = (rustix::fs::major(metadata.dev()), rustix::fs::minor(metadata.dev()));
     let setting = format!("/sys/class/bdi/{major}:{minor}/read_ahead_kb");

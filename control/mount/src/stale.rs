@@ -14,7 +14,7 @@ use rustix::process::Pid;
 use crate::MountError;
 
 /// File system type of Velo's mounts.
-const TYPE: &[u8] = b"fuse.velo";
+const FILESYSTEM_TYPE: &[u8] = b"fuse.velo";
 /// Linux's limit on consecutive symbolic links.
 const MAX_LINKS: usize = 40;
 /// Prefix of an overlay's source name. The id of the serving process follows it.
@@ -27,11 +27,11 @@ const OVERLAY_PREFIX: &[u8] = b"velo:";
 pub fn remove_stale(path: &Path) -> Result<(), MountError> {
     let table = std::fs::read("/proc/self/mountinfo").map_err(MountError::Serve)?;
     // The last component may be the stale mount, so only its parent can be canonicalised.
-    let mount_point = absolute(path)
+    let mount_point = resolve_mount_point(path)
         .map_err(|error| MountError::MountPoint { path: path.to_owned(), reason: error.to_string() })?;
     match topmost(&table, &mount_point) {
-        Some(entry) if entry.kind == TYPE => {}
-        Some(entry) => match entry.process() {
+        Some(entry) if entry.kind == FILESYSTEM_TYPE => {}
+        Some(entry) => match entry.serving_process() {
             Some(process) if rustix::process::test_kill_process(process).is_err() => {
                 detach(&mount_point)
                     .map_err(|reason| MountError::Stale { path: mount_point.clone(), reason })?;
@@ -62,7 +62,9 @@ pub fn mounted(path: &Path) -> Result<Option<OsString>, MountError> {
     match remove_stale(path) {
         Err(MountError::Mounted { path }) => {
             let table = std::fs::read("/proc/self/mountinfo").map_err(MountError::Serve)?;
-            Ok(topmost(&table, &path).filter(|entry| entry.kind == TYPE).map(|entry| unescape(entry.source)))
+            Ok(topmost(&table, &path)
+                .filter(|entry| entry.kind == FILESYSTEM_TYPE)
+                .map(|entry| unescape(entry.source)))
         }
         done => done.map(|()| None),
     }
@@ -76,7 +78,7 @@ pub fn unmount(path: &Path) -> Result<(), MountError> {
     detach(path).map_err(|reason| MountError::Unmount { path: path.to_owned(), reason })
 }
 
-fn absolute(path: &Path) -> io::Result<PathBuf> {
+fn resolve_mount_point(path: &Path) -> io::Result<PathBuf> {
     let mut path = std::path::absolute(path)?;
     // Follow symbolic links in the last component.
     for _ in 0..MAX_LINKS {
@@ -99,7 +101,7 @@ struct MountEntry<'a> {
 
 impl MountEntry<'_> {
     /// Returns the serving process if this is one of Velo's overlays.
-    fn process(&self) -> Option<Pid> {
+    fn serving_process(&self) -> Option<Pid> {
         let number = self.source.strip_prefix(OVERLAY_PREFIX).filter(|_| self.kind == b"overlay")?;
         Pid::from_raw(str::from_utf8(number).ok()?.parse().ok()?)
     }
@@ -112,15 +114,16 @@ pub(crate) fn overlay_source(process: u32) -> String {
 
 /// Whether the topmost mount at `path` is the overlay of `process`.
 pub(crate) fn is_overlay_of(table: &[u8], path: &Path, process: u32) -> bool {
-    let Ok(path) = absolute(path) else { return false };
-    let served = topmost(table, &path).and_then(|entry| entry.process());
-    served.is_some_and(|served| served.as_raw_nonzero().get().unsigned_abs() == process)
+    let Ok(path) = resolve_mount_point(path) else { return false };
+    let pid = topmost(table, &path).and_then(|entry| entry.serving_process());
+    pid.is_some_and(|pid| pid.as_raw_nonzero().get().unsigned_abs() == process)
 }
 
 /// Returns the device number of the topmost mount at `path`.
 pub(crate) fn device_at(path: &Path) -> Option<String> {
     let table = std::fs::read("/proc/self/mountinfo").ok()?;
-    topmost(&table, &absolute(path).ok()?).map(|entry| String::from_utf8_lossy(entry.device).into_owned())
+    topmost(&table, &resolve_mount_point(path).ok()?)
+        .map(|entry| String::from_utf8_lossy(entry.device).into_owned())
 }
 
 /// The topmost mount at a path.
@@ -129,8 +132,8 @@ fn topmost<'a>(table: &'a [u8], path: &Path) -> Option<MountEntry<'a>> {
         let mut fields = line.split(|byte| *byte == b' ');
         let (device, mount_point) = (fields.nth(2)?, fields.nth(1)?);
         // The type and the source come after a field that is a dash.
-        let mut about = fields.skip_while(|field| *field != b"-").skip(1);
-        let entry = MountEntry { device, kind: about.next()?, source: about.next()? };
+        let mut trailing_fields = fields.skip_while(|field| *field != b"-").skip(1);
+        let entry = MountEntry { device, kind: trailing_fields.next()?, source: trailing_fields.next()? };
         (unescape(mount_point).as_os_str() == path.as_os_str()).then_some(entry)
     })
 }
@@ -175,19 +178,19 @@ mod tests {
             91 22 0:51 / /mnt/b ro - fuse.velo models/b ro\n\
             92 22 0:52 / /mnt/b rw - tmpfs tmpfs rw\n";
         let kind = |path: &str| topmost(table, Path::new(path)).map(|entry| entry.kind);
-        assert_eq!(kind("/mnt/with blank"), Some(TYPE));
+        assert_eq!(kind("/mnt/with blank"), Some(FILESYSTEM_TYPE));
         assert_eq!(topmost(table, Path::new("/mnt/b")).map(|entry| entry.device), Some(&b"0:52"[..]));
-        assert_eq!(kind("/mnt/b"), Some(&b"tmpfs"[..]), "something else lies over it");
+        assert_eq!(kind("/mnt/b"), Some(&b"tmpfs"[..]), "another mount covers it");
         assert_eq!((kind("/"), kind("/mnt/c")), (Some(&b"ext4"[..]), None));
     }
 
     #[test]
-    fn a_layer_for_changes_names_the_process_below_it() {
+    fn the_overlay_source_identifies_the_serving_process() {
         let table = format!("93 22 0:53 / /mnt rw - overlay {} rw,lowerdir=/x", overlay_source(7));
         assert!(is_overlay_of(table.as_bytes(), Path::new("/mnt"), 7));
         assert!(!is_overlay_of(table.as_bytes(), Path::new("/mnt"), 8));
         let other = b"93 22 0:53 / /mnt rw - overlay overlay rw,lowerdir=/x";
-        assert!(topmost(other, Path::new("/mnt")).is_some_and(|entry| entry.process().is_none()));
+        assert!(topmost(other, Path::new("/mnt")).is_some_and(|entry| entry.serving_process().is_none()));
     }
 
     #[test]
@@ -198,13 +201,13 @@ mod tests {
         for (name, target) in [("first", "place"), ("second", "./first"), ("round", "round")] {
             std::os::unix::fs::symlink(target, dir.path().join(name)).expect("a link");
         }
-        let found = ["place", "first", "second"].map(|name| absolute(&dir.path().join(name)).ok());
+        let found = ["place", "first", "second"].map(|name| resolve_mount_point(&dir.path().join(name)).ok());
         assert_eq!(
             found,
             [Some(&mount_point), Some(&mount_point), Some(&mount_point)]
                 .map(|mount_point| mount_point.cloned())
         );
-        assert!(absolute(&dir.path().join("round")).is_ok(), "it ends");
+        assert!(resolve_mount_point(&dir.path().join("round")).is_ok(), "a link cycle terminates");
     }
 
     #[test]

@@ -47,7 +47,7 @@ pub fn expired_keys<'a>(
         // Signatures are verified before a mapping is stored and before it is used.
         let signed = postcard::from_bytes::<Signed>(value).ok();
         let Some((mapping, signed)) =
-            signed.and_then(|signed| Some((signed.read::<Mapping>().ok()?, signed)))
+            signed.and_then(|signed| Some((signed.decode_unverified::<Mapping>().ok()?, signed)))
         else {
             by_age.push((0, key));
             continue;

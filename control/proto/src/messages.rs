@@ -49,8 +49,7 @@ pub const MAX_URL_BYTES: usize = 16 << 10;
 pub enum PeerRequest {
     /// Starts anti-entropy with a summary of the caller's state. [`PeerResponse::Sync`].
     Sync(Box<SyncSummary>),
-    /// One page of the names that the caller knows, after `after` (all to the end, if `last`).
-    /// [`PeerResponse::Names`].
+    /// Sends one page of the caller's name digests for comparison. [`PeerResponse::Names`].
     Names {
         /// Begin after this name.
         after: Option<RefName>,
@@ -61,7 +60,7 @@ pub enum PeerRequest {
     },
     /// Delivers signed records. [`PeerResponse::Done`], or [`PeerResponse::Refused`].
     Push(Vec<SignedRecord>),
-    /// A change of a name that the callee writes. [`PeerResponse::Changed`].
+    /// Forwards a change of a name to its writer. [`PeerResponse::Changed`].
     ChangeRef(Change),
     /// Queries the callee's state of these blobs. [`PeerResponse::Have`].
     Have {

@@ -25,7 +25,7 @@ pub const LIVENESS_TIMEOUT: Duration = Duration::from_secs(1);
 /// distribution.
 pub const READ_AHEAD_SEGMENTS: usize = 16;
 /// Target number of segments in a file, subject to their size limits.
-const SEGMENTS: u64 = 2048;
+const TARGET_SEGMENTS: u64 = 2048;
 const SEGMENT_BYTES: std::ops::RangeInclusive<u64> = 32 << 20..=128 << 20;
 /// Idle time after which a transfer checks whether any member has the complete content. Its reader may have
 /// died.
@@ -48,7 +48,10 @@ const SPOT_CHECK_RATIO: u64 = 100;
 
 /// Returns the segment size for a file. It affects the keys of segments, so all nodes must agree on it.
 pub fn segment_bytes(size_bytes: u64) -> u64 {
-    size_bytes.div_ceil(SEGMENTS).next_power_of_two().clamp(*SEGMENT_BYTES.start(), *SEGMENT_BYTES.end())
+    size_bytes
+        .div_ceil(TARGET_SEGMENTS)
+        .next_power_of_two()
+        .clamp(*SEGMENT_BYTES.start(), *SEGMENT_BYTES.end())
 }
 
 /// Sorts nodes by their rank as readers of `key`.
@@ -63,7 +66,7 @@ pub fn rank_readers(key: &Key, mut nodes: Vec<NodeId>) -> Vec<NodeId> {
 pub enum ReaderState {
     /// It has read this many bytes.
     Reading(u64),
-    /// The read is queued behind others, of which this many bytes have arrived.
+    /// The read is queued. The number counts the bytes that the node's other reads have received.
     Queued(u64),
     /// It is alive, but too busy to respond.
     Busy,

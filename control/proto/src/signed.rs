@@ -59,19 +59,19 @@ impl Signer {
     /// Signs a statement.
     pub fn sign<T: Statement>(&self, statement: &T) -> Signed {
         let body = postcard::to_stdvec(statement).expect("statements are plain data");
-        let signature = self.0.sign(&message(T::DOMAIN, &body)).as_ref().to_vec();
+        let signature = self.0.sign(&signing_input(T::DOMAIN, &body)).as_ref().to_vec();
         Signed { signer: self.public(), body, signature }
     }
 
     /// Derives a deterministic secret for `purpose` from the private key.
-    pub fn secret(&self, purpose: &str) -> [u8; 32] {
+    pub fn derive_secret(&self, purpose: &str) -> [u8; 32] {
         // Ed25519 signatures are deterministic. This signature never leaves the process.
-        let signature = self.0.sign(&message("velo/secret/1", purpose.as_bytes()));
+        let signature = self.0.sign(&signing_input("velo/secret/1", purpose.as_bytes()));
         blake3::derive_key("velo 2026-12 secret of a node", signature.as_ref())
     }
 }
 
-fn message(domain: &str, body: &[u8]) -> Vec<u8> {
+fn signing_input(domain: &str, body: &[u8]) -> Vec<u8> {
     [domain.as_bytes(), &[0], body].concat()
 }
 
@@ -88,15 +88,15 @@ pub fn open_all<T: Statement>(
     for chunk in statements.chunks(batch.max(1)) {
         let batch_valid = chunk.len() > 1 && verify_batch(chunk, T::DOMAIN);
         opened.extend(chunk.iter().map(|signed| {
-            let statement = if batch_valid { signed.read() } else { signed.open() };
+            let statement = if batch_valid { signed.decode_unverified() } else { signed.open() };
             statement.map(|statement| (signed.signer, statement))
         }));
     }
     opened
 }
 
-/// Decodes statements. Each comes with whether its signature was verified before; the others are verified in
-/// batches.
+/// Decodes statements. A statement's flag is true if its signature is already verified; the remaining
+/// signatures are verified in batches.
 pub fn open_unless_verified<T: Statement>(
     statements: Vec<(Signed, bool)>,
 ) -> Vec<Result<(T, Signed), SignatureError>> {
@@ -105,7 +105,7 @@ pub fn open_unless_verified<T: Statement>(
     let mut opened = open_all::<T>(&unchecked, BATCH).into_iter();
     let read = |(signed, checked): (Signed, bool)| {
         let statement = if checked {
-            signed.read()
+            signed.decode_unverified()
         } else {
             let opened = opened.next().unwrap_or(Err(SignatureError::Signature(signed.signer)));
             opened.map(|(_, statement)| statement)
@@ -131,7 +131,8 @@ fn verify_batch(statements: &[Signed], domain: &str) -> bool {
         keys.push(key);
         signatures.push(signature);
     }
-    let messages: Vec<Vec<u8>> = statements.iter().map(|signed| message(domain, &signed.body)).collect();
+    let messages: Vec<Vec<u8>> =
+        statements.iter().map(|signed| signing_input(domain, &signed.body)).collect();
     let messages: Vec<&[u8]> = messages.iter().map(Vec::as_slice).collect();
     ed25519_dalek::verify_batch(&messages, &signatures, &keys).is_ok()
 }
@@ -154,13 +155,13 @@ impl Signed {
     /// [`SignatureError`].
     pub fn open<T: Statement>(&self) -> Result<T, SignatureError> {
         UnparsedPublicKey::new(&ED25519, self.signer.as_bytes())
-            .verify(&message(T::DOMAIN, &self.body), &self.signature)
+            .verify(&signing_input(T::DOMAIN, &self.body), &self.signature)
             .map_err(|_| SignatureError::Signature(self.signer))?;
-        self.read()
+        self.decode_unverified()
     }
 
     /// Decodes the statement without verifying its signature.
-    pub fn read<T: Statement>(&self) -> Result<T, SignatureError> {
+    pub fn decode_unverified<T: Statement>(&self) -> Result<T, SignatureError> {
         match postcard::take_from_bytes(&self.body) {
             Ok((statement, [])) => Ok(statement),
             _ => Err(SignatureError::Body(self.signer)),
@@ -247,8 +248,8 @@ pub(crate) mod tests {
         ]);
         let read: Vec<Option<u32>> = read.into_iter().map(|read| Some(read.ok()?.0.0)).collect();
         assert_eq!(read, [Some(1), Some(2), None, Some(1)]);
-        assert_eq!(signer.secret("a"), signer.secret("a"));
-        assert_ne!(signer.secret("a"), signer.secret("b"));
+        assert_eq!(signer.derive_secret("a"), signer.derive_secret("a"));
+        assert_ne!(signer.derive_secret("a"), signer.derive_secret("b"));
     }
 
     #[test]

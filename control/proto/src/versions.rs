@@ -37,9 +37,9 @@ pub enum Name {
     Other,
     /// `deltas/TARGET/BASE/beside`: the publisher also keeps the complete target.
     Beside,
-    /// `deltas/ring/RING/SLOT`, a reusable name. Deleted names leave tombstones for months, and a watched
-    /// memory has a new version each second. The name is set to the target, the base and the delta in turn,
-    /// so its history identifies the link.
+    /// `deltas/ring/RING/SLOT`, a reusable name. Watched VM memory has a new version each second, and a new
+    /// name for each would leave tombstones for months. The name is set to the target, the base and the delta
+    /// in turn, so its history identifies the link.
     Ring {
         /// The ring's number, chosen by its writer.
         ring: u64,
@@ -126,7 +126,7 @@ pub fn published<'a>(refs: &'a Refs, prefix: &'a str) -> impl Iterator<Item = Li
     })
 }
 
-/// All deltas on chains to `target`. `list` returns the links whose names have a prefix.
+/// Returns all deltas on chains to `target`. `list` returns the links whose names start with its argument.
 ///
 /// # Errors
 /// Those of `list`.
@@ -188,7 +188,7 @@ impl Chain {
     }
 
     /// Appends a link. If it returns to an earlier version, the chain is cut there instead.
-    pub fn then(mut self, link: Link) -> Self {
+    pub fn with_link(mut self, link: Link) -> Self {
         match self.links.iter().position(|earlier| earlier.base == link.target) {
             Some(index) => self.links.truncate(index),
             None => self.links.push(link),
@@ -259,9 +259,9 @@ mod tests {
 
     #[test]
     fn a_chain_has_no_cycles() {
-        let chain = Chain::of_image(id(0)).then(link(0, 1)).then(link(1, 2));
-        assert_eq!(chain.clone().then(link(2, 1)).links, [link(0, 1)]);
-        assert_eq!(chain.then(link(2, 0)), Chain::of_image(id(0)));
+        let chain = Chain::of_image(id(0)).with_link(link(0, 1)).with_link(link(1, 2));
+        assert_eq!(chain.clone().with_link(link(2, 1)).links, [link(0, 1)]);
+        assert_eq!(chain.with_link(link(2, 0)), Chain::of_image(id(0)));
     }
 
     #[test]

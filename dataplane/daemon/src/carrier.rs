@@ -6,7 +6,7 @@ use std::time::Instant;
 
 use velo_fabric::packet::port::Port;
 use velo_fabric::packet::protocol::NewPath;
-use velo_fabric::packet::{Packet, PacketPathError};
+use velo_fabric::packet::{PacketFabric, PacketPathError};
 use velo_fabric::rdma::device::{Completions, PreparedPair};
 use velo_fabric::rdma::{AddPathError, Rdma};
 use velo_fabric::tcp::{Tcp, TcpPath};
@@ -130,7 +130,7 @@ impl Carrier for Tcp {
     }
 }
 
-impl<P: Port> Carrier for Packet<P> {
+impl<P: Port> Carrier for PacketFabric<P> {
     fn adopt_path(&mut self, path: AnyPath) -> Result<(), PathError> {
         match path {
             AnyPath::Packet(path) => self.add_path(*path).map_err(|error| match error {

@@ -7,7 +7,7 @@ use std::io;
 use std::net::SocketAddr;
 
 use velo_config::{Config, Fabric, Fabrics};
-use velo_fabric::packet::Packet;
+use velo_fabric::packet::PacketFabric;
 use velo_fabric::packet::port::Port;
 use velo_fabric::packet::port::dpdk::{Device, Dpdk, DpdkError, DpdkOptions, Steering};
 use velo_fabric::packet::port::ether::{Ether, EtherOptions, FramePort as _, Resolution};
@@ -302,7 +302,7 @@ fn worker_address(address: SocketAddr, index: usize) -> Result<SocketAddr, Strin
 }
 
 fn carrier_factory<P: Port + 'static>(port: P) -> CarrierFactory {
-    Box::new(move |data_source, options| Ok(Box::new(Packet::new(port, data_source, options)?)))
+    Box::new(move |data_source, options| Ok(Box::new(PacketFabric::new(port, data_source, options)?)))
 }
 
 #[cfg(test)]

@@ -34,7 +34,7 @@ impl DurationHistogram {
     }
 
     /// Appends the samples of `NAME_milliseconds`. The bounds are labelled in seconds, as Prometheus expects.
-    pub(crate) fn samples(&self, name: &str, counters: &mut Vec<(String, u64)>) {
+    pub(crate) fn append_samples(&self, name: &str, counters: &mut Vec<(String, u64)>) {
         let mut count = 0;
         for ((_, bound), entry) in BOUNDS.iter().zip(&self.counts) {
             count += entry.load(Relaxed);
@@ -56,7 +56,7 @@ mod tests {
             durations.record(Duration::from_millis(ms));
         }
         let mut samples = Vec::new();
-        durations.samples("x", &mut samples);
+        durations.append_samples("x", &mut samples);
         let value = |name: &str| samples.iter().find(|(entry, _)| entry == name).map(|(_, value)| *value);
         assert_eq!(value("x_milliseconds_bucket{le=\"0.01\"}"), Some(1));
         assert_eq!(value("x_milliseconds_bucket{le=\"0.05\"}"), Some(2));

@@ -214,11 +214,13 @@ impl Identity {
         let client_verifier = WebPkiClientVerifier::builder_with_provider(roots.clone(), crypto.clone())
             .build()
             .map_err(|e| error_text(&e))?;
-        let client_verifier = Arc::new(NotRevoked { inner: client_verifier, revoked: revoked.clone() });
+        let client_verifier =
+            Arc::new(RevocationVerifier { inner: client_verifier, revoked: revoked.clone() });
         let server_verifier = WebPkiServerVerifier::builder_with_provider(roots, crypto.clone())
             .build()
             .map_err(|e| error_text(&e))?;
-        let server_verifier = Arc::new(NotRevoked { inner: server_verifier, revoked: revoked.clone() });
+        let server_verifier =
+            Arc::new(RevocationVerifier { inner: server_verifier, revoked: revoked.clone() });
         let chain = vec![node_certificate, ca_certificate.clone()];
         let server = |alpn: &[u8], mutual: bool| -> Result<ServerConfig, rustls::Error> {
             let builder = ServerConfig::builder_with_provider(crypto.clone())
@@ -358,12 +360,12 @@ fn parse_revoked(bytes: &[u8], ca_certificate: &[u8]) -> Option<Vec<NodeId>> {
 
 /// Adds the revocation check to a WebPKI verifier.
 #[derive(Debug)]
-struct NotRevoked<V: ?Sized> {
+struct RevocationVerifier<V: ?Sized> {
     revoked: RevokedNodes,
     inner: Arc<V>,
 }
 
-impl<V: ?Sized> NotRevoked<V> {
+impl<V: ?Sized> RevocationVerifier<V> {
     fn check(&self, certificate: &CertificateDer<'_>) -> Result<(), rustls::Error> {
         let info = certificate_info(certificate).ok_or(CertificateError::BadEncoding)?;
         if self.revoked.contains(&info.node) {
@@ -373,7 +375,7 @@ impl<V: ?Sized> NotRevoked<V> {
     }
 }
 
-impl ServerCertVerifier for NotRevoked<WebPkiServerVerifier> {
+impl ServerCertVerifier for RevocationVerifier<WebPkiServerVerifier> {
     fn verify_server_cert(
         &self,
         end_entity: &CertificateDer<'_>,
@@ -408,7 +410,7 @@ impl ServerCertVerifier for NotRevoked<WebPkiServerVerifier> {
     }
 }
 
-impl ClientCertVerifier for NotRevoked<dyn ClientCertVerifier> {
+impl ClientCertVerifier for RevocationVerifier<dyn ClientCertVerifier> {
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
         // Do not reveal the authority's name to an unauthenticated peer.
         &[]

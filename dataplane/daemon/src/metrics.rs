@@ -101,7 +101,7 @@ pub(crate) enum FallbackReason {
     /// The peer did not respond to an offer.
     Unanswered,
     /// New paths got no reply to their probes.
-    Unproven,
+    ValidationTimeout,
     /// The paths stopped delivering.
     Stalled,
     /// The peer closed the paths.
@@ -113,8 +113,14 @@ pub(crate) enum FallbackReason {
 }
 
 impl FallbackReason {
-    const ALL: [Self; 6] =
-        [Self::Unanswered, Self::Unproven, Self::Stalled, Self::Closed, Self::Protocol, Self::Device];
+    const ALL: [Self; 6] = [
+        Self::Unanswered,
+        Self::ValidationTimeout,
+        Self::Stalled,
+        Self::Closed,
+        Self::Protocol,
+        Self::Device,
+    ];
 
     pub(crate) fn from_error(error: &PathError) -> Self {
         match error {
@@ -129,7 +135,7 @@ impl FallbackReason {
     pub(crate) fn name(self) -> &'static str {
         match self {
             Self::Unanswered => "unanswered",
-            Self::Unproven => "unproven",
+            Self::ValidationTimeout => "unproven",
             Self::Stalled => "stalled",
             Self::Closed => "closed",
             Self::Protocol => "protocol",
@@ -140,7 +146,7 @@ impl FallbackReason {
     pub(crate) fn description(self) -> &'static str {
         match self {
             Self::Unanswered => "the peer does not respond to offers",
-            Self::Unproven => "no reply arrived",
+            Self::ValidationTimeout => "no reply arrived",
             Self::Stalled => "packets stopped arriving",
             Self::Closed => "the peer closed it",
             Self::Protocol => "the peer violated the protocol",
@@ -151,13 +157,13 @@ impl FallbackReason {
     /// Returns a suggested fix for the operator.
     pub(crate) fn advice(self, fabric: Fabric) -> String {
         match (self, fabric) {
-            (Self::Unproven | Self::Stalled, Fabric::Udp) => {
+            (Self::ValidationTimeout | Self::Stalled, Fabric::Udp) => {
                 "let UDP pass between the nodes at the ports of `fabric.udp.listen`".to_owned()
             }
-            (Self::Unproven | Self::Stalled, Fabric::Xdp | Fabric::Dpdk | Fabric::Tcp) => {
+            (Self::ValidationTimeout | Self::Stalled, Fabric::Xdp | Fabric::Dpdk | Fabric::Tcp) => {
                 format!("check the link, and the addresses and ports of `fabric.{fabric}`")
             }
-            (Self::Stalled | Self::Unproven | Self::Device, Fabric::Rdma) => {
+            (Self::Stalled | Self::ValidationTimeout | Self::Device, Fabric::Rdma) => {
                 "see the log; `ibv_devinfo` shows the state of its ports, `rdma statistic` their errors"
                     .to_owned()
             }
@@ -299,7 +305,7 @@ pub(crate) struct QuarantinedPeer {
     pub(crate) node: NodeId,
     pub(crate) reason: String,
     pub(crate) until: Instant,
-    pub(crate) times: u32,
+    pub(crate) quarantine_count: u32,
 }
 
 /// Maximum number of peers with counters.
@@ -325,10 +331,11 @@ impl Metrics {
 
     fn quarantined(&self) -> Vec<Quarantined> {
         let peers = self.quarantined.lock();
-        let to_status = |QuarantinedPeer { node, reason, until, times }: &QuarantinedPeer| {
-            let left_ms = until.saturating_duration_since(Instant::now()).as_millis() as u64;
-            Quarantined { node: *node, reason: reason.clone(), left_ms, times: *times }
-        };
+        let to_status =
+            |QuarantinedPeer { node, reason, until, quarantine_count: times }: &QuarantinedPeer| {
+                let left_ms = until.saturating_duration_since(Instant::now()).as_millis() as u64;
+                Quarantined { node: *node, reason: reason.clone(), left_ms, times: *times }
+            };
         peers.iter().map(to_status).collect()
     }
 
@@ -380,9 +387,9 @@ impl Metrics {
         let mut counters = self.counters.named();
         let mut gauges = self.gauges.named();
         let workers = self.workers.read().clone();
-        worker_stats::fabric_samples(&workers, &mut counters);
+        worker_stats::append_fabric_samples(&workers, &mut counters);
         for (position, worker) in workers.iter().enumerate() {
-            worker.port_samples(&mut counters, &mut gauges);
+            worker.append_port_samples(&mut counters, &mut gauges);
             counters.push(worker.idle_sample(position));
         }
         for (event, by_fabric) in [("fallbacks", &self.fallbacks), ("paths_lost", &self.paths_lost)] {
@@ -404,10 +411,10 @@ impl Metrics {
             }
         }
         let verifiers = self.verifiers.read().clone();
-        BusyTime::samples(&verifiers, &mut counters);
+        BusyTime::append_samples(&verifiers, &mut counters);
         gauges.push(("verifiers".into(), verifiers.len() as u64));
-        self.wait_times.samples(&mut counters);
-        self.job_durations.samples("job_duration", &mut counters);
+        self.wait_times.append_samples(&mut counters);
+        self.job_durations.append_samples("job_duration", &mut counters);
         let planner = *self.planner.lock();
         counters.extend(
             [

@@ -50,8 +50,8 @@ pub fn run(config: Config) -> anyhow::Result<()> {
         handle.note("`net.trusted` is on: content may be sent unencrypted to peers that also set it");
     }
     let (engine, notifier) = (handle.clone(), handle.clone());
-    let maintenance =
-        store.maintain(scrub_options(&config), move |blob, bytes| notifier.notify_stored(blob, bytes))?;
+    let maintenance = store
+        .start_maintenance(scrub_options(&config), move |blob, bytes| notifier.notify_stored(blob, bytes))?;
     let local = LocalSocket::start(&paths.socket(), store.clone(), sessions.clone(), handle)?;
     let listen = sessions.listen_addresses();
     let ready = ReadyFile::write(&paths.velod_ready(), &node, &listen)?;
@@ -86,8 +86,8 @@ fn make_run_dir(dir: &Path) -> anyhow::Result<()> {
         .with_context(|| format!("cannot create {}: choose another `node.data_dir`", dir.display()))
 }
 
-/// On a small host, filling the page cache takes processors that a transfer needs. Larger hosts keep received
-/// files in memory for their next reader.
+/// Chooses the direct I/O mode. `auto` tries it only on small hosts, where filling the page cache takes CPU
+/// time from the transfer. Larger hosts cache received files for their next reader.
 fn direct_io(setting: DirectIo, processors: Option<usize>) -> velo_files::DirectIo {
     match (setting, processors) {
         (DirectIo::On, _) => velo_files::DirectIo::Always,

@@ -82,7 +82,7 @@ impl Serve for StoreServe {
     }
 
     fn sent(&self, peer: NodeId, bytes: u64) {
-        self.uploads.sent(peer);
+        self.uploads.record_activity(peer);
         self.metrics.peer(&peer).sent_bytes.fetch_add(bytes, Ordering::Relaxed);
     }
 }

@@ -68,7 +68,7 @@ impl TokenBucket {
 }
 
 #[derive(Debug)]
-struct Reader {
+struct PeerState {
     bucket: TokenBucket,
     slot_since: Option<Instant>,
     /// Time of the last request or the last bytes sent.
@@ -76,7 +76,7 @@ struct Reader {
     waiting_since: Option<Instant>,
 }
 
-impl Reader {
+impl PeerState {
     fn new(now: Instant) -> Self {
         Self { bucket: TokenBucket::new(now), slot_since: None, last_active: now, waiting_since: None }
     }
@@ -84,13 +84,13 @@ impl Reader {
 
 /// The buckets and slots of all peers.
 #[derive(Debug)]
-struct Readers {
+struct LimiterState {
     limits: UploadLimits,
     total: TokenBucket,
-    peers: HashMap<NodeId, Reader>,
+    peers: HashMap<NodeId, PeerState>,
 }
 
-impl Readers {
+impl LimiterState {
     fn new(now: Instant, limits: UploadLimits) -> Self {
         Self { limits, total: TokenBucket::new(now), peers: HashMap::new() }
     }
@@ -99,17 +99,18 @@ impl Readers {
     /// charged.
     fn admit(&mut self, now: Instant, peer: NodeId, bytes: u64, exempt: bool) -> bool {
         if self.peers.len() >= PRUNE_THRESHOLD && !self.peers.contains_key(&peer) {
-            self.peers.retain(|_, reader| now.saturating_duration_since(reader.last_active) < TIME_SLICE);
+            self.peers
+                .retain(|_, peer_state| now.saturating_duration_since(peer_state.last_active) < TIME_SLICE);
         }
         let UploadLimits { total: total_rate, per_peer, slots } = self.limits;
         let has_slot = slots == 0 || self.acquire_slot(now, peer);
-        let reader = self.peers.entry(peer).or_insert_with(|| Reader::new(now));
-        reader.last_active = now;
-        let has_tokens = self.total.has_tokens(now, total_rate) & reader.bucket.has_tokens(now, per_peer);
+        let peer_state = self.peers.entry(peer).or_insert_with(|| PeerState::new(now));
+        peer_state.last_active = now;
+        let has_tokens = self.total.has_tokens(now, total_rate) & peer_state.bucket.has_tokens(now, per_peer);
         let admitted = has_slot && has_tokens || exempt || bytes <= SMALL_BYTES;
         if admitted {
             self.total.spend(bytes, total_rate);
-            reader.bucket.spend(bytes, per_peer);
+            peer_state.bucket.spend(bytes, per_peer);
         }
         admitted
     }
@@ -117,56 +118,58 @@ impl Readers {
     /// Returns whether a peer has or gets a slot. A free slot goes to the peer that has waited longest.
     fn acquire_slot(&mut self, now: Instant, peer: NodeId) -> bool {
         let since = |at: Instant| now.saturating_duration_since(at);
-        for reader in self.peers.values_mut().filter(|reader| since(reader.last_active) >= IDLE_TIMEOUT) {
-            (reader.slot_since, reader.waiting_since) = (None, None);
+        for peer_state in
+            self.peers.values_mut().filter(|peer_state| since(peer_state.last_active) >= IDLE_TIMEOUT)
+        {
+            (peer_state.slot_since, peer_state.waiting_since) = (None, None);
         }
-        let peer_waiting_since = self.peers.get(&peer).and_then(|reader| reader.waiting_since);
+        let peer_waiting_since = self.peers.get(&peer).and_then(|peer_state| peer_state.waiting_since);
         let has_waited_longer = |waited: Option<Instant>| {
             waited.is_some_and(|at| peer_waiting_since.is_none_or(|start| at < start))
         };
         let waiting_ahead = self
             .peers
             .iter()
-            .filter(|(other, reader)| **other != peer && has_waited_longer(reader.waiting_since))
+            .filter(|(other, peer_state)| **other != peer && has_waited_longer(peer_state.waiting_since))
             .count();
-        let used_slots = self.peers.values().filter(|reader| reader.slot_since.is_some()).count();
-        let reader = self.peers.entry(peer).or_insert_with(|| Reader::new(now));
-        match reader.slot_since {
+        let used_slots = self.peers.values().filter(|peer_state| peer_state.slot_since.is_some()).count();
+        let peer_state = self.peers.entry(peer).or_insert_with(|| PeerState::new(now));
+        match peer_state.slot_since {
             Some(at) if since(at) < TIME_SLICE || waiting_ahead == 0 => return true,
             // The time slice is over: the peer moves to the end of the queue.
-            Some(_) => reader.slot_since = None,
+            Some(_) => peer_state.slot_since = None,
             None if used_slots + waiting_ahead < self.limits.slots => {
-                (reader.slot_since, reader.waiting_since) = (Some(now), None);
+                (peer_state.slot_since, peer_state.waiting_since) = (Some(now), None);
                 return true;
             }
             None => {}
         }
-        reader.waiting_since.get_or_insert(now);
+        peer_state.waiting_since.get_or_insert(now);
         false
     }
 }
 
 /// Thread-safe enforcement of [`UploadLimits`]. Takes no lock if there are no limits.
 #[derive(Debug)]
-pub(crate) struct UploadLimiter(Option<Mutex<Readers>>);
+pub(crate) struct UploadLimiter(Option<Mutex<LimiterState>>);
 
 impl UploadLimiter {
     pub(crate) fn new(limits: UploadLimits) -> Self {
         let limited = limits != UploadLimits::default();
-        Self(limited.then(|| Mutex::new(Readers::new(Instant::now(), limits))))
+        Self(limited.then(|| Mutex::new(LimiterState::new(Instant::now(), limits))))
     }
 
     /// Decides whether to serve a read now, and charges it if so. An `exempt` read is always served.
     pub(crate) fn admit(&self, peer: NodeId, bytes: u64, exempt: bool) -> bool {
-        let Some(readers) = &self.0 else { return true };
-        readers.lock().admit(Instant::now(), peer, bytes, exempt)
+        let Some(limiter) = &self.0 else { return true };
+        limiter.lock().admit(Instant::now(), peer, bytes, exempt)
     }
 
     /// Records sending progress, so that a peer on a slow link keeps its slot.
-    pub(crate) fn sent(&self, peer: NodeId) {
-        let Some(readers) = &self.0 else { return };
-        if let Some(reader) = readers.lock().peers.get_mut(&peer) {
-            reader.last_active = Instant::now();
+    pub(crate) fn record_activity(&self, peer: NodeId) {
+        let Some(limiter) = &self.0 else { return };
+        if let Some(peer_state) = limiter.lock().peers.get_mut(&peer) {
+            peer_state.last_active = Instant::now();
         }
     }
 }
@@ -180,7 +183,7 @@ mod tests {
     }
 
     /// Returns the number of pieces that each peer gets in `ms` milliseconds, if all retry every 20 ms.
-    fn pieces(readers: &mut Readers, now: &mut Instant, peers: &[u8], ms: u64) -> Vec<u64> {
+    fn simulate_reads(limiter: &mut LimiterState, now: &mut Instant, peers: &[u8], ms: u64) -> Vec<u64> {
         let mut received = vec![0; peers.len()];
         for round in 0..ms / 20 {
             *now += Duration::from_millis(20);
@@ -188,7 +191,7 @@ mod tests {
                 let index = (offset + round as usize) % peers.len();
                 // A batch of reads, which continues after a refusal.
                 for _ in 0..16 {
-                    received[index] += u64::from(readers.admit(*now, node(peers[index]), PIECE_BYTES, false));
+                    received[index] += u64::from(limiter.admit(*now, node(peers[index]), PIECE_BYTES, false));
                 }
             }
         }
@@ -199,25 +202,25 @@ mod tests {
     fn total_and_per_peer_rates_are_enforced() {
         let mut now = Instant::now();
         let limits = UploadLimits { total: 25 * PIECE_BYTES, per_peer: 10 * PIECE_BYTES, slots: 0 };
-        let mut readers = Readers::new(now, limits);
-        let received = pieces(&mut readers, &mut now, &[1], 10_000)[0];
+        let mut limiter = LimiterState::new(now, limits);
+        let received = simulate_reads(&mut limiter, &mut now, &[1], 10_000)[0];
         assert!((98..=106).contains(&received), "{received} pieces sent to one peer");
-        let received: u64 = pieces(&mut readers, &mut now, &[1, 2, 3, 4, 5], 10_000).iter().sum();
+        let received: u64 = simulate_reads(&mut limiter, &mut now, &[1, 2, 3, 4, 5], 10_000).iter().sum();
         assert!((245..=265).contains(&received), "{received} pieces sent to five peers");
-        assert!(readers.admit(now, node(1), 1000, false), "small reads are exempt");
-        assert!(readers.admit(now, node(1), PIECE_BYTES, true));
+        assert!(limiter.admit(now, node(1), 1000, false), "small reads are exempt");
+        assert!(limiter.admit(now, node(1), PIECE_BYTES, true));
     }
 
     #[test]
     fn slots_rotate_among_peers() {
         let mut now = Instant::now();
         let limits = UploadLimits { total: 100 * PIECE_BYTES, per_peer: 0, slots: 2 };
-        let mut readers = Readers::new(now, limits);
-        let received = pieces(&mut readers, &mut now, &[1, 2, 3, 4], 5_000);
+        let mut limiter = LimiterState::new(now, limits);
+        let received = simulate_reads(&mut limiter, &mut now, &[1, 2, 3, 4], 5_000);
         assert_eq!(received.iter().filter(|received| **received > 0).count(), 2, "{received:?}");
-        let received = pieces(&mut readers, &mut now, &[1, 2, 3, 4], 40_000);
+        let received = simulate_reads(&mut limiter, &mut now, &[1, 2, 3, 4], 40_000);
         assert!(received.iter().all(|received| *received > 0), "{received:?}");
-        let received = pieces(&mut readers, &mut now, &[5, 6], 8_000);
+        let received = simulate_reads(&mut limiter, &mut now, &[5, 6], 8_000);
         assert!(
             received.iter().all(|received| *received > 0),
             "idle peers must lose their slots: {received:?}"

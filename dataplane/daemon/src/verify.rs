@@ -66,7 +66,7 @@ impl BusyTime {
     }
 
     /// Appends the sums over all verifiers.
-    pub(crate) fn samples(verifiers: &[Arc<Self>], counters: &mut Vec<(String, u64)>) {
+    pub(crate) fn append_samples(verifiers: &[Arc<Self>], counters: &mut Vec<(String, u64)>) {
         let sum = |field: fn(&Self) -> &AtomicU64| {
             verifiers.iter().map(|times| field(times).load(Relaxed)).sum::<u64>() / 1000
         };

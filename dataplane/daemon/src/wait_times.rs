@@ -39,7 +39,7 @@ impl WaitTimes {
         self.0[wait as usize].fetch_add(duration_us, Relaxed);
     }
 
-    pub(crate) fn samples(&self, counters: &mut Vec<(String, u64)>) {
+    pub(crate) fn append_samples(&self, counters: &mut Vec<(String, u64)>) {
         counters.extend(Wait::ALL.iter().zip(&self.0).map(|(wait, us)| {
             (format!("transfer_microseconds_total{{waiting_for=\"{}\"}}", wait.label()), us.load(Relaxed))
         }));

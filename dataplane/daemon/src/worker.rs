@@ -30,7 +30,7 @@ const HEALTH_INTERVAL: Duration = Duration::from_millis(500);
 const MAX_SLEEP: Duration = Duration::from_millis(500);
 /// Time that an idle worker spins before sleeping, if it has its own core. Waking a sleeping worker costs the
 /// sender several microseconds in a virtual machine.
-const SPIN: Duration = Duration::from_micros(200);
+const SPIN_DURATION: Duration = Duration::from_micros(200);
 
 /// A command from the engine to a worker.
 #[derive(Debug)]
@@ -97,8 +97,8 @@ pub(crate) enum WorkerEvent {
     },
 }
 
-/// The counters that receive each path's health.
-type Paths = HashMap<PathId, Arc<PeerCounters>>;
+/// Maps each path to the peer counters in which its health is published.
+type CountersByPath = HashMap<PathId, Arc<PeerCounters>>;
 
 pub(crate) struct Worker {
     /// Index in the engine's list of workers.
@@ -159,7 +159,7 @@ impl Worker {
                 now
             });
             self.stats.record_idle(now.duration_since(since), false);
-            if self.poll == Poll::Busy || (self.spin && now.duration_since(since) < SPIN) {
+            if self.poll == Poll::Busy || (self.spin && now.duration_since(since) < SPIN_DURATION) {
                 std::hint::spin_loop();
                 continue;
             }
@@ -205,7 +205,7 @@ impl Worker {
         )
     }
 
-    fn publish_health(&self, paths: &Paths) {
+    fn publish_health(&self, paths: &CountersByPath) {
         for (path, counters) in paths {
             if let Some(health) = self.fabric.health(*path) {
                 counters.set_health(health);
@@ -218,7 +218,7 @@ impl Worker {
         &mut self,
         command: Command,
         pending: &mut HashMap<u64, OnComplete>,
-        paths: &mut Paths,
+        paths: &mut CountersByPath,
     ) -> bool {
         match command {
             Command::AddPath(path, counters) => {
@@ -254,7 +254,7 @@ impl Worker {
         &mut self,
         completion: Completion,
         pending: &mut HashMap<u64, OnComplete>,
-        paths: &mut Paths,
+        paths: &mut CountersByPath,
     ) {
         match completion {
             Completion::Read { path, tag, buffer, result } => match (pending.remove(&tag), result) {
@@ -279,7 +279,7 @@ impl Worker {
                 (None, Ok(_)) => {}
             },
             // TCP streams never report this, because their handshake validates them.
-            Completion::PathProven { path } => self.send(WorkerEvent::PathValidated { path }),
+            Completion::PathValidated { path } => self.send(WorkerEvent::PathValidated { path }),
             Completion::PathClosed { path, peer, error } => {
                 paths.remove(&path);
                 self.send(WorkerEvent::PathClosed { path, peer, error });

@@ -56,7 +56,7 @@ pub(crate) struct WorkerStats {
     names: Vec<&'static str>,
     values: Vec<AtomicU64>,
     /// Totals of the worker's previous carriers.
-    base: Vec<AtomicU64>,
+    previous_totals: Vec<AtomicU64>,
     started: Instant,
     /// Total idle time, excluding and including the current idle period.
     idle_before_us: AtomicU64,
@@ -79,7 +79,7 @@ impl WorkerStats {
             fabric: carrier.name(),
             names,
             values,
-            base,
+            previous_totals: base,
             started: Instant::now(),
             idle_before_us: AtomicU64::new(0),
             idle_us: AtomicU64::new(0),
@@ -90,7 +90,7 @@ impl WorkerStats {
 
     /// Copies the carrier's counters. Only the worker calls this.
     pub(crate) fn publish(&self, carrier: &dyn Carrier, now: Instant) {
-        let mut slots = self.values.iter().zip(&self.base);
+        let mut slots = self.values.iter().zip(&self.previous_totals);
         let mut store = |_: &'static str, value| {
             if let Some((slot, base)) = slots.next() {
                 slot.store(base.load(Relaxed) + value, Relaxed);
@@ -129,7 +129,7 @@ impl WorkerStats {
 
     /// Accounts for a replacement carrier, whose counters start at zero.
     pub(crate) fn carrier_replaced(&self, description: String, info: PortInfo) {
-        for (value, base) in self.values.iter().zip(&self.base) {
+        for (value, base) in self.values.iter().zip(&self.previous_totals) {
             base.store(value.load(Relaxed), Relaxed);
         }
         *self.description.lock() = description;
@@ -174,7 +174,11 @@ impl WorkerStats {
     }
 
     /// Appends the per-port metrics, if the worker has a port.
-    pub(crate) fn port_samples(&self, counters: &mut Vec<(String, u64)>, gauges: &mut Vec<(String, u64)>) {
+    pub(crate) fn append_port_samples(
+        &self,
+        counters: &mut Vec<(String, u64)>,
+        gauges: &mut Vec<(String, u64)>,
+    ) {
         let port = self.port.lock();
         let Some(Port { info, failure }) = &*port else { return };
         let labels = format!("{{fabric=\"{}\",port=\"{}\"}}", self.fabric, info.name);
@@ -196,7 +200,7 @@ impl WorkerStats {
 }
 
 /// Appends the counters of each fabric, summed over its workers.
-pub(crate) fn fabric_samples(workers: &[Arc<WorkerStats>], counters: &mut Vec<(String, u64)>) {
+pub(crate) fn append_fabric_samples(workers: &[Arc<WorkerStats>], counters: &mut Vec<(String, u64)>) {
     let mut sums: BTreeMap<(&str, &str), u64> = BTreeMap::new();
     for worker in workers {
         for (name, value) in worker.names.iter().zip(&worker.values) {
@@ -292,7 +296,7 @@ mod tests {
         // A long gap between samples does not affect the peak rate.
         one.publish(&FakeFabric(7, 0), at(9_000));
         let (mut counters, mut gauges) = (Vec::new(), Vec::new());
-        one.port_samples(&mut counters, &mut gauges);
+        one.append_port_samples(&mut counters, &mut gauges);
         let labels = "{fabric=\"rdma\",port=\"rxe0:1\"}";
         assert!(counters.contains(&(format!("fabric_port_received_bytes_total{labels}"), 100_000_007)));
         let peak = format!("fabric_port_best_received_bytes_per_second{labels}");

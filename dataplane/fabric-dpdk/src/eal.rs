@@ -16,7 +16,7 @@ pub(crate) struct Eal(());
 static STARTED: Mutex<Option<Eal>> = Mutex::new(None);
 
 /// `-EALREADY`.
-const ALREADY: c_int = -114;
+const ALREADY_STARTED: c_int = -114;
 
 impl Eal {
     /// # Safety
@@ -47,7 +47,7 @@ impl Eal {
 pub(crate) unsafe extern "C" fn start(argc: c_int, argv: *const *const c_char, log: LogFn) -> c_int {
     let mut started = STARTED.lock();
     if started.is_some() {
-        return ALREADY;
+        return ALREADY_STARTED;
     }
     // SAFETY: guaranteed by the caller.
     match unsafe { Eal::start(argc, argv, log) } {

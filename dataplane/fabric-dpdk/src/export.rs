@@ -25,10 +25,10 @@ pub static velo_dpdk_v3: Table = Table {
     queue,
     link,
     statistics,
-    rx_burst: of_queue(velo_rx_burst),
-    alloc: of_queue(velo_alloc),
-    tx_burst: of_queue(velo_tx_burst),
-    free: of_queue_silent(velo_free),
+    rx_burst: cast_burst_fn(velo_rx_burst),
+    alloc: cast_burst_fn(velo_alloc),
+    tx_burst: cast_burst_fn(velo_tx_burst),
+    free: cast_free_fn(velo_free),
 };
 
 // The burst functions of the C shim, which only the table refers to.
@@ -39,15 +39,15 @@ unsafe extern "C" {
     fn velo_free(queue: *mut Queue, frames: *mut Frame, count: u32);
 }
 
-type OfQueue<Q, R> = unsafe extern "C" fn(*mut Q, *mut Frame, u32) -> R;
+type BurstFn<Q, R> = unsafe extern "C" fn(*mut Q, *mut Frame, u32) -> R;
 
 /// Casts a shim function to the table's opaque handle type, so that a burst needs no wrapper call.
-const fn of_queue(function: OfQueue<Queue, u32>) -> OfQueue<QueueHandle, u32> {
+const fn cast_burst_fn(function: BurstFn<Queue, u32>) -> BurstFn<QueueHandle, u32> {
     // SAFETY: the signatures differ only in a pointee type, and every handle points to a `Queue`.
     unsafe { mem::transmute(function) }
 }
 
-const fn of_queue_silent(function: OfQueue<Queue, ()>) -> OfQueue<QueueHandle, ()> {
+const fn cast_free_fn(function: BurstFn<Queue, ()>) -> BurstFn<QueueHandle, ()> {
     // SAFETY: as in `of_queue`.
     unsafe { mem::transmute(function) }
 }

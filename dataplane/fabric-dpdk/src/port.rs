@@ -40,7 +40,7 @@ impl Drop for Device {
 }
 
 /// Stores a DPDK return code in `info` and converts it to a result.
-fn checked(rc: c_int, info: &mut PortInfo) -> Result<(), ()> {
+fn check_status(rc: c_int, info: &mut PortInfo) -> Result<(), ()> {
     info.error = rc;
     if rc == 0 { Ok(()) } else { Err(()) }
 }
@@ -53,12 +53,12 @@ impl Port {
         let mut number = 0;
         // SAFETY: `name` is a C string, and the other pointers are valid.
         let rc = unsafe { shim::velo_port_configure(name.as_ptr(), request, info, &mut number) };
-        checked(rc, info)?;
+        check_status(rc, info)?;
         let device = Device { number, started: false };
         info.stage = STAGE_MEMPOOL;
         // SAFETY: the device is configured.
         let ring_mbufs = unsafe { shim::velo_port_mbufs(number, info) };
-        let mbufs = mbufs_of_queue(request, ring_mbufs).saturating_mul(request.queues);
+        let mbufs = mbufs_per_queue(request, ring_mbufs).saturating_mul(request.queues);
         let mempool = match Mempool::new(mbufs, request.data_bytes, info.numa_node) {
             Ok(mempool) => mempool,
             Err(error) => {
@@ -82,11 +82,11 @@ impl Port {
             // SAFETY: the device is configured and not started; the mempool outlives it.
             let rc = unsafe { shim::velo_port_queue(number, queue.index, info, queue.mempool, &mut stage) };
             info.stage = stage;
-            checked(rc, info)?;
+            check_status(rc, info)?;
         }
         // SAFETY: the device and all its queues are configured.
         let rc = unsafe { shim::velo_port_start(number, request, info) };
-        checked(rc, info)?;
+        check_status(rc, info)?;
         port.device.started = true;
         Ok(port)
     }
@@ -116,7 +116,7 @@ impl Port {
 
 /// Returns the number of mbufs for each queue. The request covers two rings and the mbufs in flight. It is
 /// raised if the driver's rings need more than assumed (`ring_mbufs`).
-fn mbufs_of_queue(request: &PortRequest, ring_mbufs: u32) -> u32 {
+fn mbufs_per_queue(request: &PortRequest, ring_mbufs: u32) -> u32 {
     let in_flight = request.mbufs.saturating_sub(request.descriptors.saturating_mul(2));
     request.mbufs.max(ring_mbufs.saturating_add(in_flight))
 }

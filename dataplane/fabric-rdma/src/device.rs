@@ -22,7 +22,7 @@ use crate::verbs::{check_status, non_null, query_port, supports_on_demand_reads}
 const ACTIVE: u32 = 4;
 const ETHERNET: u8 = 2;
 /// `IBV_QPF_GRH_REQUIRED`: the port's subnet requires a global route header.
-const GLOBAL_ONLY: u8 = 1;
+const GRH_REQUIRED: u8 = 1;
 
 pub struct Device {
     pub context: NonNull<ibv_context>,
@@ -31,7 +31,7 @@ pub struct Device {
     pub mtu: u32,
     pub lid: u16,
     /// Whether every packet of its port needs a global header.
-    pub global: bool,
+    pub needs_grh: bool,
     pub reads_out: u8,
     pub reads_in: u8,
 }
@@ -44,7 +44,7 @@ unsafe impl Sync for Device {}
 impl Device {
     pub fn open(name: &CStr, port: u32, info: &mut DeviceInfo) -> Result<Self, c_int> {
         let port = u8::try_from(port).map_err(|_| -libc::EINVAL)?;
-        let context = find(name)?;
+        let context = open_by_name(name)?;
         // SAFETY: the context is open, and is only closed here if no `Device` owns it.
         unsafe {
             let opened = Self::open_port(context, port, info);
@@ -80,7 +80,7 @@ impl Device {
             windows: u32::from(device.device_cap_flags & windows.0 != 0),
             // SAFETY: the context is open.
             on_demand: u32::from(unsafe { supports_on_demand_reads(context.as_ptr()) }),
-            megabits_per_s: megabits(port_attr.active_width, port_attr.active_speed),
+            megabits_per_s: link_speed_mbit(port_attr.active_width, port_attr.active_speed),
             mtu: port_attr.active_mtu,
             active: u32::from(port_attr.state == ACTIVE),
             ethernet: u32::from(ethernet),
@@ -96,7 +96,7 @@ impl Device {
             port,
             mtu: port_attr.active_mtu,
             lid: port_attr.lid,
-            global: needs_global_header(port_attr.link_layer, port_attr.flags),
+            needs_grh: needs_global_header(port_attr.link_layer, port_attr.flags),
             reads_out: byte(info.reads_out),
             reads_in: byte(info.reads_in),
         })
@@ -129,7 +129,7 @@ impl Device {
         Ok(region)
     }
 
-    pub fn window(&self) -> Option<NonNull<ibv_mw>> {
+    pub fn alloc_window(&self) -> Option<NonNull<ibv_mw>> {
         // SAFETY: the domain lives as long as the device.
         let window = unsafe { ibv_alloc_mw(self.domain.as_ptr(), ibv_mw_type::IBV_MW_TYPE_2) };
         window.and_then(NonNull::new)
@@ -141,7 +141,7 @@ impl Device {
     }
 
     /// Returns the next asynchronous event without blocking.
-    pub fn take_async(&self) -> Result<Option<AsyncEvent>, c_int> {
+    pub fn poll_async_event(&self) -> Result<Option<AsyncEvent>, c_int> {
         // SAFETY: a zeroed event is valid.
         let mut event: ibv_async_event = unsafe { zeroed() };
         // SAFETY: the context is open, and `event` is writable.
@@ -195,7 +195,7 @@ impl Drop for Device {
 }
 
 /// Opens the named device, and makes its event descriptor nonblocking.
-fn find(name: &CStr) -> Result<NonNull<ibv_context>, c_int> {
+fn open_by_name(name: &CStr) -> Result<NonNull<ibv_context>, c_int> {
     let mut count = 0;
     // SAFETY: the list is null or has `count` devices, and lives until it is freed below.
     unsafe {
@@ -228,7 +228,7 @@ pub unsafe fn deregister(region: *mut ibv_mr) -> c_int {
 }
 
 /// # Safety
-/// `window` must come from [`Device::window`].
+/// `window` must come from [`Device::alloc_window`].
 pub unsafe fn drop_window(window: *mut ibv_mw) -> c_int {
     // SAFETY: guaranteed by the caller.
     check_status(unsafe { rdma_sys::ibv_dealloc_mw(window) }).err().unwrap_or(0)
@@ -236,11 +236,11 @@ pub unsafe fn drop_window(window: *mut ibv_mw) -> c_int {
 
 /// Whether a port with this link layer and these flags needs a global route header.
 fn needs_global_header(link_layer: u8, flags: u8) -> bool {
-    link_layer == ETHERNET || flags & GLOBAL_ONLY != 0
+    link_layer == ETHERNET || flags & GRH_REQUIRED != 0
 }
 
 /// Returns the link speed for the width and speed codes of the InfiniBand specification (volume 1, 14.2.5.6).
-fn megabits(width: u8, speed: u8) -> u32 {
+fn link_speed_mbit(width: u8, speed: u8) -> u32 {
     let lanes = match width {
         1 => 1,
         2 => 4,
@@ -269,8 +269,8 @@ mod tests {
     #[test]
     fn ethernet_and_grh_required_ports_use_global_headers() {
         const INFINIBAND: u8 = 1;
-        assert!(!needs_global_header(INFINIBAND, 0) && !needs_global_header(INFINIBAND, !GLOBAL_ONLY));
-        assert!(needs_global_header(INFINIBAND, GLOBAL_ONLY) && needs_global_header(ETHERNET, 0));
+        assert!(!needs_global_header(INFINIBAND, 0) && !needs_global_header(INFINIBAND, !GRH_REQUIRED));
+        assert!(needs_global_header(INFINIBAND, GRH_REQUIRED) && needs_global_header(ETHERNET, 0));
     }
 
     #[test]

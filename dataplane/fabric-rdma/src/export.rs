@@ -39,12 +39,12 @@ pub static velo_rdma_v1: Table = Table {
     take_async,
 };
 
-fn code(result: Result<(), c_int>) -> c_int {
+fn to_status(result: Result<(), c_int>) -> c_int {
     result.err().unwrap_or(0)
 }
 
 /// Boxes a new object as an opaque handle, or sets `error` and returns null.
-fn handle<T, H>(object: Result<T, c_int>, error: &mut c_int) -> *mut H {
+fn into_handle<T, H>(object: Result<T, c_int>, error: &mut c_int) -> *mut H {
     match object {
         Ok(object) => Box::into_raw(Box::new(object)).cast(),
         Err(reason) => {
@@ -58,7 +58,7 @@ unsafe extern "C" fn open(name: *const c_char, port: u32, info: *mut DeviceInfo)
     // SAFETY: `name` is a C string, and the other pointers are valid.
     let (name, info) = unsafe { (CStr::from_ptr(name), &mut *info) };
     let mut error = 0;
-    let device: *mut DeviceHandle = handle(Device::open(name, port, info), &mut error);
+    let device: *mut DeviceHandle = into_handle(Device::open(name, port, info), &mut error);
     if device.is_null() {
         info.error = error;
     }
@@ -98,7 +98,7 @@ unsafe extern "C" fn deregister(region: *mut RegionHandle) -> c_int {
 unsafe extern "C" fn window(device: *mut DeviceHandle, rkey: *mut u32) -> *mut WindowHandle {
     // SAFETY: the device is open, and the output pointer is valid.
     unsafe {
-        let Some(window) = (*device.cast::<Device>()).window() else { return ptr::null_mut() };
+        let Some(window) = (*device.cast::<Device>()).alloc_window() else { return ptr::null_mut() };
         *rkey = (*window.as_ptr()).rkey;
         window.as_ptr().cast()
     }
@@ -111,7 +111,7 @@ unsafe extern "C" fn drop_window(window: *mut WindowHandle) -> c_int {
 
 unsafe extern "C" fn queue(device: *mut DeviceHandle, entries: u32, error: *mut c_int) -> *mut QueueHandle {
     // SAFETY: the device is open, and the output pointer is valid.
-    unsafe { handle(Queue::new(&*device.cast::<Device>(), entries), &mut *error) }
+    unsafe { into_handle(Queue::new(&*device.cast::<Device>(), entries), &mut *error) }
 }
 
 unsafe extern "C" fn drop_queue(queue: *mut QueueHandle) -> c_int {
@@ -134,7 +134,7 @@ unsafe extern "C" fn pair(
     // SAFETY: the device is open, the queue belongs to it, and the structs are valid and not aliased.
     unsafe {
         let (device, queue) = (&*device.cast::<Device>(), &*queue.cast::<Queue>());
-        handle(Pair::new(device, queue, &*request, &mut *connection_info), &mut *error)
+        into_handle(Pair::new(device, queue, &*request, &mut *connection_info), &mut *error)
     }
 }
 
@@ -145,12 +145,12 @@ unsafe extern "C" fn connect(
     remote: *const ConnectionInfo,
 ) -> c_int {
     // SAFETY: the handle came from `pair`, and both pointers are valid.
-    unsafe { code((*pair.cast::<Pair>()).connect(gid_index, &*local, &*remote)) }
+    unsafe { to_status((*pair.cast::<Pair>()).connect(gid_index, &*local, &*remote)) }
 }
 
 unsafe extern "C" fn fail(pair: *mut PairHandle) -> c_int {
     // SAFETY: the handle came from `pair`.
-    unsafe { code((*pair.cast::<Pair>()).fail()) }
+    unsafe { to_status((*pair.cast::<Pair>()).set_error_state()) }
 }
 
 unsafe extern "C" fn drop_pair(pair: *mut PairHandle) -> c_int {
@@ -168,12 +168,12 @@ unsafe extern "C" fn drop_pair(pair: *mut PairHandle) -> c_int {
 unsafe extern "C" fn work(pair: *mut PairHandle, work: *const WorkRequest, count: u32) -> u32 {
     // SAFETY: the handle came from `pair`, `work` has `count` entries, and the caller keeps their memory
     // alive.
-    unsafe { (*pair.cast::<Pair>()).work(slice::from_raw_parts(work, count as usize)) as u32 }
+    unsafe { (*pair.cast::<Pair>()).post_send(slice::from_raw_parts(work, count as usize)) as u32 }
 }
 
 unsafe extern "C" fn receive(pair: *mut PairHandle, entries: *const ReceiveRequest, count: u32) -> u32 {
     // SAFETY: as in `work`.
-    unsafe { (*pair.cast::<Pair>()).receive(slice::from_raw_parts(entries, count as usize)) as u32 }
+    unsafe { (*pair.cast::<Pair>()).post_recv(slice::from_raw_parts(entries, count as usize)) as u32 }
 }
 
 unsafe extern "C" fn poll(queue: *mut QueueHandle, to: *mut WorkCompletion, count: u32) -> c_int {
@@ -184,7 +184,7 @@ unsafe extern "C" fn poll(queue: *mut QueueHandle, to: *mut WorkCompletion, coun
 
 unsafe extern "C" fn arm(queue: *mut QueueHandle) -> c_int {
     // SAFETY: the handle came from `queue`.
-    unsafe { code((*queue.cast::<Queue>()).arm()) }
+    unsafe { to_status((*queue.cast::<Queue>()).arm()) }
 }
 
 unsafe extern "C" fn async_descriptor(device: *mut DeviceHandle) -> c_int {
@@ -195,7 +195,7 @@ unsafe extern "C" fn async_descriptor(device: *mut DeviceHandle) -> c_int {
 unsafe extern "C" fn take_async(device: *mut DeviceHandle, to: *mut AsyncEvent) -> c_int {
     // SAFETY: the device is open, and the output pointer is valid.
     unsafe {
-        match (*device.cast::<Device>()).take_async() {
+        match (*device.cast::<Device>()).poll_async_event() {
             Ok(Some(translated)) => {
                 *to = translated;
                 1

@@ -22,17 +22,17 @@ use crate::queue::Queue;
 use crate::verbs::{check_status, non_null};
 
 /// The ACK timeout (4.096 µs · 2^14 = 67 ms) and the retry count.
-const TIMEOUT: u8 = 14;
+const ACK_TIMEOUT: u8 = 14;
 const RETRIES: u8 = 7;
 /// After "receiver not ready", retry every 0.64 ms without limit. The fabric's stall timeout ends that.
-const NOT_READY_TIMER: u8 = 12;
-const NOT_READY_RETRIES: u8 = 7;
-const HOPS: u8 = 64;
+const RNR_TIMER: u8 = 12;
+const RNR_RETRIES: u8 = 7;
+const HOP_LIMIT: u8 = 64;
 
 pub struct Pair {
     pair: NonNull<ibv_qp>,
     port: u8,
-    global: bool,
+    needs_grh: bool,
     reads_out: u8,
     reads_in: u8,
 }
@@ -58,7 +58,7 @@ impl Pair {
         let this = Self {
             pair,
             port: device.port,
-            global: device.global,
+            needs_grh: device.needs_grh,
             reads_out: device.reads_out,
             reads_in: device.reads_in,
         };
@@ -107,13 +107,13 @@ impl Pair {
         attr.dest_qp_num = remote.number;
         attr.rq_psn = remote.sequence & 0x00ff_ffff;
         attr.max_dest_rd_atomic = self.reads_in;
-        attr.min_rnr_timer = NOT_READY_TIMER;
+        attr.min_rnr_timer = RNR_TIMER;
         attr.ah_attr.port_num = self.port;
         attr.ah_attr.dlid = remote.lid as u16;
-        if self.global || remote.lid == 0 {
+        if self.needs_grh || remote.lid == 0 {
             attr.ah_attr.is_global = 1;
             attr.ah_attr.grh.sgid_index = gid_index;
-            attr.ah_attr.grh.hop_limit = HOPS;
+            attr.ah_attr.grh.hop_limit = HOP_LIMIT;
             attr.ah_attr.grh.dgid.raw = remote.gid;
         }
         let mask = Mask::IBV_QP_STATE
@@ -127,9 +127,9 @@ impl Pair {
         // SAFETY: as above.
         let mut attr: ibv_qp_attr = unsafe { zeroed() };
         attr.qp_state = ibv_qp_state::IBV_QPS_RTS;
-        attr.timeout = TIMEOUT;
+        attr.timeout = ACK_TIMEOUT;
         attr.retry_cnt = RETRIES;
-        attr.rnr_retry = NOT_READY_RETRIES;
+        attr.rnr_retry = RNR_RETRIES;
         attr.sq_psn = local.sequence & 0x00ff_ffff;
         attr.max_rd_atomic = self.reads_out.min(remote.reads_in.min(u8::MAX.into()) as u8);
         let mask = Mask::IBV_QP_STATE
@@ -141,7 +141,7 @@ impl Pair {
         self.modify(&mut attr, mask)
     }
 
-    pub fn fail(&self) -> Result<(), c_int> {
+    pub fn set_error_state(&self) -> Result<(), c_int> {
         // SAFETY: as above.
         let mut attr: ibv_qp_attr = unsafe { zeroed() };
         attr.qp_state = ibv_qp_state::IBV_QPS_ERR;
@@ -150,7 +150,7 @@ impl Pair {
 
     /// # Safety
     /// The memory, windows and regions of each request must live until it completes.
-    pub unsafe fn work(&self, work: &[WorkRequest]) -> usize {
+    pub unsafe fn post_send(&self, work: &[WorkRequest]) -> usize {
         let count = work.len().min(BATCH);
         // SAFETY: zeros are valid for these C structs.
         let (mut buffers, mut requests): ([ibv_sge; BATCH], [ibv_send_wr; BATCH]) =
@@ -212,7 +212,7 @@ impl Pair {
 
     /// # Safety
     /// Each buffer must live until it receives a message or the queue pair is destroyed.
-    pub unsafe fn receive(&self, buffers: &[ReceiveRequest]) -> usize {
+    pub unsafe fn post_recv(&self, buffers: &[ReceiveRequest]) -> usize {
         let count = buffers.len().min(BATCH);
         // SAFETY: zeros are valid for these C structs.
         let (mut memory, mut requests): ([ibv_sge; BATCH], [ibv_recv_wr; BATCH]) =

@@ -52,7 +52,7 @@ fn device() -> Option<(Device, Address)> {
 /// Connects two queue pairs of a device.
 fn join(address: &Address, ours: &PreparedPair, theirs: &PreparedPair) {
     for (one, other) in [(ours, theirs), (theirs, ours)] {
-        let end = ConnectionInfo { gid: address.gid, ..*other.end() };
+        let end = ConnectionInfo { gid: address.gid, ..*other.connection_info() };
         one.connect(address.gid_index, &end).expect("it connects");
     }
 }
@@ -96,10 +96,10 @@ impl Serve for Source {
     }
 }
 
-/// A reader and a provider on one device, with a path between them.
+/// A reader and a server on one device, with a path between them.
 struct Fixture {
     reader: Rdma<Completions>,
-    provider: Rdma<Completions>,
+    server: Rdma<Completions>,
     pool: Pool,
     source: Arc<Source>,
     content: Vec<u8>,
@@ -114,31 +114,31 @@ fn fixture((device, address): &(Device, Address), options: RdmaOptions) -> Fixtu
     let source = Source::new(&content);
     let pool = Pool::new(24 << 20).expect("memory");
     let filled = device.register(&pool, Purpose::ReadTarget).expect("it registers");
-    println!("registered {} MiB in {} regions in {:?}", filled.bytes >> 20, filled.regions, filled.took);
+    println!("registered {} MiB in {} regions in {:?}", filled.bytes >> 20, filled.regions, filled.duration);
     let leased = Pool::new(24 << 20).expect("memory");
     device.register(&leased, Purpose::Leased).expect("it registers");
     let data_source =
-        |pool: &Pool| ThreadedSource::into_buffers(source.clone(), pool.clone(), 1).expect("a thread");
+        |pool: &Pool| ThreadedSource::copying_to_pool(source.clone(), pool.clone(), 1).expect("a thread");
     let fabric = |pool: &Pool| {
-        let completions = device.completions(8).expect("a completion queue");
+        let completions = device.create_completion_queue(8).expect("a completion queue");
         Rdma::new(completions, Box::new(data_source(pool)), options).expect("descriptors")
     };
     let other = Pool::new(MIB as u64).expect("memory");
     device.register(&other, Purpose::Leased).expect("it registers");
     // A fabric only sees the regions that were registered before its creation.
-    let (mut reader, mut provider) = (fabric(&other), fabric(&leased));
+    let (mut reader, mut server) = (fabric(&other), fabric(&leased));
     let prepare = |fabric: &Rdma<Completions>, sequence| {
-        device.prepare(fabric.verbs().queue(), sequence).expect("a queue pair")
+        device.create_queue_pair(fabric.verbs().queue(), sequence).expect("a queue pair")
     };
-    let (ours, theirs) = (prepare(&reader, 0x12_3456), prepare(&provider, 0x65_4321));
+    let (ours, theirs) = (prepare(&reader, 0x12_3456), prepare(&server, 0x65_4321));
     join(address, &ours, &theirs);
-    for (fabric, prepared, peer) in [(&mut reader, ours, 2), (&mut provider, theirs, 1)] {
+    for (fabric, prepared, peer) in [(&mut reader, ours, 2), (&mut server, theirs, 1)] {
         let Some(qp) = fabric.verbs_mut().adopt(prepared) else { panic!("its number is new") };
         let (peer, begins) = (NodeId::from_bytes([peer; 32]), peer == 1);
         let path = NewPath { id: PATH, peer, qp, is_initiator: begins };
         fabric.add_path(Instant::now(), path).expect("the first path");
     }
-    Fixture { reader, provider, pool, source, content, done: Vec::new(), theirs: Vec::new() }
+    Fixture { reader, server, pool, source, content, done: Vec::new(), theirs: Vec::new() }
 }
 
 impl Fixture {
@@ -150,9 +150,9 @@ impl Fixture {
                 now < end,
                 "timed out: {:?} {:?}",
                 self.reader.rdma_counters(),
-                self.provider.rdma_counters()
+                self.server.rdma_counters()
             );
-            let did = self.reader.poll(now, &mut self.done) + self.provider.poll(now, &mut self.theirs);
+            let did = self.reader.poll(now, &mut self.done) + self.server.poll(now, &mut self.theirs);
             if did == 0 {
                 std::thread::sleep(Duration::from_micros(100));
             }
@@ -184,7 +184,7 @@ fn pieces_are_read_from_leased_memory() {
         of.pairs_max()
     );
     let mut fixture = fixture(&device, RdmaOptions::default());
-    fixture.drive(|fixture| fixture.done.iter().any(|done| matches!(done, Completion::PathProven { .. })));
+    fixture.drive(|fixture| fixture.done.iter().any(|done| matches!(done, Completion::PathValidated { .. })));
     fixture.done.clear();
     let started = Instant::now();
     let (pieces, mut next, mut right) = ((SIZE / MIB) as u64, 0, 0);
@@ -200,7 +200,7 @@ fn pieces_are_read_from_leased_memory() {
                 Ok(BUFFER_BYTES as u32),
                 "piece {tag}: {:?} {:?}",
                 fixture.reader.rdma_counters(),
-                fixture.provider.rdma_counters()
+                fixture.server.rdma_counters()
             );
             let from = tag as usize * MIB;
             assert!(buffer.as_ref() == &fixture.content[from..from + MIB], "piece {tag}");
@@ -216,8 +216,8 @@ fn pieces_are_read_from_leased_memory() {
     let seconds = started.elapsed().as_secs_f64();
     println!("{} MiB in {seconds:.2} s: {:.1} MiB/s", SIZE / MIB, (SIZE / MIB) as f64 / seconds);
     // The last leases end shortly afterwards.
-    fixture.drive(|fixture| fixture.provider.rdma_counters().leases_revoked == pieces);
-    let counters = fixture.provider.rdma_counters();
+    fixture.drive(|fixture| fixture.server.rdma_counters().leases_revoked == pieces);
+    let counters = fixture.server.rdma_counters();
     assert_eq!((counters.leases_granted, counters.leases_expired), (pieces, 0));
     assert_eq!(fixture.source.sent.load(Ordering::Relaxed), SIZE as u64);
 }
@@ -253,10 +253,10 @@ struct Ends {
 
 impl Ends {
     fn new(device: &Device, address: &Address) -> Self {
-        let queue = || device.completions(2).expect("a queue");
+        let queue = || device.create_completion_queue(2).expect("a queue");
         let (mut reader, mut owner) = (queue(), queue());
-        let ours = device.prepare(reader.queue(), 1).expect("a pair");
-        let theirs = device.prepare(owner.queue(), 2).expect("a pair");
+        let ours = device.create_queue_pair(reader.queue(), 1).expect("a pair");
+        let theirs = device.create_queue_pair(owner.queue(), 2).expect("a pair");
         join(address, &ours, &theirs);
         let (Some(of_reader), Some(of_owner)) = (reader.adopt(ours), owner.adopt(theirs)) else {
             panic!("new numbers")
@@ -386,7 +386,7 @@ fn half_of_the_memory_is_registered_in_slices_and_every_slice_can_be_read_into()
         registered.bytes >> 20,
         if pool.is_huge() { "huge" } else { "small" },
         registered.regions,
-        registered.took.as_secs_f64() * 1e3 * GIB as f64 / registered.bytes as f64
+        registered.duration.as_secs_f64() * 1e3 * GIB as f64 / registered.bytes as f64
     );
     assert_eq!((registered.bytes, registered.regions as u64), (bytes, bytes.div_ceil(GIB)));
     let mut ends = Ends::new(&device, &address);
@@ -421,7 +421,7 @@ fn memory_that_changes_under_a_read_does_not_pass_its_check() {
     let (buffer, result) = ends.read(&pool, span);
     assert!(result.is_ok() && check(buffer.as_ref()), "as it was lent");
     drop(buffer);
-    // The provider modifies leased memory, which the device cannot detect.
+    // The server modifies leased memory, which the device cannot detect.
     memory.as_mut()[MIB / 2] ^= 1;
     let (buffer, result) = ends.read(&pool, span);
     assert_eq!(result, Ok(()), "the device sees nothing wrong");
@@ -437,8 +437,8 @@ fn a_closed_peer_ends_the_path_and_frees_all_buffers() {
     let Some(device) = device() else { return };
     let options = RdmaOptions { stall_timeout: Duration::from_secs(1), ..RdmaOptions::default() };
     let mut fixture = fixture(&device, options);
-    fixture.drive(|fixture| fixture.done.iter().any(|done| matches!(done, Completion::PathProven { .. })));
-    fixture.provider.close(PATH);
+    fixture.drive(|fixture| fixture.done.iter().any(|done| matches!(done, Completion::PathValidated { .. })));
+    fixture.server.close(PATH);
     for piece in 0..8 {
         fixture.post(piece);
     }
@@ -446,7 +446,7 @@ fn a_closed_peer_ends_the_path_and_frees_all_buffers() {
     let failed =
         fixture.done.iter().filter(|done| matches!(done, Completion::Read { result: Err(_), .. })).count();
     assert_eq!(failed, 8);
-    fixture.drive(|fixture| fixture.provider.paths() == 0 && fixture.reader.paths() == 0);
+    fixture.drive(|fixture| fixture.server.paths() == 0 && fixture.reader.paths() == 0);
     fixture.done.clear();
     assert_eq!(fixture.pool.counters().in_use, 0);
 }
@@ -457,20 +457,20 @@ fn an_overdue_lease_expires() {
     let lending = device.0.lease_mode();
     let options = RdmaOptions { lease: Duration::from_millis(300), ..RdmaOptions::default() };
     let mut fixture = fixture(&device, options);
-    fixture.drive(|fixture| fixture.done.iter().any(|done| matches!(done, Completion::PathProven { .. })));
+    fixture.drive(|fixture| fixture.done.iter().any(|done| matches!(done, Completion::PathValidated { .. })));
     fixture.post(1);
     let end = Instant::now() + TIMEOUT;
-    while fixture.provider.rdma_counters().leases_expired == 0 {
+    while fixture.server.rdma_counters().leases_expired == 0 {
         assert!(Instant::now() < end, "nothing expires");
         // The reader stops polling once it has a lease.
-        if fixture.provider.rdma_counters().leases_granted == 0 {
+        if fixture.server.rdma_counters().leases_granted == 0 {
             fixture.reader.poll(Instant::now(), &mut fixture.done);
         }
-        fixture.provider.poll(Instant::now(), &mut fixture.theirs);
+        fixture.server.poll(Instant::now(), &mut fixture.theirs);
         std::thread::sleep(Duration::from_micros(100));
     }
     if lending == LeaseMode::Windows {
-        fixture.drive(|fixture| fixture.provider.rdma_counters().leases_revoked > 0);
+        fixture.drive(|fixture| fixture.server.rdma_counters().leases_revoked > 0);
     }
     // The read completes in either case: after a retry, or because the path closes.
     fixture.drive(|fixture| fixture.done.iter().any(|done| matches!(done, Completion::Read { .. })));

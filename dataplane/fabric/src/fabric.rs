@@ -57,7 +57,7 @@ pub struct Read {
     pub tag: u64,
     /// The blob.
     pub blob: BlobId,
-    /// Content or outboard.
+    /// The representation to read: content, outboard or compressed content.
     pub read_kind: ReadKind,
     /// Start of the range.
     pub offset_bytes: u64,
@@ -84,7 +84,7 @@ pub enum Completion {
     },
     /// The path was validated: it has carried traffic in both directions. Reported at most once, and never by
     /// `tcp`.
-    PathProven {
+    PathValidated {
         /// The path.
         path: PathId,
     },
@@ -163,12 +163,12 @@ pub enum PathError {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum ProtocolError {
-    /// The first message is not a greeting.
-    #[error("the first frame is not a greeting")]
-    NoGreeting,
-    /// The peer sent a second greeting.
-    #[error("duplicate greeting")]
-    SecondGreeting,
+    /// The first message is not a HELLO.
+    #[error("the first frame is not a HELLO")]
+    MissingHello,
+    /// The peer sent a second HELLO.
+    #[error("duplicate HELLO")]
+    DuplicateHello,
     /// The peer uses another protocol version.
     #[error("unsupported version {0} of the data protocol: run the same release of velo on both nodes")]
     Version(u16),

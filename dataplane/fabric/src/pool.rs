@@ -26,7 +26,7 @@ const HUGE_PAGE_BYTES: usize = 2 << 20;
 const IDLE_TIMEOUT: Duration = Duration::from_secs(15);
 /// Minimum size for which [`copy_to_buffer`] uses non-temporal stores, because each such copy ends with a
 /// fence.
-const UNCACHED_MIN_BYTES: usize = 8 << 10;
+const NON_TEMPORAL_MIN_BYTES: usize = 8 << 10;
 /// The end of the list of free buffers.
 const NONE: u32 = u32::MAX;
 
@@ -96,10 +96,10 @@ impl Pool {
     /// # Errors
     /// [`PoolError`].
     pub fn with(options: PoolOptions) -> Result<Self, PoolError> {
-        let size = PoolError::Size { bytes: options.bytes };
+        let size_error = PoolError::Size { bytes: options.bytes };
         let count = match u32::try_from(options.bytes / BUFFER_BYTES as u64) {
             Ok(count) if count > 0 && count < NONE => count,
-            _ => return Err(size),
+            _ => return Err(size_error),
         };
         let (memory, huge) = Mapping::new(count as usize * BUFFER_BYTES, options)
             .map_err(|error| PoolError::Map { bytes: options.bytes, error })?;
@@ -129,7 +129,7 @@ impl Pool {
     }
 
     /// Releases the pool's memory to the system. Returns false if any buffer is in use.
-    fn release(&self) -> bool {
+    fn release_memory(&self) -> bool {
         let slab = &self.slab;
         if slab.resident.load(Ordering::Acquire) {
             return true;
@@ -195,12 +195,12 @@ pub struct IdleWatch {
 impl IdleWatch {
     /// Releases the memory if the pool is idle. Only the thread that takes buffers may call this, because the
     /// pool appears empty meanwhile.
-    pub fn check(&mut self, pool: &Pool, now: Instant) {
+    pub fn release_if_idle(&mut self, pool: &Pool, now: Instant) {
         let takes = pool.slab.takes.load(Ordering::Relaxed);
         if std::mem::replace(&mut self.takes, takes) != takes {
             self.last_used = Some(now);
         } else if self.last_used.is_some_and(|last_used| now.duration_since(last_used) >= IDLE_TIMEOUT) {
-            self.last_used = (!pool.release()).then_some(now);
+            self.last_used = (!pool.release_memory()).then_some(now);
         }
     }
 }
@@ -273,7 +273,7 @@ impl fmt::Debug for Buffer {
 /// takes about three times as long.
 #[inline]
 pub(crate) fn copy_to_buffer(part: &mut [u8], bytes: &[u8]) {
-    if bytes.len() >= UNCACHED_MIN_BYTES {
+    if bytes.len() >= NON_TEMPORAL_MIN_BYTES {
         velo_simd::kernels().copy(part, bytes, true);
     } else {
         part.copy_from_slice(bytes);
@@ -443,8 +443,8 @@ mod tests {
         let kept = setup(&pool);
         pool.take().unwrap().as_mut()[0] = 7;
         let (mut watch, now) = (IdleWatch::default(), Instant::now());
-        watch.check(&pool, now);
-        watch.check(&pool, now + unused);
+        watch.release_if_idle(&pool, now);
+        watch.release_if_idle(&pool, now + unused);
         let free: Vec<_> = std::iter::from_fn(|| pool.take()).collect();
         assert_eq!(free.len() + kept.iter().count(), 4, "no buffer is lost");
         free[0].as_ref()[0]

@@ -131,13 +131,14 @@ impl Waker {
     /// Wakes the thread if it sleeps or is about to. Call it after publishing the work. If the thread is
     /// awake, this only costs a fence and a load.
     pub fn wake(&self) {
-        // Pairs with the fence in `sleep_unless`: either we see ASLEEP here, or it sees what we wrote before.
+        // Pairs with the fence in `sleep_unless`: either this thread sees ASLEEP, or the sleeper sees the
+        // published work.
         fence(Ordering::SeqCst);
         let state = &self.shared.state;
         if state.load(Ordering::Relaxed) == ASLEEP
             && state.compare_exchange(ASLEEP, WOKEN, Ordering::AcqRel, Ordering::Relaxed).is_ok()
         {
-            // Fails only where the count would overflow, and then the descriptor is readable anyway.
+            // The write only fails if the counter is full, in which case the descriptor is already readable.
             let _ = rustix::io::write(&self.shared.event, &1u64.to_ne_bytes());
         }
     }

@@ -42,7 +42,7 @@ pub struct LoadRequest {
     pub peer: NodeId,
     /// The blob.
     pub blob: BlobId,
-    /// Content or outboard.
+    /// The representation to load: content, outboard or compressed content.
     pub read_kind: ReadKind,
     /// Start of the range.
     pub offset_bytes: u64,
@@ -210,7 +210,7 @@ impl ThreadedSource {
     ///
     /// # Errors
     /// As [`new`](Self::new).
-    pub fn into_buffers(serve: Arc<dyn Serve>, pool: Pool, threads: usize) -> io::Result<Self> {
+    pub fn copying_to_pool(serve: Arc<dyn Serve>, pool: Pool, threads: usize) -> io::Result<Self> {
         Self::start(serve, pool, threads, true)
     }
 
@@ -225,8 +225,8 @@ impl ThreadedSource {
             let thread = thread::Builder::new().name(format!("velo-read-{i}")).spawn(move || {
                 run_io_thread(&*serve, job_consumer, response_producer, &thread_sleeper, copy_to_pool)
             })?;
-            let busy = VecDeque::with_capacity(JOBS_PER_THREAD);
-            io_threads.push(IoThread { jobs: Some(jobs), responses, in_flight: busy, thread: Some(thread) });
+            let in_flight = VecDeque::with_capacity(JOBS_PER_THREAD);
+            io_threads.push(IoThread { jobs: Some(jobs), responses, in_flight, thread: Some(thread) });
         }
         let waiting = VecDeque::with_capacity(MAX_QUEUED_REQUESTS);
         let (idle, usage) = (IdleWatch::default(), HashMap::with_capacity(MAX_QUEUED_REQUESTS));
@@ -263,7 +263,7 @@ impl ThreadedSource {
             let Some(at) = self.waiting.iter().position(within_share) else { return };
             let (Some(jobs), Some(request)) = (&mut io_thread.jobs, self.waiting.remove(at)) else { return };
             self.usage.entry(request.id.path).or_default().slots |= 1 << request.id.slot;
-            // The ring has space, because `busy` is below its capacity.
+            // The ring has space, because `in_flight` has fewer than `JOBS_PER_THREAD` entries.
             if jobs.push(Job { request, buffer }).is_ok() {
                 io_thread.in_flight.push_back(Loading { id: request.id, released: false });
             }
@@ -325,7 +325,7 @@ impl DataSource for ThreadedSource {
     fn arm(&mut self) -> bool {
         // A buffer may have been freed since the last poll.
         self.dispatch();
-        self.idle.check(&self.pool, Instant::now());
+        self.idle.release_if_idle(&self.pool, Instant::now());
         self.sleeper.arm(|| self.io_threads.iter().any(|io_thread| !io_thread.responses.is_empty()))
     }
 

@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 
 use pair::{Pair, options, udp};
 use support::{MIB, ended, noise};
-use velo_fabric::packet::Packet;
+use velo_fabric::packet::PacketFabric;
 use velo_fabric::packet::protocol::seal::Protection;
 use velo_fabric::{Completion, Fabric};
 use velo_simulation::flood::{Flooder, Recording, RecordingPort};
@@ -28,7 +28,11 @@ fn resident_bytes() -> u64 {
 }
 
 /// Runs one iteration of a worker, which spins briefly before it sleeps, as in velod.
-fn step(fabric: &mut Packet<RecordingPort>, done: &mut Vec<Completion>, idle_since: &mut Option<Instant>) {
+fn step(
+    fabric: &mut PacketFabric<RecordingPort>,
+    done: &mut Vec<Completion>,
+    idle_since: &mut Option<Instant>,
+) {
     use rustix::event::{PollFd, PollFlags, Timespec, poll};
     let now = Instant::now();
     if fabric.poll(now, done) > 0 {
@@ -49,7 +53,7 @@ fn a_flood_does_no_harm() {
     let rounds = if full { 10_000_000 / ROUND } else { 200_000 / ROUND };
     let recording = Recording::default();
     let port = || RecordingPort::new(udp("127.0.0.1:0"), recording.clone());
-    let mut pair = Pair::over(port(), port(), Protection::Trusted, options());
+    let mut pair = Pair::over(port(), port(), Protection::MacKeys, options());
     let content = noise(1, 24 * MIB);
     let blob = pair.b_source.add(&content, &[]);
     pair.connect(1);

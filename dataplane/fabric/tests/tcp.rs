@@ -246,9 +246,9 @@ fn garbage_closes_the_path_with_its_reason() {
     let cases: Vec<(bool, Vec<u8>, ProtocolError)> = vec![
         (false, b"GET / HTTP/1.1\r\n\r\n".to_vec(), ProtocolError::Kind(b'G')),
         (false, b"\x01\x02\0\0\0\0\0\0VELODATA".to_vec(), ProtocolError::Version(2)),
-        (false, b"\x01\x01\0\0\0\0\0\0VELODAT!".to_vec(), ProtocolError::NoGreeting),
-        (false, read(1, 0), ProtocolError::NoGreeting),
-        (true, GREETING.to_vec(), ProtocolError::SecondGreeting),
+        (false, b"\x01\x01\0\0\0\0\0\0VELODAT!".to_vec(), ProtocolError::MissingHello),
+        (false, read(1, 0), ProtocolError::MissingHello),
+        (true, GREETING.to_vec(), ProtocolError::DuplicateHello),
         (true, vec![0; 16], ProtocolError::Kind(0)),
         (true, vec![0xff; 16], ProtocolError::Kind(0xff)),
         (true, read(0, 0), field("read", "length")),

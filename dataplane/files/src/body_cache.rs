@@ -25,7 +25,7 @@ struct State {
 
 impl BodyCache {
     /// Returns the body of piece `index` in delta `step`. Calls `open` on a cache miss.
-    pub fn get<E>(
+    pub fn get_or_decode<E>(
         &self,
         step: usize,
         index: u64,

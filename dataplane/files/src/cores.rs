@@ -93,17 +93,17 @@ pub fn parallel_map<T: Send, E: Send>(
 /// Maximum number of jobs that have started and whose results are not consumed yet.
 const MAX_PENDING: u64 = 64;
 
-/// Like [`parallel_map`], but passes the results to `take` in index order, with bounded buffering. The
-/// calling thread runs `take`, and jobs in between.
+/// Like [`parallel_map`], but passes the results to `consume` in index order, with bounded buffering. The
+/// calling thread runs `consume`, and jobs in between.
 ///
 /// # Errors
-/// Stops at the first error of a job or of `take` and returns it.
+/// Stops at the first error of a job or of `consume` and returns it.
 pub fn parallel_map_ordered<T: Send, E: Send>(
     count: u64,
     threads: usize,
     buffers: &Buffers,
     job: &Job<'_, T, E>,
-    take: &mut dyn FnMut(T) -> Result<(), E>,
+    consume: &mut dyn FnMut(T) -> Result<(), E>,
 ) -> Result<(), E> {
     let queue = ReorderQueue { state: Mutex::new(State::default()), changed: Condvar::new(), count };
     let workers = (threads as u64).min(count / 2).saturating_sub(1);
@@ -122,7 +122,7 @@ pub fn parallel_map_ordered<T: Send, E: Send>(
         let mut buffer = buffers.take();
         while let Some(step) = queue.next_step() {
             match step {
-                Step::Consume(result) => take(result?)?,
+                Step::Consume(result) => consume(result?)?,
                 Step::Run(index) => queue.put(index, job(&mut buffer, index)),
             }
         }
@@ -237,12 +237,15 @@ mod tests {
                 if index == 400 { Err("no") } else { Ok(index) }
             };
             let mut taken = Vec::new();
-            let mut take = |index| {
+            let mut consume = |index| {
                 taken.push(index);
                 Ok(())
             };
-            assert_eq!(parallel_map_ordered(300, threads, &Buffers::default(), &job, &mut take), Ok(()));
-            assert_eq!(parallel_map_ordered(500, threads, &Buffers::default(), &job, &mut take), Err("no"));
+            assert_eq!(parallel_map_ordered(300, threads, &Buffers::default(), &job, &mut consume), Ok(()));
+            assert_eq!(
+                parallel_map_ordered(500, threads, &Buffers::default(), &job, &mut consume),
+                Err("no")
+            );
             assert!(taken.iter().copied().eq((0..300).chain(0..400)));
             let mut refuse = |index| if index == 9 { Err("full") } else { Ok(()) };
             assert_eq!(

@@ -70,15 +70,15 @@ pub struct EncodedDelta {
     pub pages: u64,
 }
 
-/// Writes the delta from the base to the new version. `step` gets the bytes processed, and returns false to
-/// cancel.
+/// Writes the delta from the base to the new version. `on_progress` gets the bytes processed, and returns
+/// false to cancel.
 ///
 /// # Errors
 /// [`FileError`].
 pub fn encode(
     encoding: &Encoding<'_>,
     to: &mut dyn Write,
-    step: &(dyn Fn(u64) -> bool + Sync),
+    on_progress: &(dyn Fn(u64) -> bool + Sync),
 ) -> Result<EncodedDelta, FileError> {
     let pieces = Pieces::new(encoding.size_bytes);
     let base = encoding.base.sized_blob();
@@ -88,7 +88,7 @@ pub fn encode(
     };
     let mut builder = DeltaBuilder::default();
     let (mut body_bytes, mut pages, mut single_piece_hash) = (0, 0, *base.blob.as_bytes());
-    changed_pieces(encoding, Some(&PieceHasher::update), step, &mut |changed| {
+    changed_pieces(encoding, Some(&PieceHasher::update), on_progress, &mut |changed| {
         if pieces.count() == 1 {
             single_piece_hash = changed.value;
         } else {
@@ -124,16 +124,16 @@ pub struct EncodedPiece {
     pub pages: u64,
 }
 
-/// Passes the changed pieces to `take` in order. Without `hash` their values are zero, and only dirty ranges
-/// are read.
+/// Passes the changed pieces to `consume` in order. Without `hash` their values are zero, and only dirty
+/// ranges are read.
 ///
 /// # Errors
-/// [`FileError`], including those of `take`.
+/// [`FileError`], including those of `consume`.
 pub fn changed_pieces(
     encoding: &Encoding<'_>,
     hash: Option<&Hash<'_>>,
-    step: &(dyn Fn(u64) -> bool + Sync),
-    take: &mut PieceConsumer<'_>,
+    on_progress: &(dyn Fn(u64) -> bool + Sync),
+    consume: &mut PieceConsumer<'_>,
 ) -> Result<(), FileError> {
     let pieces = Pieces::new(encoding.size_bytes);
     let base_bytes = encoding.base.sized_blob().size_bytes;
@@ -171,17 +171,17 @@ pub fn changed_pieces(
     };
     let job = |buffer: &mut [u8], index: u64| {
         let encoded = comparison.encode_piece(index, buffer)?;
-        if step(pieces.len(index)) { Ok(encoded) } else { Err(FileError::Cancelled) }
+        if on_progress(pieces.len(index)) { Ok(encoded) } else { Err(FileError::Cancelled) }
     };
-    let mut take = |encoded: Option<EncodedPiece>| encoded.map_or(Ok(()), &mut *take);
-    parallel_map_ordered(pieces.count(), encoding.threads, &Buffers::default(), &job, &mut take)
+    let mut consume = |encoded: Option<EncodedPiece>| encoded.map_or(Ok(()), &mut *consume);
+    parallel_map_ordered(pieces.count(), encoding.threads, &Buffers::default(), &job, &mut consume)
 }
 
 /// Per-thread working memory.
 struct Scratch {
     encoder: PieceEncoder,
     base: PageBuffer,
-    other: Vec<u8>,
+    candidate_page: Vec<u8>,
 }
 
 struct Comparison<'a> {
@@ -248,7 +248,7 @@ impl Comparison<'_> {
             if !is_required {
                 return Ok(None);
             }
-            PieceEncoder::unchanged(&mut body);
+            PieceEncoder::write_empty_body(&mut body);
         }
         hash(&new[hashed..]);
         let value = if self.hash.is_some() { hasher.value() } else { [0; 32] };
@@ -263,7 +263,7 @@ impl Comparison<'_> {
         start: usize,
         new: &[u8],
     ) -> Result<(), FileError> {
-        let Scratch { encoder, base, other } = scratch;
+        let Scratch { encoder, base, candidate_page: other } = scratch;
         let base = &mut base[..new.len()];
         self.encoding.base.read(index, start, base)?;
         let page_bytes = u64::from(self.encoding.page_bytes).min(PIECE_BYTES);
@@ -284,7 +284,7 @@ impl Comparison<'_> {
             }
             (other == page).then_some(number)
         };
-        encoder.part(start, base, new, find_in_base);
+        encoder.add_part(start, base, new, find_in_base);
         if let Some(file) = self.encoding.update {
             write_changed_pages(file, base, new, index * PIECE_BYTES + start as u64)
                 .map_err(FileError::Write)?;
@@ -315,7 +315,7 @@ impl Comparison<'_> {
         spare.unwrap_or_else(|| Scratch {
             encoder: PieceEncoder::new(self.encoding.page_bytes, self.encoding.compression),
             base: PageBuffer::new(PIECE_BYTES as usize),
-            other: Vec::new(),
+            candidate_page: Vec::new(),
         })
     }
 }

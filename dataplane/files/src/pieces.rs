@@ -44,7 +44,7 @@ struct State {
 impl PieceWriter {
     /// Creates a writer that uses the page cache.
     pub fn new(file: &File, size_bytes: u64) -> Self {
-        // Only a file that can be read can be mapped.
+        // Huge pages are requested through `mmap`, which needs a readable descriptor.
         let is_readable = || fcntl_getfl(file).is_ok_and(|flags| flags & OFlags::RWMODE == OFlags::RDWR);
         let supports_huge_pages = size_bytes >= HUGE_PAGE_BYTES && is_on_tmpfs(file) && is_readable();
         let attempts_left = if supports_huge_pages { MAX_FAILURES } else { 0 };

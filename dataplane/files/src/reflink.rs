@@ -33,7 +33,7 @@ struct Extent {
     len: u64,
     reserved: [u64; 2],
     flags: u32,
-    reserved_too: [u32; 3],
+    reserved2: [u32; 3],
 }
 
 /// `struct fiemap`, followed by its extent array.
@@ -210,7 +210,7 @@ mod tests {
         assert!(offsets.iter().all(|at| ranges.iter().any(|range| range.contains(at))), "{ranges:?}");
         assert!(ranges.iter().map(|range| range.end - range.start).sum::<u64>() < BYTES / 4, "{ranges:?}");
 
-        let version = Version::hashed(base, 2, &|_| true).expect("readable");
+        let version = Version::open_and_hash(base, 2, &|_| true).expect("readable");
         let encoding = Encoding {
             base: &version,
             new: NewVersion::File(&new),

@@ -40,7 +40,7 @@ pub struct Version {
     data: Vec<Range<u64>>,
     /// True for a file of the store, false for a caller's file that may change.
     immutable: bool,
-    steps: Vec<Step>,
+    chain_len: Vec<Step>,
     bodies: BodyCache,
     /// The outboard of the last delta's target, or of the base.
     outboard: Option<Outboard>,
@@ -59,15 +59,17 @@ impl Version {
     ///
     /// # Errors
     /// [`FileError::Outboard`] if the outboard belongs to another blob, [`FileError::Read`].
-    pub fn stored(
+    pub fn open_stored(
         file: File,
         offset_bytes: u64,
         base: SizedBlob,
         outboard: Option<Outboard>,
     ) -> Result<Self, FileError> {
-        let has = Pieces::new(base.size_bytes).count() > 1;
-        let belongs = |o: &Outboard| o.id() == base.blob && o.size_bytes() == base.size_bytes;
-        if outboard.is_some() != has || outboard.as_ref().is_some_and(|outboard| !belongs(outboard)) {
+        let needs_outboard = Pieces::new(base.size_bytes).count() > 1;
+        let matches_base = |o: &Outboard| o.id() == base.blob && o.size_bytes() == base.size_bytes;
+        if outboard.is_some() != needs_outboard
+            || outboard.as_ref().is_some_and(|outboard| !matches_base(outboard))
+        {
             return Err(FileError::Outboard(base));
         }
         let data = if offset_bytes == 0 {
@@ -76,18 +78,18 @@ impl Version {
             std::iter::once(0..base.size_bytes).collect()
         };
         let (steps, bodies) = (Vec::new(), BodyCache::default());
-        Ok(Self { file, offset_bytes, base, data, immutable: true, steps, bodies, outboard })
+        Ok(Self { file, offset_bytes, base, data, immutable: true, chain_len: steps, bodies, outboard })
     }
 
-    /// Opens a file with unknown content by hashing it. `step` gets the bytes processed, and returns false to
-    /// cancel.
+    /// Opens a file with unknown content by hashing it. `on_progress` gets the bytes processed, and returns
+    /// false to cancel.
     ///
     /// # Errors
     /// [`FileError::Read`] or [`FileError::Cancelled`].
-    pub fn hashed(
+    pub fn open_and_hash(
         file: File,
         threads: usize,
-        step: &(dyn Fn(u64) -> bool + Sync),
+        on_progress: &(dyn Fn(u64) -> bool + Sync),
     ) -> Result<Self, FileError> {
         let size_bytes = file.metadata().map_err(FileError::read(BASE))?.len();
         let pieces = Pieces::new(size_bytes);
@@ -98,22 +100,22 @@ impl Version {
             } else {
                 hash_piece(&file, pieces, index, buffer).map_err(FileError::read(BASE))?
             };
-            if step(pieces.len(index)) { Ok(value) } else { Err(FileError::Cancelled) }
+            if on_progress(pieces.len(index)) { Ok(value) } else { Err(FileError::Cancelled) }
         };
         let values = parallel_map(pieces.count(), threads, &Buffers::default(), &value)?;
         if let [(_, id)] = values[..] {
             let base = SizedBlob { blob: BlobId::from_bytes(id), size_bytes };
-            return Ok(Self { immutable: false, ..Self::stored(file, 0, base, None)? });
+            return Ok(Self { immutable: false, ..Self::open_stored(file, 0, base, None)? });
         }
         let mut builder = OutboardBuilder::new(size_bytes);
         values.into_iter().for_each(|(index, value)| builder.set(index, value));
         let outboard = builder.finish();
         let base = SizedBlob { blob: outboard.id(), size_bytes };
-        Ok(Self { immutable: false, ..Self::stored(file, 0, base, Some(outboard))? })
+        Ok(Self { immutable: false, ..Self::open_stored(file, 0, base, Some(outboard))? })
     }
 
     /// Whether a file contains this version. Stops at the first difference. Holes are hashed without
-    /// being read, because a hole in the base may be a lost extent. `step` is as for [`Self::hashed`].
+    /// being read, because a hole in the base may be a lost extent. `on_progress` is as for [`Self::open_and_hash`].
     ///
     /// # Errors
     /// [`FileError::Read`] or [`FileError::Cancelled`].
@@ -121,7 +123,7 @@ impl Version {
         &self,
         file: &File,
         threads: usize,
-        step: &(dyn Fn(u64) -> bool + Sync),
+        on_progress: &(dyn Fn(u64) -> bool + Sync),
     ) -> Result<bool, FileError> {
         const FILE: &str = "the file";
         let SizedBlob { blob, size_bytes } = self.sized_blob();
@@ -142,7 +144,7 @@ impl Version {
             if value != *expected {
                 return Err(None);
             }
-            if step(pieces.len(index)) { Ok(()) } else { Err(Some(FileError::Cancelled)) }
+            if on_progress(pieces.len(index)) { Ok(()) } else { Err(Some(FileError::Cancelled)) }
         };
         match parallel_map(pieces.count(), threads, &Buffers::default(), &compare) {
             Ok(_) => Ok(true),
@@ -157,8 +159,8 @@ impl Version {
     /// # Errors
     /// [`FileError::Delta`], [`FileError::ChainTooLong`] or [`FileError::Read`]. The version is unchanged
     /// then.
-    pub fn add(&mut self, file: File, offset_bytes: u64, delta_bytes: u64) -> Result<(), FileError> {
-        if self.steps.len() == MAX_CHAIN_LENGTH {
+    pub fn push_delta(&mut self, file: File, offset_bytes: u64, delta_bytes: u64) -> Result<(), FileError> {
+        if self.chain_len.len() == MAX_CHAIN_LENGTH {
             return Err(FileError::ChainTooLong);
         }
         let delta = read_delta(&file, offset_bytes, delta_bytes)?;
@@ -167,13 +169,13 @@ impl Version {
             return Err(velo_object::DeltaError::Base { needed, given }.into());
         }
         self.outboard = delta.outboard(self.outboard.as_ref())?;
-        self.steps.push(Step { delta, file, offset_bytes });
+        self.chain_len.push(Step { delta, file, offset_bytes });
         Ok(())
     }
 
     /// Its id and its size.
     pub fn sized_blob(&self) -> SizedBlob {
-        self.steps.last().map_or(self.base, |step| step.delta.target())
+        self.chain_len.last().map_or(self.base, |step| step.delta.target())
     }
 
     /// Returns the outboard, or `None` for a version of one piece.
@@ -182,8 +184,8 @@ impl Version {
     }
 
     /// Returns the length of the delta chain.
-    pub fn steps(&self) -> usize {
-        self.steps.len()
+    pub fn chain_len(&self) -> usize {
+        self.chain_len.len()
     }
 
     /// Returns the base file and the offset of the base in it.
@@ -193,7 +195,7 @@ impl Version {
 
     /// Returns the base file if there are no deltas and the base starts at offset 0.
     pub(crate) fn plain_file(&self) -> Option<&File> {
-        (self.steps.is_empty() && self.offset_bytes == 0).then_some(&self.file)
+        (self.chain_len.is_empty() && self.offset_bytes == 0).then_some(&self.file)
     }
 
     /// Whether the base file is trusted not to change.
@@ -208,17 +210,17 @@ impl Version {
 
     /// Whether a delta changes piece `index`.
     pub(crate) fn is_changed(&self, index: u64) -> bool {
-        self.steps.iter().any(|step| step.delta.find(index).is_some())
+        self.chain_len.iter().any(|step| step.delta.find(index).is_some())
     }
 
     /// Returns the sorted parts of piece `index` that may differ from the base, or `None` if a delta changes
     /// the size.
     pub(crate) fn changed_parts(&self, index: u64) -> Result<Option<Vec<Range<usize>>>, FileError> {
-        if self.steps.iter().any(|step| step.delta.target().size_bytes != self.base.size_bytes) {
+        if self.chain_len.iter().any(|step| step.delta.target().size_bytes != self.base.size_bytes) {
             return Ok(None);
         }
         let mut parts = Vec::new();
-        for (number, step) in self.steps.iter().enumerate() {
+        for (number, step) in self.chain_len.iter().enumerate() {
             if let Some(piece) = step.delta.find(index) {
                 parts.extend(self.body(number, piece)?.parts());
             }
@@ -250,7 +252,7 @@ impl Version {
     /// # Errors
     /// [`FileError::Read`] or [`FileError::Delta`].
     pub fn read(&self, index: u64, start: usize, part: &mut [u8]) -> Result<(), FileError> {
-        self.read_step(self.steps.len(), index, start, part)
+        self.read_step(self.chain_len.len(), index, start, part)
     }
 
     /// Reads piece `index` of the base.
@@ -260,7 +262,7 @@ impl Version {
 
     /// Reads at any offset, across piece boundaries.
     pub(crate) fn read_at(&self, offset_bytes: u64, to: &mut [u8]) -> Result<(), FileError> {
-        self.read_step_at(self.steps.len(), offset_bytes, to)
+        self.read_step_at(self.chain_len.len(), offset_bytes, to)
     }
 
     /// Reads from the version after the first `steps` deltas.
@@ -274,7 +276,7 @@ impl Version {
             part[len..].fill(0);
             return Ok(());
         };
-        let step = &self.steps[below];
+        let step = &self.chain_len[below];
         let delta = &step.delta;
         // A later, longer version sees zeros beyond the end of this one.
         let end = delta.target().size_bytes.saturating_sub(index * PIECE_BYTES).min(PIECE_BYTES) as usize;
@@ -289,8 +291,8 @@ impl Version {
 
     /// The body of a piece in delta `number`.
     fn body(&self, number: usize, piece: &ChangedPiece) -> Result<Arc<PieceBody>, FileError> {
-        self.bodies.get(number, piece.index(), || {
-            let (step, range) = (&self.steps[number], piece.body());
+        self.bodies.get_or_decode(number, piece.index(), || {
+            let (step, range) = (&self.chain_len[number], piece.body());
             let mut body = vec![0; (range.end - range.start) as usize];
             step.file
                 .read_exact_at(&mut body, step.offset_bytes + range.start)

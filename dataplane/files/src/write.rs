@@ -31,7 +31,7 @@ impl Version {
     /// base if possible. Otherwise its correct pieces are kept.
     ///
     /// Pieces that a delta changes are verified before they are written, and all pieces if the base is a
-    /// caller's file. `step` gets the bytes processed, and returns false to cancel.
+    /// caller's file. `on_progress` gets the bytes processed, and returns false to cancel.
     ///
     /// # Errors
     /// [`FileError`]. `to` is then incomplete, and another call can resume it.
@@ -39,9 +39,9 @@ impl Version {
         &self,
         to: &File,
         threads: usize,
-        step: &(dyn Fn(u64) -> bool + Sync),
+        on_progress: &(dyn Fn(u64) -> bool + Sync),
     ) -> Result<u64, FileError> {
-        self.write_as(to, threads, step, true)
+        self.write_pieces(to, threads, on_progress, true)
     }
 
     /// Like [`Self::write`], but skips the verification of changed pieces. The caller must verify all of
@@ -53,16 +53,16 @@ impl Version {
         &self,
         to: &File,
         threads: usize,
-        step: &(dyn Fn(u64) -> bool + Sync),
+        on_progress: &(dyn Fn(u64) -> bool + Sync),
     ) -> Result<u64, FileError> {
-        self.write_as(to, threads, step, false)
+        self.write_pieces(to, threads, on_progress, false)
     }
 
-    fn write_as(
+    fn write_pieces(
         &self,
         to: &File,
         threads: usize,
-        step: &(dyn Fn(u64) -> bool + Sync),
+        on_progress: &(dyn Fn(u64) -> bool + Sync),
         verify: bool,
     ) -> Result<u64, FileError> {
         let initial = self.prepare(to).map_err(FileError::Write)?;
@@ -71,7 +71,7 @@ impl Version {
         let piece = |buffer: &mut [u8], index: u64| {
             let buffer = &mut buffer[..pieces.len(index) as usize];
             let written = self.write_piece(to, (initial, verify), &buffers, index, buffer)?;
-            if step(buffer.len() as u64) { Ok(written) } else { Err(FileError::Cancelled) }
+            if on_progress(buffer.len() as u64) { Ok(written) } else { Err(FileError::Cancelled) }
         };
         let written = parallel_map(pieces.count(), threads, &buffers, &piece)?;
         Ok(written.into_iter().map(|(_, bytes)| bytes).sum())
@@ -113,7 +113,7 @@ impl Version {
         let existing_piece = &mut existing[..piece.len()];
         if initial == InitialContent::Unverified || (initial == InitialContent::Base && !is_trusted) {
             to.read_exact_at(existing_piece, at).map_err(FileError::read("the destination"))?;
-            if piece_value(pieces, index, existing_piece) == self.value(index) {
+            if piece_value(pieces, index, existing_piece) == self.expected_hash(index) {
                 buffers.put(existing);
                 return Ok(0);
             }
@@ -142,7 +142,7 @@ impl Version {
     }
 
     /// Returns the expected hash of piece `index`.
-    fn value(&self, index: u64) -> [u8; 32] {
+    fn expected_hash(&self, index: u64) -> [u8; 32] {
         self.outboard()
             .map_or(*self.sized_blob().blob.as_bytes(), |outboard| outboard.values()[index as usize])
     }
@@ -153,7 +153,7 @@ impl Version {
             self.read(index, number * PART_BYTES, part)?;
             hasher.update(part);
         }
-        if hasher.value() == self.value(index) {
+        if hasher.value() == self.expected_hash(index) {
             Ok(())
         } else {
             Err(Mismatch { blob: self.sized_blob().blob, index }.into())

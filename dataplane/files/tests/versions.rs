@@ -25,7 +25,7 @@ fn content(file: &File) -> Vec<u8> {
 }
 
 fn hashed(content: &[u8]) -> Version {
-    Version::hashed(file(content), 2, &|_| true).expect("readable")
+    Version::open_and_hash(file(content), 2, &|_| true).expect("readable")
 }
 
 fn noise(seed: u64, len: usize) -> Vec<u8> {
@@ -82,8 +82,8 @@ fn a_chain_is_read_and_written_as_its_last_version() {
             _ => assert_eq!(current.len(), len),
         }
         let (file, bytes, _) = delta(&chain, &current, None);
-        chain.add(file, 0, bytes).expect("a matching delta");
-        assert_eq!((chain.sized_blob().blob, chain.steps()), (BlobId::of(&current), step as usize + 1));
+        chain.push_delta(file, 0, bytes).expect("a matching delta");
+        assert_eq!((chain.sized_blob().blob, chain.chain_len()), (BlobId::of(&current), step as usize + 1));
     }
     let to = tempfile::tempfile().expect("a file");
     chain.write(&to, 2, &|_| true).expect("a valid chain");
@@ -108,7 +108,7 @@ fn a_chain_is_read_and_written_as_its_last_version() {
         update: None,
     };
     let encoded = encode(&encoding, &mut squashed, &|_| true).expect("encodes");
-    short.add(squashed, 0, encoded.delta_bytes).expect("a matching delta");
+    short.push_delta(squashed, 0, encoded.delta_bytes).expect("a matching delta");
     assert_eq!(short.sized_blob(), chain.sized_blob());
 }
 
@@ -131,7 +131,7 @@ fn zstd_makes_a_smaller_delta_of_the_same_version() {
             Encoding { base: &base, new, size_bytes, dirty, page_bytes, compression, threads, update };
         let encoded = encode(&encoding, &mut to, &|_| true).expect("encodes");
         let (mut version, made) = (hashed(&first), tempfile::tempfile().expect("a file"));
-        version.add(to, 0, encoded.delta_bytes).expect("a matching delta");
+        version.push_delta(to, 0, encoded.delta_bytes).expect("a matching delta");
         version.write(&made, 2, &|_| true).expect("valid");
         assert!(content(&made) == current, "{compression:?}");
         encoded.delta_bytes
@@ -144,7 +144,7 @@ fn sparse_images_stay_sparse_and_holes_are_not_read() {
     let base = tempfile::tempfile().expect("a file");
     base.set_len(3 << 20).expect("sparse");
     base.write_all_at(&noise(3, PAGE), MIB as u64).expect("free space");
-    let base = Version::hashed(base, 2, &|_| true).expect("readable");
+    let base = Version::open_and_hash(base, 2, &|_| true).expect("readable");
     let new = tempfile::tempfile().expect("a file");
     new.set_len(3 << 20).expect("sparse");
     new.write_all_at(&noise(4, PAGE), 2 * MIB as u64).expect("free space");
@@ -162,7 +162,7 @@ fn sparse_images_stay_sparse_and_holes_are_not_read() {
     let encoded = encode(&encoding, &mut to, &|_| true).expect("encodes");
     assert_eq!(encoded.delta.changed().len(), 2, "the page that went and the page that came");
     let mut version = base;
-    version.add(to, 0, encoded.delta_bytes).expect("a matching delta");
+    version.push_delta(to, 0, encoded.delta_bytes).expect("a matching delta");
     let out = tempfile::tempfile().expect("a file");
     version.write(&out, 2, &|_| true).expect("valid");
     assert!(content(&out) == content(&new));
@@ -187,11 +187,11 @@ fn a_sparse_version_is_recognised_but_a_lost_extent_is_not() {
     let named = SizedBlob { blob: outboard.id(), size_bytes };
     let damaged = sparse();
     velo_files::extents::punch(&damaged, 5 * MIB as u64, MIB as u64).expect("a hole");
-    let version = Version::stored(damaged, 0, named, Some(outboard.clone())).expect("its own outboard");
+    let version = Version::open_stored(damaged, 0, named, Some(outboard.clone())).expect("its own outboard");
     let copy = file(&[]);
     version.write_unverified(&copy, 2, &|_| true).expect("free space");
     assert!(!version.matches_file(&copy, 2, &|_| true).expect("readable"), "a lost extent");
-    let version = Version::stored(sparse(), 0, named, Some(outboard)).expect("its own outboard");
+    let version = Version::open_stored(sparse(), 0, named, Some(outboard)).expect("its own outboard");
     let existing = sparse();
     assert!(version.matches_file(&existing, 2, &|_| true).expect("readable"));
     assert!(matches!(version.matches_file(&existing, 2, &|_| false), Err(FileError::Cancelled)));
@@ -224,7 +224,7 @@ fn dirty_ranges_need_no_alignment() {
     let (file, bytes, pieces) = delta(&base, &current, Some(&ranges));
     assert_eq!(pieces, 2);
     let mut version = base;
-    version.add(file, 0, bytes).expect("a matching delta");
+    version.push_delta(file, 0, bytes).expect("a matching delta");
     let to = tempfile::tempfile().expect("a file");
     version.write(&to, 2, &|_| true).expect("valid");
     assert!(content(&to) == current);
@@ -239,23 +239,23 @@ fn invalid_input_fails_instead_of_producing_a_wrong_image() {
     let (file_of_delta, bytes, _) = delta(&base, &current, None);
 
     let mut other = hashed(&current);
-    let wrong = other.add(file_of_delta.try_clone().expect("a descriptor"), 0, bytes);
+    let wrong = other.push_delta(file_of_delta.try_clone().expect("a descriptor"), 0, bytes);
     assert!(matches!(wrong, Err(FileError::Delta(DeltaError::Base { .. }))), "{wrong:?}");
-    assert_eq!(other.steps(), 0);
+    assert_eq!(other.chain_len(), 0);
 
-    let cut = hashed(&first).add(file_of_delta.try_clone().expect("a descriptor"), 0, bytes - 1);
+    let cut = hashed(&first).push_delta(file_of_delta.try_clone().expect("a descriptor"), 0, bytes - 1);
     assert!(matches!(cut, Err(FileError::Delta(_))), "{cut:?}");
 
     // After an external write to the base, a changed piece fails verification.
     let shared = file(&first);
     let mut damaged =
-        Version::hashed(shared.try_clone().expect("a descriptor"), 2, &|_| true).expect("readable");
-    damaged.add(file_of_delta.try_clone().expect("a descriptor"), 0, bytes).expect("a matching delta");
+        Version::open_and_hash(shared.try_clone().expect("a descriptor"), 2, &|_| true).expect("readable");
+    damaged.push_delta(file_of_delta.try_clone().expect("a descriptor"), 0, bytes).expect("a matching delta");
     (0..3).for_each(|piece| shared.write_all_at(b"oops", piece * MIB as u64 + 9).expect("writable"));
     let failed = damaged.write(&tempfile::tempfile().expect("a file"), 2, &|_| true);
     assert!(matches!(failed, Err(FileError::Mismatch(_))), "{failed:?}");
 
-    let ended = Version::hashed(file(&first), 2, &|_| false);
+    let ended = Version::open_and_hash(file(&first), 2, &|_| false);
     assert!(matches!(ended, Err(FileError::Cancelled)), "{ended:?}");
 }
 
@@ -266,11 +266,11 @@ fn the_chain_length_is_limited() {
     for step in 0..MAX_CHAIN_LENGTH {
         current[step] ^= 0x55;
         let (file, bytes, _) = delta(&chain, &current, None);
-        chain.add(file, 0, bytes).expect("a matching delta");
+        chain.push_delta(file, 0, bytes).expect("a matching delta");
     }
     current[9999] ^= 1;
     let (file, bytes, _) = delta(&chain, &current, None);
-    assert!(matches!(chain.add(file, 0, bytes), Err(FileError::ChainTooLong)));
+    assert!(matches!(chain.push_delta(file, 0, bytes), Err(FileError::ChainTooLong)));
 }
 
 #[test]
@@ -323,7 +323,7 @@ fn the_short_last_page_of_a_base_is_never_copied() {
     current.copy_within(MIB..MIB + PAGE, 2 * MIB);
     let (file, bytes, _) = delta(&base, &current, None);
     let mut version = base;
-    version.add(file, 0, bytes).expect("a matching delta");
+    version.push_delta(file, 0, bytes).expect("a matching delta");
     let to = tempfile::tempfile().expect("a file");
     version.write(&to, 2, &|_| true).expect("a delta that can be read");
     assert!(content(&to) == current);
@@ -337,7 +337,7 @@ fn a_long_chain_of_moves_costs_no_more_than_its_length() {
     for _ in 0..30 {
         current.rotate_left(PAGE);
         let (file, bytes, _) = delta(&chain, &current, None);
-        chain.add(file, 0, bytes).expect("a matching delta");
+        chain.push_delta(file, 0, bytes).expect("a matching delta");
     }
     let to = tempfile::tempfile().expect("a file");
     chain.write(&to, 2, &|_| true).expect("valid");
@@ -348,7 +348,8 @@ fn a_long_chain_of_moves_costs_no_more_than_its_length() {
 fn a_modified_base_is_detected() {
     let first = noise(15, 4 * MIB);
     let shared = file(&first);
-    let base = Version::hashed(shared.try_clone().expect("a descriptor"), 2, &|_| true).expect("readable");
+    let base =
+        Version::open_and_hash(shared.try_clone().expect("a descriptor"), 2, &|_| true).expect("readable");
     shared.write_all_at(b"oops", 3 * MIB as u64).expect("writable");
     let failed = base.write(&tempfile::tempfile().expect("a file"), 2, &|_| true);
     assert!(matches!(failed, Err(FileError::Mismatch(_))), "{failed:?}");
@@ -380,9 +381,9 @@ fn the_derived_id_equals_the_full_hash() {
         }
         // `delta` asserts that the derived id is correct.
         let (file, bytes, _) = delta(&base, &current, None);
-        base.add(file, 0, bytes).expect("a matching delta");
+        base.push_delta(file, 0, bytes).expect("a matching delta");
         let (named, outboard) = (base.sized_blob(), base.outboard().cloned());
-        base = Version::stored(self::file(&current), 0, named, outboard).expect("its own outboard");
+        base = Version::open_stored(self::file(&current), 0, named, outboard).expect("its own outboard");
     }
 }
 
@@ -391,7 +392,8 @@ fn encoding_updates_the_copy_of_the_base() {
     let mut current = noise(17, 3 * MIB + 500);
     current[MIB..MIB + 50_000].fill(0);
     let copy = file(&current);
-    let mut base = Version::hashed(copy.try_clone().expect("a descriptor"), 2, &|_| true).expect("readable");
+    let mut base =
+        Version::open_and_hash(copy.try_clone().expect("a descriptor"), 2, &|_| true).expect("readable");
     for version in 0..5 {
         let before = hashed(&current);
         dirty(&mut current, version, 20);
@@ -411,10 +413,15 @@ fn encoding_updates_the_copy_of_the_base() {
         let encoded = encode(&encoding, &mut to, &|_| true).expect("encodes");
         assert!(content(&copy) == current);
         let outboard = encoded.delta.outboard(base.outboard()).expect("a matching delta");
-        base = Version::stored(copy.try_clone().expect("a descriptor"), 0, encoded.delta.target(), outboard)
-            .expect("its own outboard");
+        base = Version::open_stored(
+            copy.try_clone().expect("a descriptor"),
+            0,
+            encoded.delta.target(),
+            outboard,
+        )
+        .expect("its own outboard");
         let (mut made, to_file) = (before, tempfile::tempfile().expect("a file"));
-        made.add(to, 0, encoded.delta_bytes).expect("a matching delta");
+        made.push_delta(to, 0, encoded.delta_bytes).expect("a matching delta");
         made.write(&to_file, 2, &|_| true).expect("valid");
         assert!(content(&to_file) == current);
     }

@@ -78,7 +78,7 @@ pub enum DeltaError {
         /// The supplied base.
         given: BlobId,
     },
-    /// A piece is neither the base's nor in the delta.
+    /// A piece of the target is in neither the base nor the delta.
     #[error("the delta leaves out piece {0}, which the base does not have")]
     Missing(u64),
     /// The resulting outboard does not match the target's id.

@@ -70,7 +70,7 @@ pub fn chaining_value(index: u64, content: &[u8]) -> [u8; 32] {
 #[derive(Debug)]
 pub struct PieceHasher {
     hasher: blake3::Hasher,
-    is_only: bool,
+    is_single_piece: bool,
 }
 
 impl PieceHasher {
@@ -80,7 +80,7 @@ impl PieceHasher {
         if !is_only {
             hasher.set_input_offset(index * PIECE_BYTES);
         }
-        Self { hasher, is_only }
+        Self { hasher, is_single_piece: is_only }
     }
 
     /// Adds bytes. Fastest if all parts but the last have the same power-of-two size of at least 16 KiB.
@@ -90,7 +90,11 @@ impl PieceHasher {
 
     /// Returns the chaining value, or the blob id if this is the only piece.
     pub fn value(&self) -> [u8; 32] {
-        if self.is_only { *self.hasher.finalize().as_bytes() } else { self.hasher.finalize_non_root() }
+        if self.is_single_piece {
+            *self.hasher.finalize().as_bytes()
+        } else {
+            self.hasher.finalize_non_root()
+        }
     }
 }
 

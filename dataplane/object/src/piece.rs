@@ -39,7 +39,7 @@ impl Pieces {
         start..end
     }
 
-    /// The bytes in piece `index`.
+    /// Returns the length of piece `index` in bytes.
     ///
     /// # Panics
     /// If there is no such piece.

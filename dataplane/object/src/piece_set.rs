@@ -16,7 +16,7 @@ pub struct PieceSet {
 
 /// An invalid encoded set.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("a set of {len} pieces came with {words} words, or with bits past its end")]
+#[error("invalid bitmap for {len} pieces: wrong length ({words} words), or bits set past its end")]
 pub struct PieceSetError {
     len: u64,
     words: usize,

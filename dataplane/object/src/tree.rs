@@ -31,10 +31,10 @@
 //! | 52..54 | u16: flags: 0 a regular file, 1 a symbolic link, 2 an empty directory; bit 8 (0x100): not everybody may read it |
 //! | 54..56 | zero |
 //!
-//! **Readers.** Bit 8 is set exactly where others may not read a file or an empty directory ([`Readers`]).
-//! Its permissions are then 0640 or 0600 for a file, 0750 or 0700 for an executable or a directory. A reader
-//! that does not know the bit refuses the tree and names the entry, so it never makes a private file
-//! readable. All other trees are as they were before the bit was defined.
+//! **Readers.** Bit 8 is set if and only if a file or empty directory is not world-readable ([`Readers`]).
+//! Its permissions are then 0640 or 0600 for a file, 0750 or 0700 for an executable or a directory. A parser
+//! that predates the bit rejects the tree and reports the entry, so it never makes a private file readable.
+//! Trees without such entries keep their encoding.
 //!
 //! **Order.** Entries are strictly ascending by [`path_order`]: bytewise, with `/` before every other byte.
 //! Only *empty* directories are entries. Others are implied by their children, so no entry is below another.
@@ -256,7 +256,7 @@ pub struct Tree<B> {
 }
 
 impl<B: AsRef<[u8]>> Tree<B> {
-    /// Checks `bytes`. Takes time in proportion to them and 17 bytes of memory for each entry.
+    /// Validates a table in linear time, using 17 bytes of memory per entry.
     ///
     /// # Errors
     /// [`TreeError`] for everything that [`TreeBuilder`] would not write.
@@ -276,7 +276,7 @@ impl<B: AsRef<[u8]>> Tree<B> {
         self.bytes
     }
 
-    /// The id of the table, hashed now.
+    /// Hashes the table and returns its id.
     pub fn id(&self) -> BlobId {
         BlobId::of(self.as_bytes())
     }
@@ -337,7 +337,7 @@ impl<B: AsRef<[u8]>> Tree<B> {
 
     /// Returns the distinct unpacked blobs in tree order.
     pub fn blobs(&self) -> impl Iterator<Item = SizedBlob> + '_ {
-        self.first_contents()
+        self.first_occurrences()
             .filter(|entry| !entry.is_packed())
             .map(|entry| SizedBlob { blob: entry.blob, size_bytes: entry.size_bytes })
     }
@@ -350,13 +350,13 @@ impl<B: AsRef<[u8]>> Tree<B> {
     /// Returns the location of each distinct packed blob in tree order. This needs no pack.
     pub fn packed(&self) -> impl Iterator<Item = PackedEntry<'_>> + '_ {
         let mut layout = Layout::default();
-        self.first_contents().filter(Entry::is_packed).map(move |entry| {
+        self.first_occurrences().filter(Entry::is_packed).map(move |entry| {
             let position = layout.append(&entry.blob, entry.size_bytes);
             PackedEntry { entry, pack: position.pack, offset_bytes: position.offset_bytes }
         })
     }
 
-    fn first_contents(&self) -> impl Iterator<Item = Entry<'_>> + '_ {
+    fn first_occurrences(&self) -> impl Iterator<Item = Entry<'_>> + '_ {
         (0..self.entries)
             .filter(|index| self.firsts[index / 64] >> (index % 64) & 1 == 1)
             .map(|index| self.entry(index))

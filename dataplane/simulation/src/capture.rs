@@ -22,7 +22,7 @@ const IPV4_BYTES: usize = 20;
 const IPV6_BYTES: usize = 40;
 const UDP_BYTES: usize = 8;
 const UDP: u8 = 17;
-const HOPS: u8 = 64;
+const HOP_LIMIT: u8 = 64;
 
 #[derive(IntoBytes, Immutable)]
 #[repr(C)]
@@ -72,7 +72,7 @@ impl<W: Write> PcapWriter<W> {
     ///
     /// # Errors
     /// Returns the writer's error.
-    pub fn datagram(
+    pub fn write_datagram(
         &mut self,
         since_epoch: std::time::Duration,
         from: SocketAddr,
@@ -125,7 +125,7 @@ fn fill_headers<'a>(
             ip[2..4].copy_from_slice(&(IPV4_BYTES as u16 + udp_len).to_be_bytes());
             // Never fragmented.
             ip[6] = 0x40;
-            ip[8..10].copy_from_slice(&[HOPS, UDP]);
+            ip[8..10].copy_from_slice(&[HOP_LIMIT, UDP]);
             ip[12..16].copy_from_slice(&source.octets());
             ip[16..20].copy_from_slice(&destination.octets());
             let checksum = checksum(&[ip]);
@@ -136,20 +136,20 @@ fn fill_headers<'a>(
             let ip = &mut buffer[..IPV6_BYTES];
             ip[..2].copy_from_slice(&[0x60, ecn << 4]);
             ip[4..6].copy_from_slice(&udp_len.to_be_bytes());
-            ip[6..8].copy_from_slice(&[UDP, HOPS]);
-            ip[8..24].copy_from_slice(&mapped(source).octets());
-            ip[24..40].copy_from_slice(&mapped(destination).octets());
+            ip[6..8].copy_from_slice(&[UDP, HOP_LIMIT]);
+            ip[8..24].copy_from_slice(&to_ipv6(source).octets());
+            ip[24..40].copy_from_slice(&to_ipv6(destination).octets());
             IPV6_BYTES
         }
     };
-    let (head, udp) = buffer.split_at_mut(ip);
+    let (ip_header, udp) = buffer.split_at_mut(ip);
     let udp = &mut udp[..UDP_BYTES];
     udp[..2].copy_from_slice(&from.port().to_be_bytes());
     udp[2..4].copy_from_slice(&to.port().to_be_bytes());
     udp[4..6].copy_from_slice(&udp_len.to_be_bytes());
     // The pseudo-header has the addresses, the protocol and the length. The addresses are the last fields of
     // both IP headers.
-    let addresses = if ip == IPV4_BYTES { &head[12..] } else { &head[8..] };
+    let addresses = if ip == IPV4_BYTES { &ip_header[12..] } else { &ip_header[8..] };
     let protocol_and_len = [u16::from(UDP).to_be_bytes(), udp_len.to_be_bytes()].concat();
     // A computed 0 is sent as all ones: 0 means that there is no checksum.
     let checksum = match checksum(&[addresses, &protocol_and_len, udp, datagram]) {
@@ -171,7 +171,7 @@ fn checksum(parts: &[&[u8]]) -> u16 {
     !(sum as u16)
 }
 
-fn mapped(ip: IpAddr) -> Ipv6Addr {
+fn to_ipv6(ip: IpAddr) -> Ipv6Addr {
     match ip {
         IpAddr::V4(ip) => ip.to_ipv6_mapped(),
         IpAddr::V6(ip) => ip,
@@ -225,7 +225,7 @@ fn record_datagram<W: Write>(
 ) {
     let Some(pcap) = writer else { return };
     let since_epoch = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    if let Err(error) = pcap.datagram(since_epoch, from, to, ecn, datagram) {
+    if let Err(error) = pcap.write_datagram(since_epoch, from, to, ecn, datagram) {
         *first_error = Some(error);
         *writer = None;
     }

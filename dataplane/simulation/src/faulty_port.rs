@@ -72,7 +72,7 @@ enum Envelope {
 /// A delayed datagram. It is released at a given delivery count or at a deadline, whichever comes first.
 #[derive(Debug)]
 struct Delayed {
-    after: u64,
+    release_at_count: u64,
     deadline: Instant,
     envelope: Envelope,
     bytes: Vec<u8>,
@@ -80,9 +80,9 @@ struct Delayed {
 
 /// The outcome for a datagram.
 enum Outcome {
-    Passes,
+    Delivered,
     Lost,
-    HeldBack,
+    Delayed,
 }
 
 /// The fault injection state of one direction.
@@ -128,29 +128,35 @@ impl Direction {
         if self.random.chance(duplication) && self.delayed.len() < MAX_DELAYED {
             self.counters.duplicated += 1;
             let after = self.passed + 1 + self.random.below(max_distance);
-            self.hold(after, envelope, bytes);
+            self.delay(after, envelope, bytes);
         }
         if reordering_frames > 0 && self.random.chance(reordering) && self.delayed.len() < MAX_DELAYED {
             self.counters.reordered += 1;
             let after = self.passed + 1 + self.random.below(max_distance);
-            self.hold(after, envelope, bytes);
-            return Outcome::HeldBack;
+            self.delay(after, envelope, bytes);
+            return Outcome::Delayed;
         }
         self.passed += 1;
-        Outcome::Passes
+        Outcome::Delivered
     }
 
-    fn hold(&mut self, after: u64, envelope: Envelope, bytes: &[u8]) {
+    fn delay(&mut self, after: u64, envelope: Envelope, bytes: &[u8]) {
         let mut copy = self.spare.pop().unwrap_or_default();
         copy.clear();
         copy.extend_from_slice(bytes);
-        self.delayed.push(Delayed { after, deadline: Instant::now() + MAX_DELAY, envelope, bytes: copy });
+        self.delayed.push(Delayed {
+            release_at_count: after,
+            deadline: Instant::now() + MAX_DELAY,
+            envelope,
+            bytes: copy,
+        });
     }
 
     /// Returns a delayed datagram that is due.
-    fn release(&mut self) -> Option<Delayed> {
-        let (index, next) = self.delayed.iter().enumerate().min_by_key(|(_, delayed)| delayed.after)?;
-        if next.after > self.passed && Instant::now() < next.deadline {
+    fn pop_due(&mut self) -> Option<Delayed> {
+        let (index, next) =
+            self.delayed.iter().enumerate().min_by_key(|(_, delayed)| delayed.release_at_count)?;
+        if next.release_at_count > self.passed && Instant::now() < next.deadline {
             return None;
         }
         self.passed += 1;
@@ -217,7 +223,7 @@ impl<P: Port> Port for FaultyPort<P> {
         let Self { port, incoming, blackout, .. } = self;
         let mut late = 0;
         let mut deliver_late = |direction: &mut Direction, callback: &mut dyn FnMut(RxDatagram<'_>)| {
-            while let Some(mut delayed) = direction.release() {
+            while let Some(mut delayed) = direction.pop_due() {
                 if let Envelope::In { from, ecn } = delayed.envelope {
                     late += 1;
                     callback(RxDatagram { from, datagram: &mut delayed.bytes, ecn });
@@ -228,7 +234,9 @@ impl<P: Port> Port for FaultyPort<P> {
         let mut arrived = 0;
         port.rx_burst(&mut |rx_datagram| {
             let envelope = Envelope::In { from: rx_datagram.from, ecn: rx_datagram.ecn };
-            if let Outcome::Passes = incoming.apply_faults(blackout.is_on(), envelope, rx_datagram.datagram) {
+            if let Outcome::Delivered =
+                incoming.apply_faults(blackout.is_on(), envelope, rx_datagram.datagram)
+            {
                 arrived += 1;
                 callback(rx_datagram);
             }
@@ -244,7 +252,7 @@ impl<P: Port> Port for FaultyPort<P> {
         let sent = port.tx_burst(&mut |buffer| {
             // Without this bound, 100 % loss would loop forever.
             while dropped < MAX_DELAYED {
-                if let Some(delayed) = outgoing.release() {
+                if let Some(delayed) = outgoing.pop_due() {
                     buffer[..delayed.bytes.len()].copy_from_slice(&delayed.bytes);
                     let envelope = delayed.envelope;
                     outgoing.recycle(delayed);
@@ -256,8 +264,8 @@ impl<P: Port> Port for FaultyPort<P> {
                 let tx_datagram = fill(buffer)?;
                 let bytes = &mut buffer[..tx_datagram.len];
                 match outgoing.apply_faults(blackout.is_on(), Envelope::Out(tx_datagram), bytes) {
-                    Outcome::Passes => return Some(tx_datagram),
-                    Outcome::Lost | Outcome::HeldBack => dropped += 1,
+                    Outcome::Delivered => return Some(tx_datagram),
+                    Outcome::Lost | Outcome::Delayed => dropped += 1,
                 }
             }
             None

@@ -7,7 +7,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use bytes::Bytes;
-use velo_fabric::packet::limits::{EVENTS, READS_PER_PATH, SEGMENTS_PER_READ, WINDOW_MAX_BYTES};
+use velo_fabric::packet::limits::{MAX_PENDING_EVENTS, READS_PER_PATH, SEGMENTS_PER_READ, WINDOW_MAX_BYTES};
 use velo_fabric::packet::port::{Ecn, RxDatagram};
 use velo_fabric::packet::protocol::frame::{CloseReason, Credit, Data, Message, ReadRequest};
 use velo_fabric::packet::protocol::seal::{Cipher, Frame, PathKeys, PathName, PathSecret, Protection, Role};
@@ -82,7 +82,7 @@ fn address(number: u8) -> SocketAddr {
 pub fn run(input: &[u8]) {
     let mut input = Input(input);
     let protection = match input.byte() % 2 {
-        0 => Protection::Trusted,
+        0 => Protection::MacKeys,
         _ => Protection::Sealed(Cipher::ChaCha20Poly1305),
     };
     let mut harness = Harness::new(protection);
@@ -386,10 +386,10 @@ impl Harness {
                     assert!(!std::mem::replace(&mut self.closed, true), "closed twice");
                     assert!(self.reads.is_empty() && self.pending_loads.is_empty());
                 }
-                Event::Completion(Completion::PathProven { .. }) | Event::Proven { .. } => {}
+                Event::Completion(Completion::PathValidated { .. }) | Event::Proven { .. } => {}
             }
         }
-        assert!(count <= 2 * EVENTS, "{count} events of one step");
+        assert!(count <= 2 * MAX_PENDING_EVENTS, "{count} events of one step");
     }
 
     fn check(&self) {

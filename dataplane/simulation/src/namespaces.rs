@@ -196,7 +196,7 @@ impl Hub {
     ///
     /// # Errors
     /// Fails if `ip` is missing.
-    pub fn cut(&self, index: usize, disconnected: bool) -> io::Result<()> {
+    pub fn set_disconnected(&self, index: usize, disconnected: bool) -> io::Result<()> {
         self.bridge.ip(&[
             "link",
             "set",
@@ -209,7 +209,7 @@ impl Hub {
     ///
     /// # Errors
     /// Fails if `tc` or the `tbf` queueing discipline is missing.
-    pub fn limit(&self, index: usize, mbit: u32) -> io::Result<()> {
+    pub fn limit_rate(&self, index: usize, mbit: u32) -> io::Result<()> {
         let port = format!("port{}", index + 1);
         for (namespace, device) in [(self.ends[index].name(), DEVICE), (self.bridge.name(), &port)] {
             let mut command = Command::new("ip");

@@ -25,7 +25,7 @@ impl Random {
         (self.next_u64() >> 11) as f64 / (1u64 << 53) as f64
     }
 
-    /// True with this probability. Draws no number where the probability is 0.
+    /// Returns true with this probability. A probability of 0 does not advance the generator.
     #[inline]
     pub(crate) fn chance(&mut self, probability: f64) -> bool {
         probability > 0.0 && self.fraction() < probability

@@ -34,16 +34,16 @@ pub struct Faults {
     /// A READ or message takes a hundred times longer.
     pub slow: f64,
     /// When the device is removed (ns).
-    pub device_gone_ns: Option<u64>,
+    pub remove_at_ns: Option<u64>,
     /// When the device loses its connection to all others (ns).
-    pub cut_ns: Option<u64>,
+    pub disconnect_at_ns: Option<u64>,
 }
 
 /// The longest delay of a late report.
 pub const LATE_NS: u64 = 2_000_000_000;
 
 /// A pending event of a queue pair.
-enum Report {
+enum PendingEvent {
     Message(Vec<u8>),
     Read {
         tag: u32,
@@ -54,7 +54,7 @@ enum Report {
         tag: u32,
     },
     Failed(WorkError),
-    Gone,
+    Destroyed,
     /// A send has completed, which frees its queue entry.
     Sent,
 }
@@ -96,7 +96,7 @@ struct DeviceState {
     faults: Faults,
     pairs: BTreeMap<u32, Pair>,
     leases: BTreeMap<u32, Lease>,
-    reports: BTreeMap<(u64, u64), (u32, Report)>,
+    events: BTreeMap<(u64, u64), (u32, PendingEvent)>,
     removed: bool,
     removal_reported: bool,
 }
@@ -105,7 +105,7 @@ struct State {
     started: Instant,
     now_ns: u64,
     /// The typical duration of a message or READ.
-    trip_ns: u64,
+    latency_ns: u64,
     random: Random,
     next: u64,
     devices: Vec<DeviceState>,
@@ -123,7 +123,7 @@ pub struct Device {
 
 impl State {
     fn chance(&mut self, probability: f64) -> bool {
-        // Always draws a number, so that a fault that is switched off does not change the others.
+        // Always advances the generator, so that disabling one fault does not change when the others occur.
         self.random.fraction() < probability
     }
 
@@ -132,14 +132,14 @@ impl State {
         self.next
     }
 
-    fn report(&mut self, at_ns: u64, device: usize, qp: u32, report: Report) {
+    fn schedule_event(&mut self, at_ns: u64, device: usize, qp: u32, report: PendingEvent) {
         let number = self.next_id();
-        self.devices[device].reports.insert((at_ns, number), (qp, report));
+        self.devices[device].events.insert((at_ns, number), (qp, report));
     }
 
     fn is_disconnected(&self, device: usize) -> bool {
         let device = &self.devices[device];
-        device.removed || device.faults.cut_ns.is_some_and(|at| at <= self.now_ns)
+        device.removed || device.faults.disconnect_at_ns.is_some_and(|at| at <= self.now_ns)
     }
 
     /// The delay of a report.
@@ -151,7 +151,7 @@ impl State {
     /// Returns the completion time of a new work request. Requests complete in order.
     fn completion_time(&mut self, device: usize, qp: u32) -> u64 {
         let slow = self.devices[device].faults.slow;
-        let mut duration_ns = self.trip_ns / 2 + self.random.next_u64() % self.trip_ns.max(1);
+        let mut duration_ns = self.latency_ns / 2 + self.random.next_u64() % self.latency_ns.max(1);
         if self.chance(slow) {
             duration_ns *= 100;
         }
@@ -164,7 +164,7 @@ impl State {
     /// Executes all work that is due.
     fn advance(&mut self) {
         for device in 0..self.devices.len() {
-            if self.devices[device].faults.device_gone_ns.is_some_and(|at| at <= self.now_ns)
+            if self.devices[device].faults.remove_at_ns.is_some_and(|at| at <= self.now_ns)
                 && !self.devices[device].removed
             {
                 self.devices[device].removed = true;
@@ -206,7 +206,7 @@ impl State {
             }
             self.devices[device].leases.retain(|_, lease| (lease.qp, lease.tag) != (qp, tag));
             let at = at + self.delay(device);
-            return self.report(at, device, qp, Report::Revoked { tag });
+            return self.schedule_event(at, device, qp, PendingEvent::Revoked { tag });
         }
         let reachable = peer.filter(|(other, number)| {
             let alive = self.devices[*other].pairs.get(number).is_some_and(|pair| !pair.failed);
@@ -219,10 +219,10 @@ impl State {
         match work {
             Work::Send(bytes) => {
                 if !self.devices[other].pairs[&number].retired {
-                    self.report(at, other, number, Report::Message(bytes));
+                    self.schedule_event(at, other, number, PendingEvent::Message(bytes));
                 }
                 if !self.chance(faults.lose_sent) {
-                    self.report(at, device, qp, Report::Sent);
+                    self.schedule_event(at, device, qp, PendingEvent::Sent);
                 }
             }
             Work::Read { tag, from, mut buffer } => {
@@ -235,7 +235,7 @@ impl State {
                     self.fail(other, number, WorkError::RemoteAccess);
                     self.fail(device, qp, WorkError::RemoteAccess);
                     let result = Err(WorkError::RemoteAccess);
-                    return self.report(at, device, qp, Report::Read { tag, buffer, result });
+                    return self.schedule_event(at, device, qp, PendingEvent::Read { tag, buffer, result });
                 };
                 let (len, to) = (from.len as usize, buffer.as_mut());
                 let owner = self.devices[other].faults;
@@ -251,7 +251,7 @@ impl State {
                         pair.lost.push((tag, buffer));
                     }
                 } else {
-                    self.report(at, device, qp, Report::Read { tag, buffer, result: Ok(()) });
+                    self.schedule_event(at, device, qp, PendingEvent::Read { tag, buffer, result: Ok(()) });
                 }
             }
             Work::Revoke { .. } => {}
@@ -264,9 +264,9 @@ impl State {
         match work {
             Work::Read { tag, buffer, .. } => {
                 let result = Err(WorkError::Flushed);
-                self.report(now, device, qp, Report::Read { tag, buffer, result });
+                self.schedule_event(now, device, qp, PendingEvent::Read { tag, buffer, result });
             }
-            Work::Send(_) => self.report(now, device, qp, Report::Sent),
+            Work::Send(_) => self.schedule_event(now, device, qp, PendingEvent::Sent),
             // The lease stays. It ends with the queue pair.
             Work::Revoke { .. } => {}
         }
@@ -276,31 +276,36 @@ impl State {
         let now = self.now_ns;
         let Some(pair) = self.devices[device].pairs.get_mut(&qp) else { return };
         if !std::mem::replace(&mut pair.failed, true) && !pair.retired {
-            self.report(now, device, qp, Report::Failed(error));
+            self.schedule_event(now, device, qp, PendingEvent::Failed(error));
         }
     }
 
     fn retire(&mut self, device: usize, qp: u32) {
-        let at = self.now_ns + self.random.next_u64() % (20 * self.trip_ns) + self.delay(device);
+        let at = self.now_ns + self.random.next_u64() % (20 * self.latency_ns) + self.delay(device);
         let Some(pair) = self.devices[device].pairs.get_mut(&qp) else { return };
         if std::mem::replace(&mut pair.retired, true) {
             return;
         }
         let (queue, lost) = (std::mem::take(&mut pair.queue), std::mem::take(&mut pair.lost));
         for (tag, buffer) in lost {
-            self.report(at, device, qp, Report::Read { tag, buffer, result: Err(WorkError::Flushed) });
+            self.schedule_event(
+                at,
+                device,
+                qp,
+                PendingEvent::Read { tag, buffer, result: Err(WorkError::Flushed) },
+            );
         }
         for (_, work) in queue {
             self.flush(device, qp, work);
         }
-        // After all other reports of this queue pair.
+        // Schedule the destruction after all other events of this queue pair.
         let last = self.devices[device]
-            .reports
+            .events
             .iter()
             .filter(|(_, (report_qp, _))| *report_qp == qp)
             .map(|((at, _), _)| *at);
         let at = last.max().unwrap_or(0).max(at);
-        self.report(at, device, qp, Report::Gone);
+        self.schedule_event(at, device, qp, PendingEvent::Destroyed);
     }
 }
 
@@ -310,7 +315,7 @@ impl Network {
         let net = State {
             started: Instant::now(),
             now_ns: 0,
-            trip_ns,
+            latency_ns: trip_ns,
             random: Random::new(seed),
             next: 0,
             devices: Vec::new(),
@@ -326,7 +331,7 @@ impl Network {
             faults,
             pairs: BTreeMap::new(),
             leases: BTreeMap::new(),
-            reports: BTreeMap::new(),
+            events: BTreeMap::new(),
             removed: false,
             removal_reported: false,
         });
@@ -362,14 +367,14 @@ impl Network {
     /// The time of the next event, if any.
     pub fn next_event(&self) -> Option<u64> {
         let net = self.0.lock();
-        let reports = net.devices.iter().filter_map(|device| device.reports.keys().next().map(|(at, _)| *at));
+        let reports = net.devices.iter().filter_map(|device| device.events.keys().next().map(|(at, _)| *at));
         let work = net.devices.iter().flat_map(|device| device.pairs.values());
         let work = work.filter_map(|pair| pair.queue.front().map(|(at, _)| *at));
         let gone = net
             .devices
             .iter()
             .filter(|device| !device.removed)
-            .filter_map(|device| device.faults.device_gone_ns);
+            .filter_map(|device| device.faults.remove_at_ns);
         reports.chain(work).chain(gone).min()
     }
 
@@ -488,29 +493,34 @@ impl Verbs for Device {
                 count += 1;
                 continue;
             }
-            let Some(first) = device.reports.first_entry().filter(|first| first.key().0 <= now) else {
+            let Some(first) = device.events.first_entry().filter(|first| first.key().0 <= now) else {
                 break;
             };
             let (number, report) = first.remove();
             let qp = QueuePair(number);
             if let Some(pair) = device.pairs.get_mut(&number)
-                && matches!(report, Report::Sent | Report::Read { .. } | Report::Revoked { .. })
+                && matches!(
+                    report,
+                    PendingEvent::Sent | PendingEvent::Read { .. } | PendingEvent::Revoked { .. }
+                )
             {
                 pair.outstanding = pair.outstanding.saturating_sub(1);
             }
-            if matches!(report, Report::Gone) {
+            if matches!(report, PendingEvent::Destroyed) {
                 device.pairs.remove(&number);
                 device.leases.retain(|_, lease| lease.qp != number);
             }
             drop(net);
             count += 1;
             match report {
-                Report::Message(bytes) => callback(Event::Received { qp, bytes: &bytes }),
-                Report::Read { tag, buffer, result } => callback(Event::Read { qp, tag, buffer, result }),
-                Report::Revoked { tag } => callback(Event::Revoked { qp, tag }),
-                Report::Failed(error) => callback(Event::Failed { qp, error }),
-                Report::Gone => callback(Event::Gone { qp, leaked: false }),
-                Report::Sent => {}
+                PendingEvent::Message(bytes) => callback(Event::Received { qp, bytes: &bytes }),
+                PendingEvent::Read { tag, buffer, result } => {
+                    callback(Event::Read { qp, tag, buffer, result })
+                }
+                PendingEvent::Revoked { tag } => callback(Event::Revoked { qp, tag }),
+                PendingEvent::Failed(error) => callback(Event::Failed { qp, error }),
+                PendingEvent::Destroyed => callback(Event::Destroyed { qp, leaked: false }),
+                PendingEvent::Sent => {}
             }
         }
         count
@@ -532,7 +542,7 @@ impl Drop for Device {
         let device = &mut net.devices[self.device];
         device.leases.clear();
         device.pairs.clear();
-        device.reports.clear();
+        device.events.clear();
         device.removed = true;
     }
 }

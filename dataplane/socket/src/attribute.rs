@@ -15,7 +15,7 @@ pub enum Attribute {
 
 impl Attribute {
     /// Maximum number of values in one response.
-    pub const PAGE: u32 = 500;
+    pub const PAGE_SIZE: u32 = 500;
 
     /// Returns velod's metadata table for the attribute. Its keys are ids as text.
     pub fn table(self) -> &'static str {

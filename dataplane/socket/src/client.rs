@@ -20,7 +20,7 @@ pub struct Client {
     timeout: Option<Duration>,
     node: NodeId,
     pid: u32,
-    /// Whether velod has rejected a request that release 0.14.0 lacks.
+    /// Whether velod has rejected a request as unknown, which indicates release 0.14.0 or older.
     is_old_release: bool,
 }
 
@@ -120,8 +120,8 @@ impl Client {
         }
     }
 
-    /// Like [`Self::call`], for a request that release 0.14.0 lacks. Such a velod closes the connection, so
-    /// this reconnects and returns `None`.
+    /// Like [`Self::call`], for requests added after release 0.14.0. If velod does not know the request, it
+    /// closes the connection; this method then reconnects and returns `None`.
     pub(crate) fn call_if_supported(
         &mut self,
         request: &Request,

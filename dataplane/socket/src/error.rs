@@ -25,13 +25,13 @@ pub enum FrameError {
     /// A frame has more than [`MAX_DESCRIPTORS`](crate::MAX_DESCRIPTORS) descriptors, or has some after its
     /// start. They are closed.
     #[error("a message has too many descriptors, or descriptors after its first byte")]
-    Descriptors,
+    InvalidDescriptors,
     /// The kernel could not hand over all descriptors: this process has too many open.
     #[error("descriptors were lost because too many files are open: raise the limit (`ulimit -n`)")]
     DescriptorsLost,
     /// Sending or receiving a frame timed out.
     #[error("the message timed out after {0:?}")]
-    Slow(Duration),
+    TimedOut(Duration),
     /// A system call failed.
     #[error("local socket: {0}")]
     Io(#[from] io::Error),

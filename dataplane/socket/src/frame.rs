@@ -22,7 +22,7 @@ use crate::{FrameError, MAX_DESCRIPTORS, MAX_FRAME_BYTES, Request, Response};
 /// Timeout for the rest of a started frame, in either direction.
 const FRAME_TIMEOUT: Duration = Duration::from_secs(30);
 /// The kernel's SCM_MAX_FD. A buffer of this size is never truncated.
-const KERNEL_DESCRIPTORS: usize = 253;
+const SCM_MAX_FD: usize = 253;
 /// The receive buffer grows in these steps, so that a length field alone cannot cause a large allocation.
 const STEP_BYTES: usize = 256 << 10;
 
@@ -57,12 +57,15 @@ impl Connection {
         Ok(Self { stream: self.stream.try_clone()?, frame_timeout: self.frame_timeout })
     }
 
-    /// Receives a request. `idle` is the timeout for its first byte.
+    /// Receives a request. `idle_timeout` is the timeout for its first byte.
     ///
     /// # Errors
     /// [`FrameError`]; the connection must then be closed.
-    pub fn receive_request(&mut self, idle: Option<Duration>) -> Result<(Request, Vec<OwnedFd>), FrameError> {
-        self.receive(idle)
+    pub fn receive_request(
+        &mut self,
+        idle_timeout: Option<Duration>,
+    ) -> Result<(Request, Vec<OwnedFd>), FrameError> {
+        self.receive(idle_timeout)
     }
 
     /// Sends a response.
@@ -81,20 +84,20 @@ impl Connection {
         self.send(request, fds)
     }
 
-    /// Receives a response. `idle` is the timeout for its first byte.
+    /// Receives a response. `idle_timeout` is the timeout for its first byte.
     ///
     /// # Errors
     /// [`FrameError`]; the connection must then be closed.
     pub fn receive_response(
         &mut self,
-        idle: Option<Duration>,
+        idle_timeout: Option<Duration>,
     ) -> Result<(Response, Vec<OwnedFd>), FrameError> {
-        self.receive(idle)
+        self.receive(idle_timeout)
     }
 
     fn send(&mut self, message: &impl Serialize, fds: &[BorrowedFd<'_>]) -> Result<(), FrameError> {
         if fds.len() > MAX_DESCRIPTORS {
-            return Err(FrameError::Descriptors);
+            return Err(FrameError::InvalidDescriptors);
         }
         let mut frame = postcard::to_io(message, vec![0; 4]).map_err(malformed)?;
         let len = frame.len() - 4;
@@ -172,7 +175,7 @@ impl Connection {
                 return Err(FrameError::Closed { midway: true });
             }
             if !fds.is_empty() {
-                return Err(FrameError::Descriptors);
+                return Err(FrameError::InvalidDescriptors);
             }
             buffer = &mut buffer[received..];
         }
@@ -185,7 +188,7 @@ impl Connection {
         fds: &mut Vec<OwnedFd>,
         deadline: Option<Instant>,
     ) -> Result<usize, FrameError> {
-        let mut control_buffer = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(KERNEL_DESCRIPTORS))];
+        let mut control_buffer = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(SCM_MAX_FD))];
         loop {
             let mut control = RecvAncillaryBuffer::new(&mut control_buffer);
             let flags = RecvFlags::CMSG_CLOEXEC | RecvFlags::DONTWAIT;
@@ -200,7 +203,7 @@ impl Connection {
                         return Err(FrameError::DescriptorsLost);
                     }
                     if fds.len() > MAX_DESCRIPTORS {
-                        return Err(FrameError::Descriptors);
+                        return Err(FrameError::InvalidDescriptors);
                     }
                     return Ok(received.bytes);
                 }
@@ -215,7 +218,7 @@ impl Connection {
     fn wait(&self, events: PollFlags, deadline: Option<Instant>) -> Result<(), FrameError> {
         let remaining = deadline.map(|deadline| deadline.saturating_duration_since(Instant::now()));
         if remaining == Some(Duration::ZERO) {
-            return Err(FrameError::Slow(self.frame_timeout));
+            return Err(FrameError::TimedOut(self.frame_timeout));
         }
         let timeout = remaining.map(|remaining| Timespec {
             tv_sec: remaining.as_secs() as i64,

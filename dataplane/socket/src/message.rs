@@ -168,9 +168,9 @@ pub enum Request {
     Status,
 
     /// From control: replaces the list of members. [`Response::Done`].
-    Members(Vec<Member>),
+    SetMembers(Vec<Member>),
     /// From control: these certificates are revoked; their sessions are closed now. [`Response::Done`].
-    Revoked(Vec<NodeId>),
+    SetRevoked(Vec<NodeId>),
     /// From control: reloads the certificate from disk. [`Response::Done`].
     ReloadIdentity,
     /// From control: a message to the control service of another node. [`Response::Reply`].
@@ -231,14 +231,14 @@ pub enum Request {
     },
     /// From control: sets or releases the pin of a replication policy, which [`Request::Pin`] and
     /// [`Request::Remove`] cannot release. [`Response::Done`].
-    Keep {
+    SetPolicyPin {
         /// The blob or tree.
         root: ObjectId,
         /// True to set the pin, false to release it.
         kept: bool,
     },
     /// Lists the roots pinned by replication policies. [`Response::Pins`].
-    Kept,
+    PolicyPins,
     /// Stores a blob of unknown id from a pipe or file, as cache. A different size is an error, and nothing
     /// is stored. [`Response::Ingested`].
     IngestSized {
@@ -253,7 +253,7 @@ pub enum Request {
     },
     /// Supplies an outboard in the attached descriptor, so that a later job need not fetch it.
     /// [`Response::Done`], or [`ErrorCode::Mismatch`] if it belongs to another blob.
-    TakeOutboard {
+    SupplyOutboard {
         /// The blob.
         blob: BlobId,
         /// The trusted size of the blob.
@@ -261,7 +261,7 @@ pub enum Request {
     },
     /// Restricts reads from one node to one fabric until the connection ends, for measurements.
     /// [`Response::Done`].
-    ReadOver {
+    ForceFabric {
         /// The source node.
         node: NodeId,
         /// `tcp`, `udp`, `xdp`, `dpdk` or `rdma`. `None` restores the automatic choice.
@@ -280,7 +280,7 @@ pub enum Request {
     /// Registers the attached files as locations of their blobs. The store makes a copy instead if it could
     /// not detect changes to a file, or if a pin needs the blob. [`Response::Ids`] lists the blobs that are
     /// kept in place. Since 0.14.0.
-    Refer {
+    RegisterInPlace {
         /// The content of each file.
         files: Vec<InPlaceFile>,
         /// Only report the files that are registered already. A file is then read only if its timestamps do
@@ -325,7 +325,7 @@ pub enum Request {
     /// Releases the [`ChainPin::Watch`] of a version, if it has one. [`Response::Done`].
     UnpinWatched(BlobId),
     /// Like [`Request::Pull`], but the job fetches nothing before [`Request::Start`]. It also starts if no
-    /// [`Request::Preparing`] arrives for 10 seconds, so it runs even if velo-control crashes.
+    /// [`Request::ReportPreparation`] arrives for 10 seconds, so it runs even if velo-control crashes.
     /// [`Response::Job`].
     PullDeferred {
         /// The blobs and trees to fetch.
@@ -341,7 +341,7 @@ pub enum Request {
     },
     /// From control: reports work done for a job, which then does not count as waiting. [`Response::Done`],
     /// or [`ErrorCode::NotFound`] if the job has ended.
-    Preparing {
+    ReportPreparation {
         /// The job.
         job: JobId,
         /// The totals so far.
@@ -426,7 +426,7 @@ pub enum Response {
     Progress(JobStatus),
     /// To [`Request::Jobs`].
     Jobs(Vec<JobStatus>),
-    /// To [`Request::Pins`] and [`Request::Kept`].
+    /// To [`Request::Pins`] and [`Request::PolicyPins`].
     Pins(Vec<ObjectId>),
     /// To [`Request::Remove`] and [`Request::Evict`].
     Removed {

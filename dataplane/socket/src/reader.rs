@@ -15,8 +15,8 @@ const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Checks that `file` is still velod's file for a partial blob. Call it after each [`Client::wait`].
 ///
-/// `reopened` is the result of opening the blob again. Identities are compared because velod cannot delete an
-/// abandoned file on a failed disk.
+/// `reopened` is the result of opening the blob again. The check compares device and inode numbers, because
+/// an abandoned file on a failed disk cannot be deleted and so still looks valid.
 ///
 /// # Errors
 /// [`ErrorCode::Conflict`] if the blob must be opened again, or [`ErrorCode::Io`].

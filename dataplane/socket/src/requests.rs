@@ -104,14 +104,14 @@ impl Client {
         Ok(blobs)
     }
 
-    /// Registers up to [`MAX_DESCRIPTORS`] files as locations of their blobs. See [`Request::Refer`].
+    /// Registers up to [`MAX_DESCRIPTORS`] files as locations of their blobs. See [`Request::RegisterInPlace`].
     pub fn register_in_place(
         &mut self,
         files: &[(InPlaceFile, BorrowedFd<'_>)],
         known_only: bool,
     ) -> Result<Vec<BlobId>, ClientError> {
         let (files, descriptors): (Vec<_>, Vec<_>) = files.iter().copied().unzip();
-        let response = self.call(&Request::Refer { files, known_only }, &descriptors);
+        let response = self.call(&Request::RegisterInPlace { files, known_only }, &descriptors);
         expect!(response, Response::Ids(ids) => ids)
     }
 
@@ -184,7 +184,7 @@ impl Client {
                 let mut bytes = vec![0; size_bytes as usize];
                 file.read_exact_at(&mut bytes, 0).map_err(|_| invalid_outboard())?;
                 let mut outboard = Outboard::decode(blob, &bytes).map_err(|_| invalid_outboard())?;
-                // The blob is complete: its last piece has verified.
+                // The size is confirmed, because velod has verified the whole blob.
                 outboard.confirm();
                 Ok(Some(outboard))
             }
@@ -270,13 +270,13 @@ impl Client {
         expect!(self.call(&Request::Pins, &[]), Response::Pins(pins) => pins)
     }
 
-    /// Removes a root. Returns the removed blobs, their bytes, and the blobs that other roots keep.
+    /// Removes a root. Returns three counts: blobs removed, bytes freed, and blobs kept for other roots.
     pub fn remove(&mut self, root: ObjectId) -> Result<(u64, u64, u64), ClientError> {
         let response = self.call(&Request::Remove { root }, &[]);
         expect!(response, Response::Removed { blobs, bytes, kept } => (blobs, bytes, kept))
     }
 
-    /// Evicts cached blobs. Returns the removed blobs, their bytes, and the blobs that remain.
+    /// Evicts cached blobs. Returns three counts: blobs removed, bytes freed, and blobs kept.
     pub fn evict(&mut self, blobs: Vec<BlobId>) -> Result<(u64, u64, u64), ClientError> {
         let response = self.call(&Request::Evict { blobs }, &[]);
         expect!(response, Response::Removed { blobs, bytes, kept } => (blobs, bytes, kept))
@@ -292,9 +292,9 @@ impl Client {
         expect!(self.call(&Request::Status, &[]), Response::Status(status) => *status)
     }
 
-    /// Restricts reads from a node to one fabric. See [`Request::ReadOver`].
+    /// Restricts reads from a node to one fabric. See [`Request::ForceFabric`].
     pub fn force_fabric(&mut self, node: NodeId, fabric: Option<&str>) -> Result<(), ClientError> {
-        let request = Request::ReadOver { node, fabric: fabric.map(str::to_owned) };
+        let request = Request::ForceFabric { node, fabric: fabric.map(str::to_owned) };
         expect!(self.call(&request, &[]), Response::Done => ())
     }
 
@@ -305,12 +305,12 @@ impl Client {
 
     /// Replaces the list of members.
     pub fn set_members(&mut self, members: Vec<Member>) -> Result<(), ClientError> {
-        expect!(self.call(&Request::Members(members), &[]), Response::Done => ())
+        expect!(self.call(&Request::SetMembers(members), &[]), Response::Done => ())
     }
 
     /// Replaces the list of revoked nodes.
     pub fn set_revoked(&mut self, nodes: Vec<NodeId>) -> Result<(), ClientError> {
-        expect!(self.call(&Request::Revoked(nodes), &[]), Response::Done => ())
+        expect!(self.call(&Request::SetRevoked(nodes), &[]), Response::Done => ())
     }
 
     /// Makes velod read its certificate again.
@@ -365,7 +365,7 @@ impl Client {
                     None => self.metadata_scan(
                         attribute.table(),
                         after.map(|id| id.to_string().into()),
-                        Attribute::PAGE,
+                        Attribute::PAGE_SIZE,
                     )?,
                 };
             values.extend(page.into_iter().filter_map(|(key, value)| {

@@ -36,8 +36,8 @@ impl Client {
             Response::Done => {}
             other => return Err(unexpected(other)),
         }
-        let responses = self.connection.try_clone()?;
-        Ok((Calls(self.connection), Responder(Arc::new(Mutex::new(responses)))))
+        let response_connection = self.connection.try_clone()?;
+        Ok((Calls(self.connection), Responder(Arc::new(Mutex::new(response_connection)))))
     }
 }
 

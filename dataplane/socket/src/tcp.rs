@@ -12,12 +12,12 @@ const WITHOUT_PACING: &str = "reno";
 /// throughput. Errors are ignored, because the options are only optimisations.
 pub fn set_tcp_options(stream: impl AsFd) {
     let _ = sockopt::set_tcp_nodelay(&stream, true);
-    if is_within_machine(&stream) {
+    if is_same_host(&stream) {
         let _ = sockopt::set_tcp_congestion(&stream, WITHOUT_PACING);
     }
 }
 
-fn is_within_machine(stream: impl AsFd) -> bool {
+fn is_same_host(stream: impl AsFd) -> bool {
     let local = getsockname(&stream).ok().and_then(|local| SocketAddr::try_from(local).ok());
     let peer = getpeername(&stream).ok().flatten().and_then(|peer| SocketAddr::try_from(peer).ok());
     local.zip(peer).is_some_and(|(local, peer)| local.ip() == peer.ip() || peer.ip().is_loopback())

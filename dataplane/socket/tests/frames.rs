@@ -133,10 +133,10 @@ fn too_many_descriptors_and_those_in_the_middle_are_refused_and_closed() {
     let (mut sender, mut b) = (Connection::new(a.try_clone().expect("a clone")), Connection::new(b));
     let (reader, writer) = pipe();
     let many = vec![writer.as_fd(); MAX_DESCRIPTORS + 1];
-    assert!(matches!(sender.send_request(&Request::Jobs, &many), Err(FrameError::Descriptors)));
+    assert!(matches!(sender.send_request(&Request::Jobs, &many), Err(FrameError::InvalidDescriptors)));
     send_raw(&a, &frame(&Request::Jobs), &many);
     drop(writer);
-    assert!(matches!(b.receive_request(SOON), Err(FrameError::Descriptors)));
+    assert!(matches!(b.receive_request(SOON), Err(FrameError::InvalidDescriptors)));
     assert_closed(reader);
 
     let (a, b) = UnixStream::pair().expect("a pair");
@@ -147,7 +147,7 @@ fn too_many_descriptors_and_those_in_the_middle_are_refused_and_closed() {
     (&a).write_all(first).expect("sent");
     send_raw(&a, second, &[writer.as_fd()]);
     drop(writer);
-    assert!(matches!(b.receive_request(SOON), Err(FrameError::Descriptors)));
+    assert!(matches!(b.receive_request(SOON), Err(FrameError::InvalidDescriptors)));
     assert_closed(reader);
 }
 
@@ -174,10 +174,10 @@ fn a_stalled_frame_times_out() {
     let (a, b) = UnixStream::pair().expect("a pair");
     let mut b = Connection::new(b);
     b.set_frame_timeout(Duration::from_millis(100));
-    assert!(matches!(b.receive_request(Some(Duration::from_millis(50))), Err(FrameError::Slow(_))));
+    assert!(matches!(b.receive_request(Some(Duration::from_millis(50))), Err(FrameError::TimedOut(_))));
     (&a).write_all(&[200, 0, 0, 0, 1]).expect("sent");
-    assert!(matches!(b.receive_request(None), Err(FrameError::Slow(_))));
+    assert!(matches!(b.receive_request(None), Err(FrameError::TimedOut(_))));
     // Sending to a peer that does not read times out too.
     let large = Response::Error(Error { code: ErrorCode::Io, message: "x".repeat(4 << 20) });
-    assert!(matches!(b.send_response(&large, &[]), Err(FrameError::Slow(_))));
+    assert!(matches!(b.send_response(&large, &[]), Err(FrameError::TimedOut(_))));
 }

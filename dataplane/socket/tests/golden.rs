@@ -57,13 +57,13 @@ fn requests() -> Vec<Request> {
         Request::Remove { root: root() },
         Request::Verify,
         Request::Status,
-        Request::Members(vec![Member {
+        Request::SetMembers(vec![Member {
             node: node(),
             name: "n".to_owned(),
             addresses: vec![address, "[2001:db8::1]:1".parse().expect("an address")],
             zone: "z".to_owned(),
         }]),
-        Request::Revoked(vec![node()]),
+        Request::SetRevoked(vec![node()]),
         Request::ReloadIdentity,
         Request::Call { node: node(), payload: vec![1, 2, 3], timeout_ms: 5000 },
         Request::Serve,
@@ -77,15 +77,18 @@ fn requests() -> Vec<Request> {
         },
         Request::MetadataScan { table: "refs".to_owned(), after: Some(b"k".to_vec()), limit: 10 },
         Request::Evict { blobs: vec![blob()] },
-        Request::Keep { root: root(), kept: true },
-        Request::Kept,
+        Request::SetPolicyPin { root: root(), kept: true },
+        Request::PolicyPins,
         Request::IngestSized { size_bytes: 1 << 33 },
         Request::Outboard { blob: blob() },
-        Request::TakeOutboard { blob: blob(), size_bytes: 1 << 33 },
-        Request::ReadOver { node: node(), fabric: Some("udp".to_owned()) },
+        Request::SupplyOutboard { blob: blob(), size_bytes: 1 << 33 },
+        Request::ForceFabric { node: node(), fabric: Some("udp".to_owned()) },
         Request::Profile { seconds: 10 },
         Request::Adopt { size_bytes: 1 << 33 },
-        Request::Refer { files: vec![InPlaceFile { blob: blob(), mtime_ns: 1 << 60 }], known_only: true },
+        Request::RegisterInPlace {
+            files: vec![InPlaceFile { blob: blob(), mtime_ns: 1 << 60 }],
+            known_only: true,
+        },
         Request::PutInPlace { put: 7, count: 2 },
         Request::Hold(vec![blob()]),
         Request::Demand { blob: blob(), range: 1..1 << 40, timeout_ms: 1000 },
@@ -101,7 +104,7 @@ fn requests() -> Vec<Request> {
             sinks: vec![blob()],
             sizes: vec![None],
         },
-        Request::Preparing {
+        Request::ReportPreparation {
             job: 9,
             progress: Preparation {
                 total_bytes: 4,

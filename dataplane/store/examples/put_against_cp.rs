@@ -40,7 +40,7 @@ fn main() -> Result<(), Box<dyn Error>> {
         let file = File::open(&source)?;
         let (started, (cpu, _)) = (Instant::now(), cpu_seconds()?);
         let mut put = store.begin_put()?;
-        let ingested = put.file(&file)?;
+        let ingested = put.ingest_file(&file)?;
         put.commit(ObjectId { kind: ObjectKind::Blob, blob: ingested.blob }, None)?;
         puts.push(started.elapsed().as_secs_f64());
         put_cpu.push(cpu_seconds()?.0 - cpu);

@@ -61,7 +61,9 @@ impl Allocator {
     pub fn may_fit(&self, bytes: u64) -> bool {
         let volumes = &self.shared.volumes;
         let fits = |volume: &Arc<Volume>| {
-            bytes <= volume.space.disk_bytes().map_or(0, |(free, _)| free) + self.evictable_bytes(volume)
+            bytes
+                <= volume.space.free_and_total_bytes().map_or(0, |(free, _)| free)
+                    + self.evictable_bytes(volume)
         };
         let below_capacity = |capacity: u64| bytes <= capacity.saturating_sub(self.pinned_bytes());
         volumes.accepting().any(fits) && volumes.capacity_bytes.is_none_or(below_capacity)
@@ -76,13 +78,13 @@ impl Allocator {
         volume.space.unpinned_bytes() + self.spares.spare_bytes(Some(volume.number))
     }
 
-    /// Chooses a volume for a file of about `expected_bytes`, reserves `bytes` on it, and calls `make` to
-    /// create the file. Tries another volume if that one fails or rejects the write.
+    /// Chooses a volume for a file of about `expected_bytes`, reserves `bytes` on it, and calls `create_file`
+    /// to create the file. Tries another volume if that one fails or rejects the write.
     pub fn allocate<T>(
         &self,
         expected_bytes: u64,
         bytes: u64,
-        mut make: impl FnMut(Reservation) -> Result<T, StoreError>,
+        mut create_file: impl FnMut(Reservation) -> Result<T, StoreError>,
     ) -> Result<T, StoreError> {
         loop {
             self.change_lock.ensure_open()?;
@@ -91,8 +93,8 @@ impl Allocator {
             let reservation = self.reserve_locked(&volume, bytes);
             drop(reserving);
             let was_last_resort = volume.recent_write_error().is_some();
-            match reservation.and_then(&mut make) {
-                Err(error) if !error.is_full() && volume.check().is_err() => {}
+            match reservation.and_then(&mut create_file) {
+                Err(error) if !error.is_full() && volume.check_health().is_err() => {}
                 Err(_) if !was_last_resort && self.shared.volumes.has_alternative_to(&volume) => {}
                 result => return result,
             }
@@ -148,9 +150,9 @@ impl Allocator {
 
     fn make_space(&self, volume: &Volume, bytes: u64) -> Result<(), StoreError> {
         let volumes = &self.shared.volumes;
-        let commit = || self.shared.volumes.end_transaction(volume);
+        let commit = || self.shared.volumes.commit_fs_transaction(volume);
         for evictions in 0..=MAX_EVICTION_ROUNDS {
-            let excess = volumes.over_capacity(bytes);
+            let excess = volumes.bytes_over_capacity(bytes);
             let shortfall = volume.space.shortfall(bytes, (excess == 0).then_some(&commit))?;
             if excess == 0 && shortfall == 0 {
                 return Ok(());
@@ -194,7 +196,7 @@ impl Allocator {
             let mut candidates = self.evictable()?;
             candidates.retain(|(id, _)| originals.get(id) != Some(&false));
             let is_unproven =
-                |id: &BlobId| !originals.contains_key(id) && self.spares.has_unproven_original(id);
+                |id: &BlobId| !originals.contains_key(id) && self.spares.has_unverified_original(id);
 
             // A dry run finds the originals that must be hashed, which happens without the lock.
             let mut unproven = Vec::new();

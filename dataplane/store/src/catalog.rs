@@ -23,7 +23,7 @@ use crate::catalog::index::{FileRecord, Index, IndexEntry};
 use crate::dir::{FileKind, exists, remove_file};
 use crate::error::At as _;
 use crate::flush::lost_write;
-use crate::hashing::{Hasher, holes, pack_index};
+use crate::hashing::{Hasher, holes, read_pack_index};
 use crate::open_files::{OpenFile, OpenFiles};
 use crate::shared::Shared;
 use crate::volumes::volume::Volume;
@@ -208,7 +208,7 @@ impl Catalog {
             FileKind::Loose => Vec::new(),
             FileKind::Pack => {
                 let file = File::open(self.path(&id, &record)).ok();
-                match file.and_then(|file| pack_index(&id, &file, record.size_bytes).ok()) {
+                match file.and_then(|file| read_pack_index(&id, &file, record.size_bytes).ok()) {
                     Some(contents) => contents,
                     None => self.index.contents(&id)?,
                 }

@@ -164,7 +164,7 @@ impl ChangeLock {
 /// Checks a volume until it fails or the store is dropped. Each volume has its own thread, because a check
 /// may hang.
 fn monitor_volume(volume: &Volume, change_lock: &Weak<ChangeLock>) {
-    while volume.stays_open(CHECK_INTERVAL) && volume.check().is_ok() {}
+    while volume.sleep_while_open(CHECK_INTERVAL) && volume.check_health().is_ok() {}
     while let Some(change_lock) = volume.failure().and_then(|_| change_lock.upgrade()) {
         // Acquiring the lock retires the volume.
         match change_lock.acquire().map(drop) {

@@ -61,8 +61,8 @@ impl Checker {
         })
     }
 
-    /// Implements [`crate::Store::confirm`].
-    pub fn confirm(&self, id: &BlobId) -> Result<(), StoreError> {
+    /// Implements [`crate::Store::recheck_if_modified`].
+    pub fn recheck_if_modified(&self, id: &BlobId) -> Result<(), StoreError> {
         if let Some(BlobLocation { file, record, .. }) = self.catalog.locate(id)? {
             let verified = self.catalog.index.verified_stamp(&file)?;
             let is_plausible = fs::metadata(self.catalog.path(&file, &record)).is_ok_and(|metadata| {
@@ -74,7 +74,7 @@ impl Checker {
             }
         }
         for reference in self.references.locations(id) {
-            if self.references.find(id).is_some() {
+            if self.references.find_usable(id).is_some() {
                 break;
             }
             self.in_place.recheck(&reference);
@@ -84,8 +84,9 @@ impl Checker {
 
     /// Checks the stamp of a stored file before it is offered to a peer. Triggers verification if it changed.
     ///
-    /// Peers verify each piece, so the offer normally does not wait for the result. It waits for a small file
-    /// that was written, or that hides a file outside the store. A missing or resized file needs no hashing.
+    /// Peers verify each piece, so verification normally runs in the background. A small file is verified
+    /// first if it was modified, or if a file outside the store could serve the blob instead. A missing or
+    /// resized file needs no hashing.
     pub fn check_for_peer(&self, id: &BlobId) -> Result<(), StoreError> {
         let Some(BlobLocation { file, record, .. }) = self.catalog.locate(id)? else { return Ok(()) };
         let Some(stamp) = self.stamp(&file, &record).filter(|stamp| stamp.size_bytes == record.size_bytes)
@@ -101,8 +102,9 @@ impl Checker {
         if is_urgent && record.size_bytes <= MAX_EAGER_BYTES {
             return self.verify_stored(&file);
         }
-        // After a crash no file has a recorded stamp, and hashing them all would slow the transfers. A commit
-        // ends with a rename, which sets only the ctime. A later write sets both times.
+        // After a crash no file has a recorded stamp, and hashing them all would slow the transfers. Such a
+        // file is checked only if mtime equals ctime, which indicates a write after the commit: the commit's
+        // rename updates only the ctime.
         if is_urgent || verified.is_some() || stamp.modified == stamp.changed {
             self.shared.checks.push(file);
         }
@@ -205,7 +207,7 @@ impl Checker {
                 .filter(|location| location.is_check_due())
                 .for_each(|location| self.in_place.recheck(location));
             self.shared.checks.finish(&id);
-            if let Some(reference) = self.references.find(&id) {
+            if let Some(reference) = self.references.find_usable(&id) {
                 self.shared.notifier.notify();
                 on_available(id, reference.size_bytes());
             }

@@ -99,7 +99,7 @@ impl Copier {
         if self.catalog.index.file(id)?.is_some() {
             return Ok(true);
         }
-        self.references.find(id).map_or(Ok(false), |reference| self.copy_reference(&reference))
+        self.references.find_usable(id).map_or(Ok(false), |reference| self.copy_reference(&reference))
     }
 
     /// Implements [`crate::Store::keep_received`].
@@ -118,7 +118,8 @@ impl Copier {
         tracing::info!(blob = %id, path = %reference.path().display(), "copying a file into the store");
         match reference.open().and_then(|file| self.ingester.ingest_file(&file, *id)) {
             Ok(()) => {
-                // This copy was requested, so a file that was just received must not replace it.
+                // Release the received file, so that it is not registered later in place of this explicitly
+                // requested copy.
                 self.references.release_held(&[*id]);
                 Ok(true)
             }
@@ -141,7 +142,7 @@ impl Copier {
         }
         let outboard = self.references.required_outboard(reference)?;
         let staging = match self.transfers.stage(id, size_bytes, outboard, None, StageKind::Blob) {
-            Ok(staging) if staging.reader().is_some() && staging.size_is_proven() => staging,
+            Ok(staging) if staging.reader().is_some() && staging.is_size_confirmed() => staging,
             // After `Full`, a synchronous copy may still succeed: it reserves no space for holes.
             Ok(_) | Err(StoreError::InUse(_) | StoreError::Full { .. }) => return Ok(None),
             Err(error) => return Err(error),
@@ -185,7 +186,7 @@ impl Copier {
         let Some(staging) = self.slots.active(id).filter(|staging| !staging.is_sink()) else {
             return Ok(());
         };
-        let Some(reference) = self.references.find(id).or_else(|| self.references.held(id)) else {
+        let Some(reference) = self.references.find_usable(id).or_else(|| self.references.held(id)) else {
             return Ok(());
         };
         let pieces = Pieces::new(staging.size_bytes());

@@ -26,7 +26,7 @@ struct Source<'a> {
     file: &'a File,
     range: std::ops::Range<u64>,
     outboard: Option<Outboard>,
-    /// The stamp of the file is unchanged, so nobody has punched a hole.
+    /// Whether holes may be copied without verification, because the file's stamp is unchanged.
     trusts_holes: bool,
 }
 
@@ -73,13 +73,13 @@ impl Exporter {
                 copied => return copied,
             }
         }
-        while let Some(reference) = self.references.find(id).or_else(|| self.references.held(id)) {
+        while let Some(reference) = self.references.find_usable(id).or_else(|| self.references.held(id)) {
             let file = reference.open()?;
             let source = Source {
                 file: &file,
                 range: 0..reference.size_bytes(),
                 outboard: self.references.outboard(&reference),
-                // The state of a held file covers only its size.
+                // For a held file, `state` compares only the size and would miss a punched hole.
                 trusts_holes: matches!(reference.file, ReferencedFile::Path(_))
                     && reference.state() == State::Same,
             };

@@ -207,7 +207,7 @@ impl Hasher {
         file: &File,
         size_bytes: u64,
     ) -> Result<Vec<PackEntry>, StoreError> {
-        let entries = pack_index(id, file, size_bytes)?;
+        let entries = read_pack_index(id, file, size_bytes)?;
         // Entries are contiguous, so as many as fit in a buffer are read and hashed together.
         let mut groups = Vec::new();
         let mut rest = &entries[..];
@@ -248,7 +248,11 @@ impl Hasher {
 }
 
 /// The checked index of a pack file.
-pub(crate) fn pack_index(id: &BlobId, file: &File, size_bytes: u64) -> Result<Vec<PackEntry>, StoreError> {
+pub(crate) fn read_pack_index(
+    id: &BlobId,
+    file: &File,
+    size_bytes: u64,
+) -> Result<Vec<PackEntry>, StoreError> {
     let not_a_pack = |error| StoreError::Pack { pack: *id, error };
     let mut trailer = [0; PACK_TRAILER_BYTES as usize];
     let at =

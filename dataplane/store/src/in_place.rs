@@ -18,7 +18,7 @@ use crate::error::At as _;
 use crate::hashing::Hasher;
 use crate::hashing::pass::hash;
 use crate::ingest::Ingester;
-use crate::ingest::source::{size_of, source_error};
+use crate::ingest::source::{regular_file_size, source_error};
 use crate::pins::Pins;
 use crate::references::References;
 use crate::references::reference::{Reference, open_if_unchanged};
@@ -100,12 +100,13 @@ impl InPlace {
                 continue;
             }
             let stored = self.verifier.verified_record(&blob)?.is_some();
-            let is_referenced = self.references.find(&blob).is_some();
+            let is_referenced = self.references.find_usable(&blob).is_some();
             if stored && self.references.held(&blob).is_none() {
                 continue;
             }
             // A small file costs more to track than to copy.
-            let must_copy = (!is_referenced && self.pins.protects(&blob)) || size_of(&file)? <= PIECE_BYTES;
+            let must_copy =
+                (!is_referenced && self.pins.protects(&blob)) || regular_file_size(&file)? <= PIECE_BYTES;
             let prepared = if must_copy { None } else { self.prepare(&file, &blob, mtime_ns)? };
             match prepared {
                 Some(offered_reference) => new_references.push(offered_reference),
@@ -183,7 +184,8 @@ impl InPlace {
         let after = Stamp::of(&file.metadata().at(source)?);
         let (before_bytes, after_bytes) = (stamp.size_bytes, after.size_bytes);
         let changed = || StoreError::SourceChanged { before_bytes, after_bytes };
-        // After a new hard link the file differs from its stamp, and is checked again later.
+        // Ignore the ctime, which a new hard link changes. The next probe sees that change and rechecks the
+        // file.
         if !after.has_content_of(stamp) {
             return Err(changed());
         }

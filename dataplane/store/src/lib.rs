@@ -33,7 +33,7 @@
 //! `Committer`, `Ingester`, `InPlace`, `Remover`, `Lookup`, `Reader`, `Exporter` and `Scrubber`.
 //!
 //! Calls run on the caller's thread. Background threads check each additional disk, finish copies and rebuild
-//! outboards. [`Store::maintain`] adds queued checks, the file watcher and the scrub.
+//! outboards. [`Store::start_maintenance`] adds queued checks, the file watcher and the scrub.
 //!
 //! # Lock order
 //!

@@ -33,7 +33,7 @@ impl Lookup {
 
     /// Implements [`crate::Store::has`].
     pub fn has(&self, id: &BlobId) -> Result<bool, StoreError> {
-        Ok(self.catalog.locate(id)?.is_some() || self.references.find(id).is_some())
+        Ok(self.catalog.locate(id)?.is_some() || self.references.find_usable(id).is_some())
     }
 
     /// Finds a blob. Prefers a stored file, then a reference, then the transfer that `staging` returns, and
@@ -46,7 +46,7 @@ impl Lookup {
         if let Some(located) = self.catalog.locate(id)? {
             return Ok(Some(BlobSource::Complete(located)));
         }
-        if let Some(reference) = self.references.find(id) {
+        if let Some(reference) = self.references.find_usable(id) {
             return Ok(Some(BlobSource::Referenced(reference)));
         }
         if let Some(staging) = staging() {

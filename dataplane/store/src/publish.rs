@@ -107,7 +107,7 @@ impl Publisher {
         let read_only = fs::Permissions::from_mode(0o444);
         fs::set_permissions(&staged.path, read_only).map_err(|error| {
             match write_error(error, &staged.path, 0) {
-                // Every later attempt would fail in the same way.
+                // The staged file is gone, so a retry cannot succeed.
                 StoreError::Io { path, error } if error.kind() == std::io::ErrorKind::NotFound => {
                     StoreError::LostWrite { path, error }
                 }
@@ -134,7 +134,7 @@ impl Publisher {
                 .flush()
                 .inspect_err(|error| {
                     staged.volume.record_write_error(error);
-                    _ = staged.volume.check();
+                    _ = staged.volume.check_health();
                 })
                 .err())
         };
@@ -174,7 +174,7 @@ impl Publisher {
             // Report a failed disk as the cause, if there is one.
             staged_files
                 .chunk_by(|a, b| a.volume.number == b.volume.number)
-                .try_for_each(|group| group[0].volume.check())?;
+                .try_for_each(|group| group[0].volume.check_health())?;
             return Err(self.map_storage_full(error));
         }
         for IndexEntry { record, .. } in &added {

@@ -17,7 +17,7 @@ use crate::dir::FileKind;
 use crate::hashing::Hasher;
 use crate::in_place::{InPlace, NewReference};
 use crate::ingest::source::{
-    MAX_BATCH_SIZE, MAX_CONCURRENT_FILE_BYTES, SourceContent, read_source, read_sources, size_of,
+    MAX_BATCH_SIZE, MAX_CONCURRENT_FILE_BYTES, SourceContent, read_source, read_sources, regular_file_size,
 };
 use crate::ingest::spool::{Spool, SpooledBlob, Spooler};
 use crate::pins::spare::Spares;
@@ -124,25 +124,25 @@ impl Put {
     /// [`StoreError::NotAFile`], [`StoreError::SourceChanged`], [`StoreError::Full`], [`StoreError::Io`]. The
     /// put can continue without that file. If a pack could not be written, it fails with
     /// [`StoreError::PutBroken`] from then on.
-    pub fn file(&mut self, file: &File) -> Result<Ingested, StoreError> {
-        let size_bytes = size_of(file)?;
+    pub fn ingest_file(&mut self, file: &File) -> Result<Ingested, StoreError> {
+        let size_bytes = regular_file_size(file)?;
         let read = read_source(&self.context.spooler, file, size_bytes, self.context.hasher.threads)?;
         self.add_content(read)
     }
 
-    /// Ingests several files, in the order of the tree: as [`Put::file`] for each, but on all cores.
+    /// Ingests several files, in the order of the tree: as [`Put::ingest_file`] for each, but on all cores.
     ///
     /// # Errors
-    /// Those of [`Put::file`]. Some of the other files may have been ingested.
-    pub fn files(&mut self, files: &[File]) -> Result<Vec<Ingested>, StoreError> {
-        let sizes = files.iter().map(size_of).collect::<Result<Vec<u64>, _>>()?;
+    /// Those of [`Put::ingest_file`]. Some of the other files may have been ingested.
+    pub fn ingest_files(&mut self, files: &[File]) -> Result<Vec<Ingested>, StoreError> {
+        let sizes = files.iter().map(regular_file_size).collect::<Result<Vec<u64>, _>>()?;
         let mut ingested = Vec::with_capacity(files.len());
         let mut at = 0;
         while at < files.len() {
             // A large file uses all cores. Smaller files are read concurrently.
             let run = sizes[at..].iter().take_while(|size| **size <= MAX_CONCURRENT_FILE_BYTES).count();
             if run == 0 {
-                ingested.push(self.file(&files[at])?);
+                ingested.push(self.ingest_file(&files[at])?);
                 at += 1;
                 continue;
             }
@@ -168,28 +168,28 @@ impl Put {
         Ok(ingested)
     }
 
-    /// Like [`Put::files`], but files of more than one piece are only hashed and become references. A file is
+    /// Like [`Put::ingest_files`], but files of more than one piece are only hashed and become references. A file is
     /// still copied if it is open for writing, or if its changes could go unnoticed.
     ///
     /// # Errors
-    /// As [`Put::files`].
-    pub fn files_in_place(&mut self, files: &[File]) -> Result<Vec<Ingested>, StoreError> {
-        let sizes = files.iter().map(size_of).collect::<Result<Vec<u64>, _>>()?;
+    /// As [`Put::ingest_files`].
+    pub fn ingest_files_in_place(&mut self, files: &[File]) -> Result<Vec<Ingested>, StoreError> {
+        let sizes = files.iter().map(regular_file_size).collect::<Result<Vec<u64>, _>>()?;
         let mut ingested = Vec::with_capacity(files.len());
         while let Some(size_bytes) = sizes.get(ingested.len()) {
             let at = ingested.len();
             if *size_bytes <= PIECE_BYTES {
                 let small = sizes[at..].iter().take_while(|size| **size <= PIECE_BYTES).count();
-                ingested.extend(self.files(&files[at..at + small])?);
+                ingested.extend(self.ingest_files(&files[at..at + small])?);
             } else {
-                ingested.push(self.file_in_place(&files[at])?);
+                ingested.push(self.ingest_file_in_place(&files[at])?);
             }
         }
         Ok(ingested)
     }
 
-    fn file_in_place(&mut self, file: &File) -> Result<Ingested, StoreError> {
-        let Some(new) = self.context.in_place.prepare_unknown(file)? else { return self.file(file) };
+    fn ingest_file_in_place(&mut self, file: &File) -> Result<Ingested, StoreError> {
+        let Some(new) = self.context.in_place.prepare_unknown(file)? else { return self.ingest_file(file) };
         let (blob, size_bytes) = (new.id(), new.size_bytes());
         self.hold(blob);
         let stored = self.context.verifier.verified_record(&blob)?.is_some();
@@ -215,15 +215,15 @@ impl Put {
     /// # Errors
     /// [`StoreError::NotSmall`]; [`StoreError::Full`], [`StoreError::Io`], and [`StoreError::PutBroken`] from
     /// then on.
-    pub fn small(&mut self, content: &[u8]) -> Result<Ingested, StoreError> {
-        self.small_batch(&[content]).map(|ingested| ingested[0])
+    pub fn ingest_small(&mut self, content: &[u8]) -> Result<Ingested, StoreError> {
+        self.ingest_small_batch(&[content]).map(|ingested| ingested[0])
     }
 
-    /// Like [`Put::small`] for several blobs, which are hashed as a batch.
+    /// Like [`Put::ingest_small`] for several blobs, which are hashed as a batch.
     ///
     /// # Errors
-    /// As [`Put::small`].
-    pub fn small_batch(&mut self, contents: &[&[u8]]) -> Result<Vec<Ingested>, StoreError> {
+    /// As [`Put::ingest_small`].
+    pub fn ingest_small_batch(&mut self, contents: &[&[u8]]) -> Result<Vec<Ingested>, StoreError> {
         if let Some(large) = contents.iter().find(|content| content.len() as u64 > PACKED_FILE_BYTES) {
             return Err(StoreError::NotSmall(large.len() as u64));
         }
@@ -284,7 +284,7 @@ impl Put {
         self.finish_packs()?;
         if root.kind == ObjectKind::Tree {
             self.check_tree(root, table)?;
-        } else if !self.has_packed(&root.blob) && !self.has(&root.blob)? {
+        } else if !self.has_packed(&root.blob) && !self.hold_if_present(&root.blob)? {
             return Err(StoreError::Missing { root, first: root.blob, count: 1 });
         }
         let known: Vec<BlobId> = self.existing.iter().copied().collect();
@@ -311,7 +311,7 @@ impl Put {
                     bytes
                 }
                 None => {
-                    if !self.has(&root.blob)? {
+                    if !self.hold_if_present(&root.blob)? {
                         return Err(StoreError::NotFound(root.blob));
                     }
                     stored_table = self.context.verifier.tree(&root.blob)?.into_bytes();
@@ -321,7 +321,7 @@ impl Put {
             let tree = Tree::parse(bytes).map_err(|error| StoreError::Tree { tree: root.blob, error })?;
             let mut missing = Vec::new();
             for sized_blob in tree.packs().chain(tree.blobs()) {
-                if !self.has(&sized_blob.blob)? {
+                if !self.hold_if_present(&sized_blob.blob)? {
                     missing.push(sized_blob.blob);
                 }
             }
@@ -354,13 +354,13 @@ impl Put {
     }
 
     /// Whether the blob is a file of this put or is stored. If so, it is held until the put ends.
-    fn has(&mut self, id: &BlobId) -> Result<bool, StoreError> {
-        Ok(self.file_ids.contains(id) || self.has_stored(id)?)
+    fn hold_if_present(&mut self, id: &BlobId) -> Result<bool, StoreError> {
+        Ok(self.file_ids.contains(id) || self.hold_if_stored(id)?)
     }
 
     /// Whether the blob is stored, loose or packed. The lookup is repeated after taking the hold, because the
     /// file could be evicted in between. A referenced blob is copied into the store.
-    fn has_stored(&mut self, id: &BlobId) -> Result<bool, StoreError> {
+    fn hold_if_stored(&mut self, id: &BlobId) -> Result<bool, StoreError> {
         self.context.spares.set_spare(id, false)?;
         loop {
             match self.context.catalog.locate(id)? {

@@ -21,7 +21,7 @@ use crate::pins::spare::Spares;
 use crate::shared::Shared;
 use crate::slots::{Slot, TransferSlots};
 use crate::transfers::Transfers;
-use crate::verifier::{ALL, MAX_EAGER_BYTES, Verifier};
+use crate::verifier::{MAX_EAGER_BYTES, Verifier, WHOLE_FILE};
 use crate::{BlobFile, Lease, StoreError};
 
 /// The read path for local processes.
@@ -87,7 +87,8 @@ impl Reader {
             Some(BlobSource::Partial(staging)) => staging,
             None => return Err(StoreError::NotFound(*id)),
         };
-        let Some(reader) = staging.reader().filter(|_| !staging.is_sink() && staging.size_is_proven()) else {
+        let Some(reader) = staging.reader().filter(|_| !staging.is_sink() && staging.is_size_confirmed())
+        else {
             return Err(StoreError::NotFound(*id));
         };
         staging.note_reader();
@@ -106,7 +107,7 @@ impl Reader {
     }
 
     fn open_complete(&self, located: &BlobLocation, partial: bool) -> Result<BlobFile, StoreError> {
-        let range = if partial && located.size_bytes > MAX_EAGER_BYTES { 0..0 } else { ALL };
+        let range = if partial && located.size_bytes > MAX_EAGER_BYTES { 0..0 } else { WHOLE_FILE };
         let (open, complete) =
             self.verifier.verify_range(located, range)?.ok_or(StoreError::NotFound(located.file))?;
         Ok(BlobFile {

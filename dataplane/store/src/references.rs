@@ -155,7 +155,7 @@ impl References {
     }
 
     /// A location that can be read now.
-    pub fn find(&self, id: &BlobId) -> Option<Arc<Reference>> {
+    pub fn find_usable(&self, id: &BlobId) -> Option<Arc<Reference>> {
         self.locations(id).into_iter().find(|reference| self.probe(reference).is_usable())
     }
 
@@ -303,7 +303,7 @@ impl References {
     }
 
     /// Adds a location, or updates the one with the same path. Returns whether the path is new. Does nothing
-    /// if the location that it `replaces` was removed meanwhile.
+    /// if `replaces` is no longer in the table.
     pub fn add(
         &self,
         reference: &Arc<Reference>,

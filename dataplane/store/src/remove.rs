@@ -64,7 +64,7 @@ impl Remover {
     pub fn remove_cached(&self, ids: &[BlobId]) -> Result<RemovalStats, StoreError> {
         self.references.release_held(ids);
         let mut verified = HashSet::new();
-        for id in ids.iter().filter(|id| self.spares.has_unproven_original(id)) {
+        for id in ids.iter().filter(|id| self.spares.has_unverified_original(id)) {
             if self.catalog.index.file(id)?.is_some() && self.spares.verify_original(id) {
                 verified.insert(id);
             }
@@ -74,7 +74,8 @@ impl Remover {
         let mut removed_files = Vec::new();
         let unindexed = ids.iter().try_for_each(|id| {
             let Some(record) = self.catalog.index.file(id)? else { return Ok(()) };
-            if self.spares.must_keep(id) || (self.spares.has_unproven_original(id) && !verified.contains(id))
+            if self.spares.must_keep(id)
+                || (self.spares.has_unverified_original(id) && !verified.contains(id))
             {
                 removed.kept += 1;
                 return Ok(());
@@ -94,7 +95,8 @@ impl Remover {
             return Err(StoreError::PinnedByPolicy(root));
         }
         let mut root_files = self.pins.root_files(root)?;
-        // Earlier versions may have names. They become cache unless another pin needs them.
+        // Keep the earlier versions in the chain, because refs may point to them. They become evictable
+        // unless another pin needs them.
         root_files.files.truncate(root_files.files.len() - root_files.inherited);
         let was_pinned = self.pins.unpin(root, BY_USER)?;
         let mut removed = RemovalStats::default();
@@ -160,7 +162,7 @@ impl Remover {
                 let (bytes, error) = self.delete_from(volume, batch);
                 freed += bytes;
                 // Errors of a failed disk do not matter: all its files leave the store.
-                last_error = error.filter(|_| volume.check().is_ok()).or(last_error);
+                last_error = error.filter(|_| volume.check_health().is_ok()).or(last_error);
             }
         }
         if let Some(error) = last_error {
@@ -173,7 +175,7 @@ impl Remover {
     /// Deletes files of one volume durably. Returns the bytes freed and the last error.
     fn delete_from(&self, volume: &Volume, removed_files: &[&IndexEntry]) -> (u64, Option<StoreError>) {
         let space = &volume.space;
-        let free_before = space.disk_bytes().map_or(0, |(free, _)| free);
+        let free_before = space.free_and_total_bytes().map_or(0, |(free, _)| free);
         let (mut freed, mut last_error, mut folder) = (0, None, None);
         // ext4 with `data=writeback` reuses the blocks of a deleted file before the deletion is durable.
         // After a power loss the file would be back with other bytes. An open file keeps its blocks, and the

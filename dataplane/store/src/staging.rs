@@ -200,7 +200,7 @@ impl Staging {
     }
 
     /// Whether the outboard was confirmed from the start, or the last piece has proven the size.
-    pub(crate) fn size_is_proven(&self) -> bool {
+    pub(crate) fn is_size_confirmed(&self) -> bool {
         self.outboard.as_ref().is_some_and(Outboard::is_confirmed) || self.has(self.pieces.last())
     }
 
@@ -284,7 +284,7 @@ impl Staging {
         let mut unreserved = self.unreserved_bytes.lock();
         if let Some(volume) = self.volume.as_ref().filter(|_| *unreserved > 0) {
             let owner = self.owner.upgrade().ok_or(StoreError::Closed)?;
-            let additional = owner.reserve(volume, *unreserved).inspect_err(|_| _ = volume.check())?;
+            let additional = owner.reserve(volume, *unreserved).inspect_err(|_| _ = volume.check_health())?;
             if let Some(reservation) = &*self.reservation.lock() {
                 reservation.merge(additional);
             }
@@ -355,7 +355,9 @@ impl Staging {
             StageKind::Blob => (FileKind::Loose, Vec::new()),
             StageKind::Pack => (
                 FileKind::Pack,
-                hasher.check_pack(&self.id, file, self.size_bytes()).inspect_err(|_| _ = volume.check())?,
+                hasher
+                    .check_pack(&self.id, file, self.size_bytes())
+                    .inspect_err(|_| _ = volume.check_health())?,
             ),
         };
         Ok(Some(StagedFile {

@@ -112,7 +112,7 @@ impl Store {
     ///
     /// # Errors
     /// [`StoreError::Io`] if a thread cannot be started.
-    pub fn maintain(
+    pub fn start_maintenance(
         &self,
         scrub: Option<ScrubOptions>,
         on_available: impl Fn(BlobId, u64) + Clone + Send + 'static,
@@ -137,8 +137,8 @@ impl Store {
     ///
     /// # Errors
     /// [`StoreError::Database`], [`StoreError::Io`].
-    pub fn confirm(&self, id: &BlobId) -> Result<(), StoreError> {
-        self.0.checker.confirm(id)
+    pub fn recheck_if_modified(&self, id: &BlobId) -> Result<(), StoreError> {
+        self.0.checker.recheck_if_modified(id)
     }
 
     /// Hashes all complete blobs and packs. A damaged file moves to `quarantine/`, so that its blobs can be

@@ -166,7 +166,7 @@ impl Transfers {
             return Ok(ClaimResult::Vacant(claim));
         };
         let loaded = match volume.ensure_usable().and_then(|()| self.load_staging(volume, *id)) {
-            Err(_) if volume.check().is_err() => None,
+            Err(_) if volume.check_health().is_err() => None,
             loaded => loaded?,
         };
         let Some(init) = loaded else {
@@ -320,7 +320,7 @@ impl Transfers {
             };
             match Outboard::decode(id, &bytes) {
                 Ok(mut outboard) if outboard.size_bytes() == size_bytes => {
-                    if saved_map.proven {
+                    if saved_map.size_confirmed {
                         outboard.confirm();
                     }
                     Some(outboard)
@@ -332,7 +332,7 @@ impl Transfers {
         };
         // An interrupted commit may have made the file read-only.
         match fs::set_permissions(&path, fs::Permissions::from_mode(0o600)) {
-            // It was committed.
+            // A commit has already renamed the data file.
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
             result => result.at(&path)?,
         }
@@ -351,7 +351,10 @@ impl Transfers {
             )?;
             let lost: Vec<u64> = saved_map.have.iter().filter(|index| !valid.contains(*index)).collect();
             saved_map.map.clear(&lost).at(&map_path)?;
-            saved_map.map.renew(saved_map.kind, size_bytes, saved_map.proven).at(&map_path)?;
+            saved_map
+                .map
+                .update_boot_id(saved_map.kind, size_bytes, saved_map.size_confirmed)
+                .at(&map_path)?;
             lost.iter().for_each(|index| _ = saved_map.holes.remove(*index));
             saved_map.have = valid;
         }

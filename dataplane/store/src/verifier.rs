@@ -34,11 +34,12 @@ use crate::{Damage, StoreError};
 /// Pieces that are hashed before the progress is shared with other readers.
 const BATCH_PIECES: u64 = 64;
 /// The range that covers any file.
-pub(crate) const ALL: Range<u64> = 0..u64::MAX;
+pub(crate) const WHOLE_FILE: Range<u64> = 0..u64::MAX;
 /// Maximum size of a file that is copied or verified completely before its reader gets it.
 pub(crate) const MAX_EAGER_BYTES: u64 = 16 << 20;
 
-/// Whether each later change of a stored file changes its stamp. Only a hard link lets users write to it.
+/// Whether any later write to a stored file will change its stamp. Users can write to it only through a hard
+/// link. May sleep for one timestamp tick.
 pub(crate) fn has_reliable_stamp(file: &File, metadata: &Metadata) -> bool {
     wait_for_timestamp_tick(&Stamp::of(metadata));
     metadata.nlink() <= 1 || (has_precise_timestamps(file) && !is_on_tmpfs(file) && !may_have_writer(file))
@@ -82,7 +83,7 @@ impl Verifier {
     pub fn verified_record(&self, id: &BlobId) -> Result<Option<FileRecord>, StoreError> {
         let Some(record) = self.catalog.index.file(id)? else { return Ok(None) };
         let located = BlobLocation { file: *id, record, offset_bytes: 0, size_bytes: record.size_bytes };
-        Ok(self.verify_range(&located, ALL)?.map(|_| record))
+        Ok(self.verify_range(&located, WHOLE_FILE)?.map(|_| record))
     }
 
     /// Reads the table of a tree. If that fails because the file is damaged, quarantines it whatever its
@@ -93,7 +94,8 @@ impl Verifier {
             Err(error) => error,
         };
         let Some(located) = self.catalog.locate(id)? else { return Err(error) };
-        // Any blob can be requested as a tree, which must not cause a large one to be hashed.
+        // A caller can request any blob as a tree, so a parse error alone must not trigger the hashing of a
+        // large blob.
         if matches!(error, StoreError::Tree { .. }) && located.size_bytes > MAX_EAGER_BYTES {
             return Err(error);
         }
@@ -143,7 +145,7 @@ impl Verifier {
         let is_reliable = has_reliable_stamp(&open.file, &metadata);
         let progress = self.progress(id, &open, stamp)?;
         let wanted = pieces.covering(range.start.min(size_bytes)..range.end.min(size_bytes));
-        let wanted = if range == ALL { 0..pieces.count() } else { wanted };
+        let wanted = if range == WHOLE_FILE { 0..pieces.count() } else { wanted };
         for first in wanted.clone().step_by(BATCH_PIECES as usize) {
             let mut batch: Vec<u64> = (first..wanted.end.min(first + BATCH_PIECES)).collect();
             batch.retain(|index| !is_reliable || !progress.verified.lock().contains(*index));
@@ -168,7 +170,7 @@ impl Verifier {
             // Verify the rest in the background, which re-enables passthrough and long `sendfile` calls.
             self.shared.checks.push(*id);
         }
-        Ok((open, is_verified || range == ALL))
+        Ok((open, is_verified || range == WHOLE_FILE))
     }
 
     fn progress(
@@ -207,7 +209,7 @@ impl Verifier {
         match self.find_damage(&id, record, control) {
             Ok(None) => Ok(None),
             Ok(Some(pieces)) => self.remove_damaged(id, record, pieces.into_iter().flatten().collect()),
-            Err(_) if self.catalog.volume(&record).check().is_err() => {
+            Err(_) if self.catalog.volume(&record).check_health().is_err() => {
                 self.change_lock.acquire().map(|_| None)
             }
             Err(error) => Err(error),
@@ -250,7 +252,7 @@ impl Verifier {
         pieces: Vec<u64>,
     ) -> Result<Option<Damage>, StoreError> {
         // On a failed disk, skip the quarantine. Taking the lock removes all its files from the index.
-        if self.catalog.volume(&record).check().is_err() {
+        if self.catalog.volume(&record).check_health().is_err() {
             return self.change_lock.acquire().map(|_| None);
         }
         let _guard = self.change_lock.acquire()?;

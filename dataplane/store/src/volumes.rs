@@ -163,7 +163,7 @@ impl Volumes {
     }
 
     /// Returns the bytes by which `extra_bytes` would exceed the capacity.
-    pub fn over_capacity(&self, extra_bytes: u64) -> u64 {
+    pub fn bytes_over_capacity(&self, extra_bytes: u64) -> u64 {
         let committed_bytes =
             || self.sum(|space| &space.used_bytes) + self.sum(|space| &space.reserved_bytes) + extra_bytes;
         self.capacity_bytes.map_or(0, |capacity| committed_bytes().saturating_sub(capacity))
@@ -173,7 +173,7 @@ impl Volumes {
     fn file_systems(&self) -> Vec<(u64, u64)> {
         let mut seen = HashSet::new();
         let distinct = self.accepting().filter(|volume| seen.insert(volume.identity.0));
-        distinct.filter_map(|volume| volume.space.disk_bytes().ok()).collect()
+        distinct.filter_map(|volume| volume.space.free_and_total_bytes().ok()).collect()
     }
 
     /// Returns the free space of the file systems for new content.
@@ -190,7 +190,7 @@ impl Volumes {
                 return DiskUsage { dir, used_bytes: 0, free_bytes: 0, failure, refusal: None };
             }
             let (used_bytes, free_bytes) =
-                (space.used_bytes.load(Relaxed), space.disk_bytes().map_or(0, |(free, _)| free));
+                (space.used_bytes.load(Relaxed), space.free_and_total_bytes().map_or(0, |(free, _)| free));
             DiskUsage { dir, used_bytes, free_bytes, failure, refusal: volume.recent_write_error() }
         };
         self.content_volumes.iter().map(usage).collect()
@@ -221,13 +221,13 @@ impl Volumes {
         needed_bytes: u64,
     ) -> StoreError {
         volume.inspect(|volume| volume.record_write_error(&error));
-        // Without a volume the file is a caller's, and its disk is not the store's concern.
+        // Without a volume the file belongs to a caller, so a full disk does not mean that the store is full.
         if volume.is_some()
             && matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
         {
             return self.full_error(needed_bytes);
         }
-        let failed = volume.and_then(|volume| volume.check().err());
+        let failed = volume.and_then(|volume| volume.check_health().err());
         failed.unwrap_or_else(|| StoreError::Io { path: path.to_owned(), error })
     }
 
@@ -269,11 +269,11 @@ impl Volumes {
 
     /// Commits the file system's transaction, because btrfs frees deleted space only then. This consumes any
     /// pending write error, so the volume is marked as suspect if it has unflushed commits.
-    pub fn end_transaction(&self, volume: &Volume) {
-        if let Ok(opened) = volume.handles()
-            && opened.disk.flush().is_err()
+    pub fn commit_fs_transaction(&self, volume: &Volume) {
+        if let Ok(handles) = volume.handles()
+            && handles.disk.flush().is_err()
             && self.durability == Durability::Process
-            && let Err(error) = opened.lock.mark_suspect(self.durability)
+            && let Err(error) = handles.lock.mark_suspect(self.durability)
         {
             tracing::warn!(%error, "a flush failed, and the failure cannot be recorded for the next start");
         }

@@ -50,7 +50,7 @@ fn put_tree(store: &Store, seed: u64) -> ObjectId {
     let mut builder = TreeBuilder::new();
     for n in 0..20u64 {
         let ingested =
-            put.file(&file_of(&noise((n * n * 700) as usize, seed + n * 7919))).expect("free space");
+            put.ingest_file(&file_of(&noise((n * n * 700) as usize, seed + n * 7919))).expect("free space");
         let path = format!("{n:03}");
         builder.content(path.as_bytes(), EntryKind::File, named(&ingested), 0).expect("in order");
     }
@@ -89,7 +89,7 @@ fn acknowledged_content_survives_kills() {
             assert_eq!(BlobId::of(&read(&store, id)), *id);
         }
         for (id, have) in pieces {
-            let here = store.have(&id).expect("index").expect("it was written");
+            let here = store.available_pieces(&id).expect("index").expect("it was written");
             assert!(have.iter().all(|index| here.have.contains(index)), "a verified piece was lost");
         }
         let report = store.verify(|_| ControlFlow::Continue(())).expect("readable");

@@ -19,7 +19,7 @@ fn every_length_around_the_boundaries_reads_back() {
     for len in [0, 1, 128 << 10, (128 << 10) + 1, PIECE_BYTES, PIECE_BYTES + 1, 3 * PIECE_BYTES + 77] {
         let content = noise(len as usize, len);
         let mut put = store.begin_put().expect("open");
-        let ingested = put.file(&file_of(&content)).expect("free space");
+        let ingested = put.ingest_file(&file_of(&content)).expect("free space");
         assert_eq!((ingested.blob, ingested.size_bytes), (BlobId::of(&content), len));
         assert!(!store.has(&ingested.blob).expect("index"), "not visible before the commit");
         put.commit(blob_root(ingested.blob), None).expect("free space");
@@ -97,13 +97,13 @@ fn a_tree_is_one_unit_with_its_packs() {
         (0..300).map(|n| (format!("d/{n:04}"), noise(n * 13, n as u64))).collect();
     contents.push(("large".into(), large.clone()));
     for (path, content) in &contents {
-        let ingested = put.file(&file_of(content)).expect("free space");
+        let ingested = put.ingest_file(&file_of(content)).expect("free space");
         builder.content(path.as_bytes(), EntryKind::File, named(&ingested), 0).expect("in order");
     }
     let packs = put.finish_packs().expect("free space");
     assert_eq!(packs.len(), 1);
     assert_eq!(put.finish_packs().expect("again"), packs);
-    assert!(matches!(put.small(b"late"), Err(StoreError::Ended(_))));
+    assert!(matches!(put.ingest_small(b"late"), Err(StoreError::Ended(_))));
     let tree = builder.finish(&packs.iter().map(named).collect::<Vec<_>>()).expect("a tree");
     let root = ObjectId { kind: ObjectKind::Tree, blob: tree.id() };
     put.commit(root, Some(tree.as_bytes())).expect("free space");
@@ -124,7 +124,7 @@ fn a_tree_that_has_its_own_pack_as_a_file_finds_its_small_files() {
         let dir = tempdir();
         let store = open(&dir);
         let mut put = store.begin_put().expect("open");
-        smalls.iter().for_each(|small| _ = put.small(small).expect("free space"));
+        smalls.iter().for_each(|small| _ = put.ingest_small(small).expect("free space"));
         let pack = put.finish_packs().expect("free space")[0].blob;
         put.commit(blob_root(pack), None).expect("free space");
         read(&store, &pack)
@@ -132,8 +132,8 @@ fn a_tree_that_has_its_own_pack_as_a_file_finds_its_small_files() {
     let dir = tempdir();
     let store = open(&dir);
     let mut put = store.begin_put().expect("open");
-    let file = put.file(&file_of(&pack)).expect("free space").blob;
-    smalls.iter().for_each(|small| _ = put.small(small).expect("free space"));
+    let file = put.ingest_file(&file_of(&pack)).expect("free space").blob;
+    smalls.iter().for_each(|small| _ = put.ingest_small(small).expect("free space"));
     assert_eq!(put.finish_packs().expect("free space")[0].blob, file);
     put.commit(blob_root(file), None).expect("free space");
     assert!(store.has_pack(&file).expect("index"));
@@ -147,7 +147,7 @@ fn a_tree_with_missing_blobs_is_not_committed() {
     let dir = tempdir();
     let store = open(&dir);
     let mut put = store.begin_put().expect("open");
-    let here = put.file(&file_of(&noise(200 << 10, 1))).expect("free space");
+    let here = put.ingest_file(&file_of(&noise(200 << 10, 1))).expect("free space");
     let mut builder = TreeBuilder::new();
     builder.content(b"a", EntryKind::File, named(&here), 0).expect("in order");
     builder
@@ -176,7 +176,7 @@ fn a_table_that_is_too_large_is_refused_before_it_is_read() {
     file.set_len(size_bytes).expect("sparse");
     file.write_all_at(b"VTR1", 0).expect("free space");
     let mut put = store.begin_put().expect("open");
-    let ingested = put.file(&file).expect("free space");
+    let ingested = put.ingest_file(&file).expect("free space");
     put.commit(blob_root(ingested.blob), None).expect("free space");
     match store.tree(&ingested.blob) {
         Err(StoreError::Tree { error: TreeError::TooLarge(found), .. }) => assert_eq!(found, size_bytes),
@@ -194,14 +194,14 @@ fn sparse_stays_sparse_and_takes_no_time() {
     file.write_all_at(b"x", (700 << 20) + 123).expect("free space");
     let started = Instant::now();
     let mut put = store.begin_put().expect("open");
-    let ingested = put.file(&file).expect("free space");
+    let ingested = put.ingest_file(&file).expect("free space");
     put.commit(blob_root(ingested.blob), None).expect("free space");
     assert!(started.elapsed() < Duration::from_secs(20));
     let opened = store.open_blob(&ingested.blob, false).expect("stored");
     let metadata = opened.file.metadata().expect("open");
     assert_eq!(metadata.len(), 1 << 30);
     assert!(metadata.blocks() * 512 < 8 << 20, "{} bytes on disk", metadata.blocks() * 512);
-    let have = store.have(&ingested.blob).expect("index").expect("stored");
+    let have = store.available_pieces(&ingested.blob).expect("index").expect("stored");
     assert!(have.holes.contains(0) && !have.holes.contains(100) && !have.holes.contains(700));
     let mut back = vec![0; 3 << 20];
     opened.file.read_exact_at(&mut back, (100 << 20) + 4096).expect("exists");
@@ -238,7 +238,7 @@ fn stored_files_are_read_only_and_put_twice_costs_nothing() {
     assert_eq!(fs::metadata(&path).expect("exists").permissions().mode() & 0o777, 0o444);
     let used = store.usage().expect("usage").used_bytes;
     let mut put = store.begin_put().expect("open");
-    assert!(put.file(&file_of(&content)).expect("free space").known);
+    assert!(put.ingest_file(&file_of(&content)).expect("free space").known);
     put.commit(blob_root(id), None).expect("free space");
     assert_eq!(store.usage().expect("usage").used_bytes, used);
     assert_eq!(store.usage().expect("usage").staged_bytes, 0);
@@ -256,7 +256,7 @@ fn a_put_continues_after_a_source_shrinks() {
             std::thread::sleep(Duration::from_millis(2));
             shrink.set_len(1 << 20).expect("shrunk");
         });
-        put.file(&file)
+        put.ingest_file(&file)
     });
     match result {
         Err(StoreError::SourceChanged { before_bytes, after_bytes }) => {
@@ -266,7 +266,7 @@ fn a_put_continues_after_a_source_shrinks() {
         Ok(ingested) => assert!([1 << 20, 64 << 20].contains(&ingested.size_bytes)),
         Err(other) => panic!("{other}"),
     }
-    let after = put.file(&file_of(b"still usable")).expect("free space");
+    let after = put.ingest_file(&file_of(b"still usable")).expect("free space");
     put.commit(blob_root(after.blob), None).expect("free space");
     assert_eq!(read(&store, &after.blob), b"still usable");
 }
@@ -326,6 +326,6 @@ fn only_regular_files_can_be_put() {
     let store = open(&dir);
     let mut put = store.begin_put().expect("open");
     let folder = fs::File::open(dir.path()).expect("a directory");
-    assert!(matches!(put.file(&folder), Err(StoreError::NotAFile)));
-    assert!(matches!(put.small(&vec![0; (128 << 10) + 1]), Err(StoreError::NotSmall(_))));
+    assert!(matches!(put.ingest_file(&folder), Err(StoreError::NotAFile)));
+    assert!(matches!(put.ingest_small(&vec![0; (128 << 10) + 1]), Err(StoreError::NotSmall(_))));
 }

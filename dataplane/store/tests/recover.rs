@@ -150,7 +150,7 @@ fn a_pinned_table_that_is_gone_does_not_keep_the_store_from_starting() {
     let (store, _) = reopen(&dir);
     let mut put = store.begin_put().expect("open");
     let content = noise(300 << 10, 1);
-    let ingested = put.file(&file_of(&content)).expect("free space");
+    let ingested = put.ingest_file(&file_of(&content)).expect("free space");
     let mut builder = TreeBuilder::new();
     builder.content(b"a", EntryKind::File, named(&ingested), 0).expect("in order");
     let tree = builder.finish(&[]).expect("a tree");
@@ -217,7 +217,7 @@ fn a_rebuild_indexes_the_files_and_ignores_garbage() {
     let mut put = store.begin_put().expect("open");
     let mut builder = TreeBuilder::new();
     for n in 0..40u64 {
-        let ingested = put.file(&file_of(&noise(n as usize * 100, n))).expect("free space");
+        let ingested = put.ingest_file(&file_of(&noise(n as usize * 100, n))).expect("free space");
         let path = format!("{n:03}");
         builder.content(path.as_bytes(), EntryKind::File, named(&ingested), 0).expect("in order");
     }

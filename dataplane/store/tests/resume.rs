@@ -33,7 +33,7 @@ fn a_kill_loses_no_verified_piece() {
     }
     let (store, recovery) = reopen(&dir);
     assert!(!recovery.clean && recovery.resumable == 1);
-    let have = store.have(&id).expect("index").expect("partial");
+    let have = store.available_pieces(&id).expect("index").expect("partial");
     assert_eq!(have.have.iter().collect::<Vec<_>>(), [0, 2, 5, 6]);
     assert_eq!(have.holes.iter().collect::<Vec<_>>(), [2]);
     assert_eq!(store.usage().expect("usage").staged_bytes, (5 << 20) + 5, "all but the hole");
@@ -68,11 +68,15 @@ fn after_a_crash_of_the_machine_every_claimed_piece_is_hashed_again() {
     let data = fs::OpenOptions::new().write(true).open(staged("part")).expect("exists");
     data.write_all_at(&[0; 1 << 20], 1 << 20).expect("writable");
     let (store, _) = reopen(&dir);
-    let have = store.have(&id).expect("index").expect("partial").have;
+    let have = store.available_pieces(&id).expect("index").expect("partial").have;
     assert_eq!(have.iter().collect::<Vec<_>>(), [0, 2]);
     drop(store);
     let (store, _) = reopen(&dir);
-    assert_eq!(store.have(&id).expect("index").expect("partial").have, have, "the map on disk was put right");
+    assert_eq!(
+        store.available_pieces(&id).expect("index").expect("partial").have,
+        have,
+        "the map on disk was put right"
+    );
 }
 
 #[test]
@@ -100,7 +104,7 @@ fn garbage_in_staging_is_cleared_away() {
     fs::write(staging.join(format!("{hex}.part")), &content).expect("free space");
     fs::write(staging.join(format!("{hex}.map")), b"VHM1 and then nothing").expect("free space");
     let (store, _) = reopen(&dir);
-    assert_eq!(store.have(&id).expect("index"), None);
+    assert_eq!(store.available_pieces(&id).expect("index"), None);
     assert!(matches!(
         store.stage(id, 3 << 20, None, None, BLOB),
         Err(StoreError::NoOutboard(blob)) if blob == id

@@ -24,7 +24,7 @@ fn put_tree(store: &Store, contents: &[Vec<u8>]) -> ObjectId {
     let mut put = store.begin_put().expect("open");
     let mut builder = TreeBuilder::new();
     for (n, content) in contents.iter().enumerate() {
-        let ingested = put.file(&file_of(content)).expect("free space");
+        let ingested = put.ingest_file(&file_of(content)).expect("free space");
         let path = format!("{n:03}");
         builder.content(path.as_bytes(), EntryKind::File, named(&ingested), 0).expect("in order");
     }
@@ -101,7 +101,7 @@ fn pinned_content_that_fills_the_capacity_is_a_clear_error() {
     let store = small_store(&dir, 4 << 20);
     let kept = put_blob(&store, &noise(3 << 20, 1));
     let mut put = store.begin_put().expect("open");
-    match put.file(&file_of(&noise(2 << 20, 2))) {
+    match put.ingest_file(&file_of(&noise(2 << 20, 2))) {
         Err(error @ StoreError::Full { .. }) => {
             assert!(error.is_full());
             let text = error.to_string();
@@ -116,7 +116,7 @@ fn pinned_content_that_fills_the_capacity_is_a_clear_error() {
         Err(StoreError::NoOutboard(_) | StoreError::Full { .. })
     ));
     // The put stays usable, and freed space can be reused.
-    let small = put.file(&file_of(&noise(400 << 10, 3))).expect("fits");
+    let small = put.ingest_file(&file_of(&noise(400 << 10, 3))).expect("fits");
     put.commit(blob_root(small.blob), None).expect("fits");
     assert_eq!(read(&store, &kept).len(), 3 << 20);
     assert!(store.counters().full >= 1);
@@ -130,12 +130,12 @@ fn a_put_with_an_incomplete_pack_cannot_be_committed() {
     let store = small_store(&dir, 4 << 20);
     let kept = put_blob(&store, &noise(3500 << 10, 1));
     let mut put = store.begin_put().expect("open");
-    let first = put.small(b"first").expect("free space");
-    let refused = (0..20).find_map(|n| put.small(&noise(100 << 10, 10 + n)).err());
+    let first = put.ingest_small(b"first").expect("free space");
+    let refused = (0..20).find_map(|n| put.ingest_small(&noise(100 << 10, 10 + n)).err());
     assert!(refused.is_some_and(|error| error.is_full()));
     // There is space again, but the pack is incomplete.
     store.remove(blob_root(kept)).expect("pinned");
-    assert!(matches!(put.small(b"more"), Err(StoreError::PutBroken)));
+    assert!(matches!(put.ingest_small(b"more"), Err(StoreError::PutBroken)));
     assert!(matches!(put.finish_packs(), Err(StoreError::PutBroken)));
     assert!(matches!(put.commit(blob_root(first.blob), None), Err(StoreError::PutBroken)));
     assert!(!store.has(&first.blob).expect("index"));
@@ -380,7 +380,7 @@ fn verification_can_be_cancelled_within_a_large_file() {
     sparse.set_len(100 << 20).expect("sparse");
     sparse.write_all_at(&noise(1 << 20, 1), 30 << 20).expect("free space");
     let mut put = store.begin_put().expect("open");
-    let ingested = put.file(&sparse).expect("free space");
+    let ingested = put.ingest_file(&sparse).expect("free space");
     put.commit(blob_root(ingested.blob), None).expect("free space");
     let mut reports = Vec::new();
     let report = store
@@ -484,7 +484,7 @@ fn a_put_fails_if_a_deduplicated_blob_is_lost() {
     let content = noise(300 << 10, 1);
     let id = cache_blob(&store, &content);
     let mut put = store.begin_put().expect("open");
-    assert!(put.file(&file_of(&content)).expect("free space").known);
+    assert!(put.ingest_file(&file_of(&content)).expect("free space").known);
     fs::remove_file(path_of(&dir, &id)).expect("exists");
     assert_eq!(store.verify(|_| ControlFlow::Continue(())).expect("readable").damaged.len(), 1);
     match put.commit(blob_root(id), None) {
@@ -562,7 +562,7 @@ fn fill_the_disk(dir: &TempDir) {
     let store = open(dir);
     let first = put_blob(&store, &noise(8 << 20, 1));
     let mut put = store.begin_put().expect("open");
-    match put.file(&file_of(&noise(16 << 20, 2))) {
+    match put.ingest_file(&file_of(&noise(16 << 20, 2))) {
         Err(StoreError::Full { capacity_bytes, .. }) => assert_eq!(capacity_bytes, 24 << 20),
         other => panic!("{other:?}"),
     }

@@ -85,7 +85,9 @@ fn a_blob_stays_visible_during_its_commit() {
                 assert_eq!(store.serve(&id, BlobPart::Blob, 0..len).expect("never absent").len_bytes, len);
                 assert!(store.serve(&id, BlobPart::Outboard, 0..1).is_ok());
                 assert!(store.outboard(&id).expect("never absent").is_some());
-                assert!(store.have(&id).expect("an index").is_some_and(|have| have.have.is_full()));
+                assert!(
+                    store.available_pieces(&id).expect("an index").is_some_and(|have| have.have.is_full())
+                );
                 assert!(store.stat(&id).expect("an index").is_some());
             }
         });
@@ -302,7 +304,7 @@ fn hashing_a_destination_holds_up_nobody_else() {
             while !hashing.is_finished() {
                 assert!(matches!(store.serve(&other, BlobPart::Blob, 0..1), Err(StoreError::NotFound(_))));
                 let started = store.usage().expect("usage").partial == 1;
-                responded |= started && store.have(&id).expect("index").is_none();
+                responded |= started && store.available_pieces(&id).expect("index").is_none();
             }
             let staging = hashing.join().expect("no panic");
             assert_eq!(staging.remaining(), 0);
@@ -505,7 +507,7 @@ fn holes_take_no_space() {
     staging.commit().expect("complete");
     let opened = store.open_blob(&id, false).expect("stored");
     assert!(opened.file.metadata().expect("open").blocks() * 512 < 2 << 20);
-    assert_eq!(store.have(&id).expect("index").expect("stored").holes.count(), 63);
+    assert_eq!(store.available_pieces(&id).expect("index").expect("stored").holes.count(), 63);
 }
 
 #[test]

@@ -342,7 +342,7 @@ fn a_pinned_tree_stays_protected_while_the_disk_with_its_table_is_missing() {
     let mut put = store.begin_put().expect("open");
     let mut tree = TreeBuilder::new();
     for (number, content) in contents.iter().enumerate() {
-        let file = put.file(&file_of(content)).expect("free space");
+        let file = put.ingest_file(&file_of(content)).expect("free space");
         tree.content(number.to_string().as_bytes(), EntryKind::File, named(&file), 0).expect("in order");
     }
     let table = tree.finish(&[]).expect("a tree").into_bytes();
@@ -382,7 +382,7 @@ fn files_that_could_not_be_deleted_go_with_the_next_change() {
     let staging = machine.dir(0).join("staging");
     let left = || fs::read_dir(&staging).expect("a folder").count();
     let mut put = store.begin_put().expect("open");
-    put.file(&file_of(&noise(2 * MIB, 1))).expect("free space");
+    put.ingest_file(&file_of(&noise(2 * MIB, 1))).expect("free space");
     let content = noise(2 * MIB, 2);
     let staged =
         store.stage(BlobId::of(&content), 2 * PIECE_BYTES, outboard_of(&content), None, StageKind::Blob);

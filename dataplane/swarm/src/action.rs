@@ -15,8 +15,8 @@ pub struct Limits {
     pub reads_per_source: u32,
     /// Maximum bytes requested but not yet verified, over all sources. One piece is always allowed.
     pub bytes_in_flight: u64,
-    /// A source that completes none of its reads for this long loses them and is backed off. This is a safety
-    /// net: the fabric sees each byte and closes a stalled path sooner.
+    /// Stall timeout. If a source completes no read for this long, its reads are reassigned and it is paused.
+    /// This is a safety net: the fabric sees each byte and closes a stalled path sooner.
     pub stall_us: u64,
     /// Time to wait for pieces assigned to another puller before reading them from a seed. It grows
     /// automatically if seeds are slow.

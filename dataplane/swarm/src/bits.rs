@@ -45,14 +45,14 @@ impl Bits {
         if !len.is_multiple_of(64) {
             *level0.last_mut().expect("more than 64 bits") &= low_mask(len % 64);
         }
-        let summary = |below: &[u64]| -> Vec<u64> {
+        let summary = |lower_level: &[u64]| -> Vec<u64> {
             let group = |words: &[u64]| {
                 words
                     .iter()
                     .enumerate()
                     .fold(0, |sum, (position, &word)| sum | u64::from(word != 0) << position)
             };
-            below.chunks(64).map(group).collect()
+            lower_level.chunks(64).map(group).collect()
         };
         let count = level0.iter().map(|word| u64::from(word.count_ones())).sum();
         let level1 = summary(&level0);

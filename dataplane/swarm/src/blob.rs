@@ -218,12 +218,12 @@ impl Blob {
     }
 
     /// Makes a piece unavailable to the picker.
-    pub(crate) fn take_piece(&mut self, index: u64) {
+    pub(crate) fn reserve_piece(&mut self, index: u64) {
         self.unrequested.remove(index);
         self.from_seeds.remove(index);
     }
 
-    pub(crate) fn return_piece(&mut self, index: u64) {
+    pub(crate) fn release_piece(&mut self, index: u64) {
         self.unrequested.insert(index);
         self.from_seeds.insert(index);
     }
@@ -240,16 +240,16 @@ impl Blob {
                 || self.corrupt_unrequested(node).count() as u64 == self.unrequested.count())
     }
 
-    pub(crate) fn position(&self, source: SourceSlot) -> Result<usize, usize> {
+    pub(crate) fn holder_position(&self, source: SourceSlot) -> Result<usize, usize> {
         self.holders.binary_search_by_key(&source, |holder| holder.source)
     }
 
     pub(crate) fn holder(&self, source: SourceSlot) -> Option<&Holder> {
-        Some(&self.holders[self.position(source).ok()?])
+        Some(&self.holders[self.holder_position(source).ok()?])
     }
 
     pub(crate) fn holder_mut(&mut self, source: SourceSlot) -> Option<&mut Holder> {
-        let position = self.position(source).ok()?;
+        let position = self.holder_position(source).ok()?;
         Some(&mut self.holders[position])
     }
 

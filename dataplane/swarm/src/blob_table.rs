@@ -141,7 +141,7 @@ impl BlobTable {
         sources: &mut SourceTable,
     ) -> Option<Phase> {
         let blob = self.blobs.get_mut(slot as usize)?;
-        let holder = blob.holders.remove(blob.position(source).ok()?);
+        let holder = blob.holders.remove(blob.holder_position(source).ok()?);
         if holder.holes.is_some() {
             blob.merge_holes();
             blob.reassign(epoch);
@@ -184,7 +184,7 @@ impl BlobTable {
         loop {
             let &(slot, source) = self.hole_claims.front()?;
             let blob = self.blobs.get_mut(slot as usize)?;
-            if let Ok(position) = blob.position(source) {
+            if let Ok(position) = blob.holder_position(source) {
                 let holder = &mut blob.holders[position];
                 // Without a confirmed outboard the holes are kept, and queued again once there is one.
                 if let (Phase::Open, Some(holes)) = (blob.phase, &mut holder.holes) {
@@ -249,8 +249,9 @@ impl BlobTable {
         slots
     }
 
-    /// Retries all blocked blobs whose pullers have changed, or else the next batch, so that none waits
-    /// forever. Returns whether a source with free capacity may still announce a needed piece.
+    /// Retries the blocked blobs whose pullers have changed. If there are none, retries the next batch of
+    /// blocked blobs, so that no blob waits forever. Returns whether a source with free capacity may still
+    /// announce a needed piece.
     pub(crate) fn retry_blocked(
         &mut self,
         now: u64,

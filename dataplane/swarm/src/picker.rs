@@ -67,7 +67,7 @@ impl Picker {
         self.epoch
     }
 
-    pub(crate) fn pullers_changed(&mut self) {
+    pub(crate) fn invalidate_assignments(&mut self) {
         self.epoch += 1;
     }
 
@@ -127,12 +127,12 @@ impl Picker {
             }
             Phase::Open if !holder.matches_size(blob.size) => None,
             Phase::Open => {
-                // Pieces that this source has sent corrupt are considered only if there is nothing else.
+                // Pieces that arrived corrupt from this source are picked last.
                 let corrupt: Vec<u64> = blob.corrupt_unrequested(&sources.get(source)?.node).collect();
-                corrupt.iter().for_each(|index| blob.take_piece(*index));
+                corrupt.iter().for_each(|index| blob.reserve_piece(*index));
                 let mut index = self.pick_piece(now, blob, source, sources);
                 if !corrupt.is_empty() {
-                    corrupt.iter().for_each(|index| blob.return_piece(*index));
+                    corrupt.iter().for_each(|index| blob.release_piece(*index));
                     index = index.or_else(|| self.pick_piece(now, blob, source, sources));
                 }
                 Some(Pick::piece(index?, size))
@@ -225,7 +225,9 @@ impl Picker {
                 continue;
             }
             blob.from_seeds.remove(index);
-            if !blob.maybe_hole(index) && (!has_pullers || self.should_import(now, blob, index, sources)) {
+            if !blob.maybe_hole(index)
+                && (!has_pullers || self.should_fetch_for_zone(now, blob, index, sources))
+            {
                 blob.cursor = from % blob.unrequested.len();
                 sources.get_mut(source)?.fallback_burst = 1;
                 return Some(index);
@@ -234,8 +236,8 @@ impl Picker {
         None
     }
 
-    /// Returns the piece with this node's highest score. A puller that joins later does not know the
-    /// outstanding requests, and is least likely to choose this piece.
+    /// Returns the piece for which this node has the highest rendezvous score. A puller that joins later
+    /// cannot see this node's requests, but is least likely to be assigned this piece.
     fn highest_scoring(&self, blob: &Blob, holder: &Holder) -> Option<u64> {
         let pieces = std::iter::successors(blob.from_seeds.next(0), |last| blob.from_seeds.next(*last + 1));
         pieces
@@ -252,7 +254,13 @@ impl Picker {
 
     /// Returns whether this node should fetch a piece for its zone: no puller can provide it, and it is
     /// assigned here.
-    pub(crate) fn should_import(&self, now: u64, blob: &Blob, index: u64, sources: &SourceTable) -> bool {
+    pub(crate) fn should_fetch_for_zone(
+        &self,
+        now: u64,
+        blob: &Blob,
+        index: u64,
+        sources: &SourceTable,
+    ) -> bool {
         let provides = |holder: &Holder| {
             // A lagging puller is slow to pass pieces on, until it has finished its own download.
             let can_relay_quickly = |source: &Source| {

@@ -17,7 +17,7 @@ pub struct Rates {
     pub by_priority: [u64; 3],
 }
 
-/// Whole bytes would be too coarse for frequent refills at a low rate.
+/// Tokens are fractions of a byte, because whole bytes are too coarse for frequent refills at a low rate.
 const TOKENS_PER_BYTE: i128 = 1_000_000;
 
 #[derive(Debug)]
@@ -73,7 +73,7 @@ impl RateLimiter {
         self.add_tokens(sort_key, -i128::from(bytes));
     }
 
-    /// Returns the tokens of a request that delivered nothing.
+    /// Refunds the tokens of a request that delivered nothing.
     pub(crate) fn refund(&mut self, sort_key: u64, bytes: u64) {
         self.add_tokens(sort_key, bytes.into());
     }

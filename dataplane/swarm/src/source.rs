@@ -19,7 +19,7 @@ const MIN_SAMPLE_US: u64 = 20_000;
 const DECAY_FACTOR: u64 = 2;
 const BACKOFF_US: u64 = 100_000;
 /// Initial delay after a source responds "busy". It doubles each time, up to a factor of 16.
-const BUSY_US: u64 = 20_000;
+const BUSY_BACKOFF_US: u64 = 20_000;
 
 /// Index into the table of sources.
 pub(crate) type SourceSlot = u32;
@@ -41,8 +41,8 @@ pub(crate) struct Source {
     /// (sort key, blob slot) of the blobs for which the source may have a useful piece. Only these are
     /// searched.
     pub(crate) ready: BTreeSet<(u64, u32)>,
-    pub(crate) reads: u32,
-    pub(crate) bytes: u64,
+    pub(crate) reads_in_flight: u32,
+    pub(crate) bytes_in_flight: u64,
     pub(crate) delivered: u64,
     pub(crate) rate: u64,
     /// Minimum and smoothed latency of a read.
@@ -67,8 +67,8 @@ pub(crate) struct Source {
     pub(crate) accusations: u32,
     /// Heap words used by the source's have-maps.
     pub(crate) map_words: usize,
-    meter_start_us: u64,
-    meter_bytes: u64,
+    sample_start_us: u64,
+    sample_bytes: u64,
     window_filled: bool,
 }
 
@@ -80,8 +80,8 @@ impl Source {
             info,
             is_seed: false,
             ready: BTreeSet::new(),
-            reads: 0,
-            bytes: 0,
+            reads_in_flight: 0,
+            bytes_in_flight: 0,
             delivered: 0,
             rate: 0,
             min_latency_us: 0,
@@ -99,8 +99,8 @@ impl Source {
             fallback_burst: 1,
             accusations: 0,
             map_words: 0,
-            meter_start_us: now,
-            meter_bytes: 0,
+            sample_start_us: now,
+            sample_bytes: 0,
             window_filled: false,
         }
     }
@@ -117,7 +117,7 @@ impl Source {
         let round_trip_bytes = u128::from(self.rate) * u128::from(2 * self.min_latency_us) / 1_000_000;
         let target_bytes =
             SEED_PIPELINE_BYTES.max(if self.is_in_zone() { 0 } else { round_trip_bytes as u64 });
-        (self.is_seed || !self.is_in_zone()) && self.bytes < target_bytes
+        (self.is_seed || !self.is_in_zone()) && self.bytes_in_flight < target_bytes
     }
 
     /// Returns the slot of the first ready blob whose priority is not rate limited.
@@ -135,7 +135,7 @@ impl Source {
 
     /// Returns whether the source is available but has had no reads for `duration_us`.
     pub(crate) fn is_idle_for(&self, now: u64, duration_us: u64) -> bool {
-        self.reads == 0
+        self.reads_in_flight == 0
             && self.is_usable(now)
             && !self.is_busy(now)
             && now.saturating_sub(self.idle_since_us) >= duration_us
@@ -155,7 +155,7 @@ impl Source {
     /// only this source has would not spread.
     pub(crate) fn expected_wait_us(&self, now: u64) -> u64 {
         let idle_us = now.saturating_sub(self.idle_since_us);
-        (self.latency_us * u64::from(self.reads + 1)).saturating_sub(idle_us / DECAY_FACTOR)
+        (self.latency_us * u64::from(self.reads_in_flight + 1)).saturating_sub(idle_us / DECAY_FACTOR)
     }
 
     pub(crate) fn is_busy(&self, now: u64) -> bool {
@@ -165,7 +165,7 @@ impl Source {
     /// Handles a "busy" response. Responses to concurrent reads count once.
     pub(crate) fn mark_busy(&mut self, now: u64) {
         if !self.is_busy(now) {
-            self.busy_until_us = now + (BUSY_US << self.busy_level);
+            self.busy_until_us = now + (BUSY_BACKOFF_US << self.busy_level);
             self.busy_level = (self.busy_level + 1).min(4);
         }
     }
@@ -183,28 +183,29 @@ impl Source {
 
     pub(crate) fn has_capacity(&self, limits: &WindowLimits) -> bool {
         let has_recovered = self.backoff_level == 0;
-        self.reads < limits.reads_per_source
-            && (self.reads == 0 || (has_recovered && self.bytes < self.window_bytes(limits)))
+        self.reads_in_flight < limits.reads_per_source
+            && (self.reads_in_flight == 0
+                || (has_recovered && self.bytes_in_flight < self.window_bytes(limits)))
     }
 
     pub(crate) fn start_read(&mut self, now: u64, bytes: u64, limits: &WindowLimits) {
-        if self.reads == 0 {
-            self.meter_start_us = now;
-            self.meter_bytes = 0;
+        if self.reads_in_flight == 0 {
+            self.sample_start_us = now;
+            self.sample_bytes = 0;
             self.window_filled = false;
             self.last_delivery_us = now;
             self.idle_since_us = u64::MAX;
         }
-        self.reads += 1;
-        self.bytes += bytes;
+        self.reads_in_flight += 1;
+        self.bytes_in_flight += bytes;
         self.window_filled |= !self.has_capacity(limits);
     }
 
     /// Records the end of a read, successful or not.
     pub(crate) fn end_read(&mut self, now: u64, bytes: u64) {
-        self.reads -= 1;
-        self.bytes -= bytes;
-        if self.reads == 0 {
+        self.reads_in_flight -= 1;
+        self.bytes_in_flight -= bytes;
+        if self.reads_in_flight == 0 {
             self.idle_since_us = now;
         }
     }
@@ -223,10 +224,10 @@ impl Source {
         self.delivered += bytes;
         self.backoff_level = 0;
         self.busy_level = 0;
-        self.meter_bytes += bytes;
-        let elapsed_us = now.saturating_sub(self.meter_start_us);
+        self.sample_bytes += bytes;
+        let elapsed_us = now.saturating_sub(self.sample_start_us);
         if elapsed_us >= MIN_SAMPLE_US || self.rate == 0 {
-            let sample = (u128::from(self.meter_bytes) * 1_000_000 / u128::from(elapsed_us.max(1))) as u64;
+            let sample = (u128::from(self.sample_bytes) * 1_000_000 / u128::from(elapsed_us.max(1))) as u64;
             // Lower the estimate only if the window was full. Otherwise the source may just have lacked
             // requests.
             if self.rate == 0 {
@@ -234,8 +235,8 @@ impl Source {
             } else if sample > self.rate || self.window_filled {
                 self.rate = (self.rate - self.rate / 4 + sample / 4).max(1);
             }
-            self.meter_start_us = now;
-            self.meter_bytes = 0;
+            self.sample_start_us = now;
+            self.sample_bytes = 0;
             self.window_filled = false;
         }
     }

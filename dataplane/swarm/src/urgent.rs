@@ -127,7 +127,7 @@ impl Entry {
         if is_upstream
             && waited_us < PULLER_GRACE_US
             && blob.has_pullers()
-            && !picker.should_import(now, blob, index, sources)
+            && !picker.should_fetch_for_zone(now, blob, index, sources)
         {
             return false;
         }

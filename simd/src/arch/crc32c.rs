@@ -14,9 +14,9 @@ const LINE: usize = 64;
 const PREFETCH_BYTES: usize = 768;
 
 /// Lookup tables, one per state byte, that advance a CRC over a fixed number of zeros.
-struct Zeros([[u32; 256]; 4]);
+struct ShiftTable([[u32; 256]; 4]);
 
-impl Zeros {
+impl ShiftTable {
     #[target_feature(enable = "sse4.2")]
     fn of(len: usize) -> Self {
         let after =
@@ -46,9 +46,9 @@ pub(crate) fn is_available() -> bool {
 /// If the lengths differ.
 #[target_feature(enable = "sse4.2")]
 pub(crate) fn copy(crc: u32, dst: &mut [u8], src: &[u8]) -> u32 {
-    static ZEROS: OnceLock<[Zeros; 3]> = OnceLock::new();
+    static ZEROS: OnceLock<[ShiftTable; 3]> = OnceLock::new();
     assert_eq!(dst.len(), src.len(), "dst must be as long as src");
-    let zeros = ZEROS.get_or_init(|| CHAINS.map(|len| Zeros::of(len)));
+    let zeros = ZEROS.get_or_init(|| CHAINS.map(|len| ShiftTable::of(len)));
     let (mut dst, mut src) = (dst, src);
     let mut state = u64::from(!crc);
     for (len, zeros) in CHAINS.into_iter().zip(zeros) {

@@ -314,7 +314,7 @@ impl World {
         let mut lookup = Lookup::new([(key, self.nodes[requester].directory.indexers(key))]);
         let (mut elapsed, now, requester_id) = (Duration::ZERO, self.instant(), self.nodes[requester].id);
         loop {
-            let (indexer, _) = lookup.next(|_| true, false).pop_first()?;
+            let (indexer, _) = lookup.next_requests(|_| true, false).pop_first()?;
             let indexer = self.indexes[&indexer];
             if !self.nodes[indexer].alive {
                 elapsed += REQUEST_TIMEOUT;

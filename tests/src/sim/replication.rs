@@ -148,7 +148,7 @@ impl World {
             world.nodes[node_index].store.insert(id, StoredCopy { done_bytes: size, put: true });
             let policy: Policy = world
                 .policies
-                .set(CLUSTER, id, Some(wanted.clone()), &writer, BEGIN_MS + 5000)
+                .sign_policy(CLUSTER, id, Some(wanted.clone()), &writer, BEGIN_MS + 5000)
                 .expect("there is room");
             world.policies.merge(policy);
         }

@@ -113,7 +113,7 @@ fn get_saves_the_last_good_copy_of_content_that_a_policy_pins() {
     node.ok(&["put", "--in-place", text(&old)]);
     node.ok(&["replicate", &id, "--copies", "1"]);
     wait_until("the policy has pinned its copy", || {
-        let response = node.socket().call(&velo_socket::Request::Kept, &[]).expect("velod responds").0;
+        let response = node.socket().call(&velo_socket::Request::PolicyPins, &[]).expect("velod responds").0;
         matches!(response, velo_socket::Response::Pins(roots) if !roots.is_empty())
     });
     node.ok(&["unpin", &id]);

@@ -158,7 +158,7 @@ pub fn prune(sequence: &mut Sequence) -> Option<Outcome> {
 }
 
 fn has_policy_pin(node: &Node, id: &str) -> bool {
-    let (response, _) = node.socket().call(&Request::Kept, &[]).expect("velod responds");
+    let (response, _) = node.socket().call(&Request::PolicyPins, &[]).expect("velod responds");
     matches!(response, Response::Pins(roots) if roots.iter().any(|root| root.to_string() == id))
 }
 

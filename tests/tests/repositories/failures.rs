@@ -215,7 +215,7 @@ fn a_split_brain_keeps_both_histories() {
         Command::new("ip").args(words).output().expect("ip")
     };
 
-    hub.cut(0, true).expect("cut off");
+    hub.set_disconnected(0, true).expect("cut off");
     let refused = cluster.nodes[1].run(&["repo", "promote", "project"]);
     let message = String::from_utf8_lossy(&refused.stderr);
     assert!(!refused.status.success() && message.contains("--force"), "{message}");
@@ -233,7 +233,7 @@ fn a_split_brain_keeps_both_histories() {
     }
     wait_until("the others go on", || git(&third, &["rev-parse", "main"]) == there);
 
-    hub.cut(0, false).expect("joined");
+    hub.set_disconnected(0, false).expect("joined");
     let kept = format!("refs/velo/conflict/{}/heads/main-{here}", &cluster.nodes[0].id()[..12]);
     for repository in [&origin, &second, &third] {
         wait_until("both histories are everywhere", || {

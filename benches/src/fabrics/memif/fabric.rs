@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use velo_fabric::packet::Packet;
+use velo_fabric::packet::PacketFabric;
 use velo_fabric::packet::port::Port as _;
 use velo_fabric::packet::port::dpdk::DpdkPort;
 use velo_fabric::packet::port::ether::{Ether, EtherOptions, Resolution};
@@ -19,7 +19,7 @@ use super::{Measurement, WARM_UP, Workload, address};
 
 const SMALL_BYTES: u32 = 64;
 
-fn packet(port: DpdkPort, work: Workload, is_sender: bool) -> Packet<Ether<DpdkPort>> {
+fn packet(port: DpdkPort, work: Workload, is_sender: bool) -> PacketFabric<Ether<DpdkPort>> {
     let (local, remote) = if is_sender { (address(1), address(2)) } else { (address(2), address(1)) };
     let neighbourhood = Resolution::Own { prefix_bits: 24, gateway: None };
     let ether =
@@ -28,8 +28,9 @@ fn packet(port: DpdkPort, work: Workload, is_sender: bool) -> Packet<Ether<DpdkP
     let datagram_max_bytes = ether.caps().datagram_max_bytes;
     let region = Arc::new(Region::new(COLD));
     let options = EndpointOptions { seed: u64::from(is_sender), ..EndpointOptions::default() };
-    let mut packet = Packet::new(ether, Box::new(InlineSource::new(region)), options).expect("no descriptor");
-    let protection = if work == Workload::Sealed { SEALED } else { Protection::Trusted };
+    let mut packet =
+        PacketFabric::new(ether, Box::new(InlineSource::new(region)), options).expect("no descriptor");
+    let protection = if work == Workload::Sealed { SEALED } else { Protection::MacKeys };
     let role = if is_sender { Role::Accepter } else { Role::Dialler };
     packet.add_path(path(role, remote, protection, datagram_max_bytes)).expect("its first path");
     packet
@@ -45,8 +46,8 @@ pub(super) fn serve(port: DpdkPort, work: Workload) -> Measurement {
 }
 
 /// Polls until the path is proven.
-fn prove(packet: &mut Packet<Ether<DpdkPort>>, done: &mut Vec<Completion>) {
-    while !done.iter().any(|done| matches!(done, Completion::PathProven { .. })) {
+fn prove(packet: &mut PacketFabric<Ether<DpdkPort>>, done: &mut Vec<Completion>) {
+    while !done.iter().any(|done| matches!(done, Completion::PathValidated { .. })) {
         packet.poll(Instant::now(), done);
     }
     done.clear();

@@ -14,7 +14,7 @@ use velo_control::authority;
 use velo_socket::Member;
 use velo_socket::join::Token;
 
-use super::stat::short;
+use super::stat::short_node_id;
 use crate::exit::Failure;
 use crate::node::Node;
 use crate::output;
@@ -103,7 +103,7 @@ impl Cluster {
                 node.output.result(&json!({ "ok": true }), || message)
             }
             Self::Revoke { node: member } => revoke(node, member),
-            Self::Authority(Authority::Add { node: member }) => add_holder(node, member),
+            Self::Authority(Authority::Add { node: member }) => add_authority_holder(node, member),
             Self::Authority(Authority::Ls) => list_authority_holders(node),
             Self::Authority(Authority::Rm) => release_authority(node),
             Self::Export { file, passphrase_file } => export(node, &file, passphrase_file.as_deref()),
@@ -160,7 +160,8 @@ fn revoke(node: &Node, member: String) -> anyhow::Result<()> {
     result["ok"] = json!(true);
     node.output.result(&result, || {
         let confirmed = output::count(reply.confirmed.len() as u64, "member");
-        let mut text = format!("Revoked {} ({}). {confirmed} confirmed.", reply.name, short(&reply.node));
+        let mut text =
+            format!("Revoked {} ({}). {confirmed} confirmed.", reply.name, short_node_id(&reply.node));
         if !reply.unreached.is_empty() {
             let unreached = reply.unreached.join(", ");
             text.push_str(&format!(
@@ -171,7 +172,7 @@ fn revoke(node: &Node, member: String) -> anyhow::Result<()> {
     })
 }
 
-fn add_holder(node: &Node, member: String) -> anyhow::Result<()> {
+fn add_authority_holder(node: &Node, member: String) -> anyhow::Result<()> {
     let reply: AuthorityReply =
         node.control()?.post("/v1/cluster/authority", &AuthorityRequest { node: member })?;
     let mut result = serde_json::to_value(&reply)?;
@@ -180,7 +181,7 @@ fn add_holder(node: &Node, member: String) -> anyhow::Result<()> {
         format!(
             "{} ({}) holds the cluster's authority, too. It can add and revoke nodes.",
             reply.name,
-            short(&reply.node)
+            short_node_id(&reply.node)
         )
     })
 }
@@ -193,7 +194,9 @@ fn list_authority_holders(node: &Node) -> anyhow::Result<()> {
         .map(|peer| json!({ "node": peer.node, "name": peer.name, "state": peer.state, "this": peer.this }))
         .collect();
     node.output.result(&json!({ "ok": true, "holders": result }), || {
-        let row = |peer: &PeerView| vec![peer.name.clone(), short(&peer.node).to_owned(), peer.state.clone()];
+        let row = |peer: &PeerView| {
+            vec![peer.name.clone(), short_node_id(&peer.node).to_owned(), peer.state.clone()]
+        };
         output::table(&["NODE", "ID", "STATE"], &[], &peers.iter().map(row).collect::<Vec<_>>())
     })
 }

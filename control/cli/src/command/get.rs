@@ -223,7 +223,7 @@ impl Get {
 
     fn request(&self) -> get::Request {
         get::Request {
-            filter: self.patterns.below(self.path.as_deref().unwrap_or_default()),
+            filter: self.patterns.to_filter(self.path.as_deref().unwrap_or_default()),
             checksum: self.checksum,
             delete: self.delete,
             dry_run: self.dry_run,
@@ -261,9 +261,10 @@ impl Get {
         let timeout = self.wait.unwrap_or(job::SOURCE_TIMEOUT);
         let limits = Limits { priority: self.priority, interrupt: &interrupt, timeout };
         let options = get::Options { link: true, keep: Keep::Moved, force: self.force };
-        let mut summary = get::Get::new(node, options, limits, &mut progress).repairing(&request, |get| {
-            hub_cache::place(node, imported.id, &snapshot, limits, get.progress)
-        })?;
+        let mut summary = get::Get::new(node, options, limits, &mut progress)
+            .with_repair(&request, |get| {
+                hub_cache::place(node, imported.id, &snapshot, limits, get.progress)
+            })?;
         summary.seconds = started.elapsed().as_secs_f64();
         let result = (&summary, imported.left_out.as_slice());
         print_result(node, explain, progress, &Traffic::default(), result, || summary.text())
@@ -348,5 +349,5 @@ fn print_result(
             .collect::<Vec<_>>()
             .join("\n")
     })?;
-    import::report(node, left_out)
+    import::report_skipped(node, left_out)
 }

@@ -147,7 +147,7 @@ impl Root {
 struct Catalog {
     names: BTreeMap<ObjectId, Vec<String>>,
     /// The earlier versions of names, for each name the newest first.
-    former: BTreeMap<ObjectId, Vec<FormerName>>,
+    former_names: BTreeMap<ObjectId, Vec<FormerName>>,
     /// The newest update of each repository.
     repositories: Vec<BlobId>,
     /// Deltas, and content that has only internal names.
@@ -173,12 +173,12 @@ impl Catalog {
                 // A version in which the name was removed has no id.
                 let Ok(id) = past.id.parse() else { continue };
                 let former = FormerName { name: view.name.clone(), version: past.version };
-                catalog.former.entry(id).or_default().push(former);
+                catalog.former_names.entry(id).or_default().push(former);
             }
             catalog.names.entry(id).or_default().push(view.name);
         }
         let blob = |blob| ObjectId { kind: ObjectKind::Blob, blob };
-        for link in vm::known(&control)? {
+        for link in vm::list_deltas(&control)? {
             catalog.internal.insert(blob(link.delta));
             catalog.deltas.insert(blob(link.target), link.delta);
         }
@@ -194,7 +194,7 @@ impl Catalog {
         urls: &BTreeMap<ObjectId, String>,
     ) -> anyhow::Result<()> {
         let has_name_or_url =
-            |id| self.names.contains_key(id) || self.former.contains_key(id) || urls.contains_key(id);
+            |id| self.names.contains_key(id) || self.former_names.contains_key(id) || urls.contains_key(id);
         let unnamed: Vec<ObjectId> =
             pins.iter().filter(|id| id.kind == ObjectKind::Blob && !has_name_or_url(*id)).copied().collect();
         let mut non_repository_blobs = unnamed.iter().map(|id| id.blob).collect();
@@ -207,7 +207,7 @@ impl Catalog {
 }
 
 /// Returns the local status of each blob, in order.
-pub fn stats(velod: &mut Client, blobs: &[BlobId]) -> anyhow::Result<Vec<Option<BlobStat>>> {
+pub fn stat_blobs(velod: &mut Client, blobs: &[BlobId]) -> anyhow::Result<Vec<Option<BlobStat>>> {
     let mut stats = Vec::with_capacity(blobs.len());
     for batch in blobs.chunks(4096) {
         stats.extend(velod.stat(batch.to_vec())?);
@@ -227,9 +227,9 @@ fn list_roots(node: &Node) -> anyhow::Result<()> {
     catalog.mark_repositories(&mut velod, &pins, &urls)?;
     let current: BTreeSet<ObjectId> =
         catalog.names.keys().chain(&catalog.internal).chain(urls.keys()).chain(&pins).copied().collect();
-    let all: BTreeSet<ObjectId> = catalog.former.keys().chain(&current).copied().collect();
+    let all: BTreeSet<ObjectId> = catalog.former_names.keys().chain(&current).copied().collect();
     let all: Vec<ObjectId> = all.into_iter().collect();
-    let local = stats(&mut velod, &all.iter().map(|id| id.blob).collect::<Vec<_>>())?;
+    let local = stat_blobs(&mut velod, &all.iter().map(|id| id.blob).collect::<Vec<_>>())?;
     let mut items = Vec::new();
     for (id, local) in all.into_iter().zip(local) {
         let local = local.filter(|stat| stat.complete);
@@ -251,7 +251,7 @@ fn list_roots(node: &Node) -> anyhow::Result<()> {
         if let Some(table) = &table {
             (bytes, entries) = (Some(table.total_bytes()), table.len() as u64);
             let part_ids: Vec<BlobId> = table.packs().chain(table.blobs()).map(|part| part.blob).collect();
-            let parts = stats(&mut velod, &part_ids)?;
+            let parts = stat_blobs(&mut velod, &part_ids)?;
             is_in_place = parts.iter().flatten().any(get::is_in_place);
             complete = parts.iter().all(|stat| stat.as_ref().is_some_and(|s| s.complete));
         }
@@ -265,7 +265,7 @@ fn list_roots(node: &Node) -> anyhow::Result<()> {
             bytes,
             entries,
             names: catalog.names.remove(&id).unwrap_or_default(),
-            former_names: catalog.former.remove(&id).unwrap_or_default(),
+            former_names: catalog.former_names.remove(&id).unwrap_or_default(),
             pinned,
             complete,
             delta,
@@ -297,7 +297,7 @@ fn list_roots(node: &Node) -> anyhow::Result<()> {
 }
 
 fn list_blobs(node: &Node) -> anyhow::Result<()> {
-    let all = every_blob(&mut node.velod()?)?;
+    let all = list_all_blobs(&mut node.velod()?)?;
     let items = LazyList(|| {
         all.iter().map(|(blob, stat)| Blob {
             bytes: stat.size_bytes,
@@ -323,7 +323,7 @@ fn list_blobs(node: &Node) -> anyhow::Result<()> {
 }
 
 /// Lists all blobs of the store, including packs and partial blobs.
-pub fn every_blob(velod: &mut Client) -> anyhow::Result<Vec<(BlobId, BlobStat)>> {
+pub fn list_all_blobs(velod: &mut Client) -> anyhow::Result<Vec<(BlobId, BlobStat)>> {
     let mut all = Vec::new();
     loop {
         let page = velod.list(all.last().map(|(blob, _)| *blob), PAGE_SIZE)?;

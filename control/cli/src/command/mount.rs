@@ -15,7 +15,7 @@ use crate::get::{self, import, naming};
 use crate::interrupt::Interrupt;
 use crate::job::{self, Limits};
 use crate::mount::standby::{self, Standby};
-use crate::mount::{ControlClient, background, size_of};
+use crate::mount::{ControlClient, background, fetch_sized_blob};
 use crate::node::Node;
 use crate::progress::Progress;
 use crate::{imported, output, readers};
@@ -98,7 +98,7 @@ impl Mount {
             return self.take_over(node);
         }
         if self.detached {
-            background::leave_terminal()?;
+            background::detach_from_terminal()?;
         }
         let interrupt = Interrupt::catch()?;
         interrupt.catch_hangup()?;
@@ -145,7 +145,7 @@ impl Mount {
                 velod.set_timeout(Some(REQUEST_TIMEOUT));
                 let subject = self.load_subject(node, &mut velod, id, &interrupt, &mut progress)?;
                 let mut options = self.options(&mut velod, id)?;
-                // A profile must start with the first reads of a mount.
+                // Do not record a profile after a takeover, because it would lack the mount's first reads.
                 options.fetching.profile = false;
                 Ok((subject, options))
             });
@@ -183,7 +183,7 @@ impl Mount {
             let imported = import::import(node, &self.what, &Default::default(), interrupt, &mut progress)?;
             imported::record_url(&mut velod, imported.id, &self.what)?;
             // Skipped files only cause a warning, because the other files can still be mounted.
-            let _ = import::report(node, &imported.left_out);
+            let _ = import::report_skipped(node, &imported.left_out);
             imported.id
         } else {
             node.resolve(&self.what)?
@@ -221,8 +221,8 @@ impl Mount {
         progress: &mut Progress,
     ) -> anyhow::Result<Subject> {
         if id.kind == ObjectKind::Blob {
-            let content = size_of(node, velod, id, interrupt)?;
-            let name = naming::own_name(&self.what).map_or_else(|| id.blob.to_hex(), str::to_owned);
+            let content = fetch_sized_blob(node, velod, id, interrupt)?;
+            let name = naming::source_file_name(&self.what).map_or_else(|| id.blob.to_hex(), str::to_owned);
             return Ok(Subject::File { name: name.into_bytes(), content });
         }
         if velod.stat_one(id.blob)?.is_none_or(|stat| !stat.complete) {

@@ -3,7 +3,7 @@
 use serde_json::json;
 use velo_api::PeerView;
 
-use super::stat::short;
+use super::stat::short_node_id;
 use crate::node::Node;
 use crate::output;
 
@@ -23,7 +23,7 @@ impl Peers {
                     peer.zone.clone(),
                     if peer.addresses.is_empty() { "-".to_owned() } else { output::bytes(peer.free_bytes) },
                     peer.fabric.as_ref().map_or("-".to_owned(), |fabric| {
-                        format!("{fabric}{}", output::link(peer.rtt_us, peer.loss_ppm))
+                        format!("{fabric}{}", output::path_stats(peer.rtt_us, peer.loss_ppm))
                     }),
                 ]
             };
@@ -48,7 +48,7 @@ fn describe_quarantine(peer: &PeerView) -> Option<String> {
     Some(format!(
         "nothing is read from {} ({}) for {remaining}{repeats}: {}\n",
         peer.name,
-        short(&peer.node),
+        short_node_id(&peer.node),
         quarantine.reason
     ))
 }

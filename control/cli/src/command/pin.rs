@@ -39,7 +39,8 @@ impl Pin {
                 vm::pin(node, id.blob, limits, &mut progress)?;
             } else {
                 get::fetch(node, &[id], false, limits, &mut progress)?;
-                // Pinning copies files in place into the store, and drops those that turn out to be damaged.
+                // Pinning copies in-place files into the store and drops damaged ones, so fetch again
+                // afterwards.
                 velod.pin(id, true)?;
                 get::fetch(node, &[id], false, limits, &mut progress)?;
             }

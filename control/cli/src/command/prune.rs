@@ -8,7 +8,7 @@ use velo_object::{BlobId, ObjectId, ObjectKind};
 use velo_proto::refs::{DELTAS, is_internal};
 use velo_socket::{BlobStat, Client};
 
-use super::ls::every_blob;
+use super::ls::list_all_blobs;
 use crate::chains;
 use crate::control::Control;
 use crate::get;
@@ -70,8 +70,9 @@ impl Prune {
         let refs: Vec<RefView> = control.get("/v1/refs", &[("history", "true")])?;
         let named_roots = refs.iter().filter(|view| !view.name.starts_with(DELTAS));
         let named_roots: Vec<ObjectId> = named_roots.filter_map(|view| view.id.parse().ok()).collect();
-        let mut links = vm::known(&control)?;
-        let absent = BTreeSet::from_iter(get::absent(&mut velod, links.iter().map(|link| link.delta))?);
+        let mut links = vm::list_deltas(&control)?;
+        let absent =
+            BTreeSet::from_iter(get::missing_blobs(&mut velod, links.iter().map(|link| link.delta))?);
         links.retain(|link| !absent.contains(&link.delta));
         let pins = velod.pins()?;
         let old_roots = old_versions(&control, &refs, &pins)?;
@@ -96,7 +97,7 @@ impl Prune {
         let has_active_jobs =
             velod.jobs()?.iter().any(|job| matches!(job.state.name(), "running" | "waiting"));
         let mut removable = Vec::new();
-        for (blob, stat) in every_blob(&mut velod)? {
+        for (blob, stat) in list_all_blobs(&mut velod)? {
             // In-place content takes no space in the store.
             if get::is_in_place(&stat) {
                 continue;
@@ -120,8 +121,13 @@ impl Prune {
             pruned.bytes = removable.iter().map(|(_, stat)| stat.stored_bytes).sum();
         } else {
             (pruned.blobs, pruned.bytes) = remove(&mut velod, &removable)?;
-            let removed = BTreeSet::from_iter(get::absent(&mut velod, links.iter().map(|link| link.delta))?);
-            vm::retire(&mut velod, &control, links.iter().filter(|link| removed.contains(&link.delta)))?;
+            let removed =
+                BTreeSet::from_iter(get::missing_blobs(&mut velod, links.iter().map(|link| link.delta))?);
+            vm::remove_unused_deltas(
+                &mut velod,
+                &control,
+                links.iter().filter(|link| removed.contains(&link.delta)),
+            )?;
         }
         node.output.result(&pruned, || pruned.text())
     }
@@ -149,20 +155,20 @@ fn referenced_blobs<'a>(
     velod: &mut Client,
     roots: impl Iterator<Item = &'a ObjectId>,
 ) -> anyhow::Result<BTreeSet<BlobId>> {
-    let mut files = BTreeSet::new();
+    let mut blobs = BTreeSet::new();
     let chains: BTreeMap<_, _> =
-        chains::all(velod)?.into_iter().map(|chain| (chain.target(), chain)).collect();
+        chains::load_all(velod)?.into_iter().map(|chain| (chain.target(), chain)).collect();
     for root in roots {
-        files.extend(chains.get(&root.blob).into_iter().flat_map(|chain| chain.blobs()));
-        files.insert(root.blob);
+        blobs.extend(chains.get(&root.blob).into_iter().flat_map(|chain| chain.blobs()));
+        blobs.insert(root.blob);
         if root.kind == ObjectKind::Tree
             && velod.stat_one(root.blob)?.is_some_and(|stat| stat.complete)
             && let Ok(table) = get::table(velod, *root)
         {
-            files.extend(table.packs().chain(table.blobs()).map(|sized_blob| sized_blob.blob));
+            blobs.extend(table.packs().chain(table.blobs()).map(|sized_blob| sized_blob.blob));
         }
     }
-    Ok(files)
+    Ok(blobs)
 }
 
 /// Removes cached and partial blobs. Returns their number and bytes.

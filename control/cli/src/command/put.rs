@@ -80,7 +80,7 @@ impl Put {
             mtimes: self.mtime,
             follow_links: self.follow_links,
             in_place: self.in_place,
-            filter: self.patterns.below(""),
+            filter: self.patterns.to_filter(""),
         };
         let summary = put::put(&mut velod, &self.path, options, &interrupt, &mut progress)?;
         let mut deltas = None;
@@ -166,7 +166,7 @@ impl Put {
                 self.path.display(),
             ));
         }
-        readers::warn(&node.output, &self.path, summary.readers);
+        readers::note_if_restricted(&node.output, &self.path, summary.readers);
         node.output.result(&response, || summary.id.to_string())
     }
 }

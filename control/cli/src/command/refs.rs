@@ -4,7 +4,7 @@ use serde_json::json;
 use velo_api::{RefPut, RefView};
 use velo_proto::refs::is_internal;
 
-use super::stat::short;
+use super::stat::short_node_id;
 use crate::control::encode_path;
 use crate::node::Node;
 use crate::output;
@@ -99,10 +99,13 @@ fn format_history(view: &RefView) -> String {
     };
     let rows: Vec<Vec<String>> = view.history.iter().map(row).collect();
     let mut text = output::table(&["version", "changed (UTC)", "id"], &[0], &rows);
-    text.push_str(&format!("Node {} is responsible for this name and makes its changes.\n", writer(view)));
+    text.push_str(&format!(
+        "Node {} is responsible for this name and makes its changes.\n",
+        writer_display_name(view)
+    ));
     if let Some(conflict) = &view.lost_to_this {
         let (writer, date, id) =
-            (short(&conflict.writer), output::date(conflict.created_ms), output::id(&conflict.id));
+            (short_node_id(&conflict.writer), output::date(conflict.created_ms), output::id(&conflict.id));
         text.push_str(&format!(
             "Node {writer} also created this name, on {date} UTC, for {id}. The older name won.\n"
         ));
@@ -110,6 +113,6 @@ fn format_history(view: &RefView) -> String {
     text
 }
 
-fn writer(view: &RefView) -> &str {
-    if view.writer_name.is_empty() { short(&view.writer) } else { &view.writer_name }
+fn writer_display_name(view: &RefView) -> &str {
+    if view.writer_name.is_empty() { short_node_id(&view.writer) } else { &view.writer_name }
 }

@@ -24,7 +24,7 @@ use crate::exit::Failure;
 use crate::node::Node;
 use crate::output;
 
-use super::stat::short;
+use super::stat::short_node_id;
 use crate::remote_helper;
 
 /// Replicate Git repositories to all nodes
@@ -164,7 +164,7 @@ impl Repo {
             }
             Self::Status { name } => {
                 let view: RepositoryView = node.control()?.get(&api_path(&name), &[])?;
-                node.output.result(&json!({ "ok": true, "repository": view }), || describe(&view))
+                node.output.result(&json!({ "ok": true, "repository": view }), || format_status(&view))
             }
             Self::Remove { name } => {
                 let link = repository(node, &name);
@@ -376,7 +376,7 @@ fn ack_phrase(level: Acknowledgement) -> &'static str {
 }
 
 fn primary_name(view: &RepositoryView) -> &str {
-    if view.primary_name.is_empty() { short(&view.primary) } else { &view.primary_name }
+    if view.primary_name.is_empty() { short_node_id(&view.primary) } else { &view.primary_name }
 }
 
 fn format_copy_state(copy: &RepositoryCopyView) -> String {
@@ -408,9 +408,9 @@ fn format_repositories(views: &[RepositoryView]) -> String {
     output::table(&["name", "primary", "here", "path"], &[], &rows)
 }
 
-fn describe(view: &RepositoryView) -> String {
+fn format_status(view: &RepositoryView) -> String {
     let row = |copy: &RepositoryCopyView| {
-        let name = if copy.name.is_empty() { short(&copy.node) } else { &copy.name };
+        let name = if copy.name.is_empty() { short_node_id(&copy.node) } else { &copy.name };
         let role = if copy.primary { "primary" } else { "replica" };
         vec![
             name.to_owned(),

@@ -56,7 +56,7 @@ impl Rm {
                 .filter(|holder| holder.node != local_node && holder.complete)
                 .map(|holder| holder.name.clone())
                 .collect();
-            let links = control.as_ref().and_then(|c| vm::known(c).ok()).unwrap_or_default();
+            let links = control.as_ref().and_then(|c| vm::list_deltas(c).ok()).unwrap_or_default();
             self.release_dependents(&mut velod, id)?;
             let deltas = vm::companion_deltas(&mut velod, &links)?;
             let (blobs, bytes, kept_blobs) = match velod.remove(id) {
@@ -68,7 +68,11 @@ impl Rm {
             if let Some(control) = &control {
                 vm::remove_orphaned(&mut velod, control, &deltas)?;
                 if vm::dependents(&links, id.blob).next().is_none() {
-                    vm::retire(&mut velod, control, links.iter().filter(|link| link.target == id.blob))?;
+                    vm::remove_unused_deltas(
+                        &mut velod,
+                        control,
+                        links.iter().filter(|link| link.target == id.blob),
+                    )?;
                 }
             }
             removed.push(Removed {
@@ -86,9 +90,10 @@ impl Rm {
         })
     }
 
-    /// Refuses content that pinned versions are built from. With --force, unpins those that need its file.
+    /// Fails if pinned versions are built from `id`. With `--force`, unpins the versions whose chains contain
+    /// its blob instead.
     fn release_dependents(&self, velod: &mut Client, id: ObjectId) -> anyhow::Result<()> {
-        let mut chains = chains::all(velod)?;
+        let mut chains = chains::load_all(velod)?;
         chains.retain(|chain| vm::dependents(&chain.links, id.blob).next().is_some());
         if let Some(nearest) = chains.iter().min_by_key(|chain| chain.links.len()).filter(|_| !self.force) {
             return Err(Failure::usage(format!(

@@ -32,7 +32,7 @@ struct ObjectInfo {
 
 impl Stat {
     pub fn run(self, node: &Node) -> anyhow::Result<()> {
-        let info = ObjectInfo::find(node, &self.content)?;
+        let info = ObjectInfo::load(node, &self.content)?;
         let origin = info.remote.iter().flatten().find_map(|response| response.origin);
         if info.local.is_none()
             && info.remote.is_some()
@@ -78,7 +78,7 @@ impl Stat {
 }
 
 impl ObjectInfo {
-    fn find(node: &Node, content: &str) -> anyhow::Result<Self> {
+    fn load(node: &Node, content: &str) -> anyhow::Result<Self> {
         let id = node.resolve(content)?;
         let mut velod = node.velod()?;
         let local = velod.stat_one(id.blob)?;
@@ -160,6 +160,6 @@ impl ObjectInfo {
 }
 
 /// The first 12 digits of a node's id.
-pub fn short(node: &str) -> &str {
+pub fn short_node_id(node: &str) -> &str {
     node.get(..12).unwrap_or(node)
 }

@@ -6,7 +6,7 @@ use serde_json::json;
 use velo_api::{JobView, PeerView, RefView, SessionView, Severity, StatusView};
 use velo_proto::refs::is_internal;
 
-use super::stat::short;
+use super::stat::short_node_id;
 use crate::control::Control;
 use crate::node::Node;
 use crate::output;
@@ -44,7 +44,7 @@ impl Names {
     }
 
     fn node<'a>(&'a self, node: &'a str) -> &'a str {
-        self.nodes.get(node).map_or(short(node), String::as_str)
+        self.nodes.get(node).map_or(short_node_id(node), String::as_str)
     }
 
     fn content(&self, id: &String) -> String {
@@ -178,7 +178,7 @@ fn format_session(session: &SessionView, names: &Names) -> String {
         "{}{address} over {}{}: {} in, {} out",
         names.node(&session.node),
         session.fabric,
-        output::link(session.rtt_us, session.loss_ppm),
+        output::path_stats(session.rtt_us, session.loss_ppm),
         output::bytes(session.received_bytes),
         output::bytes(session.sent_bytes),
     )

@@ -126,7 +126,7 @@ fn announce(node: &Node, ready: &Ready, print_join_command: bool, options: &str)
     let mut text = format!(
         "velo is up: {} ({}) listens on {}, gossip {}, http://{}, data in {}",
         node.config.node_name(),
-        super::stat::short(&velod.node),
+        super::stat::short_node_id(&velod.node),
         velod.listen.join(" "),
         control.gossip,
         control.http,

@@ -220,8 +220,8 @@ mod tests {
 
     #[test]
     fn adjacent_releases_are_compatible() {
-        let found = |own, version: &str| -> Vec<String> {
-            let findings = check_member_releases(own, &[peer("a", version, "alive")]);
+        let found = |this_release, version: &str| -> Vec<String> {
+            let findings = check_member_releases(this_release, &[peer("a", version, "alive")]);
             findings.into_iter().map(|(_, found, remedy)| format!("{found}; {remedy}")).collect()
         };
         assert!(found(Release(0, 14), "0.1.0").is_empty());

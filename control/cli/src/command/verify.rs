@@ -16,7 +16,7 @@ use crate::progress::Progress;
 use crate::{get, job, locations};
 
 /// Interval between checks for an interrupt.
-const TICK: Duration = Duration::from_millis(50);
+const INTERRUPT_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Check all content on this node against its hashes, and quarantine damaged files
 ///
@@ -106,7 +106,7 @@ fn verify(
     });
     loop {
         interrupt.check()?;
-        match receiver.recv_timeout(TICK) {
+        match receiver.recv_timeout(INTERRUPT_POLL_INTERVAL) {
             Ok((bytes, total)) => {
                 progress.total(total);
                 progress.set(bytes, "");

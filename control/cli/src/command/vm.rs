@@ -147,7 +147,7 @@ impl Vm {
                 let control = prepare_naming(node, name.as_deref())?;
                 // Use the original's read permissions, because the raw image may be a temporary file.
                 let (path, permissions) = (image.clone(), readers::of(&image));
-                let image = format.raw(&image, &interrupt, &mut progress)?;
+                let image = format.to_raw(&image, &interrupt, &mut progress)?;
                 let limits = limits(None);
                 let put = vm::Put { node, options, diff, limits, progress: &mut progress };
                 let summary = put.run(&image, &base)?;
@@ -168,17 +168,17 @@ impl Vm {
                     note.push_str(&format!("; version {} of {}", view.version, view.name));
                 }
                 node.output.note(note);
-                readers::warn(&node.output, &path, permissions);
+                readers::note_if_restricted(&node.output, &path, permissions);
                 node.output.result(&summary, || summary.id.clone())
             }
             Self::Put { image, base: None, name, format, .. } => {
                 let control = prepare_naming(node, name.as_deref())?;
                 // Use the original's read permissions, because the raw image may be a temporary file.
                 let (path, permissions) = (image.clone(), readers::of(&image));
-                let image = format.raw(&image, &interrupt, &mut progress)?;
+                let image = format.to_raw(&image, &interrupt, &mut progress)?;
                 let mut velod = node.velod()?;
-                let (id, bytes) = if vm::Device::is_at(image.path()) {
-                    let device = vm::Device::source(image.path())?;
+                let (id, bytes) = if vm::Device::is_block_device(image.path()) {
+                    let device = vm::Device::open_source(image.path())?;
                     (device.put(&mut velod, &mut progress, &interrupt)?, device.size_bytes)
                 } else if image.path().is_file() {
                     let summary = put::put(
@@ -198,7 +198,7 @@ impl Vm {
                 let id = id.to_string();
                 set_ref(control, name.as_deref(), &id)?;
                 node.output.note(format!("{} stored", output::bytes(bytes)));
-                readers::warn(&node.output, &path, permissions);
+                readers::note_if_restricted(&node.output, &path, permissions);
                 node.output.result(&json!({ "ok": true, "id": id, "bytes": bytes }), || id.clone())
             }
             Self::Get { what, dest, from, device, follow, force, wait } => {

@@ -80,7 +80,7 @@ impl Warm {
     }
 
     fn request(&self, control: &Control) -> WarmRequest {
-        let (hub, token) = import::hub_of_environment(control, &self.what);
+        let (hub, token) = import::hub_settings_from_env(control, &self.what);
         WarmRequest { what: self.what.clone(), nodes: self.nodes.clone(), hub, token }
     }
 }

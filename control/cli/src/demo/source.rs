@@ -45,7 +45,7 @@ impl Source {
             let path = path.canonicalize().with_context(|| format!("--path {}", path.display()))?;
             return Ok(Self { description: path.display().to_string(), path });
         }
-        if let Some(path) = toolchain() {
+        if let Some(path) = toolchain_lib_dir() {
             let size = measure(&path)?;
             if size.bytes <= MAX_TOOLCHAIN_BYTES {
                 return Ok(Self { description: path.display().to_string(), path });
@@ -62,7 +62,7 @@ impl Source {
 }
 
 /// `lib/rustlib` of the installed toolchain.
-fn toolchain() -> Option<PathBuf> {
+fn toolchain_lib_dir() -> Option<PathBuf> {
     let output = Command::new("rustc").args(["--print", "sysroot"]).stderr(Stdio::null()).output().ok()?;
     let sysroot = PathBuf::from(String::from_utf8(output.stdout).ok()?.trim());
     let path = sysroot.join("lib/rustlib");

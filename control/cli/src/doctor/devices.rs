@@ -86,7 +86,14 @@ fn check_xdp(interface: &str) -> Vec<Finding> {
 
 fn evaluate_xdp(interface: &str, support: &XdpSupport) -> Vec<Finding> {
     const SUBJECT: &str = "xdp";
-    let XdpSupport { release, too_old, shortened_to, is_aggregate, queues, pinned_bytes } = support;
+    let XdpSupport {
+        release,
+        kernel_too_old: too_old,
+        frame_limit_bytes: shortened_to,
+        is_aggregate,
+        queues,
+        pinned_bytes,
+    } = support;
     if *too_old {
         let message = format!("this kernel ({release}) is too old for AF_XDP here");
         return vec![Finding::new(
@@ -162,8 +169,8 @@ mod tests {
     fn af_xdp_limitations_are_reported() {
         let support = XdpSupport {
             release: "6.1.0".into(),
-            too_old: false,
-            shortened_to: None,
+            kernel_too_old: false,
+            frame_limit_bytes: None,
             is_aggregate: false,
             queues: 4,
             pinned_bytes: 34 << 20,
@@ -172,8 +179,8 @@ mod tests {
             evaluate_xdp("eth0", &support).iter().map(|finding| finding.verdict).collect::<Vec<_>>()
         };
         assert_eq!(verdicts(support.clone()), [Verdict::Good]);
-        assert_eq!(verdicts(XdpSupport { too_old: true, ..support.clone() }), [Verdict::Error]);
-        let bond = XdpSupport { is_aggregate: true, shortened_to: Some(3_520), ..support };
+        assert_eq!(verdicts(XdpSupport { kernel_too_old: true, ..support.clone() }), [Verdict::Error]);
+        let bond = XdpSupport { is_aggregate: true, frame_limit_bytes: Some(3_520), ..support };
         assert_eq!(verdicts(bond), [Verdict::Hint, Verdict::Hint]);
         assert!(
             check_writeback_error_reporting(true).is_none()

@@ -13,7 +13,7 @@ use crate::output;
 use crate::settings::Settings;
 
 /// UDP buffer size that velod requests. It logs a warning if it gets less.
-const SOCKET_BYTES: u64 = 16 << 20;
+const SOCKET_BUFFER_BYTES: u64 = 16 << 20;
 const HUGE_PAGE_BYTES: u64 = 2 << 20;
 
 pub(super) fn check(node: &Node) -> Vec<Finding> {
@@ -86,16 +86,16 @@ fn soft_limit(velod: Option<u32>, name: &str) -> Option<Option<u64>> {
 fn check_locked_memory(node: &Node, velod: Option<u32>) -> Finding {
     const SUBJECT: &str = "locked memory";
     let fabric = &node.config.fabric;
-    let needed = fabric.rdma.trusted || !fabric.xdp.interface.is_empty();
-    let required = node.config.dataplane.memory.0 * 2;
+    let locks_buffers = fabric.rdma.trusted || !fabric.xdp.interface.is_empty();
+    let required_bytes = node.config.dataplane.memory.0 * 2;
     match soft_limit(velod, "Max locked memory") {
-        Some(Some(bytes)) if needed && bytes < required => Finding::new(
+        Some(Some(bytes)) if locks_buffers && bytes < required_bytes => Finding::new(
             Verdict::Error,
             SUBJECT,
             format!(
                 "velod may lock {}, but its RDMA or AF_XDP buffers need about {}",
                 output::bytes(bytes),
-                output::bytes(required)
+                output::bytes(required_bytes)
             ),
             "set LimitMEMLOCK=infinity in the service, or run `ulimit -l unlimited` before `velo up`",
         ),
@@ -121,14 +121,16 @@ fn check_open_file_limit(velod: Option<u32>) -> Finding {
 fn check_socket_buffers() -> Finding {
     const SUBJECT: &str = "socket buffers";
     match read_number("/proc/sys/net/core/rmem_max") {
-        Some(bytes) if bytes < SOCKET_BYTES => Finding::new(
+        Some(bytes) if bytes < SOCKET_BUFFER_BYTES => Finding::new(
             Verdict::Hint,
             SUBJECT,
             format!(
                 "a socket can buffer only {}: packets are lost while a worker is busy",
                 output::bytes(bytes)
             ),
-            format!("run `sysctl -w net.core.rmem_max={SOCKET_BYTES} net.core.wmem_max={SOCKET_BYTES}`"),
+            format!(
+                "run `sysctl -w net.core.rmem_max={SOCKET_BUFFER_BYTES} net.core.wmem_max={SOCKET_BUFFER_BYTES}`"
+            ),
         ),
         Some(bytes) => Finding::good(SUBJECT, format!("a socket can buffer {}", output::bytes(bytes))),
         None => Finding::good(SUBJECT, "the limit is unknown"),

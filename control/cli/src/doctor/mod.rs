@@ -65,7 +65,7 @@ impl Finding {
         Self { verdict, subject: subject.to_owned(), message: message.into(), remedy: Some(remedy.into()) }
     }
 
-    fn line(&self) -> String {
+    fn format_line(&self) -> String {
         let label = match self.verdict {
             Verdict::Good => "ok",
             Verdict::Hint => "hint",
@@ -84,7 +84,7 @@ impl Doctor {
         findings.extend(devices::check(node));
         findings.extend(cluster::check(node));
         if let Some(peer) = &self.peer {
-            findings.push(measure(node, peer));
+            findings.push(check_throughput(node, peer));
         }
         report(&node.output, &findings)
     }
@@ -102,12 +102,12 @@ pub fn report(output: &Output, findings: &[Finding]) -> anyhow::Result<()> {
     };
     let result = json!({ "worst": worst, "findings": findings });
     output.result_with_status(&result, failed, || {
-        findings.iter().map(|finding| finding.line() + "\n").collect()
+        findings.iter().map(|finding| finding.format_line() + "\n").collect()
     })
 }
 
 /// The throughput from another node, compared with the rate of the network card.
-fn measure(node: &Node, peer: &str) -> Finding {
+fn check_throughput(node: &Node, peer: &str) -> Finding {
     let subject = format!("from {peer}");
     match SpeedTest::new(node, peer).and_then(|mut speed_test| speed_test.throughput_for_two_seconds()) {
         Ok(measured) => {

@@ -29,12 +29,12 @@ pub(super) fn check(trusted: bool, members: &[SocketAddr]) -> Vec<Finding> {
             let has_route = |member: &&SocketAddr| {
                 select_route(std::slice::from_ref(&local_address), &[gid(member.ip())]).is_some()
             };
-            let reaches = members.iter().filter(has_route).count();
+            let routable_members = members.iter().filter(has_route).count();
             ports.push(Port {
                 active: is_active(&local_address.port),
                 address: describe(&local_address),
                 name,
-                routable_members: reaches,
+                routable_members,
             });
         }
     }
@@ -78,19 +78,22 @@ fn evaluate(trusted: bool, devices: usize, ports: &[Port], members: usize) -> Ve
             "give the network interface of the device an IP address; InfiniBand also needs a subnet manager";
         return vec![Finding::new(Verdict::Warning, SUBJECT, message, remedy)];
     }
-    let finding = |Port { name, active, address, routable_members: reaches }: &Port| {
+    let finding = |Port { name, active, address, routable_members }: &Port| {
         let message = format!("{name} has {address}");
         if !active {
             let remedy = "run `ip link set INTERFACE up`; `rdma link` shows the state";
             Finding::new(Verdict::Warning, SUBJECT, format!("{message}, but its link is down"), remedy)
-        } else if *reaches == 0 && members > 0 {
+        } else if *routable_members == 0 && members > 0 {
             let message = format!("{message}, but no route to the addresses of other nodes");
             let remedy = "this is correct for a separate RDMA network; otherwise check `ip route`";
             Finding::new(Verdict::Hint, SUBJECT, message, remedy)
         } else {
             Finding::good(
                 SUBJECT,
-                format!("{message} and reaches {reaches} of {}", output::count(members as u64, "other node")),
+                format!(
+                    "{message} and reaches {routable_members} of {}",
+                    output::count(members as u64, "other node")
+                ),
             )
         }
     };
@@ -103,9 +106,9 @@ mod tests {
 
     #[test]
     fn problems_are_reported_only_if_rdma_is_enabled_or_present() {
-        let port = |active, reaches| {
+        let port = |active, routable_members| {
             let (name, address) = ("rxe0:1".to_owned(), "10.1.0.1 (RoCE v2, GID index 1)".to_owned());
-            vec![Port { name, active, address, routable_members: reaches }]
+            vec![Port { name, active, address, routable_members }]
         };
         let verdicts = |trusted, devices, ports: &[Port]| -> Vec<Verdict> {
             evaluate(trusted, devices, ports, 2).iter().map(|finding| finding.verdict).collect()

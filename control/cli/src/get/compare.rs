@@ -13,10 +13,10 @@ use velo_object::{BlobId, Entry, EntryKind, PIECE_BYTES, Readers, SizedBlob};
 use velo_socket::{Client, InPlaceFile};
 
 use super::content::find;
-use super::destination::regular;
+use super::destination::open_regular_file;
 use super::fetch::all_local;
 use super::keep::is_in_place;
-use super::permissions::narrow;
+use super::permissions::restrict_readers;
 use super::selection::Selection;
 use super::{Request, temporary, threads};
 use crate::beneath;
@@ -27,7 +27,7 @@ use crate::progress::Progress;
 const LARGE_BYTES: u64 = 8 << 20;
 
 /// Progress callback. It receives a byte count, and returns false to cancel.
-type Step<'a> = &'a (dyn Fn(u64) -> bool + Sync);
+type ProgressFn<'a> = &'a (dyn Fn(u64) -> bool + Sync);
 
 /// Whether a directory has no entries.
 pub fn is_empty(dir: BorrowedFd<'_>) -> anyhow::Result<bool> {
@@ -49,7 +49,7 @@ impl<'a> Comparison<'a> {
     }
 
     /// The indexes of the entries that have to be written.
-    pub fn differing(
+    pub fn differing_entries(
         &mut self,
         selection: &Selection<'_>,
         root: BorrowedFd<'_>,
@@ -61,7 +61,8 @@ impl<'a> Comparison<'a> {
             let (mut differing, large) = compare_small(selection, root, self.request.dry_run, step);
             for index in large.into_iter().take_while(|_| step(0)) {
                 let Entry { path, blob, readers, .. } = selection.entry(index);
-                if !regular(root, path).is_some_and(|(fd, _)| self.can_stay(&fd.into(), blob, readers, step))
+                if !open_regular_file(root, path)
+                    .is_some_and(|(fd, _)| self.verify_and_restrict(&fd.into(), blob, readers, step))
                 {
                     differing.push(index);
                 }
@@ -81,39 +82,46 @@ impl<'a> Comparison<'a> {
         progress: &mut Progress,
     ) -> anyhow::Result<bool> {
         progress.total(file.metadata()?.len());
-        progress.run_with_progress(interrupt, |step| self.can_stay(file, blob, readers, step))
+        progress.run_with_progress(interrupt, |step| self.verify_and_restrict(file, blob, readers, step))
     }
 
-    fn can_stay(&mut self, file: &File, blob: BlobId, readers: Readers, step: Step<'_>) -> bool {
-        self.holds(file, blob, step) && (self.request.dry_run || narrowed(file, readers))
+    fn verify_and_restrict(
+        &mut self,
+        file: &File,
+        blob: BlobId,
+        readers: Readers,
+        step: ProgressFn<'_>,
+    ) -> bool {
+        self.matches_blob(file, blob, step) && (self.request.dry_run || try_restrict_readers(file, readers))
     }
 
-    fn holds(&mut self, file: &File, blob: BlobId, step: Step<'_>) -> bool {
+    fn matches_blob(&mut self, file: &File, blob: BlobId, step: ProgressFn<'_>) -> bool {
         let stat = self.velod.stat_one(blob).ok().flatten().filter(|stat| stat.complete);
         let stored_match = match &stat {
             _ if self.request.checksum => None,
             // Opening the blob would make the store copy it.
-            Some(stat) if is_in_place(stat) => (has_reliable_times(file) && self.is_nodes_copy(file, blob))
-                .then(|| step(stat.size_bytes.unwrap_or(0))),
-            _ => stored(self.velod, blob)
+            Some(stat) if is_in_place(stat) => (has_reliable_times(file)
+                && self.is_in_place_copy(file, blob))
+            .then(|| step(stat.size_bytes.unwrap_or(0))),
+            _ => open_stored_version(self.velod, blob)
                 .ok()
                 .flatten()
                 .and_then(|version| version.matches_file(file, threads(), step).ok()),
         };
         let hashed =
-            || Some(Version::hashed(file.try_clone().ok()?, threads(), step).ok()?.sized_blob().blob);
+            || Some(Version::open_and_hash(file.try_clone().ok()?, threads(), step).ok()?.sized_blob().blob);
         let same = stored_match.unwrap_or_else(|| hashed() == Some(blob));
         // velod may have dropped its copy during these requests.
         if !same
             && stat.is_some()
-            && (self.is_nodes_copy(file, blob) || !all_local(self.velod, [blob]).unwrap_or(true))
+            && (self.is_in_place_copy(file, blob) || !all_local(self.velod, [blob]).unwrap_or(true))
         {
             self.stale.push(blob);
         }
         same
     }
 
-    fn is_nodes_copy(&mut self, file: &File, blob: BlobId) -> bool {
+    fn is_in_place_copy(&mut self, file: &File, blob: BlobId) -> bool {
         let files = [(InPlaceFile { blob, mtime_ns: 0 }, file.as_fd())];
         self.velod.register_in_place(&files, true).is_ok_and(|kept| !kept.is_empty())
     }
@@ -130,7 +138,7 @@ fn compare_small(
     tree: &Selection<'_>,
     root: BorrowedFd<'_>,
     dry_run: bool,
-    step: Step<'_>,
+    step: ProgressFn<'_>,
 ) -> (Vec<usize>, Vec<usize>) {
     let next = AtomicUsize::new(0);
     let results = Mutex::new((Vec::new(), Vec::new()));
@@ -154,11 +162,12 @@ fn compare_small(
                         MetadataMatch::Content(file) => {
                             let same = hash(&file).is_ok_and(|id| id == entry.blob);
                             if !same && entry.size_bytes > PIECE_BYTES {
-                                // It may be the node's copy, which only velod knows.
+                                // The file may be a damaged in-place copy. The pass over large files checks
+                                // that with velod.
                                 large.push(index);
                                 continue;
                             }
-                            if !(same && (dry_run || narrowed(&file, entry.readers))) {
+                            if !(same && (dry_run || try_restrict_readers(&file, entry.readers))) {
                                 differing.push(index);
                             }
                         }
@@ -195,7 +204,7 @@ fn compare_metadata(entry: &Entry<'_>, root: BorrowedFd<'_>) -> MetadataMatch {
             target.is_ok_and(|target| BlobId::of(&target) == entry.blob)
         }
         EntryKind::File | EntryKind::Executable => {
-            let Some((fd, stat)) = regular(root, entry.path) else { return MetadataMatch::Differs };
+            let Some((fd, stat)) = open_regular_file(root, entry.path) else { return MetadataMatch::Differs };
             let executable = stat.st_mode & 0o100 != 0;
             if stat.st_size as u64 == entry.size_bytes
                 && executable == (entry.kind == EntryKind::Executable)
@@ -210,8 +219,8 @@ fn compare_metadata(entry: &Entry<'_>, root: BorrowedFd<'_>) -> MetadataMatch {
 }
 
 /// Restricts an unchanged file to the readers of its source. Returns whether that succeeded.
-fn narrowed(file: &File, readers: Readers) -> bool {
-    rustix::fs::fstat(file).is_ok_and(|stat| narrow(file.as_fd(), stat.st_mode, readers).is_ok())
+fn try_restrict_readers(file: &File, readers: Readers) -> bool {
+    rustix::fs::fstat(file).is_ok_and(|stat| restrict_readers(file.as_fd(), stat.st_mode, readers).is_ok())
 }
 
 /// Returns whether `file` holds `blob`, and if so restricts it to `readers`.
@@ -226,12 +235,12 @@ pub fn is_unchanged(
     Comparison::new(velod, &Request::default()).is_unchanged(file, blob, readers, interrupt, progress)
 }
 
-fn stored(velod: &mut Client, blob: BlobId) -> anyhow::Result<Option<Version>> {
+fn open_stored_version(velod: &mut Client, blob: BlobId) -> anyhow::Result<Option<Version>> {
     let Some(content) = find(velod, blob)? else { return Ok(None) };
     let sized_blob = SizedBlob { blob, size_bytes: content.size_bytes };
     let outboard = velod.outboard(blob)?;
     let file = content.file.try_clone().context("too many files are open")?;
-    Ok(Some(Version::stored(file, content.offset_bytes, sized_blob, outboard)?))
+    Ok(Some(Version::open_stored(file, content.offset_bytes, sized_blob, outboard)?))
 }
 
 /// The id of a file's content.
@@ -241,10 +250,10 @@ fn hash(file: &File) -> std::io::Result<BlobId> {
     Ok(BlobId::from_bytes(*hasher.finalize().as_bytes()))
 }
 
-/// Removes abandoned temporary files from the directories of a selection. `resumes`: received data of the
-/// selected files is kept.
-pub fn remove_leftovers(selection: &Selection<'_>, root: BorrowedFd<'_>, resumes: bool) {
-    let resumed = selection.iter().filter(|entry| resumes && !entry.is_packed());
+/// Removes abandoned temporary files from the directories of a selection. With `keep_resumable`, partial
+/// downloads of the selected files are kept.
+pub fn remove_leftovers(selection: &Selection<'_>, root: BorrowedFd<'_>, keep_resumable: bool) {
+    let resumed = selection.iter().filter(|entry| keep_resumable && !entry.is_packed());
     let resumed: HashSet<String> = resumed.map(|entry| temporary::content_digits(&entry.blob)).collect();
     for path in selection.directories() {
         let flags = OFlags::RDONLY | OFlags::DIRECTORY;

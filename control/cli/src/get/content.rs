@@ -19,7 +19,7 @@ use crate::output::Output;
 use crate::progress::Progress;
 
 /// The largest table that is read into memory.
-const TABLE_BYTES: u64 = 4 << 30;
+const MAX_TABLE_BYTES: u64 = 4 << 30;
 
 /// Opens a blob if it is complete in the store.
 pub fn find(velod: &mut Client, blob: BlobId) -> anyhow::Result<Option<Content>> {
@@ -34,7 +34,7 @@ pub fn find(velod: &mut Client, blob: BlobId) -> anyhow::Result<Option<Content>>
 }
 
 /// Like [`find`], but a blob that velod rejects as damaged counts as absent.
-fn find_usable(velod: &mut Client, blob: BlobId) -> anyhow::Result<Option<Content>> {
+fn open_if_usable(velod: &mut Client, blob: BlobId) -> anyhow::Result<Option<Content>> {
     match find(velod, blob) {
         Err(error) if exit::status(&error) == exit::INTEGRITY => Ok(None),
         result => result,
@@ -52,7 +52,7 @@ pub fn table(velod: &mut Client, id: ObjectId) -> anyhow::Result<Tree<Vec<u8>>> 
 }
 
 fn read_table(content: &Content, id: ObjectId) -> anyhow::Result<Tree<Vec<u8>>> {
-    if content.size_bytes > TABLE_BYTES {
+    if content.size_bytes > MAX_TABLE_BYTES {
         bail!("the table of {id} has {} bytes, which exceeds the size limit", content.size_bytes);
     }
     Tree::parse(read_small(content, id.blob)?).with_context(|| format!("{id} cannot be used"))
@@ -77,7 +77,7 @@ impl<'a> BlobOpener<'a> {
     pub fn open(&mut self, velod: &mut Client, blob: BlobId) -> anyhow::Result<Content> {
         for _ in 0..MAX_REPAIRS {
             let was_listed = all_local(velod, [blob])?;
-            match find_usable(velod, blob)? {
+            match open_if_usable(velod, blob)? {
                 Some(content) => return Ok(content),
                 None if was_listed => return Err(Damaged::error(blob)),
                 None => {}
@@ -110,7 +110,7 @@ pub struct Contents<'a, 'b> {
     opener: &'a mut BlobOpener<'b>,
     packs: Vec<(BlobId, Option<Content>)>,
     /// The pack index and offset of each small file.
-    small: HashMap<BlobId, (usize, u64)>,
+    packed_locations: HashMap<BlobId, (usize, u64)>,
     /// Files that velod received into.
     received: HashMap<BlobId, Content>,
 }
@@ -124,14 +124,20 @@ impl<'a, 'b> Contents<'a, 'b> {
         received: HashMap<BlobId, Content>,
     ) -> Self {
         let small = tree.packed().map(|p| (p.entry.blob, (p.pack, p.offset_bytes))).collect();
-        Self { velod, opener, packs: tree.packs().map(|pack| (pack.blob, None)).collect(), small, received }
+        Self {
+            velod,
+            opener,
+            packs: tree.packs().map(|pack| (pack.blob, None)).collect(),
+            packed_locations: small,
+            received,
+        }
     }
 
-    /// The content of an entry that is no directory. It is fetched if the store lacks it.
-    pub fn find(&mut self, entry: &Entry<'_>) -> anyhow::Result<Content> {
+    /// Opens the content of a file or link, and fetches it if the store lacks it.
+    pub fn open_entry(&mut self, entry: &Entry<'_>) -> anyhow::Result<Content> {
         let content = self.locate(entry, true)?;
         // The pack is the unit of repair, and velod may not have indexed its contents.
-        if let Some(&(pack, _)) = self.small.get(&entry.blob)
+        if let Some(&(pack, _)) = self.packed_locations.get(&entry.blob)
             && read_small(&content, entry.blob).is_err_and(|error| error.is::<Damaged>())
         {
             return Err(Damaged::error(self.packs[pack].0));
@@ -139,8 +145,9 @@ impl<'a, 'b> Contents<'a, 'b> {
         Ok(content)
     }
 
-    /// Like [`Self::find`], but absent content is reported as [`Damaged`], for one repair of many entries.
-    pub fn find_local(&mut self, entry: &Entry<'_>) -> anyhow::Result<Content> {
+    /// Like [`Self::open_entry`], but reports missing content as [`Damaged`], so that the caller can repair many
+    /// entries at once.
+    pub fn open_local_entry(&mut self, entry: &Entry<'_>) -> anyhow::Result<Content> {
         self.locate(entry, false)
     }
 
@@ -148,13 +155,13 @@ impl<'a, 'b> Contents<'a, 'b> {
         if may_fetch {
             return self.opener.open(self.velod, blob);
         }
-        find_usable(self.velod, blob)?.ok_or_else(|| Damaged::error(blob))
+        open_if_usable(self.velod, blob)?.ok_or_else(|| Damaged::error(blob))
     }
 
     fn locate(&mut self, entry: &Entry<'_>, may_fetch: bool) -> anyhow::Result<Content> {
-        let content = match self.small.get(&entry.blob) {
+        let content = match self.packed_locations.get(&entry.blob) {
             Some(&(pack, at_bytes)) => {
-                let pack = self.pack(pack, may_fetch)?;
+                let pack = self.open_pack(pack, may_fetch)?;
                 let end = at_bytes.checked_add(entry.size_bytes);
                 if end.is_none_or(|end| end > pack.size_bytes) {
                     return Err(Failure::integrity(format!(
@@ -179,7 +186,7 @@ impl<'a, 'b> Contents<'a, 'b> {
         Ok(content)
     }
 
-    fn pack(&mut self, index: usize, may_fetch: bool) -> anyhow::Result<Content> {
+    fn open_pack(&mut self, index: usize, may_fetch: bool) -> anyhow::Result<Content> {
         match self.packs.get(index) {
             None => bail!("the tree has no pack {index}"),
             Some((_, Some(content))) => Ok(content.clone()),

@@ -154,11 +154,11 @@ mod tests {
     fn a_lost_extent_is_damage() {
         let file = tempfile::tempfile().unwrap();
         file.write_all_at(&[7; 2 << 20], 0).unwrap();
-        let version = velo_files::Version::hashed(file.try_clone().unwrap(), 1, &|_| true).unwrap();
+        let version = velo_files::Version::open_and_hash(file.try_clone().unwrap(), 1, &|_| true).unwrap();
         velo_files::extents::punch(&file, 1 << 20, 1 << 20).unwrap();
         let (content, blob) = (Content::of(file.try_clone().unwrap()).unwrap(), version.sized_blob());
         assert!(copied(&content, blob.blob).unwrap_err().is::<Damaged>());
-        let stored = velo_files::Version::stored(file, 0, blob, version.outboard().cloned()).unwrap();
+        let stored = velo_files::Version::open_stored(file, 0, blob, version.outboard().cloned()).unwrap();
         assert!(!stored.matches_file(&content.file, 1, &|_| true).unwrap());
     }
 

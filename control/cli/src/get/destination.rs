@@ -27,7 +27,7 @@ pub struct Destination {
     path: PathBuf,
     root: Arc<OwnedFd>,
     /// The most recently opened directory, which in tree order is likely the next entry's parent.
-    last: (Vec<u8>, Arc<OwnedFd>),
+    last_opened: (Vec<u8>, Arc<OwnedFd>),
     restricted: RestrictedDirs,
 }
 
@@ -89,7 +89,7 @@ impl Destination {
         let mode = 0o777 & readers.min(restricted.readers(b"")).mask();
         std::fs::DirBuilder::new().recursive(true).mode(mode).create(path).with_context(context)?;
         let root = Arc::new(rustix::fs::open(path, DIRECTORY, Mode::empty()).with_context(context)?);
-        Ok(Self { path: path.to_owned(), last: (Vec::new(), Arc::clone(&root)), root, restricted })
+        Ok(Self { path: path.to_owned(), last_opened: (Vec::new(), Arc::clone(&root)), root, restricted })
     }
 
     pub fn fd(&self) -> BorrowedFd<'_> {
@@ -97,7 +97,7 @@ impl Destination {
     }
 
     /// Formats a relative path for messages.
-    pub fn show(&self, path: &[u8]) -> String {
+    pub fn display_path(&self, path: &[u8]) -> String {
         if path.is_empty() {
             return self.path.display().to_string();
         }
@@ -125,34 +125,36 @@ impl Destination {
     /// Opens or creates a subdirectory. A file or link at that path is replaced; a link's target is not
     /// touched.
     pub fn directory(&mut self, path: &[u8]) -> anyhow::Result<Arc<OwnedFd>> {
-        if self.last.0 == path {
-            return Ok(Arc::clone(&self.last.1));
+        if self.last_opened.0 == path {
+            return Ok(Arc::clone(&self.last_opened.1));
         }
         let fd = match beneath::open(self.root.as_fd(), path, DIRECTORY, Mode::empty()) {
             Ok(fd) => fd,
-            Err(_) => {
-                self.make(path).with_context(|| format!("cannot make the directory {}", self.show(path)))?
-            }
+            Err(_) => self
+                .create_directories(path)
+                .with_context(|| format!("cannot create the directory {}", self.display_path(path)))?,
         };
-        self.last = (path.to_owned(), Arc::new(fd));
-        Ok(Arc::clone(&self.last.1))
+        self.last_opened = (path.to_owned(), Arc::new(fd));
+        Ok(Arc::clone(&self.last_opened.1))
     }
 
     /// Opens the longest prefix of `path` that is a directory, and returns the length of that prefix.
     pub fn deepest_existing(&mut self, mut path: &[u8]) -> anyhow::Result<(Arc<OwnedFd>, usize)> {
-        while self.last.0 != path {
+        while self.last_opened.0 != path {
             match beneath::open(self.root.as_fd(), path, DIRECTORY, Mode::empty()) {
-                Ok(fd) => self.last = (path.to_owned(), Arc::new(fd)),
+                Ok(fd) => self.last_opened = (path.to_owned(), Arc::new(fd)),
                 Err(Errno::NOENT | Errno::NOTDIR | Errno::LOOP) if !path.is_empty() => {
                     path = beneath::split(path).0
                 }
-                Err(error) => return Err(error).with_context(|| format!("cannot open {}", self.show(path))),
+                Err(error) => {
+                    return Err(error).with_context(|| format!("cannot open {}", self.display_path(path)));
+                }
             }
         }
-        Ok((Arc::clone(&self.last.1), path.len()))
+        Ok((Arc::clone(&self.last_opened.1), path.len()))
     }
 
-    fn make(&self, path: &[u8]) -> Result<OwnedFd, Errno> {
+    fn create_directories(&self, path: &[u8]) -> Result<OwnedFd, Errno> {
         let mut current_dir = rustix::fs::openat(&self.root, ".", DIRECTORY, Mode::empty())?;
         let mut end = 0;
         for component in path.split(|byte| *byte == b'/').map(OsStr::from_bytes) {
@@ -209,7 +211,7 @@ pub fn move_over(
 }
 
 /// The regular file at `path`, if there is one.
-pub fn regular(root: BorrowedFd<'_>, path: &[u8]) -> Option<(OwnedFd, Stat)> {
+pub fn open_regular_file(root: BorrowedFd<'_>, path: &[u8]) -> Option<(OwnedFd, Stat)> {
     let flags = OFlags::RDONLY | OFlags::NONBLOCK | OFlags::NOCTTY;
     let fd = beneath::open(root, path, flags, Mode::empty()).ok()?;
     let stat = rustix::fs::fstat(&fd).ok()?;

@@ -13,7 +13,7 @@ use crate::output;
 use crate::progress::Progress;
 
 /// Phases in which velod's transfers run.
-const WITH_TRANSFERS: [&str; 2] = ["finding", "getting"];
+const TRANSFER_PHASES: [&str; 2] = ["finding", "getting"];
 
 /// The labels of velod's wait counters, and their display names.
 const WAITS: [(&str, &str); 4] = [
@@ -66,7 +66,7 @@ impl Explain {
     }
 }
 
-fn value(status: &Status, name: &str) -> u64 {
+fn metric_value(status: &Status, name: &str) -> u64 {
     let mut all = status.counters.iter().chain(&status.gauges);
     all.find(|(metric_name, _)| metric_name == name).map_or(0, |(_, value)| *value)
 }
@@ -77,7 +77,7 @@ fn explain<'a>(
     phases: impl Iterator<Item = (&'a str, Duration)>,
     traffic: &Traffic,
 ) -> Explanation {
-    let increase = |name: &str| value(after, name).saturating_sub(value(before, name));
+    let increase = |name: &str| metric_value(after, name).saturating_sub(metric_value(before, name));
     let mut parts: Vec<Part> = Vec::new();
     let mut add = |label: &str, seconds: f64| match parts.iter_mut().find(|part| part.what == label) {
         Some(part) => part.seconds += seconds,
@@ -91,7 +91,7 @@ fn explain<'a>(
     let all_waits = waits.iter().map(|(_, us)| us).sum::<f64>();
     for (phase, elapsed) in phases {
         let elapsed = elapsed.as_secs_f64();
-        if !WITH_TRANSFERS.contains(&phase) {
+        if !TRANSFER_PHASES.contains(&phase) {
             add(phase, elapsed);
             continue;
         }
@@ -107,11 +107,11 @@ fn explain<'a>(
         seconds: parts.iter().map(|part| part.seconds).sum(),
         parts,
         verifiers: Verifiers {
-            threads: value(after, "verifiers"),
+            threads: metric_value(after, "verifiers"),
             hash_seconds: increase("verifier_hash_microseconds_total") as f64 / 1e6,
             write_seconds: increase("verifier_write_microseconds_total") as f64 / 1e6,
         },
-        others: increase("jobs_started_total") > traffic.jobs || value(before, "jobs_running") > 0,
+        others: increase("jobs_started_total") > traffic.jobs || metric_value(before, "jobs_running") > 0,
     }
 }
 

@@ -46,7 +46,7 @@ impl Traffic {
         self.jobs_ms += status.elapsed_ms;
     }
 
-    pub fn join(&mut self, batch: &Self) {
+    pub fn merge(&mut self, batch: &Self) {
         self.received_bytes += batch.received_bytes;
         self.sources = self.sources.max(batch.sources);
         self.bad_pieces += batch.bad_pieces;
@@ -56,25 +56,26 @@ impl Traffic {
     }
 }
 
-/// The end of a job that fetched everything that reachable nodes have.
+/// The result of a job, which may have timed out waiting for a source.
 #[derive(Debug)]
 pub struct Outcome {
     pub traffic: Traffic,
     /// The error, if the job timed out waiting for a source.
-    pub stall: Option<anyhow::Error>,
+    pub timeout_error: Option<anyhow::Error>,
     missing: Vec<BlobId>,
 }
 
 impl Outcome {
     /// Fails unless everything has arrived.
-    pub fn complete(self) -> anyhow::Result<Traffic> {
-        self.stall.map_or(Ok(self.traffic), Err)
+    pub fn require_complete(self) -> anyhow::Result<Traffic> {
+        self.timeout_error.map_or(Ok(self.traffic), Err)
     }
 
-    /// Whether a blob of the job is complete. None if only its hash can tell: velod truncates its list.
+    /// Returns whether a blob of the job is complete. Returns `None` if velod's list of missing blobs is
+    /// empty or may be truncated; the caller must then hash the file.
     pub fn has_arrived(&self, blob: BlobId) -> Option<bool> {
         const MAX_LISTED: usize = 64;
-        match self.stall {
+        match self.timeout_error {
             None => Some(true),
             Some(_) if self.missing.contains(&blob) => Some(false),
             Some(_) => (1..MAX_LISTED).contains(&self.missing.len()).then_some(true),
@@ -106,7 +107,7 @@ pub fn plan(node: &Node, id: ObjectId, detail: PlanDetail) -> PlanView {
 }
 
 /// Returns the blobs of `id` that the fetch service would build from deltas.
-pub fn builds(node: &Node, id: ObjectId, detail: PlanDetail) -> HashSet<BlobId> {
+pub fn blobs_built_from_deltas(node: &Node, id: ObjectId, detail: PlanDetail) -> HashSet<BlobId> {
     plan(node, id, detail).builds.iter().filter_map(|id| Some(id.parse::<ObjectId>().ok()?.blob)).collect()
 }
 
@@ -118,11 +119,11 @@ pub fn fetch(
     limits: Limits<'_>,
     progress: &mut Progress,
 ) -> anyhow::Result<Traffic> {
-    available(node, ids, tables_only, limits, progress)?.complete()
+    fetch_available(node, ids, tables_only, limits, progress)?.require_complete()
 }
 
 /// Like [`fetch`], but content that no node has is not an error.
-pub fn available(
+pub fn fetch_available(
     node: &Node,
     ids: &[ObjectId],
     tables_only: bool,
@@ -142,7 +143,7 @@ pub fn watch(node: &Node, job: u64, limits: Limits<'_>, progress: &mut Progress)
     let result = job::follow(&node.paths().socket(), job, limits, |status| {
         waiting = (status.state == JobState::Waiting).then(|| status.clone());
         transferred.update(status);
-        show(progress, status, &transferred);
+        report_progress(progress, status, &transferred);
         // The control service cancels a waiting job that no client queries.
         if last_query.elapsed() >= KEEP_ALIVE_INTERVAL {
             last_query = Instant::now();
@@ -158,10 +159,10 @@ pub fn watch(node: &Node, job: u64, limits: Limits<'_>, progress: &mut Progress)
     };
     let mut traffic = Traffic::default();
     traffic.add(&status);
-    Ok(Outcome { traffic, stall, missing: status.missing })
+    Ok(Outcome { traffic, timeout_error: stall, missing: status.missing })
 }
 
-fn show(progress: &mut Progress, status: &JobStatus, transferred: &TransferCounter) {
+fn report_progress(progress: &mut Progress, status: &JobStatus, transferred: &TransferCounter) {
     progress.total(transferred.total_bytes());
     let sources = status.sources.iter().filter(|(_, bytes)| *bytes > 0).count() as u64;
     let message = match status.state {

@@ -14,17 +14,19 @@ use velo_socket::{Client, ErrorCode};
 
 use super::content::BlobOpener;
 use super::copy::read_at;
-use super::in_place::{self, CompleteFile, Register};
+use super::in_place::{self, CompleteFile, RegisterScope};
 use super::place::{Placed, Placement};
 use super::source::Content;
 use super::source::Damaged;
 use super::{Destination, Get, Keep, Request, SPARE_BYTES, Sink, Summary, Traffic};
-use super::{compare, evict, fetch, fits, image_lock, naming, save_pinned, sink, special, temporary};
+use super::{
+    compare, ensure_free_space, evict, fetch, image_lock, naming, save_pinned, sink, special, temporary,
+};
 use crate::exit::Failure;
 use crate::readers;
 
 impl Get<'_> {
-    pub(super) fn blob(
+    pub(super) fn get_blob(
         &mut self,
         velod: &mut Client,
         id: ObjectId,
@@ -47,7 +49,7 @@ impl Get<'_> {
         if request.dry_run {
             return self.preview(velod, id, dest, request);
         }
-        self.repairing(request, |get| get.file(velod, id, dest, request, started))
+        self.with_repair(request, |get| get.get_file(velod, id, dest, request, started))
     }
 
     /// Reports whether the file would be written. Its size counts as 0 if this node does not know it.
@@ -79,7 +81,7 @@ impl Get<'_> {
         Ok(Summary { would_write, ..summary(id, size, Some(Placed::Written)) })
     }
 
-    fn file(
+    fn get_file(
         &mut self,
         velod: &mut Client,
         id: ObjectId,
@@ -90,14 +92,15 @@ impl Get<'_> {
         let readers = readers::load(velod, id)?;
         let (parent, name) = naming::split(dest)?;
         let mut destination = Destination::open(parent)?;
-        let keep = self.keep_at(&destination);
+        let keep = self.effective_keep(&destination);
         if self.options.keep == Keep::InStore {
             in_place::copy_into_store(velod, vec![id.blob], self.limits.interrupt)?;
         }
         let dir = destination.directory(b"")?;
-        let sweep = |resumes: bool| {
+        let sweep = |keep_resumable: bool| {
             temporary::sweep(dir.as_fd(), |leftover| {
-                leftover.is_for(name.as_bytes()) && !(resumes && leftover.shared && leftover.holds(&id.blob))
+                leftover.is_for(name.as_bytes())
+                    && !(keep_resumable && leftover.shared && leftover.holds(&id.blob))
             })
         };
         sweep(keep.is_direct())?;
@@ -114,7 +117,7 @@ impl Get<'_> {
                 if self.options.keep == Keep::InStore && !fetch::all_local(velod, [id.blob])? {
                     file.rewind()?;
                     velod.ingest(id.blob, file.as_fd()).context("cannot keep a copy in the store")?;
-                } else if keep.is_in_place() && Register::All.selects(velod, id.blob, metadata.len())? {
+                } else if keep.is_in_place() && RegisterScope::All.selects(velod, id.blob, metadata.len())? {
                     in_place::register(
                         self.node,
                         velod,
@@ -155,7 +158,7 @@ impl Get<'_> {
             let space_check = match size.filter(|_| stat.is_none() && !self.options.force) {
                 Some(size) => {
                     let needed = size.saturating_sub(received).saturating_add(SPARE_BYTES);
-                    fits(needed, destination.free_bytes()?, &destination.show(b""))
+                    ensure_free_space(needed, destination.free_bytes()?, &destination.display_path(b""))
                 }
                 None => Ok(()),
             };
@@ -163,11 +166,11 @@ impl Get<'_> {
             // built from deltas stays in the store as the next base.
             let via_store = space_check.is_err()
                 || !plan.builds.is_empty()
-                || size.is_some_and(|size| size <= self.small_bytes());
+                || size.is_some_and(|size| size <= self.small_file_limit_bytes());
             if keep == Keep::Nothing || !via_store {
                 space_check?;
                 let sinks = [Sink::open(readers, dir.clone(), name, kind, id.blob, None, 0)?];
-                traffic.join(&sink::pull(self.node, velod, &sinks, self.limits, self.progress)?);
+                traffic.merge(&sink::pull(self.node, velod, &sinks, self.limits, self.progress)?);
                 if request.checksum {
                     sinks[0].verify(self.limits.interrupt)?;
                 }
@@ -184,7 +187,7 @@ impl Get<'_> {
         }
         if !fetch::all_local(velod, [id.blob])? {
             self.progress.phase("getting");
-            traffic.join(&fetch(self.node, &[id], false, self.limits, self.progress)?);
+            traffic.merge(&fetch(self.node, &[id], false, self.limits, self.progress)?);
         }
         sweep(false)?;
         let transfer_seconds = started.elapsed().as_secs_f64();
@@ -193,7 +196,11 @@ impl Get<'_> {
         let stored = velod.stat_one(id.blob)?.map_or(size, |stat| stat.stored_bytes.min(size));
         let shared = self.options.link || destination.shares_extents_with(&self.node.config.content_dirs());
         if !shared && !self.options.force {
-            fits(stored.saturating_add(SPARE_BYTES), destination.free_bytes()?, &destination.show(b""))?;
+            ensure_free_space(
+                stored.saturating_add(SPARE_BYTES),
+                destination.free_bytes()?,
+                &destination.display_path(b""),
+            )?;
         }
         self.progress.phase("writing");
         self.progress.total(size);
@@ -244,7 +251,7 @@ impl Get<'_> {
         request: &Request,
         mut open: impl FnMut() -> anyhow::Result<Content>,
     ) -> anyhow::Result<Summary> {
-        let (content, outboard) = self.repairing(request, |get| {
+        let (content, outboard) = self.with_repair(request, |get| {
             let content = open()?;
             let velod = (content.size_bytes > PIECE_BYTES).then(|| get.node.velod()).transpose()?;
             match velod.map_or(Ok(None), |mut velod| velod.outboard(blob)) {
@@ -257,7 +264,7 @@ impl Get<'_> {
         self.progress.total(size);
         special::write_into(dest, size, self.limits.interrupt, |index, piece| {
             self.progress.set(index * PIECE_BYTES, "");
-            self.repairing(request, |_| {
+            self.with_repair(request, |_| {
                 let content = current.take().map_or_else(&mut open, Ok)?;
                 read_at(&content, blob, piece, index * PIECE_BYTES)?;
                 let expected =
@@ -270,9 +277,9 @@ impl Get<'_> {
         Ok(summary(ObjectId { kind: ObjectKind::Blob, blob }, size, Some(Placed::Written)))
     }
 
-    /// A single file up to this size is kept in the store in any case. The cache of the datacentre is filled
-    /// from there.
-    fn small_bytes(&self) -> u64 {
+    /// Returns the size up to which a single file goes through the store, because the shared cache is filled
+    /// from the store.
+    fn small_file_limit_bytes(&self) -> u64 {
         let cache = &self.node.config.cache;
         if cache.url.is_empty() { PIECE_BYTES } else { PIECE_BYTES.max(cache.limit.0) }
     }

@@ -12,7 +12,7 @@ use velo_object::tree::path_text;
 
 use super::destination::Destination;
 use super::selection::Selection;
-use super::temporary::{own_name, sweep};
+use super::temporary::{private_name, sweep};
 use crate::beneath;
 
 /// Seed for the probe file's name.
@@ -25,8 +25,8 @@ pub fn check(tree: &Selection<'_>, destination: &Destination) -> anyhow::Result<
     if !ignores_case(destination.fd()) {
         return Ok(false);
     }
-    if let Some((one, other)) = same_when_folded(tree) {
-        let dest = destination.show(b"");
+    if let Some((one, other)) = find_case_collision(tree) {
+        let dest = destination.display_path(b"");
         bail!(
             "{dest} ignores case, and `{one}` and `{other}` would be one file there: choose a DEST on another file system"
         );
@@ -51,7 +51,7 @@ fn ignores_case(dir: BorrowedFd<'_>) -> bool {
 }
 
 fn probe_name() -> OsString {
-    own_name(&BlobId::of(PROBE.as_bytes()), OsStr::new(PROBE))
+    private_name(&BlobId::of(PROBE.as_bytes()), OsStr::new(PROBE))
 }
 
 /// Creates a file and looks it up in upper case. Returns `None` if another run removed it meanwhile.
@@ -69,7 +69,7 @@ fn probe(dir: BorrowedFd<'_>) -> Option<bool> {
 }
 
 /// Finds two entries whose case-folded paths are equal, or where one is an ancestor of the other.
-fn same_when_folded(tree: &Selection<'_>) -> Option<(String, String)> {
+fn find_case_collision(tree: &Selection<'_>) -> Option<(String, String)> {
     let mut folded: HashMap<String, usize> = HashMap::with_capacity(tree.len());
     for (index, entry) in tree.iter().enumerate() {
         if let Some(other) = folded.insert(fold(entry.path), index) {
@@ -97,7 +97,7 @@ mod tests {
     #[test]
     fn the_test_file_of_a_killed_run_is_removed() {
         let dir = tempfile::tempdir().unwrap();
-        let other = own_name(&BlobId::of(b"content"), OsStr::new(PROBE));
+        let other = private_name(&BlobId::of(b"content"), OsStr::new(PROBE));
         let killed = probe_name().to_str().unwrap().replace(".part", "0.part");
         for name in [other.as_os_str(), OsStr::new(&killed)] {
             std::fs::write(dir.path().join(name), b"").unwrap();
@@ -116,7 +116,7 @@ mod tests {
                 let sized_blob = SizedBlob { blob: BlobId::of(path.as_bytes()), size_bytes: 1 << 20 };
                 builder.content(path.as_bytes(), EntryKind::File, sized_blob, 0).expect("a path");
             }
-            same_when_folded(&Selection::all(&builder.finish(&[]).expect("a tree")))
+            find_case_collision(&Selection::all(&builder.finish(&[]).expect("a tree")))
                 .map(|(one, other)| format!("{one} {other}"))
         };
         assert_eq!(same(&["README", "readme"]).as_deref(), Some("README readme"));

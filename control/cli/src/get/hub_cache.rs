@@ -30,11 +30,11 @@ use velo_socket::Client;
 
 use super::compare;
 use super::content::{BlobOpener, Contents};
-use super::destination::{Destination, regular, rename_over};
+use super::destination::{Destination, open_regular_file, rename_over};
 use super::place::{Placed, Placement};
 use super::sink::{self, Sink};
 use super::source::Content;
-use super::temporary::{own_name, recreate, sweep};
+use super::temporary::{private_name, recreate, sweep};
 use super::{in_place, is_in_place};
 use crate::beneath;
 use crate::exit::Failure;
@@ -80,8 +80,9 @@ impl Summary {
 }
 
 /// Returns the cache directory that the clients derive from their environment.
-pub fn folder(variable: impl Fn(&str) -> Option<String>) -> anyhow::Result<PathBuf> {
-    let cache = path_in("HF_HUB_CACHE", &variable).or_else(|| path_in("HUGGINGFACE_HUB_CACHE", &variable));
+pub fn cache_dir(variable: impl Fn(&str) -> Option<String>) -> anyhow::Result<PathBuf> {
+    let cache = path_from_env("HF_HUB_CACHE", &variable)
+        .or_else(|| path_from_env("HUGGINGFACE_HUB_CACHE", &variable));
     cache.or_else(|| Some(client_home(&variable)?.join("hub"))).ok_or_else(|| {
         Failure::usage(
             "--hf-cache: cannot locate the cache of Hugging Face: set HF_HUB_CACHE, HF_HOME or HOME",
@@ -89,8 +90,8 @@ pub fn folder(variable: impl Fn(&str) -> Option<String>) -> anyhow::Result<PathB
     })
 }
 
-/// The user's token: from the environment, or else the one that `hf auth login` stored. Only commands may
-/// read that file, because the daemon lends its token to every caller without one.
+/// Returns the user's token from the environment, or else from the file of `hf auth login`. The daemon must
+/// not read that file, because it uses its own token for every request that has none.
 pub fn token(variable: impl Fn(&str) -> Option<String>) -> Option<String> {
     let cleaned = |text: String| Some(text.trim().to_owned()).filter(|token| !token.is_empty());
     let env_token =
@@ -99,25 +100,28 @@ pub fn token(variable: impl Fn(&str) -> Option<String>) -> Option<String> {
     if env_token.is_some() || ["1", "on", "yes", "true"].contains(&disabled.as_str()) {
         return env_token;
     }
-    let path = path_in("HF_TOKEN_PATH", &variable).or_else(|| Some(client_home(&variable)?.join("token")))?;
+    let path =
+        path_from_env("HF_TOKEN_PATH", &variable).or_else(|| Some(client_home(&variable)?.join("token")))?;
     cleaned(std::fs::read_to_string(path).ok()?)
 }
 
 fn client_home(variable: &impl Fn(&str) -> Option<String>) -> Option<PathBuf> {
-    let caches =
-        || path_in("XDG_CACHE_HOME", variable).or_else(|| Some(path_in("HOME", variable)?.join(".cache")));
-    path_in("HF_HOME", variable).or_else(|| Some(caches()?.join("huggingface")))
+    let caches = || {
+        path_from_env("XDG_CACHE_HOME", variable)
+            .or_else(|| Some(path_from_env("HOME", variable)?.join(".cache")))
+    };
+    path_from_env("HF_HOME", variable).or_else(|| Some(caches()?.join("huggingface")))
 }
 
 /// The path in an environment variable.
-fn path_in(name: &str, variable: &impl Fn(&str) -> Option<String>) -> Option<PathBuf> {
+fn path_from_env(name: &str, variable: &impl Fn(&str) -> Option<String>) -> Option<PathBuf> {
     let text = variable(name).filter(|text| !text.is_empty())?;
     let home = variable("HOME").filter(|home| !home.is_empty());
-    Some(PathBuf::from(expanded(&text, home.as_deref(), variable)))
+    Some(PathBuf::from(expand_variables(&text, home.as_deref(), variable)))
 }
 
 /// Expands `~`, `$NAME` and `${NAME}` as the clients do. Unset variables are left unchanged.
-fn expanded(text: &str, home: Option<&str>, variable: &impl Fn(&str) -> Option<String>) -> String {
+fn expand_variables(text: &str, home: Option<&str>, variable: &impl Fn(&str) -> Option<String>) -> String {
     let text = match (text.strip_prefix('~'), home) {
         (Some(rest), Some(home)) if rest.is_empty() || rest.starts_with('/') => format!("{home}{rest}"),
         _ => text.to_owned(),
@@ -139,26 +143,26 @@ fn expanded(text: &str, home: Option<&str>, variable: &impl Fn(&str) -> Option<S
 }
 
 /// Returns whether text from the hub is safe as a file name.
-fn is_name(text: &str) -> bool {
+fn is_safe_file_name(text: &str) -> bool {
     let plain = |c: char| c.is_ascii_alphanumeric() || "-_.".contains(c);
     !text.is_empty() && text.len() <= 200 && !text.starts_with('.') && text.chars().all(plain)
 }
 
-fn checked(snapshot: &SnapshotView) -> anyhow::Result<()> {
+fn validate_snapshot(snapshot: &SnapshotView) -> anyhow::Result<()> {
     let invalid = |field: &str, name: &str| {
         Err(Failure::integrity(format!(
             "the hub's listing of {} has {field} that is not a valid file name: {name:?}",
             snapshot.name
         )))
     };
-    if !is_name(&snapshot.commit) {
+    if !is_safe_file_name(&snapshot.commit) {
         return invalid("a commit", &snapshot.commit);
     }
     if check_path(snapshot.revision.as_bytes()).is_err() {
         return invalid("a revision", &snapshot.revision);
     }
     for file in &snapshot.files {
-        if !is_name(&file.tag) {
+        if !is_safe_file_name(&file.tag) {
             return invalid("an entity tag", &file.tag);
         }
         if check_path(file.repository_path.as_bytes()).is_err() {
@@ -176,7 +180,7 @@ struct Repository<'a> {
     snapshot: Destination,
     summary: Summary,
     /// The blobs to move out of the store, with their file names.
-    moved: Vec<(BlobId, String)>,
+    pending_moves: Vec<(BlobId, String)>,
 }
 
 /// Places the files of a snapshot, which have been imported as `id`.
@@ -187,9 +191,9 @@ pub fn place(
     limits: Limits<'_>,
     progress: &mut Progress,
 ) -> anyhow::Result<Summary> {
-    checked(snapshot)?;
+    validate_snapshot(snapshot)?;
     let name = format!("{}--{}", snapshot.kind, snapshot.name.replace('/', "--"));
-    let root = folder(|name| std::env::var(name).ok())?.join(name);
+    let root = cache_dir(|name| std::env::var(name).ok())?.join(name);
     let path = std::path::absolute(root.join("snapshots").join(&snapshot.commit))?;
     let summary = Summary {
         ok: true,
@@ -205,13 +209,14 @@ pub fn place(
     };
     let (blobs, links) = (Destination::open(&root.join("blobs"))?, Destination::open(&path)?);
     sweep(blobs.fd(), |_| true)?;
-    let mut repository = Repository { node, limits, blobs, snapshot: links, summary, moved: Vec::new() };
+    let mut repository =
+        Repository { node, limits, blobs, snapshot: links, summary, pending_moves: Vec::new() };
     let mut velod = node.velod()?;
     progress.phase("placing");
     let mut opener = BlobOpener::new(node, limits);
     if id.kind == ObjectKind::Blob {
         for file in &snapshot.files {
-            if !repository.has(&mut velod, file, id.blob, progress)? {
+            if !repository.link_if_in_place(&mut velod, file, id.blob, progress)? {
                 let content = opener.open(&mut velod, id.blob)?;
                 repository.place(&mut velod, file, id.blob, &content, progress)?;
             }
@@ -227,8 +232,8 @@ pub fn place(
             limits.interrupt.check()?;
             // The tree and the snapshot come from the same listing.
             let Some(file) = names.get(entry.path) else { continue };
-            if !repository.has(&mut velod, file, entry.blob, progress)? {
-                let content = contents.find(&entry)?;
+            if !repository.link_if_in_place(&mut velod, file, entry.blob, progress)? {
+                let content = contents.open_entry(&entry)?;
                 repository.place(&mut velod, file, entry.blob, &content, progress)?;
             }
         }
@@ -246,7 +251,7 @@ pub fn place(
 impl Repository<'_> {
     /// Links the file and returns true if it is already the node's in-place copy. Opening the blob would copy
     /// it into the store.
-    fn has(
+    fn link_if_in_place(
         &mut self,
         velod: &mut Client,
         file: &SnapshotFile,
@@ -254,7 +259,9 @@ impl Repository<'_> {
         progress: &mut Progress,
     ) -> anyhow::Result<bool> {
         let Some(stat) = velod.stat_one(blob)?.filter(is_in_place) else { return Ok(false) };
-        let Some((cached_file, _)) = regular(self.blobs.fd(), file.tag.as_bytes()) else { return Ok(false) };
+        let Some((cached_file, _)) = open_regular_file(self.blobs.fd(), file.tag.as_bytes()) else {
+            return Ok(false);
+        };
         let (cached_file, interrupt) = (File::from(cached_file), self.limits.interrupt);
         if !compare::is_unchanged(velod, &cached_file, blob, Readers::Everybody, interrupt, progress)? {
             return Ok(false);
@@ -269,7 +276,7 @@ impl Repository<'_> {
     /// Moves the listed blobs from the store into the cache, where the node keeps them in place.
     fn write_moved(&mut self, progress: &mut Progress) -> anyhow::Result<()> {
         let (dir, mut velod) = (self.blobs.directory(b"")?, self.node.velod()?);
-        for batch in std::mem::take(&mut self.moved).chunks(MAX_SINKS) {
+        for batch in std::mem::take(&mut self.pending_moves).chunks(MAX_SINKS) {
             let open = |(blob, tag): &(BlobId, String)| {
                 let (dir, name) = (Arc::clone(&dir), OsStr::new(tag));
                 Sink::open(Readers::Everybody, dir, name, EntryKind::File, *blob, None, 0)
@@ -278,7 +285,7 @@ impl Repository<'_> {
             sink::pull(self.node, &mut velod, &sinks, self.limits, progress)?;
             sinks.iter().try_for_each(|sink| sink.finish().map(drop))?;
             let complete_files: Vec<_> = sinks.iter().map(Sink::as_complete).collect();
-            in_place::keep(self.node, &mut velod, &complete_files)?;
+            in_place::try_register(self.node, &mut velod, &complete_files)?;
         }
         Ok(())
     }
@@ -291,7 +298,7 @@ impl Repository<'_> {
         content: &Content,
         progress: &mut Progress,
     ) -> anyhow::Result<()> {
-        match self.content(velod, &file.tag, blob, content, progress)? {
+        match self.write_blob(velod, &file.tag, blob, content, progress)? {
             None => self.summary.unchanged_entries += 1,
             Some(Placed::Linked) => self.summary.linked_entries += 1,
             Some(Placed::Written) => self.summary.written_entries += 1,
@@ -302,7 +309,7 @@ impl Repository<'_> {
     }
 
     /// Writes or links a blob. Returns `None` if the cache already has it.
-    fn content(
+    fn write_blob(
         &mut self,
         velod: &mut Client,
         tag: &str,
@@ -321,7 +328,7 @@ impl Repository<'_> {
         let mut placement = Placement {
             dir: Arc::clone(&dir),
             name: OsString::from(tag),
-            display_name: self.blobs.show(tag.as_bytes()),
+            display_name: self.blobs.display_path(tag.as_bytes()),
             kind: EntryKind::File,
             blob,
             mtime_ns: 0,
@@ -345,7 +352,7 @@ impl Repository<'_> {
             && in_place::is_possible(self.node, &self.blobs)
             && super::Keep::Moved.writes_directly(velod.stat_one(blob)?.as_ref())
         {
-            self.moved.push((blob, tag.to_owned()));
+            self.pending_moves.push((blob, tag.to_owned()));
             return Ok(Some(Placed::Written));
         }
         placement.run(self.limits.interrupt, &mut count).map(Some)
@@ -353,7 +360,7 @@ impl Repository<'_> {
 
     /// Returns whether the cache has the same inode, or a small file with equal bytes.
     fn is_cached(&self, tag: &str, content: &Content) -> anyhow::Result<bool> {
-        let Some((file, stat)) = regular(self.blobs.fd(), tag.as_bytes()) else {
+        let Some((file, stat)) = open_regular_file(self.blobs.fd(), tag.as_bytes()) else {
             // Clients since 2.0 may link to a file that several repositories share.
             let shared = rustix::fs::statat(self.blobs.fd(), tag, AtFlags::empty());
             return Ok(shared.is_ok_and(|stat| stat.st_size as u64 == content.size_bytes));
@@ -384,9 +391,9 @@ impl Repository<'_> {
         {
             return Ok(());
         }
-        let display_name = self.snapshot.show(path.as_bytes());
+        let display_name = self.snapshot.display_path(path.as_bytes());
         let (dir, name) = (self.snapshot.directory(parent)?, OsStr::from_bytes(name));
-        let temporary = own_name(&BlobId::of(target.as_bytes()), name);
+        let temporary = private_name(&BlobId::of(target.as_bytes()), name);
         recreate(dir.as_fd(), &temporary, || rustix::fs::symlinkat(target.as_str(), &dir, &temporary))
             .and_then(|()| rename_over(dir.as_fd(), &temporary, name))
             .with_context(|| format!("cannot write {display_name}"))
@@ -396,10 +403,10 @@ impl Repository<'_> {
 /// Records the commit of a branch or tag.
 fn write_reference(root: &Path, revision: &str, commit: &str) -> anyhow::Result<()> {
     let mut references = Destination::open(&root.join("refs"))?;
-    let display_name = references.show(revision.as_bytes());
+    let display_name = references.display_path(revision.as_bytes());
     let (parent, name) = beneath::split(revision.as_bytes());
     let (dir, name) = (references.directory(parent)?, OsStr::from_bytes(name));
-    let temporary = own_name(&BlobId::of(commit.as_bytes()), name);
+    let temporary = private_name(&BlobId::of(commit.as_bytes()), name);
     let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::NOFOLLOW | OFlags::CLOEXEC;
     let mode = Mode::from_raw_mode(0o644);
     let write = || {
@@ -409,7 +416,8 @@ fn write_reference(root: &Path, revision: &str, commit: &str) -> anyhow::Result<
                 recreate(dir.as_fd(), &temporary, || rustix::fs::openat(&dir, &temporary, flags, mode))?;
             File::from(file).write_all(commit.as_bytes())?;
             match rename_over(dir.as_fd(), &temporary, name) {
-                // Another run has taken the file for a leftover. Each run sweeps only once.
+                // Another run removed the file as a leftover. The retries are bounded, because each run
+                // sweeps only once.
                 Err(rustix::io::Errno::NOENT) => {}
                 renamed => return anyhow::Ok(renamed?),
             }
@@ -429,14 +437,14 @@ mod tests {
                 let found = set.iter().chain(&[("HOME", "/home/a")]).find(|(key, _)| *key == name);
                 found.map(|(_, value)| (*value).to_owned())
             };
-            folder(variable).expect("cache directory").display().to_string()
+            cache_dir(variable).expect("cache directory").display().to_string()
         };
         assert_eq!(at(&[]), "/home/a/.cache/huggingface/hub");
         assert_eq!(at(&[("XDG_CACHE_HOME", "/x"), ("HF_HOME", "")]), "/x/huggingface/hub");
         assert_eq!(at(&[("HF_HOME", "~/hf")]), "/home/a/hf/hub");
         assert_eq!(at(&[("HF_HOME", "/hf"), ("HF_HUB_CACHE", "$D/${D}s/$E"), ("D", "d")]), "d/ds/$E");
         assert_eq!(at(&[("HUGGINGFACE_HUB_CACHE", "/old")]), "/old");
-        assert!(folder(|_| None).is_err());
+        assert!(cache_dir(|_| None).is_err());
     }
 
     #[test]
@@ -453,7 +461,7 @@ mod tests {
             commit: commit.to_owned(),
             files: vec![file],
         };
-        assert!(checked(&snapshot("refs/pr/1", "c0", file("a/b", "00"))).is_ok());
+        assert!(validate_snapshot(&snapshot("refs/pr/1", "c0", file("a/b", "00"))).is_ok());
         for wrong in [
             snapshot("../x", "c0", file("a", "00")),
             snapshot("main", "..", file("a", "00")),
@@ -461,7 +469,7 @@ mod tests {
             snapshot("main", "c0", file("/a", "00")),
             snapshot("main", "c0", file("a", "../00")),
         ] {
-            assert!(checked(&wrong).is_err(), "{wrong:?}");
+            assert!(validate_snapshot(&wrong).is_err(), "{wrong:?}");
         }
     }
 }

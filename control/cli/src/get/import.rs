@@ -34,7 +34,7 @@ pub struct Imported {
 }
 
 /// Returns the user's endpoint and token if `url` is an `hf://` URL.
-pub fn hub_of_environment(control: &Control, url: &str) -> (Option<String>, Option<String>) {
+pub fn hub_settings_from_env(control: &Control, url: &str) -> (Option<String>, Option<String>) {
     let is_hub_url = url.starts_with("hf://");
     let variable =
         |name: &str| std::env::var(name).ok().filter(|value: &String| is_hub_url && !value.is_empty());
@@ -51,7 +51,7 @@ pub fn import(
     progress: &mut Progress,
 ) -> anyhow::Result<Imported> {
     let control = node.control()?;
-    let (hub, token) = hub_of_environment(&control, url);
+    let (hub, token) = hub_settings_from_env(&control, url);
     let request = ImportRequest { url: url.to_owned(), hub, token, filter: filter.clone() };
     let mut view: ImportView = control.post("/v1/imports", &request)?;
     let path = format!("/v1/imports/{}", view.import);
@@ -90,7 +90,7 @@ pub fn import(
 }
 
 /// Lists the files that could not be read, and fails if there are any.
-pub fn report(node: &Node, left_out: &[SkippedFile]) -> anyhow::Result<()> {
+pub fn report_skipped(node: &Node, left_out: &[SkippedFile]) -> anyhow::Result<()> {
     if left_out.is_empty() {
         return Ok(());
     }

@@ -10,7 +10,7 @@ use anyhow::Context;
 use velo_object::{BlobId, Entry, PIECE_BYTES};
 use velo_socket::{Client, ClientError, ErrorCode, InPlaceFile, MAX_DESCRIPTORS};
 
-use super::destination::{Destination, regular};
+use super::destination::{Destination, open_regular_file};
 use super::keep::is_in_place;
 use crate::interrupt::Interrupt;
 use crate::node::Node;
@@ -32,7 +32,7 @@ pub fn is_possible(node: &Node, destination: &Destination) -> bool {
 }
 
 /// Registers the files as locations, and evicts the store's cached copies.
-pub fn keep(node: &Node, velod: &mut Client, files: &[CompleteFile<'_>]) -> anyhow::Result<()> {
+pub fn try_register(node: &Node, velod: &mut Client, files: &[CompleteFile<'_>]) -> anyhow::Result<()> {
     let context = "the files are complete, but this node cannot serve them to peers";
     for batch in files.chunks(MAX_DESCRIPTORS) {
         let descriptors: Vec<_> = batch
@@ -57,23 +57,23 @@ pub fn keep(node: &Node, velod: &mut Client, files: &[CompleteFile<'_>]) -> anyh
     Ok(())
 }
 
-/// Like [`keep`]. The user has the files in any case, so a failure is only a warning.
+/// Like [`try_register`]. The user has the files in any case, so a failure is only a warning.
 pub fn register(node: &Node, velod: &mut Client, files: &[CompleteFile<'_>]) {
-    if let Err(error) = keep(node, velod, files) {
+    if let Err(error) = try_register(node, velod, files) {
         node.output.warn(format!("{error:#}"));
     }
 }
 
 /// Selects the files that become locations. Blobs with a copy in the store need none.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Register {
+pub enum RegisterScope {
     /// Files whose blobs the node lacks.
     Missing,
     /// Also files whose blobs have other locations.
     All,
 }
 
-impl Register {
+impl RegisterScope {
     pub fn selects(self, velod: &mut Client, blob: BlobId, size_bytes: u64) -> anyhow::Result<bool> {
         Ok(size_bytes > PIECE_BYTES
             && velod
@@ -88,7 +88,7 @@ pub fn register_entries<'a>(
     velod: &mut Client,
     destination: &Destination,
     entries: impl Iterator<Item = Entry<'a>>,
-    scope: Register,
+    scope: RegisterScope,
 ) -> anyhow::Result<()> {
     /// The store's limit for one blob. Further files would be hashed in vain by every update.
     const MAX_LOCATIONS: usize = 256;
@@ -101,8 +101,9 @@ pub fn register_entries<'a>(
         }
     }
     for batch in selected.chunks(MAX_DESCRIPTORS) {
-        let open =
-            |entry: &Entry<'_>| Some((entry.blob, File::from(regular(destination.fd(), entry.path)?.0)));
+        let open = |entry: &Entry<'_>| {
+            Some((entry.blob, File::from(open_regular_file(destination.fd(), entry.path)?.0)))
+        };
         let files: Vec<(BlobId, File)> = batch.iter().filter_map(open).collect();
         let files: Vec<_> =
             files.iter().map(|(blob, file)| CompleteFile { blob: *blob, file, mtime_ns: 0 }).collect();
@@ -111,7 +112,7 @@ pub fn register_entries<'a>(
     Ok(())
 }
 
-/// Copies those of `blobs` into the store that are only kept in place. Opening a blob does that.
+/// Copies the blobs that exist only in place into the store. velod makes the copy when a blob is opened.
 pub fn copy_into_store(velod: &mut Client, blobs: Vec<BlobId>, interrupt: &Interrupt) -> anyhow::Result<()> {
     for blob in blobs {
         interrupt.check()?;

@@ -52,7 +52,7 @@ use crate::progress::Progress;
 pub use content::{open, table};
 pub use destination::Destination;
 pub use explain::{Explain, Explanation};
-pub use fetch::{Traffic, builds, fetch, plan as fetch_plan};
+pub use fetch::{Traffic, blobs_built_from_deltas, fetch, plan as fetch_plan};
 pub use keep::Keep;
 pub use keep::is_in_place;
 pub use pinned::save_pinned;
@@ -148,12 +148,12 @@ pub struct Get<'a> {
     pub options: Options,
     pub limits: Limits<'a>,
     pub progress: &'a mut Progress,
-    losses: repair::Losses,
+    unusable_copies: repair::UnusableCopies,
 }
 
 impl<'a> Get<'a> {
     pub fn new(node: &'a Node, options: Options, limits: Limits<'a>, progress: &'a mut Progress) -> Self {
-        Self { node, options, limits, progress, losses: Default::default() }
+        Self { node, options, limits, progress, unusable_copies: Default::default() }
     }
 
     /// Gets `what` into `dest`.
@@ -168,21 +168,21 @@ impl<'a> Get<'a> {
         let id = self.node.resolve(what)?;
         let quarantined = repair::quarantined_files(&mut velod)?;
         let result = match id.kind {
-            ObjectKind::Tree => self.tree(&mut velod, id, dest, request),
-            ObjectKind::Blob => self.blob(&mut velod, id, dest, request),
+            ObjectKind::Tree => self.get_tree(&mut velod, id, dest, request),
+            ObjectKind::Blob => self.get_blob(&mut velod, id, dest, request),
         };
         // velod has only descriptors, so its message lacks the path.
         let summary = result.map_err(|error| match error.downcast_ref() {
             Some(velo_socket::Error { code: ErrorCode::Full, .. }) => {
                 error.context(format!("cannot complete {}", dest.display()))
             }
-            _ => self.losses.explain(error, &mut velod, quarantined),
+            _ => self.unusable_copies.explain(error, &mut velod, quarantined),
         })?;
         Ok(Summary { seconds: started.elapsed().as_secs_f64(), ..summary })
     }
 
     /// Returns the effective [`Keep`] for a destination.
-    fn keep_at(&self, destination: &Destination) -> Keep {
+    fn effective_keep(&self, destination: &Destination) -> Keep {
         match self.options.keep {
             keep if keep.is_in_place() && !in_place::is_possible(self.node, destination) => Keep::InStore,
             keep => keep,
@@ -191,7 +191,10 @@ impl<'a> Get<'a> {
 }
 
 /// Returns the blobs that are not complete on this node.
-pub fn absent(velod: &mut Client, blobs: impl IntoIterator<Item = BlobId>) -> anyhow::Result<Vec<BlobId>> {
+pub fn missing_blobs(
+    velod: &mut Client,
+    blobs: impl IntoIterator<Item = BlobId>,
+) -> anyhow::Result<Vec<BlobId>> {
     let mut absent: Vec<BlobId> = blobs.into_iter().collect();
     let mut complete = Vec::with_capacity(absent.len());
     for batch in absent.chunks(4096) {
@@ -230,10 +233,10 @@ pub fn list_paths(paths: impl ExactSizeIterator<Item = String>) -> String {
 }
 
 /// Fails unless `needed` bytes are free.
-pub fn fits(needed: u64, free: u64, place: &str) -> anyhow::Result<()> {
+pub fn ensure_free_space(needed: u64, free: u64, place: &str) -> anyhow::Result<()> {
     if needed > free {
         let (needed, free) = (output::bytes(needed), output::bytes(free));
-        bail!("{place} has {free} free and {needed} are needed: make room, or start anyway with --force");
+        bail!("{place} has {free} free and {needed} are needed: free space, or start anyway with --force");
     }
     Ok(())
 }

@@ -10,7 +10,7 @@ use super::import::is_url;
 use crate::exit::Failure;
 
 /// Minimum length of an id prefix.
-const ID_DIGITS: usize = 8;
+const MIN_ID_DIGITS: usize = 8;
 
 /// Whether DEST means a folder: it is one, or it ends with a slash.
 pub fn is_folder(dest: &Path) -> bool {
@@ -26,7 +26,7 @@ pub fn split(dest: &Path) -> anyhow::Result<(&Path, &OsStr)> {
 
 /// The path of the file `id`, which the user named as `source`, in the folder `dest`.
 pub fn in_folder(dest: &Path, source: &str, id: ObjectId) -> anyhow::Result<PathBuf> {
-    let name = own_name(source).ok_or_else(|| {
+    let name = source_file_name(source).ok_or_else(|| {
         let folder = dest.display().to_string();
         let folder = folder.trim_end_matches('/');
         Failure::usage(format!(
@@ -37,7 +37,7 @@ pub fn in_folder(dest: &Path, source: &str, id: ObjectId) -> anyhow::Result<Path
 }
 
 /// Derives a file name from the last component of a URL, or of a name without its tag. An id has none.
-pub fn own_name(source: &str) -> Option<&str> {
+pub fn source_file_name(source: &str) -> Option<&str> {
     let name = if is_url(source) {
         let (scheme, path) = source.split_once("://")?;
         // In other schemes, `?` and `#` are ordinary characters.
@@ -45,7 +45,7 @@ pub fn own_name(source: &str) -> Option<&str> {
         path.split_once('/')?.1.rsplit('/').next()?
     } else {
         let is_id = source.starts_with("blob:")
-            || (source.len() >= ID_DIGITS && source.bytes().all(|byte| byte.is_ascii_hexdigit()));
+            || (source.len() >= MIN_ID_DIGITS && source.bytes().all(|byte| byte.is_ascii_hexdigit()));
         let last = source.rsplit('/').next().filter(|_| !is_id)?;
         last.split(':').next()?
     };

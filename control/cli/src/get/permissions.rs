@@ -42,7 +42,7 @@ impl Permissions {
         let mut mode = with_kind(replaced.st_mode & 0o777, self.kind) & self.readers.mask();
         // In a world-writable directory, creating a file must not grant ownership of its replacement.
         let is_untrusted = new_stat.st_uid != replaced.st_uid && rustix::fs::fstat(dir)?.st_mode & 0o002 != 0;
-        if is_untrusted || !take_owner(file, &new_stat, replaced) {
+        if is_untrusted || !copy_ownership(file, &new_stat, replaced) {
             // The group differs, so it gets no more rights than others.
             mode &= 0o707 | (mode & 0o007) << 3;
         }
@@ -50,7 +50,7 @@ impl Permissions {
     }
 
     /// Like [`Self::apply`], for a resumed file that may have been created with another mode.
-    pub fn apply_to_found(&self, dir: BorrowedFd<'_>, file: BorrowedFd<'_>) -> Result<(), Errno> {
+    pub fn apply_to_resumed(&self, dir: BorrowedFd<'_>, file: BorrowedFd<'_>) -> Result<(), Errno> {
         if self.replaced.is_some() {
             return self.apply(dir, file);
         }
@@ -66,7 +66,7 @@ fn with_kind(mode: u32, kind: EntryKind) -> u32 {
 }
 
 /// Copies the owner and group of `other`. Returns whether the group matches afterwards.
-fn take_owner(file: BorrowedFd<'_>, new_stat: &Stat, other: &Stat) -> bool {
+fn copy_ownership(file: BorrowedFd<'_>, new_stat: &Stat, other: &Stat) -> bool {
     if (new_stat.st_uid, new_stat.st_gid) == (other.st_uid, other.st_gid) {
         return true;
     }
@@ -78,7 +78,7 @@ fn take_owner(file: BorrowedFd<'_>, new_stat: &Stat, other: &Stat) -> bool {
 }
 
 /// Restricts a file's mode to `readers`.
-pub fn narrow(file: BorrowedFd<'_>, mode: u32, readers: Readers) -> Result<(), Errno> {
+pub fn restrict_readers(file: BorrowedFd<'_>, mode: u32, readers: Readers) -> Result<(), Errno> {
     if Readers::of(mode, 4) <= readers {
         return Ok(());
     }

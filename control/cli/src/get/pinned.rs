@@ -10,7 +10,7 @@ use velo_files::Version;
 use velo_object::{BlobId, ObjectKind, PIECE_BYTES};
 use velo_socket::{Client, ErrorCode};
 
-use super::destination::regular;
+use super::destination::open_regular_file;
 use super::fetch::all_local;
 use super::{Destination, is_in_place, quarantine, table, threads};
 use crate::interrupt::Interrupt;
@@ -30,7 +30,7 @@ pub fn save_pinned<'p>(
     progress: &mut Progress,
 ) -> anyhow::Result<()> {
     let large = paths.into_iter().filter_map(|path| {
-        let (fd, stat) = regular(destination.fd(), path)?;
+        let (fd, stat) = open_regular_file(destination.fd(), path)?;
         (stat.st_size as u64 > PIECE_BYTES).then(|| (path, File::from(fd), stat.st_size as u64))
     });
     let mut large = large.peekable();
@@ -44,11 +44,11 @@ pub fn save_pinned<'p>(
         }
         progress.phase("saving");
         progress.total(size);
-        let (name, reader) = (destination.show(path), file.try_clone()?);
+        let (name, reader) = (destination.display_path(path), file.try_clone()?);
         let hashed =
-            progress.run_with_progress(interrupt, |step| Version::hashed(reader, threads(), step))?;
+            progress.run_with_progress(interrupt, |step| Version::open_and_hash(reader, threads(), step))?;
         let blob = hashed.with_context(|| format!("cannot read {name}"))?.sized_blob().blob;
-        if !pinned.take(node, blob, size)? {
+        if !pinned.take_if_at_risk(node, blob, size)? {
             continue;
         }
         // The ingest keeps an existing stored copy, so that copy must be intact.
@@ -80,7 +80,7 @@ impl PinnedBlobs {
         let (mut pinned, mut blobs) = (Self::default(), Vec::new());
         // A version with a complete chain of deltas needs no copy of its own.
         let mut chained = HashSet::new();
-        for chain in chains::all(velod)? {
+        for chain in chains::load_all(velod)? {
             if all_local(velod, chain.blobs())? {
                 chained.insert(chain.target());
             }
@@ -126,7 +126,7 @@ impl PinnedBlobs {
     }
 
     /// Returns whether a blob must be saved, and removes it from the list.
-    fn take(&mut self, node: &Node, blob: BlobId, size: u64) -> anyhow::Result<bool> {
+    fn take_if_at_risk(&mut self, node: &Node, blob: BlobId, size: u64) -> anyhow::Result<bool> {
         Ok([Some(size), None]
             .iter()
             .any(|key| self.at_risk.get_mut(key).is_some_and(|blobs| blobs.remove(&blob)))

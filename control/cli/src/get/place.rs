@@ -16,7 +16,7 @@ use super::copy::{copy, read_small, verify};
 use super::destination::rename_over;
 use super::permissions::Permissions;
 use super::source::Content;
-use super::temporary::{lock_file, own_name, recreate};
+use super::temporary::{lock_file, private_name, recreate};
 use crate::exit::Failure;
 use crate::interrupt::Interrupt;
 
@@ -45,17 +45,17 @@ pub enum Placed {
     Linked,
 }
 
-/// Copies of this size or more are locked, so that other runs do not sweep them.
-const LOCKED_BYTES: u64 = 1 << 20;
+/// Temporary files of at least this size are locked, so that other runs do not remove them.
+const MIN_LOCKED_BYTES: u64 = 1 << 20;
 /// Maximum attempts if the temporary file keeps being swept.
-const ATTEMPTS: usize = 10;
+const MAX_ATTEMPTS: usize = 10;
 
 /// Sets the modification time unless it is 0.
 pub fn set_mtime(fd: BorrowedFd<'_>, mtime_ns: u64) -> Result<(), Errno> {
-    if mtime_ns == 0 { Ok(()) } else { rustix::fs::futimens(fd, &times(mtime_ns)) }
+    if mtime_ns == 0 { Ok(()) } else { rustix::fs::futimens(fd, &to_timestamps(mtime_ns)) }
 }
 
-fn times(mtime_ns: u64) -> Timestamps {
+fn to_timestamps(mtime_ns: u64) -> Timestamps {
     let time =
         Timespec { tv_sec: (mtime_ns / 1_000_000_000) as i64, tv_nsec: (mtime_ns % 1_000_000_000) as _ };
     Timestamps { last_access: time, last_modification: time }
@@ -64,8 +64,8 @@ fn times(mtime_ns: u64) -> Timestamps {
 impl Placement {
     /// Writes and renames the entry. `step` receives the progress in bytes.
     pub fn run(&self, interrupt: &Interrupt, mut step: impl FnMut(u64)) -> anyhow::Result<Placed> {
-        let temporary = own_name(&self.blob, &self.name);
-        let (mut reported, mut attempts) = (0, ATTEMPTS);
+        let temporary = private_name(&self.blob, &self.name);
+        let (mut reported, mut attempts) = (0, MAX_ATTEMPTS);
         loop {
             attempts -= 1;
             let mut done = 0;
@@ -93,7 +93,7 @@ impl Placement {
 
     /// Writes the entry under this run's temporary name, without renaming it.
     pub fn stage(&self, interrupt: &Interrupt, mut step: impl FnMut(u64)) -> anyhow::Result<Placed> {
-        self.write(&own_name(&self.blob, &self.name), interrupt, &mut step)
+        self.write(&private_name(&self.blob, &self.name), interrupt, &mut step)
             .with_context(|| format!("cannot write {}", self.display_name))
     }
 
@@ -109,7 +109,7 @@ impl Placement {
             return Ok(Placed::Written);
         }
         let permissions = Permissions::of(dir, &self.name, self.kind, self.readers);
-        if self.link && permissions.readers() == Readers::Everybody && self.whole_file()? {
+        if self.link && permissions.readers() == Readers::Everybody && self.can_hard_link()? {
             self.hard_link(temporary)?;
             verify(&self.content, self.blob, interrupt, &mut |_| {})?;
             return Ok(Placed::Linked);
@@ -117,7 +117,7 @@ impl Placement {
         let flags = OFlags::RDWR | OFlags::CREATE | OFlags::EXCL | OFlags::NOFOLLOW | OFlags::CLOEXEC;
         let mode = permissions.initial_mode();
         let file = File::from(recreate(dir, temporary, || rustix::fs::openat(dir, temporary, flags, mode))?);
-        if self.content.size_bytes >= LOCKED_BYTES {
+        if self.content.size_bytes >= MIN_LOCKED_BYTES {
             lock_file(file.as_fd());
         }
         copy(&self.content, self.blob, &file, interrupt, step)?;
@@ -152,14 +152,19 @@ impl Placement {
         let target = OsStr::from_bytes(&target);
         recreate(self.dir.as_fd(), temporary, || rustix::fs::symlinkat(target, &self.dir, temporary))?;
         if self.mtime_ns != 0 {
-            rustix::fs::utimensat(&self.dir, temporary, &times(self.mtime_ns), AtFlags::SYMLINK_NOFOLLOW)?;
+            rustix::fs::utimensat(
+                &self.dir,
+                temporary,
+                &to_timestamps(self.mtime_ns),
+                AtFlags::SYMLINK_NOFOLLOW,
+            )?;
         }
         Ok(())
     }
 
     /// Returns whether a hard link is possible: the blob fills its file, and the entry needs no mode or time
     /// of its own.
-    fn whole_file(&self) -> anyhow::Result<bool> {
+    fn can_hard_link(&self) -> anyhow::Result<bool> {
         let Content { file, offset_bytes, size_bytes, .. } = &self.content;
         let plain = self.kind == EntryKind::File && self.mtime_ns == 0;
         Ok(plain && *offset_bytes == 0 && file.metadata()?.len() == *size_bytes)

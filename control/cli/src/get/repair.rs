@@ -4,7 +4,7 @@ use velo_object::BlobId;
 use velo_socket::{Client, ErrorCode, Response};
 
 use super::source::{Damaged, MAX_REPAIRS};
-use super::{Get, Request, absent, import};
+use super::{Get, Request, import, missing_blobs};
 use crate::exit::{self, Failure};
 use crate::interrupt::Interrupt;
 use crate::node::Node;
@@ -29,14 +29,14 @@ pub fn quarantine(node: &Node, blobs: &[BlobId], interrupt: &Interrupt) -> anyho
 
 /// The local copies that a command has found to be unusable.
 #[derive(Debug, Default)]
-pub struct Losses {
+pub struct UnusableCopies {
     /// The blobs that were passed to [`quarantine`].
     discarded: Vec<BlobId>,
     /// Those of them that could not be read from the store.
     pub(super) unreadable: Vec<BlobId>,
 }
 
-impl Losses {
+impl UnusableCopies {
     /// Reports a failed repair by its cause, as release 0.14.0 did: damage has the exit status 5, and a
     /// deleted file of the store has 3. Only damaged files increase [`quarantined_files`].
     pub(super) fn explain(
@@ -50,7 +50,7 @@ impl Losses {
         }
         let is_damage = quarantined_files(velod).is_ok_and(|count| count > quarantined_before);
         let suspects = if is_damage { &self.discarded } else { &self.unreadable };
-        match absent(velod, suspects.iter().copied()).unwrap_or_default().first() {
+        match missing_blobs(velod, suspects.iter().copied()).unwrap_or_default().first() {
             Some(&blob) if is_damage => Failure::integrity(format!("{}: {error:#}", Damaged(blob))),
             Some(blob) => Failure::not_found(format!("{blob} is missing from the store: {error:#}")),
             None => error,
@@ -67,7 +67,7 @@ pub(super) fn quarantined_files(velod: &mut Client) -> anyhow::Result<u64> {
 impl Get<'_> {
     /// Quarantines damaged blobs. Content of a URL is imported again, because no other node may have it.
     pub(super) fn discard(&mut self, blobs: &[BlobId], request: &Request) -> anyhow::Result<()> {
-        self.losses.discarded.extend(blobs);
+        self.unusable_copies.discarded.extend(blobs);
         quarantine(self.node, blobs, self.limits.interrupt)?;
         if let Some(url) = request.url.as_ref().filter(|_| !blobs.is_empty()) {
             import::import(self.node, url, &request.filter, self.limits.interrupt, self.progress)?;
@@ -76,7 +76,7 @@ impl Get<'_> {
     }
 
     /// Runs `attempt`, and repeats it after discarding each blob that it reports as [`Damaged`].
-    pub fn repairing<T>(
+    pub fn with_repair<T>(
         &mut self,
         request: &Request,
         mut attempt: impl FnMut(&mut Self) -> anyhow::Result<T>,
@@ -91,7 +91,7 @@ impl Get<'_> {
                 return result;
             }
             repaired.push(blob);
-            self.losses.unreadable.push(blob);
+            self.unusable_copies.unreadable.push(blob);
             self.discard(&[blob], request)?;
         }
     }

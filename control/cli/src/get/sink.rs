@@ -18,7 +18,7 @@ use super::permissions::Permissions;
 use super::place::set_mtime;
 use super::source::Content;
 use super::source::Damaged;
-use super::temporary::{Receiving, receive as receive_into, remove_if_empty};
+use super::temporary::{ReceiveFile, receive as receive_into, remove_if_empty};
 use crate::exit::Failure;
 use crate::interrupt::Interrupt;
 use crate::job::Limits;
@@ -53,9 +53,9 @@ impl Sink {
         mtime_ns: u64,
     ) -> anyhow::Result<Self> {
         let permissions = Permissions::of(dir.as_fd(), name, kind, readers);
-        let Receiving { file, name: temporary, lock } =
+        let ReceiveFile { file, name: temporary, lock } =
             receive_into(dir.as_fd(), &blob, name, permissions.initial_mode())
-                .with_context(|| format!("cannot make a temporary file for {}", name.display()))?;
+                .with_context(|| format!("cannot create a temporary file for {}", name.display()))?;
         let (file, name) = (Arc::new(file), name.to_owned());
         Ok(Self { blob, size_bytes, file, dir, temporary, _lock: lock, name, permissions, mtime_ns })
     }
@@ -71,7 +71,7 @@ impl Sink {
 
     /// Gives the file its final name, and returns its content.
     pub fn finish(&self) -> anyhow::Result<Content> {
-        let content = self.seal()?;
+        let content = self.apply_metadata()?;
         rename_over(self.dir.as_fd(), &self.temporary, &self.name)
             .with_context(|| format!("cannot write {}", self.name.display()))?;
         Ok(content)
@@ -94,13 +94,13 @@ impl Sink {
     }
 
     /// Gives the received file its permissions and its time.
-    pub(super) fn seal(&self) -> anyhow::Result<Content> {
+    pub(super) fn apply_metadata(&self) -> anyhow::Result<Content> {
         let context = || format!("cannot write {}", self.name.display());
         let size_bytes = self.file.metadata().with_context(context)?.len();
         if let Some(expected) = self.size_bytes.filter(|expected| *expected != size_bytes) {
             bail!("velod wrote {size_bytes} bytes of {expected} into {}", self.temporary.display());
         }
-        self.permissions.apply_to_found(self.dir.as_fd(), self.file.as_fd()).with_context(context)?;
+        self.permissions.apply_to_resumed(self.dir.as_fd(), self.file.as_fd()).with_context(context)?;
         set_mtime(self.file.as_fd(), self.mtime_ns).with_context(context)?;
         Ok(Content::new(Arc::clone(&self.file), 0, size_bytes))
     }
@@ -170,7 +170,7 @@ pub fn pull(
     progress: &mut Progress,
 ) -> anyhow::Result<Traffic> {
     let job = Job { is_local: are_local(velod, sinks)?, ..Job::of(sinks) };
-    fetch::watch(node, job.start(node, velod, limits)?, limits, progress)?.complete()
+    fetch::watch(node, job.start(node, velod, limits)?, limits, progress)?.require_complete()
 }
 
 /// Whether this node has the blobs of all these files.

@@ -1,7 +1,6 @@
 //! The new files of an update, which keep their temporary names until all of them are complete.
 //!
-//! A file waits in the deepest of its parent directories that exists, so a failed update creates no
-//! directory.
+//! A file is staged in its deepest existing ancestor directory, so a failed update creates no directories.
 
 use std::ffi::{OsStr, OsString};
 use std::os::fd::{AsFd, OwnedFd};
@@ -14,7 +13,7 @@ use velo_object::BlobId;
 use super::destination::move_over;
 use super::place::set_mtime;
 use super::selection::Selection;
-use super::temporary::{RunLock, own_name};
+use super::temporary::{RunLock, private_name};
 use super::{Destination, Sink};
 use crate::beneath;
 
@@ -48,11 +47,11 @@ impl Slot {
             true => destination.deepest_existing(parent)?,
             false => (destination.directory(parent)?, parent.len()),
         };
-        Ok(Self { dir, name: name_in(path, dir_bytes), dir_bytes })
+        Ok(Self { dir, name: staging_name(path, dir_bytes), dir_bytes })
     }
 }
 
-fn name_in(path: &[u8], dir_bytes: usize) -> OsString {
+fn staging_name(path: &[u8], dir_bytes: usize) -> OsString {
     let (parent, name) = beneath::split(path);
     if parent.len() == dir_bytes {
         OsStr::from_bytes(name).to_owned()
@@ -90,7 +89,7 @@ impl Staging {
                 publish(
                     destination,
                     &dir,
-                    &own_name(&entry.blob, &name_in(entry.path, dir_bytes)),
+                    &private_name(&entry.blob, &staging_name(entry.path, dir_bytes)),
                     entry.path,
                 )?;
             } else {
@@ -109,5 +108,7 @@ fn publish(
 ) -> anyhow::Result<()> {
     let (parent, name) = beneath::split(path);
     move_over(from.as_fd(), temporary, destination.directory(parent)?.as_fd(), OsStr::from_bytes(name))
-        .with_context(|| format!("the update is incomplete: cannot replace {}", destination.show(path)))
+        .with_context(|| {
+            format!("the update is incomplete: cannot replace {}", destination.display_path(path))
+        })
 }

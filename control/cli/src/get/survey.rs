@@ -33,7 +33,9 @@ impl ExistingEntry {
         match open_directory(destination, parent).and_then(|dir| rustix::fs::unlinkat(dir, name, flags)) {
             // A concurrent run was faster.
             Err(Errno::NOENT | Errno::NOTDIR) => Ok(()),
-            result => result.with_context(|| format!("cannot delete {}", destination.show(&self.path))),
+            result => {
+                result.with_context(|| format!("cannot delete {}", destination.display_path(&self.path)))
+            }
         }
     }
 }
@@ -73,7 +75,10 @@ impl Survey {
         let folded: HashSet<String> = paths.take_while(|_| ignores_case).map(folding::fold).collect();
         let root_stat = rustix::fs::fstat(destination.fd())?;
         if request.delete && scanner.node_dirs.contains(&(root_stat.st_dev, root_stat.st_ino)) {
-            bail!("{} holds the data of this node: choose another DEST for --delete", destination.show(b""));
+            bail!(
+                "{} holds the data of this node: choose another DEST for --delete",
+                destination.display_path(b"")
+            );
         }
         let mut pending = vec![Vec::new()];
         while let Some(parent) = pending.pop() {
@@ -113,7 +118,7 @@ struct Scanner<'a> {
 
 impl Scanner<'_> {
     fn list(&self, parent: &[u8]) -> anyhow::Result<Vec<ExistingEntry>> {
-        let context = || format!("cannot read {}", self.destination.show(parent));
+        let context = || format!("cannot read {}", self.destination.display_path(parent));
         let dir = match open_directory(self.destination, parent) {
             Err(Errno::NOENT) => return Ok(Vec::new()),
             opened => opened.with_context(context)?,
@@ -153,7 +158,7 @@ impl Scanner<'_> {
         } else {
             return Ok(());
         };
-        let path = self.destination.show(&entry.path);
+        let path = self.destination.display_path(&entry.path);
         bail!("{path} is a directory, and the new version has a file there: {hint}; no file was changed")
     }
 
@@ -168,7 +173,7 @@ impl Scanner<'_> {
         }
         open_directory(self.destination, beneath::split(&entry.path).0)
             .and_then(|dir| rustix::fs::accessat(dir, ".", Access::WRITE_OK, AtFlags::empty()))
-            .with_context(|| format!("cannot delete {}", self.destination.show(&entry.path)))?;
+            .with_context(|| format!("cannot delete {}", self.destination.display_path(&entry.path)))?;
         deleted.push(entry);
         Ok(true)
     }
@@ -178,7 +183,7 @@ impl Scanner<'_> {
         let stat = |path: &[u8]| {
             beneath::open(self.destination.fd(), path, OFlags::PATH, Mode::empty())
                 .and_then(|dir| rustix::fs::fstat(dir.as_fd()))
-                .with_context(|| format!("cannot read {}", self.destination.show(path)))
+                .with_context(|| format!("cannot read {}", self.destination.display_path(path)))
         };
         let (dir_stat, parent) = (stat(path)?, stat(beneath::split(path).0)?);
         if dir_stat.st_dev != parent.st_dev || self.node_dirs.contains(&(dir_stat.st_dev, dir_stat.st_ino)) {

@@ -28,15 +28,15 @@ const NAME_DIGITS: usize = 8;
 
 /// The name that is the same in every run.
 pub fn shared_name(blob: &BlobId, name: &OsStr) -> OsString {
-    format!("{PREFIX}{}-{}{SUFFIX}", content_digits(blob), digits_of(name)).into()
+    format!("{PREFIX}{}-{}{SUFFIX}", content_digits(blob), name_hash_prefix(name)).into()
 }
 
 /// The name that only this run uses.
-pub fn own_name(blob: &BlobId, name: &OsStr) -> OsString {
-    name_of_run(blob, name, own_run())
+pub fn private_name(blob: &BlobId, name: &OsStr) -> OsString {
+    name_of_run(blob, name, current_run_id())
 }
 
-fn own_run() -> &'static str {
+fn current_run_id() -> &'static str {
     static RUN: OnceLock<String> = OnceLock::new();
     RUN.get_or_init(|| {
         let mut random = [0; 8];
@@ -60,10 +60,10 @@ pub fn is_temporary(name: &[u8]) -> bool {
 }
 
 fn name_of_run(blob: &BlobId, name: &OsStr, run: &str) -> OsString {
-    format!("{PREFIX}{}-{}-{run}{SUFFIX}", content_digits(blob), digits_of(name)).into()
+    format!("{PREFIX}{}-{}-{run}{SUFFIX}", content_digits(blob), name_hash_prefix(name)).into()
 }
 
-fn digits_of(name: &OsStr) -> String {
+fn name_hash_prefix(name: &OsStr) -> String {
     BlobId::of(name.as_bytes()).to_hex()[..NAME_DIGITS].to_owned()
 }
 
@@ -71,14 +71,14 @@ fn digits_of(name: &OsStr) -> String {
 pub fn recreate<T>(
     dir: BorrowedFd<'_>,
     temporary: &OsStr,
-    make: impl Fn() -> Result<T, Errno>,
+    create: impl Fn() -> Result<T, Errno>,
 ) -> Result<T, Errno> {
-    match make() {
+    match create() {
         Err(Errno::EXIST) => {
             rustix::fs::unlinkat(dir, temporary, AtFlags::empty())?;
-            make()
+            create()
         }
-        made => made,
+        result => result,
     }
 }
 
@@ -96,7 +96,7 @@ impl RunLock {
 
     /// Creates the file in `dir`.
     pub fn acquire(dir: BorrowedFd<'_>) -> std::io::Result<Self> {
-        let (dir, name) = (dir.try_clone_to_owned()?, Self::name(own_run()));
+        let (dir, name) = (dir.try_clone_to_owned()?, Self::name(current_run_id()));
         let flags = OFlags::RDWR | OFlags::CREATE | OFlags::EXCL | OFlags::CLOEXEC;
         loop {
             let file = rustix::fs::openat(&dir, &name, flags, Mode::from_raw_mode(0o644))?;
@@ -127,14 +127,14 @@ impl RunLock {
 
 impl Drop for RunLock {
     fn drop(&mut self) {
-        let _ = rustix::fs::unlinkat(&self.dir, Self::name(own_run()), AtFlags::empty());
+        let _ = rustix::fs::unlinkat(&self.dir, Self::name(current_run_id()), AtFlags::empty());
     }
 }
 
 /// A file to receive into. Its lock has a separate descriptor, because velod may keep the file open after
 /// this run ends.
 #[derive(Debug)]
-pub struct Receiving {
+pub struct ReceiveFile {
     pub file: File,
     pub name: OsString,
     /// To be kept open for as long as the file is used.
@@ -142,24 +142,24 @@ pub struct Receiving {
 }
 
 /// Opens the resumable temporary file of a blob, or a private one if another run uses it.
-pub fn receive(dir: BorrowedFd<'_>, blob: &BlobId, name: &OsStr, mode: Mode) -> Result<Receiving, Errno> {
+pub fn receive(dir: BorrowedFd<'_>, blob: &BlobId, name: &OsStr, mode: Mode) -> Result<ReceiveFile, Errno> {
     let flags = OFlags::RDWR | OFlags::CREATE | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
     let shared = shared_name(blob, name);
     // Another user's file or a link is left alone.
     if let Ok(lock) = rustix::fs::openat(dir, &shared, flags, mode)
-        && is_free(dir, &shared, lock.as_fd()).unwrap_or(false)
+        && try_claim(dir, &shared, lock.as_fd()).unwrap_or(false)
         && let Ok(file) = rustix::fs::openat(dir, &shared, flags - OFlags::CREATE, Mode::empty())
         && same_file(&rustix::fs::fstat(&file)?, &rustix::fs::fstat(&lock)?)
     {
-        return Ok(Receiving { file: File::from(file), name: shared, lock });
+        return Ok(ReceiveFile { file: File::from(file), name: shared, lock });
     }
-    let private_file_name = own_name(blob, name);
+    let private_file_name = private_name(blob, name);
     let lock = recreate(dir, &private_file_name, || {
         rustix::fs::openat(dir, &private_file_name, flags | OFlags::EXCL, mode)
     })?;
     lock_file(lock.as_fd());
     let file = rustix::fs::openat(dir, &private_file_name, flags - OFlags::CREATE, Mode::empty())?;
-    Ok(Receiving { file: File::from(file), name: private_file_name, lock })
+    Ok(ReceiveFile { file: File::from(file), name: private_file_name, lock })
 }
 
 /// Returns the bytes already allocated to the resumable temporary file.
@@ -185,7 +185,7 @@ pub fn lock_file(file: BorrowedFd<'_>) {
 }
 
 /// Locks a file. Returns whether it is a regular file of this user that no other run uses.
-fn is_free(dir: BorrowedFd<'_>, name: &OsStr, file: BorrowedFd<'_>) -> Result<bool, Errno> {
+fn try_claim(dir: BorrowedFd<'_>, name: &OsStr, file: BorrowedFd<'_>) -> Result<bool, Errno> {
     let stat = rustix::fs::fstat(file)?;
     let plain = FileType::from_raw_mode(stat.st_mode) == FileType::RegularFile && stat.st_nlink == 1;
     if !plain || stat.st_uid != rustix::process::geteuid().as_raw() {
@@ -220,14 +220,15 @@ impl<'a> Leftover<'a> {
     fn parse(file_name: &'a str) -> Option<Self> {
         let mut parts = file_name.strip_prefix(PREFIX)?.strip_suffix(SUFFIX)?.split('-');
         let (content, name, run) = (parts.next()?, parts.next()?, parts.next());
-        let fits = content.len() == CONTENT_DIGITS && name.len() == NAME_DIGITS && parts.next().is_none();
+        let has_valid_shape =
+            content.len() == CONTENT_DIGITS && name.len() == NAME_DIGITS && parts.next().is_none();
         let is_hex = [content, name, run.unwrap_or("")].concat().bytes().all(|byte| byte.is_ascii_hexdigit());
-        (fits && is_hex).then_some(Self { content, run, name, shared: run.is_none() })
+        (has_valid_shape && is_hex).then_some(Self { content, run, name, shared: run.is_none() })
     }
 
     /// Returns whether `name` is the file's final name.
     pub fn is_for(&self, name: &[u8]) -> bool {
-        digits_of(OsStr::from_bytes(name)) == self.name
+        name_hash_prefix(OsStr::from_bytes(name)) == self.name
     }
 
     /// Returns whether the file was created for `blob`.
@@ -326,7 +327,7 @@ mod tests {
         let top = tempfile::tempdir().expect("a directory");
         let below = top.path().join("a/b");
         std::fs::create_dir_all(&below).expect("directories");
-        std::fs::write(below.join(own_name(&BlobId::of(b"x"), OsStr::new("x"))), b"x").expect("a file");
+        std::fs::write(below.join(private_name(&BlobId::of(b"x"), OsStr::new("x"))), b"x").expect("a file");
         let remaining = |path: &std::path::Path| {
             sweep(open(path).as_fd(), |_| true).expect("swept");
             names(path).len()
@@ -340,7 +341,7 @@ mod tests {
     #[test]
     fn parses_only_valid_temporary_names() {
         let blob = BlobId::of(b"x");
-        for name in [shared_name(&blob, OsStr::new("a")), own_name(&blob, OsStr::new("a"))] {
+        for name in [shared_name(&blob, OsStr::new("a")), private_name(&blob, OsStr::new("a"))] {
             assert!(Leftover::parse(name.to_str().expect("valid UTF-8")).is_some(), "{name:?}");
         }
         for name in [".velo-notes.part", "velo", ".velo-.part", ".velo-1-2-3-4.part"] {

@@ -12,14 +12,16 @@ use velo_socket::Client;
 
 use super::content::{BlobOpener, Contents};
 use super::destination::RestrictedDirs;
-use super::destination::regular;
+use super::destination::open_regular_file;
 use super::selection::Selection;
 use super::staging::Replacement;
 use super::staging::Slot;
 use super::survey::{ExistingEntry, Survey};
 use super::update::{Plan, Update};
 use super::{Destination, Get, Keep, Request, SPARE_BYTES, Summary, Traffic};
-use super::{absent, compare, evict, fetch, fits, folding, is_in_place, naming, special, temporary};
+use super::{
+    compare, ensure_free_space, evict, fetch, folding, is_in_place, missing_blobs, naming, special, temporary,
+};
 use super::{image_lock, save_pinned};
 use crate::exit::Failure;
 use crate::{beneath, readers};
@@ -28,7 +30,7 @@ use crate::{beneath, readers};
 const MAX_STAGED_SINKS: u64 = 4000;
 
 impl Get<'_> {
-    pub(super) fn tree(
+    pub(super) fn get_tree(
         &mut self,
         velod: &mut Client,
         id: ObjectId,
@@ -37,22 +39,24 @@ impl Get<'_> {
     ) -> anyhow::Result<Summary> {
         let started = Instant::now();
         let mut traffic = Traffic::default();
-        let mut fetched = absent(velod, [id.blob])?;
+        let mut fetched = missing_blobs(velod, [id.blob])?;
         if !fetched.is_empty() {
             self.progress.phase("finding");
             traffic = fetch(self.node, &[id], true, self.limits, self.progress)?;
         }
         let mut opener = BlobOpener::new(self.node, self.limits);
-        let tree = self.repairing(request, |_| opener.table(velod, id))?;
+        let tree = self.with_repair(request, |_| opener.table(velod, id))?;
         if self.options.keep == Keep::Nothing {
-            fetched
-                .extend(absent(velod, tree.packs().chain(tree.blobs()).map(|sized_blob| sized_blob.blob))?);
+            fetched.extend(missing_blobs(
+                velod,
+                tree.packs().chain(tree.blobs()).map(|sized_blob| sized_blob.blob),
+            )?);
         }
         let mut summary = match tree.find(request.filter.path.as_bytes()).filter(|entry| entry.has_content())
         {
             Some(entry) if special::is_special(dest) && entry.kind != EntryKind::Symlink => {
                 request.check_for_file()?;
-                let open = || Contents::of(velod, &mut opener, &tree, Default::default()).find(&entry);
+                let open = || Contents::of(velod, &mut opener, &tree, Default::default()).open_entry(&entry);
                 Summary { id: id.to_string(), ..self.stream(entry.blob, dest, request, open)? }
             }
             _ if special::is_special(dest) => {
@@ -68,26 +72,26 @@ impl Get<'_> {
                 let dest = if entry.kind == EntryKind::Symlink { dest } else { special::resolve_link(&dest) };
                 let (parent, name) = naming::split(&dest)?;
                 let selection = Selection::new(&tree, &request.filter, Some(name.as_bytes()))?;
-                self.directory(velod, id, &selection, parent, request, started)?
+                self.update_directory(velod, id, &selection, parent, request, started)?
             }
             None => {
                 let selection = Selection::new(&tree, &request.filter, None)?;
-                self.directory(velod, id, &selection, dest, request, started)?
+                self.update_directory(velod, id, &selection, dest, request, started)?
             }
         };
         if self.options.keep == Keep::Nothing {
             fetched.extend(opener.refetched());
             evict(velod, fetched);
         } else if !request.dry_run {
-            // The destination is complete, whatever the result.
+            // Ignore errors, because the destination is already complete.
             let _ = self.index_packs(velod, id, &tree);
         }
-        summary.traffic.join(&traffic);
+        summary.traffic.merge(&traffic);
         Ok(summary)
     }
 
-    /// Makes the contents of packs that were fetched as plain blobs available by their own ids. Only a job
-    /// for the tree does that.
+    /// Makes the small files in packs available by their own ids. Only a job for the whole tree indexes
+    /// packs, so this runs one if they were fetched as plain blobs.
     fn index_packs(&mut self, velod: &mut Client, id: ObjectId, tree: &Tree<Vec<u8>>) -> anyhow::Result<()> {
         let samples = tree.packed().filter(|packed| packed.offset_bytes == 0).map(|packed| packed.entry.blob);
         if !fetch::all_local(velod, samples)? && fetch::tree_is_local(velod, tree)? {
@@ -96,7 +100,7 @@ impl Get<'_> {
         Ok(())
     }
 
-    fn directory(
+    fn update_directory(
         &mut self,
         velod: &mut Client,
         id: ObjectId,
@@ -112,15 +116,19 @@ impl Get<'_> {
         let mut destination =
             Destination::open_for(dest, readers::load(velod, id)?, RestrictedDirs::of(selection))?;
         let ignores_case = !request.dry_run && folding::check(selection, &destination)?;
-        let keep = self.keep_at(&destination);
+        let keep = self.effective_keep(&destination);
         let was_empty = compare::is_empty(destination.fd())?;
         let (mut survey, mut stale) = (Survey::default(), Vec::new());
         if !was_empty {
             self.progress.phase("comparing");
             survey = Survey::of(self.node, selection, &destination, request, ignores_case)?;
             let mut comparison = compare::Comparison::new(velod, request);
-            indexes =
-                comparison.differing(selection, destination.fd(), self.limits.interrupt, self.progress)?;
+            indexes = comparison.differing_entries(
+                selection,
+                destination.fd(),
+                self.limits.interrupt,
+                self.progress,
+            )?;
             stale = comparison.stale;
         }
         let mut summary = summary(id, selection, &indexes, &survey, request);
@@ -133,7 +141,7 @@ impl Get<'_> {
         }
         let has_space = self.check_space(velod, selection, &indexes, &mut destination)?;
         let replacement = match survey.is_update {
-            true => self.replacement(selection, &indexes, keep, has_space),
+            true => self.choose_replacement(selection, &indexes, keep, has_space),
             false => Replacement::NewDestination,
         };
         if !was_empty {
@@ -142,8 +150,8 @@ impl Get<'_> {
             let replaced = indexes.iter().map(|&index| selection.entry(index).path);
             let removed: Vec<&[u8]> = replaced.chain(deleted).collect();
             for path in &removed {
-                if let Some((file, _)) = regular(destination.fd(), path) {
-                    image_lock::deny_qemu(&file.into(), Path::new(&destination.show(path)))?;
+                if let Some((file, _)) = open_regular_file(destination.fd(), path) {
+                    image_lock::deny_qemu(&file.into(), Path::new(&destination.display_path(path)))?;
                 }
             }
             save_pinned(self.node, velod, &destination, removed, self.limits.interrupt, self.progress)?;
@@ -156,7 +164,7 @@ impl Get<'_> {
         result.map(|()| summary)
     }
 
-    fn replacement(
+    fn choose_replacement(
         &self,
         selection: &Selection<'_>,
         indexes: &[usize],
@@ -185,28 +193,28 @@ impl Get<'_> {
         indexes: &[usize],
         destination: &mut Destination,
     ) -> anyhow::Result<bool> {
-        let free = destination.free_bytes()?;
-        if indexes.is_empty() || selection.bytes_of(indexes).saturating_add(SPARE_BYTES) <= free {
+        let free_bytes = destination.free_bytes()?;
+        if indexes.is_empty() || selection.bytes_of(indexes).saturating_add(SPARE_BYTES) <= free_bytes {
             return Ok(true);
         }
         // Holes, shared extents and the data of an earlier run need no space.
         let shared = self.options.link || destination.shares_extents_with(&self.node.config.content_dirs());
-        let mut needed = SPARE_BYTES;
+        let mut needed_bytes = SPARE_BYTES;
         for entry in indexes.iter().map(|&index| selection.entry(index)) {
             if entry.is_packed() {
-                needed = needed.saturating_add(entry.size_bytes);
+                needed_bytes = needed_bytes.saturating_add(entry.size_bytes);
             } else if entry.has_content() && !shared {
                 let stat = velod.stat_one(entry.blob)?.filter(|stat| stat.complete && !is_in_place(stat));
                 let stored = stat.map_or(entry.size_bytes, |stat| stat.stored_bytes.min(entry.size_bytes));
                 let Slot { dir, name, .. } = Slot::of(destination, entry.path, true)?;
                 let received = temporary::received_bytes(dir.as_fd(), &name, &entry.blob);
-                needed = needed.saturating_add(stored.saturating_sub(received));
+                needed_bytes = needed_bytes.saturating_add(stored.saturating_sub(received));
             }
         }
         if !self.options.force {
-            fits(needed, free, &destination.show(b""))?;
+            ensure_free_space(needed_bytes, free_bytes, &destination.display_path(b""))?;
         }
-        Ok(needed <= free)
+        Ok(needed_bytes <= free_bytes)
     }
 }
 

@@ -9,7 +9,7 @@ use velo_socket::Client;
 
 use super::content::{BlobOpener, Contents};
 use super::fetch::{self, Outcome};
-use super::in_place::{self, Register};
+use super::in_place::{self, RegisterScope};
 use super::selection::Selection;
 use super::sink::{Job, are_local};
 use super::source::Content;
@@ -17,7 +17,7 @@ use super::source::{Damaged, MAX_REPAIRS};
 use super::staging::{Replacement, Slot, Staging};
 use super::survey::{ExistingEntry, Survey};
 use super::write::Writer;
-use super::{Destination, Get, Keep, Request, Sink, Summary, Traffic, absent, evict, list_paths};
+use super::{Destination, Get, Keep, Request, Sink, Summary, Traffic, evict, list_paths, missing_blobs};
 
 /// The limit for descriptors in one job, below that of the socket.
 const MAX_SINKS: usize = 200;
@@ -51,7 +51,7 @@ pub struct Update<'a, 'g> {
     /// The entries that no node could supply.
     unavailable: Vec<usize>,
     /// The error of the first job that timed out.
-    stall: Option<anyhow::Error>,
+    timeout_error: Option<anyhow::Error>,
     traffic: Traffic,
 }
 
@@ -65,21 +65,21 @@ impl<'a, 'g> Update<'a, 'g> {
         let is_staged = plan.replacement == Replacement::Together && !plan.indexes.is_empty();
         let staging = is_staged.then(|| Staging::begin(destination));
         let (received, unavailable, traffic) = Default::default();
-        Self { get, velod, destination, plan, staging, received, unavailable, stall: None, traffic }
+        Self { get, velod, destination, plan, staging, received, unavailable, timeout_error: None, traffic }
     }
 
     pub fn run(mut self, summary: &mut Summary, started: Instant) -> anyhow::Result<()> {
         let Plan { selection, indexes, survey, request, keep, .. } = self.plan;
         let changed: HashSet<usize> = indexes.iter().copied().collect();
         if keep.is_in_place() {
-            // Unchanged files that the node does not know yet need not be fetched.
+            // Register unchanged files first, so that their content is not fetched.
             let unchanged = (0..selection.len()).filter(|index| !changed.contains(index));
             in_place::register_entries(
                 self.get.node,
                 self.velod,
                 self.destination,
                 unchanged.map(|index| selection.entry(index)),
-                Register::Missing,
+                RegisterScope::Missing,
             )?;
         }
         let large = selection.iter().filter(|entry| entry.has_content() && !entry.is_packed());
@@ -98,7 +98,7 @@ impl<'a, 'g> Update<'a, 'g> {
 
         if let Some(staging) = &self.staging {
             // This comes last, because a file with another owner or mode cannot be resumed.
-            staging.sinks.iter().try_for_each(|(_, sink)| sink.seal().map(drop))?;
+            staging.sinks.iter().try_for_each(|(_, sink)| sink.apply_metadata().map(drop))?;
             self.delete(&survey.obstacles)?;
             staging.commit(selection, self.destination)?;
         }
@@ -110,15 +110,15 @@ impl<'a, 'g> Update<'a, 'g> {
                 self.velod,
                 &sinks.map(|(_, sink)| sink.as_complete()).collect::<Vec<_>>(),
             );
-            // Duplicates and unchanged files become locations too, so that any one of equal files can be
-            // deleted.
+            // Register duplicates and unchanged files too, so that the node keeps the content if one of
+            // several equal files is deleted.
             let others = (0..selection.len()).filter(|index| !received.contains(index));
             in_place::register_entries(
                 self.get.node,
                 self.velod,
                 self.destination,
                 others.map(|index| selection.entry(index)),
-                Register::All,
+                RegisterScope::All,
             )?;
         }
         summary.traffic = self.traffic;
@@ -137,7 +137,7 @@ impl<'a, 'g> Update<'a, 'g> {
         let builds = if keep == Keep::Nothing || fetch::tree_is_local(self.velod, selection.tree)? {
             HashSet::new()
         } else {
-            fetch::builds(self.get.node, id, velo_api::PlanDetail::Size)
+            fetch::blobs_built_from_deltas(self.get.node, id, velo_api::PlanDetail::Size)
         };
         self.traffic.jobs += builds.len() as u64;
         let (mut direct_blobs, mut direct, mut copied) = (HashSet::new(), Vec::new(), Vec::new());
@@ -149,8 +149,8 @@ impl<'a, 'g> Update<'a, 'g> {
                 && direct_blobs.insert(entry.blob);
             if is_direct { direct.push(index) } else { copied.push(index) }
         }
-        // Nodes that get the same tree find each other by its id. A job for the tree would copy the staged
-        // files of earlier jobs into the store.
+        // Prefer a job for the whole tree, because nodes that fetch it find each other by its id. Avoid it if
+        // staging needs several jobs: it would copy the files that earlier jobs staged into the store.
         let as_tree = keep != Keep::Nothing
             && selection.is_whole_tree()
             && (self.staging.is_none() || direct.len() <= MAX_SINKS);
@@ -158,7 +158,10 @@ impl<'a, 'g> Update<'a, 'g> {
             let kept: Vec<usize> =
                 if keep == Keep::Nothing { copied.clone() } else { (0..selection.len()).collect() };
             self.fetch_blobs(
-                self.containers(&kept).into_iter().flatten().filter(|blob| !direct_blobs.contains(blob)),
+                self.containing_blobs(&kept)
+                    .into_iter()
+                    .flatten()
+                    .filter(|blob| !direct_blobs.contains(blob)),
             )?;
         } else if direct.is_empty() && !fetch::tree_is_local(self.velod, selection.tree)? {
             self.fetch(&[id])?;
@@ -219,7 +222,7 @@ impl<'a, 'g> Update<'a, 'g> {
             self.received.extend(duplicates.contains(&blob).then_some((blob, content)));
             finished.push((index, sink));
         }
-        self.record(outcome);
+        self.record_outcome(outcome);
         if let Some(staging) = &mut self.staging {
             staging.sinks.extend(finished);
         } else if keep.is_in_place() {
@@ -262,10 +265,10 @@ impl<'a, 'g> Update<'a, 'g> {
                 || indexes.iter().any(|&index| self.received.contains_key(&selection.entry(index).blob))
             {
                 return Err(Damaged::error(first.blob)
-                    .context(format!("cannot write {}", self.destination.show(first.path))));
+                    .context(format!("cannot write {}", self.destination.display_path(first.path))));
             }
-            let blobs = distinct(self.containers(&indexes).into_iter().flatten());
-            self.get.losses.unreadable.extend(&blobs);
+            let blobs = distinct(self.containing_blobs(&indexes).into_iter().flatten());
+            self.get.unusable_copies.unreadable.extend(&blobs);
             self.get.discard(&blobs, request)?;
             self.get.progress.phase("getting");
             self.fetch_blobs(blobs.iter().copied())?;
@@ -278,7 +281,7 @@ impl<'a, 'g> Update<'a, 'g> {
     }
 
     /// The blob that must be fetched for each entry: its pack or its own. A directory has none.
-    fn containers(&self, indexes: &[usize]) -> Vec<Option<BlobId>> {
+    fn containing_blobs(&self, indexes: &[usize]) -> Vec<Option<BlobId>> {
         let selection = self.plan.selection;
         let packs: Vec<BlobId> = selection.tree.packs().map(|pack| pack.blob).collect();
         let packed: HashMap<BlobId, usize> =
@@ -291,34 +294,35 @@ impl<'a, 'g> Update<'a, 'g> {
     }
 
     fn fetch_blobs(&mut self, blobs: impl Iterator<Item = BlobId>) -> anyhow::Result<()> {
-        let absent = absent(self.velod, distinct(blobs))?;
+        let absent = missing_blobs(self.velod, distinct(blobs))?;
         let roots: Vec<_> =
             absent.into_iter().map(|blob| ObjectId { kind: ObjectKind::Blob, blob }).collect();
         roots.chunks(MAX_ROOTS).try_for_each(|roots| self.fetch(roots))
     }
 
     fn fetch(&mut self, roots: &[ObjectId]) -> anyhow::Result<()> {
-        let outcome = fetch::available(self.get.node, roots, false, self.get.limits, self.get.progress)?;
-        self.record(outcome);
+        let outcome =
+            fetch::fetch_available(self.get.node, roots, false, self.get.limits, self.get.progress)?;
+        self.record_outcome(outcome);
         Ok(())
     }
 
-    fn record(&mut self, outcome: Outcome) {
-        self.traffic.join(&outcome.traffic);
-        if let Some(error) = outcome.stall {
-            self.stall.get_or_insert(error);
+    fn record_outcome(&mut self, outcome: Outcome) {
+        self.traffic.merge(&outcome.traffic);
+        if let Some(error) = outcome.timeout_error {
+            self.timeout_error.get_or_insert(error);
             self.get.limits.timeout = self.get.limits.timeout.min(SHORT_WAIT);
         }
     }
 
     /// After a timeout, removes the entries whose content is missing.
     fn set_aside_unavailable(&mut self, indexes: &mut Vec<usize>) -> anyhow::Result<()> {
-        if self.stall.is_none() {
+        if self.timeout_error.is_none() {
             return Ok(());
         }
-        let containers = self.containers(indexes);
+        let containers = self.containing_blobs(indexes);
         let stored = containers.iter().flatten().copied().filter(|blob| !self.received.contains_key(blob));
-        let absent: HashSet<BlobId> = absent(self.velod, distinct(stored))?.into_iter().collect();
+        let absent: HashSet<BlobId> = missing_blobs(self.velod, distinct(stored))?.into_iter().collect();
         for (index, container) in std::mem::take(indexes).into_iter().zip(containers) {
             match container {
                 Some(blob) if absent.contains(&blob) => self.unavailable.push(index),
@@ -329,7 +333,7 @@ impl<'a, 'g> Update<'a, 'g> {
     }
 
     fn check_available(&mut self) -> anyhow::Result<()> {
-        let Some(error) = self.stall.take_if(|_| !self.unavailable.is_empty()) else { return Ok(()) };
+        let Some(error) = self.timeout_error.take_if(|_| !self.unavailable.is_empty()) else { return Ok(()) };
         self.unavailable.sort_unstable();
         let paths = self.unavailable.iter().map(|&index| path_text(self.plan.selection.entry(index).path));
         let state = match self.plan.replacement {

@@ -20,7 +20,7 @@ use crate::interrupt::Interrupt;
 use crate::progress::Progress;
 
 /// Placements that wait for a thread; each may hold two open files.
-const QUEUE: usize = 128;
+const QUEUE_CAPACITY: usize = 128;
 
 /// The result of writing some entries.
 #[derive(Debug, Default)]
@@ -68,7 +68,7 @@ impl Writer<'_> {
         destination: &mut Destination,
         progress: &mut Progress,
     ) -> anyhow::Result<Written> {
-        let (send, receive) = sync_channel(QUEUE);
+        let (send, receive) = sync_channel(QUEUE_CAPACITY);
         let (error, done_bytes, written) = Default::default();
         let shared = Shared { queue: Mutex::new(receive), error, done_bytes, written };
         let (is_staged, mut staged) = (self.replacement == Replacement::Together, Vec::new());
@@ -90,11 +90,11 @@ impl Writer<'_> {
                     }
                     continue;
                 }
-                let placement = contents.find_local(&entry).map(|content| Placement {
+                let placement = contents.open_local_entry(&entry).map(|content| Placement {
                     content,
                     dir,
                     name,
-                    display_name: destination.show(entry.path),
+                    display_name: destination.display_path(entry.path),
                     kind: entry.kind,
                     blob: entry.blob,
                     mtime_ns: entry.mtime_ns,
@@ -129,7 +129,7 @@ impl Writer<'_> {
             let next = shared.queue.lock().recv();
             let Ok((index, placement)) = next else { return };
             if shared.error.get().is_some() || self.interrupt.is_set() {
-                continue; // empties the queue, so that the feeding thread is not held up
+                continue; // Keep draining the queue, so that the sender does not block.
             }
             let step = |bytes| _ = shared.done_bytes.fetch_add(bytes, Ordering::Relaxed);
             let placed = match self.replacement {
@@ -154,7 +154,7 @@ impl Writer<'_> {
 mod tests {
     use super::*;
     use crate::get::source::Content;
-    use crate::get::temporary::{own_name, sweep};
+    use crate::get::temporary::{private_name, sweep};
     use std::ffi::OsString;
     use std::sync::Arc;
     use velo_object::{BlobId, Readers};
@@ -183,7 +183,7 @@ mod tests {
         std::os::unix::fs::symlink("target", dir.path().join("name")).unwrap();
         let new = placement(dir.path(), "name", EntryKind::Executable, b"new");
         // An attempt that failed left something under the temporary name.
-        std::fs::write(dir.path().join(own_name(&new.blob, &new.name)), b"half").unwrap();
+        std::fs::write(dir.path().join(private_name(&new.blob, &new.name)), b"half").unwrap();
         new.run(&Interrupt::never(), |_| {}).unwrap();
         assert!(!dir.path().join("name").is_symlink());
         assert_eq!(std::fs::read(dir.path().join("name")).unwrap(), b"new");

@@ -15,14 +15,14 @@ use crate::node::Node;
 /// Starts `velo mount` with these arguments and `dir` in the background. Returns when the mount is ready.
 pub fn start(node: &Node, dir: &Path, arguments: &[OsString]) -> anyhow::Result<()> {
     let dir = std::path::absolute(dir)?;
-    let (log, log_path) = match log(node, &dir) {
+    let (log, log_path) = match open_log(node, &dir) {
         Ok(log) => log,
         // A user of the node may lack write access to its directory.
         Err((path, error)) => {
             let path = path.display();
             node.output.warn(format!("the mount has no log, because {path} cannot be written: {error}"));
-            let nowhere = PathBuf::from("/dev/null");
-            (OpenOptions::new().write(true).open(&nowhere)?, nowhere)
+            let dev_null = PathBuf::from("/dev/null");
+            (OpenOptions::new().write(true).open(&dev_null)?, dev_null)
         }
     };
     let mut command = Command::new(std::env::current_exe().context("cannot find the velo executable")?);
@@ -54,7 +54,7 @@ pub fn start(node: &Node, dir: &Path, arguments: &[OsString]) -> anyhow::Result<
 }
 
 /// The file for the log of the mount at `dir`.
-pub(super) fn log(node: &Node, dir: &Path) -> Result<(File, PathBuf), (PathBuf, io::Error)> {
+pub(super) fn open_log(node: &Node, dir: &Path) -> Result<(File, PathBuf), (PathBuf, io::Error)> {
     let name = dir.to_string_lossy().trim_matches('/').replace('/', "-");
     let path = node.paths().run_dir().join(format!("mount-{name}.log"));
     match OpenOptions::new().create(true).append(true).open(&path) {
@@ -64,7 +64,7 @@ pub(super) fn log(node: &Node, dir: &Path) -> Result<(File, PathBuf), (PathBuf, 
 }
 
 /// Starts a new session, so that this process survives when its terminal closes.
-pub fn leave_terminal() -> anyhow::Result<()> {
+pub fn detach_from_terminal() -> anyhow::Result<()> {
     rustix::process::setsid().context("cannot detach from the terminal")?;
     Ok(())
 }

@@ -16,8 +16,8 @@ const FLAGS: [(&str, &str); 4] = [
     ("no-profile", "--no-profile"),
 ];
 /// Options with values: `GLOBAL` become flags of `velo`, and `VALUES` flags of `velo mount`.
-const GLOBAL: [&str; 3] = ["config", "data-dir", "instance"];
-const VALUES: [&str; 2] = ["timeout", "writable"];
+const GLOBAL_VALUE_OPTIONS: [&str; 3] = ["config", "data-dir", "instance"];
+const MOUNT_VALUE_OPTIONS: [&str; 2] = ["timeout", "writable"];
 /// Options that apply to every Velo mount, or are meant for other readers of /etc/fstab.
 const IGNORED: [&str; 20] = [
     "ro",
@@ -70,9 +70,9 @@ pub fn translate(arguments: Vec<OsString>) -> Result<Option<Vec<OsString>>, Stri
         let (name, value) = option.split_once('=').unwrap_or((option, ""));
         if let Some((_, flag)) = FLAGS.iter().find(|(flag_option, _)| *flag_option == option) {
             flags.push(OsString::from(flag));
-        } else if GLOBAL.contains(&name) && !value.is_empty() {
+        } else if GLOBAL_VALUE_OPTIONS.contains(&name) && !value.is_empty() {
             global.push(format!("--{option}").into());
-        } else if VALUES.contains(&name) && !value.is_empty() {
+        } else if MOUNT_VALUE_OPTIONS.contains(&name) && !value.is_empty() {
             flags.push(format!("--{option}").into());
         } else if !IGNORED.contains(&option)
             && !option.starts_with("x-")

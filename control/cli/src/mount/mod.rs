@@ -51,7 +51,9 @@ impl ControlClient {
         self.builds.get_or_init(|| {
             // Reads must not hang with the control service.
             let ((sender, receiver), node, content) = (mpsc::channel(), self.node.clone(), self.content);
-            std::thread::spawn(move || sender.send(get::builds(&node, content, velo_api::PlanDetail::Local)));
+            std::thread::spawn(move || {
+                sender.send(get::blobs_built_from_deltas(&node, content, velo_api::PlanDetail::Local))
+            });
             receiver.recv_timeout(PLAN_TIMEOUT).unwrap_or_default()
         })
     }
@@ -85,7 +87,7 @@ impl Control for ControlClient {
 }
 
 /// Returns a blob with its verified size, and fetches it until that is known.
-pub fn size_of(
+pub fn fetch_sized_blob(
     node: &Node,
     velod: &mut Client,
     id: ObjectId,

@@ -13,12 +13,12 @@ use crate::node::Node;
 /// Returns the profile of a tree, if one is published.
 pub fn read(node: &Node, tree: ObjectId) -> anyhow::Result<Option<Vec<u8>>> {
     let control = node.control()?;
-    let name = name(tree);
+    let name = ref_name(tree);
     let refs: Vec<RefView> = control.get("/v1/refs", &[("prefix", name.as_str())])?;
     let Some(view) = refs.into_iter().find(|view| view.name == name) else { return Ok(None) };
     let id: ObjectId = view.id.parse()?;
     // The control service fetches the blob if necessary.
-    control.bytes(&format!("/v1/blobs/{}", id.blob.to_hex())).map(Some)
+    control.get_bytes(&format!("/v1/blobs/{}", id.blob.to_hex())).map(Some)
 }
 
 /// Stores a profile as cache, and publishes its name.
@@ -28,11 +28,13 @@ pub fn publish(node: &Node, tree: ObjectId, profile: &[u8]) -> anyhow::Result<()
     file.rewind()?;
     node.velod()?.ingest(blob, file.as_fd())?;
     let id = ObjectId { kind: ObjectKind::Blob, blob }.to_string();
-    node.control()?
-        .put::<RefView>(&format!("/v1/refs/{}", encode_path(&name(tree))), &RefPut { id, expect: None })?;
+    node.control()?.put::<RefView>(
+        &format!("/v1/refs/{}", encode_path(&ref_name(tree))),
+        &RefPut { id, expect: None },
+    )?;
     Ok(())
 }
 
-fn name(tree: ObjectId) -> String {
+fn ref_name(tree: ObjectId) -> String {
     format!("{PROFILES}{}", tree.blob.to_hex())
 }

@@ -20,7 +20,7 @@ use crate::node::Node;
 /// Handle of the standby process, which exits on drop.
 #[derive(Debug)]
 pub struct Standby {
-    to: UnixStream,
+    socket: UnixStream,
     /// Handlers that notify the standby of signals to this process.
     signals: Vec<SigId>,
     process: Child,
@@ -39,7 +39,8 @@ impl Standby {
         let log = if has_log {
             Stdio::inherit()
         } else {
-            background::log(node, &std::path::absolute(dir)?).map_or(Stdio::null(), |(log, _)| log.into())
+            background::open_log(node, &std::path::absolute(dir)?)
+                .map_or(Stdio::null(), |(log, _)| log.into())
         };
         let (socket, standby_socket) = UnixStream::pair()?;
         // The executable of this process, also after an upgrade.
@@ -55,7 +56,7 @@ impl Standby {
             signals.push(pipe::register(signal, socket.try_clone()?)?);
         }
         let process = command.spawn().context("cannot start the standby process")?;
-        Ok(Self { to: socket, signals, process })
+        Ok(Self { socket, signals, process })
     }
 
     /// Returns whether the standby has exited.
@@ -67,7 +68,7 @@ impl Standby {
 impl Drop for Standby {
     fn drop(&mut self) {
         // Tell the standby not to take over. It may have exited already.
-        let _ = self.to.write_all(&[CLEAN_EXIT]);
+        let _ = self.socket.write_all(&[CLEAN_EXIT]);
         let _ = self.process.wait();
         for signal in self.signals.drain(..) {
             unregister(signal);
@@ -77,7 +78,7 @@ impl Drop for Standby {
 
 /// Waits until the parent is killed, and returns its state. Returns `None` if the mount ends normally.
 pub fn wait(dir: &Path) -> anyhow::Result<Option<HandoverState>> {
-    background::leave_terminal()?;
+    background::detach_from_terminal()?;
     // The process was started as `exe`.
     rustix::thread::set_name(c"velo")?;
     let standby_socket = UnixStream::from(std::io::stdin().as_fd().try_clone_to_owned()?);

@@ -11,12 +11,12 @@ use super::is_unchanged;
 use super::walk::{Kind, Root, WalkEntry};
 
 /// Maximum number of descriptors in a batch.
-const FILES: usize = velo_socket::MAX_DESCRIPTORS;
+const MAX_BATCH_FILES: usize = velo_socket::MAX_DESCRIPTORS;
 /// A batch of descriptors ends after this many bytes, so that progress is visible.
-const BYTES: u64 = 256 << 20;
+const TARGET_BATCH_BYTES: u64 = 256 << 20;
 /// Limits of an inline batch. Below 4 KiB on average, passing a descriptor costs more than passing the bytes.
-const CONTENTS: usize = 1024;
-const CONTENT_BYTES: u64 = 1 << 20;
+const MAX_INLINE_ENTRIES: usize = 1024;
+const MAX_INLINE_BYTES: u64 = 1 << 20;
 
 /// Neighbouring entries that go to velod in one message.
 #[derive(Debug, Clone, Copy)]
@@ -28,13 +28,15 @@ pub enum Batch<'a> {
 }
 
 /// Divides the entries into batches, in order.
-pub fn divide(mut rest: &[WalkEntry]) -> Vec<Batch<'_>> {
+pub fn split_into_batches(mut rest: &[WalkEntry]) -> Vec<Batch<'_>> {
     let mut batches = Vec::new();
     while !rest.is_empty() {
-        let small = longest(rest, CONTENTS, |entry, bytes| {
-            entry.size_bytes <= PACKED_FILE_BYTES && bytes + entry.size_bytes <= CONTENT_BYTES
+        let small = longest_prefix(rest, MAX_INLINE_ENTRIES, |entry, bytes| {
+            entry.size_bytes <= PACKED_FILE_BYTES && bytes + entry.size_bytes <= MAX_INLINE_BYTES
         });
-        let files = longest(rest, FILES, |entry, bytes| entry.kind != Kind::Symlink && bytes < BYTES);
+        let files = longest_prefix(rest, MAX_BATCH_FILES, |entry, bytes| {
+            entry.kind != Kind::Symlink && bytes < TARGET_BATCH_BYTES
+        });
         let (batch, later) = rest.split_at(small.max(files));
         batches.push(if small >= files { Batch::Contents(batch) } else { Batch::Descriptors(batch) });
         rest = later;
@@ -43,7 +45,7 @@ pub fn divide(mut rest: &[WalkEntry]) -> Vec<Batch<'_>> {
 }
 
 /// Returns the length of the longest prefix that fits. `fits` receives each entry and the bytes before it.
-fn longest(entries: &[WalkEntry], max: usize, fits: impl Fn(&WalkEntry, u64) -> bool) -> usize {
+fn longest_prefix(entries: &[WalkEntry], max: usize, fits: impl Fn(&WalkEntry, u64) -> bool) -> usize {
     let mut bytes = 0;
     let fits = |entry: &&WalkEntry| {
         let before = bytes;
@@ -67,9 +69,9 @@ fn read_file(root: &Root, entry: &WalkEntry) -> anyhow::Result<Vec<u8>> {
     let (fd, before) = root.open_file(entry)?;
     let (file, mut content) = (File::from(fd), vec![0; entry.size_bytes as usize]);
     let read = file.read_exact_at(&mut content, 0);
-    let context = || format!("cannot read {}", root.show(&entry.path));
+    let context = || format!("cannot read {}", root.display_path(&entry.path));
     if !is_unchanged(file.as_fd(), before, || BlobId::of(&content)).with_context(context)? {
-        return Err(root.changed(entry));
+        return Err(root.changed_error(entry));
     }
     read.with_context(context)?;
     Ok(content)
@@ -103,7 +105,7 @@ mod tests {
             Batch::Contents(entries) => (true, entries.len()),
             Batch::Descriptors(entries) => (false, entries.len()),
         };
-        let shapes: Vec<_> = divide(&all).iter().map(shape).collect();
+        let shapes: Vec<_> = split_into_batches(&all).iter().map(shape).collect();
         assert_eq!(shapes, [(true, 1024), (false, 250), (false, 1), (false, 1), (true, 4)]);
     }
 }

@@ -31,10 +31,10 @@ pub use walk::Stamp;
 use walk::{Kind, Root, WalkEntry, points_outside};
 
 /// For batches of at least this size, velod is polled for progress.
-const WATCHED_BYTES: u64 = 64 << 20;
+const MIN_POLLED_BYTES: u64 = 64 << 20;
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Interval between checks for an interrupt.
-const TICK: Duration = Duration::from_millis(50);
+const INTERRUPT_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Maximum number of ids in one stat request.
 const MAX_STAT_IDS: usize = 4096;
 
@@ -123,7 +123,7 @@ pub fn put(
     let result = std::thread::scope(|scope| {
         // velod responds only after a whole batch. Closing the connection aborts the put at once.
         scope.spawn(move || {
-            while done_receiver.recv_timeout(TICK) == Err(RecvTimeoutError::Timeout) {
+            while done_receiver.recv_timeout(INTERRUPT_POLL_INTERVAL) == Err(RecvTimeoutError::Timeout) {
                 if interrupt.is_set() {
                     let _ = handle.shutdown(Shutdown::Both);
                     return;
@@ -153,12 +153,12 @@ fn put_path(
 ) -> anyhow::Result<Summary> {
     if metadata.is_dir() {
         return Directory {
-            root: &Root::open(path, options.follow_links)?.filtered(options.filter),
+            root: &Root::open(path, options.follow_links)?.with_filter(options.filter),
             put: velod.put_begin()?,
             velod,
             mtimes: options.mtimes,
             in_place: options.in_place,
-            large: Vec::new(),
+            large_files: Vec::new(),
             interrupt,
             progress,
         }
@@ -191,7 +191,7 @@ fn put_file(
     progress.total(before.st_size as u64);
     let put = velod.put_begin()?;
     let batch = Descriptors { put, files: &[file.as_fd()], bytes: before.st_size as u64, in_place };
-    let ingested = one(batch.ingest(velod, 0, progress)?)?;
+    let ingested = single_result(batch.ingest(velod, 0, progress)?)?;
     if !is_unchanged(file.as_fd(), Stamp::of(&before), || ingested.blob).with_context(context)?
         || ingested.size_bytes != before.st_size as u64
     {
@@ -206,15 +206,18 @@ fn put_file(
     Ok(summary)
 }
 
-/// Whether a file kept its content while it was read. `read` returns the id of the bytes that were read.
+/// Returns whether a file kept its content while it was read. `read` returns the id of the bytes that were
+/// read.
 ///
-/// A new hard link changes only the ctime. So does a writer that restores the mtime, so the hash decides.
+/// If only the ctime changed, the file is hashed again: the cause may be a harmless new hard link, or a
+/// writer that restored the mtime.
 fn is_unchanged(file: BorrowedFd<'_>, before: Stamp, read: impl FnOnce() -> BlobId) -> anyhow::Result<bool> {
     let after = Stamp::of(&rustix::fs::fstat(file)?);
     if after == before || !after.has_size_and_mtime_of(&before) {
         return Ok(after == before);
     }
-    Ok(Version::hashed(file.try_clone_to_owned()?.into(), threads(), &|_| true)?.sized_blob().blob == read())
+    Ok(Version::open_and_hash(file.try_clone_to_owned()?.into(), threads(), &|_| true)?.sized_blob().blob
+        == read())
 }
 
 /// Whether Python validates this file by the modification time of its source: its flags are 0 (PEP 552).
@@ -242,26 +245,26 @@ impl Descriptors<'_> {
         before: u64,
         progress: &mut Progress,
     ) -> anyhow::Result<Vec<Ingested>> {
-        if self.bytes < WATCHED_BYTES {
-            return self.hand_over(velod);
+        if self.bytes < MIN_POLLED_BYTES {
+            return self.send(velod);
         }
         // Progress needs a second connection. Without one, the bar moves only at the end.
         let address = velod.shutdown_handle().and_then(|handle| handle.peer_addr()).ok();
         let path = address.as_ref().and_then(|address| address.as_pathname());
         let mut watcher = path.and_then(|path| Client::connect(path).ok());
-        let first = watcher.as_mut().and_then(read_bytes);
+        let first = watcher.as_mut().and_then(ingested_bytes);
         let ingested = std::thread::scope(|scope| {
             let progress_thread = std::thread::current();
             let worker = scope.spawn(move || {
-                let ingested = self.hand_over(velod);
+                let ingested = self.send(velod);
                 progress_thread.unpark();
                 ingested
             });
             while !worker.is_finished() {
                 std::thread::park_timeout(POLL_INTERVAL);
-                let now = watcher.as_mut().and_then(read_bytes);
+                let now = watcher.as_mut().and_then(ingested_bytes);
                 if let (Some(first), Some(now)) = (first, now) {
-                    // Other puts count, too.
+                    // The counter includes concurrent puts, so cap it.
                     progress.set(before + now.saturating_sub(first).min(self.bytes), "");
                 }
             }
@@ -271,13 +274,13 @@ impl Descriptors<'_> {
         ingested
     }
 
-    fn hand_over(&self, velod: &mut Client) -> anyhow::Result<Vec<Ingested>> {
+    fn send(&self, velod: &mut Client) -> anyhow::Result<Vec<Ingested>> {
         if self.in_place { put_in_place(velod, self) } else { Ok(velod.put_files(self.put, self.files)?) }
     }
 }
 
 /// Returns the bytes that velod has ingested since its start.
-fn read_bytes(velod: &mut Client) -> Option<u64> {
+fn ingested_bytes(velod: &mut Client) -> Option<u64> {
     let counters = velod.status().ok()?.counters;
     counters.iter().find(|(name, _)| name == "store_ingested_bytes_total").map(|(_, bytes)| *bytes)
 }
@@ -292,9 +295,9 @@ fn put_in_place(velod: &mut Client, batch: &Descriptors<'_>) -> anyhow::Result<V
 }
 
 /// Stores and pins a private temporary file.
-pub fn put_open(velod: &mut Client, file: &File) -> anyhow::Result<Ingested> {
+pub fn put_open_file(velod: &mut Client, file: &File) -> anyhow::Result<Ingested> {
     let put = velod.put_begin()?;
-    let ingested = one(velod.put_files(put, &[file.as_fd()])?)?;
+    let ingested = single_result(velod.put_files(put, &[file.as_fd()])?)?;
     commit_blob(velod, put, ingested)?;
     Ok(ingested)
 }
@@ -312,8 +315,8 @@ struct Directory<'a> {
     velod: &'a mut Client,
     mtimes: bool,
     in_place: bool,
-    /// Files that may have stayed where they are.
-    large: Vec<Ingested>,
+    /// Files that are large enough to be kept in place.
+    large_files: Vec<Ingested>,
     interrupt: &'a Interrupt,
     progress: &'a mut Progress,
 }
@@ -328,7 +331,7 @@ impl Directory<'_> {
 
         let mut builder = TreeBuilder::new();
         let mut summary = Summary::of(ObjectId { kind: ObjectKind::Tree, blob: BlobId::of(b"") });
-        let (root, batches) = (self.root, batch::divide(&entries));
+        let (root, batches) = (self.root, batch::split_into_batches(&entries));
         let read = |_: &mut [u8], at: u64| match batches[at as usize] {
             batch @ Batch::Contents(batch_entries) => {
                 batch::read(root, batch_entries).map(|contents| (batch, contents))
@@ -342,29 +345,29 @@ impl Directory<'_> {
             self.interrupt.check()?;
             let (batch_entries, ingested) = match batch {
                 Batch::Contents(batch_entries) => {
-                    (batch_entries, self.contents(batch_entries, contents, &mut summary)?)
+                    (batch_entries, self.put_inline(batch_entries, contents, &mut summary)?)
                 }
                 Batch::Descriptors(batch_entries) => {
-                    (batch_entries, self.files(batch_entries, summary.bytes)?)
+                    (batch_entries, self.put_descriptors(batch_entries, summary.bytes)?)
                 }
             };
             self.add_entries(batch_entries, &ingested, &mut builder, &mut summary)
         })?;
         summary.needs_mtimes = !self.mtimes && entries.iter().any(|entry| is_timestamp_bytecode(root, entry));
         drop(entries);
-        let packs: Vec<SizedBlob> = self.velod.put_packs(self.put)?.into_iter().map(named).collect();
+        let packs: Vec<SizedBlob> = self.velod.put_packs(self.put)?.into_iter().map(to_sized_blob).collect();
         let tree = builder.finish(&packs)?;
         summary.id.blob = tree.id();
         let table = velo_socket::memory_file("velo-tree", tree.as_bytes());
         let table = table.context("cannot hold the table of the tree in memory")?;
         self.progress.phase("committing");
         self.velod.put_commit(self.put, summary.id, Some(table.as_fd()))?;
-        summary.count_in_place(self.velod, &self.large)?;
+        summary.count_in_place(self.velod, &self.large_files)?;
         Ok(summary)
     }
 
     /// Hands velod the bytes of small files and the targets of links.
-    fn contents(
+    fn put_inline(
         &mut self,
         entries: &[WalkEntry],
         contents: Vec<Vec<u8>>,
@@ -381,7 +384,7 @@ impl Directory<'_> {
     }
 
     /// Passes files to velod. `before` is the number of bytes put so far.
-    fn files(&mut self, entries: &[WalkEntry], before: u64) -> anyhow::Result<Vec<Ingested>> {
+    fn put_descriptors(&mut self, entries: &[WalkEntry], before: u64) -> anyhow::Result<Vec<Ingested>> {
         let opened = with_content(entries).map(|entry| self.root.open_file(entry));
         let opened: Vec<(OwnedFd, Stamp)> = opened.collect::<anyhow::Result<_>>()?;
         let descriptors: Vec<_> = opened.iter().map(|(fd, _)| fd.as_fd()).collect();
@@ -390,14 +393,14 @@ impl Directory<'_> {
         let ingested = batch.ingest(self.velod, before, self.progress)?;
         for ((entry, (fd, before)), ingested) in with_content(entries).zip(&opened).zip(&ingested) {
             let unchanged = is_unchanged(fd.as_fd(), *before, || ingested.blob);
-            if !unchanged.with_context(|| self.root.show(&entry.path))?
+            if !unchanged.with_context(|| self.root.display_path(&entry.path))?
                 || ingested.size_bytes != entry.size_bytes
             {
-                return Err(self.root.changed(entry));
+                return Err(self.root.changed_error(entry));
             }
         }
         if self.in_place {
-            self.large.extend(ingested.iter().filter(|ingested| ingested.size_bytes > PIECE_BYTES));
+            self.large_files.extend(ingested.iter().filter(|ingested| ingested.size_bytes > PIECE_BYTES));
         }
         Ok(ingested)
     }
@@ -410,9 +413,9 @@ impl Directory<'_> {
         builder: &mut TreeBuilder,
         summary: &mut Summary,
     ) -> anyhow::Result<()> {
-        all(ingested, with_content(entries).count())?;
+        check_result_count(ingested, with_content(entries).count())?;
         let mtime = |entry: &WalkEntry| if self.mtimes { entry.mtime_ns } else { 0 };
-        let mut contents = ingested.iter().copied().map(named);
+        let mut contents = ingested.iter().copied().map(to_sized_blob);
         for entry in entries {
             let kind = match entry.kind {
                 Kind::Directory => EntryKind::Directory,
@@ -443,19 +446,19 @@ fn with_content(entries: &[WalkEntry]) -> impl Iterator<Item = &WalkEntry> {
 }
 
 /// Checks that velod returned one result for each file.
-fn all(ingested: &[Ingested], expected: usize) -> anyhow::Result<()> {
+fn check_result_count(ingested: &[Ingested], expected: usize) -> anyhow::Result<()> {
     if ingested.len() != expected {
         bail!("velod stored {} of {expected} blobs: run the same release of velo and velod", ingested.len());
     }
     Ok(())
 }
 
-fn one(ingested: Vec<Ingested>) -> anyhow::Result<Ingested> {
-    all(&ingested, 1)?;
+fn single_result(ingested: Vec<Ingested>) -> anyhow::Result<Ingested> {
+    check_result_count(&ingested, 1)?;
     Ok(ingested[0])
 }
 
-fn named(ingested: Ingested) -> SizedBlob {
+fn to_sized_blob(ingested: Ingested) -> SizedBlob {
     SizedBlob { blob: ingested.blob, size_bytes: ingested.size_bytes }
 }
 

@@ -54,11 +54,11 @@ pub struct Root {
 }
 
 /// A directory that is still to be read.
-struct Open {
+struct PendingDir {
     path: Vec<u8>,
     readers: Readers,
     /// Device and inode of the ancestors, to detect loops when links are followed.
-    above: Vec<(u64, u64)>,
+    ancestors: Vec<(u64, u64)>,
 }
 
 /// File metadata that reveals a change during a read.
@@ -113,12 +113,12 @@ impl Root {
     }
 
     /// Restricts the walk to the entries that `filter` selects.
-    pub fn filtered(self, filter: PathFilter) -> Self {
+    pub fn with_filter(self, filter: PathFilter) -> Self {
         Self { filter, ..self }
     }
 
     /// Formats a relative path for messages.
-    pub fn show(&self, path: &[u8]) -> String {
+    pub fn display_path(&self, path: &[u8]) -> String {
         format!("{}/{}", self.path.display(), path_text(path))
     }
 
@@ -126,7 +126,8 @@ impl Root {
     /// links that dangle or loop.
     pub fn walk(&self, interrupt: &Interrupt) -> anyhow::Result<Vec<WalkEntry>> {
         let (mut entries, buffers) = (Vec::new(), Buffers::default());
-        let mut level = vec![Open { path: Vec::new(), readers: Readers::Everybody, above: Vec::new() }];
+        let mut level =
+            vec![PendingDir { path: Vec::new(), readers: Readers::Everybody, ancestors: Vec::new() }];
         // The directories of one depth are read on all cores.
         while !level.is_empty() {
             let mut next = Vec::new();
@@ -155,19 +156,22 @@ impl Root {
     /// The entries of one directory in their order, and the directories among them.
     fn list(
         &self,
-        Open { path, readers, above: ancestors }: &Open,
-    ) -> anyhow::Result<(Vec<WalkEntry>, Vec<Open>)> {
+        PendingDir { path, readers, ancestors }: &PendingDir,
+    ) -> anyhow::Result<(Vec<WalkEntry>, Vec<PendingDir>)> {
         let (dir, mut ancestors) = (self.open_directory(path)?, ancestors.clone());
         if self.follow {
-            let stat = rustix::fs::fstat(&dir).with_context(|| self.show(path))?;
+            let stat = rustix::fs::fstat(&dir).with_context(|| self.display_path(path))?;
             let inode = (stat.st_dev, stat.st_ino);
             if ancestors.contains(&inode) {
-                bail!("{} is a link to a directory above it, which forms a loop: remove it", self.show(path));
+                bail!(
+                    "{} is a link to a directory above it, which forms a loop: remove it",
+                    self.display_path(path)
+                );
             }
             ancestors.push(inode);
         }
         let (mut entries, mut subdirs) = (Vec::new(), Vec::new());
-        let unreadable = || format!("cannot read {}", self.show(path));
+        let unreadable = || format!("cannot read {}", self.display_path(path));
         for entry in Dir::read_from(&dir).with_context(unreadable)? {
             let entry = entry.with_context(unreadable)?;
             let name = entry.file_name();
@@ -179,13 +183,13 @@ impl Root {
             if self.filter.excludes(&child, false) {
                 continue;
             }
-            check_path(&child).with_context(|| self.show(&child))?;
+            check_path(&child).with_context(|| self.display_path(&child))?;
             let stat = self.stat_entry(dir.as_fd(), name, &child)?;
             let is_directory = FileType::from_raw_mode(stat.st_mode).is_dir();
             // Reading a directory's files requires the rights to list and to enter it.
             let readers = (*readers).min(Readers::of(stat.st_mode, if is_directory { 5 } else { 4 }));
             if is_directory && !self.filter.excludes(&child, true) {
-                subdirs.push(Open { path: child.clone(), readers, above: ancestors.clone() });
+                subdirs.push(PendingDir { path: child.clone(), readers, ancestors: ancestors.clone() });
             }
             if !self.filter.matches(&child, is_directory) {
                 continue;
@@ -194,7 +198,7 @@ impl Root {
             let size_bytes = if is_directory { 0 } else { stat.st_size.max(0) as u64 };
             entries.push(WalkEntry { path: child, kind, size_bytes, mtime_ns: mtime_ns(&stat), readers });
         }
-        // Names in one directory have no slash, so bytes give the order of a tree.
+        // These paths differ only in their last component, so byte order equals tree order.
         entries.sort_unstable_by(|a, b| a.path.cmp(&b.path));
         subdirs.sort_unstable_by(|a, b| a.path.cmp(&b.path));
         Ok((entries, subdirs))
@@ -202,13 +206,14 @@ impl Root {
 
     /// Returns the metadata of an entry, or of its target if links are followed.
     fn stat_entry(&self, dir: BorrowedFd<'_>, name: &CStr, path: &[u8]) -> anyhow::Result<Stat> {
-        let context = || format!("cannot read the metadata of {}", self.show(path));
+        let context = || format!("cannot read the metadata of {}", self.display_path(path));
         let stat = rustix::fs::statat(dir, name, AtFlags::SYMLINK_NOFOLLOW).with_context(context)?;
         if !self.follow || FileType::from_raw_mode(stat.st_mode) != FileType::Symlink {
             return Ok(stat);
         }
-        rustix::fs::statat(dir, name, AtFlags::empty())
-            .with_context(|| format!("{} is a link that cannot be followed: remove it", self.show(path)))
+        rustix::fs::statat(dir, name, AtFlags::empty()).with_context(|| {
+            format!("{} is a link that cannot be followed: remove it", self.display_path(path))
+        })
     }
 
     fn kind(&self, path: &[u8], stat: &Stat) -> anyhow::Result<Kind> {
@@ -221,7 +226,10 @@ impl Root {
             FileType::CharacterDevice | FileType::BlockDevice => "a device",
             _ => "neither file, link nor directory",
         };
-        bail!("{} is {description}, which cannot be put: remove it or put another directory", self.show(path))
+        bail!(
+            "{} is {description}, which cannot be put: remove it or put another directory",
+            self.display_path(path)
+        )
     }
 
     /// Opens a path below the root; through a link only where links are followed.
@@ -235,32 +243,32 @@ impl Root {
 
     fn open_directory(&self, path: &[u8]) -> anyhow::Result<OwnedFd> {
         self.open_below(path, OFlags::RDONLY | OFlags::DIRECTORY)
-            .with_context(|| format!("cannot open {}", self.show(path)))
+            .with_context(|| format!("cannot open {}", self.display_path(path)))
     }
 
     /// Opens a file that the walk found.
     pub fn open_file(&self, entry: &WalkEntry) -> anyhow::Result<(OwnedFd, Stamp)> {
-        // NONBLOCK: should it have become a FIFO meanwhile, opening does not wait for a writer.
+        // NONBLOCK keeps the call from hanging if the file has been replaced by a FIFO.
         let fd = self.open_below(&entry.path, OFlags::RDONLY | OFlags::NONBLOCK);
-        let fd = fd.with_context(|| format!("cannot open {}", self.show(&entry.path)))?;
-        let stat = rustix::fs::fstat(&fd).with_context(|| self.show(&entry.path))?;
+        let fd = fd.with_context(|| format!("cannot open {}", self.display_path(&entry.path)))?;
+        let stat = rustix::fs::fstat(&fd).with_context(|| self.display_path(&entry.path))?;
         if FileType::from_raw_mode(stat.st_mode) != FileType::RegularFile
             || stat.st_size != entry.size_bytes as i64
         {
-            return Err(self.changed(entry));
+            return Err(self.changed_error(entry));
         }
         Ok((fd, Stamp::of(&stat)))
     }
 
     /// The target of a link that the walk found.
     pub fn read_link(&self, entry: &WalkEntry) -> anyhow::Result<Vec<u8>> {
-        let context = || format!("cannot read the link {}", self.show(&entry.path));
+        let context = || format!("cannot read the link {}", self.display_path(&entry.path));
         beneath::read_link(self.fd.as_fd(), &entry.path).with_context(context)
     }
 
     /// Returns the error for a file that changed during the put.
-    pub fn changed(&self, entry: &WalkEntry) -> anyhow::Error {
-        let path = self.show(&entry.path);
+    pub fn changed_error(&self, entry: &WalkEntry) -> anyhow::Error {
+        let path = self.display_path(&entry.path);
         anyhow::anyhow!("{path} changed while it was read: put it again when no program is writing to it")
     }
 }

@@ -11,7 +11,7 @@ use velo_socket::Client;
 use super::blob;
 use super::links::{Chain, Link, Name};
 use crate::exit::{self, Failure};
-use crate::get::{Traffic, absent, fetch, open, quarantine};
+use crate::get::{Traffic, fetch, missing_blobs, open, quarantine};
 use crate::job::Limits;
 use crate::node::Node;
 use crate::progress::Progress;
@@ -61,7 +61,7 @@ impl<'a> Loader<'a> {
                 break;
             }
             match attempt(&mut loader) {
-                // Without a good copy, the damage is the cause to report.
+                // No node has an intact copy, so report the original error.
                 Err(error) if exit::status(&error) == exit::UNREACHABLE => break,
                 next => result = next,
             }
@@ -69,12 +69,13 @@ impl<'a> Loader<'a> {
         result
     }
 
-    /// Returns whether another attempt can have a different result.
+    /// Quarantines the damaged blobs of the last attempt, or else excludes its deltas. Returns whether a
+    /// retry can succeed.
     fn discard_opened(&mut self) -> anyhow::Result<bool> {
         let deltas = std::mem::take(&mut self.deltas);
         let blobs: Vec<BlobId> = deltas.iter().copied().chain(self.base.take()).collect();
         quarantine(self.node, &blobs, self.limits.interrupt)?;
-        if !absent(&mut self.node.velod()?, blobs)?.is_empty() {
+        if !missing_blobs(&mut self.node.velod()?, blobs)?.is_empty() {
             return Ok(true);
         }
         self.excluded.extend(&deltas);
@@ -140,12 +141,12 @@ impl<'a> Loader<'a> {
         }
         self.deltas = plan.chain.links.iter().map(|link| link.delta).collect();
         self.base = start.is_none().then_some(plan.chain.start);
-        let mut version = start.map_or_else(|| stored(velod, plan.chain.start), Ok)?;
+        let mut version = start.map_or_else(|| open_stored(velod, plan.chain.start), Ok)?;
         for link in &plan.chain.links {
             let content = open(velod, link.delta)?;
             let file = content.file.try_clone().context("too many files are open")?;
             version
-                .add(file, content.offset_bytes, content.size_bytes)
+                .push_delta(file, content.offset_bytes, content.size_bytes)
                 .with_context(|| format!("{} cannot be used", link.delta))?;
             if version.sized_blob().blob != link.target {
                 return Err(Failure::integrity(format!("{} does not produce {}", link.delta, link.target)));
@@ -162,10 +163,10 @@ pub fn is_bad_data(error: &anyhow::Error) -> bool {
 }
 
 /// Opens a version that is complete in the store.
-pub fn stored(velod: &mut Client, id: BlobId) -> anyhow::Result<Version> {
+pub fn open_stored(velod: &mut Client, id: BlobId) -> anyhow::Result<Version> {
     let content = open(velod, id)?;
     let sized_blob = SizedBlob { blob: id, size_bytes: content.size_bytes };
     let outboard = velod.outboard(id)?;
     let file = content.file.try_clone().context("too many files are open")?;
-    Ok(Version::stored(file, content.offset_bytes, sized_blob, outboard)?)
+    Ok(Version::open_stored(file, content.offset_bytes, sized_blob, outboard)?)
 }

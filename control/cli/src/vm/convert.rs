@@ -42,7 +42,7 @@ pub struct Format {
 
 /// A raw image: the user's file, or a temporary conversion that is deleted on drop.
 #[derive(Debug)]
-pub struct Raw {
+pub struct RawImage {
     path: PathBuf,
     overlay: Option<Overlay>,
     _scratch: Option<tempfile::TempDir>,
@@ -66,14 +66,14 @@ impl Overlay {
         let pieces = Pieces::new(base.sized_blob().size_bytes);
         let holes = (0..pieces.count()).filter(|index| base.is_hole(*index));
         let holes: Vec<_> = holes.map(|index| pieces.range(index)).collect();
-        let mut changes = outside(&self.dirty, outside(&holes, self.zeros.clone()));
+        let mut changes = subtract_ranges(&self.dirty, subtract_ranges(&holes, self.zeros.clone()));
         changes.extend_from_slice(&self.dirty);
         changes.sort_by_key(|range| range.start);
         changes
     }
 }
 
-impl Raw {
+impl RawImage {
     pub fn of(path: &Path) -> Self {
         Self { path: path.to_owned(), overlay: None, _scratch: None }
     }
@@ -90,22 +90,27 @@ impl Raw {
 
 impl Format {
     /// Returns `image` in raw format. A conversion is written to TMPDIR.
-    pub fn raw(&self, image: &Path, interrupt: &Interrupt, progress: &mut Progress) -> anyhow::Result<Raw> {
+    pub fn to_raw(
+        &self,
+        image: &Path,
+        interrupt: &Interrupt,
+        progress: &mut Progress,
+    ) -> anyhow::Result<RawImage> {
         let uri = image.to_str().and_then(Uri::parse);
         if let Some(bitmap) = &self.bitmap {
             return match uri {
-                Some(uri) => changed(&uri, bitmap, interrupt, progress),
+                Some(uri) => copy_dirty_ranges(&uri, bitmap, interrupt, progress),
                 None if self.format == "raw" => Err(Failure::usage(
                     "a raw image has no bitmap: give the --format of the image, or the NBD export of its QEMU",
                 )),
-                None => self.served(image, bitmap, interrupt, progress),
+                None => self.read_via_qemu_nbd(image, bitmap, interrupt, progress),
             };
         }
         if self.format == "raw" && uri.is_none() {
             if self.snapshot.is_some() {
                 return Err(Failure::usage("a raw image has no snapshots: give the --format of the image"));
             }
-            return Ok(Raw::of(image));
+            return Ok(RawImage::of(image));
         }
         let scratch = tempfile::tempdir().context("cannot create a temporary directory")?;
         let path = scratch.path().join("raw");
@@ -121,7 +126,7 @@ impl Format {
         convert.arg(&image).arg(&path).stdin(Stdio::null()).stdout(Stdio::null());
         convert.stderr(File::create_new(&message).context("cannot create a temporary file")?);
         progress.phase("converting");
-        let mut program = Program(convert.spawn().map_err(|error| self.missing("qemu-img", error))?);
+        let mut program = ChildGuard(convert.spawn().map_err(|error| self.spawn_error("qemu-img", error))?);
         let status = loop {
             interrupt.check()?;
             if let Some(status) = program.0.try_wait()? {
@@ -133,14 +138,15 @@ impl Format {
             let message = String::from_utf8_lossy(&std::fs::read(&message)?).trim().to_owned();
             return Err(Failure::usage(format!("qemu-img cannot read {}: {message}", image.display())));
         }
-        Ok(Raw { path, overlay: None, _scratch: Some(scratch) })
+        Ok(RawImage { path, overlay: None, _scratch: Some(scratch) })
     }
 
     /// The bitmap must be this image's own, not that of a backing file, and must have been kept up to date.
     fn check_bitmap(&self, image: &Path, bitmap: &str) -> anyhow::Result<()> {
         let mut info = Command::new("qemu-img");
         info.args(["info", "--output=json", "-f", &self.format]).arg(std::path::absolute(image)?);
-        let output = info.stdin(Stdio::null()).output().map_err(|error| self.missing("qemu-img", error))?;
+        let output =
+            info.stdin(Stdio::null()).output().map_err(|error| self.spawn_error("qemu-img", error))?;
         let message = String::from_utf8_lossy(&output.stderr);
         if !output.status.success() {
             return Err(Failure::usage(format!(
@@ -165,13 +171,13 @@ impl Format {
     }
 
     /// Reads the changed ranges of a file through a temporary `qemu-nbd`.
-    fn served(
+    fn read_via_qemu_nbd(
         &self,
         image: &Path,
         bitmap: &str,
         interrupt: &Interrupt,
         progress: &mut Progress,
-    ) -> anyhow::Result<Raw> {
+    ) -> anyhow::Result<RawImage> {
         self.check_bitmap(image, bitmap)?;
         let scratch = tempfile::tempdir().context("cannot create a temporary directory")?;
         let socket = scratch.path().join("nbd");
@@ -179,14 +185,14 @@ impl Format {
         command.args(["--read-only", "--export-name", "", "--format", &self.format, "--bitmap", bitmap]);
         command.arg("--socket").arg(&socket).arg(std::path::absolute(image)?);
         let server = command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::piped()).spawn();
-        let mut server = Program(server.map_err(|error| self.missing("qemu-nbd", error))?);
-        let refused =
+        let mut server = ChildGuard(server.map_err(|error| self.spawn_error("qemu-nbd", error))?);
+        let usage_error =
             |message: &str| Failure::usage(format!("qemu-nbd cannot serve {}: {message}", image.display()));
         let started = Instant::now();
         while !socket.exists() {
             interrupt.check()?;
             if server.0.try_wait()?.is_some() {
-                return Err(refused(&server.end()));
+                return Err(usage_error(&server.kill_and_read_stderr()));
             }
             if started.elapsed() > OPEN_TIMEOUT {
                 bail!("qemu-nbd did not open {} within {} s", image.display(), OPEN_TIMEOUT.as_secs());
@@ -196,13 +202,15 @@ impl Format {
         let uri = format!("nbd+unix:///?socket={}", socket.display());
         // qemu-nbd may report a missing bitmap only now, on its standard error.
         let uri = Uri::parse(&uri).context("invalid NBD socket path")?;
-        changed(&uri, bitmap, interrupt, progress).map_err(|error| match server.end() {
-            message if message.is_empty() || interrupt.is_set() => error,
-            message => refused(&message),
+        copy_dirty_ranges(&uri, bitmap, interrupt, progress).map_err(|error| {
+            match server.kill_and_read_stderr() {
+                message if message.is_empty() || interrupt.is_set() => error,
+                message => usage_error(&message),
+            }
         })
     }
 
-    fn missing(&self, program: &str, error: std::io::Error) -> anyhow::Error {
+    fn spawn_error(&self, program: &str, error: std::io::Error) -> anyhow::Error {
         if error.kind() == std::io::ErrorKind::NotFound {
             return Failure::usage(format!("--format {} needs {program} (Debian: qemu-utils)", self.format));
         }
@@ -211,18 +219,18 @@ impl Format {
 }
 
 /// A child process that is killed on drop.
-struct Program(Child);
+struct ChildGuard(Child);
 
-impl Program {
+impl ChildGuard {
     /// Kills the process and returns its standard error.
-    fn end(&mut self) -> String {
+    fn kill_and_read_stderr(&mut self) -> String {
         let _ = self.0.kill();
         let message = self.0.stderr.take().and_then(|errors| std::io::read_to_string(errors).ok());
         message.unwrap_or_default().trim().to_owned()
     }
 }
 
-impl Drop for Program {
+impl Drop for ChildGuard {
     fn drop(&mut self) {
         let _ = self.0.kill();
         let _ = self.0.wait();
@@ -230,10 +238,15 @@ impl Drop for Program {
 }
 
 /// Copies the ranges that a bitmap marks into a sparse file.
-fn changed(uri: &Uri, bitmap: &str, interrupt: &Interrupt, progress: &mut Progress) -> anyhow::Result<Raw> {
+fn copy_dirty_ranges(
+    uri: &Uri,
+    bitmap: &str,
+    interrupt: &Interrupt,
+    progress: &mut Progress,
+) -> anyhow::Result<RawImage> {
     let mut export = Export::open(uri, bitmap)?;
     let (dirty, zeros) = (export.dirty()?, export.zeros()?);
-    let data = outside(&zeros, dirty.clone());
+    let data = subtract_ranges(&zeros, dirty.clone());
     progress.phase("reading");
     progress.total(data.iter().map(|range| range.end - range.start).sum());
     let mut done = 0;
@@ -251,7 +264,7 @@ fn changed(uri: &Uri, bitmap: &str, interrupt: &Interrupt, progress: &mut Progre
     progress.phase("checking");
     let size_bytes = export.size_bytes();
     let journals = journals::ranges(size_bytes, &mut |at, to| export.read(at, to))?;
-    let unchanged = outside(&dirty, journals.into_iter().chain(spread(size_bytes)).collect());
+    let unchanged = subtract_ranges(&dirty, journals.into_iter().chain(sample_ranges(size_bytes)).collect());
     for range in &unchanged {
         export.copy(range, &file, |_| interrupt.check())?;
     }
@@ -259,46 +272,46 @@ fn changed(uri: &Uri, bitmap: &str, interrupt: &Interrupt, progress: &mut Progre
     if export.dirty()? != dirty {
         bail!("the disk changed while it was read: pause the guest, or export a backup of the disk");
     }
-    Ok(Raw { path, overlay: Some(Overlay { dirty, zeros, unchanged }), _scratch: Some(scratch) })
+    Ok(RawImage { path, overlay: Some(Overlay { dirty, zeros, unchanged }), _scratch: Some(scratch) })
 }
 
 /// Returns evenly spaced sample ranges.
-fn spread(size_bytes: u64) -> impl Iterator<Item = Range<u64>> {
+fn sample_ranges(size_bytes: u64) -> impl Iterator<Item = Range<u64>> {
     let samples = size_bytes / SAMPLE_BYTES;
     let step = samples.div_ceil(SAMPLES).max(1) as usize;
     (0..samples).step_by(step).map(|sample| sample * SAMPLE_BYTES..(sample + 1) * SAMPLE_BYTES)
 }
 
-/// Subtracts the sorted ranges `dirty`. The result is sorted and disjoint.
-fn outside(dirty: &[Range<u64>], mut samples: Vec<Range<u64>>) -> Vec<Range<u64>> {
-    samples.sort_by_key(|sample| sample.start);
-    let (mut clean, mut done) = (Vec::new(), 0);
-    for sample in samples {
-        let mut at = sample.start.max(done);
-        let next = dirty.partition_point(|range| range.end <= at);
-        for range in dirty[next..].iter().take_while(|range| range.start < sample.end) {
+/// Returns `ranges` minus the sorted ranges `excluded`. The result is sorted and disjoint.
+fn subtract_ranges(excluded: &[Range<u64>], mut ranges: Vec<Range<u64>>) -> Vec<Range<u64>> {
+    ranges.sort_by_key(|candidate| candidate.start);
+    let (mut remaining, mut covered_end) = (Vec::new(), 0);
+    for candidate in ranges {
+        let mut at = candidate.start.max(covered_end);
+        let next = excluded.partition_point(|range| range.end <= at);
+        for range in excluded[next..].iter().take_while(|range| range.start < candidate.end) {
             if at < range.start {
-                clean.push(at..range.start);
+                remaining.push(at..range.start);
             }
             at = range.end;
         }
-        if at < sample.end {
-            clean.push(at..sample.end);
+        if at < candidate.end {
+            remaining.push(at..candidate.end);
         }
-        done = done.max(sample.end);
+        covered_end = covered_end.max(candidate.end);
     }
-    clean
+    remaining
 }
 
 #[cfg(test)]
 mod tests {
-    use super::outside;
+    use super::subtract_ranges;
 
     #[test]
     fn compared_ranges_are_clean_and_disjoint() {
         let dirty = [10..20, 30..40, 90..95];
-        assert_eq!(outside(&dirty, vec![35..50, 0..15, 5..32]), [0..10, 20..30, 40..50]);
-        assert_eq!(outside(&dirty, vec![12..18, 92..100, 101..102]), [95..100, 101..102]);
-        assert_eq!(outside(&[], vec![1..2, 1..3]), [1..2, 2..3]);
+        assert_eq!(subtract_ranges(&dirty, vec![35..50, 0..15, 5..32]), [0..10, 20..30, 40..50]);
+        assert_eq!(subtract_ranges(&dirty, vec![12..18, 92..100, 101..102]), [95..100, 101..102]);
+        assert_eq!(subtract_ranges(&[], vec![1..2, 1..3]), [1..2, 2..3]);
     }
 }

@@ -18,7 +18,7 @@ use velo_socket::{Client, Request, Response};
 use super::{blob, verified, with_progress};
 use crate::exit::Failure;
 use crate::get::image_lock;
-use crate::get::{absent, threads};
+use crate::get::{missing_blobs, threads};
 use crate::interrupt::Interrupt;
 use crate::progress::Progress;
 
@@ -33,18 +33,18 @@ pub struct Device {
 
 impl Device {
     /// Whether `path` leads to a block device.
-    pub fn is_at(path: &Path) -> bool {
+    pub fn is_block_device(path: &Path) -> bool {
         path.metadata().is_ok_and(|metadata| metadata.file_type().is_block_device())
     }
 
     /// Opens a device for reading.
-    pub fn source(path: &Path) -> anyhow::Result<Self> {
+    pub fn open_source(path: &Path) -> anyhow::Result<Self> {
         Self::open(path, false)
     }
 
     /// Opens a device for writing.
-    pub fn destination(path: &Path) -> anyhow::Result<Self> {
-        if !Self::is_at(path) {
+    pub fn open_destination(path: &Path) -> anyhow::Result<Self> {
+        if !Self::is_block_device(path) {
             return Err(Failure::usage(format!(
                 "{} is not a block device: omit --device to write a file",
                 path.display()
@@ -80,8 +80,8 @@ impl Device {
         let request = Request::IngestSized { size_bytes: self.size_bytes };
         let response = std::thread::scope(|scope| {
             let call = scope.spawn(|| velod.call(&request, &[self.file.as_fd()]));
-            // velod shares the file position. It shows the progress, and moving it to the end aborts the
-            // read.
+            // velod shares this descriptor's file offset. The offset gives the progress, and seeking to the
+            // end aborts the read.
             while !call.is_finished() {
                 if interrupt.is_set() {
                     let _ = (&self.file).seek(SeekFrom::End(0));
@@ -99,7 +99,7 @@ impl Device {
         };
         velod.pin(blob(id), true)?;
         ensure!(
-            absent(velod, [id])?.is_empty(),
+            missing_blobs(velod, [id])?.is_empty(),
             "the image was evicted before it could be pinned: put it again"
         );
         Ok(blob(id))
@@ -126,7 +126,7 @@ impl Device {
         let (pieces, buffers) = (Pieces::new(size_bytes), Buffers::default());
         with_progress(progress, interrupt, |step| {
             let job = |buffer: &mut [u8], index: u64| {
-                let new = verified::piece(version, index, buffer)?;
+                let new = verified::read_piece(version, index, buffer)?;
                 let mut spare = buffers.take();
                 let (old, offset) = (&mut spare[..new.len()], index * PIECE_BYTES);
                 if self.file.read_exact_at(old, offset).is_err() || old != new {

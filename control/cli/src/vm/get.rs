@@ -18,9 +18,9 @@ use velo_object::{BlobId, EntryKind};
 use velo_socket::Client;
 
 use super::chain::{self, Loader, Plan};
-use super::{Device, blob, image, verified, with_progress};
+use super::{Device, blob, resolve_image, verified, with_progress};
 use crate::exit::Failure;
-use crate::get::{self, Destination, Sink, Traffic, fits, threads};
+use crate::get::{self, Destination, Sink, Traffic, ensure_free_space, threads};
 use crate::get::{image_lock, save_pinned};
 use crate::job::Limits;
 use crate::node::Node;
@@ -86,7 +86,7 @@ impl Get<'_> {
         if let Some(file) = &replaced {
             image_lock::deny(file, dest, image_lock::ANY_USE)?;
         }
-        let target = image(self.node, what)?;
+        let target = resolve_image(self.node, what)?;
         Loader::with_repair(self.node, self.limits, |loader| {
             self.write_file(loader, target, dest, from, started)
         })
@@ -102,7 +102,7 @@ impl Get<'_> {
     ) -> anyhow::Result<Summary> {
         let mut velod = self.node.velod()?;
         let mut user_version = from.map(|from| self.hash_file(from)).transpose()?;
-        let mut plan = self.find(loader, target, user_version.as_ref())?;
+        let mut plan = self.request_plan(loader, target, user_version.as_ref())?;
         if let (Some(from), Some((version, _))) = (from, &user_version) {
             check_is_base(from, version.sized_blob().blob, target, &plan)?;
         }
@@ -119,7 +119,7 @@ impl Get<'_> {
                     started,
                 ));
             }
-            plan = self.find(loader, target, Some(&existing))?;
+            plan = self.request_plan(loader, target, Some(&existing))?;
             user_version = Some(existing);
         }
         // A user's file that already holds the target is copied like any other base.
@@ -128,50 +128,50 @@ impl Get<'_> {
         if plan.chain.links.is_empty() && !user_has_target {
             return self.without_deltas(&mut velod, target, dest, &plan, user_version, started);
         }
-        let (base, stamped) =
+        let (base, change_guard) =
             user_version.filter(|(version, _)| version.sized_blob().blob == plan.chain.start).unzip();
         let (version, traffic) = loader.open(&mut velod, &plan, base, self.progress)?;
         let bytes = version.sized_blob().size_bytes;
-        let (_, sink) = self.sink(&mut velod, dest, target, bytes)?;
-        if let Some(stamped) = stamped {
+        let (_, sink) = self.open_sink(&mut velod, dest, target, bytes)?;
+        if let Some(change_guard) = change_guard {
             // Every piece that comes from a file of the caller is verified as it is written.
             self.write(&version, &sink)?;
-            stamped.check()?;
+            change_guard.check()?;
         } else {
             verified::write(&version, sink.file(), self.progress, self.limits.interrupt)?;
         }
         sink.finish()?;
-        let method = if version.steps() == 0 { "copied" } else { "deltas" };
-        Ok(self.summary(target, bytes, method, version.steps(), traffic, started))
+        let method = if version.chain_len() == 0 { "copied" } else { "deltas" };
+        Ok(self.summary(target, bytes, method, version.chain_len(), traffic, started))
     }
 
     /// Overwrites the block device `dest` with `what`.
     pub fn onto_device(mut self, what: &str, dest: &Path) -> anyhow::Result<Summary> {
         let started = Instant::now();
-        let device = Device::destination(dest)?;
-        let target = image(self.node, what)?;
+        let device = Device::open_destination(dest)?;
+        let target = resolve_image(self.node, what)?;
         let mut velod = self.node.velod()?;
         Loader::with_repair(self.node, self.limits, |loader| {
-            let plan = self.find(loader, target, None)?;
+            let plan = self.request_plan(loader, target, None)?;
             let (version, traffic) = loader.open(&mut velod, &plan, None, self.progress)?;
             device.write(&version, self.progress, self.limits.interrupt)?;
-            let method = if version.steps() == 0 { "whole" } else { "deltas" };
+            let method = if version.chain_len() == 0 { "whole" } else { "deltas" };
             Ok(self.summary(
                 target,
                 version.sized_blob().size_bytes,
                 method,
-                version.steps(),
+                version.chain_len(),
                 traffic,
                 started,
             ))
         })
     }
 
-    fn find(
+    fn request_plan(
         &mut self,
         loader: &mut Loader<'_>,
         target: BlobId,
-        user_version: Option<&(Version, Stamped)>,
+        user_version: Option<&(Version, ChangeGuard)>,
     ) -> anyhow::Result<Plan> {
         self.progress.phase("finding");
         loader.wait = self.wait;
@@ -179,19 +179,20 @@ impl Get<'_> {
     }
 
     /// Hashes a user's file to identify its version.
-    fn hash_file(&mut self, path: &Path) -> anyhow::Result<(Version, Stamped)> {
+    fn hash_file(&mut self, path: &Path) -> anyhow::Result<(Version, ChangeGuard)> {
         let context = || format!("cannot read {}", path.display());
         let file = File::open(path).with_context(context)?;
         let metadata = file.metadata().with_context(context)?;
         if !metadata.is_file() {
             bail!("{} is not a file", path.display());
         }
-        let stamped = Stamped::of(&file, path)?;
+        let change_guard = ChangeGuard::of(&file, path)?;
         self.progress.phase("checking");
         self.progress.total(metadata.len());
         let interrupt = self.limits.interrupt;
-        let version = with_progress(self.progress, interrupt, |step| Version::hashed(file, threads(), step))?;
-        Ok((version, stamped))
+        let version =
+            with_progress(self.progress, interrupt, |step| Version::open_and_hash(file, threads(), step))?;
+        Ok((version, change_guard))
     }
 
     /// Gets the image without deltas. If another version is local, only the differing pieces are fetched.
@@ -201,19 +202,19 @@ impl Get<'_> {
         target: BlobId,
         dest: &Path,
         plan: &Plan,
-        user_version: Option<(Version, Stamped)>,
+        user_version: Option<(Version, ChangeGuard)>,
         started: Instant,
     ) -> anyhow::Result<Summary> {
         let size = plan.missing_bytes;
         let base = match user_version {
             Some((user_version, _)) => Some(user_version),
             // A seed only saves traffic, so an unreadable one is skipped.
-            None if size > 0 => plan.seed.and_then(|seed| chain::stored(velod, seed).ok()),
+            None if size > 0 => plan.seed.and_then(|seed| chain::open_stored(velod, seed).ok()),
             None => None,
         };
         if let Some(base) = base.filter(|_| size > 0) {
             // velod keeps the pieces of the sink that match, and fetches the rest.
-            let (_, sink) = self.sink(velod, dest, target, size)?;
+            let (_, sink) = self.open_sink(velod, dest, target, size)?;
             self.write(&base, &sink)?;
             self.progress.phase("getting");
             let sinks = [sink];
@@ -221,7 +222,7 @@ impl Get<'_> {
             let size = sinks[0].finish()?.size_bytes;
             return Ok(self.summary(target, size, "pieces", 0, traffic, started));
         }
-        let result = self.plain().run(&target.to_string(), dest)?;
+        let result = self.plain_get().run(&target.to_string(), dest)?;
         Ok(Summary {
             ok: true,
             id: result.id,
@@ -234,14 +235,14 @@ impl Get<'_> {
     }
 
     /// The `velo get` with the same limits.
-    fn plain(&mut self) -> get::Get<'_> {
+    fn plain_get(&mut self) -> get::Get<'_> {
         // A VM will modify the file, so the store keeps a copy as the base of the next version.
         let options = get::Options { link: false, keep: get::Keep::InStore, force: self.force };
         get::Get::new(self.node, options, self.limits, self.progress)
     }
 
     /// Opens the temporary file that will replace `dest`.
-    fn sink(
+    fn open_sink(
         &mut self,
         velod: &mut Client,
         dest: &Path,
@@ -253,7 +254,7 @@ impl Get<'_> {
         let mut destination = Destination::open(parent.unwrap_or(Path::new(".")))?;
         let shared = destination.shares_extents_with(&self.node.config.content_dirs());
         if !self.force && !shared {
-            fits(bytes, destination.free_bytes()?, &destination.show(b""))?;
+            ensure_free_space(bytes, destination.free_bytes()?, &destination.display_path(b""))?;
         }
         save_pinned(
             self.node,
@@ -299,21 +300,24 @@ impl Get<'_> {
 }
 
 /// A file that must not change while it is a base.
-struct Stamped {
+struct ChangeGuard {
     file: File,
     stamp: Stamp,
-    shown: String,
+    display_name: String,
 }
 
-impl Stamped {
+impl ChangeGuard {
     fn of(file: &File, path: &Path) -> anyhow::Result<Self> {
         let stamp = Stamp::of(&rustix::fs::fstat(file.as_fd())?);
-        Ok(Self { file: file.try_clone()?, stamp, shown: path.display().to_string() })
+        Ok(Self { file: file.try_clone()?, stamp, display_name: path.display().to_string() })
     }
 
     fn check(&self) -> anyhow::Result<()> {
         if Stamp::of(&rustix::fs::fstat(&self.file)?) != self.stamp {
-            bail!("{} changed while it was read: give a file that no program is writing to", self.shown);
+            bail!(
+                "{} changed while it was read: give a file that no program is writing to",
+                self.display_name
+            );
         }
         Ok(())
     }

@@ -9,8 +9,8 @@ use std::ops::Range;
 /// Bytes compared at the start of each partition, which hold superblocks and the headers of LVM and LUKS.
 const HEAD_BYTES: u64 = 1 << 20;
 /// Maximum bytes compared of a journal.
-const JOURNAL_BYTES: u64 = 128 << 20;
-const PARTITIONS: usize = 128;
+const MAX_JOURNAL_BYTES: u64 = 128 << 20;
+const MAX_PARTITIONS: usize = 128;
 const SECTOR_BYTES: u64 = 512;
 
 /// Reads the disk at an offset.
@@ -26,10 +26,10 @@ pub fn ranges(size_bytes: u64, read: &mut Read<'_>) -> anyhow::Result<Vec<Range<
             continue;
         }
         read(start, &mut head)?;
-        let journal = ext4(&head).or_else(|| xfs(&head));
+        let journal = ext4_journal_range(&head).or_else(|| xfs_log_range(&head));
         ranges.extend(journal.map(|journal| {
             let begin = start.saturating_add(journal.start);
-            begin..begin.saturating_add((journal.end - journal.start).min(JOURNAL_BYTES))
+            begin..begin.saturating_add((journal.end - journal.start).min(MAX_JOURNAL_BYTES))
         }));
     }
     ranges.iter_mut().for_each(|range| range.end = range.end.min(size_bytes));
@@ -65,7 +65,7 @@ fn partitions(size_bytes: u64, read: &mut Read<'_>) -> anyhow::Result<Vec<u64>> 
     let sectors: Vec<u64> = if &head[512..520] == b"EFI PART" {
         let (first, count, entry) = (le64(&head, 584), le32(&head, 592) as usize, le32(&head, 596) as usize);
         let table = usize::try_from(first.saturating_mul(SECTOR_BYTES)).ok().and_then(|at| head.get(at..));
-        let entries = table.unwrap_or_default().chunks_exact(entry.max(128)).take(count.min(PARTITIONS));
+        let entries = table.unwrap_or_default().chunks_exact(entry.max(128)).take(count.min(MAX_PARTITIONS));
         entries.filter(|entry| entry[..16] != [0; 16]).map(|entry| le64(entry, 32)).collect()
     } else if head[510..512] == [0x55, 0xaa] {
         (0..4).map(|entry| le32(&head, 446 + 16 * entry + 8)).collect()
@@ -78,7 +78,7 @@ fn partitions(size_bytes: u64, read: &mut Read<'_>) -> anyhow::Result<Vec<u64>> 
 }
 
 /// Locates the journal of ext3 or ext4 from the copy of its inode in the superblock.
-fn ext4(head: &[u8]) -> Option<Range<u64>> {
+fn ext4_journal_range(head: &[u8]) -> Option<Range<u64>> {
     let superblock = &head[1024..];
     if le16(superblock, 56) != 0xef53 || superblock[0xfd] != 1 {
         return None;
@@ -97,7 +97,7 @@ fn ext4(head: &[u8]) -> Option<Range<u64>> {
 }
 
 /// Locates an internal XFS log.
-fn xfs(head: &[u8]) -> Option<Range<u64>> {
+fn xfs_log_range(head: &[u8]) -> Option<Range<u64>> {
     if &head[..4] != b"XFSB" {
         return None;
     }
@@ -121,8 +121,8 @@ mod tests {
 
     use super::*;
 
-    /// A partition with a real file system at 1 MiB of a disk with this partition table. None where the
-    /// program is missing.
+    /// Creates a disk image with a GPT or MBR, and a real file system at offset 1 MiB. Returns `None` if
+    /// `mkfs` is not installed.
     fn disk(mkfs: &[&str], gpt: bool) -> Option<(File, u64)> {
         const START: u64 = 1 << 20;
         let dir = tempfile::tempdir().expect("a folder");
@@ -153,7 +153,7 @@ mod tests {
     }
 
     /// Returns whether any range starts with `magic`.
-    fn has(disk: &File, size_bytes: u64, magic: &[u8]) -> bool {
+    fn any_range_starts_with(disk: &File, size_bytes: u64, magic: &[u8]) -> bool {
         let mut read = |at: u64, to: &mut [u8]| Ok(disk.read_exact_at(to, at)?);
         let ranges = ranges(size_bytes, &mut read).expect("read succeeds");
         assert!(ranges.iter().all(|range| range.end <= size_bytes));
@@ -176,7 +176,7 @@ mod tests {
             ] {
                 match disk(mkfs, gpt) {
                     Some((disk, size_bytes)) => {
-                        assert!(has(&disk, size_bytes, &magic), "{mkfs:?}, GPT: {gpt}")
+                        assert!(any_range_starts_with(&disk, size_bytes, &magic), "{mkfs:?}, GPT: {gpt}")
                     }
                     None => println!("SKIP: {} is missing", mkfs[0]),
                 }

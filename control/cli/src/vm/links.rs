@@ -27,19 +27,19 @@ pub fn parse(view: &RefView) -> Option<Link> {
 }
 
 /// Returns the deltas whose names have this prefix.
-fn beginning_with(control: &Control, prefix: &str) -> anyhow::Result<Vec<Link>> {
+fn list_with_prefix(control: &Control, prefix: &str) -> anyhow::Result<Vec<Link>> {
     let query = [("prefix", prefix), ("history", "true")];
     let refs: Vec<RefView> = control.get("/v1/refs", &query)?;
     Ok(refs.iter().filter_map(parse).collect())
 }
 
 /// All deltas that this node knows of.
-pub fn known(control: &Control) -> anyhow::Result<Vec<Link>> {
-    beginning_with(control, DELTAS)
+pub fn list_deltas(control: &Control) -> anyhow::Result<Vec<Link>> {
+    list_with_prefix(control, DELTAS)
 }
 
 /// Returns the names of a ring with their history.
-pub fn in_ring(control: &Control, ring: u64) -> anyhow::Result<Vec<RefView>> {
+pub fn list_ring_refs(control: &Control, ring: u64) -> anyhow::Result<Vec<RefView>> {
     let prefix = ring_prefix(ring);
     control.get("/v1/refs", &[("prefix", prefix.as_str()), ("history", "true")])
 }
@@ -50,6 +50,6 @@ pub fn unpublish(control: &Control, name: &str) -> anyhow::Result<()> {
 }
 
 /// Returns the deltas that produce `target`, except those in rings.
-pub fn making(control: &Control, target: BlobId) -> anyhow::Result<Vec<Link>> {
-    beginning_with(control, &target_prefix(target))
+pub fn deltas_producing(control: &Control, target: BlobId) -> anyhow::Result<Vec<Link>> {
+    list_with_prefix(control, &target_prefix(target))
 }

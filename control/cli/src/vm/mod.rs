@@ -34,21 +34,21 @@ use crate::interrupt::Interrupt;
 use crate::node::Node;
 use crate::progress::Progress;
 
-pub use convert::{Format, Raw};
+pub use convert::{Format, RawImage};
 pub use device::Device;
 pub use get::Get;
-pub use links::{dependents, known};
+pub use links::{dependents, list_deltas};
 pub use options::DeltaOptions;
 pub use pins::{ancestors, pin};
 pub use put::Put;
-pub use remove::{remove, retire};
+pub use remove::{remove, remove_unused_deltas};
 pub use serve::Serve;
 pub use squash::squash;
 pub use tree::{companion_deltas, create_deltas, remove_orphaned, resolve_base};
 pub use watch::Watch;
 
 /// The id of an image: a blob.
-fn image(node: &Node, reference: &str) -> anyhow::Result<BlobId> {
+fn resolve_image(node: &Node, reference: &str) -> anyhow::Result<BlobId> {
     match node.resolve(reference)? {
         ObjectId { kind: ObjectKind::Blob, blob } => Ok(blob),
         id => Err(Failure::usage(format!("{id} is a directory, not an image: use `velo get`"))),
@@ -77,7 +77,7 @@ fn with_progress<T: Send>(
     let result = progress.run_with_progress(interrupt, work)?;
     result.map_err(|error| match error {
         FileError::Mismatch(_) | FileError::Delta(_) => {
-            Failure::integrity(format!("{error}; {}", verified::REMEDY))
+            Failure::integrity(format!("{error}; {}", verified::REPAIR_HINT))
         }
         other => anyhow!(other),
     })

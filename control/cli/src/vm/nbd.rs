@@ -27,11 +27,11 @@ const MAX_REPLY_BYTES: u32 = 16 << 20;
 /// The metadata context that reports ranges of zeros.
 const ALLOCATION: &str = "base:allocation";
 
-const HANDSHAKE: [u8; 16] = *b"NBDMAGICIHAVEOPT";
-const OPTION: [u8; 8] = *b"IHAVEOPT";
-const OPTION_REPLY: u64 = 0x0003_e889_0455_65a9;
-const REQUEST: u32 = 0x2560_9513;
-const REPLY: u32 = 0x668e_33ef;
+const HANDSHAKE_MAGIC: [u8; 16] = *b"NBDMAGICIHAVEOPT";
+const OPTION_MAGIC: [u8; 8] = *b"IHAVEOPT";
+const OPTION_REPLY_MAGIC: u64 = 0x0003_e889_0455_65a9;
+const REQUEST_MAGIC: u32 = 0x2560_9513;
+const REPLY_MAGIC: u32 = 0x668e_33ef;
 
 /// Protocol constants, named as in the specification.
 mod number {
@@ -134,16 +134,16 @@ impl Export {
 
     /// Returns the dirty ranges in ascending order.
     pub fn dirty(&mut self) -> anyhow::Result<Vec<Range<u64>>> {
-        self.flagged(self.bitmap, number::STATE_DIRTY)
+        self.ranges_with_flag(self.bitmap, number::STATE_DIRTY)
     }
 
     /// The ranges that are known to read as zeros, in ascending order.
     pub fn zeros(&mut self) -> anyhow::Result<Vec<Range<u64>>> {
-        self.flagged(self.allocation, number::STATE_ZERO)
+        self.ranges_with_flag(self.allocation, number::STATE_ZERO)
     }
 
     /// The ranges that have `flag` in a metadata context.
-    fn flagged(&mut self, context: Option<u32>, flag: u32) -> anyhow::Result<Vec<Range<u64>>> {
+    fn ranges_with_flag(&mut self, context: Option<u32>, flag: u32) -> anyhow::Result<Vec<Range<u64>>> {
         let mut ranges: Vec<Range<u64>> = Vec::new();
         let (mut at, size_bytes) = (0, self.size_bytes);
         while at < size_bytes {
@@ -154,12 +154,12 @@ impl Export {
                     kind == number::REPLY_BLOCK_STATUS && payload.len() >= 4,
                     "invalid block status reply"
                 );
-                if Some(word(payload)) != context {
+                if Some(read_be_u32(payload)) != context {
                     return Ok(());
                 }
                 for extent in payload[4..].chunks_exact(8) {
-                    let end = size_bytes.min(at + u64::from(word(extent)));
-                    if word(&extent[4..]) & flag != 0 {
+                    let end = size_bytes.min(at + u64::from(read_be_u32(extent)));
+                    if read_be_u32(&extent[4..]) & flag != 0 {
                         match ranges.last_mut().filter(|last| last.end == at) {
                             Some(last) => last.end = end,
                             None => ranges.push(at..end),
@@ -199,7 +199,7 @@ impl Export {
             let offset = usize::try_from(u64::from_be_bytes(*offset).wrapping_sub(at)).unwrap_or(usize::MAX);
             let len = match kind {
                 number::REPLY_OFFSET_DATA => rest.len(),
-                number::REPLY_OFFSET_HOLE if rest.len() == 4 => word(rest) as usize,
+                number::REPLY_OFFSET_HOLE if rest.len() == 4 => read_be_u32(rest) as usize,
                 _ => bail!("unexpected read reply type {kind}"),
             };
             let part = to
@@ -217,17 +217,23 @@ impl Export {
     }
 
     fn handshake(&mut self, export: &str, bitmap: &str) -> anyhow::Result<()> {
-        let hello: [u8; 18] = self.take()?;
-        ensure!(hello[..16] == HANDSHAKE && hello[17] & 1 == 1, "uses an unsupported NBD protocol");
-        // Fixed newstyle, and no zeros after the export's description, as offered.
+        let hello: [u8; 18] = self.read_array()?;
+        ensure!(hello[..16] == HANDSHAKE_MAGIC && hello[17] & 1 == 1, "uses an unsupported NBD protocol");
+        // Accept the flags FIXED_NEWSTYLE and NO_ZEROES if the server offers them.
         self.stream.write_all(&u32::from(hello[17] & 3).to_be_bytes())?;
-        self.option(number::OPT_STRUCTURED_REPLY, &[], |_, _| Ok(()))?;
+        self.negotiate_option(number::OPT_STRUCTURED_REPLY, &[], |_, _| Ok(()))?;
         let context = format!("qemu:dirty-bitmap:{bitmap}");
-        let query = [text(export), 2u32.to_be_bytes().to_vec(), text(&context), text(ALLOCATION)].concat();
+        let query = [
+            encode_string(export),
+            2u32.to_be_bytes().to_vec(),
+            encode_string(&context),
+            encode_string(ALLOCATION),
+        ]
+        .concat();
         let mut contexts = Vec::new();
-        self.option(number::OPT_SET_META_CONTEXT, &query, |kind, data| {
+        self.negotiate_option(number::OPT_SET_META_CONTEXT, &query, |kind, data| {
             if kind == number::REP_META_CONTEXT && data.len() >= 4 {
-                contexts.push((word(data), data[4..].to_vec()));
+                contexts.push((read_be_u32(data), data[4..].to_vec()));
             }
             Ok(())
         })?;
@@ -237,35 +243,39 @@ impl Export {
         ensure!(self.bitmap.is_some(), "exports no dirty bitmap {bitmap}");
         ensure!(self.allocation.is_some(), "does not offer {ALLOCATION}: put the image without --bitmap");
         let mut size = None;
-        self.option(number::OPT_GO, &[text(export), vec![0; 2]].concat(), |kind, data| {
-            // Information of kind 0: the size, and flags.
-            if kind == number::REP_INFO && data.len() >= 10 && data[..2] == [0, 0] {
-                size = Some(u64::from_be_bytes(data[2..10].try_into().expect("8 bytes")));
-            }
-            Ok(())
-        })?;
+        self.negotiate_option(
+            number::OPT_GO,
+            &[encode_string(export), vec![0; 2]].concat(),
+            |kind, data| {
+                // Information of kind 0: the size, and flags.
+                if kind == number::REP_INFO && data.len() >= 10 && data[..2] == [0, 0] {
+                    size = Some(u64::from_be_bytes(data[2..10].try_into().expect("8 bytes")));
+                }
+                Ok(())
+            },
+        )?;
         self.size_bytes = size.context("does not report the disk size")?;
         Ok(())
     }
 
     /// Sends an option, and passes each reply to the callback.
-    fn option(
+    fn negotiate_option(
         &mut self,
         option: u32,
         data: &[u8],
-        mut reply: impl FnMut(u32, &[u8]) -> anyhow::Result<()>,
+        mut on_reply: impl FnMut(u32, &[u8]) -> anyhow::Result<()>,
     ) -> anyhow::Result<()> {
-        let head = [&OPTION[..], &option.to_be_bytes(), &(data.len() as u32).to_be_bytes()].concat();
+        let head = [&OPTION_MAGIC[..], &option.to_be_bytes(), &(data.len() as u32).to_be_bytes()].concat();
         self.stream.write_all(&[&head, data].concat())?;
         loop {
-            let head: [u8; 20] = self.take()?;
-            ensure!(head[..8] == OPTION_REPLY.to_be_bytes(), "uses an unsupported NBD protocol");
-            let (kind, data) = (word(&head[12..]), self.payload(word(&head[16..]))?);
+            let head: [u8; 20] = self.read_array()?;
+            ensure!(head[..8] == OPTION_REPLY_MAGIC.to_be_bytes(), "uses an unsupported NBD protocol");
+            let (kind, data) = (read_be_u32(&head[12..]), self.read_payload(read_be_u32(&head[16..]))?);
             match kind {
                 number::REP_ACK => return Ok(()),
                 // Errors have the highest bit.
                 kind if kind >> 31 == 1 => bail!("refuses: {}", String::from_utf8_lossy(&data)),
-                kind => reply(kind, &data)?,
+                kind => on_reply(kind, &data)?,
             }
         }
     }
@@ -276,21 +286,21 @@ impl Export {
         kind: u16,
         at: u64,
         bytes: u32,
-        mut part: impl FnMut(u16, &[u8]) -> anyhow::Result<()>,
+        mut on_chunk: impl FnMut(u16, &[u8]) -> anyhow::Result<()>,
     ) -> anyhow::Result<()> {
         self.stream.write_all(&request(kind, at, bytes))?;
         loop {
-            let head: [u8; 20] = self.take()?;
-            ensure!(word(&head) == REPLY, "the NBD server sent a malformed reply");
+            let head: [u8; 20] = self.read_array()?;
+            ensure!(read_be_u32(&head) == REPLY_MAGIC, "the NBD server sent a malformed reply");
             let (flags, kind) = (head[5], u16::from_be_bytes([head[6], head[7]]));
-            let payload = self.payload(word(&head[16..]))?;
+            let payload = self.read_payload(read_be_u32(&head[16..]))?;
             // Error types have the highest bit set. The payload is a code and a length-prefixed message.
             if kind >> 15 == 1 {
                 let message = payload.get(6..).unwrap_or_default();
                 bail!("the NBD server reported an error: {}", String::from_utf8_lossy(message));
             }
             if kind != 0 {
-                part(kind, &payload).context("the NBD server")?;
+                on_chunk(kind, &payload).context("the NBD server")?;
             }
             if flags & 1 == 1 {
                 return Ok(());
@@ -298,14 +308,14 @@ impl Export {
         }
     }
 
-    fn payload(&mut self, bytes: u32) -> anyhow::Result<Vec<u8>> {
+    fn read_payload(&mut self, bytes: u32) -> anyhow::Result<Vec<u8>> {
         ensure!(bytes <= MAX_REPLY_BYTES, "the NBD server sent an oversized reply of {bytes} bytes");
         let mut payload = vec![0; bytes as usize];
         self.stream.read_exact(&mut payload).context("the NBD server closed the connection")?;
         Ok(payload)
     }
 
-    fn take<const N: usize>(&mut self) -> anyhow::Result<[u8; N]> {
+    fn read_array<const N: usize>(&mut self) -> anyhow::Result<[u8; N]> {
         let mut bytes = [0; N];
         self.stream.read_exact(&mut bytes).context("the NBD server closed the connection")?;
         Ok(bytes)
@@ -320,18 +330,18 @@ impl Drop for Export {
 
 fn request(kind: u16, at: u64, bytes: u32) -> Vec<u8> {
     // No flags are set. The cookie is zero, because only one request is in flight.
-    let mut request = [&REQUEST.to_be_bytes()[..], &[0; 2], &kind.to_be_bytes(), &[0; 8]].concat();
+    let mut request = [&REQUEST_MAGIC.to_be_bytes()[..], &[0; 2], &kind.to_be_bytes(), &[0; 8]].concat();
     request.extend_from_slice(&at.to_be_bytes());
     request.extend_from_slice(&bytes.to_be_bytes());
     request
 }
 
-fn text(text: &str) -> Vec<u8> {
+fn encode_string(text: &str) -> Vec<u8> {
     [&(text.len() as u32).to_be_bytes()[..], text.as_bytes()].concat()
 }
 
 /// Decodes the first 4 bytes as a big-endian number.
-fn word(bytes: &[u8]) -> u32 {
+fn read_be_u32(bytes: &[u8]) -> u32 {
     u32::from_be_bytes(bytes[..4].try_into().expect("4 bytes"))
 }
 
@@ -362,7 +372,7 @@ mod tests {
     #[test]
     fn an_invalid_handshake_is_an_error() {
         for response in
-            [&b"NBDMAGICIHAVEOPT\0\x03nonsense that is long enough"[..], b"HTTP/1.1 400", &HANDSHAKE]
+            [&b"NBDMAGICIHAVEOPT\0\x03nonsense that is long enough"[..], b"HTTP/1.1 400", &HANDSHAKE_MAGIC]
         {
             let (ours, mut theirs) = UnixStream::pair().expect("a pair");
             theirs.write_all(response).expect("write succeeds");

@@ -10,7 +10,7 @@ use velo_object::BlobId;
 use velo_socket::{ChainPin, Client, ErrorCode};
 
 use super::chain::Loader;
-use super::links::{Chain, Link, Name, making, publish};
+use super::links::{Chain, Link, Name, deltas_producing, publish};
 use crate::control::Control;
 use crate::job::Limits;
 use crate::node::Node;
@@ -23,13 +23,13 @@ pub fn pin(node: &Node, version: BlobId, limits: Limits<'_>, progress: &mut Prog
         let plan = loader.plan(version, None)?;
         velod.hold(plan.chain.blobs().collect())?;
         loader.open(&mut velod, &plan, None, progress)?;
-        record(&mut velod, &plan.chain, ChainPin::Caller)?;
+        pin_chain(&mut velod, &plan.chain, ChainPin::Caller)?;
         publish_chain(&node.control()?, &plan.chain)
     })
 }
 
 /// Pins the target of a chain that is in the store.
-pub fn record(velod: &mut Client, chain: &Chain, pin: ChainPin) -> anyhow::Result<()> {
+pub fn pin_chain(velod: &mut Client, chain: &Chain, pin: ChainPin) -> anyhow::Result<()> {
     velod
         .call(&pin_request(chain, pin), &[])
         .map(drop)
@@ -39,7 +39,7 @@ pub fn record(velod: &mut Client, chain: &Chain, pin: ChainPin) -> anyhow::Resul
 /// Gives permanent names to the deltas of a chain that have none.
 pub fn publish_chain(control: &Control, chain: &Chain) -> anyhow::Result<()> {
     for link in &chain.links {
-        if let Some(link) = link.to_publish(&making(control, link.target)?) {
+        if let Some(link) = link.to_publish(&deltas_producing(control, link.target)?) {
             publish(control, &link)?;
         }
     }
@@ -47,7 +47,7 @@ pub fn publish_chain(control: &Control, chain: &Chain) -> anyhow::Result<()> {
 }
 
 /// Copies a temporary file into the store, and pins the chain that `chain_with` builds from its id.
-pub fn store(
+pub fn store_and_pin(
     velod: &mut Client,
     file: &File,
     pin: ChainPin,
@@ -66,7 +66,7 @@ pub fn store(
 }
 
 /// Stores a delta against the target of `chain`, appends it, and pins the new version.
-pub fn extend(
+pub fn append_delta(
     velod: &mut Client,
     chain: &mut Chain,
     encoded: &EncodedDelta,
@@ -75,8 +75,8 @@ pub fn extend(
 ) -> anyhow::Result<Link> {
     let (base, target) = (encoded.delta.base().blob, encoded.delta.target().blob);
     let link = |delta| Link { target, base, delta, name: Name::Own };
-    let link = link(store(velod, file, pin, |delta| chain.clone().then(link(delta)))?);
-    *chain = chain.clone().then(link);
+    let link = link(store_and_pin(velod, file, pin, |delta| chain.clone().with_link(link(delta)))?);
+    *chain = chain.clone().with_link(link);
     Ok(link)
 }
 

@@ -18,7 +18,7 @@ use velo_object::PIECE_BYTES;
 use velo_socket::ChainPin;
 
 use super::chain::Loader;
-use super::{DeltaOptions, Device, Raw, chain, pins, verified};
+use super::{DeltaOptions, Device, RawImage, chain, pins, verified};
 use crate::exit::Failure;
 use crate::get::threads;
 use crate::job::Limits;
@@ -53,20 +53,20 @@ pub struct Put<'a> {
 
 impl Put<'_> {
     /// Puts an image as a delta against `base`.
-    pub fn run(mut self, image: &Raw, base: &str) -> anyhow::Result<Summary> {
+    pub fn run(mut self, image: &RawImage, base: &str) -> anyhow::Result<Summary> {
         Loader::with_repair(self.node, self.limits, |loader| self.attempt(loader, image, base))
     }
 
-    fn attempt(&mut self, loader: &mut Loader<'_>, image: &Raw, base: &str) -> anyhow::Result<Summary> {
+    fn attempt(&mut self, loader: &mut Loader<'_>, image: &RawImage, base: &str) -> anyhow::Result<Summary> {
         let started = Instant::now();
         let path = image.path();
         let context = || format!("cannot read {}", path.display());
-        let is_device = Device::is_at(path);
+        let is_device = Device::is_block_device(path);
         if is_device && self.diff {
             return Err(Failure::usage("a block device has no holes: put it without --diff"));
         }
         let (file, capacity_bytes) = if is_device {
-            Device::source(path).map(|device| (device.file, Some(device.size_bytes)))?
+            Device::open_source(path).map(|device| (device.file, Some(device.size_bytes)))?
         } else if path.metadata().with_context(context)?.is_file() {
             (File::open(path).with_context(context)?, None)
         } else {
@@ -76,13 +76,13 @@ impl Put<'_> {
         let size_bytes = capacity_bytes.unwrap_or(before.st_size as u64);
         let control = self.node.control()?;
         let mut velod = self.node.velod()?;
-        let base = super::image(self.node, base)?;
+        let base = super::resolve_image(self.node, base)?;
         self.progress.phase("finding");
         let mut plan = loader.plan(base, None)?;
         velod.hold(plan.chain.blobs().collect())?;
         let (mut base, _) = loader.open(&mut velod, &plan, None, self.progress)?;
         let is_overlay = self.diff || image.overlay().is_some();
-        if base.steps() == MAX_CHAIN_LENGTH {
+        if base.chain_len() == MAX_CHAIN_LENGTH {
             if is_overlay {
                 // A partial image is relative to this base, so it cannot be encoded against the chain's
                 // start.
@@ -92,7 +92,7 @@ impl Put<'_> {
                 )));
             }
             // The chain has its maximum length, so encode against its start.
-            base = chain::stored(&mut velod, plan.chain.start)?;
+            base = chain::open_stored(&mut velod, plan.chain.start)?;
             plan.chain.links.clear();
         }
 
@@ -128,10 +128,10 @@ impl Put<'_> {
             plan.chain.links.truncate(index);
             None
         } else {
-            Some(pins::extend(&mut velod, &mut plan.chain, &encoded, &delta_file, ChainPin::Caller)?)
+            Some(pins::append_delta(&mut velod, &mut plan.chain, &encoded, &delta_file, ChainPin::Caller)?)
         };
         if link.is_none() {
-            pins::record(&mut velod, &plan.chain, ChainPin::Caller)?;
+            pins::pin_chain(&mut velod, &plan.chain, ChainPin::Caller)?;
         }
         pins::publish_chain(&control, &plan.chain)?;
         Ok(Summary {
@@ -154,7 +154,7 @@ fn check_holes(file: &File, path: &Path) -> anyhow::Result<()> {
     // Some file systems report allocations only after a flush.
     file.sync_all().with_context(context)?;
     let metadata = file.metadata().with_context(context)?;
-    let refused = |reason: &str| {
+    let reject = |reason: &str| {
         let path = path.display();
         Err(Failure::usage(format!(
             "{path}: {reason}. Take the snapshot on ext4, XFS, btrfs or tmpfs, or put the whole image without --diff"
@@ -164,28 +164,28 @@ fn check_holes(file: &File, path: &Path) -> anyhow::Result<()> {
     match probe(path).unwrap_or(Holes::Exact) {
         Holes::Exact => {}
         Holes::MadeOfZeros => {
-            return refused(
+            return reject(
                 "the file system stores pages of zeros as holes, so changes to zero would be lost",
             );
         }
         Holes::Coarse => {
-            return refused(
+            return reject(
                 "the file system allocates more than a page at once, so zeros beside a change would count as changed",
             );
         }
     }
     let written = match written_ranges(file, metadata.len()) {
         Err(error) if error.kind() == std::io::ErrorKind::InvalidInput => {
-            return refused("the file system does not report holes");
+            return reject("the file system does not report holes");
         }
         written => written.with_context(context)?,
     };
     let data_bytes: u64 = written.iter().map(|range| range.end - range.start).sum();
     if data_bytes == metadata.len() && data_bytes > 0 {
-        return refused("the file has no holes: it is a whole image, or a copy that has lost them");
+        return reject("the file has no holes: it is a whole image, or a copy that has lost them");
     }
     if data_bytes > metadata.blocks() * 512 + SLACK_BYTES {
-        return refused("the file system reports holes as data");
+        return reject("the file system reports holes as data");
     }
     Ok(())
 }

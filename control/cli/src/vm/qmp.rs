@@ -17,7 +17,7 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 pub struct Qmp {
     lines: BufReader<UnixStream>,
     /// The id of the last command. Ids keep a late response from being matched to the next command.
-    sent: u64,
+    last_command_id: u64,
 }
 
 impl Qmp {
@@ -30,8 +30,8 @@ impl Qmp {
         let stream =
             UnixStream::connect(path).with_context(|| format!("no QEMU answers at {}", path.display()))?;
         stream.set_read_timeout(Some(timeout))?;
-        let mut qmp = Self { lines: BufReader::new(stream), sent: 0 };
-        if qmp.next()?.get("QMP").is_none() {
+        let mut qmp = Self { lines: BufReader::new(stream), last_command_id: 0 };
+        if qmp.read_message()?.get("QMP").is_none() {
             bail!("{} is not a QMP socket of QEMU", path.display());
         }
         qmp.call("qmp_capabilities")?;
@@ -58,12 +58,12 @@ impl Qmp {
 
     /// Runs a command and returns its result.
     fn call(&mut self, command: &str) -> anyhow::Result<Value> {
-        self.sent += 1;
-        writeln!(self.lines.get_mut(), "{}", json!({ "execute": command, "id": self.sent }))?;
+        self.last_command_id += 1;
+        writeln!(self.lines.get_mut(), "{}", json!({ "execute": command, "id": self.last_command_id }))?;
         loop {
-            let mut response = self.next()?;
+            let mut response = self.read_message()?;
             // Skip events, and responses to commands that timed out.
-            if response["id"] != self.sent {
+            if response["id"] != self.last_command_id {
                 continue;
             }
             if let Some(error) = response.get("error") {
@@ -73,7 +73,7 @@ impl Qmp {
         }
     }
 
-    fn next(&mut self) -> anyhow::Result<Value> {
+    fn read_message(&mut self) -> anyhow::Result<Value> {
         let mut line = String::new();
         if self.lines.read_line(&mut line).context("QEMU does not answer")? == 0 {
             bail!("QEMU closed the QMP connection");

@@ -10,8 +10,8 @@ use velo_proto::refs::is_internal;
 use velo_socket::Attribute;
 use velo_socket::{ChainPin, Client, ClientError, ErrorCode};
 
-use super::links::{Chain, Link, Name, cheapest, dependents, known, unpublish};
-use super::{blob, image, pins};
+use super::links::{Chain, Link, Name, cheapest, dependents, list_deltas, unpublish};
+use super::{blob, pins, resolve_image};
 use crate::chains;
 use crate::control::Control;
 use crate::exit::{self, Failure};
@@ -37,11 +37,11 @@ pub struct Removed {
 /// Unpublishes and removes the deltas of a version, and its names if no copy remains. Fails if other versions
 /// depend on it. If the argument is one of several names of the version, only that name is removed.
 pub fn remove(node: &Node, reference: &str) -> anyhow::Result<Removed> {
-    let target = image(node, reference)?;
+    let target = resolve_image(node, reference)?;
     let (mut velod, control) = (node.velod()?, node.control()?);
-    let links = known(&control)?;
+    let links = list_deltas(&control)?;
     let incoming: Vec<_> = links.iter().filter(|link| link.target == target).collect();
-    let recorded = chains::recorded(&mut velod, target)?;
+    let recorded = chains::load(&mut velod, target)?;
     if incoming.is_empty() && recorded.is_none() {
         return Err(Failure::not_found(format!(
             "{target} is not stored as a delta: `velo rm` removes whole content"
@@ -61,7 +61,7 @@ pub fn remove(node: &Node, reference: &str) -> anyhow::Result<Removed> {
         return Ok(Removed { kept: true, ..removed });
     }
     for version in dependents(&links, target) {
-        if !is_made_without(&mut velod, &links, version, target)? {
+        if !can_build_without(&mut velod, &links, version, target)? {
             bail!(
                 "{version} is built from {target}: run `velo vm squash` or `velo vm rm` for that version first"
             );
@@ -72,7 +72,7 @@ pub fn remove(node: &Node, reference: &str) -> anyhow::Result<Removed> {
     // An image that was built for a reader is removed with its version.
     let is_built = is_complete && velod.attribute(Attribute::Built, blob(target))?.is_some();
     if is_complete && !is_built {
-        pins::record(&mut velod, &Chain::of_image(target), ChainPin::Existing)?;
+        pins::pin_chain(&mut velod, &Chain::of_image(target), ChainPin::Existing)?;
     } else if policies.iter().any(|policy| policy.id == removed.id) {
         bail!("a replication policy keeps {target}: run `velo replicate rm {reference}` first");
     } else if recorded.is_some() || is_built {
@@ -80,7 +80,7 @@ pub fn remove(node: &Node, reference: &str) -> anyhow::Result<Removed> {
     }
     let outgoing: Vec<_> =
         links.iter().filter(|link| link.base == target && link.name != Name::Beside).collect();
-    let (retired, bytes) = retire(&mut velod, &control, outgoing.iter().copied())?;
+    let (retired, bytes) = remove_unused_deltas(&mut velod, &control, outgoing.iter().copied())?;
     removed.deltas += retired as u64;
     removed.bytes += bytes;
     // A remaining delta against this version still needs the deltas that produce it.
@@ -90,21 +90,21 @@ pub fn remove(node: &Node, reference: &str) -> anyhow::Result<Removed> {
             removed.deltas += 1;
         }
     }
-    if !removed.names_left.is_empty() && is_nowhere(&control, &removed.id)? {
+    if !removed.names_left.is_empty() && has_no_complete_copy(&control, &removed.id)? {
         removed.names = std::mem::take(&mut removed.names_left);
         removed.names.iter().try_for_each(|name| unpublish(&control, name))?;
     }
     Ok(removed)
 }
 
-/// Removes those of `links` that no pinned version on this node needs and no other node holds. Returns their
-/// number and the freed bytes. The names in a ring are left to its watch.
-pub fn retire<'a>(
+/// Removes the deltas in `links` that no pinned version on this node needs and no other node holds. Returns
+/// their number and the freed bytes. Deltas in a ring are skipped, because `velo vm watch` expires them.
+pub fn remove_unused_deltas<'a>(
     velod: &mut Client,
     control: &Control,
     links: impl Iterator<Item = &'a Link>,
 ) -> anyhow::Result<(usize, u64)> {
-    let needed: HashSet<BlobId> = chains::all(velod)?.iter().flat_map(Chain::blobs).collect();
+    let needed: HashSet<BlobId> = chains::load_all(velod)?.iter().flat_map(Chain::blobs).collect();
     let (mut count, mut bytes) = (0, 0);
     for link in links.filter(|link| link.is_permanent() && !needed.contains(&link.delta)) {
         if has_other_holder(velod, control, link.delta)? {
@@ -121,7 +121,7 @@ pub fn retire<'a>(
 }
 
 /// Returns whether no member and no origin has a complete copy. An unresponsive member may have one.
-fn is_nowhere(control: &Control, id: &str) -> anyhow::Result<bool> {
+fn has_no_complete_copy(control: &Control, id: &str) -> anyhow::Result<bool> {
     let locations: Vec<Holders> = control.get("/v1/where", &[("id", id)])?;
     Ok(locations.iter().all(|locations| {
         locations.unresponsive.is_empty()
@@ -141,7 +141,7 @@ fn has_other_holder(velod: &Client, control: &Control, id: BlobId) -> anyhow::Re
 }
 
 /// Returns whether pinned local blobs produce `version` without `target`. Cached blobs do not count.
-fn is_made_without(
+fn can_build_without(
     velod: &mut Client,
     links: &[Link],
     version: BlobId,

@@ -8,14 +8,14 @@ use std::collections::HashSet;
 use velo_api::RefView;
 use velo_object::BlobId;
 
-use super::links::{Link, Name, in_ring, parse, unpublish};
+use super::links::{Link, Name, list_ring_refs, parse, unpublish};
 use crate::control::Control;
 
 /// A ring and its occupied slots.
 #[derive(Debug)]
 pub struct Ring {
     number: u64,
-    taken: HashSet<usize>,
+    occupied_slots: HashSet<usize>,
 }
 
 impl Ring {
@@ -23,13 +23,13 @@ impl Ring {
     /// Deletes names that a crash left half written.
     pub fn open(control: &Control, name: &str, node: &str) -> anyhow::Result<(Self, Vec<Link>)> {
         let number = BlobId::of(name.as_bytes()).as_bytes().first_chunk().copied().map(u64::from_le_bytes);
-        let mut ring = Self { number: number.expect("an id has 32 bytes"), taken: HashSet::new() };
+        let mut ring = Self { number: number.expect("an id has 32 bytes"), occupied_slots: HashSet::new() };
         let mut leftover_deltas = Vec::new();
-        let refs: Vec<RefView> = in_ring(control, ring.number)?;
+        let refs: Vec<RefView> = list_ring_refs(control, ring.number)?;
         for view in &refs {
             match parse(view) {
                 Some(link) => {
-                    ring.take(&link);
+                    ring.reserve(&link);
                     leftover_deltas.extend((view.writer == node).then_some(link));
                 }
                 None => unpublish(control, &view.name)?,
@@ -39,22 +39,22 @@ impl Ring {
     }
 
     /// Returns the first unused name.
-    pub fn free(&self) -> Name {
-        let slot = (0..).find(|slot| !self.taken.contains(slot)).expect("a free slot exists");
+    pub fn next_free_name(&self) -> Name {
+        let slot = (0..).find(|slot| !self.occupied_slots.contains(slot)).expect("a free slot exists");
         Name::Ring { ring: self.number, slot }
     }
 
     /// Marks the link's slot as occupied.
-    pub fn take(&mut self, link: &Link) {
+    pub fn reserve(&mut self, link: &Link) {
         if let Some(slot) = self.slot(link) {
-            self.taken.insert(slot);
+            self.occupied_slots.insert(slot);
         }
     }
 
     /// Frees the link's slot.
     pub fn release(&mut self, link: &Link) {
         if let Some(slot) = self.slot(link) {
-            self.taken.remove(&slot);
+            self.occupied_slots.remove(&slot);
         }
     }
 

@@ -12,10 +12,10 @@ use serde::Serialize;
 use velo_mount::{FetchOptions, Handshake, Memory, MemoryError};
 use velo_object::{ObjectId, ObjectKind};
 
-use super::image;
+use super::resolve_image;
 use crate::exit::Failure;
 use crate::interrupt::Interrupt;
-use crate::mount::{ControlClient, size_of, start_logging};
+use crate::mount::{ControlClient, fetch_sized_blob, start_logging};
 use crate::node::Node;
 use crate::output;
 use crate::progress::Progress;
@@ -59,8 +59,8 @@ struct Socket {
 impl Serve<'_> {
     /// Serves `what` to the guest that connects to `socket`.
     pub fn run(mut self, what: &str, socket: &Path) -> anyhow::Result<()> {
-        let id = ObjectId { kind: ObjectKind::Blob, blob: image(self.node, what)? };
-        let content = size_of(self.node, &mut self.node.velod()?, id, &self.interrupt)?;
+        let id = ObjectId { kind: ObjectKind::Blob, blob: resolve_image(self.node, what)? };
+        let content = fetch_sized_blob(self.node, &mut self.node.velod()?, id, &self.interrupt)?;
         let listening = Socket::bind(socket)?;
         self.progress.pause();
         start_logging(self.node)?;
@@ -88,7 +88,7 @@ impl Serve<'_> {
                 self.node.output.warn(
                     "copying the remaining memory first, because the guest would hang without it; press Ctrl-C again to exit immediately",
                 );
-                memory.complete();
+                memory.start_full_fill();
             }
             std::thread::sleep(POLL_INTERVAL);
         }
@@ -117,9 +117,9 @@ impl Serve<'_> {
 impl Socket {
     /// Binds the socket, and replaces a stale one.
     fn bind(path: &Path) -> anyhow::Result<Self> {
-        let is_left_over = fs::symlink_metadata(path).is_ok_and(|metadata| metadata.file_type().is_socket())
+        let is_stale = fs::symlink_metadata(path).is_ok_and(|metadata| metadata.file_type().is_socket())
             && UnixStream::connect(path).is_err();
-        if is_left_over {
+        if is_stale {
             fs::remove_file(path).with_context(|| format!("cannot replace {}", path.display()))?;
         }
         let listener = UnixListener::bind(path).map_err(|error| {

@@ -7,9 +7,9 @@ use velo_object::BlobId;
 use velo_socket::ChainPin;
 
 use super::chain::Loader;
-use super::links::{Chain, dependents, known};
-use super::remove::retire;
-use super::{DeltaOptions, chain, image, pins, verified};
+use super::links::{Chain, dependents, list_deltas};
+use super::remove::remove_unused_deltas;
+use super::{DeltaOptions, chain, pins, resolve_image, verified};
 use crate::chains;
 use crate::get::threads;
 use crate::job::Limits;
@@ -38,7 +38,7 @@ pub fn squash(
     limits: Limits<'_>,
     progress: &mut Progress,
 ) -> anyhow::Result<Squashed> {
-    let target = image(node, reference)?;
+    let target = resolve_image(node, reference)?;
     Loader::with_repair(node, limits, |loader| attempt(node, loader, target, options, limits, progress))
 }
 
@@ -53,15 +53,15 @@ fn attempt(
     let (mut velod, control) = (node.velod()?, node.control()?);
     let plan = loader.plan(target, None)?;
     let (version, _) = loader.open(&mut velod, &plan, None, progress)?;
-    let base = chain::stored(&mut velod, plan.chain.start)?;
+    let base = chain::open_stored(&mut velod, plan.chain.start)?;
     let mut squashed = Squashed {
         ok: true,
         id: target.to_string(),
         base: base.sized_blob().blob.to_string(),
-        deltas: version.steps(),
+        deltas: version.chain_len(),
         delta_bytes: 0,
     };
-    if version.steps() < 2 {
+    if version.chain_len() < 2 {
         return Ok(squashed);
     }
     progress.phase("squashing");
@@ -78,26 +78,27 @@ fn attempt(
         update: None,
     };
     let (encoded, delta_file) = verified::encode(&encoding, progress, limits.interrupt)?;
-    let mut result = chain::stored(&mut velod, plan.chain.start)?;
-    result.add(delta_file.try_clone().context("too many files are open")?, 0, encoded.delta_bytes)?;
+    let mut result = chain::open_stored(&mut velod, plan.chain.start)?;
+    result.push_delta(delta_file.try_clone().context("too many files are open")?, 0, encoded.delta_bytes)?;
     verified::check(&result, &|_| true, progress, limits.interrupt)?;
-    let mut short = Chain::of_image(plan.chain.start);
-    pins::extend(&mut velod, &mut short, &encoded, &delta_file, ChainPin::Caller)?;
-    pins::publish_chain(&control, &short)?;
+    let mut squashed_chain = Chain::of_image(plan.chain.start);
+    pins::append_delta(&mut velod, &mut squashed_chain, &encoded, &delta_file, ChainPin::Caller)?;
+    pins::publish_chain(&control, &squashed_chain)?;
     squashed.delta_bytes = encoded.delta_bytes;
     // Later versions on this node take the short chain, too.
-    for later in chains::all(&mut velod)? {
+    for later in chains::load_all(&mut velod)? {
         if let Some(index) =
             later.links.iter().position(|link| link.target == target).filter(|index| *index > 0)
         {
-            let chain = later.links[index + 1..].iter().copied().fold(short.clone(), Chain::then);
-            pins::record(&mut velod, &chain, ChainPin::Existing)?;
+            let chain =
+                later.links[index + 1..].iter().copied().fold(squashed_chain.clone(), Chain::with_link);
+            pins::pin_chain(&mut velod, &chain, ChainPin::Existing)?;
         }
     }
-    let links = known(&control)?;
+    let links = list_deltas(&control)?;
     if dependents(&links, target).next().is_none() {
         let last = plan.chain.links.last().map(|link| link.delta);
-        retire(&mut velod, &control, links.iter().filter(|link| Some(link.delta) == last))?;
+        remove_unused_deltas(&mut velod, &control, links.iter().filter(|link| Some(link.delta) == last))?;
     }
     Ok(squashed)
 }

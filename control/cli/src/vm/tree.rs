@@ -17,11 +17,11 @@ use super::remove::remove_delta;
 use super::{DeltaOptions, blob, chain, verified};
 use crate::control::Control;
 use crate::exit::{self, Failure};
-use crate::get::{absent, fetch, table, threads};
+use crate::get::{fetch, missing_blobs, table, threads};
 use crate::job::Limits;
 use crate::node::Node;
 use crate::progress::Progress;
-use crate::put::put_open;
+use crate::put::put_open_file;
 
 /// Totals of the deltas of one put.
 #[derive(Debug, Clone, Default, Serialize)]
@@ -48,9 +48,9 @@ pub fn resolve_base(node: &Node, base: &str, path: &Path) -> anyhow::Result<Obje
     }
 }
 
-/// Makes deltas for `id`, which is in the store, against `base`: a file, or the large files of a directory
-/// against those of the same path. Deltas only save traffic, so a file whose base is gone or damaged gets
-/// none.
+/// Creates deltas from `base` to the stored content `id`. In a directory, each large file is compared with
+/// the base's file at the same path. Deltas only save traffic, so a file is skipped if its base is missing or
+/// damaged.
 pub fn create_deltas(
     node: &Node,
     id: ObjectId,
@@ -63,27 +63,27 @@ pub fn create_deltas(
     let mut totals = DeltaTotals::default();
     let mut pairs = vec![(base.blob, id.blob)];
     if id.kind == ObjectKind::Tree {
-        if !absent(&mut velod, [base.blob])?.is_empty() {
+        if !missing_blobs(&mut velod, [base.blob])?.is_empty() {
             progress.phase("finding");
-            if optional(node, fetch(node, &[base], true, limits, progress))?.is_none() {
+            if warn_if_unavailable(node, fetch(node, &[base], true, limits, progress))?.is_none() {
                 return Ok(totals);
             }
         }
-        let Some(old) = optional(node, table(&mut velod, base))? else { return Ok(totals) };
-        pairs = same_paths(&old, &table(&mut velod, id)?);
+        let Some(old) = warn_if_unavailable(node, table(&mut velod, base))? else { return Ok(totals) };
+        pairs = pair_by_path(&old, &table(&mut velod, id)?);
     }
     pairs.retain(|(old, new)| old != new);
-    let missing = absent(&mut velod, pairs.iter().map(|(old, _)| *old))?;
+    let missing = missing_blobs(&mut velod, pairs.iter().map(|(old, _)| *old))?;
     if !missing.is_empty() {
         progress.phase("getting");
         let roots: Vec<ObjectId> = missing.iter().copied().map(blob).collect();
-        optional(node, fetch(node, &roots, false, limits, progress))?;
-        let gone: HashSet<BlobId> = absent(&mut velod, missing)?.into_iter().collect();
+        warn_if_unavailable(node, fetch(node, &roots, false, limits, progress))?;
+        let gone: HashSet<BlobId> = missing_blobs(&mut velod, missing)?.into_iter().collect();
         pairs.retain(|(old, _)| !gone.contains(old));
     }
     for (old, new) in pairs {
-        let Some(base) = optional(node, chain::stored(&mut velod, old))? else { continue };
-        let new = chain::stored(&mut velod, new)?;
+        let Some(base) = warn_if_unavailable(node, chain::open_stored(&mut velod, old))? else { continue };
+        let new = chain::open_stored(&mut velod, new)?;
         let size_bytes = new.sized_blob().size_bytes;
         progress.phase("comparing");
         progress.total(size_bytes);
@@ -98,13 +98,13 @@ pub fn create_deltas(
             update: None,
         };
         let Some((encoded, delta_file)) =
-            optional(node, verified::encode(&encoding, progress, limits.interrupt))?
+            warn_if_unavailable(node, verified::encode(&encoding, progress, limits.interrupt))?
         else {
             continue;
         };
         // Keep a delta only if it saves more than an eighth.
         if encoded.delta_bytes < size_bytes - size_bytes / 8 {
-            let delta = put_open(&mut velod, &delta_file)?.blob;
+            let delta = put_open_file(&mut velod, &delta_file)?.blob;
             publish(&control, &Link { target: new.sized_blob().blob, base: old, delta, name: Name::Beside })?;
             totals.files += 1;
             totals.bytes += size_bytes;
@@ -115,7 +115,7 @@ pub fn create_deltas(
 }
 
 /// Turns an error about missing or damaged content into a warning.
-fn optional<T>(node: &Node, result: anyhow::Result<T>) -> anyhow::Result<Option<T>> {
+fn warn_if_unavailable<T>(node: &Node, result: anyhow::Result<T>) -> anyhow::Result<Option<T>> {
     match result {
         Err(error)
             if matches!(exit::status(&error), exit::NOT_FOUND | exit::UNREACHABLE | exit::INTEGRITY) =>
@@ -129,7 +129,7 @@ fn optional<T>(node: &Node, result: anyhow::Result<T>) -> anyhow::Result<Option<
 }
 
 /// Pairs the large files of two trees by path.
-fn same_paths(old: &Tree<Vec<u8>>, new: &Tree<Vec<u8>>) -> Vec<(BlobId, BlobId)> {
+fn pair_by_path(old: &Tree<Vec<u8>>, new: &Tree<Vec<u8>>) -> Vec<(BlobId, BlobId)> {
     let is_large = |entry: &Entry<'_>| entry.has_content() && !entry.is_packed();
     let pair = |entry: Entry<'_>| {
         let before = old.find(entry.path).filter(is_large)?;
@@ -144,14 +144,16 @@ fn same_paths(old: &Tree<Vec<u8>>, new: &Tree<Vec<u8>>) -> Vec<(BlobId, BlobId)>
 /// Returns the deltas that accompany complete local files.
 pub fn companion_deltas(velod: &mut Client, known: &[Link]) -> anyhow::Result<Vec<Link>> {
     let mut links: Vec<Link> = known.iter().filter(|link| link.name == Name::Beside).copied().collect();
-    let absent: HashSet<BlobId> = absent(velod, links.iter().map(|link| link.target))?.into_iter().collect();
+    let absent: HashSet<BlobId> =
+        missing_blobs(velod, links.iter().map(|link| link.target))?.into_iter().collect();
     links.retain(|link| !absent.contains(&link.target));
     Ok(links)
 }
 
 /// Removes the deltas whose targets are no longer on this node.
 pub fn remove_orphaned(velod: &mut Client, control: &Control, links: &[Link]) -> anyhow::Result<()> {
-    let gone: HashSet<BlobId> = absent(velod, links.iter().map(|link| link.target))?.into_iter().collect();
+    let gone: HashSet<BlobId> =
+        missing_blobs(velod, links.iter().map(|link| link.target))?.into_iter().collect();
     for link in links.iter().filter(|link| gone.contains(&link.target)) {
         // Only the node that put a delta has pinned it, and may unpublish it.
         if velod.stat_one(link.delta)?.is_some_and(|stat| stat.pinned) {

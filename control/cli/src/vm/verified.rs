@@ -14,11 +14,11 @@ use crate::interrupt::Interrupt;
 use crate::progress::Progress;
 
 /// The remedy for a damaged base or delta.
-pub const REMEDY: &str =
+pub const REPAIR_HINT: &str =
     "check the disk with `velo verify`, and put the base again if no node has a good copy";
 
 /// Reads a piece into the start of `buffer` and verifies it.
-pub fn piece<'a>(version: &Version, index: u64, buffer: &'a mut [u8]) -> Result<&'a [u8], FileError> {
+pub fn read_piece<'a>(version: &Version, index: u64, buffer: &'a mut [u8]) -> Result<&'a [u8], FileError> {
     let sized_blob = version.sized_blob();
     let pieces = Pieces::new(sized_blob.size_bytes);
     let piece = &mut buffer[..pieces.len(index) as usize];
@@ -46,7 +46,7 @@ pub fn check(
     with_progress(progress, interrupt, |step| {
         let job = |buffer: &mut [u8], index: u64| {
             if selected(index) {
-                piece(version, index, buffer)?;
+                read_piece(version, index, buffer)?;
             }
             if step(pieces.len(index)) { Ok(()) } else { Err(FileError::Cancelled) }
         };
@@ -69,7 +69,7 @@ pub fn write(
     if with_progress(progress, interrupt, |step| version.matches_file(to, threads(), step))? {
         Ok(())
     } else {
-        Err(damaged(version))
+        Err(integrity_error(version))
     }
 }
 
@@ -84,11 +84,11 @@ pub fn encode(
     let encoded = with_progress(progress, interrupt, |step| velo_files::encode(encoding, &mut file, step))?;
     check(encoding.base, &|index| encoded.delta.find(index).is_some(), progress, interrupt)?;
     match encoding.new {
-        NewVersion::Version(new) if new.sized_blob() != encoded.delta.target() => Err(damaged(new)),
+        NewVersion::Version(new) if new.sized_blob() != encoded.delta.target() => Err(integrity_error(new)),
         _ => Ok((encoded, file)),
     }
 }
 
-fn damaged(version: &Version) -> anyhow::Error {
-    Failure::integrity(format!("the stored data of {} is damaged: {REMEDY}", version.sized_blob().blob))
+fn integrity_error(version: &Version) -> anyhow::Error {
+    Failure::integrity(format!("the stored data of {} is damaged: {REPAIR_HINT}", version.sized_blob().blob))
 }

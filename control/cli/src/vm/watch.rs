@@ -24,7 +24,7 @@ use velo_proto::refs::DELTAS;
 use velo_socket::{ChainPin, Client, Request};
 
 use super::chain::Loader;
-use super::links::{Chain, Link, known, publish, unpublish};
+use super::links::{Chain, Link, list_deltas, publish, unpublish};
 use super::qmp::Qmp;
 use super::ring::Ring;
 use super::{DeltaOptions, chain, pins, verified, with_progress};
@@ -37,7 +37,7 @@ use crate::output::{self, Output};
 use crate::progress::Progress;
 
 /// Interval, in versions, between deltas from the chain's start. They keep the chain short for new followers.
-const SHORT_CUT_EVERY: usize = 16;
+const SHORTCUT_INTERVAL: usize = 16;
 /// Number of recent deltas that are kept for followers.
 const RETAINED_DELTAS: usize = 32;
 /// The guest is paused once a delta is at most this large.
@@ -91,17 +91,17 @@ pub struct Watch<'a> {
 }
 
 /// The newest version and its deltas.
-struct Last {
+struct LatestVersion {
     /// A temporary copy of the version.
     copy: File,
-    named: SizedBlob,
+    sized_blob: SizedBlob,
     outboard: Option<Outboard>,
     /// Its pinned chain.
     chain: Chain,
     /// The names for new deltas.
     ring: Ring,
     /// The cumulative delta from the base of the chain to a later version.
-    short_cut: Option<Link>,
+    shortcut: Option<Link>,
     /// The deltas between consecutive versions, oldest first, including those of earlier runs.
     steps: Vec<Link>,
 }
@@ -114,9 +114,9 @@ impl Watch<'_> {
         let (mut velod, control) = (self.node.velod()?, self.node.control()?);
         let mut started = Instant::now();
         let mut last = Loader::with_repair(self.node, self.limits, |loader| {
-            self.first(loader, &mut velod, &control, &memory)
+            self.initial_version(loader, &mut velod, &control, &memory)
         })?;
-        // From here on there is a line for each version.
+        // Hide the progress bar, because each round prints its own line.
         self.progress = Progress::begin(&Output { quiet: true, ..self.node.output }, "", 0);
         let (mut round, mut sent_bytes) = (0, u64::MAX);
         loop {
@@ -129,11 +129,12 @@ impl Watch<'_> {
             let paused = qmp.as_mut().filter(|_| is_last);
             let previous_start = std::mem::replace(&mut started, Instant::now());
             let result = match paused {
-                None => self.round(&mut velod, &control, &memory, &mut last),
-                Some(qmp) => qmp.while_paused(|| self.round(&mut velod, &control, &memory, &mut last)),
+                None => self.run_round(&mut velod, &control, &memory, &mut last),
+                Some(qmp) => qmp.while_paused(|| self.run_round(&mut velod, &control, &memory, &mut last)),
             };
             let encoded = result?;
-            if is_last && qmp.is_none() && self.round(&mut velod, &control, &memory, &mut last)?.pages > 0 {
+            if is_last && qmp.is_none() && self.run_round(&mut velod, &control, &memory, &mut last)?.pages > 0
+            {
                 return Err(Failure::usage(
                     "the guest is still running: pause it (QMP `stop`), or give its socket with --qmp",
                 ));
@@ -143,7 +144,7 @@ impl Watch<'_> {
             let dirty_bytes = encoded.pages * u64::from(self.options.page_bytes);
             let report = Round {
                 ok: true,
-                id: last.named.blob.to_string(),
+                id: last.sized_blob.blob.to_string(),
                 round,
                 consistent: is_last,
                 dirty_bytes,
@@ -157,7 +158,7 @@ impl Watch<'_> {
                 return Ok(());
             }
             if encoded.delta_bytes > 0 {
-                self.shorten(&mut velod, &control, &mut last)?;
+                self.compact_chain(&mut velod, &control, &mut last)?;
             }
         }
     }
@@ -175,35 +176,35 @@ impl Watch<'_> {
     }
 
     /// Continues from the name's current version if it is available. Otherwise stores the complete memory.
-    fn first(
+    fn initial_version(
         &mut self,
         loader: &mut Loader<'_>,
         velod: &mut Client,
         control: &Control,
         memory: &File,
-    ) -> anyhow::Result<Last> {
-        let size_bytes = size_of(memory)?;
+    ) -> anyhow::Result<LatestVersion> {
+        let size_bytes = memory_size_bytes(memory)?;
         let copy = tempfile::tempfile().context("cannot create a temporary file")?;
         let (ring, mut steps) = Ring::open(control, self.name, &velod.node().to_hex())?;
-        let previous = super::image(self.node, self.name).ok();
+        let previous = super::resolve_image(self.node, self.name).ok();
         if let Some(previous_id) = previous
             && let Ok(plan) = loader.plan(previous_id, None)
-            && plan.chain.links.len() <= MAX_CHAIN_LENGTH - 2 * SHORT_CUT_EVERY
+            && plan.chain.links.len() <= MAX_CHAIN_LENGTH - 2 * SHORTCUT_INTERVAL
         {
             let (version, _) = loader.open(velod, &plan, None, &mut self.progress)?;
             if version.sized_blob().size_bytes == size_bytes {
                 verified::write(&version, &copy, &mut self.progress, self.limits.interrupt)?;
                 let (sized_blob, outboard) = (version.sized_blob(), version.outboard().cloned());
-                pins::record(velod, &plan.chain, ChainPin::Watch)?;
+                pins::pin_chain(velod, &plan.chain, ChainPin::Watch)?;
                 // The deltas of the current chain must expire last.
                 steps.sort_by_key(|step| plan.chain.links.iter().position(|link| link.delta == step.delta));
-                return Ok(Last {
+                return Ok(LatestVersion {
                     copy,
-                    named: sized_blob,
+                    sized_blob,
                     outboard,
                     chain: plan.chain,
                     ring,
-                    short_cut: None,
+                    shortcut: None,
                     steps,
                 });
             }
@@ -220,80 +221,91 @@ impl Watch<'_> {
             }
         }
         self.progress.phase("putting");
-        let sized_blob =
-            SizedBlob { blob: pins::store(velod, &copy, ChainPin::Watch, Chain::of_image)?, size_bytes };
+        let sized_blob = SizedBlob {
+            blob: pins::store_and_pin(velod, &copy, ChainPin::Watch, Chain::of_image)?,
+            size_bytes,
+        };
         self.publish(control, sized_blob.blob)?;
         let outboard = velod.outboard(sized_blob.blob)?;
         if let Some(previous) = previous.filter(|previous| *previous != sized_blob.blob) {
             self.pin_restore_points(control, &steps, previous)?;
             velod.call(&Request::UnpinWatched(previous), &[])?;
         }
-        Ok(Last {
+        Ok(LatestVersion {
             copy,
-            named: sized_blob,
+            sized_blob,
             outboard,
             chain: Chain::of_image(sized_blob.blob),
             ring,
-            short_cut: None,
+            shortcut: None,
             steps,
         })
     }
 
-    fn round(
+    fn run_round(
         &mut self,
         velod: &mut Client,
         control: &Control,
         memory: &File,
-        last: &mut Last,
+        last: &mut LatestVersion,
     ) -> anyhow::Result<EncodedDelta> {
         let base = last.version()?;
         let mut delta_file = tempfile::tempfile().context("cannot create a temporary file for the delta")?;
         let copy = last.copy.try_clone()?;
-        let size_bytes = size_of(memory)?;
+        let size_bytes = memory_size_bytes(memory)?;
         let encoding = self.encoding(&base, NewVersion::File(memory), size_bytes, Some(&copy));
         let mut encoded = with_progress(&mut self.progress, self.limits.interrupt, |step| {
             encode(&encoding, &mut delta_file, step)
         })?;
         copy.set_len(size_bytes)?;
-        if encoded.delta.target() == last.named {
+        if encoded.delta.target() == last.sized_blob {
             // Nothing changed, and nothing has to be sent.
             encoded.delta_bytes = 0;
             return Ok(encoded);
         }
         let link = last.append(velod, control, &encoded, &delta_file)?;
         last.outboard = encoded.delta.outboard(last.outboard.as_ref())?;
-        last.named = encoded.delta.target();
+        last.sized_blob = encoded.delta.target();
         last.steps.push(link);
-        self.publish(control, last.named.blob)?;
+        self.publish(control, last.sized_blob.blob)?;
         velod.call(&Request::UnpinWatched(link.base), &[])?;
         Ok(encoded)
     }
 
     /// Shortens the chain periodically, and expires old deltas.
-    fn shorten(&mut self, velod: &mut Client, control: &Control, last: &mut Last) -> anyhow::Result<()> {
-        if !last.steps.len().is_multiple_of(SHORT_CUT_EVERY) {
+    fn compact_chain(
+        &mut self,
+        velod: &mut Client,
+        control: &Control,
+        last: &mut LatestVersion,
+    ) -> anyhow::Result<()> {
+        if !last.steps.len().is_multiple_of(SHORTCUT_INTERVAL) {
             return Ok(());
         }
         let (start, newest) = (last.chain.start, last.version()?);
-        let encoded = chain::stored(velod, start).and_then(|base| {
-            let encoding = self.encoding(&base, NewVersion::Version(&newest), last.named.size_bytes, None);
+        let encoded = chain::open_stored(velod, start).and_then(|base| {
+            let encoding =
+                self.encoding(&base, NewVersion::Version(&newest), last.sized_blob.size_bytes, None);
             verified::encode(&encoding, &mut self.progress, self.limits.interrupt)
         });
         let shortcut = match encoded {
             Err(error) if chain::is_bad_data(&error) => None,
-            result => Some(result?).filter(|(encoded, _)| encoded.delta_bytes < last.named.size_bytes / 2),
+            result => {
+                Some(result?).filter(|(encoded, _)| encoded.delta_bytes < last.sized_blob.size_bytes / 2)
+            }
         };
         self.pin_restore_points(control, &last.steps, last.chain.start)?;
-        let old_shortcut = last.short_cut.take();
+        let old_shortcut = last.shortcut.take();
         if shortcut.is_none() {
-            // The start is damaged or has little in common with the newest version, which replaces it.
-            last.chain = Chain::of_image(pins::store(velod, &last.copy, ChainPin::Watch, Chain::of_image)?);
+            // The chain's base is damaged or differs too much. Start a new chain from the newest version.
+            last.chain =
+                Chain::of_image(pins::store_and_pin(velod, &last.copy, ChainPin::Watch, Chain::of_image)?);
             velod.evict(vec![start])?;
         } else if let Some((encoded, delta_file)) = shortcut
             && !last.chain.links.is_empty()
         {
             last.chain.links.clear();
-            last.short_cut = Some(last.append(velod, control, &encoded, &delta_file)?);
+            last.shortcut = Some(last.append(velod, control, &encoded, &delta_file)?);
         }
         let expired = last.steps.len().saturating_sub(RETAINED_DELTAS);
         let expired: Vec<Link> = old_shortcut.into_iter().chain(last.steps.drain(..expired)).collect();
@@ -304,14 +316,18 @@ impl Watch<'_> {
             }
             last.ring.release(link);
         }
-        // A delta recurs if the memory returns to an earlier state. The store keeps those that pins need.
+        // If the memory returns to an earlier state, an expired delta can equal a retained one, so skip
+        // those. The store does not evict deltas that pinned versions need.
         let deltas = expired.iter().map(|link| link.delta);
         velod.evict(deltas.filter(|delta| last.steps.iter().all(|step| step.delta != *delta)).collect())?;
         Ok(())
     }
 
-    /// Pins `version` and each target of `steps` if it has another name, has a replication policy, or is the
-    /// base of a version with an unpublished chain. Release 0.14.0 does not publish chains.
+    /// Pins the versions that must not expire. The candidates are `version` and the targets of `steps`. One
+    /// is pinned if it has another name or a replication policy.
+    ///
+    /// A target other than `version` is also pinned if a permanent delta is based on it, but no permanent
+    /// delta produces it. Release 0.14.0 causes this case, because it does not publish chains.
     fn pin_restore_points(
         &mut self,
         control: &Control,
@@ -322,15 +338,17 @@ impl Watch<'_> {
         let policies: Vec<ReplicationView> = control.get("/v1/replication", &[])?;
         let other_refs = refs.iter().filter(|view| view.name != self.name && !view.name.starts_with(DELTAS));
         let ids = other_refs.map(|view| &view.id).chain(policies.iter().map(|policy| &policy.id));
-        let mut wanted: HashSet<BlobId> =
+        let mut needed_versions: HashSet<BlobId> =
             ids.filter_map(|id| Some(id.parse::<ObjectId>().ok()?.blob)).collect();
-        let (bases, targets): (HashSet<_>, HashSet<_>) = known(control)?
+        let (bases, targets): (HashSet<_>, HashSet<_>) = list_deltas(control)?
             .into_iter()
             .filter(Link::is_permanent)
             .map(|link| (link.base, link.target))
             .unzip();
-        wanted.extend(bases.difference(&targets).filter(|base| **base != version));
-        for id in steps.iter().map(|step| step.target).chain([version]).filter(|id| wanted.remove(id)) {
+        needed_versions.extend(bases.difference(&targets).filter(|base| **base != version));
+        for id in
+            steps.iter().map(|step| step.target).chain([version]).filter(|id| needed_versions.remove(id))
+        {
             match pins::pin(self.node, id, self.limits, &mut self.progress) {
                 Err(error) if matches!(exit::status(&error), exit::NOT_FOUND | exit::UNREACHABLE) => {
                     self.node.output.warn(format!("cannot keep an expired version: {error:#}"));
@@ -367,17 +385,17 @@ impl Watch<'_> {
     }
 }
 
-/// The present size, which can change between rounds.
-fn size_of(memory: &File) -> anyhow::Result<u64> {
+/// Returns the current size of the memory file, which can change between rounds.
+fn memory_size_bytes(memory: &File) -> anyhow::Result<u64> {
     match memory.metadata()?.len() {
         0 => bail!("the memory is empty: is it a file that QEMU maps?"),
         size_bytes => Ok(size_bytes),
     }
 }
 
-impl Last {
+impl LatestVersion {
     fn version(&self) -> anyhow::Result<Version> {
-        Ok(Version::stored(self.copy.try_clone()?, 0, self.named, self.outboard.clone())?)
+        Ok(Version::open_stored(self.copy.try_clone()?, 0, self.sized_blob, self.outboard.clone())?)
     }
 
     /// Appends a delta to the chain, pins its target, and publishes it in the ring.
@@ -388,10 +406,10 @@ impl Last {
         encoded: &EncodedDelta,
         file: &File,
     ) -> anyhow::Result<Link> {
-        let link = pins::extend(velod, &mut self.chain, encoded, file, ChainPin::Watch)?;
-        let link = Link { name: self.ring.free(), ..link };
+        let link = pins::append_delta(velod, &mut self.chain, encoded, file, ChainPin::Watch)?;
+        let link = Link { name: self.ring.next_free_name(), ..link };
         publish(control, &link)?;
-        self.ring.take(&link);
+        self.ring.reserve(&link);
         Ok(link)
     }
 }

@@ -66,9 +66,9 @@ fn source_address(peer: SocketAddr) -> Option<IpAddr> {
 /// Returns an address in the first directly connected network, from the text of `/proc/net/route`.
 fn local_network_address(routes: &str) -> Option<Ipv4Addr> {
     let networks = routes.lines().skip(1).filter_map(|line| {
-        let number = |field: &str| u32::from_str_radix(field, 16).ok().map(u32::from_be);
+        let parse_hex = |field: &str| u32::from_str_radix(field, 16).ok().map(u32::from_be);
         let fields: Vec<&str> = line.split_whitespace().collect();
-        let (network, gateway) = (number(fields.get(1)?)?, number(fields.get(2)?)?);
+        let (network, gateway) = (parse_hex(fields.get(1)?)?, parse_hex(fields.get(2)?)?);
         (gateway == 0 && network != 0).then_some(network)
     });
     networks.map(|network| Ipv4Addr::from(network + 1)).next()

@@ -37,8 +37,8 @@ const RENEWAL_VERSION: u32 = 2;
 /// The request to renew an expired certificate.
 #[derive(Debug, Serialize, Deserialize)]
 struct Renewal {
-    /// A signing request for its key, in DER.
-    request: Vec<u8>,
+    /// A certificate signing request for the node's key, in DER.
+    csr: Vec<u8>,
     /// The expired certificate, in DER.
     certificate: Vec<u8>,
 }
@@ -71,7 +71,7 @@ impl Admission {
     pub(super) async fn set_authority(&self, authority: Option<(Authority, Tokens)>) {
         self.cluster.has_authority.store(authority.is_some(), Ordering::Relaxed);
         self.authority.store(authority.map(Arc::new));
-        self.cluster.publish(false, true).await;
+        self.cluster.publish_own_record(false, true).await;
     }
 
     pub(super) fn require_authority(&self) -> Result<Arc<(Authority, Tokens)>, AuthorityError> {
@@ -82,7 +82,7 @@ impl Admission {
                 .map(|entry| format!("{} ({})", entry.member.record.name, entry.member.node().short()))
                 .collect();
             match names.as_slice() {
-                [] => AuthorityError::Absent(self.cluster.files.data_dir().to_owned()),
+                [] => AuthorityError::Absent(self.cluster.paths.data_dir().to_owned()),
                 names => AuthorityError::Refused(format!(
                     "the cluster's authority is not on this node: run this on {}",
                     names.join(" or ")
@@ -96,9 +96,9 @@ impl Admission {
     ///
     /// # Errors
     /// [`AuthorityError`].
-    pub(crate) fn make_token(&self, uses: u32, lifetime: Duration) -> Result<Token, AuthorityError> {
-        let local = self.require_authority()?;
-        let (authority, tokens) = &*local;
+    pub(crate) fn create_token(&self, uses: u32, lifetime: Duration) -> Result<Token, AuthorityError> {
+        let local_authority = self.require_authority()?;
+        let (authority, tokens) = &*local_authority;
         if lifetime > MAX_TOKEN_LIFETIME {
             return Err(AuthorityError::Refused("a token can be valid for at most a year".to_owned()));
         }
@@ -149,17 +149,17 @@ impl Admission {
     }
 
     fn admit(&self, request: &JoinRequest) -> Result<(NodeId, Joined), AuthorityError> {
-        let local = self.authority();
-        let Some((authority, tokens)) = local.as_deref() else {
+        let local_authority = self.authority();
+        let Some((authority, tokens)) = local_authority.as_deref() else {
             return Err(AuthorityError::Refused(
                 "the cluster's authority is not on this node: join at the node where the token was made"
                     .to_owned(),
             ));
         };
-        // Issue first, so that a malformed request does not consume the token. The certificate is sent only
-        // after the use is on disk.
+        // Issue the certificate first, so that a malformed request does not consume the token. It is sent
+        // only after the token's use has been written to disk.
         let (node, certificate) = authority.issue(&request.request, CERTIFICATE_LIFETIME)?;
-        if self.cluster.revoked(&node) {
+        if self.cluster.is_revoked(&node) {
             return Err(AuthorityError::Refused("this key is revoked: join with a new one".to_owned()));
         }
         tokens.redeem(&request.secret, node, now_ms())?;
@@ -176,19 +176,19 @@ impl Admission {
     /// certificate proves membership.
     fn renew_expired(&self, request: &[u8]) -> Result<(NodeId, Vec<u8>), AuthorityError> {
         let refused = |reason: &str| AuthorityError::Refused(reason.to_owned());
-        let local = self.authority();
-        let Some((authority, _)) = local.as_deref() else {
+        let local_authority = self.authority();
+        let Some((authority, _)) = local_authority.as_deref() else {
             return Err(refused("the cluster's authority is not on this node"));
         };
         let renewal: Renewal = postcard::from_bytes(request)
             .map_err(|_| refused("the certificate renewal request is malformed"))?;
-        let (node, certificate) = authority.issue(&renewal.request, CERTIFICATE_LIFETIME)?;
+        let (node, certificate) = authority.issue(&renewal.csr, CERTIFICATE_LIFETIME)?;
         if authority::public_key(&renewal.certificate)? != node
             || !authority::signed_by(&renewal.certificate, authority.certificate())
         {
             return Err(refused("this key was never certified in this cluster: join with a token"));
         }
-        if self.cluster.revoked(&node) {
+        if self.cluster.is_revoked(&node) {
             return Err(refused("this node is revoked: remove its data directory and join with a new token"));
         }
         Ok((node, certificate.to_vec()))
@@ -204,10 +204,10 @@ impl Admission {
                 .metrics
                 .certificate_expiry
                 .set(i64::try_from(identity.expires_ms / 1000).unwrap_or(i64::MAX));
-            let wait = identity.renew_at_ms().saturating_sub(now_ms());
-            if wait > 0 && identity.is_valid(now_ms()) {
+            let wait_ms = identity.renew_at_ms().saturating_sub(now_ms());
+            if wait_ms > 0 && identity.is_valid(now_ms()) {
                 *self.renewal_failure.lock() = None;
-                tokio::time::sleep(CHECK_INTERVAL.min(Duration::from_millis(wait))).await;
+                tokio::time::sleep(CHECK_INTERVAL.min(Duration::from_millis(wait_ms))).await;
                 continue;
             }
             let renewed = self.renew().await;
@@ -216,8 +216,8 @@ impl Admission {
                 Ok(()) => {
                     tracing::info!("renewed the certificate of this node");
                     self.cluster.sync_wanted.notify_one();
-                    let new = self.cluster.identity.load_full();
-                    if new.renew_at_ms() <= now_ms() || !new.is_valid(now_ms()) {
+                    let new_identity = self.cluster.identity.load_full();
+                    if new_identity.renew_at_ms() <= now_ms() || !new_identity.is_valid(now_ms()) {
                         tracing::warn!(
                             "the new certificate is already due for renewal: the clock of a node is wrong"
                         );
@@ -237,7 +237,7 @@ impl Admission {
 
     /// Gets a new certificate for the same key, from the authority here or on another node.
     pub(crate) async fn renew(&self) -> Result<(), String> {
-        let key = authority::read(&self.cluster.files.node_key()).map_err(|error| error.to_string())?;
+        let key = authority::read(&self.cluster.paths.node_key()).map_err(|error| error.to_string())?;
         let csr = authority::create_csr(&String::from_utf8_lossy(&key)).map_err(|error| error.to_string())?;
         let certificate = match self.authority().as_deref() {
             Some((authority, _)) => {
@@ -246,10 +246,10 @@ impl Admission {
             }
             None => self.request_certificate(csr).await?,
         };
-        let path = self.cluster.files.node_certificate();
+        let path = self.cluster.paths.node_certificate();
         authority::replace(&path, authority::pem(&certificate).as_bytes(), 0o644)
             .map_err(|error| error.to_string())?;
-        let identity = Identity::load(self.cluster.files.data_dir()).map_err(|error| error.to_string())?;
+        let identity = Identity::load(self.cluster.paths.data_dir()).map_err(|error| error.to_string())?;
         self.cluster.set_identity(identity);
         self.cluster.velod.reload_identity().await.map_err(|error| error.to_string())
     }
@@ -279,8 +279,8 @@ impl Admission {
                 Err(error) => last_error = error,
             }
         }
-        // If this node's own clock is wrong, such a certificate is valid. So accept it before the current one
-        // expires.
+        // A certificate that seems not yet valid is usable if the wrong clock is this node's. Accept it as a
+        // last resort, when the current one is about to expire.
         let expires_soon = self.cluster.identity.load().expires_ms <= now_ms() + EXPIRY_MARGIN_MS;
         not_yet_valid.filter(|_| expires_soon).ok_or(last_error)
     }
@@ -299,13 +299,14 @@ impl Admission {
 
     /// Renews an expired certificate. velod sends the request through the join protocol.
     async fn request_unauthenticated(&self, node: NodeId, request: Vec<u8>) -> Result<Vec<u8>, String> {
-        let text = |error: AuthorityError| error.to_string();
-        let renewal = Renewal { request, certificate: own_certificate(&self.cluster.files).map_err(text)? };
+        let to_message = |error: AuthorityError| error.to_string();
+        let renewal =
+            Renewal { csr: request, certificate: own_certificate(&self.cluster.paths).map_err(to_message)? };
         let request = postcard::to_stdvec(&renewal).map_err(|error| error.to_string())?;
         let request = JoinRequest { version: RENEWAL_VERSION, secret: [0; 16], request };
         let payload = postcard::to_stdvec(&request).map_err(|error| error.to_string())?;
         // Right after the start, velod may not have the member list yet.
-        self.cluster.velod.members(self.cluster.members()).await.map_err(|error| error.to_string())?;
+        self.cluster.velod.set_members(self.cluster.members()).await.map_err(|error| error.to_string())?;
         let response = self.cluster.velod.call(node, payload, RENEWAL_TIMEOUT).await;
         response.map_err(|error| format!("node {} did not renew the certificate: {error}", node.short()))
     }
@@ -323,7 +324,7 @@ impl Admission {
         if !authority::signed_by(der, &identity.authority_certificate) {
             return Err(refused("the cluster's authority has not signed it"));
         }
-        let (not_before_ms, expires_ms) = validity_ms(&self.cluster.files.node_certificate(), der)?;
+        let (not_before_ms, expires_ms) = validity_ms(&self.cluster.paths.node_certificate(), der)?;
         if expires_ms <= now_ms() {
             return Err(refused("it has expired"));
         }

@@ -15,7 +15,7 @@ use crate::now_ms;
 use crate::velod::Velod;
 
 /// Key in [`CLUSTER`]: the gossip address of the process to which this node yielded.
-const YIELDED_TO: &[u8] = b"gave-way";
+const YIELDED_TO_KEY: &[u8] = b"gave-way";
 /// Time for which a duplicate is reported after it was last seen.
 const REPORT_DURATION: Duration = Duration::from_secs(900);
 
@@ -52,7 +52,7 @@ impl DuplicateMonitor {
 
     /// Returns the message about a recently seen younger duplicate.
     pub(crate) fn problem(&self) -> Option<String> {
-        let (address, _) = self.younger.lock().filter(|(_, at)| at.elapsed() < REPORT_DURATION)?;
+        let (address, _) = self.younger.lock().filter(|(_, seen_at)| seen_at.elapsed() < REPORT_DURATION)?;
         Some(format!(
             "another node was started with the identity of this one (gossip at {address}): its data directory is a copy of this node's. This node continues, and the other must stop. Remove the data directory there and join with a new token (`velo cluster token`)"
         ))
@@ -75,11 +75,11 @@ impl DuplicateMonitor {
     pub(super) async fn check_for_older(
         &self,
         prober: Arc<DuplicateProber>,
-        recorded: Option<SocketAddr>,
+        recorded_address: Option<SocketAddr>,
     ) -> Result<(), DuplicateIdentity> {
-        let stored = self.velod.metadata_get(CLUSTER, YIELDED_TO).await.ok().flatten();
+        let stored = self.velod.metadata_get(CLUSTER, YIELDED_TO_KEY).await.ok().flatten();
         let yielded_to = stored.as_ref().and_then(|text| std::str::from_utf8(text).ok()?.parse().ok());
-        let mut addresses: Vec<SocketAddr> = yielded_to.into_iter().chain(recorded).collect();
+        let mut addresses: Vec<SocketAddr> = yielded_to.into_iter().chain(recorded_address).collect();
         addresses.dedup();
         addresses.retain(|address| !prober.is_local_address(*address));
         for address in addresses {
@@ -88,7 +88,7 @@ impl DuplicateMonitor {
             }
         }
         if stored.is_some() {
-            let _ = self.velod.metadata_put(CLUSTER, YIELDED_TO, None).await;
+            let _ = self.velod.metadata_put(CLUSTER, YIELDED_TO_KEY, None).await;
         }
         let _ = self.prober.set(prober);
         Ok(())
@@ -106,7 +106,8 @@ impl DuplicateMonitor {
 
     fn note_duplicate(&self, gossip: SocketAddr) {
         let previous = self.younger.lock().replace((gossip, Instant::now()));
-        if previous.is_none_or(|(address, at)| address != gossip || at.elapsed() > REPORT_DURATION) {
+        if previous.is_none_or(|(address, seen_at)| address != gossip || seen_at.elapsed() > REPORT_DURATION)
+        {
             tracing::warn!(
                 %gossip,
                 "another node was started with the identity of this one, from a copy of its data directory; that one has to stop"
@@ -114,8 +115,8 @@ impl DuplicateMonitor {
         }
     }
 
-    /// Checks whether the process that signed a foreign record still runs. Returns the generation with which
-    /// this node continues, unless it yields.
+    /// Probes the other process that signed a record of this node. Returns a new gossip generation for this
+    /// process, or `None` if there is no such record or this process must stop.
     pub(super) async fn investigate_foreign_record(&self) -> Option<u64> {
         let record = self.foreign_record.lock().take()?;
         if self.yield_if_older(record.gossip).await {
@@ -139,7 +140,7 @@ impl DuplicateMonitor {
         match duplicate {
             Some(Duplicate { older: true, .. }) => {
                 let address = gossip.to_string().into_bytes();
-                let _ = self.velod.metadata_put(CLUSTER, YIELDED_TO, Some(address)).await;
+                let _ = self.velod.metadata_put(CLUSTER, YIELDED_TO_KEY, Some(address)).await;
                 self.older.send_replace(Some(gossip));
                 true
             }
@@ -152,7 +153,7 @@ impl DuplicateMonitor {
     }
 
     /// Waits until an older duplicate is found.
-    pub(super) async fn displaced(&self) -> DuplicateIdentity {
+    pub(super) async fn wait_for_older(&self) -> DuplicateIdentity {
         let mut older = self.older.subscribe();
         let address = match older.wait_for(Option::is_some).await {
             Ok(duplicate) => *duplicate,

@@ -80,7 +80,7 @@ fn random() -> Result<[u8; 16], getrandom::Error> {
     getrandom::fill(&mut bytes).map(|()| bytes)
 }
 
-fn datagram(statement: &Signed) -> Vec<u8> {
+fn encode_datagram(statement: &Signed) -> Vec<u8> {
     postcard::to_extend(statement, MAGIC.to_vec()).expect("plain data")
 }
 
@@ -108,7 +108,7 @@ impl DuplicateProber {
     }
 
     /// Decides which process is older. Returns `None` if a probe has looped back to this process.
-    fn compare(&self, other: Process, gossip: SocketAddr) -> Option<Duplicate> {
+    fn compare_uptime(&self, other: Process, gossip: SocketAddr) -> Option<Duplicate> {
         let local = self.process();
         // Both sides must agree, although each sees the other's uptime with a delay.
         let is_tie = other.up_ms.abs_diff(local.up_ms) < TIE_MS;
@@ -117,7 +117,7 @@ impl DuplicateProber {
     }
 
     /// Decodes a statement that is signed with this node's key.
-    fn read<T: Statement + DeserializeOwned>(&self, datagram: &[u8]) -> Option<T> {
+    fn decode_signed<T: Statement + DeserializeOwned>(&self, datagram: &[u8]) -> Option<T> {
         let signed: Signed = postcard::from_bytes(datagram.strip_prefix(MAGIC)?).ok()?;
         signed.open_by(self.identity.node).ok()
     }
@@ -138,7 +138,7 @@ impl DuplicateProber {
             socket.send(&self.encode_probe(nonce)).await.ok()?;
             let timeout = Duration::from_millis(timeout_ms);
             if let Ok(result) = tokio::time::timeout(timeout, self.receive_response(&socket, nonce)).await {
-                return self.compare(result?, address);
+                return self.compare_uptime(result?, address);
             }
         }
         None
@@ -146,14 +146,14 @@ impl DuplicateProber {
 
     fn encode_probe(&self, nonce: [u8; 16]) -> Vec<u8> {
         let (cluster, process, gossip) = (self.identity.cluster, self.process(), self.gossip);
-        datagram(&self.identity.signer.sign(&Probe { cluster, nonce, process, gossip }))
+        encode_datagram(&self.identity.signer.sign(&Probe { cluster, nonce, process, gossip }))
     }
 
     async fn receive_response(&self, socket: &UdpSocket, nonce: [u8; 16]) -> Option<Process> {
         let mut buffer = [0; MAX_BYTES];
         loop {
             let len = socket.recv(&mut buffer).await.ok()?;
-            match self.read::<ProbeResponse>(&buffer[..len]) {
+            match self.decode_signed::<ProbeResponse>(&buffer[..len]) {
                 Some(response) if response.nonce == nonce => return Some(response.process),
                 _ => {}
             }
@@ -174,11 +174,11 @@ impl DuplicateProber {
             }
             *last_probe = Some(Instant::now());
         }
-        let probe: Probe = self.read(probe)?;
-        let sender = self.compare(probe.process, probe.gossip)?;
+        let probe: Probe = self.decode_signed(probe)?;
+        let sender = self.compare_uptime(probe.process, probe.gossip)?;
         let response = ProbeResponse { nonce: probe.nonce, process: self.process() };
         (probe.cluster == self.identity.cluster)
-            .then(|| (datagram(&self.identity.signer.sign(&response)), sender))
+            .then(|| (encode_datagram(&self.identity.signer.sign(&response)), sender))
     }
 }
 

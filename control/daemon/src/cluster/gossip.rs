@@ -16,7 +16,7 @@ use super::finder::DuplicateProber;
 use crate::now_ms;
 
 /// Capacity of the command and event queues.
-const QUEUE: usize = 1024;
+const QUEUE_CAPACITY: usize = 1024;
 
 enum Command {
     Announce(Vec<(NodeId, SocketAddr)>),
@@ -49,11 +49,11 @@ impl Gossip {
     ) -> Result<(Self, mpsc::Receiver<GossipEvent>), getrandom::Error> {
         let mut seed = [0; 32];
         getrandom::fill(&mut seed)?;
-        let (commands, inbox) = mpsc::channel(QUEUE);
-        let (events, outbox) = mpsc::channel(QUEUE);
+        let (commands, command_receiver) = mpsc::channel(QUEUE_CAPACITY);
+        let (events, event_receiver) = mpsc::channel(QUEUE_CAPACITY);
         let task = Task { machine: Machine::new(options, seed), socket, events, duplicates };
-        tokio::spawn(task.run(inbox));
-        Ok((Self { commands }, outbox))
+        tokio::spawn(task.run(command_receiver));
+        Ok((Self { commands }, event_receiver))
     }
 
     /// Announces this node to members at their last known addresses.
@@ -115,7 +115,7 @@ struct Task {
 }
 
 impl Task {
-    async fn run(mut self, mut inbox: mpsc::Receiver<Command>) {
+    async fn run(mut self, mut command_receiver: mpsc::Receiver<Command>) {
         let mut buffer = vec![0; MAX_PACKET_BYTES + MAX_SEALED_OVERHEAD_BYTES + 1];
         loop {
             let due = self.machine.poll_timeout();
@@ -130,7 +130,7 @@ impl Task {
                     // An ICMP error from an earlier send. Failure detection handles the unreachable peer.
                     Err(error) => tracing::debug!(%error, "cannot receive on the gossip socket"),
                 },
-                command = inbox.recv() => match command {
+                command = command_receiver.recv() => match command {
                     Some(Command::Leave(done)) => {
                         self.machine.leave(Instant::now());
                         self.flush().await;

@@ -54,12 +54,12 @@ impl Admission {
         &self,
         newly_revoked: Option<NodeId>,
     ) -> Result<RevocationOutcome, AuthorityError> {
-        let local = self.require_authority()?;
-        let (authority, _) = &*local;
+        let local_authority = self.require_authority()?;
+        let (authority, _) = &*local_authority;
         let failed = |reason: String| AuthorityError::Malformed { what: "the revocation".to_owned(), reason };
         // Hold the lock until the key is installed. Two lists with one serial would never converge.
         let guard = self.cluster.revocation_lock.lock().await;
-        let list = self.cluster.revocations().next(newly_revoked, now_ms())?;
+        let list = self.cluster.revocations().next_list(newly_revoked, now_ms())?;
         let epoch = authority::next_epoch(self.cluster.keyring.lock().epoch(), now_ms());
         let revoked_nodes: Vec<NodeId> = list.revoked.iter().map(|revoked| revoked.node).collect();
         let key = authority.gossip_key(epoch, &revoked_nodes, list.serial);
@@ -79,7 +79,7 @@ impl Admission {
     }
 
     /// Merges diverged revocation lists, and rotates the gossip key monthly. Never returns.
-    pub(crate) async fn holders_loop(self: Arc<Self>) {
+    pub(crate) async fn authority_maintenance_loop(self: Arc<Self>) {
         let mut epoch_since = (None, Instant::now());
         loop {
             tokio::select! {
@@ -123,21 +123,22 @@ impl Admission {
     }
 
     async fn rotate_gossip_key(&self, in_use_for: Duration) {
-        let Some(local) = self.authority() else { return };
+        let Some(local_authority) = self.authority() else { return };
         let key = {
             let guard = self.cluster.revocation_lock.lock().await;
-            let Some(last) = self.cluster.keyring.lock().epoch() else { return };
-            if !authority::is_rotation_due(last, in_use_for, now_ms()) {
+            let Some(last_epoch) = self.cluster.keyring.lock().epoch() else { return };
+            if !authority::is_rotation_due(last_epoch, in_use_for, now_ms()) {
                 return;
             }
             let (revoked_nodes, serial) = {
                 let revocations = self.cluster.revocations();
                 (revocations.nodes(), revocations.serial())
             };
-            let epoch = authority::next_epoch(Some(last), now_ms());
-            let key = local.0.signer().sign(&local.0.gossip_key(epoch, &revoked_nodes, serial));
+            let epoch = authority::next_epoch(Some(last_epoch), now_ms());
+            let key =
+                local_authority.0.signer().sign(&local_authority.0.gossip_key(epoch, &revoked_nodes, serial));
             if let Err(error) = self.cluster.apply_gossip_key_locked(&guard, &key).await {
-                tracing::warn!(error, "the gossip key cannot be changed");
+                tracing::warn!(error, "cannot rotate the gossip key");
                 return;
             }
             key
@@ -154,7 +155,7 @@ impl Admission {
         if node == self.node {
             return Ok(());
         }
-        let request = PeerRequest::HoldAuthority(authority::read_copy(&self.cluster.files)?);
+        let request = PeerRequest::HoldAuthority(authority::read_copy(&self.cluster.paths)?);
         let refused = |reason: String| {
             let release = self.cluster.roster().get(&node).map(|entry| entry.member.record.software.clone());
             let release = release.unwrap_or_default();
@@ -185,12 +186,12 @@ impl Admission {
     }
 
     /// Keeps a copy of the authority that another holder has sent.
-    pub(crate) async fn hold_authority(&self, copy: &AuthorityCopy) -> Result<(), AuthorityError> {
+    pub(crate) async fn store_authority_copy(&self, copy: &AuthorityCopy) -> Result<(), AuthorityError> {
         if self.authority().is_some() {
             return Ok(());
         }
-        let authority = authority::store_copy(&self.cluster.files, &self.cluster.id, copy)?;
-        let tokens = Tokens::open(&self.cluster.files)?;
+        let authority = authority::store_copy(&self.cluster.paths, &self.cluster.id, copy)?;
+        let tokens = Tokens::open(&self.cluster.paths)?;
         self.set_authority(Some((authority, tokens))).await;
         tracing::warn!("this node holds a copy of the cluster's authority now");
         Ok(())
@@ -213,7 +214,7 @@ impl Admission {
                     .to_owned(),
             ));
         }
-        authority::remove_copy(&self.cluster.files)?;
+        authority::remove_copy(&self.cluster.paths)?;
         self.set_authority(None).await;
         tracing::warn!("this node no longer holds the cluster's authority");
         Ok(())

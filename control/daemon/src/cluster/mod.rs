@@ -12,10 +12,10 @@
 //! | `address.rs` | the advertised addresses |
 //! | `stamp.rs` | a number that increases with each start |
 //!
-//! A control service that stops cleanly publishes a record that marks its node as left. After a crash, gossip
-//! reports the node as down. Either way it stops being an index holder or a target for warming, and its
-//! copies and primaries are replaced after the configured delays. velod keeps it in its member list, because
-//! only the control service may have stopped.
+//! A control service that stops cleanly publishes a record that marks its node as having left. After a crash,
+//! gossip reports the node as down. In both cases the node stops being an index holder or a target for
+//! warming, and its copies and primaries are replaced after the configured delays. The node stays in velod's
+//! member list, because its own velod may still be running.
 
 pub(crate) mod address;
 pub(crate) mod admission;

@@ -52,7 +52,7 @@ const MAX_CONCURRENT_REQUESTS: usize = 32;
 pub(crate) type HotHoldings = (NodeId, Box<Announcement>);
 
 /// A callback that adds the signers of a service's stored records.
-type Signers = Box<dyn Fn(&mut HashSet<NodeId>) + Send + Sync>;
+type SignerSource = Box<dyn Fn(&mut HashSet<NodeId>) + Send + Sync>;
 
 /// The advertised properties of this node, and its seeds.
 #[derive(Debug, Clone)]
@@ -76,16 +76,16 @@ pub struct Profile {
 /// A failure to start the control service.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
-    /// Its identity cannot be read.
+    /// The node's identity cannot be read.
     #[error(transparent)]
     Identity(#[from] AuthorityError),
     /// velod does not answer.
     #[error(transparent)]
     Velod(#[from] VelodError),
     /// The system has no randomness.
-    #[error("the system's randomness: {0}")]
+    #[error("cannot generate random bytes: {0}")]
     Randomness(getrandom::Error),
-    /// It is revoked.
+    /// This node is revoked.
     #[error("this node ({0}) is revoked: remove its data directory and join again with a new token")]
     Revoked(NodeId),
 }
@@ -96,14 +96,14 @@ pub(crate) struct Cluster {
     /// The cluster's id.
     pub(crate) id: [u8; 32],
     pub(crate) profile: Profile,
-    pub(crate) files: Paths,
+    pub(crate) paths: Paths,
     pub(crate) identity: ArcSwap<Identity>,
     /// Whether this node holds a copy of the cluster's authority.
     pub(super) has_authority: AtomicBool,
     pub(super) velod: Velod,
     pub(super) peers: Peers,
     /// Authenticates verified values in the metadata database.
-    pub(crate) seal: MacKey,
+    pub(crate) mac_key: MacKey,
     pub(crate) started: Instant,
     /// The start time, raised if necessary to exceed all earlier starts.
     pub(crate) started_ms: u64,
@@ -122,7 +122,7 @@ pub(crate) struct Cluster {
     pub(crate) members_changed: Notify,
     /// Notified when a peer has newer state.
     pub(crate) sync_wanted: Notify,
-    signers: Mutex<Vec<Signers>>,
+    signers: Mutex<Vec<SignerSource>>,
     roster: Mutex<Roster>,
     revocations: Mutex<Revocations>,
     pub(crate) local_member: Mutex<Option<CheckedMember>>,
@@ -151,9 +151,10 @@ impl Cluster {
         if revocations.contains(&node) {
             return Err(StartError::Revoked(node));
         }
-        let seal = MacKey::new(&identity.signer);
+        let mac_key = MacKey::new(&identity.signer);
         let is_revoked = |node: &NodeId| revocations.contains(node);
-        let StoredState { refs, roster, policies } = metadata::load(&velod, &seal, &id, is_revoked).await?;
+        let StoredState { refs, roster, policies } =
+            metadata::load(&velod, &mac_key, &id, is_revoked).await?;
         let last_ms = roster.get(&node).map_or(0, |local_member| local_member.member.record.version);
         let started_ms = stamp::next(&velod, last_ms).await?;
         let mut keyring = Keyring::default();
@@ -182,12 +183,12 @@ impl Cluster {
             id,
             addresses: ArcSwap::from_pointee(profile.addresses.clone()),
             profile,
-            files,
+            paths: files,
             identity,
             has_authority: AtomicBool::new(authority.is_some()),
             velod,
             peers,
-            seal,
+            mac_key,
             started: Instant::now(),
             started_ms,
             drained: AtomicBool::new(false),
@@ -218,8 +219,8 @@ impl Cluster {
         self.peers.clone()
     }
 
-    /// Registers a source of signers that must stay in the roster. New nodes accept only signatures of known
-    /// members.
+    /// Registers a callback that lists the signers of a service's records. These members stay in the roster,
+    /// because new nodes accept only signatures of known members.
     pub(crate) fn keep_signers(&self, signers: impl Fn(&mut HashSet<NodeId>) + Send + Sync + 'static) {
         self.signers.lock().push(Box::new(signers));
     }
@@ -239,7 +240,7 @@ impl Cluster {
         self.revocations.lock()
     }
 
-    pub(crate) fn revoked(&self, node: &NodeId) -> bool {
+    pub(crate) fn is_revoked(&self, node: &NodeId) -> bool {
         self.revocations().contains(node)
     }
 
@@ -247,7 +248,7 @@ impl Cluster {
     pub(crate) fn was_member(&self, node: &NodeId) -> bool {
         *node == self.node
             || self.roster().get(node).is_some()
-            || self.revoked(node)
+            || self.is_revoked(node)
             || self.profile.seeds.iter().any(|seed| seed.node == *node)
     }
 
@@ -264,10 +265,12 @@ impl Cluster {
     }
 
     /// Returns the other members that may respond, including seeds without a record.
-    pub(crate) fn reachable(&self) -> Vec<NodeId> {
+    pub(crate) fn reachable_members(&self) -> Vec<NodeId> {
         let mut nodes = self.roster().reachable(self.node);
         for seed in &self.profile.seeds {
-            if seed.node != self.node && self.roster().get(&seed.node).is_none() && !self.revoked(&seed.node)
+            if seed.node != self.node
+                && self.roster().get(&seed.node).is_none()
+                && !self.is_revoked(&seed.node)
             {
                 nodes.push(seed.node);
             }
@@ -294,20 +297,20 @@ impl Cluster {
             }
         };
         let mut members: Vec<Member> = roster.iter().map(member).collect();
-        let unseen = self.profile.seeds.iter().filter(|seed| roster.get(&seed.node).is_none());
-        members.extend(unseen.cloned());
+        let seeds_without_record = self.profile.seeds.iter().filter(|seed| roster.get(&seed.node).is_none());
+        members.extend(seeds_without_record.cloned());
         drop(roster);
-        members.retain(|member| !self.revoked(&member.node));
+        members.retain(|member| !self.is_revoked(&member.node));
         members
     }
 
     /// Signs, stores and gossips this node's record if it has changed, is old, or `force` is set.
-    pub(crate) async fn publish(&self, left: bool, force: bool) {
+    pub(crate) async fn publish_own_record(&self, left: bool, force: bool) {
         let status = self.velod.status().await.unwrap_or_default();
         let free_bytes = velod::store_free_bytes(&status);
         let drained = self.drained.load(Ordering::Relaxed);
         let available_bytes = if drained { 0 } else { velod::store_available_bytes(&status) };
-        let members = self.roster().len();
+        let member_count = self.roster().len();
         let member = {
             let mut local_member = self.local_member.lock();
             let previous = local_member.as_ref().map(|local_member| &local_member.record);
@@ -330,7 +333,7 @@ impl Cluster {
             let unchanged = previous.is_some_and(|previous| {
                 previous.left == left
                     && !previous.needs_refresh(record.version)
-                    && !previous.space_differs(&record, &self.node, members)
+                    && !previous.space_differs(&record, &self.node, member_count)
             });
             if unchanged && !force {
                 return;
@@ -358,11 +361,11 @@ impl Cluster {
     /// Publishes new addresses if velod has restarted on another port.
     pub(crate) async fn refresh_addresses(&self) {
         let Some(resolver) = &self.profile.address_resolver else { return };
-        let Some(listeners) = address::listen_addresses(&self.files.velod_ready(), self.node) else { return };
+        let Some(listeners) = address::listen_addresses(&self.paths.velod_ready(), self.node) else { return };
         let addresses = resolver.advertised(&listeners);
         if addresses != self.addresses() {
             self.addresses.store(Arc::new(addresses));
-            self.publish(false, true).await;
+            self.publish_own_record(false, true).await;
         }
     }
 
@@ -372,7 +375,7 @@ impl Cluster {
     }
 
     pub(crate) async fn store_member(&self, member: &CheckedMember) {
-        let value = self.seal.append(MEMBERS, postcard::to_stdvec(&member.signed).unwrap_or_default());
+        let value = self.mac_key.append(MEMBERS, postcard::to_stdvec(&member.signed).unwrap_or_default());
         // A failure is harmless: stored records only seed the next start.
         if let Err(error) = self.velod.metadata_put(MEMBERS, member.node().as_bytes(), Some(value)).await {
             tracing::debug!(%error, "cannot save a member's record");
@@ -380,12 +383,12 @@ impl Cluster {
     }
 
     /// Sends the member list to velod whenever it changes.
-    pub(crate) async fn members_loop(self: Arc<Self>) {
+    pub(crate) async fn push_members_loop(self: Arc<Self>) {
         loop {
             self.members_changed.notified().await;
             // Batch bursts of changes.
             tokio::time::sleep(Duration::from_millis(20)).await;
-            if let Err(error) = self.velod.members(self.members()).await {
+            if let Err(error) = self.velod.set_members(self.members()).await {
                 tracing::debug!(%error, "cannot send the member list to velod; retrying when it reconnects");
             }
         }
@@ -445,7 +448,7 @@ impl Cluster {
                 let state = match liveness {
                     Liveness::Alive => "alive",
                     Liveness::Down => "down",
-                    Liveness::Unknown => "not heard",
+                    Liveness::Unknown => "in an unknown state",
                 };
                 tracing::info!(node = %node.short(), name, "a member is {state}");
                 if liveness == Liveness::Alive && !has_record {
@@ -454,7 +457,7 @@ impl Cluster {
             }
             GossipEvent::Holds(node, announcement) => {
                 // A hint that is lost does no harm.
-                if !self.revoked(&node) {
+                if !self.is_revoked(&node) {
                     let _ = holdings.try_send((node, announcement));
                 }
             }
@@ -476,11 +479,12 @@ impl Cluster {
         &self,
         prober: Arc<DuplicateProber>,
     ) -> Result<(), DuplicateIdentity> {
-        let recorded = self.roster().get(&self.node).map(|entry| entry.member.record.gossip);
-        self.duplicates.check_for_older(prober, recorded).await
+        let recorded_address = self.roster().get(&self.node).map(|entry| entry.member.record.gossip);
+        self.duplicates.check_for_older(prober, recorded_address).await
     }
 
-    /// Reacts to a record of this node that another process has signed: yields, or raises the generation.
+    /// Handles a record of this node that another process has signed. Stops this process if an older
+    /// duplicate is running, and otherwise raises its gossip generation.
     pub(crate) async fn investigate_foreign_record(self: Arc<Self>) {
         if let Some(generation) = self.duplicates.investigate_foreign_record().await
             && let Some(gossip) = self.gossip.get()
@@ -489,23 +493,23 @@ impl Cluster {
         }
     }
 
-    /// Waits until an older duplicate is found. Then closes this node's sessions, which would displace the
-    /// duplicate's.
-    pub(crate) async fn displaced(&self) -> DuplicateIdentity {
-        let error = self.duplicates.displaced().await;
+    /// Waits until an older duplicate is found. Then closes this node's sessions, because peers would use
+    /// them instead of the duplicate's sessions.
+    pub(crate) async fn wait_for_older_duplicate(&self) -> DuplicateIdentity {
+        let error = self.duplicates.wait_for_older().await;
         let members = self.members().into_iter().map(|member| member.node);
         let peers = members.filter(|node| *node != self.node).collect();
-        if let Err(error) = self.velod.revoked(peers).await {
+        if let Err(error) = self.velod.set_revoked(peers).await {
             tracing::debug!(%error, "cannot close the sessions of velod");
         }
         error
     }
 
     /// Keeps this node's record up to date.
-    pub(crate) async fn record_loop(self: Arc<Self>) {
+    pub(crate) async fn refresh_record_loop(self: Arc<Self>) {
         loop {
             tokio::time::sleep(velo_proto::membership::RECORD_CHECK_INTERVAL).await;
-            self.publish(false, false).await;
+            self.publish_own_record(false, false).await;
             // Gossip again, in case there was no key at the first attempt.
             if self.keyring.lock().epoch().is_some()
                 && let (Some(gossip), Some(record)) = (self.gossip.get(), self.own_record())
@@ -515,7 +519,8 @@ impl Cluster {
         }
     }
 
-    /// Returns at most `max` member records, in rotation, because a peer does not report which it lacks.
+    /// Returns the next `max` member records at most. Successive calls cycle through the roster, because a
+    /// peer does not report which records it lacks.
     pub(crate) fn next_member_records(&self, max: usize) -> Vec<Signed> {
         let roster = self.roster();
         let first = self.member_cursor.fetch_add(max, Ordering::Relaxed) % roster.forwarded().count().max(1);
@@ -534,7 +539,7 @@ impl Cluster {
     /// Pushes records to all reachable members. Returns those that confirmed all records, and the others.
     pub(crate) async fn broadcast(&self, records: Vec<SignedRecord>) -> (Vec<NodeId>, Vec<NodeId>) {
         let request = PeerRequest::Push(records);
-        let confirmed = self.reachable().into_iter().map(|node| {
+        let confirmed = self.reachable_members().into_iter().map(|node| {
             let request = &request;
             async move {
                 let reply = self.peers.request(node, request, CALL_TIMEOUT).await;

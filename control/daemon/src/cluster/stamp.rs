@@ -9,15 +9,15 @@ use crate::metadata::CLUSTER;
 use crate::now_ms;
 use crate::velod::{Velod, VelodError};
 
-/// In [`CLUSTER`]: the latest time with which this node has signed or sealed something, in ms since the Unix
-/// epoch (little-endian).
-const STAMP: &[u8] = b"stamp";
+/// Key in [`CLUSTER`]: the latest timestamp that this node has used in a message, in ms since the Unix epoch
+/// (little-endian).
+const TIMESTAMP_KEY: &[u8] = b"stamp";
 /// Interval at which the timestamp is saved.
 pub(crate) const SAVE_INTERVAL: Duration = Duration::from_secs(600);
 
 /// Returns and stores the timestamp of this start, which also exceeds `known_ms`.
 pub(crate) async fn next(velod: &Velod, known_ms: u64) -> Result<u64, VelodError> {
-    let stored = velod.metadata_get(CLUSTER, STAMP).await?;
+    let stored = velod.metadata_get(CLUSTER, TIMESTAMP_KEY).await?;
     let stored = stored.and_then(|value| Some(u64::from_le_bytes(value.try_into().ok()?)));
     let next = next_timestamp(stored.unwrap_or(0).max(known_ms), now_ms());
     save(velod, next).await?;
@@ -26,7 +26,7 @@ pub(crate) async fn next(velod: &Velod, known_ms: u64) -> Result<u64, VelodError
 
 /// Stores the latest timestamp in use.
 pub(crate) async fn save(velod: &Velod, stamp_ms: u64) -> Result<(), VelodError> {
-    velod.metadata_put(CLUSTER, STAMP, Some(stamp_ms.to_le_bytes().to_vec())).await
+    velod.metadata_put(CLUSTER, TIMESTAMP_KEY, Some(stamp_ms.to_le_bytes().to_vec())).await
 }
 
 /// Returns the current time if it exceeds the stored one. Otherwise skips the timestamps that may have been

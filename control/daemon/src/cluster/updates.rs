@@ -17,31 +17,31 @@ const MAX_EVICTIONS: usize = 500;
 impl Cluster {
     /// Verifies and merges member records. Returns whether each was new.
     pub(crate) async fn apply_members(&self, signed: Vec<Signed>) -> Vec<Result<bool, String>> {
-        let (mut results, mut new) = (Vec::with_capacity(signed.len()), Vec::new());
+        let (mut results, mut new_members) = (Vec::with_capacity(signed.len()), Vec::new());
         for signed in signed {
             results.push(match CheckedMember::check(signed, &self.id) {
                 Ok(member) => {
                     let is_new = self.merge_member(&member).await;
-                    new.extend(is_new.then_some(member));
+                    new_members.extend(is_new.then_some(member));
                     Ok(is_new)
                 }
                 Err(error) => Err(error),
             });
         }
-        self.store_members(&new).await;
+        self.store_members(&new_members).await;
         results
     }
 
     pub(crate) async fn apply_member(&self, member: &CheckedMember) -> bool {
-        let new = self.merge_member(member).await;
-        if new {
+        let is_new = self.merge_member(member).await;
+        if is_new {
             self.store_members(std::slice::from_ref(member)).await;
         }
-        new
+        is_new
     }
 
     async fn merge_member(&self, member: &CheckedMember) -> bool {
-        if self.revoked(&member.node()) {
+        if self.is_revoked(&member.node()) {
             return false;
         }
         if member.node() == self.node {
@@ -68,7 +68,7 @@ impl Cluster {
                 self.duplicates.note_foreign_record(&member.record);
             }
             self.roster().merge(member);
-            self.publish(false, true).await;
+            self.publish_own_record(false, true).await;
         }
         is_outdated
     }
@@ -84,7 +84,7 @@ impl Cluster {
             gossip.mark_verified(others.iter().map(|member| member.node()).collect());
         }
         let entry = |member: &&CheckedMember| {
-            let value = self.seal.append(MEMBERS, postcard::to_stdvec(&member.signed).unwrap_or_default());
+            let value = self.mac_key.append(MEMBERS, postcard::to_stdvec(&member.signed).unwrap_or_default());
             (member.node().as_bytes().to_vec(), Some(value))
         };
         let entries = others.iter().map(entry).collect();
@@ -112,7 +112,7 @@ impl Cluster {
         }
         tracing::info!(
             members = expired.len(),
-            "removed members that left long ago, to make room for new ones"
+            "evicted inactive members with expired certificates from the full roster"
         );
         self.erase_members(expired).await;
     }
@@ -158,9 +158,9 @@ impl Cluster {
         let value = postcard::to_stdvec(signed).map_err(|error| error.to_string())?;
         let stored = self.velod.metadata_put(CLUSTER, GOSSIP_KEY, Some(value)).await;
         stored.map_err(|error| error.to_string())?;
-        let new = self.keyring.lock().merge(signed, &self.id, authority, serial, now_ms());
+        let is_new = self.keyring.lock().merge(signed, &self.id, authority, serial, now_ms());
         tracing::info!(epoch = key.epoch, "the gossip key has changed");
-        Ok(new)
+        Ok(is_new)
     }
 
     pub(crate) async fn apply_revocations(&self, signed: &Signed) -> Result<bool, String> {
@@ -174,20 +174,20 @@ impl Cluster {
         _guard: &RevocationGuard<'_>,
         signed: &Signed,
     ) -> Result<bool, String> {
-        let mut next = self.revocations().clone();
-        let outcome = next.merge(signed);
+        let mut updated = self.revocations().clone();
+        let outcome = updated.merge(signed);
         match outcome {
             MergeOutcome::Known => return Ok(false),
-            MergeOutcome::Foreign => {
+            MergeOutcome::Invalid => {
                 return Err(
                     "rejected a revocation list that the cluster's authority has not signed".to_owned()
                 );
             }
             MergeOutcome::Newer | MergeOutcome::Diverged => {}
         }
-        next.store(&self.files).map_err(|error| error.to_string())?;
-        let (serial, nodes) = (next.serial(), next.nodes());
-        *self.revocations() = next;
+        updated.store(&self.paths).map_err(|error| error.to_string())?;
+        let (serial, nodes) = (updated.serial(), updated.nodes());
+        *self.revocations() = updated;
         tracing::warn!(serial, revoked = nodes.len(), "the revocation list has changed");
         for node in &nodes {
             self.roster().remove(node);
@@ -198,7 +198,7 @@ impl Cluster {
             gossip.broadcast_revocation_serial(serial).await;
         }
         // If velod is down, it gets the list when it reconnects.
-        if let Err(error) = self.velod.revoked(nodes).await {
+        if let Err(error) = self.velod.set_revoked(nodes).await {
             tracing::warn!(%error, "cannot send the revocation list to velod; retrying when it reconnects");
         }
         self.members_changed.notify_one();

@@ -1,7 +1,7 @@
-//! The directory service: carries out what [`velo_proto::directory`] decides.
+//! The directory service, which executes the decisions of [`velo_proto::directory`].
 //!
-//! `service.rs` maintains the index and answers other nodes. `search.rs` searches for content. `holders.rs`
-//! is what other services use.
+//! `service.rs` maintains the index and responds to other nodes. `search.rs` searches for content.
+//! `holders.rs` is the interface for other services.
 
 mod holders;
 mod search;

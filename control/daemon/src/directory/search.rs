@@ -21,7 +21,7 @@ use crate::peers::QUERY_TIMEOUT;
 /// Maximum number of concurrent requests.
 const MAX_CONCURRENT_REQUESTS: usize = 32;
 /// Number of members requested from an index for a fetch.
-const SOURCES: usize = 32;
+const MAX_SOURCES: usize = 32;
 /// Maximum number of members that one search asks.
 const MAX_QUERIED: usize = 2048;
 /// Number of members requested from an index for a complete listing.
@@ -30,7 +30,7 @@ pub(crate) const MAX_LISTED_HOLDERS: usize = 1024;
 /// The purpose of a search.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Purpose {
-    /// Starting a fetch. The index then lists this node for others.
+    /// Starting a fetch. The index then lists this node as a source for other nodes.
     Pull,
     /// Continuing a fetch.
     ContinuePull,
@@ -47,13 +47,13 @@ enum Outcome {
     Listed(Vec<Key>, HolderLists),
     /// A member's holdings.
     Holdings(HolderResponse),
-    /// The member is drained, so its index entries may still be correct.
+    /// The member is drained. It may still have the content, so its index entries are kept.
     Drained(NodeId),
 }
 
 impl DirectoryService {
-    /// Queries the listed members, and streams their responses. If no holder of an id is found, queries all
-    /// members; for a continued fetch, that is rate-limited.
+    /// Queries the members that the index lists, and streams their responses. If an id has no holder, falls
+    /// back to querying all members. This fallback is rate-limited for [`Purpose::ContinuePull`].
     pub(crate) fn search(
         self: &Arc<Self>,
         ids: &[BlobId],
@@ -85,7 +85,7 @@ impl DirectoryService {
         };
         add_holders(keys, &self.lookup_local(self.node, keys, false, MAX_LISTED_HOLDERS));
         let mut lookup = self.lookup(keys);
-        let requests = lookup.next(|_| true, true).into_iter();
+        let requests = lookup.next_requests(|_| true, true).into_iter();
         let requests: Vec<(NodeId, Vec<Key>)> = requests
             .flat_map(|(node, keys)| {
                 keys.chunks(MAX_IDS).map(|chunk| (node, chunk.to_vec())).collect::<Vec<_>>()
@@ -102,7 +102,7 @@ impl DirectoryService {
                 add_holders(&keys, &lists);
             }
         }
-        let all_members = self.cluster.reachable();
+        let all_members = self.cluster.reachable_members();
         let holders_of = |key: &Key| {
             let nodes =
                 listed.get(key).map_or_else(|| all_members.clone(), |nodes| nodes.iter().copied().collect());
@@ -146,7 +146,7 @@ impl Search {
     }
 
     fn limit(&self) -> usize {
-        if self.pulling() { SOURCES } else { MAX_LISTED_HOLDERS }
+        if self.pulling() { MAX_SOURCES } else { MAX_LISTED_HOLDERS }
     }
 
     async fn run(mut self) {
@@ -159,7 +159,7 @@ impl Search {
         loop {
             if requests.is_empty() || self.pulling() {
                 // A fetch registers with all index holders, even if the content is already found.
-                for (node, keys) in lookup.next(|key| !located.contains(&key), self.pulling()) {
+                for (node, keys) in lookup.next_requests(|key| !located.contains(&key), self.pulling()) {
                     requests.push(self.query_index(node, keys));
                 }
             }
@@ -197,7 +197,7 @@ impl Search {
                     has_broadcast = true;
                     directory
                         .cluster
-                        .reachable()
+                        .reachable_members()
                         .into_iter()
                         .for_each(|node| self.query_member(&mut requests, node));
                 }
@@ -235,7 +235,7 @@ impl Search {
 
     fn query_member(&mut self, requests: &mut Requests, node: NodeId) {
         let is_eligible = node != self.directory.node
-            && !self.directory.cluster.revoked(&node)
+            && !self.directory.cluster.is_revoked(&node)
             && self.queried.len() < MAX_QUERIED;
         if !is_eligible || !self.queried.insert(node) {
             return;

@@ -23,12 +23,12 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The pause after listing the store is at least this multiple of the listing's duration.
 const LISTING_PAUSE_FACTOR: u32 = 20;
 /// Maximum number of announcements that await verification.
-const MAX_RECEIVED: usize = 4096;
+const MAX_PENDING_ANNOUNCEMENTS: usize = 4096;
 
 /// The requests that wait for their announcement's result.
 pub(crate) type Tickets = std::collections::HashMap<u64, oneshot::Sender<Result<(), Refusal>>>;
 
-static TICKET: AtomicU64 = AtomicU64::new(0);
+static NEXT_TICKET: AtomicU64 = AtomicU64::new(0);
 
 /// Drives this node's [`Directory`].
 pub(crate) struct DirectoryService {
@@ -39,7 +39,7 @@ pub(crate) struct DirectoryService {
     /// Locked only by [`DirectoryService::index`].
     machine: Mutex<Directory>,
     /// The roster version that the state machine has seen.
-    indexed_changes: AtomicU64,
+    roster_version: AtomicU64,
     wakeup: Notify,
     tickets: Mutex<Tickets>,
 }
@@ -63,7 +63,7 @@ impl DirectoryService {
             peers,
             cluster,
             machine: Mutex::new(machine),
-            indexed_changes: AtomicU64::new(u64::MAX),
+            roster_version: AtomicU64::new(u64::MAX),
             wakeup: Notify::new(),
             tickets: Mutex::default(),
         })
@@ -74,8 +74,9 @@ impl DirectoryService {
         let mut directory = self.machine.lock();
         let roster = self.cluster.roster();
         // The end of the grace period for unknown liveness is a change too.
-        let changes = roster.changes() << 1 | u64::from(self.cluster.started.elapsed() >= LIVENESS_GRACE);
-        if self.indexed_changes.swap(changes, Ordering::Relaxed) != changes {
+        let changes =
+            roster.change_count() << 1 | u64::from(self.cluster.started.elapsed() >= LIVENESS_GRACE);
+        if self.roster_version.swap(changes, Ordering::Relaxed) != changes {
             let live = roster.iter().filter(|entry| self.cluster.is_active(entry));
             let indexers = live.map(|entry| Indexer {
                 node: entry.member.node(),
@@ -142,10 +143,10 @@ impl DirectoryService {
         signed: Signed,
     ) -> Result<PeerResponse, String> {
         let (verdict, receiver) = oneshot::channel();
-        let ticket = TICKET.fetch_add(1, Ordering::Relaxed);
+        let ticket = NEXT_TICKET.fetch_add(1, Ordering::Relaxed);
         {
             let mut tickets = self.tickets.lock();
-            if tickets.len() >= MAX_RECEIVED {
+            if tickets.len() >= MAX_PENDING_ANNOUNCEMENTS {
                 return Ok(PeerResponse::RetryAfter(1000));
             }
             tickets.insert(ticket, verdict);
@@ -170,7 +171,7 @@ impl DirectoryService {
         let mut last_counters = None;
         loop {
             let start = Instant::now();
-            match self.store_changes().await {
+            match self.read_store_counters().await {
                 Ok(changes) if last_counters.as_ref() != Some(&changes) => match self.velod.list().await {
                     Ok(blobs) => {
                         let keys = blobs.iter().map(Key::of).collect();
@@ -188,7 +189,7 @@ impl DirectoryService {
     }
 
     /// Returns counters that change whenever the content of the store does.
-    async fn store_changes(&self) -> Result<Vec<u64>, VelodError> {
+    async fn read_store_counters(&self) -> Result<Vec<u64>, VelodError> {
         const COUNTERS: [&str; 7] = [
             "store_committed_total",
             "store_evicted_total",
@@ -243,22 +244,22 @@ impl DirectoryService {
     }
 
     /// Indexes gossiped announcements, and periodically saves the latest timestamp.
-    pub(crate) async fn hot_loop(self: Arc<Self>, mut holdings: mpsc::Receiver<HotHoldings>) {
+    pub(crate) async fn gossiped_holdings_loop(self: Arc<Self>, mut holdings: mpsc::Receiver<HotHoldings>) {
         let mut save_timer = tokio::time::interval(stamp::SAVE_INTERVAL);
         save_timer.tick().await;
         loop {
             tokio::select! {
-                held = holdings.recv() => match held {
+                received = holdings.recv() => match received {
                     Some((node, announcement)) => self.index().note_hot_holdings(Instant::now(), node, &announcement),
                     None => return,
                 },
-                _ = save_timer.tick() => self.save_stamp().await,
+                _ = save_timer.tick() => self.save_timestamp().await,
             }
         }
     }
 
     /// Saves the latest timestamp that this node has signed.
-    pub(crate) async fn save_stamp(&self) {
+    pub(crate) async fn save_timestamp(&self) {
         let latest_ms = self.index().last_ms().max(self.cluster.started_ms).max(now_ms());
         if let Err(error) = stamp::save(&self.velod, latest_ms).await {
             tracing::debug!(%error, "cannot save the latest timestamp");

@@ -81,7 +81,7 @@ pub(crate) fn content_response(method: &Method, headers: &HeaderMap, content: Co
         return response;
     }
     *response.body_mut() = match content {
-        Content::Stored(open_blob) => stream(open_blob, byte_range),
+        Content::Stored(open_blob) => streaming_body(open_blob, byte_range),
         // The casts are lossless, because the content is in memory.
         Content::Packed(_, content) => {
             Body::from(content.slice(byte_range.start as usize..byte_range.end as usize))
@@ -91,7 +91,7 @@ pub(crate) fn content_response(method: &Method, headers: &HeaderMap, content: Co
 }
 
 /// Streams a range of a blob as its pieces arrive.
-fn stream(open_blob: OpenBlob, byte_range: Range<u64>) -> Body {
+fn streaming_body(open_blob: OpenBlob, byte_range: Range<u64>) -> Body {
     Body::from_stream(chunks(open_blob, byte_range, SendfileQueue::current()))
 }
 
@@ -132,7 +132,7 @@ pub(crate) fn chunks(
 impl ContentReader {
     /// Opens the file at a path in a tree.
     pub(crate) async fn open_path(&self, id: ObjectId, path: &[u8]) -> Result<Content, ApiError> {
-        let table = self.table(id).await?;
+        let table = self.load_table(id).await?;
         let not_found = || ApiError::not_found(format!("{id} has no file at `{}`", escape_path(path)));
         let (entry, packed) = table.find(path).ok_or_else(not_found)?;
         if !matches!(entry.kind, EntryKind::File | EntryKind::Executable) {
@@ -165,7 +165,7 @@ impl ContentReader {
         if range.end > open_blob.size {
             return Err(mismatch_error());
         }
-        open_blob.wait(range).await?;
+        open_blob.wait_for_range(range).await?;
         let size_bytes = usize::try_from(entry.size_bytes).unwrap_or(0);
         let read = tokio::task::spawn_blocking(move || {
             let mut content = vec![0; size_bytes];

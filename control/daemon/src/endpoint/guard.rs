@@ -36,7 +36,7 @@ impl ConnectionAddresses {
 /// The names by which clients reach this node, besides its addresses and `localhost`.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct HostNames {
-    known: Arc<[String]>,
+    names: Arc<[String]>,
     /// Whether `http.names` is set. If so, remote clients must use a known name too.
     is_restricted: bool,
     /// Whether virtual-hosted bucket names (`BUCKET.NAME`) are accepted.
@@ -51,7 +51,7 @@ impl HostNames {
         let configured = config.http.names.iter().map(|name| name.trim_end_matches('.').to_ascii_lowercase());
         let known = configured.chain([config.node_name().to_ascii_lowercase(), short_host, host]);
         Self {
-            known: known.filter(|name| !name.is_empty()).collect(),
+            names: known.filter(|name| !name.is_empty()).collect(),
             is_restricted: !config.http.names.is_empty(),
             allows_buckets: false,
         }
@@ -68,7 +68,7 @@ impl HostNames {
         if !self.allows_buckets || self.is_known(host) {
             return None;
         }
-        let names = self.known.iter().map(String::as_str).chain(["localhost"]);
+        let names = self.names.iter().map(String::as_str).chain(["localhost"]);
         let buckets = names.filter_map(|name| {
             let (bucket, end) = host.split_at_checked(host.len().checked_sub(name.len())?)?;
             bucket.strip_suffix('.').filter(|_| end.eq_ignore_ascii_case(name))
@@ -84,7 +84,7 @@ impl HostNames {
     }
 
     fn is_known(&self, name: &str) -> bool {
-        self.known.iter().any(|known| known.eq_ignore_ascii_case(name))
+        self.names.iter().any(|known| known.eq_ignore_ascii_case(name))
     }
 }
 
@@ -118,7 +118,7 @@ pub(crate) fn open_port_with(
 async fn guard_open_port(State(port): State<OpenPort>, request: Request, next: Next) -> Response {
     port.requests.inc();
     let headers = request.headers();
-    let host = text(headers, header::HOST).or(request.uri().host()).unwrap_or("");
+    let host = header_str(headers, header::HOST).or(request.uri().host()).unwrap_or("");
     // Remote clients may know this node by any DNS name. Locally, an unknown name indicates DNS rebinding.
     let is_local =
         request.extensions().get::<ConnectionAddresses>().is_none_or(|addresses| addresses.same_machine());
@@ -133,16 +133,17 @@ async fn guard_open_port(State(port): State<OpenPort>, request: Request, next: N
 
 const UNKNOWN_HOST: &str = "the Host of this request is not a name of this node: use its address or localhost, or add the name to `http.names`";
 
-fn text(headers: &HeaderMap, name: HeaderName) -> Option<&str> {
+fn header_str(headers: &HeaderMap, name: HeaderName) -> Option<&str> {
     headers.get(name).map(|value| value.to_str().unwrap_or(""))
 }
 
 /// Returns the reason to reject a cross-origin browser request. Other programs send none of these headers.
 fn cross_site_reason(headers: &HeaderMap, host: &str) -> Option<&'static str> {
     const CROSS_ORIGIN_REASON: &str = "requests from web pages of another origin are refused";
-    let is_cross_site = text(headers, FETCH_SITE).is_some_and(|site| !matches!(site, "same-origin" | "none"));
+    let is_cross_site =
+        header_str(headers, FETCH_SITE).is_some_and(|site| !matches!(site, "same-origin" | "none"));
     // Older browsers send only `Referer`.
-    let has_foreign_referer = text(headers, header::REFERER).is_some_and(|page| {
+    let has_foreign_referer = header_str(headers, header::REFERER).is_some_and(|page| {
         let rest = page.split_once("://").map_or("", |(_, rest)| rest);
         rest.split(['/', '?', '#']).next() != Some(host)
     });
@@ -150,7 +151,7 @@ fn cross_site_reason(headers: &HeaderMap, host: &str) -> Option<&'static str> {
 }
 
 fn is_cross_origin(headers: &HeaderMap, host: &str) -> bool {
-    text(headers, header::ORIGIN).is_some_and(|origin| origin.strip_prefix("http://") != Some(host))
+    header_str(headers, header::ORIGIN).is_some_and(|origin| origin.strip_prefix("http://") != Some(host))
 }
 
 /// Middleware that rejects requests above the concurrency limit.
@@ -176,7 +177,7 @@ pub(crate) fn check_api_request(
     names: &HostNames,
 ) -> Option<ApiError> {
     let denied = |reason: &str| Some(ApiError::new(StatusCode::FORBIDDEN, "denied", reason));
-    let host = text(headers, header::HOST).or(uri_host).unwrap_or("");
+    let host = header_str(headers, header::HOST).or(uri_host).unwrap_or("");
     if !names.is_trusted(host) {
         return denied(UNKNOWN_HOST);
     }
@@ -189,8 +190,9 @@ pub(crate) fn check_api_request(
     if let Some(reason) = cross_site_reason(headers, host) {
         return denied(reason);
     }
-    let bearer =
-        text(headers, header::AUTHORIZATION).and_then(|value| value.strip_prefix("Bearer ")).unwrap_or("");
+    let bearer = header_str(headers, header::AUTHORIZATION)
+        .and_then(|value| value.strip_prefix("Bearer "))
+        .unwrap_or("");
     // Hashes are compared, so that the timing reveals nothing about the token.
     if blake3::hash(bearer.trim().as_bytes()) != blake3::hash(token.as_bytes()) {
         let reason = "send `Authorization: Bearer` and the token in run/token of the data directory";
@@ -222,10 +224,10 @@ mod tests {
 
     #[test]
     fn the_api_requires_the_token_and_a_trusted_host() {
-        let status = |pairs: &[(&'static str, &str)], open| {
+        let status = |pairs: &[(&'static str, &str)], is_public| {
             let names =
-                HostNames { known: ["node1".to_owned()].into(), is_restricted: false, allows_buckets: false };
-            check_api_request(&headers(pairs), None, open, "secret", &names)
+                HostNames { names: ["node1".to_owned()].into(), is_restricted: false, allows_buckets: false };
+            check_api_request(&headers(pairs), None, is_public, "secret", &names)
                 .map(|error| error.status.as_u16())
         };
         let valid = [("host", "127.0.0.1:7441"), ("authorization", "Bearer secret")];
@@ -260,7 +262,7 @@ mod tests {
     #[test]
     fn virtual_hosted_buckets_require_a_name_of_this_node() {
         let known = ["node1".to_owned(), "node1.example".to_owned()].into();
-        let names = HostNames { known, is_restricted: false, allows_buckets: false };
+        let names = HostNames { names: known, is_restricted: false, allows_buckets: false };
         assert_eq!(names.bucket("models.localhost:7445"), None, "bucket names are disabled by default");
         let names = names.with_buckets();
         for (host, bucket) in [
@@ -286,7 +288,7 @@ mod tests {
     /// Returns the status that a port without a token sends to a caller at `peer`.
     async fn open(is_restricted: bool, peer: [u8; 4], pairs: &[(&'static str, &str)]) -> u16 {
         use tower::ServiceExt as _;
-        let names = HostNames { known: ["node1".to_owned()].into(), is_restricted, allows_buckets: false };
+        let names = HostNames { names: ["node1".to_owned()].into(), is_restricted, allows_buckets: false };
         let router = Router::new().fallback(|| async { "content" });
         let router = open_port(router, &crate::metrics::Metrics::new(), names);
         let mut request = Request::new(axum::body::Body::empty());

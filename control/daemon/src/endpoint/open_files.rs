@@ -22,7 +22,7 @@ struct OpenFile {
     file: Weak<File>,
     offset: u64,
     size: u64,
-    opened: Instant,
+    opened_at: Instant,
     ctime: (i64, i64),
 }
 
@@ -41,7 +41,8 @@ impl OpenFiles {
         let mut files = self.0.lock();
         let entry = files.get(blob)?;
         let file = entry.file.upgrade().filter(|file| {
-            entry.opened.elapsed() < MAX_AGE && ctime(file).is_ok_and(|changed_at| changed_at == entry.ctime)
+            entry.opened_at.elapsed() < MAX_AGE
+                && ctime(file).is_ok_and(|changed_at| changed_at == entry.ctime)
         });
         let cached = file.map(|file| (file, entry.offset, entry.size));
         if cached.is_none() {
@@ -56,8 +57,13 @@ impl OpenFiles {
         if size < MIN_BYTES {
             return;
         }
-        let entry =
-            OpenFile { file: Arc::downgrade(file), offset, size, opened: Instant::now(), ctime: changed_at };
+        let entry = OpenFile {
+            file: Arc::downgrade(file),
+            offset,
+            size,
+            opened_at: Instant::now(),
+            ctime: changed_at,
+        };
         let mut files = self.0.lock();
         files.retain(|_, entry| entry.file.strong_count() > 0);
         files.insert(blob, entry);

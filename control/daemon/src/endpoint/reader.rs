@@ -78,8 +78,8 @@ struct PendingBlob {
     _permit: OwnedSemaphorePermit,
 }
 
-/// A job that was started for readers. Dropping the guard cancels the job, unless the blob has been opened
-/// and the job is no longer waiting.
+/// A job that was started for readers. Dropping the guard cancels the job if the blob was never opened, or if
+/// the job is waiting for a source.
 struct JobGuard {
     velod: Velod,
     transfers: Arc<Transfers>,
@@ -247,7 +247,7 @@ impl ContentReader {
     }
 
     /// Returns the table of a tree, and fetches it if necessary.
-    pub(crate) async fn table(&self, id: ObjectId) -> Result<Arc<Lookup>, ApiError> {
+    pub(crate) async fn load_table(&self, id: ObjectId) -> Result<Arc<Lookup>, ApiError> {
         // Open the blob even if its table is cached, because velod evicts blobs that are not opened.
         let opened = self.open(id, None).await?;
         if let Some(table) = self.tables.get(&id.blob) {
@@ -260,7 +260,7 @@ impl ContentReader {
             )));
         }
         if !opened.complete {
-            opened.wait(0..opened.size).await?;
+            opened.wait_for_range(0..opened.size).await?;
             // The blob becomes complete shortly after its last piece is verified.
             let deadline = Instant::now() + PIECE_TIMEOUT;
             while !self.velod.open(id.blob, true).await?.3 && Instant::now() < deadline {
@@ -343,7 +343,8 @@ impl PendingBlob {
         if jobs.iter().any(fetches_blob) {
             return Ok(());
         }
-        // A blob that is only being copied or verified needs no job, which a drained node would refuse.
+        // Start no job for a complete blob that is only being copied or verified. A drained node would refuse
+        // the job.
         let stats = self.velod.stat(vec![self.root.blob]).await?;
         if !stats.iter().flatten().any(|stat| stat.complete) {
             let mut guard = JobGuard::start(self, None).await?;
@@ -384,12 +385,12 @@ impl OpenBlob {
     }
 
     /// Waits until a range can be read, for [`PIECE_TIMEOUT`] at most.
-    pub(crate) async fn wait(&self, range: Range<u64>) -> Result<(), VelodError> {
+    pub(crate) async fn wait_for_range(&self, range: Range<u64>) -> Result<(), VelodError> {
         let end = range.end;
         self.wait_with_read_ahead(range, end).await
     }
 
-    /// Like [`Self::wait`], with read-ahead towards `end`.
+    /// Like [`Self::wait_for_range`], with read-ahead towards `end`.
     pub(crate) async fn wait_with_read_ahead(&self, range: Range<u64>, end: u64) -> Result<(), VelodError> {
         if self.complete && modified(&self.position().0) != self.modified {
             let message = format!("the stored file of {} was modified: repeat the request", self.blob);

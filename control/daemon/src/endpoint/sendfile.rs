@@ -35,10 +35,10 @@ const MIN_RANGE_BYTES: u64 = 64 << 10;
 const TMPFS: FsWord = 0x0102_1994;
 
 /// Number of consecutive placeholders that start at different addresses, so that a dropped one is noticed.
-const ADDRESSES: usize = 4096;
+const DISTINCT_ADDRESSES: usize = 4096;
 
 static PLACEHOLDER_BUFFER: LazyLock<Vec<u8>> =
-    LazyLock::new(|| vec![0; MAX_RANGE_BYTES as usize + ADDRESSES]);
+    LazyLock::new(|| vec![0; MAX_RANGE_BYTES as usize + DISTINCT_ADDRESSES]);
 
 tokio::task_local! {
     static CONNECTION: SendfileQueue;
@@ -105,7 +105,7 @@ impl SendfileQueue {
 
     fn add(&self, file: &Arc<File>, offset: u64, bytes: usize) -> Bytes {
         let mut pending = self.0.lock();
-        let start = pending.count % ADDRESSES;
+        let start = pending.count % DISTINCT_ADDRESSES;
         let unwritten = &PLACEHOLDER_BUFFER[start..start + bytes];
         pending.ranges.push_back(FileRange { file: Arc::clone(file), offset, unwritten });
         pending.count += 1;
@@ -284,7 +284,7 @@ mod tests {
             while !received.ends_with(b"\r\n0\r\n\r\n") {
                 assert!(client.read_buf(&mut received).await.expect("a response") > 0, "truncated response");
             }
-            assert!(unchunked(&received) == expected, "body mismatch");
+            assert!(decode_chunked(&received) == expected, "body mismatch");
         }
         server.abort();
     }
@@ -356,7 +356,7 @@ mod tests {
         assert_eq!(client.read(&mut [0; 1]).await.expect("closed"), 0, "nothing was sent");
     }
 
-    fn unchunked(response: &[u8]) -> Vec<u8> {
+    fn decode_chunked(response: &[u8]) -> Vec<u8> {
         let end =
             response.windows(4).position(|window| window == b"\r\n\r\n").expect("the end of the headers") + 4;
         let (mut rest, mut content) = (&response[end..], Vec::new());

@@ -40,7 +40,7 @@ struct CacheState {
 impl CacheState {
     fn drop_oldest(&mut self) {
         if let Some((_, (table, _))) = self.tables.pop_lru() {
-            self.bytes -= cost(&table);
+            self.bytes -= entry_bytes(&table);
         }
     }
 
@@ -56,7 +56,7 @@ impl CacheState {
     }
 }
 
-fn cost(table: &Lookup) -> usize {
+fn entry_bytes(table: &Lookup) -> usize {
     table.memory_bytes() + OVERHEAD_BYTES
 }
 
@@ -83,7 +83,7 @@ impl TableCache {
             return Ok(table);
         }
         let bytes = read.await?;
-        let checked = tokio::task::spawn_blocking(move || check(id, bytes)).await;
+        let checked = tokio::task::spawn_blocking(move || verify_and_parse(id, bytes)).await;
         let table =
             checked.map_err(|error| ApiError::new(StatusCode::INTERNAL_SERVER_ERROR, "io", error))??;
         self.insert(id.blob, Arc::clone(&table));
@@ -103,9 +103,9 @@ impl TableCache {
         if state.tables.is_empty() {
             tokio::spawn(expire(Arc::downgrade(&self.state)));
         }
-        state.bytes += cost(&table);
+        state.bytes += entry_bytes(&table);
         if let Some((replaced, _)) = state.tables.put(id, (table, Instant::now())) {
-            state.bytes -= cost(&replaced);
+            state.bytes -= entry_bytes(&replaced);
         }
         while state.bytes > state.max_bytes && state.tables.len() > 1 {
             state.drop_oldest();
@@ -119,7 +119,7 @@ async fn expire(state: Weak<Mutex<CacheState>>) {
     }
 }
 
-fn check(id: ObjectId, bytes: Vec<u8>) -> Result<Arc<Lookup>, ApiError> {
+fn verify_and_parse(id: ObjectId, bytes: Vec<u8>) -> Result<Arc<Lookup>, ApiError> {
     // Verify the hash: a damaged table could refer to the wrong blobs, and would stay cached even after the
     // store has repaired it.
     if BlobId::of(&bytes) != id.blob {
@@ -147,13 +147,13 @@ mod tests {
 
     fn add(tables: &TableCache, path: &str) -> BlobId {
         let (id, bytes) = tree(path);
-        tables.insert(id.blob, check(id, bytes).expect("a table"));
+        tables.insert(id.blob, verify_and_parse(id, bytes).expect("a table"));
         id.blob
     }
 
     #[tokio::test]
     async fn the_least_recently_used_table_is_evicted() {
-        let tables = TableCache::new(2 * cost(&Lookup::parse(tree("a").1).expect("a table")));
+        let tables = TableCache::new(2 * entry_bytes(&Lookup::parse(tree("a").1).expect("a table")));
         let [a, _, b] = ["a", "a", "b"].map(|path| add(&tables, path));
         assert!(tables.get(&a).is_some());
         let c = add(&tables, "c");
@@ -179,7 +179,7 @@ mod tests {
 
     #[test]
     fn a_valid_table_with_another_hash_is_refused() {
-        let error = check(tree("a").0, tree("b").1).expect_err("damaged");
+        let error = verify_and_parse(tree("a").0, tree("b").1).expect_err("damaged");
         assert_eq!(error.status, StatusCode::UNPROCESSABLE_ENTITY);
     }
 }

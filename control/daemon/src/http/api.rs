@@ -16,7 +16,7 @@ use velo_proto::membership::{Liveness, RosterEntry};
 use velo_proto::refs::{Change, REPOSITORIES, RefError, RefName, RefState};
 
 use super::{ApiError, App};
-use crate::metrics::Reader;
+use crate::metrics::Audience;
 use crate::services::Services;
 use velo_api::*;
 
@@ -76,14 +76,14 @@ pub(super) async fn ready(State(services): State<Arc<Services>>) -> Response {
 }
 
 pub(super) async fn metrics(State(services): State<Arc<Services>>) -> impl IntoResponse {
-    render_metrics(&services, Reader::Trusted).await
+    render_metrics(&services, Audience::Trusted).await
 }
 
 pub(super) async fn open_metrics(State(services): State<Arc<Services>>) -> impl IntoResponse {
-    render_metrics(&services, Reader::Anonymous).await
+    render_metrics(&services, Audience::Anonymous).await
 }
 
-async fn render_metrics(services: &Services, reader: Reader) -> impl IntoResponse + use<> {
+async fn render_metrics(services: &Services, reader: Audience) -> impl IntoResponse + use<> {
     services.metrics.set_members(services.cluster.roster().iter().map(RosterEntry::state));
     let holders =
         services.cluster.roster().authority_holders().filter(|entry| entry.state() == "alive").count();
@@ -152,7 +152,7 @@ pub(super) async fn drain(State(app): State<App>, Body(request): Body<Drain>) ->
     tracing::info!(drained = request.drained, "drain");
     app.services.cluster.drained.store(request.drained, Ordering::Relaxed);
     // Other members place no replicas on a drained node.
-    app.services.cluster.publish(false, true).await;
+    app.services.cluster.publish_own_record(false, true).await;
     Json(request)
 }
 
@@ -238,18 +238,18 @@ fn ref_view(services: &Services, entry: &RefState, with_history: bool) -> Option
     })
 }
 
-fn name(text: &str) -> Result<RefName, ApiError> {
+fn parse_name(text: &str) -> Result<RefName, ApiError> {
     text.parse().map_err(ApiError::invalid)
 }
 
 /// Parses a name that users may change. Repository logs are reserved.
-fn writable_name(text: &str) -> Result<RefName, ApiError> {
+fn parse_writable_name(text: &str) -> Result<RefName, ApiError> {
     if text.starts_with(REPOSITORIES) {
         return Err(ApiError::invalid(format!(
             "`{text}` is the log of a Git repository: `velo repo` writes it"
         )));
     }
-    name(text)
+    parse_name(text)
 }
 
 fn no_such_name(name: &str) -> ApiError {
@@ -276,7 +276,7 @@ pub(super) async fn get_ref(
     path: Result<Path<String>, PathRejection>,
 ) -> JsonResult<RefView> {
     let Path(text) = path?;
-    let entry = app.services.names.refs().live(&name(&text)?).cloned();
+    let entry = app.services.names.refs().live(&parse_name(&text)?).cloned();
     let view = entry.and_then(|entry| ref_view(&app.services, &entry, true));
     view.map(Json).ok_or_else(|| no_such_name(&text))
 }
@@ -288,7 +288,7 @@ pub(super) async fn put_ref(
 ) -> JsonResult<RefView> {
     let Path(text) = path?;
     let id: ObjectId = request.id.parse().map_err(ApiError::invalid)?;
-    let change = Change { name: writable_name(&text)?, id: Some(id), expect: request.expect };
+    let change = Change { name: parse_writable_name(&text)?, id: Some(id), expect: request.expect };
     let entry = app.services.names.change_ref(change).await?;
     app.services.transfers.count_delta(&text, id.blob).await;
     ref_view(&app.services, &entry, true).map(Json).ok_or_else(|| no_such_name(&text))
@@ -306,7 +306,7 @@ pub(super) async fn delete_ref(
     Query(query): Query<ExpectQuery>,
 ) -> JsonResult<RefView> {
     let Path(text) = path?;
-    let change = Change { name: writable_name(&text)?, id: None, expect: query.expect };
+    let change = Change { name: parse_writable_name(&text)?, id: None, expect: query.expect };
     let entry = app.services.names.change_ref(change).await?;
     ref_view(&app.services, &entry, true).map(Json).ok_or_else(|| no_such_name(&text))
 }
@@ -352,7 +352,7 @@ pub(super) async fn resolve(
 }
 
 /// Finds a member by its name, its id or an id prefix.
-pub(super) fn member(services: &Services, text: &str) -> Result<NodeId, ApiError> {
+pub(super) fn find_member(services: &Services, text: &str) -> Result<NodeId, ApiError> {
     let matches = services.cluster.roster().find(text);
     match (matches.as_slice(), NodeId::from_hex(text)) {
         (_, Ok(full_id)) => Ok(full_id),
@@ -374,7 +374,7 @@ pub(super) async fn speed_test(
     State(app): State<App>,
     Body(request): Body<SpeedTestRequest>,
 ) -> JsonResult<SpeedTestReply> {
-    let node = member(&app.services, &request.node)?;
+    let node = find_member(&app.services, &request.node)?;
     let result = app.services.speed_tests.request_test_content(node, &request).await;
     result.map(Json).map_err(|error| ApiError::new(StatusCode::BAD_GATEWAY, "unreachable", error))
 }

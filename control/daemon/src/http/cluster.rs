@@ -7,19 +7,19 @@ use axum::extract::State;
 use axum::http::StatusCode;
 use velo_object::NodeId;
 
-use super::api::{Body, JsonResult, member};
+use super::api::{Body, JsonResult, find_member};
 use super::{ApiError, App};
 use crate::now_ms;
 use crate::services::Services;
 use velo_api::{AuthorityReply, AuthorityRequest, RevokeReply, RevokeRequest, TokenReply, TokenRequest};
 
-pub(super) async fn token(
+pub(super) async fn create_token(
     State(app): State<App>,
     Body(request): Body<TokenRequest>,
 ) -> JsonResult<TokenReply> {
     let services = app.services.clone();
     let task = tokio::task::spawn_blocking(move || {
-        services.admission.make_token(request.uses, Duration::from_secs(request.expires_s))
+        services.admission.create_token(request.uses, Duration::from_secs(request.expires_s))
     });
     let token =
         task.await.map_err(|error| ApiError::new(StatusCode::INTERNAL_SERVER_ERROR, "io", error))??;
@@ -37,7 +37,7 @@ pub(super) async fn revoke(
     Body(request): Body<RevokeRequest>,
 ) -> JsonResult<RevokeReply> {
     let services = &app.services;
-    let node = member(services, &request.node)?;
+    let node = find_member(services, &request.node)?;
     let name = services.cluster.name_of(&node);
     tracing::warn!(node = %node.short(), name, at_ms = now_ms(), "revoking a node");
     let revoked = services.admission.revoke(node).await?;
@@ -50,7 +50,7 @@ pub(super) async fn revoke(
     }))
 }
 
-fn holder(services: &Services, node: &NodeId) -> AuthorityReply {
+fn authority_reply(services: &Services, node: &NodeId) -> AuthorityReply {
     AuthorityReply { node: node.to_hex(), name: services.cluster.name_of(node) }
 }
 
@@ -58,12 +58,12 @@ pub(super) async fn add_holder(
     State(app): State<App>,
     Body(request): Body<AuthorityRequest>,
 ) -> JsonResult<AuthorityReply> {
-    let node = member(&app.services, &request.node)?;
+    let node = find_member(&app.services, &request.node)?;
     app.services.admission.add_holder(node).await?;
-    Ok(Json(holder(&app.services, &node)))
+    Ok(Json(authority_reply(&app.services, &node)))
 }
 
 pub(super) async fn release_authority(State(app): State<App>) -> JsonResult<AuthorityReply> {
     app.services.admission.release_authority().await?;
-    Ok(Json(holder(&app.services, &app.services.node)))
+    Ok(Json(authority_reply(&app.services, &app.services.node)))
 }

@@ -12,7 +12,7 @@ use super::api::resolve_reference;
 use super::{ApiError, App};
 use crate::endpoint::content::{Content, content_response, escape_path, unescape_path};
 
-async fn object(app: &App, text: &str, kind: ObjectKind) -> Result<ObjectId, ApiError> {
+async fn resolve_object(app: &App, text: &str, kind: ObjectKind) -> Result<ObjectId, ApiError> {
     let is_bare_hex = text.bytes().all(|byte| byte.is_ascii_hexdigit());
     let id = match is_bare_hex {
         false => resolve_reference(app, text).await?,
@@ -33,7 +33,7 @@ pub(super) async fn blob(
     path: Result<Path<String>, PathRejection>,
 ) -> Result<Response, ApiError> {
     let Path(text) = path?;
-    let id = object(&app, &text, ObjectKind::Blob).await?;
+    let id = resolve_object(&app, &text, ObjectKind::Blob).await?;
     let opened = app.content.open(id, None).await?;
     Ok(content_response(&method, &headers, Content::Stored(opened)))
 }
@@ -43,8 +43,8 @@ pub(super) async fn tree(
     path: Result<Path<String>, PathRejection>,
 ) -> Result<Json<TreeView>, ApiError> {
     let Path(text) = path?;
-    let id = object(&app, &text, ObjectKind::Tree).await?;
-    let table = app.content.table(id).await?;
+    let id = resolve_object(&app, &text, ObjectKind::Tree).await?;
+    let table = app.content.load_table(id).await?;
     let entries = table.tree().iter().map(|entry| TreeEntryView {
         path: escape_path(entry.path),
         kind: match entry.kind {
@@ -68,6 +68,6 @@ pub(super) async fn tree_path(
     path: Result<Path<(String, String)>, PathRejection>,
 ) -> Result<Response, ApiError> {
     let Path((text, path)) = path?;
-    let id = object(&app, &text, ObjectKind::Tree).await?;
+    let id = resolve_object(&app, &text, ObjectKind::Tree).await?;
     Ok(content_response(&method, &headers, app.content.open_path(id, &unescape_path(&path)).await?))
 }

@@ -29,7 +29,7 @@ fn view(import: &Import) -> ImportView {
             ("failed", None, Some(ErrorView { code: error.code.to_owned(), message: error.message }))
         }
     };
-    let [files, files_done] = [0, 1].map(|index: usize| import.files[index].load(Ordering::Relaxed));
+    let [files, files_done] = [0, 1].map(|index: usize| import.file_counts[index].load(Ordering::Relaxed));
     ImportView {
         import: import.number,
         url: redact_url(&import.url),
@@ -54,12 +54,12 @@ pub(super) async fn start(
     if request.url.len() > velo_proto::messages::MAX_URL_BYTES {
         return Err(ApiError::invalid("the URL is too long"));
     }
-    let hub = hub(&request, &app.services.imports.hub_url, std::env::var("HF_TOKEN").ok());
+    let hub = select_upstream(&request, &app.services.imports.hub_url, std::env::var("HF_TOKEN").ok());
     Ok(Json(view(&app.services.imports.import(Source { url: request.url, hub, filter: request.filter }))))
 }
 
 /// Selects the hub and the token for an import request.
-fn hub(request: &ImportRequest, configured: &str, daemon_token: Option<String>) -> Upstream {
+fn select_upstream(request: &ImportRequest, configured: &str, daemon_token: Option<String>) -> Upstream {
     Upstream::for_import(
         &request.url,
         request.hub.as_deref(),
@@ -127,7 +127,7 @@ mod tests {
             let (hub_url, token) = (requested_hub.map(str::to_owned), request_token.map(str::to_owned));
             let request =
                 ImportRequest { url: url.to_owned(), hub: hub_url, token, filter: Default::default() };
-            hub(&request, configured, Some("own".to_owned())).token
+            select_upstream(&request, configured, Some("own".to_owned())).token
         };
         let daemon_token = Some("own".to_owned());
         assert_eq!(token("hf://org/model", None, None), daemon_token);

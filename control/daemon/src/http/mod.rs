@@ -64,7 +64,7 @@ pub(crate) struct Addresses {
     pub(crate) gossip: std::net::SocketAddr,
 }
 
-fn app(services: Arc<Services>, token: &str, addresses: Addresses, names: HostNames) -> App {
+fn new_app(services: Arc<Services>, token: &str, addresses: Addresses, names: HostNames) -> App {
     App {
         content: Arc::new(ContentReader::new(services.velod.clone(), Arc::clone(&services.transfers))),
         services,
@@ -79,7 +79,7 @@ fn app(services: Arc<Services>, token: &str, addresses: Addresses, names: HostNa
 
 /// Returns the routes of the API.
 pub(crate) fn router(services: Arc<Services>, token: &str, addresses: Addresses, names: HostNames) -> Router {
-    let app = app(services, token, addresses, names);
+    let app = new_app(services, token, addresses, names);
     Router::new()
         .route("/v1/status", get(api::status))
         .route("/v1/peers", get(api::peers))
@@ -99,14 +99,14 @@ pub(crate) fn router(services: Arc<Services>, token: &str, addresses: Addresses,
         .route("/v1/replication", get(replication::status))
         .route("/v1/replication/{id}", put(replication::set).delete(replication::remove))
         .route("/v1/repositories", get(repositories::list))
-        .route("/v1/repositories/{*name}", repository())
+        .route("/v1/repositories/{*name}", repository_routes())
         .route("/v1/imports", post(imports::start))
         .route("/v1/imports/{import}", get(imports::status).delete(imports::cancel))
         .route("/v1/imports/{import}/snapshot", get(imports::snapshot))
         .route("/v1/warm", post(warm::begin))
         .route("/v1/warm/{warm}", get(warm::status).delete(warm::stop))
         .route("/v1/origin/put", post(transfers::origin_put))
-        .route("/v1/cluster/token", post(cluster::token))
+        .route("/v1/cluster/token", post(cluster::create_token))
         .route("/v1/cluster/revoke", post(cluster::revoke))
         .route("/v1/cluster/authority", post(cluster::add_holder).delete(cluster::release_authority))
         .route("/v1/blobs/{id}", get(content::blob))
@@ -142,7 +142,7 @@ async fn authenticate(State(app): State<App>, request: Request, next: Next) -> R
     guard::limit_concurrency(State(app.requests), request, next).await
 }
 
-fn repository() -> MethodRouter<App> {
+fn repository_routes() -> MethodRouter<App> {
     let routes = get(repositories::status).put(repositories::add).delete(repositories::remove);
     // A push may change very many refs.
     routes.merge(post(repositories::run_action).layer(DefaultBodyLimit::max(MAX_CHANGES_BYTES)))

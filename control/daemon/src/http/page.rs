@@ -15,7 +15,7 @@ use axum::response::{IntoResponse, Response};
 use serde::Serialize;
 use tokio::sync::{OwnedSemaphorePermit, watch};
 
-use super::transfers::stream_permit;
+use super::transfers::acquire_stream_permit;
 use super::{ApiError, App};
 use crate::services::Services;
 use velo_api::{LiveSnapshot, MemberSummary};
@@ -27,7 +27,7 @@ const CONTENT_SECURITY_POLICY: &str = "default-src 'none'; script-src 'self'; st
 /// URL paths of the page's files.
 pub(super) const PATHS: [&str; 3] = ["/", "/page.css", "/page.js"];
 
-fn file(content_type: &'static str, text: &'static str) -> impl IntoResponse {
+fn static_response(content_type: &'static str, text: &'static str) -> impl IntoResponse {
     let headers: [(HeaderName, &str); 5] = [
         (header::CONTENT_TYPE, content_type),
         (header::CONTENT_SECURITY_POLICY, CONTENT_SECURITY_POLICY),
@@ -39,15 +39,15 @@ fn file(content_type: &'static str, text: &'static str) -> impl IntoResponse {
 }
 
 pub(super) async fn html() -> impl IntoResponse {
-    file("text/html; charset=utf-8", include_str!("page/index.html"))
+    static_response("text/html; charset=utf-8", include_str!("page/index.html"))
 }
 
 pub(super) async fn css() -> impl IntoResponse {
-    file("text/css; charset=utf-8", include_str!("page/page.css"))
+    static_response("text/css; charset=utf-8", include_str!("page/page.css"))
 }
 
 pub(super) async fn script() -> impl IntoResponse {
-    file("text/javascript; charset=utf-8", include_str!("page/page.js"))
+    static_response("text/javascript; charset=utf-8", include_str!("page/page.js"))
 }
 
 /// The state of one client's event stream.
@@ -55,18 +55,18 @@ struct Subscriber {
     services: Arc<Services>,
     samples: watch::Receiver<Arc<LiveSnapshot>>,
     members: Vec<MemberSummary>,
-    ready: VecDeque<Event>,
+    pending_events: VecDeque<Event>,
     _permit: OwnedSemaphorePermit,
 }
 
 impl Subscriber {
     fn push(&mut self, name: &str, data: &impl Serialize) {
         let text = serde_json::to_string(data).unwrap_or_default();
-        self.ready.push_back(Event::default().event(name).data(text));
+        self.pending_events.push_back(Event::default().event(name).data(text));
     }
 
     fn push_sample(&mut self) {
-        let members = self.services.live.members_now();
+        let members = self.services.live.member_summaries();
         if members != self.members {
             self.push("members", &members);
             self.members = members;
@@ -76,21 +76,26 @@ impl Subscriber {
     }
 
     async fn next(mut self) -> Option<(Result<Event, Infallible>, Self)> {
-        if self.ready.is_empty() {
+        if self.pending_events.is_empty() {
             self.samples.changed().await.ok()?;
             self.push_sample();
         }
-        let event = self.ready.pop_front()?;
+        let event = self.pending_events.pop_front()?;
         Some((Ok(event), self))
     }
 }
 
 pub(super) async fn live(State(app): State<App>) -> Result<Response, ApiError> {
-    let permit = stream_permit(&app)?;
+    let permit = acquire_stream_permit(&app)?;
     let services = app.services;
     let (samples, history) = (services.live.subscribe(), services.live.history());
-    let mut subscriber =
-        Subscriber { services, samples, members: Vec::new(), ready: VecDeque::new(), _permit: permit };
+    let mut subscriber = Subscriber {
+        services,
+        samples,
+        members: Vec::new(),
+        pending_events: VecDeque::new(),
+        _permit: permit,
+    };
     subscriber.push("history", &history);
     subscriber.push_sample();
     let stream = futures_util::stream::unfold(subscriber, Subscriber::next);

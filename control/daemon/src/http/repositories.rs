@@ -40,7 +40,7 @@ impl From<RepositoryError> for ApiError {
     }
 }
 
-fn name(path: Result<Path<String>, PathRejection>) -> Result<RepositoryName, ApiError> {
+fn parse_name(path: Result<Path<String>, PathRejection>) -> Result<RepositoryName, ApiError> {
     let Path(text) = path?;
     text.parse().map_err(ApiError::invalid)
 }
@@ -112,7 +112,7 @@ pub(super) async fn status(
     State(app): State<App>,
     path: Result<Path<String>, PathRejection>,
 ) -> JsonResult<RepositoryView> {
-    let name = name(path)?;
+    let name = parse_name(path)?;
     let report = app.services.repositories.repository_status(&name).await?;
     Ok(Json(view(&app.services, &name, report.primary, report.copies)))
 }
@@ -122,7 +122,7 @@ pub(super) async fn add(
     path: Result<Path<String>, PathRejection>,
     Body(request): Body<RepositoryPut>,
 ) -> JsonResult<RepositoryView> {
-    let name = name(path)?;
+    let name = parse_name(path)?;
     state.services.repositories.add_repository(&name, request.zones, request.acknowledgement).await?;
     status(state, Ok(Path(name.to_string()))).await
 }
@@ -131,7 +131,7 @@ pub(super) async fn remove(
     state: State<App>,
     path: Result<Path<String>, PathRejection>,
 ) -> JsonResult<RepositoryView> {
-    let name = name(path)?;
+    let name = parse_name(path)?;
     let last_status = status(State(state.0.clone()), Ok(Path(name.to_string()))).await?;
     state.services.repositories.remove_repository(&name).await?;
     Ok(last_status)
@@ -142,7 +142,7 @@ pub(super) async fn run_action(
     path: Result<Path<String>, PathRejection>,
     Body(action): Body<RepositoryAction>,
 ) -> JsonResult<RepositoryActionReply> {
-    let (name, services) = (name(path)?, &app.services);
+    let (name, services) = (parse_name(path)?, &app.services);
     let mut reply = RepositoryActionReply { problems: Vec::new(), objects: 0 };
     match action {
         RepositoryAction::Change { phase, process, changes } => {

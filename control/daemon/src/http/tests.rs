@@ -331,7 +331,7 @@ async fn pulls_only_the_requested_file_at_interactive_priority() {
     let deliver = async {
         until("the pull has started", || !nodes[0].velod.state.lock().jobs.is_empty()).await;
         let mut state = nodes[0].velod.state.lock();
-        let (priority, sizes) = state.pulled.clone();
+        let (priority, sizes) = state.last_pull.clone();
         assert_eq!(priority, Priority::Interactive, "a client is waiting");
         assert_eq!(sizes, [Some(300_000)]);
         state.store(&contents[1]);

@@ -112,7 +112,7 @@ pub(super) fn refuse_drained(app: &App) -> Result<(), ApiError> {
 }
 
 /// Validates a request and resolves its ids.
-async fn roots(app: &App, request: &PullRequest) -> Result<Vec<ObjectId>, ApiError> {
+async fn resolve_roots(app: &App, request: &PullRequest) -> Result<Vec<ObjectId>, ApiError> {
     refuse_drained(app)?;
     if request.what.is_empty() || request.what.len() > MAX_ROOTS {
         return Err(ApiError::invalid("expected 1 to 1024 ids or names"));
@@ -125,7 +125,7 @@ async fn roots(app: &App, request: &PullRequest) -> Result<Vec<ObjectId>, ApiErr
 }
 
 pub(super) async fn pull(State(app): State<App>, Body(request): Body<PullRequest>) -> JsonResult<PullReply> {
-    let roots = roots(&app, &request).await?;
+    let roots = resolve_roots(&app, &request).await?;
     let ids = roots.iter().map(ToString::to_string).collect();
     let job = app.services.transfers.pull(roots, request.tables_only, request.priority).await?;
     Ok(Json(PullReply { job, ids }))
@@ -140,7 +140,7 @@ pub(super) async fn fetch(
     Body(request): Body<FetchRequest>,
 ) -> JsonResult<PullReply> {
     let FetchRequest { job, what, sinks, tables_only, priority } = request;
-    let roots = roots(&app, &PullRequest { what, tables_only, priority }).await?;
+    let roots = resolve_roots(&app, &PullRequest { what, tables_only, priority }).await?;
     let ids = roots.iter().map(ToString::to_string).collect();
     let destination =
         Destination::Files { job, sinks: sinks.iter().map(parse_blob).collect::<Result<_, _>>()? };
@@ -157,7 +157,7 @@ pub(super) async fn plan(State(app): State<App>, Body(request): Body<PlanRequest
     let excluded: BTreeSet<BlobId> = request.exclude.iter().map(parse_blob).collect::<Result<_, _>>()?;
     let transfers = &app.services.transfers;
     let mut links = transfers.planner().links_to(id.blob).await?;
-    let mut builds = transfers.builds(id).await?;
+    let mut builds = transfers.build_candidates(id).await?;
     if request.detail == PlanDetail::Size {
         builds = transfers.planner().buildable(builds).await;
     }
@@ -196,7 +196,7 @@ pub(super) async fn look_up(
     State(app): State<App>,
     Body(request): Body<PullRequest>,
 ) -> JsonResult<LookupReply> {
-    let roots: Vec<_> = roots(&app, &request).await?.into_iter().map(|root| (root, None)).collect();
+    let roots: Vec<_> = resolve_roots(&app, &request).await?.into_iter().map(|root| (root, None)).collect();
     let parts = if request.tables_only { Parts::Tables } else { Parts::Small };
     let round = app.services.transfers.look_up(&roots, parts).await?;
     app.services.metrics.pulls.inc();
@@ -291,7 +291,7 @@ pub(super) struct Every {
 }
 
 /// Acquires a permit for an event stream.
-pub(super) fn stream_permit(app: &App) -> Result<OwnedSemaphorePermit, ApiError> {
+pub(super) fn acquire_stream_permit(app: &App) -> Result<OwnedSemaphorePermit, ApiError> {
     Arc::clone(&app.streams).try_acquire_owned().map_err(|_| {
         let reason = "too many event streams are open: close one";
         ApiError::new(StatusCode::TOO_MANY_REQUESTS, "limit", reason)
@@ -304,7 +304,7 @@ pub(super) async fn events(
     Query(query): Query<Every>,
 ) -> Result<Response, ApiError> {
     let Path(job) = path?;
-    let permit = stream_permit(&app)?;
+    let permit = acquire_stream_permit(&app)?;
     let every_ms = query.every_ms.unwrap_or(250).clamp(50, 60_000);
     let statuses = app.services.velod.watch(job, every_ms).await?;
     let services = app.services.clone();

@@ -47,7 +47,7 @@ fn view(app: &App, warm: &Warm) -> WarmView {
     };
     WarmView {
         warm: warm.number,
-        what: redact_url(&warm.what),
+        what: redact_url(&warm.reference),
         nodes: warm.nodes().into_iter().map(node).collect(),
         down: warm.down.iter().map(name).collect(),
     }

@@ -25,7 +25,7 @@ use velo_socket::ErrorCode;
 use super::dispatch::Dispatcher;
 use super::mapping::{Mapping, Mappings};
 use super::pull::Puller;
-use super::sealed::seal;
+use super::url_secrets::move_secrets_to_token;
 use super::{ImportError, version};
 use crate::cluster::Cluster;
 use crate::remote::{Chunks, PipeWriter, RemoteError};
@@ -48,7 +48,8 @@ const MAX_CONCURRENT_FILES: usize = 8;
 #[derive(Debug, Default)]
 struct Assembly {
     segments: Vec<BlobId>,
-    /// One attestation of each node involved. If any is revoked, the file is downloaded again.
+    /// One attestation from each node that downloaded or cross-checked a segment. If any of these nodes is
+    /// revoked, the file is downloaded again.
     attestations: Vec<Signed>,
 }
 
@@ -123,9 +124,9 @@ impl Assembler {
         token: Option<String>,
         done_bytes: &Arc<AtomicU64>,
     ) -> Result<Mapping, ImportError> {
-        let (file, token) = &seal(file, token.as_deref());
-        // Segments need the URL without secrets too, because the dispatcher leaves a URL unchanged if the
-        // token already contains the full URL.
+        let (file, token) = &move_secrets_to_token(file, token.as_deref());
+        // Give the segments the URL without secrets too. The dispatcher would not remove the secrets, because
+        // the token already contains the full URL.
         let public_url = file.url.clone();
         let segments = segments.map(move |segment| SourceFile { url: public_url.clone(), ..segment });
         let key = file.key();
@@ -204,8 +205,11 @@ impl Assembler {
                 Err(ImportError::Lost(segment.url))
             }
         });
-        let prefetch_count =
-            if self.cluster.reachable().is_empty() { SINGLE_NODE_PREFETCH } else { READ_AHEAD_SEGMENTS };
+        let prefetch_count = if self.cluster.reachable_members().is_empty() {
+            SINGLE_NODE_PREFETCH
+        } else {
+            READ_AHEAD_SEGMENTS
+        };
         let joined = contents.buffered(prefetch_count).map_ok(move |(mapping, content)| {
             assembly.lock().add(mapping);
             content.chunks()

@@ -63,7 +63,9 @@ impl CrossChecker {
             return Ok(None);
         }
         let outboard = self.velod.outboard(blob).await?.unwrap_or_default();
-        for node in rank_readers(&file.key(), self.cluster.reachable()).into_iter().take(MAX_CANDIDATES) {
+        for node in
+            rank_readers(&file.key(), self.cluster.reachable_members()).into_iter().take(MAX_CANDIDATES)
+        {
             if self.peers.request(node, &PeerRequest::Clock, LIVENESS_TIMEOUT).await.is_err() {
                 continue;
             }
@@ -142,11 +144,11 @@ impl CrossChecker {
         range: std::ops::Range<u64>,
     ) -> Result<Vec<u8>, RemoteError> {
         let start = file.part.map_or(0, |(start, _)| start);
-        let remote = self.sources.remote(file, token)?;
+        let remote = self.sources.open_remote(file, token)?;
         let read_bytes = Arc::new(AtomicU64::new(0));
         let range = start + range.start..start + range.end;
         let chunks: Result<Vec<_>, _> = remote
-            .read_part(range, version::expected(&file.version), Arc::clone(&read_bytes))
+            .read_part(range, version::consistency_check(&file.version), Arc::clone(&read_bytes))
             .try_collect()
             .await;
         self.metrics.origin_read_bytes.inc_by(read_bytes.load(Ordering::Relaxed));

@@ -21,7 +21,7 @@ use velo_socket::ErrorCode;
 use super::ImportError;
 use super::download::{Downloader, NO_CONNECTION_WIRE_TEXT};
 use super::mapping::{Mapping, Mappings};
-use super::sealed::{is_sealed, seal};
+use super::url_secrets::{contains_full_url, move_secrets_to_token};
 use crate::cluster::Cluster;
 use crate::peers::{PeerError, Peers};
 use crate::remote::{NO_CONNECTION, record_delay, redact_url, server};
@@ -135,7 +135,7 @@ impl Dispatcher {
         token: Option<&str>,
         progress_bytes: &AtomicU64,
     ) -> Result<Mapping, ImportError> {
-        let (file, token) = &seal(file, token);
+        let (file, token) = &move_secrets_to_token(file, token);
         let key = file.key();
         if let Some((mapping, _)) = self.mappings.get(&key).await
             && self.mappings.has_holder(&mapping).await
@@ -143,7 +143,7 @@ impl Dispatcher {
             return Ok(mapping);
         }
         let (host, skipped) = (server(&file.url), &self.skipped);
-        let mut nodes = self.cluster.reachable();
+        let mut nodes = self.cluster.reachable_members();
         nodes.push(self.node);
         let eligible: Vec<NodeId> =
             nodes.iter().copied().filter(|node| !skipped.contains(&host, *node)).collect();
@@ -162,7 +162,7 @@ impl Dispatcher {
                 }
                 // Nodes of 0.1.0 do not support tokens that contain the full URL.
                 let others_may_succeed =
-                    is_node_specific(&reason) || is_sealed(token.as_deref()) && node != self.node;
+                    is_node_specific(&reason) || contains_full_url(token.as_deref()) && node != self.node;
                 failures.add(self.name_and_id(&node), reason);
                 if others_may_succeed { ReaderState::Refused } else { ReaderState::Failed }
             };

@@ -154,7 +154,7 @@ impl Downloader {
         state: &Download,
     ) -> Result<(), ImportError> {
         let started_at = Instant::now();
-        let remote = self.sources.remote(file, token.clone())?;
+        let remote = self.sources.open_remote(file, token.clone())?;
         let max_buffer_bytes = RANGES as u64 * RANGE_BYTES;
         let buffer_kib =
             file.size_bytes.map_or(max_buffer_bytes, |size| size.min(max_buffer_bytes)).div_ceil(1024) as u32;
@@ -194,7 +194,7 @@ impl Downloader {
         size_bytes: u64,
         read_bytes: &Arc<AtomicU64>,
     ) -> Result<Ingested, ImportError> {
-        let (expected, read_bytes) = (version::expected(&file.version), Arc::clone(read_bytes));
+        let (expected, read_bytes) = (version::consistency_check(&file.version), Arc::clone(read_bytes));
         let (chunks, digest) = match file.part {
             Some((start, end)) => {
                 (await_first_chunk(remote.read_part(start..end, expected, read_bytes)).await?, Digest::none())
@@ -225,8 +225,9 @@ impl Downloader {
             url: file.url.clone(),
             reason: format!("cannot buffer a file of unknown size in the data directory: {error}"),
         };
-        let mut chunks = remote.read(None, version::expected(&file.version), Arc::clone(read_bytes)).await?;
-        let mut temporary = tempfile::tempfile_in(self.cluster.files.data_dir()).map_err(temp_file_error)?;
+        let mut chunks =
+            remote.read(None, version::consistency_check(&file.version), Arc::clone(read_bytes)).await?;
+        let mut temporary = tempfile::tempfile_in(self.cluster.paths.data_dir()).map_err(temp_file_error)?;
         let mut size_bytes = 0;
         while let Some(chunk) = chunks.try_next().await? {
             size_bytes += chunk.len() as u64;

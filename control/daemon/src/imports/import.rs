@@ -46,7 +46,7 @@ const MAX_INITIAL_FAILURES: usize = 64;
 struct FetchedFile {
     content: SizedBlob,
     /// Whether it is the version that was listed.
-    as_listed: bool,
+    matches_listing: bool,
 }
 
 /// The state of one import.
@@ -56,7 +56,7 @@ pub(crate) struct Import {
     pub(crate) number: u64,
     pub(crate) url: String,
     /// The total and the finished number of files.
-    pub(crate) files: [AtomicU64; 2],
+    pub(crate) file_counts: [AtomicU64; 2],
     /// Bytes of all files.
     pub(crate) total_bytes: AtomicU64,
     /// The server whose retry status is shown.
@@ -79,7 +79,7 @@ impl Import {
             skipped_files: Mutex::default(),
             notes: Mutex::default(),
             snapshot: Mutex::default(),
-            files: Default::default(),
+            file_counts: Default::default(),
             total_bytes: AtomicU64::new(0),
             file_progress: Mutex::default(),
             result: Mutex::default(),
@@ -191,19 +191,19 @@ impl Imports {
         let content = match listing {
             Listing::Directory(directory) => return self.fetch_directory(directory, token, import).await,
             Listing::File(file) => {
-                import.files[0].store(1, Ordering::Relaxed);
+                import.file_counts[0].store(1, Ordering::Relaxed);
                 import.total_bytes.store(file.size_bytes.unwrap_or(0), Ordering::Relaxed);
-                if version::expected(&file.version) == VersionCheck::Unavailable {
+                if version::consistency_check(&file.version) == VersionCheck::Unavailable {
                     import.note_unknown_version();
                 }
                 self.fetch_file(&file, token, import).await?.content
             }
             Listing::Content(content) => {
-                import.files[0].store(1, Ordering::Relaxed);
+                import.file_counts[0].store(1, Ordering::Relaxed);
                 import.note_unknown_version();
                 let content = self.store_bytes(content).await?;
                 import.add_progress_counter().store(content.size_bytes, Ordering::Relaxed);
-                import.files[1].store(1, Ordering::Relaxed);
+                import.file_counts[1].store(1, Ordering::Relaxed);
                 content
             }
         };
@@ -218,10 +218,10 @@ impl Imports {
         token: Option<&str>,
         import: &Import,
     ) -> Result<ObjectId, ImportError> {
-        let Directory { mut files, left_out: skipped_files } = directory;
+        let Directory { mut files, skipped_files } = directory;
         import.skipped_files.lock().extend(skipped_files);
         files.sort_by(|(a, _), (b, _)| a.cmp(b));
-        import.files[0].store(files.len() as u64, Ordering::Relaxed);
+        import.file_counts[0].store(files.len() as u64, Ordering::Relaxed);
         let total = files.iter().filter_map(|(_, file)| file.size_bytes).sum();
         import.total_bytes.store(total, Ordering::Relaxed);
         let listing = self.mappings.listing_key(&files);
@@ -242,7 +242,7 @@ impl Imports {
         while let Some((path, url, fetched)) = fetches.next().await {
             match fetched {
                 Ok(fetched) => {
-                    matches_listing &= fetched.as_listed;
+                    matches_listing &= fetched.matches_listing;
                     failures = 0;
                     fetched_files.push((path, fetched.content));
                 }
@@ -283,7 +283,7 @@ impl Imports {
         let mut seen_versions = vec![file.version.clone()];
         let fetched = loop {
             let error = match self.fetch_version(&file, token, &done_bytes).await {
-                Ok(content) => break FetchedFile { content, as_listed: restarts == 0 },
+                Ok(content) => break FetchedFile { content, matches_listing: restarts == 0 },
                 Err(error @ (ImportError::Velod(_) | ImportError::Cancelled(_))) => return Err(error),
                 Err(error) => error,
             };
@@ -294,9 +294,9 @@ impl Imports {
             if restarts == MAX_RESTARTS {
                 // Load-balanced servers can report different ETags for one file. A single response is still
                 // consistent.
-                let remote = self.sources.remote(&file, token.map(str::to_owned))?;
-                let content = remote.content().await?.ok_or(error)?;
-                break FetchedFile { content: self.store_bytes(content).await?, as_listed: false };
+                let remote = self.sources.open_remote(&file, token.map(str::to_owned))?;
+                let content = remote.download_small().await?.ok_or(error)?;
+                break FetchedFile { content: self.store_bytes(content).await?, matches_listing: false };
             }
             // Errors of other nodes arrive only as text, so probe the server for a new version.
             match self.sources.probe(&file.url, token.map(str::to_owned)).await? {
@@ -314,7 +314,7 @@ impl Imports {
                     };
                 }
                 Listing::Content(content) => {
-                    break FetchedFile { content: self.store_bytes(content).await?, as_listed: false };
+                    break FetchedFile { content: self.store_bytes(content).await?, matches_listing: false };
                 }
                 Listing::File(_) | Listing::Directory(_) => return Err(error),
             }
@@ -326,7 +326,7 @@ impl Imports {
             restarts += 1;
         };
         done_bytes.store(fetched.content.size_bytes, Ordering::Relaxed);
-        import.files[1].fetch_add(1, Ordering::Relaxed);
+        import.file_counts[1].fetch_add(1, Ordering::Relaxed);
         Ok(fetched)
     }
 

@@ -19,7 +19,7 @@ use super::{ImportError, catch_panic};
 use crate::cluster::Cluster;
 
 /// Interval at which a waiting caller keeps the fetch alive and reads its progress.
-const RENEW_INTERVAL: Duration = Duration::from_millis(200);
+const KEEP_ALIVE_INTERVAL: Duration = Duration::from_millis(200);
 /// Time without a waiting caller after which a fetch is abandoned. Finished segments stay cached.
 const ABANDON_TIMEOUT: Duration = Duration::from_secs(30);
 /// Time that a fetch continues after a part was requested, because a reader may pause.
@@ -71,7 +71,7 @@ impl InFlight {
         done_bytes: &AtomicU64,
     ) -> Result<Mapping, ImportError> {
         // Segments divide the work among nodes, so a single node does not need them.
-        let pending = self.get_or_start(file, token, !self.cluster.reachable().is_empty());
+        let pending = self.get_or_start(file, token, !self.cluster.reachable_members().is_empty());
         let mut result = pending.result.subscribe();
         loop {
             pending.keep_alive(Instant::now());
@@ -79,7 +79,7 @@ impl InFlight {
             if let Some(result) = result.borrow_and_update().clone() {
                 return result;
             }
-            let _ = tokio::time::timeout(RENEW_INTERVAL, result.changed()).await;
+            let _ = tokio::time::timeout(KEEP_ALIVE_INTERVAL, result.changed()).await;
         }
     }
 
@@ -119,7 +119,7 @@ impl InFlight {
         tokio::spawn(async move {
             let abandoned = async {
                 while task_state.wanted_until.lock().elapsed() < ABANDON_TIMEOUT {
-                    tokio::time::sleep(RENEW_INTERVAL * 5).await;
+                    tokio::time::sleep(KEEP_ALIVE_INTERVAL * 5).await;
                 }
             };
             let fetch = async {

@@ -13,7 +13,8 @@ use crate::directory::{Holders, MAX_LISTED_HOLDERS};
 use crate::peers::{Peers, QUERY_TIMEOUT};
 use crate::remote::Limit;
 
-/// Content of a pseudo blob. Downloading nodes register in the directory as fetching it.
+/// Content of a blob that is never stored. Downloading nodes register in the directory as fetching this blob,
+/// so that they can count each other.
 const MARKER_BLOB: &[u8] = b"velo: the share of the limits of origin";
 /// Interval between updates of the share.
 const UPDATE_INTERVAL: Duration = Duration::from_secs(2);
@@ -35,7 +36,7 @@ impl LimitShare {
     /// Updates this node's share periodically. Never returns.
     pub(crate) async fn limit_loop(self: Arc<Self>) {
         loop {
-            let members = self.cluster.reachable().len() + 1;
+            let members = self.cluster.reachable_members().len() + 1;
             // Without a count, assume that all members are downloading.
             let is_shared = members > 1 && self.limit.is_used();
             let downloaders = if is_shared { self.count_downloaders().await } else { None };

@@ -9,7 +9,7 @@ use velo_object::path_order;
 use velo_object::tree::{check_path, is_under};
 use velo_proto::payloads::{SourceFile, Version};
 
-use super::{sealed, version};
+use super::{url_secrets, version};
 use crate::hub::client::{HubClient, HubFile, Repo, ResolvedPath, Upstream, View, relative_path};
 use crate::remote::{
     Location, Metering, Object, ObjectStores, ProbeResult, Remote, RemoteError, Validator, from_store_error,
@@ -48,7 +48,7 @@ pub(crate) struct Directory {
     /// The files with their relative paths, in no particular order.
     pub(crate) files: Vec<(String, SourceFile)>,
     /// Entries that cannot be imported.
-    pub(crate) left_out: Vec<SkippedFile>,
+    pub(crate) skipped_files: Vec<SkippedFile>,
 }
 
 fn no_match(url: &str) -> RemoteError {
@@ -71,15 +71,16 @@ impl Sources {
     pub(crate) async fn list(&self, source: &Source) -> Result<(Listing, Option<SnapshotView>), RemoteError> {
         let (url, mut snapshot) = (source.url.as_str(), None);
         let mut listing = match url.split_once("://") {
-            Some(("s3" | "gs" | "az", _)) => self.bucket(url).await?,
+            Some(("s3" | "gs" | "az", _)) => self.list_bucket(url).await?,
             Some(("hf", rest)) => {
-                let (listing, hub_snapshot) = self.repository(&source.hub, url, rest, &source.filter).await?;
+                let (listing, hub_snapshot) =
+                    self.list_repository(&source.hub, url, rest, &source.filter).await?;
                 snapshot = Some(hub_snapshot);
                 listing
             }
             Some(("http" | "https", _)) => self.probe(url, source.hub.token.clone()).await?,
             _ => {
-                let reason = "write s3://BUCKET/PREFIX, gs://BUCKET/PREFIX, az://CONTAINER/PREFIX, https://HOST/PATH or hf://ORG/MODEL[@REVISION]";
+                let reason = "expected s3://BUCKET/PREFIX, gs://BUCKET/PREFIX, az://CONTAINER/PREFIX, https://HOST/PATH or hf://ORG/MODEL[@REVISION]";
                 return Err(RemoteError::Url(format!("`{url}` is not a usable URL: {reason}")));
             }
         };
@@ -93,17 +94,25 @@ impl Sources {
         }
         match &listing {
             Listing::Directory(entries) if entries.files.len() > MAX_FILES => Err(too_many_files(url)),
-            Listing::Directory(entries) if entries.files.is_empty() => Err(match entries.left_out.first() {
-                Some(first) => RemoteError::Failed { url: first.name.clone(), reason: first.reason.clone() },
-                None => RemoteError::NotFound(url.to_owned()),
-            }),
+            Listing::Directory(entries) if entries.files.is_empty() => {
+                Err(match entries.skipped_files.first() {
+                    Some(first) => {
+                        RemoteError::Failed { url: first.name.clone(), reason: first.reason.clone() }
+                    }
+                    None => RemoteError::NotFound(url.to_owned()),
+                })
+            }
             _ => Ok((listing, snapshot)),
         }
     }
 
     /// Returns a reader for an external file.
-    pub(super) fn remote(&self, file: &SourceFile, token: Option<String>) -> Result<Remote, RemoteError> {
-        let (url, token) = sealed::unseal(&file.url, token);
+    pub(super) fn open_remote(
+        &self,
+        file: &SourceFile,
+        token: Option<String>,
+    ) -> Result<Remote, RemoteError> {
+        let (url, token) = url_secrets::restore_secrets(&file.url, token);
         let location = match self.stores.locate(&url, token)? {
             // Only hub files have digests, and requests for them count against its rate limit.
             Location::Http(location) if file.version.is_digest() => {
@@ -130,15 +139,15 @@ impl Sources {
         })
     }
 
-    async fn bucket(&self, url: &str) -> Result<Listing, RemoteError> {
+    async fn list_bucket(&self, url: &str) -> Result<Listing, RemoteError> {
         let bucket = url.split('/').take(3).collect::<Vec<_>>().join("/");
         let key = url.strip_prefix(&bucket).and_then(|key| key.strip_prefix('/')).unwrap_or_default();
         let folder = if key.is_empty() || key.ends_with('/') { key.to_owned() } else { format!("{key}/") };
         if folder == key {
-            return Ok(Listing::Directory(directory(
+            return Ok(Listing::Directory(build_directory(
                 &bucket,
                 &folder,
-                self.objects(url, &folder, MAX_FILES).await?,
+                self.list_objects(url, &folder, MAX_FILES).await?,
             )));
         }
         let empty_file = match self.probe(url, None).await {
@@ -147,12 +156,12 @@ impl Sources {
             Err(RemoteError::NotFound(_)) => None,
             probed => return probed,
         };
-        let entries = directory(&bucket, &folder, self.objects(url, &folder, MAX_FILES).await?);
+        let entries = build_directory(&bucket, &folder, self.list_objects(url, &folder, MAX_FILES).await?);
         Ok(empty_file.filter(|_| entries.files.is_empty()).unwrap_or(Listing::Directory(entries)))
     }
 
     /// Lists the objects under a prefix.
-    async fn objects(&self, url: &str, prefix: &str, max: usize) -> Result<Vec<Object>, RemoteError> {
+    async fn list_objects(&self, url: &str, prefix: &str, max: usize) -> Result<Vec<Object>, RemoteError> {
         if let (Some(bucket), _) = self.stores.bucket(url)? {
             return bucket.list(prefix, max).await;
         }
@@ -175,10 +184,10 @@ impl Sources {
 
 /// Converts the objects under a prefix into a directory. Keys that are not valid file paths are reported and
 /// skipped, so that they do not fail the import.
-fn directory(bucket: &str, prefix: &str, objects: Vec<Object>) -> Directory {
+fn build_directory(bucket: &str, prefix: &str, objects: Vec<Object>) -> Directory {
     let mut listing = Directory::default();
     let mut skip = |key: &str, reason: String| {
-        listing.left_out.push(SkippedFile { name: redact_url(&format!("{bucket}/{key}")), reason });
+        listing.skipped_files.push(SkippedFile { name: redact_url(&format!("{bucket}/{key}")), reason });
     };
     let mut valid_objects = Vec::new();
     for object in objects {
@@ -236,7 +245,7 @@ fn invalid_path_reason(path: &str) -> Option<String> {
 
 impl Sources {
     /// Lists the selected files of a hub repository, and checks the caller's access to them.
-    async fn repository(
+    async fn list_repository(
         &self,
         upstream: &Upstream,
         url: &str,
@@ -257,7 +266,8 @@ impl Sources {
             );
             return Err(RemoteError::Url(reason));
         }
-        let resolved = with_retries(async || Ok(client.find(upstream, &repo, &location).await?)).await?;
+        let resolved =
+            with_retries(async || Ok(client.resolve_path(upstream, &repo, &location).await?)).await?;
         let ResolvedPath { revision, commit, path } = resolved;
         let view = View { hub: upstream, repo: &repo, commit: &commit };
         let mut snapshot = SnapshotView {
@@ -304,7 +314,7 @@ impl Sources {
                     listing.files.push((path.to_owned(), source));
                 }
                 Some(problem) => {
-                    listing.left_out.push(SkippedFile { name: redact_url(&source.url), reason: problem })
+                    listing.skipped_files.push(SkippedFile { name: redact_url(&source.url), reason: problem })
                 }
             }
         }
@@ -349,14 +359,18 @@ mod tests {
             ("m/\u{1}odd name?", 1),
             ("m/empty", 0),
         ];
-        let listing = directory("s3://b", "m/", objects.map(object).into());
+        let listing = build_directory("s3://b", "m/", objects.map(object).into());
         let mut paths: Vec<_> = listing.files.iter().map(|(path, _)| path.as_str()).collect();
         paths.sort_unstable();
         assert_eq!(paths, ["\u{1}odd name?", "both/x", "empty", "hadoop/part", "sub/config.json"]);
-        let mut skipped: Vec<_> = listing.left_out.iter().map(|file| file.name.as_str()).collect();
+        let mut skipped: Vec<_> = listing.skipped_files.iter().map(|file| file.name.as_str()).collect();
         skipped.sort_unstable();
         let long = format!("s3://b/{long}");
         assert_eq!(skipped, ["s3://b/m/../up", "s3://b/m//twice", "s3://b/m/both", "s3://b/m/full/", &long]);
-        assert!(listing.left_out.iter().all(|file| !file.reason.is_empty()), "{:?}", listing.left_out);
+        assert!(
+            listing.skipped_files.iter().all(|file| !file.reason.is_empty()),
+            "{:?}",
+            listing.skipped_files
+        );
     }
 }

@@ -18,7 +18,7 @@ use velo_proto::readers::{Key, rank_readers};
 use velo_proto::signed::{Signed, Statement};
 
 use super::urls::Urls;
-use crate::bounded::Bounded;
+use crate::bounded::BoundedCache;
 use crate::cluster::Cluster;
 use crate::directory::{Holders, Purpose};
 use crate::now_ms;
@@ -38,7 +38,7 @@ const WITNESS_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A cache of mappings with verified signatures. A client reads a large file with hundreds of requests.
 #[derive(Debug, Default)]
-pub(super) struct MappingCache(Mutex<Bounded<Key, (Mapping, Signed), MAX_CACHED>>);
+pub(super) struct MappingCache(Mutex<BoundedCache<Key, (Mapping, Signed), MAX_CACHED>>);
 
 impl MappingCache {
     fn put(&self, key: &Key, entry: &(Mapping, Signed)) {
@@ -128,7 +128,7 @@ impl Mappings {
 
     /// Checks that a signer is or was a member, and is not revoked.
     pub(super) fn check_signer(&self, signer: &NodeId) -> Result<(), String> {
-        if self.cluster.revoked(signer) {
+        if self.cluster.is_revoked(signer) {
             return Err(format!(
                 "node {} is revoked, so its downloads are no longer trusted",
                 signer.short()
@@ -271,7 +271,7 @@ impl Mappings {
     }
 
     fn witnesses(&self, key: &Key) -> Vec<velo_object::NodeId> {
-        let mut nodes = rank_readers(key, self.cluster.reachable());
+        let mut nodes = rank_readers(key, self.cluster.reachable_members());
         nodes.truncate(WITNESSES);
         nodes
     }

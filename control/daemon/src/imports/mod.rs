@@ -25,9 +25,9 @@ mod list;
 mod mapping;
 mod partial;
 mod pull;
-mod sealed;
 mod segments;
 mod tree;
+mod url_secrets;
 mod urls;
 mod version;
 

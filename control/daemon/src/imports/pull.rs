@@ -56,7 +56,7 @@ impl Puller {
             }
             done_bytes.fetch_max(progress.done_bytes(), Ordering::Relaxed);
             // Partial holders cannot finish the job without a complete copy.
-            if progress.idle().min(checked_at.elapsed()) >= HOLDER_CHECK_DELAY {
+            if progress.time_without_progress().min(checked_at.elapsed()) >= HOLDER_CHECK_DELAY {
                 // A busy holder may not respond, so one miss is not enough.
                 misses = if self.mappings.has_holder(mapping).await { 0 } else { misses + 1 };
                 if misses >= 2 {
@@ -65,7 +65,7 @@ impl Puller {
                 }
                 checked_at = Instant::now();
             }
-            if progress.waited() >= SOURCE_TIMEOUT {
+            if progress.time_without_source() >= SOURCE_TIMEOUT {
                 progress.cancel().await;
                 let message = format!("no member serves {} any more: try again", mapping.blob);
                 return Err(velo_socket::Error { code: velo_socket::ErrorCode::TimedOut, message }.into());

@@ -3,7 +3,7 @@
 use parking_lot::Mutex;
 use velo_object::BlobId;
 
-use crate::bounded::Bounded;
+use crate::bounded::BoundedCache;
 use crate::remote::redact_url;
 
 /// Capacity of the cache. The live view shows fewer transfers.
@@ -13,7 +13,7 @@ const MIN_BYTES: u64 = 1_000_000;
 
 /// Redacted URLs by blob.
 #[derive(Debug, Default)]
-pub(crate) struct Urls(Mutex<Bounded<BlobId, String, MAX_URLS>>);
+pub(crate) struct Urls(Mutex<BoundedCache<BlobId, String, MAX_URLS>>);
 
 impl Urls {
     pub(super) fn insert(&self, blob: BlobId, size_bytes: u64, url: &str) {

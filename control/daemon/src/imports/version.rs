@@ -26,7 +26,7 @@ pub(crate) fn from_validator(validator: &Validator) -> Version {
 }
 
 /// Returns the check that ties all responses to this version.
-pub(super) fn expected(version: &Version) -> VersionCheck {
+pub(super) fn consistency_check(version: &Version) -> VersionCheck {
     let validator = match version {
         Version::Sha256(_) | Version::Git(_) => return VersionCheck::Hash,
         Version::Tag(tag) => Validator { etag: Some(tag.clone()), ..Validator::default() },
@@ -83,7 +83,7 @@ mod tests {
             (None, text(DAY), None),
         ] {
             let validator = Validator { etag, modified, size_bytes };
-            assert_eq!(expected(&from_validator(&validator)), VersionCheck::Validator(validator));
+            assert_eq!(consistency_check(&from_validator(&validator)), VersionCheck::Validator(validator));
         }
         let strong = Validator { etag: text("\"a\""), modified: text(DAY), size_bytes: Some(24) };
         assert_eq!(from_validator(&strong), Version::Tag("\"a\"".to_owned()));
@@ -91,7 +91,7 @@ mod tests {
 
     #[test]
     fn versions_of_older_nodes_are_understood() {
-        let expected = |text: &str| expected(&Version::Weak(text.to_owned()));
+        let expected = |text: &str| consistency_check(&Version::Weak(text.to_owned()));
         let dated = Validator { modified: Some(DAY.to_owned()), ..Validator::default() };
         assert_eq!(expected(DAY), VersionCheck::Validator(dated));
         let tagged = Validator { etag: Some("W/\"a\"".to_owned()), ..Validator::default() };

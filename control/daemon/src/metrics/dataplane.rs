@@ -6,7 +6,7 @@ use std::fmt::Write as _;
 use super::help;
 
 /// The parts of a histogram, which belong to one family.
-const PARTS: [&str; 3] = ["_bucket", "_sum", "_count"];
+const HISTOGRAM_SUFFIXES: [&str; 3] = ["_bucket", "_sum", "_count"];
 
 /// The samples of one metric family.
 struct Family<'a> {
@@ -20,13 +20,13 @@ pub(super) fn write(text: &mut String, kind: &str, samples: &[(String, u64)]) {
     for (name, value) in samples {
         let (name, value) = in_base_units(name, *value);
         let base_name = name.split('{').next().unwrap_or(&name);
-        let histogram = PARTS.iter().find_map(|part| base_name.strip_suffix(part));
+        let histogram = HISTOGRAM_SUFFIXES.iter().find_map(|part| base_name.strip_suffix(part));
         let (family, kind) = histogram.map_or((base_name, kind), |family| (family, "histogram"));
         let family = families.entry(family.to_owned());
         family.or_insert_with(|| Family { kind, samples: Vec::new() }).samples.push((name, value));
     }
     for (name, Family { kind, samples }) in families {
-        let _ = writeln!(text, "# HELP velo_{name} {}\n# TYPE velo_{name} {kind}", help::of(&name));
+        let _ = writeln!(text, "# HELP velo_{name} {}\n# TYPE velo_{name} {kind}", help::for_family(&name));
         for (name, value) in samples {
             let _ = writeln!(text, "velo_{name} {value}");
         }
@@ -49,7 +49,7 @@ fn in_base_units(name: &str, value: u64) -> (String, f64) {
 mod tests {
     use super::*;
 
-    fn written(kind: &str, samples: &[(&str, u64)]) -> String {
+    fn render(kind: &str, samples: &[(&str, u64)]) -> String {
         let samples: Vec<_> = samples.iter().map(|(name, value)| ((*name).to_owned(), *value)).collect();
         let mut text = String::new();
         write(&mut text, kind, &samples);
@@ -58,7 +58,7 @@ mod tests {
 
     #[test]
     fn samples_are_grouped_by_family() {
-        let text = written(
+        let text = render(
             "counter",
             &[("a_total{x=\"1\"}", 1), ("b_total", u64::from(u32::MAX) * 9), ("a_total{x=\"2\"}", 3)],
         );
@@ -75,7 +75,7 @@ mod tests {
             ("d_milliseconds_sum", 2_500),
             ("d_milliseconds_count", 2),
         ];
-        let text = written("counter", &samples);
+        let text = render("counter", &samples);
         assert!(text.contains("# TYPE velo_d_seconds histogram\nvelo_d_seconds_bucket{le=\"1\"} 2\nvelo_d_seconds_sum 2.5\nvelo_d_seconds_count 2\n"), "{text}");
         assert!(
             text.contains(

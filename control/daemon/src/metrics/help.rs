@@ -147,7 +147,7 @@ const FAMILIES: &[(&str, &str)] = &[
 ];
 
 /// Returns the help text of a family, or else its name with spaces.
-pub(super) fn of(family: &str) -> String {
+pub(super) fn for_family(family: &str) -> String {
     match FAMILIES.binary_search_by_key(&family, |(name, _)| name) {
         Ok(index) => FAMILIES[index].1.to_owned(),
         Err(_) => family.trim_end_matches("_total").replace('_', " "),
@@ -161,7 +161,7 @@ mod tests {
     #[test]
     fn families_are_sorted() {
         assert!(FAMILIES.is_sorted_by(|(one, _), (next, _)| one < next));
-        assert_eq!(of("sessions"), "Sessions with other nodes");
-        assert_eq!(of("tier_hits_total"), "tier hits");
+        assert_eq!(for_family("sessions"), "Sessions with other nodes");
+        assert_eq!(for_family("tier_hits_total"), "tier hits");
     }
 }

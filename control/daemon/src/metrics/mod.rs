@@ -48,7 +48,7 @@ const LOOKUP_SECONDS: [f64; 10] = [0.0001, 0.0005, 0.002, 0.01, 0.05, 0.1, 0.25,
 
 /// The audience of a scrape.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Reader {
+pub(crate) enum Audience {
     /// A client with the API token, which sees all labels.
     Trusted,
     /// An unauthenticated client, which sees no repository names.
@@ -59,7 +59,7 @@ pub(crate) enum Reader {
 #[derive(Debug)]
 pub struct Metrics {
     registry: Registry,
-    /// Metric families with labels that only [`Reader::Trusted`] may see. Other clients get `unlabelled`.
+    /// Metric families with labels that only [`Audience::Trusted`] may see. Other clients get `unlabelled`.
     labelled: Registry,
     unlabelled: Registry,
     pub calls_sent: IntCounter,
@@ -306,12 +306,12 @@ impl Metrics {
     }
 
     /// Renders all metrics in the text format of Prometheus.
-    pub(crate) fn render(&self, velod: Option<&Status>, reader: Reader) -> String {
+    pub(crate) fn render(&self, velod: Option<&Status>, reader: Audience) -> String {
         let needed_bytes = self.origin_needed_bytes.get();
         let ratio = self.origin_read_bytes.get() as f64 / needed_bytes as f64;
         self.origin_amplification.set(if needed_bytes == 0 { 1.0 } else { ratio });
         let mut bytes = Vec::new();
-        let lag_registry = if reader == Reader::Trusted { &self.labelled } else { &self.unlabelled };
+        let lag_registry = if reader == Audience::Trusted { &self.labelled } else { &self.unlabelled };
         for registry in [&self.registry, lag_registry] {
             // Writing into memory does not fail.
             let _ = TextEncoder::new().encode(&registry.gather(), &mut bytes);
@@ -336,7 +336,7 @@ mod tests {
         metrics.set_members(["alive", "down", "alive"].into_iter());
         metrics.set_members(["alive"].into_iter());
         let status = Status { gauges: vec![("g".to_owned(), 4)], ..Status::default() };
-        let text = metrics.render(Some(&status), Reader::Trusted);
+        let text = metrics.render(Some(&status), Audience::Trusted);
         for line in [
             "velo_control_pulls_total 1",
             "velo_members{state=\"alive\"} 1",
@@ -351,9 +351,9 @@ mod tests {
     fn anonymous_scrapes_omit_repository_names() {
         let metrics = Metrics::new();
         metrics.set_repositories([("a".to_owned(), 3, 500), ("secret".to_owned(), 1, 9000)].into_iter());
-        let text = metrics.render(None, Reader::Trusted);
+        let text = metrics.render(None, Audience::Trusted);
         assert!(text.contains("velo_repository_lag_seconds{repository=\"secret\"} 9\n"), "{text}");
-        let text = metrics.render(None, Reader::Anonymous);
+        let text = metrics.render(None, Audience::Anonymous);
         assert!(!text.contains("secret"), "{text}");
         for max in ["velo_repository_lag_updates 3\n", "velo_repository_lag_seconds 9\n"] {
             assert!(text.contains(max), "{text}");

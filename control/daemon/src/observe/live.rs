@@ -24,9 +24,9 @@ use velo_api::{Link, LiveSnapshot, MemberSummary, Problem, Sample, TierStats, Tr
 
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(2);
 /// Number of samples in the history (one hour).
-const SAMPLES: usize = 60 * 60 / SAMPLE_INTERVAL.as_secs() as usize;
+const HISTORY_SAMPLES: usize = 60 * 60 / SAMPLE_INTERVAL.as_secs() as usize;
 /// Number of samples over which lookups are counted (15 minutes).
-const LOOKUPS: usize = SAMPLES / 4;
+const LOOKUP_WINDOW_SAMPLES: usize = HISTORY_SAMPLES / 4;
 /// Time for which a problem is reported after it was last seen.
 const PROBLEM_WINDOW: Duration = Duration::from_secs(120);
 /// Number of finished transfers of each size class that are displayed, and their retention.
@@ -51,8 +51,8 @@ pub(crate) struct Live {
     lookups: Mutex<VecDeque<Lookups>>,
     error_counts: Mutex<VecDeque<(Instant, ErrorCounts)>>,
     /// Slow peers, with the time of the last detection. They can be detected only under load.
-    slow: Mutex<BTreeMap<String, Instant>>,
-    now: watch::Sender<Arc<LiveSnapshot>>,
+    slow_peers: Mutex<BTreeMap<String, Instant>>,
+    latest: watch::Sender<Arc<LiveSnapshot>>,
 }
 
 impl Live {
@@ -75,8 +75,8 @@ impl Live {
             history: Mutex::default(),
             lookups: Mutex::default(),
             error_counts: Mutex::default(),
-            slow: Mutex::default(),
-            now: watch::channel(Arc::default()).0,
+            slow_peers: Mutex::default(),
+            latest: watch::channel(Arc::default()).0,
         }
     }
 
@@ -87,30 +87,30 @@ impl Live {
 
     /// Subscribes to the current and future samples.
     pub(crate) fn subscribe(&self) -> watch::Receiver<Arc<LiveSnapshot>> {
-        self.now.subscribe()
+        self.latest.subscribe()
     }
 
     /// Returns all current problems, most severe first.
     pub(crate) fn problems(&self, velod: &Result<Status, VelodError>) -> Vec<Problem> {
         let earlier_counts = self.error_counts.lock().front().map(|(_, counts)| *counts);
-        problems::find(&self.cluster, &self.services, &self.slow(), velod, earlier_counts)
+        problems::find(&self.cluster, &self.services, &self.slow_peers(), velod, earlier_counts)
     }
 
     /// Returns the ids of the slow peers.
-    pub(crate) fn slow(&self) -> Vec<String> {
-        self.slow.lock().keys().cloned().collect()
+    pub(crate) fn slow_peers(&self) -> Vec<String> {
+        self.slow_peers.lock().keys().cloned().collect()
     }
 
-    fn note_slow(&self, detected: Vec<String>) {
-        let (mut slow, now) = (self.slow.lock(), Instant::now());
+    fn record_slow_peers(&self, detected: Vec<String>) {
+        let (mut slow, now) = (self.slow_peers.lock(), Instant::now());
         slow.extend(detected.into_iter().map(|node| (node, now)));
         slow.retain(|_, detected| now.duration_since(*detected) < PROBLEM_WINDOW);
     }
 
     /// Returns the hits and misses of the last 15 minutes.
-    fn tiers(&self, current: Lookups) -> Vec<TierStats> {
+    fn update_tier_stats(&self, current: Lookups) -> Vec<TierStats> {
         let mut lookups = self.lookups.lock();
-        if lookups.len() >= LOOKUPS {
+        if lookups.len() >= LOOKUP_WINDOW_SAMPLES {
             lookups.pop_front();
         }
         lookups.push_back(current);
@@ -123,7 +123,7 @@ impl Live {
 
     fn record(&self, sample: Sample, status: Option<&Status>) {
         let mut history = self.history.lock();
-        if history.len() >= SAMPLES {
+        if history.len() >= HISTORY_SAMPLES {
             history.pop_front();
         }
         history.push_back(sample);
@@ -173,20 +173,20 @@ impl Live {
             let jobs = if status.is_ok() { self.velod.jobs().await.unwrap_or_default() } else { Vec::new() };
             let elapsed_s = last_tick.elapsed().as_secs_f64().max(0.001);
             last_tick = Instant::now();
-            let snapshot = self.moment(status.as_ref().ok(), jobs, &mut last_sample, elapsed_s);
+            let snapshot = self.build_snapshot(status.as_ref().ok(), jobs, &mut last_sample, elapsed_s);
             let received: Vec<_> =
                 snapshot.links.iter().map(|link| (link.node.clone(), link.received)).collect();
-            self.note_slow(peer_rates.sample(&received));
-            self.metrics.slow_sources.set(self.slow().len() as i64);
+            self.record_slow_peers(peer_rates.sample(&received));
+            self.metrics.slow_sources.set(self.slow_peers().len() as i64);
             let problems = self.problems(&status);
             let status = status.ok();
             self.record(snapshot.rates.clone(), status.as_ref());
-            self.now.send_replace(Arc::new(LiveSnapshot { problems, ..snapshot }));
+            self.latest.send_replace(Arc::new(LiveSnapshot { problems, ..snapshot }));
         }
     }
 
     /// Returns a summary of each member.
-    pub(crate) fn members_now(&self) -> Vec<MemberSummary> {
+    pub(crate) fn member_summaries(&self) -> Vec<MemberSummary> {
         let roster = self.cluster.roster();
         let members = roster.iter().map(|entry| MemberSummary {
             node: entry.member.node().to_hex(),
@@ -198,7 +198,7 @@ impl Live {
         members.collect()
     }
 
-    fn moment(
+    fn build_snapshot(
         &self,
         velod: Option<&Status>,
         jobs: Vec<JobStatus>,
@@ -252,7 +252,7 @@ impl Live {
             }
         });
         let links = links.collect();
-        let transfers = self.transfers(jobs, previous.as_ref(), &mut next, elapsed_s);
+        let transfers = self.summarize_transfers(jobs, previous.as_ref(), &mut next, elapsed_s);
         *last_sample = velod.map(|_| next);
         let measured = velod.is_some() && previous.is_some();
         let (mut members_up, mut members) = (0, 0);
@@ -269,7 +269,7 @@ impl Live {
             name: self.cluster.profile.name.clone(),
             zone: self.cluster.profile.zone.clone(),
             version: env!("CARGO_PKG_VERSION").to_owned(),
-            tiers: self.tiers(self.metrics.lookups()),
+            tiers: self.update_tier_stats(self.metrics.lookups()),
             members_up,
             members,
             store_used_bytes: gauge(status, "store_used_bytes"),
@@ -281,7 +281,7 @@ impl Live {
     }
 
     /// Returns the active transfers, then the recently finished ones, each newest first.
-    fn transfers(
+    fn summarize_transfers(
         &self,
         jobs: Vec<JobStatus>,
         previous: Option<&PreviousSample>,
@@ -293,7 +293,7 @@ impl Live {
         // Job ids are based on the start time.
         let cutoff_ms = now_ms().saturating_sub(FINISHED_RETENTION.as_millis() as u64);
         finished.retain(|job| job.job + job.elapsed_ms >= cutoff_ms);
-        listed.extend(last_ended(finished, |job| job.total_bytes));
+        listed.extend(latest_finished(finished, |job| job.total_bytes));
         listed.reverse();
         listed.sort_by_key(|job| !is_active(job));
         let transfer = |job: JobStatus| {
@@ -358,7 +358,7 @@ impl Live {
 
 /// Keeps the latest [`MAX_FINISHED`] small and large transfers, in order. The limits are separate, so that
 /// many small transfers do not displace a large one.
-fn last_ended<T>(mut finished: Vec<T>, size_of_job: impl Fn(&T) -> u64) -> Vec<T> {
+fn latest_finished<T>(mut finished: Vec<T>, size_of_job: impl Fn(&T) -> u64) -> Vec<T> {
     const LARGE_BYTES: u64 = 1_000_000;
     let (mut small, mut large) = (0, 0);
     finished.reverse();
@@ -384,7 +384,7 @@ mod tests {
     #[test]
     fn small_transfers_do_not_displace_a_large_one() {
         let sizes: Vec<u64> = [126_000_000].into_iter().chain(1..=200).collect();
-        let retained = last_ended(sizes, |bytes| *bytes);
+        let retained = latest_finished(sizes, |bytes| *bytes);
         assert_eq!(
             (retained.len(), retained[0], retained[MAX_FINISHED]),
             (MAX_FINISHED + 1, 126_000_000, 200)

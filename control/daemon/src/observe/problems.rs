@@ -77,10 +77,10 @@ pub(super) fn find(
                 .to_owned(),
         );
     }
-    if let Some(text) = down_members(&cluster.roster()) {
+    if let Some(text) = describe_down_members(&cluster.roster()) {
         report(Severity::Warning, text);
     }
-    if let Some(text) = lost_authority(&cluster.roster()) {
+    if let Some(text) = describe_down_authority_holders(&cluster.roster()) {
         report(Severity::Warning, text);
     }
     for (severity, text) in services.iter().flat_map(|service| service.problems()) {
@@ -106,7 +106,7 @@ pub(super) fn find(
             format!("{error}; no transfer runs until velod is back, and its log says why it stopped"),
         ),
         Ok(status) => {
-            if status.sessions.is_empty() && !cluster.reachable().is_empty() {
+            if status.sessions.is_empty() && !cluster.reachable_members().is_empty() {
                 report(Severity::Error, "no other member can be reached: the network is down, or this node is revoked (run `velo peers` on another node)".to_owned());
             }
             let disks = status.gauges.iter().filter(|(name, _)| name.starts_with("store_dir_failed{"));
@@ -158,7 +158,7 @@ pub(super) fn find(
 }
 
 /// Describes the holders of the authority that are down.
-fn lost_authority(roster: &Roster) -> Option<String> {
+fn describe_down_authority_holders(roster: &Roster) -> Option<String> {
     let is_down = |entry: &RosterEntry| entry.liveness == Liveness::Down || entry.member.record.left;
     let name_of = |entry: &RosterEntry| entry.member.record.name.clone();
     let (down, up): (Vec<_>, Vec<_>) = roster.authority_holders().partition(|entry| is_down(entry));
@@ -176,7 +176,7 @@ fn lost_authority(roster: &Roster) -> Option<String> {
 }
 
 /// Describes the members that are down.
-fn down_members(roster: &Roster) -> Option<String> {
+fn describe_down_members(roster: &Roster) -> Option<String> {
     let down = roster.iter().filter(|entry| entry.liveness == Liveness::Down && !entry.member.record.left);
     let names: Vec<&str> = down.map(|entry| entry.member.record.name.as_str()).collect();
     let listed = names[..names.len().min(MAX_LISTED)].join(", ");

@@ -8,7 +8,7 @@ use crate::transfers::cache::Cache;
 use velo_api::Severity;
 
 /// Remaining validity below which automatic renewal has evidently failed.
-const CERTIFICATE_LEFT_MS: u64 = 7 * 24 * 3_600_000;
+const EXPIRY_WARNING_MS: u64 = 7 * 24 * 3_600_000;
 
 /// A service that reports its problems.
 pub(crate) trait ReportProblems: Send + Sync {
@@ -31,7 +31,7 @@ impl ReportProblems for Admission {
             let text = "the certificate of this node is not yet valid, so a clock is or was wrong: `velo doctor` compares the clocks";
             return vec![(Severity::Error, text.to_owned())];
         }
-        if remaining_ms >= CERTIFICATE_LEFT_MS {
+        if remaining_ms >= EXPIRY_WARNING_MS {
             return Vec::new();
         }
         let text = format!(

@@ -8,7 +8,7 @@ const MIN_TOTAL_RATE: u64 = 5_000_000;
 /// The weight of the newest sample.
 const EWMA_WEIGHT: f64 = 0.2;
 /// Minimum number of samples before a peer can count as slow.
-const SAMPLES: u32 = 5;
+const MIN_SAMPLES: u32 = 5;
 /// A peer is slow if the fastest one exceeds its rate by this factor.
 const SLOW_FACTOR: f64 = 5.0;
 
@@ -35,7 +35,7 @@ impl PeerRates {
         // Ignore peers that have stopped sending: they have no more data, or are down.
         let slow = |node: &String, average_rate: f64, samples: u32| {
             let is_sending = received.iter().any(|(other, rate)| other == node && *rate > 0);
-            is_sending && samples >= SAMPLES && average_rate * SLOW_FACTOR < max_rate
+            is_sending && samples >= MIN_SAMPLES && average_rate * SLOW_FACTOR < max_rate
         };
         let slow =
             self.0.iter().filter(|(node, (average_rate, samples))| slow(node, *average_rate, *samples));
@@ -52,7 +52,7 @@ mod tests {
         let node = |number: u8| number.to_string();
         let mut peer_rates = PeerRates::default();
         let rates = [(node(1), 100_000_000), (node(2), 90_000_000), (node(3), 9_000_000), (node(4), 0)];
-        for _ in 1..SAMPLES {
+        for _ in 1..MIN_SAMPLES {
             assert!(peer_rates.sample(&rates).is_empty(), "too few samples");
         }
         assert_eq!(peer_rates.sample(&rates), [node(3)]);

@@ -20,18 +20,18 @@ use velo_api::{ClockView, ClocksView, SpeedTestReply, SpeedTestRequest};
 const CREATE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Lifetime of the test content. It is not pinned, so it may be evicted earlier.
 const CONTENT_LIFETIME: Duration = Duration::from_secs(120);
-const CHUNK: usize = 1 << 20;
+const CHUNK_BYTES: usize = 1 << 20;
 
 /// Generates incompressible bytes from a seed.
-fn content(
+fn generate_content(
     seed: &[u8; 32],
     size_bytes: u64,
     mut on_chunk: impl FnMut(&[u8]) -> std::io::Result<()>,
 ) -> std::io::Result<()> {
     let mut bytes = blake3::Hasher::new_keyed(seed).finalize_xof();
-    let (mut chunk, mut remaining_bytes) = (vec![0; CHUNK], size_bytes);
+    let (mut chunk, mut remaining_bytes) = (vec![0; CHUNK_BYTES], size_bytes);
     while remaining_bytes > 0 {
-        let part = &mut chunk[..remaining_bytes.min(CHUNK as u64) as usize];
+        let part = &mut chunk[..remaining_bytes.min(CHUNK_BYTES as u64) as usize];
         bytes.fill(part);
         on_chunk(part)?;
         remaining_bytes -= part.len() as u64;
@@ -45,13 +45,13 @@ pub(crate) struct SpeedTests {
     peers: Peers,
     cluster: Arc<Cluster>,
     /// Held while test content is being created.
-    one_at_a_time: tokio::sync::Mutex<()>,
+    generation_lock: tokio::sync::Mutex<()>,
 }
 
 impl SpeedTests {
     pub(crate) fn new(cluster: Arc<Cluster>) -> Self {
         let peers = cluster.peers();
-        Self { velod: peers.velod.clone(), peers, cluster, one_at_a_time: tokio::sync::Mutex::new(()) }
+        Self { velod: peers.velod.clone(), peers, cluster, generation_lock: tokio::sync::Mutex::new(()) }
     }
 
     /// Generates speed test content for another node, one test at a time.
@@ -61,7 +61,7 @@ impl SpeedTests {
         size_bytes: u64,
     ) -> Result<Vec<BlobId>, String> {
         let _guard = self
-            .one_at_a_time
+            .generation_lock
             .try_lock()
             .map_err(|_| "another speed test is running: try again in a moment")?;
         let mut blobs = Vec::with_capacity(count as usize);
@@ -72,7 +72,7 @@ impl SpeedTests {
                 .map_err(|error| error.to_string())?;
             let (report, receiver) = tokio::sync::oneshot::channel();
             let write_task = tokio::task::spawn_blocking(move || {
-                write(&seed, size_bytes, pipe_writer, |blob| _ = report.send(blob))
+                hash_and_write(&seed, size_bytes, pipe_writer, |blob| _ = report.send(blob))
             });
             let blob = receiver.await.map_err(|error| error.to_string())?;
             let ingested = self.velod.ingest(blob, pipe_reader).await;
@@ -106,7 +106,7 @@ impl SpeedTests {
 
     /// Estimates the clock offset of each member from one round trip.
     pub(crate) async fn clocks(&self) -> ClocksView {
-        let requests = self.cluster.reachable().into_iter().map(|node| async move {
+        let requests = self.cluster.reachable_members().into_iter().map(|node| async move {
             let sent_ms = now_ms();
             let Ok(PeerResponse::Clock(peer_ms)) =
                 self.peers.request(node, &PeerRequest::Clock, QUERY_TIMEOUT).await
@@ -122,18 +122,18 @@ impl SpeedTests {
 }
 
 /// Reports the id of the content, then writes the content to a pipe.
-fn write(
+fn hash_and_write(
     seed: &[u8; 32],
     size_bytes: u64,
     pipe_writer: OwnedFd,
     report: impl FnOnce(BlobId),
 ) -> std::io::Result<()> {
     let mut hasher = blake3::Hasher::new();
-    content(seed, size_bytes, |part| {
+    generate_content(seed, size_bytes, |part| {
         hasher.update(part);
         Ok(())
     })?;
     report(BlobId::from_bytes(*hasher.finalize().as_bytes()));
     let mut pipe_writer = File::from(pipe_writer);
-    content(seed, size_bytes, |part| pipe_writer.write_all(part))
+    generate_content(seed, size_bytes, |part| pipe_writer.write_all(part))
 }

@@ -25,16 +25,16 @@ use super::{HttpFile, RemoteError, from_store_error, with_retries};
 const MAX_PAGE_BYTES: usize = 16 << 20;
 
 /// Characters that S3 signatures percent-encode: all but letters, digits and `-._~`.
-const QUERY: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
+const QUERY_ESCAPES: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
 /// Keys keep their slashes.
-const KEY: &AsciiSet = &QUERY.remove(b'/');
+const KEY_ESCAPES: &AsciiSet = &QUERY_ESCAPES.remove(b'/');
 
 /// A client for one S3 bucket.
 #[derive(Debug)]
 pub(crate) struct Bucket {
     name: String,
     /// `https://HOST/BUCKET` or `https://BUCKET.HOST`.
-    base: String,
+    base_url: String,
     region: String,
     /// The source of credentials, or `None` for anonymous access.
     signer: Option<Arc<AmazonS3>>,
@@ -77,7 +77,7 @@ impl Bucket {
         };
         let signer = (!is_set(AmazonS3ConfigKey::SkipSignature)).then(|| Arc::clone(store));
         let requester_pays = is_set(AmazonS3ConfigKey::RequestPayer);
-        Some(Self { name: name.to_owned(), base, region, signer, requester_pays })
+        Some(Self { name: name.to_owned(), base_url: base, region, signer, requester_pays })
     }
 
     /// Returns an object as a file. Fails if a URL cannot express its key.
@@ -89,7 +89,7 @@ impl Bucket {
                 "`{url}` has a `.` or `..` segment, which is not allowed in requests"
             )));
         }
-        let address = format!("{}/{}", self.base, utf8_percent_encode(key, KEY));
+        let address = format!("{}/{}", self.base_url, utf8_percent_encode(key, KEY_ESCAPES));
         Ok(HttpFile::in_bucket(url, address, Arc::<Self>::clone(self)))
     }
 
@@ -104,11 +104,11 @@ impl Bucket {
         parameters: &[(String, String)],
     ) -> Result<HttpFile, RemoteError> {
         let mut file = self.file(key)?;
-        let encoded = |text| utf8_percent_encode(text, QUERY);
+        let encoded = |text| utf8_percent_encode(text, QUERY_ESCAPES);
         let query = parameters.iter().map(|(name, value)| format!("{}={}", encoded(name), encoded(value)));
         let query: Vec<String> = query.collect();
         if key.is_empty() {
-            self.base.clone_into(&mut file.address);
+            self.base_url.clone_into(&mut file.address);
         }
         if !query.is_empty() {
             let _ = write!(file.address, "?{}", query.join("&"));
@@ -168,15 +168,21 @@ impl Bucket {
     pub(crate) async fn list(self: &Arc<Self>, prefix: &str, max: usize) -> Result<Vec<Object>, RemoteError> {
         let (mut objects, mut continuation_token) = (Vec::new(), None::<String>);
         loop {
-            let mut address =
-                format!("{}?list-type=2&prefix={}", self.base, utf8_percent_encode(prefix, QUERY));
+            let mut address = format!(
+                "{}?list-type=2&prefix={}",
+                self.base_url,
+                utf8_percent_encode(prefix, QUERY_ESCAPES)
+            );
             if let Some(continuation_token) = &continuation_token {
-                let _ =
-                    write!(address, "&continuation-token={}", utf8_percent_encode(continuation_token, QUERY));
+                let _ = write!(
+                    address,
+                    "&continuation-token={}",
+                    utf8_percent_encode(continuation_token, QUERY_ESCAPES)
+                );
             }
             let url = format!("s3://{}/{prefix}", self.name);
             let page = HttpFile::in_bucket(url, address, Arc::<Self>::clone(self));
-            let body = with_retries(|| page.text(MAX_PAGE_BYTES)).await?;
+            let body = with_retries(|| page.read_text(MAX_PAGE_BYTES)).await?;
             let invalid_listing = || {
                 RemoteError::Failed {
                 url: page.url().to_owned(),
@@ -186,7 +192,7 @@ impl Bucket {
             let list = Element::parse(&body)
                 .filter(|list| list.name() == "ListBucketResult")
                 .ok_or_else(invalid_listing)?;
-            for object in list.all("Contents") {
+            for object in list.children_named("Contents") {
                 objects.push(Object::parse(object).ok_or_else(invalid_listing)?);
             }
             let token =
@@ -247,7 +253,7 @@ mod tests {
     fn the_base_url_follows_the_settings() {
         let base = |endpoint, hosted| {
             bucket(endpoint, |settings| settings.with_virtual_hosted_style_request(hosted))
-                .map(|bucket| bucket.base)
+                .map(|bucket| bucket.base_url)
         };
         assert_eq!(base("http://h:9/", false).as_deref(), Some("http://h:9/b"));
         assert_eq!(base("http://b.h:9", true).as_deref(), Some("http://b.h:9"));

@@ -49,7 +49,7 @@ impl Cloud {
     }
 
     /// Returns advice for missing or rejected credentials.
-    pub(super) const fn remedy(self) -> &'static str {
+    pub(super) const fn credentials_hint(self) -> &'static str {
         match self {
             Self::Google => {
                 "start its daemon with GOOGLE_APPLICATION_CREDENTIALS, which names a file with a key"

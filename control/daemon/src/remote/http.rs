@@ -14,7 +14,7 @@ use reqwest::{Method, Response, StatusCode, Version};
 
 use super::client::{client, failed};
 use super::metered::{MeteredFile, Metering};
-use super::retry::retry_after;
+use super::retry::parse_retry_after;
 use super::xml::ErrorDocument;
 use super::{Chunks, FIRST_BYTE_TIMEOUT, RemoteError, STALL_TIMEOUT, Validator, VersionCheck, redact_url};
 
@@ -98,7 +98,7 @@ impl HttpFile {
     }
 
     /// Downloads the file as text. Fails if it exceeds the limit.
-    pub(super) async fn text(&self, max_bytes: usize) -> Result<String, RemoteError> {
+    pub(super) async fn read_text(&self, max_bytes: usize) -> Result<String, RemoteError> {
         let mut response = self.send_checked(Method::GET, HeaderMap::new()).await?;
         let mut text = Vec::new();
         while let Some(chunk) = response.chunk().await.map_err(|error| failed(&self.url, &error))? {
@@ -149,7 +149,7 @@ impl HttpFile {
         let (status, url) = (response.status(), self.url.clone());
         let header_value = |name: &str| response.headers().get(name).and_then(|value| value.to_str().ok());
         let retry_delay =
-            header_value(RETRY_AFTER.as_str()).and_then(|value| retry_after(value, SystemTime::now()));
+            header_value(RETRY_AFTER.as_str()).and_then(|value| parse_retry_after(value, SystemTime::now()));
         let message = header_value("x-error-message").map(str::to_owned);
         let document = if message.is_none() { read_error_document(response).await } else { None };
         let code = document.as_ref().map_or("", |document| document.code.as_str()).to_owned();
@@ -212,7 +212,7 @@ impl HttpFile {
             let bytes = format!("bytes={}-{}", range.start, range.end - 1);
             headers.insert(RANGE, bytes.parse().expect("a valid header value"));
         }
-        headers.extend(validator.and_then(Validator::condition));
+        headers.extend(validator.and_then(Validator::precondition));
         let response = match self.send_checked(Method::GET, headers).await {
             // The range existed in the expected version, so the file has shrunk.
             Err(RemoteError::NoRange(_)) if validator.is_some() => return Err(changed()),
@@ -225,7 +225,7 @@ impl HttpFile {
         }
         if let Some(range) = range
             && (response.status() != StatusCode::PARTIAL_CONTENT
-                || !begins_at(response.headers(), range.start))
+                || !range_starts_at(response.headers(), range.start))
         {
             return Err(RemoteError::NoRange(self.url.clone()));
         }
@@ -236,7 +236,7 @@ impl HttpFile {
 }
 
 /// Whether `Content-Range` starts at `start`.
-pub(super) fn begins_at(headers: &HeaderMap, start: u64) -> bool {
+pub(super) fn range_starts_at(headers: &HeaderMap, start: u64) -> bool {
     let range = headers.get(CONTENT_RANGE).and_then(|value| value.to_str().ok());
     let range = range.and_then(|range| range.trim().strip_prefix("bytes"));
     range.and_then(|range| range.trim().split('-').next()?.parse().ok()) == Some(start)
@@ -290,7 +290,7 @@ mod tests {
         let with_password = origin.replace("http://", "http://user:secret@");
         for (url, token) in [(&with_password, None), (&origin, Some("secret".to_owned()))] {
             let source = HttpFile::new(format!("{url}/file?signature=secret"), token);
-            assert_eq!(source.text(100).await.expect("read succeeds"), "content", "{url}");
+            assert_eq!(source.read_text(100).await.expect("read succeeds"), "content", "{url}");
         }
         let received_headers = received_headers.lock();
         assert_eq!(received_headers.len(), 2);

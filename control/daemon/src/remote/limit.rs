@@ -71,7 +71,7 @@ impl Limit {
     }
 
     /// Waits until one more request may be made.
-    pub(super) async fn request(&self, url: &str) {
+    pub(super) async fn acquire_request(&self, url: &str) {
         self.acquire(&self.requests, self.requests_per_s, 1, url).await;
     }
 
@@ -128,7 +128,7 @@ mod tests {
         }
         assert_eq!(started.elapsed().as_secs(), 5, "5000 bytes at 1000 a second");
         let started = Instant::now();
-        futures_util::future::join_all((0..3).map(|_| limit.request(URL))).await;
+        futures_util::future::join_all((0..3).map(|_| limit.acquire_request(URL))).await;
         assert_eq!(started.elapsed().as_secs(), 2, "the burst allowance is 250 ms");
         tokio::time::sleep(Duration::from_secs(60)).await;
         let started = Instant::now();
@@ -149,7 +149,7 @@ mod tests {
             tokio::time::sleep(Duration::from_secs(2)).await;
             limit.share_among(1);
         };
-        tokio::join!(limit.request(URL), increase_share);
+        tokio::join!(limit.acquire_request(URL), increase_share);
         assert!(
             started.elapsed().as_secs() < 4,
             "the larger share was ignored: waited for {:?}",

@@ -16,7 +16,7 @@ use velo_proto::readers::Key;
 
 use super::RemoteError;
 use super::client::{client, failed, no_redirect_client};
-use super::retry::retry_after;
+use super::retry::parse_retry_after;
 
 /// Maximum number of redirects for one request.
 const MAX_REDIRECTS: usize = 10;
@@ -40,7 +40,7 @@ type SharedLocation = Arc<tokio::sync::Mutex<HubLocation>>;
 pub(crate) struct Metering {
     budget: Arc<dyn RequestBudget>,
     locations: Mutex<HashMap<(Key, Key), SharedLocation>>,
-    limited: Arc<AtomicBool>,
+    has_rate_limit: Arc<AtomicBool>,
 }
 
 /// A file whose requests count against the hub's rate limit.
@@ -52,13 +52,13 @@ pub(super) struct MeteredFile {
     file: Key,
     location: SharedLocation,
     /// Whether the hub has reported a limit.
-    limited: Arc<AtomicBool>,
+    has_rate_limit: Arc<AtomicBool>,
 }
 
 impl MeteredFile {
     pub(super) fn is_rate_limited(&self) -> bool {
         let is_at_hub = || self.location.try_lock().is_ok_and(|location| *location == HubLocation::Hub);
-        self.limited.load(Ordering::Relaxed) && is_at_hub()
+        self.has_rate_limit.load(Ordering::Relaxed) && is_at_hub()
     }
 }
 
@@ -68,7 +68,7 @@ fn hash(text: &str) -> Key {
 
 impl Metering {
     pub(crate) fn new(budget: Arc<dyn RequestBudget>) -> Self {
-        Self { budget, locations: Mutex::default(), limited: Arc::default() }
+        Self { budget, locations: Mutex::default(), has_rate_limit: Arc::default() }
     }
 
     pub(super) fn file(&self, url: &str, token: Option<&str>) -> MeteredFile {
@@ -80,7 +80,7 @@ impl Metering {
         }
         let unknown = || Arc::new(tokio::sync::Mutex::new(HubLocation::Unknown));
         let location = Arc::clone(locations.entry((account, file)).or_insert_with(unknown));
-        let (budget, limited) = (Arc::clone(&self.budget), Arc::clone(&self.limited));
+        let (budget, limited) = (Arc::clone(&self.budget), Arc::clone(&self.has_rate_limit));
         MeteredFile {
             url: url.to_owned(),
             token: token.map(str::to_owned),
@@ -88,7 +88,7 @@ impl Metering {
             account,
             file,
             location,
-            limited,
+            has_rate_limit: limited,
         }
     }
 }
@@ -98,15 +98,15 @@ impl Metering {
 fn remaining_quota(response: &Response) -> Option<(u64, u64)> {
     let text = |name: &str| response.headers().get(name).and_then(|value| value.to_str().ok());
     let reported = text("ratelimit").and_then(|limit| {
-        let number = |name: &str| {
+        let parameter = |name: &str| {
             limit.split([';', ',']).find_map(|part| part.trim().strip_prefix(name)?.parse::<u64>().ok())
         };
-        Some((number("r=")?, number("t=")?.saturating_mul(1000)))
+        Some((parameter("r=")?, parameter("t=")?.saturating_mul(1000)))
     });
     if response.status() != StatusCode::TOO_MANY_REQUESTS {
         return reported;
     }
-    let retry_delay = text(RETRY_AFTER.as_str()).and_then(|text| retry_after(text, SystemTime::now()));
+    let retry_delay = text(RETRY_AFTER.as_str()).and_then(|text| parse_retry_after(text, SystemTime::now()));
     let retry_delay =
         retry_delay.map(|retry_delay| retry_delay.as_millis() as u64).or_else(|| reported.map(|(_, ms)| ms));
     Some((0, retry_delay.unwrap_or(DEFAULT_RETRY_DELAY.as_millis() as u64)))
@@ -167,7 +167,7 @@ impl MeteredFile {
                 Err(_) => (HubLocation::Unknown, None),
             };
             if quota.is_some() {
-                self.limited.store(true, Ordering::Relaxed);
+                self.has_rate_limit.store(true, Ordering::Relaxed);
             }
             if let Some(mut location) = guard {
                 location.clone_from(&resolved);

@@ -160,7 +160,7 @@ impl Remote {
     /// Finds the current version of the file.
     pub(crate) async fn probe(&self) -> Result<ProbeResult, RemoteError> {
         use object_store::ObjectStoreExt as _;
-        self.limit.request(self.url()).await;
+        self.limit.acquire_request(self.url()).await;
         let (store, path, url) = match &self.location {
             Location::Http(file) => return file.probe().await,
             Location::Object { store, path, url } => (store, path, url),
@@ -172,10 +172,10 @@ impl Remote {
     }
 
     /// Downloads a small HTTP file without ranges, in any version. Returns `None` for other files.
-    pub(crate) async fn content(&self) -> Result<Option<bytes::Bytes>, RemoteError> {
+    pub(crate) async fn download_small(&self) -> Result<Option<bytes::Bytes>, RemoteError> {
         let Location::Http(file) = &self.location else { return Ok(None) };
-        self.limit.request(self.url()).await;
-        file.content().await
+        self.limit.acquire_request(self.url()).await;
+        file.download_small().await
     }
 
     /// Returns the size, if the server reports it. Fails if the file is missing.

@@ -18,7 +18,7 @@ use super::bucket::Bucket;
 use super::clouds::{self, Cloud};
 use super::store_error::error_chain;
 use super::{CONNECT_TIMEOUT, HttpFile, Limit, Location, RemoteError, install_tls_provider};
-use crate::bounded::Bounded;
+use crate::bounded::BoundedCache;
 
 /// Timeout of one `object_store` request, including its body.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(120);
@@ -31,8 +31,8 @@ pub(crate) struct ObjectStores {
     config: velo_config::Origin,
     /// The rate limit for all external downloads.
     pub(crate) limit: Arc<Limit>,
-    open: Mutex<Bounded<String, S3Clients, MAX_CLIENTS>>,
-    clouds: Mutex<Bounded<(Cloud, String), Arc<dyn ObjectStore>, MAX_CLIENTS>>,
+    open: Mutex<BoundedCache<String, S3Clients, MAX_CLIENTS>>,
+    clouds: Mutex<BoundedCache<(Cloud, String), Arc<dyn ObjectStore>, MAX_CLIENTS>>,
 }
 
 /// The clients for one S3 bucket.
@@ -92,9 +92,9 @@ impl ObjectStores {
             return Ok(Arc::clone(store));
         }
         install_tls_provider();
-        let created = cloud.open(name, client_options(), retries());
-        let created =
-            created.map_err(|error| url_error(format!("{}; {}", error_chain(&error), cloud.remedy())))?;
+        let created = cloud.open(name, client_options(), retry_config());
+        let created = created
+            .map_err(|error| url_error(format!("{}; {}", error_chain(&error), cloud.credentials_hint())))?;
         self.clouds.lock().insert(key, Arc::clone(&created));
         Ok(created)
     }
@@ -125,12 +125,12 @@ impl ObjectStores {
             .ok_or_else(|| url_error("expected the URL of a bucket or folder".to_owned()))?;
         let (name, key) = rest.split_once('/').unwrap_or((rest, ""));
         if name.is_empty() {
-            return Err(url_error("write s3://BUCKET/PREFIX".to_owned()));
+            return Err(url_error("expected s3://BUCKET/PREFIX".to_owned()));
         }
         if let Some(clients) = self.open.lock().get(name) {
             return Ok((clients.clone(), key));
         }
-        let settings = self.settings(name);
+        let settings = self.s3_builder(name);
         let store = Arc::new(settings.clone().build().map_err(|error| url_error(error.to_string()))?);
         let bucket = Bucket::new(&settings, name, &store).map(Arc::new);
         let created = S3Clients { store, bucket };
@@ -138,14 +138,14 @@ impl ObjectStores {
         Ok((created, key))
     }
 
-    fn settings(&self, bucket: &str) -> AmazonS3Builder {
+    fn s3_builder(&self, bucket: &str) -> AmazonS3Builder {
         install_tls_provider();
         let config = &self.config;
         let mut builder = AmazonS3Builder::from_env()
             .with_bucket_name(bucket)
             .with_virtual_hosted_style_request(!config.path_style)
             .with_client_options(client_options())
-            .with_retry(retries());
+            .with_retry(retry_config());
         if !config.endpoint.is_empty() {
             builder =
                 builder.with_config(AmazonS3ConfigKey::S3Endpoint, config.endpoint.trim_end_matches('/'));
@@ -179,7 +179,7 @@ fn client_options() -> ClientOptions {
         .with_allow_http(true)
 }
 
-fn retries() -> RetryConfig {
+fn retry_config() -> RetryConfig {
     RetryConfig {
         backoff: BackoffConfig { max_backoff: Duration::from_secs(2), ..BackoffConfig::default() },
         max_retries: 4,

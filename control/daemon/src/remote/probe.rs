@@ -9,11 +9,12 @@ use reqwest::{Method, Response, StatusCode};
 use velo_proto::readers::RANGE_BYTES;
 
 use super::client::failed;
-use super::http::{begins_at, has_framing};
+use super::http::{has_framing, range_starts_at};
 use super::{HttpFile, RemoteError, Validator};
 use crate::now_ms;
 
-/// Maximum number of downloads of a body without framing. Two consecutive ones must be equal.
+/// Maximum number of downloads of a body whose truncation cannot be detected. The body is accepted when two
+/// consecutive downloads are equal.
 const MAX_DOWNLOADS: usize = 4;
 
 /// The resolution of `Last-Modified`, with a margin.
@@ -22,7 +23,7 @@ const DATE_RESOLUTION: Duration = Duration::from_millis(1100);
 /// The result of one probe request.
 struct ProbeAttempt {
     /// Whether the file was modified in the current second, so that its date is not a validator yet.
-    is_new: bool,
+    just_modified: bool,
     result: ProbeResult,
 }
 
@@ -45,7 +46,7 @@ impl HttpFile {
     pub(crate) async fn probe(&self) -> Result<ProbeResult, RemoteError> {
         match self.probe_once().await? {
             // Wait until the date is a usable validator. Otherwise a large file needs one slow request.
-            ProbeAttempt { is_new: true, result: ProbeResult::File { .. } } => {
+            ProbeAttempt { just_modified: true, result: ProbeResult::File { .. } } => {
                 tokio::time::sleep(DATE_RESOLUTION).await;
                 Ok(self.probe_once().await?.result)
             }
@@ -62,24 +63,27 @@ impl HttpFile {
         };
         let (validator, is_new) = reliable_validator(response.headers());
         let is_partial = response.status() == StatusCode::PARTIAL_CONTENT;
-        let ranges = is_partial && validator.size_bytes.is_some() && begins_at(response.headers(), 0);
+        let ranges = is_partial && validator.size_bytes.is_some() && range_starts_at(response.headers(), 0);
         let has_validator = validator.etag.is_some() || validator.modified.is_some();
         if has_validator && validator.size_bytes.is_some() && (ranges || !is_partial) {
-            return Ok(ProbeAttempt { is_new: false, result: ProbeResult::File { validator, ranges } });
+            return Ok(ProbeAttempt {
+                just_modified: false,
+                result: ProbeResult::File { validator, ranges },
+            });
         }
         let response = if is_partial { self.get_full().await? } else { response };
         let validator =
-            Validator { size_bytes: length(&response), ..reliable_validator(response.headers()).0 };
+            Validator { size_bytes: content_length(&response), ..reliable_validator(response.headers()).0 };
         let is_large = validator.size_bytes.is_some_and(|size| size > RANGE_BYTES);
         let result = match if is_large { None } else { self.read_small(response).await? } {
             Some(content) => ProbeResult::Content(content),
             None => ProbeResult::File { validator, ranges: false },
         };
-        Ok(ProbeAttempt { is_new, result })
+        Ok(ProbeAttempt { just_modified: is_new, result })
     }
 
     /// Downloads the file without ranges. Returns `None` if it is large.
-    pub(super) async fn content(&self) -> Result<Option<Bytes>, RemoteError> {
+    pub(super) async fn download_small(&self) -> Result<Option<Bytes>, RemoteError> {
         self.read_small(self.get_full().await?).await
     }
 
@@ -91,12 +95,14 @@ impl HttpFile {
     /// is large.
     async fn read_small(&self, response: Response) -> Result<Option<Bytes>, RemoteError> {
         let is_framed = has_framing(&response);
-        let Some(mut content) = self.body(response).await? else { return Ok(None) };
+        let Some(mut content) = self.read_limited_body(response).await? else { return Ok(None) };
         if is_framed {
             return Ok(Some(content));
         }
         for _ in 1..MAX_DOWNLOADS {
-            let Some(next_content) = self.body(self.get_full().await?).await? else { return Ok(None) };
+            let Some(next_content) = self.read_limited_body(self.get_full().await?).await? else {
+                return Ok(None);
+            };
             if next_content == content {
                 return Ok(Some(content));
             }
@@ -105,7 +111,7 @@ impl HttpFile {
         Err(RemoteError::Changed(self.url().to_owned()))
     }
 
-    async fn body(&self, mut response: Response) -> Result<Option<Bytes>, RemoteError> {
+    async fn read_limited_body(&self, mut response: Response) -> Result<Option<Bytes>, RemoteError> {
         let mut content = BytesMut::new();
         while let Some(chunk) = response.chunk().await.map_err(|error| failed(self.url(), &error))? {
             if (content.len() + chunk.len()) as u64 > RANGE_BYTES {
@@ -135,7 +141,7 @@ fn reliable_validator(headers: &HeaderMap) -> (Validator, bool) {
     // Some servers derive the ETag from the date and size (nginx in base 16, Caddy in base 36). It is then no
     // more reliable than the date.
     let is_date_based =
-        |etag: &String| [10, 16, 36].iter().any(|base| etag.contains(&digits(modified, *base)));
+        |etag: &String| [10, 16, 36].iter().any(|base| etag.contains(&format_radix(modified, *base)));
     let is_date_based = validator.etag.as_ref().is_some_and(is_date_based);
     if is_new && is_date_based {
         validator.etag = None;
@@ -148,7 +154,7 @@ fn reliable_validator(headers: &HeaderMap) -> (Validator, bool) {
 }
 
 /// Formats a number in a base of up to 36.
-fn digits(mut number: u64, base: u32) -> String {
+fn format_radix(mut number: u64, base: u32) -> String {
     let mut digits = Vec::new();
     loop {
         digits.extend(char::from_digit((number % u64::from(base)) as u32, base));
@@ -159,7 +165,7 @@ fn digits(mut number: u64, base: u32) -> String {
     }
 }
 
-fn length(response: &Response) -> Option<u64> {
+fn content_length(response: &Response) -> Option<u64> {
     response.headers().get(CONTENT_LENGTH)?.to_str().ok()?.parse().ok()
 }
 

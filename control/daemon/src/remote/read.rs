@@ -30,7 +30,7 @@ impl Remote {
         let Some(size) = ranged_size else { return self.read_without_ranges(expected, read_bytes).await };
         // The first range shows whether the server supports ranges.
         let (first, rest) = (0..RANGE_BYTES, RANGE_BYTES..size);
-        let first = match self.range(first, &expected, &read_bytes).await {
+        let first = match self.read_range(first, &expected, &read_bytes).await {
             // Some servers reject `Range`. Any other cause fails the plain request too.
             Err(RemoteError::NoRange(_) | RemoteError::Failed { .. }) => {
                 return self.read_without_ranges(expected, read_bytes).await;
@@ -54,10 +54,14 @@ impl Remote {
         let (range_bytes, concurrency) =
             if is_rate_limited { (RANGES as u64 * RANGE_BYTES, 1) } else { (RANGE_BYTES, RANGES) };
         let starts = part.step_by(range_bytes as usize);
-        let ranges = futures_util::stream::iter(starts).map(move |start| {
-            let (remote, expected, read_bytes) = (remote.clone(), expected.clone(), Arc::clone(&read_bytes));
-            async move { remote.range(start..size.min(start + range_bytes), &expected, &read_bytes).await }
-        });
+        let ranges =
+            futures_util::stream::iter(starts).map(move |start| {
+                let (remote, expected, read_bytes) =
+                    (remote.clone(), expected.clone(), Arc::clone(&read_bytes));
+                async move {
+                    remote.read_range(start..size.min(start + range_bytes), &expected, &read_bytes).await
+                }
+            });
         ranges.buffered(concurrency).boxed()
     }
 
@@ -85,7 +89,7 @@ impl Remote {
     }
 
     /// Downloads one range, and resumes it after interruptions.
-    async fn range(
+    async fn read_range(
         &self,
         range: Range<u64>,
         expected: &VersionCheck,
@@ -117,7 +121,7 @@ impl Remote {
     ) -> Result<(), RemoteError> {
         let end = bytes.len() as u64 + (range.end - range.start);
         let mut chunks = self.open(Some(&range), expected).await?.chunks;
-        while let Some(chunk) = self.next(&mut chunks, read_bytes).await? {
+        while let Some(chunk) = self.next_chunk(&mut chunks, read_bytes).await? {
             bytes.extend_from_slice(&chunk);
             // A server may send more than the range, even endlessly.
             if bytes.len() as u64 > end {
@@ -132,7 +136,11 @@ impl Remote {
     }
 
     /// Returns the next chunk, within the rate limit.
-    async fn next(&self, chunks: &mut Chunks, read_bytes: &AtomicU64) -> Result<Option<Bytes>, RemoteError> {
+    async fn next_chunk(
+        &self,
+        chunks: &mut Chunks,
+        read_bytes: &AtomicU64,
+    ) -> Result<Option<Bytes>, RemoteError> {
         let stalled = |_| RemoteError::Stalled(self.url().to_owned());
         let chunk = tokio::time::timeout(STALL_TIMEOUT, chunks.try_next()).await.map_err(stalled)??;
         let received_bytes = chunk.as_ref().map_or(0, Bytes::len);
@@ -146,7 +154,7 @@ impl Remote {
         range: Option<&Range<u64>>,
         expected: &VersionCheck,
     ) -> Result<ResponseBody, RemoteError> {
-        self.limit.request(self.url()).await;
+        self.limit.acquire_request(self.url()).await;
         let opened = tokio::time::timeout(FIRST_BYTE_TIMEOUT, self.send_request(range, expected)).await;
         opened.unwrap_or_else(|_| Err(RemoteError::NoResponse(self.url().to_owned())))
     }
@@ -202,7 +210,7 @@ struct PlainDownload {
 impl PlainDownload {
     async fn next(&mut self) -> Result<Option<Bytes>, RemoteError> {
         loop {
-            match self.step().await {
+            match self.read_or_restart().await {
                 Ok(Some(chunk)) => {
                     self.hash.update(&chunk);
                     self.delivered_bytes += chunk.len() as u64;
@@ -227,12 +235,12 @@ impl PlainDownload {
         }
     }
 
-    async fn step(&mut self) -> Result<Option<Bytes>, RemoteError> {
+    async fn read_or_restart(&mut self) -> Result<Option<Bytes>, RemoteError> {
         let mut body = match self.body.take() {
             Some(body) => body,
             None => self.restart().await?,
         };
-        let next = self.remote.next(&mut body.chunks, &self.read_bytes).await;
+        let next = self.remote.next_chunk(&mut body.chunks, &self.read_bytes).await;
         self.body = Some(body);
         next
     }
@@ -245,7 +253,8 @@ impl PlainDownload {
         let mut rest = Bytes::new();
         while bytes_to_skip > 0 {
             let changed = || RemoteError::Changed(self.remote.url().to_owned());
-            let mut chunk = self.remote.next(&mut chunks, &self.read_bytes).await?.ok_or_else(changed)?;
+            let mut chunk =
+                self.remote.next_chunk(&mut chunks, &self.read_bytes).await?.ok_or_else(changed)?;
             rest = chunk.split_off(chunk.len().min(usize::try_from(bytes_to_skip).unwrap_or(usize::MAX)));
             hash.update(&chunk);
             bytes_to_skip -= chunk.len() as u64;

@@ -27,7 +27,7 @@ const BACKOFF_RANGE: [Duration; 2] = [Duration::from_millis(200), Duration::from
 /// The retry state of one request.
 #[derive(Debug)]
 pub(super) struct RetryBudget {
-    since: Instant,
+    started_at: Instant,
     backoff: Backoff,
     has_received_data: bool,
 }
@@ -36,7 +36,7 @@ impl RetryBudget {
     /// `has_received_data` is true if the server has already sent data.
     pub(super) fn new(has_received_data: bool) -> Self {
         Self {
-            since: Instant::now(),
+            started_at: Instant::now(),
             backoff: Backoff::new(BACKOFF_RANGE[0], BACKOFF_RANGE[1]),
             has_received_data,
         }
@@ -70,7 +70,7 @@ impl RetryBudget {
         let backoff = self.backoff.peek();
         // A huge `Retry-After` must not overflow.
         let delay = requested.saturating_add(backoff.mul_f64(0.5 + random / 2.0));
-        (self.since.elapsed().saturating_add(delay) <= period).then_some(delay)
+        (self.started_at.elapsed().saturating_add(delay) <= period).then_some(delay)
     }
 }
 
@@ -96,7 +96,7 @@ where
 }
 
 /// Parses `Retry-After`: seconds, or a date.
-pub(super) fn retry_after(text: &str, now: SystemTime) -> Option<Duration> {
+pub(super) fn parse_retry_after(text: &str, now: SystemTime) -> Option<Duration> {
     let text = text.trim();
     if let Ok(seconds) = text.parse() {
         return Some(Duration::from_secs(seconds));
@@ -142,14 +142,14 @@ mod tests {
         }
     }
 
-    fn broken() -> RemoteError {
+    fn connection_error() -> RemoteError {
         RemoteError::Connection { url: "http://b.test/x".to_owned(), reason: "reset".to_owned() }
     }
 
     #[test]
     fn retry_after_is_seconds_or_a_date() {
         let now = httpdate::parse_http_date("Thu, 01 Jan 2026 00:00:00 GMT").expect("a date");
-        let after = |text| retry_after(text, now).map(|after| after.as_secs());
+        let after = |text| parse_retry_after(text, now).map(|after| after.as_secs());
         assert_eq!(after(" 120 "), Some(120));
         assert_eq!(after("Thu, 01 Jan 2026 00:01:30 GMT"), Some(90));
         assert_eq!(after("Wed, 31 Dec 2025 00:00:00 GMT"), Some(0));
@@ -171,8 +171,8 @@ mod tests {
         for (has_received_data, error, min_s, max_s) in [
             (false, busy(503, None), 500, 600),
             (false, busy(500, None), 40, 60),
-            (true, broken(), 40, 60),
-            (false, broken(), 1, 3),
+            (true, connection_error(), 40, 60),
+            (false, connection_error(), 1, 3),
         ] {
             let (started, mut retries) = (Instant::now(), RetryBudget::new(has_received_data));
             let mut tries = 0;

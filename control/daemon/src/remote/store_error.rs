@@ -48,14 +48,17 @@ pub(crate) fn from_store_error(url: &str, error: &Error) -> RemoteError {
     if let Some(cloud) =
         cloud.filter(|_| reason.contains("computeMetadata") || reason.contains("/metadata/identity"))
     {
-        let reason = format!("this node has no credentials for it: {}", cloud.remedy());
+        let reason = format!("this node has no credentials for it: {}", cloud.credentials_hint());
         return RemoteError::Denied { url, reason };
     }
     match error {
         Error::NotFound { .. } => RemoteError::NotFound(url),
         Error::PermissionDenied { .. } | Error::Unauthenticated { .. } => {
             if let Some(cloud) = cloud {
-                return RemoteError::Denied { url, reason: format!("access is denied; {}", cloud.remedy()) };
+                return RemoteError::Denied {
+                    url,
+                    reason: format!("access is denied; {}", cloud.credentials_hint()),
+                };
             }
             let reason = if reason.contains("SignatureDoesNotMatch") {
                 "the secret key is wrong"

@@ -46,7 +46,7 @@ impl Validator {
     }
 
     /// Returns the precondition header for this version. Some servers ignore it.
-    pub(super) fn condition(&self) -> Option<(HeaderName, HeaderValue)> {
+    pub(super) fn precondition(&self) -> Option<(HeaderName, HeaderValue)> {
         let (name, value) = match self.strong_etag() {
             Some(etag) => (IF_MATCH, etag),
             None => (IF_UNMODIFIED_SINCE, self.modified.as_deref()?),
@@ -98,7 +98,7 @@ mod tests {
 
     #[test]
     fn chooses_the_strongest_precondition() {
-        let condition = |version: Validator| version.condition().map(|(name, _)| name);
+        let condition = |version: Validator| version.precondition().map(|(name, _)| name);
         assert_eq!(condition(validator("\"a\"", "x", 1)), Some(IF_MATCH));
         assert_eq!(
             condition(validator("W/\"a\"", "x", 1)),

@@ -58,7 +58,7 @@ impl Element {
     }
 
     /// Returns the children with this name.
-    pub(crate) fn all<'a>(&'a self, name: &'a str) -> impl Iterator<Item = &'a Self> {
+    pub(crate) fn children_named<'a>(&'a self, name: &'a str) -> impl Iterator<Item = &'a Self> {
         self.children.iter().filter(move |element| element.name == name)
     }
 
@@ -108,7 +108,7 @@ mod tests {
         let xml =
             "<?xml version=\"1.0\"?><L xmlns=\"x\"><K> a&amp;b&#x1;/<![CDATA[<c>]]> </K><P/><K>d</K></L>";
         let list = Element::parse(xml).expect("a document");
-        let keys: Vec<_> = list.all("K").map(|key| key.text.as_str()).collect();
+        let keys: Vec<_> = list.children_named("K").map(|key| key.text.as_str()).collect();
         assert_eq!((list.name(), keys), ("L", vec![" a&b\u{1}/<c> ", "d"]));
         for bad in ["", "plain", "<a><b></a>", "<a>", &"<a>".repeat(100_000)] {
             assert_eq!(Element::parse(bad), None, "{:.20}", bad);

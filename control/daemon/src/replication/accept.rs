@@ -47,7 +47,7 @@ impl Replication {
     /// Persists new policies, then makes them visible. Returns for each whether it was new.
     pub(super) async fn store_policies(&self, policies: Vec<Policy>) -> Vec<Result<bool, VelodError>> {
         let _guard = self.policy_writes.lock().await;
-        // Accept one policy for each id. Anti-entropy delivers a second one again.
+        // Accept only one policy for each id in this batch. Anti-entropy delivers the skipped ones again.
         let mut ids = HashSet::new();
         let mut is_new = |policy: &Policy| {
             self.policies.lock().should_merge(policy, now_ms()) && ids.insert(policy.record.id)
@@ -55,7 +55,7 @@ impl Replication {
         let new: Vec<bool> = policies.iter().map(&mut is_new).collect();
         let entry = |(policy, _): (&Policy, _)| {
             let value = postcard::to_stdvec(&policy.signed).unwrap_or_default();
-            (key(&policy.record.id), Some(self.cluster.seal.append(POLICIES, value)))
+            (key(&policy.record.id), Some(self.cluster.mac_key.append(POLICIES, value)))
         };
         let entries = policies.iter().zip(&new).filter(|(_, new)| **new).map(entry).collect();
         let mut write_results = self.velod.metadata_put_all(POLICIES, entries).await.into_iter();

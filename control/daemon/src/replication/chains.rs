@@ -20,7 +20,7 @@ use crate::velod::VelodError;
 /// The interval at which changed names are compared with the recorded chains.
 const PUBLISH_INTERVAL: Duration = Duration::from_secs(2);
 
-fn root(blob: BlobId) -> ObjectId {
+fn blob_object(blob: BlobId) -> ObjectId {
     ObjectId { kind: ObjectKind::Blob, blob }
 }
 
@@ -55,11 +55,11 @@ impl Replication {
     }
 
     /// Gives permanent names to the links that have none. [`Self::publish_loop`] retries after failures.
-    pub(super) async fn publish(&self, links: Vec<Link>) {
+    pub(super) async fn publish_links(&self, links: Vec<Link>) {
         for link in links {
             let Some(link) = link.to_publish(&self.links(&target_prefix(link.target))) else { continue };
             let name = link.name().parse().expect("the name of a delta is valid");
-            let change = Change { name, id: Some(root(link.delta)), expect: Some(0) };
+            let change = Change { name, id: Some(blob_object(link.delta)), expect: Some(0) };
             if let Err(error) = self.names.change_ref(change).await {
                 tracing::debug!(%error, delta = %link.delta, "cannot publish a delta; retrying later");
             }
@@ -88,7 +88,7 @@ impl Replication {
             // A command that has just pinned a version gets one interval to publish it.
             let due =
                 missing.values().filter(|link| missing_before.contains_key(&link.delta)).copied().collect();
-            self.publish(due).await;
+            self.publish_links(due).await;
             (last_digest, missing_before) = (digest, missing);
         }
     }
@@ -132,7 +132,7 @@ impl Replication {
             }
         }
         for delta in converted.difference(&unconverted) {
-            self.velod.pin(root(*delta), false).await?;
+            self.velod.pin(blob_object(*delta), false).await?;
         }
         Ok(())
     }
@@ -152,7 +152,7 @@ impl Replication {
             for (id, stat) in batch.iter().zip(self.velod.stat(batch.to_vec()).await?) {
                 if stat.is_some_and(|stat| stat.complete) {
                     costs.insert(*id, 0);
-                } else if pins.contains(id) && self.recorded_chain(root(*id)).await?.is_none() {
+                } else if pins.contains(id) && self.recorded_chain(blob_object(*id)).await?.is_none() {
                     costs.insert(*id, 1);
                 }
             }

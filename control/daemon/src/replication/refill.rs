@@ -31,59 +31,60 @@ struct Conditions {
 
 /// The retry schedule.
 #[derive(Debug)]
-struct Attempts {
+struct RetrySchedule {
     /// The conditions at the last attempt, minus the members that have gone down since.
-    last: Conditions,
-    tried: Instant,
-    pause: Duration,
+    last_conditions: Conditions,
+    last_attempt: Instant,
+    backoff: Duration,
 }
 
-impl Attempts {
+impl RetrySchedule {
     fn new(now: Instant) -> Self {
-        Self { last: Conditions::default(), tried: now, pause: CHECK_INTERVAL }
+        Self { last_conditions: Conditions::default(), last_attempt: now, backoff: CHECK_INTERVAL }
     }
 
-    /// Returns whether to try now. If so, the caller must call [`Attempts::ended`] afterwards.
+    /// Returns whether to try now. If so, the caller must call [`RetrySchedule::record_attempt`] afterwards.
     fn is_due(&mut self, now: Instant, conditions: &Conditions) -> bool {
-        self.last.members.retain(|node| conditions.members.contains(node));
-        let gained_bytes = conditions.free_bytes.saturating_sub(self.last.free_bytes);
-        let changed = conditions.incomplete != self.last.incomplete;
-        let improved = conditions.members.len() > self.last.members.len()
-            || gained_bytes > (self.last.free_bytes / 1024).max(PIECE_BYTES);
-        let backoff = if improved { self.pause.min(BACKOFF_AFTER_CHANGE) } else { self.pause };
-        let due = changed || now >= self.tried + backoff;
+        self.last_conditions.members.retain(|node| conditions.members.contains(node));
+        let gained_bytes = conditions.free_bytes.saturating_sub(self.last_conditions.free_bytes);
+        let changed = conditions.incomplete != self.last_conditions.incomplete;
+        let improved = conditions.members.len() > self.last_conditions.members.len()
+            || gained_bytes > (self.last_conditions.free_bytes / 1024).max(PIECE_BYTES);
+        let backoff = if improved { self.backoff.min(BACKOFF_AFTER_CHANGE) } else { self.backoff };
+        let due = changed || now >= self.last_attempt + backoff;
         if due {
-            self.pause = if changed { CHECK_INTERVAL } else { (self.pause * 2).min(MAX_BACKOFF) };
+            self.backoff = if changed { CHECK_INTERVAL } else { (self.backoff * 2).min(MAX_BACKOFF) };
         }
         due
     }
 
-    fn ended(&mut self, now: Instant, conditions: Conditions) {
-        (self.last, self.tried) = (conditions, now);
+    fn record_attempt(&mut self, now: Instant, conditions: Conditions) {
+        (self.last_conditions, self.last_attempt) = (conditions, now);
     }
 }
 
 impl Replication {
     /// Refills the store for as long as the node runs.
     pub(crate) async fn refill_loop(self: Arc<Self>) {
-        let mut attempts = Attempts::new(Instant::now());
+        let mut attempts = RetrySchedule::new(Instant::now());
         loop {
             tokio::time::sleep(CHECK_INTERVAL).await;
-            let Some(before) = self.situation().await else { continue };
+            let Some(before) = self.refill_conditions().await else { continue };
             if before.incomplete == 0 {
-                attempts = Attempts::new(Instant::now());
+                attempts = RetrySchedule::new(Instant::now());
             } else if !self.is_drained() && attempts.is_due(Instant::now(), &before) {
                 if let Err(error) = self.refill().await {
                     tracing::debug!(%error, "cannot list the pins yet");
                 }
                 // A member or free space that appeared during the attempt still counts as a change.
-                let after = self.situation().await.unwrap_or_default();
-                attempts.ended(Instant::now(), Conditions { incomplete: after.incomplete, ..before });
+                let after = self.refill_conditions().await.unwrap_or_default();
+                attempts
+                    .record_attempt(Instant::now(), Conditions { incomplete: after.incomplete, ..before });
             }
         }
     }
 
-    async fn situation(&self) -> Option<Conditions> {
+    async fn refill_conditions(&self) -> Option<Conditions> {
         let status = self.velod.status().await.ok()?;
         let incomplete = gauge(&status, "store_incomplete_pins");
         let live = if incomplete == 0 { Vec::new() } else { self.live_members() };
@@ -96,7 +97,7 @@ impl Replication {
     }
 
     async fn refill(&self) -> Result<(), VelodError> {
-        let mut roots = [self.velod.pins().await?, self.velod.kept().await?].concat();
+        let mut roots = [self.velod.pins().await?, self.velod.policy_pins().await?].concat();
         roots.sort();
         roots.dedup();
         stream::iter(roots).for_each_concurrent(CONCURRENT_FETCHES, |id| self.refill_one(id)).await;
@@ -120,41 +121,41 @@ impl Replication {
 mod tests {
     use super::*;
 
-    fn situation(free_gib: u64, members: &[u8]) -> Conditions {
+    fn conditions_with(free_gib: u64, members: &[u8]) -> Conditions {
         let members = members.iter().map(|n| NodeId::from_bytes([*n; 32])).collect();
         Conditions { incomplete: 1, free_bytes: free_gib << 30, members }
     }
 
     /// Simulates an hour of failed attempts. Returns the schedule and the time of the last attempt.
-    fn failing(conditions: &Conditions) -> (Attempts, Instant) {
+    fn fail_for_an_hour(conditions: &Conditions) -> (RetrySchedule, Instant) {
         let start = Instant::now();
-        let (mut attempts, mut count) = (Attempts::new(start), 0);
+        let (mut attempts, mut count) = (RetrySchedule::new(start), 0);
         for now in (1..=1200).map(|tick| start + CHECK_INTERVAL * tick) {
             if attempts.is_due(now, conditions) {
-                attempts.ended(now, conditions.clone());
+                attempts.record_attempt(now, conditions.clone());
                 count += 1;
             }
         }
-        assert!(count < 15 && attempts.pause == MAX_BACKOFF, "{count} attempts");
-        let last_attempt = attempts.tried;
+        assert!(count < 15 && attempts.backoff == MAX_BACKOFF, "{count} attempts");
+        let last_attempt = attempts.last_attempt;
         (attempts, last_attempt)
     }
 
     #[test]
     fn new_free_space_shortens_the_backoff() {
-        let (mut attempts, last_attempt) = failing(&situation(100, &[1]));
-        assert!(!attempts.is_due(last_attempt + CHECK_INTERVAL, &situation(101, &[1])));
-        assert!(!attempts.is_due(last_attempt + BACKOFF_AFTER_CHANGE, &situation(100, &[1])));
-        assert!(attempts.is_due(last_attempt + BACKOFF_AFTER_CHANGE, &situation(101, &[1])));
+        let (mut attempts, last_attempt) = fail_for_an_hour(&conditions_with(100, &[1]));
+        assert!(!attempts.is_due(last_attempt + CHECK_INTERVAL, &conditions_with(101, &[1])));
+        assert!(!attempts.is_due(last_attempt + BACKOFF_AFTER_CHANGE, &conditions_with(100, &[1])));
+        assert!(attempts.is_due(last_attempt + BACKOFF_AFTER_CHANGE, &conditions_with(101, &[1])));
     }
 
     #[test]
     fn a_returning_member_shortens_the_backoff_once() {
-        let (mut attempts, last_attempt) = failing(&situation(100, &[1, 2]));
-        let (now, both) = (last_attempt + BACKOFF_AFTER_CHANGE, situation(100, &[1, 2]));
-        assert!(!attempts.is_due(now, &situation(100, &[1])));
+        let (mut attempts, last_attempt) = fail_for_an_hour(&conditions_with(100, &[1, 2]));
+        let (now, both) = (last_attempt + BACKOFF_AFTER_CHANGE, conditions_with(100, &[1, 2]));
+        assert!(!attempts.is_due(now, &conditions_with(100, &[1])));
         assert!(attempts.is_due(now, &both));
-        attempts.ended(now, both.clone());
+        attempts.record_attempt(now, both.clone());
         assert!(!attempts.is_due(now + MAX_BACKOFF - CHECK_INTERVAL, &both));
     }
 }

@@ -116,7 +116,9 @@ impl Replication {
                 return Err(PolicyError::Absent(id));
             }
             let signer = &self.cluster.identity.load().signer;
-            policies.set(self.cluster.id, id, requirement, signer, now_ms()).map_err(PolicyError::Refused)?
+            policies
+                .sign_policy(self.cluster.id, id, requirement, signer, now_ms())
+                .map_err(PolicyError::Refused)?
         };
         let update = SignedRecord::Policy(policy.signed.clone());
         self.store_policies(vec![policy]).await.pop().transpose()?;
@@ -175,8 +177,8 @@ impl Replication {
             .collect()
     }
 
-    /// Returns the shortest absence of any absent member. It counts as zero unless the member stopped
-    /// cleanly.
+    /// Returns the time since the most recent departure of a member, or `None` if all are active. A member
+    /// that did not stop cleanly counts as having left just now.
     fn shortest_absence(&self) -> Option<Duration> {
         let (roster, now_ms) = (self.cluster.roster(), now_ms());
         let absent = roster.iter().filter(|entry| !self.cluster.is_active(entry));
@@ -202,7 +204,7 @@ impl Replication {
                 let mut states = Vec::with_capacity(ids.len());
                 for batch in ids.chunks(MAX_POLICY_IDS) {
                     if node == self.node {
-                        states.extend(self.copies(batch).await.unwrap_or_default());
+                        states.extend(self.copy_states(batch).await.unwrap_or_default());
                         continue;
                     }
                     match self.peers.request(node, &PeerRequest::Copies(batch.to_vec()), COPIES_TIMEOUT).await
@@ -226,7 +228,7 @@ impl Replication {
                         self.peers.request(node, &PeerRequest::Keep { keep, release }, CALL_TIMEOUT).await
                     {
                         // The next round repeats the order.
-                        tracing::debug!(%error, node = %node.short(), "cannot request a copy");
+                        tracing::debug!(%error, node = %node.short(), "cannot send a replication order");
                     }
                 }
             }
@@ -235,9 +237,9 @@ impl Replication {
     }
 
     /// Returns the state of this node's copies.
-    pub(crate) async fn copies(&self, ids: &[ObjectId]) -> Result<Vec<Option<CopyState>>, VelodError> {
-        let pinned: HashSet<ObjectId> = self.velod.kept().await?.into_iter().collect();
-        let losses = self.losses().await?;
+    pub(crate) async fn copy_states(&self, ids: &[ObjectId]) -> Result<Vec<Option<CopyState>>, VelodError> {
+        let pinned: HashSet<ObjectId> = self.velod.policy_pins().await?.into_iter().collect();
+        let losses = self.count_lost_blobs().await?;
         let mut copies = Vec::with_capacity(ids.len());
         for id in ids {
             // A pinned complete copy stays complete until the store loses a blob, so its table is not read
@@ -249,9 +251,9 @@ impl Replication {
                 .filter(|complete_copy| complete_copy.losses == losses && pinned.contains(id));
             let extent = match cached {
                 Some(VerifiedCopy { bytes, .. }) => {
-                    Some(Extent { complete: true, done_bytes: bytes, total_bytes: bytes })
+                    Some(Completeness { complete: true, done_bytes: bytes, total_bytes: bytes })
                 }
-                None => self.extent(*id).await?,
+                None => self.completeness(*id).await?,
             };
             let complete_copy = extent.filter(|extent| extent.complete && pinned.contains(id));
             let complete_copy =
@@ -299,7 +301,7 @@ impl Replication {
             }
         }
         for id in released {
-            match self.velod.keep(&id, false).await {
+            match self.velod.set_policy_pin(&id, false).await {
                 Ok(()) => {
                     tracing::info!(%id, "enough other nodes have the content: this copy can be evicted")
                 }
@@ -314,7 +316,7 @@ impl Replication {
 
     /// Loads the policy pins of the previous run.
     async fn load_pins(&self) -> Result<(), VelodError> {
-        let kept = self.velod.kept().await?;
+        let kept = self.velod.policy_pins().await?;
         let mut keeper = self.keeper.lock();
         kept.into_iter().for_each(|id| keeper.restore(id));
         Ok(())
@@ -327,7 +329,7 @@ impl Replication {
             self.keeper.lock().release_unwanted(&policies)
         };
         for id in unwanted {
-            if let Err(error) = self.velod.keep(&id, false).await {
+            if let Err(error) = self.velod.set_policy_pin(&id, false).await {
                 tracing::debug!(%error, %id, "cannot release a copy; retrying later");
                 self.keeper.lock().restore(id);
             }
@@ -336,12 +338,12 @@ impl Replication {
             let Some(id) = self.keeper.lock().poll_fetch(Instant::now()) else { return };
             let this = Arc::clone(self);
             tokio::spawn(async move {
-                let fetched = this.fetch_kept(id).await;
+                let fetched = this.pin_and_fetch(id).await;
                 if let Err(error) = &fetched {
                     tracing::warn!(%id, error, "cannot fetch a copy that a policy requires; retrying");
                 }
                 let wanted = this.keeper.lock().handle_done(Instant::now(), &id, fetched.is_ok());
-                if !wanted && let Err(error) = this.velod.keep(&id, false).await {
+                if !wanted && let Err(error) = this.velod.set_policy_pin(&id, false).await {
                     tracing::debug!(%error, %id, "the copy will be released after the next start");
                 }
                 this.changed.notify_one();
@@ -350,13 +352,13 @@ impl Replication {
     }
 
     /// Pins and fetches a copy. Pinning comes first, so that no part is evicted during the fetch.
-    async fn fetch_kept(self: &Arc<Self>, id: ObjectId) -> Result<(), String> {
+    async fn pin_and_fetch(self: &Arc<Self>, id: ObjectId) -> Result<(), String> {
         let to_message = |error: VelodError| error.to_string();
         // A drained node pins a complete copy, but fetches nothing.
         if self.cluster.drained.load(Ordering::Relaxed) && !self.is_complete(id).await.map_err(to_message)? {
             return Err("this node is drained and fetches nothing (`velo drain --undo`)".to_owned());
         }
-        self.velod.keep(&id, true).await.map_err(to_message)?;
+        self.velod.set_policy_pin(&id, true).await.map_err(to_message)?;
         self.fetch(id, || self.keeper.lock().is_kept(&id).is_some()).await
     }
 
@@ -376,7 +378,7 @@ impl Replication {
             self.fetch_root(ObjectId { kind: ObjectKind::Blob, blob: part }, &is_needed).await?;
         }
         self.velod.pin_chain(&chain, ChainPin::Existing).await.map_err(to_message)?;
-        self.publish(chain.links).await;
+        self.publish_links(chain.links).await;
         Ok(())
     }
 
@@ -385,7 +387,7 @@ impl Replication {
         let job = self.transfers.fetch_to_store(id, None, Priority::Background).await.map_err(to_message)?;
         let mut progress = self.transfers.follow(job, TICK / 4).await.map_err(to_message)?;
         while progress.poll().await.map_err(|job_error| job_error.to_string())? {
-            if progress.waited() >= SOURCE_TIMEOUT {
+            if progress.time_without_source() >= SOURCE_TIMEOUT {
                 progress.cancel().await;
                 return Err("no reachable member serves the content".to_owned());
             }
@@ -447,14 +449,14 @@ impl Replication {
 
 /// The amount of a blob, tree or chain that is stored locally.
 #[derive(Debug, Clone, Copy, Default)]
-struct Extent {
+struct Completeness {
     complete: bool,
     done_bytes: u64,
     /// The total size, as far as it is known.
     total_bytes: u64,
 }
 
-impl Extent {
+impl Completeness {
     fn of(stat: &BlobStat) -> Self {
         let total_bytes = stat.size_bytes.unwrap_or_default();
         let local_bytes = (stat.have.count() * PIECE_BYTES).min(total_bytes);
@@ -468,19 +470,20 @@ impl Extent {
 
 impl Replication {
     pub(super) async fn is_complete(&self, id: ObjectId) -> Result<bool, VelodError> {
-        Ok(self.extent(id).await?.is_some_and(|extent| extent.complete))
+        Ok(self.completeness(id).await?.is_some_and(|extent| extent.complete))
     }
 
-    /// Returns `None` if no part is local.
-    async fn extent(&self, id: ObjectId) -> Result<Option<Extent>, VelodError> {
-        let stored = self.stored_extent(id).await?;
+    /// Returns how much of an object or its delta chain is stored locally, or `None` if neither is known
+    /// here.
+    async fn completeness(&self, id: ObjectId) -> Result<Option<Completeness>, VelodError> {
+        let stored = self.stored_completeness(id).await?;
         if stored.is_some_and(|stored| stored.complete) {
             return Ok(stored);
         }
         let Some(chain) = self.recorded_chain(id).await? else { return Ok(stored) };
-        let mut total = Extent { complete: true, ..Extent::default() };
+        let mut total = Completeness { complete: true, ..Completeness::default() };
         for stat in self.velod.stat(chain.blobs().collect()).await? {
-            let part = stat.as_ref().map(Extent::of).unwrap_or_default();
+            let part = stat.as_ref().map(Completeness::of).unwrap_or_default();
             total.complete &= part.complete;
             total.done_bytes += part.done_bytes;
             total.total_bytes += part.total_bytes;
@@ -488,11 +491,11 @@ impl Replication {
         Ok(Some(total))
     }
 
-    /// Like [`Self::extent`], but ignores delta chains.
-    async fn stored_extent(&self, id: ObjectId) -> Result<Option<Extent>, VelodError> {
+    /// Like [`Self::completeness`], but ignores delta chains.
+    async fn stored_completeness(&self, id: ObjectId) -> Result<Option<Completeness>, VelodError> {
         let stats = self.velod.stat(vec![id.blob]).await?;
         let Some(stat) = stats.into_iter().flatten().next() else { return Ok(None) };
-        let mut total = Extent::of(&stat);
+        let mut total = Completeness::of(&stat);
         if id.kind == ObjectKind::Blob || !stat.complete {
             return Ok(Some(total));
         }
@@ -503,11 +506,11 @@ impl Replication {
             }
             Err(_) => None,
         };
-        let Some(parts) = parts else { return Ok(Some(Extent { complete: false, ..total })) };
+        let Some(parts) = parts else { return Ok(Some(Completeness { complete: false, ..total })) };
         for batch in parts.chunks(MAX_IDS) {
             let stats = self.velod.stat(batch.iter().map(|sized_blob| sized_blob.blob).collect()).await?;
             for (sized_blob, stat) in batch.iter().zip(stats) {
-                let part = stat.as_ref().map(Extent::of).unwrap_or_default();
+                let part = stat.as_ref().map(Completeness::of).unwrap_or_default();
                 total.complete &= part.complete;
                 total.done_bytes += part.done_bytes;
                 total.total_bytes += sized_blob.size_bytes;
@@ -517,7 +520,7 @@ impl Replication {
     }
 
     /// Counts the blobs that were quarantined or lost with a disk. A change invalidates cached completeness.
-    async fn losses(&self) -> Result<u64, VelodError> {
+    async fn count_lost_blobs(&self) -> Result<u64, VelodError> {
         let status = self.velod.status().await?;
         let is_loss = |name: &str| matches!(name, "store_quarantined_total" | "store_lost_total");
         Ok(status.counters.iter().filter(|(name, _)| is_loss(name)).map(|(_, count)| count).sum())

@@ -1,8 +1,8 @@
 //! Pushes that complete only when other nodes have them (`--ack`).
 //!
-//! Such a push is logged before Git changes a ref. A replica acknowledges the update once its refs have
-//! followed. If too few do so in time, the push is refused and the next update reverts it. With etcd, all
-//! pushes are logged ahead in this way.
+//! Such a push is logged before Git changes a ref. A replica acknowledges the update after applying it. If
+//! too few do so in time, the push is refused and the next update reverts it. With etcd, all pushes are
+//! logged ahead in this way.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -23,22 +23,22 @@ use super::registry::{LocalRepository, Registry};
 use super::replica::Follower;
 use crate::cluster::Cluster;
 
-/// Time for which a replica waits for an update before it reports that it lacks it.
+/// Maximum time for which a replica waits for an update before reporting it as missing.
 const LONG_POLL_TIMEOUT: Duration = Duration::from_secs(4);
 /// Delay before a failed request is repeated.
 const RETRY_DELAY: Duration = Duration::from_millis(200);
 
-/// The other nodes that may acknowledge an update, and the number of zones in which one must.
+/// The other nodes that may acknowledge an update, and the number of zones that must acknowledge it.
 #[derive(Debug, PartialEq, Eq)]
 struct AckQuorum {
     /// By zone.
-    groups: BTreeMap<String, Vec<NodeId>>,
-    needed: usize,
+    nodes_by_zone: BTreeMap<String, Vec<NodeId>>,
+    required_zones: usize,
 }
 
 impl AckQuorum {
     /// `members` are the other nodes with their zones, reachable or not.
-    fn of(update: &Update, own_zone: &str, members: impl Iterator<Item = (NodeId, String)>) -> Self {
+    fn for_update(update: &Update, own_zone: &str, members: impl Iterator<Item = (NodeId, String)>) -> Self {
         let mut groups: BTreeMap<String, Vec<NodeId>> = BTreeMap::new();
         for (node, zone) in members {
             if zone == own_zone || update.zones.is_empty() || update.zones.contains(&zone) {
@@ -47,12 +47,15 @@ impl AckQuorum {
         }
         let same_zone_nodes = groups.remove(own_zone).unwrap_or_default();
         match update.acknowledgement {
-            Acknowledgement::Local => Self { groups, needed: 0 },
-            Acknowledgement::Zone => {
-                Self { groups: BTreeMap::from([(own_zone.to_owned(), same_zone_nodes)]), needed: 1 }
-            }
+            Acknowledgement::Local => Self { nodes_by_zone: groups, required_zones: 0 },
+            Acknowledgement::Zone => Self {
+                nodes_by_zone: BTreeMap::from([(own_zone.to_owned(), same_zone_nodes)]),
+                required_zones: 1,
+            },
             // The primary's own zone already counts towards the majority.
-            Acknowledgement::Quorum => Self { needed: groups.len().div_ceil(2), groups },
+            Acknowledgement::Quorum => {
+                Self { required_zones: groups.len().div_ceil(2), nodes_by_zone: groups }
+            }
         }
     }
 }
@@ -80,7 +83,7 @@ impl Acknowledgements {
         let level = match cached_level {
             Some(level) => level,
             None => {
-                let head = self.heads.own_head(&repository.name)?;
+                let head = self.heads.head_as_primary(&repository.name)?;
                 let mut log = repository.log.lock().await;
                 self.follower.ensure_loaded(repository, &mut log, head).await?;
                 log.last.as_ref().expect("the log is loaded").update.acknowledgement
@@ -97,9 +100,9 @@ impl Acknowledgements {
         changes: &[(String, Option<Oid>, Option<Oid>)],
         from: Option<NodeId>,
     ) -> Result<(), RepositoryError> {
-        let link = {
+        let verified = {
             let mut log = repository.log.lock().await;
-            let head = self.heads.own_head(&repository.name)?;
+            let head = self.heads.head_as_primary(&repository.name)?;
             self.follower.ensure_loaded(repository, &mut log, head).await?;
             let change = |(name, _, new): &(String, Option<Oid>, Option<Oid>)| RefChange {
                 name: name.clone(),
@@ -115,13 +118,13 @@ impl Acknowledgements {
             }
             log.last.clone().expect("the log is loaded")
         };
-        self.wait_for_acknowledgement(&repository.name, &link, from).await
+        self.wait_for_acknowledgement(&repository.name, &verified, from).await
     }
 
     async fn wait_for_acknowledgement(
         &self,
         name: &RepositoryName,
-        link: &VerifiedUpdate,
+        verified: &VerifiedUpdate,
         from: Option<NodeId>,
     ) -> Result<(), RepositoryError> {
         let quorum = {
@@ -129,28 +132,28 @@ impl Acknowledgements {
             let others =
                 roster.iter().filter(|entry| entry.member.node() != self.node && !entry.member.record.left);
             let others = others.map(|entry| (entry.member.node(), entry.member.record.zone.clone()));
-            AckQuorum::of(&link.update, &self.cluster.profile.zone, others)
+            AckQuorum::for_update(&verified.update, &self.cluster.profile.zone, others)
         };
         let timeout = self.timeout;
         let deadline = Instant::now() + timeout;
-        let mut unconfirmed_zones = quorum.groups.clone();
+        let mut unconfirmed_zones = quorum.nodes_by_zone.clone();
         // The forwarding replica has the push already, and follows the log only after this call.
         unconfirmed_zones.retain(|_, nodes| !nodes.iter().any(|node| Some(*node) == from));
         let requests =
-            quorum.groups.iter().flat_map(|(zone, nodes)| nodes.iter().map(move |node| (zone, *node)));
+            quorum.nodes_by_zone.iter().flat_map(|(zone, nodes)| nodes.iter().map(move |node| (zone, *node)));
         let mut requests: FuturesUnordered<_> = requests
             .map(|(zone, node)| async move {
-                self.poll_node(node, name, link.position()).await;
+                self.poll_node(node, name, verified.position()).await;
                 zone
             })
             .collect();
-        while quorum.groups.len() - unconfirmed_zones.len() < quorum.needed {
+        while quorum.nodes_by_zone.len() - unconfirmed_zones.len() < quorum.required_zones {
             match timeout_at(deadline, requests.next()).await {
                 Ok(Some(zone)) => _ = unconfirmed_zones.remove(zone),
                 Ok(None) | Err(_) => {
                     return Err(RepositoryError::Unacknowledged {
                         name: name.clone(),
-                        level: link.update.acknowledgement,
+                        level: verified.update.acknowledgement,
                         zones: unconfirmed_zones.into_keys().collect::<Vec<_>>().join(", "),
                         timeout,
                     });
@@ -211,8 +214,10 @@ impl Acknowledgements {
         if last.acknowledgement == level {
             return Ok(());
         }
-        let (head, draft) =
-            (self.heads.own_head(name)?, UpdateDraft { acknowledgement: level, ..UpdateDraft::after(last) });
+        let (head, draft) = (
+            self.heads.head_as_primary(name)?,
+            UpdateDraft { acknowledgement: level, ..UpdateDraft::after(last) },
+        );
         self.primary.append(&repository, &mut log, Some(head), draft).await
     }
 }
@@ -249,8 +254,8 @@ mod tests {
             zones.iter().enumerate().map(node).collect::<Vec<_>>()
         };
         let needs = |level, keep: &[&str], others: &[&str]| {
-            let quorum = AckQuorum::of(&update(level, keep), "eu", members(others).into_iter());
-            (quorum.needed, quorum.groups.into_keys().collect::<Vec<_>>().join(" "))
+            let quorum = AckQuorum::for_update(&update(level, keep), "eu", members(others).into_iter());
+            (quorum.required_zones, quorum.nodes_by_zone.into_keys().collect::<Vec<_>>().join(" "))
         };
         assert_eq!(needs(Local, &[], &["eu", "us"]).0, 0);
         assert_eq!(needs(Zone, &[], &["eu", "us"]), (1, "eu".to_owned()));

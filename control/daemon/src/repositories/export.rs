@@ -49,7 +49,7 @@ impl Exporter {
         let (git, tips) = (repository.git.clone(), refs.values().copied().collect::<BTreeSet<Oid>>());
         let list_files = move || {
             Ok((
-                ObjectStore::new(&git).object_files(&tips.into_iter().collect::<Vec<_>>())?,
+                ObjectStore::new(&git).export_object_files(&tips.into_iter().collect::<Vec<_>>())?,
                 LfsStore::new(&git).list()?,
             ))
         };
@@ -148,7 +148,7 @@ impl Exporter {
             })
             .await?;
             if !is_intact {
-                tracing::error!(repository = %name, oid = %stored.oid, "a file of Git LFS is damaged and is not replicated: push it again (`git lfs push --object-id`)");
+                tracing::error!(repository = %name, oid = %stored.oid, "a Git LFS file is damaged and is not replicated: push it again (`git lfs push --object-id`)");
                 continue;
             }
             let ingested = self.velod.adopt(stored.size_bytes, stored.file.into()).await?;
@@ -171,11 +171,11 @@ impl Exporter {
         if wanted.is_empty() {
             return Ok((None, Vec::new()));
         }
-        let (git, dir) = (repository.git.clone(), self.cluster.files.repositories_dir());
+        let (git, dir) = (repository.git.clone(), self.cluster.paths.repositories_dir());
         let packed = blocking(move || {
             let io = |source| velo_git::GitError::Io { path: dir.clone(), source };
             let file = tempfile::tempfile_in(&dir).map_err(io)?;
-            let has_objects = ObjectStore::new(&git).pack(&wanted, &existing, &file)?;
+            let has_objects = ObjectStore::new(&git).write_thin_pack(&wanted, &existing, &file)?;
             let lfs_files = LfsStore::new(&git).open_between(&wanted, &existing)?;
             let size_bytes = file.metadata().map_err(io)?.len();
             std::io::Seek::rewind(&mut &file).map_err(io)?;

@@ -48,7 +48,7 @@ pub(super) struct Head {
 }
 
 impl Head {
-    fn of(record: &CheckedRef) -> Option<Self> {
+    fn from_record(record: &CheckedRef) -> Option<Self> {
         let id = record.id().filter(|id| id.kind == ObjectKind::Blob)?.blob;
         Some(Self {
             id,
@@ -90,11 +90,11 @@ impl Heads {
     /// Returns the current head of a repository's log.
     pub(super) fn get(&self, name: &RepositoryName) -> Result<Head, RepositoryError> {
         let refs = self.names.refs();
-        let head = refs.live(&ref_name(name)).and_then(|state| Head::of(&state.current));
+        let head = refs.live(&ref_name(name)).and_then(|state| Head::from_record(&state.current));
         head.ok_or_else(|| RepositoryError::NotFound(name.clone()))
     }
 
-    pub(super) fn own_head(&self, name: &RepositoryName) -> Result<Head, RepositoryError> {
+    pub(super) fn head_as_primary(&self, name: &RepositoryName) -> Result<Head, RepositoryError> {
         let head = self.get(name)?;
         if head.primary != self.node {
             return Err(self.not_primary(name, head.primary));
@@ -106,7 +106,7 @@ impl Heads {
         let refs = self.names.refs();
         let heads = refs.with_prefix(REPOSITORIES).filter_map(|state| {
             let name = state.current.record.name.as_str().strip_prefix(REPOSITORIES)?.parse().ok()?;
-            Some((name, Head::of(&state.current)?))
+            Some((name, Head::from_record(&state.current)?))
         });
         heads.collect()
     }
@@ -150,7 +150,7 @@ impl Heads {
             }
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
-        // The name update was lost, or a later one has arrived already.
+        // The announcement of `last` was lost, or the head has already moved past it.
         if let Err(error) = self.sync.sync_with(primary).await {
             tracing::debug!(repository = %name, %error, "cannot get the names from the primary");
         }

@@ -69,7 +69,8 @@ impl Hooks {
         };
         match installed {
             Ok(true) => tracing::info!(repository = %repository.name, "installed the hooks of a repository"),
-            // Not on the first failure: `velo repo add` may be about to install them with its user's rights.
+            // The first failure is not reported: `velo repo add` may be about to install the hooks with the
+            // permissions of its user.
             Err(error) if failures == 2 => {
                 let remedy = format!(
                     "`velo repo verify {}` updates the hooks with the permissions of the user who runs it",

@@ -27,7 +27,7 @@ const LOSS_THRESHOLD: usize = 10;
 
 /// Returns whether the missing refs were more likely lost than deleted. Tools that bypass hooks delete single
 /// refs.
-fn is_loss(missing: usize, total: usize) -> bool {
+fn is_mass_deletion(missing: usize, total: usize) -> bool {
     missing == total || missing >= LOSS_THRESHOLD || missing > 1 && missing * 4 >= total
 }
 
@@ -41,7 +41,7 @@ pub(super) fn suppress_mass_deletion(
     let total = logged.keys().filter(|name| !is_reserved(name)).count();
     let lost = |change: &RefChange| change.new.is_none() && !reported.contains(&change.name);
     let missing = changes.iter().filter(|change| lost(change) && !is_reserved(&change.name)).count();
-    if missing == 0 || !is_loss(missing, total) {
+    if missing == 0 || !is_mass_deletion(missing, total) {
         return None;
     }
     changes.retain(|change| !lost(change));

@@ -74,8 +74,8 @@ pub(super) struct Intents {
 }
 
 impl Intents {
-    /// Returns the committed transactions and their refs. Omits those that share a ref with a transaction
-    /// that is logged ahead but not yet committed.
+    /// Returns the committed transactions and their refs. A transaction is omitted if one of its refs also
+    /// belongs to an uncommitted transaction that is logged ahead.
     pub(super) fn committed(&self) -> Vec<(IntentKey, Vec<String>)> {
         let logged_ahead = self.active.values().filter(|intent| intent.logged && !intent.committed);
         let logged_ahead: HashSet<&String> =
@@ -125,12 +125,12 @@ impl Intents {
     }
 
     /// Returns whether the process of a pending transaction has died.
-    pub(super) fn is_abandoned(&self) -> bool {
+    pub(super) fn has_abandoned(&self) -> bool {
         self.active.values().any(|intent| !intent.committed && intent.is_dead())
     }
 
     /// Returns whether a transaction is pending.
-    pub(super) fn is_busy(&self) -> bool {
+    pub(super) fn has_pending(&self) -> bool {
         self.active.values().any(|intent| !intent.committed)
     }
 }

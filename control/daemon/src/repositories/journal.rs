@@ -77,8 +77,9 @@ impl Journal {
         Ok(())
     }
 
-    /// Completes transactions whose process was killed. If one ref has its new value, the others get theirs
-    /// too. Otherwise the transaction may have been refused, and is dropped. Returns whether there were any.
+    /// Completes transactions whose process was killed. If one ref has its new value, the remaining refs are
+    /// updated too. Otherwise the transaction may have been refused, and is dropped. Returns whether any
+    /// transaction was abandoned.
     pub(super) async fn complete_abandoned(
         &self,
         repository: &Arc<LocalRepository>,
@@ -111,9 +112,9 @@ impl Journal {
                     .iter()
                     .filter(|(name, old, new)| new.is_some() && current.get(name) == old.as_ref());
                 let refs = unfinished.map(|(name, _, new)| (name.clone(), *new)).collect();
-                let known: Refs = current;
+                let baseline: Refs = current;
                 git.apply(&DesiredRefs {
-                    baseline: &known,
+                    baseline: &baseline,
                     refs,
                     head: "",
                     node: "",

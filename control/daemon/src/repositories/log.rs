@@ -68,12 +68,13 @@ impl Log {
     }
 
     /// Applies the next update.
-    pub(super) fn advance(&mut self, link: VerifiedUpdate) {
-        link.update.apply(&mut self.refs);
-        if self.last.as_ref().is_none_or(|last| last.update.snapshot != link.update.snapshot) {
-            (self.snapshot_sequence, self.snapshot_signer) = (link.update.sequence, Some(link.signer));
+    pub(super) fn advance(&mut self, verified: VerifiedUpdate) {
+        verified.update.apply(&mut self.refs);
+        if self.last.as_ref().is_none_or(|last| last.update.snapshot != verified.update.snapshot) {
+            (self.snapshot_sequence, self.snapshot_signer) =
+                (verified.update.sequence, Some(verified.signer));
         }
-        self.last = Some(link);
+        self.last = Some(verified);
     }
 }
 
@@ -192,12 +193,12 @@ impl LogStore {
         let mut progress = self.transfers.follow(job, POLL_INTERVAL).await?;
         let mut searching = false;
         while progress.poll().await.map_err(|error| missing(error.to_string()))? {
-            if progress.idle() > SEARCH_DELAY && !searching {
+            if progress.time_without_progress() > SEARCH_DELAY && !searching {
                 searching = true;
                 let this = Arc::clone(self);
                 tokio::spawn(async move { this.transfers.adopt_job(job).await });
             }
-            if progress.idle() > IDLE_TIMEOUT {
+            if progress.time_without_progress() > IDLE_TIMEOUT {
                 progress.cancel().await;
                 return Err(missing("no reachable member serves it".to_owned()));
             }
@@ -246,13 +247,13 @@ impl LogStore {
         sources: &[NodeId],
     ) -> Result<Log, RepositoryError> {
         self.fetch_blobs(name, "the last update", &[(last, None)], sources).await?;
-        let mut links = vec![self.read_update(name, last).await?];
-        let sized_blob = links[0].update.snapshot;
+        let mut updates = vec![self.read_update(name, last).await?];
+        let sized_blob = updates[0].update.snapshot;
         self.fetch_blobs(name, "the snapshot", &[(sized_blob.blob, Some(sized_blob.size_bytes))], sources)
             .await?;
         let snapshot = self.read_snapshot(name, sized_blob.blob).await?;
         loop {
-            let oldest = links.last().expect("not empty");
+            let oldest = updates.last().expect("not empty");
             if oldest.update.sequence <= snapshot.sequence + 1 {
                 break;
             }
@@ -262,11 +263,11 @@ impl LogStore {
             let wanted: Vec<(BlobId, Option<u64>)> = predecessors.iter().map(|id| (*id, None)).collect();
             self.fetch_blobs(name, "a part of the log", &wanted, sources).await?;
             for id in predecessors {
-                links.push(self.read_update(name, id).await?);
+                updates.push(self.read_update(name, id).await?);
             }
         }
         let mut log = Log { refs: snapshot.refs(), ..Log::default() };
-        links.into_iter().rev().for_each(|link| log.advance(link));
+        updates.into_iter().rev().for_each(|verified| log.advance(verified));
         Ok(log)
     }
 

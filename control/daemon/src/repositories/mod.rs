@@ -122,11 +122,11 @@ impl Repositories {
         let heads =
             Arc::new(Heads::new(Arc::clone(&cluster), names, sync, Etcd::new(&settings, &cluster.id)));
         let store = Arc::new(LogStore::new(Arc::clone(&cluster), transfers));
-        let registry = Arc::new(Registry::new(cluster.files.repositories_dir(), velod.clone()));
+        let registry = Arc::new(Registry::new(cluster.paths.repositories_dir(), velod.clone()));
         let journal = Arc::new(Journal::new(velod.clone()));
         let integrity = Arc::new(Integrity::new(velod.clone()));
         let client = Arc::new(Client::new(peers.clone()));
-        let hooks = Arc::new(Hooks::new(cluster.files.data_dir().to_owned(), Arc::clone(&heads)));
+        let hooks = Arc::new(Hooks::new(cluster.paths.data_dir().to_owned(), Arc::clone(&heads)));
         let exporter = Arc::new(Exporter::new(velod.clone(), Arc::clone(&cluster), Arc::clone(&store)));
         let status = Arc::new(StatusReporter {
             node,
@@ -390,10 +390,10 @@ impl Repositories {
                 self.takeovers.hand_over(from, &name).await.map(RepositoryResponse::Head)
             }
             RepositoryRequest::OfferConflicts(name, id) => {
-                self.offers.accept(from, &name, id, true).await.map(RepositoryResponse::Head)
+                self.offers.apply_offer(from, &name, id, true).await.map(RepositoryResponse::Head)
             }
             RepositoryRequest::Push(name, id) => {
-                self.offers.accept(from, &name, id, false).await.map(RepositoryResponse::Head)
+                self.offers.apply_offer(from, &name, id, false).await.map(RepositoryResponse::Head)
             }
             RepositoryRequest::WaitForUpdate(name, update) => {
                 self.acknowledgements.wait_for_update(&name, update).await.map(RepositoryResponse::Head)

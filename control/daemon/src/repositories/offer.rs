@@ -1,4 +1,4 @@
-//! Changes that another node sends to the primary: forwarded pushes, and refs that it keeps as conflicts.
+//! Offers: changes that a replica sends to the primary. They are forwarded pushes or conflict refs.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -58,8 +58,8 @@ impl Drop for ForwardGuard<'_> {
     }
 }
 
-/// The intent of a change that this node applies for another. On drop, its refs become due for a comparison
-/// with the log.
+/// Registers the intent of an offer while the primary applies it. Dropping the guard ends the transaction, so
+/// that its refs are compared with the log.
 struct IntentGuard<'a> {
     repository: &'a LocalRepository,
     key: IntentKey,
@@ -220,13 +220,14 @@ impl Offers {
         kept.map(drop).map_err(missing)
     }
 
-    /// Applies an offer: a forwarded push, or the sender's own `conflicts`. Returns the id of the new head.
-    pub(super) async fn accept(
+    /// Applies an offer: the sender's conflict refs if `is_conflict_offer`, otherwise a forwarded push.
+    /// Returns the id of the new head.
+    pub(super) async fn apply_offer(
         &self,
         from: NodeId,
         name: &RepositoryName,
         id: BlobId,
-        conflicts: bool,
+        is_conflict_offer: bool,
     ) -> Result<BlobId, RepositoryError> {
         let (head, repository) = (self.heads.get(name)?, self.registry.get_or_insert(name));
         if head.primary != self.node {
@@ -244,7 +245,7 @@ impl Offers {
             )));
         }
         let own_prefix = format!("{CONFLICTS}{}/", from.short());
-        let is_allowed = |change: &&RefChange| match conflicts {
+        let is_allowed = |change: &&RefChange| match is_conflict_offer {
             true => change.name.starts_with(&own_prefix) && change.new.is_some(),
             false => !is_reserved(&change.name),
         };
@@ -264,7 +265,7 @@ impl Offers {
             }
             None => None,
         };
-        let log_ahead = !conflicts && self.acknowledgements.logs_ahead(&repository).await?;
+        let log_ahead = !is_conflict_offer && self.acknowledgements.logs_ahead(&repository).await?;
         let mut changes = {
             let mut log = repository.log.lock().await;
             self.follower.ensure_loaded(&repository, &mut log, head).await?;
@@ -276,8 +277,9 @@ impl Offers {
             if let Some((file, offset_bytes, size_bytes)) = &pack {
                 quarantine.index_pack(file, *offset_bytes, *size_bytes)?;
             }
-            quarantine.check(&changes.iter().filter_map(|change| change.new).collect::<Vec<_>>())?;
-            if conflicts {
+            quarantine
+                .check_connected(&changes.iter().filter_map(|change| change.new).collect::<Vec<_>>())?;
+            if is_conflict_offer {
                 let names: Vec<&str> = changes.iter().map(|change| change.name.as_str()).collect();
                 let local = git.refs(Some(&names))?;
                 changes.iter_mut().for_each(|change| change.old = local.get(&change.name).copied());
@@ -285,7 +287,7 @@ impl Offers {
             }
             let keep_guard = quarantine.migrate()?;
             if log_ahead {
-                git.try_change(&changes)?;
+                git.dry_run_changes(&changes)?;
             }
             Ok((keep_guard, changes))
         });
@@ -294,18 +296,18 @@ impl Offers {
             changes.iter().map(|change| (change.name.clone(), change.old, change.new)).collect();
         // From here on a handover waits for this change.
         let intent = IntentGuard::new(&repository, id, &intended)?;
-        self.heads.own_head(name)?;
+        self.heads.head_as_primary(name)?;
         if log_ahead {
             self.acknowledgements.log_ahead(&repository, &intended, Some(from)).await?;
         }
         let git = repository.git.clone();
-        let changed = blocking(move || git.change(&changes)).await;
+        let changed = blocking(move || git.change_refs(&changes)).await;
         drop(keep_guard);
         // If the change was logged ahead and has failed, the next update reverts it.
         drop(intent);
         self.wakeup.notify_one();
         changed?;
-        if conflicts {
+        if is_conflict_offer {
             tracing::warn!(repository = %name, node = %from.short(), "diverging changes are kept as conflicts");
         }
         self.primary.log_changes(&repository, false).await?;

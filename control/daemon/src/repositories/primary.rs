@@ -96,7 +96,7 @@ impl Primary {
             std::thread::scope(|scope| {
                 // Replicas rely on the snapshot being complete.
                 let checked = scope.spawn(|| git.check_connected());
-                let format = scope.spawn(|| git.format());
+                let format = scope.spawn(|| git.object_format());
                 let head = scope.spawn(|| git.head());
                 let refs = git.refs(None)?;
                 let inspected = (join_thread(format)?, refs, join_thread(head));
@@ -212,7 +212,7 @@ impl Primary {
         full_scan: bool,
     ) -> Result<(), RepositoryError> {
         let mut log = repository.log.lock().await;
-        let head = self.heads.own_head(&repository.name)?;
+        let head = self.heads.head_as_primary(&repository.name)?;
         self.follower.ensure_loaded(repository, &mut log, head).await?;
         loop {
             // Take the intents before reading the refs, so that a later change is handled in the next
@@ -239,8 +239,8 @@ impl Primary {
         Ok(())
     }
 
-    /// Logs the current values of the `reported` refs, or of `all` refs. Other refs that are `pending` are
-    /// skipped.
+    /// Logs the current values of the `reported` refs. With `all`, also logs every other ref that is not
+    /// `pending`.
     async fn log_current_refs(
         &self,
         repository: &Arc<LocalRepository>,
@@ -289,7 +289,7 @@ impl Primary {
         let (pack, lfs_files) = self.exporter.pack_changes(repository, log, &changes).await?;
         let last = &log.last.as_ref().expect("the log is loaded").update;
         let draft = UpdateDraft { head: head_target, pack, lfs_files, changes, ..UpdateDraft::after(last) };
-        let (refs, head) = (draft.changes.len(), self.heads.own_head(&repository.name)?);
+        let (refs, head) = (draft.changes.len(), self.heads.head_as_primary(&repository.name)?);
         self.append(repository, log, Some(head), draft).await?;
         self.metrics.pushed_pack_bytes.inc_by(pack.map_or(0, |pack| pack.size_bytes));
         let last = log.last.as_ref().expect("just written");
@@ -309,7 +309,7 @@ impl Primary {
         repository: &Arc<LocalRepository>,
         log: &mut Log,
     ) -> Result<(), RepositoryError> {
-        let head = self.heads.own_head(&repository.name)?;
+        let head = self.heads.head_as_primary(&repository.name)?;
         let last = log.last.clone().expect("the log is loaded");
         let previous = self.store.read_snapshot(&repository.name, last.update.snapshot.blob).await.ok();
         let (format, head_target) = (last.update.format, &last.update.head);

@@ -59,7 +59,7 @@ impl LocalRepository {
 pub(super) struct RepositoryState {
     /// Sequence number of the last applied update.
     pub(super) sequence: u64,
-    /// The time since which an update is missing.
+    /// The time at which this copy fell behind the log.
     pub(super) behind_since: Option<Instant>,
     /// The error of the last synchronisation, if it failed.
     pub(super) problem: Option<String>,
@@ -120,8 +120,8 @@ pub(super) struct Registry {
     dir: PathBuf,
     velod: Velod,
     repositories: Mutex<BTreeMap<RepositoryName, Arc<LocalRepository>>>,
-    /// Additions share this lock, and the cleanup of removed repositories excludes them. A repository that is
-    /// added again still looks removed until its first update is written.
+    /// Held for reading while a repository is added, and for writing during cleanup. Cleanup must wait
+    /// because a re-added repository looks removed until its first update is written.
     additions: Arc<tokio::sync::RwLock<()>>,
 }
 

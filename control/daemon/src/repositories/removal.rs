@@ -18,7 +18,7 @@ use crate::velod::Velod;
 /// last update; values are empty.
 const FORMER_LOGS: &str = "repositories-written";
 
-fn former_key(name: &RepositoryName, last: &BlobId) -> Vec<u8> {
+fn former_log_key(name: &RepositoryName, last: &BlobId) -> Vec<u8> {
     [name.as_str().as_bytes(), &[0], last.as_bytes()].concat()
 }
 
@@ -48,8 +48,8 @@ impl Cleanup {
         }
     }
 
-    /// Deletes a plain replica. A linked repository, the primary's copy and a copy with unlogged refs only
-    /// lose their hooks.
+    /// Deletes the local copy of a removed repository. If the copy is linked, belongs to the primary or has
+    /// unlogged refs, its data stays and its hooks are uninstalled.
     async fn clean_up(&self, primary: NodeId, repository: &LocalRepository) -> Result<(), RepositoryError> {
         let mut log = repository.log.lock().await;
         if log.last.is_none()
@@ -92,7 +92,10 @@ impl Cleanup {
 
     /// Unpins the log before the newest snapshot once all reachable copies are past it. Later replicas start
     /// from the snapshot.
-    pub(super) async fn release_old(&self, repository: &LocalRepository) -> Result<(), RepositoryError> {
+    pub(super) async fn release_before_snapshot(
+        &self,
+        repository: &LocalRepository,
+    ) -> Result<(), RepositoryError> {
         let (snapshot_sequence, snapshot) = {
             let log = repository.log.lock().await;
             let Some(last) = &log.last else { return Ok(()) };
@@ -123,7 +126,7 @@ impl Cleanup {
         name: &RepositoryName,
         last: BlobId,
     ) -> Result<(), RepositoryError> {
-        Ok(self.velod.metadata_put(FORMER_LOGS, &former_key(name, &last), Some(Vec::new())).await?)
+        Ok(self.velod.metadata_put(FORMER_LOGS, &former_log_key(name, &last), Some(Vec::new())).await?)
     }
 
     /// Unpins the logs that this node wrote as a former primary, once a later snapshot covers them.
@@ -137,7 +140,7 @@ impl Cleanup {
             let Some(last) = &log.last else { return Ok(()) };
             last.update.snapshot.blob
         };
-        let prefix = former_key(name, &newest)[..name.as_str().len() + 1].to_vec();
+        let prefix = former_log_key(name, &newest)[..name.as_str().len() + 1].to_vec();
         for (key, _) in self.velod.metadata_scan(FORMER_LOGS).await? {
             let id = key.strip_prefix(prefix.as_slice()).and_then(|id| id.try_into().ok());
             let Some(last) = id.map(BlobId::from_bytes) else { continue };
@@ -146,7 +149,7 @@ impl Cleanup {
                 continue;
             }
             let retained = match self.store.read_snapshot(name, newest).await {
-                Ok(snapshot) if self.heads.own_head(name).is_ok() => {
+                Ok(snapshot) if self.heads.head_as_primary(name).is_ok() => {
                     snapshot.content().map(|content| content.blob).collect()
                 }
                 _ => HashSet::new(),
@@ -167,12 +170,12 @@ impl Cleanup {
             if !stat.iter().flatten().any(|stat| stat.complete && stat.pinned) {
                 break;
             }
-            let Ok(link) = self.store.read_update(name, id).await else { break };
+            let Ok(verified) = self.store.read_update(name, id).await else { break };
             let mut to_unpin = vec![id];
             // Git LFS files stay pinned: a user or another repository may have pinned the same file.
-            to_unpin.extend(link.update.pack.map(|pack| pack.blob));
-            if snapshot != Some(link.update.snapshot.blob) {
-                let snapshot_id = link.update.snapshot.blob;
+            to_unpin.extend(verified.update.pack.map(|pack| pack.blob));
+            if snapshot != Some(verified.update.snapshot.blob) {
+                let snapshot_id = verified.update.snapshot.blob;
                 snapshot = Some(snapshot_id);
                 to_unpin.push(snapshot_id);
                 let files = self.store.read_snapshot(name, snapshot_id).await;
@@ -183,7 +186,7 @@ impl Cleanup {
                 // A failure only wastes space.
                 let _ = self.velod.pin(blob(id), false).await;
             }
-            next = link.previous().map(|before| before.id);
+            next = verified.previous().map(|before| before.id);
         }
     }
 }

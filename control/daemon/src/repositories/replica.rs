@@ -26,18 +26,18 @@ use super::removal::Cleanup;
 /// Prefix of the refs that only nodes write.
 const RESERVED_PREFIX: &str = "refs/velo/";
 /// Age at which a ref lock counts as stale. Only this process writes to a replica, one change at a time.
-const STALE_LOCK: Duration = Duration::from_secs(10);
+const STALE_LOCK_AGE: Duration = Duration::from_secs(10);
 
 /// The steps from the local state to the head of the log.
 struct UpdatePlan {
     /// The refs at the last common update.
     base: Refs,
     /// The last common update, or `None` when starting from a snapshot.
-    from: Option<VerifiedUpdate>,
+    common_update: Option<VerifiedUpdate>,
     /// The later updates, oldest first.
-    links: Vec<VerifiedUpdate>,
+    updates: Vec<VerifiedUpdate>,
     /// Refs with local changes that are not in the log.
-    undone: BTreeSet<String>,
+    diverged_refs: BTreeSet<String>,
 }
 
 /// Loads logs, and applies them to local repositories.
@@ -65,7 +65,8 @@ impl Follower {
         full_scan: bool,
     ) -> Result<bool, RepositoryError> {
         let mut log = repository.log.lock().await;
-        // Read the intents before the head. A change that this head lacks will then never be logged.
+        // Read the intents before the head, so that any of their changes missing from the log is known to be
+        // unlogged, and not merely newer than the head.
         let committed = repository.intents.lock().committed();
         let head = self.heads.get(&repository.name)?;
         // The previous holder of the lock may have made this node the primary.
@@ -124,7 +125,7 @@ impl Follower {
                 full_scan = true;
                 let snapshot = self.install_snapshot(repository, chain.head(), &sources).await?;
                 let position = snapshot.last.map(|id| Position { sequence: snapshot.sequence, id });
-                let links = self.links_since(repository, &mut chain, position, &sources).await?;
+                let updates = self.fetch_updates_since(repository, &mut chain, position, &sources).await?;
                 let changes_nothing = |update: &Update| {
                     update.changes.is_empty()
                         && update.content().next().is_none()
@@ -133,14 +134,20 @@ impl Follower {
                 // Encoded refs (symbolic or not UTF-8) are decoded only when refs are applied.
                 let no_encoded_refs =
                     snapshot.refs.iter().all(|(name, _)| !name.starts_with(RESERVED_PREFIX));
-                is_complete =
-                    !exists && no_encoded_refs && links.iter().all(|link| changes_nothing(&link.update));
-                UpdatePlan { base: snapshot.refs(), from: None, links, undone: BTreeSet::new() }
+                is_complete = !exists
+                    && no_encoded_refs
+                    && updates.iter().all(|verified| changes_nothing(&verified.update));
+                UpdatePlan {
+                    base: snapshot.refs(),
+                    common_update: None,
+                    updates,
+                    diverged_refs: BTreeSet::new(),
+                }
             }
             plan => plan?.expect("None is handled above"),
         };
         // Changes that this node accepted as primary but did not log are kept as conflicts.
-        plan.undone.extend(unlogged);
+        plan.diverged_refs.extend(unlogged);
         let applied = match is_complete {
             true => Applied::default(),
             false => self.apply_updates(repository, &plan, full_scan, &sources).await?,
@@ -149,12 +156,12 @@ impl Follower {
             self.cleanup.record_former_log(&repository.name, local_update.id).await?;
         }
         let mut next = Log {
-            last: plan.from,
+            last: plan.common_update,
             refs: plan.base,
             snapshot_sequence: log.snapshot_sequence,
             snapshot_signer: log.snapshot_signer,
         };
-        plan.links.into_iter().for_each(|link| next.advance(link));
+        plan.updates.into_iter().for_each(|verified| next.advance(verified));
         *log = next;
         self.registry.save_checkpoint(repository, log).await?;
         // Refs that this node lost as primary are restored now.
@@ -186,8 +193,8 @@ impl Follower {
         loop {
             match chain.ancestry(Some(local_update.position())) {
                 Ancestry::Continues => break,
-                Ancestry::Undecided => self.extend(repository, chain, sources).await?,
-                // This node wrote the update as a primary that had been replaced.
+                Ancestry::Undecided => self.extend_chain(repository, chain, sources).await?,
+                // This node wrote the update after it had been replaced as primary.
                 Ancestry::Diverged => {
                     local_update.update.undo(&mut base);
                     undone.extend(local_update.update.changes.iter().map(|change| change.name.clone()));
@@ -196,12 +203,12 @@ impl Follower {
                 }
             }
         }
-        let links = chain.after(Some(local_update.position())).cloned().collect();
-        Ok(Some(UpdatePlan { base, from: Some(local_update), links, undone }))
+        let updates = chain.after(Some(local_update.position())).cloned().collect();
+        Ok(Some(UpdatePlan { base, common_update: Some(local_update), updates, diverged_refs: undone }))
     }
 
     /// Fetches the next batch of older updates into the chain.
-    async fn extend(
+    async fn extend_chain(
         &self,
         repository: &LocalRepository,
         chain: &mut Chain,
@@ -211,13 +218,13 @@ impl Follower {
         let blobs: Vec<(BlobId, Option<u64>)> = wanted.iter().map(|id| (*id, None)).collect();
         self.store.fetch_blobs(&repository.name, "a part of the log", &blobs, sources).await?;
         for id in wanted {
-            let link = self.store.read_update(&repository.name, id).await?;
-            chain.extend(link).map_err(|source| self.chain_error(repository, source))?;
+            let verified = self.store.read_update(&repository.name, id).await?;
+            chain.extend(verified).map_err(|source| self.chain_error(repository, source))?;
         }
         Ok(())
     }
 
-    async fn links_since(
+    async fn fetch_updates_since(
         &self,
         repository: &LocalRepository,
         chain: &mut Chain,
@@ -225,7 +232,7 @@ impl Follower {
         sources: &[NodeId],
     ) -> Result<Vec<VerifiedUpdate>, RepositoryError> {
         while chain.ancestry(position) == Ancestry::Undecided {
-            self.extend(repository, chain, sources).await?;
+            self.extend_chain(repository, chain, sources).await?;
         }
         Ok(chain.after(position).cloned().collect())
     }
@@ -281,22 +288,23 @@ impl Follower {
         full_scan: bool,
         sources: &[NodeId],
     ) -> Result<Applied, RepositoryError> {
-        let content = plan.links.iter().flat_map(|link| link.update.content());
+        let content = plan.updates.iter().flat_map(|verified| verified.update.content());
         self.store.fetch_content(&repository.name, "a pack", content, sources).await?;
-        let packs: Vec<SizedBlob> = plan.links.iter().filter_map(|link| link.update.pack).collect();
+        let packs: Vec<SizedBlob> = plan.updates.iter().filter_map(|verified| verified.update.pack).collect();
         let mut files = Vec::with_capacity(packs.len());
         for pack in &packs {
             let (file, offset_bytes) = self.store.open_blob(pack.blob).await?;
             files.push((file, offset_bytes, pack.size_bytes));
         }
-        for link in &plan.links {
-            self.store.install_lfs_files(&repository.git, &link.update.lfs_files).await?;
+        for verified in &plan.updates {
+            self.store.install_lfs_files(&repository.git, &verified.update.lfs_files).await?;
         }
         let mut refs = plan.base.clone();
-        plan.links.iter().for_each(|link| link.update.apply(&mut refs));
-        let changed = plan.links.iter().flat_map(|link| &link.update.changes).map(|change| &change.name);
-        let mut names: BTreeSet<String> = changed.chain(&plan.undone).cloned().collect();
-        let last = plan.links.last().or(plan.from.as_ref());
+        plan.updates.iter().for_each(|verified| verified.update.apply(&mut refs));
+        let changed =
+            plan.updates.iter().flat_map(|verified| &verified.update.changes).map(|change| &change.name);
+        let mut names: BTreeSet<String> = changed.chain(&plan.diverged_refs).cloned().collect();
+        let last = plan.updates.last().or(plan.common_update.as_ref());
         let head = last.map(|last| last.update.head.clone()).unwrap_or_default();
         let (git, node, base_refs) = (repository.git.clone(), self.node.short(), plan.base.clone());
         blocking(move || {
@@ -315,14 +323,14 @@ impl Follower {
             for (pack, offset_bytes, size_bytes) in &files {
                 quarantine.index_pack(pack, *offset_bytes, *size_bytes)?;
             }
-            quarantine.check(&wanted.values().flatten().copied().collect::<Vec<_>>())?;
+            quarantine.check_connected(&wanted.values().flatten().copied().collect::<Vec<_>>())?;
             let keep_guard = quarantine.migrate()?;
             let applied = git.apply(&DesiredRefs {
                 baseline: &base_refs,
                 refs: wanted,
                 head: &head,
                 node: &node,
-                stale_lock_age: STALE_LOCK,
+                stale_lock_age: STALE_LOCK_AGE,
             })?;
             drop(keep_guard);
             Ok(applied)
@@ -330,16 +338,16 @@ impl Follower {
         .await
     }
 
-    /// Applies the updates that a primary wrote after the backup from which it was restored. Otherwise it
-    /// would log its old refs as changes, and all replicas would lose these pushes. Returns whether there
-    /// were any.
+    /// Catches up a primary that was restored from a backup, by applying its own later updates. Otherwise it
+    /// would log its old refs as changes, and all replicas would lose these pushes. Returns whether it was
+    /// behind.
     async fn recover_own_updates(
         &self,
         repository: &LocalRepository,
         log: &mut Log,
     ) -> Result<bool, RepositoryError> {
         let name = &repository.name;
-        let Ok(head) = self.heads.own_head(name) else { return Ok(false) };
+        let Ok(head) = self.heads.head_as_primary(name) else { return Ok(false) };
         if log.last.as_ref().is_some_and(|last| last.id == head.id) {
             return Ok(false);
         }

@@ -73,8 +73,8 @@ impl Scheduler {
             tracing::debug!(%error, "cannot load the local repositories; retrying");
             tokio::time::sleep(POLL_INTERVAL).await;
         }
-        velo_git::remove_unfinished(&self.cluster.files.repositories_dir());
-        if let Err(error) = std::fs::create_dir_all(self.cluster.files.repositories_dir()) {
+        velo_git::remove_unfinished(&self.cluster.paths.repositories_dir());
+        if let Err(error) = std::fs::create_dir_all(self.cluster.paths.repositories_dir()) {
             tracing::warn!(%error, "cannot create the directory for repositories");
         }
         if self.heads.etcd().is_some() {
@@ -104,16 +104,16 @@ impl Scheduler {
 
     /// Returns whether work is due. If so, the repository is marked busy and the caller must do the work.
     fn claim_if_due(&self, repository: &LocalRepository, head: Head) -> bool {
-        let primary = head.primary == self.node;
+        let is_primary = head.primary == self.node;
         let (reported, paused) = {
             let intents = repository.intents.lock();
-            let reported = !intents.committed().is_empty() || primary && intents.is_abandoned();
+            let reported = !intents.committed().is_empty() || is_primary && intents.has_abandoned();
             // While another node takes over, nothing is added to the log.
-            (reported, intents.is_forwarding() || primary && intents.is_closed())
+            (reported, intents.is_forwarding() || is_primary && intents.is_closed())
         };
         let mut state = repository.state.lock();
         let now = Instant::now();
-        let behind = !primary && state.synced_head != Some(head.id);
+        let behind = !is_primary && state.synced_head != Some(head.id);
         if behind {
             state.behind_since.get_or_insert(now);
         }
@@ -172,7 +172,7 @@ impl Scheduler {
         self.primary.log_changes(repository, scan || recovered).await?;
         if scan {
             self.hooks.refresh(repository).await;
-            self.cleanup.release_old(repository).await?;
+            self.cleanup.release_before_snapshot(repository).await?;
             self.cleanup.release_former_logs(repository).await?;
             let git = repository.git.clone();
             let removed = blocking(move || {
@@ -195,7 +195,7 @@ impl Scheduler {
         if is_new && !self.is_wanted_here(repository, scan).await? {
             return Ok(());
         }
-        // A primary follows a new one only if etcd agrees.
+        // A former primary becomes a replica only if etcd confirms the takeover.
         let was_primary = !is_new && self.was_primary(repository).await;
         if was_primary || !is_new && scan {
             match self.takeovers.restore_primary_from_etcd(repository).await {

@@ -19,7 +19,7 @@ use crate::peers::CALL_TIMEOUT;
 
 /// Maximum number of concurrent status requests.
 const MAX_CONCURRENT_REQUESTS: usize = 16;
-/// Duration of failures after which the node's status reports them. Most are transient.
+/// Time for which a failure must persist before the status reports it. Most failures are transient.
 const REPORT_DELAY: Duration = Duration::from_secs(10);
 /// Maximum number of conflicts in a status.
 const MAX_CONFLICTS: usize = 100;
@@ -85,7 +85,7 @@ impl StatusReporter {
         name: &RepositoryName,
     ) -> Result<ClusterStatus, RepositoryError> {
         let primary = self.heads.get(name)?.primary;
-        let others = self.cluster.reachable();
+        let others = self.cluster.reachable_members();
         let responses = others.into_iter().map(|node| async move {
             let copy =
                 self.client.request(node, RepositoryRequest::CopyStatus(name.clone()), CALL_TIMEOUT).await;
@@ -108,8 +108,8 @@ impl StatusReporter {
         let mut problems = Vec::new();
         for (name, head) in self.heads.all() {
             let Some(repository) = self.registry.find(&name) else { continue };
-            let (path, primary) = (repository.git.dir(), head.primary == self.node);
-            if primary && !path.is_dir() {
+            let (path, is_primary) = (repository.git.dir(), head.primary == self.node);
+            if is_primary && !path.is_dir() {
                 let target = std::fs::read_link(path).unwrap_or_else(|_| path.to_owned());
                 problems.push((
                     Severity::Error,
@@ -121,7 +121,7 @@ impl StatusReporter {
                 continue;
             }
             let state = repository.state.lock();
-            if let Some((missing, total)) = state.lost_refs.filter(|_| primary) {
+            if let Some((missing, total)) = state.lost_refs.filter(|_| is_primary) {
                 let (total, have) =
                     (plural::count(total as u64, "ref"), plural::agree(missing as u64, "has", "have"));
                 problems.push((
@@ -139,7 +139,7 @@ impl StatusReporter {
                 );
                 problems.push((Severity::Error, text));
             } else if let Some(problem) = state.problem.as_ref().filter(|_| persists) {
-                let severity = if primary { Severity::Error } else { Severity::Warning };
+                let severity = if is_primary { Severity::Error } else { Severity::Warning };
                 problems.push((severity, format!("the repository `{name}`: {problem}")));
             }
         }

@@ -37,7 +37,7 @@ const HANDOVER_WINDOW: Duration = Duration::from_secs(10);
 pub(crate) enum TakeoverMode {
     /// The current primary hands over.
     Handover,
-    /// The operator allows it even if the primary does not respond.
+    /// The operator forces the takeover, even if the primary does not respond.
     Forced,
     /// Automatic failover.
     Failover,
@@ -88,26 +88,26 @@ impl Takeovers {
     ) -> Result<BlobId, RepositoryError> {
         let start = Instant::now();
         while start.elapsed() < LOG_WRITE_TIMEOUT {
-            // Logging may take long; the caller waits no longer than this.
+            // Refuse pushes for as long as the successor waits for the response, because logging can be slow.
             repository.intents.lock().closed_until = Some(Instant::now() + LOG_WRITE_TIMEOUT);
-            while repository.intents.lock().is_busy() && start.elapsed() < HANDOVER_WINDOW / 2 {
+            while repository.intents.lock().has_pending() && start.elapsed() < HANDOVER_WINDOW / 2 {
                 tokio::time::sleep(Duration::from_millis(20)).await;
             }
-            if repository.intents.lock().is_busy() {
+            if repository.intents.lock().has_pending() {
                 // The process of a pending transaction may be dead.
                 self.journal.complete_abandoned(repository).await?;
             }
-            if repository.intents.lock().is_busy() {
+            if repository.intents.lock().has_pending() {
                 break;
             }
             self.primary.log_changes(repository, true).await?;
             // The lock keeps other writers out. A concurrent takeover by this node may have allowed changes
             // again.
             let _log = repository.log.lock().await;
-            let last = self.heads.own_head(&repository.name)?.id;
+            let last = self.heads.head_as_primary(&repository.name)?.id;
             let all_logged = {
                 let mut intents = repository.intents.lock();
-                let is_idle = intents.is_closed() && !intents.is_busy() && intents.committed().is_empty();
+                let is_idle = intents.is_closed() && !intents.has_pending() && intents.committed().is_empty();
                 intents.closed_until = Some(Instant::now() + HANDOVER_WINDOW);
                 is_idle
             };
@@ -136,7 +136,7 @@ impl Takeovers {
         if self.restore_primary_from_etcd(&repository).await? {
             return Ok(());
         }
-        // This may take long, so it comes before the primary stops accepting pushes.
+        // The check can be slow, so it runs before the primary stops accepting pushes.
         self.integrity.ensure_intact(&repository).await?;
         // Probe first, so that an unreachable primary does not cost the long handover timeout.
         let probe =

@@ -15,7 +15,7 @@ use super::etcd::tests::Server as Etcd;
 use super::heads::{blob, ref_name};
 use super::{RepositoryError, TakeoverMode};
 use crate::services::Services;
-use crate::tests::{Node, cluster, cluster_of, until};
+use crate::tests::{Node, cluster, cluster_with_setup, until};
 
 fn git(dir: &Path, arguments: &[&str]) -> String {
     let mut command = Command::new("git");
@@ -36,7 +36,7 @@ fn commit(repository: &Path, message: &str) -> Oid {
 }
 
 /// Copies all blobs between two nodes, because the fake velod transfers nothing.
-fn share(from: &Node, to: &Node) {
+fn copy_blobs(from: &Node, to: &Node) {
     let blobs: Vec<Vec<u8>> = from.velod.state.lock().blobs.values().cloned().collect();
     blobs.iter().for_each(|content| _ = to.velod.state.lock().store(content));
 }
@@ -82,17 +82,17 @@ impl Pair {
     async fn follow_from(&self, primary: usize, replica: usize) -> Result<bool, RepositoryError> {
         let name = "x".parse().expect("a name");
         let [one, other] = [primary, replica].map(|at| &self.nodes[at].services);
-        until("the replica hears of the update", || {
+        until("the replica knows the new head", || {
             one.repositories.heads.get(&name).expect("exists").id
                 == other.repositories.heads.get(&name).map_or(BlobId::of(b""), |head| head.id)
         })
         .await;
-        share(&self.nodes[primary], &self.nodes[replica]);
+        copy_blobs(&self.nodes[primary], &self.nodes[replica]);
         other.repositories.follower.follow_log(&other.repositories.registry.get_or_insert(&name), false).await
     }
 
     /// Publishes an invalid update, and returns the replica's error.
-    async fn refuse(&self, corrupt: impl FnOnce(&mut Update)) -> String {
+    async fn publish_invalid(&self, corrupt: impl FnOnce(&mut Update)) -> String {
         let (name, before) = ("x".parse().expect("a name"), git(&self.copy, &["for-each-ref"]));
         let primary: &Arc<Services> = &self.nodes[0].services;
         let last = primary
@@ -112,14 +112,14 @@ impl Pair {
         update.pack = None;
         corrupt(&mut update);
         let entry = primary.repositories.scheduler.store.write_entry(&update).await.expect("written");
-        self.point(entry.blob).await;
+        self.set_head(entry.blob).await;
         let error = self.follow().await.expect_err("the update is invalid").to_string();
         assert_eq!(git(&self.copy, &["for-each-ref"]), before, "nothing changes");
-        self.point(good).await;
+        self.set_head(good).await;
         error
     }
 
-    async fn point(&self, id: BlobId) {
+    async fn set_head(&self, id: BlobId) {
         let change =
             Change { name: ref_name(&"x".parse().expect("a name")), id: Some(blob(id)), expect: None };
         self.nodes[0]
@@ -140,18 +140,18 @@ async fn invalid_updates_are_rejected_and_change_nothing() {
         update.changes = vec![RefChange { name: name.to_owned(), old: None, new: Some(oid) }];
     };
     for name in ["../../x", "refs/heads/a b"] {
-        let message = pair.refuse(|update| main(update, name, next)).await;
+        let message = pair.publish_invalid(|update| main(update, name, next)).await;
         assert!(message.contains(name), "{message}");
     }
-    let message = pair.refuse(|update| main(update, "refs/heads/next", next)).await;
+    let message = pair.publish_invalid(|update| main(update, "refs/heads/next", next)).await;
     assert!(message.contains("git"), "missing objects: {message}");
-    let message = pair.refuse(|update| update.sequence += 5).await;
+    let message = pair.publish_invalid(|update| update.sequence += 5).await;
     assert!(message.contains("does not name the updates before it"), "{message}");
-    let message = pair.refuse(|update| update.cluster = [0; 32]).await;
+    let message = pair.publish_invalid(|update| update.cluster = [0; 32]).await;
     assert!(message.contains("another repository or cluster"), "{message}");
     let garbage = pair.nodes[0].velod.state.lock().store(b"PACK, or not");
     let message = pair
-        .refuse(|update| {
+        .publish_invalid(|update| {
             main(update, "refs/heads/next", next);
             update.pack = Some(SizedBlob { blob: garbage, size_bytes: 12 });
         })
@@ -170,7 +170,7 @@ async fn invalid_updates_are_rejected_and_change_nothing() {
         .expect("published");
     pair.follow().await.expect("followed");
     assert_eq!(git(&pair.copy, &["rev-parse", "main"]), next.to_string());
-    pair.point(old).await;
+    pair.set_head(old).await;
     let message = pair.follow().await.expect_err("replayed").to_string();
     assert!(message.contains("replayed"), "{message}");
     assert_eq!(git(&pair.copy, &["rev-parse", "main"]), next.to_string());
@@ -219,7 +219,7 @@ async fn etcd_fences_a_primary_that_was_replaced_during_a_partition() {
         return println!("SKIP: etcd is missing (the Debian package etcd-server)");
     };
     let (nodes, net) =
-        cluster_of(2, |_| None, |setup| setup.repositories.etcd = vec![etcd.url.clone()]).await;
+        cluster_with_setup(2, |_| None, |setup| setup.repositories.etcd = vec![etcd.url.clone()]).await;
     let pair = pair_of(nodes).await;
     let name = "x".parse().expect("a name");
     let [one, other] = [0, 1].map(|at: usize| &pair.nodes[at].services);
@@ -269,7 +269,7 @@ async fn etcd_fences_a_primary_that_was_replaced_during_a_partition() {
         "{unreachable}"
     );
     net.cut(pair.nodes[0].id(), false);
-    share(&pair.nodes[1], &pair.nodes[0]);
+    copy_blobs(&pair.nodes[1], &pair.nodes[0]);
     let three = git(&pair.origin, &["rev-parse", "main"]);
     one.repositories.promote_repository(&name, TakeoverMode::Handover).await.expect("promoted");
     assert_eq!(one.repositories.heads.get(&name).expect("exists").primary, one.node);

@@ -27,12 +27,12 @@ pub(crate) struct Transaction {
     pub(crate) changes: String,
 }
 
-fn parse(lines: &str) -> Vec<(String, Option<Oid>, Option<Oid>)> {
+fn parse_changes(lines: &str) -> Vec<(String, Option<Oid>, Option<Oid>)> {
     let parse_line = |line: &str| {
         let mut words = line.splitn(3, ' ');
         let (old, new, name) = (words.next()?, words.next()?, words.next()?);
         // Symbolic values do not parse and are skipped. Every update checks those refs.
-        Some((name.to_owned(), Oid::optional(old).ok()?, Oid::optional(new).ok()?))
+        Some((name.to_owned(), Oid::parse_optional(old).ok()?, Oid::parse_optional(new).ok()?))
     };
     lines.lines().filter_map(parse_line).filter(|(name, ..)| name.starts_with("refs/")).collect()
 }
@@ -66,7 +66,7 @@ impl Transactions {
         let Transaction { phase, process, changes } = transaction;
         let hash = BlobId::of(format!("{process}\n{changes}").as_bytes());
         let key = key_of(hash);
-        let changes = parse(&changes);
+        let changes = parse_changes(&changes);
         match phase {
             ChangePhase::Prepared => {
                 if head.primary != self.node && self.forward_pushes && repository.git.dir().is_dir() {
@@ -92,7 +92,7 @@ impl Transactions {
                 }
                 // The primary may have changed during the wait for the log. From here on, a handover waits
                 // for this transaction.
-                if let Err(error) = self.heads.own_head(name) {
+                if let Err(error) = self.heads.head_as_primary(name) {
                     repository.intents.lock().active.remove(&key);
                     return Err(error);
                 }
@@ -139,7 +139,7 @@ mod tests {
         let lines = format!(
             "{zero} {one} refs/heads/a b\n{one} {zero} refs/tags/x\n{zero} {one} HEAD\nref:refs/heads/a ref:refs/heads/b HEAD\n\n"
         );
-        let changes = parse(&lines);
+        let changes = parse_changes(&lines);
         let oid = Some(Oid::Sha1([0x11; 20]));
         assert_eq!(
             changes,

@@ -17,7 +17,7 @@ pub(super) enum Outcome {
     Send { with_range: bool },
 }
 
-fn time(text: &str) -> Option<SystemTime> {
+fn parse_http_date(text: &str) -> Option<SystemTime> {
     httpdate::parse_http_date(text).ok()
 }
 
@@ -34,8 +34,8 @@ pub(super) fn evaluate(request: &HeaderMap, head: &HeaderMap) -> Outcome {
         headers.get(name)?.to_str().ok()
     }
     let etag = text(head, header::ETAG).unwrap_or_default();
-    let modified = text(head, header::LAST_MODIFIED).and_then(time);
-    let changed_after = |name| Some(modified? > text(request, name).and_then(time)?);
+    let modified = text(head, header::LAST_MODIFIED).and_then(parse_http_date);
+    let changed_after = |name| Some(modified? > text(request, name).and_then(parse_http_date)?);
     let precondition_holds = match text(request, header::IF_MATCH) {
         Some(list) => matches_etag(list, etag),
         None => changed_after(header::IF_UNMODIFIED_SINCE) != Some(true),
@@ -51,7 +51,8 @@ pub(super) fn evaluate(request: &HeaderMap, head: &HeaderMap) -> Outcome {
         return Outcome::NotModified;
     }
     let with_range = text(request, header::IF_RANGE).is_none_or(|validator| {
-        matches_etag(validator, etag) || time(validator).is_some_and(|validator| Some(validator) == modified)
+        matches_etag(validator, etag)
+            || parse_http_date(validator).is_some_and(|validator| Some(validator) == modified)
     });
     Outcome::Send { with_range }
 }

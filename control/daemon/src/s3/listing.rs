@@ -11,7 +11,8 @@ use super::error::{Code, S3Error};
 /// Maximum number of keys on a page.
 const MAX_KEYS: usize = 1000;
 /// Characters that are escaped with `encoding-type=url`.
-const ENCODED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'*').remove(b'/');
+const URL_ESCAPES: &AsciiSet =
+    &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'*').remove(b'/');
 
 /// An entry of a listing.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -34,7 +35,7 @@ pub(super) struct Query {
     /// Pagination parameters that the response repeats.
     echoed: Vec<(&'static str, String)>,
     max_keys: usize,
-    encoded: bool,
+    url_encoded: bool,
 }
 
 /// A page under construction. Entries must be added in key order.
@@ -43,7 +44,7 @@ pub(super) struct Page {
     query: Query,
     objects: Vec<Object>,
     folders: Vec<String>,
-    last: String,
+    last_key: String,
     truncated: bool,
 }
 
@@ -78,11 +79,11 @@ impl Query {
         let echoed = [("ContinuationToken", token), ("StartAfter", get("start-after"))];
         let echoed = echoed.into_iter().filter(|(_, value)| is_v2 && !value.is_empty()).collect();
         let (prefix, delimiter) = (get("prefix"), get("delimiter"));
-        Ok(Self { is_v2, prefix, delimiter, after, echoed, max_keys, encoded })
+        Ok(Self { is_v2, prefix, delimiter, after, echoed, max_keys, url_encoded: encoded })
     }
 
     /// Returns the common prefix under which the delimiter groups a key, if any.
-    pub(super) fn folder<'a>(&self, key: &'a str) -> Option<&'a str> {
+    pub(super) fn common_prefix<'a>(&self, key: &'a str) -> Option<&'a str> {
         let rest = key.strip_prefix(&self.prefix).filter(|_| !self.delimiter.is_empty())?;
         let index = rest.find(&self.delimiter)?;
         Some(&key[..self.prefix.len() + index + self.delimiter.len()])
@@ -98,9 +99,9 @@ impl Query {
         name > self.after.as_str() || is_tree && (is_inside(&self.after) || format!("{name}/") > self.after)
     }
 
-    /// Returns the files of a tree that the page may need, with one file for each folder. Their keys start
-    /// with `key_prefix`. One extra entry indicates truncation. The cost does not depend on the number of
-    /// skipped files.
+    /// Returns the files of a tree that may appear on the page, as objects whose keys start with
+    /// `key_prefix`. Each folder is represented by its first file. The result has up to `max_keys + 1`
+    /// entries, so that the caller can detect truncation. Skipped files are not scanned.
     pub(super) fn candidates(&self, key_prefix: &str, table: &Lookup, modified: &str) -> Vec<Object> {
         let key = |path: &[u8]| [key_prefix.as_bytes(), path].concat();
         let mut files = table.files_from(&|path| {
@@ -115,7 +116,7 @@ impl Query {
             }
             // Clients cannot request a key that is not UTF-8.
             let Ok(text) = String::from_utf8(bytes) else { continue };
-            let folder = self.folder(&text);
+            let folder = self.common_prefix(&text);
             if let Some(folder) = folder.map(str::as_bytes) {
                 files = table.files_from(&|path| {
                     let key = key(path);
@@ -142,7 +143,7 @@ impl Query {
 
 impl Page {
     pub(super) fn new(query: Query) -> Self {
-        Self { query, objects: Vec::new(), folders: Vec::new(), last: String::new(), truncated: false }
+        Self { query, objects: Vec::new(), folders: Vec::new(), last_key: String::new(), truncated: false }
     }
 
     pub(super) fn is_full(&self) -> bool {
@@ -158,7 +159,7 @@ impl Page {
     pub(super) fn add_folder(&mut self, folder: &str) {
         let is_duplicate = self.folders.last().is_some_and(|last| last == folder);
         if !is_duplicate && !self.query.is_on_earlier_page(folder) && self.check_capacity() {
-            folder.clone_into(&mut self.last);
+            folder.clone_into(&mut self.last_key);
             self.folders.push(folder.to_owned());
         }
     }
@@ -168,24 +169,24 @@ impl Page {
         if self.truncated || !object.key.starts_with(&self.query.prefix) {
             return;
         }
-        if let Some(folder) = self.query.folder(&object.key).map(str::to_owned) {
+        if let Some(folder) = self.query.common_prefix(&object.key).map(str::to_owned) {
             return self.add_folder(&folder);
         }
         if !self.query.is_on_earlier_page(&object.key) && self.check_capacity() {
-            self.last.clone_from(&object.key);
+            self.last_key.clone_from(&object.key);
             self.objects.push(object);
         }
     }
 
     /// Renders the response body.
-    pub(super) fn xml(&self, bucket: &str) -> String {
-        let text = |text: &str| match self.query.encoded {
-            true => utf8_percent_encode(text, ENCODED).to_string(),
+    pub(super) fn to_xml(&self, bucket: &str) -> String {
+        let text = |text: &str| match self.query.url_encoded {
+            true => utf8_percent_encode(text, URL_ESCAPES).to_string(),
             false => escape(text).into_owned(),
         };
         let mut xml = String::from("<?xml version=\"1.0\" encoding=\"UTF-8\"?>\n");
         let mut write_element = |name: &str, value: &str| _ = write!(xml, "<{name}>{value}</{name}>");
-        let Query { is_v2, prefix, delimiter, after, echoed, max_keys, encoded } = &self.query;
+        let Query { is_v2, prefix, delimiter, after, echoed, max_keys, url_encoded: encoded } = &self.query;
         write_element("Name", &escape(bucket));
         write_element("Prefix", &text(prefix));
         if !delimiter.is_empty() {
@@ -208,12 +209,12 @@ impl Page {
             write_element("KeyCount", &(self.objects.len() + self.folders.len()).to_string());
             if is_truncated {
                 // A key can contain characters that XML forbids.
-                write_element("NextContinuationToken", &hex::encode(&self.last));
+                write_element("NextContinuationToken", &hex::encode(&self.last_key));
             }
         } else {
             write_element("Marker", &text(after));
             if is_truncated {
-                write_element("NextMarker", &text(&self.last));
+                write_element("NextMarker", &text(&self.last_key));
             }
         }
         for Object { key, size_bytes, etag, modified } in &self.objects {
@@ -294,7 +295,7 @@ mod tests {
             let candidates = query.candidates("n/", &table, "");
             prop_assert!(candidates.len() <= max_keys + 1);
             candidates.into_iter().for_each(|object| actual.add(object));
-            prop_assert_eq!(actual.xml("velo"), expected.xml("velo"));
+            prop_assert_eq!(actual.to_xml("velo"), expected.to_xml("velo"));
         }
     }
 
@@ -306,7 +307,7 @@ mod tests {
             let (etag, modified) = ("00".to_owned(), "2026-01-01T00:00:00.000Z".to_owned());
             page.add(Object { key: key.to_owned(), size_bytes: 1, etag, modified });
         }
-        let next = page.is_full().then(|| page.last.clone());
+        let next = page.is_full().then(|| page.last_key.clone());
         (page.objects.into_iter().map(|object| object.key).collect(), page.folders, next)
     }
 
@@ -320,7 +321,7 @@ mod tests {
                 let (etag, modified) = ("00".to_owned(), String::new());
                 page.add(Object { key: key.to_owned(), size_bytes: 1, etag, modified });
             }
-            Ok::<_, S3Error>(page.xml("velo"))
+            Ok::<_, S3Error>(page.to_xml("velo"))
         };
         let first =
             xml(&[("list-type", "2"), ("max-keys", "1"), ("start-after", "A/"), ("encoding-type", "url")]);

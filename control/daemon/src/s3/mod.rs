@@ -185,7 +185,7 @@ impl Endpoint {
             None => path.split_once('/').unwrap_or((path, "")),
         };
         let (bucket, key) = (bucket.to_owned(), key.to_owned());
-        let mut parameters = signature::parameters(query);
+        let mut parameters = signature::parse_query(query);
         parameters.retain(|(name, _)| !signature::is_signature_parameter(name));
         let request = Request { method, bucket, key, parameters, headers };
         if request.method == Method::GET || request.method == Method::HEAD {
@@ -208,15 +208,15 @@ impl Endpoint {
         };
         let read_key = credentials(&settings.access_key, &settings.secret_key, false);
         let write_key = credentials(&settings.write_access_key, &settings.write_secret_key, true);
-        let signer = signature::signer(request.2, headers);
+        let signer = signature::claimed_access_key(request.2, headers);
         let is_writer =
             write_key.as_ref().is_some_and(|write_key| Some(&write_key.access_key) == signer.as_ref());
         // If no read key is configured, anonymous reads are allowed.
         if read_key.is_none() && !is_writer {
             return Ok(Authorization {
                 may_write: false,
-                payload: signature::UNSIGNED.to_owned(),
-                chain: None,
+                payload_hash: signature::UNSIGNED.to_owned(),
+                chunk_verifier: None,
             });
         }
         let configured_keys: Vec<Credentials> = read_key.into_iter().chain(write_key).collect();
@@ -229,7 +229,7 @@ impl Endpoint {
             return Err(not_implemented(&format!("support the parameter `{name}`")));
         }
         match (request.bucket.as_str(), request.key.as_str()) {
-            ("", _) => Ok(self.buckets()),
+            ("", _) => Ok(self.list_buckets()),
             (NAMES_BUCKET, "") if request.parameter("location").is_some() => {
                 let xml =
                     format!("{XML}<LocationConstraint xmlns=\"http://s3.amazonaws.com/doc/2006-03-01/\"/>");
@@ -237,23 +237,23 @@ impl Endpoint {
             }
             (NAMES_BUCKET, "") => {
                 let page = names::list(&*self.node, listing::Query::parse(&request.parameters)?).await?;
-                Ok(([(header::CONTENT_TYPE, "application/xml")], page.xml(NAMES_BUCKET)).into_response())
+                Ok(([(header::CONTENT_TYPE, "application/xml")], page.to_xml(NAMES_BUCKET)).into_response())
             }
             (NAMES_BUCKET, _) => names::get(&*self.node, request).await,
             (bucket, key) => {
-                let bucket = self.bucket(bucket)?;
+                let bucket = self.open_bucket(bucket)?;
                 if key.is_empty() || request.parameter("versionId").is_some() {
                     let response = bucket
                         .forward_read(&request.method, key, &request.parameters, &request.headers)
                         .await?;
                     return Ok(proxy_response(response));
                 }
-                self.object(&bucket, request).await
+                self.serve_object(&bucket, request).await
             }
         }
     }
 
-    fn buckets(&self) -> Response {
+    fn list_buckets(&self) -> Response {
         let names = self.settings.buckets.iter().map(String::as_str).chain([NAMES_BUCKET]);
         let buckets = names.map(|name| {
             let name = escape(name);
@@ -269,7 +269,7 @@ impl Endpoint {
     }
 
     /// Opens a bucket if `s3.buckets` allows it.
-    fn bucket(&self, name: &str) -> Result<Arc<Bucket>, S3Error> {
+    fn open_bucket(&self, name: &str) -> Result<Arc<Bucket>, S3Error> {
         let allowed = &self.settings.buckets;
         if !allowed.is_empty() && !allowed.iter().any(|candidate| candidate == name) {
             return Err(S3Error::new(

@@ -95,7 +95,7 @@ impl Uploads {
         }
         uploads.insert(id.clone(), Arc::new(upload));
         let key = escape(key);
-        Ok(document(&format!(
+        Ok(xml_response(&format!(
             "<InitiateMultipartUploadResult xmlns=\"http://s3.amazonaws.com/doc/2006-03-01/\"><Bucket>velo</Bucket><Key>{key}</Key><UploadId>{id}</UploadId></InitiateMultipartUploadResult>"
         )))
     }
@@ -162,7 +162,7 @@ impl Uploads {
             ))
         });
         if let Ok(result) = tokio::time::timeout(KEEP_ALIVE_INTERVAL, &mut task).await {
-            return Ok(document(&result.map_err(|error| S3Error::new(Code::InternalError, error))??));
+            return Ok(xml_response(&result.map_err(|error| S3Error::new(Code::InternalError, error))??));
         }
         // Like S3, send status 200 and then spaces until the result is known. The body may be an error.
         let rest = futures_util::stream::unfold(Some(task), |task| async move {
@@ -237,7 +237,7 @@ fn parse_part_list(list: &str) -> Result<Vec<(u32, String)>, S3Error> {
     let malformed = || S3Error::new(Code::MalformedXML, "the body is not a list of parts");
     let list =
         Element::parse(list).filter(|list| list.name() == "CompleteMultipartUpload").ok_or_else(malformed)?;
-    let parts = list.all("Part").map(|part| {
+    let parts = list.children_named("Part").map(|part| {
         let number = part.get("PartNumber")?.trim().parse::<u32>().ok()?;
         Some((number, part.get("ETag")?.trim().trim_matches('"').to_owned()))
     });
@@ -248,7 +248,7 @@ fn parse_part_list(list: &str) -> Result<Vec<(u32, String)>, S3Error> {
     Ok(parts)
 }
 
-fn document(element: &str) -> Response {
+fn xml_response(element: &str) -> Response {
     ([(header::CONTENT_TYPE, "application/xml")], format!("{XML}{element}")).into_response()
 }
 

@@ -43,7 +43,7 @@ fn format_time(ms: u64) -> String {
 }
 
 /// Returns the non-internal names that may appear on a page, in key order.
-fn names(node: &dyn S3Node, query: &Query) -> Vec<ListedName> {
+fn matching_names(node: &dyn S3Node, query: &Query) -> Vec<ListedName> {
     let refs = node.names();
     let entries = refs.iter_live().filter_map(|entry| {
         let name = entry.current.record.name.as_str();
@@ -61,7 +61,7 @@ fn names(node: &dyn S3Node, query: &Query) -> Vec<ListedName> {
 
 /// Builds a page of objects. Opens only the trees that contribute to it.
 pub(super) async fn list(node: &dyn S3Node, query: Query) -> Result<Page, S3Error> {
-    let (names, mut page) = (names(node, &query), Page::new(query.clone()));
+    let (names, mut page) = (matching_names(node, &query), Page::new(query.clone()));
     let mut rest = names.as_slice();
     while let [first, ..] = rest {
         // One name can be a prefix of another. Their keys interleave, so they are sorted together.
@@ -72,7 +72,7 @@ pub(super) async fn list(node: &dyn S3Node, query: Query) -> Result<Page, S3Erro
         if page.is_full() {
             break;
         }
-        if let Some(folder) = query.folder(&first.key_prefix) {
+        if let Some(folder) = query.common_prefix(&first.key_prefix) {
             page.add_folder(folder);
             continue;
         }
@@ -100,7 +100,7 @@ async fn objects_of(node: &dyn S3Node, name: &ListedName, query: &Query) -> Resu
         let etag = name.id.blob.to_hex();
         return Ok(vec![Object { key: name.key_prefix.clone(), size_bytes, etag, modified }]);
     }
-    let table = node.content().table(name.id).await?;
+    let table = node.content().load_table(name.id).await?;
     Ok(query.candidates(&name.key_prefix, &table, &modified))
 }
 

@@ -202,7 +202,11 @@ impl Endpoint {
     }
 
     /// Handles GET and HEAD for an object of a bucket.
-    pub(super) async fn object(&self, bucket: &Arc<Bucket>, request: &Request) -> Result<Response, S3Error> {
+    pub(super) async fn serve_object(
+        &self,
+        bucket: &Arc<Bucket>,
+        request: &Request,
+    ) -> Result<Response, S3Error> {
         let key = request.key.as_str();
         let mut retries_left = MAX_RETRIES;
         loop {
@@ -218,7 +222,7 @@ impl Endpoint {
                 ));
             };
             let part = match request.parameter("partNumber") {
-                Some(_) => match self.part(bucket, request, &head).await? {
+                Some(_) => match self.fetch_part_range(bucket, request, &head).await? {
                     Ok(part) => Some(part),
                     Err(upstream_response) => return Ok(upstream_response),
                 },
@@ -240,7 +244,7 @@ impl Endpoint {
 
     /// Requests the range of a `partNumber` from the bucket. If it reports none, the client's request is
     /// forwarded.
-    async fn part(
+    async fn fetch_part_range(
         &self,
         bucket: &Arc<Bucket>,
         request: &Request,
@@ -315,7 +319,7 @@ impl Endpoint {
                 SegmentError::Changed => None,
                 SegmentError::Other(error) => Some(error.into()),
             })?;
-            self.body(bucket, source, first, bytes.clone())
+            self.stream_range(bucket, source, first, bytes.clone())
         };
         let mut response = (status, body).into_response();
         let headers = response.headers_mut();
@@ -334,7 +338,13 @@ impl Endpoint {
     }
 
     /// Streams a range of an object, which may span several segments.
-    fn body(&self, bucket: &Arc<Bucket>, source: SourceFile, first: OpenSegment, range: Range<u64>) -> Body {
+    fn stream_range(
+        &self,
+        bucket: &Arc<Bucket>,
+        source: SourceFile,
+        first: OpenSegment,
+        range: Range<u64>,
+    ) -> Body {
         let (node, heads) = (self.node.clone(), Arc::clone(&self.heads));
         let path = format!("{}/{}", bucket.name(), source.url.splitn(4, '/').last().unwrap_or_default());
         let (source, ranges) = (Arc::new(source), SendfileQueue::current());

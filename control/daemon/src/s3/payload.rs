@@ -85,11 +85,11 @@ impl Checksum {
 #[derive(Debug, PartialEq, Eq)]
 enum DecoderState {
     /// The length of a chunk, and its signature.
-    Head,
+    ChunkHeader,
     /// The remaining bytes of the chunk.
     Data(u64),
     /// The line break after a chunk.
-    Tail,
+    ChunkEnd,
     /// The lines after the last chunk.
     Trailer,
     End,
@@ -99,7 +99,7 @@ enum DecoderState {
 struct ChunkDecoder {
     state: DecoderState,
     line: Vec<u8>,
-    chain: Option<ChunkVerifier>,
+    verifier: Option<ChunkVerifier>,
     signature: String,
     hash: digest::Context,
     trailers: Vec<(String, String)>,
@@ -109,7 +109,7 @@ fn malformed(reason: &str) -> S3Error {
     S3Error::new(Code::InvalidRequest, format!("the body is not valid `aws-chunked` data: {reason}"))
 }
 
-fn mismatch() -> S3Error {
+fn signature_mismatch() -> S3Error {
     S3Error::new(Code::SignatureDoesNotMatch, "a chunk of the body has a wrong signature")
 }
 
@@ -117,9 +117,9 @@ impl ChunkDecoder {
     fn new(chain: Option<ChunkVerifier>) -> Self {
         let hash = digest::Context::new(&digest::SHA256);
         Self {
-            state: DecoderState::Head,
+            state: DecoderState::ChunkHeader,
             line: Vec::new(),
-            chain,
+            verifier: chain,
             signature: String::new(),
             hash,
             trailers: Vec::new(),
@@ -132,14 +132,14 @@ impl ChunkDecoder {
         while !bytes.is_empty() && self.state != DecoderState::End {
             if let DecoderState::Data(remaining) = self.state {
                 let slice = bytes.split_to(bytes.len().min(usize::try_from(remaining).unwrap_or(usize::MAX)));
-                if self.chain.is_some() {
+                if self.verifier.is_some() {
                     self.hash.update(&slice);
                 }
                 self.state = DecoderState::Data(remaining - slice.len() as u64);
                 content.push(slice);
                 if self.state == DecoderState::Data(0) {
                     self.end_chunk()?;
-                    self.state = DecoderState::Tail;
+                    self.state = DecoderState::ChunkEnd;
                 }
                 continue;
             }
@@ -160,15 +160,15 @@ impl ChunkDecoder {
     fn end_chunk(&mut self) -> Result<(), S3Error> {
         let hash = std::mem::replace(&mut self.hash, digest::Context::new(&digest::SHA256)).finish();
         let is_valid =
-            self.chain.as_mut().is_none_or(|chain| chain.verify_chunk(hash.as_ref(), &self.signature));
-        if is_valid { Ok(()) } else { Err(mismatch()) }
+            self.verifier.as_mut().is_none_or(|chain| chain.verify_chunk(hash.as_ref(), &self.signature));
+        if is_valid { Ok(()) } else { Err(signature_mismatch()) }
     }
 
     fn line(&mut self, line: &str) -> Result<(), S3Error> {
         match self.state {
-            DecoderState::Tail if line.is_empty() => self.state = DecoderState::Head,
-            DecoderState::Tail => return Err(malformed("a chunk is longer than its declared length")),
-            DecoderState::Head => {
+            DecoderState::ChunkEnd if line.is_empty() => self.state = DecoderState::ChunkHeader,
+            DecoderState::ChunkEnd => return Err(malformed("a chunk is longer than its declared length")),
+            DecoderState::ChunkHeader => {
                 let (length, extension) = line.split_once(';').unwrap_or((line, ""));
                 let length =
                     u64::from_str_radix(length.trim(), 16).map_err(|_| malformed("a chunk has no length"))?;
@@ -184,7 +184,7 @@ impl ChunkDecoder {
             }
             DecoderState::Trailer if line.is_empty() => {
                 // Some clients send an empty line before the trailers' signature, too.
-                if self.trailers.is_empty() || self.chain.is_none() {
+                if self.trailers.is_empty() || self.verifier.is_none() {
                     self.state = DecoderState::End;
                 }
             }
@@ -193,11 +193,11 @@ impl ChunkDecoder {
                 let (name, value) = (name.trim().to_ascii_lowercase(), value.trim());
                 if name != "x-amz-trailer-signature" {
                     self.trailers.push((name, value.to_owned()));
-                } else if let Some(chain) = &mut self.chain {
+                } else if let Some(chain) = &mut self.verifier {
                     let lines: String =
                         self.trailers.iter().map(|(name, value)| format!("{name}:{value}\n")).collect();
                     if !chain.verify_trailer(&lines, value) {
-                        return Err(mismatch());
+                        return Err(signature_mismatch());
                     }
                     self.state = DecoderState::End;
                 }
@@ -210,7 +210,7 @@ impl ChunkDecoder {
 
 /// Returns the declared length of the decoded body.
 pub(super) fn declared_length(headers: &HeaderMap, auth: &Authorization) -> Result<u64, S3Error> {
-    let is_chunked = auth.payload.starts_with(STREAMING_PREFIX);
+    let is_chunked = auth.payload_hash.starts_with(STREAMING_PREFIX);
     let name = if is_chunked { "x-amz-decoded-content-length" } else { header::CONTENT_LENGTH.as_str() };
     let length = headers.get(name).and_then(|value| value.to_str().ok()?.parse::<u64>().ok());
     match length {
@@ -242,7 +242,7 @@ pub(super) async fn receive(
     body: Body,
 ) -> Result<ReceivedBody, S3Error> {
     let size_bytes = declared_length(headers, &auth)?;
-    let is_chunked = auth.payload.starts_with(STREAMING_PREFIX);
+    let is_chunked = auth.payload_hash.starts_with(STREAMING_PREFIX);
     let header_value =
         |name: &str| headers.get(name).and_then(|value| value.to_str().ok()).map(str::to_owned);
     let trailer = header_value("x-amz-trailer").map(|name| name.trim().to_ascii_lowercase());
@@ -250,8 +250,8 @@ pub(super) async fn receive(
     let mut hashers: Vec<(String, Checksum)> =
         header_names.filter_map(|name| Checksum::for_header(&name).map(|hasher| (name, hasher))).collect();
     let mut hash = digest::Context::new(&digest::SHA256);
-    let is_signed = auth.chain.is_some();
-    let mut decoder = is_chunked.then(|| ChunkDecoder::new(auth.chain));
+    let is_signed = auth.chunk_verifier.is_some();
+    let mut decoder = is_chunked.then(|| ChunkDecoder::new(auth.chunk_verifier));
     let (mut received_bytes, mut buffer, mut data) = (0, Vec::new(), body.into_data_stream());
     while let Some(bytes) = data.next().await {
         let bytes = bytes.map_err(|_| S3Error::new(Code::IncompleteBody, "the body ended early"))?;
@@ -289,7 +289,10 @@ pub(super) async fn receive(
         ));
     }
     let sha256: [u8; 32] = hash.finish().as_ref().try_into().expect("a SHA-256 has 32 bytes");
-    if !is_chunked && auth.payload != UNSIGNED && hex::encode(sha256) != auth.payload.to_ascii_lowercase() {
+    if !is_chunked
+        && auth.payload_hash != UNSIGNED
+        && hex::encode(sha256) != auth.payload_hash.to_ascii_lowercase()
+    {
         let reason = "the SHA-256 of the body does not match x-amz-content-sha256";
         return Err(S3Error::new(Code::XAmzContentSHA256Mismatch, reason));
     }
@@ -330,7 +333,7 @@ mod tests {
         let headers = headers
             .iter()
             .map(|(name, value)| (name.parse().expect("a name"), value.parse().expect("a value")));
-        let auth = Authorization { may_write: true, payload: payload.to_owned(), chain: None };
+        let auth = Authorization { may_write: true, payload_hash: payload.to_owned(), chunk_verifier: None };
         // Single bytes exercise every possible split of the input.
         let bytes = body.bytes().map(|byte| Ok::<_, std::io::Error>(Bytes::from(vec![byte])));
         let body = Body::from_stream(futures_util::stream::iter(bytes));

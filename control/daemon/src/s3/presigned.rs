@@ -12,7 +12,7 @@ use super::OVERRIDES;
 use super::error::{Code, S3Error};
 
 /// Query parameters that are part of the signed resource, in addition to [`OVERRIDES`].
-const SIGNED: [&str; 6] = ["delete", "location", "partNumber", "uploadId", "uploads", "versionId"];
+const SIGNED_PARAMETERS: [&str; 6] = ["delete", "location", "partNumber", "uploadId", "uploads", "versionId"];
 
 /// Verifies the signature and expiry of a URL. `resource` is the undecoded path, starting with the bucket.
 pub(super) fn check(
@@ -38,7 +38,7 @@ pub(super) fn check(
     amz_headers.into_iter().for_each(|name| string_to_sign += &format!("{name}:{}\n", header(name).trim()));
     let mut signed: Vec<String> = parameters
         .iter()
-        .filter(|(name, _)| SIGNED.contains(&name.as_str()) || OVERRIDES.contains(&name.as_str()))
+        .filter(|(name, _)| SIGNED_PARAMETERS.contains(&name.as_str()) || OVERRIDES.contains(&name.as_str()))
         .map(|(name, value)| if value.is_empty() { name.clone() } else { format!("{name}={value}") })
         .collect();
     signed.sort();
@@ -53,14 +53,14 @@ pub(super) fn check(
 
 #[cfg(test)]
 mod tests {
-    use super::super::signature::parameters;
+    use super::super::signature::parse_query;
     use super::*;
 
     #[test]
     fn accepts_the_aws_example_until_it_expires() {
         let secret_key = "wJalrXUtnFEMI/K7MDENG/bPxRfiCYEXAMPLEKEY".to_owned();
 
-        let query = parameters(
+        let query = parse_query(
             "AWSAccessKeyId=AKIAIOSFODNN7EXAMPLE&Signature=NpgCjnDzrM%2BWFzoENXmpNDUsSn8%3D&Expires=1175139620",
         );
         let verify = |path, seconds: u64| {

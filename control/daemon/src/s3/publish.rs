@@ -82,7 +82,7 @@ impl UploadTarget {
     }
 }
 
-fn failed(error: impl Into<ApiError>) -> S3Error {
+fn into_s3_error(error: impl Into<ApiError>) -> S3Error {
     error.into().into()
 }
 
@@ -98,7 +98,7 @@ impl Publisher {
         let state = Arc::clone(self.0.lock().entry(name.clone()).or_default());
         let Some(path) = path else {
             let _guard = state.update_lock.lock().await;
-            return publish(node, &state, &name, as_blob(content.blob), None).await.map_err(failed);
+            return publish(node, &state, &name, as_blob(content.blob), None).await.map_err(into_s3_error);
         };
         let (done, receiver) = oneshot::channel();
         state.pending.lock().push(PendingFile { path, content, done });
@@ -165,7 +165,7 @@ async fn commit(
             .and_then(|entry| Some((entry.current.id()?, entry.current.value().version)));
         let (previous_id, version) = current.unzip();
         let tree = match previous_id {
-            Some(id) if id.kind == ObjectKind::Tree => Some(node.content().table(id).await?),
+            Some(id) if id.kind == ObjectKind::Tree => Some(node.content().load_table(id).await?),
             Some(_) => {
                 let reason =
                     format!("`{name}` refers to a single file: upload to another tag, or to `{name}` itself");
@@ -176,7 +176,7 @@ async fn commit(
         let id = merge(node, tree.as_deref().map(Lookup::tree), batch).await?;
         match publish(node, state, name, id, Some(version.unwrap_or(0))).await {
             Err(ChangeError::Ref(RefError::Conflict { .. })) if retries_left > 0 => retries_left -= 1,
-            result => return result.map_err(failed),
+            result => return result.map_err(into_s3_error),
         }
     }
 }
@@ -204,7 +204,7 @@ async fn merge(
         let mut packs = Vec::new();
         for pack in tree.packs() {
             let opened = node.content().open(as_blob(pack.blob), Some(pack.size_bytes)).await?;
-            opened.wait(0..opened.size).await.map_err(failed)?;
+            opened.wait_for_range(0..opened.size).await.map_err(into_s3_error)?;
             packs.push(opened.position());
         }
         for packed in tree.packed() {
@@ -230,10 +230,10 @@ async fn merge(
     let mut writer = TreeWriter::new(velod);
     let to_s3_error = |error| match error {
         TreeWriteError::Tree(error) => S3Error::new(Code::InvalidArgument, error),
-        TreeWriteError::Velod(error) => failed(error),
+        TreeWriteError::Velod(error) => into_s3_error(error),
     };
     for entries in entries.chunks(READ_BATCH_FILES) {
-        let contents = contents(velod, entries, &small_files).await?;
+        let contents = read_packed_contents(velod, entries, &small_files).await?;
         for (entry, content) in entries.iter().zip(&contents) {
             writer.add(entry, content).await.map_err(to_s3_error)?;
         }
@@ -242,7 +242,7 @@ async fn merge(
 }
 
 /// Reads the content of each entry that belongs in a pack. Other entries get an empty vector.
-async fn contents(
+async fn read_packed_contents(
     velod: &crate::velod::Velod,
     entries: &[Entry<'_>],
     small_files: &HashMap<BlobId, SmallFileSource>,
@@ -253,7 +253,7 @@ async fn contents(
             Some(SmallFileSource::Packed(file, offset)) => {
                 packed.push((index, Arc::clone(file), *offset, entry.size_bytes))
             }
-            _ => contents[index] = read(velod, entry.blob, PACKED_FILE_BYTES).await.map_err(failed)?,
+            _ => contents[index] = read(velod, entry.blob, PACKED_FILE_BYTES).await.map_err(into_s3_error)?,
         }
     }
     let read = tokio::task::spawn_blocking(move || {

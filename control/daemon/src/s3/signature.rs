@@ -40,9 +40,9 @@ pub(super) struct Credentials {
 pub(super) struct Authorization {
     pub(super) may_write: bool,
     /// The signed payload hash: a SHA-256 in hex, or a keyword such as `UNSIGNED-PAYLOAD`.
-    pub(super) payload: String,
+    pub(super) payload_hash: String,
     /// The verifier for a body with signed chunks.
-    pub(super) chain: Option<ChunkVerifier>,
+    pub(super) chunk_verifier: Option<ChunkVerifier>,
 }
 
 /// Checks signatures of chunks, each of which covers the one before it.
@@ -95,7 +95,7 @@ struct SignatureFields {
 }
 
 /// The parameters of a query, decoded.
-pub(super) fn parameters(query: &str) -> Vec<(String, String)> {
+pub(super) fn parse_query(query: &str) -> Vec<(String, String)> {
     let decoded = |text: &str| percent_decode_str(&text.replace('+', " ")).decode_utf8_lossy().into_owned();
     let pairs = query.split('&').filter(|pair| !pair.is_empty());
     pairs
@@ -112,8 +112,8 @@ pub(super) fn is_signature_parameter(name: &str) -> bool {
 }
 
 /// Returns the unverified access key of a request, or `None` if it is not signed.
-pub(super) fn signer(query: &str, headers: &HeaderMap) -> Option<String> {
-    let parameters = parameters(query);
+pub(super) fn claimed_access_key(query: &str, headers: &HeaderMap) -> Option<String> {
+    let parameters = parse_query(query);
     if let Some((_, key)) = parameters.iter().find(|(name, _)| name == V2_KEY_PARAMETER) {
         return Some(key.clone());
     }
@@ -128,7 +128,7 @@ pub(super) fn check(
     (bucket, headers): (Option<&str>, &HeaderMap),
     now_ms: u64,
 ) -> Result<Authorization, S3Error> {
-    let parameters = parameters(query);
+    let parameters = parse_query(query);
     let unknown_key =
         || S3Error::new(Code::InvalidAccessKeyId, "the configuration of this node has no such access key");
     if let Some((_, key)) = parameters.iter().find(|(name, _)| name == V2_KEY_PARAMETER) {
@@ -137,8 +137,8 @@ pub(super) fn check(
         presigned::check(&credentials.secret_key, (method, &resource), &parameters, headers, now_ms)?;
         return Ok(Authorization {
             may_write: credentials.may_write,
-            payload: UNSIGNED.to_owned(),
-            chain: None,
+            payload_hash: UNSIGNED.to_owned(),
+            chunk_verifier: None,
         });
     }
     let fields = parse_signature(&parameters, headers)?;
@@ -162,7 +162,7 @@ pub(super) fn check(
         _ if age_s < -MAX_SKEW_S => return Err(skew_error()),
         _ => {}
     }
-    let canonical = canonical(method, path, &parameters, headers, &fields);
+    let canonical = canonical_request(method, path, &parameters, headers, &fields);
     let hashed = hex::encode(digest::digest(&digest::SHA256, canonical.as_bytes()));
     let string_to_sign =
         format!("{ALGORITHM}\n{}\n{day}/{region}/{service}/{terminator}\n{hashed}", fields.date);
@@ -179,7 +179,11 @@ pub(super) fn check(
     let is_chained = fields.payload.starts_with("STREAMING-AWS4-HMAC-SHA256");
     let chain =
         is_chained.then_some(ChunkVerifier { key, scope: dated_scope, previous_signature: fields.signature });
-    Ok(Authorization { may_write: credentials.may_write, payload: fields.payload, chain })
+    Ok(Authorization {
+        may_write: credentials.may_write,
+        payload_hash: fields.payload,
+        chunk_verifier: chain,
+    })
 }
 
 fn skew_error() -> S3Error {
@@ -233,7 +237,7 @@ fn parse_signature(parameters: &[(String, String)], headers: &HeaderMap) -> Resu
 }
 
 /// Builds the canonical request.
-fn canonical(
+fn canonical_request(
     method: &Method,
     path: &str,
     parameters: &[(String, String)],
@@ -372,7 +376,8 @@ mod tests {
             headers.map(|(name, value)| (name.parse().expect("a name"), value.parse().expect("a value")));
         let request = (&Method::PUT, "/examplebucket/chunkObject.txt", "");
         let auth = check(&[credentials()], request, (None, &headers.into_iter().collect()), EXAMPLE_TIME_MS);
-        let mut chain = auth.map_err(|error| error.code).expect("a valid signature").chain.expect("a chain");
+        let mut chain =
+            auth.map_err(|error| error.code).expect("a valid signature").chunk_verifier.expect("a chain");
         for (bytes, signature) in [
             (65536, "ad80c730a21e5b8d04586a2213dd63b9a0e99e0e2307b0ade35a65485a288648"),
             (1024, "0055627c9e194cb4542bae2aa5492e3c1575bbb81b612b7d234b86a503ef5497"),

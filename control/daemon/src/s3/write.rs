@@ -99,7 +99,7 @@ impl Endpoint {
         if request.bucket == NAMES_BUCKET {
             return self.write_name(request, operation, auth, body).await;
         }
-        let bucket = self.bucket(&request.bucket)?;
+        let bucket = self.open_bucket(&request.bucket)?;
         self.write_bucket(&bucket, request, &operation, auth, body).await
     }
 

@@ -35,7 +35,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// Logs the rejected records.
 fn log_rejected(from: NodeId, results: &[Result<bool, String>]) {
-    for error in results.iter().filter_map(|results| results.as_ref().err()) {
+    for error in results.iter().filter_map(|result| result.as_ref().err()) {
         tracing::debug!(error, from = %from.short(), "rejected an update from another node");
     }
 }
@@ -159,20 +159,20 @@ impl AntiEntropy {
         };
         let updates = updates.into_iter().take(MAX_RECORDS + 2).collect();
         log_rejected(node, &self.apply_records(node, updates).await);
-        let mut push = Vec::new();
+        let mut outgoing = Vec::new();
         if local.revoked_serial > revoked_serial {
-            push.extend(self.cluster.revocations().signed().cloned().map(SignedRecord::Revoked));
+            outgoing.extend(self.cluster.revocations().signed().cloned().map(SignedRecord::Revoked));
         }
         if local.gossip_epoch > gossip_epoch {
-            push.extend(self.cluster.keyring.lock().signed().cloned().map(SignedRecord::GossipKey));
+            outgoing.extend(self.cluster.keyring.lock().signed().cloned().map(SignedRecord::GossipKey));
         }
         if want_members {
-            push.extend(
+            outgoing.extend(
                 self.cluster.next_member_records(MAX_RECORDS - 2).into_iter().map(SignedRecord::Member),
             );
         }
-        if !push.is_empty() {
-            self.peers.request(node, &PeerRequest::Push(push), PUSH_TIMEOUT).await?;
+        if !outgoing.is_empty() {
+            self.peers.request(node, &PeerRequest::Push(outgoing), PUSH_TIMEOUT).await?;
         }
         if refs != self.names.table.lock().digest(now_ms()) {
             self.sync_names(node).await?;
@@ -186,7 +186,7 @@ impl AntiEntropy {
 
     /// Synchronises with a few members concurrently, in case this node has only just joined.
     pub(crate) async fn catch_up(&self) {
-        let members = self.cluster.reachable().into_iter().take(CATCH_UP_PEERS);
+        let members = self.cluster.reachable_members().into_iter().take(CATCH_UP_PEERS);
         let syncs = members.map(|node| tokio::time::timeout(CATCH_UP_TIMEOUT, self.sync_with(node)));
         for result in join_all(syncs).await {
             if let Ok(Err(error)) = result {
@@ -195,9 +195,11 @@ impl AntiEntropy {
         }
     }
 
-    /// Retries until one synchronisation succeeds or [`INITIAL_SYNC_TIMEOUT`] passes. Most stored members may
-    /// be gone, and gossip is still discovering the live ones. So each attempt ranks the members again: by
-    /// fewest attempts, then liveness, then newest record.
+    /// Retries until one synchronisation succeeds or [`INITIAL_SYNC_TIMEOUT`] passes.
+    ///
+    /// Most stored members may be gone, and gossip is still discovering the live ones, so each attempt
+    /// chooses a member anew. It takes the member with the fewest attempts. Ties go to live members, then to
+    /// the newest record.
     pub(crate) async fn catch_up_after_start(&self) {
         let members = self.cluster.other_members();
         let concurrency = members.len().clamp(1, CATCH_UP_PEERS);
@@ -209,17 +211,18 @@ impl AntiEntropy {
             }
             result.is_ok()
         };
-        let mut tries: Vec<(usize, NodeId)> = members.into_iter().map(|node| (0, node)).collect();
-        let next = move || {
+        let mut attempt_counts: Vec<(usize, NodeId)> = members.into_iter().map(|node| (0, node)).collect();
+        let next_member = move || {
             let roster = self.cluster.roster();
             let rank = |node| {
                 roster.get(node).map(|entry| (entry.liveness == Liveness::Alive, entry.member.record.version))
             };
-            let at = (0..tries.len()).min_by_key(|at| (tries[*at].0, Reverse(rank(&tries[*at].1))))?;
-            tries[at].0 += 1;
-            Some(tries[at].1)
+            let index = (0..attempt_counts.len())
+                .min_by_key(|index| (attempt_counts[*index].0, Reverse(rank(&attempt_counts[*index].1))))?;
+            attempt_counts[index].0 += 1;
+            Some(attempt_counts[index].1)
         };
-        let attempts = futures_util::stream::iter(std::iter::from_fn(next)).map(attempt);
+        let attempts = futures_util::stream::iter(std::iter::from_fn(next_member)).map(attempt);
         let one_success = attempts.buffer_unordered(concurrency).any(std::future::ready);
         if tokio::time::timeout(INITIAL_SYNC_TIMEOUT, one_success).await.is_err() {
             tracing::info!("initial synchronisation timed out; continuing with the stored names");
@@ -231,7 +234,7 @@ impl AntiEntropy {
         loop {
             let page = self.names.table.lock().page(after.as_ref(), PAGE_NAMES, now_ms());
             let last = page.len() < PAGE_NAMES;
-            let until = page.last().map(|digest| digest.name.clone());
+            let last_name = page.last().map(|digest| digest.name.clone());
             let reply = self
                 .peers
                 .request(node, &PeerRequest::Names { after: after.clone(), page, last }, CALL_TIMEOUT)
@@ -241,7 +244,7 @@ impl AntiEntropy {
             };
             // If the response was truncated, continue after its last name.
             let truncated_at = (records.len() >= MAX_RECORDS)
-                .then(|| records.last()?.read::<RefRecord>().ok().map(|record| record.name))
+                .then(|| records.last()?.decode_unverified::<RefRecord>().ok().map(|record| record.name))
                 .flatten()
                 .filter(|name| after.as_ref().is_none_or(|after| name > after));
             let records = records.into_iter().take(MAX_RECORDS).map(SignedRecord::Ref).collect();
@@ -257,29 +260,30 @@ impl AntiEntropy {
             after = match truncated_at {
                 Some(name) => Some(name),
                 None if last => return Ok(()),
-                None => until,
+                None => last_name,
             };
         }
     }
 
-    /// Synchronises with the members in rotation: every few seconds, and sooner without a gossip key or on
-    /// request. Never returns.
+    /// Synchronises with the next member every few seconds. The delay is shorter while this node has no
+    /// gossip key, and `sync_wanted` ends it early. Never returns.
     pub(crate) async fn sync_loop(self: Arc<Self>) {
         let mut round: usize = 0;
         loop {
-            let keyless = self.cluster.keyring.lock().epoch().is_none();
-            let mut nodes = self.cluster.reachable();
+            let lacks_gossip_key = self.cluster.keyring.lock().epoch().is_none();
+            let mut nodes = self.cluster.reachable_members();
             if nodes.is_empty() {
-                // Calls may work although gossip sees no member, for example after a duplicate has displaced
-                // this node.
+                // Gossip reports no reachable member, so try all of them. Requests use velod's sessions,
+                // which may still work, for example after another process has used this node's identity in
+                // gossip.
                 nodes = self.cluster.other_members();
             }
-            let mut delay = Duration::from_millis(if keyless { 300 } else { 4000 });
+            let mut delay = Duration::from_millis(if lacks_gossip_key { 300 } else { 4000 });
             if !nodes.is_empty() {
                 let node = nodes[round % nodes.len()];
                 round += 1;
                 if let Err(error) = self.sync_with(node).await {
-                    tracing::debug!(%error, "anti-entropy failed");
+                    tracing::debug!(%error, "cannot synchronise with a member");
                     delay = delay.min(Duration::from_secs(1));
                 }
             }
@@ -302,8 +306,8 @@ impl AntiEntropy {
     ) -> Vec<Result<bool, String>> {
         let mut results: Vec<Result<bool, String>> = vec![Ok(false); updates.len()];
         let (mut members, mut refs, mut policies) = (Vec::new(), Vec::new(), Vec::new());
-        for (index, updates) in updates.into_iter().enumerate() {
-            match updates {
+        for (index, update) in updates.into_iter().enumerate() {
+            match update {
                 SignedRecord::Revoked(signed) => {
                     results[index] = self.cluster.apply_revocations(&signed).await
                 }
@@ -320,17 +324,17 @@ impl AntiEntropy {
         indexes
             .into_iter()
             .zip(self.cluster.apply_members(members).await)
-            .for_each(|(at, new)| results[at] = new);
+            .for_each(|(index, result)| results[index] = result);
         let (indexes, refs): (Vec<usize>, Vec<Signed>) = refs.into_iter().unzip();
         indexes
             .into_iter()
             .zip(self.names.sink.merge(from, refs).await)
-            .for_each(|(at, new)| results[at] = new);
+            .for_each(|(index, result)| results[index] = result);
         let (indexes, policies): (Vec<usize>, Vec<Signed>) = policies.into_iter().unzip();
         indexes
             .into_iter()
             .zip(self.policies.sink.merge(from, policies).await)
-            .for_each(|(at, new)| results[at] = new);
+            .for_each(|(index, result)| results[index] = result);
         results
     }
 }

@@ -20,8 +20,8 @@ impl AntiEntropy {
         if self.sync_partitions(node, 0..PARTITIONS, &mut peer_digests).await? {
             return Ok(());
         }
-        // The differences exceed one message, and a repeat would return the same ones. A single partition
-        // fits.
+        // The differences exceed one message, and repeating the request would return the same policies. So
+        // synchronise one partition at a time: each fits into a message.
         for partition in 0..PARTITIONS {
             self.sync_partitions(node, partition..partition + 1, &mut peer_digests).await?;
         }
@@ -65,7 +65,7 @@ impl AntiEntropy {
                 break;
             }
         }
-        let push = {
+        let outgoing = {
             let local_digests = advertised(peer_digests);
             let policies = self.policies.table.lock();
             // Use the local hash for equal or excluded partitions, so that they are not pushed.
@@ -77,10 +77,10 @@ impl AntiEntropy {
                 .collect();
             policies.differing(&peer_digests, MAX_RECORDS, now_ms())
         };
-        is_complete &= push.len() < MAX_RECORDS;
-        if !push.is_empty() {
-            let push = push.into_iter().map(SignedRecord::Policy).collect();
-            self.peers.request(node, &PeerRequest::Push(push), PUSH_TIMEOUT).await?;
+        is_complete &= outgoing.len() < MAX_RECORDS;
+        if !outgoing.is_empty() {
+            let outgoing = outgoing.into_iter().map(SignedRecord::Policy).collect();
+            self.peers.request(node, &PeerRequest::Push(outgoing), PUSH_TIMEOUT).await?;
         }
         Ok(is_complete)
     }

@@ -30,7 +30,7 @@ fn set_policies(writer: &Services, nodes: &[&Node], kind: ObjectKind, count: u32
         let requirement = copies
             .map(|copies| CopyRequirement::new(copies, Default::default()).expect("a valid requirement"));
         let signer = &writer.cluster.identity.load().signer;
-        let policy = writer.replication.policies.lock().set(
+        let policy = writer.replication.policies.lock().sign_policy(
             writer.cluster.id,
             id(kind, n),
             requirement,
@@ -102,7 +102,7 @@ async fn a_member_learns_thousands_of_names_in_one_exchange() {
 }
 
 /// Gives a node an expired certificate.
-async fn expire(nodes: &mut [Node], index: usize) {
+async fn expire_certificate(nodes: &mut [Node], index: usize) {
     let files = Paths::new(nodes[index].dir.path().to_owned());
     let key = std::fs::read_to_string(files.node_key()).expect("a key");
     let csr = authority::create_csr(&key).expect("a request");
@@ -117,7 +117,7 @@ async fn expire(nodes: &mut [Node], index: usize) {
 async fn an_expired_certificate_is_renewed_for_the_same_key() {
     let (mut nodes, _net) = cluster(4, None).await;
     for index in 1..4 {
-        expire(&mut nodes, index).await;
+        expire_certificate(&mut nodes, index).await;
     }
     let (authority, expired_node) = (nodes[0].id(), &nodes[1]);
     let response = expired_node
@@ -208,8 +208,13 @@ async fn expired_members_are_deleted_and_do_not_return_from_peers() {
     nodes[0].services.cluster.apply_members(records.collect()).await;
     // The oldest has signed a policy.
     let requirement = Some(CopyRequirement::new(1, Default::default()).expect("a valid requirement"));
-    let policy =
-        Policies::default().set(template.cluster, id(ObjectKind::Blob, 1), requirement, &absent[0], 1);
+    let policy = Policies::default().sign_policy(
+        template.cluster,
+        id(ObjectKind::Blob, 1),
+        requirement,
+        &absent[0],
+        1,
+    );
     nodes[0].services.replication.policies.lock().merge(policy.expect("enough space"));
     let record_count = |node: &Node| node.services.cluster.roster().len() - 2;
     nodes[1].services.sync.sync_with(nodes[0].id()).await.expect("synced");
@@ -238,7 +243,7 @@ async fn a_member_signs_its_record_again_after_a_week() {
     for (days, expect_new_record) in [(6, false), (2, true)] {
         cluster.local_member.lock().as_mut().expect("the node's member record").record.version -=
             days * 24 * 3_600_000;
-        cluster.publish(false, false).await;
+        cluster.publish_own_record(false, false).await;
         assert_eq!(cluster.own_record() != first, expect_new_record);
     }
 }
@@ -261,7 +266,7 @@ async fn a_drained_member_reports_new_copies_as_failed() {
         keeper.is_failing(&missing) && keeper.is_kept(&local) == Some(true)
     })
     .await;
-    let copies = drained.replication.copies(&[missing, local]).await.expect("the request succeeds");
+    let copies = drained.replication.copy_states(&[missing, local]).await.expect("the request succeeds");
     assert!(
         matches!(copies[0], Some(CopyState { moving: false, failed: true, complete: false, .. })),
         "{copies:?}"
@@ -334,7 +339,7 @@ async fn the_younger_duplicate_yields() {
         .await
         .expect("record applied");
     Arc::clone(&original.services.cluster).investigate_foreign_record().await;
-    let displaced = original.services.cluster.displaced().await.to_string();
+    let displaced = original.services.cluster.wait_for_older_duplicate().await.to_string();
     assert!(displaced.contains(&older.gossip().to_string()), "{displaced}");
     assert_eq!(
         original.velod.state.lock().revoked,

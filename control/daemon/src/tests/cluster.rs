@@ -63,9 +63,9 @@ async fn velod_keeps_members_that_are_down_or_have_left() {
     let (nodes, _net) = cluster(3, None).await;
     let services = &nodes[0].services;
     services.cluster.roster().set_liveness(nodes[1].id(), velo_proto::membership::Liveness::Down);
-    nodes[2].services.cluster.publish(true, true).await;
+    nodes[2].services.cluster.publish_own_record(true, true).await;
     services.sync.sync_with(nodes[2].id()).await.expect("synced");
-    assert_eq!(services.cluster.reachable(), []);
+    assert_eq!(services.cluster.reachable_members(), []);
     assert_eq!(services.cluster.members().len(), 3);
 }
 
@@ -75,13 +75,13 @@ async fn joining_requires_a_valid_token() {
     let first = &nodes[0].services;
     let dir = || tempfile::tempdir().expect("a directory");
     assert!(join(first, &dir(), [0; 16]).await.is_err(), "unknown token secret");
-    let single_use = first.admission.make_token(1, Duration::from_secs(60)).expect("a token");
+    let single_use = first.admission.create_token(1, Duration::from_secs(60)).expect("a token");
     join(first, &dir(), single_use.secret).await.expect("the first use");
     assert!(join(first, &dir(), single_use.secret).await.expect_err("the second use").contains("used up"));
     assert!(join(&nodes[1].services, &dir(), single_use.secret).await.is_err(), "not the authority's node");
-    assert!(nodes[1].services.admission.make_token(1, Duration::from_secs(60)).is_err());
+    assert!(nodes[1].services.admission.create_token(1, Duration::from_secs(60)).is_err());
     let address = ([127, 0, 0, 1], 9).into();
-    let token = first.admission.make_token(1, Duration::from_secs(60)).expect("a token");
+    let token = first.admission.create_token(1, Duration::from_secs(60)).expect("a token");
     let garbage = JoinRequest { version: JOIN_VERSION, secret: token.secret, request: b"nonsense".to_vec() };
     for payload in [
         b"".to_vec(),
@@ -251,7 +251,8 @@ async fn revocation_excludes_the_node_and_rotates_the_gossip_key() {
     assert_eq!((revocation.confirmed, revocation.unconfirmed), (vec![nodes[1].id()], vec![]));
     for node in &nodes[..2] {
         assert!(
-            node.services.cluster.revoked(&revoked) && node.services.cluster.roster().get(&revoked).is_none()
+            node.services.cluster.is_revoked(&revoked)
+                && node.services.cluster.roster().get(&revoked).is_none()
         );
         assert!(epoch(node) > before && epoch(node) == epoch(&nodes[0]));
         assert_eq!(node.velod.state.lock().revoked, [revoked]);
@@ -283,7 +284,7 @@ async fn revocation_excludes_the_node_and_rotates_the_gossip_key() {
     assert_eq!(state.current.writer(), nodes[1].id());
 
     nodes[1].restart().await;
-    assert!(nodes[1].services.cluster.revoked(&revoked));
+    assert!(nodes[1].services.cluster.is_revoked(&revoked));
     // A revoked node rarely receives the revocation list. If it does, it refuses to start.
     let list = Paths::new(nodes[1].dir.path().to_owned()).revoked();
     std::fs::copy(list, Paths::new(nodes[2].dir.path().to_owned()).revoked()).expect("copied");
@@ -306,7 +307,7 @@ async fn anti_entropy_delivers_a_missed_revocation() {
     assert_eq!(revocation.unconfirmed, [nodes[1].id()]);
     net.cut(nodes[1].id(), false);
     nodes[1].services.sync.sync_with(nodes[0].id()).await.expect("synced");
-    assert!(nodes[1].services.cluster.revoked(&nodes[2].id()));
+    assert!(nodes[1].services.cluster.is_revoked(&nodes[2].id()));
     assert_eq!(epoch(&nodes[1]), epoch(&nodes[0]));
     // A list or key without the authority's signature is rejected.
     let forged =
@@ -344,7 +345,7 @@ async fn concurrent_revocations_are_serialised() {
     assert!(serials.is_sorted_by(|a, b| a < b), "{serials:?}");
     for node in [&nodes[0], &nodes[4]] {
         assert_eq!(node.services.cluster.revocations().serial(), serials[2]);
-        assert!(nodes[1..4].iter().all(|revoked| node.services.cluster.revoked(&revoked.id())));
+        assert!(nodes[1..4].iter().all(|revoked| node.services.cluster.is_revoked(&revoked.id())));
         assert_eq!(epoch(node), epoch(authority_node));
     }
 }
@@ -357,10 +358,10 @@ async fn a_revocation_is_confirmed_only_once_persisted() {
     std::fs::create_dir_all(list.join("in-the-way")).expect("a folder");
     let revocation = nodes[0].services.admission.revoke(nodes[2].id()).await.expect("revoked");
     assert_eq!((revocation.confirmed, revocation.unconfirmed), (vec![], vec![nodes[1].id()]));
-    assert!(!nodes[1].services.cluster.revoked(&nodes[2].id()));
+    assert!(!nodes[1].services.cluster.is_revoked(&nodes[2].id()));
     std::fs::remove_dir_all(&list).expect("removed");
     nodes[1].services.sync.sync_with(nodes[0].id()).await.expect("synced");
-    assert!(nodes[1].services.cluster.revoked(&nodes[2].id()), "sync redelivers the revocation");
+    assert!(nodes[1].services.cluster.is_revoked(&nodes[2].id()), "sync redelivers the revocation");
 
     let duplicate_push = PeerRequest::Push(vec![SignedRecord::Revoked(
         nodes[0].services.cluster.revocations().signed().expect("a signed record").clone(),
@@ -475,7 +476,7 @@ async fn policies_reach_members_after_a_partition() {
     nodes[2].restart().await;
     assert_eq!(count(&nodes[2]), 19, "from the metadata database");
     let outsider = crate::tests::signer();
-    let policy = nodes[0].services.replication.policies.lock().set(
+    let policy = nodes[0].services.replication.policies.lock().sign_policy(
         nodes[0].services.cluster.id,
         id(5),
         requirement(9),

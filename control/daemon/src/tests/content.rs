@@ -5,7 +5,7 @@ use std::time::Duration;
 use velo_object::{BlobId, EntryKind, ObjectId, ObjectKind, SizedBlob, TreeBuilder};
 use velo_socket::{ErrorCode, JobState, Priority};
 
-use super::{Node, cluster, cluster_where, until};
+use super::{Node, cluster, cluster_with_origins, until};
 use crate::transfers::origin::OriginError;
 use crate::velod::VelodError;
 
@@ -164,7 +164,7 @@ async fn prefixes_are_resolved_over_all_members() {
 }
 
 /// Stores a tree with one large file on a node.
-fn tree(node: &Node) -> (ObjectId, BlobId) {
+fn store_tree(node: &Node) -> (ObjectId, BlobId) {
     let large = vec![5u8; 200_000];
     let mut state = node.velod.state.lock();
     let file = state.store(&large);
@@ -179,7 +179,7 @@ fn tree(node: &Node) -> (ObjectId, BlobId) {
 async fn content_without_holders_comes_from_the_origin() {
     let folder = tempfile::tempdir().expect("a folder");
     let (nodes, _net) = cluster(2, Some(folder.path())).await;
-    let (root, file) = tree(&nodes[0]);
+    let (root, file) = store_tree(&nodes[0]);
     let origin = nodes[0].services.transfers.origin.as_ref().expect("an origin");
     let put = origin.put(&nodes[0].services.velod, root).await.expect("stored");
     assert_eq!((put.blobs, put.present), (2, 0));
@@ -209,7 +209,7 @@ async fn content_without_holders_comes_from_the_origin() {
     let velod = &nodes[1].services.velod;
     let absent = BlobId::of(b"absent");
     let fetched = origin.fetch(velod, &[file, root.blob, absent]).await;
-    assert_eq!(fetched.moved.blobs, 1, "only the table: {fetched:?}");
+    assert_eq!(fetched.totals.blobs, 1, "only the table: {fetched:?}");
     let mut failed = fetched.failed;
     failed.sort_by_key(|(blob, _)| *blob != file);
     let [(damaged, mismatch), (_, OriginError::Absent(reported))] = &failed[..] else { panic!("{failed:?}") };
@@ -218,22 +218,22 @@ async fn content_without_holders_comes_from_the_origin() {
     );
     assert_eq!((*damaged, *reported), (file, absent));
     // Failed blobs are not retried at once, and not offered to peers.
-    assert!(origin.offers(&file).is_none() && origin.offers(&absent).is_none());
-    assert_eq!(origin.offers(&root.blob), Some(0));
+    assert!(origin.progress_if_readable(&file).is_none() && origin.progress_if_readable(&absent).is_none());
+    assert_eq!(origin.progress_if_readable(&root.blob), Some(0));
     assert!(origin.fetch(velod, &[file, absent]).await.failed.is_empty());
     assert!(!origin.is_reading());
 }
 
 /// Uploads a tree to the origin, and removes it from the node.
-async fn only_in_the_origin(node: &Node) -> (ObjectId, BlobId) {
-    let (root, file) = tree(node);
+async fn move_tree_to_origin(node: &Node) -> (ObjectId, BlobId) {
+    let (root, file) = store_tree(node);
     let origin = node.services.transfers.origin.as_ref().expect("an origin");
     origin.put(&node.services.velod, root).await.expect("stored");
     node.velod.state.lock().blobs.clear();
     (root, file)
 }
 
-fn complete(node: &Node, job: u64) -> bool {
+fn is_complete(node: &Node, job: u64) -> bool {
     node.velod.state.lock().jobs[&job].state == JobState::Complete
 }
 
@@ -241,13 +241,13 @@ fn complete(node: &Node, job: u64) -> bool {
 async fn the_origin_supplies_files_although_a_member_has_the_table() {
     let folder = tempfile::tempdir().expect("a folder");
     let (nodes, _net) = cluster(2, Some(folder.path())).await;
-    let (root, file) = tree(&nodes[0]);
+    let (root, file) = store_tree(&nodes[0]);
     let origin = nodes[0].services.transfers.origin.as_ref().expect("an origin");
     origin.put(&nodes[0].services.velod, root).await.expect("stored");
     // Only the table is left, and the fake velod does not transfer it either.
     nodes[0].velod.state.lock().blobs.remove(&file);
     let job = nodes[1].services.transfers.pull(vec![root], false, Priority::Normal).await.expect("a job");
-    until("the job is done", || complete(&nodes[1], job)).await;
+    until("the job is done", || is_complete(&nodes[1], job)).await;
     assert!(nodes[1].velod.state.lock().blobs.contains_key(&file));
 }
 
@@ -255,40 +255,40 @@ async fn the_origin_supplies_files_although_a_member_has_the_table() {
 async fn pullers_that_cannot_read_the_origin_are_not_waited_for() {
     let folder = tempfile::tempdir().expect("a folder");
     let origin_of = |node| [0, 5].contains(&node).then_some(folder.path());
-    let (nodes, _net) = cluster_where(6, origin_of).await;
-    let (root, _) = only_in_the_origin(&nodes[0]).await;
+    let (nodes, _net) = cluster_with_origins(6, origin_of).await;
+    let (root, _) = move_tree_to_origin(&nodes[0]).await;
     let mut jobs = Vec::new();
     for node in &nodes[1..] {
         jobs.push(node.services.transfers.pull(vec![root], false, Priority::Normal).await.expect("a job"));
     }
-    until("the node with an origin completes", || complete(&nodes[5], jobs[4])).await;
-    assert!(!complete(&nodes[1], jobs[0]));
+    until("the node with an origin completes", || is_complete(&nodes[5], jobs[4])).await;
+    assert!(!is_complete(&nodes[1], jobs[0]));
 }
 
 #[tokio::test]
 async fn fails_over_to_a_node_whose_origin_has_the_content() {
     let (full, empty) = (tempfile::tempdir().expect("a folder"), tempfile::tempdir().expect("a folder"));
     let origin_of = |node| Some(if [0, 5].contains(&node) { full.path() } else { empty.path() });
-    let (nodes, _net) = cluster_where(6, origin_of).await;
-    let (root, _) = only_in_the_origin(&nodes[0]).await;
+    let (nodes, _net) = cluster_with_origins(6, origin_of).await;
+    let (root, _) = move_tree_to_origin(&nodes[0]).await;
     let mut jobs = Vec::new();
     for node in &nodes[1..] {
         jobs.push(node.services.transfers.pull(vec![root], false, Priority::Normal).await.expect("a job"));
     }
-    until("the node with the populated origin completes", || complete(&nodes[5], jobs[4])).await;
+    until("the node with the populated origin completes", || is_complete(&nodes[5], jobs[4])).await;
 }
 
 #[tokio::test]
 async fn reports_no_progress_for_a_blob_missing_from_the_origin() {
     let folder = tempfile::tempdir().expect("a folder");
     let (nodes, _net) = cluster(1, Some(folder.path())).await;
-    let (root, file) = only_in_the_origin(&nodes[0]).await;
+    let (root, file) = move_tree_to_origin(&nodes[0]).await;
     let digits = file.to_hex();
     std::fs::remove_file(folder.path().join("velo-1").join(&digits[..2]).join(&digits)).expect("removed");
     let job = nodes[0].services.transfers.pull(vec![root], false, Priority::Normal).await.expect("a job");
     until("the table is stored", || nodes[0].velod.state.lock().blobs.contains_key(&root.blob)).await;
     tokio::time::sleep(Duration::from_millis(200)).await;
-    let wakes = || nodes[0].velod.state.lock().wakes.get(&job).copied();
+    let wakes = || nodes[0].velod.state.lock().add_sources_calls.get(&job).copied();
     let before = wakes();
     tokio::time::sleep(Duration::from_millis(2000)).await;
     assert_eq!(wakes(), before, "no progress is reported without data");
@@ -362,7 +362,7 @@ async fn concurrent_origin_fetches_share_one_read() {
     let fetches = (0..8).map(|_| origin.fetch(&services.velod, &ids));
     let fetched = futures_util::future::join_all(fetches).await;
     assert!(fetched.iter().all(|fetched| fetched.failed.is_empty()), "{fetched:?}");
-    assert_eq!(fetched.iter().map(|fetched| fetched.moved.blobs).sum::<u64>(), 1);
+    assert_eq!(fetched.iter().map(|fetched| fetched.totals.blobs).sum::<u64>(), 1);
     assert!(!origin.is_reading());
     tokio::time::sleep(Duration::from_millis(1)).await;
 }

@@ -8,7 +8,7 @@ use velo_proto::membership::GossipKey;
 use super::{Node, cluster, join};
 
 /// Synchronises all pairs of nodes.
-async fn compare(nodes: &[Node]) {
+async fn sync_all(nodes: &[Node]) {
     for one in nodes {
         for other in nodes.iter().filter(|other| other.id() != one.id()) {
             let _ = one.services.sync.sync_with(other.id()).await;
@@ -27,7 +27,7 @@ async fn a_second_authority_holder_can_admit_renew_and_revoke() {
 
     nodes[0].services.admission.add_holder(nodes[1].id()).await.expect("accepted");
     nodes[0].services.admission.add_holder(nodes[1].id()).await.expect("adding is idempotent");
-    compare(&nodes).await;
+    sync_all(&nodes).await;
     let holders = |node: &Node| {
         let roster = node.services.cluster.roster();
         roster.authority_holders().map(|entry| entry.member.record.name.clone()).collect::<Vec<_>>()
@@ -42,21 +42,21 @@ async fn a_second_authority_holder_can_admit_renew_and_revoke() {
     net.cut(nodes[0].id(), true);
     nodes[1].restart().await;
     let second = &nodes[1].services;
-    let token = second.admission.make_token(1, Duration::from_secs(60)).expect("a token");
+    let token = second.admission.create_token(1, Duration::from_secs(60)).expect("a token");
     join(second, &tempfile::tempdir().expect("a directory"), token.secret).await.expect("joined");
     nodes[3].services.admission.renew().await.expect("renewed by the second holder");
     second.admission.revoke(nodes[2].id()).await.expect("revoked");
-    assert!(nodes[3].services.cluster.revoked(&nodes[2].id()));
+    assert!(nodes[3].services.cluster.is_revoked(&nodes[2].id()));
 
     // The first holder returns, and the second releases the authority.
     net.cut(nodes[0].id(), false);
-    compare(&nodes).await;
+    sync_all(&nodes).await;
     let alive = velo_proto::membership::Liveness::Alive;
     nodes[1].services.cluster.roster().set_liveness(nodes[0].id(), alive);
     nodes[1].services.admission.release_authority().await.expect("released");
     assert!(!Paths::new(nodes[1].dir.path().to_owned()).authority_key().exists());
     assert!(nodes[1].services.admission.revoke(nodes[3].id()).await.is_err());
-    compare(&nodes).await;
+    sync_all(&nodes).await;
     assert_eq!(holders(&nodes[3]), ["n0"]);
 }
 
@@ -64,7 +64,7 @@ async fn a_second_authority_holder_can_admit_renew_and_revoke() {
 async fn revocations_on_both_sides_of_a_partition_are_merged() {
     let (nodes, net) = cluster(6, None).await;
     nodes[0].services.admission.add_holder(nodes[1].id()).await.expect("accepted");
-    compare(&nodes).await;
+    sync_all(&nodes).await;
     let (first, second, revoked) = (&nodes[0], &nodes[1], [nodes[2].id(), nodes[3].id()]);
     // Partition the cluster so that each holder reaches a different ordinary member.
     for isolated in [first, &nodes[4]] {
@@ -75,19 +75,23 @@ async fn revocations_on_both_sides_of_a_partition_are_merged() {
         net.cut(node.id(), isolated);
     }
     first.services.admission.revoke(revoked[1]).await.expect("revoked");
-    assert!(!first.services.cluster.revoked(&revoked[0]) && !second.services.cluster.revoked(&revoked[1]));
+    assert!(
+        !first.services.cluster.is_revoked(&revoked[0]) && !second.services.cluster.is_revoked(&revoked[1])
+    );
 
     // Two ordinary members synchronise first and detect the divergence. A holder then merges the lists.
     let (one, other) = (&nodes[4], &nodes[5]);
     net.cut(other.id(), false);
-    compare(&nodes[4..]).await;
+    sync_all(&nodes[4..]).await;
     assert!(
         one.services.cluster.revocations().diverged().is_some()
             || other.services.cluster.revocations().diverged().is_some()
     );
     net.cut(second.id(), false);
     let loops: Vec<_> = [0, 1, 4, 5]
-        .map(|index| tokio::spawn(nodes[index].services.admission.clone().holders_loop()).abort_handle())
+        .map(|index| {
+            tokio::spawn(nodes[index].services.admission.clone().authority_maintenance_loop()).abort_handle()
+        })
         .into();
     let members = [first, second, one, other];
     // Compare the keys and not their signed records: two holders may sign the same gossip key with different
@@ -99,7 +103,7 @@ async fn revocations_on_both_sides_of_a_partition_are_merged() {
     };
     let mut converged = false;
     for _ in 0..600 {
-        compare(&nodes).await;
+        sync_all(&nodes).await;
         let serial = first.services.cluster.revocations().serial();
         converged = members.iter().all(|node| {
             let revocations = node.services.cluster.revocations();

@@ -39,13 +39,13 @@ fn layer(name: &str) -> Option<usize> {
     LAYERS.iter().position(|layer| *layer == name)
 }
 
-fn sources(folder: &Path, files: &mut Vec<PathBuf>) {
+fn collect_sources(folder: &Path, files: &mut Vec<PathBuf>) {
     for entry in std::fs::read_dir(folder).expect("a folder") {
         let path = entry.expect("an entry").path();
         let name = path.file_name().expect("a name").to_string_lossy().into_owned();
         // Tests, fakes and mocks may import from any layer.
         if path.is_dir() && name != "tests" {
-            sources(&path, files);
+            collect_sources(&path, files);
         } else if name.ends_with(".rs") && !["tests.rs", "fake.rs", "mock.rs"].contains(&&*name) {
             files.push(path);
         }
@@ -53,7 +53,7 @@ fn sources(folder: &Path, files: &mut Vec<PathBuf>) {
 }
 
 /// Returns the modules that a source file imports by `crate::NAME` or `use crate::{NAME, …}`.
-fn imported(source: &str) -> Vec<String> {
+fn imported_modules(source: &str) -> Vec<String> {
     let code = source.split("#[cfg(test)]\nmod tests {").next().unwrap_or_default();
     let code: String = code.lines().filter(|line| !line.trim_start().starts_with("//")).collect();
     let word = |text: &str| text.chars().take_while(|c| c.is_alphanumeric() || *c == '_').collect::<String>();
@@ -71,7 +71,7 @@ fn imported(source: &str) -> Vec<String> {
 fn modules_import_only_from_lower_layers() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("src");
     let mut files = Vec::new();
-    sources(&root, &mut files);
+    collect_sources(&root, &mut files);
     assert!(files.len() > 80, "{}", files.len());
     let mut violations = Vec::new();
     for path in files {
@@ -80,8 +80,9 @@ fn modules_import_only_from_lower_layers() {
         let module = relative_path.split(['/', '.']).next().expect("a name");
         let own_layer = layer(module).unwrap_or_else(|| panic!("{module} is missing from LAYERS"));
         let source = std::fs::read_to_string(&path).expect("read succeeds");
-        let upward_imports =
-            imported(&source).into_iter().filter(|name| layer(name).is_some_and(|index| index > own_layer));
+        let upward_imports = imported_modules(&source)
+            .into_iter()
+            .filter(|name| layer(name).is_some_and(|index| index > own_layer));
         if module != "lib" {
             violations.extend(upward_imports.map(|name| format!("{relative_path} imports {name}")));
         }

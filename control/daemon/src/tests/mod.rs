@@ -54,7 +54,7 @@ impl Node {
         self.setup.profile.seeds.clear();
         // The old task would compete with the new one for calls.
         self.serving.abort();
-        (self.services, self.serving) = begin(self.setup.clone(), &self.velod, None).await;
+        (self.services, self.serving) = start_services(self.setup.clone(), &self.velod, None).await;
     }
 }
 
@@ -88,11 +88,11 @@ fn setup(dir: &TempDir, name: &str, port: u16) -> Setup {
     }
 }
 
-async fn begin(setup: Setup, velod: &Fake, origin: Option<Origin>) -> (Arc<Services>, AbortHandle) {
+async fn start_services(setup: Setup, velod: &Fake, origin: Option<Origin>) -> (Arc<Services>, AbortHandle) {
     let services = Services::open(setup, Velod::new(velod.clone()), origin, None, ObjectStores::default())
         .await
         .expect("started");
-    services.cluster.publish(false, true).await;
+    services.cluster.publish_own_record(false, true).await;
     let (ready, ready_receiver) = tokio::sync::oneshot::channel();
     let serving = tokio::spawn(Arc::clone(&services).serve_loop(ready)).abort_handle();
     ready_receiver.await.expect("the server starts");
@@ -117,19 +117,19 @@ pub(crate) async fn join(first: &Arc<Services>, dir: &TempDir, secret: [u8; 16])
 
 /// Starts `count` synchronised nodes.
 pub(crate) async fn cluster(count: u16, origin: Option<&Path>) -> (Vec<Node>, Arc<Net>) {
-    cluster_where(count, |_| origin).await
+    cluster_with_origins(count, |_| origin).await
 }
 
 /// Like [`cluster`], with a separate origin for each node.
-pub(crate) async fn cluster_where<'a>(
+pub(crate) async fn cluster_with_origins<'a>(
     count: u16,
     origin: impl Fn(u16) -> Option<&'a Path>,
 ) -> (Vec<Node>, Arc<Net>) {
-    cluster_of(count, origin, |_| ()).await
+    cluster_with_setup(count, origin, |_| ()).await
 }
 
-/// Like [`cluster_where`], with a modified configuration.
-pub(crate) async fn cluster_of<'a>(
+/// Like [`cluster_with_origins`], with a modified configuration.
+pub(crate) async fn cluster_with_setup<'a>(
     count: u16,
     origin: impl Fn(u16) -> Option<&'a Path>,
     change: impl Fn(&mut Setup),
@@ -150,16 +150,16 @@ pub(crate) async fn cluster_of<'a>(
     let node = authority::init(dir.path(), "test").expect("a cluster").node;
     let velod = Fake::new(node, &net);
     let first = setup(&dir, "n0", 7000);
-    let (services, serving) = begin(first.clone(), &velod, open(0)).await;
+    let (services, serving) = start_services(first.clone(), &velod, open(0)).await;
     let mut nodes = vec![Node { dir, velod, services, serving, setup: first }];
     for n in 1..count {
         let dir = tempfile::tempdir().expect("a directory");
-        let token = nodes[0].services.admission.make_token(1, Duration::from_secs(60)).expect("a token");
+        let token = nodes[0].services.admission.create_token(1, Duration::from_secs(60)).expect("a token");
         let joined = join(&nodes[0].services, &dir, token.secret).await.expect("joined");
         let velod = Fake::new(Identity::load(dir.path()).expect("an identity").node, &net);
         let mut setup = setup(&dir, &format!("n{n}"), 7000 + n);
         setup.profile.seeds = joined.members;
-        let (services, serving) = begin(setup.clone(), &velod, open(n)).await;
+        let (services, serving) = start_services(setup.clone(), &velod, open(n)).await;
         nodes.push(Node { dir, velod, services, serving, setup });
     }
     for _ in 0..2 {

@@ -54,7 +54,7 @@ enum Fault {
 }
 
 /// Classifies a Redis error code, and returns advice for the operator.
-fn explain(kind: Option<&str>, write: bool) -> (Fault, &'static str) {
+fn classify_error(kind: Option<&str>, write: bool) -> (Fault, &'static str) {
     match kind.unwrap_or_default() {
         "OOM" => (
             Fault::Writes,
@@ -90,7 +90,7 @@ struct State {
     /// Reason for which the cache is bypassed.
     down: Option<&'static str>,
     /// Reason for which writes fail, and the time of the next attempt.
-    full: Option<(&'static str, Instant)>,
+    write_fault: Option<(&'static str, Instant)>,
 }
 
 /// A Redis client that verifies values and bypasses a failed server.
@@ -113,13 +113,13 @@ impl std::fmt::Debug for Cache {
 
 /// Identifies a cache entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Value {
+pub(crate) enum CacheKey {
     Content(BlobId),
     /// The outboard of a blob of this size.
     Outboard(BlobId, u64),
 }
 
-impl Value {
+impl CacheKey {
     fn key(&self) -> String {
         match self {
             Self::Content(blob) => format!("velo:1:{}", blob.to_hex()),
@@ -158,7 +158,7 @@ impl Cache {
         size_bytes <= self.limit_bytes
     }
 
-    async fn connected(&self) -> RedisResult<MultiplexedConnection> {
+    async fn get_or_connect(&self) -> RedisResult<MultiplexedConnection> {
         let mut current = self.connection.lock().await;
         if let Some(connection) = &*current {
             return Ok(connection.clone());
@@ -179,36 +179,37 @@ impl Cache {
     ) -> Option<T> {
         {
             let state = self.state.lock();
-            let paused = state.full.is_some_and(|(_, until)| Instant::now() < until);
+            let paused = state.write_fault.is_some_and(|(_, until)| Instant::now() < until);
             if state.down.is_some() || (write && paused) {
                 return None;
             }
         }
-        let query = async { command.query_async(&mut self.connected().await?).await };
+        let query = async { command.query_async(&mut self.get_or_connect().await?).await };
         let (code, error) = match tokio::time::timeout(self.deadline, query).await {
             Ok(Ok(response)) => {
                 if write {
-                    self.state.lock().full = None;
+                    self.state.lock().write_fault = None;
                 }
                 return Some(response);
             }
-            Ok(Err(error)) => (code(&error), redact_urls_in(&error.to_string())),
+            Ok(Err(error)) => (error_code(&error), redact_urls_in(&error.to_string())),
             Err(_) => (None, format!("no answer within {} ms", self.deadline.as_millis())),
         };
-        let (fault, reason) = explain(code.as_deref(), write);
+        let (fault, reason) = classify_error(code.as_deref(), write);
         let mut state = self.state.lock();
         match fault {
             Fault::Writes => {
-                let again = state.full.replace((reason, Instant::now() + WRITE_BACKOFF)).is_some();
+                let already_reported =
+                    state.write_fault.replace((reason, Instant::now() + WRITE_BACKOFF)).is_some();
                 drop(state);
-                if !again {
+                if !already_reported {
                     tracing::warn!(error, cache = ?self, "the cache rejects writes: {reason}");
                 }
             }
             Fault::All => {
-                let again = state.down.replace(reason).is_some();
+                let already_reported = state.down.replace(reason).is_some();
                 drop(state);
-                if !again {
+                if !already_reported {
                     tracing::warn!(error, cache = ?self, "the cache is bypassed until it answers again: {reason}");
                     tokio::spawn(Arc::clone(self).recover(key.to_owned()));
                 }
@@ -219,12 +220,12 @@ impl Cache {
 
     /// Retries the key that failed until a read succeeds. `PING` would succeed even while reads are refused.
     async fn recover(self: Arc<Self>, key: String) {
-        let mut pauses = Backoff::new(RECONNECT_BACKOFF[0], RECONNECT_BACKOFF[1]);
+        let mut backoff = Backoff::new(RECONNECT_BACKOFF[0], RECONNECT_BACKOFF[1]);
         loop {
-            tokio::time::sleep(pauses.next_delay()).await;
+            tokio::time::sleep(backoff.next_delay()).await;
             *self.connection.lock().await = None;
             let response = async {
-                redis::cmd("STRLEN").arg(&key).query_async::<u64>(&mut self.connected().await?).await
+                redis::cmd("STRLEN").arg(&key).query_async::<u64>(&mut self.get_or_connect().await?).await
             };
             match tokio::time::timeout(self.deadline, response).await {
                 Ok(Ok(_)) => {
@@ -232,7 +233,9 @@ impl Cache {
                     self.state.lock().down = None;
                     return;
                 }
-                Ok(Err(error)) => self.state.lock().down = Some(explain(code(&error).as_deref(), false).1),
+                Ok(Err(error)) => {
+                    self.state.lock().down = Some(classify_error(error_code(&error).as_deref(), false).1)
+                }
                 Err(_) => {}
             }
         }
@@ -245,14 +248,14 @@ impl Cache {
     /// Describes the current fault and its remedy.
     pub(crate) fn problem(&self) -> Option<String> {
         let state = self.state.lock();
-        let (lost, reason) = match (state.down, state.full) {
+        let (impact, reason) = match (state.down, state.write_fault) {
             (Some(reason), _) => {
                 ("is unavailable, so small files come from the members and the origin", reason)
             }
             (None, Some((reason, _))) => ("gets nothing new", reason),
             (None, None) => return None,
         };
-        Some(format!("the cache (`cache.url`) {lost}: {reason}"))
+        Some(format!("the cache (`cache.url`) {impact}: {reason}"))
     }
 
     /// Runs health checks for as long as the node runs.
@@ -269,7 +272,7 @@ impl Cache {
         command.arg(HEALTH_KEY);
         self.execute::<u64>(HEALTH_KEY, command, false).await;
         // Only a write shows that writes work again. It is skipped during the pause.
-        if self.state.lock().full.is_some() {
+        if self.state.lock().write_fault.is_some() {
             let mut command = redis::cmd("SET");
             command.arg(HEALTH_KEY).arg("").arg("EX").arg(60);
             self.execute::<String>(HEALTH_KEY, command, true).await;
@@ -277,7 +280,7 @@ impl Cache {
     }
 
     /// Reads and verifies an entry.
-    pub(crate) async fn get(self: &Arc<Self>, wanted: Value) -> LookupResult {
+    pub(crate) async fn get(self: &Arc<Self>, wanted: CacheKey) -> LookupResult {
         let key = wanted.key();
         // Reading one byte beyond the limit detects an oversized value.
         let mut command = redis::cmd("GETRANGE");
@@ -298,7 +301,7 @@ impl Cache {
     }
 
     /// Returns the size of an entry: 0 if it is absent, `None` if the cache is down.
-    pub(crate) async fn size(self: &Arc<Self>, entry: Value) -> Option<u64> {
+    pub(crate) async fn size(self: &Arc<Self>, entry: CacheKey) -> Option<u64> {
         let key = entry.key();
         let mut command = redis::cmd("STRLEN");
         command.arg(&key);
@@ -306,7 +309,7 @@ impl Cache {
     }
 
     /// Stores a value that the caller has verified. Returns whether that succeeded.
-    pub(crate) async fn put(self: &Arc<Self>, kind: Value, content: &[u8]) -> bool {
+    pub(crate) async fn put(self: &Arc<Self>, kind: CacheKey, content: &[u8]) -> bool {
         if content.is_empty() || !self.accepts(content.len() as u64) {
             return false;
         }
@@ -322,7 +325,7 @@ impl Cache {
 }
 
 /// Returns the prefix of a Redis error, such as `OOM`.
-fn code(error: &RedisError) -> Option<String> {
+fn error_code(error: &RedisError) -> Option<String> {
     let refused = error.kind() == redis::ErrorKind::AuthenticationFailed;
     error.code().map(str::to_owned).or(refused.then(|| "WRONGPASS".to_owned()))
 }
@@ -371,8 +374,8 @@ mod tests {
         Cache::open(&config).expect("a URL").expect("it is configured")
     }
 
-    fn value() -> Value {
-        Value::Content(BlobId::of(b"value"))
+    fn value() -> CacheKey {
+        CacheKey::Content(BlobId::of(b"value"))
     }
 
     #[tokio::test]
@@ -388,14 +391,14 @@ mod tests {
             assert!(!cache.put(value(), b"value").await, "{error}");
             assert!(!cache.is_down(), "{error}");
             assert_eq!(cache.get(value()).await, LookupResult::Found(b"value".to_vec()), "{error}");
-            let problem = cache.problem().expect("the status says so");
+            let problem = cache.problem().expect("a reported problem");
             assert!(problem.contains("gets nothing new"), "{problem}");
         }
     }
 
     #[tokio::test]
     async fn a_cache_that_refuses_reads_is_bypassed_and_reported() {
-        for (error, remedy) in [
+        for (error, advice) in [
             ("LOADING Redis is loading the dataset in memory", "still loading"),
             ("MOVED 3999 127.0.0.1:6381", "Redis Cluster"),
             ("NOAUTH Authentication required.", "password"),
@@ -404,8 +407,8 @@ mod tests {
             let cache = server(refuse).await;
             assert_eq!(cache.get(value()).await, LookupResult::Down, "{error}");
             assert!(cache.is_down());
-            let problem = cache.problem().expect("the status says so");
-            assert!(problem.contains(remedy), "{problem}");
+            let problem = cache.problem().expect("a reported problem");
+            assert!(problem.contains(advice), "{problem}");
         }
     }
 }

@@ -6,7 +6,7 @@ use std::time::Instant;
 use futures_util::{StreamExt as _, stream};
 use velo_object::{BlobId, ObjectId, ObjectKind, Outboard, SizedBlob, Tree};
 
-use super::cache::{Cache, LookupResult, Value};
+use super::cache::{Cache, CacheKey, LookupResult};
 use super::origin;
 use crate::metrics::{Metrics, Tier};
 use crate::velod::Velod;
@@ -80,14 +80,14 @@ impl CacheTier {
     }
 
     /// Reads an entry and records the metrics.
-    async fn read(&self, wanted: Value) -> Option<Vec<u8>> {
+    async fn read(&self, wanted: CacheKey) -> Option<Vec<u8>> {
         let started = Instant::now();
         let result = self.cache.get(wanted).await;
-        let found = match &result {
+        let hit_bytes = match &result {
             LookupResult::Found(content) => Some(content.len() as u64),
             LookupResult::Absent | LookupResult::Poisoned | LookupResult::Down => None,
         };
-        self.metrics.record_lookup(Tier::L2, found, started.elapsed());
+        self.metrics.record_lookup(Tier::L2, hit_bytes, started.elapsed());
         match result {
             LookupResult::Found(content) => return Some(content),
             LookupResult::Poisoned => {
@@ -104,7 +104,7 @@ impl CacheTier {
         if self.velod.has(blob).await.unwrap_or(false) {
             return true;
         }
-        let Some(content) = self.read(Value::Content(blob)).await else { return false };
+        let Some(content) = self.read(CacheKey::Content(blob)).await else { return false };
         let stored = self.velod.ingest_bytes(blob, content).await;
         if let Err(error) = &stored {
             tracing::debug!(%error, %blob, "cannot store content from the cache");
@@ -113,16 +113,18 @@ impl CacheTier {
     }
 
     /// Loads the outboard of a missing blob, which saves a request to a member.
-    async fn load_outboard(&self, named: SizedBlob) {
-        let known = self.velod.stat(vec![named.blob]).await.unwrap_or_default().iter().any(Option::is_some);
-        if known || !has_outboard(&self.cache, named.size_bytes) {
+    async fn load_outboard(&self, sized_blob: SizedBlob) {
+        let is_local =
+            self.velod.stat(vec![sized_blob.blob]).await.unwrap_or_default().iter().any(Option::is_some);
+        if is_local || !has_outboard(&self.cache, sized_blob.size_bytes) {
             return;
         }
-        let wanted = Value::Outboard(named.blob, named.size_bytes);
+        let wanted = CacheKey::Outboard(sized_blob.blob, sized_blob.size_bytes);
         if let Some(outboard) = self.read(wanted).await
-            && let Err(error) = self.velod.take_outboard(named.blob, named.size_bytes, outboard).await
+            && let Err(error) =
+                self.velod.supply_outboard(sized_blob.blob, sized_blob.size_bytes, outboard).await
         {
-            tracing::debug!(%error, blob = %named.blob, "rejected an outboard from the cache");
+            tracing::debug!(%error, blob = %sized_blob.blob, "rejected an outboard from the cache");
         }
     }
 
@@ -137,14 +139,14 @@ impl CacheTier {
         for blob in small {
             let size = self.velod.stat(vec![blob]).await.ok().and_then(|stats| stats[0].as_ref()?.size_bytes);
             if size.is_some_and(|size| self.cache.accepts(size))
-                && self.cache.size(Value::Content(blob)).await == Some(0)
+                && self.cache.size(CacheKey::Content(blob)).await == Some(0)
                 && let Ok(content) = origin::read(&self.velod, blob, size.unwrap_or(0)).await
             {
-                self.cache.put(Value::Content(blob), &content).await;
+                self.cache.put(CacheKey::Content(blob), &content).await;
             }
         }
         let outboards = large.into_iter().map(|large| async move {
-            let value = Value::Outboard(large.blob, large.size_bytes);
+            let value = CacheKey::Outboard(large.blob, large.size_bytes);
             if self.cache.size(value).await == Some(0)
                 && let Ok(Some(outboard)) = self.velod.outboard(large.blob).await
             {

@@ -39,7 +39,7 @@ impl Transfers {
                     .origin
                     .as_ref()
                     .filter(|_| pulling && !complete)
-                    .and_then(|origin| origin.offers(id)),
+                    .and_then(|origin| origin.progress_if_readable(id)),
             })
         };
         Ok(ids.iter().zip(stats).map(holding).collect())
@@ -72,11 +72,11 @@ impl Transfers {
         trees: &[BlobId],
         members: &BTreeSet<NodeId>,
     ) -> HashMap<(NodeId, BlobId), TreeHolding> {
-        let mut found = HashMap::new();
+        let mut by_node_and_tree = HashMap::new();
         for batch in trees.chunks(MAX_TREES) {
             let mut record = |node: NodeId, holdings: Vec<Option<TreeHolding>>| {
-                let both = batch.iter().zip(holdings);
-                found.extend(both.filter_map(|(tree, holding)| Some(((node, *tree), holding?))));
+                let pairs = batch.iter().zip(holdings);
+                by_node_and_tree.extend(pairs.filter_map(|(tree, holding)| Some(((node, *tree), holding?))));
             };
             let request = PeerRequest::Trees(batch.to_vec());
             let others: Vec<NodeId> = members.iter().copied().filter(|node| *node != self.node).collect();
@@ -87,6 +87,6 @@ impl Transfers {
             }
             record(self.node, self.tree_holdings(batch).await);
         }
-        found
+        by_node_and_tree
     }
 }

@@ -70,7 +70,7 @@ impl Jobs for Arc<Transfers> {
     }
 
     async fn follow(&self, job: JobId, every: Duration) -> Result<Progress, VelodError> {
-        Progress::begin(self.velod.clone(), Arc::clone(&self.pulls), job, every).await
+        Progress::subscribe(self.velod.clone(), Arc::clone(&self.pulls), job, every).await
     }
 
     async fn status(&self, job: JobId) -> Result<JobStatus, VelodError> {

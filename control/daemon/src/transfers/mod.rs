@@ -40,7 +40,7 @@ pub(crate) use deltas::{Plan, Planner};
 pub(crate) use jobs::Jobs;
 pub(crate) use request::{Destination, Fetch};
 
-use self::cache::{Cache, Value};
+use self::cache::{Cache, CacheKey};
 use self::cache_tier::CacheTier;
 use self::deltas::{DeltaJob, Deltas};
 use self::origin::Origin;
@@ -92,7 +92,7 @@ impl Transfers {
         });
         let planner = Planner::new(velod.clone(), names, Arc::clone(&directory));
         let deltas =
-            Arc::new(Deltas::new(Arc::clone(&sources), planner, cluster.files.data_dir().to_owned()));
+            Arc::new(Deltas::new(Arc::clone(&sources), planner, cluster.paths.data_dir().to_owned()));
         Self { node: cluster.node, velod, metrics, cluster, directory, sources, deltas, pulls, origin, cache }
     }
 
@@ -106,14 +106,14 @@ impl Transfers {
             Destination::Files { job, .. } => job,
             Destination::Store if is_plain => {
                 let job = self.sources.start(&fetch, None).await?;
-                tokio::spawn(self.delta_job(job, fetch.priority).supply_stalled());
+                tokio::spawn(self.delta_job(job, fetch.priority).build_stalled_blobs());
                 return Ok(job);
             }
             Destination::Store => {
                 self.velod.pull_deferred(roots.clone(), sizes, fetch.tables_only, fetch.priority).await?
             }
         };
-        self.pulls.begin(job, &roots);
+        self.pulls.register(job, &roots);
         let (sources, delta_job) = (Arc::clone(&self.sources), self.delta_job(job, fetch.priority));
         tokio::spawn(async move {
             let start = async {
@@ -123,10 +123,10 @@ impl Transfers {
                 sources.start(&fetch, Some(job)).await
             };
             match start.await {
-                Ok(_) => delta_job.supply_stalled().await,
+                Ok(_) => delta_job.build_stalled_blobs().await,
                 Err(error) => {
                     tracing::debug!(%error, job, "a deferred job ended before its start");
-                    sources.pulls.end(job);
+                    sources.pulls.unregister(job);
                 }
             }
         });
@@ -174,7 +174,7 @@ impl Transfers {
 
     /// Returns the blobs of `root` that a fetch into the store would try to build. A tree's table must be
     /// local.
-    pub(crate) async fn builds(&self, root: ObjectId) -> Result<Vec<BlobId>, VelodError> {
+    pub(crate) async fn build_candidates(&self, root: ObjectId) -> Result<Vec<BlobId>, VelodError> {
         let fetch = Fetch {
             roots: vec![(root, None)],
             tables_only: false,
@@ -187,7 +187,7 @@ impl Transfers {
     /// Returns the unverified size of a complete copy in the cache or on a member.
     pub(crate) async fn complete_size(&self, blob: BlobId) -> Result<Option<u64>, VelodError> {
         if let Some(cache) = &self.cache
-            && let Some(size_bytes @ 1..) = cache.size(Value::Content(blob)).await
+            && let Some(size_bytes @ 1..) = cache.size(CacheKey::Content(blob)).await
         {
             return Ok(Some(size_bytes));
         }
@@ -225,8 +225,8 @@ impl Transfers {
 
     /// Returns the task of the first search, unless the job is already registered.
     fn adopt(&self, status: JobStatus) -> Option<JoinHandle<()>> {
-        self.pulls.begin(status.job, &status.roots).then(|| {
-            tokio::spawn(self.delta_job(status.job, Priority::Normal).supply_stalled());
+        self.pulls.register(status.job, &status.roots).then(|| {
+            tokio::spawn(self.delta_job(status.job, Priority::Normal).build_stalled_blobs());
             tokio::spawn(Arc::clone(&self.sources).adopt(status.job, status.roots))
         })
     }

@@ -42,7 +42,7 @@ impl Progress {
     ///
     /// # Errors
     /// [`VelodError`].
-    pub(crate) async fn begin(
+    pub(crate) async fn subscribe(
         velod: Velod,
         pulls: Arc<JobRegistry>,
         job: JobId,
@@ -61,7 +61,7 @@ impl Progress {
         self.pulls.touch(self.job);
         let status = match tokio::time::timeout(POLL_INTERVAL, self.statuses.recv()).await {
             Ok(Some(status)) => status,
-            Ok(None) => return Err(VelodError::Down("velod has gone".to_owned()).into()),
+            Ok(None) => return Err(VelodError::Down("it closed the connection".to_owned()).into()),
             Err(_) => return Ok(true),
         };
         let now = Instant::now();
@@ -83,12 +83,12 @@ impl Progress {
     }
 
     /// Returns the time since the last progress.
-    pub(crate) fn idle(&self) -> Duration {
+    pub(crate) fn time_without_progress(&self) -> Duration {
         self.last_progress.elapsed()
     }
 
     /// Returns the time for which the job has had no source.
-    pub(crate) fn waited(&self) -> Duration {
+    pub(crate) fn time_without_source(&self) -> Duration {
         self.last_source.elapsed()
     }
 

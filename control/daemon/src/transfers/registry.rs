@@ -23,7 +23,8 @@ const MAX_REMOTE_FETCHES: usize = 4096;
 #[derive(Debug, Default)]
 pub struct JobRegistry {
     jobs: Mutex<HashMap<JobId, ActiveJob>>,
-    /// If two nodes start together, each may search before the other's job exists.
+    /// Recent fetches of other members. If two nodes start together, each may search before the other's job
+    /// exists.
     remote_fetches: Mutex<VecDeque<(Instant, NodeId, BlobId)>>,
 }
 
@@ -37,7 +38,7 @@ struct ActiveJob {
     last_query: Instant,
     /// The missing blobs, if the job was waiting for a source in its last round.
     stalled: Vec<BlobId>,
-    /// Bytes that auxiliary jobs received for this job. Their own ends count them in the metrics.
+    /// Bytes that auxiliary jobs received for this job. Those jobs add them to the metrics themselves.
     auxiliary_bytes: u64,
 }
 
@@ -56,8 +57,8 @@ impl JobRegistry {
             remote.drain(..excess);
         }
         let mut jobs = self.jobs.lock();
-        let same = jobs.iter_mut().filter(|(_, jobs)| ids.iter().any(|id| jobs.roots.contains(id)));
-        same.filter_map(|(job, jobs)| jobs.sources.insert(node).then_some(*job)).collect()
+        let same = jobs.iter_mut().filter(|(_, active)| ids.iter().any(|id| active.roots.contains(id)));
+        same.filter_map(|(job, active)| active.sources.insert(node).then_some(*job)).collect()
     }
 
     /// Returns the members that recently fetched any of `ids`.
@@ -70,36 +71,36 @@ impl JobRegistry {
 
     /// Returns the sources of a job.
     pub(crate) fn sources(&self, job: JobId) -> Vec<NodeId> {
-        self.jobs.lock().get(&job).map(|jobs| jobs.sources.iter().copied().collect()).unwrap_or_default()
+        self.jobs.lock().get(&job).map(|active| active.sources.iter().copied().collect()).unwrap_or_default()
     }
 
     /// Records sources, and returns the new ones.
-    pub(crate) fn add(&self, job: JobId, sources: &[NodeId]) -> Vec<NodeId> {
+    pub(crate) fn add_sources(&self, job: JobId, sources: &[NodeId]) -> Vec<NodeId> {
         let mut jobs = self.jobs.lock();
-        let Some(jobs) = jobs.get_mut(&job) else { return Vec::new() };
-        sources.iter().copied().filter(|node| jobs.sources.insert(*node)).collect()
+        let Some(active) = jobs.get_mut(&job) else { return Vec::new() };
+        sources.iter().copied().filter(|node| active.sources.insert(*node)).collect()
     }
 
     /// Records complete holders, and returns the new ones.
     pub(super) fn add_complete(&self, job: JobId, nodes: &[NodeId]) -> Vec<NodeId> {
         let mut jobs = self.jobs.lock();
-        let Some(jobs) = jobs.get_mut(&job) else { return Vec::new() };
-        nodes.iter().copied().filter(|node| jobs.complete.insert(*node)).collect()
+        let Some(active) = jobs.get_mut(&job) else { return Vec::new() };
+        nodes.iter().copied().filter(|node| active.complete.insert(*node)).collect()
     }
 
     /// Records a query by a client.
     pub(crate) fn touch(&self, job: JobId) {
-        if let Some(jobs) = self.jobs.lock().get_mut(&job) {
-            jobs.last_query = Instant::now();
+        if let Some(active) = self.jobs.lock().get_mut(&job) {
+            active.last_query = Instant::now();
         }
     }
 
     /// Returns the time since the last query.
     pub(crate) fn idle_time(&self, job: JobId) -> Duration {
-        self.jobs.lock().get(&job).map(|jobs| jobs.last_query.elapsed()).unwrap_or_default()
+        self.jobs.lock().get(&job).map(|active| active.last_query.elapsed()).unwrap_or_default()
     }
 
-    pub(super) fn begin(&self, job: JobId, roots: &[ObjectId]) -> bool {
+    pub(super) fn register(&self, job: JobId, roots: &[ObjectId]) -> bool {
         let mut jobs = self.jobs.lock();
         if jobs.contains_key(&job) || jobs.len() >= MAX_JOBS {
             return false;
@@ -121,25 +122,25 @@ impl JobRegistry {
     }
 
     pub(super) fn set_stalled(&self, job: JobId, blobs: Vec<BlobId>) {
-        if let Some(jobs) = self.jobs.lock().get_mut(&job) {
-            jobs.stalled = blobs;
+        if let Some(active) = self.jobs.lock().get_mut(&job) {
+            active.stalled = blobs;
         }
     }
 
     /// Takes the blobs for which the last round found no source. Returns `None` once the job has ended.
     pub(super) fn take_stalled(&self, job: JobId) -> Option<Vec<BlobId>> {
-        self.jobs.lock().get_mut(&job).map(|jobs| std::mem::take(&mut jobs.stalled))
+        self.jobs.lock().get_mut(&job).map(|active| std::mem::take(&mut active.stalled))
     }
 
     pub(super) fn set_auxiliary_bytes(&self, job: JobId, bytes: u64) {
-        if let Some(jobs) = self.jobs.lock().get_mut(&job) {
-            jobs.auxiliary_bytes = bytes;
+        if let Some(active) = self.jobs.lock().get_mut(&job) {
+            active.auxiliary_bytes = bytes;
         }
     }
 
     /// Unregisters a job, and returns its auxiliary bytes.
-    pub(super) fn end(&self, job: JobId) -> u64 {
-        self.jobs.lock().remove(&job).map_or(0, |jobs| jobs.auxiliary_bytes)
+    pub(super) fn unregister(&self, job: JobId) -> u64 {
+        self.jobs.lock().remove(&job).map_or(0, |active| active.auxiliary_bytes)
     }
 }
 
@@ -184,7 +185,7 @@ mod tests {
         let pulls = JobRegistry::default();
         let root = ObjectId { kind: velo_object::ObjectKind::Blob, blob: BlobId::of(b"x") };
         let node = NodeId::from_bytes([1; 32]);
-        assert!(pulls.begin(7, &[root]) && !pulls.begin(7, &[root]));
+        assert!(pulls.register(7, &[root]) && !pulls.register(7, &[root]));
         assert_eq!(pulls.record_remote_fetch(node, &[BlobId::of(b"y")]), [0; 0]);
         assert_eq!(pulls.record_remote_fetch(node, &[root.blob]), [7]);
         assert_eq!(
@@ -194,8 +195,8 @@ mod tests {
         );
         assert!(pulls.pullers(&[BlobId::of(b"z")]).is_empty());
         assert_eq!(pulls.record_remote_fetch(node, &[root.blob]), [0; 0]);
-        assert_eq!((pulls.add(7, &[node]), pulls.sources(7)), (vec![], vec![node]));
-        pulls.end(7);
-        assert!(pulls.sources(7).is_empty() && pulls.add(7, &[node]).is_empty());
+        assert_eq!((pulls.add_sources(7, &[node]), pulls.sources(7)), (vec![], vec![node]));
+        pulls.unregister(7);
+        assert!(pulls.sources(7).is_empty() && pulls.add_sources(7, &[node]).is_empty());
     }
 }

@@ -20,9 +20,9 @@ pub(crate) struct Round {
     /// Members that hold all requested blobs completely.
     complete: BTreeSet<NodeId>,
     /// Blobs of which some member has at least one piece.
-    pub(super) held: HashSet<BlobId>,
+    pub(super) available: HashSet<BlobId>,
     /// For each blob, the members that can read it from the origin, and the bytes that each has read.
-    pub(super) readers: HashMap<BlobId, HashMap<NodeId, u64>>,
+    pub(super) origin_readers: HashMap<BlobId, HashMap<NodeId, u64>>,
     first_size_bytes: Option<u64>,
 }
 
@@ -35,9 +35,9 @@ impl Round {
     pub(crate) fn record(&mut self, node: NodeId, holdings: Option<&[Option<Holding>]>) {
         self.has_unresponsive |= holdings.is_none();
         let holdings = holdings.unwrap_or_default();
-        let has =
+        let is_complete =
             |holding: &Option<Holding>| holding.as_ref().is_some_and(|had| had.complete && !had.pulling);
-        if holdings.len() == self.ids.len() && holdings.iter().all(has) {
+        if holdings.len() == self.ids.len() && holdings.iter().all(is_complete) {
             self.complete.insert(node);
         }
         let size_bytes = holdings.first().and_then(|first| first.as_ref()?.size_bytes);
@@ -46,12 +46,12 @@ impl Round {
             let Some(holding) = holding else { continue };
             if holding.complete || holding.pieces > 0 {
                 self.holders.insert(node);
-                self.held.insert(*id);
+                self.available.insert(*id);
             }
             if holding.pulling {
                 self.pullers.insert(node);
                 let read = holding.origin_bytes.map(|bytes| (node, bytes));
-                self.readers.entry(*id).or_default().extend(read);
+                self.origin_readers.entry(*id).or_default().extend(read);
             }
         }
     }
@@ -78,7 +78,7 @@ impl Round {
     /// Returns the bytes that each member has read from the origin.
     pub(super) fn read_by_others(&self) -> HashMap<NodeId, u64> {
         let mut read = HashMap::new();
-        for (node, bytes) in self.readers.values().flatten() {
+        for (node, bytes) in self.origin_readers.values().flatten() {
             *read.entry(*node).or_default() += bytes;
         }
         read

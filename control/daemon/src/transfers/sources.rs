@@ -52,21 +52,21 @@ struct ReadCounter {
 #[derive(Debug)]
 struct SearchState {
     /// The running read from the origin. Dropping it aborts the read.
-    reading: JoinSet<FetchResult>,
+    origin_task: JoinSet<FetchResult>,
     /// The blobs of that read.
-    reads: Vec<BlobId>,
+    origin_task_blobs: Vec<BlobId>,
     origin_bytes_read: u64,
-    others: HashMap<NodeId, ReadCounter>,
+    peer_reads: HashMap<NodeId, ReadCounter>,
     /// Blobs that the origin was found to have.
     at_origin: HashSet<BlobId>,
     /// Whether the last read from the origin succeeded.
-    origin_delivers: bool,
+    last_origin_read_ok: bool,
     /// Blobs whose origin failure has been logged.
     logged: HashSet<BlobId>,
     /// False directory entries that have been reported.
     lacking: HashSet<(NodeId, BlobId)>,
     /// Start of the current wait without progress.
-    waits_since: Option<Instant>,
+    waiting_since: Option<Instant>,
     done_bytes: u64,
     backoff: Backoff,
 }
@@ -74,36 +74,36 @@ struct SearchState {
 impl SearchState {
     fn new() -> Self {
         Self {
-            reading: JoinSet::new(),
-            reads: Vec::new(),
+            origin_task: JoinSet::new(),
+            origin_task_blobs: Vec::new(),
             origin_bytes_read: 0,
-            others: HashMap::new(),
+            peer_reads: HashMap::new(),
             at_origin: HashSet::new(),
-            origin_delivers: false,
+            last_origin_read_ok: false,
             logged: HashSet::new(),
             lacking: HashSet::new(),
-            waits_since: None,
+            waiting_since: None,
             done_bytes: 0,
             backoff: Backoff::new(MAX_SEARCH_INTERVAL / 10, MAX_SEARCH_INTERVAL),
         }
     }
 
     fn update(&mut self, status: &JobStatus, now: Instant) {
-        let moved = std::mem::replace(&mut self.done_bytes, status.done_bytes) != status.done_bytes;
-        if status.state != JobState::Waiting || moved {
-            self.waits_since = None;
+        let has_progress = std::mem::replace(&mut self.done_bytes, status.done_bytes) != status.done_bytes;
+        if status.state != JobState::Waiting || has_progress {
+            self.waiting_since = None;
         }
         if status.state == JobState::Waiting {
-            self.waits_since.get_or_insert(now);
+            self.waiting_since.get_or_insert(now);
         }
     }
 
     fn waited(&self, now: Instant) -> Option<Duration> {
-        self.waits_since.map(|since| now - since)
+        self.waiting_since.map(|since| now - since)
     }
 
     /// Returns the time until the next round.
-    fn next_pause(&mut self, now: Instant) -> Duration {
+    fn next_delay(&mut self, now: Instant) -> Duration {
         let max = match self.waited(now) {
             Some(waited) if waited < FAST_SEARCH_PERIOD => QUERY_TIMEOUT / 2,
             _ => MAX_SEARCH_INTERVAL,
@@ -112,18 +112,18 @@ impl SearchState {
     }
 
     /// Records the origin reads of other members. Returns whether any made progress.
-    fn record_others(&mut self, round: &Round, now: Instant) -> bool {
+    fn record_peer_reads(&mut self, round: &Round, now: Instant) -> bool {
         let read = round.read_by_others();
-        self.others.retain(|node, _| read.contains_key(node));
-        let mut moved = false;
+        self.peer_reads.retain(|node, _| read.contains_key(node));
+        let mut has_progress = false;
         for (node, count) in read {
-            let counter = self.others.entry(node).or_insert(ReadCounter { count, since: now });
-            moved |= count > counter.count;
+            let counter = self.peer_reads.entry(node).or_insert(ReadCounter { count, since: now });
+            has_progress |= count > counter.count;
             if count != counter.count {
                 *counter = ReadCounter { count, since: now };
             }
         }
-        moved
+        has_progress
     }
 
     /// Returns the blobs that this node should read from the origin now.
@@ -135,18 +135,18 @@ impl SearchState {
         now: Instant,
     ) -> Vec<BlobId> {
         // A member that did not respond may be busy sending the content.
-        if round.has_unresponsive && status.state == JobState::Running && !self.origin_delivers {
+        if round.has_unresponsive && status.state == JobState::Running && !self.last_origin_read_ok {
             return Vec::new();
         }
         let members_failed = self.waited(now).is_some_and(|waited| waited >= ORIGIN_DELAY);
         let stuck = |node: &NodeId| {
-            self.others.get(node).is_some_and(|counter| now - counter.since >= READER_STALL_TIMEOUT)
+            self.peer_reads.get(node).is_some_and(|counter| now - counter.since >= READER_STALL_TIMEOUT)
         };
         let wanted = status.missing.iter().filter(|id| {
-            let readers = round.readers.get(id).into_iter().flatten().map(|(node, _)| *node);
+            let readers = round.origin_readers.get(id).into_iter().flatten().map(|(node, _)| *node);
             round.ids.contains(id)
-                && (members_failed || !round.held.contains(id))
-                && elected(id, local_node, readers.filter(|node| !stuck(node))) == local_node
+                && (members_failed || !round.available.contains(id))
+                && elect_reader(id, local_node, readers.filter(|node| !stuck(node))) == local_node
         });
         wanted.copied().collect()
     }
@@ -180,8 +180,8 @@ impl SourceFinder {
                 Some(job) => this.velod.start(job, round.sources()).await.map(|()| job)?,
                 None => this.velod.pull(roots.clone(), sizes, tables_only, round.sources(), priority).await?,
             };
-            if this.pulls.begin(job, &roots) || deferred.is_some() {
-                this.pulls.add(job, &round.sources());
+            if this.pulls.register(job, &roots) || deferred.is_some() {
+                this.pulls.add_sources(job, &round.sources());
                 this.add_pullers(job, &round.ids).await;
                 tokio::spawn(async move {
                     this.finish_round(job, &mut responses, &mut round).await;
@@ -255,8 +255,8 @@ impl SourceFinder {
     /// Adds the members that recently fetched the same content as sources.
     async fn add_pullers(&self, job: JobId, ids: &[BlobId]) {
         let pullers: Vec<NodeId> =
-            self.pulls.pullers(ids).into_iter().filter(|node| !self.cluster.revoked(node)).collect();
-        let new = self.pulls.add(job, &pullers);
+            self.pulls.pullers(ids).into_iter().filter(|node| !self.cluster.is_revoked(node)).collect();
+        let new = self.pulls.add_sources(job, &pullers);
         if !new.is_empty()
             && let Err(error) = self.velod.add_sources(job, new).await
         {
@@ -280,7 +280,7 @@ impl SourceFinder {
 
     /// Sends the new sources of a round to velod.
     async fn send_sources(&self, job: JobId, round: &Round) {
-        let new = self.pulls.add(job, &round.sources());
+        let new = self.pulls.add_sources(job, &round.sources());
         let complete = self.pulls.add_complete(job, &round.complete());
         let mut result = Ok(());
         if !complete.is_empty() {
@@ -340,10 +340,10 @@ impl SourceFinder {
             let stalled = if status.state == JobState::Waiting { status.missing.clone() } else { Vec::new() };
             self.pulls.set_stalled(job, stalled);
             self.read_origin(job, &status, &round, &mut state).await;
-            let pause = state.next_pause(Instant::now());
+            let pause = state.next_delay(Instant::now());
             tokio::select! {
                 () = tokio::time::sleep(pause) => {}
-                Some(fetched) = state.reading.join_next(), if !state.reading.is_empty() => {
+                Some(fetched) = state.origin_task.join_next(), if !state.origin_task.is_empty() => {
                     self.finish_origin_read(job, fetched.unwrap_or_default(), &mut state).await;
                 }
             }
@@ -353,7 +353,7 @@ impl SourceFinder {
 
     /// Counts the bytes received from members, and fills the cache after a successful job.
     async fn finish(&self, job: JobId) {
-        let auxiliary_bytes = self.pulls.end(job);
+        let auxiliary_bytes = self.pulls.unregister(job);
         let Ok(status) = self.velod.job(job).await else { return };
         self.metrics.record_peer_bytes(status.received_bytes.saturating_sub(auxiliary_bytes));
         if let Some(cache) = &self.cache
@@ -379,16 +379,16 @@ impl SourceFinder {
         state: &mut SearchState,
     ) {
         let now = Instant::now();
-        let mut has_progress = state.record_others(round, now);
+        let mut has_progress = state.record_peer_reads(round, now);
         if let Some(origin) = &self.origin {
             self.probe_origin(job, origin, status, round, state).await;
-            if state.reading.is_empty() {
-                state.reads = state.origin_reads(self.cluster.node, status, round, now);
-                state.reads.retain(|id| origin.offers(id).is_some());
+            if state.origin_task.is_empty() {
+                state.origin_task_blobs = state.origin_reads(self.cluster.node, status, round, now);
+                state.origin_task_blobs.retain(|id| origin.progress_if_readable(id).is_some());
                 state.origin_bytes_read = 0;
-                if !state.reads.is_empty() {
-                    let (this, reads) = (Arc::clone(self), state.reads.clone());
-                    state.reading.spawn(async move {
+                if !state.origin_task_blobs.is_empty() {
+                    let (this, reads) = (Arc::clone(self), state.origin_task_blobs.clone());
+                    state.origin_task.spawn(async move {
                         match &this.origin {
                             Some(origin) => origin.fetch(&this.velod, &reads).await,
                             None => FetchResult::default(),
@@ -396,7 +396,7 @@ impl SourceFinder {
                     });
                 }
             }
-            let read = origin.read_bytes(&state.reads);
+            let read = origin.read_bytes(&state.origin_task_blobs);
             has_progress |= read > state.origin_bytes_read;
             state.origin_bytes_read = read;
         }
@@ -416,20 +416,20 @@ impl SourceFinder {
         state: &mut SearchState,
     ) {
         state.at_origin.retain(|id| status.missing.contains(id));
-        let unseen = round.ids.iter().filter(|id| {
+        let unprobed = round.ids.iter().filter(|id| {
             status.missing.contains(id)
-                && !round.held.contains(id)
+                && !round.available.contains(id)
                 && !state.at_origin.contains(id)
-                && origin.offers(id).is_some()
+                && origin.progress_if_readable(id).is_some()
         });
-        let unseen: Vec<BlobId> = unseen.copied().collect();
-        if unseen.is_empty() {
+        let unprobed: Vec<BlobId> = unprobed.copied().collect();
+        if unprobed.is_empty() {
             return;
         }
-        if let Ok(present) = tokio::time::timeout(QUERY_TIMEOUT, origin.probe(&unseen)).await {
+        if let Ok(present) = tokio::time::timeout(QUERY_TIMEOUT, origin.probe(&unprobed)).await {
             state.at_origin.extend(present);
         }
-        for id in unseen.into_iter().filter(|id| origin.offers(id).is_none()) {
+        for id in unprobed.into_iter().filter(|id| origin.progress_if_readable(id).is_none()) {
             if state.logged.insert(id) {
                 tracing::warn!(job, error = %OriginError::Absent(id), "cannot read a missing part from the origin");
             }
@@ -442,15 +442,15 @@ impl SourceFinder {
     }
 
     async fn finish_origin_read(&self, job: JobId, fetched: FetchResult, state: &mut SearchState) {
-        let FetchResult { moved, failed, read_bytes, took } = fetched;
+        let FetchResult { totals, failed, read_bytes, elapsed } = fetched;
         self.metrics.origin_read_bytes.inc_by(read_bytes);
-        state.origin_delivers = moved.blobs > 0;
-        if moved.blobs > 0 || !failed.is_empty() {
-            self.metrics.record_lookup(Tier::L4, (moved.blobs > 0).then_some(moved.bytes), took);
+        state.last_origin_read_ok = totals.blobs > 0;
+        if totals.blobs > 0 || !failed.is_empty() {
+            self.metrics.record_lookup(Tier::L4, (totals.blobs > 0).then_some(totals.bytes), elapsed);
         }
-        if moved.blobs > 0 {
-            self.metrics.origin_needed_bytes.inc_by(moved.bytes);
-            tracing::info!(job, blobs = moved.blobs, bytes = moved.bytes, "read from the origin");
+        if totals.blobs > 0 {
+            self.metrics.origin_needed_bytes.inc_by(totals.bytes);
+            tracing::info!(job, blobs = totals.blobs, bytes = totals.bytes, "read from the origin");
             state.backoff = Backoff::new(MIN_SEARCH_INTERVAL, MAX_SEARCH_INTERVAL);
             self.report_progress(job).await;
         }
@@ -464,7 +464,7 @@ impl SourceFinder {
 
 /// Elects the member that reads a blob from the origin. All fetching members agree, because the directory
 /// reports the highest-ranked one to each of them.
-fn elected(blob: &BlobId, local_node: NodeId, others: impl IntoIterator<Item = NodeId>) -> NodeId {
+fn elect_reader(blob: &BlobId, local_node: NodeId, others: impl IntoIterator<Item = NodeId>) -> NodeId {
     let key = Key::of(blob).number();
     others
         .into_iter()
@@ -505,13 +505,13 @@ mod tests {
         for content in 0..20u8 {
             let blob = BlobId::of(&[content]);
             let vote = |local_node: &NodeId| {
-                elected(&blob, *local_node, nodes.iter().copied().filter(|node| node != local_node))
+                elect_reader(&blob, *local_node, nodes.iter().copied().filter(|node| node != local_node))
             };
             let votes: BTreeSet<NodeId> = nodes.iter().map(vote).collect();
             assert_eq!(votes.len(), 1);
             elected_ones.extend(votes);
         }
-        assert!(elected_ones.len() > 2, "not always the same one");
+        assert!(elected_ones.len() > 2, "the reader varies by blob");
     }
 
     #[test]
@@ -525,7 +525,7 @@ mod tests {
         assert_eq!(
             state.origin_reads(node(1), &status, &round, now),
             [part],
-            "its holder may still give the table"
+            "the holder may still send the table"
         );
         let later = now + ORIGIN_DELAY;
         state.update(&status, later);
@@ -547,15 +547,15 @@ mod tests {
     fn only_origin_readers_that_make_progress_are_elected() {
         let blob = BlobId::of(b"x");
         let local_node = node(1);
-        let other = (2..50).map(node).find(|other| elected(&blob, local_node, [*other]) == *other);
+        let other = (2..50).map(node).find(|other| elect_reader(&blob, local_node, [*other]) == *other);
         let other = other.expect("a higher-ranked node exists");
         let status = waiting(&[blob]);
         let (mut state, mut now) = (SearchState::new(), Instant::now());
         let mut step = |origin_bytes, now| {
             let mut round = Round::of(&[blob]);
             round.record(other, Some(&[holding(false, origin_bytes)]));
-            let moved = state.record_others(&round, now);
-            (moved, state.origin_reads(local_node, &status, &round, now).len())
+            let has_progress = state.record_peer_reads(&round, now);
+            (has_progress, state.origin_reads(local_node, &status, &round, now).len())
         };
         assert_eq!(step(None, now), (false, 1), "peer is not reading from the origin");
         assert_eq!(step(Some(0), now), (false, 0), "peer is reading from the origin");

@@ -9,12 +9,12 @@ use velo_object::{NodeId, ObjectId, ObjectKind};
 use velo_proto::messages::TreeHolding;
 
 use super::Transfers;
-use super::cache::Value;
+use super::cache::CacheKey;
 use crate::directory::Purpose;
 use velo_api::TierView;
 
 /// Describes a tree of which a node lacks parts.
-fn partial(tree: &TreeHolding) -> Option<String> {
+fn describe_partial(tree: &TreeHolding) -> Option<String> {
     (tree.complete < tree.total)
         .then(|| format!("{} of {}", tree.complete, plural::count(tree.total, "part")))
 }
@@ -34,7 +34,7 @@ impl Transfers {
         let is_tree = id.kind == ObjectKind::Tree;
         let tree = if is_tree { self.tree_holding(id.blob).await } else { None };
         tiers.push(match local.as_ref().map(|stats| stats[0].as_ref()) {
-            Ok(Some(stat)) if stat.complete => match tree.as_ref().and_then(partial) {
+            Ok(Some(stat)) if stat.complete => match tree.as_ref().and_then(describe_partial) {
                 Some(detail) => view("L1", started, "part", detail),
                 None => view("L1", started, "has", "this host".to_owned()),
             },
@@ -50,18 +50,18 @@ impl Transfers {
         let started = Instant::now();
         tiers.push(match &self.cache {
             None => view("L2", started, "none", "no cache is configured (the key cache.url)".to_owned()),
-            Some(cache) => match cache.size(Value::Content(id.blob)).await {
+            Some(cache) => match cache.size(CacheKey::Content(id.blob)).await {
                 Some(0) => view("L2", started, "lacks", "the cache".to_owned()),
                 Some(_) => view("L2", started, "has", "the cache".to_owned()),
                 None => view("L2", started, "down", "the cache does not answer".to_owned()),
             },
         });
         let started = Instant::now();
-        let (mut responses, mut holders, mut silent) =
+        let (mut responses, mut holders, mut unresponsive) =
             (self.directory.search(&[id.blob], Purpose::List), BTreeSet::new(), 0);
         let mut first = None;
         while let Some((node, holdings)) = responses.recv().await {
-            silent += usize::from(holdings.is_none());
+            unresponsive += usize::from(holdings.is_none());
             if holdings.iter().flatten().flatten().any(|holding| holding.complete) {
                 first.get_or_insert_with(Instant::now);
                 holders.insert(node);
@@ -70,7 +70,7 @@ impl Transfers {
         // The holders have the table of a tree, but maybe not its files.
         let trees = if is_tree { self.query_trees(&[id.blob], &holders).await } else { HashMap::new() };
         let shortfall = |node: &NodeId| match trees.get(&(*node, id.blob)) {
-            Some(tree) => partial(tree),
+            Some(tree) => describe_partial(tree),
             None => is_tree.then(|| "files not counted".to_owned()),
         };
         let describe = |node: &NodeId| {
@@ -79,14 +79,17 @@ impl Transfers {
             shortfall(node).map(|detail| format!("{name} ({detail})")).unwrap_or(name)
         };
         let state = if holders.iter().any(|node| shortfall(node).is_none()) { "has" } else { "part" };
-        let mut peers = match (holders.is_empty(), silent) {
+        let mut peers = match (holders.is_empty(), unresponsive) {
             (false, _) => {
                 view("L3", started, state, holders.iter().map(describe).collect::<Vec<_>>().join(", "))
             }
             (true, 0) => view("L3", started, "lacks", "no other member".to_owned()),
-            (true, silent) => {
-                view("L3", started, "lacks", format!("no reachable member has it; {silent} did not answer"))
-            }
+            (true, unresponsive) => view(
+                "L3",
+                started,
+                "lacks",
+                format!("no reachable member has it; {unresponsive} did not answer"),
+            ),
         };
         // A transfer would start with the first holder.
         if let Some(first) = first {

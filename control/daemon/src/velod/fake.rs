@@ -44,10 +44,10 @@ pub(crate) struct State {
     pub(crate) jobs: BTreeMap<JobId, JobStatus>,
     pub(crate) sources: BTreeMap<JobId, BTreeSet<NodeId>>,
     /// Number of `AddSources` requests for each job, including empty ones.
-    pub(crate) wakes: BTreeMap<JobId, usize>,
+    pub(crate) add_sources_calls: BTreeMap<JobId, usize>,
     pub(crate) tables_only: BTreeSet<JobId>,
     /// The last pull's priority and sizes.
-    pub(crate) pulled: (Priority, Vec<Option<u64>>),
+    pub(crate) last_pull: (Priority, Vec<Option<u64>>),
     pub(crate) members: Vec<Member>,
     pub(crate) revoked: Vec<NodeId>,
     /// With an expired certificate, the node calls as an unauthenticated peer.
@@ -67,7 +67,8 @@ fn refused(code: ErrorCode, message: &str) -> VelodError {
 }
 
 impl State {
-    /// Stores a blob and updates the jobs that lack it. For a tree table, they then lack its parts.
+    /// Stores a blob and updates the jobs that lack it. If it is a tree table, its absent parts are added to
+    /// their missing blobs.
     pub(crate) fn store(&mut self, content: &[u8]) -> BlobId {
         let id = BlobId::of(content);
         self.blobs.insert(id, content.to_vec());
@@ -124,7 +125,7 @@ impl Fake {
         }
     }
 
-    fn answer(&self, request: Request, descriptors: Vec<OwnedFd>) -> Result<Reply, VelodError> {
+    fn handle(&self, request: Request, descriptors: Vec<OwnedFd>) -> Result<Reply, VelodError> {
         let mut state = self.state.lock();
         let response = match request {
             Request::Stat(blobs) => Response::Stats(blobs.iter().map(|blob| state.stat(blob)).collect()),
@@ -149,7 +150,7 @@ impl Fake {
                 true => Response::Done,
                 false => return Err(refused(ErrorCode::TimedOut, "it has not come yet")),
             },
-            // The contents of tests have one piece.
+            // Test blobs have a single piece, and so no outboard.
             Request::Outboard { .. } => Response::Done,
             Request::Ingest { expected } => {
                 let mut content = Vec::new();
@@ -178,7 +179,7 @@ impl Fake {
                 if tables_only {
                     state.tables_only.insert(job);
                 }
-                state.pulled = (priority, sizes);
+                state.last_pull = (priority, sizes);
                 let missing: Vec<BlobId> = roots
                     .iter()
                     .map(|root| root.blob)
@@ -192,7 +193,7 @@ impl Fake {
             }
             Request::AddSources { job, sources, .. } => {
                 state.sources.entry(job).or_default().extend(sources);
-                *state.wakes.entry(job).or_default() += 1;
+                *state.add_sources_calls.entry(job).or_default() += 1;
                 Response::Done
             }
             Request::Cancel { job } => match state.jobs.get_mut(&job) {
@@ -211,7 +212,7 @@ impl Fake {
                 };
                 Response::Done
             }
-            Request::Keep { root, kept } => {
+            Request::SetPolicyPin { root, kept } => {
                 if kept {
                     state.kept.insert(root)
                 } else {
@@ -219,7 +220,7 @@ impl Fake {
                 };
                 Response::Done
             }
-            Request::Kept => Response::Pins(state.kept.iter().copied().collect()),
+            Request::PolicyPins => Response::Pins(state.kept.iter().copied().collect()),
             Request::Pins => Response::Pins(state.pins.iter().copied().collect()),
             Request::Status => Response::Status(Box::new(Status {
                 counters: ["blobs_total", "store_committed_total"]
@@ -227,11 +228,11 @@ impl Fake {
                     .into(),
                 ..Status::default()
             })),
-            Request::Members(members) => {
+            Request::SetMembers(members) => {
                 state.members = members;
                 Response::Done
             }
-            Request::Revoked(nodes) => {
+            Request::SetRevoked(nodes) => {
                 state.revoked = nodes;
                 Response::Done
             }
@@ -280,7 +281,7 @@ impl Link for Fake {
                 }
                 request => {
                     let velod = self.clone();
-                    let pending = tokio::task::spawn_blocking(move || velod.answer(request, descriptors));
+                    let pending = tokio::task::spawn_blocking(move || velod.handle(request, descriptors));
                     pending.await.expect("no panic")
                 }
             }

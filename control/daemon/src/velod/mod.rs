@@ -95,7 +95,7 @@ const CONCURRENT_WRITES: usize = 32;
 
 /// Returns a gauge of velod, or 0 if it is absent.
 pub(crate) fn gauge(status: &Status, name: &str) -> u64 {
-    status.gauges.iter().find(|(own, _)| own == name).map_or(0, |(_, value)| *value)
+    status.gauges.iter().find(|(gauge_name, _)| gauge_name == name).map_or(0, |(_, value)| *value)
 }
 
 /// Returns the free space of the store, limited by its capacity and its disks.
@@ -152,14 +152,14 @@ impl Velod {
     /// Lists all complete and partial blobs.
     pub async fn list(&self) -> Result<Vec<BlobId>, VelodError> {
         const PAGE: u32 = 1000;
-        let mut held: Vec<BlobId> = Vec::new();
+        let mut blobs: Vec<BlobId> = Vec::new();
         loop {
-            let request = Request::List { after: held.last().copied(), limit: PAGE };
+            let request = Request::List { after: blobs.last().copied(), limit: PAGE };
             let page = expect!(self.request(request), "list", Response::List(list) => list)?;
             if page.is_empty() {
-                return Ok(held);
+                return Ok(blobs);
             }
-            held.extend(page.into_iter().map(|(blob, _)| blob));
+            blobs.extend(page.into_iter().map(|(blob, _)| blob));
         }
     }
 
@@ -198,16 +198,18 @@ impl Velod {
     }
 
     /// Supplies the outboard of a blob that a job will fetch. The size must be trusted.
-    pub async fn take_outboard(
+    pub async fn supply_outboard(
         &self,
         blob: BlobId,
         size_bytes: u64,
         outboard: Vec<u8>,
     ) -> Result<(), VelodError> {
         let file = velo_socket::memory_file("velo-outboard", &outboard);
-        let file = file.map_err(|error| VelodError::Down(format!("no memory for an outboard: {error}")))?;
-        let pending = self.0.request(Request::TakeOutboard { blob, size_bytes }, vec![file.into()]);
-        expect!(pending, "take outboard", Response::Done => ())
+        let file = file.map_err(|error| {
+            VelodError::Down(format!("cannot create a memory file for an outboard: {error}"))
+        })?;
+        let pending = self.0.request(Request::SupplyOutboard { blob, size_bytes }, vec![file.into()]);
+        expect!(pending, "supply outboard", Response::Done => ())
     }
 
     /// Prioritises a range, and waits until it is verified.
@@ -230,7 +232,8 @@ impl Velod {
             std::io::Seek::rewind(&mut file).map(|()| file)
         });
         let file = file.await.map_err(std::io::Error::other).and_then(|file| file);
-        let file = file.map_err(|error| VelodError::Down(format!("no memory for {blob}: {error}")))?;
+        let file = file
+            .map_err(|error| VelodError::Down(format!("cannot create a memory file for {blob}: {error}")))?;
         self.ingest(blob, file.into()).await
     }
 
@@ -278,7 +281,7 @@ impl Velod {
 
     /// Reports work done for a job. Fails once the job has ended.
     pub async fn report_preparation(&self, job: JobId, progress: Preparation) -> Result<(), VelodError> {
-        expect!(self.request(Request::Preparing { job, progress }), "preparing", Response::Done => ())
+        expect!(self.request(Request::ReportPreparation { job, progress }), "preparing", Response::Done => ())
     }
 
     /// Starts a deferred job.
@@ -326,7 +329,7 @@ impl Velod {
 
     /// Evicts blobs, except those that are pinned or in use.
     pub async fn evict(&self, blobs: Vec<BlobId>) -> Result<(), VelodError> {
-        expect!(self.request(Request::Evict { blobs }), "forget", Response::Removed { .. } => ())
+        expect!(self.request(Request::Evict { blobs }), "evict", Response::Removed { .. } => ())
     }
 
     /// Pins or unpins a root.
@@ -350,13 +353,13 @@ impl Velod {
     }
 
     /// Sets or releases the pin of a replication policy.
-    pub async fn keep(&self, root: &ObjectId, kept: bool) -> Result<(), VelodError> {
-        expect!(self.request(Request::Keep { root: *root, kept }), "keep", Response::Done => ())
+    pub async fn set_policy_pin(&self, root: &ObjectId, kept: bool) -> Result<(), VelodError> {
+        expect!(self.request(Request::SetPolicyPin { root: *root, kept }), "keep", Response::Done => ())
     }
 
     /// The roots that policies keep here.
-    pub async fn kept(&self) -> Result<Vec<ObjectId>, VelodError> {
-        expect!(self.request(Request::Kept), "kept", Response::Pins(pins) => pins)
+    pub async fn policy_pins(&self) -> Result<Vec<ObjectId>, VelodError> {
+        expect!(self.request(Request::PolicyPins), "kept", Response::Pins(pins) => pins)
     }
 
     /// Counters and state.
@@ -365,13 +368,13 @@ impl Velod {
     }
 
     /// Replaces the list of members.
-    pub async fn members(&self, members: Vec<Member>) -> Result<(), VelodError> {
-        expect!(self.request(Request::Members(members)), "members", Response::Done => ())
+    pub async fn set_members(&self, members: Vec<Member>) -> Result<(), VelodError> {
+        expect!(self.request(Request::SetMembers(members)), "members", Response::Done => ())
     }
 
     /// Replaces the list of revoked nodes.
-    pub async fn revoked(&self, nodes: Vec<NodeId>) -> Result<(), VelodError> {
-        expect!(self.request(Request::Revoked(nodes)), "revoked", Response::Done => ())
+    pub async fn set_revoked(&self, nodes: Vec<NodeId>) -> Result<(), VelodError> {
+        expect!(self.request(Request::SetRevoked(nodes)), "revoked", Response::Done => ())
     }
 
     /// Makes velod read its certificate again.

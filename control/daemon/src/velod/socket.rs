@@ -45,22 +45,22 @@ pub struct Socket {
 
 /// Concurrency limits for each class of request.
 struct Limits {
-    busy: Semaphore,
+    ordinary: Semaphore,
     waits: Semaphore,
     ingests: Semaphore,
 }
 
 impl Limits {
     fn new() -> Self {
-        let [busy, waits, ingests] = [MAX_REQUESTS, MAX_WAITS, MAX_INGESTS].map(Semaphore::new);
-        Self { busy, waits, ingests }
+        let [ordinary, waits, ingests] = [MAX_REQUESTS, MAX_WAITS, MAX_INGESTS].map(Semaphore::new);
+        Self { ordinary, waits, ingests }
     }
 
-    fn of(&self, request: &Request) -> &Semaphore {
+    fn for_request(&self, request: &Request) -> &Semaphore {
         match request {
             Request::Demand { .. } => &self.waits,
             Request::Ingest { .. } | Request::IngestSized { .. } | Request::Adopt { .. } => &self.ingests,
-            _ => &self.busy,
+            _ => &self.ordinary,
         }
     }
 }
@@ -87,7 +87,7 @@ impl Socket {
     /// [`VelodError`].
     pub async fn hello(&self) -> Result<NodeId, VelodError> {
         let (connection, node) = self.connect().await?;
-        self.keep(connection);
+        self.return_to_pool(connection);
         Ok(node)
     }
 
@@ -108,8 +108,8 @@ impl Socket {
 
     async fn connection(&self) -> Result<Connection, VelodError> {
         loop {
-            let kept = self.idle.lock().pop();
-            match kept {
+            let pooled = self.idle.lock().pop();
+            match pooled {
                 Some(connection) if connection.is_idle() => return Ok(connection),
                 Some(_) => {}
                 None => return Ok(self.connect().await?.0),
@@ -117,7 +117,7 @@ impl Socket {
         }
     }
 
-    fn keep(&self, connection: Connection) {
+    fn return_to_pool(&self, connection: Connection) {
         let mut idle = self.idle.lock();
         if idle.len() < MAX_IDLE && connection.buffer.is_empty() {
             idle.push(connection);
@@ -223,7 +223,7 @@ impl Link for Socket {
         descriptors: Vec<OwnedFd>,
     ) -> BoxFuture<'_, Result<Reply, VelodError>> {
         Box::pin(async move {
-            let _permit = self.limits.of(&request).acquire().await.map_err(down)?;
+            let _permit = self.limits.for_request(&request).acquire().await.map_err(down)?;
             let mut connection = self.connection().await?;
             send(&connection.stream, &request, &descriptors).await.map_err(down)?;
             drop(descriptors);
@@ -231,7 +231,7 @@ impl Link for Socket {
             while matches!(response.0, Response::Verifying { last: false, .. }) {
                 response = connection.receive().await?;
             }
-            self.keep(connection);
+            self.return_to_pool(connection);
             Ok(response)
         })
     }
@@ -280,7 +280,7 @@ impl Link for Socket {
             tokio::spawn(async move {
                 while let Some((call, reply)) = replies.recv().await {
                     if let Err(error) = send(&stream, &Request::Respond { call, reply }, &[]).await {
-                        tracing::debug!(%error, "an answer to a call was lost");
+                        tracing::debug!(%error, "cannot send the response to a call");
                         return;
                     }
                 }
@@ -314,7 +314,7 @@ mod tests {
     use super::*;
 
     /// Mocks a velod that never responds to waits and ingests.
-    fn stuck(listener: UnixListener) {
+    fn run_stalling_velod(listener: UnixListener) {
         for stream in listener.incoming().flatten() {
             std::thread::spawn(move || {
                 let mut connection = velo_socket::Connection::new(stream);
@@ -341,7 +341,7 @@ mod tests {
         let folder = tempfile::tempdir().expect("a folder");
         let path = folder.path().join("sock");
         let listener = UnixListener::bind(&path).expect("a socket");
-        std::thread::spawn(move || stuck(listener));
+        std::thread::spawn(move || run_stalling_velod(listener));
         let velod = super::super::Velod::new(Socket::new(&path));
         let blob = BlobId::of(b"slow");
         let mut slow = tokio::task::JoinSet::new();

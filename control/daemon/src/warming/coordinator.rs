@@ -23,7 +23,7 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum number of remembered requests.
 const MAX_REQUESTS: usize = 256;
 /// Part of the error with which an earlier release rejects an unknown request.
-const NOT_UNDERSTOOD: &str = "cannot be read or is too long";
+const UNKNOWN_REQUEST_TEXT: &str = "cannot be read or is too long";
 
 /// An invalid choice of nodes.
 #[derive(Debug, thiserror::Error)]
@@ -52,7 +52,7 @@ pub(crate) struct Target {
 pub(crate) struct Warm {
     pub(crate) number: u64,
     /// The id, name or URL that the user gave.
-    pub(crate) what: String,
+    pub(crate) reference: String,
     /// Members that are down.
     pub(crate) down: Vec<NodeId>,
     content: WarmContent,
@@ -71,7 +71,7 @@ impl Warm {
 impl Warming {
     /// Chooses `all` nodes, a number of them, or a zone. Returns the targets with their zones, and the
     /// skipped nodes that are down.
-    async fn choose(
+    async fn choose_targets(
         &self,
         content: &WarmContent,
         selector: &str,
@@ -91,7 +91,7 @@ impl Warming {
             }
             let (subject, copies) = match content {
                 WarmContent::Url { url, .. } => (BlobId::of(url.as_bytes()), BTreeMap::new()),
-                WarmContent::Id(id) => (id.blob, self.copies(*id).await),
+                WarmContent::Id(id) => (id.blob, self.find_complete_copies(*id).await),
             };
             let requirement = CopyRequirement { copies: count, zones: BTreeMap::new() };
             let chosen = place(&subject, &requirement, &candidates, &copies, 0).chosen;
@@ -112,7 +112,7 @@ impl Warming {
 
     /// Finds the complete holders. Members are queried directly, because the directory learns of new content
     /// with a delay.
-    async fn copies(&self, id: ObjectId) -> BTreeMap<NodeId, CopyStage> {
+    async fn find_complete_copies(&self, id: ObjectId) -> BTreeMap<NodeId, CopyStage> {
         let mut search = self.directory.search(&[id.blob], Purpose::List);
         let mut responses = vec![(self.node, self.transfers.holdings(&[id.blob]).await.ok())];
         while let Some(response) = search.recv().await {
@@ -138,11 +138,11 @@ impl Warming {
     /// Chooses the targets and starts their tasks.
     pub(crate) async fn warm(
         &self,
-        subject: String,
+        reference: String,
         content: WarmContent,
         nodes: &str,
     ) -> Result<Arc<Warm>, WarmError> {
-        let (chosen, down) = self.choose(&content, nodes).await?;
+        let (chosen, down) = self.choose_targets(&content, nodes).await?;
         let state = WarmState { number: 0, done_bytes: 0, total_bytes: 0, waiting: None, ended: None };
         let last_response = Instant::now();
         let nodes = chosen.into_iter();
@@ -161,7 +161,7 @@ impl Warming {
                 requests.pop_first();
             }
             let warm =
-                Arc::new(Warm { number, what: subject, down, content, nodes, polling: Default::default() });
+                Arc::new(Warm { number, reference, down, content, nodes, polling: Default::default() });
             requests.insert(number, Arc::clone(&warm));
             warm
         };
@@ -197,7 +197,7 @@ impl Warming {
             }
             // The node has restarted and lost the task.
             Ok(None) => target.started = false,
-            Err(Failure::Final(code, reason)) => target.state.ended = failed(code, reason),
+            Err(Failure::Permanent(code, reason)) => target.state.ended = failed(code, reason),
             Err(Failure::Transient(reason)) => {
                 target.state.waiting = Some("the node does not answer".to_owned());
                 if target.last_response.elapsed() >= RESPONSE_TIMEOUT {
@@ -210,11 +210,12 @@ impl Warming {
 
     async fn send(&self, node: NodeId, request: WarmingRequest) -> Result<Option<WarmState>, Failure> {
         let to_failure = |error: VelodError| match error {
-            VelodError::Refused(error) => Failure::Final(error.code, error.message),
+            VelodError::Refused(error) => Failure::Permanent(error.code, error.message),
             other => Failure::Transient(other.to_string()),
         };
-        let drained =
-            || Failure::Final(ErrorCode::Denied, "the node is drained and starts no transfers".to_owned());
+        let drained = || {
+            Failure::Permanent(ErrorCode::Denied, "the node is drained and starts no transfers".to_owned())
+        };
         if node == self.node {
             if self.is_drained() && matches!(request, WarmingRequest::Begin(_)) {
                 return Err(drained());
@@ -225,14 +226,14 @@ impl Warming {
             Ok(PeerResponse::Warm(state)) => Ok(state),
             Ok(PeerResponse::Drained) => Err(drained()),
             Ok(_) => Err(Failure::Transient("the node sent an unexpected response".to_owned())),
-            Err(error) if error.to_string().contains(NOT_UNDERSTOOD) => {
+            Err(error) if error.to_string().contains(UNKNOWN_REQUEST_TEXT) => {
                 let roster = self.cluster.roster();
                 let release = roster.get(&node).map(|entry| entry.member.record.software.clone());
                 let release = release.unwrap_or_default();
                 let reason = format!(
                     "its release {release} does not support `velo warm`: upgrade it, or use `velo get` there"
                 );
-                Err(Failure::Final(ErrorCode::Invalid, reason))
+                Err(Failure::Permanent(ErrorCode::Invalid, reason))
             }
             Err(error) => Err(Failure::Transient(error.to_string())),
         }
@@ -260,7 +261,7 @@ impl Warming {
 /// A failed request to a target.
 enum Failure {
     /// Another attempt would not help.
-    Final(ErrorCode, String),
+    Permanent(ErrorCode, String),
     /// The node may respond later.
     Transient(String),
 }

@@ -28,7 +28,7 @@ pub(crate) trait UrlImporter: Send + Sync {
     fn import(&self, source: Source) -> Arc<Import>;
 
     /// [`Imports::cancel`].
-    fn give_up(&self, import: &Import);
+    fn cancel_import(&self, import: &Import);
 }
 
 impl UrlImporter for Arc<Imports> {
@@ -40,7 +40,7 @@ impl UrlImporter for Arc<Imports> {
         Imports::import(self, source)
     }
 
-    fn give_up(&self, import: &Import) {
+    fn cancel_import(&self, import: &Import) {
         Imports::cancel(self, import);
     }
 }

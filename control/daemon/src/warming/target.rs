@@ -39,12 +39,12 @@ impl Warming {
     /// Handles a request of the coordinator. Returns `None` for an unknown or stopped task.
     pub(crate) async fn handle(&self, request: WarmingRequest) -> Result<Option<WarmState>, VelodError> {
         let number = match request {
-            WarmingRequest::Begin(content) => self.begin(content).await?,
+            WarmingRequest::Begin(content) => self.start_task(content).await?,
             WarmingRequest::Status(number) => number,
             WarmingRequest::Stop(number) => {
                 let task = self.tasks.lock().remove(&number);
                 match task.as_deref().map(|task| &task.work) {
-                    Some(Work::Import(import)) => self.imports.give_up(import),
+                    Some(Work::Import(import)) => self.imports.cancel_import(import),
                     Some(Work::Job(_, job)) => self.peers.velod.cancel(*job).await?,
                     None => {}
                 }
@@ -58,7 +58,7 @@ impl Warming {
         }
     }
 
-    async fn begin(&self, content: WarmContent) -> Result<u64, VelodError> {
+    async fn start_task(&self, content: WarmContent) -> Result<u64, VelodError> {
         let work = match content {
             WarmContent::Id(id) => {
                 Work::Job(id, self.transfers.fetch_to_store(id, None, Priority::Normal).await?)

@@ -12,7 +12,7 @@ use crate::remote::mock::{file, serve};
 use crate::tests::{Node, cluster};
 
 /// Polls until all targets have finished.
-async fn ended(node: &Node, warm: &Arc<Warm>) -> Vec<WarmEnd> {
+async fn wait_for_results(node: &Node, warm: &Arc<Warm>) -> Vec<WarmEnd> {
     for _ in 0..3000 {
         node.services.warming.poll_nodes(warm).await;
         let ended: Vec<_> = warm.nodes().into_iter().filter_map(|target| target.state.ended).collect();
@@ -32,7 +32,7 @@ async fn every_node_imports_the_url() {
     let warming = &nodes[0].services.warming;
     let warm = warming.warm("w".to_owned(), content, "all").await.expect("all are up");
     let id = ObjectId { kind: ObjectKind::Blob, blob: BlobId::of(b"weights") };
-    assert_eq!(ended(&nodes[0], &warm).await, vec![WarmEnd::Complete { id, skipped_files: 0 }; 3]);
+    assert_eq!(wait_for_results(&nodes[0], &warm).await, vec![WarmEnd::Complete { id, skipped_files: 0 }; 3]);
     for node in &nodes {
         assert_eq!(node.services.warming.tasks.lock().len(), 1, "each node runs one task");
     }
@@ -40,7 +40,7 @@ async fn every_node_imports_the_url() {
     // Every target reports an unreadable URL.
     let content = WarmContent::Url { url: "ftp://x/y".to_owned(), hub: None, token: None };
     let warm = warming.warm("y".to_owned(), content, "2").await.expect("two are up");
-    let ended = ended(&nodes[0], &warm).await;
+    let ended = wait_for_results(&nodes[0], &warm).await;
     assert_eq!(ended.len(), 2);
     assert!(
         ended.iter().all(|end| matches!(end, WarmEnd::Failed { code: ErrorCode::Invalid, .. })),

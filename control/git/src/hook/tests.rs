@@ -15,12 +15,12 @@ impl Fixture {
     /// Creates `origin.git`, a working copy with one unpushed commit, and the failing script.
     fn new() -> Self {
         let fixture = Self { dir: tempfile::tempdir().expect("a folder") };
-        fixture.program("velo", &format!("echo \"$*\" >>'{}'; exit 1", fixture.path("asked").display()));
-        fixture.ok(&["init", "--quiet", "--bare", "--initial-branch=main", "origin.git"]);
-        fixture.ok(&["init", "--quiet", "--initial-branch=main", "work"]);
-        fixture.ok(&["-C", "work", "commit", "--quiet", "--allow-empty", "-m", "one"]);
-        fixture.ok(&["-C", "work", "push", "--quiet", "../origin.git", "main"]);
-        fixture.ok(&["-C", "work", "commit", "--quiet", "--allow-empty", "-m", "two"]);
+        fixture.write_script("velo", &format!("echo \"$*\" >>'{}'; exit 1", fixture.path("asked").display()));
+        fixture.git_ok(&["init", "--quiet", "--bare", "--initial-branch=main", "origin.git"]);
+        fixture.git_ok(&["init", "--quiet", "--initial-branch=main", "work"]);
+        fixture.git_ok(&["-C", "work", "commit", "--quiet", "--allow-empty", "-m", "one"]);
+        fixture.git_ok(&["-C", "work", "push", "--quiet", "../origin.git", "main"]);
+        fixture.git_ok(&["-C", "work", "commit", "--quiet", "--allow-empty", "-m", "two"]);
         fixture
     }
 
@@ -37,13 +37,13 @@ impl Fixture {
         command.current_dir(self.dir.path()).args(arguments).output().expect("git is installed")
     }
 
-    fn ok(&self, arguments: &[&str]) -> String {
+    fn git_ok(&self, arguments: &[&str]) -> String {
         let output = self.git(arguments);
         assert!(output.status.success(), "git {arguments:?}: {}", String::from_utf8_lossy(&output.stderr));
         String::from_utf8(output.stdout).expect("UTF-8").trim().to_owned()
     }
 
-    fn program(&self, name: &str, script: &str) -> PathBuf {
+    fn write_script(&self, name: &str, script: &str) -> PathBuf {
         let path = self.path(name);
         fs::create_dir_all(path.parent().expect("a folder")).expect("created");
         fs::write(&path, format!("#!/bin/sh\n{script}\n")).expect("written");
@@ -83,9 +83,9 @@ impl Fixture {
 #[test]
 fn git_flushes_refs_and_objects_in_a_repository_with_hooks() {
     let fixture = Fixture::new();
-    fixture.ok(&["-C", "origin.git", "config", "core.fsync", "none"]);
+    fixture.git_ok(&["-C", "origin.git", "config", "core.fsync", "none"]);
     fixture.install("x");
-    assert_eq!(fixture.ok(&["-C", "origin.git", "config", "core.fsync"]), "all");
+    assert_eq!(fixture.git_ok(&["-C", "origin.git", "config", "core.fsync"]), "all");
 }
 
 #[test]
@@ -99,17 +99,17 @@ fn no_git_setting_bypasses_the_hooks() {
     };
     assert!(refused().contains("repo receive"));
     // The user's global hooks run in addition to Velo's.
-    fixture.program("global/pre-receive", &format!("cat >'{}'", fixture.path("seen").display()));
+    fixture.write_script("global/pre-receive", &format!("cat >'{}'", fixture.path("seen").display()));
     let global = format!("[core]\n\thooksPath = {}\n", fixture.path("global").display());
     fs::write(fixture.path("gitconfig"), global).expect("written");
     assert!(refused().contains("repo receive"));
     assert!(fs::read_to_string(fixture.path("seen")).expect("the hook ran").contains("refs/heads/main"));
     // So do the hooks in the repository's `core.hooksPath`.
-    fixture.program("shared/pre-receive", "exit 1");
+    fixture.write_script("shared/pre-receive", "exit 1");
     let shared = fixture.path("shared");
-    fixture.ok(&["-C", "origin.git", "config", "core.hooksPath", shared.to_str().expect("UTF-8")]);
+    fixture.git_ok(&["-C", "origin.git", "config", "core.hooksPath", shared.to_str().expect("UTF-8")]);
     assert_eq!(refused(), "", "the hook of the owner refuses first");
-    // Velo's folder is not used at all.
+    // Even if `core.hooksPath` no longer points to Velo's hooks, the push fails: `proc-receive` is missing.
     let origin = fixture.path("origin.git");
     fs::write(origin.join("velo/config"), "[receive]\n\tprocReceiveRefs = refs\n").expect("written");
     fs::remove_file(fixture.path("shared/pre-receive")).expect("the hook exists");
@@ -146,8 +146,8 @@ fn the_hook_of_version_0_1_0_is_replaced_and_the_owners_hook_restored() {
     let fixture = Fixture::new();
     let old =
         format!("{OLD_MARK}\nexec '/gone/velo' --data-dir '/gone' repo hook --process \"$PPID\" x \"$1\"");
-    let hook = fixture.program("origin.git/hooks/reference-transaction", &old);
-    let before = fixture.program("origin.git/hooks/reference-transaction.before-velo", "exit 0");
+    let hook = fixture.write_script("origin.git/hooks/reference-transaction", &old);
+    let before = fixture.write_script("origin.git/hooks/reference-transaction.before-velo", "exit 0");
     // Removing a different repository name keeps the old hook.
     remove_hook(&fixture.origin(), &fixture.path("data"), &"y".parse().expect("a name")).expect("removed");
     assert!(fs::read_to_string(&hook).expect("exists").contains(OLD_MARK));
@@ -156,7 +156,7 @@ fn the_hook_of_version_0_1_0_is_replaced_and_the_owners_hook_restored() {
         fs::read_to_string(&hook).expect("exists").contains(OLD_MARK),
         "the old hook stays for running pushes"
     );
-    assert_eq!(owners_hook(hook.parent().expect("a folder"), OLD_HOOK), Some(before.clone()));
+    assert_eq!(find_owner_hook(hook.parent().expect("a folder"), OLD_HOOK), Some(before.clone()));
     assert!(fixture.install("x") && !fixture.install("x"));
     assert_eq!(fs::read_to_string(&hook).expect("exists"), "#!/bin/sh\nexit 0\n");
     assert!(!before.exists());
@@ -190,7 +190,7 @@ fn a_valid_link_to_the_executable_is_kept() {
     install_hook(&git, &HookNode { program: link.clone(), ..fixture.node() }, &name).expect("installed");
     install_hook(&git, &fixture.node(), &name).expect("installed");
     assert_eq!(program(), Some(link.clone()));
-    let new = fixture.program("velo-2", "exit 1");
+    let new = fixture.write_script("velo-2", "exit 1");
     fs::remove_file(&link).expect("owned by the test");
     install_hook(&git, &HookNode { program: new.clone(), ..fixture.node() }, &name).expect("installed");
     assert_eq!(program(), Some(new));

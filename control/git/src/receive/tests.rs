@@ -69,7 +69,7 @@ impl Repository {
     }
 
     /// A hook of the repository's owner.
-    fn hook(&self, name: &str, script: &str) -> PathBuf {
+    fn write_hook(&self, name: &str, script: &str) -> PathBuf {
         let path = self.dir.path().join("hooks").join(name);
         fs::write(&path, format!("#!/bin/sh\n{script}\n")).expect("written");
         fs::set_permissions(&path, fs::Permissions::from_mode(0o755)).expect("owned by the test");
@@ -112,8 +112,8 @@ fn a_failing_ref_does_not_block_the_others() {
     let [first, second] = &repository.commits;
     repository.git(&["update-ref", "refs/heads/moved", second]);
     repository.git(&["update-ref", "refs/heads/dir", first]);
-    repository.hook("update", "test \"$1\" != refs/heads/frozen");
-    repository.hook("reference-transaction", "test \"$1\" != prepared || ! grep -q refs/heads/secret");
+    repository.write_hook("update", "test \"$1\" != refs/heads/frozen");
+    repository.write_hook("reference-transaction", "test \"$1\" != prepared || ! grep -q refs/heads/secret");
     let lines = [
         format!("{NONE} {first} refs/heads/a"),
         format!("{first} {second} refs/heads/moved"),
@@ -198,7 +198,7 @@ fn matching_refs_are_relayed_to_the_owners_hook() {
     repository.git(&["config", "--add", "receive.procReceiveRefs", "refs"]);
     // The hook records its input and reports success.
     let script = r#"printf '000eversion=1\n0000'; cat >"$0.log"; printf '0015ok refs/for/main\n0000'"#;
-    let log = repository.hook("proc-receive", script).with_extension("log");
+    let log = repository.write_hook("proc-receive", script).with_extension("log");
     let first = &repository.commits[0];
     let lines = [format!("{NONE} {first} refs/heads/a"), format!("{NONE} {first} refs/for/main")];
     let reports = repository.push(&mut Recorder::default(), "version=1", &lines);

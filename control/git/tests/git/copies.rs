@@ -57,7 +57,7 @@ fn a_repository_may_be_on_another_file_system_than_temporary_files() {
     let before = count();
     let copy = Git::new(copy);
     let tips: Vec<Oid> = copy.refs(None).expect("refs").into_values().collect();
-    assert!(!ObjectStore::new(&copy).object_files(&tips).expect("they are packed").is_empty());
+    assert!(!ObjectStore::new(&copy).export_object_files(&tips).expect("they are packed").is_empty());
     assert_eq!(count(), before, "nothing is written there");
 }
 

@@ -84,7 +84,7 @@ impl Scratch {
         let origin = Git::new(self.path("origin.git"));
         let refs = origin.refs(None).expect("refs");
         let tips: Vec<Oid> = refs.values().copied().collect();
-        let files = ObjectStore::new(&origin).object_files(&tips).expect("packs");
+        let files = ObjectStore::new(&origin).export_object_files(&tips).expect("packs");
         let content = |size_bytes| SizedBlob { blob: BlobId::of(b"not looked at here"), size_bytes };
         let snapshot = Snapshot {
             version: 2,
@@ -92,7 +92,7 @@ impl Scratch {
             repository: "team/project".parse().expect("a name"),
             sequence: 0,
             last: None,
-            format: origin.format().expect("a bare repository"),
+            format: origin.object_format().expect("a bare repository"),
             head: origin.head(),
             refs: refs.into_iter().collect(),
             files: files
@@ -119,7 +119,9 @@ impl Scratch {
             .truncate(true)
             .open(self.path("pack"))
             .expect("a file");
-        assert!(ObjectStore::new(&origin).pack(&tips(&origin), &tips(replica), &pack).expect("packed"));
+        assert!(
+            ObjectStore::new(&origin).write_thin_pack(&tips(&origin), &tips(replica), &pack).expect("packed")
+        );
         let size_bytes = pack.metadata().expect("a file").len();
         (pack, size_bytes)
     }
@@ -160,9 +162,9 @@ fn a_replica_installs_a_snapshot_and_applies_updates() {
         let target = origin.refs(None).expect("refs");
         let quarantine = Quarantine::new(&replica).expect("a quarantine");
         let tips: Vec<Oid> = target.values().copied().collect();
-        quarantine.check(&tips).expect_err("the objects are not here yet");
+        quarantine.check_connected(&tips).expect_err("the objects are not here yet");
         quarantine.index_pack(&pack, 0, size_bytes).expect("a good pack");
-        quarantine.check(&tips).expect("all is here");
+        quarantine.check_connected(&tips).expect("all is here");
         let kept = quarantine.migrate().expect("moved");
         let applied = replica.apply(&wanted(&known, &target, "n1")).expect("applied");
         assert_eq!((applied.changed, applied.conflicts.len()), (4, 0));
@@ -307,7 +309,7 @@ fn damaged_and_incomplete_packs_change_nothing() {
     let taken = quarantine.index_pack(&pack, 0, size_bytes);
     let tips: Vec<Oid> =
         Git::new(scratch.path("origin.git")).refs(None).expect("refs").into_values().collect();
-    assert!(taken.is_err() || quarantine.check(&tips).is_err(), "its bases are missing");
+    assert!(taken.is_err() || quarantine.check_connected(&tips).is_err(), "its bases are missing");
     drop(quarantine);
     assert_eq!(git(replica.dir(), &["count-objects", "-v"]), before);
     for dir in [replica.dir(), other.dir()] {
@@ -362,17 +364,17 @@ fn changes_that_bypassed_the_log_become_conflict_refs() {
 fn unsupported_repositories_are_rejected() {
     let scratch = Scratch::new(ObjectFormat::Sha1);
     git(scratch.dir.path(), &["clone", "-q", "origin.git", "worktree"]);
-    let error = Git::new(scratch.path("worktree/.git")).format().expect_err("it has a working tree");
+    let error = Git::new(scratch.path("worktree/.git")).object_format().expect_err("it has a working tree");
     assert!(error.to_string().contains("--mirror"), "{error}");
     let origin = format!("file://{}", scratch.path("origin.git").display());
     git(scratch.dir.path(), &["clone", "-q", "--bare", "--depth=1", &origin, "shallow.git"]);
     assert!(
         Git::new(scratch.path("shallow.git"))
-            .format()
+            .object_format()
             .expect_err("shallow")
             .to_string()
             .contains("unshallow")
     );
-    assert!(Git::new(scratch.dir.path()).format().is_err());
-    assert!(Git::new(scratch.path("nothing")).format().is_err());
+    assert!(Git::new(scratch.dir.path()).object_format().is_err());
+    assert!(Git::new(scratch.path("nothing")).object_format().is_err());
 }

@@ -30,18 +30,18 @@ fn tree(files: &Files) -> (Tree<Vec<u8>>, Vec<Vec<u8>>) {
         };
         let id = BlobId::of(content);
         let kind = if content.ends_with(b">") { EntryKind::Symlink } else { EntryKind::File };
-        let named = SizedBlob { blob: id, size_bytes: content.len() as u64 };
-        builder.content(path, kind, named, 7).expect("a path");
-        if named.size_bytes <= velo_object::PACKED_FILE_BYTES {
+        let sized = SizedBlob { blob: id, size_bytes: content.len() as u64 };
+        builder.content(path, kind, sized, 7).expect("a path");
+        if sized.size_bytes <= velo_object::PACKED_FILE_BYTES {
             small.push(id, content, &mut step).expect("packed");
         }
     }
     small.finish(&mut step).expect("packed");
-    let named: Vec<SizedBlob> = packs
+    let sized: Vec<SizedBlob> = packs
         .iter()
         .map(|pack| SizedBlob { blob: BlobId::of(pack), size_bytes: pack.len() as u64 })
         .collect();
-    (builder.finish(&named).expect("a tree"), packs)
+    (builder.finish(&sized).expect("a tree"), packs)
 }
 
 fn listing(files: &Files) -> Listing {
@@ -74,7 +74,7 @@ fn walk(listing: &Listing, packs: &[Vec<u8>]) -> Files {
                 continue;
             }
             let content = match listing.content(child.inode).expect("a content") {
-                Content::Own(named) => vec![b'x'; named.size_bytes as usize],
+                Content::Standalone(sized) => vec![b'x'; sized.size_bytes as usize],
                 Content::Packed { pack, offset_bytes, content } => {
                     let pack = packs.iter().find(|bytes| BlobId::of(bytes) == pack.blob).expect("a pack");
                     let bytes = &pack[offset_bytes as usize..][..content.size_bytes as usize];
@@ -120,7 +120,7 @@ fn a_listing_shows_what_the_tree_holds() {
         let inode = path.split(|byte| *byte == b'/').try_fold(ROOT, |at, name| listing.lookup(at, name));
         listing.attributes(inode.expect("a directory")).expect("an inode")
     };
-    assert_eq!(listing.attributes(ROOT).expect("the top").links, 5, "itself, its name, and those in it");
+    assert_eq!(listing.attributes(ROOT).expect("the top").links, 5, "2 plus the subdirectories");
     assert_eq!((directory(b"a").links, directory(b"a/empty").links), (4, 2));
     assert_eq!((directory(b"a").mode, directory(b"a-b").mode, directory(b"ab").mode), (0o755, 0o644, 0o777));
 }
@@ -135,11 +135,11 @@ fn missing_entries_are_not_found() {
     let file = listing.lookup(ROOT, b"ab").expect("a file");
     assert_eq!((listing.lookup(file, b"x"), listing.children(file, 0).count()), (None, 0));
     assert_eq!((listing.attributes(0), listing.attributes(99), listing.content(99)), (None, None, None));
-    assert_eq!(listing.children(ROOT, 99).count(), 0, "a place that nobody was told");
+    assert_eq!(listing.children(ROOT, 99).count(), 0, "offset past the end");
 }
 
 #[test]
-fn an_empty_tree_has_only_its_top() {
+fn an_empty_tree_has_only_a_root() {
     let listing = listing(&Files::new());
     assert_eq!((listing.len(), listing.children(ROOT, 0).count()), (1, 0));
     assert_eq!(listing.attributes(ROOT).map(|top| (top.mode, top.links)), Some((0o755, 2)));
@@ -152,7 +152,7 @@ fn a_single_file_is_read_from_its_own_blob() {
         let content = SizedBlob { blob: BlobId::of(&size_bytes.to_le_bytes()), size_bytes };
         let listing = Listing::of_file(b"disk.img", content, 0o022, Readers::Group).expect("a name");
         let inode = listing.lookup(ROOT, b"disk.img").expect("the file");
-        assert_eq!(listing.content(inode), Some(Content::Own(content)));
+        assert_eq!(listing.content(inode), Some(Content::Standalone(content)));
         let attributes = listing.attributes(inode).expect("an inode");
         assert_eq!((attributes.size_bytes, attributes.mode), (size_bytes, 0o640));
         assert_eq!(listing.children(ROOT, 0).count(), 1);
@@ -164,14 +164,14 @@ fn a_single_file_is_read_from_its_own_blob() {
 #[test]
 fn a_directory_gets_the_widest_permissions_of_its_files() {
     let mut builder = TreeBuilder::new();
-    let named = |name: &str| SizedBlob { blob: BlobId::of(name.as_bytes()), size_bytes: 1 << 20 };
+    let sized = |name: &str| SizedBlob { blob: BlobId::of(name.as_bytes()), size_bytes: 1 << 20 };
     for (path, readers) in [
         ("closed/own/a", Readers::Owner),
         ("closed/group", Readers::Group),
         ("open/own/a", Readers::Owner),
         ("open/b", Readers::Everybody),
     ] {
-        builder.content(path.as_bytes(), EntryKind::File, named(path), 0).expect("a path");
+        builder.content(path.as_bytes(), EntryKind::File, sized(path), 0).expect("a path");
         builder.readable_by(readers);
     }
     let tree = builder.finish(&[]).expect("a tree");
@@ -182,7 +182,7 @@ fn a_directory_gets_the_widest_permissions_of_its_files() {
     };
     assert_eq!((mode("closed"), mode("closed/own"), mode("closed/group")), (0o750, 0o700, 0o640));
     assert_eq!((mode("open"), mode("open/own"), mode("open/own/a")), (0o755, 0o700, 0o600));
-    assert_eq!(listing.attributes(ROOT).map(|top| top.mode), Some(0o750), "the node remembers who may enter");
+    assert_eq!(listing.attributes(ROOT).map(|top| top.mode), Some(0o750), "`readers` limits the root");
 }
 
 #[test]

@@ -26,7 +26,7 @@ use parking_lot::{Condvar, Mutex};
 use rustix::event::{PollFd, PollFlags, poll};
 use velo_object::{ObjectId, ObjectKind, Readers, SizedBlob};
 
-use self::regions::{Need, Regions, RegionsError, Window};
+use self::regions::{FaultResolution, Regions, RegionsError, Window};
 use self::userfault::{CopyOutcome, Event, Userfault};
 use crate::background::Background;
 use crate::data_source::DataSource;
@@ -41,7 +41,7 @@ const STEP_BYTES: u64 = 1 << 20;
 /// Maximum number of concurrent background reads.
 const MAX_IN_FLIGHT: u64 = 4;
 /// Delay of the background fill, which leaves the CPUs and the network to the starting guest.
-const HEAD_START: Duration = Duration::from_millis(500);
+const FILL_DELAY: Duration = Duration::from_millis(500);
 const RETRY_DELAY: Duration = Duration::from_secs(2);
 /// Interval between checks for shutdown.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -91,8 +91,8 @@ struct Shared {
     inode: u64,
     faults: AtomicU64,
     /// Number of background reads in flight.
-    steps: Mutex<u64>,
-    step_done: Condvar,
+    reads_in_flight: Mutex<u64>,
+    read_done: Condvar,
     /// Only touched pages are filled.
     lazy: AtomicBool,
     /// Set when the guest has exited, its memory is complete, or serving has failed.
@@ -126,16 +126,16 @@ impl Memory {
             reads: source.reads.clone(),
             inode,
             faults: AtomicU64::new(0),
-            steps: Mutex::new(0),
-            step_done: Condvar::new(),
+            reads_in_flight: Mutex::new(0),
+            read_done: Condvar::new(),
             lazy: AtomicBool::new(fetching.lazy),
             ended: AtomicBool::new(false),
             failure: Mutex::default(),
             stopping: AtomicBool::new(false),
         });
         let start = |name: &str, run: fn(&Arc<Shared>)| {
-            let own = Arc::clone(&shared);
-            Builder::new().name(name.to_owned()).spawn(move || run(&own))
+            let this = Arc::clone(&shared);
+            Builder::new().name(name.to_owned()).spawn(move || run(&this))
         };
         let threads =
             vec![start("velo-faults", Shared::handle_faults)?, start("velo-fill", Shared::fill_all)?];
@@ -162,7 +162,7 @@ impl Memory {
     }
 
     /// Starts filling all memory, even in lazy mode.
-    pub fn complete(&self) {
+    pub fn start_full_fill(&self) {
         self.shared.lazy.store(false, Ordering::Release);
     }
 }
@@ -171,7 +171,7 @@ impl Drop for Memory {
     fn drop(&mut self) {
         self.shared.stopping.store(true, Ordering::Release);
         self.shared.reads.stop();
-        self.shared.step_done.notify_all();
+        self.shared.read_done.notify_all();
         for thread in self.threads.drain(..) {
             let _ = thread.join();
         }
@@ -186,7 +186,7 @@ impl Shared {
     /// Stops serving the guest.
     fn end(&self) {
         self.ended.store(true, Ordering::Release);
-        self.step_done.notify_all();
+        self.read_done.notify_all();
     }
 
     /// Records a fatal error and stops serving.
@@ -198,7 +198,7 @@ impl Shared {
     /// Main loop of the fault thread.
     fn handle_faults(self: &Arc<Self>) {
         while self.is_active() {
-            match self.events() {
+            match self.poll_faults() {
                 Ok(faults) => faults.into_iter().for_each(|address| self.handle_fault(address)),
                 Err(error) => return self.fail(error),
             }
@@ -206,7 +206,7 @@ impl Shared {
     }
 
     /// Waits briefly for events, applies removals, and returns the faulting addresses.
-    fn events(&self) -> io::Result<Vec<u64>> {
+    fn poll_faults(&self) -> io::Result<Vec<u64>> {
         let mut watched = vec![PollFd::new(self.userfault.file(), PollFlags::IN)];
         watched.extend(self.process.iter().map(|process| PollFd::new(process, PollFlags::IN)));
         let timeout = rustix::time::Timespec { tv_sec: 0, tv_nsec: POLL_INTERVAL.as_nanos() as i64 };
@@ -221,10 +221,10 @@ impl Shared {
         // Lock before reading, so that no thread sees a page whose removal is read but not yet applied.
         let mut regions = self.regions.lock();
         let mut faults = Vec::new();
-        for event in self.userfault.events()? {
+        for event in self.userfault.read_events()? {
             match event {
                 Event::Fault(address) => faults.push(address),
-                Event::Removed(range) => regions.remove(&range),
+                Event::Removed(range) => regions.mark_removed(&range),
             }
         }
         Ok(faults)
@@ -232,32 +232,32 @@ impl Shared {
 
     fn handle_fault(self: &Arc<Self>, address: u64) {
         self.faults.fetch_add(1, Ordering::Relaxed);
-        let need = self.regions.lock().need(address);
+        let need = self.regions.lock().resolve_fault(address);
         match need {
-            Some(Need::Content(window)) => self.read(window, false),
-            Some(Need::Zeros(page)) => self.zero(&page),
-            Some(Need::Nothing(page)) => self.userfault.wake(&page),
+            Some(FaultResolution::Content(window)) => self.read(window, false),
+            Some(FaultResolution::Zeros(page)) => self.zero(&page),
+            Some(FaultResolution::Nothing(page)) => self.userfault.wake(&page),
             None => tracing::error!(address, "the guest needs memory that it has not described"),
         }
     }
 
     /// Fills a window as soon as its content has arrived.
     fn read(self: &Arc<Self>, window: Window, is_background: bool) {
-        let own = Arc::clone(self);
+        let this = Arc::clone(self);
         let range = window.offset..window.offset + window.size;
         let callback = Box::new(move |bytes: Option<&[u8]>| {
             match bytes {
-                Some(bytes) => own.fill(&window, bytes),
+                Some(bytes) => this.fill(&window, bytes),
                 // The failure is logged. A page fault cannot fail, so retry indefinitely.
-                None if own.is_active() => {
+                None if this.is_active() => {
                     std::thread::sleep(RETRY_DELAY);
-                    return own.read(window, is_background);
+                    return this.read(window, is_background);
                 }
                 None => {}
             }
             if is_background {
-                *own.steps.lock() -= 1;
-                own.step_done.notify_all();
+                *this.reads_in_flight.lock() -= 1;
+                this.read_done.notify_all();
             }
         });
         if is_background {
@@ -274,15 +274,15 @@ impl Shared {
             let Some(missing) = regions.missing(window) else { return };
             let Range { start, end } = missing;
             match self.userfault.copy(window.address + start, &bytes[start as usize..end as usize]) {
-                Ok(CopyOutcome::Bytes(copied)) => regions.fill(window, start, copied),
+                Ok(CopyOutcome::Bytes(copied)) => regions.mark_filled(window, start, copied),
                 Ok(CopyOutcome::Exists) => {
-                    let page = regions.page(window);
-                    regions.fill(window, start, page);
+                    let page = regions.page_bytes(window);
+                    regions.mark_filled(window, start, page);
                     self.userfault.wake(&(window.address + start..window.address + start + page));
                 }
-                Ok(CopyOutcome::Busy) => match self.userfault.events() {
+                Ok(CopyOutcome::Busy) => match self.userfault.read_events() {
                     Ok(events) => events.into_iter().for_each(|event| match event {
-                        Event::Removed(range) => regions.remove(&range),
+                        Event::Removed(range) => regions.mark_removed(&range),
                         // The guest faults again, and the fault thread handles that.
                         Event::Fault(address) => self.userfault.wake_at(address),
                     }),
@@ -309,20 +309,20 @@ impl Shared {
     /// Fills all remaining pages, then unregisters the memory.
     fn fill_all(self: &Arc<Self>) {
         let started = Instant::now();
-        while self.is_active() && (self.lazy.load(Ordering::Acquire) || started.elapsed() < HEAD_START) {
+        while self.is_active() && (self.lazy.load(Ordering::Acquire) || started.elapsed() < FILL_DELAY) {
             std::thread::sleep(POLL_INTERVAL);
         }
         let windows: Vec<Window> = self.regions.lock().windows(STEP_BYTES).collect();
         for window in windows {
-            if !self.wait_for_steps(MAX_IN_FLIGHT) {
+            if !self.wait_for_reads(MAX_IN_FLIGHT) {
                 return;
             }
             if self.regions.lock().missing(&window).is_some() {
-                *self.steps.lock() += 1;
+                *self.reads_in_flight.lock() += 1;
                 self.read(window, true);
             }
         }
-        if !self.wait_for_steps(1) {
+        if !self.wait_for_reads(1) {
             return;
         }
         let regions = self.regions.lock();
@@ -332,10 +332,10 @@ impl Shared {
     }
 
     /// Waits until fewer than `max` background reads are in flight. Returns false on shutdown.
-    fn wait_for_steps(&self, max: u64) -> bool {
-        let mut steps = self.steps.lock();
+    fn wait_for_reads(&self, max: u64) -> bool {
+        let mut steps = self.reads_in_flight.lock();
         while *steps >= max && self.is_active() {
-            self.step_done.wait_for(&mut steps, POLL_INTERVAL);
+            self.read_done.wait_for(&mut steps, POLL_INTERVAL);
         }
         drop(steps);
         self.is_active()

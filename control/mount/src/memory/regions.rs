@@ -29,7 +29,7 @@ struct Region {
     size: u64,
     /// Offset in the snapshot.
     offset: u64,
-    page: u64,
+    page_bytes: u64,
     /// Pages that are filled or were released by the guest.
     done: PieceSet,
     /// Released pages, which must read as zeros.
@@ -56,7 +56,7 @@ pub(crate) struct Window {
 
 /// The data that resolves a page fault.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum Need {
+pub(crate) enum FaultResolution {
     /// Snapshot content for the surrounding window.
     Content(Window),
     /// Zeros, for this page.
@@ -73,15 +73,15 @@ pub struct RegionsError(String);
 impl Regions {
     /// Parses Firecracker's JSON and checks it against the snapshot size `content_bytes`.
     pub(crate) fn parse(json: &[u8], content_bytes: u64) -> Result<Self, RegionsError> {
-        let described: Vec<RegionSpec> =
+        let specs: Vec<RegionSpec> =
             serde_json::from_slice(json).map_err(|error| RegionsError(error.to_string()))?;
-        if described.is_empty() || described.len() > MAX_REGIONS {
+        if specs.is_empty() || specs.len() > MAX_REGIONS {
             return Err(RegionsError(format!(
-                "it has {} regions, and 1 to {MAX_REGIONS} are possible",
-                described.len()
+                "it has {} regions, but must have 1 to {MAX_REGIONS}",
+                specs.len()
             )));
         }
-        described.into_iter().map(|region| region.check(content_bytes)).collect::<Result<_, _>>().map(Self)
+        specs.into_iter().map(|region| region.check(content_bytes)).collect::<Result<_, _>>().map(Self)
     }
 
     /// Bytes of all regions.
@@ -91,7 +91,7 @@ impl Regions {
 
     /// Returns the size of all filled or released pages.
     pub(crate) fn done_bytes(&self) -> u64 {
-        self.0.iter().map(|region| region.done.count() * region.page).sum()
+        self.0.iter().map(|region| region.done.count() * region.page_bytes).sum()
     }
 
     /// Addresses and sizes of the regions.
@@ -100,26 +100,26 @@ impl Regions {
     }
 
     /// Returns the data that a fault at `address` needs, or `None` outside all regions.
-    pub(crate) fn need(&self, address: u64) -> Option<Need> {
+    pub(crate) fn resolve_fault(&self, address: u64) -> Option<FaultResolution> {
         let (at, region) = self.find(address)?;
-        let page = (address - region.address) / region.page;
-        let own = region.address + page * region.page;
+        let page = (address - region.address) / region.page_bytes;
+        let page_address = region.address + page * region.page_bytes;
         if region.removed.contains(page) {
-            return Some(Need::Zeros(own..own + region.page));
+            return Some(FaultResolution::Zeros(page_address..page_address + region.page_bytes));
         }
         if region.done.contains(page) {
-            return Some(Need::Nothing(own..own + region.page));
+            return Some(FaultResolution::Nothing(page_address..page_address + region.page_bytes));
         }
-        let around = (FAULT_AROUND_BYTES / region.page).max(1);
+        let around = (FAULT_AROUND_BYTES / region.page_bytes).max(1);
         let first = page - page % around;
-        Some(Need::Content(self.window(at, first, around)))
+        Some(FaultResolution::Content(self.window(at, first, around)))
     }
 
     /// Splits all memory into windows of about `bytes`.
     pub(crate) fn windows(&self, bytes: u64) -> impl Iterator<Item = Window> + '_ {
         self.0.iter().enumerate().flat_map(move |(at, region)| {
-            let step = (bytes / region.page).max(1);
-            let firsts = (0..region.size / region.page).step_by(step as usize);
+            let step = (bytes / region.page_bytes).max(1);
+            let firsts = (0..region.size / region.page_bytes).step_by(step as usize);
             firsts.map(move |first| self.window(at, first, step))
         })
     }
@@ -130,28 +130,29 @@ impl Regions {
         let mut pages = window.first..window.first + window.pages;
         let first = pages.find(|page| !region.done.contains(*page))?;
         let end = pages.find(|page| region.done.contains(*page)).unwrap_or(window.first + window.pages);
-        Some((first - window.first) * region.page..(end - window.first) * region.page)
+        Some((first - window.first) * region.page_bytes..(end - window.first) * region.page_bytes)
     }
 
     /// Marks `bytes` at offset `from` of a window as filled.
-    pub(crate) fn fill(&mut self, window: &Window, from: u64, bytes: u64) {
+    pub(crate) fn mark_filled(&mut self, window: &Window, from: u64, bytes: u64) {
         let region = &mut self.0[window.region];
-        let first = window.first + from / region.page;
-        (first..first + bytes.div_ceil(region.page)).for_each(|page| _ = region.done.insert(page));
+        let first = window.first + from / region.page_bytes;
+        (first..first + bytes.div_ceil(region.page_bytes)).for_each(|page| _ = region.done.insert(page));
     }
 
     /// The page size of a window.
-    pub(crate) fn page(&self, window: &Window) -> u64 {
-        self.0[window.region].page
+    pub(crate) fn page_bytes(&self, window: &Window) -> u64 {
+        self.0[window.region].page_bytes
     }
 
     /// Marks memory that the guest has released. It reads as zeros afterwards.
-    pub(crate) fn remove(&mut self, range: &Range<u64>) {
+    pub(crate) fn mark_removed(&mut self, range: &Range<u64>) {
         for region in &mut self.0 {
             let start = range.start.max(region.address);
             let end = range.end.min(region.address + region.size);
             if start < end {
-                let pages = (start - region.address) / region.page..(end - region.address) / region.page;
+                let pages =
+                    (start - region.address) / region.page_bytes..(end - region.address) / region.page_bytes;
                 pages.for_each(|page| {
                     region.done.insert(page);
                     region.removed.insert(page);
@@ -168,15 +169,15 @@ impl Regions {
 
     fn window(&self, at: usize, first: u64, pages: u64) -> Window {
         let region = &self.0[at];
-        let pages = pages.min(region.size / region.page - first);
-        let skipped = first * region.page;
+        let pages = pages.min(region.size / region.page_bytes - first);
+        let skipped = first * region.page_bytes;
         Window {
             region: at,
             first,
             pages,
             address: region.address + skipped,
             offset: region.offset + skipped,
-            size: pages * region.page,
+            size: pages * region.page_bytes,
         }
     }
 }
@@ -199,7 +200,7 @@ impl RegionSpec {
             )));
         }
         let pages = PieceSet::new(size / page);
-        Ok(Region { address, size, offset, page, done: pages.clone(), removed: pages })
+        Ok(Region { address, size, offset, page_bytes: page, done: pages.clone(), removed: pages })
     }
 }
 
@@ -223,40 +224,44 @@ mod tests {
     #[test]
     fn a_fault_asks_for_the_pages_around_it() {
         let regions = regions();
-        let Some(Need::Content(window)) = regions.need(BASE * 2 + 70 * KIB) else { panic!("content") };
+        let Some(FaultResolution::Content(window)) = regions.resolve_fault(BASE * 2 + 70 * KIB) else {
+            panic!("content")
+        };
         assert_eq!((window.address, window.offset, window.size), (BASE * 2 + 64 * KIB, 1088 * KIB, 64 * KIB));
-        assert_eq!(regions.need(BASE + 1024 * KIB), None);
-        assert_eq!(regions.need(BASE - 1), None);
+        assert_eq!(regions.resolve_fault(BASE + 1024 * KIB), None);
+        assert_eq!(regions.resolve_fault(BASE - 1), None);
     }
 
     #[test]
     fn all_memory_is_filled_once() {
         let mut regions = regions();
-        let Some(Need::Content(touched)) = regions.need(BASE + 4 * KIB) else { panic!("content") };
+        let Some(FaultResolution::Content(touched)) = regions.resolve_fault(BASE + 4 * KIB) else {
+            panic!("content")
+        };
         assert_eq!(regions.missing(&touched), Some(0..64 * KIB));
-        regions.fill(&touched, 4 * KIB, 8 * KIB);
+        regions.mark_filled(&touched, 4 * KIB, 8 * KIB);
         assert_eq!(regions.missing(&touched), Some(0..4 * KIB));
-        regions.fill(&touched, 0, 4 * KIB);
+        regions.mark_filled(&touched, 0, 4 * KIB);
         assert_eq!(regions.missing(&touched), Some(12 * KIB..64 * KIB));
         let page = BASE + 4 * KIB..BASE + 8 * KIB;
-        assert_eq!(regions.need(BASE + 5 * KIB), Some(Need::Nothing(page)));
+        assert_eq!(regions.resolve_fault(BASE + 5 * KIB), Some(FaultResolution::Nothing(page)));
         let all: Vec<Window> = regions.windows(100 * KIB).collect();
         assert_eq!(all.iter().map(|window| window.size).sum::<u64>(), regions.bytes());
         for window in all {
             while let Some(missing) = regions.missing(&window) {
-                regions.fill(&window, missing.start, missing.end - missing.start);
+                regions.mark_filled(&window, missing.start, missing.end - missing.start);
             }
         }
         assert_eq!(regions.done_bytes(), 1280 * KIB);
     }
 
     #[test]
-    fn memory_that_was_given_back_is_zero() {
+    fn released_memory_reads_as_zeros() {
         let mut regions = regions();
-        regions.remove(&(BASE + 1020 * KIB..BASE * 2 + 8 * KIB));
-        let zeros = |at: u64| Some(Need::Zeros(at..at + 4 * KIB));
-        assert_eq!(regions.need(BASE + 1023 * KIB), zeros(BASE + 1020 * KIB));
-        assert_eq!(regions.need(BASE * 2 + 5 * KIB), zeros(BASE * 2 + 4 * KIB));
+        regions.mark_removed(&(BASE + 1020 * KIB..BASE * 2 + 8 * KIB));
+        let zeros = |at: u64| Some(FaultResolution::Zeros(at..at + 4 * KIB));
+        assert_eq!(regions.resolve_fault(BASE + 1023 * KIB), zeros(BASE + 1020 * KIB));
+        assert_eq!(regions.resolve_fault(BASE * 2 + 5 * KIB), zeros(BASE * 2 + 4 * KIB));
         assert_eq!(regions.done_bytes(), 12 * KIB);
     }
 
@@ -264,7 +269,9 @@ mod tests {
     fn huge_pages_are_filled_one_at_a_time() {
         let json = br#"[{"base_host_virt_addr":4194304,"size":4194304,"offset":0,"page_size_kib":2097152}]"#;
         let regions = Regions::parse(json, 4 << 20).expect("regions");
-        let Some(Need::Content(window)) = regions.need((6 << 20) + 5) else { panic!("content") };
+        let Some(FaultResolution::Content(window)) = regions.resolve_fault((6 << 20) + 5) else {
+            panic!("content")
+        };
         assert_eq!((window.address, window.size), (6 << 20, 2 << 20));
         assert_eq!(regions.windows(KIB).count(), 2);
     }

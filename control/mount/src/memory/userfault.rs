@@ -71,16 +71,16 @@ impl Userfault {
         Ok(Self(File::from(descriptor)))
     }
 
-    /// For `poll`.
+    /// Returns the descriptor, for `poll`.
     pub(crate) fn file(&self) -> &File {
         &self.0
     }
 
     /// Reads pending events without blocking.
-    pub(crate) fn events(&self) -> io::Result<Vec<Event>> {
+    pub(crate) fn read_events(&self) -> io::Result<Vec<Event>> {
         let mut buffer = [0; MESSAGE_BYTES * MESSAGES_PER_READ];
         match (&self.0).read(&mut buffer) {
-            Ok(read) => Ok(buffer[..read].chunks_exact(MESSAGE_BYTES).filter_map(event).collect()),
+            Ok(read) => Ok(buffer[..read].chunks_exact(MESSAGE_BYTES).filter_map(parse_event).collect()),
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => Ok(Vec::new()),
             Err(error) => Err(error),
         }
@@ -127,7 +127,7 @@ impl Userfault {
 }
 
 /// Parses a `struct uffd_msg`. Returns `None` for other event types.
-fn event(message: &[u8]) -> Option<Event> {
+fn parse_event(message: &[u8]) -> Option<Event> {
     let number = |at: usize| Some(u64::from_ne_bytes(message.get(at..at + 8)?.try_into().ok()?));
     match *message.first()? {
         // Flags come before the address.
@@ -142,14 +142,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn messages_are_read() {
+    fn parses_fault_and_remove_events() {
         let message = |kind: u8, first: u64, second: u64| {
             let mut bytes = vec![kind, 0, 0, 0, 0, 0, 0, 0];
             [first, second, 0].iter().for_each(|number| bytes.extend(number.to_ne_bytes()));
             bytes
         };
-        assert_eq!(event(&message(PAGEFAULT, 1, 0x7000)), Some(Event::Fault(0x7000)));
-        assert_eq!(event(&message(REMOVE, 0x1000, 0x3000)), Some(Event::Removed(0x1000..0x3000)));
-        assert_eq!(event(&message(0x13, 1, 2)), None, "a fork");
+        assert_eq!(parse_event(&message(PAGEFAULT, 1, 0x7000)), Some(Event::Fault(0x7000)));
+        assert_eq!(parse_event(&message(REMOVE, 0x1000, 0x3000)), Some(Event::Removed(0x1000..0x3000)));
+        assert_eq!(parse_event(&message(0x13, 1, 2)), None, "a fork");
     }
 }

@@ -1,8 +1,8 @@
 //! A member's signed list of the content that it holds.
 //!
-//! An entry is the first 48 bits of an id. An id shares them with one of a million others with a probability
-//! of 1 in 280 million, which costs one useless request. Together with a member's 16-bit slot in the index,
-//! an entry fits into one word.
+//! An entry is the first 48 bits of an id. Among a million ids, a given id collides with a probability of 1
+//! in 280 million, and a collision costs one useless request. Together with a member's 16-bit slot in the
+//! index, an entry fits into one word.
 
 use serde::{Deserialize, Serialize};
 use velo_object::BlobId;

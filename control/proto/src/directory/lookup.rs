@@ -20,7 +20,7 @@ impl Lookup {
 
     /// Returns the next index holder of each `wanted` id, or `all` remaining ones, with the keys to query.
     /// Empty if none is left.
-    pub fn next(&mut self, wanted: impl Fn(Key) -> bool, all: bool) -> BTreeMap<NodeId, Vec<Key>> {
+    pub fn next_requests(&mut self, wanted: impl Fn(Key) -> bool, all: bool) -> BTreeMap<NodeId, Vec<Key>> {
         let mut requests: BTreeMap<NodeId, Vec<Key>> = BTreeMap::new();
         for (key, remaining) in &mut self.remaining {
             let max = if all { remaining.len() } else { usize::from(wanted(*key)).min(remaining.len()) };
@@ -44,11 +44,11 @@ mod tests {
         let (x, y) = (Key::of(&BlobId::of(b"x")), Key::of(&BlobId::of(b"y")));
         let ids = || [(x, vec![node(1), node(2)]), (y, vec![node(1), node(3)])];
         let mut lookup = Lookup::new(ids());
-        let first = lookup.next(|_| true, false);
+        let first = lookup.next_requests(|_| true, false);
         assert!(first.keys().eq([&node(1)]) && first[&node(1)].len() == 2);
-        assert_eq!(lookup.next(|key| key == y, false), BTreeMap::from([(node(3), vec![y])]));
-        assert_eq!(lookup.next(|_| true, false), BTreeMap::from([(node(2), vec![x])]));
-        assert!(lookup.next(|_| true, true).is_empty());
-        assert_eq!(Lookup::new(ids()).next(|_| false, true).len(), 3);
+        assert_eq!(lookup.next_requests(|key| key == y, false), BTreeMap::from([(node(3), vec![y])]));
+        assert_eq!(lookup.next_requests(|_| true, false), BTreeMap::from([(node(2), vec![x])]));
+        assert!(lookup.next_requests(|_| true, true).is_empty());
+        assert_eq!(Lookup::new(ids()).next_requests(|_| false, true).len(), 3);
     }
 }

@@ -51,14 +51,14 @@ const MAX_INVALIDATIONS: usize = 256;
 /// Minimum interval between two broadcast queries for an id, per member of the cluster.
 const BROADCAST_INTERVAL_PER_MEMBER: Duration = Duration::from_millis(20);
 /// Number of fetching nodes that every response includes, so that all agree on which node reads the origin.
-const READERS: usize = 4;
+const MIN_ORIGIN_READERS: usize = 4;
 /// Number of fetching nodes of the requester's zone that every response includes. They are the zone gateways,
 /// which fetch for the others.
 const ZONE_GATEWAYS: usize = 16;
 /// Number of holders that a response includes, however many nodes are fetching.
-const HOLDERS: usize = 8;
+const MIN_HOLDERS: usize = 8;
 /// Maximum number of nodes in a response beyond the requested limit.
-pub const MAX_EXTRA_RESULTS: usize = READERS + ZONE_GATEWAYS + HOLDERS;
+pub const MAX_EXTRA_RESULTS: usize = MIN_ORIGIN_READERS + ZONE_GATEWAYS + MIN_HOLDERS;
 
 /// The outcome of sending an announcement.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -77,7 +77,7 @@ struct Pending {
     sent: Vec<(Key, bool)>,
     /// The last key sent. The next announcement continues after it, so that repeatedly refused keys do not
     /// starve the others.
-    last: Option<Key>,
+    last_sent_key: Option<Key>,
     not_before: Instant,
     backoff: Backoff,
 }
@@ -126,7 +126,7 @@ impl Directory {
         Self {
             node,
             zone: zone.to_owned(),
-            cluster: cluster_bytes(cluster),
+            cluster: cluster_prefix(cluster),
             placement: Placement::default(),
             announced: Placement::default(),
             reannounce_at: None,
@@ -147,8 +147,9 @@ impl Directory {
         }
     }
 
-    /// Keeps future timestamps above `stamp_ms`, which this node may have used before its clock was set back.
-    /// A value more than a day ahead is ignored, because release 0.1.0 refuses such announcements.
+    /// Makes all later announcements newer than `stamp_ms`, which this node may have used before its clock
+    /// was set back. A value more than a day ahead is ignored, because release 0.1.0 refuses such
+    /// announcements.
     pub fn set_min_timestamp(&mut self, stamp_ms: u64, wall_ms: u64) {
         if stamp_ms <= wall_ms.saturating_add(CLOCK_SKEW_MS) {
             self.last_ms = stamp_ms.max(self.last_ms);
@@ -199,7 +200,7 @@ impl Directory {
                 let pending = self.pending.entry(node).or_insert_with(|| Pending {
                     changes: BTreeMap::new(),
                     sent: Vec::new(),
-                    last: None,
+                    last_sent_key: None,
                     not_before: now,
                     backoff: Backoff::new(MIN_RETRY_DELAY, MAX_RETRY_DELAY),
                 });
@@ -219,12 +220,12 @@ impl Directory {
         if pending.changes.len() <= MAX_KEYS {
             pending.sent = std::mem::take(&mut pending.changes).into_iter().collect();
         } else {
-            let after_last = (pending.last.map_or(Unbounded, Excluded), Unbounded);
+            let after_last = (pending.last_sent_key.map_or(Unbounded, Excluded), Unbounded);
             let next = pending.changes.range(after_last).chain(&pending.changes).take(MAX_KEYS);
             pending.sent = next.map(|(key, holds)| (*key, *holds)).collect();
             pending.sent.iter().for_each(|(key, _)| _ = pending.changes.remove(key));
         }
-        pending.last = pending.sent.last().map(|(key, _)| *key);
+        pending.last_sent_key = pending.sent.last().map(|(key, _)| *key);
         self.in_flight += 1;
         self.last_ms = wall_ms.max(self.last_ms + 1);
         let keys_where = |holds: bool| {
@@ -326,7 +327,7 @@ impl Directory {
                 None => Err(Refusal::Signature),
                 Some((_, verified)) => {
                     self.table.expire_replay_guard(now, from);
-                    self.table.apply(now, from, &verified, LEASE, self.placement.members())
+                    self.table.apply(now, from, &verified, LEASE, self.placement.member_count())
                 }
             };
             self.verdicts.push_back((ticket, verdict));
@@ -383,13 +384,13 @@ impl Directory {
     /// Indexes a gossiped announcement whose signature has been verified.
     pub fn note_hot_holdings(&mut self, now: Instant, node: NodeId, announcement: &Announcement) {
         if announcement.cluster == self.cluster && announcement.holds.len() <= MAX_HOT && node != self.node {
-            let _ = self.table.apply(now, node, announcement, HOT_LEASE, self.placement.members());
+            let _ = self.table.apply(now, node, announcement, HOT_LEASE, self.placement.member_count());
         }
     }
 
     /// Returns the index holders of a key, nearest first. This node may be among them.
     pub fn indexers(&self, key: Key) -> Vec<NodeId> {
-        self.placement.of(key, &self.zone)
+        self.placement.holders_of_key(key, &self.zone)
     }
 
     /// Returns live members that hold or fetch this id: at most `max` plus [`MAX_EXTRA_RESULTS`]. If
@@ -417,9 +418,9 @@ impl Directory {
         let is_same_zone = |node: &NodeId| self.placement.zone(node) == zone;
         let order = |node: &NodeId| (!is_same_zone(node), weight(requester_key, node_key(node)));
         nodes.sort_by_cached_key(order);
-        let mut required: Vec<NodeId> = nodes.iter().copied().take(HOLDERS).collect();
+        let mut required: Vec<NodeId> = nodes.iter().copied().take(MIN_HOLDERS).collect();
         pullers.sort_by_cached_key(|node| std::cmp::Reverse(weight(key.number(), node_key(node))));
-        required.extend(pullers.iter().take(READERS));
+        required.extend(pullers.iter().take(MIN_ORIGIN_READERS));
         required.extend(pullers.iter().filter(|node| is_same_zone(node)).take(ZONE_GATEWAYS));
         nodes.extend(pullers);
         nodes.sort();
@@ -463,7 +464,8 @@ impl Directory {
 
     /// Rate-limits broadcast queries for keys without a known holder. The interval grows with the cluster.
     pub fn may_broadcast(&mut self, now: Instant, keys: &[Key]) -> bool {
-        let delay = (BROADCAST_INTERVAL_PER_MEMBER * self.placement.members() as u32).min(PURGE_INTERVAL);
+        let delay =
+            (BROADCAST_INTERVAL_PER_MEMBER * self.placement.member_count() as u32).min(PURGE_INTERVAL);
         let is_recent = |at: &Instant| now.saturating_duration_since(*at) < delay;
         if keys.iter().all(|key| self.last_broadcast.get(key).is_some_and(is_recent)) {
             return false;
@@ -484,7 +486,7 @@ impl Directory {
 }
 
 /// Returns the prefix of the cluster id that announcements contain.
-fn cluster_bytes(cluster: &[u8; 32]) -> [u8; 8] {
+fn cluster_prefix(cluster: &[u8; 32]) -> [u8; 8] {
     let [a, b, c, d, e, f, g, h, ..] = *cluster;
     [a, b, c, d, e, f, g, h]
 }

@@ -48,7 +48,7 @@ impl Placement {
     }
 
     /// Returns the number of members.
-    pub fn members(&self) -> usize {
+    pub fn member_count(&self) -> usize {
         self.zones.values().map(Vec::len).sum()
     }
 
@@ -88,7 +88,7 @@ impl Placement {
     }
 
     /// Returns the index holders of a key, those of the zone `near` first.
-    pub fn of(&self, key: Key, near: &str) -> Vec<NodeId> {
+    pub fn holders_of_key(&self, key: Key, near: &str) -> Vec<NodeId> {
         self.holders(key.range(), near).into_iter().map(|(node, _)| node).collect()
     }
 }

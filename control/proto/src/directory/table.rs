@@ -95,11 +95,11 @@ impl Table {
         TableCounts { senders: self.slots.len(), entries: self.holders.len(), pulls: self.pullers.len() }
     }
 
-    fn seconds(&self, at: Instant) -> u32 {
+    fn seconds_since_base(&self, at: Instant) -> u32 {
         u32::try_from(at.saturating_duration_since(self.base).as_secs()).unwrap_or(u32::MAX)
     }
 
-    fn slot_of(&mut self, now: Instant, node: NodeId) -> Option<u16> {
+    fn get_or_insert_slot(&mut self, now: Instant, node: NodeId) -> Option<u16> {
         if let Some(slot) = self.slots.get(&node) {
             return Some(*slot);
         }
@@ -143,8 +143,8 @@ impl Table {
         members: usize,
     ) -> Result<(), Refusal> {
         let quota = (MAX_ENTRIES / members.max(4)) as u64;
-        let expiry = self.seconds(now + lease);
-        let slot = self.slot_of(now, node).ok_or(Refusal::Full)?;
+        let expiry = self.seconds_since_base(now + lease);
+        let slot = self.get_or_insert_slot(now, node).ok_or(Refusal::Full)?;
         let sender = &mut self.senders[usize::from(slot)];
         if announcement.sent_ms <= sender.last_ms {
             return Err(Refusal::Replay);
@@ -183,8 +183,8 @@ impl Table {
 
     /// Records that a member is fetching an id.
     pub fn record_pull(&mut self, now: Instant, node: NodeId, key: Key, lease: Duration) {
-        let expiry = self.seconds(now + lease);
-        let Some(slot) = self.slot_of(now, node) else { return };
+        let expiry = self.seconds_since_base(now + lease);
+        let Some(slot) = self.get_or_insert_slot(now, node) else { return };
         let sender = &mut self.senders[usize::from(slot)];
         if let Some(stored_expiry) = self.pullers.get_mut(&entry_key(key, slot)) {
             *stored_expiry = expiry;
@@ -196,7 +196,7 @@ impl Table {
 
     /// Returns the holders of an id, and the members that fetch it.
     pub fn find(&self, now: Instant, key: Key) -> (Vec<NodeId>, Vec<NodeId>) {
-        let now = self.seconds(now);
+        let now = self.seconds_since_base(now);
         let live_nodes = |entries: &BTreeMap<u64, u32>| {
             let unexpired = entries
                 .range(entry_key(key, 0)..=entry_key(key, u16::MAX))
@@ -208,7 +208,7 @@ impl Table {
 
     /// Returns the holders of ids with this 32-bit prefix.
     pub fn find_prefix(&self, now: Instant, prefix: u32) -> Vec<NodeId> {
-        let now = self.seconds(now);
+        let now = self.seconds_since_base(now);
         let from = u64::from(prefix) << 32;
         let unexpired = self.holders.range(from..=from | 0xffff_ffff).filter(|(_, expiry)| **expiry > now);
         let mut nodes: Vec<NodeId> =
@@ -230,7 +230,7 @@ impl Table {
 
     /// Removes expired entries, and senders without entries.
     pub fn purge(&mut self, now: Instant) {
-        let seconds = self.seconds(now);
+        let seconds = self.seconds_since_base(now);
         let senders = &mut self.senders;
         self.holders.retain(|packed_key, expiry| {
             let retain = *expiry > seconds;

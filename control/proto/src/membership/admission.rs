@@ -17,7 +17,7 @@ use super::MAX_MEMBERS;
 use super::peer::Peer;
 
 /// Maximum number of members without a record. It applies separately to direct senders and to all others.
-pub(super) const MAX_UNPROVEN: usize = 1024;
+pub(super) const MAX_UNVERIFIED: usize = 1024;
 
 /// The members that foca may store.
 pub(super) struct Admission {
@@ -79,12 +79,12 @@ impl Admission {
     pub fn recount(&mut self, members: impl Iterator<Item = NodeId>) {
         self.admitted = members.collect();
         self.direct.retain(|node| self.admitted.contains(node));
-        let (proven, direct) = (&self.verified, &self.direct);
+        let (verified, direct) = (&self.verified, &self.direct);
         self.indirect =
-            self.admitted.iter().filter(|node| !proven.contains(node) && !direct.contains(node)).count();
+            self.admitted.iter().filter(|node| !verified.contains(node) && !direct.contains(node)).count();
     }
 
-    pub fn unproven(&self) -> usize {
+    pub fn unverified_count(&self) -> usize {
         self.indirect + self.direct.len()
     }
 
@@ -97,24 +97,24 @@ impl Admission {
         if node == self.me.node || self.admitted.contains(&node) {
             return true;
         }
-        let proven = self.verified.contains(&node);
-        if self.admitted.len() >= MAX_MEMBERS || !proven && self.indirect >= MAX_UNPROVEN {
+        let verified = self.verified.contains(&node);
+        if self.admitted.len() >= MAX_MEMBERS || !verified && self.indirect >= MAX_UNVERIFIED {
             self.refused += 1;
             return false;
         }
         self.admitted.insert(node);
-        self.indirect += usize::from(!proven);
+        self.indirect += usize::from(!verified);
         true
     }
 
     /// Admits the sender of a datagram, if a quota allows.
     fn admit_sender(&mut self, node: NodeId) -> bool {
-        let proven = self.verified.contains(&node);
-        if proven || self.direct.contains(&node) {
+        let verified = self.verified.contains(&node);
+        if verified || self.direct.contains(&node) {
             return self.admit(node);
         }
         let known = self.admitted.contains(&node);
-        if self.direct.len() >= MAX_UNPROVEN || !known && self.admitted.len() >= MAX_MEMBERS {
+        if self.direct.len() >= MAX_UNVERIFIED || !known && self.admitted.len() >= MAX_MEMBERS {
             return self.admit(node);
         }
         self.indirect -= usize::from(known);
@@ -174,7 +174,7 @@ impl Codec<Peer> for AdmissionCodec {
         if admission.admit(member.id().node) {
             return Ok(member);
         }
-        // Substitute an update without effect: that this node is alive.
+        // Replace the refused member with a no-op update, which says that this node is alive.
         Ok(Member::new(admission.me.clone(), Incarnation::default(), State::Alive))
     }
 }

@@ -18,7 +18,7 @@ use rand::rngs::StdRng;
 use serde::{Deserialize, Serialize};
 use velo_object::NodeId;
 
-use super::admission::{Admission, AdmissionCodec, MAX_UNPROVEN};
+use super::admission::{Admission, AdmissionCodec, MAX_UNVERIFIED};
 use super::peer::Peer;
 use super::{CheckedMember, Duplicate, Keyring, Liveness, MAX_MEMBERS, OpenError, Sealer};
 use crate::directory::{Announcement, MAX_HOT};
@@ -118,22 +118,22 @@ type EventQueue = Arc<Mutex<VecDeque<GossipEvent>>>;
 
 /// The newest broadcasts of each member.
 #[derive(Default)]
-struct Newest {
+struct LatestBroadcasts {
     /// Versions of records.
     versions: HashMap<NodeId, u64>,
     /// Timestamps of announcements.
     holds: HashMap<NodeId, u64>,
 }
 
-struct Items {
+struct BroadcastReceiver {
     cluster: [u8; 32],
-    newest: Arc<Mutex<Newest>>,
+    newest: Arc<Mutex<LatestBroadcasts>>,
     serial: u64,
     received: EventQueue,
     admission: Arc<Mutex<Admission>>,
 }
 
-impl BroadcastHandler<Peer> for Items {
+impl BroadcastHandler<Peer> for BroadcastReceiver {
     type Key = Key;
     type Error = Refused;
 
@@ -182,7 +182,7 @@ impl BroadcastHandler<Peer> for Items {
     }
 }
 
-fn settings() -> foca::Config {
+fn foca_config() -> foca::Config {
     let non_zero = |number| NonZeroUsize::new(number).unwrap_or(NonZeroUsize::MIN);
     let periodic = |ms, members| {
         Some(PeriodicParams { frequency: Duration::from_millis(ms), num_members: non_zero(members) })
@@ -204,12 +204,12 @@ fn settings() -> foca::Config {
 
 /// The gossip of one node.
 pub struct Machine {
-    foca: Foca<Peer, AdmissionCodec, StdRng, Items>,
+    foca: Foca<Peer, AdmissionCodec, StdRng, BroadcastReceiver>,
     runtime: AccumulatingRuntime<Peer>,
     sealer: Sealer,
     keyring: Arc<Mutex<Keyring>>,
     admission: Arc<Mutex<Admission>>,
-    newest: Arc<Mutex<Newest>>,
+    newest: Arc<Mutex<LatestBroadcasts>>,
     received: EventQueue,
     events: VecDeque<GossipEvent>,
     blocked: HashSet<NodeId>,
@@ -230,8 +230,8 @@ impl Machine {
     pub fn new(options: GossipOptions, seed: [u8; 32]) -> Self {
         let me = Peer { node: options.node, generation: options.generation, address: options.advertised };
         let admission = Arc::new(Mutex::new(Admission::new(me.clone())));
-        let (events, newest) = (EventQueue::default(), Arc::<Mutex<Newest>>::default());
-        let items = Items {
+        let (events, newest) = (EventQueue::default(), Arc::<Mutex<LatestBroadcasts>>::default());
+        let handler = BroadcastReceiver {
             cluster: options.cluster,
             newest: Arc::clone(&newest),
             serial: 0,
@@ -240,7 +240,7 @@ impl Machine {
         };
         let codec = AdmissionCodec::new(Arc::clone(&admission));
         Self {
-            foca: Foca::with_custom_broadcast(me, settings(), StdRng::from_seed(seed), codec, items),
+            foca: Foca::with_custom_broadcast(me, foca_config(), StdRng::from_seed(seed), codec, handler),
             runtime: AccumulatingRuntime::new(),
             sealer: Sealer::new(options.node, options.generation),
             keyring: options.keyring,
@@ -337,7 +337,7 @@ impl Machine {
 
     fn broadcast(&mut self, now: Instant, item: &Item) {
         let data = postcard::to_stdvec(item).unwrap_or_default();
-        self.run_foca(now, "spreading", |foca, _| foca.add_broadcast(&data).map(drop));
+        self.run_foca(now, "broadcasting", |foca, _| foca.add_broadcast(&data).map(drop));
     }
 
     /// Notes that the record of `node` has arrived outside of gossip.
@@ -385,7 +385,7 @@ impl Machine {
         let admission = self.admission.lock();
         GossipCounts {
             members: self.foca.iter_membership_state().len(),
-            unproven: admission.unproven(),
+            unproven: admission.unverified_count(),
             updates: self.foca.updates_backlog(),
             records: self.foca.custom_broadcast_backlog(),
             timers: self.timers.len(),
@@ -397,12 +397,12 @@ impl Machine {
         &mut self,
         now: Instant,
         operation: &str,
-        act: impl FnOnce(
-            &mut Foca<Peer, AdmissionCodec, StdRng, Items>,
+        action: impl FnOnce(
+            &mut Foca<Peer, AdmissionCodec, StdRng, BroadcastReceiver>,
             &mut AccumulatingRuntime<Peer>,
         ) -> Result<(), foca::Error>,
     ) {
-        if let Err(error) = act(&mut self.foca, &mut self.runtime) {
+        if let Err(error) = action(&mut self.foca, &mut self.runtime) {
             tracing::debug!(%error, "gossip: {operation}");
         }
         while let Some((after, timer)) = self.runtime.to_schedule() {
@@ -424,4 +424,4 @@ impl Machine {
     }
 }
 
-const _: () = assert!(2 * MAX_UNPROVEN < MAX_MEMBERS);
+const _: () = assert!(2 * MAX_UNVERIFIED < MAX_MEMBERS);

@@ -16,13 +16,13 @@ pub struct Roster {
     /// Liveness of nodes whose record has not arrived yet.
     pending_liveness: HashMap<NodeId, Liveness>,
     cutoff: Cutoff,
-    changes: u64,
+    change_count: u64,
 }
 
 impl Roster {
     /// Returns a counter that increases with every change.
-    pub fn changes(&self) -> u64 {
-        self.changes
+    pub fn change_count(&self) -> u64 {
+        self.change_count
     }
 
     /// Stores a record if it is newer than the known one. Returns whether it was stored.
@@ -33,14 +33,14 @@ impl Roster {
             Some(entry) if entry.member.record.version >= member.record.version => false,
             Some(entry) => {
                 entry.member = member.clone();
-                self.changes += 1;
+                self.change_count += 1;
                 true
             }
             None if full => false,
             None => {
                 let liveness = self.pending_liveness.remove(&node).unwrap_or(Liveness::Unknown);
                 self.entries.insert(node, RosterEntry { member: member.clone(), liveness });
-                self.changes += 1;
+                self.change_count += 1;
                 true
             }
         }
@@ -84,7 +84,7 @@ impl Roster {
         self.cutoff.keeps(&entry.member.node(), entry.member.record.version)
     }
 
-    /// Returns the members whose records are forwarded: all except those that will expire again.
+    /// Returns the members whose records are sent to peers. Records that are due to expire are omitted.
     pub fn forwarded(&self) -> impl Iterator<Item = &RosterEntry> {
         self.iter().filter(|entry| self.keeps(entry))
     }
@@ -94,7 +94,7 @@ impl Roster {
         match self.entries.get_mut(&node) {
             Some(entry) => {
                 let changed = std::mem::replace(&mut entry.liveness, liveness) != liveness;
-                self.changes += u64::from(changed);
+                self.change_count += u64::from(changed);
                 changed
             }
             None => {
@@ -113,7 +113,7 @@ impl Roster {
     /// Removes a member. Returns whether it was known.
     pub fn remove(&mut self, node: &NodeId) -> bool {
         self.pending_liveness.remove(node);
-        self.changes += 1;
+        self.change_count += 1;
         self.entries.remove(node).is_some()
     }
 

@@ -145,13 +145,13 @@ pub enum OpenError {
 }
 
 #[derive(Default)]
-struct Window {
+struct ReplayWindow {
     generation: u64,
     highest: u64,
     seen: u128,
 }
 
-impl Window {
+impl ReplayWindow {
     /// Records a counter, and returns whether it is new.
     fn admit(&mut self, generation: u64, counter: u64) -> bool {
         if generation < self.generation {
@@ -182,7 +182,7 @@ pub struct Sealer {
     node: NodeId,
     generation: u64,
     counter: u64,
-    windows: HashMap<NodeId, Window>,
+    windows: HashMap<NodeId, ReplayWindow>,
     /// The last key of each sender, with its epoch and the sender's generation.
     keys: HashMap<NodeId, ((u32, u64), Box<LessSafeKey>)>,
 }

@@ -167,8 +167,8 @@ impl RefState {
         postcard::to_stdvec(&stored).expect("plain data")
     }
 
-    /// Decodes stored values. Each comes with whether its signature was verified before; the others are
-    /// verified in batches.
+    /// Decodes stored values. A value's flag is true if its signature is already verified; the remaining
+    /// signatures are verified in batches.
     ///
     /// # Errors
     /// The reason for each invalid value.
@@ -334,7 +334,7 @@ impl Refs {
     ///
     /// # Errors
     /// [`RefError`].
-    pub fn change(
+    pub fn prepare_change(
         &self,
         change: &Change,
         signer: &Signer,
@@ -387,7 +387,7 @@ impl Refs {
     }
 
     /// Returns the result of merging a record, and the new state if it differs, without changing the table.
-    pub fn preview(&self, new: &CheckedRef, now_ms: u64) -> (Merged, Option<RefState>) {
+    pub fn preview_merge(&self, new: &CheckedRef, now_ms: u64) -> (Merged, Option<RefState>) {
         let lost_of = |lost: &CheckedRef| Lost {
             id: lost.id(),
             writer: lost.writer(),
@@ -429,7 +429,7 @@ impl Refs {
 
     /// Merges a record. Also returns the new state if it differs.
     pub fn merge(&mut self, new: &CheckedRef, now_ms: u64) -> (Merged, Option<RefState>) {
-        let (merged, state) = self.preview(new, now_ms);
+        let (merged, state) = self.preview_merge(new, now_ms);
         if let Some(state) = &state {
             self.restore(state.clone());
         }

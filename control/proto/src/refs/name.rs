@@ -60,9 +60,9 @@ impl FromStr for RefName {
 
 fn validation_error(name: &str) -> Option<&'static str> {
     let part = |part: &str| {
-        let mut bytes = part.bytes();
-        bytes.next().is_some_and(|b| b.is_ascii_alphanumeric())
-            && bytes.all(|b| b.is_ascii_alphanumeric() || b"._-".contains(&b))
+        let mut part_bytes = part.bytes();
+        part_bytes.next().is_some_and(|b| b.is_ascii_alphanumeric())
+            && part_bytes.all(|b| b.is_ascii_alphanumeric() || b"._-".contains(&b))
     };
     let (path, tag) = match name.split_once(':') {
         Some((path, tag)) => (path, Some(tag)),

@@ -19,7 +19,7 @@ fn change(name: &str, id: Option<ObjectId>, expect: Option<u64>) -> Change {
 }
 
 fn write(refs: &mut Refs, change: &Change, signer: &Signer, now: u64) -> CheckedRef {
-    match refs.change(change, signer, now, |_| false).expect("allowed") {
+    match refs.prepare_change(change, signer, now, |_| false).expect("allowed") {
         Step::Write(record) => {
             refs.merge(&record, 0);
             *record
@@ -45,7 +45,7 @@ fn versions_increase_and_history_is_bounded() {
     assert_eq!((read[0].as_ref(), read[2].as_ref()), (Ok(&state), Ok(&state)));
     assert!(read[1].is_err(), "truncated value");
     assert!(RefState::decode_all(&values, &[1; 32]).iter().all(Result::is_err), "another cluster");
-    let stale = refs.change(&change("x", Some(id(1)), Some(3)), a, 20, |_| false);
+    let stale = refs.prepare_change(&change("x", Some(id(1)), Some(3)), a, 20, |_| false);
     assert!(matches!(stale, Err(RefError::Conflict { found: 12, expected: 3, .. })));
 }
 
@@ -53,9 +53,12 @@ fn versions_increase_and_history_is_bounded() {
 fn recreating_a_deleted_name_starts_a_new_epoch() {
     let [a, b, _] = &*SIGNERS;
     let mut refs = Refs::new([0; 32]);
-    assert!(matches!(refs.change(&change("x", None, None), a, 1, |_| false), Err(RefError::Absent(_))));
+    assert!(matches!(
+        refs.prepare_change(&change("x", None, None), a, 1, |_| false),
+        Err(RefError::Absent(_))
+    ));
     let first = write(&mut refs, &change("x", Some(id(1)), Some(0)), a, 1);
-    assert_eq!(refs.change(&change("x", None, None), b, 2, |_| false), Ok(Step::Forward(a.public())));
+    assert_eq!(refs.prepare_change(&change("x", None, None), b, 2, |_| false), Ok(Step::Forward(a.public())));
     write(&mut refs, &change("x", None, None), a, 2);
     assert!(refs.live(&"x".parse().expect("a name")).is_none());
     assert_eq!(refs.merge(&first, 0).0, Merged::Known, "the tombstone wins against what it deleted");
@@ -68,7 +71,7 @@ fn a_revoked_writers_names_can_be_taken_over() {
     let [a, b, _] = &*SIGNERS;
     let mut refs = Refs::new([0; 32]);
     write(&mut refs, &change("x", Some(id(1)), None), a, 1);
-    let step = refs.change(&change("x", Some(id(2)), Some(1)), b, 9, |node| *node == a.public());
+    let step = refs.prepare_change(&change("x", Some(id(2)), Some(1)), b, 9, |node| *node == a.public());
     let Ok(Step::Write(record)) = step else { panic!("{step:?}") };
     refs.merge(&record, 0);
     let live = refs.live(&"x".parse().expect("a name")).expect("exists");
@@ -90,7 +93,10 @@ fn older_creation_wins_and_the_conflict_is_reported() {
         assert_eq!((state.current.id(), state.lost.clone()), (Some(id(1)), Some(lost.clone())));
     }
     // The loser's writer now hands its changes to the winner's.
-    assert_eq!(two.change(&change("x", Some(id(3)), None), b, 9, |_| false), Ok(Step::Forward(a.public())));
+    assert_eq!(
+        two.prepare_change(&change("x", Some(id(3)), None), b, 9, |_| false),
+        Ok(Step::Forward(a.public()))
+    );
 }
 
 #[test]
@@ -143,13 +149,13 @@ fn implausibly_high_numbers_are_rejected() {
     let last = RefRecord { values: value(u64::MAX, now), ..good.clone() };
     refs.restore(RefState { current: CheckedRef { signed: a.sign(&last), record: last }, lost: None });
     assert_eq!(
-        refs.change(&change("x", None, None), a, now, |_| false),
+        refs.prepare_change(&change("x", None, None), a, now, |_| false),
         Err(RefError::OutOfVersions("x".to_owned()))
     );
     let deleted = vec![Value { id: None, version: 3, written_ms: now }];
     let last = RefRecord { epoch: u64::MAX, values: deleted, ..good };
     refs.restore(RefState { current: CheckedRef { signed: a.sign(&last), record: last }, lost: None });
-    let recreated = refs.change(&change("x", Some(id(1)), None), a, now, |_| false);
+    let recreated = refs.prepare_change(&change("x", Some(id(1)), None), a, now, |_| false);
     assert_eq!(recreated, Err(RefError::OutOfVersions("x".to_owned())));
 }
 
@@ -177,13 +183,16 @@ fn tombstones_do_not_count_against_the_limit() {
     let [a, b, _] = &*SIGNERS;
     let mut full = full_table(Some(id(1)), 1);
     let one_more = change("one-more", Some(id(2)), None);
-    assert_eq!(full.change(&one_more, a, 2, |_| false), Err(RefError::Full));
+    assert_eq!(full.prepare_change(&one_more, a, 2, |_| false), Err(RefError::Full));
     let mut other = Refs::new([0; 32]);
     let theirs = write(&mut other, &one_more, b, 2);
     assert_eq!(full.merge(&theirs, 2), (Merged::Full, None), "the limit applies to merged records too");
     write(&mut full, &change("many/7", None, None), a, 3);
     write(&mut full, &one_more, a, 4);
-    assert_eq!(full.change(&change("many/7", Some(id(3)), None), a, 5, |_| false), Err(RefError::Full));
+    assert_eq!(
+        full.prepare_change(&change("many/7", Some(id(3)), None), a, 5, |_| false),
+        Err(RefError::Full)
+    );
 
     let mut deleted = full_table(None, 1);
     write(&mut deleted, &one_more, a, 2);
@@ -267,7 +276,7 @@ proptest! {
         for (node, name, value, tick, delivered) in steps {
             now += tick;
             let wanted = change(&format!("name{name}"), value.map(id), None);
-            let Ok(Step::Write(record)) = nodes[node].change(&wanted, &SIGNERS[node], now, |_| false) else { continue };
+            let Ok(Step::Write(record)) = nodes[node].prepare_change(&wanted, &SIGNERS[node], now, |_| false) else { continue };
             nodes[node].merge(&record, 0);
             for (other, refs) in nodes.iter_mut().enumerate() {
                 if other != node && delivered >> other & 1 == 1 {
@@ -298,7 +307,7 @@ fn replicate(
     (writer_ms, reader_ms): (u64, u64),
 ) {
     let change = Change { name: "x".parse().expect("a name"), id, expect: None };
-    let Ok(Step::Write(record)) = writer.change(&change, &SIGNERS[0], writer_ms, |_| false) else {
+    let Ok(Step::Write(record)) = writer.prepare_change(&change, &SIGNERS[0], writer_ms, |_| false) else {
         panic!("expected Step::Write");
     };
     writer.merge(&record, writer_ms);

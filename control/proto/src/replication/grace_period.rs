@@ -15,7 +15,7 @@ const JOIN_GRACE: Duration = Duration::from_secs(30);
 /// The deadlines that follow from recent membership changes.
 #[derive(Debug)]
 pub(super) struct GracePeriod {
-    /// The grace period for a dead member. No other one is longer.
+    /// The grace period for a dead member, and the upper limit of all other grace periods.
     repair_delay: Duration,
     /// Deadline for new members to announce their copies.
     join_deadline: Instant,

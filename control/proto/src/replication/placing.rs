@@ -118,7 +118,7 @@ mod tests {
             .expect("valid")
     }
 
-    fn of(
+    fn place_copies(
         requirement: &CopyRequirement,
         candidates: &[Candidate],
         copies: &[(u8, CopyStage)],
@@ -129,34 +129,37 @@ mod tests {
 
     #[test]
     fn new_copies_are_spread_and_old_ones_stay() {
-        assert_eq!(zones(&of(&wanted(3, &[]), &candidates(), &[])), [0, 1, 2]);
+        assert_eq!(zones(&place_copies(&wanted(3, &[]), &candidates(), &[])), [0, 1, 2]);
         assert_eq!(
-            zones(&of(&wanted(4, &[("b", 2)]), &candidates(), &[])).iter().filter(|zone| **zone == 1).count(),
+            zones(&place_copies(&wanted(4, &[("b", 2)]), &candidates(), &[]))
+                .iter()
+                .filter(|zone| **zone == 1)
+                .count(),
             2
         );
         let existing = [(0, CopyStage::Pinned), (1, CopyStage::Pinned), (2, CopyStage::Pinned)];
-        let placement = of(&wanted(3, &[]), &candidates(), &existing);
+        let placement = place_copies(&wanted(3, &[]), &candidates(), &existing);
         assert_eq!(zones(&placement), [0, 0, 0], "existing copies are not rebalanced");
         // The surplus copy is one that shares its zone.
         let existing =
             [(0, CopyStage::Pinned), (1, CopyStage::Pinned), (3, CopyStage::Pinned), (8, CopyStage::Pinned)];
-        assert_eq!(zones(&of(&wanted(3, &[]), &candidates(), &existing)), [0, 1, 2]);
+        assert_eq!(zones(&place_copies(&wanted(3, &[]), &candidates(), &existing)), [0, 1, 2]);
         // A complete copy is preferred to one that is being fetched.
         let existing = [(0, CopyStage::Fetching), (1, CopyStage::Complete)];
-        assert_eq!(of(&wanted(1, &[]), &candidates(), &existing).chosen, [node(1)]);
+        assert_eq!(place_copies(&wanted(1, &[]), &candidates(), &existing).chosen, [node(1)]);
     }
 
     #[test]
     fn unplaced_copies_are_reported() {
         let each = wanted(3, &[("a", 1), ("b", 1), ("c", 1)]);
-        let placement = of(&each, &candidates()[..6], &[]);
+        let placement = place_copies(&each, &candidates()[..6], &[]);
         assert_eq!(
             (placement.chosen.len(), placement.unplaced),
             (2, BTreeMap::from([(Some("c".to_owned()), 1)]))
         );
         let mut full = candidates();
         full.iter_mut().for_each(|candidate| candidate.free_bytes = 4);
-        let placement = of(&wanted(3, &[]), &full, &[(4, CopyStage::Pinned)]);
+        let placement = place_copies(&wanted(3, &[]), &full, &[(4, CopyStage::Pinned)]);
         assert_eq!((placement.chosen, placement.unplaced), (vec![node(4)], BTreeMap::from([(None, 2)])));
     }
 }

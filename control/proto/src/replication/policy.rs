@@ -156,19 +156,19 @@ impl Policy {
 pub struct Policies {
     partitions: Vec<Partition>,
     count: usize,
-    changes: u64,
+    change_count: u64,
 }
 
 /// The policies whose ids have the same first byte.
 #[derive(Debug, Default)]
 struct Partition {
     policies: BTreeMap<ObjectId, Policy>,
-    cached_digest: Cell<Option<Digest>>,
+    cached_digest: Cell<Option<CachedDigest>>,
 }
 
 /// The cached hash of a partition. It is valid only for a period, because tombstones expire.
 #[derive(Debug, Clone, Copy)]
-struct Digest {
+struct CachedDigest {
     digest: [u8; 8],
     from_ms: u64,
     until_ms: u64,
@@ -181,7 +181,7 @@ impl Partition {
         {
             return cached.digest;
         }
-        let mut computed = Digest { digest: [0; 8], from_ms: 0, until_ms: u64::MAX };
+        let mut computed = CachedDigest { digest: [0; 8], from_ms: 0, until_ms: u64::MAX };
         for policy in self.policies.values() {
             match policy.expires_at_ms() {
                 Some(at) if at <= now_ms => computed.from_ms = at.max(computed.from_ms),
@@ -202,22 +202,22 @@ impl Partition {
 
 impl Default for Policies {
     fn default() -> Self {
-        let parts = std::iter::repeat_with(Partition::default).take(PARTITIONS).collect();
-        Self { partitions: parts, count: 0, changes: 0 }
+        let partitions = std::iter::repeat_with(Partition::default).take(PARTITIONS).collect();
+        Self { partitions, count: 0, change_count: 0 }
     }
 }
 
 impl Policies {
     /// Returns a counter that increases with every merge.
-    pub fn changes(&self) -> u64 {
-        self.changes
+    pub fn change_count(&self) -> u64 {
+        self.change_count
     }
 
     /// Signs a new policy. The caller stores, merges and broadcasts it.
     ///
     /// # Errors
     /// Fails if the table is full.
-    pub fn set(
+    pub fn sign_policy(
         &self,
         cluster: [u8; 32],
         id: ObjectId,
@@ -261,7 +261,7 @@ impl Policies {
 
     /// Inserts a policy that has passed [`Policies::should_merge`].
     pub fn merge(&mut self, policy: Policy) {
-        self.changes += 1;
+        self.change_count += 1;
         let partition = &mut self.partitions[partition_of(&policy.record.id)];
         partition.cached_digest.set(None);
         self.count += usize::from(partition.policies.insert(policy.record.id, policy).is_none());
@@ -269,7 +269,7 @@ impl Policies {
 
     /// Returns whether an identical signed policy is stored.
     pub fn has(&self, signed: &Signed) -> bool {
-        let id = signed.read::<PolicyRecord>().map(|record| record.id);
+        let id = signed.decode_unverified::<PolicyRecord>().map(|record| record.id);
         id.is_ok_and(|id| self.get_with_tombstones(&id).is_some_and(|existing| existing.signed == *signed))
     }
 
@@ -394,11 +394,11 @@ mod tests {
         let (a, b) = (signer(), signer());
         let (mut one, mut two) = (Policies::default(), Policies::default());
         for n in 0..20 {
-            let policy = one.set([0; 32], id(n), wanted(2), &a, 5).expect("enough space");
+            let policy = one.sign_policy([0; 32], id(n), wanted(2), &a, 5).expect("enough space");
             assert!(one.should_merge(&policy, 5));
             one.merge(policy);
         }
-        let theirs = two.set([0; 32], id(3), wanted(3), &b, 9).expect("enough space");
+        let theirs = two.sign_policy([0; 32], id(3), wanted(3), &b, 9).expect("enough space");
         two.merge(theirs);
         let exchange = |from: &Policies, to: &mut Policies| {
             for signed in from.differing(&to.digests(9), 1000, 9) {
@@ -412,7 +412,7 @@ mod tests {
         exchange(&two, &mut one);
         assert_eq!((one.digests(9), one.iter().count()), (two.digests(9), 20));
         assert_eq!(one.get(&id(3)).expect("exists").writer(), b.public());
-        let removed = one.set([0; 32], id(3), None, &a, 7).expect("enough space");
+        let removed = one.sign_policy([0; 32], id(3), None, &a, 7).expect("enough space");
         assert!(two.should_merge(&removed, 9), "the removal wins despite a slow clock");
         two.merge(removed.clone());
         assert!(two.get(&id(3)).is_none() && !two.should_merge(&removed, 9));
@@ -427,7 +427,8 @@ mod tests {
     fn future_dated_policy_is_merged_and_can_be_removed() {
         let (mut policies, now, writer) = (Policies::default(), 1_800_000_000_000, signer());
         for (requirement, clock_ms) in [(wanted(2), now + 10 * TOMBSTONE_LIFETIME_MS), (None, now)] {
-            let policy = policies.set([0; 32], id(1), requirement, &writer, clock_ms).expect("enough space");
+            let policy =
+                policies.sign_policy([0; 32], id(1), requirement, &writer, clock_ms).expect("enough space");
             assert!(policies.should_merge(&policy, now));
             policies.merge(policy);
         }
@@ -444,9 +445,9 @@ mod tests {
     #[test]
     fn backdated_removal_applies_to_an_old_policy() {
         let (mut policies, now, writer) = (Policies::default(), 1_800_000_000_000, signer());
-        let set = policies.set([0; 32], id(1), wanted(2), &writer, now - 2 * TOMBSTONE_LIFETIME_MS);
+        let set = policies.sign_policy([0; 32], id(1), wanted(2), &writer, now - 2 * TOMBSTONE_LIFETIME_MS);
         policies.merge(set.expect("enough space"));
-        let removal = policies.set([0; 32], id(1), None, &writer, 1).expect("enough space");
+        let removal = policies.sign_policy([0; 32], id(1), None, &writer, 1).expect("enough space");
         assert!(policies.should_merge(&removal, now));
     }
 }

@@ -111,7 +111,7 @@ pub struct Reconciler {
     /// The grace period for a dead member.
     repair_delay: Duration,
     candidates: Vec<Candidate>,
-    /// The value of [`Policies::changes`] from which `tasks` was computed.
+    /// The value of [`Policies::change_count`] from which `tasks` was computed.
     policies_seen: Option<u64>,
     grace: GracePeriod,
     last_change_ms: u64,
@@ -181,11 +181,12 @@ impl Reconciler {
         let changed = self.candidates.len() != candidates.len()
             || self.candidates.iter().zip(&candidates).any(|(a, b)| a.node != b.node || a.zone != b.zone);
         if !changed && self.candidates.iter().zip(&candidates).any(|(old, new)| self.gained_space(old, new)) {
-            // Not immediately: discarding the last round's space reservations also looks like a gain.
+            // The round is delayed because the gain may only come from discarding the last round's
+            // reservations.
             self.next_round = self.next_round.min(now + BUSY_INTERVAL);
         }
         self.candidates = candidates;
-        if self.policies_seen.replace(policies.changes()) == Some(policies.changes()) && !changed {
+        if self.policies_seen.replace(policies.change_count()) == Some(policies.change_count()) && !changed {
             return;
         }
         let members: Members = live.iter().copied().collect();

@@ -94,7 +94,7 @@ pub enum Ancestry {
 #[derive(Debug, Clone)]
 pub struct Chain {
     /// The newest first; never empty.
-    links: Vec<VerifiedUpdate>,
+    updates: Vec<VerifiedUpdate>,
 }
 
 impl Chain {
@@ -121,17 +121,17 @@ impl Chain {
             Some(known) if update.sequence < known => {
                 Err(ChainError::Replayed { found: update.sequence, known })
             }
-            _ => Ok(Self { links: vec![head] }),
+            _ => Ok(Self { updates: vec![head] }),
         }
     }
 
     fn oldest(&self) -> &VerifiedUpdate {
-        self.links.last().expect("never empty")
+        self.updates.last().expect("never empty")
     }
 
     /// The newest update.
     pub fn head(&self) -> &VerifiedUpdate {
-        &self.links[0]
+        &self.updates[0]
     }
 
     /// Returns the ids of the next older updates, newest first.
@@ -143,27 +143,30 @@ impl Chain {
     ///
     /// # Errors
     /// [`ChainError`].
-    pub fn extend(&mut self, link: VerifiedUpdate) -> Result<(), ChainError> {
-        let (next, update) = (self.oldest(), &link.update);
+    pub fn extend(&mut self, verified: VerifiedUpdate) -> Result<(), ChainError> {
+        let (next, update) = (self.oldest(), &verified.update);
         if update.cluster != next.update.cluster || update.repository != next.update.repository {
-            return Err(ChainError::Foreign(link.id));
+            return Err(ChainError::Foreign(verified.id));
         }
         let expected = next.update.sequence - 1;
-        if update.sequence != expected || next.previous() != Some(link.position()) {
-            return Err(ChainError::Order { id: link.id, found: update.sequence, expected });
+        if update.sequence != expected || next.previous() != Some(verified.position()) {
+            return Err(ChainError::Order { id: verified.id, found: update.sequence, expected });
         }
-        if update.epoch > next.update.epoch || update.epoch == next.update.epoch && link.signer != next.signer
+        if update.epoch > next.update.epoch
+            || update.epoch == next.update.epoch && verified.signer != next.signer
         {
-            return Err(ChainError::Signer { id: link.id, signer: link.signer, epoch: update.epoch });
+            return Err(ChainError::Signer { id: verified.id, signer: verified.signer, epoch: update.epoch });
         }
-        self.links.push(link);
+        self.updates.push(verified);
         Ok(())
     }
 
     /// Compares the chain with a local position. `None` stands for an empty repository.
     pub fn ancestry(&self, local: Option<Position>) -> Ancestry {
         let oldest = self.oldest();
-        if oldest.previous() == local || self.links.iter().any(|link| Some(link.position()) == local) {
+        if oldest.previous() == local
+            || self.updates.iter().any(|verified| Some(verified.position()) == local)
+        {
             return Ancestry::Continues;
         }
         match local {
@@ -175,6 +178,6 @@ impl Chain {
     /// The updates after `known`, the oldest first.
     pub fn after(&self, known: Option<Position>) -> impl Iterator<Item = &VerifiedUpdate> {
         let known = known.map_or(0, |known| known.sequence);
-        self.links.iter().rev().filter(move |link| link.update.sequence > known)
+        self.updates.iter().rev().filter(move |verified| verified.update.sequence > known)
     }
 }

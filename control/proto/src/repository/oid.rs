@@ -70,7 +70,7 @@ impl Oid {
     ///
     /// # Errors
     /// [`OidError`].
-    pub fn optional(text: &str) -> Result<Option<Self>, OidError> {
+    pub fn parse_optional(text: &str) -> Result<Option<Self>, OidError> {
         let oid: Self = text.parse()?;
         let zero = oid.as_bytes().iter().all(|byte| *byte == 0);
         Ok((!zero).then_some(oid))
@@ -107,7 +107,7 @@ mod tests {
         let text = "deadbeef".repeat(5);
         let oid: Oid = text.parse().expect("40 digits");
         assert_eq!((oid.to_string(), oid.format()), (text, ObjectFormat::Sha1));
-        assert_eq!(Oid::optional(&"0".repeat(64)), Ok(None));
+        assert_eq!(Oid::parse_optional(&"0".repeat(64)), Ok(None));
         for invalid in ["", "deadbeef", &"g".repeat(40), &"0".repeat(41), &"é".repeat(20)] {
             assert!(invalid.parse::<Oid>().is_err(), "{invalid}");
         }

@@ -207,16 +207,16 @@ impl Update {
 
     /// Applies its changes to `refs`.
     pub fn apply(&self, refs: &mut Refs) {
-        self.changes.iter().for_each(|change| set(refs, &change.name, change.new));
+        self.changes.iter().for_each(|change| set_ref(refs, &change.name, change.new));
     }
 
     /// Reverts its changes in `refs`.
     pub fn undo(&self, refs: &mut Refs) {
-        self.changes.iter().for_each(|change| set(refs, &change.name, change.old));
+        self.changes.iter().for_each(|change| set_ref(refs, &change.name, change.old));
     }
 }
 
-fn set(refs: &mut Refs, name: &str, value: Option<Oid>) {
+fn set_ref(refs: &mut Refs, name: &str, value: Option<Oid>) {
     match value {
         Some(oid) => _ = refs.insert(name.to_owned(), oid),
         None => _ = refs.remove(name),

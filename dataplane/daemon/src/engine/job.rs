@@ -63,7 +63,7 @@ pub(super) struct Job {
     pub(super) drop_reasons: HashMap<NodeId, &'static str>,
     /// Outcome for each source. Set if the job is waiting, or ended while waiting.
     pub(super) source_outcomes: Vec<SourceOutcome>,
-    /// Number of restarts of each blob on another disk.
+    /// Number of times that each blob's transfer was restarted on another disk.
     pub(super) disk_moves: HashMap<BlobId, usize>,
     /// Whether the published status is out of date.
     pub(super) dirty: bool,

@@ -46,7 +46,7 @@ impl Jobs {
     }
 
     /// Returns the jobs with these ids, skipping unknown ones.
-    pub(super) fn select<'a>(&'a self, ids: &'a [JobId]) -> impl Iterator<Item = &'a Job> {
+    pub(super) fn get_many<'a>(&'a self, ids: &'a [JobId]) -> impl Iterator<Item = &'a Job> {
         ids.iter().filter_map(|id| self.jobs.get(id))
     }
 

@@ -10,9 +10,9 @@ use velo_swarm::{Candidate, Gateways, neighbours};
 
 const MAX_CANDIDATES: usize = 4096;
 /// Interval between selections, if there are more candidates than neighbours.
-const RESELECT_US: u64 = 5_000_000;
+const RESELECT_INTERVAL_US: u64 = 5_000_000;
 /// Time without progress before the selection rotates. It is long because many nodes have nothing at first.
-const ROTATE_US: u64 = 8_000_000;
+const ROTATE_AFTER_US: u64 = 8_000_000;
 /// Number of complete holders added to a rotated selection.
 const EXTRA_HOLDERS: usize = 4;
 
@@ -51,7 +51,7 @@ impl Neighbourhood {
     }
 
     /// Adds candidates. Returns whether anything changed.
-    pub(super) fn add(&mut self, nodes: &[NodeId], complete: bool) -> bool {
+    pub(super) fn add_candidates(&mut self, nodes: &[NodeId], complete: bool) -> bool {
         let mut changed = false;
         for node in nodes {
             let has_capacity = self.candidates.len() < MAX_CANDIDATES;
@@ -70,7 +70,7 @@ impl Neighbourhood {
 
     /// Schedules a selection of other neighbours if the job has made no progress for a long time.
     pub(super) fn rotate_if_stalled(&mut self, now: u64, progress_at: u64) {
-        let stalled = now >= progress_at.max(self.rotated_at) + ROTATE_US;
+        let stalled = now >= progress_at.max(self.rotated_at) + ROTATE_AFTER_US;
         if self.candidates.len() > self.neighbours.len() && stalled {
             self.rotation += 1;
             (self.rotated_at, self.reselect_at) = (now, now);
@@ -91,7 +91,7 @@ impl Neighbourhood {
         distance: impl Fn(&NodeId) -> u8,
         is_available: impl Fn(&NodeId) -> bool,
     ) -> SelectionChange {
-        self.reselect_at = now + RESELECT_US;
+        self.reselect_at = now + RESELECT_INTERVAL_US;
         let candidate =
             |(node, full): (&NodeId, &bool)| Candidate { node: *node, distance: distance(node), full: *full };
         let mut candidates: Vec<Candidate> = self.candidates.iter().map(candidate).collect();

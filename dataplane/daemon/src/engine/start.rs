@@ -193,23 +193,26 @@ impl DataPlane {
             uploads: UploadLimiter::new(options.uploads),
             cache: PieceCache::new(options.hot_bytes, metrics.clone()),
         });
-        let (carriers, fabrics) = plan_workers(&options, worker_count, &cores, (&serve, &pool), &metrics)?;
-        let numa_nodes: Vec<_> = carriers.iter().map(|worker| worker.numa).collect();
+        let (planned_workers, fabrics) =
+            plan_workers(&options, worker_count, &cores, (&serve, &pool), &metrics)?;
+        let numa_nodes: Vec<_> = planned_workers.iter().map(|worker| worker.numa).collect();
         let pins = topology::plan_pinning(options.pin, &numa_nodes, &cores, usable_cores);
         if let Err(reason) = &pins {
             tracing::info!("{reason}");
         }
-        let spin = usable_cores >= 2 * (carriers.len() + 1);
+        let spin = usable_cores >= 2 * (planned_workers.len() + 1);
         let mut worker_channels = Vec::new();
-        for (index, PlannedWorker { fabric, description, port, .. }) in carriers.into_iter().enumerate() {
+        for (index, PlannedWorker { fabric, description, port, .. }) in
+            planned_workers.into_iter().enumerate()
+        {
             let thread_sleeper = Sleeper::new()?;
             let (commands, command_consumer) = ring(RING_CAPACITY, thread_sleeper.waker());
             let (events, consumer) = ring(RING_CAPACITY, sleeper.waker());
             let mut to_verifiers = Vec::new();
             for verifier in &mut verifiers {
-                let (push, pop) = ring(buffers + 64, verifier.sleeper.waker());
-                verifier.inputs.push(pop);
-                to_verifiers.push(push);
+                let (check_producer, check_consumer) = ring(buffers + 64, verifier.sleeper.waker());
+                verifier.inputs.push(check_consumer);
+                to_verifiers.push(check_producer);
             }
             let stats = Arc::new(WorkerStats::new(&*fabric, description, port));
             metrics.workers.write().push(stats.clone());
@@ -308,13 +311,18 @@ fn plan_workers(
     (serve, pool): (&Arc<StoreServe>, &Pool),
     metrics: &Metrics,
 ) -> anyhow::Result<(Vec<PlannedWorker>, LocalFabrics)> {
-    let mut carriers: Vec<PlannedWorker> = Vec::new();
+    let mut planned_workers: Vec<PlannedWorker> = Vec::new();
     let mut tcp = TcpOptions { stall_timeout: options.stall_timeout, ..TcpOptions::default() };
     let send_share = options.memory_bytes / SEND_SHARE / tcp_workers as u64;
     tcp.send_memory_bytes = tcp.send_memory_bytes.min(send_share as usize);
     for index in 0..tcp_workers {
         let fabric = Box::new(Tcp::new(tcp, serve.clone())?);
-        carriers.push(PlannedWorker { fabric, numa: None, description: format!("tcp {index}"), port: None });
+        planned_workers.push(PlannedWorker {
+            fabric,
+            numa: None,
+            description: format!("tcp {index}"),
+            port: None,
+        });
     }
     let config = &options.fabrics;
     let opened = fabrics::open(config, topology::usable_core_count(cores), |note| metrics.note(note));
@@ -337,16 +345,16 @@ fn plan_workers(
             let carrier = topology::on_numa_node(port.numa, cores, || -> anyhow::Result<_> {
                 let pool = Pool::new(serve_share)?;
                 // Read into pool buffers, so that compressed pieces stay within this worker's memory.
-                let source = ThreadedSource::into_buffers(
+                let source = ThreadedSource::copying_to_pool(
                     Arc::new(AbortingServe(serve.clone())),
                     pool,
                     serve_threads,
                 )?;
                 Ok((port.build_carrier)(Box::new(source), endpoint)?)
             })?;
-            endpoints.push((carriers.len(), port.address));
+            endpoints.push((planned_workers.len(), port.address));
             let description = format!("{} {index} {}", kind.fabric(), port.description);
-            carriers.push(PlannedWorker { fabric: carrier, numa: port.numa, description, port: None });
+            planned_workers.push(PlannedWorker { fabric: carrier, numa: port.numa, description, port: None });
         }
         packets.push(PacketFabric::new(kind, fabric.rank, endpoints, fabric.datagram_max_bytes));
     }
@@ -369,9 +377,14 @@ fn plan_workers(
         let mut rdma = RdmaFabric::new(opened.rank, setup);
         for port in opened.ports {
             let (device_port, numa) = (port.device.port().clone(), port.numa);
-            match rdma.add_port(carriers.len(), port) {
+            match rdma.add_port(planned_workers.len(), port) {
                 Ok(PortCarrier { carrier, description, info }) => {
-                    carriers.push(PlannedWorker { fabric: carrier, numa, description, port: Some(info) });
+                    planned_workers.push(PlannedWorker {
+                        fabric: carrier,
+                        numa,
+                        description,
+                        port: Some(info),
+                    });
                 }
                 Err(error) => metrics.note(format!("the fabric rdma skips {device_port}: {error}")),
             }
@@ -385,7 +398,7 @@ fn plan_workers(
         tcp_rank: tcp_rank.unwrap_or(config.order.len()) as u8,
         streams_per_peer: options.streams_per_peer.min(2 * tcp_workers).max(1),
     };
-    Ok((carriers, fabrics))
+    Ok((planned_workers, fabrics))
 }
 
 /// Returns the limit on non-TCP paths.

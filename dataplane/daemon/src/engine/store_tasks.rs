@@ -70,7 +70,7 @@ pub(super) struct UncheckedOutboard {
 
 #[derive(Debug)]
 pub(crate) enum StoreResult {
-    Opened { serial: u64, blob: BlobId, opened: Result<Opened, Error> },
+    OpenOutcome { serial: u64, blob: BlobId, opened: Result<OpenOutcome, Error> },
     Outboard { tag: u64, blob: BlobId, result: Result<Arc<Target>, OutboardError> },
     Committed { serial: u64, blob: BlobId, result: Result<(), Error> },
     Table { jobs: Vec<JobId>, result: Result<Vec<TreeChild>, Error> },
@@ -79,7 +79,7 @@ pub(crate) enum StoreResult {
 
 /// The stored part of a blob.
 #[derive(Debug)]
-pub(crate) enum Opened {
+pub(crate) enum OpenOutcome {
     Complete {
         size_bytes: u64,
     },
@@ -136,8 +136,7 @@ fn dequeue(tasks: &mut VecDeque<StoreTask>) -> Option<StoreTask> {
     })
 }
 
-/// Merges queued commits of small blobs into one group commit, which needs hardly more flushing than a single
-/// one.
+/// Merges queued commits of small blobs into one group commit, so that they share the cost of the flush.
 fn group_commits(mut batch: Vec<PendingCommit>, tasks: &mut VecDeque<StoreTask>) -> Vec<PendingCommit> {
     let all_small = |commits: &[PendingCommit]| {
         commits.iter().all(|commit| commit.staging.size_bytes() <= MAX_GROUPED_BLOB_BYTES)
@@ -163,7 +162,7 @@ fn run(store: &Store, task: StoreTask, send: &dyn Fn(StoreResult) -> bool) -> bo
     match task {
         StoreTask::Open { serial, blob, kind, trusted_bytes, sink } => {
             let opened = open(store, blob, kind, trusted_bytes, sink);
-            send(StoreResult::Opened { serial, blob, opened })
+            send(StoreResult::OpenOutcome { serial, blob, opened })
         }
         StoreTask::CheckOutboard { tag, outboard } => {
             let blob = outboard.blob;
@@ -209,9 +208,9 @@ fn open(
     kind: StageKind,
     trusted_bytes: Option<u64>,
     sink: Option<Sink>,
-) -> Result<Opened, Error> {
+) -> Result<OpenOutcome, Error> {
     let convert = |error| store_error(&error);
-    store.confirm(&blob).map_err(convert)?;
+    store.recheck_if_modified(&blob).map_err(convert)?;
     let stored = match &sink {
         // A blob that is stored already is copied into the sink.
         Some(Sink { file, copied }) if store.can_copy(&blob).map_err(convert)? => {
@@ -238,7 +237,7 @@ fn open(
         }
     };
     if let Some(size_bytes) = stored {
-        return Ok(Opened::Complete { size_bytes });
+        return Ok(OpenOutcome::Complete { size_bytes });
     }
     let sink = sink.map(|sink| sink.file);
     let has_sink = sink.is_some();
@@ -253,20 +252,20 @@ fn open(
             }
             if outboard.is_confirmed() {
                 let target = Arc::new(Target::with_outboard(outboard, staging.clone()));
-                return Ok(Opened::Partial { target, staging });
+                return Ok(OpenOutcome::Partial { target, staging });
             }
             staging.abandon().map_err(convert)?;
         } else if staging.remaining() == 0 && staging.kind() == kind {
             // An earlier process stopped after writing the only piece, before the commit.
             staging.commit().map_err(convert)?;
-            return Ok(Opened::Complete { size_bytes: staging.size_bytes() });
+            return Ok(OpenOutcome::Complete { size_bytes: staging.size_bytes() });
         }
     }
     let one_piece = trusted_bytes.is_some_and(|size_bytes| size_bytes <= PIECE_BYTES);
     let size_unknown = trusted_bytes.is_none();
     let target =
         (one_piece || size_unknown).then(|| Arc::new(Target::single_piece(store.clone(), blob, kind, sink)));
-    Ok(Opened::Absent { target })
+    Ok(OpenOutcome::Absent { target })
 }
 
 /// Checks an outboard that a peer sent and stages the blob under it.
@@ -297,7 +296,7 @@ fn read_table(store: &Store, blob: BlobId) -> Result<Vec<TreeChild>, Error> {
 }
 
 fn look_up_have_map(store: &Store, blob: &BlobId) -> Option<HaveMap> {
-    match store.have(blob) {
+    match store.available_pieces(blob) {
         Ok(have) => {
             have.map(|AvailablePieces { size_bytes, have, holes }| HaveMap { size_bytes, have, holes })
         }
@@ -319,7 +318,7 @@ mod tests {
         Store::open(StoreOptions::new(dir.path())).expect("open the store").0
     }
 
-    fn opened(store: &Store, blob: BlobId, trusted_bytes: Option<u64>) -> Opened {
+    fn opened(store: &Store, blob: BlobId, trusted_bytes: Option<u64>) -> OpenOutcome {
         open(store, blob, StageKind::Blob, trusted_bytes, None).expect("the store works")
     }
 
@@ -334,7 +333,7 @@ mod tests {
             staging.write(&piece).expect("free space");
         }
         let store = store_in(&dir);
-        assert!(matches!(opened(&store, blob, None), Opened::Complete { size_bytes: 1000 }));
+        assert!(matches!(opened(&store, blob, None), OpenOutcome::Complete { size_bytes: 1000 }));
         assert!(store.has(&blob).expect("index"));
     }
 
@@ -367,11 +366,11 @@ mod tests {
                     .expect("free space");
             }
             match opened(&store_in(&dir), blob, None) {
-                Opened::Partial { staging, .. } => assert!(trusted && staging.has(0)),
-                Opened::Absent { .. } => {
+                OpenOutcome::Partial { staging, .. } => assert!(trusted && staging.has(0)),
+                OpenOutcome::Absent { .. } => {
                     assert!(!trusted, "received pieces were discarded despite a trusted size")
                 }
-                Opened::Complete { .. } => panic!("two pieces are missing"),
+                OpenOutcome::Complete { .. } => panic!("two pieces are missing"),
             }
         }
     }

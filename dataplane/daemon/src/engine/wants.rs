@@ -46,7 +46,7 @@ pub(super) struct Want {
     pub(super) keep_in_store: bool,
     pub(super) jobs: Vec<JobId>,
     /// The subset of `jobs` for which the blob is the table of a tree.
-    pub(super) table_of: Vec<JobId>,
+    pub(super) tree_jobs: Vec<JobId>,
     /// Jobs that need the blob at another destination, after this transfer.
     pub(super) deferred: Vec<Demand>,
     pub(super) target: Option<Arc<Target>>,
@@ -56,7 +56,7 @@ pub(super) struct Want {
     /// source announces an acceptable size.
     pub(super) size_error: Option<(u64, Error)>,
     /// Peers that sent invalid data for this blob.
-    pub(super) blamed: Vec<NodeId>,
+    pub(super) blamed_peers: Vec<NodeId>,
     /// Verified pieces that have not been announced yet, and whether each is a hole.
     pub(super) unannounced: Vec<(u64, bool)>,
 }
@@ -156,12 +156,12 @@ impl Wants {
             copied: Arc::default(),
             keep_in_store: false,
             jobs: Vec::new(),
-            table_of: Vec::new(),
+            tree_jobs: Vec::new(),
             deferred: Vec::new(),
             target: None,
             single_piece_target: None,
             size_error: None,
-            blamed: Vec::new(),
+            blamed_peers: Vec::new(),
             unannounced: Vec::new(),
         });
         (want, is_new)

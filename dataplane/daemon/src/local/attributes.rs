@@ -14,7 +14,7 @@ pub(super) fn list(
     after: Option<ObjectId>,
 ) -> Result<Vec<MetadataEntry>, StoreError> {
     let after = after.map(|id| id.to_string().into_bytes());
-    store.metadata().scan(attribute.table(), after.as_deref(), Attribute::PAGE as usize)
+    store.metadata().scan(attribute.table(), after.as_deref(), Attribute::PAGE_SIZE as usize)
 }
 
 pub(super) fn set(
@@ -24,19 +24,19 @@ pub(super) fn set(
     value: Option<&str>,
 ) -> Result<(), StoreError> {
     let value = value.map(str::as_bytes);
-    // A write costs a flush.
+    // Skip an unchanged value, because each write flushes the database.
     if get(store, attribute, id)?.as_deref() == value {
         return Ok(());
     }
-    // A restriction of readers must also apply to content that is built or fetched later.
+    // `Readers` values are kept for absent content, so that they still apply if it is built or fetched later.
     if attribute != Attribute::Readers {
-        expire(store, attribute)?;
+        remove_orphaned(store, attribute)?;
     }
     store.metadata().put_if(attribute.table(), id.to_string().as_bytes(), value, None)
 }
 
 /// Deletes the values of content that is no longer on this node.
-fn expire(store: &Store, attribute: Attribute) -> Result<(), StoreError> {
+fn remove_orphaned(store: &Store, attribute: Attribute) -> Result<(), StoreError> {
     for (key, _) in store.metadata().scan(attribute.table(), None, usize::MAX)? {
         if let Ok(id) = String::from_utf8_lossy(&key).parse::<ObjectId>()
             && store.stat(&id.blob)?.is_none()

@@ -15,7 +15,7 @@ use velo_socket::{
 use velo_store::{Hold, OfferedFile, StageKind};
 
 use super::peer::Credentials;
-use super::put::{Puts, ingested};
+use super::put::{Puts, to_protocol_ingested};
 use super::status::status;
 use super::{Context, attributes, error, serve, stream};
 use crate::engine::PullRequest;
@@ -63,7 +63,7 @@ pub(super) fn serve_client(context: &Context, mut connection: Connection, creden
             Ok(received) => received,
             Err(FrameError::Closed { .. }) => return,
             Err(failure) => {
-                // The frame boundary is lost.
+                // Close the connection, because the start of the next frame is unknown.
                 tracing::debug!(%client, error = %failure, "local connection ended");
                 let refusal = error(ErrorCode::Invalid, failure.to_string());
                 let _ = connection.send_response(&Response::Error(refusal), &[]);
@@ -178,7 +178,7 @@ fn handle(
 ) -> Reply {
     let store = &context.store;
     let expected_fds = match &request {
-        Request::Refer { files, .. } => files.len()..=files.len(),
+        Request::RegisterInPlace { files, .. } => files.len()..=files.len(),
         Request::PutFiles { count, .. } | Request::PutInPlace { count, .. } => {
             *count as usize..=*count as usize
         }
@@ -187,7 +187,7 @@ fn handle(
         Request::Ingest { .. }
         | Request::IngestSized { .. }
         | Request::Adopt { .. }
-        | Request::TakeOutboard { .. }
+        | Request::SupplyOutboard { .. }
         | Request::Profile { .. } => 1..=1,
         _ => 0..=0,
     };
@@ -217,7 +217,7 @@ fn handle(
         Request::PutBegin => Response::Put(puts.begin(store)?),
         Request::PutFiles { put, .. } => Response::Ingested(puts.add_files(put, fds)?),
         Request::PutInPlace { put, .. } => Response::Ingested(puts.add_files_in_place(put, fds)?),
-        Request::Refer { files, known_only } => {
+        Request::RegisterInPlace { files, known_only } => {
             Response::Ids(register_in_place(context, &files, known_only, fds)?)
         }
         Request::PutSmall { put, contents } => Response::Ingested(puts.add_small(put, &contents)?),
@@ -241,9 +241,9 @@ fn handle(
             };
             let result = result.map_err(|e| store_error(&e))?;
             context.engine.notify_stored(result.blob, result.size_bytes);
-            Response::Ingested(vec![ingested(result)])
+            Response::Ingested(vec![to_protocol_ingested(result)])
         }
-        Request::TakeOutboard { blob, size_bytes } => {
+        Request::SupplyOutboard { blob, size_bytes } => {
             import_outboard(context, blob, size_bytes, fds)?;
             Response::Done
         }
@@ -290,8 +290,8 @@ fn handle(
             state.track_sinks(job, sinks);
             Response::Job(job)
         }
-        Request::Preparing { job, progress } => {
-            context.jobs.report(job, progress).map(|()| Response::Done)?
+        Request::ReportPreparation { job, progress } => {
+            context.jobs.record_preparation(job, progress).map(|()| Response::Done)?
         }
         Request::Start { job, sources } => context.jobs.start(job, sources).map(|()| Response::Done)?,
         Request::GetAttribute(attribute, id) => {
@@ -313,12 +313,12 @@ fn handle(
             Response::Done
         }
         Request::Jobs => Response::Jobs(context.jobs.list()),
-        Request::ReadOver { node, fabric } => {
+        Request::ForceFabric { node, fabric } => {
             state.force_fabric(node, fabric.as_deref())?;
             Response::Done
         }
         Request::Pin { root, pinned } => pin(context, root, pinned)?,
-        Request::Keep { root, kept } => {
+        Request::SetPolicyPin { root, kept } => {
             let result = if kept {
                 context.store.pin_for_policy(root)
             } else {
@@ -352,7 +352,7 @@ fn handle(
             store.unpin_watched(version).map_err(|e| store_error(&e))?;
             Response::Done
         }
-        Request::Kept => Response::Pins(store.policy_pins()),
+        Request::PolicyPins => Response::Pins(store.policy_pins()),
         Request::Pins => Response::Pins(store.pins().map_err(|e| store_error(&e))?),
         Request::Remove { root } => {
             let removed = store.remove(root).map_err(|e| store_error(&e))?;
@@ -364,11 +364,11 @@ fn handle(
         }
         Request::Status => Response::Status(Box::new(status(context))),
         Request::Profile { seconds } => stream::profile(context, connection, seconds, fds)?,
-        Request::Members(members) => {
+        Request::SetMembers(members) => {
             context.sessions.set_members(members);
             Response::Done
         }
-        Request::Revoked(nodes) => {
+        Request::SetRevoked(nodes) => {
             context.sessions.set_revoked(nodes);
             Response::Done
         }

@@ -39,7 +39,7 @@ struct Table {
     deferred: BTreeMap<JobId, Deferred>,
     /// Jobs that ended without reaching the engine.
     ended: BTreeMap<JobId, JobStatus>,
-    /// The preparation of the engine's jobs, and the time for which it delayed them.
+    /// For each started job: the progress of its preparation, and how long it was deferred.
     prepared: BTreeMap<JobId, (Preparation, Duration)>,
 }
 
@@ -107,13 +107,13 @@ impl Jobs {
     }
 
     /// Records the progress of a job's preparation, and renews its lease.
-    pub(super) fn report(&self, job: JobId, progress: Preparation) -> Result<(), Error> {
+    pub(super) fn record_preparation(&self, job: JobId, progress: Preparation) -> Result<(), Error> {
         let mut table = self.table.lock();
         if let Some(deferred) = table.deferred.get_mut(&job) {
             (deferred.progress, deferred.renewed) = (progress, Instant::now());
             return Ok(());
         }
-        // The engine counts any addition of sources as progress.
+        // Adding an empty list resets the engine's progress timer, so the job is not reported as waiting.
         self.engine.add_sources(job, Vec::new())?;
         table.prepared.entry(job).or_default().0 = progress;
         Ok(())
@@ -139,7 +139,7 @@ impl Jobs {
 
     /// Starts the jobs whose lease has expired, and drops the records of jobs that the engine no longer
     /// lists.
-    pub(super) fn expire(&self, now: Instant) {
+    pub(super) fn expire_leases(&self, now: Instant) {
         let expired: Vec<JobId> = {
             let mut table = self.table.lock();
             table.prepared.retain(|job, _| self.engine.status(*job).is_some());
@@ -151,7 +151,7 @@ impl Jobs {
                 .collect()
         };
         for job in expired {
-            tracing::warn!(job, "starting a job that velo-control no longer prepares");
+            tracing::warn!(job, "starting a deferred job because velo-control stopped renewing its lease");
             // A failure appears in the job's status.
             let _ = self.start(job, Vec::new());
         }

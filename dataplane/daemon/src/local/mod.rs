@@ -33,7 +33,7 @@ use velo_store::Store;
 use crate::engine::EngineHandle;
 use crate::session::Sessions;
 use jobs::Jobs;
-use serve::Serving;
+use serve::CallForwarder;
 
 /// Maximum number of connections. velo-control keeps about a hundred.
 const MAX_CONNECTIONS: usize = 512;
@@ -74,7 +74,7 @@ pub(crate) struct Context {
     pub(crate) sessions: Sessions,
     pub(crate) engine: EngineHandle,
     pub(crate) jobs: Jobs,
-    pub(crate) serving: Serving,
+    pub(crate) call_forwarder: CallForwarder,
     pub(crate) stopping: AtomicBool,
     pub(crate) counters: LocalCounters,
 }
@@ -126,7 +126,7 @@ impl LocalSocket {
             sessions,
             jobs: Jobs::new(engine.clone()),
             engine,
-            serving: Serving::default(),
+            call_forwarder: CallForwarder::default(),
             stopping: AtomicBool::new(false),
             counters: LocalCounters::default(),
         });
@@ -152,7 +152,7 @@ impl Drop for LocalSocket {
         if let Some(acceptor) = self.acceptor.take() {
             let _ = acceptor.join();
         }
-        self.context.serving.close(&self.context.sessions);
+        self.context.call_forwarder.close(&self.context.sessions);
         // Stop reading, but let responses in progress finish.
         self.connections.lock().values().for_each(|stream| drop(stream.shutdown(Shutdown::Read)));
         let deadline = Instant::now() + STOP_TIMEOUT;
@@ -189,7 +189,7 @@ fn accept(context: &Arc<Context>, connections: &Arc<OpenConnections>, listener: 
     while !context.stopping.load(Ordering::Acquire) {
         let mut poll_fds = [PollFd::from_borrowed_fd(listener.as_fd(), PollFlags::IN)];
         let _ = poll(&mut poll_fds, Some(&STOP_POLL));
-        context.jobs.expire(Instant::now());
+        context.jobs.expire_leases(Instant::now());
         let stream = match listener.accept() {
             Ok((stream, _)) => stream,
             Err(error) if error.kind() == std::io::ErrorKind::WouldBlock => continue,
@@ -199,7 +199,7 @@ fn accept(context: &Arc<Context>, connections: &Arc<OpenConnections>, listener: 
                 continue;
             }
         };
-        let credentials = match peer::check(&stream, group) {
+        let credentials = match peer::authorize(&stream, group) {
             Ok(credentials) => credentials,
             Err(reason) => {
                 context.counters.denied.fetch_add(1, Ordering::Relaxed);

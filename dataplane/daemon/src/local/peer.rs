@@ -18,7 +18,7 @@ pub(super) struct Credentials {
 }
 
 /// Authorises a client. `group` owns the socket.
-pub(super) fn check(stream: &UnixStream, group: u32) -> Result<Credentials, String> {
+pub(super) fn authorize(stream: &UnixStream, group: u32) -> Result<Credentials, String> {
     let peer = getsockopt(stream, PeerCredentials).map_err(|error| format!("no credentials: {error}"))?;
     let (pid, uid, gid) = (peer.pid(), peer.uid(), peer.gid());
     let load_groups = || supplementary_groups(pid);
@@ -75,7 +75,7 @@ mod tests {
         assert!(parse_groups(b"Name:\tx\n").is_empty());
         let (stream, _peer) = UnixStream::pair().expect("a pair");
         assert_eq!(
-            check(&stream, u32::MAX).expect("this process is authorised").pid,
+            authorize(&stream, u32::MAX).expect("this process is authorised").pid,
             std::process::id() as i32
         );
     }

@@ -23,7 +23,7 @@ pub(super) struct Puts {
 }
 
 /// Converts the store's type to that of the protocol.
-pub(super) fn ingested(ingested: velo_store::Ingested) -> Ingested {
+pub(super) fn to_protocol_ingested(ingested: velo_store::Ingested) -> Ingested {
     Ingested { blob: ingested.blob, size_bytes: ingested.size_bytes }
 }
 
@@ -48,8 +48,8 @@ impl Puts {
     pub(super) fn add_files(&mut self, put: PutId, files: Vec<OwnedFd>) -> Result<Vec<Ingested>, Error> {
         let put = self.get(put)?;
         let files: Vec<File> = files.into_iter().map(File::from).collect();
-        let blobs = put.files(&files).map_err(|e| store_error(&e))?;
-        Ok(blobs.into_iter().map(ingested).collect())
+        let blobs = put.ingest_files(&files).map_err(|e| store_error(&e))?;
+        Ok(blobs.into_iter().map(to_protocol_ingested).collect())
     }
 
     pub(super) fn add_files_in_place(
@@ -59,19 +59,19 @@ impl Puts {
     ) -> Result<Vec<Ingested>, Error> {
         let put = self.get(put)?;
         let files: Vec<File> = files.into_iter().map(File::from).collect();
-        let blobs = put.files_in_place(&files).map_err(|e| store_error(&e))?;
-        Ok(blobs.into_iter().map(ingested).collect())
+        let blobs = put.ingest_files_in_place(&files).map_err(|e| store_error(&e))?;
+        Ok(blobs.into_iter().map(to_protocol_ingested).collect())
     }
 
     pub(super) fn add_small(&mut self, put: PutId, contents: &[Vec<u8>]) -> Result<Vec<Ingested>, Error> {
         let contents: Vec<&[u8]> = contents.iter().map(Vec::as_slice).collect();
-        let blobs = self.get(put)?.small_batch(&contents).map_err(|e| store_error(&e))?;
-        Ok(blobs.into_iter().map(ingested).collect())
+        let blobs = self.get(put)?.ingest_small_batch(&contents).map_err(|e| store_error(&e))?;
+        Ok(blobs.into_iter().map(to_protocol_ingested).collect())
     }
 
     pub(super) fn finish_packs(&mut self, put: PutId) -> Result<Vec<Ingested>, Error> {
         let packs = self.get(put)?.finish_packs().map_err(|e| store_error(&e))?;
-        Ok(packs.into_iter().map(ingested).collect())
+        Ok(packs.into_iter().map(to_protocol_ingested).collect())
     }
 
     pub(super) fn commit(&mut self, put: PutId, root: ObjectId, table: Option<OwnedFd>) -> Result<(), Error> {

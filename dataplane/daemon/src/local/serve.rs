@@ -22,7 +22,7 @@ const MAX_QUEUED_CALLS: usize = 64;
 
 /// The connection that currently receives calls.
 #[derive(Debug, Default)]
-pub(crate) struct Serving {
+pub(crate) struct CallForwarder {
     current_connection: Mutex<Option<(u64, UnixStream)>>,
     next_connection_id: AtomicU64,
 }
@@ -56,7 +56,7 @@ impl PendingCalls {
     }
 }
 
-impl Serving {
+impl CallForwarder {
     /// Closes the current connection.
     pub(super) fn close(&self, sessions: &Sessions) {
         let mut current = self.current_connection.lock();
@@ -97,7 +97,7 @@ pub(super) fn serve(context: &Context, mut connection: Connection) {
     let (queue, calls) = sync_channel(MAX_QUEUED_CALLS);
     let pending =
         Arc::new(PendingCalls { waiting: Mutex::default(), next_call_id: AtomicU64::new(1), queue });
-    let connection_id = context.serving.register(&context.sessions, stream, &pending);
+    let connection_id = context.call_forwarder.register(&context.sessions, stream, &pending);
     // The handler is installed before this acknowledgement, and calls are sent only after it.
     let started = writer.send_response(&Response::Done, &[]);
     let write = move || {
@@ -112,7 +112,7 @@ pub(super) fn serve(context: &Context, mut connection: Connection) {
     if spawned {
         read_responses(&mut connection, &pending);
     }
-    context.serving.unregister(&context.sessions, connection_id);
+    context.call_forwarder.unregister(&context.sessions, connection_id);
     pending.waiting.lock().clear();
 }
 

@@ -24,9 +24,9 @@ const REPORT_INTERVAL: Duration = Duration::from_millis(200);
 /// Returns whether the client has disconnected or velod is stopping.
 fn is_disconnected(context: &Context, connection: &Connection) -> bool {
     let mut poll_fds = [PollFd::from_borrowed_fd(connection.stream().as_fd(), PollFlags::RDHUP)];
-    let now = Timespec { tv_sec: 0, tv_nsec: 0 };
+    let zero_timeout = Timespec { tv_sec: 0, tv_nsec: 0 };
     let hung_up = PollFlags::RDHUP | PollFlags::HUP | PollFlags::ERR;
-    let polled = poll(&mut poll_fds, Some(&now)).is_ok();
+    let polled = poll(&mut poll_fds, Some(&zero_timeout)).is_ok();
     context.stopping.load(Ordering::Acquire) || (polled && poll_fds[0].revents().intersects(hung_up))
 }
 

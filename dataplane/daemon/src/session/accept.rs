@@ -243,7 +243,7 @@ fn accept_data(shared: &Shared, peer: Authenticated) -> Result<(), String> {
         return Err("expected a server-side TLS stream".to_owned());
     };
     let (tcp, tls) = stream.into_inner();
-    let keys = TlsKeys::take(Connection::Server(tls)).map_err(|error| error.to_string())?;
+    let keys = TlsKeys::extract(Connection::Server(tls)).map_err(|error| error.to_string())?;
     let tcp = tcp.into_std().map_err(|error| error.to_string())?;
     let stream = DataStream { tcp, tls: Some(keys) };
     Ok(shared.deliver_stream(&session, stream)?)
@@ -258,7 +258,7 @@ fn accept_plain(shared: &Shared, stream: TcpStream, bytes: &[u8; PREAMBLE_BYTES]
     if !session.plain {
         return Err("a plain data stream where the network is not declared trusted".to_owned());
     }
-    Preamble::check(bytes, &session.stream_key, &mut session.seen_streams.lock())
+    Preamble::verify(bytes, &session.stream_key, &mut session.seen_streams.lock())
         .map_err(|error| error.to_string())?;
     let stream = DataStream { tcp: stream.into_std().map_err(|error| error.to_string())?, tls: None };
     Ok(shared.deliver_stream(&session, stream)?)

@@ -31,7 +31,7 @@ const PING_AFTER: Duration = Duration::from_secs(5);
 /// The session ends if nothing is received for this long.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(20);
 /// Timeout for writing one frame, and for reading the remainder of one.
-const WRITE_TIMEOUT: Duration = Duration::from_secs(30);
+const FRAME_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum number of concurrent calls from one peer.
 const MAX_INCOMING_CALLS: usize = 64;
 /// Maximum number of data streams being opened at one peer's request.
@@ -294,7 +294,7 @@ impl PendingSession {
             let reason = tokio::select! {
                 reason = receive(&shared, &session, reader) => reason,
                 reason = transmit(&session, writer, queue) => reason,
-                reason = closed(&mut closing) => reason,
+                reason = wait_for_close(&mut closing) => reason,
                 // Sleep in slices, because the wall clock may change during a sleep of months.
                 () = sleep_in_slices(remaining, session.expires) => "its certificate has expired".to_owned(),
             };
@@ -310,7 +310,7 @@ impl PendingSession {
 }
 
 /// Waits for [`Session::close`] and returns its reason.
-async fn closed(closing: &mut watch::Receiver<Option<String>>) -> String {
+async fn wait_for_close(closing: &mut watch::Receiver<Option<String>>) -> String {
     let reason = closing.wait_for(Option::is_some).await;
     reason.ok().and_then(|reason| reason.clone()).unwrap_or_default()
 }
@@ -342,7 +342,7 @@ async fn transmit(
                 ping.clone()
             }
         };
-        let written = timeout(WRITE_TIMEOUT, async {
+        let written = timeout(FRAME_TIMEOUT, async {
             writer.write_all(&bytes).await?;
             session.queued_bytes.fetch_sub(bytes.len(), Ordering::Relaxed);
             if queue.is_empty() { writer.flush().await } else { Ok(()) }
@@ -377,12 +377,12 @@ async fn receive(shared: &Arc<Shared>, session: &Arc<Session>, reader: ReadHalf<
             Ok(Err(error)) => return describe_io_error(&error),
             Err(_) => return format!("the peer sent nothing for {} s", IDLE_TIMEOUT.as_secs()),
         }
-        let frame = match timeout(WRITE_TIMEOUT, read_frame(&mut reader, MAX_FRAME_BYTES)).await {
+        let frame = match timeout(FRAME_TIMEOUT, read_frame(&mut reader, MAX_FRAME_BYTES)).await {
             Ok(Ok(frame)) => frame,
             Ok(Err(error)) => return describe_io_error(&error),
             Err(_) => return "timed out reading a frame".to_owned(),
         };
-        let sent = match frame {
+        let result = match frame {
             Frame::Message(message) => {
                 let checked = if let PeerMessage::Paths(paths) = &message { paths.check() } else { Ok(()) };
                 checked
@@ -404,7 +404,7 @@ async fn receive(shared: &Arc<Shared>, session: &Arc<Session>, reader: ReadHalf<
             Frame::Pong => Ok(()),
             Frame::Hello(_) | Frame::Refuse(_) => Err("the peer violated the protocol".to_owned()),
         };
-        if let Err(reason) = sent {
+        if let Err(reason) = result {
             return reason;
         }
     }
@@ -418,7 +418,8 @@ fn serve_call(
     payload: Vec<u8>,
 ) -> Result<(), String> {
     let Ok(permit) = call_permits.clone().try_acquire_owned() else {
-        let reply = Err(format!("{MAX_INCOMING_CALLS} calls of this node are being served: try again"));
+        let reply =
+            Err(format!("{MAX_INCOMING_CALLS} calls from this node are already being served: try again"));
         return session.send(&Frame::Reply { seq, reply });
     };
     let reply = shared.handle_call(Caller::Member(session.node), payload);

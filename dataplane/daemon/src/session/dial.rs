@@ -30,7 +30,7 @@ pub(super) fn connect(shared: &Arc<Shared>, node: NodeId) {
     if shared.stopping() || shared.registry.get(&node).is_some() {
         return;
     }
-    let (ended, dial) = watch::channel(());
+    let (dial_guard, dial) = watch::channel(());
     {
         let mut dialling = shared.dialling.lock();
         if dialling.contains_key(&node) {
@@ -54,7 +54,7 @@ pub(super) fn connect(shared: &Arc<Shared>, node: NodeId) {
     shared.runtime.clone().spawn(async move {
         let dialled = dial_member(&shared, node).await;
         shared.dialling.lock().remove(&node);
-        drop(ended);
+        drop(dial_guard);
         let reason = match dialled {
             Ok(()) => return,
             Err(EstablishError::Duplicate) => {
@@ -131,8 +131,8 @@ pub(super) async fn call(shared: &Arc<Shared>, node: NodeId, payload: Vec<u8>) -
     } else {
         let session = match get_or_dial_session(shared, node).await {
             Ok(session) => session,
-            // If the local clock is wrong, the peer may consider the certificate valid. So a session is tried
-            // first.
+            // By the local clock, this node's certificate is not valid yet. That clock may be wrong, so the
+            // anonymous call is only a fallback.
             Err(_) if !shared.identity().validity_has_started() => {
                 let reply = call_anonymously(shared, node, &payload).await?;
                 return reply.map_err(|message| Error { code: ErrorCode::Denied, message });
@@ -292,6 +292,6 @@ async fn open_stream_to(
         .map_err(|_| "the handshake timed out".to_owned())?
         .map_err(|error| error.to_string())?;
     let (tcp, tls) = stream.into_inner();
-    let keys = TlsKeys::take(Connection::Client(tls)).map_err(|error| error.to_string())?;
+    let keys = TlsKeys::extract(Connection::Client(tls)).map_err(|error| error.to_string())?;
     Ok(DataStream { tcp: tcp.into_std().map_err(|error| error.to_string())?, tls: Some(keys) })
 }

@@ -89,7 +89,7 @@ pub enum SessionError {
         error: std::io::Error,
     },
     /// The runtime cannot start.
-    #[error("cannot start the threads of the sessions: {0}")]
+    #[error("cannot start the session threads: {0}")]
     Runtime(std::io::Error),
 }
 

@@ -3,7 +3,7 @@
 //! Either side of a session may offer its fabrics. The other accepts one or refuses with a reason. Then both
 //! add the same paths to their workers and probe them. Packet paths use keys that only the two ends of the
 //! session can derive. An RDMA queue pair accepts traffic only from its connected peer. An offer costs the
-//! receiver at most [`MAX_ENDS`] paths and their probes.
+//! receiver at most [`MAX_PATHS_PER_OFFER`] paths and their probes.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -16,7 +16,7 @@ pub const MAX_OFFERED_FABRICS: usize = 4;
 /// Maximum number of protections for an offered fabric.
 pub const MAX_PROTECTIONS: usize = 4;
 /// Maximum number of paths created by one offer.
-pub const MAX_ENDS: usize = 8;
+pub const MAX_PATHS_PER_OFFER: usize = 8;
 /// Maximum number of addresses of an RDMA port.
 pub const MAX_PAIR_ADDRESSES: usize = 16;
 
@@ -50,7 +50,7 @@ pub struct PathOffer {
 pub enum OfferedFabric {
     /// A packet fabric.
     Packets(OfferedPackets),
-    /// One queue pair of each port of an RDMA device: 1 to [`MAX_ENDS`].
+    /// One queue pair of each port of an RDMA device: 1 to [`MAX_PATHS_PER_OFFER`].
     Rdma(Vec<OfferedPair>),
 }
 
@@ -63,7 +63,7 @@ pub struct OfferedPackets {
     pub datagram_max_bytes: u32,
     /// Supported frame protections, best first: 1 to [`MAX_PROTECTIONS`].
     pub protections: Vec<PathProtection>,
-    /// The sender's path endpoints: 1 to [`MAX_ENDS`].
+    /// The sender's path endpoints: 1 to [`MAX_PATHS_PER_OFFER`].
     pub ends: Vec<PathEnd>,
 }
 
@@ -199,7 +199,7 @@ impl PathMessage {
                 AcceptedFabric::Rdma(pairs) => {
                     check_distinct(
                         pairs.iter().map(|pair| pair.offer_index),
-                        1..=MAX_ENDS,
+                        1..=MAX_PATHS_PER_OFFER,
                         "invalid list of accepted queue pairs",
                     )?;
                     pairs.iter().try_for_each(|pair| pair.end.check())
@@ -229,7 +229,7 @@ impl OfferedFabric {
             }
             Self::Rdma(pairs) => {
                 // Queue pairs of different devices may have the same number.
-                if !(1..=MAX_ENDS).contains(&pairs.len()) {
+                if !(1..=MAX_PATHS_PER_OFFER).contains(&pairs.len()) {
                     return Err("invalid number of queue pairs");
                 }
                 pairs.iter().try_for_each(|pair| {
@@ -264,7 +264,7 @@ fn check_ends(datagram_max_bytes: u32, ends: &[PathEnd]) -> Result<(), &'static 
     if !(DATAGRAM_MIN_BYTES..=DATAGRAM_MAX_BYTES).contains(&(datagram_max_bytes as usize)) {
         return Err("invalid datagram size");
     }
-    check_distinct(ends.iter().map(|end| end.number), 1..=MAX_ENDS, "invalid list of paths")?;
+    check_distinct(ends.iter().map(|end| end.number), 1..=MAX_PATHS_PER_OFFER, "invalid list of paths")?;
     let usable = |end: &PathEnd| {
         let unicast = match end.address.ip() {
             IpAddr::V4(ip) => !ip.is_multicast() && !ip.is_broadcast(),
@@ -302,7 +302,7 @@ impl PacketKind {
 impl From<PathProtection> for seal::Protection {
     fn from(protection: PathProtection) -> Self {
         match protection {
-            PathProtection::Trusted => Self::Trusted,
+            PathProtection::Trusted => Self::MacKeys,
             PathProtection::Aes128Gcm => Self::Sealed(seal::Cipher::Aes128Gcm),
             PathProtection::ChaCha20Poly1305 => Self::Sealed(seal::Cipher::ChaCha20Poly1305),
         }
@@ -347,8 +347,8 @@ mod tests {
             PathMessage::Offer(PathOffer { offer: 1, fabrics: vec![OfferedFabric::Rdma(pairs)] }).check()
         };
         assert_eq!(offered(|_| {}, 1), Ok(()));
-        assert_eq!(offered(|_| {}, MAX_ENDS as u32), Ok(()));
-        assert!(offered(|_| {}, 0).is_err() && offered(|_| {}, MAX_ENDS as u32 + 1).is_err());
+        assert_eq!(offered(|_| {}, MAX_PATHS_PER_OFFER as u32), Ok(()));
+        assert!(offered(|_| {}, 0).is_err() && offered(|_| {}, MAX_PATHS_PER_OFFER as u32 + 1).is_err());
         let bad: [fn(&mut OfferedPair); 9] = [
             |pair| pair.end.number = 1 << 24,
             |pair| pair.end.sequence = 1 << 24,
@@ -376,7 +376,8 @@ mod tests {
     fn validates_packet_offer_limits() {
         assert_eq!(offer(|_| {}).check(), Ok(()));
         let max = offer(|offer| {
-            packets(offer).ends = (0..MAX_ENDS as u32).map(|n| end(n, "[2001:db8::1]:1")).collect();
+            packets(offer).ends =
+                (0..MAX_PATHS_PER_OFFER as u32).map(|n| end(n, "[2001:db8::1]:1")).collect();
             let dpdk = OfferedPackets { kind: PacketKind::Dpdk, ..packets(offer).clone() };
             offer.fabrics.push(OfferedFabric::Packets(dpdk));
         });
@@ -392,7 +393,10 @@ mod tests {
             |offer| packets(offer).protections.clear(),
             |offer| packets(offer).protections = vec![PathProtection::Trusted; 2],
             |offer| packets(offer).ends.clear(),
-            |offer| packets(offer).ends = (0..=MAX_ENDS as u32).map(|n| end(n, "192.0.2.1:1")).collect(),
+            |offer| {
+                packets(offer).ends =
+                    (0..=MAX_PATHS_PER_OFFER as u32).map(|n| end(n, "192.0.2.1:1")).collect()
+            },
             |offer| packets(offer).ends = vec![end(7, "192.0.2.1:1"), end(7, "192.0.2.1:2")],
             |offer| packets(offer).ends[0] = end(7, "192.0.2.1:0"),
             |offer| packets(offer).ends[0] = end(7, "224.0.0.1:1"),

@@ -8,7 +8,7 @@ use std::time::{Instant, SystemTime};
 
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot, watch};
-use velo_fabric::tcp::plain::StreamNumbers;
+use velo_fabric::tcp::plain::StreamReplayWindow;
 use velo_object::NodeId;
 
 use super::CallReply;
@@ -46,7 +46,7 @@ pub(super) struct Session {
     pub(super) calls: Mutex<HashMap<u64, oneshot::Sender<CallReply>>>,
     pub(super) next_call: AtomicU64,
     pub(super) next_stream: AtomicU64,
-    pub(super) seen_streams: Mutex<StreamNumbers>,
+    pub(super) seen_streams: Mutex<StreamReplayWindow>,
 }
 
 impl Session {

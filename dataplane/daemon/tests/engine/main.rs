@@ -53,7 +53,7 @@ fn holes_are_not_sent() {
     let mut sparse = vec![0; 12 * MIB + 5];
     sparse[5 * MIB + 3..5 * MIB + 4000].copy_from_slice(&content(5, 3997));
     let blob = a.put(&sparse);
-    let holes = a.store.have(&blob).expect("asked").expect("here").holes.count();
+    let holes = a.store.available_pieces(&blob).expect("asked").expect("here").holes.count();
     let status = b.complete(b.pull_blob(blob, &[a.id]));
     assert_eq!(b.read(&blob), sparse);
     assert_eq!(b.counter("pieces_holes_total"), holes);
@@ -216,7 +216,7 @@ fn resumes_after_a_restart_without_fetching_a_piece_twice() {
     let job = b.pull_blob(blob, &[few.id]);
     b.wait_for(job, |status| status.done_bytes > 5 * MIB as u64);
     let b = b.restart();
-    let there = b.store.have(&blob).expect("asked").expect("some is here").have.count();
+    let there = b.store.available_pieces(&blob).expect("asked").expect("some is here").have.count();
     assert!((5..=12).contains(&there), "{there}");
     let status = b.complete(b.pull_blob(blob, &[a.id]));
     assert_eq!(b.counter("pieces_received_total"), 41 - there);

@@ -195,7 +195,7 @@ impl Node {
         let mut put = self.store.begin_put().expect("begun");
         let file = tempfile::tempfile().expect("a file");
         std::io::Write::write_all(&mut &file, content).expect("written");
-        let blob = put.file(&file).expect("ingested").blob;
+        let blob = put.ingest_file(&file).expect("ingested").blob;
         put.finish_packs().expect("packs");
         put.commit(ObjectId { kind: ObjectKind::Blob, blob }, None).expect("committed");
         blob
@@ -207,11 +207,11 @@ impl Node {
         let mut builder = TreeBuilder::new();
         for (path, content) in files {
             let named = if content.len() as u64 <= PACKED_FILE_BYTES {
-                put.small(content).expect("ingested")
+                put.ingest_small(content).expect("ingested")
             } else {
                 let file = tempfile::tempfile().expect("a file");
                 std::io::Write::write_all(&mut &file, content).expect("written");
-                put.file(&file).expect("ingested")
+                put.ingest_file(&file).expect("ingested")
             };
             let named = SizedBlob { blob: named.blob, size_bytes: named.size_bytes };
             builder.content(path.as_bytes(), EntryKind::File, named, 0).expect("a good path");

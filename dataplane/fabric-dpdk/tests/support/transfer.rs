@@ -6,7 +6,7 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Instant;
 
-use velo_fabric::packet::Packet;
+use velo_fabric::packet::PacketFabric;
 use velo_fabric::packet::port::Port;
 use velo_fabric::packet::port::dpdk::HugePages;
 use velo_fabric::packet::port::ether::{Ether, EtherOptions, Resolution};
@@ -60,7 +60,7 @@ fn mark() {
 /// One end.
 struct End<P> {
     serves: bool,
-    fabric: Packet<P>,
+    fabric: PacketFabric<P>,
     /// A label for the output.
     name: String,
 }
@@ -80,7 +80,7 @@ pub fn run_role(role: &[String]) {
     );
     let ether = ether.expect("an address and a prefix");
     let protection = match protection.as_str() {
-        "trusted" => Protection::Trusted,
+        "trusted" => Protection::MacKeys,
         _ => Protection::Sealed(Cipher::Aes128Gcm),
     };
     let name = format!("{}, frames of {frame}, {loss} % lost", device.split('/').next().unwrap_or(device));
@@ -103,8 +103,9 @@ impl<P: Port> End<P> {
         let pieces = if serves { (0..PIECES).map(piece).collect() } else { Vec::new() };
         let options =
             EndpointOptions { stall_timeout: TIMEOUT, seed: u64::from(serves), ..EndpointOptions::default() };
-        let mut fabric = Packet::new(port, Box::new(InlineSource::new(Arc::new(Pieces(pieces)))), options)
-            .expect("a descriptor");
+        let mut fabric =
+            PacketFabric::new(port, Box::new(InlineSource::new(Arc::new(Pieces(pieces)))), options)
+                .expect("a descriptor");
         let names = PathName { fabric: "dpdk", dialler: 1 << 8, accepter: 2 << 8 };
         let role = if serves { Role::Accepter } else { Role::Dialler };
         let keys = PathKeys::derive(&PathSecret([5; 32]), &names, role, protection);
@@ -144,7 +145,7 @@ impl<P: Port> End<P> {
             self.fabric.poll(now, &mut done);
             for completion in done.drain(..) {
                 match completion {
-                    Completion::PathProven { .. } => proven = true,
+                    Completion::PathValidated { .. } => proven = true,
                     Completion::Read { tag, buffer, result, .. } => {
                         let right = &right[tag as usize];
                         assert_eq!(result, Ok(right.len() as u32), "piece {tag}");

@@ -1,4 +1,4 @@
-//! [`Packet`]: a [`Fabric`] that connects a protocol endpoint, a port and a data source.
+//! [`PacketFabric`]: a [`Fabric`] that connects a protocol endpoint, a port and a data source.
 
 #![forbid(unsafe_code)]
 
@@ -26,14 +26,14 @@ const BURSTS_PER_ROUND: usize = 4;
 /// Timers normally run only when the port is drained. Under load they run once in this many rounds.
 const MAX_UNDRAINED_ROUNDS: u32 = 16;
 
-/// Number of unauthenticated datagrams within [`FLOOD_SPAN`] that counts as a flood. The port's wake-ups are
+/// Number of unauthenticated datagrams within [`FLOOD_WINDOW`] that counts as a flood. The port's wake-ups are
 /// then disabled for the same duration, to avoid one wake-up per datagram.
 const FLOOD_DATAGRAMS: usize = 8;
-const FLOOD_SPAN: Duration = Duration::from_millis(1);
+const FLOOD_WINDOW: Duration = Duration::from_millis(1);
 /// Maximum sleep during a flood.
 const FLOOD_SLEEP: Duration = Duration::from_micros(100);
 
-/// An error of [`Packet::add_path`].
+/// An error of [`PacketFabric::add_path`].
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum PacketPathError {
@@ -46,7 +46,7 @@ pub enum PacketPathError {
 }
 
 /// The packet fabric of one worker: an endpoint over a port.
-pub struct Packet<P> {
+pub struct PacketFabric<P> {
     port: P,
     /// Whether the port can send payloads without a copy.
     supports_gather: bool,
@@ -67,7 +67,7 @@ pub struct Packet<P> {
     deadline: Option<Instant>,
 }
 
-impl<P: Port> Packet<P> {
+impl<P: Port> PacketFabric<P> {
     /// Creates a fabric without paths. The port's capabilities override those in `options`, except for a
     /// configured line rate.
     ///
@@ -225,7 +225,7 @@ impl<P: Port> Packet<P> {
                         self.data_source.sent(peer, sent_bytes);
                     }
                 }
-                Event::Proven { path } => completions.push(Completion::PathProven { path }),
+                Event::Proven { path } => completions.push(Completion::PathValidated { path }),
             }
         }
         let endpoint = &mut self.endpoint;
@@ -293,7 +293,7 @@ impl<P: Port> Packet<P> {
     }
 }
 
-impl<P: Port> Fabric for Packet<P> {
+impl<P: Port> Fabric for PacketFabric<P> {
     fn name(&self) -> &'static str {
         self.port.name()
     }
@@ -307,7 +307,7 @@ impl<P: Port> Fabric for Packet<P> {
     }
 
     fn poll(&mut self, now: Instant, completions: &mut Vec<Completion>) -> usize {
-        self.clock.begin(now);
+        self.clock.begin_poll(now);
         let mut work_done = 0;
         for _ in 0..ROUNDS_PER_POLL {
             let count = self.run_round(completions);
@@ -420,7 +420,7 @@ impl FloodDetector {
         if count == 0 {
             return;
         }
-        if now >= self.window_start + FLOOD_SPAN {
+        if now >= self.window_start + FLOOD_WINDOW {
             (self.window_start, self.count) = (now, 0);
         }
         self.count += count;
@@ -430,7 +430,7 @@ impl FloodDetector {
     }
 
     fn is_active(&mut self, now: Instant) -> bool {
-        self.last_detected = self.last_detected.filter(|&at| now < at + FLOOD_SPAN);
+        self.last_detected = self.last_detected.filter(|&at| now < at + FLOOD_WINDOW);
         self.last_detected.is_some()
     }
 }
@@ -451,7 +451,7 @@ impl Clock {
         Self { origin: now, poll_time: now, polled_at: now, last: Timestamp(0) }
     }
 
-    fn begin(&mut self, now: Instant) {
+    fn begin_poll(&mut self, now: Instant) {
         self.poll_time = now;
         self.polled_at = Instant::now();
     }

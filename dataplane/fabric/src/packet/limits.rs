@@ -47,16 +47,16 @@ pub const GRANTS_PER_PATH: usize = 1_024;
 /// Maximum queued grants of a slot.
 pub const GRANTS_PER_SLOT: usize = 256;
 /// Maximum paths of an endpoint.
-pub const PATHS: usize = 4_096;
+pub const MAX_PATHS: usize = 4_096;
 /// Number of pending events at which new requests are ignored. The peer retransmits them.
-pub const EVENTS: usize = 4 * READS_PER_PATH;
+pub const MAX_PENDING_EVENTS: usize = 4 * READS_PER_PATH;
 /// Scheduling quantum: the bytes that a path sends before the next path is served.
 pub const QUANTUM_BYTES: usize = 64 << 10;
 /// Range of the reordering threshold for loss detection.
 pub const REORDERING_PACKETS: std::ops::RangeInclusive<u32> = 3..=1_024;
 /// Margin that the tail loss timer adds to the slowest recent response.
 pub const TAIL_SLACK_NS: u64 = 300_000;
-/// The same margin on a lossless port, where the timer only matters for a read that must be restarted.
+/// The margin of the tail loss timer on a lossless port, where the timer only serves to restart a read.
 pub const TAIL_SLACK_LOSSLESS_NS: u64 = 100_000_000;
 /// Upper bound for the backoff of the tail loss timer.
 pub const TAIL_MAX_NS: u64 = 250_000_000;
@@ -90,11 +90,11 @@ const _: () = assert!(GRANTS_PER_SLOT >= SEGMENTS_PER_READ / 64);
 const _: () =
     assert!(INITIAL_WINDOW_BYTES <= INITIAL_WINDOW_MAX_BYTES && INITIAL_WINDOW_MAX_BYTES <= WINDOW_MAX_BYTES);
 const _: () = assert!(TAIL_SLACK_LOSSLESS_NS <= TAIL_MAX_NS && PROBE_INITIAL_NS <= PROBE_MAX_NS);
-const _: () = assert!(PING_AFTER_NS < SERVE_IDLE_NS && EVENTS >= READS_PER_PATH);
+const _: () = assert!(PING_AFTER_NS < SERVE_IDLE_NS && MAX_PENDING_EVENTS >= READS_PER_PATH);
 /// Capacity of a port's neighbour table.
-pub const NEIGHBOURS: usize = 1_024;
+pub const MAX_NEIGHBOURS: usize = 1_024;
 /// Maximum number of queues that an AF_XDP port serves.
-pub const XDP_QUEUES: u32 = 256;
+pub const MAX_XDP_QUEUES: u32 = 256;
 /// Maximum pinned receive memory of AF_XDP, over all queues of an interface.
 pub const XDP_RECEIVE_BYTES: usize = 256 << 20;
 

@@ -8,4 +8,4 @@ pub mod limits;
 pub mod port;
 pub mod protocol;
 
-pub use fabric::{Packet, PacketPathError};
+pub use fabric::{PacketFabric, PacketPathError};

@@ -12,7 +12,7 @@ use rustix::event::epoll;
 use super::limits;
 use super::options::{AddPathError, NewPath, RdmaCounters, RdmaOptions};
 use super::path::{Path, Shared};
-use super::provider::Provider;
+use super::server::Server;
 use super::verbs::{Event, QueuePair, Verbs};
 use crate::int_map::IntMap;
 use crate::pool::BUFFER_BYTES;
@@ -99,8 +99,8 @@ impl<V: Verbs> Rdma<V> {
             self.verbs.retire(qp);
             return Err(error);
         }
-        let provider = Provider::new(now, self.verbs.lease_mode(), &self.options);
-        self.paths.insert(id, Path::new(path, now, provider));
+        let server = Server::new(now, self.verbs.lease_mode(), &self.options);
+        self.paths.insert(id, Path::new(path, now, server));
         self.by_qp.insert(qp, id);
         self.shared.counters.fabric.paths_opened += 1;
         Ok(())
@@ -139,14 +139,14 @@ impl<V: Verbs> Rdma<V> {
 
     /// Handles the device's events and returns their number.
     fn handle_events(&mut self, completions: &mut Vec<Completion>) -> usize {
-        let Self { verbs, shared, paths, by_qp, failed, destroyed_pairs: gone, .. } = self;
+        let Self { verbs, shared, paths, by_qp, failed, destroyed_pairs: destroyed, .. } = self;
         verbs.poll(&mut |now, event| {
             let path = match &event {
                 Event::Received { qp, .. }
                 | Event::Read { qp, .. }
                 | Event::Revoked { qp, .. }
                 | Event::Failed { qp, .. } => by_qp.get(qp).and_then(|id| paths.get_mut(id)),
-                Event::Gone { .. } | Event::DeviceFailed { .. } => None,
+                Event::Destroyed { .. } | Event::DeviceFailed { .. } => None,
             };
             match event {
                 Event::Received { bytes, .. } => {
@@ -168,8 +168,8 @@ impl<V: Verbs> Rdma<V> {
                 }
                 Event::Revoked { tag, .. } => {
                     if let Some(path) = path {
-                        let (provider, mut context) = path.provider_with_context(shared);
-                        provider.handle_revoked(now, tag, &mut context);
+                        let (server, mut context) = path.server_with_context(shared);
+                        server.handle_revoked(now, tag, &mut context);
                     }
                 }
                 Event::Failed { error, .. } => {
@@ -177,7 +177,7 @@ impl<V: Verbs> Rdma<V> {
                         path.close(now, PathError::Io(io::Error::other(error)), shared, completions);
                     }
                 }
-                Event::Gone { qp, leaked } => gone.push((qp, leaked)),
+                Event::Destroyed { qp, leaked } => destroyed.push((qp, leaked)),
                 Event::DeviceFailed { error } => {
                     for path in paths.values_mut() {
                         let error = io::Error::new(error.kind(), error.to_string());
@@ -226,7 +226,7 @@ impl<V: Verbs> Fabric for Rdma<V> {
         let Shared { data_source, counters, .. } = shared;
         work_done += data_source.poll(&mut |response| {
             if let Some(path) = paths.get_mut(&response.id.path) {
-                path.respond(response, counters);
+                path.handle_load_response(response, counters);
             }
         });
         for path in self.paths.values_mut() {
@@ -240,7 +240,7 @@ impl<V: Verbs> Fabric for Rdma<V> {
         self.pending_leases.sort_unstable();
         for (_, id) in self.pending_leases.drain(..) {
             if let Some(path) = self.paths.get_mut(&id) {
-                path.grant_lease(now, &mut self.verbs, &mut self.shared);
+                path.grant_pending_leases(now, &mut self.verbs, &mut self.shared);
             }
         }
         let stall_timeout = self.options.stall_timeout;

@@ -9,9 +9,9 @@ pub const READS_PER_PATH: usize = 32;
 /// Maximum message size. Devices can send this much inline.
 pub const MESSAGE_BYTES: usize = 56;
 /// Receive buffers of a queue pair. Each slot needs a REQUEST, the END of its previous read, and a GRANT or
-/// REFUSE. The greetings need two more.
+/// REFUSE. The handshake needs two more.
 pub const RECEIVES_PER_PATH: usize = 4 * READS_PER_PATH;
-/// Depth of the send queue. Each slot needs a READ, two messages as a reader, one as a provider, a bind and
+/// Depth of the send queue. Each slot needs a READ, two messages as a reader, one as a server, a bind and
 /// an invalidation.
 pub const SENDS_PER_PATH: usize = 8 * READS_PER_PATH;
 /// At least one in this many work requests is signalled, so that entries of the send queue are freed.
@@ -24,8 +24,8 @@ pub const LEASES_PER_READ: u32 = 4;
 pub const LEASE: Duration = Duration::from_secs(10);
 /// The maximum duration of a lease.
 pub const LEASE_MAX: Duration = Duration::from_secs(600);
-/// The reader shortens a lease by its duration divided by this value, to allow for clock drift. chrony slews
-/// a clock by at most 1/12 (`maxslewrate`), and the two clocks may be slewed in opposite directions.
+/// The reader treats the last 1/n of a lease as expired, to allow for clock drift. chrony slews a clock by at
+/// most 1/12 (`maxslewrate`), and the two clocks may be slewed in opposite directions.
 pub const LEASE_MARGIN_DIVISOR: u32 = 6;
 /// Maximum size of a registered region. It must fit into the length field of a work request.
 pub const REGION_MAX_BYTES: usize = 1 << 30;

@@ -38,17 +38,17 @@ const END: u8 = 6;
 pub enum Message {
     /// The first message of each side.
     Hello,
-    /// The response to HELLO, which proves the path in both directions.
+    /// The response to HELLO, which validates the path in both directions.
     Welcome,
     /// The reader requests a range.
     Request(ReadRequest),
-    /// The provider leases the memory that holds the range.
+    /// The server leases the memory that holds the range.
     Grant(Grant),
-    /// The provider refuses the request.
+    /// The server refuses the request.
     Refuse {
         /// The slot.
         slot: u16,
-        /// The number of the read in it.
+        /// The read's sequence number within its slot.
         read: u32,
         /// The reason.
         reason: Refusal,
@@ -57,7 +57,7 @@ pub enum Message {
     End {
         /// The slot.
         slot: u16,
-        /// The number of the read in it.
+        /// The read's sequence number within its slot.
         read: u32,
     },
 }
@@ -67,7 +67,7 @@ pub enum Message {
 pub struct ReadRequest {
     /// Below [`READS_PER_PATH`].
     pub slot: u16,
-    /// The number of the read in its slot.
+    /// The read's sequence number within its slot.
     pub read: u32,
     /// The blob.
     pub blob: BlobId,
@@ -84,15 +84,15 @@ pub struct ReadRequest {
 pub struct Grant {
     /// The slot.
     pub slot: u16,
-    /// The number of the read in it.
+    /// The read's sequence number within its slot.
     pub read: u32,
     /// The memory.
     pub span: Span,
-    /// Duration of the lease in milliseconds of the provider's clock.
+    /// Duration of the lease in milliseconds of the server's clock.
     pub lease_ms: u32,
     /// Microseconds from the arrival of the REQUEST to the start of the lease.
     pub held_us: u32,
-    /// A sequence number that is unique among the provider's leases.
+    /// A sequence number that is unique among the server's leases.
     pub epoch: u64,
 }
 
@@ -202,45 +202,46 @@ impl Message {
     /// # Errors
     /// [`ProtocolError`].
     pub fn decode(bytes: &[u8]) -> Result<Self, ProtocolError> {
-        let bad = |field| ProtocolError::Field { frame: "rdma message", field };
+        let invalid_field = |field| ProtocolError::Field { frame: "rdma message", field };
         match bytes.first() {
-            None => Err(bad("length")),
+            None => Err(invalid_field("length")),
             Some(&REQUEST) => {
-                let bad = |field| ProtocolError::Field { frame: "request", field };
-                let request = RequestBytes::ref_from_bytes(bytes).map_err(|_| bad("length"))?;
-                let read_kind = ReadKind::from_wire(request.read_kind).ok_or_else(|| bad("kind"))?;
+                let invalid_field = |field| ProtocolError::Field { frame: "request", field };
+                let request = RequestBytes::ref_from_bytes(bytes).map_err(|_| invalid_field("length"))?;
+                let read_kind =
+                    ReadKind::from_wire(request.read_kind).ok_or_else(|| invalid_field("kind"))?;
                 let (offset_bytes, len) = (request.offset_bytes.get(), request.len.get());
                 if usize::from(request.slot.get()) >= READS_PER_PATH {
-                    return Err(bad("slot"));
+                    return Err(invalid_field("slot"));
                 }
                 if !(1..=BUFFER_BYTES as u32).contains(&len) {
-                    return Err(bad("len"));
+                    return Err(invalid_field("len"));
                 }
                 if offset_bytes.checked_add(len.into()).is_none() {
-                    return Err(bad("offset"));
+                    return Err(invalid_field("offset"));
                 }
                 if request.zero != U32::ZERO {
-                    return Err(bad("zero"));
+                    return Err(invalid_field("zero"));
                 }
                 let (slot, read, blob) =
                     (request.slot.get(), request.read.get(), BlobId::from_bytes(request.blob));
                 Ok(Self::Request(ReadRequest { slot, read, blob, read_kind, offset_bytes, len }))
             }
             Some(&GRANT) => {
-                let bad = |field| ProtocolError::Field { frame: "grant", field };
-                let grant = GrantBytes::ref_from_bytes(bytes).map_err(|_| bad("length"))?;
+                let invalid_field = |field| ProtocolError::Field { frame: "grant", field };
+                let grant = GrantBytes::ref_from_bytes(bytes).map_err(|_| invalid_field("length"))?;
                 let (address, rkey, len) = (grant.address.get(), grant.rkey.get(), grant.len.get());
                 if usize::from(grant.slot.get()) >= READS_PER_PATH {
-                    return Err(bad("slot"));
+                    return Err(invalid_field("slot"));
                 }
                 if !(1..=BUFFER_BYTES as u32).contains(&len) {
-                    return Err(bad("len"));
+                    return Err(invalid_field("len"));
                 }
                 if address.checked_add(len.into()).is_none() {
-                    return Err(bad("address"));
+                    return Err(invalid_field("address"));
                 }
                 if grant.zero != 0 {
-                    return Err(bad("zero"));
+                    return Err(invalid_field("zero"));
                 }
                 Ok(Self::Grant(Grant {
                     slot: grant.slot.get(),
@@ -252,19 +253,19 @@ impl Message {
                 }))
             }
             Some(&kind @ (HELLO | WELCOME | REFUSE | END)) => {
-                let short = ShortBytes::ref_from_bytes(bytes).map_err(|_| bad("length"))?;
+                let short = ShortBytes::ref_from_bytes(bytes).map_err(|_| invalid_field("length"))?;
                 let (slot, read, detail) = (short.slot.get(), short.read.get(), short.detail);
                 match kind {
                     HELLO if detail != VERSION => Err(ProtocolError::Version(detail.into())),
-                    REFUSE | END if usize::from(slot) >= READS_PER_PATH => Err(bad("slot")),
+                    REFUSE | END if usize::from(slot) >= READS_PER_PATH => Err(invalid_field("slot")),
                     REFUSE => match Refusal::from_wire(detail) {
                         Some(reason) => Ok(Self::Refuse { slot, read, reason }),
-                        None => Err(bad("reason")),
+                        None => Err(invalid_field("reason")),
                     },
                     END if detail == 0 => Ok(Self::End { slot, read }),
                     HELLO if (slot, read) == (0, 0) => Ok(Self::Hello),
                     WELCOME if (slot, read, detail) == (0, 0, 0) => Ok(Self::Welcome),
-                    _ => Err(bad("zero")),
+                    _ => Err(invalid_field("zero")),
                 }
             }
             Some(&kind) => Err(ProtocolError::Kind(kind)),

@@ -1,14 +1,13 @@
-//! The RDMA fabric: a node reads pieces directly from the memory of another one (RDMA READ), without work for
-//! the other's processor.
+//! The RDMA fabric: a node reads pieces directly from a peer's memory (RDMA READ), bypassing the peer's CPU.
 //!
 //! Both ends exchange small [`message`]s over a reliable connection. The reader requests a range (REQUEST).
-//! The provider loads it into registered memory and leases that for a limited time (GRANT). The reader
+//! The server loads it into registered memory and leases that for a limited time (GRANT). The reader
 //! fetches it with one work request and ends the lease (END). [`Rdma`] implements this protocol as a
 //! [`crate::Fabric`] over any [`Verbs`]: a real [`device`], or the simulated one of `tests/rdma_sim`.
 //!
-//! A lease runs on the provider's clock. The reader computes its end from the time of the request, minus a
-//! margin for clock drift. It compares that with a time taken after the READ completed, not with the start of
-//! the poll, because the worker may have been descheduled in between.
+//! A lease runs on the server's clock. The reader computes the expiry from the time of its request, minus a
+//! margin for clock drift. It checks for expiry with a timestamp taken after the READ completed. The start
+//! time of the poll could be too early, because the worker may have been descheduled since.
 //!
 //! With type 2 memory windows, each lease is one window. Without them, a peer can read the whole lease pool
 //! while its queue pair exists.
@@ -29,8 +28,8 @@ pub mod limits;
 pub mod message;
 mod options;
 mod path;
-mod provider;
 mod reader;
+mod server;
 pub mod table;
 pub mod verbs;
 

@@ -7,8 +7,8 @@ use std::time::{Duration, Instant};
 use velo_object::NodeId;
 
 use super::message::Message;
-use super::provider::{self, LeaseCounts, Provider};
 use super::reader::{self, Reader};
+use super::server::{self, LeaseCounts, Server};
 use super::verbs::{QueuePair, Verbs};
 use super::{NewPath, RdmaCounters};
 use crate::source::{DataSource, LoadResponse};
@@ -36,7 +36,7 @@ pub(super) struct Path {
     pub(super) qp: QueuePair,
     peer: NodeId,
     reader: Reader,
-    provider: Provider,
+    server: Server,
     hello_pending: bool,
     welcome_pending: bool,
     hello_received: bool,
@@ -48,14 +48,14 @@ pub(super) struct Path {
 }
 
 impl Path {
-    pub(super) fn new(path: NewPath, now: Instant, provider: Provider) -> Self {
+    pub(super) fn new(path: NewPath, now: Instant, server: Server) -> Self {
         let NewPath { id, peer, qp, is_initiator } = path;
         Self {
             id,
             qp,
             peer,
             reader: Reader::new(now),
-            provider,
+            server,
             hello_pending: is_initiator,
             is_initiator,
             welcome_pending: false,
@@ -71,8 +71,8 @@ impl Path {
     }
 
     /// Handles a response of the data source.
-    pub(super) fn respond(&mut self, response: LoadResponse, counters: &mut RdmaCounters) {
-        self.provider.respond(response, counters);
+    pub(super) fn handle_load_response(&mut self, response: LoadResponse, counters: &mut RdmaCounters) {
+        self.server.handle_load_response(response, counters);
     }
 
     pub(super) fn reader_with_context<'a>(
@@ -83,14 +83,14 @@ impl Path {
         (&mut self.reader, reader::Context { path: self.id, completions, counters })
     }
 
-    pub(super) fn provider_with_context<'a>(
+    pub(super) fn server_with_context<'a>(
         &'a mut self,
         shared: &'a mut Shared,
-    ) -> (&'a mut Provider, provider::Context<'a>) {
+    ) -> (&'a mut Server, server::Context<'a>) {
         let Shared { data_source, counters, epoch, leased, .. } = shared;
         let (path, peer, data_source) = (self.id, self.peer, &mut **data_source);
-        let context = provider::Context { path, peer, data_source, counters, epoch, leased };
-        (&mut self.provider, context)
+        let context = server::Context { path, peer, data_source, counters, epoch, leased };
+        (&mut self.server, context)
     }
 
     /// Starts closing the path. Reads and requests whose buffers the device does not use end immediately.
@@ -118,9 +118,9 @@ impl Path {
         shared.counters.fabric.paths_closed += 1;
         self.closing = Some(Closing { error, read_error, retired: false });
         let (reader, mut context) = self.reader_with_context(&mut shared.counters, completions);
-        reader.fail(read_error, &mut context);
-        let (provider, mut context) = self.provider_with_context(shared);
-        provider.close(now, &mut context);
+        reader.fail_all(read_error, &mut context);
+        let (server, mut context) = self.server_with_context(shared);
+        server.close(now, &mut context);
     }
 
     /// Finishes closing after the queue pair was destroyed or leaked.
@@ -133,8 +133,8 @@ impl Path {
     ) {
         let error = || PathError::Io(std::io::Error::other("its queue pair was destroyed"));
         self.close(now, error(), shared, completions);
-        let (provider, mut context) = self.provider_with_context(shared);
-        provider.release_all(now, leaked, &mut context);
+        let (server, mut context) = self.server_with_context(shared);
+        server.release_all(now, leaked, &mut context);
         debug_assert!(self.reader.is_idle(), "the device reports every READ before the queue pair is gone");
         let error = self.closing.take().map_or_else(error, |closing| closing.error);
         completions.push(Completion::PathClosed { path: self.id, peer: self.peer, error });
@@ -173,30 +173,30 @@ impl Path {
         completions: &mut Vec<Completion>,
     ) -> Result<(), ProtocolError> {
         if !self.hello_received && *message != Message::Hello {
-            return Err(ProtocolError::NoGreeting);
+            return Err(ProtocolError::MissingHello);
         }
         match message {
-            Message::Hello if self.hello_received => return Err(ProtocolError::SecondGreeting),
+            Message::Hello if self.hello_received => return Err(ProtocolError::DuplicateHello),
             Message::Hello => {
                 (self.hello_received, self.welcome_pending, self.hello_pending) =
                     (true, true, self.hello_pending || !self.is_initiator)
             }
-            Message::Welcome if self.validated => return Err(ProtocolError::SecondGreeting),
+            Message::Welcome if self.validated => return Err(ProtocolError::DuplicateHello),
             Message::Welcome => {
                 self.validated = true;
-                completions.push(Completion::PathProven { path: self.id });
+                completions.push(Completion::PathValidated { path: self.id });
             }
             Message::Request(request) => {
-                let (provider, mut context) = self.provider_with_context(shared);
-                provider.handle_request(now, request, &mut context)?;
+                let (server, mut context) = self.server_with_context(shared);
+                server.handle_request(now, request, &mut context)?;
             }
             Message::End { slot, read } => {
-                let (provider, mut context) = self.provider_with_context(shared);
-                provider.handle_end(now, *slot, *read, &mut context);
+                let (server, mut context) = self.server_with_context(shared);
+                server.handle_end(now, *slot, *read, &mut context);
             }
             Message::Grant(grant) => {
                 let (reader, mut context) = self.reader_with_context(&mut shared.counters, completions);
-                reader.granted(now, grant, &mut context)?;
+                reader.handle_grant(now, grant, &mut context)?;
             }
             Message::Refuse { slot, read, reason } => {
                 let (reader, mut context) = self.reader_with_context(&mut shared.counters, completions);
@@ -211,10 +211,7 @@ impl Path {
         match &self.closing {
             Some(closing) => !closing.retired,
             None => {
-                self.hello_pending
-                    || self.welcome_pending
-                    || self.reader.has_work()
-                    || self.provider.has_work()
+                self.hello_pending || self.welcome_pending || self.reader.has_work() || self.server.has_work()
             }
         }
     }
@@ -244,8 +241,8 @@ impl Path {
                 *due = false;
             }
         }
-        let (provider, mut context) = self.provider_with_context(shared);
-        provider.transmit(now, qp, verbs, &mut context);
+        let (server, mut context) = self.server_with_context(shared);
+        server.transmit(now, qp, verbs, &mut context);
         // Requests wait until the path is validated.
         if self.validated {
             let (reader, mut context) = self.reader_with_context(&mut shared.counters, completions);
@@ -255,14 +252,14 @@ impl Path {
 
     /// Returns the epoch of the last lease, if another lease is pending.
     pub(super) fn pending_lease_epoch(&self) -> Option<u64> {
-        self.provider.pending_lease_epoch()
+        self.server.pending_lease_epoch()
     }
 
     /// Grants pending leases, as far as the send queue and the peer's quota allow.
-    pub(super) fn grant_lease(&mut self, now: Instant, verbs: &mut dyn Verbs, shared: &mut Shared) {
+    pub(super) fn grant_pending_leases(&mut self, now: Instant, verbs: &mut dyn Verbs, shared: &mut Shared) {
         let qp = self.qp;
-        let (provider, mut context) = self.provider_with_context(shared);
-        provider.grant_lease(now, qp, verbs, &mut context);
+        let (server, mut context) = self.server_with_context(shared);
+        server.grant_pending_leases(now, qp, verbs, &mut context);
     }
 
     /// Runs the expired timers.
@@ -280,7 +277,7 @@ impl Path {
             let error = PathError::Stalled { ms: shared.stall_timeout.as_millis() as u64 };
             return self.close(now, error, shared, completions);
         }
-        if let Err(reason) = self.provider.handle_timeout(now, &mut shared.counters) {
+        if let Err(reason) = self.server.handle_timeout(now, &mut shared.counters) {
             let error = PathError::Io(std::io::Error::new(std::io::ErrorKind::TimedOut, reason));
             self.close(now, error, shared, completions);
         }
@@ -291,6 +288,6 @@ impl Path {
         if self.closing.is_some() {
             return None;
         }
-        [self.reader.stalls_at(stall_timeout), self.provider.next_timeout()].into_iter().flatten().min()
+        [self.reader.stalls_at(stall_timeout), self.server.next_timeout()].into_iter().flatten().min()
     }
 }

@@ -42,7 +42,7 @@ struct Slot {
     /// The number of the last read.
     number: u32,
     /// The number of the read whose END is to be sent.
-    ended: u32,
+    pending_end_read: u32,
 }
 
 /// The parts of the fabric that a reader needs.
@@ -117,7 +117,7 @@ impl Reader {
     /// Adds a read. Returns it if no slot is free or its tag is in use.
     pub(super) fn post(&mut self, read: Read) -> Result<(), Read> {
         let slot = (!self.active).trailing_zeros() as usize;
-        if slot >= READS_PER_PATH || self.find(read.tag).is_some() {
+        if slot >= READS_PER_PATH || self.slot_of_tag(read.tag).is_some() {
             return Err(read);
         }
         let now = self.last_progress;
@@ -150,14 +150,14 @@ impl Reader {
         self.pending_request |= 1 << slot;
     }
 
-    fn find(&self, tag: u64) -> Option<usize> {
+    fn slot_of_tag(&self, tag: u64) -> Option<usize> {
         set_bits(self.active)
             .find(|slot| self.slots[*slot].reading.as_ref().is_some_and(|reading| reading.tag == tag))
     }
 
     /// Cancels a read. It completes immediately unless the device owns its buffer.
     pub(super) fn cancel(&mut self, tag: u64, context: &mut Context<'_>) {
-        let Some(slot) = self.find(tag) else { return };
+        let Some(slot) = self.slot_of_tag(tag) else { return };
         let Some(reading) = &mut self.slots[slot].reading else { return };
         reading.cancelled = true;
         if !matches!(reading.state, State::Reading { .. }) {
@@ -166,7 +166,7 @@ impl Reader {
     }
 
     /// Fails all reads, except those whose buffers the device owns. These fail when their READs complete.
-    pub(super) fn fail(&mut self, error: ReadError, context: &mut Context<'_>) {
+    pub(super) fn fail_all(&mut self, error: ReadError, context: &mut Context<'_>) {
         for slot in set_bits(self.active) {
             let reading = self.slots[slot].reading.as_ref();
             if reading.is_some_and(|reading| !matches!(reading.state, State::Reading { .. })) {
@@ -178,7 +178,7 @@ impl Reader {
 
     fn finish(&mut self, slot: usize, result: Result<u32, ReadError>, context: &mut Context<'_>) {
         let bit = 1u64 << slot;
-        let Slot { reading, number, ended } = &mut self.slots[slot];
+        let Slot { reading, number, pending_end_read: ended } = &mut self.slots[slot];
         // If the device owns the buffer, the read ends with its READ.
         let Some(Reading { tag, buffer: Some(buffer), .. }) =
             reading.take_if(|reading| reading.buffer.is_some())
@@ -208,14 +208,14 @@ impl Reader {
     }
 
     /// Handles a GRANT.
-    pub(super) fn granted(
+    pub(super) fn handle_grant(
         &mut self,
         now: Instant,
         grant: &Grant,
         context: &mut Context<'_>,
     ) -> Result<(), ProtocolError> {
         let slot = usize::from(grant.slot);
-        // The END of a cancelled read ends this lease.
+        // Ignore a GRANT for a cancelled read. That read's END releases the lease.
         let Some(reading) = self.find_requested(grant.slot, grant.read) else { return Ok(()) };
         if !matches!(reading.state, State::Requested) {
             return Err(ProtocolError::Unrequested { tag: grant.read.into() });
@@ -229,12 +229,12 @@ impl Reader {
         }
         let duration = Duration::from_millis(grant.lease_ms.into()).min(LEASE_MAX);
         let held = Duration::from_micros(grant.held_us.into());
-        // The lease began at least `held` after the request, by the provider's clock.
+        // The lease began at least `held` after the request, by the server's clock.
         let duration = held + duration;
         let until = reading.requested_at + (duration - duration / LEASE_MARGIN_DIVISOR);
         reading.state = State::Granted { span: grant.span, until };
         if now >= until {
-            self.lease_expired(now, slot, context);
+            self.handle_lease_expiry(now, slot, context);
         } else {
             self.granted |= 1 << slot;
         }
@@ -242,10 +242,12 @@ impl Reader {
     }
 
     /// Retries or fails a read whose lease expired before its data arrived.
-    fn lease_expired(&mut self, now: Instant, slot: usize, context: &mut Context<'_>) {
+    fn handle_lease_expiry(&mut self, now: Instant, slot: usize, context: &mut Context<'_>) {
         context.counters.leases_ran_out += 1;
         self.granted &= !(1 << slot);
-        let Slot { reading: Some(reading), number, ended } = &mut self.slots[slot] else { return };
+        let Slot { reading: Some(reading), number, pending_end_read: ended } = &mut self.slots[slot] else {
+            return;
+        };
         reading.expired_leases += 1;
         if reading.expired_leases >= LEASES_PER_READ {
             return self.finish(slot, Err(ReadError::Stalled), context);
@@ -293,8 +295,8 @@ impl Reader {
             (_, Some(error)) => self.finish(slot, Err(error), context),
             // The caller also closes the path.
             (Err(_), None) => self.finish(slot, Err(ReadError::PathClosed), context),
-            // The provider may have reused the memory during the READ.
-            (Ok(()), None) if now >= until => self.lease_expired(now, slot, context),
+            // The server may have reused the memory during the READ.
+            (Ok(()), None) if now >= until => self.handle_lease_expiry(now, slot, context),
             (Ok(()), None) => {
                 self.last_progress = now;
                 self.finish(slot, Ok(len), context);
@@ -311,7 +313,7 @@ impl Reader {
         context: &mut Context<'_>,
     ) {
         for slot in set_bits(self.pending_end) {
-            let end = Message::End { slot: slot as u16, read: self.slots[slot].ended };
+            let end = Message::End { slot: slot as u16, read: self.slots[slot].pending_end_read };
             if !verbs.send(qp, end.encode().as_ref()) {
                 return;
             }
@@ -321,7 +323,7 @@ impl Reader {
             let Some(reading) = &mut self.slots[slot].reading else { continue };
             let State::Granted { span, until } = reading.state else { continue };
             if now >= until {
-                self.lease_expired(now, slot, context);
+                self.handle_lease_expiry(now, slot, context);
                 continue;
             }
             let Some(buffer) = reading.buffer.take() else { continue };
@@ -369,12 +371,12 @@ mod tests {
 
     /// A device that accepts work and never completes it.
     #[derive(Default)]
-    struct Idle {
+    struct IdleDevice {
         messages: Vec<Message>,
         reads: Vec<Buffer>,
     }
 
-    impl Verbs for Idle {
+    impl Verbs for IdleDevice {
         fn name(&self) -> &str {
             "idle"
         }
@@ -419,9 +421,9 @@ mod tests {
     const USABLE_LEASE: Duration = Duration::from_millis(1_500);
 
     /// Returns a reader whose read 1 in slot 0 was granted at `now`, with its READ posted.
-    fn granted(now: Instant, context: &mut Context<'_>) -> (Reader, Idle) {
+    fn reader_with_grant(now: Instant, context: &mut Context<'_>) -> (Reader, IdleDevice) {
         let pool = Pool::new(1 << 20).expect("the pool can be allocated");
-        let (mut reader, mut device) = (Reader::new(now), Idle::default());
+        let (mut reader, mut device) = (Reader::new(now), IdleDevice::default());
         let buffer = pool.take().expect("a buffer");
         let (blob, read_kind) = (BlobId::from_bytes([1; 32]), ReadKind::Blob);
         assert!(reader.post(Read { tag: 9, blob, read_kind, offset_bytes: 0, len: 4096, buffer }).is_ok());
@@ -433,7 +435,7 @@ mod tests {
         ));
         let span = Span { address: 1 << 20, rkey: 1, len: 4096 };
         let grant = Grant { slot: 0, read: 1, span, lease_ms: LEASE_MS, held_us: 0, epoch: 1 };
-        reader.granted(now, &grant, context).expect("the grant matches a request");
+        reader.handle_grant(now, &grant, context).expect("the grant matches a request");
         reader.transmit(now, QueuePair(1), &mut device, context);
         (reader, device)
     }
@@ -443,7 +445,7 @@ mod tests {
         let (mut completions, mut counters) = (Vec::new(), RdmaCounters::default());
         let mut context = Context { path: 1, completions: &mut completions, counters: &mut counters };
         let start = Instant::now();
-        let (mut reader, mut device) = granted(start, &mut context);
+        let (mut reader, mut device) = reader_with_grant(start, &mut context);
         let buffer = device.reads.pop().expect("a READ was posted");
         reader.handle_read_completion(start + elapsed, 0, buffer, Ok(()), None, &mut context);
         reader.transmit(start + elapsed, QueuePair(1), &mut device, &mut context);
@@ -455,7 +457,7 @@ mod tests {
         let (mut completions, mut counters) = (Vec::new(), RdmaCounters::default());
         let mut context = Context { path: 1, completions: &mut completions, counters: &mut counters };
         let start = Instant::now();
-        let (mut reader, mut device) = granted(start, &mut context);
+        let (mut reader, mut device) = reader_with_grant(start, &mut context);
         let refused = reader.handle_refuse(start, 0, 1, Refusal::Refused, &mut context);
         assert!(matches!(refused, Err(ProtocolError::Unrequested { .. })), "{refused:?}");
         let buffer = device.reads.pop().expect("a READ was posted");

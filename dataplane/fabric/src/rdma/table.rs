@@ -59,11 +59,11 @@ pub struct DeviceInfo {
     pub windows: u32,
     /// Whether it supports on-demand paging for READs.
     pub on_demand: u32,
-    /// Megabits per second of the port; 0 unknown.
+    /// The link speed in Mbit/s, or 0 if unknown.
     pub megabits_per_s: u32,
     /// The port's MTU as an `ibv_mtu`: from 1 for 256 bytes to 5 for 4096.
     pub mtu: u32,
-    /// 1 where the port is active.
+    /// 1 if the port is active.
     pub active: u32,
     /// 1 for Ethernet (RoCE), 0 for InfiniBand.
     pub ethernet: u32,

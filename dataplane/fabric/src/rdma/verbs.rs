@@ -20,7 +20,7 @@ pub struct QueuePair(pub u32);
 /// A range of leased remote memory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Span {
-    /// The start in the provider's address space.
+    /// The start in the server's address space.
     pub address: u64,
     /// The remote key.
     pub rkey: u32,
@@ -96,7 +96,7 @@ pub enum Event<'a> {
         error: WorkError,
     },
     /// A retired queue pair was destroyed. All its READs have been reported, and all its leases have ended.
-    Gone {
+    Destroyed {
         /// The queue pair.
         qp: QueuePair,
         /// Whether the destruction failed. The peer may then still read the leased memory, which must never

@@ -17,7 +17,7 @@ pub(super) const READ_BYTES: usize = HEADER_BYTES + size_of::<ReadBody>();
 
 const MAGIC: u64 = u64::from_le_bytes(*b"VELODATA");
 
-const GREETING: u8 = 1;
+const HELLO: u8 = 1;
 const READ: u8 = 2;
 const DATA: u8 = 3;
 const REFUSE: u8 = 4;
@@ -64,7 +64,7 @@ pub(super) struct Request {
 /// A frame, without its payload.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Frame {
-    Greeting,
+    Hello,
     Read(Request),
     Data { tag: u64, len: u32 },
     Refuse { tag: u64, reason: Reason },
@@ -83,21 +83,21 @@ impl Frame {
         let Ok((header, rest)) = Header::ref_from_prefix(bytes) else { return bad("short", "length") };
         let (tag, len, detail) = (header.tag.get(), header.len.get(), header.detail);
         let name = match header.kind {
-            GREETING => "greeting",
+            HELLO => "hello",
             READ => "read",
             DATA => "data",
             REFUSE => "refuse",
             CANCEL => "cancel",
             kind => return Err(ProtocolError::Kind(kind)),
         };
-        if header.kind == GREETING {
+        if header.kind == HELLO {
             // Check the magic and the version first, because other versions may use the remaining fields
             // differently.
             return match (tag, detail) {
-                (MAGIC, VERSION) if header.zero.get() == 0 && len == 0 => Ok(Self::Greeting),
+                (MAGIC, VERSION) if header.zero.get() == 0 && len == 0 => Ok(Self::Hello),
                 (MAGIC, VERSION) => bad(name, "length"),
                 (MAGIC, version) => Err(ProtocolError::Version(version.into())),
-                _ => Err(ProtocolError::NoGreeting),
+                _ => Err(ProtocolError::MissingHello),
             };
         }
         if header.zero.get() != 0 {
@@ -132,7 +132,7 @@ impl Frame {
     /// Adds the frame to `out`.
     pub(super) fn encode(&self, out: &mut Vec<u8>) {
         let (kind, detail, len, tag) = match self {
-            Self::Greeting => (GREETING, VERSION, 0, MAGIC),
+            Self::Hello => (HELLO, VERSION, 0, MAGIC),
             Self::Read(read) => (READ, read.read_kind.to_wire(), read.len, read.tag),
             Self::Data { tag, len } => (DATA, 0, *len, *tag),
             Self::Refuse { tag, reason } => {

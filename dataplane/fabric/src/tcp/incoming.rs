@@ -33,7 +33,7 @@ struct Outstanding {
 #[derive(Debug)]
 struct Payload {
     tag: u64,
-    /// `None` where the read was cancelled.
+    /// `None` if the read was cancelled.
     buffer: Option<Buffer>,
     len: usize,
     filled: usize,
@@ -59,7 +59,7 @@ impl Incoming {
         }
     }
 
-    /// Whether the peer's greeting was received.
+    /// Whether the peer's HELLO was received.
     pub(super) fn hello_received(&self) -> bool {
         self.hello_received
     }
@@ -168,12 +168,12 @@ impl Incoming {
 
     fn handle_frame(&mut self, frame: Frame) -> Result<Option<Event>, ProtocolError> {
         match frame {
-            Frame::Greeting if self.hello_received => Err(ProtocolError::SecondGreeting),
-            Frame::Greeting => {
+            Frame::Hello if self.hello_received => Err(ProtocolError::DuplicateHello),
+            Frame::Hello => {
                 self.hello_received = true;
                 Ok(None)
             }
-            _ if !self.hello_received => Err(ProtocolError::NoGreeting),
+            _ if !self.hello_received => Err(ProtocolError::MissingHello),
             Frame::Read(request) => Ok(Some(Event::Request(request))),
             Frame::Cancel { tag } => Ok(Some(Event::Cancel { tag })),
             Frame::Data { tag, len } => {
@@ -190,7 +190,8 @@ impl Incoming {
                 let read = self.take_outstanding(tag)?;
                 let error = match reason {
                     Reason::Refusal(reason) => reason.into(),
-                    // This only matters if the read was not cancelled. Treat that as a normal refusal.
+                    // A read that this node cancelled reports no result. For any other read, this counts as a
+                    // refusal.
                     Reason::Cancelled => ReadError::Refused,
                 };
                 Ok(read.buffer.map(|buffer| Event::Done { tag, buffer, result: Err(error) }))
@@ -205,7 +206,7 @@ impl Incoming {
 }
 
 /// The body of the fuzz target: parses arbitrary input on a path with outstanding reads. The first byte
-/// selects whether a greeting comes first. Length-prefixed parts follow. No input may cause a panic.
+/// selects whether a HELLO comes first. Length-prefixed parts follow. No input may cause a panic.
 #[doc(hidden)]
 pub fn fuzz(input: &[u8]) {
     let Ok(pool) = crate::pool::Pool::new(4 * crate::pool::BUFFER_BYTES as u64) else { return };
@@ -220,9 +221,9 @@ pub fn fuzz(input: &[u8]) {
     if let Some((flag, rest)) = remaining.split_first() {
         remaining = rest;
         if flag & 1 == 0 {
-            let mut greeting = Vec::new();
-            Frame::Greeting.encode(&mut greeting);
-            assert_eq!(incoming.parse(&greeting, |_| Ok(())), Ok(()));
+            let mut hello = Vec::new();
+            Frame::Hello.encode(&mut hello);
+            assert_eq!(incoming.parse(&hello, |_| Ok(())), Ok(()));
         }
     }
     while let Some((len, rest)) = remaining.split_first() {
@@ -292,7 +293,7 @@ mod tests {
             incoming.register_read(9, 5000, pool.take().unwrap());
             prop_assert!(incoming.cancel(8).is_some());
             let mut bytes = Vec::new();
-            Frame::Greeting.encode(&mut bytes);
+            Frame::Hello.encode(&mut bytes);
             let len = payload.len() as u32;
             for tag in [8, 7] {
                 Frame::Data { tag, len }.encode(&mut bytes);
@@ -350,7 +351,7 @@ mod tests {
     #[test]
     fn frames_match_the_wire_format() {
         let mut bytes = Vec::new();
-        Frame::Greeting.encode(&mut bytes);
+        Frame::Hello.encode(&mut bytes);
         assert_eq!(bytes, b"\x01\x01\0\0\0\0\0\0VELODATA");
         bytes.clear();
         let request = Request {

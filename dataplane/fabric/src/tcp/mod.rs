@@ -1,10 +1,10 @@
 //! The fabric over TCP streams: nonblocking sockets of one worker on one epoll, TLS 1.3 or plain.
 //!
-//! A stream is symmetrical: each side greets, then may read from the other. All numbers are little-endian.
+//! A stream is symmetrical: each side sends HELLO and may then read. All numbers are little-endian.
 //! Every frame begins with the same 16 bytes:
 //!
 //! ```text
-//!  0  1  kind: 1 GREETING, 2 READ, 3 DATA, 4 REFUSE, 5 CANCEL
+//!  0  1  kind: 1 HELLO, 2 READ, 3 DATA, 4 REFUSE, 5 CANCEL
 //!  1  1  detail
 //!  2  2  zero
 //!  4  4  length
@@ -13,17 +13,17 @@
 //!
 //! | frame | detail | length | tag | then |
 //! |---|---|---|---|---|
-//! | GREETING | version, 1 | 0 | `VELODATA` | |
+//! | HELLO | version, 1 | 0 | `VELODATA` | |
 //! | READ | 0 content, 1 outboard, 2 content that may be compressed | 1 to 2^20 | new | 32 bytes blob id, 8 bytes offset |
 //! | DATA | 0 | 1 to the requested length | of the READ | that many bytes |
 //! | REFUSE | 0 not here, 1 refused, 2 cancelled, 3 busy | 0 | of the READ | |
 //! | CANCEL | 0 | 0 | of the READ | |
 //!
-//! The greeting is the first frame and is sent once. Each READ gets one DATA or REFUSE in response, in the
+//! The HELLO is the first frame and is sent once. Each READ gets one DATA or REFUSE in response, in the
 //! order of the requests. A CANCEL turns a response that has not begun into a REFUSE. At most
 //! [`READS_PER_PATH`] READs may be outstanding. Any other input closes the path.
 //!
-//! On a TLS stream, the client sends nothing until it has received the server's greeting. By then the server
+//! On a TLS stream, the client sends nothing until it has received the server's HELLO. By then the server
 //! has extracted its [`TlsKeys`], so no data can be left in the buffers of rustls. The module `record`
 //! describes the records.
 //!
@@ -60,7 +60,7 @@ pub use tls::{TlsError, TlsKeys, prepare_client, prepare_server};
 
 use self::frame::{Frame, MAX_READ_BYTES, Request};
 use self::path::{Path, PollContext, TOTAL_SCRATCH_BYTES};
-use self::sealed::Chunks;
+use self::sealed::ChunkPool;
 use crate::{Completion, Fabric, FabricCounters, PathError, PathId, Read, ReadError, Serve};
 
 /// Maximum outstanding reads on a path, in each direction. Part of the protocol.
@@ -133,7 +133,7 @@ pub enum AddPathError {
 }
 
 /// Maximum epoll events in one call.
-const EVENTS: usize = 256;
+const MAX_EPOLL_EVENTS: usize = 256;
 /// Maximum paths served in one poll.
 const PATHS_PER_POLL: usize = 32;
 
@@ -148,7 +148,7 @@ pub struct Tcp {
     /// Paths that wait for a chunk to encrypt into.
     starved: VecDeque<PathId>,
     scratch: Box<[u8]>,
-    chunks: Chunks,
+    chunks: ChunkPool,
     /// Time of the last poll.
     now: Instant,
     /// A lower bound for the next timeout of any path.
@@ -173,7 +173,7 @@ impl Tcp {
             run_queue: VecDeque::new(),
             starved: VecDeque::new(),
             scratch: vec![0; TOTAL_SCRATCH_BYTES].into_boxed_slice(),
-            chunks: Chunks::new(options.send_memory_bytes),
+            chunks: ChunkPool::new(options.send_memory_bytes),
             now: Instant::now(),
             next_expiry: None,
             pending_completions: Vec::new(),
@@ -190,14 +190,14 @@ impl Tcp {
         if self.paths.contains_key(&id) {
             return Err(AddPathError::Exists(id));
         }
-        let socket = |error| AddPathError::Socket { peer, error };
-        self.configure(&stream).map_err(socket)?;
+        let socket_error = |error| AddPathError::Socket { peer, error };
+        self.configure(&stream).map_err(socket_error)?;
         let path =
             Path::new(id, peer, stream, tls.as_ref()).map_err(|error| AddPathError::Keys { peer, error })?;
         let flags =
             epoll::EventFlags::IN | epoll::EventFlags::OUT | epoll::EventFlags::RDHUP | epoll::EventFlags::ET;
         epoll::add(&self.epoll, &path.stream, epoll::EventData::new_u64(id), flags)
-            .map_err(|error| socket(error.into()))?;
+            .map_err(|error| socket_error(error.into()))?;
         self.paths.insert(id, path);
         self.schedule(id);
         self.counters.paths_opened += 1;
@@ -233,9 +233,9 @@ impl Tcp {
     fn handle_events(&mut self) -> usize {
         let mut total = 0;
         // Stop after about two events for each path, so that the poll is bounded.
-        for _ in 0..=2 * self.paths.len() / EVENTS {
+        for _ in 0..=2 * self.paths.len() / MAX_EPOLL_EVENTS {
             let now = Timespec { tv_sec: 0, tv_nsec: 0 };
-            let mut buffer = [const { MaybeUninit::uninit() }; EVENTS];
+            let mut buffer = [const { MaybeUninit::uninit() }; MAX_EPOLL_EVENTS];
             // Only a signal makes this fail. The next poll then gets the events.
             let Ok((events, _)) = epoll::wait(&self.epoll, &mut buffer, Some(&now)) else { break };
             let count = events.len();
@@ -252,7 +252,7 @@ impl Tcp {
                 }
             }
             total += count;
-            if count < EVENTS {
+            if count < MAX_EPOLL_EVENTS {
                 break;
             }
         }
@@ -313,7 +313,7 @@ impl Tcp {
 
     fn drop_path(&mut self, id: PathId, error: PathError, completions: &mut Vec<Completion>) {
         let Some(mut path) = self.paths.remove(&id) else { return };
-        path.finish(&mut self.chunks);
+        path.shut_down(&mut self.chunks);
         let stalled = matches!(error, PathError::Stalled { .. });
         for (tag, buffer) in path.incoming.take_reads() {
             let error = if stalled { ReadError::Stalled } else { ReadError::PathClosed };
@@ -361,7 +361,7 @@ impl Fabric for Tcp {
             && read.offset_bytes.checked_add(read.len.into()).is_some();
         let Some(path_state) = self.paths.get_mut(&path).filter(|path_state| {
             is_valid
-                && path_state.closing.is_none()
+                && path_state.close_reason.is_none()
                 && path_state.incoming.outstanding() < READS_PER_PATH
                 && path_state.outgoing.has_space()
                 && !path_state.incoming.has_tag(read.tag)
@@ -402,13 +402,13 @@ impl Fabric for Tcp {
 
     fn poll(&mut self, now: Instant, completions: &mut Vec<Completion>) -> usize {
         self.now = now;
-        let early = self.pending_completions.len();
+        let pending_count = self.pending_completions.len();
         completions.append(&mut self.pending_completions);
         let events = self.handle_events();
         let transferred = self.poll_paths(now, completions);
         let before = completions.len();
         self.close_expired(now, completions);
-        early + events + transferred + (completions.len() - before) + self.run_queue.len()
+        pending_count + events + transferred + (completions.len() - before) + self.run_queue.len()
     }
 
     fn arm(&mut self, _: Instant) -> bool {
@@ -417,8 +417,8 @@ impl Fabric for Tcp {
     }
 
     fn close(&mut self, path: PathId) {
-        if let Some(closing) = self.paths.get_mut(&path) {
-            closing.closing = Some(PathError::ClosedLocally);
+        if let Some(path_state) = self.paths.get_mut(&path) {
+            path_state.close_reason = Some(PathError::ClosedLocally);
             self.schedule(path);
         }
     }

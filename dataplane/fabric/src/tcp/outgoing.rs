@@ -12,10 +12,10 @@ use super::frame::{Frame, Reason, Request};
 use crate::{FabricCounters, ProtocolError, Refusal, Serve, Served, ServedContent};
 
 /// Frames are gathered up to about this many bytes before they are sent.
-const HEAD_BYTES: usize = 4 << 10;
+const FRAME_BATCH_BYTES: usize = 4 << 10;
 /// No reads are accepted while this many bytes of frames are queued. Otherwise a peer that responds to unsent
 /// requests could grow the queue without bound.
-const CONTROL_BYTES: usize = 16 << 10;
+const MAX_QUEUED_CONTROL_BYTES: usize = 16 << 10;
 
 /// A response that is being sent.
 struct Response {
@@ -24,7 +24,7 @@ struct Response {
 }
 
 /// The next bytes to send.
-pub(super) enum Next<'a> {
+pub(super) enum NextOutput<'a> {
     /// Encoded frames, and whether a payload follows immediately.
     Frames(&'a [u8], bool),
     /// A range of a response's payload.
@@ -34,8 +34,8 @@ pub(super) enum Next<'a> {
 
 pub(super) struct Outgoing {
     /// The frames that are being sent, and the number of bytes already sent.
-    head: Vec<u8>,
-    head_sent: usize,
+    frame_batch: Vec<u8>,
+    frame_batch_sent: usize,
     /// Frames that follow the current response.
     control: Vec<u8>,
     requests: VecDeque<Request>,
@@ -45,8 +45,14 @@ pub(super) struct Outgoing {
 impl Outgoing {
     pub(super) fn new() -> Self {
         let mut control = Vec::with_capacity(256);
-        Frame::Greeting.encode(&mut control);
-        Self { head: Vec::new(), head_sent: 0, control, requests: VecDeque::new(), response: None }
+        Frame::Hello.encode(&mut control);
+        Self {
+            frame_batch: Vec::new(),
+            frame_batch_sent: 0,
+            control,
+            requests: VecDeque::new(),
+            response: None,
+        }
     }
 
     /// Queues a frame that is not a response.
@@ -56,7 +62,7 @@ impl Outgoing {
 
     /// Whether another READ can be queued.
     pub(super) fn has_space(&self) -> bool {
-        self.control.len() < CONTROL_BYTES
+        self.control.len() < MAX_QUEUED_CONTROL_BYTES
     }
 
     /// Queues a request of the peer.
@@ -77,7 +83,10 @@ impl Outgoing {
 
     /// Whether there is nothing to send.
     pub(super) fn is_empty(&self) -> bool {
-        self.head.is_empty() && self.control.is_empty() && self.response.is_none() && self.requests.is_empty()
+        self.frame_batch.is_empty()
+            && self.control.is_empty()
+            && self.response.is_none()
+            && self.requests.is_empty()
     }
 
     /// Returns the next bytes to send, with at most `limit` bytes of payload.
@@ -87,31 +96,31 @@ impl Outgoing {
         peer: NodeId,
         serve: &dyn Serve,
         counters: &mut FabricCounters,
-    ) -> Next<'_> {
-        if self.head.is_empty() && self.response.is_none() {
-            std::mem::swap(&mut self.head, &mut self.control);
+    ) -> NextOutput<'_> {
+        if self.frame_batch.is_empty() && self.response.is_none() {
+            std::mem::swap(&mut self.frame_batch, &mut self.control);
             self.serve(peer, serve, counters);
         }
-        if !self.head.is_empty() {
-            return Next::Frames(&self.head[self.head_sent..], self.response.is_some());
+        if !self.frame_batch.is_empty() {
+            return NextOutput::Frames(&self.frame_batch[self.frame_batch_sent..], self.response.is_some());
         }
         match &self.response {
             Some(Response { served, sent }) => {
                 let end = sent.saturating_add(u32::try_from(limit).unwrap_or(u32::MAX)).min(served.len);
-                Next::Payload(served, *sent..end)
+                NextOutput::Payload(served, *sent..end)
             }
-            None => Next::Nothing,
+            None => NextOutput::Nothing,
         }
     }
 
     /// Consumes `count` of the bytes that [`next`](Self::next) returned. Returns whether that completed a
     /// response.
     pub(super) fn advance(&mut self, count: usize) -> bool {
-        if !self.head.is_empty() {
-            self.head_sent += count;
-            if self.head_sent == self.head.len() {
-                self.head.clear();
-                self.head_sent = 0;
+        if !self.frame_batch.is_empty() {
+            self.frame_batch_sent += count;
+            if self.frame_batch_sent == self.frame_batch.len() {
+                self.frame_batch.clear();
+                self.frame_batch_sent = 0;
             }
             return false;
         }
@@ -126,7 +135,7 @@ impl Outgoing {
 
     /// Encodes responses up to the first one with a payload.
     fn serve(&mut self, peer: NodeId, serve: &dyn Serve, counters: &mut FabricCounters) {
-        while self.head.len() < HEAD_BYTES && self.response.is_none() {
+        while self.frame_batch.len() < FRAME_BATCH_BYTES && self.response.is_none() {
             let Some(request) = self.requests.pop_front() else { return };
             let Request { tag, len, offset_bytes, .. } = request;
             let range = offset_bytes..offset_bytes + u64::from(len);
@@ -137,17 +146,18 @@ impl Outgoing {
             };
             match response {
                 Ok(served) if (1..=len).contains(&served.len) && covers_served_len(&served) => {
-                    Frame::Data { tag, len: served.len }.encode(&mut self.head);
+                    Frame::Data { tag, len: served.len }.encode(&mut self.frame_batch);
                     self.response = Some(Response { served, sent: 0 });
                 }
                 // The served length is invalid.
                 Ok(_) => {
                     counters.reads_refused += 1;
-                    Frame::Refuse { tag, reason: Reason::Refusal(Refusal::NotHere) }.encode(&mut self.head);
+                    Frame::Refuse { tag, reason: Reason::Refusal(Refusal::NotHere) }
+                        .encode(&mut self.frame_batch);
                 }
                 Err(reason) => {
                     counters.reads_refused += 1;
-                    Frame::Refuse { tag, reason }.encode(&mut self.head);
+                    Frame::Refuse { tag, reason }.encode(&mut self.frame_batch);
                 }
             }
         }

@@ -10,9 +10,9 @@ use rustix::net::{SendFlags, send};
 use velo_object::NodeId;
 
 use super::incoming::{Event, Incoming};
-use super::outgoing::{Next, Outgoing, copy_served};
-use super::record::{self, CONTENT_BYTES, HEADER_BYTES, OVERHEAD_BYTES, Opened};
-use super::sealed::{CARRY_BYTES, Chunks, RECORDS, Tls};
+use super::outgoing::{NextOutput, Outgoing, copy_served};
+use super::record::{self, HEADER_BYTES, MAX_PLAINTEXT_BYTES, OVERHEAD_BYTES, Opened};
+use super::sealed::{CARRY_BYTES, ChunkPool, RECORDS_PER_CHUNK, Tls};
 use super::{READS_PER_PATH, TcpOptions, TlsError, TlsKeys};
 use crate::{Completion, FabricCounters, PathError, PathId, ProtocolError, Serve, ServedContent};
 
@@ -27,7 +27,7 @@ pub(super) struct PollContext<'a> {
     pub options: &'a TcpOptions,
     pub serve: &'a dyn Serve,
     pub scratch: &'a mut [u8],
-    pub chunks: &'a mut Chunks,
+    pub chunks: &'a mut ChunkPool,
     pub counters: &'a mut FabricCounters,
     pub completions: &'a mut Vec<Completion>,
 }
@@ -52,7 +52,7 @@ pub(super) struct Path {
     /// Whether the path is in the queue for chunks.
     pub awaiting_chunk: bool,
     /// The error with which the next poll closes the path.
-    pub closing: Option<PathError>,
+    pub close_reason: Option<PathError>,
     /// Start of the stall timer. `None` without outstanding reads.
     waiting_since: Option<Instant>,
     /// Start of the send timer. `None` while the socket is writable.
@@ -79,7 +79,7 @@ impl Path {
             hung_up: false,
             queued: false,
             awaiting_chunk: false,
-            closing: None,
+            close_reason: None,
             waiting_since: None,
             blocked_since: None,
         })
@@ -87,7 +87,7 @@ impl Path {
 
     /// Receives and sends up to one quantum. Returns the number of bytes transferred.
     pub(super) fn poll(&mut self, context: &mut PollContext<'_>) -> Result<usize, PathError> {
-        if let Some(error) = self.closing.take() {
+        if let Some(error) = self.close_reason.take() {
             return Err(error);
         }
         let received = if !self.readable {
@@ -120,12 +120,12 @@ impl Path {
 
     /// Whether the path can make progress without waiting for the socket or for a chunk.
     pub(super) fn is_runnable(&self, starved: bool) -> bool {
-        self.closing.is_some() || self.readable || (self.writable && !starved && self.has_output())
+        self.close_reason.is_some() || self.readable || (self.writable && !starved && self.has_output())
     }
 
     fn has_output(&self) -> bool {
         match &self.tls {
-            Some(tls) if tls.sealed.is_some() => true,
+            Some(tls) if tls.unsent_chunk.is_some() => true,
             Some(tls) if tls.is_client && !self.incoming.hello_received() => false,
             _ => !self.outgoing.is_empty(),
         }
@@ -156,9 +156,9 @@ impl Path {
     }
 
     /// Shuts the stream down without blocking, and releases its chunk.
-    pub(super) fn finish(&mut self, chunks: &mut Chunks) {
+    pub(super) fn shut_down(&mut self, chunks: &mut ChunkPool) {
         if let Some(tls) = &mut self.tls {
-            tls.finish(&self.stream, chunks);
+            tls.shut_down(&self.stream, chunks);
         }
         let _ = self.stream.shutdown(std::net::Shutdown::Both);
     }
@@ -251,13 +251,13 @@ impl Path {
         while total < context.options.quantum_bytes {
             let budget = context.options.quantum_bytes - total;
             let next = self.outgoing.next(budget, self.peer, context.serve, context.counters);
-            let (outcome, payload) = match next {
-                Next::Nothing => break,
-                Next::Frames(bytes, more) => {
+            let (outcome, is_payload) = match next {
+                NextOutput::Nothing => break,
+                NextOutput::Frames(bytes, more) => {
                     let more = if more { SendFlags::MORE } else { SendFlags::empty() };
                     (send(&self.stream, bytes, more | SendFlags::NOSIGNAL), false)
                 }
-                Next::Payload(served, range) => match &served.content {
+                NextOutput::Payload(served, range) => match &served.content {
                     ServedContent::Bytes(bytes) => {
                         let bytes = &bytes[range.start as usize..range.end as usize];
                         (send(&self.stream, bytes, SendFlags::NOSIGNAL), true)
@@ -276,7 +276,7 @@ impl Path {
                 Ok(count) => {
                     total += count;
                     context.counters.bytes_out += count as u64;
-                    if payload {
+                    if is_payload {
                         context.counters.payload_bytes_out += count as u64;
                         context.serve.sent(self.peer, count as u64);
                     }
@@ -333,7 +333,7 @@ impl Path {
         let mut total = 0;
         while total < context.options.quantum_bytes && self.has_output() {
             let Some(tls) = &mut self.tls else { break };
-            let (chunk, begin, end) = match tls.sealed.take() {
+            let (chunk, begin, end) = match tls.unsent_chunk.take() {
                 Some(sealed) => sealed,
                 None => {
                     let Some(mut chunk) = context.chunks.take() else { break };
@@ -342,7 +342,7 @@ impl Path {
                         Err(error) => {
                             // Sealed records were lost, so prevent `finish` from sending an alert.
                             if let Some(tls) = &mut self.tls {
-                                tls.sealed = Some((chunk, 0, 0));
+                                tls.unsent_chunk = Some((chunk, 0, 0));
                             }
                             return Err(error);
                         }
@@ -357,7 +357,7 @@ impl Path {
             if begin + count == end {
                 context.chunks.release(chunk);
             } else if let Some(tls) = &mut self.tls {
-                tls.sealed = Some((chunk, begin + count, end));
+                tls.unsent_chunk = Some((chunk, begin + count, end));
             }
             match outcome {
                 Ok(_) | Err(Errno::INTR) => {}
@@ -375,22 +375,22 @@ impl Path {
     fn seal(&mut self, chunk: &mut [u8], context: &mut PollContext<'_>) -> Result<usize, PathError> {
         let Some(tls) = &mut self.tls else { return Ok(0) };
         let mut end = 0;
-        for _ in 0..RECORDS {
+        for _ in 0..RECORDS_PER_CHUNK {
             end += tls.sealer.rekey_if_due(&mut chunk[end..]);
-            let record = &mut chunk[end..end + CONTENT_BYTES + OVERHEAD_BYTES];
-            let content = &mut record[HEADER_BYTES..HEADER_BYTES + CONTENT_BYTES];
+            let record = &mut chunk[end..end + MAX_PLAINTEXT_BYTES + OVERHEAD_BYTES];
+            let content = &mut record[HEADER_BYTES..HEADER_BYTES + MAX_PLAINTEXT_BYTES];
             let mut filled = 0;
             while filled < content.len() {
                 let buffer = &mut content[filled..];
                 let count = match self.outgoing.next(buffer.len(), self.peer, context.serve, context.counters)
                 {
-                    Next::Nothing => break,
-                    Next::Frames(bytes, _) => {
+                    NextOutput::Nothing => break,
+                    NextOutput::Frames(bytes, _) => {
                         let count = bytes.len().min(buffer.len());
                         buffer[..count].copy_from_slice(&bytes[..count]);
                         count
                     }
-                    Next::Payload(served, range) => {
+                    NextOutput::Payload(served, range) => {
                         let count = (range.end - range.start) as usize;
                         copy_served(served, range.start, &mut buffer[..count]).map_err(PathError::Source)?;
                         context.counters.payload_bytes_out += count as u64;

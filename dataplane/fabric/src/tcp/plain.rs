@@ -96,10 +96,10 @@ impl Preamble {
     ///
     /// # Errors
     /// All of [`PreambleError`].
-    pub fn check(
+    pub fn verify(
         bytes: &[u8; PREAMBLE_BYTES],
         key: &[u8; 32],
-        seen: &mut StreamNumbers,
+        seen: &mut StreamReplayWindow,
     ) -> Result<Self, PreambleError> {
         let preamble = Self::decode(bytes)?;
         // `blake3::Hash` compares in constant time.
@@ -121,14 +121,14 @@ fn field<const N: usize>(bytes: &[u8; PREAMBLE_BYTES], range: Range<usize>) -> [
 
 /// A replay window for the last 64 stream numbers of a session.
 #[derive(Debug, Clone, Default)]
-pub struct StreamNumbers {
+pub struct StreamReplayWindow {
     /// One more than the highest; 0 before the first.
     next: u64,
     /// Bit i: number `next - 1 - i` was seen.
     window: u64,
 }
 
-impl StreamNumbers {
+impl StreamReplayWindow {
     /// Records a number. Returns false if it is a duplicate, older than the window, or `u64::MAX`.
     pub fn admit(&mut self, number: u64) -> bool {
         let Some(after) = number.checked_add(1) else { return false };
@@ -158,11 +158,11 @@ mod tests {
     #[test]
     fn round_trip_and_replay() {
         let key = [1; 32];
-        let mut seen = StreamNumbers::default();
+        let mut seen = StreamReplayWindow::default();
         let bytes = preamble(5).encode(&key);
         assert_eq!(Preamble::decode(&bytes), Ok(preamble(5)));
-        assert_eq!(Preamble::check(&bytes, &key, &mut seen), Ok(preamble(5)));
-        assert_eq!(Preamble::check(&bytes, &key, &mut seen), Err(PreambleError::Replayed(5)));
+        assert_eq!(Preamble::verify(&bytes, &key, &mut seen), Ok(preamble(5)));
+        assert_eq!(Preamble::verify(&bytes, &key, &mut seen), Err(PreambleError::Replayed(5)));
     }
 
     #[test]
@@ -179,20 +179,20 @@ mod tests {
     #[test]
     fn bit_flips_are_rejected_without_consuming_the_stream_number() {
         let key = [1; 32];
-        let mut seen = StreamNumbers::default();
+        let mut seen = StreamReplayWindow::default();
         let good = preamble(0).encode(&key);
         for bit in 0..PREAMBLE_BYTES * 8 {
             let mut bad = good;
             bad[bit / 8] ^= 1 << (bit % 8);
-            assert!(Preamble::check(&bad, &key, &mut seen).is_err(), "bit {bit}");
+            assert!(Preamble::verify(&bad, &key, &mut seen).is_err(), "bit {bit}");
         }
-        assert_eq!(Preamble::check(&good, &[2; 32], &mut seen), Err(PreambleError::Mac));
-        assert!(Preamble::check(&good, &key, &mut seen).is_ok());
+        assert_eq!(Preamble::verify(&good, &[2; 32], &mut seen), Err(PreambleError::Mac));
+        assert!(Preamble::verify(&good, &key, &mut seen).is_ok());
     }
 
     #[test]
     fn accepts_reordered_numbers_within_the_window() {
-        let mut seen = StreamNumbers::default();
+        let mut seen = StreamReplayWindow::default();
         let admitted: Vec<bool> =
             [3, 1, 3, 2, 1, 100, 3, 36, 37, 99, 100, u64::MAX].map(|n| seen.admit(n)).to_vec();
         assert_eq!(admitted, [true, true, false, true, false, true, false, false, true, true, false, false]);

@@ -38,11 +38,11 @@ use crate::ProtocolError;
 pub(super) const HEADER_BYTES: usize = 5;
 pub(super) const TAG_BYTES: usize = 16;
 /// Maximum plaintext of a record.
-pub(super) const CONTENT_BYTES: usize = 1 << 14;
+pub(super) const MAX_PLAINTEXT_BYTES: usize = 1 << 14;
 /// Overhead of a record.
 pub(super) const OVERHEAD_BYTES: usize = HEADER_BYTES + 1 + TAG_BYTES;
 /// Maximum length of a record after its header.
-pub(super) const MAX_BODY_BYTES: usize = CONTENT_BYTES + 256;
+pub(super) const MAX_BODY_BYTES: usize = MAX_PLAINTEXT_BYTES + 256;
 
 /// Records before a key update: 128 GiB of full records. This is well below the limit of 2^24.5 for AES-GCM.
 pub(super) const RECORDS_PER_KEY: u64 = 1 << 23;
@@ -210,7 +210,7 @@ impl Opener {
         Ok(Self { generation: Generation::new(keys)? })
     }
 
-    /// Decrypts the record body at `space[from..]`, and moves its content to the start of `buffer`.
+    /// Decrypts the record body at `buffer[from..]`, and moves its content to the start of `buffer`.
     pub(super) fn open(
         &mut self,
         header: &[u8; HEADER_BYTES],
@@ -231,7 +231,7 @@ impl Opener {
         };
         let (kind, content) = (plain[last], &plain[..last]);
         match kind {
-            APPLICATION_DATA if content.len() <= CONTENT_BYTES => Ok(Opened::Data(content.len())),
+            APPLICATION_DATA if content.len() <= MAX_PLAINTEXT_BYTES => Ok(Opened::Data(content.len())),
             APPLICATION_DATA => Err(ProtocolError::Record("plaintext too long")),
             HANDSHAKE if content == KEY_UPDATE || content == KEY_UPDATE_REQUESTED => {
                 self.generation.update();
@@ -281,7 +281,7 @@ mod tests {
     #[test]
     fn rejects_reordered_and_replayed_records() {
         let (mut sealer, mut opener) = (Sealer::new(&keys(9)).unwrap(), Opener::new(&keys(9)).unwrap());
-        for len in [1, 15, 16, 17, 1000, CONTENT_BYTES] {
+        for len in [1, 15, 16, 17, 1000, MAX_PLAINTEXT_BYTES] {
             let content: Vec<u8> = (0..len).map(|i| i as u8).collect();
             assert_eq!(open(&mut opener, &sealed(&mut sealer, &content)), Ok((Opened::Data(len), content)));
         }

@@ -13,7 +13,7 @@ use rustls::{
 use velo_object::BlobId;
 
 use super::record::{
-    CLOSE_NOTIFY, CONTENT_BYTES, HEADER_BYTES, OVERHEAD_BYTES, Opened, Opener, RECORDS_PER_KEY, Sealer,
+    CLOSE_NOTIFY, HEADER_BYTES, MAX_PLAINTEXT_BYTES, OVERHEAD_BYTES, Opened, Opener, RECORDS_PER_KEY, Sealer,
     body_bytes,
 };
 use super::*;
@@ -111,7 +111,7 @@ fn record_layer(keys: &TlsKeys) -> (Sealer, Opener) {
 /// Returns the record layer of a client, and rustls as its server.
 fn with_rustls_server() -> (Sealer, Opener, Connection) {
     let (client, server, _) = handshake(suites()[0]);
-    let (sealer, opener) = record_layer(&TlsKeys::take(client).unwrap());
+    let (sealer, opener) = record_layer(&TlsKeys::extract(client).unwrap());
     (sealer, opener, server)
 }
 
@@ -125,25 +125,25 @@ fn records_interoperate_with_rustls_in_both_roles() {
         for is_client in [true, false] {
             let (client, server, _) = handshake(suite);
             let (local, mut peer) = if is_client { (client, server) } else { (server, client) };
-            let (mut sealer, mut opener) = record_layer(&TlsKeys::take(local).unwrap());
+            let (mut sealer, mut opener) = record_layer(&TlsKeys::extract(local).unwrap());
             // More than 256 records, so that the sequence number carries into its second byte.
-            for content in (0..300).chain([CONTENT_BYTES - 1, CONTENT_BYTES]).map(pattern) {
+            for content in (0..300).chain([MAX_PLAINTEXT_BYTES - 1, MAX_PLAINTEXT_BYTES]).map(pattern) {
                 assert_eq!(rustls_receive(&mut peer, &seal(&mut sealer, &content)).unwrap(), content);
                 assert_eq!(open(&mut opener, &rustls_send(&mut peer, &content)).unwrap(), content);
             }
-            let fragmented = pattern(3 * CONTENT_BYTES + 1);
+            let fragmented = pattern(3 * MAX_PLAINTEXT_BYTES + 1);
             assert_eq!(open(&mut opener, &rustls_send(&mut peer, &fragmented)).unwrap(), fragmented);
         }
     }
 }
 
-/// Data streams start their chain of updates from an exporter secret. Started from the traffic secret
-/// instead, the same code must derive the keys that rustls derives.
+/// Data streams derive key updates from an exporter secret, but rustls uses the traffic secret. Given the
+/// traffic secret, both must derive the same keys.
 #[test]
 fn key_updates_match_rustls_given_the_traffic_secrets() {
     for suite in suites() {
         let (client, mut peer, secrets) = handshake(suite);
-        let mut keys = TlsKeys::take(client).unwrap();
+        let mut keys = TlsKeys::extract(client).unwrap();
         keys.send.update_secret.copy_from_slice(&secrets.0.lock()["CLIENT_TRAFFIC_SECRET_0"]);
         keys.receive.update_secret.copy_from_slice(&secrets.0.lock()["SERVER_TRAFFIC_SECRET_0"]);
         let (mut sealer, mut opener) = record_layer(&keys);
@@ -169,9 +169,9 @@ fn a_key_update_from_another_secret_is_an_error() {
 #[test]
 fn oversized_records_are_rejected_as_by_rustls() {
     for excess in [1, 256] {
-        let content = pattern(CONTENT_BYTES + excess);
+        let content = pattern(MAX_PLAINTEXT_BYTES + excess);
         let (client, mut peer, _) = handshake(suites()[0]);
-        let keys = TlsKeys::take(client).unwrap();
+        let keys = TlsKeys::extract(client).unwrap();
         let record = seal(&mut Sealer::new(&keys.send).unwrap(), &content);
         assert_eq!(rustls_receive(&mut peer, &record), Err(rustls::Error::PeerSentOversizedRecord));
         let reason = if excess == 1 { "plaintext too long" } else { "length out of range" };
@@ -254,7 +254,7 @@ fn read_over(paths: Vec<(TcpStream, TlsKeys)>, len: u32) -> Result<Vec<u8>, Read
 fn a_truncated_response_fails_the_read() {
     let content = pattern(20);
     let mut frames = Vec::new();
-    Frame::Greeting.encode(&mut frames);
+    Frame::Hello.encode(&mut frames);
     Frame::Data { tag: 1, len: 20 }.encode(&mut frames);
     frames.extend(&content);
     // Two records, so that one of the cuts is a record boundary within the payload.
@@ -267,16 +267,16 @@ fn a_truncated_response_fails_the_read() {
         remote.write_all(&records[..len]).unwrap();
         remote.shutdown(Shutdown::Write).unwrap();
         let expected = if len == total { Ok(content.clone()) } else { Err(ReadError::PathClosed) };
-        assert_eq!(read_over(vec![(local, TlsKeys::take(client).unwrap())], 20), expected, "{len} bytes");
+        assert_eq!(read_over(vec![(local, TlsKeys::extract(client).unwrap())], 20), expected, "{len} bytes");
     }
 }
 
 #[test]
 fn keys_are_updated_at_any_position_within_a_chunk() {
     let content = pattern(1 << 20);
-    for records_left in 0..=sealed::RECORDS as u64 + 1 {
+    for records_left in 0..=sealed::RECORDS_PER_CHUNK as u64 + 1 {
         let (client, server, _) = handshake(suites()[0]);
-        let (mut client, mut server) = (TlsKeys::take(client).unwrap(), TlsKeys::take(server).unwrap());
+        let (mut client, mut server) = (TlsKeys::extract(client).unwrap(), TlsKeys::extract(server).unwrap());
         for keys in [&mut client.send, &mut client.receive, &mut server.send, &mut server.receive] {
             keys.sequence = RECORDS_PER_KEY - records_left;
         }

@@ -4,7 +4,7 @@ use std::fmt;
 
 use rustls::ConnectionTrafficSecrets;
 
-/// An error of [`TlsKeys::take`].
+/// An error of [`TlsKeys::extract`].
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum TlsError {
@@ -12,7 +12,7 @@ pub enum TlsError {
     #[error("the handshake is incomplete: finish and flush it before extracting the keys")]
     NotFinished,
     /// Application data arrived together with the handshake.
-    #[error("the peer sent data before this side's greeting")]
+    #[error("the peer sent data before this side's HELLO")]
     EarlyData,
     /// Not TLS 1.3.
     #[error("data streams need TLS 1.3")]
@@ -29,7 +29,7 @@ pub enum TlsError {
 /// records itself.
 #[derive(Debug)]
 pub struct TlsKeys {
-    pub(crate) client: bool,
+    pub(crate) is_client: bool,
     pub(crate) send: DirectionKeys,
     pub(crate) receive: DirectionKeys,
 }
@@ -48,7 +48,7 @@ impl fmt::Debug for DirectionKeys {
     }
 }
 
-/// Configures a server for [`TlsKeys::take`].
+/// Configures a server for [`TlsKeys::extract`].
 pub fn prepare_server(config: &mut rustls::ServerConfig) {
     config.enable_secret_extraction = true;
     // A ticket would be a record that arrives after the client has taken its keys; data streams are not
@@ -56,7 +56,7 @@ pub fn prepare_server(config: &mut rustls::ServerConfig) {
     config.send_tls13_tickets = 0;
 }
 
-/// Configures a client for [`TlsKeys::take`].
+/// Configures a client for [`TlsKeys::extract`].
 pub fn prepare_client(config: &mut rustls::ClientConfig) {
     config.enable_secret_extraction = true;
 }
@@ -69,7 +69,7 @@ impl TlsKeys {
     ///
     /// # Errors
     /// [`TlsError`].
-    pub fn take(mut connection: rustls::Connection) -> Result<Self, TlsError> {
+    pub fn extract(mut connection: rustls::Connection) -> Result<Self, TlsError> {
         if connection.is_handshaking() || connection.wants_write() {
             return Err(TlsError::NotFinished);
         }
@@ -92,6 +92,10 @@ impl TlsKeys {
         let receive_updates = connection.export_keying_material([0; 32], label(!client), None)?;
         let secrets = connection.dangerous_extract_secrets()?;
         let keys = |(sequence, secrets), update_secret| DirectionKeys { sequence, secrets, update_secret };
-        Ok(Self { client, send: keys(secrets.tx, send_updates), receive: keys(secrets.rx, receive_updates) })
+        Ok(Self {
+            is_client: client,
+            send: keys(secrets.tx, send_updates),
+            receive: keys(secrets.rx, receive_updates),
+        })
     }
 }

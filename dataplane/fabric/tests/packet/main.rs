@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 
 use pair::{AES, PROTECTIONS, Pair, keys, options, packet, udp};
 use support::{B, MIB, Source, closed, ended, noise};
-use velo_fabric::packet::Packet;
+use velo_fabric::packet::PacketFabric;
 use velo_fabric::packet::limits::READS_PER_PATH;
 use velo_fabric::packet::port::udp::Udp;
 use velo_fabric::packet::protocol::seal::Protection;
@@ -99,7 +99,7 @@ fn missing_content_is_refused_without_closing_the_path() {
 
 #[test]
 fn a_read_that_cannot_be_posted_comes_back() {
-    let mut pair = Pair::new(Protection::Trusted);
+    let mut pair = Pair::new(Protection::MacKeys);
     let blob = pair.b_source.add(&noise(5, 1000), &[]);
     assert!(pair.a.post_read(1, pair.read(1, blob, 0, 1)).is_err(), "no such path");
     pair.connect(1);
@@ -217,7 +217,7 @@ fn closing_notifies_both_sides() {
 
 #[test]
 fn a_path_with_much_to_do_does_not_starve_another() {
-    for protection in [Protection::Trusted, AES] {
+    for protection in [Protection::MacKeys, AES] {
         let mut pair = Pair::new(protection);
         let blob = pair.b_source.add(&noise(8, 24 * MIB), &[]);
         pair.connect(1);
@@ -276,7 +276,7 @@ fn little_memory_for_serving_is_shared_by_many_reads() {
 #[test]
 fn a_worker_may_sleep_on_the_descriptor() {
     use rustix::event::{PollFd, PollFlags, Timespec, poll};
-    for protection in [Protection::Trusted, AES] {
+    for protection in [Protection::MacKeys, AES] {
         let mut pair =
             Pair::with(protection, EndpointOptions { stall_timeout: Duration::from_secs(30), ..options() });
         let content = noise(11, 40 * MIB);
@@ -288,7 +288,7 @@ fn a_worker_may_sleep_on_the_descriptor() {
         let Pair { a, b, mut a_done, mut b_done, .. } = pair;
         let (mut a, mut b) = (a, b);
         let stop = std::sync::atomic::AtomicBool::new(false);
-        let run = |fabric: &mut Packet<Udp>,
+        let run = |fabric: &mut PacketFabric<Udp>,
                    done: &mut Vec<Completion>,
                    until: &dyn Fn(&[Completion]) -> bool| {
             let end = Instant::now() + Duration::from_secs(60);
@@ -322,14 +322,14 @@ fn a_flood_disables_wakeups() {
     let Pair { mut a, mut a_done, .. } = Pair::new(AES);
     let outsider = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
     let local = a.local();
-    let wakes = |a: &Packet<Udp>, ms: i64| {
+    let wakes = |a: &PacketFabric<Udp>, ms: i64| {
         let mut fds = [PollFd::from_borrowed_fd(a.descriptor().unwrap(), PollFlags::IN)];
         poll(&mut fds, Some(&Timespec { tv_sec: 0, tv_nsec: ms * 1_000_000 })).unwrap() > 0
     };
     let started = Instant::now();
     // The test controls the worker's clock.
     let at = |ms| started + Duration::from_millis(ms);
-    let mut idles = |a: &mut Packet<Udp>, now| {
+    let mut idles = |a: &mut PacketFabric<Udp>, now| {
         assert!(a.poll(at(now), &mut a_done) == 0 && a.arm(at(now)));
         a.next_deadline()
     };
@@ -357,7 +357,7 @@ fn a_flood_disables_wakeups() {
 
 #[test]
 fn content_that_cannot_be_read_is_refused_and_the_path_goes_on() {
-    for protection in [Protection::Trusted, AES] {
+    for protection in [Protection::MacKeys, AES] {
         let mut pair = Pair::new(protection);
         let content = noise(12, 3 * MIB);
         let blob = pair.b_source.add(&content, &[]);
@@ -376,7 +376,7 @@ fn content_that_cannot_be_read_is_refused_and_the_path_goes_on() {
 #[test]
 fn a_group_of_workers_behind_one_port() {
     let options_of_port = velo_fabric::packet::port::udp::UdpOptions::default();
-    let ports = Udp::group("127.0.0.1:0".parse().unwrap(), 2, &options_of_port).unwrap();
+    let ports = Udp::bind_group("127.0.0.1:0".parse().unwrap(), 2, &options_of_port).unwrap();
     let to = velo_fabric::packet::port::Port::local(&ports[0]);
     let source = Arc::new(Source::default());
     let content = noise(13, 8 * MIB);

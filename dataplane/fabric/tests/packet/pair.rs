@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use velo_fabric::packet::Packet;
+use velo_fabric::packet::PacketFabric;
 use velo_fabric::packet::port::Port;
 use velo_fabric::packet::port::udp::{Udp, UdpOptions};
 use velo_fabric::packet::protocol::seal::{Cipher, PathKeys, PathName, PathSecret, Protection, Role};
@@ -19,7 +19,7 @@ use crate::support::{A, B, Source};
 
 pub const AES: Protection = Protection::Sealed(Cipher::Aes128Gcm);
 pub const PROTECTIONS: [Protection; 3] =
-    [Protection::Trusted, AES, Protection::Sealed(Cipher::ChaCha20Poly1305)];
+    [Protection::MacKeys, AES, Protection::Sealed(Cipher::ChaCha20Poly1305)];
 
 /// Long enough that a busy machine does not make a stall.
 pub fn options() -> EndpointOptions {
@@ -33,10 +33,15 @@ pub fn udp(address: &str) -> Udp {
 }
 
 /// A fabric that serves `source` from its own memory for `buffers` reads.
-pub fn packet<P: Port>(port: P, source: &Arc<Source>, options: EndpointOptions, buffers: u64) -> Packet<P> {
+pub fn packet<P: Port>(
+    port: P,
+    source: &Arc<Source>,
+    options: EndpointOptions,
+    buffers: u64,
+) -> PacketFabric<P> {
     let memory = PoolOptions { bytes: buffers << 20, huge_pages: false, populate: true };
     let data_source = ThreadedSource::new(source.clone(), Pool::with(memory).unwrap(), 1).unwrap();
-    Packet::new(port, Box::new(data_source), options).unwrap()
+    PacketFabric::new(port, Box::new(data_source), options).unwrap()
 }
 
 /// The keys of both ends of path `id`: the dialler's first.
@@ -49,8 +54,8 @@ pub fn keys(id: PathId, secret: u8, protection: Protection) -> (PathKeys, PathKe
 
 /// Two fabrics; `a` has dialled.
 pub struct Pair<P: Port = Udp> {
-    pub a: Packet<P>,
-    pub b: Packet<P>,
+    pub a: PacketFabric<P>,
+    pub b: PacketFabric<P>,
     pub a_source: Arc<Source>,
     pub b_source: Arc<Source>,
     pub pool: Pool,
@@ -88,8 +93,8 @@ impl<P: Port> Pair<P> {
     pub fn connect(&mut self, id: PathId) {
         self.add(id);
         self.drive(|pair| is_proven(&pair.a_done, id) && is_proven(&pair.b_done, id));
-        self.a_done.retain(|done| !matches!(done, Completion::PathProven { .. }));
-        self.b_done.retain(|done| !matches!(done, Completion::PathProven { .. }));
+        self.a_done.retain(|done| !matches!(done, Completion::PathValidated { .. }));
+        self.b_done.retain(|done| !matches!(done, Completion::PathValidated { .. }));
     }
 
     pub fn add(&mut self, id: PathId) {
@@ -128,5 +133,5 @@ impl<P: Port> Pair<P> {
 }
 
 pub fn is_proven(done: &[Completion], id: PathId) -> bool {
-    done.iter().any(|done| matches!(done, Completion::PathProven { path } if *path == id))
+    done.iter().any(|done| matches!(done, Completion::PathValidated { path } if *path == id))
 }

@@ -25,14 +25,14 @@ fn changed(
     world.run_until(100 * MS);
     assert!((1 << 20..transfer.bytes).contains(&world.fetched()[0]), "it is under way");
     change(&mut world, [receiver, sender]);
-    world.run(transfer.limit);
+    world.run(transfer.timeout);
     let datagram = world.endpoint(receiver).path_info(path).map_or(0, |info| info.datagram_bytes);
     let counters = [receiver, sender].map(|station| world.endpoint(station).counters());
     (world.outcome(receiver, down), datagram, counters)
 }
 
 fn transfer() -> Transfer {
-    let mut transfer = Transfer::new(21, 64 << 20, RATE, Duration::from_millis(2)).losing(0.005);
+    let mut transfer = Transfer::new(21, 64 << 20, RATE, Duration::from_millis(2)).with_loss(0.005);
     transfer.datagram_max_bytes = 8_972;
     transfer
 }

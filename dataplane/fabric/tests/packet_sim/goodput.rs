@@ -1,10 +1,10 @@
 //! Goodput under loss against the same transfer without.
 
-use velo_simulation::transfer::{LOSSES, SETTINGS};
+use velo_simulation::transfer::{LOSSES, NETWORK_PROFILES};
 
 #[test]
 fn loss_costs_little_goodput() {
-    for setting in SETTINGS {
+    for setting in NETWORK_PROFILES {
         let (name, rate) = (setting.name, setting.rate_bytes_per_s);
         let mut clean = 0.0;
         for loss in LOSSES {

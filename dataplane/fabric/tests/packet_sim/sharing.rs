@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use velo_simulation::transfer::{INCAST_RATE, TwoFlows, beside_tcp, incast, jain};
+use velo_simulation::transfer::{INCAST_RATE, TwoFlows, compete_with_tcp, incast, jain};
 
 #[test]
 fn many_senders_to_one_receiver_fill_the_line_and_no_queue() {
@@ -46,7 +46,7 @@ fn two_flows_share_a_link_equally() {
 #[test]
 fn a_flow_of_tcp_is_not_starved() {
     let rate = 12_500_000;
-    let (ours, theirs) = beside_tcp(5, rate, Duration::from_millis(20));
+    let (ours, theirs) = compete_with_tcp(5, rate, Duration::from_millis(20));
     let (of_link, of_theirs) = (ours / rate as f64, theirs.rate / rate as f64);
     println!("ours {of_link:.3} of the link, TCP's {of_theirs:.3} ({} losses)", theirs.losses);
     assert!(of_theirs >= 0.25, "TCP has {of_theirs:.3} of the link");

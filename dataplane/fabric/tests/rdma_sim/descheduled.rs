@@ -19,8 +19,8 @@ const MS: u64 = 1_000_000;
 fn a_read_that_completes_after_its_lease_is_discarded_despite_a_stale_poll_time() {
     let network = Network::new(1, MS);
     let device = || network.device(LeaseMode::Windows, Faults::default());
-    let (ours, mut provider) = (device(), device());
-    let (qp, to_us) = network.connect(&ours, &provider);
+    let (ours, mut server) = (device(), device());
+    let (qp, to_us) = network.connect(&ours, &server);
     let pool = Pool::new(4 << 20).expect("memory");
     let source = TestSource {
         pool: pool.clone(),
@@ -40,7 +40,7 @@ fn a_read_that_completes_after_its_lease_is_discarded_despite_a_stale_poll_time(
         fabric.post_read(1, Read { tag: 9, blob, read_kind, offset_bytes: 0, len: 4096, buffer }).is_ok()
     );
     for message in [Message::Hello, Message::Welcome] {
-        assert!(provider.send(to_us, message.encode().as_ref()));
+        assert!(server.send(to_us, message.encode().as_ref()));
     }
     let (memory, mut done, mut at, mut requested) = (pool.take().expect("a buffer"), Vec::new(), 0, None);
     while requested.is_none() {
@@ -48,7 +48,7 @@ fn a_read_that_completes_after_its_lease_is_discarded_despite_a_stale_poll_time(
         at += 2 * MS;
         network.advance(at);
         fabric.poll(fabric.verbs().clock(), &mut done);
-        provider.poll(&mut |_, event| {
+        server.poll(&mut |_, event| {
             if let Event::Received { bytes, .. } = event
                 && let Ok(Message::Request(request)) = Message::decode(bytes)
             {
@@ -57,9 +57,9 @@ fn a_read_that_completes_after_its_lease_is_discarded_despite_a_stale_poll_time(
         });
     }
     let Some(request) = requested else { unreachable!("the loop ends with one") };
-    let span = provider.grant_lease(to_us, 0, &memory, request.len).expect("there is room");
+    let span = server.grant_lease(to_us, 0, &memory, request.len).expect("there is room");
     let grant = Grant { slot: request.slot, read: request.read, span, lease_ms: 600, held_us: 0, epoch: 1 };
-    assert!(provider.send(to_us, Message::Grant(grant).encode().as_ref()));
+    assert!(server.send(to_us, Message::Grant(grant).encode().as_ref()));
     // The grant comes, and the READ is posted.
     network.advance(at + 2 * MS);
     fabric.poll(fabric.verbs().clock(), &mut done);

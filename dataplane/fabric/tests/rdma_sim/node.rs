@@ -215,7 +215,7 @@ impl Node {
                 self.paths.retain(|of| *of != path);
                 self.closed += 1;
             }
-            Completion::PathProven { .. } => {}
+            Completion::PathValidated { .. } => {}
         }
         Ok(())
     }

@@ -108,8 +108,8 @@ fn node(
         lose_sent: share(random, 0.2),
         late: share(random, 0.05),
         slow: share(random, 0.02),
-        device_gone_ns: moment(random),
-        cut_ns: moment(random),
+        remove_at_ns: moment(random),
+        disconnect_at_ns: moment(random),
         overwrite_after_ns: Some(lease_ns),
         drift_ppm: random.pick(&DRIFT_PPM),
     };

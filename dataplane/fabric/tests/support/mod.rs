@@ -169,7 +169,7 @@ pub fn handshake(
             ours.write_tls(client).unwrap();
         }
     });
-    (TlsKeys::take(ours).unwrap(), TlsKeys::take(theirs).unwrap())
+    (TlsKeys::extract(ours).unwrap(), TlsKeys::extract(theirs).unwrap())
 }
 
 /// The protection of a test's streams.

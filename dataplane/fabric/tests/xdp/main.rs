@@ -44,7 +44,8 @@ fn open(end: &End, local: SocketAddr) -> Result<Ether<Xdp>, XdpError> {
 /// Whether the kernel supports AF_XDP. If so, an "unsupported" error is a bug.
 fn kernel_has_af_xdp(end: &End) -> bool {
     let made = end.run(|| rustix::net::socket(AddressFamily::XDP, SocketType::RAW, None).map(drop));
-    made != Err(rustix::io::Errno::AFNOSUPPORT) && !end.run(|| predict_support(DEVICE).unwrap()).too_old
+    made != Err(rustix::io::Errno::AFNOSUPPORT)
+        && !end.run(|| predict_support(DEVICE).unwrap()).kernel_too_old
 }
 
 /// The port, or nothing where this machine has no AF_XDP.
@@ -128,10 +129,14 @@ fn frames_of_every_length_and_family_go_through() {
         let headers = if ipv6 { 48 } else { 28 };
         // The expected frame size depends on the kernel version.
         let outlook = link.a.run(|| predict_support(DEVICE).unwrap());
-        let frame = outlook.shortened_to.unwrap_or(65_536).min(mtu as usize + 14);
+        let frame = outlook.frame_limit_bytes.unwrap_or(65_536).min(mtu as usize + 14);
         assert_eq!(longest, (frame - 14 - headers).min(DATAGRAM_MAX_BYTES));
         let mode = a.frames().mode();
-        assert_eq!((mode.fragments, mode.shortened_to), (frame > 3520, outlook.shortened_to), "{mode}");
+        assert_eq!(
+            (mode.multi_buffer, mode.frame_limit_bytes),
+            (frame > 3520, outlook.frame_limit_bytes),
+            "{mode}"
+        );
         wait_until_connected(&mut a, &mut b);
         wait_until_connected(&mut b, &mut a);
         let step = (longest / 300) | 1;

@@ -33,7 +33,7 @@ impl PieceEncoder {
     ///
     /// # Panics
     /// If the lengths differ, or the part begins within a page.
-    pub fn part(
+    pub fn add_part(
         &mut self,
         start: usize,
         base: &[u8],
@@ -78,7 +78,7 @@ impl PieceEncoder {
     }
 
     /// Appends an empty body, for an unchanged piece that the format requires in the delta.
-    pub fn unchanged(body: &mut Vec<u8>) {
+    pub fn write_empty_body(body: &mut Vec<u8>) {
         body.extend_from_slice(&0u16.to_le_bytes());
     }
 

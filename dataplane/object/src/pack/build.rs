@@ -31,10 +31,10 @@ impl PackBuilder {
         Self::default()
     }
 
-    /// Adds a blob unless it is a duplicate, and passes the output to `step`. Returns whether it was new.
+    /// Adds a blob unless it is a duplicate, and passes the output to `emit`. Returns whether it was new.
     ///
     /// # Errors
-    /// Those of `step`. The packs are then incomplete, and the builder must be dropped.
+    /// Those of `emit`. The packs are then incomplete, and the builder must be dropped.
     ///
     /// # Panics
     /// If the content is longer than [`PACKED_FILE_BYTES`].
@@ -42,7 +42,7 @@ impl PackBuilder {
         &mut self,
         id: BlobId,
         content: &[u8],
-        mut step: impl FnMut(PackStep<'_>) -> Result<(), E>,
+        mut emit: impl FnMut(PackStep<'_>) -> Result<(), E>,
     ) -> Result<bool, E> {
         assert!(content.len() as u64 <= PACKED_FILE_BYTES, "too large for a pack: {id}");
         if !self.added.insert(id) {
@@ -50,16 +50,16 @@ impl PackBuilder {
         }
         let position = self.layout.append(&id, content.len() as u64);
         if position.ends_before {
-            self.close(&mut step)?;
+            self.close(&mut emit)?;
         }
         self.open.push(PackEntry {
             blob: id,
             offset_bytes: position.offset_bytes as u32,
             len: content.len() as u32,
         });
-        step(PackStep::Append(content))?;
+        emit(PackStep::Append(content))?;
         if position.ends_after {
-            self.close(&mut step)?;
+            self.close(&mut emit)?;
         }
         Ok(true)
     }
@@ -67,15 +67,15 @@ impl PackBuilder {
     /// Closes the last pack, if one is open.
     ///
     /// # Errors
-    /// Those of `step`.
-    pub fn finish<E>(mut self, mut step: impl FnMut(PackStep<'_>) -> Result<(), E>) -> Result<(), E> {
-        if self.open.is_empty() { Ok(()) } else { self.close(&mut step) }
+    /// Those of `emit`.
+    pub fn finish<E>(mut self, mut emit: impl FnMut(PackStep<'_>) -> Result<(), E>) -> Result<(), E> {
+        if self.open.is_empty() { Ok(()) } else { self.close(&mut emit) }
     }
 
-    fn close<E>(&mut self, step: &mut impl FnMut(PackStep<'_>) -> Result<(), E>) -> Result<(), E> {
+    fn close<E>(&mut self, emit: &mut impl FnMut(PackStep<'_>) -> Result<(), E>) -> Result<(), E> {
         let entries = std::mem::take(&mut self.open);
-        step(PackStep::Append(&encode_index(&entries)))?;
-        step(PackStep::Close(entries))
+        emit(PackStep::Append(&encode_index(&entries)))?;
+        emit(PackStep::Close(entries))
     }
 }
 

@@ -46,7 +46,7 @@ pub enum PackError {
         len: u32,
     },
     /// The lengths of the entries do not add up to the offset of the index.
-    #[error("the contents of the pack have {found} bytes by its index, but {expected} by its size")]
+    #[error("the pack index lists {found} bytes of data, but the pack contains {expected}")]
     Sum {
         /// Bytes before the index.
         expected: u64,

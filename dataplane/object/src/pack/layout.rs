@@ -3,7 +3,7 @@
 use super::{INDEX_ENTRY_BYTES, MAX_PACK_BYTES, MIN_PACK_BYTES, PACK_TRAILER_BYTES, TARGET_PACK_BYTES};
 use crate::BlobId;
 
-/// The packs so far, and the one that is open.
+/// The sizes of the closed packs and of the open pack.
 #[derive(Debug, Default)]
 pub(crate) struct Layout {
     closed_bytes: Vec<u64>,
@@ -128,7 +128,7 @@ mod tests {
 
     #[test]
     fn packs_never_exceed_max_size() {
-        // No id that ends in ones is a boundary, so only the limit ends these packs.
+        // An all-ones id never satisfies `is_boundary`, so only the size limit ends a pack.
         let id = BlobId::from_bytes([0xff; 32]);
         let mut layout = Layout::default();
         (0..2000).for_each(|_| {

@@ -13,11 +13,11 @@ use crate::BlobId;
 /// packs. The builder checks their number and sizes.
 #[derive(Debug, Clone, Default)]
 pub struct TreeBuilder {
-    entries: Vec<Pending>,
+    entries: Vec<PendingEntry>,
 }
 
 #[derive(Debug, Clone)]
-struct Pending {
+struct PendingEntry {
     path: Box<[u8]>,
     kind: EntryKind,
     blob: BlobId,
@@ -26,7 +26,7 @@ struct Pending {
     readers: Readers,
 }
 
-impl Pending {
+impl PendingEntry {
     fn as_entry(&self) -> Entry<'_> {
         let Self { path, kind, blob, size_bytes, mtime_ns, readers } = self;
         Entry {
@@ -84,7 +84,7 @@ impl TreeBuilder {
         check_path(path).map_err(|reason| TreeError::path(path, reason))?;
         let SizedBlob { blob, size_bytes } = content;
         let readers = Readers::Everybody;
-        self.entries.push(Pending { path: path.into(), kind, blob, size_bytes, mtime_ns, readers });
+        self.entries.push(PendingEntry { path: path.into(), kind, blob, size_bytes, mtime_ns, readers });
         Ok(())
     }
 
@@ -95,8 +95,8 @@ impl TreeBuilder {
         }
     }
 
-    /// The table. `packs` are those that a [`PackBuilder`](crate::PackBuilder) made of the small blobs in the
-    /// order of the tree.
+    /// Builds the table. `packs` is the output of a [`PackBuilder`](crate::PackBuilder) that was given the
+    /// small blobs in tree order.
     ///
     /// # Errors
     /// [`TreeError`] for a duplicate path, a path below a file, inconsistent sizes or packs, or an exceeded

@@ -20,7 +20,7 @@ pub(super) fn parse(bytes: &[u8]) -> Result<Tree<&[u8]>, TreeError> {
     if sum != Some(tree.total_bytes) {
         return Err(TreeError::Total { stated: tree.total_bytes });
     }
-    tree.firsts = first_contents(&tree)?;
+    tree.firsts = mark_first_occurrences(&tree)?;
     check_packs(&tree)?;
     Ok(tree)
 }
@@ -151,7 +151,7 @@ fn check_record(tree: &Tree<&[u8]>, index: usize) -> Result<(), TreeError> {
 
 /// Marks the first entry of each blob. Sorts instead of using a hash table, because the sender chooses the
 /// ids.
-fn first_contents(tree: &Tree<&[u8]>) -> Result<Vec<u64>, TreeError> {
+fn mark_first_occurrences(tree: &Tree<&[u8]>) -> Result<Vec<u64>, TreeError> {
     let hash = |index: u32| &tree.record(index as usize)[field::HASH];
     let mut order: Vec<(u64, u32)> = (0..tree.entries as u32)
         .filter(|&index| tree.entry(index as usize).has_content())
@@ -162,7 +162,7 @@ fn first_contents(tree: &Tree<&[u8]>) -> Result<Vec<u64>, TreeError> {
     for duplicates in order.chunk_by(|a, b| a.0 == b.0 && hash(a.1) == hash(b.1)) {
         let first = duplicates[0].1 as usize;
         firsts[first / 64] |= 1 << (first % 64);
-        // Entries are read only for duplicates: in this order each is a cache miss.
+        // Read entries only for duplicates, because each access in hash order is a cache miss.
         for &(_, index) in &duplicates[1..] {
             let (entry, size_bytes) = (tree.entry(index as usize), tree.entry(first).size_bytes);
             if entry.size_bytes != size_bytes {
@@ -177,7 +177,7 @@ fn first_contents(tree: &Tree<&[u8]>) -> Result<Vec<u64>, TreeError> {
 /// Checks the number and sizes of the packs against the entries.
 fn check_packs(tree: &Tree<&[u8]>) -> Result<(), TreeError> {
     let mut layout = Layout::default();
-    for entry in tree.first_contents().filter(|entry| entry.size_bytes <= PACKED_FILE_BYTES) {
+    for entry in tree.first_occurrences().filter(|entry| entry.size_bytes <= PACKED_FILE_BYTES) {
         layout.append(&entry.blob, entry.size_bytes);
     }
     let expected = layout.finish();

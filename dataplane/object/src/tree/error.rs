@@ -115,13 +115,13 @@ pub enum TreeError {
         size_bytes: u64,
     },
     /// The total in the header is not the sum of the sizes, or the sum is too large.
-    #[error("the tree states {stated} bytes in all, which is not the sum of its sizes")]
+    #[error("the tree states {stated} bytes in total, which is not the sum of its sizes")]
     Total {
         /// The total in the header.
         stated: u64,
     },
     /// The number of packs does not match the entries.
-    #[error("the small contents of the tree make {expected} packs, but it lists {found}")]
+    #[error("the small blobs of the tree need {expected} packs, but it lists {found}")]
     PackCount {
         /// The number computed from the entries.
         expected: u64,
@@ -129,7 +129,7 @@ pub enum TreeError {
         found: u64,
     },
     /// The size of a pack does not match the entries.
-    #[error("pack {index} of the tree has {expected} bytes by its contents, but {found} are stated")]
+    #[error("pack {index} of the tree should have {expected} bytes, but the table declares {found}")]
     PackSize {
         /// The index of the pack.
         index: usize,

@@ -18,7 +18,7 @@ impl Tree<Vec<u8>> {
     /// Returns the pack location of each entry in tree order, or `None` for an entry that is not packed.
     pub fn pack_locations(&self) -> Vec<Option<PackLocation>> {
         let mut locations: HashMap<BlobId, Option<PackLocation>> = HashMap::new();
-        // A content is packed where it occurs first.
+        // A blob is packed only at its first occurrence.
         let mut first_locations = self.packed().map(|packed| PackLocation {
             pack: packed.pack as u32,
             offset_bytes: packed.offset_bytes as u32,

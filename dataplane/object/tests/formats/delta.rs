@@ -38,13 +38,13 @@ pub fn encode(base: &[u8], new: &[u8], page_bytes: u32, compression: Compression
         |page: &[u8]| base.chunks_exact(unit).position(|existing| existing == page).map(|at| at as u64);
     for index in 0..pieces.count() {
         let content = piece(new, index, pieces.len(index) as usize);
-        encoder.part(0, &piece(base, index, content.len()), &content, find_in_base);
+        encoder.add_part(0, &piece(base, index, content.len()), &content, find_in_base);
         let mut body = Vec::new();
         if encoder.finish(&mut body) == 0 {
             if index < own {
                 continue;
             }
-            PieceEncoder::unchanged(&mut body);
+            PieceEncoder::write_empty_body(&mut body);
         }
         let value = if pieces.count() == 1 {
             only = BlobId::of(&content);

@@ -289,7 +289,7 @@ impl Network {
     fn enqueue(&mut self, now: Timestamp, link: LinkId, id: u32) {
         let packet = &mut self.packets[id as usize];
         let state = &mut self.links[link.0 as usize];
-        let outcome = state.enter(now, packet.len, &mut packet.ecn, &mut self.random);
+        let outcome = state.enqueue(now, packet.len, &mut packet.ecn, &mut self.random);
         let Outcome::Arrives { at, held_back, corrupted, again_at } = outcome else {
             self.free.push(id);
             return;

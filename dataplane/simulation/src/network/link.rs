@@ -113,12 +113,12 @@ impl LinkState {
 
     /// Returns the time at which the queue has space for `bytes` more.
     pub(super) fn writable_at(&self, bytes: usize) -> Timestamp {
-        let data_bytes = self.link.queue_bytes.saturating_sub(bytes as u64);
-        let wait_ps = data_bytes as f64 * 1e12 / self.link.rate_bytes_per_s as f64;
+        let max_backlog_bytes = self.link.queue_bytes.saturating_sub(bytes as u64);
+        let wait_ps = max_backlog_bytes as f64 * 1e12 / self.link.rate_bytes_per_s as f64;
         Timestamp(self.busy_until_ps.saturating_sub(wait_ps as u64).div_ceil(1_000))
     }
 
-    pub(super) fn enter(
+    pub(super) fn enqueue(
         &mut self,
         now: Timestamp,
         len: usize,

@@ -70,7 +70,7 @@ pub struct SimulatedPort {
 
 impl SimulatedPort {
     /// One port for each host of `network`, in the order of the hosts.
-    pub fn all(network: Network, clock: Clock) -> Vec<Self> {
+    pub fn for_all_hosts(network: Network, clock: Clock) -> Vec<Self> {
         let ports: Vec<(Host, u64)> =
             network.hosts().map(|host| (host, network.up_link(host).rate_bytes_per_s)).collect();
         let datagram_max_bytes = network.datagram_max_bytes();

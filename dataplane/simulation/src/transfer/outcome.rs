@@ -37,7 +37,7 @@ impl Outcome {
         self.bytes as f64 / self.elapsed.as_secs_f64().max(1e-9)
     }
 
-    /// Jain's fairness index of the senders' rates: 1 where all are equal, 1/n where one has all.
+    /// Jain's fairness index of the senders' rates: 1 if all are equal, 1/n if one sender gets all bandwidth.
     pub fn jain(&self) -> f64 {
         jain(&self.rates)
     }

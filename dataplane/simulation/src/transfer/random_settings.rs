@@ -24,7 +24,7 @@ impl Transfer {
         let bytes = random.log_uniform(f64::from(4 << 20), f64::from(64 << 20)) as u64;
         let rate = random.log_uniform(1.25e6, 50e9) as u64;
         let rtt = Duration::from_secs_f64(random.log_uniform(10e-6, 200e-3));
-        let mut transfer = Self::new(seed, bytes, rate, rtt).losing(loss);
+        let mut transfer = Self::new(seed, bytes, rate, rtt).with_loss(loss);
         // Half of the runs have the worst value of each fault, the others any value up to it.
         let worst = random.one_in(2);
         let mut up_to = |max: f64| if worst { max } else { max * random.fraction() };
@@ -60,7 +60,7 @@ impl Transfer {
             transfer.buffers = 1 + (random.next_u64() % 16) as usize;
         }
         if random.one_in(3) {
-            transfer.load = Duration::from_secs_f64(random.log_uniform(10e-6, 50e-3));
+            transfer.load_time = Duration::from_secs_f64(random.log_uniform(10e-6, 50e-3));
         }
         transfer
     }

@@ -40,7 +40,7 @@ pub(super) struct Reno {
     window: f64,
     threshold: f64,
     next: u64,
-    /// Segments that were sent and not acknowledged, and lost segments to repeat.
+    /// Unacknowledged segments, and lost segments to retransmit.
     outstanding: BTreeSet<u64>,
     to_retransmit: BTreeSet<u64>,
     acknowledged: u64,
@@ -140,7 +140,7 @@ impl Reno {
     fn send(&mut self, now: u64, network: &mut Network) {
         let to = network.address(self.receiver);
         while (self.outstanding.len() as f64) < self.window.floor() {
-            // A repeated segment gets a new number, so that nothing waits behind a gap.
+            // A retransmitted segment gets a new number, which avoids head-of-line blocking.
             self.to_retransmit.pop_first();
             let number = self.next;
             self.next += 1;

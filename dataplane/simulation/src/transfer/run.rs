@@ -24,7 +24,7 @@ impl Transfer {
             world.connect(receiver, sender, self);
             world.fetch(receiver, sender, self.bytes, self.reads);
         }
-        world.run(self.limit);
+        world.run(self.timeout);
         world.outcome(receiver, down)
     }
 }

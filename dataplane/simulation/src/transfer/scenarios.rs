@@ -11,7 +11,7 @@ use crate::network::Link;
 
 /// A network for comparing goodput with and without loss.
 #[derive(Debug, Clone, Copy)]
-pub struct Setting {
+pub struct NetworkProfile {
     /// Its name in reports.
     pub name: &'static str,
     /// The rate of every link.
@@ -25,22 +25,22 @@ pub struct Setting {
 }
 
 /// A datacentre with jumbo frames, one with ordinary frames, and a wide-area network.
-pub const SETTINGS: [Setting; 3] = [
-    Setting {
+pub const NETWORK_PROFILES: [NetworkProfile; 3] = [
+    NetworkProfile {
         name: "datacentre",
         rate_bytes_per_s: 3_125_000_000,
         rtt: Duration::from_micros(50),
         bytes: 64 << 20,
         datagram_max_bytes: 8_972,
     },
-    Setting {
+    NetworkProfile {
         name: "datacentre, 1500",
         rate_bytes_per_s: 3_125_000_000,
         rtt: Duration::from_micros(50),
         bytes: 64 << 20,
         datagram_max_bytes: 1_472,
     },
-    Setting {
+    NetworkProfile {
         name: "WAN",
         rate_bytes_per_s: 125_000_000,
         rtt: Duration::from_millis(40),
@@ -49,10 +49,10 @@ pub const SETTINGS: [Setting; 3] = [
     },
 ];
 
-impl Setting {
+impl NetworkProfile {
     /// A transfer in this network that loses this fraction of all datagrams.
     pub fn transfer(&self, seed: u64, loss: f64) -> Transfer {
-        let mut transfer = Transfer::new(seed, self.bytes, self.rate_bytes_per_s, self.rtt).losing(loss);
+        let mut transfer = Transfer::new(seed, self.bytes, self.rate_bytes_per_s, self.rtt).with_loss(loss);
         transfer.datagram_max_bytes = self.datagram_max_bytes;
         transfer
     }
@@ -117,7 +117,7 @@ impl TwoFlows {
 
 /// Velo and TCP share one link of this rate for 20 seconds. TCP begins half a second later. Returns the bytes
 /// per second of Velo, and the result of TCP.
-pub fn beside_tcp(seed: u64, rate_bytes_per_s: u64, rtt: Duration) -> (f64, RenoOutcome) {
+pub fn compete_with_tcp(seed: u64, rate_bytes_per_s: u64, rtt: Duration) -> (f64, RenoOutcome) {
     let mut transfer = Transfer::new(seed, 1 << 40, rate_bytes_per_s, rtt);
     transfer.reads = 16;
     let mut world = World::new(seed, transfer.datagram_max_bytes);
@@ -130,5 +130,5 @@ pub fn beside_tcp(seed: u64, rate_bytes_per_s: u64, rtt: Duration) -> (f64, Reno
     world.fetch(receiver, sender, transfer.bytes, transfer.reads);
     let tcp = world.add_reno((a, b), (c, shared), RenoFlow { start_ns: 500_000_000, window_max: 2_000.0 });
     world.run_until(20_000_000_000);
-    (world.fetched()[0] as f64 / 20.0, world.reno(tcp))
+    (world.fetched()[0] as f64 / 20.0, world.reno_outcome(tcp))
 }

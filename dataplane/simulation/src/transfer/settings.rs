@@ -22,7 +22,7 @@ pub struct Transfer {
     /// Number of reads that a sender can serve concurrently. Further ones wait.
     pub buffers: usize,
     /// Time that a sender needs to load a read.
-    pub load: Duration,
+    pub load_time: Duration,
     /// The links of each sender, in both directions.
     pub sender: Link,
     /// The link to the receiver.
@@ -42,7 +42,7 @@ pub struct Transfer {
     /// The target queueing delay.
     pub queue_target: Duration,
     /// The timeout of the run, in virtual time.
-    pub limit: Duration,
+    pub timeout: Duration,
 }
 
 impl Transfer {
@@ -56,17 +56,17 @@ impl Transfer {
             bytes,
             reads: limits::READS_PER_PATH,
             buffers: limits::READS_PER_PATH,
-            load: Duration::ZERO,
+            load_time: Duration::ZERO,
             sender: link.clone(),
             down: link.clone(),
             up: link,
             datagram_max_bytes: 1_472,
             paced: false,
-            protection: Protection::Trusted,
+            protection: Protection::MacKeys,
             window_max_bytes: limits::WINDOW_MAX_BYTES,
             stall_timeout: Duration::from_secs(5),
             queue_target: Duration::from_micros(100),
-            limit: Duration::from_secs(3_600),
+            timeout: Duration::from_secs(3_600),
         }
     }
 
@@ -79,7 +79,7 @@ impl Transfer {
 
     /// Loses this fraction of all datagrams, in both directions.
     #[must_use]
-    pub fn losing(mut self, loss: f64) -> Self {
+    pub fn with_loss(mut self, loss: f64) -> Self {
         (self.down.loss, self.up.loss) = (loss, loss);
         self
     }

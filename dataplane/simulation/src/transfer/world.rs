@@ -36,7 +36,7 @@ struct Fetch {
 
 /// A simulated data source with a limited number of buffers and a load delay. A read holds its buffer until
 /// it is released.
-struct Content {
+struct SimulatedSource {
     buffers: usize,
     load_ns: u64,
     waiting: VecDeque<LoadRequest>,
@@ -45,7 +45,7 @@ struct Content {
     held: Vec<RequestId>,
 }
 
-impl Content {
+impl SimulatedSource {
     fn start_loading(&mut self, now: u64) {
         while self.held.len() < self.buffers
             && let Some(request) = self.waiting.pop_front()
@@ -82,7 +82,7 @@ impl Content {
 struct Station {
     host: Host,
     endpoint: Endpoint,
-    content: Content,
+    content: SimulatedSource,
     /// Time of the next poll, unless a datagram arrives earlier.
     next_poll_ns: u64,
     /// Time at which the uplink has space again.
@@ -99,7 +99,7 @@ pub struct World {
     /// The station of each host. Hosts of TCP flows have none.
     by_host: Vec<Option<usize>>,
     fetches: Vec<Fetch>,
-    renos: Vec<Reno>,
+    reno_flows: Vec<Reno>,
     pool: Pool,
     now: u64,
     error: Option<String>,
@@ -121,7 +121,7 @@ impl World {
             stations: Vec::new(),
             by_host: Vec::new(),
             fetches: Vec::new(),
-            renos: Vec::new(),
+            reno_flows: Vec::new(),
             pool: Pool::new(512 << 20).expect("address space"),
             now: 0,
             error: None,
@@ -156,9 +156,9 @@ impl World {
             seed: self.seed.wrapping_mul(31).wrapping_add(host.index() as u64),
         };
         self.by_host.push(Some(self.stations.len()));
-        let content = Content {
+        let content = SimulatedSource {
             buffers: transfer.buffers,
-            load_ns: transfer.load.as_nanos() as u64,
+            load_ns: transfer.load_time.as_nanos() as u64,
             waiting: VecDeque::new(),
             loading: VecDeque::new(),
             held: Vec::new(),
@@ -220,13 +220,13 @@ impl World {
         self.by_host.push(None);
         let receiver = self.network.add_host(self.next_address(), to.0, to.1);
         self.by_host.push(None);
-        self.renos.push(Reno::new(sender, receiver, flow));
-        self.renos.len() - 1
+        self.reno_flows.push(Reno::new(sender, receiver, flow));
+        self.reno_flows.len() - 1
     }
 
     /// The result of a TCP flow so far.
-    pub fn reno(&self, number: usize) -> RenoOutcome {
-        self.renos[number].outcome(self.now)
+    pub fn reno_outcome(&self, number: usize) -> RenoOutcome {
+        self.reno_flows[number].outcome(self.now)
     }
 
     /// The time in nanoseconds.
@@ -279,8 +279,11 @@ impl World {
     /// Processes the next event. Returns false if there is none before `limit`.
     fn step(&mut self, limit: u64) -> bool {
         let wakes = self.stations.iter().map(|station| station.next_poll_ns);
-        let wake =
-            wakes.chain(self.renos.iter().map(Reno::next_timeout)).min().unwrap_or(u64::MAX).max(self.now);
+        let wake = wakes
+            .chain(self.reno_flows.iter().map(Reno::next_timeout))
+            .min()
+            .unwrap_or(u64::MAX)
+            .max(self.now);
         let event = self.network.next_event().map_or(u64::MAX, |at| at.0);
         let at = wake.min(event);
         if at > limit {
@@ -298,7 +301,7 @@ impl World {
                     None => {
                         let (now, to) = (self.now, delivery.to);
                         let bytes = delivery.arrival.datagram.to_vec();
-                        for reno in &mut self.renos {
+                        for reno in &mut self.reno_flows {
                             reno.handle_arrival(now, to, &bytes, &mut self.network);
                         }
                     }
@@ -313,7 +316,7 @@ impl World {
                 self.poll_station(station);
             }
         }
-        for reno in &mut self.renos {
+        for reno in &mut self.reno_flows {
             reno.handle_timeout(wake, &mut self.network);
         }
         true
@@ -365,7 +368,7 @@ impl World {
             Event::Proven { path } => {
                 let Some(number) = self.fetch_of(index, path) else { return };
                 self.fetches[number].started = Some(now.0);
-                self.post(number);
+                self.post_reads(number);
             }
             Event::Completion(Completion::Read { path, tag, buffer, result }) => {
                 let Some(number) = self.fetch_of(index, path) else { return };
@@ -388,13 +391,13 @@ impl World {
                     Err(error) => self.error = Some(format!("read {tag} of fetch {number}: {error}")),
                 }
                 drop(buffer);
-                self.post(number);
+                self.post_reads(number);
                 self.check_bounds(index, path);
             }
             Event::Completion(Completion::PathClosed { path, error, .. }) => {
                 self.error = Some(format!("path {path}: {error}"));
             }
-            Event::Completion(Completion::PathProven { .. }) => {}
+            Event::Completion(Completion::PathValidated { .. }) => {}
         }
     }
 
@@ -402,7 +405,7 @@ impl World {
         self.fetches.iter().position(|fetch| fetch.station == station && fetch.path == path)
     }
 
-    fn post(&mut self, number: usize) {
+    fn post_reads(&mut self, number: usize) {
         let fetch = &mut self.fetches[number];
         while fetch.outstanding < fetch.reads && fetch.next * (BUFFER_BYTES as u64) < fetch.bytes {
             let offset_bytes = fetch.next * BUFFER_BYTES as u64;

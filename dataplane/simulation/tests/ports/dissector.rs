@@ -108,7 +108,7 @@ fn capture(folder: &Path, from: SocketAddr, to: SocketAddr, frames: &[Vec<u8>]) 
     let mut pcap = PcapWriter::new(BufWriter::new(File::create(&path).unwrap())).unwrap();
     for (i, frame) in frames.iter().enumerate() {
         let at = Duration::new(1_700_000_000, 1_000 * i as u32);
-        pcap.datagram(at, from, to, Ecn::Congested, frame).unwrap();
+        pcap.write_datagram(at, from, to, Ecn::Congested, frame).unwrap();
     }
     pcap.flush().unwrap();
     path
@@ -122,7 +122,7 @@ fn every_field_of_plain_frames_is_shown() {
     let folder = tempfile::tempdir().unwrap();
     let of_ipv6 = |host| SocketAddr::from(([0xfd00, 0, 0, 0, 0, 0, 0, host], 7_000));
     for (from, to) in [(address(1), address(2)), (of_ipv6(1), of_ipv6(2)), (address(1), of_ipv6(2))] {
-        let frames = frames(Protection::Trusted);
+        let frames = frames(Protection::MacKeys);
         let file = capture(folder.path(), from, to, &frames);
         let output = tshark(
             &file,
@@ -270,7 +270,7 @@ fn other_traffic_is_not_dissected() {
         return;
     }
     let folder = tempfile::tempdir().unwrap();
-    let good = &frames(Protection::Trusted)[0];
+    let good = &frames(Protection::MacKeys)[0];
     let mut others = vec![b"GET / HTTP/1.1 and what else there is to say".to_vec(), good[..56].to_vec()];
     for (at, value) in [(0, 0x21), (0, 0x15), (0, 0x10), (1, 4), (2, 1), (8, 0)] {
         let mut other = good.clone();
@@ -292,11 +292,11 @@ fn a_port_is_captured_both_ways() {
     let links: Vec<_> = (0..2).map(|_| network.add_link(Link::new(1 << 50, 0))).collect();
     network.add_host(address(1), links[0], links[1]);
     network.add_host(address(2), links[1], links[0]);
-    let mut ports = SimulatedPort::all(network, Clock::Real(Instant::now()));
+    let mut ports = SimulatedPort::for_all_hosts(network, Clock::Real(Instant::now()));
     let mut far = ports.pop().unwrap();
     let mut near = Capture::new(ports.pop().unwrap(), BufWriter::new(File::create(&path).unwrap())).unwrap();
     assert_eq!((near.local(), near.name(), near.caps()), (address(1), "sim", near.port().caps()));
-    let [data, control, ..] = frames(Protection::Trusted);
+    let [data, control, ..] = frames(Protection::MacKeys);
     for (frame, outwards) in [(&data, true), (&control, false)] {
         let mut once = Some(());
         let to = address(if outwards { 2 } else { 1 });
@@ -348,7 +348,7 @@ fn a_full_disk_does_not_stop_the_port() {
     let mut network = Network::new(1, 1_500);
     let link = network.add_link(Link::new(1 << 50, 0));
     network.add_host(address(1), link, link);
-    let port = SimulatedPort::all(network, Clock::Virtual).remove(0);
+    let port = SimulatedPort::for_all_hosts(network, Clock::Virtual).remove(0);
     let mut port = Capture::new(port, Full(100)).unwrap();
     let mut left = 5;
     let sent = port.tx_burst(&mut |space| {
@@ -369,7 +369,7 @@ fn the_script_declares_what_it_shows() {
     let declared: BTreeSet<&str> =
         script.split('"').filter(|text| text.starts_with("velo.") && *text != "velo.malformed").collect();
     let folder = tempfile::tempdir().unwrap();
-    let all = [frames(Protection::Trusted), frames(Protection::Sealed(Cipher::Aes128Gcm))].concat();
+    let all = [frames(Protection::MacKeys), frames(Protection::Sealed(Cipher::Aes128Gcm))].concat();
     let path = capture(folder.path(), address(1), address(2), &all);
     let fields: Vec<&str> = declared.into_iter().collect();
     let output = tshark(&path, &fields);

@@ -16,7 +16,7 @@ fn wire() -> (SimulatedPort, SimulatedPort) {
     let links: Vec<_> = (0..4).map(|_| network.add_link(Link::new(1 << 50, 0))).collect();
     network.add_host(address(1), links[0], links[1]);
     network.add_host(address(2), links[2], links[3]);
-    let mut ports = SimulatedPort::all(network, Clock::Real(Instant::now()));
+    let mut ports = SimulatedPort::for_all_hosts(network, Clock::Real(Instant::now()));
     let b = ports.pop().unwrap();
     (ports.pop().unwrap(), b)
 }

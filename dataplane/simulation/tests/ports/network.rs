@@ -219,7 +219,7 @@ fn datagrams_to_an_old_address_are_lost() {
 #[test]
 fn ports_of_a_virtual_network_wait_for_its_time() {
     let (network, ..) = network(1, Link::new(1_000_000_000, MS));
-    let mut ports = SimulatedPort::all(network, Clock::Virtual);
+    let mut ports = SimulatedPort::for_all_hosts(network, Clock::Virtual);
     let mut b = ports.pop().unwrap();
     let mut a = ports.pop().unwrap();
     assert_eq!((a.local(), b.local(), a.name()), (address(1), address(2), "sim"));
@@ -242,7 +242,7 @@ fn ports_of_a_virtual_network_wait_for_its_time() {
 #[test]
 fn a_real_time_network_advances_by_itself() {
     let (network, ..) = network(1, Link::new(1_000_000_000, MS));
-    let mut ports = SimulatedPort::all(network, Clock::Real(std::time::Instant::now()));
+    let mut ports = SimulatedPort::for_all_hosts(network, Clock::Real(std::time::Instant::now()));
     let mut b = ports.pop().unwrap();
     let mut once = Some(());
     ports[0].tx_burst(&mut |space| once.take().and_then(|()| write(space, address(2), &[7; 500]))).unwrap();
@@ -257,7 +257,7 @@ fn a_real_time_network_advances_by_itself() {
 #[test]
 fn a_full_port_applies_backpressure() {
     let (network, up, ..) = network(1, Link { queue_bytes: 50_000, ..Link::new(1_000_000, 0) });
-    let mut ports = SimulatedPort::all(network, Clock::Virtual);
+    let mut ports = SimulatedPort::for_all_hosts(network, Clock::Virtual);
     let (mut sent, mut requested) = (0, 0);
     for ms in 0..100 {
         ports[0].advance(Timestamp(ms * MS));

@@ -15,18 +15,17 @@ use crate::catalog::Catalog;
 use crate::catalog::index::{FileRecord, IndexEntry};
 use crate::dir::{Dir, FileKind, exists, list_dir, remove_file};
 use crate::error::At as _;
-use crate::hashing::{ScanControl, is_damage, pack_index};
+use crate::hashing::{ScanControl, is_damage, read_pack_index};
 use crate::volumes::volume::Volume;
 
 impl Catalog {
-    /// Rebuilds the index, and hashes the files of the volumes in `hashed`. Returns the quarantined ids.
-    pub fn rebuild_index(&self, hashed: &[u8]) -> Result<Vec<BlobId>, StoreError> {
+    /// Rebuilds the index, and hashes the files of the volumes in `suspect_volumes`. Returns the quarantined ids.
+    pub fn rebuild_index(&self, suspect_volumes: &[u8]) -> Result<Vec<BlobId>, StoreError> {
         let mut damaged = Vec::new();
-        let entries = self
-            .shared
-            .volumes
-            .on_each_volume(|volume| self.scan(volume, hashed.contains(&volume.number), &mut damaged))?;
-        let entries = self.deduplicate(entries, hashed);
+        let entries = self.shared.volumes.on_each_volume(|volume| {
+            self.scan(volume, suspect_volumes.contains(&volume.number), &mut damaged)
+        })?;
+        let entries = self.deduplicate(entries, suspect_volumes);
         self.index.replace(&entries)?;
         self.index.flush()?;
         Ok(damaged)
@@ -45,7 +44,7 @@ impl Catalog {
 
     /// Keeps one intact file per id and deletes the others. Duplicates occur if a disk returns after its
     /// content was fetched again.
-    fn deduplicate(&self, mut volumes: Vec<Vec<IndexEntry>>, hashed: &[u8]) -> Vec<IndexEntry> {
+    fn deduplicate(&self, mut volumes: Vec<Vec<IndexEntry>>, suspect_volumes: &[u8]) -> Vec<IndexEntry> {
         if volumes.len() == 1 {
             return volumes.remove(0);
         }
@@ -55,7 +54,7 @@ impl Catalog {
                 Entry::Vacant(vacant) => _ = vacant.insert(file),
                 Entry::Occupied(mut first) => {
                     let is_intact = |IndexEntry { id, record, .. }: &IndexEntry| {
-                        hashed.contains(&record.volume)
+                        suspect_volumes.contains(&record.volume)
                             || self.validate_file(id, &self.path(id, record), *record, true).is_ok()
                     };
                     // Prefer a pack to a loose blob with the same bytes.
@@ -152,7 +151,7 @@ impl Catalog {
             return Err(StoreError::Damaged(*id));
         }
         match record.kind {
-            FileKind::Pack => pack_index(id, &file, record.size_bytes),
+            FileKind::Pack => read_pack_index(id, &file, record.size_bytes),
             FileKind::Loose => Ok(Vec::new()),
         }
     }

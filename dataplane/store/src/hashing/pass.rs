@@ -41,13 +41,13 @@ pub(crate) struct Pass<'a> {
 
 /// Copies `source` (of `size_bytes`) to `target`, an empty file, and hashes it. Zeros become holes.
 ///
-/// `written` is called with the length of each write.
+/// `on_written` is called with the length of each write.
 pub(crate) fn copy_and_hash(
     source: &File,
     target: &File,
     size_bytes: u64,
     pass: Pass<'_>,
-    written: &(dyn Fn(u64) + Sync),
+    on_written: &(dyn Fn(u64) + Sync),
 ) -> Result<BlobHash, CopyError> {
     target.set_len(size_bytes).map_err(CopyError::Write)?;
     let writer = PieceWriter::new(target, size_bytes);
@@ -56,7 +56,7 @@ pub(crate) fn copy_and_hash(
             return writer.write_hole(target, offset_bytes).map_err(CopyError::Write);
         };
         writer.write(target, bytes, offset_bytes).map_err(CopyError::Write)?;
-        written(bytes.len() as u64);
+        on_written(bytes.len() as u64);
         Ok(())
     })
 }
@@ -69,19 +69,19 @@ pub(crate) fn hash(file: &File, size_bytes: u64, pass: Pass<'_>) -> Result<BlobH
 /// A callback that gets each piece and its offset. `None` stands for a piece of zeros.
 type PieceVisitor<'a> = dyn Fn(Option<&[u8]>, u64) -> Result<(), CopyError> + Sync + 'a;
 
-/// Hashes a file and passes each piece to `each`.
+/// Hashes a file and passes each piece to `visit`.
 fn hash_each(
     source: &File,
     size_bytes: u64,
     Pass { threads, buffers, bytes_read: read }: Pass<'_>,
-    each: &PieceVisitor<'_>,
+    visit: &PieceVisitor<'_>,
 ) -> Result<BlobHash, CopyError> {
     if size_bytes <= PIECE_BYTES {
         let mut buffer = buffers.take();
         let bytes = &mut buffer[..size_bytes as usize];
         read_exact(source, bytes, 0)?;
         let id = BlobId::of(bytes);
-        each(Some(bytes), 0)?;
+        visit(Some(bytes), 0)?;
         buffers.put(buffer);
         read.fetch_add(size_bytes, Relaxed);
         return Ok(BlobHash { id, outboard: None });
@@ -91,7 +91,7 @@ fn hash_each(
         let range = pieces.range(index);
         let len = range.end - range.start;
         read.fetch_add(len, Relaxed);
-        let hole = || each(None, range.start).map(|()| hole_chaining_value(index, len));
+        let hole = || visit(None, range.start).map(|()| hole_chaining_value(index, len));
         if has_no_data(&data, pieces, index) {
             return hole();
         }
@@ -101,7 +101,7 @@ fn hash_each(
             return hole();
         }
         let value = chaining_value(index, bytes);
-        each(Some(bytes), range.start)?;
+        visit(Some(bytes), range.start)?;
         Ok(value)
     };
     let values = parallel_map(pieces.count(), threads, buffers, &piece)?;

@@ -32,7 +32,7 @@ pub(crate) enum SourceContent {
 }
 
 /// The size of a regular file.
-pub(crate) fn size_of(file: &File) -> Result<u64, StoreError> {
+pub(crate) fn regular_file_size(file: &File) -> Result<u64, StoreError> {
     let metadata = file.metadata().at("the source")?;
     if metadata.is_file() { Ok(metadata.len()) } else { Err(StoreError::NotAFile) }
 }
@@ -76,7 +76,7 @@ pub(crate) fn adopt(spooler: &Spooler, file: &File, size_bytes: u64) -> Result<S
 
 /// Copies a file and hashes it, whatever its size.
 pub(crate) fn spool_file(spooler: &Spooler, file: &File) -> Result<SpooledBlob, StoreError> {
-    let size_bytes = size_of(file)?;
+    let size_bytes = regular_file_size(file)?;
     ensure_size_unchanged(file, size_bytes, read_large(spooler, file, size_bytes, spooler.hasher.threads))
 }
 
@@ -111,7 +111,7 @@ fn ensure_size_unchanged<T>(
     size_bytes: u64,
     result: Result<T, Option<StoreError>>,
 ) -> Result<T, StoreError> {
-    let after_bytes = size_of(file)?;
+    let after_bytes = regular_file_size(file)?;
     match result {
         Ok(_) if after_bytes != size_bytes => {
             Err(StoreError::SourceChanged { before_bytes: size_bytes, after_bytes })

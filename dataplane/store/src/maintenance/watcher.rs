@@ -80,7 +80,7 @@ impl Watches {
     }
 
     /// Returns the blobs with events since the last call.
-    fn changed(&self) -> HashSet<BlobId> {
+    fn drain_changed(&self) -> HashSet<BlobId> {
         let mut changed = HashSet::new();
         let Some(fd) = &self.fd else { return changed };
         drain_events(fd, |watch, name| match (self.directories.get(&watch), name) {
@@ -111,7 +111,7 @@ pub(crate) fn run(references: &References, pins: &Pins, files: &OpenFiles, check
     let mut lru_time = 0;
     while checks.sleep(TICK) {
         check_truncated(files, std::mem::replace(&mut lru_time, files.tick()), checks);
-        let (mut changed, now) = (watches.changed(), Instant::now());
+        let (mut changed, now) = (watches.drain_changed(), Instant::now());
         if generation != Some(references.generation()) && now >= next_update {
             generation = Some(references.generation());
             watches.update(references, &mut changed);
@@ -155,8 +155,8 @@ mod tests {
         assert_eq!((added, watches.directories.len()), (ids.into(), 1));
         fs::write(model.join("unrelated"), b"").expect("free space");
         fs::remove_file(model.join("1")).expect("removed");
-        assert_eq!(watches.changed(), [ids[0]].into());
+        assert_eq!(watches.drain_changed(), [ids[0]].into());
         fs::rename(&model, dir.path().join("moved")).expect("renamed");
-        assert_eq!(watches.changed(), ids.into());
+        assert_eq!(watches.drain_changed(), ids.into());
     }
 }

@@ -78,8 +78,8 @@ impl Pins {
         written.and(self.update_pinned_bytes(&changed))
     }
 
-    /// The files of a version with a recorded chain: its complete image if that is here, its deltas from the
-    /// last to the first, and its base.
+    /// Returns the files of a version with a recorded chain: its complete image if stored, its deltas from
+    /// last to first, and its base.
     pub(super) fn chain_files(&self, root: ObjectId) -> Result<Option<RootFiles>, StoreError> {
         if root.kind != ObjectKind::Blob {
             return Ok(None);

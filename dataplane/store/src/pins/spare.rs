@@ -93,7 +93,7 @@ impl Spares {
     }
 
     /// Whether this is a spare copy that may be deleted only after [`Self::verify_original`].
-    pub fn has_unproven_original(&self, id: &BlobId) -> bool {
+    pub fn has_unverified_original(&self, id: &BlobId) -> bool {
         let is_proven = |location: &Arc<Reference>| {
             location.state() == State::Same && location.open().is_ok_and(|file| !is_on_tmpfs(&*file))
         };

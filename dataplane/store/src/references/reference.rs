@@ -44,7 +44,7 @@ pub(crate) struct Reference {
     pub file: ReferencedFile,
     /// Locked while the file is hashed again.
     pub checking: Mutex<()>,
-    observed: Mutex<ProbeHistory>,
+    probe_history: Mutex<ProbeHistory>,
 }
 
 /// The results of earlier probes and checks.
@@ -81,14 +81,14 @@ pub(crate) enum State {
 }
 
 impl State {
-    /// Whether the file may be read. A touched file may, because every reader verifies the bytes.
+    /// Whether the file may be read. This includes a touched file, because every reader verifies the bytes.
     pub fn is_usable(self) -> bool {
         matches!(self, Self::Same | Self::Touched)
     }
 }
 
-/// Opens a file for reading if it has the inode, size and modification time of this stamp. Nothing else is
-/// opened, because opening a device may have effects.
+/// Opens a file for reading if its inode, size and modification time match the stamp. They are checked
+/// through `O_PATH` first, because opening a device may have side effects.
 pub(crate) fn open_if_unchanged(path: &Path, stamp: &Stamp) -> std::io::Result<Option<File>> {
     let flags = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
     let path_fd = File::from(rustix::fs::open(path, flags, Mode::empty())?);
@@ -105,21 +105,21 @@ impl Reference {
     }
 
     pub fn new(id: BlobId, stamp: Stamp, file: ReferencedFile) -> Self {
-        Self { id, stamp, file, checking: Mutex::default(), observed: Mutex::default() }
+        Self { id, stamp, file, checking: Mutex::default(), probe_history: Mutex::default() }
     }
 
     /// Whether the file was usable at its last probe.
     pub fn is_available(&self) -> bool {
-        self.observed.lock().unavailable_since.is_none()
+        self.probe_history.lock().unavailable_since.is_none()
     }
 
     pub fn unavailable_for(&self) -> Duration {
-        self.observed.lock().unavailable_since.map_or(Duration::ZERO, |since| since.elapsed())
+        self.probe_history.lock().unavailable_since.map_or(Duration::ZERO, |since| since.elapsed())
     }
 
     /// Records the result of a probe, and returns whether it differs from the last one.
     pub fn set_available(&self, available: bool) -> bool {
-        let mut observed = self.observed.lock();
+        let mut observed = self.probe_history.lock();
         let differs = observed.unavailable_since.is_none() != available;
         if differs {
             observed.unavailable_since = (!available).then(Instant::now);
@@ -128,16 +128,16 @@ impl Reference {
     }
 
     pub fn is_check_due(&self) -> bool {
-        self.observed.lock().next_check.is_none_or(|at| Instant::now() >= at)
+        self.probe_history.lock().next_check.is_none_or(|at| Instant::now() >= at)
     }
 
     pub fn delay_check(&self, delay: Duration) {
-        self.observed.lock().next_check = Some(Instant::now() + delay);
+        self.probe_history.lock().next_check = Some(Instant::now() + delay);
     }
 
     /// Records that the file with this stamp does not hold the blob.
     pub fn reject(&self, stamp: Stamp) {
-        self.observed.lock().rejected = Some(stamp);
+        self.probe_history.lock().rejected = Some(stamp);
     }
 
     pub fn size_bytes(&self) -> u64 {
@@ -165,7 +165,7 @@ impl Reference {
         let Some(current) = fs::symlink_metadata(path).ok().filter(fs::Metadata::is_file) else {
             return State::Absent;
         };
-        let (current, rejected) = (Stamp::of(&current), self.observed.lock().rejected);
+        let (current, rejected) = (Stamp::of(&current), self.probe_history.lock().rejected);
         if current == self.stamp {
             State::Same
         } else if current.size_bytes != self.size_bytes() {

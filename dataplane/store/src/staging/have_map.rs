@@ -45,7 +45,7 @@ pub(crate) struct LoadedHaveMap {
     pub kind: StageKind,
     pub size_bytes: u64,
     /// The size needs no further proof.
-    pub proven: bool,
+    pub size_confirmed: bool,
     pub have: PieceSet,
     pub holes: PieceSet,
     /// Written under this boot, so it can be trusted.
@@ -102,7 +102,15 @@ impl HaveMap {
         }
         let same_boot = bytes[16..] == boot_hash();
         let proven = bytes[5] == 1;
-        Ok(Some(LoadedHaveMap { map: Self { file }, kind, size_bytes, proven, have, holes, same_boot }))
+        Ok(Some(LoadedHaveMap {
+            map: Self { file },
+            kind,
+            size_bytes,
+            size_confirmed: proven,
+            have,
+            holes,
+            same_boot,
+        }))
     }
 
     /// Marks a piece as received. Its data must have been written.
@@ -121,7 +129,7 @@ impl HaveMap {
     }
 
     /// Records that the marked pieces were verified during this boot.
-    pub fn renew(&self, kind: StageKind, size_bytes: u64, proven: bool) -> io::Result<()> {
+    pub fn update_boot_id(&self, kind: StageKind, size_bytes: u64, proven: bool) -> io::Result<()> {
         self.file.write_all_at(&header(kind, size_bytes, proven), 0)
     }
 }
@@ -142,7 +150,7 @@ mod tests {
         assert_eq!(loaded.have.iter().collect::<Vec<_>>(), [0, 5]);
         assert_eq!(loaded.holes.iter().collect::<Vec<_>>(), [5]);
         assert!(
-            loaded.proven
+            loaded.size_confirmed
                 && loaded.same_boot
                 && loaded.kind == StageKind::Pack
                 && loaded.size_bytes == (5 << 20) + 1

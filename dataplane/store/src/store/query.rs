@@ -87,7 +87,8 @@ impl Store {
                 (id, self.stat_complete(&id, located))
             })
             .collect();
-        let referenced = self.0.references.ids(after.copied()).filter_map(|id| self.0.references.find(&id));
+        let referenced =
+            self.0.references.ids(after.copied()).filter_map(|id| self.0.references.find_usable(&id));
         entries
             .extend(referenced.take(limit).map(|reference| (reference.id, self.stat_reference(&reference))));
         let mut partial: Vec<BlobId> = self.0.slots.ids(|id| after.is_none_or(|after| id > after));
@@ -126,7 +127,7 @@ impl Store {
     ///
     /// # Errors
     /// [`StoreError::Database`], [`StoreError::Io`].
-    pub fn have(&self, id: &BlobId) -> Result<Option<AvailablePieces>, StoreError> {
+    pub fn available_pieces(&self, id: &BlobId) -> Result<Option<AvailablePieces>, StoreError> {
         self.0.checker.check_for_peer(id)?;
         Ok(self.0.lookup.find(id, || self.0.transfers.staging_unless_busy(id))?.map(|source| match source {
             BlobSource::Complete(located) => {
@@ -183,7 +184,7 @@ impl Store {
     /// the end. The result's lease protects the blob from eviction.
     ///
     /// This never waits for hashing. For a partial blob the entire range must be present, and a transfer of
-    /// an earlier process must have been loaded, for example by [`Store::have`].
+    /// an earlier process must have been loaded, for example by [`Store::available_pieces`].
     ///
     /// # Errors
     /// [`StoreError::NotFound`], [`StoreError::RangeUnavailable`] (also while a damaged outboard is rebuilt),
@@ -219,14 +220,14 @@ impl Store {
         self.0.reader.wait(id, range, deadline)
     }
 
-    /// Overwrites a caller's file with a complete blob, verifying each piece. `step` gets the length of each
-    /// piece, and returns false to cancel.
+    /// Overwrites a caller's file with a complete blob, verifying each piece. `on_progress` gets the length
+    /// of each piece, and returns false to cancel.
     ///
     /// # Errors
-    /// [`StoreError::NotFound`], also if all copies are damaged; [`StoreError::Ended`] if `step` cancels;
-    /// [`StoreError::Io`].
-    pub fn copy_to(&self, id: &BlobId, sink: &File, step: &ProgressFn<'_>) -> Result<u64, StoreError> {
-        self.0.exporter.copy_to(id, sink, step)
+    /// [`StoreError::NotFound`], also if all copies are damaged; [`StoreError::Ended`] if `on_progress`
+    /// cancels; [`StoreError::Io`].
+    pub fn copy_to(&self, id: &BlobId, sink: &File, on_progress: &ProgressFn<'_>) -> Result<u64, StoreError> {
+        self.0.exporter.copy_to(id, sink, on_progress)
     }
 
     /// Returns space usage and object counts.
@@ -238,7 +239,7 @@ impl Store {
         let (files, packs) = self.0.catalog.index.count()?;
         let ((in_place, unavailable), volumes) = (self.0.references.count(), &self.0.shared.volumes);
         // Fail if the disk with the databases is unavailable.
-        volumes.home().space.disk_bytes()?;
+        volumes.home().space.free_and_total_bytes()?;
         let incomplete_pins = self.incomplete_pins().len() as u64;
         Ok(Usage {
             capacity_bytes: volumes.capacity_bytes,

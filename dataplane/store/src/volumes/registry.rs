@@ -88,7 +88,8 @@ pub(crate) fn open_extra_volume(
     volume.id = id.clone().unwrap_or_else(token);
     if id.is_none() {
         if existed {
-            // Its files must be hashed. The mark survives an interrupted start.
+            // Mark the volume as failed, so that its existing files are hashed even if this start is
+            // interrupted.
             record_failure(metadata_db, &volume, true)?;
         }
         write_owner(root, &store, &volume.id)?;

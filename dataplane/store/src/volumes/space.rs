@@ -61,14 +61,14 @@ impl Space {
     }
 
     /// Bytes free on the disk, and its size.
-    pub fn disk_bytes(&self) -> Result<(u64, u64), StoreError> {
+    pub fn free_and_total_bytes(&self) -> Result<(u64, u64), StoreError> {
         let disk = rustix::fs::statvfs(&self.root).at(&self.root)?;
         Ok((disk.f_bavail * disk.f_frsize, disk.f_blocks * disk.f_frsize))
     }
 
     /// Returns the bytes that can be reserved without eviction.
     pub fn available_bytes(&self) -> u64 {
-        let free = self.disk_bytes().map_or(0, |(free, _)| free);
+        let free = self.free_and_total_bytes().map_or(0, |(free, _)| free);
         free.saturating_sub(self.unwritten_bytes.load(Relaxed) + MARGIN_BYTES)
     }
 
@@ -76,7 +76,7 @@ impl Space {
     /// commits the file system's transaction, it first waits briefly for the space of deleted files.
     pub fn shortfall(&self, extra_bytes: u64, commit: Option<&impl Fn()>) -> Result<u64, StoreError> {
         let wanted = self.unwritten_bytes.load(Relaxed) + extra_bytes + MARGIN_BYTES;
-        let free = || self.disk_bytes().map(|(free, _)| free);
+        let free = || self.free_and_total_bytes().map(|(free, _)| free);
         // Wait only once: later writes make the expected value obsolete.
         let releasing = self.releasing.lock().take();
         let free = match releasing.zip(commit) {
@@ -88,7 +88,7 @@ impl Space {
 
     /// Records a deletion of `bytes`, so that the next reservation can wait for the space.
     pub fn record_deletion(&self, bytes: u64, free_before_bytes: u64) {
-        let Ok((free, _)) = self.disk_bytes() else { return };
+        let Ok((free, _)) = self.free_and_total_bytes() else { return };
         let now = Instant::now();
         let mut releasing = self.releasing.lock();
         let expected =
@@ -104,7 +104,7 @@ impl Space {
         let bytes = fs::metadata(path)
             .map_or(0, |metadata| if metadata.nlink() == 1 { metadata.blocks() * 512 } else { 0 });
         // The space of a small file is not worth waiting for.
-        let free_before = if bytes < MARGIN_BYTES { None } else { self.disk_bytes().ok() };
+        let free_before = if bytes < MARGIN_BYTES { None } else { self.free_and_total_bytes().ok() };
         remove_file(path)?;
         if let Some((free_bytes, _)) = free_before {
             self.record_deletion(bytes, free_bytes);

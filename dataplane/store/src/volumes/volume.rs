@@ -84,7 +84,7 @@ impl Volume {
         volume
     }
 
-    fn new(number: u8, root: &Path, identity: (u64, u64), opened: Option<VolumeHandles>) -> Self {
+    fn new(number: u8, root: &Path, identity: (u64, u64), handles: Option<VolumeHandles>) -> Self {
         Self {
             number,
             id: String::new(),
@@ -92,7 +92,7 @@ impl Volume {
             space: Space::new(root),
             leftovers: Mutex::default(),
             identity,
-            handles: Mutex::new(opened.map(Arc::new)),
+            handles: Mutex::new(handles.map(Arc::new)),
             changed: Condvar::new(),
             failure: OnceLock::new(),
             recent_write_error: Mutex::default(),
@@ -153,7 +153,7 @@ impl Volume {
 
     /// Probes the disk, and takes it out of use after two failures. The error of a single operation is not
     /// enough, because it may concern only one file.
-    pub fn check(&self) -> Result<(), StoreError> {
+    pub fn check_health(&self) -> Result<(), StoreError> {
         self.ensure_usable()?;
         if self.number != HOME
             && let Err(error) = self.probe().or_else(|_| {
@@ -167,10 +167,10 @@ impl Volume {
     }
 
     /// Waits up to `period` for the volume to close. Returns whether it is still open.
-    pub fn stays_open(&self, period: Duration) -> bool {
-        let mut opened = self.handles.lock();
-        self.changed.wait_while_for(&mut opened, |opened| opened.is_some(), period);
-        opened.is_some()
+    pub fn sleep_while_open(&self, period: Duration) -> bool {
+        let mut handles = self.handles.lock();
+        self.changed.wait_while_for(&mut handles, |handles| handles.is_some(), period);
+        handles.is_some()
     }
 
     /// Checks that the directory is still the one that was opened, and that a write reaches the disk.
@@ -227,7 +227,7 @@ impl Volume {
 /// Deletes the files of a transfer. On a failed disk they stay.
 pub(crate) fn remove_staged(volume: &Volume, id: &BlobId) -> Result<(), StoreError> {
     match volume.discard_staged(id) {
-        Err(_) if volume.check().is_err() => Ok(()),
+        Err(_) if volume.check_health().is_err() => Ok(()),
         removed => removed,
     }
 }

@@ -93,7 +93,7 @@ fn put_tree(store: &Store, files: &[File]) -> Result<ObjectId, StoreError> {
     let mut put = store.begin_put()?;
     let mut builder = TreeBuilder::new();
     for (n, file) in files.iter().enumerate() {
-        let ingested = put.file(file)?;
+        let ingested = put.ingest_file(file)?;
         builder.content(format!("{n}").as_bytes(), EntryKind::File, named(&ingested), 0).expect("in order");
     }
     let packs = put.finish_packs()?;
@@ -169,7 +169,7 @@ fn external_file(dir: &Path) -> File {
 
 fn put_in_place(store: &Store, file: &File) -> Result<BlobId, StoreError> {
     let mut put = store.begin_put()?;
-    let blob = put.files_in_place(std::slice::from_ref(file))?[0].blob;
+    let blob = put.ingest_files_in_place(std::slice::from_ref(file))?[0].blob;
     put.commit(blob_root(blob), None)?;
     Ok(blob)
 }
@@ -261,7 +261,7 @@ pub fn run_many(dir: &Path) {
         if let Err(error) = result {
             assert!(matches!(error, StoreError::LostWrite { .. }), "{error}");
             assert!(
-                store.have(&BlobId::of(content)).expect("index").is_none(),
+                store.available_pieces(&BlobId::of(content)).expect("index").is_none(),
                 "what is lost is still believed to be here"
             );
             receive(&store, content, None).expect("received again");

@@ -159,7 +159,8 @@ fn an_absent_file_is_announced_when_it_returns() {
     assert!(!open(&dir).has(&id).expect("index"));
 
     let (store, (sender, announced)) = (open(&dir), mpsc::channel());
-    let _maintenance = store.maintain(None, move |id, bytes| _ = sender.send((id, bytes))).expect("threads");
+    let _maintenance =
+        store.start_maintenance(None, move |id, bytes| _ = sender.send((id, bytes))).expect("threads");
     wait_until(|| store.incomplete_pins() == [blob_root(id)]);
     // A restored backup has another inode and other times.
     write(&user_dir, "model", &content);
@@ -184,7 +185,7 @@ fn the_copy_for_a_reader_is_cache_unless_it_is_needed() {
         }
         drop(store);
         let store = open();
-        let fits = store.begin_put().expect("open").file(&file_of(&noise(3 << 20, 2))).is_ok();
+        let fits = store.begin_put().expect("open").ingest_file(&file_of(&noise(3 << 20, 2))).is_ok();
         assert_eq!(fits, case == "spare", "{case}");
         assert!(served(&store, &id) == Some(content), "{case}");
     }
@@ -199,7 +200,7 @@ fn the_background_scrub_finds_damage_that_nobody_reads() {
     edit(&stored_path(&dir, &damaged), 5);
     let scrub =
         ScrubOptions { rate_bytes_per_s: (1 << 30).try_into().expect("not 0"), interval: Duration::ZERO };
-    let _maintenance = store.maintain(Some(scrub), |_, _| {}).expect("threads");
+    let _maintenance = store.start_maintenance(Some(scrub), |_, _| {}).expect("threads");
     wait_until(|| store.counters().scrub_passes > 0);
     let counters = store.counters();
     assert!(counters.scrub_damaged == 1 && counters.scrub_bytes >= 6 << 20, "{counters:?}");
@@ -228,7 +229,7 @@ fn a_hole_punched_into_a_received_file_is_not_copied() {
     let [first, second] = [(); 2].map(|()| tempfile::tempfile().expect("a file"));
     store.copy_to(&id, &first, &|_| true).expect("free space");
     fs::remove_file(stored_path(&dir, &id)).expect("exists");
-    store.confirm(&id).expect("index");
+    store.recheck_if_modified(&id).expect("index");
     assert!(store.is_received(&id));
     velo_files::extents::punch(&first, 0, 1 << 20).expect("writable");
     assert!(matches!(store.copy_to(&id, &second, &|_| true), Err(StoreError::NotFound(_))));
@@ -257,8 +258,10 @@ fn peers_are_not_offered_a_truncated_file_or_a_damaged_spare_copy() {
         edit(&stored_path(&dir, &id), 5);
     }
     fs::write(stored_path(&dir, &truncated), b"short").expect("writable");
-    assert_eq!(store.have(&truncated).expect("index"), None);
-    assert!(store.have(&spare).expect("index").is_some() && served(&store, &spare) == Some(content));
+    assert_eq!(store.available_pieces(&truncated).expect("index"), None);
+    assert!(
+        store.available_pieces(&spare).expect("index").is_some() && served(&store, &spare) == Some(content)
+    );
 }
 
 #[test]
@@ -279,10 +282,10 @@ fn a_request_of_a_peer_quarantines_the_only_copy_if_it_was_edited() {
             store = open(&dir);
         }
         let is_deferred = restores_mtime || crashes || size_bytes > 16 << 20;
-        assert_eq!(store.have(&id).expect("index").is_some(), is_deferred);
-        let _maintenance = store.maintain(None, |_, _| {}).expect("threads");
+        assert_eq!(store.available_pieces(&id).expect("index").is_some(), is_deferred);
+        let _maintenance = store.start_maintenance(None, |_, _| {}).expect("threads");
         wait_until(|| store.incomplete_pins() == [blob_root(id)]);
-        assert_eq!((store.have(&id).expect("index"), store.counters().quarantined), (None, 1));
+        assert_eq!((store.available_pieces(&id).expect("index"), store.counters().quarantined), (None, 1));
     }
 }
 
@@ -292,7 +295,7 @@ fn requests_of_peers_hash_an_intact_file_once_for_each_change() {
     let store = open(&dir);
     let id = put_blob(&store, &noise(300_000, 1));
     for changes in 0..3 {
-        assert!((0..2).all(|_| store.have(&id).expect("index").is_some()));
+        assert!((0..2).all(|_| store.available_pieces(&id).expect("index").is_some()));
         assert_eq!(store.counters().rechecked_bytes, changes * 300_000);
         // With a hard link on tmpfs, the index records no new stamp.
         let link = dir.path().join(changes.to_string());
@@ -306,8 +309,8 @@ fn a_file_that_is_truncated_while_a_peer_reads_it_is_quarantined() {
     let dir = tempdir();
     let store = open(&dir);
     let id = put_blob(&store, &noise(2 << 20, 1));
-    let _maintenance = store.maintain(None, |_, _| {}).expect("threads");
-    assert!(store.have(&id).expect("index").is_some() && served(&store, &id).is_some());
+    let _maintenance = store.start_maintenance(None, |_, _| {}).expect("threads");
+    assert!(store.available_pieces(&id).expect("index").is_some() && served(&store, &id).is_some());
     edit(&stored_path(&dir, &id), 5);
     fs::write(stored_path(&dir, &id), b"short").expect("writable");
     wait_until(|| matches!(store.serve(&id, BlobPart::Blob, 0..1 << 20), Err(StoreError::NotFound(_))));

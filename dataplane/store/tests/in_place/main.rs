@@ -38,7 +38,7 @@ fn write(folder: &TempDir, name: &str, content: &[u8]) -> PathBuf {
 fn put_in_place(store: &Store, path: &Path) -> BlobId {
     let mut put = store.begin_put().expect("open");
     let files = [File::open(path).expect("a file")];
-    let ingested = put.files_in_place(&files).expect("free space")[0];
+    let ingested = put.ingest_files_in_place(&files).expect("free space")[0];
     put.commit(blob_root(ingested.blob), None).expect("free space");
     ingested.blob
 }
@@ -74,7 +74,7 @@ fn a_file_in_place_is_served_across_restarts() {
         let stat = store.stat(&id).expect("index").expect("stored");
         assert!(stat.complete && stat.pinned && stat.stored_bytes == 0);
         assert_eq!(store.outboard(&id).expect("stored"), outboard_of(&content));
-        assert_eq!(store.have(&id).expect("index").expect("stored").have.count(), 6);
+        assert_eq!(store.available_pieces(&id).expect("index").expect("stored").have.count(), 6);
         assert_eq!(store.list(None, 10).expect("index")[0].0, id);
         assert_eq!(store.resolve(&id.to_hex()[..12].parse().expect("a prefix"), 10).expect("index"), [id]);
         assert_eq!(served(&store, &id).as_ref(), Some(&content));
@@ -176,7 +176,7 @@ fn a_tree_in_place_has_its_small_files_in_the_store() {
         .map(|(name, content)| File::open(write(&user_dir, name, content)).expect("a file"))
         .collect();
     let mut put = store.begin_put().expect("open");
-    let ingested = put.files_in_place(&files).expect("free space");
+    let ingested = put.ingest_files_in_place(&files).expect("free space");
     let mut builder = TreeBuilder::new();
     for ((name, _), done) in contents.iter().zip(&ingested) {
         builder.content(name.as_bytes(), velo_object::EntryKind::File, named(done), 0).expect("in order");
@@ -352,7 +352,7 @@ fn files_of_a_reference_that_could_not_be_added_go_with_the_next_change() {
     }
     let refused = paths.each_ref().map(|path| {
         let mut put = store.begin_put()?;
-        let ingested = put.files_in_place(&[File::open(path).expect("a file")])?[0];
+        let ingested = put.ingest_files_in_place(&[File::open(path).expect("a file")])?[0];
         put.commit(blob_root(ingested.blob), None).map(drop)
     });
     let left = || fs::read_dir(&folder).expect("a folder").count();

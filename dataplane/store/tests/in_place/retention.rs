@@ -102,7 +102,7 @@ fn saving_the_base_or_the_image_repairs_a_broken_chain() {
 /// Puts a tree with one loose file.
 pub fn put_tree(store: &Store, content: &[u8]) -> ObjectId {
     let (mut put, mut builder) = (store.begin_put().expect("open"), TreeBuilder::new());
-    let file = put.file(&file_of(content)).expect("free space");
+    let file = put.ingest_file(&file_of(content)).expect("free space");
     builder.content(b"file", velo_object::EntryKind::File, named(&file), 0).expect("a valid path");
     let tree = builder.finish(&[]).expect("a tree");
     let root = ObjectId { kind: ObjectKind::Tree, blob: tree.id() };

@@ -37,7 +37,7 @@ impl Planner {
             self.ban(now, slot, source_slot, DropReason::WrongSize);
             return;
         }
-        let position = match state.position(source_slot) {
+        let position = match state.holder_position(source_slot) {
             Ok(position) => position,
             Err(position) => {
                 state.holders.insert(position, Holder::new(source_slot));
@@ -55,8 +55,8 @@ impl Planner {
         holder.failures = 0;
         holder.outboard_not_before_us = 0;
         holder.holes = None;
-        // A map needs up to two sets: pieces and holes. Over the memory limit, a partial map counts as empty,
-        // and a full one as a seed.
+        // A map needs up to two sets: pieces and holes. If they would exceed the memory limit, a partial map
+        // is treated as empty, and a holder with a full map as a seed.
         let within_limit =
             source.map_words + 4 * count.div_ceil(64) as usize <= self.limits.map_words_per_source;
         holder.is_puller &= within_limit || !full;
@@ -87,7 +87,7 @@ impl Planner {
     pub fn handle_have_not(&mut self, now: u64, node: &NodeId, blob: &BlobId) {
         let Some((slot, source_slot)) = self.locate(node, blob) else { return };
         self.remove_holder(now, slot, source_slot);
-        self.picker.pullers_changed();
+        self.picker.invalidate_assignments();
     }
 
     /// Adds pieces to a source's have-map. Each is (index, whether it is a hole).
@@ -100,7 +100,7 @@ impl Planner {
         if state.phase == Phase::Done || state.banned.contains(node) {
             return;
         }
-        let position = match state.position(source_slot) {
+        let position = match state.holder_position(source_slot) {
             Ok(position) => position,
             Err(position) => {
                 let mut holder = Holder::new(source_slot);
@@ -238,7 +238,7 @@ impl Planner {
         }
         self.counters.verified += 1;
         self.picker.lag.record_piece();
-        state.take_piece(index);
+        state.reserve_piece(index);
         if let Some(holes) = &mut state.holes {
             holes.remove(index);
         }

@@ -101,7 +101,7 @@ impl Planner {
         let Some(slot) = self.blobs.slot_of(blob) else { return };
         if let Some(blob) = self.blobs.get_mut(slot).filter(|blob| blob.gateways != gateways) {
             blob.gateways = gateways;
-            self.picker.pullers_changed();
+            self.picker.invalidate_assignments();
             self.wake_holders(now, slot);
         }
     }
@@ -128,7 +128,7 @@ impl Planner {
     pub fn add_source(&mut self, now: u64, node: NodeId, info: SourceInfo) -> bool {
         if let Some(source) = self.sources.slot_of(&node).and_then(|slot| self.sources.get_mut(slot)) {
             source.info = info;
-            self.picker.pullers_changed();
+            self.picker.invalidate_assignments();
             return true;
         }
         if self.sources.len() >= self.limits.sources || node == self.local_node {
@@ -153,7 +153,7 @@ impl Planner {
             self.remove_holder(now, slot, source);
         }
         self.sources.remove(source);
-        self.picker.pullers_changed();
+        self.picker.invalidate_assignments();
         self.requests.detach_source(source);
     }
 
@@ -187,7 +187,7 @@ impl Planner {
         self.sources.iter().map(|source| SourceStatus {
             node: source.node,
             distance: source.info.distance,
-            in_flight: source.reads,
+            in_flight: source.reads_in_flight,
             bytes_per_s: source.rate,
             delivered_bytes: source.delivered,
             accusations: source.accusations,
@@ -207,7 +207,7 @@ impl Planner {
         }
         Usage {
             bytes_in_flight: self.requests.bytes(),
-            reads_per_source: self.sources.iter().map(|source| source.reads).max().unwrap_or(0),
+            reads_per_source: self.sources.iter().map(|source| source.reads_in_flight).max().unwrap_or(0),
             sources: self.sources.len(),
             map_words_per_source: words.into_iter().max().unwrap_or(0),
         }
@@ -294,7 +294,7 @@ impl Planner {
         let tag = self.requests.insert(request);
         blob.first_read_pending |= kind == RequestKind::Outboard || blob.phase == Phase::Unsized;
         blob.in_flight += 1;
-        blob.take_piece(index);
+        blob.reserve_piece(index);
         self.limiter.spend(blob.sort_key, bytes);
         if kind != RequestKind::Hole {
             self.sources.start_read(now, source, bytes);

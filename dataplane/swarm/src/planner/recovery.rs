@@ -85,7 +85,7 @@ impl Planner {
                 {
                     self.counters.stalls += u64::from(failure == Failure::Stalled);
                     source.back_off(now);
-                    self.picker.pullers_changed();
+                    self.picker.invalidate_assignments();
                 }
                 self.sources.reschedule(now, request.source);
                 self.try_other_outboard(now, request);
@@ -168,7 +168,7 @@ impl Planner {
                 blob: id,
                 reason: DropReason::Refused,
             });
-            self.picker.pullers_changed();
+            self.picker.invalidate_assignments();
         } else if failure == Failure::Refused {
             holder.not_before_us = now + (REFUSED_RETRY_US << holder.failures.min(6));
             self.blobs.mark_blocked(request.slot);
@@ -184,7 +184,7 @@ impl Planner {
         };
         let sent_outboard =
             self.sources.get(source).is_some_and(|source| phase == Phase::Provisional(source.node));
-        // If the last piece has arrived, its verification decides about the outboard.
+        // If the last piece has arrived, keep the outboard: verifying that piece will confirm or reject it.
         if sent_outboard && !self.requests.iter().any(|request| request.slot == slot && request.arrived) {
             self.drop_outboard(now, slot);
         }
@@ -228,7 +228,7 @@ impl Planner {
                 }
                 self.cancel_holder_reads(now, slot, source);
                 self.blobs.mark_blocked(slot);
-                self.picker.pullers_changed();
+                self.picker.invalidate_assignments();
             }
             (_, None) => {}
         }
@@ -247,7 +247,7 @@ impl Planner {
         }
         self.cancel_holder_reads(now, slot, source);
         self.remove_holder(now, slot, source);
-        self.picker.pullers_changed();
+        self.picker.invalidate_assignments();
     }
 
     fn cancel_holder_reads(&mut self, now: u64, slot: BlobSlot, source: SourceSlot) {

@@ -14,8 +14,8 @@ const OUTBOARD_TIMEOUT_US: u64 = 2_000_000;
 const MIN_TAKEOVER_US: u64 = 100_000;
 /// Maximum fallback quota granted at once for one seed.
 const MAX_FALLBACK_BURST: u32 = 64;
-/// The end game duplicates a read only after this time, and after [`LATE_FACTOR`] times both the median
-/// latency and that of the second source.
+/// Minimum age of a read that the end game duplicates. The age must also exceed [`LATE_FACTOR`] times the
+/// median latency, and the same multiple of the second source's latency.
 const MIN_LATE_US: u64 = 500_000;
 const LATE_FACTOR: u64 = 8;
 const MAX_DUPLICATES_PER_TICK: usize = 8;
@@ -31,7 +31,7 @@ impl Planner {
         let timeout_us = self.puller_timeout_us(now);
         self.detect_inactive_pullers(now, timeout_us);
         if self.picker.lag.update(&mut self.sources) {
-            self.picker.pullers_changed();
+            self.picker.invalidate_assignments();
         }
         let expects_more =
             self.blobs.retry_blocked(now, self.picker.epoch(), !self.urgent.is_empty(), &mut self.sources);
@@ -46,10 +46,10 @@ impl Planner {
         for slot in self.sources.slots() {
             let Some(source) = self.sources.get_mut(slot) else { continue };
             let timeout_us = self.limits.stall_us.max(4 * source.latency_us);
-            if source.reads > 0 && now.saturating_sub(source.last_delivery_us) > timeout_us {
+            if source.reads_in_flight > 0 && now.saturating_sub(source.last_delivery_us) > timeout_us {
                 source.back_off(now);
                 self.counters.stalls += 1;
-                self.picker.pullers_changed();
+                self.picker.invalidate_assignments();
                 self.retry_reads_of(now, slot, true);
             }
             self.sources.reschedule(now, slot);
@@ -84,7 +84,7 @@ impl Planner {
         for source in self.sources.iter_mut() {
             if source.active && now.saturating_sub(source.last_announcement_us) > timeout_us {
                 source.active = false;
-                self.picker.pullers_changed();
+                self.picker.invalidate_assignments();
             }
         }
     }
@@ -116,25 +116,27 @@ impl Planner {
         }
     }
 
-    /// Allows reads from a long idle seed regardless of their assignment, if the other sources deliver too
+    /// Allows any piece to be read from a seed that has long been idle, if the other sources deliver too
     /// little.
     fn fall_back_to_seeds(&mut self, now: u64, timeout_us: u64) {
         if !self.blobs.any_blocked() {
             return;
         }
-        // The total rate of the sources that delivered recently, and of those among them that have reads now.
+        // `recent_rate` sums all sources that delivered recently, `current_rate` only those that also have
+        // outstanding reads.
         let (mut recent_rate, mut current_rate) = (0, 0);
         for source in self.sources.iter() {
             if now.saturating_sub(source.last_delivery_us) < timeout_us {
                 recent_rate += source.rate;
-                current_rate += if source.reads > 0 { source.rate } else { 0 };
+                current_rate += if source.reads_in_flight > 0 { source.rate } else { 0 };
             }
         }
         for slot in self.sources.slots() {
             let Some(source) = self.sources.get(slot) else { continue };
             if source.is_idle_for(now, timeout_us) && current_rate <= source.rate / 4 {
-                // Pullers that are faster than the seed are often idle. A node that is not a gateway would
-                // then duplicate the gateways' reads.
+                // Pullers that are faster than the seed are often idle between pieces. If they delivered
+                // enough recently, only gateways fall back, because other nodes would duplicate the gateways'
+                // reads.
                 let gateways_only = recent_rate > source.rate / 4;
                 self.grant_fallback_quota(now, slot, source.fallback_burst, gateways_only);
             }
@@ -146,7 +148,7 @@ impl Planner {
         let mut granted = Vec::new();
         for slot in self.blobs.next_blocked() {
             let Some(blob) = self.blobs.get_mut(slot) else { continue };
-            let Ok(position) = blob.position(source) else { continue };
+            let Ok(position) = blob.holder_position(source) else { continue };
             let is_seed = blob.holders[position].is_complete() && !blob.holders[position].is_puller;
             let needs_read = match blob.phase {
                 Phase::Open => !blob.unrequested.is_empty(),

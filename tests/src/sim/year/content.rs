@@ -114,7 +114,7 @@ impl World {
     fn write_name(&mut self, writer: usize, name: &RefName, id: Option<ObjectId>) {
         let (change, now_ms) = (Change { name: name.clone(), id, expect: None }, self.now_ms());
         let revoked = |node: &NodeId| self.first.revocations.contains(node);
-        match self.first.refs.change(&change, &self.nodes[writer].signer, now_ms, revoked) {
+        match self.first.refs.prepare_change(&change, &self.nodes[writer].signer, now_ms, revoked) {
             Ok(Step::Write(record)) => self.first.merge_name(&record, now_ms),
             other => panic!("{name} is not written: {other:?}"),
         }
@@ -139,7 +139,7 @@ impl World {
 
     fn set_policy(&mut self, id: ObjectId, wanted: Option<CopyRequirement>) {
         let (writer, now_ms) = (self.any_running(0..self.nodes.len()), self.now_ms());
-        let policy = self.first.policies.set(CLUSTER, id, wanted, &self.nodes[writer].signer, now_ms);
+        let policy = self.first.policies.sign_policy(CLUSTER, id, wanted, &self.nodes[writer].signer, now_ms);
         self.first.merge_policy(&policy.expect("room for a policy"), now_ms);
     }
 
@@ -189,7 +189,9 @@ impl World {
         let mut for_observer = |versions: &mut dyn Iterator<Item = &usize>| {
             let mut found = Vec::new();
             for version in versions {
-                let here = || keys(*version).filter(|key| placement.of(*key, "").contains(&me)).collect();
+                let here = || {
+                    keys(*version).filter(|key| placement.holders_of_key(*key, "").contains(&me)).collect()
+                };
                 found.extend_from_slice(indexed_here.entry(*version).or_insert_with(here));
             }
             found

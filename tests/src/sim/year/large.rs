@@ -39,7 +39,7 @@ pub fn large_cluster(members: usize, ids: usize, seed: u64) -> LargeCluster {
     let indexers: Vec<Indexer> = nodes.iter().map(Node::indexer).collect();
     let placement = Placement::new(indexers.clone());
     let common = key(rng.random());
-    let me = placement.of(common, "")[0];
+    let me = placement.holders_of_key(common, "")[0];
     let mut tables = Tables::new(me, nodes[0].id, true);
     for node in &mut nodes {
         tables.merge_member(&node.publish(BEGIN_MS));
@@ -52,7 +52,7 @@ pub fn large_cluster(members: usize, ids: usize, seed: u64) -> LargeCluster {
         let mut holds = held();
         holds.retain(|key| {
             *indexed_here[usize::from(key.range())]
-                .get_or_insert_with(|| placement.of(*key, "").contains(&me))
+                .get_or_insert_with(|| placement.holders_of_key(*key, "").contains(&me))
         });
         index.receive(node, holds, Vec::new(), BEGIN_MS);
     }

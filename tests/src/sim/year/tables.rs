@@ -152,7 +152,7 @@ impl Tables {
         let sent = members.len();
         for signed in members {
             // The simulator has no forged records, and signatures would take most of its time.
-            let record = signed.read().expect("a record");
+            let record = signed.decode_unverified().expect("a record");
             self.merge_member(
                 &CheckedMember::from_verified(record, signed, &CLUSTER).expect("a valid record"),
             );

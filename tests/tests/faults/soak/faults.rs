@@ -151,7 +151,7 @@ fn switch(world: &World, fault: Fault, node_index: usize, variant: u64, on: bool
     let mut random = SmallRng::seed_from_u64(variant);
     let step = if on { *CLOCK_STEPS.choose(&mut random).expect("a step") } else { 0 };
     match fault {
-        Fault::Cut => world.hub.cut(node_index, on)?,
+        Fault::Cut => world.hub.set_disconnected(node_index, on)?,
         Fault::Loss => lose_packets(world, node_index, on)?,
         Fault::DiskFull if on => world.disks[node_index].fill(),
         Fault::DiskFull => world.disks[node_index].release_space(),

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use rcgen::{CertificateParams, ExtendedKeyUsagePurpose, Issuer, KeyPair};
 use tempfile::TempDir;
 use velo_config::Paths;
-use velo_fabric::packet::Packet;
+use velo_fabric::packet::PacketFabric;
 use velo_fabric::packet::port::Port;
 use velo_fabric::packet::port::udp::{Udp, UdpOptions};
 use velo_fabric::packet::protocol::seal::{PathKeys, PathName, Role};
@@ -107,7 +107,7 @@ impl Peer {
 impl Peer {
     /// Offers one UDP path over a session that this peer dialled, and waits for its probe. The path has the
     /// id 1.
-    pub fn open_packets(&self, node: NodeId, serve: Arc<dyn Serve>) -> Packet<Udp> {
+    pub fn open_packets(&self, node: NodeId, serve: Arc<dyn Serve>) -> PacketFabric<Udp> {
         let port =
             Udp::bind("127.0.0.1:0".parse().expect("an address"), &UdpOptions::default()).expect("a port");
         let (keying, own) = (self.keying.as_ref().expect("a session"), 0x100);
@@ -143,10 +143,14 @@ impl Peer {
         };
         let options =
             EndpointOptions { stall_timeout: Duration::from_secs(60), ..EndpointOptions::default() };
-        let mut fabric = Packet::new(port, Box::new(InlineSource::new(serve)), options).expect("descriptors");
+        let mut fabric =
+            PacketFabric::new(port, Box::new(InlineSource::new(serve)), options).expect("descriptors");
         fabric.add_path(path).expect("a good path");
         let (started_at, mut completions) = (Instant::now(), Vec::new());
-        while !completions.iter().any(|completion| matches!(completion, Completion::PathProven { path: 1 })) {
+        while !completions
+            .iter()
+            .any(|completion| matches!(completion, Completion::PathValidated { path: 1 }))
+        {
             assert!(started_at.elapsed() < TIMEOUT, "no packet came back: {completions:?}");
             if fabric.poll(Instant::now(), &mut completions) == 0 {
                 std::thread::sleep(Duration::from_micros(200));

@@ -80,7 +80,7 @@ impl Reader {
                 result.unwrap_or_else(|error| panic!("read {tag} failed: {error}"));
                 (path, tag, buffer)
             }
-            Completion::PathProven { path } => panic!("path {path} was proven before"),
+            Completion::PathValidated { path } => panic!("path {path} was proven before"),
             Completion::PathClosed { error, .. } => panic!("a path was closed: {error}"),
         });
         ended.collect()

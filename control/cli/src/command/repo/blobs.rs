@@ -52,5 +52,5 @@ fn read_entry<T: Statement>(velod: &mut Client, id: BlobId) -> Option<T> {
     if BlobId::of(&bytes) != id {
         return None;
     }
-    postcard::from_bytes::<Signed>(&bytes).ok()?.read().ok()
+    postcard::from_bytes::<Signed>(&bytes).ok()?.decode_unverified().ok()
 }

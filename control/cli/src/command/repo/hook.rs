@@ -84,8 +84,7 @@ pub fn report(mut nodes: Nodes, repository: &Path, phase: &str, process: u32) ->
     match phase {
         "prepared" => return nodes.prepare(process, &changes),
         "committed" => {
-            // Git ignores a failure of the hook in this phase, so the message is all that can be done about
-            // it.
+            // Git ignores the hook's exit status in this phase, so a failed flush can only be reported.
             let flushed = flush_changes(repository, &changes);
             nodes.committed(process, &changes);
             flushed.context("the change is made, but a power loss can undo it")?;

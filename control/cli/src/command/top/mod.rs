@@ -20,7 +20,7 @@ use crate::node::Node;
 /// Number of samples in the graphs (five minutes).
 const SAMPLES: usize = 150;
 /// Width of the output without a terminal.
-const COLUMNS: usize = 80;
+const DEFAULT_COLUMNS: usize = 80;
 
 /// Show transfers, rates and connections of this node, updated every two seconds until Ctrl-C
 ///
@@ -33,9 +33,9 @@ pub struct Top {
 }
 
 /// Guard for the terminal's alternate screen. Dropping it restores the normal screen.
-struct Screen;
+struct AlternateScreen;
 
-impl Screen {
+impl AlternateScreen {
     fn open() -> Self {
         let _ = std::io::stdout().write_all(b"\x1b[?1049h\x1b[?25l");
         Self
@@ -52,7 +52,7 @@ impl Screen {
     }
 }
 
-impl Drop for Screen {
+impl Drop for AlternateScreen {
     fn drop(&mut self) {
         let _ = std::io::stdout().write_all(b"\x1b[?25h\x1b[?1049l");
         let _ = std::io::stdout().flush();
@@ -62,7 +62,7 @@ impl Drop for Screen {
 /// Columns and rows of the terminal.
 fn terminal_size() -> (usize, usize) {
     let size = rustix::termios::tcgetwinsize(std::io::stdout()).ok().filter(|size| size.ws_col > 0);
-    size.map_or((COLUMNS, 24), |size| (size.ws_col.into(), size.ws_row.into()))
+    size.map_or((DEFAULT_COLUMNS, 24), |size| (size.ws_col.into(), size.ws_row.into()))
 }
 
 impl Top {
@@ -77,7 +77,7 @@ impl Top {
             let ended = follow(&control, &events);
             let _ = events.send(Err(ended.err()));
         });
-        let screen = live.then(Screen::open);
+        let screen = live.then(AlternateScreen::open);
         let mut last = None;
         while !interrupt.is_set() {
             match views.recv_timeout(Duration::from_millis(100)) {

@@ -6,14 +6,14 @@ use velo_api::{LiveSnapshot, MemberSummary, Sample, Severity, Transfer};
 use velo_proto::refs::is_internal;
 
 use super::paint::{Colour, Paint};
-use crate::command::stat::short;
+use crate::command::stat::short_node_id;
 use crate::output;
 use crate::table::{lay_out, wrap};
 
 /// Maximum number of peers to display, busiest first.
 const MAX_PEERS: usize = 20;
 /// Time for which a finished transfer stays visible.
-const FINISHED_MS: u64 = 60_000;
+const FINISHED_VISIBLE_MS: u64 = 60_000;
 /// Number of the newest finished transfers that stay visible regardless of their age.
 const MIN_FINISHED: usize = 3;
 /// Completed unnamed transfers below this size are counted but not listed.
@@ -62,8 +62,8 @@ fn speed(transfer: &Transfer) -> u64 {
     }
 }
 
-/// Whether a transfer takes the row of an earlier one with the same name. A small one does not displace a
-/// larger one: it is a step of the same command, such as a directory's list of files.
+/// Returns whether `later` replaces the row of `earlier`, which has the same name. A small transfer does not
+/// replace a larger one, because it is usually a step of the same command, such as fetching a file table.
 fn replaces(later: &Transfer, earlier: &Transfer) -> bool {
     if !has_ended(earlier) {
         return !has_ended(later) && later.total_bytes >= earlier.total_bytes;
@@ -106,7 +106,7 @@ fn visible_transfers(transfers: &[Transfer], now_ms: u64) -> (Vec<&Transfer>, us
     let mut finished = 0;
     visible.retain(|transfer| {
         finished += usize::from(has_ended(transfer));
-        finished <= MIN_FINISHED || transfer.job + transfer.elapsed_ms + FINISHED_MS >= now_ms
+        finished <= MIN_FINISHED || transfer.job + transfer.elapsed_ms + FINISHED_VISIBLE_MS >= now_ms
     });
     (visible, hidden_count)
 }
@@ -212,7 +212,8 @@ impl View {
         }
         let rows = links.iter().take(MAX_PEERS).map(|link| {
             let name = self.members.iter().find(|member| member.node == link.node);
-            let name = name.map_or_else(|| short(&link.node).to_owned(), |member| member.name.clone());
+            let name =
+                name.map_or_else(|| short_node_id(&link.node).to_owned(), |member| member.name.clone());
             let rtt = link.rtt_us.map_or("-".to_owned(), |us| format!("{:.2} ms", us as f64 / 1000.0));
             let retries =
                 link.loss_ppm.map_or("-".to_owned(), |ppm| format!("{:.2} %", ppm as f64 / 10_000.0));

@@ -35,9 +35,10 @@ fn malformed(reason: &str) -> AuthorityError {
     AuthorityError::Malformed { what: "the backup".to_owned(), reason: reason.to_owned() }
 }
 
-fn key(header: &[u8], passphrase: &str) -> Result<LessSafeKey, AuthorityError> {
-    let number = |at: usize| u32::from_le_bytes(header[at..at + 4].try_into().expect("4 bytes"));
-    let (memory, passes, lanes) = (number(8), number(12), number(16));
+fn derive_key(header: &[u8], passphrase: &str) -> Result<LessSafeKey, AuthorityError> {
+    let parameter =
+        |offset: usize| u32::from_le_bytes(header[offset..offset + 4].try_into().expect("4 bytes"));
+    let (memory, passes, lanes) = (parameter(8), parameter(12), parameter(16));
     if memory > MAX_MEMORY_KIB || passes > 64 || lanes > 16 {
         return Err(malformed("the Argon2 parameters exceed the supported limits"));
     }
@@ -54,12 +55,14 @@ pub(super) fn seal(contents: &Contents, passphrase: &str) -> Result<Vec<u8>, Aut
         return Err(malformed("the passphrase is empty"));
     }
     let mut header = MAGIC.to_vec();
-    [MEMORY_KIB, PASSES, LANES].iter().for_each(|number| header.extend_from_slice(&number.to_le_bytes()));
+    [MEMORY_KIB, PASSES, LANES]
+        .iter()
+        .for_each(|parameter| header.extend_from_slice(&parameter.to_le_bytes()));
     let mut random = [0; 28];
     getrandom::fill(&mut random).map_err(|e| malformed(&e.to_string()))?;
     header.extend_from_slice(&random);
     let mut sealed = postcard::to_stdvec(contents).expect("plain data");
-    key(&header, passphrase)?
+    derive_key(&header, passphrase)?
         .seal_in_place_append_tag(nonce(&header), Aad::from(&header), &mut sealed)
         .map_err(|_| malformed("it could not be encrypted"))?;
     Ok([header, sealed].concat())
@@ -72,7 +75,7 @@ pub(super) fn open(backup: &[u8], passphrase: &str) -> Result<Contents, Authorit
         return Err(malformed("it is not a Velo backup, or has an unsupported version"));
     }
     let mut sealed = sealed.to_vec();
-    let opened = key(header, passphrase)?
+    let opened = derive_key(header, passphrase)?
         .open_in_place(nonce(header), Aad::from(header), &mut sealed)
         .map_err(|_| AuthorityError::Passphrase)?;
     postcard::from_bytes(opened).map_err(|_| malformed("its contents cannot be read"))

@@ -66,14 +66,14 @@ impl Identity {
             return Err(malformed(&path, "it does not match node.key"));
         }
         let authority_certificate = read_certificate(&files.ca_certificate())?;
-        let (begins_ms, expires_ms) = validity_ms(&path, &node_certificate)?;
+        let (not_before_ms, expires_ms) = validity_ms(&path, &node_certificate)?;
         Ok(Self {
             node,
             signer,
             cluster: authority::cluster_of(&authority_certificate)?,
             authority: authority::public_key(&authority_certificate)?,
             authority_certificate: authority_certificate.to_vec(),
-            not_before_ms: begins_ms,
+            not_before_ms,
             expires_ms,
         })
     }

@@ -91,7 +91,7 @@ impl Authority {
         Ok((key.serialize_pem(), certificate.pem()))
     }
 
-    /// The authority in a data directory.
+    /// Loads the authority from a data directory.
     ///
     /// # Errors
     /// [`AuthorityError::Absent`] if there is none, [`AuthorityError::Io`], [`AuthorityError::Malformed`].
@@ -100,13 +100,13 @@ impl Authority {
         if !files.authority_key().exists() {
             return Err(AuthorityError::Absent(data_dir.to_owned()));
         }
-        let text = |path: &Path| {
+        let read_text = |path: &Path| {
             String::from_utf8(files::read(path)?).map_err(|e| malformed(&path.display().to_string(), e))
         };
-        Self::from_pem(&text(&files.authority_key())?, &text(&files.authority_certificate())?)
+        Self::from_pem(&read_text(&files.authority_key())?, &read_text(&files.authority_certificate())?)
     }
 
-    /// The authority with this key and certificate.
+    /// Parses the key and certificate of an authority, and checks that they match.
     pub(crate) fn from_pem(key_pem: &str, certificate_pem: &str) -> Result<Self, AuthorityError> {
         let key = KeyPair::from_pem(key_pem).map_err(|e| malformed("the authority's key", e))?;
         let signer = Signer::from_pem(key_pem.as_bytes()).map_err(|e| malformed("the authority's key", e))?;
@@ -141,7 +141,7 @@ impl Authority {
         &self.certificate
     }
 
-    /// Certifies a key of this machine.
+    /// Issues a certificate in PEM for a local key pair.
     pub(crate) fn certify(&self, key: &KeyPair, lifetime: Duration) -> Result<String, AuthorityError> {
         Ok(self.sign(key, lifetime)?.1.pem())
     }
@@ -216,7 +216,7 @@ pub(crate) fn signed_by(certificate: &[u8], authority: &[u8]) -> bool {
     UnparsedPublicKey::new(&ED25519, key).verify(parsed.tbs_certificate.as_ref(), signature).is_ok()
 }
 
-/// A certificate in PEM.
+/// Encodes a DER certificate as PEM.
 pub(crate) fn pem(der: &[u8]) -> String {
     let config = pem::EncodeConfig::new().set_line_ending(pem::LineEnding::LF);
     pem::encode_config(&pem::Pem::new("CERTIFICATE", der), config)

@@ -104,8 +104,12 @@ fn write_authority(files: &Paths, key: &str, certificate: &str) -> Result<(), Au
 
 /// Reads the authority for transfer to another member.
 pub(crate) fn read_copy(files: &Paths) -> Result<AuthorityCopy, AuthorityError> {
-    let text = |path: PathBuf| Ok::<_, AuthorityError>(String::from_utf8_lossy(&read(&path)?).into_owned());
-    Ok(AuthorityCopy { key: text(files.authority_key())?, certificate: text(files.authority_certificate())? })
+    let read_text =
+        |path: PathBuf| Ok::<_, AuthorityError>(String::from_utf8_lossy(&read(&path)?).into_owned());
+    Ok(AuthorityCopy {
+        key: read_text(files.authority_key())?,
+        certificate: read_text(files.authority_certificate())?,
+    })
 }
 
 /// Stores a copy of the authority from another member, after checking its cluster id.
@@ -167,14 +171,14 @@ fn create_node_identity(files: &Paths, authority: &Authority) -> Result<NodeId, 
 pub fn export(data_dir: &Path, passphrase: &str, members: Vec<Member>) -> Result<Vec<u8>, AuthorityError> {
     let files = Paths::new(data_dir.to_owned());
     Authority::open(data_dir)?;
-    let text =
+    let read_text =
         |path: PathBuf| Ok::<_, AuthorityError>(String::from_utf8_lossy(&files::read(&path)?).into_owned());
-    let optional = |path: PathBuf| if path.exists() { files::read(&path).map(Some) } else { Ok(None) };
+    let read_optional = |path: PathBuf| if path.exists() { files::read(&path).map(Some) } else { Ok(None) };
     let contents = backup::Contents {
-        key: text(files.authority_key())?,
-        certificate: text(files.authority_certificate())?,
+        key: read_text(files.authority_key())?,
+        certificate: read_text(files.authority_certificate())?,
         tokens: None,
-        revoked: optional(files.revoked())?,
+        revoked: read_optional(files.revoked())?,
         members,
     };
     backup::seal(&contents, passphrase)
@@ -274,10 +278,10 @@ mod tests {
         let tokens = Tokens::open(&files).expect("a missing file loads as empty");
         tokens.add(b"secret", 1, u64::MAX, 0).expect("a token");
         // Earlier releases included the tokens in the backup.
-        let text = |path: PathBuf| fs::read_to_string(path).expect("a file");
+        let read_text = |path: PathBuf| fs::read_to_string(path).expect("a file");
         let contents = backup::Contents {
-            key: text(files.authority_key()),
-            certificate: text(files.authority_certificate()),
+            key: read_text(files.authority_key()),
+            certificate: read_text(files.authority_certificate()),
             tokens: fs::read(files.authority_tokens()).ok(),
             revoked: None,
             members: vec![],

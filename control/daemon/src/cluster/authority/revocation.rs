@@ -40,14 +40,14 @@ impl Statement for RevocationList {
 /// The result of merging a revocation list.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum MergeOutcome {
-    /// It replaces the current one.
+    /// The list replaces the current one.
     Newer,
-    /// It adds nothing.
+    /// The list adds nothing.
     Known,
     /// It has diverged from the current list, because two holders of the authority signed concurrently.
     Diverged,
     /// The list is invalid, or not signed by this cluster's authority.
-    Foreign,
+    Invalid,
 }
 
 /// The revocations that this node knows.
@@ -97,7 +97,7 @@ impl Revocations {
                 let signed;
                 (signed, rest) =
                     postcard::take_from_bytes(rest).map_err(|_| malformed("invalid encoding"))?;
-                if revocations.merge(&signed) == MergeOutcome::Foreign {
+                if revocations.merge(&signed) == MergeOutcome::Invalid {
                     return Err(malformed("it is not signed by this cluster's authority"));
                 }
             }
@@ -114,7 +114,7 @@ impl Revocations {
         let mut bytes = postcard::to_stdvec(signed).expect("plain data");
         for other in &self.diverged_lists {
             let encoded = postcard::to_stdvec(other).expect("plain data");
-            // Anti-entropy delivers an omitted list again.
+            // A list that does not fit is omitted. Anti-entropy delivers it again.
             if (bytes.len() + encoded.len()) as u64 <= files::MAX_BYTES {
                 bytes.extend(encoded);
             }
@@ -150,9 +150,9 @@ impl Revocations {
 
     /// Verifies and merges a list.
     pub fn merge(&mut self, signed: &Signed) -> MergeOutcome {
-        let Ok(list) = signed.open_by::<RevocationList>(self.authority) else { return MergeOutcome::Foreign };
+        let Ok(list) = signed.open_by::<RevocationList>(self.authority) else { return MergeOutcome::Invalid };
         if list.cluster != self.cluster || list.serial == 0 || list.revoked.len() > MAX_REVOKED {
-            return MergeOutcome::Foreign;
+            return MergeOutcome::Invalid;
         }
         let received: BTreeMap<NodeId, u64> =
             list.revoked.iter().map(|revoked| (revoked.node, revoked.at_ms)).collect();
@@ -181,7 +181,11 @@ impl Revocations {
     ///
     /// # Errors
     /// [`AuthorityError::Refused`] if the list is full.
-    pub fn next(&self, newly_revoked: Option<NodeId>, now_ms: u64) -> Result<RevocationList, AuthorityError> {
+    pub fn next_list(
+        &self,
+        newly_revoked: Option<NodeId>,
+        now_ms: u64,
+    ) -> Result<RevocationList, AuthorityError> {
         let mut revoked = self.revoked.clone();
         if let Some(node) = newly_revoked {
             revoked.entry(node).or_insert(now_ms);
@@ -192,7 +196,8 @@ impl Revocations {
             )));
         }
         let revoked = revoked.into_iter().map(|(node, at_ms)| Revoked { node, at_ms }).collect();
-        let others = self.diverged_lists.iter().filter_map(|other| other.read::<RevocationList>().ok());
+        let others =
+            self.diverged_lists.iter().filter_map(|other| other.decode_unverified::<RevocationList>().ok());
         let last = others.map(|list| list.serial).fold(self.serial, u64::max);
         let serial = last.checked_add(1).ok_or_else(|| {
             AuthorityError::Refused("the revocation list has run out of serial numbers".to_owned())
@@ -220,14 +225,14 @@ mod tests {
         let mut revocations =
             Revocations::load(&files, [1; 32], authority.public()).expect("a missing file loads as empty");
         let [a, b] = [1, 2].map(|n| NodeId::from_bytes([n; 32]));
-        let first = authority.sign(&revocations.next(Some(a), 5).expect("enough space"));
-        let foreign = other.sign(&revocations.next(Some(a), 5).expect("enough space"));
-        assert_eq!(revocations.merge(&foreign), MergeOutcome::Foreign, "another signer");
+        let first = authority.sign(&revocations.next_list(Some(a), 5).expect("enough space"));
+        let foreign = other.sign(&revocations.next_list(Some(a), 5).expect("enough space"));
+        assert_eq!(revocations.merge(&foreign), MergeOutcome::Invalid, "another signer");
         assert_eq!(
             [revocations.merge(&first), revocations.merge(&first)],
             [MergeOutcome::Newer, MergeOutcome::Known]
         );
-        let second = authority.sign(&revocations.next(Some(b), 5).expect("enough space"));
+        let second = authority.sign(&revocations.next_list(Some(b), 5).expect("enough space"));
         assert_eq!(
             [revocations.merge(&second), revocations.merge(&first)],
             [MergeOutcome::Newer, MergeOutcome::Known]
@@ -250,8 +255,8 @@ mod tests {
         let (_dir, files) = files();
         let empty = Revocations::new([1; 32], authority.public());
         let [a, b, c] = [1, 2, 3].map(|n| NodeId::from_bytes([n; 32]));
-        let one = authority.sign(&empty.next(Some(a), 5).expect("enough space"));
-        let other = authority.sign(&empty.next(Some(b), 7).expect("enough space"));
+        let one = authority.sign(&empty.next_list(Some(a), 5).expect("enough space"));
+        let other = authority.sign(&empty.next_list(Some(b), 7).expect("enough space"));
         for lists in [[&one, &other], [&other, &one]] {
             let mut revocations = empty.clone();
             assert_eq!(
@@ -269,7 +274,7 @@ mod tests {
             let mut revocations = Revocations::load(&files, [1; 32], authority.public()).expect("read");
             assert_eq!(revocations.nodes(), [a, b], "after a restart, too");
             // A holder of the authority signs one list.
-            let both = authority.sign(&revocations.next(Some(c), 0).expect("enough space"));
+            let both = authority.sign(&revocations.next_list(Some(c), 0).expect("enough space"));
             assert_eq!((revocations.merge(&both), revocations.serial()), (MergeOutcome::Newer, 8));
             assert_eq!((revocations.nodes(), revocations.diverged()), (vec![a, b, c], None));
         }

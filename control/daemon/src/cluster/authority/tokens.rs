@@ -1,8 +1,8 @@
 //! Stores join tokens and counts their uses.
 //!
-//! Only a hash of the secret is stored. The secret has at least 16 random bytes, so the hash needs no salt. A
-//! use is written to disk before the certificate is sent. If an answer was lost, the same node can ask again
-//! with the same token without a second use.
+//! Only a hash of the secret is stored. The secret has at least 16 random bytes, so the hash needs no salt.
+//! Each use is written to disk before the certificate is sent. If the response is lost, the same node can
+//! retry without consuming another use.
 
 use std::path::PathBuf;
 
@@ -76,16 +76,16 @@ impl Tokens {
             ));
         }
         let mut stored = self.tokens.lock();
-        let mut next: Vec<StoredToken> =
+        let mut updated: Vec<StoredToken> =
             stored.iter().filter(|token| token.expires_ms > now_ms).cloned().collect();
-        if next.len() >= MAX_TOKENS {
+        if updated.len() >= MAX_TOKENS {
             return Err(AuthorityError::Refused(format!(
                 "the limit of {MAX_TOKENS} valid tokens is reached: wait until some expire"
             )));
         }
-        next.push(StoredToken { hash: hash(secret), uses_left: uses, expires_ms, joined: Vec::new() });
-        self.write(&next)?;
-        *stored = next;
+        updated.push(StoredToken { hash: hash(secret), uses_left: uses, expires_ms, joined: Vec::new() });
+        self.write(&updated)?;
+        *stored = updated;
         Ok(())
     }
 
@@ -101,9 +101,9 @@ impl Tokens {
         };
         let (hash, node) = (hash(secret), node.to_hex());
         let mut stored = self.tokens.lock();
-        let mut next = stored.clone();
+        let mut updated = stored.clone();
         // Comparing hashes keeps the timing from revealing a secret.
-        let Some(token) = next.iter_mut().find(|token| token.hash == hash) else {
+        let Some(token) = updated.iter_mut().find(|token| token.hash == hash) else {
             return refused("does not belong to this cluster, or it has expired");
         };
         if token.expires_ms <= now_ms {
@@ -117,8 +117,8 @@ impl Tokens {
         }
         token.uses_left -= 1;
         token.joined.push(node);
-        self.write(&next)?;
-        *stored = next;
+        self.write(&updated)?;
+        *stored = updated;
         Ok(())
     }
 }

@@ -1,4 +1,4 @@
-//! Records of the access that the hub gave to each caller. They decide while the hub cannot be reached.
+//! Records of the access that the hub gave to each caller. They are used while the hub is unreachable.
 //!
 //! A *grant* covers one item of one commit, such as a file, and can hold the hub's response. A *right* covers
 //! a repository, but applies only to public commits: other callers can add commits to the cache after this
@@ -42,7 +42,7 @@ pub(super) enum Item<'a> {
 }
 
 fn caller_key(hub: &Upstream, repo: &Repo, subject: &str) -> Key {
-    key(hub, repo, &format!("{subject}\n{}", hub.caller()))
+    key(hub, repo, &format!("{subject}\n{}", hub.caller_id()))
 }
 
 fn right_key(hub: &Upstream, repo: &Repo, right: Right) -> Key {
@@ -70,8 +70,8 @@ fn revocation_key(hub: &Upstream, repo: &Repo) -> Key {
     key
 }
 
-/// The callers whose records count for this one.
-fn callers(hub: &Upstream) -> Vec<Upstream> {
+/// Returns the callers whose records apply: the caller itself and the anonymous caller.
+fn effective_callers(hub: &Upstream) -> Vec<Upstream> {
     std::iter::once(hub.clone()).chain(hub.token.is_some().then(|| hub.anonymous())).collect()
 }
 
@@ -85,7 +85,7 @@ impl RecordStore {
     }
 
     pub(super) async fn has_right(&self, hub: &Upstream, repo: &Repo, right: Right) -> bool {
-        for caller in callers(hub) {
+        for caller in effective_callers(hub) {
             if self.get(&right_key(&caller, repo, right)).await == Some(vec![1]) {
                 return true;
             }
@@ -93,7 +93,7 @@ impl RecordStore {
         false
     }
 
-    /// Ends all grants of a caller after a refusal. A gate leaves the repository visible.
+    /// Revokes all grants of a caller after a refusal. A gated repository stays visible.
     pub(super) async fn revoke(self: &Arc<Self>, hub: &Upstream, repo: &Repo, stays_visible: bool) {
         // Also for a caller without local records: some may have been evicted, or be stored on other nodes.
         self.put(revocation_key(hub, repo), now_ms().to_le_bytes().to_vec()).await;
@@ -122,8 +122,12 @@ impl RecordStore {
     }
 
     /// The response in a grant that is newer than the caller's last refusal.
-    pub(super) async fn granted<T: DeserializeOwned>(&self, view: View<'_>, item: Item<'_>) -> Option<T> {
-        for hub in &callers(view.hub) {
+    pub(super) async fn granted_response<T: DeserializeOwned>(
+        &self,
+        view: View<'_>,
+        item: Item<'_>,
+    ) -> Option<T> {
+        for hub in &effective_callers(view.hub) {
             let Some(record) = self.get_newest(&grant_key(View { hub, ..view }, item)).await else {
                 continue;
             };

@@ -33,7 +33,7 @@ impl ClusterBudget {
     }
 
     fn owner(&self, account: &Key) -> NodeId {
-        let mut nodes = self.cluster.reachable();
+        let mut nodes = self.cluster.reachable_members();
         nodes.push(self.cluster.node);
         rank_readers(account, nodes)[0]
     }

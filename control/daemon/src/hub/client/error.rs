@@ -68,7 +68,7 @@ impl HubError {
     pub(super) fn is_denial(&self) -> bool {
         let Some(response) = &self.response else { return false };
         let is_repository_code =
-            |code: &HeaderValue| ["RepoNotFound", "GatedRepo"].iter().any(|named| code == named);
+            |code: &HeaderValue| ["RepoNotFound", "GatedRepo"].iter().any(|expected| code == expected);
         matches!(response.status.as_u16(), 401 | 403) || response.code().is_some_and(is_repository_code)
     }
 

@@ -53,13 +53,13 @@ impl HubClient {
         });
         let file = match self.files.get(name, Duration::MAX).filter(|_| open) {
             Some(file) => {
-                let approved_ms = self.open.inserted_ms(view.cache_key(""));
+                let approved_ms = self.open_commits.inserted_ms(view.cache_key(""));
                 self.records.grant_at(approved_ms, view, Item::File(path), &*file).await;
                 Some(HubFile::clone(&file))
             }
             None => {
                 let stored = Box::pin(self.stored_file(view, open, path));
-                self.or_stored((view.hub, view.repo), |_| true, request, stored).await?
+                self.request_or_stored((view.hub, view.repo), |_| true, request, stored).await?
             }
         };
         if let Some(file) = &file {
@@ -73,11 +73,14 @@ impl HubClient {
     async fn stored_file(&self, view: View<'_>, open: bool, path: &str) -> Option<Option<HubFile>> {
         if let Some(tree) = self.stored_tree(view, open, path).await {
             let file = tree.file(path).cloned();
-            if open || file.is_none() || self.records.granted::<()>(view, Item::AllFiles).await.is_some() {
+            if open
+                || file.is_none()
+                || self.records.granted_response::<()>(view, Item::AllFiles).await.is_some()
+            {
                 return Some(file);
             }
         }
-        self.records.granted(view, Item::File(path)).await
+        self.records.granted_response(view, Item::File(path)).await
     }
 
     pub(super) fn cache_file(&self, view: View<'_>, file: HubFile) {

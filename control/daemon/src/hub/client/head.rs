@@ -25,7 +25,7 @@ pub(super) async fn head(View { hub, repo, commit }: View<'_>, path: &str) -> Re
     let file = HttpFile::new(hub.file_url(repo, commit, path), hub.token.clone());
     let mut response = follow_redirects(hub, file.url()).await?;
     let status = response.status();
-    if status.is_success() || is_link(&response) {
+    if status.is_success() || is_storage_redirect(&response) {
         return Ok(file_from_headers(path, response.headers()).map_or(Head::Readable, Head::Described));
     }
     // A mirror may lack HEAD, or send every caller to another hub. Only a byte of the file proves access
@@ -44,7 +44,7 @@ pub(super) async fn head(View { hub, repo, commit }: View<'_>, path: &str) -> Re
 }
 
 /// Whether the hub redirects to the storage of a large file. That address is signed for GET only.
-fn is_link(response: &Response) -> bool {
+fn is_storage_redirect(response: &Response) -> bool {
     response.status().is_redirection() && response.headers().contains_key("x-linked-size")
 }
 
@@ -58,7 +58,9 @@ async fn follow_redirects(hub: &Upstream, url: &str) -> Result<Response, RemoteE
         let response = request.send().await.map_err(|error| request_failed(url, &error))?;
         let redirect = response.headers().get(LOCATION).filter(|_| response.status().is_redirection());
         let redirect = redirect.and_then(|to| response.url().join(to.to_str().ok()?).ok());
-        match redirect.filter(|to| !is_link(&response) && urls::is_under(&hub.endpoint, to.as_str())) {
+        match redirect
+            .filter(|to| !is_storage_redirect(&response) && urls::is_under(&hub.endpoint, to.as_str()))
+        {
             Some(to) => target = to.into(),
             None => return Ok(response),
         }

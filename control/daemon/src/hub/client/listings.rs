@@ -65,7 +65,7 @@ impl ListRequest<'_> {
     }
 }
 
-fn record(commit: &str, folder: &str) -> String {
+fn tree_record_name(commit: &str, folder: &str) -> String {
     if folder.is_empty() { format!("tree {commit}") } else { format!("tree {commit}/{folder}") }
 }
 
@@ -107,9 +107,9 @@ impl HubClient {
             if is_first && let Some(tree) = self.stored_tree(view, open, list.folder()).await {
                 return Some(list.select(&tree));
             }
-            self.records.granted(view, Item::Page(&name)).await
+            self.records.granted_response(view, Item::Page(&name)).await
         });
-        let page = self.or_stored((hub, repo), |_| true, request, stored).await?;
+        let page = self.request_or_stored((hub, repo), |_| true, request, stored).await?;
         for entry in page.iter().flat_map(|page| &page.entries) {
             if let Ok(Some(file)) = HubFile::parse(entry) {
                 self.cache_file(view, file);
@@ -180,12 +180,12 @@ impl HubClient {
         let View { hub, repo, commit } = view;
         if entries.iter().any(HubFile::is_masked) {
             let reason = "the repository is gated: accept its terms on the hub, then run `hf auth login` or set HF_TOKEN";
-            let url = format!("{}/{}", hub.endpoint, repo.folder());
+            let url = format!("{}/{}", hub.endpoint, repo.url_prefix());
             return Err(RemoteError::Denied { url, reason: reason.to_owned() }.into());
         }
         let text = serde_json::to_vec(&entries).unwrap_or_default();
         let tree = Arc::new(HubTree::parse(entries).map_err(|reason| hub.invalid_listing(repo, reason))?);
-        self.records.put(key(hub, repo, &record(commit, folder)), text).await;
+        self.records.put(key(hub, repo, &tree_record_name(commit, folder)), text).await;
         self.records.grant(view, Item::Tree(folder), ()).await;
         self.trees.insert(view.cache_key(folder), Arc::clone(&tree));
         Ok(tree)
@@ -197,13 +197,14 @@ impl HubClient {
         folders.extend(path.match_indices('/').map(|(end, _)| &path[..end]));
         folders.extend((!path.is_empty()).then_some(path));
         for folder in folders {
-            if !open && self.records.granted::<()>(view, Item::Tree(folder)).await.is_none() {
+            if !open && self.records.granted_response::<()>(view, Item::Tree(folder)).await.is_none() {
                 continue;
             }
             if let Some(tree) = self.cached_tree(view, folder) {
                 return Some(tree);
             }
-            let text = self.records.get(&key(view.hub, view.repo, &record(view.commit, folder))).await;
+            let text =
+                self.records.get(&key(view.hub, view.repo, &tree_record_name(view.commit, folder))).await;
             // Releases up to 0.14 also store masked listings. They fail to parse.
             if let Some(tree) = text.and_then(|text| HubTree::parse(serde_json::from_slice(&text).ok()?).ok())
             {

@@ -35,20 +35,21 @@ pub(crate) use error::{ERROR_HEADERS, HubError, NO_ENTRY, NO_REVISION};
 pub(crate) use listings::{ListRequest, PAGE_ENTRIES, Selection};
 pub(crate) use records::RecordStore;
 pub(crate) use repo::{
-    Repo, RevisionPath, decoded, form_encoded, is_commit, is_revision, kind, relative_path, selects_fields,
+    Repo, RevisionPath, form_encoded, is_commit, is_revision, kind, percent_decode, relative_path,
+    selects_fields,
 };
 pub(crate) use tree::HubTree;
 pub(crate) use upstream::{HubFile, PUBLIC_HUB_URL, Page, ResolvedPath, Revision, Upstream};
 pub(crate) use urls::points_to;
 
 use self::namespace::Namespace;
-use crate::bounded::Bounded;
+use crate::bounded::BoundedCache;
 use crate::keyed_lock::KeyedLock;
 
 /// Time for which stored responses are preferred after the hub has failed.
 const OUTAGE_BACKOFF: Duration = Duration::from_secs(15);
 /// Time after which a stored response replaces a pending one. Clients wait for 10 s.
-const TIMEOUT: Duration = Duration::from_secs(5);
+const FALLBACK_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time for which a permission counts without a new request.
 const PERMISSION_TTL: Duration = Duration::from_secs(60);
 
@@ -68,11 +69,11 @@ impl View<'_> {
 }
 
 fn cache_key(hub: &Upstream, repo: &Repo, item: &str) -> blake3::Hash {
-    records::key(hub, repo, &format!("{} {item}", hub.caller())).into()
+    records::key(hub, repo, &format!("{} {item}", hub.caller_id())).into()
 }
 
 /// A memory cache that knows the age of its entries.
-struct Cache<V, const MAX: usize>(Mutex<Bounded<blake3::Hash, (Instant, V), MAX>>);
+struct Cache<V, const MAX: usize>(Mutex<BoundedCache<blake3::Hash, (Instant, V), MAX>>);
 
 impl<V: Clone, const MAX: usize> Cache<V, MAX> {
     fn new() -> Self {
@@ -102,7 +103,7 @@ pub(crate) struct HubClient {
     pub(crate) records: Arc<RecordStore>,
     pub(crate) namespace: Namespace,
     /// Time for which the commit of a branch counts as current.
-    revalidate: Duration,
+    revalidate_after: Duration,
     /// The time of the last outage of each hub.
     outages: Mutex<HashMap<String, Instant>>,
     /// Descriptions of revisions, by name and query.
@@ -110,9 +111,9 @@ pub(crate) struct HubClient {
     /// The commits of branches and tags.
     commits: Cache<String, 4096>,
     /// For each commit, whether the caller may read all its files.
-    open: Cache<bool, 4096>,
+    open_commits: Cache<bool, 4096>,
     /// Repositories that are too large to list for the sake of one file or folder.
-    large: Cache<(), 4096>,
+    large_repos: Cache<(), 4096>,
     /// Complete listings, by folder.
     trees: Cache<Arc<HubTree>, 64>,
     /// Commits whose listing was masked, refused or late.
@@ -132,12 +133,12 @@ impl HubClient {
         Self {
             records: Arc::new(records),
             namespace: Namespace::new(config),
-            revalidate: Duration::from_secs(config.revalidate_s),
+            revalidate_after: Duration::from_secs(config.revalidate_s),
             outages: Mutex::default(),
             descriptions: Cache::new(),
             commits: Cache::new(),
-            open: Cache::new(),
-            large: Cache::new(),
+            open_commits: Cache::new(),
+            large_repos: Cache::new(),
             trees: Cache::new(),
             unlisted: Cache::new(),
             files: Cache::new(),
@@ -156,11 +157,11 @@ impl HubClient {
     }
 
     fn is_large(&self, hub: &Upstream, repo: &Repo) -> bool {
-        self.large.get(cache_key(hub, repo, ""), Duration::MAX).is_some()
+        self.large_repos.get(cache_key(hub, repo, ""), Duration::MAX).is_some()
     }
 
     fn set_large(&self, hub: &Upstream, repo: &Repo) {
-        self.large.insert(cache_key(hub, repo, ""), ());
+        self.large_repos.insert(cache_key(hub, repo, ""), ());
     }
 
     /// Ends the caller's cached and stored permissions if the error is a refusal.
@@ -184,7 +185,7 @@ impl HubClient {
     ///
     /// A caller can provoke a rate limit to avoid a refusal. So after a 429, the stored response is used only
     /// if `despite_rate_limit` accepts it.
-    async fn or_stored<T>(
+    async fn request_or_stored<T>(
         &self,
         (hub, repo): (&Upstream, &Repo),
         despite_rate_limit: impl FnOnce(&T) -> bool,
@@ -192,7 +193,8 @@ impl HubClient {
         stored: BoxFuture<'_, Option<T>>,
     ) -> Result<T, HubError> {
         let was_down = self.is_down(hub);
-        let early = if was_down { None } else { tokio::time::timeout(TIMEOUT, &mut request).await.ok() };
+        let early =
+            if was_down { None } else { tokio::time::timeout(FALLBACK_TIMEOUT, &mut request).await.ok() };
         let result = match early {
             Some(Err(error)) if error.is_rate_limit() => {
                 return stored.await.filter(despite_rate_limit).ok_or(error);

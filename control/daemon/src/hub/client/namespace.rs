@@ -1,4 +1,4 @@
-//! The repository ids that stand for names of the cluster, and the key that opens them.
+//! Maps repository ids to names of the cluster, and checks the access key for those names.
 //!
 //! Clients allow one slash in an id, so the folders of a name join the prefix with dots: with the prefix
 //! `velo`, the name `model` is `velo/model`, and `team/model` is `velo.team/model`.
@@ -23,7 +23,7 @@ impl Namespace {
     pub(crate) fn name(&self, repo: &Repo) -> Option<String> {
         let (owner, last) = repo.name.split_once('/')?;
         let mut parts = owner.split('.');
-        // The hub ignores case, so another spelling must not lead there.
+        // Ignore case as the hub does, so that a differently cased prefix is not forwarded to it.
         let is_own = !self.prefix.is_empty() && parts.next()?.eq_ignore_ascii_case(&self.prefix);
         is_own.then(|| parts.chain([last]).collect::<Vec<_>>().join("/"))
     }

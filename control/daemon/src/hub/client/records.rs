@@ -62,7 +62,7 @@ pub(super) fn timed_record(time_ms: u64, value: impl Serialize) -> Vec<u8> {
 
 impl RecordStore {
     pub(crate) fn new(cluster: Arc<Cluster>) -> Self {
-        let dir = cluster.files.hub_dir();
+        let dir = cluster.paths.hub_dir();
         Self {
             dir,
             peers: cluster.peers(),
@@ -73,7 +73,7 @@ impl RecordStore {
     }
 
     fn witnesses(&self, key: &Key) -> Vec<NodeId> {
-        let mut nodes = rank_readers(key, self.cluster.reachable());
+        let mut nodes = rank_readers(key, self.cluster.reachable_members());
         nodes.truncate(WITNESSES);
         nodes
     }
@@ -225,14 +225,14 @@ fn replace_file(dir: &Path, path: &Path, value: &[u8]) -> std::io::Result<()> {
 
 /// Removes the oldest records of each class that has more than `max` records.
 fn evict_oldest(dir: &Path, max: usize) -> std::io::Result<()> {
-    let [file_mark, revocation_mark] = [FILE_PREFIX, REVOCATION_PREFIX].map(hex::encode);
+    let [file_prefix, revocation_prefix] = [FILE_PREFIX, REVOCATION_PREFIX].map(hex::encode);
     let (mut file_grants, mut revocations, mut others) = (Vec::new(), Vec::new(), Vec::new());
     for entry in std::fs::read_dir(dir)? {
         let entry = entry?;
         let class = match &*entry.file_name().to_string_lossy() {
             WATERMARK_FILE => continue,
-            name if name.starts_with(&file_mark) => &mut file_grants,
-            name if name.starts_with(&revocation_mark) => &mut revocations,
+            name if name.starts_with(&file_prefix) => &mut file_grants,
+            name if name.starts_with(&revocation_prefix) => &mut revocations,
             _ => &mut others,
         };
         let modified = entry.metadata().and_then(|metadata| metadata.modified());
@@ -293,9 +293,9 @@ mod tests {
         std::fs::remove_file(file_grant).expect("it has its own limit");
         assert_eq!(std::fs::read_dir(dir.path()).expect("read").count(), 8);
         evict_oldest(dir.path(), 4).expect("evicted");
-        let left = std::fs::read_dir(dir.path()).expect("read");
-        let mut left: Vec<_> = left.map(|entry| entry.expect("an entry").file_name()).collect();
-        left.sort();
-        assert_eq!(left, ["0", "1", "2"]);
+        let remaining = std::fs::read_dir(dir.path()).expect("read");
+        let mut remaining: Vec<_> = remaining.map(|entry| entry.expect("an entry").file_name()).collect();
+        remaining.sort();
+        assert_eq!(remaining, ["0", "1", "2"]);
     }
 }

@@ -57,15 +57,15 @@ impl Repo {
 
     /// Returns `None` if the name is invalid.
     pub(crate) fn new(kind: &'static str, name: &str) -> Option<Self> {
-        let plain =
+        let is_valid_part =
             |part: &str| !["", ".", ".."].contains(&part) && !part.contains(['?', '#', '%', '\\', '@']);
-        let good = name.split('/').count() <= 2 && name.split('/').all(plain);
-        good.then(|| Self { kind, name: name.to_owned() })
+        let is_valid = name.split('/').count() <= 2 && name.split('/').all(is_valid_part);
+        is_valid.then(|| Self { kind, name: name.to_owned() })
     }
 
     /// The path in the URL of a file.
     pub(crate) fn file_path(&self, commit: &str, path: &str) -> String {
-        format!("/{}/resolve/{commit}{}", self.folder(), encoded_path(path))
+        format!("/{}/resolve/{commit}{}", self.url_prefix(), encoded_path(path))
     }
 
     /// The path in the URL of a folder's listing.
@@ -74,7 +74,7 @@ impl Repo {
     }
 
     /// Returns the repository's prefix in file URLs. Models have no kind there.
-    pub(super) fn folder(&self) -> String {
+    pub(super) fn url_prefix(&self) -> String {
         if self.kind == KINDS[0] { self.name.clone() } else { format!("{}/{}", self.kind, self.name) }
     }
 }
@@ -103,7 +103,7 @@ impl RevisionPath {
             1..=MAX_REVISION_PARTS
         };
         let splits = (1..).zip(ends).filter(|(count, _)| parts.contains(count)).filter_map(|(_, end)| {
-            let revision = decoded(&text[..end]).filter(|revision| is_revision(revision))?;
+            let revision = percent_decode(&text[..end]).filter(|revision| is_revision(revision))?;
             Some((revision, path(text[end..].trim_start_matches('/'))))
         });
         let splits: Vec<_> = splits.collect();
@@ -152,7 +152,7 @@ pub(crate) fn is_revision(revision: &str) -> bool {
 }
 
 /// Decodes percent-encoding. Returns `None` for an invalid escape or invalid UTF-8.
-pub(crate) fn decoded(text: &str) -> Option<String> {
+pub(crate) fn percent_decode(text: &str) -> Option<String> {
     let is_escape = |digits: &[u8]| digits.len() == 2 && digits.iter().all(u8::is_ascii_hexdigit);
     let bytes = text.as_bytes();
     let at = (0..bytes.len()).filter(|at| bytes[*at] == b'%');
@@ -163,13 +163,13 @@ pub(crate) fn decoded(text: &str) -> Option<String> {
 }
 
 /// One part of a path, percent-encoded.
-pub(super) fn encoded(part: &str) -> String {
+pub(super) fn encode_segment(part: &str) -> String {
     utf8_percent_encode(part, &ESCAPED).to_string()
 }
 
 /// A path with a slash before each percent-encoded part.
 fn encoded_path(path: &str) -> String {
-    path.split_terminator('/').flat_map(|part| ["/".to_owned(), encoded(part)]).collect()
+    path.split_terminator('/').flat_map(|part| ["/".to_owned(), encode_segment(part)]).collect()
 }
 
 /// The value of a field in a query or form, percent-encoded.
@@ -198,7 +198,7 @@ mod tests {
     }
 
     #[test]
-    fn repositories_are_read_as_people_write_them() {
+    fn parses_repository_revision_and_path() {
         let commit = "0123456789abcdef0123456789abcdef01234567";
         for (text, expected) in [
             ("org/model", "models org/model main:"),
@@ -245,11 +245,11 @@ mod tests {
     #[test]
     fn a_part_is_encoded_and_decoded() {
         for part in ["a b", "50%", "é", "refs/pr/1", "#?"] {
-            assert_eq!(decoded(&encoded(part)).as_deref(), Some(part));
+            assert_eq!(percent_decode(&encode_segment(part)).as_deref(), Some(part));
         }
-        assert_eq!(encoded("refs/pr/1"), "refs%2Fpr%2F1");
+        assert_eq!(encode_segment("refs/pr/1"), "refs%2Fpr%2F1");
         for bad in ["%", "%2", "%zz", "%+1", "%ff"] {
-            assert_eq!(decoded(bad), None, "{bad}");
+            assert_eq!(percent_decode(bad), None, "{bad}");
         }
     }
 }

@@ -8,7 +8,7 @@ use super::{
 };
 use crate::remote::RemoteError;
 
-/// A description names every file. A repository with a longer one counts as large.
+/// Maximum size of a small repository's description, which lists every file.
 const MAX_SMALL_BYTES: usize = 256 << 10;
 
 /// The query for a description without the names of files. The hub refuses fields that a kind lacks.
@@ -20,8 +20,9 @@ fn brief_query(repo: &Repo) -> &'static str {
     }
 }
 
-/// The name of a stored description. One with selected fields must not replace the complete one.
-fn record(revision: &str, query: &str) -> String {
+/// Returns the record name of a description. Partial descriptions get separate names, so that they do not
+/// replace the complete one.
+fn revision_record_name(revision: &str, query: &str) -> String {
     match selects_fields(query) {
         true => format!("revision {revision}?{query}"),
         false => format!("revision {revision}"),
@@ -44,33 +45,49 @@ impl HubClient {
         query: &str,
     ) -> Result<Revision, HubError> {
         let name = cache_key(hub, repo, &format!("{revision}?{query}"));
-        if let Some(found) = self.descriptions.get(name, self.revalidate) {
-            return Ok(found);
+        if let Some(description) = self.descriptions.get(name, self.revalidate_after) {
+            return Ok(description);
         }
         let request = Box::pin(self.fetch_revision(hub, repo, revision, query));
         let stored = Box::pin(self.stored_revision(hub, repo, revision, query));
-        let found = self
-            .or_stored((hub, repo), |found| is_public_commit(hub, revision, found), request, stored)
+        let description = self
+            .request_or_stored(
+                (hub, repo),
+                |description| is_public_commit(hub, revision, description),
+                request,
+                stored,
+            )
             .await?;
-        self.descriptions.insert(name, found.clone());
-        Ok(found)
+        self.descriptions.insert(name, description.clone());
+        Ok(description)
     }
 
     /// A description at a cost that does not depend on the number of files.
-    async fn brief(&self, hub: &Upstream, repo: &Repo, revision: &str) -> Result<Revision, HubError> {
+    async fn brief_revision(
+        &self,
+        hub: &Upstream,
+        repo: &Repo,
+        revision: &str,
+    ) -> Result<Revision, HubError> {
         let request = Box::pin(async {
             if !self.is_large(hub, repo) {
                 // Offline clients will need the complete description.
-                if let Some(found) = hub.revision_within(repo, revision, "", MAX_SMALL_BYTES).await? {
-                    self.store_revision(hub, repo, revision, "", &found).await;
-                    return Ok(found);
+                if let Some(description) = hub.revision_within(repo, revision, "", MAX_SMALL_BYTES).await? {
+                    self.store_revision(hub, repo, revision, "", &description).await;
+                    return Ok(description);
                 }
                 self.set_large(hub, repo);
             }
             self.fetch_revision(hub, repo, revision, brief_query(repo)).await
         });
         let stored = Box::pin(self.stored_revision(hub, repo, revision, brief_query(repo)));
-        self.or_stored((hub, repo), |found| is_public_commit(hub, revision, found), request, stored).await
+        self.request_or_stored(
+            (hub, repo),
+            |description| is_public_commit(hub, revision, description),
+            request,
+            stored,
+        )
+        .await
     }
 
     async fn fetch_revision(
@@ -80,9 +97,9 @@ impl HubClient {
         revision: &str,
         query: &str,
     ) -> Result<Revision, HubError> {
-        let found = hub.revision(repo, revision, query).await?;
-        self.store_revision(hub, repo, revision, query, &found).await;
-        Ok(found)
+        let description = hub.revision(repo, revision, query).await?;
+        self.store_revision(hub, repo, revision, query, &description).await;
+        Ok(description)
     }
 
     async fn store_revision(
@@ -91,27 +108,30 @@ impl HubClient {
         repo: &Repo,
         revision: &str,
         query: &str,
-        found: &Revision,
+        description: &Revision,
     ) {
-        let (records, commit) = (&self.records, found.commit.as_str());
-        records.put(key(hub, repo, &record(commit, query)), found.json.to_vec()).await;
+        let (records, commit) = (&self.records, description.commit.as_str());
+        records.put(key(hub, repo, &revision_record_name(commit, query)), description.json.to_vec()).await;
         if revision != commit {
             records
                 .put(key(hub, repo, &format!("commit {revision}")), timed_record(crate::now_ms(), commit))
                 .await;
             // Releases up to 0.14 read this record.
-            records.put(key(hub, repo, &record(revision, query)), found.json.to_vec()).await;
+            records
+                .put(key(hub, repo, &revision_record_name(revision, query)), description.json.to_vec())
+                .await;
             self.commits.insert(cache_key(hub, repo, revision), commit.to_owned());
         }
-        if found.private == Some(true) && hub.token.is_some() {
+        if description.private == Some(true) && hub.token.is_some() {
             records.revoke(&hub.anonymous(), repo, false).await;
         }
         records.grant(View { hub, repo, commit }, Item::Commit, ()).await;
-        if let Some(gated) = found.gated {
+        if let Some(gated) = description.gated {
             records.set_right(hub, repo, Right::Reads, !gated).await;
         }
-        if found.gated.is_some() || query.is_empty() {
-            self.open.insert(View { hub, repo, commit }.cache_key(""), found.gated == Some(false));
+        if description.gated.is_some() || query.is_empty() {
+            self.open_commits
+                .insert(View { hub, repo, commit }.cache_key(""), description.gated == Some(false));
         }
     }
 
@@ -140,23 +160,28 @@ impl HubClient {
         };
         for name in names {
             for query in [query, ""] {
-                let text = records.get(&key(hub, repo, &record(name, query))).await;
-                let Some(found) = text.and_then(|text| Revision::parse(text.into())) else { continue };
+                let text = records.get(&key(hub, repo, &revision_record_name(name, query))).await;
+                let Some(description) = text.and_then(|text| Revision::parse(text.into())) else { continue };
                 if commit.is_none() {
-                    records.put(key(hub, repo, &record(&found.commit, query)), found.json.to_vec()).await;
+                    records
+                        .put(
+                            key(hub, repo, &revision_record_name(&description.commit, query)),
+                            description.json.to_vec(),
+                        )
+                        .await;
                 }
-                if commit.as_ref().is_none_or(|commit| *commit == found.commit)
-                    && self.may_see(hub, repo, &found, query).await
+                if commit.as_ref().is_none_or(|commit| *commit == description.commit)
+                    && self.may_see(hub, repo, &description, query).await
                 {
-                    return Some(found);
+                    return Some(description);
                 }
             }
         }
         None
     }
 
-    /// Whether a caller who has seen the repository may see a stored description, which any caller may have
-    /// requested with `query`.
+    /// Whether a caller with access to the repository may see a stored description. The description was
+    /// requested with `query`, possibly by another caller.
     async fn may_see(&self, hub: &Upstream, repo: &Repo, description: &Revision, query: &str) -> bool {
         let is_public = match description.private {
             Some(private) => !private,
@@ -166,11 +191,11 @@ impl HubClient {
             }
         };
         let view = View { hub, repo, commit: &description.commit };
-        is_public || self.records.granted::<()>(view, Item::Commit).await.is_some()
+        is_public || self.records.granted_response::<()>(view, Item::Commit).await.is_some()
     }
 
     /// Resolves the first split of a revision and path whose revision exists.
-    pub(crate) async fn find(
+    pub(crate) async fn resolve_path(
         &self,
         hub: &Upstream,
         repo: &Repo,
@@ -178,19 +203,19 @@ impl HubClient {
     ) -> Result<ResolvedPath, HubError> {
         let mut missing = None;
         for (revision, path) in &revision_path.0 {
-            let found =
+            let resolved =
                 |commit: String| ResolvedPath { revision: revision.clone(), commit, path: path.clone() };
             if is_commit(revision) {
-                return Ok(found(revision.clone()));
+                return Ok(resolved(revision.clone()));
             }
-            if let Some(commit) = self.commits.get(cache_key(hub, repo, revision), self.revalidate) {
-                return Ok(found(commit));
+            if let Some(commit) = self.commits.get(cache_key(hub, repo, revision), self.revalidate_after) {
+                return Ok(resolved(commit));
             }
-            match self.brief(hub, repo, revision).await {
-                Ok(description) => return Ok(found(description.commit)),
+            match self.brief_revision(hub, repo, revision).await {
+                Ok(description) => return Ok(resolved(description.commit)),
                 Err(error) if error.is_missing_revision() => _ = missing.get_or_insert(error),
                 Err(error) if error.is_unavailable() && !error.is_rate_limit() => {
-                    return self.find_stored(hub, repo, revision_path).await.ok_or(error);
+                    return self.resolve_stored_path(hub, repo, revision_path).await.ok_or(error);
                 }
                 Err(error) => return Err(error),
             }
@@ -199,7 +224,12 @@ impl HubClient {
     }
 
     /// Resolves the first split whose revision has a stored description.
-    async fn find_stored(&self, hub: &Upstream, repo: &Repo, splits: &RevisionPath) -> Option<ResolvedPath> {
+    async fn resolve_stored_path(
+        &self,
+        hub: &Upstream,
+        repo: &Repo,
+        splits: &RevisionPath,
+    ) -> Option<ResolvedPath> {
         for (revision, path) in &splits.0 {
             if let Some(Revision { commit, .. }) =
                 self.stored_revision(hub, repo, revision, brief_query(repo)).await
@@ -217,16 +247,18 @@ impl HubClient {
     pub(crate) async fn is_open(&self, view: View<'_>) -> Result<bool, HubError> {
         let (View { hub, repo, commit }, name) = (view, view.cache_key(""));
         let _guard = self.requests.lock(&format!("open {name}")).await;
-        if let Some(open) = self.open.get(name, self.max_permission_age(view)) {
+        if let Some(open) = self.open_commits.get(name, self.max_permission_age(view)) {
             return Ok(open);
         }
-        let open = match self.brief(hub, repo, commit).await {
-            Ok(found) => found.gated == Some(false) && self.records.has_right(hub, repo, Right::Reads).await,
+        let open = match self.brief_revision(hub, repo, commit).await {
+            Ok(description) => {
+                description.gated == Some(false) && self.records.has_right(hub, repo, Right::Reads).await
+            }
             Err(error) if error.is_denial() && !error.is_gate() => return Err(error),
             // The hub decides for each file.
             Err(_) => false,
         };
-        self.open.insert(name, open);
+        self.open_commits.insert(name, open);
         Ok(open)
     }
 
@@ -240,7 +272,7 @@ impl HubClient {
         if is_whole && self.is_large(hub, repo) {
             let _ = self.revision(hub, repo, commit, "").await;
         }
-        // A public repository is for every caller, whichever token imported it.
+        // Record anonymous access too, so that every caller can read a public repository offline.
         if hub.token.is_some() {
             let _ = self.is_open(View { hub: &hub.anonymous(), ..view }).await;
         }

@@ -23,8 +23,8 @@ async fn hub(uri: Uri) -> Response {
         (status, [("x-error-code", code), ("x-error-message", message)], "refused").into_response()
     };
     let path = uri.path();
-    let named = |repo: &str| path.contains(&format!("/{repo}/"));
-    if !named("model") && !named("gated") {
+    let is_repo = |repo: &str| path.contains(&format!("/{repo}/"));
+    if !is_repo("model") && !is_repo("gated") {
         return refused(401, "RepoNotFound", "Invalid username or password.");
     }
     if let Some((_, revision)) = path.split_once("/revision/") {
@@ -38,7 +38,7 @@ async fn hub(uri: Uri) -> Response {
         let file = json!({"type": "file", "path": "a/config.json", "size": CONFIG.len(), "oid": oid});
         return axum::Json(json!([file])).into_response();
     }
-    if named("gated") {
+    if is_repo("gated") {
         return refused(403, "GatedRepo", "Access to model org/gated is restricted");
     }
     CONFIG.into_response()
@@ -54,7 +54,8 @@ async fn serve(router: Router) -> String {
 #[tokio::test]
 async fn revisions_have_slashes_and_refusals_are_passed_on() {
     let upstream = serve(Router::new().fallback(hub)).await;
-    let (nodes, _net) = crate::tests::cluster_of(1, |_| None, |setup| setup.hub.clone_from(&upstream)).await;
+    let (nodes, _net) =
+        crate::tests::cluster_with_setup(1, |_| None, |setup| setup.hub.clone_from(&upstream)).await;
     let node = serve(crate::ports::hub_router(Arc::clone(&nodes[0].services), HostNames::default())).await;
     for (path, expected) in [
         ("/org/model/resolve/main/a/config.json", "200 "),
@@ -94,7 +95,7 @@ async fn the_hub_decides_where_the_revision_ends() {
     let find = async |text: &str| {
         let (repo, revision_path) = Repo::parse(text).expect("a place");
         client
-            .find(&upstream, &repo, &revision_path)
+            .resolve_path(&upstream, &repo, &revision_path)
             .await
             .map(|found| found.path)
             .map_err(|error| error.to_string())

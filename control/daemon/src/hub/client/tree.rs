@@ -76,14 +76,14 @@ impl HubTree {
     /// Returns the entries of a folder, subfolders first. The root has the empty path.
     pub(crate) fn entries(&self, folder: &str, recursive: bool) -> Vec<Value> {
         let prefix = if folder.is_empty() { String::new() } else { format!("{folder}/") };
-        let mut files: Vec<usize> = below(&self.by_path, &prefix, recursive).copied().collect();
+        let mut files: Vec<usize> = values_under(&self.by_path, &prefix, recursive).copied().collect();
         files.sort_unstable();
         let files = files.into_iter().map(|index| &self.entries[index]);
-        below(&self.folders, &prefix, recursive).chain(files).cloned().collect()
+        values_under(&self.folders, &prefix, recursive).chain(files).cloned().collect()
     }
 }
 
-fn below<'a, T>(
+fn values_under<'a, T>(
     all: &'a BTreeMap<String, T>,
     prefix: &'a str,
     recursive: bool,

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use velo_proto::payloads::{SourceFile, Version};
 
-use super::repo::{encoded, has_dot_part, selects_fields};
+use super::repo::{encode_segment, has_dot_part, selects_fields};
 use super::{HubError, Repo, urls};
 use crate::remote::{HttpFile, RemoteError, client, redact_url, request_failed, with_retries};
 
@@ -80,7 +80,7 @@ impl HubFile {
         Self { path: path.to_owned(), size_bytes, tag: tag.to_owned(), xet_hash: xet_hash.map(str::to_owned) }
     }
 
-    /// Whether an entry has asterisks for a digest, as the hub shows it to callers outside a gate.
+    /// Whether a digest is replaced by asterisks, as it is for callers without access to a gated repository.
     pub(super) fn is_masked(entry: &Value) -> bool {
         let digests = [&entry["oid"], &entry["lfs"]["oid"], &entry["xetHash"]];
         digests.iter().any(|digest| digest.as_str().is_some_and(|digest| digest.contains('*')))
@@ -92,13 +92,13 @@ impl HubFile {
         if entry["type"] != "file" {
             return Ok(None);
         }
-        let (large, path) = (&entry["lfs"], entry["path"].as_str().unwrap_or_default());
-        let tag = large["oid"].as_str().or(entry["oid"].as_str());
-        match (tag, large["size"].as_u64().or(entry["size"].as_u64())) {
+        let (lfs, path) = (&entry["lfs"], entry["path"].as_str().unwrap_or_default());
+        let tag = lfs["oid"].as_str().or(entry["oid"].as_str());
+        match (tag, lfs["size"].as_u64().or(entry["size"].as_u64())) {
             (Some(tag), Some(size_bytes)) if !path.is_empty() && is_hex(tag) && !Self::is_masked(entry) => {
                 Ok(Some(Self::new(path, size_bytes, tag, entry["xetHash"].as_str())))
             }
-            _ => Err(format!("the file `{path}` comes without its path, size or digest")),
+            _ => Err(format!("the file `{path}` is missing its path, size or digest")),
         }
     }
 
@@ -133,23 +133,23 @@ impl std::fmt::Debug for Upstream {
 }
 
 impl Upstream {
-    /// Selects the hub and the token for an import. The daemon's `daemon_token` token is sent only to the
-    /// `configured` hub, because a caller can name any server.
+    /// Selects the hub and the token for an import. `daemon_token` is sent only to the `configured` hub,
+    /// because a caller can name any server.
     pub(crate) fn for_import(
         url: &str,
-        named: Option<&str>,
+        requested: Option<&str>,
         token: Option<String>,
         configured: &str,
         daemon_token: Option<String>,
     ) -> Self {
-        let endpoint = named.unwrap_or(configured).trim_end_matches('/').to_owned();
+        let endpoint = requested.unwrap_or(configured).trim_end_matches('/').to_owned();
         let daemon_token =
             daemon_token.filter(|_| url.starts_with("hf://") && urls::is_same(&endpoint, configured));
         Self { token: token.or(daemon_token).filter(|token| !token.is_empty()), endpoint }
     }
 
     /// Returns an id for the hub and the caller that does not reveal the token.
-    pub(super) fn caller(&self) -> String {
+    pub(super) fn caller_id(&self) -> String {
         let token = self.token.as_deref().unwrap_or_default();
         blake3::hash(format!("{}\n{token}", self.endpoint).as_bytes()).to_hex().to_string()
     }
@@ -215,8 +215,8 @@ impl Upstream {
         revision: &str,
         query: &str,
     ) -> Result<Revision, HubError> {
-        let found = self.revision_within(repo, revision, query, MAX_RESPONSE_BYTES).await?;
-        Ok(found.ok_or_else(|| too_long(&self.api_url(repo, "revision")))?)
+        let description = self.revision_within(repo, revision, query, MAX_RESPONSE_BYTES).await?;
+        Ok(description.ok_or_else(|| too_long(&self.api_url(repo, "revision")))?)
     }
 
     /// Like [`Self::revision`], but returns `None` if the response exceeds `max_bytes`.
@@ -227,7 +227,7 @@ impl Upstream {
         query: &str,
         max_bytes: usize,
     ) -> Result<Option<Revision>, HubError> {
-        let mut url = self.api_url(repo, &format!("revision/{}", encoded(revision)));
+        let mut url = self.api_url(repo, &format!("revision/{}", encode_segment(revision)));
         if !query.is_empty() {
             url = format!("{url}?{query}");
         }
@@ -239,7 +239,7 @@ impl Upstream {
         let no_commit = || {
             failed(
                 &url,
-                "the response names no commit: check that the server is a Hugging Face hub".to_owned(),
+                "the response contains no commit: check that the server is a Hugging Face hub".to_owned(),
             )
         };
         Ok(Some(Revision::parse(json).ok_or_else(no_commit)?))
@@ -294,7 +294,7 @@ impl Upstream {
 
     /// Builds the error for a malformed listing.
     pub(super) fn invalid_listing(&self, repo: &Repo, reason: String) -> HubError {
-        let url = format!("{}/{}", self.endpoint, repo.folder());
+        let url = format!("{}/{}", self.endpoint, repo.url_prefix());
         failed(&url, format!("its list of files cannot be used: {reason}")).into()
     }
 
@@ -325,7 +325,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_file_is_known_by_the_digest_that_the_hub_gives() {
+    fn the_hub_digest_is_the_file_version() {
         let large = json!({"type": "file", "path": "a b/w", "size": 9, "oid": "00", "xetHash": "x",
             "lfs": {"oid": "11".repeat(32), "size": 9, "pointerSize": 1}});
         let file = HubFile::parse(&large).expect("read").expect("a file");

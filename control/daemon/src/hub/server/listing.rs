@@ -18,14 +18,14 @@ use crate::hub::{Endpoint, xet};
 const MAX_CONCURRENT_LOOKUPS: usize = 32;
 
 /// The values of a field in a query or form.
-pub(super) fn values(form: &str, field: &str) -> Vec<String> {
+pub(super) fn form_values(form: &str, field: &str) -> Vec<String> {
     let Ok(url) = Url::parse(&format!("http://form/?{form}")) else { return Vec::new() };
     url.query_pairs().filter(|(name, _)| name == field).map(|(_, value)| value.into_owned()).collect()
 }
 
 /// Whether a flag is set in a query or form.
 pub(super) fn has_flag(form: &str, flag: &str) -> bool {
-    values(form, flag).iter().any(|value| value.eq_ignore_ascii_case("true") || value == "1")
+    form_values(form, flag).iter().any(|value| value.eq_ignore_ascii_case("true") || value == "1")
 }
 
 /// Lists a folder, and with `recursive=true` also its subfolders.
@@ -36,7 +36,7 @@ pub(super) async fn tree(
     revision_path: &RevisionPath,
     request: &Request,
 ) -> Result<Response, HubError> {
-    let (resolved, query) = (endpoint.client.find(hub, repo, revision_path).await?, request.query());
+    let (resolved, query) = (endpoint.client.resolve_path(hub, repo, revision_path).await?, request.query());
     let selection =
         Selection::Folder { path: &resolved.path, recursive: has_flag(query, "recursive"), query };
     list(
@@ -58,7 +58,7 @@ pub(super) async fn paths(
     revision: &str,
     request: &Request,
 ) -> Result<Response, HubError> {
-    let resolved = endpoint.client.find(hub, repo, &RevisionPath::root(revision)).await?;
+    let resolved = endpoint.client.resolve_path(hub, repo, &RevisionPath::root(revision)).await?;
     let (paths, expand) = match requested_paths(request) {
         Ok(body) => body,
         Err(error) => return Ok(error_response(error, "")),
@@ -99,7 +99,7 @@ pub(super) fn requested_paths(request: &Request) -> Result<(Vec<String>, bool), 
     let kind = request.headers.get(header::CONTENT_TYPE);
     let is_json = kind.is_some_and(|kind| kind.as_bytes().starts_with(b"application/json"));
     parse_paths(is_json, &request.body).ok_or_else(|| {
-        ApiError::invalid("the body names no paths: send `paths=PATH`, or {\"paths\": [PATH]}")
+        ApiError::invalid("the body contains no paths: send `paths=PATH`, or {\"paths\": [PATH]}")
     })
 }
 
@@ -113,7 +113,7 @@ fn parse_paths(is_json: bool, body: &[u8]) -> Option<(Vec<String>, bool)> {
         return Some((paths, body["expand"] == true));
     }
     let form = std::str::from_utf8(body).ok()?;
-    Some((values(form, "paths"), has_flag(form, "expand")))
+    Some((form_values(form, "paths"), has_flag(form, "expand")))
 }
 
 /// Gives an entry a Xet hash only if the client can use it at once. Without one the client sends HEAD first,

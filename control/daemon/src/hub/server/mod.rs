@@ -127,12 +127,12 @@ async fn handle(
     {
         return names::handle(&endpoint, repo, &name, &route, &request).await;
     }
-    if namespace.is_key(bearer(&request.headers)) {
+    if namespace.is_key(bearer_token(&request.headers)) {
         request.headers.remove(header::AUTHORIZATION);
     }
     let daemon_token =
         || std::env::var("HF_TOKEN").ok().filter(|token| !token.is_empty() && !namespace.is_key(Some(token)));
-    let token = bearer(&request.headers).map(str::to_owned).or_else(daemon_token);
+    let token = bearer_token(&request.headers).map(str::to_owned).or_else(daemon_token);
     let upstream = Upstream { endpoint: endpoint.upstream_url.clone(), token };
     loop {
         let result = dispatch(&endpoint, &upstream, &route, &request).await;
@@ -168,20 +168,22 @@ async fn dispatch(
         Route::Paths(repo, revision) => listing::paths(endpoint, upstream, repo, revision, request).await,
         Route::Token(repo, revision) => {
             let ResolvedPath { commit, .. } =
-                client.find(upstream, repo, &RevisionPath::root(revision)).await?;
+                client.resolve_path(upstream, repo, &RevisionPath::root(revision)).await?;
             // This refuses a hidden repository. Each file is checked when the token is used.
             client.is_open(View { hub: upstream, repo, commit: &commit }).await?;
-            let token = xet::token(endpoint, upstream.token.clone(), repo, commit, &request.headers);
+            let token = xet::issue_token(endpoint, upstream.token.clone(), repo, commit, &request.headers);
             Ok(token.unwrap_or_else(IntoResponse::into_response))
         }
-        Route::File(repo, revision_path) => file(endpoint, upstream, repo, revision_path, request).await,
+        Route::File(repo, revision_path) => {
+            serve_file(endpoint, upstream, repo, revision_path, request).await
+        }
         Route::Detail(..) | Route::Other => {
             Ok(forward::forward(&upstream.endpoint, &request.method, &request.uri, &request.headers).await)
         }
     }
 }
 
-fn bearer(headers: &HeaderMap) -> Option<&str> {
+fn bearer_token(headers: &HeaderMap) -> Option<&str> {
     headers.get(header::AUTHORIZATION)?.to_str().ok()?.strip_prefix("Bearer ")
 }
 
@@ -243,15 +245,16 @@ fn upstream_error_response(error: HubError) -> Response {
     response
 }
 
-async fn file(
+async fn serve_file(
     endpoint: &Endpoint,
     upstream: &Upstream,
     repo: &Repo,
     revision_path: &RevisionPath,
     request: &Request,
 ) -> Result<Response, HubError> {
-    let resolved = endpoint.client.find(upstream, repo, revision_path).await?;
-    // A mirror without digests in its headers must be listed. The task continues if the client disconnects.
+    let resolved = endpoint.client.resolve_path(upstream, repo, revision_path).await?;
+    // The lookup needs a full listing if a mirror sends no digest headers. It runs in a task, so that it
+    // continues if the client disconnects.
     let lookup = tokio::spawn({
         let (client, hub, repo, resolved) =
             (Arc::clone(&endpoint.client), upstream.clone(), repo.clone(), resolved.clone());

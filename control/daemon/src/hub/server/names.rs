@@ -69,7 +69,7 @@ pub(super) async fn handle(
     route: &Route,
     request: &Request,
 ) -> Response {
-    if !endpoint.client.namespace.admits(super::bearer(&request.headers)) {
+    if !endpoint.client.namespace.admits(super::bearer_token(&request.headers)) {
         let reason = "names of the cluster need a key: use `hub.names_key` of the node as the token";
         return error_response(ApiError::new(StatusCode::UNAUTHORIZED, "denied", reason), "");
     }
@@ -84,7 +84,7 @@ pub(super) async fn handle(
         }
         Route::Tree(_, revision_path) | Route::File(_, revision_path) => revision_path.clone(),
         Route::Detail(_, detail) if detail == "auth-check" => return StatusCode::OK.into_response(),
-        Route::Detail(_, detail) if detail == "refs" => return refs(&branches),
+        Route::Detail(_, detail) if detail == "refs" => return refs_response(&branches),
         Route::Detail(..) | Route::Other => {
             return error_response(
                 ApiError::not_found("names of the cluster support only downloads and listings"),
@@ -105,7 +105,7 @@ pub(super) async fn handle(
     response.unwrap_or_else(|error| error_response(xet::retryable(error), ""))
 }
 
-fn refs(branches: &[Branch]) -> Response {
+fn refs_response(branches: &[Branch]) -> Response {
     let branch = |Branch { name, tree, .. }: &Branch| json!({"name": name, "ref": format!("refs/heads/{name}"), "targetCommit": commit(tree)});
     let branches: Vec<Value> = branches.iter().map(branch).collect();
     Json(json!({"branches": branches, "tags": [], "converts": [], "pullRequests": []})).into_response()
@@ -119,28 +119,29 @@ async fn serve_tree(
     route: &Route,
     request: &Request,
 ) -> Result<Response, ApiError> {
-    let (table, ResolvedPath { commit, path, .. }) = (endpoint.node.content().table(tree).await?, resolved);
+    let (table, ResolvedPath { commit, path, .. }) =
+        (endpoint.node.content().load_table(tree).await?, resolved);
     Ok(match route {
-        Route::Token(..) => xet::token(endpoint, None, repo, tree.to_string(), &request.headers)?,
+        Route::Token(..) => xet::issue_token(endpoint, None, repo, tree.to_string(), &request.headers)?,
         Route::Paths(..) => {
             let (paths, _) = listing::requested_paths(request)?;
             let entry = |path: &String| {
                 let path = path.trim_matches('/');
                 let folder = || has_folder(&table, path).then(|| folder_entry(commit, path));
-                file(&table, path).map(|file| file_entry(path, &file)).or_else(folder)
+                find_file(&table, path).map(|file| file_entry(path, &file)).or_else(folder)
             };
             Json(paths.iter().filter_map(entry).collect::<Vec<_>>()).into_response()
         }
         Route::Tree(..) if !path.is_empty() && !has_folder(&table, path) => missing_entry(repo, resolved),
         Route::Tree(..) => {
             let recursive = listing::has_flag(request.query(), "recursive");
-            let after = listing::values(request.query(), "cursor").pop().unwrap_or_default();
+            let after = listing::form_values(request.query(), "cursor").pop().unwrap_or_default();
             let (entries, last) = list(&table, resolved, recursive, &after, PAGE_ENTRIES);
             let next = |last: String| format!("recursive={recursive}&cursor={}", form_encoded(&last));
             listing::respond(request, repo, resolved, Page { entries, next: last.map(next) })
         }
         Route::File(..) => {
-            let Some(file) = file(&table, path) else { return Ok(missing_entry(repo, resolved)) };
+            let Some(file) = find_file(&table, path) else { return Ok(missing_entry(repo, resolved)) };
             let id = file.blob.to_hex();
             let mut headers = file_headers(commit, &id, file.size_bytes);
             if file.size_bytes >= MIN_XET_BYTES {
@@ -174,7 +175,7 @@ async fn serve_tree(
     })
 }
 
-fn file<'a>(table: &'a Lookup, path: &str) -> Option<Entry<'a>> {
+fn find_file<'a>(table: &'a Lookup, path: &str) -> Option<Entry<'a>> {
     let (entry, _) = table.find(path.as_bytes())?;
     matches!(entry.kind, EntryKind::File | EntryKind::Executable).then_some(entry)
 }

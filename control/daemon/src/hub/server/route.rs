@@ -1,6 +1,6 @@
 //! Parses the path of a hub request into a route.
 
-use crate::hub::client::{Repo, RevisionPath, decoded, is_revision, kind};
+use crate::hub::client::{Repo, RevisionPath, is_revision, kind, percent_decode};
 
 /// A route of the hub's API.
 #[derive(Debug, PartialEq, Eq)]
@@ -38,7 +38,7 @@ pub(super) fn parse_route(path: &str) -> Option<Route> {
     let path = path.trim_start_matches('/');
     let api = path.strip_prefix("api/");
     let (kind, rest) = kind(api.unwrap_or(path));
-    let is_named = kind.is_some();
+    let has_kind = kind.is_some();
     let kind = kind.unwrap_or("models");
     // The action follows the repository's name, which has two parts, or one for old repositories.
     let parts: Vec<&str> = rest.split('/').collect();
@@ -46,7 +46,7 @@ pub(super) fn parse_route(path: &str) -> Option<Route> {
         Some(_) => ["revision", "tree", "xet-read-token", "paths-info"].contains(part),
         None => *part == "resolve",
     };
-    if api.is_some() && !is_named {
+    if api.is_some() && !has_kind {
         return Some(Route::Other);
     }
     let Some(action_index) =
@@ -64,7 +64,7 @@ pub(super) fn parse_route(path: &str) -> Option<Route> {
     let (repo, rest) =
         (Repo::new(kind, &parts[..action_index].join("/"))?, parts[action_index + 1..].join("/"));
     if parts[action_index] != "tree" && parts[action_index] != "resolve" {
-        let revision = decoded(&rest).filter(|revision| is_revision(revision))?;
+        let revision = percent_decode(&rest).filter(|revision| is_revision(revision))?;
         return Some(match parts[action_index] {
             "xet-read-token" => Route::Token(repo, revision),
             "paths-info" => Route::Paths(repo, revision),
@@ -73,8 +73,8 @@ pub(super) fn parse_route(path: &str) -> Option<Route> {
     }
     let rest = rest.trim_end_matches('/');
     // Reject invalid percent-encoding, wherever the revision ends.
-    decoded(rest)?;
-    let revision_path = RevisionPath::parse(rest, |path| decoded(path).unwrap_or_default())?;
+    percent_decode(rest)?;
+    let revision_path = RevisionPath::parse(rest, |path| percent_decode(path).unwrap_or_default())?;
     Some(if parts[action_index] == "tree" {
         Route::Tree(repo, revision_path)
     } else {
@@ -87,7 +87,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn paths_are_read_as_clients_write_them() {
+    fn parses_client_paths_into_routes() {
         let read = |path: &str| match parse_route(path)? {
             Route::Revision(repo, revision) => Some(format!("{} {} is {revision}", repo.kind, repo.name)),
             Route::Tree(repo, revision_path) => {

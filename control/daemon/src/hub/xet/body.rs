@@ -15,7 +15,7 @@ use crate::endpoint::sendfile::SendfileQueue;
 /// A xorb that is being sent.
 struct XorbStream {
     opened: OpenBlob,
-    ranges: Option<SendfileQueue>,
+    sendfile_queue: Option<SendfileQueue>,
     parts: std::vec::IntoIter<Part>,
     /// The end of the last part in the file.
     end: u64,
@@ -34,7 +34,7 @@ pub(super) fn body(opened: OpenBlob, layout: Layout, xorb: u64, range: Range<u64
     });
     let stream = XorbStream {
         opened,
-        ranges: SendfileQueue::current(),
+        sendfile_queue: SendfileQueue::current(),
         parts: parts.into_iter(),
         end: last.unwrap_or(0),
         ready_end: 0,
@@ -44,13 +44,13 @@ pub(super) fn body(opened: OpenBlob, layout: Layout, xorb: u64, range: Range<u64
         Ok::<_, io::Error>(match stream.parts.next() {
             None => None,
             Some(Part::Header(header)) => Some((Bytes::from(header), stream)),
-            Some(Part::File(range)) => Some((stream.part(range).await?, stream)),
+            Some(Part::File(range)) => Some((stream.read_range(range).await?, stream)),
         })
     }))
 }
 
 impl XorbStream {
-    async fn part(&mut self, range: Range<u64>) -> io::Result<Bytes> {
+    async fn read_range(&mut self, range: Range<u64>) -> io::Result<Bytes> {
         // Content arrives in pieces, so wait for one piece at a time.
         let end = self.end.min((range.start / PIECE_BYTES + 1) * PIECE_BYTES);
         if range.start >= self.ready_end {
@@ -61,7 +61,7 @@ impl XorbStream {
             let (file, offset) = self.opened.position();
             let (file, at, bytes) = (&file, offset + range.start, range.end - range.start);
             if let Some(placeholder) =
-                self.ranges.as_ref().and_then(|ranges| ranges.placeholder(file, at, bytes))
+                self.sendfile_queue.as_ref().and_then(|ranges| ranges.placeholder(file, at, bytes))
             {
                 return Ok(placeholder);
             }

@@ -87,7 +87,7 @@ impl Layout {
     }
 
     /// Returns the file offset of the chunk that contains a byte of a xorb.
-    pub(super) fn position(self, xorb: u64, at: u64) -> u64 {
+    pub(super) fn file_offset(self, xorb: u64, at: u64) -> u64 {
         (xorb * CHUNKS_PER_XORB + at / STORED_CHUNK_BYTES) * CHUNK_BYTES
     }
 
@@ -124,7 +124,7 @@ mod tests {
     use super::*;
 
     /// Decodes a xorb as a client does.
-    fn unpacked(mut stored: &[u8]) -> Vec<u8> {
+    fn decode_xorb(mut stored: &[u8]) -> Vec<u8> {
         let mut content = Vec::new();
         while let [0, a, b, c, 0, x, y, z, rest @ ..] = stored {
             assert_eq!([a, b, c], [x, y, z], "nothing is compressed");
@@ -165,10 +165,12 @@ mod tests {
         ] {
             let mut got = Vec::new();
             for term in layout.terms(range.clone()) {
-                let part = unpacked(&stored(&content, term.xorb, term.bytes.clone()));
+                let part = decode_xorb(&stored(&content, term.xorb, term.bytes.clone()));
                 assert_eq!(part.len() as u64, term.data_bytes);
                 assert!(term.bytes.end <= layout.xorb_bytes(term.xorb).expect("it is there"));
-                assert!(content[layout.position(term.xorb, term.bytes.start) as usize..].starts_with(&part));
+                assert!(
+                    content[layout.file_offset(term.xorb, term.bytes.start) as usize..].starts_with(&part)
+                );
                 got.extend(part);
             }
             let skipped = Layout::offset_in_chunk(range.start) as usize;

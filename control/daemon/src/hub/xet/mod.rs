@@ -32,7 +32,7 @@ use velo_proto::payloads::SourceFile;
 
 use self::body::body;
 use self::layout::Layout;
-use self::sealed::Seal;
+use self::sealed::AeadKey;
 use super::Endpoint;
 use crate::endpoint::content::as_blob;
 use crate::endpoint::range::{RequestedRange, parse_range};
@@ -74,19 +74,19 @@ struct XorbAddress {
     expires_ms: u64,
 }
 
-fn seal(endpoint: &Endpoint, purpose: &str) -> Seal {
-    Seal::new(&endpoint.node.secret(purpose))
+fn derive_key(endpoint: &Endpoint, purpose: &str) -> AeadKey {
+    AeadKey::new(&endpoint.node.secret(purpose))
 }
 
-fn token_seal(endpoint: &Endpoint) -> Seal {
-    seal(endpoint, "token of a Xet client")
+fn token_key(endpoint: &Endpoint) -> AeadKey {
+    derive_key(endpoint, "token of a Xet client")
 }
 
-fn address_seal(endpoint: &Endpoint) -> Seal {
-    seal(endpoint, "address of a xorb")
+fn address_key(endpoint: &Endpoint) -> AeadKey {
+    derive_key(endpoint, "address of a xorb")
 }
 
-fn encrypt(seal: &Seal, value: &impl Serialize) -> Result<String, ApiError> {
+fn encrypt(seal: &AeadKey, value: &impl Serialize) -> Result<String, ApiError> {
     let failed = |error| ApiError::new(StatusCode::INTERNAL_SERVER_ERROR, "io", error);
     seal.encrypt(value).map_err(failed)
 }
@@ -121,7 +121,7 @@ pub(super) fn offer_headers(
 
 /// Issues a token for the files of a commit. Clients read it from the headers at first, and from the body on
 /// renewal.
-pub(super) fn token(
+pub(super) fn issue_token(
     endpoint: &Endpoint,
     hub_token: Option<String>,
     repo: &Repo,
@@ -132,7 +132,7 @@ pub(super) fn token(
     let claims =
         TokenClaims { repo: format!("{}/{}", repo.kind, repo.name), commit, token: hub_token, expires_ms };
     let (token, url, expires_s) =
-        (encrypt(&token_seal(endpoint), &claims)?, base_url(headers), expires_ms / 1000);
+        (encrypt(&token_key(endpoint), &claims)?, base_url(headers), expires_ms / 1000);
     let token_headers = [
         (HeaderName::from_static("x-xet-cas-url"), url.clone()),
         (HeaderName::from_static("x-xet-access-token"), token.clone()),
@@ -155,7 +155,9 @@ pub(super) async fn handle(
         return None;
     }
     if let Some(address) = path.strip_prefix("/xet/") {
-        return Some(Ok(xorb(endpoint, address, headers).await.unwrap_or_else(IntoResponse::into_response)));
+        return Some(Ok(serve_xorb(endpoint, address, headers)
+            .await
+            .unwrap_or_else(IntoResponse::into_response)));
     }
     let route = path.trim_start_matches('/');
     let (is_v2, route) = match route.split_once('/') {
@@ -164,11 +166,11 @@ pub(super) async fn handle(
         _ => (false, route),
     };
     let hash = route.strip_prefix("reconstructions/").or_else(|| route.strip_prefix("reconstruction/"))?;
-    Some(reconstruction(endpoint, hash, is_v2, headers).await)
+    Some(serve_reconstruction(endpoint, hash, is_v2, headers).await)
 }
 
 /// Handles a request for the xorbs that form a range of a file.
-async fn reconstruction(
+async fn serve_reconstruction(
     endpoint: &Endpoint,
     hash: &str,
     is_v2: bool,
@@ -176,7 +178,7 @@ async fn reconstruction(
 ) -> Result<Response, HubError> {
     let text = |name| headers.get(name).and_then(|value| value.to_str().ok());
     let token = text(header::AUTHORIZATION).and_then(|value| value.strip_prefix("Bearer "));
-    let claims = token.and_then(|token| token_seal(endpoint).decrypt::<TokenClaims>(token));
+    let claims = token.and_then(|token| token_key(endpoint).decrypt::<TokenClaims>(token));
     let refused = |status, code, reason: &str| Ok(ApiError::new(status, code, reason).into_response());
     let Some(claims) = claims.filter(|claims| claims.expires_ms > now_ms()) else {
         return refused(
@@ -186,7 +188,7 @@ async fn reconstruction(
         );
     };
     let Some(repo) = Repo::parse(&claims.repo).map(|(repo, _)| repo) else {
-        return refused(StatusCode::BAD_REQUEST, "invalid", "this token names no repository");
+        return refused(StatusCode::BAD_REQUEST, "invalid", "this token contains an invalid repository");
     };
     let missing = || {
         let reason = format!("{} has no file with the hash {hash} at {}", repo.name, claims.commit);
@@ -213,9 +215,9 @@ async fn reconstruction(
     }
     let upstream = Upstream { endpoint: endpoint.upstream_url.clone(), token: claims.token };
     let view = View { hub: &upstream, repo: &repo, commit: &claims.commit };
-    let Some(found) = client.xet_file(view, hash).await? else { return missing() };
-    let Some(range) = range(found.size_bytes) else { return past_end() };
-    let source = upstream.source(&repo, &claims.commit, &found);
+    let Some(hub_file) = client.xet_file(view, hash).await? else { return missing() };
+    let Some(range) = range(hub_file.size_bytes) else { return past_end() };
+    let source = upstream.source(&repo, &claims.commit, &hub_file);
     let mut import = Box::pin(import_with_linger(Arc::clone(&endpoint.node), source, upstream.token));
     let build_body = {
         let (endpoint, base) = (endpoint.clone(), base_url(headers));
@@ -254,17 +256,17 @@ async fn file_of_tree(endpoint: &Endpoint, tree: &str, hash: &str) -> Result<Opt
     let (Ok(tree), Ok(id)) = (tree.parse(), format!("blob:{hash}").parse::<ObjectId>()) else {
         return Ok(None);
     };
-    let table = endpoint.node.content().table(tree).await?;
+    let table = endpoint.node.content().load_table(tree).await?;
     let file = table
         .files_from(&|_| false)
         .find(|file| file.blob == id.blob && file.size_bytes > 0 && !file.is_packed());
     Ok(file.map(|file| SizedBlob { blob: file.blob, size_bytes: file.size_bytes }))
 }
 
-/// Reports content that no node delivers as 503. Clients take 404 as final, also if the content is only late.
+/// Converts 404 to 503. The content may still arrive, and clients do not retry a 404.
 pub(super) fn retryable(error: ApiError) -> ApiError {
-    let late = error.status == StatusCode::NOT_FOUND;
-    ApiError { status: if late { StatusCode::SERVICE_UNAVAILABLE } else { error.status }, ..error }
+    let is_not_found = error.status == StatusCode::NOT_FOUND;
+    ApiError { status: if is_not_found { StatusCode::SERVICE_UNAVAILABLE } else { error.status }, ..error }
 }
 
 /// Imports a file. If this future is dropped, the import continues for up to [`LINGER`].
@@ -314,7 +316,7 @@ fn terms(
     range: std::ops::Range<u64>,
     is_v2: bool,
 ) -> Result<(Vec<Value>, serde_json::Map<String, Value>), ApiError> {
-    let (seal, expires_ms) = (address_seal(endpoint), now_ms() + LIFETIME_MS);
+    let (seal, expires_ms) = (address_key(endpoint), now_ms() + LIFETIME_MS);
     let (mut terms, mut xorbs) = (Vec::new(), serde_json::Map::new());
     for term in Layout(size_bytes).terms(range) {
         // Clients cache chunks by this hash, so it must identify the blob and the position in it.
@@ -336,8 +338,8 @@ fn terms(
 }
 
 /// Handles a request for a xorb.
-async fn xorb(endpoint: &Endpoint, address: &str, headers: &HeaderMap) -> Result<Response, ApiError> {
-    let address = address_seal(endpoint).decrypt::<XorbAddress>(address);
+async fn serve_xorb(endpoint: &Endpoint, address: &str, headers: &HeaderMap) -> Result<Response, ApiError> {
+    let address = address_key(endpoint).decrypt::<XorbAddress>(address);
     // After a 403, the client requests a new reconstruction.
     let failure = || {
         ApiError::new(
@@ -356,7 +358,7 @@ async fn xorb(endpoint: &Endpoint, address: &str, headers: &HeaderMap) -> Result
         RequestedRange::Partial(range) => (StatusCode::PARTIAL_CONTENT, range),
         RequestedRange::Unsatisfiable => return Ok(StatusCode::RANGE_NOT_SATISFIABLE.into_response()),
     };
-    let at = layout.position(xorb, range.start);
+    let at = layout.file_offset(xorb, range.start);
     let opened =
         endpoint.node.content().open_at(as_blob(blob), Some(size_bytes), at).await.map_err(retryable)?;
     let response_headers = [

@@ -9,9 +9,9 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 /// The key for one kind of sealed value.
-pub(super) struct Seal(LessSafeKey);
+pub(super) struct AeadKey(LessSafeKey);
 
-impl Seal {
+impl AeadKey {
     pub(super) fn new(secret: &[u8; 32]) -> Self {
         Self(LessSafeKey::new(UnboundKey::new(&CHACHA20_POLY1305, secret).expect("32 bytes")))
     }
@@ -48,11 +48,11 @@ mod tests {
     #[test]
     fn decryption_requires_the_same_node_and_purpose() {
         let (own, other) = (signer(), signer());
-        let seal = Seal::new(&own.secret("a"));
+        let seal = AeadKey::new(&own.derive_secret("a"));
         let text = seal.encrypt(&(7u8, "token")).expect("randomness");
         assert_eq!(seal.decrypt::<(u8, String)>(&text), Some((7, "token".to_owned())));
         assert!(!text.contains(['/', '+', '=']));
-        for wrong_key in [Seal::new(&own.secret("b")), Seal::new(&other.secret("a"))] {
+        for wrong_key in [AeadKey::new(&own.derive_secret("b")), AeadKey::new(&other.derive_secret("a"))] {
             assert_eq!(wrong_key.decrypt::<(u8, String)>(&text), None);
         }
         for wrong in ["", "x", "////", &text[1..], &text[..text.len() - 2]] {

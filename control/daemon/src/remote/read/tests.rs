@@ -115,7 +115,7 @@ async fn a_busy_server_is_retried() {
 }
 
 /// Starts a server that sends one raw response per connection and closes it. The last response is repeated.
-async fn raw(responses: Vec<Vec<u8>>) -> String {
+async fn serve_raw(responses: Vec<Vec<u8>>) -> String {
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("a free port");
     let url = format!("http://{}/x", listener.local_addr().expect("a local address"));
     tokio::spawn(async move {
@@ -134,12 +134,12 @@ async fn raw(responses: Vec<Vec<u8>>) -> String {
 #[tokio::test]
 async fn an_interrupted_download_resumes_only_with_the_same_prefix() {
     let response = |content: &[u8]| [b"HTTP/1.1 200 OK\r\nContent-Length: 6\r\n\r\n", content].concat();
-    let url = raw(vec![response(b"abc"), response(b"abcd"), response(b"abcdef")]).await;
+    let url = serve_raw(vec![response(b"abc"), response(b"abcd"), response(b"abcdef")]).await;
     assert_eq!(
         read(&remote(&url), Some(6), VersionCheck::Unavailable).await.expect("read succeeds"),
         b"abcdef"
     );
-    let url = raw(vec![response(b"abc"), response(b"xbcdef")]).await;
+    let url = serve_raw(vec![response(b"abc"), response(b"xbcdef")]).await;
     let result = read(&remote(&url), Some(6), VersionCheck::Unavailable).await;
     assert!(matches!(result, Err(RemoteError::Changed(_))), "{result:?}");
 }
@@ -147,6 +147,6 @@ async fn an_interrupted_download_resumes_only_with_the_same_prefix() {
 #[tokio::test]
 async fn a_body_without_framing_needs_a_second_download() {
     let response = |content: &[u8]| [b"HTTP/1.1 200 OK\r\n\r\n", content].concat();
-    let url = raw(vec![response(b"abc"), response(b"abcdef")]).await;
+    let url = serve_raw(vec![response(b"abc"), response(b"abcdef")]).await;
     assert_eq!(read(&remote(&url), None, VersionCheck::Unavailable).await.expect("read succeeds"), b"abcdef");
 }

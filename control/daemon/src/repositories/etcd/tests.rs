@@ -48,7 +48,7 @@ impl Drop for Server {
 }
 
 /// Writes PEM files for an authority, a server and a client.
-fn certificates(dir: &Path) -> velo_config::Repositories {
+fn write_certificates(dir: &Path) -> velo_config::Repositories {
     let key = || KeyPair::generate().expect("a key");
     let mut authority = CertificateParams::new(Vec::new()).expect("no names");
     authority.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
@@ -84,7 +84,7 @@ fn entry() -> Entry {
 #[tokio::test]
 async fn authenticates_with_password_and_client_certificate() {
     let dir = tempfile::tempdir().expect("a folder");
-    let mut config = certificates(dir.path());
+    let mut config = write_certificates(dir.path());
     let file = |name: &str| dir.path().join(name).to_string_lossy().into_owned();
     let tls = [
         "--client-cert-auth",

@@ -69,13 +69,13 @@ impl Holders for OneHolder {
 }
 
 /// A fake job service that can fetch a fixed list of blobs.
-pub(super) struct Deliveries {
+pub(super) struct FakeJobs {
     pub(super) velod: Fake,
     pub(super) contents: Vec<&'static [u8]>,
 }
 
 #[async_trait]
-impl Jobs for Deliveries {
+impl Jobs for FakeJobs {
     async fn fetch_to_store(
         &self,
         root: ObjectId,
@@ -98,7 +98,7 @@ impl Jobs for Deliveries {
     }
 
     async fn follow(&self, job: JobId, interval: Duration) -> Result<Progress, VelodError> {
-        Progress::begin(Velod::new(self.velod.clone()), Arc::default(), job, interval).await
+        Progress::subscribe(Velod::new(self.velod.clone()), Arc::default(), job, interval).await
     }
 
     async fn status(&self, job: JobId) -> Result<JobStatus, VelodError> {
@@ -123,13 +123,13 @@ impl Jobs for Deliveries {
 }
 
 /// Names that only this node knows.
-pub(super) struct OwnNames {
+pub(super) struct LocalNames {
     pub(super) identity: Arc<Identity>,
     pub(super) refs: Arc<Mutex<Refs>>,
 }
 
 #[async_trait]
-impl WriteNames for OwnNames {
+impl WriteNames for LocalNames {
     fn refs(&self) -> MutexGuard<'_, Refs> {
         self.refs.lock()
     }
@@ -143,9 +143,9 @@ impl WriteNames for OwnNames {
     }
 
     async fn write_ref(&self, change: &Change) -> Result<Result<RefState, NodeId>, ChangeError> {
-        let step = self.refs().change(change, &self.identity.signer, now_ms(), |_| false)?;
+        let step = self.refs().prepare_change(change, &self.identity.signer, now_ms(), |_| false)?;
         let Step::Write(record) = step else { panic!("another node writes {}", change.name) };
-        let (_, state) = self.refs().preview(&record, now_ms());
+        let (_, state) = self.refs().preview_merge(&record, now_ms());
         let state = state.expect("enough capacity");
         self.refs().restore(state.clone());
         Ok(Ok(state))
@@ -170,9 +170,9 @@ impl RecordSink for RecordingSink {
 }
 
 /// Resolves every URL to this content.
-pub(super) struct OneContent(pub(super) ObjectId);
+pub(super) struct FixedImporter(pub(super) ObjectId);
 
-impl UrlImporter for OneContent {
+impl UrlImporter for FixedImporter {
     fn hub(&self) -> &str {
         ""
     }
@@ -183,7 +183,7 @@ impl UrlImporter for OneContent {
         Arc::new(import)
     }
 
-    fn give_up(&self, import: &Import) {
+    fn cancel_import(&self, import: &Import) {
         panic!("unexpected cancellation of {}", import.url);
     }
 }

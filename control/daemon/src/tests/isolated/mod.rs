@@ -24,7 +24,7 @@ use velo_proto::warming::{WarmContent, WarmEnd, WarmState, WarmingRequest};
 use velo_socket::{Member, Priority};
 
 use self::fakes::{
-    COMPLETE, Deliveries, FixedProblem, NoSync, OneContent, OneHolder, OwnNames, RecordingSink,
+    COMPLETE, FakeJobs, FixedImporter, FixedProblem, LocalNames, NoSync, OneHolder, RecordingSink,
 };
 use super::{profile, signer, until};
 use crate::cluster::Cluster;
@@ -65,10 +65,13 @@ struct Fixture {
 impl Fixture {
     /// Creates a fixture whose peer responds with `respond`.
     async fn new(respond: impl Fn(&PeerRequest) -> PeerResponse + Send + 'static) -> Self {
-        Self::with(&signer(), respond).await
+        Self::with_peer(&signer(), respond).await
     }
 
-    async fn with(peer: &Signer, respond: impl Fn(&PeerRequest) -> PeerResponse + Send + 'static) -> Self {
+    async fn with_peer(
+        peer: &Signer,
+        respond: impl Fn(&PeerRequest) -> PeerResponse + Send + 'static,
+    ) -> Self {
         let (dir, net) = (tempfile::tempdir().expect("a directory"), Arc::new(Net::default()));
         let node = authority::init(dir.path(), "test").expect("a cluster").node;
         let (velod, peer, requests) =
@@ -96,7 +99,7 @@ impl Fixture {
             Arc::new(Metrics::new()),
         );
         let (cluster, refs, policies) = opened.await.expect("the cluster opens");
-        cluster.publish(false, true).await;
+        cluster.publish_own_record(false, true).await;
         Self { dir, velod, cluster, refs: Some(refs), policies: Some(policies), peer, requests }
     }
 
@@ -121,8 +124,8 @@ impl Fixture {
     }
 
     /// Returns fake jobs that fetch these contents.
-    fn deliveries(&self, contents: &[&'static [u8]]) -> Deliveries {
-        Deliveries { velod: self.velod.clone(), contents: contents.to_vec() }
+    fn fake_jobs(&self, contents: &[&'static [u8]]) -> FakeJobs {
+        FakeJobs { velod: self.velod.clone(), contents: contents.to_vec() }
     }
 
     fn received(&self, predicate: impl Fn(&PeerRequest) -> bool) -> bool {
@@ -135,7 +138,7 @@ fn blob(content: &[u8]) -> ObjectId {
 }
 
 /// Responds as a member that has all content and knows no other holders.
-fn has_all(request: &PeerRequest) -> PeerResponse {
+fn respond_as_holder(request: &PeerRequest) -> PeerResponse {
     match request {
         PeerRequest::Have { ids, .. } => PeerResponse::Have(vec![Some(COMPLETE); ids.len()]),
         PeerRequest::Find { .. } | PeerRequest::FindPrefix(_) => {
@@ -149,7 +152,7 @@ fn has_all(request: &PeerRequest) -> PeerResponse {
 async fn peer_requests_distinguish_their_failures() {
     let fixture = Fixture::new(|request| match request {
         PeerRequest::Clock => PeerResponse::Clock(7),
-        request => has_all(request),
+        request => respond_as_holder(request),
     })
     .await;
     let peers = fixture.cluster.peers();
@@ -167,9 +170,9 @@ async fn peer_requests_distinguish_their_failures() {
 
 #[tokio::test]
 async fn the_cluster_stores_its_record_and_reaches_its_seeds() {
-    let fixture = Fixture::new(has_all).await;
+    let fixture = Fixture::new(respond_as_holder).await;
     let cluster = &fixture.cluster;
-    assert_eq!(cluster.reachable(), [fixture.peer]);
+    assert_eq!(cluster.reachable_members(), [fixture.peer]);
     assert!(cluster.own_record().is_some());
     let record_key = ("members".to_owned(), cluster.node.as_bytes().to_vec());
     assert!(fixture.velod.state.lock().metadata.contains_key(&record_key));
@@ -179,18 +182,18 @@ async fn the_cluster_stores_its_record_and_reaches_its_seeds() {
 
 #[tokio::test]
 async fn admission_issues_tokens_and_broadcasts_revocations() {
-    let fixture = Fixture::new(has_all).await;
+    let fixture = Fixture::new(respond_as_holder).await;
     let admission = fixture.admission();
-    assert!(admission.make_token(1, Duration::from_secs(60)).is_ok());
-    let reason = admission.make_token(1, Duration::from_secs(1 << 40)).expect_err("too long").to_string();
+    assert!(admission.create_token(1, Duration::from_secs(60)).is_ok());
+    let reason = admission.create_token(1, Duration::from_secs(1 << 40)).expect_err("too long").to_string();
     assert!(reason.contains("at most a year"), "{reason}");
     let revoked = signer().public();
     let revocation = admission.revoke(revoked).await.expect("revoked");
     assert_eq!(revocation.confirmed, [fixture.peer]);
-    assert!(fixture.cluster.revoked(&revoked));
+    assert!(fixture.cluster.is_revoked(&revoked));
     let without_authority = Admission::new(fixture.cluster(), None);
     assert!(
-        without_authority.make_token(1, Duration::from_secs(60)).is_err(),
+        without_authority.create_token(1, Duration::from_secs(60)).is_err(),
         "tokens require the authority"
     );
 }
@@ -198,7 +201,7 @@ async fn admission_issues_tokens_and_broadcasts_revocations() {
 #[tokio::test]
 async fn name_changes_are_broadcast_and_wake_subscribers() {
     let peer = signer();
-    let mut fixture = Fixture::with(&peer, has_all).await;
+    let mut fixture = Fixture::with_peer(&peer, respond_as_holder).await;
     let names = fixture.names();
     let change =
         |name: &str| Change { name: name.parse().expect("a name"), id: Some(blob(b"x")), expect: Some(0) };
@@ -210,7 +213,8 @@ async fn name_changes_are_broadcast_and_wake_subscribers() {
     assert!(names.change_ref(change("models/a:1")).await.is_err(), "the name already exists");
 
     // A name from another member wakes the subscribers.
-    let peer_change = Refs::new(fixture.cluster.id).change(&change("models/b:1"), &peer, now_ms(), |_| false);
+    let peer_change =
+        Refs::new(fixture.cluster.id).prepare_change(&change("models/b:1"), &peer, now_ms(), |_| false);
     let Ok(Step::Write(peer_change)) = peer_change else {
         panic!("the name should have no other writer: {peer_change:?}")
     };
@@ -223,7 +227,7 @@ async fn name_changes_are_broadcast_and_wake_subscribers() {
 
 #[tokio::test]
 async fn the_directory_finds_holders() {
-    let fixture = Fixture::new(has_all).await;
+    let fixture = Fixture::new(respond_as_holder).await;
     let directory = Arc::new(DirectoryService::new(fixture.cluster()).expect("randomness"));
     let mut responses = directory.search(&[BlobId::of(b"x")], Purpose::List);
     let (node, holdings) = responses.recv().await.expect("a response");
@@ -238,7 +242,7 @@ async fn an_id_prefix_is_resolved_by_a_peer() {
         PeerRequest::Resolve(_) => {
             PeerResponse::Ids(vec![(expected.blob, Some(expected)), (other.blob, None)])
         }
-        request => has_all(request),
+        request => respond_as_holder(request),
     })
     .await;
     let names = Arc::new(Mutex::new(Refs::new(fixture.cluster.id)));
@@ -249,7 +253,7 @@ async fn an_id_prefix_is_resolved_by_a_peer() {
 
 #[tokio::test]
 async fn a_transfer_uses_the_holder_as_its_source() {
-    let fixture = Fixture::new(has_all).await;
+    let fixture = Fixture::new(respond_as_holder).await;
     let names = Arc::new(Mutex::new(Refs::new(fixture.cluster.id)));
     let transfers = Arc::new(Transfers::new(fixture.cluster(), fixture.holder(), names, None, None));
     let job = transfers.pull(vec![blob(b"x")], false, Priority::Normal).await.expect("a job");
@@ -263,7 +267,7 @@ async fn imports_a_file_by_url() {
     let fixture = Fixture::new(|_| PeerResponse::RetryAfter(0)).await;
     let url = mock::serve(|request| mock::file(&request, b"weights", &[])).await;
     let hub = Upstream { endpoint: String::new(), token: None };
-    let (stores, jobs) = (ObjectStores::default(), fixture.deliveries(&[]));
+    let (stores, jobs) = (ObjectStores::default(), fixture.fake_jobs(&[]));
     let imports =
         Imports::new(fixture.cluster(), fixture.holder(), jobs, stores, String::new(), &Default::default());
     let import =
@@ -277,7 +281,7 @@ async fn imports_a_file_by_url() {
 async fn warming_fetches_locally_and_starts_peer_tasks() {
     // The peer reports that its task has started.
     let peer = signer();
-    let fixture = Fixture::with(&peer, |request| match request {
+    let fixture = Fixture::with_peer(&peer, |request| match request {
         PeerRequest::Warm(_) => PeerResponse::Warm(Some(WarmState {
             number: 7,
             done_bytes: 0,
@@ -292,8 +296,8 @@ async fn warming_fetches_locally_and_starts_peer_tasks() {
     let own_record: MemberRecord = own_record.open().expect("a record");
     let record = peer.sign(&MemberRecord { name: "other".to_owned(), ..own_record });
     assert_eq!(fixture.cluster.apply_members(vec![record]).await, [Ok(true)]);
-    let (weights, importer) = (blob(b"weights"), OneContent(blob(b"from a URL")));
-    let jobs = fixture.deliveries(&[b"weights"]);
+    let (weights, importer) = (blob(b"weights"), FixedImporter(blob(b"from a URL")));
+    let jobs = fixture.fake_jobs(&[b"weights"]);
     let warming = Warming::new(fixture.cluster(), fixture.holder(), jobs, importer);
     let content = WarmContent::Url { url: "http://origin/file".to_owned(), hub: None, token: None };
     for (content, id) in [(WarmContent::Id(weights), weights), (content.clone(), blob(b"from a URL"))] {
@@ -311,11 +315,11 @@ async fn warming_fetches_locally_and_starts_peer_tasks() {
 
 #[tokio::test]
 async fn a_policy_pins_local_content() {
-    let mut fixture = Fixture::new(has_all).await;
-    let (policies, jobs) = (fixture.policies.take().expect("not yet taken"), fixture.deliveries(&[]));
+    let mut fixture = Fixture::new(respond_as_holder).await;
+    let (policies, jobs) = (fixture.policies.take().expect("not yet taken"), fixture.fake_jobs(&[]));
     let (holder, repair_after) = (OneHolder(fixture.cluster.node), Duration::from_secs(1));
     let refs = Arc::new(Mutex::new(fixture.refs.take().expect("not yet taken")));
-    let names = OwnNames { identity: fixture.cluster.identity.load_full(), refs };
+    let names = LocalNames { identity: fixture.cluster.identity.load_full(), refs };
     let replication =
         Arc::new(Replication::new(fixture.cluster(), holder, jobs, names, policies, repair_after));
     let root = blob(b"x");
@@ -333,17 +337,18 @@ async fn anti_entropy_exchanges_records_in_both_directions() {
     let (peer, cluster) = (signer(), [7; 32]);
     let change =
         Change { name: "models/b:1".parse().expect("a name"), id: Some(blob(b"x")), expect: Some(0) };
-    let peer_state = Refs::new(cluster).change(&change, &peer, now_ms(), |_| false);
+    let peer_state = Refs::new(cluster).prepare_change(&change, &peer, now_ms(), |_| false);
     let Ok(Step::Write(name)) = peer_state else {
         panic!("the name should have no other writer: {peer_state:?}")
     };
     let mut peer_state = Policies::default();
     let requirement = CopyRequirement::new(2, Default::default()).expect("a valid requirement");
-    let policy =
-        peer_state.set(cluster, blob(b"x"), Some(requirement), &peer, now_ms()).expect("enough capacity");
+    let policy = peer_state
+        .sign_policy(cluster, blob(b"x"), Some(requirement), &peer, now_ms())
+        .expect("enough capacity");
     let signed = (name.signed.clone(), policy.signed.clone());
     peer_state.merge(policy);
-    let mut fixture = Fixture::with(&peer, move |request| match request {
+    let mut fixture = Fixture::with_peer(&peer, move |request| match request {
         PeerRequest::Sync(summary) => PeerResponse::Sync {
             records: Vec::new(),
             want_members: true,
@@ -360,7 +365,7 @@ async fn anti_entropy_exchanges_records_in_both_directions() {
             policies: peer_state.differing(local_policies, 10, now_ms()),
             digests: peer_state.digests(now_ms()),
         },
-        request => has_all(request),
+        request => respond_as_holder(request),
     })
     .await;
     let (names, policies) = (RecordingSink::default(), RecordingSink::default());
@@ -377,10 +382,10 @@ async fn anti_entropy_exchanges_records_in_both_directions() {
 
 #[tokio::test]
 async fn adding_a_repository_publishes_its_log() {
-    let mut fixture = Fixture::new(has_all).await;
+    let mut fixture = Fixture::new(respond_as_holder).await;
     let refs = Arc::new(Mutex::new(fixture.refs.take().expect("not yet taken")));
-    let names = OwnNames { identity: fixture.cluster.identity.load_full(), refs: Arc::clone(&refs) };
-    let (settings, jobs) = (velo_config::Repositories::default(), fixture.deliveries(&[]));
+    let names = LocalNames { identity: fixture.cluster.identity.load_full(), refs: Arc::clone(&refs) };
+    let (settings, jobs) = (velo_config::Repositories::default(), fixture.fake_jobs(&[]));
     let repositories = Arc::new(Repositories::new(settings, fixture.cluster(), jobs, names, NoSync));
     let name = "x".parse().expect("a name");
     let path: PathBuf = repositories.repository_path(&name);
@@ -396,7 +401,7 @@ async fn adding_a_repository_publishes_its_log() {
 
 #[tokio::test]
 async fn the_live_view_shows_members_and_problems() {
-    let mut fixture = Fixture::new(has_all).await;
+    let mut fixture = Fixture::new(respond_as_holder).await;
     let refs = Arc::new(Mutex::new(fixture.refs.take().expect("not yet taken")));
     let live =
         Live::new(fixture.cluster(), refs, Arc::default(), vec![Arc::new(FixedProblem("test problem"))]);
@@ -415,7 +420,7 @@ async fn speed_test_content_is_created_and_requested() {
     let peer_blob = BlobId::of(b"made there");
     let fixture = Fixture::new(move |peer_request| match peer_request {
         PeerRequest::TestContent { .. } => PeerResponse::TestContent(vec![peer_blob]),
-        peer_request => has_all(peer_request),
+        peer_request => respond_as_holder(peer_request),
     })
     .await;
     let speed_tests = Arc::new(SpeedTests::new(fixture.cluster()));

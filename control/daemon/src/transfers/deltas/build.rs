@@ -97,7 +97,7 @@ impl Builder {
         }
         progress.total_bytes.fetch_add(size_bytes, Ordering::Relaxed);
         let progress = Arc::downgrade(progress);
-        let step = move |bytes| {
+        let on_progress = move |bytes| {
             progress
                 .upgrade()
                 .map(|progress| progress.done_bytes.fetch_add(bytes, Ordering::Relaxed))
@@ -105,13 +105,13 @@ impl Builder {
         };
         let stored = match self.temporary_file(size_bytes) {
             Some(file) => {
-                let file = blocking(move || write_file(&version, file, &step)).await?;
+                let file = blocking(move || write_file(&version, file, &on_progress)).await?;
                 self.velod.adopt(size_bytes, file.into()).await?
             }
             // The store chooses a disk for a stream, and evicts content if necessary.
             None => {
                 let (reader, writer) = io::pipe()?;
-                let write = blocking(move || write_stream(&version, writer, &step));
+                let write = blocking(move || write_stream(&version, writer, &on_progress));
                 match tokio::join!(self.velod.ingest_sized(size_bytes, reader.into()), write) {
                     (_, Err(error)) if error.is_bad_data() => return Err(error),
                     (stored, _) => stored?,
@@ -137,9 +137,9 @@ impl Builder {
             let mut outboard = outboard.and_then(|bytes| Outboard::decode(base.blob, &bytes).ok());
             // The base is complete, so its size is verified.
             outboard.iter_mut().for_each(Outboard::confirm);
-            let mut version = Version::stored(file.into(), offset, base, outboard)?;
+            let mut version = Version::open_stored(file.into(), offset, base, outboard)?;
             for (file, offset, size_bytes, _) in deltas {
-                version.add(file.into(), offset, size_bytes)?;
+                version.push_delta(file.into(), offset, size_bytes)?;
             }
             Ok(version)
         })
@@ -166,10 +166,10 @@ async fn blocking<T: Send + 'static>(
 fn write_file(
     version: &Version,
     file: File,
-    step: &(dyn Fn(u64) -> bool + Sync),
+    on_progress: &(dyn Fn(u64) -> bool + Sync),
 ) -> Result<File, BuildError> {
     let threads = std::thread::available_parallelism().map_or(1, |cores| cores.get().min(MAX_THREADS));
-    version.write_unverified(&file, threads, step)?;
+    version.write_unverified(&file, threads, on_progress)?;
     // The store links only read-only files.
     file.set_permissions(Permissions::from_mode(0o444))?;
     Ok(file)
@@ -179,10 +179,10 @@ fn write_file(
 fn write_stream(
     version: &Version,
     mut pipe: io::PipeWriter,
-    step: &dyn Fn(u64) -> bool,
+    on_progress: &dyn Fn(u64) -> bool,
 ) -> Result<(), BuildError> {
     let (pieces, mut buffer) = (Pieces::new(version.sized_blob().size_bytes), Vec::new());
-    for index in (0..pieces.count()).take_while(|index| step(pieces.len(*index))) {
+    for index in (0..pieces.count()).take_while(|index| on_progress(pieces.len(*index))) {
         buffer.resize(pieces.len(index) as usize, 0);
         version.read(index, 0, &mut buffer)?;
         pipe.write_all(&buffer)?;

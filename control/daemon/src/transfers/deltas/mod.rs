@@ -78,7 +78,7 @@ impl Deltas {
             };
             // The main job reports an invalid table.
             if let Ok(Ok(tree)) = tokio::task::spawn_blocking(|| Tree::parse(table)).await {
-                blobs.extend(tree.blobs().map(|named| named.blob));
+                blobs.extend(tree.blobs().map(|sized_blob| sized_blob.blob));
             }
         }
         blobs.retain(|blob| fetch.goes_to_store(blob));
@@ -131,7 +131,7 @@ impl DeltaJob {
 
     /// Builds the blobs for which the running job finds no source, until it ends. This covers deltas and
     /// holders that appear late, and jobs that were started without this service.
-    pub(super) async fn supply_stalled(self) {
+    pub(super) async fn build_stalled_blobs(self) {
         while let Some(blobs) = self.deltas.sources.pulls.take_stalled(self.job) {
             if !blobs.is_empty() && self.with_reports(self.produce_all(blobs)).await.is_err() {
                 return;

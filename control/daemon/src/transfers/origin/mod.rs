@@ -23,7 +23,7 @@ use velo_object::{BlobId, ObjectId, ObjectKind, Tree};
 use velo_proto::backoff::Backoff;
 
 use self::upload::{Target, Uploads};
-use crate::bounded::Bounded;
+use crate::bounded::BoundedCache;
 use crate::remote::{
     self, Bucket, HttpFile, Limit, ObjectStores, Remote, RemoteError, STALL_TIMEOUT, VersionCheck,
     redact_url, with_retries,
@@ -74,7 +74,7 @@ pub enum OriginError {
     #[error("the origin has no {0}")]
     Absent(BlobId),
     /// A file or a pipe failed.
-    #[error("moving {0}: {1}")]
+    #[error("cannot transfer {0}: {1}")]
     Io(BlobId, std::io::Error),
 }
 
@@ -92,11 +92,11 @@ pub struct TransferTotals {
 #[derive(Debug, Default)]
 pub struct FetchResult {
     /// Totals of the successful reads.
-    pub moved: TransferTotals,
+    pub totals: TransferTotals,
     /// The failed reads.
     pub failed: Vec<(BlobId, OriginError)>,
     /// Total duration.
-    pub took: Duration,
+    pub elapsed: Duration,
     /// Bytes received, including those of failed reads.
     pub read_bytes: u64,
 }
@@ -111,26 +111,26 @@ struct SharedRead {
 type SharedReads = Mutex<HashMap<BlobId, Arc<SharedRead>>>;
 
 /// Guard of one user of a [`SharedRead`]. The last guard removes the read.
-struct Participant<'a> {
-    flights: &'a SharedReads,
+struct SharedReadGuard<'a> {
+    shared_reads: &'a SharedReads,
     blob: BlobId,
-    flight: Arc<SharedRead>,
+    shared_read: Arc<SharedRead>,
 }
 
-impl<'a> Participant<'a> {
-    fn new(flights: &'a SharedReads, blob: BlobId) -> Self {
-        let flight = Arc::clone(flights.lock().entry(blob).or_default());
-        Self { flights, blob, flight }
+impl<'a> SharedReadGuard<'a> {
+    fn new(shared_reads: &'a SharedReads, blob: BlobId) -> Self {
+        let shared_read = Arc::clone(shared_reads.lock().entry(blob).or_default());
+        Self { shared_reads, blob, shared_read }
     }
 }
 
-impl Drop for Participant<'_> {
+impl Drop for SharedReadGuard<'_> {
     fn drop(&mut self) {
-        let mut flights = self.flights.lock();
+        let mut shared_reads = self.shared_reads.lock();
         // Release the reference under the lock, so that exactly one of several concurrent drops is the last.
-        self.flight = Arc::default();
-        if flights.get(&self.blob).is_some_and(|flight| Arc::strong_count(flight) == 1) {
-            flights.remove(&self.blob);
+        self.shared_read = Arc::default();
+        if shared_reads.get(&self.blob).is_some_and(|shared_read| Arc::strong_count(shared_read) == 1) {
+            shared_reads.remove(&self.blob);
         }
     }
 }
@@ -139,7 +139,7 @@ impl Drop for Participant<'_> {
 #[derive(Debug, Clone, Copy)]
 struct BlobBackoff {
     until: Instant,
-    pauses: Backoff,
+    backoff: Backoff,
 }
 
 #[derive(Debug)]
@@ -165,9 +165,9 @@ pub struct Origin {
     url: String,
     backend: Backend,
     limit: Arc<Limit>,
-    flights: SharedReads,
-    backoffs: Mutex<Bounded<BlobId, BlobBackoff, MAX_BACKOFFS>>,
-    reads: Semaphore,
+    shared_reads: SharedReads,
+    backoffs: Mutex<BoundedCache<BlobId, BlobBackoff, MAX_BACKOFFS>>,
+    read_permits: Semaphore,
     uploads: Uploads,
 }
 
@@ -185,25 +185,25 @@ impl Origin {
     ///
     /// # Errors
     /// [`OriginError::Remote`] if the URL is invalid.
-    pub(crate) fn open(url: &str, places: &ObjectStores) -> Result<Self, OriginError> {
+    pub(crate) fn open(url: &str, stores: &ObjectStores) -> Result<Self, OriginError> {
         let url = url.trim_end_matches('/').to_owned();
         let backend = if url.starts_with("http://") || url.starts_with("https://") {
             Backend::Http
         } else {
-            let (store, prefix) = places.open(&url)?;
+            let (store, prefix) = stores.open(&url)?;
             let is_bucket = url.starts_with("s3://");
-            let bucket = if is_bucket { places.bucket(&url)?.0 } else { None };
-            let in_parts = is_bucket.then(|| places.store(&url)).transpose()?;
+            let bucket = if is_bucket { stores.bucket(&url)?.0 } else { None };
+            let in_parts = is_bucket.then(|| stores.store(&url)).transpose()?;
             Backend::Objects { store, prefix, bucket, in_parts }
         };
         Ok(Self {
             url: redact_url(&url),
             base: url,
             backend,
-            limit: Arc::clone(&places.limit),
-            flights: Mutex::default(),
+            limit: Arc::clone(&stores.limit),
+            shared_reads: Mutex::default(),
             backoffs: Mutex::default(),
-            reads: Semaphore::new(MAX_READS),
+            read_permits: Semaphore::new(MAX_READS),
             uploads: Uploads::default(),
         })
     }
@@ -239,7 +239,7 @@ impl Origin {
         Remote { location, limit: Arc::clone(&self.limit) }
     }
 
-    /// Whether it has a blob.
+    /// Returns whether the origin has a blob.
     ///
     /// # Errors
     /// [`OriginError::Remote`].
@@ -253,20 +253,20 @@ impl Origin {
 
     /// Returns whether any read is running.
     pub fn is_reading(&self) -> bool {
-        !self.flights.lock().is_empty()
+        !self.shared_reads.lock().is_empty()
     }
 
     /// Returns the bytes of the blob read so far, or `None` during its backoff.
-    pub fn offers(&self, blob: &BlobId) -> Option<u64> {
-        let refused = self.backoffs.lock().get(blob).is_some_and(|refusal| Instant::now() < refusal.until);
-        (!refused).then(|| self.read_bytes([blob]))
+    pub fn progress_if_readable(&self, blob: &BlobId) -> Option<u64> {
+        let in_backoff = self.backoffs.lock().get(blob).is_some_and(|entry| Instant::now() < entry.until);
+        (!in_backoff).then(|| self.read_bytes([blob]))
     }
 
     /// Returns the bytes that running reads of these blobs have received.
     pub fn read_bytes<'a>(&self, blobs: impl IntoIterator<Item = &'a BlobId>) -> u64 {
-        let flights = self.flights.lock();
-        let read = blobs.into_iter().filter_map(|blob| flights.get(blob));
-        read.map(|flight| flight.read_bytes.load(Ordering::Relaxed)).sum()
+        let shared_reads = self.shared_reads.lock();
+        let read = blobs.into_iter().filter_map(|blob| shared_reads.get(blob));
+        read.map(|shared_read| shared_read.read_bytes.load(Ordering::Relaxed)).sum()
     }
 
     /// Returns the blobs that the origin may have, and starts a backoff for the others.
@@ -289,11 +289,11 @@ impl Origin {
 
     fn back_off(&self, blob: BlobId, absent: bool) {
         let now = Instant::now();
-        let mut refusals = self.backoffs.lock();
-        let before = refusals.get(&blob).map(|refusal| refusal.pauses).filter(|_| !absent);
-        let mut pauses = before.unwrap_or(Backoff::new(MIN_BACKOFF, MAX_BACKOFF));
-        let until = now + pauses.next_delay();
-        refusals.insert(blob, BlobBackoff { until, pauses });
+        let mut backoffs = self.backoffs.lock();
+        let before = backoffs.get(&blob).map(|entry| entry.backoff).filter(|_| !absent);
+        let mut backoff = before.unwrap_or(Backoff::new(MIN_BACKOFF, MAX_BACKOFF));
+        let until = now + backoff.next_delay();
+        backoffs.insert(blob, BlobBackoff { until, backoff });
     }
 
     /// Uploads a blob, or a tree with all its parts, and skips existing objects. The upload is durable on
@@ -302,18 +302,18 @@ impl Origin {
     /// # Errors
     /// [`OriginError`].
     pub async fn put(&self, velod: &Velod, root: ObjectId) -> Result<TransferTotals, OriginError> {
-        let mut moved = TransferTotals::default();
+        let mut totals = TransferTotals::default();
         if root.kind == ObjectKind::Tree {
             let parts = parts(root.blob, read(velod, root.blob, MAX_TABLE_BYTES).await?)?;
             let mut puts = futures_util::stream::iter(parts)
                 .map(|part| self.put_blob(velod, part))
                 .buffer_unordered(CONCURRENT_BLOBS);
             while let Some(put) = puts.try_next().await? {
-                moved.add(put);
+                totals.add(put);
             }
         }
-        moved.add(self.put_blob(velod, root.blob).await?);
-        Ok(moved)
+        totals.add(self.put_blob(velod, root.blob).await?);
+        Ok(totals)
     }
 
     /// Returns the bytes written, or `None` if the object exists.
@@ -344,7 +344,7 @@ impl Origin {
     /// Reads blobs into the store, except those in backoff.
     pub async fn fetch(&self, velod: &Velod, blobs: &[BlobId]) -> FetchResult {
         let (started, mut fetched) = (Instant::now(), FetchResult::default());
-        let offered = blobs.iter().copied().filter(|blob| self.offers(blob).is_some());
+        let offered = blobs.iter().copied().filter(|blob| self.progress_if_readable(blob).is_some());
         let mut reads = futures_util::stream::iter(offered)
             .map(|blob| async move {
                 let read_bytes = AtomicU64::new(0);
@@ -356,7 +356,7 @@ impl Origin {
             fetched.read_bytes += read_bytes;
             match read {
                 Ok(read) => {
-                    fetched.moved.add(read);
+                    fetched.totals.add(read);
                     self.backoffs.lock().remove(&blob);
                 }
                 Err(error) => {
@@ -368,7 +368,7 @@ impl Origin {
                 }
             }
         }
-        fetched.took = started.elapsed();
+        fetched.elapsed = started.elapsed();
         fetched
     }
 
@@ -383,15 +383,15 @@ impl Origin {
         if stats.first().is_some_and(|stat| stat.as_ref().is_some_and(|stat| stat.complete)) {
             return Ok(None);
         }
-        let participant = Participant::new(&self.flights, blob);
-        let flight = &participant.flight;
+        let guard = SharedReadGuard::new(&self.shared_reads, blob);
+        let shared_read = &guard.shared_read;
         let mut is_leader = false;
-        let read = flight.size.get_or_try_init(|| async {
+        let read = shared_read.size.get_or_try_init(|| async {
             is_leader = true;
             // The counter includes earlier failed attempts of this shared read.
-            let before = flight.read_bytes.load(Ordering::Relaxed);
-            let read = self.read_blob(velod, blob, &flight.read_bytes).await;
-            received_bytes.store(flight.read_bytes.load(Ordering::Relaxed) - before, Ordering::Relaxed);
+            let before = shared_read.read_bytes.load(Ordering::Relaxed);
+            let read = self.read_blob(velod, blob, &shared_read.read_bytes).await;
+            received_bytes.store(shared_read.read_bytes.load(Ordering::Relaxed) - before, Ordering::Relaxed);
             read
         });
         let size_bytes = *read.await?;
@@ -405,7 +405,7 @@ impl Origin {
         read_bytes: &Arc<AtomicU64>,
     ) -> Result<u64, OriginError> {
         let io = |error| OriginError::Io(blob, error);
-        let _permit = self.reads.acquire().await.map_err(|error| io(std::io::Error::other(error)))?;
+        let _permit = self.read_permits.acquire().await.map_err(|error| io(std::io::Error::other(error)))?;
         let remote = self.remote(&blob);
         let size_bytes = match with_retries(|| remote.size()).await {
             Err(RemoteError::NotFound(_)) => return Err(OriginError::Absent(blob)),
@@ -435,7 +435,7 @@ impl TransferTotals {
 /// Returns the packs and large blobs of a tree.
 pub(crate) fn parts(id: BlobId, table: Vec<u8>) -> Result<Vec<BlobId>, OriginError> {
     let tree = Tree::parse(table).map_err(|error| OriginError::Tree { id, reason: error.to_string() })?;
-    Ok(tree.packs().chain(tree.blobs()).map(|named| named.blob).collect())
+    Ok(tree.packs().chain(tree.blobs()).map(|sized_blob| sized_blob.blob).collect())
 }
 
 /// Reads a complete local blob into memory.

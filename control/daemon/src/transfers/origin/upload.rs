@@ -47,24 +47,25 @@ pub(super) struct Target<'a> {
 }
 
 /// A blob of the store, which is hashed while it is read.
-struct Content {
+struct VerifyingReader {
     blob: BlobId,
     file: Arc<std::fs::File>,
     offset: u64,
-    at: u64,
+    position: u64,
     size: u64,
     hasher: blake3::Hasher,
 }
 
-impl Content {
+impl VerifyingReader {
     /// Returns the next chunk, or `None` at the end. Fails at the end if the hash does not match.
-    async fn next(&mut self, max_bytes: u64) -> Result<Option<Bytes>, OriginError> {
-        if self.at == self.size {
-            let is_right = self.hasher.finalize().as_bytes() == self.blob.as_bytes();
-            return if is_right { Ok(None) } else { Err(OriginError::Mismatch(self.blob)) };
+    async fn next_chunk(&mut self, max_bytes: u64) -> Result<Option<Bytes>, OriginError> {
+        if self.position == self.size {
+            let hash_matches = self.hasher.finalize().as_bytes() == self.blob.as_bytes();
+            return if hash_matches { Ok(None) } else { Err(OriginError::Mismatch(self.blob)) };
         }
-        let len = max_bytes.min(self.size - self.at);
-        let (file, mut hasher, at) = (Arc::clone(&self.file), self.hasher.clone(), self.offset + self.at);
+        let len = max_bytes.min(self.size - self.position);
+        let (file, mut hasher, at) =
+            (Arc::clone(&self.file), self.hasher.clone(), self.offset + self.position);
         let read = tokio::task::spawn_blocking(move || {
             let mut bytes = vec![0; usize::try_from(len).unwrap_or(0)];
             file.read_exact_at(&mut bytes, at)?;
@@ -73,7 +74,7 @@ impl Content {
         });
         let read = read.await.map_err(std::io::Error::other).and_then(|read| read);
         let (bytes, hasher) = read.map_err(|error| OriginError::Io(self.blob, error))?;
-        (self.hasher, self.at) = (hasher, self.at + len);
+        (self.hasher, self.position) = (hasher, self.position + len);
         Ok(Some(bytes))
     }
 }
@@ -109,7 +110,7 @@ impl Upload {
     }
 
     /// Marks the upload as complete.
-    async fn end(mut self) -> Result<(), VelodError> {
+    async fn mark_complete(mut self) -> Result<(), VelodError> {
         self.is_complete = true;
         // If this fails, the next start sends a harmless abort.
         self.velod.metadata_put(TABLE, self.id.as_bytes(), None).await
@@ -143,7 +144,8 @@ impl Uploads {
     pub(super) async fn abort_stale(&self, velod: &Velod, base: &str, bucket: &AmazonS3) {
         for (id, location) in velod.metadata_scan(TABLE).await.unwrap_or_default() {
             let (id, location) = (String::from_utf8_lossy(&id), String::from_utf8_lossy(&location));
-            let path = location.split_once('\n').filter(|(own, _)| *own == base).map(|(_, path)| path);
+            let path =
+                location.split_once('\n').filter(|(origin_url, _)| *origin_url == base).map(|(_, path)| path);
             let path = path.and_then(|path| Path::parse(path).ok());
             if let Some(path) = path.filter(|_| !self.0.lock().contains(&*id)) {
                 tracing::info!(%path, "aborting an unfinished upload to the origin");
@@ -161,11 +163,12 @@ impl Uploads {
     ) -> Result<(), OriginError> {
         let failed = |error: object_store::Error| OriginError::Remote(from_store_error(&target.url, &error));
         let hasher = blake3::Hasher::new();
-        let mut content = Content { blob, file: Arc::new(file.into()), offset, at: 0, size, hasher };
+        let mut content =
+            VerifyingReader { blob, file: Arc::new(file.into()), offset, position: 0, size, hasher };
         if size <= PART_BYTES {
-            let bytes = content.next(PART_BYTES).await?.unwrap_or_default();
+            let bytes = content.next_chunk(PART_BYTES).await?.unwrap_or_default();
             if !bytes.is_empty() {
-                content.next(PART_BYTES).await?;
+                content.next_chunk(PART_BYTES).await?;
             }
             return target.store.put(&target.path, bytes.into()).await.map(drop).map_err(failed);
         }
@@ -176,7 +179,7 @@ impl Uploads {
             let mut parts = WriteMultipart::new_with_chunk_size(parts, size as usize);
             let concurrency = (MAX_IN_FLIGHT_BYTES / size).max(1) as usize;
             let sent = async {
-                while let Some(bytes) = content.next(size).await? {
+                while let Some(bytes) = content.next_chunk(size).await? {
                     parts.wait_for_capacity(concurrency).await.map_err(failed)?;
                     parts.put(bytes);
                 }
@@ -193,7 +196,7 @@ impl Uploads {
         let upload = Upload::begin(self, velod, target, bucket).await?;
         let size = part_bytes(size);
         let parts = futures_util::stream::try_unfold(content, |mut content| async move {
-            Ok::<_, OriginError>(content.next(size).await?.map(|bytes| (bytes, content)))
+            Ok::<_, OriginError>(content.next_chunk(size).await?.map(|bytes| (bytes, content)))
         });
         let (id, concurrency) = (&upload.id, (MAX_IN_FLIGHT_BYTES / size).max(1) as usize);
         let sent = parts.enumerate().map(|(number, bytes)| async move {
@@ -201,7 +204,7 @@ impl Uploads {
         });
         let sent: Vec<PartId> = sent.buffered(concurrency).try_collect().await?;
         bucket.complete_multipart(&target.path, id, sent).await.map_err(failed)?;
-        Ok(upload.end().await?)
+        Ok(upload.mark_complete().await?)
     }
 }
 
@@ -210,7 +213,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn no_blob_has_more_parts_than_s3_takes() {
+    fn parts_stay_within_s3_limits() {
         for size in [PART_BYTES + 1, 48 << 30, 100 << 30, 5 << 40] {
             let part = part_bytes(size);
             assert!(size.div_ceil(part) <= MAX_PARTS && part >= PART_BYTES, "{size}");

@@ -15,7 +15,7 @@ const SETTLE_US: u64 = 250_000;
 /// Minimum duration and volume of a slice.
 const SLICE_US: u64 = 250_000;
 const SLICE_BYTES: u64 = 32 * PIECE_BYTES;
-const PAIRS: usize = 5;
+const SLICE_PAIRS: usize = 5;
 /// Measuring stops after this many consecutive slices on the wrong fabric: the peers lack one of the two.
 const MAX_INVALID_SLICES: u32 = 8;
 /// TCP is used if its rate is at least this percentage of UDP's.
@@ -58,7 +58,7 @@ struct Slice {
     /// Start of the measurement. Earlier bytes are ignored.
     start_us: u64,
     bytes: u64,
-    other_bytes: u64,
+    other_fabric_bytes: u64,
 }
 
 impl Calibration {
@@ -76,7 +76,7 @@ impl Calibration {
         let Self::Measuring(trial) = self else { return };
         trial.received_bytes += bytes;
         if let Some(slice) = trial.slice.as_mut().filter(|slice| now > slice.start_us) {
-            *(if fabric == slice.fabric { &mut slice.bytes } else { &mut slice.other_bytes }) += bytes;
+            *(if fabric == slice.fabric { &mut slice.bytes } else { &mut slice.other_fabric_bytes }) += bytes;
         }
     }
 
@@ -87,13 +87,13 @@ impl Calibration {
             trial.slice = None;
             return None;
         }
-        if let Some(Slice { start_us: from_us, bytes, other_bytes, .. }) = trial.slice {
+        if let Some(Slice { start_us, bytes, other_fabric_bytes: other_bytes, .. }) = trial.slice {
             let total_bytes = bytes + other_bytes;
-            if now < from_us + SLICE_US || total_bytes < SLICE_BYTES {
+            if now < start_us + SLICE_US || total_bytes < SLICE_BYTES {
                 return None;
             }
             if other_bytes * 5 <= total_bytes {
-                trial.rates.push(total_bytes * 1_000_000 / (now - from_us));
+                trial.rates.push(total_bytes * 1_000_000 / (now - start_us));
                 trial.invalid_slices = 0;
             } else {
                 trial.invalid_slices += 1;
@@ -103,15 +103,15 @@ impl Calibration {
             *self = Self::Off;
             return None;
         }
-        if trial.rates.len() == 2 * PAIRS {
+        if trial.rates.len() == 2 * SLICE_PAIRS {
             let mut pairs: Vec<Rates> =
                 trial.rates.chunks(2).map(|pair| Rates { udp: pair[0].max(1), tcp: pair[1] }).collect();
             pairs.sort_by_key(|pair| u128::from(pair.tcp) * 1000 / u128::from(pair.udp));
-            *self = Self::Done(pairs[PAIRS / 2]);
-            return Some(pairs[PAIRS / 2]);
+            *self = Self::Done(pairs[SLICE_PAIRS / 2]);
+            return Some(pairs[SLICE_PAIRS / 2]);
         }
         let fabric = if trial.rates.len().is_multiple_of(2) { Fabric::Udp } else { Fabric::Tcp };
-        trial.slice = Some(Slice { fabric, start_us: now + SETTLE_US, bytes: 0, other_bytes: 0 });
+        trial.slice = Some(Slice { fabric, start_us: now + SETTLE_US, bytes: 0, other_fabric_bytes: 0 });
         None
     }
 }

@@ -25,7 +25,7 @@ use crate::session::{PeerMessage, SessionEvent};
 use crate::wait_times::Wait;
 
 /// Maximum number of inputs, and of verdicts per verifier, in one iteration.
-const BATCH: usize = 512;
+const MAX_BATCH_SIZE: usize = 512;
 /// Interval between announcements of new pieces.
 const ANNOUNCE_INTERVAL_US: u64 = 20_000;
 /// Interval between periodic checks.
@@ -95,9 +95,9 @@ impl Engine {
         if let Some((wait, since)) = self.timers.wait {
             self.shared.metrics.wait_times.add(wait, now - since);
         }
-        // A worker reports a piece before a verifier can. Taking the verdicts first and handling them last
-        // keeps that order.
-        let verdicts = self.verifiers.take_verdicts(BATCH);
+        // The engine must handle a piece's arrival before its verdict. Verdicts are therefore dequeued before
+        // the worker events, but handled after them.
+        let verdicts = self.verifiers.take_verdicts(MAX_BATCH_SIZE);
         for event in self.transport.take_events() {
             self.handle_worker_event(now, event);
         }
@@ -105,7 +105,7 @@ impl Engine {
             self.verifiers.check_finished();
             self.transfers.handle_verdict(now, &mut self.swarm, verdict);
         }
-        for _ in 0..BATCH {
+        for _ in 0..MAX_BATCH_SIZE {
             let Some(input) = self.shared.inbox.pop() else { break };
             if !self.handle_input(now, input) {
                 return false;

@@ -49,7 +49,7 @@ impl Engine {
                     transport.cancel(node, tag);
                 }
             }
-            // The store needs no notification: it treats the presence of the last piece as the proof.
+            // The store needs no notification: it considers the size confirmed once it has the last piece.
             Action::SizeConfirmed { blob, size_bytes } => transfers.set_size(blob, Some(size_bytes)),
             Action::OutboardDropped { blob } => transfers.discard_outboard(now, swarm, blob),
             Action::BlobReady { blob } => transfers.commit(now, swarm, blob),
@@ -88,7 +88,7 @@ impl Engine {
             self.compress && rate < compression::MAX_LINK_RATE && self.swarm.is_in_other_zone(&node);
         let Some(outstanding) = self.swarm.reads.get_mut(tag) else { return };
         let blob = outstanding.blob;
-        let (read_kind, offset_bytes, len, on_complete) = match &outstanding.kind {
+        let (read_kind, offset_bytes, len, on_complete) = match &outstanding.purpose {
             &ReadPurpose::Piece { index, len } => {
                 let Some(target) = self.transfers.wants().target(&blob) else {
                     // The outboard was discarded while the read was queued.
@@ -170,7 +170,9 @@ impl Engine {
     }
 
     fn handle_outboard_part(&mut self, now: u64, tag: Tag, part: &[u8]) {
-        let Some(OutstandingRead { node: Some(node), blob, kind, .. }) = self.swarm.reads.get_mut(tag) else {
+        let Some(OutstandingRead { node: Some(node), blob, purpose: kind, .. }) =
+            self.swarm.reads.get_mut(tag)
+        else {
             return;
         };
         let ReadPurpose::Outboard { size_bytes, encoded_bytes, received, .. } = kind else { return };

@@ -128,7 +128,7 @@ impl Swarm {
 
     pub(super) fn handle_session_up(&mut self, node: NodeId, jobs: &Jobs, wants: &Wants) {
         // If this replaces a session, the peer may have restarted and lost all subscriptions.
-        self.peers.get_or_insert(node).session_up();
+        self.peers.get_or_insert(node).record_session_up();
         self.announcer.unsubscribe_all(node);
         self.resubscribe(node, jobs, wants);
     }
@@ -140,7 +140,7 @@ impl Swarm {
             self.reads.remove(tag);
         }
         let Some(peer) = self.peers.get_mut(&node) else { return };
-        peer.session_down(now, reason);
+        peer.record_session_down(now, reason);
         self.deferred.remove_peer(node);
         self.planner.remove_source(now, &node);
         if had_reads {
@@ -199,10 +199,10 @@ impl Swarm {
         jobs: &Jobs,
         wants: &Wants,
     ) {
-        // The neighbour of a new job is probably about to start the same job. Assuming this for older jobs
-        // would delay each of their blobs.
+        // If the job has just started, its neighbours are probably about to fetch the blob too, so a have-map
+        // is still expected. Older jobs do not wait for one, because that would delay each of their blobs.
         let may_start_soon = jobs
-            .select(wants.jobs_of(&blob))
+            .get_many(wants.jobs_of(&blob))
             .any(|job| now < job.started_at + MAX_DELAY_US && job.neighbours().contains(&node));
         self.peers.get_or_insert(node).record_have_not(blob, may_start_soon);
         self.deferred.remove(node, blob);
@@ -221,19 +221,19 @@ impl Swarm {
     fn resubscribe(&mut self, node: NodeId, jobs: &Jobs, wants: &Wants) {
         let few_peers = self.peers.connected().count() <= MAX_OPPORTUNISTIC_PEERS;
         for blob in wants.admitted() {
-            if few_peers || jobs.select(wants.jobs_of(blob)).any(|job| job.neighbours().contains(&node)) {
+            if few_peers || jobs.get_many(wants.jobs_of(blob)).any(|job| job.neighbours().contains(&node)) {
                 self.subscribe(node, *blob, wants);
             }
         }
     }
 
-    /// Announces a newly active blob. Subscribes to it at its jobs' neighbours, at its own subscribers, and
-    /// at some other connected peers.
+    /// Announces a newly active blob, and requests its have-map from the jobs' neighbours, from the peers
+    /// that subscribed to it, and from some other connected peers.
     pub(super) fn start_fetching(&mut self, now: u64, blob: BlobId, jobs: &Jobs, wants: &Wants) {
         if let Some(job) = jobs.running().find(|job| job.missing.contains(&blob)) {
             self.planner.set_gateways(now, &blob, job.neighbourhood.gateways());
         }
-        let neighbours = jobs.select(wants.jobs_of(&blob)).flat_map(Job::neighbours).copied();
+        let neighbours = jobs.get_many(wants.jobs_of(&blob)).flat_map(Job::neighbours).copied();
         let connected = self.peers.connected().take(MAX_OPPORTUNISTIC_PEERS);
         let nodes: BTreeSet<_> =
             neighbours.chain(self.announcer.subscribers(&blob)).chain(connected).collect();
@@ -314,7 +314,7 @@ impl Swarm {
             node: *node,
             reason: record.reason.clone(),
             until: self.shared.clock.to_instant(record.until),
-            times: record.quarantine_count,
+            quarantine_count: record.quarantine_count,
         });
         self.shared.metrics.set_quarantined(peers.collect());
     }

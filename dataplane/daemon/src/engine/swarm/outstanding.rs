@@ -11,7 +11,7 @@ pub(crate) struct OutstandingRead {
     /// The source, or `None` for a hole check.
     pub(crate) node: Option<NodeId>,
     pub(crate) blob: BlobId,
-    pub(crate) kind: ReadPurpose,
+    pub(crate) purpose: ReadPurpose,
     /// Set once the read is posted to a worker.
     pub(crate) fabric: Option<Fabric>,
 }
@@ -46,7 +46,7 @@ impl OutstandingReads {
     }
 
     pub(crate) fn insert(&mut self, tag: Tag, node: Option<NodeId>, blob: BlobId, kind: ReadPurpose) {
-        self.0.insert(tag, OutstandingRead { node, blob, kind, fabric: None });
+        self.0.insert(tag, OutstandingRead { node, blob, purpose: kind, fabric: None });
     }
 
     pub(crate) fn get(&self, tag: Tag) -> Option<&OutstandingRead> {
@@ -62,12 +62,12 @@ impl OutstandingReads {
     }
 
     pub(crate) fn remove_pieces_of(&mut self, blob: BlobId) {
-        self.0.retain(|_, read| read.blob != blob || !matches!(read.kind, ReadPurpose::Piece { .. }));
+        self.0.retain(|_, read| read.blob != blob || !matches!(read.purpose, ReadPurpose::Piece { .. }));
     }
 
     /// Returns whether an outboard of the blob is being read or checked.
     pub(crate) fn has_outboard_of(&self, blob: BlobId) -> bool {
-        self.0.values().any(|read| read.blob == blob && matches!(read.kind, ReadPurpose::Outboard { .. }))
+        self.0.values().any(|read| read.blob == blob && matches!(read.purpose, ReadPurpose::Outboard { .. }))
     }
 
     pub(super) fn any_from(&self, node: NodeId) -> bool {

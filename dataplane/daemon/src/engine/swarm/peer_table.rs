@@ -70,13 +70,13 @@ impl Peer {
         self.up
     }
 
-    pub(super) fn session_up(&mut self) {
+    pub(super) fn record_session_up(&mut self) {
         self.reset_session();
         (self.up, self.dial_failures, self.dialled_at) = (true, 0, None);
     }
 
     /// Records a disconnect or a failed dial.
-    pub(super) fn session_down(&mut self, now: u64, reason: &str) {
+    pub(super) fn record_session_down(&mut self, now: u64, reason: &str) {
         self.down_reason = Some(reason.to_owned());
         if !self.up {
             self.dial_failures = self.dial_failures.saturating_add(1);

@@ -39,7 +39,8 @@ pub(super) struct Admission {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct QueuedJob {
     priority: Reverse<Priority>,
-    /// If so, the job's queued blobs probably have no source either.
+    /// Whether the job has an admitted blob without a source. Its queued blobs then probably have none
+    /// either.
     pub(super) has_sourceless: bool,
     id: JobId,
 }

@@ -12,7 +12,7 @@ use velo_store::StageKind;
 use velo_swarm::{BlobSpec, Known};
 
 use super::Transfers;
-use crate::engine::store_tasks::{Opened, PendingCommit, Sink, StoreTask};
+use crate::engine::store_tasks::{OpenOutcome, PendingCommit, Sink, StoreTask};
 use crate::engine::swarm::Swarm;
 use crate::engine::wants::{Demand, Stage};
 use crate::metrics::add;
@@ -59,8 +59,8 @@ impl Transfers {
             }
             return self.yield_to_reader(self.shared.clock.now(), swarm, blob);
         }
-        if is_table && !want.table_of.contains(&id) {
-            want.table_of.push(id);
+        if is_table && !want.tree_jobs.contains(&id) {
+            want.tree_jobs.push(id);
         }
         if job.missing.insert(blob) {
             want.jobs.push(id);
@@ -77,7 +77,7 @@ impl Transfers {
     pub(super) fn remove_want(&mut self, now: u64, swarm: &mut Swarm, id: JobId, blob: BlobId) {
         let Some(want) = self.wants.get_mut(&blob) else { return };
         want.jobs.retain(|job| *job != id);
-        want.table_of.retain(|job| *job != id);
+        want.tree_jobs.retain(|job| *job != id);
         want.deferred.retain(|demand| demand.job != id);
         if want.jobs.is_empty()
             && let Some(mut want) = self.wants.remove(&blob)
@@ -141,7 +141,7 @@ impl Transfers {
         want.stage = Stage::Queued;
         want.release_targets();
         let trusted_bytes = want.trusted_bytes;
-        for job in self.jobs.select(&want.jobs) {
+        for job in self.jobs.get_many(&want.jobs) {
             self.admission.enqueue(job.priority, job.id, blob);
         }
         self.set_size(blob, trusted_bytes);
@@ -159,9 +159,9 @@ impl Transfers {
         let Some(want) = self.wants.get_mut(&blob) else { return };
         want.stage = Stage::Opening;
         let sink = want.clone_sink();
-        let copies =
+        let is_local_copy =
             if sink.is_some() { self.store.can_copy(&blob) } else { Ok(self.store.is_received(&blob)) };
-        let tasks = if copies.unwrap_or(false) { &self.copy_tasks } else { &self.tasks };
+        let tasks = if is_local_copy.unwrap_or(false) { &self.copy_tasks } else { &self.tasks };
         want.copied = Arc::default();
         let (serial, kind, trusted_bytes) = (want.serial, want.kind, want.trusted_bytes);
         let sink = sink.map(|file| Sink { file, copied: Arc::downgrade(&want.copied) });
@@ -174,13 +174,13 @@ impl Transfers {
         swarm: &mut Swarm,
         serial: u64,
         blob: BlobId,
-        opened: Result<Opened, Error>,
+        opened: Result<OpenOutcome, Error>,
     ) {
         let Some(want) = self.wants.get(&blob) else { return };
         if want.serial != serial || want.stage != Stage::Opening {
             return;
         }
-        if want.done_bytes > 0 && !matches!(opened, Ok(Opened::Complete { .. })) {
+        if want.done_bytes > 0 && !matches!(opened, Ok(OpenOutcome::Complete { .. })) {
             // A local copy was interrupted.
             self.reset_progress(now, swarm, blob);
         }
@@ -188,13 +188,13 @@ impl Transfers {
         let mut spec = BlobSpec { blob, known: Known::Nothing, have: None, priority: want.priority as u8 };
         match opened {
             Err(error) => return self.fail_blob(now, swarm, blob, &error),
-            Ok(Opened::Complete { size_bytes }) => {
+            Ok(OpenOutcome::Complete { size_bytes }) => {
                 // Peers that subscribed before the blob was opened got an empty have-map.
                 swarm.announcer.announce_stored(blob);
                 self.set_size(blob, Some(size_bytes));
                 return self.index_or_finish(now, swarm, blob);
             }
-            Ok(Opened::Partial { target, staging }) => {
+            Ok(OpenOutcome::Partial { target, staging }) => {
                 // Read the have-map only now: an earlier job's reads may have completed since the task ran.
                 let (size_bytes, have) = (staging.size_bytes(), staging.have());
                 want.target = Some(target);
@@ -205,10 +205,12 @@ impl Transfers {
                 spec.have = Some(have);
             }
             // The blob was stored after the task ran, so it can be copied into the sink.
-            Ok(Opened::Absent { .. }) if want.sink.is_some() && self.store.has(&blob).unwrap_or(false) => {
+            Ok(OpenOutcome::Absent { .. })
+                if want.sink.is_some() && self.store.has(&blob).unwrap_or(false) =>
+            {
                 return self.open(blob);
             }
-            Ok(Opened::Absent { target }) => {
+            Ok(OpenOutcome::Absent { target }) => {
                 want.target.clone_from(&target);
                 want.single_piece_target = target;
                 want.stage = Stage::Active;
@@ -294,7 +296,7 @@ impl Transfers {
             self.set_size(blob, Some(size_bytes));
             self.index_or_finish(now, swarm, blob);
         } else if want.stage == Stage::Active {
-            // Reopen the blob to copy it into the sink. A want in an earlier stage is opened anyway.
+            // Reopen the blob to copy it into the sink. A queued or opening blob is copied without this.
             want.release_targets();
             swarm.planner.remove_blob(now, &blob);
             self.reset_progress(now, swarm, blob);
@@ -329,7 +331,7 @@ impl Transfers {
             job.done_bytes += want.size_bytes.unwrap_or(0).saturating_sub(want.done_bytes);
         });
         let tree_jobs: Vec<_> =
-            self.jobs.select(&want.table_of).filter(|job| !job.tables_only).map(|job| job.id).collect();
+            self.jobs.get_many(&want.tree_jobs).filter(|job| !job.tables_only).map(|job| job.id).collect();
         if !tree_jobs.is_empty() {
             self.jobs.modify(&tree_jobs, |job| job.tables_to_read += 1);
             self.tasks.push(StoreTask::ReadTable { blob, jobs: tree_jobs });
@@ -391,8 +393,11 @@ impl Transfers {
         let Some(mut want) = self.wants.remove(&blob) else { return };
         want.release_targets();
         let mut demands: Vec<Demand> = first.map(|index| want.deferred.remove(index)).into_iter().collect();
-        let demand =
-            |job: &JobId| Demand { job: *job, sink: want.sink.take(), is_table: want.table_of.contains(job) };
+        let demand = |job: &JobId| Demand {
+            job: *job,
+            sink: want.sink.take(),
+            is_table: want.tree_jobs.contains(job),
+        };
         demands.extend(want.jobs.iter().map(demand).chain(want.deferred));
         self.resubmit(swarm, blob, want.kind, want.trusted_bytes, demands);
     }

@@ -104,7 +104,7 @@ impl Transfers {
         let Some(job) = self.jobs.get_mut(id).filter(|job| job.is_running()) else { return };
         job.progress_at = now;
         let peers: Vec<NodeId> = sources.iter().copied().filter(|node| *node != self.shared.node).collect();
-        if job.neighbourhood.add(&peers, complete) {
+        if job.neighbourhood.add_candidates(&peers, complete) {
             swarm.select_neighbours(now, id, &mut self.jobs, &self.wants);
         }
         swarm.dial(now, &self.jobs);
@@ -122,7 +122,7 @@ impl Transfers {
 
     pub(super) fn handle_store_result(&mut self, now: u64, swarm: &mut Swarm, result: StoreResult) {
         match result {
-            StoreResult::Opened { serial, blob, opened } => {
+            StoreResult::OpenOutcome { serial, blob, opened } => {
                 self.handle_opened(now, swarm, serial, blob, opened);
                 self.yield_to_reader(now, swarm, blob);
             }
@@ -188,7 +188,7 @@ impl Transfers {
 
     /// Fails all running jobs because velod is stopping.
     pub(super) fn end_all_jobs(&mut self, now: u64, swarm: &mut Swarm) {
-        let message = "velod is stopping: received data is kept; try again when it runs".to_owned();
+        let message = "velod is stopping: received data is kept; try again after it restarts".to_owned();
         let running = self.jobs.running().map(|job| job.id).collect();
         self.fail_jobs(now, swarm, running, &Error { code: ErrorCode::Cancelled, message });
     }
@@ -255,7 +255,8 @@ impl Transfers {
             || job.neighbours().iter().any(|node| swarm.may_respond(now, node))
     }
 
-    /// Returns a size error of one of the job's blobs, once no source is left that could contradict it.
+    /// Returns the "too large" error of one of the job's blobs, once all neighbours are connected or the
+    /// grace period has ended. Until then another source may announce an acceptable size.
     fn final_size_error(&self, now: u64, swarm: &Swarm, job: &Job) -> Option<&Error> {
         let all_connected = || job.neighbours().iter().all(|node| swarm.is_up(node));
         job.missing

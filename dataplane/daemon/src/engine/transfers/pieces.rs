@@ -32,7 +32,7 @@ impl Transfers {
         result: Result<Arc<Target>, OutboardError>,
     ) {
         let serial = match swarm.reads.remove(tag) {
-            Some(OutstandingRead { kind: ReadPurpose::Outboard { serial, .. }, .. }) => Some(serial),
+            Some(OutstandingRead { purpose: ReadPurpose::Outboard { serial, .. }, .. }) => Some(serial),
             _ => None,
         };
         let is_current = |want: &&mut Want| Some(want.serial) == serial && want.stage == Stage::Active;
@@ -192,7 +192,7 @@ impl Transfers {
     /// Penalises, counts and reports a peer that sent invalid data.
     pub(crate) fn blame(&mut self, now: u64, swarm: &mut Swarm, Blame { node, blob, accusation }: Blame) {
         // One damaged file has many damaged pieces, so only the first counts towards a quarantine.
-        let blamed = self.wants.get_mut(&blob).map(|want| &mut want.blamed);
+        let blamed = self.wants.get_mut(&blob).map(|want| &mut want.blamed_peers);
         if !blamed.as_ref().is_some_and(|blamed| blamed.contains(&node)) {
             if let Some(blamed) = blamed {
                 blamed.push(node);

@@ -24,7 +24,7 @@ pub(super) struct Link {
     pub(super) queue: VecDeque<Tag>,
     pub(super) streams_requested_at: Option<u64>,
     /// The only fabric to read over, and its rank. Set during a speed test.
-    pub(super) forced: Option<(Fabric, u8)>,
+    pub(super) forced_fabric: Option<(Fabric, u8)>,
     /// The rank of TCP, while the calibration prefers TCP to the configured order.
     pub(super) calibrated_rank: Option<u8>,
     pub(super) counters: Arc<PeerCounters>,
@@ -33,7 +33,7 @@ pub(super) struct Link {
 pub(super) struct Path {
     pub(super) id: PathId,
     /// Number of outstanding reads.
-    pub(super) reads: u32,
+    pub(super) outstanding_reads: u32,
     max_reads: u32,
     /// The fabric's position in the order of preference. Lower is better.
     rank: u8,
@@ -49,7 +49,15 @@ impl Path {
         let max_reads =
             if fabric == Fabric::Rdma { rdma::limits::READS_PER_PATH } else { tcp::READS_PER_PATH };
         let usable = fabric == Fabric::Tcp;
-        Self { id, reads: 0, max_reads: max_reads as u32, rank, usable, broken: false, created_at: now }
+        Self {
+            id,
+            outstanding_reads: 0,
+            max_reads: max_reads as u32,
+            rank,
+            usable,
+            broken: false,
+            created_at: now,
+        }
     }
 }
 
@@ -77,7 +85,7 @@ impl Link {
     }
 
     pub(super) fn has_posted_reads(&self) -> bool {
-        self.paths.iter().any(|path| path.reads > 0)
+        self.paths.iter().any(|path| path.outstanding_reads > 0)
     }
 
     /// Returns whether any read is queued or posted.
@@ -90,12 +98,14 @@ impl Link {
     }
 
     fn usable_paths(&self) -> impl Iterator<Item = &Path> {
-        self.paths.iter().filter(|path| path.usable && self.forced.is_none_or(|(_, rank)| path.rank == rank))
+        self.paths
+            .iter()
+            .filter(|path| path.usable && self.forced_fabric.is_none_or(|(_, rank)| path.rank == rank))
     }
 
     /// Returns whether reads use a fabric that ranks above TCP, so that no streams are needed.
     pub(super) fn uses_better_fabric(&self, tcp_rank: u8) -> bool {
-        (self.calibrated_rank.is_none() || self.forced.is_some())
+        (self.calibrated_rank.is_none() || self.forced_fabric.is_some())
             && self.usable_paths().any(|path| path.rank < tcp_rank)
     }
 
@@ -112,19 +122,21 @@ impl Link {
     pub(super) fn least_loaded_path(&mut self) -> Option<&mut Path> {
         let best = self.preferred_rank().or_else(|| self.usable_paths().map(|path| path.rank).min())?;
         let candidates = self.paths.iter_mut().filter(|path| path.usable && path.rank == best);
-        candidates.min_by_key(|path| path.reads).filter(|path| path.reads < path.max_reads)
+        candidates
+            .min_by_key(|path| path.outstanding_reads)
+            .filter(|path| path.outstanding_reads < path.max_reads)
     }
 
     /// Frees the slot that a read occupied on a path.
     pub(super) fn release_slot(&mut self, id: PathId) {
         if let Some(path) = self.path_mut(id) {
-            path.reads = path.reads.saturating_sub(1);
+            path.outstanding_reads = path.outstanding_reads.saturating_sub(1);
         }
     }
 
     /// Updates the fabric that the status shows for this peer.
     pub(super) fn publish_fabric(&self, tcp_rank: u8) {
-        let in_use = |set: &&PathSet| match self.forced {
+        let in_use = |set: &&PathSet| match self.forced_fabric {
             Some((forced, _)) => set.validated && set.fabric == forced,
             None => set.validated && set.rank < tcp_rank && self.preferred_rank().is_none(),
         };
@@ -158,7 +170,7 @@ impl Links {
             fabrics: PeerFabrics::default(),
             queue: VecDeque::new(),
             streams_requested_at: None,
-            forced: None,
+            forced_fabric: None,
             calibrated_rank: None,
             counters: self.metrics.peer(&node),
         })

@@ -153,7 +153,7 @@ impl Transport {
         }
         let Some(path) = link.least_loaded_path() else { return NextRead::NoneForPeer };
         let Some(buffer) = self.pool.take() else { return NextRead::NoBuffer };
-        path.reads += 1;
+        path.outstanding_reads += 1;
         let path = path.id;
         link.queue.pop_front();
         NextRead::Ready(Reservation { tag, path, buffer })
@@ -212,7 +212,7 @@ impl Transport {
 
     /// Returns the receive pool's memory to the system if it has been unused for a while.
     pub(super) fn release_idle_memory(&mut self) {
-        self.idle_pool.check(&self.pool, Instant::now());
+        self.idle_pool.release_if_idle(&self.pool, Instant::now());
     }
 }
 
@@ -277,12 +277,12 @@ impl Transport {
 
     /// Handles the failure of an RDMA port. Packet ports report their failures through their paths.
     pub(super) fn handle_port_failed(&mut self, worker: usize, reason: &str) {
-        self.connector.port_failed(worker, Fabric::Rdma, reason);
+        self.connector.handle_port_failure(worker, Fabric::Rdma, reason);
     }
 
     pub(super) fn handle_port_released(&mut self, now: u64, worker: usize) {
         if let Some(rdma) = &mut self.connector.local.rdma {
-            rdma.port_released(now, worker);
+            rdma.schedule_reopen(now, worker);
         }
     }
 

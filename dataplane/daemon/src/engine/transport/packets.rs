@@ -13,11 +13,11 @@ use velo_fabric::packet::protocol::seal::{PathKeys, PathName, Role};
 use velo_object::NodeId;
 
 use super::peer_fabrics::SessionParams;
-use crate::session::paths::{MAX_ENDS, OfferedPackets, PacketKind, PathEnd, PathProtection};
+use crate::session::paths::{MAX_PATHS_PER_OFFER, OfferedPackets, PacketKind, PathEnd, PathProtection};
 
 /// The low bits of a path number identify the worker. The remaining bits are a serial number.
 const WORKER_BITS: u32 = 8;
-const SERIALS: u64 = 1 << (u32::BITS - WORKER_BITS);
+const SERIAL_COUNT: u64 = 1 << (u32::BITS - WORKER_BITS);
 
 /// A packet fabric that this node has.
 #[derive(Debug)]
@@ -32,7 +32,7 @@ pub(crate) struct PacketFabric {
     /// The port that gets the next path (round robin).
     next_port: usize,
     /// Bit mask of failed ports. They get no more paths.
-    failed: u64,
+    failed_port_mask: u64,
 }
 
 impl PacketFabric {
@@ -42,16 +42,16 @@ impl PacketFabric {
         ports: Vec<(usize, SocketAddr)>,
         datagram_max_bytes: u32,
     ) -> Self {
-        Self { kind, rank, ports, datagram_max_bytes, next_port: 0, failed: 0 }
+        Self { kind, rank, ports, datagram_max_bytes, next_port: 0, failed_port_mask: 0 }
     }
 
     fn is_alive(&self, port_index: usize) -> bool {
-        self.failed >> port_index & 1 == 0
+        self.failed_port_mask >> port_index & 1 == 0
     }
 
     /// Returns the number of paths to offer to a peer.
     pub(super) fn path_count(&self) -> usize {
-        (0..self.ports.len()).filter(|&port_index| self.is_alive(port_index)).count().min(MAX_ENDS)
+        (0..self.ports.len()).filter(|&port_index| self.is_alive(port_index)).count().min(MAX_PATHS_PER_OFFER)
     }
 
     /// Returns whether the address family suits this session. An unspecified address means the session's
@@ -80,18 +80,19 @@ impl PacketFabric {
         first_serial: u64,
         count: usize,
     ) -> Option<Vec<(usize, PathEnd)>> {
-        let ends = (0..count.min(MAX_ENDS)).map(|_| {
-            let mut candidates = (0..self.ports.len()).map(|end| (self.next_port + end) % self.ports.len());
-            let index = candidates.find(|&end| self.is_alive(end))?;
+        let ends = (0..count.min(MAX_PATHS_PER_OFFER)).map(|_| {
+            let mut candidates =
+                (0..self.ports.len()).map(|offset| (self.next_port + offset) % self.ports.len());
+            let index = candidates.find(|&port_index| self.is_alive(port_index))?;
             self.next_port = index + 1;
             *serial += 1;
-            if *serial - first_serial >= SERIALS {
+            if *serial - first_serial >= SERIAL_COUNT {
                 return None;
             }
             let (worker, address) = self.ports[index];
             Some((
                 worker,
-                PathEnd { number: ((*serial % SERIALS) as u32) << WORKER_BITS | index as u32, address },
+                PathEnd { number: ((*serial % SERIAL_COUNT) as u32) << WORKER_BITS | index as u32, address },
             ))
         });
         ends.collect()
@@ -99,12 +100,12 @@ impl PacketFabric {
 
     /// Marks a worker's port as failed. On the first call, returns its address and the number of remaining
     /// ports.
-    pub(super) fn port_failed(&mut self, worker: usize) -> Option<(String, usize)> {
+    pub(super) fn mark_port_failed(&mut self, worker: usize) -> Option<(String, usize)> {
         let index = self.ports.iter().position(|(other, _)| *other == worker)?;
         if !self.is_alive(index) {
             return None;
         }
-        self.failed |= 1 << index;
+        self.failed_port_mask |= 1 << index;
         Some((self.ports[index].1.to_string(), self.path_count()))
     }
 }
@@ -121,7 +122,7 @@ fn uses_ipv4(local_address: SocketAddr, session: &SessionParams) -> bool {
 }
 
 /// Returns the frame protections that this node supports, best first.
-pub(super) fn protections(trusted: bool) -> Vec<PathProtection> {
+pub(super) fn supported_protections(trusted: bool) -> Vec<PathProtection> {
     #[cfg(target_arch = "x86_64")]
     let aes = std::arch::is_x86_feature_detected!("aes") && std::arch::is_x86_feature_detected!("pclmulqdq");
     #[cfg(target_arch = "aarch64")]
@@ -192,7 +193,10 @@ mod tests {
             "only one side trusts the network"
         );
         assert_eq!(choose_protection(&aes_first, &[Trusted]), None);
-        assert!(protections(true).starts_with(&[Trusted]) && !protections(false).contains(&Trusted));
+        assert!(
+            supported_protections(true).starts_with(&[Trusted])
+                && !supported_protections(false).contains(&Trusted)
+        );
     }
 
     #[test]
@@ -205,18 +209,21 @@ mod tests {
             ports: ends,
             datagram_max_bytes: 1472,
             next_port: 0,
-            failed: 0,
+            failed_port_mask: 0,
         };
         let mut serial = 0;
         let ends = fabric.allocate_endpoints(&mut serial, 0, 3).expect("free path numbers");
         let numbers: Vec<_> = ends.iter().map(|(worker, end)| (*worker, end.number)).collect();
         assert_eq!(numbers, [(3, 0x100), (4, 0x201), (3, 0x300)]);
-        assert_eq!(fabric.allocate_endpoints(&mut serial, 0, 100).map(|ends| ends.len()), Some(MAX_ENDS));
-        serial = SERIALS - 2;
+        assert_eq!(
+            fabric.allocate_endpoints(&mut serial, 0, 100).map(|ends| ends.len()),
+            Some(MAX_PATHS_PER_OFFER)
+        );
+        serial = SERIAL_COUNT - 2;
         assert!(fabric.allocate_endpoints(&mut serial, 0, 1).is_some());
         assert_eq!(fabric.allocate_endpoints(&mut serial, 0, 1), None);
         assert!(
-            fabric.allocate_endpoints(&mut serial, SERIALS, 2).is_some(),
+            fabric.allocate_endpoints(&mut serial, SERIAL_COUNT, 2).is_some(),
             "a new session may reuse path numbers"
         );
     }
@@ -232,13 +239,13 @@ mod tests {
             ports: ends,
             datagram_max_bytes: 1472,
             next_port: 0,
-            failed: 0b010,
+            failed_port_mask: 0b010,
         };
         assert_eq!(fabric.path_count(), 2);
         let ends = fabric.allocate_endpoints(&mut 0, 0, 4).expect("free path numbers");
         let workers: Vec<_> = ends.iter().map(|(worker, end)| (*worker, end.number & 0xff)).collect();
         assert_eq!(workers, [(3, 0), (5, 2), (3, 0), (5, 2)]);
-        fabric.failed = 0b111;
+        fabric.failed_port_mask = 0b111;
         assert_eq!((fabric.path_count(), fabric.allocate_endpoints(&mut 0, 0, 1)), (0, None));
     }
 }

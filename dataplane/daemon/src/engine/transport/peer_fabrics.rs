@@ -167,7 +167,7 @@ impl PeerFabrics {
     }
 
     /// Records that a worker's queue pair failed while others keep working.
-    pub(super) fn pair_lost(&mut self, now: u64, worker: usize) {
+    pub(super) fn record_lost_pair(&mut self, now: u64, worker: usize) {
         if self.is_stable(now, Fabric::Rdma) {
             self.pair_failures = 0;
         }
@@ -180,7 +180,7 @@ impl PeerFabrics {
         }
     }
 
-    pub(super) fn pair_replaced(&mut self, worker: usize) {
+    pub(super) fn record_replaced_pair(&mut self, worker: usize) {
         self.lost_pairs.retain(|lost| *lost != worker);
     }
 
@@ -211,8 +211,8 @@ impl PeerFabrics {
 mod tests {
     use super::*;
 
-    fn set(fabric: Fabric, proven: bool, since: u64) -> PathSet {
-        PathSet { fabric, rank: 0, paths: vec![1], since, validated: proven }
+    fn set(fabric: Fabric, validated: bool, since: u64) -> PathSet {
+        PathSet { fabric, rank: 0, paths: vec![1], since, validated }
     }
 
     #[test]
@@ -220,13 +220,13 @@ mod tests {
         let mut fabrics = PeerFabrics { sets: vec![set(Fabric::Rdma, true, 0)], ..PeerFabrics::default() };
         let all = |_| true;
         assert!(!fabrics.is_replacement_due(0, all), "nothing is lost");
-        fabrics.pair_lost(0, 7);
+        fabrics.record_lost_pair(0, 7);
         let first = retry_at(0, 1);
         assert!(!fabrics.is_replacement_due(first - 1, all) && fabrics.is_replacement_due(first, all));
         assert!(!fabrics.is_replacement_due(first, |worker| worker != 7), "its port is still down");
-        fabrics.pair_lost(1, 8);
+        fabrics.record_lost_pair(1, 8);
         assert!(fabrics.is_replacement_due(first, all), "simultaneous losses count once");
-        fabrics.pair_replaced(8);
+        fabrics.record_replaced_pair(8);
         fabrics.back_off_replacement(first);
         let second = retry_at(first, 2);
         assert!(
@@ -240,9 +240,9 @@ mod tests {
         fabrics.sets.pop();
         fabrics.reset_backoff(first, Fabric::Rdma);
         assert!(fabrics.is_replacement_due(first, all), "the port has recovered");
-        fabrics.pair_replaced(3);
+        fabrics.record_replaced_pair(3);
         assert!(fabrics.is_replacement_due(first, all), "another worker");
-        fabrics.pair_replaced(7);
+        fabrics.record_replaced_pair(7);
         assert!(!fabrics.is_replacement_due(u64::MAX, all));
     }
 

@@ -166,7 +166,7 @@ impl PairSlot {
         let mut sequence = [0; 4];
         getrandom::fill(&mut sequence).map_err(|error| PairError::Device(error.to_string()))?;
         let sequence = u32::from_le_bytes(sequence) >> 8;
-        let prepared = self.device.prepare(&self.queue, sequence)?;
+        let prepared = self.device.create_queue_pair(&self.queue, sequence)?;
         let addresses = addresses.iter().map(|address| address.gid).collect();
         Ok(PendingPair { port: self.port, prepared, addresses })
     }
@@ -204,7 +204,7 @@ impl PendingPair {
 
     /// Returns the connection parameters in the form that is sent to the peer.
     fn to_pair_end(&self) -> PairEnd {
-        let end = self.prepared.end();
+        let end = self.prepared.connection_info();
         PairEnd {
             number: end.number,
             sequence: end.sequence,

@@ -19,7 +19,7 @@ use crate::carrier::PortCarrier;
 use crate::engine::task_queue::TaskQueue;
 use crate::fabrics::OpenDevice;
 use crate::metrics::Metrics;
-use crate::session::paths::MAX_ENDS;
+use crate::session::paths::MAX_PATHS_PER_OFFER;
 
 /// Polling interval for a port that is down.
 const POLL_INTERVAL_US: u64 = 2_000_000;
@@ -39,7 +39,7 @@ struct Port {
     /// `None` after a failure.
     handles: Option<(Device, Arc<Queue>)>,
     /// Number of queue pairs that exist or are reserved.
-    pairs: usize,
+    pair_count: usize,
     max_pairs: usize,
     failures: u32,
     opened_at: u64,
@@ -122,7 +122,7 @@ impl RdmaFabric {
             device_port: device.port().clone(),
             plugin,
             handles: Some((device, queue)),
-            pairs: 0,
+            pair_count: 0,
             max_pairs,
             failures: 0,
             opened_at: 0,
@@ -163,21 +163,21 @@ impl RdmaFabric {
 
     /// Reserves up to `count` queue pairs, at most one per port.
     pub(super) fn reserve(&mut self, count: usize) -> Vec<PairSlot> {
-        let free = self.ports.iter_mut().enumerate().filter(|(_, port)| port.pairs < port.max_pairs);
+        let free = self.ports.iter_mut().enumerate().filter(|(_, port)| port.pair_count < port.max_pairs);
         let slots = free.filter_map(|(index, port)| {
             let (device, queue) = port.handles.clone()?;
-            port.pairs += 1;
+            port.pair_count += 1;
             Some(PairSlot { port: index, device, queue })
         });
-        slots.take(count.min(MAX_ENDS)).collect()
+        slots.take(count.min(MAX_PATHS_PER_OFFER)).collect()
     }
 
     /// Returns one reservation to a port.
     pub(super) fn release(&mut self, port: usize) {
-        self.ports[port].pairs = self.ports[port].pairs.saturating_sub(1);
+        self.ports[port].pair_count = self.ports[port].pair_count.saturating_sub(1);
     }
 
-    pub(super) fn pair_closed(&mut self, worker: usize) {
+    pub(super) fn release_for_worker(&mut self, worker: usize) {
         if let Some(port) = self.ports.iter().position(|port| port.worker == worker) {
             self.release(port);
         }
@@ -196,7 +196,7 @@ impl RdmaFabric {
     }
 
     /// Closes a worker's failed port. On the first call, returns its name and the number of remaining ports.
-    pub(super) fn port_failed(&mut self, worker: usize) -> Option<(String, usize)> {
+    pub(super) fn close_failed_port(&mut self, worker: usize) -> Option<(String, usize)> {
         let port = self.ports.iter_mut().find(|port| port.worker == worker)?;
         let (device, queue) = port.handles.take()?;
         self.tasks.push(DeviceTask::Close(device, queue));
@@ -205,7 +205,7 @@ impl RdmaFabric {
     }
 
     /// Schedules the reopening of a failed port, now that its worker has released it.
-    pub(super) fn port_released(&mut self, now: u64, worker: usize) {
+    pub(super) fn schedule_reopen(&mut self, now: u64, worker: usize) {
         let Some(port) = self.ports.iter_mut().find(|port| port.worker == worker) else { return };
         if is_stable(now, port.opened_at) {
             port.failures = 0;

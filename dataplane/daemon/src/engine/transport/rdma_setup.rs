@@ -52,16 +52,16 @@ impl RdmaSetup {
             let receive_region = device.register(&self.receive_pool, Purpose::ReadTarget)?;
             let serve_region = device.register(&serve_pool, Purpose::Leased)?;
             let max_pairs = device.pairs_max().min(max_pairs);
-            let completions = device.completions(max_pairs)?;
+            let completions = device.create_completion_queue(max_pairs)?;
             let queue = completions.queue().clone();
             let serve = Arc::new(AbortingServe(self.serve.clone()));
-            let source = ThreadedSource::into_buffers(serve, serve_pool, self.serve_threads)?;
+            let source = ThreadedSource::copying_to_pool(serve, serve_pool, self.serve_threads)?;
             let carrier = Box::new(Rdma::new(completions, Box::new(source), self.options)?);
             let info = PortInfo {
                 name: format!("{}:{}", device.port().device, device.port().number),
                 rate_bytes_per_s: device.rate_bytes_per_s(),
                 registered_bytes: receive_region.bytes + serve_region.bytes,
-                registered_us: (receive_region.took + serve_region.took).as_micros() as u64,
+                registered_us: (receive_region.duration + serve_region.duration).as_micros() as u64,
             };
             let description = format!(
                 "rdma {description}, {} MiB registered{} in {} ms",

@@ -64,9 +64,9 @@ impl CallTree {
             y + 12.0,
         );
         let mut child_x = x;
-        for (name, flames) in &self.children {
-            flames.draw(svg, name, (child_x, y - ROW_HEIGHT), total_samples);
-            child_x += flames.samples as f64 / total_samples;
+        for (name, child) in &self.children {
+            child.draw(svg, name, (child_x, y - ROW_HEIGHT), total_samples);
+            child_x += child.samples as f64 / total_samples;
         }
     }
 }
@@ -97,13 +97,13 @@ mod tests {
 
     #[test]
     fn frame_layout_follows_sample_count_and_depth() {
-        let mut flames = CallTree::default();
+        let mut call_tree = CallTree::default();
         let mut add =
-            |frames: &[&str], samples| flames.add(frames.iter().map(|&frame| frame.to_owned()), samples);
+            |frames: &[&str], samples| call_tree.add(frames.iter().map(|&frame| frame.to_owned()), samples);
         add(&["worker", "poll<T>", "read"], 60);
         add(&["worker", "poll<T>"], 20);
         add(&["engine"], 20);
-        let svg = flames.to_svg("velod & co");
+        let svg = call_tree.to_svg("velod & co");
         let frame = |name: &str| {
             let line = svg
                 .lines()
@@ -118,6 +118,6 @@ mod tests {
         let (worker, poll, read) = (frame("worker"), frame("poll&lt;T&gt;"), frame("read"));
         assert_eq!((frame("engine").1, worker.0, worker.1, poll.1, read.1), (0.2, 0.2, 0.8, 0.8, 0.6));
         assert!(read.2 < poll.2 && poll.2 < worker.2 && worker.2 < frame("all").2);
-        assert!(svg.contains("velod &amp; co") && flames.samples() == 100);
+        assert!(svg.contains("velod &amp; co") && call_tree.samples() == 100);
     }
 }

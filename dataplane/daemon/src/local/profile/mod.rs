@@ -55,7 +55,7 @@ pub(super) fn write(seconds: u32, mut output: File, is_cancelled: impl Fn() -> b
     }
     let report = guard.report().build().map_err(to_error)?;
     drop(guard);
-    let (mut flames, mut symbolized_samples) = (CallTree::default(), 0);
+    let (mut call_tree, mut symbolized_samples) = (CallTree::default(), 0);
     for (frames, samples) in &report.data {
         let samples = u64::try_from(*samples).unwrap_or(0);
         let mut functions = function_names(frames);
@@ -65,10 +65,10 @@ pub(super) fn write(seconds: u32, mut output: File, is_cancelled: impl Fn() -> b
             symbolized_samples += samples;
         }
         // Merge numbered threads of one kind.
-        let thread = frames.thread_name.trim_end_matches(|end: char| end.is_ascii_digit() || end == '-');
-        flames.add(std::iter::once(thread.to_owned()).chain(functions), samples);
+        let thread = frames.thread_name.trim_end_matches(|c: char| c.is_ascii_digit() || c == '-');
+        call_tree.add(std::iter::once(thread.to_owned()).chain(functions), samples);
     }
-    if flames.samples() == 0 {
+    if call_tree.samples() == 0 {
         let message = format!("velod was idle for {seconds} s: profile it during a transfer");
         return Err(error(ErrorCode::NotFound, message));
     }
@@ -79,10 +79,10 @@ pub(super) fn write(seconds: u32, mut output: File, is_cancelled: impl Fn() -> b
     let title = format!(
         "velod {}: {} in {seconds} s",
         env!("CARGO_PKG_VERSION"),
-        plural::count(flames.samples(), "sample")
+        plural::count(call_tree.samples(), "sample")
     );
     output
-        .write_all(flames.to_svg(&title).as_bytes())
+        .write_all(call_tree.to_svg(&title).as_bytes())
         .map_err(|failure| error(ErrorCode::Io, format!("writing the profile: {failure}")))
 }
 

@@ -212,14 +212,14 @@ fn a_deferred_job_can_be_cancelled_and_starts_when_its_lease_expires() {
     let (mut client, pull) = (b.client(), Pull { roots: vec![root], ..Pull::default() });
     let [cancelled, job] = [(); 2].map(|()| client.pull_deferred(&pull).expect("a job").expect("supported"));
     let progress = velo_socket::Preparation { sources: [(a.node, 7)].into(), ..Default::default() };
-    let report = |job| velo_socket::Request::Preparing { job, progress: progress.clone() };
+    let report = |job| velo_socket::Request::ReportPreparation { job, progress: progress.clone() };
     client.cancel(cancelled).expect("cancelled");
     assert_eq!(wait_for_end(&mut client, cancelled).state, JobState::Cancelled);
     assert_eq!(error_code(client.call(&report(cancelled), &[])), ErrorCode::NotFound);
 
     client.call(&report(job), &[]).expect("reported");
     client.add_sources(job, vec![a.node]).expect("added");
-    b.local.as_ref().expect("running").context.jobs.expire(Instant::now() + crate::local::jobs::LEASE);
+    b.local.as_ref().expect("running").context.jobs.expire_leases(Instant::now() + crate::local::jobs::LEASE);
     let status = wait_for_end(&mut client, job);
     assert_eq!((status.state, status.sources), (JobState::Complete, vec![(a.node, 300_007)]));
 }

@@ -34,7 +34,7 @@ impl Velod {
     pub(super) fn new(authority: &Authority) -> Self {
         let dir = tempfile::tempdir().expect("a directory");
         let paths = Paths::new(dir.path().to_owned());
-        let node = authority.write(dir.path(), &authority::key(), 3600);
+        let node = authority.write_identity(dir.path(), &authority::key(), 3600);
         let options = StoreOptions {
             durability: Durability::Process,
             threads: 1,

@@ -65,7 +65,7 @@ impl Authority {
     }
 
     /// Writes the identity of a node below a data directory.
-    pub(crate) fn write(&self, data_dir: &Path, key: &KeyPair, expires_in_s: i64) -> NodeId {
+    pub(crate) fn write_identity(&self, data_dir: &Path, key: &KeyPair, expires_in_s: i64) -> NodeId {
         let paths = Paths::new(data_dir.to_owned());
         fs::create_dir_all(paths.identity_dir()).expect("a folder");
         fs::write(paths.node_key(), key.serialize_pem()).expect("written");
@@ -75,7 +75,7 @@ impl Authority {
     }
 
     /// `identity/revoked`, signed as velo-control does it.
-    pub(crate) fn revoke(&self, nodes: &[NodeId]) -> Vec<u8> {
+    pub(crate) fn revocation_list(&self, nodes: &[NodeId]) -> Vec<u8> {
         use aws_lc_rs::signature::KeyPair as _;
         #[derive(Serialize)]
         struct List {

@@ -21,14 +21,14 @@ fn have(number: u8) -> PeerMessage {
     }
 }
 
-fn stream(node: &Node) -> DataStream {
+fn next_stream(node: &Node) -> DataStream {
     node.wait(|event| match event {
         SessionEvent::Stream { stream, .. } => Some(stream),
         _ => None,
     })
 }
 
-fn message(node: &Node) -> PeerMessage {
+fn next_message(node: &Node) -> PeerMessage {
     node.wait(|event| match event {
         SessionEvent::Message { message, .. } => Some(message),
         _ => None,
@@ -45,8 +45,8 @@ fn messages_go_both_ways_in_order() {
         b.sessions.send(a.node, have(number));
     }
     for number in 0..100 {
-        assert_eq!(message(&b), have(number));
-        assert_eq!(message(&a), have(number));
+        assert_eq!(next_message(&b), have(number));
+        assert_eq!(next_message(&a), have(number));
     }
     a.sessions.connect(b.node);
     assert!(a.quiet_for(Duration::from_millis(100)), "connected already");
@@ -59,7 +59,7 @@ fn messages_go_both_ways_in_order() {
 }
 
 #[test]
-fn data_streams_are_sealed_unless_both_trust_the_network() {
+fn data_streams_are_encrypted_unless_both_trust_the_network() {
     let authority = Authority::new();
     for (a_trusts, b_trusts) in [(false, false), (true, false), (false, true), (true, true)] {
         let trusting = |trusted| Node::with(&authority, key(), 3600, |options| options.trusted = trusted);
@@ -69,7 +69,7 @@ fn data_streams_are_sealed_unless_both_trust_the_network() {
         for (opener, other) in [(&a, &b), (&b, &a)] {
             opener.sessions.open_streams(other.node, 3);
             for _ in 0..3 {
-                let (outgoing, incoming) = (stream(opener), stream(other));
+                let (outgoing, incoming) = (next_stream(opener), next_stream(other));
                 assert_eq!(outgoing.tls.is_none(), a_trusts && b_trusts);
                 assert_eq!(incoming.tls.is_none(), a_trusts && b_trusts);
             }
@@ -88,8 +88,8 @@ fn an_unreachable_peer_opens_the_streams_itself() {
     open.wait_up(hidden.node);
     open.sessions.open_streams(hidden.node, 2);
     for _ in 0..2 {
-        stream(&open);
-        stream(&hidden);
+        next_stream(&open);
+        next_stream(&hidden);
     }
 }
 
@@ -98,11 +98,11 @@ fn calls_are_answered_refused_or_time_out() {
     let authority = Authority::new();
     let (a, b) = (Node::new(&authority), Node::new(&authority));
     a.sessions.set_members(vec![b.member()]);
-    let identity = a.node;
+    let caller_node = a.node;
     let unanswered = a.sessions.call(b.node, vec![1], TIMEOUT).expect_err("no call handler");
     assert_eq!(unanswered.code, ErrorCode::Denied, "{unanswered}");
     b.sessions.set_call_handler(Some(Arc::new(move |from, payload, reply| {
-        assert_eq!(from, Caller::Member(identity));
+        assert_eq!(from, Caller::Member(caller_node));
         match payload.first() {
             Some(0) => drop(reply.send(Err("no".to_owned()))),
             // Never answered.
@@ -169,7 +169,7 @@ fn simultaneous_dials_result_in_one_session() {
         });
         small.sessions.send(large.node, have(round));
         large.sessions.send(small.node, have(round));
-        assert_eq!((message(small), message(large)), (have(round), have(round)));
+        assert_eq!((next_message(small), next_message(large)), (have(round), have(round)));
         small.sessions.close(large.node, "next round");
         eventually("both down", || !small.sessions.is_up(&large.node) && !large.sessions.is_up(&small.node));
         small.wait_down(large.node);
@@ -197,7 +197,7 @@ fn a_hanging_dial_only_delays_an_incoming_connection() {
     assert!(small.wait_up(large.node));
     eventually("no dial is left", || small.sessions.shared.dialling.lock().is_empty());
     small.sessions.send(large.node, have(1));
-    assert_eq!(message(large), have(1), "the session must remain usable");
+    assert_eq!(next_message(large), have(1), "the session must remain usable");
     assert!(small.quiet_for(Duration::from_millis(100)));
 }
 
@@ -214,7 +214,7 @@ fn a_restarted_peer_replaces_its_old_session() {
     restarted.wait_up(a.node);
     assert!(a.wait_up(b.node), "the restarted peer's session must be incoming");
     a.sessions.send(b.node, have(1));
-    assert_eq!(message(&restarted), have(1));
+    assert_eq!(next_message(&restarted), have(1));
     b.wait_down(a.node);
     assert!(a.sessions.is_up(&b.node));
 }
@@ -263,10 +263,10 @@ fn listens_on_ipv4_and_ipv6_and_reports_a_busy_port() {
         node.sessions.connect(dual.node);
         node.wait_up(dual.node);
         node.sessions.open_streams(dual.node, 1);
-        stream(&node);
+        next_stream(&node);
     }
     let dir = tempfile::tempdir().expect("a directory");
-    authority.write(dir.path(), &key(), 3600);
+    authority.write_identity(dir.path(), &key(), 3600);
     let taken = crate::session::SessionOptions { listen: vec![v4], ..super::options(&dir) };
     let error = crate::session::Sessions::start(taken, |_| {}).expect_err("port in use");
     assert!(error.to_string().contains("net.listen"), "{error}");

@@ -17,7 +17,7 @@ use crate::{JoinError, join};
 const SECRET: [u8; 16] = [5; 16];
 
 /// Handles join requests like velo-control, and returns their count.
-fn admit(server: &Node, authority: &Arc<Authority>) -> Arc<AtomicUsize> {
+fn handle_joins(server: &Node, authority: &Arc<Authority>) -> Arc<AtomicUsize> {
     let requests = Arc::new(AtomicUsize::new(0));
     let (count, authority, member) = (requests.clone(), authority.clone(), server.member());
     server.sessions.set_call_handler(Some(Arc::new(move |from, payload, reply| {
@@ -45,7 +45,7 @@ fn admit(server: &Node, authority: &Arc<Authority>) -> Arc<AtomicUsize> {
 fn joins_with_a_valid_token() {
     let authority = Arc::new(Authority::new());
     let server = Node::new(&authority);
-    let requests = admit(&server, &authority);
+    let requests = handle_joins(&server, &authority);
     let address = server.address().to_string();
     let dir = tempfile::tempdir().expect("a directory");
     let token = Token { cluster: authority.cluster(), secret: SECRET, expires_s: u64::MAX };
@@ -81,7 +81,7 @@ fn joins_with_a_valid_token() {
 fn another_cluster_never_learns_the_secret() {
     let (authority, foreign) = (Arc::new(Authority::new()), Arc::new(Authority::new()));
     let server = Node::new(&foreign);
-    let requests = admit(&server, &foreign);
+    let requests = handle_joins(&server, &foreign);
     let dir = tempfile::tempdir().expect("a directory");
     let token = Token { cluster: authority.cluster(), secret: SECRET, expires_s: u64::MAX };
     let error = join(dir.path(), &server.address().to_string(), &token).expect_err("another cluster");
@@ -91,7 +91,7 @@ fn another_cluster_never_learns_the_secret() {
     // The secret is also withheld from a server that sends the right authority's certificate but was not
     // certified by it.
     let impostor = Node::new(&foreign);
-    let requests = admit(&impostor, &authority);
+    let requests = handle_joins(&impostor, &authority);
     let paths = Paths::new(impostor.dir.path().to_owned());
     std::fs::write(paths.ca_certificate(), authority.certificate.pem()).expect("written");
     impostor.sessions.reload_identity().expect("the impostor loads the foreign CA certificate");
@@ -111,7 +111,7 @@ fn joins_are_limited_and_need_velo_control() {
     let address = server.address().to_string();
     let error = join(dir.path(), &address, &token).expect_err("no velo-control");
     assert!(error.to_string().contains("velo-control"), "{error}");
-    let requests = admit(&server, &authority);
+    let requests = handle_joins(&server, &authority);
     let mut limited = 0;
     for _ in 0..60 {
         let error = join(dir.path(), &address, &token).expect_err("refused");

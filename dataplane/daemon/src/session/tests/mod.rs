@@ -54,7 +54,7 @@ impl Node {
         change: impl FnOnce(&mut SessionOptions),
     ) -> Self {
         let dir = tempfile::tempdir().expect("a directory");
-        let node = authority.write(dir.path(), &key, expires_in_s);
+        let node = authority.write_identity(dir.path(), &key, expires_in_s);
         let mut options = options(&dir);
         change(&mut options);
         let (sender, events) = channel();

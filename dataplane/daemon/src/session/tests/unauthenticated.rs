@@ -229,14 +229,14 @@ fn revocation_ends_live_sessions_and_survives_a_restart() {
     // The signed list on disk applies before velo-control has sent one.
     let c = Node::new(&authority);
     let path = velo_config::Paths::new(c.dir.path().to_owned()).revoked();
-    std::fs::write(&path, authority.revoke(&[b.node])).expect("written");
+    std::fs::write(&path, authority.revocation_list(&[b.node])).expect("written");
     c.sessions.reload_identity().expect("a good list");
     b.sessions.set_members(vec![c.member()]);
     b.sessions.connect(c.node);
     b.wait_down(c.node);
     assert!(c.quiet_for(Duration::from_millis(50)));
     // An invalid list is an error, not an empty list.
-    for bad in [Authority::new().revoke(&[]), b"garbage".to_vec(), Vec::new()] {
+    for bad in [Authority::new().revocation_list(&[]), b"garbage".to_vec(), Vec::new()] {
         std::fs::write(&path, bad).expect("written");
         assert!(c.sessions.reload_identity().is_err());
     }
@@ -252,13 +252,13 @@ fn a_session_ends_on_certificate_expiry_and_resumes_after_renewal() {
     b.wait_down(a.node);
     b.sessions.connect(a.node);
     b.wait_down(a.node);
-    authority.write(b.dir.path(), &b.key, 3600);
+    authority.write_identity(b.dir.path(), &b.key, 3600);
     b.sessions.reload_identity().expect("renewed");
     b.sessions.connect(a.node);
     b.wait_up(a.node);
     a.wait_up(b.node);
     // The identity files of another node are rejected.
-    authority.write(b.dir.path(), &key(), 3600);
+    authority.write_identity(b.dir.path(), &key(), 3600);
     assert!(b.sessions.reload_identity().is_err());
     assert!(b.sessions.is_up(&a.node));
 }

@@ -28,32 +28,32 @@ const ONE: u64 = 1_024;
 #[derive(Debug, Clone, Copy)]
 struct Round {
     /// The first grant of the next round.
-    end: u32,
+    end_credit: u32,
     started: u64,
     bytes: u64,
     packets: u64,
     marked: u64,
     min_rtt: u64,
     /// Whether the window delayed a grant.
-    limited: bool,
+    window_limited: bool,
 }
 
 /// The window of one path.
 #[derive(Debug)]
 pub(super) struct Congestion {
     /// Whether congestion control is disabled.
-    fixed: bool,
+    disabled: bool,
     window: u64,
     max_window: u64,
     /// The segment size. The window is at least two segments.
-    segment: u64,
+    segment_bytes: u64,
     queue_target: u64,
     slow_start: bool,
     round: Round,
     /// Bytes per second of the last round.
     rate: u64,
     /// Share of marked packets, smoothed.
-    marked: u64,
+    marked_fraction: u64,
     lost_in_span: u64,
     packets_in_span: u64,
     /// Share of lost packets of the last spans.
@@ -69,25 +69,25 @@ pub(super) struct Congestion {
 
 impl Congestion {
     /// Creates a controller in slow start.
-    pub(super) fn new(fixed: bool, initial_window: u64, max: u64, queue_target_ns: u64) -> Self {
+    pub(super) fn new(disabled: bool, initial_window: u64, max: u64, queue_target_ns: u64) -> Self {
         Self {
-            fixed,
-            window: if fixed { max } else { initial_window.min(max) },
+            disabled,
+            window: if disabled { max } else { initial_window.min(max) },
             max_window: max,
-            segment: 1,
+            segment_bytes: 1,
             queue_target: queue_target_ns,
             slow_start: true,
             round: Round {
-                end: 0,
+                end_credit: 0,
                 started: 0,
                 bytes: 0,
                 packets: 0,
                 marked: 0,
                 min_rtt: u64::MAX,
-                limited: false,
+                window_limited: false,
             },
             rate: 0,
-            marked: 0,
+            marked_fraction: 0,
             lost_in_span: 0,
             packets_in_span: 0,
             losses: [0; LOSS_SPANS],
@@ -106,7 +106,7 @@ impl Congestion {
     /// Returns the pacing rate in bytes per second, which spreads the window over the RTT with a margin for
     /// growth. Returns `None` if the RTT is too short to justify a timer.
     pub(super) fn pacing_rate(&self, rtt: &RttEstimator) -> Option<u64> {
-        if self.fixed || rtt.smoothed() < PACED_RTT_NS {
+        if self.disabled || rtt.smoothed() < PACED_RTT_NS {
             return None;
         }
         let per_second = u128::from(self.window) * 1_000_000_000 / u128::from(rtt.smoothed());
@@ -123,19 +123,19 @@ impl Congestion {
         self.reductions
     }
 
-    pub(super) fn set_segment(&mut self, bytes: u64) {
-        self.segment = bytes;
+    pub(super) fn set_segment_bytes(&mut self, bytes: u64) {
+        self.segment_bytes = bytes;
         self.window = self.window.max(2 * bytes);
     }
 
     /// Records that the window delayed a grant.
     pub(super) fn on_window_limited(&mut self) {
-        self.round.limited = true;
+        self.round.window_limited = true;
     }
 
     /// Raises the initial window to `bytes`. Has no effect after the first round.
     pub(super) fn raise_initial_window(&mut self, bytes: u64) {
-        if self.slow_start && !self.fixed && self.rate == 0 {
+        if self.slow_start && !self.disabled && self.rate == 0 {
             self.window = self.window.max(bytes).min(self.max_window);
         }
     }
@@ -161,20 +161,20 @@ impl Congestion {
         round.packets += 1;
         round.marked += u64::from(marked);
         round.min_rtt = round.min_rtt.min(rtt_ns);
-        let Round { packets, min_rtt, limited, .. } = *round;
-        if self.slow_start && limited && !self.fixed {
+        let Round { packets, min_rtt, window_limited: limited, .. } = *round;
+        if self.slow_start && limited && !self.disabled {
             if packets >= ROUND_PACKETS && min_rtt > rtt.min_rtt() + self.target_delay(rtt.min_rtt()) {
                 self.leave_slow_start(min_rtt, rtt);
             } else if self.is_window_utilised(rtt) {
                 self.window = (self.window + bytes).min(self.max_window);
             }
         }
-        if (credit.wrapping_sub(self.round.end) as i32) < 0 {
+        if (credit.wrapping_sub(self.round.end_credit) as i32) < 0 {
             return false;
         }
         // A few delayed packets are no evidence of congestion.
         if self.round.packets < ROUND_PACKETS {
-            self.round.end = next_credit;
+            self.round.end_credit = next_credit;
             return true;
         }
         self.end_round(now, next_credit, rtt);
@@ -184,7 +184,7 @@ impl Congestion {
     /// Whether the window limits the throughput. If the sender is the bottleneck, arrivals do not measure the
     /// path's capacity.
     fn is_window_utilised(&self, rtt: &RttEstimator) -> bool {
-        self.rate == 0 || self.window <= 4 * self.delivered_in(rtt.smoothed()).max(4 * self.segment)
+        self.rate == 0 || self.window <= 4 * self.delivered_in(rtt.smoothed()).max(4 * self.segment_bytes)
     }
 
     /// Records `count` lost segments.
@@ -194,30 +194,30 @@ impl Congestion {
 
     /// Halves the window after repeated timeouts without progress.
     pub(super) fn on_timeout(&mut self) {
-        if !self.fixed {
-            self.window = (self.window / 2).max(16 * self.segment).min(self.window);
+        if !self.disabled {
+            self.window = (self.window / 2).max(16 * self.segment_bytes).min(self.window);
             self.reductions += 1;
         }
     }
 
     /// Restarts slow start after the peer's address has changed.
     pub(super) fn restart(&mut self, initial_window: u64) {
-        let (segment, end) = (self.segment, self.round.end);
-        *self = Self::new(self.fixed, initial_window, self.max_window, self.queue_target);
-        self.round.end = end;
-        self.set_segment(segment);
+        let (segment, end) = (self.segment_bytes, self.round.end_credit);
+        *self = Self::new(self.disabled, initial_window, self.max_window, self.queue_target);
+        self.round.end_credit = end;
+        self.set_segment_bytes(segment);
     }
 
     /// Returns the target queueing delay for the current window.
     fn target_delay(&self, min_rtt: u64) -> u64 {
         // Scale by sqrt(10 Gbit/s / rate), clamped to 0.5..=16, with rate = window / minimum RTT.
         let rate = u128::from(self.window) * 1_000_000_000 / u128::from(min_rtt.max(1));
-        let share = (1_250_000_000u128 * u128::from(ONE * ONE) / rate.max(1)).isqrt();
-        let share = (share as u64).clamp(ONE / 2, 16 * ONE);
+        let scale = (1_250_000_000u128 * u128::from(ONE * ONE) / rate.max(1)).isqrt();
+        let scale = (scale as u64).clamp(ONE / 2, 16 * ONE);
         // Four segments must fit, however slow the path is.
-        let segments = (4 * self.segment * 1_000_000_000).checked_div(self.rate).unwrap_or(0);
-        let target = self.queue_target * share / ONE;
-        target.max(min_rtt / 64 * share / ONE).max(segments)
+        let four_segments_ns = (4 * self.segment_bytes * 1_000_000_000).checked_div(self.rate).unwrap_or(0);
+        let target = self.queue_target * scale / ONE;
+        target.max(min_rtt / 64 * scale / ONE).max(four_segments_ns)
     }
 
     fn leave_slow_start(&mut self, min_rtt: u64, rtt: &RttEstimator) {
@@ -228,7 +228,7 @@ impl Congestion {
         let target_rtt = rtt.min_rtt() + self.target_delay(rtt.min_rtt()) / 2;
         let scaled_window =
             (u128::from(self.window) * u128::from(target_rtt) / u128::from(min_rtt.max(1))) as u64;
-        self.window = scaled_window.clamp(self.window / 2, self.window).max(2 * self.segment);
+        self.window = scaled_window.clamp(self.window / 2, self.window).max(2 * self.segment_bytes);
         self.rounds_since_drain = DRAIN_ROUNDS / 2;
     }
 
@@ -240,28 +240,29 @@ impl Congestion {
     fn end_round(&mut self, now: u64, next_credit: u32, rtt: &RttEstimator) {
         let round = self.round;
         self.round = Round {
-            end: next_credit,
+            end_credit: next_credit,
             started: now,
             bytes: 0,
             packets: 0,
             marked: 0,
             min_rtt: u64::MAX,
-            limited: false,
+            window_limited: false,
         };
         let elapsed = now.saturating_sub(round.started).max(1);
         self.rate = (u128::from(round.bytes) * 1_000_000_000 / u128::from(elapsed)) as u64;
         let excess = self.loss_excess(round.packets);
-        if self.fixed {
+        if self.disabled {
             return;
         }
         if let Some(window) = self.window_before_drain.take() {
             self.window = window;
             return;
         }
-        self.marked = self.marked - self.marked / 16 + (round.marked * ONE / round.packets.max(1)) / 16;
+        self.marked_fraction = self.marked_fraction - self.marked_fraction / 16
+            + (round.marked * ONE / round.packets.max(1)) / 16;
         let queue_delay = round.min_rtt.saturating_sub(rtt.min_rtt());
         let target = self.target_delay(rtt.min_rtt());
-        let mut reduction = if round.marked > 0 { (self.marked / 2).max(1) } else { 0 };
+        let mut reduction = if round.marked > 0 { (self.marked_fraction / 2).max(1) } else { 0 };
         if queue_delay > target {
             reduction = reduction.max((queue_delay - target) * ONE / 2 / round.min_rtt.max(1));
         }
@@ -283,24 +284,30 @@ impl Congestion {
                 return;
             }
             self.window -= self.window * reduction.min(ONE / 2) / ONE;
-            self.window = self.window.max(2 * self.segment);
+            self.window = self.window.max(2 * self.segment_bytes);
             self.reductions += 1;
             self.growth_rounds = 0;
-        } else if round.limited && !self.slow_start && 2 * self.delivered_in(rtt.smoothed()) >= self.window {
+        } else if round.window_limited
+            && !self.slow_start
+            && 2 * self.delivered_in(rtt.smoothed()) >= self.window
+        {
             self.growth_rounds += 1;
             // Grow faster after more rounds without congestion.
             let step = match self.growth_rounds {
                 // Sublinear growth lets the smaller of two flows catch up.
-                _ if queue_delay > target / 8 => (self.window * self.segment).isqrt() / 8,
-                0..3 => (self.window * self.segment).isqrt() / 8,
+                _ if queue_delay > target / 8 => (self.window * self.segment_bytes).isqrt() / 8,
+                0..3 => (self.window * self.segment_bytes).isqrt() / 8,
                 3..6 => self.window / 16,
                 _ => self.window / 8,
             };
-            let step = step.max(self.segment);
+            let step = step.max(self.segment_bytes);
             self.window = (self.window + step).min(self.max_window);
         }
         // A flow that starts with a standing queue overestimates the minimum RTT until the queue drains.
-        if self.rounds_since_drain >= DRAIN_ROUNDS && !self.slow_start && self.window > 16 * self.segment {
+        if self.rounds_since_drain >= DRAIN_ROUNDS
+            && !self.slow_start
+            && self.window > 16 * self.segment_bytes
+        {
             self.rounds_since_drain = 0;
             self.window_before_drain = Some(self.window);
             self.window /= 4;

@@ -21,7 +21,7 @@ use crate::{PathError, PathId, Read};
 const MIN_TIMER_INTERVAL_NS: u64 = 10_000;
 
 /// If timers run later than this, they are postponed, so that queued datagrams are processed first.
-const LATE_NS: u64 = 100_000;
+const LATE_TIMER_NS: u64 = 100_000;
 
 type PathIndex<K> = IntMap<K, u32>;
 
@@ -44,7 +44,7 @@ pub struct Endpoint {
     awaiting_pacer: VecDeque<u32>,
     deadlines: Deadlines,
     /// End of the grace period after a late timer run. No timer fires before it.
-    grace_ns: Option<u64>,
+    grace_until_ns: Option<u64>,
     /// The key from which probe nonces are derived.
     nonce_key: [u8; 32],
 }
@@ -61,7 +61,7 @@ impl Endpoint {
         let shared = Shared {
             options,
             pacer: Pacer::new(rate, max_packet_bytes),
-            events: VecDeque::with_capacity(limits::EVENTS),
+            events: VecDeque::with_capacity(limits::MAX_PENDING_EVENTS),
             spare: Vec::new(),
             counters: EndpointCounters::default(),
         };
@@ -74,7 +74,7 @@ impl Endpoint {
             send_queue: VecDeque::new(),
             awaiting_pacer: VecDeque::new(),
             deadlines: Deadlines::default(),
-            grace_ns: None,
+            grace_until_ns: None,
             nonce_key,
         }
     }
@@ -120,8 +120,8 @@ impl Endpoint {
         if self.by_number.contains_key(&number) {
             return Err(AddPathError::NumberInUse(number));
         }
-        if self.by_number.len() >= limits::PATHS {
-            return Err(AddPathError::TooMany(limits::PATHS));
+        if self.by_number.len() >= limits::MAX_PATHS {
+            return Err(AddPathError::TooMany(limits::MAX_PATHS));
         }
         let datagram = path.datagram_max_bytes.min(self.shared.options.datagram_max_bytes);
         if datagram < limits::DATAGRAM_MIN_BYTES {
@@ -242,8 +242,11 @@ impl Endpoint {
                 datagram.len()
             };
             let scattered_bytes = datagram.len() - head;
-            let index =
-                self.handle(now, RxDatagram { from, datagram: &mut datagram[..head], ecn }, scattered_bytes);
+            let index = self.dispatch_datagram(
+                now,
+                RxDatagram { from, datagram: &mut datagram[..head], ecn },
+                scattered_bytes,
+            );
             if let Some(before) = previous.filter(|_| previous != index) {
                 self.reschedule(now.0, before);
             }
@@ -256,7 +259,12 @@ impl Endpoint {
 
     /// Dispatches a datagram, of which `scattered` bytes are already at their destination. Returns the index
     /// of its path, which the caller must reschedule.
-    fn handle(&mut self, now: Timestamp, rx_datagram: RxDatagram<'_>, scattered: usize) -> Option<u32> {
+    fn dispatch_datagram(
+        &mut self,
+        now: Timestamp,
+        rx_datagram: RxDatagram<'_>,
+        scattered: usize,
+    ) -> Option<u32> {
         let Ok(header) = Header::parse_prefix(rx_datagram.datagram, rx_datagram.datagram.len() + scattered)
         else {
             self.shared.counters.unknown += 1;
@@ -272,22 +280,22 @@ impl Endpoint {
             self.last_rx_path = (header.path, index);
             index
         };
-        self.paths.get_mut(index as usize)?.handle(now.0, rx_datagram, scattered, &mut self.shared);
+        self.paths.get_mut(index as usize)?.handle_datagram(now.0, rx_datagram, scattered, &mut self.shared);
         Some(index)
     }
 
     /// Runs the expired timers.
     pub fn handle_timeout(&mut self, now: Timestamp) {
         let now = now.0;
-        match (self.grace_ns, self.deadlines.first()) {
+        match (self.grace_until_ns, self.deadlines.first()) {
             (Some(grace), _) if now < grace => return,
-            (None, Some(first)) if first.saturating_add(LATE_NS) < now => {
+            (None, Some(first)) if first.saturating_add(LATE_TIMER_NS) < now => {
                 // The grace period equals the timer's lateness. It is capped, so that a dead peer is still
                 // detected.
-                self.grace_ns = Some(now + (now - first).min(limits::TAIL_MAX_NS));
+                self.grace_until_ns = Some(now + (now - first).min(limits::TAIL_MAX_NS));
                 return;
             }
-            _ => self.grace_ns = None,
+            _ => self.grace_until_ns = None,
         }
         while let Some(index) = self.deadlines.take_due(now) {
             let Some(path) = self.paths.get_mut(index as usize) else { continue };
@@ -307,7 +315,7 @@ impl Endpoint {
     /// [`poll_transmit`](Self::poll_transmit). Valid after `poll_transmit` has returned `None`.
     pub fn poll_timeout(&self) -> Option<Timestamp> {
         let paced = (!self.awaiting_pacer.is_empty()).then(|| self.shared.pacer.ready_at());
-        let due = self.deadlines.first().map(|first| first.max(self.grace_ns.unwrap_or(0)));
+        let due = self.deadlines.first().map(|first| first.max(self.grace_until_ns.unwrap_or(0)));
         let next = [due, paced].into_iter().flatten().min();
         next.map(Timestamp)
     }

@@ -2,10 +2,12 @@
 //! receiver. It has neither socket nor clock: callers pass in time, datagrams and random numbers, and fetch
 //! the results by `poll_*`.
 //!
-//! The receiver owns all reliability. A CREDIT names the segments that may be sent, which acknowledges the
-//! others, and a lost segment is granted again. So the sender needs only one timer, for idle slots. It sends
-//! READY when it has the bytes of a read without credit, so that the window is not spent on reads that wait
-//! for a buffer.
+//! The receiver is responsible for reliability. Its CREDIT messages list the segments that may be sent, and
+//! it grants a lost segment again, so there are no separate acknowledgements. The sender needs only one
+//! timer, for idle slots.
+//!
+//! When the sender has loaded a read for which it has no credit, it sends READY. This lets the receiver spend
+//! its window on loaded reads instead of those that still wait for a buffer.
 
 #![forbid(unsafe_code)]
 

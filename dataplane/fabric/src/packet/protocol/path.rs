@@ -10,8 +10,8 @@ use super::frame::{Body, CloseReason, Data, Header, Kind, MESSAGE_MAX_BYTES, Mes
 use super::nonces::Nonces;
 use super::pacer::Pacer;
 use super::probing::{Outgoing, ProbeResult, Probing};
-use super::reader::{Reader, ReaderContext, Spare};
-use super::seal::{Frame, OpenError, Opened, Opener, PathKeys, Proof, Sealer};
+use super::reader::{Reader, ReaderContext, SpareReadStates};
+use super::seal::{AuthStrength, Frame, OpenError, Opened, Opener, PathKeys, Sealer};
 use super::sender::{Run, Sender, SenderContext};
 use super::{EndpointCounters, EndpointOptions, Event, LoadResponse, NewPath, PathInfo};
 use crate::packet::limits;
@@ -19,16 +19,16 @@ use crate::packet::port::{Ecn, PayloadRef, RxDatagram, TxDatagram};
 use crate::{Completion, PathError, PathId, ProtocolError, Read, ReadError};
 
 /// Maximum size of a CONTROL frame, which must fit on every path.
-const CONTROL_BYTES: usize = limits::DATAGRAM_MIN_BYTES;
+const MAX_CONTROL_BYTES: usize = limits::DATAGRAM_MIN_BYTES;
 /// Maximum number of queued PONGs.
-const PONGS: usize = 4;
+const MAX_QUEUED_PONGS: usize = 4;
 
 /// State that all paths of an endpoint share.
 pub(super) struct Shared {
     pub(super) options: EndpointOptions,
     pub(super) pacer: Pacer,
     pub(super) events: VecDeque<Event>,
-    pub(super) spare: Spare,
+    pub(super) spare: SpareReadStates,
     pub(super) counters: EndpointCounters,
 }
 
@@ -51,11 +51,11 @@ pub(super) struct Path {
     sender: Sender,
     probing: Probing,
     closing: Option<Closing>,
-    pongs: [Option<u32>; PONGS],
+    pongs: [Option<u32>; MAX_QUEUED_PONGS],
     /// Whether a PING is pending, the time of the next one, and the current backoff.
-    ping: bool,
+    ping_pending: bool,
     ping_at_ns: u64,
-    ping_wait_ns: u64,
+    ping_backoff_ns: u64,
     /// Time of the last authenticated datagram.
     last_received_ns: u64,
     /// Whether the next deadline may have moved earlier.
@@ -86,10 +86,10 @@ impl Path {
             sender: Sender::new(),
             probing: Probing::new(now, remote, max, nonces),
             closing: None,
-            pongs: [None; PONGS],
-            ping: false,
+            pongs: [None; MAX_QUEUED_PONGS],
+            ping_pending: false,
             ping_at_ns: u64::MAX,
-            ping_wait_ns: limits::PING_AFTER_NS,
+            ping_backoff_ns: limits::PING_AFTER_NS,
             last_received_ns: now,
             rearm: true,
             quantum_bytes: 0,
@@ -99,7 +99,7 @@ impl Path {
     }
 
     pub(super) fn info(&self) -> PathInfo {
-        let (segments_arrived, segments_lost) = self.reader.segments();
+        let (segments_arrived, segments_lost) = self.reader.segment_counts();
         PathInfo {
             remote: self.probing.remote(),
             proven: self.probing.confirmed_size() != 0,
@@ -210,7 +210,7 @@ impl Path {
     }
 
     /// Handles a datagram for this path. `scattered` bytes of its payload are already at their destination.
-    pub(super) fn handle(
+    pub(super) fn handle_datagram(
         &mut self,
         now: u64,
         rx_datagram: RxDatagram<'_>,
@@ -239,8 +239,8 @@ impl Path {
         shared.counters.datagrams_in += 1;
         shared.counters.fabric.bytes_in += len as u64;
         self.last_received_ns = now;
-        let Opened { number, newest, proof, frame } = opened;
-        if newest && proof == Proof::Strong && from != self.probing.remote() {
+        let Opened { number, newest, auth_strength: proof, frame } = opened;
+        if newest && proof == AuthStrength::Strong && from != self.probing.remote() {
             self.probing.on_packet_from(now, from);
             self.rearm = true;
         }
@@ -332,8 +332,8 @@ impl Path {
             self.reader.congestion.restart(limits::INITIAL_WINDOW_BYTES);
         }
         if let Some(rtt) = result.rtt_ns.filter(|_| !self.reader.rtt.is_known()) {
-            self.reader.rtt.sample(now, rtt, rtt);
-            self.reader.open_window();
+            self.reader.rtt.add_sample(now, rtt, rtt);
+            self.reader.raise_initial_window();
         }
         if result.resized {
             self.update_segment_size();
@@ -351,8 +351,8 @@ impl Path {
 
     /// Restarts the keep-alive timer, which runs while the peer has open requests.
     fn reset_keep_alive(&mut self, now: u64) {
-        self.ping_wait_ns = limits::PING_AFTER_NS;
-        self.ping_at_ns = if self.sender.is_active() { now + self.ping_wait_ns } else { u64::MAX };
+        self.ping_backoff_ns = limits::PING_AFTER_NS;
+        self.ping_at_ns = if self.sender.is_active() { now + self.ping_backoff_ns } else { u64::MAX };
     }
 
     /// Whether there is something to send now.
@@ -370,7 +370,7 @@ impl Path {
     }
 
     fn has_messages(&self) -> bool {
-        self.ping
+        self.ping_pending
             || self.sender.has_messages()
             || (self.probing.confirmed_size() != 0 && self.reader.has_messages())
             || self.pongs.iter().any(Option::is_some)
@@ -431,8 +431,8 @@ impl Path {
         }
         let has_messages = self.has_messages();
         if has_messages {
-            let max = buffer.len().min(CONTROL_BYTES);
-            let Self { sealer, reader, sender, pongs, ping, probing, .. } = self;
+            let max = buffer.len().min(MAX_CONTROL_BYTES);
+            let Self { sealer, reader, sender, pongs, ping_pending: ping, probing, .. } = self;
             let pacer = &mut shared.pacer;
             let written = sealer.control(&mut buffer[..max], |body| {
                 for stamp in pongs.iter_mut().filter_map(Option::take) {
@@ -463,7 +463,7 @@ impl Path {
             if with_checksum || self.sealer.is_sealed() {
                 self.sealer.data(buffer, &data, payload)?;
             } else {
-                self.sealer.data_head(buffer, &data, payload, with_checksum)?;
+                self.sealer.write_data_header(buffer, &data, payload, with_checksum)?;
                 buffer[limits::DATA_OVERHEAD_BYTES..tx_datagram.len].copy_from_slice(payload);
             }
             return Some((self.record_sent(tx_datagram, shared), None));
@@ -475,7 +475,7 @@ impl Path {
             stride: stride as u32,
         };
         for (payload, buffer) in payload.chunks(stride).zip(buffer.chunks_mut(tx_datagram.len)) {
-            self.sealer.data_head(buffer, &data, payload, with_checksum)?;
+            self.sealer.write_data_header(buffer, &data, payload, with_checksum)?;
             data.segment += 1;
         }
         let overhead = payload_ref.datagrams() * limits::DATA_OVERHEAD_BYTES;
@@ -524,9 +524,9 @@ impl Path {
         let (sender, mut context) = self.sender_with_context(shared);
         sender.release_idle(now, &mut context);
         if now >= self.ping_at_ns {
-            self.ping = self.sender.is_active();
-            self.ping_wait_ns = (2 * self.ping_wait_ns).min(limits::SERVE_IDLE_NS / 4);
-            self.ping_at_ns = if self.ping { now + self.ping_wait_ns } else { u64::MAX };
+            self.ping_pending = self.sender.is_active();
+            self.ping_backoff_ns = (2 * self.ping_backoff_ns).min(limits::SERVE_IDLE_NS / 4);
+            self.ping_at_ns = if self.ping_pending { now + self.ping_backoff_ns } else { u64::MAX };
         }
     }
 
@@ -567,7 +567,7 @@ fn push_pending_messages(
     sender: &mut Sender,
     reader: &mut Reader,
     pacer: &mut Pacer,
-    proven: bool,
+    validated: bool,
 ) {
     let fits = |body: &Body<'_>| body.remaining() >= MESSAGE_MAX_BYTES;
     while fits(body)
@@ -580,7 +580,7 @@ fn push_pending_messages(
     {
         push_message(body, &Message::Ready { slot, read });
     }
-    if !proven {
+    if !validated {
         return;
     }
     reader.write_ends(|slot, read| fits(body) && body.push(&Message::End { slot, read }));

@@ -21,8 +21,8 @@ const MAX_PROBES: usize = COMMON_SIZES.len() + 3;
 /// The purpose of a probe.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Purpose {
-    /// Proves a new path with the minimum size.
-    Start,
+    /// Validates a new path with the minimum size.
+    Validate,
     /// Tests a larger size.
     Size,
     /// First step of black hole detection: tests whether the minimum size still works.
@@ -80,7 +80,7 @@ pub(super) struct ProbeResult {
 pub(super) struct Probing {
     remote: SocketAddr,
     /// The largest size that both ports support.
-    max: usize,
+    max_size: usize,
     /// The largest confirmed size, or 0.
     confirmed_size: usize,
     /// The smallest size that failed.
@@ -97,7 +97,7 @@ impl Probing {
     pub(super) fn new(now: u64, remote: SocketAddr, max: usize, nonces: Nonces) -> Self {
         let mut probing = Self {
             remote,
-            max,
+            max_size: max,
             confirmed_size: 0,
             failed_size: max + 1,
             probes: [None; MAX_PROBES],
@@ -106,7 +106,7 @@ impl Probing {
             reprobe_ns: u64::MAX,
             next_ns: now,
         };
-        probing.start_probe(now, Purpose::Start, DATAGRAM_MIN_BYTES, remote);
+        probing.start_probe(now, Purpose::Validate, DATAGRAM_MIN_BYTES, remote);
         probing.probe_common_sizes(now);
         probing
     }
@@ -133,9 +133,11 @@ impl Probing {
     }
 
     fn probe_common_sizes(&mut self, now: u64) {
-        for bytes in COMMON_SIZES.into_iter().chain([self.max]) {
+        for bytes in COMMON_SIZES.into_iter().chain([self.max_size]) {
             let is_untested = self.confirmed_size.max(DATAGRAM_MIN_BYTES) < bytes && bytes < self.failed_size;
-            if is_untested && bytes <= self.max && (bytes == self.max || bytes + RESOLUTION_BYTES <= self.max)
+            if is_untested
+                && bytes <= self.max_size
+                && (bytes == self.max_size || bytes + RESOLUTION_BYTES <= self.max_size)
             {
                 self.start_probe(now, Purpose::Size, bytes, self.remote);
             }
@@ -144,7 +146,7 @@ impl Probing {
 
     /// Queues the response to a probe.
     pub(super) fn queue_response(&mut self, nonce: u64, bytes: usize, from: SocketAddr) {
-        if bytes <= self.max
+        if bytes <= self.max_size
             && let Some(slot) = self.replies.iter_mut().find(|reply| reply.is_none())
         {
             *slot = Some(Reply { nonce, bytes, to: from });
@@ -213,15 +215,16 @@ impl Probing {
         // After a retransmission this overestimates the RTT, but it never underestimates it.
         result.rtt_ns = Some(now.saturating_sub(probe.sent_ns));
         match probe.purpose {
-            Purpose::Start | Purpose::Size => {
+            Purpose::Validate | Purpose::Size => {
                 result.validated = self.confirmed_size == 0;
                 if bytes > self.confirmed_size {
                     self.confirmed_size = bytes;
                     result.resized = true;
                 }
-                let proven = self.confirmed_size;
+                let confirmed_size = self.confirmed_size;
                 self.cancel_if(|other| {
-                    other.purpose == Purpose::Start || other.purpose == Purpose::Size && other.bytes <= proven
+                    other.purpose == Purpose::Validate
+                        || other.purpose == Purpose::Size && other.bytes <= confirmed_size
                 });
                 self.bisect(now);
             }
@@ -238,10 +241,10 @@ impl Probing {
         if self.confirmed_size == 0 || self.is_in_flight(Purpose::Size) {
             return;
         }
-        let limit = self.failed_size.min(self.max + 1);
+        let limit = self.failed_size.min(self.max_size + 1);
         if limit - self.confirmed_size > RESOLUTION_BYTES {
             self.start_probe(now, Purpose::Size, (self.confirmed_size + limit) / 2, self.remote);
-        } else if self.confirmed_size + RESOLUTION_BYTES < self.max {
+        } else if self.confirmed_size + RESOLUTION_BYTES < self.max_size {
             self.reprobe_ns = now.saturating_add(REPROBE_INTERVAL_NS);
         } else {
             self.reprobe_ns = u64::MAX;
@@ -292,7 +295,7 @@ impl Probing {
             };
             match probe.purpose {
                 // Probes of the minimum size are repeated indefinitely.
-                Purpose::Start | Purpose::ConfirmMinimum => continue,
+                Purpose::Validate | Purpose::ConfirmMinimum => continue,
                 Purpose::Size => {
                     self.failed_size = self.failed_size.min(probe.bytes);
                     let failed_size = self.failed_size;
@@ -312,7 +315,7 @@ impl Probing {
         }
         if now >= self.reprobe_ns {
             self.reprobe_ns = u64::MAX;
-            self.failed_size = self.max + 1;
+            self.failed_size = self.max_size + 1;
             self.probe_common_sizes(now);
             self.bisect(now);
         }

@@ -54,7 +54,7 @@ pub(super) struct ReadState {
     arrived_count: u32,
     wanted: SegmentSet,
     wanted_count: u32,
-    /// A lower bound for the wanted segments.
+    /// A lower bound for the indices in `wanted`.
     wanted_from: u32,
     /// Index of the first segment that was never granted.
     first_never_granted: u32,
@@ -67,9 +67,9 @@ pub(super) struct ReadState {
     /// Whether the sender has sent READY or data.
     pub(super) confirmed: bool,
     /// Whether credit was granted since the last request.
-    pub(super) started: bool,
+    pub(super) has_credit: bool,
     /// Time of the last grant or arrival.
-    pub(super) active_ns: u64,
+    pub(super) last_activity_ns: u64,
     /// Consecutive tail timeouts.
     pub(super) timeouts: u32,
 }
@@ -99,13 +99,14 @@ impl ReadState {
             granted_bytes: 0,
             granted: Box::new([none; SEGMENTS_PER_READ]),
             confirmed: false,
-            started: false,
-            active_ns: 0,
+            has_credit: false,
+            last_activity_ns: 0,
             timeouts: 0,
         })
     }
 
-    /// Initialises the state for `read`. The caller must then call [`request`](Self::request).
+    /// Initialises the state for `read`. The caller must then call
+    /// [`prepare_request`](Self::prepare_request).
     pub(super) fn begin(&mut self, read: Read) {
         let Read { tag, blob, read_kind, offset_bytes, len, mut buffer } = read;
         buffer.set_len(len as usize);
@@ -117,11 +118,11 @@ impl ReadState {
         (self.arrived, self.wanted) = (SegmentSet::default(), SegmentSet::default());
         (self.arrived_count, self.wanted_count, self.granted_bytes) = (0, 0, 0);
         (self.first, self.last, self.last_overtaken) = (NONE, NONE, NONE);
-        (self.confirmed, self.started) = (false, false);
+        (self.confirmed, self.has_credit) = (false, false);
     }
 
-    /// Prepares a new request with this segment size. Received data is kept if it covers complete new
-    /// segments.
+    /// Prepares a new request with this segment size. A segment of the new size counts as received if all its
+    /// bytes have already arrived.
     pub(super) fn prepare_request(&mut self, segment_bytes: u32) {
         let mut arrived = SegmentSet::default();
         let count = self.len.div_ceil(segment_bytes);
@@ -146,7 +147,7 @@ impl ReadState {
         (self.first, self.last, self.last_overtaken) = (NONE, NONE, NONE);
         self.granted_bytes = 0;
         self.confirmed = false;
-        self.started = false;
+        self.has_credit = false;
     }
 
     /// Takes the buffer.
@@ -194,7 +195,7 @@ impl ReadState {
     }
 
     /// The size of the next segment to be granted.
-    pub(super) fn next_bytes(&self) -> Option<u32> {
+    pub(super) fn next_segment_len(&self) -> Option<u32> {
         self.wanted.next(self.wanted_from).map(|segment| self.segment_len(segment))
     }
 
@@ -223,7 +224,7 @@ impl ReadState {
         self.wanted_from = last + 1;
         self.first_never_granted = self.first_never_granted.max(last + 1);
         self.granted_bytes += bytes;
-        self.started = true;
+        self.has_credit = true;
         Some((first as u16, mask, bytes))
     }
 
@@ -540,7 +541,7 @@ mod tests {
                     3 | 4 => {
                         number += 1;
                         let segment = a % state.segment_count.max(1);
-                        if !state.arrived.contains(segment) && (!state.wanted.contains(segment) || state.started) {
+                        if !state.arrived.contains(segment) && (!state.wanted.contains(segment) || state.has_credit) {
                             let credit = if step == 3 { state.granted[segment as usize].credit } else { u32::from(b) };
                             state.mark_received(segment, credit, number + u64::from(b % 4));
                         }

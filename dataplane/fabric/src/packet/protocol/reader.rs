@@ -22,18 +22,18 @@ const SLOTS: usize = limits::READS_PER_PATH;
 const SEGMENTS_PER_CREDIT: u32 = u64::BITS;
 
 /// Number of recent grants for which delivery is tracked.
-const CREDITS: usize = limits::GRANTS_PER_PATH;
+const TRACKED_CREDITS: usize = limits::GRANTS_PER_PATH;
 
 const _: () = assert!(SLOTS == u64::BITS as usize);
 
 /// Reusable read states. They are boxed because they move between this list and the slots.
-pub(super) type Spare = Vec<Box<ReadState>>;
+pub(super) type SpareReadStates = Vec<Box<ReadState>>;
 
 /// The parts of the endpoint that a reader needs.
 pub(super) struct ReaderContext<'a> {
     pub(super) path: PathId,
     pub(super) events: &'a mut VecDeque<Event>,
-    pub(super) spare: &'a mut Spare,
+    pub(super) spare: &'a mut SpareReadStates,
     pub(super) counters: &'a mut EndpointCounters,
 }
 
@@ -58,7 +58,7 @@ impl ReaderContext<'_> {
 pub(super) struct Reader {
     slots: [Option<Box<ReadState>>; SLOTS],
     /// The number of the last read of each slot.
-    numbers: [u32; SLOTS],
+    read_numbers: [u32; SLOTS],
     /// The scheduling order of the slots: FIFO, except that an unconfirmed read moves to the back when it
     /// times out.
     order: [u32; SLOTS],
@@ -84,8 +84,8 @@ pub(super) struct Reader {
     overtaken: u64,
     inflight: u64,
     next_credit: u32,
-    /// The numbers of recent grants for which data arrived, indexed modulo [`CREDITS`].
-    delivered_credits: Box<[u32; CREDITS]>,
+    /// The numbers of recent grants for which data arrived, indexed modulo [`TRACKED_CREDITS`].
+    delivered_credits: Box<[u32; TRACKED_CREDITS]>,
     /// The token bucket that spreads the window over the RTT: its level, its last refill, and the end of the
     /// current wait.
     pacing_tokens: u64,
@@ -108,7 +108,7 @@ pub(super) struct Reader {
     /// Upper bound of the tail timeout, which allows several retries before the stall timeout.
     tail_max_ns: u64,
     /// Time of the last progress, or of the first read after an idle period.
-    progress_ns: u64,
+    last_progress_ns: u64,
     arrived: u64,
     lost: u64,
 }
@@ -121,7 +121,7 @@ impl Reader {
         let queue_target = options.queue_target.as_nanos().min(1 << 40) as u64;
         Self {
             slots: [const { None }; SLOTS],
-            numbers: [0; SLOTS],
+            read_numbers: [0; SLOTS],
             order: [0; SLOTS],
             next_order: 0,
             active: 0,
@@ -136,7 +136,7 @@ impl Reader {
             overtaken: 0,
             inflight: 0,
             next_credit: 1,
-            delivered_credits: Box::new([0; CREDITS]),
+            delivered_credits: Box::new([0; TRACKED_CREDITS]),
             pacing_tokens: 0,
             refilled_ns: 0,
             paced_until: None,
@@ -150,7 +150,7 @@ impl Reader {
             last_received: (0, 0),
             expected: (u16::MAX, 0, 0),
             tail_max_ns: (options.stall_timeout.as_nanos() as u64 / 4).max(1),
-            progress_ns: 0,
+            last_progress_ns: 0,
             arrived: 0,
             lost: 0,
         }
@@ -161,21 +161,21 @@ impl Reader {
     }
 
     /// Returns the numbers of received and of lost segments.
-    pub(super) fn segments(&self) -> (u64, u64) {
+    pub(super) fn segment_counts(&self) -> (u64, u64) {
         (self.arrived, self.lost)
     }
 
     /// Adds a read. Returns it if no slot is free or its tag is in use.
     pub(super) fn post(&mut self, now: u64, read: Read, context: &mut ReaderContext<'_>) -> Result<(), Read> {
         let slot = (!self.active).trailing_zeros() as usize;
-        if slot >= SLOTS || self.find(read.tag).is_some() {
+        if slot >= SLOTS || self.slot_of_tag(read.tag).is_some() {
             return Err(read);
         }
         let mut state = context.spare.pop().unwrap_or_else(ReadState::vacant);
         state.begin(read);
-        state.active_ns = now;
+        state.last_activity_ns = now;
         if self.active == 0 {
-            self.progress_ns = now;
+            self.last_progress_ns = now;
         }
         self.slots[slot] = Some(state);
         self.active |= 1 << slot;
@@ -192,11 +192,11 @@ impl Reader {
     }
 
     /// Returns the slot of the mask that is first in scheduling order.
-    fn first_of(&self, slots: u64) -> Option<usize> {
+    fn first_scheduled(&self, slots: u64) -> Option<usize> {
         set_bits(slots).min_by_key(|slot| self.order[*slot].wrapping_sub(self.next_order))
     }
 
-    fn find(&self, tag: u64) -> Option<usize> {
+    fn slot_of_tag(&self, tag: u64) -> Option<usize> {
         set_bits(self.active).find(|slot| self.slots[*slot].as_ref().is_some_and(|state| state.tag == tag))
     }
 
@@ -205,7 +205,7 @@ impl Reader {
         let Some(state) = &mut self.slots[slot] else { return };
         self.inflight -= state.granted_bytes();
         state.prepare_request(self.segment_bytes);
-        self.numbers[slot] = self.numbers[slot].wrapping_add(1);
+        self.read_numbers[slot] = self.read_numbers[slot].wrapping_add(1);
         let bit = 1 << slot;
         self.request |= bit;
         self.pending_end &= !bit;
@@ -217,7 +217,7 @@ impl Reader {
     /// Sets the segment size. Active reads with larger segments are requested again.
     pub(super) fn set_segment_bytes(&mut self, bytes: u32) {
         let before = std::mem::replace(&mut self.segment_bytes, bytes);
-        self.congestion.set_segment(bytes.into());
+        self.congestion.set_segment_bytes(bytes.into());
         for slot in set_bits(self.active) {
             let larger = self.slots[slot].as_ref().is_some_and(|state| state.segment_bytes > bytes);
             if before == 0 || larger {
@@ -227,7 +227,7 @@ impl Reader {
     }
 
     /// Raises the initial window to the bandwidth-delay product, if the line rate is known.
-    pub(super) fn open_window(&mut self) {
+    pub(super) fn raise_initial_window(&mut self) {
         if let Some(rate) = self.line_rate {
             let bdp_bytes = u128::from(rate) * u128::from(self.rtt.min_rtt()) / 1_000_000_000;
             self.congestion.raise_initial_window((bdp_bytes as u64).min(limits::INITIAL_WINDOW_MAX_BYTES));
@@ -235,7 +235,7 @@ impl Reader {
     }
 
     pub(super) fn cancel(&mut self, tag: u64, context: &mut ReaderContext<'_>) {
-        if let Some(slot) = self.find(tag) {
+        if let Some(slot) = self.slot_of_tag(tag) {
             self.finish(slot, Err(ReadError::Cancelled), context);
         }
     }
@@ -257,17 +257,17 @@ impl Reader {
     ) {
         let slot = usize::from(slot);
         let requested = self.slots[slot].as_ref().is_some_and(|state| state.is_requested());
-        if !requested || self.numbers[slot] != read {
+        if !requested || self.read_numbers[slot] != read {
             return;
         }
-        self.progress_ns = now;
+        self.last_progress_ns = now;
         self.finish(slot, Err(reason.into()), context);
     }
 
     /// Handles a READY.
     pub(super) fn handle_ready(&mut self, slot: u16, read: u32) {
         let slot = usize::from(slot);
-        if self.numbers[slot] != read {
+        if self.read_numbers[slot] != read {
             return;
         }
         if let Some(state) = self.slots[slot].as_mut().filter(|state| state.is_requested()) {
@@ -302,10 +302,10 @@ impl Reader {
         let bit = 1u64 << slot;
         let set = |mask: &mut u64, to: bool| if to { *mask |= bit } else { *mask &= !bit };
         // An unconfirmed read gets only its first grant.
-        set(&mut self.grantable, state.needs_grant() && (state.confirmed || !state.started));
+        set(&mut self.grantable, state.needs_grant() && (state.confirmed || !state.has_credit));
         set(&mut self.needs_retransmit, state.has_lost() && state.confirmed);
         set(&mut self.confirmed, state.confirmed);
-        set(&mut self.tentative, state.started && !state.confirmed);
+        set(&mut self.tentative, state.has_credit && !state.confirmed);
         set(&mut self.overtaken, state.has_overtaken());
     }
 
@@ -322,7 +322,7 @@ impl Reader {
             set_bits(self.active).max_by_key(age)?
         };
         let (segment, _) = next(slot)?;
-        self.expected = (slot as u16, self.numbers[slot], segment as u16);
+        self.expected = (slot as u16, self.read_numbers[slot], segment as u16);
         let state = self.slots[slot].as_mut()?;
         let payload_bytes = state.segment_bytes as usize;
         Some((state.expected_buffer()?, payload_bytes))
@@ -348,8 +348,9 @@ impl Reader {
     ) {
         let slot = usize::from(data.slot);
         self.reordering.on_packet(number, newest);
-        let Some(state) =
-            self.slots[slot].as_mut().filter(|state| state.is_requested() && self.numbers[slot] == data.read)
+        let Some(state) = self.slots[slot]
+            .as_mut()
+            .filter(|state| state.is_requested() && self.read_numbers[slot] == data.read)
         else {
             context.counters.segments_late += 1;
             // The END may have been lost. If the slot was reused, its new READ implies the END.
@@ -375,7 +376,7 @@ impl Reader {
             return;
         }
         let len = payload.len() as u64;
-        self.delivered_credits[data.credit as usize % CREDITS] = data.credit;
+        self.delivered_credits[data.credit as usize % TRACKED_CREDITS] = data.credit;
         self.last_received = (slot, data.credit);
         let previous_state = state.mark_received(segment, data.credit, number);
         if previous_state != PreviousState::Granted {
@@ -388,9 +389,9 @@ impl Reader {
         }
         let changed = !state.confirmed || previous_state == PreviousState::Lost;
         state.confirmed = true;
-        state.active_ns = now;
+        state.last_activity_ns = now;
         state.timeouts = 0;
-        self.progress_ns = now;
+        self.last_progress_ns = now;
         self.arrived += 1;
         context.counters.fabric.payload_bytes_in += len;
         self.update_rtt_and_window(now, len, data, marked, context);
@@ -425,12 +426,12 @@ impl Reader {
             return;
         }
         let (rtt, response) = (u64::from(rtt.max(1)) * 1_000, u64::from(response.max(1)) * 1_000);
-        self.rtt.sample(now, rtt, response);
+        self.rtt.add_sample(now, rtt, response);
         context.counters.congestion_marks += u64::from(marked);
-        let cuts = self.congestion.reductions();
+        let reductions_before = self.congestion.reductions();
         if self.congestion.on_packet(now, len, rtt, data.credit, self.next_credit, marked, &self.rtt) {
             self.rtt.end_round();
         }
-        context.counters.window_cuts += self.congestion.reductions() - cuts;
+        context.counters.window_cuts += self.congestion.reductions() - reductions_before;
     }
 }

@@ -9,7 +9,8 @@ const DECAY_PACKETS: u64 = 4_096;
 #[derive(Debug)]
 pub(super) struct Reordering {
     distance: u32,
-    /// A margin for spurious losses that packet numbers do not explain, because the grants were reordered.
+    /// A margin that grows with spurious losses. It covers reordered grants, which packet numbers do not
+    /// reveal.
     margin: u32,
     decay_at: u64,
 }

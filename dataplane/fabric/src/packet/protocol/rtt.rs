@@ -11,31 +11,37 @@ pub(super) struct RttEstimator {
     smoothed: u64,
     /// The minimum of the period that began at `since`, and of the previous period.
     min_rtt: [u64; 2],
-    since: u64,
+    period_start_ns: u64,
     /// The longest time from a grant to its data in this round and the last.
-    response: [u64; 2],
+    max_response_ns: [u64; 2],
     /// The margin of the tail loss timer.
     slack: u64,
 }
 
 impl RttEstimator {
     pub(super) fn new(slack_ns: u64) -> Self {
-        Self { smoothed: 0, min_rtt: [u64::MAX; 2], since: 0, response: [0; 2], slack: slack_ns }
+        Self {
+            smoothed: 0,
+            min_rtt: [u64::MAX; 2],
+            period_start_ns: 0,
+            max_response_ns: [0; 2],
+            slack: slack_ns,
+        }
     }
 
     /// Adds a sample. `response` also includes the delay at the sender.
-    pub(super) fn sample(&mut self, now: u64, rtt: u64, response: u64) {
+    pub(super) fn add_sample(&mut self, now: u64, rtt: u64, response: u64) {
         self.smoothed = if self.smoothed == 0 { rtt } else { self.smoothed - self.smoothed / 8 + rtt / 8 };
-        if now.saturating_sub(self.since) > MIN_RTT_PERIOD_NS {
+        if now.saturating_sub(self.period_start_ns) > MIN_RTT_PERIOD_NS {
             self.min_rtt = [u64::MAX, self.min_rtt[0]];
-            self.since = now;
+            self.period_start_ns = now;
         }
         self.min_rtt[0] = self.min_rtt[0].min(rtt);
-        self.response[0] = self.response[0].max(response);
+        self.max_response_ns[0] = self.max_response_ns[0].max(response);
     }
 
     pub(super) fn end_round(&mut self) {
-        self.response = [0, self.response[0]];
+        self.max_response_ns = [0, self.max_response_ns[0]];
     }
 
     /// Discards all samples after the peer's address has changed.
@@ -63,7 +69,7 @@ impl RttEstimator {
         if !self.is_known() {
             return PROBE_INITIAL_NS;
         }
-        let response = self.response[0].max(self.response[1]).max(self.smoothed);
+        let response = self.max_response_ns[0].max(self.max_response_ns[1]).max(self.smoothed);
         response + response / 8 + self.slack
     }
 }
@@ -76,21 +82,21 @@ mod tests {
     fn the_minimum_rtt_expires() {
         let mut rtt = RttEstimator::new(1_000);
         assert!(!rtt.is_known());
-        rtt.sample(0, 50, 50);
-        rtt.sample(MIN_RTT_PERIOD_NS, 90, 100);
+        rtt.add_sample(0, 50, 50);
+        rtt.add_sample(MIN_RTT_PERIOD_NS, 90, 100);
         assert_eq!(rtt.min_rtt(), 50);
-        rtt.sample(MIN_RTT_PERIOD_NS + 2, 90, 100);
+        rtt.add_sample(MIN_RTT_PERIOD_NS + 2, 90, 100);
         assert_eq!(rtt.min_rtt(), 50);
-        rtt.sample(2 * MIN_RTT_PERIOD_NS + 4, 90, 100);
+        rtt.add_sample(2 * MIN_RTT_PERIOD_NS + 4, 90, 100);
         assert_eq!(rtt.min_rtt(), 90);
     }
 
     #[test]
     fn the_tail_timeout_covers_the_slowest_response_of_two_rounds() {
         let mut rtt = RttEstimator::new(1_000);
-        rtt.sample(0, 80, 8_000);
+        rtt.add_sample(0, 80, 8_000);
         rtt.end_round();
-        rtt.sample(0, 80, 80);
+        rtt.add_sample(0, 80, 80);
         assert_eq!(rtt.tail_timeout(), 10_000);
         rtt.end_round();
         assert_eq!(rtt.tail_timeout(), 1_090);

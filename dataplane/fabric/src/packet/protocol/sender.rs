@@ -10,7 +10,7 @@ use super::frame::{Credit, Data, ReadRequest};
 use super::{EndpointCounters, Event, LoadRequest, LoadResponse, Loaded, LoadedBytes, RequestId};
 use crate::bits::set_bits;
 use crate::packet::limits::{
-    DATA_OVERHEAD_BYTES, EVENTS, GRANTS_PER_PATH, GRANTS_PER_SLOT, READS_PER_PATH, SERVE_IDLE_NS,
+    DATA_OVERHEAD_BYTES, GRANTS_PER_PATH, GRANTS_PER_SLOT, MAX_PENDING_EVENTS, READS_PER_PATH, SERVE_IDLE_NS,
 };
 use crate::{PathId, Refusal};
 
@@ -43,9 +43,9 @@ struct Slot {
     len: u32,
     segment_bytes: u32,
     omit_checksum: bool,
-    first: u16,
-    last: u16,
-    count: u16,
+    first_grant: u16,
+    last_grant: u16,
+    grant_count: u16,
     sent_bytes: u64,
     /// Time of the last message for this slot.
     last_received_ns: u64,
@@ -67,7 +67,7 @@ pub(super) struct Sender {
     /// Slots that hold a read.
     active: u64,
     /// Slots with loaded data and at least one grant.
-    ready: u64,
+    sendable: u64,
     /// The slot whose first grant is being sent.
     current: Option<u8>,
     /// Slots with a pending REFUSE.
@@ -98,9 +98,9 @@ impl Sender {
             len: 0,
             segment_bytes: 0,
             omit_checksum: false,
-            first: NONE,
-            last: NONE,
-            count: 0,
+            first_grant: NONE,
+            last_grant: NONE,
+            grant_count: 0,
             sent_bytes: 0,
             last_received_ns: 0,
         };
@@ -117,7 +117,7 @@ impl Sender {
             grants: (0..GRANTS_PER_PATH).map(grant).collect(),
             free_list: 0,
             active: 0,
-            ready: 0,
+            sendable: 0,
             current: None,
             pending_refuse: 0,
             pending_ready: 0,
@@ -130,7 +130,7 @@ impl Sender {
     }
 
     pub(super) fn has_data(&self) -> bool {
-        self.ready != 0
+        self.sendable != 0
     }
 
     pub(super) fn has_messages(&self) -> bool {
@@ -147,7 +147,7 @@ impl Sender {
                 match slot.state {
                     State::Refused(_) => self.pending_refuse |= 1 << index,
                     // The READY may have been lost.
-                    State::Loaded(_) if slot.first == NONE => self.pending_ready |= 1 << index,
+                    State::Loaded(_) if slot.first_grant == NONE => self.pending_ready |= 1 << index,
                     _ => {}
                 }
                 return;
@@ -157,7 +157,7 @@ impl Sender {
             return;
         }
         if (request.read.wrapping_sub(slot.read) as i32) < 0 && slot.read != 0
-            || context.events.len() >= EVENTS
+            || context.events.len() >= MAX_PENDING_EVENTS
         {
             return;
         }
@@ -195,7 +195,7 @@ impl Sender {
         self.pending_ready &= !(1 << index);
         self.remove_regranted(index, credit);
         let slot = &mut self.slots[index];
-        if self.free_list == NONE || usize::from(slot.count) >= GRANTS_PER_SLOT {
+        if self.free_list == NONE || usize::from(slot.grant_count) >= GRANTS_PER_SLOT {
             context.counters.grants_dropped += 1;
             return;
         }
@@ -209,31 +209,31 @@ impl Sender {
             first: credit.first,
             next: NONE,
         };
-        self.insert(index, grant_index);
+        self.insert_grant(index, grant_index);
         if matches!(self.slots[index].state, State::Loaded(_)) {
-            self.ready |= 1 << index;
+            self.sendable |= 1 << index;
         }
     }
 
     /// Inserts a grant in the order of the numbers. This usually appends, because credits are rarely
     /// reordered.
-    fn insert(&mut self, index: usize, grant_index: u16) {
+    fn insert_grant(&mut self, index: usize, grant_index: u16) {
         let number = self.grants[usize::from(grant_index)].number;
         let slot = &mut self.slots[index];
-        slot.count += 1;
+        slot.grant_count += 1;
         let precedes = |grants: &[Grant], other: u16| {
             (grants[usize::from(other)].number.wrapping_sub(number) as i32) < 0
         };
-        if slot.last == NONE {
-            (slot.first, slot.last) = (grant_index, grant_index);
-        } else if precedes(&self.grants, slot.last) {
-            self.grants[usize::from(slot.last)].next = grant_index;
-            slot.last = grant_index;
-        } else if !precedes(&self.grants, slot.first) {
-            self.grants[usize::from(grant_index)].next = slot.first;
-            slot.first = grant_index;
+        if slot.last_grant == NONE {
+            (slot.first_grant, slot.last_grant) = (grant_index, grant_index);
+        } else if precedes(&self.grants, slot.last_grant) {
+            self.grants[usize::from(slot.last_grant)].next = grant_index;
+            slot.last_grant = grant_index;
+        } else if !precedes(&self.grants, slot.first_grant) {
+            self.grants[usize::from(grant_index)].next = slot.first_grant;
+            slot.first_grant = grant_index;
         } else {
-            let mut at = slot.first;
+            let mut at = slot.first_grant;
             while precedes(&self.grants, self.grants[usize::from(at)].next) {
                 at = self.grants[usize::from(at)].next;
             }
@@ -244,7 +244,7 @@ impl Sender {
 
     /// Removes the segments of `credit` from earlier queued grants, so that they are sent only once.
     fn remove_regranted(&mut self, index: usize, credit: &Credit) {
-        let (mut at, mut previous) = (self.slots[index].first, NONE);
+        let (mut at, mut previous) = (self.slots[index].first_grant, NONE);
         while at != NONE {
             let grant = &mut self.grants[usize::from(at)];
             let distance = i32::from(credit.first) - i32::from(grant.first);
@@ -269,15 +269,15 @@ impl Sender {
         let next = std::mem::replace(&mut self.grants[usize::from(grant_index)].next, self.free_list);
         self.free_list = grant_index;
         match previous {
-            NONE => slot.first = next,
+            NONE => slot.first_grant = next,
             previous => self.grants[usize::from(previous)].next = next,
         }
-        if slot.last == grant_index {
-            slot.last = previous;
+        if slot.last_grant == grant_index {
+            slot.last_grant = previous;
         }
-        slot.count -= 1;
-        if slot.first == NONE {
-            self.ready &= !(1 << index);
+        slot.grant_count -= 1;
+        if slot.first_grant == NONE {
+            self.sendable &= !(1 << index);
         }
         if previous == NONE && self.current == Some(index as u8) {
             self.current = None;
@@ -309,7 +309,8 @@ impl Sender {
                 slot.state = State::Loaded(loaded);
                 context.counters.fabric.reads_served += 1;
                 // If there is credit, the DATA frames make READY unnecessary.
-                let mask = if slot.first == NONE { &mut self.pending_ready } else { &mut self.ready };
+                let mask =
+                    if slot.first_grant == NONE { &mut self.pending_ready } else { &mut self.sendable };
                 *mask |= 1 << index;
             }
             // A refusal, or a response with an invalid length.
@@ -323,8 +324,8 @@ impl Sender {
     }
 
     fn drop_grants(&mut self, index: usize) {
-        while self.slots[index].first != NONE {
-            self.drop_grant(index, self.slots[index].first, NONE);
+        while self.slots[index].first_grant != NONE {
+            self.drop_grant(index, self.slots[index].first_grant, NONE);
         }
     }
 
@@ -390,11 +391,11 @@ impl Sender {
                 Some(index) => usize::from(index),
                 None => {
                     let number = |index: &usize| {
-                        let first = self.slots[*index].first;
+                        let first = self.slots[*index].first_grant;
                         self.grants.get(usize::from(first)).map_or(0, |grant| grant.number)
                     };
-                    let base_number = number(&set_bits(self.ready).next()?);
-                    let index = set_bits(self.ready)
+                    let base_number = number(&set_bits(self.sendable).next()?);
+                    let index = set_bits(self.sendable)
                         .min_by_key(|index| number(index).wrapping_sub(base_number) as i32)?;
                     self.current = Some(index as u8);
                     index
@@ -402,7 +403,7 @@ impl Sender {
             };
             let (first, segment_bytes, len) = {
                 let slot = &self.slots[index];
-                (slot.first, slot.segment_bytes, slot.len)
+                (slot.first_grant, slot.segment_bytes, slot.len)
             };
             let grant = self.grants.get_mut(usize::from(first))?;
             let skipped = grant.mask.trailing_zeros();

@@ -35,7 +35,7 @@ enum Deferred {
     Read { qp: u32, tag: u32, buffer: Buffer },
     Revoked { qp: u32, tag: u32 },
     Failed { qp: u32, error: WorkError },
-    Gone { qp: u32, leaked: bool },
+    Destroyed { qp: u32, leaked: bool },
     DeviceFailed(io::Error),
 }
 
@@ -83,14 +83,14 @@ impl Drop for Completions {
         }
         for pair in self.pairs.values_mut() {
             if pair.prepared.take().is_some_and(|prepared| !prepared.destroy()) {
-                pair.leak();
+                pair.leak_read_buffers();
             }
         }
         let destroyed =
             self.draining.iter().map(|(destroyed, _)| *destroyed).chain(self.destroyed.try_iter());
         for (qp, _) in destroyed.filter(|(_, leaked)| *leaked) {
             if let Some(pair) = self.pairs.get_mut(&qp) {
-                pair.leak();
+                pair.leak_read_buffers();
             }
         }
     }
@@ -101,7 +101,7 @@ impl Device {
     ///
     /// # Errors
     /// [`RdmaError`].
-    pub fn completions(&self, pairs: usize) -> Result<Completions, RdmaError> {
+    pub fn create_completion_queue(&self, pairs: usize) -> Result<Completions, RdmaError> {
         let shared = &*self.shared;
         let capacity = (pairs * COMPLETIONS_PER_PAIR) as u32;
         let mut error = 0;
@@ -166,7 +166,7 @@ impl Device {
 }
 
 impl Completions {
-    /// Returns the queue to pass to [`Device::prepare`].
+    /// Returns the queue to pass to [`Device::create_queue_pair`].
     pub fn queue(&self) -> &Arc<Queue> {
         &self.queue
     }
@@ -190,7 +190,8 @@ impl Completions {
     fn report_unadopted(&mut self, callback: &mut dyn FnMut(Instant, Event<'_>)) -> usize {
         let early = std::mem::take(&mut self.unadopted_completions);
         let (count, now) = (early.len(), Instant::now());
-        // Completions for queue pairs that are still expected are queued again. Orphans are dropped.
+        // A completion is queued again if its queue pair still awaits adoption, and dropped if that no longer
+        // exists.
         early
             .iter()
             .for_each(|completion| self.handle_completion(completion, &mut |event| callback(now, event)));
@@ -231,10 +232,10 @@ impl Completions {
                     callback(Event::Received { qp, bytes: prepared.message(index, completion.len as usize) });
                     // Reposting each buffer costs a doorbell, which is acceptable because messages are few.
                     if prepared.post_receives(&[index]) == 0 {
-                        fail(pair, qp, WorkError::Local(0), callback);
+                        fail_pair(pair, qp, WorkError::Local(0), callback);
                     }
                 }
-                (Some(error), _) => fail(pair, qp, error, callback),
+                (Some(error), _) => fail_pair(pair, qp, error, callback),
                 (None, None) => {}
             }
             return;
@@ -248,7 +249,7 @@ impl Completions {
             callback(Event::Read { qp, tag, buffer, result: error.map_or(Ok(()), Err) });
         }
         match error {
-            Some(error) => fail(pair, qp, error, callback),
+            Some(error) => fail_pair(pair, qp, error, callback),
             None if kind == Kind::Invalidate as u64 => callback(Event::Revoked { qp, tag }),
             None => {}
         }
@@ -265,7 +266,9 @@ impl Completions {
                 }
                 Deferred::Revoked { qp, tag } => callback(Event::Revoked { qp: QueuePair(qp), tag }),
                 Deferred::Failed { qp, error } => callback(Event::Failed { qp: QueuePair(qp), error }),
-                Deferred::Gone { qp, leaked } => callback(Event::Gone { qp: QueuePair(qp), leaked }),
+                Deferred::Destroyed { qp, leaked } => {
+                    callback(Event::Destroyed { qp: QueuePair(qp), leaked })
+                }
                 Deferred::DeviceFailed(error) => callback(Event::DeviceFailed { error }),
             }
         }
@@ -274,11 +277,11 @@ impl Completions {
 
     /// Handles one asynchronous event of the device.
     fn poll_async_event(&mut self) {
-        let shared = self.queue.device();
+        let shared = self.queue.device_state();
         let mut event = AsyncEvent::default();
         // SAFETY: the device is open, and the output pointer is valid.
         let result = unsafe { (shared.table.take_async)(shared.handle.as_ptr(), &mut event) };
-        let failed = match (result, event.kind) {
+        let reason = match (result, event.kind) {
             (0, _) => return,
             (1, ASYNC_PAIR) => {
                 self.deferred.push_back(Deferred::Failed { qp: event.number, error: WorkError::Remote });
@@ -289,7 +292,7 @@ impl Completions {
             (1, _) => return,
             _ => "cannot read asynchronous events",
         };
-        self.fail_device(failed);
+        self.fail_device(reason);
     }
 
     fn fail_device(&mut self, reason: &str) {
@@ -315,7 +318,7 @@ fn eventfd_flags() -> rustix::event::EventfdFlags {
     rustix::event::EventfdFlags::CLOEXEC | rustix::event::EventfdFlags::NONBLOCK
 }
 
-fn fail(pair: &mut Pair, qp: QueuePair, error: WorkError, callback: &mut dyn FnMut(Event<'_>)) {
+fn fail_pair(pair: &mut Pair, qp: QueuePair, error: WorkError, callback: &mut dyn FnMut(Event<'_>)) {
     if !std::mem::replace(&mut pair.failed, true) {
         callback(Event::Failed { qp, error });
     }
@@ -449,7 +452,7 @@ impl Verbs for Completions {
     }
 
     fn flush(&mut self) {
-        let table = self.queue.device().table;
+        let table = self.queue.device_state().table;
         for qp in self.dirty.drain(..) {
             let Some(pair) = self.pairs.get_mut(&qp) else { continue };
             let Some(prepared) = &pair.prepared else { continue };
@@ -501,7 +504,7 @@ impl Verbs for Completions {
     }
 
     fn poll(&mut self, callback: &mut dyn FnMut(Instant, Event<'_>)) -> usize {
-        let shared = self.queue.device();
+        let shared = self.queue.device_state();
         let (table, queue) = (shared.table, self.queue.handle.as_ptr());
         // Collect destroyed queue pairs first, so that all their completions are queued before the poll.
         self.draining.extend(self.destroyed.try_iter().map(|destroyed| (destroyed, self.total_polled)));
@@ -531,14 +534,14 @@ impl Verbs for Completions {
             self.draining.pop_front();
             let Some(mut pair) = self.pairs.remove(&qp) else { continue };
             if leaked {
-                pair.leak();
+                pair.leak_read_buffers();
             }
             for (tag, buffer) in pair.reads.iter_mut().enumerate() {
                 if let Some(buffer) = buffer.take() {
                     self.deferred.push_back(Deferred::Read { qp, tag: tag as u32, buffer });
                 }
             }
-            self.deferred.push_back(Deferred::Gone { qp, leaked });
+            self.deferred.push_back(Deferred::Destroyed { qp, leaked });
         }
         if count == 0 {
             self.poll_async_event();
@@ -551,7 +554,7 @@ impl Verbs for Completions {
         // Reset the eventfd. This fails harmlessly if it is not set.
         let _ = rustix::io::read(&self.wake, &mut [0; 8]);
         // SAFETY: the queue is valid.
-        match unsafe { (self.queue.device().table.arm)(self.queue.handle.as_ptr()) } {
+        match unsafe { (self.queue.device_state().table.arm)(self.queue.handle.as_ptr()) } {
             0 => Ok(()),
             error => Err(io::Error::from_raw_os_error(-error)),
         }

@@ -29,7 +29,7 @@ pub enum RdmaError {
     #[error(
         "the RDMA device {device} has no reliable connections, which Velo needs (Amazon's EFA has none): use the fabric `udp`"
     )]
-    NoConnections {
+    NoReliableConnections {
         /// The device name.
         device: String,
     },
@@ -38,7 +38,7 @@ pub enum RdmaError {
         "the RDMA device {device} cannot lock more memory: this process may lock {limit_mib} MiB, but its RDMA devices need {wanted_mib} MiB; raise RLIMIT_MEMLOCK to {} KiB at least (ulimit -l, LimitMEMLOCK= of the unit), or lower `dataplane.memory`",
         .wanted_mib * 1024
     )]
-    Locked {
+    MemlockLimit {
         /// The device name.
         device: String,
         /// The locked memory that all devices need together.

@@ -84,7 +84,7 @@ impl Fake {
     }
 
     /// Makes a registration fail after `after` successful ones.
-    pub(super) fn fail(&self, after: usize, error: c_int) {
+    pub(super) fn fail_registration_after(&self, after: usize, error: c_int) {
         let mut registrations = self.registrations.lock();
         registrations.fails = Some((registrations.started + after, error));
     }
@@ -220,8 +220,8 @@ unsafe extern "C" fn arm(_: *mut QueueHandle) -> c_int {
 unsafe extern "C" fn take_async(device: *mut DeviceHandle, to: *mut AsyncEvent) -> c_int {
     // SAFETY: the fake is open, and the output pointer is valid.
     unsafe {
-        let Some(async_events) = fake(device).async_events.lock().pop_front() else { return 0 };
-        *to = async_events;
+        let Some(event) = fake(device).async_events.lock().pop_front() else { return 0 };
+        *to = event;
     }
     1
 }
@@ -321,7 +321,7 @@ mod tests {
     #[test]
     fn a_busy_worker_receives_asynchronous_events() {
         let fake = Fake::new("busy");
-        let mut completions = fake.device().completions(1).unwrap();
+        let mut completions = fake.device().create_completion_queue(1).unwrap();
         fake.set_busy();
         // An irrelevant event must not hide the next one.
         fake.push_event(ASYNC_OTHER);
@@ -341,7 +341,7 @@ mod tests {
         fake.datagram_only.store(true, Ordering::Relaxed);
         let error = fake.open().map(|_| ()).unwrap_err();
         assert!(
-            matches!(error, RdmaError::NoConnections { .. }) && error.to_string().contains("`udp`"),
+            matches!(error, RdmaError::NoReliableConnections { .. }) && error.to_string().contains("`udp`"),
             "{error}"
         );
         fake.datagram_only.store(false, Ordering::Relaxed);
@@ -361,8 +361,8 @@ mod tests {
             let device = fake.device();
             assert_eq!(device.lease_mode(), lease_mode);
             // Creating a queue pair works in both modes.
-            let completions = device.completions(1).unwrap();
-            device.prepare(completions.queue(), 1).unwrap();
+            let completions = device.create_completion_queue(1).unwrap();
+            device.create_queue_pair(completions.queue(), 1).unwrap();
         }
     }
 
@@ -370,15 +370,15 @@ mod tests {
     fn a_busy_queue_has_bounded_polls_and_reports_destroyed_pairs() {
         let fake = Fake::new("endless");
         let device = fake.device();
-        let mut completions = device.completions(1).unwrap();
-        let prepared = device.prepare(completions.queue(), 1).unwrap();
+        let mut completions = device.create_completion_queue(1).unwrap();
+        let prepared = device.create_queue_pair(completions.queue(), 1).unwrap();
         let qp = completions.adopt(prepared).unwrap();
         fake.set_busy();
         completions.retire(qp);
         let (started, mut gone) = (Instant::now(), false);
         while !gone {
             assert!(started.elapsed() < Duration::from_secs(5), "the queue pair was not destroyed");
-            let count = completions.poll(&mut |_, event| gone |= matches!(event, Event::Gone { .. }));
+            let count = completions.poll(&mut |_, event| gone |= matches!(event, Event::Destroyed { .. }));
             assert!(count <= 10 * BATCH, "{count} completions in one poll");
         }
     }
@@ -388,8 +388,8 @@ mod tests {
         let fake = Fake::new("stuck");
         let (device, pool) = (fake.device(), Pool::new(2 << 20).unwrap());
         device.register(&pool, Purpose::ReadTarget).unwrap();
-        let mut completions = device.completions(1).unwrap();
-        let prepared = device.prepare(completions.queue(), 1).unwrap();
+        let mut completions = device.create_completion_queue(1).unwrap();
+        let prepared = device.create_queue_pair(completions.queue(), 1).unwrap();
         let qp = completions.adopt(prepared).unwrap();
         fake.set_stuck();
         let span = Span { address: 1 << 20, rkey: 1, len: 4096 };
@@ -400,7 +400,7 @@ mod tests {
             assert!(started.elapsed() < Duration::from_secs(20), "timed out waiting for events: {events:?}");
             completions.poll(&mut |_, event| match event {
                 Event::Read { tag: 3, result: Err(_), .. } => events.push("read"),
-                Event::Gone { leaked: true, .. } => events.push("gone"),
+                Event::Destroyed { leaked: true, .. } => events.push("gone"),
                 other => panic!("{other:?}"),
             });
         }

@@ -144,7 +144,7 @@ impl Device {
         if device.supports_reliable_connections() {
             Ok(device)
         } else {
-            Err(RdmaError::NoConnections { device: device.port().device.clone() })
+            Err(RdmaError::NoReliableConnections { device: device.port().device.clone() })
         }
     }
 

@@ -36,7 +36,7 @@ pub(super) struct Window {
 pub struct PreparedPair {
     pub(super) queue: Arc<Queue>,
     pub(super) handle: NonNull<PairHandle>,
-    end: ConnectionInfo,
+    connection_info: ConnectionInfo,
     /// The receive buffers.
     receive_buffers: Box<[[u8; MESSAGE_BYTES]]>,
     region: NonNull<RegionHandle>,
@@ -55,7 +55,7 @@ impl Device {
     ///
     /// # Errors
     /// [`RdmaError`].
-    pub fn prepare(&self, queue: &Arc<Queue>, sequence: u32) -> Result<PreparedPair, RdmaError> {
+    pub fn create_queue_pair(&self, queue: &Arc<Queue>, sequence: u32) -> Result<PreparedPair, RdmaError> {
         let shared: &Shared = &self.shared;
         let device_error = |stage| move |error: c_int| RdmaError::device(&shared.port, stage, error);
         let (table, device) = (shared.table, shared.handle.as_ptr());
@@ -65,8 +65,9 @@ impl Device {
         // SAFETY: `memory` lives until the region is deregistered.
         let region =
             unsafe { (table.register)(device, start, bytes, REGION_LOCAL_WRITE, &mut keys, &mut error) };
-        let locked = |stage| move |error: c_int| shared.lock_error(PAIR_LOCKED_BYTES as usize, stage, error);
-        let region = NonNull::new(region).ok_or(error).map_err(locked("registering message buffers"))?;
+        let lock_error =
+            |stage| move |error: c_int| shared.lock_error(PAIR_LOCKED_BYTES as usize, stage, error);
+        let region = NonNull::new(region).ok_or(error).map_err(lock_error("registering message buffers"))?;
         let request = PairRequest {
             sends: SENDS_PER_PATH as u32,
             receives: RECEIVES_PER_PATH as u32,
@@ -80,13 +81,13 @@ impl Device {
         let Some(handle) = NonNull::new(handle) else {
             // SAFETY: registered above, and used by nothing.
             unsafe { (table.deregister)(region.as_ptr()) };
-            return Err(locked("creating a queue pair")(error));
+            return Err(lock_error("creating a queue pair")(error));
         };
         queue.unadopted_pairs().insert(connection_info.number);
         let mut prepared = PreparedPair {
             queue: queue.clone(),
             handle,
-            end: connection_info,
+            connection_info,
             receive_buffers: memory,
             region,
             keys,
@@ -104,26 +105,26 @@ impl Device {
         }
         let indices: Vec<usize> = (0..RECEIVES_PER_PATH).collect();
         if prepared.post_receives(&indices) < indices.len() {
-            return Err(device_error("allocating message buffers")(-libc::ENOMEM));
+            return Err(device_error("posting receive buffers")(-libc::ENOMEM));
         }
         Ok(prepared)
     }
 }
 
 impl PreparedPair {
-    /// The port that it belongs to.
+    /// Returns the device of the queue pair.
     pub fn device(&self) -> &Device {
         self.queue.owner()
     }
 
     /// Returns the queue pair number.
     pub fn queue_pair(&self) -> QueuePair {
-        QueuePair(self.end.number)
+        QueuePair(self.connection_info.number)
     }
 
     /// Returns the connection parameters for the peer, without the GID.
-    pub fn end(&self) -> &ConnectionInfo {
-        &self.end
+    pub fn connection_info(&self) -> &ConnectionInfo {
+        &self.connection_info
     }
 
     /// Connects to the peer, with the local GID at `gid_index`.
@@ -131,9 +132,11 @@ impl PreparedPair {
     /// # Errors
     /// [`RdmaError`] if the peer is unreachable.
     pub fn connect(&self, gid_index: u32, remote: &ConnectionInfo) -> Result<(), RdmaError> {
-        let shared = self.queue.device();
+        let shared = self.queue.device_state();
         // SAFETY: the queue pair and both pointers are valid.
-        match unsafe { (shared.table.connect)(self.handle.as_ptr(), gid_index, &self.end, remote) } {
+        match unsafe {
+            (shared.table.connect)(self.handle.as_ptr(), gid_index, &self.connection_info, remote)
+        } {
             0 => Ok(()),
             error => Err(RdmaError::device(&shared.port, "connecting a queue pair", error)),
         }
@@ -146,11 +149,11 @@ impl PreparedPair {
 
     /// Posts the receive buffers with these indices, and returns the number posted.
     pub(super) fn post_receives(&mut self, indices: &[usize]) -> usize {
-        let table = self.queue.device().table;
+        let table = self.queue.device_state().table;
         let mut posted = 0;
         for indices in indices.chunks(BATCH) {
-            let none = ReceiveRequest { id: 0, address: std::ptr::null_mut(), len: 0, lkey: 0 };
-            let mut receives = [none; BATCH];
+            let empty_request = ReceiveRequest { id: 0, address: std::ptr::null_mut(), len: 0, lkey: 0 };
+            let mut receives = [empty_request; BATCH];
             for (receive, index) in receives.iter_mut().zip(indices) {
                 let address = self.receive_buffers[*index].as_mut_ptr().cast();
                 let (id, len) = (RECEIVE_FLAG | *index as u64, MESSAGE_BYTES as u32);
@@ -183,8 +186,8 @@ impl PreparedPair {
         if std::mem::replace(&mut self.destroy_attempted, true) {
             return true;
         }
-        let table = self.queue.device().table;
-        self.queue.unadopted_pairs().remove(&self.end.number);
+        let table = self.queue.device_state().table;
+        self.queue.unadopted_pairs().remove(&self.connection_info.number);
         // SAFETY: each object is destroyed only once. In the error state the queue pair serves no requests.
         // The windows reference it, so they are destroyed first.
         unsafe {
@@ -216,7 +219,7 @@ impl PreparedPair {
 impl Drop for PreparedPair {
     fn drop(&mut self) {
         if !self.try_destroy() {
-            // The pair might still write to it.
+            // Leak the receive buffers, because the device may still write to them.
             std::mem::forget(std::mem::take(&mut self.receive_buffers));
         }
     }

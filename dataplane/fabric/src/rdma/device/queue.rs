@@ -15,7 +15,7 @@ pub(super) const COMPLETIONS_PER_PAIR: usize = SENDS_PER_PATH + RECEIVES_PER_PAT
 
 /// A completion queue. Its queue pairs keep it alive.
 pub struct Queue {
-    device: Device,
+    device_state: Device,
     pub(super) handle: NonNull<QueueHandle>,
     /// Queue pairs that the worker has not adopted yet. They may already receive messages.
     unadopted_pairs: Mutex<HashSet<u32>>,
@@ -29,11 +29,11 @@ unsafe impl Sync for Queue {}
 
 impl Queue {
     pub(super) fn new(device: Device, handle: NonNull<QueueHandle>) -> Self {
-        Self { device, handle, unadopted_pairs: Mutex::default() }
+        Self { device_state: device, handle, unadopted_pairs: Mutex::default() }
     }
 
-    pub(super) fn device(&self) -> &Shared {
-        &self.device.shared
+    pub(super) fn device_state(&self) -> &Shared {
+        &self.device_state.shared
     }
 
     pub(super) fn unadopted_pairs(&self) -> MutexGuard<'_, HashSet<u32>> {
@@ -41,13 +41,13 @@ impl Queue {
     }
 
     pub(super) fn owner(&self) -> &Device {
-        &self.device
+        &self.device_state
     }
 }
 
 impl Drop for Queue {
     fn drop(&mut self) {
         // SAFETY: the queue is destroyed once. Its queue pairs hold a reference, so none is left.
-        unsafe { (self.device().table.drop_queue)(self.handle.as_ptr()) };
+        unsafe { (self.device_state().table.drop_queue)(self.handle.as_ptr()) };
     }
 }

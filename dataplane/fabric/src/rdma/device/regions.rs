@@ -38,7 +38,7 @@ pub struct Registered {
     /// The number of regions.
     pub regions: usize,
     /// The duration of the registration.
-    pub took: Duration,
+    pub duration: Duration,
     /// Whether on-demand paging is used, because the pages could not be locked.
     pub on_demand: bool,
 }
@@ -78,19 +78,24 @@ impl Device {
     /// Registers a pool, in parallel slices.
     ///
     /// # Errors
-    /// [`RdmaError::Locked`] if the pool exceeds `RLIMIT_MEMLOCK` and on-demand paging is not possible.
+    /// [`RdmaError::MemlockLimit`] if the pool exceeds `RLIMIT_MEMLOCK` and on-demand paging is not possible.
     pub fn register(&self, pool: &Pool, purpose: Purpose) -> Result<Registered, RdmaError> {
-        let locked = self.register_as(pool, purpose, 0);
+        let locked = self.register_with_flags(pool, purpose, 0);
         let can_page_on_demand = purpose == Purpose::ReadTarget && self.shared.info.on_demand != 0;
         match locked {
-            Err(RdmaError::Locked { .. }) if can_page_on_demand => {
-                self.register_as(pool, purpose, REGION_ON_DEMAND)
+            Err(RdmaError::MemlockLimit { .. }) if can_page_on_demand => {
+                self.register_with_flags(pool, purpose, REGION_ON_DEMAND)
             }
             other => other,
         }
     }
 
-    fn register_as(&self, pool: &Pool, purpose: Purpose, extra_flags: u32) -> Result<Registered, RdmaError> {
+    fn register_with_flags(
+        &self,
+        pool: &Pool,
+        purpose: Purpose,
+        extra_flags: u32,
+    ) -> Result<Registered, RdmaError> {
         let started = Instant::now();
         let (start, len) = pool.pin_for_registration();
         let slices: Vec<(usize, usize)> = (0..len)
@@ -116,7 +121,8 @@ impl Device {
             new_regions.extend(group.map_err(|error| self.registration_error(len, error))?);
         }
         let (bytes, regions, took) = (len as u64, new_regions.len(), started.elapsed());
-        let registered = Registered { bytes, regions, took, on_demand: extra_flags & REGION_ON_DEMAND != 0 };
+        let registered =
+            Registered { bytes, regions, duration: took, on_demand: extra_flags & REGION_ON_DEMAND != 0 };
         let mut regions = self.shared.regions.lock();
         regions.extend(new_regions.into_iter().map(Arc::new));
         Ok(registered)
@@ -157,10 +163,10 @@ impl Shared {
     }
 }
 
-/// Returns [`RdmaError::Locked`] if `limit` explains the error.
+/// Returns [`RdmaError::MemlockLimit`] if `limit` explains the error.
 fn memlock_error(device: &str, required_bytes: u64, limit: Option<u64>, error: c_int) -> Option<RdmaError> {
     let limit = limit.filter(|limit| *limit < required_bytes)?;
-    matches!(-error, libc::ENOMEM | libc::EAGAIN | libc::EPERM).then(|| RdmaError::Locked {
+    matches!(-error, libc::ENOMEM | libc::EAGAIN | libc::EPERM).then(|| RdmaError::MemlockLimit {
         device: device.to_owned(),
         wanted_mib: required_bytes.div_ceil(1 << 20),
         limit_mib: limit >> 20,
@@ -244,7 +250,7 @@ mod tests {
         for nth in [0, 1, 4, 5] {
             let fake = Fake::new(&format!("error-{nth}"));
             let (device, pool) = (fake.device(), pool(6 * GIB));
-            fake.fail(nth, libc::EIO);
+            fake.fail_registration_after(nth, libc::EIO);
             let error = device.register(&pool, Purpose::ReadTarget).unwrap_err();
             assert!(error.to_string().contains("registering memory"), "{error}");
             assert_eq!(fake.live(), [], "regions leaked after failure {nth}");
@@ -279,7 +285,7 @@ mod tests {
         // Exceeds any finite limit.
         let planned_bytes = 1 << 60;
         device.set_planned_lock_bytes(planned_bytes);
-        fake.fail(0, libc::ENOMEM);
+        fake.fail_registration_after(0, libc::ENOMEM);
         let error = device.register(&pool, Purpose::ReadTarget).unwrap_err();
         match rustix::process::getrlimit(rustix::process::Resource::Memlock).current {
             Some(_) => {

@@ -56,7 +56,7 @@ impl Pair {
     }
 
     /// Leaks the READ buffers, because the device did not destroy the queue pair and may still write to them.
-    pub(super) fn leak(&mut self) {
+    pub(super) fn leak_read_buffers(&mut self) {
         self.reads.iter_mut().flatten().for_each(Buffer::leak);
     }
 

@@ -108,10 +108,10 @@ fn sort_and_dedup(mut entries: Vec<Address>) -> Vec<Address> {
 /// Returns the uverbs entry of a device in sysfs.
 pub(super) fn uverbs_entry(device: &str) -> Option<PathBuf> {
     let root = Path::new("/sys/class/infiniband_verbs");
-    let of_device = |name: &String| {
+    let belongs_to_device = |name: &String| {
         fs::read_to_string(root.join(name).join("ibdev")).is_ok_and(|ibdev| ibdev.trim() == device)
     };
-    list_dir(root).into_iter().find(of_device).map(|name| root.join(name))
+    list_dir(root).into_iter().find(belongs_to_device).map(|name| root.join(name))
 }
 
 /// Whether a port exists and is active.
@@ -133,7 +133,7 @@ fn list_dir(dir: &Path) -> Vec<String> {
 ///
 /// # Errors
 /// Fails if there is no route.
-fn source_towards(peer: IpAddr) -> io::Result<IpAddr> {
+fn source_address_for(peer: IpAddr) -> io::Result<IpAddr> {
     let any: SocketAddr =
         if peer.is_ipv4() { ([0, 0, 0, 0], 0).into() } else { (Ipv6Addr::UNSPECIFIED, 0).into() };
     let socket = UdpSocket::bind(any)?;
@@ -144,13 +144,13 @@ fn source_towards(peer: IpAddr) -> io::Result<IpAddr> {
 
 /// Returns `None` if an address cannot reach a peer, and otherwise whether it uses the kernel's preferred
 /// route.
-type Reaches<'a> = &'a mut dyn FnMut(&Address, IpAddr) -> Option<bool>;
+type RouteCheck<'a> = &'a mut dyn FnMut(&Address, IpAddr) -> Option<bool>;
 
-/// Implements [`Reaches`] with the kernel's routing table. Of two devices in one subnet, both reach the peer,
+/// Implements [`RouteCheck`] with the kernel's routing table. Of two devices in one subnet, both reach the peer,
 /// but only one is preferred.
-fn kernel_reaches(netlink: &mut Option<Netlink>, local: &Address, peer: IpAddr) -> Option<bool> {
+fn check_kernel_route(netlink: &mut Option<Netlink>, local: &Address, peer: IpAddr) -> Option<bool> {
     let (Some(netlink), Some(name)) = (netlink, &local.interface) else {
-        return source_towards(peer).is_ok_and(|source| source == local.ip).then_some(true);
+        return source_address_for(peer).is_ok_and(|source| source == local.ip).then_some(true);
     };
     let index = netlink.index(name).ok()?;
     let route = netlink.route(Some(index), peer).ok()??;
@@ -164,13 +164,13 @@ fn kernel_reaches(netlink: &mut Option<Netlink>, local: &Address, peer: IpAddr) 
 /// table, and InfiniBand the subnet prefix.
 pub fn select_route<'a>(local: &'a [Address], remote: &[[u8; 16]]) -> Option<(&'a Address, [u8; 16])> {
     let mut netlink = Netlink::open().ok();
-    select_route_with(local, remote, &mut |local, peer| kernel_reaches(&mut netlink, local, peer))
+    select_route_with(local, remote, &mut |local, peer| check_kernel_route(&mut netlink, local, peer))
 }
 
 fn select_route_with<'a>(
     local: &'a [Address],
     remote: &[[u8; 16]],
-    reaches: Reaches<'_>,
+    reaches: RouteCheck<'_>,
 ) -> Option<(&'a Address, [u8; 16])> {
     let mut fallback = None;
     for local in local {
@@ -238,7 +238,7 @@ mod tests {
     }
 
     /// Looks up routes of the form (network, interface, source). The first match is the preferred one.
-    fn by_table<'a>(
+    fn fake_route_check<'a>(
         routes: &'a [([u8; 3], &'a str, [u8; 4])],
     ) -> impl FnMut(&Address, IpAddr) -> Option<bool> + 'a {
         move |local, peer| {
@@ -263,7 +263,7 @@ mod tests {
         let index = || {
             let local = read_addresses(root.path());
             let peer = [gid("10.2.0.9")];
-            let selected = select_route_with(&local, &peer, &mut by_table(&routes));
+            let selected = select_route_with(&local, &peer, &mut fake_route_check(&routes));
             selected.map(|(local, to)| (local.gid_index, local.interface.clone(), to == peer[0]))
         };
         write_tables(root.path(), &[("0", LOCAL, "RoCE v2", "eth0"), ("1", PLAIN, "RoCE v2", "eth0")]);
@@ -287,7 +287,8 @@ mod tests {
         let routes = [([10, 1, 0], "eth1", [10, 1, 0, 2]), ([10, 1, 0], "eth0", [10, 1, 0, 1])];
         let remote = [gid("10.3.0.9"), gid("10.1.0.9")];
         let chosen = |local: &[Address]| {
-            select_route_with(local, &remote, &mut by_table(&routes)).map(|(local, to)| (local.ip, to))
+            select_route_with(local, &remote, &mut fake_route_check(&routes))
+                .map(|(local, to)| (local.ip, to))
         };
         assert_eq!(chosen(&[one.clone(), two.clone()]), Some((two.ip, remote[1])));
         // The other device also works on its own.

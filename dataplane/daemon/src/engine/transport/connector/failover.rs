@@ -55,10 +55,10 @@ impl Connector {
         error: &PathError,
     ) {
         if let (Fabric::Rdma, Some(rdma)) = (fabric, &mut self.local.rdma) {
-            rdma.pair_closed(worker);
+            rdma.release_for_worker(worker);
         }
         if let PathError::Port(error) = error {
-            self.port_failed(worker, fabric, &error.to_string());
+            self.handle_port_failure(worker, fabric, &error.to_string());
         }
         // A path without a set was closed on purpose by this node.
         let Some(set) = link.fabrics.sets.iter().find(|set| set.paths.contains(&id)) else { return };
@@ -73,20 +73,20 @@ impl Connector {
         let (reason, detail) = (FallbackReason::from_error(error), error.to_string());
         // Each queue pair has its own port, so the others may be unaffected.
         if fabric == Fabric::Rdma && (others_work || replacing) {
-            self.pair_failed(now, link, id, worker, reason, &detail);
+            self.handle_pair_failure(now, link, id, worker, reason, &detail);
         } else {
-            self.fabric_failed(now, link, fabric, reason, &detail);
+            self.handle_fabric_failure(now, link, fabric, reason, &detail);
         }
     }
 
     /// Stops using a worker's port for new paths.
-    pub(crate) fn port_failed(&mut self, worker: usize, fabric: Fabric, error: &str) {
+    pub(crate) fn handle_port_failure(&mut self, worker: usize, fabric: Fabric, error: &str) {
         let (failed, advice) = if fabric == Fabric::Rdma {
-            let failed = self.local.rdma.as_mut().and_then(|rdma| rdma.port_failed(worker));
+            let failed = self.local.rdma.as_mut().and_then(|rdma| rdma.close_failed_port(worker));
             (failed, "check its device; Velo uses the port again when it recovers")
         } else {
             let local = self.local.packets.iter_mut().find(|local| local.kind.fabric() == fabric);
-            (local.and_then(|local| local.port_failed(worker)), "check its device, then restart velo")
+            (local.and_then(|local| local.mark_port_failed(worker)), "check its device, then restart velo")
         };
         if let Some((name, remaining)) = failed {
             self.metrics.note(format!(
@@ -97,7 +97,7 @@ impl Connector {
     }
 
     /// Closes one queue pair while the others continue.
-    fn pair_failed(
+    fn handle_pair_failure(
         &mut self,
         now: u64,
         link: &mut Link,
@@ -108,7 +108,7 @@ impl Connector {
     ) {
         link.fabrics.remove_path(id);
         link.set_usable(id, false);
-        link.fabrics.pair_lost(now, worker);
+        link.fabrics.record_lost_pair(now, worker);
         self.workers.send(worker, Command::Close(id));
         self.metrics.record_lost_path(Fabric::Rdma, reason);
         let sets = link.fabrics.sets.iter().filter(|set| set.fabric == Fabric::Rdma);
@@ -125,7 +125,7 @@ impl Connector {
     }
 
     /// Handles a failed negotiation. If it was to replace working paths, those stay in use.
-    pub(super) fn attempt_failed(
+    pub(super) fn handle_attempt_failure(
         &mut self,
         now: u64,
         link: &mut Link,
@@ -134,7 +134,7 @@ impl Connector {
         detail: &str,
     ) {
         if !link.fabrics.is_validated(fabric) {
-            return self.fabric_failed(now, link, fabric, reason, detail);
+            return self.handle_fabric_failure(now, link, fabric, reason, detail);
         }
         tracing::info!(
             peer = link.node.short(), %fabric, reason = reason.name(), detail,
@@ -144,7 +144,7 @@ impl Connector {
     }
 
     /// Closes all of a link's paths of one fabric, and starts its backoff.
-    fn fabric_failed(
+    fn handle_fabric_failure(
         &mut self,
         now: u64,
         link: &mut Link,
@@ -194,7 +194,13 @@ impl Connector {
             let fabrics: Vec<_> = offer.fabrics.iter().map(|(fabric, _)| *fabric).collect();
             self.local.discard_offer(offer);
             for fabric in fabrics {
-                self.attempt_failed(now, link, fabric, FallbackReason::Unanswered, "the offer timed out");
+                self.handle_attempt_failure(
+                    now,
+                    link,
+                    fabric,
+                    FallbackReason::Unanswered,
+                    "the offer timed out",
+                );
             }
         }
         self.close_unvalidated(now, link);
@@ -218,11 +224,18 @@ impl Connector {
             }
         }
         for fabric in fabrics {
-            self.fabric_failed(now, link, fabric, FallbackReason::Unproven, DETAIL);
+            self.handle_fabric_failure(now, link, fabric, FallbackReason::ValidationTimeout, DETAIL);
         }
         for id in pairs {
             if let Some(route) = self.workers.route(id) {
-                self.pair_failed(now, link, id, route.worker, FallbackReason::Unproven, DETAIL);
+                self.handle_pair_failure(
+                    now,
+                    link,
+                    id,
+                    route.worker,
+                    FallbackReason::ValidationTimeout,
+                    DETAIL,
+                );
             }
         }
     }
@@ -231,7 +244,8 @@ impl Connector {
     fn close_redundant(&mut self, link: &mut Link) {
         let sets = &link.fabrics.sets;
         let Some(best) = sets.iter().filter(|set| set.validated).map(|set| set.rank).min() else { return };
-        let is_redundant = |set: &&PathSet| set.rank > best && link.paths_of(set).all(|path| path.reads == 0);
+        let is_redundant =
+            |set: &&PathSet| set.rank > best && link.paths_of(set).all(|path| path.outstanding_reads == 0);
         let fabrics: Vec<_> = sets.iter().filter(is_redundant).map(|set| set.fabric).collect();
         self.close_sets(link, |set| fabrics.contains(&set.fabric));
     }

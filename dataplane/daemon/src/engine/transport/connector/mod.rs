@@ -141,7 +141,7 @@ impl Connector {
     }
 
     pub(super) fn force_fabric(&mut self, now: u64, link: &mut Link, fabric: Option<Fabric>) {
-        link.forced = fabric.and_then(|fabric| Some((fabric, self.local.rank_of(fabric)?)));
+        link.forced_fabric = fabric.and_then(|fabric| Some((fabric, self.local.rank_of(fabric)?)));
         if let Some(fabric) = fabric.filter(|fabric| *fabric != Fabric::Tcp) {
             // If a better fabric stayed open, the peer would close the forced one as redundant.
             self.close_sets(link, |set| set.fabric != fabric);

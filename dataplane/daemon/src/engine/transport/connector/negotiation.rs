@@ -10,7 +10,7 @@ use velo_fabric::PathId;
 use super::Connector;
 use crate::carrier::{AnyPath, RdmaPath};
 use crate::engine::transport::link::{Link, Path};
-use crate::engine::transport::packets::{choose_protection, new_path, protections};
+use crate::engine::transport::packets::{choose_protection, new_path, supported_protections};
 use crate::engine::transport::peer_fabrics::{LocalEndpoints, PathSet, PendingOffer};
 use crate::engine::transport::queue_pairs::{
     PairBatch, PairError, PairOperation, PairOutcome, PairResult, PairStep, PendingPair,
@@ -39,7 +39,7 @@ impl Connector {
     /// sent when they are ready.
     fn prepare_pairs(&mut self, now: u64, link: &mut Link) -> bool {
         let Some(rdma) = &mut self.local.rdma else { return false };
-        if link.forced.is_some_and(|(forced, _)| forced != Fabric::Rdma) {
+        if link.forced_fabric.is_some_and(|(forced, _)| forced != Fabric::Rdma) {
             return false;
         }
         // A single lost queue pair is replaced by offering all ports again.
@@ -74,7 +74,7 @@ impl Connector {
         let mut fabrics = Vec::new();
         for fabric in &mut self.local.packets {
             let (kind, count) = (fabric.kind.fabric(), fabric.path_count());
-            let wanted = match link.forced {
+            let wanted = match link.forced_fabric {
                 Some((forced, _)) => forced == kind && link.fabrics.sets.is_empty(),
                 None => fabric.rank < best_rank,
             };
@@ -89,7 +89,7 @@ impl Connector {
             let offered = OfferedFabric::Packets(OfferedPackets {
                 kind: fabric.kind,
                 datagram_max_bytes: fabric.datagram_max_bytes,
-                protections: protections(session.keying.trusted),
+                protections: supported_protections(session.keying.trusted),
                 ends: ends.iter().map(|(_, end)| *end).collect(),
             });
             fabrics.push((fabric.rank, offered, LocalEndpoints::Packets(ends)));
@@ -146,7 +146,10 @@ impl Connector {
             return Err(PathRefusal::Crossed);
         }
         let too_soon = fabrics.last_incoming_offer.is_some_and(|at| now < at + MIN_OFFER_INTERVAL_US);
-        if link.forced.is_some() || too_soon || !matches!(fabrics.pair_step, None | Some(PairStep::Prepare)) {
+        if link.forced_fabric.is_some()
+            || too_soon
+            || !matches!(fabrics.pair_step, None | Some(PairStep::Prepare))
+        {
             return Err(PathRefusal::TooSoon);
         }
         fabrics.pair_step = None;
@@ -163,7 +166,7 @@ impl Connector {
     fn respond(&mut self, now: u64, link: &mut Link, offer: PathOffer, rdma_failure: Option<PathRefusal>) {
         let mut refusal = rdma_failure.unwrap_or(PathRefusal::NoneInCommon);
         let Some(session) = &link.fabrics.session else { return };
-        let supported = protections(session.keying.trusted);
+        let supported = supported_protections(session.keying.trusted);
         for fabric in &offer.fabrics {
             match fabric {
                 OfferedFabric::Packets(offered) => {
@@ -241,7 +244,7 @@ impl Connector {
         let valid = match (endpoints, accept.fabric) {
             (LocalEndpoints::Packets(ends), AcceptedFabric::Packets(accepted))
                 if accepted.ends.len() <= ends.len()
-                    && protections(trusted).contains(&accepted.protection) =>
+                    && supported_protections(trusted).contains(&accepted.protection) =>
             {
                 let parameters = (accepted.kind, accepted.protection, accepted.datagram_max_bytes);
                 self.add_packet_paths(now, link, parameters, ends, &accepted.ends);
@@ -254,7 +257,7 @@ impl Connector {
         };
         if !valid {
             let detail = "the peer's response does not match the offer";
-            self.attempt_failed(now, link, fabric, FallbackReason::Protocol, detail);
+            self.handle_attempt_failure(now, link, fabric, FallbackReason::Protocol, detail);
         }
     }
 
@@ -339,7 +342,7 @@ impl Connector {
                 self.send(link, PathMessage::Accept(accept));
             }
             PairOutcome::Connected if pairs.is_empty() => {
-                self.attempt_failed(now, link, Fabric::Rdma, FallbackReason::Device, &detail);
+                self.handle_attempt_failure(now, link, Fabric::Rdma, FallbackReason::Device, &detail);
             }
             PairOutcome::Connected => self.add_rdma_paths(now, link, pairs, true),
         }
@@ -376,7 +379,7 @@ impl Connector {
         self.add_set(now, link, Fabric::Rdma, paths);
     }
 
-    /// Passes new paths to their workers, and closes the fabric's previous ones. Proven queue pairs stay in
+    /// Passes new paths to their workers, and closes the fabric's previous ones. Working queue pairs stay in
     /// use until their replacements are validated.
     fn add_set(
         &mut self,
@@ -389,7 +392,7 @@ impl Connector {
         let Some(rank) = self.local.rank_of(fabric) else { return };
         let mut set = PathSet { fabric, rank, paths: Vec::new(), validated: false, since: now };
         for (worker, build) in paths {
-            link.fabrics.pair_replaced(worker);
+            link.fabrics.record_replaced_pair(worker);
             let id = self.workers.add_path(Route { worker, node: link.node, fabric }, &link.counters, build);
             set.paths.push(id);
             link.paths.push(Path::new(now, id, fabric, rank));

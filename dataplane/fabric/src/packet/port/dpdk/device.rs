@@ -151,7 +151,7 @@ impl Device {
     }
 
     /// Returns the required data size of an mbuf.
-    pub(super) fn data_bytes(&self, sizes: &Sizes) -> u32 {
+    pub(super) fn data_bytes(&self, sizes: &QueueSizes) -> u32 {
         match self {
             // An mbuf must hold a slot of the kernel's ring, including its header.
             Self::AfPacket { .. } => (sizes.frame_max_bytes + 128).next_power_of_two().clamp(2_048, 32_768),
@@ -162,10 +162,10 @@ impl Device {
     }
 
     /// Returns the EAL arguments for the device.
-    pub(super) fn arguments(&self, index: usize, sizes: &Sizes) -> [String; 2] {
+    pub(super) fn arguments(&self, index: usize, sizes: &QueueSizes) -> [String; 2] {
         let name = self.dpdk_name(index);
         let queues = sizes.queues;
-        let kind = match self {
+        let driver_arguments = match self {
             Self::Pci { address, .. } => return ["-a".into(), address.clone()],
             Self::Virtual { vdev, .. } => return ["--vdev".into(), vdev.clone()],
             Self::Memif { role, socket, zero_copy } => {
@@ -193,13 +193,13 @@ impl Device {
             Self::Vhost { socket } => format!("iface={},queues={queues}", socket.display()),
             Self::Tap { interface } => format!("iface={interface}"),
         };
-        ["--vdev".into(), format!("{name},{kind}")]
+        ["--vdev".into(), format!("{name},{driver_arguments}")]
     }
 }
 
 /// The dimensions of a device's queues.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Sizes {
+pub(super) struct QueueSizes {
     pub(super) queues: u32,
     pub(super) frame_max_bytes: u32,
     /// A power of two.

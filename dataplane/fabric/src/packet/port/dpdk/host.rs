@@ -111,8 +111,8 @@ fn stacked_on(links: &[Link], base_index: u32) -> Vec<&Link> {
     uppers
 }
 
-/// Returns the bond of `member`, the bridge of that bond, and so on. They all use the member's untagged
-/// frames.
+/// Returns the chain of masters of `member`, such as its bond and the bridge of that bond. They all use the
+/// member's untagged frames.
 fn masters<'a>(links: &'a [Link], member: &Link) -> Vec<&'a Link> {
     let mut chain: Vec<&Link> = Vec::new();
     let mut next = member.master;

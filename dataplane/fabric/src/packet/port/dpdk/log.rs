@@ -37,11 +37,11 @@ pub(super) unsafe extern "C" fn log_callback(level: u32, text: *const c_char, le
             _ => tracing::debug!(target: "dpdk", "{line}"),
         }
         if level <= 5 {
-            let mut last = RECENT_LINES.lock();
-            if last.len() == MAX_LINES {
-                last.pop_front();
+            let mut recent = RECENT_LINES.lock();
+            if recent.len() == MAX_LINES {
+                recent.pop_front();
             }
-            last.push_back(line);
+            recent.push_back(line);
         }
     }
 }

@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use super::device::{Device, Sizes};
+use super::device::{Device, QueueSizes};
 use super::error::DpdkError;
 use super::mtu::interface_mtu;
 use super::table::BURST;
@@ -129,9 +129,9 @@ impl DpdkOptions {
         self.descriptors.unwrap_or(ring_capacity.clamp(32, 1_024))
     }
 
-    pub(super) fn sizes(&self, device: &Device) -> Sizes {
+    pub(super) fn sizes(&self, device: &Device) -> QueueSizes {
         let frame_max_bytes = self.frame_max_bytes(device);
-        Sizes {
+        QueueSizes {
             queues: self.queues() as u32,
             frame_max_bytes: frame_max_bytes as u32,
             descriptors: self.descriptors(frame_max_bytes) as u32,
@@ -140,7 +140,7 @@ impl DpdkOptions {
 
     /// Returns the number of mbufs for each queue: enough for both rings, the worker, the mempool cache and
     /// the bursts in flight.
-    pub(super) fn mbufs(&self, sizes: &Sizes) -> u32 {
+    pub(super) fn mbufs(&self, sizes: &QueueSizes) -> u32 {
         2 * sizes.descriptors + 8 * BURST as u32
     }
 

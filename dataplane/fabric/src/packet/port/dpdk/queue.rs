@@ -1,7 +1,7 @@
 //! One queue of a device as a [`FramePort`]. Each burst of frames is one call of the plugin.
 //!
-//! Payloads are copied into the frames of the device. External buffers need several segments for each frame,
-//! which memif of DPDK 22.11 damages.
+//! Payloads are copied into the device's frames. Attaching them as external buffers would need multi-segment
+//! frames, which the memif driver of DPDK 22.11 corrupts.
 #![allow(unsafe_code)]
 
 use std::fmt;

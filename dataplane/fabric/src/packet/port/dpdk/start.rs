@@ -26,7 +26,7 @@ pub struct Dpdk(Arc<Running>);
 struct Running {
     plugin: Plugin,
     options: DpdkOptions,
-    huge: bool,
+    uses_huge_pages: bool,
     /// The sharing mode of each device.
     sharing: Vec<Sharing>,
     opened: Box<[AtomicBool]>,
@@ -86,7 +86,7 @@ impl Dpdk {
             return Err(DpdkError::Eal { reason, arguments, log: log::recent_lines() });
         }
         let opened = options.devices.iter().map(|_| AtomicBool::new(false)).collect();
-        Ok(Self(Arc::new(Running { plugin, options, huge, sharing, opened })))
+        Ok(Self(Arc::new(Running { plugin, options, uses_huge_pages: huge, sharing, opened })))
     }
 
     /// DPDK's version.
@@ -96,7 +96,7 @@ impl Dpdk {
 
     /// Whether DPDK uses huge pages.
     pub fn huge_pages(&self) -> bool {
-        self.0.huge
+        self.0.uses_huge_pages
     }
 
     /// Configures and starts the device at `index` in [`DpdkOptions::devices`], and returns its queues.

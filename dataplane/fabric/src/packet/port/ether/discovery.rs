@@ -15,7 +15,7 @@ use crate::packet::port::Ecn;
 
 /// Maximum size of an outgoing discovery frame.
 pub(super) const FRAME_MAX_BYTES: usize =
-    super::header::ETHERNET_BYTES + VLAN_BYTES + IPV6_BYTES + size_of::<Neighbour>();
+    super::header::ETHERNET_BYTES + VLAN_BYTES + IPV6_BYTES + size_of::<NeighbourMessage>();
 
 const ARP_REQUEST: u16 = 1;
 const ARP_REPLY: u16 = 2;
@@ -46,7 +46,7 @@ struct Arp {
 /// A neighbour solicitation or advertisement with a link-layer address option.
 #[derive(FromBytes, IntoBytes, KnownLayout, Immutable, Unaligned)]
 #[repr(C)]
-struct Neighbour {
+struct NeighbourMessage {
     kind: u8,
     code: u8,
     checksum: U16,
@@ -64,7 +64,7 @@ struct LinkOption {
     mac: [u8; 6],
 }
 
-const NEIGHBOUR_FIXED_BYTES: usize = size_of::<Neighbour>() - size_of::<LinkOption>();
+const NEIGHBOUR_FIXED_BYTES: usize = size_of::<NeighbourMessage>() - size_of::<LinkOption>();
 
 /// An outgoing ARP or neighbour discovery frame.
 #[derive(Debug, Clone, Copy)]
@@ -85,7 +85,7 @@ impl DiscoveryFrame {
 
 /// The result of handling an ARP or neighbour discovery message.
 #[derive(Debug, Clone, Copy, Default)]
-pub(super) struct Outcome {
+pub(super) struct DiscoveryOutcome {
     /// An address mapping, and whether it overrides an existing entry.
     pub(super) learned: Option<(IpAddr, Mac, bool)>,
     /// The reply, if the message requested the local address.
@@ -108,7 +108,7 @@ pub(super) fn build_request(headers: &Headers, hop: IpAddr) -> Option<DiscoveryF
 }
 
 /// Handles an ARP packet.
-pub(super) fn handle_arp(headers: &Headers, packet: &[u8]) -> Option<Outcome> {
+pub(super) fn handle_arp(headers: &Headers, packet: &[u8]) -> Option<DiscoveryOutcome> {
     let IpAddr::V4(local) = headers.local.ip() else { return None };
     let (arp_packet, _) = Arp::ref_from_prefix(packet).ok()?;
     let (sender, mac) = (Ipv4Addr::from(arp_packet.sender), Mac(arp_packet.sender_mac));
@@ -126,21 +126,21 @@ pub(super) fn handle_arp(headers: &Headers, packet: &[u8]) -> Option<Outcome> {
     match arp_packet.operation.get() {
         ARP_REQUEST if arp_packet.target == local.octets() => {
             let response = build_arp(headers, mac, ARP_REPLY, (local, headers.mac), (sender, mac));
-            Some(Outcome { learned, response })
+            Some(DiscoveryOutcome { learned, response })
         }
-        ARP_REQUEST | ARP_REPLY => Some(Outcome { learned, response: None }),
+        ARP_REQUEST | ARP_REPLY => Some(DiscoveryOutcome { learned, response: None }),
         _ => None,
     }
 }
 
 /// Handles an ICMPv6 message from `source`. The caller has checked its checksum and hop limit.
-pub(super) fn handle_icmpv6(headers: &Headers, source: Ipv6Addr, message: &[u8]) -> Option<Outcome> {
+pub(super) fn handle_icmpv6(headers: &Headers, source: Ipv6Addr, message: &[u8]) -> Option<DiscoveryOutcome> {
     let IpAddr::V6(local) = headers.local.ip() else { return None };
     // The option may be missing, so parse the fixed part with zeros in its place.
-    let mut padded = [0; size_of::<Neighbour>()];
+    let mut padded = [0; size_of::<NeighbourMessage>()];
     let fixed = message.get(..NEIGHBOUR_FIXED_BYTES)?;
     padded[..NEIGHBOUR_FIXED_BYTES].copy_from_slice(fixed);
-    let parsed = Neighbour::read_from_bytes(&padded).ok()?;
+    let parsed = NeighbourMessage::read_from_bytes(&padded).ok()?;
     let target = Ipv6Addr::from(parsed.target);
     if parsed.code != 0 || target.is_multicast() {
         return None;
@@ -159,7 +159,7 @@ pub(super) fn handle_icmpv6(headers: &Headers, source: Ipv6Addr, message: &[u8])
                     (ADVERTISEMENT, OVERRIDE, OPTION_TARGET),
                     (local, local),
                 );
-                return requester.is_none().then_some(Outcome { learned: None, response });
+                return requester.is_none().then_some(DiscoveryOutcome { learned: None, response });
             }
             let mac = requester?;
             let flags = SOLICITED | OVERRIDE;
@@ -169,12 +169,12 @@ pub(super) fn handle_icmpv6(headers: &Headers, source: Ipv6Addr, message: &[u8])
                 (ADVERTISEMENT, flags, OPTION_TARGET),
                 (local, local),
             );
-            Some(Outcome { learned: Some((source.into(), mac, true)), response })
+            Some(DiscoveryOutcome { learned: Some((source.into(), mac, true)), response })
         }
         ADVERTISEMENT if target != local => {
             let mac = parse_link_option(options, OPTION_TARGET)??;
             let replace = parsed.flags.get() & OVERRIDE != 0;
-            Some(Outcome { learned: Some((target.into(), mac, replace)), response: None })
+            Some(DiscoveryOutcome { learned: Some((target.into(), mac, replace)), response: None })
         }
         _ => None,
     }
@@ -231,8 +231,8 @@ fn build_neighbour_message(
     (kind, flags, option): (u8, u32, u8),
     (local, target): (Ipv6Addr, Ipv6Addr),
 ) -> Option<DiscoveryFrame> {
-    const BYTES: u16 = size_of::<Neighbour>() as u16;
-    let mut message = Neighbour {
+    const BYTES: u16 = size_of::<NeighbourMessage>() as u16;
+    let mut message = NeighbourMessage {
         kind,
         code: 0,
         checksum: 0.into(),
@@ -247,7 +247,7 @@ fn build_neighbour_message(
     let at = headers.write_ethernet(&mut discovery_frame.bytes, to.0, TYPE_IPV6)?;
     let packet = &mut discovery_frame.bytes[at..];
     write_ipv6(packet, (local, to.1), PROTOCOL_ICMPV6, (NEIGHBOUR_HOP_LIMIT, Ecn::NotCapable), BYTES)?;
-    let body: Range<usize> = IPV6_BYTES..IPV6_BYTES + size_of::<Neighbour>();
+    let body: Range<usize> = IPV6_BYTES..IPV6_BYTES + size_of::<NeighbourMessage>();
     packet[body.clone()].copy_from_slice(message.as_bytes());
     discovery_frame.len = at + body.end;
     Some(discovery_frame)
@@ -279,11 +279,11 @@ mod tests {
             vlan,
             local: local.parse().unwrap(),
             ipv4_checksum: false,
-            device_checksums: false,
+            checksum_offload: false,
         }
     }
 
-    fn receive(headers: &Headers, frame: &[u8]) -> Option<Outcome> {
+    fn receive(headers: &Headers, frame: &[u8]) -> Option<DiscoveryOutcome> {
         match headers.read(frame, ChecksumStatus::Unknown)? {
             ParsedFrame::Arp { packet } => handle_arp(headers, &frame[packet]),
             ParsedFrame::Icmpv6 { source, message } => handle_icmpv6(headers, source, &frame[message]),

@@ -99,7 +99,7 @@ pub(super) struct Headers {
     /// Whether datagrams over IPv4 carry the optional UDP checksum.
     pub(super) ipv4_checksum: bool,
     /// Whether the device writes checksums.
-    pub(super) device_checksums: bool,
+    pub(super) checksum_offload: bool,
 }
 
 impl Headers {
@@ -172,7 +172,7 @@ impl Headers {
         if ipv4 && !self.ipv4_checksum {
             return Some(TxFrame { len, checksum: None });
         }
-        if self.device_checksums {
+        if self.checksum_offload {
             udp.checksum = pseudo.folded().into();
             if ipv4 {
                 let (header, _) = Ipv4::mut_from_prefix(frame.get_mut(self.l2_len()..)?).ok()?;
@@ -388,8 +388,8 @@ fn encode_ecn(ecn: Ecn) -> u8 {
     }
 }
 
-fn decode_ecn(service: u8) -> Ecn {
-    match service & 0b11 {
+fn decode_ecn(traffic_class: u8) -> Ecn {
+    match traffic_class & 0b11 {
         0b00 => Ecn::NotCapable,
         0b11 => Ecn::Congested,
         _ => Ecn::Capable,

@@ -14,12 +14,12 @@ use rtrb::{Consumer, Producer, RingBuffer};
 use rustix::event::{EventfdFlags, PollFd, PollFlags, Timespec, eventfd, poll};
 
 use super::Mac;
-use super::neighbours::STALE_MS;
+use super::neighbours::EXPIRE_AFTER_MS;
 use super::netlink::{Netlink, Notifications};
 use crate::packet::limits;
 
 /// Time for which a destination is monitored after the last request.
-const WATCH_DURATION: Duration = Duration::from_millis(2 * STALE_MS);
+const WATCH_DURATION: Duration = Duration::from_millis(2 * EXPIRE_AFTER_MS);
 /// Minimum interval between two refreshes of all monitored destinations.
 const REFRESH_INTERVAL: Duration = Duration::from_millis(5);
 
@@ -31,7 +31,7 @@ pub(super) struct NextHop {
 }
 
 /// The worker's handle to the resolver thread.
-pub(super) struct Kernel {
+pub(super) struct KernelResolver {
     requests: Producer<IpAddr>,
     responses: Consumer<NextHop>,
     wake: Arc<OwnedFd>,
@@ -39,12 +39,12 @@ pub(super) struct Kernel {
     thread: Option<JoinHandle<()>>,
 }
 
-impl Kernel {
+impl KernelResolver {
     /// Starts a resolver for traffic from `source` through `interface`, in the calling thread's network
     /// namespace.
     pub(super) fn start(interface: u32, source: IpAddr) -> io::Result<Self> {
-        let (requests, request_consumer) = RingBuffer::new(limits::NEIGHBOURS);
-        let (response_producer, responses) = RingBuffer::new(2 * limits::NEIGHBOURS);
+        let (requests, request_consumer) = RingBuffer::new(limits::MAX_NEIGHBOURS);
+        let (response_producer, responses) = RingBuffer::new(2 * limits::MAX_NEIGHBOURS);
         let wake = Arc::new(eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)?);
         let stop = Arc::new(AtomicBool::new(false));
         let resolver = ResolverThread {
@@ -81,7 +81,7 @@ impl Kernel {
     }
 }
 
-impl Drop for Kernel {
+impl Drop for KernelResolver {
     fn drop(&mut self) {
         self.stop.store(true, Ordering::Release);
         self.wake();
@@ -147,7 +147,7 @@ impl ResolverThread {
     /// Resolves `destination`, and notifies the worker if the result was requested or has changed.
     fn update(&mut self, destination: IpAddr, requested: bool) {
         let mac = self.resolve(destination, requested).unwrap_or(None);
-        if !self.watched.contains_key(&destination) && self.watched.len() >= 2 * limits::NEIGHBOURS {
+        if !self.watched.contains_key(&destination) && self.watched.len() >= 2 * limits::MAX_NEIGHBOURS {
             self.watched.retain(|_, watched| watched.requested_at.elapsed() < WATCH_DURATION);
         }
         let now = Instant::now();

@@ -21,7 +21,7 @@ pub use frame::{ChecksumRequest, ChecksumStatus, FrameCaps, FramePort, Mac, RxFr
 
 use self::discovery::DiscoveryFrame;
 use self::header::{Headers, ParsedFrame};
-use self::kernel::Kernel;
+use self::kernel::KernelResolver;
 use self::neighbours::Neighbours;
 use self::netlink::Netlink;
 use super::{Port, PortCaps, PortCounters, RxDatagram, TxDatagram};
@@ -42,7 +42,7 @@ pub enum Resolution {
         interface: u32,
     },
     /// Run ARP and neighbour discovery in this process. On a shared device ([`FrameCaps::interface`]) those
-    /// frames go to the kernel, so [`Ether`] uses [`Kernel`](Self::Kernel) instead.
+    /// frames go to the kernel, so [`Ether`] uses [`KernelResolver`](Self::Kernel) instead.
     Own {
         /// The prefix length of the local subnet.
         prefix_bits: u8,
@@ -115,7 +115,7 @@ pub enum EtherError {
 }
 
 enum Resolver {
-    Kernel(Kernel),
+    Kernel(KernelResolver),
     InProcess { prefix_bits: u8, gateway: Option<IpAddr> },
 }
 
@@ -147,7 +147,7 @@ impl<F: FramePort> Ether<F> {
             return Err(EtherError::Vlan { vlan });
         }
         let caps = frames.caps();
-        let headers = Headers { mac: caps.mac, vlan, local, ipv4_checksum, device_checksums: caps.checksums };
+        let headers = Headers { mac: caps.mac, vlan, local, ipv4_checksum, checksum_offload: caps.checksums };
         let datagram_max_bytes =
             caps.frame_max_bytes.saturating_sub(headers.total_len()).min(limits::DATAGRAM_MAX_BYTES);
         if datagram_max_bytes < limits::DATAGRAM_MIN_BYTES {
@@ -166,7 +166,7 @@ impl<F: FramePort> Ether<F> {
         };
         let resolver = match resolution {
             Resolution::Kernel { interface } => {
-                Resolver::Kernel(Kernel::start(interface, local.ip()).map_err(EtherError::Kernel)?)
+                Resolver::Kernel(KernelResolver::start(interface, local.ip()).map_err(EtherError::Kernel)?)
             }
             Resolution::Own { prefix_bits, gateway } => {
                 let max_prefix_bits = if local.is_ipv4() { 32 } else { 128 };
@@ -234,8 +234,9 @@ impl<F: FramePort> Port for Ether<F> {
             lossless: caps.lossless,
             line_rate_bytes_per_s: caps.line_rate_bytes_per_s,
             gathers: false,
-            // Only shared memory, which is lossless, needs no payload checksum. On a physical link, IPv4
-            // datagrams may lack a UDP checksum, and adding one would also cost CPU time.
+            // Only shared memory, which is lossless, can do without the protocol's payload checksum. On a
+            // physical link, IPv4 datagrams may have no UDP checksum, and computing one would cost CPU time
+            // too.
             checksums: caps.lossless,
             wakes: caps.wakes,
         }
@@ -359,7 +360,7 @@ fn next_hop_mac(
     }
     match resolver {
         Resolver::Kernel(kernel) => {
-            let cached = neighbours.find(now_ms, destination);
+            let cached = neighbours.lookup(now_ms, destination);
             if cached.needs_request {
                 kernel.request(destination);
             }
@@ -371,7 +372,7 @@ fn next_hop_mac(
             } else {
                 (*gateway)?
             };
-            let cached = neighbours.find(now_ms, hop);
+            let cached = neighbours.lookup(now_ms, hop);
             if cached.needs_request
                 && discovery_queue.len() < MAX_DISCOVERY_FRAMES
                 && let Some(solicitation) = discovery::build_request(headers, hop)

@@ -7,20 +7,20 @@ use super::Mac;
 use crate::packet::limits;
 
 /// Age at which an entry is refreshed. It stays in use meanwhile.
-pub(super) const FRESH_MS: u64 = 20_000;
+pub(super) const REFRESH_AFTER_MS: u64 = 20_000;
 /// Age at which an entry expires.
-pub(super) const STALE_MS: u64 = 30_000;
+pub(super) const EXPIRE_AFTER_MS: u64 = 30_000;
 /// Minimum interval between two requests for the same neighbour.
 const RETRY_INTERVAL_MS: u64 = 250;
 
-const _: () = assert!(FRESH_MS + 4 * RETRY_INTERVAL_MS < STALE_MS);
+const _: () = assert!(REFRESH_AFTER_MS + 4 * RETRY_INTERVAL_MS < EXPIRE_AFTER_MS);
 
 #[derive(Debug, Clone, Copy)]
 struct Entry {
     mac: Option<Mac>,
     confirmed_ms: u64,
     requested_ms: u64,
-    used_ms: u64,
+    last_used_ms: u64,
 }
 
 /// The result of a lookup.
@@ -40,11 +40,11 @@ pub(super) struct Neighbours {
 
 impl Neighbours {
     pub(super) fn new() -> Self {
-        Self { entries: HashMap::with_capacity(2 * limits::NEIGHBOURS), last_hit: None }
+        Self { entries: HashMap::with_capacity(2 * limits::MAX_NEIGHBOURS), last_hit: None }
     }
 
     /// Looks up `address`. If a request is due, it is recorded as sent.
-    pub(super) fn find(&mut self, now_ms: u64, address: IpAddr) -> Lookup {
+    pub(super) fn lookup(&mut self, now_ms: u64, address: IpAddr) -> Lookup {
         if let Some((last, mac, until_ms)) = self.last_hit
             && last == address
             && now_ms < until_ms
@@ -52,28 +52,27 @@ impl Neighbours {
             return Lookup { mac: Some(mac), needs_request: false };
         }
         if let Some(entry) = self.entries.get_mut(&address) {
-            entry.used_ms = now_ms;
-            if now_ms.saturating_sub(entry.confirmed_ms) >= STALE_MS {
+            entry.last_used_ms = now_ms;
+            if now_ms.saturating_sub(entry.confirmed_ms) >= EXPIRE_AFTER_MS {
                 entry.mac = None;
             }
-            let fresh = entry.mac.is_some() && now_ms.saturating_sub(entry.confirmed_ms) < FRESH_MS;
+            let fresh = entry.mac.is_some() && now_ms.saturating_sub(entry.confirmed_ms) < REFRESH_AFTER_MS;
             let needs_request = !fresh && now_ms.saturating_sub(entry.requested_ms) >= RETRY_INTERVAL_MS;
             if needs_request {
                 entry.requested_ms = now_ms;
             }
-            self.last_hit = entry
-                .mac
-                .filter(|_| fresh)
-                .map(|mac| (address, mac, (now_ms + RETRY_INTERVAL_MS).min(entry.confirmed_ms + FRESH_MS)));
+            self.last_hit = entry.mac.filter(|_| fresh).map(|mac| {
+                (address, mac, (now_ms + RETRY_INTERVAL_MS).min(entry.confirmed_ms + REFRESH_AFTER_MS))
+            });
             return Lookup { mac: entry.mac, needs_request };
         }
-        if self.entries.len() >= limits::NEIGHBOURS
+        if self.entries.len() >= limits::MAX_NEIGHBOURS
             && let Some(oldest) =
-                self.entries.iter().min_by_key(|(_, e)| e.used_ms).map(|(address, _)| *address)
+                self.entries.iter().min_by_key(|(_, e)| e.last_used_ms).map(|(address, _)| *address)
         {
             self.entries.remove(&oldest);
         }
-        let entry = Entry { mac: None, confirmed_ms: 0, requested_ms: now_ms, used_ms: now_ms };
+        let entry = Entry { mac: None, confirmed_ms: 0, requested_ms: now_ms, last_used_ms: now_ms };
         self.entries.insert(address, entry);
         Lookup { mac: None, needs_request: true }
     }
@@ -114,47 +113,59 @@ mod tests {
     #[test]
     fn requests_are_rate_limited_and_entries_expire() {
         let mut table = Neighbours::new();
-        assert_eq!(table.find(5, address(1)), Lookup { mac: None, needs_request: true });
-        assert_eq!(table.find(6, address(1)), Lookup { mac: None, needs_request: false });
-        assert_eq!(table.find(5 + RETRY_INTERVAL_MS, address(1)), Lookup { mac: None, needs_request: true });
+        assert_eq!(table.lookup(5, address(1)), Lookup { mac: None, needs_request: true });
+        assert_eq!(table.lookup(6, address(1)), Lookup { mac: None, needs_request: false });
+        assert_eq!(
+            table.lookup(5 + RETRY_INTERVAL_MS, address(1)),
+            Lookup { mac: None, needs_request: true }
+        );
         table.learn(300, address(1), MAC, false);
-        for now in [300, 301, 300 + FRESH_MS - 1] {
-            assert_eq!(table.find(now, address(1)), Lookup { mac: Some(MAC), needs_request: false });
+        for now in [300, 301, 300 + REFRESH_AFTER_MS - 1] {
+            assert_eq!(table.lookup(now, address(1)), Lookup { mac: Some(MAC), needs_request: false });
         }
-        assert_eq!(table.find(300 + FRESH_MS, address(1)), Lookup { mac: Some(MAC), needs_request: true });
-        assert_eq!(table.find(301 + FRESH_MS, address(1)), Lookup { mac: Some(MAC), needs_request: false });
-        assert_eq!(table.find(300 + STALE_MS, address(1)), Lookup { mac: None, needs_request: true });
+        assert_eq!(
+            table.lookup(300 + REFRESH_AFTER_MS, address(1)),
+            Lookup { mac: Some(MAC), needs_request: true }
+        );
+        assert_eq!(
+            table.lookup(301 + REFRESH_AFTER_MS, address(1)),
+            Lookup { mac: Some(MAC), needs_request: false }
+        );
+        assert_eq!(
+            table.lookup(300 + EXPIRE_AFTER_MS, address(1)),
+            Lookup { mac: None, needs_request: true }
+        );
     }
 
     #[test]
     fn unsolicited_replies_create_no_entry_and_need_the_override_flag() {
         let mut table = Neighbours::new();
         table.learn(1, address(1), MAC, true);
-        assert_eq!(table.find(2, address(1)).mac, None);
+        assert_eq!(table.lookup(2, address(1)).mac, None);
         table.learn(3, address(1), MAC, false);
         let other = Mac([2, 0, 0, 0, 0, 8]);
         table.learn(4, address(1), other, false);
-        assert_eq!(table.find(5, address(1)).mac, Some(MAC));
+        assert_eq!(table.lookup(5, address(1)).mac, Some(MAC));
         table.learn(6, address(1), other, true);
-        assert_eq!(table.find(7, address(1)).mac, Some(other));
+        assert_eq!(table.lookup(7, address(1)).mac, Some(other));
         table.invalidate(address(1));
-        assert_eq!(table.find(8, address(1)).mac, None);
+        assert_eq!(table.lookup(8, address(1)).mac, None);
     }
 
     #[test]
     fn the_least_recently_used_entry_is_evicted() {
         let mut table = Neighbours::new();
         let capacity = table.entries.capacity();
-        for i in 0..limits::NEIGHBOURS as u32 {
-            table.find(u64::from(i), address(i));
+        for i in 0..limits::MAX_NEIGHBOURS as u32 {
+            table.lookup(u64::from(i), address(i));
             table.learn(u64::from(i), address(i), MAC, false);
         }
-        let now = limits::NEIGHBOURS as u64;
-        assert_eq!(table.find(now, address(0)).mac, Some(MAC));
+        let now = limits::MAX_NEIGHBOURS as u64;
+        assert_eq!(table.lookup(now, address(0)).mac, Some(MAC));
         for i in 0..1000 {
-            table.find(now + 1 + u64::from(i), address(1_000_000 + i));
+            table.lookup(now + 1 + u64::from(i), address(1_000_000 + i));
         }
-        assert_eq!(table.entries.len(), limits::NEIGHBOURS);
+        assert_eq!(table.entries.len(), limits::MAX_NEIGHBOURS);
         // Tombstones reduce the reported capacity by a random amount, so only check that it has not grown.
         assert!(table.entries.capacity() <= capacity);
         assert!(!table.entries.contains_key(&address(1)));

@@ -14,7 +14,7 @@ const LOCAL_MAC: Mac = Mac([2, 0, 0, 0, 0, 1]);
 const OTHER_MAC: Mac = Mac([2, 0, 0, 0, 0, 2]);
 
 fn headers(local: &str, mac: Mac, vlan: Option<u16>) -> Headers {
-    Headers { mac, vlan, local: local.parse().unwrap(), ipv4_checksum: true, device_checksums: false }
+    Headers { mac, vlan, local: local.parse().unwrap(), ipv4_checksum: true, checksum_offload: false }
 }
 
 /// Returns the headers of two hosts with the same address family.
@@ -78,7 +78,7 @@ fn a_vlan_tagged_ipv6_datagram_matches_the_wire_format() {
 fn checksums_are_offloaded_to_the_device() {
     for ipv6 in [false, true] {
         let (mut a, b) = header_pair(ipv6, None);
-        a.device_checksums = true;
+        a.checksum_offload = true;
         let mut frame = vec![7; a.total_len() + 5];
         let tx_datagram = TxDatagram { to: b.local, len: 5, ecn: Ecn::NotCapable, probe: false };
         let sent = a.write(&mut frame, b.mac, &tx_datagram).unwrap();

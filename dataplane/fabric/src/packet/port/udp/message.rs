@@ -41,12 +41,12 @@ const CONTROL_BYTES: usize = 64;
 
 #[repr(C, align(8))]
 #[derive(Clone, Copy)]
-struct Control([u8; CONTROL_BYTES]);
+struct ControlBuffer([u8; CONTROL_BYTES]);
 
-const EMPTY_CONTROL: Control = Control([0; CONTROL_BYTES]);
+const EMPTY_CONTROL: ControlBuffer = ControlBuffer([0; CONTROL_BYTES]);
 
 /// A message that has been received.
-pub(super) struct Received {
+pub(super) struct RxMessage {
     pub from: SocketAddr,
     /// The position within the slab.
     pub range: Range<usize>,
@@ -84,13 +84,13 @@ pub(super) fn receive(
     socket: BorrowedFd<'_>,
     slab: &mut RxSlab,
     mut scatter_target: Option<ScatterTarget<'_>>,
-    mut callback: impl FnMut(&mut RxSlab, Option<Received>),
+    mut callback: impl FnMut(&mut RxSlab, Option<RxMessage>),
 ) -> io::Result<usize> {
     // Only the entries in use are initialised. Initialising all takes longer than an empty system call.
     let mut headers = [const { MaybeUninit::<libc::mmsghdr>::uninit() }; RX_MESSAGES];
     let mut names = [const { MaybeUninit::<libc::sockaddr_in6>::uninit() }; RX_MESSAGES];
     let mut vectors = [const { MaybeUninit::<libc::iovec>::uninit() }; RX_IOVECS];
-    let mut controls = [const { MaybeUninit::<Control>::uninit() }; RX_MESSAGES];
+    let mut controls = [const { MaybeUninit::<ControlBuffer>::uninit() }; RX_MESSAGES];
     let messages = if scatter_target.is_some() { 1 } else { slab.batch_size };
     let buffers = slab.bytes.chunks_exact_mut(RX_STRIDE_BYTES);
     for (i, buffer) in buffers.take(messages).enumerate() {
@@ -106,10 +106,11 @@ pub(super) fn receive(
         header.msg_controllen = CONTROL_BYTES as _;
     }
     if let Some(ScatterTarget { head_bytes, payload_bytes, buffer }) = &mut scatter_target {
-        let (mut iovecs, mut rest) = (0, &mut slab.bytes[..RX_BUFFER_BYTES]);
+        let (mut iovec_count, mut rest) = (0, &mut slab.bytes[..RX_BUFFER_BYTES]);
         let mut push_iovec = |bytes: &mut [u8]| {
-            vectors[iovecs].write(libc::iovec { iov_base: bytes.as_mut_ptr().cast(), iov_len: bytes.len() });
-            iovecs += 1;
+            vectors[iovec_count]
+                .write(libc::iovec { iov_base: bytes.as_mut_ptr().cast(), iov_len: bytes.len() });
+            iovec_count += 1;
         };
         for payload in buffer.chunks_mut(*payload_bytes).take(max_scattered(*head_bytes, *payload_bytes)) {
             let (complete, after) = mem::take(&mut rest).split_at_mut(*head_bytes + payload.len());
@@ -119,7 +120,7 @@ pub(super) fn receive(
         }
         push_iovec(rest);
         // SAFETY: the loop above initialised the first header.
-        unsafe { headers[0].assume_init_mut() }.msg_hdr.msg_iovlen = iovecs as _;
+        unsafe { headers[0].assume_init_mut() }.msg_hdr.msg_iovlen = iovec_count as _;
     }
     let count = loop {
         // SAFETY: the first `messages` headers are initialised. They point to this stack frame, the slab and
@@ -151,7 +152,7 @@ pub(super) fn receive(
         let len = (header.msg_len as usize).min(RX_BUFFER_BYTES);
         let (segment, ecn) = parse_control(&header.msg_hdr);
         let complete = header.msg_hdr.msg_flags & libc::MSG_TRUNC == 0;
-        let message = parse_address(name).filter(|_| complete).map(|from| Received {
+        let message = parse_address(name).filter(|_| complete).map(|from| RxMessage {
             from,
             range: i * RX_STRIDE_BYTES..i * RX_STRIDE_BYTES + len,
             segment: segment.filter(|&size| size > 0).unwrap_or(len),
@@ -197,7 +198,7 @@ fn parse_control(header: &libc::msghdr) -> (Option<usize>, Ecn) {
 
 /// An outgoing message: consecutive datagrams to one address.
 #[derive(Debug, Clone)]
-pub(super) struct Outgoing {
+pub(super) struct TxMessage {
     pub to: SocketAddr,
     /// The position within the slab.
     pub range: Range<usize>,
@@ -214,7 +215,7 @@ pub(super) struct Outgoing {
 
 /// Consecutive datagrams whose headers are in the slab, with gaps for their gathered payloads.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Gaps {
+pub(super) struct GatheredRun {
     /// Offset of the first datagram.
     pub offset: usize,
     /// Length of each header.
@@ -222,7 +223,7 @@ pub(super) struct Gaps {
     pub payload_ref: PayloadRef,
 }
 
-impl Gaps {
+impl GatheredRun {
     /// Returns the offset after the last datagram.
     pub fn end(&self) -> usize {
         self.offset + self.payload_ref.datagrams() * self.head_bytes + self.payload_ref.len as usize
@@ -252,7 +253,7 @@ impl Gaps {
 pub(super) struct Gather<'a> {
     pub slab: &'a [u8],
     /// Sorted by offset.
-    pub payload_refs: &'a [Gaps],
+    pub payload_refs: &'a [GatheredRun],
     pub source: &'a dyn DatagramSource,
 }
 
@@ -283,8 +284,8 @@ impl Gather<'_> {
 pub(super) fn send(
     socket: BorrowedFd<'_>,
     gather: &Gather<'_>,
-    messages: &[Outgoing],
-    mapped: bool,
+    messages: &[TxMessage],
+    maps_ipv4: bool,
 ) -> io::Result<usize> {
     let messages = &messages[..messages.len().min(TX_MESSAGES)];
     // SAFETY: these are C structures of integers and pointers, for which zeros are a valid value.
@@ -292,19 +293,19 @@ pub(super) fn send(
     // SAFETY: as above.
     let mut names: [libc::sockaddr_in6; TX_MESSAGES] = unsafe { mem::zeroed() };
     let mut vectors = [MaybeUninit::<libc::iovec>::uninit(); TX_IOVECS];
-    let (mut iovecs, mut first_iovecs) = (0, [0; TX_MESSAGES]);
+    let (mut iovec_count, mut first_iovecs) = (0, [0; TX_MESSAGES]);
     let mut controls = [EMPTY_CONTROL; TX_MESSAGES];
     for (i, message) in messages.iter().enumerate() {
-        first_iovecs[i] = iovecs;
+        first_iovecs[i] = iovec_count;
         gather.iovecs(&message.range, |bytes| {
-            vectors[iovecs]
+            vectors[iovec_count]
                 .write(libc::iovec { iov_base: bytes.as_ptr().cast_mut().cast(), iov_len: bytes.len() });
-            iovecs += 1;
+            iovec_count += 1;
         });
         let header = &mut headers[i].msg_hdr;
-        header.msg_namelen = write_address(&mut names[i], message.to, mapped);
+        header.msg_namelen = write_address(&mut names[i], message.to, maps_ipv4);
         header.msg_name = ptr::from_mut(&mut names[i]).cast();
-        header.msg_iovlen = (iovecs - first_iovecs[i]) as _;
+        header.msg_iovlen = (iovec_count - first_iovecs[i]) as _;
         header.msg_controllen = write_control(&mut controls[i], message) as _;
         header.msg_control = controls[i].0.as_mut_ptr().cast();
     }
@@ -334,7 +335,7 @@ pub(super) fn send(
 }
 
 /// Writes the control messages for `message`; returns their length.
-fn write_control(control: &mut Control, message: &Outgoing) -> usize {
+fn write_control(control: &mut ControlBuffer, message: &TxMessage) -> usize {
     let mark = c_int::from(encode_ecn(message.ecn));
     let (level, kind) = match message.to.ip() {
         IpAddr::V6(ip) if ip.to_ipv4_mapped().is_none() => (libc::IPPROTO_IPV6, libc::IPV6_TCLASS),
@@ -348,7 +349,7 @@ fn write_control(control: &mut Control, message: &Outgoing) -> usize {
     len
 }
 
-fn put_control<T: Copy>(control: &mut Control, len: &mut usize, level: c_int, kind: c_int, value: T) {
+fn put_control<T: Copy>(control: &mut ControlBuffer, len: &mut usize, level: c_int, kind: c_int, value: T) {
     const HEADER_BYTES: usize = size_of::<libc::cmsghdr>();
     let size = HEADER_BYTES + size_of::<T>();
     let padded_len = size.next_multiple_of(align_of::<libc::cmsghdr>());

@@ -1,7 +1,7 @@
 //! A port over a kernel UDP socket. Each worker has one socket, batches its system calls, and uses
 //! segmentation offload (GSO) and receive offload (GRO) if available.
 //!
-//! Sockets that share a UDP port ([`Udp::group`]) are selected by the low byte of the path number in each
+//! Sockets that share a UDP port ([`Udp::bind_group`]) are selected by the low byte of the path number in each
 //! datagram. They cannot use GRO, which would merge datagrams for different sockets. So a separate UDP port
 //! for each worker ([`Udp::bind`]) is faster.
 //!
@@ -25,7 +25,9 @@ use rustix::io::Errno;
 use socket2::Socket;
 
 use self::gso_denylist::GsoDenylist;
-use self::message::{Gaps, Gather, MAX_GATHERED, Outgoing, Received, RxSlab, SEGMENTS_MAX, TX_MESSAGES};
+use self::message::{
+    Gather, GatheredRun, MAX_GATHERED, RxMessage, RxSlab, SEGMENTS_MAX, TX_MESSAGES, TxMessage,
+};
 pub use self::options::{UdpError, UdpOptions};
 use self::scatter::ScatterLayout;
 use super::{
@@ -100,9 +102,9 @@ pub struct Udp {
     short_receives_left: u32,
     tx: Box<[u8]>,
     /// The messages in `tx`. Those from index `sent` are not sent yet.
-    outgoing: Vec<Outgoing>,
+    outgoing: Vec<TxMessage>,
     /// The gathered payloads of those messages. Empty between bursts.
-    payload_refs: Vec<Gaps>,
+    payload_refs: Vec<GatheredRun>,
     sent: usize,
     counters: PortCounters,
 }
@@ -121,7 +123,11 @@ impl Udp {
     ///
     /// # Errors
     /// [`UdpError`].
-    pub fn group(address: SocketAddr, workers: usize, options: &UdpOptions) -> Result<Vec<Self>, UdpError> {
+    pub fn bind_group(
+        address: SocketAddr,
+        workers: usize,
+        options: &UdpOptions,
+    ) -> Result<Vec<Self>, UdpError> {
         match workers {
             1 => return Ok(vec![Self::bind(address, options)?]),
             0 => return Err(UdpError::Workers(workers)),
@@ -132,7 +138,7 @@ impl Udp {
         let address = first.local;
         socket::attach_steering_filter(&first.socket).map_err(|error| UdpError::Option {
             address,
-            step: "cannot steer",
+            step: "cannot steer datagrams to workers",
             error,
         })?;
         let mut group = vec![first];
@@ -215,7 +221,7 @@ impl Udp {
         }
         if at < end {
             let count = (end - at).div_ceil(len.max(1));
-            self.outgoing.push(Outgoing { to, range: at..end, segment: len, count, ecn, path, probe });
+            self.outgoing.push(TxMessage { to, range: at..end, segment: len, count, ecn, path, probe });
         }
     }
 
@@ -224,10 +230,10 @@ impl Udp {
         if self.sent < self.outgoing.len() && self.flush(&EmptySource)? {
             return Ok(0);
         }
-        let (mut at, mut datagrams, mut payload_refs) = (0, 0, 0);
+        let (mut at, mut datagrams, mut gathered_count) = (0, 0, 0);
         let max = if self.gso { SEGMENTS_MAX } else { 1 };
         while self.outgoing.len() < TX_MESSAGES
-            && payload_refs + max <= MAX_GATHERED
+            && gathered_count + max <= MAX_GATHERED
             && let Some(buffer) = self.tx.get_mut(at..at + DATAGRAM_MAX_BYTES)
             && let Some((tx_datagram, payload_ref)) = source.next(buffer, max)
         {
@@ -238,14 +244,14 @@ impl Udp {
                 if payload_ref.stride <= PREFETCHED_MAX_BYTES {
                     velo_simd::prefetch(source.payload_ref(&payload_ref));
                 }
-                let gaps = Gaps {
+                let gaps = GatheredRun {
                     offset: at,
                     head_bytes: len - payload_ref.stride.min(payload_ref.len) as usize,
                     payload_ref,
                 };
                 (end, count) = (gaps.end(), payload_ref.datagrams());
                 self.payload_refs.push(gaps);
-                payload_refs += count;
+                gathered_count += count;
             }
             self.append(TxDatagram { len, ..tx_datagram }, path, at, end);
             at = end;
@@ -272,7 +278,7 @@ impl Udp {
             if !self.gso_denied.is_empty() {
                 let now = Instant::now();
                 let gso_denied =
-                    |message: &Outgoing| message.count > 1 && self.gso_denied.contains(now, &message.to);
+                    |message: &TxMessage| message.count > 1 && self.gso_denied.contains(now, &message.to);
                 let next = self.outgoing[self.sent..].iter().position(gso_denied);
                 if next == Some(0) {
                     self.copy_payloads(source);
@@ -338,12 +344,12 @@ impl Udp {
     /// Sends the next message without GSO. It must be completely in the slab. Returns true if the send buffer
     /// became full.
     fn send_without_gso(&mut self) -> io::Result<bool> {
-        let Outgoing { ref range, segment, .. } = self.outgoing[self.sent];
+        let TxMessage { ref range, segment, .. } = self.outgoing[self.sent];
         let single = |at: usize| {
             let range = at..(at + segment).min(range.end);
-            Outgoing { range, count: 1, ..self.outgoing[self.sent].clone() }
+            TxMessage { range, count: 1, ..self.outgoing[self.sent].clone() }
         };
-        let singles: Vec<Outgoing> = range.clone().step_by(segment).map(single).collect();
+        let singles: Vec<TxMessage> = range.clone().step_by(segment).map(single).collect();
         let mut processed = 0;
         while processed < singles.len() {
             self.counters.calls += 1;
@@ -381,7 +387,7 @@ impl Udp {
     fn receive(
         &mut self,
         scatter_target: Option<ScatterTarget<'_>>,
-        callback: &mut dyn FnMut(&mut RxSlab, Received) -> usize,
+        callback: &mut dyn FnMut(&mut RxSlab, RxMessage) -> usize,
     ) -> io::Result<usize> {
         self.counters.calls += 1;
         let counters = &mut self.counters;
@@ -418,7 +424,7 @@ impl Udp {
     /// Receives one batch of messages into the slab.
     fn receive_many(&mut self, sink: &mut dyn DatagramSink) -> io::Result<usize> {
         self.receive(None, &mut |slab, received| {
-            let Received { from, range, segment, ecn } = received;
+            let RxMessage { from, range, segment, ecn } = received;
             let datagram = slab.slice_mut(range);
             let count = datagram.len().div_ceil(segment);
             sink.deliver(RxDatagram { from, datagram, ecn }, segment, 0);
@@ -429,11 +435,11 @@ impl Udp {
     /// Delivers a message from a scatter receive. Returns its number of datagrams.
     fn deliver_scattered(
         &mut self,
-        received: &Received,
+        received: &RxMessage,
         layout: &ScatterLayout,
         sink: &mut dyn DatagramSink,
     ) -> usize {
-        let Received { from, ref range, segment, ecn } = *received;
+        let RxMessage { from, ref range, segment, ecn } = *received;
         let message = self.rx.slice_mut(range.clone());
         let expected = layout.count_expected(message, segment, sink);
         // Copy the bytes of unexpected datagrams back into their gaps in the slab.
@@ -475,8 +481,8 @@ impl Udp {
 }
 
 /// Passes each datagram of a message to the callback, and returns their number.
-fn deliver(slab: &mut RxSlab, received: &Received, callback: &mut dyn FnMut(RxDatagram<'_>)) -> usize {
-    let Received { from, ref range, segment, ecn } = *received;
+fn deliver(slab: &mut RxSlab, received: &RxMessage, callback: &mut dyn FnMut(RxDatagram<'_>)) -> usize {
+    let RxMessage { from, ref range, segment, ecn } = *received;
     let datagrams = slab.slice_mut(range.clone()).chunks_mut(segment);
     datagrams.map(|datagram| callback(RxDatagram { from, datagram, ecn })).count()
 }

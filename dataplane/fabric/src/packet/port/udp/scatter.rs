@@ -1,8 +1,8 @@
 //! Remembers which datagrams of a message were received directly at their destination.
 //!
-//! Payloads of trusted paths are received in place if they have at least 4 KiB; for smaller ones a copy is
-//! faster. The endpoint predicts their locations, and a datagram that arrives instead is copied out again. So
-//! a buffer may hold unchecked bytes, but only in ranges that have not arrived yet.
+//! On trusted paths, payloads of at least 4 KiB are received in place; copying is faster for smaller ones.
+//! The endpoint predicts which datagrams come next. If a different one arrives, its payload is copied back to
+//! the slab. So a read's buffer may hold unchecked bytes, but only in segments that are still missing.
 
 use std::ops::Range;
 

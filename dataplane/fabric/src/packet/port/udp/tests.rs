@@ -126,7 +126,7 @@ fn an_ipv6_socket_is_dual_stack() {
 fn a_group_shares_a_port_and_each_worker_gets_its_paths() {
     for ip in [V4, V6] {
         let options = UdpOptions::default();
-        let mut group = Udp::group((ip, 0).into(), 3, &options).unwrap();
+        let mut group = Udp::bind_group((ip, 0).into(), 3, &options).unwrap();
         let to = group[0].local();
         assert!(group.iter().all(|port| port.local() == to));
         let mut sender = port(ip, &options);
@@ -151,8 +151,11 @@ fn a_group_shares_a_port_and_each_worker_gets_its_paths() {
             port.rx_burst(&mut |_| {}).unwrap();
         }
     }
-    assert!(matches!(Udp::group((V4, 0).into(), 0, &UdpOptions::default()), Err(UdpError::Workers(0))));
-    assert!(matches!(Udp::group((V4, 0).into(), 257, &UdpOptions::default()), Err(UdpError::Workers(257))));
+    assert!(matches!(Udp::bind_group((V4, 0).into(), 0, &UdpOptions::default()), Err(UdpError::Workers(0))));
+    assert!(matches!(
+        Udp::bind_group((V4, 0).into(), 257, &UdpOptions::default()),
+        Err(UdpError::Workers(257))
+    ));
 }
 
 #[test]
@@ -179,8 +182,15 @@ fn failed_gso_falls_back_to_single_datagrams() {
     for (i, bytes) in sent.iter().enumerate() {
         a.tx[i * 1000..][..1000].copy_from_slice(bytes);
     }
-    let message =
-        Outgoing { to, range: 0..10_000, segment: 1000, count: 10, ecn: Ecn::Capable, path: 0, probe: false };
+    let message = TxMessage {
+        to,
+        range: 0..10_000,
+        segment: 1000,
+        count: 10,
+        ecn: Ecn::Capable,
+        path: 0,
+        probe: false,
+    };
     a.outgoing.push(message);
     assert!(!a.handle_send_error(Errno::IO.into()).unwrap());
     let delivered: Vec<_> = receive(&mut b, 10).into_iter().map(|delivered| delivered.1).collect();
@@ -214,7 +224,7 @@ fn blocked_datagrams_are_sent_before_new_ones() {
     let (mut a, mut b) = (port(V4, &options), port(V4, &options));
     let to = b.local();
     a.tx[..5].copy_from_slice(b"first");
-    a.outgoing.push(Outgoing {
+    a.outgoing.push(TxMessage {
         to,
         range: 0..5,
         segment: 5,
@@ -294,11 +304,11 @@ impl TestSource {
         let datagrams: Vec<_> = sizes
             .iter()
             .enumerate()
-            .map(|(i, &(len, payload_ref))| (datagram(i, len), payload_ref))
+            .map(|(i, &(len, payload_len))| (datagram(i, len), payload_len))
             .collect();
         let payload_refs = datagrams
             .iter()
-            .flat_map(|(bytes, payload_ref)| bytes[bytes.len() - payload_ref..].to_vec())
+            .flat_map(|(bytes, payload_len)| bytes[bytes.len() - payload_len..].to_vec())
             .collect();
         Self { to, datagrams, payload_refs, next: 0, next_tail: 0 }
     }
@@ -375,7 +385,7 @@ fn gathered_payloads_survive_a_full_send_buffer() {
     let mut at = 0;
     while let Some((tx_datagram, payload_ref)) = source.next(&mut a.tx[at..], 4) {
         let payload_ref = payload_ref.unwrap();
-        let gaps = Gaps { offset: at, head_bytes: 100, payload_ref };
+        let gaps = GatheredRun { offset: at, head_bytes: 100, payload_ref };
         a.payload_refs.push(gaps);
         a.append(tx_datagram, 0, at, gaps.end());
         at = gaps.end();

@@ -52,8 +52,8 @@ struct MapUpdate {
 #[repr(C)]
 struct ProgramLoad {
     kind: u32,
-    instructions: u32,
-    first: u64,
+    instruction_count: u32,
+    instructions_ptr: u64,
     licence: u64,
     log_level: u32,
     log_bytes: u32,
@@ -152,17 +152,17 @@ impl SocketMap {
 pub(super) struct Program(OwnedFd);
 
 impl Program {
-    pub(super) fn load(instructions: &[Instruction], fragments: bool) -> io::Result<Self> {
+    pub(super) fn load(instructions: &[Instruction], multi_buffer: bool) -> io::Result<Self> {
         let mut attributes = ProgramLoad {
             kind: PROGRAM_XDP,
-            instructions: instructions.len() as u32,
-            first: instructions.as_ptr().expose_provenance() as u64,
+            instruction_count: instructions.len() as u32,
+            instructions_ptr: instructions.as_ptr().expose_provenance() as u64,
             licence: LICENCE.as_ptr().expose_provenance() as u64,
             log_level: 0,
             log_bytes: 0,
             log: 0,
             kernel_version: 0,
-            flags: if fragments { HAS_FRAGMENTS } else { 0 },
+            flags: if multi_buffer { HAS_FRAGMENTS } else { 0 },
             name: PROGRAM_NAME,
             interface: 0,
             expected_attach_type: ATTACH_XDP,

@@ -18,7 +18,7 @@ const GET_LINK_SETTINGS: u32 = 0x4c;
 /// to.
 const AGGREGATE_DRIVERS: [&str; 4] = ["bonding", "team", "hv_netvsc", "net_failover"];
 /// Kinds of interfaces that report a meaningless speed.
-const WITHOUT_SPEED: [&str; 4] = ["veth", "tun", "dummy", "bridge"];
+const KINDS_WITHOUT_SPEED: [&str; 4] = ["veth", "tun", "dummy", "bridge"];
 
 /// An Ethernet interface.
 #[derive(Debug, Clone)]
@@ -49,7 +49,7 @@ impl Interface {
         let uses_link_queue_count = is_aggregate || link.kind.as_deref() == Some("veth");
         let link_queues = if uses_link_queue_count { link.receive_queues } else { None };
         let queues = channels(&socket, &link.name).ok().or(link_queues).unwrap_or(1).max(1);
-        let has_speed = link.kind.as_deref().is_none_or(|kind| !WITHOUT_SPEED.contains(&kind));
+        let has_speed = link.kind.as_deref().is_none_or(|kind| !KINDS_WITHOUT_SPEED.contains(&kind));
         let rate_bytes_per_s =
             if has_speed { megabits_per_s(&socket, &link.name).ok().flatten() } else { None }
                 .map(|megabits| u64::from(megabits) * 125_000);

@@ -4,8 +4,8 @@
 //! An XDP program selects UDP for one address and port. The kernel removes the program when the process ends,
 //! also after `kill -9`.
 //!
-//! One worker serves all queues of an interface. Receive-side scaling picks the queue, so a worker for each
-//! queue would lose the frames that arrive at another.
+//! One worker serves all queues of an interface. Receive-side scaling picks the queue, so with one worker per
+//! queue, a frame could reach a worker that does not own its path.
 
 mod bpf;
 mod interface;
@@ -83,13 +83,13 @@ pub struct XdpMode {
     /// Whether the device accesses the UMEM directly.
     pub zero_copy: bool,
     /// Whether frames are longer than one page.
-    pub fragments: bool,
+    pub multi_buffer: bool,
     /// Whether the UMEM uses huge pages.
     pub huge_pages: bool,
     /// Number of receive queues.
     pub queues: u32,
     /// The maximum frame size, if the kernel limits it to less than the MTU allows.
-    pub shortened_to: Option<usize>,
+    pub frame_limit_bytes: Option<usize>,
 }
 
 impl fmt::Display for XdpMode {
@@ -98,7 +98,7 @@ impl fmt::Display for XdpMode {
         let copies = if self.zero_copy { "zero-copy" } else { "copying" };
         let pages = if self.huge_pages { "huge pages" } else { "ordinary pages" };
         write!(f, "{mode}, {copies}, {pages}, queues: {}", self.queues)?;
-        match self.shortened_to {
+        match self.frame_limit_bytes {
             Some(bytes) => write!(f, ", frames of at most {bytes} bytes: longer ones need Linux 6.6"),
             None => Ok(()),
         }
@@ -254,13 +254,13 @@ impl Xdp {
         frame_max_bytes: usize,
     ) -> Result<Self, XdpError> {
         let XdpOptions { local, vlan, receive_chunks, send_frames, .. } = *options;
-        let fragments = frame_max_bytes > SINGLE_BUFFER_MAX_BYTES;
-        let count = interface.queues.min(limits::XDP_QUEUES);
+        let multi_buffer = frame_max_bytes > SINGLE_BUFFER_MAX_BYTES;
+        let count = interface.queues.min(limits::MAX_XDP_QUEUES);
         let receive_chunks = receive_chunks.min(chunks_per_queue(count));
         // Only the first queue sends.
         let size = |queue| {
             let send_frames = if queue == 0 { send_frames } else { 1 };
-            QueueSize { receive_chunks, send_frames, frame_max_bytes, fragments }
+            QueueSize { receive_chunks, send_frames, frame_max_bytes, multi_buffer }
         };
 
         let mut queues = (0..count).map(|queue| Queue::new(size(queue))).collect::<Result<Vec<_>, _>>()?;
@@ -268,25 +268,25 @@ impl Xdp {
             SocketMap::new(count).map_err(|error| XdpError::from_call("setting up the socket map", error))?;
         let verdict = program::Verdict::ToSocket { map: map.descriptor() };
         let instructions = program::steering_program(local, vlan, verdict);
-        let shortened = !fragments && interface.mtu + ETHERNET_BYTES > frame_max_bytes;
-        let native_link = if shortened { attach_multi_buffer(&instructions, interface) } else { None };
+        let is_frame_limited = !multi_buffer && interface.mtu + ETHERNET_BYTES > frame_max_bytes;
+        let native_link = if is_frame_limited { attach_multi_buffer(&instructions, interface) } else { None };
         let (link, generic) = match native_link {
             Some(link) => (link, false),
             None => {
-                let program = Program::load(&instructions, fragments)
+                let program = Program::load(&instructions, multi_buffer)
                     .map_err(|error| XdpError::from_call("loading an XDP program", error))?;
                 attach(&program, options, interface)?
             }
         };
         for (i, queue) in queues.iter_mut().enumerate() {
-            bind(queue, options, interface, i as u32, fragments)?;
+            bind(queue, options, interface, i as u32, multi_buffer)?;
         }
-        let ready = epoll::create(epoll::CreateFlags::CLOEXEC)
-            .and_then(|ready| {
+        let epoll_fd = epoll::create(epoll::CreateFlags::CLOEXEC)
+            .and_then(|epoll_fd| {
                 for queue in &queues {
-                    epoll::add(&ready, queue, epoll::EventData::new_u64(0), epoll::EventFlags::IN)?;
+                    epoll::add(&epoll_fd, queue, epoll::EventData::new_u64(0), epoll::EventFlags::IN)?;
                 }
-                Ok(ready)
+                Ok(epoll_fd)
             })
             .map_err(|error| XdpError::from_call("waiting on sockets", error.into()))?;
         for (i, queue) in queues.iter().enumerate() {
@@ -297,10 +297,10 @@ impl Xdp {
         let mode = XdpMode {
             generic,
             zero_copy,
-            fragments,
+            multi_buffer,
             huge_pages: queues.iter().all(Queue::is_huge),
             queues: count,
-            shortened_to: shortened.then_some(frame_max_bytes),
+            frame_limit_bytes: is_frame_limited.then_some(frame_max_bytes),
         };
         let caps = FrameCaps {
             mac,
@@ -311,7 +311,16 @@ impl Xdp {
             checksums: false,
             interface: Some(interface.index),
         };
-        Ok(Self { _link: link, _map: map, queues, epoll: ready, caps, mode, next_queue: 0, tx_full: false })
+        Ok(Self {
+            _link: link,
+            _map: map,
+            queues,
+            epoll: epoll_fd,
+            caps,
+            mode,
+            next_queue: 0,
+            tx_full: false,
+        })
     }
 
     /// Returns the addresses of an interface that peers can send to, IPv4 first.
@@ -447,11 +456,11 @@ fn bind(
     options: &XdpOptions,
     interface: &Interface,
     number: u32,
-    fragments: bool,
+    multi_buffer: bool,
 ) -> Result<(), XdpError> {
     let started = Instant::now();
     loop {
-        let Err(error) = queue.socket().bind(interface.index, number, fragments) else { return Ok(()) };
+        let Err(error) = queue.socket().bind(interface.index, number, multi_buffer) else { return Ok(()) };
         match error.raw_os_error() {
             Some(libc::EBUSY) if started.elapsed() > BUSY_TIMEOUT => {
                 return Err(XdpError::QueueInUse { interface: options.interface.clone(), queue: number });

@@ -58,13 +58,13 @@ pub(super) enum Verdict {
 
 /// An assembler for the program. Register 6 holds the context, 2 and 3 the start and end of the frame, and 5
 /// the last loaded value.
-struct Writer {
+struct Assembler {
     instructions: Vec<Instruction>,
     /// Indices of the jumps to patch with the offset of the final `XDP_PASS`.
     pass_jumps: Vec<usize>,
 }
 
-impl Writer {
+impl Assembler {
     fn emit(&mut self, code: u8, destination: u8, source: u8, offset: i16, immediate: i32) {
         self.instructions.push(Instruction { code, registers: source << 4 | destination, offset, immediate });
     }
@@ -105,7 +105,7 @@ pub(super) fn steering_program(local: SocketAddr, vlan: Option<u16>, verdict: Ve
     let l2_len = ETHERNET_BYTES + if vlan.is_some() { VLAN_BYTES } else { 0 };
     let (kind, l3_len) = if local.is_ipv4() { (0x0800, 20) } else { (0x86dd, 40) };
     let udp = l2_len + l3_len;
-    let mut program = Writer { instructions: Vec::new(), pass_jumps: Vec::new() };
+    let mut program = Assembler { instructions: Vec::new(), pass_jumps: Vec::new() };
     program.emit(MOVE, 6, 1, 0, 0);
     program.emit(LOAD_WORD, 2, 1, CONTEXT_DATA, 0);
     program.emit(LOAD_WORD, 3, 1, CONTEXT_END, 0);

@@ -27,7 +27,7 @@ pub(super) struct QueueSize {
     pub(super) send_frames: u32,
     pub(super) frame_max_bytes: usize,
     /// Whether a frame may be in several chunks.
-    pub(super) fragments: bool,
+    pub(super) multi_buffer: bool,
 }
 
 /// Returns the pinned memory of `queues` queues, of which only the first sends.
@@ -58,7 +58,7 @@ pub(super) struct Queue {
 impl Queue {
     /// A queue that is not bound yet.
     pub(super) fn new(size: QueueSize) -> Result<Self, XdpError> {
-        let QueueSize { receive_chunks, send_frames, frame_max_bytes, fragments } = size;
+        let QueueSize { receive_chunks, send_frames, frame_max_bytes, multi_buffer } = size;
         let socket = Socket::new().map_err(|error| XdpError::from_call("socket", error))?;
         let chunks = receive_chunks as usize + send_frames as usize * frame_max_bytes.div_ceil(CHUNK_BYTES);
         let umem = Umem::new(receive_chunks, send_frames, frame_max_bytes)
@@ -69,7 +69,7 @@ impl Queue {
         })?;
         let descriptors = (send_frames * umem.chunks_per_group()).next_power_of_two();
         let mut rings = socket
-            .rings(receive_chunks, descriptors)
+            .create_rings(receive_chunks, descriptors)
             .map_err(|error| XdpError::from_call("setting up its rings", error))?;
         for chunk in umem.receive_chunks() {
             rings.fill.push(chunk);
@@ -82,7 +82,7 @@ impl Queue {
             free_groups: (0..send_frames).rev().collect(),
             in_flight: vec![0; send_frames as usize].into(),
             frame_max_bytes,
-            reassembly: Reassembly::new(if fragments { frame_max_bytes } else { 0 }),
+            reassembly: Reassembly::new(if multi_buffer { frame_max_bytes } else { 0 }),
             counters: PortCounters::default(),
         })
     }

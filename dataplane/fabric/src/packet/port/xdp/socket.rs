@@ -46,7 +46,7 @@ impl Socket {
     /// The kernel publishes received frames before it advances the consumer index of the fill ring
     /// (`xsk_flush`). The fill ring has twice the size, so that a chunk that is recycled in between still
     /// fits.
-    pub(super) fn rings(&self, receive: u32, send: u32) -> io::Result<Rings> {
+    pub(super) fn create_rings(&self, receive: u32, send: u32) -> io::Result<Rings> {
         set_xdp_umem_fill_ring_size(&self.0, 2 * receive)?;
         set_xdp_umem_completion_ring_size(&self.0, send)?;
         set_xdp_rx_ring_size(&self.0, receive)?;
@@ -62,9 +62,9 @@ impl Socket {
     }
 
     /// Binds the socket to a queue, in zero-copy mode if the driver supports it.
-    pub(super) fn bind(&self, interface: u32, queue: u32, fragments: bool) -> io::Result<()> {
+    pub(super) fn bind(&self, interface: u32, queue: u32, multi_buffer: bool) -> io::Result<()> {
         let mut flags = SocketAddrXdpFlags::XDP_USE_NEED_WAKEUP;
-        if fragments {
+        if multi_buffer {
             flags |= SocketAddrXdpFlags::XDP_USE_SG;
         }
         let bind =

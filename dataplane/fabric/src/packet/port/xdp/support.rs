@@ -9,9 +9,9 @@ use super::{
 use crate::packet::limits;
 
 /// The first Linux version with BPF links for XDP.
-const FIRST_LINUX: (u32, u32) = (5, 9);
+const MIN_LINUX_VERSION: (u32, u32) = (5, 9);
 /// The first Linux version with multi-buffer AF_XDP sockets.
-const LONG_FRAMES_LINUX: (u32, u32) = (6, 6);
+const MULTI_BUFFER_LINUX_VERSION: (u32, u32) = (6, 6);
 
 /// The predicted AF_XDP support of an interface.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -19,9 +19,9 @@ pub struct XdpSupport {
     /// The kernel's release.
     pub release: String,
     /// Whether the kernel is too old.
-    pub too_old: bool,
+    pub kernel_too_old: bool,
     /// The maximum frame size, if the kernel limits it to less than the MTU allows.
-    pub shortened_to: Option<usize>,
+    pub frame_limit_bytes: Option<usize>,
     /// Whether the interface receives through members, like a bond. The kernel then copies each frame.
     pub is_aggregate: bool,
     /// Number of receive queues.
@@ -44,14 +44,14 @@ fn predict(release: &str, interface: &Interface) -> XdpSupport {
     let mut numbers = release.split(|c: char| !c.is_ascii_digit()).map_while(|number| number.parse().ok());
     let version: (u32, u32) = (numbers.next().unwrap_or(0), numbers.next().unwrap_or(0));
     let frame = interface.mtu + ETHERNET_BYTES;
-    let short = frame > SINGLE_BUFFER_MAX_BYTES && version < LONG_FRAMES_LINUX;
-    let queues = interface.queues.min(limits::XDP_QUEUES);
+    let is_frame_limited = frame > SINGLE_BUFFER_MAX_BYTES && version < MULTI_BUFFER_LINUX_VERSION;
+    let queues = interface.queues.min(limits::MAX_XDP_QUEUES);
     let XdpOptions { receive_chunks, send_frames, .. } = XdpOptions::new("", ([0, 0, 0, 0], 0).into());
-    let frame_max_bytes = if short { SINGLE_BUFFER_MAX_BYTES } else { frame.min(FRAME_MAX_BYTES) };
+    let frame_max_bytes = if is_frame_limited { SINGLE_BUFFER_MAX_BYTES } else { frame.min(FRAME_MAX_BYTES) };
     XdpSupport {
         release: release.to_owned(),
-        too_old: version < FIRST_LINUX,
-        shortened_to: short.then_some(SINGLE_BUFFER_MAX_BYTES),
+        kernel_too_old: version < MIN_LINUX_VERSION,
+        frame_limit_bytes: is_frame_limited.then_some(SINGLE_BUFFER_MAX_BYTES),
         is_aggregate: interface.is_aggregate,
         queues,
         pinned_bytes: pinned_bytes(
@@ -74,13 +74,13 @@ mod tests {
 
     #[test]
     fn old_kernels_limit_the_frame_size() {
-        let shortened = |release, mtu| predict(release, &interface(mtu, 1, false)).shortened_to;
+        let shortened = |release, mtu| predict(release, &interface(mtu, 1, false)).frame_limit_bytes;
         assert_eq!(shortened("6.1.0-28-amd64", 9_000), Some(3_520));
         assert_eq!(shortened("6.1.0-28-amd64", 1_500), None);
         assert_eq!(shortened("6.6.1", 9_000), None);
         assert_eq!(shortened("6.12.0", 9_000), None);
-        assert!(predict("5.4.0", &interface(1_500, 1, false)).too_old);
-        assert!(!predict("5.10.0", &interface(1_500, 1, false)).too_old);
+        assert!(predict("5.4.0", &interface(1_500, 1, false)).kernel_too_old);
+        assert!(!predict("5.10.0", &interface(1_500, 1, false)).kernel_too_old);
     }
 
     #[test]

@@ -11,8 +11,8 @@ use super::program::{PASS, Verdict, steering_program};
 /// The action that the test program returns for a matching frame.
 const MATCHED: i32 = 1;
 
-fn load(local: SocketAddr, vlan: Option<u16>, fragments: bool) -> Option<Program> {
-    match Program::load(&steering_program(local, vlan, Verdict::Return(MATCHED)), fragments) {
+fn load(local: SocketAddr, vlan: Option<u16>, multi_buffer: bool) -> Option<Program> {
+    match Program::load(&steering_program(local, vlan, Verdict::Return(MATCHED)), multi_buffer) {
         Ok(program) => Some(program),
         Err(error) if matches!(error.raw_os_error(), Some(libc::EPERM | libc::ENOSYS)) => {
             println!("SKIP: XDP programs cannot be loaded here: {error}");
@@ -90,8 +90,8 @@ fn locals() -> [SocketAddr; 2] {
 fn the_program_loads_and_matches_local_datagrams() {
     for local in locals() {
         for vlan in [None, Some(5), Some(4094)] {
-            for fragments in [false, true] {
-                let Some(program) = load(local, vlan, fragments) else { return };
+            for multi_buffer in [false, true] {
+                let Some(program) = load(local, vlan, multi_buffer) else { return };
                 let matching_frame = frame(local, vlan, 100);
                 assert_eq!(program.run(&matching_frame).unwrap(), MATCHED as u32);
                 let other_port = SocketAddr::new(local.ip(), local.port() ^ 1);

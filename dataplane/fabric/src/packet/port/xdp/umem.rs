@@ -1,5 +1,5 @@
 //! The memory that an AF_XDP socket shares with the kernel (UMEM), in chunks of one page. Some chunks are for
-//! receiving. The others form groups, each large enough for one frame to send.
+//! receiving. The others form transmit groups: consecutive chunks that hold one outgoing frame.
 
 #![allow(unsafe_code)]
 

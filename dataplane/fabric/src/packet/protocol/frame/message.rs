@@ -87,7 +87,7 @@ pub struct ReadRequest {
     pub read: u32,
     /// The blob.
     pub blob: BlobId,
-    /// Content or outboard.
+    /// The representation to read: content, outboard or compressed content.
     pub read_kind: ReadKind,
     /// Start of the range.
     pub offset_bytes: u64,

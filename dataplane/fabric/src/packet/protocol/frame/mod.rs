@@ -178,7 +178,7 @@ impl Header {
     }
 
     /// Encodes the header at the start of `buffer`, which must be long enough.
-    pub(super) fn emit(&self, buffer: &mut [u8]) {
+    pub(super) fn encode(&self, buffer: &mut [u8]) {
         let flags = if self.phase { PHASE } else { 0 } | if self.sealed { SEALED } else { 0 };
         let bytes = HeaderBytes {
             version_kind: VERSION << 4 | self.kind as u8,
@@ -254,7 +254,7 @@ impl Data {
         }
     }
 
-    pub(super) fn emit(&self, frame: &mut [u8]) {
+    pub(super) fn encode(&self, frame: &mut [u8]) {
         let bytes = DataBytes {
             slot: self.slot.into(),
             segment: self.segment.into(),

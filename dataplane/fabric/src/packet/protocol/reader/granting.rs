@@ -49,12 +49,12 @@ impl Reader {
 
     /// Returns the next pending READ.
     pub(in crate::packet::protocol) fn next_request(&mut self) -> Option<ReadRequest> {
-        let slot = self.first_of(self.request)?;
+        let slot = self.first_scheduled(self.request)?;
         self.request &= !(1 << slot);
         let state = self.slots[slot].as_ref()?;
         Some(ReadRequest {
             slot: slot as u16,
-            read: self.numbers[slot],
+            read: self.read_numbers[slot],
             blob: state.blob,
             read_kind: state.read_kind,
             offset_bytes: state.offset_bytes,
@@ -69,7 +69,7 @@ impl Reader {
         // Each END is repeated in the next frame, in case this one is lost.
         let repeats = self.end_repeat & !self.pending_end;
         for slot in set_bits(self.pending_end).chain(set_bits(repeats)) {
-            if !push(slot as u16, self.numbers[slot]) {
+            if !push(slot as u16, self.read_numbers[slot]) {
                 return;
             }
             let bit = 1 << slot;
@@ -80,7 +80,7 @@ impl Reader {
 
     /// Queues END again for all idle slots that were used before.
     pub(in crate::packet::protocol) fn repeat_ends(&mut self) {
-        for slot in set_bits(!self.active).filter(|slot| self.numbers[*slot] != 0) {
+        for slot in set_bits(!self.active).filter(|slot| self.read_numbers[*slot] != 0) {
             self.pending_end |= 1 << slot;
         }
     }
@@ -94,10 +94,11 @@ impl Reader {
     ) -> Option<Credit> {
         // Prefer reads whose data the sender has loaded.
         let mut available_window = self.available_window();
-        let slot =
-            self.first_of(self.grantable & self.confirmed).or_else(|| self.first_of(self.grantable))?;
+        let slot = self
+            .first_scheduled(self.grantable & self.confirmed)
+            .or_else(|| self.first_scheduled(self.grantable))?;
         let state = self.slots[slot].as_mut()?;
-        let next_bytes = u64::from(state.next_bytes()?);
+        let next_bytes = u64::from(state.next_segment_len()?);
         let window = self.congestion.window();
         if self.inflight == 0 {
             available_window = available_window.max(next_bytes);
@@ -132,7 +133,7 @@ impl Reader {
         self.next_credit = number.wrapping_add(1);
         self.inflight += bytes;
         self.pacing_tokens = self.pacing_tokens.saturating_sub(bytes);
-        state.active_ns = now;
+        state.last_activity_ns = now;
         if self.inflight + self.batch_bytes() > window {
             self.congestion.on_window_limited();
         }
@@ -140,6 +141,6 @@ impl Reader {
         pacer.spend(cost);
         *budget = budget.saturating_sub(cost);
         self.update_masks(slot);
-        Some(Credit { slot: slot as u16, read: self.numbers[slot], number, stamp, first, mask })
+        Some(Credit { slot: slot as u16, read: self.read_numbers[slot], number, stamp, first, mask })
     }
 }

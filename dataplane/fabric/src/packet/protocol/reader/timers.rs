@@ -1,6 +1,6 @@
 //! Decides when a segment counts as lost: when later ones have arrived, or when it is overdue.
 
-use super::{CREDITS, Reader, ReaderContext, SLOTS};
+use super::{Reader, ReaderContext, SLOTS, TRACKED_CREDITS};
 use crate::bits::set_bits;
 use crate::packet::limits;
 
@@ -31,7 +31,7 @@ impl Reader {
         let lost = state.detect_loss(newest, self.reordering.threshold(), now_us, wait_us, |credit| {
             // If no data arrived for a grant, assume that the CREDIT was lost, which does not indicate
             // congestion.
-            if delivered_credits[credit as usize % CREDITS] == credit {
+            if delivered_credits[credit as usize % TRACKED_CREDITS] == credit {
                 congestion.on_loss(1);
             }
         });
@@ -52,13 +52,13 @@ impl Reader {
         for slot in set_bits(self.active) {
             let wait = self.slot_timeout(slot);
             let Some(state) = self.slots[slot].as_mut() else { continue };
-            if now < state.active_ns.saturating_add(wait) {
+            if now < state.last_activity_ns.saturating_add(wait) {
                 continue;
             }
             if !state.has_in_flight() {
                 // Repeat the request, because the sender drops idle ones.
                 self.request |= u64::from(state.is_requested()) << slot;
-                state.active_ns = now;
+                state.last_activity_ns = now;
                 continue;
             }
             context.counters.tail_timeouts += 1;
@@ -68,14 +68,14 @@ impl Reader {
             self.lost += u64::from(lost);
             context.counters.segments_lost += u64::from(lost);
             state.timeouts += 1;
-            state.active_ns = now;
+            state.last_activity_ns = now;
             unresponsive |= state.timeouts > 1;
             // The READ may be lost or expired, or may wait for a buffer that other reads hold. So repeat it,
             // let other reads go first, and repeat the ENDs that free buffers.
             if !state.confirmed || state.timeouts > 1 {
                 let unconfirmed = !state.confirmed;
                 state.confirmed &= state.timeouts < limits::MAX_TAIL_TIMEOUTS;
-                state.started &= state.confirmed;
+                state.has_credit &= state.confirmed;
                 self.request |= 1 << slot;
                 if unconfirmed {
                     self.move_to_back(slot);
@@ -85,7 +85,8 @@ impl Reader {
             }
             self.update_masks(slot);
         }
-        let unresponsive = unresponsive && now > self.progress_ns.saturating_add(2 * self.rtt.tail_timeout());
+        let unresponsive =
+            unresponsive && now > self.last_progress_ns.saturating_add(2 * self.rtt.tail_timeout());
         if unresponsive {
             self.congestion.on_timeout();
         }
@@ -116,7 +117,7 @@ impl Reader {
         });
         let waiting = set_bits(self.active).filter_map(|slot| {
             let state = self.slots[slot].as_ref().filter(|state| state.is_requested())?;
-            Some(state.active_ns.saturating_add(self.slot_timeout(slot)))
+            Some(state.last_activity_ns.saturating_add(self.slot_timeout(slot)))
         });
         // Coalesce deadlines that are close to each other.
         let tail = waiting.chain(overtaken).min().map(|at| at.max(now + wait / 8));
@@ -130,6 +131,6 @@ impl Reader {
 
     /// Returns the time at which the path stalls without further progress.
     pub(in crate::packet::protocol) fn stalls_at(&self, stall_timeout_ns: u64) -> Option<u64> {
-        (self.active != 0).then(|| self.progress_ns.saturating_add(stall_timeout_ns))
+        (self.active != 0).then(|| self.last_progress_ns.saturating_add(stall_timeout_ns))
     }
 }

@@ -55,7 +55,7 @@ pub enum Protection {
     /// Encrypted and authenticated.
     Sealed(Cipher),
     /// No encryption, for trusted networks. Control frames have a MAC, and DATA frames a token and checksums.
-    Trusted,
+    MacKeys,
 }
 
 /// An AEAD.
@@ -83,9 +83,9 @@ pub(super) fn derive(
         let kind: &[u8] = match protection {
             Protection::Sealed(Cipher::Aes128Gcm) => b"aes-128-gcm",
             Protection::Sealed(Cipher::ChaCha20Poly1305) => b"chacha20-poly1305",
-            Protection::Trusted => b"trusted",
+            Protection::MacKeys => b"trusted",
         };
-        let info = Info {
+        let info = HkdfInfo {
             label: [kind, label],
             numbers: [name.dialler, name.accepter],
             fabric: name.fabric.as_bytes(),
@@ -93,7 +93,7 @@ pub(super) fn derive(
         let secret = info.expand(&root);
         match protection {
             Protection::Sealed(cipher) => DirectionKeys::Sealed(Box::new(Generation::new(cipher, 0, secret))),
-            Protection::Trusted => DirectionKeys::Trusted(Trusted::new(&secret)),
+            Protection::MacKeys => DirectionKeys::Trusted(MacKeys::new(&secret)),
         }
     };
     match role {
@@ -103,13 +103,13 @@ pub(super) fn derive(
 }
 
 /// The HKDF info of the first expansion. It includes the length of each name, so its encoding is unambiguous.
-struct Info<'a> {
+struct HkdfInfo<'a> {
     label: [&'a [u8]; 2],
     numbers: [u32; 2],
     fabric: &'a [u8],
 }
 
-impl Info<'_> {
+impl HkdfInfo<'_> {
     fn expand(&self, root: &Prk) -> Prk {
         let [kind, direction] = self.label;
         let lengths = [kind.len(), direction.len(), self.fabric.len()].map(|len| (len as u64).to_le_bytes());
@@ -212,12 +212,12 @@ impl Generation {
 }
 
 /// The MAC key and token of one direction on a trusted network.
-pub(super) struct Trusted {
+pub(super) struct MacKeys {
     key: [u8; 32],
     pub(super) token: [u8; 8],
 }
 
-impl Trusted {
+impl MacKeys {
     fn new(secret: &Prk) -> Self {
         let mut trusted = Self { key: [0; 32], token: [0; 8] };
         hkdf_expand(secret, &[b"velo packet mac"], &mut trusted.key);
@@ -238,7 +238,7 @@ impl Trusted {
     }
 
     /// Checks the token. Comparing a single word takes constant time.
-    pub(super) fn is_token(&self, token: &[u8; 8]) -> bool {
+    pub(super) fn token_matches(&self, token: &[u8; 8]) -> bool {
         u64::from_ne_bytes(self.token) == u64::from_ne_bytes(*token)
     }
 }

@@ -24,10 +24,10 @@ use super::frame::{
 use crate::packet::limits::{
     CONTROL_OVERHEAD_BYTES, DATA_OVERHEAD_BYTES, DATAGRAM_MAX_BYTES, KEY_UPDATE_PACKETS,
 };
-use keys::{Generation, Trusted};
+use keys::{Generation, MacKeys};
 
 pub use keys::{Cipher, PathName, PathSecret, Protection, Role};
-pub use opener::{Frame, OpenError, Opened, Opener, Payload, Proof};
+pub use opener::{AuthStrength, Frame, OpenError, Opened, Opener, Payload};
 
 /// The keys for both directions of a path.
 pub struct PathKeys {
@@ -68,7 +68,7 @@ impl std::fmt::Debug for PathKeys {
 /// The keys of one direction.
 enum DirectionKeys {
     Sealed(Box<Generation>),
-    Trusted(Trusted),
+    Trusted(MacKeys),
 }
 
 /// Builds, numbers and protects outgoing frames. A method that returns `None` uses no packet number.
@@ -103,7 +103,7 @@ impl Sealer {
         }
         let frame = &mut buffer[..len];
         self.write_header(Kind::Data, frame)?;
-        data.emit(frame);
+        data.encode(frame);
         match &self.keys {
             DirectionKeys::Sealed(generation) => {
                 let end = len - TAG_BYTES;
@@ -121,7 +121,7 @@ impl Sealer {
     /// Like [`data`](Self::data), but writes only the header, for gather I/O. Reads the payload only if
     /// `with_checksum` requests its checksum. The returned length includes the payload. Returns `None` on an
     /// encrypted path.
-    pub fn data_head(
+    pub fn write_data_header(
         &mut self,
         buffer: &mut [u8],
         data: &Data,
@@ -134,7 +134,7 @@ impl Sealer {
         }
         let head = buffer.get_mut(..DATA_OVERHEAD_BYTES)?;
         self.write_header(Kind::Data, head)?;
-        data.emit(head);
+        data.encode(head);
         if let DirectionKeys::Trusted(trusted) = &self.keys {
             trusted.finish_head(head, if with_checksum { velo_simd::crc32c(payload) } else { 0 });
         }
@@ -185,7 +185,7 @@ impl Sealer {
             phase = generation.phase();
         }
         self.number = number;
-        Header { kind, phase, sealed: self.is_sealed(), path: self.path, number }.emit(frame);
+        Header { kind, phase, sealed: self.is_sealed(), path: self.path, number }.encode(frame);
         Some(())
     }
 
@@ -203,7 +203,7 @@ impl Sealer {
     }
 }
 
-impl Trusted {
+impl MacKeys {
     /// Writes the token and the checksums of a plain DATA frame.
     fn finish_head(&self, head: &mut [u8], payload_crc: u32) {
         let mut plain =

@@ -4,8 +4,8 @@ use zerocopy::FromBytes;
 use zerocopy::little_endian::U64;
 
 use super::DirectionKeys;
-use super::keys::{Generation, Trusted};
-use super::replay::Replay;
+use super::keys::{Generation, MacKeys};
+use super::replay::ReplayWindow;
 use crate::ProtocolError;
 use crate::packet::limits::{DATA_OVERHEAD_BYTES, FORGERIES_MAX, KEY_UPDATE_PACKETS};
 use crate::packet::protocol::frame::{
@@ -28,7 +28,7 @@ pub enum OpenError {
 
 /// The strength of a frame's authentication.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub enum Proof {
+pub enum AuthStrength {
     /// The tag of an AEAD, or a MAC.
     Strong,
     /// Only the path's token, which an eavesdropper can copy.
@@ -43,7 +43,7 @@ pub struct Opened<'a> {
     /// Whether it has the highest packet number so far.
     pub newest: bool,
     /// The strength of the authentication.
-    pub proof: Proof,
+    pub auth_strength: AuthStrength,
     /// The content.
     pub frame: Frame<'a>,
 }
@@ -133,14 +133,14 @@ impl KeyRing {
 
 enum ReceiveKeys {
     Sealed(Box<KeyRing>),
-    Trusted(Trusted),
+    Trusted(MacKeys),
 }
 
 /// Authenticates incoming frames and rejects replays.
 pub struct Opener {
     path: u32,
     keys: ReceiveKeys,
-    replay: Replay,
+    replay: ReplayWindow,
     forgeries: u64,
     /// Whether payloads may come without a checksum.
     omit_checksum: bool,
@@ -152,7 +152,7 @@ impl Opener {
             DirectionKeys::Sealed(generation) => ReceiveKeys::Sealed(Box::new(KeyRing::new(*generation))),
             DirectionKeys::Trusted(trusted) => ReceiveKeys::Trusted(trusted),
         };
-        Self { path, keys, replay: Replay::default(), forgeries: 0, omit_checksum: false }
+        Self { path, keys, replay: ReplayWindow::default(), forgeries: 0, omit_checksum: false }
     }
 
     /// Returns the local wire number of the path.
@@ -213,7 +213,7 @@ impl Opener {
         if matches!(authenticated, Err(Reject::Forged)) {
             self.forgeries += 1;
         }
-        let Authentic { clear, bytes, crc } = authenticated?;
+        let AuthenticatedParts { clear, bytes, crc } = authenticated?;
         let newest = header.number > self.replay.newest();
         if !self.replay.accept(header.number) {
             return Err(Reject::Replayed.into());
@@ -223,7 +223,7 @@ impl Opener {
         {
             ring.update();
         }
-        let proof = if crc.is_some() { Proof::Token } else { Proof::Strong };
+        let proof = if crc.is_some() { AuthStrength::Token } else { AuthStrength::Strong };
         let crc = crc.filter(|crc| *crc != 0 || !self.omit_checksum);
         let frame = match header.kind {
             Kind::Data => Frame::Data(Data::parse(clear)?, Payload { bytes, scattered, crc }),
@@ -231,12 +231,12 @@ impl Opener {
             Kind::Probe => Frame::Probe { nonce: parse_nonce(bytes)? },
             Kind::Probed => Frame::Probed { nonce: parse_nonce(bytes)? },
         };
-        Ok(Opened { number: header.number, newest, proof, frame })
+        Ok(Opened { number: header.number, newest, auth_strength: proof, frame })
     }
 }
 
 /// The parts of an authenticated frame.
-struct Authentic<'a> {
+struct AuthenticatedParts<'a> {
     /// The unencrypted header.
     clear: &'a [u8],
     /// Payload, messages, or nonce and padding.
@@ -245,17 +245,25 @@ struct Authentic<'a> {
     crc: Option<u32>,
 }
 
-fn unseal<'a>(ring: &KeyRing, header: &Header, datagram: &'a mut [u8]) -> Result<Authentic<'a>, Reject> {
+fn unseal<'a>(
+    ring: &KeyRing,
+    header: &Header,
+    datagram: &'a mut [u8],
+) -> Result<AuthenticatedParts<'a>, Reject> {
     let generation = ring.get(header.number / KEY_UPDATE_PACKETS).ok_or(Reject::Number)?;
     if !header.sealed || header.phase != generation.phase() {
         return Err(Reject::Flags);
     }
     let clear = if header.kind == Kind::Data { DATA_HEADER_BYTES } else { HEADER_BYTES };
     let (clear, bytes) = generation.open(header.number, datagram, clear).ok_or(Reject::Forged)?;
-    Ok(Authentic { clear, bytes, crc: None })
+    Ok(AuthenticatedParts { clear, bytes, crc: None })
 }
 
-fn verify<'a>(trusted: &Trusted, header: &Header, datagram: &'a [u8]) -> Result<Authentic<'a>, Reject> {
+fn verify<'a>(
+    trusted: &MacKeys,
+    header: &Header,
+    datagram: &'a [u8],
+) -> Result<AuthenticatedParts<'a>, Reject> {
     if header.sealed || header.phase {
         return Err(Reject::Flags);
     }
@@ -263,7 +271,7 @@ fn verify<'a>(trusted: &Trusted, header: &Header, datagram: &'a [u8]) -> Result<
         let (clear, rest) = datagram.split_at(HEADER_BYTES);
         let bytes = &rest[..rest.len() - TAG_BYTES];
         return if trusted.verify(datagram) {
-            Ok(Authentic { clear, bytes, crc: None })
+            Ok(AuthenticatedParts { clear, bytes, crc: None })
         } else {
             Err(Reject::Forged)
         };
@@ -271,11 +279,11 @@ fn verify<'a>(trusted: &Trusted, header: &Header, datagram: &'a [u8]) -> Result<
     let (clear, bytes) = datagram.split_at(DATA_OVERHEAD_BYTES);
     let (plain, _) = PlainBytes::ref_from_prefix(&clear[DATA_HEADER_BYTES..]).map_err(|_| Reject::Length)?;
     if velo_simd::crc32c(&clear[..HEADER_CRC_BYTES]) != plain.header_crc.get()
-        || !trusted.is_token(&plain.token)
+        || !trusted.token_matches(&plain.token)
     {
         return Err(Reject::Forged);
     }
-    Ok(Authentic { clear, bytes, crc: Some(plain.payload_crc.get()) })
+    Ok(AuthenticatedParts { clear, bytes, crc: Some(plain.payload_crc.get()) })
 }
 
 /// Parses the nonce of a PROBE or PROBED, and checks that the padding is zero.

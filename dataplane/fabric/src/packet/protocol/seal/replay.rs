@@ -10,12 +10,12 @@ const _: () = assert!((WORDS as u64 - 1) * 64 == REPLAY_WINDOW_PACKETS);
 const _: () = assert!(WORDS.is_power_of_two());
 
 /// Accepts each number once, unless it is [`REPLAY_WINDOW_PACKETS`] or more behind the highest.
-pub(super) struct Replay {
+pub(super) struct ReplayWindow {
     newest: u64,
     seen: [u64; WORDS],
 }
 
-impl Default for Replay {
+impl Default for ReplayWindow {
     fn default() -> Self {
         // No packet has number 0.
         let mut seen = [0; WORDS];
@@ -24,7 +24,7 @@ impl Default for Replay {
     }
 }
 
-impl Replay {
+impl ReplayWindow {
     /// The highest number so far.
     pub(super) fn newest(&self) -> u64 {
         self.newest
@@ -60,7 +60,7 @@ mod tests {
 
     #[test]
     fn duplicate_and_old_numbers_are_rejected() {
-        let mut replay = Replay::default();
+        let mut replay = ReplayWindow::default();
         assert!(!replay.accept(0));
         assert!(replay.accept(1) && !replay.accept(1));
         assert!(replay.accept(REPLAY_WINDOW_PACKETS + 1));
@@ -75,7 +75,7 @@ mod tests {
     proptest! {
         #[test]
         fn the_window_matches_a_reference_set(steps in prop::collection::vec((any::<bool>(), 0..6_000u64, 0..6_000u64), 1..400)) {
-            let (mut replay, mut seen, mut newest) = (Replay::default(), HashSet::from([0]), 0u64);
+            let (mut replay, mut seen, mut newest) = (ReplayWindow::default(), HashSet::from([0]), 0u64);
             for (ahead, near, far) in steps {
                 let number = if ahead { newest + near % 100 * (far % 100) } else { newest.saturating_sub(far) };
                 newest = newest.max(number);

@@ -69,7 +69,7 @@ fn rejects_non_adjacent_key_generations() {
 /// A frame behind the replay window is rejected even with a valid tag.
 #[test]
 fn a_packet_behind_the_window_is_refused() {
-    for protection in [Protection::Sealed(Cipher::Aes128Gcm), Protection::Trusted] {
+    for protection in [Protection::Sealed(Cipher::Aes128Gcm), Protection::MacKeys] {
         let (mut sealer, mut opener) = pair(protection);
         let [mut old, mut in_window] = [frame(&mut sealer), frame(&mut sealer)];
         sealer.number = REPLAY_WINDOW_PACKETS;
@@ -98,7 +98,7 @@ fn a_forgery_updates_no_key() {
 
 #[test]
 fn all_frames_are_rejected_beyond_the_integrity_limit() {
-    for protection in [Protection::Sealed(Cipher::ChaCha20Poly1305), Protection::Trusted] {
+    for protection in [Protection::Sealed(Cipher::ChaCha20Poly1305), Protection::MacKeys] {
         let (mut sealer, mut opener) = pair(protection);
         opener.set_forgeries(FORGERIES_MAX - 1);
         opener.open(&mut frame(&mut sealer)).unwrap();
@@ -111,7 +111,7 @@ fn all_frames_are_rejected_beyond_the_integrity_limit() {
 
 #[test]
 fn packet_numbers_do_not_wrap() {
-    for protection in [Protection::Sealed(Cipher::Aes128Gcm), Protection::Trusted] {
+    for protection in [Protection::Sealed(Cipher::Aes128Gcm), Protection::MacKeys] {
         let (mut sealer, _) = pair(protection);
         sealer.number = u64::MAX;
         let mut buffer = [0; 100];
@@ -125,27 +125,34 @@ fn packet_numbers_do_not_wrap() {
 fn an_omitted_checksum_is_accepted_only_if_allowed() {
     let data = Data { slot: 1, segment: 2, read: 3, len: 4_000, credit: 5, echo: 6, held: 7 };
     let payload = [9; 2_000];
-    for (allowed, sum, damaged) in
+    for (allowed, with_checksum, damaged) in
         [(false, true, false), (true, true, true), (true, false, false), (false, false, false)]
     {
-        let (mut sealer, mut opener) = pair(Protection::Trusted);
+        let (mut sealer, mut opener) = pair(Protection::MacKeys);
         if allowed {
             opener.allow_omitted_checksum();
         }
         let mut frame = vec![0; DATA_OVERHEAD_BYTES];
-        assert_eq!(sealer.data_head(&mut frame, &data, &payload, sum), Some(frame.len() + payload.len()));
+        assert_eq!(
+            sealer.write_data_header(&mut frame, &data, &payload, with_checksum),
+            Some(frame.len() + payload.len())
+        );
         // First with the payload in the datagram, then with the payload at its destination.
         let mut datagram = [&frame[..], &payload[..]].concat();
         datagram[DATA_OVERHEAD_BYTES] ^= u8::from(damaged);
         let mut destination = datagram[DATA_OVERHEAD_BYTES..].to_vec();
-        let should_accept = !damaged && (sum || allowed);
+        let should_accept = !damaged && (with_checksum || allowed);
         let Frame::Data(_, arrived) = opener.open(&mut datagram).unwrap().frame else {
             panic!("expected a DATA frame")
         };
-        assert_eq!(arrived.copy_to(&mut [0; 2_000]).is_ok(), should_accept, "{allowed} {sum} {damaged}");
-        sealer.data_head(&mut frame, &data, &payload, sum).unwrap();
+        assert_eq!(
+            arrived.copy_to(&mut [0; 2_000]).is_ok(),
+            should_accept,
+            "{allowed} {with_checksum} {damaged}"
+        );
+        sealer.write_data_header(&mut frame, &data, &payload, with_checksum).unwrap();
         let opened = opener.open_scattered(&mut frame, destination.len()).unwrap();
-        assert_eq!(opened.proof, Proof::Token);
+        assert_eq!(opened.auth_strength, AuthStrength::Token);
         let Frame::Data(_, arrived) = opened.frame else { panic!("expected a DATA frame") };
         assert_eq!((arrived.len(), arrived.copy_to(&mut destination).is_ok()), (2_000, should_accept));
     }
@@ -154,7 +161,7 @@ fn an_omitted_checksum_is_accepted_only_if_allowed() {
 /// Only plain DATA frames support scatter receive.
 #[test]
 fn only_plain_data_frames_can_be_scattered() {
-    for protection in [Protection::Trusted, Protection::Sealed(Cipher::Aes128Gcm)] {
+    for protection in [Protection::MacKeys, Protection::Sealed(Cipher::Aes128Gcm)] {
         let (mut sealer, mut opener) = pair(protection);
         assert_eq!(opener.open_scattered(&mut frame(&mut sealer), 5).unwrap_err(), Reject::Length.into());
     }

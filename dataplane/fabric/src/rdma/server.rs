@@ -1,4 +1,4 @@
-//! The providing side of a path: the peer's requests, and the memory that is leased to it.
+//! The serving side of a path: the peer's requests, and the memory that is leased to it.
 
 #![forbid(unsafe_code)]
 
@@ -41,13 +41,13 @@ struct Slot {
     /// Whether the peer has ended the read.
     ended: bool,
     /// The next request, which waits for the slot to become free.
-    next: Option<ReadRequest>,
+    queued_request: Option<ReadRequest>,
 }
 
 /// Number of leases of each peer over all its paths, including closing ones.
 pub(super) type LeaseCounts = HashMap<NodeId, u32>;
 
-/// The parts of the fabric that a provider needs.
+/// The parts of the fabric that a server needs.
 pub(super) struct Context<'a> {
     pub(super) path: PathId,
     pub(super) peer: NodeId,
@@ -59,7 +59,7 @@ pub(super) struct Context<'a> {
 }
 
 /// Serves the peer's reads on one path.
-pub(super) struct Provider {
+pub(super) struct Server {
     slots: [Slot; READS_PER_PATH],
     lease_mode: LeaseMode,
     lease: Duration,
@@ -77,7 +77,7 @@ pub(super) struct Provider {
     leased: u64,
 }
 
-impl Provider {
+impl Server {
     pub(super) fn new(now: Instant, lease_mode: LeaseMode, options: &RdmaOptions) -> Self {
         let RdmaOptions { lease, stall_timeout: timeout, max_leased_bytes } = *options;
         let max_leases = (max_leased_bytes / BUFFER_BYTES as u64).clamp(1, u32::MAX.into()) as u32;
@@ -87,7 +87,7 @@ impl Provider {
             requested_at: now,
             deadline: now,
             ended: true,
-            next: None,
+            queued_request: None,
         };
         let slots = std::array::from_fn(|_| slot());
         Self {
@@ -123,13 +123,13 @@ impl Provider {
     ) -> Result<(), ProtocolError> {
         let index = usize::from(request.slot);
         let slot = &mut self.slots[index];
-        if !slot.ended || slot.next.is_some() {
+        if !slot.ended || slot.queued_request.is_some() {
             return Err(ProtocolError::TooManyReads { limit: READS_PER_PATH });
         }
         if matches!(slot.state, State::Vacant) {
             self.start_load(now, request, context);
         } else {
-            slot.next = Some(*request);
+            slot.queued_request = Some(*request);
         }
         Ok(())
     }
@@ -160,7 +160,7 @@ impl Provider {
         let index = usize::from(slot);
         let slot = &mut self.slots[index];
         // The END may cancel the request that waits for the slot.
-        if slot.next.take_if(|next| next.read == read).is_some() {
+        if slot.queued_request.take_if(|next| next.read == read).is_some() {
             return;
         }
         if slot.read != read || slot.ended {
@@ -203,7 +203,7 @@ impl Provider {
             *mask &= !bit;
         }
         let state = std::mem::replace(&mut slot.state, State::Vacant);
-        let next = slot.next.take();
+        let next = slot.queued_request.take();
         if !matches!(state, State::Vacant) {
             drop(state);
             context.data_source.release(id);
@@ -214,7 +214,7 @@ impl Provider {
     }
 
     /// Handles a response of the data source, or drops it if its request has ended.
-    pub(super) fn respond(&mut self, response: LoadResponse, counters: &mut RdmaCounters) {
+    pub(super) fn handle_load_response(&mut self, response: LoadResponse, counters: &mut RdmaCounters) {
         let index = usize::from(response.id.slot);
         let Some(slot) = self.slots.get_mut(index) else { return };
         if slot.read != response.id.read || !matches!(slot.state, State::Loading) {
@@ -303,7 +303,7 @@ impl Provider {
     }
 
     /// Grants pending leases, as far as the send queue and the peer's quota allow.
-    pub(super) fn grant_lease(
+    pub(super) fn grant_pending_leases(
         &mut self,
         now: Instant,
         qp: QueuePair,
@@ -358,7 +358,7 @@ impl Provider {
     /// Frees all slots without a lease, because the path is closing.
     pub(super) fn close(&mut self, now: Instant, context: &mut Context<'_>) {
         for index in 0..READS_PER_PATH {
-            self.slots[index].next = None;
+            self.slots[index].queued_request = None;
             if !matches!(self.slots[index].state, State::Vacant | State::Leased(..) | State::Revoking(_)) {
                 self.free_slot(now, index, context);
             }
@@ -370,7 +370,7 @@ impl Provider {
     /// leaked, because the peer can still read them.
     pub(super) fn release_all(&mut self, now: Instant, leaked: bool, context: &mut Context<'_>) {
         for index in 0..READS_PER_PATH {
-            self.slots[index].next = None;
+            self.slots[index].queued_request = None;
             if let State::Leased(loaded) | State::Revoking(loaded) = &mut self.slots[index].state
                 && let LoadedBytes::Buffer(buffer) = &mut loaded.bytes
                 && leaked

@@ -8,14 +8,14 @@
 use reqwest::Url;
 use velo_proto::payloads::SourceFile;
 
-/// Prefix of a token that contains the full URL. It is invalid in a header, so such a token cannot be sent by
-/// mistake.
+/// Prefix of a token that contains the full URL. A newline is invalid in an HTTP header, so such a token
+/// cannot be sent to a server by mistake.
 const SEPARATOR: char = '\n';
 
 /// Moves the secrets of a file's URL into the token.
-pub(super) fn seal(file: &SourceFile, token: Option<&str>) -> (SourceFile, Option<String>) {
+pub(super) fn move_secrets_to_token(file: &SourceFile, token: Option<&str>) -> (SourceFile, Option<String>) {
     let url = Url::parse(&file.url).ok().filter(|url| ["http", "https"].contains(&url.scheme()));
-    let url = url.filter(|url| !is_sealed(token) && (url.query().is_some() || has_user(url)));
+    let url = url.filter(|url| !contains_full_url(token) && (url.query().is_some() || has_user(url)));
     let Some(mut url) = url else { return (file.clone(), token.map(str::to_owned)) };
     let hash = |text: &str| blake3::hash(text.as_bytes()).to_hex();
     let mut hashed_query = url.query().map(|query| hash(query).to_string()).unwrap_or_default();
@@ -31,8 +31,8 @@ pub(super) fn seal(file: &SourceFile, token: Option<&str>) -> (SourceFile, Optio
     (SourceFile { url: url.into(), ..file.clone() }, Some(token))
 }
 
-/// Reverses [`seal`]: returns the full URL and the bearer token.
-pub(super) fn unseal(url: &str, token: Option<String>) -> (String, Option<String>) {
+/// Reverses [`move_secrets_to_token`]: returns the full URL and the bearer token.
+pub(super) fn restore_secrets(url: &str, token: Option<String>) -> (String, Option<String>) {
     let url_and_token =
         token.as_deref().and_then(|token| token.strip_prefix(SEPARATOR)?.split_once(SEPARATOR));
     match url_and_token {
@@ -42,7 +42,7 @@ pub(super) fn unseal(url: &str, token: Option<String>) -> (String, Option<String
 }
 
 /// Whether a token contains the full URL.
-pub(super) fn is_sealed(token: Option<&str>) -> bool {
+pub(super) fn contains_full_url(token: Option<&str>) -> bool {
     token.is_some_and(|token| token.starts_with(SEPARATOR))
 }
 
@@ -73,18 +73,18 @@ mod tests {
         let mut keys = std::collections::BTreeSet::new();
         for url in urls {
             for token in [None, Some("token")] {
-                let (public_file, url_token) = seal(&file(url), token);
+                let (public_file, url_token) = move_secrets_to_token(&file(url), token);
                 assert!(
                     !public_file.url.contains("secret") && !public_file.url.contains('@'),
                     "{}",
                     public_file.url
                 );
                 assert_eq!(
-                    unseal(&public_file.url, url_token.clone()),
+                    restore_secrets(&public_file.url, url_token.clone()),
                     (url.to_owned(), token.map(str::to_owned))
                 );
                 assert_eq!(
-                    seal(&public_file, url_token.as_deref()),
+                    move_secrets_to_token(&public_file, url_token.as_deref()),
                     (public_file.clone(), url_token),
                     "a second call changes nothing"
                 );
@@ -93,7 +93,10 @@ mod tests {
         }
         assert_eq!(keys.len(), urls.len());
         for plain in ["https://host/a", "s3://bucket/what?", "file:///a?b"] {
-            assert_eq!(seal(&file(plain), Some("token")), (file(plain), Some("token".to_owned())));
+            assert_eq!(
+                move_secrets_to_token(&file(plain), Some("token")),
+                (file(plain), Some("token".to_owned()))
+            );
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Tests the provider against a device that records its calls.
+//! Tests the server against a device that records its calls.
 
 use std::io;
 use std::os::fd::BorrowedFd;
@@ -109,13 +109,13 @@ const OPTIONS: RdmaOptions = RdmaOptions {
     max_leased_bytes: 32 << 20,
 };
 
-/// A provider and its device.
+/// A server and its device.
 struct Fixture {
-    provider: Provider,
+    server: Server,
     data_source: RecordingSource,
     counters: RdmaCounters,
     epoch: u64,
-    leased: LeaseCounts,
+    acquire_lease: LeaseCounts,
     pool: Pool,
     now: Instant,
     device: Recorder,
@@ -125,52 +125,52 @@ impl Fixture {
     fn new(lease_mode: LeaseMode) -> Self {
         let now = Instant::now();
         Self {
-            provider: Provider::new(now, lease_mode, &OPTIONS),
+            server: Server::new(now, lease_mode, &OPTIONS),
             data_source: RecordingSource::default(),
             counters: RdmaCounters::default(),
             epoch: 0,
-            leased: LeaseCounts::new(),
+            acquire_lease: LeaseCounts::new(),
             pool: Pool::new(4 << 20).expect("the pool can be allocated"),
             now,
             device: Recorder { lease_mode, messages: Vec::new(), revoked: Vec::new(), leases: 0 },
         }
     }
 
-    fn with<T>(&mut self, act: impl FnOnce(&mut Provider, Instant, &mut Context<'_>) -> T) -> T {
-        let Self { provider, data_source, counters, epoch, leased, now, .. } = self;
+    fn with_server<T>(&mut self, action: impl FnOnce(&mut Server, Instant, &mut Context<'_>) -> T) -> T {
+        let Self { server, data_source, counters, epoch, acquire_lease: leased, now, .. } = self;
         let mut context =
             Context { path: 1, peer: NodeId::from_bytes([2; 32]), data_source, counters, epoch, leased };
-        act(provider, *now, &mut context)
+        action(server, *now, &mut context)
     }
 
     fn request(&mut self, read: u32) -> Result<(), ProtocolError> {
         let (blob, read_kind) = (BlobId::from_bytes([1; 32]), ReadKind::Blob);
         let request = ReadRequest { slot: 0, read, blob, read_kind, offset_bytes: 0, len: 4096 };
-        self.with(|provider, now, context| provider.handle_request(now, &request, context))
+        self.with_server(|server, now, context| server.handle_request(now, &request, context))
     }
 
     fn end(&mut self, read: u32) {
-        self.with(|provider, now, context| provider.handle_end(now, 0, read, context));
+        self.with_server(|server, now, context| server.handle_end(now, 0, read, context));
     }
 
     /// Responds to the last request with a buffer.
-    fn load(&mut self) {
+    fn complete_load(&mut self) {
         let id = self.data_source.0.last().expect("a load was requested").id;
         let bytes = LoadedBytes::Buffer(self.pool.take().expect("a buffer"));
         let result = Ok(Loaded { bytes, len: 4096, lease: Box::new(()) });
-        self.provider.respond(LoadResponse { id, result }, &mut self.counters);
+        self.server.handle_load_response(LoadResponse { id, result }, &mut self.counters);
     }
 
     fn transmit(&mut self) {
-        let Self { provider, data_source, counters, epoch, leased, now, device, .. } = self;
+        let Self { server, data_source, counters, epoch, acquire_lease: leased, now, device, .. } = self;
         let mut context =
             Context { path: 1, peer: NodeId::from_bytes([2; 32]), data_source, counters, epoch, leased };
-        provider.transmit(*now, QP, device, &mut context);
-        provider.grant_lease(*now, QP, device, &mut context);
+        server.transmit(*now, QP, device, &mut context);
+        server.grant_pending_leases(*now, QP, device, &mut context);
     }
 
     /// Returns the reads that were granted since the last call.
-    fn grants(&mut self) -> Vec<u32> {
+    fn take_grants(&mut self) -> Vec<u32> {
         let messages = std::mem::take(&mut self.device.messages);
         let read = |bytes: &Vec<u8>| match Message::decode(bytes) {
             Ok(Message::Grant(grant)) => Some(grant.read),
@@ -182,22 +182,22 @@ impl Fixture {
     /// Confirms all pending revocations.
     fn confirm_revocations(&mut self) {
         for tag in std::mem::take(&mut self.device.revoked) {
-            self.with(|provider, now, context| provider.handle_revoked(now, tag, context));
+            self.with_server(|server, now, context| server.handle_revoked(now, tag, context));
         }
     }
 
-    fn leased(&mut self, read: u32) {
+    fn acquire_lease(&mut self, read: u32) {
         self.request(read).expect("the slot is free");
-        self.load();
+        self.complete_load();
         self.transmit();
-        assert_eq!(self.grants(), [read]);
+        assert_eq!(self.take_grants(), [read]);
     }
 }
 
 #[test]
 fn an_end_cancels_a_request_that_waits_for_its_slot() {
     let mut fixture = Fixture::new(LeaseMode::Windows);
-    fixture.leased(1);
+    fixture.acquire_lease(1);
     // The second request is cancelled before the slot is free, and a third one follows.
     fixture.end(1);
     fixture.request(2).expect("the request is queued");
@@ -206,9 +206,9 @@ fn an_end_cancels_a_request_that_waits_for_its_slot() {
     fixture.transmit();
     fixture.confirm_revocations();
     assert_eq!(fixture.data_source.0.iter().map(|request| request.id.read).collect::<Vec<_>>(), [3]);
-    fixture.load();
+    fixture.complete_load();
     fixture.transmit();
-    assert_eq!(fixture.grants(), [3]);
+    assert_eq!(fixture.take_grants(), [3]);
     fixture.end(3);
     fixture.request(4).expect("the request is queued");
     fixture.end(4);
@@ -221,23 +221,23 @@ fn an_end_cancels_a_request_that_waits_for_its_slot() {
 #[test]
 fn a_late_revocation_closes_the_path_and_keeps_the_buffer() {
     let mut fixture = Fixture::new(LeaseMode::Windows);
-    fixture.leased(1);
+    fixture.acquire_lease(1);
     fixture.now += OPTIONS.lease;
-    assert_eq!(fixture.provider.next_timeout(), Some(fixture.now));
-    assert_eq!(fixture.provider.handle_timeout(fixture.now, &mut fixture.counters), Ok(()));
+    assert_eq!(fixture.server.next_timeout(), Some(fixture.now));
+    assert_eq!(fixture.server.handle_timeout(fixture.now, &mut fixture.counters), Ok(()));
     // The device accepts the revocation and never reports it.
     fixture.transmit();
     let end = fixture.now + OPTIONS.stall_timeout;
-    assert_eq!(fixture.provider.next_timeout(), Some(end));
+    assert_eq!(fixture.server.next_timeout(), Some(end));
     let just_before = end - Duration::from_nanos(1);
-    assert_eq!(fixture.provider.handle_timeout(just_before, &mut fixture.counters), Ok(()));
+    assert_eq!(fixture.server.handle_timeout(just_before, &mut fixture.counters), Ok(()));
     fixture.now = end;
-    assert!(fixture.provider.handle_timeout(end, &mut fixture.counters).is_err());
+    assert!(fixture.server.handle_timeout(end, &mut fixture.counters).is_err());
     assert_eq!((fixture.counters.leases_expired, fixture.counters.revocations_late), (1, 1));
     // The memory stays leased after the path closes, until the queue pair is destroyed.
-    fixture.with(|provider, now, context| provider.close(now, context));
+    fixture.with_server(|server, now, context| server.close(now, context));
     assert_eq!(fixture.pool.counters().in_use, 1);
-    fixture.with(|provider, now, context| provider.release_all(now, false, context));
+    fixture.with_server(|server, now, context| server.release_all(now, false, context));
     assert_eq!(fixture.pool.counters().in_use, 0);
 }
 
@@ -245,13 +245,13 @@ fn a_late_revocation_closes_the_path_and_keeps_the_buffer() {
 fn leased_buffers_are_leaked_if_a_queue_pair_cannot_be_destroyed() {
     for is_revoking in [false, true] {
         let mut fixture = Fixture::new(LeaseMode::Windows);
-        fixture.leased(1);
+        fixture.acquire_lease(1);
         if is_revoking {
             fixture.end(1);
             fixture.transmit();
         }
-        fixture.with(|provider, now, context| provider.close(now, context));
-        fixture.with(|provider, now, context| provider.release_all(now, true, context));
+        fixture.with_server(|server, now, context| server.close(now, context));
+        fixture.with_server(|server, now, context| server.release_all(now, true, context));
         assert_eq!(fixture.pool.counters().in_use, 1);
         assert_eq!(std::iter::from_fn(|| fixture.pool.take()).collect::<Vec<_>>().len(), 3);
     }
@@ -260,11 +260,11 @@ fn leased_buffers_are_leaked_if_a_queue_pair_cannot_be_destroyed() {
 #[test]
 fn a_revocation_times_out_if_the_send_queue_is_full() {
     let mut fixture = Fixture::new(LeaseMode::Windows);
-    fixture.leased(1);
+    fixture.acquire_lease(1);
     while fixture.device.send(QP, &[0]) {}
     fixture.end(1);
     fixture.transmit();
     fixture.now += OPTIONS.stall_timeout;
-    assert!(fixture.provider.handle_timeout(fixture.now, &mut fixture.counters).is_err());
+    assert!(fixture.server.handle_timeout(fixture.now, &mut fixture.counters).is_err());
     assert_eq!(fixture.counters.revocations_late, 1);
 }
