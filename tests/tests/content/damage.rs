@@ -121,3 +121,18 @@ fn get_saves_the_last_good_copy_of_content_that_a_policy_pins() {
     node.ok(&["get", &put(node, &new), text(&old)]);
     assert!(node.run(&["get", &id, "-"]).stdout == content);
 }
+
+#[test]
+fn a_damaged_pack_that_was_fetched_as_a_blob_is_fetched_again() {
+    let cluster = Cluster::start(2);
+    let source = version(&cluster, 1, &["config"]);
+    let (id, node) = (put(&cluster.nodes[0], &source), &cluster.nodes[1]);
+    let root = id.parse::<velo_object::ObjectId>().expect("an id");
+    let table = velo_tests::local::read(&mut cluster.nodes[0].socket(), root.blob);
+    let pack = velo_object::Tree::parse(table).expect("a table").packs().next().expect("a pack").blob;
+    node.ok(&["pin", &pack.to_string()]);
+    velo_tests::damage::damage_silently(node, pack, 1);
+    node.ok(&["pin", &id]);
+    node.ok(&["get", &id, text(&cluster.path("dest"))]);
+    assert_same(&source, &cluster.path("dest"));
+}

@@ -229,7 +229,7 @@ fn open(
         }
         Some(_) => None,
         None => {
-            let stored = if kind == StageKind::Pack { store.has_file(&blob) } else { store.has(&blob) };
+            let stored = if kind == StageKind::Pack { store.index_pack(&blob) } else { store.has(&blob) };
             // Another job may just have received the blob into its caller's file.
             let stored = stored.and_then(|stored| if stored { Ok(true) } else { store.keep_received(&blob) });
             let stat = if stored.map_err(convert)? { store.stat(&blob).map_err(convert)? } else { None };

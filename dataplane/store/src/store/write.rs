@@ -2,6 +2,7 @@
 
 use std::fs::File;
 use std::io::Read;
+use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use velo_object::{BlobId, Outboard};
@@ -88,12 +89,15 @@ impl Store {
     }
 
     /// Indexes the entries of a pack that may have been stored as a loose blob. Returns false if it is
-    /// absent.
+    /// absent, or was damaged and has been quarantined.
     ///
     /// # Errors
     /// [`StoreError::Pack`] if the blob is not a pack, [`StoreError::Database`], [`StoreError::Io`].
     pub fn index_pack(&self, id: &BlobId) -> Result<bool, StoreError> {
-        self.0.publisher.index_pack(id)
+        self.0.publisher.index_pack(id).or_else(|error| {
+            self.verify_only(Some(&[*id]), |_| ControlFlow::Continue(()))?;
+            if self.has_file(id)? { Err(error) } else { Ok(false) }
+        })
     }
 
     /// Keeps blobs in a caller's files, and returns those that are now in place. This requires that the file
