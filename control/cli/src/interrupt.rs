@@ -36,7 +36,6 @@ impl Interrupt {
     }
 
     /// Returns a flag that no signal sets.
-    #[cfg(test)]
     pub fn never() -> Self {
         Self(Arc::default())
     }

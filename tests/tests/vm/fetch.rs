@@ -7,7 +7,7 @@ use velo_tests::{services, wait_until};
 
 use super::*;
 
-fn http_get(node: &Node, path: &str) -> Vec<u8> {
+pub fn http_get(node: &Node, path: &str) -> Vec<u8> {
     let url = format!("http://{}{path}", node.http().expect("velo-control runs"));
     services::http("GET", &url, &[("Authorization", &format!("Bearer {}", node.token()))], b"").2
 }

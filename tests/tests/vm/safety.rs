@@ -3,6 +3,9 @@
 use std::io::Write as _;
 use std::process::Command;
 
+use velo_tests::damage::damage_silently;
+use velo_tests::wait_until;
+
 use super::*;
 
 #[test]
@@ -143,4 +146,35 @@ fn block_devices_are_read_and_overwritten() {
     assert!(fs::read(cluster.path("image")).expect("the backing file") == first);
     node.ok(&["vm", "get", "vm", &device.0, "--device"]);
     image.assert_at(&cluster.path("image"));
+}
+
+#[test]
+fn a_damaged_delta_of_a_peer_gives_way_to_the_complete_image() {
+    let cluster = Cluster::start(2);
+    let (a, b) = (&cluster.nodes[0], &cluster.nodes[1]);
+    let mut image = Image::new(cluster.path("image"), 2);
+    a.ok(&["vm", "put", image.path(), "--name", "vm"]);
+    b.ok(&["vm", "put", image.path()]);
+    image.change();
+    let result = a.json(&["vm", "put", image.path(), "--base", "vm"]);
+    a.ok(&["put", image.path()]);
+    wait_until("the delta is published", || b.json(&["ref", "ls", "deltas/"])["refs"][0].is_object());
+    let delta: velo_object::ObjectId = result["delta"].as_str().expect("a delta").parse().expect("an id");
+    damage_silently(a, delta.blob, 10);
+    assert_gives(b, &id_of(&image.content), &image.content);
+}
+
+#[test]
+fn prune_keeps_the_built_image_of_a_damaged_chain() {
+    let cluster = Cluster::start(1);
+    let node = &cluster.nodes[0];
+    let mut image = Image::new(cluster.path("image"), 2);
+    let base = velo_object::BlobId::of(&image.content);
+    node.ok(&["vm", "put", image.path(), "--name", "vm"]);
+    image.change();
+    let (version, _) = put(node, &image, "vm");
+    assert!(fetch::http_get(node, &format!("/v1/blobs/{version}")) == image.content);
+    damage_silently(node, base, 4000);
+    node.ok(&["prune", "--all"]);
+    assert_gives(node, &version, &image.content);
 }

@@ -12,6 +12,7 @@ use super::ls::list_all_blobs;
 use crate::chains;
 use crate::control::Control;
 use crate::get;
+use crate::interrupt::Interrupt;
 use crate::node::Node;
 use crate::output;
 use crate::policy_pins::policy_roots;
@@ -120,6 +121,7 @@ impl Prune {
             pruned.blobs = removable.len() as u64;
             pruned.bytes = removable.iter().map(|(_, stat)| stat.stored_bytes).sum();
         } else {
+            verify_chains(node, &mut velod, &removable)?;
             (pruned.blobs, pruned.bytes) = remove(&mut velod, &removable)?;
             let removed =
                 BTreeSet::from_iter(get::missing_blobs(&mut velod, links.iter().map(|link| link.delta))?);
@@ -169,6 +171,16 @@ fn referenced_blobs<'a>(
         }
     }
     Ok(blobs)
+}
+
+/// Verifies the chains of pinned versions whose built image is about to be removed. If a chain is damaged,
+/// the store then keeps the image, which may be the last good copy.
+fn verify_chains(node: &Node, velod: &mut Client, removable: &[(BlobId, BlobStat)]) -> anyhow::Result<()> {
+    let removable: BTreeSet<BlobId> = removable.iter().map(|(blob, _)| *blob).collect();
+    let mut chains = chains::load_all(velod)?;
+    chains.retain(|chain| removable.contains(&chain.target()));
+    let blobs: BTreeSet<BlobId> = chains.iter().flat_map(|chain| chain.blobs()).collect();
+    get::quarantine(node, &Vec::from_iter(blobs), &Interrupt::never())
 }
 
 /// Removes cached and partial blobs. Returns their number and bytes.

@@ -11,7 +11,7 @@ use velo_socket::Client;
 use super::blob;
 use super::links::{Chain, Link, Name};
 use crate::exit::{self, Failure};
-use crate::get::{Traffic, fetch, missing_blobs, open, quarantine};
+use crate::get::{Traffic, fetch, fetch_available, missing_blobs, open, quarantine};
 use crate::job::Limits;
 use crate::node::Node;
 use crate::progress::Progress;
@@ -20,6 +20,9 @@ use crate::progress::Progress;
 const MAX_ATTEMPTS: usize = 4;
 /// Interval between requests for a version that is unavailable.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// Time without a source after which another chain is tried. A node still advertises a blob whose damage it
+/// has not noticed.
+const STALL_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// A parsed [`PlanView`].
 #[derive(Debug)]
@@ -43,6 +46,8 @@ pub struct Loader<'a> {
     deltas: Vec<BlobId>,
     /// The stored base that it has opened.
     base: Option<BlobId>,
+    /// The current attempt's chain did not arrive, and another one is available.
+    has_other_chain: bool,
 }
 
 impl<'a> Loader<'a> {
@@ -53,10 +58,21 @@ impl<'a> Loader<'a> {
         limits: Limits<'a>,
         mut attempt: impl FnMut(&mut Self) -> anyhow::Result<T>,
     ) -> anyhow::Result<T> {
-        let mut loader =
-            Self { node, limits, wait: Duration::ZERO, excluded: Vec::new(), deltas: Vec::new(), base: None };
+        let mut loader = Self {
+            node,
+            limits,
+            wait: Duration::ZERO,
+            excluded: Vec::new(),
+            deltas: Vec::new(),
+            base: None,
+            has_other_chain: false,
+        };
         let mut result = attempt(&mut loader);
         for _ in 1..MAX_ATTEMPTS {
+            if std::mem::take(&mut loader.has_other_chain) {
+                result = attempt(&mut loader);
+                continue;
+            }
             if !result.as_ref().is_err_and(is_bad_data) || !loader.discard_opened()? {
                 break;
             }
@@ -124,6 +140,41 @@ impl<'a> Loader<'a> {
         })
     }
 
+    /// Fetches the missing blobs of a chain. Gives up early if they do not arrive and another chain exists.
+    fn fetch_missing(
+        &mut self,
+        velod: &mut Client,
+        plan: &Plan,
+        progress: &mut Progress,
+    ) -> anyhow::Result<Traffic> {
+        let ids: Vec<ObjectId> = plan.missing.iter().copied().map(blob).collect();
+        if plan.chain.links.is_empty() {
+            return fetch(self.node, &ids, false, self.limits, progress);
+        }
+        let timeout = self.limits.timeout.min(STALL_TIMEOUT);
+        let mut outcome =
+            fetch_available(self.node, &ids, false, Limits { timeout, ..self.limits }, progress)?;
+        let Some(error) = outcome.timeout_error else { return Ok(outcome.traffic) };
+        let missing = missing_blobs(velod, plan.missing.iter().copied())?;
+        let stalled = plan
+            .chain
+            .links
+            .iter()
+            .filter(|link| missing.contains(&link.delta) || missing.contains(&link.base));
+        let excluded = stalled.map(|link| link.delta).chain(self.excluded.iter().copied()).collect();
+        let without_stalled = Self { excluded, wait: Duration::ZERO, deltas: Vec::new(), ..*self };
+        if without_stalled.plan(plan.chain.target(), None).is_ok() {
+            (self.excluded, self.has_other_chain) = (without_stalled.excluded, true);
+            return Err(error);
+        }
+        let timeout = self.limits.timeout.saturating_sub(timeout);
+        if timeout.is_zero() {
+            return Err(error);
+        }
+        outcome.traffic.merge(&fetch(self.node, &ids, false, Limits { timeout, ..self.limits }, progress)?);
+        Ok(outcome.traffic)
+    }
+
     /// Fetches the missing blobs of a chain, and opens its target. `start` is the chain's base, if the user
     /// has it in a file.
     pub fn open(
@@ -136,8 +187,7 @@ impl<'a> Loader<'a> {
         let mut traffic = Traffic::default();
         if !plan.missing.is_empty() {
             progress.phase("getting");
-            let missing: Vec<ObjectId> = plan.missing.iter().copied().map(blob).collect();
-            traffic = fetch(self.node, &missing, false, self.limits, progress)?;
+            traffic = self.fetch_missing(velod, plan, progress)?;
         }
         self.deltas = plan.chain.links.iter().map(|link| link.delta).collect();
         self.base = start.is_none().then_some(plan.chain.start);
