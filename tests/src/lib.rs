@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 use rustix::process::{Pid, Signal, kill_process, kill_process_group};
 use serde_json::Value;
 
+pub mod bucket;
 pub mod content;
 pub mod damage;
 pub mod disk;

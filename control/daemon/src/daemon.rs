@@ -86,7 +86,7 @@ async fn serve_until_signal(config: Config) -> anyhow::Result<()> {
     tokio::select! {
         result = serve(config, stopped) => result,
         // Startup does not watch the stop signal at every step.
-        () = async { let _ = stopping.wait_for(|&stop| stop).await; tokio::time::sleep(SHUTDOWN_GRACE * 3).await } => Ok(()),
+        () = async { let _ = stopping.wait_for(|&stop| stop).await; tokio::time::sleep(SHUTDOWN_GRACE * 5).await } => Ok(()),
     }
 }
 
@@ -171,12 +171,14 @@ async fn serve(config: Config, stopped: watch::Receiver<bool>) -> anyhow::Result
     let (ready_sender, peer_service_ready) = tokio::sync::oneshot::channel();
     tokio::spawn(Arc::clone(&services).serve_loop(ready_sender));
     tokio::spawn(Arc::clone(&services.cluster).push_members_loop());
+    let uploads_task = Arc::clone(&services.uploads).background_task();
     let sync = Arc::clone(&services.sync);
     tokio::spawn(async move {
         // Sync before accepting changes. Otherwise a node that was restored from a backup would reuse version
         // numbers of its names, and the existing records would override its changes.
         sync.catch_up_after_start().await;
         drop(changes_guard);
+        tokio::spawn(uploads_task);
         sync.sync_loop().await;
     });
     tokio::spawn(Arc::clone(&services.admission).renewal_loop());
@@ -231,6 +233,7 @@ async fn serve(config: Config, stopped: watch::Receiver<bool>) -> anyhow::Result
     tracing::info!("velo-control is stopping");
     let _ = sd_notify::notify(&[NotifyState::Stopping]);
     let _ = std::fs::remove_file(paths.control_ready());
+    services.uploads.publish_own(SHUTDOWN_GRACE * 2).await;
     let announce_departure = async {
         services.cluster.publish_own_record(true, true).await;
         services.directory.save_timestamp().await;

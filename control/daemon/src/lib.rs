@@ -32,6 +32,7 @@ mod sync;
 #[cfg(test)]
 mod tests;
 mod transfers;
+mod uploads;
 mod velod;
 mod warming;
 

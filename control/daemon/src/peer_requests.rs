@@ -214,6 +214,12 @@ impl Services {
                 let result = self.admission.store_authority_copy(&copy).await;
                 result.map(|()| PeerResponse::Done).map_err(|error| error.to_string())
             }
+            PeerRequest::Upload(inner) => self
+                .uploads
+                .handle(node, inner)
+                .await
+                .map(PeerResponse::Upload)
+                .map_err(|error| error.to_string()),
             PeerRequest::Clock => Ok(PeerResponse::Clock(now_ms())),
             PeerRequest::TestContent { count, size_bytes } => {
                 self.speed_tests.make_test_content(count, size_bytes).await.map(PeerResponse::TestContent)

@@ -22,15 +22,15 @@ use velo_config::Config;
 use velo_git::RepositoryName;
 use velo_object::SizedBlob;
 use velo_proto::payloads::SourceFile;
-use velo_proto::refs::{Change, Refs};
+use velo_proto::refs::Refs;
 
 use crate::endpoint::{ContentReader, HostNames, ImportFailure, Node, guard, serve};
 use crate::git_http::{self, GitNode};
 use crate::imports::{ImportError, Part};
-use crate::names::ChangeError;
 use crate::remote::{Bucket, RemoteError, redact_url};
 use crate::s3::{self, S3Node};
 use crate::services::Services;
+use crate::uploads::Uploads;
 use crate::velod::{Velod, VelodError};
 use crate::{http, hub};
 
@@ -122,6 +122,10 @@ impl Node for LocalNode {
         Box::new(self.services.names.refs())
     }
 
+    async fn publish_uploads(&self, prefix: &str) {
+        self.services.uploads.publish_prefix(prefix).await;
+    }
+
     fn secret(&self, purpose: &str) -> [u8; 32] {
         self.services.cluster.identity.load().signer.derive_secret(purpose)
     }
@@ -161,8 +165,8 @@ impl S3Node for LocalNode {
         self.services.imports.mappings.record_upload(object, content).await
     }
 
-    async fn update_name(&self, change: Change) -> Result<(), ChangeError> {
-        self.services.names.change_ref(change).await.map(drop)
+    fn uploads(&self) -> &Arc<Uploads> {
+        &self.services.uploads
     }
 }
 

@@ -26,6 +26,7 @@ use crate::sync::{AntiEntropy, ReplicatedTable};
 use crate::transfers::Transfers;
 use crate::transfers::cache::Cache;
 use crate::transfers::origin::Origin;
+use crate::uploads::Uploads;
 use crate::velod::Velod;
 use crate::warming::Warming;
 
@@ -63,6 +64,7 @@ pub struct Services {
     pub(crate) resolver: Resolver,
     pub(crate) transfers: Arc<Transfers>,
     pub(crate) imports: Arc<Imports>,
+    pub(crate) uploads: Arc<Uploads>,
     pub(crate) replication: Arc<Replication>,
     pub(crate) warming: Warming,
     pub(crate) sync: Arc<AntiEntropy>,
@@ -123,6 +125,13 @@ impl Services {
             setup.repair_after,
         ));
         replication.convert_delta_pins().await;
+        let uploads = Uploads::load(
+            Arc::clone(&cluster),
+            Arc::clone(&names),
+            Arc::clone(&transfers),
+            Arc::clone(&replication.policies),
+        )
+        .await?;
         let warming = Warming::new(
             Arc::clone(&cluster),
             Arc::clone(&directory),
@@ -144,6 +153,7 @@ impl Services {
         let mut problem_reporters: Vec<Arc<dyn ReportProblems>> =
             vec![Arc::clone(&admission) as _, Arc::clone(&replication) as _, Arc::clone(&repositories) as _];
         problem_reporters.extend(cache.map(|cache| cache as Arc<dyn ReportProblems>));
+        problem_reporters.push(Arc::clone(&uploads) as _);
         let live = Arc::new(Live::new(
             Arc::clone(&cluster),
             names.table(),
@@ -162,6 +172,7 @@ impl Services {
             resolver,
             transfers,
             imports,
+            uploads,
             replication,
             warming,
             sync,
@@ -179,6 +190,7 @@ impl Services {
             self.replication.expire_policies().await;
             self.cluster.expire_absent_members().await;
             self.imports.expire_mappings().await;
+            self.uploads.expire_tombstones();
             let last_pass = Instant::now();
             loop {
                 tokio::time::sleep(CHECK_INTERVAL).await;

@@ -10,6 +10,7 @@
 //! | [`authority`] | the transfer of the certificate authority to another member |
 //! | [`membership`] | member records, gossip and its keys |
 //! | [`refs`] | names, and how their changes are merged |
+//! | [`uploads`] | the objects that S3 clients write below names |
 //! | [`versions`] | the names of deltas, and delta chains |
 //! | [`directory`] | the index of content holders |
 //! | [`replication`] | policies, and the placement of copies |
@@ -37,5 +38,6 @@ pub mod refs;
 pub mod replication;
 pub mod repository;
 pub mod signed;
+pub mod uploads;
 pub mod versions;
 pub mod warming;

@@ -18,6 +18,7 @@ use crate::payloads::{FetchStatus, RepositoryRequest, RepositoryResponse, Source
 use crate::refs::{Change, RefDigest, RefError, RefName};
 use crate::replication::{CopyState, PARTITIONS, Report};
 use crate::signed::Signed;
+use crate::uploads::{UploadRequest, UploadResponse};
 use crate::warming::{WarmContent, WarmState, WarmingRequest};
 
 /// Version of these messages.
@@ -151,6 +152,8 @@ pub enum PeerRequest {
     Warm(WarmingRequest),
     /// Delivers a copy of the cluster's authority. [`PeerResponse::Done`].
     HoldAuthority(AuthorityCopy),
+    /// About the objects of S3 uploads. [`PeerResponse::Upload`].
+    Upload(UploadRequest),
 }
 
 /// A summary of a node's replicated state.
@@ -317,6 +320,8 @@ pub enum PeerResponse {
     Hub(HubResponse),
     /// The progress of warming, or `None` if the task is unknown.
     Warm(Option<WarmState>),
+    /// About the objects of S3 uploads.
+    Upload(UploadResponse),
 }
 
 /// A message that cannot be decoded.
@@ -360,6 +365,7 @@ impl PeerRequest {
             Self::Push(records) => records.len() <= MAX_RECORDS,
             Self::Have { ids, .. } => ids.len() <= MAX_IDS,
             Self::Renew { request } => request.len() <= 16 << 10,
+            Self::Upload(request) => request.within_limits(),
             Self::Trees(ids) => ids.len() <= MAX_TREES,
             Self::Fetch { file, .. } => file.url.len() <= MAX_URL_BYTES,
             Self::SpotCheck { file, outboard, .. } => {

@@ -361,6 +361,23 @@ pub enum Request {
     /// Lists a page of the values of an attribute after the given id. [`Response::MetadataEntries`], with the
     /// ids as text.
     ListAttribute(Attribute, Option<ObjectId>),
+    /// From control: sets or releases the pins of S3 uploads, which [`Request::Pin`] and [`Request::Remove`]
+    /// cannot release. [`Response::Done`].
+    SetUploadPins {
+        /// The blobs.
+        blobs: Vec<BlobId>,
+        /// True to set the pins, false to release them.
+        pinned: bool,
+    },
+    /// Lists the pins of S3 uploads in order. [`Response::Ids`].
+    UploadPins {
+        /// Pagination cursor: the last id of the previous page.
+        after: Option<BlobId>,
+        /// Maximum number of blobs.
+        limit: u32,
+    },
+    /// Returns those of the blobs that a job or a [`Request::Hold`] protects. [`Response::Ids`].
+    Held(Vec<BlobId>),
 }
 
 /// The pin that is set together with a chain.

@@ -117,6 +117,9 @@ fn requests() -> Vec<Request> {
         Request::GetAttribute(Attribute::Readers, root()),
         Request::SetAttribute(Attribute::SourceUrl, root(), Some("u".to_owned())),
         Request::ListAttribute(Attribute::Built, Some(root())),
+        Request::SetUploadPins { blobs: vec![blob()], pinned: true },
+        Request::UploadPins { after: Some(blob()), limit: 2 },
+        Request::Held(vec![blob()]),
     ]
 }
 

@@ -106,6 +106,11 @@ impl OpenFiles {
         *self.table.lock().held.entry(id).or_default() += 1;
     }
 
+    /// Returns whether a file has a hold.
+    pub fn has_hold(&self, id: &BlobId) -> bool {
+        self.table.lock().held.contains_key(id)
+    }
+
     /// Ends a hold.
     pub fn release(&self, id: &BlobId) {
         let mut table = self.table.lock();

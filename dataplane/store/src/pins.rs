@@ -4,12 +4,13 @@
 //! stored in the metadata database. Their file lists are computed at the start and kept in memory. The list
 //! of a tree is stored too, so that its files stay protected while its table is damaged or missing.
 //!
-//! A user, a policy and `vm watch` can pin the same root. The root stays pinned until all have released it.
+//! A user, a policy, an upload and `vm watch` can pin the same root. It stays until all have released it.
 
 pub(crate) mod chains;
 pub(crate) mod incomplete;
 pub(crate) mod set;
 pub(crate) mod spare;
+mod uploads;
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -33,6 +34,7 @@ const FILE_LISTS: &str = "store.named";
 pub(crate) const BY_CALLER: u8 = 1;
 pub(crate) const BY_POLICY: u8 = 2;
 pub(crate) const BY_WATCH: u8 = 4;
+pub(crate) const BY_UPLOAD: u8 = 8;
 /// The pins that users can list and remove.
 pub(crate) const BY_USER: u8 = BY_CALLER | BY_WATCH;
 

@@ -7,4 +7,5 @@ pub mod members;
 mod queue;
 pub mod replication;
 pub mod swarm;
+pub mod uploads;
 pub mod year;

@@ -11,6 +11,7 @@ mod manual;
 mod mixed;
 mod released;
 mod surface;
+mod uploads;
 
 use std::path::Path;
 

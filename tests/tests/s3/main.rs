@@ -3,6 +3,7 @@
 
 mod compatibility;
 mod failures;
+mod uploads;
 
 use std::path::Path;
 use std::process::Command;

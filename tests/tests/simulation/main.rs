@@ -6,3 +6,4 @@ mod directory;
 mod membership;
 mod replication;
 mod swarm;
+mod uploads;

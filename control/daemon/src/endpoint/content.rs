@@ -37,6 +37,20 @@ pub(crate) fn content_response(method: &Method, headers: &HeaderMap, content: Co
         Content::Stored(open_blob) => (open_blob.blob, open_blob.size),
         Content::Packed(blob, bytes) => (*blob, bytes.len() as u64),
     };
+    let (mut response, byte_range) = response_head(headers, blob, size);
+    let Some(byte_range) = byte_range.filter(|_| method != Method::HEAD) else { return response };
+    *response.body_mut() = match content {
+        Content::Stored(open_blob) => streaming_body(open_blob, byte_range),
+        // The casts are lossless, because the content is in memory.
+        Content::Packed(_, content) => {
+            Body::from(content.slice(byte_range.start as usize..byte_range.end as usize))
+        }
+    };
+    response
+}
+
+/// Builds the status and headers for a blob. Also returns the range of the body, if there is one.
+pub(crate) fn response_head(headers: &HeaderMap, blob: BlobId, size: u64) -> (Response, Option<Range<u64>>) {
     let header_value =
         |name| headers.get(name).and_then(|value: &axum::http::HeaderValue| value.to_str().ok());
     let etag = format!("\"{}\"", blob.to_hex());
@@ -51,7 +65,7 @@ pub(crate) fn content_response(method: &Method, headers: &HeaderMap, content: Co
         (header::CONTENT_TYPE, "application/octet-stream".to_owned()),
     ];
     if header_value(header::IF_NONE_MATCH).is_some_and(matches_etag) {
-        return (StatusCode::NOT_MODIFIED, common_headers).into_response();
+        return ((StatusCode::NOT_MODIFIED, common_headers).into_response(), None);
     }
     // `If-Range` with another ETag requests the complete content.
     let range = header_value(header::RANGE)
@@ -61,7 +75,7 @@ pub(crate) fn content_response(method: &Method, headers: &HeaderMap, content: Co
         RequestedRange::Partial(byte_range) => (StatusCode::PARTIAL_CONTENT, byte_range),
         RequestedRange::Unsatisfiable => {
             let content_range = [(header::CONTENT_RANGE, format!("bytes */{size}"))];
-            return (StatusCode::RANGE_NOT_SATISFIABLE, content_range).into_response();
+            return ((StatusCode::RANGE_NOT_SATISFIABLE, content_range).into_response(), None);
         }
     };
     let mut response = (status, common_headers).into_response();
@@ -77,17 +91,7 @@ pub(crate) fn content_response(method: &Method, headers: &HeaderMap, content: Co
             format!("bytes {}-{}/{size}", byte_range.start, byte_range.end - 1),
         );
     }
-    if method == Method::HEAD {
-        return response;
-    }
-    *response.body_mut() = match content {
-        Content::Stored(open_blob) => streaming_body(open_blob, byte_range),
-        // The casts are lossless, because the content is in memory.
-        Content::Packed(_, content) => {
-            Body::from(content.slice(byte_range.start as usize..byte_range.end as usize))
-        }
-    };
-    response
+    (response, Some(byte_range))
 }
 
 /// Streams a range of a blob as its pieces arrive.
@@ -146,7 +150,7 @@ impl ContentReader {
 
     /// Reads a small file from its pack, which may be incomplete. The file's own hash is verified, because a
     /// tree can refer to any pack.
-    async fn read_packed(
+    pub(crate) async fn read_packed(
         &self,
         tree: ObjectId,
         pack: SizedBlob,

@@ -35,6 +35,9 @@ pub(crate) trait Node: Send + Sync {
     /// Locks the names of the cluster for reading.
     fn names(&self) -> Box<dyn Deref<Target = Refs> + '_>;
 
+    /// Makes the names with this prefix contain their S3 uploads.
+    async fn publish_uploads(&self, prefix: &str);
+
     /// Derives a secret from the node's key. It stays the same after a restart.
     fn secret(&self, purpose: &str) -> [u8; 32];
 

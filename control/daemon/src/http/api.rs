@@ -150,6 +150,9 @@ pub(super) async fn status(State(app): State<App>) -> JsonResult<StatusView> {
 
 pub(super) async fn drain(State(app): State<App>, Body(request): Body<Drain>) -> Json<Drain> {
     tracing::info!(drained = request.drained, "drain");
+    if request.drained {
+        app.services.uploads.publish_own(crate::peers::CALL_TIMEOUT).await;
+    }
     app.services.cluster.drained.store(request.drained, Ordering::Relaxed);
     // Other members place no replicas on a drained node.
     app.services.cluster.publish_own_record(false, true).await;
@@ -266,6 +269,7 @@ pub(super) struct RefsQuery {
 }
 
 pub(super) async fn refs(State(app): State<App>, Query(query): Query<RefsQuery>) -> Json<Vec<RefView>> {
+    app.services.uploads.publish_new(&query.prefix).await;
     let has_prefix = |entry: &&RefState| entry.current.record.name.as_str().starts_with(&query.prefix);
     let refs: Vec<RefState> = app.services.names.refs().iter_live().filter(has_prefix).cloned().collect();
     Json(refs.iter().filter_map(|entry| ref_view(&app.services, entry, query.history)).collect())
@@ -276,6 +280,8 @@ pub(super) async fn get_ref(
     path: Result<Path<String>, PathRejection>,
 ) -> JsonResult<RefView> {
     let Path(text) = path?;
+    // The history must stay readable if the uploads cannot be published.
+    let _ = app.services.uploads.publish(&parse_name(&text)?).await;
     let entry = app.services.names.refs().live(&parse_name(&text)?).cloned();
     let view = entry.and_then(|entry| ref_view(&app.services, &entry, true));
     view.map(Json).ok_or_else(|| no_such_name(&text))
@@ -289,7 +295,7 @@ pub(super) async fn put_ref(
     let Path(text) = path?;
     let id: ObjectId = request.id.parse().map_err(ApiError::invalid)?;
     let change = Change { name: parse_writable_name(&text)?, id: Some(id), expect: request.expect };
-    let entry = app.services.names.change_ref(change).await?;
+    let entry = app.services.uploads.change_name(change).await?;
     app.services.transfers.count_delta(&text, id.blob).await;
     ref_view(&app.services, &entry, true).map(Json).ok_or_else(|| no_such_name(&text))
 }
@@ -307,13 +313,16 @@ pub(super) async fn delete_ref(
 ) -> JsonResult<RefView> {
     let Path(text) = path?;
     let change = Change { name: parse_writable_name(&text)?, id: None, expect: query.expect };
-    let entry = app.services.names.change_ref(change).await?;
+    let entry = app.services.uploads.change_name(change).await?;
     ref_view(&app.services, &entry, true).map(Json).ok_or_else(|| no_such_name(&text))
 }
 
 /// Resolves a name, a complete id or an id prefix.
 pub(super) async fn resolve_reference(app: &App, reference: &str) -> Result<Resolved, ApiError> {
     let as_name = reference.parse::<RefName>();
+    if let Ok(name) = &as_name {
+        app.services.uploads.publish(name).await?;
+    }
     let resolve_name = |name: &RefName| {
         let (id, version) = app.services.names.resolve_name(name)?;
         Some(Resolved { id: id.to_string(), name: Some(reference.to_owned()), version: Some(version) })
@@ -333,6 +342,7 @@ pub(super) async fn resolve_reference(app: &App, reference: &str) -> Result<Reso
         Err(error) => {
             let Ok(name) = as_name else { return Err(ApiError::invalid(error)) };
             app.services.sync.catch_up().await;
+            app.services.uploads.publish(&name).await?;
             resolve_name(&name).ok_or_else(|| no_such_name(reference))
         }
     }

@@ -107,6 +107,14 @@ pub struct Metrics {
     repositories: [(GaugeVec, Gauge); 2],
     /// Number of names.
     pub refs: IntGauge,
+    /// Objects that S3 clients have written below names.
+    pub upload_objects: IntGauge,
+    /// Size of their journals.
+    pub upload_journal_bytes: IntGauge,
+    /// Names whose version lacks some uploads.
+    pub upload_unpublished_names: IntGauge,
+    /// Versions that this node has built from uploads.
+    pub upload_publications: IntCounter,
     /// Policies that this node reconciles and that lack copies.
     pub replication_deficit: IntGauge,
     /// Peers that are much slower than others under load.
@@ -232,6 +240,16 @@ impl Metrics {
             members,
             repositories,
             refs: gauge("refs", "Names that are set"),
+            upload_objects: gauge("upload_objects", "Objects that S3 clients have written below names"),
+            upload_journal_bytes: gauge("upload_journal_bytes", "Size of the records of uploaded objects"),
+            upload_unpublished_names: gauge(
+                "upload_unpublished_names",
+                "Names whose version lacks some uploads",
+            ),
+            upload_publications: counter(
+                "upload_publications_total",
+                "Versions that this node has built from uploads",
+            ),
             replication_deficit: gauge(
                 "replication_deficit",
                 "Objects managed by this node that have fewer copies than their policy requires",

@@ -5,6 +5,7 @@ use crate::now_ms;
 use crate::replication::Replication;
 use crate::repositories::Repositories;
 use crate::transfers::cache::Cache;
+use crate::uploads::Uploads;
 use velo_api::Severity;
 
 /// Remaining validity below which automatic renewal has evidently failed.
@@ -49,6 +50,12 @@ impl ReportProblems for Replication {
             "the cluster has fewer copies than requested for {under_replicated} of its replication policies: `velo replicate status` gives the reasons"
         );
         (under_replicated > 0).then_some((Severity::Warning, text)).into_iter().collect()
+    }
+}
+
+impl ReportProblems for Uploads {
+    fn problems(&self) -> Vec<(Severity, String)> {
+        self.failures().into_iter().map(|text| (Severity::Warning, text)).collect()
     }
 }
 

@@ -9,6 +9,7 @@ use futures_util::{StreamExt as _, stream};
 use velo_object::{NodeId, ObjectId, PIECE_BYTES};
 
 use super::Replication;
+use crate::endpoint::content::as_blob;
 use crate::velod::{VelodError, gauge, store_available_bytes};
 
 /// Interval between checks for incomplete pins.
@@ -98,6 +99,7 @@ impl Replication {
 
     async fn refill(&self) -> Result<(), VelodError> {
         let mut roots = [self.velod.pins().await?, self.velod.policy_pins().await?].concat();
+        roots.extend(self.velod.upload_pins().await?.into_iter().map(as_blob));
         roots.sort();
         roots.dedup();
         stream::iter(roots).for_each_concurrent(CONCURRENT_FETCHES, |id| self.refill_one(id)).await;

@@ -4,7 +4,6 @@ use std::fmt::Write as _;
 
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use quick_xml::escape::escape;
-use velo_object::Lookup;
 
 use super::error::{Code, S3Error};
 
@@ -99,33 +98,29 @@ impl Query {
         name > self.after.as_str() || is_tree && (is_inside(&self.after) || format!("{name}/") > self.after)
     }
 
-    /// Returns the files of a tree that may appear on the page, as objects whose keys start with
-    /// `key_prefix`. Each folder is represented by its first file. The result has up to `max_keys + 1`
-    /// entries, so that the caller can detect truncation. Skipped files are not scanned.
-    pub(super) fn candidates(&self, key_prefix: &str, table: &Lookup, modified: &str) -> Vec<Object> {
-        let key = |path: &[u8]| [key_prefix.as_bytes(), path].concat();
-        let mut files = table.files_from(&|path| {
-            let key = key(path);
-            key.as_slice() < self.prefix.as_bytes() || key.as_slice() <= self.after.as_bytes()
-        });
-        let mut objects = Vec::new();
-        while let Some(file) = files.next().filter(|_| objects.len() <= self.max_keys) {
-            let bytes = key(file.path);
-            if !bytes.starts_with(self.prefix.as_bytes()) {
-                break;
+    /// Returns the objects of a name that the page may need, with one object for each folder. One extra entry
+    /// indicates truncation. `first_from` returns the first object at or after a path below `key_prefix`, so
+    /// the cost does not depend on the number of skipped objects.
+    pub(super) fn candidates(
+        &self,
+        key_prefix: &str,
+        first_from: impl Fn(&str) -> Option<Object>,
+    ) -> Vec<Object> {
+        let mut from = format!("{}\0", self.after).max(self.prefix.clone()).max(key_prefix.to_owned());
+        let mut objects: Vec<Object> = Vec::new();
+        while objects.len() <= self.max_keys
+            && let Some(object) = from.strip_prefix(key_prefix).and_then(&first_from)
+            && object.key.starts_with(&self.prefix)
+        {
+            let folder = self.common_prefix(&object.key);
+            from = format!("{}\0", object.key);
+            if let Some(folder) = folder {
+                from = from.max(format!("{folder}{}", char::MAX));
             }
-            // Clients cannot request a key that is not UTF-8.
-            let Ok(text) = String::from_utf8(bytes) else { continue };
-            let folder = self.common_prefix(&text);
-            if let Some(folder) = folder.map(str::as_bytes) {
-                files = table.files_from(&|path| {
-                    let key = key(path);
-                    key.as_slice() < folder || key.starts_with(folder)
-                });
-            }
-            if !self.is_on_earlier_page(folder.unwrap_or(&text)) {
-                let (etag, modified) = (file.blob.to_hex(), modified.to_owned());
-                objects.push(Object { key: text, size_bytes: file.size_bytes, etag, modified });
+            let is_repeated =
+                folder.zip(objects.last()).is_some_and(|(folder, last)| last.key.starts_with(folder));
+            if !is_repeated && !self.is_on_earlier_page(folder.unwrap_or(&object.key)) {
+                objects.push(object);
             }
         }
         objects
@@ -241,7 +236,7 @@ mod tests {
     use std::collections::BTreeSet;
 
     use proptest::prelude::*;
-    use velo_object::{BlobId, EntryKind, SizedBlob, TreeBuilder, path_order};
+    use velo_object::{BlobId, EntryKind, Lookup, SizedBlob, TreeBuilder, path_order};
 
     use super::*;
 
@@ -292,7 +287,11 @@ mod tests {
             for key in keys.collect::<BTreeSet<_>>() {
                 expected.add(Object { key, size_bytes: 1 << 20, etag: BlobId::of(b"a").to_hex(), modified: String::new() });
             }
-            let candidates = query.candidates("n/", &table, "");
+            let candidates = query.candidates("n/", |from| {
+                let mut files = table.files_from(&|path| path < from.as_bytes());
+                let key = format!("n/{}", files.find_map(|entry| str::from_utf8(entry.path).ok())?);
+                Some(Object { key, size_bytes: 1 << 20, etag: BlobId::of(b"a").to_hex(), modified: String::new() })
+            });
             prop_assert!(candidates.len() <= max_keys + 1);
             candidates.into_iter().for_each(|object| actual.add(object));
             prop_assert_eq!(actual.to_xml("velo"), expected.to_xml("velo"));

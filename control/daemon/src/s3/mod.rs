@@ -7,7 +7,7 @@
 //! | `HEAD`, `GET /BUCKET/KEY` | the object, downloaded once for the whole cluster (`object.rs`) |
 //! | `PUT`, `POST`, `DELETE` | forwarded to the bucket (`write.rs`) |
 //! | reads of the bucket `velo` | the names of the cluster (`names.rs`) |
-//! | uploads to the bucket `velo` | a new version of a name (`publish.rs`, `multipart.rs`) |
+//! | uploads to the bucket `velo` | objects below a name (`write.rs`,  `multipart.rs`) |
 //!
 //! Virtual-hosted-style requests work too. The node accesses buckets with its own credentials. The client's
 //! signature only decides whether it may read or write through the node. Other operations fail with
@@ -22,7 +22,6 @@ mod node;
 mod object;
 mod payload;
 mod presigned;
-mod publish;
 mod signature;
 mod write;
 
@@ -41,7 +40,6 @@ pub(crate) use node::S3Node;
 use self::error::{Code, S3Error, XML};
 use self::multipart::Uploads;
 use self::object::HeadCache;
-use self::publish::Publisher;
 use self::signature::{Authorization, Credentials};
 use crate::endpoint::{ApiError, HostNames};
 use crate::now_ms;
@@ -85,7 +83,6 @@ struct Endpoint {
     settings: Arc<velo_config::S3>,
     hosts: HostNames,
     heads: Arc<HeadCache>,
-    publisher: Arc<Publisher>,
     uploads: Arc<Uploads>,
 }
 
@@ -125,7 +122,6 @@ pub(crate) fn router(node: Arc<dyn S3Node>, settings: velo_config::S3, hosts: Ho
         settings: Arc::new(settings),
         hosts,
         heads: Arc::default(),
-        publisher: Arc::default(),
         uploads: Arc::default(),
     };
     Router::new().fallback(handle).with_state(state)

@@ -22,10 +22,10 @@ use velo_object::SizedBlob;
 use super::error::{Code, S3Error, XML};
 use super::node::S3Node;
 use super::payload::{ReceivedBody, declared_length, receive, temporary_file};
-use super::publish::{Publisher, UploadTarget};
 use super::signature::Authorization;
 use crate::endpoint::ApiError;
 use crate::remote::{Element, PipeWriter, RemoteError};
+use crate::uploads::{Attributes, Condition};
 use crate::velod::VelodError;
 
 /// Maximum number of open uploads. Each holds a file descriptor.
@@ -55,7 +55,7 @@ struct Parts {
 }
 
 struct Upload {
-    target: UploadTarget,
+    target: String,
     last_used: Mutex<Instant>,
     /// `None` after completion.
     parts: Mutex<Option<Parts>>,
@@ -76,7 +76,7 @@ impl Uploads {
     pub(super) fn create(
         &self,
         node: &Arc<dyn S3Node>,
-        target: UploadTarget,
+        target: String,
         key: &str,
     ) -> Result<Response, S3Error> {
         let mut random = [0; 16];
@@ -100,7 +100,7 @@ impl Uploads {
         )))
     }
 
-    fn find(&self, id: &str, target: &UploadTarget) -> Result<Arc<Upload>, S3Error> {
+    fn find(&self, id: &str, target: &str) -> Result<Arc<Upload>, S3Error> {
         let upload = self.0.lock().get(id).filter(|upload| upload.target == *target).cloned();
         let upload = upload.ok_or_else(no_such_upload)?;
         *upload.last_used.lock() = Instant::now();
@@ -111,7 +111,7 @@ impl Uploads {
     pub(super) async fn upload_part(
         &self,
         (id, number): (&str, &str),
-        target: &UploadTarget,
+        target: &str,
         headers: &HeaderMap,
         auth: Authorization,
         body: Body,
@@ -137,7 +137,7 @@ impl Uploads {
     }
 
     /// Handles AbortMultipartUpload.
-    pub(super) fn abort(&self, id: &str, target: &UploadTarget) -> Result<Response, S3Error> {
+    pub(super) fn abort(&self, id: &str, target: &str) -> Result<Response, S3Error> {
         self.find(id, target)?;
         self.0.lock().remove(id);
         Ok(axum::http::StatusCode::NO_CONTENT.into_response())
@@ -147,15 +147,15 @@ impl Uploads {
     pub(super) async fn complete(
         &self,
         node: &Arc<dyn S3Node>,
-        publisher: &Arc<Publisher>,
+
         (id, key): (&str, &str),
-        target: &UploadTarget,
+        target: &str,
         list: &str,
     ) -> Result<Response, S3Error> {
         let (upload, list) = (self.find(id, target)?, parse_part_list(list)?);
-        let (node, publisher, key) = (node.clone(), Arc::clone(publisher), key.to_owned());
+        let (node, key) = (node.clone(), key.to_owned());
         let mut task = tokio::spawn(async move {
-            let etag = upload.etag.get_or_try_init(|| upload.assemble(&node, &publisher, &list)).await?;
+            let etag = upload.etag.get_or_try_init(|| upload.assemble(&node, &list)).await?;
             Ok::<_, S3Error>(format!(
                 "<CompleteMultipartUploadResult xmlns=\"http://s3.amazonaws.com/doc/2006-03-01/\"><Bucket>velo</Bucket><Key>{}</Key><ETag>&quot;{etag}&quot;</ETag></CompleteMultipartUploadResult>",
                 escape(&key)
@@ -182,12 +182,7 @@ impl Uploads {
 }
 
 impl Upload {
-    async fn assemble(
-        &self,
-        node: &Arc<dyn S3Node>,
-        publisher: &Publisher,
-        list: &[(u32, String)],
-    ) -> Result<String, S3Error> {
+    async fn assemble(&self, node: &Arc<dyn S3Node>, list: &[(u32, String)]) -> Result<String, S3Error> {
         let (file, selected_parts) = {
             let parts = self.parts.lock();
             let parts = parts.as_ref().ok_or_else(no_such_upload)?;
@@ -226,7 +221,14 @@ impl Upload {
         let (ingested, written) = tokio::join!(node.velod().ingest_sized(size_bytes, reader), writer.run());
         written.map_err(|error| to_s3_error(error.into()))?;
         let blob = ingested.map_err(|error| to_s3_error(error.into()))?.blob;
-        publisher.put(node, self.target.clone(), SizedBlob { blob, size_bytes }).await?;
+        node.uploads()
+            .put(
+                &self.target,
+                SizedBlob { blob, size_bytes },
+                Attributes { etag: blob.to_hex(), headers: Vec::new() },
+                Condition::None,
+            )
+            .await?;
         self.parts.lock().take();
         Ok(blob.to_hex())
     }

@@ -6,18 +6,17 @@ use std::sync::Arc;
 use async_trait::async_trait;
 use velo_object::SizedBlob;
 use velo_proto::payloads::SourceFile;
-use velo_proto::refs::Change;
 
 use crate::endpoint::Node;
 use crate::imports::{ImportError, Part};
-use crate::names::ChangeError;
 use crate::remote::{Bucket, RemoteError};
+use crate::uploads::Uploads;
 use crate::velod::{Velod, VelodError};
 
 /// The operations for buckets and uploads that the S3 endpoint needs in addition to [`Node`].
 #[async_trait]
 pub(crate) trait S3Node: Node {
-    /// Returns the client that stores and pins uploads.
+    /// Returns the client that stores uploads.
     fn velod(&self) -> &Velod;
 
     /// Returns the directory for the temporary files of uploads.
@@ -33,6 +32,6 @@ pub(crate) trait S3Node: Node {
     /// downloaded.
     async fn record_upload(&self, object: &SourceFile, content: SizedBlob) -> Result<(), VelodError>;
 
-    /// Updates a name of the cluster.
-    async fn update_name(&self, change: Change) -> Result<(), ChangeError>;
+    /// Returns the objects of the bucket `velo`.
+    fn uploads(&self) -> &Arc<Uploads>;
 }

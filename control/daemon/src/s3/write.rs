@@ -13,11 +13,11 @@ use velo_object::SizedBlob;
 use super::error::{Code, S3Error};
 use super::multipart::upload_response;
 use super::payload::{declared_length, receive, temporary_file};
-use super::publish::UploadTarget;
 use super::signature::Authorization;
 use super::{ApiError, Endpoint, NAMES_BUCKET, Request, not_implemented, proxy_response};
 use crate::imports::s3_object;
 use crate::remote::{Bucket, UploadBody};
+use crate::uploads::{Attributes, Condition, check_key};
 
 /// Maximum size of the part list of a multipart upload.
 const MAX_LIST_BYTES: u64 = 8 << 20;
@@ -116,7 +116,8 @@ impl Endpoint {
         if matches!(operation, Operation::Delete | Operation::DeleteMany) {
             return Err(not_implemented("delete names or their files: use `velo ref rm`"));
         }
-        let (target, key) = (UploadTarget::parse(&request.key)?, request.key.as_str());
+        check_key(&request.key)?;
+        let (target, key) = (request.key.clone(), request.key.as_str());
         match operation {
             Operation::CreateMultipart => self.uploads.create(&self.node, target, key),
             Operation::UploadPart(id, number) => {
@@ -125,13 +126,21 @@ impl Endpoint {
             Operation::AbortMultipart(id) => self.uploads.abort(&id, &target),
             Operation::CompleteMultipart(id) => {
                 let list = self.receive_part_list(&request.headers, auth, body).await?;
-                self.uploads.complete(&self.node, &self.publisher, (&id, key), &target, &list).await
+                self.uploads.complete(&self.node, (&id, key), &target, &list).await
             }
             Operation::Put | Operation::Delete | Operation::DeleteMany => {
                 let file = temporary_file(self.node.temporary_dir())?;
                 let received = receive((&file, 0), &request.headers, auth, body).await?;
                 let content = self.store(&file, received.size_bytes).await?;
-                self.publisher.put(&self.node, target, content).await?;
+                self.node
+                    .uploads()
+                    .put(
+                        key,
+                        content,
+                        Attributes { etag: content.blob.to_hex(), headers: Vec::new() },
+                        Condition::None,
+                    )
+                    .await?;
                 Ok(upload_response(&content.blob.to_hex(), received.checksum))
             }
         }

@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 
 /// The top-level modules, from the lowest layer to the highest.
-const LAYERS: [&str; 29] = [
+const LAYERS: [&str; 30] = [
     "lib",
     "bounded",
     "keyed_lock",
@@ -20,6 +20,7 @@ const LAYERS: [&str; 29] = [
     "endpoint",
     "hub",
     "imports",
+    "uploads",
     "s3",
     "git_http",
     "replication",

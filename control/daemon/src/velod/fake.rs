@@ -41,6 +41,8 @@ pub(crate) struct State {
     pub(crate) blobs: BTreeMap<BlobId, Vec<u8>>,
     pub(crate) pins: BTreeSet<ObjectId>,
     pub(crate) kept: BTreeSet<ObjectId>,
+    pub(crate) upload_pins: BTreeSet<BlobId>,
+    pub(crate) held: BTreeSet<BlobId>,
     pub(crate) jobs: BTreeMap<JobId, JobStatus>,
     pub(crate) sources: BTreeMap<JobId, BTreeSet<NodeId>>,
     /// Number of `AddSources` requests for each job, including empty ones.
@@ -221,6 +223,20 @@ impl Fake {
                 Response::Done
             }
             Request::PolicyPins => Response::Pins(state.kept.iter().copied().collect()),
+            Request::SetUploadPins { blobs, pinned } => {
+                state.upload_pins.retain(|blob| !blobs.contains(blob));
+                state.upload_pins.extend(blobs.into_iter().filter(|_| pinned));
+                Response::Done
+            }
+            Request::UploadPins { .. } => Response::Ids(state.upload_pins.iter().copied().collect()),
+            Request::Held(blobs) => {
+                Response::Ids(blobs.into_iter().filter(|blob| state.held.contains(blob)).collect())
+            }
+            Request::Evict { blobs } => {
+                let State { blobs: stored, upload_pins, .. } = &mut *state;
+                stored.retain(|blob, _| !blobs.contains(blob) || upload_pins.contains(blob));
+                Response::Removed { blobs: 0, bytes: 0, kept: 0 }
+            }
             Request::Pins => Response::Pins(state.pins.iter().copied().collect()),
             Request::Status => Response::Status(Box::new(Status {
                 counters: ["blobs_total", "store_committed_total"]

@@ -362,6 +362,30 @@ impl Velod {
         expect!(self.request(Request::PolicyPins), "kept", Response::Pins(pins) => pins)
     }
 
+    /// Sets or releases the pins of S3 uploads.
+    pub async fn set_upload_pins(&self, blobs: Vec<BlobId>, pinned: bool) -> Result<(), VelodError> {
+        expect!(self.request(Request::SetUploadPins { blobs, pinned }), "pin", Response::Done => ())
+    }
+
+    /// Lists the pins of S3 uploads.
+    pub async fn upload_pins(&self) -> Result<Vec<BlobId>, VelodError> {
+        const PAGE: u32 = 200_000;
+        let mut blobs = Vec::new();
+        loop {
+            let request = Request::UploadPins { after: blobs.last().copied(), limit: PAGE };
+            let page = expect!(self.request(request), "pins", Response::Ids(ids) => ids)?;
+            blobs.extend(&page);
+            if page.len() < PAGE as usize {
+                return Ok(blobs);
+            }
+        }
+    }
+
+    /// Returns those of the blobs that a job or a mount uses.
+    pub async fn held(&self, blobs: Vec<BlobId>) -> Result<Vec<BlobId>, VelodError> {
+        expect!(self.request(Request::Held(blobs)), "held", Response::Ids(ids) => ids)
+    }
+
     /// Counters and state.
     pub async fn status(&self) -> Result<Status, VelodError> {
         expect!(self.request(Request::Status), "status", Response::Status(status) => *status)

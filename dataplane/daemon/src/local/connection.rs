@@ -327,6 +327,14 @@ fn handle(
             result.map_err(|e| store_error(&e))?;
             Response::Done
         }
+        Request::SetUploadPins { blobs, pinned } => {
+            store.set_upload_pins(&blobs, pinned).map_err(|e| store_error(&e))?;
+            Response::Done
+        }
+        Request::UploadPins { after, limit } => Response::Ids(store.upload_pins(after, limit as usize)),
+        Request::Held(blobs) => {
+            Response::Ids(blobs.into_iter().filter(|blob| store.has_hold(blob)).collect())
+        }
         Request::IncompletePins => Response::Pins(store.incomplete_pins()),
         Request::Locations(blobs) => {
             let locations = blobs.iter().flat_map(|blob| store.locations(blob));

@@ -4,7 +4,7 @@ use velo_object::{BlobId, ObjectId, ObjectKind};
 
 use crate::hold::Hold;
 use crate::pins::chains::{ChainPin, blob_root};
-use crate::pins::{BY_CALLER, BY_POLICY, BY_USER, BY_WATCH};
+use crate::pins::{BY_CALLER, BY_POLICY, BY_UPLOAD, BY_USER, BY_WATCH};
 use crate::remove::RootRemoval;
 use crate::store::Store;
 use crate::{RemovalStats, StoreError};
@@ -31,6 +31,28 @@ impl Store {
     /// As for [`Store::pin`].
     pub fn pin_for_policy(&self, root: ObjectId) -> Result<(), StoreError> {
         self.pin_by(root, BY_POLICY)
+    }
+
+    /// Sets or releases the pins of S3 uploads. [`Store::unpin`] and [`Store::remove`] do not remove them.
+    ///
+    /// # Errors
+    /// As for [`Store::pin`].
+    pub fn set_upload_pins(&self, blobs: &[BlobId], pinned: bool) -> Result<(), StoreError> {
+        if pinned {
+            return blobs.iter().try_for_each(|blob| self.pin_by(blob_root(*blob), BY_UPLOAD));
+        }
+        let _guard = self.0.change_lock.acquire()?;
+        self.0.pins.unpin_uploads(blobs)
+    }
+
+    /// Returns up to `limit` blobs after `after` that are pinned for S3 uploads, in order.
+    pub fn upload_pins(&self, after: Option<BlobId>, limit: usize) -> Vec<BlobId> {
+        self.0.pins.upload_pins(after, limit)
+    }
+
+    /// Returns whether a [`Hold`] includes this blob.
+    pub fn has_hold(&self, blob: &BlobId) -> bool {
+        self.0.catalog.files.has_hold(blob)
     }
 
     fn pin_by(&self, root: ObjectId, owner: u8) -> Result<(), StoreError> {

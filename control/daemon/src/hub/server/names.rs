@@ -73,6 +73,7 @@ pub(super) async fn handle(
         let reason = "names of the cluster need a key: use `hub.names_key` of the node as the token";
         return error_response(ApiError::new(StatusCode::UNAUTHORIZED, "denied", reason), "");
     }
+    endpoint.node.publish_uploads(&format!("{name}:")).await;
     let branches = branches(endpoint, name);
     if branches.is_empty() {
         let reason = format!("the cluster has no directory with the name {name}: see `velo ls`");

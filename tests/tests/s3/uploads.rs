@@ -1,0 +1,170 @@
+//! Uploads to names from several nodes: visibility, crashes, departures and disk space.
+
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::time::{Duration, Instant};
+
+use velo_object::BlobId;
+use velo_tests::bucket::{self, get, put};
+use velo_tests::content::{assert_same, many_files};
+use velo_tests::services::{add_torch, python_in};
+use velo_tests::{Cluster, Node, full, skip, text, wait_until};
+
+fn content(seed: &str, size_bytes: usize) -> Vec<u8> {
+    let mut bytes = vec![0; size_bytes];
+    blake3::Hasher::new().update(seed.as_bytes()).finalize_xof().fill(&mut bytes);
+    bytes
+}
+
+fn disk_bytes(dir: &Path) -> usize {
+    let output = Command::new("du").arg("-sB1").arg(dir).output().expect("du starts");
+    let output = String::from_utf8_lossy(&output.stdout);
+    output.split('\t').next().and_then(|bytes| bytes.parse().ok()).expect("a size")
+}
+
+/// A directory with the expected content of the name `run:1`.
+struct Expected(PathBuf);
+
+impl Expected {
+    fn upload(&self, node: &Node, path: &str, size_bytes: usize) -> Vec<u8> {
+        let bytes = content(path, size_bytes);
+        std::fs::create_dir_all(&self.0).expect("a folder");
+        std::fs::write(self.0.join(path), &bytes).expect("written");
+        put(node, &format!("run:1/{path}"), &bytes);
+        bytes
+    }
+
+    fn assert_on(&self, node: &Node) {
+        let copy = self.0.with_extension("copy");
+        node.ok(&["get", "run:1", text(&copy)]);
+        assert_same(&self.0, &copy);
+        std::fs::remove_dir_all(copy).expect("removed");
+    }
+}
+
+#[test]
+fn concurrent_uploads_are_visible_at_once_and_survive_kills() {
+    let mut cluster = Cluster::start_with(3, &bucket::settings());
+    let expected = Expected(cluster.path("expected"));
+    many_files(&expected.0.join("base"), 1, 5, 100);
+    std::os::unix::fs::symlink("base", expected.0.join("link")).expect("a link");
+    cluster.nodes[0].ok(&["put", text(&expected.0), "--name", "run:1"]);
+    std::thread::scope(|scope| {
+        for rank in 0..3 {
+            let (nodes, expected) = (&cluster.nodes, &expected);
+            scope.spawn(move || {
+                for size_bytes in [0, 1, 20_000, 300_000] {
+                    let path = format!("{rank}-{size_bytes}");
+                    let bytes = expected.upload(&nodes[rank], &path, size_bytes);
+                    assert!(get(&nodes[(rank + 1) % 3], &format!("run:1/{path}")) == Some(bytes), "{path}");
+                }
+            });
+        }
+    });
+    cluster.nodes.iter().for_each(|node| expected.assert_on(node));
+
+    let last = expected.upload(&cluster.nodes[1], "last", 1000);
+    cluster.nodes[1].kill();
+    cluster.nodes[1].up(&[]);
+    cluster.nodes[1].ok(&["prune", "--all", "--old-versions"]);
+    cluster.join(&bucket::settings());
+    cluster.wait_for_members();
+    assert_eq!(get(&cluster.nodes[3], "run:1/last"), Some(last));
+    expected.assert_on(&cluster.nodes[3]);
+
+    cluster.nodes[3].ok(&["ref", "rm", "run:1"]);
+    cluster.nodes.iter().for_each(|node| assert_eq!(get(node, "run:1/last"), None));
+}
+
+#[test]
+fn replicated_uploads_outlive_their_writer() {
+    let mut cluster = Cluster::start_with(2, &bucket::settings());
+    let expected = Expected(cluster.path("expected"));
+    let small = expected.upload(&cluster.nodes[1], "small", 1000);
+    expected.upload(&cluster.nodes[1], "large", 300_000);
+    cluster.nodes[1].ok(&["replicate", "run:1", "--copies", "2"]);
+    wait_until("the second copy", || cluster.nodes[0].json(&["ls"])["items"][0]["complete"] == true);
+    cluster.nodes[1].stop();
+    assert_eq!(get(&cluster.nodes[0], "run:1/small"), Some(small));
+    expected.upload(&cluster.nodes[0], "later", 1000);
+    expected.assert_on(&cluster.nodes[0]);
+}
+
+#[test]
+fn old_versions_are_deleted_after_a_restart_unless_they_are_in_use() {
+    let mut cluster = Cluster::start_with(2, &bucket::settings());
+    let expected = Expected(cluster.path("expected"));
+    let (writer, mut mount) = (&cluster.nodes[0], cluster.nodes[1].socket());
+    let small = expected.upload(writer, "small", 1000);
+    let [pinned, mounted, unused, current] = [0, 1, 2, 3].map(|version| {
+        let blob = BlobId::of(&expected.upload(writer, "large", 200_000 + version));
+        writer.ok(if version == 0 { &["pin", "run:1"] } else { &["ref", "log", "run:1"] });
+        blob
+    });
+    mount.hold(vec![mounted]).expect("held");
+    cluster.nodes[0].kill();
+    cluster.nodes[0].up(&[]);
+    let has = |blob| cluster.nodes[0].socket().stat_one(blob).expect("a response").is_some();
+    wait_until("the unused version is deleted", || !has(unused));
+    assert_eq!([pinned, mounted, current].map(has), [true; 3]);
+    assert_eq!(get(&cluster.nodes[1], "run:1/small"), Some(small));
+    expected.upload(&cluster.nodes[1], "other", 1000);
+    expected.assert_on(&cluster.nodes[1]);
+}
+
+#[test]
+fn many_small_uploads_take_linear_time_and_space() {
+    const SIZE_BYTES: usize = 20_000;
+    if !full() {
+        return skip("20,000 uploads to one name: `tests/run --full` has it");
+    }
+    let cluster = Cluster::start_with(1, &bucket::settings());
+    let node = &cluster.nodes[0];
+    let key = |index: usize| format!("data/events:v1/day-{}/part-{index}", index % 50);
+    let upload_thousand = |thousand: usize| {
+        let started = Instant::now();
+        (thousand * 1000..(thousand + 1) * 1000)
+            .map(key)
+            .for_each(|key| put(node, &key, &content(&key, SIZE_BYTES)));
+        started.elapsed()
+    };
+    let times: Vec<Duration> = (0..20).map(upload_thousand).collect();
+    let (ended, total_bytes) = (Instant::now(), 20_000 * SIZE_BYTES);
+    println!("each thousand: {times:.1?}; last / first: {:.2}", times[19].div_duration_f64(times[0]));
+    let publications = || node.metric("velo_control_upload_publications_total");
+    wait_until("the publication", || {
+        publications() > 0 && node.metric("velo_control_upload_unpublished_names") == 0
+    });
+    wait_until("the release of the single files", || {
+        std::thread::sleep(Duration::from_secs(2));
+        disk_bytes(&node.dir) <= total_bytes * 5 / 4
+    });
+    let ratio = disk_bytes(&node.dir) as f64 / total_bytes as f64;
+    println!("after {:.0?}: disk / content: {ratio:.2}; versions: {}", ended.elapsed(), publications());
+    assert!(publications() < 100, "uploads must share versions");
+    for key in (0..20_000).step_by(97).map(key) {
+        assert!(get(node, &key) == Some(content(&key, SIZE_BYTES)), "{key}");
+    }
+}
+
+#[test]
+fn torch_saves_checkpoints_on_three_nodes_and_loads_on_a_fourth() {
+    if !full() {
+        return skip("torch.distributed.checkpoint: `tests/run --full` has it");
+    }
+    let Some(python) = python_in("python-checkpoint", &["s3fs", "numpy"]).filter(|python| add_torch(python))
+    else {
+        return;
+    };
+    let cluster = Cluster::start_with(4, &bucket::settings());
+    let endpoints: Vec<String> = (0..4).map(|index| super::endpoint(&cluster, index)).collect();
+    let (rendezvous, copy) = (cluster.path("rendezvous"), cluster.path("copy"));
+    let run = |arguments: &[&str]| super::run(&cluster, &python, "checkpoint.py", arguments);
+    run(&["save", text(&rendezvous), &endpoints[0], &endpoints[1], &endpoints[2]]);
+    cluster.nodes[3].ok(&["get", "checkpoints/run:1", text(&copy)]);
+    run(&["load", text(&copy), &endpoints[3]]);
+    for node in &cluster.nodes[..3] {
+        // Each rank has written 20 shards of 1 MiB, of which 2 remain.
+        wait_until("the old steps are deleted", || node.counter("store_used_bytes") < 4 << 20);
+    }
+}
