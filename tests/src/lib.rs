@@ -73,10 +73,18 @@ pub fn velo_executable() -> PathBuf {
 }
 
 /// Polls `condition` until it is true. Panics with `description` after the timeout.
-pub fn wait_until(description: &str, mut condition: impl FnMut() -> bool) {
+pub fn wait_until(description: &str, condition: impl FnMut() -> bool) {
+    wait_at_most(TIMEOUT, description, condition);
+}
+
+/// Like [`wait_until`], with another timeout.
+///
+/// # Panics
+/// After `timeout`.
+pub fn wait_at_most(timeout: Duration, description: &str, mut condition: impl FnMut() -> bool) {
     let started_at = Instant::now();
     while !condition() {
-        assert!(started_at.elapsed() < TIMEOUT, "{description}: not within {TIMEOUT:?}");
+        assert!(started_at.elapsed() < timeout, "{description}: not within {timeout:?}");
         std::thread::sleep(Duration::from_millis(20));
     }
 }

@@ -4,7 +4,7 @@ use std::fs;
 use std::path::Path;
 
 use velo_socket::{Request, Response};
-use velo_tests::{Node, TIMEOUT, text, wait_until};
+use velo_tests::{Node, TIMEOUT, text, wait_at_most};
 
 use crate::catalog::{Item, PATHS};
 use crate::model::Pin;
@@ -175,7 +175,8 @@ pub fn replicate(sequence: &mut Sequence) -> Option<Outcome> {
     }
     sequence.model.policies.insert(item.index, true);
     for (index, node) in sequence.cluster.nodes.iter().enumerate() {
-        wait_until(&format!("node {index} has a replica of {id}"), || {
+        // The peer may be in quarantine for a minute, because it sent damaged pieces of other content.
+        wait_at_most(3 * TIMEOUT, &format!("node {index} has a replica of {id}"), || {
             std::thread::sleep(std::time::Duration::from_millis(100));
             sequence.model.holds_item(index, item.index) && has_policy_pin(node, &id)
         });
