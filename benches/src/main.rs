@@ -24,6 +24,7 @@ mod tools;
 mod transfer;
 mod vm;
 mod warm_memory;
+mod weights;
 
 use clap::{Parser, ValueEnum};
 
@@ -58,6 +59,8 @@ enum Area {
     Hub,
     /// Mounted content of another node, compared with velo get, rclone mount and the plain file.
     Mount,
+    /// Real models: coding on the wire compared with curl, deltas of new versions, and publishing.
+    Weights,
 }
 
 /// Measures an area. The flag selects a quick run.
@@ -80,6 +83,7 @@ impl Area {
             Self::Load => ("load", false, load::measure),
             Self::Hub => ("hub", false, hub::measure),
             Self::Mount => ("mount", false, mount::measure),
+            Self::Weights => ("weights", false, weights::measure),
         }
     }
 }
@@ -136,8 +140,11 @@ fn main() -> anyhow::Result<()> {
         return Ok(());
     }
     let arguments = Arguments::parse();
+    // An unoptimised build may try rows out, but never writes results.
+    let is_trial =
+        std::env::var_os("VELO_EXECUTABLE").is_some() && (arguments.quick || arguments.only.is_some());
     anyhow::ensure!(
-        !cfg!(debug_assertions),
+        is_trial || !cfg!(debug_assertions),
         "this is an unoptimised build: run `cargo run --release -p velo-benches -- …`"
     );
     let mut report = Report::new(arguments.json, arguments.only.clone(), arguments.quick);
