@@ -1,8 +1,8 @@
 //! CRC32C, CRC-32, and a copy fused with CRC32C.
 //!
-//! The checksums come from `crc-fast` (carry-less multiplication). On x86 without 512-bit multiplication,
-//! CRC32C uses the crate `crc32c`, whose three chains of the CRC instruction are 50 % faster there. No crate
-//! offers the fused copy.
+//! The checksums come from `crc-fast` (carry-less multiplication). On x86 without AVX-512, CRC32C uses the
+//! crate `crc32c`, whose three chains of the CRC instruction are faster there. No crate offers the fused
+//! copy.
 
 use crc_fast::{CrcAlgorithm, Digest};
 
@@ -30,8 +30,7 @@ enum State {
 
 #[cfg(target_arch = "x86_64")]
 fn prefers_crc_instruction() -> bool {
-    // Early AVX-512 CPUs lack VPCLMULQDQ, so their carry-less multiplication is only 128 bits wide.
-    kernels().level() < Level::Avx512 || !std::arch::is_x86_feature_detected!("vpclmulqdq")
+    kernels().level() < Level::Avx512
 }
 
 #[cfg(not(target_arch = "x86_64"))]
