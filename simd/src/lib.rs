@@ -1,4 +1,4 @@
-//! SIMD kernels with run-time dispatch: scans, XOR deltas and checksums.
+//! SIMD kernels with run-time dispatch: scans, XOR deltas, checksums, and the coding of pieces.
 //!
 //! Each kernel is one generic algorithm, compiled as plain Rust, for SSE, AVX2 and AVX-512. The level is
 //! chosen once, at the first call ([`level()`]); the environment variable `VELO_SIMD` (`scalar`, `sse`,
@@ -14,10 +14,12 @@ mod arch;
 mod checksum;
 mod crc;
 mod delta;
+mod floats;
 mod gear;
 mod kernels;
 mod level;
 mod pack;
+mod piece;
 mod prefetch;
 mod scan;
 mod table;
@@ -32,6 +34,7 @@ pub use kernels::{
 };
 pub use level::{Level, LevelError, level};
 pub use pack::{Compression, MAX_DELTA_BYTES, PackError, Packer, apply, pack, packed_len, unpack};
+pub use piece::{Codec, Effort, MalformedPiece, PieceCoder};
 pub use prefetch::prefetch;
 /// XXH3 with 64 bits, of `xxhash-rust`: fast and not cryptographic.
 pub use xxhash_rust::xxh3::xxh3_64;

@@ -5,5 +5,6 @@ mod delta;
 mod guarded;
 mod interpreted;
 mod pack;
+mod piece;
 mod scan;
 mod support;
