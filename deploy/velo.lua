@@ -13,7 +13,7 @@ local types = {
     [1] = "READ", [2] = "CREDIT", [3] = "END", [4] = "REFUSE", [5] = "CLOSE", [6] = "PING", [7] = "PONG",
     [8] = "READY",
 }
-local whats = { [0] = "content", [1] = "outboard", [2] = "packed" }
+local whats = { [0] = "content", [1] = "outboard", [2] = "packed", [3] = "coded (fast)", [4] = "coded (dense)" }
 local refusals = { [0] = "not here", [1] = "refused", [3] = "busy" }
 local closings = { [0] = "done", [1] = "stalled", [2] = "protocol", [3] = "source" }
 

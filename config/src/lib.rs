@@ -104,7 +104,7 @@ pub struct Net {
     pub stall_timeout_ms: u64,
     /// Maximum number of concurrent sessions.
     pub max_sessions: u32,
-    /// Whether to request compression from other zones when it speeds up the transfer.
+    /// Whether peers may code the content that this node fetches, when that speeds up the transfer.
     pub compress: bool,
     /// Rate limits.
     pub limits: Limits,

@@ -24,6 +24,18 @@ pub fn random_file(path: &Path, seed: u64, bytes: u64) {
     }
 }
 
+/// Writes `bytes` bytes of bf16 values with a roughly normal distribution, like trained weights.
+pub fn weights_file(path: &Path, seed: u64, bytes: u64) {
+    let mut random = SmallRng::seed_from_u64(seed);
+    let values = std::iter::repeat_with(|| {
+        let bits = random.next_u64();
+        let term = |shift: u32| f32::from((bits >> shift) as i16);
+        let value = (term(0) + term(16) + term(32) + term(48)) / 7e5;
+        ((value.to_bits() >> 16) as u16).to_le_bytes()
+    });
+    fs::write(path, values.flatten().take(bytes as usize).collect::<Vec<u8>>()).expect("free space");
+}
+
 /// Writes `count` files of `bytes` bytes each, 256 per subdirectory.
 pub fn many_files(dir: &Path, seed: u64, count: usize, bytes: usize) {
     let mut random = SmallRng::seed_from_u64(seed);

@@ -29,6 +29,9 @@ use velo_object::NodeId;
 
 /// ALPN of a session.
 pub const SESSION_ALPN: &[u8] = b"velo-session/1";
+/// ALPN of a session whose nodes also serve coded reads. It is preferred, and has the same frames. The hello
+/// cannot carry this, because releases up to 0.14.0 reject any other version or length of it.
+pub(crate) const CODING_SESSION_ALPN: &[u8] = b"velo-session/2";
 /// ALPN of a data stream.
 pub const DATA_ALPN: &[u8] = b"velo-data/1";
 /// ALPN of a join request.
@@ -254,16 +257,20 @@ impl Identity {
             let (mut data_server, mut data_client) = (server(DATA_ALPN, true)?, client(DATA_ALPN, true)?);
             velo_fabric::tcp::prepare_server(&mut data_server);
             velo_fabric::tcp::prepare_client(&mut data_client);
+            let (mut session_server, mut session_client) =
+                (server(SESSION_ALPN, true)?, client(SESSION_ALPN, true)?);
+            session_server.alpn_protocols.insert(0, CODING_SESSION_ALPN.to_vec());
+            session_client.alpn_protocols.insert(0, CODING_SESSION_ALPN.to_vec());
             Ok::<_, rustls::Error>(Self {
                 node: info.node,
                 cluster,
                 expires: info.expires,
                 valid_from: info.valid_from,
                 revoked,
-                session_server: Arc::new(server(SESSION_ALPN, true)?),
+                session_server: Arc::new(session_server),
                 data_server: Arc::new(data_server),
                 join_server: Arc::new(server(JOIN_ALPN, false)?),
-                session_client: Arc::new(client(SESSION_ALPN, true)?),
+                session_client: Arc::new(session_client),
                 data_client: Arc::new(data_client),
                 join_client: Arc::new(client(JOIN_ALPN, false)?),
             })

@@ -3,7 +3,7 @@
 #![forbid(unsafe_code)]
 
 mod carrier;
-mod compression;
+mod coding;
 pub mod engine;
 mod error;
 mod fabrics;
@@ -21,6 +21,7 @@ mod systemd;
 mod target;
 mod topology;
 mod uploads;
+mod verifier_stats;
 mod verify;
 mod wait_times;
 mod worker;

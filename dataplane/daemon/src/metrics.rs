@@ -14,7 +14,7 @@ use velo_socket::Quarantined;
 
 use crate::carrier::PathHealth;
 use crate::histogram::DurationHistogram;
-use crate::verify::BusyTime;
+use crate::verifier_stats::BusyTime;
 use crate::wait_times::WaitTimes;
 use crate::worker_stats::{self, WorkerStats};
 
@@ -66,8 +66,17 @@ metric_group! { Counters:
     hot_hits_total,
     /// Requested pieces that were not in the piece cache.
     hot_misses_total,
-    /// Bytes that were not sent to other zones because pieces were compressed.
+    /// Bytes that were not sent because pieces were coded.
     packed_saved_bytes_total,
+    /// Pieces sent with each codec.
+    coding_float_pieces_total,
+    coding_lz4_pieces_total,
+    coding_zstd_pieces_total,
+    /// Coded pieces that were sent without coding them again.
+    coding_cache_hits_total,
+    /// Pieces sent plain because the thread's coding budget was used up.
+    coding_skipped_total,
+    coding_encode_microseconds_total,
     /// Messages from peers that were over a limit and dropped.
     peer_limit_total,
 }
@@ -89,6 +98,8 @@ metric_group! { Gauges:
     sources,
     /// Size of the pieces in the piece cache.
     hot_bytes,
+    /// Size of the cache of coded pieces.
+    coding_cache_bytes,
 }
 
 pub(crate) fn add(counter: &AtomicU64, amount: u64) {

@@ -4,12 +4,13 @@ use std::io::ErrorKind;
 use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use velo_fabric::{Bytes, ReadKind, Refusal, Serve, Served, ServedContent};
 use velo_object::{BlobId, NodeId};
 use velo_store::{Store, StoreError};
 
-use crate::compression;
+use crate::coding::{self, Encoder, PieceKey};
 use crate::metrics::{Metrics, add};
 use crate::piece_cache::PieceCache;
 use crate::uploads::UploadLimiter;
@@ -20,6 +21,7 @@ pub(crate) struct StoreServe {
     pub(crate) metrics: Arc<Metrics>,
     pub(crate) uploads: UploadLimiter,
     pub(crate) cache: PieceCache,
+    pub(crate) encoder: Arc<Encoder>,
 }
 
 impl Serve for StoreServe {
@@ -31,7 +33,9 @@ impl Serve for StoreServe {
         range: Range<u64>,
     ) -> Result<Served, Refusal> {
         let part = match read_kind {
-            ReadKind::Blob | ReadKind::Compressed => velo_store::BlobPart::Blob,
+            ReadKind::Blob | ReadKind::Compressed | ReadKind::CodedFast | ReadKind::CodedDense => {
+                velo_store::BlobPart::Blob
+            }
             ReadKind::Outboard => velo_store::BlobPart::Outboard,
         };
         // Look up the content before applying limits: "busy" invites a retry, which is useless for missing
@@ -57,6 +61,15 @@ impl Serve for StoreServe {
             return Err(Refusal::Busy);
         }
         let len = served.len_bytes as u32;
+        let coding_key = match &served.content {
+            // The receiver decodes to the requested length, so a shorter range stays plain.
+            velo_store::ServedContent::File { file, .. }
+                if read_kind.permits_coding() && served.len_bytes == bytes =>
+            {
+                PieceKey::new((*blob, start), len, read_kind, file, served.foreign)
+            }
+            _ => None,
+        };
         let content = match served.content {
             // Do not cache a caller's file, which may have changed.
             velo_store::ServedContent::File { file, offset_bytes } if served.foreign => {
@@ -70,15 +83,15 @@ impl Serve for StoreServe {
             }
             velo_store::ServedContent::Bytes(bytes) => ServedContent::Bytes(Bytes::from_owner(bytes)),
         };
-        if read_kind == ReadKind::Compressed
-            && let Some(compressed) = compression::compress(&content, len)
-        {
-            let saved = u64::from(len) - compressed.len() as u64;
-            add(&self.metrics.counters.packed_saved_bytes_total, saved);
-            let (len, content) = (compressed.len() as u32, ServedContent::Bytes(compressed.into()));
+        if let Some(coded) = coding_key.and_then(|key| self.encoder.encode(key, read_kind, &content)) {
+            let (len, content) = (coded.len() as u32, ServedContent::Bytes(coded));
             return Ok(Served { content, len, lease: Box::new(()) });
         }
         Ok(Served { content, len, lease: Box::new(served.lease) })
+    }
+
+    fn record_idle(&self, idle: Duration) {
+        coding::record_idle(idle);
     }
 
     fn sent(&self, peer: NodeId, bytes: u64) {

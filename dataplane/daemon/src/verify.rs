@@ -1,16 +1,17 @@
 //! A verifier: one thread that pops filled buffers, checks their hash and writes them into the store.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
+use velo_fabric::ReadKind;
 use velo_fabric::pool::Buffer;
 use velo_fabric::ring::{Consumer, Producer, Sleeper};
 use velo_object::Verified;
 use velo_socket::Error;
 
-use crate::compression;
+use crate::coding::Decoder;
 use crate::target::Target;
+use crate::verifier_stats::BusyTime;
 
 const MAX_SLEEP: Duration = Duration::from_secs(1);
 
@@ -37,8 +38,9 @@ pub(crate) struct ReceivedPiece {
     pub(crate) index: u64,
     pub(crate) buffer: Buffer,
     pub(crate) len: usize,
-    /// Length of the piece. If `len` is smaller, the buffer is compressed.
+    /// Length of the piece. If `len` is smaller, the buffer may be coded.
     pub(crate) piece_len: usize,
+    pub(crate) read_kind: ReadKind,
 }
 
 /// The result of a check, sent to the engine.
@@ -50,29 +52,6 @@ pub(crate) enum Verdict {
     Bad { tag: u64 },
     /// The piece is valid but could not be stored.
     NotStored { tag: u64, target: Arc<Target>, error: Error },
-}
-
-/// Busy time of one verifier in nanoseconds. It has a single writer and its own cache line.
-#[derive(Debug, Default)]
-#[repr(align(64))]
-pub(crate) struct BusyTime {
-    hashing: AtomicU64,
-    writing: AtomicU64,
-}
-
-impl BusyTime {
-    fn add(counter: &AtomicU64, spent: Duration) {
-        counter.store(counter.load(Relaxed) + spent.as_nanos() as u64, Relaxed);
-    }
-
-    /// Appends the sums over all verifiers.
-    pub(crate) fn append_samples(verifiers: &[Arc<Self>], counters: &mut Vec<(String, u64)>) {
-        let sum = |field: fn(&Self) -> &AtomicU64| {
-            verifiers.iter().map(|times| field(times).load(Relaxed)).sum::<u64>() / 1000
-        };
-        counters.push(("verifier_hash_microseconds_total".to_owned(), sum(|busy| &busy.hashing)));
-        counters.push(("verifier_write_microseconds_total".to_owned(), sum(|busy| &busy.writing)));
-    }
 }
 
 #[derive(Debug)]
@@ -87,13 +66,13 @@ pub(crate) struct Verifier {
 impl Verifier {
     /// Runs until it is stopped or all producers are gone. Warnings for the operator go to `note`.
     pub(crate) fn run(mut self, note: impl Fn(String)) {
-        let mut scratch = Vec::new();
+        let mut decoder = Decoder::default();
         loop {
             let mut did_work = false;
             for index in 0..self.inputs.len() {
                 if let Some(check) = self.inputs[index].pop() {
                     did_work = true;
-                    let Some(verdict) = run_check(check, &mut scratch, &self.busy) else { return };
+                    let Some(verdict) = run_check(check, &mut decoder, &self.busy) else { return };
                     self.send(verdict);
                 }
             }
@@ -123,19 +102,12 @@ impl Verifier {
     }
 }
 
-fn run_check(check: Check, scratch: &mut Vec<u8>, busy: &BusyTime) -> Option<Verdict> {
+fn run_check(check: Check, decoder: &mut Decoder, busy: &BusyTime) -> Option<Verdict> {
     let started = Instant::now();
     let (tag, target, verified) = match check {
-        Check::Piece(ReceivedPiece { tag, target, index, mut buffer, len, piece_len }) => {
-            if len < piece_len {
-                scratch.clear();
-                scratch.extend_from_slice(&buffer.as_ref()[..len]);
-                buffer.set_len(piece_len);
-                if !compression::decompress(scratch, buffer.as_mut()) {
-                    return Some(Verdict::Bad { tag });
-                }
-            }
-            let verified = Verified::check(buffer, piece_len, target.expected(index)).ok();
+        Check::Piece(ReceivedPiece { tag, target, index, mut buffer, len, piece_len, read_kind }) => {
+            let len = decoder.decode(read_kind, &mut buffer, len, piece_len);
+            let verified = Verified::check(buffer, len, target.expected(index)).ok();
             (tag, target, verified)
         }
         Check::Hole { tag, target, index, len } => {

@@ -12,10 +12,11 @@ use std::time::{Duration, Instant};
 use velo_config::Poll;
 use velo_fabric::pool::Buffer;
 use velo_fabric::ring::{Consumer, Producer, Sleeper};
-use velo_fabric::{Completion, PathError, PathId, Read, ReadError};
+use velo_fabric::{Completion, PathError, PathId, Read, ReadError, ReadKind};
 use velo_object::NodeId;
 
 use crate::carrier::{AnyPath, Carrier, FailedFabric, PortCarrier};
+use crate::coding;
 use crate::metrics::PeerCounters;
 use crate::target::Target;
 use crate::verify::{Check, ReceivedPiece};
@@ -49,9 +50,8 @@ pub(crate) enum Command {
 /// The destination of a read's buffer.
 #[derive(Debug)]
 pub(crate) enum OnComplete {
-    /// A verifier. The fields are the target, the piece index and, if the response may be compressed, the
-    /// piece length.
-    Verify(Arc<Target>, u64, Option<u32>),
+    /// A verifier.
+    Verify { target: Arc<Target>, index: u64, piece_len: u32, read_kind: ReadKind },
     /// The engine. Used for parts of outboards.
     Collect,
 }
@@ -121,6 +121,7 @@ impl Worker {
         let mut commands = Vec::with_capacity(COMMAND_BATCH);
         let mut completions = Vec::with_capacity(256);
         let mut idle_since: Option<Instant> = None;
+        let mut last_empty_poll: Option<Instant> = None;
         let mut iterations = 0u32;
         let mut paths = HashMap::new();
         let (mut health_published_at, mut failed) = (Instant::now(), false);
@@ -132,6 +133,9 @@ impl Worker {
                 }
             }
             let now = Instant::now();
+            if let Some(since) = last_empty_poll.take() {
+                coding::record_idle(now.duration_since(since));
+            }
             work += self.fabric.poll(now, &mut completions);
             for completion in completions.drain(..) {
                 self.handle_completion(completion, &mut pending, &mut paths);
@@ -154,6 +158,7 @@ impl Worker {
             if self.commands.is_abandoned() && self.commands.is_empty() {
                 return;
             }
+            last_empty_poll = Some(now);
             let since = *idle_since.get_or_insert_with(|| {
                 self.stats.publish(&*self.fabric, now);
                 now
@@ -258,10 +263,10 @@ impl Worker {
     ) {
         match completion {
             Completion::Read { path, tag, buffer, result } => match (pending.remove(&tag), result) {
-                (Some(OnComplete::Verify(target, index, expected_len)), Ok(bytes)) => {
+                (Some(OnComplete::Verify { target, index, piece_len, read_kind }), Ok(bytes)) => {
                     // The engine must see the arrival before the verdict.
                     self.send(WorkerEvent::Arrived { path, tag, bytes });
-                    let (len, piece_len) = (bytes as usize, expected_len.unwrap_or(bytes) as usize);
+                    let (len, piece_len) = (bytes as usize, piece_len as usize);
                     self.send_to_verifier(Check::Piece(ReceivedPiece {
                         tag,
                         target,
@@ -269,6 +274,7 @@ impl Worker {
                         buffer,
                         len,
                         piece_len,
+                        read_kind,
                     }));
                 }
                 (Some(OnComplete::Collect), Ok(_)) => self.send(WorkerEvent::Collected { path, tag, buffer }),
@@ -322,7 +328,7 @@ mod tests {
     use velo_fabric::pool::Pool;
     use velo_fabric::ring::ring;
     use velo_fabric::tcp::{Tcp, TcpOptions};
-    use velo_fabric::{ReadKind, Refusal, Serve, Served};
+    use velo_fabric::{Refusal, Serve, Served};
     use velo_object::BlobId;
 
     use super::*;

@@ -6,7 +6,7 @@ use std::fs::File;
 use std::ops::Range;
 use std::os::fd::BorrowedFd;
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use velo_object::{BlobId, NodeId};
@@ -27,15 +27,27 @@ pub enum ReadKind {
     /// The content, compressed if that is worthwhile. A response that is shorter than the request is one LZ4
     /// block.
     Compressed,
+    /// The content, coded if that is worthwhile. A response that is shorter than the request is a coded piece
+    /// of `velo_simd`. Releases up to 0.14.0 treat this kind as a protocol error.
+    CodedFast,
+    /// Like [`Self::CodedFast`], on a link that leaves time for slower codecs.
+    CodedDense,
 }
 
 impl ReadKind {
+    /// Returns whether the response may be compressed or coded.
+    pub const fn permits_coding(self) -> bool {
+        !matches!(self, Self::Blob | Self::Outboard)
+    }
+
     /// Returns the wire encoding, which all fabrics share.
     pub(crate) const fn to_wire(self) -> u8 {
         match self {
             Self::Blob => 0,
             Self::Outboard => 1,
             Self::Compressed => 2,
+            Self::CodedFast => 3,
+            Self::CodedDense => 4,
         }
     }
 
@@ -45,6 +57,8 @@ impl ReadKind {
             0 => Some(Self::Blob),
             1 => Some(Self::Outboard),
             2 => Some(Self::Compressed),
+            3 => Some(Self::CodedFast),
+            4 => Some(Self::CodedDense),
             _ => None,
         }
     }
@@ -271,6 +285,9 @@ pub trait Serve: Send + Sync {
 
     /// Records that `bytes` of content were sent to `peer`.
     fn sent(&self, peer: NodeId, bytes: u64);
+
+    /// Records that the calling I/O thread has waited for requests, and so has time to spare.
+    fn record_idle(&self, _idle: Duration) {}
 }
 
 /// A range about to be sent.

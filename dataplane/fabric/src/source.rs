@@ -368,11 +368,13 @@ fn run_io_thread(
             return;
         }
         let has_work = || !jobs.is_empty() || jobs.is_abandoned();
+        let idle_since = Instant::now();
         if let Err(error) = sleeper.sleep_unless(has_work, &[], None)
             && !std::mem::replace(&mut logged, true)
         {
             tracing::error!(%error, "an I/O thread cannot sleep: polling every millisecond instead");
         }
+        serve.record_idle(idle_since.elapsed());
     }
 }
 

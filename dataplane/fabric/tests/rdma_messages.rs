@@ -60,7 +60,13 @@ fn every_message_has_the_bytes_of_version_1() {
 
 fn messages() -> impl Strategy<Value = Message> {
     let slot = 0..READS_PER_PATH as u16;
-    let read_kind = prop_oneof![Just(ReadKind::Blob), Just(ReadKind::Outboard), Just(ReadKind::Compressed)];
+    let read_kind = prop_oneof![
+        Just(ReadKind::Blob),
+        Just(ReadKind::Outboard),
+        Just(ReadKind::Compressed),
+        Just(ReadKind::CodedFast),
+        Just(ReadKind::CodedDense)
+    ];
     let reason = prop_oneof![Just(Refusal::NotHere), Just(Refusal::Refused), Just(Refusal::Busy)];
     let range = (1..=BUFFER_BYTES).prop_flat_map(|len| (Just(len), 0..=u64::MAX - u64::from(len)));
     let request = (slot.clone(), any::<u32>(), any::<[u8; 32]>(), read_kind, range.clone()).prop_map(
@@ -126,7 +132,7 @@ fn every_field_over_its_limit_is_refused_and_named() {
     let (zero, longer) = (&0u32.to_le_bytes(), &(BUFFER_BYTES + 1).to_le_bytes());
     let end = &u64::MAX.to_le_bytes();
     for (named, error) in [
-        ("kind", with(request(), 1, &[3])),
+        ("kind", with(request(), 1, &[5])),
         ("slot", with(request(), 2, slots)),
         ("offset", with(request(), 40, end)),
         ("len", with(request(), 48, zero)),

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::sync::{RwLock, RwLockReadGuard};
 
-use velo_tests::content::{assert_same, many_files, random_file};
+use velo_tests::content::{assert_same, many_files, random_file, same_file, weights_file};
 use velo_tests::repository::{Author, assert_same_repository, git, refs, try_git};
 use velo_tests::{Cluster, Node, Settings, has_program, skip, wait_until};
 
@@ -180,4 +180,36 @@ fn a_cluster_is_upgraded_while_it_works_the_authority_first() {
 #[test]
 fn a_cluster_is_upgraded_while_it_works_the_authority_last() {
     upgrade_in_order([2, 1, 0]);
+}
+
+#[test]
+fn pieces_are_coded_only_in_formats_that_the_last_release_reads() {
+    let Some(older) = RELEASES[0].executable() else { return };
+    for (zone, fabric) in [("here", "tcp"), ("there", "udp")] {
+        let settings = |zone: &str, executable| Settings {
+            executable,
+            fabric: Some(fabric),
+            extra: format!("[node]\nzone = \"{zone}\"\n"),
+            ..Settings::default()
+        };
+        let mut cluster = Cluster::start_with(1, &settings("here", None));
+        cluster.join(&settings(zone, Some(older.clone())));
+        cluster.wait_for_members();
+        for (from, to) in [(0, 1), (1, 0)] {
+            let (sender, receiver) = (&cluster.nodes[from], &cluster.nodes[to]);
+            let [lines, weights] = ["lines", "weights"].map(|name| cluster.path(&format!("{name}-{from}")));
+            std::fs::write(&lines, format!("a line of node {from}\n").repeat(50_000)).expect("free space");
+            weights_file(&weights, from as u64, 3 << 20);
+            for source in [lines, weights] {
+                let (put, dest) = (sender.json(&["put", text(&source)]), source.with_extension("copy"));
+                receiver.ok(&["get", put["id"].as_str().expect("an id"), text(&dest)]);
+                assert!(same_file(&source, &dest));
+            }
+            assert_eq!(sender.counter("packed_saved_bytes_total") > 0, zone == "there");
+            assert_eq!(
+                sender.counter("fabric_protocol_errors_total") + receiver.counter("pieces_bad_total"),
+                0
+            );
+        }
+    }
 }

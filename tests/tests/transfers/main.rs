@@ -3,6 +3,7 @@
 //! `tests/run rdma` runs the tests with `rdma` in their path again, in a guest with RDMA devices.
 
 mod authentication;
+mod coding;
 mod dpdk;
 mod failures;
 mod fallback;

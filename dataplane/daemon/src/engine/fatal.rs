@@ -4,6 +4,7 @@
 
 use std::ops::Range;
 use std::sync::Arc;
+use std::time::Duration;
 
 use velo_fabric::{ReadKind, Refusal, Serve, Served};
 use velo_object::{BlobId, NodeId};
@@ -38,6 +39,10 @@ impl Serve for AbortingServe {
     ) -> Result<Served, Refusal> {
         let _guard = AbortOnPanic;
         self.0.serve(peer, blob, read_kind, range)
+    }
+
+    fn record_idle(&self, idle: Duration) {
+        self.0.record_idle(idle);
     }
 
     fn sent(&self, peer: NodeId, bytes: u64) {

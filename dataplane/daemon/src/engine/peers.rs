@@ -17,6 +17,10 @@ pub trait Peers: Send + Sync {
         let _ = node;
         1
     }
+    /// Returns whether a node serves coded reads, which releases up to 0.14.0 do not.
+    fn supports_coding(&self, _node: &NodeId) -> bool {
+        false
+    }
 }
 
 impl Peers for Sessions {
@@ -34,5 +38,9 @@ impl Peers for Sessions {
 
     fn distance(&self, node: &NodeId) -> u8 {
         if self.is_in_other_zone(node) { 2 } else { 1 }
+    }
+
+    fn supports_coding(&self, node: &NodeId) -> bool {
+        Self::supports_coding(self, node)
     }
 }

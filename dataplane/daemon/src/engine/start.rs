@@ -34,13 +34,15 @@ use super::transfers::Transfers;
 use super::transport::{LocalFabrics, PacketFabric, RdmaFabric, RdmaSetup, Transport, Workers};
 use super::verifiers::Verifiers;
 use crate::carrier::{Carrier, PortCarrier, PortInfo};
+use crate::coding::{Encoder, RequestPolicy};
 use crate::fabrics::{self, FabricOptions};
 use crate::metrics::Metrics;
 use crate::piece_cache::PieceCache;
 use crate::serve::StoreServe;
 use crate::topology::{self, Core};
 use crate::uploads::{UploadLimiter, UploadLimits};
-use crate::verify::{BusyTime, Verifier};
+use crate::verifier_stats::BusyTime;
+use crate::verify::Verifier;
 use crate::worker::Worker;
 use crate::worker_stats::WorkerStats;
 
@@ -56,6 +58,8 @@ const SEND_SHARE: u64 = 8;
 /// All other workers together get 1/n for their serve pools, and 1/n for the state of their paths.
 const SERVE_SHARE: u64 = 8;
 const PATHS_SHARE: u64 = 16;
+/// The cache of coded pieces gets 1/n.
+const CODED_SHARE: u64 = 16;
 /// Memory of one packet path.
 const PATH_BYTES: usize = 64 << 10;
 /// Minimum size of one worker's serve pool.
@@ -91,11 +95,11 @@ pub struct DataPlaneOptions {
     pub stall_timeout: Duration,
     /// Enabled fabrics, best first.
     pub fabrics: FabricOptions,
-    /// Whether TCP replaces UDP if it turns out to be faster.
+    /// Whether reads within the zone start with TCP, and then use the faster of TCP and UDP.
     pub calibrate: bool,
     /// Whether content may be sent unencrypted.
     pub trusted: bool,
-    /// Whether pieces that cross zones may be compressed.
+    /// Whether peers may code the pieces that this node requests.
     pub compress: bool,
     /// Upload limits.
     pub uploads: UploadLimits,
@@ -187,11 +191,13 @@ impl DataPlane {
             metrics.verifiers.write().push(busy.clone());
             verifiers.push(Verifier { inputs: vec![input], verdicts, sleeper: thread_sleeper, busy });
         }
+        let encoder = Arc::new(Encoder::new(options.memory_bytes / CODED_SHARE, &cores, metrics.clone()));
         let serve = Arc::new(StoreServe {
             store: store.clone(),
             metrics: metrics.clone(),
             uploads: UploadLimiter::new(options.uploads),
             cache: PieceCache::new(options.hot_bytes, metrics.clone()),
+            encoder: encoder.clone(),
         });
         let (planned_workers, fabrics) =
             plan_workers(&options, worker_count, &cores, (&serve, &pool), &metrics)?;
@@ -282,7 +288,8 @@ impl DataPlane {
             tasks,
             shared,
             sleeper,
-            compress: options.compress,
+            coding: RequestPolicy::new(options.compress, &cores),
+            encoder,
             timers: Timers::default(),
         };
         threads.push(Builder::new().name("velod-engine".into()).spawn(move || {
@@ -344,7 +351,7 @@ fn plan_workers(
             };
             let carrier = topology::on_numa_node(port.numa, cores, || -> anyhow::Result<_> {
                 let pool = Pool::new(serve_share)?;
-                // Read into pool buffers, so that compressed pieces stay within this worker's memory.
+                // Read into pool buffers, so that coded pieces stay within this worker's memory.
                 let source = ThreadedSource::copying_to_pool(
                     Arc::new(AbortingServe(serve.clone())),
                     pool,

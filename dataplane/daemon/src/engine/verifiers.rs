@@ -36,6 +36,11 @@ impl Verifiers {
         self.pending > 0
     }
 
+    /// Returns the mean number of unfinished checks of a verifier.
+    pub(super) fn backlog(&self) -> usize {
+        self.pending / self.channels.len().max(1)
+    }
+
     pub(super) fn has_verdicts(&self) -> bool {
         self.channels.iter().any(Channel::has_events)
     }

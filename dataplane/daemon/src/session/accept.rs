@@ -23,7 +23,7 @@ use super::connection::{self, Authenticated, EstablishError};
 use super::tcp::HANDSHAKE_TIMEOUT;
 use super::wire::{read_bytes, write_bytes};
 use super::{CallReply, DataStream, SessionError, Shared};
-use crate::identity::{DATA_ALPN, JOIN_ALPN, SESSION_ALPN};
+use crate::identity::{CODING_SESSION_ALPN, DATA_ALPN, JOIN_ALPN, SESSION_ALPN};
 
 /// Maximum number of connections that are not authenticated yet.
 const MAX_HALF_OPEN: usize = 512;
@@ -220,7 +220,7 @@ async fn handshake(shared: &Shared, mut stream: TcpStream, address: SocketAddr) 
     let alpn: Vec<Vec<u8>> =
         start.client_hello().alpn().into_iter().flatten().take(4).map(<[u8]>::to_vec).collect();
     let offers = |wanted: &[u8]| alpn.iter().any(|protocol| protocol == wanted);
-    if offers(SESSION_ALPN) {
+    if offers(CODING_SESSION_ALPN) || offers(SESSION_ALPN) {
         let stream = start.into_stream(identity.session_server()).await.map_err(error_text)?;
         let peer = Authenticated::new(TlsStream::Server(stream), address)?;
         Ok(Incoming::Session(Box::new(peer)))

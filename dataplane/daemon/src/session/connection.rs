@@ -20,7 +20,7 @@ use super::wire::{
     Frame, Hello, MAX_FRAME_BYTES, MAX_HELLO_BYTES, Refusal, VERSION, read_frame, write_frame,
 };
 use super::{PathKeying, PeerMessage, SessionEvent, Shared};
-use crate::identity::certificate_info;
+use crate::identity::{CODING_SESSION_ALPN, certificate_info};
 
 pub(super) const HELLO_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time that the node with the smaller id waits for its outgoing connection before it accepts an incoming
@@ -222,6 +222,7 @@ fn register(
         boot_id: hello.boot,
         stream_addresses: stream_addresses(peer.address, dialled, &hello.listen),
         plain: hello.trusted && shared.options.trusted,
+        supports_coding: peer.stream.get_ref().1.alpn_protocol() == Some(CODING_SESSION_ALPN),
         established_at: Instant::now(),
         expires: peer.expires,
         queue,

@@ -279,6 +279,11 @@ impl Sessions {
         self.shared.members.lock().get(node).is_some_and(|member| member.zone != self.shared.options.zone)
     }
 
+    /// Returns whether the session with a node has negotiated coded reads.
+    pub(crate) fn supports_coding(&self, node: &NodeId) -> bool {
+        self.shared.registry.get(node).is_some_and(|session| session.supports_coding)
+    }
+
     /// Replaces the set of revoked nodes. Their sessions end, and new ones are refused.
     pub fn set_revoked(&self, nodes: Vec<NodeId>) {
         self.shared.revoked.set(nodes);

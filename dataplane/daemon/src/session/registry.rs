@@ -37,6 +37,8 @@ pub(super) struct Session {
     pub(super) stream_addresses: Vec<SocketAddr>,
     /// Whether both sides declare their network trusted.
     pub(super) plain: bool,
+    /// Whether the peer serves coded reads.
+    pub(super) supports_coding: bool,
     pub(super) established_at: Instant,
     /// Expiry time of the peer's certificate.
     pub(super) expires: SystemTime,

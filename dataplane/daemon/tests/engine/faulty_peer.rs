@@ -58,7 +58,9 @@ impl Serve for FaultyServe {
             return Err(Refusal::NotHere);
         }
         let from = match description {
-            ReadKind::Blob | ReadKind::Compressed => &self.content,
+            ReadKind::Blob | ReadKind::Compressed | ReadKind::CodedFast | ReadKind::CodedDense => {
+                &self.content
+            }
             ReadKind::Outboard => &self.outboard,
         };
         let end = (range.end as usize).min(from.len());

@@ -83,15 +83,16 @@ fn upload_limits_are_enforced() {
 }
 
 #[test]
-fn compressible_pieces_are_compressed_between_zones() {
+fn compressible_pieces_are_compressed_unless_the_receiver_declines() {
     let network = Network::default();
     let (here, near, far) = (Node::start(&network, 1), Node::start(&network, 2), Node::start(&network, 100));
+    let declining = Node::start_with(&network, 3, |options| options.compress = false);
     let noise = content(7, 3 * MIB + 5);
     let text: Vec<u8> = (0..MIB as u32 + 100).flat_map(|at| (at / 3).to_le_bytes()).collect();
-    let blobs = [here.put(&noise), here.put(&text)];
-    for (node, saves) in [(&near, false), (&far, true)] {
+    let blobs = [here.put(&text), here.put(&noise)];
+    for (node, saves) in [(&declining, false), (&near, true), (&far, true)] {
         let before = here.counter("packed_saved_bytes_total");
-        for (blob, content) in blobs.iter().zip([&noise, &text]) {
+        for (blob, content) in blobs.iter().zip([&text, &noise]) {
             node.complete(pull(node, *blob, here.id, Priority::Normal));
             assert!(node.read(blob) == *content);
         }

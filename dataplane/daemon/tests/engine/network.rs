@@ -105,6 +105,11 @@ impl Peers for FakeSessions {
         if there(node) == there(&self.node) { 1 } else { 2 }
     }
 
+    /// Nodes with numbers from 100 on also stand for an earlier release.
+    fn supports_coding(&self, node: &NodeId) -> bool {
+        node.as_bytes()[0].max(self.node.as_bytes()[0]) < 100
+    }
+
     fn open_streams(&self, node: NodeId, count: usize) {
         let (network, me) = (self.network.clone(), self.node);
         std::thread::spawn(move || {
@@ -163,6 +168,8 @@ impl Node {
         };
         let (store, _) = Store::open(options).expect("a store");
         let mut options = DataPlaneOptions::new(id);
+        // Keep the configured order, in which UDP comes first.
+        options.calibrate = false;
         options.memory_bytes = 64 << 20;
         // Short, but longer than a busy machine lets a thread wait.
         options.stall_timeout = Duration::from_secs(2);

@@ -7,7 +7,7 @@
 //! |---|---|---|
 //! | 1 HELLO | 8 | 1 version, 2..8 zero |
 //! | 2 WELCOME | 8 | 1..8 zero |
-//! | 3 REQUEST | 56 | 1 kind (0 content, 1 outboard, 2 compressed), 2..4 slot, 4..8 read, 8..40 blob, 40..48 offset, 48..52 len, 52..56 zero |
+//! | 3 REQUEST | 56 | 1 kind (0 content, 1 outboard, 2 to 4 coded), 2..4 slot, 4..8 read, 8..40 blob, 40..48 offset, 48..52 len, 52..56 zero |
 //! | 4 GRANT | 40 | 1 zero, 2..4 slot, 4..8 read, 8..16 address, 16..20 rkey, 20..24 len, 24..28 lease (ms), 28..32 held (µs), 32..40 epoch |
 //! | 5 REFUSE | 8 | 1 reason (0 not here, 1 refused, 3 busy), 2..4 slot, 4..8 read |
 //! | 6 END | 8 | 1 zero, 2..4 slot, 4..8 read |

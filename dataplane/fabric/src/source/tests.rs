@@ -34,7 +34,7 @@ impl Serve for TestContent {
         range: Range<u64>,
     ) -> Result<Served, Refusal> {
         let content = match read_kind {
-            ReadKind::Blob | ReadKind::Compressed => {
+            ReadKind::Blob | ReadKind::Compressed | ReadKind::CodedFast | ReadKind::CodedDense => {
                 ServedContent::File { file: self.file.clone(), offset_bytes: range.start }
             }
             ReadKind::Outboard => ServedContent::Bytes(vec![8; 100].into()),

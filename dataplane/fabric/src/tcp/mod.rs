@@ -14,7 +14,7 @@
 //! | frame | detail | length | tag | then |
 //! |---|---|---|---|---|
 //! | HELLO | version, 1 | 0 | `VELODATA` | |
-//! | READ | 0 content, 1 outboard, 2 content that may be compressed | 1 to 2^20 | new | 32 bytes blob id, 8 bytes offset |
+//! | READ | 0 content, 1 outboard, 2 to 4 content that may be coded | 1 to 2^20 | new | 32 bytes blob id, 8 bytes offset |
 //! | DATA | 0 | 1 to the requested length | of the READ | that many bytes |
 //! | REFUSE | 0 not here, 1 refused, 2 cancelled, 3 busy | 0 | of the READ | |
 //! | CANCEL | 0 | 0 | of the READ | |

@@ -66,7 +66,7 @@ fn every_bad_field_of_a_message() {
     let too_long = (SEGMENT_MAX_BYTES + 1) as u16;
     // (message index, offset, new bytes, frame name, field name)
     let cases: Vec<(usize, usize, Vec<u8>, &str, &str)> = vec![
-        (0, 1, vec![3], "read", "kind"),
+        (0, 1, vec![5], "read", "kind"),
         (0, 2, vec![64, 0], "read", "slot"),
         (0, 3, vec![1], "read", "slot"),
         (0, 40, vec![0xff; 8], "read", "offset"),

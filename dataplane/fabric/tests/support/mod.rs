@@ -80,7 +80,7 @@ impl Serve for Source {
         let (file, size, outboard) = blobs.get(blob).ok_or(Refusal::NotHere)?;
         let lease = Box::new(self.leases.clone());
         match read_kind {
-            ReadKind::Blob | ReadKind::Compressed => {
+            ReadKind::Blob | ReadKind::Compressed | ReadKind::CodedFast | ReadKind::CodedDense => {
                 let end = range.end.min(*size);
                 if range.start >= end {
                     return Err(Refusal::Refused);

@@ -26,7 +26,9 @@ impl Serve for ForgedBlob {
     fn serve(&self, _: NodeId, blob: &BlobId, kind: ReadKind, range: Range<u64>) -> Result<Served, Refusal> {
         let from = match kind {
             _ if *blob != self.blob => return Err(Refusal::NotHere),
-            ReadKind::Blob | ReadKind::Compressed => &self.content,
+            ReadKind::Blob | ReadKind::Compressed | ReadKind::CodedFast | ReadKind::CodedDense => {
+                &self.content
+            }
             ReadKind::Outboard => &self.outboard,
         };
         let end = (range.end as usize).min(from.len());

@@ -21,6 +21,7 @@ use super::task_queue::TaskQueue;
 use super::transfers::Transfers;
 use super::transport::Transport;
 use super::verifiers::Verifiers;
+use crate::coding::{Encoder, RequestPolicy};
 use crate::session::{PeerMessage, SessionEvent};
 use crate::wait_times::Wait;
 
@@ -41,8 +42,8 @@ pub(super) struct Engine {
     pub(super) tasks: Arc<TaskQueue<StoreTask>>,
     pub(super) shared: Arc<Shared>,
     pub(super) sleeper: Sleeper,
-    /// Whether pieces that cross zones may be compressed.
-    pub(super) compress: bool,
+    pub(super) coding: RequestPolicy,
+    pub(super) encoder: Arc<Encoder>,
     pub(super) timers: Timers,
 }
 
@@ -204,6 +205,7 @@ impl Engine {
         }
         self.transfers.tick(now, &mut self.swarm);
         self.transport.release_idle_memory();
+        self.encoder.expire();
         self.update_gauges();
     }
 

@@ -7,7 +7,7 @@ use velo_socket::{Error, ErrorCode};
 use velo_swarm::{Action, Arrival, Failure, Tag};
 
 use super::Engine;
-use crate::compression;
+use crate::coding::Conditions;
 use crate::engine::swarm::{OutstandingRead, ReadPurpose};
 use crate::engine::transport::{NextRead, Reservation};
 use crate::metrics::add;
@@ -82,10 +82,12 @@ impl Engine {
     }
 
     fn post(&mut self, now: u64, node: NodeId, Reservation { tag, path, buffer }: Reservation) {
-        let rate = self.swarm.rate_of(&node);
-        // Compression helps only on slow links between zones.
-        let compress =
-            self.compress && rate < compression::MAX_LINK_RATE && self.swarm.is_in_other_zone(&node);
+        let conditions = Conditions {
+            rate: self.swarm.rate_of(&node),
+            is_in_other_zone: self.swarm.is_in_other_zone(&node),
+            supports_coding: self.swarm.supports_coding(&node),
+            verifier_backlog: self.verifiers.backlog(),
+        };
         let Some(outstanding) = self.swarm.reads.get_mut(tag) else { return };
         let blob = outstanding.blob;
         let (read_kind, offset_bytes, len, on_complete) = match &outstanding.purpose {
@@ -95,12 +97,12 @@ impl Engine {
                     self.transport.release_slot(path);
                     return self.swarm.fail_read(now, tag, Failure::Local);
                 };
-                let read_kind = if compress { ReadKind::Compressed } else { ReadKind::Blob };
+                let read_kind = self.coding.read_kind(len, conditions);
                 (
                     read_kind,
                     index * PIECE_BYTES,
                     len,
-                    OnComplete::Verify(target, index, compress.then_some(len)),
+                    OnComplete::Verify { target, index, piece_len: len, read_kind },
                 )
             }
             ReadPurpose::Outboard { encoded_bytes, received, .. } => {

@@ -125,7 +125,8 @@ impl Fixture {
             tasks,
             shared: shared.clone(),
             sleeper,
-            compress: false,
+            coding: crate::coding::RequestPolicy::new(false, &[]),
+            encoder: Arc::new(crate::coding::Encoder::new(0, &[], shared.metrics.clone())),
             timers: Timers::default(),
         };
         Self { engine, handle: EngineHandle::new(shared), workers, recorded, store, _dir: dir }

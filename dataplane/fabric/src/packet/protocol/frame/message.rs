@@ -24,7 +24,7 @@ pub const MESSAGE_MAX_BYTES: usize = size_of::<ReadBytes>();
 ///
 /// | type | bytes | fields |
 /// |---|---|---|
-/// | 1 READ | 56 | 1 kind (0 content, 1 outboard, 2 compressed), 2..4 slot, 4..8 read, 8..40 blob, 40..48 offset, 48..52 len, 52..54 segment_bytes, 54 unsummed, 55 zero |
+/// | 1 READ | 56 | 1 kind (0 content, 1 outboard, 2 to 4 coded), 2..4 slot, 4..8 read, 8..40 blob, 40..48 offset, 48..52 len, 52..54 segment_bytes, 54 unsummed, 55 zero |
 /// | 2 CREDIT | 28 | 1 zero, 2..4 slot, 4..8 read, 8..12 number, 12..16 stamp, 16..18 first, 18..20 zero, 20..28 mask |
 /// | 3 END | 8 | 1 zero, 2..4 slot, 4..8 read |
 /// | 4 REFUSE | 8 | 1 reason (0 not here, 1 refused, 3 busy), 2..4 slot, 4..8 read |

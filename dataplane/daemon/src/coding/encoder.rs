@@ -1,0 +1,175 @@
+//! The sender's side: codes requested pieces within the calling thread's budget, and caches the results.
+
+use std::cell::RefCell;
+use std::os::unix::fs::FileExt as _;
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::Instant;
+
+use parking_lot::Mutex;
+use rustix::time::ClockId;
+use velo_fabric::{Bytes, ReadKind, ServedContent};
+use velo_simd::{Codec, Effort, PieceCoder};
+
+use super::cache::{CodedCache, PieceKey};
+use super::cpu_load::{CpuLoad, cpu_time};
+use super::{budget, format};
+use crate::metrics::{Metrics, add};
+use crate::topology::Core;
+
+/// After an incompressible piece, only a prefix of the next one is tried at first. So incompressible content
+/// is not read twice, and the reads stay sequential.
+const PREFIX_BYTES: usize = 16 << 10;
+
+thread_local! {
+    static WORKSPACE: RefCell<Workspace> = RefCell::default();
+}
+
+pub(crate) struct Encoder {
+    cache: Mutex<CodedCache>,
+    load: CpuLoad,
+    metrics: Arc<Metrics>,
+}
+
+impl Encoder {
+    pub(crate) fn new(cache_bytes: u64, cores: &[Core], metrics: Arc<Metrics>) -> Self {
+        Self { cache: Mutex::new(CodedCache::new(cache_bytes)), load: CpuLoad::new(cores), metrics }
+    }
+
+    /// Returns the coded response to a read, or `None` if the plain piece should be sent.
+    pub(crate) fn encode(
+        &self,
+        key: PieceKey,
+        read_kind: ReadKind,
+        content: &ServedContent,
+    ) -> Option<Bytes> {
+        let counters = &self.metrics.counters;
+        let mut is_cached = true;
+        let (codec, coded) = if let Some(effort) = budget::affordable_effort(self.load.has_free_core()) {
+            let slot = self.cache.lock().slot(Instant::now(), key);
+            // Waiting for another thread that codes this piece is faster than coding it again.
+            let coded = slot.get_or_init(|| {
+                is_cached = false;
+                self.encode_and_charge(key, read_kind, effort, content)
+            });
+            coded.clone()?
+        } else {
+            let cached = self.cache.lock().get(&key);
+            add(&counters.coding_skipped_total, u64::from(cached.is_none()));
+            cached?
+        };
+        let pieces = match codec {
+            Codec::Floats => &counters.coding_float_pieces_total,
+            Codec::Lz4 => &counters.coding_lz4_pieces_total,
+            Codec::Zstd => &counters.coding_zstd_pieces_total,
+        };
+        add(pieces, 1);
+        add(&counters.coding_cache_hits_total, u64::from(is_cached));
+        add(&counters.packed_saved_bytes_total, u64::from(key.len) - coded.len() as u64);
+        Some(coded)
+    }
+
+    /// Frees expired pieces, and publishes the size of the cache.
+    pub(crate) fn expire(&self) {
+        let mut cache = self.cache.lock();
+        cache.evict(Instant::now());
+        self.metrics.gauges.coding_cache_bytes.store(cache.bytes(), Relaxed);
+    }
+
+    fn encode_and_charge(
+        &self,
+        key: PieceKey,
+        read_kind: ReadKind,
+        effort: Effort,
+        content: &ServedContent,
+    ) -> Option<(Codec, Bytes)> {
+        // Wall time would include waits for the disk, which a plain piece has too.
+        let started = cpu_time(ClockId::ThreadCPUTime);
+        let coded = WORKSPACE
+            .with_borrow_mut(|workspace| workspace.encode(read_kind, effort, content, key.len as usize));
+        self.cache.lock().charge(
+            Instant::now(),
+            &key,
+            coded.as_ref().map_or(0, |(_, bytes)| bytes.len() as u64),
+        );
+        let spent = cpu_time(ClockId::ThreadCPUTime).saturating_sub(started);
+        budget::spend(spent);
+        add(&self.metrics.counters.coding_encode_microseconds_total, spent.as_micros() as u64);
+        coded
+    }
+}
+
+/// The buffers of one serving thread.
+#[derive(Default)]
+struct Workspace {
+    coder: PieceCoder,
+    plain: Vec<u8>,
+    was_compressible: bool,
+}
+
+impl Workspace {
+    fn encode(
+        &mut self,
+        read_kind: ReadKind,
+        effort: Effort,
+        content: &ServedContent,
+        len: usize,
+    ) -> Option<(Codec, Bytes)> {
+        let mut encode =
+            |len| format::encode(&mut self.coder, read_kind, effort, read(content, len, &mut self.plain)?);
+        if !self.was_compressible && len > PREFIX_BYTES {
+            encode(PREFIX_BYTES)?;
+        }
+        let coded = encode(len);
+        self.was_compressible = coded.is_some();
+        coded
+    }
+}
+
+/// Returns the first `len` bytes. After a failure the fabric reads the file itself, and reports the error.
+fn read<'a>(content: &'a ServedContent, len: usize, buffer: &'a mut Vec<u8>) -> Option<&'a [u8]> {
+    match content {
+        ServedContent::Bytes(bytes) => bytes.get(..len),
+        ServedContent::File { file, offset_bytes } => {
+            if buffer.len() < len {
+                *buffer = vec![0; len];
+            }
+            file.read_exact_at(&mut buffer[..len], *offset_bytes).ok()?;
+            Some(&buffer[..len])
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use velo_object::BlobId;
+
+    use super::*;
+
+    #[test]
+    fn a_piece_is_coded_once_for_each_format_and_state_of_its_file() {
+        let file = Arc::new(tempfile::tempfile().expect("a file"));
+        file.write_all_at(&[1; 50_000], 0).expect("free space");
+        let encoder = Encoder::new(1 << 20, &[], Arc::default());
+        let key = |read_kind| {
+            PieceKey::new((BlobId::of(b""), 0), 50_000, read_kind, &file, true).expect("metadata")
+        };
+        let content = ServedContent::File { file: file.clone(), offset_bytes: 0 };
+        let encode = |read_kind| encoder.encode(key(read_kind), read_kind, &content);
+        std::thread::scope(|scope| (0..4).for_each(|_| drop(scope.spawn(|| encode(ReadKind::CodedFast)))));
+        assert_eq!(encoder.metrics.counters.coding_cache_hits_total.load(Relaxed), 3);
+
+        budget::spend(Duration::from_secs(1));
+        let first = encode(ReadKind::CodedDense).expect("a cached piece needs no budget");
+        assert_eq!(encode(ReadKind::Compressed), None);
+
+        budget::record_idle(Duration::from_secs(60));
+        let old_key = key(ReadKind::CodedFast);
+        while key(ReadKind::CodedFast) == old_key {
+            file.write_all_at(&[2], 0).expect("free space");
+        }
+        assert_ne!(encode(ReadKind::CodedFast).expect("compressible"), first);
+    }
+}

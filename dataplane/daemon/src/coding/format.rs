@@ -1,0 +1,91 @@
+//! The formats of responses: the coded pieces of `velo_simd`, and the bare LZ4 blocks of releases up to
+//! 0.14.0.
+
+use velo_fabric::pool::Buffer;
+use velo_fabric::{Bytes, ReadKind};
+use velo_simd::{Codec, Effort, PieceCoder};
+
+/// Returns the response to a read of this kind, or `None` if coding saves too little.
+pub(super) fn encode(
+    coder: &mut PieceCoder,
+    read_kind: ReadKind,
+    max_effort: Effort,
+    plain: &[u8],
+) -> Option<(Codec, Bytes)> {
+    if read_kind == ReadKind::Compressed {
+        let block = lz4_flex::block::compress(plain);
+        return (block.len() < plain.len() - plain.len() / 8)
+            .then(|| (Codec::Lz4, block.into_boxed_slice().into()));
+    }
+    let effort = if read_kind == ReadKind::CodedDense { max_effort } else { Effort::Fast };
+    coder.encode(plain, effort).map(|(codec, coded)| (codec, Bytes::copy_from_slice(coded)))
+}
+
+/// A verifier's decoder.
+#[derive(Default)]
+pub(crate) struct Decoder {
+    coder: PieceCoder,
+    response: Vec<u8>,
+}
+
+impl Decoder {
+    /// Replaces a coded response of `len` bytes with its piece, and returns the length of the result.
+    ///
+    /// A response that does not decode stays as it is, and its hash decides. A plain response is short too if
+    /// the blob is smaller than the receiver assumed.
+    pub(crate) fn decode(
+        &mut self,
+        read_kind: ReadKind,
+        buffer: &mut Buffer,
+        len: usize,
+        piece_len: usize,
+    ) -> usize {
+        if !read_kind.permits_coding() || len >= piece_len {
+            return len;
+        }
+        buffer.as_ref()[..len].clone_into(&mut self.response);
+        buffer.set_len(piece_len);
+        let is_decoded = if read_kind == ReadKind::Compressed {
+            lz4_flex::block::decompress_into(&self.response, buffer.as_mut())
+                .is_ok_and(|len| len == piece_len)
+        } else {
+            self.coder.decode(&self.response, buffer.as_mut()).is_ok()
+        };
+        if !is_decoded {
+            buffer.set_len(len);
+            buffer.as_mut().copy_from_slice(&self.response);
+        }
+        buffer.as_ref().len()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use velo_fabric::pool::Pool;
+
+    use super::*;
+
+    #[test]
+    fn responses_round_trip_and_others_stay_unchanged() {
+        let text: Vec<u8> = (0..10_000u32).flat_map(|index| (index / 7).to_le_bytes()).collect();
+        let mut noise = vec![0; 5000];
+        blake3::Hasher::new().finalize_xof().fill(&mut noise);
+        let pool = Pool::new(1 << 20).expect("memory");
+        for read_kind in [ReadKind::Compressed, ReadKind::CodedFast, ReadKind::CodedDense] {
+            let encode = |plain| encode(&mut PieceCoder::default(), read_kind, Effort::Dense, plain);
+            let decode = |response: &[u8], piece_len| {
+                let mut buffer = pool.take().expect("a buffer");
+                buffer.set_len(response.len());
+                buffer.as_mut().copy_from_slice(response);
+                let len = Decoder::default().decode(read_kind, &mut buffer, response.len(), piece_len);
+                buffer.as_ref()[..len].to_vec()
+            };
+            let (_, coded) = encode(&text).expect("compressible");
+            assert!(decode(&coded, text.len()) == text);
+            assert!(decode(&coded, text.len() + 1) == coded && decode(&coded, text.len() - 1) == coded);
+            let truncated = &coded[..coded.len() - 1];
+            assert!(decode(truncated, text.len()) == truncated);
+            assert!(encode(&noise).is_none() && decode(&noise, 1 << 20) == noise);
+        }
+    }
+}
