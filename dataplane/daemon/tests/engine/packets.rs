@@ -99,6 +99,23 @@ impl Drop for Relay {
 }
 
 #[test]
+fn a_new_node_starts_with_tcp_within_its_zone_only() {
+    let network = Network::default();
+    let node = Node::start_with(&network, 1, |options| options.calibrate = true);
+    let (near, far) = (Node::start(&network, 2), Node::start(&network, 100));
+    node.complete(node.pull_blob(near.put(&content(1, MIB)), &[near.id]));
+    eventually("both fabrics work, and TCP is chosen", || {
+        traffic(&near, node.id).fabric == Fabric::Udp
+            && node.counter("fabric_paths_opened_total{fabric=\"tcp\"}") > 0
+            && traffic(&node, near.id).fabric == Fabric::Tcp
+    });
+    node.complete(node.pull_blob(near.put(&content(2, 4 * MIB)), &[near.id]));
+    eventually("TCP has carried it", || received(&node, "tcp") >= 4 * MIB as u64);
+    node.complete(node.pull_blob(far.put(&content(3, MIB)), &[far.id]));
+    eventually("UDP is chosen between zones", || traffic(&node, far.id).fabric == Fabric::Udp);
+}
+
+#[test]
 fn udp_carries_reads_in_both_directions() {
     let network = Network::default();
     let (a, b) = (Node::start(&network, 1), Node::start(&network, 2));

@@ -2,8 +2,9 @@
 //! clock.
 //!
 //! Networks differ: some limit the rate of UDP, and some cards offload segmentation only for TCP. So the two
-//! alternate, in pairs of short time slices. A slice counts only if reads were outstanding throughout. UDP is
-//! kept unless TCP is clearly faster.
+//! alternate, in pairs of short time slices. A slice counts only if reads were outstanding throughout. The
+//! result is UDP unless TCP is clearly faster. Until there is a result TCP is used, because it copies less,
+//! and nearly all cards offload it.
 
 use velo_config::Fabric;
 use velo_object::PIECE_BYTES;
@@ -67,7 +68,8 @@ impl Calibration {
         match self {
             Self::Measuring(Trial { slice: Some(slice), .. }) => slice.fabric,
             Self::Done(rates) => rates.preferred_fabric(),
-            Self::Off | Self::Measuring(_) => Fabric::Udp,
+            Self::Measuring(_) => Fabric::Tcp,
+            Self::Off => Fabric::Udp,
         }
     }
 

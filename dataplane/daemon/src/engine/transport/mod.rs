@@ -6,7 +6,7 @@
 //!    peer accepts the first one that it has too. TCP streams wait at most 150 ms for this, and only in the
 //!    first attempt of a session.
 //! 2. Both sides add the same paths. A path takes no reads until it is *validated*: traffic has passed in
-//!    both directions. From then on all reads use that fabric.
+//!    both directions. From then on all reads use that fabric, unless the calibration prefers TCP.
 //! 3. If the fabric fails, its reads are queued again and TCP streams take over. It is offered again after a
 //!    backoff of 2 s to 5 min, if there is something to read.
 //! 4. The end of a session closes its paths.
@@ -225,7 +225,11 @@ impl Transport {
         incoming: bool,
         keying: PathKeying,
     ) {
-        self.connector.start_session(self.links.get_or_insert(node), address, incoming, keying);
+        let link = self.links.get_or_insert(node);
+        // The first reads can come before the next tick.
+        let prefers_tcp = self.calibrator.prefers_tcp() && self.sessions.distance(&node) <= 1;
+        link.calibrated_rank = prefers_tcp.then_some(self.connector.local.tcp_rank);
+        self.connector.start_session(link, address, incoming, keying);
     }
 
     /// Closes all paths to a peer, and returns its queued reads.

@@ -32,7 +32,7 @@ impl Connector {
         link.fabrics.end_attempt();
         self.close_sets(link, |set| set.fabric == fabric && !set.paths.contains(&id));
         link.set_usable(id, true);
-        tracing::info!(peer = link.node.short(), %fabric, "transfers from this peer now use this fabric");
+        tracing::info!(peer = link.node.short(), %fabric, "transfers from this peer can now use this fabric");
         link.publish_fabric(self.local.tcp_rank);
     }
 

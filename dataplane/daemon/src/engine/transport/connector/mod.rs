@@ -119,7 +119,8 @@ impl Connector {
     /// Offers better fabrics to the peer, and opens TCP streams unless a better fabric is in use or imminent.
     pub(super) fn ensure_paths(&mut self, now: u64, link: &mut Link) {
         self.start_offer(now, link);
-        if link.uses_better_fabric(self.local.tcp_rank) || link.fabrics.delays_streams(now) {
+        let awaits_offer = link.calibrated_rank.is_none() && link.fabrics.delays_streams(now);
+        if link.uses_better_fabric(self.local.tcp_rank) || awaits_offer {
             return;
         }
         let missing = self.local.streams_per_peer.saturating_sub(link.count_paths(self.local.tcp_rank));
