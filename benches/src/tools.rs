@@ -87,10 +87,20 @@ pub fn nginx(scratch: &Path, root: &Path, tls: bool) -> anyhow::Result<Server> {
 
 /// Like [`nginx`], with additional directives in the `http` block.
 pub fn nginx_with(scratch: &Path, root: &Path, tls: bool, extra: &str) -> anyhow::Result<Server> {
+    nginx_at(free_address()?, scratch, root, tls, extra)
+}
+
+/// Like [`nginx_with`], on a given address.
+pub fn nginx_at(
+    address: SocketAddr,
+    scratch: &Path,
+    root: &Path,
+    tls: bool,
+    extra: &str,
+) -> anyhow::Result<Server> {
     let program = find("nginx").context("nginx is not installed")?;
     let dir = scratch.join(if tls { "nginx-tls" } else { "nginx" });
     fs::create_dir_all(&dir)?;
-    let address = free_address()?;
     let listen = if tls {
         let certified = rcgen::generate_simple_self_signed(vec!["localhost".to_owned()])?;
         fs::write(dir.join("cert.pem"), certified.cert.pem())?;

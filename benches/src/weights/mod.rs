@@ -1,5 +1,6 @@
 //! The area `weights`: transfers of real models and of their new versions.
 
+mod coding;
 mod models;
 
 use std::path::Path;
@@ -27,5 +28,6 @@ impl Run<'_> {
 pub fn measure(report: &mut Report, quick: bool) -> anyhow::Result<()> {
     let scratch = tempfile::Builder::new().prefix("velo-bench-").tempdir_in("/dev/shm")?;
     let run = Run { scratch: scratch.path(), rounds: if quick { 3 } else { 5 }, quick };
+    coding::rows(report, &run)?;
     Ok(())
 }
