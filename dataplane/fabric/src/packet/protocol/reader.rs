@@ -379,7 +379,8 @@ impl Reader {
         self.delivered_credits[data.credit as usize % TRACKED_CREDITS] = data.credit;
         self.last_received = (slot, data.credit);
         let previous_state = state.mark_received(segment, data.credit, number);
-        if previous_state != PreviousState::Granted {
+        let was_declared_lost = previous_state != PreviousState::Granted;
+        if was_declared_lost {
             context.counters.segments_spurious += 1;
             self.reordering.on_spurious_loss();
         }
@@ -394,7 +395,7 @@ impl Reader {
         self.last_progress_ns = now;
         self.arrived += 1;
         context.counters.fabric.payload_bytes_in += len;
-        self.update_rtt_and_window(now, len, data, marked, context);
+        self.update_rtt_and_window(now, len, data, marked, was_declared_lost, context);
         let Some(state) = &self.slots[slot] else { return };
         if state.is_complete() {
             let len = state.len;
@@ -417,6 +418,7 @@ impl Reader {
         len: u64,
         data: &Data,
         marked: bool,
+        was_declared_lost: bool,
         context: &mut ReaderContext<'_>,
     ) {
         // These are microseconds of the local clock, which may have wrapped since the grant.
@@ -427,6 +429,9 @@ impl Reader {
         }
         let (rtt, response) = (u64::from(rtt.max(1)) * 1_000, u64::from(response.max(1)) * 1_000);
         self.rtt.add_sample(now, rtt, response);
+        if was_declared_lost {
+            self.rtt.on_spurious_loss(response);
+        }
         context.counters.congestion_marks += u64::from(marked);
         let reductions_before = self.congestion.reductions();
         if self.congestion.on_packet(now, len, rtt, data.credit, self.next_credit, marked, &self.rtt) {

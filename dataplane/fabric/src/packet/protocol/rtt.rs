@@ -4,6 +4,10 @@ use crate::packet::limits::PROBE_INITIAL_NS;
 
 /// The minimum RTT covers between one and two of these periods.
 const MIN_RTT_PERIOD_NS: u64 = 5_000_000_000;
+/// Limit of the remembered late response, so that one long pause does not delay the repair of real losses.
+const MAX_LATE_RESPONSE_NS: u64 = 25_000_000;
+/// The late response decays by 1/n in each round.
+const LATE_DECAY_ROUNDS: u64 = 128;
 
 /// Estimates of one path, in nanoseconds.
 #[derive(Debug, Clone, Copy)]
@@ -14,6 +18,8 @@ pub(super) struct RttEstimator {
     period_start_ns: u64,
     /// The longest time from a grant to its data in this round and the last.
     max_response_ns: [u64; 2],
+    /// The longest recent response time of a segment that was wrongly declared lost.
+    late_response_ns: u64,
     /// The margin of the tail loss timer.
     slack: u64,
 }
@@ -25,6 +31,7 @@ impl RttEstimator {
             min_rtt: [u64::MAX; 2],
             period_start_ns: 0,
             max_response_ns: [0; 2],
+            late_response_ns: 0,
             slack: slack_ns,
         }
     }
@@ -40,7 +47,14 @@ impl RttEstimator {
         self.max_response_ns[0] = self.max_response_ns[0].max(response);
     }
 
+    /// Records the response time of a segment that was declared lost. Shapers and busy hosts deliver in
+    /// bursts, with pauses that recur after more than two rounds. Each would cause another retransmission.
+    pub(super) fn on_spurious_loss(&mut self, response: u64) {
+        self.late_response_ns = self.late_response_ns.max(response.min(MAX_LATE_RESPONSE_NS));
+    }
+
     pub(super) fn end_round(&mut self) {
+        self.late_response_ns -= self.late_response_ns.div_ceil(LATE_DECAY_ROUNDS);
         self.max_response_ns = [0, self.max_response_ns[0]];
     }
 
@@ -70,6 +84,7 @@ impl RttEstimator {
             return PROBE_INITIAL_NS;
         }
         let response = self.max_response_ns[0].max(self.max_response_ns[1]).max(self.smoothed);
+        let response = response.max(self.late_response_ns);
         response + response / 8 + self.slack
     }
 }
@@ -77,6 +92,17 @@ impl RttEstimator {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_spurious_loss_raises_the_tail_timeout_for_many_rounds() {
+        let mut rtt = RttEstimator::new(1_000);
+        rtt.add_sample(0, 80, 80);
+        rtt.on_spurious_loss(1_000_000_000);
+        (0..10).for_each(|_| rtt.end_round());
+        assert!((25_000_000..30_000_000).contains(&rtt.tail_timeout()));
+        (0..2_000).for_each(|_| rtt.end_round());
+        assert_eq!(rtt.tail_timeout(), 1_090);
+    }
 
     #[test]
     fn the_minimum_rtt_expires() {
