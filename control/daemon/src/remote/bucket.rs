@@ -14,9 +14,10 @@ use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use reqwest::header::{
     HeaderMap, HeaderName, IF_MATCH, IF_MODIFIED_SINCE, IF_NONE_MATCH, IF_UNMODIFIED_SINCE, RANGE,
 };
-use reqwest::{Method, Response};
+use reqwest::{Method, Response, StatusCode};
 
 use super::http::RequestSigner;
+use super::region::Region;
 use super::store_error::no_credentials;
 use super::xml::Element;
 use super::{HttpFile, RemoteError, from_store_error, with_retries};
@@ -29,13 +30,16 @@ const QUERY_ESCAPES: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').rem
 /// Keys keep their slashes.
 const KEY_ESCAPES: &AsciiSet = &QUERY_ESCAPES.remove(b'/');
 
+/// The header with the SHA-256 of a request's body.
+pub(super) const PAYLOAD_HASH: &str = "x-amz-content-sha256";
+
 /// A client for one S3 bucket.
 #[derive(Debug)]
 pub(crate) struct Bucket {
     name: String,
-    /// `https://HOST/BUCKET` or `https://BUCKET.HOST`.
+    /// `https://HOST/BUCKET` or `https://BUCKET.HOST`, in the configured region.
     base_url: String,
-    region: String,
+    pub(super) region: Region,
     /// The source of credentials, or `None` for anonymous access.
     signer: Option<Arc<AmazonS3>>,
     requester_pays: bool,
@@ -77,7 +81,13 @@ impl Bucket {
         };
         let signer = (!is_set(AmazonS3ConfigKey::SkipSignature)).then(|| Arc::clone(store));
         let requester_pays = is_set(AmazonS3ConfigKey::RequestPayer);
-        Some(Self { name: name.to_owned(), base_url: base, region, signer, requester_pays })
+        Some(Self {
+            name: name.to_owned(),
+            base_url: base,
+            region: Region::new(region),
+            signer,
+            requester_pays,
+        })
     }
 
     /// Returns an object as a file. Fails if a URL cannot express its key.
@@ -132,16 +142,67 @@ impl Bucket {
         self.target(key, parameters)?.send(method.clone(), forwarded.collect()).await
     }
 
-    /// Adds the signature to the headers. S3 requires all `x-amz-*` headers to be signed. `sha256` is the
-    /// digest of the body, if any.
-    pub(super) async fn signed_headers(
+    /// Returns the value of `x-amz-copy-source` for an object.
+    pub(crate) fn copy_source(&self, key: &str, version: Option<&str>) -> String {
+        let version = version.map(|id| format!("?versionId={}", utf8_percent_encode(id, QUERY_ESCAPES)));
+        format!("{}/{}{}", self.name, utf8_percent_encode(key, KEY_ESCAPES), version.unwrap_or_default())
+    }
+
+    /// Examines the response to a request for `region`. Returns another region if the request must be
+    /// repeated there.
+    pub(super) async fn retry_region(
+        &self,
+        region: &str,
+        status: StatusCode,
+        headers: &HeaderMap,
+    ) -> Option<String> {
+        if status.is_success() {
+            self.region.confirm(region);
+        }
+        if !matches!(status.as_u16(), 301 | 307 | 400) {
+            return None;
+        }
+        self.region.update(headers);
+        self.discover_region().await;
+        Some(self.region.current()).filter(|current| current != region)
+    }
+
+    /// Finds an unconfirmed region with HeadBucket, which reports it even if access is denied. After a
+    /// failure the region stays unconfirmed, and the caller's own request reports the error.
+    pub(super) async fn discover_region(&self) {
+        if self.region.is_confirmed() {
+            return;
+        }
+        let (file, region) = (HttpFile::new(self.base_url.clone(), None), self.region.current());
+        if let Ok(response) = self.send_in(&region, Method::HEAD, &file, HeaderMap::new()).await
+            && !response.status().is_success()
+        {
+            self.region.update(response.headers());
+        }
+    }
+
+    async fn send_in(
+        &self,
+        region: &str,
+        method: Method,
+        file: &HttpFile,
+        headers: HeaderMap,
+    ) -> Result<Response, RemoteError> {
+        let (address, headers) = self.sign(&method, (&file.address, file.url()), headers, region).await?;
+        file.send_to(&address, method, headers).await
+    }
+
+    /// Returns the address and the signed headers of a request in `region`. S3 requires all `x-amz-*` headers
+    /// to be signed. A request with a body must have the header [`PAYLOAD_HASH`].
+    pub(super) async fn sign(
         &self,
         method: &Method,
         (address, url): (&str, &str),
         mut headers: HeaderMap,
-        sha256: Option<&[u8]>,
-    ) -> Result<HeaderMap, RemoteError> {
-        let Some(store) = &self.signer else { return Ok(headers) };
+        region: &str,
+    ) -> Result<(String, HeaderMap), RemoteError> {
+        let address = self.region.address(address, region);
+        let Some(store) = &self.signer else { return Ok((address, headers)) };
         let mut request = HttpRequest::new(HttpRequestBody::empty());
         *request.method_mut() = method.clone();
         *request.uri_mut() = address.parse().map_err(|error| {
@@ -155,13 +216,14 @@ impl Bucket {
         }
         let credential =
             store.credentials().get_credential().await.map_err(|error| no_credentials(url, &error))?;
-        let authorizer = AwsAuthorizer::new(&credential, "s3", &self.region);
-        let signed = authorizer.with_request_payer(self.requester_pays).try_authorize(&mut request, sha256);
-        signed.map_err(|error| from_store_error(url, &error))?;
-        for (name, value) in request.headers() {
-            headers.insert(name.clone(), value.clone());
-        }
-        Ok(headers)
+        let sha256 = headers.get(PAYLOAD_HASH).and_then(|value| hex::decode(value).ok());
+        AwsAuthorizer::new(&credential, "s3", region)
+            .with_request_payer(self.requester_pays)
+            .with_sign_payload(headers.get(PAYLOAD_HASH).is_none_or(|value| value != "UNSIGNED-PAYLOAD"))
+            .try_authorize(&mut request, sha256.as_deref())
+            .map_err(|error| from_store_error(url, &error))?;
+        headers.extend(std::mem::take(request.headers_mut()));
+        Ok((address, headers))
     }
 
     /// Lists the objects under a prefix in key order. Stops after the page that exceeds `max` objects.
@@ -208,13 +270,18 @@ impl Bucket {
 
 #[async_trait]
 impl RequestSigner for Bucket {
-    async fn sign(
+    async fn send_signed(
         &self,
-        method: &Method,
+        method: Method,
         file: &HttpFile,
         headers: HeaderMap,
-    ) -> Result<HeaderMap, RemoteError> {
-        self.signed_headers(method, (&file.address, file.url()), headers, None).await
+    ) -> Result<Response, RemoteError> {
+        let region = self.region.current();
+        let response = self.send_in(&region, method.clone(), file, headers.clone()).await?;
+        match self.retry_region(&region, response.status(), response.headers()).await {
+            Some(region) => self.send_in(&region, method, file, headers).await,
+            None => Ok(response),
+        }
     }
 }
 

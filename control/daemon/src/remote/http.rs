@@ -40,16 +40,16 @@ pub(crate) struct HttpFile {
     metered: Option<Arc<MeteredFile>>,
 }
 
-/// Authenticates requests to a bucket.
+/// Sends authenticated requests to a bucket.
 #[async_trait]
 pub(super) trait RequestSigner: Send + Sync {
-    /// Adds the signature to the headers of a request that has no body.
-    async fn sign(
+    /// Signs and sends a request that has no body.
+    async fn send_signed(
         &self,
-        method: &Method,
+        method: Method,
         file: &HttpFile,
         headers: HeaderMap,
-    ) -> Result<HeaderMap, RemoteError>;
+    ) -> Result<Response, RemoteError>;
 }
 
 /// The authentication of requests.
@@ -120,13 +120,25 @@ impl HttpFile {
         if let Some(metered) = self.metered.as_ref().filter(|_| method == Method::GET) {
             return metered.send(headers).await;
         }
+        match &self.access {
+            Access::Signed(bucket) => bucket.send_signed(method, self, headers).await,
+            Access::Anonymous | Access::Token(_) => self.send_to(&self.address, method, headers).await,
+        }
+    }
+
+    /// Sends one request to this address, without adding a signature.
+    pub(super) async fn send_to(
+        &self,
+        address: &str,
+        method: Method,
+        headers: HeaderMap,
+    ) -> Result<Response, RemoteError> {
         // Compression would change the size and the ranges.
-        let request = client().request(method.clone(), &self.address).header(ACCEPT_ENCODING, "identity");
-        let request = match &self.access {
-            Access::Anonymous => request.headers(headers),
-            Access::Token(token) => request.headers(headers).header(AUTHORIZATION, format!("Bearer {token}")),
-            Access::Signed(bucket) => request.headers(bucket.sign(&method, self, headers).await?),
-        };
+        let mut request =
+            client().request(method.clone(), address).header(ACCEPT_ENCODING, "identity").headers(headers);
+        if let Some(token) = self.token() {
+            request = request.header(AUTHORIZATION, format!("Bearer {token}"));
+        }
         // A server should respond to HEAD quickly.
         let timeout = if method == Method::HEAD { STALL_TIMEOUT } else { FIRST_BYTE_TIMEOUT };
         let response = tokio::time::timeout(timeout, request.send()).await;

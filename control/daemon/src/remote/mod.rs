@@ -5,6 +5,7 @@
 mod bucket;
 mod client;
 mod clouds;
+mod connector;
 mod http;
 mod limit;
 mod metered;
@@ -14,6 +15,7 @@ mod objects;
 mod pipe;
 mod probe;
 mod read;
+mod region;
 mod retry;
 mod store_error;
 mod validator;

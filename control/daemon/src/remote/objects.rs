@@ -16,6 +16,7 @@ use parking_lot::Mutex;
 
 use super::bucket::Bucket;
 use super::clouds::{self, Cloud};
+use super::connector::RegionConnector;
 use super::store_error::error_chain;
 use super::{CONNECT_TIMEOUT, HttpFile, Limit, Location, RemoteError, install_tls_provider};
 use crate::bounded::BoundedCache;
@@ -131,8 +132,15 @@ impl ObjectStores {
             return Ok((clients.clone(), key));
         }
         let settings = self.s3_builder(name);
-        let store = Arc::new(settings.clone().build().map_err(|error| url_error(error.to_string()))?);
+        let build =
+            |settings: AmazonS3Builder| settings.build().map_err(|error| url_error(error.to_string()));
+        let mut store = Arc::new(build(settings.clone())?);
         let bucket = Bucket::new(&settings, name, &store).map(Arc::new);
+        if let Some(bucket) = &bucket {
+            // Requests for credentials keep the plain client of the first store.
+            let settings = settings.with_credentials(Arc::clone(store.credentials()));
+            store = Arc::new(build(settings.with_http_connector(RegionConnector(Arc::clone(bucket))))?);
+        }
         let created = S3Clients { store, bucket };
         self.open.lock().insert(name.to_owned(), created.clone());
         Ok((created, key))

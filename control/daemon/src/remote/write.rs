@@ -9,20 +9,26 @@ use bytes::Bytes;
 use reqwest::header::{CONTENT_LENGTH, HeaderMap};
 use reqwest::{Body, Client, Method, Response};
 
+use super::bucket::PAYLOAD_HASH;
 use super::client::failed;
-use super::{Bucket, CONNECT_TIMEOUT, FIRST_BYTE_TIMEOUT, RemoteError, install_tls_provider};
+use super::{Bucket, CONNECT_TIMEOUT, FIRST_BYTE_TIMEOUT, HttpFile, RemoteError, install_tls_provider};
 
 /// Minimum upload rate, from which the timeout is computed.
 const MIN_BYTES_PER_S: u64 = 64 << 10;
 /// Size of one read from disk.
 const CHUNK_BYTES: u64 = 1 << 20;
 
+/// Body size above which the region is discovered first. A service that refuses a request closes the
+/// connection, and its response is lost if the body is still being sent.
+const DISCOVER_REGION_BYTES: u64 = 16 << 10;
+
 /// The body of a request.
+#[derive(Clone)]
 pub(crate) struct UploadBody {
     /// The body starts at offset 0.
     pub(crate) file: Arc<File>,
     pub(crate) size_bytes: u64,
-    pub(crate) sha256: [u8; 32],
+    pub(crate) sha256: Vec<u8>,
 }
 
 /// Returns the client for uploads. The read timeout of the download client would expire while a large body is
@@ -71,11 +77,31 @@ impl Bucket {
         content: Option<UploadBody>,
     ) -> Result<Response, RemoteError> {
         let target = self.target(key, parameters)?;
-        let (address, url) = (target.address.clone(), target.url().to_owned());
-        let sha256 = content.as_ref().map(|content| content.sha256);
-        headers = self
-            .signed_headers(&method, (&address, &url), headers, sha256.as_ref().map(<[u8; 32]>::as_slice))
-            .await?;
+        if let Some(content) = &content {
+            headers.insert(PAYLOAD_HASH, hex::encode(&content.sha256).parse().expect("hex digits are valid"));
+            if content.size_bytes > DISCOVER_REGION_BYTES {
+                self.discover_region().await;
+            }
+        }
+        let region = self.region.current();
+        let response =
+            self.write_in(&region, method.clone(), &target, headers.clone(), content.clone()).await?;
+        match self.retry_region(&region, response.status(), response.headers()).await {
+            Some(region) => self.write_in(&region, method, &target, headers, content).await,
+            None => Ok(response),
+        }
+    }
+
+    async fn write_in(
+        &self,
+        region: &str,
+        method: Method,
+        target: &HttpFile,
+        headers: HeaderMap,
+        content: Option<UploadBody>,
+    ) -> Result<Response, RemoteError> {
+        let url = target.url().to_owned();
+        let (address, mut headers) = self.sign(&method, (&target.address, &url), headers, region).await?;
         let size_bytes = content.as_ref().map_or(0, |content| content.size_bytes);
         headers.insert(CONTENT_LENGTH, size_bytes.into());
         let mut request = client().request(method, &address).headers(headers);
