@@ -12,17 +12,20 @@ pub(super) enum Code {
     AccessDenied,
     AuthorizationHeaderMalformed,
     BadDigest,
+    BucketAlreadyExists,
     EntityTooLarge,
     IncompleteBody,
     InternalError,
     InvalidAccessKeyId,
     InvalidArgument,
+    InvalidBucketName,
     InvalidPart,
     InvalidPartOrder,
     InvalidRange,
     InvalidRequest,
     InvalidURI,
     MalformedXML,
+    MetadataTooLarge,
     MissingContentLength,
     NoSuchBucket,
     NoSuchKey,
@@ -47,6 +50,10 @@ impl S3Error {
     pub(super) fn new(code: Code, message: impl ToString) -> Self {
         Self { code, message: message.to_string() }
     }
+
+    pub(super) fn internal(message: impl ToString) -> Self {
+        Self::new(Code::InternalError, message)
+    }
 }
 
 impl Code {
@@ -61,13 +68,16 @@ impl Code {
             | Self::EntityTooLarge
             | Self::IncompleteBody
             | Self::InvalidArgument
+            | Self::InvalidBucketName
             | Self::InvalidPart
             | Self::InvalidPartOrder
             | Self::InvalidRequest
             | Self::InvalidURI
             | Self::MalformedXML
+            | Self::MetadataTooLarge
             | Self::RequestHeaderSectionTooLarge
             | Self::XAmzContentSHA256Mismatch => StatusCode::BAD_REQUEST,
+            Self::BucketAlreadyExists => StatusCode::CONFLICT,
             Self::InternalError => StatusCode::INTERNAL_SERVER_ERROR,
             Self::InvalidRange => StatusCode::RANGE_NOT_SATISFIABLE,
             Self::MissingContentLength => StatusCode::LENGTH_REQUIRED,
@@ -85,7 +95,12 @@ pub(super) const XML: &str = "<?xml version=\"1.0\" encoding=\"UTF-8\"?>\n";
 impl S3Error {
     /// Returns the `Error` element, without the XML declaration.
     pub(super) fn element(&self) -> String {
-        format!("<Error><Code>{:?}</Code><Message>{}</Message></Error>", self.code, escape(&self.message))
+        format!("<Error>{}</Error>", self.fields())
+    }
+
+    /// Returns the children of the `Error` element.
+    pub(super) fn fields(&self) -> String {
+        format!("<Code>{:?}</Code><Message>{}</Message>", self.code, escape(&self.message))
     }
 }
 

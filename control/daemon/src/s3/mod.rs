@@ -5,24 +5,35 @@
 //! | `GET /` | the configured buckets, and `velo` |
 //! | `GET /BUCKET?…` (ListObjects), `HEAD /BUCKET` | forwarded to the bucket |
 //! | `HEAD`, `GET /BUCKET/KEY` | the object, downloaded once for the whole cluster (`object.rs`) |
-//! | `PUT`, `POST`, `DELETE` | forwarded to the bucket (`write.rs`) |
+//! | `PUT`, `POST`, `DELETE` | identified by `write.rs`, and forwarded to the bucket (`forward.rs`) |
 //! | reads of the bucket `velo` | the names of the cluster (`names.rs`) |
-//! | uploads to the bucket `velo` | objects below a name (`write.rs`,  `multipart.rs`) |
+//! | writes to the bucket `velo` | `put.rs`, `multipart.rs` and `delete.rs` call [`crate::uploads`] |
+//! | copies between any two buckets | `copy.rs` |
 //!
 //! Virtual-hosted-style requests work too. The node accesses buckets with its own credentials. The client's
 //! signature only decides whether it may read or write through the node. Other operations fail with
 //! `NotImplemented`.
 
+mod checksum;
 mod conditions;
+mod copy;
+mod delete;
 mod error;
+mod forward;
+mod head_cache;
 mod listing;
+mod metadata;
 mod multipart;
 mod names;
 mod node;
 mod object;
+mod parts;
 mod payload;
 mod presigned;
+mod put;
+mod response;
 mod signature;
+mod spool;
 mod write;
 
 use std::sync::Arc;
@@ -33,13 +44,13 @@ use axum::extract::State;
 use axum::http::{HeaderMap, HeaderName, Method, Uri, header};
 use axum::response::{IntoResponse, Response};
 use percent_encoding::percent_decode_str;
-use quick_xml::escape::escape;
 
 pub(crate) use node::S3Node;
 
-use self::error::{Code, S3Error, XML};
-use self::multipart::Uploads;
-use self::object::HeadCache;
+use self::error::{Code, S3Error};
+use self::head_cache::HeadCache;
+use self::multipart::MultipartUploads;
+use self::response::{document, element};
 use self::signature::{Authorization, Credentials};
 use crate::endpoint::{ApiError, HostNames};
 use crate::now_ms;
@@ -59,7 +70,7 @@ const READ_PARAMETERS: [&str; 13] = [
     "start-after",
     "fetch-owner",
     "location",
-    "x-id",
+    "tagging",
     "partNumber",
     "versionId",
 ];
@@ -83,10 +94,11 @@ struct Endpoint {
     settings: Arc<velo_config::S3>,
     hosts: HostNames,
     heads: Arc<HeadCache>,
-    uploads: Arc<Uploads>,
+    multipart: Arc<MultipartUploads>,
 }
 
 /// A parsed request, without its body.
+#[derive(Clone, Default)]
 struct Request {
     method: Method,
     bucket: String,
@@ -102,6 +114,17 @@ impl Request {
 
     fn parameter(&self, name: &str) -> Option<&str> {
         self.parameters.iter().find(|(candidate, _)| candidate == name).map(|(_, value)| value.as_str())
+    }
+
+    /// Parses a numeric parameter.
+    fn number<T: std::str::FromStr>(&self, name: &str) -> Result<Option<T>, S3Error> {
+        let number = self.parameter(name).map(str::parse).transpose();
+        number.map_err(|_| S3Error::new(Code::InvalidArgument, format!("{name} is not a valid number")))
+    }
+
+    fn headers_matching(&self, matches: impl Fn(&HeaderName) -> bool) -> HeaderMap {
+        let headers = self.headers.iter().filter(|(name, _)| matches(name));
+        headers.map(|(name, value)| (name.clone(), value.clone())).collect()
     }
 
     /// Applies the `response-*` parameters to the response headers.
@@ -122,7 +145,7 @@ pub(crate) fn router(node: Arc<dyn S3Node>, settings: velo_config::S3, hosts: Ho
         settings: Arc::new(settings),
         hosts,
         heads: Arc::default(),
-        uploads: Arc::default(),
+        multipart: MultipartUploads::start(),
     };
     Router::new().fallback(handle).with_state(state)
 }
@@ -146,6 +169,21 @@ fn not_implemented(action: &str) -> S3Error {
     S3Error::new(Code::NotImplemented, format!("this endpoint does not {action}"))
 }
 
+/// Whether a path has a segment that URL parsers would resolve.
+fn has_dot_segment(path: &str) -> bool {
+    path.split('/').any(|part| part == "." || part == "..")
+}
+
+/// Refuses a version id in the bucket `velo`. S3 calls the only version of an unversioned object `null`.
+fn check_unversioned(version: Option<&str>) -> Result<(), S3Error> {
+    match version {
+        None | Some("" | "null") => Ok(()),
+        Some(_) => {
+            Err(S3Error::new(Code::InvalidArgument, "objects of the bucket `velo` have no version ids"))
+        }
+    }
+}
+
 impl From<RemoteError> for S3Error {
     fn from(error: RemoteError) -> Self {
         ApiError::from(error).into()
@@ -157,7 +195,7 @@ impl Endpoint {
         &self,
         method: Method,
         uri: &Uri,
-        headers: HeaderMap,
+        mut headers: HeaderMap,
         body: Body,
     ) -> Result<Response, S3Error> {
         let (path, query) = (uri.path(), uri.query().unwrap_or_default());
@@ -173,7 +211,7 @@ impl Endpoint {
         let path = percent_decode_str(path).decode_utf8();
         let path = path.map_err(|_| S3Error::new(Code::InvalidURI, "the path is not UTF-8"))?;
         let path = path.strip_prefix('/').unwrap_or(&path);
-        if path.split('/').any(|part| part == "." || part == "..") {
+        if has_dot_segment(path) {
             return Err(S3Error::new(Code::InvalidURI, "the path has a `.` or `..` segment"));
         }
         let (bucket, key) = match &host_bucket {
@@ -182,9 +220,12 @@ impl Endpoint {
         };
         let (bucket, key) = (bucket.to_owned(), key.to_owned());
         let mut parameters = signature::parse_query(query);
-        parameters.retain(|(name, _)| !signature::is_signature_parameter(name));
+        parameters.retain(|(name, _)| !signature::is_signature_parameter(name) && name != "x-id");
+        presigned::restore_headers(&mut parameters, &mut headers)?;
+        metadata::remove_chunked_encoding(&mut headers);
         let request = Request { method, bucket, key, parameters, headers };
-        if request.method == Method::GET || request.method == Method::HEAD {
+        let is_multipart = request.parameter("uploads").or(request.parameter("uploadId")).is_some();
+        if matches!(request.method, Method::GET | Method::HEAD) && !is_multipart {
             self.read(&request).await
         } else {
             self.write(&request, auth, body).await
@@ -209,11 +250,7 @@ impl Endpoint {
             write_key.as_ref().is_some_and(|write_key| Some(&write_key.access_key) == signer.as_ref());
         // If no read key is configured, anonymous reads are allowed.
         if read_key.is_none() && !is_writer {
-            return Ok(Authorization {
-                may_write: false,
-                payload_hash: signature::UNSIGNED.to_owned(),
-                chunk_verifier: None,
-            });
+            return Ok(Authorization::unsigned(false));
         }
         let configured_keys: Vec<Credentials> = read_key.into_iter().chain(write_key).collect();
         signature::check(&configured_keys, request, (host_bucket, headers), now_ms())
@@ -226,46 +263,68 @@ impl Endpoint {
         }
         match (request.bucket.as_str(), request.key.as_str()) {
             ("", _) => Ok(self.list_buckets()),
-            (NAMES_BUCKET, "") if request.parameter("location").is_some() => {
-                let xml =
-                    format!("{XML}<LocationConstraint xmlns=\"http://s3.amazonaws.com/doc/2006-03-01/\"/>");
-                Ok(([(header::CONTENT_TYPE, "application/xml")], xml).into_response())
+            (_, "") if request.parameter("tagging").is_some() => {
+                Err(not_implemented("support tags of buckets"))
             }
+            (NAMES_BUCKET, "") if request.parameter("location").is_some() => {
+                Ok(document("LocationConstraint", ""))
+            }
+            (NAMES_BUCKET, "") if request.method == Method::HEAD => Ok(Response::default()),
             (NAMES_BUCKET, "") => {
                 let page = names::list(&*self.node, listing::Query::parse(&request.parameters)?).await?;
                 Ok(([(header::CONTENT_TYPE, "application/xml")], page.to_xml(NAMES_BUCKET)).into_response())
             }
-            (NAMES_BUCKET, _) => names::get(&*self.node, request).await,
+            (NAMES_BUCKET, _) => self.read_name(request).await,
             (bucket, key) => {
                 let bucket = self.open_bucket(bucket)?;
-                if key.is_empty() || request.parameter("versionId").is_some() {
-                    let response = bucket
-                        .forward_read(&request.method, key, &request.parameters, &request.headers)
-                        .await?;
-                    return Ok(proxy_response(response));
+                if key.is_empty() && request.method == Method::GET {
+                    forward::list(&self.heads, &bucket, request).await
+                } else if key.is_empty()
+                    || request.parameter("versionId").or(request.parameter("tagging")).is_some()
+                {
+                    forward::read(&bucket, request).await
+                } else {
+                    self.serve_object(&bucket, request).await
                 }
-                self.serve_object(&bucket, request).await
             }
         }
     }
 
+    /// Reads an object of the bucket `velo`, which has one version, one part and no tags.
+    async fn read_name(&self, request: &Request) -> Result<Response, S3Error> {
+        check_unversioned(request.parameter("versionId"))?;
+        // Clients request the tags before a multipart copy.
+        if request.parameter("tagging").is_some() {
+            names::get(&*self.node, &Request { method: Method::HEAD, ..request.clone() }).await?;
+            return Ok(document("Tagging", "<TagSet/>"));
+        }
+        if request.number::<u32>("partNumber")?.is_some_and(|number| number != 1) {
+            return Err(S3Error::new(
+                Code::InvalidPart,
+                "objects of the bucket `velo` have one part: use a range",
+            ));
+        }
+        names::get(&*self.node, request).await
+    }
+
     fn list_buckets(&self) -> Response {
         let names = self.settings.buckets.iter().map(String::as_str).chain([NAMES_BUCKET]);
-        let buckets = names.map(|name| {
-            let name = escape(name);
-            format!(
-                "<Bucket><Name>{name}</Name><CreationDate>1970-01-01T00:00:00.000Z</CreationDate></Bucket>"
-            )
-        });
-        let xml = format!(
-            "<?xml version=\"1.0\" encoding=\"UTF-8\"?>\n<ListAllMyBucketsResult xmlns=\"http://s3.amazonaws.com/doc/2006-03-01/\"><Owner><ID>velo</ID></Owner><Buckets>{}</Buckets></ListAllMyBucketsResult>",
-            buckets.collect::<String>()
-        );
-        ([(header::CONTENT_TYPE, "application/xml")], xml).into_response()
+        let created = element("CreationDate", "1970-01-01T00:00:00.000Z");
+        let buckets: Vec<_> =
+            names.map(|name| format!("<Bucket>{}{created}</Bucket>", element("Name", name))).collect();
+        let children = format!("<Owner><ID>velo</ID></Owner><Buckets>{}</Buckets>", buckets.concat());
+        document("ListAllMyBucketsResult", &children)
     }
 
     /// Opens a bucket if `s3.buckets` allows it.
     fn open_bucket(&self, name: &str) -> Result<Arc<Bucket>, S3Error> {
+        // The name becomes part of a URL. Ceph separates a tenant with a colon.
+        if !name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-._:".contains(&byte)) {
+            return Err(S3Error::new(
+                Code::InvalidBucketName,
+                format!("{name:?} is not the name of a bucket"),
+            ));
+        }
         let allowed = &self.settings.buckets;
         if !allowed.is_empty() && !allowed.iter().any(|candidate| candidate == name) {
             return Err(S3Error::new(
@@ -276,15 +335,4 @@ impl Endpoint {
         let bucket = self.node.bucket(name)?;
         bucket.ok_or_else(|| not_implemented("support customer-provided keys (SSE-C) or S3 Express"))
     }
-}
-
-/// Converts the bucket's response into a response for the client.
-fn proxy_response(upstream: reqwest::Response) -> Response {
-    let (status, mut headers) = (upstream.status(), upstream.headers().clone());
-    for name in [header::CONNECTION, header::TRANSFER_ENCODING] {
-        headers.remove(name);
-    }
-    let mut response = Response::new(Body::from_stream(upstream.bytes_stream()));
-    (*response.status_mut(), *response.headers_mut()) = (status, headers);
-    response
 }

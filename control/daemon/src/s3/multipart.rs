@@ -1,286 +1,319 @@
 //! Multipart uploads to names of the cluster.
 //!
-//! The parts of an upload share one unnamed temporary file. An abandoned upload expires after a day, or when
-//! the process ends.
+//! The parts of an upload share one unnamed temporary file, in which each has its own range. An abandoned
+//! upload expires after a day, or when the process ends.
 
-use std::collections::HashMap;
+use std::collections::BTreeMap;
 use std::fs::File;
-use std::os::unix::fs::FileExt as _;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use axum::body::Body;
-use axum::http::{HeaderMap, header};
+use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse as _, Response};
-use bytes::Bytes;
-use futures_util::StreamExt as _;
 use parking_lot::Mutex;
-use quick_xml::escape::escape;
-use tokio::sync::OnceCell;
-use velo_object::SizedBlob;
+use rustix::process::{Resource, getrlimit};
 
-use super::error::{Code, S3Error, XML};
+use super::checksum::{ALGORITHM_HEADER, Algorithm, Checksum, ChecksumType, TYPE_HEADER};
+use super::error::{Code, S3Error};
+use super::names::format_time;
 use super::node::S3Node;
-use super::payload::{ReceivedBody, declared_length, receive, temporary_file};
-use super::signature::Authorization;
-use crate::endpoint::ApiError;
-use crate::remote::{Element, PipeWriter, RemoteError};
-use crate::uploads::{Attributes, Condition};
-use crate::velod::VelodError;
+use super::parts::{Part, PartList, assemble, composite_checksum};
+use super::payload::Payload;
+use super::put::write_condition;
+use super::response::{document, element, header_map, quoted};
+use super::spool::temporary_file;
+use super::{NAMES_BUCKET, Request, metadata};
+use crate::bounded::BoundedCache;
+use crate::now_ms;
+use crate::uploads::{Attributes, check_key};
 
-/// Maximum number of open uploads. Each holds a file descriptor.
-const MAX_UPLOADS: usize = 256;
+/// Maximum number of open uploads, and of remembered results.
+const MAX_UPLOADS: usize = 10_000;
 /// Idle time after which an upload expires.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
+const EXPIRY_INTERVAL: Duration = Duration::from_secs(600);
 /// Maximum number of parts, as in S3.
 const MAX_PARTS: u32 = 10_000;
-/// Interval between keep-alive bytes while an upload is completed. Clients time out after a minute.
-const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(10);
-/// Size of one read from the temporary file.
-const CHUNK_BYTES: u64 = 1 << 20;
+/// Maximum number of parts or uploads in a listing, as in S3.
+const MAX_LISTED: usize = 1000;
 
-/// The position of a received part in the temporary file.
-#[derive(Debug, Clone)]
-struct Part {
-    offset: u64,
-    size_bytes: u64,
-    etag: String,
-}
-
-/// The received parts of an upload.
-struct Parts {
-    file: Arc<File>,
-    end: u64,
-    parts: HashMap<u32, Part>,
-}
+/// The key of the object, and the upload id. Ids sort by their time of creation.
+type UploadKey = (String, String);
 
 struct Upload {
-    target: String,
+    metadata: Vec<(String, String)>,
+    checksum: Option<(Algorithm, ChecksumType)>,
+    created_ms: u64,
     last_used: Mutex<Instant>,
-    /// `None` after completion.
-    parts: Mutex<Option<Parts>>,
-    /// The ETag of the completed object.
-    etag: OnceCell<String>,
+    file: Arc<File>,
+    /// End of the ranges that were given to parts. A range is never reused, so a part can be sent again
+    /// while its earlier version is read.
+    end: AtomicU64,
+    parts: Mutex<BTreeMap<u32, Part>>,
+    /// Serialises attempts to complete or abort the upload.
+    finishing: tokio::sync::Mutex<()>,
 }
 
-/// Open uploads by id. Completed ones stay for a while, because a client may repeat the completion request.
+/// The result of a completed upload.
+#[derive(Clone)]
+struct Completed {
+    etag: String,
+    checksum: Option<Checksum>,
+}
+
+/// The multipart uploads of this node.
 #[derive(Default)]
-pub(super) struct Uploads(Mutex<HashMap<String, Arc<Upload>>>);
+pub(super) struct MultipartUploads {
+    open: Mutex<BTreeMap<UploadKey, Arc<Upload>>>,
+    /// A client repeats its completion request if the response was lost.
+    completed: Mutex<BoundedCache<UploadKey, Completed, MAX_UPLOADS>>,
+}
 
 fn no_such_upload() -> S3Error {
     S3Error::new(Code::NoSuchUpload, "this node has no such upload: it has ended, or the node has restarted")
 }
 
-impl Uploads {
-    /// Handles CreateMultipartUpload.
-    pub(super) fn create(
-        &self,
-        node: &Arc<dyn S3Node>,
-        target: String,
-        key: &str,
-    ) -> Result<Response, S3Error> {
-        let mut random = [0; 16];
-        getrandom::fill(&mut random).map_err(|error| S3Error::new(Code::InternalError, error))?;
-        let id = hex::encode(random);
-        let file = temporary_file(node.temporary_dir())?;
-        let parts = Mutex::new(Some(Parts { file, end: 0, parts: HashMap::new() }));
-        let upload = Upload { target, last_used: Mutex::new(Instant::now()), parts, etag: OnceCell::new() };
-        let mut uploads = self.0.lock();
-        uploads.retain(|_, old| old.last_used.lock().elapsed() < IDLE_TIMEOUT);
-        if uploads.len() >= MAX_UPLOADS {
-            uploads.retain(|_, old| old.parts.lock().is_some());
-        }
-        if uploads.len() >= MAX_UPLOADS {
-            return Err(S3Error::new(Code::SlowDown, format!("{MAX_UPLOADS} uploads are open on this node")));
-        }
-        uploads.insert(id.clone(), Arc::new(upload));
-        let key = escape(key);
-        Ok(xml_response(&format!(
-            "<InitiateMultipartUploadResult xmlns=\"http://s3.amazonaws.com/doc/2006-03-01/\"><Bucket>velo</Bucket><Key>{key}</Key><UploadId>{id}</UploadId></InitiateMultipartUploadResult>"
-        )))
+fn upload_key(request: &Request) -> UploadKey {
+    (request.key.clone(), request.parameter("uploadId").unwrap_or_default().to_owned())
+}
+
+fn location_elements(key: &str) -> String {
+    element("Bucket", NAMES_BUCKET) + &element("Key", key)
+}
+
+impl MultipartUploads {
+    /// Creates the table, and starts the task that removes abandoned uploads.
+    pub(super) fn start() -> Arc<Self> {
+        let uploads = Arc::<Self>::default();
+        let weak = Arc::downgrade(&uploads);
+        tokio::spawn(async move {
+            loop {
+                tokio::time::sleep(EXPIRY_INTERVAL).await;
+                let Some(uploads) = weak.upgrade() else { return };
+                uploads.open.lock().retain(|_, upload| upload.last_used.lock().elapsed() < IDLE_TIMEOUT);
+            }
+        });
+        uploads
     }
 
-    fn find(&self, id: &str, target: &str) -> Result<Arc<Upload>, S3Error> {
-        let upload = self.0.lock().get(id).filter(|upload| upload.target == *target).cloned();
-        let upload = upload.ok_or_else(no_such_upload)?;
+    /// Handles CreateMultipartUpload.
+    pub(super) fn create(&self, node: &dyn S3Node, request: &Request) -> Result<Response, S3Error> {
+        check_key(&request.key)?;
+        let checksum = Algorithm::requested(&request.headers).map(|algorithm| {
+            let default = match algorithm {
+                Algorithm::Crc64Nvme => ChecksumType::FullObject,
+                _ => ChecksumType::Composite,
+            };
+            (algorithm, ChecksumType::requested(&request.headers).unwrap_or(default))
+        });
+        let upload = Upload {
+            metadata: metadata::extract(&request.headers)?,
+            checksum,
+            created_ms: now_ms(),
+            last_used: Mutex::new(Instant::now()),
+            file: temporary_file(node.temporary_dir())?,
+            end: AtomicU64::new(0),
+            parts: Mutex::default(),
+            finishing: tokio::sync::Mutex::default(),
+        };
+        let mut random = [0; 16];
+        getrandom::fill(&mut random).map_err(S3Error::internal)?;
+        let id = format!("{:012x}{}", upload.created_ms, hex::encode(random));
+        // Each upload holds a file descriptor.
+        let max_uploads = getrlimit(Resource::Nofile).current.map_or(u64::MAX, |files| files / 2);
+        let mut open = self.open.lock();
+        if open.len() as u64 >= max_uploads.min(MAX_UPLOADS as u64) {
+            let reason = format!("{} uploads are open on this node: complete or abort some", open.len());
+            return Err(S3Error::new(Code::SlowDown, reason));
+        }
+        let children = location_elements(&request.key) + &element("UploadId", &id);
+        open.insert((request.key.clone(), id), Arc::new(upload));
+        let headers = checksum
+            .map(|(algorithm, kind)| [(ALGORITHM_HEADER, algorithm.name()), (TYPE_HEADER, kind.name())]);
+        Ok((headers, document("InitiateMultipartUploadResult", &children)).into_response())
+    }
+
+    fn find(&self, request: &Request) -> Result<Arc<Upload>, S3Error> {
+        let upload = self.open.lock().get(&upload_key(request)).cloned().ok_or_else(no_such_upload)?;
         *upload.last_used.lock() = Instant::now();
         Ok(upload)
     }
 
     /// Handles UploadPart.
-    pub(super) async fn upload_part(
-        &self,
-        (id, number): (&str, &str),
-        target: &str,
-        headers: &HeaderMap,
-        auth: Authorization,
-        body: Body,
-    ) -> Result<Response, S3Error> {
-        let number = number.parse().ok().filter(|number| (1..=MAX_PARTS).contains(number));
+    pub(super) async fn upload_part(&self, request: &Request, payload: Payload) -> Result<Response, S3Error> {
+        let number = request.number("partNumber")?.filter(|number| (1..=MAX_PARTS).contains(number));
         let number =
             number.ok_or_else(|| S3Error::new(Code::InvalidArgument, "partNumber must be 1 to 10000"))?;
-        let upload = self.find(id, target)?;
-        let size_bytes = declared_length(headers, &auth)?;
-        let (file, offset) = {
-            let mut parts = upload.parts.lock();
-            let parts = parts.as_mut().ok_or_else(no_such_upload)?;
-            let offset = parts.end;
-            parts.end += size_bytes;
-            (Arc::clone(&parts.file), offset)
-        };
-        let ReceivedBody { sha256, checksum, .. } = receive((&file, offset), headers, auth, body).await?;
-        let etag = hex::encode(sha256);
-        if let Some(parts) = &mut *upload.parts.lock() {
-            parts.parts.insert(number, Part { offset, size_bytes, etag: etag.clone() });
-        }
-        Ok(upload_response(&etag, checksum))
+        let upload = self.find(request)?;
+        let offset = upload.end.fetch_add(payload.length(&request.headers)?, Ordering::Relaxed);
+        let payload = payload.with_checksum(upload.checksum.map(|(algorithm, _)| algorithm));
+        let body = payload.receive((&upload.file, offset), &request.headers, Algorithm::Md5).await?;
+        let checksum = header_map(body.checksum.as_ref().map(Checksum::header));
+        let part = Part { offset, body, modified_ms: now_ms() };
+        let etag = quoted(&part.etag());
+        // The upload may have ended meanwhile.
+        self.find(request)?.parts.lock().insert(number, part);
+        Ok((checksum, [(header::ETAG, etag)]).into_response())
     }
 
     /// Handles AbortMultipartUpload.
-    pub(super) fn abort(&self, id: &str, target: &str) -> Result<Response, S3Error> {
-        self.find(id, target)?;
-        self.0.lock().remove(id);
-        Ok(axum::http::StatusCode::NO_CONTENT.into_response())
+    pub(super) async fn abort(&self, request: &Request) -> Result<Response, S3Error> {
+        match self.find(request) {
+            Ok(upload) => {
+                let _guard = upload.finishing.lock().await;
+                self.open.lock().remove(&upload_key(request));
+            }
+            // Clients abort in their cleanup code, also after a successful completion.
+            Err(_) if self.completed.lock().get(&upload_key(request)).is_some() => {}
+            Err(error) => return Err(error),
+        }
+        Ok(StatusCode::NO_CONTENT.into_response())
     }
 
-    /// Handles CompleteMultipartUpload.
+    /// Handles CompleteMultipartUpload. After a failure the upload stays open.
     pub(super) async fn complete(
         &self,
-        node: &Arc<dyn S3Node>,
-
-        (id, key): (&str, &str),
-        target: &str,
-        list: &str,
+        node: &dyn S3Node,
+        request: &Request,
+        list: &PartList,
     ) -> Result<Response, S3Error> {
-        let (upload, list) = (self.find(id, target)?, parse_part_list(list)?);
-        let (node, key) = (node.clone(), key.to_owned());
-        let mut task = tokio::spawn(async move {
-            let etag = upload.etag.get_or_try_init(|| upload.assemble(&node, &list)).await?;
-            Ok::<_, S3Error>(format!(
-                "<CompleteMultipartUploadResult xmlns=\"http://s3.amazonaws.com/doc/2006-03-01/\"><Bucket>velo</Bucket><Key>{}</Key><ETag>&quot;{etag}&quot;</ETag></CompleteMultipartUploadResult>",
-                escape(&key)
-            ))
-        });
-        if let Ok(result) = tokio::time::timeout(KEEP_ALIVE_INTERVAL, &mut task).await {
-            return Ok(xml_response(&result.map_err(|error| S3Error::new(Code::InternalError, error))??));
-        }
-        // Like S3, send status 200 and then spaces until the result is known. The body may be an error.
-        let rest = futures_util::stream::unfold(Some(task), |task| async move {
-            let mut task = task?;
-            match tokio::time::timeout(KEEP_ALIVE_INTERVAL, &mut task).await {
-                Err(_) => Some((" ".to_owned(), Some(task))),
-                Ok(result) => {
-                    let result = result.unwrap_or_else(|error| Err(S3Error::new(Code::InternalError, error)));
-                    Some((result.unwrap_or_else(|error| error.element()), None))
-                }
+        let key = upload_key(request);
+        if let Ok(upload) = self.find(request) {
+            let _guard = upload.finishing.lock().await;
+            if self.find(request).is_ok() {
+                let completed = upload.publish(node, request, list).await?;
+                self.completed.lock().insert(key.clone(), completed);
+                self.open.lock().remove(&key);
             }
-        });
-        let first = futures_util::stream::iter([XML.to_owned()]);
-        let body = Body::from_stream(first.chain(rest).map(Ok::<_, std::io::Error>));
-        Ok(([(header::CONTENT_TYPE, "application/xml")], body).into_response())
+        }
+        let completed = self.completed.lock().get(&key).cloned();
+        let Completed { etag, checksum } =
+            completed.filter(|completed| completed.etag == list.etag()).ok_or_else(no_such_upload)?;
+        let mut children = location_elements(&request.key) + &element("ETag", quoted(&etag));
+        children.extend(
+            checksum.map(|checksum| checksum.element() + &element("ChecksumType", checksum.kind().name())),
+        );
+        Ok(document("CompleteMultipartUploadResult", &children))
+    }
+
+    /// Handles ListParts.
+    pub(super) fn list_parts(&self, request: &Request) -> Result<Response, S3Error> {
+        let upload = self.find(request)?;
+        let max_parts = request.number("max-parts")?.unwrap_or(MAX_LISTED).min(MAX_LISTED);
+        let mut marker: u32 = request.number("part-number-marker")?.unwrap_or(0);
+        let mut xml = location_elements(&request.key) + &element("UploadId", upload_key(request).1);
+        xml.extend([element("PartNumberMarker", marker), element("MaxParts", max_parts)]);
+        let parts = upload.parts.lock();
+        let mut rest = parts.range(marker.saturating_add(1)..);
+        for (number, part) in rest.by_ref().take(max_parts) {
+            marker = *number;
+            let fields = [
+                element("PartNumber", number),
+                element("LastModified", format_time(part.modified_ms)),
+                element("ETag", quoted(&part.etag())),
+                element("Size", part.body.size_bytes),
+                part.body.checksum.as_ref().map(Checksum::element).unwrap_or_default(),
+            ];
+            xml += &format!("<Part>{}</Part>", fields.concat());
+        }
+        let is_truncated = max_parts > 0 && rest.next().is_some();
+        xml.extend([element("NextPartNumberMarker", marker), element("IsTruncated", is_truncated)]);
+        Ok(document("ListPartsResult", &xml))
+    }
+
+    /// Handles ListMultipartUploads.
+    pub(super) fn list_uploads(&self, request: &Request) -> Result<Response, S3Error> {
+        let [prefix, delimiter, key_marker, id_marker] =
+            ["prefix", "delimiter", "key-marker", "upload-id-marker"]
+                .map(|name| request.parameter(name).unwrap_or_default());
+        let max_uploads = request.number("max-uploads")?.unwrap_or(MAX_LISTED).min(MAX_LISTED);
+        let (mut uploads, mut folders) = (Vec::new(), Vec::new());
+        let (mut last, mut is_truncated) = ((key_marker, id_marker), false);
+        let open = self.open.lock();
+        for ((key, id), upload) in open.range((prefix.max(key_marker).to_owned(), String::new())..) {
+            let Some(rest) = key.strip_prefix(prefix) else { break };
+            let folder = rest.find(delimiter).filter(|_| !delimiter.is_empty());
+            let folder = folder.map(|index| &key[..prefix.len() + index + delimiter.len()]);
+            let entry = folder.map_or((key.as_str(), id.as_str()), |folder| (folder, ""));
+            // A marker without an id covers all uploads of its key.
+            if entry <= last || (entry.0, "") == last {
+                continue;
+            }
+            if uploads.len() + folders.len() == max_uploads {
+                is_truncated = max_uploads > 0;
+                break;
+            }
+            last = entry;
+            if let Some(folder) = folder {
+                folders.push(format!("<CommonPrefixes>{}</CommonPrefixes>", element("Prefix", folder)));
+            } else {
+                let initiated = element("Initiated", format_time(upload.created_ms));
+                uploads.push(format!(
+                    "<Upload>{}{}{initiated}</Upload>",
+                    element("Key", key),
+                    element("UploadId", id)
+                ));
+            }
+        }
+        let children = [
+            element("Bucket", NAMES_BUCKET),
+            element("Prefix", prefix),
+            element("KeyMarker", key_marker),
+            element("UploadIdMarker", id_marker),
+            element("NextKeyMarker", last.0),
+            element("NextUploadIdMarker", last.1),
+            element("MaxUploads", max_uploads),
+            element("IsTruncated", is_truncated),
+            uploads.concat(),
+            folders.concat(),
+        ];
+        Ok(document("ListMultipartUploadsResult", &children.concat()))
     }
 }
 
 impl Upload {
-    async fn assemble(&self, node: &Arc<dyn S3Node>, list: &[(u32, String)]) -> Result<String, S3Error> {
-        let (file, selected_parts) = {
-            let parts = self.parts.lock();
-            let parts = parts.as_ref().ok_or_else(no_such_upload)?;
-            let selected_parts = list.iter().map(|(number, etag)| {
-                let part = parts.parts.get(number).filter(|part| part.etag == *etag);
-                part.cloned().ok_or_else(|| {
-                    S3Error::new(
-                        Code::InvalidPart,
-                        format!("part {number} is missing or has a different ETag"),
-                    )
-                })
-            });
-            (Arc::clone(&parts.file), selected_parts.collect::<Result<Vec<Part>, _>>()?)
+    /// Assembles the listed parts, verifies the object's size and checksum, and writes it to its key.
+    async fn publish(
+        &self,
+        node: &dyn S3Node,
+        request: &Request,
+        list: &PartList,
+    ) -> Result<Completed, S3Error> {
+        let condition = write_condition(request)?;
+        let parts = list.select(&self.parts.lock())?;
+        let size_bytes: u64 = parts.iter().map(|part| part.body.size_bytes).sum();
+        if request.headers.get("x-amz-mp-object-size").is_some_and(|size| *size != size_bytes.to_string()) {
+            let reason =
+                format!("the parts have {size_bytes} bytes, which differs from x-amz-mp-object-size");
+            return Err(S3Error::new(Code::InvalidRequest, reason));
+        }
+        let expected = Checksum::from_headers(&request.headers);
+        let method =
+            self.checksum.or(expected.as_ref().map(|checksum| (checksum.algorithm, checksum.kind())));
+        let (full_object, composite) = match method {
+            None => (None, None),
+            Some((algorithm, kind)) => match ChecksumType::requested(&request.headers).unwrap_or(kind) {
+                ChecksumType::FullObject => (Some(algorithm), None),
+                ChecksumType::Composite => (None, Some(composite_checksum(algorithm, &parts)?)),
+            },
         };
-        let size_bytes = selected_parts.iter().map(|part| part.size_bytes).sum();
-        let ranges = selected_parts.into_iter().flat_map(|part| {
-            let end = part.offset + part.size_bytes;
-            (part.offset..end)
-                .step_by(CHUNK_BYTES as usize)
-                .map(move |offset| offset..end.min(offset + CHUNK_BYTES))
-        });
-        let chunks = futures_util::stream::iter(ranges).then(move |range| {
-            let file = Arc::clone(&file);
-            async move {
-                let read = tokio::task::spawn_blocking(move || {
-                    let mut bytes = vec![0; usize::try_from(range.end - range.start).unwrap_or(0)];
-                    file.read_exact_at(&mut bytes, range.start).map(|()| Bytes::from(bytes))
-                });
-                let read = read.await.map_err(std::io::Error::other).and_then(|read| read);
-                read.map_err(|error| RemoteError::Failed { url: String::new(), reason: error.to_string() })
-            }
-        });
-        let to_s3_error = |error: ApiError| S3Error::from(error);
-        let pipe_error = |error: std::io::Error| to_s3_error(VelodError::Down(error.to_string()).into());
-        let (writer, reader) = PipeWriter::new(chunks.boxed(), "").map_err(pipe_error)?;
-        let (ingested, written) = tokio::join!(node.velod().ingest_sized(size_bytes, reader), writer.run());
-        written.map_err(|error| to_s3_error(error.into()))?;
-        let blob = ingested.map_err(|error| to_s3_error(error.into()))?.blob;
+        let (content, checksum) = assemble(node.velod(), Arc::clone(&self.file), parts, full_object).await?;
+        let checksum = checksum.or(composite);
+        // Clients may omit the number of parts from a composite checksum.
+        if let (Some(expected), Some(actual)) = (&expected, &checksum)
+            && expected != actual
+            && (expected.algorithm, Some(expected.value.as_str()))
+                != (actual.algorithm, actual.value.split('-').next())
+        {
+            let reason = format!("the checksum of the object does not match {}", expected.algorithm.header());
+            return Err(S3Error::new(Code::BadDigest, reason));
+        }
+        let (etag, mut headers) = (list.etag(), self.metadata.clone());
+        headers.extend(checksum.iter().flat_map(Checksum::object_headers));
         node.uploads()
-            .put(
-                &self.target,
-                SizedBlob { blob, size_bytes },
-                Attributes { etag: blob.to_hex(), headers: Vec::new() },
-                Condition::None,
-            )
+            .put(&request.key, content, Attributes { etag: etag.clone(), headers }, condition)
             .await?;
-        self.parts.lock().take();
-        Ok(blob.to_hex())
-    }
-}
-
-/// Parses the part numbers and ETags in a CompleteMultipartUpload request.
-fn parse_part_list(list: &str) -> Result<Vec<(u32, String)>, S3Error> {
-    let malformed = || S3Error::new(Code::MalformedXML, "the body is not a list of parts");
-    let list =
-        Element::parse(list).filter(|list| list.name() == "CompleteMultipartUpload").ok_or_else(malformed)?;
-    let parts = list.children_named("Part").map(|part| {
-        let number = part.get("PartNumber")?.trim().parse::<u32>().ok()?;
-        Some((number, part.get("ETag")?.trim().trim_matches('"').to_owned()))
-    });
-    let parts = parts.collect::<Option<Vec<_>>>().filter(|parts| !parts.is_empty()).ok_or_else(malformed)?;
-    if !parts.is_sorted_by(|(a, _), (b, _)| a < b) {
-        return Err(S3Error::new(Code::InvalidPartOrder, "the parts are not in ascending order"));
-    }
-    Ok(parts)
-}
-
-fn xml_response(element: &str) -> Response {
-    ([(header::CONTENT_TYPE, "application/xml")], format!("{XML}{element}")).into_response()
-}
-
-/// Builds the response to a successful upload.
-pub(super) fn upload_response(etag: &str, checksum: Option<(String, String)>) -> Response {
-    let mut response = [(header::ETAG, format!("\"{etag}\""))].into_response();
-    if let Some((name, value)) = checksum
-        && let (Ok(name), Ok(value)) = (name.parse::<header::HeaderName>(), value.parse())
-    {
-        response.headers_mut().insert(name, value);
-    }
-    response
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn part_lists_must_be_well_formed_and_ascending() {
-        let list = |parts: &str| {
-            let list = format!("<CompleteMultipartUpload xmlns=\"x\">{parts}</CompleteMultipartUpload>");
-            parse_part_list(&list).map_err(|error| error.code)
-        };
-        let part =
-            |number: u32| format!("<Part><ETag>&quot;a&quot;</ETag><PartNumber>{number}</PartNumber></Part>");
-        assert_eq!(list(&(part(1) + &part(3))), Ok(vec![(1, "a".to_owned()), (3, "a".to_owned())]));
-        assert_eq!(list(&(part(3) + &part(1))), Err(Code::InvalidPartOrder));
-        assert_eq!(list(&(part(1) + &part(1))), Err(Code::InvalidPartOrder));
-        assert_eq!(list(""), Err(Code::MalformedXML));
-        assert_eq!(parse_part_list("no XML").map_err(|error| error.code), Err(Code::MalformedXML));
+        Ok(Completed { etag, checksum })
     }
 }

@@ -3,38 +3,33 @@
 //! The metadata of an object is cached for `s3.revalidate_s`. A response never mixes versions: if the object
 //! is replaced before the old version has been imported completely, the response ends with an error.
 
-use std::collections::BTreeMap;
 use std::io;
 use std::ops::Range;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use axum::body::Body;
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, header};
 use axum::response::{IntoResponse as _, Response};
 use futures_util::TryStreamExt as _;
-use parking_lot::Mutex;
 use velo_proto::payloads::SourceFile;
 
 use super::conditions::{Outcome, evaluate};
 use super::error::{Code, S3Error};
 use super::node::S3Node;
-use super::{Endpoint, Request, proxy_response};
+use super::response::proxy_response;
+use super::{Endpoint, Request, forward};
 use crate::endpoint::ApiError;
 use crate::endpoint::content::{as_blob, chunks};
 use crate::endpoint::range::{RequestedRange, parse_range};
 use crate::endpoint::reader::OpenBlob;
 use crate::endpoint::sendfile::SendfileQueue;
 use crate::imports::{ImportError, Part, s3_object};
-use crate::keyed_lock::KeyedLock;
 use crate::remote::{Bucket, RemoteError};
 
 /// Maximum wait for the first bytes of an object that is being imported. Clients time out after 60 s, and
 /// retry after an error.
 const FIRST_BYTE_TIMEOUT: Duration = Duration::from_secs(45);
-/// Maximum number of objects whose metadata is cached.
-const MAX_CACHED_HEADS: usize = 100_000;
 /// Maximum number of retries for an object that was replaced or lost during the request.
 const MAX_RETRIES: usize = 3;
 const CHECKSUM_MODE: HeaderName = HeaderName::from_static("x-amz-checksum-mode");
@@ -52,64 +47,6 @@ const PER_RESPONSE_HEADERS: [&str; 10] = [
     "x-amz-id-2",
     "x-amz-request-id",
 ];
-
-/// A cache of HEAD responses by `BUCKET/KEY`, with the time of each request.
-#[derive(Debug, Default)]
-pub(super) struct HeadCache {
-    entries: Mutex<BTreeMap<String, (Instant, Arc<HeaderMap>)>>,
-    /// Number of invalidations. A response may be stale if this changed while it was in flight.
-    invalidations: AtomicU64,
-    requests: KeyedLock,
-}
-
-impl HeadCache {
-    fn get(&self, path: &str, is_current: impl Fn(Instant) -> bool) -> Option<Arc<HeaderMap>> {
-        let heads = self.entries.lock();
-        heads.get(path).filter(|(fetched_at, _)| is_current(*fetched_at)).map(|(_, head)| Arc::clone(head))
-    }
-
-    /// Returns the cached metadata, or requests it. Concurrent callers share one request.
-    async fn get_or_fetch<R, E>(
-        &self,
-        path: String,
-        is_current: impl Fn(Instant) -> bool,
-        fetch: impl AsyncFnOnce() -> Result<Result<HeaderMap, R>, E>,
-    ) -> Result<Result<Arc<HeaderMap>, R>, E> {
-        if let Some(cached) = self.get(&path, &is_current) {
-            return Ok(Ok(cached));
-        }
-        let _guard = self.requests.lock(&path).await;
-        if let Some(cached) = self.get(&path, &is_current) {
-            return Ok(Ok(cached));
-        }
-        let (fetched_at, invalidations) = (Instant::now(), self.invalidations.load(Ordering::Acquire));
-        Ok(fetch().await?.map(|metadata| {
-            let metadata = Arc::new(metadata);
-            let mut cached = self.entries.lock();
-            if self.invalidations.load(Ordering::Acquire) == invalidations {
-                if cached.len() >= MAX_CACHED_HEADS {
-                    cached.pop_first();
-                }
-                cached.insert(path, (fetched_at, Arc::clone(&metadata)));
-            }
-            metadata
-        }))
-    }
-
-    /// Invalidates the metadata of one object.
-    pub(super) fn invalidate(&self, path: &str) {
-        let mut cached = self.entries.lock();
-        self.invalidations.fetch_add(1, Ordering::AcqRel);
-        cached.remove(path);
-    }
-
-    /// Invalidates the metadata of all objects under a prefix.
-    pub(super) fn invalidate_prefix(&self, prefix: &str) {
-        let mut cached = self.entries.lock();
-        self.invalidations.fetch_add(1, Ordering::AcqRel);
-        cached.retain(|path, _| !path.starts_with(prefix));
-    }
-}
 
 /// Whether an object is within `scope`, which is `BUCKET` or `BUCKET/PREFIX`.
 fn is_within(bucket: &str, key: &str, scope: &str) -> bool {
@@ -208,18 +145,23 @@ impl Endpoint {
         request: &Request,
     ) -> Result<Response, S3Error> {
         let key = request.key.as_str();
+        let path = format!("{}/{key}", bucket.name());
         let mut retries_left = MAX_RETRIES;
         loop {
             let head = match self.head(bucket, key).await? {
                 Ok(head) => head,
                 Err(error_response) => return Ok(error_response),
             };
-            let url = format!("s3://{}/{key}", bucket.name());
+            // The client may know a newer ETag from another node.
+            if retries_left == MAX_RETRIES && evaluate(&request.headers, &head) == Outcome::Failed {
+                self.heads.invalidate(&path);
+                retries_left -= 1;
+                continue;
+            }
+            let url = format!("s3://{path}");
             let Some(source) = s3_object(url, &head) else {
                 // Without an ETag and a size, a cached copy cannot be validated.
-                return Ok(proxy_response(
-                    bucket.forward_read(&request.method, key, &request.parameters, &request.headers).await?,
-                ));
+                return forward::read(bucket, request).await;
             };
             let part = match request.parameter("partNumber") {
                 Some(_) => match self.fetch_part_range(bucket, request, &head).await? {
@@ -230,7 +172,7 @@ impl Endpoint {
             };
             match self.serve_version(bucket, request, &head, source, part).await {
                 Err(None) if retries_left > 0 => {
-                    self.heads.invalidate(&format!("{}/{key}", bucket.name()));
+                    self.heads.invalidate(&path);
                     retries_left -= 1;
                 }
                 Err(None) => {
@@ -264,10 +206,11 @@ impl Endpoint {
             upstream_response.headers().get(header::CONTENT_RANGE).and_then(|range| range.to_str().ok());
         let range = range.and_then(|range| range.strip_prefix("bytes ")?.split('/').next());
         let Some(range) = range.filter(|_| upstream_response.status().is_success()) else {
-            let upstream_response = bucket
-                .forward_read(&request.method, &request.key, &request.parameters, &request.headers)
-                .await?;
-            return Ok(Err(proxy_response(upstream_response)));
+            let response = forward::read(bucket, request).await?;
+            if response.headers().get(header::ETAG) != head.get(header::ETAG) {
+                self.heads.invalidate(&format!("{}/{}", bucket.name(), request.key));
+            }
+            return Ok(Err(response));
         };
         Ok(Ok(PartRange {
             range: format!("bytes={range}"),
@@ -391,41 +334,7 @@ fn copy_metadata(headers: &mut HeaderMap, head: &HeaderMap, request: &Request, i
 
 #[cfg(test)]
 mod tests {
-    use std::convert::Infallible;
-    use std::sync::atomic::AtomicUsize;
-
     use super::*;
-
-    #[tokio::test]
-    async fn concurrent_lookups_share_one_request() {
-        let (heads, requests) = (HeadCache::default(), AtomicUsize::new(0));
-        let fetch = async || {
-            requests.fetch_add(1, Ordering::Relaxed);
-            tokio::time::sleep(Duration::from_millis(10)).await;
-            Ok::<_, Infallible>(Ok::<_, ()>(HeaderMap::new()))
-        };
-        let lookups = (0..8).map(|_| heads.get_or_fetch("models/weights".to_owned(), |_| true, fetch));
-        for cached in futures_util::future::join_all(lookups).await {
-            assert!(cached.is_ok_and(|metadata| metadata.is_ok()));
-        }
-        assert_eq!(requests.load(Ordering::Relaxed), 1);
-        let refetched = heads.get_or_fetch("models/weights".to_owned(), |_| false, fetch).await;
-        assert!(refetched.is_ok_and(|metadata| metadata.is_ok()));
-        assert_eq!(requests.load(Ordering::Relaxed), 2, "the cached entry is stale");
-    }
-
-    #[tokio::test]
-    async fn a_response_from_before_a_write_is_not_cached() {
-        let heads = HeadCache::default();
-        let fetch = async || {
-            // The object is overwritten while the request is in flight.
-            heads.invalidate("models/weights");
-            Ok::<_, Infallible>(Ok::<_, ()>(HeaderMap::new()))
-        };
-        let metadata = heads.get_or_fetch("models/weights".to_owned(), |_| true, fetch).await;
-        assert!(metadata.is_ok_and(|metadata| metadata.is_ok()));
-        assert!(heads.get("models/weights", |_| true).is_none());
-    }
 
     #[test]
     fn a_scope_is_a_bucket_or_a_key_prefix() {

@@ -6,22 +6,23 @@
 //! Source: "Signature Calculations for the Authorization Header: Transferring Payload in Multiple Chunks" of
 //! the S3 API reference.
 
+use std::collections::BTreeMap;
 use std::fs::File;
 use std::os::unix::fs::FileExt as _;
+use std::path::Path;
 use std::sync::Arc;
 
 use aws_lc_rs::digest;
 use axum::body::Body;
 use axum::http::{HeaderMap, header};
-use base64::Engine as _;
-use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
-use crc_fast::CrcAlgorithm;
 use futures_util::StreamExt as _;
-use md5::Digest as _;
 
+use super::checksum::{Algorithm, Checksum};
 use super::error::{Code, S3Error};
 use super::signature::{Authorization, ChunkVerifier, UNSIGNED};
+use super::spool::{Spool, temporary_file};
+use crate::remote::Element;
 
 /// Prefix of `x-amz-content-sha256` for an `aws-chunked` body.
 const STREAMING_PREFIX: &str = "STREAMING-";
@@ -29,56 +30,27 @@ const STREAMING_PREFIX: &str = "STREAMING-";
 const MAX_BODY_BYTES: u64 = 5 << 30;
 /// Maximum length of a chunk header or trailer line.
 const MAX_LINE_BYTES: usize = 8 << 10;
-/// Bytes that are buffered before a write to disk.
-const WRITE_BUFFER_BYTES: usize = 1 << 20;
+/// Maximum size of a list of parts or keys.
+const MAX_XML_BYTES: u64 = 8 << 20;
+const CONTENT_MD5: &str = "content-md5";
+
+/// A body that has not been received yet.
+pub(super) struct Payload {
+    auth: Authorization,
+    body: Body,
+    /// Whether `x-amz-checksum-*` headers describe this body.
+    has_checksum_headers: bool,
+    /// The checksum that is computed even if the client sends none.
+    default_checksum: Option<Algorithm>,
+}
 
 /// The size and digests of a verified body.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub(super) struct ReceivedBody {
     pub(super) size_bytes: u64,
-    pub(super) sha256: [u8; 32],
-    /// The header name and value of the client's checksum.
-    pub(super) checksum: Option<(String, String)>,
-}
-
-/// An incremental checksum.
-enum Checksum {
-    Md5(Box<md5::Md5>),
-    Crc(Box<crc_fast::Digest>, usize),
-    Sha(Box<digest::Context>),
-}
-
-impl Checksum {
-    /// Returns the algorithm for a checksum header.
-    fn for_header(name: &str) -> Option<Self> {
-        let crc = |algorithm, bytes| Self::Crc(Box::new(crc_fast::Digest::new(algorithm)), bytes);
-        let sha = |algorithm| Self::Sha(Box::new(digest::Context::new(algorithm)));
-        Some(match name {
-            "content-md5" => Self::Md5(Box::default()),
-            "x-amz-checksum-crc32" => crc(CrcAlgorithm::Crc32IsoHdlc, 4),
-            "x-amz-checksum-crc32c" => crc(CrcAlgorithm::Crc32Iscsi, 4),
-            "x-amz-checksum-crc64nvme" => crc(CrcAlgorithm::Crc64Nvme, 8),
-            "x-amz-checksum-sha1" => sha(&digest::SHA1_FOR_LEGACY_USE_ONLY),
-            "x-amz-checksum-sha256" => sha(&digest::SHA256),
-            _ => return None,
-        })
-    }
-
-    fn update(&mut self, bytes: &[u8]) {
-        match self {
-            Self::Md5(sum) => sum.update(bytes),
-            Self::Crc(sum, _) => sum.update(bytes),
-            Self::Sha(sum) => sum.update(bytes),
-        }
-    }
-
-    fn finish(self) -> String {
-        match self {
-            Self::Md5(sum) => BASE64_STANDARD.encode(sum.finalize()),
-            Self::Crc(sum, bytes) => BASE64_STANDARD.encode(&sum.finalize().to_be_bytes()[8 - bytes..]),
-            Self::Sha(sum) => BASE64_STANDARD.encode(sum.finish()),
-        }
-    }
+    pub(super) digests: BTreeMap<Algorithm, Vec<u8>>,
+    /// The checksum that the client has sent or requested.
+    pub(super) checksum: Option<Checksum>,
 }
 
 /// The element that the decoder expects next.
@@ -208,117 +180,143 @@ impl ChunkDecoder {
     }
 }
 
-/// Returns the declared length of the decoded body.
-pub(super) fn declared_length(headers: &HeaderMap, auth: &Authorization) -> Result<u64, S3Error> {
-    let is_chunked = auth.payload_hash.starts_with(STREAMING_PREFIX);
-    let name = if is_chunked { "x-amz-decoded-content-length" } else { header::CONTENT_LENGTH.as_str() };
-    let length = headers.get(name).and_then(|value| value.to_str().ok()?.parse::<u64>().ok());
-    match length {
-        None => Err(S3Error::new(Code::MissingContentLength, format!("the request has no header {name}"))),
-        Some(length) if length > MAX_BODY_BYTES => {
-            Err(S3Error::new(Code::EntityTooLarge, "a request is limited to 5 GiB: use a multipart upload"))
-        }
-        Some(length) => Ok(length),
+impl Payload {
+    pub(super) fn new(auth: Authorization, body: Body) -> Self {
+        Self { auth, body, has_checksum_headers: true, default_checksum: None }
     }
-}
 
-/// Creates an unnamed file, which disappears when it is closed.
-pub(super) fn temporary_file(folder: &std::path::Path) -> Result<Arc<File>, S3Error> {
-    tempfile::tempfile_in(folder).map(Arc::new).map_err(|error| write_error(&error))
-}
+    /// Wraps a plain body that the node itself has read.
+    pub(super) fn unsigned(body: Body) -> Self {
+        Self::new(Authorization::unsigned(true), body)
+    }
 
-fn write_error(error: &std::io::Error) -> S3Error {
-    S3Error::new(
-        Code::InternalError,
-        format!("cannot write a file in the data directory of the node: {error}"),
-    )
-}
+    /// Also computes this checksum.
+    pub(super) fn with_checksum(self, default_checksum: Option<Algorithm>) -> Self {
+        Self { default_checksum, ..self }
+    }
 
-/// Writes a body to `file` at offset `start`, and verifies it.
-pub(super) async fn receive(
-    (file, start): (&Arc<File>, u64),
-    headers: &HeaderMap,
-    auth: Authorization,
-    body: Body,
-) -> Result<ReceivedBody, S3Error> {
-    let size_bytes = declared_length(headers, &auth)?;
-    let is_chunked = auth.payload_hash.starts_with(STREAMING_PREFIX);
-    let header_value =
-        |name: &str| headers.get(name).and_then(|value| value.to_str().ok()).map(str::to_owned);
-    let trailer = header_value("x-amz-trailer").map(|name| name.trim().to_ascii_lowercase());
-    let header_names = headers.keys().map(|name| name.as_str().to_owned()).chain(trailer);
-    let mut hashers: Vec<(String, Checksum)> =
-        header_names.filter_map(|name| Checksum::for_header(&name).map(|hasher| (name, hasher))).collect();
-    let mut hash = digest::Context::new(&digest::SHA256);
-    let is_signed = auth.chunk_verifier.is_some();
-    let mut decoder = is_chunked.then(|| ChunkDecoder::new(auth.chunk_verifier));
-    let (mut received_bytes, mut buffer, mut data) = (0, Vec::new(), body.into_data_stream());
-    while let Some(bytes) = data.next().await {
-        let bytes = bytes.map_err(|_| S3Error::new(Code::IncompleteBody, "the body ended early"))?;
-        let content = match &mut decoder {
-            Some(decoder) => decoder.decode(bytes)?,
-            None => vec![bytes],
-        };
-        for slice in content {
-            received_bytes += slice.len() as u64;
-            if received_bytes > size_bytes {
-                return Err(S3Error::new(
-                    Code::InvalidRequest,
-                    "the body is longer than its declared length",
-                ));
+    /// Marks the body of CompleteMultipartUpload, whose checksum headers describe the object.
+    pub(super) fn into_part_list(self) -> Self {
+        Self { has_checksum_headers: false, ..self }
+    }
+
+    fn is_chunked(&self) -> bool {
+        self.auth.payload_hash.starts_with(STREAMING_PREFIX)
+    }
+
+    /// Returns the declared length of the decoded body.
+    pub(super) fn length(&self, headers: &HeaderMap) -> Result<u64, S3Error> {
+        let name =
+            if self.is_chunked() { "x-amz-decoded-content-length" } else { header::CONTENT_LENGTH.as_str() };
+        match headers.get(name).and_then(|value| value.to_str().ok()?.parse::<u64>().ok()) {
+            None => {
+                Err(S3Error::new(Code::MissingContentLength, format!("the request has no header {name}")))
             }
-            hash.update(&slice);
-            hashers.iter_mut().for_each(|(_, hasher)| hasher.update(&slice));
-            buffer.extend_from_slice(&slice);
-        }
-        if buffer.len() >= WRITE_BUFFER_BYTES {
-            let offset = start + received_bytes - buffer.len() as u64;
-            write(file, offset, std::mem::replace(&mut buffer, Vec::with_capacity(WRITE_BUFFER_BYTES)))
-                .await?;
+            Some(length) if length > MAX_BODY_BYTES => Err(S3Error::new(
+                Code::EntityTooLarge,
+                "a request is limited to 5 GiB: use a multipart upload",
+            )),
+            Some(length) => Ok(length),
         }
     }
-    let offset = start + received_bytes - buffer.len() as u64;
-    write(file, offset, buffer).await?;
-    let is_terminated = |decoder: &ChunkDecoder| {
-        decoder.state == DecoderState::End || (decoder.state == DecoderState::Trailer && !is_signed)
-    };
-    if received_bytes != size_bytes || !decoder.as_ref().is_none_or(is_terminated) {
-        return Err(S3Error::new(
-            Code::IncompleteBody,
-            format!("only {received_bytes} of {size_bytes} bytes were received"),
-        ));
-    }
-    let sha256: [u8; 32] = hash.finish().as_ref().try_into().expect("a SHA-256 has 32 bytes");
-    if !is_chunked
-        && auth.payload_hash != UNSIGNED
-        && hex::encode(sha256) != auth.payload_hash.to_ascii_lowercase()
-    {
-        let reason = "the SHA-256 of the body does not match x-amz-content-sha256";
-        return Err(S3Error::new(Code::XAmzContentSHA256Mismatch, reason));
-    }
-    let trailers = decoder.map(|decoder| decoder.trailers).unwrap_or_default();
-    let mut checksum = None;
-    for (name, hasher) in hashers {
-        let from_trailer =
-            trailers.iter().find(|(candidate, _)| *candidate == name).map(|(_, value)| value.clone());
-        let expected = from_trailer.or_else(|| header_value(&name)).unwrap_or_default();
-        if hasher.finish() != expected {
-            return Err(S3Error::new(
-                Code::BadDigest,
-                format!("the checksum of the body does not match {name}"),
-            ));
-        }
-        if name != "content-md5" {
-            checksum = Some((name, expected));
-        }
-    }
-    Ok(ReceivedBody { size_bytes, sha256, checksum })
-}
 
-async fn write(file: &Arc<File>, offset: u64, bytes: Vec<u8>) -> Result<(), S3Error> {
-    let file = Arc::clone(file);
-    let written = tokio::task::spawn_blocking(move || file.write_all_at(&bytes, offset)).await;
-    written.map_err(std::io::Error::other).and_then(|written| written).map_err(|error| write_error(&error))
+    /// Returns the names of the headers and trailers that carry checksums of the body.
+    fn checksum_fields(&self, headers: &HeaderMap) -> Vec<(String, Algorithm)> {
+        let trailer = headers.get("x-amz-trailer").and_then(|name| name.to_str().ok());
+        let names = headers.keys().map(|name| name.as_str()).chain(trailer);
+        let fields = names.map(|name| name.trim().to_ascii_lowercase()).filter_map(|name| {
+            let algorithm = match name.as_str() {
+                CONTENT_MD5 => Algorithm::Md5,
+                name => Algorithm::from_header(name).filter(|_| self.has_checksum_headers)?,
+            };
+            Some((name, algorithm))
+        });
+        fields.collect()
+    }
+
+    /// Writes the body to `file` at offset `start`, and verifies it. The result includes the digest `required`.
+    pub(super) async fn receive(
+        self,
+        (file, start): (&Arc<File>, u64),
+        headers: &HeaderMap,
+        required: Algorithm,
+    ) -> Result<ReceivedBody, S3Error> {
+        let (size_bytes, fields) = (self.length(headers)?, self.checksum_fields(headers));
+        let signed_hash =
+            Some(self.auth.payload_hash.clone()).filter(|hash| !self.is_chunked() && hash != UNSIGNED);
+        let mut reported = self.default_checksum;
+        let mut algorithms: Vec<_> =
+            fields.iter().map(|(_, algorithm)| *algorithm).chain([required]).collect();
+        algorithms.extend(reported.into_iter().chain(signed_hash.as_ref().map(|_| Algorithm::Sha256)));
+        let mut spool = Spool::new(file, start, algorithms.into_iter());
+        let trailers = self.decode_into(&mut spool, size_bytes).await?;
+        let digests = spool.finish().await?;
+        if signed_hash
+            .is_some_and(|hash| !hash.eq_ignore_ascii_case(&hex::encode(&digests[&Algorithm::Sha256])))
+        {
+            let reason = "the SHA-256 of the body does not match x-amz-content-sha256";
+            return Err(S3Error::new(Code::XAmzContentSHA256Mismatch, reason));
+        }
+        let checksum = |algorithm| Checksum::new(algorithm, &digests[&algorithm]);
+        for (name, algorithm) in fields {
+            let trailer =
+                trailers.iter().find(|(candidate, _)| *candidate == name).map(|(_, value)| value.as_str());
+            if trailer.or_else(|| headers.get(&name)?.to_str().ok()) != Some(&checksum(algorithm).value) {
+                let reason = format!("the checksum of the body does not match {name}");
+                return Err(S3Error::new(Code::BadDigest, reason));
+            }
+            if name != CONTENT_MD5 {
+                reported = Some(algorithm);
+            }
+        }
+        Ok(ReceivedBody { size_bytes, checksum: reported.map(checksum), digests })
+    }
+
+    /// Writes exactly `size_bytes` of decoded data, and returns the trailers.
+    async fn decode_into(self, spool: &mut Spool, size_bytes: u64) -> Result<Vec<(String, String)>, S3Error> {
+        let is_signed = self.auth.chunk_verifier.is_some();
+        let mut decoder = self.is_chunked().then(|| ChunkDecoder::new(self.auth.chunk_verifier));
+        let (mut received_bytes, mut data) = (0, self.body.into_data_stream());
+        while let Some(bytes) = data.next().await {
+            let bytes = bytes.map_err(|_| S3Error::new(Code::IncompleteBody, "the body ended early"))?;
+            let content = match &mut decoder {
+                Some(decoder) => decoder.decode(bytes)?,
+                None => vec![bytes],
+            };
+            for slice in content {
+                received_bytes += slice.len() as u64;
+                if received_bytes > size_bytes {
+                    return Err(S3Error::new(
+                        Code::InvalidRequest,
+                        "the body is longer than its declared length",
+                    ));
+                }
+                spool.write(&slice).await?;
+            }
+        }
+        let is_terminated = |decoder: &ChunkDecoder| {
+            decoder.state == DecoderState::End || (decoder.state == DecoderState::Trailer && !is_signed)
+        };
+        if received_bytes != size_bytes || !decoder.as_ref().is_none_or(is_terminated) {
+            let reason = format!("only {received_bytes} of {size_bytes} bytes were received");
+            return Err(S3Error::new(Code::IncompleteBody, reason));
+        }
+        Ok(decoder.map(|decoder| decoder.trailers).unwrap_or_default())
+    }
+
+    /// Receives and parses an XML document, through a temporary file in `folder`.
+    pub(super) async fn receive_xml(self, folder: &Path, headers: &HeaderMap) -> Result<Element, S3Error> {
+        if self.length(headers)? > MAX_XML_BYTES {
+            return Err(S3Error::new(Code::EntityTooLarge, "an XML document is limited to 8 MiB"));
+        }
+        let file = temporary_file(folder)?;
+        let received = self.receive((&file, 0), headers, Algorithm::Sha256).await?;
+        let mut xml = vec![0; received.size_bytes as usize];
+        // The data is still in the page cache, so this read does not block.
+        file.read_exact_at(&mut xml, 0).map_err(S3Error::internal)?;
+        let document = str::from_utf8(&xml).ok().and_then(Element::parse);
+        document.ok_or_else(|| S3Error::new(Code::MalformedXML, "the body is not an XML document"))
+    }
 }
 
 #[cfg(test)]
@@ -338,11 +336,20 @@ mod tests {
         let bytes = body.bytes().map(|byte| Ok::<_, std::io::Error>(Bytes::from(vec![byte])));
         let body = Body::from_stream(futures_util::stream::iter(bytes));
         let file = temporary_file(&std::env::temp_dir()).expect("a file");
-        let received =
-            receive((&file, 5), &headers.collect(), auth, body).await.map_err(|error| error.code)?;
+        let received = Payload::new(auth, body)
+            .receive((&file, 5), &headers.collect(), Algorithm::Md5)
+            .await
+            .map_err(|error| error.code)?;
         let mut text = vec![0; received.size_bytes as usize];
         file.read_exact_at(&mut text, 5).expect("the file is readable");
         Ok(String::from_utf8(text).expect("text"))
+    }
+
+    #[tokio::test]
+    async fn a_document_must_be_xml() {
+        let headers = HeaderMap::from_iter([(header::CONTENT_LENGTH, 6.into())]);
+        let result = Payload::unsigned("no XML".into()).receive_xml(&std::env::temp_dir(), &headers).await;
+        assert_eq!(result.map_err(|error| error.code), Err(Code::MalformedXML));
     }
 
     #[tokio::test]

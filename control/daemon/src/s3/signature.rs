@@ -3,7 +3,7 @@
 //! Source: "Signature Calculations for the Authorization Header" and "Authenticating Requests: Using Query
 //! Parameters" of the S3 API reference.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 
 use aws_lc_rs::{digest, hmac};
 use axum::http::{HeaderMap, Method};
@@ -21,6 +21,21 @@ const ALGORITHM: &str = "AWS4-HMAC-SHA256";
 const EMPTY_SHA256: &str = "e3b0c44298fc1c149afbf4c8996fb92427ae41e4649b934ca495991b7852b855";
 /// The parameter that names the access key in URLs of Signature Version 2.
 const V2_KEY_PARAMETER: &str = "AWSAccessKeyId";
+/// Query parameters that carry a signature.
+const SIGNATURE_PARAMETERS: [&str; 9] = [
+    V2_KEY_PARAMETER,
+    "Expires",
+    "Signature",
+    "X-Amz-Algorithm",
+    "X-Amz-Credential",
+    "X-Amz-Date",
+    "X-Amz-Expires",
+    "X-Amz-Signature",
+    "X-Amz-SignedHeaders",
+];
+/// `x-amz-*` headers that a write may leave out of its signed headers, because they cannot change its effect.
+const OPTIONALLY_SIGNED: [&str; 4] =
+    ["x-amz-content-sha256", "x-amz-date", "x-amz-security-token", "x-amz-user-agent"];
 /// The payload hash of an unsigned body.
 pub(super) const UNSIGNED: &str = "UNSIGNED-PAYLOAD";
 /// Maximum clock skew of a client.
@@ -43,6 +58,13 @@ pub(super) struct Authorization {
     pub(super) payload_hash: String,
     /// The verifier for a body with signed chunks.
     pub(super) chunk_verifier: Option<ChunkVerifier>,
+}
+
+impl Authorization {
+    /// Returns the result for a request whose body has no signature.
+    pub(super) fn unsigned(may_write: bool) -> Self {
+        Self { may_write, payload_hash: UNSIGNED.to_owned(), chunk_verifier: None }
+    }
 }
 
 /// Checks signatures of chunks, each of which covers the one before it.
@@ -96,19 +118,23 @@ struct SignatureFields {
 
 /// The parameters of a query, decoded.
 pub(super) fn parse_query(query: &str) -> Vec<(String, String)> {
-    let decoded = |text: &str| percent_decode_str(&text.replace('+', " ")).decode_utf8_lossy().into_owned();
     let pairs = query.split('&').filter(|pair| !pair.is_empty());
     pairs
         .map(|pair| {
             let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
-            (decoded(name), decoded(value))
+            (decode_query_text(name), decode_query_text(value))
         })
         .collect()
 }
 
+/// Decodes URL-encoded text in which `+` is a space.
+pub(super) fn decode_query_text(text: &str) -> String {
+    percent_decode_str(&text.replace('+', " ")).decode_utf8_lossy().into_owned()
+}
+
 /// Whether a query parameter is part of the signature.
 pub(super) fn is_signature_parameter(name: &str) -> bool {
-    name.starts_with("X-Amz-") || [V2_KEY_PARAMETER, "Expires", "Signature"].contains(&name)
+    SIGNATURE_PARAMETERS.contains(&name)
 }
 
 /// Returns the unverified access key of a request, or `None` if it is not signed.
@@ -135,11 +161,7 @@ pub(super) fn check(
         let credentials = configured.iter().find(|entry| entry.access_key == *key).ok_or_else(unknown_key)?;
         let resource = bucket.map_or_else(|| path.to_owned(), |bucket| format!("/{bucket}{path}"));
         presigned::check(&credentials.secret_key, (method, &resource), &parameters, headers, now_ms)?;
-        return Ok(Authorization {
-            may_write: credentials.may_write,
-            payload_hash: UNSIGNED.to_owned(),
-            chunk_verifier: None,
-        });
+        return Ok(Authorization::unsigned(credentials.may_write));
     }
     let fields = parse_signature(&parameters, headers)?;
     let scope: Vec<&str> = fields.credential.split('/').collect();
@@ -175,6 +197,9 @@ pub(super) fn check(
     hmac::verify(&key, string_to_sign.as_bytes(), &provided).map_err(|_| {
         S3Error::new(Code::SignatureDoesNotMatch, "the signature was made with another secret key")
     })?;
+    if !method.is_safe() {
+        check_headers_signed(headers, &fields.signed_headers)?;
+    }
     let dated_scope = format!("{}\n{day}/{region}/{service}/{terminator}", fields.date);
     let is_chained = fields.payload.starts_with("STREAMING-AWS4-HMAC-SHA256");
     let chain =
@@ -184,6 +209,19 @@ pub(super) fn check(
         payload_hash: fields.payload,
         chunk_verifier: chain,
     })
+}
+
+/// Refuses unsigned `x-amz-*` headers, as S3 does. With `x-amz-copy-source`, the holder of a presigned URL
+/// could otherwise turn an upload into a copy of any object.
+fn check_headers_signed(headers: &HeaderMap, signed_headers: &str) -> Result<(), S3Error> {
+    let allowed: HashSet<&str> = signed_headers.split(';').chain(OPTIONALLY_SIGNED).collect();
+    match headers.keys().find(|name| name.as_str().starts_with("x-amz-") && !allowed.contains(name.as_str()))
+    {
+        Some(name) => {
+            Err(S3Error::new(Code::AccessDenied, format!("the signature must include the header {name}")))
+        }
+        None => Ok(()),
+    }
 }
 
 fn skew_error() -> S3Error {
@@ -246,12 +284,13 @@ fn canonical_request(
 ) -> String {
     let path: Vec<u8> = percent_decode_str(path).collect();
     let encoded = |text: &str| percent_encode(text.as_bytes(), QUERY_ESCAPES).to_string();
-    let mut query: Vec<String> = parameters
+    let mut query: Vec<(String, String)> = parameters
         .iter()
         .filter(|(name, _)| name != "X-Amz-Signature")
-        .map(|(name, value)| format!("{}={}", encoded(name), encoded(value)))
+        .map(|(name, value)| (encoded(name), encoded(value)))
         .collect();
     query.sort();
+    let query: Vec<String> = query.iter().map(|(name, value)| format!("{name}={value}")).collect();
     let mut text = format!("{method}\n{}\n{}\n", percent_encode(&path, PATH_ESCAPES), query.join("&"));
     for name in fields.signed_headers.split(';') {
         let values = headers.get_all(name).iter().map(|value| {

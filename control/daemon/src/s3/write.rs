@@ -1,84 +1,74 @@
-//! Write requests: uploads to names of the cluster, and uploads and deletions that are forwarded to buckets.
-//!
-//! Only the signature of `s3.write_access_key` permits them. A bucket is written with the credentials of the
-//! node.
-
-use std::sync::Arc;
+//! Identifies and dispatches the requests that only `s3.write_access_key` may send.
 
 use axum::body::Body;
-use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, header};
-use axum::response::Response;
-use velo_object::SizedBlob;
+use axum::http::StatusCode;
+use axum::response::{IntoResponse as _, Response};
 
 use super::error::{Code, S3Error};
-use super::multipart::upload_response;
-use super::payload::{declared_length, receive, temporary_file};
+use super::parts::PartList;
+use super::payload::Payload;
+use super::response::spawn_with_keep_alive;
 use super::signature::Authorization;
-use super::{ApiError, Endpoint, NAMES_BUCKET, Request, not_implemented, proxy_response};
-use crate::imports::s3_object;
-use crate::remote::{Bucket, UploadBody};
-use crate::uploads::{Attributes, Condition, check_key};
+use super::{Endpoint, NAMES_BUCKET, Request, copy, delete, forward, not_implemented, put};
 
-/// Maximum size of the part list of a multipart upload.
-const MAX_LIST_BYTES: u64 = 8 << 20;
-/// Standard headers that are forwarded to the bucket, in addition to `x-amz-*`.
-const FORWARDED_HEADERS: [HeaderName; 9] = [
-    header::CACHE_CONTROL,
-    header::CONTENT_DISPOSITION,
-    header::CONTENT_ENCODING,
-    header::CONTENT_LANGUAGE,
-    header::CONTENT_TYPE,
-    header::EXPIRES,
-    header::IF_MATCH,
-    header::IF_NONE_MATCH,
-    HeaderName::from_static("content-md5"),
-];
-/// `x-amz-*` headers that apply only between the client and this node.
-const HOP_HEADERS: [&str; 6] = [
-    "x-amz-content-sha256",
-    "x-amz-date",
-    "x-amz-decoded-content-length",
-    "x-amz-security-token",
-    "x-amz-trailer",
-    "x-amz-user-agent",
+/// Parameters that select a page of ListParts or ListMultipartUploads.
+const PAGE_PARAMETERS: [&str; 8] = [
+    "delimiter",
+    "encoding-type",
+    "key-marker",
+    "max-parts",
+    "max-uploads",
+    "part-number-marker",
+    "prefix",
+    "upload-id-marker",
 ];
 
-/// A supported write operation.
-#[derive(Debug, Clone, PartialEq, Eq)]
+/// A supported operation of writers.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Operation {
+    CreateBucket,
     Put,
+    /// CopyObject or UploadPartCopy.
+    Copy,
     CreateMultipart,
-    UploadPart(String, String),
-    CompleteMultipart(String),
-    AbortMultipart(String),
+    UploadPart,
+    CompleteMultipart,
+    AbortMultipart,
+    ListParts,
+    ListUploads,
     Delete,
     DeleteMany,
 }
 
 impl Operation {
     fn parse(request: &Request) -> Option<Self> {
-        let names = request.parameters.iter().map(|(name, _)| name.as_str());
-        let mut names: Vec<&str> = names.filter(|name| *name != "x-id").collect();
+        let method = request.method.as_str();
+        let mut names: Vec<&str> = request.parameters.iter().map(|(name, _)| name.as_str()).collect();
+        names.retain(|name| method != "GET" || !PAGE_PARAMETERS.contains(name));
         names.sort();
-        let value = |name| request.parameter(name).unwrap_or_default().to_owned();
         let has_key = !request.key.is_empty();
-        Some(match (request.method.as_str(), names.as_slice()) {
-            ("PUT", []) if has_key => Self::Put,
-            ("POST", ["uploads"]) if has_key => Self::CreateMultipart,
-            ("PUT", ["partNumber", "uploadId"]) if has_key => {
-                Self::UploadPart(value("uploadId"), value("partNumber"))
-            }
-            ("POST", ["uploadId"]) if has_key => Self::CompleteMultipart(value("uploadId")),
-            ("DELETE", ["uploadId"]) if has_key => Self::AbortMultipart(value("uploadId")),
-            ("DELETE", [] | ["versionId"]) if has_key => Self::Delete,
-            ("POST", ["delete"]) if !has_key => Self::DeleteMany,
+        let operation = match (method, has_key, names.as_slice()) {
+            ("PUT", false, []) => Self::CreateBucket,
+            ("PUT", true, []) => Self::Put,
+            ("POST", true, ["uploads"]) => Self::CreateMultipart,
+            ("PUT", true, ["partNumber", "uploadId"]) => Self::UploadPart,
+            ("POST", true, ["uploadId"]) => Self::CompleteMultipart,
+            ("DELETE", true, ["uploadId"]) => Self::AbortMultipart,
+            ("GET", true, ["uploadId"]) => Self::ListParts,
+            ("GET", false, ["uploads"]) => Self::ListUploads,
+            ("DELETE", true, [] | ["versionId"]) => Self::Delete,
+            ("POST", false, ["delete"]) => Self::DeleteMany,
             _ => return None,
-        })
+        };
+        if request.headers.contains_key(copy::SOURCE_HEADER) {
+            return matches!(operation, Self::Put | Self::UploadPart).then_some(Self::Copy);
+        }
+        Some(operation)
     }
 }
 
 impl Endpoint {
-    /// Handles a write request.
+    /// Handles a request of a writer.
     pub(super) async fn write(
         &self,
         request: &Request,
@@ -94,164 +84,70 @@ impl Endpoint {
             });
         }
         let operation =
-            Operation::parse(request).filter(|_| !request.headers.contains_key("x-amz-copy-source"));
-        let operation = operation.ok_or_else(|| not_implemented("support this S3 operation"))?;
+            Operation::parse(request).ok_or_else(|| not_implemented("support this S3 operation"))?;
+        let payload = Payload::new(auth, body);
         if request.bucket == NAMES_BUCKET {
-            return self.write_name(request, operation, auth, body).await;
+            self.write_name(request, operation, payload).await
+        } else {
+            self.write_bucket(request, operation, payload).await
         }
-        let bucket = self.open_bucket(&request.bucket)?;
-        self.write_bucket(&bucket, request, &operation, auth, body).await
     }
 
     async fn write_name(
         &self,
         request: &Request,
         operation: Operation,
-        auth: Authorization,
-        body: Body,
+        payload: Payload,
     ) -> Result<Response, S3Error> {
-        if [header::IF_MATCH, header::IF_NONE_MATCH].iter().any(|name| request.headers.contains_key(name)) {
-            return Err(not_implemented("support conditional uploads to names"));
-        }
-        if matches!(operation, Operation::Delete | Operation::DeleteMany) {
-            return Err(not_implemented("delete names or their files: use `velo ref rm`"));
-        }
-        check_key(&request.key)?;
-        let (target, key) = (request.key.clone(), request.key.as_str());
+        let node = &*self.node;
         match operation {
-            Operation::CreateMultipart => self.uploads.create(&self.node, target, key),
-            Operation::UploadPart(id, number) => {
-                self.uploads.upload_part((&id, &number), &target, &request.headers, auth, body).await
+            Operation::CreateBucket => Ok(StatusCode::OK.into_response()),
+            Operation::Put => put::put(node, request, payload).await,
+            Operation::Copy => copy::copy(self, request).await,
+            Operation::CreateMultipart => self.multipart.create(node, request),
+            Operation::UploadPart => self.multipart.upload_part(request, payload).await,
+            Operation::CompleteMultipart => {
+                let list =
+                    payload.into_part_list().receive_xml(node.temporary_dir(), &request.headers).await?;
+                let (list, endpoint, request) = (PartList::parse(&list)?, self.clone(), request.clone());
+                let completion =
+                    async move { endpoint.multipart.complete(&*endpoint.node, &request, &list).await };
+                Ok(spawn_with_keep_alive(completion).await)
             }
-            Operation::AbortMultipart(id) => self.uploads.abort(&id, &target),
-            Operation::CompleteMultipart(id) => {
-                let list = self.receive_part_list(&request.headers, auth, body).await?;
-                self.uploads.complete(&self.node, (&id, key), &target, &list).await
-            }
-            Operation::Put | Operation::Delete | Operation::DeleteMany => {
-                let file = temporary_file(self.node.temporary_dir())?;
-                let received = receive((&file, 0), &request.headers, auth, body).await?;
-                let content = self.store(&file, received.size_bytes).await?;
-                self.node
-                    .uploads()
-                    .put(
-                        key,
-                        content,
-                        Attributes { etag: content.blob.to_hex(), headers: Vec::new() },
-                        Condition::None,
-                    )
-                    .await?;
-                Ok(upload_response(&content.blob.to_hex(), received.checksum))
+            Operation::AbortMultipart => self.multipart.abort(request).await,
+            Operation::ListParts => self.multipart.list_parts(request),
+            Operation::ListUploads => self.multipart.list_uploads(request),
+            Operation::Delete => delete::delete(node, request).await,
+            Operation::DeleteMany => {
+                let list = payload.receive_xml(node.temporary_dir(), &request.headers).await?;
+                delete::delete_many(node, &list).await
             }
         }
-    }
-
-    /// Receives the part list of a multipart upload.
-    async fn receive_part_list(
-        &self,
-        headers: &HeaderMap,
-        auth: Authorization,
-        body: Body,
-    ) -> Result<String, S3Error> {
-        use std::os::unix::fs::FileExt as _;
-        if declared_length(headers, &auth)? > MAX_LIST_BYTES {
-            return Err(S3Error::new(Code::EntityTooLarge, "the list is too long"));
-        }
-        let file = temporary_file(self.node.temporary_dir())?;
-        let received = receive((&file, 0), headers, auth, body).await?;
-        let mut list = vec![0; usize::try_from(received.size_bytes).unwrap_or(0)];
-        // The data is still in the page cache, so this read does not block.
-        file.read_exact_at(&mut list, 0).map_err(|error| S3Error::new(Code::InternalError, error))?;
-        String::from_utf8(list).map_err(|_| S3Error::new(Code::MalformedXML, "the list is not UTF-8"))
-    }
-
-    /// Adds a temporary file to the store.
-    async fn store(&self, file: &std::fs::File, size_bytes: u64) -> Result<SizedBlob, S3Error> {
-        let file = file.try_clone().map_err(|error| S3Error::new(Code::InternalError, error))?;
-        let ingested = self.node.velod().adopt(size_bytes, file.into()).await;
-        let ingested = ingested.map_err(|error| S3Error::from(ApiError::from(error)))?;
-        Ok(SizedBlob { blob: ingested.blob, size_bytes })
     }
 
     async fn write_bucket(
         &self,
-        bucket: &Arc<Bucket>,
         request: &Request,
-        operation: &Operation,
-        auth: Authorization,
-        body: Body,
+        operation: Operation,
+        payload: Payload,
     ) -> Result<Response, S3Error> {
-        let mut headers: HeaderMap = request
-            .headers
-            .iter()
-            .filter(|(name, _)| {
-                let is_s3_header =
-                    name.as_str().starts_with("x-amz-") && !HOP_HEADERS.contains(&name.as_str());
-                is_s3_header || FORWARDED_HEADERS.contains(name)
-            })
-            .map(|(name, value)| (name.clone(), value.clone()))
-            .collect();
-        remove_chunked_encoding(&mut headers);
-        let has_body = request.method == Method::PUT || request.headers.contains_key(header::CONTENT_LENGTH);
-        let (mut content, mut file) = (None, None);
-        if has_body {
-            let temp_file = temporary_file(self.node.temporary_dir())?;
-            let received = receive((&temp_file, 0), &request.headers, auth, body).await?;
-            if let Some((name, value)) = received.checksum
-                && let (Ok(name), Ok(value)) = (name.parse::<HeaderName>(), value.parse::<HeaderValue>())
-            {
-                headers.insert(name, value);
-            }
-            file = Some((Arc::clone(&temp_file), received.size_bytes));
-            let (size_bytes, sha256) = (received.size_bytes, received.sha256);
-            content = Some(UploadBody { file: temp_file, size_bytes, sha256 });
-        }
-        let path = format!("{}/{}", bucket.name(), request.key);
-        let response =
-            bucket.write(request.method.clone(), &request.key, &request.parameters, headers, content).await;
-        // Even a failed request may have changed the object.
-        match request.key.as_str() {
-            "" => self.heads.invalidate_prefix(&path),
-            _ => self.heads.invalidate(&path),
-        }
-        let response = response?;
-        if *operation == Operation::Put
-            && response.status().is_success()
-            && let Some((file, size_bytes)) = file.filter(|(_, size_bytes)| *size_bytes > 0)
-        {
-            let mut metadata = response.headers().clone();
-            metadata.insert(header::CONTENT_LENGTH, size_bytes.into());
-            if let Some(source) = s3_object(format!("s3://{path}"), &metadata) {
-                let stored = self.store(&file, size_bytes).await;
-                let recorded = match stored {
-                    Ok(content) => {
-                        self.node.record_upload(&source, content).await.map_err(|error| error.to_string())
-                    }
-                    Err(error) => Err(error.message),
-                };
-                if let Err(error) = recorded {
-                    tracing::debug!(error, path, "cannot cache an upload: it will be read from its bucket");
-                }
-            }
-        }
-        Ok(proxy_response(response))
-    }
-}
-
-/// Removes `aws-chunked` from `Content-Encoding`, because the bucket receives the decoded body.
-fn remove_chunked_encoding(headers: &mut HeaderMap) {
-    let Some(encoding) = headers.remove(header::CONTENT_ENCODING) else { return };
-    let encodings = encoding.to_str().unwrap_or_default().split(',').map(str::trim);
-    let remaining: Vec<&str> = encodings.filter(|encoding| !["", "aws-chunked"].contains(encoding)).collect();
-    if let Some(remaining) = Some(remaining.join(",")).filter(|remaining| !remaining.is_empty())
-        && let Ok(remaining) = remaining.parse()
-    {
-        headers.insert(header::CONTENT_ENCODING, remaining);
+        let bucket = self.open_bucket(&request.bucket)?;
+        let payload = match operation {
+            Operation::CreateBucket => return forward::create_bucket(&bucket).await,
+            Operation::Copy => return copy::copy(self, request).await,
+            Operation::ListParts | Operation::ListUploads => return forward::read(&bucket, request).await,
+            Operation::Put | Operation::UploadPart | Operation::DeleteMany => Some(payload),
+            Operation::CompleteMultipart => Some(payload.into_part_list()),
+            Operation::CreateMultipart | Operation::AbortMultipart | Operation::Delete => None,
+        };
+        forward::write(self, request, payload).await
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use axum::http::{HeaderMap, Method};
+
     use super::*;
 
     #[test]
@@ -262,38 +158,18 @@ mod tests {
             Operation::parse(&Request { method, bucket, key, parameters: parameters.collect(), headers })
         };
         let upload = ("uploadId", "u");
-        assert_eq!(parse(Method::PUT, "k", &[("x-id", "PutObject")]), Some(Operation::Put));
-        assert_eq!(
-            parse(Method::PUT, "k", &[("partNumber", "2"), upload]),
-            Some(Operation::UploadPart("u".into(), "2".into()))
-        );
-        assert_eq!(parse(Method::POST, "k", &[upload]), Some(Operation::CompleteMultipart("u".into())));
-        assert_eq!(parse(Method::DELETE, "k", &[upload]), Some(Operation::AbortMultipart("u".into())));
+        assert_eq!(parse(Method::PUT, "k", &[]), Some(Operation::Put));
+        assert_eq!(parse(Method::PUT, "", &[]), Some(Operation::CreateBucket));
+        assert_eq!(parse(Method::PUT, "k", &[("partNumber", "2"), upload]), Some(Operation::UploadPart));
+        assert_eq!(parse(Method::POST, "k", &[upload]), Some(Operation::CompleteMultipart));
+        assert_eq!(parse(Method::DELETE, "k", &[upload]), Some(Operation::AbortMultipart));
         assert_eq!(parse(Method::DELETE, "k", &[]), Some(Operation::Delete));
         assert_eq!(parse(Method::POST, "", &[("delete", "")]), Some(Operation::DeleteMany));
-        for (method, key, name) in [
-            (Method::PUT, "", ""),
-            (Method::DELETE, "", ""),
-            (Method::PUT, "k", "acl"),
-            (Method::PUT, "", "policy"),
-        ] {
+        for (method, key, name) in
+            [(Method::DELETE, "", ""), (Method::PUT, "k", "acl"), (Method::PUT, "", "policy")]
+        {
             let parameters: &[_] = if name.is_empty() { &[] } else { &[(name, "")] };
             assert_eq!(parse(method, key, parameters), None, "{name}");
-        }
-    }
-
-    #[test]
-    fn aws_chunked_is_removed_from_the_content_encoding() {
-        for (input, remaining) in
-            [("aws-chunked", None), ("gzip,aws-chunked", Some("gzip")), ("gzip", Some("gzip"))]
-        {
-            let mut headers =
-                HeaderMap::from_iter([(header::CONTENT_ENCODING, input.parse().expect("a value"))]);
-            remove_chunked_encoding(&mut headers);
-            assert_eq!(
-                headers.get(header::CONTENT_ENCODING).and_then(|value| value.to_str().ok()),
-                remaining
-            );
         }
     }
 }
