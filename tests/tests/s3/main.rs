@@ -3,7 +3,9 @@
 
 mod compatibility;
 mod failures;
+mod regions;
 mod uploads;
+mod writers;
 
 use std::path::Path;
 use std::process::Command;

@@ -68,7 +68,7 @@ refused("NoSuchKey", velo.get_object, Bucket="velo", Key="models/a:1/none")
 refused("NoSuchBucket", velo.list_objects_v2, Bucket="none")
 refused("InvalidRange", velo.get_object, Bucket="models", Key="weights.bin", Range="bytes=99999999-")
 refused("AccessDenied", velo.put_object, Bucket="models", Key="new", Body=b"x")
-refused("NotImplemented", velo.get_object_tagging, Bucket="models", Key="weights.bin")
+refused("NotImplemented", velo.get_object_acl, Bucket="models", Key="weights.bin")
 refused("SignatureDoesNotMatch", client(endpoint, "reader", "another").get_object, Bucket="models", Key="empty")
 refused("InvalidAccessKeyId", client(endpoint, "another", "its secret").get_object, Bucket="models", Key="empty")
 refused(
