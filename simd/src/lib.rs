@@ -14,6 +14,7 @@ mod arch;
 mod checksum;
 mod crc;
 mod delta;
+mod difference;
 mod floats;
 mod gear;
 mod kernels;
@@ -26,6 +27,7 @@ mod table;
 mod vector;
 
 pub use crc::{Crc32c, copy_crc32c, crc32, crc32c};
+pub use difference::{DifferenceEncoder, Differences, ValueWidth};
 pub use gear::Gear;
 pub use kernels::{
     Kernels, adler32, differing_lines, differing_pages, equal_bytes, find_zero_run, first_difference,

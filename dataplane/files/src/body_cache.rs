@@ -9,7 +9,7 @@ use velo_object::PieceBody;
 /// Maximum size of the cache: enough for a few pieces per thread with a long chain.
 const MAX_BYTES: usize = 48 << 20;
 
-/// The position of the delta in the chain, and the piece index.
+/// The number of the delta, and the piece index.
 type Key = (usize, u64);
 
 #[derive(Debug, Default)]
@@ -21,17 +21,25 @@ struct State {
     /// Oldest first.
     order: VecDeque<Key>,
     bytes: usize,
+    deltas: usize,
 }
 
 impl BodyCache {
-    /// Returns the body of piece `index` in delta `step`. Calls `open` on a cache miss.
+    /// Returns an unused number for a delta.
+    pub fn register_delta(&self) -> usize {
+        let mut state = self.0.lock();
+        state.deltas += 1;
+        state.deltas
+    }
+
+    /// Returns the body of piece `index` in a registered delta. Calls `open` on a cache miss.
     pub fn get_or_decode<E>(
         &self,
-        step: usize,
+        delta: usize,
         index: u64,
         open: impl FnOnce() -> Result<PieceBody, E>,
     ) -> Result<Arc<PieceBody>, E> {
-        let key = (step, index);
+        let key = (delta, index);
         if let Some(body) = self.0.lock().bodies.get(&key) {
             return Ok(Arc::clone(body));
         }

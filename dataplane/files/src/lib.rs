@@ -4,6 +4,7 @@
 //!
 //! - [`Version`] is a base file with a delta chain. It is read piecewise, so no intermediate image is built.
 //! - [`encode()`] writes the delta between a version and a file.
+//! - [`tensors`] writes the deltas between safetensors files.
 //! - [`Version::write`] writes a version to a file, skipping data that is already correct.
 //! - [`PieceWriter`] writes the pieces of a new file.
 //! - [`stamp`] detects changes of a file.
@@ -28,6 +29,7 @@ mod pieces;
 mod reflink;
 #[allow(unsafe_code)]
 pub mod stamp;
+pub mod tensors;
 mod version;
 mod write;
 #[allow(unsafe_code)]

@@ -12,8 +12,8 @@ use std::os::unix::fs::FileExt;
 use std::sync::Arc;
 
 use velo_object::{
-    BlobId, ChangedPiece, Delta, Outboard, OutboardBuilder, PIECE_BYTES, PieceBody, PieceHasher, Pieces,
-    SizedBlob, hole_chaining_value,
+    BlobId, ChangedPiece, Delta, DeltaError, Outboard, OutboardBuilder, PIECE_BYTES, PieceBody, PieceHasher,
+    Pieces, SizedBlob, hole_chaining_value,
 };
 
 use crate::FileError;
@@ -25,6 +25,10 @@ use crate::extents::{data_ranges, has_no_data};
 pub(crate) const PART_BYTES: usize = 128 << 10;
 /// Maximum length of a delta chain.
 pub const MAX_CHAIN_LENGTH: usize = 64;
+
+/// Maximum number of nested reads for one part. Each delta may widen a read to whole numbers, so a malformed
+/// chain could otherwise double their number at each step.
+const MAX_NESTED_READS: u32 = 1 << 22;
 
 const DELTA: &str = "a delta";
 const BASE: &str = "the base";
@@ -40,8 +44,8 @@ pub struct Version {
     data: Vec<Range<u64>>,
     /// True for a file of the store, false for a caller's file that may change.
     immutable: bool,
-    chain_len: Vec<Step>,
-    bodies: BodyCache,
+    steps: Vec<Step>,
+    bodies: Arc<BodyCache>,
     /// The outboard of the last delta's target, or of the base.
     outboard: Option<Outboard>,
 }
@@ -52,6 +56,9 @@ struct Step {
     delta: Delta,
     file: File,
     offset_bytes: u64,
+    /// The bases after the first, which is the previous step.
+    further_bases: Vec<Arc<Version>>,
+    cache_key: usize,
 }
 
 impl Version {
@@ -77,8 +84,8 @@ impl Version {
         } else {
             std::iter::once(0..base.size_bytes).collect()
         };
-        let (steps, bodies) = (Vec::new(), BodyCache::default());
-        Ok(Self { file, offset_bytes, base, data, immutable: true, chain_len: steps, bodies, outboard })
+        let (steps, bodies) = (Vec::new(), Arc::default());
+        Ok(Self { file, offset_bytes, base, data, immutable: true, steps, bodies, outboard })
     }
 
     /// Opens a file with unknown content by hashing it. `on_progress` gets the bytes processed, and returns
@@ -160,22 +167,48 @@ impl Version {
     /// [`FileError::Delta`], [`FileError::ChainTooLong`] or [`FileError::Read`]. The version is unchanged
     /// then.
     pub fn push_delta(&mut self, file: File, offset_bytes: u64, delta_bytes: u64) -> Result<(), FileError> {
-        if self.chain_len.len() == MAX_CHAIN_LENGTH {
+        self.push_delta_with(file, offset_bytes, delta_bytes, &[])
+    }
+
+    /// Like [`Self::push_delta`], for a delta that may have further bases among `others`.
+    ///
+    /// # Errors
+    /// Those of [`Self::push_delta`].
+    pub fn push_delta_with(
+        &mut self,
+        file: File,
+        offset_bytes: u64,
+        delta_bytes: u64,
+        others: &[Arc<Self>],
+    ) -> Result<(), FileError> {
+        if self.steps.len() == MAX_CHAIN_LENGTH {
             return Err(FileError::ChainTooLong);
         }
         let delta = read_delta(&file, offset_bytes, delta_bytes)?;
         if delta.base() != self.sized_blob() {
             let (needed, given) = (delta.base().blob, self.sized_blob().blob);
-            return Err(velo_object::DeltaError::Base { needed, given }.into());
+            return Err(DeltaError::Base { needed, given }.into());
         }
+        let find = |base: &SizedBlob| {
+            let found = others.iter().find(|other| other.sized_blob() == *base).cloned();
+            found.ok_or(DeltaError::Base { needed: base.blob, given: self.sized_blob().blob })
+        };
+        let further_bases = delta.bases()[1..].iter().map(find).collect::<Result<_, _>>()?;
         self.outboard = delta.outboard(self.outboard.as_ref())?;
-        self.chain_len.push(Step { delta, file, offset_bytes });
+        let cache_key = self.bodies.register_delta();
+        self.steps.push(Step { delta, file, offset_bytes, further_bases, cache_key });
         Ok(())
+    }
+
+    /// Uses the cache of another version, so that memory does not grow with the number of bases.
+    pub fn share_cache_of(&mut self, other: &Self) {
+        self.bodies = Arc::clone(&other.bodies);
+        self.steps.iter_mut().for_each(|step| step.cache_key = self.bodies.register_delta());
     }
 
     /// Its id and its size.
     pub fn sized_blob(&self) -> SizedBlob {
-        self.chain_len.last().map_or(self.base, |step| step.delta.target())
+        self.steps.last().map_or(self.base, |step| step.delta.target())
     }
 
     /// Returns the outboard, or `None` for a version of one piece.
@@ -185,7 +218,7 @@ impl Version {
 
     /// Returns the length of the delta chain.
     pub fn chain_len(&self) -> usize {
-        self.chain_len.len()
+        self.steps.len()
     }
 
     /// Returns the base file and the offset of the base in it.
@@ -195,7 +228,7 @@ impl Version {
 
     /// Returns the base file if there are no deltas and the base starts at offset 0.
     pub(crate) fn plain_file(&self) -> Option<&File> {
-        (self.chain_len.is_empty() && self.offset_bytes == 0).then_some(&self.file)
+        (self.steps.is_empty() && self.offset_bytes == 0).then_some(&self.file)
     }
 
     /// Whether the base file is trusted not to change.
@@ -210,17 +243,17 @@ impl Version {
 
     /// Whether a delta changes piece `index`.
     pub(crate) fn is_changed(&self, index: u64) -> bool {
-        self.chain_len.iter().any(|step| step.delta.find(index).is_some())
+        self.steps.iter().any(|step| step.delta.find(index).is_some())
     }
 
     /// Returns the sorted parts of piece `index` that may differ from the base, or `None` if a delta changes
     /// the size.
     pub(crate) fn changed_parts(&self, index: u64) -> Result<Option<Vec<Range<usize>>>, FileError> {
-        if self.chain_len.iter().any(|step| step.delta.target().size_bytes != self.base.size_bytes) {
+        if self.steps.iter().any(|step| step.delta.target().size_bytes != self.base.size_bytes) {
             return Ok(None);
         }
         let mut parts = Vec::new();
-        for (number, step) in self.chain_len.iter().enumerate() {
+        for (number, step) in self.steps.iter().enumerate() {
             if let Some(piece) = step.delta.find(index) {
                 parts.extend(self.body(number, piece)?.parts());
             }
@@ -252,21 +285,32 @@ impl Version {
     /// # Errors
     /// [`FileError::Read`] or [`FileError::Delta`].
     pub fn read(&self, index: u64, start: usize, part: &mut [u8]) -> Result<(), FileError> {
-        self.read_step(self.chain_len.len(), index, start, part)
+        self.read_step(self.steps.len(), index, start, part, &mut 0)
     }
 
     /// Reads piece `index` of the base.
     pub(crate) fn read_base(&self, index: u64, piece: &mut [u8]) -> Result<(), FileError> {
-        self.read_step(0, index, 0, piece)
+        self.read_step(0, index, 0, piece, &mut 0)
     }
 
     /// Reads at any offset, across piece boundaries.
     pub(crate) fn read_at(&self, offset_bytes: u64, to: &mut [u8]) -> Result<(), FileError> {
-        self.read_step_at(self.chain_len.len(), offset_bytes, to)
+        self.read_step_at(self.steps.len(), offset_bytes, to, &mut 0)
     }
 
-    /// Reads from the version after the first `steps` deltas.
-    fn read_step(&self, steps: usize, index: u64, start: usize, part: &mut [u8]) -> Result<(), FileError> {
+    /// Reads from the version after the first `steps` deltas. `reads` counts the nested reads.
+    fn read_step(
+        &self,
+        steps: usize,
+        index: u64,
+        start: usize,
+        part: &mut [u8],
+        reads: &mut u32,
+    ) -> Result<(), FileError> {
+        *reads += 1;
+        if *reads > MAX_NESTED_READS {
+            return Err(DeltaError::Format("the chain is too fragmented").into());
+        }
         let Some(below) = steps.checked_sub(1) else {
             let at = index * PIECE_BYTES + start as u64;
             let len = self.base.size_bytes.saturating_sub(at).min(part.len() as u64) as usize;
@@ -276,7 +320,7 @@ impl Version {
             part[len..].fill(0);
             return Ok(());
         };
-        let step = &self.chain_len[below];
+        let step = &self.steps[below];
         let delta = &step.delta;
         // A later, longer version sees zeros beyond the end of this one.
         let end = delta.target().size_bytes.saturating_sub(index * PIECE_BYTES).min(PIECE_BYTES) as usize;
@@ -284,15 +328,20 @@ impl Version {
         let (part, beyond) = part.split_at_mut(len);
         beyond.fill(0);
         let Some(piece) = delta.find(index).filter(|_| len > 0) else {
-            return self.read_step(below, index, start, part);
+            return self.read_step(below, index, start, part, reads);
         };
-        self.body(below, piece)?.apply(start, part, |from, to| self.read_step_at(below, from, to))
+        self.body(below, piece)?.apply(start, part, |base, from, to| {
+            match base.checked_sub(1).map(|index| &step.further_bases[index]) {
+                None => self.read_step_at(below, from, to, reads),
+                Some(other) => other.read_step_at(other.steps.len(), from, to, reads),
+            }
+        })
     }
 
     /// The body of a piece in delta `number`.
     fn body(&self, number: usize, piece: &ChangedPiece) -> Result<Arc<PieceBody>, FileError> {
-        self.bodies.get_or_decode(number, piece.index(), || {
-            let (step, range) = (&self.chain_len[number], piece.body());
+        self.bodies.get_or_decode(self.steps[number].cache_key, piece.index(), || {
+            let (step, range) = (&self.steps[number], piece.body());
             let mut body = vec![0; (range.end - range.start) as usize];
             step.file
                 .read_exact_at(&mut body, step.offset_bytes + range.start)
@@ -301,11 +350,17 @@ impl Version {
         })
     }
 
-    fn read_step_at(&self, steps: usize, mut offset_bytes: u64, mut to: &mut [u8]) -> Result<(), FileError> {
+    fn read_step_at(
+        &self,
+        steps: usize,
+        mut offset_bytes: u64,
+        mut to: &mut [u8],
+        reads: &mut u32,
+    ) -> Result<(), FileError> {
         while !to.is_empty() {
             let (index, start) = (offset_bytes / PIECE_BYTES, offset_bytes % PIECE_BYTES);
             let (part, rest) = to.split_at_mut(to.len().min((PIECE_BYTES - start) as usize));
-            self.read_step(steps, index, start as usize, part)?;
+            self.read_step(steps, index, start as usize, part, reads)?;
             offset_bytes += part.len() as u64;
             to = rest;
         }

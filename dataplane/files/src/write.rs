@@ -142,7 +142,7 @@ impl Version {
     }
 
     /// Returns the expected hash of piece `index`.
-    fn expected_hash(&self, index: u64) -> [u8; 32] {
+    pub(crate) fn expected_hash(&self, index: u64) -> [u8; 32] {
         self.outboard()
             .map_or(*self.sized_blob().blob.as_bytes(), |outboard| outboard.values()[index as usize])
     }

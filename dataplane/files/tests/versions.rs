@@ -6,6 +6,7 @@ use std::os::unix::fs::{FileExt, MetadataExt};
 
 use rand::rngs::SmallRng;
 use rand::{Rng as _, RngExt as _, SeedableRng as _};
+use velo_files::tensors::{Pairing, TensorFile, TensorIndex, encode_tensors};
 use velo_files::{Encoding, FileError, MAX_CHAIN_LENGTH, NewVersion, Version, encode};
 use velo_object::{BlobId, Compression, DeltaError, OutboardBuilder, SizedBlob, chaining_value};
 
@@ -425,4 +426,59 @@ fn encoding_updates_the_copy_of_the_base() {
         made.write(&to_file, 2, &|_| true).expect("valid");
         assert!(content(&to_file) == current);
     }
+}
+
+/// A safetensors file with one fp32 tensor. `padding` lengthens the header.
+fn safetensors(name: &str, padding: usize, data: &[u8]) -> Vec<u8> {
+    let tensor =
+        serde_json::json!({ "dtype": "F32", "shape": [data.len() / 4], "data_offsets": [0, data.len()] });
+    let header =
+        serde_json::json!({ name: tensor, "__metadata__": { "shape": " ".repeat(padding) } }).to_string();
+    [&(header.len() as u64).to_le_bytes(), header.as_bytes(), data].concat()
+}
+
+/// Returns the delta as a file and its size, or `None` if the files have no common tensor.
+fn tensor_delta(base: &[u8], new: &[u8]) -> Option<(File, u64)> {
+    let (base, new, mut to) = (hashed(base), hashed(new), file(b""));
+    let read = |version| TensorFile::read(version).expect("readable");
+    let pairing = Pairing::new(&read(&new)?, &[&TensorIndex::new(vec![read(&base)?.into()])])?;
+    let size_bytes = encode_tensors(&new, &pairing, &[base], 2, &mut to, &|_| true).expect("encoded");
+    Some((to, size_bytes))
+}
+
+#[test]
+fn a_chain_follows_a_tensor_that_is_renamed_and_moves_by_odd_offsets() {
+    let mut data = noise(1, 3 * MIB);
+    let mut previous = safetensors("a", 0, &data);
+    let mut version = hashed(&previous);
+    for (name, padding) in [("a", 1), ("a", 1), ("module.a", 4), ("a", MIB + 2), ("a", 0)] {
+        data[MIB..].iter_mut().step_by(400).for_each(|byte| *byte = byte.wrapping_add(1));
+        let new = safetensors(name, padding, &data);
+        let (delta, size_bytes) = tensor_delta(&previous, &new).expect("a pair");
+        assert!(size_bytes < 10_000, "{size_bytes}");
+        version.push_delta(delta, 0, size_bytes).expect("it fits");
+        let result = file(b"");
+        version.write(&result, 2, &|_| true).expect("verified");
+        assert!(content(&result) == new);
+        previous = new;
+    }
+}
+
+#[test]
+fn any_header_gives_a_correct_delta_or_none() {
+    let (valid, mut random, mut deltas) =
+        (safetensors("a", 0, &noise(1, 1000)), SmallRng::seed_from_u64(2), 0);
+    for _ in 0..2000 {
+        let mut other = valid.clone();
+        other[random.random_range(0..valid.len() - 1000)] = b"0123456789\"\0\xff"[random.random_range(0..13)];
+        other.truncate(random.random_range(0..8 * valid.len()));
+        let (base, new) = if random.random() { (&valid, &other) } else { (&other, &valid) };
+        let Some((delta, size_bytes)) = tensor_delta(base, new) else { continue };
+        let (mut version, mut result) = (hashed(base), vec![0; new.len()]);
+        version.push_delta(delta, 0, size_bytes).expect("it fits");
+        version.read(0, 0, &mut result).expect("readable");
+        assert!(result == *new);
+        deltas += 1;
+    }
+    assert!((100..1900).contains(&deltas), "{deltas}");
 }

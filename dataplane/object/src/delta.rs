@@ -5,7 +5,7 @@
 //!
 //! | part | content |
 //! |---|---|
-//! | bodies | one for each changed piece, end to end; see `delta/body.rs` |
+//! | bodies | one for each changed piece, end to end; see `delta/pages.rs` |
 //! | index | 40 bytes for each of them: index of the piece (4), length of its body (4), chaining value of the target's piece (32; the target's id where that has only one piece) |
 //! | footer, 104 bytes | base: id (32) and size (8); target: id (32) and size (8); changed pieces (8); binary logarithm of the page's size (1); zero (11); `VDL1` |
 //!
@@ -13,9 +13,15 @@
 //! pieces if only one of the two is a single piece. The target's outboard is the base's outboard with the
 //! values of the index substituted. It is checked against the target's id before anything is written
 //! ([`Delta::outboard`]), so an untrusted delta is as safe as any blob.
+//!
+//! Version 2 is for arrays of numbers, such as tensors, and may have several bases. Its bodies are described
+//! in `delta/segments.rs`. The id (32) and size (8) of each further base follow the index. The footer has
+//! their number in place of the page size, and ends with `VDL2`. The rules above apply to the first base.
 
 mod body;
 mod encode;
+mod pages;
+mod segments;
 
 use std::ops::Range;
 
@@ -27,8 +33,12 @@ use crate::{BlobId, Outboard, OutboardError, PIECE_BYTES, Pieces};
 
 pub use body::PieceBody;
 pub use encode::PieceEncoder;
+pub use segments::{ArrayPair, SegmentEncoder};
 
-const MAGIC: [u8; 4] = *b"VDL1";
+const PAGES_MAGIC: [u8; 4] = *b"VDL1";
+const SEGMENTS_MAGIC: [u8; 4] = *b"VDL2";
+/// Size of an id with its size.
+const BLOB_BYTES: usize = 40;
 const ENTRY_BYTES: usize = 40;
 /// Maximum body size: an uncompressed piece with one extent for each page of the smallest size.
 const MAX_BODY_BYTES: u32 = (PIECE_BYTES + PIECE_BYTES / 16) as u32;
@@ -38,7 +48,7 @@ const MAX_BODY_BYTES: u32 = (PIECE_BYTES + PIECE_BYTES / 16) as u32;
 #[non_exhaustive]
 pub enum DeltaError {
     /// It does not follow the format.
-    #[error("not a delta of version 1: {0}")]
+    #[error("not a delta of version 1 or 2: {0}")]
     Format(&'static str),
     /// The delta is truncated or has extra bytes.
     #[error("a delta has {found} bytes but declares {expected}: it is truncated or damaged")]
@@ -107,12 +117,20 @@ impl ChangedPiece {
     }
 }
 
+/// The version of the format.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Format {
+    Pages { page_log2: u8 },
+    Segments,
+}
+
 /// The index of a delta. Bodies are read separately, on demand.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Delta {
-    base: SizedBlob,
+    /// Never empty.
+    bases: Vec<SizedBlob>,
     target: SizedBlob,
-    page_log2: u8,
+    format: Format,
     changed: Vec<ChangedPiece>,
 }
 
@@ -121,6 +139,8 @@ impl Delta {
     pub const FOOTER_BYTES: usize = 104;
     /// The smallest and the largest page, in bytes.
     pub const PAGE_BYTES: std::ops::RangeInclusive<u32> = 512..=2 << 20;
+    /// Maximum number of bases.
+    pub const MAX_BASES: usize = 255;
 
     /// Returns the combined size of index and footer, which [`Delta::parse`] needs. It is at most
     /// `delta_bytes`.
@@ -129,7 +149,8 @@ impl Delta {
     /// [`DeltaError::Format`] or [`DeltaError::Length`].
     pub fn tail_bytes(footer: &[u8], delta_bytes: u64) -> Result<u64, DeltaError> {
         let footer = Footer::parse(footer)?;
-        let tail = Self::FOOTER_BYTES as u64 + footer.changed * ENTRY_BYTES as u64;
+        let tail = (Self::FOOTER_BYTES + footer.further_bases * BLOB_BYTES) as u64
+            + footer.changed * ENTRY_BYTES as u64;
         if tail > delta_bytes {
             return Err(DeltaError::Length { expected: tail, found: delta_bytes });
         }
@@ -158,6 +179,10 @@ impl Delta {
         let index = rest.len().checked_sub(index_bytes).map(|at| &rest[at..]);
         let index = index.ok_or(DeltaError::Length { expected: tail_bytes, found: tail.len() as u64 })?;
 
+        let (index, further_bases) = index.split_at(index_bytes - footer.further_bases * BLOB_BYTES);
+        let further_bases = further_bases.chunks_exact(BLOB_BYTES).map(parse_blob);
+        let bases = std::iter::once(Ok(footer.base)).chain(further_bases).collect::<Result<_, _>>()?;
+
         let pieces = Pieces::new(footer.target.size_bytes);
         let mut changed: Vec<ChangedPiece> = Vec::with_capacity(footer.changed as usize);
         let mut body_at = 0;
@@ -177,7 +202,7 @@ impl Delta {
         if body_at + tail_bytes != delta_bytes {
             return Err(DeltaError::Length { expected: body_at + tail_bytes, found: delta_bytes });
         }
-        let delta = Self { base: footer.base, target: footer.target, page_log2: footer.page_log2, changed };
+        let delta = Self { bases, target: footer.target, format: footer.format, changed };
         delta.check_complete()?;
         Ok(delta)
     }
@@ -203,11 +228,11 @@ impl Delta {
             if value.is_some_and(|value| value != self.target.blob.as_bytes()) {
                 return Err(DeltaError::Format("the hash of a single piece differs from its id"));
             }
-            if value.is_none() && self.base != self.target {
+            if value.is_none() && self.base() != self.target {
                 return Err(DeltaError::Missing(0));
             }
         }
-        let first = Self::first_required_piece(self.base.size_bytes, self.target.size_bytes);
+        let first = Self::first_required_piece(self.base().size_bytes, self.target.size_bytes);
         let listed = self.changed.partition_point(|piece| piece.index() < first);
         let mut listed = self.changed[listed..].iter().map(ChangedPiece::index);
         match (first..count).find(|index| listed.next() != Some(*index)) {
@@ -216,19 +241,19 @@ impl Delta {
         }
     }
 
-    /// The blob that the delta applies to.
+    /// The first base, which supplies the pieces that the index leaves out.
     pub fn base(&self) -> SizedBlob {
-        self.base
+        self.bases[0]
+    }
+
+    /// All blobs that the delta applies to.
+    pub fn bases(&self) -> &[SizedBlob] {
+        &self.bases
     }
 
     /// The blob that the delta produces.
     pub fn target(&self) -> SizedBlob {
         self.target
-    }
-
-    /// The size of a page, in bytes.
-    pub fn page_bytes(&self) -> u32 {
-        1 << self.page_log2
     }
 
     /// The changed pieces, in ascending order.
@@ -249,8 +274,8 @@ impl Delta {
     /// [`DeltaError::Base`] if `base` is another blob; [`DeltaError::Target`] if the pieces do not make the
     /// target.
     pub fn outboard(&self, base: Option<&Outboard>) -> Result<Option<Outboard>, DeltaError> {
-        if let Some(given) = base.map(Outboard::id).filter(|given| *given != self.base.blob) {
-            return Err(DeltaError::Base { needed: self.base.blob, given });
+        if let Some(given) = base.map(Outboard::id).filter(|given| *given != self.base().blob) {
+            return Err(DeltaError::Base { needed: self.base().blob, given });
         }
         let target = Pieces::new(self.target.size_bytes);
         if target.count() == 1 {
@@ -269,34 +294,40 @@ struct Footer {
     base: SizedBlob,
     target: SizedBlob,
     changed: u64,
-    page_log2: u8,
+    format: Format,
+    further_bases: usize,
+}
+
+/// Parses an id and a size from the start of `bytes`.
+fn parse_blob(bytes: &[u8]) -> Result<SizedBlob, DeltaError> {
+    let blob = BlobId::from_bytes(bytes[..32].try_into().expect("32 bytes"));
+    let size_bytes = u64::from_le_bytes(bytes[32..BLOB_BYTES].try_into().expect("8 bytes"));
+    if size_bytes > MAX_BLOB_BYTES {
+        return Err(DeltaError::Format("declared size exceeds the maximum blob size"));
+    }
+    Ok(SizedBlob { blob, size_bytes })
 }
 
 impl Footer {
     fn parse(bytes: &[u8]) -> Result<Self, DeltaError> {
         let bytes: &[u8; Delta::FOOTER_BYTES] =
             bytes.try_into().map_err(|_| DeltaError::Format("missing footer"))?;
-        if bytes[100..] != MAGIC || bytes[89..100] != [0; 11] {
+        let has_pages = bytes[100..] == PAGES_MAGIC;
+        if !(has_pages || bytes[100..] == SEGMENTS_MAGIC) || bytes[89..100] != [0; 11] {
             return Err(DeltaError::Format("invalid magic"));
         }
-        let number = |at: usize| u64::from_le_bytes(bytes[at..at + 8].try_into().expect("8 bytes"));
-        let sized_blob = |at: usize| SizedBlob {
-            blob: BlobId::from_bytes(bytes[at..at + 32].try_into().expect("32 bytes")),
-            size_bytes: number(at + 32),
-        };
-        let (base, target) = (sized_blob(0), sized_blob(40));
-        if base.size_bytes > MAX_BLOB_BYTES || target.size_bytes > MAX_BLOB_BYTES {
-            return Err(DeltaError::Format("declared size exceeds the maximum blob size"));
-        }
-        let changed = number(80);
+        let (base, target) = (parse_blob(bytes)?, parse_blob(&bytes[BLOB_BYTES..])?);
+        let changed = u64::from_le_bytes(bytes[80..88].try_into().expect("8 bytes"));
         if changed > Pieces::new(target.size_bytes).count() {
             return Err(DeltaError::Format("more changed pieces than the target has"));
         }
-        let page_log2 = bytes[88];
-        if !(9..=21).contains(&page_log2) {
-            return Err(DeltaError::Format("invalid page size"));
-        }
-        Ok(Self { base, target, changed, page_log2 })
+        let (format, further_bases) = match bytes[88] {
+            page_log2 @ 9..=21 if has_pages => (Format::Pages { page_log2 }, 0),
+            _ if has_pages => return Err(DeltaError::Format("invalid page size")),
+            count if usize::from(count) < Delta::MAX_BASES => (Format::Segments, usize::from(count)),
+            _ => return Err(DeltaError::Format("too many bases")),
+        };
+        Ok(Self { base, target, changed, format, further_bases })
     }
 }
 
@@ -331,7 +362,20 @@ impl DeltaBuilder {
             page_bytes.is_power_of_two() && Delta::PAGE_BYTES.contains(&page_bytes),
             "page size must be a power of two from 512 B to 2 MiB"
         );
-        let delta = Delta { base, target, page_log2: page_bytes.ilog2() as u8, changed: self.changed };
+        self.finish_as(Format::Pages { page_log2: page_bytes.ilog2() as u8 }, vec![base], target)
+    }
+
+    /// Like [`Self::finish`], for the bodies of a [`SegmentEncoder`].
+    ///
+    /// # Panics
+    /// If there are no bases or more than [`Delta::MAX_BASES`], or a required piece is missing.
+    pub fn finish_segments(self, bases: Vec<SizedBlob>, target: SizedBlob) -> (Delta, Vec<u8>) {
+        assert!((1..=Delta::MAX_BASES).contains(&bases.len()), "invalid number of bases");
+        self.finish_as(Format::Segments, bases, target)
+    }
+
+    fn finish_as(self, format: Format, bases: Vec<SizedBlob>, target: SizedBlob) -> (Delta, Vec<u8>) {
+        let delta = Delta { bases, target, format, changed: self.changed };
         delta.check_complete().expect("all pieces that the base does not have were pushed");
         let mut tail = Vec::with_capacity(delta.changed.len() * ENTRY_BYTES + Delta::FOOTER_BYTES);
         for piece in &delta.changed {
@@ -339,14 +383,18 @@ impl DeltaBuilder {
             tail.extend_from_slice(&piece.body_bytes.to_le_bytes());
             tail.extend_from_slice(&piece.value);
         }
-        for sized_blob in [base, target] {
+        for sized_blob in delta.bases[1..].iter().chain(&[delta.base(), target]) {
             tail.extend_from_slice(sized_blob.blob.as_bytes());
             tail.extend_from_slice(&sized_blob.size_bytes.to_le_bytes());
         }
         tail.extend_from_slice(&(delta.changed.len() as u64).to_le_bytes());
-        tail.push(delta.page_log2);
+        let (parameter, magic) = match format {
+            Format::Pages { page_log2 } => (page_log2, PAGES_MAGIC),
+            Format::Segments => ((delta.bases.len() - 1) as u8, SEGMENTS_MAGIC),
+        };
+        tail.push(parameter);
         tail.extend_from_slice(&[0; 11]);
-        tail.extend_from_slice(&MAGIC);
+        tail.extend_from_slice(&magic);
         (delta, tail)
     }
 }

@@ -15,7 +15,7 @@
 //! | outboard ([`Outboard`]) | `VOB1` | a blob's size and the chaining values of its pieces | they merge to the blob's id; the size is provisional until the last piece verifies |
 //! | tree ([`tree`]) | `VTR1` | a directory: entries, names, packs | its id; every rule is checked before an entry is read |
 //! | pack ([`pack`]) | `VPK1` | small blobs and their index | its id, and each content by its own hash |
-//! | delta ([`delta`]) | `VDL1` | the differences between two blobs | the result is checked against the target's id, and piece by piece |
+//! | delta ([`delta`]) | `VDL1`, `VDL2` | the differences between two blobs | the result is checked against the target's id, and piece by piece |
 //!
 //! To put a directory, sort its paths by [`path_order`]. Pass each file of at most [`PACKED_FILE_BYTES`] to a
 //! [`PackBuilder`] in that order, then all entries and the packs to a [`TreeBuilder`]. To get it, fetch and
@@ -43,7 +43,9 @@ mod verified;
 /// The compression of delta bodies.
 pub use velo_simd::Compression;
 
-pub use delta::{ChangedPiece, Delta, DeltaBuilder, DeltaError, PieceBody, PieceEncoder};
+pub use delta::{
+    ArrayPair, ChangedPiece, Delta, DeltaBuilder, DeltaError, PieceBody, PieceEncoder, SegmentEncoder,
+};
 pub use error_code::ErrorCode;
 pub use id::{BlobId, IdError, IdPrefix, NodeId, ObjectId, ObjectKind};
 pub use outboard::{

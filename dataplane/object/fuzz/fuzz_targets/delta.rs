@@ -13,7 +13,11 @@ fuzz_target!(|bytes: &[u8]| {
         let bodies: u64 = delta.changed().iter().map(|piece| piece.body().end - piece.body().start).sum();
         assert!(bodies < bytes.len() as u64);
     }
-    // Use the input as the only body of a valid delta.
+    [false, true].into_iter().for_each(|has_segments| apply_body(bytes, has_segments));
+});
+
+/// Uses the input as the only body of a valid delta.
+fn apply_body(bytes: &[u8], has_segments: bool) {
     let base: Vec<u8> = (0..BASE_BYTES).map(|at| (at / 7) as u8).collect();
     let target = SizedBlob { blob: BlobId::of(b"whatever it makes"), size_bytes: BASE_BYTES as u64 + 1000 };
     let mut builder = DeltaBuilder::default();
@@ -22,12 +26,16 @@ fuzz_target!(|bytes: &[u8]| {
     }
     builder.push(0, bytes.len(), *target.blob.as_bytes());
     let named = SizedBlob { blob: BlobId::of(&base), size_bytes: BASE_BYTES as u64 };
-    let (delta, _) = builder.finish(named, target, 512);
+    let (delta, _) = if has_segments {
+        builder.finish_segments(vec![named; 2], target)
+    } else {
+        builder.finish(named, target, 512)
+    };
     let Ok(body) = delta.open(&delta.changed()[0], bytes) else { return };
     let apply = |part_bytes: usize| {
         let mut made = vec![0; target.size_bytes as usize];
         for (at, part) in made.chunks_mut(part_bytes).enumerate() {
-            let Ok(()) = body.apply(at * part_bytes, part, |from, to| {
+            let Ok(()) = body.apply(at * part_bytes, part, |_, from, to| {
                 let existing = base.get(from as usize..).unwrap_or_default();
                 let len = existing.len().min(to.len());
                 to[..len].copy_from_slice(&existing[..len]);
@@ -37,5 +45,5 @@ fuzz_target!(|bytes: &[u8]| {
         }
         made
     };
-    assert!(apply(usize::MAX) == apply(1000));
-});
+    assert!(apply(usize::MAX) == apply(999));
+}

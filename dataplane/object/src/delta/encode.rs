@@ -2,7 +2,7 @@
 
 use velo_simd::{Compression, Packer, kernels};
 
-use super::body::{Extent, Kind, unit};
+use super::pages::{Extent, Kind, unit};
 
 /// The page size of the SIMD comparison kernel.
 const KERNEL_PAGE_BYTES: usize = 4096;

@@ -77,7 +77,7 @@ fn decode(base: &[u8], bytes: &[u8], part_bytes: usize) -> Result<Vec<u8>, Delta
             let body = delta.open(changed, body)?;
             for (at, part) in content.chunks_mut(part_bytes).enumerate() {
                 part.fill(0x5a); // the previous content must not matter
-                body.apply(at * part_bytes, part, |from, to| -> Result<(), DeltaError> {
+                body.apply(at * part_bytes, part, |_, from, to| -> Result<(), DeltaError> {
                     let existing = base.get(from as usize..).unwrap_or_default();
                     let len = existing.len().min(to.len());
                     to[..len].copy_from_slice(&existing[..len]);

@@ -5,4 +5,5 @@ mod golden;
 mod outboard;
 mod pack;
 mod sample;
+mod segments;
 mod tree;
