@@ -108,10 +108,23 @@ impl Allocator {
         self.reserve_locked(volume, bytes)
     }
 
+    /// Reserves capacity for a file that is already on the volume's disk, evicting files if necessary.
+    pub fn reserve_written(&self, volume: &Arc<Volume>, bytes: u64) -> Result<Reservation, StoreError> {
+        self.change_lock.ensure_open()?;
+        let _reserving = self.reservation_lock.lock();
+        volume.ensure_usable()?;
+        if self.shared.volumes.bytes_over_capacity(bytes) > 0 {
+            self.make_space(volume, bytes, 0)?;
+        }
+        let reservation = Reservation::new(volume, bytes);
+        reservation.record_written(bytes);
+        Ok(reservation)
+    }
+
     fn reserve_locked(&self, volume: &Arc<Volume>, bytes: u64) -> Result<Reservation, StoreError> {
         volume.ensure_usable()?;
         if bytes > 0 {
-            self.make_space(volume, bytes)?;
+            self.make_space(volume, bytes, bytes)?;
         }
         Ok(Reservation::new(volume, bytes))
     }
@@ -148,12 +161,12 @@ impl Allocator {
             .clone())
     }
 
-    fn make_space(&self, volume: &Volume, bytes: u64) -> Result<(), StoreError> {
+    fn make_space(&self, volume: &Volume, bytes: u64, unwritten_bytes: u64) -> Result<(), StoreError> {
         let volumes = &self.shared.volumes;
         let commit = || self.shared.volumes.commit_fs_transaction(volume);
         for evictions in 0..=MAX_EVICTION_ROUNDS {
             let excess = volumes.bytes_over_capacity(bytes);
-            let shortfall = volume.space.shortfall(bytes, (excess == 0).then_some(&commit))?;
+            let shortfall = volume.space.shortfall(unwritten_bytes, (excess == 0).then_some(&commit))?;
             if excess == 0 && shortfall == 0 {
                 return Ok(());
             }

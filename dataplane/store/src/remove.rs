@@ -98,6 +98,10 @@ impl Remover {
         // Keep the earlier versions in the chain, because refs may point to them. They become evictable
         // unless another pin needs them.
         root_files.files.truncate(root_files.files.len() - root_files.inherited);
+        // A built image is removed with its version, although the pin does not cover it.
+        if !root_files.files.contains(&root.blob) && self.catalog.index.file(&root.blob)?.is_some() {
+            root_files.files.push(root.blob);
+        }
         let was_pinned = self.pins.unpin(root, BY_USER)?;
         let mut removed = RemovalStats::default();
         let mut removed_files: Vec<IndexEntry> = Vec::new();

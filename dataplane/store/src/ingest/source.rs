@@ -67,7 +67,9 @@ pub(crate) fn adopt(spooler: &Spooler, file: &File, size_bytes: u64) -> Result<S
     let linked = TempFile::link(spooler, file).map(|temp_file| {
         let hashed = hash(file, size_bytes, spooler.hasher.pass(spooler.hasher.threads));
         let hashed = hashed.map_err(source_error)?;
-        let reservation = spooler.allocator.reserve(temp_file.volume(), 0).map_err(Some)?;
+        let stored_bytes = size_bytes.min(file.metadata().at("the source")?.blocks() * 512);
+        let reservation =
+            spooler.allocator.reserve_written(temp_file.volume(), stored_bytes).map_err(Some)?;
         Ok(SpooledBlob { temp_file, file: None, hashed, size_bytes, reservation })
     });
     let read = linked.unwrap_or_else(|| read_large(spooler, file, size_bytes, spooler.hasher.threads));

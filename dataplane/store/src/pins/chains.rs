@@ -14,6 +14,8 @@ use crate::pins::{BY_CALLER, BY_WATCH, Pins};
 
 /// Clients read this table, too.
 const CHAINS: &str = "store.chains";
+/// velod's table of the images that were built for readers.
+const BUILT: &str = "built";
 
 /// The pin that is set together with a chain.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -78,7 +80,7 @@ impl Pins {
         written.and(self.update_pinned_bytes(&changed))
     }
 
-    /// Returns the files of a version with a recorded chain: its complete image if stored, its deltas from
+    /// Returns the files of a version with a recorded chain: its complete image if needed, its deltas from
     /// last to first, and its base.
     pub(super) fn chain_files(&self, root: ObjectId) -> Result<Option<RootFiles>, StoreError> {
         if root.kind != ObjectKind::Blob {
@@ -104,6 +106,11 @@ impl Pins {
             files.push(located.map_or(id, |located| located.file));
         }
         let inherited = files.len() - version_file_count;
+        // A built image is cache, unless the chain has lost a part and the image may be the last copy.
+        let has_image = version_file_count > 1;
+        if has_image && is_complete && self.metadata_db.get(BUILT, &key(&root))?.is_some() {
+            files.remove(0);
+        }
         Ok(RootFiles { files, is_complete, unreadable: false, has_table: false, inherited })
     }
 
