@@ -131,6 +131,15 @@ impl JobStatus {
     }
 }
 
+/// The extent to which a job leaves out a blob that is being built.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Withholding {
+    /// No piece is fetched.
+    All,
+    /// The pieces that readers wait for are fetched.
+    ExceptDemanded,
+}
+
 /// Work that the control service does for a job, such as fetching and applying deltas.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Preparation {

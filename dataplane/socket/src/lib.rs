@@ -25,7 +25,7 @@ pub use bulk::MetadataEntry;
 pub use client::{Client, Responses};
 pub use error::{ClientError, FrameError};
 pub use frame::Connection;
-pub use job::{JobId, JobState, JobStatus, Preparation, Priority, SourceOutcome};
+pub use job::{JobId, JobState, JobStatus, Preparation, Priority, SourceOutcome, Withholding};
 pub use message::*;
 pub use moved::TransferCounter;
 pub use reader::{BlobReader, check_current};

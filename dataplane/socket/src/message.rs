@@ -13,7 +13,7 @@ use std::ops::Range;
 use serde::{Deserialize, Serialize};
 use velo_object::{BlobId, NodeId, ObjectId, PieceSet};
 
-use crate::{Attribute, Error, JobId, JobStatus, Location, Preparation, Priority, Status};
+use crate::{Attribute, Error, JobId, JobStatus, Location, Preparation, Priority, Status, Withholding};
 #[cfg(doc)]
 use crate::{ErrorCode, JobState};
 
@@ -378,6 +378,13 @@ pub enum Request {
     },
     /// Returns those of the blobs that a job or a [`Request::Hold`] protects. [`Response::Ids`].
     Held(Vec<BlobId>),
+    /// From control: sets the blobs that a deferred job will leave out. After its start, the list can only
+    /// shrink, and is emptied if no [`Request::Preparing`] arrives for 10 seconds. [`Response::Done`].
+    Withhold(JobId, Vec<(BlobId, Withholding)>),
+    /// From control: ends a job with an error. [`Response::Done`].
+    FailJob(JobId, Error),
+    /// Undoes one [`Request::Hold`] of this connection for each blob. [`Response::Done`].
+    ReleaseHold(Vec<BlobId>),
 }
 
 /// The pin that is set together with a chain.

@@ -120,6 +120,9 @@ fn requests() -> Vec<Request> {
         Request::SetUploadPins { blobs: vec![blob()], pinned: true },
         Request::UploadPins { after: Some(blob()), limit: 2 },
         Request::Held(vec![blob()]),
+        Request::Withhold(9, vec![(blob(), velo_socket::Withholding::ExceptDemanded)]),
+        Request::FailJob(9, Error { code: ErrorCode::Full, message: "m".to_owned() }),
+        Request::ReleaseHold(vec![blob()]),
     ]
 }
 

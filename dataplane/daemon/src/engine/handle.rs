@@ -8,7 +8,7 @@ use std::time::{Duration, SystemTime};
 use velo_config::Fabric;
 use velo_fabric::ring::Waker;
 use velo_object::{BlobId, NodeId};
-use velo_socket::{Error, ErrorCode, JobId, JobState, JobStatus};
+use velo_socket::{Error, ErrorCode, JobId, JobState, JobStatus, Withholding};
 
 use super::clock::Clock;
 use super::inbox::{Inbox, Input};
@@ -101,7 +101,8 @@ impl EngineHandle {
             let message = format!("{MAX_JOBS} jobs are already running: wait for one, or cancel one");
             return Err(error(ErrorCode::Limit, message));
         }
-        let missing = request.roots.iter().take(64).map(|root| root.blob).collect();
+        let roots = request.roots.iter().map(|root| root.blob);
+        let missing = roots.filter(|blob| !request.withheld.contains_key(blob)).take(64).collect();
         let status = JobStatus::new(job, request.roots.clone(), JobState::Running, missing);
         self.shared.board.publish(status);
         if !self.shared.inbox.push(Input::Pull(job, Box::new(request))) {
@@ -145,8 +146,24 @@ impl EngineHandle {
     /// # Errors
     /// [`ErrorCode::NotFound`] if the job is not running.
     pub fn cancel(&self, job: JobId) -> Result<(), Error> {
+        self.end(job, JobState::Cancelled)
+    }
+
+    /// Ends a running job in this state.
+    pub(crate) fn end(&self, job: JobId, state: JobState) -> Result<(), Error> {
         self.ensure_running(job)?;
-        self.shared.inbox.push(Input::Cancel(job)).then_some(()).ok_or_else(stopping_error)
+        self.shared.inbox.push(Input::End(job, state)).then_some(()).ok_or_else(stopping_error)
+    }
+
+    /// Releases the withheld blobs of a running job, except `blobs`.
+    pub(crate) fn withhold(&self, job: JobId, blobs: Vec<(BlobId, Withholding)>) -> Result<(), Error> {
+        self.ensure_running(job)?;
+        self.shared.inbox.push(Input::Withhold(job, blobs)).then_some(()).ok_or_else(stopping_error)
+    }
+
+    /// Starts to fetch the prioritised pieces of a withheld blob, if its job allows that.
+    pub(crate) fn demand(&self, blob: BlobId) {
+        self.shared.inbox.push(Input::Demand(blob));
     }
 
     /// Fetches these pieces before all others. The job for the blob may start later.

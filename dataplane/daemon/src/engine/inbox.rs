@@ -8,7 +8,7 @@ use crossbeam_queue::ArrayQueue;
 use velo_config::Fabric;
 use velo_fabric::ring::Waker;
 use velo_object::{BlobId, NodeId};
-use velo_socket::JobId;
+use velo_socket::{JobId, JobState, Withholding};
 
 use super::job::PullRequest;
 use super::store_tasks::StoreResult;
@@ -25,7 +25,12 @@ pub(crate) enum Input {
     Pull(JobId, Box<PullRequest>),
     /// More sources for a job, and whether they have all of its content.
     AddSources(JobId, Vec<NodeId>, bool),
-    Cancel(JobId),
+    /// Ends a job in this state.
+    End(JobId, JobState),
+    /// Releases the withheld blobs of a job, except these.
+    Withhold(JobId, Vec<(BlobId, Withholding)>),
+    /// A reader is blocked on a blob that may be withheld.
+    Demand(BlobId),
     /// A reader waits for these pieces.
     Prioritize(BlobId, Range<u64>),
     /// Restricts reads from a node to one fabric, or lifts the restriction.

@@ -5,10 +5,11 @@ use std::fs::File;
 use std::time::Duration;
 
 use velo_object::{BlobId, NodeId, ObjectId};
-use velo_socket::{JobId, JobState, JobStatus, Priority, SourceOutcome};
+use velo_socket::{JobId, JobState, JobStatus, Priority, SourceOutcome, Withholding};
 use velo_store::Hold;
 
 use super::neighbourhood::Neighbourhood;
+use super::withheld::Withheld;
 
 /// Maximum number of missing blobs in a status.
 const MAX_LISTED_MISSING: usize = 64;
@@ -30,6 +31,8 @@ pub struct PullRequest {
     pub sinks: Vec<(BlobId, File)>,
     /// Sizes of `roots`, if known from a verified tree or a ref. May be shorter than `roots`.
     pub sizes: Vec<Option<u64>>,
+    /// Blobs to leave out until the control service releases them.
+    pub withheld: HashMap<BlobId, Withholding>,
 }
 
 /// A running or recently ended job.
@@ -47,6 +50,7 @@ pub(super) struct Job {
     /// Time of the last progress.
     pub(super) progress_at: u64,
     pub(super) missing: BTreeSet<BlobId>,
+    pub(super) withheld: Withheld,
     /// Protects the job's blobs from eviction until it ends.
     pub(super) hold: Hold,
     /// Number of tree tables that are stored but not parsed yet.
@@ -82,6 +86,7 @@ impl Job {
             ended_at: None,
             progress_at: now,
             missing: BTreeSet::new(),
+            withheld: Withheld::default(),
             hold,
             tables_to_read: 0,
             total_bytes: 0,
@@ -107,7 +112,7 @@ impl Job {
     }
 
     pub(super) fn is_complete(&self) -> bool {
-        self.missing.is_empty() && self.tables_to_read == 0
+        self.missing.is_empty() && self.tables_to_read == 0 && !self.withheld.is_pending()
     }
 
     /// Records verified bytes. `node` is their sender, if they came from a peer.

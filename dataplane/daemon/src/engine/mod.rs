@@ -58,6 +58,7 @@ mod transfers;
 mod transport;
 mod verifiers;
 mod wants;
+mod withheld;
 
 pub use crate::metrics::{PeerTraffic, Report};
 pub use handle::EngineHandle;

@@ -1,5 +1,6 @@
 //! Serves one connection: the handshake, then one request after another.
 
+use std::collections::HashMap;
 use std::fs::File;
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::fs::FileExt as _;
@@ -9,7 +10,7 @@ use std::time::{Duration, Instant};
 use velo_object::plural;
 use velo_object::{BlobId, NodeId, ObjectId, ObjectKind, Outboard, PIECE_BYTES};
 use velo_socket::{
-    Attribute, BlobStat, Connection, Error, ErrorCode, FrameError, InPlaceFile, JobId, Location,
+    Attribute, BlobStat, Connection, Error, ErrorCode, FrameError, InPlaceFile, JobId, JobState, Location,
     PROTOCOL_VERSION, Request, Response,
 };
 use velo_store::{Hold, OfferedFile, StageKind};
@@ -57,7 +58,7 @@ pub(super) fn serve_client(context: &Context, mut connection: Connection, creden
     tracing::debug!(%client, pid = credentials.pid, uid = credentials.uid, "local connection");
     let mut puts = Puts::default();
     let mut state =
-        ClientState { context, jobs: Vec::new(), hold: context.store.hold(), forced_fabric_peer: None };
+        ClientState { context, jobs: Vec::new(), holds: HashMap::new(), forced_fabric_peer: None };
     loop {
         let (request, fds) = match connection.receive_request(None) {
             Ok(received) => received,
@@ -95,7 +96,7 @@ struct ClientState<'a> {
     /// rename the files into place.
     jobs: Vec<(JobId, Vec<BlobId>)>,
     /// Blobs that the client protects from eviction.
-    hold: Hold,
+    holds: HashMap<BlobId, Vec<Hold>>,
     /// The node whose reads are restricted to one fabric.
     forced_fabric_peer: Option<NodeId>,
 }
@@ -223,9 +224,10 @@ fn handle(
         Request::PutSmall { put, contents } => Response::Ingested(puts.add_small(put, &contents)?),
         Request::PutPacks { put } => Response::Packs(puts.finish_packs(put)?),
         Request::PutCommit { put, root } => {
+            // This comes first, because the pin of a chain does not protect a built image.
+            attributes::set(store, Attribute::Built, root, None).map_err(|e| store_error(&e))?;
             puts.commit(put, root, fds.into_iter().next())?;
             announce_put(context, root);
-            attributes::set(store, Attribute::Built, root, None).map_err(|e| store_error(&e))?;
             Response::Done
         }
         request @ (Request::Ingest { .. } | Request::IngestSized { .. } | Request::Adopt { .. }) => {
@@ -257,12 +259,27 @@ fn handle(
             if !range.is_empty() {
                 let pieces = range.start / PIECE_BYTES..range.end.div_ceil(PIECE_BYTES);
                 context.engine.prioritize(blob, pieces);
+                if timeout_ms > 0 {
+                    context.engine.demand(blob);
+                }
             }
             stream::wait(context, connection, blob, range, timeout_ms)?
         }
         Request::Hold(blobs) => {
-            blobs.into_iter().for_each(|blob| state.hold.add(blob));
+            for blob in blobs {
+                let mut hold = store.hold();
+                hold.add(blob);
+                state.holds.entry(blob).or_default().push(hold);
+            }
             Response::Done
+        }
+        Request::ReleaseHold(blobs) => {
+            blobs.iter().for_each(|blob| drop(state.holds.get_mut(blob).and_then(Vec::pop)));
+            Response::Done
+        }
+        Request::Withhold(job, blobs) => context.jobs.withhold(job, blobs).map(|()| Response::Done)?,
+        Request::FailJob(job, error) => {
+            context.jobs.end(job, JobState::Failed(error)).map(|()| Response::Done)?
         }
         Request::Pull { roots, tables_only, sources, priority, sinks, sizes } => {
             let pull = PullRequest {
@@ -272,6 +289,7 @@ fn handle(
                 priority,
                 sinks: pair_with_files(&sinks, fds),
                 sizes,
+                ..PullRequest::default()
             };
             let job = context.engine.pull(pull)?;
             state.track_sinks(job, sinks);
@@ -285,6 +303,7 @@ fn handle(
                 priority,
                 sinks: pair_with_files(&sinks, fds),
                 sizes,
+                ..PullRequest::default()
             };
             let job = context.jobs.defer(pull)?;
             state.track_sinks(job, sinks);
@@ -298,6 +317,7 @@ fn handle(
             Response::MetadataValue(attributes::get(store, attribute, id).map_err(|e| store_error(&e))?)
         }
         Request::SetAttribute(attribute, id, value) => {
+            context.attribute_expiry.before_write(store, attribute).map_err(|e| store_error(&e))?;
             attributes::set(store, attribute, id, value.as_deref()).map_err(|e| store_error(&e))?;
             Response::Done
         }

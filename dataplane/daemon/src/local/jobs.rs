@@ -1,21 +1,21 @@
 //! Jobs as clients see them: those of the engine, and deferred ones.
 //!
 //! The engine fetches a missing blob from any connected peer at once. A deferred job gives the control
-//! service time to produce blobs more cheaply first. It already has its id and its sinks, and can be watched
-//! and cancelled. The deferral is a lease: without reports from the control service, the job starts by
-//! itself.
+//! service time to withhold the blobs that it can produce more cheaply. It already has its id and its sinks,
+//! and can be watched and cancelled. Deferring and withholding are leases: without reports from the control
+//! service, the job fetches everything by itself.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use parking_lot::{Condvar, Mutex};
-use velo_object::NodeId;
-use velo_socket::{Error, ErrorCode, JobId, JobState, JobStatus, Preparation};
+use velo_object::{BlobId, NodeId};
+use velo_socket::{Error, ErrorCode, JobId, JobState, JobStatus, Preparation, Withholding};
 
 use super::error;
 use crate::engine::{EngineHandle, PullRequest};
 
-/// Time without a report after which a deferred job starts.
+/// Time without a report after which a deferred job starts, and withheld blobs are released.
 pub(super) const LEASE: Duration = Duration::from_secs(10);
 /// Maximum number of deferred jobs.
 const MAX_DEFERRED: usize = 1024;
@@ -41,6 +41,8 @@ struct Table {
     ended: BTreeMap<JobId, JobStatus>,
     /// For each started job: the progress of its preparation, and how long it was deferred.
     prepared: BTreeMap<JobId, (Preparation, Duration)>,
+    /// The time of the last report for each job with withheld blobs.
+    withholding: BTreeMap<JobId, Instant>,
 }
 
 struct Deferred {
@@ -75,6 +77,11 @@ impl Table {
         if let Some((progress, delay)) = self.prepared.get(&status.job) {
             progress.add_traffic_to(&mut status);
             status.elapsed_ms += delay.as_millis() as u64;
+            // The engine counts a withheld blob only after its release.
+            if status.state.is_active() && self.withholding.contains_key(&status.job) {
+                status.total_bytes = status.total_bytes.saturating_add(progress.total_bytes);
+                status.done_bytes = status.done_bytes.saturating_add(progress.done_bytes);
+            }
         }
         status
     }
@@ -109,6 +116,7 @@ impl Jobs {
     /// Records the progress of a job's preparation, and renews its lease.
     pub(super) fn record_preparation(&self, job: JobId, progress: Preparation) -> Result<(), Error> {
         let mut table = self.table.lock();
+        table.withholding.entry(job).and_modify(|renewed| *renewed = Instant::now());
         if let Some(deferred) = table.deferred.get_mut(&job) {
             (deferred.progress, deferred.renewed) = (progress, Instant::now());
             return Ok(());
@@ -116,6 +124,19 @@ impl Jobs {
         // Adding an empty list resets the engine's progress timer, so the job is not reported as waiting.
         self.engine.add_sources(job, Vec::new())?;
         table.prepared.entry(job).or_default().0 = progress;
+        Ok(())
+    }
+
+    /// Implements [`velo_socket::Request::Withhold`].
+    pub(super) fn withhold(&self, job: JobId, blobs: Vec<(BlobId, Withholding)>) -> Result<(), Error> {
+        let mut table = self.table.lock();
+        if blobs.is_empty() {
+            table.withholding.remove(&job);
+        } else {
+            table.withholding.insert(job, Instant::now());
+        }
+        let Some(deferred) = table.deferred.get_mut(&job) else { return self.engine.withhold(job, blobs) };
+        deferred.request.withheld = blobs.into_iter().collect();
         Ok(())
     }
 
@@ -140,6 +161,12 @@ impl Jobs {
     /// Starts the jobs whose lease has expired, and drops the records of jobs that the engine no longer
     /// lists.
     pub(super) fn expire_leases(&self, now: Instant) {
+        let leases = self.table.lock().withholding.clone();
+        for (job, renewed) in leases {
+            if now >= renewed + LEASE && self.withhold(job, Vec::new()).is_ok() {
+                tracing::warn!(job, "fetching complete files because velo-control stopped building them");
+            }
+        }
         let expired: Vec<JobId> = {
             let mut table = self.table.lock();
             table.prepared.retain(|job, _| self.engine.status(*job).is_some());
@@ -166,9 +193,13 @@ impl Jobs {
     }
 
     pub(super) fn cancel(&self, job: JobId) -> Result<(), Error> {
+        self.end(job, JobState::Cancelled)
+    }
+
+    pub(super) fn end(&self, job: JobId, state: JobState) -> Result<(), Error> {
         let mut table = self.table.lock();
-        let Some(deferred) = table.deferred.remove(&job) else { return self.engine.cancel(job) };
-        table.end(deferred.status(job), JobState::Cancelled);
+        let Some(deferred) = table.deferred.remove(&job) else { return self.engine.end(job, state) };
+        table.end(deferred.status(job), state);
         self.released.notify_all();
         Ok(())
     }

@@ -38,6 +38,8 @@ pub struct Planner {
     requests: Requests,
     picker: Picker,
     urgent: UrgentPieces,
+    /// The few blobs of which only urgent pieces are read.
+    urgent_only: Vec<BlobId>,
     limiter: RateLimiter,
     throughput: Throughput,
     /// Actions caused by events and timers. [`Self::poll`] returns them before any new read.
@@ -60,6 +62,7 @@ impl Planner {
             requests: Requests::default(),
             picker: Picker::new(&local_node, seed),
             urgent: UrgentPieces::default(),
+            urgent_only: Vec::new(),
             limiter: RateLimiter::new(limits.rates),
             throughput: Throughput::default(),
             actions: VecDeque::new(),
@@ -115,8 +118,29 @@ impl Planner {
         }
     }
 
+    /// Limits the reads of a blob to the pieces of [`Self::prioritize`], or lifts that limit. The blob may be
+    /// added later. Its removal lifts the limit too.
+    pub fn set_urgent_only(&mut self, now: u64, blob: &BlobId, urgent_only: bool) {
+        match self.urgent_only.iter().position(|other| other == blob) {
+            None if urgent_only => self.urgent_only.push(*blob),
+            Some(position) if !urgent_only => {
+                self.urgent_only.swap_remove(position);
+                if let Some(slot) = self.blobs.slot_of(blob) {
+                    self.wake_holders(now, slot);
+                }
+            }
+            _ => {}
+        }
+    }
+
+    /// Returns the number of blobs that [`Self::set_urgent_only`] limits.
+    pub fn urgent_only_count(&self) -> usize {
+        self.urgent_only.len()
+    }
+
     /// Removes a blob that is committed or no longer wanted, and cancels its reads.
     pub fn remove_blob(&mut self, now: u64, blob: &BlobId) {
+        self.urgent_only.retain(|other| other != blob);
         if let Some(slot) = self.blobs.slot_of(blob) {
             self.cancel_blob_requests(now, slot);
             self.blobs.remove(now, slot, &mut self.sources);
@@ -260,13 +284,16 @@ impl Planner {
     }
 
     fn pick_for(&mut self, now: u64, source: SourceSlot) -> Option<(BlobSlot, Pick)> {
-        let Self { blobs, sources, picker, urgent, limiter, .. } = self;
+        let Self { blobs, sources, picker, urgent, urgent_only, limiter, .. } = self;
         if let Some(picked) = urgent.pick(now, source, blobs, sources, picker, limiter) {
             return Some(picked);
         }
         loop {
             let slot = sources.get(source)?.first_ready(limiter)?;
-            match picker.pick(now, blobs.get_mut(slot)?, source, sources) {
+            let blob = blobs.get_mut(slot)?;
+            let is_limited = blob.phase == Phase::Open && urgent_only.contains(&blob.id);
+            let pick = if is_limited { None } else { picker.pick(now, blob, source, sources) };
+            match pick {
                 Some(pick) => return Some((slot, pick)),
                 None => blobs.park(now, slot, source, sources),
             }

@@ -10,7 +10,6 @@ use std::time::Duration;
 
 use velo_fabric::ring::Sleeper;
 use velo_object::NodeId;
-use velo_socket::JobState;
 use velo_swarm::{Failure, Have};
 
 use super::handle::Shared;
@@ -143,7 +142,9 @@ impl Engine {
             Input::AddSources(job, nodes, complete) => {
                 transfers.add_sources(now, swarm, job, &nodes, complete)
             }
-            Input::Cancel(job) => transfers.end_job(now, swarm, job, JobState::Cancelled),
+            Input::End(job, state) => transfers.end_job(now, swarm, job, state),
+            Input::Withhold(job, blobs) => transfers.narrow_withheld(now, swarm, job, blobs),
+            Input::Demand(blob) => transfers.demand_withheld(now, swarm, blob),
             Input::Prioritize(blob, pieces) => swarm.planner.prioritize(now, &blob, pieces),
             Input::ForceFabric(node, fabric) => transport.force_fabric(now, node, fabric),
             Input::Stored(blob, size_bytes) => transfers.handle_stored(now, swarm, blob, size_bytes),

@@ -34,6 +34,10 @@ impl Transfers {
     ) {
         let Some(job) = self.jobs.get_mut(id) else { return };
         job.hold.add(blob);
+        if kind == StageKind::Blob && !is_table && job.withheld.postpone(blob, size) {
+            return;
+        }
+        swarm.planner.set_urgent_only(self.shared.clock.now(), &blob, false);
         let sink = self.sinks.remove(&(id, blob));
         let (want, is_new) = self.wants.get_or_insert(blob, kind, size, job.priority);
         if kind == StageKind::Pack {

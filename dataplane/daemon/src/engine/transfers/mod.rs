@@ -15,7 +15,7 @@ use std::fs::File;
 use std::sync::Arc;
 
 use velo_object::{BlobId, NodeId, ObjectKind};
-use velo_socket::{Error, ErrorCode, JobId, JobState};
+use velo_socket::{Error, ErrorCode, JobId, JobState, Withholding};
 use velo_store::{StageKind, Store};
 
 use self::admission::Admission;
@@ -26,11 +26,14 @@ use super::store_tasks::{StoreResult, StoreTask, TreeChild};
 use super::swarm::Swarm;
 use super::task_queue::TaskQueue;
 use super::wants::{Stage, Wants};
+use super::withheld::Withheld;
 
 /// Minimum time without progress before a job is reported as waiting.
 const WAITING_AFTER_US: u64 = 500_000;
 /// Time to wait for unreachable sources when all connected sources announce a size above the limit.
 const SIZE_ERROR_GRACE_US: u64 = 10_000_000;
+/// Maximum number of withheld blobs that are open for readers. They must leave admission slots to their deltas.
+const MAX_DEMANDED: usize = 32;
 
 pub(super) struct Transfers {
     jobs: Jobs,
@@ -78,10 +81,11 @@ impl Transfers {
     }
 
     pub(super) fn start_job(&mut self, now: u64, swarm: &mut Swarm, id: JobId, request: PullRequest) {
-        let PullRequest { roots, tables_only, sources, priority, sinks, sizes } = request;
+        let PullRequest { roots, tables_only, sources, priority, sinks, sizes, withheld } = request;
         let mut job = Job::new(id, roots.clone(), self.store.hold(), now);
         job.tables_only = tables_only;
         job.priority = priority;
+        job.withheld = Withheld::new(withheld);
         self.jobs.insert(job);
         self.sinks.extend(sinks.into_iter().map(|(blob, file)| ((id, blob), file)));
         for (index, root) in roots.iter().enumerate() {
@@ -90,6 +94,34 @@ impl Transfers {
         }
         self.add_sources(now, swarm, id, &sources, false);
         self.end_if_complete(now, swarm, id);
+    }
+
+    /// Releases the withheld blobs of a job, except `blobs`.
+    pub(super) fn narrow_withheld(
+        &mut self,
+        now: u64,
+        swarm: &mut Swarm,
+        id: JobId,
+        blobs: Vec<(BlobId, Withholding)>,
+    ) {
+        let Some(job) = self.jobs.get_mut(id).filter(|job| job.is_running()) else { return };
+        let released = job.withheld.narrow(blobs.into_iter().collect());
+        released.demanded.iter().for_each(|blob| swarm.planner.set_urgent_only(now, blob, false));
+        for (blob, size_bytes) in released.postponed {
+            self.add_want(swarm, id, blob, StageKind::Blob, size_bytes, false);
+        }
+    }
+
+    /// Opens a withheld blob for the pieces that readers wait for.
+    pub(super) fn demand_withheld(&mut self, now: u64, swarm: &mut Swarm, blob: BlobId) {
+        if self.wants.get(&blob).is_some() || swarm.planner.urgent_only_count() >= MAX_DEMANDED {
+            return;
+        }
+        let jobs = self.jobs.running().filter(|job| job.withheld.allows_demand(&blob));
+        let Some(id) = jobs.max_by_key(|job| job.priority).map(|job| job.id) else { return };
+        let size_bytes = self.jobs.get_mut(id).and_then(|job| job.withheld.demand(blob));
+        self.add_want(swarm, id, blob, StageKind::Blob, size_bytes, false);
+        swarm.planner.set_urgent_only(now, &blob, true);
     }
 
     /// Adds candidate sources to a job. `complete` means that they have all of its content.
@@ -250,6 +282,7 @@ impl Transfers {
         let is_queued = admitted.peek().is_none() && !job.missing.is_empty();
         now < job.progress_at + WAITING_AFTER_US
             || job.tables_to_read > 0
+            || job.withheld.is_pending()
             || (is_queued && queue_can_progress)
             || admitted.any(|blob| self.can_blob_progress(swarm, blob))
             || job.neighbours().iter().any(|node| swarm.may_respond(now, node))

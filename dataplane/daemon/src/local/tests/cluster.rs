@@ -223,3 +223,19 @@ fn a_deferred_job_can_be_cancelled_and_starts_when_its_lease_expires() {
     let status = wait_for_end(&mut client, job);
     assert_eq!((status.state, status.sources), (JobState::Complete, vec![(a.node, 300_007)]));
 }
+
+#[test]
+fn a_withheld_blob_is_fetched_when_its_lease_expires() {
+    let (a, b) = start_two_nodes(&Authority::new());
+    let [withheld, other] = [1, 2].map(|seed| put(&a, &noise(300_000, seed)));
+    let (mut client, pull) = (b.client(), Pull { roots: vec![withheld, other], ..Pull::default() });
+    let job = client.pull_deferred(&pull).expect("a job").expect("supported");
+    let jobs = &b.local.as_ref().expect("running").context.jobs;
+    jobs.withhold(job, vec![(withheld.blob, velo_socket::Withholding::All)]).expect("withheld");
+    jobs.start(job, vec![a.node]).expect("started");
+    client.demand(other.blob, 0..1, std::time::Duration::from_secs(60)).expect("the other blob arrives");
+    assert_eq!(client.stat_one(withheld.blob).expect("a response"), None);
+    jobs.expire_leases(Instant::now() + crate::local::jobs::LEASE);
+    let status = wait_for_end(&mut client, job);
+    assert_eq!((status.state, status.received_bytes), (JobState::Complete, 600_000));
+}
