@@ -20,6 +20,7 @@ pub mod guest;
 pub mod local;
 pub mod rdma;
 pub mod repository;
+pub mod safetensors;
 pub mod services;
 pub mod sim;
 mod watchdog;

@@ -1,6 +1,7 @@
 //! The area `weights`: transfers of real models and of their new versions.
 
 mod coding;
+mod deltas;
 mod models;
 
 use std::path::Path;
@@ -29,5 +30,6 @@ pub fn measure(report: &mut Report, quick: bool) -> anyhow::Result<()> {
     let scratch = tempfile::Builder::new().prefix("velo-bench-").tempdir_in("/dev/shm")?;
     let run = Run { scratch: scratch.path(), rounds: if quick { 3 } else { 5 }, quick };
     coding::rows(report, &run)?;
+    deltas::rows(report, &run)?;
     Ok(())
 }

@@ -48,6 +48,8 @@ pub enum PlanDetail {
     Size,
     /// Also [`PlanView::chain`].
     Chain,
+    /// Also the [`PlanView::chain`] that a pin should keep. It avoids images that were built for readers.
+    Pin,
 }
 
 /// Response of `POST /v1/plan`.
@@ -55,9 +57,12 @@ pub enum PlanDetail {
 pub struct PlanView {
     /// The missing blobs that a fetch into the store would try to build from deltas.
     pub builds: Vec<String>,
-    /// The versions from which deltas can build the blob, starting with a direct base.
+    /// The versions at which a [`PlanView::chain`] can start, starting with a direct base.
     pub bases: Vec<String>,
-    /// The size of a complete copy on a member or in the cache, if there is one. It is unverified.
+    /// Whether the blob was put as a delta, and not also completely on this node.
+    #[serde(default)]
+    pub kept_as_delta: bool,
+    /// The unverified size of a copy on a member or in the cache. With `bases`, only a complete copy counts.
     pub size_bytes: Option<u64>,
     /// The cheapest chain, if the blob is available.
     pub chain: Option<ChainView>,

@@ -37,7 +37,7 @@ pub(crate) struct Demands {
 struct Demand {
     job: JobId,
     checked_at: Instant,
-    /// Whether the job builds the blob from deltas. No piece is readable before such a job ends.
+    /// Whether the job builds the blob from deltas. A read may have to wait for its end.
     is_build: bool,
     /// The last status check that found the build running.
     building_at: Option<Instant>,

@@ -2,11 +2,15 @@
 //!
 //! Every member holds all names, so the graph needs no index and no messages of its own.
 
-use std::collections::{HashMap, HashSet};
+mod retention;
+
+use std::collections::{HashMap, HashSet, VecDeque};
 
 use velo_object::BlobId;
 
 use crate::refs::{DELTAS, Refs};
+
+pub use retention::{RETAINED_STEPS, expired_deltas};
 
 /// The store's table of the chains of pinned versions, by their 32-byte ids. See [`Chain::decode`].
 pub const CHAINS: &str = "store.chains";
@@ -14,6 +18,8 @@ pub const CHAINS: &str = "store.chains";
 pub const MAX_STEPS: usize = 64;
 /// Maximum number of versions that one search visits.
 const MAX_VERSIONS: usize = 1000;
+/// Maximum number of files that the build of one version opens.
+const MAX_RECIPE_FILES: usize = 512;
 
 /// An edge of the graph: a delta that produces `target` from `base`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -37,6 +43,15 @@ pub enum Name {
     Other,
     /// `deltas/TARGET/BASE/beside`: the publisher also keeps the complete target.
     Beside,
+    /// `deltas/TARGET/BASE/tensors/INDEX-COUNT`: like [`Name::Beside`], for version 2 of the delta format. The
+    /// delta has one such name for each base, and needs them all. Releases up to 0.14.0 cannot read it, and
+    /// ignore these names.
+    Tensors {
+        /// The position of this base in the delta.
+        index: u8,
+        /// The number of bases.
+        count: u8,
+    },
     /// `deltas/ring/RING/SLOT`, a reusable name. Watched VM memory has a new version each second, and a new
     /// name for each would leave tombstones for months. The name is set to the target, the base and the delta
     /// in turn, so its history identifies the link.
@@ -50,6 +65,8 @@ pub enum Name {
 
 /// Suffix of a [`Name::Beside`].
 const BESIDE: &str = "/beside";
+/// The separator before the numbers of a [`Name::Tensors`].
+const TENSORS: &str = "/tensors/";
 /// The separator before the first digits of the delta in a [`Name::Other`].
 const OTHER: &str = "/other/";
 /// The prefix of the names of all rings.
@@ -61,6 +78,7 @@ impl Link {
         let suffix = match self.name {
             Name::Ring { ring, slot } => return format!("{}{slot}", ring_prefix(ring)),
             Name::Beside => BESIDE,
+            Name::Tensors { index, count } => &format!("{TENSORS}{index}-{count}"),
             Name::Other => &format!("{OTHER}{}", &self.delta.to_hex()[..16]),
             Name::Own => "",
         };
@@ -80,9 +98,14 @@ impl Link {
             return Some(Self { target: target.0, base: base.0, delta: delta.0, name });
         }
         let path = name.strip_prefix(DELTAS)?;
-        let (path, name) = match (path.strip_suffix(BESIDE), path.split_once(OTHER)) {
-            (Some(path), _) => (path, Name::Beside),
-            (_, Some((path, _))) => (path, Name::Other),
+        let (path, name) = match (path.strip_suffix(BESIDE), path.split_once(OTHER), path.split_once(TENSORS))
+        {
+            (Some(path), ..) => (path, Name::Beside),
+            (_, Some((path, _)), _) => (path, Name::Other),
+            (.., Some((path, numbers))) => {
+                let (index, count) = numbers.split_once('-')?;
+                (path, Name::Tensors { index: index.parse().ok()?, count: count.parse().ok()? })
+            }
             _ => (path, Name::Own),
         };
         let (target, base) = path.split_once('/')?;
@@ -93,6 +116,17 @@ impl Link {
     /// Whether the name lasts until the version is removed.
     pub fn is_permanent(&self) -> bool {
         matches!(self.name, Name::Own | Name::Other)
+    }
+
+    /// Whether the delta only saves traffic, because its target was put completely.
+    pub fn is_companion(&self) -> bool {
+        matches!(self.name, Name::Beside | Name::Tensors { .. })
+    }
+
+    /// Whether a pinned chain may contain the delta. Such a chain records one base for each delta, and is
+    /// published under names that earlier releases use.
+    pub fn can_be_pinned(&self) -> bool {
+        !matches!(self.name, Name::Tensors { .. })
     }
 
     /// Returns this link with an unused permanent name, or `None` if its delta already has one. `published`
@@ -126,28 +160,40 @@ pub fn published<'a>(refs: &'a Refs, prefix: &'a str) -> impl Iterator<Item = Li
     })
 }
 
-/// Returns all deltas on chains to `target`. `list` returns the links whose names start with its argument.
-///
-/// # Errors
-/// Those of `list`.
-pub fn leading_to<E>(target: BlobId, list: impl Fn(&str) -> Result<Vec<Link>, E>) -> Result<Vec<Link>, E> {
-    let rings = list(RINGS)?;
-    let (mut links, mut seen, mut next) = (Vec::new(), HashSet::from([target]), vec![target]);
-    while let Some(version) = next.pop() {
-        let in_rings = rings.iter().filter(|link| link.target == version).copied();
-        for link in list(&target_prefix(version))?.into_iter().chain(in_rings) {
+/// Groups links by the version that they produce.
+pub fn by_target(links: impl IntoIterator<Item = Link>) -> HashMap<BlobId, Vec<Link>> {
+    let mut groups: HashMap<BlobId, Vec<Link>> = HashMap::new();
+    links.into_iter().for_each(|link| groups.entry(link.target).or_default().push(link));
+    groups
+}
+
+/// Returns all deltas on chains to `target`. `list` returns the links whose names have a prefix.
+pub fn leading_to(target: BlobId, list: impl Fn(&str) -> Vec<Link>) -> Vec<Link> {
+    let rings = by_target(list(RINGS));
+    walk_links(target, |version| {
+        let mut links = list(&target_prefix(version));
+        links.extend(rings.get(&version).into_iter().flatten());
+        links
+    })
+}
+
+/// Like [`leading_to`], with a function that returns the links that produce a version.
+pub fn walk_links(target: BlobId, producing: impl Fn(BlobId) -> Vec<Link>) -> Vec<Link> {
+    let (mut links, mut seen, mut next) = (Vec::new(), HashSet::from([target]), VecDeque::from([target]));
+    while let Some(version) = next.pop_front() {
+        for link in producing(version) {
             links.push(link);
             if seen.len() < MAX_VERSIONS && seen.insert(link.base) {
-                next.push(link.base);
+                next.push_back(link.base);
             }
         }
     }
-    Ok(links)
+    links
 }
 
 /// Returns the delta-only versions that have `blob` as their base or their delta.
 pub fn dependents(links: &[Link], blob: BlobId) -> impl Iterator<Item = BlobId> {
-    let links = links.iter().filter(|link| link.name != Name::Beside);
+    let links = links.iter().filter(|link| !link.is_companion());
     links.filter(move |link| link.base == blob || link.delta == blob).map(|link| link.target)
 }
 
@@ -200,60 +246,120 @@ impl Chain {
     pub fn blobs(&self) -> impl Iterator<Item = BlobId> {
         self.links.iter().map(|link| link.delta).chain([self.start])
     }
+}
 
-    /// Sums the costs of the chain's blobs.
-    pub fn bytes(&self, costs: &HashMap<BlobId, u64>) -> u64 {
-        self.blobs().filter_map(|blob| costs.get(&blob).copied()).fold(0, u64::saturating_add)
+/// Returns the chain to `target` that [`Recipe::cheapest`] chooses among the links that can be pinned.
+pub fn cheapest(target: BlobId, links: &[Link], cost: impl Fn(&BlobId) -> Option<u64>) -> Option<Chain> {
+    let links: Vec<Link> = links.iter().copied().filter(Link::can_be_pinned).collect();
+    Recipe::cheapest(target, &links, cost)?.0.pop()
+}
+
+/// The chain of a version, preceded by a chain for each further base of a delta.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Recipe(Vec<Chain>);
+
+/// A delta with the link of its first base, and its further bases.
+type Edge = (Link, Vec<BlobId>);
+/// For each version: the bytes and the length of its best chain, and the last delta.
+type Routes<'a> = HashMap<BlobId, ((u64, usize), Option<&'a Edge>)>;
+
+impl Recipe {
+    /// Returns the recipe with the fewest bytes to fetch, and among those the shortest. `cost` is 0 for a local
+    /// blob, and `None` for an unavailable one. A blob that several bases need counts for each of them.
+    pub fn cheapest(target: BlobId, links: &[Link], cost: impl Fn(&BlobId) -> Option<u64>) -> Option<Self> {
+        let edges = edges(links);
+        let versions = links.iter().flat_map(|link| [link.base, link.target]).chain([target]);
+        let mut routes: Routes<'_> =
+            versions.filter_map(|version| Some((version, ((cost(&version)?, 0), None)))).collect();
+        for _ in 0..MAX_STEPS {
+            let mut improved = false;
+            for edge @ (link, further_bases) in &edges {
+                let add_base = |(bytes, steps): (u64, usize), base| {
+                    let (base_bytes, base_steps) = routes.get(base)?.0;
+                    Some((bytes.saturating_add(base_bytes), steps.max(base_steps + 1)))
+                };
+                let mut bases = further_bases.iter().chain([&link.base]);
+                if let Some(total) = cost(&link.delta).and_then(|bytes| bases.try_fold((bytes, 0), add_base))
+                    && total.1 <= MAX_STEPS
+                    && routes.get(&link.target).is_none_or(|(best, _)| total < *best)
+                {
+                    routes.insert(link.target, (total, Some(edge)));
+                    improved = true;
+                }
+            }
+            if !improved {
+                break;
+            }
+        }
+        let mut recipe = Self(Vec::new());
+        recipe.add_chain(target, &routes, &mut 0)?;
+        Some(recipe)
+    }
+
+    /// Appends the chain of `version` after those that it needs. `files` counts the blobs of all chains.
+    fn add_chain(&mut self, version: BlobId, routes: &Routes<'_>, files: &mut usize) -> Option<()> {
+        if self.0.iter().any(|chain| chain.target() == version) {
+            return Some(());
+        }
+        let mut chain = Chain::of_image(version);
+        loop {
+            *files += 1;
+            if *files > MAX_RECIPE_FILES {
+                return None;
+            }
+            let Some((link, further_bases)) = routes.get(&chain.start)?.1 else { break };
+            further_bases.iter().try_for_each(|base| self.add_chain(*base, routes, files))?;
+            chain.links.push(*link);
+            chain.start = link.base;
+        }
+        chain.links.reverse();
+        self.0.push(chain);
+        Some(())
+    }
+
+    /// Returns the chains. Each needs only the targets of earlier ones, and the last produces the version.
+    pub fn chains(&self) -> &[Chain] {
+        &self.0
+    }
+
+    /// Returns the links of all chains.
+    pub fn links(&self) -> impl Iterator<Item = &Link> {
+        self.0.iter().flat_map(|chain| &chain.links)
+    }
+
+    /// Returns each delta and each complete version that the recipe reads, once.
+    pub fn blobs(&self) -> Vec<BlobId> {
+        let mut seen = HashSet::new();
+        self.0.iter().flat_map(Chain::blobs).filter(|blob| seen.insert(*blob)).collect()
     }
 }
 
-/// Returns the chain to `target` with the fewest bytes to fetch, and among those the shortest. `cost` is 0
-/// for a local blob, and `None` for an unavailable one.
-pub fn cheapest(target: BlobId, links: &[Link], cost: impl Fn(&BlobId) -> Option<u64>) -> Option<Chain> {
-    // For each version: the bytes, the length and the last link of its best chain.
-    let mut best: HashMap<BlobId, (u64, usize, Option<Link>)> = HashMap::new();
-    for version in links.iter().flat_map(|link| [link.base, link.target]).chain([target]) {
-        if let Some(bytes) = cost(&version) {
-            best.insert(version, (bytes, 0, None));
-        }
+/// Combines the links of each delta. Omits a delta until the names of all its bases have arrived.
+fn edges(links: &[Link]) -> Vec<Edge> {
+    let mut further_bases: HashMap<BlobId, Vec<BlobId>> = HashMap::new();
+    for link in links.iter().filter(|link| matches!(link.name, Name::Tensors { index: 1.., .. })) {
+        further_bases.entry(link.delta).or_default().push(link.base);
     }
-    for _ in 0..MAX_STEPS {
-        let mut improved = false;
-        for link in links {
-            let (Some(&(bytes, steps, _)), Some(delta_bytes)) = (best.get(&link.base), cost(&link.delta))
-            else {
-                continue;
-            };
-            let (bytes, steps) = (bytes.saturating_add(delta_bytes), steps + 1);
-            let is_costlier =
-                |&(best_bytes, best_steps, _): &(u64, usize, _)| (bytes, steps) < (best_bytes, best_steps);
-            if steps <= MAX_STEPS && best.get(&link.target).is_none_or(is_costlier) {
-                best.insert(link.target, (bytes, steps, Some(*link)));
-                improved = true;
-            }
+    let edge = |link: &Link| match link.name {
+        Name::Tensors { index: 0, count } => {
+            let bases = further_bases.remove(&link.delta).unwrap_or_default();
+            (bases.len() + 1 == usize::from(count)).then_some((*link, bases))
         }
-        if !improved {
-            break;
-        }
-    }
-    let (mut start, mut chain) = (target, Vec::new());
-    while let Some(link) = best.get(&start)?.2 {
-        chain.push(link);
-        start = link.base;
-    }
-    chain.reverse();
-    Some(Chain { start, links: chain })
+        Name::Tensors { .. } => None,
+        _ => Some((*link, Vec::new())),
+    };
+    links.iter().filter_map(edge).collect()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn id(number: u64) -> BlobId {
+    pub(super) fn id(number: u64) -> BlobId {
         BlobId::of(&number.to_le_bytes())
     }
 
-    fn link(base: u64, target: u64) -> Link {
+    pub(super) fn link(base: u64, target: u64) -> Link {
         Link { target: id(target), base: id(base), delta: id(1000 * (base + 1) + target), name: Name::Own }
     }
 
@@ -299,6 +405,30 @@ mod tests {
             assert_eq!(Link::parse(&link.name(), &values), complete, "{written} of 3");
         }
         assert_eq!(Link::parse(&link.name(), &new[..1]), None, "without its history");
+    }
+
+    #[test]
+    fn a_delta_with_several_bases_needs_all_of_them() {
+        let first = Link { name: Name::Tensors { index: 0, count: 2 }, ..link(1, 9) };
+        let second = Link { name: Name::Tensors { index: 1, count: 2 }, base: id(3), ..first };
+        assert!(second.name().parse::<crate::refs::RefName>().is_ok());
+        assert_eq!(Link::parse(&second.name(), &[(second.delta, 1)]), Some(second));
+
+        let links = [first, link(2, 3), second];
+        let mut costs =
+            HashMap::from([(id(1), 0), (id(2), 0), (first.delta, 5), (link(2, 3).delta, 5), (id(9), 11)]);
+        let plan = |links: &[Link], costs: &HashMap<BlobId, u64>| {
+            Recipe::cheapest(id(9), links, |blob| costs.get(blob).copied()).expect("a recipe").blobs()
+        };
+        assert_eq!(plan(&links, &costs), [link(2, 3).delta, id(2), first.delta, id(1)]);
+        assert_eq!(plan(&links[..2], &costs), [id(9)], "a name is missing");
+        let pinned = cheapest(id(9), &links, |blob| costs.get(blob).copied());
+        assert_eq!(pinned, Some(Chain::of_image(id(9))));
+        costs.insert(id(9), 9);
+        assert_eq!(plan(&links, &costs), [id(9)], "the deltas of all bases count");
+        costs.insert(id(9), 11);
+        costs.remove(&id(2));
+        assert_eq!(plan(&links, &costs), [id(9)], "a base is missing");
     }
 
     #[test]

@@ -7,6 +7,7 @@ use std::sync::{RwLock, RwLockReadGuard};
 
 use velo_tests::content::{assert_same, many_files, random_file, same_file, weights_file};
 use velo_tests::repository::{Author, assert_same_repository, git, refs, try_git};
+use velo_tests::safetensors::{self, Tensor};
 use velo_tests::{Cluster, Node, Settings, has_program, skip, wait_until};
 
 use crate::released::{RELEASES, Release};
@@ -210,6 +211,40 @@ fn pieces_are_coded_only_in_formats_that_the_last_release_reads() {
                 sender.counter("fabric_protocol_errors_total") + receiver.counter("pieces_bad_total"),
                 0
             );
+        }
+    }
+}
+
+#[test]
+fn the_last_release_ignores_tensor_deltas() {
+    let Some(executable) = RELEASES[0].executable() else { return };
+    let mut cluster = Cluster::start(1);
+    cluster.join(&Settings { executable: Some(executable), ..Settings::default() });
+    cluster.wait_for_members();
+    let (model, dest) = (cluster.path("model"), cluster.path("dest"));
+    let (new, old) = (&cluster.nodes[0], &cluster.nodes[1]);
+    std::fs::create_dir(&model).expect("a directory");
+    let mut tensors = [Tensor::random("weight", 1, 1 << 20)];
+    safetensors::write(&model.join("model.safetensors"), "", &tensors);
+    let mut base = new.ok(&["put", text(&model)]).trim().to_owned();
+    old.ok(&["pin", &base]);
+    for (step, (writer, reader)) in [(new, old), (old, new)].into_iter().enumerate() {
+        tensors[0].change(step as u64, 100);
+        safetensors::write(&model.join("model.safetensors"), "", &tensors);
+        let put = writer.json(&["put", text(&model), "--base", &base]);
+        base = put["id"].as_str().expect("an id").to_owned();
+        wait_until("the delta is published", || {
+            reader.json(&["ref", "ls", "deltas/"])["refs"].as_array().map(Vec::len) == Some(step + 1)
+        });
+        let got = reader.json(&["get", &base, text(&dest), "--keep-copy"]);
+        assert_same(&model, &dest);
+        let used_delta = got["received_bytes"].as_u64() < Some(1 << 20);
+        assert_eq!(used_delta, step == 1, "only the delta of the last release suits both: {got}");
+        if step == 0 {
+            let refs = old.json(&["ref", "ls", "deltas/"]);
+            let delta: velo_object::ObjectId =
+                refs["refs"][0]["id"].as_str().expect("an id").parse().expect("an id");
+            assert_eq!(old.socket().stat_one(delta.blob).expect("a response"), None);
         }
     }
 }

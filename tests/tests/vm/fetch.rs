@@ -21,7 +21,7 @@ fn received_bytes(node: &Node) -> u64 {
         .sum()
 }
 
-fn wait_for_deltas(node: &Node, count: usize) {
+pub fn wait_for_deltas(node: &Node, count: usize) {
     wait_until("the deltas are published", || {
         node.json(&["ref", "ls", "deltas/"])["refs"].as_array().map(Vec::len) == Some(count)
     });
@@ -43,6 +43,11 @@ fn damage_stored(node: &Node, id: &str) {
 
 /// Reads one file through a lazy mount. Returns `None` without FUSE.
 fn read_mounted(node: &Node, id: &str, name: &str) -> Option<Vec<u8>> {
+    with_mount(node, id, |dir| fs::read(dir.join(name)))
+}
+
+/// Calls `read` with the directory of a lazy mount. Returns `None` without FUSE.
+pub fn with_mount<T>(node: &Node, id: &str, read: impl FnOnce(&Path) -> std::io::Result<T>) -> Option<T> {
     if fs::File::options().write(true).open("/dev/fuse").is_err() {
         skip("mounts: /dev/fuse cannot be opened");
         return None;
@@ -52,7 +57,7 @@ fn read_mounted(node: &Node, id: &str, name: &str) -> Option<Vec<u8>> {
     let mut mount =
         Background::start(&mut node.command(&["--json", "mount", "--lazy", "--no-profile", id, text(&dir)]));
     mount.wait_for("pid");
-    let content = fs::read(dir.join(name));
+    let content = read(&dir);
     rustix::process::kill_process(rustix::process::Pid::from_child(&mount.0), rustix::process::Signal::TERM)
         .expect("it runs");
     mount.0.wait().expect("it ends");

@@ -1,10 +1,12 @@
 //! Versions of VM images on real nodes: transfers by deltas, chains and differing pieces, and invalid input.
 
+mod builds;
 mod chains;
 mod fetch;
 mod lazy_resume;
 mod migration;
 mod safety;
+mod tensors;
 
 use std::fs;
 use std::io::{BufRead as _, BufReader, Lines};

@@ -170,10 +170,13 @@ impl Get {
         if let Some(id) = resolved_id {
             self.what = id.to_string();
         }
-        if !self.dry_run
-            && request.filter.is_empty()
-            && !get::special::is_special(&dest)
-            && vm::is_only_a_delta(node, &self.what)?
+        let mut version = None;
+        if !self.dry_run && request.filter.is_empty() && !get::special::is_special(&dest) {
+            let id = node.resolve(&self.what)?;
+            version = vm::is_stored_as_delta(node, id)?.then_some(id);
+        }
+        if let Some(id) = version
+            && vm::should_get_by_chain(node, id, keep)?
         {
             request.check_for_file()?;
             let get = vm::Get {
@@ -190,7 +193,7 @@ impl Get {
                 explain,
                 progress,
                 &outcome.traffic,
-                (&outcome, skipped_files.as_slice()),
+                (&vm::VersionSummary::of_chain(&outcome), skipped_files.as_slice()),
                 || outcome.text(&dest),
             );
         }
@@ -203,6 +206,12 @@ impl Get {
         done.seconds = started.elapsed().as_secs_f64();
         if imported.is_some() {
             done.transfer_seconds += import_seconds;
+        }
+        if version.is_some() {
+            let result = (&vm::VersionSummary::of_image(&done), skipped_files.as_slice());
+            return print_result(node, explain, progress, &done.traffic, result, || {
+                format_summary(&dest, &done)
+            });
         }
         print_result(node, explain, progress, &done.traffic, (&done, skipped_files.as_slice()), || {
             if !done.extra_paths.is_empty() {

@@ -35,7 +35,7 @@ impl Pin {
             let mut progress = Progress::begin(&node.output, "getting", 0);
             let (priority, interrupt) = (Priority::Normal, &Interrupt::catch()?);
             let limits = Limits { priority, interrupt, timeout: job::SOURCE_TIMEOUT };
-            if vm::is_only_a_delta(node, &id.to_string())? {
+            if vm::is_stored_as_delta(node, id)? {
                 vm::pin(node, id.blob, limits, &mut progress)?;
             } else {
                 get::fetch(node, &[id], false, limits, &mut progress)?;

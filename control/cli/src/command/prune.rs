@@ -130,6 +130,7 @@ impl Prune {
                 &control,
                 links.iter().filter(|link| removed.contains(&link.delta)),
             )?;
+            vm::release_old_deltas(node, &[]);
         }
         node.output.result(&pruned, || pruned.text())
     }

@@ -29,8 +29,8 @@ pub struct Put {
     /// Name for the content
     #[arg(long, value_name = "REF")]
     name: Option<String>,
-    /// Earlier version of the content: nodes that have it fetch only the differences. In a directory, large
-    /// files are compared with those of the same path
+    /// Earlier version of the content: nodes that have it fetch only the differences. Safetensors files
+    /// are compared tensor by tensor, also across shards, and other large files with those of the same path
     #[arg(long, value_name = "ID|REF")]
     base: Option<String>,
     #[command(flatten)]
@@ -111,6 +111,9 @@ impl Put {
             let put = RefPut { id: summary.id.to_string(), expect: None };
             name = Some(control.put::<RefView>(&format!("/v1/refs/{}", encode_path(ref_name)), &put)?);
         }
+        if let Some(deltas) = &deltas {
+            vm::release_old_deltas(node, &deltas.targets());
+        }
         drop(progress);
         let response = json!({
             "ok": true,
@@ -135,7 +138,7 @@ impl Put {
         if summary.in_place_bytes > 0 {
             note.push_str(&format!("; {} left in place", output::bytes(summary.in_place_bytes)));
         }
-        if let Some(deltas) = deltas.filter(|deltas| deltas.files > 0) {
+        if let Some(deltas) = deltas.as_ref().filter(|deltas| deltas.files > 0) {
             note.push_str(&format!(
                 "; {} of {} as deltas of {}",
                 output::count(deltas.files, "file"),
@@ -150,6 +153,7 @@ impl Put {
             note.push_str(&format!("; {} written to the origin", output::bytes(origin.bytes)));
         }
         node.output.note(note);
+        deltas.iter().flat_map(|deltas| deltas.notes()).for_each(|note| node.output.note(note));
         if summary.copied > 0 {
             node.output.note(format!(
                 "{} copied despite --in-place: the store already has the content, a program is writing to the file, or the daemon cannot detect changes there",

@@ -58,7 +58,6 @@ impl Rm {
                 .collect();
             let links = control.as_ref().and_then(|c| vm::list_deltas(c).ok()).unwrap_or_default();
             self.release_dependents(&mut velod, id)?;
-            let deltas = vm::companion_deltas(&mut velod, &links)?;
             let (blobs, bytes, kept_blobs) = match velod.remove(id) {
                 Err(ClientError::Velod(error)) if error.code == ErrorCode::NotFound => {
                     return Err(Failure::not_found(not_found_message(&id, &others)));
@@ -66,7 +65,9 @@ impl Rm {
                 result => result?,
             };
             if let Some(control) = &control {
-                vm::remove_orphaned(&mut velod, control, &deltas)?;
+                if !links.is_empty() {
+                    vm::release_old_deltas(node, &[]);
+                }
                 if vm::dependents(&links, id.blob).next().is_none() {
                     vm::remove_unused_deltas(
                         &mut velod,

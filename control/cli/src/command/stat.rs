@@ -39,7 +39,7 @@ impl Stat {
             && info.holders().next().is_none()
             && origin != Some(true)
         {
-            if vm::is_only_a_delta(node, &self.content)? {
+            if vm::is_stored_as_delta(node, info.id)? {
                 return Err(Failure::not_found(format!(
                     "{} is stored only as a delta: `velo get` builds it from its base",
                     self.content

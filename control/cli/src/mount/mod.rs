@@ -117,6 +117,8 @@ pub fn fetch_sized_blob(
         if let Err(interrupted) = interrupt.check() {
             break Err(interrupted);
         }
+        // A waiting demand opens a large file before its build from deltas ends.
+        let _ = velod.demand(id.blob, 0..1, Duration::from_millis(1));
         std::thread::sleep(POLL_INTERVAL);
     };
     if let Some(job) = job {

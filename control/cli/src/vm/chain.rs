@@ -40,6 +40,8 @@ pub struct Loader<'a> {
     limits: Limits<'a>,
     /// Time to wait for an unavailable version.
     pub wait: Duration,
+    /// The kind of chain to request. Most commands pin theirs.
+    pub detail: PlanDetail,
     /// Deltas that turned out to be unusable.
     excluded: Vec<BlobId>,
     /// The deltas that the current attempt has opened.
@@ -62,6 +64,7 @@ impl<'a> Loader<'a> {
             node,
             limits,
             wait: Duration::ZERO,
+            detail: PlanDetail::Pin,
             excluded: Vec::new(),
             deltas: Vec::new(),
             base: None,
@@ -102,7 +105,7 @@ impl<'a> Loader<'a> {
     pub fn plan(&self, target: BlobId, have: Option<BlobId>) -> anyhow::Result<Plan> {
         let request = PlanRequest {
             what: target.to_string(),
-            detail: PlanDetail::Chain,
+            detail: self.detail,
             have: have.map(|version| version.to_string()),
             exclude: self.excluded.iter().map(ToString::to_string).collect(),
         };

@@ -13,6 +13,7 @@ use std::time::Instant;
 
 use anyhow::{Context, bail};
 use serde::Serialize;
+use velo_api::PlanDetail;
 use velo_files::Version;
 use velo_object::{BlobId, EntryKind};
 use velo_socket::Client;
@@ -56,6 +57,45 @@ impl Summary {
         let received = output::bytes(self.traffic.received_bytes);
         let (size, seconds) = (output::bytes(self.bytes), output::seconds(self.seconds));
         format!("{}: {size} in {seconds}, {method}; {received} received; {}", dest.display(), self.id)
+    }
+}
+
+/// The result of `velo get` for a version that is stored as a delta. It has the keys of both commands, so
+/// that they do not depend on the route.
+#[derive(Debug, Serialize)]
+pub struct VersionSummary {
+    #[serde(flatten)]
+    file: get::Summary,
+    way: &'static str,
+    deltas: usize,
+}
+
+impl VersionSummary {
+    pub fn of_chain(summary: &Summary) -> Self {
+        let Summary { ok, id, bytes, way, deltas, traffic, seconds } = summary.clone();
+        let written_entries = u64::from(way != "unchanged");
+        let file = get::Summary {
+            ok,
+            id,
+            entries: 1,
+            bytes,
+            written_entries,
+            written_bytes: written_entries * bytes,
+            unchanged_entries: 1 - written_entries,
+            traffic,
+            transfer_seconds: seconds,
+            seconds,
+            ..get::Summary::default()
+        };
+        Self { file, way, deltas }
+    }
+
+    pub fn of_image(file: &get::Summary) -> Self {
+        Self {
+            way: if file.unchanged_entries > 0 { "unchanged" } else { "whole" },
+            deltas: 0,
+            file: file.clone(),
+        }
     }
 }
 
@@ -175,6 +215,7 @@ impl Get<'_> {
     ) -> anyhow::Result<Plan> {
         self.progress.phase("finding");
         loader.wait = self.wait;
+        loader.detail = PlanDetail::Chain;
         loader.plan(target, user_version.map(|(version, _)| version.sized_blob().blob))
     }
 

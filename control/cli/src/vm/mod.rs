@@ -5,6 +5,7 @@
 //! chooses which ones to fetch.
 
 mod chain;
+mod companions;
 mod convert;
 mod device;
 mod get;
@@ -19,7 +20,6 @@ mod remove;
 mod ring;
 mod serve;
 mod squash;
-mod tree;
 mod verified;
 mod watch;
 
@@ -27,16 +27,18 @@ use anyhow::anyhow;
 use velo_api::PlanDetail;
 use velo_files::FileError;
 use velo_object::{BlobId, ObjectId, ObjectKind};
+use velo_socket::Attribute;
 
 use crate::exit::Failure;
-use crate::get::fetch_plan;
+use crate::get::{Keep, fetch_plan};
 use crate::interrupt::Interrupt;
 use crate::node::Node;
 use crate::progress::Progress;
 
+pub use companions::{create_deltas, release_old_deltas, resolve_base};
 pub use convert::{Format, RawImage};
 pub use device::Device;
-pub use get::Get;
+pub use get::{Get, VersionSummary};
 pub use links::{dependents, list_deltas};
 pub use options::DeltaOptions;
 pub use pins::{ancestors, pin};
@@ -44,7 +46,6 @@ pub use put::Put;
 pub use remove::{remove, remove_unused_deltas};
 pub use serve::Serve;
 pub use squash::squash;
-pub use tree::{companion_deltas, create_deltas, remove_orphaned, resolve_base};
 pub use watch::Watch;
 
 /// The id of an image: a blob.
@@ -55,13 +56,33 @@ fn resolve_image(node: &Node, reference: &str) -> anyhow::Result<BlobId> {
     }
 }
 
-/// Returns whether deltas lead to this content, and no node has a complete copy.
-pub fn is_only_a_delta(node: &Node, reference: &str) -> anyhow::Result<bool> {
-    let id = node.resolve(reference)?;
-    Ok(id.kind == ObjectKind::Blob
-        && !node.velod()?.stat_one(id.blob)?.is_some_and(|stat| stat.complete)
-        && !fetch_plan(node, id, PlanDetail::Local).bases.is_empty()
-        && fetch_plan(node, id, PlanDetail::Size).size_bytes.is_none())
+/// Returns whether this content was put as a delta, or is available only as one. Images that nodes have built
+/// for readers do not change the answer.
+pub fn is_stored_as_delta(node: &Node, id: ObjectId) -> anyhow::Result<bool> {
+    if id.kind != ObjectKind::Blob {
+        return Ok(false);
+    }
+    let is_local = is_local(node, id)?;
+    // A daemon of release 0.14.0 refuses the request, and builds no images.
+    if is_local && !node.velod()?.attribute(Attribute::Built, id).is_ok_and(|value| value.is_some()) {
+        return Ok(false);
+    }
+    let plan = fetch_plan(node, id, PlanDetail::Local);
+    Ok(plan.kept_as_delta || (!plan.bases.is_empty() && !has_complete_copy(node, id)))
+}
+
+/// Returns whether `velo get` should write a version that is stored as a delta like `velo vm get`. That needs no
+/// complete image in the store, but cannot follow options about copies in the store.
+pub fn should_get_by_chain(node: &Node, id: ObjectId, keep: Keep) -> anyhow::Result<bool> {
+    Ok(!is_local(node, id)? && (keep == Keep::Received || !has_complete_copy(node, id)))
+}
+
+fn is_local(node: &Node, id: ObjectId) -> anyhow::Result<bool> {
+    Ok(node.velod()?.stat_one(id.blob)?.is_some_and(|stat| stat.complete))
+}
+
+fn has_complete_copy(node: &Node, id: ObjectId) -> bool {
+    fetch_plan(node, id, PlanDetail::Size).size_bytes.is_some()
 }
 
 fn blob(blob: BlobId) -> ObjectId {

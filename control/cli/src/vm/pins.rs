@@ -83,7 +83,7 @@ pub fn append_delta(
 /// The deltas and bases on all chains of `links` that lead to `versions`.
 pub fn ancestors(links: &[Link], mut versions: Vec<BlobId>) -> HashSet<BlobId> {
     let mut by_target: HashMap<BlobId, Vec<&Link>> = HashMap::new();
-    for link in links.iter().filter(|link| link.name != Name::Beside) {
+    for link in links.iter().filter(|link| !link.is_companion()) {
         by_target.entry(link.target).or_default().push(link);
     }
     let mut blobs = HashSet::new();

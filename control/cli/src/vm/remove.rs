@@ -10,7 +10,7 @@ use velo_proto::refs::is_internal;
 use velo_socket::Attribute;
 use velo_socket::{ChainPin, Client, ClientError, ErrorCode};
 
-use super::links::{Chain, Link, Name, cheapest, dependents, list_deltas, unpublish};
+use super::links::{Chain, Link, cheapest, dependents, list_deltas, unpublish};
 use super::{blob, pins, resolve_image};
 use crate::chains;
 use crate::control::Control;
@@ -78,8 +78,7 @@ pub fn remove(node: &Node, reference: &str) -> anyhow::Result<Removed> {
     } else if recorded.is_some() || is_built {
         removed.bytes = velod.remove(blob(target))?.1;
     }
-    let outgoing: Vec<_> =
-        links.iter().filter(|link| link.base == target && link.name != Name::Beside).collect();
+    let outgoing: Vec<_> = links.iter().filter(|link| link.base == target && !link.is_companion()).collect();
     let (retired, bytes) = remove_unused_deltas(&mut velod, &control, outgoing.iter().copied())?;
     removed.deltas += retired as u64;
     removed.bytes += bytes;

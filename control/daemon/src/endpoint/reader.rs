@@ -37,6 +37,8 @@ const OPEN_TIMEOUT: Duration = Duration::from_secs(300);
 const READ_AHEAD_BYTES: u64 = 32 << 20;
 /// Initial and maximum polling interval while opening. Small blobs arrive within milliseconds.
 const POLL_INTERVALS: [Duration; 2] = [Duration::from_millis(1), Duration::from_millis(250)];
+/// Interval between checks for the end of a build.
+const BUILD_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Maximum number of incomplete blobs that are read at once, each by any number of requests.
 pub(crate) const MAX_PENDING_BLOBS: usize = 256;
@@ -232,6 +234,8 @@ impl ContentReader {
                 progressed_at = Instant::now();
             }
             if self.transfers.is_building(id) {
+                // A waiting demand opens a large blob before its build ends, if a member has it.
+                let _ = self.velod.demand(root.blob, offset..offset + 1, POLL_INTERVALS[0]).await;
                 (started, progressed_at) = (Instant::now(), Instant::now());
             }
             let timeout = if has_source { STALL_TIMEOUT } else { NO_SOURCE_TIMEOUT };
@@ -318,6 +322,14 @@ impl PendingBlob {
         }
     }
 
+    /// Waits until the readers' job no longer builds the blob from deltas.
+    async fn wait_for_build(&self) {
+        let Some(job) = self.job.lock().await.as_ref().map(|guard| guard.job) else { return };
+        while self.transfers.is_building(job) {
+            tokio::time::sleep(BUILD_POLL_INTERVAL).await;
+        }
+    }
+
     /// Discards a job that velod no longer knows.
     async fn discard_job(&self, id: JobId) {
         let mut job = self.job.lock().await;
@@ -398,6 +410,10 @@ impl OpenBlob {
         }
         let Some(pending) = self.pending.as_ref().filter(|_| !range.is_empty()) else { return Ok(()) };
         let velod = &pending.velod;
+        // A read of most of the file waits for the build, because it would forfeit the savings of the delta.
+        if end.saturating_sub(range.start) > self.size / 2 {
+            pending.wait_for_build().await;
+        }
         let window_end = end.min(range.end + READ_AHEAD_BYTES);
         // Extend the read-ahead by half a window at a time, to save requests.
         let requested_end = self.read_ahead_end.load(Ordering::Relaxed).max(range.end);

@@ -156,24 +156,25 @@ pub(super) async fn plan(State(app): State<App>, Body(request): Body<PlanRequest
     let have = request.have.map(parse_blob).transpose()?;
     let excluded: BTreeSet<BlobId> = request.exclude.iter().map(parse_blob).collect::<Result<_, _>>()?;
     let transfers = &app.services.transfers;
-    let mut links = transfers.planner().links_to(id.blob).await?;
+    let planner = transfers.planner();
+    let mut links = planner.links_to(id.blob).await?;
     let mut builds = transfers.build_candidates(id).await?;
-    if request.detail == PlanDetail::Size {
-        builds = transfers.planner().buildable(builds).await;
-    }
     let mut view = PlanView {
-        builds: builds.iter().map(ToString::to_string).collect(),
         bases: links.iter().map(|link| link.base.to_string()).collect(),
+        kept_as_delta: planner.is_kept_as_delta(id.blob, &links).await?,
         ..PlanView::default()
     };
     links.retain(|link| !excluded.contains(&link.delta));
     match request.detail {
         PlanDetail::Local => {}
-        PlanDetail::Size => view.size_bytes = transfers.complete_size(id.blob).await?,
-        PlanDetail::Chain => {
-            view.chain = transfers.planner().plan(id.blob, &links, have).await?.map(chain_view)
+        PlanDetail::Size => {
+            let size = transfers.find_size(id.blob, view.bases.is_empty());
+            (builds, view.size_bytes) = tokio::try_join!(planner.buildable(&builds), size)?;
         }
+        PlanDetail::Chain => view.chain = planner.plan(id.blob, &links, have).await?.map(chain_view),
+        PlanDetail::Pin => view.chain = planner.plan_pin(id.blob, &links).await?.map(chain_view),
     }
+    view.builds = builds.iter().map(ToString::to_string).collect();
     Ok(Json(view))
 }
 

@@ -2,7 +2,6 @@
 //! published, and converts the pins of releases that recorded no chains.
 
 use std::collections::{HashMap, HashSet};
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -10,7 +9,7 @@ use velo_object::{BlobId, ObjectId, ObjectKind};
 use velo_proto::directory::Key;
 use velo_proto::messages::MAX_IDS;
 use velo_proto::refs::{Change, DELTAS, is_internal};
-use velo_proto::versions::{CHAINS, Chain, Link, Name, cheapest, leading_to, published, target_prefix};
+use velo_proto::versions::{CHAINS, Chain, Link, cheapest, leading_to, published, target_prefix};
 use velo_socket::ChainPin;
 
 use super::Replication;
@@ -27,12 +26,11 @@ fn blob_object(blob: BlobId) -> ObjectId {
 impl Replication {
     /// Returns the published deltas with this prefix, except those of files that are also stored in full.
     fn links(&self, prefix: &str) -> Vec<Link> {
-        published(&self.names.refs(), prefix).filter(|link| link.name != Name::Beside).collect()
+        published(&self.names.refs(), prefix).filter(|link| !link.is_companion()).collect()
     }
 
     fn links_to(&self, target: BlobId) -> Vec<Link> {
-        let Ok(links) = leading_to(target, |prefix| Ok::<_, Infallible>(self.links(prefix)));
-        links
+        leading_to(target, |prefix| self.links(prefix))
     }
 
     /// Returns the directory keys of each id and of the deltas that produce it.

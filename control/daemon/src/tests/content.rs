@@ -366,3 +366,18 @@ async fn concurrent_origin_fetches_share_one_read() {
     assert!(!origin.is_reading());
     tokio::time::sleep(Duration::from_millis(1)).await;
 }
+
+#[tokio::test]
+async fn a_fetch_starts_with_the_holder_that_reported_the_size() {
+    let (nodes, net) = cluster(2, None).await;
+    let blob = nodes[0].velod.state.lock().store(b"content");
+    let transfers = &nodes[1].services.transfers;
+    assert_eq!(transfers.find_size(blob, true).await.expect("velod runs"), Some(7));
+    // A second search would find nothing.
+    net.cut(nodes[0].id(), true);
+    let roots = [(ObjectId { kind: ObjectKind::Blob, blob }, None)];
+    for expected in [vec![nodes[0].id()], Vec::new()] {
+        let round = transfers.look_up(&roots, crate::transfers::Parts::All).await.expect("velod runs");
+        assert_eq!(round.sources(), expected);
+    }
+}

@@ -19,6 +19,7 @@ mod deltas;
 mod holdings;
 mod jobs;
 pub(crate) mod origin;
+mod probes;
 pub(crate) mod progress;
 pub(crate) mod registry;
 mod request;
@@ -33,6 +34,7 @@ use parking_lot::Mutex;
 use tokio::task::JoinHandle;
 use velo_object::{BlobId, NodeId, ObjectId};
 use velo_proto::refs::{DELTAS, Refs};
+use velo_proto::versions::{Link, Name};
 use velo_socket::{JobId, JobStatus, Priority};
 
 pub(crate) use cache_tier::Parts;
@@ -44,6 +46,7 @@ use self::cache::{Cache, CacheKey};
 use self::cache_tier::CacheTier;
 use self::deltas::{DeltaJob, Deltas};
 use self::origin::Origin;
+use self::probes::Probes;
 use self::registry::JobRegistry;
 use self::round::Round;
 use self::sources::SourceFinder;
@@ -88,6 +91,7 @@ impl Transfers {
             directory: Arc::clone(&directory),
             pulls: Arc::clone(&pulls),
             origin: origin.clone(),
+            probes: Probes::default(),
             cache: cache.clone().map(|cache| CacheTier::new(cache, velod.clone(), Arc::clone(&metrics))),
         });
         let planner = Planner::new(velod.clone(), names, Arc::clone(&directory));
@@ -116,14 +120,13 @@ impl Transfers {
         self.pulls.register(job, &roots);
         let (sources, delta_job) = (Arc::clone(&self.sources), self.delta_job(job, fetch.priority));
         tokio::spawn(async move {
-            let start = async {
-                if !is_plain {
-                    delta_job.prepare(&fetch, candidates).await?;
-                }
-                sources.start(&fetch, Some(job)).await
+            let started = if is_plain {
+                sources.start(&fetch, Some(job)).await.map(drop)
+            } else {
+                delta_job.start(&fetch, candidates).await
             };
-            match start.await {
-                Ok(_) => delta_job.build_stalled_blobs().await,
+            match started {
+                Ok(()) => delta_job.build_stalled_blobs().await,
                 Err(error) => {
                     tracing::debug!(%error, job, "a deferred job ended before its start");
                     sources.pulls.unregister(job);
@@ -162,8 +165,7 @@ impl Transfers {
         self.velod.job(job).await
     }
 
-    /// Returns whether deltas are being fetched or applied for a job. Its blobs are unreadable until they are
-    /// built.
+    /// Returns whether deltas are being fetched or applied for a job.
     pub(crate) fn is_building(&self, job: JobId) -> bool {
         self.deltas.is_building(job)
     }
@@ -184,14 +186,21 @@ impl Transfers {
         Ok(self.deltas.candidates(&fetch).await?.unwrap_or_default())
     }
 
-    /// Returns the unverified size of a complete copy in the cache or on a member.
-    pub(crate) async fn complete_size(&self, blob: BlobId) -> Result<Option<u64>, VelodError> {
+    /// Returns the unverified size of a copy in the cache or on a member.
+    pub(crate) async fn find_size(
+        &self,
+        blob: BlobId,
+        accepts_partial: bool,
+    ) -> Result<Option<u64>, VelodError> {
         if let Some(cache) = &self.cache
             && let Some(size_bytes @ 1..) = cache.size(CacheKey::Content(blob)).await
         {
             return Ok(Some(size_bytes));
         }
-        self.planner().complete_size(blob).await
+        match self.velod.stat(vec![blob]).await?.pop().flatten() {
+            Some(stat) if stat.complete => Ok(stat.size_bytes),
+            _ => Ok(self.sources.probes.size(&*self.directory, blob, accepts_partial).await),
+        }
     }
 
     /// Queries the tiers for a job that the caller will start on velod.
@@ -254,7 +263,10 @@ impl Transfers {
 
     /// Counts the savings of a delta in the metrics, if `name` publishes one.
     pub(crate) async fn count_delta(&self, name: &str, delta: BlobId) {
-        if name.starts_with(DELTAS)
+        // A delta with several bases has several names, but counts once.
+        if Link::parse(name, &[(delta, 0)])
+            .is_none_or(|link| !matches!(link.name, Name::Tensors { index: 1.., .. }))
+            && name.starts_with(DELTAS)
             && let Ok(Some((delta_bytes, target_bytes))) = deltas::delta_sizes(&self.velod, delta).await
         {
             self.metrics.delta_bytes.inc_by(delta_bytes);

@@ -21,6 +21,7 @@ use velo_socket::{BlobStat, JobId, JobState, JobStatus};
 
 use super::cache_tier::{CacheTier, Parts};
 use super::origin::{FetchResult, Origin, OriginError};
+use super::probes::Probes;
 use super::registry::{JobRegistry, is_active};
 use super::request::Fetch;
 use super::round::{FIRST_HOLDER_TIMEOUT, Round};
@@ -161,6 +162,7 @@ pub(super) struct SourceFinder {
     pub(super) pulls: Arc<JobRegistry>,
     pub(super) origin: Option<Arc<Origin>>,
     pub(super) cache: Option<CacheTier>,
+    pub(super) probes: Probes,
 }
 
 impl SourceFinder {
@@ -233,12 +235,15 @@ impl SourceFinder {
             local = self.velod.stat(ids.clone()).await?;
         }
         let mut responses = self.directory.search(&ids, Purpose::Pull);
-        let mut round = Round::of(&ids);
+        // After a probe, the search above only registers the fetch and finds further sources.
+        let probed = self.probes.take(&ids);
+        let was_probed = probed.is_some();
+        let mut round = probed.unwrap_or_else(|| Round::of(&ids));
         // A job with local roots starts at once. Holders of a tree's files are found while it runs.
         if !all_complete(&local) {
             let started = Instant::now();
             let first = async {
-                while let Some((node, holdings)) = responses.recv().await {
+                while !was_probed && let Some((node, holdings)) = responses.recv().await {
                     round.record(node, holdings.as_deref());
                     if round.has_holder() {
                         return;

@@ -285,6 +285,10 @@ impl Fake {
 }
 
 impl Link for Fake {
+    fn dedicated(&self) -> Arc<dyn Link> {
+        Arc::new(self.clone())
+    }
+
     fn request(
         &self,
         request: Request,

@@ -19,7 +19,7 @@ use velo_object::{BlobId, IdPrefix, NodeId, ObjectId};
 use velo_proto::versions::{CHAINS, Chain};
 use velo_socket::{
     Attribute, BlobStat, Caller, Ingested, JobId, JobStatus, Member, Preparation, Priority, Request,
-    Response, Status,
+    Response, Status, Withholding,
 };
 
 pub use socket::Socket;
@@ -85,6 +85,9 @@ pub trait Link: Send + Sync + 'static {
     ) -> BoxFuture<'_, Result<mpsc::Receiver<JobStatus>, VelodError>>;
     /// Streams the calls of other nodes until the connection closes.
     fn serve(&self) -> BoxFuture<'_, Result<mpsc::Receiver<Incoming>, VelodError>>;
+    /// Returns a transport with connections of its own, which close when it is dropped. Sequential requests
+    /// use the same connection.
+    fn dedicated(&self) -> Arc<dyn Link>;
 }
 
 /// A metadata key and its new value. `None` deletes the key.
@@ -130,6 +133,24 @@ macro_rules! expect {
             _ => Err(VelodError::Unexpected($name)),
         }
     };
+}
+
+/// Protects blobs from eviction until they are released, or this value is dropped.
+pub(crate) struct Hold(tokio::sync::Mutex<Velod>);
+
+impl Hold {
+    pub(crate) fn new(velod: &Velod) -> Self {
+        Self(Velod(velod.0.dedicated()).into())
+    }
+
+    /// Adds blobs, which need not be stored yet. A blob is held until it was released as often as added.
+    pub(crate) async fn add(&self, blobs: Vec<BlobId>) -> Result<(), VelodError> {
+        expect!(self.0.lock().await.request(Request::Hold(blobs)), "hold", Response::Done => ())
+    }
+
+    pub(crate) async fn release(&self, blobs: Vec<BlobId>) -> Result<(), VelodError> {
+        expect!(self.0.lock().await.request(Request::ReleaseHold(blobs)), "release", Response::Done => ())
+    }
 }
 
 impl Velod {
@@ -282,6 +303,16 @@ impl Velod {
     /// Reports work done for a job. Fails once the job has ended.
     pub async fn report_preparation(&self, job: JobId, progress: Preparation) -> Result<(), VelodError> {
         expect!(self.request(Request::ReportPreparation { job, progress }), "preparing", Response::Done => ())
+    }
+
+    /// Sets the blobs that a job leaves out.
+    pub async fn withhold(&self, job: JobId, blobs: Vec<(BlobId, Withholding)>) -> Result<(), VelodError> {
+        expect!(self.request(Request::Withhold(job, blobs)), "withhold", Response::Done => ())
+    }
+
+    /// Ends a job with an error.
+    pub async fn fail_job(&self, job: JobId, error: velo_socket::Error) -> Result<(), VelodError> {
+        expect!(self.request(Request::FailJob(job, error)), "fail job", Response::Done => ())
     }
 
     /// Starts a deferred job.

@@ -217,6 +217,10 @@ async fn send(stream: &UnixStream, request: &Request, descriptors: &[OwnedFd]) -
 }
 
 impl Link for Socket {
+    fn dedicated(&self) -> Arc<dyn Link> {
+        Arc::new(Self::new(&self.path))
+    }
+
     fn request(
         &self,
         request: Request,

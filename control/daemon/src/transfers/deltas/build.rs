@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use tokio::sync::Semaphore;
 use velo_files::{FileError, Version};
 use velo_object::{BlobId, Delta, Outboard, Pieces, SizedBlob};
-use velo_proto::versions::Chain;
+use velo_proto::versions::{Chain, Recipe};
 use velo_socket::{ErrorCode, Priority};
 
 use crate::keyed_lock::KeyedLock;
@@ -33,6 +33,8 @@ pub(super) enum BuildError {
     Io(#[from] io::Error),
     #[error("the deltas produce {0}")]
     WrongResult(BlobId),
+    #[error("no member delivers a base or a delta")]
+    NoSource,
 }
 
 impl BuildError {
@@ -40,7 +42,10 @@ impl BuildError {
     pub(super) fn is_bad_data(&self) -> bool {
         match self {
             Self::Velod(VelodError::Refused(error)) => error.code == ErrorCode::Mismatch,
-            Self::Velod(_) | Self::Io(_) | Self::File(FileError::Write(_) | FileError::Cancelled) => false,
+            Self::NoSource
+            | Self::Velod(_)
+            | Self::Io(_)
+            | Self::File(FileError::Write(_) | FileError::Cancelled) => false,
             Self::File(_) | Self::WrongResult(_) => true,
         }
     }
@@ -74,23 +79,27 @@ impl Builder {
         }
     }
 
-    /// Stores the target of `chain` as cache. Returns false if it was already stored.
+    /// Stores the target of a recipe as cache, unless it is stored already.
     pub(super) async fn build(
         &self,
-        chain: &Chain,
+        target: BlobId,
+        recipe: &Recipe,
         priority: Priority,
         progress: &Arc<BuildProgress>,
-    ) -> Result<bool, BuildError> {
-        let target = chain.target();
+    ) -> Result<(), BuildError> {
         let permits =
             if priority == Priority::Interactive { &self.interactive_permits } else { &self.permits };
         // The permit comes first: a queued build must not lock its target against a reader.
         let _permit = permits.acquire().await;
         let _guard = self.targets.lock(&target.to_hex()).await;
         if self.velod.has(target).await? {
-            return Ok(false);
+            return Ok(());
         }
-        let version = self.open(chain).await?;
+        let mut versions = Vec::new();
+        for chain in recipe.chains() {
+            versions.push(Arc::new(self.open(chain, versions.clone()).await?));
+        }
+        let version = versions.pop().expect("a recipe ends with the chain of its target");
         let SizedBlob { blob, size_bytes } = version.sized_blob();
         if blob != target {
             return Err(BuildError::WrongResult(blob));
@@ -122,10 +131,11 @@ impl Builder {
             self.velod.evict(vec![stored.blob]).await?;
             return Err(BuildError::WrongResult(stored.blob));
         }
-        Ok(true)
+        Ok(())
     }
 
-    async fn open(&self, chain: &Chain) -> Result<Version, BuildError> {
+    /// Opens a chain whose deltas may have further bases among `others`.
+    async fn open(&self, chain: &Chain, others: Vec<Arc<Version>>) -> Result<Version, BuildError> {
         let (file, offset, size_bytes, _) = self.velod.open(chain.start, false).await?;
         let base = SizedBlob { blob: chain.start, size_bytes };
         let outboard = self.velod.outboard(base.blob).await?;
@@ -138,8 +148,11 @@ impl Builder {
             // The base is complete, so its size is verified.
             outboard.iter_mut().for_each(Outboard::confirm);
             let mut version = Version::open_stored(file.into(), offset, base, outboard)?;
+            if let Some(other) = others.first() {
+                version.share_cache_of(other);
+            }
             for (file, offset, size_bytes, _) in deltas {
-                version.push_delta(file.into(), offset, size_bytes)?;
+                version.push_delta_with(file.into(), offset, size_bytes, &others)?;
             }
             Ok(version)
         })

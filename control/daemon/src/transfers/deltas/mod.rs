@@ -1,14 +1,16 @@
 //! Produces the blobs of a job from deltas, where that transfers fewer bytes or no complete copy exists.
 //!
-//! Auxiliary jobs fetch the missing parts of each chain, and the result goes into the store, where the main
-//! job finds it. A failure never fails the main job: that job then fetches the blob itself. Cancelling the
-//! main job stops the auxiliary jobs and the builds.
+//! The main job starts at once, but velod withholds these blobs from it. They are planned with one search.
+//! Auxiliary jobs fetch the missing parts of their recipes in batches, and the results go into the store,
+//! where the main job finds them. After a failure, the main job fetches the blob itself. It fails only if the
+//! store is too full for the only way to get a blob. Cancelling it stops the auxiliary jobs and the builds.
 
 mod build;
 mod failures;
+mod graph;
 mod plan;
 
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeSet, HashMap, HashSet};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -18,25 +20,31 @@ use futures_util::{StreamExt as _, stream};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 use velo_object::{BlobId, ObjectId, ObjectKind, Tree};
-use velo_proto::versions::Name;
-use velo_socket::{Attribute, JobId, JobState, JobStatus, Preparation, Priority};
+use velo_socket::{Attribute, ErrorCode, JobId, JobState, JobStatus, Preparation, Priority, Withholding};
 
 pub(super) use build::delta_sizes;
 pub(crate) use plan::{Plan, Planner};
 
-use self::build::{BuildProgress, Builder};
+use self::build::{BuildError, BuildProgress, Builder};
 use self::failures::Failures;
+use self::graph::{Costs, local_costs};
+use self::plan::Build;
 use super::origin::{self, MAX_TABLE_BYTES};
 use super::request::{Destination, Fetch};
 use super::sources::SourceFinder;
-use crate::velod::{Velod, VelodError};
+use crate::velod::{Hold, Velod, VelodError, store_available_bytes};
 
 /// Interval between progress reports. velod marks a job as waiting after 500 ms without one.
 const REPORT_INTERVAL: Duration = Duration::from_millis(200);
 /// Maximum wait of an auxiliary job for a source.
 const SOURCE_TIMEOUT: Duration = Duration::from_secs(2);
-/// Blobs of one job that are planned, fetched and built concurrently.
-const CONCURRENT_BLOBS: usize = 4;
+/// Number of concurrent auxiliary jobs of one job, and of concurrent builds after each.
+const CONCURRENT_BATCHES: usize = 4;
+/// Limits of one auxiliary job. Small batches let builds overlap with later transfers.
+const BATCH_BLOBS: usize = 1024;
+const BATCH_BYTES: u64 = 64 << 20;
+/// A file up to this size is built quickly enough for its readers to wait.
+const QUICK_BUILD_BYTES: u64 = 32 << 20;
 /// Attempts for one blob before the main job takes over.
 const MAX_ATTEMPTS: usize = 3;
 
@@ -101,32 +109,42 @@ pub(super) struct DeltaJob {
     finished: Mutex<Preparation>,
     builds: Arc<BuildProgress>,
     failures: Mutex<Failures>,
-    /// Whether the main job is still deferred, and needs reports to stay so.
-    is_deferred: AtomicBool,
+    /// Whether the main job is deferred or has withheld blobs, and needs reports to stay so.
+    has_lease: AtomicBool,
 }
 
 impl DeltaJob {
     pub(super) fn new(deltas: Arc<Deltas>, job: JobId, priority: Priority) -> Self {
-        let (auxiliary, finished, builds, failures, is_deferred) = Default::default();
-        Self { deltas, job, priority, auxiliary, finished, builds, failures, is_deferred }
+        let (auxiliary, finished, builds, failures, has_lease) = Default::default();
+        Self { deltas, job, priority, auxiliary, finished, builds, failures, has_lease }
     }
 
-    /// Builds the [`Deltas::candidates`] of a deferred job. Fails if the job has ended.
-    pub(super) async fn prepare(
+    /// Starts a deferred job, and builds its [`Deltas::candidates`]. Fails if the job ended before its start.
+    pub(super) async fn start(
         &self,
         fetch: &Fetch,
         mut candidates: Option<Vec<BlobId>>,
     ) -> Result<(), VelodError> {
-        self.is_deferred.store(true, Ordering::Relaxed);
-        let work = async {
-            if candidates.is_none() && self.fetch(fetch.trees()).await.unwrap_or(false) {
-                candidates = self.deltas.candidates(fetch).await.unwrap_or_default();
-            }
-            self.produce_all(candidates.unwrap_or_default()).await;
+        let Deltas { velod, sources, .. } = &*self.deltas;
+        self.has_lease.store(true, Ordering::Relaxed);
+        if candidates.is_none() {
+            self.with_reports(async {
+                if self.fetch(fetch.trees()).await.is_ok() {
+                    candidates = self.deltas.candidates(fetch).await.unwrap_or_default();
+                }
+            })
+            .await?;
+        }
+        let candidates = candidates.unwrap_or_default();
+        velod.withhold(self.job, candidates.iter().map(|blob| (*blob, Withholding::All)).collect()).await?;
+        let build = async {
+            // An error means that the job has ended.
+            let _ = self.with_reports(self.produce_all(candidates)).await;
+            let _ = velod.withhold(self.job, Vec::new()).await;
         };
-        let result = self.with_reports(work).await;
-        self.is_deferred.store(false, Ordering::Relaxed);
-        result
+        let (started, ()) = tokio::join!(sources.start(fetch, Some(self.job)), build);
+        self.has_lease.store(false, Ordering::Relaxed);
+        started.map(drop)
     }
 
     /// Builds the blobs for which the running job finds no source, until it ends. This covers deltas and
@@ -160,7 +178,7 @@ impl DeltaJob {
 
     async fn report(&self) -> Result<(), VelodError> {
         // A report resets the timeouts of clients, which a fruitless search must not do.
-        if !self.is_deferred.load(Ordering::Relaxed) && !self.deltas.is_building(self.job) {
+        if !self.has_lease.load(Ordering::Relaxed) && !self.deltas.is_building(self.job) {
             return Ok(());
         }
         let mut progress = self.finished.lock().clone();
@@ -171,69 +189,156 @@ impl DeltaJob {
         self.deltas.velod.report_preparation(self.job, progress).await
     }
 
+    /// Builds the blobs, except those for which a complete fetch is the better or the only option.
     async fn produce_all(&self, blobs: Vec<BlobId>) {
-        let produce = |blob| async move {
-            if let Err(error) = self.produce(blob).await {
-                tracing::debug!(%error, %blob, job = self.job, "cannot use deltas");
-            }
-        };
-        stream::iter(blobs).for_each_concurrent(CONCURRENT_BLOBS, produce).await;
+        if let Err(error) = self.try_produce_all(blobs).await {
+            tracing::debug!(%error, job = self.job, "cannot use deltas");
+        }
     }
 
-    /// Builds one blob, unless fetching it completely is the better or the only option.
-    async fn produce(&self, target: BlobId) -> Result<(), VelodError> {
-        let Deltas { velod, planner, builder, building, .. } = &*self.deltas;
-        let mut links = planner.links_to(target).await?;
-        for _ in 0..MAX_ATTEMPTS {
-            links.retain(|link| self.failures.lock().allows(link.delta, Instant::now()));
-            if links.is_empty() {
+    async fn try_produce_all(&self, mut targets: Vec<BlobId>) -> Result<(), VelodError> {
+        let Deltas { velod, planner, building, .. } = &*self.deltas;
+        // This also covers the copy of an image that another node has built.
+        for version in planner.derived(&targets) {
+            if !velod.has(version).await? {
+                velod.set_attribute(Attribute::Built, root(version), "deltas".into()).await?;
+            }
+        }
+        for attempt in 0..MAX_ATTEMPTS {
+            let builds = planner
+                .builds(&targets, |link| self.failures.lock().allows(link.delta, Instant::now()))
+                .await?;
+            if builds.is_empty() {
                 break;
             }
-            let Some(Plan { chain, missing, has_complete_copy, .. }) =
-                planner.plan(target, &links, None).await?.filter(Plan::should_build)
-            else {
-                break;
-            };
             building.lock().insert(self.job);
-            let (mut is_invalid, mut prefers_complete_copy) = (false, false);
-            if missing.is_empty() || self.fetch(missing.into_iter().map(root).collect()).await? {
-                self.report().await?;
-                match builder.build(&chain, self.priority, &self.builds).await {
-                    Ok(true) if chain.links.iter().any(|link| link.name != Name::Beside) => {
-                        return velod.set_attribute(Attribute::Built, root(target), "deltas".into()).await;
-                    }
-                    Ok(_) => break,
-                    Err(error) => {
-                        tracing::warn!(%error, %target, job = self.job, "cannot build a version from its deltas");
-                        if error.is_bad_data() {
-                            // Damaged parts are fetched again. If all are intact, the chain is invalid.
-                            velod.verify(chain.blobs().collect()).await?;
-                            let stats = velod.stat(chain.blobs().collect()).await?;
-                            is_invalid =
-                                stats.iter().all(|stat| stat.as_ref().is_some_and(|stat| stat.complete));
+            let failed = tokio::select! {
+             failed = self.run_builds(&builds) => failed?,
+             Err(error) = self.withhold_only(&builds) => return Err(error),
+            };
+            let copies =
+                self.complete_copies(&failed.iter().map(|(build, _)| *build).collect::<Vec<_>>()).await;
+            targets.clear();
+            for (build, error) in failed {
+                tracing::warn!(%error, target = %build.target, job = self.job, "cannot build a version from its deltas");
+                self.record_failure(build, &error).await?;
+                let has_copy = copies.contains_key(&build.target);
+                match error {
+                    BuildError::Velod(VelodError::Refused(error)) if error.code == ErrorCode::Full => {
+                        if has_copy
+                            || (self.deltas.sources.origin.is_some()
+                                && self.has_lease.load(Ordering::Relaxed))
+                        {
+                            continue;
                         }
+                        // The bases of the other builds can be evicted now, so one more attempt may succeed.
+                        if builds.len() == 1 || attempt > 0 {
+                            let message = format!("cannot build {} from its deltas: {error}", build.target);
+                            return velod.fail_job(self.job, velo_socket::Error { message, ..error }).await;
+                        }
+                        targets.push(build.target);
                     }
+                    BuildError::NoSource if has_copy => {}
+                    _ => targets.push(build.target),
                 }
-            } else {
-                prefers_complete_copy = has_complete_copy;
-            }
-            let mut failures = self.failures.lock();
-            for link in &chain.links {
-                if is_invalid {
-                    failures.exclude(link.delta);
-                } else {
-                    failures.back_off(link.delta, Instant::now());
-                }
-            }
-            if prefers_complete_copy {
-                break;
             }
         }
         Ok(())
     }
 
-    /// Fetches blobs or tables by an auxiliary job. Returns whether all arrived.
-    async fn fetch(&self, roots: Vec<ObjectId>) -> Result<bool, VelodError> {
+    /// Releases all other blobs to the main job, and lets readers fetch pieces of the large targets.
+    async fn withhold_only(&self, builds: &[Build]) -> Result<(), VelodError> {
+        if !self.has_lease.load(Ordering::Relaxed) {
+            return Ok(());
+        }
+        let velod = &self.deltas.velod;
+        let mut withheld: Vec<_> = builds.iter().map(|build| (build.target, Withholding::All)).collect();
+        velod.withhold(self.job, withheld.clone()).await?;
+        let copies = self.complete_copies(&Vec::from_iter(builds)).await;
+        // The partial file reserves its full size, in addition to the base and the result.
+        let max_bytes = store_available_bytes(&velod.status().await?) / 3;
+        for (target, mode) in &mut withheld {
+            if copies.get(target).is_some_and(|bytes| (QUICK_BUILD_BYTES + 1..=max_bytes).contains(bytes)) {
+                *mode = Withholding::ExceptDemanded;
+            }
+        }
+        velod.withhold(self.job, withheld).await
+    }
+
+    /// Returns the sizes of the targets of which a member has a complete copy.
+    async fn complete_copies(&self, builds: &[&Build]) -> Costs {
+        let mut sizes =
+            builds.iter().filter_map(|build| Some((build.target, build.complete_bytes?))).collect();
+        let unknown =
+            builds.iter().filter(|build| build.missing.is_empty()).map(|build| build.target).collect();
+        self.deltas.planner.search(unknown, HashSet::new(), &mut sizes).await;
+        sizes
+    }
+
+    /// Fetches and builds all recipes, and returns those that failed.
+    async fn run_builds<'a>(&self, builds: &'a [Build]) -> Result<Vec<(&'a Build, BuildError)>, VelodError> {
+        // Bases are old, so eviction would choose them first when earlier builds need space.
+        let hold = Hold::new(&self.deltas.velod);
+        for build in builds {
+            hold.add(build.recipe.blobs()).await?;
+        }
+        let mut runs = Vec::new();
+        for batch in batches(builds) {
+            runs.push(self.run_batch(batch, &hold));
+        }
+        Ok(stream::iter(runs).buffer_unordered(CONCURRENT_BATCHES).concat().await)
+    }
+
+    async fn run_batch<'a>(&self, builds: &'a [Build], hold: &Hold) -> Vec<(&'a Build, BuildError)> {
+        // The order is the same on all nodes, because their jobs find each other by the first root.
+        let missing: BTreeSet<BlobId> = builds.iter().flat_map(|build| &build.missing).copied().collect();
+        let fetch_error = match self.fetch(missing.into_iter().map(root).collect()).await {
+            // A build may end the main job, so its traffic is reported before.
+            Ok(()) => self.report().await.err(),
+            Err(error) => Some(error),
+        };
+        let (fetch_error, mut runs) = (&fetch_error, Vec::new());
+        for build in builds {
+            runs.push(async move {
+                let result = self.build(build, fetch_error).await;
+                let _ = hold.release(build.recipe.blobs()).await;
+                Vec::from_iter(result.err().map(|error| (build, error)))
+            });
+        }
+        stream::iter(runs).buffer_unordered(CONCURRENT_BATCHES).concat().await
+    }
+
+    async fn build(&self, build: &Build, fetch_error: &Option<VelodError>) -> Result<(), BuildError> {
+        if local_costs(&self.deltas.velod, &build.missing).await?.len() < build.missing.len() {
+            return Err(fetch_error.clone().map_or(BuildError::NoSource, BuildError::Velod));
+        }
+        self.deltas.builder.build(build.target, &build.recipe, self.priority, &self.builds).await
+    }
+
+    async fn record_failure(&self, build: &Build, error: &BuildError) -> Result<(), VelodError> {
+        let mut is_invalid = false;
+        if error.is_bad_data() {
+            // Damaged parts are fetched again. If all are intact, the deltas are invalid.
+            let (velod, blobs) = (&self.deltas.velod, build.recipe.blobs());
+            velod.verify(blobs.clone()).await?;
+            is_invalid = local_costs(velod, &blobs).await?.len() == blobs.len();
+        }
+        let mut failures = self.failures.lock();
+        for link in build.recipe.links() {
+            if is_invalid {
+                failures.exclude(link.delta);
+            } else {
+                failures.back_off(link.delta, Instant::now());
+            }
+        }
+        Ok(())
+    }
+
+    /// Fetches blobs or tables by an auxiliary job. Those without a source stay missing, which is no error.
+    async fn fetch(&self, roots: Vec<ObjectId>) -> Result<(), VelodError> {
+        if roots.is_empty() {
+            return Ok(());
+        }
         let roots = roots.into_iter().map(|root| (root, None)).collect();
         let fetch =
             Fetch { roots, tables_only: true, destination: Destination::Store, priority: self.priority };
@@ -250,10 +355,27 @@ impl DeltaJob {
                 _ => break,
             }
         }
-        let Some(status) = self.auxiliary.lock().remove(&job) else { return Ok(false) };
+        let Some(status) = self.auxiliary.lock().remove(&job) else { return Ok(()) };
         add_status(&mut self.finished.lock(), &status);
-        Ok(status.state == JobState::Complete)
+        match status.state {
+            JobState::Failed(error) => Err(error.into()),
+            _ => Ok(()),
+        }
     }
+}
+
+/// Divides builds into the groups whose missing blobs one auxiliary job fetches.
+fn batches(builds: &[Build]) -> Vec<&[Build]> {
+    let (mut blobs, mut bytes) = (0, 0u64);
+    let ends_batch = |build: &Build| {
+        (blobs, bytes) = (blobs + build.missing.len(), bytes.saturating_add(build.missing_bytes));
+        let is_full = blobs >= BATCH_BLOBS || bytes >= BATCH_BYTES;
+        if is_full {
+            (blobs, bytes) = (0, 0);
+        }
+        is_full
+    };
+    builds.split_inclusive(ends_batch).collect()
 }
 
 fn add_status(progress: &mut Preparation, status: &JobStatus) {

@@ -1,59 +1,107 @@
-//! Chooses the cheapest chain of deltas to a version, from the published names and the holders of their
-//! blobs.
+//! Chooses the cheapest deltas for a version, from the published names and the holders of their blobs.
 
 use std::collections::{HashMap, HashSet};
-use std::convert::Infallible;
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures_util::{StreamExt as _, stream};
 use parking_lot::Mutex;
 use velo_object::BlobId;
 use velo_proto::messages::MAX_IDS;
 use velo_proto::refs::{DELTAS, Refs};
-use velo_proto::versions::{Chain, Link, Name, RINGS, cheapest, leading_to, published, target_prefix};
+use velo_proto::versions::{
+    Chain, Link, RINGS, Recipe, by_target, cheapest, published, target_prefix, walk_links,
+};
 use velo_socket::Attribute;
 
+use super::graph::{Costs, Graph, local_costs};
 use super::root;
 use crate::directory::{Holders, Purpose};
 use crate::peers::QUERY_TIMEOUT;
-use crate::transfers::round::FIRST_HOLDER_TIMEOUT;
-use crate::velod::{Velod, VelodError};
+use crate::velod::{Velod, VelodError, store_available_bytes};
 
-/// Maximum number of concurrent searches of [`Planner::buildable`].
-const CONCURRENT_PLANS: usize = 32;
+/// Maximum duration of a search: a timeout each for two index holders, a listed holder and a broadcast.
+const SEARCH_TIMEOUT: Duration = QUERY_TIMEOUT.saturating_mul(4);
 
-/// Bytes to fetch for each available blob; 0 for a local one.
-type Costs = HashMap<BlobId, u64>;
-
-/// A chain whose blobs are all available.
+/// A chain whose blobs are all available, for a caller that reads or pins it.
 #[derive(Debug)]
 pub(crate) struct Plan {
     pub(crate) chain: Chain,
     /// The blobs of the chain that are not local.
     pub(crate) missing: Vec<BlobId>,
     pub(crate) missing_bytes: u64,
-    /// Whether a complete copy of the target was found. Members are not queried if the chain is local.
-    pub(crate) has_complete_copy: bool,
     /// A local ancestor of the target.
     pub(crate) seed: Option<BlobId>,
 }
 
 impl Plan {
-    /// Returns whether a build is better than a plain fetch. A base that must be fetched first saves nothing.
-    pub(super) fn should_build(&self) -> bool {
-        !(self.chain.links.is_empty() || (self.has_complete_copy && self.missing.contains(&self.chain.start)))
-    }
-
-    fn cheapest(target: BlobId, links: &[Link], costs: &Costs) -> Option<Self> {
-        let chain = cheapest(target, links, |blob| costs.get(blob).copied())?;
+    /// Returns the cheapest chain that does not start at one of the `avoided` versions.
+    fn cheapest(target: BlobId, links: &[Link], costs: &Costs, avoided: &HashSet<BlobId>) -> Option<Self> {
+        let chain =
+            cheapest(target, links, |blob| costs.get(blob).copied().filter(|_| !avoided.contains(blob)))?;
         Some(Self {
             missing: chain.blobs().filter(|blob| costs[blob] > 0).collect(),
-            missing_bytes: chain.bytes(costs),
-            has_complete_copy: costs.contains_key(&target),
+            missing_bytes: chain.blobs().map(|blob| costs[&blob]).fold(0, u64::saturating_add),
             seed: links.iter().map(|link| link.base).find(|base| costs.get(base) == Some(&0)),
             chain,
         })
     }
+}
+
+/// The decision to build a blob in the store.
+#[derive(Debug)]
+pub(super) struct Build {
+    pub(super) target: BlobId,
+    pub(super) recipe: Recipe,
+    /// The blobs of the recipe that are not local.
+    pub(super) missing: Vec<BlobId>,
+    pub(super) missing_bytes: u64,
+    /// The size of a complete copy on a member. Members are not queried if nothing is missing.
+    pub(super) complete_bytes: Option<u64>,
+}
+
+impl Build {
+    /// Returns `None` if a plain fetch is better or the only option.
+    fn cheapest(target: BlobId, links: &[Link], costs: &Costs) -> Option<Self> {
+        let recipe = Recipe::cheapest(target, links, |blob| costs.get(blob).copied())?;
+        let complete_bytes = costs.get(&target).copied();
+        // A base that must be fetched first saves nothing.
+        let lacks_base = recipe.chains().iter().any(|chain| costs[&chain.start] > 0);
+        if recipe.links().next().is_none() || (lacks_base && complete_bytes.is_some()) {
+            return None;
+        }
+        let missing: Vec<BlobId> = recipe.blobs().into_iter().filter(|blob| costs[blob] > 0).collect();
+        let missing_bytes = missing.iter().map(|blob| costs[blob]).fold(0, u64::saturating_add);
+        Some(Self { target, recipe, missing, missing_bytes, complete_bytes })
+    }
+}
+
+/// Looks up links by their target. The names of rings do not contain it, so they are indexed once.
+struct LinkIndex<'a> {
+    names: &'a Mutex<Refs>,
+    indexed: HashMap<BlobId, Vec<Link>>,
+}
+
+impl LinkIndex<'_> {
+    fn producing(&self, target: BlobId) -> Vec<Link> {
+        let indexed = self.indexed.get(&target).into_iter().flatten().copied();
+        published(&self.names.lock(), &target_prefix(target)).chain(indexed).collect()
+    }
+
+    /// Adds the chain of a pinned version, which must not depend on names that other nodes can delete.
+    fn add(&mut self, recorded: Option<Chain>) {
+        for link in recorded.into_iter().flat_map(|chain| chain.links) {
+            let links = self.indexed.entry(link.target).or_default();
+            if !links.contains(&link) {
+                links.push(link);
+            }
+        }
+    }
+}
+
+/// Returns whether `version` was put as a delta. A complete copy of it is then probably only a cache entry.
+fn is_derived(version: BlobId, links: &[Link]) -> bool {
+    links.iter().any(|link| link.target == version && !link.is_companion())
 }
 
 pub(crate) struct Planner {
@@ -72,63 +120,84 @@ impl Planner {
         published(&self.names.lock(), DELTAS).next().is_some()
     }
 
-    fn published(&self, prefix: &str) -> Vec<Link> {
-        published(&self.names.lock(), prefix).collect()
+    fn index(&self) -> LinkIndex<'_> {
+        LinkIndex { names: &self.names, indexed: by_target(published(&self.names.lock(), RINGS)) }
     }
 
-    /// Returns all deltas on chains to `target`.
+    /// Selects the versions that were put as deltas.
+    pub(super) fn derived(&self, versions: &[BlobId]) -> Vec<BlobId> {
+        let index = self.index();
+        versions.iter().copied().filter(|version| is_derived(*version, &index.producing(*version))).collect()
+    }
+
+    /// Returns the deltas that a [`Plan`] for `target` can use.
     pub(crate) async fn links_to(&self, target: BlobId) -> Result<Vec<Link>, VelodError> {
-        let Ok(mut links) = leading_to(target, |prefix| Ok::<_, Infallible>(self.published(prefix)));
-        // A pinned version does not depend on names, which other nodes can delete.
-        links.extend(
-            self.velod
-                .recorded_chain(target)
-                .await?
-                .into_iter()
-                .flat_map(|chain| chain.links.into_iter().rev()),
-        );
-        Ok(links)
+        let mut index = self.index();
+        index.add(self.velod.recorded_chain(target).await?);
+        Ok(walk_links(target, |version| {
+            index.producing(version).into_iter().filter(Link::can_be_pinned).collect()
+        }))
     }
 
     /// Selects the missing blobs for which planning is worthwhile: those with a local ancestor, and those
     /// that may exist only as deltas. Sends no request to other nodes.
-    pub(super) async fn candidates(&self, blobs: Vec<BlobId>) -> Result<Vec<BlobId>, VelodError> {
-        let in_rings: HashSet<BlobId> = self.published(RINGS).iter().map(|link| link.target).collect();
-        let mut candidates = Vec::new();
-        for blob in blobs {
-            let has_delta = in_rings.contains(&blob) || !self.published(&target_prefix(blob)).is_empty();
-            if !has_delta || self.velod.has(blob).await? {
-                continue;
-            }
-            let links = self.links_to(blob).await?;
-            let bases: Vec<BlobId> = links.iter().map(|link| link.base).collect();
-            if links.iter().any(|link| link.target == blob && link.name != Name::Beside)
-                || !self.local_costs(&bases).await?.is_empty()
-            {
-                candidates.push(blob);
-            }
-        }
-        Ok(candidates)
+    pub(super) async fn candidates(&self, mut blobs: Vec<BlobId>) -> Result<Vec<BlobId>, VelodError> {
+        let (index, mut seen) = (self.index(), HashSet::new());
+        blobs.retain(|blob| !index.producing(*blob).is_empty() && seen.insert(*blob));
+        let graph = Graph::load(&self.velod, &blobs, |version| index.producing(version)).await?;
+        blobs.retain(|blob| {
+            let links = graph.leading_to(*blob);
+            is_derived(*blob, &links) || links.iter().any(|link| graph.costs.contains_key(&link.base))
+        });
+        Ok(blobs)
     }
 
-    /// Removes the candidates that have no usable chain. Those that cannot be planned in time remain.
-    pub(crate) async fn buildable(&self, mut candidates: Vec<BlobId>) -> Vec<BlobId> {
-        let unusable = Mutex::new(HashSet::new());
-        let check = |blob| {
-            let unusable = &unusable;
-            async move {
-                if let Ok(links) = self.links_to(blob).await
-                    && let Ok(plan) = self.plan(blob, &links, None).await
-                    && !plan.is_some_and(|plan| plan.should_build())
-                {
-                    unusable.lock().insert(blob);
-                }
+    /// Plans all targets with one search, and returns those that should be built.
+    pub(super) async fn builds(
+        &self,
+        targets: &[BlobId],
+        is_usable: impl Fn(&Link) -> bool,
+    ) -> Result<Vec<Build>, VelodError> {
+        let mut index = self.index();
+        for target in targets {
+            index.add(self.velod.recorded_chain(*target).await?);
+        }
+        let usable_links = |version| index.producing(version).into_iter().filter(&is_usable).collect();
+        let mut graph = Graph::load(&self.velod, targets, usable_links).await?;
+        let (mut builds, mut remote) = (Vec::new(), Vec::new());
+        let (mut awaited, mut bases) = (HashSet::new(), HashSet::new());
+        for &target in targets {
+            let links = graph.leading_to(target);
+            if let Some(build) = Build::cheapest(target, &links, &graph.costs) {
+                builds.push(build);
+            } else if !links.is_empty() {
+                awaited.extend(links.iter().map(|link| link.delta).chain([target]));
+                bases.extend(links.iter().map(|link| link.base));
+                remote.push((target, links));
             }
-        };
-        let checks = stream::iter(candidates.clone()).for_each_concurrent(CONCURRENT_PLANS, check);
-        let _ = tokio::time::timeout(2 * QUERY_TIMEOUT, checks).await;
-        candidates.retain(|blob| !unusable.lock().contains(blob));
-        candidates
+        }
+        // Remote bases matter only for a target without a complete copy, whose search runs to its end.
+        self.search(awaited, bases, &mut graph.costs).await;
+        builds.extend(
+            remote.iter().filter_map(|(target, links)| Build::cheapest(*target, links, &graph.costs)),
+        );
+        Ok(builds)
+    }
+
+    /// Selects the candidates for which a caller with files of its own should wait for a build.
+    pub(crate) async fn buildable(&self, candidates: &[BlobId]) -> Result<Vec<BlobId>, VelodError> {
+        if candidates.is_empty() {
+            return Ok(Vec::new());
+        }
+        let mut builds = self.builds(candidates, |_| true).await?;
+        // A file that does not fit in the store can still go directly to its destination.
+        let mut available_bytes = store_available_bytes(&self.velod.status().await?);
+        builds.retain(|build| {
+            let remaining = available_bytes.checked_sub(build.complete_bytes.unwrap_or(0));
+            available_bytes = remaining.unwrap_or(available_bytes);
+            remaining.is_some()
+        });
+        Ok(builds.iter().map(|build| build.target).collect())
     }
 
     /// Returns the cheapest available chain over `links`. `have` is a version that the caller has in a file.
@@ -138,80 +207,101 @@ impl Planner {
         links: &[Link],
         have: Option<BlobId>,
     ) -> Result<Option<Plan>, VelodError> {
-        let mut ids: Vec<BlobId> =
-            links.iter().flat_map(|link| [link.base, link.delta]).chain([target]).collect();
-        ids.sort_unstable();
-        ids.dedup();
-        let mut costs = self.local_costs(&ids).await?;
+        let mut costs = local_costs(&self.velod, &Vec::from_iter(blobs_of(target, links))).await?;
         costs.extend(have.map(|version| (version, 0)));
-        // Later versions must extend the pinned chain, not an image that was built from it for a reader.
-        if have.is_none()
-            && let Some(recorded) = self.velod.recorded_chain(target).await?
-            && recorded.blobs().all(|blob| costs.contains_key(&blob))
-        {
-            for link in &recorded.links {
-                if costs.contains_key(&link.target)
-                    && self.velod.has_attribute(Attribute::Built, root(link.target)).await?
-                {
-                    costs.remove(&link.target);
-                }
+        Ok(self.plan_avoiding(target, links, costs, &[HashSet::new()]).await)
+    }
+
+    /// Returns the chain to pin. It starts at an image that was put, if possible. Otherwise each image that
+    /// some node has built for a reader would become a complete copy on all nodes that pin its version.
+    pub(crate) async fn plan_pin(&self, target: BlobId, links: &[Link]) -> Result<Option<Plan>, VelodError> {
+        let costs = local_costs(&self.velod, &Vec::from_iter(blobs_of(target, links))).await?;
+        let pinned_start = self.velod.recorded_chain(target).await?.map(|chain| chain.start);
+        let mut built = HashSet::new();
+        for link in links {
+            if !link.is_companion()
+                && Some(link.target) != pinned_start
+                && (!costs.contains_key(&link.target) || self.is_built(link.target).await?)
+            {
+                built.insert(link.target);
             }
         }
-        if let Some(plan) = Plan::cheapest(target, links, &costs) {
-            return Ok(Some(plan));
+        let only_target = built.get(&target).copied().into_iter().collect();
+        Ok(self.plan_avoiding(target, links, costs, &[built, only_target, HashSet::new()]).await)
+    }
+
+    /// Tries each set of avoided starts in turn. `costs` are those of the local blobs.
+    async fn plan_avoiding(
+        &self,
+        target: BlobId,
+        links: &[Link],
+        mut costs: Costs,
+        avoided: &[HashSet<BlobId>],
+    ) -> Option<Plan> {
+        if let Some(plan) = Plan::cheapest(target, links, &costs, avoided.first()?) {
+            return Some(plan);
         }
-        ids.retain(|id| !costs.contains_key(id));
-        for batch in ids.chunks(MAX_IDS) {
+        self.search(blobs_of(target, links), HashSet::new(), &mut costs).await;
+        avoided.iter().find_map(|avoided| Plan::cheapest(target, links, &costs, avoided))
+    }
+
+    async fn is_built(&self, version: BlobId) -> Result<bool, VelodError> {
+        self.velod.has_attribute(Attribute::Built, root(version)).await
+    }
+
+    /// Returns whether a pin of `target` keeps a chain. The answer does not depend on any node's cache.
+    pub(crate) async fn is_kept_as_delta(&self, target: BlobId, links: &[Link]) -> Result<bool, VelodError> {
+        Ok(is_derived(target, links) && (!self.velod.has(target).await? || self.is_built(target).await?))
+    }
+
+    /// Plans the chain that a pin or a policy keeps. Returns `None` if the blob itself should be kept.
+    pub(crate) async fn chain_to_keep(&self, target: BlobId) -> Result<Option<Plan>, VelodError> {
+        let mut links = self.links_to(target).await?;
+        links.retain(|link| !link.is_companion());
+        if self.velod.recorded_chain(target).await?.is_none()
+            && !self.is_kept_as_delta(target, &links).await?
+        {
+            return Ok(None);
+        }
+        self.plan_pin(target, &links).await
+    }
+
+    /// Adds the sizes of complete copies on members to `costs`. Returns as soon as all `awaited` blobs have a
+    /// cost, so that an unresponsive member delays only searches for blobs that no other member has.
+    pub(super) async fn search(
+        &self,
+        mut awaited: HashSet<BlobId>,
+        others: HashSet<BlobId>,
+        costs: &mut Costs,
+    ) {
+        awaited.retain(|id| !costs.contains_key(id));
+        let ids: Vec<BlobId> = awaited.union(&others).copied().filter(|id| !costs.contains_key(id)).collect();
+        let mut searches = Vec::new();
+        for (number, batch) in ids.chunks(MAX_IDS).enumerate() {
             let mut responses = self.directory.search(batch, Purpose::List);
-            while let Some((_, holdings)) = responses.recv().await {
-                for (id, holding) in batch.iter().zip(holdings.unwrap_or_default()) {
+            let responses = stream::poll_fn(move |context| responses.poll_recv(context));
+            searches.push(responses.map(move |(_, holdings)| (number * MAX_IDS, holdings)).boxed());
+        }
+        let mut responses = stream::select_all(searches);
+        let collect = async {
+            while !awaited.is_empty()
+                && let Some((first, holdings)) = responses.next().await
+            {
+                for (id, holding) in ids[first..].iter().zip(holdings.unwrap_or_default()) {
                     if let Some(bytes) =
                         holding.filter(|holding| holding.complete).and_then(|holding| holding.size_bytes)
                     {
                         let cost = costs.entry(*id).or_insert(u64::MAX);
                         *cost = bytes.clamp(1, *cost);
+                        awaited.remove(id);
                     }
                 }
             }
-        }
-        Ok(Plan::cheapest(target, links, &costs))
-    }
-
-    /// Plans the chain that a pin or a policy keeps. Returns `None` if the blob itself should be kept, which
-    /// is preferred because it can be read without a build.
-    pub(crate) async fn chain_to_keep(&self, target: BlobId) -> Result<Option<Plan>, VelodError> {
-        let mut links = self.links_to(target).await?;
-        links.retain(|link| link.name != Name::Beside);
-        if links.is_empty()
-            || (self.velod.recorded_chain(target).await?.is_none()
-                && self.complete_size(target).await?.is_some())
-        {
-            return Ok(None);
-        }
-        self.plan(target, &links, None).await
-    }
-
-    /// Returns the size of the first complete copy found on any member.
-    pub(crate) async fn complete_size(&self, blob: BlobId) -> Result<Option<u64>, VelodError> {
-        if let Some(stat) = self.velod.stat(vec![blob]).await?.pop().flatten().filter(|stat| stat.complete) {
-            return Ok(stat.size_bytes);
-        }
-        let mut responses = self.directory.search(&[blob], Purpose::List);
-        let first = async {
-            loop {
-                let (_, holdings) = responses.recv().await?;
-                if let Some(holding) =
-                    holdings.into_iter().flatten().flatten().find(|holding| holding.complete)
-                {
-                    return holding.size_bytes;
-                }
-            }
         };
-        Ok(tokio::time::timeout(FIRST_HOLDER_TIMEOUT, first).await.ok().flatten())
+        let _ = tokio::time::timeout(SEARCH_TIMEOUT, collect).await;
     }
+}
 
-    async fn local_costs(&self, ids: &[BlobId]) -> Result<Costs, VelodError> {
-        let stats = self.velod.stat(ids.to_vec()).await?;
-        Ok(ids.iter().zip(stats).filter_map(|(id, stat)| stat?.complete.then_some((*id, 0))).collect())
-    }
+fn blobs_of(target: BlobId, links: &[Link]) -> HashSet<BlobId> {
+    links.iter().flat_map(|link| [link.base, link.delta]).chain([target]).collect()
 }
