@@ -167,19 +167,6 @@ pub fn tool(package: &str, program: &str) -> Option<PathBuf> {
     is_installed.then_some(program)
 }
 
-/// Returns a program from conda-forge, in its own environment with these packages.
-pub fn conda_tool(packages: &[&str], program: &str) -> Option<PathBuf> {
-    let home = target()?.join("tools").join(program);
-    let path = home.join("bin").join(program);
-    let mut install = Command::new("micromamba");
-    install.args(["create", "--yes", "--channel", "conda-forge", "--prefix"]).arg(&home).args(packages);
-    let is_installed = path.is_file() || succeeds(&mut install);
-    if !is_installed {
-        skip(&format!("{program} is missing and could not be installed with micromamba"));
-    }
-    is_installed.then_some(path)
-}
-
 /// Strips extras and versions: `moto[server]==5.1` becomes `moto`.
 fn names<'a>(packages: &'a [&str]) -> impl Iterator<Item = &'a str> {
     packages.iter().map(|package| package.split(['[', '=', '<', '>']).next().unwrap_or(package))

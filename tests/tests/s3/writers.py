@@ -115,14 +115,17 @@ def with_zarr(root: str) -> None:
 
 
 def with_duckdb(root: str) -> None:
-    key, secret = os.environ["AWS_ACCESS_KEY_ID"], os.environ["AWS_SECRET_ACCESS_KEY"]
-    setup = f"""SET autoinstall_known_extensions = false; LOAD httpfs;
-        CREATE SECRET (TYPE s3, KEY_ID '{key}', SECRET '{secret}', ENDPOINT '{host}', URL_STYLE path, USE_SSL false);"""
+    import duckdb
+
+    database = duckdb.connect(config={"autoinstall_known_extensions": False})
+    database.load_extension(str(next(Path(sys.prefix).rglob("httpfs.duckdb_extension"))))
+    keys = f"KEY_ID '{os.environ['AWS_ACCESS_KEY_ID']}', SECRET '{os.environ['AWS_SECRET_ACCESS_KEY']}'"
+    database.execute(f"CREATE SECRET (TYPE s3, {keys}, ENDPOINT '{host}', URL_STYLE path, USE_SSL false)")
     for rows, days in ((1000, 5), (300, 2)):
-        query = f"""COPY (SELECT range AS value, range % {days} AS day FROM range({rows}))
-            TO 's3://{root}' (FORMAT parquet, PARTITION_BY (day), OVERWRITE);
-            SELECT sum(value), count(DISTINCT day) FROM 's3://{root}/*/*.parquet';"""
-        assert run("-csv", "-c", setup + query).split()[-1] == f"{sum(range(rows))},{days}"
+        table = f"SELECT range AS value, range % {days} AS day FROM range({rows})"
+        database.execute(f"COPY ({table}) TO 's3://{root}' (FORMAT parquet, PARTITION_BY (day), OVERWRITE)")
+        stored = database.execute(f"SELECT sum(value), count(DISTINCT day) FROM 's3://{root}/*/*.parquet'")
+        assert stored.fetchone() == (sum(range(rows)), days)
 
 
 for destination in (f"velo/data/{writer}:v1", f"models/data/{writer}"):

@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use velo_tests::services::{conda_tool, python, python_in, s3, s3_endpoint, tool};
+use velo_tests::services::{python, python_in, s3, s3_endpoint, tool};
 use velo_tests::{Cluster, full, has_program, skip};
 
 use super::{READER, WRITER, endpoint, script, text};
@@ -66,10 +66,9 @@ fn pyarrow_and_zarr_overwrite_data_sets() {
 #[test]
 fn duckdb_overwrites_partitions() {
     if full() {
-        write_with(
-            "duckdb",
-            python(&["boto3"]),
-            conda_tool(&["duckdb-cli", "duckdb-extension-httpfs"], "duckdb"),
-        );
+        // DuckDB verifies its maker's signature on this copy of the extension. conda-forge's build has none.
+        let python =
+            python_in("python-data", &["botocore", "duckdb==1.5.5", "duckdb-extension-httpfs==1.5.5"]);
+        write_with("duckdb", python.clone(), python);
     }
 }
