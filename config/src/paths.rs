@@ -57,6 +57,8 @@ files! {
     repositories_dir = "repositories";
     /// Runtime files of the daemons.
     run_dir = "run";
+    /// The HTTP API as a Unix socket (0660).
+    api_socket = "run/api.sock";
     /// velod's local socket (0660).
     socket = "run/velod.sock";
     /// `{pid, node, listen:[addr]}`, written when velod is ready.

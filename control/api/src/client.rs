@@ -97,6 +97,16 @@ impl Client {
         })
     }
 
+    /// Like [`Client::find`], but connects to the API's Unix socket, which also works from another network
+    /// namespace. Falls back to TCP, because a server of 0.14.0 has no such socket.
+    pub fn over_socket(paths: &Paths) -> Result<Self, ClientError> {
+        let mut client = Self::find(paths)?;
+        if std::os::unix::net::UnixStream::connect(paths.api_socket()).is_ok() {
+            client.agent = crate::unix::agent(client.agent.config().clone(), paths.api_socket());
+        }
+        Ok(client)
+    }
+
     /// Returns a client with another limit on the total duration of each request or event stream.
     pub fn with_timeout(&self, timeout: Option<Duration>) -> Self {
         Self { timeout, ..self.clone() }

@@ -67,6 +67,7 @@ mod snapshot;
 mod status;
 mod transfers;
 mod tree;
+mod unix;
 mod warm;
 
 pub use velo_socket::Priority;

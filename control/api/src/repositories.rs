@@ -56,6 +56,11 @@ pub enum RepositoryAction {
     Index {},
     /// Checks all refs and objects on this node.
     Verify {},
+    /// Reports that a hook runs at another path than the one at which it was installed.
+    Moved {
+        /// The path of the repository, as the hook sees it.
+        path: std::path::PathBuf,
+    },
 }
 
 /// Result of a [`RepositoryAction`].
@@ -107,6 +112,6 @@ pub struct RepositoryView {
     pub acknowledgement: Option<Acknowledgement>,
     /// Refs that preserve the losing side of updates made during a network partition.
     pub conflicts: Vec<String>,
-    /// All reachable copies. A list of repositories includes only the local copy.
+    /// All copies. A list of repositories includes only the local copy.
     pub copies: Vec<RepositoryCopyView>,
 }

@@ -20,6 +20,10 @@ impl Control {
         Ok(Self(Client::find(paths)?))
     }
 
+    pub fn over_socket(paths: &Paths) -> anyhow::Result<Self> {
+        Ok(Self(Client::over_socket(paths)?))
+    }
+
     pub fn is_hub(&self, url: &str) -> bool {
         self.0.is_hub(url)
     }

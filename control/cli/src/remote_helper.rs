@@ -32,8 +32,8 @@ const REPOSITORY_VARIABLES: [&str; 15] = [
 
 /// The name in `velo://NAME`.
 pub fn parse_name(url: &str) -> anyhow::Result<RepositoryName> {
-    let text = url.strip_prefix("velo://").unwrap_or(url).trim_matches('/');
-    text.parse().map_err(|error| Failure::usage(format!("{url}: {error}")))
+    let text = url.strip_prefix("velo://").unwrap_or(url);
+    RepositoryName::from_url_path(text).map_err(|error| Failure::usage(format!("{url}: {error}")))
 }
 
 /// Reads one command line. The input after a `connect` command belongs to the server process.

@@ -202,6 +202,9 @@ async fn serve(config: Config, stopped: watch::Receiver<bool>) -> anyhow::Result
     let token = write_token(&data_paths)?;
     let addresses = Addresses { http: http_address, gossip: gossip_address };
     let router = http::router(Arc::clone(&services), &token, addresses, host_names);
+    if let Err(error) = endpoint::serve_unix(&paths.api_socket(), router.clone()) {
+        tracing::warn!(%error, "cannot create run/api.sock; Git hooks use the TCP port of the API");
+    }
     let mut stop_http = stopped.clone();
     let api_server = tokio::spawn(endpoint::serve(listener, router, async move {
         let _ = stop_http.wait_for(|&stop| stop).await;

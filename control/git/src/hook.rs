@@ -17,7 +17,7 @@ use std::time::Duration;
 use rustix::fs::{FlockOperation, flock};
 
 use crate::error::io_error;
-use crate::flush::FSYNC;
+use crate::location::render_files;
 use crate::{Git, GitError, RepositoryName};
 
 /// Velo's directory in a repository.
@@ -101,19 +101,6 @@ fn parse_program_path(script: &[u8]) -> Option<PathBuf> {
     let text = line.strip_prefix(b"'")?.strip_suffix(b"'")?;
     let parts = String::from_utf8(text.to_vec()).ok()?;
     Some(parts.replace(r"'\''", "'").into())
-}
-
-/// Returns the content of `velo/config`.
-fn render_config(repository: &Path) -> Vec<u8> {
-    let mut text =
-        b"# Every push goes through the hooks of Velo; `velo repo remove` takes them away.\n".to_vec();
-    text.extend(b"[core]\n\thooksPath = \"");
-    for byte in repository.join(HOOKS).as_os_str().as_bytes() {
-        text.extend((*byte == b'"' || *byte == b'\\').then_some(b'\\'));
-        text.push(*byte);
-    }
-    text.extend(format!("\"\n\tfsync = {FSYNC}\n[receive]\n\tprocReceiveRefs = refs\n").as_bytes());
-    text
 }
 
 /// Returns the content of `velo/nodes`: one line for each node, with repository name and data directory.
@@ -345,7 +332,9 @@ pub fn install_hook(git: &Git, node: &HookNode, name: &RepositoryName) -> Result
         installer.set_owner(&hook);
         changed = true;
     }
-    changed |= installer.write_if_changed("velo/config", &render_config(dir), 0o644)?;
+    for (file, content) in render_files(dir, installer.owner.ino()) {
+        changed |= installer.write_if_changed(file, &content, 0o644)?;
+    }
     // Running pushes may still use the old hook, so the next call removes it.
     if installer.add_config_include()? {
         return Ok(true);
@@ -367,7 +356,9 @@ pub(crate) fn install_staged_hooks(
         fs::create_dir_all(&hooks)?;
         let watcher = Watcher { name: name.clone(), data_dir: node.data_dir.clone() };
         write(&staging.join("velo/nodes"), &encode_watchers(&[watcher]), 0o644)?;
-        write(&staging.join("velo/config"), &render_config(dir), 0o644)?;
+        for (file, content) in render_files(dir, fs::metadata(staging)?.ino()) {
+            write(&staging.join(file), &content, 0o644)?;
+        }
         write(&hooks.join(SCRIPT), &render_script(&node.program), 0o755)?;
         HOOK_NAMES.into_iter().try_for_each(|name| symlink(SCRIPT, hooks.join(name)))
     };

@@ -3,6 +3,7 @@
 # the folder `hooks`, or in the one that `core.hooksPath` names. `velo repo remove` takes this file away.
 program=@VELO@
 own=${0%/*}
+case $own in /*) ;; *) own=$PWD/$own ;; esac
 hook=${0##*/}
 repository=${own%/velo/hooks}
 
@@ -12,7 +13,7 @@ set -f
 IFS='
 '
 for path in $(git config --path --get-all core.hooksPath); do
-  [ "$path" = "$own" ] || folder=$path
+  case $path in "$own" | velo/hooks) ;; *) folder=$path ;; esac
 done
 unset IFS
 set +f

@@ -23,11 +23,13 @@ use crate::{
 /// Maximum number of files that are written and flushed concurrently.
 const MAX_CONCURRENT_FILES: usize = 32;
 /// The paths of a new repository that must be flushed, apart from its object files.
-const SKELETON: [&str; 13] = [
+const SKELETON: [&str; 15] = [
     "HEAD",
     "config",
     "packed-refs",
     "velo/config",
+    "velo/absolute",
+    "velo/location",
     "velo/nodes",
     "velo/hooks/run",
     "velo/hooks",

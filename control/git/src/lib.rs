@@ -6,6 +6,7 @@
 
 mod apply;
 mod error;
+mod fingerprint;
 mod flush;
 mod fsck;
 mod git;
@@ -13,6 +14,7 @@ mod hook;
 mod index;
 mod install;
 mod lfs;
+mod location;
 mod lock;
 mod pack;
 mod pkt_line;
@@ -25,12 +27,14 @@ mod transaction;
 
 pub use apply::{Applied, CONFLICTS, DesiredRefs};
 pub use error::GitError;
+pub use fingerprint::Fingerprint;
 pub use flush::flush_changes;
 pub use git::{Git, git_program};
 pub use hook::{HookNode, Watcher, install_hook, remove_hook, watchers};
 pub use index::{ObjectIndex, ObjectLocation};
 pub use install::{Source, install, remove_unfinished};
 pub use lfs::{LfsStore, StoredFile};
+pub use location::Location;
 pub use lock::RefLocks;
 pub use pack::{ObjectFile, ObjectStore};
 pub use quarantine::Quarantine;

@@ -55,6 +55,15 @@ pub(crate) fn write_list<'a>(
     to.flush()
 }
 
+/// Like [`write_list`], but without newlines. Git sends commands and push options to a hook in this form.
+pub(crate) fn write_unterminated(to: &mut impl Write, lines: &[Vec<u8>]) -> io::Result<()> {
+    for line in lines {
+        write!(to, "{:04x}", line.len() + 4)?;
+        to.write_all(line)?;
+    }
+    write_list(to, [])
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -53,9 +53,9 @@ pub(crate) fn run(
     let response = pkt_line::read_list(&mut stdout)?;
     let wants_options = response.iter().any(|line| pkt_line::has_capability(line, b"push-options"));
     let lines: Vec<Vec<u8>> = updates.iter().map(|update| update.line(update.name())).collect();
-    pkt_line::write_list(&mut stdin, lines.iter().map(Vec::as_slice))?;
+    pkt_line::write_unterminated(&mut stdin, &lines)?;
     if wants_options {
-        pkt_line::write_list(&mut stdin, options.iter().map(Vec::as_slice))?;
+        pkt_line::write_unterminated(&mut stdin, options)?;
     }
     drop(stdin);
     let reports = pkt_line::read_list(&mut stdout)?;

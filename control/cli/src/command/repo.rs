@@ -52,6 +52,7 @@ pub enum Repo {
     /// Set how many copies a push needs before it succeeds
     Ack {
         /// Name of the repository
+        #[arg(value_parser = RepositoryName::from_url_path)]
         name: RepositoryName,
         /// local (the primary), zone (also another node in its zone) or quorum (nodes in most zones)
         level: Acknowledgement,
@@ -61,16 +62,19 @@ pub enum Repo {
     /// Show which nodes have a repository, and whether they are up to date
     Status {
         /// Name of the repository
+        #[arg(value_parser = RepositoryName::from_url_path)]
         name: RepositoryName,
     },
     /// Stop replication: the repository stays on its primary, and the replicas are deleted
     Remove {
         /// Name of the repository
+        #[arg(value_parser = RepositoryName::from_url_path)]
         name: RepositoryName,
     },
     /// Keep an index of all objects on this node, which makes `cat` and Git faster
     Index {
         /// Name of the repository
+        #[arg(value_parser = RepositoryName::from_url_path)]
         name: RepositoryName,
     },
     /// Print an object of a repository on this node
@@ -87,11 +91,13 @@ pub enum Repo {
     /// Compare the refs on this node with the log, and check every object
     Verify {
         /// Name of the repository
+        #[arg(value_parser = RepositoryName::from_url_path)]
         name: RepositoryName,
     },
     /// Make this node the primary, which accepts pushes
     Promote {
         /// Name of the repository
+        #[arg(value_parser = RepositoryName::from_url_path)]
         name: RepositoryName,
         /// Promote this node even if the current primary does not answer. Pushes that only the old primary
         /// has will be kept under refs/velo/conflict/

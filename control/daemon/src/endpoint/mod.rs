@@ -24,7 +24,7 @@ use velo_proto::refs::Refs;
 pub(crate) use error::ApiError;
 pub(crate) use guard::HostNames;
 pub(crate) use reader::ContentReader;
-pub(crate) use serve::serve;
+pub(crate) use serve::{serve, serve_unix};
 
 /// The operations of a node that a caching endpoint needs. None of them checks the caller's permissions.
 #[async_trait]

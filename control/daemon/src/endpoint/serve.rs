@@ -1,5 +1,7 @@
 //! The HTTP server of all ports. Its connection limit and header timeout apply before authentication.
 
+use std::os::unix::fs::PermissionsExt;
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -9,7 +11,7 @@ use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::server::graceful::GracefulShutdown;
-use tokio::net::TcpListener;
+use tokio::net::{TcpListener, UnixListener};
 use tokio::sync::Semaphore;
 use tower::Service as _;
 use velo_socket::set_tcp_options;
@@ -69,6 +71,15 @@ pub(crate) async fn serve(listener: TcpListener, router: Router, stop: impl Futu
     }
     drop(listener);
     connections.shutdown().await;
+}
+
+/// Serves a Unix socket for the node's user and group until the process exits. Replaces an existing socket.
+pub(crate) fn serve_unix(path: &Path, router: Router) -> std::io::Result<()> {
+    let _ = std::fs::remove_file(path);
+    let listener = UnixListener::bind(path)?;
+    std::fs::set_permissions(path, PermissionsExt::from_mode(0o660))?;
+    tokio::spawn(axum::serve(listener, router).into_future());
+    Ok(())
 }
 
 #[cfg(test)]

@@ -95,11 +95,7 @@ async fn render_metrics(services: &Services, reader: Audience) -> impl IntoRespo
         .metrics
         .cache_down
         .set(services.transfers.cache.as_ref().is_some_and(|cache| cache.is_down()).into());
-    let copies = services.repositories.list().into_iter();
-    let lags = copies.filter_map(|(name, _, copy)| {
-        copy.map(|copy| (name.to_string(), copy.behind_updates, copy.behind_ms))
-    });
-    services.metrics.set_repositories(lags);
+    services.metrics.set_repositories(services.repositories.lags());
     let status = services.velod.status().await.ok();
     let text = services.metrics.render(status.as_ref(), reader);
     ([(header::CONTENT_TYPE, "text/plain; version=0.0.4")], text)

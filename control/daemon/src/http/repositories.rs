@@ -42,7 +42,7 @@ impl From<RepositoryError> for ApiError {
 
 fn parse_name(path: Result<Path<String>, PathRejection>) -> Result<RepositoryName, ApiError> {
     let Path(text) = path?;
-    text.parse().map_err(ApiError::invalid)
+    RepositoryName::from_url_path(&text).map_err(ApiError::invalid)
 }
 
 fn copy_view(
@@ -155,6 +155,7 @@ pub(super) async fn run_action(
         RepositoryAction::Acknowledge { level } => {
             services.repositories.set_acknowledgement(&name, level).await?
         }
+        RepositoryAction::Moved { path } => services.repositories.follow_move(&name, path).await?,
         RepositoryAction::Index {} => reply.objects = services.repositories.index_repository(&name).await?,
         RepositoryAction::Verify {} => {
             reply.problems = services.repositories.verify_repository(&name).await?

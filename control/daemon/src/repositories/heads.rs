@@ -8,7 +8,7 @@ use async_trait::async_trait;
 use tokio::time::Instant;
 use velo_git::RepositoryName;
 use velo_object::{BlobId, NodeId, ObjectId, ObjectKind};
-use velo_proto::refs::{Change, CheckedRef, REPOSITORIES, RefName};
+use velo_proto::refs::{Change, CheckedRef, REPOSITORIES};
 
 use super::error::RepositoryError;
 use super::etcd::Etcd;
@@ -59,11 +59,6 @@ impl Head {
     }
 }
 
-pub(super) fn ref_name(name: &RepositoryName) -> RefName {
-    // Every valid repository name is also valid as a part of a name.
-    format!("{REPOSITORIES}{name}").parse().expect("a valid name")
-}
-
 pub(super) fn blob(id: BlobId) -> ObjectId {
     ObjectId { kind: ObjectKind::Blob, blob: id }
 }
@@ -90,7 +85,7 @@ impl Heads {
     /// Returns the current head of a repository's log.
     pub(super) fn get(&self, name: &RepositoryName) -> Result<Head, RepositoryError> {
         let refs = self.names.refs();
-        let head = refs.live(&ref_name(name)).and_then(|state| Head::from_record(&state.current));
+        let head = refs.live(&name.log_name()).and_then(|state| Head::from_record(&state.current));
         head.ok_or_else(|| RepositoryError::NotFound(name.clone()))
     }
 
@@ -105,7 +100,7 @@ impl Heads {
     pub(super) fn all(&self) -> Vec<(RepositoryName, Head)> {
         let refs = self.names.refs();
         let heads = refs.with_prefix(REPOSITORIES).filter_map(|state| {
-            let name = state.current.record.name.as_str().strip_prefix(REPOSITORIES)?.parse().ok()?;
+            let name = RepositoryName::from_log_name(&state.current.record.name)?;
             Some((name, Head::from_record(&state.current)?))
         });
         heads.collect()
@@ -132,7 +127,7 @@ impl Heads {
     /// Returns the node that removed a repository, or `None` if it still exists or is unknown.
     pub(super) fn removed_by(&self, name: &RepositoryName) -> Option<NodeId> {
         let refs = self.names.refs();
-        let state = refs.get(&ref_name(name))?;
+        let state = refs.get(&name.log_name())?;
         state.current.id().is_none().then(|| state.current.writer())
     }
 
@@ -164,7 +159,7 @@ impl Heads {
         update: BlobId,
         version: u64,
     ) -> Result<(), RepositoryError> {
-        let change = Change { name: ref_name(name), id: Some(blob(update)), expect: Some(version) };
+        let change = Change { name: name.log_name(), id: Some(blob(update)), expect: Some(version) };
         self.names.write_ref(&change).await?.map(drop).map_err(|writer| self.not_primary(name, writer))
     }
 
@@ -175,7 +170,7 @@ impl Heads {
         update: BlobId,
         version: u64,
     ) -> Result<(), RepositoryError> {
-        let change = Change { name: ref_name(name), id: Some(blob(update)), expect: Some(version) };
+        let change = Change { name: name.log_name(), id: Some(blob(update)), expect: Some(version) };
         Ok(self.names.take_over_ref(&change).await?)
     }
 
@@ -186,7 +181,7 @@ impl Heads {
         if let Some(etcd) = self.etcd() {
             etcd.delete(name).await?;
         }
-        self.names.change_ref(Change { name: ref_name(name), id: None, expect: None }).await?;
+        self.names.change_ref(Change { name: name.log_name(), id: None, expect: None }).await?;
         if let Some(etcd) = self.etcd() {
             etcd.delete(name).await?;
         }

@@ -5,7 +5,7 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use velo_git::{Git, GitError, HookNode, install_hook, remove_hook};
+use velo_git::{Git, GitError, HookNode, Location, install_hook, remove_hook};
 
 use super::error::blocking;
 use super::heads::Heads;
@@ -19,6 +19,18 @@ fn restrict_access(replica: &Path) -> Result<(), GitError> {
         std::fs::set_permissions(replica, Permissions::from_mode(mode & 0o7750))
     };
     restrict().map_err(|source| GitError::Io { path: replica.to_owned(), source })
+}
+
+/// Repairs a dangling link to a repository that a hook has seen at `reported`. Returns whether it did.
+pub(super) fn relink(link: &Path, reported: &Path) -> Result<bool, GitError> {
+    let old = std::fs::read_link(link).ok().filter(|_| !link.exists());
+    let Some(new) = old.and_then(|old| Location::find_moved(&old, reported)) else { return Ok(false) };
+    tracing::info!(path = %new.display(), "a repository was renamed");
+    let replace = || {
+        let create = |path: &Path| std::os::unix::fs::symlink(&new, path);
+        Ok(tempfile::Builder::new().make_in(link.parent().unwrap_or(link), create)?.persist(link)?)
+    };
+    replace().map(|()| true).map_err(|source| GitError::Io { path: link.to_owned(), source })
 }
 
 /// Keeps the hooks of local repositories pointed at this node.
@@ -43,9 +55,11 @@ impl Hooks {
     }
 
     /// Reinstalls the hooks after an upgrade, a move of the repository or data directory, or a change of the
-    /// Git configuration. Cheap if nothing has changed.
-    pub(super) async fn refresh(&self, repository: &LocalRepository) {
-        let Ok(path) = std::fs::canonicalize(repository.git.dir()) else { return };
+    /// Git configuration. Returns false if another call is needed.
+    pub(super) async fn refresh(&self, repository: &LocalRepository) -> bool {
+        let Ok(path) = std::fs::canonicalize(repository.git.dir()) else { return true };
+        // The hook of version 0.1.0 is removed by the call after the installation.
+        let may_have_legacy_hook = path.join("hooks/reference-transaction").exists();
         let is_replica = !repository.git.dir().is_symlink();
         let (git, node, name) = (Git::new(path), self.hook_node(), repository.name.clone());
         let installed = blocking(move || {
@@ -67,6 +81,7 @@ impl Hooks {
             intents.hook_failures = if installed.is_ok() { 0 } else { intents.hook_failures + 1 };
             intents.hook_failures
         };
+        let is_final = installed.as_ref().map_or(failures > 1, |changed| !(*changed && may_have_legacy_hook));
         match installed {
             Ok(true) => tracing::info!(repository = %repository.name, "installed the hooks of a repository"),
             // The first failure is not reported: `velo repo add` may be about to install the hooks with the
@@ -80,5 +95,6 @@ impl Hooks {
             }
             _ => {}
         }
+        is_final
     }
 }

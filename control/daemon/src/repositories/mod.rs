@@ -130,6 +130,8 @@ impl Repositories {
         let exporter = Arc::new(Exporter::new(velod.clone(), Arc::clone(&cluster), Arc::clone(&store)));
         let status = Arc::new(StatusReporter {
             node,
+            absent: Default::default(),
+            confirmations: Default::default(),
             cluster: Arc::clone(&cluster),
             heads: Arc::clone(&heads),
             registry: Arc::clone(&registry),
@@ -235,6 +237,7 @@ impl Repositories {
             offers: Arc::clone(&offers),
             takeovers: Arc::clone(&takeovers),
             failover,
+            status: Arc::clone(&status),
         });
         Self {
             node,
@@ -267,7 +270,7 @@ impl Repositories {
         self.status.list()
     }
 
-    /// Collects the status of a repository from all reachable nodes.
+    /// Collects the status of a repository from all nodes, including those that are cut off.
     ///
     /// # Errors
     /// [`RepositoryError::NotFound`].
@@ -275,7 +278,24 @@ impl Repositories {
         &self,
         name: &RepositoryName,
     ) -> Result<ClusterStatus, RepositoryError> {
-        self.status.repository_status(name).await
+        let mut status = self.status.repository_status(name).await?;
+        for (node, copy) in self.status.absent_copies(name, status.primary) {
+            status.copies.retain(|(other, _)| *other != node);
+            status.copies.push((node, Ok(copy)));
+        }
+        Ok(status)
+    }
+
+    /// Returns the lag of each local repository in updates and milliseconds. A primary reports that of the
+    /// replicas that are cut off, whose own metrics may be out of reach.
+    pub(crate) fn lags(&self) -> impl Iterator<Item = (String, u64, u64)> + '_ {
+        self.list().into_iter().filter_map(|(name, primary, local)| {
+            let absent =
+                if primary == self.node { self.status.absent_copies(&name, primary) } else { Vec::new() };
+            let copies = absent.into_iter().map(|(_, copy)| copy).chain(local);
+            let (updates, ms) = copies.map(|copy| (copy.behind_updates, copy.behind_ms)).max()?;
+            Some((name.base().to_owned(), updates, ms))
+        })
     }
 
     /// Returns the problems of the local repositories, each with its remedy.
@@ -326,6 +346,21 @@ impl Repositories {
         transaction: Transaction,
     ) -> Result<(), RepositoryError> {
         self.transactions.handle(name, transaction).await
+    }
+
+    /// Points the link of a renamed repository to its new path.
+    pub(crate) async fn follow_move(
+        &self,
+        name: &RepositoryName,
+        reported: PathBuf,
+    ) -> Result<(), RepositoryError> {
+        self.heads.get(name)?;
+        let link = self.registry.repository_path(name);
+        if blocking(move || hooks::relink(&link, &reported)).await? {
+            // This records the new location, against which the next rename is detected.
+            self.follower.hooks.refresh(&self.registry.get_or_insert(name)).await;
+        }
+        Ok(())
     }
 
     /// Enables the object index of the local copy. Returns the number of objects.

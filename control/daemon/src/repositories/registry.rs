@@ -8,11 +8,12 @@ use std::time::Instant;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
-use velo_git::{Acknowledgement, CONFLICTS, Git, Position, RepositoryName};
+use velo_git::{Acknowledgement, CONFLICTS, Fingerprint, Git, Position, RepositoryName};
 use velo_object::{BlobId, NodeId};
 use velo_proto::backoff::Backoff;
 
 use super::error::RepositoryError;
+use super::heads::Head;
 use super::intents::Intents;
 use super::log::Log;
 use crate::velod::Velod;
@@ -48,6 +49,7 @@ impl LocalRepository {
         let mut state = self.state.lock();
         (state.sequence, state.newest_sequence) = (last.update.sequence, last.update.sequence);
         state.acknowledgement = Some(last.update.acknowledgement);
+        state.zones.clone_from(&last.update.zones);
         let conflicts =
             log.refs.range(CONFLICTS.to_owned()..).take_while(|(name, _)| name.starts_with(CONFLICTS));
         state.conflicts = conflicts.map(|(name, _)| name.clone()).collect();
@@ -92,6 +94,12 @@ pub(super) struct RepositoryState {
     pub(super) taking_over: bool,
     /// Time of the last comparison of all refs with the log.
     pub(super) last_scan: Option<Instant>,
+    /// The head and the files at that scan, if it left nothing to do. Scans pause until either changes.
+    pub(super) idle: Option<(Head, Arc<Fingerprint>)>,
+    /// The zones that keep replicas. Empty means all.
+    pub(super) zones: Vec<String>,
+    /// The sequence number that each other node reported last.
+    pub(super) confirmed: BTreeMap<NodeId, u64>,
     /// The conflict refs in the log.
     pub(super) conflicts: Vec<String>,
 }
@@ -155,6 +163,10 @@ impl Registry {
     /// Returns a repository if it is registered.
     pub(super) fn find(&self, name: &RepositoryName) -> Option<Arc<LocalRepository>> {
         self.repositories.lock().get(name).cloned()
+    }
+
+    pub(super) fn all(&self) -> Vec<Arc<LocalRepository>> {
+        self.repositories.lock().values().cloned().collect()
     }
 
     /// Delays the cleanup of removed repositories until the guard is dropped.

@@ -91,23 +91,23 @@ impl Cleanup {
     }
 
     /// Unpins the log before the newest snapshot once all reachable copies are past it. Later replicas start
-    /// from the snapshot.
+    /// from the snapshot. Returns false if it must wait for a copy.
     pub(super) async fn release_before_snapshot(
         &self,
         repository: &LocalRepository,
-    ) -> Result<(), RepositoryError> {
+    ) -> Result<bool, RepositoryError> {
         let (snapshot_sequence, snapshot) = {
             let log = repository.log.lock().await;
-            let Some(last) = &log.last else { return Ok(()) };
+            let Some(last) = &log.last else { return Ok(true) };
             (log.snapshot_sequence, last.update.snapshot.blob)
         };
-        if repository.state.lock().unpinned_before >= snapshot_sequence {
-            return Ok(());
+        if repository.state.lock().unpinned_before.max(1) >= snapshot_sequence {
+            return Ok(true);
         }
         let copies = self.status.repository_status(&repository.name).await?.copies;
         if copies.iter().any(|(_, copy)| copy.as_ref().map_or(true, |copy| copy.sequence < snapshot_sequence))
         {
-            return Ok(());
+            return Ok(false);
         }
         let snapshot = self.store.read_snapshot(&repository.name, snapshot).await?;
         if let Some(last) = snapshot.last {
@@ -116,7 +116,7 @@ impl Cleanup {
             self.release_log(&repository.name, last, &retained).await;
         }
         repository.state.lock().unpinned_before = snapshot_sequence;
-        Ok(())
+        Ok(true)
     }
 
     /// Records the last update that this node wrote as primary. The log stays pinned until the new primary

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use tokio::sync::Notify;
-use velo_git::{ObjectIndex, RefLocks};
+use velo_git::{Fingerprint, ObjectIndex, RefLocks};
 use velo_object::NodeId;
 use velo_proto::backoff::Backoff;
 
@@ -17,9 +17,10 @@ use super::journal::Journal;
 use super::log::LogStore;
 use super::offer::Offers;
 use super::primary::Primary;
-use super::registry::{LocalRepository, Registry};
+use super::registry::{LocalRepository, Registry, RepositoryState};
 use super::removal::Cleanup;
 use super::replica::Follower;
+use super::status::StatusReporter;
 use super::takeover::Takeovers;
 use crate::cluster::Cluster;
 
@@ -27,8 +28,32 @@ use crate::cluster::Cluster;
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Interval of the full scan, which finds changes that bypassed the hooks, and repairs the hooks.
 const SCAN_INTERVAL: Duration = Duration::from_secs(30);
+/// Interval of the full scan for a repository whose timestamps show no change.
+const IDLE_SCAN_INTERVAL: Duration = Duration::from_secs(24 * 3600);
 /// Initial and maximum delay after a failure.
 const RETRY_DELAYS: [Duration; 2] = [Duration::from_millis(250), Duration::from_secs(8)];
+
+fn is_scan_due(state: &RepositoryState, head: Head) -> bool {
+    let is_idle = state.idle.as_ref().is_some_and(|(scanned, _)| *scanned == head);
+    state.last_scan.is_none_or(|at| at.elapsed() >= if is_idle { IDLE_SCAN_INTERVAL } else { SCAN_INTERVAL })
+}
+
+/// Resumes the scans of idle repositories whose files have changed. Never returns.
+async fn watch_idle(registry: Arc<Registry>) {
+    loop {
+        tokio::time::sleep(SCAN_INTERVAL).await;
+        let repositories = registry.all();
+        let check = move || {
+            for repository in repositories {
+                let idle = repository.state.lock().idle.clone();
+                if idle.is_some_and(|(_, fingerprint)| !fingerprint.is_current()) {
+                    repository.state.lock().idle = None;
+                }
+            }
+        };
+        let _ = tokio::task::spawn_blocking(check).await;
+    }
+}
 
 /// Runs at most one synchronisation task for each repository.
 pub(super) struct Scheduler {
@@ -48,6 +73,7 @@ pub(super) struct Scheduler {
     pub(super) offers: Arc<Offers>,
     pub(super) takeovers: Arc<Takeovers>,
     pub(super) failover: Arc<Failover>,
+    pub(super) status: Arc<StatusReporter>,
 }
 
 impl Scheduler {
@@ -85,7 +111,9 @@ impl Scheduler {
                 }
             });
         }
+        tokio::spawn(watch_idle(Arc::clone(&self.registry)));
         loop {
+            self.status.track_absent_members();
             for (name, head) in self.heads.all() {
                 let repository = self.registry.get_or_insert(&name);
                 self.failover.monitor_primary(&repository, head);
@@ -117,7 +145,7 @@ impl Scheduler {
         if behind {
             state.behind_since.get_or_insert(now);
         }
-        let scan = state.last_scan.is_none_or(|at| at.elapsed() >= SCAN_INTERVAL);
+        let scan = is_scan_due(&state, head);
         let blocked = paused || state.busy || state.retry_at.is_some_and(|retry_at| now < retry_at);
         let due = (behind || reported || scan) && !blocked;
         state.busy |= due;
@@ -125,7 +153,14 @@ impl Scheduler {
     }
 
     async fn synchronise(self: Arc<Self>, repository: Arc<LocalRepository>, head: Head) {
-        let scan = repository.state.lock().last_scan.is_none_or(|at| at.elapsed() >= SCAN_INTERVAL);
+        let scan = is_scan_due(&repository.state.lock(), head);
+        if scan {
+            // The fingerprint precedes the scan, so that no change falls between them.
+            let (has_hooks, git) = (self.hooks.refresh(&repository).await, repository.git.clone());
+            let fingerprint = blocking(move || Ok(Fingerprint::capture(git.dir()))).await.ok().flatten();
+            repository.state.lock().idle =
+                fingerprint.filter(|_| has_hooks).map(|files| (head, Arc::new(files)));
+        }
         let result = if head.primary == self.node {
             self.sync_primary(&repository, scan).await
         } else {
@@ -145,6 +180,7 @@ impl Scheduler {
                 }
             }
             Err(error) => {
+                state.idle = None;
                 state.failing_since.get_or_insert_with(Instant::now);
                 let text = error.to_string();
                 if state.problem.as_ref() != Some(&text) {
@@ -171,8 +207,10 @@ impl Scheduler {
         let recovered = self.journal.complete_abandoned(repository).await?;
         self.primary.log_changes(repository, scan || recovered).await?;
         if scan {
-            self.hooks.refresh(repository).await;
-            self.cleanup.release_before_snapshot(repository).await?;
+            if !self.cleanup.release_before_snapshot(repository).await? {
+                repository.state.lock().idle = None;
+            }
+            tokio::spawn(Arc::clone(&self.status).confirm_replicas(repository.name.clone()));
             self.cleanup.release_former_logs(repository).await?;
             let git = repository.git.clone();
             let removed = blocking(move || {
@@ -201,7 +239,8 @@ impl Scheduler {
             match self.takeovers.restore_primary_from_etcd(repository).await {
                 Ok(true) => return Ok(()),
                 Err(error) if was_primary => return Err(error),
-                _ => {}
+                Err(_) => repository.state.lock().idle = None,
+                Ok(false) => {}
             }
         }
         let has_conflicts = self.follower.follow_log(repository, scan).await?;
@@ -216,7 +255,6 @@ impl Scheduler {
             self.offers.offer_conflicts(repository).await?;
         }
         if scan {
-            self.hooks.refresh(repository).await;
             self.cleanup.release_former_logs(repository).await?;
             let git = repository.git.clone();
             blocking(move || git.repack_if_needed().and_then(|()| ObjectIndex::new(&git).refresh())).await?;

@@ -1,13 +1,16 @@
 //! The status of repositories: where they are, how up to date each node is, and their problems.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use futures_util::{StreamExt as _, stream};
+use parking_lot::Mutex;
 use velo_api::Severity;
 use velo_git::RepositoryName;
 use velo_object::NodeId;
 use velo_object::plural;
+use velo_proto::messages::MessageError;
 use velo_proto::payloads::{CopyStatus, RepositoryRequest, RepositoryResponse};
 
 use super::client::Client;
@@ -24,6 +27,13 @@ const REPORT_DELAY: Duration = Duration::from_secs(10);
 /// Maximum number of conflicts in a status.
 const MAX_CONFLICTS: usize = 100;
 
+/// Time that replicas get to apply an update before their progress is recorded.
+const CONFIRMATION_DELAY: Duration = Duration::from_secs(10);
+
+fn elapsed_ms(since: Instant) -> u64 {
+    u64::try_from(since.elapsed().as_millis()).unwrap_or(u64::MAX)
+}
+
 /// The copies of a repository in the cluster.
 pub(crate) struct ClusterStatus {
     pub(crate) primary: NodeId,
@@ -38,12 +48,61 @@ pub(super) struct StatusReporter {
     pub(super) heads: Arc<Heads>,
     pub(super) registry: Arc<Registry>,
     pub(super) client: Arc<Client>,
+    /// The members that are unreachable without having stopped, with their zone and the time of detection.
+    pub(super) absent: Mutex<BTreeMap<NodeId, (String, Instant)>>,
+    /// Serialises background requests, so that many repositories do not flood the other nodes.
+    pub(super) confirmations: tokio::sync::Mutex<()>,
 }
 
 impl StatusReporter {
+    pub(super) fn track_absent_members(&self) {
+        let (roster, mut absent) = (self.cluster.roster(), self.absent.lock());
+        let entries =
+            roster.iter().filter(|entry| !entry.member.record.left && !self.cluster.is_active(entry));
+        let entries = entries.map(|entry| {
+            let since = absent.get(&entry.member.node()).map_or_else(Instant::now, |(_, since)| *since);
+            (entry.member.node(), (entry.member.record.zone.clone(), since))
+        });
+        *absent = entries.collect();
+    }
+
+    /// Records the progress of the replicas, in case they are cut off later.
+    pub(super) async fn confirm_replicas(self: Arc<Self>, name: RepositoryName) {
+        tokio::time::sleep(CONFIRMATION_DELAY).await;
+        let _guard = self.confirmations.lock().await;
+        let _ = self.repository_status(&name).await;
+    }
+
+    /// Returns the replicas that are cut off. Each counts as lacking all updates that it has not confirmed.
+    pub(super) fn absent_copies(&self, name: &RepositoryName, primary: NodeId) -> Vec<(NodeId, CopyStatus)> {
+        let Some(repository) = self.registry.find(name) else { return Vec::new() };
+        let mut absent = self.absent.lock().clone();
+        let state = repository.state.lock();
+        absent.retain(|node, (zone, _)| {
+            *node != primary && (state.zones.is_empty() || state.zones.contains(zone))
+        });
+        let copies = absent.into_iter().map(|(node, (_, since))| {
+            let sequence = state.confirmed.get(&node).copied().unwrap_or(0);
+            let behind_updates = state.sequence.saturating_sub(sequence);
+            let copy = CopyStatus {
+                sequence,
+                behind_updates,
+                behind_ms: if behind_updates > 0 { elapsed_ms(since) } else { 0 },
+                acknowledgement: state.acknowledgement.unwrap_or_default(),
+                problem: Some(format!("unreachable for {} s", since.elapsed().as_secs())),
+                conflicts: Vec::new(),
+            };
+            (node, copy)
+        });
+        copies.collect()
+    }
+
     /// Returns the status of the local copy, if there is one.
     pub(super) fn local_copy(&self, name: &RepositoryName) -> Option<CopyStatus> {
         let repository = self.registry.find(name)?;
+        let primary = self.heads.get(name).ok().map(|head| head.primary);
+        let cut_off_since = primary.and_then(|primary| Some(self.absent.lock().get(&primary)?.1));
+        let cut_off = || cut_off_since.map(|_| "possibly behind: the primary is unreachable".to_owned());
         let state = repository.state.lock();
         if !repository.git.dir().is_dir() && state.problem.is_none() {
             return None;
@@ -61,11 +120,9 @@ impl StatusReporter {
         Some(CopyStatus {
             sequence,
             behind_updates: state.newest_sequence.saturating_sub(sequence),
-            behind_ms: state
-                .behind_since
-                .map_or(0, |since| u64::try_from(since.elapsed().as_millis()).unwrap_or(u64::MAX)),
+            behind_ms: state.behind_since.or(cut_off_since).map_or(0, elapsed_ms),
             acknowledgement: state.acknowledgement.unwrap_or_default(),
-            problem: state.damage.clone().or_else(lost).or_else(|| state.problem.clone()),
+            problem: state.damage.clone().or_else(lost).or_else(|| state.problem.clone()).or_else(cut_off),
             conflicts: state.conflicts.iter().take(MAX_CONFLICTS).cloned().collect(),
         })
     }
@@ -92,6 +149,8 @@ impl StatusReporter {
             match copy {
                 Ok(RepositoryResponse::CopyStatus(copy)) => Some((node, Ok(copy?))),
                 Ok(_) => None,
+                // An earlier release cannot parse every name, and has no copy then.
+                Err(reason) if reason.contains(&MessageError::Format.to_string()) => None,
                 Err(reason) => Some((node, Err(reason))),
             }
         });
@@ -99,6 +158,11 @@ impl StatusReporter {
             stream::iter(responses).buffer_unordered(MAX_CONCURRENT_REQUESTS).collect().await;
         let local = self.local_copy(name).map(|copy| (self.node, Ok(copy)));
         let mut copies: Vec<_> = local.into_iter().chain(responses.into_iter().flatten()).collect();
+        if let Some(repository) = self.registry.find(name) {
+            let sequences =
+                copies.iter().filter_map(|(node, copy)| Some((*node, copy.as_ref().ok()?.sequence)));
+            repository.state.lock().confirmed.extend(sequences);
+        }
         copies.sort_by_key(|(node, _)| (*node != primary, *node));
         Ok(ClusterStatus { primary, copies })
     }

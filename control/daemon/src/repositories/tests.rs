@@ -12,7 +12,7 @@ use velo_proto::refs::Change;
 
 use super::etcd::Entry;
 use super::etcd::tests::Server as Etcd;
-use super::heads::{blob, ref_name};
+use super::heads::blob;
 use super::{RepositoryError, TakeoverMode};
 use crate::services::Services;
 use crate::tests::{Node, cluster, cluster_with_setup, until};
@@ -121,7 +121,7 @@ impl Pair {
 
     async fn set_head(&self, id: BlobId) {
         let change =
-            Change { name: ref_name(&"x".parse().expect("a name")), id: Some(blob(id)), expect: None };
+            Change { name: "repositories/x".parse().expect("a name"), id: Some(blob(id)), expect: None };
         self.nodes[0]
             .services
             .names

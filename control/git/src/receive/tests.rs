@@ -205,7 +205,7 @@ fn matching_refs_are_relayed_to_the_owners_hook() {
     assert_eq!(reports, ["ok refs/for/main", "ok refs/heads/a"]);
     assert_eq!(repository.refs(), "heads/a");
     let log = fs::read_to_string(log).expect("the hook ran");
-    assert!(log.contains("refs/for/main") && !log.contains("refs/heads/a"), "{log}");
+    assert_eq!(log, format!("000eversion=1\n00000063{}0000", lines[1]), "the bytes that Git would send");
 }
 
 #[test]

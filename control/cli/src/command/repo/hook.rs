@@ -9,10 +9,11 @@ use std::path::{Path, PathBuf};
 use anyhow::Context;
 use velo_api::{ChangePhase, RepositoryAction, RepositoryActionReply};
 use velo_config::Paths;
-use velo_git::{TransactionObserver, Watcher, encode_hook_input, flush_changes, watchers};
+use velo_git::{Location, TransactionObserver, Watcher, encode_hook_input, flush_changes, watchers};
 
 use super::api_path;
 use crate::control::Control;
+use crate::exit;
 use crate::output::Output;
 
 /// Global Git options whose value is a separate argument.
@@ -37,7 +38,7 @@ impl Nodes {
         process: u32,
         changes: &[u8],
     ) -> anyhow::Result<()> {
-        let control = Control::find(&Paths::new(watcher.data_dir.clone()))?;
+        let control = Control::over_socket(&Paths::new(watcher.data_dir.clone()))?;
         let change = RepositoryAction::Change { phase, process, changes: encode_hook_input(changes) };
         control.post_long::<RepositoryActionReply>(&api_path(&watcher.name), &change).map(drop)
     }
@@ -112,7 +113,24 @@ pub fn nodes_of(repository: &Path, output: Output) -> anyhow::Result<Nodes> {
     let common = dir.join(std::ffi::OsStr::from_bytes(common.trim_ascii_end()));
     let is_copy = common.join("objects").is_dir()
         && matches!((fs::canonicalize(&common), fs::canonicalize(repository)), (Ok(here), Ok(repository)) if here != repository);
-    Ok(Nodes::new(if is_copy { Vec::new() } else { watchers(repository)? }, output))
+    let watchers = match Location::of(repository) {
+        _ if is_copy => Vec::new(),
+        Location::Copied => Vec::new(),
+        Location::Unchanged => watchers(repository)?,
+        Location::MovedFrom(_) => {
+            watchers(repository)?.into_iter().filter(|watcher| report_move(watcher, repository)).collect()
+        }
+    };
+    Ok(Nodes::new(watchers, output))
+}
+
+/// Reports the new path of a repository. Returns false if the node no longer replicates it: the node could not
+/// uninstall hooks that had moved away.
+fn report_move(watcher: &Watcher, repository: &Path) -> bool {
+    let action = RepositoryAction::Moved { path: repository.to_owned() };
+    let reply = Control::over_socket(&Paths::new(watcher.data_dir.clone()))
+        .and_then(|control| control.post::<RepositoryActionReply>(&api_path(&watcher.name), &action));
+    !reply.is_err_and(|error| exit::status(&error) == exit::NOT_FOUND)
 }
 
 /// Whether a transaction updates replicated refs, as opposed to HEAD or per-worktree refs (gitglossary(7)).
