@@ -202,6 +202,14 @@ pub struct Repositories {
     pub etcd_identity: PathBuf,
     /// PEM file with the CA certificates for etcd, or empty for those of the system.
     pub etcd_authorities: PathBuf,
+    /// Token that HTTP clients need to read repositories other than mirrors, or empty for none.
+    pub read_token: String,
+    /// Token that also allows pushes over HTTP, or empty to refuse them.
+    pub write_token: String,
+    /// Secret of the forge's webhooks, or empty to refuse them.
+    pub webhook_secret: String,
+    /// Disk space for packs that equal requests share. 0 disables sharing.
+    pub pack_cache: Bytes,
     /// Address that serves clones and fetches, if enabled.
     #[serde(with = "value::optional")]
     pub listen: Option<SocketAddr>,
@@ -219,6 +227,10 @@ impl Default for Repositories {
             etcd_password: String::new(),
             etcd_identity: PathBuf::new(),
             etcd_authorities: PathBuf::new(),
+            read_token: String::new(),
+            write_token: String::new(),
+            webhook_secret: String::new(),
+            pack_cache: Bytes(4 << 30),
             listen: None,
         }
     }

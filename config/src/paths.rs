@@ -55,6 +55,8 @@ files! {
     hub_dir = "hub";
     /// Git repositories: replicas, and links to those of which this node is the primary.
     repositories_dir = "repositories";
+    /// URLs and credentials of the forges that mirrors follow (0700).
+    forges_dir = "forges";
     /// Runtime files of the daemons.
     run_dir = "run";
     /// The HTTP API as a Unix socket (0660).

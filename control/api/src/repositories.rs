@@ -61,11 +61,30 @@ pub enum RepositoryAction {
         /// The path of the repository, as the hook sees it.
         path: std::path::PathBuf,
     },
+    /// Brings the local copy of a mirror up to date with its forge.
+    Fetch {
+        /// Ignores the mirror's `max_age_s`, and fails if the repository is not a mirror.
+        #[serde(default)]
+        force: bool,
+    },
+    /// Makes a Git LFS file available in the local copy.
+    FetchLfs {
+        /// Its SHA-256.
+        oid: String,
+        /// Its size.
+        size_bytes: u64,
+    },
 }
 
 /// Result of a [`RepositoryAction`].
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct RepositoryActionReply {
+    /// Findings that do not make the action fail.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub warnings: Vec<String>,
+    /// Path of the local copy, after a fetch.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub path: Option<std::path::PathBuf>,
     /// Problems found by [`RepositoryAction::Verify`].
     pub problems: Vec<String>,
     /// Number of objects indexed by [`RepositoryAction::Index`].
@@ -100,6 +119,9 @@ pub struct RepositoryCopyView {
 pub struct RepositoryView {
     /// Repository name.
     pub name: String,
+    /// The URL that a mirror follows.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub follows: Option<String>,
     /// Id of the node that accepts pushes.
     pub primary: String,
     /// Name of that node, if known.
@@ -114,4 +136,31 @@ pub struct RepositoryView {
     pub conflicts: Vec<String>,
     /// All copies. A list of repositories includes only the local copy.
     pub copies: Vec<RepositoryCopyView>,
+}
+
+/// Request of `PUT /v1/forges/NAME`, and without credentials its response.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct FollowSettings {
+    /// URL of the repository, in any form that Git accepts. It may contain credentials.
+    pub url: String,
+    /// Access token for the forge.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub token: Option<String>,
+    /// Zones that keep replicas. Empty means all zones.
+    pub zones: Vec<String>,
+    /// Interval between polls of the forge. 0 disables polling.
+    pub interval_s: u64,
+    /// Time after a check of the forge during which clients are served without another one.
+    pub max_age_s: u64,
+}
+
+/// An entry of `GET /v1/forges`.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct FollowView {
+    /// The name under which it is served.
+    pub name: String,
+    /// Its settings.
+    #[serde(flatten)]
+    pub settings: FollowSettings,
 }

@@ -1,15 +1,17 @@
 //! Git's remote helper for `velo://NAME`. It connects Git to `upload-pack` or `receive-pack` on the local
-//! replica.
+//! replica. Pushes to a mirror are left to Git's HTTP helper.
 
-use std::io::{Read as _, Write as _};
+use std::io::{BufRead as _, Read as _, Write as _};
+
 use std::path::Path;
-use std::process::Command;
+use std::process::{Command, Stdio};
 
 use anyhow::Context;
-use velo_api::RepositoryView;
-use velo_git::RepositoryName;
+use velo_api::{RepositoryAction, RepositoryActionReply, RepositoryView};
+use velo_git::{HookNode, PARTIAL_CLONE_OPTIONS, RepositoryName, shell_quote};
 
 use crate::exit::{Failure, Reported};
+use crate::node::Node;
 
 /// Variables that describe the client's repository. The server process must not inherit them.
 const REPOSITORY_VARIABLES: [&str; 15] = [
@@ -46,8 +48,34 @@ fn read_command() -> anyhow::Result<String> {
     String::from_utf8(line).context("git sent text that is not UTF-8")
 }
 
+/// Registers the transfer agent in the client's repository, because Git LFS does not use remote helpers. It
+/// takes `velo://NAME` for a path on the host `velo`, so the settings affect no other remote.
+fn configure_lfs(node: &HookNode) {
+    let data_dir = String::from_utf8_lossy(&shell_quote(&node.data_dir)).into_owned();
+    let existing = Command::new("git").args(["config", "--get-regexp", r"^lfs\."]).output();
+    let existing =
+        existing.map(|output| String::from_utf8_lossy(&output.stdout).into_owned()).unwrap_or_default();
+    for (key, value) in [
+        ("lfs.customtransfer.velo.path", &*node.program.to_string_lossy()),
+        ("lfs.customtransfer.velo.args", &format!("--data-dir {data_dir} repo lfs-agent")),
+        ("lfs.https://velo.standalonetransferagent", "velo"),
+        ("lfs.https://velo.locksverify", "false"),
+    ] {
+        if !existing.contains(&format!("{key} {value}\n")) {
+            // `git ls-remote` may have no repository.
+            let _ = Command::new("git").args(["config", "--local", key, value]).output();
+        }
+    }
+}
+
 /// Runs the protocol of gitremote-helpers(7).
-pub fn serve(path: &Path, view: &RepositoryView) -> anyhow::Result<()> {
+pub fn serve(node: &Node, hook_node: &HookNode, remote: &str, url: &str) -> anyhow::Result<()> {
+    let (route, control) = (format!("/v1/repositories/{}", parse_name(url)?), node.control()?);
+    let fetched: RepositoryActionReply =
+        control.post_long(&route, &RepositoryAction::Fetch { force: false })?;
+    fetched.warnings.iter().for_each(|warning| node.output.warn(warning));
+    let path = &fetched.path.context("velo-control returned no path")?;
+    configure_lfs(hook_node);
     loop {
         let command = read_command()?;
         let reply = |text: &str| -> anyhow::Result<()> {
@@ -56,23 +84,20 @@ pub fn serve(path: &Path, view: &RepositoryView) -> anyhow::Result<()> {
         };
         match command.split_once(' ') {
             _ if command.is_empty() => return Ok(()),
-            None if command == "capabilities" => reply("connect\n\n")?,
-            Some(("connect", "git-upload-pack")) if path.is_dir() => {
+            None if command == "capabilities" => reply("connect\npush\n\n")?,
+            Some(("connect", "git-upload-pack")) => {
                 reply("\n")?;
                 return run("upload-pack", path);
             }
-            Some(("connect", "git-receive-pack")) if path.is_dir() => {
+            Some(("connect", "git-receive-pack")) => {
+                if let Some(forge) = control.get::<RepositoryView>(&route, &[])?.follows {
+                    reply("fallback\n")?;
+                    return push_to_forge(remote, &forge);
+                }
                 reply("\n")?;
                 return run("receive-pack", path);
             }
-            Some(("connect", _)) if !path.is_dir() => {
-                let names: Vec<&str> = view.copies.iter().map(|copy| copy.name.as_str()).collect();
-                return Err(Failure::not_found(format!(
-                    "`{}` is not on this node, but on {}: clone it there",
-                    view.name,
-                    names.join(", ")
-                )));
-            }
+
             // Git continues without unsupported services and options.
             Some(("connect", _)) => reply("fallback\n")?,
             _ => reply("unsupported\n")?,
@@ -84,7 +109,25 @@ fn run(service: &str, path: &Path) -> anyhow::Result<()> {
     let mut command = Command::new("git");
     REPOSITORY_VARIABLES.iter().for_each(|name| _ = command.env_remove(name));
     // The repository belongs to the node's user, but any user with read access may clone it.
-    command.arg("-c").arg(format!("safe.directory={}", path.display())).arg(service).arg(path);
+    command
+        .arg("-c")
+        .arg(format!("safe.directory={}", path.display()))
+        .args(PARTIAL_CLONE_OPTIONS)
+        .arg(service)
+        .arg(path);
     let status = command.status().context("cannot run git: install the package `git`")?;
     if status.success() { Ok(()) } else { Err(Reported(crate::exit::FAILED).into()) }
+}
+
+/// Relays the remaining commands to Git's HTTP helper. Git repeats `connect`, which that helper does not know.
+fn push_to_forge(remote: &str, url: &str) -> anyhow::Result<()> {
+    let mut helper = Command::new("git").args(["remote-http", remote, url]).stdin(Stdio::piped()).spawn()?;
+    let mut input = helper.stdin.take().expect("a pipe");
+    std::thread::spawn(move || {
+        std::io::stdin().lock().split(b'\n').try_for_each(|line| match line? {
+            line if line.starts_with(b"connect ") => writeln!(std::io::stdout(), "fallback"),
+            line => input.write_all(&[&line[..], b"\n"].concat()),
+        })
+    });
+    if helper.wait()?.success() { Ok(()) } else { Err(Reported(crate::exit::FAILED).into()) }
 }

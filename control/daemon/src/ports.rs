@@ -9,7 +9,7 @@
 
 use std::net::SocketAddr;
 use std::ops::Deref;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 
@@ -19,13 +19,13 @@ use axum::Router;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
 use velo_config::Config;
-use velo_git::RepositoryName;
+
 use velo_object::SizedBlob;
 use velo_proto::payloads::SourceFile;
 use velo_proto::refs::Refs;
 
 use crate::endpoint::{ContentReader, HostNames, ImportFailure, Node, guard, serve};
-use crate::git_http::{self, GitNode};
+use crate::git_http;
 use crate::imports::{ImportError, Part};
 use crate::remote::{Bucket, RemoteError, redact_url};
 use crate::s3::{self, S3Node};
@@ -95,7 +95,12 @@ pub(crate) fn s3_router(services: Arc<Services>, settings: velo_config::S3, name
 
 /// Returns the routes for `repositories.listen`.
 pub(crate) fn git_router(services: Arc<Services>, names: HostNames) -> Router {
-    guard::open_port(git_http::router(LocalNode::new(&services)), &services.metrics, names)
+    let router = git_http::router(
+        Arc::clone(&services.repositories),
+        Arc::clone(&services.metrics),
+        services.cluster.paths.repositories_dir(),
+    );
+    guard::open_port(router, &services.metrics, names)
 }
 
 /// An endpoint's interface to this node. Each endpoint has a separate reader, with separate limits and
@@ -167,11 +172,5 @@ impl S3Node for LocalNode {
 
     fn uploads(&self) -> &Arc<Uploads> {
         &self.services.uploads
-    }
-}
-
-impl GitNode for LocalNode {
-    fn repository_path(&self, name: &RepositoryName) -> PathBuf {
-        self.services.repositories.repository_path(name)
     }
 }

@@ -181,7 +181,7 @@ impl Git {
     }
 
     /// Makes a ref symbolic, durably.
-    fn set_symbolic(&self, name: &str, to: &str) -> Result<(), GitError> {
+    pub(crate) fn set_symbolic(&self, name: &str, to: &str) -> Result<(), GitError> {
         self.run(&["symbolic-ref", name, to], Input::Nothing)?;
         flush_refs(self.dir(), [name.as_bytes()])
     }

@@ -24,6 +24,10 @@ pub(crate) const MAX_STDERR_LINES: usize = 6;
 const SETTINGS: [&str; 4] =
     ["core.hooksPath=/dev/null", "gc.auto=0", "maintenance.auto=false", "advice.graftFileDeprecated=false"];
 
+/// Options with which `git upload-pack` serves partial clones, and the objects that they fetch later.
+pub const PARTIAL_CLONE_OPTIONS: [&str; 4] =
+    ["-c", "uploadpack.allowFilter=true", "-c", "uploadpack.allowAnySHA1InWant=true"];
+
 /// Content of Velo's `.keep` files, which protect new packs from repacking until refs point into them.
 pub(crate) const KEEP_MARKER: &[u8] = b"velo\n";
 const KEEP_LIFETIME: Duration = Duration::from_secs(3600);
@@ -94,7 +98,7 @@ impl Git {
         GitError::Unusable { dir: self.dir.clone(), reason: reason.into() }
     }
 
-    fn command(&self, arguments: &[&str]) -> Command {
+    fn clean_command(&self) -> Command {
         let mut command = Command::new(git_program());
         command.env_clear().current_dir(&self.dir).env("GIT_DIR", &self.dir);
         command.env("PATH", std::env::var_os("PATH").unwrap_or_else(|| DEFAULT_PATH.into()));
@@ -113,6 +117,20 @@ impl Git {
             command.env("GIT_OBJECT_DIRECTORY", quarantine);
             command.env("GIT_ALTERNATE_OBJECT_DIRECTORIES", self.dir.join("objects"));
         }
+        command
+    }
+
+    /// Builds `upload-pack` or `receive-pack`, to which the caller adds the path `.`. Hooks run, and clients
+    /// may make partial clones.
+    pub fn server_command(&self, service: &str) -> Command {
+        let mut command = self.clean_command();
+        command.args(["-c", "safe.directory=*"]).args(PARTIAL_CLONE_OPTIONS).arg(service);
+        command
+    }
+
+    /// Builds a command for callers that stream its input and output.
+    pub fn command(&self, arguments: &[&str]) -> Command {
+        let mut command = self.clean_command();
         SETTINGS.iter().for_each(|setting| _ = command.args(["-c", setting]));
         command.arg("-c").arg(format!("core.fsync={FSYNC}")).args(arguments);
         command

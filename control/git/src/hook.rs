@@ -82,7 +82,8 @@ pub struct Watcher {
     pub data_dir: PathBuf,
 }
 
-fn shell_quote(path: &Path) -> Vec<u8> {
+/// Quotes a path for a POSIX shell.
+pub fn shell_quote(path: &Path) -> Vec<u8> {
     let text = path.as_os_str().as_bytes();
     let parts: Vec<&[u8]> = text.split(|byte| *byte == b'\'').collect();
     [b"'", parts.join(&br"'\''"[..]).as_slice(), b"'"].concat()
@@ -275,7 +276,12 @@ fn flush_parent(path: &Path) -> io::Result<()> {
 }
 
 /// Writes a temporary file and renames it, because the existing path could be a symbolic link.
-fn write(path: &Path, content: &[u8], mode: u32, flush: fn(&File) -> io::Result<()>) -> io::Result<()> {
+pub(crate) fn write(
+    path: &Path,
+    content: &[u8],
+    mode: u32,
+    flush: fn(&File) -> io::Result<()>,
+) -> io::Result<()> {
     let dir = path.parent().unwrap_or(path);
     let mut temporary = tempfile::NamedTempFile::new_in(dir)?;
     temporary.write_all(content)?;

@@ -41,9 +41,9 @@ const SKELETON: [&str; 15] = [
     ".",
 ];
 /// A replica is readable by the node's user and group.
-const REPLICA_MODE: u32 = 0o750;
+pub const REPLICA_MODE: u32 = 0o750;
 /// Prefix of staging directories.
-const STAGING_PREFIX: &str = ".incoming-";
+pub const STAGING_PREFIX: &str = ".incoming-";
 /// Device and inode of linked files whose flush has failed. Linux reports a lost write once: a second flush
 /// of the same file would succeed although the disk does not have it.
 static FAILED_FLUSHES: Mutex<BTreeSet<(u64, u64)>> = Mutex::new(BTreeSet::new());

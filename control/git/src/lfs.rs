@@ -10,12 +10,12 @@ use aws_lc_rs::digest::{Context, SHA256};
 use crate::error::io_error;
 use crate::git::{Input, copy_range};
 use crate::pack::revision_input;
-use crate::{Git, GitError, LfsOid, ObjectStore, Oid};
+use crate::{Git, GitError, LfsOid, LfsPointer, ObjectStore, Oid};
 
 /// The LFS directory, relative to the repository.
 const DIR: &str = "lfs/objects";
 /// Maximum size of a pointer according to the LFS specification.
-const MAX_POINTER_BYTES: usize = 1024;
+pub(crate) const MAX_POINTER_BYTES: usize = 1024;
 /// Number of objects for each `git cat-file` call.
 const BATCH_SIZE: usize = 10_000;
 
@@ -31,14 +31,15 @@ pub struct StoredFile {
 }
 
 /// Parses an LFS pointer.
-fn parse_pointer(text: &[u8]) -> Option<LfsOid> {
+pub(crate) fn parse_pointer(text: &[u8]) -> Option<LfsPointer> {
     let text = std::str::from_utf8(text).ok()?;
     let mut lines = text.lines();
     let version = lines.next()?.strip_prefix("version ")?;
     if !version.contains("git-lfs") && !version.contains("hawser") {
         return None;
     }
-    LfsOid::parse(lines.find_map(|line| line.strip_prefix("oid sha256:"))?)
+    let oid = LfsOid::parse(lines.find_map(|line| line.strip_prefix("oid sha256:"))?)?;
+    Some(LfsPointer { oid, size_bytes: lines.find_map(|line| line.strip_prefix("size "))?.parse().ok()? })
 }
 
 /// Splits the output of `git cat-file --batch` into object contents.
@@ -71,7 +72,8 @@ impl<'a> LfsStore<'a> {
         Self { git, dir: git.dir().join(DIR) }
     }
 
-    fn path(&self, oid: LfsOid) -> PathBuf {
+    /// Returns the path of a file, whether it exists or not.
+    pub fn path(&self, oid: LfsOid) -> PathBuf {
         let name = oid.to_string();
         self.dir.join(&name[..2]).join(&name[2..4]).join(name)
     }
@@ -107,7 +109,9 @@ impl<'a> LfsStore<'a> {
         for batch in small_blobs.chunks(BATCH_SIZE) {
             let input = batch.join("\n") + "\n";
             let output = self.git.run(&["cat-file", "--batch"], Input::Bytes(input.as_bytes()))?;
-            oids.extend(split_batch_output(&output).into_iter().filter_map(parse_pointer));
+            oids.extend(
+                split_batch_output(&output).into_iter().filter_map(parse_pointer).map(|pointer| pointer.oid),
+            );
         }
         oids.sort();
         oids.dedup();
@@ -218,7 +222,7 @@ mod tests {
     fn parses_only_valid_pointers() {
         let hash = "4d7a2146".repeat(8);
         let text = format!("version https://git-lfs.github.com/spec/v1\noid sha256:{hash}\nsize 12345\n");
-        assert_eq!(parse_pointer(text.as_bytes()).map(|oid| oid.to_string()), Some(hash.clone()));
+        assert_eq!(parse_pointer(text.as_bytes()).map(|pointer| pointer.oid.to_string()), Some(hash.clone()));
         for other in [
             String::new(),
             "hello\n".to_owned(),

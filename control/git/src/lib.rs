@@ -5,6 +5,7 @@
 #![forbid(unsafe_code)]
 
 mod apply;
+mod commit;
 mod error;
 mod fingerprint;
 mod flush;
@@ -23,16 +24,18 @@ mod receive;
 mod ref_update;
 mod refs;
 mod relay;
+mod remote;
 mod transaction;
 
 pub use apply::{Applied, CONFLICTS, DesiredRefs};
+pub use commit::{BlobReader, CommitFile, CommitFiles};
 pub use error::GitError;
 pub use fingerprint::Fingerprint;
 pub use flush::flush_changes;
-pub use git::{Git, git_program};
-pub use hook::{HookNode, Watcher, install_hook, remove_hook, watchers};
+pub use git::{Git, PARTIAL_CLONE_OPTIONS, git_program};
+pub use hook::{HookNode, Watcher, install_hook, remove_hook, shell_quote, watchers};
 pub use index::{ObjectIndex, ObjectLocation};
-pub use install::{Source, install, remove_unfinished};
+pub use install::{REPLICA_MODE, STAGING_PREFIX, Source, install, remove_unfinished};
 pub use lfs::{LfsStore, StoredFile};
 pub use location::Location;
 pub use lock::RefLocks;
@@ -40,4 +43,5 @@ pub use pack::{ObjectFile, ObjectStore};
 pub use quarantine::Quarantine;
 pub use receive::{TransactionObserver, receive};
 pub use refs::{encode_hook_input, is_reserved, symbolic_refs, with_symbolic};
+pub use remote::{RemoteRefs, RemoteUrl, move_credentials, store_credentials};
 pub use velo_proto::repository::*;

@@ -72,7 +72,11 @@ impl<'a> ObjectStore<'a> {
         Ok(count != [0; 4])
     }
 
-    pub(crate) fn filter_existing(&self, oids: &[Oid]) -> Result<Vec<Oid>, GitError> {
+    /// Returns those of the objects that exist.
+    ///
+    /// # Errors
+    /// [`GitError`].
+    pub fn filter_existing(&self, oids: &[Oid]) -> Result<Vec<Oid>, GitError> {
         let input: String = oids.iter().map(|oid| format!("{oid}\n")).collect();
         let output =
             self.git.run(&["cat-file", "--batch-check=%(objectname)"], Input::Bytes(input.as_bytes()))?;

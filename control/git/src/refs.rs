@@ -28,7 +28,7 @@ const EMPTY_TREE: [&str; 2] = [
 const MAX_PATTERNS: usize = 100;
 
 /// Encodes a ref name for the log.
-fn encode_name(name: &[u8]) -> String {
+pub(crate) fn encode_name(name: &[u8]) -> String {
     if let Ok(name) = std::str::from_utf8(name) {
         return name.to_owned();
     }

@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 use velo_object::BlobId;
 
 use crate::readers::Key;
-use crate::repository::{Acknowledgement, Position, RepositoryName};
+use crate::repository::{Acknowledgement, LfsPointer, Position, RepositoryName};
 use crate::signed::Signed;
 
 /// Identifies one version of a remote file.
@@ -113,6 +113,12 @@ pub enum RepositoryRequest {
     WaitForUpdate(RepositoryName, Position),
     /// Sets the acknowledgement level on the primary.
     SetAcknowledgement(RepositoryName, Acknowledgement),
+    /// Requests the settings and credentials of a forge, by their hash.
+    Source(BlobId),
+    /// Requests that the primary of a mirror fetch from the forge. The callee creates a missing mirror.
+    Refresh(RepositoryName),
+    /// Requests that the primary of a mirror download and log Git LFS files.
+    FetchLfs(RepositoryName, Vec<LfsPointer>),
 }
 
 /// The response to a [`RepositoryRequest`].
@@ -124,6 +130,12 @@ pub enum RepositoryResponse {
     Head(BlobId),
     /// The reason for a refusal.
     Refused(String),
+    /// The encoded settings and credentials of a forge.
+    Source(Vec<u8>),
+    /// The update that has the forge's state, or the reason why the fetch failed.
+    Fetched(Result<Position, String>),
+    /// The callee handles too many fetches. The caller retries.
+    Busy,
 }
 
 /// The status of one node's copy of a repository.

@@ -1,18 +1,19 @@
 //! `velo repo`: manages replicated Git repositories.
 
+mod add;
 pub mod blobs;
 mod hook;
+mod lfs_agent;
 
 use std::fs;
 use std::os::fd::AsFd as _;
-use std::os::unix::fs::DirBuilderExt as _;
-use std::path::{Path, PathBuf};
-use std::process::Command;
+
+use std::path::PathBuf;
 
 use anyhow::Context;
 use serde_json::json;
-use velo_api::redact_url;
-use velo_api::{RepositoryAction, RepositoryActionReply, RepositoryCopyView, RepositoryPut, RepositoryView};
+
+use velo_api::{FollowView, RepositoryAction, RepositoryActionReply, RepositoryCopyView, RepositoryView};
 use velo_git::{
     Acknowledgement, Git, HookNode, ObjectIndex, ObjectLocation, Oid, RepositoryName, Watcher, install_hook,
     remove_hook,
@@ -33,21 +34,13 @@ use crate::remote_helper;
 /// fetches. Each replica is an ordinary bare repository.
 #[derive(Debug, clap::Subcommand)]
 pub enum Repo {
-    /// Replicate a bare repository of this node; this node becomes its primary
-    Add {
-        /// Path of a bare repository, or a URL to mirror
-        #[arg(value_name = "PATH|URL")]
-        from: String,
-        /// Name of the repository in the cluster
-        #[arg(long)]
+    /// Replicate a bare repository of this node, or follow one on a forge
+    Add(add::Add),
+    /// Update a mirror from its forge now
+    Fetch {
+        /// Name of the mirror
+        #[arg(value_parser = RepositoryName::from_url_path)]
         name: RepositoryName,
-        /// Zone that keeps replicas; may be given several times [default: all zones]
-        #[arg(long, value_name = "ZONE")]
-        zone: Vec<String>,
-        /// Copies that a push needs before it succeeds: local (this node), zone (also another node in its
-        /// zone) or quorum (nodes in most zones)
-        #[arg(long, value_name = "LEVEL", default_value = "local")]
-        ack: Acknowledgement,
     },
     /// Set how many copies a push needs before it succeeds
     Ack {
@@ -107,6 +100,9 @@ pub enum Repo {
     /// Serve `velo://NAME` as Git's remote helper `git-remote-velo`
     #[command(hide = true)]
     RemoteHelper { remote: String, url: String },
+    /// Transfer the Git LFS files of `velo://NAME`
+    #[command(hide = true)]
+    LfsAgent,
     /// Run the `proc-receive` hook of a repository
     #[command(hide = true)]
     Receive {
@@ -152,9 +148,13 @@ impl Repo {
                 let watcher = Watcher { name, data_dir: node.data_dir().to_owned() };
                 hook::report(Nodes::new(vec![watcher], node.output), &path, &phase, process)
             }
-            Self::Add { from, name, zone, ack } => {
-                let put = RepositoryPut { zones: zone, acknowledgement: ack };
-                add(node, &node.control()?, &from, &name, &put)
+            Self::Add(add) => add.run(node),
+            Self::LfsAgent => lfs_agent::run(&node.control()?),
+            Self::Fetch { name } => {
+                let _: RepositoryActionReply =
+                    node.control()?.post_long(&api_path(&name), &RepositoryAction::Fetch { force: true })?;
+                node.output
+                    .result(&json!({ "ok": true }), || format!("`{name}` is up to date with its forge."))
             }
             Self::Ack { name, level } => {
                 let _: RepositoryActionReply =
@@ -173,6 +173,11 @@ impl Repo {
                 node.output.result(&json!({ "ok": true, "repository": view }), || format_status(&view))
             }
             Self::Remove { name } => {
+                if let Ok(view) = node.control()?.delete::<FollowView>(&format!("/v1/forges/{name}")) {
+                    return node.output.result(&json!({ "ok": true, "removed": view }), || {
+                        format!("Velo no longer follows {}, and deletes its copies.", view.settings.url)
+                    });
+                }
                 let link = repository(node, &name);
                 let link_target = fs::canonicalize(&link).ok().filter(|_| link.is_symlink());
                 let view: RepositoryView = node.control()?.delete(&api_path(&name))?;
@@ -185,6 +190,7 @@ impl Repo {
                     Some(path) => {
                         format!("`{name}` is no longer replicated. It stays at {}.", path.display())
                     }
+                    None if view.follows.is_some() => format!("The mirror `{name}` is deleted."),
                     None => format!("`{name}` is no longer replicated. It stays on {}.", primary_name(&view)),
                 })
             }
@@ -193,6 +199,7 @@ impl Repo {
                     node.control()?.post_long(&api_path(&name), &RepositoryAction::Verify {})?;
                 // The user may have write access to the repository that the daemon lacks.
                 let _ = install_hook(&Git::new(repository(node, &name)), &hook_node(node)?, &name);
+                reply.warnings.iter().for_each(|warning| node.output.warn(warning));
                 if !reply.problems.is_empty() {
                     return Err(Failure::integrity(format!(
                         "`{name}` is damaged here: {}",
@@ -220,10 +227,8 @@ impl Repo {
                 node.output
                     .result(&json!({ "ok": true }), || format!("This node is now the primary of `{name}`."))
             }
-            Self::RemoteHelper { url, .. } => {
-                let name = remote_helper::parse_name(&url)?;
-                let view: RepositoryView = node.control()?.get(&api_path(&name), &[])?;
-                remote_helper::serve(&repository(node, &name), &view)
+            Self::RemoteHelper { remote, url } => {
+                remote_helper::serve(node, &hook_node(node)?, &remote, &url)
             }
         }
     }
@@ -247,58 +252,6 @@ fn hook_node(node: &Node) -> anyhow::Result<HookNode> {
 /// Returns the path of a repository in the data directory.
 fn repository(node: &Node, name: &RepositoryName) -> PathBuf {
     node.paths().repositories_dir().join(format!("{name}.git"))
-}
-
-fn add(
-    node: &Node,
-    control: &Control,
-    from: &str,
-    name: &RepositoryName,
-    put: &RepositoryPut,
-) -> anyhow::Result<()> {
-    let link = repository(node, name);
-    let parent = link.parent().unwrap_or(&link);
-    fs::create_dir_all(parent).with_context(|| format!("cannot create {}", parent.display()))?;
-    if link.symlink_metadata().is_ok() {
-        let existing: Result<RepositoryView, _> = control.get(&api_path(name), &[]);
-        if existing.is_ok() || !link.is_symlink() {
-            return Err(Failure::usage(format!("this node already has a repository `{name}`")));
-        }
-        fs::remove_file(&link).with_context(|| format!("cannot replace {}", link.display()))?;
-    }
-    let mirrored = !Path::new(from).exists() && from.contains(':');
-    if mirrored {
-        mirror(node, from, &link)?;
-    } else {
-        let path = fs::canonicalize(from).with_context(|| format!("no repository at {from}"))?;
-        if path.join(".git").exists() && !path.join("HEAD").exists() {
-            anyhow::bail!(
-                "{from} has a working tree, and only bare repositories are replicated: `git clone --mirror` makes one"
-            );
-        }
-        let error_context = || {
-            format!(
-                "cannot create {}: only the owner of the node and root may add repositories",
-                link.display()
-            )
-        };
-        std::os::unix::fs::symlink(&path, &link).with_context(error_context)?;
-    }
-    let path = fs::canonicalize(&link)?;
-    let git = Git::new(&path);
-    // Roll back if the path is not a repository or the hooks cannot be installed.
-    let undo = || _ = if mirrored { fs::remove_dir_all(&link) } else { fs::remove_file(&link) };
-    let added: anyhow::Result<RepositoryView> = control.put_long(&api_path(name), put);
-    let view = added.inspect_err(|_| undo())?;
-    if let Err(error) = install_hook(&git, &hook_node(node)?, name) {
-        // This call created the replication log, so it is safe to delete.
-        let _ = control.delete::<RepositoryView>(&api_path(name));
-        undo();
-        return Err(error.into());
-    }
-    node.output.result(&json!({ "ok": true, "repository": view }), || {
-        format!("`{name}` is replicated. Push to {}, and clone from any node. `velo repo status {name}` shows the replicas.", path.display())
-    })
 }
 
 fn cat(
@@ -344,32 +297,6 @@ fn cat(
         format!("`{name_filter}` does not have it here")
     });
     Err(Failure::not_found(format!("there is no object {oid}: {reason}")))
-}
-
-/// Clones a remote repository with `git clone --mirror`.
-fn mirror(node: &Node, url: &str, to: &Path) -> anyhow::Result<()> {
-    // Like replicas, the mirror is not world-readable.
-    fs::DirBuilder::new()
-        .mode(0o750)
-        .create(to)
-        .with_context(|| format!("cannot create {}", to.display()))?;
-    let mut command = Command::new("git");
-    command.args(["clone", "--mirror"]);
-    if node.output.quiet || node.output.json {
-        command.arg("--quiet");
-    }
-    let status = command.arg("--").arg(url).arg(to).stdout(std::io::stderr()).status();
-    let status = status
-        .inspect_err(|_| _ = fs::remove_dir(to))
-        .context("cannot run git: install the package `git`")?;
-    if !status.success() {
-        let _ = fs::remove_dir_all(to);
-        return Err(Failure::unreachable(format!(
-            "cannot mirror {}: see the message of git above",
-            redact_url(url)
-        )));
-    }
-    Ok(())
 }
 
 /// Returns the phrase that completes "A push succeeds when … it".
@@ -428,7 +355,7 @@ fn format_status(view: &RepositoryView) -> String {
     };
     let rows: Vec<Vec<String>> = view.copies.iter().map(row).collect();
     let mut text = output::table(&["node", "zone", "role", "update", "state"], &[3], &rows);
-    if !view.copies.iter().any(|copy| copy.primary) {
+    if !view.copies.iter().any(|copy| copy.primary) && view.follows.is_none() {
         text.push_str(&format!(
             "The primary, {}, is down or reports no copy, so pushes may fail.\nIf it is lost, run `velo repo promote --force {}` on a replica. Pushes that only the old primary has then become conflicts.\n",
             primary_name(view),
@@ -438,7 +365,9 @@ fn format_status(view: &RepositoryView) -> String {
     if let Some(path) = &view.path {
         text.push_str(&format!("Path on this node: {path}\n"));
     }
-    if let Some(level) = view.acknowledgement {
+    if let Some(url) = &view.follows {
+        text.push_str(&format!("It follows {url}.\n"));
+    } else if let Some(level) = view.acknowledgement {
         text.push_str(&format!("A push succeeds when {} it.\n", ack_phrase(level)));
     }
     for conflict in &view.conflicts {

@@ -1,8 +1,8 @@
 //! Building blocks for HTTP endpoints: the server, access control, errors, and response bodies with ranges.
 //!
-//! An *endpoint* serves a foreign protocol on its own port: `hub/`, `s3/` and `git_http.rs`. It sees the node
-//! only through a trait, usually [`Node`]. `ports.rs` implements these traits, and explains how to add an
-//! endpoint. The node's own API (`http/`) uses the same building blocks.
+//! An *endpoint* serves a foreign protocol on its own port: `hub/`, `s3/` and `git_http/`. The first two see
+//! the node only through a trait, usually [`Node`]. `ports.rs` implements these traits, and explains how to
+//! add an endpoint. The node's own API (`http/`) uses the same building blocks.
 
 pub(crate) mod content;
 pub(crate) mod error;
@@ -25,6 +25,13 @@ pub(crate) use error::ApiError;
 pub(crate) use guard::HostNames;
 pub(crate) use reader::ContentReader;
 pub(crate) use serve::{serve, serve_unix};
+
+/// Returns the base URL under which the client reached this node, directly or through a proxy.
+pub(crate) fn base_url(headers: &axum::http::HeaderMap) -> String {
+    let text = |name: &str| headers.get(name).and_then(|value| value.to_str().ok()).unwrap_or_default();
+    let scheme = if text("x-forwarded-proto") == "https" { "https" } else { "http" };
+    format!("{scheme}://{}", text("host"))
+}
 
 /// The operations of a node that a caching endpoint needs. None of them checks the caller's permissions.
 #[async_trait]

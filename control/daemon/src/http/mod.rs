@@ -100,6 +100,8 @@ pub(crate) fn router(services: Arc<Services>, token: &str, addresses: Addresses,
         .route("/v1/replication/{id}", put(replication::set).delete(replication::remove))
         .route("/v1/repositories", get(repositories::list))
         .route("/v1/repositories/{*name}", repository_routes())
+        .route("/v1/forges", get(repositories::list_followed))
+        .route("/v1/forges/{*name}", put(repositories::follow).delete(repositories::unfollow))
         .route("/v1/imports", post(imports::start))
         .route("/v1/imports/{import}", get(imports::status).delete(imports::cancel))
         .route("/v1/imports/{import}/snapshot", get(imports::snapshot))

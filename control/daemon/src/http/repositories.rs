@@ -4,12 +4,13 @@ use axum::Json;
 use axum::extract::rejection::PathRejection;
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
-use velo_git::RepositoryName;
+use velo_git::{LfsOid, LfsPointer, RepositoryName};
 use velo_object::NodeId;
 use velo_proto::payloads::CopyStatus;
 
 use super::api::{Body, JsonResult};
 use super::{ApiError, App};
+use crate::repositories::mirror::Upstream;
 use crate::repositories::{RepositoryError, TakeoverMode, Transaction};
 use crate::services::Services;
 use velo_api::*;
@@ -29,7 +30,9 @@ impl From<RepositoryError> for ApiError {
             | RepositoryError::Busy(_) => (StatusCode::CONFLICT, "conflict"),
             RepositoryError::PrimaryUnreachable { .. }
             | RepositoryError::Missing { .. }
+            | RepositoryError::Forge(_)
             | RepositoryError::Etcd(_) => (StatusCode::BAD_GATEWAY, "unreachable"),
+            RepositoryError::Io(_) => (StatusCode::INTERNAL_SERVER_ERROR, "io"),
             RepositoryError::Unacknowledged { .. } => (StatusCode::GATEWAY_TIMEOUT, "unacknowledged"),
             RepositoryError::Update { .. } | RepositoryError::Chain { .. } => {
                 (StatusCode::UNPROCESSABLE_ENTITY, "mismatch")
@@ -43,6 +46,16 @@ impl From<RepositoryError> for ApiError {
 fn parse_name(path: Result<Path<String>, PathRejection>) -> Result<RepositoryName, ApiError> {
     let Path(text) = path?;
     RepositoryName::from_url_path(&text).map_err(ApiError::invalid)
+}
+
+/// Returns the name of the repository or mirror that a path stands for, and the mirror's upstream.
+async fn resolve(
+    services: &Services,
+    path: Result<Path<String>, PathRejection>,
+) -> Result<(RepositoryName, Option<Upstream>), ApiError> {
+    let name = parse_name(path)?;
+    let upstream = services.repositories.mirrors.sources.upstream(&name).await?;
+    Ok((upstream.as_ref().map_or(name, |upstream| upstream.name.clone()), upstream))
 }
 
 fn copy_view(
@@ -70,7 +83,7 @@ fn copy_view(
     }
 }
 
-fn view(
+async fn view(
     services: &Services,
     name: &RepositoryName,
     primary: NodeId,
@@ -87,8 +100,10 @@ fn view(
     // The primary comes first.
     let acknowledgement =
         copies.iter().find_map(|(_, copy)| copy.as_ref().ok()).map(|copy| copy.acknowledgement);
+    let upstream = services.repositories.mirrors.sources.upstream(name).await.ok().flatten();
     RepositoryView {
-        name: name.to_string(),
+        name: name.base().to_owned(),
+        follows: upstream.map(|upstream| upstream.url),
         primary: primary.to_hex(),
         primary_name: services.cluster.name_of(&primary),
         path: path.is_dir().then(|| path.to_string_lossy().into_owned()),
@@ -100,21 +115,25 @@ fn view(
 
 pub(super) async fn list(State(app): State<App>) -> Json<Vec<RepositoryView>> {
     let services = &app.services;
-    let entries = services.repositories.list().into_iter();
-    let views = entries.map(|(name, primary, copy)| {
+    let mut views = Vec::new();
+    for (name, primary, copy) in services.repositories.list() {
         let copies = copy.map(|copy| (services.node, Ok(copy))).into_iter().collect();
-        view(services, &name, primary, copies)
-    });
-    Json(views.collect())
+        let view = view(services, &name, primary, copies).await;
+        // A mirror without a source is about to be deleted.
+        if !name.is_mirror() || view.follows.is_some() {
+            views.push(view);
+        }
+    }
+    Json(views)
 }
 
 pub(super) async fn status(
     State(app): State<App>,
     path: Result<Path<String>, PathRejection>,
 ) -> JsonResult<RepositoryView> {
-    let name = parse_name(path)?;
+    let (name, _) = resolve(&app.services, path).await?;
     let report = app.services.repositories.repository_status(&name).await?;
-    Ok(Json(view(&app.services, &name, report.primary, report.copies)))
+    Ok(Json(view(&app.services, &name, report.primary, report.copies).await))
 }
 
 pub(super) async fn add(
@@ -131,9 +150,14 @@ pub(super) async fn remove(
     state: State<App>,
     path: Result<Path<String>, PathRejection>,
 ) -> JsonResult<RepositoryView> {
-    let name = parse_name(path)?;
+    let (name, upstream) = resolve(&state.services, path).await?;
     let last_status = status(State(state.0.clone()), Ok(Path(name.to_string()))).await?;
-    state.services.repositories.remove_repository(&name).await?;
+    let repositories = &state.services.repositories;
+    if upstream.is_some() && repositories.mirrors.sources.get(name.base()).await?.is_some() {
+        repositories.mirrors.sources.set(&name, None).await?;
+    } else {
+        repositories.remove_repository(&name).await?;
+    }
     Ok(last_status)
 }
 
@@ -142,9 +166,27 @@ pub(super) async fn run_action(
     path: Result<Path<String>, PathRejection>,
     Body(action): Body<RepositoryAction>,
 ) -> JsonResult<RepositoryActionReply> {
-    let (name, services) = (parse_name(path)?, &app.services);
-    let mut reply = RepositoryActionReply { problems: Vec::new(), objects: 0 };
+    let services = &app.services;
+    let ((name, upstream), mirrors) = (resolve(services, path).await?, &services.repositories.mirrors);
+    let mut reply = RepositoryActionReply::default();
     match action {
+        RepositoryAction::Fetch { force: true } => {
+            let upstream =
+                upstream.ok_or_else(|| ApiError::not_found(format!("`{name}` follows no forge")))?;
+            mirrors.refresh(&upstream).await?;
+        }
+        RepositoryAction::Fetch { force: false } => {
+            reply.warnings.extend(refresh(services, upstream.as_ref()).await?);
+            reply.path = Some(local_path(services, &name)?);
+        }
+        RepositoryAction::FetchLfs { oid, size_bytes } => {
+            let oid = LfsOid::parse(&oid)
+                .ok_or_else(|| ApiError::invalid("`oid` must be a SHA-256 in hexadecimal"))?;
+            reply.path = Some(local_path(services, &name)?);
+            if let Some(upstream) = &upstream {
+                mirrors.fetch_lfs_files(upstream, vec![LfsPointer { oid, size_bytes }]).await?;
+            }
+        }
         RepositoryAction::Change { phase, process, changes } => {
             services.repositories.handle_transaction(&name, Transaction { phase, process, changes }).await?;
         }
@@ -158,8 +200,50 @@ pub(super) async fn run_action(
         RepositoryAction::Moved { path } => services.repositories.follow_move(&name, path).await?,
         RepositoryAction::Index {} => reply.objects = services.repositories.index_repository(&name).await?,
         RepositoryAction::Verify {} => {
-            reply.problems = services.repositories.verify_repository(&name).await?
+            reply.problems = services.repositories.verify_repository(&name).await?;
+            reply.warnings.extend(services.repositories.lfs_warning(&name).await);
         }
     }
     Ok(Json(reply))
+}
+
+/// Updates a mirror. If that fails and there is a local copy, returns a warning.
+async fn refresh(services: &Services, upstream: Option<&Upstream>) -> Result<Option<String>, ApiError> {
+    let Some(upstream) = upstream else { return Ok(None) };
+    match services.repositories.mirrors.ensure_fresh(upstream).await {
+        Ok(()) => Ok(None),
+        Err(error) if local_path(services, &upstream.name).is_err() => Err(error.into()),
+        Err(error) => Ok(Some(format!("`{}` may be behind its forge: {error}", upstream.name.base()))),
+    }
+}
+
+fn local_path(services: &Services, name: &RepositoryName) -> Result<std::path::PathBuf, RepositoryError> {
+    services.repositories.head(name).ok_or_else(|| RepositoryError::NotFound(name.clone()))?;
+    let path = services.repositories.repository_path(name);
+    if path.is_dir() { Ok(path) } else { Err(RepositoryError::NoLocalCopy(name.clone())) }
+}
+
+pub(super) async fn list_followed(State(app): State<App>) -> Json<Vec<FollowView>> {
+    Json(app.services.repositories.mirrors.sources.list().await)
+}
+
+pub(super) async fn follow(
+    State(app): State<App>,
+    path: Result<Path<String>, PathRejection>,
+    Body(settings): Body<FollowSettings>,
+) -> JsonResult<FollowView> {
+    let name = parse_name(path)?;
+    let settings = app.services.repositories.mirrors.follow(&name, settings).await?;
+    Ok(Json(FollowView { name: name.into(), settings }))
+}
+
+pub(super) async fn unfollow(
+    State(app): State<App>,
+    path: Result<Path<String>, PathRejection>,
+) -> JsonResult<FollowView> {
+    let (name, sources) = (parse_name(path)?, &app.services.repositories.mirrors.sources);
+    let (source, _) =
+        sources.get(name.base()).await?.ok_or_else(|| RepositoryError::NotFound(name.clone()))?;
+    sources.set(&name, None).await?;
+    Ok(Json(FollowView { name: name.into(), settings: source.settings.clone() }))
 }

@@ -74,6 +74,18 @@ pub struct Metrics {
     pub pulls: IntCounter,
     /// Pack bytes of the pushes that this node has logged as primary.
     pub pushed_pack_bytes: IntCounter,
+    /// Fetches of changed refs from a forge.
+    pub git_forge_fetches: IntCounter,
+    /// Failed attempts to update a mirror from its forge.
+    pub git_forge_errors: IntCounter,
+    /// Git requests that were served while the forge was unreachable.
+    pub git_stale_responses: IntCounter,
+    /// Git requests that were passed on to a forge.
+    pub git_passed_requests: IntCounter,
+    /// Git fetch requests for which Git ran.
+    pub git_packs_built: IntCounter,
+    /// Git fetch requests that got the response of an equal request.
+    pub git_packs_shared: IntCounter,
     /// Bytes read from the origin.
     pub origin_read_bytes: IntCounter,
     /// Bytes of content imported from the origin.
@@ -204,6 +216,24 @@ impl Metrics {
             calls_refused: counter("calls_refused_total", "Requests from other nodes that were refused"),
             syncs: counter("syncs_total", "Rounds of anti-entropy"),
             pulls: counter("pulls_total", "Pulls begun"),
+            git_forge_fetches: counter("git_forge_fetches_total", "Fetches of changed refs from a forge"),
+            git_forge_errors: counter(
+                "git_forge_errors_total",
+                "Failed attempts to update a mirror from its forge",
+            ),
+            git_stale_responses: counter(
+                "git_stale_responses_total",
+                "Git requests that were served while the forge was unreachable",
+            ),
+            git_passed_requests: counter(
+                "git_passed_requests_total",
+                "Git requests that were passed on to a forge",
+            ),
+            git_packs_built: counter("git_packs_built_total", "Git fetch requests for which Git ran"),
+            git_packs_shared: counter(
+                "git_packs_shared_total",
+                "Git fetch requests that got the response of an equal request",
+            ),
             pushed_pack_bytes: counter(
                 "pushed_pack_bytes_total",
                 "Bytes of the packs that replicas get for pushes to Git repositories whose primary this node is",

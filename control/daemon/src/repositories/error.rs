@@ -48,6 +48,11 @@ pub(crate) enum RepositoryError {
         zones: String,
         timeout: Duration,
     },
+    /// A request to a forge failed.
+    #[error("{0}")]
+    Forge(String),
+    #[error(transparent)]
+    Io(#[from] std::io::Error),
     #[error(transparent)]
     Etcd(#[from] EtcdError),
     #[error("update {id} of `{name}` is refused: {source}")]

@@ -135,7 +135,7 @@ impl Exporter {
     }
 
     /// Stores Git LFS files. Damaged files are skipped, because replicas would reject them.
-    async fn store_lfs_files(
+    pub(super) async fn store_lfs_files(
         &self,
         name: &RepositoryName,
         files: Vec<StoredFile>,

@@ -48,7 +48,7 @@ pub(super) struct Head {
 }
 
 impl Head {
-    fn from_record(record: &CheckedRef) -> Option<Self> {
+    pub(super) fn from_record(record: &CheckedRef) -> Option<Self> {
         let id = record.id().filter(|id| id.kind == ObjectKind::Blob)?.blob;
         Some(Self {
             id,
@@ -118,10 +118,20 @@ impl Heads {
         if primary == head.primary || primary == self.node {
             return Ok((head, primary));
         }
-        if let Err(error) = self.sync.sync_with(primary).await {
-            tracing::debug!(repository = %name, %error, "cannot get the names from the primary");
-        }
+        self.catch_up(primary).await;
         Ok((self.get(name)?, primary))
+    }
+
+    /// Returns the names, for the records that are stored beside the heads.
+    pub(super) fn names(&self) -> &dyn WriteNames {
+        &*self.names
+    }
+
+    /// Fetches the names that this node has missed from another node.
+    pub(super) async fn catch_up(&self, node: NodeId) {
+        if let Err(error) = self.sync.sync_with(node).await {
+            tracing::debug!(%error, "cannot get the names from another node");
+        }
     }
 
     /// Returns the node that removed a repository, or `None` if it still exists or is unknown.
@@ -146,9 +156,7 @@ impl Heads {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
         // The announcement of `last` was lost, or the head has already moved past it.
-        if let Err(error) = self.sync.sync_with(primary).await {
-            tracing::debug!(repository = %name, %error, "cannot get the names from the primary");
-        }
+        self.catch_up(primary).await;
         Ok(())
     }
 

@@ -66,6 +66,9 @@ impl Hooks {
             if is_replica && !git.dir().join("velo").exists() {
                 restrict_access(git.dir())?;
             }
+            if is_replica {
+                velo_git::move_credentials(&git)?;
+            }
             install_hook(&git, &node, &name).map(|changed| (changed, git))
         });
         let installed = match installed.await {

@@ -1,13 +1,13 @@
 //! Reads and writes the entries of a log: signed statements that are stored as blobs.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
 use velo_git::{
-    Git, LfsFile, LfsStore, MAX_PREDECESSORS, Oid, Position, Refs, RepositoryName, Snapshot, Update,
+    Git, LfsFile, LfsOid, LfsStore, MAX_PREDECESSORS, Oid, Position, Refs, RepositoryName, Snapshot, Update,
     UpdateError, VerifiedUpdate,
 };
 use velo_object::{BlobId, NodeId, SizedBlob};
@@ -41,6 +41,8 @@ pub(super) struct Log {
     pub(super) last: Option<VerifiedUpdate>,
     /// The refs after that update.
     pub(super) refs: Refs,
+    /// The Git LFS files of the updates since the newest snapshot.
+    pub(super) lfs_files: Vec<LfsFile>,
     /// Sequence number and signer of the first update that refers to the newest snapshot.
     pub(super) snapshot_sequence: u64,
     pub(super) snapshot_signer: Option<NodeId>,
@@ -73,7 +75,9 @@ impl Log {
         if self.last.as_ref().is_none_or(|last| last.update.snapshot != verified.update.snapshot) {
             (self.snapshot_sequence, self.snapshot_signer) =
                 (verified.update.sequence, Some(verified.signer));
+            self.lfs_files.clear();
         }
+        self.lfs_files.extend(&verified.update.lfs_files);
         self.last = Some(verified);
     }
 }
@@ -217,6 +221,19 @@ impl LogStore {
         let blobs: Vec<(BlobId, Option<u64>)> =
             content.map(|sized_blob| (sized_blob.blob, Some(sized_blob.size_bytes))).collect();
         self.fetch_blobs(name, description, &blobs, sources).await
+    }
+
+    /// Returns all Git LFS files of a log.
+    pub(super) async fn logged_lfs_files(
+        self: &Arc<Self>,
+        log: &Log,
+    ) -> Result<BTreeMap<LfsOid, LfsFile>, RepositoryError> {
+        let Some(VerifiedUpdate { update, signer, .. }) = &log.last else { return Ok(BTreeMap::new()) };
+        let sources = self.log_sources(*signer);
+        self.fetch_content(&update.repository, "the snapshot", std::iter::once(update.snapshot), &sources)
+            .await?;
+        let snapshot = self.read_snapshot(&update.repository, update.snapshot.blob).await?;
+        Ok(snapshot.lfs_files.iter().chain(&log.lfs_files).map(|file| (file.oid, *file)).collect())
     }
 
     /// Copies Git LFS files from the store into a repository.

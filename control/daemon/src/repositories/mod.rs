@@ -25,6 +25,7 @@
 //! | [`Offers`] | forwarded pushes and conflicts |
 //! | [`Transactions`] | calls from the hooks |
 //! | [`Takeovers`], [`Failover`] | changes of the primary |
+//! | [`Mirrors`] | repositories that follow a forge |
 //! | [`Scheduler`] | the background loop |
 //!
 //! **Architecture invariant:** the refs of a replica change only after everything that they need was checked
@@ -41,7 +42,9 @@ mod hooks;
 mod integrity;
 mod intents;
 mod journal;
+mod lfs;
 mod log;
+pub(crate) mod mirror;
 mod offer;
 mod primary;
 mod registry;
@@ -74,6 +77,7 @@ use self::hooks::Hooks;
 use self::integrity::Integrity;
 use self::journal::Journal;
 use self::log::LogStore;
+use self::mirror::Mirrors;
 use self::offer::Offers;
 use self::primary::Primary;
 use self::registry::Registry;
@@ -94,6 +98,8 @@ pub(crate) use transaction::Transaction;
 
 /// The repository service, as the rest of the node sees it.
 pub(crate) struct Repositories {
+    pub(crate) settings: velo_config::Repositories,
+    pub(crate) mirrors: Arc<Mirrors>,
     node: NodeId,
     heads: Arc<Heads>,
     registry: Arc<Registry>,
@@ -216,6 +222,7 @@ impl Repositories {
         });
         let failover = Arc::new(Failover {
             node,
+            permits: tokio::sync::Semaphore::new(8),
             delay: Duration::from_secs(settings.failover_after_s),
             cluster: Arc::clone(&cluster),
             status: Arc::clone(&status),
@@ -240,6 +247,8 @@ impl Repositories {
             status: Arc::clone(&status),
         });
         Self {
+            mirrors: Arc::new(Mirrors::new(cluster, client, Arc::clone(&primary))),
+            settings,
             node,
             heads,
             registry,
@@ -257,12 +266,18 @@ impl Repositories {
 
     /// Synchronises the repositories for as long as the node runs.
     pub(crate) async fn repositories_loop(self: Arc<Self>) {
+        tokio::spawn(mirror::poll(Arc::clone(&self.mirrors)));
         Arc::clone(&self.scheduler).run().await;
     }
 
     /// Returns the path of a repository on this node: a directory, or a symbolic link to one.
     pub(crate) fn repository_path(&self, name: &RepositoryName) -> PathBuf {
         self.registry.repository_path(name)
+    }
+
+    /// Returns the newest update of a repository, if it exists.
+    pub(crate) fn head(&self, name: &RepositoryName) -> Option<velo_object::BlobId> {
+        self.heads.get(name).ok().map(|head| head.id)
     }
 
     /// Returns all repositories, each with its primary and the status of the local copy.
@@ -290,8 +305,11 @@ impl Repositories {
     /// replicas that are cut off, whose own metrics may be out of reach.
     pub(crate) fn lags(&self) -> impl Iterator<Item = (String, u64, u64)> + '_ {
         self.list().into_iter().filter_map(|(name, primary, local)| {
-            let absent =
-                if primary == self.node { self.status.absent_copies(&name, primary) } else { Vec::new() };
+            let absent = if primary == self.node && !name.is_mirror() {
+                self.status.absent_copies(&name, primary)
+            } else {
+                Vec::new()
+            };
             let copies = absent.into_iter().map(|(_, copy)| copy).chain(local);
             let (updates, ms) = copies.map(|copy| (copy.behind_updates, copy.behind_ms)).max()?;
             Some((name.base().to_owned(), updates, ms))
@@ -310,6 +328,9 @@ impl Repositories {
         zones: Vec<String>,
         acknowledgement: Acknowledgement,
     ) -> Result<(), RepositoryError> {
+        if name.is_mirror() {
+            return Err(RepositoryError::Refused("only the names of mirrors contain `@`".to_owned()));
+        }
         self.primary.add_repository(name, zones, acknowledgement).await
     }
 
@@ -388,6 +409,7 @@ impl Repositories {
         }
         if head.primary == self.node {
             self.primary.log_changes(&repository, true).await?;
+            self.primary.log_lfs_files(&repository).await?;
         }
         let mut log = repository.log.lock().await;
         self.follower.ensure_loaded(&repository, &mut log, head).await?;
@@ -408,7 +430,13 @@ impl Repositories {
             })
             .collect();
         problems.extend(self.integrity.check_objects(&repository).await?);
+        problems.extend(lfs::verify(&self.follower.store, &repository, head.primary).await?);
         Ok(problems)
+    }
+
+    /// Returns a warning if a checkout of the default branch would lack Git LFS files.
+    pub(crate) async fn lfs_warning(&self, name: &RepositoryName) -> Option<String> {
+        lfs::warning(self.registry.find(name)?.git.clone()).await
     }
 
     /// Handles a request of another node.
@@ -418,6 +446,11 @@ impl Repositories {
         request: RepositoryRequest,
     ) -> RepositoryResponse {
         let result = match request {
+            RepositoryRequest::Source(id) => self.mirrors.sources.read(id).map(RepositoryResponse::Source),
+            RepositoryRequest::Refresh(name) => self.mirrors.serve_peer(from, &name, None).await,
+            RepositoryRequest::FetchLfs(name, files) => {
+                self.mirrors.serve_peer(from, &name, Some(files)).await
+            }
             RepositoryRequest::CopyStatus(name) => {
                 Ok(RepositoryResponse::CopyStatus(self.status.local_copy(&name)))
             }

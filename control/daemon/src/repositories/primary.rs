@@ -6,7 +6,8 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use velo_git::{
-    Acknowledgement, LfsFile, ObjectFormat, RefChange, RepositoryName, Update, VerifiedUpdate, with_symbolic,
+    Acknowledgement, LfsFile, LfsStore, ObjectFormat, RefChange, RepositoryName, Update, VerifiedUpdate,
+    with_symbolic,
 };
 use velo_object::{NodeId, SizedBlob};
 
@@ -239,6 +240,34 @@ impl Primary {
         Ok(())
     }
 
+    /// Logs the Git LFS files that arrived without a change of refs.
+    pub(super) async fn log_lfs_files(&self, repository: &LocalRepository) -> Result<(), RepositoryError> {
+        let git = repository.git.clone();
+        let present = blocking(move || LfsStore::new(&git).list()).await?;
+        if present.is_empty() {
+            return Ok(());
+        }
+        let mut log = repository.log.lock().await;
+        let head = self.heads.head_as_primary(&repository.name)?;
+        self.follower.ensure_loaded(repository, &mut log, head).await?;
+        let (logged, mut lfs_files) = (self.store.logged_lfs_files(&log).await?, Vec::new());
+        for oid in present {
+            if !logged.contains_key(&oid) {
+                let stored = LfsStore::new(&repository.git).open(oid)?.into_iter().collect();
+                lfs_files.extend(self.exporter.store_lfs_files(&repository.name, stored).await?);
+            }
+        }
+        if lfs_files.is_empty() {
+            return Ok(());
+        }
+        let draft = UpdateDraft {
+            lfs_files,
+            ..UpdateDraft::after(&log.last.as_ref().expect("the log is loaded").update)
+        };
+        let head = self.heads.head_as_primary(&repository.name)?;
+        self.append(repository, &mut log, Some(head), draft).await
+    }
+
     /// Logs the current values of the `reported` refs. With `all`, also logs every other ref that is not
     /// `pending`.
     async fn log_current_refs(
@@ -263,7 +292,7 @@ impl Primary {
             RefChange::between(&logged, &current)
         };
         changes.retain(|change| reported.contains(&change.name) || !pending.contains(&change.name));
-        if all {
+        if all && !repository.name.is_mirror() {
             let lost = suppress_mass_deletion(&log.refs, reported, &mut changes);
             let before = std::mem::replace(&mut repository.state.lock().lost_refs, lost);
             if let Some((gone, all)) = lost.filter(|_| before != lost) {

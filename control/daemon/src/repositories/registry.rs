@@ -100,6 +100,10 @@ pub(super) struct RepositoryState {
     pub(super) zones: Vec<String>,
     /// The sequence number that each other node reported last.
     pub(super) confirmed: BTreeMap<NodeId, u64>,
+    /// The reason why the last update of a mirror from its forge failed.
+    pub(super) forge_problem: Option<String>,
+    /// Start of the last successful update of a mirror.
+    pub(super) refreshed_at: Option<Instant>,
     /// The conflict refs in the log.
     pub(super) conflicts: Vec<String>,
 }

@@ -73,7 +73,7 @@ impl Cleanup {
             let is_link = path.is_symlink();
             // Refs that differ from the log were written here.
             let keep = keep || !is_link && path.is_dir() && git.refs(None)? != logged;
-            if !keep && !is_link {
+            if (!keep || name.is_mirror()) && !is_link {
                 return ignore_missing(std::fs::remove_dir_all(path));
             }
             let removed = if path.is_dir() { remove_hook(&git, &data_dir, &name) } else { Ok(()) };

@@ -104,8 +104,11 @@ impl Follower {
         unlogged: BTreeSet<String>,
     ) -> Result<bool, RepositoryError> {
         let (sources, exists) = (self.store.log_sources(head.primary), repository.git.dir().exists());
-        let last_sequence =
-            log.last.as_ref().filter(|last| last.update.epoch == head.epoch).map(|last| last.update.sequence);
+        let last_sequence = log
+            .last
+            .as_ref()
+            .filter(|last| last.update.epoch == head.epoch && last.signer == head.primary)
+            .map(|last| last.update.sequence);
         let chain = Chain::begin(
             &self.cluster_id,
             &repository.name,
@@ -158,6 +161,7 @@ impl Follower {
         let mut next = Log {
             last: plan.common_update,
             refs: plan.base,
+            lfs_files: std::mem::take(&mut log.lfs_files),
             snapshot_sequence: log.snapshot_sequence,
             snapshot_signer: log.snapshot_signer,
         };
@@ -307,7 +311,11 @@ impl Follower {
         let last = plan.updates.last().or(plan.common_update.as_ref());
         let head = last.map(|last| last.update.head.clone()).unwrap_or_default();
         let (git, node, base_refs) = (repository.git.clone(), self.node.short(), plan.base.clone());
+        let is_mirror = repository.name.is_mirror();
+        let has_diverged = full_scan || !plan.diverged_refs.is_empty();
         blocking(move || {
+            // The forge has everything that a mirror has, so no local value is worth a conflict ref.
+            let base_refs = if is_mirror && has_diverged { git.refs(None)? } else { base_refs };
             if full_scan {
                 names.extend(refs.keys().cloned());
                 // Local conflict refs stay until the primary has them.

@@ -207,13 +207,21 @@ impl Scheduler {
         let recovered = self.journal.complete_abandoned(repository).await?;
         self.primary.log_changes(repository, scan || recovered).await?;
         if scan {
+            self.primary.log_lfs_files(repository).await?;
             if !self.cleanup.release_before_snapshot(repository).await? {
                 repository.state.lock().idle = None;
             }
-            tokio::spawn(Arc::clone(&self.status).confirm_replicas(repository.name.clone()));
+            // The replica of a mirror does not fall behind when it is cut off: it takes over.
+            if !repository.name.is_mirror() {
+                tokio::spawn(Arc::clone(&self.status).confirm_replicas(repository.name.clone()));
+            }
             self.cleanup.release_former_logs(repository).await?;
             let git = repository.git.clone();
+            let is_mirror = repository.name.is_mirror();
             let removed = blocking(move || {
+                if is_mirror {
+                    git.repack_if_needed()?;
+                }
                 ObjectIndex::new(&git).refresh().map(|_| RefLocks::new(&git).unlock_abandoned())
             })
             .await?;
@@ -251,7 +259,7 @@ impl Scheduler {
         if is_new {
             tokio::spawn(Arc::clone(&self.integrity).check_in_background(Arc::clone(repository)));
         }
-        if scan || has_conflicts {
+        if (scan || has_conflicts) && !repository.name.is_mirror() {
             self.offers.offer_conflicts(repository).await?;
         }
         if scan {

@@ -122,7 +122,13 @@ impl StatusReporter {
             behind_updates: state.newest_sequence.saturating_sub(sequence),
             behind_ms: state.behind_since.or(cut_off_since).map_or(0, elapsed_ms),
             acknowledgement: state.acknowledgement.unwrap_or_default(),
-            problem: state.damage.clone().or_else(lost).or_else(|| state.problem.clone()).or_else(cut_off),
+            problem: state
+                .damage
+                .clone()
+                .or_else(lost)
+                .or_else(|| state.problem.clone())
+                .or_else(cut_off)
+                .or_else(|| state.forge_problem.clone().filter(|_| primary == Some(self.node))),
             conflicts: state.conflicts.iter().take(MAX_CONFLICTS).cloned().collect(),
         })
     }
@@ -195,6 +201,9 @@ impl StatusReporter {
                         path.display()
                     ),
                 ));
+            }
+            if let Some(problem) = state.forge_problem.as_ref().filter(|_| is_primary) {
+                problems.push((Severity::Warning, format!("the mirror `{}` is {problem}", name.base())));
             }
             let persists = state.failing_since.is_some_and(|since| since.elapsed() >= REPORT_DELAY);
             if let Some(damage) = &state.damage {

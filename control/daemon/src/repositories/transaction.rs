@@ -68,6 +68,9 @@ impl Transactions {
         let key = key_of(hash);
         let changes = parse_changes(&changes);
         match phase {
+            ChangePhase::Prepared if name.is_mirror() => {
+                Err(RepositoryError::Refused(format!("`{}` is a mirror: push to its forge", name.base())))
+            }
             ChangePhase::Prepared => {
                 if head.primary != self.node && self.forward_pushes && repository.git.dir().is_dir() {
                     return self.offers.forward_push(&repository, head, key, &changes).await;

@@ -2,9 +2,12 @@
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
-use velo_proto::repository::{Refs, Snapshot, Update};
+use velo_proto::repository::{FetchRequest, Refs, Snapshot, Update};
 
 fuzz_target!(|bytes: &[u8]| {
+    if let Some(request) = FetchRequest::parse(bytes) {
+        assert!(request.wants.len() * 40 <= bytes.len());
+    }
     if let Ok(update) = Update::decode(bytes) {
         assert_eq!(Update::decode(&update.encode()).as_ref(), Ok(&update));
         let mut refs = Refs::new();

@@ -38,3 +38,12 @@ pub struct LfsFile {
     /// The blob.
     pub content: SizedBlob,
 }
+
+/// The content of a pointer file.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct LfsPointer {
+    /// The LFS id.
+    pub oid: LfsOid,
+    /// The size of the file.
+    pub size_bytes: u64,
+}

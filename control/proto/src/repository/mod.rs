@@ -2,6 +2,7 @@
 //! rules for following it ([`Chain`]).
 
 mod chain;
+mod fetch;
 mod lfs;
 mod name;
 mod oid;
@@ -9,7 +10,8 @@ mod snapshot;
 mod update;
 
 pub use chain::{Ancestry, Chain, ChainError, Position, VerifiedUpdate};
-pub use lfs::{LfsFile, LfsOid};
+pub use fetch::FetchRequest;
+pub use lfs::{LfsFile, LfsOid, LfsPointer};
 pub use name::{MAX_NAME_BYTES, RepositoryName, RepositoryNameError, check_ref_name};
 pub use oid::{ObjectFormat, Oid, OidError};
 pub use snapshot::{

@@ -1,0 +1,47 @@
+//! Webhooks of GitHub, GitLab and Gitea. An event only triggers a fetch, so a replayed one is harmless.
+
+use std::sync::Arc;
+
+use aws_lc_rs::hmac;
+use axum::body::Body;
+use axum::http::StatusCode;
+use axum::response::{IntoResponse as _, Response};
+
+use super::request::{GitRequest, matches_secret, read_body};
+use crate::endpoint::ApiError;
+use crate::repositories::Repositories;
+
+/// GitHub and Gitea sign the body, and GitLab sends the secret itself.
+fn is_authentic(request: &GitRequest, body: &[u8], secret: &str) -> bool {
+    let signature =
+        request.header("x-hub-signature-256").strip_prefix("sha256=").and_then(|hex| hex::decode(hex).ok());
+    let key = hmac::Key::new(hmac::HMAC_SHA256, secret.as_bytes());
+    signature.is_some_and(|signature| hmac::verify(&key, body, &signature).is_ok())
+        || matches_secret(request.header("x-gitlab-token").as_bytes(), secret)
+}
+
+pub(super) async fn handle(
+    repositories: &Repositories,
+    request: &GitRequest,
+    body: Body,
+) -> Result<Response, ApiError> {
+    let denied = || {
+        ApiError::new(
+            StatusCode::FORBIDDEN,
+            "denied",
+            "a webhook needs the node's `repositories.webhook_secret`",
+        )
+    };
+    let secret =
+        Some(&repositories.settings.webhook_secret).filter(|secret| !secret.is_empty()).ok_or_else(denied)?;
+    let body = read_body(body).await?;
+    if !is_authentic(request, &body, secret) {
+        return Err(denied());
+    }
+    let (mirrors, name) = (Arc::clone(&repositories.mirrors), request.name.clone());
+    let upstream = mirrors.sources.upstream(&name).await?;
+    let upstream = upstream.ok_or_else(|| ApiError::not_found(format!("`{name}` follows no forge")))?;
+    // Forges wait only a few seconds for the response.
+    tokio::spawn(async move { mirrors.refresh(&upstream).await });
+    Ok(StatusCode::ACCEPTED.into_response())
+}

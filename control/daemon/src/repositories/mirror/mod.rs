@@ -1,0 +1,22 @@
+//! Mirrors: repositories that follow a forge.
+//!
+//! A mirror is an ordinary replicated repository whose primary fetches from the forge instead of accepting
+//! pushes. Before a node lists refs for a client, it has the primary check the forge, and waits for the
+//! resulting update.
+//!
+//! **Invariant:** the name of a mirror contains the hash of its URL, and the Git endpoint serves such a name
+//! only after that URL has admitted the caller.
+
+mod access;
+mod coalesce;
+mod fetcher;
+mod forge;
+mod poller;
+mod service;
+mod sources;
+
+pub(crate) use access::Verdict;
+pub(crate) use forge::LFS_JSON;
+pub(super) use poller::poll;
+pub(crate) use service::Mirrors;
+pub(crate) use sources::Upstream;
