@@ -153,6 +153,36 @@ pub struct FollowSettings {
     pub interval_s: u64,
     /// Time after a check of the forge during which clients are served without another one.
     pub max_age_s: u64,
+    /// Makes the URL that of an organisation on this kind of forge. All its repositories are mirrored.
+    pub organisation: Option<ForgeKind>,
+    /// Makes the URL a prefix. Each repository below it is mirrored on its first clone.
+    pub on_demand: bool,
+}
+
+impl FollowSettings {
+    /// Returns whether the URL stands for the repositories below it.
+    pub fn is_prefix(&self) -> bool {
+        self.on_demand || self.organisation.is_some()
+    }
+}
+
+/// The API of a forge.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum ForgeKind {
+    /// GitHub and GitHub Enterprise.
+    GitHub,
+    /// GitLab.
+    GitLab,
+    /// Gitea and its forks.
+    Gitea,
+}
+
+impl std::str::FromStr for ForgeKind {
+    type Err = &'static str;
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        serde_json::from_value(text.into()).map_err(|_| "write `github`, `gitlab` or `gitea`")
+    }
 }
 
 /// An entry of `GET /v1/forges`.

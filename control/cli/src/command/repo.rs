@@ -165,8 +165,17 @@ impl Repo {
             }
             Self::Ls => {
                 let views: Vec<RepositoryView> = node.control()?.get("/v1/repositories", &[])?;
-                node.output
-                    .result(&json!({ "ok": true, "repositories": views }), || format_repositories(&views))
+                let followed: Vec<FollowView> = node.control()?.get("/v1/forges", &[]).unwrap_or_default();
+                node.output.result(
+                    &json!({ "ok": true, "repositories": views, "followed": followed }),
+                    || {
+                        let prefixes = followed.iter().filter(|view| view.settings.is_prefix());
+                        let lines = prefixes.map(|view| {
+                            format!("`{}` follows the repositories below {}.\n", view.name, view.settings.url)
+                        });
+                        lines.collect::<String>() + &format_repositories(&views)
+                    },
+                )
             }
             Self::Status { name } => {
                 let view: RepositoryView = node.control()?.get(&api_path(&name), &[])?;

@@ -115,7 +115,10 @@ impl Endpoint {
         body: Body,
     ) -> Result<Response, ApiError> {
         let mirrors = &self.repositories.mirrors;
-        if request.route.is_write() || request.route == Route::LfsOther || !mirrors.is_served_here(&upstream)
+        if request.route.is_write()
+            || request.route == Route::LfsOther
+            || !mirrors.is_served_here(&upstream)
+            || !mirrors.is_allowed(&upstream)
         {
             return self.forwarder.send(&upstream, &request, body).await;
         }

@@ -38,9 +38,22 @@ pub(super) async fn handle(
     if !is_authentic(request, &body, secret) {
         return Err(denied());
     }
-    let (mirrors, name) = (Arc::clone(&repositories.mirrors), request.name.clone());
+    let (mirrors, mut name) = (Arc::clone(&repositories.mirrors), request.name.clone());
+    if let Some((source, _)) = mirrors.sources.get(name.as_str()).await?
+        && source.settings.is_prefix()
+    {
+        let event: serde_json::Value = serde_json::from_slice(&body)
+            .map_err(|_| ApiError::invalid("set the content type of the webhook to JSON"))?;
+        match ["project", "repository"].iter().find_map(|key| source.name_of(&name, &event[key])) {
+            Some(repository) => name = repository,
+            None => return Ok(StatusCode::NO_CONTENT.into_response()),
+        }
+    }
     let upstream = mirrors.sources.upstream(&name).await?;
     let upstream = upstream.ok_or_else(|| ApiError::not_found(format!("`{name}` follows no forge")))?;
+    if upstream.source.settings.organisation.is_none() && repositories.head(&upstream.name).is_none() {
+        return Ok(StatusCode::NO_CONTENT.into_response());
+    }
     // Forges wait only a few seconds for the response.
     tokio::spawn(async move { mirrors.refresh(&upstream).await });
     Ok(StatusCode::ACCEPTED.into_response())

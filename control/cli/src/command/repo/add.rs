@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use serde_json::json;
-use velo_api::{FollowSettings, FollowView, RepositoryPut, RepositoryView, redact_url};
+use velo_api::{FollowSettings, FollowView, ForgeKind, RepositoryPut, RepositoryView, redact_url};
 use velo_git::{
     Acknowledgement, CommitFiles, Git, RemoteUrl, RepositoryName, install_hook, store_credentials,
 };
@@ -38,6 +38,12 @@ pub struct Add {
     /// change the token or the times
     #[arg(long)]
     follow: bool,
+    /// Mirror all repositories of the organisation or group at the URL: github, gitlab or gitea
+    #[arg(long, value_name = "FORGE", requires = "follow")]
+    org: Option<ForgeKind>,
+    /// Mirror each repository below the URL on its first clone
+    #[arg(long, requires = "follow")]
+    on_demand: bool,
     /// File with the access token with which Velo fetches from the forge
     #[arg(long, value_name = "FILE", requires = "follow")]
     token_file: Option<PathBuf>,
@@ -70,6 +76,8 @@ impl Add {
         };
         let settings = FollowSettings {
             url: self.from,
+            organisation: self.org,
+            on_demand: self.on_demand,
             token: self.token_file.map(read).transpose()?.map(|token| token.trim().to_owned()),
             zones: self.zone,
             interval_s: self.interval.as_secs(),

@@ -11,6 +11,8 @@ mod access;
 mod coalesce;
 mod fetcher;
 mod forge;
+mod listing;
+mod organisation;
 mod poller;
 mod service;
 mod sources;

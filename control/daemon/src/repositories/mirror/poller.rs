@@ -9,6 +9,7 @@ use tokio::task::JoinHandle;
 use velo_git::RepositoryName;
 use velo_object::BlobId;
 
+use super::organisation;
 use super::service::Mirrors;
 
 const TICK: Duration = Duration::from_secs(5);
@@ -29,16 +30,29 @@ struct Schedule {
 pub(crate) async fn poll(mirrors: Arc<Mirrors>) {
     let permits = Arc::new(Semaphore::new(MAX_POLLS));
     let mut schedules: HashMap<RepositoryName, Schedule> = HashMap::new();
+    let mut organisations: HashMap<BlobId, JoinHandle<()>> = HashMap::new();
     let mut grants_expired_at = Instant::now();
     loop {
         tokio::time::sleep(TICK).await;
         mirrors.sources.delete_unused().await;
+        let mut replaced = std::mem::take(&mut organisations);
+        for (name, head) in mirrors.sources.heads() {
+            // This also fetches the credentials, which a replica needs before the primary fails.
+            if let Ok(source) = mirrors.sources.load(head).await
+                && let Some(kind) = source.settings.organisation
+            {
+                let start =
+                    || tokio::spawn(organisation::follow(Arc::clone(&mirrors), name, head, source, kind));
+                organisations.insert(head.id, replaced.remove(&head.id).unwrap_or_else(start));
+            }
+        }
+        replaced.values().for_each(JoinHandle::abort);
         let mut previous = std::mem::take(&mut schedules);
         let mut heads = mirrors.heads.all();
         heads.retain(|(name, _)| name.is_mirror());
         for (name, head) in heads {
             let is_primary = head.primary == mirrors.cluster.node;
-            // This also fetches the credentials, which a replica needs before the primary fails.
+
             let Ok(upstream) = mirrors.sources.upstream(&name).await else { continue };
             let Some(upstream) = upstream else {
                 if is_primary && let Err(error) = mirrors.heads.remove_repository(&name).await {

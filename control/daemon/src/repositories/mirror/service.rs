@@ -15,6 +15,7 @@ use super::access::Access;
 use super::coalesce::Coalescer;
 use super::fetcher::Fetcher;
 use super::forge::run_git;
+use super::listing::list_repositories;
 use super::sources::{Source, Sources, Upstream};
 use crate::cluster::Cluster;
 use crate::repositories::client::Client;
@@ -76,7 +77,11 @@ impl Mirrors {
             });
         }
         let mut source = Source::new(settings)?;
-        source.settings.url = find_repository(&source).await?;
+        if let Some(kind) = source.settings.organisation {
+            list_repositories(kind, &source, false).await?;
+        } else if !source.settings.on_demand {
+            source.settings.url = find_repository(&source).await?;
+        }
         if let Ok(Some((existing, _))) = self.sources.get(name.base()).await
             && existing.settings.url != source.settings.url
         {
@@ -98,8 +103,17 @@ impl Mirrors {
             || self.registry.repository_path(&upstream.name).is_dir()
     }
 
+    /// Returns whether a mirror exists, or a client may create it.
+    pub(crate) fn is_allowed(&self, upstream: &Upstream) -> bool {
+        let settings = &upstream.source.settings;
+        settings.on_demand || settings.organisation.is_none() || self.heads.get(&upstream.name).is_ok()
+    }
+
     /// Like [`Self::refresh`], unless the last one is recent enough for the mirror's settings.
     pub(crate) async fn ensure_fresh(self: &Arc<Self>, upstream: &Upstream) -> Result<(), RepositoryError> {
+        if !self.is_allowed(upstream) {
+            return Err(RepositoryError::NotFound(upstream.name.clone()));
+        }
         let max_age = Duration::from_secs(upstream.source.settings.max_age_s);
         let refreshed_at = self.registry.find(&upstream.name).and_then(|copy| copy.state.lock().refreshed_at);
         if refreshed_at.is_some_and(|at| at.elapsed() < max_age) {

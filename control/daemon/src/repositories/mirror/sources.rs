@@ -68,6 +68,19 @@ impl Source {
         })
     }
 
+    /// Returns the name of a repository below this prefix, given its description by the forge's API or in a
+    /// webhook. The host is ignored, because a forge may know itself by another one.
+    pub(crate) fn name_of(
+        &self,
+        prefix: &RepositoryName,
+        repository: &serde_json::Value,
+    ) -> Option<RepositoryName> {
+        let path = |url: &str| Some(format!("/{}", RemoteUrl::parse(url)?.path.to_ascii_lowercase()));
+        let full = path(repository["html_url"].as_str().or(repository["web_url"].as_str())?)?;
+        let rest = full.strip_prefix(path(&self.settings.url)?.trim_end_matches('/'))?.strip_prefix('/')?;
+        format!("{prefix}/{rest}").parse().ok()
+    }
+
     pub(super) fn includes_zone(&self, zone: &String) -> bool {
         self.settings.zones.is_empty() || self.settings.zones.contains(zone)
     }
@@ -200,8 +213,18 @@ impl Sources {
             let mirror = name.mirror_of(&url).ok().filter(|mirror| !name.is_mirror() || mirror == name)?;
             Some(Upstream { name: mirror, url, source, added_by })
         };
-        if let Some((source, added_by)) = self.get(name.base()).await? {
-            return Ok(upstream(source.settings.url.clone(), source, added_by));
+        // The longest prefix wins.
+        let path = name.base().to_ascii_lowercase();
+        for end in (0..=path.len()).rev() {
+            let (prefix, rest) = path.split_at(end);
+            if (rest.is_empty() || rest.starts_with('/'))
+                && let Some((source, added_by)) = self.get(prefix).await?
+                && source.settings.is_prefix() != rest.is_empty()
+            {
+                let url =
+                    format!("{}{rest}{}", source.settings.url, if rest.is_empty() { "" } else { ".git" });
+                return Ok(upstream(url, source, added_by));
+            }
         }
         Ok(None)
     }
