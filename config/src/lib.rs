@@ -248,12 +248,22 @@ pub struct Http {
     pub metrics: Option<SocketAddr>,
     /// Host names that clients may use in addition to the node's own addresses and names.
     pub names: Vec<String>,
+    /// PEM file with the certificate chain for the API, hub, S3 and Git ports, or empty for no TLS.
+    pub certificate: PathBuf,
+    /// PEM file with its private key, or empty if `certificate` contains it.
+    pub private_key: PathBuf,
 }
 
 impl Default for Http {
     fn default() -> Self {
         let listen = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 7441);
-        Self { listen, metrics: None, names: Vec::new() }
+        Self {
+            listen,
+            metrics: None,
+            names: Vec::new(),
+            certificate: PathBuf::new(),
+            private_key: PathBuf::new(),
+        }
     }
 }
 

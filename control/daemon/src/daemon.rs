@@ -120,7 +120,10 @@ async fn serve(config: Config, stopped: watch::Receiver<bool>) -> anyhow::Result
         .await
         .with_context(|| format!("HTTP cannot listen on {}", config.http.listen))?;
     let http_address = listener.local_addr()?;
-    http::warn_of_exposure(http_address);
+    let tls = endpoint::Tls::open(&config.http)?;
+    if tls.is_none() {
+        http::warn_of_exposure(http_address);
+    }
     let host_names = HostNames::new(&config);
 
     let address_resolver =
@@ -198,7 +201,8 @@ async fn serve(config: Config, stopped: watch::Receiver<bool>) -> anyhow::Result
     }
     tokio::spawn(Arc::clone(&services.live).live_loop());
 
-    let EndpointAddresses { hub, s3, git } = open_endpoints(&services, &config, &stopped).await?;
+    let EndpointAddresses { hub, s3, git } =
+        open_endpoints(&services, &config, tls.as_ref(), &stopped).await?;
     let token = write_token(&data_paths)?;
     let addresses = Addresses { http: http_address, gossip: gossip_address };
     let router = http::router(Arc::clone(&services), &token, addresses, host_names);
@@ -206,7 +210,7 @@ async fn serve(config: Config, stopped: watch::Receiver<bool>) -> anyhow::Result
         tracing::warn!(%error, "cannot create run/api.sock; Git hooks use the TCP port of the API");
     }
     let mut stop_http = stopped.clone();
-    let api_server = tokio::spawn(endpoint::serve(listener, router, async move {
+    let api_server = tokio::spawn(endpoint::serve(listener, router, tls, async move {
         let _ = stop_http.wait_for(|&stop| stop).await;
     }));
 

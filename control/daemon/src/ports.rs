@@ -24,7 +24,7 @@ use velo_object::SizedBlob;
 use velo_proto::payloads::SourceFile;
 use velo_proto::refs::Refs;
 
-use crate::endpoint::{ContentReader, HostNames, ImportFailure, Node, guard, serve};
+use crate::endpoint::{ContentReader, HostNames, ImportFailure, Node, Tls, guard, serve};
 use crate::git_http;
 use crate::imports::{ImportError, Part};
 use crate::remote::{Bucket, RemoteError, redact_url};
@@ -45,33 +45,36 @@ pub(crate) struct EndpointAddresses {
 pub(crate) async fn open_endpoints(
     services: &Arc<Services>,
     config: &Config,
+    tls: Option<&Arc<Tls>>,
     stop: &watch::Receiver<bool>,
 ) -> anyhow::Result<EndpointAddresses> {
     let open = async |setting: &str,
                       listen: Option<SocketAddr>,
+                      tls: Option<&Arc<Tls>>,
                       router: &dyn Fn(Arc<Services>, HostNames) -> Router| {
         let Some(listen) = listen else { return anyhow::Ok(None) };
         let listener = TcpListener::bind(listen).await;
         let listener = listener.with_context(|| format!("{setting}: cannot listen on {listen}"))?;
         let (address, mut stop) = (listener.local_addr()?, stop.clone());
         let router = router(Arc::clone(services), HostNames::new(config));
-        tokio::spawn(serve(listener, router, async move {
+        tokio::spawn(serve(listener, router, tls.cloned(), async move {
             let _ = stop.wait_for(|&stop| stop).await;
         }));
         Ok(Some(address))
     };
     let s3_router = |services, names| s3_router(services, config.s3.clone(), names);
-    let hub = open("hub.listen", config.hub.listen, &hub_router).await?;
-    let s3 = open("s3.listen", config.s3.listen, &s3_router).await?;
-    let git = open("repositories.listen", config.repositories.listen, &git_router).await?;
-    open("`http.metrics`", config.http.metrics, &http::metrics_router).await?;
+    let hub = open("hub.listen", config.hub.listen, tls, &hub_router).await?;
+    let s3 = open("s3.listen", config.s3.listen, tls, &s3_router).await?;
+    let git = open("repositories.listen", config.repositories.listen, tls, &git_router).await?;
+    open("`http.metrics`", config.http.metrics, None, &http::metrics_router).await?;
 
+    let scheme = if tls.is_some() { "https" } else { "http" };
     if let Some(address) = hub {
         let upstream = redact_url(&services.imports.hub_url);
-        tracing::info!(upstream, "HF_ENDPOINT=http://{address} downloads through this node");
+        tracing::info!(upstream, "HF_ENDPOINT={scheme}://{address} downloads through this node");
     }
     if let Some(address) = s3 {
-        tracing::info!("AWS_ENDPOINT_URL=http://{address} reads S3 through this node");
+        tracing::info!("AWS_ENDPOINT_URL={scheme}://{address} reads S3 through this node");
     }
     Ok(EndpointAddresses { hub, s3, git })
 }

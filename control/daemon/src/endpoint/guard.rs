@@ -28,7 +28,7 @@ pub(crate) struct ConnectionAddresses {
 }
 
 impl ConnectionAddresses {
-    fn same_machine(self) -> bool {
+    pub(super) fn same_machine(self) -> bool {
         self.peer.to_canonical().is_loopback() || self.peer == self.local
     }
 }
@@ -151,7 +151,9 @@ fn cross_site_reason(headers: &HeaderMap, host: &str) -> Option<&'static str> {
 }
 
 fn is_cross_origin(headers: &HeaderMap, host: &str) -> bool {
-    header_str(headers, header::ORIGIN).is_some_and(|origin| origin.strip_prefix("http://") != Some(host))
+    header_str(headers, header::ORIGIN).is_some_and(|origin| {
+        origin.strip_prefix("http://").or(origin.strip_prefix("https://")) != Some(host)
+    })
 }
 
 /// Middleware that rejects requests above the concurrency limit.

@@ -13,6 +13,7 @@ pub(crate) mod reader;
 pub(crate) mod sendfile;
 mod serve;
 mod tables;
+mod tls;
 
 use std::ops::Deref;
 
@@ -25,6 +26,7 @@ pub(crate) use error::ApiError;
 pub(crate) use guard::HostNames;
 pub(crate) use reader::ContentReader;
 pub(crate) use serve::{serve, serve_unix};
+pub(crate) use tls::Tls;
 
 /// Returns the base URL under which the client reached this node, directly or through a proxy.
 pub(crate) fn base_url(headers: &axum::http::HeaderMap) -> String {

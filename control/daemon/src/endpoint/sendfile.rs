@@ -275,7 +275,7 @@ mod tests {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("a free port");
         let address = listener.local_addr().expect("a local address");
         let router = Router::new().fallback(handler);
-        let server = tokio::spawn(super::super::serve(listener, router, std::future::pending()));
+        let server = tokio::spawn(super::super::serve(listener, router, None, std::future::pending()));
         let mut client = TcpStream::connect(address).await.expect("a connection");
         // The second response reuses the connection.
         for _ in 0..2 {

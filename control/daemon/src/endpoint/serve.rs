@@ -6,18 +6,23 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::Router;
-use axum::http::Request;
+use axum::http::{HeaderValue, Request, StatusCode};
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
-use hyper_util::server::graceful::GracefulShutdown;
-use tokio::net::{TcpListener, UnixListener};
+use hyper_util::server::graceful::{GracefulShutdown, Watcher};
+use tokio::net::{TcpListener, TcpStream, UnixListener};
 use tokio::sync::Semaphore;
+use tokio::time::timeout;
 use tower::Service as _;
 use velo_socket::set_tcp_options;
 
 use super::guard::ConnectionAddresses;
 use super::sendfile::{SendfileQueue, Socket};
+use super::tls::Tls;
+
+/// The first byte of a TLS connection.
+const TLS_HANDSHAKE: u8 = 22;
 
 /// Maximum number of connections to one port. Further ones wait in the listen backlog.
 const MAX_CONNECTIONS: usize = 1024;
@@ -27,13 +32,15 @@ const HEADER_TIMEOUT: Duration = Duration::from_secs(30);
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// Accepts connections until `stop` completes, then waits for the open requests.
-pub(crate) async fn serve(listener: TcpListener, router: Router, stop: impl Future<Output = ()> + Send) {
+pub(crate) async fn serve(
+    listener: TcpListener,
+    router: Router,
+    tls: Option<Arc<Tls>>,
+    stop: impl Future<Output = ()> + Send,
+) {
     let permits = Arc::new(Semaphore::new(MAX_CONNECTIONS));
     let connections = GracefulShutdown::new();
-    let mut http = http1::Builder::new();
-    http.timer(TokioTimer::new()).header_read_timeout(HEADER_TIMEOUT);
-    // Otherwise hyper may copy the placeholders of file ranges.
-    http.writev(true);
+
     let accept = async {
         loop {
             let Ok(permit) = Arc::clone(&permits).acquire_owned().await else { return };
@@ -46,18 +53,7 @@ pub(crate) async fn serve(listener: TcpListener, router: Router, stop: impl Futu
                 }
             };
             set_tcp_options(&stream);
-            let addresses = stream.peer_addr().and_then(|peer| Ok((peer.ip(), stream.local_addr()?.ip())));
-            let Ok((peer, local)) = addresses else { continue };
-            let router = router.clone();
-            let ranges = SendfileQueue::default();
-            let socket = Socket { stream, ranges: ranges.clone() };
-            let service = service_fn(move |mut request: Request<_>| {
-                request.extensions_mut().insert(ConnectionAddresses { peer, local });
-                let (ranges, mut router) = (ranges.clone(), router.clone());
-                // A router is always ready.
-                async move { ranges.scope(router.call(request)).await }
-            });
-            let connection = connections.watch(http.serve_connection(TokioIo::new(socket), service));
+            let connection = serve_connection(stream, router.clone(), tls.clone(), connections.watcher());
             tokio::spawn(async move {
                 // Clients may disconnect at any time.
                 let _ = connection.await;
@@ -71,6 +67,47 @@ pub(crate) async fn serve(listener: TcpListener, router: Router, stop: impl Futu
     }
     drop(listener);
     connections.shutdown().await;
+}
+
+/// Serves one client. With TLS, local clients may still use plain HTTP, so commands need no certificate.
+async fn serve_connection(
+    stream: TcpStream,
+    mut router: Router,
+    tls: Option<Arc<Tls>>,
+    watcher: Watcher,
+) -> anyhow::Result<()> {
+    let addresses = ConnectionAddresses { peer: stream.peer_addr()?.ip(), local: stream.local_addr()?.ip() };
+    let mut http = http1::Builder::new();
+    http.timer(TokioTimer::new()).header_read_timeout(HEADER_TIMEOUT);
+    // Otherwise hyper may copy the placeholders of file ranges.
+    http.writev(true);
+    if let Some(tls) = tls {
+        let mut first = [0];
+        timeout(HEADER_TIMEOUT, stream.peek(&mut first)).await??;
+        if first == [TLS_HANDSHAKE] {
+            let stream = timeout(HEADER_TIMEOUT, tls.acceptor().accept(stream)).await??;
+            // Without a `SendfileQueue`, bodies contain the real bytes.
+            let service = service_fn(move |mut request: Request<_>| {
+                request.extensions_mut().insert(addresses);
+                request.headers_mut().insert("x-forwarded-proto", HeaderValue::from_static("https"));
+                router.clone().call(request)
+            });
+            return Ok(watcher.watch(http.serve_connection(TokioIo::new(stream), service)).await?);
+        }
+        if !addresses.same_machine() {
+            router = Router::new()
+                .fallback(|| async { (StatusCode::BAD_REQUEST, "velo: this port requires https://\n") });
+        }
+    }
+    let ranges = SendfileQueue::default();
+    let socket = Socket { stream, ranges: ranges.clone() };
+    let service = service_fn(move |mut request: Request<_>| {
+        request.extensions_mut().insert(addresses);
+        let (ranges, mut router) = (ranges.clone(), router.clone());
+        // A router is always ready.
+        async move { ranges.scope(router.call(request)).await }
+    });
+    Ok(watcher.watch(http.serve_connection(TokioIo::new(socket), service)).await?)
 }
 
 /// Serves a Unix socket for the node's user and group until the process exits. Replaces an existing socket.
@@ -96,7 +133,7 @@ mod tests {
         let address = listener.local_addr().unwrap();
         let router = Router::new().route("/", axum::routing::get(|| async { "here" }));
         let (stop, stopped) = oneshot::channel::<()>();
-        let server = tokio::spawn(serve(listener, router, async {
+        let server = tokio::spawn(serve(listener, router, None, async {
             let _ = stopped.await;
         }));
         let mut idle = TcpStream::connect(address).await.unwrap();

@@ -174,7 +174,7 @@ pub(crate) fn warn_of_exposure(listen: std::net::SocketAddr) {
 /// Returns a warning if other machines can reach an API at this address.
 fn exposure_warning(listen: std::net::SocketAddr) -> Option<&'static str> {
     (!listen.ip().to_canonical().is_loopback()).then_some(
-        "the API can be reached from other machines (`http.listen`), and its token is sent unencrypted: anyone who intercepts it gets full access; use 127.0.0.1 with SSH port forwarding, or a TLS proxy",
+        "the API can be reached from other machines (`http.listen`), and its token is sent unencrypted: anyone who intercepts it gets full access; use 127.0.0.1 with SSH port forwarding, or set `http.certificate` for TLS",
     )
 }
 

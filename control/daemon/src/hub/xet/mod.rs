@@ -34,6 +34,7 @@ use self::body::body;
 use self::layout::Layout;
 use self::sealed::AeadKey;
 use super::Endpoint;
+pub(super) use crate::endpoint::base_url;
 use crate::endpoint::content::as_blob;
 use crate::endpoint::range::{RequestedRange, parse_range};
 use crate::endpoint::{ApiError, ImportFailure, Node};
@@ -89,12 +90,6 @@ fn address_key(endpoint: &Endpoint) -> AeadKey {
 fn encrypt(seal: &AeadKey, value: &impl Serialize) -> Result<String, ApiError> {
     let failed = |error| ApiError::new(StatusCode::INTERNAL_SERVER_ERROR, "io", error);
     seal.encrypt(value).map_err(failed)
-}
-
-/// Returns the base URL under which the client reached this node.
-pub(super) fn base_url(headers: &HeaderMap) -> String {
-    let host = headers.get(header::HOST).and_then(|host| host.to_str().ok()).unwrap_or_default();
-    format!("http://{host}")
 }
 
 /// Whether to offer a file by Xet: it has been imported, or is too large for plain HTTP. Other files use
