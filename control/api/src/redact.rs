@@ -52,7 +52,7 @@ fn strip_userinfo<'a>(scheme: &str, rest: &'a str) -> &'a str {
     let host_end = rest.find(['/', '?', '#', '\\']).unwrap_or(rest.len());
     let at = rest[..host_end].rfind('@');
     // In `hf://gpt2@main`, the `@` introduces a revision.
-    if let Some(at) = at.filter(|at| scheme != "hf" || rest[..*at].contains(':')) {
+    if let Some(at) = at.filter(|at| !["hf", "repo"].contains(&scheme) || rest[..*at].contains(':')) {
         return &rest[at + 1..];
     }
     // An unescaped `/`, `?` or `#` in a password makes the start of the password look like an invalid port.

@@ -67,6 +67,14 @@ pub enum RepositoryAction {
         #[serde(default)]
         force: bool,
     },
+    /// Stores the files of a commit as a tree, with Git LFS files resolved.
+    Checkout {
+        /// A branch, tag or commit id.
+        revision: String,
+        /// The files to include.
+        #[serde(default)]
+        filter: crate::PathFilter,
+    },
     /// Makes a Git LFS file available in the local copy.
     FetchLfs {
         /// Its SHA-256.
@@ -79,6 +87,9 @@ pub enum RepositoryAction {
 /// Result of a [`RepositoryAction`].
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct RepositoryActionReply {
+    /// Id of the tree of [`RepositoryAction::Checkout`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub tree: Option<String>,
     /// Findings that do not make the action fail.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub warnings: Vec<String>,

@@ -33,6 +33,9 @@ use crate::vm;
 ///   velo get hf://ORG/MODEL@REVISION DEST
 ///       Gets a Hugging Face model or dataset (hf://datasets/…), or a file or
 ///       folder in it. Velo uses HF_ENDPOINT, and HF_TOKEN or the token of `hf auth login`.
+///   velo get repo://NAME@REVISION DEST
+///       Gets the files of a commit of a Git repository (`velo repo`), with
+///       Git LFS files resolved.
 ///
 /// Destinations:
 ///
@@ -146,7 +149,11 @@ impl Get {
             let committed_before = committed_count(node)?;
             let imported = import::import(node, &self.what, &request.filter, &interrupt, &mut progress)?;
             // An import passes through the store. Move it out only if it was not stored before.
-            if keep == Keep::Received && committed_count(node)? != committed_before {
+            // The files of a commit stay, for the next one.
+            if keep == Keep::Received
+                && !self.what.starts_with(get::commit::SCHEME)
+                && committed_count(node)? != committed_before
+            {
                 keep = Keep::Moved;
             }
             if !self.no_keep {

@@ -43,6 +43,9 @@ pub struct Mount {
     what: String,
     /// Mount point: an existing directory
     dir: PathBuf,
+    /// Take only the files of a URL or commit (repo://NAME@REVISION) that match. Can be repeated
+    #[arg(long, value_name = "GLOB")]
+    include: Vec<velo_api::PathPattern>,
     /// Fetch only the files that programs read, and the files that they read first in earlier mounts
     #[arg(long)]
     lazy: bool,
@@ -118,6 +121,9 @@ impl Mount {
         if let Some(changes) = &self.writable {
             args.extend(["--writable".into(), std::path::absolute(changes)?.into()]);
         }
+        args.extend(
+            self.include.iter().map(|glob| format!("--include={}", String::from(glob.clone())).into()),
+        );
         let flags = [
             (self.lazy, "--lazy"),
             (self.no_exec, "--no-exec"),
@@ -180,11 +186,16 @@ impl Mount {
         let mut progress = Progress::begin(&node.output, "finding", 0);
         let mut velod = node.velod()?;
         let id = if import::is_url(&self.what) {
-            let imported = import::import(node, &self.what, &Default::default(), interrupt, &mut progress)?;
+            let filter = velo_api::PathFilter { include: self.include.clone(), ..Default::default() };
+            let imported = import::import(node, &self.what, &filter, interrupt, &mut progress)?;
             imported::record_url(&mut velod, imported.id, &self.what)?;
             // Skipped files only cause a warning, because the other files can still be mounted.
             let _ = import::report_skipped(node, &imported.left_out);
             imported.id
+        } else if !self.include.is_empty() {
+            return Err(Failure::usage(
+                "--include needs a URL: --lazy fetches only the used files of other content",
+            ));
         } else {
             node.resolve(&self.what)?
         };

@@ -50,6 +50,14 @@ pub fn import(
     interrupt: &Interrupt,
     progress: &mut Progress,
 ) -> anyhow::Result<Imported> {
+    if let Some(commit) = url.strip_prefix(super::commit::SCHEME) {
+        progress.phase("reading");
+        return Ok(Imported {
+            import: 0,
+            id: super::commit::check_out(node, commit, filter, interrupt)?,
+            left_out: Vec::new(),
+        });
+    }
     let control = node.control()?;
     let (hub, token) = hub_settings_from_env(&control, url);
     let request = ImportRequest { url: url.to_owned(), hub, token, filter: filter.clone() };

@@ -5,6 +5,7 @@
 //! planned before anything is written (`tree.rs`), copies from the store are hashed (`copy.rs`), and all new
 //! files are renamed at the end (`staging.rs`).
 
+pub mod commit;
 mod compare;
 mod content;
 mod copy;

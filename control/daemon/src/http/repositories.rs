@@ -179,6 +179,15 @@ pub(super) async fn run_action(
             reply.warnings.extend(refresh(services, upstream.as_ref()).await?);
             reply.path = Some(local_path(services, &name)?);
         }
+        RepositoryAction::Checkout { revision, filter } => {
+            reply.warnings.extend(refresh(services, upstream.as_ref()).await?);
+            let git = velo_git::Git::new(local_path(services, &name)?);
+            let tree = services.repositories.checkouts.tree(git, upstream, revision.clone(), filter).await?;
+            let tree = tree.ok_or_else(|| {
+                ApiError::not_found(format!("`{}` has no commit `{revision}`", name.base()))
+            })?;
+            reply.tree = Some(tree.to_string());
+        }
         RepositoryAction::FetchLfs { oid, size_bytes } => {
             let oid = LfsOid::parse(&oid)
                 .ok_or_else(|| ApiError::invalid("`oid` must be a SHA-256 in hexadecimal"))?;

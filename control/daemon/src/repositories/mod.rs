@@ -26,12 +26,14 @@
 //! | [`Transactions`] | calls from the hooks |
 //! | [`Takeovers`], [`Failover`] | changes of the primary |
 //! | [`Mirrors`] | repositories that follow a forge |
+//! | [`Checkouts`] | commits as trees |
 //! | [`Scheduler`] | the background loop |
 //!
 //! **Architecture invariant:** the refs of a replica change only after everything that they need was checked
 //! and is in the repository.
 
 mod acknowledgement;
+mod checkout;
 mod client;
 mod error;
 mod etcd;
@@ -67,6 +69,7 @@ use velo_object::NodeId;
 use velo_proto::payloads::{CopyStatus, RepositoryRequest, RepositoryResponse};
 
 use self::acknowledgement::Acknowledgements;
+use self::checkout::Checkouts;
 use self::client::Client;
 use self::error::blocking;
 use self::etcd::Etcd;
@@ -100,6 +103,7 @@ pub(crate) use transaction::Transaction;
 pub(crate) struct Repositories {
     pub(crate) settings: velo_config::Repositories,
     pub(crate) mirrors: Arc<Mirrors>,
+    pub(crate) checkouts: Arc<Checkouts>,
     node: NodeId,
     heads: Arc<Heads>,
     registry: Arc<Registry>,
@@ -246,8 +250,11 @@ impl Repositories {
             failover,
             status: Arc::clone(&status),
         });
+        let temporary_dir = cluster.paths.repositories_dir();
+        let mirrors = Arc::new(Mirrors::new(cluster, client, Arc::clone(&primary)));
         Self {
-            mirrors: Arc::new(Mirrors::new(cluster, client, Arc::clone(&primary))),
+            checkouts: Arc::new(Checkouts::new(velod.clone(), Arc::clone(&mirrors), temporary_dir)),
+            mirrors,
             settings,
             node,
             heads,
