@@ -16,6 +16,7 @@ pub mod bucket;
 pub mod content;
 pub mod damage;
 pub mod disk;
+pub mod forge;
 pub mod guest;
 pub mod local;
 pub mod rdma;
@@ -281,6 +282,11 @@ impl Node {
     /// Address of the S3 endpoint.
     pub fn s3(&self) -> Option<SocketAddr> {
         self.run_file("control.json")?["s3"].as_str()?.parse().ok()
+    }
+
+    /// Address of the Git endpoint.
+    pub fn git(&self) -> Option<SocketAddr> {
+        self.run_file("control.json")?["git"].as_str()?.parse().ok()
     }
 
     /// Bearer token of the HTTP API.

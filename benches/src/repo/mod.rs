@@ -1,6 +1,7 @@
 //! The area `repo`: measures push latency, traffic between zones, and initial replication of Git
 //! repositories.
 
+mod clones;
 mod first;
 mod pushes;
 mod wan;
@@ -19,6 +20,7 @@ const TIMEOUT: Duration = Duration::from_secs(300);
 
 pub fn measure(report: &mut Report, quick: bool) -> anyhow::Result<()> {
     first::measure(report, quick)?;
+    clones::measure(report, quick)?;
     pushes::measure(report, quick)
 }
 
