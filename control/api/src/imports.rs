@@ -85,3 +85,33 @@ pub struct OriginPutReply {
     /// Blobs that the origin had already.
     pub present: u64,
 }
+
+/// A file of an import on demand.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct ListedFile {
+    /// Its path in the directory. It is empty if the URL is a file.
+    pub path: String,
+    /// Its size.
+    pub size_bytes: u64,
+}
+
+/// Request of `POST /v1/imports/N/files`.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct PartRequest {
+    /// The index of the file in the listing.
+    pub file: usize,
+    /// The offset of a byte in the file.
+    pub offset: u64,
+}
+
+/// A verified part of a file, which is a complete blob on this node.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct PartView {
+    /// The blob.
+    pub id: String,
+    /// Its offset in the file.
+    pub start: u64,
+    /// The offset after its last byte.
+    pub end: u64,
+}

@@ -26,6 +26,8 @@
 //! | `POST /v1/imports` | [`ImportRequest`] → [`ImportView`]: imports a URL |
 //! | `GET /v1/imports/N`, `DELETE /v1/imports/N` | → [`ImportView`] |
 //! | `GET /v1/imports/N/snapshot` | → [`SnapshotView`], for an import from the Hugging Face hub |
+//! | `GET /v1/imports/N/files` | → `[`[`ListedFile`]`]` or `null`, for an import with `?on_demand=true` |
+//! | `POST /v1/imports/N/files` | [`PartRequest`] → [`PartView`], or `null` if it has not arrived yet |
 //! | `POST /v1/warm` | [`WarmRequest`] → [`WarmView`]: fetches content to several nodes |
 //! | `GET /v1/warm/N`, `DELETE /v1/warm/N` | → [`WarmView`] |
 //! | `GET /v1/live` | server-sent events; see [`LiveSnapshot`] |
@@ -33,6 +35,10 @@
 //! | `POST /v1/trial` | [`SpeedTestRequest`] → [`SpeedTestReply`] |
 //! | `POST /v1/drain` | [`Drain`] → [`Drain`] |
 //! | `POST /v1/origin/put` | [`OriginPut`] → [`OriginPutReply`] |
+//! | `GET /v1/rollouts`, `GET /v1/rollouts/NAME` | → `[`[`RolloutPolicyView`]`]`, [`RolloutView`] |
+//! | `PUT /v1/rollouts/NAME` | [`RolloutTargets`] → [`RolloutView`] |
+//! | `DELETE /v1/rollouts/NAME` | → [`RolloutPolicyView`] (before the deletion) |
+//! | `POST /v1/rollouts/NAME` | [`ServerView`] → [`ServerView`]: a server reports its version |
 //! | `GET /v1/replication[?id=ID]` | → `[`[`ReplicationView`]`]` |
 //! | `PUT /v1/replication/ID` | [`ReplicationPut`] → [`ReplicationView`] |
 //! | `DELETE /v1/replication/ID` | → [`ReplicationView`] (before the deletion) |
@@ -63,6 +69,7 @@ mod redact;
 mod refs;
 mod replication;
 mod repositories;
+mod rollouts;
 mod snapshot;
 mod status;
 mod transfers;
@@ -84,6 +91,7 @@ pub use redact::*;
 pub use refs::*;
 pub use replication::*;
 pub use repositories::*;
+pub use rollouts::*;
 pub use snapshot::*;
 pub use status::*;
 pub use transfers::*;

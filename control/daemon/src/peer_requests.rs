@@ -183,6 +183,7 @@ impl Services {
                 self.replication.apply_order(node, &keep, &release).await;
                 Ok(PeerResponse::Done)
             }
+            PeerRequest::Rollout(inner) => self.rollouts.handle(inner).await.map(PeerResponse::Rollout),
             PeerRequest::Reports(ids) => Ok(PeerResponse::Reports(self.replication.reports(&ids))),
             PeerRequest::Mapped(signed) => {
                 self.imports.accept_mapping(&signed).await.map(|()| PeerResponse::Done)

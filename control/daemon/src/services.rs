@@ -19,7 +19,7 @@ use crate::observe::live::Live;
 use crate::observe::reports::ReportProblems;
 use crate::observe::speed_test::SpeedTests;
 use crate::remote::ObjectStores;
-use crate::replication::Replication;
+use crate::replication::{Replication, Rollouts};
 use crate::repositories::Repositories;
 use crate::resolve::Resolver;
 use crate::sync::{AntiEntropy, ReplicatedTable};
@@ -66,6 +66,7 @@ pub struct Services {
     pub(crate) imports: Arc<Imports>,
     pub(crate) uploads: Arc<Uploads>,
     pub(crate) replication: Arc<Replication>,
+    pub(crate) rollouts: Arc<Rollouts>,
     pub(crate) warming: Warming,
     pub(crate) sync: Arc<AntiEntropy>,
     pub(crate) repositories: Arc<Repositories>,
@@ -132,6 +133,7 @@ impl Services {
             Arc::clone(&replication.policies),
         )
         .await?;
+        let rollouts = Arc::new(Rollouts::open(Arc::clone(&replication), setup.repair_after).await?);
         let warming = Warming::new(
             Arc::clone(&cluster),
             Arc::clone(&directory),
@@ -154,6 +156,7 @@ impl Services {
             vec![Arc::clone(&admission) as _, Arc::clone(&replication) as _, Arc::clone(&repositories) as _];
         problem_reporters.extend(cache.map(|cache| cache as Arc<dyn ReportProblems>));
         problem_reporters.push(Arc::clone(&uploads) as _);
+        problem_reporters.push(Arc::clone(&rollouts) as _);
         let live = Arc::new(Live::new(
             Arc::clone(&cluster),
             names.table(),
@@ -174,6 +177,7 @@ impl Services {
             imports,
             uploads,
             replication,
+            rollouts,
             warming,
             sync,
             repositories,

@@ -16,6 +16,7 @@ use crate::directory::Key;
 use crate::hub::{HubLocation, HubRequest, HubResponse};
 use crate::payloads::{FetchStatus, RepositoryRequest, RepositoryResponse, SourceFile, SpotCheckResult};
 use crate::refs::{Change, RefDigest, RefError, RefName};
+use crate::replication::rollout::{RolloutRequest, RolloutResponse};
 use crate::replication::{CopyState, PARTITIONS, Report};
 use crate::signed::Signed;
 use crate::uploads::{UploadRequest, UploadResponse};
@@ -154,6 +155,8 @@ pub enum PeerRequest {
     HoldAuthority(AuthorityCopy),
     /// About the objects of S3 uploads. [`PeerResponse::Upload`].
     Upload(UploadRequest),
+    /// About policies that follow a name. [`PeerResponse::Rollout`]. Since 0.15.0.
+    Rollout(RolloutRequest),
 }
 
 /// A summary of a node's replicated state.
@@ -322,6 +325,8 @@ pub enum PeerResponse {
     Warm(Option<WarmState>),
     /// About the objects of S3 uploads.
     Upload(UploadResponse),
+    /// About policies that follow a name.
+    Rollout(RolloutResponse),
 }
 
 /// A message that cannot be decoded.
@@ -379,6 +384,7 @@ impl PeerRequest {
             }
             Self::Find { keys, .. } | Self::Invalidate { keys, .. } => keys.len() <= MAX_IDS,
             Self::Policies(digests) => digests.len() <= PARTITIONS,
+            Self::Rollout(request) => request.within_limits(),
             Self::Copies(ids) | Self::Reports(ids) => ids.len() <= MAX_POLICY_IDS,
             Self::Keep { keep, release } => keep.len().max(release.len()) <= MAX_POLICY_IDS,
             Self::HoldAuthority(copy) => copy.within_limits(),

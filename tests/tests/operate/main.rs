@@ -11,6 +11,7 @@ mod large_cluster;
 mod output;
 mod prometheus;
 mod replication;
+mod rollout;
 mod scrape;
 
 use std::os::unix::fs::FileExt as _;

@@ -49,6 +49,9 @@ pub struct Put {
     /// Keep modification times; without this, equal directories have equal ids
     #[arg(long)]
     mtime: bool,
+    /// Store this many bytes of standard input instead of PATH. A read-only file may become a part of the store
+    #[arg(long, value_name = "N", hide = true, conflicts_with = "in_place")]
+    stdin_bytes: Option<u64>,
     #[command(flatten)]
     patterns: Patterns,
 }
@@ -82,7 +85,10 @@ impl Put {
             in_place: self.in_place,
             filter: self.patterns.to_filter(""),
         };
-        let summary = put::put(&mut velod, &self.path, options, &interrupt, &mut progress)?;
+        let summary = match self.stdin_bytes {
+            Some(size_bytes) => put::put_stdin(&mut velod, size_bytes)?,
+            None => put::put(&mut velod, &self.path, options, &interrupt, &mut progress)?,
+        };
         let mut deltas = None;
         if let Some(base) = base {
             let limits = Limits { priority: Priority::Normal, interrupt: &interrupt, timeout: BASE_TIMEOUT };

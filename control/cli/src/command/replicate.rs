@@ -1,9 +1,11 @@
 //! `velo replicate`: manages replication policies.
 
+mod follow;
+
 use std::collections::{BTreeMap, HashMap};
 
 use serde_json::json;
-use velo_api::{PeerView, RefView, ReplicationPut, ReplicationView};
+use velo_api::{PeerView, RefView, ReplicationPut, ReplicationView, RolloutTargets};
 use velo_proto::refs::is_internal;
 
 use super::refs;
@@ -16,7 +18,7 @@ use crate::output;
 ///
 /// `velo replicate NAME --copies 3` keeps three copies and spreads them over the zones. `--zone eu=1 --zone
 /// us=1` keeps one copy in each of these zones. Each node holds one copy at most. A policy applies to the
-/// current version of the name. Run the command again after the name gets a new version.
+/// current version of the name. With --follow, it moves to each new version.
 #[derive(Debug, clap::Args)]
 #[command(args_conflicts_with_subcommands = true, subcommand_negates_reqs = true)]
 pub struct Replicate {
@@ -26,11 +28,18 @@ pub struct Replicate {
     #[arg(value_name = "ID|NAME", required = true)]
     content: Option<String>,
     /// Number of copies in the cluster
-    #[arg(long, value_name = "N", required_unless_present = "zone")]
+    #[arg(long, value_name = "N", required_unless_present_any = ["zone", "follow"])]
     copies: Option<u16>,
     /// Minimum number of copies in a zone; may be given for several zones
     #[arg(long, value_name = "ZONE=N", value_parser = zone)]
     zone: Vec<(String, u16)>,
+    /// Keep each new version of the name, and release the previous one. Without --copies, --zone and --nodes,
+    /// all nodes follow
+    #[arg(long)]
+    follow: bool,
+    /// The nodes that follow: `all`, or zones and nodes separated by commas
+    #[arg(long, value_name = "NODES", value_delimiter = ',', requires = "follow", conflicts_with_all = ["copies", "zone"])]
+    nodes: Vec<String>,
 }
 
 #[derive(Debug, clap::Subcommand)]
@@ -40,6 +49,9 @@ enum Action {
         /// Show only this content
         #[arg(value_name = "ID|NAME")]
         content: Option<String>,
+        /// Show the version of the name on each node and server. This is the default for a followed name
+        #[arg(long, requires = "content")]
+        versions: bool,
     },
     /// Remove a replication policy; existing copies become cached content
     Rm {
@@ -63,13 +75,30 @@ impl Replicate {
     pub fn run(self, node: &Node) -> anyhow::Result<()> {
         let control = node.control()?;
         match (self.action, self.content) {
-            (Some(Action::Status { content }), _) => {
+            (Some(Action::Status { content: Some(name), versions }), _)
+                if versions || follow::is_followed(&control, &name)? =>
+            {
+                follow::status(node, &control, &name)
+            }
+            (Some(Action::Rm { content }), _) if follow::is_followed(&control, &content)? => {
+                follow::remove(node, &control, &content)
+            }
+            (Some(Action::Status { content, .. }), _) => {
+                let followed = if content.is_none() { follow::list(&control)? } else { Vec::new() };
                 let id = content.map(|content| node.resolve(&content)).transpose()?.map(|id| id.to_string());
                 let query: Vec<(&str, &str)> = id.iter().map(|id| ("id", id.as_str())).collect();
                 let views: Vec<ReplicationView> = control.get("/v1/replication", &query)?;
                 let names = if node.output.json { HashMap::new() } else { display_names(&control)? };
-                node.output
-                    .result(&json!({ "ok": true, "policies": views }), || format_policies(&views, &names))
+                node.output.result(
+                    &json!({ "ok": true, "policies": views, "followed": followed }),
+                    || match (views.is_empty(), followed.is_empty()) {
+                        (_, true) => format_policies(&views, &names),
+                        (true, false) => follow::format_policies(&followed),
+                        (false, false) => {
+                            [format_policies(&views, &names), follow::format_policies(&followed)].join("\n")
+                        }
+                    },
+                )
             }
             (Some(Action::Rm { content }), _) => {
                 let (id, version) = resolve_policy_target(node, &control, &content)?;
@@ -90,6 +119,12 @@ impl Replicate {
                     if zones.insert(zone.clone(), copies).is_some() {
                         return Err(Failure::usage(format!("--zone {zone} is given twice")));
                     }
+                }
+                if self.follow {
+                    let is_default = self.nodes.is_empty() && self.copies.is_none() && zones.is_empty();
+                    let nodes = if is_default { vec!["all".to_owned()] } else { self.nodes };
+                    let targets = RolloutTargets { nodes, copies: self.copies.unwrap_or_default(), zones };
+                    return follow::set(node, &control, &content, &targets);
                 }
                 let id = node.resolve(&content)?.to_string();
                 let put = ReplicationPut { copies: self.copies.unwrap_or_default(), zones };

@@ -2,6 +2,7 @@
 //! and velod hashes and keeps them.
 
 mod batch;
+mod stdin;
 mod walk;
 
 use std::fs::{File, Metadata};
@@ -27,6 +28,7 @@ use crate::interrupt::Interrupt;
 use crate::progress::Progress;
 use crate::readers;
 use batch::Batch;
+pub use stdin::put_stdin;
 pub use walk::Stamp;
 use walk::{Kind, Root, WalkEntry, points_outside};
 

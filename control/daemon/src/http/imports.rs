@@ -6,14 +6,14 @@ use axum::Json;
 use axum::extract::rejection::PathRejection;
 use axum::extract::{Path, State};
 
-use super::api::{Body, JsonResult};
+use super::api::{Body, JsonResult, Query};
 use super::error::code;
 use super::transfers::refuse_drained;
 use super::{ApiError, App};
 use crate::hub::client::Upstream;
 use crate::imports::{Import, ImportError, Source};
 use crate::remote::redact_url;
-use velo_api::{ErrorView, ImportRequest, ImportView, SnapshotView};
+use velo_api::{ErrorView, ImportRequest, ImportView, ListedFile, PartRequest, PartView, SnapshotView};
 
 fn view(import: &Import) -> ImportView {
     // Both lists can be long, so only the final state includes them.
@@ -46,8 +46,15 @@ fn view(import: &Import) -> ImportView {
     }
 }
 
+#[derive(serde::Deserialize)]
+pub(super) struct StartQuery {
+    #[serde(default)]
+    on_demand: bool,
+}
+
 pub(super) async fn start(
     State(app): State<App>,
+    Query(query): Query<StartQuery>,
     Body(request): Body<ImportRequest>,
 ) -> JsonResult<ImportView> {
     refuse_drained(&app)?;
@@ -55,7 +62,8 @@ pub(super) async fn start(
         return Err(ApiError::invalid("the URL is too long"));
     }
     let hub = select_upstream(&request, &app.services.imports.hub_url, std::env::var("HF_TOKEN").ok());
-    Ok(Json(view(&app.services.imports.import(Source { url: request.url, hub, filter: request.filter }))))
+    let source = Source { url: request.url, hub, filter: request.filter };
+    Ok(Json(view(&app.services.imports.start(source, query.on_demand))))
 }
 
 /// Selects the hub and the token for an import request.
@@ -92,6 +100,32 @@ pub(super) async fn snapshot(
         ApiError::not_found(format!("{url} is not a repository of the hub, or has not been listed yet"))
     };
     import.snapshot().map(Json).ok_or_else(not_found)
+}
+
+pub(super) async fn files(
+    State(app): State<App>,
+    path: Result<Path<u64>, PathRejection>,
+) -> JsonResult<Option<Vec<ListedFile>>> {
+    Ok(Json(find(&app, path)?.listed.get().map(|listed| {
+        let files = listed.files.iter();
+        files
+            .map(|(path, file)| ListedFile { path: path.clone(), size_bytes: file.size_bytes.unwrap_or(0) })
+            .collect()
+    })))
+}
+
+pub(super) async fn part(
+    State(app): State<App>,
+    path: Result<Path<u64>, PathRejection>,
+    Body(request): Body<PartRequest>,
+) -> JsonResult<Option<PartView>> {
+    let import = find(&app, path)?;
+    let part = app.services.imports.poll_part(&import, request.file, request.offset).await?;
+    Ok(Json(part.map(|part| PartView {
+        id: part.blob.to_string(),
+        start: part.bytes.start,
+        end: part.bytes.end,
+    })))
 }
 
 pub(super) async fn cancel(

@@ -13,6 +13,7 @@ mod imports;
 mod page;
 mod replication;
 mod repositories;
+mod rollouts;
 mod transfers;
 mod warm;
 
@@ -96,6 +97,11 @@ pub(crate) fn router(services: Arc<Services>, token: &str, addresses: Addresses,
         .route("/v1/jobs", get(transfers::jobs))
         .route("/v1/jobs/{job}", get(transfers::job).delete(transfers::cancel))
         .route("/v1/jobs/{job}/events", get(transfers::events))
+        .route("/v1/rollouts", get(rollouts::list))
+        .route(
+            "/v1/rollouts/{*name}",
+            get(rollouts::status).put(rollouts::set).delete(rollouts::remove).post(rollouts::report),
+        )
         .route("/v1/replication", get(replication::status))
         .route("/v1/replication/{id}", put(replication::set).delete(replication::remove))
         .route("/v1/repositories", get(repositories::list))
@@ -105,6 +111,7 @@ pub(crate) fn router(services: Arc<Services>, token: &str, addresses: Addresses,
         .route("/v1/imports", post(imports::start))
         .route("/v1/imports/{import}", get(imports::status).delete(imports::cancel))
         .route("/v1/imports/{import}/snapshot", get(imports::snapshot))
+        .route("/v1/imports/{import}/files", get(imports::files).post(imports::part))
         .route("/v1/warm", post(warm::begin))
         .route("/v1/warm/{warm}", get(warm::status).delete(warm::stop))
         .route("/v1/origin/put", post(transfers::origin_put))

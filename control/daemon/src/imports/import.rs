@@ -1,8 +1,8 @@
 //! Runs an import for a caller on this node: lists a URL, fetches its files, and reports the progress and the
 //! resulting id.
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -13,9 +13,11 @@ use velo_object::{BlobId, ObjectId, ObjectKind, SizedBlob};
 use velo_proto::payloads::SourceFile;
 
 use super::list::{Directory, Listing, Source};
+use super::on_demand::ListedFiles;
+use super::partial::Part;
 use super::tree::build_tree;
 use super::{ImportError, Imports, catch_panic, version};
-use crate::remote::{Validator, VersionCheck, current_delay, redact_url, server};
+use crate::remote::{RemoteError, Validator, VersionCheck, current_delay, redact_url, server};
 use crate::velod::VelodError;
 use velo_api::{SkippedFile, SnapshotView};
 
@@ -24,13 +26,15 @@ use velo_api::{SkippedFile, SnapshotView};
 const MAX_CONCURRENT_FILES: usize = 8;
 /// Time without a status request after which an import is cancelled.
 const ABANDON_TIMEOUT: Duration = Duration::from_secs(60);
+/// The same for an import on demand, which does no work while its caller processes a file.
+const ON_DEMAND_ABANDON_TIMEOUT: Duration = Duration::from_secs(3600);
 /// Number of imports above which finished ones are dropped.
 const MAX_IMPORTS: usize = 256;
 /// Maximum number of downloads of a file whose holders disappear before it reaches this node.
 const MAX_ATTEMPTS: usize = 4;
 /// Interval between checks whether an import is still wanted.
 const CANCEL_POLL_INTERVAL: Duration = Duration::from_millis(200);
-/// Identifies [`RemoteError::Changed`](crate::remote::RemoteError) in the error text from another node of any
+/// Identifies [`RemoteError::Changed`] in the error text from another node of any
 /// release.
 const CHANGED_TEXT: &str = "was changed while it was read";
 /// Maximum number of restarts for a file that changes during its download.
@@ -67,6 +71,8 @@ pub(crate) struct Import {
     file_progress: Mutex<Vec<Arc<AtomicU64>>>,
     result: Mutex<Option<Result<ObjectId, ImportError>>>,
     last_polled: Mutex<Instant>,
+    /// The files of an import on demand, once they are listed.
+    pub(crate) listed: OnceLock<ListedFiles>,
 }
 
 impl Import {
@@ -84,6 +90,7 @@ impl Import {
             file_progress: Mutex::default(),
             result: Mutex::default(),
             last_polled: Mutex::new(Instant::now()),
+            listed: OnceLock::new(),
         }
     }
 
@@ -136,7 +143,15 @@ impl Import {
     }
 
     fn is_abandoned(&self) -> bool {
-        self.last_polled.lock().elapsed() >= ABANDON_TIMEOUT
+        let timeout = if self.listed.get().is_some() { ON_DEMAND_ABANDON_TIMEOUT } else { ABANDON_TIMEOUT };
+        self.last_polled.lock().elapsed() >= timeout
+    }
+
+    /// Waits until the import has ended or is abandoned.
+    async fn wait_until_unwanted(&self) {
+        while !self.is_abandoned() && self.result.lock().is_none() {
+            tokio::time::sleep(CANCEL_POLL_INTERVAL).await;
+        }
     }
 
     fn add_progress_counter(&self) -> Arc<AtomicU64> {
@@ -157,7 +172,12 @@ impl Imports {
     }
 
     /// Starts importing a URL into this node's store.
-    pub(crate) fn import(self: &Arc<Self>, mut source: Source) -> Arc<Import> {
+    pub(crate) fn import(self: &Arc<Self>, source: Source) -> Arc<Import> {
+        self.start(source, false)
+    }
+
+    /// Starts an import. With `on_demand`, it waits for [`Self::poll_part`] if the listing allows that.
+    pub(crate) fn start(self: &Arc<Self>, mut source: Source, on_demand: bool) -> Arc<Import> {
         source.hub.token.take_if(|token| self.hub_client.namespace.is_key(Some(token)));
         let mut imports = self.imports.lock();
         let number = imports.last_key_value().map_or(1, |(last, _)| last + 1);
@@ -171,23 +191,68 @@ impl Imports {
         drop(imports);
         let (this, running) = (Arc::clone(self), Arc::clone(&import));
         tokio::spawn(async move {
-            let cancelled = async {
-                while !running.is_abandoned() && running.result.lock().is_none() {
-                    tokio::time::sleep(CANCEL_POLL_INTERVAL).await;
-                }
-            };
             tokio::select! {
-                finished = catch_panic(&source.url, this.run_import(&source, &running)) => running.finish(finished),
-                () = cancelled => this.cancel(&running),
+                finished = catch_panic(&source.url, this.run_import(&source, &running, on_demand)) => running.finish(finished),
+                () = running.wait_until_unwanted() => this.cancel(&running),
             }
         });
         import
     }
 
-    async fn run_import(self: &Arc<Self>, source: &Source, import: &Import) -> Result<ObjectId, ImportError> {
+    /// Fetches the part of a listed file that has the byte `offset`. Returns `None` if it has not arrived yet.
+    pub(crate) async fn poll_part(
+        self: &Arc<Self>,
+        import: &Arc<Import>,
+        index: usize,
+        offset: u64,
+    ) -> Result<Option<Part>, ImportError> {
+        import.result().transpose()?;
+        let invalid =
+            || RemoteError::Url(format!("the import has listed no file {index} with a byte {offset}"));
+        let listed = import.listed.get().ok_or_else(invalid)?;
+        let file = listed.files.get(index).filter(|(_, file)| offset == 0 || Some(offset) < file.size_bytes);
+        let (file, token) = (file.ok_or_else(invalid)?.1.clone(), listed.token.clone());
+        let (this, running) = (Arc::clone(self), Arc::clone(import));
+        let fetch = async move {
+            let done_bytes = running.add_progress_counter();
+            tokio::select! {
+                part = catch_panic(&file.url, this.fetch_part(&file, token.as_deref(), offset, &done_bytes)) => part,
+                () = running.wait_until_unwanted() => Err(ImportError::Cancelled(running.url.clone())),
+            }
+        };
+        listed.poll_part((index, offset), fetch).await.transpose()
+    }
+
+    async fn fetch_part(
+        self: &Arc<Self>,
+        file: &SourceFile,
+        token: Option<&str>,
+        offset: u64,
+        done_bytes: &AtomicU64,
+    ) -> Result<Part, ImportError> {
+        for _ in 0..MAX_ATTEMPTS {
+            let (part, mapping) = self.mapped_part_at(file, token, offset, done_bytes).await?;
+            if self.puller.pull(&mapping, done_bytes).await? {
+                done_bytes.store(part.bytes.end.saturating_sub(offset), Ordering::Relaxed);
+                return Ok(part);
+            }
+        }
+        Err(ImportError::Lost(file.url.clone()))
+    }
+
+    async fn run_import(
+        self: &Arc<Self>,
+        source: &Source,
+        import: &Import,
+        on_demand: bool,
+    ) -> Result<ObjectId, ImportError> {
         let token = source.hub.token.as_deref();
         let (listing, snapshot) = self.sources.list(source).await?;
         *import.snapshot.lock() = snapshot;
+        if on_demand && let Some(listed) = ListedFiles::new(&listing, token) {
+            let _ = import.listed.set(listed);
+            return std::future::pending().await;
+        }
         let content = match listing {
             Listing::Directory(directory) => return self.fetch_directory(directory, token, import).await,
             Listing::File(file) => {

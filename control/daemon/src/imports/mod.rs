@@ -9,6 +9,7 @@
 //! 5. Other nodes fetch the blob from its holders (`pull.rs`), and join the segments (`assemble.rs`).
 //!
 //! A directory becomes the tree of its files, and every node makes the same tree.
+//! A caller can instead request single files as it reads them (`on_demand.rs`).
 //!
 //! **Architecture invariant:** no reader sees a byte of a file before the blob with that byte has a known id
 //! and matches the server's metadata. That blob is the complete file if the server reports a digest, and
@@ -23,6 +24,7 @@ mod in_flight;
 mod limit_share;
 mod list;
 mod mapping;
+mod on_demand;
 mod partial;
 mod pull;
 mod segments;

@@ -38,30 +38,41 @@ impl Imports {
         file: &SourceFile,
         offset: u64,
     ) -> Result<Part, ImportError> {
+        Ok(self.mapped_part_at(file, None, offset, &AtomicU64::new(0)).await?.0)
+    }
+
+    /// Like [`Self::part_at`], and also returns the mapping of the part.
+    pub(super) async fn mapped_part_at(
+        self: &Arc<Self>,
+        file: &SourceFile,
+        token: Option<&str>,
+        offset: u64,
+        done_bytes: &AtomicU64,
+    ) -> Result<(Part, Mapping), ImportError> {
+        let complete_file = |mapping: Mapping| (Part::complete_file(&mapping), mapping);
         let key = file.key();
         if let Some((mapping, _)) = self.mappings.get(&key).await
             && self.mappings.has_holder(&mapping).await
         {
-            return Ok(Part::complete_file(&mapping));
+            return Ok(complete_file(mapping));
         }
         let segment_index = offset / segment_bytes(file.size_bytes.unwrap_or(0));
-        let parts = segments(file).filter(|_| !file.version.is_digest());
+        let parts = segments(file).filter(|_| !file.version.is_digest() && token.is_none());
         let segment = parts.and_then(|mut parts| parts.nth(usize::try_from(segment_index).ok()?));
-        let unused_progress = AtomicU64::new(0);
         let Some(segment) = segment.filter(|_| self.in_flight.is_segmented(&key) != Some(false)) else {
-            return Ok(Part::complete_file(&self.in_flight.fetch(file, None, &unused_progress).await?));
+            return Ok(complete_file(self.in_flight.fetch(file, token, done_bytes).await?));
         };
         // A running import has already queried the witnesses.
         if self.in_flight.is_segmented(&key).is_none()
             && let Some(mapping) = self.mappings.fetch_from_witnesses(&key, file).await
             && self.mappings.has_holder(&mapping).await
         {
-            return Ok(Part::complete_file(&mapping));
+            return Ok(complete_file(mapping));
         }
-        let mapping = self.dispatcher.download(&segment, None, &unused_progress).await?;
+        let mapping = self.dispatcher.download(&segment, token, done_bytes).await?;
         self.in_flight.fetch_in_background(file);
         let start = segment.part.map_or(0, |(start, _)| start);
-        Ok(Part { blob: mapping.blob, bytes: start..start + mapping.size_bytes })
+        Ok((Part { blob: mapping.blob, bytes: start..start + mapping.size_bytes }, mapping))
     }
 }
 

@@ -129,6 +129,8 @@ pub struct Metrics {
     pub upload_publications: IntCounter,
     /// Policies that this node reconciles and that lack copies.
     pub replication_deficit: IntGauge,
+    /// Followed names whose current version this node lacks.
+    pub rollouts_behind: IntGauge,
     /// Peers that are much slower than others under load.
     pub slow_sources: IntGauge,
     /// Whether velod is reachable.
@@ -284,6 +286,7 @@ impl Metrics {
                 "replication_deficit",
                 "Objects managed by this node that have fewer copies than their policy requires",
             ),
+            rollouts_behind: gauge("rollouts_behind", "Followed names whose current version this node lacks"),
             slow_sources: gauge("slow_sources", "Peers that are much slower than others under load"),
             velod_up: gauge("velod_up", "Whether velod answers"),
             authority_holders: gauge(

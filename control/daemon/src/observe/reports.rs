@@ -2,7 +2,7 @@
 
 use crate::cluster::admission::Admission;
 use crate::now_ms;
-use crate::replication::Replication;
+use crate::replication::{Replication, Rollouts};
 use crate::repositories::Repositories;
 use crate::transfers::cache::Cache;
 use crate::uploads::Uploads;
@@ -56,6 +56,18 @@ impl ReportProblems for Replication {
 impl ReportProblems for Uploads {
     fn problems(&self) -> Vec<(Severity, String)> {
         self.failures().into_iter().map(|text| (Severity::Warning, text)).collect()
+    }
+}
+
+impl ReportProblems for Rollouts {
+    fn problems(&self) -> Vec<(Severity, String)> {
+        let problem = |(name, error)| {
+            (
+                Severity::Warning,
+                format!("this node cannot follow {name} ({error}): see `velo replicate status {name}`"),
+            )
+        };
+        self.follower.failures().into_iter().map(problem).collect()
     }
 }
 

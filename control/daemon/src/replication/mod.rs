@@ -2,11 +2,13 @@
 //!
 //! `service.rs` enforces policies and keeps copies. `accept.rs` verifies and stores the policies of other
 //! members. `refill.rs` fetches pinned content that was lost with a disk. `chains.rs` handles versions that
-//! are stored as deltas.
+//! are stored as deltas. `rollout/` has the policies that follow a name.
 
 mod accept;
 mod chains;
 mod refill;
+mod rollout;
 mod service;
 
+pub(crate) use rollout::{MemberStatus, Rollouts};
 pub(crate) use service::{PolicyError, Replication};

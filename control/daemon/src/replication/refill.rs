@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use futures_util::{StreamExt as _, stream};
 use velo_object::{NodeId, ObjectId, PIECE_BYTES};
+use velo_socket::Priority;
 
 use super::Replication;
 use crate::endpoint::content::as_blob;
@@ -110,7 +111,7 @@ impl Replication {
         if self.is_drained() || self.is_complete(id).await.unwrap_or(true) {
             return;
         }
-        match self.fetch(id, || !self.is_drained()).await {
+        match self.fetch(id, Priority::Background, &|_| !self.is_drained()).await {
             Ok(()) => tracing::info!(%id, "fetched lost pinned content again"),
             Err(error) => {
                 tracing::warn!(%id, error, "cannot fetch lost pinned content; retrying")

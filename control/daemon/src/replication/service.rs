@@ -35,6 +35,9 @@ const COPIES_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum wait for a holder, after which the fetch frees its slot.
 const SOURCE_TIMEOUT: Duration = Duration::from_secs(30);
 
+/// Decides whether a fetch continues, given the time for which it has had no source.
+type IsNeeded<'a> = &'a (dyn Fn(Duration) -> bool + Sync);
+
 /// Failure to set or remove a policy.
 #[derive(Debug, thiserror::Error)]
 pub enum PolicyError {
@@ -66,6 +69,8 @@ pub(crate) struct Replication {
     pub(crate) policies: Arc<Mutex<Policies>>,
     reconciler: Mutex<Reconciler>,
     pub(crate) keeper: Mutex<Keeper>,
+    /// The number of followed names that need each policy pin. It is locked while a pin is released.
+    claims: tokio::sync::Mutex<HashMap<ObjectId, usize>>,
     pub(super) changed: Notify,
     /// Serialises writes, so that the persisted policy is never older than the visible one.
     pub(super) policy_writes: tokio::sync::Mutex<()>,
@@ -96,6 +101,7 @@ impl Replication {
             names: Box::new(names),
             policies,
             keeper: Mutex::default(),
+            claims: tokio::sync::Mutex::default(),
             changed: Notify::new(),
             policy_writes: tokio::sync::Mutex::new(()),
         }
@@ -301,7 +307,7 @@ impl Replication {
             }
         }
         for id in released {
-            match self.velod.set_policy_pin(&id, false).await {
+            match self.unpin(id).await {
                 Ok(()) => {
                     tracing::info!(%id, "enough other nodes have the content: this copy can be evicted")
                 }
@@ -312,6 +318,33 @@ impl Replication {
             }
         }
         self.changed.notify_one();
+    }
+
+    /// Keeps the policy pin of `id` from being released, on behalf of a followed name.
+    pub(super) async fn claim(&self, id: ObjectId) {
+        *self.claims.lock().await.entry(id).or_default() += 1;
+    }
+
+    /// Undoes one [`Self::claim`].
+    pub(super) async fn release_claim(&self, id: ObjectId) {
+        let mut claims = self.claims.lock().await;
+        if let Some(count @ 2..) = claims.remove(&id) {
+            claims.insert(id, count - 1);
+        }
+        drop(claims);
+        if let Err(error) = self.unpin(id).await {
+            tracing::debug!(%error, %id, "cannot release a copy; retrying later");
+            self.keeper.lock().restore(id);
+        }
+    }
+
+    /// Releases a policy pin unless it is still needed. Policies of ids and of names share one pin.
+    async fn unpin(&self, id: ObjectId) -> Result<(), VelodError> {
+        let claims = self.claims.lock().await;
+        if claims.contains_key(&id) || self.keeper.lock().is_kept(&id).is_some() {
+            return Ok(());
+        }
+        self.velod.set_policy_pin(&id, false).await
     }
 
     /// Loads the policy pins of the previous run.
@@ -329,7 +362,7 @@ impl Replication {
             self.keeper.lock().release_unwanted(&policies)
         };
         for id in unwanted {
-            if let Err(error) = self.velod.set_policy_pin(&id, false).await {
+            if let Err(error) = self.unpin(id).await {
                 tracing::debug!(%error, %id, "cannot release a copy; retrying later");
                 self.keeper.lock().restore(id);
             }
@@ -338,12 +371,13 @@ impl Replication {
             let Some(id) = self.keeper.lock().poll_fetch(Instant::now()) else { return };
             let this = Arc::clone(self);
             tokio::spawn(async move {
-                let fetched = this.pin_and_fetch(id).await;
+                let is_needed = |_| this.keeper.lock().is_kept(&id).is_some();
+                let fetched = this.pin_and_fetch(id, Priority::Background, &is_needed).await;
                 if let Err(error) = &fetched {
                     tracing::warn!(%id, error, "cannot fetch a copy that a policy requires; retrying");
                 }
                 let wanted = this.keeper.lock().handle_done(Instant::now(), &id, fetched.is_ok());
-                if !wanted && let Err(error) = this.velod.set_policy_pin(&id, false).await {
+                if !wanted && let Err(error) = this.unpin(id).await {
                     tracing::debug!(%error, %id, "the copy will be released after the next start");
                 }
                 this.changed.notify_one();
@@ -352,46 +386,59 @@ impl Replication {
     }
 
     /// Pins and fetches a copy. Pinning comes first, so that no part is evicted during the fetch.
-    async fn pin_and_fetch(self: &Arc<Self>, id: ObjectId) -> Result<(), String> {
+    pub(super) async fn pin_and_fetch(
+        &self,
+        id: ObjectId,
+        priority: Priority,
+        is_needed: IsNeeded<'_>,
+    ) -> Result<(), String> {
         let to_message = |error: VelodError| error.to_string();
         // A drained node pins a complete copy, but fetches nothing.
         if self.cluster.drained.load(Ordering::Relaxed) && !self.is_complete(id).await.map_err(to_message)? {
             return Err("this node is drained and fetches nothing (`velo drain --undo`)".to_owned());
         }
+        // A release that is already under way must not overtake this pin.
+        drop(self.claims.lock().await);
         self.velod.set_policy_pin(&id, true).await.map_err(to_message)?;
-        self.fetch(id, || self.keeper.lock().is_kept(&id).is_some()).await
+        self.fetch(id, priority, is_needed).await
     }
 
-    /// Fetches content at background priority while `is_needed` returns true.
+    /// Fetches content while `is_needed` returns true.
     pub(super) async fn fetch(
         &self,
         id: ObjectId,
-        is_needed: impl Fn() -> bool + Sync,
+        priority: Priority,
+        is_needed: IsNeeded<'_>,
     ) -> Result<(), String> {
         let to_message = |error: VelodError| error.to_string();
         let Some(Plan { chain, missing, .. }) =
             self.transfers.chain_to_keep(id.blob).await.map_err(to_message)?
         else {
-            return self.fetch_root(id, &is_needed).await;
+            return self.fetch_root(id, priority, is_needed).await;
         };
         for part in missing {
-            self.fetch_root(ObjectId { kind: ObjectKind::Blob, blob: part }, &is_needed).await?;
+            self.fetch_root(ObjectId { kind: ObjectKind::Blob, blob: part }, priority, is_needed).await?;
         }
         self.velod.pin_chain(&chain, ChainPin::Existing).await.map_err(to_message)?;
         self.publish_links(chain.links).await;
         Ok(())
     }
 
-    async fn fetch_root(&self, id: ObjectId, is_needed: &(dyn Fn() -> bool + Sync)) -> Result<(), String> {
+    async fn fetch_root(
+        &self,
+        id: ObjectId,
+        priority: Priority,
+        is_needed: IsNeeded<'_>,
+    ) -> Result<(), String> {
         let to_message = |error: VelodError| error.to_string();
-        let job = self.transfers.fetch_to_store(id, None, Priority::Background).await.map_err(to_message)?;
+        let job = self.transfers.fetch_to_store(id, None, priority).await.map_err(to_message)?;
         let mut progress = self.transfers.follow(job, TICK / 4).await.map_err(to_message)?;
         while progress.poll().await.map_err(|job_error| job_error.to_string())? {
             if progress.time_without_source() >= SOURCE_TIMEOUT {
                 progress.cancel().await;
                 return Err("no reachable member serves the content".to_owned());
             }
-            if !is_needed() {
+            if !is_needed(progress.time_without_source()) {
                 progress.cancel().await;
                 return Err("the copy is no longer needed".to_owned());
             }
@@ -449,11 +496,11 @@ impl Replication {
 
 /// The amount of a blob, tree or chain that is stored locally.
 #[derive(Debug, Clone, Copy, Default)]
-struct Completeness {
-    complete: bool,
-    done_bytes: u64,
+pub(super) struct Completeness {
+    pub(super) complete: bool,
+    pub(super) done_bytes: u64,
     /// The total size, as far as it is known.
-    total_bytes: u64,
+    pub(super) total_bytes: u64,
 }
 
 impl Completeness {
@@ -475,7 +522,7 @@ impl Replication {
 
     /// Returns how much of an object or its delta chain is stored locally, or `None` if neither is known
     /// here.
-    async fn completeness(&self, id: ObjectId) -> Result<Option<Completeness>, VelodError> {
+    pub(super) async fn completeness(&self, id: ObjectId) -> Result<Option<Completeness>, VelodError> {
         let stored = self.stored_completeness(id).await?;
         if stored.is_some_and(|stored| stored.complete) {
             return Ok(stored);

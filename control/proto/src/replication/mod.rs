@@ -18,6 +18,7 @@ mod keeper;
 mod placing;
 mod policy;
 mod reconciler;
+pub mod rollout;
 
 pub use grace_period::STARTUP_GRACE;
 pub use keeper::{Keeper, MAX_POLICY_FETCHES, VerifiedCopy};

@@ -1,0 +1,170 @@
+//! Handlers for `/v1/rollouts`: policies that follow a name, and the versions on each node.
+
+use std::collections::BTreeSet;
+
+use axum::Json;
+use axum::extract::rejection::PathRejection;
+use axum::extract::{Path, State};
+use axum::http::StatusCode;
+use velo_api::{RolloutNode, RolloutPolicyView, RolloutTargets, RolloutView, ServerView};
+use velo_proto::refs::RefName;
+use velo_proto::replication::CopyRequirement;
+use velo_proto::replication::rollout::{NameVersion, ServerState, Targets};
+
+use super::api::{Body, JsonResult, find_member};
+use super::{ApiError, App};
+use crate::replication::MemberStatus;
+
+type NamePath = Result<Path<String>, PathRejection>;
+
+fn parse_name(path: NamePath) -> Result<RefName, ApiError> {
+    path?.0.parse().map_err(ApiError::invalid)
+}
+
+fn parse_targets(app: &App, request: RolloutTargets) -> Result<Targets, ApiError> {
+    if request.nodes.is_empty() {
+        return CopyRequirement::new(request.copies, request.zones)
+            .map(Targets::Copies)
+            .map_err(ApiError::invalid);
+    }
+    if request.copies > 0 || !request.zones.is_empty() {
+        return Err(ApiError::invalid("give either nodes or a number of copies"));
+    }
+    let (mut zones, mut nodes) = (BTreeSet::new(), BTreeSet::new());
+    for text in request.nodes {
+        if text == "all" {
+            return Ok(Targets::All);
+        }
+        if app.services.cluster.roster().iter().any(|entry| entry.member.record.zone == text) {
+            zones.insert(text);
+        } else if app.services.cluster.roster().find(&text).is_empty() {
+            return Err(ApiError::not_found(format!(
+                "`{text}` is neither a zone nor a node: `velo peers` lists them"
+            )));
+        } else {
+            nodes.insert(find_member(&app.services, &text)?);
+        }
+    }
+    Ok(Targets::Listed { zones, nodes })
+}
+
+fn targets_view(targets: Targets) -> RolloutTargets {
+    let nodes = match targets {
+        Targets::All => vec!["all".to_owned()],
+        Targets::Listed { zones, nodes } => {
+            zones.into_iter().chain(nodes.iter().map(|node| node.short())).collect()
+        }
+        Targets::Copies(CopyRequirement { copies, zones }) => {
+            return RolloutTargets { nodes: Vec::new(), copies, zones };
+        }
+    };
+    RolloutTargets { nodes, ..RolloutTargets::default() }
+}
+
+fn node_view(app: &App, current: Option<NameVersion>, status: MemberStatus) -> RolloutNode {
+    let MemberStatus { member, is_target, state } = status;
+    let state_name = match &state {
+        None if !member.is_supported => "unsupported",
+        None => "unreachable",
+        Some(state) if current.is_some() && state.complete == current && (state.is_pinned || !is_target) => {
+            "current"
+        }
+        Some(state) if state.error.is_some() => "failed",
+        Some(_) if is_target && current.is_some() => "fetching",
+        Some(state) if state.complete.is_some() => "behind",
+        Some(_) => "absent",
+    };
+    let state = state.unwrap_or_default();
+    let server_view = |server: ServerState| ServerView {
+        server: server.server,
+        id: server.running.map(|running| running.id.to_string()),
+        version: server.running.map(|running| running.version),
+        pause_ms: server.pause_ms,
+        error: server.error,
+    };
+    RolloutNode {
+        node: member.node.to_hex(),
+        name: app.services.cluster.name_of(&member.node),
+        zone: member.zone,
+        target: is_target,
+        state: state_name.to_owned(),
+        id: state.complete.map(|complete| complete.id.to_string()),
+        version: state.complete.map(|complete| complete.version),
+        done_bytes: state.done_bytes,
+        total_bytes: state.total_bytes,
+        error: state.error,
+        servers: state.servers.into_iter().map(server_view).collect(),
+    }
+}
+
+async fn view(app: &App, name: &RefName) -> JsonResult<RolloutView> {
+    let targets = app.services.rollouts.policies.table().get(name).cloned();
+    if targets.is_none() && app.services.names.resolve_name(name).is_none() {
+        return Err(ApiError::not_found(format!("there is no name `{name}`: `velo ref ls` lists them")));
+    }
+    let (current, statuses) = app.services.rollouts.status(name, targets.as_ref()).await;
+    let mut nodes: Vec<_> = statuses.into_iter().map(|status| node_view(app, current, status)).collect();
+    nodes.sort_by(|a, b| (&a.zone, &a.name, &a.node).cmp(&(&b.zone, &b.name, &b.node)));
+    Ok(Json(RolloutView {
+        name: name.to_string(),
+        id: current.map(|current| current.id.to_string()),
+        version: current.map(|current| current.version),
+        targets: targets.map(targets_view),
+        nodes,
+    }))
+}
+
+pub(super) async fn list(State(app): State<App>) -> Json<Vec<RolloutPolicyView>> {
+    let table = app.services.rollouts.policies.table();
+    let views = table.iter().map(|(name, targets)| RolloutPolicyView {
+        name: name.to_string(),
+        targets: targets_view(targets.clone()),
+    });
+    Json(views.collect())
+}
+
+pub(super) async fn status(State(app): State<App>, path: NamePath) -> JsonResult<RolloutView> {
+    view(&app, &parse_name(path)?).await
+}
+
+pub(super) async fn set(
+    State(app): State<App>,
+    path: NamePath,
+    Body(request): Body<RolloutTargets>,
+) -> JsonResult<RolloutView> {
+    let (name, targets) = (parse_name(path)?, parse_targets(&app, request)?);
+    app.services.rollouts.policies.set(name.clone(), Some(targets)).await?;
+    view(&app, &name).await
+}
+
+pub(super) async fn remove(State(app): State<App>, path: NamePath) -> JsonResult<RolloutPolicyView> {
+    let (name, policies) = (parse_name(path)?, &app.services.rollouts.policies);
+    let targets = policies.table().get(&name).cloned();
+    let targets = targets.ok_or_else(|| ApiError::not_found(format!("no policy follows `{name}`")))?;
+    policies.set(name.clone(), None).await?;
+    Ok(Json(RolloutPolicyView { name: name.into(), targets: targets_view(targets) }))
+}
+
+pub(super) async fn report(
+    State(app): State<App>,
+    path: NamePath,
+    Body(report): Body<ServerView>,
+) -> JsonResult<ServerView> {
+    let ServerView { server, id, version, pause_ms, error } = report.clone();
+    let running = match (id, version) {
+        (Some(id), Some(version)) => {
+            Some(NameVersion { id: id.parse().map_err(ApiError::invalid)?, version })
+        }
+        (None, None) => None,
+        _ => return Err(ApiError::invalid("give both `id` and `version`, or neither")),
+    };
+    if !app
+        .services
+        .rollouts
+        .servers
+        .report(parse_name(path)?, ServerState { server, running, pause_ms, error })
+    {
+        return Err(ApiError::new(StatusCode::CONFLICT, "limit", "too many servers report to this node"));
+    }
+    Ok(Json(report))
+}

@@ -1,0 +1,240 @@
+//! Keeps the current version of each name that this node is a target of.
+//!
+//! **Invariant:** a version stays pinned until its successor is complete here, the policy or the name is
+//! removed, or all new targets have confirmed a version that is at least as new.
+//!
+//! A fetch that makes progress is finished even if the name changes again. Otherwise a node that is slower
+//! than the publisher would never complete a version.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+use velo_proto::refs::RefName;
+use velo_proto::replication::rollout::{MemberState, NameVersion};
+use velo_socket::Priority;
+
+use super::members::Members;
+use super::policies::PolicyStore;
+use crate::replication::service::Replication;
+use crate::velod::VelodError;
+
+/// The table of the metadata database: the pinned version by name.
+const TABLE: &str = "followed";
+/// Interval at which the followed names are compared with the pinned versions.
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// Interval at which the targets are checked. It is also the polling interval of an idle node.
+const PLACEMENT_INTERVAL: Duration = Duration::from_secs(1);
+/// Delay before an unfinished step is repeated.
+const RETRY_DELAY: Duration = Duration::from_secs(3);
+/// Time without a source after which the fetch of a replaced version is abandoned.
+const STALL_TIMEOUT: Duration = Duration::from_secs(2);
+/// Maximum number of names that are updated at a time.
+const MAX_CONCURRENT_STEPS: usize = 16;
+
+/// The local state of one name.
+#[derive(Debug, Clone, Default)]
+struct Followed {
+    is_target: bool,
+    pinned: Option<NameVersion>,
+    is_busy: bool,
+    /// The goal of the last step, and the time at which it ended.
+    last_step: Option<(Option<NameVersion>, Instant)>,
+    error: Option<String>,
+}
+
+pub(crate) struct Follower {
+    replication: Arc<Replication>,
+    policies: Arc<PolicyStore>,
+    members: Arc<Members>,
+    names: Mutex<BTreeMap<RefName, Followed>>,
+}
+
+impl Follower {
+    pub(super) async fn open(
+        replication: Arc<Replication>,
+        policies: Arc<PolicyStore>,
+        members: Arc<Members>,
+    ) -> Result<Self, VelodError> {
+        let records = replication.velod.metadata_scan(TABLE).await?;
+        let pins = if records.is_empty() { Vec::new() } else { replication.velod.policy_pins().await? };
+        let (pins, mut names) = (BTreeSet::from_iter(pins), BTreeMap::new());
+        for (_, value) in records {
+            // An earlier release that ran in between has released the pin.
+            if let Ok((name, version)) = postcard::from_bytes::<(RefName, NameVersion)>(&value)
+                && pins.contains(&version.id)
+            {
+                replication.claim(version.id).await;
+                names.insert(name, Followed { pinned: Some(version), ..Followed::default() });
+            }
+        }
+        Ok(Self { replication, policies, members, names: Mutex::new(names) })
+    }
+
+    /// Returns the versions of a name, newest first.
+    fn history(&self, name: &RefName) -> Vec<NameVersion> {
+        let refs = self.replication.names.refs();
+        let values = refs.live(name).into_iter().flat_map(|state| &state.current.record.values);
+        values.filter_map(|value| Some(NameVersion { id: value.id?, version: value.version })).collect()
+    }
+
+    pub(super) fn current(&self, name: &RefName) -> Option<NameVersion> {
+        self.history(name).first().copied()
+    }
+
+    fn followed(&self, name: &RefName) -> Followed {
+        self.names.lock().get(name).cloned().unwrap_or_default()
+    }
+
+    /// Returns the names whose last update has failed, with the reasons.
+    pub(crate) fn failures(&self) -> Vec<(RefName, String)> {
+        let names = self.names.lock();
+        names.iter().filter_map(|(name, followed)| Some((name.clone(), followed.error.clone()?))).collect()
+    }
+
+    /// Checks which version is in the store. The name needs no policy.
+    pub(super) async fn state(&self, name: &RefName) -> Result<MemberState, VelodError> {
+        let Followed { pinned, error, .. } = self.followed(name);
+        let mut state = MemberState { error, ..MemberState::default() };
+        for (index, version) in self.history(name).into_iter().chain(pinned).enumerate() {
+            let local = self.replication.completeness(version.id).await?.unwrap_or_default();
+            if index == 0 {
+                (state.done_bytes, state.total_bytes) = (local.done_bytes, local.total_bytes);
+            }
+            if local.complete {
+                (state.complete, state.is_pinned) = (Some(version), pinned == Some(version));
+                break;
+            }
+        }
+        Ok(state)
+    }
+
+    pub(super) async fn follow_loop(self: &Arc<Self>) {
+        let mut last_inputs = None;
+        loop {
+            let change_count = self.policies.table().change_count();
+            let candidates = if change_count == 0 { Vec::new() } else { self.members.candidates() };
+            let inputs = Some((change_count, candidates));
+            if inputs != last_inputs {
+                last_inputs = inputs;
+                let this = Arc::clone(self);
+                // Ranking all members for all policies can take long.
+                let _ = tokio::task::spawn_blocking(move || this.update_targets()).await;
+            }
+            let placed_at = Instant::now();
+            while placed_at.elapsed() < PLACEMENT_INTERVAL {
+                self.start_steps();
+                let is_idle = self.names.lock().is_empty();
+                tokio::time::sleep(if is_idle { PLACEMENT_INTERVAL } else { POLL_INTERVAL }).await;
+                if is_idle {
+                    break;
+                }
+            }
+        }
+    }
+
+    fn update_targets(&self) {
+        let candidates = self.members.candidates();
+        let mut own: Vec<_> =
+            self.policies.table().iter().map(|(name, targets)| (name.clone(), targets.clone())).collect();
+        own.retain(|(name, targets)| targets.choose(name, &candidates).contains(&self.replication.node));
+        let mut names = self.names.lock();
+        names.values_mut().for_each(|followed| followed.is_target = false);
+        own.into_iter().for_each(|(name, _)| names.entry(name).or_default().is_target = true);
+    }
+
+    /// Starts a step for each name whose pinned version is not the wanted one, the longest waiting first.
+    fn start_steps(self: &Arc<Self>) {
+        let mut names = self.names.lock();
+        names.retain(|_, followed| followed.is_target || followed.is_busy || followed.pinned.is_some());
+        let (mut due, mut busy, mut behind) = (Vec::new(), 0, 0);
+        for (name, followed) in names.iter_mut() {
+            let wanted = self.current(name).filter(|_| followed.is_target);
+            behind += i64::from(wanted.is_some() && wanted != followed.pinned);
+            if followed.is_busy {
+                busy += 1;
+            } else if wanted == followed.pinned {
+                followed.error = None;
+            } else if followed
+                .last_step
+                .is_none_or(|(goal, time)| goal != wanted || time.elapsed() >= RETRY_DELAY)
+            {
+                due.push((name, followed, wanted));
+            }
+        }
+        self.replication.peers.metrics.rollouts_behind.set(behind);
+        due.sort_by_key(|(_, followed, _)| followed.last_step.map(|(_, time)| time));
+        for (name, followed, wanted) in due.into_iter().take(MAX_CONCURRENT_STEPS - busy) {
+            followed.is_busy = true;
+            tokio::spawn(Arc::clone(self).step(name.clone(), wanted));
+        }
+    }
+
+    async fn step(self: Arc<Self>, name: RefName, wanted: Option<NameVersion>) {
+        let result = match wanted {
+            Some(version) => self.advance(&name, version).await,
+            None if self.may_release(&name).await => self.replace_pinned(&name, None).await,
+            None => Ok(()),
+        };
+        let mut names = self.names.lock();
+        let Some(followed) = names.get_mut(&name) else { return };
+        if let Some(error) = result.as_ref().err().filter(|error| followed.error.as_ref() != Some(*error)) {
+            tracing::warn!(%name, error, "cannot update a followed name; retrying");
+        }
+        (followed.is_busy, followed.last_step, followed.error) =
+            (false, Some((wanted, Instant::now())), result.err());
+    }
+
+    async fn advance(&self, name: &RefName, version: NameVersion) -> Result<(), String> {
+        let is_needed = |time_without_source: Duration| {
+            self.followed(name).is_target
+                && (time_without_source < STALL_TIMEOUT || self.current(name) == Some(version))
+        };
+        self.replication.claim(version.id).await;
+        let result = async {
+            self.replication.pin_and_fetch(version.id, Priority::Normal, &is_needed).await?;
+            self.replace_pinned(name, Some(version)).await
+        };
+        let result = result.await;
+        match &result {
+            Ok(()) => tracing::info!(%name, version = version.version, "this node has a new version"),
+            Err(_) => self.replication.release_claim(version.id).await,
+        }
+        result
+    }
+
+    /// Records a claimed version, and releases the previous one.
+    async fn replace_pinned(&self, name: &RefName, version: Option<NameVersion>) -> Result<(), String> {
+        let value = version.map(|version| postcard::to_stdvec(&(name, version)).expect("plain data"));
+        let stored = self.replication.velod.metadata_put(TABLE, name.as_str().as_bytes(), value).await;
+        stored.map_err(|error| error.to_string())?;
+        if let Some(previous) = self.followed(name).pinned {
+            self.replication.release_claim(previous.id).await;
+        }
+        self.names.lock().entry(name.clone()).or_default().pinned = version;
+        Ok(())
+    }
+
+    /// Returns whether the copy of a node that is no longer a target has become unnecessary.
+    async fn may_release(&self, name: &RefName) -> bool {
+        let targets = self.policies.table().get(name).cloned();
+        let (Some(targets), Some(current), Some(pinned)) =
+            (targets, self.current(name), self.followed(name).pinned)
+        else {
+            return true;
+        };
+        let successors = targets.choose(name, &self.members.candidates());
+        if successors.is_empty() || successors.contains(&self.replication.node) {
+            return false;
+        }
+        for node in successors {
+            let state = self.members.query(node, name).await.filter(|state| state.is_pinned);
+            let version = state.and_then(|state| state.complete);
+            if !version.is_some_and(|version| version == current || version.version >= pinned.version) {
+                return false;
+            }
+        }
+        true
+    }
+}

@@ -1,0 +1,94 @@
+//! The members that take part in rollouts.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+use velo_object::NodeId;
+use velo_proto::messages::{PeerRequest, PeerResponse};
+use velo_proto::refs::RefName;
+use velo_proto::replication::Candidate;
+use velo_proto::replication::rollout::{MemberState, RolloutRequest, RolloutResponse, supports_rollouts};
+
+use crate::cluster::Cluster;
+use crate::peers::CALL_TIMEOUT;
+
+/// Maximum number of members that one operation calls at a time.
+pub(super) const CONCURRENT_REQUESTS: usize = 32;
+
+/// A member of the cluster.
+pub(crate) struct Member {
+    pub(crate) node: NodeId,
+    pub(crate) zone: String,
+    pub(crate) is_up: bool,
+    /// False for an earlier release.
+    pub(crate) is_supported: bool,
+}
+
+pub(super) struct Members {
+    pub(super) cluster: Arc<Cluster>,
+    repair_after: Duration,
+    /// The time at which this node first saw each absent member down.
+    down_since: Mutex<HashMap<NodeId, Instant>>,
+}
+
+impl Members {
+    pub(super) fn new(cluster: Arc<Cluster>, repair_after: Duration) -> Self {
+        Self { cluster, repair_after, down_since: Mutex::default() }
+    }
+
+    /// Returns the members that are up, or may only be restarting.
+    pub(super) fn all(&self) -> Vec<Member> {
+        let mut members: Vec<Member> = self
+            .cluster
+            .roster()
+            .iter()
+            .map(|entry| Member {
+                node: entry.member.node(),
+                zone: entry.member.record.zone.clone(),
+                is_up: self.cluster.is_active(entry),
+                is_supported: supports_rollouts(&entry.member.record.software),
+            })
+            .collect();
+        let (mut down_since, now) = (self.down_since.lock(), Instant::now());
+        *down_since = members
+            .iter()
+            .filter(|member| !member.is_up)
+            .map(|member| (member.node, down_since.get(&member.node).copied().unwrap_or(now)))
+            .collect();
+        members.retain(|member| {
+            down_since.get(&member.node).is_none_or(|since| now - *since < self.repair_after)
+        });
+        members
+    }
+
+    /// Returns the possible targets. Free space is ignored, or the targets would change with each version.
+    pub(super) fn candidates(&self) -> Vec<Candidate> {
+        let supported = self.all().into_iter().filter(|member| member.is_supported);
+        supported.map(|Member { node, zone, .. }| Candidate { node, zone, free_bytes: 0 }).collect()
+    }
+
+    /// Returns the other members that can be called.
+    pub(super) fn peers(&self) -> Vec<NodeId> {
+        let callable = self.all().into_iter().filter(|member| member.is_up && member.is_supported);
+        callable.map(|member| member.node).filter(|node| *node != self.cluster.node).collect()
+    }
+
+    pub(super) async fn call(&self, node: NodeId, request: RolloutRequest) -> Option<RolloutResponse> {
+        match self.cluster.peers().request(node, &PeerRequest::Rollout(request), CALL_TIMEOUT).await {
+            Ok(PeerResponse::Rollout(response)) => Some(response),
+            result => {
+                tracing::debug!(error = ?result.err(), node = %node.short(), "a request about rollouts failed");
+                None
+            }
+        }
+    }
+
+    pub(super) async fn query(&self, node: NodeId, name: &RefName) -> Option<MemberState> {
+        match self.call(node, RolloutRequest::State(name.clone())).await? {
+            RolloutResponse::State(state) => Some(state),
+            _ => None,
+        }
+    }
+}
