@@ -38,7 +38,7 @@ struct LoadSample {
 /// Start and end time of publishing a version.
 #[derive(Deserialize)]
 struct PublishTimes {
-    began: f64,
+    started: f64,
     ended: f64,
 }
 
@@ -53,7 +53,7 @@ struct FollowerReport {
 }
 
 /// Returns a command that runs `measure.py` against a node.
-fn program(python: &Path, node: &Node, within: Option<&End>, arguments: &[&str]) -> Command {
+pub fn program(python: &Path, node: &Node, within: Option<&End>, arguments: &[&str]) -> Command {
     let mut command = Command::new(if within.is_some() { Path::new("ip") } else { python });
     if let Some(end) = within {
         command.args(["netns", "exec", end.name()]).arg(python);
@@ -73,24 +73,24 @@ fn run<T: DeserializeOwned>(mut program: Command) -> anyhow::Result<Vec<T>> {
 }
 
 /// A child process that performs one step per input line, and then prints one line.
-struct SteppedProcess {
+pub struct SteppedProcess {
     child: Child,
     to: Option<ChildStdin>,
     from: BufReader<ChildStdout>,
 }
 
 impl SteppedProcess {
-    fn start(mut program: Command) -> anyhow::Result<Self> {
+    pub fn start(mut program: Command) -> anyhow::Result<Self> {
         let mut child = program.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?;
         let from = BufReader::new(child.stdout.take().context("a pipe")?);
         Ok(Self { to: child.stdin.take(), from, child })
     }
 
-    fn begin(&mut self) -> anyhow::Result<()> {
+    pub fn begin(&mut self) -> anyhow::Result<()> {
         Ok(self.to.as_mut().context("a pipe")?.write_all(b"\n")?)
     }
 
-    fn end<T: DeserializeOwned>(&mut self) -> anyhow::Result<T> {
+    pub fn end<T: DeserializeOwned>(&mut self) -> anyhow::Result<T> {
         let mut line = String::new();
         self.from.read_line(&mut line)?;
         serde_json::from_str(&line).with_context(|| format!("measure.py has ended: {line:?}"))
@@ -214,7 +214,7 @@ fn follow(report: &mut Report, python: &Path, quick: bool) -> anyhow::Result<()>
             let (watched, others) = followers.split_at_mut(count);
             watched.iter_mut().try_for_each(SteppedProcess::begin)?;
             training.begin()?;
-            let PublishTimes { began: started, ended } = training.end()?;
+            let PublishTimes { started, ended } = training.end()?;
             let followed = wait_for_all(watched)?;
             samples.push(followed.iter().map(|version| version.ended).fold(0.0, f64::max) - started);
             publishing.push(ended - started);

@@ -3,6 +3,7 @@
 mod coding;
 mod deltas;
 mod models;
+mod publish;
 
 use std::path::Path;
 
@@ -31,5 +32,6 @@ pub fn measure(report: &mut Report, quick: bool) -> anyhow::Result<()> {
     let run = Run { scratch: scratch.path(), rounds: if quick { 3 } else { 5 }, quick };
     coding::rows(report, &run)?;
     deltas::rows(report, &run)?;
+    publish::rows(report, &run)?;
     Ok(())
 }

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import importlib.metadata
 import json
 import os
 from pathlib import Path
@@ -12,6 +13,7 @@ import numpy
 import pytest
 from cluster import Running, two_nodes, wait_until
 from safetensors.numpy import save_file
+from servers import Variables
 
 import velo
 
@@ -89,3 +91,26 @@ def token_file(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Path:
         monkeypatch.delenv(name, raising=False)
     monkeypatch.setenv("HF_TOKEN_PATH", str(tmp_path / "token"))
     return tmp_path / "token"
+
+
+@pytest.fixture(scope="session")
+def variables(tmp_path_factory: pytest.TempPathFactory) -> Variables:
+    """The environment of `vllm serve`."""
+    found = {
+        # Otherwise vLLM contacts a public address to find its own IP, and the hub to find the model.
+        "VLLM_HOST_IP": "127.0.0.1",
+        "GLOO_SOCKET_IFNAME": "lo",
+        "HF_HUB_OFFLINE": "1",
+        "VLLM_NO_USAGE_STATS": "1",
+        "VLLM_CPU_KVCACHE_SPACE": "1",
+    }
+    try:
+        importlib.metadata.version("vllm")
+    except importlib.metadata.PackageNotFoundError:
+        # The command of vllm-cpu asks for the version of a package with the name vllm.
+        version = importlib.metadata.version("vllm-cpu")
+        alias = tmp_path_factory.mktemp("alias") / f"vllm-{version}.dist-info"
+        alias.mkdir()
+        (alias / "METADATA").write_text(f"Metadata-Version: 2.1\nName: vllm\nVersion: {version}+cpu\n")
+        found["PYTHONPATH"] = os.pathsep.join(filter(None, [str(alias.parent), os.environ.get("PYTHONPATH")]))
+    return found

@@ -8,7 +8,7 @@ import json
 import os
 import threading
 from pathlib import Path
-from typing import Any, Optional
+from typing import Any, Callable, Optional
 
 COMMIT = "0" * 40
 
@@ -22,7 +22,9 @@ def git_id(path: Path) -> str:
     return digest.hexdigest()
 
 
-def hub(folder: Path, token: Optional[str] = None) -> http.server.ThreadingHTTPServer:
+def hub(
+    folder: Path, token: Optional[str] = None, before_download: Callable[[str], object] = str
+) -> http.server.ThreadingHTTPServer:
     """Serves a folder as `org/model`, which is private if it has a token. The kernel sends the files."""
     ids = {path.name: git_id(path) for path in folder.iterdir()}
 
@@ -54,6 +56,8 @@ def hub(folder: Path, token: Optional[str] = None) -> http.server.ThreadingHTTPS
             if path.name not in ids:
                 self.send_error(404)
                 return
+            if with_body:
+                before_download(path.name)
             with path.open("rb") as file:
                 size = path.stat().st_size
                 self.begin(size, "application/octet-stream", ids[path.name])

@@ -6,6 +6,7 @@
     measure.py warm FOLDER RUNS         loads them from the store of this node, and with safetensors from their files
     measure.py cold FOLDER RUNS         loads them from another node, and with huggingface_hub from a local server
     measure.py publish BYTES            publishes weights, and a new version of them for each line that it reads
+    measure.py steps WAY FILE COPIES    stores a simulated step for each line that it reads, with `velo` or `safetensors`
     measure.py follow                   waits for a version for each line that it reads
 """
 
@@ -19,6 +20,7 @@ import os
 import shutil
 import subprocess
 import sys
+import tempfile
 import time
 from pathlib import Path
 from typing import Any, Callable, Dict, Iterator
@@ -34,6 +36,7 @@ NAME = "weights"
 TENSOR_BYTES = 32 << 20
 SHARD_TENSORS = 16
 CHANGED = 0.05
+STEP_CHANGED = 0.008
 
 Tensors = Dict[str, Any]
 
@@ -155,6 +158,29 @@ def publish(size: int) -> None:
         tell(started=started, ended=time.monotonic())
 
 
+def steps(way: str, model: Path, copies: int) -> None:
+    """Prints the seconds of each step. The removal of old versions is not timed."""
+    loaded, random = velo.load_file(velo.put(model)), numpy.random.default_rng(3)
+    weights = {f"{copy}.{name}": tensor.copy() for copy in range(copies) for name, tensor in loaded.items()}
+    path = Path(tempfile.gettempdir(), "step.safetensors")
+    versions = [velo.publish(weights, NAME)] if way == "velo" else []
+    print(0, flush=True)
+    for _ in sys.stdin:
+        for tensor in weights.values():
+            tensor.reshape(-1).view("uint16")[random.integers(tensor.size, size=int(tensor.size * STEP_CHANGED))] += 1
+        started = time.monotonic()
+        if way == "velo":
+            versions.append(velo.publish(weights, NAME))
+            seconds = time.monotonic() - started
+            velo.command.run(velo.Node(), ["rm", versions[-2]])
+        else:
+            save_file(weights, path)
+            subprocess.run(["b3sum", path], check=True, stdout=subprocess.DEVNULL)
+            seconds = time.monotonic() - started
+            path.unlink()
+        print(seconds, flush=True)
+
+
 def follow() -> None:
     """Waits for a version for each line that it reads."""
     node = velo.Node()
@@ -182,6 +208,8 @@ def main(role: str, *words: str) -> None:
         serve_hub(Path(words[0]))
     elif role == "publish":
         publish(int(words[0]))
+    elif role == "steps":
+        steps(words[0], Path(words[1]), int(words[2]))
     elif role == "follow":
         follow()
 

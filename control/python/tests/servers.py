@@ -60,30 +60,30 @@ class Server:
     """A server with the API of OpenAI."""
 
     def __init__(self, port: int, log: Path) -> None:
-        self._port = port
+        self.port = port
         self.log = log
 
     def completions(self) -> List[Completion]:
         """Sends the requests sequentially, because the size of a batch changes the rounding."""
-        model = json.loads(self._ask("/v1/models"))["data"][0]["id"]
+        model = json.loads(self.request("/v1/models"))["data"][0]["id"]
         question = {"model": model, "temperature": 0, "max_tokens": TOKENS, "ignore_eos": True, "logprobs": 1}
         found = []
         for prompt in ("w1 w2 w3", "w9 w200"):
-            choice = json.loads(self._ask("/v1/completions", {**question, "prompt": prompt}))["choices"][0]
+            choice = json.loads(self.request("/v1/completions", {**question, "prompt": prompt}))["choices"][0]
             found.append((choice["text"], choice["logprobs"]["token_logprobs"]))
         assert all(text and len(probabilities) == TOKENS for text, probabilities in found), found
         return found
 
     def is_ready(self) -> bool:
         try:
-            self._ask("/health")
+            self.request("/health")
         except (OSError, http.client.HTTPException):
             return False
         return True
 
-    def _ask(self, path: str, question: Any = None) -> bytes:
-        with contextlib.closing(http.client.HTTPConnection("127.0.0.1", self._port, timeout=TIMEOUT_S)) as connection:
-            method, body = ("POST", json.dumps(question)) if question else ("GET", None)
+    def request(self, path: str, question: Any = None) -> bytes:
+        with contextlib.closing(http.client.HTTPConnection("127.0.0.1", self.port, timeout=TIMEOUT_S)) as connection:
+            method, body = ("POST", json.dumps(question)) if question is not None else ("GET", None)
             connection.request(method, path, body, {"Content-Type": "application/json"})
             answer = connection.getresponse()
             if answer.status != 200:

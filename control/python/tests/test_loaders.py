@@ -160,6 +160,13 @@ def test_changed_methods_are_refused(engine: Any, method: Optional[object], reas
         velo.sglang.register.__wrapped__()
 
 
+def test_the_variable_names_only_the_initial_weights_of_sglang(model: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("VELO_WEIGHTS", velo.put(model))
+    monkeypatch.setattr(velo.sglang, "_initial_path", [])
+    assert sglang_names(Path("org/model")) == TRANSFORMERS
+    assert velo.sglang._checkpoint("org/draft") is None
+
+
 def test_new_arguments_of_sglang_are_passed_on_or_refused(model: Path, tmp_path: Path) -> None:
     original, source = mock.Mock(), SimpleNamespace(model_or_path=str(model))
     assert velo.sglang._tensors(original, "loader", source, 1, new=2) is original.return_value

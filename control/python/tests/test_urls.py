@@ -1,10 +1,13 @@
+import http.server
+import threading
 from pathlib import Path
-from typing import List
+from typing import Any, List
 
 import numpy
 import pytest
+from cluster import TIMEOUT_S
 from hub import hub
-from safetensors.numpy import load_file, save_file
+from safetensors.numpy import load_file, save, save_file
 
 import velo
 from velo import Node, Progress, hub_token
@@ -31,6 +34,70 @@ def test_content_elsewhere(monkeypatch: pytest.MonkeyPatch, first: Node, tmp_pat
     assert (tmp_path / "copy").read_bytes() == weights.read_bytes()
     with pytest.raises(velo.NotFoundError):
         velo.open(f"{url}/files/nothing", node=first)
+    server.shutdown()
+
+
+def test_a_shard_is_read_while_the_next_one_is_imported(monkeypatch: pytest.MonkeyPatch, second: Node, tmp_path: Path) -> None:
+    tensors = {name: numpy.random.default_rng(seed).normal(size=50_001) for seed, name in enumerate("ab")}
+    for name, tensor in tensors.items():
+        save_file({name: tensor}, tmp_path / f"{name}.safetensors")
+    (tmp_path / "unused.bin").write_bytes(b"another format")
+    released, sent = threading.Event(), set()
+
+    def before_download(name: str) -> None:
+        if name == "b.safetensors":
+            released.wait(TIMEOUT_S)
+        sent.add(name)
+
+    server = hub(tmp_path, before_download=before_download)
+    monkeypatch.setenv("HF_ENDPOINT", f"http://127.0.0.1:{server.server_port}")
+    stream = velo.stream_file("hf://org/model", "numpy", node=second)
+    first = next(stream)
+    assert sent == {"a.safetensors"}
+    released.set()
+    numpy.testing.assert_equal(dict([first, *stream]), tensors)
+    assert "unused.bin" not in sent
+    server.shutdown()
+
+
+def test_a_shard_with_a_wrong_digest_gives_no_tensor(monkeypatch: pytest.MonkeyPatch, second: Node, tmp_path: Path) -> None:
+    save_file({"layer": numpy.full(1000, 17)}, tmp_path / "model.safetensors")
+    server = hub(tmp_path)
+    save_file({"layer": numpy.full(1000, 18)}, tmp_path / "model.safetensors")
+    monkeypatch.setenv("HF_ENDPOINT", f"http://127.0.0.1:{server.server_port}")
+    with pytest.raises(velo.VeloError, match=r"model\.safetensors"):
+        next(velo.stream_file("hf://org/model", "numpy", node=second))
+    server.shutdown()
+
+
+def test_a_file_without_a_digest_is_read_segment_by_segment(second: Node) -> None:
+    """Objects of S3 are such files. The tensor `b` spans three segments."""
+    tensors = {"a": numpy.arange(1000), "b": numpy.arange(65 << 17), "empty": numpy.arange(0)}
+    content, released, ends = memoryview(save(tensors)), threading.Event(), []
+
+    class Handler(http.server.BaseHTTPRequestHandler):
+        def do_GET(self) -> None:
+            first, last = map(int, self.headers["Range"].partition("=")[2].split("-"))
+            if first >= 64 << 20:
+                released.wait(TIMEOUT_S)
+            ends.append(last + 1)
+            self.send_response(206)
+            self.send_header("ETag", '"1"')
+            self.send_header("Content-Range", f"bytes {first}-{last}/{len(content)}")
+            self.send_header("Content-Length", str(last + 1 - first))
+            self.end_headers()
+            self.wfile.write(content[first : last + 1])
+
+        def log_message(self, *_: Any) -> None:
+            pass
+
+    server = http.server.ThreadingHTTPServer(("127.0.0.1", 0), Handler)
+    threading.Thread(target=server.serve_forever, daemon=True).start()
+    stream = velo.stream_file(f"http://127.0.0.1:{server.server_port}/weights", "numpy", node=second)
+    first = next(stream)
+    assert len(content) not in ends
+    released.set()
+    numpy.testing.assert_equal(dict([first, *stream]), tensors)
     server.shutdown()
 
 

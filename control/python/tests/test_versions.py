@@ -9,7 +9,7 @@ from cluster import received_bytes, wait_until
 from safetensors.numpy import load as load_bytes
 
 import velo
-from velo import Node, safetensors
+from velo import Node, publishing, safetensors
 
 
 def weights() -> Dict[str, Any]:
@@ -58,6 +58,32 @@ def test_followers_get_what_changed(
     for name, tensor in changed.items():
         numpy.testing.assert_array_equal(found[name], tensor)
     assert received_bytes(second) - received < 0.15 * size
+
+
+@pytest.mark.parametrize("through_pipe", [False, True])
+def test_steps_are_deltas_and_old_versions_are_removed(
+    first: Node, second: Node, new_name: str, monkeypatch: pytest.MonkeyPatch, through_pipe: bool
+) -> None:
+    if through_pipe:
+        monkeypatch.setattr(publishing, "_RESERVED_BYTES", 1 << 60)
+    monkeypatch.setattr(publishing, "_WRITE_BYTES", 1 << 20)
+    layer, ids = numpy.random.default_rng(20 + through_pipe).normal(size=400_000), []
+    received = received_bytes(second)
+    for step in range(4):
+        layer[step] += 1
+        ids.append(velo.publish({"layer": layer, "empty": numpy.ones(0)}, new_name, keep=2, node=first))
+        first.ask("PUT", f"/v1/refs/{new_name}:best", {"id": ids[0]})
+        wait_until("the name is known", lambda: ids[-1] in [ref["id"] for ref in second.ask("GET", "/v1/refs")])
+        numpy.testing.assert_array_equal(velo.load_file(new_name, node=second)["layer"], layer)
+    assert received_bytes(second) - received < 1.5 * layer.nbytes
+    assert [publishing._is_local_blob(first, id) for id in ids] == [True, False, True, True]
+
+    with pytest.raises(velo.NotFoundError, match="no/base"):
+        velo.publish({"layer": layer}, new_name, base="no/base", node=first)
+    monkeypatch.setattr(safetensors, "_bytes_of", lambda _: 1 / 0)
+    with pytest.raises(ZeroDivisionError):
+        velo.publish({"layer": layer}, new_name, node=first)
+    assert first.ask("GET", f"/v1/refs/{new_name}")["id"] == ids[-1]
 
 
 def test_followers_may_change_their_tensors(first: Node, new_name: str) -> None:

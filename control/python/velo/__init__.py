@@ -17,8 +17,9 @@ from .errors import (
 from .files import get, put
 from .node import Node
 from .progress import Progress
+from .publishing import publish
 from .tensors import load_file, stream_file
-from .versions import follow, publish
+from .versions import follow
 
 __all__ = [
     "CancelledError",

@@ -6,16 +6,20 @@ import json
 import signal
 import subprocess
 import tempfile
-from typing import Any, Callable, Dict, Optional, Sequence
+from typing import Any, BinaryIO, Callable, Dict, Optional, Sequence
 
 from .errors import CancelledError, from_status
 from .node import Node, executable
 from .waiting import pauses
 
 _MAX_POLL_INTERVAL_S = 0.1
+# Without a step, polling is cheap, and a trainer may be waiting.
+_MAX_EXIT_DELAY_S = 0.005
 
 
-def run(node: Node, arguments: Sequence[str], step: Optional[Callable[[], None]] = None) -> Dict[str, Any]:
+def run(
+    node: Node, arguments: Sequence[str], step: Optional[Callable[[], None]] = None, stdin: Optional[BinaryIO] = None
+) -> Dict[str, Any]:
     """Runs a command and returns its JSON output. Calls ``step`` periodically while waiting.
 
     :raises VeloError: if the command fails.
@@ -24,9 +28,11 @@ def run(node: Node, arguments: Sequence[str], step: Optional[Callable[[], None]]
     # Pipes could fill up, because the output is read only after the exit.
     with tempfile.TemporaryFile() as stdout, tempfile.TemporaryFile() as stderr:
         # With its own session, the command gets Ctrl-C only from here. A second signal would leave its transfer running.
-        with subprocess.Popen(words, stdin=subprocess.DEVNULL, stdout=stdout, stderr=stderr, start_new_session=True) as process:
+        with subprocess.Popen(
+            words, stdin=stdin or subprocess.DEVNULL, stdout=stdout, stderr=stderr, start_new_session=True
+        ) as process:
             try:
-                for _ in pauses(_MAX_POLL_INTERVAL_S):
+                for _ in pauses(_MAX_POLL_INTERVAL_S if step else _MAX_EXIT_DELAY_S):
                     if process.poll() is not None:
                         break
                     if step is not None:

@@ -176,8 +176,9 @@ def fetch_entries(source: Source, tree: Tree, entries: List[Entry]) -> List[Exte
             pass
         for at, entry in enumerate(entries):
             if at not in extents:
-                path = quote(entry.escaped_path)
-                extents[at] = _copy(source.node, f"/v1/trees/{in_url(tree.id)}/{path}")
+                # The tree of a running import has no id yet, and its files are not packed.
+                in_tree = f"/v1/trees/{in_url(tree.id)}/{quote(entry.escaped_path)}"
+                extents[at] = _copy(source.node, f"/v1/blobs/{entry.id}" if transfers.is_url(tree.id) else in_tree)
         total = sum(entry.size for entry in entries)
         source.report(total, total)
     except BaseException:

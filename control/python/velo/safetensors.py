@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import itertools
 import json
 import math
-from typing import Any, BinaryIO, Callable, Dict, List, Mapping, NamedTuple, Optional, Tuple
+from typing import Any, BinaryIO, Callable, Dict, Iterator, List, Mapping, NamedTuple, Optional, Tuple
 
 from .errors import InvalidError
 
@@ -74,8 +75,8 @@ def header_end(first: memoryview) -> int:
     return 8 + size
 
 
-def read_header(file: memoryview) -> List[TensorInfo]:
-    """Returns the tensors of a file, sorted by offset."""
+def read_header(file: memoryview, size: Optional[int] = None) -> List[TensorInfo]:
+    """Returns the tensors of a file, sorted by offset. With its ``size``, the header is enough."""
     end = header_end(file)
     if end > len(file):
         raise InvalidError("a safetensors file ends within its header", "invalid")
@@ -86,7 +87,7 @@ def read_header(file: memoryview) -> List[TensorInfo]:
     except (ValueError, TypeError, KeyError, AttributeError) as error:
         raise InvalidError(f"the header of a safetensors file cannot be read: {error}", "invalid") from error
     for tensor in found:
-        if tensor.end > len(file):
+        if tensor.end > (len(file) if size is None else size):
             raise InvalidError(f"the tensor {tensor.name} goes beyond the end of its file", "invalid")
     return sorted(found, key=lambda tensor: tensor.start)
 
@@ -102,7 +103,12 @@ def _tensor_info(name: str, fields: Dict[str, Any], base: int) -> TensorInfo:
 
 
 def write(file: BinaryIO, tensors: Mapping[str, Any]) -> None:
-    """Writes tensors of numpy or torch as a file.
+    """Writes tensors of numpy or torch as a file."""
+    file.writelines(serialize(tensors)[1])
+
+
+def serialize(tensors: Mapping[str, Any]) -> Tuple[int, Iterator[memoryview]]:
+    """Returns the size and the bytes of a file. Tensors are copied from their device one at a time.
 
     Equal names, types and shapes give equal offsets, so that versions of the same weights can be compared.
     """
@@ -123,9 +129,8 @@ def write(file: BinaryIO, tensors: Mapping[str, Any]) -> None:
         at += size
     text = json.dumps(header).encode()
     text += b" " * (-len(text) % 8)
-    file.write(len(text).to_bytes(8, "little") + text)
-    for name in order:
-        file.write(_bytes_of(tensors[name]))
+    start = memoryview(len(text).to_bytes(8, "little") + text)
+    return len(start) + at, itertools.chain([start], (_bytes_of(tensors[name]) for name in order))
 
 
 def _bytes_of(tensor: Any) -> Any:

@@ -1,16 +1,20 @@
 """Loads the weights of SGLang's models through Velo.
 
 SGLang accepts no new load formats. So this plugin supplies the tensors to its default loader, for folders that
-``python -m velo.sglang NAME FOLDER`` wrote. Other models load as before.
+``python -m velo.sglang NAME FOLDER`` wrote, for updates from ``velo://ID``, and from ``VELO_WEIGHTS``.
+Other models load as before.
 """
 
 from __future__ import annotations
 
 import functools
 import logging
-from typing import Any, Callable, Iterator, Tuple, cast
+import os
+from typing import Any, Callable, Iterator, List, Optional, Tuple, cast
 
 from . import engines, hooks
+
+PATH_PREFIX = "velo://"
 
 # Not `get_model_loader`: the loaders for quantized models derive from this class, and weight updates call this method.
 _TARGET = "sglang.srt.model_loader.loader.DefaultModelLoader._get_weights_iterator"
@@ -23,6 +27,8 @@ _REMEDY = "write the model with `velo get`"
 _Tensors = Iterator[Tuple[str, Any]]
 
 _log = logging.getLogger("sglang.velo")
+# The path of the first model that this process loads. `VELO_WEIGHTS` applies neither to drafts nor to updates.
+_initial_path: List[str] = []
 
 
 @functools.cache
@@ -38,10 +44,20 @@ def register() -> None:
     HookRegistry.register(_TARGET, _tensors, HookType.AROUND)
 
 
+def _checkpoint(path: str) -> Optional[engines.Checkpoint]:
+    if path.startswith(PATH_PREFIX):
+        return engines.Checkpoint(path[len(PATH_PREFIX) :])
+    weights = os.environ.get("VELO_WEIGHTS")
+    if weights and _initial_path in ([], [path]):
+        _initial_path[:] = [path]
+        return engines.Checkpoint(weights)
+    return engines.Checkpoint.of_folder(path)
+
+
 def _tensors(original: Callable[..., _Tensors], loader: Any, source: Any, *arguments: Any, **options: Any) -> _Tensors:
     import sglang
 
-    checkpoint = engines.Checkpoint.of_folder(source.model_or_path)
+    checkpoint = _checkpoint(source.model_or_path)
     if checkpoint is None:
         return original(loader, source, *arguments, **options)
     hooks.warn_if_untested(sglang, _TESTED_VERSION, _log)

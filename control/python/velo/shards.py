@@ -14,7 +14,7 @@ from .transfers import Source
 from .trees import Tree
 
 MISTRAL_PATTERN = "consolidated*.safetensors"
-_INDEX = ".safetensors.index.json"
+INDEX_SUFFIX = ".safetensors.index.json"
 
 
 class Layouts(NamedTuple):
@@ -53,7 +53,7 @@ def weight_paths(source: Source, tree: Tree, path: str, what: str) -> List[str]:
     if _is_folder(tree, path):
         paths = _select(source, tree, [entry.path for entry in tree.children(path)], "model")
     else:
-        paths = _indexed(source, tree, path) if path.endswith(_INDEX) else [path]
+        paths = _indexed(source, tree, path) if path.endswith(INDEX_SUFFIX) else [path]
     if not paths:
         raise _no_weights(what)
     return paths
@@ -74,7 +74,9 @@ def _exists(source: Source, tree: Tree, path: str) -> bool:
 
 def _select(source: Source, tree: Tree, files: List[str], stem: str) -> List[str]:
     """Returns the files of an index, preferably that named ``stem``, or else all safetensors files."""
-    indexes = [file for file in files if posixpath.basename(file) == stem + _INDEX] or fnmatch.filter(files, f"*{_INDEX}")
+    indexes = [file for file in files if posixpath.basename(file) == stem + INDEX_SUFFIX] or fnmatch.filter(
+        files, f"*{INDEX_SUFFIX}"
+    )
     if len(indexes) > 1:
         raise InvalidError(f"{tree.id} has several indexes: load one of {', '.join(indexes)}", "invalid")
     return _indexed(source, tree, indexes[0]) if indexes else fnmatch.filter(files, "*.safetensors")

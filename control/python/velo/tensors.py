@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, Callable, Dict, Generator, Iterator, List
 from . import contents, shards, transfers
 from .contents import Extent
 from .errors import CancelledError, InvalidError, NotFoundError
+from .imports import Import
 from .local import ProtocolMismatch, Velod
 from .node import Node
 from .progress import OnProgress
@@ -27,6 +28,8 @@ if TYPE_CHECKING:
     import torch
 
 _MIN_POLL_INTERVAL_S = 0.005
+
+_Select = Callable[[Source, Tree, str, str], List[str]]
 
 
 @overload
@@ -72,7 +75,7 @@ def load_file(
     """
     make = tensor_factory(framework)
     source = Source(node or Node(), wait, progress)
-    return dict(_unique(what, _complete(source, _Weights.find(source, what), make)))
+    return dict(_unique(what, _complete(source, Weights.find(source, what), make)))
 
 
 def stream_file(
@@ -86,7 +89,7 @@ def stream_file(
     """Yields the same tensors as :func:`load_file` one by one with their names, each as soon as it has arrived."""
     make = tensor_factory(framework)
     source = Source(node or Node(), wait, progress)
-    yield from _stream(source, what, _Weights.find(source, what), make, ordered=False)
+    yield from _open_stream(source, what, shards.weight_paths, make, ordered=False)
 
 
 def stream_in_order(source: Source, what: str, framework: str, prefer_mistral: bool) -> Iterator[Tuple[str, Any]]:
@@ -99,7 +102,15 @@ def stream_in_order(source: Source, what: str, framework: str, prefer_mistral: b
     def select(source: Source, tree: Tree, path: str, what: str) -> List[str]:
         return shards.Layouts.find(source, tree, path, what).choose(prefer_mistral)
 
-    return _stream(source, what, _Weights.find(source, what, select), tensor_factory(framework), ordered=True)
+    return _open_stream(source, what, select, tensor_factory(framework), ordered=True)
+
+
+def _open_stream(source: Source, what: str, select: _Select, make: TensorFactory, ordered: bool) -> Iterator[Tuple[str, Any]]:
+    content = Import.start(source, what) if transfers.is_url(what) else what
+    if isinstance(content, str):
+        return _stream(source, what, Weights.find(source, content, select), make, ordered)
+    tree = content.tree()
+    return _unique(what, content.tensors(select(source, tree, "", what) if tree else [""], make))
 
 
 def _unique(what: str, tensors: Iterator[Tuple[str, Any]]) -> Iterator[Tuple[str, Any]]:
@@ -111,13 +122,13 @@ def _unique(what: str, tensors: Iterator[Tuple[str, Any]]) -> Iterator[Tuple[str
         yield name, tensor
 
 
-def _complete(source: Source, weights: _Weights, make: TensorFactory) -> Iterator[Tuple[str, Any]]:
+def _complete(source: Source, weights: Weights, make: TensorFactory) -> Iterator[Tuple[str, Any]]:
     for file in contents.map_private(weights.fetch(source)):
         for tensor in read_header(file.memory):
             yield tensor.name, make(file, tensor)
 
 
-def _stream(source: Source, what: str, weights: _Weights, make: TensorFactory, ordered: bool) -> Iterator[Tuple[str, Any]]:
+def _stream(source: Source, what: str, weights: Weights, make: TensorFactory, ordered: bool) -> Iterator[Tuple[str, Any]]:
     velod: Optional[Velod] = None
     with contextlib.suppress(ProtocolMismatch):
         velod = Velod(source.node.socket)
@@ -130,16 +141,15 @@ def _stream(source: Source, what: str, weights: _Weights, make: TensorFactory, o
             yield from _unique(what, tensors)
 
 
-class _Weights(NamedTuple):
+class Weights(NamedTuple):
     """The safetensors files of a model, and the tree that contains them, if any."""
 
     tree: Optional[Tree]
     files: List[Entry]
 
     @classmethod
-    def find(
-        cls, source: Source, what: str, select: Callable[[Source, Tree, str, str], List[str]] = shards.weight_paths
-    ) -> _Weights:
+    def find(cls, source: Source, what: str, select: _Select = shards.weight_paths) -> Weights:
+        """Resolves a name, an id or a URL, and selects its files."""
         resolved = transfers.find(source, what)
         if resolved.id.startswith("blob:"):
             if resolved.path:

@@ -76,6 +76,11 @@ def resolve(node: Node, name: str) -> str:
 
 def import_url(source: Source, url: str) -> str:
     """Imports a URL, and returns its id."""
+    return wait_for_import(source, url, start_import(source, url))
+
+
+def start_import(source: Source, url: str, on_demand: bool = False) -> Any:
+    """Starts an import, and returns its first status."""
     request = {"url": url}
     if url.startswith("hf://"):
         hub = os.environ.get("HF_ENDPOINT")
@@ -84,7 +89,11 @@ def import_url(source: Source, url: str) -> str:
         if hub and source.node.is_hub(hub):
             hub = None
         request.update({key: value for key, value in (("hub", hub), ("token", token)) if value})
-    view = source.node.ask("POST", "/v1/imports", request)
+    return source.node.ask("POST", "/v1/imports", request, {"on_demand": "true"} if on_demand else None)
+
+
+def wait_for_import(source: Source, url: str, view: Any) -> str:
+    """Waits for the import with this status, and returns its id."""
     path = f"/v1/imports/{view['import']}"
     try:
         for _ in pauses(_MAX_POLL_INTERVAL_S):

@@ -1,38 +1,24 @@
-"""Versions of weights: a training job publishes them, and programs that serve the model follow."""
+"""Versions of weights: fetches and compares them for the programs that follow a name."""
 
 from __future__ import annotations
 
-import logging
-import tempfile
+import mmap
+import os
 import time
-from pathlib import Path
-from typing import Any, Dict, Iterator, Mapping, Optional
+from typing import Any, Dict, Iterable, Iterator, List, Mapping, NamedTuple, Optional, Tuple
 
-from . import contents, files, safetensors
-from .errors import NotFoundError, UnreachableError, VeloError
+from . import safetensors
+from .errors import InvalidError, NotFoundError, UnreachableError
 from .node import Node
-from .safetensors import MappedFile, TensorInfo
+from .publishing import publish as publish
+from .safetensors import MappedFile, TensorFactory, TensorInfo
+from .tensors import Weights
 from .transfers import DEFAULT_WAIT_S, Source, in_url
 from .waiting import pause
 
 _COMPARED_BYTES = 1 << 20
 
-_log = logging.getLogger("velo")
-
-
-def publish(tensors: Mapping[str, Any], name: str, *, base: Optional[str] = None, node: Optional[Node] = None) -> str:
-    """Stores tensors of numpy or torch as a new version of a name, and returns the id of the version.
-
-    The file is written to the temporary directory first, which needs space for it.
-
-    :param base: an earlier version. Nodes that have it fetch only what differs.
-    :raises VeloError: its ``code`` identifies the cause.
-    """
-    with tempfile.TemporaryDirectory(prefix="velo-") as folder:
-        path = Path(folder) / "model.safetensors"
-        with path.open("wb") as file:
-            safetensors.write(file, tensors)
-        return files.put(path, name, base=base, node=node)
+Shapes = Mapping[str, Tuple[int, ...]]
 
 
 def follow(
@@ -48,57 +34,95 @@ def follow(
     """
     make = safetensors.tensor_factory(framework)
     source = Source(node or Node(), wait)
-    present, old = None, _Version({}, None, memoryview(b""))
+    old: Optional[Version] = None
     lost_since: Optional[float] = None
     while True:
         try:
             id = str(source.node.ask("GET", f"/v1/refs/{in_url(name)}")["id"])
-            new = old if id == present else _Version.fetch(source, id)
+            new = old if old and id == old.id else Version(source, id)
             lost_since = None
         except (NotFoundError, UnreachableError):
             # The node may restart, and a version may be removed while it is fetched.
             lost_since = lost_since or time.monotonic()
-            if present is None or time.monotonic() - lost_since >= wait:
+            if old is None or time.monotonic() - lost_since >= wait:
                 raise
             new = old
         if new is not old:
-            changed = [tensor for tensor in new.tensors.values() if not new.has_same(old, tensor)]
-            assert new.file is not None
-            yield {tensor.name: make(new.file, tensor) for tensor in changed}
-            present, old = id, new
+            yield dict(new.tensors(new.changed_since(old), make))
+            old = new
         pause(every)
 
 
-class _Version:
-    def __init__(self, tensors: Dict[str, TensorInfo], file: Optional[MappedFile], published: memoryview) -> None:
-        self.tensors = tensors
-        self.file = file
-        # A second mapping, because the caller may change the tensors in `file`.
-        self.published = published
+class _Tensor(NamedTuple):
+    info: TensorInfo
+    file: MappedFile
+    published: memoryview
+    """Its bytes in a second mapping, because the caller may change those in ``file``."""
 
-    @classmethod
-    def fetch(cls, source: Source, id: str) -> _Version:
-        if not id.startswith("blob:"):
-            raise NotFoundError(f"{id} is a directory: only names that velo.publish has set can be followed", "not_found")
-        with tempfile.TemporaryDirectory(prefix="velo-") as folder:
-            # The command applies a delta to the previous version if possible.
-            try:
-                files.get(id, f"{folder}/weights", link=True, wait=source.wait, node=source.node)
-            except VeloError as error:
-                # Hard links fail across file systems, for example. The content is then fetched below.
-                if error.code != "failed":
-                    raise
-                _log.info("%s is fetched without a delta: %s", id, error)
-        extent = contents.fetch(source, id)
-        with contents.File(extent) as opened:
-            file, published = MappedFile(extent.map(writable=True), extent.offset), opened.mmap()
-        return cls({tensor.name: tensor for tensor in safetensors.read_header(published)}, file, published)
 
-    def has_same(self, other: _Version, tensor: TensorInfo) -> bool:
-        """Whether another version has the same tensor."""
-        before = other.tensors.get(tensor.name)
-        if before is None or (before.type, before.shape) != (tensor.type, tensor.shape):
-            return False
-        ours, theirs = self.published[tensor.start : tensor.end], other.published[before.start : before.end]
-        parts = range(0, len(ours), _COMPARED_BYTES)
-        return all(bytes(ours[at : at + _COMPARED_BYTES]) == bytes(theirs[at : at + _COMPARED_BYTES]) for at in parts)
+class Version:
+    """The mapped tensors of a safetensors file or a model directory. They stay readable after an eviction."""
+
+    def __init__(self, source: Source, id: str) -> None:
+        self.id = id
+        self._tensors: Dict[str, _Tensor] = {}
+        self._files: List[MappedFile] = []
+        extents = Weights.find(source, id).fetch(source)
+        try:
+            for extent in extents:
+                file, published = MappedFile(extent.map(writable=True), extent.offset), extent.map()
+                self._files.append(file)
+                for info in sorted(safetensors.read_header(published)):
+                    if info.name in self._tensors:
+                        raise InvalidError(f"several files of {id} have the tensor {info.name}", "invalid")
+                    self._tensors[info.name] = _Tensor(info, file, published[info.start : info.end])
+        finally:
+            for extent in extents:
+                os.close(extent.descriptor)
+        self.shapes: Shapes = {name: tensor.info.shape for name, tensor in self._tensors.items()}
+        """In the order of the engines' loaders: file by file, and by name within a file."""
+
+    def tensors(self, names: Iterable[str], make: TensorFactory) -> Iterator[Tuple[str, Any]]:
+        """Yields these tensors with their names."""
+        for name in names:
+            yield name, make(self._tensors[name].file, self._tensors[name].info)
+
+    def changed_since(self, other: Optional[Version]) -> List[str]:
+        """Returns the names of the tensors that another version lacks, or has with other values."""
+        before = other._tensors if other else {}
+        return [name for name, tensor in self._tensors.items() if name not in before or not _is_same(tensor, before[name])]
+
+    def check_replaces(self, shapes: Shapes) -> None:
+        """Raises an error unless this version overwrites all of these tensors."""
+        for name, shape in shapes.items():
+            if name not in self.shapes:
+                raise InvalidError(f"it lacks the tensor {name}: publish all weights of the model", "invalid")
+            if self.shapes[name] != shape:
+                raise InvalidError(f"{name} has the shape {self.shapes[name]} instead of {shape}", "invalid")
+
+    def prefault(self, names: Iterable[str]) -> None:
+        """Reads the pages of these tensors, so that a later copy waits neither for the disk nor for page faults."""
+        import numpy
+
+        for name in names:
+            info, file, _ = self._tensors[name]
+            numpy.frombuffer(file.memory, "uint8")[info.start : info.end : mmap.PAGESIZE].sum()
+
+    def discard_changes(self) -> None:
+        """Restores the published values. Some models modify tensors while they load them."""
+        for file in self._files:
+            assert isinstance(file.memory.obj, mmap.mmap)
+            file.memory.obj.madvise(mmap.MADV_DONTNEED)
+
+
+def _is_same(one: _Tensor, other: _Tensor) -> bool:
+    if (one.info.type, one.info.shape) != (other.info.type, other.info.shape):
+        return False
+    parts = (slice(start, start + _COMPARED_BYTES) for start in range(0, len(one.published), _COMPARED_BYTES))
+    try:
+        import numpy
+    except ImportError:
+        return all(bytes(one.published[part]) == bytes(other.published[part]) for part in parts)
+    # numpy releases the interpreter lock, which a serving engine needs.
+    left, right = numpy.asarray(one.published), numpy.asarray(other.published)
+    return all(numpy.array_equal(left[part], right[part]) for part in parts)

@@ -6,6 +6,7 @@ without the weights.
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import logging
 import os
@@ -23,7 +24,7 @@ _log = logging.getLogger("vllm.velo")
 
 @functools.cache
 def register() -> None:
-    """Adds the load format ``velo``. vLLM calls this in each of its processes."""
+    """Adds the load format and the weight-transfer engine ``velo``. vLLM calls this in each of its processes."""
     from vllm.model_executor.model_loader import register_model_loader
     from vllm.model_executor.model_loader.base_loader import BaseModelLoader
     from vllm.model_executor.model_loader.default_loader import DefaultModelLoader
@@ -47,6 +48,11 @@ def register() -> None:
                 DefaultModelLoader.track_weights_loading(self, model, loaded)
 
     register_model_loader("velo")(VeloModelLoader)
+    # Older versions of vLLM have no transfer engines.
+    with contextlib.suppress(ImportError):
+        from vllm.distributed.weight_transfer.factory import WeightTransferEngineFactory
+
+        WeightTransferEngineFactory.register_engine("velo", "velo.vllm_transfer", "TransferEngine")
     names = os.environ.get(vllm_compiled.VARIABLE)
     if names:
         vllm_compiled.install(names)

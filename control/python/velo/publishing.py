@@ -1,0 +1,143 @@
+"""Stores tensors as a new version of a name. Their bytes are written once, directly into the store."""
+
+from __future__ import annotations
+
+import contextlib
+import fcntl
+import logging
+import os
+import shutil
+from concurrent.futures import ThreadPoolExecutor
+from typing import Any, Iterator, List, Mapping, Optional
+
+from . import command, safetensors
+from .errors import InvalidError, NotFoundError, VeloError
+from .local import ProtocolMismatch, Velod
+from .node import Node
+from .transfers import in_url
+
+# A name remembers this many versions (`velo_proto::refs::HISTORY`).
+_HISTORY = 10
+_WRITE_BYTES = 32 << 20
+# Free space that a file must leave in the data directory, which also holds the databases.
+_RESERVED_BYTES = 1 << 30
+_PIPE_BYTES = 1 << 20
+# Python has this since 3.10.
+_F_SETPIPE_SZ: int = getattr(fcntl, "F_SETPIPE_SZ", 1031)
+
+_log = logging.getLogger("velo")
+
+
+def publish(
+    tensors: Mapping[str, Any],
+    name: str,
+    *,
+    base: Optional[str] = None,
+    keep: Optional[int] = None,
+    node: Optional[Node] = None,
+) -> str:
+    """Stores tensors of numpy or torch as a new version of a name, and returns the id of the version.
+
+    :param base: an earlier version. Nodes that have it fetch only what differs. The default is the current
+        version of the name, if this node has it. An empty string selects none.
+    :param keep: how many versions of the name stay on this node, from 1 to 9. By default, all stay.
+    :raises VeloError: its ``code`` identifies the cause.
+    """
+    if keep is not None and not 0 < keep < _HISTORY:
+        raise InvalidError(f"keep must be between 1 and {_HISTORY - 1}, or None for all versions", "invalid")
+    node = node or Node()
+    size, buffers = safetensors.serialize(tensors)
+    earlier = _history(node, name)
+    if base is None and earlier and _is_local_blob(node, earlier[0]):
+        base = earlier[0]
+    arguments = ["put", f"--stdin-bytes={size}", f"--name={name}", *([f"--base={base}"] if base else []), "/dev/stdin"]
+    file = _create_in_store(node, size)
+    if file is None:
+        id = _put_stream(node, arguments, buffers)
+    else:
+        with os.fdopen(_write_file(file, buffers), "rb") as written:
+            id = str(command.run(node, arguments, stdin=written)["id"])
+    if keep is not None:
+        _remove_old_versions(node, [id, *earlier], keep)
+    return id
+
+
+def _history(node: Node, name: str) -> List[str]:
+    """Returns the ids of a name, newest first."""
+    try:
+        return [version["id"] for version in node.ask("GET", f"/v1/refs/{in_url(name)}")["history"]]
+    except NotFoundError:
+        return []
+
+
+def _is_local_blob(node: Node, id: str) -> bool:
+    with contextlib.suppress(VeloError, ProtocolMismatch), Velod(node.socket) as velod:
+        os.close(velod.open(id).descriptor)
+        return id.startswith("blob:")
+    return False
+
+
+def _create_in_store(node: Node, size: int) -> Optional[int]:
+    """Creates a file that the store can link and hash on all cores. It must belong to the user of the node.
+
+    The file has no name, so a trainer that dies leaves nothing behind.
+    """
+    with contextlib.suppress(OSError):
+        if node.socket.stat().st_uid == os.geteuid() and shutil.disk_usage(node.data_dir).free > 2 * size + _RESERVED_BYTES:
+            return os.open(node.data_dir, os.O_TMPFILE | os.O_WRONLY, 0o600)
+    return None
+
+
+def _write_file(file: int, buffers: Iterator[memoryview]) -> int:
+    """Writes and closes a file, and returns a read-only descriptor. The disk works while the file is written."""
+    try:
+        with ThreadPoolExecutor(1) as flusher:
+            flush, unflushed = flusher.submit(lambda: None), 0
+            for written in _write(file, buffers):
+                unflushed += written
+                if unflushed >= _WRITE_BYTES and flush.done():
+                    # The kernel reports a lost write only once, so velod's own flush would miss it.
+                    flush.result()
+                    flush, unflushed = flusher.submit(os.fdatasync, file), 0
+            flush.result()
+        os.fchmod(file, 0o444)
+        return os.open(f"/proc/self/fd/{file}", os.O_RDONLY)
+    finally:
+        os.close(file)
+
+
+def _put_stream(node: Node, arguments: List[str], buffers: Iterator[memoryview]) -> str:
+    """Sends the bytes through a pipe. The store chooses a disk, and evicts cached content if necessary."""
+    read_end, write_end = os.pipe()
+    with os.fdopen(read_end, "rb") as reader, os.fdopen(write_end, "wb") as writer:
+        with contextlib.suppress(OSError):
+            fcntl.fcntl(write_end, _F_SETPIPE_SZ, _PIPE_BYTES)
+
+        # This runs in the caller's thread, whose CUDA stream has the pending updates of the tensors.
+        def send_once() -> None:
+            if not writer.closed:
+                reader.close()
+                # After a broken pipe, the command reports the cause.
+                with writer, contextlib.suppress(BrokenPipeError):
+                    sum(_write(write_end, buffers))
+
+        return str(command.run(node, arguments, send_once, stdin=reader)["id"])
+
+
+def _write(descriptor: int, buffers: Iterator[memoryview]) -> Iterator[int]:
+    """Writes all buffers, and yields the length of each write."""
+    for buffer in buffers:
+        while buffer:
+            written = os.write(descriptor, buffer[:_WRITE_BYTES])
+            buffer = buffer[written:]
+            yield written
+
+
+def _remove_old_versions(node: Node, history: List[str], keep: int) -> None:
+    """Removes versions that have no other name. The next call repeats a removal that fails."""
+    old = {id for id in set(history) - set(history[:keep]) if _is_local_blob(node, id)}
+    for id in old and old - {ref["id"] for ref in node.ask("GET", "/v1/refs")}:
+        try:
+            command.run(node, ["rm", id])
+        except VeloError as error:
+            _log.info("The old version %s stays: %s", id, error)
