@@ -49,6 +49,8 @@ pub struct Config {
     pub dataplane: Dataplane,
     /// The source for content that no member has.
     pub origin: Origin,
+    /// Names.
+    pub names: Names,
     /// Replication policies.
     pub replication: Replication,
     /// Git repositories.
@@ -162,6 +164,22 @@ pub struct Gossip {
 impl Default for Gossip {
     fn default() -> Self {
         Self { listen: wildcard_address(7440), advertise: None }
+    }
+}
+
+/// Settings for names.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct Names {
+    /// Whether this node may become one of the voters, which order the changes of names.
+    pub voter: bool,
+    /// Prefixes of the names whose changes etcd orders.
+    pub fenced: Vec<String>,
+}
+
+impl Default for Names {
+    fn default() -> Self {
+        Self { voter: true, fenced: Vec::new() }
     }
 }
 

@@ -29,6 +29,7 @@ pub(crate) fn check(config: &Config, locations: &Locations) -> Result<(), Config
         store,
         dataplane,
         origin,
+        names,
         replication,
         repositories,
         cache,
@@ -117,6 +118,9 @@ pub(crate) fn check(config: &Config, locations: &Locations) -> Result<(), Config
     if !repositories.etcd.iter().all(is_url) {
         let expected = "a list of URLs such as http://etcd-1.example:2379".into();
         return fail("repositories.etcd", expected, "a list with other values".into());
+    }
+    if repositories.etcd.is_empty() && !names.fenced.is_empty() {
+        return fail("repositories.etcd", "set together with names.fenced".into(), "empty".into());
     }
     if repositories.etcd_user.is_empty() && !repositories.etcd_password.is_empty() {
         return fail(

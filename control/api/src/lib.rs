@@ -12,6 +12,9 @@
 //! | `GET /v1/refs/NAME` | → [`RefView`], with history |
 //! | `PUT /v1/refs/NAME` | [`RefPut`] → [`RefView`] |
 //! | `DELETE /v1/refs/NAME[?expect=VERSION]` | → [`RefView`] (before the deletion) |
+//! | `GET /v1/conflicts[?prefix=PREFIX]` | → `[`[`NameConflicts`]`]` |
+//! | `DELETE /v1/conflicts/NAME` | → [`NameConflicts`] |
+//! | `GET /v1/voters`, `POST /v1/voters/reset` | → `[`[`VoterView`]`]` |
 //! | `GET /v1/resolve?what=ID\|PREFIX\|REF` | → [`Resolved`] |
 //! | `GET /v1/where?id=ID[&id=ID…]` | → `[`[`Holders`]`]` |
 //! | `GET /v1/tiers?what=ID\|PREFIX\|REF` | → [`TiersView`] |

@@ -1,6 +1,7 @@
 //! Names, their history, and their resolution to ids.
 
 use serde::{Deserialize, Serialize};
+use velo_proto::refs::{Conflict, ConflictStatus, RefRecord};
 
 /// A name and its target.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -9,9 +10,9 @@ pub struct RefView {
     pub name: String,
     /// Current target.
     pub id: String,
-    /// Incremented by every change.
+    /// Increased by every change.
     pub version: u64,
-    /// Id of the node that applies changes to the name.
+    /// Id of the node that made the last change.
     pub writer: String,
     /// That node's name, if known.
     pub writer_name: String,
@@ -20,7 +21,10 @@ pub struct RefView {
     /// Up to 10 versions, newest first, including the current one.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub history: Vec<RefVersionView>,
-    /// A concurrent creation of the same name that lost the conflict, if any.
+    /// The changes that lost against concurrent ones, newest first. Present only with the history.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub conflicts: Vec<RefLoserView>,
+    /// The newest change that lost against a concurrent one, if any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lost_to_this: Option<RefConflictView>,
 }
@@ -36,14 +40,77 @@ pub struct RefVersionView {
     pub updated_ms: u64,
 }
 
-/// The losing side of two concurrent creations of a name.
+impl RefVersionView {
+    /// Returns the versions in a record, without deletions.
+    pub fn history(record: &RefRecord) -> Vec<Self> {
+        let versions = record.values.iter().filter_map(|value| {
+            Some(Self { id: value.id?.to_string(), version: value.version, updated_ms: value.written_ms })
+        });
+        versions.collect()
+    }
+}
+
+/// The last change on the losing side of a conflict.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct RefLoserView {
+    /// Its target, or `None` for a deletion.
+    pub id: Option<String>,
+    /// Id of the node that made it.
+    pub writer: String,
+    /// That node's name, if known.
+    pub writer_name: String,
+    /// Time of the change.
+    pub updated_ms: u64,
+    /// Whether the conflict is no longer reported.
+    pub resolved: bool,
+    /// Up to 10 versions of the losing side, newest first.
+    pub history: Vec<RefVersionView>,
+}
+
+impl RefLoserView {
+    /// Describes a conflict.
+    pub fn new(Conflict { loser, status }: &Conflict, writer_name: String) -> Self {
+        Self {
+            id: loser.id().map(|id| id.to_string()),
+            writer: loser.writer().to_hex(),
+            writer_name,
+            updated_ms: loser.value().written_ms,
+            resolved: *status == ConflictStatus::Dismissed,
+            history: RefVersionView::history(&loser.record),
+        }
+    }
+}
+
+/// The conflicts of one name.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct NameConflicts {
+    /// The name.
+    pub name: String,
+    /// Its current target, or `None` if it is deleted.
+    pub id: Option<String>,
+    /// The changes that lost, newest first.
+    pub conflicts: Vec<RefLoserView>,
+}
+
+/// A member that orders the changes of names.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct VoterView {
+    /// Its id.
+    pub node: String,
+    /// Its name, if known.
+    pub name: String,
+    /// `alive`, `left`, `down` or `unknown`.
+    pub state: String,
+}
+
+/// A summary of the losing side of a conflict.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct RefConflictView {
     /// Target id.
     pub id: String,
-    /// Id of the creating node.
+    /// Id of the node that made the change.
     pub writer: String,
-    /// Creation time.
+    /// Time of the change.
     pub created_ms: u64,
 }
 

@@ -29,6 +29,7 @@ use crate::cluster::gossip::Gossip;
 use crate::cluster::identity::Identity;
 use crate::endpoint::{self, HostNames};
 use crate::http::{self, Addresses};
+use crate::names::RESIGN_TIMEOUT;
 use crate::ports::{EndpointAddresses, open_endpoints};
 use crate::remote::ObjectStores;
 use crate::services::{Services, Setup};
@@ -86,7 +87,7 @@ async fn serve_until_signal(config: Config) -> anyhow::Result<()> {
     tokio::select! {
         result = serve(config, stopped) => result,
         // Startup does not watch the stop signal at every step.
-        () = async { let _ = stopping.wait_for(|&stop| stop).await; tokio::time::sleep(SHUTDOWN_GRACE * 5).await } => Ok(()),
+        () = async { let _ = stopping.wait_for(|&stop| stop).await; tokio::time::sleep(RESIGN_TIMEOUT + SHUTDOWN_GRACE * 5).await } => Ok(()),
     }
 }
 
@@ -142,6 +143,7 @@ async fn serve(config: Config, stopped: watch::Receiver<bool>) -> anyhow::Result
         profile,
         hub: crate::hub::upstream_url(&config.hub, config.hub.listen)?,
         hub_config: config.hub.clone(),
+        names: config.names.clone(),
         repair_after: Duration::from_secs(config.replication.repair_after_s),
         repositories: config.repositories.clone(),
     };
@@ -175,13 +177,13 @@ async fn serve(config: Config, stopped: watch::Receiver<bool>) -> anyhow::Result
     tokio::spawn(Arc::clone(&services).serve_loop(ready_sender));
     tokio::spawn(Arc::clone(&services.cluster).push_members_loop());
     let uploads_task = Arc::clone(&services.uploads).background_task();
-    let sync = Arc::clone(&services.sync);
+    let (sync, names) = (Arc::clone(&services.sync), Arc::clone(&services.names));
     tokio::spawn(async move {
         // Sync before accepting changes. Otherwise a node that was restored from a backup would reuse version
         // numbers of its names, and the existing records would override its changes.
         sync.catch_up_after_start().await;
-        drop(changes_guard);
         tokio::spawn(uploads_task);
+        tokio::spawn(names.maintenance_loop(changes_guard));
         sync.sync_loop().await;
     });
     tokio::spawn(Arc::clone(&services.admission).renewal_loop());
@@ -242,6 +244,7 @@ async fn serve(config: Config, stopped: watch::Receiver<bool>) -> anyhow::Result
     let _ = sd_notify::notify(&[NotifyState::Stopping]);
     let _ = std::fs::remove_file(paths.control_ready());
     services.uploads.publish_own(SHUTDOWN_GRACE * 2).await;
+    services.names.resign().await;
     let announce_departure = async {
         services.cluster.publish_own_record(true, true).await;
         services.directory.save_timestamp().await;

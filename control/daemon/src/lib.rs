@@ -10,6 +10,7 @@ mod cluster;
 mod daemon;
 mod directory;
 mod endpoint;
+mod etcd;
 mod git_http;
 mod http;
 mod hub;

@@ -127,19 +127,8 @@ impl Services {
                 }
                 Ok(if refused.is_empty() { PeerResponse::Done } else { PeerResponse::Refused(refused) })
             }
-            PeerRequest::ChangeRef(change) => {
-                let changed = match self.names.write_ref(&change).await {
-                    Ok(Ok(state)) => Ok(state.current.signed),
-                    Ok(Err(writer)) => Err(velo_proto::refs::RefError::Writer {
-                        name: change.name.to_string(),
-                        writer: writer.to_hex(),
-                        reason: format!("node {} is not its writer", self.node.short()),
-                    }),
-                    Err(crate::names::ChangeError::Ref(error)) => Err(error),
-                    Err(error) => return Err(error.to_string()),
-                };
-                Ok(PeerResponse::Changed(changed))
-            }
+            PeerRequest::ChangeRef(change) => self.names.handle_forwarded(change).await,
+            PeerRequest::Paxos(request) => self.names.handle_paxos(node, *request).await,
             PeerRequest::Have { ids, pulling } => {
                 if pulling {
                     self.transfers.add_fetching_peer(node, &ids).await;

@@ -27,6 +27,9 @@ pub enum PeerError {
     /// The response is malformed or of the wrong kind.
     #[error("node {0} sent an unexpected response")]
     Unexpected(NodeId),
+    /// The exchange of names has failed.
+    #[error("cannot exchange names with node {0}: {1}")]
+    Names(NodeId, velo_names::CallError),
     /// This node's certificate has expired.
     #[error("node {0} cannot be queried: the certificate of this node has expired and is being renewed")]
     Expired(NodeId),

@@ -12,6 +12,7 @@ use crate::cluster::authority::{Authority, AuthorityError, Tokens};
 use crate::cluster::service::LIVENESS_GRACE;
 use crate::cluster::{Cluster, Profile, StartError};
 use crate::directory::DirectoryService;
+use crate::etcd::EtcdClient;
 use crate::imports::Imports;
 use crate::metrics::Metrics;
 use crate::names::Names;
@@ -46,6 +47,8 @@ pub struct Setup {
     pub hub: String,
     /// Settings of the hub endpoint.
     pub hub_config: velo_config::Hub,
+    /// Settings for names.
+    pub names: velo_config::Names,
     /// Time after which the copies of a member that is down are replaced.
     pub repair_after: Duration,
     /// Git repositories.
@@ -97,7 +100,8 @@ impl Services {
         let (cluster, refs, policies) =
             Cluster::open(files, setup.profile, local_authority, velod.clone(), Arc::clone(&metrics)).await?;
         let admission = Arc::new(Admission::new(Arc::clone(&cluster), authority));
-        let names = Arc::new(Names::new(Arc::clone(&cluster), refs));
+        let etcd = EtcdClient::new(&setup.repositories, &cluster.id);
+        let names = Arc::new(Names::open(Arc::clone(&cluster), refs, setup.names, etcd).await?);
         let directory =
             Arc::new(DirectoryService::new(Arc::clone(&cluster)).map_err(StartError::Randomness)?);
         let resolver = Resolver::new(Arc::clone(&cluster), names.table(), Arc::clone(&directory));
@@ -154,6 +158,7 @@ impl Services {
         ));
         let mut problem_reporters: Vec<Arc<dyn ReportProblems>> =
             vec![Arc::clone(&admission) as _, Arc::clone(&replication) as _, Arc::clone(&repositories) as _];
+        problem_reporters.push(Arc::clone(&names) as _);
         problem_reporters.extend(cache.map(|cache| cache as Arc<dyn ReportProblems>));
         problem_reporters.push(Arc::clone(&uploads) as _);
         problem_reporters.push(Arc::clone(&rollouts) as _);

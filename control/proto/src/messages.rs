@@ -15,7 +15,7 @@ use crate::authority::AuthorityCopy;
 use crate::directory::Key;
 use crate::hub::{HubLocation, HubRequest, HubResponse};
 use crate::payloads::{FetchStatus, RepositoryRequest, RepositoryResponse, SourceFile, SpotCheckResult};
-use crate::refs::{Change, RefDigest, RefError, RefName};
+use crate::refs::{Change, RefDigest, RefError, RefName, SignedState, paxos};
 use crate::replication::rollout::{RolloutRequest, RolloutResponse};
 use crate::replication::{CopyState, PARTITIONS, Report};
 use crate::signed::Signed;
@@ -157,6 +157,8 @@ pub enum PeerRequest {
     Upload(UploadRequest),
     /// About policies that follow a name. [`PeerResponse::Rollout`]. Since 0.15.0.
     Rollout(RolloutRequest),
+    /// Agrees on names, or replicates them with their lineage. [`PeerResponse::Paxos`].
+    Paxos(Box<paxos::Message<paxos::Request, SignedState>>),
 }
 
 /// A summary of a node's replicated state.
@@ -327,6 +329,8 @@ pub enum PeerResponse {
     Upload(UploadResponse),
     /// About policies that follow a name.
     Rollout(RolloutResponse),
+    /// About names.
+    Paxos(Box<paxos::Message<paxos::Response, SignedState>>),
 }
 
 /// A message that cannot be decoded.
@@ -387,6 +391,7 @@ impl PeerRequest {
             Self::Rollout(request) => request.within_limits(),
             Self::Copies(ids) | Self::Reports(ids) => ids.len() <= MAX_POLICY_IDS,
             Self::Keep { keep, release } => keep.len().max(release.len()) <= MAX_POLICY_IDS,
+            Self::Paxos(message) => message.within_limits(),
             Self::HoldAuthority(copy) => copy.within_limits(),
             Self::ChangeRef(_)
             | Self::Resolve(_)

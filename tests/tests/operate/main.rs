@@ -8,6 +8,7 @@ mod diagnostics;
 mod housekeeping;
 mod identity;
 mod large_cluster;
+mod names;
 mod output;
 mod prometheus;
 mod replication;

@@ -9,6 +9,7 @@ mod commands;
 mod directory;
 mod manual;
 mod mixed;
+mod names;
 mod released;
 mod surface;
 mod uploads;

@@ -1,13 +1,16 @@
 //! `velo ref`: names for ids.
 
 use serde_json::json;
-use velo_api::{RefPut, RefView};
+use velo_api::{NameConflicts, RefLoserView, RefPut, RefView, VoterView};
 use velo_proto::refs::is_internal;
 
 use super::stat::short_node_id;
-use crate::control::encode_path;
+use crate::control::{Control, encode_path};
+use crate::exit::{self, Failure};
 use crate::node::Node;
 use crate::output;
+
+const NO_CONFLICTS: &str = "No name has an unresolved conflict.";
 
 /// Manage names: list them, change their targets, show their history
 #[derive(Debug, clap::Subcommand)]
@@ -41,6 +44,27 @@ pub enum Refs {
         #[arg(long, value_name = "VERSION")]
         expect: Option<u64>,
     },
+    /// List the changes that lost against concurrent ones during a network partition
+    Conflicts {
+        /// List only names that begin with this prefix
+        prefix: Option<String>,
+    },
+    /// Accept the current content of names, so that their conflicts are no longer reported
+    Resolve {
+        /// Names
+        #[arg(value_name = "NAME", required_unless_present = "all")]
+        names: Vec<String>,
+        /// Resolve the conflicts of all names
+        #[arg(long, conflicts_with = "names")]
+        all: bool,
+    },
+    /// List the nodes that order the changes of names
+    Voters {
+        /// Choose new voters because most of them are lost for good. If they still run elsewhere, `--expect`
+        /// can succeed on both sides
+        #[arg(long)]
+        reset: bool,
+    },
 }
 
 /// The path of a name in the HTTP API.
@@ -60,7 +84,9 @@ impl Refs {
                 node.output.result(&json!({ "ok": true, "refs": refs }), || format_refs(&refs))
             }
             Self::Log { name } => {
-                let view: RefView = control.get(&ref_path(&name), &[])?;
+                let view: RefView = control
+                    .get(&ref_path(&name), &[])
+                    .map_err(|error| explain_absence(&control, &name, error))?;
                 node.output.result(&json!({ "ok": true, "ref": view }), || format_history(&view))
             }
             Self::Set { name, content, expect } => {
@@ -77,8 +103,50 @@ impl Refs {
                     format!("Removed the name {}. Its content {} stays.", view.name, output::id(&view.id))
                 })
             }
+            Self::Conflicts { prefix } => {
+                let names = list_conflicts(&control, prefix.as_deref().unwrap_or_default())?;
+                node.output.result(&json!({ "ok": true, "names": names }), || format_conflicts(&names))
+            }
+            Self::Resolve { mut names, all } => {
+                if all {
+                    names = list_conflicts(&control, "")?.into_iter().map(|view| view.name).collect();
+                }
+                for name in &names {
+                    control.delete::<NameConflicts>(&format!("/v1/conflicts/{}", encode_path(name)))?;
+                }
+                node.output.result(&json!({ "ok": true, "resolved": names }), || match &names[..] {
+                    [] => NO_CONFLICTS.to_owned(),
+                    _ => format!(
+                        "Resolved the conflicts of {}.",
+                        output::name_list(names.iter().map(String::as_str))
+                    ),
+                })
+            }
+            Self::Voters { reset } => {
+                let voters: Vec<VoterView> = if reset {
+                    control.post("/v1/voters/reset", &json!({}))?
+                } else {
+                    control.get("/v1/voters", &[])?
+                };
+                node.output.result(&json!({ "ok": true, "voters": voters }), || format_voters(&voters))
+            }
         }
     }
+}
+
+fn list_conflicts(control: &Control, prefix: &str) -> anyhow::Result<Vec<NameConflicts>> {
+    control.get("/v1/conflicts", &[("prefix", prefix)])
+}
+
+/// Adds the losing changes to the error for a name whose removal has won a conflict.
+fn explain_absence(control: &Control, name: &str, error: anyhow::Error) -> anyhow::Error {
+    if exit::status(&error) != exit::NOT_FOUND {
+        return error;
+    }
+    let names = list_conflicts(control, name).unwrap_or_default();
+    let Some(view) = names.iter().find(|view| view.name == name) else { return error };
+    let losers: Vec<String> = view.conflicts.iter().map(format_loser).collect();
+    Failure::not_found(format!("there is no name `{name}`: it was removed. {}", losers.join(" ")))
 }
 
 fn format_refs(refs: &[RefView]) -> String {
@@ -99,11 +167,9 @@ fn format_history(view: &RefView) -> String {
     };
     let rows: Vec<Vec<String>> = view.history.iter().map(row).collect();
     let mut text = output::table(&["version", "changed (UTC)", "id"], &[0], &rows);
-    text.push_str(&format!(
-        "Node {} is responsible for this name and makes its changes.\n",
-        writer_display_name(view)
-    ));
-    if let Some(conflict) = &view.lost_to_this {
+    text.push_str(&format!("Node {} made the last change.\n", node_label(&view.writer_name, &view.writer)));
+    text.extend(view.conflicts.iter().map(|loser| format_loser(loser) + "\n"));
+    if let Some(conflict) = view.lost_to_this.as_ref().filter(|_| view.conflicts.is_empty()) {
         let (writer, date, id) =
             (short_node_id(&conflict.writer), output::date(conflict.created_ms), output::id(&conflict.id));
         text.push_str(&format!(
@@ -113,6 +179,48 @@ fn format_history(view: &RefView) -> String {
     text
 }
 
-fn writer_display_name(view: &RefView) -> &str {
-    if view.writer_name.is_empty() { short_node_id(&view.writer) } else { &view.writer_name }
+fn format_loser(loser: &RefLoserView) -> String {
+    format!(
+        "{}: node {} {} on {} UTC, and lost against a concurrent change.",
+        if loser.resolved { "Resolved conflict" } else { "Conflict" },
+        node_label(&loser.writer_name, &loser.writer),
+        loser.id.as_ref().map_or_else(|| "removed it".to_owned(), |id| format!("set it to {id}")),
+        output::date(loser.updated_ms),
+    )
+}
+
+fn format_conflicts(names: &[NameConflicts]) -> String {
+    if names.is_empty() {
+        return NO_CONFLICTS.to_owned();
+    }
+    let target = |id: &Option<String>| id.as_ref().map_or_else(|| "removed".to_owned(), output::id);
+    let mut rows = Vec::new();
+    for view in names {
+        rows.extend(view.conflicts.iter().filter(|loser| !loser.resolved).map(|loser| {
+            let writer = node_label(&loser.writer_name, &loser.writer).to_owned();
+            vec![
+                view.name.clone(),
+                target(&view.id),
+                target(&loser.id),
+                writer,
+                output::date(loser.updated_ms),
+            ]
+        }));
+    }
+    output::table(&["name", "current", "lost", "node", "changed (UTC)"], &[], &rows)
+}
+
+fn format_voters(voters: &[VoterView]) -> String {
+    if voters.is_empty() {
+        return "This node knows no voters yet: it needs contact with the other members, or `--reset`."
+            .to_owned();
+    }
+    let row = |voter: &VoterView| {
+        vec![voter.name.clone(), short_node_id(&voter.node).to_owned(), voter.state.clone()]
+    };
+    output::table(&["name", "node", "state"], &[], &voters.iter().map(row).collect::<Vec<_>>())
+}
+
+fn node_label<'a>(name: &'a str, id: &'a str) -> &'a str {
+    if name.is_empty() { short_node_id(id) } else { name }
 }

@@ -97,7 +97,9 @@ impl From<ChangeError> for ApiError {
             ChangeError::Ref(RefError::Full | RefError::OutOfVersions(_)) => {
                 (StatusCode::TOO_MANY_REQUESTS, "limit")
             }
-            ChangeError::Ref(RefError::Writer { .. }) => (StatusCode::BAD_GATEWAY, "unreachable"),
+            ChangeError::Ref(RefError::Writer { .. }) | ChangeError::Unavailable(_) => {
+                (StatusCode::BAD_GATEWAY, "unreachable")
+            }
         };
         Self::new(status, code, error)
     }

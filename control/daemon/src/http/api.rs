@@ -13,7 +13,7 @@ use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use velo_object::{IdPrefix, NodeId, ObjectId};
 use velo_proto::membership::{Liveness, RosterEntry};
-use velo_proto::refs::{Change, REPOSITORIES, RefError, RefName, RefState};
+use velo_proto::refs::{Change, Conflict, Lost, REPOSITORIES, RefError, RefName, RefState};
 
 use super::{ApiError, App};
 use crate::metrics::Audience;
@@ -211,12 +211,12 @@ pub(super) async fn peers(State(app): State<App>) -> Json<Vec<PeerView>> {
 fn ref_view(services: &Services, entry: &RefState, with_history: bool) -> Option<RefView> {
     let record = &entry.current.record;
     let value = entry.current.value();
-    let versions = record.values.iter().filter(|_| with_history).filter_map(|value| {
-        Some(RefVersionView {
-            id: value.id?.to_string(),
-            version: value.version,
-            updated_ms: value.written_ms,
-        })
+    let loser =
+        |conflict: &Conflict| RefLoserView::new(conflict, services.cluster.name_of(&conflict.loser.writer()));
+    let conflicts = entry.conflicts();
+    let lost = entry.lost.clone().or_else(|| {
+        let loser = &conflicts.first()?.loser;
+        Some(Lost { id: loser.id(), writer: loser.writer(), created_ms: loser.value().written_ms })
     });
     // For a deleted name, this is its last id.
     let id = record.values.iter().find_map(|value| value.id)?;
@@ -228,8 +228,9 @@ fn ref_view(services: &Services, entry: &RefState, with_history: bool) -> Option
         writer: writer.to_hex(),
         writer_name: services.cluster.name_of(&writer),
         updated_ms: value.written_ms,
-        history: versions.collect(),
-        lost_to_this: entry.lost.as_ref().map(|lost| RefConflictView {
+        history: if with_history { RefVersionView::history(record) } else { Vec::new() },
+        conflicts: conflicts.iter().filter(|_| with_history).map(loser).collect(),
+        lost_to_this: lost.map(|lost| RefConflictView {
             id: lost.id.map(|id| id.to_string()).unwrap_or_default(),
             writer: lost.writer.to_hex(),
             created_ms: lost.created_ms,

@@ -8,6 +8,7 @@
 
 mod api;
 mod cluster;
+mod conflicts;
 mod content;
 mod imports;
 mod page;
@@ -23,7 +24,7 @@ use axum::Router;
 use axum::extract::{DefaultBodyLimit, FromRef, Request, State};
 use axum::middleware::Next;
 use axum::response::{IntoResponse as _, Response};
-use axum::routing::{MethodRouter, get, post, put};
+use axum::routing::{MethodRouter, delete, get, post, put};
 use tokio::sync::Semaphore;
 
 use crate::endpoint::{ApiError, ContentReader, HostNames, error, guard};
@@ -84,6 +85,10 @@ pub(crate) fn router(services: Arc<Services>, token: &str, addresses: Addresses,
     Router::new()
         .route("/v1/status", get(api::status))
         .route("/v1/peers", get(api::peers))
+        .route("/v1/conflicts", get(conflicts::list))
+        .route("/v1/conflicts/{*name}", delete(conflicts::dismiss))
+        .route("/v1/voters", get(conflicts::voters))
+        .route("/v1/voters/reset", post(conflicts::reset_voters))
         .route("/v1/refs", get(api::refs))
         .route("/v1/refs/{*name}", get(api::get_ref).put(api::put_ref).delete(api::delete_ref))
         .route("/v1/resolve", get(api::resolve))

@@ -158,7 +158,7 @@ async fn names_and_peers() {
     );
     let updated: RefView =
         other.request("PUT", "/v1/refs/models/llama-3:prod", &put.replace(":0}", ":1}")).await.json();
-    assert_eq!((updated.version, updated.writer), (2, created.writer));
+    assert_eq!((updated.version, updated.writer), (2, nodes[1].id().to_hex()));
     let resolved: Resolved = other.get("/v1/resolve?what=models/llama-3:prod").await.json();
     assert_eq!((resolved.id, resolved.version), (id.clone(), Some(2)));
     assert_eq!(other.get("/v1/resolve?what=models/none").await.code(), (404, "not_found".to_owned()));

@@ -106,8 +106,10 @@ pub struct Metrics {
     pub delta_bytes: IntCounter,
     /// Bytes of the content that these deltas produce.
     pub delta_target_bytes: IntCounter,
-    /// Conflicting creations and takeovers of names.
+    /// Changes of a name that lost against a concurrent one.
     pub ref_conflicts: IntCounter,
+    /// Changes of names that this node made without a majority of the voters.
+    pub ref_writes_without_quorum: IntCounter,
     /// HTTP requests.
     pub http_requests: IntCounter,
     /// HTTP requests refused for their token, Host or Origin.
@@ -261,7 +263,11 @@ impl Metrics {
             ),
             ref_conflicts: counter(
                 "ref_conflicts_total",
-                "Creations of a name that lost against an older one",
+                "Changes of a name that lost against a concurrent one",
+            ),
+            ref_writes_without_quorum: counter(
+                "ref_writes_without_quorum_total",
+                "Changes of names that this node made without a majority of the voters",
             ),
             http_requests: counter("http_requests_total", "HTTP requests"),
             http_refused: counter(

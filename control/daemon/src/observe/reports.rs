@@ -1,6 +1,7 @@
 //! The problem reports of individual services.
 
 use crate::cluster::admission::Admission;
+use crate::names::Names;
 use crate::now_ms;
 use crate::replication::{Replication, Rollouts};
 use crate::repositories::Repositories;
@@ -40,6 +41,32 @@ impl ReportProblems for Admission {
             remaining_ms / 3_600_000
         );
         vec![(Severity::Warning, text)]
+    }
+}
+
+impl ReportProblems for Names {
+    fn problems(&self) -> Vec<(Severity, String)> {
+        const MAX_LISTED: usize = 3;
+        let mut problems = Vec::new();
+        if self.lacks_quorum() {
+            let text = "no majority of the voters for names is running, so changes with `--expect` fail: start the nodes that `velo ref voters` lists, or run `velo ref voters --reset` if they are lost for good";
+            problems.push((Severity::Warning, text.to_owned()));
+        }
+        let refs = self.refs();
+        let listed: Vec<String> =
+            refs.conflicted().take(MAX_LISTED).map(|state| format!("`{}`", state.name())).collect();
+        if !listed.is_empty() {
+            let others = match refs.conflicted().count() - listed.len() {
+                0 => String::new(),
+                count => format!(" and {count} more"),
+            };
+            let text = format!(
+                "conflict in {}{others}, which disconnected nodes changed concurrently: `velo ref conflicts` shows the changes that lost, and `velo ref resolve` ends this warning",
+                listed.join(", ")
+            );
+            problems.push((Severity::Warning, text));
+        }
+        problems
     }
 }
 

@@ -45,12 +45,21 @@ fn log_rejected(from: NodeId, results: &[Result<bool, String>]) {
 pub(crate) trait RecordSink: Send + Sync {
     /// Returns for each record whether it was new, or the reason for its failure.
     async fn merge(&self, from: NodeId, records: Vec<Signed>) -> Vec<Result<bool, String>>;
+
+    /// Synchronises with a node by the service's own protocol. Returns false if they have none in common.
+    async fn synchronise(&self, _node: NodeId) -> Result<bool, PeerError> {
+        Ok(false)
+    }
 }
 
 #[async_trait]
 impl RecordSink for Arc<Names> {
     async fn merge(&self, from: NodeId, records: Vec<Signed>) -> Vec<Result<bool, String>> {
         self.apply_refs(from, records).await
+    }
+
+    async fn synchronise(&self, node: NodeId) -> Result<bool, PeerError> {
+        Names::synchronise(self, node).await.map_err(|error| PeerError::Names(node, error))
     }
 }
 
@@ -174,7 +183,7 @@ impl AntiEntropy {
         if !outgoing.is_empty() {
             self.peers.request(node, &PeerRequest::Push(outgoing), PUSH_TIMEOUT).await?;
         }
-        if refs != self.names.table.lock().digest(now_ms()) {
+        if !self.names.sink.synchronise(node).await? && refs != self.names.table.lock().digest(now_ms()) {
             self.sync_names(node).await?;
         }
         if policies != self.policies.table.lock().digest(now_ms()) {
@@ -229,6 +238,7 @@ impl AntiEntropy {
         }
     }
 
+    /// Exchanges the current records of names with a node of release 0.14.0.
     async fn sync_names(&self, node: NodeId) -> Result<(), PeerError> {
         let mut after = None;
         loop {

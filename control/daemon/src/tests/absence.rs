@@ -77,7 +77,7 @@ async fn a_member_learns_thousands_of_names_in_one_exchange() {
             values: vec![Value { id: Some(id(ObjectKind::Blob, 1)), version: 1, written_ms: 1 }],
         };
         let current = CheckedRef { signed: identity.signer.sign(&record), record };
-        nodes[0].services.names.refs().restore(RefState { current, lost: None });
+        nodes[0].services.names.refs().restore(RefState::from(current));
     }
     let record_count = |node: &Node| node.services.names.refs().iter_live().count();
     nodes[1].services.sync.sync_with(nodes[0].id()).await.expect("synced");
@@ -186,7 +186,7 @@ async fn a_full_roster_evicts_expired_members() {
         created_ms: 1,
         values: vec![Value { id: Some(id(ObjectKind::Blob, 1)), version: 1, written_ms: 1 }],
     };
-    services.names.refs().restore(RefState { current: CheckedRef { record, signed }, lost: None });
+    services.names.refs().restore(RefState::from(CheckedRef { record, signed }));
     assert!(!services.cluster.roster().has_capacity_for(&nodes[1].id()));
     assert_eq!(services.sync.apply_record(nodes[1].id(), SignedRecord::Member(newcomer)).await, Ok(true));
     let roster = services.cluster.roster();

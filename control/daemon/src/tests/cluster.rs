@@ -5,7 +5,7 @@ use std::time::Duration;
 use velo_config::Paths;
 use velo_object::{BlobId, ObjectId, ObjectKind};
 use velo_proto::messages::{PeerRequest, PeerResponse, SignedRecord, SyncSummary};
-use velo_proto::refs::{Change, CheckedRef, RefError, RefRecord, RefState, Value};
+use velo_proto::refs::{Branch, Change, CheckedRef, RefError, RefRecord, RefState, Value};
 use velo_proto::signed::Signed;
 use velo_socket::join::{JOIN_VERSION, JoinRequest};
 
@@ -97,22 +97,23 @@ async fn joining_requires_a_valid_token() {
 }
 
 #[tokio::test]
-async fn name_changes_are_forwarded_to_the_writer_and_replicated() {
+async fn changes_of_a_repository_log_are_forwarded_to_the_writer_and_replicated() {
     let (mut nodes, net) = cluster(3, None).await;
-    let state = nodes[1].services.names.change_ref(set("m/llama:prod", 1, Some(0))).await.expect("created");
+    let state = nodes[1].services.names.change_ref(set("repositories/a", 1, Some(0))).await.expect("created");
     assert_eq!((state.current.writer(), state.current.value().version), (nodes[1].id(), 1));
     until("all nodes see the change", || {
-        nodes.iter().all(|n| read(&n.services, "m/llama:prod") == Some((id(1), 1)))
+        nodes.iter().all(|n| read(&n.services, "repositories/a") == Some((id(1), 1)))
     })
     .await;
 
-    let state = nodes[2].services.names.change_ref(set("m/llama:prod", 2, Some(1))).await.expect("forwarded");
+    let state =
+        nodes[2].services.names.change_ref(set("repositories/a", 2, Some(1))).await.expect("forwarded");
     assert_eq!(state.current.writer(), nodes[1].id());
     until("all nodes see the change", || {
-        nodes.iter().all(|n| read(&n.services, "m/llama:prod") == Some((id(2), 2)))
+        nodes.iter().all(|n| read(&n.services, "repositories/a") == Some((id(2), 2)))
     })
     .await;
-    let stale = nodes[0].services.names.change_ref(set("m/llama:prod", 3, Some(1))).await;
+    let stale = nodes[0].services.names.change_ref(set("repositories/a", 3, Some(1))).await;
     assert!(
         matches!(stale, Err(ChangeError::Ref(RefError::Conflict { found: 2, expected: 1, .. }))),
         "{stale:?}"
@@ -120,20 +121,63 @@ async fn name_changes_are_forwarded_to_the_writer_and_replicated() {
 
     net.cut(nodes[1].id(), true);
     assert_eq!(
-        read(&nodes[2].services, "m/llama:prod"),
+        read(&nodes[2].services, "repositories/a"),
         Some((id(2), 2)),
         "readable when the writer is down"
     );
-    let down = nodes[2].services.names.change_ref(set("m/llama:prod", 3, None)).await;
+    let down = nodes[2].services.names.change_ref(set("repositories/a", 3, None)).await;
     assert!(matches!(down, Err(ChangeError::Ref(RefError::Writer { .. }))), "{down:?}");
     net.cut(nodes[1].id(), false);
 
     nodes[2].restart().await;
-    assert_eq!(read(&nodes[2].services, "m/llama:prod"), Some((id(2), 2)), "from the metadata database");
-    let deletion = Change { id: None, ..set("m/llama:prod", 0, None) };
+    assert_eq!(read(&nodes[2].services, "repositories/a"), Some((id(2), 2)), "from the metadata database");
+    let deletion = Change { id: None, ..set("repositories/a", 0, None) };
     nodes[0].services.names.change_ref(deletion).await.expect("deleted");
-    until("all nodes see the change", || nodes.iter().all(|n| read(&n.services, "m/llama:prod").is_none()))
+    until("all nodes see the change", || nodes.iter().all(|n| read(&n.services, "repositories/a").is_none()))
         .await;
+}
+
+#[tokio::test]
+async fn other_internal_names_are_taken_over_without_a_vote() {
+    let (nodes, net) = cluster(2, None).await;
+    nodes[1].services.names.change_ref(set("deltas/a", 1, None)).await.expect("created");
+    until("the name arrives", || read(&nodes[0].services, "deltas/a").is_some()).await;
+    net.cut(nodes[1].id(), true);
+    nodes[0].services.names.change_ref(set("deltas/a", 2, None)).await.expect("taken over");
+    assert_eq!(read(&nodes[0].services, "deltas/a"), Some((id(2), 2)));
+    assert_eq!(nodes[0].services.names.voters(), []);
+}
+
+#[tokio::test]
+async fn the_side_without_a_quorum_serialises_its_updates() {
+    let (nodes, net) = cluster(3, None).await;
+    nodes[1].services.names.change_ref(set("x", 1, None)).await.expect("created");
+    assert_eq!(nodes[1].services.names.voters(), [nodes[0].id()]);
+    net.cut(nodes[0].id(), true);
+    let strict = nodes[1].services.names.change_ref(set("x", 2, Some(1))).await;
+    assert!(matches!(strict, Err(ChangeError::Unavailable(_))), "{strict:?}");
+    let update = |node: u8| nodes[usize::from(node)].services.names.update_ref(set("x", 10 + node, Some(1)));
+    let ((Ok(_), Err(error)) | (Err(error), Ok(_))) = tokio::join!(update(1), update(2)) else {
+        panic!("exactly one update must succeed")
+    };
+    assert!(matches!(error, ChangeError::Ref(RefError::Conflict { found: 2, .. })), "{error:?}");
+}
+
+#[tokio::test]
+async fn names_are_exchanged_in_pages() {
+    let (nodes, _net) = cluster(2, None).await;
+    for (node, count) in nodes.iter().zip([1100, 1200]) {
+        let (identity, mut refs) = (node.services.cluster.identity.load_full(), node.services.names.refs());
+        for n in 0..count {
+            let name = format!("from-{count}/{n}").parse().expect("a name");
+            let state = refs.successor(&name, Some(id(1)), 1, Branch::without_quorum(1), |record| {
+                identity.signer.sign(record)
+            });
+            refs.restore(state.expect("a version"));
+        }
+    }
+    nodes[0].services.sync.sync_with(nodes[1].id()).await.expect("synced");
+    assert!(nodes.iter().all(|node| node.services.names.refs().iter_live().count() == 2300));
 }
 
 #[tokio::test]
@@ -151,13 +195,12 @@ async fn concurrent_creations_converge_after_a_partition() {
     nodes[1].services.sync.sync_with(nodes[0].id()).await.expect("synced");
     nodes[2].services.sync.sync_with(nodes[1].id()).await.expect("synced");
     for node in &nodes {
-        assert_eq!(read(&node.services, "x"), Some((id(1), 1)), "the older creation wins");
+        assert_eq!(read(&node.services, "x"), Some((id(2), 1)), "the later creation wins");
         assert_eq!(read(&node.services, "many/19"), Some((id(19), 1)));
         let refs = node.services.names.refs();
         let state = refs.live(&"x".parse().expect("a name")).expect("the entry exists");
-        // Only the nodes that saw both creations record the conflict.
-        let lost = state.lost.as_ref().map(|lost| lost.writer);
-        assert_eq!(lost, Some(nodes[2].id()).filter(|_| node.id() != nodes[1].id()));
+        let losers: Vec<_> = state.conflicts().iter().map(|conflict| conflict.loser.writer()).collect();
+        assert_eq!(losers, [nodes[1].id()]);
     }
     assert_eq!(
         nodes[0].services.names.refs().digest(crate::now_ms()),
@@ -221,7 +264,7 @@ async fn tombstones_expire_except_on_their_writer() {
     for node in &nodes {
         let record = tombstone("gone");
         let current = CheckedRef { signed: identity.signer.sign(&record), record };
-        let state = RefState { current, lost: None };
+        let state = RefState::from(current);
         node.services
             .velod
             .metadata_put(crate::metadata::REFS, b"gone", Some(state.encode()))

@@ -3,12 +3,13 @@
 use std::path::{Path, PathBuf};
 
 /// The top-level modules, from the lowest layer to the highest.
-const LAYERS: [&str; 30] = [
+const LAYERS: &[&str] = &[
     "lib",
     "bounded",
     "keyed_lock",
     "metrics",
     "remote",
+    "etcd",
     "velod",
     "metadata",
     "peers",

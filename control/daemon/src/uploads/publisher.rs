@@ -263,7 +263,7 @@ impl Publisher {
                 return Ok(current.number);
             }
             let expect = Some(current.id.map_or(0, |_| current.number));
-            let result = names.change_ref(Change { name: name.clone(), id, expect }).await;
+            let result = names.update_ref(Change { name: name.clone(), id, expect }).await;
             drop(lease);
             if !matches!(result, Err(ChangeError::Ref(RefError::Conflict { .. }))) {
                 let version = result?.current.value().version;

@@ -1,19 +1,16 @@
-//! Names: signed and versioned records that every member holds. Each name has one writer. Time and keys are
-//! arguments.
+//! Names: signed and versioned records that every member holds. Time and keys are arguments.
 //!
-//! The node that creates a name writes it. Other nodes forward changes to it ([`Step::Forward`]) and answer
-//! reads themselves. Records are merged by a total order (see `record.rs`), so all members reach the same
-//! state, in whatever order and however often records arrive.
+//! Records are merged by a total order (see `record.rs`), so all members reach the same state, in whatever
+//! order and however often records arrive. `lineage.rs` detects concurrent writes and keeps their losers.
+//! The crate `velo-names` serialises the changes of a name, and builds them with [`Refs::successor`].
 //!
 //! **Numbers.** Epochs, versions and times must not exceed [`highest_number`], which increases every
 //! millisecond. So every record can be superseded. The limit is above all clocks, because a record keeps its
 //! writer's times after a wrong clock is corrected.
 //!
-//! **Ownership.** Only records of members are accepted, but the order ignores who held a name before.
-//! Otherwise a member that missed a deletion or a revocation would reject what all others hold, and they
-//! would differ for ever. So a member can make itself the writer of a name. This is visible (the previous
-//! writer logs and counts it), has no advantage over asking the writer, and ends with its revocation, after
-//! which any member can take the name over.
+//! **Single writers.** Internal names, and names that a node of release 0.14.0 has created, are written by
+//! one node ([`Refs::prepare_change`]), to which the others forward their changes. The order ignores who held
+//! a name before, so any member can take it over.
 //!
 //! **Deleted names.** A deletion is a record too, a tombstone, which does not count towards [`MAX_REFS`].
 //! After [`TOMBSTONE_LIFETIME_MS`] it expires on all nodes except its writer ([`Refs::expired_tombstones`]),
@@ -21,21 +18,29 @@
 //! tombstone wins at their next exchange. A recreated name starts in a higher epoch than any expired
 //! tombstone, so such a tombstone cannot delete it.
 
+mod digest;
 mod internal;
+mod lineage;
 mod name;
+pub mod paxos;
 mod record;
+mod state;
 
 use std::cell::Cell;
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 use velo_object::{NodeId, ObjectId};
 
+use digest::CachedDigest;
+pub use digest::RefDigest;
 pub use internal::{DELTAS, PROFILES, REPOSITORIES, is_internal};
+pub use lineage::{Conflict, ConflictStatus, Lineage};
 pub use name::{MAX_NAME_BYTES, NameError, RefName};
-pub use record::{CheckedRef, HISTORY, RefRecord, Value};
+pub use record::{Branch, CheckedRef, HISTORY, Position, RefRecord, Value};
+pub use state::{Lost, RefState, SignedState};
 
-use crate::signed::{self, Signed, Signer};
+use crate::signed::{Signed, Signer};
 
 /// Maximum number of live names in a cluster.
 pub const MAX_REFS: usize = 100_000;
@@ -112,94 +117,12 @@ pub enum Step {
     Forward(NodeId),
 }
 
-/// The loser of two concurrent creations of a name.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Lost {
-    /// Its value.
-    pub id: Option<ObjectId>,
-    /// Its writer.
-    pub writer: NodeId,
-    /// When it was created.
-    pub created_ms: u64,
-}
-
-/// A node's stored state of one name.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct RefState {
-    /// The record that won.
-    pub current: CheckedRef,
-    /// The last creation that lost against it.
-    pub lost: Option<Lost>,
-}
-
-/// The encoding of [`RefState`] in the metadata database.
-#[derive(Serialize, Deserialize)]
-struct Stored {
-    signed: Signed,
-    lost: Option<Lost>,
-}
-
-impl RefState {
-    /// Returns whether the name is not deleted.
-    fn is_live(&self) -> bool {
-        self.current.id().is_some()
-    }
-
-    /// Returns whether this is an expired tombstone.
-    fn is_expired(&self, now_ms: u64) -> bool {
-        self.expires_at_ms().is_some_and(|at| at <= now_ms)
-    }
-
-    /// Returns the expiry time if this is a tombstone.
-    fn expires_at_ms(&self) -> Option<u64> {
-        (!self.is_live()).then(|| self.latest_ms().saturating_add(TOMBSTONE_LIFETIME_MS + 1))
-    }
-
-    /// Returns the time of the last change, or the epoch if a fast clock has made that higher. A tombstone
-    /// must last until new names get a higher epoch.
-    fn latest_ms(&self) -> u64 {
-        self.current.value().written_ms.max(self.current.record.epoch)
-    }
-
-    /// Encodes the state for the metadata database.
-    pub fn encode(&self) -> Vec<u8> {
-        let stored = Stored { signed: self.current.signed.clone(), lost: self.lost.clone() };
-        postcard::to_stdvec(&stored).expect("plain data")
-    }
-
-    /// Decodes stored values. A value's flag is true if its signature is already verified; the remaining
-    /// signatures are verified in batches.
-    ///
-    /// # Errors
-    /// The reason for each invalid value.
-    pub fn decode_all(values: &[(&[u8], bool)], cluster: &[u8; 32]) -> Vec<Result<Self, String>> {
-        let (mut signed, mut conflicts) =
-            (Vec::with_capacity(values.len()), Vec::with_capacity(values.len()));
-        for (bytes, checked) in values {
-            conflicts.push(postcard::from_bytes::<Stored>(bytes).map_err(|error| error.to_string()).map(
-                |stored| {
-                    signed.push((stored.signed, *checked));
-                    stored.lost
-                },
-            ));
-        }
-        let mut records = signed::open_unless_verified(signed).into_iter();
-        let state = conflicts.into_iter().map(|lost| {
-            let lost = lost?;
-            let record = records.next().ok_or_else(|| "a record is missing".to_owned())?;
-            let (record, signed) = record.map_err(|error| error.to_string())?;
-            Ok(Self { current: CheckedRef::from_verified(record, signed, cluster)?, lost })
-        });
-        state.collect()
-    }
-}
-
 /// The result of a merge.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Merged {
     /// No change: the record is known or superseded.
     Known,
-    /// The record is now current.
+    /// The state has changed.
     New,
     /// Two creations conflict. The older one wins, and this one has lost.
     Lost(Lost),
@@ -214,53 +137,50 @@ pub struct Refs {
     entries: BTreeMap<RefName, Entry>,
     /// Number of names that are not deleted.
     live: usize,
-    cached_digest: Cell<Option<CachedDigest>>,
+    conflicted: BTreeSet<RefName>,
+    ambiguous: BTreeSet<RefName>,
+    cached_digests: [Cell<Option<CachedDigest>>; 2],
 }
 
-/// The state of a name with its cached hash, which members compare every few seconds.
+/// The state of a name with its cached hashes, which members compare every few seconds.
 #[derive(Debug)]
 struct Entry {
     state: RefState,
-    digest: [u8; 32],
-}
-
-impl Entry {
-    fn summary(&self) -> RefDigest {
-        let digest = self.digest[..16].try_into().expect("16 of 32 bytes");
-        RefDigest { name: self.state.current.record.name.clone(), digest }
-    }
-}
-
-/// The cached hash of all records. It is valid only for a period, because tombstones expire.
-#[derive(Debug, Clone, Copy)]
-struct CachedDigest {
-    digest: [u8; 32],
-    from_ms: u64,
-    until_ms: u64,
-}
-
-/// The digest of one name, for anti-entropy.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct RefDigest {
-    /// The name.
-    pub name: RefName,
-    /// The first bytes of the record's hash.
-    pub digest: [u8; 16],
+    /// The hashes of the current record and of the complete state.
+    digests: [[u8; 32]; 2],
 }
 
 impl Refs {
     /// Creates an empty table.
     pub fn new(cluster: [u8; 32]) -> Self {
-        Self { cluster, entries: BTreeMap::new(), live: 0, cached_digest: Cell::new(None) }
+        Self {
+            cluster,
+            entries: BTreeMap::new(),
+            live: 0,
+            conflicted: BTreeSet::new(),
+            ambiguous: BTreeSet::new(),
+            cached_digests: Default::default(),
+        }
     }
 
     /// Inserts a stored state without merging.
     pub fn restore(&mut self, state: RefState) {
         self.live += usize::from(state.is_live());
-        let entry = Entry { digest: state.current.signed.digest(), state };
+        let has_conflict =
+            state.conflicts().iter().any(|conflict| conflict.status != ConflictStatus::Dismissed);
+        for (index, is_listed) in
+            [(&mut self.conflicted, has_conflict), (&mut self.ambiguous, state.has_ambiguous_version())]
+        {
+            if is_listed {
+                index.insert(state.name().clone());
+            } else {
+                index.remove(state.name());
+            }
+        }
+        let entry = Entry::new(state);
         let before = self.entries.insert(entry.state.current.record.name.clone(), entry);
         self.live -= before.map_or(0, |before| usize::from(before.state.is_live()));
-        self.cached_digest.set(None);
+        self.cached_digests = Default::default();
     }
 
     /// Returns the tombstones that this node may remove. Those that it wrote itself stay, unless there are
@@ -269,7 +189,7 @@ impl Refs {
         let mut deleted: Vec<&RefState> = self.all().filter(|state| !state.is_live()).collect();
         // Tombstones from the future go first. Otherwise they would displace all others for ever.
         let latest_ms = now_ms.saturating_add(CLOCK_SKEW_MS);
-        deleted.sort_by_key(|state| (state.latest_ms() <= latest_ms, state.latest_ms()));
+        deleted.sort_by_key(|state| (state.current.latest_ms() <= latest_ms, state.current.latest_ms()));
         let excess = deleted.len().saturating_sub(MAX_TOMBSTONES);
         let expired = deleted.iter().enumerate().filter(|(at, state)| {
             *at < excess || (state.is_expired(now_ms) && state.current.writer() != local_node)
@@ -281,13 +201,31 @@ impl Refs {
     pub fn remove_tombstone(&mut self, name: &RefName) {
         if self.get(name).is_some_and(|state| !state.is_live()) {
             self.entries.remove(name);
-            self.cached_digest.set(None);
+            self.conflicted.remove(name);
+            self.ambiguous.remove(name);
+            self.cached_digests = Default::default();
         }
     }
 
     /// Returns the number of names that can still be created.
     pub fn remaining_capacity(&self) -> usize {
         MAX_REFS.saturating_sub(self.live)
+    }
+
+    /// Returns whether a state that has taken effect elsewhere can be stored. Concurrent creations can exceed
+    /// [`MAX_REFS`], and voters must not lose them, so this limit is higher.
+    pub fn has_capacity_for(&self, name: &RefName) -> bool {
+        self.entries.len() < 2 * (MAX_REFS + MAX_TOMBSTONES) || self.entries.contains_key(name)
+    }
+
+    /// Returns the names with a conflict that is not dismissed, including deleted ones.
+    pub fn conflicted(&self) -> impl Iterator<Item = &RefState> {
+        self.conflicted.iter().filter_map(|name| self.get(name))
+    }
+
+    /// Returns the names for which [`RefState::has_ambiguous_version`] holds.
+    pub fn ambiguous(&self) -> impl Iterator<Item = &RefState> {
+        self.ambiguous.iter().filter_map(|name| self.get(name))
     }
 
     /// Returns the signers of all records, including tombstones.
@@ -330,7 +268,57 @@ impl Refs {
             .filter(|state| state.is_live())
     }
 
-    /// Prepares a change. A name can be taken over if `writer_revoked` returns true for its writer.
+    /// Checks the preconditions of a change.
+    ///
+    /// # Errors
+    /// [`RefError`].
+    pub fn check_change(&self, change: &Change) -> Result<(), RefError> {
+        let (name, live) = (&change.name, self.live(&change.name));
+        let current_version = live.map_or(0, |state| state.current.value().version);
+        if let Some(expected) = change.expect
+            && expected != current_version
+        {
+            return Err(RefError::Conflict { name: name.to_string(), found: current_version, expected });
+        }
+        if live.is_none() && change.id.is_none() {
+            return Err(RefError::Absent(name.to_string()));
+        }
+        if live.is_none() && self.live >= MAX_REFS {
+            return Err(RefError::Full);
+        }
+        Ok(())
+    }
+
+    /// Returns the state after a write on `branch`. Its version and its rank exceed those of all known records
+    /// of the name, whatever the clock says.
+    ///
+    /// # Errors
+    /// [`RefError::OutOfVersions`].
+    pub fn successor(
+        &self,
+        name: &RefName,
+        id: Option<ObjectId>,
+        written_ms: u64,
+        branch: Branch,
+        sign: impl FnOnce(&RefRecord) -> Signed,
+    ) -> Result<RefState, RefError> {
+        let old = self.get(name);
+        let next = |number: Option<u64>| {
+            number.unwrap_or(0).checked_add(1).ok_or_else(|| RefError::OutOfVersions(name.to_string()))
+        };
+        let version = next(old.and_then(|old| old.heads().map(|head| head.value().version).max()))?;
+        let epoch = next(old.map(|old| old.current.record.epoch))?.max(written_ms);
+        let history = old.map_or(&[][..], |old| &old.current.record.values);
+        let values =
+            [&[Value { id, version, written_ms }], &history[..history.len().min(HISTORY - 1)]].concat();
+        let created_ms = branch.to_created_ms();
+        let record = RefRecord { cluster: self.cluster, name: name.clone(), epoch, created_ms, values };
+        let lineage = old.map(|old| old.lineage.after_write(&old.current, branch)).unwrap_or_default();
+        Ok(RefState { current: CheckedRef { signed: sign(&record), record }, lost: None, lineage })
+    }
+
+    /// Prepares a change of a name with a single writer. The name can be taken over if `writer_revoked`
+    /// returns true for its writer.
     ///
     /// # Errors
     /// [`RefError`].
@@ -350,18 +338,7 @@ impl Refs {
         {
             return Ok(Step::Forward(state.current.writer()));
         }
-        let current_version = live.map_or(0, |state| state.current.value().version);
-        if let Some(expected) = change.expect
-            && expected != current_version
-        {
-            return Err(RefError::Conflict { name: name.to_string(), found: current_version, expected });
-        }
-        if live.is_none() && change.id.is_none() {
-            return Err(RefError::Absent(name.to_string()));
-        }
-        if live.is_none() && self.live >= MAX_REFS {
-            return Err(RefError::Full);
-        }
+        self.check_change(change)?;
         let mut values = existing.map(|state| state.current.record.values.clone()).unwrap_or_default();
         let exhausted = || RefError::OutOfVersions(name.to_string());
         // A forced takeover starts a new epoch even if this node appears to be the writer: it may have been
@@ -388,43 +365,26 @@ impl Refs {
 
     /// Returns the result of merging a record, and the new state if it differs, without changing the table.
     pub fn preview_merge(&self, new: &CheckedRef, now_ms: u64) -> (Merged, Option<RefState>) {
-        let lost_of = |lost: &CheckedRef| Lost {
-            id: lost.id(),
-            writer: lost.writer(),
-            created_ms: lost.record.created_ms,
-        };
         let existing = self.get(&new.record.name);
         if new.id().is_some() && self.live >= MAX_REFS && !existing.is_some_and(RefState::is_live) {
             return (Merged::Full, None);
         }
-        let Some(state) = existing else {
-            let state = RefState { current: new.clone(), lost: None };
-            if state.is_expired(now_ms) || (!state.is_live() && self.has_excess_tombstones()) {
-                return (Merged::Known, None);
-            }
-            return (Merged::New, Some(state));
-        };
-        let current = &state.current;
-        if new.wins_against(current) {
-            let lost = if new.conflicts_with(current) {
-                Some(lost_of(current))
-            } else {
-                state.lost.clone().filter(|_| new.same_creation(current))
-            };
-            let merged = match &lost {
-                Some(lost) if new.conflicts_with(current) => Merged::Lost(lost.clone()),
-                _ => Merged::New,
-            };
-            return (merged, Some(RefState { current: new.clone(), lost }));
+        if new.id().is_none() && existing.is_none() && self.has_excess_tombstones() {
+            return (Merged::Known, None);
         }
-        let lost = lost_of(new);
-        if new.conflicts_with(current) && state.lost.as_ref() != Some(&lost) {
-            return (
-                Merged::Lost(lost.clone()),
-                Some(RefState { current: current.clone(), lost: Some(lost) }),
-            );
+        let Some(state) = self.preview_join(new.clone().into(), now_ms) else { return (Merged::Known, None) };
+        let lost =
+            state.lost.clone().filter(|_| existing.is_some_and(|old| new.conflicts_with(&old.current)));
+        (lost.map_or(Merged::New, Merged::Lost), Some(state))
+    }
+
+    /// Returns the result of merging a state if it differs from the stored one, without changing the table.
+    pub fn preview_join(&self, new: RefState, now_ms: u64) -> Option<RefState> {
+        match self.get(new.name()) {
+            Some(old) if old.current.signed == new.current.signed && old.lineage == new.lineage => None,
+            Some(old) => Some(old.join(&new)).filter(|joined| joined != old),
+            None => Some(new).filter(|new| !new.is_expired(now_ms)),
         }
-        (Merged::Known, None)
     }
 
     /// Merges a record. Also returns the new state if it differs.
@@ -434,79 +394,6 @@ impl Refs {
             self.restore(state.clone());
         }
         (merged, state)
-    }
-
-    /// Returns a hash of all records except expired tombstones.
-    pub fn digest(&self, now_ms: u64) -> [u8; 32] {
-        if let Some(cached) = self.cached_digest.get()
-            && (cached.from_ms..cached.until_ms).contains(&now_ms)
-        {
-            return cached.digest;
-        }
-        let (mut from_ms, mut until_ms) = (0, u64::MAX);
-        let mut digests = Vec::with_capacity(self.entries.len() * 32);
-        for entry in self.entries.values() {
-            match entry.state.expires_at_ms() {
-                Some(at) if at <= now_ms => from_ms = at.max(from_ms),
-                expiry => {
-                    until_ms = expiry.unwrap_or(u64::MAX).min(until_ms);
-                    digests.extend_from_slice(&entry.digest);
-                }
-            }
-        }
-        let digest = *blake3::hash(&digests).as_bytes();
-        self.cached_digest.set(Some(CachedDigest { digest, from_ms, until_ms }));
-        digest
-    }
-
-    /// Up to `limit` digests after a name, in order.
-    pub fn page(&self, after: Option<&RefName>, limit: usize, now_ms: u64) -> Vec<RefDigest> {
-        let unexpired = self.between(after, None).filter(|entry| !entry.state.is_expired(now_ms));
-        unexpired.take(limit).map(Entry::summary).collect()
-    }
-
-    /// Compares a peer's page of digests with the local names. The page covers the names after `after` up to
-    /// its last entry, or to the end if `last`. Returns at most `max` records to send, and the names to
-    /// request.
-    pub fn compare(
-        &self,
-        after: Option<&RefName>,
-        page: &[RefDigest],
-        last: bool,
-        max: usize,
-        now_ms: u64,
-    ) -> (Vec<Signed>, Vec<RefName>) {
-        let remote: HashMap<&RefName, &[u8; 16]> = page.iter().map(|d| (&d.name, &d.digest)).collect();
-        let until = if last { None } else { page.last().map(|d| &d.name) };
-        let to_send = self
-            .between(after, until)
-            .filter(|entry| match remote.get(&entry.state.current.record.name) {
-                Some(digest) => digest[..] != entry.digest[..16],
-                None => !entry.state.is_expired(now_ms),
-            })
-            .map(|entry| entry.state.current.signed.clone())
-            .take(max)
-            .collect();
-        let want = page
-            .iter()
-            .filter(|remote| {
-                self.entries.get(&remote.name).is_none_or(|entry| entry.digest[..16] != remote.digest)
-            })
-            .map(|remote| remote.name.clone())
-            .collect();
-        (to_send, want)
-    }
-
-    fn between<'a>(
-        &'a self,
-        after: Option<&RefName>,
-        until: Option<&RefName>,
-    ) -> impl Iterator<Item = &'a Entry> {
-        use std::ops::Bound::{Excluded, Included, Unbounded};
-        let from = after.map_or(Unbounded, Excluded);
-        let empty = matches!((after, until), (Some(after), Some(until)) if until <= after);
-        let to = until.map_or(Unbounded, Included);
-        (!empty).then(|| self.entries.range((from, to)).map(|(_, entry)| entry)).into_iter().flatten()
     }
 }
 

@@ -1,8 +1,12 @@
 //! One version of a name, signed by its writer, and the order that decides between two versions.
+//!
+//! The format and the order are those of release 0.14.0, so its nodes choose the same winner. A name without
+//! a single writer uses `epoch` as a hybrid logical clock, and stores its [`Branch`] in `created_ms`.
 
 use std::cmp::{Ordering, Reverse};
 
 use serde::{Deserialize, Serialize};
+use velo_object::rendezvous::node_key;
 use velo_object::{NodeId, ObjectId};
 
 use super::RefName;
@@ -13,6 +17,56 @@ pub const HISTORY: usize = 10;
 
 /// Maximum size of a record. The longest name with a full history fits, and 1,000 records fit into a message.
 const MAX_RECORD_BYTES: usize = 1500;
+
+/// A sequence of records of a name in which each replaces the previous one. The voters, a substitute for
+/// them, etcd or a single writer decide on that sequence.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Branch(u64);
+
+impl Branch {
+    /// The bits above these hold the kind. Read as times, the two kinds that appear in records are above all
+    /// clocks and below [`highest_number`](super::highest_number).
+    const HASH_BITS: u32 = 42;
+    const SINGLE_WRITER: u64 = 0;
+    const WITHOUT_QUORUM: u64 = 4;
+    const WITH_QUORUM: u64 = 5;
+
+    fn new(kind: u64, hash: u64) -> Self {
+        Self((kind << Self::HASH_BITS) | (hash % (1 << Self::HASH_BITS)))
+    }
+
+    /// Returns the branch of the quorum system with this identity.
+    pub fn with_quorum(identity: &[u8]) -> Self {
+        let hash = *blake3::hash(identity).as_bytes().first_chunk().expect("8 of 32 bytes");
+        Self::new(Self::WITH_QUORUM, u64::from_le_bytes(hash))
+    }
+
+    /// Returns a new branch for a substitute.
+    pub fn without_quorum(random: u64) -> Self {
+        Self::new(Self::WITHOUT_QUORUM, random)
+    }
+
+    /// Returns whether a majority of the voters, or etcd, chose its records.
+    pub fn has_quorum(self) -> bool {
+        self.0 >> Self::HASH_BITS == Self::WITH_QUORUM
+    }
+
+    /// Returns whether one node wrote its records without consulting others.
+    pub fn has_single_writer(self) -> bool {
+        !matches!(self.0 >> Self::HASH_BITS, Self::WITH_QUORUM | Self::WITHOUT_QUORUM)
+    }
+
+    pub(super) fn to_created_ms(self) -> u64 {
+        self.0
+    }
+}
+
+/// The position of a record in its branch. The default precedes all records.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Position {
+    pub(super) epoch: u64,
+    version: u64,
+}
 
 /// A value that a name has or had.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -32,9 +86,10 @@ pub struct RefRecord {
     pub cluster: [u8; 32],
     /// The name.
     pub name: RefName,
-    /// The epoch. It increases when the name is recreated or taken over.
+    /// The epoch. It increases with each write, or for a single writer when the name is recreated or taken
+    /// over.
     pub epoch: u64,
-    /// Start time of this epoch. Of two creations in the same epoch, the older wins.
+    /// The branch, or for a single writer the start time of the epoch. Within an epoch, the lower value wins.
     pub created_ms: u64,
     /// Newest first; never empty, at most [`HISTORY`].
     pub values: Vec<Value>,
@@ -121,22 +176,53 @@ impl CheckedRef {
         self.value().id
     }
 
-    /// Returns the sort key for merging; the greater record wins. The order is total, so the result does not
-    /// depend on the order of arrival.
-    fn rank(&self) -> impl Ord + use<> {
-        let record = &self.record;
-        (
-            record.epoch,
-            Reverse(record.created_ms),
-            Reverse(self.writer()),
-            self.value().version,
-            self.signed.digest(),
-        )
+    /// The branch.
+    pub fn branch(&self) -> Branch {
+        let RefRecord { epoch, created_ms, .. } = self.record;
+        if !Branch(created_ms).has_single_writer() {
+            return Branch(created_ms);
+        }
+        Branch::new(Branch::SINGLE_WRITER, node_key(&self.writer()) ^ created_ms ^ epoch.rotate_left(32))
+    }
+
+    /// The position in its branch.
+    pub fn position(&self) -> Position {
+        Position { epoch: self.record.epoch, version: self.value().version }
+    }
+
+    /// Returns the expiry time if this is a tombstone.
+    pub(super) fn expires_at_ms(&self) -> Option<u64> {
+        self.id().is_none().then(|| self.latest_ms().saturating_add(super::TOMBSTONE_LIFETIME_MS + 1))
+    }
+
+    /// Returns the time of the change, or the epoch if a fast clock has made that higher. A tombstone must
+    /// last until new names get a higher epoch.
+    pub(super) fn latest_ms(&self) -> u64 {
+        self.value().written_ms.max(self.record.epoch)
+    }
+
+    /// Returns whether the two records alone prove that this one follows `other`.
+    pub(super) fn replaces(&self, other: &Self) -> bool {
+        (self.branch() == other.branch() && self.position() > other.position())
+            || self.record.values.contains(other.value())
+            || other.expires_at_ms().is_some_and(|at| at <= self.latest_ms())
+    }
+
+    /// Compares records for merging; the greater one wins. The order is total, so the result does not depend
+    /// on the order of arrival.
+    pub(super) fn compare_rank(&self, other: &Self) -> Ordering {
+        if self.signed == other.signed {
+            return Ordering::Equal;
+        }
+        let key = |of: &Self| {
+            (of.record.epoch, Reverse(of.record.created_ms), Reverse(of.writer()), of.value().version)
+        };
+        key(self).cmp(&key(other)).then_with(|| self.signed.digest().cmp(&other.signed.digest()))
     }
 
     /// Whether this wins against another record of the same name.
     pub fn wins_against(&self, other: &Self) -> bool {
-        self.rank().cmp(&other.rank()) == Ordering::Greater
+        self.compare_rank(other) == Ordering::Greater
     }
 
     /// Returns whether both records have the same epoch, creation time and writer.
@@ -145,8 +231,11 @@ impl CheckedRef {
         key(self) == key(other)
     }
 
-    /// Returns whether the records come from concurrent creations of the name.
+    /// Returns whether the records come from concurrent creations of the name by single writers.
     pub fn conflicts_with(&self, other: &Self) -> bool {
-        self.record.epoch == other.record.epoch && !self.same_creation(other)
+        self.record.epoch == other.record.epoch
+            && !self.same_creation(other)
+            && self.branch().has_single_writer()
+            && other.branch().has_single_writer()
     }
 }

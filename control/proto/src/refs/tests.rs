@@ -147,14 +147,14 @@ fn implausibly_high_numbers_are_rejected() {
     // Extreme numbers in previously stored records must not cause a panic.
     let mut refs = Refs::new([0; 32]);
     let last = RefRecord { values: value(u64::MAX, now), ..good.clone() };
-    refs.restore(RefState { current: CheckedRef { signed: a.sign(&last), record: last }, lost: None });
+    refs.restore(RefState::from(CheckedRef { signed: a.sign(&last), record: last }));
     assert_eq!(
         refs.prepare_change(&change("x", None, None), a, now, |_| false),
         Err(RefError::OutOfVersions("x".to_owned()))
     );
     let deleted = vec![Value { id: None, version: 3, written_ms: now }];
     let last = RefRecord { epoch: u64::MAX, values: deleted, ..good };
-    refs.restore(RefState { current: CheckedRef { signed: a.sign(&last), record: last }, lost: None });
+    refs.restore(RefState::from(CheckedRef { signed: a.sign(&last), record: last }));
     let recreated = refs.prepare_change(&change("x", Some(id(1)), None), a, now, |_| false);
     assert_eq!(recreated, Err(RefError::OutOfVersions("x".to_owned())));
 }
@@ -173,7 +173,7 @@ fn full_table(id: Option<ObjectId>, written_ms: u64) -> Refs {
     for n in 0..MAX_REFS {
         record.name = format!("many/{n}").parse().expect("a name");
         let current = CheckedRef { record: record.clone(), signed: signed.clone() };
-        refs.restore(RefState { current, lost: None });
+        refs.restore(RefState::from(current));
     }
     refs
 }
@@ -330,5 +330,79 @@ fn a_name_that_was_created_under_a_wrong_clock_spreads_and_can_be_deleted() {
         let days = (0..).map(|days| now + days * day);
         let mut expiry = days.filter(|at| !reader.expired_tombstones(SIGNERS[1].public(), *at).is_empty());
         assert!(initial_epoch(expiry.next().expect("an expiry time")) > epoch, "{wrong_ms}");
+    }
+}
+
+/// Writes `x` on the branch with this number, and returns the new state.
+fn write_on(refs: &mut Refs, branch: usize, id: Option<ObjectId>, now_ms: u64) -> RefState {
+    let (name, signer) = ("x".parse().expect("a name"), &SIGNERS[branch % 3]);
+    let branch = Branch::without_quorum(branch as u64);
+    let state = refs.successor(&name, id, now_ms, branch, |record| signer.sign(record)).expect("a version");
+    refs.restore(state.clone());
+    state
+}
+
+#[test]
+fn the_lineage_tells_a_lagging_member_from_a_diverged_one() {
+    let [mut one, mut two] = [0; 2].map(|_| Refs::new([0; 32]));
+    let base = write_on(&mut one, 0, Some(id(0)), 10);
+    two.restore(base.clone());
+    let ahead = (1..50).map(|n| write_on(&mut one, 1, Some(id(n)), 5)).collect::<Vec<_>>().remove(48);
+    assert_eq!(base.join(&ahead), ahead, "the base is beyond the history, and the clock was set back");
+    assert_eq!(ahead.includes(&base.current), None);
+    // A node of 0.14.0 relays only the record. The apparent conflict ends when the lineage arrives.
+    assert_eq!(base.join(&ahead.current.clone().into()).join(&ahead), ahead);
+
+    let later = write_on(&mut two, 2, Some(id(99)), 1000);
+    let joined = ahead.join(&later);
+    let conflicts = [Conflict { loser: ahead.current.clone(), status: ConflictStatus::Open }];
+    assert_eq!((&joined.current, &joined.conflicts()[..]), (&later.current, &conflicts[..]));
+    one.restore(joined.clone());
+    assert_eq!((one.conflicted().count(), one.ambiguous().count()), (1, 1));
+    assert!(one.digest(0) == two.digest(0) && one.state_digest(0) != two.state_digest(0));
+
+    let next = write_on(&mut one, 1, None, 2000);
+    assert_eq!((next.current.value().version, &next.conflicts()[..]), (51, &conflicts[..]));
+    one.restore(next.join(&joined.with_status(ConflictStatus::Dismissed, |_| true)));
+    assert_eq!((one.conflicted().count(), one.ambiguous().count()), (0, 0));
+}
+
+#[test]
+fn a_state_with_many_conflicts_is_bounded_and_survives_encoding() {
+    let sides = (0..40).map(|n| write_on(&mut Refs::new([0; 32]), n, Some(id(n as u8)), 10 + n as u64));
+    let state = sides.reduce(|a, b| a.join(&b)).expect("a state");
+    assert_eq!((state.current.id(), state.conflicts().len()), (Some(id(39)), 32));
+    assert_eq!(state.to_signed().check(&[0; 32], 0).as_ref(), Ok(&state));
+    let mut stored = [state.encode(), vec![7; 16]].concat();
+    assert!(stored.starts_with(&RefState::from(state.current.clone()).encode()), "0.14.0 reads the prefix");
+    assert_eq!(RefState::decode_all(&[(&stored, true)], &[0; 32]), [Ok(state.clone())]);
+    let in_last_signature = stored.len() - 30;
+    stored[in_last_signature] ^= 1;
+    assert!(RefState::decode_all(&[(&stored, false)], &[0; 32])[0].is_err());
+    let outranked = RefState { current: state.conflicts().remove(5).loser, ..state };
+    assert!(outranked.to_signed().check(&[0; 32], 0).is_err());
+}
+
+#[test]
+fn an_expired_tombstone_does_not_conflict_with_a_new_name() {
+    let tombstone = write_on(&mut Refs::new([0; 32]), 0, None, 10);
+    let recreated = write_on(&mut Refs::new([0; 32]), 1, Some(id(1)), TOMBSTONE_LIFETIME_MS + 11);
+    assert_eq!(tombstone.join(&recreated).conflicts(), []);
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(64))]
+    #[test]
+    fn joins_do_not_depend_on_their_order(steps in proptest::collection::vec((0usize..3, 0usize..3, 0u64..30), 1..20)) {
+        let mut states = [0, 1, 2].map(|node| write_on(&mut Refs::new([0; 32]), node, Some(id(node as u8)), 1));
+        for (n, (node, source, now_ms)) in (3..).zip(steps) {
+            let mut refs = Refs::new([0; 32]);
+            refs.restore(states[node].join(&states[source]));
+            states[node] = write_on(&mut refs, node, Some(id(n)), now_ms);
+        }
+        let [a, b, c] = &states;
+        let all = a.join(b).join(c);
+        prop_assert_eq!(&all, &c.join(b).join(a));
+        prop_assert_eq!(&all, &all.join(b));
     }
 }

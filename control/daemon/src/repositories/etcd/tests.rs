@@ -126,6 +126,6 @@ async fn authenticates_with_password_and_client_certificate() {
     let node = open(&config);
     assert_eq!(node.read(&name).await.expect("a response"), Some(entry()));
     // An expired token is replaced.
-    *node.token.lock() = Some("ended.1".to_owned());
+    node.client.set_token("ended.1");
     assert_eq!(node.read(&name).await.expect("a response"), Some(entry()));
 }

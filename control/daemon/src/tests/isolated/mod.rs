@@ -110,8 +110,9 @@ impl Fixture {
         Arc::new(Admission::new(Arc::clone(&self.cluster), Some((authority, tokens))))
     }
 
-    fn names(&mut self) -> Arc<Names> {
-        Arc::new(Names::new(Arc::clone(&self.cluster), self.refs.take().expect("not yet taken")))
+    async fn names(&mut self) -> Arc<Names> {
+        let refs = self.refs.take().expect("not yet taken");
+        Arc::new(Names::open(self.cluster(), refs, Default::default(), None).await.expect("opened"))
     }
 
     fn cluster(&self) -> Arc<Cluster> {
@@ -202,7 +203,7 @@ async fn admission_issues_tokens_and_broadcasts_revocations() {
 async fn name_changes_are_broadcast_and_wake_subscribers() {
     let peer = signer();
     let mut fixture = Fixture::with_peer(&peer, respond_as_holder).await;
-    let names = fixture.names();
+    let names = fixture.names().await;
     let change =
         |name: &str| Change { name: name.parse().expect("a name"), id: Some(blob(b"x")), expect: Some(0) };
     let state = names.change_ref(change("models/a:1")).await.expect("set");

@@ -1,0 +1,63 @@
+//! Handlers for the conflicts of names, and for the voters.
+
+use axum::Json;
+use axum::extract::rejection::PathRejection;
+use axum::extract::{Path, State};
+use axum::http::StatusCode;
+use serde::Deserialize;
+use velo_api::{NameConflicts, RefLoserView, VoterView};
+use velo_proto::membership::RosterEntry;
+use velo_proto::refs::{Conflict, ConflictStatus, RefName, RefState};
+
+use super::api::{JsonResult, Query};
+use super::{ApiError, App};
+use crate::services::Services;
+
+fn view(services: &Services, state: &RefState) -> NameConflicts {
+    let loser =
+        |conflict: &Conflict| RefLoserView::new(conflict, services.cluster.name_of(&conflict.loser.writer()));
+    NameConflicts {
+        name: state.name().to_string(),
+        id: state.current.id().map(|id| id.to_string()),
+        conflicts: state.conflicts().iter().map(loser).collect(),
+    }
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct ListQuery {
+    #[serde(default)]
+    prefix: String,
+}
+
+pub(super) async fn list(State(app): State<App>, Query(query): Query<ListQuery>) -> Json<Vec<NameConflicts>> {
+    let has_prefix = |state: &&RefState| state.name().as_str().starts_with(&query.prefix);
+    let states: Vec<RefState> = app.services.names.refs().conflicted().filter(has_prefix).cloned().collect();
+    Json(states.iter().map(|state| view(&app.services, state)).collect())
+}
+
+pub(super) async fn dismiss(
+    State(app): State<App>,
+    path: Result<Path<String>, PathRejection>,
+) -> JsonResult<NameConflicts> {
+    let name: RefName = path?.0.parse().map_err(ApiError::invalid)?;
+    let state = app.services.names.mark_conflicts(&name, ConflictStatus::Dismissed, |_| true).await?;
+    Ok(Json(view(&app.services, &state)))
+}
+
+pub(super) async fn voters(State(app): State<App>) -> Json<Vec<VoterView>> {
+    let cluster = &app.services.cluster;
+    let voters = app.services.names.voters().into_iter().map(|node| {
+        let state = cluster.roster().get(&node).map_or("unknown", RosterEntry::state).to_owned();
+        VoterView { node: node.to_hex(), name: cluster.name_of(&node), state }
+    });
+    Json(voters.collect())
+}
+
+pub(super) async fn reset_voters(State(app): State<App>) -> JsonResult<Vec<VoterView>> {
+    if !app.services.names.reset_voters().await? {
+        let message = "a majority of the voters responds, so they need no reset";
+        return Err(ApiError::new(StatusCode::CONFLICT, "conflict", message));
+    }
+    Ok(voters(State(app)).await)
+}
