@@ -3,6 +3,14 @@
 //! The file has two lines: the format number, and the release that wrote it. Increase [`FORMAT`] for any
 //! change that older releases would misread. They then refuse the directory without modifying it. Release
 //! 0.1.0 wrote no such file: its directories have format 1.
+//!
+//! A directory has the lowest format that describes it, so that a return to an earlier release stays
+//! possible.
+//!
+//! | format | content |
+//! |---|---|
+//! | 1 | readable by all releases |
+//! | 2 | the store may have thin packs |
 
 use std::fs::{self, File};
 use std::io::{self, Write as _};
@@ -10,8 +18,8 @@ use std::path::{Path, PathBuf};
 
 use crate::Paths;
 
-/// The format that this release writes. It also reads all earlier formats.
-pub const FORMAT: u32 = 1;
+/// The highest format that this release writes. It also reads all earlier formats.
+pub const FORMAT: u32 = 2;
 const RELEASE: &str = env!("CARGO_PKG_VERSION");
 const MAX_FILE_BYTES: u64 = 256;
 
@@ -73,19 +81,20 @@ impl Paths {
         self.read_supported_format().map(drop)
     }
 
-    /// Checks the format, then durably marks the directory with this release's format.
+    /// Checks the format, then durably marks the directory with the format that its content needs.
     ///
     /// # Errors
     /// [`FormatError`].
-    pub fn mark_format(&self) -> Result<(), FormatError> {
-        if self.read_supported_format()? == Some(FORMAT) {
+    pub fn mark_format(&self, has_thin_packs: bool) -> Result<(), FormatError> {
+        let format = if has_thin_packs { FORMAT } else { 1 };
+        if self.read_supported_format()? == Some(format) {
             return Ok(());
         }
         let path = self.format();
         let temp_path = path.with_extension("new");
         let write_file = || {
             let mut file = File::create(&temp_path)?;
-            writeln!(file, "{FORMAT}\n{RELEASE}")?;
+            writeln!(file, "{format}\n{RELEASE}")?;
             file.sync_all()?;
             fs::rename(&temp_path, &path)?;
             // The directory may be writable but not readable.
@@ -114,13 +123,15 @@ mod tests {
         let paths = Paths::new(dir.path().to_owned());
         paths.check_format().expect("release 0.1.0 wrote no mark");
         assert!(!paths.format().exists(), "checking must not create the file");
-        paths.mark_format().expect("marked");
+        paths.mark_format(true).expect("marked");
         assert_eq!(fs::read_to_string(paths.format()).expect("a mark"), format!("{FORMAT}\n{RELEASE}\n"));
-        paths.mark_format().expect("marked already");
+        paths.mark_format(true).expect("marked already");
+        paths.mark_format(false).expect("lowered");
+        assert_eq!(fs::read_to_string(paths.format()).expect("a mark"), format!("1\n{RELEASE}\n"));
 
         let later = format!("{}\n9.8.7\n", FORMAT + 1);
         fs::write(paths.format(), &later).expect("written");
-        for result in [paths.check_format(), paths.mark_format()] {
+        for result in [paths.check_format(), paths.mark_format(true)] {
             let message = result.expect_err("a later release wrote it").to_string();
             assert!(message.contains("start Velo 9.8.7 or later") && message.contains(RELEASE), "{message}");
         }
@@ -133,7 +144,7 @@ mod tests {
         let paths = Paths::new(dir.path().to_owned());
         for garbled in [&b""[..], b"0\n", b"two\n", b"-1", b"\xff\xfe", b"99999999999"] {
             fs::write(paths.format(), garbled).expect("written");
-            assert!(matches!(paths.mark_format(), Err(FormatError::Corrupt(_))), "{garbled:?}");
+            assert!(matches!(paths.mark_format(true), Err(FormatError::Corrupt(_))), "{garbled:?}");
         }
     }
 }

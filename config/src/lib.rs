@@ -295,6 +295,8 @@ pub struct Store {
     pub capacity: Bytes,
     /// Whether `velo get` always behaves as with `--keep-copy`.
     pub keep_copy: bool,
+    /// Whether packs share the small files that they have in common.
+    pub share_packs: bool,
     /// Durability of acknowledged writes.
     pub durability: Durability,
     /// Whether large transfers bypass the page cache.
@@ -314,6 +316,7 @@ impl Default for Store {
             dirs: Vec::new(),
             capacity: Bytes(0),
             keep_copy: false,
+            share_packs: true,
             durability: Durability::default(),
             direct_io: DirectIo::default(),
             hot_memory: Bytes(0),

@@ -124,3 +124,17 @@ fn fill(file: &mut fs::File, buffer: &mut [u8]) -> usize {
     }
     filled
 }
+
+/// The path of a file of [`many_files`], relative to its directory.
+pub fn numbered_file(index: usize) -> String {
+    format!("{:03}/file-{index}", index / 256)
+}
+
+/// Replaces these files of [`many_files`] with new content of `bytes` each.
+pub fn change_files(dir: &Path, seed: u64, indexes: impl IntoIterator<Item = usize>, bytes: usize) {
+    let (mut random, mut buffer) = (SmallRng::seed_from_u64(seed), vec![0; bytes]);
+    for index in indexes {
+        random.fill_bytes(&mut buffer);
+        fs::write(dir.join(numbered_file(index)), &buffer).expect("a small file");
+    }
+}

@@ -127,6 +127,7 @@ impl Shared {
     fn maintain_hold(&self) {
         let mut hold_client: Option<Client> = None;
         let mut last_full_at: Option<Instant> = None;
+        let mut held_files = 0;
         loop {
             if self.context.store_full.swap(false, Ordering::AcqRel) {
                 // Release the hold, so that older content can be evicted for current reads. It is fetched
@@ -138,9 +139,16 @@ impl Shared {
             } else if last_full_at.is_none_or(|at| at.elapsed() >= HOLD_BACKOFF)
                 && hold_client.as_mut().is_none_or(|client| client.stat(Vec::new()).is_err())
             {
+                held_files = 0;
                 let held = self.acquire_hold();
                 hold_client =
                     held.inspect_err(|error| tracing::debug!(%error, "the content is not protected")).ok();
+            }
+            if let Some(client) = &mut hold_client {
+                let files = self.context.demands.small_files.lock().requested_after(held_files);
+                if files.chunks(MAX_BLOBS_PER_HOLD).all(|batch| client.hold(batch.to_vec()).is_ok()) {
+                    held_files += files.len();
+                }
             }
             if !self.sleep_unless_stopped(POLL_INTERVAL) {
                 return;

@@ -1,9 +1,10 @@
 //! Caches the file descriptors that velod provides for blobs, and tracks which pieces are verified.
 
-use std::collections::{HashMap, VecDeque};
+use std::collections::{HashMap, HashSet, VecDeque};
 use std::fs::{File, Metadata};
 use std::ops::Range;
-use std::os::unix::fs::MetadataExt as _;
+use std::os::unix::fs::{FileExt as _, MetadataExt as _};
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::sync::{Arc, Weak};
 
 use parking_lot::{Mutex, MutexGuard};
@@ -21,6 +22,9 @@ const MAX_RECENT: usize = 64;
 pub(crate) struct Blob {
     pub(crate) sized_blob: SizedBlob,
     opened: Mutex<Option<OpenFile>>,
+    is_pack: bool,
+    /// Whether the last open found a thin pack. Its files are read by their own ids.
+    is_thin: AtomicBool,
 }
 
 #[derive(Debug)]
@@ -65,7 +69,11 @@ pub(crate) struct FilePosition {
 
 impl Blob {
     fn new(sized_blob: SizedBlob) -> Self {
-        Self { sized_blob, opened: Mutex::default() }
+        Self { sized_blob, opened: Mutex::default(), is_pack: false, is_thin: AtomicBool::new(false) }
+    }
+
+    pub(crate) fn is_thin(&self) -> bool {
+        self.is_thin.load(Relaxed)
     }
 
     /// Locks the open file. A modified file is closed first, so that velod verifies it again.
@@ -104,6 +112,20 @@ impl Blob {
         })
     }
 
+    /// Reads and hashes a small blob. Returns `None` if it is not confirmed yet.
+    pub(crate) fn read_verified(&self) -> Option<std::io::Result<Vec<u8>>> {
+        let position = self.confirmed_position(&(0..self.sized_blob.size_bytes))?;
+        let mut bytes = vec![0; self.sized_blob.size_bytes as usize];
+        let read = position.file.read_exact_at(&mut bytes, position.offset_bytes).and_then(|()| {
+            if BlobId::of(&bytes) == self.sized_blob.blob {
+                Ok(bytes)
+            } else {
+                Err(std::io::Error::other("it does not match its hash"))
+            }
+        });
+        Some(read.inspect_err(|_| self.invalidate()))
+    }
+
     /// Returns the stored file, if the blob is complete and the file contains nothing else.
     pub(crate) fn whole_file(&self) -> Option<Arc<File>> {
         let opened = self.lock_current();
@@ -117,13 +139,23 @@ impl Blob {
         self.lock_current().as_ref().is_some_and(|opened| opened.ready.is_none())
     }
 
-    /// Requests the file from velod. Returns false if the node has no part of the blob yet.
+    /// Requests the file from velod. Returns false if the node has no part of the blob yet, or only a
+    /// thin pack.
     pub(crate) fn open(&self, client: &mut Client) -> Result<bool, ClientError> {
         let SizedBlob { blob, size_bytes } = self.sized_blob;
-        let (file, offset_bytes, size, complete) = match client.open(blob, true) {
+        let opened = if self.is_pack { client.open_run(blob, 0, true) } else { client.open(blob, true) };
+        self.is_thin.store(false, Relaxed);
+        let (file, offset_bytes, size, complete) = match opened {
             Err(error) if error.code() == Some(ErrorCode::NotFound) => return Ok(false),
             opened => opened?,
         };
+        if self.is_pack
+            && size < size_bytes
+            && client.stat_one(blob)?.is_none_or(|stat| stat.size_bytes == Some(size_bytes))
+        {
+            self.is_thin.store(true, Relaxed);
+            return Ok(false);
+        }
         if size != size_bytes {
             let message = format!("{blob} has {size} bytes where the tree says {size_bytes}");
             return Err(ClientError::Velod(velo_socket::Error { code: ErrorCode::Mismatch, message }));
@@ -195,9 +227,19 @@ struct BlobTable {
     recent: VecDeque<Arc<Blob>>,
     /// Size of `all` above which dead entries are removed.
     prune_threshold: usize,
+    packs: HashSet<BlobId>,
 }
 
 impl Blobs {
+    pub(crate) fn new(packs: HashSet<BlobId>) -> Self {
+        Self(Mutex::new(BlobTable { packs, ..BlobTable::default() }))
+    }
+
+    /// Returns the handle of a blob if there is one.
+    pub(crate) fn existing(&self, id: &BlobId) -> Option<Arc<Blob>> {
+        self.0.lock().all.get(id).and_then(Weak::upgrade)
+    }
+
     /// Closes unused files. An evicted file occupies disk space for as long as it is open.
     pub(crate) fn close_unused(&self) {
         self.0.lock().recent.clear();
@@ -206,19 +248,19 @@ impl Blobs {
     /// Closes the file of a blob if it was deleted. New readers must not get it: deletion hides an earlier
     /// change of its ctime, and no scrub checks it any more.
     pub(crate) fn close_if_deleted(&self, id: &BlobId) {
-        let Some(blob) = self.0.lock().all.get(id).and_then(Weak::upgrade) else { return };
+        let Some(blob) = self.existing(id) else { return };
         blob.opened.lock().take_if(|opened| !opened.file.metadata().is_ok_and(|now| now.nlink() > 0));
     }
 
     /// Returns the shared handle of a blob.
     pub(crate) fn get(&self, sized_blob: SizedBlob) -> Arc<Blob> {
         let mut table = self.0.lock();
-        let BlobTable { all, recent, prune_threshold: max } = &mut *table;
+        let BlobTable { all, recent, prune_threshold: max, packs } = &mut *table;
         if let Some(blob) = recent.iter().find(|blob| blob.sized_blob.blob == sized_blob.blob) {
             return Arc::clone(blob);
         }
         let blob = all.get(&sized_blob.blob).and_then(Weak::upgrade).unwrap_or_else(|| {
-            let blob = Arc::new(Blob::new(sized_blob));
+            let blob = Arc::new(Blob { is_pack: packs.contains(&sized_blob.blob), ..Blob::new(sized_blob) });
             all.insert(sized_blob.blob, Arc::downgrade(&blob));
             blob
         });

@@ -31,7 +31,7 @@ impl DataSource {
         control: Arc<dyn Control>,
         fetching: FetchOptions,
     ) -> io::Result<Self> {
-        let demands = Arc::new(Demands::new(&control)?);
+        let demands = Arc::new(Demands::new(&control, id, listing.pack_ids(), fetching.lazy)?);
         let recorder = Arc::new(Recorder::default());
         if !fetching.profile {
             recorder.finish();

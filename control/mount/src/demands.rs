@@ -5,7 +5,7 @@
 //! velo-control restarts. velo-control adds more sources asynchronously.
 //! Only a blob that can be built from deltas is requested through the control service.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
 use std::sync::mpsc::{self, Receiver, SyncSender};
 use std::thread::Builder;
@@ -16,6 +16,7 @@ use velo_object::{BlobId, NodeId, ObjectId, ObjectKind, SizedBlob};
 use velo_socket::{Client, ClientError, JobId, JobState, JobStatus, Priority, Pull};
 
 use crate::Control;
+use crate::small_files::SmallFiles;
 
 /// Minimum interval between status checks of a job.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -24,6 +25,8 @@ const MAX_QUEUED_JOBS: usize = 256;
 /// Number of threads that request sources from velo-control.
 const LOOKUP_THREADS: usize = 2;
 const MAX_SOURCES: usize = 1024;
+/// Interval between searches for the holders of the tree, while small files are fetched singly.
+const SEARCH_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The transfers that readers wait for.
 pub(crate) struct Demands {
@@ -31,6 +34,11 @@ pub(crate) struct Demands {
     sources: Arc<Mutex<BTreeSet<NodeId>>>,
     source_requests: SyncSender<JobId>,
     control: Arc<dyn Control>,
+    tree: ObjectId,
+    packs: HashSet<BlobId>,
+    is_lazy: bool,
+    pub(crate) small_files: Mutex<SmallFiles>,
+    searched_at: Mutex<Option<Instant>>,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -41,12 +49,21 @@ struct Demand {
     is_build: bool,
     /// The last status check that found the build running.
     building_at: Option<Instant>,
+    /// Whether the last status check found no source.
+    is_waiting: bool,
+    /// False for a small file that was requested only from the connected peers.
+    has_search: bool,
 }
 
 impl Demand {
     fn after_check(self, state: &JobState, now: Instant) -> Self {
         let is_building = self.is_build && *state == JobState::Running;
-        Self { checked_at: now, building_at: is_building.then_some(now).or(self.building_at), ..self }
+        Self {
+            checked_at: now,
+            is_waiting: *state == JobState::Waiting,
+            building_at: is_building.then_some(now).or(self.building_at),
+            ..self
+        }
     }
 
     fn timeout_start(&self) -> Option<Instant> {
@@ -56,7 +73,12 @@ impl Demand {
 
 impl Demands {
     /// Starts the threads that request sources from `control`. They exit when the value is dropped.
-    pub(crate) fn new(control: &Arc<dyn Control>) -> std::io::Result<Self> {
+    pub(crate) fn new(
+        control: &Arc<dyn Control>,
+        tree: ObjectId,
+        packs: HashSet<BlobId>,
+        is_lazy: bool,
+    ) -> std::io::Result<Self> {
         let (source_requests, requests) = mpsc::sync_channel(MAX_QUEUED_JOBS);
         let requests = Arc::new(Mutex::new(requests));
         let sources = Arc::new(Mutex::new(BTreeSet::new()));
@@ -67,7 +89,17 @@ impl Demands {
                 .name("velo-mount-feed".to_owned())
                 .spawn(move || run_lookups(&*control, &requests, &sources))?;
         }
-        Ok(Self { jobs: Mutex::default(), sources, source_requests, control: Arc::clone(control) })
+        Ok(Self {
+            jobs: Mutex::default(),
+            sources,
+            source_requests,
+            control: Arc::clone(control),
+            tree,
+            packs,
+            is_lazy,
+            small_files: Mutex::default(),
+            searched_at: Mutex::default(),
+        })
     }
 
     /// Remembers nodes that sent part of the tree, as initial sources for later jobs.
@@ -80,6 +112,31 @@ impl Demands {
         let _ = self.source_requests.try_send(job);
     }
 
+    /// Whether a missing small file is to be fetched by its own id, and not as part of its pack.
+    pub(crate) fn fetches_singly(&self, client: &mut Client, pack: SizedBlob, file: SizedBlob) -> bool {
+        let demand = self.jobs.lock().get(&file.blob).copied();
+        if demand.is_some_and(|demand| demand.is_waiting) {
+            self.small_files.lock().require_whole(pack.blob);
+        }
+        let is_single = self.is_lazy && self.small_files.lock().request(pack, file);
+        if let Some(demand) = demand.filter(|_| !is_single) {
+            self.mark_complete(&file.blob);
+            // The job may have ended already.
+            let _ = client.cancel(demand.job);
+        }
+        is_single
+    }
+
+    /// Returns true once in each [`SEARCH_INTERVAL`].
+    fn is_search_due(&self) -> bool {
+        let mut searched_at = self.searched_at.lock();
+        let is_due = searched_at.is_none_or(|at| at.elapsed() >= SEARCH_INTERVAL);
+        if is_due {
+            *searched_at = Some(Instant::now());
+        }
+        is_due
+    }
+
     /// Starts a job for the blob unless one is active. Does not wait for the job.
     pub(crate) fn ensure_job(&self, client: &mut Client, sized_blob: SizedBlob) -> Result<(), ClientError> {
         let known = self.jobs.lock().get(&sized_blob.blob).copied();
@@ -89,6 +146,10 @@ impl Demands {
             }
             let status = client.jobs()?.into_iter().find(|status| status.job == demand.job);
             match status {
+                // Start again with a search. The job may have ended already.
+                Some(status) if status.state == JobState::Waiting && !demand.has_search => {
+                    drop(client.cancel(demand.job))
+                }
                 Some(status) if is_active(&status) => {
                     // Repeat the request, because velo-control may have restarted.
                     if status.state == JobState::Waiting {
@@ -108,20 +169,37 @@ impl Demands {
                 _ => {}
             }
         }
+        // The directory does not list small files. velod requests them from its connected peers, so an
+        // occasional search for the tree is enough. For a pack, the tree lets velod skip the files that it
+        // has.
+        let is_small = self.small_files.lock().contains(&sized_blob.blob);
+        let needs_sources = !is_small || known.is_some() || self.is_search_due();
+        let with_tree = if is_small { needs_sources } else { self.packs.contains(&sized_blob.blob) };
+        let root = ObjectId { kind: ObjectKind::Blob, blob: sized_blob.blob };
         let pull = Pull {
-            roots: vec![ObjectId { kind: ObjectKind::Blob, blob: sized_blob.blob }],
-            sources: self.sources.lock().iter().copied().collect(),
+            roots: [root].into_iter().chain(with_tree.then_some(self.tree)).collect(),
+            tables_only: with_tree,
+            sources: if needs_sources { self.sources.lock().iter().copied().collect() } else { Vec::new() },
             priority: Priority::Interactive,
             sizes: vec![Some(sized_blob.size_bytes)],
             ..Pull::default()
         };
-        let build = self.control.build(sized_blob.blob);
+        let build = if is_small { None } else { self.control.build(sized_blob.blob) };
         let job = build.map_or_else(|| client.pull(pull), Ok)?;
         self.jobs.lock().insert(
             sized_blob.blob,
-            Demand { job, checked_at: Instant::now(), is_build: build.is_some(), building_at: None },
+            Demand {
+                job,
+                checked_at: Instant::now(),
+                is_build: build.is_some(),
+                has_search: needs_sources,
+                building_at: None,
+                is_waiting: false,
+            },
         );
-        self.request_sources(job);
+        if needs_sources {
+            self.request_sources(job);
+        }
         Ok(())
     }
 
@@ -175,7 +253,14 @@ mod tests {
     fn only_a_running_build_postpones_the_timeout() {
         let start = Instant::now();
         let later = start + Duration::from_secs(600);
-        let plain = Demand { job: 1, checked_at: start, is_build: false, building_at: None };
+        let plain = Demand {
+            job: 1,
+            checked_at: start,
+            is_build: false,
+            has_search: true,
+            building_at: None,
+            is_waiting: false,
+        };
         assert_eq!(plain.after_check(&JobState::Running, later).timeout_start(), None);
         let build = Demand { is_build: true, ..plain }.after_check(&JobState::Running, start);
         assert!(build.after_check(&JobState::Running, later).timeout_start() > Some(later));

@@ -12,6 +12,7 @@
 //! | `blobs` | caches descriptors from velod and tracks verified pieces |
 //! | `page_cache` | decides whether the kernel's cached pages are still valid |
 //! | `demands` | starts on-demand transfers |
+//! | `small_files` | chooses between fetching a small file and fetching its pack; no I/O |
 //! | `failures` | recognises the kernel's retries of failed reads; no I/O |
 //! | `background` | prevents eviction and fetches the rest of the tree |
 //! | `profile`, `prefetch` | record the order of first reads, and replay it in later mounts |
@@ -42,6 +43,7 @@ mod prefetch;
 mod profile;
 mod reads;
 mod session;
+mod small_files;
 mod stale;
 
 use std::path::PathBuf;

@@ -4,9 +4,10 @@
 //! (those without an entry). The descendants of a directory are contiguous in the table, so a directory is
 //! represented by an index range and the length of its path. Lookups are binary searches in the table.
 
+use std::collections::HashSet;
 use velo_object::{
-    Entry, EntryKind, PACKED_FILE_BYTES, PackBuilder, PackLocation, PackStep, Readers, SizedBlob, Tree,
-    TreeBuilder, TreeError,
+    BlobId, Entry, EntryKind, PACKED_FILE_BYTES, PackBuilder, PackLocation, PackStep, Readers, SizedBlob,
+    Tree, TreeBuilder, TreeError,
 };
 
 /// Inode number of the root directory.
@@ -154,6 +155,21 @@ impl Listing {
     /// Returns all blobs and packs that the tree refers to.
     pub fn referenced_blobs(&self) -> impl Iterator<Item = SizedBlob> + '_ {
         self.packs.iter().copied().chain(self.tree.blobs())
+    }
+
+    /// Returns the packs, except those that are also the content of a file.
+    pub(crate) fn pack_ids(&self) -> HashSet<BlobId> {
+        let mut packs: HashSet<BlobId> = self.packs.iter().map(|pack| pack.blob).collect();
+        self.tree.blobs().for_each(|file| _ = packs.remove(&file.blob));
+        packs
+    }
+
+    /// Returns each distinct packed file with its pack and its offset there.
+    pub(crate) fn packed(&self) -> impl Iterator<Item = (SizedBlob, SizedBlob, u64)> + '_ {
+        self.tree.packed().filter_map(|packed| {
+            let file = SizedBlob { blob: packed.entry.blob, size_bytes: packed.entry.size_bytes };
+            Some((file, *self.packs.get(packed.pack)?, packed.offset_bytes))
+        })
     }
 
     /// Returns the path of an inode relative to the root.

@@ -1,11 +1,11 @@
 //! Prefetches a tree in the order of its stored access profile, and publishes a new profile.
 
-use std::collections::{HashMap, VecDeque};
+use std::collections::{HashMap, HashSet, VecDeque};
 use std::ops::Range;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use velo_object::{BlobId, ObjectId, PIECE_BYTES, SizedBlob};
+use velo_object::{BlobId, ObjectId, PIECE_BYTES, Pieces, SizedBlob};
 use velo_socket::{Client, ClientError, ErrorCode};
 
 use crate::Control;
@@ -21,10 +21,20 @@ const MAX_RECORDING_TIME: Duration = Duration::from_secs(600);
 const PIECES_PER_STEP: u64 = 4;
 /// Maximum number of outstanding steps. Pieces that readers wait for queue behind them.
 const MAX_IN_FLIGHT: usize = 8;
+/// The same limit for small files that are fetched singly.
+const MAX_FILES_IN_FLIGHT: usize = 64;
 /// Prefetching stops if a step takes longer than this.
 const STEP_TIMEOUT: Duration = Duration::from_secs(10);
 /// Duration of one blocking request. Shutdown is checked between requests.
 const TIME_SLICE: Duration = Duration::from_millis(500);
+
+/// A requested range.
+struct Step {
+    blob: SizedBlob,
+    range: Range<u64>,
+    /// Set for a small file that is fetched singly.
+    pack: Option<SizedBlob>,
+}
 
 /// The prefetch task of a mount.
 pub(crate) struct Prefetch<'a> {
@@ -85,39 +95,72 @@ impl Prefetch<'_> {
     fn fetch(&self, profile: &Profile) -> Result<u64, ClientError> {
         let mut client = Client::connect_as(self.socket, "velo mount")?;
         client.set_timeout(Some(STEP_TIMEOUT));
-        let sizes: HashMap<BlobId, u64> = self
+        let listed = profile.blobs();
+        let packed: HashMap<_, _> = self
             .listing
-            .referenced_blobs()
-            .map(|sized_blob| (sized_blob.blob, sized_blob.size_bytes))
+            .packed()
+            .filter(|(file, ..)| listed.contains(&file.blob))
+            .map(|entry| (entry.0.blob, entry))
             .collect();
-        let mut in_flight: VecDeque<(SizedBlob, Range<u64>)> = VecDeque::new();
+        let blobs = self.listing.referenced_blobs().chain(packed.values().map(|(file, ..)| *file));
+        let sizes: HashMap<BlobId, u64> = blobs.map(|blob| (blob.blob, blob.size_bytes)).collect();
+        let (mut in_flight, mut requested) = (VecDeque::<Step>::new(), HashSet::new());
         let mut count = 0;
-        for (sized_blob, pieces) in profile.steps(&sizes, PIECES_PER_STEP) {
+        for (mut blob, mut pieces) in profile.steps(&sizes, PIECES_PER_STEP) {
             if !(self.sleep_unless_stopped)(Duration::ZERO) {
                 return Ok(count);
             }
+            let mut single_of = None;
+            if let Some(&(file, pack, offset)) = packed.get(&blob.blob) {
+                if client.stat(vec![file.blob, pack.blob])?.iter().flatten().any(|stat| stat.complete) {
+                    continue;
+                }
+                if self.demands.fetches_singly(&mut client, pack, file) {
+                    single_of = Some(pack);
+                } else {
+                    (blob, pieces) =
+                        (pack, Pieces::new(pack.size_bytes).covering(offset..offset + file.size_bytes));
+                }
+                if !requested.insert((blob.blob, pieces.clone())) {
+                    continue;
+                }
+            }
             count += pieces.end - pieces.start;
-            let range = pieces.start * PIECE_BYTES..(pieces.end * PIECE_BYTES).min(sized_blob.size_bytes);
-            match client.demand(sized_blob.blob, range.clone(), Duration::ZERO) {
+            let range = pieces.start * PIECE_BYTES..(pieces.end * PIECE_BYTES).min(blob.size_bytes);
+            match client.demand(blob.blob, range.clone(), Duration::ZERO) {
                 Err(error) if error.code() == Some(ErrorCode::TimedOut) => {
-                    self.demands.ensure_job(&mut client, sized_blob)?;
-                    in_flight.push_back((sized_blob, range));
+                    self.demands.ensure_job(&mut client, blob)?;
+                    in_flight.push_back(Step { blob, range, pack: single_of });
                 }
                 result => result?,
             }
-            if in_flight.len() >= MAX_IN_FLIGHT
-                && let Some((sized_blob, range)) = in_flight.pop_front()
+            while (in_flight.len() >= MAX_FILES_IN_FLIGHT
+                || in_flight.iter().filter(|step| step.pack.is_none()).count() >= MAX_IN_FLIGHT)
+                && let Some(step) = in_flight.pop_front()
             {
-                self.await_step(&mut client, sized_blob.blob, &range)?;
+                self.await_step(&mut client, &step)?;
             }
         }
+        // A single file may still need its pack.
+        in_flight
+            .iter()
+            .filter(|step| step.pack.is_some())
+            .try_for_each(|step| self.await_step(&mut client, step))?;
         Ok(count)
     }
 
-    fn await_step(&self, client: &mut Client, blob: BlobId, range: &Range<u64>) -> Result<(), ClientError> {
+    fn await_step(&self, client: &mut Client, Step { blob, range, pack }: &Step) -> Result<(), ClientError> {
         let deadline = Instant::now() + STEP_TIMEOUT;
         loop {
-            match client.demand(blob, range.clone(), TIME_SLICE) {
+            if let Some(pack) = *pack
+                && client.wait(blob.blob, range.clone(), Duration::ZERO).is_err()
+            {
+                self.demands.ensure_job(client, *blob)?;
+                if !self.demands.fetches_singly(client, pack, *blob) {
+                    return self.demands.ensure_job(client, pack);
+                }
+            }
+            match client.demand(blob.blob, range.clone(), TIME_SLICE) {
                 Err(error)
                     if error.code() == Some(ErrorCode::TimedOut)
                         && Instant::now() < deadline

@@ -3,7 +3,7 @@
 //!
 //! A profile is stored as JSON:
 //! `{"version":1,"blobs":["<id>",…],"reads":[[BLOB,FIRST,COUNT],…]}`. `BLOB` is an index into `blobs`, and `FIRST` and `COUNT`
-//! give a range of 1 MiB pieces.
+//! give a range of 1 MiB pieces. A small file is listed under its own id, unless its pack has only one piece.
 
 use std::collections::{HashMap, HashSet};
 use std::ops::Range;
@@ -76,6 +76,10 @@ impl Profile {
         });
         let reads = reads.collect();
         Ok(serde_json::to_vec(&ProfileJson { version: VERSION, blobs, reads })?)
+    }
+
+    pub(crate) fn blobs(&self) -> HashSet<BlobId> {
+        self.0.iter().map(|run| run.blob).collect()
     }
 
     /// Splits the runs into steps of up to `max` pieces. Skips pieces outside the blobs in `sizes`.

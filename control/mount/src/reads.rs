@@ -28,6 +28,7 @@ use crate::failures::Failures;
 use crate::listing::{Content, Listing};
 use crate::page_cache::PageCache;
 use crate::profile::Recorder;
+use crate::small_files::is_small_pack;
 
 /// Size limit of the pool. Each thread uses one of the 512 connections that velod accepts.
 const MAX_THREADS: usize = 24;
@@ -135,7 +136,7 @@ impl Reads {
             checked: (0..words).map(|_| AtomicU64::new(0)).collect(),
             listing: Arc::clone(listing),
             socket: socket.clone(),
-            blobs: Blobs::default(),
+            blobs: Blobs::new(listing.pack_ids()),
             page_cache: PageCache::default(),
             demands: Arc::clone(demands),
             recorder: Arc::clone(recorder),
@@ -155,7 +156,12 @@ impl Reads {
             && let Some((sized_blob, needed)) =
                 shared.locate(inode, &range).filter(|(_, range)| !range.is_empty())
         {
-            shared.recorder.record(&sized_blob, Pieces::new(sized_blob.size_bytes).covering(needed));
+            match shared.listing.content(inode) {
+                Some(Content::Packed { pack, content, .. }) if !is_small_pack(&pack) => {
+                    shared.recorder.record(&content, 0..1)
+                }
+                _ => shared.recorder.record(&sized_blob, Pieces::new(sized_blob.size_bytes).covering(needed)),
+            }
         }
         self.read_unrecorded(inode, range, callback);
     }
@@ -390,8 +396,16 @@ impl Shared {
         timeout: Duration,
     ) -> Result<(), ReadError> {
         let Some((sized_blob, range)) = self.locate(inode, range) else { return Ok(()) };
-        let blob = self.blobs.get(sized_blob);
         let fetched = self.with_connection(client, |client| {
+            let (sized_blob, range) = match self.listing.content(inode) {
+                Some(Content::Packed { pack, content, .. })
+                    if self.reads_singly(client, pack, content)? =>
+                {
+                    (content, 0..content.size_bytes)
+                }
+                _ => (sized_blob, range),
+            };
+            let blob = self.blobs.get(sized_blob);
             if blob.file().is_none() {
                 blob.open(client)?;
             }
@@ -426,6 +440,25 @@ impl Shared {
             self.blobs.close_unused();
         }
         Ok(fetched?)
+    }
+
+    /// Whether a packed file is read by its own id: the node has it but not the full pack, or will fetch it
+    /// singly.
+    fn reads_singly(
+        &self,
+        client: &mut Client,
+        pack: SizedBlob,
+        file: SizedBlob,
+    ) -> Result<bool, ClientError> {
+        let stored = self.blobs.get(pack);
+        if !stored.is_thin() && stored.file().is_none() {
+            stored.open(client)?;
+        }
+        if stored.is_complete() {
+            return Ok(false);
+        }
+        let single = self.blobs.get(file);
+        Ok(single.open(client)? && single.is_complete() || self.demands.fetches_singly(client, pack, file))
     }
 
     /// Maps a read to a blob and a range in it. A packed file is read completely until its hash has been
@@ -470,7 +503,14 @@ impl Shared {
             return complete(&[]);
         };
         let blob = self.blobs.get(stored);
-        let Some(position) = blob.confirmed_position(&needed) else { return Ok(false) };
+        let Some(position) = blob.confirmed_position(&needed) else {
+            // Such a read does not count as a check of the pack.
+            let Some(Content::Packed { content, .. }) = self.listing.content(inode) else { return Ok(false) };
+            let bytes = self.blobs.existing(&content.blob).and_then(|single| single.read_verified());
+            let bytes = bytes.transpose().map_err(|error| unreadable(&error, &content.blob))?;
+            return bytes
+                .map_or(Ok(false), |bytes| complete(&bytes[range.start as usize..range.end as usize]));
+        };
         BUFFER.with_borrow_mut(|buffer| {
             let len = (needed.end - needed.start) as usize;
             if buffer.len() < len {

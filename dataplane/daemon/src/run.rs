@@ -4,6 +4,7 @@ use std::fs;
 use std::num::NonZeroU64;
 use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
 use std::path::Path;
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context;
@@ -37,9 +38,13 @@ pub fn run(config: Config) -> anyhow::Result<()> {
     // Check the format before modifying the directory.
     paths.check_format()?;
     let node = Identity::load(&paths, &RevokedNodes::default())?.node();
-    paths.mark_format()?;
     make_run_dir(&paths.run_dir())?;
     let store = open_store(&config)?;
+    // A failed disk may have thin packs, so the format stays as it is then.
+    let has_thin_packs = store.has_thin_packs()?;
+    if has_thin_packs || store.disks().iter().all(|disk| disk.failure.is_none()) {
+        paths.mark_format(has_thin_packs)?;
+    }
     let plane = DataPlane::new(DataPlaneOptions::from_config(&config, node), store.clone())?;
     let handle = plane.handle();
     let events = handle.clone();
@@ -101,6 +106,15 @@ fn scrub_options(config: &Config) -> Option<ScrubOptions> {
     Some(ScrubOptions { rate_bytes_per_s: NonZeroU64::new(config.store.scrub_rate.0)?, interval })
 }
 
+#[derive(Debug)]
+struct FormatFile(velo_config::Paths);
+
+impl velo_store::FormatMarker for FormatFile {
+    fn mark_thin_packs(&self) -> std::io::Result<()> {
+        self.0.mark_format(true).map_err(std::io::Error::other)
+    }
+}
+
 fn open_store(config: &Config) -> anyhow::Result<Store> {
     let options = StoreOptions {
         dir: config.paths().store_dir(),
@@ -112,6 +126,8 @@ fn open_store(config: &Config) -> anyhow::Result<Store> {
         },
         direct_io: direct_io(config.store.direct_io, crate::topology::online_processors()),
         threads: 0,
+        share_packs: config.store.share_packs,
+        format_marker: Some(Arc::new(FormatFile(config.paths()))),
     };
     let is_new_store = !options.dir.join("index").exists();
     let (store, recovery) = Store::open(options)?;

@@ -4,7 +4,6 @@ use std::fs::File;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-use velo_fabric::pool::Buffer;
 use velo_object::{BlobId, Expected, Outboard, Verified};
 use velo_socket::Error;
 use velo_store::{StageKind, Staging, Store, StoreError};
@@ -86,7 +85,7 @@ impl Target {
     }
 
     /// Stores a piece. Returns false if it was stored already.
-    pub(crate) fn write(&self, verified: &Verified<Buffer>) -> Result<bool, Error> {
+    pub(crate) fn write(&self, verified: &Verified<impl AsRef<[u8]>>) -> Result<bool, Error> {
         let staging = self.begin_staging(verified.len() as u64)?;
         staging.write(verified).map_err(|error| store_error(&error))
     }

@@ -124,7 +124,7 @@ fn run_check(check: Check, decoder: &mut Decoder, busy: &BusyTime) -> Option<Ver
     Some(verdict)
 }
 
-fn store_piece(tag: u64, target: Arc<Target>, verified: &Verified<Buffer>) -> Verdict {
+pub(crate) fn store_piece(tag: u64, target: Arc<Target>, verified: &Verified<impl AsRef<[u8]>>) -> Verdict {
     let (index, bytes, hole) = (verified.index(), verified.len() as u32, verified.is_hole());
     match target.write(verified) {
         Ok(is_new) => Verdict::Good { tag, target, index, bytes, hole, is_new },

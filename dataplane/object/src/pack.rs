@@ -33,10 +33,12 @@
 mod build;
 mod index;
 mod layout;
+mod thin;
 
-pub use build::{PackBuilder, PackStep};
+pub use build::{PackBuilder, PackStep, encode_index};
 pub use index::{PackError, PackIndex, PackReader};
 pub(crate) use layout::Layout;
+pub use thin::{Extent, Extents, MAX_EXTENTS, Run, ThinFooter};
 
 use crate::BlobId;
 
@@ -68,8 +70,26 @@ pub struct PackEntry {
 }
 
 impl PackEntry {
+    /// Returns its range in the pack.
+    pub fn range(&self) -> std::ops::Range<u64> {
+        self.offset_bytes.into()..self.end_bytes().into()
+    }
+
     /// Returns the offset of its end.
     pub fn end_bytes(&self) -> u32 {
         self.offset_bytes + self.len
     }
+}
+
+/// Returns up to 128 entries of a pack, at evenly spaced offsets. Looking them up shows cheaply whether a
+/// store has a noteworthy part of the pack.
+pub fn sample_entries(entries: &[PackEntry]) -> Vec<PackEntry> {
+    const SAMPLES: u64 = 128;
+    let total_bytes = entries.last().map_or(0, |last| last.range().end);
+    let entry_at =
+        |offset| entries.get(entries.partition_point(|entry| entry.range().end <= offset)).copied();
+    let mut samples: Vec<PackEntry> =
+        (0..SAMPLES).filter_map(|at| entry_at(total_bytes * at / SAMPLES)).collect();
+    samples.dedup();
+    samples
 }

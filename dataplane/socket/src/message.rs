@@ -113,7 +113,8 @@ pub enum Request {
     Pull {
         /// The blobs and trees to fetch. Local content is skipped.
         roots: Vec<ObjectId>,
-        /// Fetch only the tables of trees.
+        /// Fetch only the tables of trees. Of packs of these trees among the roots, only the missing files
+        /// are fetched, if the table is stored.
         tables_only: bool,
         /// Nodes that may have them; more may be added later.
         sources: Vec<NodeId>,
@@ -385,6 +386,20 @@ pub enum Request {
     FailJob(JobId, Error),
     /// Undoes one [`Request::Hold`] of this connection for each blob. [`Response::Done`].
     ReleaseHold(Vec<BlobId>),
+    /// Like [`Request::Open`], but the response describes only the bytes from an offset on that are
+    /// contiguous in one file. That is the rest of the blob, except in a thin pack, which `Open` must
+    /// assemble in memory.
+    OpenRun {
+        /// The blob.
+        blob: BlobId,
+        /// The offset in the blob.
+        offset_bytes: u64,
+        /// Whether an incomplete blob is accepted.
+        partial: bool,
+    },
+    /// Makes the small files of an ingested pack available by their ids, and shares those that other packs
+    /// have. [`Response::Done`].
+    IndexPack(BlobId),
 }
 
 /// The pin that is set together with a chain.

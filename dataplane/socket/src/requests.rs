@@ -164,7 +164,28 @@ impl Client {
 
     /// Opens a blob read-only. Returns its file, offset, size, and whether it is complete.
     pub fn open(&mut self, blob: BlobId, partial: bool) -> Result<(OwnedFd, u64, u64, bool), ClientError> {
-        match self.call(&Request::Open { blob, partial }, &[])? {
+        Self::opened(self.call(&Request::Open { blob, partial }, &[])?)
+    }
+
+    /// Like [`Self::open`], for the bytes from `offset_bytes` on that are contiguous in one file.
+    pub fn open_run(
+        &mut self,
+        blob: BlobId,
+        offset_bytes: u64,
+        partial: bool,
+    ) -> Result<(OwnedFd, u64, u64, bool), ClientError> {
+        if let Some(response) =
+            self.call_if_supported(&Request::OpenRun { blob, offset_bytes, partial }, &[])?
+        {
+            return Self::opened(response);
+        }
+        let (file, start, size_bytes, complete) = self.open(blob, partial)?;
+        let skipped = offset_bytes.min(size_bytes);
+        Ok((file, start + skipped, size_bytes - skipped, complete))
+    }
+
+    fn opened(response: (Response, Vec<OwnedFd>)) -> Result<(OwnedFd, u64, u64, bool), ClientError> {
+        match response {
             (Response::Opened { offset_bytes, size_bytes, complete }, fds) => {
                 let file = fds.into_iter().next();
                 let file = file.ok_or_else(|| ClientError::Unexpected("no descriptor".to_owned()))?;

@@ -123,6 +123,8 @@ fn requests() -> Vec<Request> {
         Request::Withhold(9, vec![(blob(), velo_socket::Withholding::ExceptDemanded)]),
         Request::FailJob(9, Error { code: ErrorCode::Full, message: "m".to_owned() }),
         Request::ReleaseHold(vec![blob()]),
+        Request::OpenRun { blob: blob(), offset_bytes: 5, partial: true },
+        Request::IndexPack(blob()),
     ]
 }
 

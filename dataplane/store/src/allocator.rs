@@ -1,6 +1,7 @@
 //! Space allocation: chooses the volume for a new file, reserves space on it, and evicts in LRU order.
 
-use std::collections::HashMap;
+use std::cmp::Reverse;
+use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
@@ -9,11 +10,13 @@ use velo_object::BlobId;
 
 use crate::StoreError;
 use crate::catalog::Catalog;
+use crate::catalog::dependencies::Dependencies;
 use crate::catalog::index::{FileRecord, IndexEntry};
 use crate::change_lock::ChangeLock;
 use crate::pins::Pins;
 use crate::pins::spare::Spares;
 use crate::remove::{DELETE_BATCH_SIZE, Remover};
+use crate::repack::Evictor;
 use crate::shared::Shared;
 use crate::volumes::reservation::Reservation;
 use crate::volumes::volume::Volume;
@@ -72,10 +75,31 @@ impl Allocator {
     /// Returns the bytes that pins protect from eviction.
     pub fn pinned_bytes(&self) -> u64 {
         self.shared.volumes.sum(|space| &space.pinned_bytes).saturating_sub(self.spares.spare_bytes(None))
+            + self.pinned_base_bytes(None)
     }
 
     fn evictable_bytes(&self, volume: &Volume) -> u64 {
-        volume.space.unpinned_bytes() + self.spares.spare_bytes(Some(volume.number))
+        let number = Some(volume.number);
+        (volume.space.unpinned_bytes() + self.spares.spare_bytes(number))
+            .saturating_sub(self.pinned_base_bytes(number))
+    }
+
+    /// Returns the packs that have no pin of their own, but that pinned thin packs need.
+    fn pinned_bases(&self, graph: &Dependencies) -> HashSet<BlobId> {
+        let mut bases = graph.ancestors(graph.thin_packs().filter(|pack| self.pins.protects(pack)));
+        bases.retain(|base| !self.pins.protects(base));
+        bases
+    }
+
+    /// Returns the bytes of [`Self::pinned_bases`] on one volume, or on all. The volumes count them as
+    /// unpinned.
+    fn pinned_base_bytes(&self, volume: Option<u8>) -> u64 {
+        let bases = self.pinned_bases(&self.catalog.index.dependencies().unwrap_or_default());
+        let records = bases.iter().filter_map(|base| self.catalog.index.file(base).ok()?);
+        records
+            .filter(|record| volume.is_none_or(|volume| record.volume == volume))
+            .map(|record| record.stored_bytes)
+            .sum()
     }
 
     /// Chooses a volume for a file of about `expected_bytes`, reserves `bytes` on it, and calls `create_file`
@@ -171,7 +195,8 @@ impl Allocator {
                 return Ok(());
             }
             // Evict nothing for a request that cannot fit anyway.
-            let can_fit = excess <= volumes.unpinned_bytes() + self.spares.spare_bytes(None)
+            let can_fit = excess + self.pinned_base_bytes(None)
+                <= volumes.unpinned_bytes() + self.spares.spare_bytes(None)
                 && shortfall <= self.evictable_bytes(volume);
             if evictions == MAX_EVICTION_ROUNDS
                 || !can_fit
@@ -183,13 +208,26 @@ impl Allocator {
         Err(volumes.full_error(bytes))
     }
 
-    /// Returns the files that no pin needs, least recently used first.
+    /// Returns the files that no pin needs, least recently used first. A base follows its dependents.
     fn evictable(&self) -> Result<Vec<(BlobId, FileRecord)>, StoreError> {
         let last_used = self.catalog.files.last_use_times();
         let mut files = self.pins.unprotected_files()?;
         files.extend(self.spares.spare_copies().into_iter().filter(|(id, _)| !self.spares.must_keep(id)));
-        files
-            .sort_by_cached_key(|(id, record)| (last_used.get(id).copied().unwrap_or(record.last_used), *id));
+        let graph = self.catalog.index.dependencies()?;
+        let pinned_bases = self.pinned_bases(&graph);
+        files.retain(|(id, _)| !pinned_bases.contains(id));
+        let own_use =
+            |(id, record): &(BlobId, FileRecord)| last_used.get(id).copied().unwrap_or(record.last_used);
+        let mut dependent_use: HashMap<BlobId, u64> = HashMap::new();
+        for file in files.iter().filter(|(id, _)| graph.rank(id) > 0) {
+            for base in graph.ancestors([file.0]) {
+                let time = dependent_use.entry(base).or_default();
+                *time = own_use(file).max(*time);
+            }
+        }
+        files.sort_by_cached_key(|file @ (id, _)| {
+            (own_use(file).max(dependent_use.get(id).copied().unwrap_or(0)), Reverse(graph.rank(id)), *id)
+        });
         Ok(files)
     }
 
@@ -221,9 +259,13 @@ impl Allocator {
                 Ok(record.stored_bytes)
             })?;
             if unproven.is_empty() {
-                let mut removed_files = Vec::new();
+                let (mut removed_files, mut graph) = (Vec::new(), self.catalog.index.dependencies()?);
                 let freed = select_victims(&candidates, total_bytes, (volume, volume_bytes), |id, record| {
-                    if is_unproven(&id) { Ok(0) } else { self.evict_one(id, record, &mut removed_files) }
+                    if is_unproven(&id) || graph.is_base(&id) {
+                        Ok(0)
+                    } else {
+                        self.evict_one(id, record, &mut graph, &mut removed_files)
+                    }
                 });
                 // Files that have left the index are deleted even after an error.
                 self.remover.delete_files(&removed_files)?;
@@ -240,6 +282,7 @@ impl Allocator {
         &self,
         id: BlobId,
         record: FileRecord,
+        graph: &mut Dependencies,
         removed_files: &mut Vec<IndexEntry>,
     ) -> Result<u64, StoreError> {
         // Read the pack index before locking the open files, which blocks all readers.
@@ -247,6 +290,7 @@ impl Allocator {
         if !self.catalog.files.remove_if_idle(&id, || self.catalog.index.remove(&file))? {
             return Ok(0);
         }
+        graph.remove(&id);
         removed_files.extend(file);
         self.shared.counts.evicted.fetch_add(1, Relaxed);
         self.shared.counts.evicted_bytes.fetch_add(record.stored_bytes, Relaxed);
@@ -254,6 +298,12 @@ impl Allocator {
             self.remover.delete_files(&std::mem::take(removed_files))?;
         }
         Ok(record.stored_bytes)
+    }
+}
+
+impl Evictor for Allocator {
+    fn evict_for(&self, volume: &Arc<Volume>, bytes: u64) -> Result<Reservation, StoreError> {
+        self.reserve(volume, bytes)
     }
 }
 

@@ -3,12 +3,13 @@
 //! Methods that change the index or move files require the [change lock](crate::change_lock), except while
 //! the store is being opened.
 
+pub(crate) mod dependencies;
 pub(crate) mod index;
 mod rebuild;
+pub(crate) mod thin;
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind};
-use std::os::unix::fs::FileExt as _;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
@@ -36,6 +37,13 @@ pub(crate) struct BlobLocation {
     pub record: FileRecord,
     pub offset_bytes: u64,
     pub size_bytes: u64,
+}
+
+impl BlobLocation {
+    /// The location of a loose blob or of a whole pack.
+    pub fn of_file(file: BlobId, record: FileRecord) -> Self {
+        Self { file, record, offset_bytes: 0, size_bytes: record.size_bytes }
+    }
 }
 
 /// The index and the open files. The store's directories stay locked until it is dropped.
@@ -77,12 +85,7 @@ impl Catalog {
     /// Locates a complete blob. Prefers a loose file to a pack.
     pub fn locate(&self, id: &BlobId) -> Result<Option<BlobLocation>, StoreError> {
         if let Some(record) = self.index.file(id)? {
-            return Ok(Some(BlobLocation {
-                file: *id,
-                record,
-                offset_bytes: 0,
-                size_bytes: record.size_bytes,
-            }));
+            return Ok(Some(BlobLocation::of_file(*id, record)));
         }
         Ok(self.index.locate(id)?.map(|(location, record)| BlobLocation {
             file: location.pack,
@@ -108,7 +111,9 @@ impl Catalog {
                 }
                 result => result.at(self.path(&located.file, &located.record))?,
             };
+            let footer = thin::read_footer(&located.file, &file, located.record.size_bytes)?;
             Ok(OpenFile {
+                extents: footer.map(|footer| footer.extents).unwrap_or_default(),
                 file: Arc::new(file),
                 size_bytes: located.record.size_bytes,
                 progress: Default::default(),
@@ -125,7 +130,12 @@ impl Catalog {
         }
         // Use a separate descriptor: seeking would move the position of the shared one.
         let path = self.path(&located.file, &located.record);
-        holes(&File::open(&path).at(&path)?, located.size_bytes).at(&path)
+        let file = File::open(&path).at(&path)?;
+        // The holes of a thin pack do not stand for zeros.
+        if file.metadata().at(&path)?.len() > located.size_bytes {
+            return Ok(PieceSet::new(pieces.count()));
+        }
+        holes(&file, located.size_bytes).at(&path)
     }
 
     /// The outboard of a complete blob.
@@ -161,12 +171,12 @@ impl Catalog {
     }
 
     fn compute_outboard(&self, id: &BlobId, located: &BlobLocation) -> Result<Outboard, StoreError> {
-        let open = self.open_located(located)?;
+        let _lease = self.open_located(located)?;
         let pieces = Pieces::new(located.size_bytes);
         let hash = |buffer: &mut [u8], index: u64| {
             let range = pieces.range(index);
             let bytes = &mut buffer[..(range.end - range.start) as usize];
-            open.file.read_exact_at(bytes, range.start).map(|()| chaining_value(index, bytes))
+            self.read_at(&located.file, bytes, range.start).map(|()| chaining_value(index, bytes))
         };
         let values = parallel_map(pieces.count(), self.hasher.threads, &self.hasher.buffers, &hash)
             .map_err(|_| StoreError::Damaged(*id))?;
@@ -188,9 +198,9 @@ impl Catalog {
     /// sender nothing.
     fn read_table(&self, id: &BlobId) -> Result<Vec<u8>, StoreError> {
         let located = self.locate(id)?.ok_or(StoreError::NotFound(*id))?;
-        let open = self.open_located(&located)?;
+        let _lease = self.open_located(&located)?;
         let mut bytes = vec![0; located.size_bytes.min(4) as usize];
-        open.file.read_exact_at(&mut bytes, located.offset_bytes).at(id.to_string())?;
+        self.read_at(&located.file, &mut bytes, located.offset_bytes)?;
         if !bytes.starts_with(b"VTR") {
             return Err(StoreError::Tree { tree: *id, error: TreeError::Magic });
         }
@@ -198,7 +208,7 @@ impl Catalog {
             return Err(StoreError::Tree { tree: *id, error: TreeError::TooLarge(located.size_bytes) });
         }
         bytes.resize(located.size_bytes as usize, 0);
-        open.file.read_exact_at(&mut bytes, located.offset_bytes).at(id.to_string())?;
+        self.read_at(&located.file, &mut bytes, located.offset_bytes)?;
         Ok(bytes)
     }
 

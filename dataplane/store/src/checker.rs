@@ -64,11 +64,10 @@ impl Checker {
     /// Implements [`crate::Store::recheck_if_modified`].
     pub fn recheck_if_modified(&self, id: &BlobId) -> Result<(), StoreError> {
         if let Some(BlobLocation { file, record, .. }) = self.catalog.locate(id)? {
-            let verified = self.catalog.index.verified_stamp(&file)?;
-            let is_plausible = fs::metadata(self.catalog.path(&file, &record)).is_ok_and(|metadata| {
-                metadata.len() == record.size_bytes
-                    && verified.is_none_or(|stamp| stamp.has_content_of(&Stamp::of(&metadata)))
-            });
+            let mut is_plausible = self.is_plausible(&file)?;
+            for base in self.catalog.ancestors(&file, &record)? {
+                is_plausible &= self.is_plausible(&base)?;
+            }
             if is_plausible || self.verifier.verified_record(&file)?.is_some() {
                 return Ok(());
             }
@@ -82,6 +81,16 @@ impl Checker {
         Ok(())
     }
 
+    /// Whether a stored file exists and appears unmodified.
+    fn is_plausible(&self, id: &BlobId) -> Result<bool, StoreError> {
+        let Some(record) = self.catalog.index.file(id)? else { return Ok(false) };
+        let verified = self.catalog.index.verified_stamp(id)?;
+        Ok(self.stamp(id, &record).is_some_and(|stamp| {
+            self.catalog.has_plausible_length(id, &record, stamp.size_bytes)
+                && verified.is_none_or(|verified| verified.has_content_of(&stamp))
+        }))
+    }
+
     /// Checks the stamp of a stored file before it is offered to a peer. Triggers verification if it changed.
     ///
     /// Peers verify each piece, so verification normally runs in the background. A small file is verified
@@ -89,8 +98,18 @@ impl Checker {
     /// resized file needs no hashing.
     pub fn check_for_peer(&self, id: &BlobId) -> Result<(), StoreError> {
         let Some(BlobLocation { file, record, .. }) = self.catalog.locate(id)? else { return Ok(()) };
-        let Some(stamp) = self.stamp(&file, &record).filter(|stamp| stamp.size_bytes == record.size_bytes)
-        else {
+        for base in self.catalog.ancestors(&file, &record)? {
+            match self.catalog.index.file(&base)? {
+                Some(record) => self.check_file_for_peer(&base, base, record)?,
+                None => return self.verify_stored(&file),
+            }
+        }
+        self.check_file_for_peer(id, file, record)
+    }
+
+    fn check_file_for_peer(&self, id: &BlobId, file: BlobId, record: FileRecord) -> Result<(), StoreError> {
+        let has_length = |stamp: &Stamp| self.catalog.has_plausible_length(&file, &record, stamp.size_bytes);
+        let Some(stamp) = self.stamp(&file, &record).filter(has_length) else {
             return self.verify_stored(&file);
         };
         let verified = self.catalog.index.verified_stamp(&file)?;
@@ -153,8 +172,9 @@ impl Checker {
         let files: Vec<CheckTarget> = files.chain(referenced).collect();
         let containing_file =
             |id: &BlobId| self.catalog.locate(id).map(|located| located.map_or(*id, |located| located.file));
-        let wanted: HashSet<BlobId> =
+        let mut wanted: HashSet<BlobId> =
             blobs.into_iter().flatten().map(containing_file).collect::<Result<_, _>>()?;
+        wanted.extend(self.catalog.index.dependencies()?.ancestors(wanted.iter().copied()));
         let files: Vec<_> =
             files.into_iter().filter(|file| blobs.is_none() || wanted.contains(&file.id())).collect();
         let total_bytes = files.iter().map(CheckTarget::size_bytes).sum();

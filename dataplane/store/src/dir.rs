@@ -4,10 +4,11 @@
 //! |---|---|
 //! | `LOCK` | locked with `flock` while the store is open; see [`Lock`] |
 //! | `blobs/ab/<hex>` | a loose blob, mode 0444, possibly sparse; `ab` are the first two digits |
-//! | `packs/<hex>` | a pack, mode 0444 |
+//! | `packs/<hex>` | a full or [thin](crate::repack) pack, mode 0444 |
 //! | `….ob` | the outboard of a blob or pack of more than one piece; rebuilt if damaged |
 //! | `staging/<hex>.part`, `.map`, `.ob` | a partial blob, its have-map and its outboard |
 //! | `staging/put-<n>` | a file of an uncommitted put |
+//! | `staging/repack-<n>` | the new form of a pack |
 //! | `quarantine/<hex>` | a damaged file |
 //! | `index/`, `book/` | home volume only: the index and the metadata database |
 //! | `references/` | home volume only: see [`crate::references`] |
@@ -119,6 +120,10 @@ impl Dir {
     /// Returns the path of a put's temporary file.
     pub fn put_path(&self, number: u64) -> PathBuf {
         self.root.join("staging").join(format!("put-{number}"))
+    }
+
+    pub fn repack_path(&self, number: u64) -> PathBuf {
+        self.root.join("staging").join(format!("repack-{number}"))
     }
 
     pub fn quarantine_path(&self, id: &BlobId) -> PathBuf {

@@ -208,9 +208,25 @@ impl Hasher {
         size_bytes: u64,
     ) -> Result<Vec<PackEntry>, StoreError> {
         let entries = read_pack_index(id, file, size_bytes)?;
-        // Entries are contiguous, so as many as fit in a buffer are read and hashed together.
+        self.check_entries(id, file, &entries).map(|()| entries)
+    }
+
+    /// Applies the rate limit of a scrub to `bytes` that are about to be hashed.
+    pub fn pace(&self, id: &BlobId, bytes: u64, control: &ScanControl) -> Result<(), StoreError> {
+        if let Some(pacer) = &control.pacer {
+            if !pacer.admit(bytes) {
+                return Err(StoreError::Ended(*id));
+            }
+            self.shared.counts.scrub_bytes.fetch_add(bytes, Relaxed);
+        }
+        Ok(())
+    }
+
+    /// Verifies these ascending entries of a pack.
+    pub fn check_entries(&self, id: &BlobId, file: &File, entries: &[PackEntry]) -> Result<(), StoreError> {
+        // As many entries as fit in a buffer are read and hashed together.
         let mut groups = Vec::new();
-        let mut rest = &entries[..];
+        let mut rest = entries;
         while let Some(first) = rest.first() {
             let fits = |entry: &&PackEntry| u64::from(entry.end_bytes() - first.offset_bytes) <= PIECE_BYTES;
             let (group, others) = rest.split_at(rest.iter().take_while(fits).count());
@@ -233,8 +249,7 @@ impl Hasher {
                 None => Ok(()),
             }
         };
-        parallel_map(groups.len() as u64, self.threads, &self.buffers, &check)?;
-        Ok(entries)
+        parallel_map(groups.len() as u64, self.threads, &self.buffers, &check).map(drop)
     }
 
     /// Returns idle buffers and free heap memory to the system.
@@ -277,6 +292,15 @@ pub(crate) fn holes(file: &File, size_bytes: u64) -> std::io::Result<PieceSet> {
 /// Reads with one retry, so that a transient error does not count as damage.
 pub(crate) fn read_with_retry(file: &File, bytes: &mut [u8], offset_bytes: u64) -> io::Result<()> {
     file.read_exact_at(bytes, offset_bytes).or_else(|_| file.read_exact_at(bytes, offset_bytes))
+}
+
+/// Whether an error means that the file is damaged, rather than inaccessible.
+pub(crate) fn is_corruption(error: &StoreError) -> bool {
+    match error {
+        StoreError::Damaged(_) | StoreError::Pack { .. } => true,
+        StoreError::Io { error, .. } => is_damage(error),
+        _ => false,
+    }
 }
 
 /// Whether a read error means that the file is damaged.

@@ -4,12 +4,14 @@
 //! [`Store`] is the facade. Local content enters through a [`Put`] and is pinned. Content from peers enters
 //! through a [`Staging`] and is evictable. A blob is *loose* (a file of its own), *packed*, or *referenced*
 //! (in place in a user's file). A *sink* is a caller's file that a transfer writes instead of the store. A
-//! *stamp* is the inode, size and timestamps of a file.
+//! *stamp* is the inode, size and timestamps of a file. A *thin* pack omits the small files that other packs,
+//! its *bases*, contain.
 //!
 //! # Parts
 //!
 //! Each part holds only the parts that it calls, and `store/parts.rs` builds them in dependency order. The
-//! only call in the other direction is from a [`Staging`] to its `StagingOwner`.
+//! only calls in the other direction are from a [`Staging`] to its `StagingOwner`, and from the `Repacker` to
+//! its `Evictor`.
 //!
 //! | part | owns |
 //! |---|---|
@@ -21,16 +23,18 @@
 //! | `Pins`, `Spares`, `IncompletePins` | protected files; evictable copies of them; pins that lost content |
 //! | `TransferSlots` | the table of transfers |
 //! | `ChangeLock` | the writer lock, the volumes in use and the closed flag |
+//! | `Repacker` | the rewrite lock; it makes packs thin, and detaches them from their bases |
 //! | `Allocator` | the reservation lock; it chooses volumes and evicts |
 //! | `Verifier` | the running outboard rebuild; it checks stamps and quarantines |
 //! | `Transfers` | the inotify watches of sinks; it starts and resumes transfers |
 //! | `Spooler` | the names of temporary files |
 //! | `Copier` | the running copies of referenced blobs |
+//! | `Reader` | the thin packs that were assembled for readers |
 //! | `Server` | the outboard cache for peers |
 //! | `Checker` | the stamps that suffice only for peers; it runs the queued checks |
 //!
 //! The other parts have no state. Each implements one procedure: `Publisher` (the commit protocol),
-//! `Committer`, `Ingester`, `InPlace`, `Remover`, `Lookup`, `Reader`, `Exporter` and `Scrubber`.
+//! `Committer`, `Ingester`, `InPlace`, `Remover`, `Lookup`, `Exporter` and `Scrubber`.
 //!
 //! Calls run on the caller's thread. Background threads check each additional disk, finish copies and rebuild
 //! outboards. [`Store::start_maintenance`] adds queued checks, the file watcher and the scrub.
@@ -40,7 +44,7 @@
 //! 1. The copy lock of the `Copier`, or the `checking` lock of one reference.
 //! 2. The phase of a [`Staging`] (several in id order), or its unreserved size.
 //! 3. The claim of a transfer slot.
-//! 4. The reservation lock of the `Allocator`.
+//! 4. The rewrite lock of the `Repacker`, then the reservation lock of the `Allocator`.
 //! 5. The `ChangeLock`.
 //! 6. The set of `IncompletePins`, or the verification progress of an open file.
 //! 7. One of the tables of pins, spares, slots, references or open files.
@@ -66,8 +70,8 @@
 //!   once. `tests/faults` makes each system call fail.
 //! - Referenced files are only read. Their bytes are verified here, or by the peer that receives them.
 //! - Local readers get only bytes that were verified since the stamp of their file last changed.
-//! - Eviction skips files that a pin needs, and leased, held or partial files. Lack of space fails only one
-//!   operation.
+//! - Eviction skips files that a pin needs, bases, and leased, held or partial files. Lack of space fails
+//!   only one operation.
 //!
 //! Each on-disk format is described in the header of its module. Start with `dir`.
 #![deny(unsafe_code)]
@@ -93,12 +97,14 @@ mod maintenance;
 mod metadata;
 mod notifier;
 mod open_files;
+mod patch;
 mod pins;
 mod publish;
 mod put;
 mod reader;
 mod references;
 mod remove;
+mod repack;
 mod serve;
 mod shared;
 mod slots;
@@ -116,14 +122,15 @@ pub use hold::Hold;
 pub use in_place::OfferedFile;
 pub use maintenance::Maintenance;
 pub use metadata::{Entries, MetadataDb};
+pub use patch::PackPatch;
 pub use pins::chains::ChainPin;
 pub use put::Put;
 pub use staging::Staging;
 pub use store::Store;
 pub use types::{
-    AvailablePieces, BlobFile, BlobPart, BlobStat, Counters, Damage, DiskUsage, Durability, Ingested, Lease,
-    Location, Recovery, RemovalStats, ScrubOptions, ServedContent, ServedRange, StageKind, StoreOptions,
-    Usage, Verification,
+    AvailablePieces, BlobFile, BlobPart, BlobStat, Counters, Damage, DiskUsage, Durability, FormatMarker,
+    Ingested, Lease, Location, Recovery, RemovalStats, ScrubOptions, ServedContent, ServedRange, StageKind,
+    StoreOptions, Usage, Verification,
 };
 
 /// Maximum number of content directories.

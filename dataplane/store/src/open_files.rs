@@ -11,6 +11,7 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use parking_lot::Mutex;
 use velo_files::stamp::Stamp;
+use velo_object::pack::Extents;
 use velo_object::{BlobId, Outboard, PieceSet};
 
 use crate::StoreError;
@@ -23,6 +24,8 @@ const MAX_OPEN_FILES: usize = 512;
 pub(crate) struct OpenFile {
     pub file: Arc<File>,
     pub size_bytes: u64,
+    /// The ranges that a thin pack omits. Empty for any other file.
+    pub extents: Extents,
     /// Set while the file is partly verified.
     pub progress: Mutex<Option<Arc<VerifyProgress>>>,
 }
@@ -227,6 +230,7 @@ mod tests {
                 files.close(&id);
             }
             Ok(OpenFile {
+                extents: Extents::default(),
                 file: Arc::new(tempfile::tempfile().expect("a file")),
                 size_bytes,
                 progress: Mutex::default(),

@@ -240,7 +240,7 @@ impl Pins {
         self.refresh(roots);
     }
 
-    /// Retries the roots that had a read error, so that their files are not evicted.
+    /// Retries the roots that had a read error, so that their files are not evicted or removed.
     pub fn retry_unreadable(&self) {
         let unreadable = self.set.lock().unreadable.iter().copied().collect();
         self.refresh(unreadable);

@@ -32,6 +32,7 @@ use crate::flush::SYNCFS_THRESHOLD;
 use crate::hashing::Hasher;
 use crate::pins::{BY_CALLER, Pins};
 use crate::remove::Remover;
+use crate::repack::Repacker;
 use crate::shared::Shared;
 use crate::slots::TransferSlots;
 use crate::staged_file::StagedFile;
@@ -55,10 +56,12 @@ pub(crate) struct Publisher {
     pins: Arc<Pins>,
     slots: Arc<TransferSlots>,
     change_lock: Arc<ChangeLock>,
+    repacker: Arc<Repacker>,
     remover: Arc<Remover>,
 }
 
 impl Publisher {
+    #[expect(clippy::too_many_arguments, reason = "one for each dependency")]
     pub fn new(
         shared: &Arc<Shared>,
         hasher: &Arc<Hasher>,
@@ -66,6 +69,7 @@ impl Publisher {
         pins: &Arc<Pins>,
         slots: &Arc<TransferSlots>,
         change_lock: &Arc<ChangeLock>,
+        repacker: &Arc<Repacker>,
         remover: &Arc<Remover>,
     ) -> Arc<Self> {
         Arc::new(Self {
@@ -75,6 +79,7 @@ impl Publisher {
             pins: pins.clone(),
             slots: slots.clone(),
             change_lock: change_lock.clone(),
+            repacker: repacker.clone(),
             remover: remover.clone(),
         })
     }
@@ -211,6 +216,7 @@ impl Publisher {
             }
         }
         self.shared.notifier.notify();
+        added.iter().for_each(|new| self.repacker.share(new));
         Ok(())
     }
 
@@ -274,12 +280,24 @@ impl Publisher {
         }
         self.change_lock.ensure_open()?;
         let path = self.catalog.path(id, &record);
-        let contents = self.hasher.check_pack(id, &File::open(&path).at(&path)?, record.size_bytes)?;
-        let _guard = self.change_lock.acquire()?;
-        match self.catalog.index.file(id)? {
-            Some(record) if record.kind == FileKind::Loose => self.convert_to_pack(*id, record, contents)?,
-            Some(_) => {}
-            None => return Ok(false),
+        let file = match File::open(&path) {
+            // Another thread has converted it.
+            Err(_) if self.catalog.index.file(id)?.is_some_and(|now| now.kind == FileKind::Pack) => {
+                return Ok(true);
+            }
+            opened => opened.at(&path)?,
+        };
+        let contents = self.hasher.check_pack(id, &file, record.size_bytes)?;
+        let guard = self.change_lock.acquire()?;
+        let Some(record) = self.catalog.index.file(id)? else { return Ok(false) };
+        if record.kind == FileKind::Loose {
+            self.convert_to_pack(*id, record, contents.clone())?;
+            drop(guard);
+            self.repacker.share(&IndexEntry {
+                id: *id,
+                record: FileRecord { kind: FileKind::Pack, ..record },
+                contents,
+            });
         }
         Ok(true)
     }

@@ -4,6 +4,8 @@
 //! reader of an incomplete blob must therefore reopen it after each wait and compare the two files
 //! (`velo_socket::check_current`).
 
+mod assembled;
+
 use std::fs::File;
 use std::ops::Range;
 use std::os::fd::AsRawFd as _;
@@ -13,11 +15,14 @@ use std::time::Instant;
 
 use velo_object::BlobId;
 
+use crate::catalog::thin::MAX_HOPS;
 use crate::catalog::{BlobLocation, Catalog};
 use crate::copier::Copier;
 use crate::error::At as _;
+use crate::hashing::is_corruption;
 use crate::lookup::{BlobSource, Lookup};
 use crate::pins::spare::Spares;
+use crate::reader::assembled::AssembledFiles;
 use crate::shared::Shared;
 use crate::slots::{Slot, TransferSlots};
 use crate::transfers::Transfers;
@@ -27,6 +32,7 @@ use crate::{BlobFile, Lease, StoreError};
 /// The read path for local processes.
 #[derive(Debug)]
 pub(crate) struct Reader {
+    pub assembled: AssembledFiles,
     shared: Arc<Shared>,
     catalog: Arc<Catalog>,
     spares: Arc<Spares>,
@@ -50,6 +56,7 @@ impl Reader {
         lookup: &Arc<Lookup>,
     ) -> Arc<Self> {
         Arc::new(Self {
+            assembled: AssembledFiles::default(),
             shared: shared.clone(),
             catalog: catalog.clone(),
             spares: spares.clone(),
@@ -65,13 +72,13 @@ impl Reader {
     pub fn open_blob(&self, id: &BlobId, partial: bool) -> Result<BlobFile, StoreError> {
         // After one copy turns out to be damaged, another pack or a file outside the store may have the blob.
         if let Some(located) = self.catalog.locate(id)? {
-            match self.open_complete(&located, partial) {
+            match self.open_complete(id, &located, partial) {
                 Err(StoreError::NotFound(_)) => {}
                 opened => return opened,
             }
         }
         let staging = match self.lookup.find(id, || partial.then(|| self.transfers.staging(id)).flatten())? {
-            Some(BlobSource::Complete(located)) => return self.open_complete(&located, partial),
+            Some(BlobSource::Complete(located)) => return self.open_complete(id, &located, partial),
             Some(BlobSource::Referenced(reference)) => {
                 if partial {
                     self.spares.mark_if_pinned(id)?;
@@ -79,8 +86,11 @@ impl Reader {
                 let copy = if partial { self.copier.begin_copy(&reference)? } else { None };
                 let Some(staging) = copy else {
                     self.copier.copy_reference(&reference)?;
-                    return self
-                        .open_complete(&self.catalog.locate(id)?.ok_or(StoreError::NotFound(*id))?, partial);
+                    return self.open_complete(
+                        id,
+                        &self.catalog.locate(id)?.ok_or(StoreError::NotFound(*id))?,
+                        partial,
+                    );
                 };
                 staging
             }
@@ -95,7 +105,11 @@ impl Reader {
         let file = reopen(&reader)?;
         if file.metadata().at(staging.path())?.nlink() == 0 {
             // The transfer just ended, possibly because the blob was stored from another source.
-            return self.open_complete(&self.catalog.locate(id)?.ok_or(StoreError::NotFound(*id))?, partial);
+            return self.open_complete(
+                id,
+                &self.catalog.locate(id)?.ok_or(StoreError::NotFound(*id))?,
+                partial,
+            );
         }
         Ok(BlobFile {
             file,
@@ -106,10 +120,80 @@ impl Reader {
         })
     }
 
-    fn open_complete(&self, located: &BlobLocation, partial: bool) -> Result<BlobFile, StoreError> {
+    /// Implements [`crate::Store::open_run`].
+    pub fn open_run(&self, id: &BlobId, offset_bytes: u64, partial: bool) -> Result<BlobFile, StoreError> {
+        // A base may be removed meanwhile. The pack then has another form.
+        if !self.catalog.index.bases(id)?.is_empty()
+            && let Some(run) = self.open_thin_run(*id, offset_bytes..u64::MAX)?
+        {
+            return Ok(run);
+        }
+        let blob = self.open_blob(id, partial)?;
+        let skipped = offset_bytes.min(blob.size_bytes);
+        Ok(BlobFile {
+            offset_bytes: blob.offset_bytes + skipped,
+            size_bytes: blob.size_bytes - skipped,
+            ..blob
+        })
+    }
+
+    /// Follows extents to the file that has the start of `range`, and verifies each file on the way.
+    fn open_thin_run(&self, mut id: BlobId, mut range: Range<u64>) -> Result<Option<BlobFile>, StoreError> {
+        for _ in 0..=MAX_HOPS {
+            let Some(record) = self.catalog.index.file(&id)? else { break };
+            let Some((open, _)) =
+                self.verifier.verify_range(&BlobLocation::of_file(id, record), WHOLE_FILE)?
+            else {
+                break;
+            };
+            let Some(run) = open.extents.runs(range.start..range.end.min(open.size_bytes)).next() else {
+                break;
+            };
+            let (offset_bytes, size_bytes) = (run.range.start, run.range.end - run.range.start);
+            let Some((base, offset)) = run.base else {
+                let file = reopen(&open.file)?;
+                return Ok(Some(BlobFile {
+                    file,
+                    offset_bytes,
+                    size_bytes,
+                    complete: true,
+                    lease: Lease(Some(open)),
+                }));
+            };
+            (id, range) = (base, offset..offset + size_bytes);
+        }
+        Ok(None)
+    }
+
+    fn open_assembled(&self, id: &BlobId, located: &BlobLocation) -> Result<BlobFile, StoreError> {
+        let file = match self.assembled.get(&self.catalog, id, located) {
+            Err(error) if is_corruption(&error) || matches!(error, StoreError::NotFound(_)) => {
+                self.verifier.scrub_with_bases(located)?;
+                return Err(StoreError::NotFound(located.file));
+            }
+            assembled => reopen(&*assembled?)?,
+        };
+        Ok(BlobFile {
+            file,
+            offset_bytes: 0,
+            size_bytes: located.size_bytes,
+            complete: true,
+            lease: Lease(None),
+        })
+    }
+
+    fn open_complete(
+        &self,
+        id: &BlobId,
+        located: &BlobLocation,
+        partial: bool,
+    ) -> Result<BlobFile, StoreError> {
         let range = if partial && located.size_bytes > MAX_EAGER_BYTES { 0..0 } else { WHOLE_FILE };
         let (open, complete) =
             self.verifier.verify_range(located, range)?.ok_or(StoreError::NotFound(located.file))?;
+        if open.extents.overlaps(located.offset_bytes..located.offset_bytes + located.size_bytes) {
+            return self.open_assembled(id, located);
+        }
         Ok(BlobFile {
             file: reopen(&open.file)?,
             offset_bytes: located.offset_bytes,

@@ -1,5 +1,6 @@
 //! Removes complete files: first from the index, then durably from the disk.
 
+use std::cmp::Reverse;
 use std::collections::HashSet;
 use std::fs::File;
 use std::path::Path;
@@ -9,12 +10,13 @@ use std::sync::atomic::Ordering::Relaxed;
 use velo_object::{BlobId, ObjectId};
 
 use crate::catalog::Catalog;
-use crate::catalog::index::{FileRecord, IndexEntry};
+use crate::catalog::index::IndexEntry;
 use crate::change_lock::ChangeLock;
 use crate::dir::remove_file;
 use crate::pins::spare::Spares;
 use crate::pins::{BY_POLICY, BY_USER, Pins};
 use crate::references::References;
+use crate::repack::Repacker;
 use crate::shared::Shared;
 use crate::volumes::volume::Volume;
 use crate::{RemovalStats, StoreError};
@@ -39,6 +41,7 @@ pub(crate) struct Remover {
     pins: Arc<Pins>,
     spares: Arc<Spares>,
     change_lock: Arc<ChangeLock>,
+    repacker: Arc<Repacker>,
 }
 
 impl Remover {
@@ -49,6 +52,7 @@ impl Remover {
         pins: &Arc<Pins>,
         spares: &Arc<Spares>,
         change_lock: &Arc<ChangeLock>,
+        repacker: &Arc<Repacker>,
     ) -> Arc<Self> {
         Arc::new(Self {
             shared: shared.clone(),
@@ -57,6 +61,7 @@ impl Remover {
             pins: pins.clone(),
             spares: spares.clone(),
             change_lock: change_lock.clone(),
+            repacker: repacker.clone(),
         })
     }
 
@@ -69,28 +74,31 @@ impl Remover {
                 verified.insert(id);
             }
         }
-        let _guard = self.change_lock.acquire()?;
-        let mut removed = RemovalStats::default();
-        let mut removed_files = Vec::new();
-        let unindexed = ids.iter().try_for_each(|id| {
-            let Some(record) = self.catalog.index.file(id)? else { return Ok(()) };
+        let guard = self.change_lock.acquire()?;
+        self.pins.retry_unreadable();
+        let (mut removed, mut files) = (RemovalStats::default(), Vec::new());
+        for id in ids {
+            if self.catalog.index.file(id)?.is_none() {
+                continue;
+            }
             if self.spares.must_keep(id)
                 || (self.spares.has_unverified_original(id) && !verified.contains(id))
             {
                 removed.kept += 1;
-                return Ok(());
+            } else {
+                files.push(*id);
             }
-            self.unindex(*id, record, &mut removed_files, &mut removed)
-        });
-        // Files that have left the index are deleted even after an error.
-        removed.blobs = removed_files.len() as u64;
-        removed.bytes = self.delete_files(&removed_files)?;
-        unindexed.map(|()| removed)
+        }
+        let bases = self.remove_files(files, &mut removed)?;
+        drop(guard);
+        self.remove_bases(bases, &mut removed)?;
+        Ok(removed)
     }
 
     /// Unpins a root and deletes its complete files, except those that another pin needs.
     pub fn remove_root(&self, root: ObjectId) -> Result<RootRemoval, StoreError> {
-        let _guard = self.change_lock.acquire()?;
+        let guard = self.change_lock.acquire()?;
+        self.pins.retry_unreadable();
         if self.pins.is_pinned_by(&root, BY_POLICY) {
             return Err(StoreError::PinnedByPolicy(root));
         }
@@ -104,48 +112,84 @@ impl Remover {
         }
         let was_pinned = self.pins.unpin(root, BY_USER)?;
         let mut removed = RemovalStats::default();
-        let mut removed_files: Vec<IndexEntry> = Vec::new();
-        let mut absent = Vec::new();
-        let mut in_place = 0;
-        let unindexed = root_files.files.into_iter().try_for_each(|id| {
+        let (mut files, mut absent) = (Vec::new(), Vec::new());
+        for id in root_files.files {
             if self.pins.protects(&id) {
                 removed.kept += 1;
-                return Ok(());
+                continue;
             }
             // The referenced file belongs to its owner and is not deleted.
             let was_referenced = self.references.remove_all(&id);
-            if let Some(record) = self.catalog.index.file(&id)? {
-                self.unindex(id, record, &mut removed_files, &mut removed)?;
+            if self.catalog.index.file(&id)?.is_some() {
+                files.push(id);
             } else if was_referenced {
-                in_place += 1;
+                removed.blobs += 1;
             } else {
                 absent.push(id);
             }
-            Ok(())
-        });
-        removed.blobs = removed_files.len() as u64 + in_place;
-        removed.bytes = self.delete_files(&removed_files)?;
-        unindexed.map(|()| RootRemoval { removed, was_pinned, absent })
+        }
+        let bases = self.remove_files(files, &mut removed)?;
+        drop(guard);
+        self.remove_bases(bases, &mut removed)?;
+        Ok(RootRemoval { removed, was_pinned, absent })
     }
 
-    /// Removes a file from the index, unless it is held.
-    fn unindex(
+    /// Removes the files that are not held. Returns those that must stay because they have dependents, each
+    /// before its own bases. The caller holds the change lock.
+    fn remove_files(
         &self,
-        id: BlobId,
-        record: FileRecord,
-        removed_files: &mut Vec<IndexEntry>,
+        mut ids: Vec<BlobId>,
         removed: &mut RemovalStats,
-    ) -> Result<(), StoreError> {
-        let indexed = self.catalog.index_entry(id, record)?;
-        if self
-            .catalog
-            .files
-            .remove_unless_held(&id, || self.catalog.index.remove(std::slice::from_ref(&indexed)))?
-        {
-            removed_files.push(indexed);
-        } else {
-            removed.kept += 1;
+    ) -> Result<Vec<BlobId>, StoreError> {
+        let mut graph = self.catalog.index.dependencies()?;
+        ids.sort_by_cached_key(|id| Reverse(graph.rank(id)));
+        let (mut removed_files, mut bases) = (Vec::new(), Vec::new());
+        let unindexed = ids.into_iter().try_for_each(|id| {
+            let Some(record) = self.catalog.index.file(&id)? else { return Ok(()) };
+            if graph.is_base(&id) {
+                if self.catalog.files.has_hold(&id) {
+                    removed.kept += 1
+                } else {
+                    bases.push(id)
+                }
+                return Ok(());
+            }
+            let file = [self.catalog.index_entry(id, record)?];
+            if self.catalog.files.remove_unless_held(&id, || self.catalog.index.remove(&file))? {
+                graph.remove(&id);
+                removed_files.extend(file);
+            } else {
+                removed.kept += 1;
+            }
+            Ok(())
+        });
+        // Files that have left the index are deleted even after an error.
+        removed.blobs += removed_files.len() as u64;
+        removed.bytes += self.delete_files(&removed_files)?;
+        unindexed.map(|()| bases)
+    }
+
+    /// Moves the shared files of bases into their dependents, and removes the bases. Related bases go
+    /// together, so that a dependent is rewritten once. Others go in turn, so that little free space is
+    /// needed.
+    fn remove_bases(&self, bases: Vec<BlobId>, removed: &mut RemovalStats) -> Result<(), StoreError> {
+        let (mut remaining, mut grown_bytes) = (HashSet::<BlobId>::from_iter(bases.iter().copied()), 0);
+        for base in bases.into_iter().rev() {
+            if !remaining.contains(&base) {
+                continue;
+            }
+            let mut group = self.catalog.index.dependencies()?.descendants(base);
+            group.insert(base);
+            group.retain(|id| remaining.remove(id));
+            let detached = self.repacker.detach(&group)?;
+            grown_bytes += detached.grown_bytes;
+            let _guard = self.change_lock.acquire()?;
+            let (pinned, unpinned): (Vec<_>, Vec<_>) =
+                group.into_iter().partition(|id| self.pins.protects(id));
+            let needed = self.remove_files(unpinned, removed)?;
+            removed.kept += (pinned.len() + needed.len()) as u64;
         }
+        removed.bytes = removed.bytes.saturating_sub(grown_bytes);
         Ok(())
     }
 

@@ -9,6 +9,7 @@ use velo_object::{BlobId, Outboard, Pieces};
 
 use crate::catalog::Catalog;
 use crate::lookup::{BlobSource, Lookup};
+use crate::open_files::OpenFile;
 use crate::references::References;
 use crate::references::reference::Reference;
 use crate::serve::outboard_cache::OutboardCache;
@@ -54,7 +55,11 @@ impl Server {
         range: Range<u64>,
     ) -> Result<ServedRange, StoreError> {
         match blob_part {
-            BlobPart::Blob => self.serve_blob(id, range),
+            BlobPart::Blob => match self.serve_blob(id, range.clone()) {
+                // The blob's pack was removed meanwhile, and may have passed it on to a dependent.
+                Err(StoreError::NotFound(pack)) if pack != *id => self.serve_blob(id, range),
+                served => served,
+            },
             BlobPart::Outboard => {
                 let bytes = self.encoded_outboard(id)?;
                 let range = clamp_range(id, &range, bytes.len() as u64)?;
@@ -96,25 +101,54 @@ impl Server {
         }
     }
 
+    /// Serves a range of a thin pack that needs its bases. The bytes are copied only if they span several
+    /// runs.
+    fn shared_content(
+        &self,
+        id: &BlobId,
+        open: &OpenFile,
+        range: Range<u64>,
+    ) -> Result<ServedContent, StoreError> {
+        let len = range.end - range.start;
+        let only_run = open.extents.runs(range.clone()).next().filter(|run| run.range == range);
+        if let Some((base, offset_bytes)) = only_run.and_then(|run| run.base)
+            && let Ok(base) = self.catalog.open_file(&base)
+            && !base.extents.overlaps(offset_bytes..offset_bytes + len)
+        {
+            return Ok(ServedContent::File { file: base.file.clone(), offset_bytes });
+        }
+        let mut bytes = vec![0; len as usize];
+        self.catalog.read_at(id, &mut bytes, range.start)?;
+        Ok(ServedContent::Bytes(bytes.into()))
+    }
+
     fn serve_blob(&self, id: &BlobId, range: Range<u64>) -> Result<ServedRange, StoreError> {
         // Fast path: an open file needs no index lookup.
-        let (open, base, size_bytes) = match self.catalog.files.get(id) {
+        let (file_id, open, base, size_bytes) = match self.catalog.files.get(id) {
             Some(open) => {
                 let size_bytes = open.size_bytes;
-                (open, 0, size_bytes)
+                (*id, open, 0, size_bytes)
             }
             None => match self.lookup.find(id, || self.slots.active(id))? {
-                Some(BlobSource::Complete(located)) => {
-                    (self.catalog.open_located(&located)?, located.offset_bytes, located.size_bytes)
-                }
+                Some(BlobSource::Complete(located)) => (
+                    located.file,
+                    self.catalog.open_located(&located)?,
+                    located.offset_bytes,
+                    located.size_bytes,
+                ),
                 Some(BlobSource::Referenced(reference)) => return serve_reference(&reference, range),
                 Some(BlobSource::Partial(staging)) => return serve_partial(&staging, id, range),
                 None => return Err(StoreError::NotFound(*id)),
             },
         };
         let range = clamp_range(id, &range, size_bytes)?;
-        let content = ServedContent::File { file: open.file.clone(), offset_bytes: base + range.start };
-        let len_bytes = range.end - range.start;
+        let (offset_bytes, len_bytes) = (base + range.start, range.end - range.start);
+        let in_file = offset_bytes..offset_bytes + len_bytes;
+        let content = if open.extents.overlaps(in_file.clone()) {
+            self.shared_content(&file_id, &open, in_file)?
+        } else {
+            ServedContent::File { file: open.file.clone(), offset_bytes }
+        };
         Ok(ServedRange { content, len_bytes, lease: Lease(Some(open)), foreign: false })
     }
 }

@@ -35,6 +35,8 @@ pub(crate) struct AtomicCounters {
     pub scrub_damaged: AtomicU64,
     pub scrub_passes: AtomicU64,
     pub scrub_completed_s: AtomicU64,
+    pub reused_bytes: AtomicU64,
+    pub shared_bytes: AtomicU64,
 }
 
 impl Shared {
@@ -58,6 +60,8 @@ impl Shared {
             scrub_bytes: counts.scrub_bytes.load(Relaxed),
             scrub_damaged: counts.scrub_damaged.load(Relaxed),
             scrub_passes: counts.scrub_passes.load(Relaxed),
+            reused_bytes: counts.reused_bytes.load(Relaxed),
+            shared_bytes: counts.shared_bytes.load(Relaxed),
             full: self.volumes.refused.load(Relaxed),
         }
     }

@@ -69,6 +69,8 @@ impl Store {
         self.0.pins.load()?;
         self.0.spares.load()?;
         self.0.incomplete.load()?;
+        recovery.damaged.extend(self.0.verifier.remove_baseless()?);
+        self.0.repacker.expand_unless_sharing()?;
         self.0.incomplete.record_lost(recovery.damaged.iter().copied().collect());
         // The blobs of a quarantined pack or a missing disk are unknown.
         if !recovery.damaged.is_empty() || has_had_extra_volumes(&self.0.metadata_db)? {
@@ -100,10 +102,12 @@ impl Store {
     /// # Errors
     /// [`StoreError::Io`], [`StoreError::Database`].
     pub fn rebuild(&self) -> Result<Vec<BlobId>, StoreError> {
-        let _guard = self.0.change_lock.acquire()?;
-        let damaged = self.0.catalog.rebuild_index(&[]).inspect_err(|_| self.0.catalog.mark_stale())?;
+        let guard = self.0.change_lock.acquire()?;
+        let mut damaged = self.0.catalog.rebuild_index(&[]).inspect_err(|_| self.0.catalog.mark_stale())?;
         self.0.catalog.load_usage()?;
         self.0.pins.load()?;
+        drop(guard);
+        damaged.extend(self.0.verifier.remove_baseless()?);
         Ok(damaged)
     }
 

@@ -37,6 +37,19 @@ pub struct StoreOptions {
     pub direct_io: velo_files::DirectIo,
     /// Number of threads for hashing and copying. 0 means one per core.
     pub threads: usize,
+    /// Whether packs may be thin. If not, thin packs are expanded when the store opens.
+    pub share_packs: bool,
+    /// Called before each commit of a thin pack.
+    pub format_marker: Option<Arc<dyn FormatMarker>>,
+}
+
+/// Keeps releases that would misread the store from opening it.
+pub trait FormatMarker: std::fmt::Debug + Send + Sync {
+    /// Records durably that the store has thin packs.
+    ///
+    /// # Errors
+    /// Any I/O error. The pack then keeps its form.
+    fn mark_thin_packs(&self) -> std::io::Result<()>;
 }
 
 impl StoreOptions {
@@ -49,6 +62,8 @@ impl StoreOptions {
             durability: Durability::Fsync,
             direct_io: velo_files::DirectIo::Never,
             threads: 0,
+            share_packs: true,
+            format_marker: None,
         }
     }
 }
@@ -303,4 +318,8 @@ pub struct Counters {
     pub scrub_damaged: u64,
     /// Completed scrub passes.
     pub scrub_passes: u64,
+    /// Bytes of received packs that were copied from local files instead of fetched.
+    pub reused_bytes: u64,
+    /// Bytes of new packs that take no space, because other packs have them.
+    pub shared_bytes: u64,
 }

@@ -28,6 +28,7 @@ use crate::hashing::{Hasher, ScanControl};
 use crate::open_files::{OpenFile, VerifyProgress};
 use crate::pins::Pins;
 use crate::pins::incomplete::IncompletePins;
+use crate::repack::Repacker;
 use crate::shared::Shared;
 use crate::{Damage, StoreError};
 
@@ -56,6 +57,7 @@ pub(crate) struct Verifier {
     pins: Arc<Pins>,
     incomplete: Arc<IncompletePins>,
     change_lock: Arc<ChangeLock>,
+    repacker: Arc<Repacker>,
 }
 
 impl Verifier {
@@ -66,6 +68,7 @@ impl Verifier {
         pins: &Arc<Pins>,
         incomplete: &Arc<IncompletePins>,
         change_lock: &Arc<ChangeLock>,
+        repacker: &Arc<Repacker>,
     ) -> Arc<Self> {
         Arc::new(Self {
             rebuilding_outboard: AtomicBool::new(false),
@@ -75,6 +78,7 @@ impl Verifier {
             pins: pins.clone(),
             incomplete: incomplete.clone(),
             change_lock: change_lock.clone(),
+            repacker: repacker.clone(),
         })
     }
 
@@ -82,8 +86,42 @@ impl Verifier {
     /// a duplicate.
     pub fn verified_record(&self, id: &BlobId) -> Result<Option<FileRecord>, StoreError> {
         let Some(record) = self.catalog.index.file(id)? else { return Ok(None) };
-        let located = BlobLocation { file: *id, record, offset_bytes: 0, size_bytes: record.size_bytes };
-        Ok(self.verify_range(&located, WHOLE_FILE)?.map(|_| record))
+        for base in self.catalog.ancestors(id, &record)? {
+            self.verify_file(&base)?;
+        }
+        self.verify_file(id)
+    }
+
+    /// Verifies a stored file without its bases.
+    fn verify_file(&self, id: &BlobId) -> Result<Option<FileRecord>, StoreError> {
+        let Some(record) = self.catalog.index.file(id)? else { return Ok(None) };
+        if record.kind == FileKind::Pack && self.catalog.lacks_base(id)? {
+            self.scrub(*id, record, &ScanControl::default())?;
+        }
+        Ok(self.verify_range(&BlobLocation::of_file(*id, record), WHOLE_FILE)?.map(|_| record))
+    }
+
+    /// Scrubs a file and its bases.
+    pub fn scrub_with_bases(&self, located: &BlobLocation) -> Result<(), StoreError> {
+        for id in self.catalog.ancestors(&located.file, &located.record)?.into_iter().chain([located.file]) {
+            if let Some(record) = self.catalog.index.file(&id)? {
+                self.scrub(id, record, &ScanControl::default())?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Quarantines the thin packs whose base an index rebuild did not find, and returns them.
+    pub fn remove_baseless(&self) -> Result<Vec<BlobId>, StoreError> {
+        let mut removed = Vec::new();
+        for id in self.catalog.index.dependencies()?.thin_packs() {
+            if let Some(record) = self.catalog.index.file(&id)?
+                && self.catalog.lacks_base(&id)?
+            {
+                removed.extend(self.remove_damaged(id, record, Vec::new())?.map(|damage| damage.blob));
+            }
+        }
+        Ok(removed)
     }
 
     /// Reads the table of a tree. If that fails because the file is damaged, quarantines it whatever its
@@ -137,6 +175,12 @@ impl Verifier {
             self.catalog.files.close(id);
             open = self.catalog.open_located(located)?;
             metadata = open.file.metadata().at(&path)?;
+        }
+        if !open.extents.as_slice().is_empty() {
+            return match self.find_damage(id, located.record, &ScanControl::default())? {
+                None => Ok((open, true)),
+                Some(_) => Err(StoreError::Damaged(*id)),
+            };
         }
         if metadata.len() != size_bytes {
             return Err(StoreError::Damaged(*id));
@@ -231,21 +275,42 @@ impl Verifier {
         };
         let metadata = file.metadata().at(&path)?;
         let is_reliable = has_reliable_stamp(&file, &metadata);
-        let pieces = self.hasher.damaged_pieces(
-            id,
-            &file,
-            record.size_bytes,
-            self.catalog.read_outboard(id, record),
-            control,
-        )?;
+        if record.kind == FileKind::Pack && self.catalog.lacks_base(id)? {
+            return Ok(Some(Vec::new()));
+        }
+        let pieces = self.catalog.damaged_pieces(id, &file, record, control)?;
         if pieces.is_empty() && is_reliable {
             self.record_verified(id, Stamp::of(&metadata));
         }
         Ok((!pieces.is_empty()).then_some(pieces))
     }
 
-    /// Quarantines a damaged file, and removes it or a missing one from the index.
+    /// Removes a damaged or missing file. Its dependents survive if the ranges that they need are intact.
     fn remove_damaged(
+        &self,
+        id: BlobId,
+        record: FileRecord,
+        pieces: Vec<u64>,
+    ) -> Result<Option<Damage>, StoreError> {
+        if record.kind == FileKind::Loose || self.catalog.index.file(&id)? != Some(record) {
+            return self.quarantine(id, record, pieces);
+        }
+        let detached = self.repacker.detach(&[id].into())?;
+        let Some(mut damage) = self.quarantine(id, record, pieces)? else { return Ok(None) };
+        drop(detached);
+        for dependent in self.catalog.index.dependencies()?.dependents(&id) {
+            if let Some(record) = self.catalog.index.file(&dependent)?
+                && let Some(lost) = self.remove_damaged(dependent, record, Vec::new())?
+            {
+                damage.contents += lost.contents;
+                damage.pinned |= lost.pinned;
+            }
+        }
+        Ok(Some(damage))
+    }
+
+    /// Quarantines a damaged file, and removes it or a missing one from the index.
+    fn quarantine(
         &self,
         id: BlobId,
         record: FileRecord,
@@ -291,9 +356,7 @@ impl Verifier {
         let (verifier, id, located) = (self.clone(), *id, *located);
         let rebuild = move || {
             let rebuilt = match verifier.catalog.outboard(&id) {
-                Err(StoreError::Damaged(_)) if located.file == id => {
-                    verifier.scrub(id, located.record, &ScanControl::default()).map(drop)
-                }
+                Err(StoreError::Damaged(_)) if located.file == id => verifier.scrub_with_bases(&located),
                 result => result.map(drop),
             };
             if let Err(error) = rebuilt {

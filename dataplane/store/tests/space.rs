@@ -12,27 +12,11 @@ use std::process::Command;
 
 use fixtures::*;
 use tempfile::TempDir;
-use velo_object::{BlobId, EntryKind, ObjectId, ObjectKind, Outboard, TreeBuilder};
+use velo_object::{BlobId, ObjectId, ObjectKind, Outboard};
 use velo_store::{BlobPart, StageKind, Store, StoreError, StoreOptions};
 
 fn small_store(dir: &TempDir, capacity_bytes: u64) -> Store {
     Store::open(StoreOptions { capacity_bytes: Some(capacity_bytes), ..options(dir) }).expect("opens").0
-}
-
-/// Puts a tree with these files, named by their indexes, and returns its root.
-fn put_tree(store: &Store, contents: &[Vec<u8>]) -> ObjectId {
-    let mut put = store.begin_put().expect("open");
-    let mut builder = TreeBuilder::new();
-    for (n, content) in contents.iter().enumerate() {
-        let ingested = put.ingest_file(&file_of(content)).expect("free space");
-        let path = format!("{n:03}");
-        builder.content(path.as_bytes(), EntryKind::File, named(&ingested), 0).expect("in order");
-    }
-    let packs = put.finish_packs().expect("free space");
-    let tree = builder.finish(&packs.iter().map(named).collect::<Vec<_>>()).expect("a tree");
-    let root = ObjectId { kind: ObjectKind::Tree, blob: tree.id() };
-    put.commit(root, Some(tree.as_bytes())).expect("free space");
-    root
 }
 
 fn path_of(dir: &TempDir, id: &BlobId) -> PathBuf {
@@ -526,6 +510,21 @@ fn on_mounted(arguments: &[&str], job: impl FnOnce(&TempDir) + UnwindSafe) -> bo
 #[test]
 fn a_full_disk_fails_one_operation_and_no_more() {
     if !on_mounted(&["-t", "tmpfs", "-o", "size=24m", "none"], fill_the_disk) {
+        skip("the store on a full disk: a small tmpfs cannot be mounted here (root is needed)");
+    }
+}
+
+#[test]
+fn an_old_version_is_removed_from_a_disk_that_is_full_of_cache() {
+    let job = |dir: &TempDir| {
+        let (store, files) = (open(dir), Vec::from_iter((0..41).map(|n| noise(100_000, n))));
+        let [old, _] = [0, 1].map(|first| put_tree(&store, &files[first..first + 40]));
+        (100..130).for_each(|seed| _ = cache_blob(&store, &noise(1 << 20, seed)));
+        assert!(store.has_thin_packs().expect("index"));
+        assert_eq!(store.remove(old).expect("removed").kept, 0);
+        assert!(files[1..].iter().all(|file| read(&store, &BlobId::of(file)) == *file));
+    };
+    if !on_mounted(&["-t", "tmpfs", "-o", "size=24m", "none"], job) {
         skip("the store on a full disk: a small tmpfs cannot be mounted here (root is needed)");
     }
 }

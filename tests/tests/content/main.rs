@@ -4,6 +4,7 @@ mod damage;
 mod http;
 mod in_place;
 mod local_copies;
+mod small_changes;
 mod update;
 
 use std::ffi::OsStr;

@@ -16,7 +16,10 @@ const IMAGE_GROWTH_BYTES: usize = 16 << 10;
 /// The smallest file that is not packed.
 const LOOSE_BYTES: usize = (128 << 10) + 1;
 
-/// All paths that trees use. Images are written to the first two, so they replace files of trees.
+/// Packed files that most trees have in common, so that their packs become thin.
+const SHARED_PATHS: [&str; 4] = ["sub/0.py", "sub/1.py", "sub/2.py", "sub/3.py"];
+
+/// The other paths that trees use. Images are written to the first two, so they replace files of trees.
 pub const PATHS: [&str; 4] = ["a.bin", "b.bin", "config", "sub/vocabulary"];
 
 pub struct Blob {
@@ -74,6 +77,7 @@ pub fn generate(random: &mut SmallRng) -> Vec<Rc<Item>> {
     }
     let loose = [(); 2].map(|()| Blob::new(random_bytes(random, LOOSE_BYTES)));
     let packed = [(); 2].map(|()| Blob::new(random_bytes(random, 300)));
+    let shared = SHARED_PATHS.map(|_| [(); 2].map(|()| Blob::new(random_bytes(random, LOOSE_BYTES - 1))));
     let mut items: Vec<_> = images.iter().map(|image| vec![("", image.clone())]).collect();
     for tree in 0..TREES {
         let mut files = vec![
@@ -81,6 +85,13 @@ pub fn generate(random: &mut SmallRng) -> Vec<Rc<Item>> {
             (PATHS[2], packed[tree % 2].clone()),
             (PATHS[3], loose[tree / 2].clone()),
         ];
+        // Each tree changes one more file than the one before it.
+        files.extend(
+            SHARED_PATHS
+                .into_iter()
+                .enumerate()
+                .map(|(at, path)| (path, shared[at][usize::from(at < tree)].clone())),
+        );
         if random.random_bool(0.4) {
             files.push((PATHS[1], images[random.random_range(0..=tree)].clone()));
         }

@@ -13,7 +13,7 @@ use crate::statistics::Outcome;
 
 /// Writes an item to `root` as a user would. Files that are correct already stay untouched.
 fn write_source(sequence: &mut Sequence, item: &Item, root: &Path) {
-    if !item.is_image() && item.files.len() < PATHS.len() {
+    if !item.is_image() && item.files.iter().all(|(path, _)| *path != PATHS[1]) {
         sequence.delete(&root.join(PATHS[1]));
     }
     for (path, blob) in item.files_at(root) {

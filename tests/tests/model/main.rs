@@ -22,6 +22,7 @@ mod model;
 mod reads;
 mod sequence;
 mod statistics;
+mod thin;
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Instant;
@@ -117,6 +118,9 @@ fn reads_are_correct_and_pinned_content_survives() {
     let statistics = statistics.into_inner();
     println!("{statistics}");
     assert!(statistics.failed_seeds.is_empty(), "failed seeds: {:?}", statistics.failed_seeds);
+    let thin_packs = thin::SEEN.lock().len();
+    println!("{thin_packs} packs were thin");
+    assert!(thin_packs > 0 || count < 4, "no trees shared their files");
     // Most steps are allowed to fail, so a route that never works would satisfy both oracles.
     for (kind, ..) in STEPS {
         let [succeeded, failed] =

@@ -13,6 +13,7 @@ use std::path::{Path, PathBuf};
 use velo_object::{BlobId, Delta, ObjectId, ObjectKind, Tree};
 
 use crate::catalog::Item;
+use crate::thin;
 
 /// Inode, size and change time of a file.
 pub type Stamp = (u64, u64, i64, i64);
@@ -38,19 +39,25 @@ struct Location {
     /// The stamp of the file when it was hashed.
     stamp: Option<Stamp>,
     intact: bool,
+    /// The files that a thin pack reads from.
+    bases: Vec<BlobId>,
 }
 
 impl Location {
     fn new(blob: BlobId, path: PathBuf, in_place: bool) -> Self {
-        Self { blob, path, in_place, stamp: None, intact: false }
+        Self { blob, path, in_place, stamp: None, intact: false, bases: Vec::new() }
     }
 
     fn refresh(&mut self) {
         let current = stamp(&self.path);
-        if current != self.stamp || current.is_none() {
+        if current != self.stamp || current.is_none() || !self.bases.is_empty() {
             self.stamp = current;
-            self.intact =
-                current.is_some() && fs::read(&self.path).is_ok_and(|bytes| BlobId::of(&bytes) == self.blob);
+            (self.intact, self.bases) =
+                current.map(|_| thin::check(self.blob, &self.path)).unwrap_or_default();
+            // The node has rewritten the pack meanwhile, and may have removed its former bases.
+            if !self.bases.is_empty() && stamp(&self.path) != current {
+                self.refresh();
+            }
         }
     }
 }
@@ -109,6 +116,8 @@ pub struct Model {
     tracked: BTreeSet<String>,
     /// The items that ever had a replication policy, and whether they still have it.
     pub policies: BTreeMap<usize, bool>,
+    /// The packs of all trees.
+    packs: BTreeSet<BlobId>,
 }
 
 fn blob_path(blob: BlobId) -> String {
@@ -138,6 +147,7 @@ impl Model {
             deltas: Vec::new(),
             tracked: BTreeSet::new(),
             policies: BTreeMap::new(),
+            packs: BTreeSet::new(),
         }
     }
 
@@ -169,6 +179,7 @@ impl Model {
             let table = fs::read(self.nodes[node].store.join(blob_path(id.blob))).expect("the stored table");
             let tree = Tree::parse(table).expect("a valid table");
             blobs.extend(tree.packs().chain(tree.blobs()).map(|named| named.blob));
+            self.packs.extend(tree.packs().map(|pack| pack.blob));
             tree.packs().for_each(|pack| self.track(pack.blob, format!("packs/{}", pack.blob.to_hex())));
         }
         blobs.iter().for_each(|blob| self.track(*blob, blob_path(*blob)));
@@ -265,7 +276,9 @@ impl Model {
     }
 
     pub fn is_silently_damaged(&self, node: usize, item: usize) -> bool {
-        self.blobs(item).iter().any(|blob| self.nodes[node].silently_damaged.contains(blob))
+        // A small file may be read from the pack of any tree.
+        let packs = self.packs.iter().filter(|_| self.items[&item].0.kind == ObjectKind::Tree);
+        self.blobs(item).iter().chain(packs).any(|blob| self.nodes[node].silently_damaged.contains(blob))
     }
 
     /// Records a pin. The node must hold the item from now on, except for parts that a fault has destroyed
@@ -307,6 +320,14 @@ impl Model {
         if destroyed.is_empty() {
             return;
         }
+        // Damage to a base counts as damage to its thin packs.
+        let mut dependents = BTreeSet::new();
+        while let Some(pack) = state.locations.iter().find(|file| {
+            !destroyed.contains(&file.blob) && file.bases.iter().any(|base| destroyed.contains(base))
+        }) {
+            destroyed.insert(pack.blob);
+            dependents.insert(pack.blob);
+        }
         state.refresh();
         state.damaged.extend(&destroyed);
         if is_silent {
@@ -316,7 +337,7 @@ impl Model {
         let mut pins = std::mem::take(&mut state.pins);
         for ((item, _), held) in &mut pins {
             if !self.dependencies(*item).is_disjoint(&destroyed) {
-                held.retain(|blob| self.nodes[node].intact.contains(blob));
+                held.retain(|blob| self.nodes[node].intact.contains(blob) && !dependents.contains(blob));
             }
         }
         self.nodes[node].pins = pins;

@@ -5,6 +5,7 @@ mod csi;
 mod damage;
 mod failures;
 mod limits;
+mod small_files;
 
 use std::fs::{self, File};
 use std::io::{Read as _, Seek as _, SeekFrom};

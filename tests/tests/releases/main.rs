@@ -10,6 +10,7 @@ mod directory;
 mod manual;
 mod mixed;
 mod names;
+mod packs;
 mod released;
 mod surface;
 mod uploads;

@@ -90,8 +90,8 @@ impl Get<'_> {
         Ok(summary)
     }
 
-    /// Makes the small files in packs available by their own ids. Only a job for the whole tree indexes
-    /// packs, so this runs one if they were fetched as plain blobs.
+    /// Makes the small files in packs available by their own ids. A job for the whole tree indexes the packs
+    /// that were stored as plain blobs.
     fn index_packs(&mut self, velod: &mut Client, id: ObjectId, tree: &Tree<Vec<u8>>) -> anyhow::Result<()> {
         let samples = tree.packed().filter(|packed| packed.offset_bytes == 0).map(|packed| packed.entry.blob);
         if !fetch::all_local(velod, samples)? && fetch::tree_is_local(velod, tree)? {

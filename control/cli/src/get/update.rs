@@ -164,7 +164,7 @@ impl<'a, 'g> Update<'a, 'g> {
                     .filter(|blob| !direct_blobs.contains(blob)),
             )?;
         } else if direct.is_empty() && !fetch::tree_is_local(self.velod, selection.tree)? {
-            self.fetch(&[id])?;
+            self.fetch(&[id], false)?;
         }
         let duplicates: HashSet<BlobId> = copied
             .iter()
@@ -297,12 +297,14 @@ impl<'a, 'g> Update<'a, 'g> {
         let absent = missing_blobs(self.velod, distinct(blobs))?;
         let roots: Vec<_> =
             absent.into_iter().map(|blob| ObjectId { kind: ObjectKind::Blob, blob }).collect();
-        roots.chunks(MAX_ROOTS).try_for_each(|roots| self.fetch(roots))
+        // With the table, velod fetches only those files of a pack that the store lacks.
+        let tree = [self.plan.id];
+        roots.chunks(MAX_ROOTS - 1).try_for_each(|roots| self.fetch(&[roots, &tree].concat(), true))
     }
 
-    fn fetch(&mut self, roots: &[ObjectId]) -> anyhow::Result<()> {
+    fn fetch(&mut self, roots: &[ObjectId], tables_only: bool) -> anyhow::Result<()> {
         let outcome =
-            fetch::fetch_available(self.get.node, roots, false, self.get.limits, self.get.progress)?;
+            fetch::fetch_available(self.get.node, roots, tables_only, self.get.limits, self.get.progress)?;
         self.record_outcome(outcome);
         Ok(())
     }

@@ -148,8 +148,8 @@ impl ContentReader {
         })
     }
 
-    /// Reads a small file from its pack, which may be incomplete. The file's own hash is verified, because a
-    /// tree can refer to any pack.
+    /// Reads a small file from any local copy, or from its pack, which may be incomplete. The file's own hash
+    /// is verified, because a tree can refer to any pack.
     pub(crate) async fn read_packed(
         &self,
         tree: ObjectId,
@@ -157,7 +157,13 @@ impl ContentReader {
         position: u64,
         entry: Entry<'_>,
     ) -> Result<Content, ApiError> {
-        let open_blob = self.open(as_blob(pack.blob), Some(pack.size_bytes)).await?;
+        let (open_blob, position) = match self.open_local(entry.blob).await {
+            Some(local) => (local, 0),
+            None => (
+                self.open_in(Some(tree), as_blob(pack.blob), Some(pack.size_bytes), position).await?,
+                position,
+            ),
+        };
         let range = position..position.saturating_add(entry.size_bytes);
         let mismatch_error = || {
             ApiError::new(

@@ -75,6 +75,8 @@ struct PendingBlob {
     velod: Velod,
     transfers: Arc<Transfers>,
     root: ObjectId,
+    /// The tree of which `root` is a pack.
+    tree: Option<ObjectId>,
     /// The job, if a reader started it.
     job: tokio::sync::Mutex<Option<JobGuard>>,
     _permit: OwnedSemaphorePermit,
@@ -93,9 +95,10 @@ impl JobGuard {
     /// Starts a job. It is cleaned up even if this future is dropped.
     async fn start(blob: &PendingBlob, size: Option<u64>) -> Result<Self, VelodError> {
         let (sender, receiver) = oneshot::channel();
-        let (velod, transfers, root) = (blob.velod.clone(), Arc::clone(&blob.transfers), blob.root);
+        let (velod, transfers) = (blob.velod.clone(), Arc::clone(&blob.transfers));
+        let roots = [(blob.root, size)].into_iter().chain(blob.tree.map(|tree| (tree, None))).collect();
         tokio::spawn(async move {
-            let job = transfers.pull_sized(vec![(root, size)], true, Priority::Interactive).await;
+            let job = transfers.pull_sized(roots, true, Priority::Interactive).await;
             // If the caller is gone, the guard is dropped here and cancels the job.
             let _ = sender.send(job.map(|job| Self { velod, transfers, job, opened: false }));
         });
@@ -179,6 +182,17 @@ impl ContentReader {
         size: Option<u64>,
         offset: u64,
     ) -> Result<OpenBlob, ApiError> {
+        self.open_in(None, root, size, offset).await
+    }
+
+    /// Like [`Self::open_at`]. For a pack, its `tree` lets velod fetch only the files that the store lacks.
+    pub(super) async fn open_in(
+        &self,
+        tree: Option<ObjectId>,
+        root: ObjectId,
+        size: Option<u64>,
+        offset: u64,
+    ) -> Result<OpenBlob, ApiError> {
         if let Some(opened) = self.reuse_open_file(root.blob) {
             return Ok(opened);
         }
@@ -191,7 +205,7 @@ impl ContentReader {
                     if opened.3 {
                         pending = None;
                     } else {
-                        let pending = get_or_try_insert(&mut pending, || self.pending_blob(root))?;
+                        let pending = get_or_try_insert(&mut pending, || self.pending_blob(root, tree))?;
                         pending.mark_opened().await?;
                     }
                     let opened = OpenBlob::new(root.blob, opened, pending);
@@ -205,7 +219,7 @@ impl ContentReader {
                 // Set the priority before the transfer starts, so that this piece is requested first.
                 let _ = self.velod.demand(root.blob, offset..offset + 1, Duration::ZERO).await;
             }
-            let pending = get_or_try_insert(&mut pending, || self.pending_blob(root))?;
+            let pending = get_or_try_insert(&mut pending, || self.pending_blob(root, tree))?;
             let id = pending.job(size).await?;
             let jobs = self.velod.jobs().await?;
             let status = jobs.iter().find(|status| status.job == id);
@@ -288,7 +302,7 @@ impl ContentReader {
     }
 
     /// Returns the state that all readers of an incomplete blob share.
-    fn pending_blob(&self, root: ObjectId) -> Result<Arc<PendingBlob>, ApiError> {
+    fn pending_blob(&self, root: ObjectId, tree: Option<ObjectId>) -> Result<Arc<PendingBlob>, ApiError> {
         let mut pending = self.pending.lock();
         if let Some(existing) = pending.get(&root.blob).and_then(Weak::upgrade) {
             return Ok(existing);
@@ -303,6 +317,7 @@ impl ContentReader {
             velod: self.velod.clone(),
             transfers: Arc::clone(&self.transfers),
             root,
+            tree,
             job: tokio::sync::Mutex::default(),
             _permit: permit,
         };

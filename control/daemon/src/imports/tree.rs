@@ -68,7 +68,9 @@ impl<'a> TreeWriter<'a> {
 
     async fn store_packs(&mut self) -> Result<(), VelodError> {
         for pack in self.closed_packs.drain(..) {
-            self.stored_packs.push(store(self.velod, pack).await?);
+            let pack = store(self.velod, pack).await?;
+            self.velod.index_pack(pack.blob).await?;
+            self.stored_packs.push(pack);
         }
         Ok(())
     }

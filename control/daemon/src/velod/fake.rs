@@ -154,6 +154,7 @@ impl Fake {
             },
             // Test blobs have a single piece, and so no outboard.
             Request::Outboard { .. } => Response::Done,
+            Request::IndexPack(_) => Response::Done,
             Request::Ingest { expected } => {
                 let mut content = Vec::new();
                 let descriptor = descriptors.into_iter().next().expect("a descriptor");

@@ -258,6 +258,12 @@ impl Velod {
         self.ingest(blob, file.into()).await
     }
 
+    /// Makes the small files of a stored pack available by their ids, and shares those that other packs have.
+    pub async fn index_pack(&self, pack: BlobId) -> Result<(), VelodError> {
+        let pending = self.0.request(Request::IndexPack(pack), Vec::new());
+        expect!(pending, "index a pack", Response::Done => ())
+    }
+
     /// Stores a blob of known size and unknown id from a pipe or file.
     pub async fn ingest_sized(&self, size_bytes: u64, from: OwnedFd) -> Result<Ingested, VelodError> {
         let pending = self.0.request(Request::IngestSized { size_bytes }, vec![from]);

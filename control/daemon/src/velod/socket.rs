@@ -59,7 +59,10 @@ impl Limits {
     fn for_request(&self, request: &Request) -> &Semaphore {
         match request {
             Request::Demand { .. } => &self.waits,
-            Request::Ingest { .. } | Request::IngestSized { .. } | Request::Adopt { .. } => &self.ingests,
+            Request::Ingest { .. }
+            | Request::IngestSized { .. }
+            | Request::Adopt { .. }
+            | Request::IndexPack(_) => &self.ingests,
             _ => &self.ordinary,
         }
     }

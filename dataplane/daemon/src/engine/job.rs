@@ -2,13 +2,15 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::fs::File;
+use std::sync::Arc;
 use std::time::Duration;
 
-use velo_object::{BlobId, NodeId, ObjectId};
+use velo_object::{BlobId, NodeId, ObjectId, PACKED_FILE_BYTES};
 use velo_socket::{JobId, JobState, JobStatus, Priority, SourceOutcome, Withholding};
 use velo_store::Hold;
 
 use super::neighbourhood::Neighbourhood;
+use super::tree_packs::TreePacks;
 use super::withheld::Withheld;
 
 /// Maximum number of missing blobs in a status.
@@ -55,6 +57,8 @@ pub(super) struct Job {
     pub(super) hold: Hold,
     /// Number of tree tables that are stored but not parsed yet.
     pub(super) tables_to_read: usize,
+    /// The trees whose packs the job may want.
+    pub(super) trees: Vec<Arc<TreePacks>>,
     pub(super) total_bytes: u64,
     pub(super) done_bytes: u64,
     pub(super) received_bytes: u64,
@@ -89,6 +93,7 @@ impl Job {
             withheld: Withheld::default(),
             hold,
             tables_to_read: 0,
+            trees: Vec::new(),
             total_bytes: 0,
             done_bytes: 0,
             received_bytes: 0,
@@ -109,6 +114,13 @@ impl Job {
 
     pub(super) fn is_running(&self) -> bool {
         self.ended_at.is_none()
+    }
+
+    /// Whether the job has delivered a small file to a blocked reader. A lazy mount runs thousands of these.
+    pub(super) fn is_small_read(&self) -> bool {
+        self.state == JobState::Complete
+            && self.priority == Priority::Interactive
+            && self.total_bytes <= PACKED_FILE_BYTES
     }
 
     pub(super) fn is_complete(&self) -> bool {

@@ -19,8 +19,8 @@ const PUBLISH_INTERVAL_US: u64 = 20_000;
 
 pub(super) struct Jobs {
     jobs: BTreeMap<JobId, Job>,
-    /// Oldest first.
-    ended: VecDeque<JobId>,
+    /// Oldest first. Small reads are in the second queue, so that they do not displace other jobs.
+    ended: [VecDeque<JobId>; 2],
     needs_publish: bool,
     next_publish: u64,
     shared: Arc<Shared>,
@@ -28,7 +28,13 @@ pub(super) struct Jobs {
 
 impl Jobs {
     pub(super) fn new(shared: Arc<Shared>) -> Self {
-        Self { jobs: BTreeMap::new(), ended: VecDeque::new(), needs_publish: false, next_publish: 0, shared }
+        Self {
+            jobs: BTreeMap::new(),
+            ended: Default::default(),
+            needs_publish: false,
+            next_publish: 0,
+            shared,
+        }
     }
 
     pub(super) fn insert(&mut self, job: Job) {
@@ -94,24 +100,30 @@ impl Jobs {
         }
         job.state = state;
         job.ended_at = Some(now);
-        job.log_end(duration);
+        if !job.is_small_read() {
+            job.log_end(duration);
+        }
+        job.trees.clear();
         job.hold.release();
         self.shared.board.publish(job.status(now));
         job.dirty = false;
         self.shared.running_jobs.fetch_sub(1, Ordering::Relaxed);
-        self.ended.push_back(id);
+        self.ended[usize::from(job.is_small_read())].push_back(id);
         Some(job)
     }
 
     pub(super) fn remove_expired(&mut self, now: u64) {
-        while let Some(id) = self.ended.front().copied() {
-            let expired = self.get(id).and_then(|job| job.ended_at).is_none_or(|at| at + RETENTION_US < now);
-            if self.ended.len() <= MAX_ENDED && !expired {
-                return;
+        for ended in &mut self.ended {
+            while let Some(id) = ended.front().copied() {
+                let expired =
+                    self.jobs.get(&id).and_then(|job| job.ended_at).is_none_or(|at| at + RETENTION_US < now);
+                if ended.len() <= MAX_ENDED && !expired {
+                    break;
+                }
+                ended.pop_front();
+                self.jobs.remove(&id);
+                self.shared.board.remove(id);
             }
-            self.ended.pop_front();
-            self.jobs.remove(&id);
-            self.shared.board.remove(id);
         }
     }
 

@@ -56,6 +56,7 @@ mod swarm;
 mod task_queue;
 mod transfers;
 mod transport;
+mod tree_packs;
 mod verifiers;
 mod wants;
 mod withheld;

@@ -8,12 +8,14 @@ use std::sync::{Arc, Weak};
 
 use velo_object::{BlobId, NodeId, Outboard, PIECE_BYTES, PieceSet};
 use velo_socket::{Error, JobId};
-use velo_store::{AvailablePieces, StageKind, Staging, Store, StoreError};
+use velo_store::{AvailablePieces, PackPatch, StageKind, Staging, Store, StoreError};
 
 use super::calibration::CalibrationResult;
 use super::task_queue::TaskQueue;
+use super::tree_packs::{PackInfo, TreePacks};
 use crate::error::store_error;
 use crate::target::Target;
+use crate::verify::{Verdict, store_piece};
 
 /// Maximum number of have-maps in one result.
 const MAX_HAVES_PER_RESULT: usize = 256;
@@ -27,7 +29,16 @@ const MAX_GROUPED_BLOB_BYTES: u64 = 8 << 20;
 #[derive(Debug)]
 pub(super) enum StoreTask {
     /// Find out how much of a blob is stored already.
-    Open { serial: u64, blob: BlobId, kind: StageKind, trusted_bytes: Option<u64>, sink: Option<Sink> },
+    Open {
+        serial: u64,
+        blob: BlobId,
+        kind: StageKind,
+        trusted_bytes: Option<u64>,
+        sink: Option<Sink>,
+        trees: Vec<Arc<TreePacks>>,
+    },
+    /// Build a piece of a pack from its gaps and from local files, then verify and store it.
+    Assemble(PatchedPiece),
     /// Check an outboard and stage the blob under it.
     CheckOutboard { tag: u64, outboard: UncheckedOutboard },
     /// Make blobs durable and visible.
@@ -66,14 +77,32 @@ pub(super) struct UncheckedOutboard {
     pub(super) trusted_bytes: Option<u64>,
     pub(super) kind: StageKind,
     pub(super) sink: Option<File>,
+    pub(super) patch: Option<Arc<PackPatch>>,
+}
+
+/// A piece of a pack whose gaps have all arrived.
+#[derive(Debug)]
+pub(super) struct PatchedPiece {
+    pub(super) tag: u64,
+    pub(super) target: Arc<Target>,
+    pub(super) index: u64,
+    pub(super) patch: Arc<PackPatch>,
+    pub(super) gaps: Vec<Vec<u8>>,
+}
+
+impl PatchedPiece {
+    pub(super) fn fetched_bytes(&self) -> u32 {
+        self.gaps.iter().map(|gap| gap.len() as u32).sum()
+    }
 }
 
 #[derive(Debug)]
 pub(crate) enum StoreResult {
-    OpenOutcome { serial: u64, blob: BlobId, opened: Result<OpenOutcome, Error> },
+    Opened { serial: u64, blob: BlobId, opened: Result<OpenOutcome, Error>, pack: PackInfo },
+    Assembled { blob: BlobId, verdict: Verdict, fetched_bytes: u32 },
     Outboard { tag: u64, blob: BlobId, result: Result<Arc<Target>, OutboardError> },
     Committed { serial: u64, blob: BlobId, result: Result<(), Error> },
-    Table { jobs: Vec<JobId>, result: Result<Vec<TreeChild>, Error> },
+    Table { jobs: Vec<JobId>, result: Result<(Vec<TreeChild>, Arc<TreePacks>), Error> },
     Haves { node: NodeId, haves: Vec<(BlobId, Option<HaveMap>)> },
 }
 
@@ -160,9 +189,28 @@ fn group_commits(mut batch: Vec<PendingCommit>, tasks: &mut VecDeque<StoreTask>)
 /// Runs a task. Returns false if the engine has stopped.
 fn run(store: &Store, task: StoreTask, send: &dyn Fn(StoreResult) -> bool) -> bool {
     match task {
-        StoreTask::Open { serial, blob, kind, trusted_bytes, sink } => {
-            let opened = open(store, blob, kind, trusted_bytes, sink);
-            send(StoreResult::OpenOutcome { serial, blob, opened })
+        StoreTask::Open { serial, blob, kind, trusted_bytes, sink, trees } => {
+            let is_needed = !trees.is_empty() && !store.has_pack(&blob).unwrap_or(false);
+            let pack = trees
+                .iter()
+                .filter(|_| is_needed)
+                .find_map(|tree| tree.look_up(store, &blob))
+                .unwrap_or_default();
+            let kind = if pack.size_bytes.is_some() { StageKind::Pack } else { kind };
+            let opened = open(store, blob, kind, trusted_bytes.or(pack.size_bytes), sink);
+            if let (Some(patch), Ok(OpenOutcome::Partial { staging, .. })) = (&pack.patch, &opened) {
+                patch.seed(staging);
+            }
+            send(StoreResult::Opened { serial, blob, opened, pack })
+        }
+        StoreTask::Assemble(piece) => {
+            let (blob, fetched_bytes) = (piece.target.blob(), piece.fetched_bytes());
+            let PatchedPiece { tag, target, index, patch, gaps } = piece;
+            let verdict = match patch.assemble(index, &gaps, target.expected(index)) {
+                Some(verified) => store_piece(tag, target, &verified),
+                None => Verdict::Bad { tag },
+            };
+            send(StoreResult::Assembled { blob, verdict, fetched_bytes })
         }
         StoreTask::CheckOutboard { tag, outboard } => {
             let blob = outboard.blob;
@@ -270,7 +318,7 @@ fn open(
 
 /// Checks an outboard that a peer sent and stages the blob under it.
 fn stage_with_outboard(store: &Store, outboard: UncheckedOutboard) -> Result<Arc<Target>, OutboardError> {
-    let UncheckedOutboard { blob, bytes, size_bytes, trusted_bytes, kind, sink } = outboard;
+    let UncheckedOutboard { blob, bytes, size_bytes, trusted_bytes, kind, sink, patch } = outboard;
     let mut outboard = Outboard::decode(blob, &bytes).map_err(|_| OutboardError::Invalid)?;
     if outboard.size_bytes() != size_bytes {
         return Err(OutboardError::Invalid);
@@ -278,13 +326,17 @@ fn stage_with_outboard(store: &Store, outboard: UncheckedOutboard) -> Result<Arc
     if trusted_bytes == Some(size_bytes) {
         outboard.confirm();
     }
+    let is_confirmed = outboard.is_confirmed();
     let staging = store
         .stage(blob, size_bytes, Some(outboard.clone()), sink, kind)
         .map_err(|error| OutboardError::Store(store_error(&error)))?;
+    if let Some(patch) = patch.filter(|_| is_confirmed) {
+        patch.seed(&staging);
+    }
     Ok(Arc::new(Target::with_outboard(outboard, staging)))
 }
 
-fn read_table(store: &Store, blob: BlobId) -> Result<Vec<TreeChild>, Error> {
+fn read_table(store: &Store, blob: BlobId) -> Result<(Vec<TreeChild>, Arc<TreePacks>), Error> {
     let tree = store.tree(&blob).map_err(|error| store_error(&error))?;
     let to_child = |sized: velo_object::SizedBlob, kind| TreeChild {
         blob: sized.blob,
@@ -292,7 +344,8 @@ fn read_table(store: &Store, blob: BlobId) -> Result<Vec<TreeChild>, Error> {
         kind,
     };
     let packs = tree.packs().map(|pack| to_child(pack, StageKind::Pack));
-    Ok(packs.chain(tree.blobs().map(|blob| to_child(blob, StageKind::Blob))).collect())
+    let children = packs.chain(tree.blobs().map(|blob| to_child(blob, StageKind::Blob))).collect();
+    Ok((children, TreePacks::of(store, blob, &tree)))
 }
 
 fn look_up_have_map(store: &Store, blob: &BlobId) -> Option<HaveMap> {
@@ -351,6 +404,7 @@ mod tests {
             let bytes = builder.finish().encode();
             {
                 let unchecked = UncheckedOutboard {
+                    patch: None,
                     blob,
                     bytes,
                     size_bytes,

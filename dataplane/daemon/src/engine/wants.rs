@@ -7,7 +7,7 @@ use std::sync::atomic::AtomicU64;
 
 use velo_object::{BlobId, NodeId};
 use velo_socket::{Error, JobId, Priority};
-use velo_store::{StageKind, Staging};
+use velo_store::{PackPatch, StageKind, Staging};
 
 use crate::target::Target;
 
@@ -59,6 +59,11 @@ pub(super) struct Want {
     pub(super) blamed_peers: Vec<NodeId>,
     /// Verified pieces that have not been announced yet, and whether each is a hole.
     pub(super) unannounced: Vec<(u64, bool)>,
+    /// Set for a pack of which the store has a part.
+    pub(super) patch: Option<Arc<PackPatch>>,
+    /// The received gaps of unfinished pieces, by offset. They outlive a failed read, so that retries
+    /// progress.
+    pub(super) gaps: HashMap<u64, Vec<u8>>,
 }
 
 /// One job's need for a blob.
@@ -163,6 +168,8 @@ impl Wants {
             size_error: None,
             blamed_peers: Vec::new(),
             unannounced: Vec::new(),
+            patch: None,
+            gaps: HashMap::new(),
         });
         (want, is_new)
     }

@@ -204,7 +204,14 @@ fn handle(
         Request::Hello { .. } => {
             return Err(error(ErrorCode::Invalid, "the handshake was already completed"));
         }
-        Request::Open { blob, partial } => return open(context, blob, partial),
+        Request::Open { blob, partial } => return opened(store.open_blob(&blob, partial)),
+        Request::OpenRun { blob, offset_bytes, partial } => {
+            return opened(store.open_run(&blob, offset_bytes, partial));
+        }
+        Request::IndexPack(pack) => match store.index_pack(&pack).map_err(|e| store_error(&e))? {
+            true => Response::Done,
+            false => return Err(store_error(&velo_store::StoreError::NotFound(pack))),
+        },
         Request::Outboard { blob } => return open_outboard(context, blob),
         Request::Stat(blobs) => Response::Stats(stat_blobs(context, &blobs)?),
         Request::List { after, limit } => {
@@ -459,8 +466,8 @@ fn register_in_place(
     Ok(in_place)
 }
 
-fn open(context: &Context, blob: BlobId, partial: bool) -> Reply {
-    let opened = context.store.open_blob(&blob, partial).map_err(|e| store_error(&e))?;
+fn opened(result: Result<velo_store::BlobFile, velo_store::StoreError>) -> Reply {
+    let opened = result.map_err(|e| store_error(&e))?;
     let response = Response::Opened {
         offset_bytes: opened.offset_bytes,
         size_bytes: opened.size_bytes,

@@ -25,6 +25,8 @@ pub(super) fn status(context: &Context) -> Status {
         ("store_full_total", store.full),
         ("store_rechecked_bytes_total", store.rechecked_bytes),
         ("store_scrub_bytes_total", store.scrub_bytes),
+        ("store_reused_bytes_total", store.reused_bytes),
+        ("store_shared_bytes_total", store.shared_bytes),
         ("store_scrub_damaged_total", store.scrub_damaged),
         ("store_scrub_passes_total", store.scrub_passes),
         ("session_accepted_total", sessions.accepted.load(Ordering::Relaxed)),

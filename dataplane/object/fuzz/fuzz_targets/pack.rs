@@ -1,12 +1,17 @@
-//! Fuzzes the pack reader. Rebuilding a valid pack must give the same bytes.
+//! Fuzzes the parsers of packs and thin footers. Rebuilding valid input must give the same bytes.
 #![no_main]
 
 use std::convert::Infallible;
 
 use libfuzzer_sys::fuzz_target;
-use velo_object::{PackBuilder, PackReader, PackStep};
+use velo_object::pack::ThinFooter;
+use velo_object::{BlobId, PackBuilder, PackReader, PackStep};
 
 fuzz_target!(|bytes: &[u8]| {
+    let id = BlobId::from_bytes([0; 32]);
+    if let Some(footer) = ThinFooter::parse(&id, 64 << 20, bytes) {
+        assert_eq!(footer.encode(&id, 64 << 20), bytes);
+    }
     let Ok(pack) = PackReader::parse(bytes) else { return };
     let contents: Result<Vec<_>, _> = pack
         .index()

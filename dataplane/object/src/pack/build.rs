@@ -79,8 +79,8 @@ impl PackBuilder {
     }
 }
 
-/// The index and the trailer.
-fn encode_index(entries: &[PackEntry]) -> Vec<u8> {
+/// Encodes the index and the trailer of a pack with these entries.
+pub fn encode_index(entries: &[PackEntry]) -> Vec<u8> {
     let capacity = entries.len() * INDEX_ENTRY_BYTES as usize + PACK_TRAILER_BYTES as usize;
     let mut bytes = Vec::with_capacity(capacity);
     for entry in entries {

@@ -6,4 +6,5 @@ mod outboard;
 mod pack;
 mod sample;
 mod segments;
+mod thin;
 mod tree;

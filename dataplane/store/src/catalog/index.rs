@@ -5,21 +5,24 @@
 //! | database | value |
 //! |---|---|
 //! | `files` | a [`FileRecord`] (25 bytes); the first byte has the kind in bit 0 and the volume above it |
-//! | `packed` | a [`PackLocation`] (40 bytes) for each pack that contains the blob |
+//! | `packed` | a [`PackLocation`] (40 bytes) for each pack that stores the blob itself |
+//! | `thin` | the ids of the bases of a thin pack |
 //! | `verified` | the [`Stamp`] of the file when it was verified (six 8-byte numbers) |
 //!
 //! Releases up to 0.14.0 ignore `verified`. An entry that they leave behind matches no file.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::ops::Bound;
 use std::path::Path;
 
 use heed::types::Bytes;
 use heed::{Database, DatabaseFlags, RoTxn, RwTxn};
 use velo_files::stamp::Stamp;
+use velo_object::pack::{Extent, Extents};
 use velo_object::{BlobId, PackEntry};
 
 use crate::StoreError;
+use crate::catalog::dependencies::Dependencies;
 use crate::dir::FileKind;
 use crate::lmdb::{Env, Environment, Flush};
 
@@ -27,6 +30,9 @@ use crate::lmdb::{Env, Environment, Flush};
 const MAP_BYTES: usize = 16 << 30;
 /// Minimum number of changed entries that triggers freeing LMDB's page copies (up to one per entry).
 const RELEASE_MEMORY_THRESHOLD: usize = 1024;
+
+/// Maximum number of locations of one blob that [`Index::copies`] considers.
+const MAX_COPIES: usize = 16;
 
 type Table = Database<Bytes, Bytes>;
 
@@ -111,6 +117,7 @@ struct Tables {
     files: Table,
     packed: Table,
     verified: Table,
+    thin: Table,
 }
 
 #[derive(Debug)]
@@ -130,6 +137,10 @@ fn decode_stamp(bytes: &[u8]) -> Option<Stamp> {
     let numbers = <[[u8; 8]; 6]>::try_from(bytes.as_chunks::<8>().0).ok()?.map(i64::from_le_bytes);
     let (inode, size_bytes) = (numbers[0].cast_unsigned(), numbers[1].cast_unsigned());
     Some(Stamp { inode, size_bytes, modified: (numbers[2], numbers[3]), changed: (numbers[4], numbers[5]) })
+}
+
+fn decode_ids(bytes: &[u8]) -> Vec<BlobId> {
+    bytes.as_chunks::<32>().0.iter().copied().map(BlobId::from_bytes).collect()
 }
 
 fn id_of(key: &[u8]) -> Option<BlobId> {
@@ -171,8 +182,17 @@ impl Tables {
             .name("packed")
             .create(&mut txn)?;
         let verified = env.create_database(&mut txn, Some("verified"))?;
+        let thin = env.create_database(&mut txn, Some("thin"))?;
         txn.commit()?;
-        Ok(Self { files, packed, verified })
+        Ok(Self { files, packed, verified, thin })
+    }
+
+    fn set_bases(&self, txn: &mut RwTxn<'_>, pack: &BlobId, bases: &[BlobId]) -> heed::Result<()> {
+        if bases.is_empty() {
+            return self.thin.delete(txn, pack.as_bytes()).map(drop);
+        }
+        let value: Vec<u8> = bases.iter().flat_map(|base| *base.as_bytes()).collect();
+        self.thin.put(txn, pack.as_bytes(), &value)
     }
 
     fn put(&self, txn: &mut RwTxn<'_>, added: &[IndexEntry]) -> heed::Result<()> {
@@ -356,6 +376,7 @@ impl Index {
             for IndexEntry { id, .. } in removed {
                 tables.files.delete(txn, id.as_bytes())?;
                 tables.verified.delete(txn, id.as_bytes())?;
+                tables.thin.delete(txn, id.as_bytes())?;
             }
             for_each_sorted(removed, |key, location| {
                 tables.packed.delete_one_duplicate(txn, key, location).map(drop)
@@ -395,12 +416,82 @@ impl Index {
     }
 
     /// Replaces the entire index in one transaction.
-    pub fn replace(&self, all: &[IndexEntry]) -> Result<(), StoreError> {
+    pub fn replace(&self, all: &[IndexEntry], thin: &[(BlobId, Vec<BlobId>)]) -> Result<(), StoreError> {
         self.write_entries(all, |tables, txn| {
             tables.files.clear(txn)?;
             tables.packed.clear(txn)?;
             tables.verified.clear(txn)?;
+            tables.thin.clear(txn)?;
+            thin.iter().try_for_each(|(pack, bases)| tables.set_bases(txn, pack, bases))?;
             tables.put(txn, all)
+        })
+    }
+
+    /// Finds entries of `pack` in other packs. Returns one extent for each, grouped by the other pack.
+    pub fn copies(
+        &self,
+        pack: &BlobId,
+        entries: &[PackEntry],
+    ) -> Result<BTreeMap<BlobId, Vec<Extent>>, StoreError> {
+        self.read(|tables, txn| {
+            let mut copies: BTreeMap<BlobId, Vec<Extent>> = BTreeMap::new();
+            for &PackEntry { blob, offset_bytes, len } in entries.iter().filter(|entry| entry.len > 0) {
+                for found in
+                    tables.packed.get_duplicates(txn, blob.as_bytes())?.into_iter().flatten().take(MAX_COPIES)
+                {
+                    if let Some(at) = PackLocation::decode(found?.1).filter(|at| at.pack != *pack) {
+                        let extent =
+                            Extent { offset_bytes, len, base: at.pack, base_offset_bytes: at.offset_bytes };
+                        copies.entry(at.pack).or_default().push(extent);
+                    }
+                }
+            }
+            Ok(copies)
+        })
+    }
+
+    /// Returns the direct bases of a file. Only a thin pack has any.
+    pub fn bases(&self, id: &BlobId) -> Result<Vec<BlobId>, StoreError> {
+        self.read(|tables, txn| Ok(decode_ids(tables.thin.get(txn, id.as_bytes())?.unwrap_or_default())))
+    }
+
+    pub fn dependencies(&self) -> Result<Dependencies, StoreError> {
+        self.read(|tables, txn| {
+            let mut graph = Dependencies::default();
+            for entry in tables.thin.iter(txn)? {
+                let (key, value) = entry?;
+                if let Some(pack) = id_of(key) {
+                    graph.insert(pack, decode_ids(value));
+                }
+            }
+            Ok(graph)
+        })
+    }
+
+    pub fn add_bases(&self, pack: &BlobId, bases: &[BlobId]) -> Result<(), StoreError> {
+        let all = [self.bases(pack)?.as_slice(), bases].concat();
+        self.write(|tables, txn| tables.set_bases(txn, pack, &all))
+    }
+
+    /// Records the new form of a pack, which omits `extents`. `pack` lists all its entries.
+    pub fn replace_pack(
+        &self,
+        pack: &IndexEntry,
+        record: FileRecord,
+        extents: &Extents,
+        stamp: Stamp,
+    ) -> Result<(), StoreError> {
+        let (omitted, stored) =
+            pack.contents.iter().partition::<Vec<PackEntry>, _>(|entry| extents.overlaps(entry.range()));
+        let [omitted, stored] =
+            [omitted, stored].map(|contents| [IndexEntry { id: pack.id, record, contents }]);
+        self.write_entries(std::slice::from_ref(pack), |tables, txn| {
+            for_each_sorted(&omitted, |key, location| {
+                tables.packed.delete_one_duplicate(txn, key, location).map(drop)
+            })?;
+            tables.set_bases(txn, &pack.id, &extents.bases())?;
+            tables.verified.put(txn, pack.id.as_bytes(), &encode_stamp(stamp))?;
+            tables.put(txn, &stored)
         })
     }
 

@@ -9,24 +9,31 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use rustix::fs::Advice;
 use velo_object::BlobId;
+use velo_object::pack::Extents;
 
 use crate::StoreError;
 use crate::catalog::Catalog;
 use crate::catalog::index::{FileRecord, IndexEntry};
+use crate::catalog::thin::find_footer;
 use crate::dir::{Dir, FileKind, exists, list_dir, remove_file};
 use crate::error::At as _;
-use crate::hashing::{ScanControl, is_damage, read_pack_index};
+use crate::hashing::{ScanControl, is_corruption, read_pack_index};
 use crate::volumes::volume::Volume;
+
+/// The bases of each thin pack, by its id and its volume.
+type Bases = HashMap<(BlobId, u8), Vec<BlobId>>;
 
 impl Catalog {
     /// Rebuilds the index, and hashes the files of the volumes in `suspect_volumes`. Returns the quarantined ids.
     pub fn rebuild_index(&self, suspect_volumes: &[u8]) -> Result<Vec<BlobId>, StoreError> {
-        let mut damaged = Vec::new();
+        let (mut damaged, mut bases) = (Vec::new(), Bases::new());
         let entries = self.shared.volumes.on_each_volume(|volume| {
-            self.scan(volume, suspect_volumes.contains(&volume.number), &mut damaged)
+            self.scan(volume, suspect_volumes.contains(&volume.number), &mut damaged, &mut bases)
         })?;
-        let entries = self.deduplicate(entries, suspect_volumes);
-        self.index.replace(&entries)?;
+        let entries = self.deduplicate(entries, suspect_volumes, &bases);
+        let thin =
+            entries.iter().filter_map(|file| Some((file.id, bases.remove(&(file.id, file.record.volume))?)));
+        self.index.replace(&entries, &thin.collect::<Vec<_>>())?;
         self.index.flush()?;
         Ok(damaged)
     }
@@ -44,7 +51,12 @@ impl Catalog {
 
     /// Keeps one intact file per id and deletes the others. Duplicates occur if a disk returns after its
     /// content was fetched again.
-    fn deduplicate(&self, mut volumes: Vec<Vec<IndexEntry>>, suspect_volumes: &[u8]) -> Vec<IndexEntry> {
+    fn deduplicate(
+        &self,
+        mut volumes: Vec<Vec<IndexEntry>>,
+        suspect_volumes: &[u8],
+        bases: &Bases,
+    ) -> Vec<IndexEntry> {
         if volumes.len() == 1 {
             return volumes.remove(0);
         }
@@ -57,9 +69,11 @@ impl Catalog {
                         suspect_volumes.contains(&record.volume)
                             || self.validate_file(id, &self.path(id, record), *record, true).is_ok()
                     };
-                    // Prefer a pack to a loose blob with the same bytes.
-                    let prefers_second =
-                        (first.get().record.kind, file.record.kind) == (FileKind::Loose, FileKind::Pack);
+                    // Prefer a pack to a loose blob with the same bytes, and a full pack to a thin one.
+                    let rank = |IndexEntry { id, record, .. }: &IndexEntry| {
+                        (record.kind == FileKind::Pack, !bases.contains_key(&(*id, record.volume)))
+                    };
+                    let prefers_second = rank(&file) > rank(first.get());
                     let takes_second =
                         if prefers_second { is_intact(&file) } else { !is_intact(first.get()) };
                     if takes_second {
@@ -82,6 +96,7 @@ impl Catalog {
         volume: &Volume,
         hash: bool,
         damaged: &mut Vec<BlobId>,
+        bases: &mut Bases,
     ) -> Result<Vec<IndexEntry>, StoreError> {
         let last_used = self.files.last_use_times();
         let mut entries = Vec::new();
@@ -116,7 +131,12 @@ impl Catalog {
                 let examine = || self.validate_file(&id, &path, record, hash);
                 // Retry once, so that a transient read error does not quarantine a good file.
                 match examine().or_else(|error| if is_corruption(&error) { examine() } else { Err(error) }) {
-                    Ok(contents) => entries.push(IndexEntry { id, record, contents }),
+                    Ok((entry, extents)) => {
+                        entries.push(entry);
+                        bases.extend(
+                            (extents.total_bytes() > 0).then(|| ((id, volume.number), extents.bases())),
+                        );
+                    }
                     Err(error) if is_corruption(&error) => {
                         tracing::error!(blob = %id, %error, "moved a damaged file to quarantine");
                         self.quarantine(&id, &record)?;
@@ -129,31 +149,31 @@ impl Catalog {
         Ok(entries)
     }
 
+    /// Returns the index entry of a file, and the ranges that it omits if it is a thin pack.
     fn validate_file(
         &self,
         id: &BlobId,
         path: &Path,
-        record: FileRecord,
+        mut record: FileRecord,
         hash: bool,
-    ) -> Result<Vec<velo_object::PackEntry>, StoreError> {
+    ) -> Result<(IndexEntry, Extents), StoreError> {
         let file = File::open(path).at(path)?;
         if hash {
             // After a lost write, the page cache has data that the disk lacks.
             let _ = rustix::fs::fadvise(&file, 0, None, Advice::DontNeed);
         }
-        let outboard = || self.read_outboard(id, record);
-        if hash
-            && !self
-                .hasher
-                .damaged_pieces(id, &file, record.size_bytes, outboard(), &ScanControl::default())?
-                .is_empty()
-        {
+        let (mut contents, mut extents) = (Vec::new(), Extents::default());
+        if record.kind == FileKind::Pack {
+            if let Some((size_bytes, footer)) = find_footer(id, &file, file.metadata().at(path)?.len())? {
+                (record.size_bytes, extents) = (size_bytes, footer.extents);
+            }
+            contents = read_pack_index(id, &file, record.size_bytes)?;
+            contents.retain(|entry| !extents.overlaps(entry.range()));
+        }
+        if hash && !self.damaged_pieces(id, &file, record, &ScanControl::default())?.is_empty() {
             return Err(StoreError::Damaged(*id));
         }
-        match record.kind {
-            FileKind::Pack => read_pack_index(id, &file, record.size_bytes),
-            FileKind::Loose => Ok(Vec::new()),
-        }
+        Ok((IndexEntry { id: *id, record, contents }, extents))
     }
 }
 
@@ -163,13 +183,4 @@ fn folders(dir: &Dir) -> Vec<(FileKind, std::path::PathBuf)> {
         (0..=255u8).map(|first| (FileKind::Loose, blobs.join(format!("{first:02x}")))).collect();
     folders.push((FileKind::Pack, dir.folder("packs")));
     folders
-}
-
-/// Whether an error means that the file is damaged, rather than inaccessible.
-fn is_corruption(error: &StoreError) -> bool {
-    match error {
-        StoreError::Damaged(_) | StoreError::Pack { .. } => true,
-        StoreError::Io { error, .. } => is_damage(error),
-        _ => false,
-    }
 }

@@ -26,6 +26,7 @@ use crate::put::PutContext;
 use crate::reader::Reader;
 use crate::references::References;
 use crate::remove::Remover;
+use crate::repack::Repacker;
 use crate::serve::Server;
 use crate::shared::{AtomicCounters, Shared};
 use crate::slots::TransferSlots;
@@ -47,6 +48,7 @@ pub(crate) struct Parts {
     pub incomplete: Arc<IncompletePins>,
     pub slots: Arc<TransferSlots>,
     pub change_lock: Arc<ChangeLock>,
+    pub repacker: Arc<Repacker>,
     pub remover: Arc<Remover>,
     pub allocator: Arc<Allocator>,
     pub publisher: Arc<Publisher>,
@@ -95,10 +97,13 @@ impl Parts {
         let slots = TransferSlots::new(&shared, &catalog);
         let change_lock =
             ChangeLock::new(&shared, &references, &metadata_db, &catalog, &pins, &incomplete, &slots);
-        let remover = Remover::new(&shared, &references, &catalog, &pins, &spares, &change_lock);
+        let repacker = Repacker::new(options, &shared, &catalog, &pins, &change_lock);
+        let remover = Remover::new(&shared, &references, &catalog, &pins, &spares, &change_lock, &repacker);
         let allocator = Allocator::new(&shared, &catalog, &pins, &spares, &change_lock, &remover);
-        let publisher = Publisher::new(&shared, &hasher, &catalog, &pins, &slots, &change_lock, &remover);
-        let verifier = Verifier::new(&shared, &hasher, &catalog, &pins, &incomplete, &change_lock);
+        repacker.evictor.get_or_init(|| Arc::<Allocator>::downgrade(&allocator));
+        let publisher =
+            Publisher::new(&shared, &hasher, &catalog, &pins, &slots, &change_lock, &repacker, &remover);
+        let verifier = Verifier::new(&shared, &hasher, &catalog, &pins, &incomplete, &change_lock, &repacker);
         let committer = Committer::new(&references, &hasher, &slots, &allocator, &publisher);
         let transfers = Transfers::new(
             options.direct_io,
@@ -153,6 +158,7 @@ impl Parts {
             incomplete,
             slots,
             change_lock,
+            repacker,
             remover,
             allocator,
             publisher,

@@ -82,8 +82,7 @@ impl Store {
         let mut entries: Vec<(BlobId, BlobStat)> = files
             .into_iter()
             .map(|(id, record)| {
-                let located =
-                    BlobLocation { file: id, record, offset_bytes: 0, size_bytes: record.size_bytes };
+                let located = BlobLocation::of_file(id, record);
                 (id, self.stat_complete(&id, located))
             })
             .collect();
@@ -210,6 +209,24 @@ impl Store {
         self.0.reader.open_blob(id, partial)
     }
 
+    /// Like [`Store::open_blob`], but returns only the bytes from `offset_bytes` on that are contiguous in
+    /// one file. That is the rest of the blob, except in a thin pack, which `open_blob` would have to
+    /// assemble in memory.
+    ///
+    /// # Errors
+    /// Those of [`Store::open_blob`].
+    pub fn open_run(&self, id: &BlobId, offset_bytes: u64, partial: bool) -> Result<BlobFile, StoreError> {
+        self.0.reader.open_run(id, offset_bytes, partial)
+    }
+
+    /// Whether any pack on the working disks is thin.
+    ///
+    /// # Errors
+    /// [`StoreError::Database`].
+    pub fn has_thin_packs(&self) -> Result<bool, StoreError> {
+        Ok(self.0.catalog.index.dependencies()?.thin_packs().next().is_some())
+    }
+
     /// Waits until a range is available and verified, even if no transfer has started yet. Bytes beyond the
     /// end of the blob count as available. A caller with an incomplete file from [`Store::open_blob`] must
     /// open the blob again afterwards. If that returns another file, the result applies only to the new one.
@@ -236,6 +253,7 @@ impl Store {
     /// [`StoreError::Database`], [`StoreError::Io`].
     pub fn usage(&self) -> Result<Usage, StoreError> {
         self.0.hasher.trim_memory();
+        self.0.reader.assembled.close_idle();
         let (files, packs) = self.0.catalog.index.count()?;
         let ((in_place, unavailable), volumes) = (self.0.references.count(), &self.0.shared.volumes);
         // Fail if the disk with the databases is unavailable.

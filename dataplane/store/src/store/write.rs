@@ -5,9 +5,10 @@ use std::io::Read;
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
-use velo_object::{BlobId, Outboard};
+use velo_object::{BlobId, Outboard, PackEntry};
 
 use crate::in_place::OfferedFile;
+use crate::patch::{self, PackPatch};
 use crate::put::Put;
 use crate::staging::Staging;
 use crate::store::Store;
@@ -98,6 +99,19 @@ impl Store {
             self.verify_only(Some(&[*id]), |_| ControlFlow::Continue(()))?;
             if self.has_file(id)? { Err(error) } else { Ok(false) }
         })
+    }
+
+    /// Whether the store has any of a sample of the entries of a pack.
+    pub fn has_part_of_pack(&self, entries: &[PackEntry]) -> bool {
+        patch::has_part(&self.0.catalog, entries)
+    }
+
+    /// Locates the entries of a missing pack in the store.
+    ///
+    /// # Errors
+    /// [`StoreError::Database`].
+    pub fn pack_patch(&self, entries: &[PackEntry]) -> Result<PackPatch, StoreError> {
+        PackPatch::new(&self.0.shared, &self.0.catalog, entries)
     }
 
     /// Keeps blobs in a caller's files, and returns those that are now in place. This requires that the file

@@ -27,6 +27,7 @@ use velo_store::Store;
 
 const DIR: &str = "VELO_FAULTS_DIR";
 const MANY: &str = "VELO_FAULTS_MANY";
+const VERSIONS: &str = "VELO_FAULTS_VERSIONS";
 const CHAINS: &str = "VELO_FAULTS_CHAINS";
 
 const OPENING: &[&str] = &["EIO", "EMFILE", "ENOSPC", "EDQUOT", "EINTR"];
@@ -80,6 +81,7 @@ fn the_victim() {
     match std::env::var_os(MANY) {
         Some(_) => workload::run_many(Path::new(&dir)),
         None if std::env::var_os(CHAINS).is_some() => workload::run_chains(Path::new(&dir)),
+        None if std::env::var_os(VERSIONS).is_some() => workload::run_versions(Path::new(&dir)),
         None => workload::run(Path::new(&dir)),
     }
     // Exit before an injected error can hit the test harness.
@@ -281,12 +283,21 @@ fn failures(calls: &BTreeMap<String, RangeInclusive<u32>>) -> Vec<(&'static str,
 
 #[test]
 fn a_store_outlives_the_failure_of_any_call() {
+    fail_each_call(&[]);
+}
+
+#[test]
+fn shared_files_outlive_the_failure_of_any_call() {
+    fail_each_call(&[(VERSIONS, "1")]);
+}
+
+fn fail_each_call(variables: &[(&str, &str)]) {
     let fixture = Fixture::new();
     let trace = |name: &str, options: &[&str]| {
         let log = fixture.path(&format!("{name}.log"));
         let _ = fs::remove_file(&log);
         let tracer = ["strace", "-f", "-qq", "--seccomp-bpf", "-o", log.to_str().expect("text")];
-        let run = fixture.run(name, &[&tracer, options].concat(), &[]);
+        let run = fixture.run(name, &[&tracer, options].concat(), variables);
         (run, fs::read_to_string(&log).unwrap_or_default())
     };
     // `?` makes strace ignore calls that this architecture lacks.

@@ -290,3 +290,28 @@ pub fn run_chains(dir: &Path) {
     }
     print_report(&format!("pinned {}", BlobId::of(b"base2").to_hex()));
 }
+
+/// Puts three versions that share files, and removes the first.
+pub fn run_versions(dir: &Path) {
+    let version = |changed: u64| {
+        [0, 1, 2, 3, 4].map(|n| file_of(&noise(100_000, 200 + n + 10 * u64::from(n < changed))))
+    };
+    let versions = [0, 1, 2].map(version);
+    advance_call_counts();
+    let (store, _) = Store::open(options(dir)).expect("opens");
+    let first = put_tree(&store, &versions[0]).expect("free space");
+    let _ = File::open(BEGIN);
+    for files in &versions[1..] {
+        print_report(&format!("put {}", retry_once("putting", || put_tree(&store, files)).blob.to_hex()));
+    }
+    assert!(store.has_thin_packs().expect("index"));
+    retry_once("removing", || match store.remove(first) {
+        Err(StoreError::NotFound(_)) => Ok(()),
+        removed => removed.map(drop),
+    });
+    let _ = File::open(END);
+    // A failed rewrite leaves the first pack. Pruning it must not lose the files of the others.
+    let all: Vec<BlobId> = store.list(None, 100).expect("index").into_iter().map(|(id, _)| id).collect();
+    store.remove_cached(&all).expect("removed");
+    store.close().expect("closed");
+}

@@ -40,6 +40,9 @@ impl Engine {
                 self.check_hole(now, tag, blob, index, 0);
             }
             Action::ReadPiece { tag, node, blob, index, len } => {
+                if let Some(gaps) = transfers.read_gaps(now, swarm, (tag, node), (blob, index)) {
+                    return gaps.for_each(|gap| transport.enqueue(node, gap));
+                }
                 swarm.reads.insert(tag, Some(node), blob, ReadPurpose::Piece { index, len });
                 transport.enqueue(node, tag);
             }
@@ -105,6 +108,10 @@ impl Engine {
                     OnComplete::Verify { target, index, piece_len: len, read_kind },
                 )
             }
+            &ReadPurpose::Gap { offset_bytes, len, .. } => {
+                (ReadKind::Blob, offset_bytes, len, OnComplete::Collect)
+            }
+            ReadPurpose::Patch { .. } => return self.transport.release_slot(path),
             ReadPurpose::Outboard { encoded_bytes, received, .. } => {
                 let offset = received.len() as u64;
                 (
@@ -131,6 +138,7 @@ impl Engine {
             }
             WorkerEvent::Collected { path, tag, buffer } => {
                 self.transport.read_completed(now, path, buffer.as_ref().len() as u64);
+                self.transfers.handle_gap(now, &mut self.swarm, tag, buffer.as_ref());
                 self.handle_outboard_part(now, tag, buffer.as_ref());
             }
             WorkerEvent::Failed { path, tag, error } => {

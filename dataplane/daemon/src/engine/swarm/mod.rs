@@ -116,8 +116,9 @@ impl Swarm {
 
     /// Ends a read without data, so that the planner retries it.
     pub(super) fn fail_read(&mut self, now: u64, tag: Tag, failure: Failure) {
+        let planner_tag = self.reads.planner_tag(tag);
         self.reads.remove(tag);
-        self.planner.handle_failed(now, tag, failure);
+        self.planner.handle_failed(now, planner_tag, failure);
     }
 
     /// Dials the neighbours of running jobs, subject to backoff.

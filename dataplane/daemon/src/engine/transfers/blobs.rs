@@ -160,6 +160,7 @@ impl Transfers {
 
     /// Starts the task that finds the stored part of a blob, or copies it locally.
     fn open(&mut self, blob: BlobId) {
+        let trees = self.trees_of(&blob);
         let Some(want) = self.wants.get_mut(&blob) else { return };
         want.stage = Stage::Opening;
         let sink = want.clone_sink();
@@ -169,7 +170,7 @@ impl Transfers {
         want.copied = Arc::default();
         let (serial, kind, trusted_bytes) = (want.serial, want.kind, want.trusted_bytes);
         let sink = sink.map(|file| Sink { file, copied: Arc::downgrade(&want.copied) });
-        tasks.push(StoreTask::Open { serial, blob, kind, trusted_bytes, sink });
+        tasks.push(StoreTask::Open { serial, blob, kind, trusted_bytes, sink, trees });
     }
 
     pub(super) fn handle_opened(

@@ -4,10 +4,11 @@
 //! that it references. So a started job can finish while velo-control is down.
 //!
 //! This file handles jobs. `blobs` takes a blob through its stages, and `pieces` handles the results of
-//! reads.
+//! reads. `patches` reads only those parts of a pack that the store lacks.
 
 mod admission;
 mod blobs;
+mod patches;
 mod pieces;
 
 use std::collections::HashMap;
@@ -25,6 +26,7 @@ use super::jobs::Jobs;
 use super::store_tasks::{StoreResult, StoreTask, TreeChild};
 use super::swarm::Swarm;
 use super::task_queue::TaskQueue;
+use super::tree_packs::TreePacks;
 use super::wants::{Stage, Wants};
 use super::withheld::Withheld;
 
@@ -86,6 +88,10 @@ impl Transfers {
         job.tables_only = tables_only;
         job.priority = priority;
         job.withheld = Withheld::new(withheld);
+        if tables_only {
+            let trees = roots.iter().filter(|root| root.kind == ObjectKind::Tree);
+            job.trees = trees.map(|root| self.tree_packs(root.blob)).collect();
+        }
         self.jobs.insert(job);
         self.sinks.extend(sinks.into_iter().map(|(blob, file)| ((id, blob), file)));
         for (index, root) in roots.iter().enumerate() {
@@ -154,7 +160,11 @@ impl Transfers {
 
     pub(super) fn handle_store_result(&mut self, now: u64, swarm: &mut Swarm, result: StoreResult) {
         match result {
-            StoreResult::OpenOutcome { serial, blob, opened } => {
+            StoreResult::Assembled { blob, verdict, fetched_bytes } => {
+                self.handle_assembled(now, swarm, blob, verdict, fetched_bytes)
+            }
+            StoreResult::Opened { serial, blob, opened, pack } => {
+                self.apply_pack_info(serial, blob, pack);
                 self.handle_opened(now, swarm, serial, blob, opened);
                 self.yield_to_reader(now, swarm, blob);
             }
@@ -180,15 +190,16 @@ impl Transfers {
         now: u64,
         swarm: &mut Swarm,
         ids: Vec<JobId>,
-        result: Result<Vec<TreeChild>, Error>,
+        result: Result<(Vec<TreeChild>, Arc<TreePacks>), Error>,
     ) {
         self.jobs.modify(&ids, |job| job.tables_to_read -= 1);
-        let children = match result {
-            Ok(children) => children,
+        let (children, packs) = match result {
+            Ok(table) => table,
             Err(error) => return self.fail_jobs(now, swarm, ids, &error),
         };
         for id in ids {
             if self.jobs.get(id).is_some_and(Job::is_running) {
+                self.jobs.modify(&[id], |job| job.trees.push(packs.clone()));
                 for TreeChild { blob, size_bytes, kind } in &children {
                     self.add_want(swarm, id, *blob, *kind, Some(*size_bytes), false);
                 }

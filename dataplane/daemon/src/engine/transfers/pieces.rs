@@ -19,7 +19,15 @@ impl Transfers {
     pub(crate) fn check_outboard(&self, tag: Tag, blob: BlobId, size_bytes: u64, bytes: Vec<u8>) {
         let Some(want) = self.wants.get(&blob) else { return };
         let (kind, trusted_bytes, sink) = (want.kind, want.trusted_bytes, want.clone_sink());
-        let outboard = UncheckedOutboard { blob, bytes, size_bytes, trusted_bytes, kind, sink };
+        let outboard = UncheckedOutboard {
+            blob,
+            bytes,
+            size_bytes,
+            trusted_bytes,
+            kind,
+            sink,
+            patch: want.patch.clone(),
+        };
         self.tasks.push(StoreTask::CheckOutboard { tag, outboard });
     }
 
@@ -101,6 +109,17 @@ impl Transfers {
     }
 
     pub(crate) fn handle_verdict(&mut self, now: u64, swarm: &mut Swarm, verdict: Verdict) {
+        self.apply_verdict(now, swarm, verdict, None);
+    }
+
+    /// `fetched_bytes` is set if only a part of the piece came from the peer.
+    pub(super) fn apply_verdict(
+        &mut self,
+        now: u64,
+        swarm: &mut Swarm,
+        verdict: Verdict,
+        fetched_bytes: Option<u32>,
+    ) {
         match verdict {
             Verdict::Good { tag, target, index, bytes, hole, is_new } => {
                 let (blob, bytes) = (target.blob(), u64::from(bytes));
@@ -127,7 +146,11 @@ impl Transfers {
                 }
                 // A piece that arrived while the blob was opening has been counted as resumed.
                 if swarm.planner.handle_verified(now, &blob, index) {
-                    self.add_progress(now, blob, node, bytes);
+                    let fetched_bytes = fetched_bytes.map_or(bytes, u64::from).min(bytes);
+                    self.add_progress(now, blob, node, fetched_bytes);
+                    if fetched_bytes < bytes {
+                        self.add_progress(now, blob, None, bytes - fetched_bytes);
+                    }
                 }
             }
             Verdict::Bad { tag } => {

@@ -54,12 +54,30 @@ pub fn ingest(work: &mut Work<'_>, random: &mut StdRng) {
             _ => {}
         }
     }
+    replace_version(work, random);
     let work = &*work;
     std::thread::scope(|scope| {
         for source in [Directory, Small, Directory].map(|shape| content(shape, random)) {
             scope.spawn(move || work.put(&source, None));
         }
     });
+}
+
+/// Puts three versions of a tree, which makes two packs thin. Removing the first version rewrites both.
+fn replace_version(work: &Work<'_>, random: &mut StdRng) {
+    let source = tempfile::tempdir_in(scratch("")).expect("a directory");
+    let [first, ..] = [0..5, 0..1, 1..2].map(|changed| {
+        for number in changed {
+            let mut bytes = vec![0u8; 100_000];
+            random.fill(&mut bytes[..]);
+            fs::write(source.path().join(number.to_string()), bytes).expect("free space");
+        }
+        work.put(source.path(), None)
+    });
+    let started_at = now();
+    work.node.ok(&["rm", &first]);
+    work.promise(Subject::Pin(first.clone()), None, started_at);
+    work.permit(Subject::Content(first), None, started_at);
 }
 
 /// Fetches content from a peer: into the store, into a destination that becomes the node's copy, and by a
