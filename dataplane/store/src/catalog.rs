@@ -101,7 +101,9 @@ impl Catalog {
             self.volume(&located.record).ensure_usable().map_err(|_| StoreError::NotFound(located.file))?;
             let open = |kind| File::open(self.volume(&located.record).dir.file(&located.file, kind));
             let mut opened = open(located.record.kind);
-            if opened.is_err() && located.record.kind == FileKind::Loose {
+            if opened.as_ref().is_err_and(|error| error.kind() == ErrorKind::NotFound)
+                && located.record.kind == FileKind::Loose
+            {
                 // The file may have been converted to a pack concurrently.
                 opened = open(FileKind::Pack);
             }
