@@ -53,6 +53,8 @@ pub struct RolloutNode {
     pub target: bool,
     /// `current`, `fetching`, `failed`, `behind`, `absent`, `unreachable` or `unsupported`.
     pub state: String,
+    /// The content that it is fetching for the policy.
+    pub fetching: Option<String>,
     /// The content of its newest complete version.
     pub id: Option<String>,
     /// The number of that version.

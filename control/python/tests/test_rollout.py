@@ -8,6 +8,8 @@ import pytest
 
 import velo
 from velo import Node, rollout
+from velo.transfers import Source
+from velo.versions import Version
 
 
 class Server:
@@ -72,3 +74,25 @@ def test_a_server_never_resumes_with_mixed_weights(first: Node, new_name: str, m
     # The server restarts.
     server.weights = None
     step(last, 5)
+
+
+def test_a_failed_pause_is_undone(first: Node, new_name: str) -> None:
+    class LosesResponse(Server):
+        def pause(self) -> None:
+            super().pause()
+            raise RuntimeError("connection reset")
+
+    server = LosesResponse()
+    follower = rollout.Rollout(new_name, server, "test", logging.getLogger(), first)
+    velo.publish({"layer": numpy.zeros(3)}, new_name, node=first)
+    follower.step()
+    assert "connection reset" in str(follower.error) and not server.is_paused and not server.loads
+
+
+def test_a_fused_parameter_needs_all_its_parts(first: Node, new_name: str) -> None:
+    tensors = {name: numpy.zeros(3) for name in ["l.0.q.weight", "l.0.k.weight", "l.1.qk.weight", "l.2.q.weight"]}
+    version = Version(Source(first), velo.publish(tensors, new_name, node=first))
+    fused = {"qk": ["q", "k"]}
+    version.check_fused(["l.0.qk.weight", "l.1.qk.weight"], fused)
+    with pytest.raises(velo.VeloError, match=r"lacks the tensor l\.2\.k\.weight"):
+        version.check_fused(["l.2.qk.weight"], fused)

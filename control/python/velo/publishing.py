@@ -58,7 +58,7 @@ def publish(
         with os.fdopen(_write_file(file, buffers), "rb") as written:
             id = str(command.run(node, arguments, stdin=written)["id"])
     if keep is not None:
-        _remove_old_versions(node, [id, *earlier], keep)
+        _remove_old_versions(node, name, [id, *earlier], keep)
     return id
 
 
@@ -133,10 +133,17 @@ def _write(descriptor: int, buffers: Iterator[memoryview]) -> Iterator[int]:
             yield written
 
 
-def _remove_old_versions(node: Node, history: List[str], keep: int) -> None:
-    """Removes versions that have no other name. The next call repeats a removal that fails."""
+def _remove_old_versions(node: Node, name: str, history: List[str], keep: int) -> None:
+    """Removes versions that no name, policy or follower needs. The next call repeats a removal that fails."""
     old = {id for id in set(history) - set(history[:keep]) if _is_local_blob(node, id)}
-    for id in old and old - {ref["id"] for ref in node.ask("GET", "/v1/refs")}:
+    if not old:
+        return
+    old -= {user["id"] for route in ("/v1/refs", "/v1/replication") for user in node.ask("GET", route)}
+    if node.ask("GET", "/v1/rollouts"):
+        fetching = {member["fetching"] for member in node.ask("GET", f"/v1/rollouts/{in_url(name)}")["nodes"]}
+        # A version that leaves the history would never be found again.
+        old -= fetching & set(history[:_HISTORY])
+    for id in old:
         try:
             command.run(node, ["rm", id])
         except VeloError as error:

@@ -42,7 +42,7 @@ class Server(Protocol):
         """Loads the staged or the previous version, and drops the caches of other weights."""
 
     def resume(self) -> None:
-        """Continues after a successful load."""
+        """Continues after a successful load or a failed pause."""
 
 
 class _NameVersion(NamedTuple):
@@ -114,7 +114,7 @@ class Rollout:
             try:
                 self._server.stage(wanted.id)
                 started = time.monotonic()
-                self._server.pause()
+                self._pause()
                 delay = _RELOAD_DELAY_S
                 self._switch(wanted, started)
             except Exception as error:
@@ -122,6 +122,16 @@ class Rollout:
                 self._retry_at = time.monotonic() + (_RELOAD_DELAY_S if isinstance(error, InvalidError) else delay)
                 outcome = "the server is paused with incomplete weights" if self.is_broken else "the weights are unchanged"
                 raise VeloError(f"version {wanted.version} was not loaded, and {outcome}: {error}") from error
+
+    def _pause(self) -> None:
+        """Pauses the server. A call that fails may still have taken effect, so it is undone."""
+        try:
+            self._server.pause()
+        except Exception:
+            if not self.is_broken:
+                with contextlib.suppress(Exception):
+                    self._server.resume()
+            raise
 
     def _switch(self, wanted: _NameVersion, started: float) -> None:
         """Loads a version into the paused server. After a failure, restores the previous one if possible."""

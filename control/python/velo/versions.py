@@ -100,6 +100,15 @@ class Version:
             if self.shapes[name] != shape:
                 raise InvalidError(f"{name} has the shape {self.shapes[name]} instead of {shape}", "invalid")
 
+    def check_fused(self, parameters: Iterable[str], fused: Mapping[str, List[str]]) -> None:
+        """Raises an error if this version has only some parts of a parameter, such as ``q_proj`` of ``qkv_proj``."""
+        for parameter in parameters:
+            for module, parts in fused.items():
+                names = {parameter.replace(f".{module}.", f".{part}.") for part in parts}
+                missing = sorted(name for name in names if name not in self.shapes)
+                if 0 < len(missing) < len(names):
+                    raise InvalidError(f"it lacks the tensor {missing[0]}: publish all weights of the model", "invalid")
+
     def prefault(self, names: Iterable[str]) -> None:
         """Reads the pages of these tensors, so that a later copy waits neither for the disk nor for page faults."""
         import numpy

@@ -117,7 +117,8 @@ class _Engine:
         self._wait(self._client.update_weight_version(id))
 
     def resume(self) -> None:
-        self._wait(self._client.resume_generation())
+        if self._has_paused:
+            self._wait(self._client.resume_generation())
         self._has_paused = False
 
     def _call_workers(self, action: str, id: str) -> bool:

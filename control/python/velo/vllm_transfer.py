@@ -66,6 +66,7 @@ class TransferEngine(WeightTransferEngine):  # type: ignore[misc]
         # The version before an update, which is restored if any worker fails.
         self._previous: Optional[Version] = None
         self._staging: Optional[Tuple[str, Future[_Staged]]] = None
+        self._parameters = [name.replace(".base_layer.", ".") for name, _ in self.model.named_parameters()]
         load_weights = self.model.load_weights
 
         # Other callers, such as `reload_weights`, leave weights that no partial update may build on.
@@ -139,12 +140,14 @@ class TransferEngine(WeightTransferEngine):  # type: ignore[misc]
         try:
             version = Version(Source(Node()), id)
             names = list(version.shapes)
-            if running:
-                version.check_replaces(running.shapes)
-                # A reload resets the scales of quantized attention layers that get no tensors.
-                if self.model_config.quantization is None:
-                    blocks = {_block(name) for name in version.changed_since(running)}
-                    names = [name for name in names if _block(name) in blocks]
+            known = running or self._previous
+            if known:
+                version.check_replaces(known.shapes)
+            version.check_fused(self._parameters, getattr(self.model, "packed_modules_mapping", {}))
+            # A reload resets the scales of quantized attention layers that get no tensors.
+            if running and self.model_config.quantization is None:
+                blocks = {_block(name) for name in version.changed_since(running)}
+                names = [name for name in names if _block(name) in blocks]
             version.prefault(names)
             future.set_result(_Staged(version, running.id if running else None, names))
         except Exception as error:

@@ -101,6 +101,11 @@ impl Put {
                         ));
                         Default::default()
                     }
+                    // The content is stored and pinned already, and must still get its name.
+                    Err(error) if !interrupt.is_set() && exit::status(&error) != exit::USAGE => {
+                        node.output.warn(format!("{error:#}: continuing without deltas"));
+                        Default::default()
+                    }
                     result => result?,
                 },
             );

@@ -88,6 +88,7 @@ fn node_view(app: &App, current: Option<NameVersion>, status: MemberStatus) -> R
         zone: member.zone,
         target: is_target,
         state: state_name.to_owned(),
+        fetching: state.fetching.map(|version| version.id.to_string()),
         id: state.complete.map(|complete| complete.id.to_string()),
         version: state.complete.map(|complete| complete.version),
         done_bytes: state.done_bytes,

@@ -236,6 +236,8 @@ pub struct MemberState {
     pub complete: Option<NameVersion>,
     /// Whether the policy has pinned that version.
     pub is_pinned: bool,
+    /// The version that the policy is fetching.
+    pub fetching: Option<NameVersion>,
     /// The local bytes of the current version.
     pub done_bytes: u64,
     /// The size of the current version, as far as it is known.

@@ -7,7 +7,7 @@ use velo_proto::versions::expired_deltas;
 
 use crate::exit;
 use crate::node::Node;
-use crate::vm::links::{Link, list_deltas};
+use crate::vm::links::{Link, list_deltas, unpublish};
 use crate::vm::remove::remove_delta;
 
 /// Maximum number of ids in one stat request.
@@ -40,11 +40,19 @@ fn try_release(node: &Node, newest: &[BlobId]) -> anyhow::Result<()> {
         );
     }
     let expired = expired_deltas(&links, &stored, newest);
-    for link in links.iter().filter(|link| expired.contains(&link.delta)) {
-        match remove_delta(&mut velod, &control, link) {
+    links.retain(|link| expired.contains(&link.delta));
+    links.sort_by_key(|link| link.delta);
+    for (index, link) in links.iter().enumerate() {
+        // A delta has a name for each base. Its pin goes last, so that an interrupted run finds it again.
+        let result = if links.get(index + 1).is_some_and(|next| next.delta == link.delta) {
+            unpublish(&control, &link.name())
+        } else {
+            remove_delta(&mut velod, &control, link).map(drop)
+        };
+        match result {
             // A concurrent command has removed it.
             Err(error) if exit::status(&error) == exit::NOT_FOUND => {}
-            result => _ = result?,
+            result => result?,
         }
     }
     Ok(())

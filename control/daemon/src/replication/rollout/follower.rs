@@ -39,6 +39,8 @@ struct Followed {
     is_target: bool,
     pinned: Option<NameVersion>,
     is_busy: bool,
+    /// The goal of the running step.
+    fetching: Option<NameVersion>,
     /// The goal of the last step, and the time at which it ended.
     last_step: Option<(Option<NameVersion>, Instant)>,
     error: Option<String>,
@@ -95,8 +97,8 @@ impl Follower {
 
     /// Checks which version is in the store. The name needs no policy.
     pub(super) async fn state(&self, name: &RefName) -> Result<MemberState, VelodError> {
-        let Followed { pinned, error, .. } = self.followed(name);
-        let mut state = MemberState { error, ..MemberState::default() };
+        let Followed { pinned, fetching, error, .. } = self.followed(name);
+        let mut state = MemberState { fetching, error, ..MemberState::default() };
         for (index, version) in self.history(name).into_iter().chain(pinned).enumerate() {
             let local = self.replication.completeness(version.id).await?.unwrap_or_default();
             if index == 0 {
@@ -166,7 +168,7 @@ impl Follower {
         self.replication.peers.metrics.rollouts_behind.set(behind);
         due.sort_by_key(|(_, followed, _)| followed.last_step.map(|(_, time)| time));
         for (name, followed, wanted) in due.into_iter().take(MAX_CONCURRENT_STEPS - busy) {
-            followed.is_busy = true;
+            (followed.is_busy, followed.fetching) = (true, wanted);
             tokio::spawn(Arc::clone(self).step(name.clone(), wanted));
         }
     }
@@ -182,6 +184,7 @@ impl Follower {
         if let Some(error) = result.as_ref().err().filter(|error| followed.error.as_ref() != Some(*error)) {
             tracing::warn!(%name, error, "cannot update a followed name; retrying");
         }
+        followed.fetching = None;
         (followed.is_busy, followed.last_step, followed.error) =
             (false, Some((wanted, Instant::now())), result.err());
     }

@@ -34,6 +34,8 @@ const MAX_SESSIONS: NonZeroUsize = NonZeroUsize::new(10_000).expect("not zero");
 const PROBE_TIMEOUT: Duration = Duration::from_secs(10);
 
 type Key = [u8; 32];
+/// The time of a check, the head of the log that an anonymous check applies to, and the result.
+type CachedVerdict = (Instant, Option<BlobId>, Verdict);
 
 /// The result of an access check.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -94,7 +96,7 @@ pub(crate) struct Access {
     heads: Arc<Heads>,
     secret: [u8; 32],
     probes: Coalescer<Key, Verdict>,
-    sessions: Mutex<LruCache<Key, (Instant, Option<BlobId>, Verdict)>>,
+    sessions: Mutex<LruCache<Key, CachedVerdict>>,
 }
 
 impl Access {
