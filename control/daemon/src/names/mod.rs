@@ -140,7 +140,7 @@ impl Names {
         reset.await.map_err(ChangeError::from_storage)
     }
 
-    fn is_fenced(&self, name: &RefName) -> bool {
+    pub(crate) fn is_fenced(&self, name: &RefName) -> bool {
         self.fence.as_ref().is_some_and(|fence| fence.covers(name))
     }
 

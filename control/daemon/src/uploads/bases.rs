@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use velo_object::{ObjectId, ObjectKind};
-use velo_proto::refs::{Change, RefName, RefState, Refs, Value};
+use velo_proto::refs::{Change, HISTORY, RefName, RefState, Refs, Value};
 use velo_proto::uploads::{Body, KeyState, Record, Timestamp, Version};
 
 use super::error::{UploadError, uninterrupted};
@@ -102,13 +102,19 @@ impl Bases {
     pub(super) async fn replace(&self, change: Change) -> Result<RefState, UploadError> {
         let name = change.name.clone();
         let _guard = self.changing.lock(name.as_str()).await;
+        // A later change may finish first, and the uploads that follow it must survive.
+        let timestamp = self.timestamp(&name);
         let state = self.names.change_ref(change).await?;
-        self.discard_uploads(name, state.current.value().into()).await?;
+        self.discard_uploads(name, timestamp, state.current.value().into()).await?;
         Ok(state)
     }
 
-    pub(super) async fn discard_uploads(&self, name: RefName, base: Version) -> Result<(), UploadError> {
-        let timestamp = self.timestamp(&name);
+    pub(super) async fn discard_uploads(
+        &self,
+        name: RefName,
+        timestamp: Timestamp,
+        base: Version,
+    ) -> Result<(), UploadError> {
         self.replica.commit(vec![Record { name, timestamp, body: Body::Replaced(base) }]).await
     }
 
@@ -160,10 +166,13 @@ impl Bases {
             let ancestor = (1..history.len()).find(|index| journal.has_version(&history[*index..]));
             (ancestor, journal.objects_from("").chain(journal.tombstones()).cloned().collect::<Vec<_>>())
         });
-        let Some(ancestor) = ancestor.map(|index| &history[index]).filter(|_| !records.is_empty()) else {
+        // An ancestor that has left a full history is older than its last value.
+        let Some(reference) = history.get(ancestor.unwrap_or(HISTORY - 1)).filter(|_| !records.is_empty())
+        else {
             return Ok(Vec::new());
         };
-        let (old, new) = (self.load(ancestor.id).await, self.load(history[0].id).await?);
+        let old = if ancestor.is_some() { self.load(reference.id).await.ok() } else { None };
+        let new = self.load(history[0].id).await?;
         let reverted = records.iter().filter_map(|record| {
             let Body::Key(key, _) = &record.body else { return None };
             let content = record.object().map(|(_, content, _)| content);
@@ -171,7 +180,10 @@ impl Bases {
                 true => root.has_folder(key) == content.is_some(),
                 false => root.file(key) == content,
             };
-            let was_published = old.as_ref().map_or(record.timestamp.time_ms() <= ancestor.written_ms, is_in);
+            // Without the ancestor, the later of two files wins. A key that the new value lacks stays,
+            // because it may never have been published.
+            let is_older = record.timestamp.time_ms() <= reference.written_ms && new.file(key).is_some();
+            let was_published = old.as_ref().map_or(is_older, is_in);
             (was_published && !is_in(&new)).then(|| Record {
                 name: name.clone(),
                 timestamp: record.timestamp.successor(),

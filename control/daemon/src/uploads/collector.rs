@@ -29,7 +29,7 @@ const PAUSE_FACTOR: u32 = 10;
 const MAX_PAUSE: Duration = Duration::from_secs(60);
 /// Tables that are fetched concurrently, and the pause after no member has delivered one.
 const CONCURRENT_TABLES: usize = 8;
-const MISSING_TABLE_BACKOFF: Duration = Duration::from_secs(300);
+const MISSING_TABLE_BACKOFF: Duration = Duration::from_secs(30);
 
 /// Releases superseded objects and intermediate versions.
 pub(super) struct Collector {
@@ -153,6 +153,10 @@ impl Collector {
             stream::iter(candidates).map(|root| self.adopt(root)).buffer_unordered(CONCURRENT_TABLES);
         while let Some(blobs) = adoptions.next().await {
             needed.extend(blobs?);
+        }
+        // Any pin may be the only copy of a file in an unreadable table.
+        if let Some((root, _)) = self.skipped.lock().iter().find(|(_, until)| until.is_some()) {
+            return Err(UploadError::Unavailable(format!("no reachable node has the file table of {root}")));
         }
         needed.retain(|blob| !packed.contains(blob));
         // A root or a pack can also occur as a small object.

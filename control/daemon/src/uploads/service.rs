@@ -147,7 +147,8 @@ impl Uploads {
             // Only a published name can be deleted.
             let is_unpublished = change.id.is_none() && this.bases.names.resolve_name(&name).is_none();
             if is_unpublished && this.publisher.publish(&name).await.is_err() {
-                this.bases.discard_uploads(name, Version { id: None, number: 0 }).await?;
+                let timestamp = this.bases.timestamp(&name);
+                this.bases.discard_uploads(name, timestamp, Version { id: None, number: 0 }).await?;
             }
             this.bases.replace(change).await
         })

@@ -103,6 +103,24 @@ async fn both_sides_of_a_partition_are_merged() {
 }
 
 #[tokio::test]
+async fn an_overwrite_by_an_earlier_release_survives_a_full_history() {
+    let (nodes, _) = cluster(1, None).await;
+    let node = &nodes[0];
+    put(node, "a:1/file", 0).await;
+    publish(node, "a:1").await;
+    put(node, "a:1/unpublished", 0).await;
+    let mut last = None;
+    for value in 1..=11 {
+        last = Some(put(node, "other:1/file", value).await);
+        let change = Change { name: name("a:1"), id: publish(node, "other:1").await, expect: None };
+        node.services.names.change_ref(change).await.expect("changed");
+    }
+    assert_eq!(keys(node).await, ["file", "unpublished"]);
+    let object = node.services.uploads.head("a:1/file").await.expect("readable");
+    assert_eq!(object.map(|object| object.content.blob), last);
+}
+
+#[tokio::test]
 async fn changes_of_the_name_are_ordered_with_uploads() {
     let (nodes, _) = cluster(1, None).await;
     let node = &nodes[0];

@@ -62,6 +62,11 @@ impl Writer {
         condition: &Condition,
     ) -> Result<u64, UploadError> {
         let (bases, replica) = (&self.bases, &self.bases.replica);
+        if bases.names.is_fenced(name) {
+            return Err(UploadError::Invalid(format!(
+                "`{name}` is in `names.fenced`: upload to another name, and then use `velo ref set`"
+            )));
+        }
         let _guard = self.keys.lock(&format!("{name}{key}")).await;
         let (is_conditional, is_deletion) = (*condition != Condition::None, state == KeyState::Deleted);
         let (started, mut conflict) = (Instant::now(), None);
