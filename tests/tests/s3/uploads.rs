@@ -4,7 +4,10 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
+use rustix::process::{Pid, Signal, kill_process};
 use velo_object::BlobId;
+use velo_proto::uploads::coordinator;
+use velo_socket::{Request, Response};
 use velo_tests::bucket::{self, get, put};
 use velo_tests::content::{assert_same, many_files};
 use velo_tests::services::{add_torch, python_in};
@@ -110,6 +113,64 @@ fn old_versions_are_deleted_after_a_restart_unless_they_are_in_use() {
     assert_eq!(get(&cluster.nodes[1], "run:1/small"), Some(small));
     expected.upload(&cluster.nodes[1], "other", 1000);
     expected.assert_on(&cluster.nodes[1]);
+}
+
+#[test]
+fn uploads_of_nodes_that_ran_apart_are_merged() {
+    if !full() {
+        return skip("uploads while a node is frozen: `tests/run --full` has it");
+    }
+    let mut cluster = Cluster::start_with(2, &bucket::settings());
+    let expected = Expected(cluster.path("expected"));
+    cluster.nodes[1].stop();
+    expected.upload(&cluster.nodes[0], "left", 1000);
+    cluster.nodes[0].ok(&["ref", "log", "run:1"]);
+    // One node must keep its ports, or the two would not find each other again.
+    let pids = [cluster.nodes[0].velod_pid(), cluster.nodes[0].control_pid()];
+    let signal = |signal| {
+        for pid in pids {
+            kill_process(Pid::from_raw(pid).expect("a process"), signal).expect("signalled");
+        }
+    };
+    signal(Signal::STOP);
+    cluster.nodes[1].up(&[]);
+    expected.upload(&cluster.nodes[1], "right", 1000);
+    cluster.nodes[1].ok(&["ref", "log", "run:1"]);
+    signal(Signal::CONT);
+    for node in &cluster.nodes {
+        wait_until("the merge", || {
+            ["run:1/left", "run:1/right"].iter().all(|key| bucket::request(node, "HEAD", key, &[]).0 == 200)
+        });
+        wait_until("the report of the conflict", || {
+            node.json(&["status"]).to_string().contains("velo ref resolve")
+        });
+    }
+    cluster.nodes.iter().for_each(|node| expected.assert_on(node));
+}
+
+#[test]
+fn a_writer_keeps_its_small_objects_when_another_node_publishes() {
+    if !full() {
+        return skip("two generations of released uploads: `tests/run --full` has it");
+    }
+    let mut cluster = Cluster::start_with(2, &bucket::settings());
+    let ids = [0, 1].map(|index| cluster.nodes[index].socket().node());
+    let leader = coordinator(&"run:1".parse().expect("a name"), ids);
+    cluster.nodes.sort_by_key(|node| Some(node.socket().node()) == leader);
+    let (expected, writer) = (Expected(cluster.path("expected")), &cluster.nodes[0]);
+    let small = expected.upload(writer, "small", 1000);
+    let pins = || match writer.socket().call(&Request::UploadPins { after: None, limit: 100 }, &[]) {
+        Ok((Response::Ids(ids), _)) => ids,
+        other => panic!("{other:?}"),
+    };
+    wait_until("only a pack has the object", || !pins().contains(&BlobId::of(&small)));
+    let old_version = pins();
+    expected.upload(&cluster.nodes[1], "other", 1000);
+    wait_until("the old version is deleted", || {
+        old_version.iter().all(|blob| writer.socket().stat_one(*blob).expect("a response").is_none())
+    });
+    cluster.nodes[1].kill();
+    assert_eq!(get(&cluster.nodes[0], "run:1/small"), Some(small));
 }
 
 #[test]

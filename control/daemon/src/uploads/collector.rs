@@ -1,7 +1,9 @@
 //! A mark-and-sweep collector for the pins of uploads. It derives everything from durable state.
 //!
-//! A pin is needed by an object that this node wrote, or by a *root*: the target of a name or a policy, or
-//! the base of a journal. A small object needs no pin of its own while the local packs of a root contain it.
+//! A pin is needed by an object that this node wrote, or by a *root*: the target of a name or a policy, the
+//! base of a journal, or a version of a name with a conflict. A small object needs no pin of its own while
+//! the local packs of a root contain it.
+//!
 //! Other pins are released after a grace period, unless a mount or a transfer on some member uses them.
 
 use std::collections::{BTreeSet, HashMap, HashSet};
@@ -85,13 +87,19 @@ impl Collector {
     fn fingerprint(&self) -> impl PartialEq + use<> {
         let (journals, pins) = (self.bases.replica.storage.journals().digest(), self.pins.idle_count());
         let names = (pins > 0).then(|| self.bases.names.refs().digest(now_ms()));
-        (journals, pins, names, (pins > 0).then(|| self.policies.lock().digest(now_ms())))
+        let conflicts = self.bases.names.refs().conflicted().count();
+        (journals, pins, names, conflicts, (pins > 0).then(|| self.policies.lock().digest(now_ms())))
     }
 
     fn references(&self) -> References {
         let (node, mut found) = (self.bases.replica.cluster.node, References::default());
         found.roots.extend(self.policies.lock().iter().map(|(id, ..)| id));
         found.roots.extend(self.bases.names.refs().iter_live().filter_map(|state| state.current.id()));
+        for state in self.bases.names.refs().conflicted() {
+            // Either side may have the only copy of an object that lost in the merge.
+            found.roots.extend(state.conflicts().iter().filter_map(|conflict| conflict.loser.id()));
+            found.roots.extend(state.current.record.values.iter().filter_map(|value| value.id));
+        }
         for (_, journal) in self.bases.replica.storage.journals().iter() {
             found.roots.extend(journal.base_id());
             found.bases.extend(journal.base_id().filter(|id| !journal.equals_base(Some(*id))));
