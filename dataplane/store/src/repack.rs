@@ -32,14 +32,14 @@ use crate::change_lock::ChangeLock;
 use crate::dir::FileKind;
 use crate::error::At as _;
 use crate::flush::{flush_dir, lost_write};
-use crate::hashing::read_pack_index;
+use crate::hashing::{is_corruption, read_pack_index};
 use crate::hold::Hold;
 use crate::pins::Pins;
 use crate::repack::plan::{MIN_SHARED_BYTES, Plan, plan};
 use crate::shared::Shared;
 use crate::volumes::reservation::Reservation;
 use crate::volumes::volume::Volume;
-use crate::{FormatMarker, StoreError, StoreOptions};
+use crate::{Durability, FormatMarker, StoreError, StoreOptions};
 
 /// Frees space for a rewrite. A cache normally fills its disk.
 pub(crate) trait Evictor: Send + Sync {
@@ -51,6 +51,8 @@ pub(crate) trait Evictor: Send + Sync {
 pub(crate) struct Detached<'a> {
     /// The additional disk space of the rewritten packs.
     pub grown_bytes: u64,
+    /// A failure that is not due to damage, such as a full disk.
+    pub temporary_error: Option<StoreError>,
     _guard: MutexGuard<'a, ()>,
 }
 
@@ -126,14 +128,39 @@ impl Repacker {
         let mut dependents: Vec<BlobId> = dependents.into_iter().filter(|id| !bases.contains(id)).collect();
         // The first one takes over the shared files, and becomes the base of the later ones.
         dependents.sort_by_cached_key(|id| graph.rank(id));
-        let mut grown_bytes = 0;
+        let (mut grown_bytes, mut temporary_error) = (0, None);
         for id in dependents {
             match self.rebase(id, bases) {
                 Ok(bytes) => grown_bytes += bytes,
-                Err(error) => tracing::warn!(pack = %id, %error, "cannot copy the shared files into a pack"),
+                Err(error) => {
+                    tracing::warn!(pack = %id, %error, "cannot copy the shared files into a pack");
+                    let is_missing = match &error {
+                        StoreError::Io { error, .. } => error.kind() == std::io::ErrorKind::NotFound,
+                        error => matches!(error, StoreError::NotFound(_)),
+                    };
+                    if !is_missing && !is_corruption(&error) {
+                        temporary_error = Some(error);
+                    }
+                }
             }
         }
-        Ok(Detached { grown_bytes, _guard: guard })
+        Ok(Detached { grown_bytes, temporary_error, _guard: guard })
+    }
+
+    /// Rewrites the packs for which an index rebuild has chosen a base on another disk.
+    pub fn separate_volumes(&self) -> Result<(), StoreError> {
+        let (_guard, index) = (self.rewrite_lock.lock(), &self.catalog.index);
+        let volume = |id: &BlobId| index.file(id).ok().flatten().map(|record| record.volume);
+        for id in index.dependencies()?.thin_packs() {
+            let foreign: HashSet<_> =
+                index.bases(&id)?.into_iter().filter(|base| volume(base) != volume(&id)).collect();
+            if !foreign.is_empty()
+                && let Err(error) = self.rebase(id, &foreign)
+            {
+                tracing::warn!(pack = %id, %error, "a pack depends on another disk; the next start tries again");
+            }
+        }
+        Ok(())
     }
 
     /// Makes all packs full if sharing is off.
@@ -234,6 +261,13 @@ impl Repacker {
             (self.catalog.volume(old), self.catalog.path(id, old), plan.extents.bases());
         if let Some(marker) = self.format_marker.as_ref().filter(|_| !bases.is_empty()) {
             marker.mark_thin_packs().at("the format of the data directory")?;
+        }
+        if self.shared.volumes.durability == Durability::Process {
+            // Data that has long been on the disk must not come to depend on an unflushed base.
+            for (base, record) in &plan.ancestors {
+                let path = self.catalog.path(base, record);
+                self.catalog.open_file(base)?.file.sync_all().map_err(lost_write(&path))?;
+            }
         }
         let stored_bytes = file.metadata().at(path)?.blocks() * 512;
         let _guard = self.change_lock.acquire()?;

@@ -69,7 +69,8 @@ impl Store {
         self.0.pins.load()?;
         self.0.spares.load()?;
         self.0.incomplete.load()?;
-        recovery.damaged.extend(self.0.verifier.remove_baseless()?);
+        recovery.damaged.extend(self.0.verifier.remove_baseless(&recovery.damaged)?);
+        self.0.repacker.separate_volumes()?;
         self.0.repacker.expand_unless_sharing()?;
         self.0.incomplete.record_lost(recovery.damaged.iter().copied().collect());
         // The blobs of a quarantined pack or a missing disk are unknown.
@@ -107,7 +108,7 @@ impl Store {
         self.0.catalog.load_usage()?;
         self.0.pins.load()?;
         drop(guard);
-        damaged.extend(self.0.verifier.remove_baseless()?);
+        damaged.extend(self.0.verifier.remove_baseless(&recovery.damaged)?);
         Ok(damaged)
     }
 

@@ -111,14 +111,29 @@ impl Verifier {
         Ok(())
     }
 
-    /// Quarantines the thin packs whose base an index rebuild did not find, and returns them.
-    pub fn remove_baseless(&self) -> Result<Vec<BlobId>, StoreError> {
+    /// Finishes an index rebuild. Quarantines the `damaged` bases that it has kept, and the thin packs whose
+    /// base it did not find. Returns the latter.
+    pub fn remove_baseless(&self, damaged: &[BlobId]) -> Result<Vec<BlobId>, StoreError> {
+        // A full disk must not keep the store from starting.
+        let or_warn = |result: Result<Option<Damage>, StoreError>| {
+            result
+                .inspect_err(|error| tracing::warn!(%error, "cannot remove a damaged pack yet"))
+                .ok()
+                .flatten()
+        };
+        for id in damaged {
+            if let Some(record) = self.catalog.index.file(id)?.filter(|record| record.kind == FileKind::Pack)
+            {
+                or_warn(self.scrub(*id, record, &ScanControl::default()));
+            }
+        }
         let mut removed = Vec::new();
         for id in self.catalog.index.dependencies()?.thin_packs() {
             if let Some(record) = self.catalog.index.file(&id)?
                 && self.catalog.lacks_base(&id)?
             {
-                removed.extend(self.remove_damaged(id, record, Vec::new())?.map(|damage| damage.blob));
+                removed
+                    .extend(or_warn(self.remove_damaged(id, record, Vec::new())).map(|damage| damage.blob));
             }
         }
         Ok(removed)
@@ -168,7 +183,9 @@ impl Verifier {
         let path = self.catalog.path(id, &located.record);
         let mut open = self.catalog.open_located(located)?;
         let mut metadata = open.file.metadata().at(&path)?;
-        if self.catalog.index.verified_stamp(id)? == Some(Stamp::of(&metadata)) {
+        // A thin pack whose footer is unreadable has no extents, and its holes must not pass as content.
+        let has_known_form = metadata.len() == size_bytes || !open.extents.as_slice().is_empty();
+        if has_known_form && self.catalog.index.verified_stamp(id)? == Some(Stamp::of(&metadata)) {
             return Ok((open, true));
         }
         if !fs::metadata(&path).is_ok_and(|path_metadata| path_metadata.ino() == metadata.ino()) {
@@ -296,6 +313,12 @@ impl Verifier {
             return self.quarantine(id, record, pieces);
         }
         let detached = self.repacker.detach(&[id].into())?;
+        if let Some(error) = detached.temporary_error {
+            // A later attempt can still save the dependents. Until then, each read verifies the file.
+            self.catalog.files.close(&id);
+            let _guard = self.change_lock.acquire()?;
+            return self.catalog.index.clear_verified(&id).and(Err(error));
+        }
         let Some(mut damage) = self.quarantine(id, record, pieces)? else { return Ok(None) };
         drop(detached);
         for dependent in self.catalog.index.dependencies()?.dependents(&id) {

@@ -160,6 +160,20 @@ fn damage_to_the_data_index_or_footer_of_a_thin_pack_is_found() {
 }
 
 #[test]
+fn an_index_rebuild_saves_the_dependents_of_a_damaged_base() {
+    let dir = tempdir();
+    let store = open(&dir);
+    let roots = [0, 1].map(|changed| put_tree(&store, &version(changed)));
+    let base = pack_of(&store, roots[0]);
+    drop(store);
+    damage(&dir, base, FILES * (FILE_BYTES + 36));
+    let (store, recovery) = reopen(&dir);
+    assert_eq!((recovery.damaged, store.incomplete_pins().len()), (vec![base], 1));
+    assert!(!pack_path(&dir, base).exists());
+    assert_readable(&store, roots[1]);
+}
+
+#[test]
 fn a_deleted_base_is_never_relied_on() {
     let dir = tempdir();
     let store = open(&dir);

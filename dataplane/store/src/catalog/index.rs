@@ -370,6 +370,11 @@ impl Index {
         self.file(id)?.map_or(Ok(()), |_| self.add(&[], &[(*id, stamp)]))
     }
 
+    /// Marks a file as unverified.
+    pub fn clear_verified(&self, id: &BlobId) -> Result<(), StoreError> {
+        self.write_entries(&[], |tables, txn| tables.verified.delete(txn, id.as_bytes()).map(drop))
+    }
+
     /// Removes files and their pack entries in one transaction.
     pub fn remove(&self, removed: &[IndexEntry]) -> Result<(), StoreError> {
         self.write_entries(removed, |tables, txn| {

@@ -1,7 +1,7 @@
 //! Rebuilds the index from the files after an unclean shutdown.
 
-use std::collections::HashMap;
 use std::collections::hash_map::Entry;
+use std::collections::{HashMap, HashSet};
 use std::fs::{self, File};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
@@ -30,7 +30,7 @@ impl Catalog {
         let entries = self.shared.volumes.on_each_volume(|volume| {
             self.scan(volume, suspect_volumes.contains(&volume.number), &mut damaged, &mut bases)
         })?;
-        let entries = self.deduplicate(entries, suspect_volumes, &bases);
+        let entries = self.deduplicate(entries, suspect_volumes, &damaged, &bases);
         let thin =
             entries.iter().filter_map(|file| Some((file.id, bases.remove(&(file.id, file.record.volume))?)));
         self.index.replace(&entries, &thin.collect::<Vec<_>>())?;
@@ -55,10 +55,20 @@ impl Catalog {
         &self,
         mut volumes: Vec<Vec<IndexEntry>>,
         suspect_volumes: &[u8],
+        damaged: &[BlobId],
         bases: &Bases,
     ) -> Vec<IndexEntry> {
         if volumes.len() == 1 {
             return volumes.remove(0);
+        }
+        let mut usable: HashSet<(BlobId, u8)> =
+            volumes.iter().flatten().map(|file| (file.id, file.record.volume)).collect();
+        // A thin pack is only as good as the bases on its disk.
+        while let Some((thin, _)) = bases.iter().find(|(thin, bases)| {
+            usable.contains(*thin)
+                && bases.iter().any(|base| damaged.contains(base) || !usable.contains(&(*base, thin.1)))
+        }) {
+            usable.remove(thin);
         }
         let mut unique: HashMap<BlobId, IndexEntry> = HashMap::new();
         for mut file in volumes.into_iter().flatten() {
@@ -66,8 +76,10 @@ impl Catalog {
                 Entry::Vacant(vacant) => _ = vacant.insert(file),
                 Entry::Occupied(mut first) => {
                     let is_intact = |IndexEntry { id, record, .. }: &IndexEntry| {
-                        suspect_volumes.contains(&record.volume)
-                            || self.validate_file(id, &self.path(id, record), *record, true).is_ok()
+                        let is_hashed = suspect_volumes.contains(&record.volume) && !damaged.contains(id);
+                        usable.contains(&(*id, record.volume))
+                            && (is_hashed
+                                || self.validate_file(id, &self.path(id, record), *record, true).is_ok())
                     };
                     // Prefer a pack to a loose blob with the same bytes, and a full pack to a thin one.
                     let rank = |IndexEntry { id, record, .. }: &IndexEntry| {
@@ -90,7 +102,8 @@ impl Catalog {
         unique
     }
 
-    /// Returns the intact files of a volume. Quarantines the others and adds them to `damaged`.
+    /// Returns the intact files of a volume. Quarantines the others and adds them to `damaged`. A damaged
+    /// base stays, unverified, until its dependents have copied their intact ranges.
     fn scan(
         &self,
         volume: &Volume,
@@ -99,7 +112,7 @@ impl Catalog {
         bases: &mut Bases,
     ) -> Result<Vec<IndexEntry>, StoreError> {
         let last_used = self.files.last_use_times();
-        let mut entries = Vec::new();
+        let (mut entries, mut rejected) = (Vec::new(), Vec::new());
         for (kind, folder) in folders(&volume.dir) {
             for name in list_dir(&folder)? {
                 let path = folder.join(&name);
@@ -139,12 +152,20 @@ impl Catalog {
                     }
                     Err(error) if is_corruption(&error) => {
                         tracing::error!(blob = %id, %error, "moved a damaged file to quarantine");
-                        self.quarantine(&id, &record)?;
-                        damaged.push(id);
+                        rejected.push(IndexEntry { id, record, contents: Vec::new() });
                     }
                     Err(error) => return Err(error),
                 }
             }
+        }
+        for file in rejected {
+            let id = file.id;
+            if bases.iter().any(|((_, number), bases)| *number == volume.number && bases.contains(&id)) {
+                entries.push(file);
+            } else {
+                self.quarantine(&id, &file.record)?;
+            }
+            damaged.push(id);
         }
         Ok(entries)
     }
