@@ -23,6 +23,9 @@ pub enum Location {
     MovedFrom(PathBuf),
     /// It is another directory.
     Copied,
+    /// It is another directory, and the original at this path is gone: a restored backup, or a move to
+    /// another file system.
+    Orphaned(PathBuf),
 }
 
 impl Location {
@@ -32,12 +35,14 @@ impl Location {
             let text = fs::read(repository.join(LOCATION)).ok()?;
             let mut fields = text.splitn(2, |byte| *byte == b' ');
             let (inode, path) = (fields.next()?, Path::new(OsStr::from_bytes(fields.next()?)));
-            Some(if fs::canonicalize(repository).ok()? == path {
+            Some(if Some(fs::canonicalize(repository).ok()?) == fs::canonicalize(path).ok() {
                 Self::Unchanged
             } else if fs::metadata(repository).ok()?.ino().to_string().as_bytes() == inode {
                 Self::MovedFrom(path.to_owned())
-            } else {
+            } else if path.exists() {
                 Self::Copied
+            } else {
+                Self::Orphaned(path.to_owned())
             })
         };
         compare().unwrap_or(Self::Unchanged)

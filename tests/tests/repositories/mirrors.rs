@@ -78,6 +78,23 @@ fn a_private_mirror_is_current_and_checks_access() {
 }
 
 #[test]
+fn credentials_that_read_a_public_repository_do_not_open_later_private_commits() {
+    let site = Site::start(1, "");
+    let (forge, node) = (Forge::start(&site.cluster.path("forge")), &site.cluster.nodes[0]);
+    site.push("file", b"public");
+    let upstream = forge.url.replace("://", "://m:1@") + "/team/app";
+    node.ok(&["repo", "add", &upstream, "--follow", "--interval", "0s"]);
+    let url = site.url(0, "") + "/info/refs?service=git-upload-pack";
+    let status = || http("GET", &url, &[("Authorization", "Bearer any")], b"").0;
+    assert_eq!(status(), 200);
+    forge.state.lock().admitted = USERS.into();
+    site.push("file", b"private");
+    node.ok(&["repo", "fetch", "team/app"]);
+    forge.state.lock().is_down = true;
+    assert_eq!(status(), 503);
+}
+
+#[test]
 fn organisations_and_first_clones_create_mirrors() {
     let site = Site::start(1, "");
     let (forge, node) = (Forge::start(&site.cluster.path("forge")), &site.cluster.nodes[0]);

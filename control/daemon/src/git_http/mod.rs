@@ -220,6 +220,6 @@ impl Endpoint {
         if fetch.wants.is_empty() {
             return self.processes.respond(invocation).await;
         }
-        self.packs.respond(self.pack_key(request, fetch), &self.processes, invocation).await
+        self.packs.respond(self.pack_key(request, fetch), git, &self.processes, invocation).await
     }
 }

@@ -9,6 +9,7 @@ use std::ops::Range;
 use std::os::unix::fs::FileExt as _;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
 use axum::body::{Body, Bytes};
@@ -17,7 +18,7 @@ use lru::LruCache;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
-use velo_git::RepositoryName;
+use velo_git::{Git, RepositoryName};
 use velo_object::BlobId;
 
 use super::process::{Invocation, Processes};
@@ -55,6 +56,12 @@ struct Entry {
     file: Arc<File>,
     progress: watch::Receiver<Progress>,
     used: Instant,
+}
+
+/// Returns the size of a repository's packs, as an estimate of its largest response.
+fn packed_bytes(git: &Git) -> u64 {
+    let files = std::fs::read_dir(git.dir().join("objects/pack")).into_iter().flatten().flatten();
+    files.filter_map(|file| file.metadata().ok()).map(|metadata| metadata.len()).sum()
 }
 
 impl Entry {
@@ -99,14 +106,21 @@ pub(super) async fn read_chunk(
 pub(super) struct PackCache {
     dir: PathBuf,
     capacity_bytes: u64,
+    /// The estimated size of the responses that are being written.
+    reserved_bytes: AtomicU64,
     metrics: Arc<Metrics>,
     entries: Mutex<LruCache<Key, Entry>>,
 }
 
 impl PackCache {
     pub(super) fn start(dir: PathBuf, capacity_bytes: u64, metrics: Arc<Metrics>) -> Arc<Self> {
-        let cache =
-            Arc::new(Self { dir, capacity_bytes, metrics, entries: Mutex::new(LruCache::unbounded()) });
+        let cache = Arc::new(Self {
+            dir,
+            capacity_bytes,
+            reserved_bytes: AtomicU64::new(0),
+            metrics,
+            entries: Mutex::new(LruCache::unbounded()),
+        });
         let weak = Arc::downgrade(&cache);
         tokio::spawn(async move {
             while weak.upgrade().inspect(|cache| cache.evict()).is_some() {
@@ -135,7 +149,7 @@ impl PackCache {
 
     /// Returns the entry for a key, with a sender if the caller must fill it. Returns `None` if the disk lacks
     /// space or the last attempt failed, so that the cache never keeps a clone from succeeding.
-    fn entry(&self, key: Key) -> Option<(Entry, Option<watch::Sender<Progress>>)> {
+    fn entry(&self, key: Key, estimate: u64) -> Option<(Entry, Option<watch::Sender<Progress>>)> {
         let mut entries = self.entries.lock();
         if let Some(entry) = entries.get_mut(&key) {
             if entry.has_failed() {
@@ -146,12 +160,14 @@ impl PackCache {
             return Some((entry.clone(), None));
         }
         let disk = rustix::fs::statvfs(&self.dir).ok()?;
-        if !(1..=disk.f_bavail.saturating_mul(disk.f_frsize)).contains(&self.capacity_bytes) {
+        let needed = self.capacity_bytes.saturating_add(self.reserved_bytes.load(Relaxed) + estimate);
+        if self.capacity_bytes == 0 || needed > disk.f_bavail.saturating_mul(disk.f_frsize) {
             return None;
         }
         let (sender, progress) = watch::channel(Progress::default());
         let entry =
             Entry { file: Arc::new(tempfile::tempfile_in(&self.dir).ok()?), progress, used: Instant::now() };
+        self.reserved_bytes.fetch_add(estimate, Relaxed);
         entries.put(key, entry.clone());
         Some((entry, Some(sender)))
     }
@@ -159,10 +175,12 @@ impl PackCache {
     pub(super) async fn respond(
         self: &Arc<Self>,
         key: Key,
+        git: &Git,
         processes: &Processes,
         invocation: Invocation,
     ) -> Result<Response, ApiError> {
-        let Some((entry, sender)) = self.entry(key) else {
+        let estimate = packed_bytes(git);
+        let Some((entry, sender)) = self.entry(key, estimate) else {
             self.metrics.git_packs_built.inc();
             return processes.respond(invocation).await;
         };
@@ -176,6 +194,7 @@ impl PackCache {
                         tracing::warn!(%error, "cannot build a shared pack");
                         false
                     });
+                this.reserved_bytes.fetch_sub(estimate, Relaxed);
                 sender.send_modify(|progress| progress.outcome = Some(succeeded));
                 this.evict();
             });

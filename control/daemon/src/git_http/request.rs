@@ -7,6 +7,7 @@ use axum::body::{Body, Bytes};
 use axum::http::request::Parts;
 use axum::http::{StatusCode, header};
 use base64::Engine as _;
+use tokio::sync::{Semaphore, SemaphorePermit};
 use velo_git::{FetchRequest, LfsOid, RepositoryName};
 
 use crate::endpoint::ApiError;
@@ -15,6 +16,21 @@ use crate::endpoint::ApiError;
 const MAX_BODY_BYTES: usize = 32 << 20;
 /// Time after which a client that neither sends nor receives is dropped.
 pub(super) const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// The bytes that all decompressed bodies may take. A client needs only 32 KiB to fill one.
+static DECODED_BYTES: Semaphore = Semaphore::const_new(16 * MAX_BODY_BYTES);
+
+/// A decompressed body with its share of [`DECODED_BYTES`].
+struct DecodedBody {
+    bytes: Box<[u8]>,
+    _permit: Option<SemaphorePermit<'static>>,
+}
+
+impl AsRef<[u8]> for DecodedBody {
+    fn as_ref(&self) -> &[u8] {
+        &self.bytes
+    }
+}
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Service {
@@ -161,10 +177,14 @@ impl GitRequest {
     pub(super) async fn read_decoded(&mut self, body: Body) -> Result<Bytes, ApiError> {
         let mut body = read_body(body).await?;
         if self.parts.headers.remove(header::CONTENT_ENCODING).is_some_and(|coding| coding != "identity") {
+            let mut permit = DECODED_BYTES.acquire_many(MAX_BODY_BYTES as u32).await.map_err(io_error)?;
             let decode = move || {
                 let (decoder, mut decoded) = (flate2::read::GzDecoder::new(&body[..]), Vec::new());
                 match decoder.take(MAX_BODY_BYTES as u64 + 1).read_to_end(&mut decoded) {
-                    Ok(..=MAX_BODY_BYTES) => Ok(Bytes::from(decoded)),
+                    Ok(len @ ..=MAX_BODY_BYTES) => Ok(Bytes::from_owner(DecodedBody {
+                        bytes: decoded.into(),
+                        _permit: permit.split(len),
+                    })),
                     _ => Err(ApiError::invalid("the body is too large, or not valid gzip")),
                 }
             };

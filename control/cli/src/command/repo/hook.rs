@@ -116,6 +116,11 @@ pub fn nodes_of(repository: &Path, output: Output) -> anyhow::Result<Nodes> {
     let watchers = match Location::of(repository) {
         _ if is_copy => Vec::new(),
         Location::Copied => Vec::new(),
+        // A push that is accepted here would silently miss the replicas.
+        Location::Orphaned(path) => anyhow::bail!(
+            "this repository was replicated at {}: link that path to it, or delete its file velo/config to use it without Velo",
+            path.display()
+        ),
         Location::Unchanged => watchers(repository)?,
         Location::MovedFrom(_) => {
             watchers(repository)?.into_iter().filter(|watcher| report_move(watcher, repository)).collect()

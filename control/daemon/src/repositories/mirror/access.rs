@@ -2,7 +2,8 @@
 //!
 //! Each admission is stored as a *grant* under a keyed hash of the credentials, and counts while the forge is
 //! down. A refusal deletes it. The grant of anonymous callers holds only for the head at which it was given,
-//! because the repository may have become private before its next push.
+//! because the repository may have become private before its next push. Callers of a public repository share
+//! this grant, because their admission proves nothing about their credentials.
 
 use std::num::NonZeroUsize;
 use std::sync::Arc;
@@ -66,7 +67,10 @@ impl Grant {
 /// Sends the first request of a clone. In protocol version 2 its response is short.
 async fn probe(upstream: &Upstream, authorization: Option<HeaderValue>) -> Verdict {
     let mut request = client().get(upstream.resource_url("info/refs?service=git-upload-pack"));
+    // A caller can provoke its own rate limit, so that must not count as an outage.
+    let mut rate_limited = Verdict::Unknown;
     if let Some(authorization) = authorization {
+        rate_limited = Verdict::Refused(StatusCode::TOO_MANY_REQUESTS);
         request = request.header(AUTHORIZATION, authorization);
     }
     let Ok(mut response) = request.header("git-protocol", "version=2").timeout(PROBE_TIMEOUT).send().await
@@ -79,8 +83,9 @@ async fn probe(upstream: &Upstream, authorization: Option<HeaderValue>) -> Verdi
         .is_some_and(|kind| kind.as_bytes().starts_with(b"application/x-git-upload-pack-advertisement"));
     let verdict = match status.as_u16() {
         200 if is_git => Verdict::Admitted,
-        403 if headers.contains_key(RETRY_AFTER) => Verdict::Unknown,
-        408 | 429 | 500.. => Verdict::Unknown,
+        403 if headers.contains_key(RETRY_AFTER) => rate_limited,
+        429 => rate_limited,
+        408 | 500.. => Verdict::Unknown,
         403 | 404 => Verdict::Refused(status),
         // This includes a redirect to a login page.
         _ => Verdict::Refused(StatusCode::UNAUTHORIZED),
@@ -145,9 +150,42 @@ impl Access {
             return verdict;
         }
         let (this, upstream) = (Arc::clone(self), upstream.clone());
-        self.probes
-            .run(key, async move { this.record(key, head, probe(&upstream, authorization).await).await })
-            .await
+        let check = async move {
+            let verdict = this.decide(&upstream, authorization, head).await;
+            match verdict {
+                Verdict::Admitted | Verdict::Remembered => {
+                    this.sessions.lock().put(key, (Instant::now(), head, verdict))
+                }
+                Verdict::Refused(_) | Verdict::Unknown => this.sessions.lock().pop(&key),
+            };
+            verdict
+        };
+        self.probes.run(key, check).await
+    }
+
+    /// Queries the forge, and applies the caller's own grant or the public one.
+    async fn decide(
+        &self,
+        upstream: &Upstream,
+        authorization: Option<HeaderValue>,
+        head: Option<BlobId>,
+    ) -> Verdict {
+        let (key, public_key) = (self.key(upstream, authorization.as_ref()), self.key(upstream, None));
+        let public_head = self.head(upstream);
+        let verdict = probe(upstream, authorization).await;
+        if key != public_key && self.grant(&key).await.is_none() {
+            match verdict {
+                Verdict::Unknown => return self.record(public_key, public_head, verdict).await,
+                Verdict::Admitted => {
+                    let public = self.record(public_key, public_head, probe(upstream, None).await).await;
+                    if !matches!(public, Verdict::Refused(_)) {
+                        return verdict;
+                    }
+                }
+                Verdict::Remembered | Verdict::Refused(_) => {}
+            }
+        }
+        self.record(key, head, verdict).await
     }
 
     /// Updates the grant from the forge's verdict, or the verdict from the grant.
@@ -164,12 +202,6 @@ impl Access {
                 tracing::warn!(%error, "cannot store the forge's decision about a caller");
             }
         }
-        match verdict {
-            Verdict::Admitted | Verdict::Remembered => {
-                self.sessions.lock().put(key, (Instant::now(), head, verdict))
-            }
-            Verdict::Refused(_) | Verdict::Unknown => self.sessions.lock().pop(&key),
-        };
         verdict
     }
 
