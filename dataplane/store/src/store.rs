@@ -108,7 +108,7 @@ impl Store {
         self.0.catalog.load_usage()?;
         self.0.pins.load()?;
         drop(guard);
-        damaged.extend(self.0.verifier.remove_baseless(&recovery.damaged)?);
+        damaged.extend(self.0.verifier.remove_baseless(&damaged)?);
         Ok(damaged)
     }
 

@@ -43,7 +43,7 @@ fn stored_files(store: &Store, dir: &TempDir) -> u64 {
     let listed = store.list(None, 1000).expect("index");
     assert_eq!(
         store.usage().expect("usage").used_bytes,
-        listed.iter().map(|(_, stat)| stat.stored_bytes).sum()
+        listed.iter().map(|(_, stat)| stat.stored_bytes).sum::<u64>()
     );
     let packs = fs::read_dir(dir.path().join("packs")).expect("a folder").flatten();
     packs.map(|entry| entry.metadata().expect("exists").blocks() * 512).sum::<u64>() / FILE_BYTES
