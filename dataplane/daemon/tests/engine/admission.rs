@@ -24,7 +24,8 @@ fn a_waiting_job_does_not_block_others() {
         let blob = a.put(&content(seed, 100_000));
         b.complete(b.pull_blob(blob, &[a.id]));
     }
-    assert_eq!(b.handle().status(waits).expect("it runs").state, JobState::Waiting);
+    // A job with queued blobs counts as running while others progress.
+    b.wait_for(waits, |status| status.state == JobState::Waiting);
 }
 
 #[test]
