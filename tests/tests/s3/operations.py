@@ -171,3 +171,9 @@ for source_name in BUCKETS:
         check_copies(source_name, destination_name)
 check_multipart_checksums()
 check_many_open_uploads()
+
+# Older clients cannot reuse a connection on which they have waited for `100 Continue` in vain.
+expecting = client(first)
+expecting.meta.events.register("before-send.s3", lambda request, **_: request.headers.update(Expect=b"100-continue"))
+response = expecting.put_object(**at("velo", "empty"), Body=b"")
+assert response["ResponseMetadata"]["HTTPHeaders"].get("connection") == "close"

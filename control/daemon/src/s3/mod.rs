@@ -41,7 +41,7 @@ use std::sync::Arc;
 use axum::Router;
 use axum::body::Body;
 use axum::extract::State;
-use axum::http::{HeaderMap, HeaderName, Method, Uri, header};
+use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, Uri, header};
 use axum::response::{IntoResponse, Response};
 use percent_encoding::percent_decode_str;
 
@@ -162,7 +162,16 @@ async fn handle(
     headers: HeaderMap,
     body: Body,
 ) -> Response {
-    endpoint.handle(method, &uri, headers, body).await.unwrap_or_else(IntoResponse::into_response)
+    let expects_continue = headers.contains_key(header::EXPECT);
+    let is_empty = headers.get(header::CONTENT_LENGTH).is_some_and(|length| length == "0");
+    let mut response =
+        endpoint.handle(method, &uri, headers, body).await.unwrap_or_else(IntoResponse::into_response);
+    // hyper sends `100 Continue` only when a body is read. Without it, older versions of botocore apply this
+    // status to the next response of the connection, and lose its headers.
+    if expects_continue && (is_empty || !response.status().is_success()) {
+        response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
+    }
+    response
 }
 
 fn not_implemented(action: &str) -> S3Error {
