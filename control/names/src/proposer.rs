@@ -98,7 +98,7 @@ struct Prepared {
 }
 
 enum Plan {
-    Finish(RefState),
+    Finish(Box<RefState>),
     Propose(Box<Message<Request>>),
 }
 
@@ -196,7 +196,7 @@ impl<'a> Proposer<'a> {
         let prepared = self.prepare(term, nodes, quorum).await?;
         let plan = self.plan(&replica.refs.lock(), &prepared)?;
         let request = match plan {
-            Plan::Finish(state) => return Ok(state),
+            Plan::Finish(state) => return Ok(*state),
             Plan::Propose(request) => *request,
         };
         let state = request.proposals[0].state.clone();
@@ -289,7 +289,7 @@ impl<'a> Proposer<'a> {
         let is_undecided = |proposal: &Proposal| !base.is_some_and(|base| is_decided(proposal, base));
         for own in self.outstanding.iter().filter(|own| !is_undecided(own)) {
             if base.and_then(|base| base.includes(&own.state.current)).ok_or(WriteError::Unknown)? {
-                return Ok(Plan::Finish(own.state.clone()));
+                return Ok(Plan::Finish(Box::new(own.state.clone())));
             }
         }
         self.outstanding.retain(is_undecided);
@@ -323,7 +323,11 @@ impl<'a> Proposer<'a> {
             return Ok(propose(successor(base.current.id(), base.current.value().written_ms)?));
         }
         let Some(Write { change, .. }) = self.write else {
-            return base.cloned().map(Plan::Finish).ok_or_else(|| RefError::Absent(name.to_string()).into());
+            return base
+                .cloned()
+                .map(Box::new)
+                .map(Plan::Finish)
+                .ok_or_else(|| RefError::Absent(name.to_string()).into());
         };
         refs.check_change(change)?;
         // With equal times, two copies of this change on different branches are recognised as one.

@@ -72,7 +72,7 @@ impl OutstandingReads {
     }
 
     pub(crate) fn insert(&mut self, tag: Tag, node: Option<NodeId>, blob: BlobId, purpose: ReadPurpose) {
-        self.reads.insert(tag, OutstandingRead { node, blob, purpose: purpose, fabric: None });
+        self.reads.insert(tag, OutstandingRead { node, blob, purpose, fabric: None });
     }
 
     pub(crate) fn get(&self, tag: Tag) -> Option<&OutstandingRead> {
