@@ -34,6 +34,7 @@ pub fn remedy(error: &io::Error) -> &'static str {
         Some(libc::ENOTCONN | libc::ECONNABORTED | libc::ESTALE) => {
             ": the file system has lost its server; mount it again"
         }
+        Some(libc::EIO) => ": see `dmesg`; if a network file system has lost its server, mount it again",
         _ => "",
     }
 }
