@@ -166,8 +166,8 @@ fn rate(datagram: usize, lossless: bool, protection: Protection, seconds: f64) -
 /// Measures each datagram size, with the settings for lossless and for lossy ports.
 pub(super) fn rows(report: &mut Report, rounds: usize, quick: bool) {
     const KINDS: [(&str, bool, Protection); 3] = [
-        ("lossless, trusted", true, Protection::MacKeys),
-        ("trusted", false, Protection::MacKeys),
+        ("lossless, trusted", true, Protection::Trusted),
+        ("trusted", false, Protection::Trusted),
         ("sealed", false, packets::SEALED),
     ];
     let seconds = if quick { 0.2 } else { 1.0 };

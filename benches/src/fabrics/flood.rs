@@ -28,7 +28,7 @@ pub(super) fn row(report: &mut Report, rounds: usize, quick: bool) -> anyhow::Re
     let captured = Recording::default();
     let port = || packets::udp(Side::loopback()).map(|port| RecordingPort::new(port, captured.clone()));
     let (mut server, mut reader) =
-        packets::pair(port()?, port()?, &region, Protection::MacKeys, DATAGRAM_BYTES)?;
+        packets::pair(port()?, port()?, &region, Protection::Trusted, DATAGRAM_BYTES)?;
     let live = reader.local();
     let stop = AtomicBool::new(false);
     let (mut at_closed, mut at_live, mut ratios, mut sent) = (Vec::new(), Vec::new(), Vec::new(), 0);

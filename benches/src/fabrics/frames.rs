@@ -20,7 +20,7 @@ const BATCH: usize = 64;
 /// Measures data frames of each size and a credit frame, with each kind of protection.
 pub(super) fn rows(report: &mut Report) {
     let protections = [
-        ("trusted", Protection::MacKeys),
+        ("trusted", Protection::Trusted),
         ("AES-128-GCM", Protection::Sealed(Cipher::Aes128Gcm)),
         ("ChaCha20-Poly1305", Protection::Sealed(Cipher::ChaCha20Poly1305)),
     ];

@@ -69,11 +69,11 @@ impl Contender {
 /// Datagram size that fits one Ethernet frame.
 const SMALL: usize = 1_472;
 const LARGEST: Contender =
-    packets("udp trusted, the datagrams that the path carries", Protection::MacKeys, DATAGRAM_MAX_BYTES);
-const SEGMENTED: Contender = packets("udp trusted, GSO", Protection::MacKeys, SMALL);
+    packets("udp trusted, the datagrams that the path carries", Protection::Trusted, DATAGRAM_MAX_BYTES);
+const SEGMENTED: Contender = packets("udp trusted, GSO", Protection::Trusted, SMALL);
 const ON_LOOPBACK: [Contender; 6] = [
     TCP,
-    packets("udp trusted, GSO of 1472-byte datagrams", Protection::MacKeys, SMALL),
+    packets("udp trusted, GSO of 1472-byte datagrams", Protection::Trusted, SMALL),
     LARGEST,
     LARGEST.warm("udp trusted, the datagrams that the path carries, memory as warm as iperf3's"),
     packets("udp sealed, GSO of 1472-byte datagrams", packets::SEALED, SMALL),

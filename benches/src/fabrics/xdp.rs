@@ -60,7 +60,7 @@ pub(super) fn rows(report: &mut Report, rounds: usize, quick: bool) -> anyhow::R
             lost.push(rate.lost * 100.0);
             drop((a, b));
             let bytes = ((rate.gbit_per_s / 2.0 * 125e6 * time.as_secs_f64()) as u64 >> 20).max(16) << 20;
-            for (protection, rates) in [(Protection::MacKeys, &mut trusted), (packets::SEALED, &mut sealed)] {
+            for (protection, rates) in [(Protection::Trusted, &mut trusted), (packets::SEALED, &mut sealed)] {
                 let (mut server, mut reader) =
                     packets::pair(open(&link.a)?, open(&link.b)?, &source, protection, datagram_bytes)?;
                 let paths = [packets::PATH];

@@ -53,7 +53,7 @@ fn a_flood_does_no_harm() {
     let rounds = if full { 10_000_000 / ROUND } else { 200_000 / ROUND };
     let recording = Recording::default();
     let port = || RecordingPort::new(udp("127.0.0.1:0"), recording.clone());
-    let mut pair = Pair::over(port(), port(), Protection::MacKeys, options());
+    let mut pair = Pair::over(port(), port(), Protection::Trusted, options());
     let content = noise(1, 24 * MIB);
     let blob = pair.b_source.add(&content, &[]);
     pair.connect(1);

@@ -82,7 +82,7 @@ fn address(number: u8) -> SocketAddr {
 pub fn run(input: &[u8]) {
     let mut input = Input(input);
     let protection = match input.byte() % 2 {
-        0 => Protection::MacKeys,
+        0 => Protection::Trusted,
         _ => Protection::Sealed(Cipher::ChaCha20Poly1305),
     };
     let mut harness = Harness::new(protection);

@@ -380,7 +380,7 @@ pub enum Request {
     /// Returns those of the blobs that a job or a [`Request::Hold`] protects. [`Response::Ids`].
     Held(Vec<BlobId>),
     /// From control: sets the blobs that a deferred job will leave out. After its start, the list can only
-    /// shrink, and is emptied if no [`Request::Preparing`] arrives for 10 seconds. [`Response::Done`].
+    /// shrink, and is emptied if no [`Request::ReportPreparation`] arrives for 10 seconds. [`Response::Done`].
     Withhold(JobId, Vec<(BlobId, Withholding)>),
     /// From control: ends a job with an error. [`Response::Done`].
     FailJob(JobId, Error),

@@ -30,7 +30,7 @@ fn packet(port: DpdkPort, work: Workload, is_sender: bool) -> PacketFabric<Ether
     let options = EndpointOptions { seed: u64::from(is_sender), ..EndpointOptions::default() };
     let mut packet =
         PacketFabric::new(ether, Box::new(InlineSource::new(region)), options).expect("no descriptor");
-    let protection = if work == Workload::Sealed { SEALED } else { Protection::MacKeys };
+    let protection = if work == Workload::Sealed { SEALED } else { Protection::Trusted };
     let role = if is_sender { Role::Accepter } else { Role::Dialler };
     packet.add_path(path(role, remote, protection, datagram_max_bytes)).expect("its first path");
     packet

@@ -302,7 +302,7 @@ impl PacketKind {
 impl From<PathProtection> for seal::Protection {
     fn from(protection: PathProtection) -> Self {
         match protection {
-            PathProtection::Trusted => Self::MacKeys,
+            PathProtection::Trusted => Self::Trusted,
             PathProtection::Aes128Gcm => Self::Sealed(seal::Cipher::Aes128Gcm),
             PathProtection::ChaCha20Poly1305 => Self::Sealed(seal::Cipher::ChaCha20Poly1305),
         }

@@ -80,7 +80,7 @@ pub fn run_role(role: &[String]) {
     );
     let ether = ether.expect("an address and a prefix");
     let protection = match protection.as_str() {
-        "trusted" => Protection::MacKeys,
+        "trusted" => Protection::Trusted,
         _ => Protection::Sealed(Cipher::Aes128Gcm),
     };
     let name = format!("{}, frames of {frame}, {loss} % lost", device.split('/').next().unwrap_or(device));

@@ -16,7 +16,7 @@
 //! - No memory is remotely writable. Only the lease pool is remotely readable, and it only holds content that
 //!   every member may read.
 //! - Leased memory is reused only after the device has [`Revoked`](verbs::Event::Revoked) the lease or the
-//!   queue pair is [`Gone`](verbs::Event::Gone), never because time has passed. If a queue pair cannot be
+//!   queue pair is [`Destroyed`](verbs::Event::Destroyed), never because time has passed. If a queue pair cannot be
 //!   destroyed, its memory is never reused.
 //! - Remote keys are only sent over queue pairs, which are negotiated within an authenticated session.
 //! - The destination buffer of a READ belongs to the device until the READ is reported.

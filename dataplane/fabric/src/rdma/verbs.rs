@@ -81,7 +81,7 @@ pub enum Event<'a> {
         result: Result<(), WorkError>,
     },
     /// A lease no longer gives access. Reported exactly once for each accepted [`Verbs::revoke`], unless the
-    /// queue pair is [`Gone`](Self::Gone) first.
+    /// queue pair is [`Destroyed`](Self::Destroyed) first.
     Revoked {
         /// The queue pair.
         qp: QueuePair,

@@ -45,7 +45,7 @@ pub enum PreambleError {
     Replayed(u64),
 }
 
-/// The fields of a preamble. They are unauthenticated until [`check`](Self::check).
+/// The fields of a preamble. They are unauthenticated until [`check`](Self::verify).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Preamble {
     /// The node that opens the stream.

@@ -23,10 +23,10 @@ fn open(end: &End, ipv6: bool, offload: bool) -> Udp {
 fn both_sides_get_the_right_bytes_with_5_percent_loss_and_without() {
     for (mtu, loss, protection, ipv6) in [
         (1500, 0.0, AES, false),
-        (1500, 0.05, Protection::MacKeys, true),
-        (9000, 0.0, Protection::MacKeys, true),
+        (1500, 0.05, Protection::Trusted, true),
+        (9000, 0.0, Protection::Trusted, true),
         (9000, 0.05, AES, false),
-        (65_535, 0.05, Protection::MacKeys, false),
+        (65_535, 0.05, Protection::Trusted, false),
     ] {
         let Some(link) = link_or_skip(mtu, "transfers over udp between namespaces") else { return };
         let faults = Faults { loss, ..Faults::default() };

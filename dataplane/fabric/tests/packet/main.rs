@@ -99,7 +99,7 @@ fn missing_content_is_refused_without_closing_the_path() {
 
 #[test]
 fn a_read_that_cannot_be_posted_comes_back() {
-    let mut pair = Pair::new(Protection::MacKeys);
+    let mut pair = Pair::new(Protection::Trusted);
     let blob = pair.b_source.add(&noise(5, 1000), &[]);
     assert!(pair.a.post_read(1, pair.read(1, blob, 0, 1)).is_err(), "no such path");
     pair.connect(1);
@@ -217,7 +217,7 @@ fn closing_notifies_both_sides() {
 
 #[test]
 fn a_path_with_much_to_do_does_not_starve_another() {
-    for protection in [Protection::MacKeys, AES] {
+    for protection in [Protection::Trusted, AES] {
         let mut pair = Pair::new(protection);
         let blob = pair.b_source.add(&noise(8, 24 * MIB), &[]);
         pair.connect(1);
@@ -276,7 +276,7 @@ fn little_memory_for_serving_is_shared_by_many_reads() {
 #[test]
 fn a_worker_may_sleep_on_the_descriptor() {
     use rustix::event::{PollFd, PollFlags, Timespec, poll};
-    for protection in [Protection::MacKeys, AES] {
+    for protection in [Protection::Trusted, AES] {
         let mut pair =
             Pair::with(protection, EndpointOptions { stall_timeout: Duration::from_secs(30), ..options() });
         let content = noise(11, 40 * MIB);
@@ -357,7 +357,7 @@ fn a_flood_disables_wakeups() {
 
 #[test]
 fn content_that_cannot_be_read_is_refused_and_the_path_goes_on() {
-    for protection in [Protection::MacKeys, AES] {
+    for protection in [Protection::Trusted, AES] {
         let mut pair = Pair::new(protection);
         let content = noise(12, 3 * MIB);
         let blob = pair.b_source.add(&content, &[]);

@@ -19,7 +19,7 @@ use crate::support::{A, B, Source};
 
 pub const AES: Protection = Protection::Sealed(Cipher::Aes128Gcm);
 pub const PROTECTIONS: [Protection; 3] =
-    [Protection::MacKeys, AES, Protection::Sealed(Cipher::ChaCha20Poly1305)];
+    [Protection::Trusted, AES, Protection::Sealed(Cipher::ChaCha20Poly1305)];
 
 /// Long enough that a busy machine does not make a stall.
 pub fn options() -> EndpointOptions {

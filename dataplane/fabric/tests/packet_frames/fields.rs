@@ -9,7 +9,7 @@ use crate::{DATA, PROTECTIONS, frames, messages, pair};
 
 #[test]
 fn every_bad_field_of_a_header() {
-    let (mut dialler, _) = pair(Protection::MacKeys);
+    let (mut dialler, _) = pair(Protection::Trusted);
     for (kind, good) in frames(&mut dialler.sealer) {
         Header::parse(&good).unwrap();
         let cases: &[(usize, u8, Reject)] = &[

@@ -15,7 +15,7 @@ fn golden_packets() {
         let name = match protection {
             Protection::Sealed(Cipher::Aes128Gcm) => "aes-128-gcm",
             Protection::Sealed(Cipher::ChaCha20Poly1305) => "chacha20-poly1305",
-            Protection::MacKeys => "trusted",
+            Protection::Trusted => "trusted",
         };
         let (mut dialler, mut accepter) = pair(protection);
         for (from, sealer) in [("dialler", &mut dialler.sealer), ("accepter", &mut accepter.sealer)] {
@@ -47,7 +47,7 @@ fn open(golden: &str) {
                     .collect();
                 let opened = opener.open(&mut bytes).expect("golden");
                 assert_eq!((opened.number, opened.newest), (number, true));
-                let token = protection == Protection::MacKeys && number == 1;
+                let token = protection == Protection::Trusted && number == 1;
                 assert_eq!(
                     opened.auth_strength,
                     if token { AuthStrength::Token } else { AuthStrength::Strong }

@@ -14,7 +14,7 @@ use velo_object::BlobId;
 pub(crate) const PROTECTIONS: [Protection; 3] = [
     Protection::Sealed(Cipher::Aes128Gcm),
     Protection::Sealed(Cipher::ChaCha20Poly1305),
-    Protection::MacKeys,
+    Protection::Trusted,
 ];
 pub(crate) const NAME: PathName<'static> =
     PathName { fabric: "udp", dialler: 0x0102_0304, accepter: 0xa1a2_a3a4 };

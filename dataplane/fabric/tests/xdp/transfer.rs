@@ -15,11 +15,11 @@ fn both_sides_get_the_right_bytes_with_5_percent_loss_and_without() {
     let subject = "transfers over xdp";
     for (mtu, loss, protection, ipv6) in [
         (1500, 0.0, AES, false),
-        (1500, 0.05, Protection::MacKeys, false),
+        (1500, 0.05, Protection::Trusted, false),
         (1500, 0.05, AES, true),
-        (9000, 0.0, Protection::MacKeys, true),
+        (9000, 0.0, Protection::Trusted, true),
         (9000, 0.05, AES, false),
-        (65_535, 0.05, Protection::MacKeys, false),
+        (65_535, 0.05, Protection::Trusted, false),
     ] {
         let Some(link) = link_or_skip(mtu, subject) else { return };
         let Some(a) = open_or_skip(&link.a, address(&link.a, ipv6), subject) else { return };

@@ -62,7 +62,7 @@ impl Transfer {
             up: link,
             datagram_max_bytes: 1_472,
             paced: false,
-            protection: Protection::MacKeys,
+            protection: Protection::Trusted,
             window_max_bytes: limits::WINDOW_MAX_BYTES,
             stall_timeout: Duration::from_secs(5),
             queue_target: Duration::from_micros(100),

@@ -122,7 +122,7 @@ fn every_field_of_plain_frames_is_shown() {
     let folder = tempfile::tempdir().unwrap();
     let of_ipv6 = |host| SocketAddr::from(([0xfd00, 0, 0, 0, 0, 0, 0, host], 7_000));
     for (from, to) in [(address(1), address(2)), (of_ipv6(1), of_ipv6(2)), (address(1), of_ipv6(2))] {
-        let frames = frames(Protection::MacKeys);
+        let frames = frames(Protection::Trusted);
         let file = capture(folder.path(), from, to, &frames);
         let output = tshark(
             &file,
@@ -270,7 +270,7 @@ fn other_traffic_is_not_dissected() {
         return;
     }
     let folder = tempfile::tempdir().unwrap();
-    let good = &frames(Protection::MacKeys)[0];
+    let good = &frames(Protection::Trusted)[0];
     let mut others = vec![b"GET / HTTP/1.1 and what else there is to say".to_vec(), good[..56].to_vec()];
     for (at, value) in [(0, 0x21), (0, 0x15), (0, 0x10), (1, 4), (2, 1), (8, 0)] {
         let mut other = good.clone();
@@ -296,7 +296,7 @@ fn a_port_is_captured_both_ways() {
     let mut far = ports.pop().unwrap();
     let mut near = Capture::new(ports.pop().unwrap(), BufWriter::new(File::create(&path).unwrap())).unwrap();
     assert_eq!((near.local(), near.name(), near.caps()), (address(1), "sim", near.port().caps()));
-    let [data, control, ..] = frames(Protection::MacKeys);
+    let [data, control, ..] = frames(Protection::Trusted);
     for (frame, outwards) in [(&data, true), (&control, false)] {
         let mut once = Some(());
         let to = address(if outwards { 2 } else { 1 });
@@ -369,7 +369,7 @@ fn the_script_declares_what_it_shows() {
     let declared: BTreeSet<&str> =
         script.split('"').filter(|text| text.starts_with("velo.") && *text != "velo.malformed").collect();
     let folder = tempfile::tempdir().unwrap();
-    let all = [frames(Protection::MacKeys), frames(Protection::Sealed(Cipher::Aes128Gcm))].concat();
+    let all = [frames(Protection::Trusted), frames(Protection::Sealed(Cipher::Aes128Gcm))].concat();
     let path = capture(folder.path(), address(1), address(2), &all);
     let fields: Vec<&str> = declared.into_iter().collect();
     let output = tshark(&path, &fields);

@@ -33,7 +33,7 @@ pub struct EndpointOptions {
     /// The target queueing delay. A higher value fills fast or jittery paths better, and a lower one delays
     /// other traffic less.
     pub queue_target: Duration,
-    /// The seed for nonces in simulations. [`Packet`](crate::packet::Packet) uses a random key instead.
+    /// The seed for nonces in simulations. [`Packet`](crate::packet::PacketFabric) uses a random key instead.
     pub seed: u64,
 }
 

@@ -55,7 +55,7 @@ pub enum Protection {
     /// Encrypted and authenticated.
     Sealed(Cipher),
     /// No encryption, for trusted networks. Control frames have a MAC, and DATA frames a token and checksums.
-    MacKeys,
+    Trusted,
 }
 
 /// An AEAD.
@@ -83,7 +83,7 @@ pub(super) fn derive(
         let kind: &[u8] = match protection {
             Protection::Sealed(Cipher::Aes128Gcm) => b"aes-128-gcm",
             Protection::Sealed(Cipher::ChaCha20Poly1305) => b"chacha20-poly1305",
-            Protection::MacKeys => b"trusted",
+            Protection::Trusted => b"trusted",
         };
         let info = HkdfInfo {
             label: [kind, label],
@@ -93,7 +93,7 @@ pub(super) fn derive(
         let secret = info.expand(&root);
         match protection {
             Protection::Sealed(cipher) => DirectionKeys::Sealed(Box::new(Generation::new(cipher, 0, secret))),
-            Protection::MacKeys => DirectionKeys::Trusted(MacKeys::new(&secret)),
+            Protection::Trusted => DirectionKeys::Trusted(MacKeys::new(&secret)),
         }
     };
     match role {

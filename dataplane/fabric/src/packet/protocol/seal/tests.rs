@@ -69,7 +69,7 @@ fn rejects_non_adjacent_key_generations() {
 /// A frame behind the replay window is rejected even with a valid tag.
 #[test]
 fn a_packet_behind_the_window_is_refused() {
-    for protection in [Protection::Sealed(Cipher::Aes128Gcm), Protection::MacKeys] {
+    for protection in [Protection::Sealed(Cipher::Aes128Gcm), Protection::Trusted] {
         let (mut sealer, mut opener) = pair(protection);
         let [mut old, mut in_window] = [frame(&mut sealer), frame(&mut sealer)];
         sealer.number = REPLAY_WINDOW_PACKETS;
@@ -98,7 +98,7 @@ fn a_forgery_updates_no_key() {
 
 #[test]
 fn all_frames_are_rejected_beyond_the_integrity_limit() {
-    for protection in [Protection::Sealed(Cipher::ChaCha20Poly1305), Protection::MacKeys] {
+    for protection in [Protection::Sealed(Cipher::ChaCha20Poly1305), Protection::Trusted] {
         let (mut sealer, mut opener) = pair(protection);
         opener.set_forgeries(FORGERIES_MAX - 1);
         opener.open(&mut frame(&mut sealer)).unwrap();
@@ -111,7 +111,7 @@ fn all_frames_are_rejected_beyond_the_integrity_limit() {
 
 #[test]
 fn packet_numbers_do_not_wrap() {
-    for protection in [Protection::Sealed(Cipher::Aes128Gcm), Protection::MacKeys] {
+    for protection in [Protection::Sealed(Cipher::Aes128Gcm), Protection::Trusted] {
         let (mut sealer, _) = pair(protection);
         sealer.number = u64::MAX;
         let mut buffer = [0; 100];
@@ -128,7 +128,7 @@ fn an_omitted_checksum_is_accepted_only_if_allowed() {
     for (allowed, with_checksum, damaged) in
         [(false, true, false), (true, true, true), (true, false, false), (false, false, false)]
     {
-        let (mut sealer, mut opener) = pair(Protection::MacKeys);
+        let (mut sealer, mut opener) = pair(Protection::Trusted);
         if allowed {
             opener.allow_omitted_checksum();
         }
@@ -161,7 +161,7 @@ fn an_omitted_checksum_is_accepted_only_if_allowed() {
 /// Only plain DATA frames support scatter receive.
 #[test]
 fn only_plain_data_frames_can_be_scattered() {
-    for protection in [Protection::MacKeys, Protection::Sealed(Cipher::Aes128Gcm)] {
+    for protection in [Protection::Trusted, Protection::Sealed(Cipher::Aes128Gcm)] {
         let (mut sealer, mut opener) = pair(protection);
         assert_eq!(opener.open_scattered(&mut frame(&mut sealer), 5).unwrap_err(), Reject::Length.into());
     }
