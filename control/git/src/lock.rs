@@ -6,7 +6,7 @@ use std::fs;
 use std::os::unix::ffi::OsStringExt as _;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 
 use rustix::io::Errno;
 
@@ -26,15 +26,19 @@ const INITIAL_PID_NAMESPACE: &str = "pid:[4026531836]";
 /// Maximum nesting depth of refs.
 const MAX_DEPTH: u32 = 64;
 
+fn modified(lock: &Path) -> Option<SystemTime> {
+    fs::metadata(lock).and_then(|file| file.modified()).ok()
+}
+
 fn age(lock: &Path) -> Option<Duration> {
-    fs::metadata(lock).and_then(|file| file.modified()).ok()?.elapsed().ok()
+    modified(lock)?.elapsed().ok()
 }
 
 /// Returns whether a lock's timestamp is in the future because the clock was set back. Its age is then
 /// unknown.
 fn is_from_the_future(lock: &Path) -> bool {
-    let modified = fs::metadata(lock).and_then(|file| file.modified());
-    modified.is_ok_and(|modified| modified.elapsed().is_err_and(|ahead| ahead.duration() >= STALE_AGE))
+    modified(lock)
+        .is_some_and(|modified| modified.elapsed().is_err_and(|ahead| ahead.duration() >= STALE_AGE))
 }
 
 /// Collects the lock files below a directory.
@@ -62,19 +66,20 @@ pub(crate) fn all_processes_visible(dir: &Path) -> bool {
 /// Long-running Git commands that change no refs.
 const READ_ONLY_COMMANDS: [&str; 3] = ["upload-pack", "git-upload-pack", "pack-objects"];
 
-/// Returns the age of a process.
-fn process_age(process: &Path) -> Option<Duration> {
+/// Returns the start time of a process. A delay in this function makes it earlier, never later.
+fn start_time(process: &Path) -> Option<SystemTime> {
     let stat = fs::read_to_string(process.join("stat")).ok()?;
     // The program name in parentheses may contain any character.
     let start: f64 = stat.rsplit_once(") ")?.1.split(' ').nth(19)?.parse().ok()?;
-    let now = rustix::time::clock_gettime(rustix::time::ClockId::Boottime);
+    let now = SystemTime::now();
+    let uptime = rustix::time::clock_gettime(rustix::time::ClockId::Boottime);
     let start = Duration::from_secs_f64(start / rustix::param::clock_ticks_per_second() as f64);
-    Some(Duration::try_from(now).ok()?.saturating_sub(start))
+    now.checked_sub(Duration::try_from(uptime).ok()?.saturating_sub(start))
 }
 
-/// Returns the age of the oldest Git process that may be changing refs in a repository. It cannot hold a lock
-/// older than itself.
-fn oldest_git_age(dir: &Path) -> Option<Duration> {
+/// Returns the start time of the oldest Git process that may be changing refs in a repository. It cannot hold
+/// a lock older than itself.
+fn oldest_git_start(dir: &Path) -> Option<SystemTime> {
     let inode = |path: &Path| fs::metadata(path).map(|file| (file.dev(), file.ino()));
     let repository_inode = inode(dir).ok();
     let may_hold_locks = |process: &Path| {
@@ -108,7 +113,7 @@ fn oldest_git_age(dir: &Path) -> Option<Duration> {
     };
     let processes = fs::read_dir("/proc").into_iter().flatten().flatten().map(|process| process.path());
     let git_processes = processes.filter(|process| may_hold_locks(process));
-    git_processes.map(|process| process_age(&process).unwrap_or(Duration::MAX)).max()
+    git_processes.map(|process| start_time(&process).unwrap_or(SystemTime::UNIX_EPOCH)).min()
 }
 
 /// The state of a lock file.
@@ -122,14 +127,13 @@ enum LockState {
     Abandoned,
 }
 
-/// Classifies a lock, given the age of the oldest Git process in the repository.
-fn classify(lock: &Path, oldest_process: Option<Duration>, min_age: Duration) -> LockState {
-    match age(lock) {
-        Some(age)
-            if oldest_process.is_some_and(|running| age <= running.saturating_add(TIMESTAMP_TOLERANCE)) =>
-        {
-            LockState::PossiblyHeld
-        }
+/// Classifies a lock, given the start time of the oldest Git process in the repository.
+fn classify(lock: &Path, oldest_process: Option<SystemTime>, min_age: Duration) -> LockState {
+    let Some(modified) = modified(lock) else { return LockState::PossiblyHeld };
+    if oldest_process.is_some_and(|start| modified >= start - TIMESTAMP_TOLERANCE) {
+        return LockState::PossiblyHeld;
+    }
+    match modified.elapsed().ok() {
         Some(age) if age >= min_age => LockState::Abandoned,
         Some(_) => LockState::Recent,
         None if oldest_process.is_none()
@@ -149,7 +153,7 @@ fn remove_abandoned_locks(dir: &Path, min_age: Duration) -> usize {
     if locks.is_empty() {
         return 0;
     }
-    let oldest_process = oldest_git_age(dir);
+    let oldest_process = oldest_git_start(dir);
     locks.retain(|lock| classify(lock, oldest_process, min_age) == LockState::Abandoned);
     locks.iter().filter(|lock| fs::remove_file(lock).is_ok()).count()
 }
@@ -157,7 +161,7 @@ fn remove_abandoned_locks(dir: &Path, min_age: Duration) -> usize {
 fn remove_when_stale(dir: &Path, mut locks: Vec<PathBuf>, wait: impl FnOnce()) {
     let (start, mut wait) = (Instant::now(), Some(wait));
     loop {
-        let oldest_process = oldest_git_age(dir);
+        let oldest_process = oldest_git_start(dir);
         locks.retain(|lock| match classify(lock, oldest_process, STALE_AGE) {
             LockState::PossiblyHeld => false,
             LockState::Recent => true,
@@ -247,7 +251,6 @@ impl<'a> RefLocks<'a> {
 mod tests {
     use std::fs::File;
     use std::process::{Child, Command, Stdio};
-    use std::time::SystemTime;
 
     use super::*;
 
@@ -271,7 +274,7 @@ mod tests {
             .expect("created")
             .set_modified(SystemTime::now() + STALE_AGE_IF_HIDDEN)
             .expect("owned by the test");
-        assert_eq!(classify(&lock, Some(STALE_AGE), STALE_AGE), LockState::PossiblyHeld);
+        assert_eq!(classify(&lock, Some(SystemTime::now()), STALE_AGE), LockState::PossiblyHeld);
         assert_eq!(
             classify(&lock, None, STALE_AGE) == LockState::Abandoned,
             all_processes_visible(dir.path())
@@ -284,7 +287,8 @@ mod tests {
     impl FakeGit {
         fn new(dir: &Path, arguments: &[&str]) -> Self {
             let program = dir.join("git-held");
-            fs::copy("/bin/sleep", &program).expect("a program");
+            // A copy cannot be executed while the child of another test has inherited its descriptor.
+            std::os::unix::fs::symlink("/bin/sleep", &program).expect("a program");
             let child = Command::new(&program).args(arguments).current_dir(dir).stdin(Stdio::null()).spawn();
             let child = child.expect("the process is running");
             // The kernel updates the process name shortly after the spawn.
