@@ -66,7 +66,8 @@ impl Serve for FaultyServe {
         let end = (range.end as usize).min(from.len());
         let bytes =
             from.get(range.start as usize..end).filter(|bytes| !bytes.is_empty()).ok_or(Refusal::NotHere)?;
-        if description == ReadKind::Blob
+        let is_piece = description != ReadKind::Outboard;
+        if is_piece
             && self
                 .left
                 .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(1))
@@ -74,7 +75,7 @@ impl Serve for FaultyServe {
         {
             return Err(Refusal::Refused);
         }
-        if let (Some(pause), ReadKind::Blob) = (self.pause, description) {
+        if is_piece && let Some(pause) = self.pause {
             let mut next = self.next.lock();
             let now = Instant::now();
             if now < *next {
