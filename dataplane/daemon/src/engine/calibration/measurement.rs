@@ -2,9 +2,9 @@
 //! clock.
 //!
 //! Networks differ: some limit the rate of UDP, and some cards offload segmentation only for TCP. So the two
-//! alternate, in pairs of short time slices. A slice counts only if reads were outstanding throughout. The
-//! result is UDP unless TCP is clearly faster. Until there is a result TCP is used, because it copies less,
-//! and nearly all cards offload it.
+//! alternate, in pairs of short time slices. A slice pauses while no reads are outstanding, because on a fast
+//! network a transfer can be shorter than a slice. The result is UDP unless TCP is clearly faster. Until
+//! there is a result TCP is used, because it copies less, and nearly all cards offload it.
 
 use velo_config::Fabric;
 use velo_object::PIECE_BYTES;
@@ -58,6 +58,9 @@ struct Slice {
     fabric: Fabric,
     /// Start of the measurement. Earlier bytes are ignored.
     start_us: u64,
+    /// Time of the last arrival, unless the node has been idle since.
+    last_arrival_us: Option<u64>,
+    busy_us: u64,
     bytes: u64,
     other_fabric_bytes: u64,
 }
@@ -77,7 +80,10 @@ impl Calibration {
     pub(super) fn record(&mut self, now: u64, fabric: Fabric, bytes: u64) {
         let Self::Measuring(trial) = self else { return };
         trial.received_bytes += bytes;
-        if let Some(slice) = trial.slice.as_mut().filter(|slice| now > slice.start_us) {
+        if let Some(slice) = trial.slice.as_mut().filter(|slice| now > slice.start_us)
+            && let Some(previous) = slice.last_arrival_us.replace(now)
+        {
+            slice.busy_us += now.saturating_sub(previous);
             *(if fabric == slice.fabric { &mut slice.bytes } else { &mut slice.other_fabric_bytes }) += bytes;
         }
     }
@@ -86,16 +92,18 @@ impl Calibration {
     pub(super) fn tick(&mut self, now: u64, busy: bool) -> Option<Rates> {
         let Self::Measuring(trial) = self else { return None };
         if !busy || trial.received_bytes < WARMUP_BYTES {
-            trial.slice = None;
+            if let Some(slice) = &mut trial.slice {
+                slice.last_arrival_us = None;
+            }
             return None;
         }
-        if let Some(Slice { start_us, bytes, other_fabric_bytes: other_bytes, .. }) = trial.slice {
+        if let Some(Slice { busy_us, bytes, other_fabric_bytes: other_bytes, .. }) = trial.slice {
             let total_bytes = bytes + other_bytes;
-            if now < start_us + SLICE_US || total_bytes < SLICE_BYTES {
+            if busy_us < SLICE_US || total_bytes < SLICE_BYTES {
                 return None;
             }
             if other_bytes * 5 <= total_bytes {
-                trial.rates.push(total_bytes * 1_000_000 / (now - start_us));
+                trial.rates.push(total_bytes * 1_000_000 / busy_us);
                 trial.invalid_slices = 0;
             } else {
                 trial.invalid_slices += 1;
@@ -113,7 +121,14 @@ impl Calibration {
             return Some(pairs[SLICE_PAIRS / 2]);
         }
         let fabric = if trial.rates.len().is_multiple_of(2) { Fabric::Udp } else { Fabric::Tcp };
-        trial.slice = Some(Slice { fabric, start_us: now + SETTLE_US, bytes: 0, other_fabric_bytes: 0 });
+        trial.slice = Some(Slice {
+            fabric,
+            start_us: now + SETTLE_US,
+            last_arrival_us: None,
+            busy_us: 0,
+            bytes: 0,
+            other_fabric_bytes: 0,
+        });
         None
     }
 }
@@ -128,7 +143,7 @@ mod tests {
         let mut calibration = Calibration::Measuring(Trial::default());
         for tick in 1..=600 {
             let (fabric, rate) = network(tick, calibration.preferred_fabric());
-            for step in 0..10 {
+            for step in (0..10).filter(|_| rate > 0) {
                 calibration.record((tick - 1) * 100_000 + (step + 1) * 10_000, fabric, rate * 10_000);
             }
             calibration.tick(tick * 100_000, rate > 0);
@@ -158,7 +173,7 @@ mod tests {
 
     #[test]
     fn pauses_and_brief_slowdowns_do_not_affect_the_result() {
-        let paused = run(|tick, fabric| (fabric, if tick % 9 == 0 { 0 } else { 1000 }));
+        let paused = run(|tick, fabric| (fabric, if tick % 3 == 0 { 0 } else { 1000 }));
         assert!(matches!(paused, Calibration::Done(Rates { udp: 1_000_000_000, tcp: 1_000_000_000 })));
         let disturbed =
             run(|tick, fabric| (fabric, if tick < 10 && fabric == Fabric::Udp { 500 } else { 1000 }));
