@@ -82,6 +82,11 @@ pub enum RepositoryAction {
         /// Its size.
         size_bytes: u64,
     },
+    /// Sends a Git LFS file of the local copy to the primary.
+    PushLfs {
+        /// Its SHA-256.
+        oid: String,
+    },
 }
 
 /// Result of a [`RepositoryAction`].

@@ -34,6 +34,18 @@ fn the_git_port_serves_ci() {
         site.push("large.bin", &[byte; 200_000]);
         site.git(&format!("clone --filter=blob:none {url} partial{byte}"));
         assert!(site.read(&format!("partial{byte}/large.bin")) == [byte; 200_000]);
+
+        // No push follows this upload.
+        fs::write(site.path("work/unpushed.bin"), [byte; 1000]).expect("written");
+        site.git("-C work add unpushed.bin");
+        let pointer = site.git("-C work show :unpushed.bin");
+        let oid = &pointer.split_once("sha256:").expect("a pointer").1[..64];
+        site.git(&format!("-C work lfs push --object-id origin {oid}"));
+        assert!(
+            site.read(&format!("forge/team/app.git/lfs/objects/{}/{}/{oid}", &oid[..2], &oid[2..4]))
+                == [byte; 1000]
+        );
+        site.git("-C work rm --force unpushed.bin");
     }
     assert!(site.git("-C partial2 rev-list --objects --missing=print HEAD").contains('?'));
     let oid = site.git("-C work lfs ls-files --long");

@@ -13,12 +13,14 @@ use tokio::io::AsyncWriteExt as _;
 use tokio::time::timeout;
 use velo_git::{Git, LfsOid, LfsPointer, LfsStore};
 
+use super::body::{IDLE_TIMEOUT, read_body};
 use super::forward::Forwarder;
 use super::packs::read_chunk;
-use super::request::{GitRequest, IDLE_TIMEOUT, io_error, read_body};
+use super::request::{GitRequest, io_error};
 use crate::endpoint::range::{RequestedRange, parse_range};
 use crate::endpoint::sendfile::SendfileQueue;
 use crate::endpoint::{ApiError, base_url};
+use crate::repositories::Repositories;
 use crate::repositories::mirror::{LFS_JSON, Mirrors, Upstream};
 
 /// Maximum number of files in a batch. Clients send 100.
@@ -51,7 +53,7 @@ impl Batch {
         Ok(Self { is_upload: batch["operation"] == "upload", body, files })
     }
 
-    fn render(&self, git: &Git, request: &GitRequest) -> Bytes {
+    fn render(&self, request: &GitRequest, has_file: impl Fn(LfsOid) -> bool) -> Bytes {
         let base = base_url(&request.parts.headers) + request.parts.uri.path().trim_end_matches("batch");
         let describe = |file: &LfsPointer| {
             let mut object = json!({ "oid": file.oid.to_string(), "size": file.size_bytes });
@@ -59,7 +61,7 @@ impl Batch {
             if !request.header("authorization").is_empty() {
                 action["header"] = json!({ "Authorization": request.header("authorization") });
             }
-            match (self.is_upload, LfsStore::new(git).path(file.oid).exists()) {
+            match (self.is_upload, has_file(file.oid)) {
                 (true, true) => {}
                 (true, false) => object["actions"] = json!({ "upload": action }),
                 (false, true) => object["actions"] = json!({ "download": action }),
@@ -74,8 +76,21 @@ impl Batch {
             .into()
     }
 
-    pub(super) fn respond(&self, git: &Git, request: &GitRequest) -> Response {
-        ([(header::CONTENT_TYPE, LFS_JSON)], self.render(git, request)).into_response()
+    pub(super) async fn respond(
+        &self,
+        repositories: &Repositories,
+        git: &Git,
+        request: &GitRequest,
+    ) -> Result<Response, ApiError> {
+        let exists = |oid| LfsStore::new(git).path(oid).exists();
+        // A file that is here but not in the log can be left from an upload that did not reach the primary.
+        let body = if self.is_upload && self.files.iter().any(|file| exists(file.oid)) {
+            let logged = repositories.logged_lfs_files(&request.name).await?;
+            self.render(request, |oid| exists(oid) && logged.contains_key(&oid))
+        } else {
+            self.render(request, exists)
+        };
+        Ok(([(header::CONTENT_TYPE, LFS_JSON)], body).into_response())
     }
 
     /// Fetches the files of a mirror first, and sends white space meanwhile. If that fails, the forge responds.
@@ -95,7 +110,7 @@ impl Batch {
             {
                 return body;
             }
-            self.render(&git, &request)
+            self.render(&request, |oid| LfsStore::new(&git).path(oid).exists())
         });
         let chunks = stream::unfold(Some(result), |result| async {
             let mut result = result?;
@@ -135,8 +150,8 @@ pub(super) fn download(git: &Git, oid: LfsOid, request: &GitRequest) -> Result<R
         .map_err(io_error)
 }
 
-/// Verifies and stores a file. The push that follows replicates it.
-pub(super) async fn upload(git: Git, oid: LfsOid, body: Body) -> Result<Response, ApiError> {
+/// Verifies and stores a file.
+pub(super) async fn upload(git: Git, oid: LfsOid, body: Body) -> Result<(), ApiError> {
     let mut file = tokio::fs::File::from_std(tempfile::tempfile_in(git.dir()).map_err(io_error)?);
     let (mut chunks, mut size_bytes) = (body.into_data_stream(), 0);
     while let Some(chunk) = timeout(IDLE_TIMEOUT, chunks.next()).await.map_err(ApiError::invalid)? {
@@ -147,6 +162,5 @@ pub(super) async fn upload(git: Git, oid: LfsOid, body: Body) -> Result<Response
     file.flush().await.map_err(io_error)?;
     let file = file.into_std().await;
     let inserted = tokio::task::spawn_blocking(move || LfsStore::new(&git).insert(oid, &file, 0, size_bytes));
-    inserted.await.map_err(io_error)?.map_err(ApiError::invalid)?;
-    Ok(StatusCode::OK.into_response())
+    inserted.await.map_err(io_error)?.map_err(ApiError::invalid)
 }

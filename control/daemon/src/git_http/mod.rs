@@ -3,6 +3,7 @@
 //! Reads are served from the local copy. For a mirror, the forge gets all writes, and all reads that the copy
 //! cannot serve with current data.
 
+mod body;
 mod forward;
 mod lfs;
 mod packs;
@@ -100,10 +101,14 @@ impl Endpoint {
             Route::LfsBatch => {
                 let batch = lfs::Batch::read(&mut request, body).await?;
                 request.check_token(&repositories.settings, batch.is_upload)?;
-                Ok(batch.respond(&git, &request))
+                batch.respond(repositories, &git, &request).await
             }
             Route::LfsDownload(oid) => lfs::download(&git, oid, &request),
-            Route::LfsUpload(oid) => lfs::upload(git, oid, body).await,
+            Route::LfsUpload(oid) => {
+                lfs::upload(git, oid, body).await?;
+                repositories.forward_lfs_file(&request.name, oid).await?;
+                Ok(StatusCode::OK.into_response())
+            }
             Route::LfsOther | Route::Webhook => Err(ApiError::not_found("Git LFS locks are not supported")),
         }
     }

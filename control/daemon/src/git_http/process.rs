@@ -14,7 +14,8 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio::time::timeout;
 use velo_git::Git;
 
-use super::request::{GitRequest, IDLE_TIMEOUT, Service, io_error};
+use super::body::IDLE_TIMEOUT;
+use super::request::{GitRequest, Service, io_error};
 use crate::endpoint::ApiError;
 
 const MAX_PROCESSES: usize = 32;

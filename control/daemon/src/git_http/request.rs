@@ -1,36 +1,13 @@
 //! Parses the requests of the Git endpoint, and checks their tokens.
 
-use std::io::Read as _;
-use std::time::Duration;
-
 use axum::body::{Body, Bytes};
 use axum::http::request::Parts;
 use axum::http::{StatusCode, header};
 use base64::Engine as _;
-use tokio::sync::{Semaphore, SemaphorePermit};
 use velo_git::{FetchRequest, LfsOid, RepositoryName};
 
+use super::body::{gunzip, read_body};
 use crate::endpoint::ApiError;
-
-/// Maximum size of a body that is read into memory, enough for 600,000 wanted objects.
-const MAX_BODY_BYTES: usize = 32 << 20;
-/// Time after which a client that neither sends nor receives is dropped.
-pub(super) const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
-
-/// The bytes that all decompressed bodies may take. A client needs only 32 KiB to fill one.
-static DECODED_BYTES: Semaphore = Semaphore::const_new(16 * MAX_BODY_BYTES);
-
-/// A decompressed body with its share of [`DECODED_BYTES`].
-struct DecodedBody {
-    bytes: Box<[u8]>,
-    _permit: Option<SemaphorePermit<'static>>,
-}
-
-impl AsRef<[u8]> for DecodedBody {
-    fn as_ref(&self) -> &[u8] {
-        &self.bytes
-    }
-}
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Service {
@@ -107,11 +84,6 @@ pub(super) fn io_error(error: impl ToString) -> ApiError {
     ApiError::new(StatusCode::INTERNAL_SERVER_ERROR, "io", error)
 }
 
-pub(super) async fn read_body(body: Body) -> Result<Bytes, ApiError> {
-    let read = tokio::time::timeout(IDLE_TIMEOUT, axum::body::to_bytes(body, MAX_BODY_BYTES)).await;
-    read.map_err(ApiError::invalid)?.map_err(ApiError::invalid)
-}
-
 /// A request without its body.
 pub(super) struct GitRequest {
     pub(super) parts: Parts,
@@ -177,18 +149,7 @@ impl GitRequest {
     pub(super) async fn read_decoded(&mut self, body: Body) -> Result<Bytes, ApiError> {
         let mut body = read_body(body).await?;
         if self.parts.headers.remove(header::CONTENT_ENCODING).is_some_and(|coding| coding != "identity") {
-            let mut permit = DECODED_BYTES.acquire_many(MAX_BODY_BYTES as u32).await.map_err(io_error)?;
-            let decode = move || {
-                let (decoder, mut decoded) = (flate2::read::GzDecoder::new(&body[..]), Vec::new());
-                match decoder.take(MAX_BODY_BYTES as u64 + 1).read_to_end(&mut decoded) {
-                    Ok(len @ ..=MAX_BODY_BYTES) => Ok(Bytes::from_owner(DecodedBody {
-                        bytes: decoded.into(),
-                        _permit: permit.split(len),
-                    })),
-                    _ => Err(ApiError::invalid("the body is too large, or not valid gzip")),
-                }
-            };
-            body = tokio::task::spawn_blocking(decode).await.map_err(io_error)??;
+            body = tokio::task::spawn_blocking(move || gunzip(&body)).await.map_err(io_error)??;
         }
         self.parts.headers.insert(header::CONTENT_LENGTH, body.len().into());
         Ok(body)

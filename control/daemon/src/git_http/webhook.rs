@@ -7,7 +7,8 @@ use axum::body::Body;
 use axum::http::StatusCode;
 use axum::response::{IntoResponse as _, Response};
 
-use super::request::{GitRequest, matches_secret, read_body};
+use super::body::read_body;
+use super::request::{GitRequest, matches_secret};
 use crate::endpoint::ApiError;
 use crate::repositories::Repositories;
 

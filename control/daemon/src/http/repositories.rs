@@ -161,6 +161,10 @@ pub(super) async fn remove(
     Ok(last_status)
 }
 
+fn parse_lfs_oid(text: &str) -> Result<LfsOid, ApiError> {
+    LfsOid::parse(text).ok_or_else(|| ApiError::invalid("`oid` must be a SHA-256 in hexadecimal"))
+}
+
 pub(super) async fn run_action(
     State(app): State<App>,
     path: Result<Path<String>, PathRejection>,
@@ -189,12 +193,14 @@ pub(super) async fn run_action(
             reply.tree = Some(tree.to_string());
         }
         RepositoryAction::FetchLfs { oid, size_bytes } => {
-            let oid = LfsOid::parse(&oid)
-                .ok_or_else(|| ApiError::invalid("`oid` must be a SHA-256 in hexadecimal"))?;
+            let oid = parse_lfs_oid(&oid)?;
             reply.path = Some(local_path(services, &name)?);
             if let Some(upstream) = &upstream {
                 mirrors.fetch_lfs_files(upstream, vec![LfsPointer { oid, size_bytes }]).await?;
             }
+        }
+        RepositoryAction::PushLfs { oid } => {
+            services.repositories.forward_lfs_file(&name, parse_lfs_oid(&oid)?).await?;
         }
         RepositoryAction::Change { phase, process, changes } => {
             services.repositories.handle_transaction(&name, Transaction { phase, process, changes }).await?;

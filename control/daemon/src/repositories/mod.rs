@@ -59,12 +59,13 @@ mod takeover;
 mod tests;
 mod transaction;
 
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
 use velo_api::Severity;
-use velo_git::{Acknowledgement, CONFLICTS, ObjectIndex, Oid, RefChange, RepositoryName};
+use velo_git::{Acknowledgement, CONFLICTS, LfsFile, LfsOid, ObjectIndex, Oid, RefChange, RepositoryName};
 use velo_object::NodeId;
 use velo_proto::payloads::{CopyStatus, RepositoryRequest, RepositoryResponse};
 
@@ -439,6 +440,33 @@ impl Repositories {
         problems.extend(self.integrity.check_objects(&repository).await?);
         problems.extend(lfs::verify(&self.follower.store, &repository, head.primary).await?);
         Ok(problems)
+    }
+
+    /// Returns the Git LFS files that are replicated.
+    pub(crate) async fn logged_lfs_files(
+        &self,
+        name: &RepositoryName,
+    ) -> Result<BTreeMap<LfsOid, LfsFile>, RepositoryError> {
+        let (head, repository) = (self.heads.get(name)?, self.registry.get_or_insert(name));
+        let mut log = repository.log.lock().await;
+        self.follower.ensure_loaded(&repository, &mut log, head).await?;
+        self.follower.store.logged_lfs_files(&log).await
+    }
+
+    /// Makes sure that the primary has a Git LFS file that a client has uploaded to the local copy.
+    pub(crate) async fn forward_lfs_file(
+        &self,
+        name: &RepositoryName,
+        oid: LfsOid,
+    ) -> Result<(), RepositoryError> {
+        let head = self.heads.get(name)?;
+        if head.primary == self.node {
+            return Ok(());
+        }
+        if !self.settings.forward_pushes {
+            return Err(self.heads.not_primary(name, head.primary));
+        }
+        self.offers.forward_lfs_file(&self.registry.get_or_insert(name), head, oid).await
     }
 
     /// Returns a warning if a checkout of the default branch would lack Git LFS files.

@@ -1,4 +1,5 @@
-//! Offers: changes that a replica sends to the primary. They are forwarded pushes or conflict refs.
+//! Offers: changes that a replica sends to the primary. They are forwarded pushes, Git LFS files or conflict
+//! refs.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -7,8 +8,8 @@ use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 use velo_git::{
-    CONFLICTS, Oid, Quarantine, RefChange, Refs, RepositoryName, Update, VerifiedUpdate, is_reserved,
-    symbolic_refs,
+    CONFLICTS, LfsFile, LfsOid, LfsStore, Oid, Quarantine, RefChange, Refs, RepositoryName, Update,
+    VerifiedUpdate, is_reserved, symbolic_refs,
 };
 use velo_object::{BlobId, NodeId};
 use velo_proto::payloads::{RepositoryRequest, RepositoryResponse};
@@ -125,9 +126,11 @@ impl Offers {
         log: &Log,
         head: Head,
         changes: Vec<RefChange>,
+        uploads: Vec<LfsFile>,
     ) -> Result<BlobId, RepositoryError> {
         let last = log.last.as_ref().ok_or_else(|| RepositoryError::NoLocalCopy(repository.name.clone()))?;
-        let (pack, lfs_files) = self.exporter.pack_changes(repository, log, &changes).await?;
+        let (pack, mut lfs_files) = self.exporter.pack_changes(repository, log, &changes).await?;
+        lfs_files.extend(uploads);
         let (sequence, predecessors) = (last.update.sequence + 1, log.predecessors());
         let update = Update {
             epoch: head.epoch,
@@ -162,10 +165,49 @@ impl Offers {
             let mut changes: Vec<RefChange> =
                 changes.iter().map(change).filter(|change| change.old != change.new).collect();
             changes.sort_by(|one, other| one.name.cmp(&other.name));
-            self.write_offer(repository, &log, head, resolve_symbolic(&log.refs, changes)).await?
+            self.write_offer(repository, &log, head, resolve_symbolic(&log.refs, changes), Vec::new()).await?
         };
-        let request = RepositoryRequest::Push(name.clone(), offer);
         let guard = ForwardGuard::new(repository, key, PUSH_TIMEOUT);
+        let last = self.push(name, head, offer).await?;
+        // With an outdated head, this node would revert the change that Git is about to make.
+        self.heads.wait_for(name, last, head.primary).await?;
+        // Git reports the outcome soon, unless it is killed.
+        guard.leave_to_git(CALL_TIMEOUT);
+        Ok(())
+    }
+
+    /// Sends the primary a Git LFS file, as a push that changes no ref. The primary logs it with the push
+    /// that needs it, or in its next scan.
+    pub(super) async fn forward_lfs_file(
+        &self,
+        repository: &LocalRepository,
+        head: Head,
+        oid: LfsOid,
+    ) -> Result<(), RepositoryError> {
+        let git = repository.git.clone();
+        let stored = blocking(move || LfsStore::new(&git).open(oid)).await?;
+        let uploads = self.exporter.store_lfs_files(&repository.name, stored.into_iter().collect()).await?;
+        if uploads.is_empty() {
+            return Err(RepositoryError::Refused(format!(
+                "the Git LFS file {oid} is missing or damaged on this node: run `velo repo verify`"
+            )));
+        }
+        let offer = {
+            let mut log = repository.log.lock().await;
+            self.follower.ensure_loaded(repository, &mut log, head).await?;
+            self.write_offer(repository, &log, head, Vec::new(), uploads).await?
+        };
+        self.push(&repository.name, head, offer).await.map(drop)
+    }
+
+    /// Has the primary apply an offer. Returns the id of its last update.
+    async fn push(
+        &self,
+        name: &RepositoryName,
+        head: Head,
+        offer: BlobId,
+    ) -> Result<BlobId, RepositoryError> {
+        let request = RepositoryRequest::Push(name.clone(), offer);
         let result = self.client.request(head.primary, request, PUSH_TIMEOUT).await;
         let refused = |reason| {
             RepositoryError::Refused(format!(
@@ -176,11 +218,7 @@ impl Offers {
         let RepositoryResponse::Head(last) = result.map_err(refused)? else {
             return Err(refused("unexpected response".to_owned()));
         };
-        // With an outdated head, this node would revert the change that Git is about to make.
-        self.heads.wait_for(name, last, head.primary).await?;
-        // Git reports the outcome soon, unless it is killed.
-        guard.leave_to_git(CALL_TIMEOUT);
-        Ok(())
+        Ok(last)
     }
 
     /// Sends the primary the conflict refs of this node that are not in the log.
@@ -202,7 +240,7 @@ impl Offers {
             if changes.is_empty() {
                 return Ok(());
             }
-            self.write_offer(repository, &log, head, changes).await?
+            self.write_offer(repository, &log, head, changes, Vec::new()).await?
         };
         let kept = self
             .client
@@ -258,6 +296,9 @@ impl Offers {
         }
         self.store.fetch_content(name, "a pack", update.content(), &[from]).await?;
         self.store.install_lfs_files(&repository.git, &update.lfs_files).await?;
+        if update.changes.is_empty() {
+            return Ok(self.heads.head_as_primary(name)?.id);
+        }
         let pack = match update.pack {
             Some(pack) => {
                 let (file, offset_bytes) = self.store.open_blob(pack.blob).await?;

@@ -75,5 +75,8 @@ fn upload(control: &Control, route: &str, oid: LfsOid, path: &str) -> anyhow::Re
     }
     let (git, file) =
         (Git::new(view.path.context("this node has no copy of the repository")?), File::open(path)?);
-    Ok(LfsStore::new(&git).insert(oid, &file, 0, file.metadata()?.len())?)
+    LfsStore::new(&git).insert(oid, &file, 0, file.metadata()?.len())?;
+    let _: RepositoryActionReply =
+        control.post_long(route, &RepositoryAction::PushLfs { oid: oid.to_string() })?;
+    Ok(())
 }
