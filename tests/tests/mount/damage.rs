@@ -57,11 +57,19 @@ fn a_new_open_gives_the_original_after_a_damaged_file_has_left_the_store() {
         for is_scrubbed in [true, false] {
             let mount_point =
                 MountPoint::new(&cluster, &format!("mounted-{}-{is_scrubbed}", arguments.len()));
-            let Some(pid) = mount(node, &mount_point, arguments) else { return };
-            wait_until("the file is stored", || node.socket().open(blob, false).is_ok());
-            damage_silently(node, blob, 5);
             let is_original = || fs::read(mount_point.0.join("file")).expect("readable") == original;
-            assert!(!is_original(), "the damage leaves no trace");
+            // The node repairs the damage if it is hashing the file at that moment.
+            let mut attempts = 0..5;
+            let pid = loop {
+                attempts.next().expect("the damage leaves no trace");
+                let Some(pid) = mount(node, &mount_point, arguments) else { return };
+                wait_until("the file is stored", || node.socket().open(blob, false).is_ok());
+                damage_silently(node, blob, 5);
+                if !is_original() {
+                    break pid;
+                }
+                stop(pid, &mount_point);
+            };
             if is_scrubbed {
                 assert_eq!(node.run(&["verify"]).status.code(), Some(5));
             } else {
