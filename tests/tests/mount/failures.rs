@@ -53,9 +53,7 @@ fn waiting_readers_end_when_the_holder_or_all_processes_of_the_mount_are_killed(
     assert!(reason.contains("Input/output error"), "{reason}");
 
     let reader = waiting_reader(&cluster.nodes[1], &long.0.join("second"), &source.join("second"));
-    for process in standby_of(serving).into_iter().chain([serving]) {
-        kill_process(process, Signal::KILL).expect("it runs");
-    }
+    kill_mount(serving, &long.0);
     let reason = end_of(reader).expect_err("nobody serves it");
     assert!(reason.contains("connection abort") || reason.contains("not connected"), "{reason}");
     wait_until("its processes have ended", || !long.has_processes());
@@ -102,15 +100,22 @@ fn standby_of(serving: Pid) -> Option<Pid> {
     first()
 }
 
+/// Kills all processes of the mount that contains `path`, and waits until the kernel has disconnected it.
+fn kill_mount(serving: Pid, path: &Path) {
+    let standby = standby_of(serving);
+    // A running process would replace its standby.
+    kill_process(serving, Signal::STOP).expect("it runs");
+    for process in standby.into_iter().chain([serving]) {
+        kill_process(process, Signal::KILL).expect("it exists");
+    }
+    // The kernel can open a directory without a request, but it never caches `statfs`.
+    wait_until("the mount is dead", || rustix::fs::statfs(path).is_err());
+}
+
 /// Returns whether a file uses passthrough. Kills the mount's processes to find out.
 fn reads_directly(serving: Pid, file: &Path) -> bool {
     let open = File::open(file).expect("a mounted file");
-    let successor = standby_of(serving).expect("it waits");
-    for process in [successor, serving] {
-        kill_process(process, Signal::KILL).expect("it runs");
-    }
-    // The kernel never caches `statfs`.
-    wait_until("the mount is dead", || rustix::fs::statfs(file).is_err());
+    kill_mount(serving, file);
     open.read_at(&mut [0; 8], 1 << 20).is_ok()
 }
 
@@ -290,11 +295,7 @@ fn a_read_that_cannot_be_served_fails_and_a_dead_mount_is_replaced() {
 
     // Killing both processes leaves a dead mount. Files that are open with passthrough stay readable.
     let open = File::open(mount_point.0.join("here")).expect("a mounted file");
-    if let Some(successor) = standby_of(first) {
-        kill_process(successor, Signal::KILL).expect("it waits");
-    }
-    kill_process(first, Signal::KILL).expect("it runs");
-    wait_until("the mount is dead", || fs::read_dir(&mount_point.0).is_err());
+    kill_mount(first, &mount_point.0);
     let mut buffer = [0; 8];
     if open.read_at(&mut buffer, 1 << 20).is_ok() {
         assert_eq!(buffer, fs::read(source.join("here")).expect("a file")[1 << 20..][..8]);
