@@ -328,6 +328,21 @@ impl Node {
                 let _ = kill_process_group(pid, Signal::KILL);
             }
             let _ = child.wait();
+            self.wait_for_locks();
+        }
+    }
+
+    /// Waits until the killed daemons have released the data directory. One that is in a system call such as
+    /// `fsync` outlives its supervisor. Does not panic, because `drop` calls it.
+    fn wait_for_locks(&self) {
+        let deadline = Instant::now() + TIMEOUT;
+        for name in ["data/store/LOCK", "data/run/control.lock"] {
+            let Ok(file) = fs::File::open(self.dir.join(name)) else { continue };
+            while matches!(file.try_lock(), Err(fs::TryLockError::WouldBlock)) && Instant::now() < deadline {
+                std::thread::sleep(Duration::from_millis(5));
+            }
+            // A child that another thread is spawning may hold a copy of the descriptor.
+            let _ = file.unlock();
         }
     }
 

@@ -297,7 +297,8 @@ fn a_lost_pinned_file_is_reported_until_it_returns() {
     let verified = node.run(&["verify"]);
     assert_eq!(verified.status.code(), Some(5));
     assert!(String::from_utf8_lossy(&verified.stdout).contains(text(&large)), "{verified:?}");
-    assert_eq!([tier(0, 0), tier(1, 2)], ["part", "part"]);
+    assert_eq!(tier(0, 0), "part");
+    wait_until("the peer reports the loss", || tier(1, 2) == "part");
 
     // A transfer that waits for the file gets it.
     let dest = cluster.path("dest");
@@ -307,7 +308,8 @@ fn a_lost_pinned_file_is_reported_until_it_returns() {
     assert!(get.wait().expect("a child process").success());
     assert_same(&source, &dest);
     node.ok(&["verify"]);
-    assert_eq!([tier(0, 0), tier(1, 2)], ["has", "has"]);
+    assert_eq!(tier(0, 0), "has");
+    wait_until("the peer reports the content", || tier(1, 2) == "has");
 }
 
 #[test]

@@ -260,7 +260,9 @@ fn two_runs_write_to_one_destination() {
 
 #[test]
 fn content_that_a_concurrent_run_removes_is_fetched_again() {
-    let cluster = Cluster::start(2);
+    // The limit leaves the other thread time to remove the pack.
+    let extra = "[net.limits]\ndownload = \"100Mbit/s\"\n".to_owned();
+    let cluster = Cluster::start_with(2, &velo_tests::Settings { extra, ..Default::default() });
     let source = cluster.path("source");
     many_files(&source, 1, 50, 10_000);
     random_file(&source.join("large"), 2, 64 << 20);

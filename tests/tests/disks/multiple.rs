@@ -121,8 +121,11 @@ fn pinned_and_replicated_content_of_a_failed_disk_is_fetched_again() {
 
     disks[1].fail();
     wait_until("the node notices it by itself", || node.counter("store_lost_total") > 0);
-    wait_until("all is fetched again", || node.counter("store_incomplete_pins") == 0);
-    assert_eq!((node.counter("store_pinned_bytes"), node.velod_pid()), (pinned_bytes, velod));
+    let is_complete = |node: &Node| {
+        node.counter("store_incomplete_pins") == 0 && node.counter("store_pinned_bytes") == pinned_bytes
+    };
+    wait_until("all is fetched again", || is_complete(node));
+    assert_eq!(node.velod_pid(), velod);
     assert_eq!([1, 2, 3].map(|disk| disk_metric(node, "failed", disk)), [0, 1, 0]);
     assert!(problems(node).contains("have failed (1 of 3)"), "{}", problems(node));
     assert!(node.ok(&["status"]).contains("FAILED"));
@@ -135,13 +138,8 @@ fn pinned_and_replicated_content_of_a_failed_disk_is_fetched_again() {
     assert!(disks[0].unmount() && disks[0].format() && disks[0].mount());
     cluster.nodes[1].up(&[]);
     let node = &cluster.nodes[1];
-    wait_until("all is fetched again", || node.counter("store_incomplete_pins") == 0);
-    assert_eq!(
-        (node.counter("store_dir_failed"), node.counter("store_pinned_bytes")),
-        (0, pinned_bytes),
-        "{}",
-        problems(node)
-    );
+    wait_until("all is fetched again", || is_complete(node));
+    assert_eq!(node.counter("store_dir_failed"), 0, "{}", problems(node));
 
     cluster.nodes[0].stop();
     for (id, source) in ids.iter().zip([pinned, replicated]) {
@@ -155,7 +153,7 @@ fn pinned_and_replicated_content_of_a_failed_disk_is_fetched_again() {
 #[test]
 fn a_transfer_continues_on_another_disk() {
     let mut cluster = Cluster::start(1);
-    let Some(disks) = with_three_disks(&mut cluster, "[net.limits]\ndownload = \"100Mbit/s\"\n") else {
+    let Some(disks) = with_three_disks(&mut cluster, "[net.limits]\ndownload = \"40Mbit/s\"\n") else {
         return;
     };
     let source = cluster.path("source");

@@ -272,7 +272,7 @@ fn a_read_that_cannot_be_served_fails_and_a_dead_mount_is_replaced() {
         fs::write(dir.join("small"), "small and missing").expect("a file");
     });
     let mount_point = MountPoint::new(&cluster, "mounted");
-    let Some(first) = mount(&cluster.nodes[1], &mount_point, &["--lazy", "--timeout", "2s", "tree"]) else {
+    let Some(first) = mount(&cluster.nodes[1], &mount_point, &["--lazy", "--timeout", "8s", "tree"]) else {
         return;
     };
     assert!(same_file(&mount_point.0.join("here"), &source.join("here")));
@@ -283,7 +283,7 @@ fn a_read_that_cannot_be_served_fails_and_a_dead_mount_is_replaced() {
         let error = fs::read(mount_point.0.join(name)).expect_err("nobody has it");
         assert_eq!(error.raw_os_error(), Some(rustix::io::Errno::IO.raw_os_error()), "{name}");
         assert!(
-            started_at.elapsed() >= Duration::from_secs(2),
+            started_at.elapsed() >= Duration::from_secs(8),
             "it gave up after {:?}",
             started_at.elapsed()
         );

@@ -261,6 +261,7 @@ fn a_lazy_mount_fetches_what_is_read_and_keeps_it() {
     let before = node.counter("fabric_received_bytes_total");
     assert_eq!(shell(&mount_point.0, "ls"), "unwanted\nwanted\n");
     assert!(same_file(&mount_point.0.join("wanted"), &source.join("wanted")));
+    wait_until("the bytes are counted", || node.counter("fabric_received_bytes_total") - before >= 5 << 20);
     let received = node.counter("fabric_received_bytes_total") - before;
     assert!((5 << 20..8 << 20).contains(&received), "{received} bytes were received");
     // Cached content cannot be evicted while it is mounted.

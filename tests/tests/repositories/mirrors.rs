@@ -17,6 +17,9 @@ fn a_private_mirror_is_current_and_checks_access() {
     forge.state.lock().admitted = USERS.into();
     let upstream = forge.url.replace("://", "://m:1@") + "/team/app";
     site.cluster.nodes[0].ok(&["repo", "add", &upstream, "--follow", "--interval", "0s"]);
+    wait_until("the replica knows the mirror", || {
+        site.cluster.nodes[1].run(&["repo", "status", "team/app"]).status.success()
+    });
     let [anonymous, a, b, wrong] = ["", "a:1@", "b:1@", "a:2@"].map(|user| site.url(1, user));
     for version in [0, 2] {
         let commit = site.push("file", &[version]);

@@ -43,7 +43,7 @@ fn begin(cluster: &Cluster, add: &[&str]) -> (PathBuf, Author) {
 
 #[test]
 fn a_push_waits_for_its_acknowledgement_level() {
-    let mut cluster = cluster(&["a", "a", "b", "c"], "[repositories]\nack_timeout_s = 3\n");
+    let mut cluster = cluster(&["a", "a", "b", "c"], "[repositories]\nack_timeout_s = 10\n");
     let (origin, mut author) = begin(&cluster, &["--ack", "quorum"]);
     let push = |author: &mut Author, branch: &str| {
         author.write(branch, 2);

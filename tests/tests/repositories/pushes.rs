@@ -73,14 +73,13 @@ fn pushes_arrive_everywhere() {
     assert!(!refused.status.success() && message.contains(primary), "{message}");
     assert!(message.contains("velo repo promote"), "{message}");
 
-    let status = cluster.nodes[2].json(&["repo", "status", "team/project"]);
-    let copies = status["repository"]["copies"].as_array().expect("a list");
-    assert_eq!(
-        (copies.len(), copies[0]["node"].as_str()),
-        (3, Some(cluster.nodes[0].id().as_str())),
-        "{status}"
-    );
-    assert!(copies.iter().all(|copy| copy["sequence"] == copies[0]["sequence"]), "{status}");
+    wait_until("all copies have recorded the last update", || {
+        let status = cluster.nodes[2].json(&["repo", "status", "team/project"]);
+        let copies = status["repository"]["copies"].as_array().expect("a list");
+        copies.len() == 3
+            && copies[0]["node"] == cluster.nodes[0].id()
+            && copies.iter().all(|copy| copy["sequence"] == copies[0]["sequence"])
+    });
     cluster.nodes.iter().for_each(|node| drop(node.ok(&["repo", "verify", "team/project"])));
 
     cluster.nodes[1].ok(&["repo", "remove", "team/project"]);

@@ -86,7 +86,15 @@ fn replicated_uploads_outlive_their_writer() {
     let small = expected.upload(&cluster.nodes[1], "small", 1000);
     expected.upload(&cluster.nodes[1], "large", 300_000);
     cluster.nodes[1].ok(&["replicate", "run:1", "--copies", "2"]);
-    wait_until("the second copy", || cluster.nodes[0].json(&["ls"])["items"][0]["complete"] == true);
+    let id = cluster.nodes[1].json(&["ref", "log", "run:1"])["ref"]["id"].clone();
+    wait_until("the second copy", || {
+        let list = cluster.nodes[0].json(&["ls"]);
+        list["items"]
+            .as_array()
+            .expect("a list")
+            .iter()
+            .any(|item| item["id"] == id && item["complete"] == true)
+    });
     cluster.nodes[1].stop();
     assert_eq!(get(&cluster.nodes[0], "run:1/small"), Some(small));
     expected.upload(&cluster.nodes[0], "later", 1000);

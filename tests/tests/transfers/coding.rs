@@ -22,7 +22,8 @@ fn weights_are_coded_once_for_all_receivers(fabric: &'static str) {
         assert_eq!(get["received_bytes"], BYTES);
         std::fs::remove_file(&dest).expect("the file exists");
         wait_until("the worker has published its counters", || {
-            receiver.counter("fabric_received_bytes_total") > 0
+            receiver.counter("fabric_received_bytes_total") + sender.counter("packed_saved_bytes_total")
+                >= BYTES + saved
         });
         let received = receiver.counter("fabric_received_bytes_total");
         assert!(percent.contains(&(received * 100 / BYTES)), "{received} bytes");
