@@ -90,10 +90,15 @@ fn credentials_that_read_a_public_repository_do_not_open_later_private_commits()
     let url = site.url(0, "") + "/info/refs?service=git-upload-pack";
     let status = || http("GET", &url, &[("Authorization", "Bearer any")], b"").0;
     assert_eq!(status(), 200);
+    forge.state.lock().is_down = true;
+    assert_eq!(status(), 200);
     forge.state.lock().admitted = USERS.into();
+    forge.state.lock().is_down = false;
     site.push("file", b"private");
     node.ok(&["repo", "fetch", "team/app"]);
     forge.state.lock().is_down = true;
+    let fetch = site.url(0, "") + "/git-upload-pack";
+    assert_eq!(http("POST", &fetch, &[("Authorization", "Bearer any")], b"0000").0, 503);
     assert_eq!(status(), 503);
 }
 

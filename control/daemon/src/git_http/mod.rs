@@ -164,7 +164,9 @@ impl Endpoint {
                     // CI fetches commits by id, without listing the refs first.
                     self.packs.contains(&self.pack_key(&request, &fetch))
                         || has_objects(&git, &fetch.wants).await
-                        || mirrors.refresh(&upstream).await.is_ok() && has_objects(&git, &fetch.wants).await
+                        || mirrors.refresh(&upstream).await.is_ok()
+                            && (!request.is_offline || self.is_still_admitted(&upstream, &request).await)
+                            && has_objects(&git, &fetch.wants).await
                 };
                 if is_local {
                     return self.upload_pack(&git, &request, &fetch, body).await;
@@ -201,6 +203,14 @@ impl Endpoint {
         }
         let _ = tokio::time::timeout(OFFLINE_REFRESH_TIMEOUT, refresh).await;
         self.repositories.repository_path(&upstream.name).is_dir()
+            && self.is_still_admitted(upstream, request).await
+    }
+
+    /// Repeats the access check after a refresh, which may have fetched commits that a grant does not cover.
+    async fn is_still_admitted(&self, upstream: &Upstream, request: &GitRequest) -> bool {
+        let authorization = request.parts.headers.get(header::AUTHORIZATION).cloned();
+        let verdict = self.repositories.mirrors.access.check(upstream, authorization, false).await;
+        matches!(verdict, Verdict::Admitted | Verdict::Remembered)
     }
 
     /// The key includes the head, because tags and `deepen-not` make a pack depend on the refs.

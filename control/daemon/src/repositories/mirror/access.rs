@@ -35,7 +35,7 @@ const MAX_SESSIONS: NonZeroUsize = NonZeroUsize::new(10_000).expect("not zero");
 const PROBE_TIMEOUT: Duration = Duration::from_secs(10);
 
 type Key = [u8; 32];
-/// The time of a check, the head of the log that an anonymous check applies to, and the result.
+/// The time of a check, the head of the log at that time, and the result.
 type CachedVerdict = (Instant, Option<BlobId>, Verdict);
 
 /// The result of an access check.
@@ -140,11 +140,13 @@ impl Access {
         is_first: bool,
     ) -> Verdict {
         let key = self.key(upstream, authorization.as_ref());
-        let head = self.head(upstream).filter(|_| authorization.is_none());
+        let current_head = self.head(upstream);
+        let head = current_head.filter(|_| authorization.is_none());
         let session = self.sessions.lock().get(&key).copied();
+        // A remembered caller may rely on the public grant, which ends with its head.
         if let Some((at, checked_head, verdict)) = session
             && !is_first
-            && checked_head == head
+            && (checked_head == current_head || verdict == Verdict::Admitted && authorization.is_some())
             && at.elapsed() < SESSION
         {
             return verdict;
@@ -154,7 +156,7 @@ impl Access {
             let verdict = this.decide(&upstream, authorization, head).await;
             match verdict {
                 Verdict::Admitted | Verdict::Remembered => {
-                    this.sessions.lock().put(key, (Instant::now(), head, verdict))
+                    this.sessions.lock().put(key, (Instant::now(), current_head, verdict))
                 }
                 Verdict::Refused(_) | Verdict::Unknown => this.sessions.lock().pop(&key),
             };
