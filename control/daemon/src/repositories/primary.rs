@@ -353,7 +353,15 @@ impl Primary {
                 previous.as_ref(),
             )
             .await?;
-        self.append(repository, log, Some(head), UpdateDraft { snapshot, ..UpdateDraft::after(&last.update) })
-            .await
+        // Existing replicas read only updates, so this one carries the files that no earlier one had.
+        let mut lfs_files = Vec::new();
+        if let Some(previous) = &previous {
+            let logged: BTreeSet<_> =
+                previous.lfs_files.iter().chain(&log.lfs_files).map(|file| file.oid).collect();
+            lfs_files = self.store.read_snapshot(&repository.name, snapshot.blob).await?.lfs_files;
+            lfs_files.retain(|file| !logged.contains(&file.oid));
+        }
+        let draft = UpdateDraft { lfs_files, snapshot, ..UpdateDraft::after(&last.update) };
+        self.append(repository, log, Some(head), draft).await
     }
 }

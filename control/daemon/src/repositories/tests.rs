@@ -1,5 +1,6 @@
 //! Tests with a primary and a replica: invalid updates, cleanup, and fencing by etcd.
 
+mod lfs_files;
 mod takeovers;
 
 use std::path::{Path, PathBuf};
