@@ -101,6 +101,7 @@ impl Takeovers {
                 break;
             }
             self.primary.log_changes(repository, true).await?;
+            self.primary.log_lfs_files(repository).await?;
             // The lock keeps other writers out. A concurrent takeover by this node may have allowed changes
             // again.
             let _log = repository.log.lock().await;
