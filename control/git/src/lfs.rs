@@ -144,7 +144,7 @@ impl<'a> LfsStore<'a> {
         Ok(oids)
     }
 
-    /// Stores a range of `from` as an LFS file, after verifying its hash.
+    /// Stores a range of `from` as an LFS file, after verifying its hash. Replaces a damaged copy.
     ///
     /// # Errors
     /// [`GitError::Unusable`] if the hash does not match.
@@ -156,7 +156,10 @@ impl<'a> LfsStore<'a> {
         size_bytes: u64,
     ) -> Result<(), GitError> {
         let path = self.path(oid);
-        if fs::metadata(&path).is_ok_and(|file| file.len() == size_bytes) {
+        if let Ok(Some(stored)) = self.open(oid)
+            && stored.size_bytes == size_bytes
+            && stored.is_intact().unwrap_or(false)
+        {
             return Ok(());
         }
         let dir = path.parent().unwrap_or(&self.dir);
@@ -217,6 +220,21 @@ fn copy_hashed(from: &File, offset_bytes: u64, size_bytes: u64, to: &mut impl Wr
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_damaged_file_of_the_right_size_is_replaced() {
+        let (dir, mut content) =
+            (tempfile::tempdir().expect("a folder"), tempfile::tempfile().expect("a file"));
+        content.write_all(b"abc").expect("written");
+        let oid = copy_hashed(&content, 0, 3, &mut io::sink()).expect("read");
+        let git = Git::new(dir.path());
+        let store = LfsStore::new(&git);
+        let path = store.path(oid);
+        fs::create_dir_all(path.parent().expect("a parent")).expect("created");
+        fs::write(&path, "abd").expect("written");
+        store.insert(oid, &content, 0, 3).expect("stored");
+        assert_eq!(fs::read(&path).expect("exists"), b"abc");
+    }
 
     #[test]
     fn parses_only_valid_pointers() {
