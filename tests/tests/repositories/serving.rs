@@ -1,7 +1,9 @@
 //! Repositories whose primary is in Velo: tokens, TLS, shared packs, Git LFS, commits as trees, and renames.
 
 use std::fs;
+use std::process::Command;
 
+use velo_tests::services::http;
 use velo_tests::wait_until;
 
 use crate::work::Site;
@@ -92,4 +94,18 @@ fn commits_are_trees_and_hooks_follow_a_rename() {
     fs::rename(site.path("forge/renamed"), site.path("forge/team")).expect("renamed");
     node.ok(&["repo", "remove", "team/app"]);
     site.git("-C work push --no-verify ../forge/team/app.git HEAD:after-removal");
+}
+
+#[test]
+fn a_compressed_push_is_accepted() {
+    let site = Site::start(1, "write_token = \"w\"\n");
+    site.git("-C work push origin HEAD:refs/heads/old");
+    site.cluster.nodes[0].ok(&["repo", "add", &site.path("forge/team/app.git"), "--name", "team/app"]);
+    let deletion = format!("{} {:040} refs/heads/old\0report-status", site.git("-C work rev-parse HEAD"), 0);
+    fs::write(site.path("push"), format!("{:04x}{deletion}0000", deletion.len() + 4)).expect("written");
+    let body =
+        Command::new("gzip").arg("-c").arg(site.path("push")).output().expect("gzip is installed").stdout;
+    let headers = [("Authorization", "Bearer w"), ("Content-Encoding", "gzip")];
+    assert_eq!(http("POST", &(site.url(0, "") + "/git-receive-pack"), &headers, &body).0, 200);
+    assert!(!site.git("ls-remote forge/team/app.git").contains("refs/heads/old"));
 }

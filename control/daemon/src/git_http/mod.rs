@@ -92,6 +92,11 @@ impl Endpoint {
                 self.processes.respond(Invocation::advertise(&git, service, &request)).await
             }
             Route::Rpc(Service::Receive) => {
+                // JGit compresses small pushes.
+                let body = match request.header("content-encoding") {
+                    "" | "identity" => body,
+                    _ => Body::from(request.read_decoded(body).await?),
+                };
                 self.processes.respond(Invocation::rpc(&git, Service::Receive, &request, body)).await
             }
             Route::Rpc(Service::Upload) => {
