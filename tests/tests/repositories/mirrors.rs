@@ -135,3 +135,15 @@ fn organisations_and_first_clones_create_mirrors() {
     forge.state.lock().is_down = true;
     assert!(site.can_read(&url), "a public mirror stays readable");
 }
+
+#[test]
+fn a_change_of_settings_keeps_the_credentials() {
+    let site = Site::start(1, "");
+    let forge = Forge::start(&site.cluster.path("forge"));
+    forge.state.lock().admitted = USERS.into();
+    let upstream = format!("{}/team/app", forge.url);
+    let follow = |url: &str| site.cluster.nodes[0].run(&["repo", "add", url, "--follow"]).status.success();
+    assert!(!follow(&upstream));
+    assert!(follow(&upstream.replace("://", "://m:1@")));
+    assert!(follow(&upstream));
+}

@@ -77,12 +77,21 @@ impl Mirrors {
             });
         }
         let mut source = Source::new(settings)?;
+        let existing = self.sources.get(name.base()).await.ok().flatten();
+        // Without the credentials, the private repositories of an organisation would count as deleted.
+        if let Some((existing, _)) = &existing
+            && source.credentials.is_none()
+            && [source.settings.url.clone(), format!("{}.git", source.settings.url)]
+                .contains(&existing.settings.url)
+        {
+            source.credentials.clone_from(&existing.credentials);
+        }
         if let Some(kind) = source.settings.organisation {
             list_repositories(kind, &source, false).await?;
         } else if !source.settings.on_demand {
             source.settings.url = find_repository(&source).await?;
         }
-        if let Ok(Some((existing, _))) = self.sources.get(name.base()).await
+        if let Some((existing, _)) = existing
             && existing.settings.url != source.settings.url
         {
             let url = &existing.settings.url;
