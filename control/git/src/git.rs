@@ -220,6 +220,11 @@ impl Git {
         }
     }
 
+    /// Returns whether the configuration sets a boolean key to false.
+    pub fn is_disabled(&self, key: &str) -> bool {
+        self.run_line(&["config", "--bool", "--get", key]).is_ok_and(|value| value == "false")
+    }
+
     /// Returns the branch that HEAD points to, even if it is unborn. Empty if HEAD is detached.
     pub fn head(&self) -> String {
         let output = self.run(&["symbolic-ref", "--quiet", "HEAD"], Input::Nothing).unwrap_or_default();

@@ -109,3 +109,12 @@ fn a_compressed_push_is_accepted() {
     assert_eq!(http("POST", &(site.url(0, "") + "/git-receive-pack"), &headers, &body).0, 200);
     assert!(!site.git("ls-remote forge/team/app.git").contains("refs/heads/old"));
 }
+
+#[test]
+fn a_repository_can_opt_out_of_http() {
+    let site = Site::start(1, "");
+    site.cluster.nodes[0].ok(&["repo", "add", &site.path("forge/team/app.git"), "--name", "team/app"]);
+    assert!(site.can_read(&site.url(0, "")));
+    site.git("-C forge/team/app.git config http.uploadPack no");
+    assert!(!site.can_read(&site.url(0, "")));
+}

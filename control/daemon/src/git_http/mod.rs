@@ -63,6 +63,19 @@ async fn handle(State(endpoint): State<Arc<Endpoint>>, request: Request) -> Resp
     })
 }
 
+/// Refuses a request that the repository's configuration forbids, as `git http-backend` does.
+async fn check_enabled(git: &Git, is_write: bool) -> Result<(), ApiError> {
+    let (git, key) = (git.clone(), if is_write { "http.receivepack" } else { "http.uploadpack" });
+    if tokio::task::spawn_blocking(move || git.is_disabled(key)).await.unwrap_or(true) {
+        return Err(ApiError::new(
+            StatusCode::FORBIDDEN,
+            "denied",
+            format!("`{key}` is false in this repository"),
+        ));
+    }
+    Ok(())
+}
+
 async fn has_objects(git: &Git, oids: &[Oid]) -> bool {
     let (git, oids) = (git.clone(), oids.to_vec());
     let check =
@@ -87,6 +100,7 @@ impl Endpoint {
         if !git.dir().is_dir() || request.route.is_write() && repositories.head(&request.name).is_none() {
             return Err(RepositoryError::NoLocalCopy(request.name).into());
         }
+        check_enabled(&git, request.route.is_write()).await?;
         match request.route {
             Route::Advertise(service) => {
                 self.processes.respond(Invocation::advertise(&git, service, &request)).await
