@@ -150,3 +150,33 @@ fn a_built_image_changes_neither_pins_nor_the_keys_of_get() {
         assert_gives(node, &id, &image.content);
     }
 }
+
+#[test]
+fn a_replaced_version_is_saved_only_if_its_chain_is_damaged() {
+    let cluster = Cluster::start(1);
+    let (node, dest) = (&cluster.nodes[0], cluster.path("dest"));
+    let mut image = Image::new(cluster.path("image"), 4);
+    let base = BlobId::of(&image.content).to_hex();
+    node.ok(&["vm", "put", image.path(), "--name", "vm"]);
+    image.change();
+    let ((id, _), version) = (put(node, &image, "vm"), BlobId::of(&image.content));
+    let other = node.ok(&["put", Image::new(cluster.path("other"), 2).path()]);
+    for is_damaged in [false, true] {
+        assert!(http_get(node, &format!("/v1/blobs/{id}")) == image.content);
+        wait_until("the built image has moved out of the store", || {
+            node.ok(&["get", "--in-place", &id, text(&dest)]);
+            node.socket()
+                .stat_one(version)
+                .expect("a response")
+                .is_some_and(|stat| stat.complete && stat.stored_bytes == 0)
+        });
+        if is_damaged {
+            let stored = node.dir.join("data/store/blobs").join(&base[..2]).join(&base);
+            fs::remove_file(&stored).and_then(|()| fs::write(stored, vec![1; 4 * MIB])).expect("replaced");
+        }
+        node.ok(&["vm", "get", other.trim(), text(&dest)]);
+        assert_eq!(has(node, version), is_damaged);
+    }
+    node.ok(&["prune", "--all"]);
+    assert!(node.run(&["get", &id, "-"]).stdout == image.content);
+}

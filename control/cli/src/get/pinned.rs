@@ -51,6 +51,12 @@ pub fn save_pinned<'p>(
         if !pinned.take_if_at_risk(node, blob, size)? {
             continue;
         }
+        if let Some(chain) = pinned.chains.get(&blob) {
+            quarantine(node, chain, interrupt)?;
+            if all_local(velod, chain.iter().copied())? {
+                continue;
+            }
+        }
         // The ingest keeps an existing stored copy, so that copy must be intact.
         if velod.stat_one(blob)?.is_some_and(|stat| stat.complete && !is_in_place(&stat)) {
             quarantine(node, &[blob], interrupt)?;
@@ -71,6 +77,9 @@ struct PinnedBlobs {
     at_risk: HashMap<Option<u64>, HashSet<BlobId>>,
     /// Blobs with a protected copy in the store, whose other locations have not been queried yet.
     stored: HashMap<Option<u64>, HashSet<BlobId>>,
+    /// The chains of versions whose only complete copy is outside the store. That copy is saved if the chain
+    /// fails verification.
+    chains: HashMap<BlobId, Vec<BlobId>>,
     /// Whether the table of a pinned tree is unreadable, so that any file kept in place may belong to it.
     has_unknown_files: bool,
 }
@@ -83,6 +92,9 @@ impl PinnedBlobs {
         for chain in chains::load_all(velod)? {
             if all_local(velod, chain.blobs())? {
                 chained.insert(chain.target());
+                if velod.stat_one(chain.target())?.is_some_and(|stat| is_in_place(&stat)) {
+                    pinned.chains.insert(chain.target(), chain.blobs().collect());
+                }
             }
             blobs.extend(chain.blobs().map(|blob| (blob, None)));
         }
@@ -101,6 +113,11 @@ impl PinnedBlobs {
                 Err(error) => return Err(error),
             }
         }
+        // Another pin may need the complete version, as a base or as a file of a tree.
+        for (blob, _) in &blobs {
+            pinned.chains.remove(blob);
+        }
+        blobs.extend(pinned.chains.keys().map(|version| (*version, None)));
         for batch in blobs.chunks(4096) {
             let stats = velod.stat(batch.iter().map(|(blob, _)| *blob).collect())?;
             for ((blob, size), stat) in batch.iter().zip(stats) {
