@@ -22,10 +22,16 @@ fn with_bucket(s3: &Service, url: &str, secret: &str) -> Settings {
 fn parts_that_a_crash_leaves_in_a_bucket_are_deleted_by_the_next_start() {
     let Some(s3) = s3() else { return };
     let mut cluster = Cluster::start_with(1, &with_bucket(&s3, "s3://models/velo", "tests"));
-    let has_parts = || {
-        let (_, _, list) = http("GET", &format!("{}/models?uploads", s3.url()), &[], b"");
-        String::from_utf8_lossy(&list).contains("<UploadId>")
+    let get = |path: &str| {
+        String::from_utf8_lossy(&http("GET", &format!("{}/models{path}", s3.url()), &[], b"").2).into_owned()
     };
+    let open_upload = || {
+        let list = get("?uploads");
+        let element = |tag: &str| list.split_once(tag)?.1.split('<').next();
+        Some(format!("/{}?uploadId={}", element("<Key>")?, element("<UploadId>")?))
+    };
+    // The node records an upload after the bucket has given it an id, and before it sends the first part.
+    let has_parts = || open_upload().is_some_and(|upload| get(&upload).contains("<Part>"));
     let file = cluster.path("file");
     for seed in 0.. {
         assert!(seed < 20, "no upload could be caught");
@@ -42,7 +48,7 @@ fn parts_that_a_crash_leaves_in_a_bucket_are_deleted_by_the_next_start() {
             break;
         }
     }
-    wait_until("the parts are deleted", || !has_parts());
+    wait_until("the upload is deleted", || open_upload().is_none());
 }
 
 #[test]
