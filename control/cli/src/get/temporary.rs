@@ -154,12 +154,17 @@ pub fn receive(dir: BorrowedFd<'_>, blob: &BlobId, name: &OsStr, mode: Mode) -> 
         return Ok(ReceiveFile { file: File::from(file), name: shared, lock });
     }
     let private_file_name = private_name(blob, name);
-    let lock = recreate(dir, &private_file_name, || {
-        rustix::fs::openat(dir, &private_file_name, flags | OFlags::EXCL, mode)
-    })?;
-    lock_file(lock.as_fd());
-    let file = rustix::fs::openat(dir, &private_file_name, flags - OFlags::CREATE, Mode::empty())?;
-    Ok(ReceiveFile { file: File::from(file), name: private_file_name, lock })
+    loop {
+        let lock = recreate(dir, &private_file_name, || {
+            rustix::fs::openat(dir, &private_file_name, flags | OFlags::EXCL, mode)
+        })?;
+        // Another run can sweep the file until it is locked. The sweep holds the lock while it removes the file.
+        let _ = rustix::fs::flock(&lock, FlockOperation::LockExclusive);
+        match rustix::fs::openat(dir, &private_file_name, flags - OFlags::CREATE, Mode::empty()) {
+            Err(Errno::NOENT) => {}
+            file => return Ok(ReceiveFile { file: File::from(file?), name: private_file_name, lock }),
+        }
+    }
 }
 
 /// Returns the bytes already allocated to the resumable temporary file.
@@ -256,7 +261,8 @@ pub fn sweep(dir: BorrowedFd<'_>, is_obsolete: impl Fn(&Leftover<'_>) -> bool) -
 fn remove_unused(dir: BorrowedFd<'_>, name: &OsStr) -> Result<(), Errno> {
     let flags = OFlags::RDWR | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
     let stat = rustix::fs::statat(dir, name, AtFlags::SYMLINK_NOFOLLOW)?;
-    let is_copy = FileType::from_raw_mode(stat.st_mode) == FileType::RegularFile && stat.st_nlink == 1;
+    // A file that is just being removed has no links, and a new one may take its name.
+    let is_copy = FileType::from_raw_mode(stat.st_mode) == FileType::RegularFile && stat.st_nlink <= 1;
     // Links are never locked.
     if is_copy {
         // A staged file already has the permissions and the owner of the file that it was to replace.
@@ -347,5 +353,24 @@ mod tests {
         for name in [".velo-notes.part", "velo", ".velo-.part", ".velo-1-2-3-4.part"] {
             assert_eq!(Leftover::parse(name), None, "{name}");
         }
+    }
+
+    #[test]
+    fn a_concurrent_sweep_never_takes_a_received_file() {
+        let scratch = tempfile::tempdir().expect("a directory");
+        let dir = File::open(scratch.path()).expect("readable");
+        let open = || receive(dir.as_fd(), &BlobId::of(b"a"), OsStr::new("a"), Mode::RWXU).expect("created");
+        let _shared = open();
+        std::thread::scope(|scope| {
+            let receiver = scope.spawn(|| {
+                for _ in 0..2000 {
+                    let private = open();
+                    std::fs::remove_file(scratch.path().join(&private.name)).expect("it has its name");
+                }
+            });
+            while !receiver.is_finished() {
+                sweep(dir.as_fd(), |_| true).expect("readable");
+            }
+        });
     }
 }
