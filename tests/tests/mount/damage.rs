@@ -58,25 +58,23 @@ fn a_new_open_gives_the_original_after_a_damaged_file_has_left_the_store() {
             let mount_point =
                 MountPoint::new(&cluster, &format!("mounted-{}-{is_scrubbed}", arguments.len()));
             let is_original = || fs::read(mount_point.0.join("file")).expect("readable") == original;
-            // The node repairs the damage if it is hashing the file at that moment.
-            let mut attempts = 0..5;
-            let pid = loop {
-                attempts.next().expect("the damage leaves no trace");
+            let remove = || match is_scrubbed {
+                true => node.run(&["verify"]).status.code() == Some(5),
+                false => fs::remove_file(stored_file(node, blob)).is_ok(),
+            };
+            // A node that is still hashing the file removes it first. Such an attempt is repeated.
+            for attempt in 0.. {
+                assert!(attempt < 10, "the damage never stays until the test removes the file");
                 let Some(pid) = mount(node, &mount_point, arguments) else { return };
                 wait_until("the file is stored", || node.socket().open(blob, false).is_ok());
                 damage_silently(node, blob, 5);
-                if !is_original() {
-                    break pid;
-                }
+                let has_removed = !is_original() && remove();
+                assert!(is_original(), "{arguments:?}, scrubbed: {is_scrubbed}");
                 stop(pid, &mount_point);
-            };
-            if is_scrubbed {
-                assert_eq!(node.run(&["verify"]).status.code(), Some(5));
-            } else {
-                fs::remove_file(stored_file(node, blob)).expect("the stored file");
+                if has_removed {
+                    break;
+                }
             }
-            assert!(is_original(), "{arguments:?}, scrubbed: {is_scrubbed}");
-            stop(pid, &mount_point);
         }
     }
 }
