@@ -158,7 +158,7 @@ pub fn receive(dir: BorrowedFd<'_>, blob: &BlobId, name: &OsStr, mode: Mode) -> 
         let lock = recreate(dir, &private_file_name, || {
             rustix::fs::openat(dir, &private_file_name, flags | OFlags::EXCL, mode)
         })?;
-        // Another run can sweep the file until it is locked. The sweep holds the lock while it removes the file.
+        // Another run can sweep the file until it is locked. A sweep holds the lock while it unlinks.
         let _ = rustix::fs::flock(&lock, FlockOperation::LockExclusive);
         match rustix::fs::openat(dir, &private_file_name, flags - OFlags::CREATE, Mode::empty()) {
             Err(Errno::NOENT) => {}
