@@ -11,6 +11,7 @@ mod format;
 mod limits;
 mod load;
 pub mod logging;
+mod oci;
 mod paths;
 mod value;
 
@@ -23,6 +24,7 @@ pub use error::{ConfigError, Location};
 pub use fabric::{Dpdk, Fabric, Fabrics, Rdma, Subnet, Udp, Xdp};
 pub use format::{FORMAT, FormatError};
 pub use load::default_file;
+pub use oci::Oci;
 pub use paths::Paths;
 pub use value::{Bytes, Count, DirectIo, Durability, LogFormat, Pin, Poll, Rate};
 
@@ -59,6 +61,8 @@ pub struct Config {
     pub cache: Cache,
     /// The Hugging Face hub endpoint and its upstream.
     pub hub: Hub,
+    /// The mirror for container registries.
+    pub oci: Oci,
     /// The S3 endpoint.
     pub s3: S3,
     /// Logging.

@@ -34,6 +34,7 @@ pub(crate) fn check(config: &Config, locations: &Locations) -> Result<(), Config
         repositories,
         cache,
         hub,
+        oci,
         s3,
         log,
     } = config;
@@ -213,6 +214,11 @@ pub(crate) fn check(config: &Config, locations: &Locations) -> Result<(), Config
         && !hub.upstream.starts_with("http://")
     {
         return fail("hub.upstream", "empty or the URL of a hub".into(), "something else".into());
+    }
+    check_range("oci.revalidate_s", oci.revalidate_s.into(), 0..=86_400)?;
+    if let Some(entry) = oci.registries.iter().find(|entry| crate::Oci::parse_entry(entry).is_none()) {
+        let expected = "a list of HOST[:PORT], *.DOMAIN or http://HOST[:PORT] in lower case".into();
+        return fail("oci.registries", expected, format!("{entry:?}"));
     }
     check_range("hub.revalidate_s", hub.revalidate_s, 0..=86_400)?;
     if !hub.names_prefix.is_empty() {

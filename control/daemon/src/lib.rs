@@ -18,6 +18,7 @@ mod imports;
 mod keyed_lock;
 mod metadata;
 mod metrics;
+mod mirror;
 mod names;
 mod observe;
 mod peer_requests;

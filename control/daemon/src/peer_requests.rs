@@ -189,6 +189,7 @@ impl Services {
             PeerRequest::Warm(inner) => {
                 self.warming.handle(inner).await.map(PeerResponse::Warm).map_err(|error| error.to_string())
             }
+            PeerRequest::Mirror(inner) => Ok(PeerResponse::Mirror(self.mirror.handle(inner).await)),
             PeerRequest::Hub(inner) => Ok(PeerResponse::Hub(self.imports.handle_hub_request(inner).await)),
             PeerRequest::Repository(inner) => {
                 Ok(PeerResponse::Repository(self.repositories.handle_request(node, inner).await))

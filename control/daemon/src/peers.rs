@@ -35,6 +35,14 @@ pub enum PeerError {
     Expired(NodeId),
 }
 
+impl PeerError {
+    /// Whether the peer is alive, but has no free slot for a request.
+    pub(crate) fn is_busy(&self) -> bool {
+        matches!(self, Self::Unreachable(_, VelodError::Refused(error))
+            if error.code == velo_socket::ErrorCode::Denied && error.message.contains("busy"))
+    }
+}
+
 /// A client for the control services of other nodes.
 #[derive(Clone)]
 pub(crate) struct Peers {

@@ -15,6 +15,7 @@ use crate::directory::DirectoryService;
 use crate::etcd::EtcdClient;
 use crate::imports::Imports;
 use crate::metrics::Metrics;
+use crate::mirror::Mirror;
 use crate::names::Names;
 use crate::observe::live::Live;
 use crate::observe::reports::ReportProblems;
@@ -67,6 +68,7 @@ pub struct Services {
     pub(crate) resolver: Resolver,
     pub(crate) transfers: Arc<Transfers>,
     pub(crate) imports: Arc<Imports>,
+    pub(crate) mirror: Arc<Mirror>,
     pub(crate) uploads: Arc<Uploads>,
     pub(crate) replication: Arc<Replication>,
     pub(crate) rollouts: Arc<Rollouts>,
@@ -121,6 +123,7 @@ impl Services {
             setup.hub,
             &setup.hub_config,
         ));
+        let mirror = Mirror::new(&cluster, Arc::clone(&imports), Arc::clone(&transfers));
         let replication = Arc::new(Replication::new(
             Arc::clone(&cluster),
             Arc::clone(&directory),
@@ -180,6 +183,7 @@ impl Services {
             resolver,
             transfers,
             imports,
+            mirror,
             uploads,
             replication,
             rollouts,

@@ -18,6 +18,8 @@
 //! | [`readers`] | the choice of the node that reads a remote file |
 //! | [`mapping`] | the mapping from URLs to content |
 //! | [`hub`] | the request budget for the Hugging Face hub |
+//! | [`mirror`] | messages of the mirrors for images and packages |
+//! | [`oci`] | the syntax of container registries |
 //! | [`warming`] | messages for fetching content ahead of time |
 //! | [`messages`] | the requests and responses between nodes |
 //! | [`payloads`] | their parts that concern remote files and repositories |
@@ -32,6 +34,8 @@ mod limits;
 pub mod mapping;
 pub mod membership;
 pub mod messages;
+pub mod mirror;
+pub mod oci;
 pub mod payloads;
 pub mod readers;
 pub mod refs;

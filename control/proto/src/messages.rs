@@ -14,6 +14,7 @@ use velo_object::{BlobId, IdPrefix, NodeId, ObjectId};
 use crate::authority::AuthorityCopy;
 use crate::directory::Key;
 use crate::hub::{HubLocation, HubRequest, HubResponse};
+use crate::mirror::{MirrorRequest, MirrorResponse};
 use crate::payloads::{FetchStatus, RepositoryRequest, RepositoryResponse, SourceFile, SpotCheckResult};
 use crate::refs::{Change, RefDigest, RefError, RefName, SignedState, paxos};
 use crate::replication::rollout::{RolloutRequest, RolloutResponse};
@@ -159,6 +160,8 @@ pub enum PeerRequest {
     Rollout(RolloutRequest),
     /// Agrees on names, or replicates them with their lineage. [`PeerResponse::Paxos`].
     Paxos(Box<paxos::Message<paxos::Request, SignedState>>),
+    /// About a document or file of a mirror. [`PeerResponse::Mirror`]. Since 0.15.0.
+    Mirror(MirrorRequest),
 }
 
 /// A summary of a node's replicated state.
@@ -331,6 +334,8 @@ pub enum PeerResponse {
     Rollout(RolloutResponse),
     /// About names.
     Paxos(Box<paxos::Message<paxos::Response, SignedState>>),
+    /// About a document or file of a mirror.
+    Mirror(MirrorResponse),
 }
 
 /// A message that cannot be decoded.
@@ -375,6 +380,9 @@ impl PeerRequest {
             Self::Have { ids, .. } => ids.len() <= MAX_IDS,
             Self::Renew { request } => request.len() <= 16 << 10,
             Self::Upload(request) => request.within_limits(),
+            Self::Mirror(MirrorRequest::Document { request, .. }) => request.url.len() <= MAX_URL_BYTES,
+            Self::Mirror(MirrorRequest::Discard(keys)) => keys.len() <= MAX_IDS,
+            Self::Mirror(MirrorRequest::Read { .. }) => true,
             Self::Trees(ids) => ids.len() <= MAX_TREES,
             Self::Fetch { file, .. } => file.url.len() <= MAX_URL_BYTES,
             Self::SpotCheck { file, outboard, .. } => {

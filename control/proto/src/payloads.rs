@@ -3,6 +3,7 @@
 use serde::{Deserialize, Serialize};
 use velo_object::BlobId;
 
+use crate::mirror::Checksum;
 use crate::readers::Key;
 use crate::repository::{Acknowledgement, LfsPointer, Position, RepositoryName};
 use crate::signed::Signed;
@@ -19,12 +20,25 @@ pub enum Version {
     /// Weak validators, as far as the server reports them: `modified DATE; SIZE bytes; TAG`. Otherwise the
     /// time of the probe. Release 0.1.0 wrote only the tag or the date.
     Weak(String),
+    /// The digest of a file of a mirror. Its token is a complete `Authorization` header. Since 0.15.0.
+    Mirrored {
+        /// Files with equal digests are shared only within a scope. Otherwise any server could obtain a
+        /// private file for its callers by claiming to have its digest.
+        scope: String,
+        /// The digest.
+        checksum: Checksum,
+    },
 }
 
 impl Version {
     /// Returns whether the version is a digest of the content.
     pub fn is_digest(&self) -> bool {
-        matches!(self, Self::Sha256(_) | Self::Git(_))
+        matches!(self, Self::Sha256(_) | Self::Git(_) | Self::Mirrored { .. })
+    }
+
+    /// Returns whether the file belongs to a mirror.
+    pub fn is_mirrored(&self) -> bool {
+        matches!(self, Self::Mirrored { .. })
     }
 }
 
@@ -51,6 +65,9 @@ impl SourceFile {
         match &self.version {
             Version::Sha256(digest) => part(digest),
             Version::Git(digest) => part(digest),
+            Version::Mirrored { scope, checksum } => {
+                [scope.as_bytes(), b"mirrored", checksum.parts().2].into_iter().for_each(part)
+            }
             Version::Tag(tag) => [self.url.as_bytes(), b"tag", tag.as_bytes()].into_iter().for_each(part),
             Version::Weak(validator) => {
                 [self.url.as_bytes(), b"seen", validator.as_bytes()].into_iter().for_each(part)

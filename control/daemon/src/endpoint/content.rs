@@ -101,13 +101,13 @@ fn streaming_body(open_blob: OpenBlob, byte_range: Range<u64>) -> Body {
 
 /// Streams a range of a blob in chunks. With the connection's queue, cached chunks are sent by `sendfile`.
 pub(crate) fn chunks(
-    open_blob: OpenBlob,
+    open_blob: impl Into<Arc<OpenBlob>>,
     byte_range: Range<u64>,
     queue: Option<SendfileQueue>,
 ) -> impl Stream<Item = io::Result<Bytes>> + Send + 'static {
+    let open_blob: Arc<OpenBlob> = open_blob.into();
     // For an incomplete blob, chunks end at piece boundaries, so that each read waits for only one piece.
     let chunk_bytes = if open_blob.complete { sendfile::MAX_RANGE_BYTES } else { PIECE_BYTES };
-    let open_blob = Arc::new(open_blob);
     futures_util::stream::try_unfold(byte_range.start, move |position| {
         // Holding the open blob keeps its transfer running.
         let (open_blob, end, queue) = (Arc::clone(&open_blob), byte_range.end, queue.clone());

@@ -7,7 +7,6 @@
 //! Segments are blobs so that they are verified, spread and resumed like all others. In return, a node writes
 //! a large file twice, and keeps its segments for two minutes for later readers.
 
-use std::os::unix::fs::FileExt as _;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -18,13 +17,14 @@ use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 use velo_object::BlobId;
 use velo_proto::payloads::SourceFile;
-use velo_proto::readers::READ_AHEAD_SEGMENTS;
+use velo_proto::readers::{Key, READ_AHEAD_SEGMENTS};
 use velo_proto::signed::Signed;
 use velo_socket::ErrorCode;
 
 use super::dispatch::Dispatcher;
 use super::mapping::{Mapping, Mappings};
 use super::pull::Puller;
+use super::spool::read_range;
 use super::url_secrets::move_secrets_to_token;
 use super::{ImportError, version};
 use crate::cluster::Cluster;
@@ -48,6 +48,7 @@ const MAX_CONCURRENT_FILES: usize = 8;
 #[derive(Debug, Default)]
 struct Assembly {
     segments: Vec<BlobId>,
+    keys: Vec<Key>,
     /// One attestation from each node that downloaded or cross-checked a segment. If any of these nodes is
     /// revoked, the file is downloaded again.
     attestations: Vec<Signed>,
@@ -56,6 +57,7 @@ struct Assembly {
 impl Assembly {
     fn add(&mut self, segment: Mapping) {
         self.segments.push(segment.blob);
+        self.keys.push(segment.file.key());
         for attestation in segment.attestations {
             if !self.attestations.iter().any(|existing| existing.signer == attestation.signer) {
                 self.attestations.push(attestation);
@@ -66,26 +68,24 @@ impl Assembly {
 
 /// A local segment. It is opened as soon as it arrives, because the import of another file with the same
 /// segment may delete it.
-struct OpenSegment {
+pub(super) struct OpenSegment {
     file: Arc<std::fs::File>,
     offset_bytes: u64,
     size_bytes: u64,
 }
 
 impl OpenSegment {
+    /// Reads one chunk.
+    pub(super) fn read(&self, start: u64) -> impl Future<Output = std::io::Result<Vec<u8>>> + use<> {
+        let end = self.size_bytes.min(start + CHUNK_BYTES);
+        read_range(Arc::clone(&self.file), self.offset_bytes + start..self.offset_bytes + end)
+    }
+
     fn chunks(self) -> impl Stream<Item = Result<Bytes, ImportError>> + Send {
-        let Self { file, offset_bytes, size_bytes } = self;
-        futures_util::stream::iter((0..size_bytes).step_by(CHUNK_BYTES as usize)).then(move |start| {
-            let file = Arc::clone(&file);
-            async move {
-                let read = tokio::task::spawn_blocking(move || {
-                    let mut bytes = vec![0; CHUNK_BYTES.min(size_bytes - start) as usize];
-                    file.read_exact_at(&mut bytes, offset_bytes + start).map(|()| Bytes::from(bytes))
-                });
-                let read = read.await.map_err(std::io::Error::other).and_then(|read| read);
-                read.map_err(|error| ImportError::Velod(VelodError::Down(error.to_string())))
-            }
-        })
+        futures_util::stream::iter((0..self.size_bytes).step_by(CHUNK_BYTES as usize))
+            .then(move |start| self.read(start))
+            .map_ok(Bytes::from)
+            .map_err(|error| ImportError::Velod(VelodError::Down(error.to_string())))
     }
 }
 
@@ -150,18 +150,42 @@ impl Assembler {
         if let Some(error) = failure.lock().take() {
             return Err(error);
         }
+        let Assembly { segments, keys, attestations } = std::mem::take(&mut *assembly.lock());
+        if matches!(written, Err(RemoteError::Damaged(_))) {
+            // Otherwise the damaged segment would be reused after the server has been repaired.
+            self.mappings.discard(&keys, &attestations).await;
+        }
         written?;
         let blob = ingested?.blob;
-        let Assembly { segments, attestations } = std::mem::take(&mut *assembly.lock());
         let (mapping, signed) = self.mappings.sign(file, blob, size_bytes, attestations);
         self.mappings.store(&key, &signed).await?;
-        let this = Arc::clone(self);
+        let (this, file) = (Arc::clone(self), file.clone());
         tokio::spawn(async move {
-            this.mappings.send_to_witnesses(&key, signed).await;
+            this.mappings.send_to_witnesses(&file, signed).await;
             tokio::time::sleep(SEGMENT_RETENTION).await;
             let _ = this.velod.evict(segments).await;
         });
         Ok(mapping)
+    }
+
+    /// Fetches one segment to this node, and adds its size to `done_bytes`.
+    pub(super) async fn fetch_segment(
+        &self,
+        segment: &SourceFile,
+        token: Option<&str>,
+        done_bytes: &AtomicU64,
+    ) -> Result<(Mapping, OpenSegment), ImportError> {
+        let segment_bytes = AtomicU64::new(0);
+        for _ in 0..MAX_ATTEMPTS {
+            let mapping = self.dispatcher.download(segment, token, &segment_bytes).await?;
+            if self.puller.pull(&mapping, &segment_bytes).await?
+                && let Some(content) = self.open_segment(&mapping).await?
+            {
+                done_bytes.fetch_add(mapping.size_bytes, Ordering::Relaxed);
+                return Ok((mapping, content));
+            }
+        }
+        Err(ImportError::Lost(segment.url.clone()))
     }
 
     /// Opens a fetched segment. Returns `None` if it has been deleted since.
@@ -190,20 +214,7 @@ impl Assembler {
         let assembler = this.clone();
         let contents = futures_util::stream::iter(segments).map(move |segment| {
             let (this, token, done_bytes) = (Arc::clone(&assembler), token.clone(), Arc::clone(&done_bytes));
-            async move {
-                let segment_bytes = AtomicU64::new(0);
-                for _ in 0..MAX_ATTEMPTS {
-                    let mapping =
-                        this.dispatcher.download(&segment, token.as_deref(), &segment_bytes).await?;
-                    if this.puller.pull(&mapping, &segment_bytes).await?
-                        && let Some(content) = this.open_segment(&mapping).await?
-                    {
-                        done_bytes.fetch_add(mapping.size_bytes, Ordering::Relaxed);
-                        return Ok((mapping, content));
-                    }
-                }
-                Err(ImportError::Lost(segment.url))
-            }
+            async move { this.fetch_segment(&segment, token.as_deref(), &done_bytes).await }
         });
         let prefetch_count = if self.cluster.reachable_members().is_empty() {
             SINGLE_NODE_PREFETCH

@@ -15,17 +15,16 @@ use tokio::time::Instant;
 use velo_object::NodeId;
 use velo_proto::messages::{PeerRequest, PeerResponse};
 use velo_proto::payloads::{FetchStatus, SourceFile};
-use velo_proto::readers::{READER_TIMEOUT, ReaderState, ReaderTracker, Step};
-use velo_socket::ErrorCode;
+use velo_proto::readers::{Key, READER_TIMEOUT, ReaderState, ReaderTracker, Step};
 
 use super::ImportError;
 use super::download::{Downloader, NO_CONNECTION_WIRE_TEXT};
 use super::mapping::{Mapping, Mappings};
 use super::url_secrets::{contains_full_url, move_secrets_to_token};
+use crate::bounded::BoundedCache;
 use crate::cluster::Cluster;
-use crate::peers::{PeerError, Peers};
+use crate::peers::Peers;
 use crate::remote::{NO_CONNECTION, record_delay, redact_url, server};
-use crate::velod::VelodError;
 
 /// Identifies [`RemoteError::Denied`](crate::remote::RemoteError) in the error text from another node of any
 /// release.
@@ -109,6 +108,8 @@ pub(super) struct Dispatcher {
     mappings: Arc<Mappings>,
     downloader: Arc<Downloader>,
     skipped: SkippedNodes,
+    /// The node that was last polled for each download.
+    readers: Mutex<BoundedCache<Key, NodeId, 4096>>,
 }
 
 impl Dispatcher {
@@ -124,6 +125,7 @@ impl Dispatcher {
             mappings,
             downloader,
             skipped: SkippedNodes::default(),
+            readers: Mutex::default(),
         })
     }
 
@@ -143,26 +145,23 @@ impl Dispatcher {
             return Ok(mapping);
         }
         let (host, skipped) = (server(&file.url), &self.skipped);
-        let mut nodes = self.cluster.reachable_members();
-        nodes.push(self.node);
-        let eligible: Vec<NodeId> =
-            nodes.iter().copied().filter(|node| !skipped.contains(&host, *node)).collect();
-        if !eligible.is_empty() {
-            nodes = eligible;
-        }
+        let nodes = self.candidates(&file.url, file.version.is_mirrored());
         let size_bytes = file.size_bytes.unwrap_or(0);
         let mut failover =
             ReaderTracker::new(Instant::now().into_std(), &key, size_bytes, nodes).with_requester(self.node);
         let (mut failures, mut failed_nodes) = (Failures::default(), Vec::new());
         loop {
             let node = failover.reader();
+            self.readers.lock().insert(key, node);
             let mut record_failure = |reason: String| {
                 if is_node_specific(&reason) {
                     failed_nodes.push(node);
                 }
                 // Nodes of 0.1.0 do not support tokens that contain the full URL.
-                let others_may_succeed =
-                    is_node_specific(&reason) || contains_full_url(token.as_deref()) && node != self.node;
+                let others_may_succeed = is_node_specific(&reason)
+                    || contains_full_url(token.as_deref())
+                        && node != self.node
+                        && !file.version.is_mirrored();
                 failures.add(self.name_and_id(&node), reason);
                 if others_may_succeed { ReaderState::Refused } else { ReaderState::Failed }
             };
@@ -197,11 +196,7 @@ impl Dispatcher {
                     progress_bytes.fetch_max(bytes, Ordering::Relaxed);
                     ReaderState::Reading(bytes)
                 }
-                Err(PeerError::Unreachable(_, VelodError::Refused(error)))
-                    if error.code == ErrorCode::Denied && error.message.contains("busy") =>
-                {
-                    ReaderState::Busy
-                }
+                Err(error) if error.is_busy() => ReaderState::Busy,
                 Ok(_) | Err(_) => ReaderState::NoResponse,
             };
             match failover.handle_state(Instant::now().into_std(), outcome) {
@@ -213,6 +208,19 @@ impl Dispatcher {
                 tracing::info!(node = %node.short(), next = %failover.reader().short(), url, "passing the download to the next node");
             }
         }
+    }
+
+    /// Returns the nodes that may read a URL. The list is never empty.
+    pub(super) fn candidates(&self, url: &str, is_mirrored: bool) -> Vec<NodeId> {
+        let (host, mut nodes) = (server(url), self.mappings.capable_members(is_mirrored));
+        nodes.push(self.node);
+        let eligible: Vec<NodeId> =
+            nodes.iter().copied().filter(|node| !self.skipped.contains(&host, *node)).collect();
+        if eligible.is_empty() { nodes } else { eligible }
+    }
+
+    pub(super) fn current_reader(&self, key: &Key) -> Option<NodeId> {
+        self.readers.lock().get(key).copied()
     }
 
     /// Formats a node for error messages.

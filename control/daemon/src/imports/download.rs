@@ -1,9 +1,8 @@
 //! Downloads a file for the whole cluster, on the node that is responsible for it.
 
 use std::collections::HashMap;
-use std::io::{Seek as _, Write as _};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use futures_util::TryStreamExt as _;
@@ -11,6 +10,7 @@ use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 use velo_object::Pieces;
+use velo_proto::mirror::Arrived;
 use velo_proto::payloads::{FetchStatus, SourceFile};
 use velo_proto::readers::{Key, RANGE_BYTES, RANGES, READ_BYTES, READER_STALL_TIMEOUT};
 use velo_socket::Ingested;
@@ -18,12 +18,14 @@ use velo_socket::Ingested;
 use super::cross_check::CrossChecker;
 use super::list::Sources;
 use super::mapping::Mappings;
+use super::spool::Spool;
 use super::{ImportError, catch_panic, version};
 use crate::cluster::Cluster;
 use crate::metrics::Metrics;
 use crate::remote::NO_CONNECTION;
 use crate::remote::{
-    Digest, PipeWriter, Remote, RemoteError, await_first_chunk, current_delay, redact_url, server,
+    Digest, PipeWriter, Remote, RemoteError, SequentialRead, await_first_chunk, current_delay, redact_url,
+    server,
 };
 use crate::velod::{Velod, VelodError};
 
@@ -42,6 +44,7 @@ pub(super) struct Download {
     /// The progress at the previous poll.
     reported_bytes: AtomicU64,
     failure: Mutex<Option<(Instant, String)>>,
+    spool: Mutex<Weak<Spool>>,
 }
 
 impl Download {
@@ -153,9 +156,15 @@ impl Downloader {
         token: Option<String>,
         state: &Download,
     ) -> Result<(), ImportError> {
+        // Another download of the file may have ended while this request looked for a mapping.
+        if let Some((mapping, _)) = self.mappings.get(key).await
+            && self.velod.stat(vec![mapping.blob]).await?.iter().flatten().any(|stat| stat.complete)
+        {
+            return Ok(());
+        }
         let started_at = Instant::now();
         let remote = self.sources.open_remote(file, token.clone())?;
-        let max_buffer_bytes = RANGES as u64 * RANGE_BYTES;
+        let max_buffer_bytes = if file.version.is_mirrored() { 0 } else { RANGES as u64 * RANGE_BYTES };
         let buffer_kib =
             file.size_bytes.map_or(max_buffer_bytes, |size| size.min(max_buffer_bytes)).div_ceil(1024) as u32;
         // Start without a permit after the timeout, because earlier downloads can be arbitrarily slow.
@@ -163,6 +172,7 @@ impl Downloader {
             tokio::time::timeout(READER_STALL_TIMEOUT, self.buffer_permits.acquire_many(buffer_kib)).await;
         state.started.store(true, Ordering::Relaxed);
         let ingested = match file.size_bytes {
+            _ if file.version.is_mirrored() => self.read_mirrored(file, &remote, state).await,
             Some(size_bytes) => self.read_sized(file, &remote, size_bytes, &state.read_bytes).await,
             None => self.read_unsized(file, &remote, &state.read_bytes).await,
         };
@@ -184,6 +194,11 @@ impl Downloader {
             own_attestation.into_iter().chain(attestation).collect(),
         );
         self.mappings.store(key, &signed).await?;
+        if file.version.is_mirrored() && file.part.is_none() {
+            // The next readers must find the content if both this node and the server are down.
+            let (mappings, file) = (Arc::clone(&self.mappings), file.clone());
+            tokio::spawn(async move { mappings.send_to_witnesses(&file, signed).await });
+        }
         Ok(())
     }
 
@@ -221,26 +236,60 @@ impl Downloader {
         remote: &Remote,
         read_bytes: &Arc<AtomicU64>,
     ) -> Result<Ingested, ImportError> {
-        let temp_file_error = |error: std::io::Error| RemoteError::Failed {
-            url: file.url.clone(),
-            reason: format!("cannot buffer a file of unknown size in the data directory: {error}"),
-        };
         let mut chunks =
             remote.read(None, version::consistency_check(&file.version), Arc::clone(read_bytes)).await?;
-        let mut temporary = tempfile::tempfile_in(self.cluster.paths.data_dir()).map_err(temp_file_error)?;
-        let mut size_bytes = 0;
+        let spool = Spool::new(self.cluster.paths.data_dir()).map_err(spool_error(file))?;
         while let Some(chunk) = chunks.try_next().await? {
-            size_bytes += chunk.len() as u64;
-            let written =
-                tokio::task::spawn_blocking(move || temporary.write_all(&chunk).map(|()| temporary));
-            temporary = written
-                .await
-                .map_err(std::io::Error::other)
-                .and_then(|temporary| temporary)
-                .map_err(temp_file_error)?;
+            spool.append(chunk).await.map_err(spool_error(file))?;
         }
-        temporary.rewind().map_err(temp_file_error)?;
-        Ok(self.velod.ingest_sized(size_bytes, temporary.into()).await?)
+        self.ingest(file, &spool).await
+    }
+
+    /// Downloads a file of a mirror into a temporary file, which waiting clients read meanwhile.
+    async fn read_mirrored(
+        &self,
+        file: &SourceFile,
+        remote: &Remote,
+        state: &Download,
+    ) -> Result<Ingested, ImportError> {
+        let spool = Spool::new(self.cluster.paths.data_dir()).map_err(spool_error(file))?;
+        *state.spool.lock() = Arc::downgrade(&spool);
+        let mut digest = if file.part.is_some() { Digest::none() } else { version::digest(&file.version, 0) };
+        let mut read = SequentialRead::new(remote, file.part, &state.read_bytes);
+        while file.size_bytes.is_none_or(|size| spool.size_bytes() <= size)
+            && let Some(chunk) = read.next().await?
+        {
+            if let Some(size) = read.file_bytes {
+                let _ = spool.file_bytes.set(size);
+            }
+            digest.update(&chunk);
+            spool.append(chunk).await.map_err(spool_error(file))?;
+        }
+        if !digest.matches() || file.size_bytes.is_some_and(|size| size != spool.size_bytes()) {
+            return Err(RemoteError::Damaged(file.url.clone()).into());
+        }
+        self.ingest(file, &spool).await
+    }
+
+    async fn ingest(&self, file: &SourceFile, spool: &Spool) -> Result<Ingested, ImportError> {
+        let content = spool.file.try_clone().map_err(spool_error(file))?;
+        Ok(self.velod.ingest_sized(spool.size_bytes(), content.into()).await?)
+    }
+
+    /// Reads unverified bytes of a running download for a mirror.
+    pub(super) async fn read_running(&self, key: &Key, offset: u64, max_bytes: u64) -> Arrived {
+        let spool = self.downloads.lock().get(key).and_then(|state| state.spool.lock().upgrade());
+        match spool {
+            Some(spool) => spool.read(offset, max_bytes).await,
+            None => Arrived::default(),
+        }
+    }
+}
+
+fn spool_error(file: &SourceFile) -> impl Fn(std::io::Error) -> RemoteError {
+    |error| RemoteError::Failed {
+        url: file.url.clone(),
+        reason: format!("cannot buffer the file in the data directory: {error}"),
     }
 }
 

@@ -12,8 +12,8 @@ use velo_proto::payloads::{SourceFile, Version};
 use super::{url_secrets, version};
 use crate::hub::client::{HubClient, HubFile, Repo, ResolvedPath, Upstream, View, relative_path};
 use crate::remote::{
-    Location, Metering, Object, ObjectStores, ProbeResult, Remote, RemoteError, Validator, from_store_error,
-    redact_url, with_retries,
+    Location, Logins, Metering, Object, ObjectStores, ProbeResult, Remote, RemoteError, Validator,
+    from_store_error, redact_url, with_retries,
 };
 use velo_api::{PathFilter, SkippedFile, SnapshotFile, SnapshotView};
 
@@ -58,13 +58,14 @@ fn no_match(url: &str) -> RemoteError {
 /// Lists and opens external files on web servers, in buckets and on the hub.
 pub(crate) struct Sources {
     pub(crate) stores: ObjectStores,
+    pub(crate) logins: Logins,
     metering: Metering,
     hub_client: Arc<HubClient>,
 }
 
 impl Sources {
     pub(super) fn new(stores: ObjectStores, metering: Metering, hub_client: Arc<HubClient>) -> Arc<Self> {
-        Arc::new(Self { stores, metering, hub_client })
+        Arc::new(Self { stores, logins: Logins::default(), metering, hub_client })
     }
 
     /// Lists the current files of a URL. For a hub repository, also returns its commit and ETags.
@@ -113,8 +114,9 @@ impl Sources {
         token: Option<String>,
     ) -> Result<Remote, RemoteError> {
         let (url, token) = url_secrets::restore_secrets(&file.url, token);
-        let location = match self.stores.locate(&url, token)? {
-            // Only hub files have digests, and requests for them count against its rate limit.
+        let location = match self.stores.locate(&url, token.clone())? {
+            Location::Http(_) if file.version.is_mirrored() => Location::Http(self.logins.file(&url, token)),
+            // Other files with digests belong to the hub, and requests for them count against its rate limit.
             Location::Http(location) if file.version.is_digest() => {
                 Location::Http(location.metered(&self.metering))
             }

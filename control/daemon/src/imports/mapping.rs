@@ -7,12 +7,14 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use velo_object::{BlobId, NodeId, ObjectId, ObjectKind, SizedBlob};
 use velo_proto::mapping;
 pub(crate) use velo_proto::mapping::Mapping;
-use velo_proto::messages::{PeerRequest, PeerResponse};
+use velo_proto::messages::{MAX_IDS, PeerRequest, PeerResponse};
+use velo_proto::mirror::{MirrorRequest, supports_mirrors};
 use velo_proto::payloads::{FetchStatus, SourceFile};
 use velo_proto::readers::{Key, rank_readers};
 use velo_proto::signed::{Signed, Statement};
@@ -250,7 +252,7 @@ impl Mappings {
         key: &Key,
         file: &SourceFile,
     ) -> Option<Mapping> {
-        for node in self.witnesses(key) {
+        for node in self.witnesses(file) {
             let request = PeerRequest::Fetch { file: file.clone(), token: None };
             if let Ok(PeerResponse::Fetching(FetchStatus::Done(signed))) =
                 self.peers.request(node, &request, WITNESS_TIMEOUT).await
@@ -264,14 +266,43 @@ impl Mappings {
     }
 
     /// Sends a mapping to its witnesses.
-    pub(super) async fn send_to_witnesses(&self, key: &Key, signed: Signed) {
-        for node in self.witnesses(key) {
+    pub(super) async fn send_to_witnesses(&self, file: &SourceFile, signed: Signed) {
+        for node in self.witnesses(file) {
             let _ = self.peers.request(node, &PeerRequest::Mapped(signed.clone()), WITNESS_TIMEOUT).await;
         }
     }
 
-    fn witnesses(&self, key: &Key) -> Vec<velo_object::NodeId> {
-        let mut nodes = rank_readers(key, self.cluster.reachable_members());
+    /// Returns the other reachable members. For a mirror, it omits those of earlier releases.
+    pub(super) fn capable_members(&self, is_mirrored: bool) -> Vec<NodeId> {
+        let mut nodes = self.cluster.reachable_members();
+        if is_mirrored {
+            let roster = self.cluster.roster();
+            nodes.retain(|node| {
+                roster.get(node).is_some_and(|entry| supports_mirrors(&entry.member.record.software))
+            });
+        }
+        nodes
+    }
+
+    /// Removes mappings from this node.
+    pub(crate) async fn remove(&self, keys: &[Key]) {
+        self.velod.metadata_put_all(TABLE, keys.iter().map(|key| (key.to_vec(), None)).collect()).await;
+        keys.iter().for_each(|key| self.cache.0.lock().remove(key));
+    }
+
+    /// Removes mappings here and on the nodes that have attested them, so that they are downloaded again.
+    pub(super) async fn discard(&self, keys: &[Key], attestations: &[Signed]) {
+        self.remove(keys).await;
+        let mut signers = self.capable_members(true);
+        signers.retain(|node| attestations.iter().any(|attestation| attestation.signer == *node));
+        for keys in keys.chunks(MAX_IDS) {
+            let request = PeerRequest::Mirror(MirrorRequest::Discard(keys.to_vec()));
+            join_all(signers.iter().map(|node| self.peers.request(*node, &request, WITNESS_TIMEOUT))).await;
+        }
+    }
+
+    fn witnesses(&self, file: &SourceFile) -> Vec<NodeId> {
+        let mut nodes = rank_readers(&file.key(), self.capable_members(file.version.is_mirrored()));
         nodes.truncate(WITNESSES);
         nodes
     }
@@ -285,8 +316,8 @@ impl Mappings {
         let (key, SizedBlob { blob, size_bytes }) = (file.key(), content);
         let (_, signed) = self.sign(file, blob, size_bytes, Vec::new());
         self.store(&key, &signed).await?;
-        let this = Arc::clone(self);
-        tokio::spawn(async move { this.send_to_witnesses(&key, signed).await });
+        let (this, file) = (Arc::clone(self), file.clone());
+        tokio::spawn(async move { this.send_to_witnesses(&file, signed).await });
         Ok(())
     }
 }

@@ -13,8 +13,10 @@
 //!
 //! **Architecture invariant:** no reader sees a byte of a file before the blob with that byte has a known id
 //! and matches the server's metadata. That blob is the complete file if the server reports a digest, and
-//! otherwise at least a segment (`partial.rs`).
+//! otherwise at least a segment (`partial.rs`). Only the mirrors read earlier (`arriving.rs`), and they
+//! complete no response before that.
 
+mod arriving;
 mod assemble;
 mod cross_check;
 mod dispatch;
@@ -28,6 +30,7 @@ mod on_demand;
 mod partial;
 mod pull;
 mod segments;
+mod spool;
 mod tree;
 mod url_secrets;
 mod urls;
@@ -39,15 +42,19 @@ use std::sync::Arc;
 
 use futures_util::FutureExt as _;
 use parking_lot::Mutex;
-use velo_object::BlobId;
+use velo_object::{BlobId, NodeId};
 use velo_proto::hub::{HubRequest, HubResponse};
+use velo_proto::mirror::Arrived;
 use velo_proto::payloads::{FetchStatus, SourceFile, SpotCheckResult};
+use velo_proto::readers::Key;
 use velo_proto::signed::Signed;
 use velo_socket::ErrorCode;
 
+pub(crate) use arriving::ArrivingFile;
 pub(crate) use import::Import;
 pub(crate) use list::{Source, s3_object};
 pub(crate) use partial::Part;
+pub(crate) use segments::segments;
 pub(crate) use tree::{TreeWriteError, TreeWriter};
 pub(crate) use urls::Urls;
 
@@ -224,6 +231,16 @@ impl Imports {
         is_local: bool,
     ) -> FetchStatus {
         self.downloader.start_or_poll(file, token, is_local).await
+    }
+
+    /// Handles a member's request for bytes of a running download.
+    pub(crate) async fn handle_read(&self, key: &Key, offset: u64) -> Arrived {
+        self.downloader.read_running(key, offset, arriving::REMOTE_READ_BYTES).await
+    }
+
+    /// Returns the nodes that may read a URL for a mirror.
+    pub(crate) fn mirror_readers(&self, url: &str) -> Vec<NodeId> {
+        self.dispatcher.candidates(url, true)
     }
 
     /// Handles a member's request to cross-check its download.

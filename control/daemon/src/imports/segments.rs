@@ -4,7 +4,7 @@ use velo_proto::payloads::SourceFile;
 use velo_proto::readers::segment_bytes;
 
 /// Returns the segments of a file, or `None` if it is downloaded as a whole.
-pub(super) fn segments(file: &SourceFile) -> Option<impl Iterator<Item = SourceFile> + Send + use<>> {
+pub(crate) fn segments(file: &SourceFile) -> Option<impl Iterator<Item = SourceFile> + Send + use<>> {
     let size = file.size_bytes.filter(|_| file.part.is_none() && file.ranges)?;
     let segment_size = segment_bytes(size);
     if size <= 2 * segment_size {

@@ -28,7 +28,7 @@ pub(crate) fn from_validator(validator: &Validator) -> Version {
 /// Returns the check that ties all responses to this version.
 pub(super) fn consistency_check(version: &Version) -> VersionCheck {
     let validator = match version {
-        Version::Sha256(_) | Version::Git(_) => return VersionCheck::Hash,
+        Version::Sha256(_) | Version::Git(_) | Version::Mirrored { .. } => return VersionCheck::Hash,
         Version::Tag(tag) => Validator { etag: Some(tag.clone()), ..Validator::default() },
         Version::Weak(text) => parse_validator(text),
     };
@@ -41,6 +41,7 @@ pub(super) fn digest(version: &Version, size_bytes: u64) -> Digest {
     match version {
         Version::Sha256(digest) => Digest::sha256(*digest),
         Version::Git(digest) => Digest::git(*digest, size_bytes),
+        Version::Mirrored { checksum, .. } => Digest::checksum(checksum),
         Version::Tag(_) | Version::Weak(_) => Digest::none(),
     }
 }

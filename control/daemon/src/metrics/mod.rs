@@ -92,6 +92,14 @@ pub struct Metrics {
     pub origin_needed_bytes: IntCounter,
     /// The ratio of `origin_read_bytes` to `origin_needed_bytes`.
     pub origin_amplification: Gauge,
+    /// Manifests, indexes and access checks that the mirrors have used.
+    pub mirror_documents: IntCounter,
+    /// Documents that the mirrors have used while upstream was down.
+    pub mirror_stale_documents: IntCounter,
+    /// Requests for documents that this node has sent upstream.
+    pub mirror_upstream_requests: IntCounter,
+    /// Bytes of layers and packages that the mirrors have sent.
+    pub mirror_served_bytes: IntCounter,
     /// Bytes written to the origin.
     pub origin_written_bytes: IntCounter,
     /// Cache entries with a hash mismatch.
@@ -248,6 +256,22 @@ impl Metrics {
                 "Bytes of content that this node brought into the cluster from an origin",
             ),
             origin_amplification,
+            mirror_documents: counter(
+                "mirror_documents_total",
+                "Manifests, indexes and access checks that the mirrors have used",
+            ),
+            mirror_stale_documents: counter(
+                "mirror_stale_documents_total",
+                "Documents that the mirrors have used while upstream was down",
+            ),
+            mirror_upstream_requests: counter(
+                "mirror_upstream_requests_total",
+                "Requests for documents that this node has sent upstream",
+            ),
+            mirror_served_bytes: counter(
+                "mirror_served_bytes_total",
+                "Bytes of layers and packages that the mirrors have sent",
+            ),
             origin_written_bytes: counter("origin_written_bytes_total", "Bytes written to the origin"),
             cache_poisoned: counter(
                 "cache_poisoned_total",

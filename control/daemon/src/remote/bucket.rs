@@ -100,7 +100,7 @@ impl Bucket {
             )));
         }
         let address = format!("{}/{}", self.base_url, utf8_percent_encode(key, KEY_ESCAPES));
-        Ok(HttpFile::in_bucket(url, address, Arc::<Self>::clone(self)))
+        Ok(HttpFile::signed(url, address, Arc::<Self>::clone(self)))
     }
 
     pub(crate) fn name(&self) -> &str {
@@ -243,7 +243,7 @@ impl Bucket {
                 );
             }
             let url = format!("s3://{}/{prefix}", self.name);
-            let page = HttpFile::in_bucket(url, address, Arc::<Self>::clone(self));
+            let page = HttpFile::signed(url, address, Arc::<Self>::clone(self));
             let body = with_retries(|| page.read_text(MAX_PAGE_BYTES)).await?;
             let invalid_listing = || {
                 RemoteError::Failed {

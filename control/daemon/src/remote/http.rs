@@ -40,7 +40,7 @@ pub(crate) struct HttpFile {
     metered: Option<Arc<MeteredFile>>,
 }
 
-/// Sends authenticated requests to a bucket.
+/// Sends authenticated requests to a bucket or registry.
 #[async_trait]
 pub(super) trait RequestSigner: Send + Sync {
     /// Signs and sends a request that has no body.
@@ -88,9 +88,9 @@ impl HttpFile {
         if let Access::Token(token) = &self.access { Some(token) } else { None }
     }
 
-    /// Creates a file in an S3 bucket. `address` is its HTTP URL.
-    pub(super) fn in_bucket(url: String, address: String, bucket: Arc<dyn RequestSigner>) -> Self {
-        Self { url, address, access: Access::Signed(bucket), metered: None }
+    /// Creates a file whose requests `signer` sends. `address` is its HTTP URL.
+    pub(super) fn signed(url: String, address: String, signer: Arc<dyn RequestSigner>) -> Self {
+        Self { url, address, access: Access::Signed(signer), metered: None }
     }
 
     pub(crate) fn url(&self) -> &str {
@@ -99,15 +99,8 @@ impl HttpFile {
 
     /// Downloads the file as text. Fails if it exceeds the limit.
     pub(super) async fn read_text(&self, max_bytes: usize) -> Result<String, RemoteError> {
-        let mut response = self.send_checked(Method::GET, HeaderMap::new()).await?;
-        let mut text = Vec::new();
-        while let Some(chunk) = response.chunk().await.map_err(|error| failed(&self.url, &error))? {
-            text.extend_from_slice(&chunk);
-            if text.len() > max_bytes {
-                let reason = format!("the response has more than {max_bytes} bytes");
-                return Err(RemoteError::Failed { url: self.url.clone(), reason });
-            }
-        }
+        let response = self.send_checked(Method::GET, HeaderMap::new()).await?;
+        let text = read_body(&self.url, response, max_bytes).await?;
         let utf8_error = |error: std::string::FromUtf8Error| RemoteError::Failed {
             url: self.url.clone(),
             reason: format!("the response is not text: {error}"),
@@ -245,6 +238,23 @@ impl HttpFile {
         let chunks = response.bytes_stream().map_err(move |error| failed(&url, &error)).boxed();
         Ok(ResponseBody { chunks, has_framing: is_framed })
     }
+}
+
+/// Reads a body into memory. Fails if it exceeds the limit.
+pub(crate) async fn read_body(
+    url: &str,
+    mut response: Response,
+    max_bytes: usize,
+) -> Result<Vec<u8>, RemoteError> {
+    let mut body = Vec::new();
+    while let Some(chunk) = response.chunk().await.map_err(|error| failed(url, &error))? {
+        body.extend_from_slice(&chunk);
+        if body.len() > max_bytes {
+            let reason = format!("the response has more than {max_bytes} bytes");
+            return Err(RemoteError::Failed { url: url.to_owned(), reason });
+        }
+    }
+    Ok(body)
 }
 
 /// Whether `Content-Range` starts at `start`.

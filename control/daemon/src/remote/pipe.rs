@@ -7,6 +7,7 @@ use bytes::Bytes;
 use futures_util::TryStreamExt as _;
 use tokio::io::AsyncWriteExt as _;
 use tokio::net::unix::pipe;
+use velo_proto::mirror::Checksum;
 
 use super::{Chunks, RemoteError};
 
@@ -33,13 +34,18 @@ impl Digest {
         Self(Some((context, digest.to_vec())))
     }
 
-    fn update(&mut self, bytes: &[u8]) {
+    pub(crate) fn checksum(checksum: &Checksum) -> Self {
+        let (_, algorithm, digest) = checksum.parts();
+        Self(Some((Context::new(algorithm), digest.to_vec())))
+    }
+
+    pub(crate) fn update(&mut self, bytes: &[u8]) {
         if let Some((context, _)) = &mut self.0 {
             context.update(bytes);
         }
     }
 
-    fn matches(self) -> bool {
+    pub(crate) fn matches(self) -> bool {
         self.0.is_none_or(|(context, expected)| context.finish().as_ref() == expected)
     }
 }

@@ -136,7 +136,7 @@ impl Remote {
     }
 
     /// Returns the next chunk, within the rate limit.
-    async fn next_chunk(
+    pub(super) async fn next_chunk(
         &self,
         chunks: &mut Chunks,
         read_bytes: &AtomicU64,

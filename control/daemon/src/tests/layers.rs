@@ -21,6 +21,7 @@ const LAYERS: &[&str] = &[
     "endpoint",
     "hub",
     "imports",
+    "mirror",
     "uploads",
     "s3",
     "replication",

@@ -14,7 +14,7 @@ mod files;
 mod head;
 mod listings;
 mod namespace;
-mod records;
+pub(crate) mod records;
 mod repo;
 mod revisions;
 #[cfg(test)]

@@ -1,4 +1,5 @@
-//! Persistent records for offline use of the hub: the commits of branches, listings, and permissions.
+//! Persistent records for offline use of the hub: the commits of branches, listings, and permissions. The
+//! mirrors keep their documents here too.
 //!
 //! Each record is a file on this node. It is also sent to two *witnesses*: members chosen by rendezvous
 //! hashing of its key, from which other nodes can fetch it.
@@ -32,9 +33,11 @@ const WRITES_PER_EVICTION: usize = 500;
 /// The first bytes of keys that concern a single file. Such records have a limit of their own, so that one
 /// large dataset does not displace the listings of all other repositories.
 pub(super) const FILE_PREFIX: [u8; 4] = *b"file";
+/// The first bytes of the keys of mirrored documents, which have their own limit.
+pub(crate) const DOCUMENT_PREFIX: [u8; 4] = *b"docs";
 /// The first bytes of the keys of revocations, which also have their own limit. The value is a time in
 /// milliseconds, and never decreases.
-pub(super) const REVOCATION_PREFIX: [u8; 4] = *b"deny";
+pub(crate) const REVOCATION_PREFIX: [u8; 4] = *b"deny";
 /// File with the time of the newest evicted revocation. It counts as a revocation for all callers, so that an
 /// eviction never restores a grant.
 const WATERMARK_FILE: &str = "evicted-revocations";
@@ -56,7 +59,7 @@ pub(super) fn key(hub: &Upstream, repo: &Repo, subject: &str) -> Key {
 }
 
 /// Encodes a record whose copies can differ between nodes, for [`RecordStore::get_newest`].
-pub(super) fn timed_record(time_ms: u64, value: impl Serialize) -> Vec<u8> {
+pub(crate) fn timed_record(time_ms: u64, value: impl Serialize) -> Vec<u8> {
     serde_json::to_vec(&(time_ms, value)).unwrap_or_default()
 }
 
@@ -79,7 +82,7 @@ impl RecordStore {
     }
 
     /// Stores a record locally, unless it is unchanged. Returns whether it was written.
-    async fn put_local(&self, key: &Key, value: Vec<u8>) -> bool {
+    pub(crate) async fn put_local(&self, key: &Key, value: Vec<u8>) -> bool {
         let (dir, path) = (self.dir.clone(), self.dir.join(hex::encode(key)));
         let should_evict = self.written.load(Ordering::Relaxed).is_multiple_of(WRITES_PER_EVICTION);
         let (write_lock, is_revocation) = (Arc::clone(&self.write_lock), key.starts_with(&REVOCATION_PREFIX));
@@ -112,7 +115,7 @@ impl RecordStore {
     }
 
     /// Stores a record locally, and sends it to the witnesses in the background.
-    pub(super) async fn put(self: &Arc<Self>, key: Key, value: Vec<u8>) {
+    pub(crate) async fn put(self: &Arc<Self>, key: Key, value: Vec<u8>) {
         if !self.put_local(&key, value.clone()).await || value.len() > MAX_SHARED_BYTES {
             return;
         }
@@ -132,7 +135,7 @@ impl RecordStore {
     }
 
     /// Returns a record from this node's disk.
-    pub(super) async fn get_local(&self, key: &Key) -> Option<Vec<u8>> {
+    pub(crate) async fn get_local(&self, key: &Key) -> Option<Vec<u8>> {
         let (path, is_revocation) = (self.dir.join(hex::encode(key)), key.starts_with(&REVOCATION_PREFIX));
         let read = move || {
             if !is_revocation {
@@ -160,7 +163,7 @@ impl RecordStore {
     }
 
     /// Returns the newest copy of a [`timed_record`] on this node and the witnesses, and stores it locally.
-    pub(super) async fn get_newest(&self, key: &Key) -> Option<Vec<u8>> {
+    pub(crate) async fn get_newest(&self, key: &Key) -> Option<Vec<u8>> {
         let remote = self.witnesses(key).into_iter().map(|node| self.get_remote(node, key));
         let mut copies = futures_util::future::join_all(remote).await;
         copies.push(self.get_local(key).await);
@@ -171,7 +174,7 @@ impl RecordStore {
     }
 
     /// Returns the time of a revocation, or 0. The witnesses may know a later refusal than this node.
-    pub(super) async fn revoked_ms(&self, key: &Key) -> u64 {
+    pub(crate) async fn revoked_ms(&self, key: &Key) -> u64 {
         let mut records = vec![self.get_local(key).await];
         for node in self.witnesses(key) {
             records.push(self.fetch(node, key).await);
@@ -208,7 +211,8 @@ impl RecordStore {
     }
 }
 
-fn parse_time(record: &[u8]) -> Option<u64> {
+/// Decodes a revocation.
+pub(crate) fn parse_time(record: &[u8]) -> Option<u64> {
     record.try_into().ok().map(u64::from_le_bytes)
 }
 
@@ -225,20 +229,22 @@ fn replace_file(dir: &Path, path: &Path, value: &[u8]) -> std::io::Result<()> {
 
 /// Removes the oldest records of each class that has more than `max` records.
 fn evict_oldest(dir: &Path, max: usize) -> std::io::Result<()> {
-    let [file_prefix, revocation_prefix] = [FILE_PREFIX, REVOCATION_PREFIX].map(hex::encode);
-    let (mut file_grants, mut revocations, mut others) = (Vec::new(), Vec::new(), Vec::new());
+    let [file_prefix, revocation_prefix, document_prefix] =
+        [FILE_PREFIX, REVOCATION_PREFIX, DOCUMENT_PREFIX].map(hex::encode);
+    let [mut file_grants, mut revocations, mut documents, mut others] = [const { Vec::new() }; 4];
     for entry in std::fs::read_dir(dir)? {
         let entry = entry?;
         let class = match &*entry.file_name().to_string_lossy() {
             WATERMARK_FILE => continue,
             name if name.starts_with(&file_prefix) => &mut file_grants,
             name if name.starts_with(&revocation_prefix) => &mut revocations,
+            name if name.starts_with(&document_prefix) => &mut documents,
             _ => &mut others,
         };
         let modified = entry.metadata().and_then(|metadata| metadata.modified());
         class.push((modified.unwrap_or(SystemTime::UNIX_EPOCH), entry.path()));
     }
-    for class in [&mut file_grants, &mut revocations, &mut others] {
+    for class in [&mut file_grants, &mut revocations, &mut documents, &mut others] {
         let excess = if class.len() > max { class.len() - max * 3 / 4 } else { 0 };
         class.sort();
         class.truncate(excess);
@@ -247,7 +253,10 @@ fn evict_oldest(dir: &Path, max: usize) -> std::io::Result<()> {
         let path = dir.join(WATERMARK_FILE);
         replace_file(dir, &path, &newest_ms.max(read_time(&path).unwrap_or(0)).to_le_bytes())?;
     }
-    [file_grants, revocations, others].iter().flatten().try_for_each(|(_, path)| std::fs::remove_file(path))
+    [file_grants, revocations, documents, others]
+        .iter()
+        .flatten()
+        .try_for_each(|(_, path)| std::fs::remove_file(path))
 }
 
 #[cfg(test)]

@@ -1,0 +1,184 @@
+//! Sends one request for a document to upstream, and stores the response.
+
+use std::io::Read as _;
+use std::sync::Arc;
+use std::time::Duration;
+
+use reqwest::header::{
+    ACCEPT, ACCEPT_ENCODING, CONTENT_ENCODING, HeaderMap, IF_MODIFIED_SINCE, IF_NONE_MATCH, RANGE,
+};
+use reqwest::{Method, Response, StatusCode};
+use velo_object::BlobId;
+use velo_proto::mirror::{DocumentMethod, DocumentOutcome, DocumentRecord, DocumentRequest, Refusal};
+
+use super::grants::Grants;
+use crate::imports::{ImportError, Imports};
+use crate::now_ms;
+use crate::peers::Peers;
+use crate::remote::{RemoteError, read_body, redact_url};
+
+/// Maximum size of a document, before and after decompression.
+const MAX_DOCUMENT_BYTES: usize = 256 << 20;
+/// Maximum size of a body that is kept in its record, where the store cannot evict it.
+const MAX_INLINE_BYTES: usize = 32 << 10;
+/// Maximum size of an error body that is passed on.
+const MAX_ERROR_BYTES: usize = 64 << 10;
+/// Timeout for the start of a response, including a login.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(20);
+/// The headers that are kept with a document.
+const DOCUMENT_HEADERS: &[&str] = &[
+    "content-length",
+    "content-range",
+    "content-type",
+    "date",
+    "docker-content-digest",
+    "etag",
+    "last-modified",
+    "link",
+    "oci-filters-applied",
+];
+/// The headers that are passed on with an error.
+const ERROR_HEADERS: &[&str] = &["content-type", "retry-after", "www-authenticate"];
+
+pub(super) struct Upstream {
+    pub(super) peers: Peers,
+    pub(super) imports: Arc<Imports>,
+    pub(super) grants: Grants,
+}
+
+pub(super) fn find_header<'a>(headers: &'a [(String, String)], name: &str) -> Option<&'a str> {
+    headers.iter().find(|(candidate, _)| candidate == name).map(|(_, value)| value.as_str())
+}
+
+fn select_headers(response: &Response, names: &[&str]) -> Vec<(String, String)> {
+    let selected = response.headers().iter().filter(|(name, _)| names.contains(&name.as_str()));
+    selected.filter_map(|(name, value)| Some((name.to_string(), value.to_str().ok()?.to_owned()))).collect()
+}
+
+fn request_head(request: &DocumentRequest, known: Option<&DocumentRecord>) -> (Method, HeaderMap) {
+    let mut headers = HeaderMap::new();
+    let mut set = |name, value: &str| headers.extend(value.parse().ok().map(|value| (name, value)));
+    if !request.accept.is_empty() {
+        set(ACCEPT, &request.accept);
+    }
+    let method = match request.method {
+        DocumentMethod::Head => Method::HEAD,
+        DocumentMethod::FirstByte => {
+            set(RANGE, "bytes=0-0");
+            Method::GET
+        }
+        // Docker Hub counts a GET of a manifest against the caller's limit, but not a HEAD.
+        DocumentMethod::Get if request.checksum.is_some() => {
+            if known.is_some() {
+                Method::HEAD
+            } else {
+                Method::GET
+            }
+        }
+        DocumentMethod::Get => {
+            set(ACCEPT_ENCODING, "gzip");
+            let header = |name| find_header(&known?.headers, name);
+            match (header("etag"), header("last-modified")) {
+                (Some(etag), _) => set(IF_NONE_MATCH, etag),
+                // A document that was read in the second of its change can change again with the same date.
+                (None, Some(date)) if header("date") != Some(date) => set(IF_MODIFIED_SINCE, date),
+                _ => {}
+            }
+            Method::GET
+        }
+    };
+    (method, headers)
+}
+
+async fn decoded_body(url: &str, response: Response, max_bytes: usize) -> Result<Vec<u8>, RemoteError> {
+    let is_gzip = response.headers().get(CONTENT_ENCODING).is_some_and(|coding| coding == "gzip");
+    let body = read_body(url, response, max_bytes).await?;
+    if !is_gzip {
+        return Ok(body);
+    }
+    let decode = move || {
+        let mut decoded = Vec::new();
+        let mut decoder = flate2::read::MultiGzDecoder::new(&body[..]).take(max_bytes as u64 + 1);
+        decoder.read_to_end(&mut decoded).is_ok_and(|length| length <= max_bytes).then_some(decoded)
+    };
+    tokio::task::spawn_blocking(decode).await.ok().flatten().ok_or_else(|| RemoteError::Failed {
+        url: url.to_owned(),
+        reason: format!("the response is not valid gzip of at most {max_bytes} bytes"),
+    })
+}
+
+impl Upstream {
+    /// Returns upstream's response and its time. Sends no request if the caller's grant is fresh.
+    pub(super) async fn revalidate(&self, request: &DocumentRequest) -> (u64, DocumentOutcome) {
+        let known = match self.grants.local(request).await {
+            Some(grant) if !self.has_body(&grant.record).await => None,
+            Some(grant) if grant.is_fresh(request) => {
+                return (grant.time_ms, DocumentOutcome::Found(grant.record));
+            }
+            grant => grant.map(|grant| grant.record),
+        };
+        // The time of the request, so that a slow response cannot outlive a later refusal.
+        let time_ms = now_ms();
+        let outcome = self.request(request, known).await;
+        let outcome =
+            outcome.unwrap_or_else(|error| DocumentOutcome::Failed(error.code(), error.to_string()));
+        if let Some((key, value)) = self.grants.update(request, time_ms, &outcome) {
+            self.grants.records.put(key, value).await;
+        }
+        (time_ms, outcome)
+    }
+
+    async fn has_body(&self, record: &DocumentRecord) -> bool {
+        match &record.text {
+            Some(text) => BlobId::of(text.as_bytes()) == record.blob,
+            None => self.peers.velod.open(record.blob, false).await.is_ok_and(|opened| opened.3),
+        }
+    }
+
+    async fn request(
+        &self,
+        request: &DocumentRequest,
+        known: Option<DocumentRecord>,
+    ) -> Result<DocumentOutcome, ImportError> {
+        let (url, (method, headers)) = (&request.url, request_head(request, known.as_ref()));
+        let file = self.imports.sources.logins.file(url, request.authorization.clone());
+        self.peers.metrics.mirror_upstream_requests.inc();
+        let response = tokio::time::timeout(RESPONSE_TIMEOUT, file.send(method, headers)).await;
+        let response = response.map_err(|_| RemoteError::Connection {
+            url: url.clone(),
+            reason: format!("no data arrived for {} s", RESPONSE_TIMEOUT.as_secs()),
+        })??;
+        let status = response.status();
+        let is_unchanged =
+            status == StatusCode::NOT_MODIFIED || status.is_success() && request.checksum.is_some();
+        if let Some(known) = known.filter(|_| is_unchanged) {
+            return Ok(DocumentOutcome::Found(known));
+        }
+        if !status.is_success() {
+            let headers = select_headers(&response, ERROR_HEADERS);
+            let body = decoded_body(url, response, MAX_ERROR_BYTES).await.unwrap_or_default();
+            return Ok(DocumentOutcome::Refused(Refusal {
+                url: redact_url(url),
+                status: status.as_u16(),
+                headers,
+                body,
+            }));
+        }
+        let (headers, mut final_url) = (select_headers(&response, DOCUMENT_HEADERS), response.url().clone());
+        final_url.set_query(None);
+        let body = match request.method {
+            DocumentMethod::Get => decoded_body(url, response, MAX_DOCUMENT_BYTES).await?,
+            DocumentMethod::Head | DocumentMethod::FirstByte => Vec::new(),
+        };
+        if request.checksum.as_ref().is_some_and(|checksum| !checksum.matches(&body)) {
+            return Err(RemoteError::Damaged(url.clone()).into());
+        }
+        let (blob, size_bytes) = (BlobId::of(&body), body.len() as u64);
+        let text = (body.len() <= MAX_INLINE_BYTES).then(|| String::from_utf8(body.clone()).ok()).flatten();
+        if text.is_none() {
+            self.peers.velod.ingest_bytes(blob, body).await?;
+        }
+        let url = redact_url(final_url.as_str());
+        Ok(DocumentOutcome::Found(DocumentRecord { url, headers, blob, size_bytes, text }))
+    }
+}
