@@ -24,6 +24,8 @@ mod link;
 #[allow(unsafe_code)]
 pub mod memory;
 mod page_index;
+#[allow(unsafe_code)]
+mod peer_groups;
 mod pieces;
 #[allow(unsafe_code)]
 mod reflink;
@@ -39,6 +41,7 @@ pub use direct::DirectIo;
 pub use encode::{EncodedDelta, EncodedPiece, Encoding, NewVersion, changed_pieces, encode};
 pub use error::FileError;
 pub use link::link_open_file;
+pub use peer_groups::peer_groups;
 pub use pieces::PieceWriter;
 pub use version::{MAX_CHAIN_LENGTH, Version};
 pub use writeback::begin_writeback;

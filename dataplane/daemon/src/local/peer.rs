@@ -6,9 +6,6 @@ use nix::sys::socket::getsockopt;
 use nix::sys::socket::sockopt::PeerCredentials;
 use rustix::process::geteuid;
 
-/// The largest `/proc/PID/status` that is read.
-const MAX_STATUS_BYTES: usize = 64 << 10;
-
 /// The client's credentials, from `SO_PEERCRED`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Credentials {
@@ -21,7 +18,7 @@ pub(super) struct Credentials {
 pub(super) fn authorize(stream: &UnixStream, group: u32) -> Result<Credentials, String> {
     let peer = getsockopt(stream, PeerCredentials).map_err(|error| format!("no credentials: {error}"))?;
     let (pid, uid, gid) = (peer.pid(), peer.uid(), peer.gid());
-    let load_groups = || supplementary_groups(pid);
+    let load_groups = || velo_files::peer_groups(stream).unwrap_or_default();
     if is_allowed(uid, gid, load_groups, geteuid().as_raw(), group) {
         Ok(Credentials { pid, uid })
     } else {
@@ -37,21 +34,6 @@ fn is_allowed(
     group: u32,
 ) -> bool {
     uid == 0 || uid == daemon_uid || gid == group || load_groups().contains(&group)
-}
-
-/// Reads the supplementary groups from /proc, because `SO_PEERCRED` has only the primary one. This repeats
-/// the kernel's check of the socket's mode.
-fn supplementary_groups(pid: i32) -> Vec<u32> {
-    let text = std::fs::read(format!("/proc/{pid}/status")).unwrap_or_default();
-    parse_groups(&text[..text.len().min(MAX_STATUS_BYTES)])
-}
-
-fn parse_groups(status: &[u8]) -> Vec<u32> {
-    String::from_utf8_lossy(status)
-        .lines()
-        .find_map(|line| line.strip_prefix("Groups:"))
-        .map(|groups| groups.split_whitespace().filter_map(|group| group.parse().ok()).collect())
-        .unwrap_or_default()
 }
 
 #[cfg(test)]
@@ -70,9 +52,7 @@ mod tests {
     }
 
     #[test]
-    fn groups_are_read_from_proc() {
-        assert_eq!(parse_groups(b"Name:\tx\nGroups:\t4 24 1000 \nNgid:\t0\n"), [4, 24, 1000]);
-        assert!(parse_groups(b"Name:\tx\n").is_empty());
+    fn credentials_come_from_the_socket() {
         let (stream, _peer) = UnixStream::pair().expect("a pair");
         assert_eq!(
             authorize(&stream, u32::MAX).expect("this process is authorised").pid,
