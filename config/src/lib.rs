@@ -193,11 +193,13 @@ impl Default for Names {
 pub struct Replication {
     /// Time for which a member must be down before its copies are recreated on other nodes.
     pub repair_after_s: u64,
+    /// Whether the cluster may place content on this node.
+    pub target: bool,
 }
 
 impl Default for Replication {
     fn default() -> Self {
-        Self { repair_after_s: 300 }
+        Self { repair_after_s: 300, target: true }
     }
 }
 
@@ -297,6 +299,8 @@ pub struct Store {
     pub dirs: Vec<PathBuf>,
     /// Maximum disk usage, or 0 for no limit (see [`Config::capacity_bytes`]).
     pub capacity: Bytes,
+    /// Percentage of each disk that cache leaves free.
+    pub min_free_percent: u8,
     /// Whether `velo get` always behaves as with `--keep-copy`.
     pub keep_copy: bool,
     /// Whether packs share the small files that they have in common.
@@ -319,6 +323,7 @@ impl Default for Store {
         Self {
             dirs: Vec::new(),
             capacity: Bytes(0),
+            min_free_percent: 20,
             keep_copy: false,
             share_packs: true,
             durability: Durability::default(),

@@ -189,6 +189,7 @@ pub(crate) fn check(config: &Config, locations: &Locations) -> Result<(), Config
     if store.capacity.0 != 0 {
         check_size("store.capacity", store.capacity, 1 << 20..=1 << 60)?;
     }
+    check_range("store.min_free_percent", store.min_free_percent.into(), 0..=90)?;
     if store.hot_memory.0 != 0 {
         check_size("store.hot_memory", store.hot_memory, 1 << 20..=1 << 40)?;
     }

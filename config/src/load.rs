@@ -145,7 +145,11 @@ impl ConfigBuilder {
 
     fn merge_environment(&mut self, env: &BTreeMap<String, String>) -> Result<(), ConfigError> {
         for (name, value) in env {
-            let is_config_variable = !IGNORED_VARIABLES.contains(&name.as_str());
+            // Kubernetes sets such variables for each Service whose name starts with `velo`.
+            let is_service_link = name.starts_with("VELO_SERVICE_")
+                || name.contains("_SERVICE_PORT")
+                || name.ends_with("_PORT") && value.contains("://");
+            let is_config_variable = !is_service_link && !IGNORED_VARIABLES.contains(&name.as_str());
             let Some(rest) = name.strip_prefix("VELO_").filter(|_| is_config_variable) else { continue };
             let rest = rest.to_ascii_lowercase();
             let location = Location::Environment(name.clone());

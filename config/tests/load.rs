@@ -219,3 +219,10 @@ fn direct_io_is_auto_or_a_switch() {
     let error = load("often").unwrap_err().to_string();
     assert!(error.contains("store.direct_io") && error.contains("true or false"), "{error}");
 }
+
+#[test]
+fn the_service_links_of_kubernetes_are_ignored() {
+    let env =
+        [("HOME", "/home/a"), ("VELO_AUTHORITY_PORT", "tcp://10.96.0.7:7440"), ("VELO_SERVICE_PORT", "7444")];
+    Config::load(None, env.map(|(name, value)| (name.to_owned(), value.to_owned())), &[]).expect("valid");
+}

@@ -130,6 +130,7 @@ async fn serve(config: Config, stopped: watch::Receiver<bool>) -> anyhow::Result
     let address_resolver =
         AddressResolver::new(&config.net.advertise, seeds.iter().flat_map(|seed| &seed.addresses).next());
     let profile = Profile {
+        is_target: config.replication.target,
         name: config.node_name(),
         zone: config.node.zone.clone(),
         addresses: address_resolver.advertised(&velod_addresses),

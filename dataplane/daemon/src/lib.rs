@@ -11,6 +11,7 @@ mod histogram;
 pub mod identity;
 mod join;
 pub mod local;
+mod memory_limit;
 mod metrics;
 mod piece_cache;
 mod ready;

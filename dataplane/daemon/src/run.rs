@@ -24,9 +24,10 @@ use crate::systemd;
 ///
 /// # Errors
 /// If velod cannot start, or cannot close the store.
-pub fn run(config: Config) -> anyhow::Result<()> {
+pub fn run(mut config: Config) -> anyhow::Result<()> {
     velo_config::logging::start("velod", &config.log).map_err(anyhow::Error::msg)?;
     velo_files::memory::limit_heap_retention(std::thread::available_parallelism().map_or(1, usize::from));
+    crate::memory_limit::apply(&mut config);
     // Install the handlers first, so that a signal during startup also causes a clean shutdown.
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let signals = {
@@ -120,6 +121,7 @@ fn open_store(config: &Config) -> anyhow::Result<Store> {
         dir: config.paths().store_dir(),
         content_dirs: config.content_dirs(),
         capacity_bytes: config.capacity_bytes(),
+        min_free_percent: config.store.min_free_percent,
         durability: match config.store.durability {
             Durability::Fsync => velo_store::Durability::Fsync,
             Durability::Process => velo_store::Durability::Process,

@@ -298,6 +298,8 @@ pub enum Request {
     },
     /// Protects blobs from eviction until this connection closes, including blobs that are not stored yet.
     /// [`Response::Done`].
+    ///
+    /// An empty list instead exempts all blobs that are used from now on from `store.min_free_percent`.
     Hold(Vec<BlobId>),
     /// Like [`Request::Wait`], but also fetches the range before everything else.
     Demand {

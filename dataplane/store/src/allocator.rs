@@ -1,9 +1,10 @@
 //! Space allocation: chooses the volume for a new file, reserves space on it, and evicts in LRU order.
 
 use std::cmp::Reverse;
-use std::collections::{HashMap, HashSet};
+use std::collections::{HashMap, HashSet, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
+use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use velo_object::BlobId;
@@ -13,6 +14,7 @@ use crate::catalog::Catalog;
 use crate::catalog::dependencies::Dependencies;
 use crate::catalog::index::{FileRecord, IndexEntry};
 use crate::change_lock::ChangeLock;
+use crate::headroom::{self, Headroom};
 use crate::pins::Pins;
 use crate::pins::spare::Spares;
 use crate::remove::{DELETE_BATCH_SIZE, Remover};
@@ -26,12 +28,17 @@ const SLACK_BYTES: u64 = 64 << 20;
 /// Maximum number of eviction rounds per request. A round can fall short, because deleting a file with other
 /// hard links frees nothing.
 const MAX_EVICTION_ROUNDS: usize = 3;
+/// Multiple of its own duration for which a scan that found too little cache is not repeated.
+const SCAN_BACKOFF_FACTOR: u32 = 20;
 
 /// Grants space reservations.
 #[derive(Debug)]
 pub(crate) struct Allocator {
     /// Held from checking the free space until it is reserved.
     reservation_lock: Mutex<()>,
+    pub headroom: Arc<Headroom>,
+    /// The earliest time of the next eviction for headroom, by volume.
+    next_scan: Mutex<HashMap<u8, Instant>>,
     shared: Arc<Shared>,
     catalog: Arc<Catalog>,
     pins: Arc<Pins>,
@@ -42,6 +49,7 @@ pub(crate) struct Allocator {
 
 impl Allocator {
     pub fn new(
+        min_free_percent: u8,
         shared: &Arc<Shared>,
         catalog: &Arc<Catalog>,
         pins: &Arc<Pins>,
@@ -51,6 +59,8 @@ impl Allocator {
     ) -> Arc<Self> {
         Arc::new(Self {
             reservation_lock: Mutex::default(),
+            headroom: Headroom::new(min_free_percent),
+            next_scan: Mutex::default(),
             shared: shared.clone(),
             catalog: catalog.clone(),
             pins: pins.clone(),
@@ -149,6 +159,7 @@ impl Allocator {
         volume.ensure_usable()?;
         if bytes > 0 {
             self.make_space(volume, bytes, bytes)?;
+            self.restore_headroom(volume, bytes, u64::MAX);
         }
         Ok(Reservation::new(volume, bytes))
     }
@@ -200,12 +211,72 @@ impl Allocator {
                 && shortfall <= self.evictable_bytes(volume);
             if evictions == MAX_EVICTION_ROUNDS
                 || !can_fit
-                || self.evict(excess, (volume.number, shortfall))? == 0
+                || self.evict(excess, (volume.number, shortfall), |_| {})? == 0
             {
                 break;
             }
         }
         Err(volumes.full_error(bytes))
+    }
+
+    /// Restores the headroom that other programs take, until the background threads end. It spares recently
+    /// used files. That also gives clients the time to renew their holds after a restart.
+    pub fn maintain_headroom(&self) {
+        let (mut clock_samples, mut used_before) = (VecDeque::new(), None);
+        while self.shared.checks.sleep(headroom::CHECK_INTERVAL) {
+            clock_samples.push_back((Instant::now(), self.catalog.files.tick()));
+            while clock_samples.front().is_some_and(|(time, _)| time.elapsed() >= headroom::GRACE) {
+                used_before = clock_samples.pop_front().map(|(_, clock)| clock);
+            }
+            let Some(used_before) = used_before else { continue };
+            let used_before = used_before.min(self.headroom.exempt_since());
+            for volume in self.shared.volumes.accepting() {
+                let _reserving = self.reservation_lock.lock();
+                self.restore_headroom(volume, 0, used_before);
+            }
+        }
+    }
+
+    /// Evicts cache that was last used before `used_before`, so that the headroom stays free after a write of
+    /// `bytes`. A failure must not fail that write, which has its space.
+    fn restore_headroom(&self, volume: &Volume, bytes: u64, used_before: u64) {
+        let started = Instant::now();
+        if !self.headroom.is_enabled()
+            || self.next_scan.lock().get(&volume.number).is_some_and(|next| started < *next)
+        {
+            return;
+        }
+        if !self.evict_for_headroom(volume, bytes, used_before).unwrap_or(false) {
+            let delay = (started.elapsed() * SCAN_BACKOFF_FACTOR).min(Duration::from_secs(60));
+            self.next_scan.lock().insert(volume.number, Instant::now() + delay);
+        }
+    }
+
+    /// Returns false if a scan of all files found too little to evict.
+    fn evict_for_headroom(&self, volume: &Volume, bytes: u64, used_before: u64) -> Result<bool, StoreError> {
+        let limits = self.headroom.limits(volume.space.free_and_total_bytes()?.1);
+        if volume.space.unpinned_bytes() <= limits.min_cache_bytes + limits.slack_bytes {
+            return Ok(true);
+        }
+        let commit = || self.shared.volumes.commit_fs_transaction(volume);
+        let shortfall = volume.space.shortfall(bytes + limits.free_bytes, Some(&commit))?;
+        if shortfall == 0 {
+            return Ok(true);
+        }
+        let used_before = used_before.min(self.headroom.exempt_since());
+        let freed = self.evict(0, (volume.number, shortfall + limits.slack_bytes), |candidates| {
+            candidates
+                .retain(|(id, record)| record.volume == volume.number && self.catalog.files.is_idle(id));
+            let mut kept_bytes = 0;
+            while kept_bytes < limits.min_cache_bytes
+                && let Some((_, newest)) = candidates.pop()
+            {
+                kept_bytes += newest.stored_bytes;
+            }
+            let last_used = self.catalog.files.last_use_times();
+            candidates.retain(|(id, record)| *last_used.get(id).unwrap_or(&record.last_used) < used_before);
+        })?;
+        Ok(freed >= shortfall)
     }
 
     /// Returns the files that no pin needs, least recently used first. A base follows its dependents.
@@ -232,8 +303,14 @@ impl Allocator {
     }
 
     /// Tries to free `total_bytes` bytes in the store and `volume_bytes` bytes on one volume, plus some
-    /// slack. Skips pinned, leased and held files. Returns the bytes freed.
-    fn evict(&self, total_bytes: u64, (volume, volume_bytes): (u8, u64)) -> Result<u64, StoreError> {
+    /// slack. Skips pinned, leased and held files. `restrict` can remove further candidates. Returns the
+    /// bytes freed.
+    fn evict(
+        &self,
+        total_bytes: u64,
+        (volume, volume_bytes): (u8, u64),
+        restrict: impl Fn(&mut Vec<(BlobId, FileRecord)>),
+    ) -> Result<u64, StoreError> {
         // The slack avoids a scan of all files for every small blob.
         let slack =
             self.shared.volumes.capacity_bytes.map_or(0, |capacity| (capacity / 128).min(SLACK_BYTES));
@@ -245,6 +322,7 @@ impl Allocator {
             let guard = self.change_lock.acquire()?;
             self.pins.retry_unreadable();
             let mut candidates = self.evictable()?;
+            restrict(&mut candidates);
             candidates.retain(|(id, _)| originals.get(id) != Some(&false));
             let is_unproven =
                 |id: &BlobId| !originals.contains_key(id) && self.spares.has_unverified_original(id);
@@ -343,7 +421,7 @@ mod tests {
         let cached = store.ingest_sized(&mut &b"cached"[..], 6).expect("free space");
         store.close().expect("flushed");
         // Simulates a reservation that started just before the store was closed.
-        assert!(matches!(store.0.allocator.evict(1 << 20, (0, 0)), Err(StoreError::Closed)));
+        assert!(matches!(store.0.allocator.evict(1 << 20, (0, 0), |_| {}), Err(StoreError::Closed)));
         assert!(store.has(&cached.blob).expect("index"));
     }
 }

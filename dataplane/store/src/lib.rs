@@ -87,6 +87,7 @@ mod error;
 mod export;
 mod flush;
 mod hashing;
+mod headroom;
 mod hold;
 mod in_place;
 mod ingest;
@@ -118,6 +119,7 @@ mod volumes;
 
 pub use error::StoreError;
 pub use flush::reports_lost_writes;
+pub use headroom::WorkingSet;
 pub use hold::Hold;
 pub use in_place::OfferedFile;
 pub use maintenance::Maintenance;

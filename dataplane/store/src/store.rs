@@ -131,6 +131,10 @@ impl Store {
         maintenance.spawn("velo-watch", move || {
             watcher::run(&parts.references, &parts.pins, &parts.catalog.files, &parts.shared.checks)
         })?;
+        if self.0.allocator.headroom.is_enabled() {
+            let allocator = self.0.allocator.clone();
+            maintenance.spawn("velo-headroom", move || allocator.maintain_headroom())?;
+        }
         if let Some(options) = scrub {
             let scrubber = self.0.scrubber.clone();
             maintenance.spawn("velo-scrub", move || scrubber.run(options))?;

@@ -31,6 +31,8 @@ pub struct StoreOptions {
     pub content_dirs: Vec<PathBuf>,
     /// Maximum disk usage. `None` means that only the disks limit it.
     pub capacity_bytes: Option<u64>,
+    /// Percentage of each disk that cache leaves free.
+    pub min_free_percent: u8,
     /// The durability of commits.
     pub durability: Durability,
     /// When large transfers bypass the page cache.
@@ -59,6 +61,7 @@ impl StoreOptions {
             dir: dir.into(),
             content_dirs: Vec::new(),
             capacity_bytes: None,
+            min_free_percent: 0,
             durability: Durability::Fsync,
             direct_io: velo_files::DirectIo::Never,
             threads: 0,

@@ -6,6 +6,7 @@ mod direct_io;
 mod direct_io_faults;
 mod fixtures;
 mod full;
+mod headroom;
 mod moving;
 mod multiple;
 mod network;

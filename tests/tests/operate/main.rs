@@ -14,6 +14,7 @@ mod prometheus;
 mod replication;
 mod rollout;
 mod scrape;
+mod targets;
 mod tls;
 
 use std::os::unix::fs::FileExt as _;

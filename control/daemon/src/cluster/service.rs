@@ -57,6 +57,8 @@ type SignerSource = Box<dyn Fn(&mut HashSet<NodeId>) + Send + Sync>;
 /// The advertised properties of this node, and its seeds.
 #[derive(Debug, Clone)]
 pub struct Profile {
+    /// Whether the cluster may place content on it.
+    pub is_target: bool,
     /// Its display name.
     pub name: String,
     /// Its zone.
@@ -278,6 +280,11 @@ impl Cluster {
         nodes
     }
 
+    /// Returns whether the cluster may place content on a node.
+    pub(crate) fn is_target(&self, node: &NodeId) -> bool {
+        self.roster().get(node).is_none_or(|entry| entry.member.record.is_target())
+    }
+
     /// Returns a node's display name, or an empty string.
     pub(crate) fn name_of(&self, node: &NodeId) -> String {
         self.roster().get(node).map(|entry| entry.member.record.name.clone()).unwrap_or_default()
@@ -309,7 +316,11 @@ impl Cluster {
         let status = self.velod.status().await.unwrap_or_default();
         let free_bytes = velod::store_free_bytes(&status);
         let drained = self.drained.load(Ordering::Relaxed);
-        let available_bytes = if drained { 0 } else { velod::store_available_bytes(&status) };
+        let available_bytes = match velod::store_available_bytes(&status) {
+            _ if !self.profile.is_target => MemberRecord::NO_TARGET,
+            bytes if drained || bytes == MemberRecord::NO_TARGET => 0,
+            bytes => bytes,
+        };
         let member_count = self.roster().len();
         let member = {
             let mut local_member = self.local_member.lock();

@@ -214,8 +214,11 @@ impl Dispatcher {
     pub(super) fn candidates(&self, url: &str, is_mirrored: bool) -> Vec<NodeId> {
         let (host, mut nodes) = (server(url), self.mappings.capable_members(is_mirrored));
         nodes.push(self.node);
-        let eligible: Vec<NodeId> =
-            nodes.iter().copied().filter(|node| !self.skipped.contains(&host, *node)).collect();
+        let eligible: Vec<NodeId> = nodes
+            .iter()
+            .copied()
+            .filter(|node| !self.skipped.contains(&host, *node) && self.cluster.is_target(node))
+            .collect();
         if eligible.is_empty() { nodes } else { eligible }
     }
 

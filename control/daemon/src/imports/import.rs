@@ -296,6 +296,7 @@ impl Imports {
         {
             return Ok(tree);
         }
+        let _working_set = crate::velod::Hold::working_set(&self.velod).await;
         let mut fetches = futures_util::stream::iter(files)
             .map(|(path, file)| async move {
                 let fetched = self.fetch_file(&file, token, import).await;

@@ -129,8 +129,11 @@ impl Acknowledgements {
     ) -> Result<(), RepositoryError> {
         let quorum = {
             let roster = self.cluster.roster();
-            let others =
-                roster.iter().filter(|entry| entry.member.node() != self.node && !entry.member.record.left);
+            let others = roster.iter().filter(|entry| {
+                entry.member.node() != self.node
+                    && !entry.member.record.left
+                    && entry.member.record.is_target()
+            });
             let others = others.map(|entry| (entry.member.node(), entry.member.record.zone.clone()));
             AckQuorum::for_update(&verified.update, &self.cluster.profile.zone, others)
         };

@@ -289,7 +289,8 @@ impl Scheduler {
         let sources = self.store.log_sources(head.primary);
         self.store.fetch_blobs(&repository.name, "the newest update", &[(head.id, None)], &sources).await?;
         let zones = self.store.read_update(&repository.name, head.id).await?.update.zones;
-        let wanted = zones.is_empty() || zones.contains(&self.cluster.profile.zone);
+        let wanted = self.cluster.profile.is_target
+            && (zones.is_empty() || zones.contains(&self.cluster.profile.zone));
         repository.state.lock().other_zones_only = !wanted;
         Ok(wanted)
     }

@@ -57,8 +57,9 @@ pub(super) struct StatusReporter {
 impl StatusReporter {
     pub(super) fn track_absent_members(&self) {
         let (roster, mut absent) = (self.cluster.roster(), self.absent.lock());
-        let entries =
-            roster.iter().filter(|entry| !entry.member.record.left && !self.cluster.is_active(entry));
+        let entries = roster.iter().filter(|entry| {
+            !entry.member.record.left && entry.member.record.is_target() && !self.cluster.is_active(entry)
+        });
         let entries = entries.map(|entry| {
             let since = absent.get(&entry.member.node()).map_or_else(Instant::now, |(_, since)| *since);
             (entry.member.node(), (entry.member.record.zone.clone(), since))

@@ -67,6 +67,7 @@ impl AntiEntropy {
 
 fn profile(name: &str, port: u16) -> Profile {
     Profile {
+        is_target: true,
         name: name.to_owned(),
         zone: "z".to_owned(),
         addresses: vec![([127, 0, 0, 1], port).into()],

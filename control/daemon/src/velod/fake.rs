@@ -279,6 +279,7 @@ impl Fake {
                 let page = entries.map(|((_, key), value)| (key.clone(), value.clone()));
                 Response::MetadataEntries(page.take(limit as usize).collect())
             }
+            Request::Hold(blobs) if blobs.is_empty() => Response::Done,
             other => panic!("the tests' velod does not know {other:?}"),
         };
         Ok((response, Vec::new()))

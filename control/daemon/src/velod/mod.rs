@@ -143,6 +143,14 @@ impl Hold {
         Self(Velod(velod.0.dedicated()).into())
     }
 
+    /// Lets the blobs that are used from now on take the space of `store.min_free_percent`.
+    pub(crate) async fn working_set(velod: &Velod) -> Self {
+        let hold = Self::new(velod);
+        // If velod is down, the caller's next request reports it.
+        let _ = hold.add(Vec::new()).await;
+        hold
+    }
+
     /// Adds blobs, which need not be stored yet. A blob is held until it was released as often as added.
     pub(crate) async fn add(&self, blobs: Vec<BlobId>) -> Result<(), VelodError> {
         expect!(self.0.lock().await.request(Request::Hold(blobs)), "hold", Response::Done => ())

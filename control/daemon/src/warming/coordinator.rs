@@ -77,7 +77,12 @@ impl Warming {
         selector: &str,
     ) -> Result<(Vec<(NodeId, String)>, Vec<NodeId>), WarmError> {
         let (mut candidates, mut down) = (Vec::new(), Vec::new());
-        for entry in self.cluster.roster().iter().filter(|entry| !entry.member.record.left) {
+        for entry in self
+            .cluster
+            .roster()
+            .iter()
+            .filter(|entry| !entry.member.record.left && entry.member.record.is_target())
+        {
             let (node, record) = (entry.member.node(), &entry.member.record);
             let candidate = Candidate { node, zone: record.zone.clone(), free_bytes: record.available_bytes };
             if self.cluster.is_active(entry) { candidates.push(candidate) } else { down.push(candidate) }

@@ -54,6 +54,14 @@ pub struct MemberRecord {
 }
 
 impl MemberRecord {
+    /// The `available_bytes` of a member with `replication.target = false`. To 0.14.0 it looks full.
+    pub const NO_TARGET: u64 = 1;
+
+    /// Returns whether the cluster may place content on this member.
+    pub fn is_target(&self) -> bool {
+        self.available_bytes != Self::NO_TARGET
+    }
+
     /// Returns whether the record must be signed again although nothing has changed. Its age shows how long a
     /// member has been absent.
     pub fn needs_refresh(&self, now_ms: u64) -> bool {

@@ -57,8 +57,13 @@ pub(super) fn serve_client(context: &Context, mut connection: Connection, creden
     };
     tracing::debug!(%client, pid = credentials.pid, uid = credentials.uid, "local connection");
     let mut puts = Puts::default();
-    let mut state =
-        ClientState { context, jobs: Vec::new(), holds: HashMap::new(), forced_fabric_peer: None };
+    let mut state = ClientState {
+        context,
+        jobs: Vec::new(),
+        holds: HashMap::new(),
+        working_set: None,
+        forced_fabric_peer: None,
+    };
     loop {
         let (request, fds) = match connection.receive_request(None) {
             Ok(received) => received,
@@ -97,6 +102,7 @@ struct ClientState<'a> {
     jobs: Vec<(JobId, Vec<BlobId>)>,
     /// Blobs that the client protects from eviction.
     holds: HashMap<BlobId, Vec<Hold>>,
+    working_set: Option<velo_store::WorkingSet>,
     /// The node whose reads are restricted to one fabric.
     forced_fabric_peer: Option<NodeId>,
 }
@@ -273,6 +279,9 @@ fn handle(
             stream::wait(context, connection, blob, range, timeout_ms)?
         }
         Request::Hold(blobs) => {
+            if blobs.is_empty() {
+                state.working_set.get_or_insert_with(|| store.working_set());
+            }
             for blob in blobs {
                 let mut hold = store.hold();
                 hold.add(blob);

@@ -99,7 +99,15 @@ impl Parts {
             ChangeLock::new(&shared, &references, &metadata_db, &catalog, &pins, &incomplete, &slots);
         let repacker = Repacker::new(options, &shared, &catalog, &pins, &change_lock);
         let remover = Remover::new(&shared, &references, &catalog, &pins, &spares, &change_lock, &repacker);
-        let allocator = Allocator::new(&shared, &catalog, &pins, &spares, &change_lock, &remover);
+        let allocator = Allocator::new(
+            options.min_free_percent,
+            &shared,
+            &catalog,
+            &pins,
+            &spares,
+            &change_lock,
+            &remover,
+        );
         repacker.evictor.get_or_init(|| Arc::<Allocator>::downgrade(&allocator));
         let publisher =
             Publisher::new(&shared, &hasher, &catalog, &pins, &slots, &change_lock, &repacker, &remover);

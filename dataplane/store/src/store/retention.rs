@@ -15,6 +15,11 @@ impl Store {
         Hold::new(&self.0.catalog)
     }
 
+    /// Opens a [`crate::WorkingSet`].
+    pub fn working_set(&self) -> crate::WorkingSet {
+        self.0.allocator.headroom.open_working_set(self.0.catalog.files.tick())
+    }
+
     /// Pins a root. Content that is absent is protected once it arrives. Content in files outside the store
     /// is copied into the store first.
     ///

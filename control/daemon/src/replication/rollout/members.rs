@@ -65,7 +65,10 @@ impl Members {
 
     /// Returns the possible targets. Free space is ignored, or the targets would change with each version.
     pub(super) fn candidates(&self) -> Vec<Candidate> {
-        let supported = self.all().into_iter().filter(|member| member.is_supported);
+        let supported = self
+            .all()
+            .into_iter()
+            .filter(|member| member.is_supported && self.cluster.is_target(&member.node));
         supported.map(|Member { node, zone, .. }| Candidate { node, zone, free_bytes: 0 }).collect()
     }
 

@@ -157,7 +157,8 @@ impl Sources {
         let roster = self.cluster.roster();
         let entries = roster.iter().filter(|entry| {
             self.cluster.is_active(entry)
-                && (entry.member.node() == first || is_wanted(&entry.member.record.zone))
+                && (entry.member.node() == first
+                    || entry.member.record.is_target() && is_wanted(&entry.member.record.zone))
         });
         let mut nodes: Vec<NodeId> = entries.map(|entry| entry.member.node()).collect();
         nodes.sort_by_key(|node| (*node != first, *node));

@@ -1,0 +1,83 @@
+//! Headroom: the share of each disk that cache leaves free for other programs.
+//!
+//! It is a soft limit. No write fails because of it, and it never evicts the working set of an operation or
+//! the newest cache. So a node stays useful on a disk that other programs have filled.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+
+/// Percentage of a disk that the most recently used cache may always take.
+const MIN_CACHE_PERCENT: u64 = 2;
+/// Maximum number of bytes that are freed beyond the headroom, so that not every write scans all files.
+const MAX_SLACK_BYTES: u64 = 1 << 30;
+/// Time in which the caller of a finished operation can use its result.
+pub(crate) const GRACE: Duration = Duration::from_secs(300);
+/// Interval between checks for space that other programs have taken.
+pub(crate) const CHECK_INTERVAL: Duration = Duration::from_secs(5);
+
+/// The limits for one disk.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Limits {
+    pub free_bytes: u64,
+    pub min_cache_bytes: u64,
+    pub slack_bytes: u64,
+}
+
+/// The configured share, and the working sets that are exempt from it.
+#[derive(Debug)]
+pub(crate) struct Headroom {
+    percent: u8,
+    /// The end of each working set, by its start on the LRU clock.
+    working_sets: Mutex<BTreeMap<u64, Option<Instant>>>,
+}
+
+impl Headroom {
+    pub fn new(percent: u8) -> Arc<Self> {
+        Arc::new(Self { percent, working_sets: Mutex::default() })
+    }
+
+    pub fn is_enabled(&self) -> bool {
+        self.percent > 0
+    }
+
+    pub fn limits(&self, disk_bytes: u64) -> Limits {
+        let percent = disk_bytes / 100;
+        Limits {
+            free_bytes: percent * u64::from(self.percent),
+            min_cache_bytes: percent * MIN_CACHE_PERCENT,
+            slack_bytes: percent.min(MAX_SLACK_BYTES),
+        }
+    }
+
+    /// Opens a working set. `start` is a unique time of the LRU clock.
+    pub fn open_working_set(self: &Arc<Self>, start: u64) -> WorkingSet {
+        if self.is_enabled() {
+            self.working_sets.lock().insert(start, None);
+        }
+        WorkingSet { headroom: self.clone(), start }
+    }
+
+    /// Returns the start of the oldest working set, after removing the expired ones.
+    pub fn exempt_since(&self) -> u64 {
+        let mut sets = self.working_sets.lock();
+        sets.retain(|_, end| end.is_none_or(|end| end.elapsed() < GRACE));
+        sets.keys().next().copied().unwrap_or(u64::MAX)
+    }
+}
+
+/// Lets all files that are used from now on take the headroom, until a few minutes after it is dropped. It
+/// serves operations that cannot hold their files, because they do not know the ids in advance.
+#[derive(Debug)]
+pub struct WorkingSet {
+    headroom: Arc<Headroom>,
+    start: u64,
+}
+
+impl Drop for WorkingSet {
+    fn drop(&mut self) {
+        self.headroom.working_sets.lock().entry(self.start).and_modify(|end| *end = Some(Instant::now()));
+    }
+}

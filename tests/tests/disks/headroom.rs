@@ -1,0 +1,33 @@
+//! Cache leaves a share of the disk free for other programs (`store.min_free_percent`).
+
+use velo_tests::Settings;
+use velo_tests::disk::Disk;
+
+use crate::Pair;
+use crate::fixtures::Tree;
+
+fn free_percent(disk: &Disk) -> u64 {
+    let stat = rustix::fs::statvfs(disk.dir()).expect("a file system");
+    100 * stat.f_bavail / stat.f_blocks
+}
+
+#[test]
+fn only_requested_content_takes_the_free_share() {
+    let settings = Settings { extra: "[store]\nmin_free_percent = 70\n".to_owned(), ..Settings::default() };
+    let Some(Pair { disk, cluster }) = &Pair::start(256 << 20, &settings) else { return };
+    let node = &cluster.nodes[1];
+    let get = |seed, mib: u64| {
+        let tree = Tree::put(cluster, 0, seed, mib << 20, &[]);
+        tree.assert_readable(node);
+        tree
+    };
+    let cached = [1, 2, 3, 4, 5, 6, 7, 8].map(|seed| get(seed, 10));
+    assert!(free_percent(disk) >= 68, "{} % are free", free_percent(disk));
+    assert!(!cached[0].is_on(node) && cached[6].is_on(node));
+
+    // An import does this, because it does not know the ids of its files in advance.
+    let mut socket = node.socket();
+    socket.hold(Vec::new()).expect("a working set");
+    let requested = [get(9, 80), get(10, 10), get(11, 10)];
+    assert!(requested.iter().all(|tree| tree.is_on(node)) && free_percent(disk) < 60);
+}
