@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
 
 use anyhow::Context;
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
@@ -38,6 +39,20 @@ impl Interrupt {
     /// Returns a flag that no signal sets.
     pub fn never() -> Self {
         Self(Arc::default())
+    }
+
+    /// Sets the flag, as a signal does.
+    pub fn set(&self) {
+        self.0.store(true, Ordering::Relaxed);
+    }
+
+    /// Sleeps. Returns false soon after the flag is set.
+    pub fn sleep(&self, duration: Duration) -> bool {
+        let started = Instant::now();
+        while !self.is_set() && started.elapsed() < duration {
+            std::thread::sleep(duration.min(Duration::from_millis(200)));
+        }
+        !self.is_set()
     }
 
     /// Whether a signal has arrived.

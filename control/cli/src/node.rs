@@ -79,6 +79,10 @@ impl Node {
 
     /// Returns a client for velo-control.
     pub fn control(&self) -> anyhow::Result<Control> {
+        // A pod can have the node's data directory without its network.
+        if std::env::var_os("KUBERNETES_SERVICE_HOST").is_some() {
+            return Control::over_socket(&self.paths());
+        }
         Control::find(&self.paths())
     }
 

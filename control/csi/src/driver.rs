@@ -8,16 +8,20 @@ use prost::Message as _;
 
 use crate::grpc::{self, Code, Status};
 use crate::messages::{
-    BoolValue, GetPluginInfoResponse, NodeGetInfoResponse, NodePublishVolumeRequest,
-    NodeUnpublishVolumeRequest, PluginInfo, ProbeResponse, RegistrationStatus,
+    BoolValue, GetPluginInfoResponse, NodeGetCapabilitiesResponse, NodeGetInfoResponse,
+    NodePublishVolumeRequest, NodeServiceCapability, NodeUnpublishVolumeRequest, PluginInfo, ProbeResponse,
+    RegistrationStatus, Rpc,
 };
 use crate::{NAME, Volume, Volumes};
 
 /// Prefix of the volume attributes that Kubernetes itself adds.
 const KUBERNETES_PREFIX: &str = "csi.storage.k8s.io/";
+/// The node capability with which kubelet passes `fsGroup` to the driver.
+const VOLUME_MOUNT_GROUP: i32 = 6;
 
 /// The CSI identity and node services of one host.
 pub struct Driver<V> {
+    name: &'static str,
     volumes: V,
     node: String,
     /// Path of the driver's socket, as kubelet sees it.
@@ -31,17 +35,26 @@ type LockedTargets = Mutex<BTreeSet<PathBuf>>;
 impl<V: Volumes> Driver<V> {
     /// Creates the driver for the node named `node`. kubelet calls it at `endpoint`.
     pub fn new(volumes: V, node: String, endpoint: PathBuf) -> Self {
-        Self { volumes, node, endpoint, busy: LockedTargets::default() }
+        Self { name: NAME, volumes, node, endpoint, busy: LockedTargets::default() }
+    }
+
+    /// Registers the driver under another name than [`NAME`].
+    pub fn named(self, name: &'static str) -> Self {
+        Self { name, ..self }
     }
 
     pub(crate) fn handle(&self, path: &str, body: &[u8]) -> Result<Vec<u8>, Status> {
         Ok(match path {
             "/csi.v1.Identity/GetPluginInfo" => {
-                let (name, vendor_version) = (NAME.to_owned(), env!("CARGO_PKG_VERSION").to_owned());
+                let (name, vendor_version) = (self.name.to_owned(), env!("CARGO_PKG_VERSION").to_owned());
                 GetPluginInfoResponse { name, vendor_version }.encode_to_vec()
             }
-            // The driver has no optional capabilities.
-            "/csi.v1.Identity/GetPluginCapabilities" | "/csi.v1.Node/NodeGetCapabilities" => Vec::new(),
+            "/csi.v1.Identity/GetPluginCapabilities" => Vec::new(),
+            "/csi.v1.Node/NodeGetCapabilities" => {
+                let capabilities =
+                    vec![NodeServiceCapability { rpc: Some(Rpc { kind: VOLUME_MOUNT_GROUP }) }];
+                NodeGetCapabilitiesResponse { capabilities }.encode_to_vec()
+            }
             "/csi.v1.Identity/Probe" => {
                 let ready = Some(BoolValue { value: self.volumes.is_ready() });
                 ProbeResponse { ready }.encode_to_vec()
@@ -58,7 +71,7 @@ impl<V: Volumes> Driver<V> {
             }
             "/pluginregistration.Registration/GetInfo" => PluginInfo {
                 kind: "CSIPlugin".to_owned(),
-                name: NAME.to_owned(),
+                name: self.name.to_owned(),
                 endpoint: self.endpoint.to_string_lossy().into_owned(),
                 supported_versions: vec!["1.0.0".to_owned()],
             }
@@ -71,8 +84,9 @@ impl<V: Volumes> Driver<V> {
                 Vec::new()
             }
             other => {
-                let reason =
-                    format!("{NAME} supports only inline volumes and does not implement the call {other}");
+                let reason = format!(
+                    "{NAME} supports only inline and static volumes and does not implement the call {other}"
+                );
                 return Err(Status::new(Code::Unimplemented, reason));
             }
         })
@@ -158,7 +172,11 @@ fn parse_volume(request: &NodePublishVolumeRequest) -> Result<Volume, Status> {
         }
     };
     let timeout = attributes.get("timeout").map(|timeout| (*timeout).to_owned());
-    Ok(Volume { content: (*content).to_owned(), target, lazy, timeout })
+    let group = capability.and_then(|capability| Some(&capability.mount.as_ref()?.volume_mount_group));
+    let group = group.filter(|group| !group.is_empty()).map(|group| group.parse()).transpose();
+    let group = group.map_err(|_| invalid("volume_mount_group must be a numeric group id"))?;
+    let namespace = request.volume_context.get(&format!("{KUBERNETES_PREFIX}pod.namespace")).cloned();
+    Ok(Volume { content: (*content).to_owned(), target, lazy, timeout, group, namespace })
 }
 
 #[cfg(test)]
@@ -171,7 +189,7 @@ mod tests {
         let request = NodePublishVolumeRequest {
             volume_id: "csi-1".to_owned(),
             target_path: "/pods/1/mount".to_owned(),
-            volume_capability: Some(VolumeCapability { block: None }),
+            volume_capability: Some(VolumeCapability::default()),
             volume_context: attributes.collect(),
         };
         parse_volume(&request).map_err(|status| status.message)

@@ -23,6 +23,8 @@ pub enum Code {
     NotFound = 5,
     /// Other content is mounted at the target.
     AlreadyExists = 6,
+    /// The namespace of the pod may not mount the content.
+    PermissionDenied = 7,
     /// Another operation on the target is in progress.
     Aborted = 10,
     /// The driver does not implement the call.

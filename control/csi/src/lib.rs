@@ -7,11 +7,13 @@
 //! | `grpc` | message framing and error statuses |
 //! | `messages` | the protobuf messages that the driver uses |
 //! | `driver` | handles the calls |
+//! | `access` | limits the content that each namespace may mount |
 //!
-//! Only ephemeral inline volumes exist: a pod names its content itself, and nothing is created or deleted. So
+//! Volumes are inline or static: their attributes name the content, and nothing is created or deleted. So
 //! there is no controller service.
 #![forbid(unsafe_code)]
 
+mod access;
 mod driver;
 mod grpc;
 mod http2;
@@ -23,11 +25,15 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+pub use access::AccessRule;
 pub use driver::Driver;
 pub use grpc::{Code, Status};
 
 /// The name of the driver in the specification of a pod.
 pub const NAME: &str = "csi.velo";
+/// The name of the driver in a PersistentVolume. Kubernetes lets no upgrade change the kinds of volumes that
+/// an installed name supports.
+pub const PERSISTENT_NAME: &str = "pv.csi.velo";
 
 /// A volume requested by a pod.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -40,6 +46,10 @@ pub struct Volume {
     pub lazy: bool,
     /// Read timeout, unparsed.
     pub timeout: Option<String>,
+    /// The pod's `fsGroup`.
+    pub group: Option<u32>,
+    /// The pod's namespace. Kubelet sets it, and overrides an attribute of the same name.
+    pub namespace: Option<String>,
 }
 
 /// Mounts volumes. Each call may take minutes.

@@ -51,6 +51,32 @@ pub(crate) struct NodePublishVolumeRequest {
 pub(crate) struct VolumeCapability {
     #[prost(message, optional, tag = "1")]
     pub(crate) block: Option<Empty>,
+    #[prost(message, optional, tag = "2")]
+    pub(crate) mount: Option<MountVolume>,
+}
+
+#[derive(Clone, PartialEq, Message)]
+pub(crate) struct MountVolume {
+    #[prost(string, tag = "3")]
+    pub(crate) volume_mount_group: String,
+}
+
+#[derive(Clone, PartialEq, Message)]
+pub(crate) struct NodeGetCapabilitiesResponse {
+    #[prost(message, repeated, tag = "1")]
+    pub(crate) capabilities: Vec<NodeServiceCapability>,
+}
+
+#[derive(Clone, PartialEq, Message)]
+pub(crate) struct NodeServiceCapability {
+    #[prost(message, optional, tag = "1")]
+    pub(crate) rpc: Option<Rpc>,
+}
+
+#[derive(Clone, PartialEq, Message)]
+pub(crate) struct Rpc {
+    #[prost(int32, tag = "1")]
+    pub(crate) kind: i32,
 }
 
 #[derive(Clone, PartialEq, Message)]

@@ -130,4 +130,6 @@ pub struct Options {
     pub exec: bool,
     /// Upper bound on the read permissions of the root directory.
     pub readers: Readers,
+    /// A group that owns all files, and may read whatever their owner may read.
+    pub group: Option<u32>,
 }

@@ -95,6 +95,8 @@ pub struct Listing {
     pack_locations: Vec<Option<PackLocation>>,
     packs: Vec<SizedBlob>,
     umask: u32,
+    /// Whether the group gets the read and execute permissions of the owner.
+    pub(crate) is_group_readable: bool,
 }
 
 impl Listing {
@@ -105,7 +107,7 @@ impl Listing {
         directories[0].readers = directories[0].readers.min(readers);
         let pack_locations = tree.pack_locations();
         let packs = tree.packs().collect();
-        Self { tree, directories, pack_locations, packs, umask }
+        Self { tree, directories, pack_locations, packs, umask, is_group_readable: false }
     }
 
     /// Creates a directory with a single file, which is read from its own blob even if it is small.
@@ -199,6 +201,7 @@ impl Listing {
             }
         };
         let mode = if kind == Kind::Symlink { mode } else { mode & !self.umask };
+        let mode = if self.is_group_readable { mode | ((mode & 0o500) >> 3) } else { mode };
         Some(Attributes { inode, kind, mode, size_bytes, mtime_ns, links })
     }
 

@@ -157,16 +157,20 @@ struct MountParts {
 impl MountParts {
     fn new(
         id: ObjectId,
-        listing: Listing,
+        mut listing: Listing,
         (socket, store): (&Path, &Path),
         control: Arc<dyn Control>,
         options: &Options,
         (time, opens): (SystemTime, Option<File>),
     ) -> Result<Self, MountError> {
+        listing.is_group_readable = options.group.is_some();
         let listing = Arc::new(listing);
         let source = DataSource::new(id, Arc::clone(&listing), socket.to_owned(), control, options.fetching);
         let source = source.map_err(MountError::Serve)?;
-        let owner = (rustix::process::geteuid().as_raw(), rustix::process::getegid().as_raw());
+        let owner = (
+            rustix::process::geteuid().as_raw(),
+            options.group.unwrap_or(rustix::process::getegid().as_raw()),
+        );
         let depth = if options.passthrough { stack_depth(store) } else { 0 };
         let passthrough = Passthrough::new(depth, opens).map_err(MountError::Serve)?;
         let open_table = passthrough.open_table().map_err(MountError::Serve)?;

@@ -58,7 +58,7 @@ pub enum Cluster {
     Authority(Authority),
     /// Write an encrypted backup of the authority to FILE
     Export {
-        /// File to create
+        /// File to create, or - for standard output
         file: PathBuf,
         /// File with the passphrase [default: the variable VELO_PASSPHRASE, else a prompt]
         #[arg(long, value_name = "FILE")]
@@ -211,6 +211,13 @@ fn release_authority(node: &Node) -> anyhow::Result<()> {
 fn export(node: &Node, file: &Path, passphrase_file: Option<&Path>) -> anyhow::Result<()> {
     let passphrase = read_passphrase(passphrase_file, true)?;
     let backup = authority::export(node.data_dir(), &passphrase, backup_members(node))?;
+    if file == Path::new("-") {
+        let mut out = std::io::stdout();
+        if out.is_terminal() || node.output.json {
+            return Err(Failure::usage("a backup is binary: redirect standard output, and leave out --json"));
+        }
+        return out.write_all(&backup).and_then(|()| out.flush()).context("cannot write the backup");
+    }
     let context = || format!("cannot write {}", file.display());
     let mut options = std::fs::OpenOptions::new();
     let mut out = options.write(true).create_new(true).mode(0o600).open(file).with_context(context)?;

@@ -1,161 +1,122 @@
 //! `velo csi`: mounts content in pods of Kubernetes.
 
-use std::collections::BTreeMap;
-use std::io::{self, BufRead as _, BufReader};
+use std::os::unix::fs::MetadataExt as _;
+use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
+use std::process::Stdio;
 use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context as _;
-use parking_lot::Mutex;
-use rustix::process::{Pid, Signal, kill_process};
-use serde_json::Value;
-use velo_api::redact_url;
-use velo_csi::{Code, Driver, Status, Volume, Volumes};
+use velo_csi::{Driver, NAME, PERSISTENT_NAME};
 
-use crate::exit::{NOT_FOUND, UNREACHABLE, USAGE};
-use crate::get::import;
+use crate::csi::processes::{self, Launcher};
+use crate::csi::records::Records;
+use crate::csi::{Mounts, Policy};
 use crate::interrupt::Interrupt;
 use crate::node::Node;
 
-/// Interval between checks for a termination signal.
-const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// Interval between checks of the sockets, the log and the child processes.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Mount content in pods, as a driver of Kubernetes' Container Storage Interface
 ///
-/// A pod names its content in an inline volume of the driver csi.velo. The Helm chart starts this command on
-/// each host if `csi.enabled` is set.
+/// A pod names its content in an inline volume of the driver csi.velo, or in a PersistentVolume of
+/// pv.csi.velo. The Helm chart starts this command on each host if `csi.enabled` is set.
 #[derive(Debug, clap::Args)]
 pub struct Csi {
-    /// Socket on which the driver accepts calls from kubelet
+    /// Socket on which the driver accepts calls from kubelet. Its directory keeps the state of the volumes
     #[arg(long, value_name = "SOCKET", default_value = "/var/lib/kubelet/plugins/csi.velo/csi.sock")]
     endpoint: PathBuf,
     /// The directory where kubelet looks for drivers
     #[arg(long, value_name = "DIR", default_value = "/var/lib/kubelet/plugins_registry")]
     registry: PathBuf,
-    /// Also allow pods to mount URLs. Velo reads them with the credentials of this node
-    #[arg(long)]
-    urls: bool,
+    /// The host's /sys/fs/cgroup. Volumes are then served from the cgroup velo-mounts, and outlive a container
+    /// that shares the host's PID namespace
+    #[arg(long, value_name = "DIR")]
+    cgroup_root: Option<PathBuf>,
+    #[command(flatten)]
+    policy: Policy,
 }
 
 impl Csi {
     pub fn run(self, node: &Node) -> anyhow::Result<()> {
         velo_config::logging::start("velo-csi", &node.config.log).map_err(anyhow::Error::msg)?;
-        let endpoint = std::path::absolute(&self.endpoint)?;
-        let registration = std::path::absolute(&self.registry)?.join(format!("{}-reg.sock", velo_csi::NAME));
-        let mounts = Mounts { node: node.clone(), allow_urls: self.urls, mounting: Mutex::default() };
-        let driver = Arc::new(Driver::new(mounts, node.config.node_name(), endpoint.clone()));
+        let (endpoint, registry) =
+            (std::path::absolute(&self.endpoint)?, std::path::absolute(&self.registry)?);
+        let context = || format!("cannot keep the state of volumes beside {}", endpoint.display());
+        let records = Records::open(endpoint.with_extension("volumes")).with_context(context)?;
+        records.prune().with_context(context)?;
+        let launcher = Launcher::new(node, &endpoint.with_extension("mounts.log"), self.cgroup_root.clone());
+        let launcher = Arc::new(launcher.with_context(context)?);
+        let mounts = Mounts::new(node, self.policy.clone(), records.clone(), Arc::clone(&launcher));
         let interrupt = Interrupt::catch()?;
-        for socket in [&endpoint, &registration] {
-            let result = velo_csi::serve(Arc::clone(&driver), socket);
-            result.with_context(|| format!("cannot listen at {}", socket.display()))?;
+        let mut sockets = Vec::new();
+        for (name, path) in [(PERSISTENT_NAME, endpoint.with_extension("pv")), (NAME, endpoint.clone())] {
+            let driver =
+                Arc::new(Driver::new(mounts.clone(), node.config.node_name(), path.clone()).named(name));
+            sockets.push(Socket::listen(&driver, &path)?);
+            sockets.push(Socket::listen(&driver, &registry.join(format!("{name}-reg.sock")))?);
+        }
+        if self.policy.unmount_only {
+            while interrupt.sleep(POLL_INTERVAL)
+                && sockets.iter().all(Socket::is_bound)
+                && records.prune()? > 0
+            {}
+            // Let the last response reach kubelet.
+            interrupt.sleep(POLL_INTERVAL);
+            return Ok(());
         }
         tracing::info!(endpoint = %endpoint.display(), "pods can mount content");
-        while !interrupt.is_set() {
-            std::thread::sleep(POLL_INTERVAL);
-        }
-        // Removing the sockets deregisters the driver. Mounts have their own processes, which may keep
-        // running.
-        for socket in [&registration, &endpoint] {
-            let _ = std::fs::remove_file(socket);
-        }
-        Ok(())
-    }
-}
-
-/// Serves each volume with its own `velo mount` process.
-struct Mounts {
-    node: Node,
-    allow_urls: bool,
-    /// Processes that are still mounting, by target path.
-    mounting: Mutex<BTreeMap<PathBuf, Pid>>,
-}
-
-impl Mounts {
-    /// Starts the process that serves a volume, and waits until it is mounted.
-    fn mount(&self, volume: &Volume) -> Result<(), Status> {
-        let mut command = Command::new(std::env::current_exe().map_err(internal_error)?);
-        command.args(&self.node.flags).args(["--json", "mount", "--detached"]);
-        command.args(volume.lazy.then_some("--lazy"));
-        command.args(volume.timeout.as_ref().map(|timeout| format!("--timeout={timeout}")));
-        command.args(["--", &volume.content]).arg(&volume.target);
-        let mut child =
-            command.stdin(Stdio::null()).stdout(Stdio::piped()).spawn().map_err(internal_error)?;
-        self.mounting.lock().insert(volume.target.clone(), Pid::from_child(&child));
-        let mut result = String::new();
-        let read = child.stdout.take().map(|stdout| BufReader::new(stdout).read_line(&mut result));
-        self.mounting.lock().remove(&volume.target);
-        read.transpose().map_err(internal_error)?;
-        let result: Value = serde_json::from_str(&result).unwrap_or_default();
-        if result["ok"] == true {
-            // Reap the child when the volume is unmounted.
-            std::thread::spawn(move || child.wait());
-            return Ok(());
-        }
-        child.wait().map_err(internal_error)?;
-        let reason = result["error"].as_str().unwrap_or("the mount process exited");
-        let code = match result["status"].as_u64().and_then(|status| u8::try_from(status).ok()) {
-            Some(USAGE) => Code::InvalidArgument,
-            Some(NOT_FOUND) => Code::NotFound,
-            Some(UNREACHABLE) => Code::Unavailable,
-            _ => Code::Internal,
-        };
-        Err(Status::new(code, reason))
-    }
-}
-
-impl Volumes for Mounts {
-    fn is_ready(&self) -> bool {
-        self.node.velod().is_ok()
-    }
-
-    fn publish(&self, volume: &Volume) -> Result<(), Status> {
-        if !self.allow_urls && import::is_url(&volume.content) {
-            let reason = "pods on this host can mount ids and names, but not URLs: give the content a name, or start `velo csi` with `--urls`";
-            return Err(Status::new(Code::InvalidArgument, reason));
-        }
-        if let Some(folder) = volume.target.parent() {
-            std::fs::create_dir_all(folder).map_err(internal_error)?;
-        }
-        match velo_mount::mounted(&volume.target).map_err(internal_error)? {
-            Some(content) if *content == *volume.content => return Ok(()),
-            Some(other) => {
-                let reason = format!("{} is mounted there already", redact_url(&other.to_string_lossy()));
-                return Err(Status::new(Code::AlreadyExists, reason));
+        while interrupt.sleep(POLL_INTERVAL) {
+            processes::reap();
+            let _ = launcher.relay_log();
+            // The predecessor of a pod that was deleted by force can replace the sockets late.
+            for socket in sockets.iter_mut().filter(|socket| !socket.is_bound()) {
+                *socket = Socket::listen(&socket.driver, &socket.path)?;
             }
-            None => {}
         }
-        match std::fs::create_dir(&volume.target) {
-            Err(error) if error.kind() != io::ErrorKind::AlreadyExists => return Err(internal_error(error)),
-            _ => {}
+        mounts.cancel_all();
+        drop(sockets);
+        // Kubelet cannot delete a pod without the driver of its volumes, which may be uninstalled now.
+        if self.cgroup_root.is_some() && records.prune()? > 0 {
+            let mut command = launcher.command();
+            command
+                .args(["csi", "--unmount-only", "--endpoint"])
+                .arg(endpoint)
+                .arg("--registry")
+                .arg(registry);
+            command.stdin(Stdio::null()).stdout(Stdio::null()).process_group(0);
+            launcher.spawn(command)?;
         }
-        let (content, target) = (redact_url(&volume.content), volume.target.display());
-        self.mount(volume)
-            .inspect_err(|status| tracing::warn!(content, %target, error = status.message, "not mounted"))?;
-        tracing::info!(content, %target, "mounted");
-        Ok(())
-    }
-
-    fn cancel(&self, target: &Path) {
-        if let Some(process) = self.mounting.lock().get(target) {
-            let _ = kill_process(*process, Signal::TERM);
-        }
-    }
-
-    fn unpublish(&self, target: &Path) -> Result<(), Status> {
-        if std::fs::symlink_metadata(target).is_err_and(|error| error.kind() == io::ErrorKind::NotFound) {
-            return Ok(());
-        }
-        if velo_mount::mounted(target).map_err(internal_error)?.is_some() {
-            velo_mount::unmount(target).map_err(internal_error)?;
-        }
-        std::fs::remove_dir(target).map_err(internal_error)?;
-        tracing::info!(target = %target.display(), "unmounted");
         Ok(())
     }
 }
 
-fn internal_error(error: impl std::fmt::Display) -> Status {
-    Status::new(Code::Internal, error.to_string())
+/// A served socket. Dropping it removes its file, which deregisters the driver.
+struct Socket {
+    driver: Arc<Driver<Mounts>>,
+    path: PathBuf,
+    inode: u64,
+}
+
+impl Socket {
+    fn listen(driver: &Arc<Driver<Mounts>>, path: &Path) -> anyhow::Result<Self> {
+        let metadata = velo_csi::serve(Arc::clone(driver), path).and_then(|()| path.metadata());
+        let inode = metadata.with_context(|| format!("cannot listen at {}", path.display()))?.ino();
+        Ok(Self { driver: Arc::clone(driver), path: path.to_owned(), inode })
+    }
+
+    /// Returns whether the path still leads to this process.
+    fn is_bound(&self) -> bool {
+        self.path.metadata().is_ok_and(|metadata| metadata.ino() == self.inode)
+    }
+}
+
+impl Drop for Socket {
+    fn drop(&mut self) {
+        if self.is_bound() {
+            let _ = std::fs::remove_file(&self.path);
+        }
+    }
 }

@@ -8,6 +8,7 @@ mod daemon;
 mod dashboard;
 mod drain;
 mod get;
+mod kubernetes;
 mod ls;
 mod man;
 mod mount;
@@ -42,6 +43,8 @@ pub enum Command {
     Get(get::Get),
     Mount(mount::Mount),
     Csi(csi::Csi),
+    #[command(subcommand)]
+    Kubernetes(kubernetes::Kubernetes),
     Stat(stat::Stat),
     Where(whereis::Where),
     Ls(ls::Ls),
@@ -84,6 +87,7 @@ impl Command {
             Self::Get(command) => command.run(node),
             Self::Mount(command) => command.run(node),
             Self::Csi(command) => command.run(node),
+            Self::Kubernetes(command) => command.run(node),
             Self::Stat(command) => command.run(node),
             Self::Where(command) => command.run(node),
             Self::Ls(command) => command.run(node),

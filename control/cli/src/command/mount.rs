@@ -15,7 +15,7 @@ use crate::get::{self, import, naming};
 use crate::interrupt::Interrupt;
 use crate::job::{self, Limits};
 use crate::mount::standby::{self, Standby};
-use crate::mount::{ControlClient, background, fetch_sized_blob};
+use crate::mount::{ControlClient, background, blobs_of, fetch_sized_blob};
 use crate::node::Node;
 use crate::progress::Progress;
 use crate::{imported, output, readers};
@@ -68,6 +68,15 @@ pub struct Mount {
     /// Do not record the order of reads, and do not prefetch in the order of earlier mounts
     #[arg(long)]
     no_profile: bool,
+    /// Give all files to this group, and let it read private files too
+    #[arg(long, value_name = "GID")]
+    group: Option<u32>,
+    /// Mount this earlier version of the name or URL
+    #[arg(long, hide = true, conflicts_with = "background")]
+    id: Option<ObjectId>,
+    /// Fail if a file of the URL cannot be read
+    #[arg(long, hide = true, conflicts_with = "background")]
+    complete: bool,
     /// Report the result to the parent process
     #[arg(long, hide = true, conflicts_with = "background")]
     detached: bool,
@@ -124,6 +133,7 @@ impl Mount {
         args.extend(
             self.include.iter().map(|glob| format!("--include={}", String::from(glob.clone())).into()),
         );
+        args.extend(self.group.map(|group| format!("--group={group}").into()));
         let flags = [
             (self.lazy, "--lazy"),
             (self.no_exec, "--no-exec"),
@@ -185,10 +195,20 @@ impl Mount {
         }
         let mut progress = Progress::begin(&node.output, "finding", 0);
         let mut velod = node.velod()?;
-        let id = if import::is_url(&self.what) {
+        let id = if let Some(id) = self.id {
+            let is_local = blobs_of(&mut velod, id).and_then(|blobs| get::all_local(&mut velod, blobs));
+            if import::is_url(&self.what) && !is_local.unwrap_or(false) {
+                // The URL may be the only source of evicted files. If it fails, peers may still have them.
+                let _ = import::import(node, &self.what, &Default::default(), interrupt, &mut progress);
+            }
+            id
+        } else if import::is_url(&self.what) {
             let filter = velo_api::PathFilter { include: self.include.clone(), ..Default::default() };
             let imported = import::import(node, &self.what, &filter, interrupt, &mut progress)?;
             imported::record_url(&mut velod, imported.id, &self.what)?;
+            if let Some(file) = imported.left_out.first().filter(|_| self.complete) {
+                anyhow::bail!("cannot read {}: {}", file.name, file.reason);
+            }
             // Skipped files only cause a warning, because the other files can still be mounted.
             let _ = import::report_skipped(node, &imported.left_out);
             imported.id
@@ -250,6 +270,7 @@ impl Mount {
             passthrough: !self.no_passthrough,
             changes: self.writable.clone(),
             exec: !self.no_exec,
+            group: self.group,
             readers: readers::load(velod, id)?,
         })
     }

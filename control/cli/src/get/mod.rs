@@ -53,7 +53,7 @@ use crate::progress::Progress;
 pub use content::{open, table};
 pub use destination::Destination;
 pub use explain::{Explain, Explanation};
-pub use fetch::{Traffic, blobs_built_from_deltas, fetch, fetch_available, plan as fetch_plan};
+pub use fetch::{Traffic, all_local, blobs_built_from_deltas, fetch, fetch_available, plan as fetch_plan};
 pub use keep::Keep;
 pub use keep::is_in_place;
 pub use pinned::save_pinned;

@@ -128,6 +128,16 @@ pub fn fetch_sized_blob(
     result
 }
 
+/// Returns all blobs of some content. The table of a tree must be on this node.
+pub fn blobs_of(velod: &mut Client, id: ObjectId) -> anyhow::Result<Vec<BlobId>> {
+    let mut blobs = vec![id.blob];
+    if id.kind == ObjectKind::Tree {
+        let tree = get::table(velod, id)?;
+        blobs.extend(tree.packs().chain(tree.blobs()).map(|part| part.blob));
+    }
+    Ok(blobs)
+}
+
 /// Starts logging, without the per-request messages of the FUSE library.
 pub fn start_logging(node: &Node) -> anyhow::Result<()> {
     let mut log = node.config.log.clone();
