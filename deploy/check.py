@@ -33,8 +33,17 @@ VALUES = {
         "serviceMonitor": {"enabled": True, "labels": {"release": "prometheus"}},
         "networkPolicy": {"metricsFrom": [{"namespaceSelector": {}}]},
         "config": '[log]\nformat = "json"\n',
+        "content": [{"name": "llama", "source": "hf://org/model", "nodeSelector": {"pool": "gpu"}}],
+        "endpoints": {name: {"enabled": True} for name in ["hub", "s3", "git", "packages"]},
+        "oci": {"enabled": True},
+        "ipv6": True,
+        "token": {"namespaces": ["team"]},
+        "env": [{"name": "AWS_REGION", "value": "eu-west-1"}],
+        "envFrom": [{"secretRef": {"name": "credentials"}}],
+        "extraVolumes": [{"name": "ca", "configMap": {"name": "ca"}}],
+        "extraVolumeMounts": [{"name": "ca", "mountPath": "/ca"}],
         "imagePullSecrets": [{"name": "registry"}],
-        "csi": {"enabled": True, "urls": True, "resources": {"limits": {"memory": "1Gi"}}},
+        "csi": {"enabled": True, "urls": True, "allow": {"team": ["models/*"]}, "resources": {"limits": {"memory": "1Gi"}}},
     },
     "without the host's network": {"node": {"hostNetwork": False}, "networkPolicy": {"enabled": False}},
 }
@@ -58,7 +67,7 @@ def outdated():
     """Finds images and charts whose version differs from the one in Cargo.toml."""
     root = FOLDER.parents[2]
     version = tomllib.loads((root / "Cargo.toml").read_text())["workspace"]["package"]["version"]
-    places = [FOLDER / "Chart.yaml", *FOLDER.glob("examples/*.yaml"), root / "docs/installation.md", root / "docs/operation.md"]
+    places = [FOLDER / "Chart.yaml", *FOLDER.glob("examples/*.yaml"), root / "docs/installation.md", root / "docs/kubernetes.md"]
     for place in places:
         for found in re.findall(r"\b(?:velo:|(?:appV|v)ersion: )(\d+\.\d+\.\d+)", place.read_text()):
             if found != version:
@@ -79,7 +88,8 @@ def main():
         if manifest["kind"] == "ServiceMonitor":
             assert manifest["spec"]["endpoints"] and manifest["spec"]["selector"], what
             continue
-        for version in KUBERNETES:
+        # The chart leaves admission policies out before 1.30.
+        for version in KUBERNETES[1:] if "AdmissionPolicy" in manifest["kind"] else KUBERNETES:
             try:
                 kubernetes_validate.validate(manifest, version, strict=True)
                 checked += 1

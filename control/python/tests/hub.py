@@ -23,7 +23,10 @@ def git_id(path: Path) -> str:
 
 
 def hub(
-    folder: Path, token: Optional[str] = None, before_download: Callable[[str], object] = str
+    folder: Path,
+    token: Optional[str] = None,
+    before_download: Callable[[str], object] = str,
+    address: tuple[str, int] = ("127.0.0.1", 0),
 ) -> http.server.ThreadingHTTPServer:
     """Serves a folder as `org/model`, which is private if it has a token. The kernel sends the files."""
     ids = {path.name: git_id(path) for path in folder.iterdir()}
@@ -76,6 +79,6 @@ def hub(
         def log_message(self, *_: Any) -> None:
             pass
 
-    server = http.server.ThreadingHTTPServer(("127.0.0.1", 0), Handler)
+    server = http.server.ThreadingHTTPServer(address, Handler)
     threading.Thread(target=server.serve_forever, daemon=True).start()
     return server

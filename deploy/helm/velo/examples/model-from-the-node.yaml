@@ -1,21 +1,21 @@
-# Serves a model that the host's Velo node fetches. Content that another pod on the host has used is available at once.
-# The pod uses the host's network, because the node listens only on loopback. It runs in the group that may use the node.
+# Copies a model that the host's Velo node fetches. Content that another pod on the host has used is available at once.
+# The pod is in the group that may use the node. Its hostPath needs a privileged namespace; mounted-model.yaml does not.
 apiVersion: v1
 kind: Pod
 metadata:
   name: llama
 spec:
-  hostNetwork: true
-  dnsPolicy: ClusterFirstWithHostNet
   securityContext:
     runAsNonRoot: true
-    runAsUser: 7440
-    runAsGroup: 7440
+    runAsUser: 1000
+    runAsGroup: 1000
+    supplementalGroups: [7440]
     seccompProfile: {type: RuntimeDefault}
   initContainers:
     - name: model
       image: velo:0.15.0
-      args: [get, "models/llama-3:prod", /models/llama-3]
+      # After a reboot this runs again. --delete removes the files of the version before.
+      args: [get, --delete, "models/llama-3:prod", /models/llama-3]
       env:
         - {name: VELO_DATA_DIR, value: /var/lib/velo}
       securityContext: {allowPrivilegeEscalation: false, capabilities: {drop: [ALL]}}
@@ -24,7 +24,7 @@ spec:
         - {name: models, mountPath: /models}
   containers:
     - name: server
-      image: busybox
+      image: busybox:1.37
       command: [sh, -c, "ls -lR /models && sleep infinity"]
       securityContext: {allowPrivilegeEscalation: false, capabilities: {drop: [ALL]}}
       volumeMounts:

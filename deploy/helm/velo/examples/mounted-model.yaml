@@ -10,7 +10,7 @@ spec:
     seccompProfile: {type: RuntimeDefault}
   containers:
     - name: server
-      image: busybox
+      image: busybox:1.37
       command: [sh, -c, "ls -lR /models && sleep infinity"]
       securityContext: {allowPrivilegeEscalation: false, capabilities: {drop: [ALL]}}
       volumeMounts:

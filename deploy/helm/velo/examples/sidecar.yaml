@@ -1,5 +1,6 @@
 # A pod with a node of its own, for clusters without the DaemonSet's host folders. It joins, runs beside the application for as
 # long as that runs (sidecar containers need Kubernetes 1.29), and serves its content to other nodes.
+# Its namespace must be Velo's, or be listed in the chart's `token.namespaces`.
 apiVersion: v1
 kind: Pod
 metadata:
@@ -14,17 +15,19 @@ spec:
   initContainers:
     - name: join
       image: velo:0.15.0
-      args: [cluster, join, "velo-authority:7440"]
+      args: [cluster, join, "$(AUTHORITY)"]
       env:
         - name: VELO_TOKEN
-          valueFrom: {secretKeyRef: {name: velo-join, key: token}}
+          valueFrom: {secretKeyRef: {name: velo-token, key: token}}
+        - name: AUTHORITY
+          valueFrom: {secretKeyRef: {name: velo-token, key: address}}
       securityContext: {allowPrivilegeEscalation: false, capabilities: {drop: [ALL]}}
       volumeMounts:
         - {name: velo, mountPath: /var/lib/velo}
     - name: velo
       image: velo:0.15.0
       restartPolicy: Always
-      args: [up]
+      args: [up, --set, names.voter=false]
       startupProbe:
         exec: {command: [velo, status]}
         failureThreshold: 60
@@ -36,14 +39,15 @@ spec:
         - {name: velo, mountPath: /var/lib/velo}
     - name: model
       image: velo:0.15.0
-      args: [get, "models/llama-3:prod", /models/llama-3]
+      # After a reboot this runs again. --delete removes the files of the version before.
+      args: [get, --delete, "models/llama-3:prod", /models/llama-3]
       securityContext: {allowPrivilegeEscalation: false, capabilities: {drop: [ALL]}}
       volumeMounts:
         - {name: velo, mountPath: /var/lib/velo}
         - {name: models, mountPath: /models}
   containers:
     - name: server
-      image: busybox
+      image: busybox:1.37
       command: [sh, -c, "ls -lR /models && sleep infinity"]
       securityContext: {allowPrivilegeEscalation: false, capabilities: {drop: [ALL]}}
       volumeMounts:

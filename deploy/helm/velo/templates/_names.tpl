@@ -21,8 +21,8 @@ capabilities: {drop: [ALL]}
 # The first start after a crash scans the whole store.
 startupProbe:
   httpGet: {path: /readyz, port: metrics}
-  periodSeconds: 5
-  failureThreshold: 120
+  periodSeconds: 2
+  failureThreshold: 300
 readinessProbe:
   httpGet: {path: /readyz, port: metrics}
   periodSeconds: 5
@@ -30,4 +30,71 @@ livenessProbe:
   httpGet: {path: /healthz, port: metrics}
   periodSeconds: 10
   failureThreshold: 6
+{{- end }}
+{{- define "velo.wildcard" -}}
+{{ ternary "[::]" "0.0.0.0" .Values.ipv6 }}
+{{- end }}
+{{- define "velo.account" -}}
+{{ .Values.serviceAccount.name | default .Release.Name }}
+{{- end }}
+{{- define "velo.authorityAddress" -}}
+{{ .Release.Name }}-authority.{{ .Release.Namespace }}.svc:{{ .Values.ports.data }}
+{{- end }}
+{{- define "velo.endpointPorts" -}}
+{{- range $name, $endpoint := .Values.endpoints }}
+{{- if $endpoint.enabled }}
+- {name: {{ $name }}, port: {{ $endpoint.port }}}
+{{- end }}
+{{- end }}
+{{- end }}
+{{- /* The start of `env`. */}}
+{{- define "velo.environment" -}}
+{{- with .Values.envFrom -}}
+envFrom: {{- toYaml . | nindent 2 }}
+{{ end -}}
+env:
+  - name: HOST_NAME
+    valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
+  {{- with .Values.env }}
+  {{- toYaml . | nindent 2 }}
+  {{- end }}
+{{- end }}
+{{- /* A pod keeps the first valid configuration that it sees, so a later wrong key cannot stop it at a restart. */}}
+{{- define "velo.configContainer" -}}
+- name: config
+  {{- include "velo.image" . | nindent 2 }}
+  command:
+    - sh
+    - -ec
+    - |
+      [ ! -s /etc/velo/velo.toml ] || exit 0
+      cat /chart/velo.toml /chart/extra.toml > /etc/velo/new.toml
+      velo --config /etc/velo/new.toml completions bash > /dev/null
+      mv /etc/velo/new.toml /etc/velo/velo.toml
+  {{- include "velo.environment" . | nindent 2 }}
+  terminationMessagePolicy: FallbackToLogsOnError
+  securityContext: {{- include "velo.restricted" . | nindent 4 }}
+  volumeMounts:
+    - {name: chart, mountPath: /chart}
+    - {name: pod-config, mountPath: /etc/velo}
+{{- end }}
+{{- define "velo.mounts" -}}
+- {name: data, mountPath: /var/lib/velo}
+- {name: pod-config, mountPath: /etc/velo}
+- {name: tmp, mountPath: /tmp}
+{{- with .Values.extraVolumeMounts }}
+{{ toYaml . }}
+{{- end }}
+{{- end }}
+{{- define "velo.volumes" -}}
+- name: chart
+  projected:
+    sources:
+      - configMap: {name: "{{ .Release.Name }}"}
+      - secret: {name: "{{ .Release.Name }}-config"}
+- {name: pod-config, emptyDir: {}}
+- {name: tmp, emptyDir: {}}
+{{- with .Values.extraVolumes }}
+{{ toYaml . }}
+{{- end }}
 {{- end }}

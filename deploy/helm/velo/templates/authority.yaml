@@ -13,10 +13,20 @@ spec:
     metadata:
       labels: {{- include "velo.labels" . | nindent 8 }}
         app.kubernetes.io/component: authority
+        {{- with .Values.podLabels }}
+        {{- toYaml . | nindent 8 }}
+        {{- end }}
       annotations:
         checksum/config: {{ include (print $.Template.BasePath "/config.yaml") . | sha256sum }}
     spec:
-      automountServiceAccountToken: false
+      serviceAccountName: {{ .Release.Name }}-authority
+      automountServiceAccountToken: true
+      {{- with .Values.authority.nodeSelector }}
+      nodeSelector: {{- toYaml . | nindent 8 }}
+      {{- end }}
+      {{- with .Values.authority.tolerations }}
+      tolerations: {{- toYaml . | nindent 8 }}
+      {{- end }}
       enableServiceLinks: false
       terminationGracePeriodSeconds: {{ add .Values.node.drainSeconds 30 }}
       {{- with .Values.imagePullSecrets }}
@@ -29,29 +39,32 @@ spec:
         fsGroup: {{ .Values.node.user }}
         fsGroupChangePolicy: OnRootMismatch
         seccompProfile: {type: RuntimeDefault}
-      initContainers:
-        - name: init
-          {{- include "velo.image" . | nindent 10 }}
-          command: [sh, -c, "test -e /var/lib/velo/identity/node.crt || velo cluster init --name {{ .Release.Name }}"]
-          securityContext: {{- include "velo.restricted" . | nindent 12 }}
-          volumeMounts: &mounts
-            - {name: data, mountPath: /var/lib/velo}
-            - {name: config, mountPath: /etc/velo}
-            - {name: tmp, mountPath: /tmp}
+      initContainers: {{- include "velo.configContainer" . | nindent 8 }}
       containers:
         - name: velo
           {{- include "velo.image" . | nindent 10 }}
-          args: [up]
+          args:
+            - kubernetes
+            - authority
+            - --host=$(HOST_NAME)
+            - --zone-label={{ .Values.node.zoneLabel }}
+            - --name={{ .Release.Name }}
+            - --secret={{ .Release.Name }}-token
+            - --rotate={{ .Values.token.rotate }}
+            {{- range .Values.token.namespaces }}
+            - --share-with={{ . }}
+            {{- end }}
+            - --set=replication.target=false
+          workingDir: /tmp
+          {{- include "velo.environment" . | nindent 10 }}
           ports: {{- include "velo.ports" . | nindent 12 }}
           {{- include "velo.probes" . | nindent 10 }}
           lifecycle:
             preStop: {exec: {command: [velo, drain, --timeout, "{{ .Values.node.drainSeconds }}s"]}}
           resources: {{- toYaml .Values.authority.resources | nindent 12 }}
           securityContext: {{- include "velo.restricted" . | nindent 12 }}
-          volumeMounts: *mounts
-      volumes:
-        - {name: config, configMap: {name: "{{ .Release.Name }}"}}
-        - {name: tmp, emptyDir: {}}
+          volumeMounts: {{- include "velo.mounts" . | nindent 12 }}
+      volumes: {{- include "velo.volumes" . | nindent 8 }}
   volumeClaimTemplates:
     - metadata: {name: data}
       spec:

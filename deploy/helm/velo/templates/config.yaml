@@ -1,3 +1,4 @@
+# Running drivers of 0.14.0 read this for each mount, so it has only keys that they know.
 apiVersion: v1
 kind: ConfigMap
 metadata:
@@ -8,19 +9,24 @@ data:
     [node]
     data_dir = "/var/lib/velo"
     [net]
-    listen = ["0.0.0.0:{{ .Values.ports.data }}"]
+    listen = ["{{ include "velo.wildcard" . }}:{{ .Values.ports.data }}"]
     trusted = {{ .Values.trustedNetwork }}
     [gossip]
-    listen = "0.0.0.0:{{ .Values.ports.data }}"
+    listen = "{{ include "velo.wildcard" . }}:{{ .Values.ports.data }}"
     [http]
     listen = "127.0.0.1:{{ .Values.ports.http }}"
-    metrics = "0.0.0.0:{{ .Values.ports.metrics }}"
+    metrics = "{{ include "velo.wildcard" . }}:{{ .Values.ports.metrics }}"
     [fabric.rdma]
     trusted = {{ .Values.node.rdma }}
     {{- if not (contains "[fabric.udp]" .Values.config) }}
     [fabric.udp]
-    listen = "0.0.0.0:{{ .Values.ports.udp }}"
+    listen = "{{ include "velo.wildcard" . }}:{{ .Values.ports.udp }}"
     {{- end }}
-    {{- with .Values.config }}
-    {{- . | nindent 4 }}
-    {{- end }}
+---
+apiVersion: v1
+kind: Secret
+metadata:
+  name: {{ .Release.Name }}-config
+  labels: {{- include "velo.labels" . | nindent 4 }}
+data:
+  extra.toml: {{ printf "\n%s\n" .Values.config | b64enc }}

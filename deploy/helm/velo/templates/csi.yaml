@@ -1,20 +1,19 @@
 {{- if .Values.csi.enabled }}
-{{- if not .Values.node.hostNetwork }}
-{{- fail "csi.enabled needs node.hostNetwork: the driver asks the node of its host" }}
-{{- end }}
+{{- range $name, $mode := dict "csi.velo" "Ephemeral" "pv.csi.velo" "Persistent" }}
 apiVersion: storage.k8s.io/v1
 kind: CSIDriver
 metadata:
-  name: csi.velo
-  labels: {{- include "velo.labels" . | nindent 4 }}
+  name: {{ $name }}
+  labels: {{- include "velo.labels" $ | nindent 4 }}
 spec:
   attachRequired: false
   podInfoOnMount: true
   # A volume whose process has ended is mounted again.
   requiresRepublish: true
   fsGroupPolicy: None
-  volumeLifecycleModes: [Ephemeral]
+  volumeLifecycleModes: [{{ $mode }}]
 ---
+{{- end }}
 apiVersion: apps/v1
 kind: DaemonSet
 metadata:
@@ -24,9 +23,11 @@ spec:
   selector:
     matchLabels: {{- include "velo.labels" . | nindent 6 }}
       app.kubernetes.io/component: csi
-  # The mounts of a host end with this pod: drain the host, then delete the pod.
   updateStrategy:
-    type: OnDelete
+    type: {{ .Values.csi.updateStrategy }}
+    {{- if eq .Values.csi.updateStrategy "RollingUpdate" }}
+    rollingUpdate: {maxUnavailable: {{ .Values.node.maxUnavailable }}}
+    {{- end }}
   template:
     metadata:
       labels: {{- include "velo.labels" . | nindent 8 }}
@@ -34,6 +35,8 @@ spec:
     spec:
       automountServiceAccountToken: false
       enableServiceLinks: false
+      # The processes that serve volumes outlive this pod, so they need namespaces that do too.
+      hostPID: true
       hostNetwork: true
       dnsPolicy: ClusterFirstWithHostNet
       priorityClassName: system-node-critical
@@ -51,27 +54,33 @@ spec:
           {{- include "velo.image" . | nindent 10 }}
           args:
             - csi
+            - --data-dir=/var/lib/velo
             - --endpoint={{ .Values.csi.kubelet }}/plugins/csi.velo/csi.sock
             - --registry={{ .Values.csi.kubelet }}/plugins_registry
             {{- if .Values.csi.urls }}
             - --urls
             {{- end }}
-          env:
-            - name: VELO_NODE_NAME
-              valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
+            - --cgroup-root=/host/cgroup
+            - --timeout={{ .Values.csi.timeout }}
+            {{- range $namespace, $patterns := .Values.csi.allow }}
+            {{- /* An empty list needs a rule too, because no rules mean no limits. */}}
+            {{- range $patterns | default (list "") }}
+            - {{ printf "--allow=%s=%s" $namespace . | quote }}
+            {{- end }}
+            {{- end }}
           resources: {{- toYaml .Values.csi.resources | nindent 12 }}
           # Only privileged containers can propagate mounts to other pods.
           securityContext: {privileged: true, runAsUser: 0}
           volumeMounts:
             - {name: kubelet, mountPath: "{{ .Values.csi.kubelet }}", mountPropagation: Bidirectional}
             - {name: data, mountPath: /var/lib/velo}
-            - {name: config, mountPath: /etc/velo}
+            - {name: cgroup, mountPath: /host/cgroup}
             - {name: fuse, mountPath: /dev/fuse}
             - {name: tmp, mountPath: /tmp}
       volumes:
         - {name: kubelet, hostPath: {path: "{{ .Values.csi.kubelet }}", type: Directory}}
         - {name: data, hostPath: {path: "{{ .Values.node.hostPath }}", type: DirectoryOrCreate}}
-        - {name: config, configMap: {name: "{{ .Release.Name }}"}}
+        - {name: cgroup, hostPath: {path: /sys/fs/cgroup, type: Directory}}
         - {name: fuse, hostPath: {path: /dev/fuse, type: CharDevice}}
-        - {name: tmp, emptyDir: {}}
+        - {name: tmp, emptyDir: {medium: Memory}}
 {{- end }}

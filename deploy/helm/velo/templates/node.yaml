@@ -1,3 +1,7 @@
+{{- if and .Values.oci.enabled (not .Values.node.hostNetwork) }}
+{{- fail "oci.enabled needs node.hostNetwork: the container runtime reaches the mirror on the loopback interface" }}
+{{- end }}
+{{- $containerd := and .Values.oci.enabled .Values.oci.containerdConfigPath }}
 apiVersion: apps/v1
 kind: DaemonSet
 metadata:
@@ -9,15 +13,20 @@ spec:
       app.kubernetes.io/component: node
   updateStrategy:
     type: RollingUpdate
-    rollingUpdate: {maxUnavailable: 1}
+    rollingUpdate: {maxUnavailable: {{ .Values.node.maxUnavailable }}}
   template:
     metadata:
       labels: {{- include "velo.labels" . | nindent 8 }}
         app.kubernetes.io/component: node
+        {{- with .Values.podLabels }}
+        {{- toYaml . | nindent 8 }}
+        {{- end }}
       annotations:
+        kubectl.kubernetes.io/default-container: velo
         checksum/config: {{ include (print $.Template.BasePath "/config.yaml") . | sha256sum }}
     spec:
-      automountServiceAccountToken: false
+      serviceAccountName: {{ include "velo.account" . }}
+      automountServiceAccountToken: true
       enableServiceLinks: false
       {{- if .Values.node.hostNetwork }}
       hostNetwork: true
@@ -55,25 +64,29 @@ spec:
             {{- range $number, $disk := .Values.node.disks }}
             - {name: disk-{{ $number }}, mountPath: {{ quote $disk }}}
             {{- end }}
-        - name: join
-          {{- include "velo.image" . | nindent 10 }}
-          # Does nothing if this host has joined before.
-          args: [cluster, join, "{{ .Release.Name }}-authority.{{ .Release.Namespace }}.svc:{{ .Values.ports.data }}"]
-          env:
-            - name: VELO_TOKEN
-              valueFrom: {secretKeyRef: {name: "{{ .Values.node.joinSecret }}", key: token}}
-          securityContext: {{- include "velo.restricted" . | nindent 12 }}
-          volumeMounts: &mounts
-            - {name: data, mountPath: /var/lib/velo}
-            - {name: config, mountPath: /etc/velo}
-            - {name: tmp, mountPath: /tmp}
+        {{- include "velo.configContainer" . | nindent 8 }}
       containers:
         - name: velo
           {{- include "velo.image" . | nindent 10 }}
-          args: [up]
-          env:
-            - name: VELO_NODE_NAME
-              valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
+          args:
+            - kubernetes
+            - node
+            - --host=$(HOST_NAME)
+            - --zone-label={{ .Values.node.zoneLabel }}
+            - --secret={{ .Release.Name }}-token
+            - --join={{ include "velo.authorityAddress" . }}
+            - --content=/etc/velo-content/content.json
+            {{- range $name, $endpoint := .Values.endpoints }}
+            {{- if $endpoint.enabled }}
+            - --set={{ eq $name "git" | ternary "repositories" $name }}.listen={{ include "velo.wildcard" $ }}:{{ $endpoint.port }}
+            {{- end }}
+            {{- end }}
+            {{- if .Values.oci.enabled }}
+            - --set=oci.listen=127.0.0.1:{{ .Values.oci.port }}
+            - {{ join "," .Values.oci.registries | printf "--set=oci.registries=%s" | quote }}
+            {{- end }}
+          workingDir: /tmp
+          {{- include "velo.environment" . | nindent 10 }}
             {{- with .Values.node.disks }}
             - {name: VELO_STORE_DIRS, value: {{ join "," . | quote }}}
             {{- end }}
@@ -101,20 +114,45 @@ spec:
             runAsNonRoot: true
             {{- include "velo.restricted" . | nindent 12 }}
             {{- end }}
-          volumeMounts:
-            - {name: data, mountPath: /var/lib/velo}
-            - {name: config, mountPath: /etc/velo}
-            - {name: tmp, mountPath: /tmp}
+          volumeMounts: {{- include "velo.mounts" . | nindent 12 }}
+            - {name: content, mountPath: /etc/velo-content}
             {{- range $number, $disk := .Values.node.disks }}
             - {name: disk-{{ $number }}, mountPath: {{ quote $disk }}}
             {{- end }}
             {{- if .Values.node.rdma }}
             - {name: infiniband, mountPath: /dev/infiniband}
             {{- end }}
-      volumes:
+        {{- if $containerd }}
+        - name: containerd
+          {{- include "velo.image" . | nindent 10 }}
+          command:
+            - sh
+            - -ec
+            - |
+              trap 'velo oci setup containerd --path /certs.d --undo; exit' TERM
+              velo oci setup containerd --path /certs.d --write "$@"
+              sleep infinity &
+              wait
+            - sh
+          args:
+            - --mirror=http://127.0.0.1:{{ .Values.oci.port }}
+            {{- range .Values.oci.registries }}
+            - {{ printf "--registry=%s" . | quote }}
+            {{- end }}
+          resources:
+            requests: {cpu: 1m, memory: 8Mi}
+          securityContext: {{- include "velo.restricted" . | nindent 12 }}
+            runAsUser: 0
+            runAsGroup: 0
+          volumeMounts:
+            - {name: containerd, mountPath: /certs.d}
+        {{- end }}
+      volumes: {{- include "velo.volumes" . | nindent 8 }}
+        {{- with $containerd }}
+        - {name: containerd, hostPath: {path: {{ quote . }}, type: DirectoryOrCreate}}
+        {{- end }}
         - {name: data, hostPath: {path: "{{ .Values.node.hostPath }}", type: DirectoryOrCreate}}
-        - {name: config, configMap: {name: "{{ .Release.Name }}"}}
-        - {name: tmp, emptyDir: {}}
+        - {name: content, secret: {secretName: "{{ .Release.Name }}-content"}}
         {{- range $number, $disk := .Values.node.disks }}
         - {name: disk-{{ $number }}, hostPath: {path: {{ quote $disk }}, type: Directory}}
         {{- end }}

@@ -14,6 +14,11 @@ spec:
         - {port: {{ .Values.ports.data }}, protocol: TCP}
         - {port: {{ .Values.ports.data }}, protocol: UDP}
         - {port: {{ .Values.ports.udp }}, endPort: {{ add .Values.ports.udp 63 }}, protocol: UDP}
+        {{- range .Values.endpoints }}
+        {{- if .enabled }}
+        - {port: {{ .port }}, protocol: TCP}
+        {{- end }}
+        {{- end }}
     - ports:
         - {port: {{ .Values.ports.metrics }}, protocol: TCP}
       {{- with .Values.networkPolicy.metricsFrom }}

@@ -9,6 +9,20 @@ spec:
     app.kubernetes.io/component: authority
   ports:
     - {name: data, port: {{ .Values.ports.data }}, targetPort: data}
+{{- with include "velo.endpointPorts" . }}
+---
+# The endpoints of the node on the caller's own host.
+apiVersion: v1
+kind: Service
+metadata:
+  name: {{ $.Release.Name }}-local
+  labels: {{- include "velo.labels" $ | nindent 4 }}
+spec:
+  internalTrafficPolicy: Local
+  selector: {{- include "velo.labels" $ | nindent 4 }}
+    app.kubernetes.io/component: node
+  ports: {{- trim . | nindent 4 }}
+{{- end }}
 ---
 # All nodes, for Prometheus.
 apiVersion: v1
