@@ -8,11 +8,13 @@
 mod error;
 mod fabric;
 mod format;
+mod host_port;
 mod limits;
 mod load;
 pub mod logging;
 mod oci;
 mod paths;
+pub mod text;
 mod value;
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -23,6 +25,7 @@ use serde::{Deserialize, Serialize};
 pub use error::{ConfigError, Location};
 pub use fabric::{Dpdk, Fabric, Fabrics, Rdma, Subnet, Udp, Xdp};
 pub use format::{FORMAT, FormatError};
+pub use host_port::HostPort;
 pub use load::default_file;
 pub use oci::Oci;
 pub use paths::Paths;
@@ -94,9 +97,8 @@ pub struct Net {
     /// TCP addresses of velod. Port 0 selects a free port.
     #[serde(deserialize_with = "value::addresses")]
     pub listen: Vec<SocketAddr>,
-    /// Addresses advertised to peers, or empty for the addresses of this host.
-    #[serde(deserialize_with = "value::addresses")]
-    pub advertise: Vec<SocketAddr>,
+    /// Addresses or host names advertised to peers, or empty for the addresses of this host.
+    pub advertise: Vec<HostPort>,
     /// Whether content may be sent unencrypted.
     pub trusted: bool,
     /// Fabrics in order of preference. TCP is the fallback even if it is not listed. Fabrics after it are

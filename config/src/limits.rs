@@ -74,9 +74,16 @@ pub(crate) fn check(config: &Config, locations: &Locations) -> Result<(), Config
         let actual = format!("{} addresses", net.advertise.len());
         return fail("net.advertise", format!("at most {MAX_LISTEN} addresses"), actual);
     }
-    for (key, address) in (net.advertise.iter().map(|a| ("net.advertise", a)))
-        .chain(gossip.advertise.iter().map(|a| ("gossip.advertise", a)))
-        .chain(fabric.udp.advertise.iter().map(|a| ("fabric.udp.advertise", a)))
+    if let Some(address) = net.advertise.iter().find(|address| address.port == 0) {
+        return fail(
+            "net.advertise",
+            "an address and port that others can reach".into(),
+            address.to_string(),
+        );
+    }
+    for (key, address) in (net.advertise.iter().filter_map(|a| Some(("net.advertise", a.literal()?))))
+        .chain(gossip.advertise.map(|a| ("gossip.advertise", a)))
+        .chain(fabric.udp.advertise.map(|a| ("fabric.udp.advertise", a)))
     {
         if address.ip().is_unspecified() || address.port() == 0 {
             return fail(key, "an address and port that others can reach".into(), address.to_string());

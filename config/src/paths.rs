@@ -26,6 +26,12 @@ impl Paths {
     pub fn data_dir(&self) -> &Path {
         &self.data_dir
     }
+
+    /// Reads [`Paths::join_addresses`]. Skips lines that are not addresses.
+    pub fn read_join_addresses(&self) -> Vec<crate::HostPort> {
+        let text = std::fs::read_to_string(self.join_addresses()).unwrap_or_default();
+        crate::text::trim(&text).lines().filter_map(|line| line.trim().parse().ok()).collect()
+    }
 }
 
 files! {
@@ -39,6 +45,8 @@ files! {
     node_certificate = "identity/node.crt";
     /// The certificate of the cluster's authority, PEM.
     ca_certificate = "identity/ca.crt";
+    /// The addresses that were given to `--join`, one per line, newest first.
+    join_addresses = "identity/join-addresses";
     /// The signed list of revoked certificates.
     revoked = "identity/revoked";
     /// The certificate authority, on nodes that hold it (0700).

@@ -19,6 +19,7 @@ pub mod disk;
 pub mod forge;
 pub mod guest;
 pub mod local;
+pub mod network;
 pub mod rdma;
 pub mod repository;
 pub mod safetensors;

@@ -35,6 +35,7 @@
 //! | `GET /v1/warm/N`, `DELETE /v1/warm/N` | → [`WarmView`] |
 //! | `GET /v1/live` | server-sent events; see [`LiveSnapshot`] |
 //! | `GET /v1/clocks` | → [`ClocksView`] |
+//! | `GET /v1/network` | → [`NetworkView`] |
 //! | `POST /v1/trial` | [`SpeedTestRequest`] → [`SpeedTestReply`] |
 //! | `POST /v1/drain` | [`Drain`] → [`Drain`] |
 //! | `POST /v1/origin/put` | [`OriginPut`] → [`OriginPutReply`] |
@@ -67,6 +68,7 @@ mod filter;
 mod holders;
 mod imports;
 mod live;
+mod network;
 mod peers;
 mod redact;
 mod refs;
@@ -89,6 +91,7 @@ pub use filter::*;
 pub use holders::*;
 pub use imports::*;
 pub use live::*;
+pub use network::*;
 pub use peers::*;
 pub use redact::*;
 pub use refs::*;

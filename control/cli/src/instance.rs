@@ -1,6 +1,5 @@
 //! Several nodes on one machine. The instance number determines a node's data directory, name and ports.
 
-use std::net::SocketAddr;
 use std::path::PathBuf;
 
 use velo_config::Config;
@@ -29,7 +28,6 @@ pub fn select(config: &mut Config, number: u16, has_data_dir: bool) -> anyhow::R
         config.node.data_dir = PathBuf::from(dir);
     }
     let (net, udp, gossip) = (&mut config.net, &mut config.fabric.udp, &mut config.gossip);
-    let lists = net.listen.iter_mut().chain(&mut net.advertise);
     let single = [&mut udp.listen, &mut gossip.listen, &mut config.http.listen];
     let optional = [
         &mut udp.advertise,
@@ -39,25 +37,26 @@ pub fn select(config: &mut Config, number: u16, has_data_dir: bool) -> anyhow::R
         &mut config.s3.listen,
         &mut config.repositories.listen,
     ];
-    lists
-        .chain(single)
-        .chain(optional.into_iter().flatten())
-        .try_for_each(|address| offset_port(address, number))
-}
-
-/// Adds the instance's offset to a port, unless it is 0 (any free port).
-fn offset_port(address: &mut SocketAddr, number: u16) -> anyhow::Result<()> {
-    if address.port() != 0 {
-        let port = number.checked_mul(PORT_STRIDE).and_then(|ports| address.port().checked_add(ports));
-        let port = port.ok_or_else(|| {
-            let max = (u16::MAX - address.port()) / PORT_STRIDE;
-            Failure::usage(format!(
-                "--instance {number} is too high: the port of {address} allows instances up to {max}"
-            ))
-        })?;
-        address.set_port(port);
+    for address in net.listen.iter_mut().chain(single).chain(optional.into_iter().flatten()) {
+        address.set_port(offset_port(&address.to_string(), address.port(), number)?);
+    }
+    for address in &mut net.advertise {
+        address.port = offset_port(&address.to_string(), address.port, number)?;
     }
     Ok(())
+}
+
+/// Adds the instance's offset to the port of `address`, unless it is 0 (any free port).
+fn offset_port(address: &str, port: u16, number: u16) -> anyhow::Result<u16> {
+    if port == 0 {
+        return Ok(0);
+    }
+    number.checked_mul(PORT_STRIDE).and_then(|ports| port.checked_add(ports)).ok_or_else(|| {
+        let max = (u16::MAX - port) / PORT_STRIDE;
+        Failure::usage(format!(
+            "--instance {number} is too high: the port of {address} allows instances up to {max}"
+        ))
+    })
 }
 
 #[cfg(test)]

@@ -4,11 +4,13 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::bail;
+use velo_api::PeerView;
 use velo_object::BlobId;
 use velo_socket::{Client, Error, JobId, JobState, JobStatus, Priority, Response, SourceOutcome};
 
 use crate::exit::Failure;
 use crate::interrupt::Interrupt;
+use crate::node::Node;
 
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
 /// Default time for which a job waits for a source.
@@ -26,12 +28,13 @@ pub struct Limits<'a> {
 /// Follows a job to its end, and passes each status to `on_progress`. An interrupt or a timeout cancels the
 /// job; received data is kept.
 pub fn follow(
-    socket: &Path,
+    node: &Node,
     job: JobId,
     limits: Limits<'_>,
     mut on_progress: impl FnMut(&JobStatus),
 ) -> anyhow::Result<JobStatus> {
     let Limits { interrupt, timeout, .. } = limits;
+    let socket = &node.paths().socket();
     let mut client = Client::connect(socket)?;
     let mut last_running_at = Instant::now();
     for response in client.watch(job, PROGRESS_INTERVAL)? {
@@ -40,7 +43,7 @@ pub fn follow(
         match status.state {
             JobState::Complete => return Ok(status),
             JobState::Failed(Error { code, message }) => {
-                return Err(Error { code, message: message + &format_outcomes(&status.tried) }.into());
+                return Err(Error { code, message: message + &format_outcomes(node, &status.tried) }.into());
             }
             JobState::Cancelled => {
                 interrupt.check()?;
@@ -54,7 +57,7 @@ pub fn follow(
             let missing = status.missing.first().map_or_else(String::new, |blob| format!(" ({blob})"));
             return Err(Failure::unreachable(format!(
                 "no reachable node has the missing content{missing}: try again, or use --wait to wait longer; received data is kept{}",
-                format_outcomes(&status.tried)
+                format_outcomes(node, &status.tried)
             )));
         }
         if interrupt.is_set() {
@@ -67,11 +70,19 @@ pub fn follow(
 }
 
 /// Formats one line for each tried source.
-fn format_outcomes(tried: &[SourceOutcome]) -> String {
-    tried
-        .iter()
-        .map(|SourceOutcome { node, outcome }| format!("\n  node {}: {outcome}", node.short()))
-        .collect()
+fn format_outcomes(node: &Node, tried: &[SourceOutcome]) -> String {
+    if tried.is_empty() {
+        return String::new();
+    }
+    let peers: Vec<PeerView> =
+        node.control().and_then(|control| control.get("/v1/peers", &[])).unwrap_or_default();
+    let line = |SourceOutcome { node, outcome }: &SourceOutcome| {
+        let id = node.to_hex();
+        let name =
+            peers.iter().find(|peer| peer.node == id).map_or_else(|| node.short(), crate::output::peer);
+        format!("\n  node {name}: {outcome}")
+    };
+    tried.iter().map(line).collect()
 }
 
 /// Verifies the store. `on_progress` receives the done and total bytes. Returns the blob count, the byte

@@ -165,6 +165,14 @@ pub fn name_list<'a>(names: impl IntoIterator<Item = &'a str>) -> String {
     }
 }
 
+/// Names a member in a message.
+pub fn peer(peer: &velo_api::PeerView) -> String {
+    match peer.addresses.first() {
+        Some(address) => format!("{} ({:.12} at {address})", peer.name, peer.node),
+        None => format!("{:.12}", peer.node),
+    }
+}
+
 /// Formats whole seconds: `26 s`, `4 min 10 s`.
 pub fn duration(whole_seconds: u64) -> String {
     if whole_seconds < 60 { format!("{whole_seconds} s") } else { seconds(whole_seconds as f64) }

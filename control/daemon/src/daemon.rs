@@ -33,6 +33,7 @@ use crate::names::RESIGN_TIMEOUT;
 use crate::ports::{EndpointAddresses, open_endpoints};
 use crate::remote::ObjectStores;
 use crate::services::{Services, Setup};
+use crate::sync::rejoin::rejoin_loop;
 use crate::transfers::cache::Cache;
 use crate::transfers::origin::Origin;
 use crate::velod::{Socket, Velod, VelodError};
@@ -113,10 +114,10 @@ async fn serve(config: Config, stopped: watch::Receiver<bool>) -> anyhow::Result
     let _lock = lock_data_dir(&data_paths)?;
 
     let seeds = read_seeds(&data_paths);
-    let gossip_socket = UdpSocket::bind(config.gossip.listen)
+    let gossip_socket = UdpSocket::bind(velo_socket::dual_stack(config.gossip.listen))
         .await
         .with_context(|| format!("gossip cannot listen on {} (UDP)", config.gossip.listen))?;
-    let gossip_address = gossip_socket.local_addr()?;
+    let gossip_address = SocketAddr::new(config.gossip.listen.ip(), gossip_socket.local_addr()?.port());
     let listener = TcpListener::bind(config.http.listen)
         .await
         .with_context(|| format!("HTTP cannot listen on {}", config.http.listen))?;
@@ -127,14 +128,14 @@ async fn serve(config: Config, stopped: watch::Receiver<bool>) -> anyhow::Result
     }
     let host_names = HostNames::new(&config);
 
-    let address_resolver =
-        AddressResolver::new(&config.net.advertise, seeds.iter().flat_map(|seed| &seed.addresses).next());
+    let address_resolver = Arc::new(AddressResolver::new(&config, gossip_socket.local_addr()?, &seeds));
+    let advertised = address_resolver.advertised(&velod_addresses).await;
     let profile = Profile {
         is_target: config.replication.target,
         name: config.node_name(),
         zone: config.node.zone.clone(),
-        addresses: address_resolver.advertised(&velod_addresses),
-        gossip: config.gossip.advertise.unwrap_or_else(|| address_resolver.resolve(gossip_address)),
+        addresses: advertised.addresses,
+        gossip: advertised.gossip,
         address_resolver: Some(address_resolver),
         fabrics: config.fabrics_with_device().map(|fabric| fabric.to_string()).collect(),
         seeds,
@@ -164,7 +165,8 @@ async fn serve(config: Config, stopped: watch::Receiver<bool>) -> anyhow::Result
         keyring: Arc::clone(&services.cluster.keyring),
     };
     let (gossip, events) =
-        Gossip::start(gossip_socket, options, Some(duplicate_prober)).map_err(random_error)?;
+        Gossip::start(gossip_socket, options, services.cluster.peers(), Some(duplicate_prober))
+            .map_err(random_error)?;
     let revoked = services.cluster.revocations().nodes();
     gossip.block(revoked).await;
     let member_ids = services.cluster.roster().iter().map(|entry| entry.member.node()).collect();
@@ -190,6 +192,7 @@ async fn serve(config: Config, stopped: watch::Receiver<bool>) -> anyhow::Result
     tokio::spawn(Arc::clone(&services.admission).renewal_loop());
     tokio::spawn(Arc::clone(&services.admission).authority_maintenance_loop());
     tokio::spawn(Arc::clone(&services.cluster).refresh_record_loop());
+    tokio::spawn(Arc::clone(&services.cluster).refresh_addresses_loop());
     tokio::spawn(Arc::clone(&services.directory).directory_loop());
     tokio::spawn(Arc::clone(&services.replication).replication_loop());
     tokio::spawn(Arc::clone(&services.rollouts).rollout_loop());
@@ -224,6 +227,7 @@ async fn serve(config: Config, stopped: watch::Receiver<bool>) -> anyhow::Result
         _ = peer_service_ready => {}
         _ = stop.wait_for(|&stop| stop) => return Ok(()),
     }
+    tokio::spawn(rejoin_loop(Arc::clone(&services.sync)));
     let ready =
         ControlJson { pid: std::process::id(), http: http_address, gossip: gossip_address, hub, s3, git };
     replace(&paths.control_ready(), &serde_json::to_vec(&ready)?, 0o644)?;

@@ -48,12 +48,12 @@ fn client_for(config: &velo_config::Repositories) -> Result<Client, String> {
     let mut builder = Client::builder();
     if !identity.as_os_str().is_empty() {
         let invalid = |error: &dyn std::fmt::Display| invalid("etcd_identity", identity, error);
-        let pem = std::fs::read(identity).map_err(|error| invalid(&error))?;
+        let pem = velo_config::text::read_pem(identity).map_err(|error| invalid(&error))?;
         builder = builder.identity(Identity::from_pem(&pem).map_err(|error| invalid(&error))?);
     }
     if !authorities.as_os_str().is_empty() {
         let invalid = |error: &dyn std::fmt::Display| invalid("etcd_authorities", authorities, error);
-        let pem = std::fs::read(authorities).map_err(|error| invalid(&error))?;
+        let pem = velo_config::text::read_pem(authorities).map_err(|error| invalid(&error))?;
         let certificates = Certificate::from_pem_bundle(&pem).map_err(|error| invalid(&error))?;
         if certificates.is_empty() {
             return Err(invalid(&"no certificate found"));

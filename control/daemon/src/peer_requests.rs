@@ -7,11 +7,13 @@ use std::time::Duration;
 
 use tokio::sync::Semaphore;
 use velo_object::NodeId;
+use velo_proto::membership::NetworkRequest;
 use velo_proto::messages::{self, PeerRequest, PeerResponse};
 use velo_proto::warming::WarmingRequest;
 use velo_socket::Caller;
 
 use crate::cluster::authority::CERTIFICATE_LIFETIME;
+use crate::cluster::survey::survey_members;
 use crate::now_ms;
 use crate::services::Services;
 use crate::velod::{Incoming, VelodError};
@@ -211,6 +213,15 @@ impl Services {
                 .await
                 .map(PeerResponse::Upload)
                 .map_err(|error| error.to_string()),
+            PeerRequest::Network(NetworkRequest::Gossip(datagrams)) => {
+                if let Some(gossip) = self.cluster.gossip.get() {
+                    gossip.deliver(node, datagrams);
+                }
+                Ok(PeerResponse::Done)
+            }
+            PeerRequest::Network(NetworkRequest::Survey(nodes)) => {
+                Ok(PeerResponse::Paths(survey_members(&self.cluster, &nodes).await))
+            }
             PeerRequest::Clock => Ok(PeerResponse::Clock(now_ms())),
             PeerRequest::TestContent { count, size_bytes } => {
                 self.speed_tests.make_test_content(count, size_bytes).await.map(PeerResponse::TestContent)

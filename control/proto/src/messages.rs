@@ -14,6 +14,7 @@ use velo_object::{BlobId, IdPrefix, NodeId, ObjectId};
 use crate::authority::AuthorityCopy;
 use crate::directory::Key;
 use crate::hub::{HubLocation, HubRequest, HubResponse};
+use crate::membership::{NetworkRequest, PathReport};
 use crate::mirror::{MirrorRequest, MirrorResponse};
 use crate::payloads::{FetchStatus, RepositoryRequest, RepositoryResponse, SourceFile, SpotCheckResult};
 use crate::refs::{Change, RefDigest, RefError, RefName, SignedState, paxos};
@@ -162,6 +163,8 @@ pub enum PeerRequest {
     Paxos(Box<paxos::Message<paxos::Request, SignedState>>),
     /// About a document or file of a mirror. [`PeerResponse::Mirror`]. Since 0.15.0.
     Mirror(MirrorRequest),
+    /// Carries gossip, or measures the network. Since 0.15.0.
+    Network(NetworkRequest),
 }
 
 /// A summary of a node's replicated state.
@@ -336,6 +339,8 @@ pub enum PeerResponse {
     Paxos(Box<paxos::Message<paxos::Response, SignedState>>),
     /// About a document or file of a mirror.
     Mirror(MirrorResponse),
+    /// The path to each member of a survey.
+    Paths(Vec<PathReport>),
 }
 
 /// A message that cannot be decoded.
@@ -383,6 +388,7 @@ impl PeerRequest {
             Self::Mirror(MirrorRequest::Document { request, .. }) => request.url.len() <= MAX_URL_BYTES,
             Self::Mirror(MirrorRequest::Discard(keys)) => keys.len() <= MAX_IDS,
             Self::Mirror(MirrorRequest::Read { .. }) => true,
+            Self::Network(request) => request.within_limits(),
             Self::Trees(ids) => ids.len() <= MAX_TREES,
             Self::Fetch { file, .. } => file.url.len() <= MAX_URL_BYTES,
             Self::SpotCheck { file, outboard, .. } => {

@@ -18,7 +18,7 @@ def find() -> Optional[str]:
     home = os.environ.get("HF_HOME") or f"{cache}/huggingface"
     path = os.environ.get("HF_TOKEN_PATH") or f"{home}/token"
     try:
-        return Path(os.path.expandvars(path)).expanduser().read_text(encoding="utf-8").strip() or None
+        return Path(os.path.expandvars(path)).expanduser().read_text(encoding="utf-8-sig").strip() or None
     except (OSError, RuntimeError, UnicodeDecodeError):
         # Public models must load for a user without a home directory, or with another user's HF_HOME.
         return None

@@ -40,7 +40,7 @@ def _configured() -> Optional[str]:
     if path is None:
         return None
     try:
-        settings: Dict[str, Any] = tomllib.loads(path.read_text(encoding="utf-8"))
+        settings: Dict[str, Any] = tomllib.loads(path.read_text(encoding="utf-8-sig"))
     except (OSError, ValueError) as error:
         raise InvalidError(f"the configuration {path} cannot be read: {error}", "invalid") from error
     configured = settings.get("node", {}).get("data_dir")

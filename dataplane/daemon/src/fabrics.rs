@@ -133,8 +133,8 @@ fn open_udp(config: &FabricOptions, cores: usize) -> Result<Ports, String> {
     };
     let (mut ports, mut datagram_max_bytes) = (Vec::new(), u32::MAX);
     for index in 0..workers {
-        let port =
-            Udp::bind(worker_address(udp.listen, index)?, &options).map_err(|error| error.to_string())?;
+        let port = Udp::bind(worker_address(velo_socket::dual_stack(udp.listen), index)?, &options)
+            .map_err(|error| error.to_string())?;
         let (local, caps) = (port.local(), port.caps());
         datagram_max_bytes = datagram_max_bytes.min(caps.datagram_max_bytes as u32);
         let address = udp.advertise.map_or(Ok(local), |advertised| worker_address(advertised, index))?;

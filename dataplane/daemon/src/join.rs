@@ -22,8 +22,9 @@ use rustls::{
     CertificateError, ClientConfig, ClientConnection, DigitallySignedStruct, RootCertStore, SignatureScheme,
     StreamOwned,
 };
+use rustls_pki_types::pem::PemObject as _;
 use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
-use velo_config::Paths;
+use velo_config::{HostPort, Paths};
 use velo_object::NodeId;
 use velo_socket::join::{JOIN_VERSION, JoinRequest, Joined, MAX_JOIN_BYTES, SEEDS_FILE, Token};
 
@@ -36,6 +37,9 @@ const IO_TIMEOUT: Duration = Duration::from_secs(30);
 /// Allowance for the framing of a response.
 const ENVELOPE_BYTES: usize = 1024;
 
+/// Number of join addresses that a node remembers.
+const MAX_JOIN_ADDRESSES: usize = 8;
+
 /// An error joining a cluster.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
@@ -43,6 +47,13 @@ pub enum JoinError {
     /// This node is a member already.
     #[error("{} exists: this node belongs to a cluster already", .0.display())]
     Member(PathBuf),
+    /// This node is a member of another cluster.
+    #[error(
+        "the token is from another cluster than the one that this node belongs to: to move the node there with \
+         its content, stop it, remove `identity` and `authority` from {}, and join again",
+        .0.display()
+    )]
+    OtherCluster(PathBuf),
     /// The token has expired.
     #[error("the token has expired: make another with `velo cluster token` (and compare the clocks)")]
     Expired,
@@ -120,6 +131,36 @@ pub fn join(data_dir: &Path, address: &str, token: &Token) -> Result<NodeId, Joi
     write_atomically(&paths.ca_certificate(), encode_pem(&joined.authority).as_bytes(), 0o644)?;
     write_atomically(&paths.node_certificate(), encode_pem(&joined.certificate).as_bytes(), 0o644)?;
     Ok(node)
+}
+
+/// Checks that a member's token is from its own cluster. The token may be expired or used.
+///
+/// # Errors
+/// [`JoinError::OtherCluster`], or the authority's certificate cannot be read.
+pub fn check_same_cluster(paths: &Paths, token: &Token) -> Result<(), JoinError> {
+    let path = paths.ca_certificate();
+    let certificate = CertificateDer::from_pem_file(&path)
+        .map_err(|error| JoinError::Io { path, error: io::Error::other(error) })?;
+    if cluster_of(&certificate) == Some(token.cluster) {
+        Ok(())
+    } else {
+        Err(JoinError::OtherCluster(paths.data_dir().to_owned()))
+    }
+}
+
+/// Stores an address at which velo-control looks for the cluster when it has lost members.
+///
+/// # Errors
+/// The file cannot be written.
+pub fn remember_join_address(paths: &Paths, address: &HostPort) -> Result<(), JoinError> {
+    let mut addresses = paths.read_join_addresses();
+    if addresses.first() == Some(address) {
+        return Ok(());
+    }
+    addresses.retain(|known| known != address);
+    addresses.insert(0, address.clone());
+    let lines: Vec<String> = addresses.iter().take(MAX_JOIN_ADDRESSES).map(ToString::to_string).collect();
+    write_atomically(&paths.join_addresses(), (lines.join("\n") + "\n").as_bytes(), 0o644)
 }
 
 /// Loads the key of an interrupted attempt, or generates one.
@@ -212,9 +253,9 @@ fn send_request(address: &str, token: &Token, request: &JoinRequest) -> Result<J
         error: error.to_string(),
     };
     let mut tcp = connect(address).map_err(unreachable)?;
-    let name = ServerName::try_from("join.velo").expect("a DNS name");
     let config = client_config(token.cluster).map_err(|error| invalid_response(error.to_string()))?;
-    let mut tls = ClientConnection::new(config, name).map_err(|error| invalid_response(error.to_string()))?;
+    let mut tls =
+        ClientConnection::new(config, any_member()).map_err(|error| invalid_response(error.to_string()))?;
     while tls.is_handshaking() {
         let tls_error = |error: &io::Error| error.get_ref().and_then(|inner| inner.downcast_ref().cloned());
         tls.complete_io(&mut tcp).map_err(|error| match tls_error(&error) {
@@ -250,7 +291,13 @@ fn send_request(address: &str, token: &Token, request: &JoinRequest) -> Result<J
     postcard::from_bytes(&joined).map_err(|_| invalid_response("incompatible protocol version".to_owned()))
 }
 
-fn client_config(cluster: [u8; 32]) -> Result<Arc<ClientConfig>, rustls::Error> {
+/// Returns the server name for [`client_config`].
+pub(crate) fn any_member() -> ServerName<'static> {
+    ServerName::try_from("join.velo").expect("a DNS name")
+}
+
+/// Configures a client without a certificate that accepts every member of a cluster.
+pub(crate) fn client_config(cluster: [u8; 32]) -> Result<Arc<ClientConfig>, rustls::Error> {
     let provider = identity::crypto_provider();
     let verifier = Arc::new(FingerprintVerifier { cluster, provider: provider.clone() });
     let mut config = ClientConfig::builder_with_provider(provider)
@@ -321,8 +368,6 @@ impl ServerCertVerifier for FingerprintVerifier {
 
 #[cfg(test)]
 mod tests {
-    use rustls_pki_types::pem::PemObject as _;
-
     use super::*;
 
     #[test]

@@ -30,7 +30,7 @@ mod worker_stats;
 
 pub use error::store_error;
 pub use fabrics::FabricOptions;
-pub use join::{JoinError, join};
+pub use join::{JoinError, check_same_cluster, join, remember_join_address};
 pub use run::run;
 pub use uploads::UploadLimits;
 

@@ -55,7 +55,7 @@ pub struct TokenError;
 impl FromStr for Token {
     type Err = TokenError;
     fn from_str(text: &str) -> Result<Self, TokenError> {
-        let digits = text.trim().strip_prefix(PREFIX).ok_or(TokenError)?;
+        let digits = text.trim_start_matches('\u{feff}').trim().strip_prefix(PREFIX).ok_or(TokenError)?;
         let bytes = hex::decode(digits).map_err(|_| TokenError)?;
         let (body, expected_checksum) = bytes.split_at_checked(56).ok_or(TokenError)?;
         if expected_checksum != checksum(body) {

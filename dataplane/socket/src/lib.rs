@@ -7,6 +7,7 @@
 mod attribute;
 pub mod bulk;
 mod client;
+mod dual_stack;
 mod error;
 mod frame;
 mod job;
@@ -23,6 +24,7 @@ mod tcp;
 pub use attribute::Attribute;
 pub use bulk::MetadataEntry;
 pub use client::{Client, Responses};
+pub use dual_stack::dual_stack;
 pub use error::{ClientError, FrameError};
 pub use frame::Connection;
 pub use job::{JobId, JobState, JobStatus, Preparation, Priority, SourceOutcome, Withholding};

@@ -402,6 +402,8 @@ pub enum Request {
     /// Makes the small files of an ingested pack available by their ids, and shares those that other packs
     /// have. [`Response::Done`].
     IndexPack(BlobId),
+    /// Finds out which member listens at an address. [`Response::Node`].
+    Identify(SocketAddr),
 }
 
 /// The pin that is set together with a chain.
@@ -511,6 +513,8 @@ pub enum Response {
     MetadataEntries(#[serde(with = "crate::bulk::pairs")] Vec<(Vec<u8>, Vec<u8>)>),
     /// To [`Request::Locations`].
     Locations(Vec<Location>),
+    /// To [`Request::Identify`].
+    Node(NodeId),
 }
 
 /// The sender of a call.

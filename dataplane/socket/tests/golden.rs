@@ -125,6 +125,7 @@ fn requests() -> Vec<Request> {
         Request::ReleaseHold(vec![blob()]),
         Request::OpenRun { blob: blob(), offset_bytes: 5, partial: true },
         Request::IndexPack(blob()),
+        Request::Identify(([192, 0, 2, 1], 1).into()),
     ]
 }
 
@@ -199,6 +200,7 @@ fn responses() -> Vec<Response> {
         Response::MetadataValue(Some(b"v".to_vec())),
         Response::MetadataEntries(vec![(b"k".to_vec(), b"v".to_vec())]),
         Response::Locations(vec![velo_socket::Location { path: "/a".to_owned(), available: true }]),
+        Response::Node(NodeId::from_bytes([7; 32])),
     ]
 }
 

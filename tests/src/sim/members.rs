@@ -333,8 +333,8 @@ impl World {
     fn drain_outputs(&mut self, node_index: usize) {
         loop {
             let member = &mut self.members[node_index];
-            if let Some((to, bytes)) = member.machine.poll_transmit() {
-                self.send(node_index, to, bytes);
+            if let Some(transmit) = member.machine.poll_transmit() {
+                self.send(node_index, transmit.address, transmit.datagram);
                 continue;
             }
             match member.machine.poll_event() {

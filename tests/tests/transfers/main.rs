@@ -9,5 +9,6 @@ mod failures;
 mod fallback;
 mod fan_out;
 mod namespaces;
+mod networks;
 mod peers;
 mod rdma;

@@ -10,7 +10,8 @@ use serde_json::json;
 use velo_api::{
     AuthorityReply, AuthorityRequest, PeerView, RevokeReply, RevokeRequest, TokenReply, TokenRequest,
 };
-use velo_control::authority;
+use velo_config::HostPort;
+use velo_control::authority::{self, AuthorityError};
 use velo_socket::Member;
 use velo_socket::join::Token;
 
@@ -39,7 +40,7 @@ pub enum Cluster {
         #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..))]
         uses: u32,
     },
-    /// Join the cluster of another node without starting this one
+    /// Join the cluster of another node without starting this one, or reconnect a member to its cluster
     Join {
         /// Address on which velod of that node listens
         #[arg(value_name = "HOST:PORT")]
@@ -95,11 +96,7 @@ impl Cluster {
             Self::Init { name } => init(node, &name),
             Self::Token { expires, uses } => token(node, expires, uses),
             Self::Join { address, token } => {
-                let message = if node.paths().node_certificate().exists() {
-                    format!("The node in {} is already in a cluster.", node.data_dir().display())
-                } else {
-                    join(node, &address, &token)?
-                };
+                let message = join(node, &address, &token)?;
                 node.output.result(&json!({ "ok": true }), || message)
             }
             Self::Revoke { node: member } => revoke(node, member),
@@ -140,16 +137,34 @@ fn token(node: &Node, expires: Duration, uses: u32) -> anyhow::Result<()> {
     node.output.result(&result, || reply.token.clone())
 }
 
-/// Joins a cluster and returns the message for the user.
+/// Joins a cluster, or tells a member where its cluster is. Returns the message for the user.
 pub fn join(node: &Node, address: &str, token: &str) -> anyhow::Result<String> {
-    let token: Token = token.parse().map_err(|error| Failure::usage(format!("--token: {error}")))?;
-    let port = address.rsplit_once(':').filter(|(host, _)| !host.is_empty()).map(|(_, port)| port);
-    if port.is_none_or(|port| port.parse::<u16>().is_err()) {
-        return Err(Failure::usage(format!(
-            "{address} is not an address: give HOST:PORT, where velod of a member listens"
-        )));
+    let (paths, token) = (node.paths(), token.parse::<Token>());
+    let parse_address = || {
+        address.parse::<HostPort>().map_err(|_| {
+            Failure::usage(format!(
+                "{address} is not an address: give HOST:PORT or [IPV6]:PORT, where velod of a member listens"
+            ))
+        })
+    };
+    if paths.node_certificate().exists() {
+        // A member needs no token, and start scripts may pass a placeholder after the first run.
+        if let Ok(token) = &token {
+            velod::check_same_cluster(&paths, token)?;
+        }
+        // A full disk must not keep a member from starting.
+        if let Err(error) = velod::remember_join_address(&paths, &parse_address()?) {
+            node.output.warn(format!("cannot store the address: {error}"));
+        }
+        let dir = node.data_dir().display();
+        return Ok(format!(
+            "The node in {dir} is already in a cluster. It looks for the other members at {address}."
+        ));
     }
+    let token = token.map_err(|error| Failure::usage(format!("--token: {error}")))?;
+    let host_port = parse_address()?;
     let node_id = velod::join(node.data_dir(), address, &token)?;
+    velod::remember_join_address(&paths, &host_port)?;
     Ok(format!("Joined cluster {} as node {}.", hex::encode(&token.cluster[..6]), node_id.short()))
 }
 
@@ -209,7 +224,10 @@ fn release_authority(node: &Node) -> anyhow::Result<()> {
 }
 
 fn export(node: &Node, file: &Path, passphrase_file: Option<&Path>) -> anyhow::Result<()> {
-    let passphrase = read_passphrase(passphrase_file, true)?;
+    let (passphrase, _) = read_passphrase(passphrase_file, true)?;
+    if passphrase.is_empty() {
+        return Err(Failure::usage("the passphrase is empty"));
+    }
     let backup = authority::export(node.data_dir(), &passphrase, backup_members(node))?;
     if file == Path::new("-") {
         let mut out = std::io::stdout();
@@ -250,8 +268,13 @@ fn import(node: &Node, file: &Path, passphrase_file: Option<&Path>) -> anyhow::R
         bail!("{} is too large for a backup of an authority", file.display());
     }
     let backup = std::fs::read(file).with_context(context)?;
-    let passphrase = read_passphrase(passphrase_file, false)?;
-    let identity = authority::import(node.data_dir(), &backup, &passphrase)?;
+    let (passphrase, untrimmed) = read_passphrase(passphrase_file, false)?;
+    let identity = match authority::import(node.data_dir(), &backup, &passphrase) {
+        Err(AuthorityError::Passphrase) if untrimmed != passphrase => {
+            authority::import(node.data_dir(), &backup, &untrimmed)
+        }
+        result => result,
+    }?;
     let result = json!({ "ok": true, "cluster": identity.cluster, "node": identity.node.to_hex() });
     node.output.result(&result, || {
         format!(
@@ -263,7 +286,8 @@ fn import(node: &Node, file: &Path, passphrase_file: Option<&Path>) -> anyhow::R
 }
 
 /// Reads the passphrase from the file, the environment or the terminal. A new one must be typed twice.
-fn read_passphrase(file: Option<&Path>, confirm: bool) -> anyhow::Result<String> {
+/// Also returns it with the byte-order mark and carriage return that releases up to 0.14.0 kept.
+fn read_passphrase(file: Option<&Path>, confirm: bool) -> anyhow::Result<(String, String)> {
     let text = match (file, std::env::var("VELO_PASSPHRASE")) {
         (Some(file), _) => {
             let text = std::fs::read_to_string(file);
@@ -281,7 +305,7 @@ fn read_passphrase(file: Option<&Path>, confirm: bool) -> anyhow::Result<String>
     if text.is_empty() {
         return Err(Failure::usage("the passphrase is empty"));
     }
-    Ok(text)
+    Ok((velo_config::text::trim(&text).to_owned(), text))
 }
 
 /// Reads a line from the terminal without echo.

@@ -26,7 +26,7 @@ pub struct Up {
     /// First create a cluster, unless the node belongs to one
     #[arg(long, conflicts_with = "join")]
     init: bool,
-    /// First join the cluster of the node at this address, unless the node belongs to one
+    /// First join the cluster of the node at this address; a member looks for its cluster there
     #[arg(long, value_name = "HOST:PORT", requires = "token")]
     join: Option<String>,
     /// The token that `velo up --init` or `velo cluster token` printed
@@ -75,16 +75,16 @@ impl Up {
         create: impl FnOnce(&Node) -> anyhow::Result<()>,
         join: impl FnOnce(&Node, &str, &str) -> anyhow::Result<()>,
     ) -> anyhow::Result<bool> {
-        if node.paths().node_certificate().exists() {
-            if self.init || self.join.is_some() {
-                node.output.note("this node already belongs to a cluster: --init and --join change nothing");
-            }
-            // An earlier `--init` may have failed before it printed the command.
-            return Ok(self.init && node.paths().authority_key().exists());
-        }
         if let Some(address) = &self.join {
             join(node, address, self.token.as_deref().unwrap_or_default())?;
             return Ok(false);
+        }
+        if node.paths().node_certificate().exists() {
+            if self.init {
+                node.output.note("this node already belongs to a cluster: --init changes nothing");
+            }
+            // An earlier `--init` may have failed before it printed the command.
+            return Ok(self.init && node.paths().authority_key().exists());
         }
         let should_create = self.init || confirm_creation(node)?;
         if should_create {

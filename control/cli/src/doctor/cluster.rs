@@ -1,6 +1,6 @@
 //! Cluster checks: the daemons, the certificate, and the network path to each member.
 
-use std::net::{SocketAddr, TcpStream, UdpSocket};
+use std::net::{SocketAddr, TcpStream};
 use std::time::Duration;
 
 use velo_api::{ClocksView, PeerView, Severity, StatusView, TierView, TiersView};
@@ -14,8 +14,6 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 const MAX_CONCURRENT_CONNECTS: usize = 64;
 /// Clock skew that certificates and leases tolerate.
 const MAX_SKEW_MS: u64 = 5_000;
-/// A smaller path MTU indicates a tunnel or a misconfigured route.
-const ETHERNET_MTU: u32 = 1_500;
 
 pub(super) fn check(node: &Node) -> Vec<Finding> {
     let mut findings = Vec::new();
@@ -68,7 +66,7 @@ pub(super) fn check(node: &Node) -> Vec<Finding> {
         return findings;
     }
     findings.push(check_reachability(&others));
-    findings.extend(check_mtu(&others));
+    findings.extend(super::network::check(node));
     findings.extend(check_clocks(node));
     findings
 }
@@ -113,18 +111,20 @@ fn addresses(peer: &PeerView) -> impl Iterator<Item = SocketAddr> {
     peer.addresses.iter().filter_map(|address| address.parse().ok())
 }
 
-/// Dials every member's velod.
+/// Dials the velod of every member without a working session.
 fn check_reachability(others: &[&PeerView]) -> Finding {
     let mut unreachable = Vec::new();
     for batch in others.chunks(MAX_CONCURRENT_CONNECTS) {
         let accepts = |peer: &PeerView| {
-            addresses(peer).any(|address| TcpStream::connect_timeout(&address, CONNECT_TIMEOUT).is_ok())
+            peer.state == "alive" && peer.fabric.is_some()
+                || addresses(peer)
+                    .any(|address| TcpStream::connect_timeout(&address, CONNECT_TIMEOUT).is_ok())
         };
         std::thread::scope(|scope| {
             let dials: Vec<_> = batch.iter().map(|peer| (peer, scope.spawn(|| accepts(peer)))).collect();
             for (peer, dial) in dials {
                 if !dial.join().unwrap_or(false) {
-                    unreachable.push(peer.name.as_str());
+                    unreachable.push(output::peer(peer));
                 }
             }
         });
@@ -133,37 +133,13 @@ fn check_reachability(others: &[&PeerView]) -> Finding {
     if unreachable.is_empty() {
         return Finding::good("members", format!("{total} can be reached"));
     }
-    let remedy =
-        "check that they run, and that firewalls allow TCP and UDP port 7440 and UDP ports 7442 to 7505";
+    let remedy = "check that they run, and that firewalls allow TCP to that port, or from them to this node";
     let message = format!(
         "{} of {total} cannot be reached over TCP: {}",
         unreachable.len(),
-        output::name_list(unreachable)
+        output::name_list(unreachable.iter().map(String::as_str))
     );
     Finding::new(Verdict::Warning, "members", message, remedy)
-}
-
-/// Checks the kernel's path MTU to each member.
-fn check_mtu(others: &[&PeerView]) -> Option<Finding> {
-    let path_mtus = others.iter().filter_map(|peer| {
-        let address = addresses(peer).find(SocketAddr::is_ipv4)?;
-        let socket = UdpSocket::bind("0.0.0.0:0").ok()?;
-        socket.connect(address).ok()?;
-        Some((rustix::net::sockopt::ip_mtu(&socket).ok()?, peer.name.as_str()))
-    });
-    let path_mtus: Vec<(u32, &str)> = path_mtus.collect();
-    let (min_mtu, _) = *path_mtus.iter().min()?;
-    if min_mtu >= ETHERNET_MTU {
-        return Some(Finding::good(
-            "packet size",
-            format!("packets of at least {min_mtu} bytes reach every node"),
-        ));
-    }
-    let names: Vec<&str> =
-        path_mtus.iter().filter(|(mtu, _)| *mtu < ETHERNET_MTU).map(|(_, name)| *name).collect();
-    let message = format!("only packets of up to {min_mtu} bytes reach {}", output::name_list(names));
-    let remedy = "look for a tunnel or a wrong MTU on the route (`tracepath ADDRESS`)";
-    Some(Finding::new(Verdict::Hint, "packet size", message, remedy))
 }
 
 /// Checks the clock skew between this node and the other members.

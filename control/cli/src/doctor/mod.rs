@@ -3,6 +3,7 @@
 mod cluster;
 mod devices;
 mod host;
+mod network;
 mod rdma;
 
 use serde::Serialize;

@@ -140,7 +140,7 @@ pub fn fetch_available(
 pub fn watch(node: &Node, job: u64, limits: Limits<'_>, progress: &mut Progress) -> anyhow::Result<Outcome> {
     let mut waiting = None;
     let (mut last_query, mut transferred) = (Instant::now(), TransferCounter::default());
-    let result = job::follow(&node.paths().socket(), job, limits, |status| {
+    let result = job::follow(node, job, limits, |status| {
         waiting = (status.state == JobState::Waiting).then(|| status.clone());
         transferred.update(status);
         report_progress(progress, status, &transferred);

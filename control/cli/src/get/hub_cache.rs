@@ -93,7 +93,9 @@ pub fn cache_dir(variable: impl Fn(&str) -> Option<String>) -> anyhow::Result<Pa
 /// Returns the user's token from the environment, or else from the file of `hf auth login`. The daemon must
 /// not read that file, because it uses its own token for every request that has none.
 pub fn token(variable: impl Fn(&str) -> Option<String>) -> Option<String> {
-    let cleaned = |text: String| Some(text.trim().to_owned()).filter(|token| !token.is_empty());
+    let cleaned = |text: String| {
+        Some(velo_config::text::trim(&text).trim().to_owned()).filter(|token| !token.is_empty())
+    };
     let env_token =
         ["HF_TOKEN", "HUGGING_FACE_HUB_TOKEN"].into_iter().find_map(|name| cleaned(variable(name)?));
     let disabled = variable("HF_HUB_DISABLE_IMPLICIT_TOKEN").unwrap_or_default().to_ascii_lowercase();

@@ -77,10 +77,8 @@ impl Admission {
     pub(super) fn require_authority(&self) -> Result<Arc<(Authority, Tokens)>, AuthorityError> {
         let not_local = || {
             let roster = self.cluster.roster();
-            let names: Vec<String> = roster
-                .authority_holders()
-                .map(|entry| format!("{} ({})", entry.member.record.name, entry.member.node().short()))
-                .collect();
+            let names: Vec<String> =
+                roster.authority_holders().map(|entry| roster.describe(&entry.member.node())).collect();
             match names.as_slice() {
                 [] => AuthorityError::Absent(self.cluster.paths.data_dir().to_owned()),
                 names => AuthorityError::Refused(format!(
@@ -308,7 +306,9 @@ impl Admission {
         // Right after the start, velod may not have the member list yet.
         self.cluster.velod.set_members(self.cluster.members()).await.map_err(|error| error.to_string())?;
         let response = self.cluster.velod.call(node, payload, RENEWAL_TIMEOUT).await;
-        response.map_err(|error| format!("node {} did not renew the certificate: {error}", node.short()))
+        response.map_err(|error| {
+            format!("node {} did not renew the certificate: {error}", self.cluster.describe(&node))
+        })
     }
 
     /// Checks that a received certificate is for this node, signed by the authority, and not expired. Returns

@@ -19,6 +19,7 @@ use velo_proto::membership::Duplicate;
 use velo_proto::signed::{Signed, Statement};
 
 use crate::cluster::identity::Identity;
+use crate::cluster::interfaces::unspecified_for;
 
 const MAGIC: &[u8; 8] = b"VELODUP1";
 /// The largest datagram, in bytes.
@@ -129,8 +130,7 @@ impl DuplicateProber {
 
     /// Probes an address. Returns `None` if no duplicate responds.
     pub async fn probe(&self, address: SocketAddr) -> Option<Duplicate> {
-        let any: SocketAddr = if address.is_ipv4() { ([0; 4], 0).into() } else { ([0u16; 8], 0).into() };
-        let socket = UdpSocket::bind(any).await.ok()?;
+        let socket = UdpSocket::bind(unspecified_for(address.ip())).await.ok()?;
         socket.connect(address).await.ok()?;
         let nonce = random().ok()?;
         for timeout_ms in TIMEOUTS_MS {

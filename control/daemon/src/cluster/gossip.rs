@@ -1,4 +1,4 @@
-//! The gossip task: sends and receives datagrams over UDP for [`Machine`].
+//! The gossip task: sends and receives datagrams for [`Machine`], over UDP and through the [`Tunnel`].
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -7,18 +7,22 @@ use std::time::{Duration, Instant};
 use tokio::net::UdpSocket;
 use tokio::sync::{mpsc, oneshot};
 use velo_object::NodeId;
-use velo_proto::membership::{
-    GossipEvent, GossipOptions, MAX_PACKET_BYTES, MAX_SEALED_OVERHEAD_BYTES, Machine,
-};
+use velo_proto::membership::{GossipEvent, GossipOptions, MAX_ECHO_BYTES, Machine};
 use velo_proto::signed::Signed;
 
 use super::finder::DuplicateProber;
+use super::tunnel::Tunnel;
 use crate::now_ms;
+use crate::peers::Peers;
 
 /// Capacity of the command and event queues.
 const QUEUE_CAPACITY: usize = 1024;
+/// Time that the last datagrams get to pass through the tunnel.
+const LEAVE_TIMEOUT: Duration = Duration::from_millis(500);
 
 enum Command {
+    Deliver(NodeId, Vec<Vec<u8>>),
+    SetAddress(SocketAddr),
     Announce(Vec<(NodeId, SocketAddr)>),
     BroadcastRecord(Signed),
     BroadcastRevocationSerial(u64),
@@ -42,16 +46,18 @@ impl Gossip {
     ///
     /// # Errors
     /// Fails if the system has no randomness.
-    pub fn start(
+    pub(crate) fn start(
         socket: UdpSocket,
         options: GossipOptions,
+        peers: Peers,
         duplicates: Option<Arc<DuplicateProber>>,
     ) -> Result<(Self, mpsc::Receiver<GossipEvent>), getrandom::Error> {
         let mut seed = [0; 32];
         getrandom::fill(&mut seed)?;
         let (commands, command_receiver) = mpsc::channel(QUEUE_CAPACITY);
         let (events, event_receiver) = mpsc::channel(QUEUE_CAPACITY);
-        let task = Task { machine: Machine::new(options, seed), socket, events, duplicates };
+        let tunnel = Tunnel::new(peers, &options);
+        let task = Task { machine: Machine::new(options, seed), socket, tunnel, events, duplicates };
         tokio::spawn(task.run(command_receiver));
         Ok((Self { commands }, event_receiver))
     }
@@ -59,6 +65,16 @@ impl Gossip {
     /// Announces this node to members at their last known addresses.
     pub async fn announce(&self, members: Vec<(NodeId, SocketAddr)>) {
         let _ = self.commands.send(Command::Announce(members)).await;
+    }
+
+    /// Delivers datagrams that have arrived over a session. Drops them if the queue is full, as a socket does.
+    pub fn deliver(&self, from: NodeId, datagrams: Vec<Vec<u8>>) {
+        let _ = self.commands.try_send(Command::Deliver(from, datagrams));
+    }
+
+    /// Announces a new gossip address of this node.
+    pub async fn set_address(&self, address: SocketAddr) {
+        let _ = self.commands.send(Command::SetAddress(address)).await;
     }
 
     /// Broadcasts a record.
@@ -110,54 +126,86 @@ impl Gossip {
 struct Task {
     machine: Machine,
     socket: UdpSocket,
+    tunnel: Tunnel,
     events: mpsc::Sender<GossipEvent>,
     duplicates: Option<Arc<DuplicateProber>>,
 }
 
 impl Task {
     async fn run(mut self, mut command_receiver: mpsc::Receiver<Command>) {
-        let mut buffer = vec![0; MAX_PACKET_BYTES + MAX_SEALED_OVERHEAD_BYTES + 1];
+        let mut buffer = vec![0; MAX_ECHO_BYTES.into()];
         loop {
             let due = self.machine.poll_timeout();
             let sleep =
                 tokio::time::sleep_until(due.unwrap_or(Instant::now() + Duration::from_secs(60)).into());
             tokio::select! {
                 received = self.socket.recv_from(&mut buffer) => match received {
-                    Ok((len, from)) if DuplicateProber::is_probe(&buffer[..len]) => {
-                        self.handle_probe(from, &buffer[..len]).await;
-                    }
-                    Ok((len, _)) => self.machine.handle_datagram(Instant::now(), now_ms(), &buffer[..len]),
+                    Ok((len, from)) => self.handle_datagram(from, &buffer[..len]).await,
                     // An ICMP error from an earlier send. Failure detection handles the unreachable peer.
                     Err(error) => tracing::debug!(%error, "cannot receive on the gossip socket"),
                 },
                 command = command_receiver.recv() => match command {
                     Some(Command::Leave(done)) => {
-                        self.machine.leave(Instant::now());
-                        self.flush().await;
+                        let _ = tokio::time::timeout(LEAVE_TIMEOUT, self.leave()).await;
                         let _ = done.send(());
                         return;
                     }
                     Some(command) => self.handle_command(command),
                     None => return,
                 },
+                () = self.tunnel.step() => {}
                 () = sleep => self.machine.handle_timeout(Instant::now()),
             }
             self.flush().await;
         }
     }
 
+    async fn leave(&mut self) {
+        self.machine.leave(Instant::now());
+        self.flush().await;
+        while self.tunnel.is_delivering() {
+            self.tunnel.step().await;
+            self.flush().await;
+        }
+    }
+
+    async fn handle_datagram(&mut self, from: SocketAddr, datagram: &[u8]) {
+        if DuplicateProber::is_probe(datagram) {
+            self.handle_probe(from, datagram).await;
+        } else if let Some(echo) = self.tunnel.open_echo(datagram) {
+            if let Some((to, reply)) = self.tunnel.handle_echo(echo, from) {
+                self.send(to, &reply).await;
+            }
+        } else {
+            self.machine.handle_datagram(Instant::now(), now_ms(), datagram);
+        }
+    }
+
+    /// Sends a datagram. Linux accepts IPv4 destinations on a dual-stack socket.
+    async fn send(&self, to: SocketAddr, datagram: &[u8]) {
+        if let Err(error) = self.socket.send_to(datagram, to).await {
+            tracing::debug!(%error, %to, "cannot send a gossip datagram");
+        }
+    }
+
     async fn handle_probe(&self, from: SocketAddr, request: &[u8]) {
         let response = self.duplicates.as_ref().and_then(|duplicates| duplicates.respond(request));
         let Some((response, requester)) = response else { return };
-        if let Err(error) = self.socket.send_to(&response, from).await {
-            tracing::debug!(%error, %from, "cannot respond to a duplicate probe");
-        }
+        self.send(from, &response).await;
         let _ = self.events.try_send(GossipEvent::Duplicate(requester));
     }
 
     fn handle_command(&mut self, command: Command) {
         let now = Instant::now();
         match command {
+            Command::Deliver(from, datagrams) => {
+                self.tunnel.handle_incoming(from);
+                datagrams.iter().for_each(|datagram| self.machine.handle_datagram(now, now_ms(), datagram));
+            }
+            Command::SetAddress(address) => {
+                self.tunnel.address = address;
+                self.machine.set_address(now, address);
+            }
             Command::Announce(members) => self.machine.announce(now, members),
             Command::BroadcastRecord(record) => self.machine.broadcast_record(now, &record),
             Command::BroadcastHoldings(announcement) => self.machine.broadcast_holdings(now, &announcement),
@@ -175,10 +223,12 @@ impl Task {
     }
 
     async fn flush(&mut self) {
-        while let Some((to, sealed)) = self.machine.poll_transmit() {
-            if let Err(error) = self.socket.send_to(&sealed, to).await {
-                tracing::debug!(%error, %to, "cannot send a gossip datagram");
-            }
+        while let Some(transmit) = self.machine.poll_transmit() {
+            self.send(transmit.address, &transmit.datagram).await;
+            self.tunnel.handle_sent(transmit);
+        }
+        for (to, echo) in self.tunnel.flush() {
+            self.send(to, &echo).await;
         }
         while let Some(event) = self.machine.poll_event() {
             match event {
@@ -200,7 +250,10 @@ mod tests {
     use velo_proto::signed::Signer;
 
     use super::*;
+    use crate::metrics::Metrics;
     use crate::tests::signer;
+    use crate::velod::Velod;
+    use crate::velod::fake::Fake;
 
     struct Node {
         signer: Signer,
@@ -224,7 +277,14 @@ mod tests {
             advertised: address,
             keyring: Arc::new(Mutex::new(keyring)),
         };
-        let (gossip, events) = Gossip::start(socket, options, None).expect("started");
+        let peers = Peers {
+            node: options.node,
+            expires_ms: Arc::default(),
+            roster: Arc::default(),
+            velod: Velod::new(Fake::new(options.node, &Arc::default())),
+            metrics: Arc::new(Metrics::new()),
+        };
+        let (gossip, events) = Gossip::start(socket, options, peers, None).expect("started");
         Node { signer, gossip, events, address }
     }
 

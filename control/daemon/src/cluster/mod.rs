@@ -8,8 +8,11 @@
 //! | `holders.rs` | revocation, key rotation, and copies of the authority |
 //! | `authority/` | the keys and files of the authority and of this node |
 //! | `gossip.rs` | the gossip socket |
+//! | `tunnel.rs` | gossip over sessions, where datagrams do not pass |
+//! | `survey.rs` | measurements of the network for `velo doctor` |
 //! | `finder.rs`, `duplicate.rs` | detection of other processes with this identity |
-//! | `address.rs` | the advertised addresses |
+//! | `address.rs`, `interfaces.rs` | the advertised addresses |
+//! | `contacts.rs` | the members at the join addresses |
 //! | `stamp.rs` | a number that increases with each start |
 //!
 //! A control service that stops cleanly publishes a record that marks its node as having left. After a crash,
@@ -20,12 +23,16 @@
 pub(crate) mod address;
 pub(crate) mod admission;
 pub mod authority;
+pub(crate) mod contacts;
 pub(crate) mod duplicate;
 pub(crate) mod finder;
 pub(crate) mod gossip;
 mod holders;
+mod interfaces;
 pub(crate) mod service;
 pub(crate) mod stamp;
+pub(crate) mod survey;
+mod tunnel;
 mod updates;
 
 pub use authority::identity;

@@ -16,8 +16,7 @@ use velo_config::Paths;
 use velo_object::NodeId;
 use velo_proto::directory::Announcement;
 use velo_proto::membership::{
-    CheckedMember, GossipEvent, Keyring, Liveness, MAX_ADDRESSES, MemberRecord, Reconnector, Roster,
-    RosterEntry,
+    CheckedMember, GossipEvent, Keyring, Liveness, MemberRecord, Reconnector, Roster, RosterEntry,
 };
 use velo_proto::messages::{PeerRequest, PeerResponse, SignedRecord};
 use velo_proto::refs::Refs;
@@ -25,8 +24,9 @@ use velo_proto::replication::Policies;
 use velo_proto::signed::Signed;
 use velo_socket::Member;
 
-use super::address::{self, AddressResolver};
+use super::address::{self, AddressResolver, Advertised};
 use super::authority::{self, Authority, AuthorityError, Revocations};
+use super::contacts::Contacts;
 use super::duplicate::{DuplicateIdentity, DuplicateMonitor};
 use super::finder::DuplicateProber;
 use super::identity::Identity;
@@ -45,6 +45,8 @@ pub(crate) const GOSSIP_KEY: &[u8] = b"gossip-key";
 pub(crate) const LIVENESS_GRACE: Duration = Duration::from_secs(60);
 // Otherwise a starting node would replace the copies of members whose liveness is still unknown.
 const _: () = assert!(LIVENESS_GRACE.as_secs() < velo_proto::replication::STARTUP_GRACE.as_secs());
+/// Interval of the check for changed addresses.
+const ADDRESS_CHECK_INTERVAL: Duration = Duration::from_secs(3);
 /// Maximum number of concurrent requests in a broadcast.
 const MAX_CONCURRENT_REQUESTS: usize = 32;
 
@@ -65,9 +67,9 @@ pub struct Profile {
     pub zone: String,
     /// The addresses of its velod at the start.
     pub addresses: Vec<SocketAddr>,
-    /// Derives new addresses from `run/velod.json` after a restart of velod. `None` keeps them fixed.
-    pub address_resolver: Option<AddressResolver>,
-    /// Its gossip address.
+    /// Follows changes of the addresses. `None` keeps them fixed.
+    pub address_resolver: Option<Arc<AddressResolver>>,
+    /// Its gossip address at the start.
     pub gossip: SocketAddr,
     /// The configured fabrics, best first.
     pub fabrics: Vec<String>,
@@ -125,10 +127,10 @@ pub(crate) struct Cluster {
     /// Notified when a peer has newer state.
     pub(crate) sync_wanted: Notify,
     signers: Mutex<Vec<SignerSource>>,
-    roster: Mutex<Roster>,
     revocations: Mutex<Revocations>,
     pub(crate) local_member: Mutex<Option<CheckedMember>>,
-    addresses: ArcSwap<Vec<SocketAddr>>,
+    advertised: ArcSwap<Advertised>,
+    pub(crate) contacts: Contacts,
 }
 
 /// The guard of the lock that protects the revocation list and the gossip key.
@@ -178,12 +180,16 @@ impl Cluster {
         }
         let identity = ArcSwap::from_pointee(identity);
         let expires_ms = Arc::new(AtomicU64::new(identity.load().expires_ms));
-        let peers = Peers { node, expires_ms, velod: velod.clone(), metrics };
+        let roster = Arc::new(Mutex::new(roster));
+        let advertised =
+            Advertised { addresses: profile.addresses.clone(), gossip: profile.gossip, joined: None };
+        let peers = Peers { node, expires_ms, roster, velod: velod.clone(), metrics };
         let duplicates = DuplicateMonitor::new(velod.clone());
         let cluster = Self {
             node,
             id,
-            addresses: ArcSwap::from_pointee(profile.addresses.clone()),
+            advertised: ArcSwap::from_pointee(advertised),
+            contacts: Contacts::default(),
             profile,
             paths: files,
             identity,
@@ -203,7 +209,6 @@ impl Cluster {
             members_changed: Notify::new(),
             sync_wanted: Notify::new(),
             signers: Mutex::default(),
-            roster: Mutex::new(roster),
             revocations: Mutex::new(revocations),
             local_member: Mutex::new(None),
         };
@@ -235,7 +240,7 @@ impl Cluster {
     }
 
     pub(crate) fn roster(&self) -> MutexGuard<'_, Roster> {
-        self.roster.lock()
+        self.peers.roster.lock()
     }
 
     pub(crate) fn revocations(&self) -> MutexGuard<'_, Revocations> {
@@ -290,6 +295,11 @@ impl Cluster {
         self.roster().get(node).map(|entry| entry.member.record.name.clone()).unwrap_or_default()
     }
 
+    /// Returns a node's name, id and address for a message.
+    pub(crate) fn describe(&self, node: &NodeId) -> String {
+        self.roster().describe(node)
+    }
+
     /// Returns the member list for velod, including seeds without a record. Members that are down or have
     /// left stay in it, because their velod may still run.
     pub(crate) fn members(&self) -> Vec<Member> {
@@ -307,6 +317,12 @@ impl Cluster {
         let seeds_without_record = self.profile.seeds.iter().filter(|seed| roster.get(&seed.node).is_none());
         members.extend(seeds_without_record.cloned());
         drop(roster);
+        if let Some(network) = self.advertised.load().joined {
+            for member in &mut members {
+                member.addresses.sort_by_key(|address| !network.contains(address.ip()));
+            }
+        }
+        self.contacts.add_to(&mut members);
         members.retain(|member| !self.is_revoked(&member.node));
         members
     }
@@ -330,8 +346,8 @@ impl Cluster {
                 cluster: self.id,
                 version: now_ms().max(last_version + 1),
                 name: self.profile.name.chars().filter(|c| !c.is_control()).take(32).collect(),
-                addresses: self.addresses().into_iter().take(MAX_ADDRESSES).collect(),
-                gossip: self.profile.gossip,
+                addresses: self.addresses(),
+                gossip: self.advertised.load().gossip,
                 zone: self.profile.zone.chars().filter(|c| !c.is_control()).take(32).collect(),
                 free_bytes,
                 fabrics: self.profile.fabrics.clone(),
@@ -366,17 +382,31 @@ impl Cluster {
 
     /// Returns the advertised addresses of velod.
     pub(crate) fn addresses(&self) -> Vec<SocketAddr> {
-        self.addresses.load().to_vec()
+        self.advertised.load().addresses.clone()
     }
 
-    /// Publishes new addresses if velod has restarted on another port.
+    /// Publishes new addresses if those of the host have changed, or velod has restarted on another port.
     pub(crate) async fn refresh_addresses(&self) {
         let Some(resolver) = &self.profile.address_resolver else { return };
         let Some(listeners) = address::listen_addresses(&self.paths.velod_ready(), self.node) else { return };
-        let addresses = resolver.advertised(&listeners);
-        if addresses != self.addresses() {
-            self.addresses.store(Arc::new(addresses));
+        let new = Arc::new(resolver.advertised(&listeners).await);
+        let old = self.advertised.swap(Arc::clone(&new));
+        if (&old.addresses, old.gossip) != (&new.addresses, new.gossip) {
+            tracing::info!(old = ?old.addresses, new = ?new.addresses, "this node has new addresses");
+            if let Some(gossip) = self.gossip.get() {
+                gossip.set_address(new.gossip).await;
+            }
             self.publish_own_record(false, true).await;
+        } else if old.joined != new.joined {
+            self.members_changed.notify_one();
+        }
+    }
+
+    /// Keeps the advertised addresses up to date.
+    pub(crate) async fn refresh_addresses_loop(self: Arc<Self>) {
+        loop {
+            tokio::time::sleep(ADDRESS_CHECK_INTERVAL).await;
+            self.refresh_addresses().await;
         }
     }
 

@@ -6,9 +6,10 @@ use std::time::SystemTime;
 
 use anyhow::Context as _;
 use parking_lot::Mutex;
-use rustls_pki_types::pem::PemObject as _;
+use rustls_pki_types::pem::{self, PemObject as _};
 use rustls_pki_types::{CertificateDer, PrivateKeyDer};
 use tokio_rustls::TlsAcceptor;
+use velo_config::text::read_pem;
 
 /// The server side of TLS.
 pub(crate) struct Tls {
@@ -23,10 +24,13 @@ fn modified(files: &[PathBuf; 2]) -> [Option<SystemTime>; 2] {
 
 fn load([certificate, key]: &[PathBuf; 2]) -> anyhow::Result<TlsAcceptor> {
     crate::remote::install_tls_provider();
-    let chain = CertificateDer::pem_file_iter(certificate).and_then(Iterator::collect::<Result<Vec<_>, _>>);
+    let read = |path| read_pem(path).map_err(pem::Error::Io);
+    let chain =
+        read(certificate).and_then(|pem| CertificateDer::pem_slice_iter(&pem).collect::<Result<Vec<_>, _>>());
     let chain =
         chain.with_context(|| format!("`http.certificate`: cannot read {}", certificate.display()))?;
-    let key = PrivateKeyDer::from_pem_file(key)
+    let key = read(key)
+        .and_then(|pem| PrivateKeyDer::from_pem_slice(&pem))
         .with_context(|| format!("`http.private_key`: cannot read a key from {}", key.display()))?;
     let config = rustls::ServerConfig::builder().with_no_client_auth().with_single_cert(chain, key);
     Ok(Arc::new(config.context("`http.certificate` does not fit `http.private_key`")?).into())

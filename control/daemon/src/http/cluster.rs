@@ -1,4 +1,4 @@
-//! Tokens, revocations, and the nodes that hold the cluster's authority.
+//! Tokens, revocations, the nodes that hold the cluster's authority, and the network between members.
 
 use std::time::Duration;
 
@@ -9,9 +9,12 @@ use velo_object::NodeId;
 
 use super::api::{Body, JsonResult, find_member};
 use super::{ApiError, App};
+use crate::cluster::survey::survey_zones;
 use crate::now_ms;
 use crate::services::Services;
-use velo_api::{AuthorityReply, AuthorityRequest, RevokeReply, RevokeRequest, TokenReply, TokenRequest};
+use velo_api::{
+    AuthorityReply, AuthorityRequest, NetworkView, RevokeReply, RevokeRequest, TokenReply, TokenRequest,
+};
 
 pub(super) async fn create_token(
     State(app): State<App>,
@@ -48,6 +51,10 @@ pub(super) async fn revoke(
         confirmed: revoked.confirmed.iter().map(NodeId::to_hex).collect(),
         unreached: revoked.unconfirmed.iter().map(NodeId::to_hex).collect(),
     }))
+}
+
+pub(super) async fn network(State(app): State<App>) -> Json<NetworkView> {
+    Json(survey_zones(&app.services.cluster).await)
 }
 
 fn authority_reply(services: &Services, node: &NodeId) -> AuthorityReply {

@@ -434,7 +434,11 @@ async fn status_reports_down_members() {
     let (nodes, _net) = cluster(2, None).await;
     nodes[0].services.cluster.roster().set_liveness(nodes[1].id(), Liveness::Down);
     let status: StatusView = Caller::new(&nodes[0]).get("/v1/status").await.json();
-    assert!(status.notes.iter().any(|note| note.starts_with("n1 does not answer")), "{:?}", status.notes);
+    assert!(
+        status.notes.iter().any(|note| note.starts_with("n1 (") && note.contains(":7001) does not answer")),
+        "{:?}",
+        status.notes
+    );
 }
 
 #[tokio::test]

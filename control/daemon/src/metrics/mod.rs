@@ -65,6 +65,7 @@ pub struct Metrics {
     pub calls_sent: IntCounter,
     /// Sent requests without a response.
     pub calls_failed: IntCounter,
+    pub gossip_tunnelled: IntCounter,
     pub calls_answered: IntCounter,
     /// Requests refused as unauthorised, invalid or over a limit.
     pub calls_refused: IntCounter,
@@ -217,6 +218,10 @@ impl Metrics {
         registry.register(Box::new(build)).expect("registered once");
         Self {
             calls_sent: counter("calls_sent_total", "Requests sent to other control planes"),
+            gossip_tunnelled: counter(
+                "gossip_tunnelled_total",
+                "Membership messages sent over TCP because UDP did not reach the member",
+            ),
             calls_failed: counter(
                 "calls_failed_total",
                 "Requests to other control planes that got no answer",

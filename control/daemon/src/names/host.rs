@@ -29,8 +29,7 @@ const MAX_INLINE_STATES: usize = 8;
 
 /// Returns whether a member's release has the protocol.
 fn supports_paxos(entry: &RosterEntry) -> bool {
-    let mut numbers = entry.member.record.software.split('.').map(|number| number.parse::<u32>().ok());
-    (numbers.next().flatten(), numbers.next().flatten()) >= (Some(0), Some(15))
+    entry.member.record.runs_at_least(0, 15)
 }
 
 /// Returns whether a call was refused because too many are in progress. Refusals carry only a text.

@@ -77,6 +77,11 @@ pub(super) fn find(
                 .to_owned(),
         );
     }
+    let failures = cluster.contacts.failures();
+    if !failures.is_empty() && cluster.roster().is_alone(cluster.node) {
+        let remedy = "`velo cluster join` with the address of any member reconnects this node";
+        report(Severity::Warning, format!("the cluster is not found at {}: {remedy}", failures.join(", ")));
+    }
     if let Some(text) = describe_down_members(&cluster.roster()) {
         report(Severity::Warning, text);
     }
@@ -90,7 +95,7 @@ pub(super) fn find(
         let names: Vec<String> = slow_peers
             .iter()
             .filter_map(|id| NodeId::from_hex(id).ok())
-            .map(|node| cluster.name_of(&node))
+            .map(|node| cluster.describe(&node))
             .collect();
         report(
             Severity::Warning,
@@ -150,11 +155,23 @@ pub(super) fn find(
                     report(*severity, (*text).to_owned());
                 }
             }
-            status.notes.iter().for_each(|note| report(Severity::Note, note.clone()));
+            status.notes.iter().for_each(|note| report(Severity::Note, name_nodes(&cluster.roster(), note)));
         }
     }
     problems.sort_by_key(|problem| problem.severity);
     problems
+}
+
+/// Adds the name and address to each `node <id>` in a note of velod, whose engine knows only ids.
+fn name_nodes(roster: &Roster, note: &str) -> String {
+    let name = |part: &str| {
+        let (digits, rest) = part.split_at(part.bytes().take_while(u8::is_ascii_hexdigit).count());
+        match roster.find(digits)[..] {
+            [node] if node.short() == digits => roster.describe(&node) + rest,
+            _ => part.to_owned(),
+        }
+    };
+    note.split("node ").map(name).collect::<Vec<_>>().join("node ")
 }
 
 /// Describes the holders of the authority that are down.
@@ -178,7 +195,7 @@ fn describe_down_authority_holders(roster: &Roster) -> Option<String> {
 /// Describes the members that are down.
 fn describe_down_members(roster: &Roster) -> Option<String> {
     let down = roster.iter().filter(|entry| entry.liveness == Liveness::Down && !entry.member.record.left);
-    let names: Vec<&str> = down.map(|entry| entry.member.record.name.as_str()).collect();
+    let names: Vec<String> = down.map(|entry| roster.describe(&entry.member.node())).collect();
     let listed = names[..names.len().min(MAX_LISTED)].join(", ");
     match names.len() {
         0 => None,

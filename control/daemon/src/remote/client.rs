@@ -4,6 +4,7 @@ use std::sync::OnceLock;
 
 use reqwest::Client;
 
+use super::advice::connection_advice;
 use super::{CONNECT_TIMEOUT, FIRST_BYTE_TIMEOUT, RemoteError, install_tls_provider};
 
 /// Marks the error of a server that this node cannot connect to.
@@ -51,7 +52,7 @@ pub(crate) fn failed(url: &str, error: &reqwest::Error) -> RemoteError {
         return RemoteError::Failed { url, reason };
     }
     if error.is_connect() {
-        let reason = format!("{NO_CONNECTION} ({reason}); check the host name and the network");
+        let reason = format!("{NO_CONNECTION} ({reason}); {}", connection_advice(&url, &reason));
         return RemoteError::Connection { url, reason };
     }
     RemoteError::Connection { url, reason }

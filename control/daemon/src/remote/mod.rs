@@ -2,6 +2,7 @@
 //! [`Remote::probe`] finds the current version, and [`Remote::read`] returns its bytes in order while it
 //! reads many ranges at once.
 
+mod advice;
 mod bucket;
 mod client;
 mod clouds;

@@ -2,6 +2,7 @@
 
 use object_store::Error;
 
+use super::advice::connection_advice;
 use super::{RemoteError, clouds};
 
 /// Formats an error with its sources. The useful part, such as a DNS error, is at the end of the chain.
@@ -69,6 +70,9 @@ pub(crate) fn from_store_error(url: &str, error: &Error) -> RemoteError {
         }
         Error::Precondition { .. } => RemoteError::Changed(url),
         Error::NotSupported { .. } => RemoteError::NoRange(url),
+        _ if reason.contains("(Connect)") => {
+            RemoteError::Connection { reason: format!("{reason}; {}", connection_advice(&url, &reason)), url }
+        }
         _ => RemoteError::Connection { url, reason },
     }
 }

@@ -203,10 +203,7 @@ impl Heads {
 
     /// Describes a node for messages.
     pub(super) fn describe_node(&self, node: &NodeId) -> String {
-        match self.cluster.name_of(node) {
-            name if name.is_empty() => format!("node {}", node.short()),
-            name => format!("node {name} ({})", node.short()),
-        }
+        format!("node {}", self.cluster.describe(node))
     }
 
     /// Returns the error for a write that only `primary` may make.

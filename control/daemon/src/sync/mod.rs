@@ -2,6 +2,7 @@
 //! Changes are pushed at once; this repairs missed pushes.
 
 mod policies;
+pub(crate) mod rejoin;
 
 use std::cmp::Reverse;
 use std::sync::Arc;

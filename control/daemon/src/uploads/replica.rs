@@ -174,8 +174,10 @@ impl Replica {
             return Ok(self.handle_reserve(reservation));
         };
         if self.peers.lock().lagging.contains(&node) {
-            let reason =
-                format!("node {}, which orders the writes of this name, does not respond", node.short());
+            let reason = format!(
+                "node {}, which orders the writes of this name, does not respond",
+                self.cluster.describe(&node)
+            );
             return Err(UploadError::Unavailable(reason));
         }
         match self.request(node, UploadRequest::Reserve(reservation)).await? {

@@ -6,6 +6,7 @@
 pub(crate) mod fake;
 mod socket;
 
+use std::net::SocketAddr;
 use std::ops::Range;
 use std::os::fd::OwnedFd;
 use std::os::unix::fs::FileExt as _;
@@ -444,6 +445,11 @@ impl Velod {
     /// Replaces the list of revoked nodes.
     pub async fn set_revoked(&self, nodes: Vec<NodeId>) -> Result<(), VelodError> {
         expect!(self.request(Request::SetRevoked(nodes)), "revoked", Response::Done => ())
+    }
+
+    /// Returns the member that listens at an address.
+    pub async fn identify(&self, address: SocketAddr) -> Result<NodeId, VelodError> {
+        expect!(self.request(Request::Identify(address)), "identify", Response::Node(node) => node)
     }
 
     /// Makes velod read its certificate again.

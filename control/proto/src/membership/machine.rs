@@ -65,6 +65,17 @@ pub enum GossipEvent {
     Duplicate(Duplicate),
 }
 
+/// A datagram to send.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Transmit {
+    /// The recipient.
+    pub node: NodeId,
+    /// Its gossip address.
+    pub address: SocketAddr,
+    /// The sealed datagram.
+    pub datagram: Vec<u8>,
+}
+
 /// The size of a [`Machine`]'s state, which is bounded whatever peers send.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct GossipCounts {
@@ -296,12 +307,12 @@ impl Machine {
         self.timers.first_key_value().map(|((at, _), _)| *at)
     }
 
-    /// Returns the next datagram to send, with its destination.
-    pub fn poll_transmit(&mut self) -> Option<(SocketAddr, Vec<u8>)> {
+    /// Returns the next datagram to send.
+    pub fn poll_transmit(&mut self) -> Option<Transmit> {
         while let Some((to, data)) = self.runtime.to_send() {
             // Datagrams are dropped until there is a key.
             if let Some(sealed) = self.sealer.seal(&self.keyring.lock(), &data) {
-                return Some((to.address, sealed));
+                return Some(Transmit { node: to.node, address: to.address, datagram: sealed });
             }
         }
         None
@@ -373,6 +384,17 @@ impl Machine {
         self.sealer.renew(generation);
         self.admission.lock().set_identity(me.clone());
         self.run_foca(now, "a new generation", |foca, runtime| foca.change_identity(me, runtime));
+    }
+
+    /// Announces a new gossip address of this node.
+    pub fn set_address(&mut self, now: Instant, address: SocketAddr) {
+        let me = self.foca.identity();
+        if address == me.address {
+            return;
+        }
+        let me = Peer { node: me.node, generation: me.generation + 1, address };
+        self.admission.lock().set_identity(me.clone());
+        self.run_foca(now, "a new address", |foca, runtime| foca.change_identity(me, runtime));
     }
 
     /// Announces that this node leaves.

@@ -3,11 +3,15 @@
 
 mod absent;
 mod admission;
+mod echo;
 mod entry;
 mod machine;
+mod network;
+mod outbox;
 mod peer;
 mod record;
 mod roster;
+mod routes;
 mod seal;
 
 use std::net::SocketAddr;
@@ -15,10 +19,14 @@ use std::time::Duration;
 
 pub use crate::limits::MAX_MEMBERS;
 pub use absent::{KEPT_ABSENT, RECORD_LIFETIME};
+pub use echo::{Echo, EchoKind, MAX_ECHO_BYTES};
 pub use entry::{Liveness, RosterEntry};
-pub use machine::{GossipCounts, GossipEvent, GossipOptions, MAX_PACKET_BYTES, Machine};
+pub use machine::{GossipCounts, GossipEvent, GossipOptions, MAX_PACKET_BYTES, Machine, Transmit};
+pub use network::{MAX_SURVEYED, NetworkRequest, PathReport};
+pub use outbox::{Outbox, Recipient};
 pub use record::{CheckedMember, MAX_ADDRESSES, MemberRecord, RECORD_CHECK_INTERVAL};
 pub use roster::{Reconnector, Roster};
+pub use routes::{RouteAction, Routes};
 pub use seal::{GossipKey, Keyring, MAX_SEALED_OVERHEAD_BYTES, OpenError, Sealer};
 
 /// Validity period of a member's certificate.

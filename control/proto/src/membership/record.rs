@@ -62,6 +62,17 @@ impl MemberRecord {
         self.available_bytes != Self::NO_TARGET
     }
 
+    /// Returns whether the member runs this release or a later one.
+    pub fn runs_at_least(&self, major: u32, minor: u32) -> bool {
+        let mut numbers = self.software.split('.').map(|number| number.parse::<u32>().ok());
+        (numbers.next().flatten(), numbers.next().flatten()) >= (Some(major), Some(minor))
+    }
+
+    /// Returns whether the member answers echoes and network requests.
+    pub fn supports_echo(&self) -> bool {
+        self.runs_at_least(0, 15)
+    }
+
     /// Returns whether the record must be signed again although nothing has changed. Its age shows how long a
     /// member has been absent.
     pub fn needs_refresh(&self, now_ms: u64) -> bool {

@@ -151,15 +151,31 @@ impl Roster {
             .collect()
     }
 
+    /// Returns whether a member is alive and has not left.
+    pub fn is_alive(&self, node: &NodeId) -> bool {
+        self.get(node).is_some_and(|entry| entry.liveness == Liveness::Alive && !entry.member.record.left)
+    }
+
+    /// Returns whether no other member is alive.
+    pub fn is_alone(&self, me: NodeId) -> bool {
+        !self.iter().any(|entry| entry.member.node() != me && entry.liveness == Liveness::Alive)
+    }
+
+    /// Names a node in a message. The id tells apart nodes that have the same name.
+    pub fn describe(&self, node: &NodeId) -> String {
+        let Some(record) = self.get(node).map(|entry| &entry.member.record) else { return node.short() };
+        let address = record.addresses.first().unwrap_or(&record.gossip);
+        format!("{} ({} at {address})", record.name, node.short())
+    }
+
     /// Returns the gossip addresses of the other members that are not alive, and whether none is alive.
     fn lost_members(&self, me: NodeId) -> (Vec<(NodeId, SocketAddr)>, bool) {
-        let others = || self.iter().filter(|entry| entry.member.node() != me);
-        let alone = !others().any(|entry| entry.liveness == Liveness::Alive);
-        let lost = others()
-            .filter(|entry| entry.liveness != Liveness::Alive)
+        let lost = self
+            .iter()
+            .filter(|entry| entry.member.node() != me && entry.liveness != Liveness::Alive)
             .map(|entry| (entry.member.node(), entry.member.record.gossip))
             .collect();
-        (lost, alone)
+        (lost, self.is_alone(me))
     }
 
     /// Returns the version of each record, for anti-entropy.

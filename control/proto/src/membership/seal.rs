@@ -119,11 +119,11 @@ impl Keyring {
         self.current.as_ref().map(|(_, signed)| signed)
     }
 
-    fn current(&self) -> Option<&GossipKey> {
+    pub(super) fn current(&self) -> Option<&GossipKey> {
         self.current.as_ref().map(|(key, _)| key)
     }
 
-    fn by_epoch(&self, epoch: u32, now_ms: u64) -> Option<&GossipKey> {
+    pub(super) fn by_epoch(&self, epoch: u32, now_ms: u64) -> Option<&GossipKey> {
         let previous = self.previous.as_ref().filter(|(_, until_ms)| now_ms < *until_ms).map(|(key, _)| key);
         [self.current(), previous].into_iter().flatten().find(|key| key.epoch == epoch)
     }

@@ -416,6 +416,7 @@ fn handle(
             context.sessions.set_revoked(nodes);
             Response::Done
         }
+        Request::Identify(address) => Response::Node(context.sessions.identify(address)?),
         Request::ReloadIdentity => {
             let reloaded = context.sessions.reload_identity();
             reloaded.map_err(|failure| error(ErrorCode::Io, failure.to_string()))?;

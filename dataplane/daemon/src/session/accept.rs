@@ -1,7 +1,7 @@
 //! Accepts connections, limits unauthenticated peers, and selects the handshake for each connection.
 
 use std::collections::HashMap;
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
@@ -38,7 +38,7 @@ const JOIN_TIMEOUT: Duration = Duration::from_secs(20);
 /// The first byte of a TLS record with a handshake.
 const TLS_HANDSHAKE: u8 = 0x16;
 
-/// Binds all addresses.
+/// Binds all addresses. `0.0.0.0` includes IPv6, unless the list has an IPv6 address or the host lacks IPv6.
 pub(super) fn listen(addresses: &[SocketAddr]) -> Result<Vec<TcpListener>, SessionError> {
     let bind = |&address: &SocketAddr| {
         let bound = (|| {
@@ -56,7 +56,17 @@ pub(super) fn listen(addresses: &[SocketAddr]) -> Result<Vec<TcpListener>, Sessi
         })();
         bound.map_err(|error| SessionError::Listen { address, error })
     };
-    addresses.iter().map(bind).collect()
+    let mut listeners = addresses.iter().map(bind).collect::<Result<Vec<_>, _>>()?;
+    if addresses.iter().all(SocketAddr::is_ipv4) {
+        let bound: Vec<_> = listeners.iter().filter_map(|listener| listener.local_addr().ok()).collect();
+        for wildcard in bound.iter().filter(|address| address.ip() == Ipv4Addr::UNSPECIFIED) {
+            match bind(&(Ipv6Addr::UNSPECIFIED, wildcard.port()).into()) {
+                Ok(listener) => listeners.push(listener),
+                Err(error) => tracing::debug!(%error, "listening on IPv4 only"),
+            }
+        }
+    }
+    Ok(listeners)
 }
 
 /// Limits on unauthenticated connections.
@@ -274,8 +284,12 @@ async fn accept_join(
     let error_text = |error: std::io::Error| error.to_string();
     let request = timeout(HANDSHAKE_TIMEOUT, read_bytes(&mut stream, MAX_JOIN_BYTES))
         .await
-        .map_err(|_| "timed out reading the join request".to_owned())?
-        .map_err(error_text)?;
+        .map_err(|_| "timed out reading the join request".to_owned())?;
+    let request = match request {
+        // The peer only wanted to see this node's certificate.
+        Err(error) if error.kind() == std::io::ErrorKind::UnexpectedEof => return Ok(()),
+        request => request.map_err(error_text)?,
+    };
     let reply: CallReply = match limits.joins.try_acquire() {
         Ok(_permit) if limits.take_join_token() => {
             timeout(JOIN_TIMEOUT, shared.handle_call(Caller::Unauthenticated(address), request))

@@ -5,6 +5,7 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use tokio::io::AsyncWriteExt;
 use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
 use velo_object::NodeId;
@@ -13,7 +14,8 @@ use velo_socket::join::MAX_JOIN_BYTES;
 use super::tcp::{HANDSHAKE_TIMEOUT, MAX_ADDRESSES, connect_tcp};
 use super::wire::{read_bytes, write_bytes};
 use super::{CallReply, Shared};
-use crate::identity::server_name;
+use crate::identity::{certificate_info, server_name};
+use crate::join;
 
 /// Slightly longer than the member's own timeout for join requests.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(25);
@@ -37,6 +39,22 @@ pub(super) async fn call(shared: &Shared, node: NodeId, payload: &[u8]) -> Resul
         }
     }
     Err(if reasons.is_empty() { "the peer's address is unknown".to_owned() } else { reasons.join("; ") })
+}
+
+/// Returns the member that listens at an address. Sends nothing after the handshake.
+pub(super) async fn identify(shared: &Shared, address: SocketAddr) -> Result<NodeId, String> {
+    let config = join::client_config(shared.identity().cluster()).map_err(|error| error.to_string())?;
+    let tcp = connect_tcp(address).await?;
+    let handshake = async {
+        let mut stream = TlsConnector::from(config).connect(join::any_member(), tcp).await?;
+        stream.shutdown().await.map(|()| stream)
+    };
+    let stream = timeout(HANDSHAKE_TIMEOUT, handshake)
+        .await
+        .map_err(|_| "the handshake timed out".to_owned())?
+        .map_err(|error| format!("no member of this cluster answers there ({error})"))?;
+    let info = stream.get_ref().1.peer_certificates().and_then(|chain| certificate_info(chain.first()?));
+    Ok(info.ok_or("the peer has no ed25519 certificate")?.node)
 }
 
 async fn call_address(

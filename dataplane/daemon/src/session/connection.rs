@@ -218,6 +218,7 @@ fn register(
         id: exported.id,
         stream_key: exported.stream_key,
         address: peer.address,
+        local_address: peer.stream.get_ref().0.local_addr().ok(),
         dialled,
         boot_id: hello.boot,
         stream_addresses: stream_addresses(peer.address, dialled, &hello.listen),

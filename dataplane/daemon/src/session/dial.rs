@@ -7,6 +7,7 @@ use std::time::{Duration, SystemTime};
 
 use rustls::Connection;
 use tokio::io::AsyncWriteExt;
+use tokio::net::TcpStream;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::time::timeout;
 use tokio_rustls::{TlsConnector, TlsStream};
@@ -17,13 +18,23 @@ use velo_socket::{Caller, Error, ErrorCode};
 
 use super::connection::{self, Authenticated, EstablishError};
 use super::registry::Session;
-use super::tcp::{HANDSHAKE_TIMEOUT, MAX_ADDRESSES, connect_tcp};
+use super::tcp::{Attempts, HANDSHAKE_TIMEOUT, MAX_ADDRESSES, connect_tcp};
 use super::wire::{Frame, MAX_FRAME_BYTES};
 use super::{DataStream, MAX_DIALS, SessionEvent, Shared, anonymous};
 use crate::identity::server_name;
 
 /// Time for the peer's connection to become the session, after both sides dialled simultaneously.
 const DUPLICATE_GRACE: Duration = Duration::from_secs(6);
+/// Connect timeout of a data stream to a peer that can open it from its side.
+const REVERSE_AFTER: Duration = Duration::from_millis(750);
+
+/// The results of earlier dials to one member.
+#[derive(Debug, Default)]
+pub(super) struct History {
+    working: Option<SocketAddr>,
+    /// The reason for each address, if the last dial has failed.
+    failure: Option<String>,
+}
 
 /// Dials a member, unless it is being dialled or has a session.
 pub(super) fn connect(shared: &Arc<Shared>, node: NodeId) {
@@ -94,22 +105,37 @@ async fn dial_member(shared: &Arc<Shared>, node: NodeId) -> Result<(), Establish
     let Some(addresses) = addresses.filter(|addresses| !addresses.is_empty()) else {
         return Err(EstablishError::Failed("the peer's address is unknown".to_owned()));
     };
-    let mut reasons = Vec::new();
-    for address in addresses.into_iter().take(MAX_ADDRESSES) {
-        if shared.registry.get(&node).is_some() {
-            // The peer has connected in the meantime.
-            return Ok(());
-        }
-        match dial_address(shared, node, address).await {
-            Err(EstablishError::Failed(reason)) => reasons.push(format!("{address}: {reason}")),
-            other => return other,
-        }
+    let working = shared.dial_history.lock().get(&node).and_then(|history| history.working);
+    let (mut attempts, mut reasons) = (Attempts::new(addresses, working), Vec::new());
+    loop {
+        let attempt = tokio::select! {
+            biased;
+            // A peer behind NAT may connect in the meantime.
+            true = wait_for_incoming(shared, node) => return Ok(()),
+            attempt = attempts.next() => attempt,
+        };
+        let Some((address, connected)) = attempt else { break };
+        let established = match connected {
+            Ok(stream) => establish(shared, node, address, stream).await,
+            Err(reason) => Err(EstablishError::Failed(reason)),
+        };
+        let Err(EstablishError::Failed(reason)) = established else {
+            shared.dial_history.lock().insert(node, History { working: Some(address), failure: None });
+            return established;
+        };
+        reasons.push(format!("{address}: {reason}"));
     }
-    Err(EstablishError::Failed(reasons.join("; ")))
+    let reason = reasons.join("; ");
+    shared.dial_history.lock().insert(node, History { working, failure: Some(reason.clone()) });
+    Err(EstablishError::Failed(reason))
 }
 
-async fn dial_address(shared: &Arc<Shared>, node: NodeId, address: SocketAddr) -> Result<(), EstablishError> {
-    let stream = connect_tcp(address).await.map_err(EstablishError::Failed)?;
+async fn establish(
+    shared: &Arc<Shared>,
+    node: NodeId,
+    address: SocketAddr,
+    stream: TcpStream,
+) -> Result<(), EstablishError> {
     let connector = TlsConnector::from(shared.identity().session_client());
     let stream = timeout(HANDSHAKE_TIMEOUT, connector.connect(server_name(&node), stream))
         .await
@@ -138,7 +164,7 @@ pub(super) async fn call(shared: &Arc<Shared>, node: NodeId, payload: Vec<u8>) -
                 return reply.map_err(|message| Error { code: ErrorCode::Denied, message });
             }
             Err(reason) => {
-                return error(ErrorCode::Unreachable, format!("no session with {}: {reason}", node.short()));
+                return error(ErrorCode::Unreachable, reason);
             }
         };
         let (seq, receiver) =
@@ -151,7 +177,7 @@ pub(super) async fn call(shared: &Arc<Shared>, node: NodeId, payload: Vec<u8>) -
         match replied {
             Ok(reply) => reply,
             Err(reason) => {
-                return error(ErrorCode::Unreachable, format!("{}: {reason}", node.short()));
+                return error(ErrorCode::Unreachable, reason);
             }
         }
     };
@@ -164,8 +190,7 @@ async fn call_anonymously(
     node: NodeId,
     payload: &[u8],
 ) -> Result<Result<Vec<u8>, String>, Error> {
-    let unreachable =
-        |reason| Error { code: ErrorCode::Unreachable, message: format!("{}: {reason}", node.short()) };
+    let unreachable = |message| Error { code: ErrorCode::Unreachable, message };
     anonymous::call(shared, node, payload).await.map_err(unreachable)
 }
 
@@ -181,7 +206,12 @@ async fn get_or_dial_session(shared: &Arc<Shared>, node: NodeId) -> Result<Arc<S
         // The peer's incoming connection may still become the session.
         None => {
             tokio::time::sleep(Duration::from_millis(100)).await;
-            shared.registry.get(&node).ok_or_else(|| "the peer cannot be reached".to_owned())
+            shared.registry.get(&node).ok_or_else(|| {
+                match shared.dial_history.lock().get(&node).and_then(|history| history.failure.as_ref()) {
+                    Some(reason) => format!("it cannot be reached at {reason}"),
+                    None => "it cannot be reached".to_owned(),
+                }
+            })
         }
     }
 }
@@ -219,7 +249,12 @@ impl Shared {
         self.runtime.spawn(async move {
             let _permit = permit;
             let peer = session.node.short();
-            match open_stream(&shared, &session).await {
+            let opened = if may_reverse && !session.dialled {
+                open_stream_to_dialler(&shared, &session).await
+            } else {
+                open_stream(&shared, &session).await
+            };
+            match opened {
                 Ok(stream) => {
                     if let Err(reason) = shared.deliver_stream(&session, stream) {
                         tracing::debug!(%peer, reason, "dropping a data stream");
@@ -251,6 +286,18 @@ impl Shared {
     }
 }
 
+/// Makes one short attempt to reach the peer that has dialled the session, which may be behind a firewall.
+async fn open_stream_to_dialler(shared: &Shared, session: &Session) -> Result<DataStream, String> {
+    let address = *session.stream_addresses.first().ok_or("the peer's address is unknown")?;
+    // The address may be derived from the source of the session. Behind NAT, that is another host.
+    if shared.members.lock().get(&session.node).is_some_and(|member| !member.addresses.contains(&address)) {
+        return Err(format!("the peer does not advertise {address}"));
+    }
+    let tcp =
+        timeout(REVERSE_AFTER, connect_tcp(address)).await.map_err(|_| "the peer does not answer")??;
+    start_stream(shared, session, tcp).await
+}
+
 async fn open_stream(shared: &Shared, session: &Session) -> Result<DataStream, String> {
     let mut reasons = Vec::new();
     let member_addresses = shared.members.lock().get(&session.node).map(|member| member.addresses.clone());
@@ -261,7 +308,8 @@ async fn open_stream(shared: &Shared, session: &Session) -> Result<DataStream, S
         }
     }
     for address in targets {
-        match open_stream_to(shared, session, address).await {
+        let attempt = async { start_stream(shared, session, connect_tcp(address).await?).await };
+        match attempt.await {
             Ok(stream) => return Ok(stream),
             Err(reason) => reasons.push(format!("{address}: {reason}")),
         }
@@ -269,12 +317,8 @@ async fn open_stream(shared: &Shared, session: &Session) -> Result<DataStream, S
     Err(if reasons.is_empty() { "the peer's address is unknown".to_owned() } else { reasons.join("; ") })
 }
 
-async fn open_stream_to(
-    shared: &Shared,
-    session: &Session,
-    address: SocketAddr,
-) -> Result<DataStream, String> {
-    let mut tcp = connect_tcp(address).await?;
+/// Authenticates a new connection as a data stream of the session.
+async fn start_stream(shared: &Shared, session: &Session, mut tcp: TcpStream) -> Result<DataStream, String> {
     if session.plain {
         let mut nonce = [0; 16];
         getrandom::fill(&mut nonce).map_err(|error| error.to_string())?;

@@ -65,7 +65,7 @@ impl SessionOptions {
         Self {
             paths: Paths::new(config.node.data_dir.clone()),
             listen: config.net.listen.clone(),
-            advertise: config.net.advertise.clone(),
+            advertise: config.net.advertise.iter().filter_map(velo_config::HostPort::literal).collect(),
             trusted: config.net.trusted,
             max_sessions: config.net.max_sessions as usize,
             zone: config.node.zone.clone(),
@@ -137,6 +137,7 @@ struct Shared {
     members: Mutex<HashMap<NodeId, Member>>,
     /// Dials in progress. A channel closes when its dial ends.
     dialling: Mutex<HashMap<NodeId, watch::Receiver<()>>>,
+    dial_history: Mutex<HashMap<NodeId, dial::History>>,
     events: Box<dyn Fn(SessionEvent) + Send + Sync>,
     handler: RwLock<Option<CallHandler>>,
     stopping: AtomicBool,
@@ -249,6 +250,7 @@ impl Sessions {
             registry: Registry::default(),
             members: Mutex::default(),
             dialling: Mutex::default(),
+            dial_history: Mutex::default(),
             events: Box::new(events),
             handler: RwLock::default(),
             stopping: AtomicBool::new(false),
@@ -269,9 +271,28 @@ impl Sessions {
         self.shared.listening.clone()
     }
 
-    /// Replaces the list of members and their addresses. Existing sessions stay up.
+    /// Replaces the list of members and their addresses. Sessions stay up, unless one end has moved to another
+    /// address: they would only time out.
     pub fn set_members(&self, members: Vec<Member>) {
-        *self.shared.members.lock() = members.into_iter().map(|member| (member.node, member)).collect();
+        let members: HashMap<_, _> = members.into_iter().map(|member| (member.node, member)).collect();
+        self.shared.dial_history.lock().retain(|node, _| members.contains_key(node));
+        let mut known = self.shared.members.lock();
+        let has_left = |node: &NodeId, address: SocketAddr| {
+            let lists = |member: &Member, ip| member.addresses.iter().any(|listed| listed.ip() == ip);
+            known.get(node).zip(members.get(node)).is_some_and(|(old, new)| {
+                lists(old, address.ip())
+                    && !lists(new, address.ip())
+                    && new.addresses.iter().any(|added| !lists(old, added.ip()))
+            })
+        };
+        for session in self.shared.registry.all() {
+            if has_left(&session.node, session.address)
+                || session.local_address.is_some_and(|address| has_left(&self.node(), address))
+            {
+                session.close("an address has changed".to_owned());
+            }
+        }
+        *known = members;
     }
 
     /// Returns whether a node is known to be a member in another zone.
@@ -362,13 +383,25 @@ impl Sessions {
         self.shared.runtime.spawn(async move {
             let response = tokio::time::timeout(timeout, dial::call(&shared, node, payload)).await;
             let _ = sender.send(response.unwrap_or_else(|_| {
-                let message = format!("{} did not answer within {} ms", node.short(), timeout.as_millis());
+                let message = format!("it did not answer within {} ms", timeout.as_millis());
                 Err(Error { code: ErrorCode::TimedOut, message })
             }));
         });
         receiver.recv().unwrap_or_else(|_| {
             Err(Error { code: ErrorCode::Cancelled, message: "velod is stopping".to_owned() })
         })
+    }
+
+    /// Returns the member that listens at an address. Blocks, like [`Sessions::call`].
+    ///
+    /// # Errors
+    /// `Unreachable`.
+    pub fn identify(&self, address: SocketAddr) -> Result<NodeId, Error> {
+        let (sender, receiver) = std::sync::mpsc::sync_channel(1);
+        let shared = self.shared.clone();
+        self.shared.runtime.spawn(async move { sender.send(anonymous::identify(&shared, address).await) });
+        let node = receiver.recv().unwrap_or_else(|_| Err("velod is stopping".to_owned()));
+        node.map_err(|message| Error { code: ErrorCode::Unreachable, message })
     }
 
     /// Sets or clears the handler for incoming calls and join requests.

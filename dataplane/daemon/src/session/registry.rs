@@ -29,6 +29,7 @@ pub(super) struct Session {
     /// Key that authenticates the preambles of plaintext data streams. Comes from the TLS exporter.
     pub(super) stream_key: [u8; 32],
     pub(super) address: SocketAddr,
+    pub(super) local_address: Option<SocketAddr>,
     /// Whether this node dialled.
     pub(super) dialled: bool,
     /// Random id of the peer's process.

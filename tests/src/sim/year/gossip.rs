@@ -72,9 +72,9 @@ impl Gossip {
         let mut sender = machine(node, &self.keyring);
         sender.broadcast_record(self.now, &member.signed);
         self.call(|machine, now| machine.announce(now, vec![(node.id, node.record.gossip)]));
-        while let Some((to, datagram)) = self.machine.poll_transmit() {
-            if to == node.record.gossip {
-                sender.handle_datagram(self.now, now_ms, &datagram);
+        while let Some(transmit) = self.machine.poll_transmit() {
+            if transmit.address == node.record.gossip {
+                sender.handle_datagram(self.now, now_ms, &transmit.datagram);
             }
         }
         self.receive_from(&mut sender, now_ms);
@@ -89,8 +89,8 @@ impl Gossip {
     }
 
     fn receive_from(&mut self, sender: &mut Machine, now_ms: u64) {
-        while let Some((_, datagram)) = sender.poll_transmit() {
-            self.call(|machine, now| machine.handle_datagram(now, now_ms, &datagram));
+        while let Some(transmit) = sender.poll_transmit() {
+            self.call(|machine, now| machine.handle_datagram(now, now_ms, &transmit.datagram));
         }
     }
 

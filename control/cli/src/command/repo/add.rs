@@ -78,7 +78,11 @@ impl Add {
             url: self.from,
             organisation: self.org,
             on_demand: self.on_demand,
-            token: self.token_file.map(read).transpose()?.map(|token| token.trim().to_owned()),
+            token: self
+                .token_file
+                .map(read)
+                .transpose()?
+                .map(|token| velo_config::text::trim(&token).trim().to_owned()),
             zones: self.zone,
             interval_s: self.interval.as_secs(),
             max_age_s: self.max_age.as_secs(),

@@ -163,7 +163,10 @@ async fn peer_requests_distinguish_their_failures() {
     ));
     let unknown_node = signer().public();
     let result = peers.request(unknown_node, &PeerRequest::Clock, QUERY_TIMEOUT).await;
-    assert!(matches!(result, Err(PeerError::Unreachable(node, _)) if node == unknown_node), "{result:?}");
+    assert!(
+        matches!(&result, Err(PeerError::Unreachable(node, _)) if *node == unknown_node.short()),
+        "{result:?}"
+    );
     peers.expires_ms.store(1, Ordering::Relaxed);
     let expired = peers.request(fixture.peer, &PeerRequest::Clock, QUERY_TIMEOUT).await;
     assert!(matches!(expired, Err(PeerError::Expired(_))), "{expired:?}");

@@ -55,10 +55,10 @@ impl PacketFabric {
     }
 
     /// Returns whether the address family suits this session. An unspecified address means the session's
-    /// address.
+    /// address, and `[::]` serves both families.
     pub(super) fn reaches(&self, session: &SessionParams) -> bool {
         let (_, address) = self.ports[0];
-        !address.ip().is_unspecified() || address.is_ipv4() == session.address.is_ipv4()
+        !address.ip().is_unspecified() || address.is_ipv6() || session.address.is_ipv4()
     }
 
     pub(super) fn can_accept(&self, offered: &OfferedPackets, session: &SessionParams) -> bool {

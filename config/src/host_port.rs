@@ -1,0 +1,86 @@
+//! The address of a node as people write it: a host name or an IP address, and a port.
+
+use std::fmt;
+use std::net::SocketAddr;
+use std::str::FromStr;
+
+use serde::{Deserialize, Serialize};
+
+/// The longest name in the DNS.
+const MAX_NAME_BYTES: usize = 254;
+
+/// `HOST:PORT`. An IPv6 address is in brackets.
+#[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[serde(try_from = "String", into = "String")]
+pub struct HostPort {
+    host: String,
+    /// The port.
+    pub port: u16,
+}
+
+impl HostPort {
+    /// Returns the socket address, unless the host is a name.
+    pub fn literal(&self) -> Option<SocketAddr> {
+        self.to_string().parse().ok()
+    }
+}
+
+impl FromStr for HostPort {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let is_name = |host: &str| {
+            host.len() <= MAX_NAME_BYTES
+                && host.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-._".contains(&byte))
+                && host.bytes().any(|byte| byte.is_ascii_alphabetic())
+        };
+        text.rsplit_once(':')
+            .and_then(|(host, port)| Some(Self { host: host.to_owned(), port: port.parse().ok()? }))
+            .filter(|address| address.literal().is_some() || is_name(&address.host))
+            .ok_or_else(|| {
+                format!(
+                    "`{text}` is not an address and port, such as `node-1.example:7440`, `192.0.2.1:7440` or \
+                     `[2001:db8::1]:7440`"
+                )
+            })
+    }
+}
+
+impl fmt::Display for HostPort {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}:{}", self.host, self.port)
+    }
+}
+
+impl TryFrom<String> for HostPort {
+    type Error = String;
+
+    fn try_from(text: String) -> Result<Self, String> {
+        text.parse()
+    }
+}
+
+impl From<HostPort> for String {
+    fn from(address: HostPort) -> Self {
+        address.to_string()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn names_and_literals_round_trip() {
+        for (text, is_literal) in [("a-1.example.:1", false), ("192.0.2.1:7440", true), ("[::1]:7440", true)]
+        {
+            let address: HostPort = text.parse().expect("valid");
+            assert_eq!((address.to_string().as_str(), address.literal().is_some()), (text, is_literal));
+        }
+        for text in
+            ["", "host", ":1", "host:", "host:65536", "::1:7440", "10.0.0.256:1", "a\nb:1", "http://a:1"]
+        {
+            assert!(text.parse::<HostPort>().is_err(), "{text}");
+        }
+    }
+}

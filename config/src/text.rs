@@ -1,0 +1,34 @@
+//! Files that people write by hand. Editors add a byte-order mark, CRLF and a final newline.
+
+use std::io;
+use std::path::Path;
+
+const BYTE_ORDER_MARK: &str = "\u{feff}";
+
+/// Removes a byte-order mark and the final line ends. Spaces stay, because a passphrase may end with one.
+pub fn trim(text: &str) -> &str {
+    text.trim_start_matches(BYTE_ORDER_MARK).trim_end_matches(['\r', '\n'])
+}
+
+/// Reads a PEM file without its byte-order marks. A bundle has one for each file that was appended to it.
+///
+/// # Errors
+/// The file cannot be read.
+pub fn read_pem(path: &Path) -> io::Result<Vec<u8>> {
+    Ok(String::from_utf8_lossy(&std::fs::read(path)?).replace(BYTE_ORDER_MARK, "").into_bytes())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_additions_of_editors_are_removed() {
+        for text in [" a b ", " a b \n", "\u{feff} a b \r\n\r\n"] {
+            assert_eq!(trim(text), " a b ");
+        }
+        let bundle = tempfile::NamedTempFile::new().expect("a file");
+        std::fs::write(&bundle, "\u{feff}one\r\n\u{feff}two\r\n").expect("written");
+        assert_eq!(read_pem(bundle.path()).expect("readable"), b"one\r\ntwo\r\n");
+    }
+}

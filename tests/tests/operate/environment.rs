@@ -1,0 +1,53 @@
+//! Files from Windows editors, proxies and private certificate authorities.
+
+use std::fs;
+
+use velo_tests::{Cluster, Node, Settings, text};
+
+fn as_on_windows(text: &str) -> String {
+    format!("\u{feff}{}\r\n", text.replace('\n', "\r\n"))
+}
+
+#[test]
+fn passphrase_files_open_new_and_old_backups() {
+    let scratch = tempfile::tempdir().expect("a directory");
+    let path = |name: &str| scratch.path().join(name);
+    let node = Node::new(&path("node"), &Settings::default());
+    let config = node.dir.join("velo.toml");
+    fs::write(&config, as_on_windows(&fs::read_to_string(&config).expect("readable"))).expect("written");
+    node.ok(&["cluster", "init"]);
+    fs::write(path("windows"), as_on_windows("secret")).expect("written");
+    fs::write(path("unix"), "secret").expect("written");
+    node.ok(&["cluster", "export", text(&path("new")), "--passphrase-file", text(&path("windows"))]);
+    // Release 0.14.0 removed only the line feed.
+    let old = velo_control::authority::export(&node.dir.join("data"), "\u{feff}secret\r", Vec::new());
+    fs::write(path("old"), old.expect("a backup")).expect("written");
+    for (backup, passphrase) in [("new", "unix"), ("old", "windows")] {
+        fs::remove_dir_all(node.dir.join("data/authority")).expect("removed");
+        node.ok(&["cluster", "import", text(&path(backup)), "--passphrase-file", text(&path(passphrase))]);
+    }
+}
+
+#[test]
+fn errors_name_the_proxy_and_the_certificate_authority() {
+    let scratch = tempfile::tempdir().expect("a directory");
+    let identity = rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()]).expect("a certificate");
+    let (pem, copy) = (scratch.path().join("tls.pem"), scratch.path().join("copy"));
+    let parts = [identity.cert.pem(), identity.signing_key.serialize_pem()];
+    fs::write(&pem, parts.map(|part| as_on_windows(&part)).concat()).expect("written");
+    let environment = vec![
+        ("VELO_HTTP_CERTIFICATE", text(&pem).to_owned()),
+        ("HTTP_PROXY", "http://user:hunter2@127.0.0.1:9".to_owned()),
+        ("NO_PROXY", "127.0.0.1".to_owned()),
+    ];
+    let cluster = Cluster::start_with(1, &Settings { environment, ..Settings::default() });
+    let node = &cluster.nodes[0];
+    let port = node.http().expect("an address").port();
+    for (server, variable) in
+        [("https://127.0.0.1", "SSL_CERT_FILE"), ("http://localhost", "node's HTTP_PROXY")]
+    {
+        let output = node.run(&["get", &format!("{server}:{port}/file"), text(&copy)]);
+        let message = String::from_utf8_lossy(&output.stderr);
+        assert!(message.contains(variable) && !message.contains("hunter2"), "{message}");
+    }
+}
