@@ -5,6 +5,7 @@
 #![deny(unsafe_code)]
 
 mod chart;
+mod containers;
 mod fabrics;
 mod hub;
 mod kernels;
@@ -57,6 +58,8 @@ enum Area {
     Load,
     /// Model downloads from a node with the Hugging Face client, compared with nginx.
     Hub,
+    /// First pulls of a container image on four nodes, compared with direct pulls and an nginx cache.
+    Containers,
     /// Mounted content of another node, compared with velo get, rclone mount and the plain file.
     Mount,
     /// Real models: coding on the wire compared with curl, deltas of new versions, and publishing.
@@ -82,6 +85,7 @@ impl Area {
             Self::S3 => ("s3", false, s3::measure),
             Self::Load => ("load", false, load::measure),
             Self::Hub => ("hub", false, hub::measure),
+            Self::Containers => ("containers", false, containers::measure),
             Self::Mount => ("mount", false, mount::measure),
             Self::Weights => ("weights", false, weights::measure),
         }

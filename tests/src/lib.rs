@@ -21,6 +21,7 @@ pub mod guest;
 pub mod local;
 pub mod network;
 pub mod rdma;
+pub mod registry;
 pub mod repository;
 pub mod safetensors;
 pub mod services;
@@ -278,6 +279,11 @@ impl Node {
     /// Address of the Hugging Face endpoint.
     pub fn hub(&self) -> Option<SocketAddr> {
         self.run_file("control.json")?["hub"].as_str()?.parse().ok()
+    }
+
+    /// Address of the mirror for container registries.
+    pub fn oci(&self) -> Option<SocketAddr> {
+        self.run_file("control.json")?["oci"].as_str()?.parse().ok()
     }
 
     /// Address of the S3 endpoint.

@@ -86,6 +86,26 @@ fn succeeds(command: &mut Command) -> bool {
     run.is_ok_and(|status| status.success())
 }
 
+/// Returns a program of a Debian package. The package is only unpacked, because its installation would start
+/// a service.
+pub fn debian_program(package: &str, program: &str) -> Option<PathBuf> {
+    let target = target()?;
+    let home = target.join(format!("debian-{package}"));
+    if !home.exists() {
+        let scratch = tempfile::tempdir_in(&target).expect("a directory");
+        let script = r#"{ apt-get download "$0" || { apt-get update && apt-get download "$0"; }; } && dpkg -x ./*.deb files"#;
+        if succeeds(Command::new("sh").args(["-c", script, package]).current_dir(&scratch)) {
+            // Another test may have been faster.
+            let _ = fs::rename(scratch.path().join("files"), &home);
+        }
+    }
+    let path = Some(home.join("usr/bin").join(program)).filter(|path| path.is_file());
+    if path.is_none() {
+        skip(&format!("the Debian package {package} cannot be downloaded"));
+    }
+    path
+}
+
 /// Returns the interpreter of the shared Python environment, after installing the missing `packages`.
 pub fn python(packages: &[&str]) -> Option<PathBuf> {
     python_in("python", packages)

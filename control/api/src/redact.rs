@@ -10,6 +10,10 @@ const LITERAL_SCHEMES: [&str; 3] = ["s3", "file", "hf"];
 /// Returns a URL without its user name, password, query and fragment. `?…` marks a removed query.
 pub fn redact_url(url: &str) -> String {
     let Some((scheme, rest)) = url.split_once("://") else { return url.to_owned() };
+    // A valid image reference has no place for a secret, and its `@` and query are part of its name.
+    if velo_proto::oci::ImageUrl::parse(url).is_some() {
+        return url.to_owned();
+    }
     let rest = strip_userinfo(scheme, rest);
     let query =
         rest.find(['?', '#']).filter(|at| !LITERAL_SCHEMES.contains(&scheme) || rest[*at..].contains('='));

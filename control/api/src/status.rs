@@ -14,6 +14,9 @@ pub struct ControlJson {
     /// Address of the Hugging Face hub endpoint, if enabled.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub hub: Option<std::net::SocketAddr>,
+    /// Address of the mirror for container registries, if enabled.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub oci: Option<std::net::SocketAddr>,
     /// Address of the S3 endpoint, if enabled.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub s3: Option<std::net::SocketAddr>,

@@ -34,6 +34,7 @@ pub fn select(config: &mut Config, number: u16, has_data_dir: bool) -> anyhow::R
         &mut gossip.advertise,
         &mut config.http.metrics,
         &mut config.hub.listen,
+        &mut config.oci.listen,
         &mut config.s3.listen,
         &mut config.repositories.listen,
     ];

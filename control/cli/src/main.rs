@@ -22,6 +22,7 @@ mod kubernetes;
 mod locations;
 mod mount;
 mod node;
+mod oci;
 mod output;
 mod patterns;
 mod policy_pins;

@@ -145,6 +145,7 @@ async fn serve(config: Config, stopped: watch::Receiver<bool>) -> anyhow::Result
         profile,
         hub: crate::hub::upstream_url(&config.hub, config.hub.listen)?,
         hub_config: config.hub.clone(),
+        oci: config.oci.clone(),
         names: config.names.clone(),
         repair_after: Duration::from_secs(config.replication.repair_after_s),
         repositories: config.repositories.clone(),
@@ -208,7 +209,7 @@ async fn serve(config: Config, stopped: watch::Receiver<bool>) -> anyhow::Result
     }
     tokio::spawn(Arc::clone(&services.live).live_loop());
 
-    let EndpointAddresses { hub, s3, git } =
+    let EndpointAddresses { hub, oci, s3, git } =
         open_endpoints(&services, &config, tls.as_ref(), &stopped).await?;
     let token = write_token(&data_paths)?;
     let addresses = Addresses { http: http_address, gossip: gossip_address };
@@ -228,8 +229,15 @@ async fn serve(config: Config, stopped: watch::Receiver<bool>) -> anyhow::Result
         _ = stop.wait_for(|&stop| stop) => return Ok(()),
     }
     tokio::spawn(rejoin_loop(Arc::clone(&services.sync)));
-    let ready =
-        ControlJson { pid: std::process::id(), http: http_address, gossip: gossip_address, hub, s3, git };
+    let ready = ControlJson {
+        pid: std::process::id(),
+        http: http_address,
+        gossip: gossip_address,
+        hub,
+        oci,
+        s3,
+        git,
+    };
     replace(&paths.control_ready(), &serde_json::to_vec(&ready)?, 0o644)?;
     let _ = std::fs::remove_file(data_paths.run_dir().join(ERROR_FILE));
     tracing::info!(node = %services.node, http = %http_address, gossip = %gossip_address, "velo-control is ready");

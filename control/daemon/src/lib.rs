@@ -21,6 +21,7 @@ mod metrics;
 mod mirror;
 mod names;
 mod observe;
+mod oci;
 mod peer_requests;
 mod peers;
 mod ports;

@@ -32,11 +32,12 @@ use crate::s3::{self, S3Node};
 use crate::services::Services;
 use crate::uploads::Uploads;
 use crate::velod::{Velod, VelodError};
-use crate::{http, hub};
+use crate::{http, hub, oci};
 
 /// The bound addresses of the endpoints that are enabled.
 pub(crate) struct EndpointAddresses {
     pub(crate) hub: Option<SocketAddr>,
+    pub(crate) oci: Option<SocketAddr>,
     pub(crate) s3: Option<SocketAddr>,
     pub(crate) git: Option<SocketAddr>,
 }
@@ -64,6 +65,7 @@ pub(crate) async fn open_endpoints(
     };
     let s3_router = |services, names| s3_router(services, config.s3.clone(), names);
     let hub = open("hub.listen", config.hub.listen, tls, &hub_router).await?;
+    let oci = open("oci.listen", config.oci.listen, tls, &oci_router).await?;
     let s3 = open("s3.listen", config.s3.listen, tls, &s3_router).await?;
     let git = open("repositories.listen", config.repositories.listen, tls, &git_router).await?;
     open("`http.metrics`", config.http.metrics, None, &http::metrics_router).await?;
@@ -73,10 +75,13 @@ pub(crate) async fn open_endpoints(
         let upstream = redact_url(&services.imports.hub_url);
         tracing::info!(upstream, "HF_ENDPOINT={scheme}://{address} downloads through this node");
     }
+    if let Some(address) = oci {
+        tracing::info!("{scheme}://{address} mirrors container registries; see `velo oci setup`");
+    }
     if let Some(address) = s3 {
         tracing::info!("AWS_ENDPOINT_URL={scheme}://{address} reads S3 through this node");
     }
-    Ok(EndpointAddresses { hub, s3, git })
+    Ok(EndpointAddresses { hub, oci, s3, git })
 }
 
 /// Returns the routes for `hub.listen`.
@@ -87,6 +92,12 @@ pub(crate) fn hub_router(services: Arc<Services>, names: HostNames) -> Router {
         upstream_url: services.imports.hub_url.clone(),
     };
     guard::open_port(hub::router(endpoint), &services.metrics, names)
+}
+
+/// Returns the routes for `oci.listen`.
+fn oci_router(services: Arc<Services>, names: HostNames) -> Router {
+    let router = oci::router(services.images.registries.clone());
+    guard::open_port_with(router, &services.metrics, names, oci::error_response)
 }
 
 /// Returns the routes for `s3.listen`.

@@ -12,6 +12,7 @@ use crate::cluster::authority::{Authority, AuthorityError, Tokens};
 use crate::cluster::service::LIVENESS_GRACE;
 use crate::cluster::{Cluster, Profile, StartError};
 use crate::directory::DirectoryService;
+use crate::endpoint::ContentReader;
 use crate::etcd::EtcdClient;
 use crate::imports::Imports;
 use crate::metrics::Metrics;
@@ -20,6 +21,7 @@ use crate::names::Names;
 use crate::observe::live::Live;
 use crate::observe::reports::ReportProblems;
 use crate::observe::speed_test::SpeedTests;
+use crate::oci::{Images, Registries};
 use crate::remote::ObjectStores;
 use crate::replication::{Replication, Rollouts};
 use crate::repositories::Repositories;
@@ -48,6 +50,8 @@ pub struct Setup {
     pub hub: String,
     /// Settings of the hub endpoint.
     pub hub_config: velo_config::Hub,
+    /// Settings for container registries.
+    pub oci: velo_config::Oci,
     /// Settings for names.
     pub names: velo_config::Names,
     /// Time after which the copies of a member that is down are replaced.
@@ -69,6 +73,7 @@ pub struct Services {
     pub(crate) transfers: Arc<Transfers>,
     pub(crate) imports: Arc<Imports>,
     pub(crate) mirror: Arc<Mirror>,
+    pub(crate) images: Arc<Images>,
     pub(crate) uploads: Arc<Uploads>,
     pub(crate) replication: Arc<Replication>,
     pub(crate) rollouts: Arc<Rollouts>,
@@ -124,6 +129,14 @@ impl Services {
             &setup.hub_config,
         ));
         let mirror = Mirror::new(&cluster, Arc::clone(&imports), Arc::clone(&transfers));
+        let images = Arc::new(Images {
+            registries: Registries { mirror: Arc::clone(&mirror), config: Arc::new(setup.oci) },
+            imports: Arc::clone(&imports),
+            velod: velod.clone(),
+            content: ContentReader::new(velod.clone(), Arc::clone(&transfers)),
+            temporary_dir: setup.data_dir,
+        });
+        let _ = imports.images.set(Arc::<Images>::downgrade(&images));
         let replication = Arc::new(Replication::new(
             Arc::clone(&cluster),
             Arc::clone(&directory),
@@ -184,6 +197,7 @@ impl Services {
             transfers,
             imports,
             mirror,
+            images,
             uploads,
             replication,
             rollouts,

@@ -2,5 +2,6 @@
 
 mod buckets;
 mod cache;
+mod containers;
 mod imports;
 mod origin;

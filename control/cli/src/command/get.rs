@@ -33,6 +33,9 @@ use crate::vm;
 ///   velo get hf://ORG/MODEL@REVISION DEST
 ///       Gets a Hugging Face model or dataset (hf://datasets/…), or a file or
 ///       folder in it. Velo uses HF_ENDPOINT, and HF_TOKEN or the token of `hf auth login`.
+///   velo get oci://REGISTRY/REPOSITORY:TAG DEST
+///       Gets the file system of a container image, or the files of an
+///       artifact. Velo uses the login of `docker login` or `podman login`.
 ///   velo get repo://NAME@REVISION DEST
 ///       Gets the files of a commit of a Git repository (`velo repo`), with
 ///       Git LFS files resolved.

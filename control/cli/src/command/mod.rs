@@ -12,6 +12,7 @@ mod kubernetes;
 mod ls;
 mod man;
 mod mount;
+mod oci;
 mod peers;
 mod pin;
 mod profile;
@@ -58,6 +59,8 @@ pub enum Command {
     Warm(warm::Warm),
     #[command(subcommand)]
     Repo(repo::Repo),
+    #[command(subcommand)]
+    Oci(oci::Oci),
     Peers(peers::Peers),
     Status(status::Status),
     Doctor(doctor::Doctor),
@@ -99,6 +102,7 @@ impl Command {
             Self::Replicate(command) => command.run(node),
             Self::Warm(command) => command.run(node),
             Self::Repo(command) => command.run(node),
+            Self::Oci(command) => command.run(node),
             Self::Peers(command) => command.run(node),
             Self::Status(command) => command.run(node),
             Self::Doctor(command) => command.run(node),

@@ -1,6 +1,7 @@
 //! `velo replicate`: manages replication policies.
 
 mod follow;
+mod image;
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -24,7 +25,7 @@ use crate::output;
 pub struct Replicate {
     #[command(subcommand)]
     action: Option<Action>,
-    /// Content: an id, at least 8 digits of one, or a name
+    /// Content: an id, at least 8 digits of one, a name, or an oci:// URL
     #[arg(value_name = "ID|NAME", required = true)]
     content: Option<String>,
     /// Number of copies in the cluster
@@ -85,7 +86,10 @@ impl Replicate {
             }
             (Some(Action::Status { content, .. }), _) => {
                 let followed = if content.is_none() { follow::list(&control)? } else { Vec::new() };
-                let id = content.map(|content| node.resolve(&content)).transpose()?.map(|id| id.to_string());
+                let id = content
+                    .map(|content| image::resolve_replicated(node, &control, &content))
+                    .transpose()?
+                    .map(|id| id.to_string());
                 let query: Vec<(&str, &str)> = id.iter().map(|id| ("id", id.as_str())).collect();
                 let views: Vec<ReplicationView> = control.get("/v1/replication", &query)?;
                 let names = if node.output.json { HashMap::new() } else { display_names(&control)? };
@@ -120,13 +124,16 @@ impl Replicate {
                         return Err(Failure::usage(format!("--zone {zone} is given twice")));
                     }
                 }
+                if self.follow && image::is_image(&content) {
+                    return Err(Failure::usage("--follow takes a name of the cluster, not an image"));
+                }
                 if self.follow {
                     let is_default = self.nodes.is_empty() && self.copies.is_none() && zones.is_empty();
                     let nodes = if is_default { vec!["all".to_owned()] } else { self.nodes };
                     let targets = RolloutTargets { nodes, copies: self.copies.unwrap_or_default(), zones };
                     return follow::set(node, &control, &content, &targets);
                 }
-                let id = node.resolve(&content)?.to_string();
+                let id = image::resolve_or_import(node, &content)?.to_string();
                 let put = ReplicationPut { copies: self.copies.unwrap_or_default(), zones };
                 let view: ReplicationView = control.put(&policy_path(&id), &put)?;
                 let peers: Vec<PeerView> = control.get("/v1/peers", &[])?;
@@ -176,7 +183,7 @@ fn resolve_policy_target(
     control: &Control,
     content: &str,
 ) -> anyhow::Result<(String, Option<u64>)> {
-    let id = node.resolve(content)?.to_string();
+    let id = image::resolve_replicated(node, control, content)?.to_string();
     let policies: Vec<ReplicationView> = control.get("/v1/replication", &[])?;
     let has_policy = |id: &str| policies.iter().any(|policy| policy.id == id);
     if has_policy(&id) {

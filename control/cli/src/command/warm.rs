@@ -24,6 +24,8 @@ const LINE_INTERVAL: Duration = Duration::from_secs(5);
 ///       Copies the content to all nodes that are up.
 ///   velo warm hf://ORG/MODEL --nodes eu-west
 ///       Copies it to all nodes of a zone. The cluster reads a URL only once.
+///   velo warm oci://REGISTRY/REPOSITORY:TAG --nodes all
+///       Copies the layers of a container image, for pulls through `oci.listen`.
 ///   velo warm s3://BUCKET/PREFIX --nodes 4
 ///       Copies it to four nodes, spread over the zones. The same command chooses
 ///       the same nodes.

@@ -33,8 +33,11 @@ pub struct Imported {
     pub left_out: Vec<SkippedFile>,
 }
 
-/// Returns the user's endpoint and token if `url` is an `hf://` URL.
+/// Returns the user's endpoint and token if `url` is an `hf://` URL, and the login for an `oci://` URL.
 pub fn hub_settings_from_env(control: &Control, url: &str) -> (Option<String>, Option<String>) {
+    if let Some(image) = velo_proto::oci::ImageUrl::parse(url) {
+        return (None, crate::oci::login::authorization(&image.repository));
+    }
     let is_hub_url = url.starts_with("hf://");
     let variable =
         |name: &str| std::env::var(name).ok().filter(|value: &String| is_hub_url && !value.is_empty());

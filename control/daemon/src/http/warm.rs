@@ -4,6 +4,7 @@ use axum::Json;
 use axum::extract::rejection::PathRejection;
 use axum::extract::{Path, State};
 use velo_object::NodeId;
+use velo_proto::oci::ImageUrl;
 use velo_proto::warming::{WarmContent, WarmEnd};
 
 use super::api::{Body, JsonResult, resolve_reference};
@@ -58,7 +59,11 @@ pub(super) async fn begin(State(app): State<App>, Body(request): Body<WarmReques
         return Err(ApiError::invalid("the URL is too long"));
     }
     let content = if request.what.contains("://") {
-        WarmContent::Url { url: request.what.clone(), hub: request.hub, token: request.token }
+        WarmContent::Url {
+            url: ImageUrl::prefer_layout(&request.what),
+            hub: request.hub,
+            token: request.token,
+        }
     } else {
         WarmContent::Id(resolve_reference(&app, &request.what).await?.id.parse().map_err(ApiError::invalid)?)
     };

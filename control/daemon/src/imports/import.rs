@@ -2,7 +2,7 @@
 //! resulting id.
 
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -11,6 +11,7 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 use velo_object::{BlobId, ObjectId, ObjectKind, SizedBlob};
 use velo_proto::payloads::SourceFile;
+use velo_proto::readers::Key;
 
 use super::list::{Directory, Listing, Source};
 use super::on_demand::ListedFiles;
@@ -46,9 +47,16 @@ const MAX_CONSECUTIVE_FAILURES: usize = 8;
 /// Number of failures without any success after which the import fails.
 const MAX_INITIAL_FAILURES: usize = 64;
 
+/// Imports `oci://` URLs.
+#[async_trait::async_trait]
+pub(crate) trait ImageImporter: Send + Sync {
+    /// Builds the tree of an image, and reports the progress to `import`.
+    async fn import(&self, source: &Source, import: &Import) -> Result<ObjectId, ImportError>;
+}
+
 /// A file that has reached this node's store.
-struct FetchedFile {
-    content: SizedBlob,
+pub(crate) struct FetchedFile {
+    pub(crate) content: SizedBlob,
     /// Whether it is the version that was listed.
     matches_listing: bool,
 }
@@ -132,7 +140,11 @@ impl Import {
     }
 
     fn note_unknown_version(&self) {
-        let reason = "its server reports no version or no size, so it was read in one piece";
+        self.note("its server reports no version or no size, so it was read in one piece");
+    }
+
+    /// Adds a remark about the URL.
+    pub(crate) fn note(&self, reason: &str) {
         self.notes.lock().push(format!("{}: {reason}", redact_url(&self.url)));
     }
 
@@ -246,6 +258,11 @@ impl Imports {
         import: &Import,
         on_demand: bool,
     ) -> Result<ObjectId, ImportError> {
+        if source.url.starts_with("oci://")
+            && let Some(images) = self.images.get().and_then(Weak::upgrade)
+        {
+            return images.import(source, import).await;
+        }
         let token = source.hub.token.as_deref();
         let (listing, snapshot) = self.sources.list(source).await?;
         *import.snapshot.lock() = snapshot;
@@ -276,6 +293,12 @@ impl Imports {
         Ok(ObjectId { kind: ObjectKind::Blob, blob: content.blob })
     }
 
+    /// Returns the tree of an earlier import, if all its files are still here.
+    pub(crate) async fn complete_tree(&self, listing: &Key) -> Option<ObjectId> {
+        let tree = self.mappings.stored_tree(listing).await?;
+        self.puller.has_complete_tree(tree).await.then_some(tree)
+    }
+
     /// Fetches all readable files of a directory, and builds their tree.
     async fn fetch_directory(
         self: &Arc<Self>,
@@ -290,10 +313,7 @@ impl Imports {
         let total = files.iter().filter_map(|(_, file)| file.size_bytes).sum();
         import.total_bytes.store(total, Ordering::Relaxed);
         let listing = self.mappings.listing_key(&files);
-        // Reuse the tree of an earlier import only if all its files are still here.
-        if let Some(tree) = self.mappings.stored_tree(&listing).await
-            && self.puller.has_complete_tree(tree).await
-        {
+        if let Some(tree) = self.complete_tree(&listing).await {
             return Ok(tree);
         }
         let _working_set = crate::velod::Hold::working_set(&self.velod).await;
@@ -339,7 +359,7 @@ impl Imports {
     }
 
     /// Fetches one file to this node. Restarts if the file changes meanwhile.
-    async fn fetch_file(
+    pub(crate) async fn fetch_file(
         self: &Arc<Self>,
         file: &SourceFile,
         token: Option<&str>,
@@ -412,7 +432,7 @@ impl Imports {
     }
 
     /// Stores a small file that is already in memory.
-    async fn store_bytes(&self, content: Bytes) -> Result<SizedBlob, VelodError> {
+    pub(crate) async fn store_bytes(&self, content: Bytes) -> Result<SizedBlob, VelodError> {
         let ingested = self.velod.ingest_bytes(BlobId::of(&content), content.to_vec()).await?;
         Ok(SizedBlob { blob: ingested.blob, size_bytes: ingested.size_bytes })
     }

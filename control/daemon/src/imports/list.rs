@@ -81,7 +81,7 @@ impl Sources {
             }
             Some(("http" | "https", _)) => self.probe(url, source.hub.token.clone()).await?,
             _ => {
-                let reason = "expected s3://BUCKET/PREFIX, gs://BUCKET/PREFIX, az://CONTAINER/PREFIX, https://HOST/PATH or hf://ORG/MODEL[@REVISION]";
+                let reason = "expected s3://BUCKET/PREFIX, gs://BUCKET/PREFIX, az://CONTAINER/PREFIX, https://HOST/PATH, oci://REGISTRY/REPOSITORY or hf://ORG/MODEL[@REVISION]";
                 return Err(RemoteError::Url(format!("`{url}` is not a usable URL: {reason}")));
             }
         };

@@ -184,6 +184,11 @@ impl Mappings {
         *listing.finalize().as_bytes()
     }
 
+    /// Like [`Self::listing_key`], for any description of a tree that is built from downloads.
+    pub(crate) fn recipe_key(&self, recipe: &[u8]) -> Key {
+        *blake3::keyed_hash(&self.listing_key(&[]), recipe).as_bytes()
+    }
+
     /// Returns the tree that was built from a listing earlier.
     pub(super) async fn stored_tree(&self, listing: &Key) -> Option<ObjectId> {
         let value = self.velod.metadata_get(TABLE, listing).await.ok()??;
@@ -191,7 +196,7 @@ impl Mappings {
         Some(ObjectId { kind: ObjectKind::Tree, blob })
     }
 
-    pub(super) async fn store_tree(&self, listing: &Key, tree: BlobId) -> Result<(), VelodError> {
+    pub(crate) async fn store_tree(&self, listing: &Key, tree: BlobId) -> Result<(), VelodError> {
         self.velod.metadata_put(TABLE, listing, Some(tree.as_bytes().to_vec())).await
     }
 

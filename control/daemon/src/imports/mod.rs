@@ -38,7 +38,7 @@ mod version;
 
 use std::collections::BTreeMap;
 use std::panic::AssertUnwindSafe;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock, Weak};
 
 use futures_util::FutureExt as _;
 use parking_lot::Mutex;
@@ -51,7 +51,7 @@ use velo_proto::signed::Signed;
 use velo_socket::ErrorCode;
 
 pub(crate) use arriving::ArrivingFile;
-pub(crate) use import::Import;
+pub(crate) use import::{ImageImporter, Import};
 pub(crate) use list::{Source, s3_object};
 pub(crate) use partial::Part;
 pub(crate) use segments::segments;
@@ -119,7 +119,7 @@ impl ImportError {
     }
 
     /// Whether a download on any node did not match its digest.
-    fn is_digest_mismatch(&self) -> bool {
+    pub(crate) fn is_digest_mismatch(&self) -> bool {
         match self {
             Self::Remote(error) => matches!(error, RemoteError::Damaged(_)),
             Self::Download { reason, .. } => reason.contains(DAMAGED_TEXT),
@@ -172,6 +172,8 @@ pub(crate) struct Imports {
     pub(crate) hub_url: String,
     pub(crate) hub_client: Arc<HubClient>,
     hub_budget: Arc<ClusterBudget>,
+    /// Set after construction, because that service uses this one.
+    pub(crate) images: OnceLock<Weak<dyn ImageImporter>>,
     pub(crate) urls: Arc<Urls>,
     pub(crate) sources: Arc<Sources>,
     pub(crate) mappings: Arc<Mappings>,
@@ -211,6 +213,7 @@ impl Imports {
             hub_url: hub,
             hub_client,
             hub_budget,
+            images: OnceLock::new(),
             urls,
             sources,
             mappings,

@@ -23,6 +23,7 @@ const LAYERS: &[&str] = &[
     "imports",
     "mirror",
     "uploads",
+    "oci",
     "s3",
     "replication",
     "warming",

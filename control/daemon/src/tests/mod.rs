@@ -84,6 +84,7 @@ fn setup(dir: &TempDir, name: &str, port: u16) -> Setup {
         profile: profile(name, port),
         hub: "http://127.0.0.1:9".to_owned(),
         hub_config: velo_config::Hub { revalidate_s: 0, ..Default::default() },
+        oci: velo_config::Oci::default(),
         names: velo_config::Names::default(),
         repair_after: Duration::from_secs(1),
         repositories: velo_config::Repositories::default(),

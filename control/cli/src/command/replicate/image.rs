@@ -1,0 +1,44 @@
+//! Policies for `oci://` URLs. They keep the image layout, whose layers the mirror serves.
+
+use velo_api::{PathFilter, ReplicationView};
+use velo_object::ObjectId;
+use velo_proto::oci::ImageUrl;
+
+use crate::control::Control;
+use crate::exit::Failure;
+use crate::get::import::import;
+use crate::imported::{list_urls, record_url};
+use crate::interrupt::Interrupt;
+use crate::node::Node;
+use crate::progress::Progress;
+
+pub fn is_image(content: &str) -> bool {
+    content.starts_with("oci://")
+}
+
+/// Resolves an id or name, or imports the current version of an image.
+pub fn resolve_or_import(node: &Node, content: &str) -> anyhow::Result<ObjectId> {
+    if !is_image(content) {
+        return node.resolve(content);
+    }
+    let (url, mut progress) = (ImageUrl::prefer_layout(content), Progress::begin(&node.output, "finding", 0));
+    let id = import(node, &url, &PathFilter::default(), &Interrupt::catch()?, &mut progress)?.id;
+    record_url(&mut node.velod()?, id, &url)?;
+    Ok(id)
+}
+
+/// Resolves an id or name, or finds the version of an image that has a policy, without the registry.
+pub fn resolve_replicated(node: &Node, control: &Control, content: &str) -> anyhow::Result<ObjectId> {
+    if !is_image(content) {
+        return node.resolve(content);
+    }
+    let policies: Vec<ReplicationView> = control.get("/v1/replication", &[])?;
+    let (wanted, mut urls) = (ImageUrl::prefer_layout(content), list_urls(&mut node.velod()?)?);
+    urls.retain(|id, url| *url == wanted && policies.iter().any(|policy| policy.id == id.to_string()));
+    let (content, advice) = (velo_api::redact_url(content), "use an id from `velo replicate status`");
+    match urls.into_keys().collect::<Vec<_>>()[..] {
+        [id] => Ok(id),
+        [] => Err(Failure::not_found(format!("this node knows no policy for {content}: {advice}"))),
+        _ => Err(Failure::usage(format!("several versions of {content} have a policy: {advice}"))),
+    }
+}

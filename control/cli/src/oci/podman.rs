@@ -1,0 +1,86 @@
+//! A drop-in for `registries.conf`, which podman, CRI-O, Buildah and skopeo read.
+//!
+//! A drop-in replaces the whole entry of a registry. So it repeats the entry that applied before, with the
+//! mirror in front. Source: containers-registries.conf(5) and containers-registries.conf.d(5).
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+
+use toml::{Table, Value};
+
+use super::change::{Change, Registry, list, parse_toml, read};
+use crate::output::Output;
+
+pub const DEFAULT_PATH: &str = "/etc/containers";
+const HEADER: &str = "# Written by `velo oci setup`. It repeats the entries of the other files: run it again after they change.\n";
+
+fn own_file(root: &Path) -> PathBuf {
+    root.join("registries.conf.d/zz-velo.conf")
+}
+
+/// Returns the entries of all other files by their prefix.
+fn existing_entries(root: &Path) -> anyhow::Result<BTreeMap<String, Table>> {
+    // A user's directory without a main file extends the system's.
+    let extends_system = root.ends_with(".config/containers") && !root.join("registries.conf").exists();
+    let mut entries =
+        if extends_system { existing_entries(Path::new(DEFAULT_PATH))? } else { BTreeMap::new() };
+    let mut drop_ins = list(&root.join("registries.conf.d"))?;
+    drop_ins.retain(|path| path.extension() == Some("conf".as_ref()) && *path != own_file(root));
+    for path in [root.join("registries.conf")].into_iter().chain(drop_ins) {
+        let file = parse_toml(&read(&path)?.unwrap_or_default(), &path)?;
+        anyhow::ensure!(
+            !file.contains_key("registries"),
+            "{} has the format of version 1: convert it first",
+            path.display()
+        );
+        for entry in
+            file.get("registry").and_then(Value::as_array).into_iter().flatten().filter_map(Value::as_table)
+        {
+            let prefix = ["prefix", "location"]
+                .iter()
+                .find_map(|key| entry.get(*key)?.as_str().filter(|text| !text.is_empty()));
+            entries.insert(prefix.unwrap_or_default().trim_end_matches('/').to_owned(), entry.clone());
+        }
+    }
+    Ok(entries)
+}
+
+/// Plans to put the mirror before the other mirrors of each registry.
+pub fn add(root: &Path, mirror: &str, registries: &[Registry], output: &Output) -> anyhow::Result<Change> {
+    let (existing, mut entries) = (existing_entries(root)?, Vec::new());
+    let (scheme, address) = mirror.split_once("://").unwrap_or_default();
+    for Registry { host, is_plain_http } in registries {
+        let names = [host, host.split(':').next().unwrap_or_default()];
+        let applies = |prefix: &str| {
+            names
+                .iter()
+                .any(|name| prefix.strip_prefix('*').map_or(prefix == *name, |end| name.ends_with(end)))
+        };
+        let previous =
+            existing.iter().filter(|(prefix, _)| applies(prefix)).max_by_key(|(prefix, _)| prefix.len());
+        let mut entry = previous.map(|(_, entry)| entry.clone()).unwrap_or_default();
+        let is_redirected = entry
+            .get("location")
+            .and_then(Value::as_str)
+            .is_some_and(|to| !to.is_empty() && !names.contains(&to));
+        if is_redirected || entry.get("blocked") == Some(&Value::Boolean(true)) {
+            output.warn(format_args!("skipped {host}, which registries.conf blocks or redirects"));
+            continue;
+        }
+        let location = format!("{address}/{}", host.replace(':', "__"));
+        let own = [("location", Value::from(location)), ("insecure", Value::from(scheme == "http"))];
+        let mut mirrors = vec![Value::from(BTreeMap::from(own))];
+        mirrors.extend(entry.get("mirror").and_then(Value::as_array).into_iter().flatten().cloned());
+        entry.insert("mirror".to_owned(), mirrors.into());
+        entry.extend(["prefix", "location"].map(|key| (key.to_owned(), Value::from(&**host))));
+        entry.extend(is_plain_http.then(|| ("insecure".to_owned(), Value::from(true))));
+        entries.push(entry);
+    }
+    let text = toml::to_string(&BTreeMap::from([("registry", entries)]))?;
+    Ok(Change { path: own_file(root), content: Some(format!("{HEADER}{text}")) })
+}
+
+/// Plans to remove the drop-in.
+pub fn undo(root: &Path) -> Option<Change> {
+    Some(Change { path: own_file(root), content: None }).filter(|change| change.path.exists())
+}

@@ -1,0 +1,7 @@
+//! Container images from a real registry: the mirror with real clients, `oci://` URLs, and `velo oci setup`.
+
+mod clients;
+mod files;
+mod logins;
+mod pulls;
+mod setup;

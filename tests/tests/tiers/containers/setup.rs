@@ -1,0 +1,73 @@
+//! `velo oci setup` keeps existing settings, and restores them.
+
+use std::fs;
+
+use velo_tests::content::listing;
+use velo_tests::{Node, Settings, text};
+
+const MIRROR: &str = "http://127.0.0.1:7446";
+
+/// Applies the setup to `files` twice, returns the content of `results`, and checks the undo.
+fn setup<const N: usize>(
+    runtime: &str,
+    path: &str,
+    files: &[(&str, &str)],
+    results: [&str; N],
+) -> [String; N] {
+    let dir = tempfile::tempdir().expect("a directory");
+    let (node, root) = (Node::new(dir.path(), &Settings::default()), dir.path().join("etc"));
+    for (name, content) in files {
+        fs::create_dir_all(root.join(name).parent().expect("a parent")).expect("created");
+        fs::write(root.join(name), content).expect("written");
+    }
+    let (before, path) = (listing(&root), root.join(path));
+    let run =
+        |flag: &str| node.ok(&["oci", "setup", runtime, "--mirror", MIRROR, "--path", text(&path), flag]);
+    let read = |name: &str| fs::read_to_string(root.join(name)).expect(name);
+    assert!(run("--json").contains("127.0.0.1:7446"));
+    assert_eq!(listing(&root), before);
+    run("--write");
+    let written = results.map(read);
+    run("--write");
+    assert_eq!(results.map(read), written);
+    run("--undo");
+    assert_eq!(listing(&root), before);
+    assert!(files.iter().all(|(name, content)| read(name) == *content));
+    written
+}
+
+#[track_caller]
+fn assert_in_order(text: &str, parts: &[&str]) {
+    assert!(parts.iter().map(|part| text.find(part).expect(text)).is_sorted(), "{text}");
+}
+
+#[test]
+fn containerd_keeps_its_mirrors_defaults_and_certificates() {
+    let files = [
+        ("docker.io/hosts.toml", "# ours\nclient = [\n  ['a', 'b'],\n]\n\n[host.'https://other.test']\n"),
+        ("quay.io/ca.crt", ""),
+        ("_default/hosts.toml", "[host.'https://all.test']\nca = 'all.pem'\n"),
+        ("_default/all.pem", ""),
+    ];
+    let [docker, quay, ghcr] =
+        setup("containerd", "", &files, ["docker.io/hosts.toml", "quay.io/hosts.toml", "ghcr.io/hosts.toml"]);
+    assert_in_order(&docker, &["# ours", "'b'", MIRROR, "other.test"]);
+    assert_in_order(&quay, &["ca = [\"ca.crt\"]", MIRROR]);
+    assert_in_order(&ghcr, &[MIRROR, "all.test", "../_default/all.pem"]);
+}
+
+#[test]
+fn crio_keeps_its_mirrors_and_blocked_registries() {
+    let existing = "[[registry]]\nlocation = 'docker.io'\n[[registry.mirror]]\nlocation = 'other.test'\n\
+                    [[registry]]\nprefix = '*.k8s.io'\nblocked = true\n";
+    let [own] = setup("crio", "", &[("registries.conf", existing)], ["registries.conf.d/zz-velo.conf"]);
+    assert_in_order(&own, &["7446/docker.io", "other.test", "7446/ghcr.io"]);
+    assert!(!own.contains("k8s.io"), "{own}");
+}
+
+#[test]
+fn docker_keeps_its_settings() {
+    let existing = "{\n  \"debug\": true,\n  \"registry-mirrors\": [\n    \"https://other.test\"\n  ]\n}\n";
+    let [written] = setup("docker", "daemon.json", &[("daemon.json", existing)], ["daemon.json"]);
+    assert_in_order(&written, &["debug", MIRROR, "other.test"]);
+}
