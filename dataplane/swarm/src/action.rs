@@ -23,6 +23,8 @@ pub struct Limits {
     pub puller_timeout_us: u64,
     /// Pipeline depth: a source's request window covers this much time at its current rate.
     pub pipeline_us: u64,
+    /// Number of threads that write pieces. A fast transfer spreads its reads over up to as many blobs.
+    pub writers: usize,
     /// Maximum number of sources.
     pub sources: usize,
     /// Maximum number of blobs.
@@ -41,6 +43,7 @@ impl Default for Limits {
             stall_us: 10_000_000,
             puller_timeout_us: 500_000,
             pipeline_us: 100_000,
+            writers: 1,
             sources: 4096,
             blobs: 1 << 20,
             map_words_per_source: 1 << 20,

@@ -12,7 +12,7 @@ use velo_object::BlobId;
 use crate::action::{BlobSpec, Known};
 use crate::bits::Bits;
 use crate::blob::{Blob, BlobSlot, HaveMap, Holder, Phase};
-use crate::source::SourceSlot;
+use crate::source::{Source, SourceSlot};
 use crate::source_table::SourceTable;
 
 /// Blobs are fetched in groups of this size, in the order added. Within a group each node has its own order,
@@ -66,6 +66,16 @@ impl BlobTable {
 
     pub(crate) fn is_seed(&self, slot: BlobSlot, source: SourceSlot) -> bool {
         self.get(slot).and_then(|blob| blob.holder(source)).is_some_and(|holder| !holder.is_puller)
+    }
+
+    /// Returns the blob with the fewest reads among `count` ready blobs of a source, which start at `first`
+    /// and have its priority.
+    pub(crate) fn least_busy(&self, source: &Source, first: BlobSlot, count: usize) -> BlobSlot {
+        let Some(blob) = self.get(first).filter(|blob| count > 1 && blob.in_flight > 0) else { return first };
+        let ready =
+            source.ready.range((blob.sort_key, first)..=(blob.sort_key | u64::MAX >> 8, BlobSlot::MAX));
+        let slots = ready.take(count).map(|(_, slot)| *slot);
+        slots.min_by_key(|slot| self.get(*slot).map(|blob| blob.in_flight)).unwrap_or(first)
     }
 
     pub(crate) fn insert(&mut self, spec: &BlobSpec, random: u64, epoch: u64) -> BlobSlot {

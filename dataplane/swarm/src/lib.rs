@@ -23,6 +23,7 @@
 //!   zone's median is assigned none.
 //! - Each source serves higher priorities first, and pieces that a reader is blocked on before everything
 //!   else.
+//! - A fast transfer reads several blobs at a time, because the kernel serialises the writes to one file.
 //! - End game: when nothing else is left, an unusually late piece is also requested from the fastest other
 //!   source.
 //!

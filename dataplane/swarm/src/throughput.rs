@@ -1,6 +1,9 @@
 //! Estimates this node's total download rate and the latency of seeds, and derives the budget for outstanding
 //! bytes.
 
+/// A transfer reads one more blob at a time for each multiple of this rate. It is well below the write rate of
+/// one file, and above the rate of a rotating disk, which needs sequential access.
+const BYTES_PER_S_PER_BLOB: u64 = 500_000_000;
 const SAMPLE_US: u64 = 250_000;
 /// The budget covers this many seconds at the current rate. Further requests would only queue at uplinks that
 /// other nodes need.
@@ -23,6 +26,11 @@ pub(crate) struct Throughput {
 impl Throughput {
     pub(crate) fn record_bytes(&mut self, bytes: u64) {
         self.sample_bytes += bytes;
+    }
+
+    /// Returns the number of blobs to read at a time. A source's rate is known sooner than the total.
+    pub(crate) fn parallel_blobs(&self, source_rate: u64) -> usize {
+        1 + (self.rate.max(source_rate) / BYTES_PER_S_PER_BLOB) as usize
     }
 
     pub(crate) fn record_seed_latency(&mut self, latency_us: u64) {

@@ -1,6 +1,7 @@
 //! Planning at scale: 50,000 blobs, and one blob of two million pieces. The tests assert completeness and
 //! only print the times.
 
+use std::collections::{HashSet, VecDeque};
 use std::time::Instant;
 
 use velo_object::{BlobId, NodeId, PIECE_BYTES, PieceSet};
@@ -97,4 +98,32 @@ fn two_million_pieces() {
     }
     println!("2,000,000 pieces: {actions} actions in {:?}", started.elapsed());
     assert_eq!(planner.counters().verified, pieces);
+}
+
+#[test]
+fn only_fast_transfers_spread_over_blobs_of_one_priority() {
+    let blobs_in_flight = |piece_us: u64, writers: usize, urgent_blobs: u64| {
+        let (mut planner, mut now) = (Planner::new(node(0), Limits { writers, ..Limits::default() }, 1), 1);
+        planner.add_source(now, node(1), SourceInfo { distance: 1 });
+        for number in 0..32 {
+            let (known, priority) = (Known::Outboard(10_000 * PIECE_BYTES), u8::from(number < urgent_blobs));
+            planner.add_blob(now, BlobSpec { blob: blob(number), known, have: None, priority });
+            planner.handle_have(now, &node(1), &blob(number), full_map(10_000));
+        }
+        let mut reads = VecDeque::new();
+        for _ in 0..9000 {
+            while let Some(Action::ReadPiece { tag, blob, index, .. }) = planner.poll(now) {
+                reads.push_back((tag, blob, index));
+            }
+            let (tag, blob, index) = reads.pop_front().expect("a read");
+            now += piece_us;
+            assert_eq!(planner.handle_piece_read(now, tag, PIECE_BYTES as u32), Arrival::Check);
+            planner.handle_verified(now, &blob, index);
+        }
+        reads.iter().map(|(_, blob, _)| blob).collect::<HashSet<_>>().len()
+    };
+    assert_eq!(blobs_in_flight(8400, 64, 0), 1, "1 Gbit/s");
+    assert_eq!(blobs_in_flight(42, 64, 0), 32, "200 Gbit/s");
+    assert_eq!(blobs_in_flight(42, 8, 0), 8);
+    assert_eq!(blobs_in_flight(42, 64, 3), 3);
 }

@@ -284,12 +284,15 @@ impl Planner {
     }
 
     fn pick_for(&mut self, now: u64, source: SourceSlot) -> Option<(BlobSlot, Pick)> {
+        let parallel_blobs =
+            self.throughput.parallel_blobs(self.sources.get(source)?.rate).min(self.limits.writers);
         let Self { blobs, sources, picker, urgent, urgent_only, limiter, .. } = self;
         if let Some(picked) = urgent.pick(now, source, blobs, sources, picker, limiter) {
             return Some(picked);
         }
         loop {
             let slot = sources.get(source)?.first_ready(limiter)?;
+            let slot = blobs.least_busy(sources.get(source)?, slot, parallel_blobs);
             let blob = blobs.get_mut(slot)?;
             let is_limited = blob.phase == Phase::Open && urgent_only.contains(&blob.id);
             let pick = if is_limited { None } else { picker.pick(now, blob, source, sources) };
