@@ -11,6 +11,7 @@ use parking_lot::Mutex;
 use rustix::fs::{Mode, OFlags, fcntl_getfl};
 
 use crate::stamp::{EXT, XFS, fs_type};
+use crate::write_trial::WriteTrial;
 
 /// Address, offset and length of a direct write are multiples of this.
 const ALIGNMENT_BYTES: usize = 4096;
@@ -28,6 +29,8 @@ pub enum DirectIo {
     Never,
     /// Until the file is read, or the disk turns out to be slow.
     WhileFaster,
+    /// While the page cache would limit the transfer and the disk is much faster, until the file is read.
+    WhenCacheLimits,
     /// Wherever the file system permits it.
     Always,
 }
@@ -37,7 +40,7 @@ impl DirectIo {
     fn min_bytes(self) -> Option<u64> {
         match self {
             Self::Never => None,
-            Self::WhileFaster => Some(256 << 20),
+            Self::WhileFaster | Self::WhenCacheLimits => Some(256 << 20),
             Self::Always => Some(16 << 20),
         }
     }
@@ -53,6 +56,10 @@ pub(crate) struct DirectWriter {
     disabled: AtomicBool,
     /// Only for [`DirectIo::WhileFaster`].
     monitor: Option<Mutex<RateMonitor>>,
+    /// Only for [`DirectIo::WhenCacheLimits`].
+    trial: Option<Mutex<WriteTrial>>,
+    /// Whether the file system serialises direct writes into holes.
+    pub(crate) needs_extents: bool,
 }
 
 impl DirectWriter {
@@ -60,7 +67,21 @@ impl DirectWriter {
     pub(crate) fn open(file: &File, size_bytes: u64, mode: DirectIo) -> Option<Self> {
         let file = (size_bytes >= mode.min_bytes()?).then(|| reopen(file))??;
         let monitor = (mode == DirectIo::WhileFaster).then(Mutex::default);
-        Some(Self { file, disabled: AtomicBool::new(false), monitor })
+        let trial = (mode == DirectIo::WhenCacheLimits).then(Mutex::default);
+        let needs_extents = fs_type(&file) == Some(EXT);
+        Some(Self { file, disabled: AtomicBool::new(false), monitor, trial, needs_extents })
+    }
+
+    /// Returns whether aligned writes are direct now.
+    pub(crate) fn is_active(&self) -> bool {
+        !self.disabled.load(Relaxed) && self.trial.as_ref().is_none_or(|trial| trial.lock().is_direct())
+    }
+
+    /// Records a finished write of either kind, and the time for which it excluded others.
+    pub(crate) fn record_write(&self, bytes: u64, locked: Duration) {
+        if let Some(trial) = &self.trial {
+            trial.lock().record(Instant::now(), bytes, locked);
+        }
     }
 
     /// Refuses all further writes.
@@ -70,14 +91,14 @@ impl DirectWriter {
 
     /// Records that the file has a reader.
     pub(crate) fn note_reader(&self) {
-        if self.monitor.is_some() {
+        if self.monitor.is_some() || self.trial.is_some() {
             self.disable();
         }
     }
 
     /// Tries a direct write. Returns false if the data must go through the page cache.
     pub(crate) fn write(&self, bytes: &[u8], offset_bytes: u64, write: Write) -> io::Result<bool> {
-        if self.disabled.load(Relaxed) || !is_aligned(bytes, offset_bytes) {
+        if !self.is_active() || !is_aligned(bytes, offset_bytes) {
             return Ok(false);
         }
         let monitor = || self.monitor.as_ref().map(|monitor| monitor.lock());
@@ -205,5 +226,18 @@ mod tests {
             matches!(fs_type(temp_file.as_file()), Some(EXT | XFS))
         );
         assert!(reopen(&tempfile::tempfile_in("/dev/shm").expect("a file")).is_none());
+    }
+
+    #[test]
+    fn a_saturated_page_cache_starts_direct_io_until_the_file_is_read() {
+        let file = tempfile::tempfile_in(env!("CARGO_MANIFEST_DIR")).expect("a file");
+        let Some(direct) = DirectWriter::open(&file, 1 << 30, DirectIo::WhenCacheLimits) else {
+            return assert!(reopen(&file).is_none());
+        };
+        assert!(!direct.is_active());
+        direct.record_write(256 << 20, Duration::from_secs(1));
+        assert!(direct.is_active());
+        direct.note_reader();
+        assert!(!direct.is_active());
     }
 }

@@ -27,6 +27,7 @@ mod page_index;
 #[allow(unsafe_code)]
 mod peer_groups;
 mod pieces;
+mod preallocate;
 #[allow(unsafe_code)]
 mod reflink;
 #[allow(unsafe_code)]
@@ -34,6 +35,7 @@ pub mod stamp;
 pub mod tensors;
 mod version;
 mod write;
+mod write_trial;
 #[allow(unsafe_code)]
 mod writeback;
 

@@ -7,6 +7,8 @@ use std::collections::HashMap;
 use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt as _;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::time::{Duration, Instant};
 
 use parking_lot::RwLock;
 use rustix::fs::{OFlags, fcntl_getfl};
@@ -15,6 +17,7 @@ use velo_object::PIECE_BYTES;
 use crate::direct::{DirectIo, DirectWriter, Write};
 use crate::extents::{BLOCK_BYTES, punch, write_sparse};
 use crate::memory::{HUGE_PAGE_BYTES, make_huge_page};
+use crate::preallocate::Preallocation;
 use crate::stamp::is_on_tmpfs;
 
 /// Maximum number of consecutive failed huge page requests. Linux before 6.1 refuses all, and fragmented
@@ -31,6 +34,8 @@ pub struct PieceWriter {
     /// spinning. Direct writes share it. They must not overlap a buffered write, whose huge page can cover
     /// their range.
     state: RwLock<State>,
+    written_bytes: AtomicU64,
+    exclusive_ns: AtomicU64,
 }
 
 #[derive(Debug)]
@@ -39,6 +44,7 @@ struct State {
     attempts_left: u32,
     /// For each pair with one piece written, by offset: whether it has a huge page.
     half_written: HashMap<u64, bool>,
+    extents: Preallocation,
 }
 
 impl PieceWriter {
@@ -51,7 +57,13 @@ impl PieceWriter {
         Self {
             size_bytes,
             direct: None,
-            state: RwLock::new(State { attempts_left, half_written: HashMap::new() }),
+            state: RwLock::new(State {
+                attempts_left,
+                half_written: HashMap::new(),
+                extents: Preallocation::default(),
+            }),
+            written_bytes: AtomicU64::new(0),
+            exclusive_ns: AtomicU64::new(0),
         }
     }
 
@@ -65,16 +77,41 @@ impl PieceWriter {
         self.direct.iter().for_each(DirectWriter::disable);
     }
 
-    /// Records that the file has a reader, which ends [`DirectIo::WhileFaster`]. Does not block.
+    /// Records that the file has a reader, which ends direct I/O unless it is forced. Does not block.
     pub fn note_reader(&self) {
         self.direct.iter().for_each(DirectWriter::note_reader);
     }
 
     /// Calls `write` with the descriptor for direct I/O. False if the bytes must go through the page cache.
     fn write_directly(&self, bytes: &[u8], offset_bytes: u64, write: Write) -> io::Result<bool> {
-        let Some(direct) = &self.direct else { return Ok(false) };
-        let _shared = self.state.read();
-        direct.write(bytes, offset_bytes, write)
+        let Some(direct) = self.direct.as_ref().filter(|direct| direct.is_active()) else { return Ok(false) };
+        let (state, started) = (self.state.read(), Instant::now());
+        let is_written = direct.write(bytes, offset_bytes, write)?;
+        if is_written {
+            let is_serial = direct.needs_extents && !state.extents.covers(offset_bytes);
+            self.record(bytes.len(), if is_serial { started.elapsed() } else { Duration::ZERO });
+        }
+        Ok(is_written)
+    }
+
+    /// Runs `work`, which writes `len` bytes, while no other write runs.
+    fn exclusively<T>(&self, len: usize, work: impl FnOnce(&mut State) -> T) -> T {
+        let (mut state, started) = (self.state.write(), Instant::now());
+        let result = work(&mut state);
+        self.record(len, started.elapsed());
+        result
+    }
+
+    fn record(&self, len: usize, exclusive: Duration) {
+        self.written_bytes.fetch_add(len as u64, Relaxed);
+        self.exclusive_ns.fetch_add(exclusive.as_nanos() as u64, Relaxed);
+        self.direct.iter().for_each(|direct| direct.record_write(len as u64, exclusive));
+    }
+
+    /// Returns the time since the last call in which one write excluded all others. This includes the direct
+    /// writes that the file system serialises.
+    pub fn take_exclusive_time(&self) -> Duration {
+        Duration::from_nanos(self.exclusive_ns.swap(0, Relaxed))
     }
 
     /// Writes a piece over whatever the file has there.
@@ -85,8 +122,7 @@ impl PieceWriter {
         if self.write_directly(bytes, offset_bytes, File::write_all_at)? {
             return Ok(());
         }
-        let _exclusive = self.state.write();
-        file.write_all_at(bytes, offset_bytes)
+        self.exclusively(bytes.len(), |_| file.write_all_at(bytes, offset_bytes))
     }
 
     /// Writes a piece where the file has no data yet. Zeros stay holes.
@@ -94,21 +130,44 @@ impl PieceWriter {
     /// # Errors
     /// The I/O error of the write.
     pub fn write(&self, file: &File, bytes: &[u8], offset_bytes: u64) -> io::Result<()> {
+        self.prepare_extents(file, bytes, offset_bytes)?;
         if self.write_directly(bytes, offset_bytes, write_sparse)? {
             return Ok(());
         }
-        let mut pages = self.state.write();
-        let page = offset_bytes - offset_bytes % HUGE_PAGE_BYTES;
-        let zeros = || bytes.chunks(BLOCK_BYTES).enumerate().filter(|(_, block)| velo_simd::is_zero(block));
-        match pages.half_written.remove(&page) {
-            Some(true) => {
-                for (at, block) in zeros() {
-                    punch(file, offset_bytes + (at * BLOCK_BYTES) as u64, block.len() as u64)?;
-                }
+        self.exclusively(bytes.len(), |pages| self.write_buffered(pages, file, bytes, offset_bytes))
+    }
+
+    /// Allocates extents ahead of dense data, and frees those that turn out to hold zeros.
+    fn prepare_extents(&self, file: &File, bytes: &[u8], offset_bytes: u64) -> io::Result<()> {
+        let Some(direct) = self.direct.as_ref().filter(|direct| direct.needs_extents) else { return Ok(()) };
+        if zero_blocks(bytes).next().is_some() {
+            if !self.state.read().extents.is_stopped() {
+                self.state.write().extents.stop();
             }
+            if self.state.read().extents.covers(offset_bytes) {
+                self.exclusively(0, |_| punch_zeros(file, bytes, offset_bytes))?;
+            }
+        } else if direct.is_active()
+            && self.state.read().extents.is_due(offset_bytes, self.written_bytes.load(Relaxed))
+        {
+            self.exclusively(0, |state| state.extents.allocate(file, offset_bytes, self.size_bytes));
+        }
+        Ok(())
+    }
+
+    fn write_buffered(
+        &self,
+        pages: &mut State,
+        file: &File,
+        bytes: &[u8],
+        offset_bytes: u64,
+    ) -> io::Result<()> {
+        let page = offset_bytes - offset_bytes % HUGE_PAGE_BYTES;
+        match pages.half_written.remove(&page) {
+            Some(true) => punch_zeros(file, bytes, offset_bytes)?,
             None if pages.attempts_left > 0 && page + HUGE_PAGE_BYTES <= self.size_bytes => {
                 let mut is_huge = false;
-                if zeros().next().is_none() {
+                if zero_blocks(bytes).next().is_none() {
                     // The kernel does not collapse an empty range.
                     file.write_all_at(&bytes[..1], offset_bytes)?;
                     is_huge = make_huge_page(file, page);
@@ -121,12 +180,16 @@ impl PieceWriter {
         write_sparse(file, bytes, offset_bytes)
     }
 
-    /// Records that a piece is all zeros, and frees its half of a huge page.
+    /// Records that a piece is all zeros, and frees its extent or its half of a huge page.
     ///
     /// # Errors
     /// The I/O error of punching the hole.
     pub fn write_hole(&self, file: &File, offset_bytes: u64) -> io::Result<()> {
         let mut pages = self.state.write();
+        pages.extents.stop();
+        if pages.extents.covers(offset_bytes) {
+            return punch(file, offset_bytes, PIECE_BYTES);
+        }
         let page = offset_bytes - offset_bytes % HUGE_PAGE_BYTES;
         match pages.half_written.remove(&page) {
             Some(true) => return punch(file, offset_bytes, PIECE_BYTES),
@@ -135,6 +198,15 @@ impl PieceWriter {
         }
         Ok(())
     }
+}
+
+fn zero_blocks(bytes: &[u8]) -> impl Iterator<Item = (usize, &[u8])> {
+    bytes.chunks(BLOCK_BYTES).enumerate().filter(|(_, block)| velo_simd::is_zero(block))
+}
+
+fn punch_zeros(file: &File, bytes: &[u8], offset_bytes: u64) -> io::Result<()> {
+    zero_blocks(bytes)
+        .try_for_each(|(at, block)| punch(file, offset_bytes + (at * BLOCK_BYTES) as u64, block.len() as u64))
 }
 
 #[cfg(test)]
@@ -221,6 +293,25 @@ mod tests {
             assert!(had_data || file.metadata().expect("a file").blocks() * 512 < 22 * PIECE_BYTES);
             writer.use_page_cache();
             assert!(!writer.write_directly(pieces[0].1, 0, write_sparse).expect("nothing is written"));
+        }
+    }
+
+    #[test]
+    fn early_and_late_holes_take_no_space_despite_preallocation() {
+        let mut piece = PageBuffer::new(PIECE_BYTES as usize);
+        piece.fill(7);
+        for data in [0..8, 24..32] {
+            let file = tempfile::tempfile_in(env!("CARGO_MANIFEST_DIR")).expect("a file");
+            file.set_len(32 * PIECE_BYTES).expect("set file size");
+            let writer = PieceWriter::with_direct_io(&file, 32 * PIECE_BYTES, DirectIo::Always);
+            for index in 0..32 {
+                if data.contains(&index) {
+                    writer.write(&file, &piece, index * PIECE_BYTES).expect("free space");
+                } else {
+                    writer.write_hole(&file, index * PIECE_BYTES).expect("a hole");
+                }
+            }
+            assert!(file.metadata().expect("a file").blocks() * 512 < 9 * PIECE_BYTES);
         }
     }
 }

@@ -5,10 +5,10 @@
 //! recorded. Nothing on the volume is changed. If it works at the next start, its files are hashed and used
 //! again.
 
-use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Arc, Weak};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use parking_lot::{Mutex, MutexGuard};
 
@@ -43,6 +43,19 @@ pub(crate) struct ChangeLock {
     slots: Arc<TransferSlots>,
 }
 
+/// Holds the change lock, and counts the time.
+pub(crate) struct ChangeGuard<'a> {
+    _in_use: MutexGuard<'a, Vec<Arc<Volume>>>,
+    acquired_at: Instant,
+    held_ns: &'a AtomicU64,
+}
+
+impl Drop for ChangeGuard<'_> {
+    fn drop(&mut self) {
+        self.held_ns.fetch_add(self.acquired_at.elapsed().as_nanos() as u64, Relaxed);
+    }
+}
+
 impl ChangeLock {
     pub fn new(
         shared: &Arc<Shared>,
@@ -73,13 +86,13 @@ impl ChangeLock {
 
     /// Takes the lock, retires failed volumes and retries failed deletions. Fails once the store is closed,
     /// because the index is marked as clean then.
-    pub fn acquire(&self) -> Result<MutexGuard<'_, Vec<Arc<Volume>>>, StoreError> {
-        let mut in_use = self.in_use.lock();
+    pub fn acquire(&self) -> Result<ChangeGuard<'_>, StoreError> {
+        let (mut in_use, acquired_at) = (self.in_use.lock(), Instant::now());
         self.ensure_open()?;
         self.retire_failed(&mut in_use)?;
         in_use.iter().for_each(|volume| self.delete_leftovers(volume));
         self.references.delete_leftovers();
-        Ok(in_use)
+        Ok(ChangeGuard { _in_use: in_use, acquired_at, held_ns: &self.shared.counts.change_lock_ns })
     }
 
     /// Implements [`crate::Store::close`].

@@ -2,16 +2,16 @@
 
 pub(crate) mod source;
 pub(crate) mod spool;
+mod stream;
 
 use std::fs::File;
 use std::io::Read;
 use std::sync::Arc;
 
-use velo_object::{BlobId, Outboard, PageBuffer};
+use velo_object::{BlobId, Outboard};
 
 use crate::change_lock::ChangeLock;
 use crate::dir::FileKind;
-use crate::error::At as _;
 use crate::hashing::ScanControl;
 use crate::ingest::source::{adopt, spool_file};
 use crate::ingest::spool::{Spool, SpooledBlob, Spooler};
@@ -56,7 +56,11 @@ impl Ingester {
     }
 
     /// Implements [`crate::Store::ingest_expected`].
-    pub fn ingest_expected(&self, reader: &mut dyn Read, id: BlobId) -> Result<Ingested, StoreError> {
+    pub fn ingest_expected(
+        &self,
+        reader: &mut (dyn Read + Send),
+        id: BlobId,
+    ) -> Result<Ingested, StoreError> {
         // An existing pin must protect this copy, even if the content is also kept in place.
         if self.spares.is_spare(&id) {
             self.make_permanent(&id)?;
@@ -81,7 +85,11 @@ impl Ingester {
     }
 
     /// Implements [`crate::Store::ingest_sized`].
-    pub fn ingest_sized(&self, reader: &mut dyn Read, size_bytes: u64) -> Result<Ingested, StoreError> {
+    pub fn ingest_sized(
+        &self,
+        reader: &mut (dyn Read + Send),
+        size_bytes: u64,
+    ) -> Result<Ingested, StoreError> {
         self.ingest(reader, size_bytes, |spooled| match spooled.size_bytes {
             after_bytes if after_bytes != size_bytes => {
                 Err(StoreError::SourceChanged { before_bytes: size_bytes, after_bytes })
@@ -92,21 +100,11 @@ impl Ingester {
 
     fn ingest(
         &self,
-        reader: &mut dyn Read,
+        reader: &mut (dyn Read + Send),
         expected_bytes: u64,
         check: impl FnOnce(&SpooledBlob) -> Result<(), StoreError>,
     ) -> Result<Ingested, StoreError> {
-        let mut spool = Spool::new(&self.spooler, expected_bytes)?;
-        let mut buffer = PageBuffer::new(256 << 10);
-        loop {
-            match reader.read(&mut buffer) {
-                Ok(0) => break,
-                Ok(read) => spool.append(&self.spooler, &buffer[..read])?,
-                Err(error) if error.kind() == std::io::ErrorKind::Interrupted => {}
-                Err(error) => return Err(error).at("the source"),
-            }
-        }
-        let spooled = spool.finish(&self.spooler)?;
+        let spooled = Spool::from_stream(&self.spooler, reader, expected_bytes)?.finish(&self.spooler)?;
         check(&spooled)?;
         self.shared.count_ingested(spooled.size_bytes);
         self.commit_spooled(spooled)

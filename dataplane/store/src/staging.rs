@@ -259,6 +259,7 @@ impl Staging {
         written.and_then(|()| self.map.as_ref().map_or(Ok(()), |map| map.set(index, hole))).map_err(
             |error| self.shared.volumes.write_error(self.volume.as_deref(), error, &self.path(), len),
         )?;
+        self.shared.counts.write_lock_ns.fetch_add(writer.take_exclusive_time().as_nanos() as u64, Relaxed);
         if self.early_writeback && !hole {
             begin_writeback(file, offset, len);
         }

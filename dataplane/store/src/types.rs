@@ -325,4 +325,8 @@ pub struct Counters {
     pub reused_bytes: u64,
     /// Bytes of new packs that take no space, because other packs have them.
     pub shared_bytes: u64,
+    /// Time in which a received piece excluded other writes to its file, summed over all files.
+    pub write_lock_us: u64,
+    /// Time for which commits, pins and evictions held the store's change lock.
+    pub change_lock_us: u64,
 }

@@ -329,3 +329,20 @@ fn only_regular_files_can_be_put() {
     assert!(matches!(put.ingest_file(&folder), Err(StoreError::NotAFile)));
     assert!(matches!(put.ingest_small(&vec![0; (128 << 10) + 1]), Err(StoreError::NotSmall(_))));
 }
+
+#[test]
+fn a_long_stream_keeps_its_order_and_its_zeros() {
+    let dir = tempdir();
+    let store = open(&dir);
+    let mut content = noise(1 << 20, 4).repeat(20);
+    content.chunks_mut(1 << 20).zip(0..).for_each(|(piece, index)| piece[0] = index);
+    content[12 << 20..15 << 20].fill(0);
+    for len in [1 << 20, 9 << 20, 14 << 20, (19 << 20) + 1] {
+        let id = cache_blob(&store, &content[..len]);
+        assert!(read(&store, &id) == content[..len], "{len} bytes");
+    }
+    // Reading a directory fails.
+    let mut failing = std::io::Read::chain(&content[..], fs::File::open(dir.path()).expect("a directory"));
+    assert!(matches!(store.ingest_sized(&mut failing, 20 << 20), Err(StoreError::Io { .. })));
+    assert_eq!(fs::read_dir(dir.path().join("staging")).expect("exists").count(), 0);
+}

@@ -1,12 +1,14 @@
 //! The temporary files of puts.
 
 use std::fs::{File, OpenOptions};
+use std::io::Read;
 use std::os::unix::fs::{FileExt as _, MetadataExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 
+use parking_lot::Mutex;
 use rustix::fs::CWD;
 use velo_files::link_open_file;
 use velo_object::{BlobId, OutboardBuilder, PIECE_BYTES, PageBuffer, chaining_value};
@@ -15,6 +17,7 @@ use crate::StoreError;
 use crate::allocator::Allocator;
 use crate::hashing::Hasher;
 use crate::hashing::pass::BlobHash;
+use crate::ingest::stream::map_pieces;
 use crate::shared::Shared;
 use crate::volumes::reservation::Reservation;
 use crate::volumes::volume::Volume;
@@ -146,6 +149,24 @@ impl Spool {
         })
     }
 
+    /// Spools a whole stream. Reading, hashing and writing overlap.
+    pub fn from_stream(
+        spooler: &Spooler,
+        reader: &mut (dyn Read + Send),
+        expected_bytes: u64,
+    ) -> Result<Self, StoreError> {
+        let mut spool = Self::new(spooler, expected_bytes)?;
+        // The kernel would serialise the writes too, but by spinning.
+        let write_lock = Mutex::new(());
+        let (values, last, last_len) = map_pieces(reader, &spooler.hasher, &|index, bytes| {
+            let value = chaining_value(index, bytes);
+            let _exclusive = write_lock.lock();
+            spool.write_unless_zero(spooler, index, bytes).map(|_| value)
+        })?;
+        spooler.hasher.buffers.put(std::mem::replace(&mut spool.buffer, last));
+        Ok(Self { values, filled: last_len, ..spool })
+    }
+
     pub fn append(&mut self, spooler: &Spooler, mut bytes: &[u8]) -> Result<(), StoreError> {
         while !bytes.is_empty() {
             if self.filled == self.buffer.len() {
@@ -186,17 +207,23 @@ impl Spool {
         if bytes.is_empty() {
             return Ok(());
         }
-        self.ends_in_hole = velo_simd::is_zero(bytes);
-        if !self.ends_in_hole {
-            self.reservation.merge(spooler.allocator.reserve(self.temp_file.volume(), bytes.len() as u64)?);
-            self.file
-                .write_all_at(bytes, index * PIECE_BYTES)
-                .map_err(|error| self.temp_file.write_error(spooler, error, bytes.len() as u64))?;
-            self.reservation.record_written(bytes.len() as u64);
-        }
+        self.ends_in_hole = !self.write_unless_zero(spooler, index, bytes)?;
         // Advance only after success, so that a retry writes the same piece.
         self.values.push(chaining_value(index, bytes));
         self.filled = 0;
         Ok(())
+    }
+
+    /// Returns false for a piece of zeros, which stays a hole.
+    fn write_unless_zero(&self, spooler: &Spooler, index: u64, bytes: &[u8]) -> Result<bool, StoreError> {
+        if velo_simd::is_zero(bytes) {
+            return Ok(false);
+        }
+        self.reservation.merge(spooler.allocator.reserve(self.temp_file.volume(), bytes.len() as u64)?);
+        self.file
+            .write_all_at(bytes, index * PIECE_BYTES)
+            .map_err(|error| self.temp_file.write_error(spooler, error, bytes.len() as u64))?;
+        self.reservation.record_written(bytes.len() as u64);
+        Ok(true)
     }
 }

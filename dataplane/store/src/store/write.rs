@@ -28,7 +28,11 @@ impl Store {
     ///
     /// # Errors
     /// [`StoreError::Mismatch`], [`StoreError::Full`], [`StoreError::Io`].
-    pub fn ingest_expected(&self, reader: &mut dyn Read, id: BlobId) -> Result<Ingested, StoreError> {
+    pub fn ingest_expected(
+        &self,
+        reader: &mut (dyn Read + Send),
+        id: BlobId,
+    ) -> Result<Ingested, StoreError> {
         self.0.ingester.ingest_expected(reader, id)
     }
 
@@ -37,7 +41,11 @@ impl Store {
     ///
     /// # Errors
     /// [`StoreError::SourceChanged`], [`StoreError::Full`], [`StoreError::Io`].
-    pub fn ingest_sized(&self, reader: &mut dyn Read, size_bytes: u64) -> Result<Ingested, StoreError> {
+    pub fn ingest_sized(
+        &self,
+        reader: &mut (dyn Read + Send),
+        size_bytes: u64,
+    ) -> Result<Ingested, StoreError> {
         self.0.ingester.ingest_sized(reader, size_bytes)
     }
 
