@@ -1,19 +1,24 @@
 //! Recently coded pieces, so that a piece that goes to several peers is coded once. The oldest leave first.
+//!
+//! The cache is a ring of slots that reuse their buffers. No call waits for another thread: a slot that is
+//! being replaced counts as a miss.
 
-use std::collections::{HashMap, VecDeque};
 use std::fs::File;
+use std::hash::{BuildHasher as _, RandomState};
 use std::os::unix::fs::MetadataExt as _;
-use std::sync::{Arc, OnceLock};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
+use bytes::BytesMut;
+use parking_lot::RwLock;
 use velo_fabric::{Bytes, ReadKind};
-use velo_object::BlobId;
+use velo_object::{BlobId, PIECE_BYTES};
 use velo_simd::Codec;
 
 /// Entries expire, so that an idle node returns the memory.
 const MAX_AGE: Duration = Duration::from_secs(30);
-/// Memory of an entry without its piece.
-const ENTRY_BYTES: u64 = 512;
+/// A lookup scans one word for each slot.
+const MAX_SLOTS: u64 = 1024;
 
 /// A range of a blob in one state of its file, so that damage is not served after its repair.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
@@ -45,59 +50,74 @@ impl PieceKey {
     }
 }
 
-/// A coded piece, or `None` for an incompressible one. It is filled outside the cache's lock.
-pub(super) type Slot = Arc<OnceLock<Option<(Codec, Bytes)>>>;
+struct Entry {
+    key: PieceKey,
+    codec: Codec,
+    coded: Bytes,
+    /// The remainder of the buffer of `coded`, through which it is reclaimed.
+    spare: BytesMut,
+    added_at: Instant,
+}
 
-#[derive(Default)]
 pub(super) struct CodedCache {
-    capacity_bytes: u64,
-    bytes: u64,
-    /// Each slot with the memory that is charged for it.
-    slots: HashMap<PieceKey, (Slot, u64)>,
-    oldest_first: VecDeque<(Instant, PieceKey)>,
+    hasher: RandomState,
+    /// The hash of each slot's key. It is only a hint.
+    hashes: Box<[AtomicU64]>,
+    slots: Box<[RwLock<Option<Entry>>]>,
+    next_slot: AtomicUsize,
 }
 
 impl CodedCache {
     pub(super) fn new(capacity_bytes: u64) -> Self {
-        Self { capacity_bytes, ..Self::default() }
-    }
-
-    pub(super) fn bytes(&self) -> u64 {
-        self.bytes
+        let slots = 0..(capacity_bytes / PIECE_BYTES).clamp(1, MAX_SLOTS);
+        Self {
+            hasher: RandomState::new(),
+            hashes: slots.clone().map(|_| AtomicU64::new(0)).collect(),
+            slots: slots.map(|_| RwLock::default()).collect(),
+            next_slot: AtomicUsize::new(0),
+        }
     }
 
     pub(super) fn get(&self, key: &PieceKey) -> Option<(Codec, Bytes)> {
-        self.slots.get(key)?.0.get()?.clone()
+        let hash = self.hasher.hash_one(key);
+        let mut candidates =
+            self.hashes.iter().zip(&self.slots).filter(|(other, _)| other.load(Relaxed) == hash);
+        candidates.find_map(|(_, slot)| {
+            slot.try_read()?
+                .as_ref()
+                .filter(|entry| entry.key == *key)
+                .map(|entry| (entry.codec, entry.coded.clone()))
+        })
     }
 
-    /// Returns the slot of a piece. The caller that fills it must call [`Self::charge`].
-    pub(super) fn slot(&mut self, now: Instant, key: PieceKey) -> Slot {
-        let entry = self.slots.entry(key).or_insert_with(|| {
-            self.oldest_first.push_back((now, key));
-            (Slot::default(), 0)
-        });
-        entry.0.clone()
+    /// Copies a piece over the oldest one. Allocates only if that slot is empty or still in use.
+    pub(super) fn insert(&self, now: Instant, key: PieceKey, codec: Codec, coded: &[u8]) -> Bytes {
+        let mut indexes = (0..2).map(|_| self.next_slot.fetch_add(1, Relaxed) % self.slots.len());
+        let Some((index, mut slot)) = indexes.find_map(|index| Some((index, self.slots[index].try_write()?)))
+        else {
+            return Bytes::copy_from_slice(coded);
+        };
+        let mut spare = slot.take().map(|entry| entry.spare).unwrap_or_default();
+        if !spare.try_reclaim(PIECE_BYTES as usize) {
+            spare = BytesMut::with_capacity(PIECE_BYTES as usize);
+        }
+        spare.extend_from_slice(coded);
+        let coded = spare.split().freeze();
+        *slot = Some(Entry { key, codec, coded: coded.clone(), spare, added_at: now });
+        self.hashes[index].store(self.hasher.hash_one(key), Relaxed);
+        coded
     }
 
-    pub(super) fn charge(&mut self, now: Instant, key: &PieceKey, coded_bytes: u64) {
-        if let Some((_, bytes)) = self.slots.get_mut(key) {
-            *bytes += ENTRY_BYTES + coded_bytes;
-            self.bytes += ENTRY_BYTES + coded_bytes;
-        }
-        self.evict(now);
-    }
-
-    /// Removes entries that have expired or exceed the capacity.
-    pub(super) fn evict(&mut self, now: Instant) {
-        while let Some((added_at, key)) = self.oldest_first.front()
-            && (self.bytes > self.capacity_bytes || now - *added_at >= MAX_AGE)
-        {
-            self.bytes -= self.slots.remove(key).map_or(0, |(_, bytes)| bytes);
-            self.oldest_first.pop_front();
-        }
-        if self.slots.is_empty() {
-            *self = Self::new(self.capacity_bytes);
-        }
+    /// Frees expired entries, and returns the size of the others.
+    pub(super) fn expire(&self, now: Instant) -> u64 {
+        let remaining_bytes = |slot: &RwLock<Option<Entry>>| {
+            let is_expired = |entry: &Entry| now - entry.added_at >= MAX_AGE;
+            if is_expired(slot.try_read()?.as_ref()?) {
+                slot.try_write()?.take_if(|entry| is_expired(entry));
+            }
+            Some(slot.try_read()?.as_ref()?.coded.len() as u64)
+        };
+        self.slots.iter().filter_map(remaining_bytes).sum()
     }
 }
 
@@ -111,13 +131,14 @@ mod tests {
         let key = |start| {
             PieceKey::new((BlobId::of(b""), start), 9, ReadKind::CodedFast, &file, false).expect("metadata")
         };
-        let (mut cache, now) = (CodedCache::new(25_000), Instant::now());
-        for start in 0..3 {
-            cache.slot(now, key(start)).get_or_init(|| Some((Codec::Lz4, Bytes::new())));
-            cache.charge(now, &key(start), 10_000);
-        }
+        let (cache, now) = (CodedCache::new(2 * PIECE_BYTES), Instant::now());
+        let insert = |start| cache.insert(now, key(start), Codec::Lz4, &[start as u8; 5]);
+        let first_address = insert(0).as_ptr();
+        let being_sent = insert(1);
+        assert_eq!(insert(2).as_ptr(), first_address, "the buffer is reused");
         assert_eq!([0, 1, 2].map(|start| cache.get(&key(start)).is_some()), [false, true, true]);
-        cache.evict(now + MAX_AGE);
-        assert_eq!((cache.bytes(), cache.get(&key(2))), (0, None));
+        assert!(*insert(3) == [3; 5] && *being_sent == [1; 5]);
+        assert_eq!(cache.expire(now), 10);
+        assert_eq!((cache.expire(now + MAX_AGE), cache.get(&key(2))), (0, None));
     }
 }

@@ -1,12 +1,12 @@
 //! The sender's side: codes requested pieces within the calling thread's budget, and caches the results.
 
+use std::borrow::Cow;
 use std::cell::RefCell;
 use std::os::unix::fs::FileExt as _;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Instant;
 
-use parking_lot::Mutex;
 use rustix::time::ClockId;
 use velo_fabric::{Bytes, ReadKind, ServedContent};
 use velo_simd::{Codec, Effort, PieceCoder};
@@ -26,14 +26,14 @@ thread_local! {
 }
 
 pub(crate) struct Encoder {
-    cache: Mutex<CodedCache>,
+    cache: CodedCache,
     load: CpuLoad,
     metrics: Arc<Metrics>,
 }
 
 impl Encoder {
     pub(crate) fn new(cache_bytes: u64, cores: &[Core], metrics: Arc<Metrics>) -> Self {
-        Self { cache: Mutex::new(CodedCache::new(cache_bytes)), load: CpuLoad::new(cores), metrics }
+        Self { cache: CodedCache::new(cache_bytes), load: CpuLoad::new(cores), metrics }
     }
 
     /// Returns the coded response to a read, or `None` if the plain piece should be sent.
@@ -44,20 +44,11 @@ impl Encoder {
         content: &ServedContent,
     ) -> Option<Bytes> {
         let counters = &self.metrics.counters;
-        let mut is_cached = true;
-        let (codec, coded) = if let Some(effort) = budget::affordable_effort(self.load.has_free_core()) {
-            let slot = self.cache.lock().slot(Instant::now(), key);
-            // Waiting for another thread that codes this piece is faster than coding it again.
-            let coded = slot.get_or_init(|| {
-                is_cached = false;
-                self.encode_and_charge(key, read_kind, effort, content)
-            });
-            coded.clone()?
-        } else {
-            let cached = self.cache.lock().get(&key);
-            add(&counters.coding_skipped_total, u64::from(cached.is_none()));
-            cached?
-        };
+        let (effort, cached) = (budget::affordable_effort(self.load.has_free_core()), self.cache.get(&key));
+        let is_cached = cached.is_some();
+        add(&counters.coding_skipped_total, u64::from(!is_cached && effort.is_none()));
+        // Two threads may code the same piece at once. Waiting for the other would take about as long.
+        let (codec, coded) = cached.or_else(|| self.encode_and_charge(key, read_kind, effort?, content))?;
         let pieces = match codec {
             Codec::Floats => &counters.coding_float_pieces_total,
             Codec::Lz4 => &counters.coding_lz4_pieces_total,
@@ -71,9 +62,7 @@ impl Encoder {
 
     /// Frees expired pieces, and publishes the size of the cache.
     pub(crate) fn expire(&self) {
-        let mut cache = self.cache.lock();
-        cache.evict(Instant::now());
-        self.metrics.gauges.coding_cache_bytes.store(cache.bytes(), Relaxed);
+        self.metrics.gauges.coding_cache_bytes.store(self.cache.expire(Instant::now()), Relaxed);
     }
 
     fn encode_and_charge(
@@ -85,13 +74,10 @@ impl Encoder {
     ) -> Option<(Codec, Bytes)> {
         // Wall time would include waits for the disk, which a plain piece has too.
         let started = cpu_time(ClockId::ThreadCPUTime);
-        let coded = WORKSPACE
-            .with_borrow_mut(|workspace| workspace.encode(read_kind, effort, content, key.len as usize));
-        self.cache.lock().charge(
-            Instant::now(),
-            &key,
-            coded.as_ref().map_or(0, |(_, bytes)| bytes.len() as u64),
-        );
+        let coded = WORKSPACE.with_borrow_mut(|workspace| {
+            let (codec, coded) = workspace.encode(read_kind, effort, content, key.len as usize)?;
+            Some((codec, self.cache.insert(Instant::now(), key, codec, &coded)))
+        });
         let spent = cpu_time(ClockId::ThreadCPUTime).saturating_sub(started);
         budget::spend(spent);
         add(&self.metrics.counters.coding_encode_microseconds_total, spent.as_micros() as u64);
@@ -114,13 +100,16 @@ impl Workspace {
         effort: Effort,
         content: &ServedContent,
         len: usize,
-    ) -> Option<(Codec, Bytes)> {
-        let mut encode =
-            |len| format::encode(&mut self.coder, read_kind, effort, read(content, len, &mut self.plain)?);
+    ) -> Option<(Codec, Cow<'_, [u8]>)> {
         if !self.was_compressible && len > PREFIX_BYTES {
-            encode(PREFIX_BYTES)?;
+            format::encode(
+                &mut self.coder,
+                read_kind,
+                effort,
+                read(content, PREFIX_BYTES, &mut self.plain)?,
+            )?;
         }
-        let coded = encode(len);
+        let coded = format::encode(&mut self.coder, read_kind, effort, read(content, len, &mut self.plain)?);
         self.was_compressible = coded.is_some();
         coded
     }
@@ -158,7 +147,9 @@ mod tests {
         };
         let content = ServedContent::File { file: file.clone(), offset_bytes: 0 };
         let encode = |read_kind| encoder.encode(key(read_kind), read_kind, &content);
-        std::thread::scope(|scope| (0..4).for_each(|_| drop(scope.spawn(|| encode(ReadKind::CodedFast)))));
+        std::thread::scope(|scope| {
+            (0..4).for_each(|_| drop(scope.spawn(|| encode(ReadKind::CodedFast)).join()))
+        });
         assert_eq!(encoder.metrics.counters.coding_cache_hits_total.load(Relaxed), 3);
 
         budget::spend(Duration::from_secs(1));

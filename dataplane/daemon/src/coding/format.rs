@@ -1,24 +1,25 @@
 //! The formats of responses: the coded pieces of `velo_simd`, and the bare LZ4 blocks of releases up to
 //! 0.14.0.
 
+use std::borrow::Cow;
+
+use velo_fabric::ReadKind;
 use velo_fabric::pool::Buffer;
-use velo_fabric::{Bytes, ReadKind};
 use velo_simd::{Codec, Effort, PieceCoder};
 
 /// Returns the response to a read of this kind, or `None` if coding saves too little.
-pub(super) fn encode(
-    coder: &mut PieceCoder,
+pub(super) fn encode<'a>(
+    coder: &'a mut PieceCoder,
     read_kind: ReadKind,
     max_effort: Effort,
     plain: &[u8],
-) -> Option<(Codec, Bytes)> {
+) -> Option<(Codec, Cow<'a, [u8]>)> {
     if read_kind == ReadKind::Compressed {
         let block = lz4_flex::block::compress(plain);
-        return (block.len() < plain.len() - plain.len() / 8)
-            .then(|| (Codec::Lz4, block.into_boxed_slice().into()));
+        return (block.len() < plain.len() - plain.len() / 8).then(|| (Codec::Lz4, block.into()));
     }
     let effort = if read_kind == ReadKind::CodedDense { max_effort } else { Effort::Fast };
-    coder.encode(plain, effort).map(|(codec, coded)| (codec, Bytes::copy_from_slice(coded)))
+    coder.encode(plain, effort).map(|(codec, coded)| (codec, coded.into()))
 }
 
 /// A verifier's decoder.
@@ -72,7 +73,10 @@ mod tests {
         blake3::Hasher::new().finalize_xof().fill(&mut noise);
         let pool = Pool::new(1 << 20).expect("memory");
         for read_kind in [ReadKind::Compressed, ReadKind::CodedFast, ReadKind::CodedDense] {
-            let encode = |plain| encode(&mut PieceCoder::default(), read_kind, Effort::Dense, plain);
+            let encode = |plain| {
+                encode(&mut PieceCoder::default(), read_kind, Effort::Dense, plain)
+                    .map(|(_, coded)| coded.to_vec())
+            };
             let decode = |response: &[u8], piece_len| {
                 let mut buffer = pool.take().expect("a buffer");
                 buffer.set_len(response.len());
@@ -80,7 +84,7 @@ mod tests {
                 let len = Decoder::default().decode(read_kind, &mut buffer, response.len(), piece_len);
                 buffer.as_ref()[..len].to_vec()
             };
-            let (_, coded) = encode(&text).expect("compressible");
+            let coded = encode(&text).expect("compressible");
             assert!(decode(&coded, text.len()) == text);
             assert!(decode(&coded, text.len() + 1) == coded && decode(&coded, text.len() - 1) == coded);
             let truncated = &coded[..coded.len() - 1];
