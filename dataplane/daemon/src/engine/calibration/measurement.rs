@@ -16,6 +16,9 @@ const SETTLE_US: u64 = 250_000;
 /// Minimum duration and volume of a slice.
 const SLICE_US: u64 = 250_000;
 const SLICE_BYTES: u64 = 32 * PIECE_BYTES;
+/// After a pair that TCP has won, TCP carries as much as UDP would in this time. So the measurement costs a
+/// transfer only a few per cent.
+const REST_S: u64 = 10;
 const SLICE_PAIRS: usize = 5;
 /// Measuring stops after this many consecutive slices on the wrong fabric: the peers lack one of the two.
 const MAX_INVALID_SLICES: u32 = 8;
@@ -47,6 +50,8 @@ pub(super) enum Calibration {
 #[derive(Debug, Default)]
 pub(super) struct Trial {
     received_bytes: u64,
+    /// The value of `received_bytes` at which the next pair may start.
+    resume_at_bytes: u64,
     /// The rates of the slices so far: UDP, TCP, UDP and so on.
     rates: Vec<u64>,
     slice: Option<Slice>,
@@ -91,7 +96,7 @@ impl Calibration {
     /// Called several times a second. `busy`: reads are outstanding. Returns the result once.
     pub(super) fn tick(&mut self, now: u64, busy: bool) -> Option<Rates> {
         let Self::Measuring(trial) = self else { return None };
-        if !busy || trial.received_bytes < WARMUP_BYTES {
+        if !busy || trial.received_bytes < WARMUP_BYTES.max(trial.resume_at_bytes) {
             if let Some(slice) = &mut trial.slice {
                 slice.last_arrival_us = None;
             }
@@ -119,6 +124,13 @@ impl Calibration {
             pairs.sort_by_key(|pair| u128::from(pair.tcp) * 1000 / u128::from(pair.udp));
             *self = Self::Done(pairs[SLICE_PAIRS / 2]);
             return Some(pairs[SLICE_PAIRS / 2]);
+        }
+        if let Some(Slice { fabric: Fabric::Tcp, .. }) = trial.slice.take()
+            && let Some(&[udp, tcp]) = trial.rates.chunks(2).last()
+            && (Rates { udp, tcp }).preferred_fabric() == Fabric::Tcp
+        {
+            trial.resume_at_bytes = trial.received_bytes + udp * REST_S;
+            return None;
         }
         let fabric = if trial.rates.len().is_multiple_of(2) { Fabric::Udp } else { Fabric::Tcp };
         trial.slice = Some(Slice {
@@ -185,5 +197,16 @@ mod tests {
         for only in [Fabric::Udp, Fabric::Tcp] {
             assert!(matches!(run(|_, _| (only, 1000)), Calibration::Off));
         }
+    }
+
+    #[test]
+    fn a_slower_udp_costs_the_first_transfer_little() {
+        let first_four_seconds = std::cell::Cell::new(0);
+        run(|tick, fabric| {
+            let (fabric, rate) = steady(600, 1000)(tick, fabric);
+            first_four_seconds.update(|sum| sum + if tick <= 40 { rate } else { 0 });
+            (fabric, rate)
+        });
+        assert_eq!(first_four_seconds.get() / 40, 950);
     }
 }
