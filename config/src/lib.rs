@@ -38,6 +38,9 @@ pub const DEFAULT_FILE: &str = include_str!("../velo.toml");
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Config {
+    /// The dotted keys that [`Config::load`] found in any source. The others may be adapted to the host.
+    #[serde(skip)]
+    pub explicit_keys: std::collections::BTreeSet<String>,
     /// This node.
     pub node: Node,
     /// Traffic between nodes.

@@ -21,6 +21,7 @@ const LEVELS: [&str; 6] = ["off", "error", "warn", "info", "debug", "trace"];
 
 pub(crate) fn check(config: &Config, locations: &Locations) -> Result<(), ConfigError> {
     let Config {
+        explicit_keys: _,
         node,
         net,
         fabric,

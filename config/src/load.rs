@@ -35,7 +35,9 @@ impl Config {
         for (key, value) in overrides {
             merge.merge_text(key, value, Location::Flag)?;
         }
-        let mut config = merge.finish()?;
+        let mut explicit = BTreeMap::new();
+        flatten("", merge.explicit.clone(), &mut explicit, &mut BTreeSet::new());
+        let mut config = Self { explicit_keys: explicit.into_keys().collect(), ..merge.finish()? };
         if config.node.data_dir.as_os_str().is_empty() {
             config.node.data_dir = default_data_dir(&env).ok_or(ConfigError::NoDataDirectory)?;
         }

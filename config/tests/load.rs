@@ -50,6 +50,8 @@ fn later_sources_win() {
     ]);
     let config = Config::load(Some(&file), vars, &set).unwrap();
     assert_eq!(config.net.streams_per_peer, 2);
+    let keys = ["net.streams_per_peer", "dataplane.memory", "dataplane.pin"];
+    assert_eq!(keys.map(|key| config.explicit_keys.contains(key)), [true, true, false]);
     assert_eq!(config.net.stall_timeout_ms, 900);
     assert_eq!(config.net.listen, ["127.0.0.1:0".parse().unwrap(), "[::1]:0".parse().unwrap()]);
     assert_eq!(config.dataplane.memory, Bytes(64 << 20));

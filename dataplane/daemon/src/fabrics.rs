@@ -20,7 +20,7 @@ use velo_fabric::source::DataSource;
 
 use crate::carrier::Carrier;
 use crate::session::paths::PacketKind;
-use crate::topology;
+use crate::sizing;
 
 /// The enabled fabrics and their settings.
 #[derive(Debug, Clone)]
@@ -125,7 +125,7 @@ type Ports = (u32, Vec<OpenPort>);
 /// workers do not share a port.
 fn open_udp(config: &FabricOptions, cores: usize) -> Result<Ports, String> {
     let udp = &config.settings.udp;
-    let workers = udp.workers.fixed().unwrap_or_else(|| topology::auto_workers(cores));
+    let workers = udp.workers.fixed().unwrap_or_else(|| sizing::workers(cores));
     let options = UdpOptions {
         offload: udp.gso,
         busy_poll_us: Some(udp.busy_poll_us).filter(|us| *us > 0),

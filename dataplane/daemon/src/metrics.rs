@@ -14,6 +14,7 @@ use velo_socket::Quarantined;
 
 use crate::carrier::PathHealth;
 use crate::histogram::DurationHistogram;
+use crate::thread_times::ThreadTimes;
 use crate::verifier_stats::BusyTime;
 use crate::wait_times::WaitTimes;
 use crate::worker_stats::{self, WorkerStats};
@@ -83,6 +84,8 @@ metric_group! { Counters:
 
 metric_group! { Gauges:
     jobs_running,
+    /// Cores that this process can keep busy.
+    dataplane_cores,
     /// Blobs that jobs still need.
     blobs_missing,
     /// Blobs that are being received now.
@@ -298,6 +301,7 @@ pub(crate) struct Metrics {
     pub(crate) workers: RwLock<Vec<Arc<WorkerStats>>>,
     pub(crate) verifiers: RwLock<Vec<Arc<BusyTime>>>,
     pub(crate) wait_times: WaitTimes,
+    pub(crate) thread_times: ThreadTimes,
     pub(crate) pool: Mutex<Option<Pool>>,
     fallbacks: FailureCounters,
     /// Durations of completed jobs.
@@ -424,6 +428,7 @@ impl Metrics {
         let verifiers = self.verifiers.read().clone();
         BusyTime::append_samples(&verifiers, &mut counters);
         gauges.push(("verifiers".into(), verifiers.len() as u64));
+        self.thread_times.append_samples(&mut counters);
         self.wait_times.append_samples(&mut counters);
         self.job_durations.append_samples("job_duration", &mut counters);
         let planner = *self.planner.lock();

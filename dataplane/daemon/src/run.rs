@@ -27,6 +27,7 @@ use crate::systemd;
 pub fn run(mut config: Config) -> anyhow::Result<()> {
     velo_config::logging::start("velod", &config.log).map_err(anyhow::Error::msg)?;
     velo_files::memory::limit_heap_retention(std::thread::available_parallelism().map_or(1, usize::from));
+    crate::sizing::raise_memory(&mut config);
     crate::memory_limit::apply(&mut config);
     // Install the handlers first, so that a signal during startup also causes a clean shutdown.
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
@@ -92,13 +93,14 @@ fn make_run_dir(dir: &Path) -> anyhow::Result<()> {
         .with_context(|| format!("cannot create {}: choose another `node.data_dir`", dir.display()))
 }
 
-/// Chooses the direct I/O mode. `auto` tries it only on small hosts, where filling the page cache takes CPU
-/// time from the transfer. Larger hosts cache received files for their next reader.
+/// Chooses the direct I/O mode. On a small host, filling the page cache takes CPU time from the transfer.
+/// Larger hosts cache received files for their next reader, unless that limits the rate.
 fn direct_io(setting: DirectIo, processors: Option<usize>) -> velo_files::DirectIo {
     match (setting, processors) {
         (DirectIo::On, _) => velo_files::DirectIo::Always,
         (DirectIo::Auto, Some(..=4)) => velo_files::DirectIo::WhileFaster,
-        (DirectIo::Auto | DirectIo::Off, _) => velo_files::DirectIo::Never,
+        (DirectIo::Auto, _) => velo_files::DirectIo::WhenCacheLimits,
+        (DirectIo::Off, _) => velo_files::DirectIo::Never,
     }
 }
 
@@ -150,14 +152,17 @@ fn open_store(config: &Config) -> anyhow::Result<Store> {
 
 #[cfg(test)]
 mod tests {
-    use velo_files::DirectIo::{Always, Never, WhileFaster};
+    use velo_files::DirectIo::{Always, Never, WhenCacheLimits, WhileFaster};
 
     use super::*;
 
     #[test]
-    fn only_small_hosts_use_direct_io_by_default() {
+    fn only_small_hosts_start_with_direct_io_by_default() {
         let on_hosts = |setting| [Some(2), Some(4), Some(5), None].map(|count| direct_io(setting, count));
-        assert_eq!(on_hosts(DirectIo::default()), [WhileFaster, WhileFaster, Never, Never]);
+        assert_eq!(
+            on_hosts(DirectIo::default()),
+            [WhileFaster, WhileFaster, WhenCacheLimits, WhenCacheLimits]
+        );
         assert_eq!(on_hosts(DirectIo::On), [Always; 4]);
         assert_eq!(on_hosts(DirectIo::Off), [Never; 4]);
     }

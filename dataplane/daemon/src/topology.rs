@@ -2,6 +2,9 @@
 
 mod cores;
 
+use std::fs;
+use std::path::Path;
+
 use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
 use velo_config::Pin;
 use velo_object::plural;
@@ -16,9 +19,15 @@ pub(crate) fn usable_core_count(cores: &[Core]) -> usize {
     std::thread::available_parallelism().map_or(cores.len(), |quota| quota.get().min(cores.len()))
 }
 
-/// Returns the default number of workers: one per four cores, between one and eight.
-pub(crate) fn auto_workers(cores: usize) -> usize {
-    (cores / 4).clamp(1, 8)
+/// Returns the NUMA node of the fastest connected cards in `/sys/class/net`, if they share one.
+pub(crate) fn numa_node_of_cards(interfaces: &Path) -> Option<usize> {
+    let cards = fs::read_dir(interfaces).ok()?.flatten().filter_map(|card| {
+        let read = |file| fs::read_to_string(card.path().join(file)).ok()?.trim().parse::<usize>().ok();
+        Some((read("device/numa_node")?, read("speed")?))
+    });
+    let cards: Vec<_> = cards.collect();
+    let (node, max_speed) = *cards.iter().max_by_key(|(_, speed)| speed)?;
+    cards.iter().all(|(other, speed)| *other == node || *speed < max_speed).then_some(node)
 }
 
 /// Assigns a core to each worker, or returns the reason for not pinning. `workers` has the NUMA node of each
@@ -126,5 +135,19 @@ mod tests {
             .join()
             .expect("no panic")
             .expect("an allowed core");
+    }
+
+    #[test]
+    fn the_fastest_connected_cards_decide_the_numa_node() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let add_card = |(name, speed, node): (&str, i32, i32)| {
+            let card = dir.path().join(name);
+            fs::create_dir_all(card.join("device")).expect("a directory");
+            fs::write(card.join("speed"), format!("{speed}\n")).expect("free space");
+            fs::write(card.join("device/numa_node"), format!("{node}\n")).expect("free space");
+            numa_node_of_cards(dir.path())
+        };
+        let cards = [("down", -1, 1), ("slow", 1000, 0), ("fast", 100_000, 1), ("second", 100_000, 0)];
+        assert_eq!(cards.map(add_card), [None, Some(0), Some(1), None]);
     }
 }

@@ -1,12 +1,13 @@
 //! A verifier: one thread that pops filled buffers, checks their hash and writes them into the store.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
 use velo_fabric::ReadKind;
 use velo_fabric::pool::Buffer;
 use velo_fabric::ring::{Consumer, Producer, Sleeper};
-use velo_object::Verified;
+use velo_object::{PIECE_BYTES, Verified};
 use velo_socket::Error;
 
 use crate::coding::Decoder;
@@ -54,6 +55,26 @@ pub(crate) enum Verdict {
     NotStored { tag: u64, target: Arc<Target>, error: Error },
 }
 
+/// The number of pieces that one verifier has queued or in progress. It has its own cache line.
+#[derive(Debug, Default)]
+#[repr(align(64))]
+pub(crate) struct Backlog(AtomicUsize);
+
+/// One worker's rings to all verifiers.
+#[derive(Debug, Default)]
+pub(crate) struct VerifierQueues(pub(crate) Vec<(Producer<Check>, Arc<Backlog>)>);
+
+impl VerifierQueues {
+    /// Passes a piece to the first verifier with the smallest backlog. So a light load stays on a few warm
+    /// cores near the network card, and no verifier gets much more than its share of the buffers.
+    pub(crate) fn submit(&mut self, piece: ReceivedPiece) {
+        if let Some((ring, backlog)) = self.0.iter_mut().min_by_key(|(_, backlog)| backlog.0.load(Relaxed)) {
+            backlog.0.fetch_add(1, Relaxed);
+            ring.send(Check::Piece(piece), false);
+        }
+    }
+}
+
 #[derive(Debug)]
 pub(crate) struct Verifier {
     /// From the engine and from each worker.
@@ -61,6 +82,7 @@ pub(crate) struct Verifier {
     pub(crate) verdicts: Producer<Verdict>,
     pub(crate) sleeper: Sleeper,
     pub(crate) busy: Arc<BusyTime>,
+    pub(crate) backlog: Arc<Backlog>,
 }
 
 impl Verifier {
@@ -72,8 +94,12 @@ impl Verifier {
             for index in 0..self.inputs.len() {
                 if let Some(check) = self.inputs[index].pop() {
                     did_work = true;
+                    let is_piece = matches!(check, Check::Piece(_));
                     let Some(verdict) = run_check(check, &mut decoder, &self.busy) else { return };
-                    self.send(verdict);
+                    self.backlog.0.fetch_sub(usize::from(is_piece), Relaxed);
+                    let is_bulk =
+                        matches!(verdict, Verdict::Good { bytes, .. } if u64::from(bytes) == PIECE_BYTES);
+                    self.verdicts.send(verdict, is_bulk);
                 }
             }
             if did_work {
@@ -87,17 +113,6 @@ impl Verifier {
             if let Err(error) = self.sleeper.sleep_unless(has_work, &[], Some(MAX_SLEEP)) {
                 note(format!("a verifier cannot wait ({error}): polling every millisecond instead"));
             }
-        }
-    }
-
-    /// Spins while the ring is full. This terminates because the engine always drains its rings.
-    fn send(&mut self, mut verdict: Verdict) {
-        while let Err(rejected) = self.verdicts.push(verdict) {
-            if self.verdicts.is_abandoned() {
-                return;
-            }
-            verdict = rejected;
-            std::thread::yield_now();
         }
     }
 }

@@ -13,13 +13,13 @@ use velo_config::Poll;
 use velo_fabric::pool::Buffer;
 use velo_fabric::ring::{Consumer, Producer, Sleeper};
 use velo_fabric::{Completion, PathError, PathId, Read, ReadError, ReadKind};
-use velo_object::NodeId;
+use velo_object::{NodeId, PIECE_BYTES};
 
 use crate::carrier::{AnyPath, Carrier, FailedFabric, PortCarrier};
 use crate::coding;
 use crate::metrics::PeerCounters;
 use crate::target::Target;
-use crate::verify::{Check, ReceivedPiece};
+use crate::verify::{ReceivedPiece, VerifierQueues};
 use crate::worker_stats::WorkerStats;
 
 const COMMAND_BATCH: usize = 64;
@@ -106,7 +106,7 @@ pub(crate) struct Worker {
     pub(crate) fabric: Box<dyn Carrier>,
     pub(crate) commands: Consumer<Command>,
     pub(crate) events: Producer<WorkerEvent>,
-    pub(crate) verifiers: Vec<Producer<Check>>,
+    pub(crate) verifiers: VerifierQueues,
     pub(crate) sleeper: Sleeper,
     pub(crate) poll: Poll,
     /// Whether to spin when idle. Set only if the other threads have their own cores.
@@ -265,9 +265,10 @@ impl Worker {
             Completion::Read { path, tag, buffer, result } => match (pending.remove(&tag), result) {
                 (Some(OnComplete::Verify { target, index, piece_len, read_kind }), Ok(bytes)) => {
                     // The engine must see the arrival before the verdict.
-                    self.send(WorkerEvent::Arrived { path, tag, bytes });
+                    let is_bulk = u64::from(piece_len) == PIECE_BYTES;
+                    self.events.send(WorkerEvent::Arrived { path, tag, bytes }, is_bulk);
                     let (len, piece_len) = (bytes as usize, piece_len as usize);
-                    self.send_to_verifier(Check::Piece(ReceivedPiece {
+                    self.verifiers.submit(ReceivedPiece {
                         tag,
                         target,
                         index,
@@ -275,7 +276,7 @@ impl Worker {
                         len,
                         piece_len,
                         read_kind,
-                    }));
+                    });
                 }
                 (Some(OnComplete::Collect), Ok(_)) => self.send(WorkerEvent::Collected { path, tag, buffer }),
                 (_, Err(error)) => {
@@ -294,28 +295,8 @@ impl Worker {
     }
 
     /// Spins while the ring is full. This terminates because the engine always drains its rings.
-    fn send(&mut self, mut event: WorkerEvent) {
-        while let Err(rejected) = self.events.push(event) {
-            if self.events.is_abandoned() {
-                return;
-            }
-            event = rejected;
-            std::thread::yield_now();
-        }
-    }
-
-    /// Passes a buffer to the verifier with the shortest queue. Each ring can hold all buffers of the pool.
-    fn send_to_verifier(&mut self, mut check: Check) {
-        let Some(verifier) = self.verifiers.iter_mut().max_by_key(|verifier| verifier.slots()) else {
-            return;
-        };
-        while let Err(rejected) = verifier.push(check) {
-            if verifier.is_abandoned() {
-                return;
-            }
-            check = rejected;
-            std::thread::yield_now();
-        }
+    fn send(&mut self, event: WorkerEvent) {
+        self.events.send(event, false);
     }
 }
 
@@ -359,7 +340,7 @@ mod tests {
         let (events, mut consumer) = ring(8, engine.waker());
         let fabric = Box::new(Tcp::new(TcpOptions::default(), Arc::new(EmptyStore)).expect("descriptors"));
         let stats = Arc::new(WorkerStats::new(&*fabric, String::new(), None));
-        let (verifiers, poll) = (Vec::new(), Poll::Adaptive);
+        let (verifiers, poll) = (VerifierQueues::default(), Poll::Adaptive);
         let worker = Worker {
             index: 3,
             fabric,

@@ -39,9 +39,36 @@ impl<T> Producer<T> {
     /// # Errors
     /// Returns the item if the ring is full.
     pub fn push(&mut self, item: T) -> Result<(), T> {
-        self.ring.push(item).map_err(|rtrb::PushError::Full(item)| item)?;
+        self.push_without_waking(item)?;
         self.waker.0.wake();
         Ok(())
+    }
+
+    /// Pushes an item. The caller must use the [`waker`](Self::waker) afterwards.
+    ///
+    /// # Errors
+    /// Returns the item if the ring is full.
+    pub fn push_without_waking(&mut self, item: T) -> Result<(), T> {
+        self.ring.push(item).map_err(|rtrb::PushError::Full(item)| item)
+    }
+
+    /// Pushes an item, and spins while the ring is full. Drops the item if the consumer is gone. An item that
+    /// `can_wait` counts towards the batch of [`Sleeper::coalesce`].
+    pub fn send(&mut self, mut item: T, can_wait: bool) {
+        while let Err(rejected) = self.push_without_waking(item) {
+            if self.is_abandoned() {
+                return;
+            }
+            item = rejected;
+            self.waker.0.wake();
+            std::thread::yield_now();
+        }
+        if can_wait { self.waker.0.wake_coalesced() } else { self.waker.0.wake() }
+    }
+
+    /// Returns the waker of the consumer.
+    pub fn waker(&self) -> &Waker {
+        &self.waker.0
     }
 
     /// Moves as many items as fit from the front of `items`, and wakes the consumer once. Returns their
@@ -118,6 +145,8 @@ impl<T> Consumer<T> {
 #[derive(Debug)]
 struct Shared {
     state: AtomicU32,
+    /// Number of coalesced wake-ups that are still skipped.
+    skips: AtomicU32,
     event: OwnedFd,
 }
 
@@ -128,6 +157,15 @@ pub struct Waker {
 }
 
 impl Waker {
+    fn wake_coalesced(&self) {
+        // Pairs with the fence in `sleep_unless`: a sleeper that misses the work has published its `skips`.
+        fence(Ordering::SeqCst);
+        let skips = &self.shared.skips;
+        if skips.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |skips| skips.checked_sub(1)).is_err() {
+            self.wake();
+        }
+    }
+
     /// Wakes the thread if it sleeps or is about to. Call it after publishing the work. If the thread is
     /// awake, this only costs a fence and a load.
     pub fn wake(&self) {
@@ -159,13 +197,19 @@ impl Sleeper {
     /// Fails if no descriptor is available.
     pub fn new() -> io::Result<Self> {
         let event = eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)?;
-        let shared = Arc::new(Shared { state: AtomicU32::new(AWAKE), event });
+        let shared = Arc::new(Shared { state: AtomicU32::new(AWAKE), skips: AtomicU32::new(0), event });
         Ok(Self { shared, unread: AtomicBool::new(false) })
     }
 
     /// A waker for this sleeper.
     pub fn waker(&self) -> Waker {
         Waker { shared: self.shared.clone() }
+    }
+
+    /// Lets the next `count` items that can wait arrive without a wake-up. The timeout of the sleep bounds
+    /// their delay.
+    pub fn coalesce(&self, count: u32) {
+        self.shared.skips.store(count, Ordering::Relaxed);
     }
 
     /// Sleeps until a wake-up, until one of `descriptors` is readable, or until `timeout`. May return early.
@@ -371,5 +415,19 @@ mod tests {
         }
         drop(producer);
         assert_eq!(sum.join().unwrap(), COUNT * (COUNT - 1) / 2);
+    }
+
+    #[test]
+    fn a_coalescing_consumer_wakes_for_a_full_batch_or_an_urgent_item() {
+        let sleeper = Sleeper::new().expect("a descriptor");
+        let (mut producer, consumer) = ring(8, sleeper.waker());
+        let wakes = |can_wait| {
+            assert!(sleeper.arm(|| false));
+            producer.send((), can_wait);
+            rustix::io::read(sleeper.descriptor(), &mut [0u8; 8]).is_ok()
+        };
+        sleeper.coalesce(2);
+        assert_eq!([true, false, true, true, true].map(wakes), [false, true, false, true, true]);
+        assert_eq!(consumer.len(), 5);
     }
 }

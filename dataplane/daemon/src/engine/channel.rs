@@ -12,23 +12,29 @@ pub(super) struct Channel<C, E> {
     /// Commands that did not fit into the ring.
     overflow: VecDeque<C>,
     events: Consumer<E>,
+    needs_wake: bool,
 }
 
 impl<C, E> Channel<C, E> {
     pub(super) fn new(commands: Producer<C>, events: Consumer<E>) -> Self {
-        Self { commands, overflow: VecDeque::new(), events }
+        Self { commands, overflow: VecDeque::new(), events, needs_wake: false }
     }
 
+    /// Queues a command. The other thread wakes at the next [`Self::flush`], or when the channel is dropped.
     pub(super) fn send(&mut self, command: C) {
+        self.needs_wake = true;
         if !self.overflow.is_empty() {
             self.overflow.push_back(command);
-        } else if let Err(command) = self.commands.push(command) {
+        } else if let Err(command) = self.commands.push_without_waking(command) {
             self.overflow.push_back(command);
         }
     }
 
-    /// Moves overflowed commands into the ring, as far as they fit.
+    /// Wakes the other thread, and moves overflowed commands into the ring, as far as they fit.
     pub(super) fn flush(&mut self) {
+        if std::mem::take(&mut self.needs_wake) {
+            self.commands.waker().wake();
+        }
         while let Some(command) = self.overflow.pop_front() {
             if let Err(command) = self.commands.push(command) {
                 self.overflow.push_front(command);

@@ -32,6 +32,9 @@
 //! 3. Execute the planner's actions, and post queued reads for which a path and a buffer are free.
 //! 4. When due: announce new pieces, run the periodic checks, and publish job statuses.
 //!
+//! During a fast transfer the events of full pieces are coalesced, and each worker is woken once for all its
+//! new reads. Small pieces, failures and the inbox wake the engine at once.
+//!
 //! # Shutdown
 //!
 //! Jobs exist only in memory. A shutdown fails running jobs with `Cancelled`, finishes the tasks in progress,

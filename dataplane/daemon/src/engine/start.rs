@@ -7,6 +7,7 @@
 
 use std::io;
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 use std::thread::{Builder, JoinHandle};
 use std::time::Duration;
 
@@ -39,10 +40,11 @@ use crate::fabrics::{self, FabricOptions};
 use crate::metrics::Metrics;
 use crate::piece_cache::PieceCache;
 use crate::serve::StoreServe;
+use crate::sizing;
 use crate::topology::{self, Core};
 use crate::uploads::{UploadLimiter, UploadLimits};
 use crate::verifier_stats::BusyTime;
-use crate::verify::Verifier;
+use crate::verify::{Verifier, VerifierQueues};
 use crate::worker::Worker;
 use crate::worker_stats::WorkerStats;
 
@@ -91,6 +93,8 @@ pub struct DataPlaneOptions {
     pub hot_bytes: u64,
     /// Data streams to one peer.
     pub streams_per_peer: usize,
+    /// Whether a fast transfer may add streams, up to one for each worker.
+    pub adds_streams: bool,
     /// A peer that sends nothing for this long with reads outstanding is dropped.
     pub stall_timeout: Duration,
     /// Enabled fabrics, best first.
@@ -126,6 +130,7 @@ impl DataPlaneOptions {
             memory_bytes: config.dataplane.memory.0,
             hot_bytes: config.store.hot_memory.0,
             streams_per_peer: config.net.streams_per_peer.into(),
+            adds_streams: !config.explicit_keys.contains("net.streams_per_peer"),
             stall_timeout: Duration::from_millis(config.net.stall_timeout_ms),
             fabrics: FabricOptions::from_config(config),
             calibrate: config.net.fabrics == velo_config::Config::default().net.fabrics,
@@ -175,21 +180,30 @@ impl DataPlane {
         let metrics = shared.metrics.clone();
         let cores = topology::cores();
         let usable_cores = topology::usable_core_count(&cores);
-        let worker_count = options.workers.unwrap_or_else(|| topology::auto_workers(usable_cores)).max(1);
-        let verifier_count = options.verifiers.unwrap_or(usable_cores.min(8)).max(1);
+        let worker_count = options.workers.unwrap_or_else(|| sizing::workers(usable_cores)).max(1);
+        let verifier_count = options.verifiers.unwrap_or(sizing::verifiers(usable_cores)).max(1);
         let pool = Pool::new((options.memory_bytes / POOL_SHARE).clamp(8 * PIECE_BYTES, MAX_POOL_BYTES))?;
         let buffers = pool.capacity();
         *metrics.pool.lock() = Some(pool.clone());
+        metrics.gauges.dataplane_cores.store(usable_cores as u64, Relaxed);
+        // A verifier's share of the buffers, plus a margin for workers that choose it at the same moment.
+        let check_capacity = buffers / verifier_count + 64;
         let mut verifier_channels = Vec::new();
         let mut verifiers: Vec<_> = Vec::new();
         for _ in 0..verifier_count {
             let thread_sleeper = Sleeper::new()?;
-            let (checks, input) = ring(buffers + 64, thread_sleeper.waker());
+            let (checks, input) = ring(check_capacity, thread_sleeper.waker());
             let (verdicts, consumer) = ring(RING_CAPACITY, sleeper.waker());
             verifier_channels.push(Channel::new(checks, consumer));
             let busy = Arc::<BusyTime>::default();
             metrics.verifiers.write().push(busy.clone());
-            verifiers.push(Verifier { inputs: vec![input], verdicts, sleeper: thread_sleeper, busy });
+            verifiers.push(Verifier {
+                inputs: vec![input],
+                verdicts,
+                sleeper: thread_sleeper,
+                busy,
+                backlog: Arc::default(),
+            });
         }
         let encoder = Arc::new(Encoder::new(options.memory_bytes / CODED_SHARE, &cores, metrics.clone()));
         let serve = Arc::new(StoreServe {
@@ -201,12 +215,13 @@ impl DataPlane {
         });
         let (planned_workers, fabrics) =
             plan_workers(&options, worker_count, &cores, (&serve, &pool), &metrics)?;
-        let numa_nodes: Vec<_> = planned_workers.iter().map(|worker| worker.numa).collect();
+        let card_numa = topology::numa_node_of_cards("/sys/class/net".as_ref());
+        let numa_nodes: Vec<_> = planned_workers.iter().map(|worker| worker.numa.or(card_numa)).collect();
         let pins = topology::plan_pinning(options.pin, &numa_nodes, &cores, usable_cores);
         if let Err(reason) = &pins {
             tracing::info!("{reason}");
         }
-        let spin = usable_cores >= 2 * (planned_workers.len() + 1);
+        let spin = sizing::can_spin(usable_cores, planned_workers.len());
         let mut worker_channels = Vec::new();
         for (index, PlannedWorker { fabric, description, port, .. }) in
             planned_workers.into_iter().enumerate()
@@ -216,9 +231,9 @@ impl DataPlane {
             let (events, consumer) = ring(RING_CAPACITY, sleeper.waker());
             let mut to_verifiers = Vec::new();
             for verifier in &mut verifiers {
-                let (check_producer, check_consumer) = ring(buffers + 64, verifier.sleeper.waker());
+                let (check_producer, check_consumer) = ring(check_capacity, verifier.sleeper.waker());
                 verifier.inputs.push(check_consumer);
-                to_verifiers.push(check_producer);
+                to_verifiers.push((check_producer, verifier.backlog.clone()));
             }
             let stats = Arc::new(WorkerStats::new(&*fabric, description, port));
             metrics.workers.write().push(stats.clone());
@@ -227,7 +242,7 @@ impl DataPlane {
                 fabric,
                 commands: command_consumer,
                 events,
-                verifiers: to_verifiers,
+                verifiers: VerifierQueues(to_verifiers),
                 sleeper: thread_sleeper,
                 poll: options.poll,
                 spin,
@@ -238,23 +253,34 @@ impl DataPlane {
             let (metrics, poll) = (metrics.clone(), options.poll);
             threads.push(Builder::new().name(format!("velod-worker-{index}")).spawn(move || {
                 let _guard = AbortOnPanic;
+                metrics.thread_times.register_current();
                 let placement = pin_and_describe(core, &metrics);
                 let poll = if poll == Poll::Busy { "busy" } else { "adaptive" };
                 let _ = worker.stats.placement.set(format!("{placement}, poll {poll}"));
                 worker.run(|note| metrics.note(note));
             })?);
         }
+        // The first verifiers get most pieces, so they take the free cores of the card's node.
+        let card_cores = cores.iter().filter(|core| pins.is_ok() && Some(core.numa) == card_numa).count();
         for (index, verifier) in verifiers.into_iter().enumerate() {
             let metrics = metrics.clone();
-            threads.push(Builder::new().name(format!("velod-verify-{index}")).spawn(move || {
+            let run = move || {
                 let _guard = AbortOnPanic;
+                metrics.thread_times.register_current();
                 verifier.run(|note| metrics.note(note));
-            })?);
+            };
+            let numa = card_numa.filter(|_| index + worker_count < card_cores);
+            let builder = Builder::new().name(format!("velod-verify-{index}"));
+            threads.push(topology::on_numa_node(numa, &cores, || builder.spawn(run))?);
         }
 
         let limits = Limits {
             bytes_in_flight: buffers as u64 * PIECE_BYTES,
             rates: options.rates,
+            reads_per_source: Limits::default()
+                .reads_per_source
+                .max((worker_count * sizing::READS_PER_WORKER) as u32),
+            writers: verifier_count,
             ..Limits::default()
         };
         let mut seed = [0; 8];
@@ -265,7 +291,7 @@ impl DataPlane {
             let shared = shared.clone();
             move |result| shared.inbox.push(Input::StoreResult(Box::new(result)))
         };
-        let tasks = store_tasks::start(usable_cores.clamp(2, 4), &store, send.clone())?;
+        let tasks = store_tasks::start(sizing::store_threads(usable_cores), &store, send.clone())?;
         let copy_tasks = store_tasks::start(COPY_THREADS, &store, send)?;
         if let Some(rdma) = &fabrics.rdma {
             let shared = shared.clone();
@@ -291,9 +317,15 @@ impl DataPlane {
             coding: RequestPolicy::new(options.compress, &cores),
             encoder,
             timers: Timers::default(),
+            max_streams_per_peer: if options.adds_streams {
+                worker_count.min(sizing::MAX_WORKERS)
+            } else {
+                0
+            },
         };
         threads.push(Builder::new().name("velod-engine".into()).spawn(move || {
             let _guard = AbortOnPanic;
+            engine.shared.metrics.thread_times.register_current();
             engine.run()
         })?);
         Ok(RunningDataPlane { handle, threads })

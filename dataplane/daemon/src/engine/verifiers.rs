@@ -18,7 +18,6 @@ impl Verifiers {
     pub(super) fn submit(&mut self, check: Check) {
         if let Some(channel) = self.channels.iter_mut().min_by_key(|channel| channel.backlog_key()) {
             channel.send(check);
-            channel.flush();
             self.pending += 1;
         }
     }
@@ -32,8 +31,8 @@ impl Verifiers {
         self.pending = self.pending.saturating_sub(1);
     }
 
-    pub(super) fn is_busy(&self) -> bool {
-        self.pending > 0
+    pub(super) fn pending(&self) -> usize {
+        self.pending
     }
 
     /// Returns the mean number of unfinished checks of a verifier.

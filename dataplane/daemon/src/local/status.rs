@@ -27,6 +27,8 @@ pub(super) fn status(context: &Context) -> Status {
         ("store_scrub_bytes_total", store.scrub_bytes),
         ("store_reused_bytes_total", store.reused_bytes),
         ("store_shared_bytes_total", store.shared_bytes),
+        ("store_write_lock_microseconds_total", store.write_lock_us),
+        ("store_change_lock_microseconds_total", store.change_lock_us),
         ("store_scrub_damaged_total", store.scrub_damaged),
         ("store_scrub_passes_total", store.scrub_passes),
         ("session_accepted_total", sessions.accepted.load(Ordering::Relaxed)),

@@ -374,7 +374,7 @@ impl Path {
     /// Fills `chunk` with sealed records of the pending output, and returns their length.
     fn seal(&mut self, chunk: &mut [u8], context: &mut PollContext<'_>) -> Result<usize, PathError> {
         let Some(tls) = &mut self.tls else { return Ok(0) };
-        let mut end = 0;
+        let (mut end, mut payload_bytes) = (0, 0);
         for _ in 0..RECORDS_PER_CHUNK {
             end += tls.sealer.rekey_if_due(&mut chunk[end..]);
             let record = &mut chunk[end..end + MAX_PLAINTEXT_BYTES + OVERHEAD_BYTES];
@@ -393,8 +393,7 @@ impl Path {
                     NextOutput::Payload(served, range) => {
                         let count = (range.end - range.start) as usize;
                         copy_served(served, range.start, &mut buffer[..count]).map_err(PathError::Source)?;
-                        context.counters.payload_bytes_out += count as u64;
-                        context.serve.sent(self.peer, count as u64);
+                        payload_bytes += count as u64;
                         count
                     }
                 };
@@ -405,6 +404,11 @@ impl Path {
                 break;
             }
             end += tls.sealer.seal(record, filled);
+        }
+        // Once per chunk, because all workers share the peer's counters.
+        if payload_bytes > 0 {
+            context.counters.payload_bytes_out += payload_bytes;
+            context.serve.sent(self.peer, payload_bytes);
         }
         Ok(end)
     }

@@ -32,6 +32,11 @@ const ANNOUNCE_INTERVAL_US: u64 = 20_000;
 const TICK_US: u64 = 100_000;
 /// Minimum sleep timeout while there are no transfers.
 const IDLE_SLEEP_US: u64 = 10 * TICK_US;
+/// A wake-up costs more than the work for a piece. So a busy engine sleeps until events have come for 1/n of
+/// the pieces in flight. The others keep the workers and verifiers busy.
+const COALESCED_SHARE: usize = 4;
+/// Maximum delay of a coalesced event.
+const MAX_COALESCE_US: u64 = 10_000;
 
 pub(super) struct Engine {
     pub(super) transfers: Transfers,
@@ -44,12 +49,16 @@ pub(super) struct Engine {
     pub(super) coding: RequestPolicy,
     pub(super) encoder: Arc<Encoder>,
     pub(super) timers: Timers,
+    /// Limit for the TCP streams that are added under load.
+    pub(super) max_streams_per_peer: usize,
 }
 
 #[derive(Debug, Default)]
 pub(super) struct Timers {
     next_announcement: u64,
     next_tick: u64,
+    /// Events are coalesced until this time. Each verdict extends it.
+    coalesce_until: u64,
     /// The cause of the current wait and its start, while any job runs.
     wait: Option<(Wait, u64)>,
 }
@@ -83,6 +92,13 @@ impl Engine {
         if no_transfers && announce_at.is_none() && publish_at.is_none() {
             until = until.max(now + IDLE_SLEEP_US);
         }
+        let in_flight = self.transport.posted_reads() + self.verifiers.pending();
+        let batch = if now < self.timers.coalesce_until { in_flight / COALESCED_SHARE } else { 0 };
+        if batch > 0 {
+            // Announcements and statuses wait for the batch too.
+            until = self.swarm.next_deadline().unwrap_or(u64::MAX).min(self.timers.coalesce_until);
+        }
+        self.sleeper.coalesce(batch as u32);
         let timeout = Duration::from_micros(until.saturating_sub(now));
         let has_work =
             || !self.shared.inbox.is_empty() || self.transport.has_events() || self.verifiers.has_verdicts();
@@ -102,6 +118,7 @@ impl Engine {
             self.handle_worker_event(now, event);
         }
         for verdict in verdicts {
+            self.timers.coalesce_until = now + MAX_COALESCE_US;
             self.verifiers.check_finished();
             self.transfers.handle_verdict(now, &mut self.swarm, verdict);
         }
@@ -205,6 +222,7 @@ impl Engine {
             self.swarm.fail_read(now, tag, Failure::PathClosed);
         }
         self.transfers.tick(now, &mut self.swarm);
+        self.transport.scale_streams(self.max_streams_per_peer);
         self.transport.release_idle_memory();
         self.encoder.expire();
         self.update_gauges();
@@ -221,9 +239,9 @@ impl Engine {
     }
 
     fn current_wait(&self) -> Wait {
-        if self.transport.has_posted_reads() {
+        if self.transport.posted_reads() > 0 {
             Wait::Wire
-        } else if self.verifiers.is_busy() {
+        } else if self.verifiers.pending() > 0 {
             Wait::Verify
         } else if self.transfers.is_waiting_for_store() {
             Wait::Disk

@@ -128,6 +128,7 @@ impl Fixture {
             coding: crate::coding::RequestPolicy::new(false, &[]),
             encoder: Arc::new(crate::coding::Encoder::new(0, &[], shared.metrics.clone())),
             timers: Timers::default(),
+            max_streams_per_peer: 2,
         };
         Self { engine, handle: EngineHandle::new(shared), workers, recorded, store, _dir: dir }
     }

@@ -1,6 +1,7 @@
 //! [`Link`]: all paths to one peer, and the reads queued for them.
 
 use std::collections::{HashMap, VecDeque};
+use std::ops::Range;
 use std::sync::Arc;
 
 use velo_config::Fabric;
@@ -15,6 +16,11 @@ use crate::metrics::{Metrics, PeerCounters};
 const MAX_LINKS: usize = 16_384;
 /// Time for requested TCP streams to open.
 const STREAM_TIMEOUT_US: u64 = 2_000_000;
+/// Reads in flight on each TCP stream from which a peer gets more streams. The planner's window follows the
+/// rate, so only fast transfers reach it.
+const BUSY_STREAM_READS: usize = 16;
+/// A peer opens at most this many streams on request at a time.
+const MAX_NEW_STREAMS: usize = 16;
 
 pub(super) struct Link {
     pub(super) node: NodeId,
@@ -23,6 +29,8 @@ pub(super) struct Link {
     /// Reads that wait for a path or a buffer.
     pub(super) queue: VecDeque<Tag>,
     pub(super) streams_requested_at: Option<u64>,
+    /// The numbers of streams at which additional ones are still being opened.
+    opening_streams: Range<usize>,
     /// The only fabric to read over, and its rank. Set during a speed test.
     pub(super) forced_fabric: Option<(Fabric, u8)>,
     /// The rank of TCP, while the calibration prefers TCP to the configured order.
@@ -82,6 +90,19 @@ impl Link {
 
     pub(super) fn count_paths(&self, rank: u8) -> usize {
         self.paths.iter().filter(|path| path.rank == rank).count()
+    }
+
+    /// Returns the number of streams to add so that more workers share the load. The caller opens them.
+    pub(super) fn plan_more_streams(&mut self, tcp_rank: u8, max_streams: usize) -> Option<usize> {
+        let streams = self.paths.iter().filter(|path| path.rank == tcp_rank);
+        let reads: usize = streams.map(|path| path.outstanding_reads as usize).sum();
+        let count = self.count_paths(tcp_rank);
+        if reads > 0 && self.opening_streams.contains(&count) {
+            return None;
+        }
+        self.opening_streams =
+            count..(reads / BUSY_STREAM_READS).min(max_streams).min(count + MAX_NEW_STREAMS);
+        Some(self.opening_streams.len()).filter(|missing| *missing > 0)
     }
 
     pub(super) fn has_posted_reads(&self) -> bool {
@@ -170,6 +191,7 @@ impl Links {
             fabrics: PeerFabrics::default(),
             queue: VecDeque::new(),
             streams_requested_at: None,
+            opening_streams: 0..0,
             forced_fabric: None,
             calibrated_rank: None,
             counters: self.metrics.peer(&node),
@@ -182,5 +204,27 @@ impl Links {
 
     pub(super) fn iter_mut(&mut self) -> impl Iterator<Item = &mut Link> {
         self.links.values_mut()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn busy_streams_multiply_up_to_the_limit() {
+        let mut links = Links::new(Arc::default());
+        let link = links.get_or_insert(NodeId::from_bytes([1; 32]));
+        let mut plan = |streams, outstanding_reads| {
+            link.paths = (0..streams)
+                .map(|id| Path { outstanding_reads, ..Path::new(0, id, Fabric::Tcp, 1) })
+                .collect();
+            link.plan_more_streams(1, 20)
+        };
+        assert_eq!(plan(4, 10), None);
+        assert_eq!(plan(4, 64), Some(12));
+        assert_eq!(plan(9, 64), None, "the others are still opening");
+        assert_eq!(plan(16, 64), Some(4));
+        assert_eq!(plan(20, 64), None);
     }
 }

@@ -193,8 +193,8 @@ impl Transport {
         self.release_slot(path);
     }
 
-    pub(super) fn has_posted_reads(&self) -> bool {
-        self.posted_reads > 0
+    pub(super) fn posted_reads(&self) -> usize {
+        self.posted_reads
     }
 
     /// Removes and returns the queued reads of peers to which no path opened in time.
@@ -302,6 +302,18 @@ impl Transport {
                     // The failed port may have caused these backoffs.
                     self.links.iter_mut().for_each(|link| link.fabrics.reset_backoff(now, Fabric::Rdma));
                 }
+            }
+        }
+    }
+
+    /// Opens more TCP streams to the peers whose streams are busy, up to `max_streams` each.
+    pub(super) fn scale_streams(&mut self, max_streams: usize) {
+        if self.posted_reads == 0 {
+            return;
+        }
+        for link in self.links.iter_mut().filter(|link| link.is_up()) {
+            if let Some(count) = link.plan_more_streams(self.connector.local.tcp_rank, max_streams) {
+                self.sessions.open_streams(link.node, count);
             }
         }
     }
