@@ -37,6 +37,7 @@
 //! | `GET /v1/clocks` | → [`ClocksView`] |
 //! | `GET /v1/network` | → [`NetworkView`] |
 //! | `POST /v1/trial` | [`SpeedTestRequest`] → [`SpeedTestReply`] |
+//! | `GET /v1/usage/{node}` | [`ceiling::Usage`] |
 //! | `POST /v1/drain` | [`Drain`] → [`Drain`] |
 //! | `POST /v1/origin/put` | [`OriginPut`] → [`OriginPutReply`] |
 //! | `GET /v1/rollouts`, `GET /v1/rollouts/NAME` | → `[`[`RolloutPolicyView`]`]`, [`RolloutView`] |
@@ -60,6 +61,7 @@
 
 #![forbid(unsafe_code)]
 
+pub mod ceiling;
 pub mod client;
 mod cluster;
 mod error;

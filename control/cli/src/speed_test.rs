@@ -5,8 +5,9 @@ use std::net::SocketAddr;
 use std::os::fd::AsFd as _;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context as _, bail};
+use anyhow::{Context as _, bail, ensure};
 use rustix::fs::{MemfdFlags, memfd_create};
+use velo_api::ceiling::{Ceiling, Usage, Workload};
 use velo_api::{PeerView, SpeedTestReply, SpeedTestRequest};
 use velo_config::Fabric;
 use velo_object::{BlobId, NodeId, ObjectId, ObjectKind};
@@ -20,6 +21,9 @@ use crate::node::Node;
 /// Size of the first transfer, which establishes connections and probes the fabrics.
 const WARM_UP_BYTES: u64 = 32 << 20;
 const MAX_TEST_BYTES: u64 = 2 << 30;
+/// A large test consists of several files, like a model, because the writes to one file are serial.
+const MAX_FILES: u64 = 32;
+const MIN_FILE_BYTES: u64 = 16 << 20;
 
 /// Time after which a transfer that is waiting or has received nothing fails.
 const START_TIMEOUT: Duration = Duration::from_secs(10);
@@ -32,6 +36,10 @@ pub struct Throughput {
     pub fabric: String,
     /// Address of the peer.
     pub address: SocketAddr,
+    pub files: u32,
+    pub receiver: Ceiling,
+    /// `None` if the peer does not report its usage.
+    pub sender: Option<Ceiling>,
 }
 
 /// A speed test with one peer.
@@ -85,15 +93,22 @@ impl SpeedTest {
         reply.blobs.iter().map(|id| Ok(id.parse::<ObjectId>()?.blob)).collect()
     }
 
-    /// Receives and discards a blob. Returns the elapsed time.
-    fn receive(&mut self, blob: BlobId, size_bytes: u64) -> anyhow::Result<Duration> {
-        let memory =
-            memfd_create("velo-trial", MemfdFlags::CLOEXEC).context("cannot allocate memory for the test")?;
+    /// Returns the usage of the peer, unless its release has none or the request fails.
+    fn peer_usage(&self) -> Option<Usage> {
+        let is_supported = !self.peer.version.starts_with("0.14.");
+        is_supported.then(|| self.control.get(&format!("/v1/usage/{}", self.peer.node), &[]))?.ok()
+    }
+
+    /// Receives and discards blobs of `size_bytes` each. Returns the elapsed time.
+    fn receive(&mut self, blobs: &[BlobId], size_bytes: u64) -> anyhow::Result<Duration> {
+        let files: Result<Vec<_>, _> =
+            blobs.iter().map(|_| memfd_create("velo-trial", MemfdFlags::CLOEXEC)).collect();
+        let files = files.context("cannot allocate memory for the test")?;
         let pull = Pull {
-            roots: vec![ObjectId { kind: ObjectKind::Blob, blob }],
+            roots: blobs.iter().map(|&blob| ObjectId { kind: ObjectKind::Blob, blob }).collect(),
             sources: vec![self.id],
-            sinks: vec![(blob, memory.as_fd())],
-            sizes: vec![Some(size_bytes)],
+            sinks: blobs.iter().zip(&files).map(|(blob, file)| (*blob, file.as_fd())).collect(),
+            sizes: vec![Some(size_bytes); blobs.len()],
             ..Pull::default()
         };
         let started = Instant::now();
@@ -119,11 +134,19 @@ impl SpeedTest {
         bail!("velod did not report the end of job {job}")
     }
 
-    /// Measures the transfer of one blob of this size.
+    /// Measures a transfer of this size.
     pub fn throughput(&mut self, size_bytes: u64) -> anyhow::Result<Throughput> {
-        let blobs = self.generate_blobs(1, size_bytes)?;
-        let blob = *blobs.first().context("the other node created no test data")?;
-        let elapsed = self.receive(blob, size_bytes)?;
+        let max_files = (size_bytes / MIN_FILE_BYTES).min(MAX_FILES) as u32;
+        let files = (1..=max_files).rfind(|files| size_bytes.is_multiple_of(u64::from(*files))).unwrap_or(1);
+        let file_bytes = size_bytes / u64::from(files);
+        let blobs = self.generate_blobs(files, file_bytes)?;
+        ensure!(blobs.len() == files as usize, "the other node did not create the test data");
+        let (peer_before, before) = (self.peer_usage(), Usage::from_status(self.velod.status()?));
+        let elapsed = self.receive(&blobs, file_bytes)?;
+        let workload = Workload { bytes: size_bytes, files, seconds: elapsed.as_secs_f64() };
+        let receiver = Ceiling::new(&before, &Usage::from_status(self.velod.status()?), workload);
+        let sender =
+            peer_before.and_then(|before| Some(Ceiling::new(&before, &self.peer_usage()?, workload)));
         let peers: Vec<PeerView> = self.control.get("/v1/peers", &[])?;
         let fabric = peers.into_iter().find(|peer| peer.node == self.peer.node).and_then(|peer| peer.fabric);
         let address = self.peer.addresses.iter().find_map(|address| address.parse().ok());
@@ -132,13 +155,20 @@ impl SpeedTest {
             bytes: size_bytes,
             fabric: fabric.unwrap_or_else(|| "tcp".to_owned()),
             address: address.context("the other node has no address")?,
+            files,
+            receiver,
+            sender,
         })
     }
 
     /// Measures a transfer that is sized to take about two seconds.
     pub fn throughput_for_two_seconds(&mut self) -> anyhow::Result<Throughput> {
         let first = self.throughput(WARM_UP_BYTES)?;
-        self.throughput(((first.bytes_per_s * 2.0) as u64).clamp(WARM_UP_BYTES / 2, MAX_TEST_BYTES))
+        self.throughput(
+            ((first.bytes_per_s * 2.0) as u64)
+                .next_multiple_of(MIN_FILE_BYTES)
+                .clamp(WARM_UP_BYTES / 2, MAX_TEST_BYTES),
+        )
     }
 
     /// Fetches small blobs sequentially, and returns the sorted times from request to verification.
@@ -151,7 +181,7 @@ impl SpeedTest {
         let mut elapsed = Vec::with_capacity(count as usize);
         for blob in self.generate_blobs(count, size_bytes)? {
             interrupt.check()?;
-            elapsed.push(self.receive(blob, size_bytes)?);
+            elapsed.push(self.receive(&[blob], size_bytes)?);
         }
         elapsed.sort();
         Ok(elapsed)

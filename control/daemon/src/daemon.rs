@@ -48,19 +48,17 @@ const SHUTDOWN_GRACE: Duration = Duration::from_secs(2);
 /// Capacity of the queue for gossip messages about popular content.
 const HINT_QUEUE_CAPACITY: usize = 1024;
 
-/// Worker threads of the Tokio runtime.
-const WORKERS: usize = 2;
-
 /// Runs velo-control until SIGTERM or SIGINT.
 ///
 /// # Errors
 /// The node has no identity, a port is in use, or the configuration is invalid.
 pub fn run(config: Config) -> anyhow::Result<()> {
     velo_config::logging::start("velo-control", &config.log).map_err(anyhow::Error::msg)?;
-    velo_files::memory::limit_heap_retention(WORKERS);
+    let workers = crate::host::runtime_workers();
+    velo_files::memory::limit_heap_retention(workers);
     let runtime = tokio::runtime::Builder::new_multi_thread()
-        .worker_threads(WORKERS)
-        .max_blocking_threads(32)
+        .worker_threads(workers)
+        .max_blocking_threads(crate::host::scaled(32))
         .thread_name("control")
         .enable_all()
         .build()?;

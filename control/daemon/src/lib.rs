@@ -12,6 +12,7 @@ mod directory;
 mod endpoint;
 mod etcd;
 mod git_http;
+mod host;
 mod http;
 mod hub;
 mod imports;

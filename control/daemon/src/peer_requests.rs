@@ -223,6 +223,7 @@ impl Services {
                 Ok(PeerResponse::Paths(survey_members(&self.cluster, &nodes).await))
             }
             PeerRequest::Clock => Ok(PeerResponse::Clock(now_ms())),
+            PeerRequest::Usage => self.speed_tests.own_usage().await,
             PeerRequest::TestContent { count, size_bytes } => {
                 self.speed_tests.make_test_content(count, size_bytes).await.map(PeerResponse::TestContent)
             }

@@ -165,6 +165,8 @@ pub enum PeerRequest {
     Mirror(MirrorRequest),
     /// Carries gossip, or measures the network. Since 0.15.0.
     Network(NetworkRequest),
+    /// Requests the processor and lock times of the data plane. [`PeerResponse::Usage`].
+    Usage,
 }
 
 /// A summary of a node's replicated state.
@@ -341,6 +343,8 @@ pub enum PeerResponse {
     Mirror(MirrorResponse),
     /// The path to each member of a survey.
     Paths(Vec<PathReport>),
+    /// Values of metrics, by name.
+    Usage(Vec<(String, u64)>),
 }
 
 /// A message that cannot be decoded.
@@ -412,6 +416,7 @@ impl PeerRequest {
             | Self::Announce(_)
             | Self::FindPrefix(_)
             | Self::Clock
+            | Self::Usage
             | Self::Mapped(_)
             | Self::Repository(_)
             | Self::Hub(_)

@@ -37,6 +37,13 @@ fn a_transfer_is_explained_and_measured() {
         let measured =
             cluster.nodes[1].json(&["bench", "--peer", &peer, "--fabric", fabric, "--size", "64MiB"]);
         assert_eq!(measured["fabric"], fabric);
+        assert_eq!(measured["files"], 4);
+        for side in ["sender", "receiver"] {
+            assert!(seconds(&measured[side]["stages"][0]["seconds_per_gb"]) > 0.0, "{measured}");
+            assert!(measured[side]["cores_for_gbit_per_s"]["100"].as_u64() > Some(0), "{measured}");
+        }
+        assert!(seconds(&measured["receiver"]["write_lock_seconds_per_gb"]) > 0.0, "{measured}");
+        assert_ne!(measured["limit"]["resource"], "unknown");
         wait_until(&format!("64 MiB are counted for {fabric}"), || received() - before >= 64 << 20);
     }
     let refused = cluster.nodes[1].run(&["bench", "--peer", &peer, "--fabric", "xdp"]);

@@ -3,12 +3,13 @@
 use std::time::Duration;
 
 use serde_json::json;
+use velo_api::ceiling::{Ceiling, LINKS_GBIT_PER_S};
 use velo_config::{Bytes, Fabric};
 
 use crate::interrupt::Interrupt;
 use crate::node::Node;
 use crate::output;
-use crate::speed_test::SpeedTest;
+use crate::speed_test::{SpeedTest, Throughput};
 
 const LATENCY_SAMPLES: u32 = 200;
 const SMALL_BYTES: u64 = 4096;
@@ -47,24 +48,81 @@ impl Bench {
             ("p99", percentile(0.99)),
             ("max", percentile(1.0)),
         ];
+        let (side, resource) = limit(&throughput);
         let result = json!({
             "ok": true,
             "peer": self.peer,
             "fabric": throughput.fabric,
             "bytes": throughput.bytes,
             "bytes_per_s": throughput.bytes_per_s as u64,
+            "files": throughput.files,
+            "sender": throughput.sender,
+            "receiver": throughput.receiver,
+            "limit": {"side": side, "resource": resource},
             "small_bytes": SMALL_BYTES,
             "latency_ms": percentiles.map(|(name, elapsed)| (name, ms(elapsed))).into_iter().collect::<std::collections::BTreeMap<_, _>>(),
         });
         node.output.result(&result, || {
             let percentiles = percentiles.map(|(name, elapsed)| format!("{name} {:.2} ms", ms(elapsed))).join(", ");
             format!(
-                "{}/s ({:.2} Gbit/s) over {}, measured with {}\nlatency of a 4 KiB file, {LATENCY_SAMPLES} transfers: {percentiles}",
+                "{}/s ({:.2} Gbit/s) over {}, measured with {}\nlatency of a 4 KiB file, {LATENCY_SAMPLES} transfers: {percentiles}\n\n{}\n\nlimit: {}",
                 output::bytes(throughput.bytes_per_s as u64),
                 throughput.bytes_per_s * 8.0 / 1e9,
                 throughput.fabric,
                 output::bytes(throughput.bytes),
+                sizing_table(&throughput).trim_end(),
+                describe_limit(side, resource),
             )
         })
     }
+}
+
+/// Returns the side and the resource that limited a transfer.
+fn limit(throughput: &Throughput) -> (Option<&'static str>, &'static str) {
+    match (throughput.receiver.limit, throughput.sender.as_ref().map(|sender| sender.limit)) {
+        (Some(resource), _) => (Some("receiver"), resource),
+        (None, Some(Some(resource))) => (Some("sender"), resource),
+        (None, Some(None)) => (None, "network"),
+        (None, None) => (None, "unknown"),
+    }
+}
+
+fn describe_limit(side: Option<&str>, resource: &str) -> String {
+    let remedy = match resource {
+        "network" => {
+            return "the network, the sender's disk or `net.limits`; both nodes had time to spare".into();
+        }
+        "unknown" => return "the network or the sender, which does not report its load".into(),
+        "cores" => "give velod more cores, or stop other programs there",
+        "workers" => "raise `dataplane.workers` or `fabric.udp.workers` on both nodes",
+        "verifiers" => "raise `dataplane.verify_threads` there",
+        "lock of each file" => "a larger --size uses more files",
+        _ => "more cores would not help",
+    };
+    format!("the {resource} on the {}; {remedy}", side.unwrap_or_default())
+}
+
+fn sizing_table(throughput: &Throughput) -> String {
+    let sides = [throughput.sender.as_ref(), Some(&throughput.receiver)];
+    let row = |name: String, kind: &str, cell: &dyn Fn(&Ceiling) -> String| {
+        let [sender, receiver] = sides.map(|side| side.map_or("-".into(), cell));
+        vec![name, kind.to_owned(), sender, receiver]
+    };
+    let mut rows = Vec::new();
+    for (index, stage) in throughput.receiver.stages.iter().enumerate() {
+        let kind = if stage.serial { "serial" } else { "parallel" };
+        rows.push(row(format!("{}, s/GB", stage.name), kind, &|side| {
+            format!("{:.3}", side.stages[index].seconds_per_gb)
+        }));
+    }
+    rows.push(row("serial ceiling, Gbit/s".into(), "computed", &|side| {
+        side.max_gbit_per_s.map_or("-".into(), |rate| format!("{rate:.0}"))
+    }));
+    for link in LINKS_GBIT_PER_S {
+        rows.push(row(format!("cores for {link} Gbit/s"), "computed", &|side| {
+            side.cores_for_gbit_per_s[&link].to_string()
+        }));
+    }
+    rows.push(row("cores available".into(), "", &|side| side.cores.to_string()));
+    output::table(&["STAGE", "KIND", "SENDER", "RECEIVER"], &[2, 3], &rows)
 }

@@ -377,6 +377,15 @@ pub(super) async fn clocks(State(app): State<App>) -> Json<ClocksView> {
     Json(app.services.speed_tests.clocks().await)
 }
 
+pub(super) async fn usage(
+    State(app): State<App>,
+    path: Result<Path<String>, PathRejection>,
+) -> JsonResult<ceiling::Usage> {
+    let node = find_member(&app.services, &path?)?;
+    let result = app.services.speed_tests.request_usage(node).await;
+    result.map(Json).map_err(|error| ApiError::new(StatusCode::BAD_GATEWAY, "unreachable", error))
+}
+
 pub(super) async fn speed_test(
     State(app): State<App>,
     Body(request): Body<SpeedTestRequest>,

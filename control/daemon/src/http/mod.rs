@@ -129,6 +129,7 @@ pub(crate) fn router(services: Arc<Services>, token: &str, addresses: Addresses,
         .route("/v1/drain", post(api::drain))
         .route("/v1/clocks", get(api::clocks))
         .route("/v1/network", get(cluster::network))
+        .route("/v1/usage/{node}", get(api::usage))
         .route("/v1/trial", post(api::speed_test))
         .route("/v1/live", get(page::live))
         .route("/", get(page::html))

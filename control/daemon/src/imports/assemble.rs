@@ -217,7 +217,7 @@ impl Assembler {
             async move { this.fetch_segment(&segment, token.as_deref(), &done_bytes).await }
         });
         let prefetch_count = if self.cluster.reachable_members().is_empty() {
-            SINGLE_NODE_PREFETCH
+            crate::host::scaled(SINGLE_NODE_PREFETCH)
         } else {
             READ_AHEAD_SEGMENTS
         };

@@ -90,7 +90,7 @@ impl Downloader {
             mappings,
             cross_checker,
             downloads: Mutex::default(),
-            buffer_permits: Semaphore::new((READ_BYTES >> 10) as usize),
+            buffer_permits: Semaphore::new(crate::host::scaled((READ_BYTES >> 10) as usize)),
         })
     }
 

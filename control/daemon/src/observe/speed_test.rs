@@ -14,6 +14,7 @@ use crate::cluster::Cluster;
 use crate::now_ms;
 use crate::peers::{PeerError, Peers, QUERY_TIMEOUT};
 use crate::velod::Velod;
+use velo_api::ceiling::Usage;
 use velo_api::{ClockView, ClocksView, SpeedTestReply, SpeedTestRequest};
 
 /// Timeout for creating the test content.
@@ -100,6 +101,20 @@ impl SpeedTests {
                 node: node.to_hex(),
                 blobs: blobs.iter().map(ToString::to_string).collect(),
             }),
+            _ => Err(PeerError::Unexpected(node)),
+        }
+    }
+
+    /// Responds with the processor and lock times of this node.
+    pub(crate) async fn own_usage(&self) -> Result<PeerResponse, String> {
+        let status = self.velod.status().await.map_err(|error| error.to_string())?;
+        Ok(PeerResponse::Usage(Usage::from_status(status).metrics.into_iter().collect()))
+    }
+
+    /// Requests the processor and lock times of a member. Release 0.14.0 refuses this.
+    pub(crate) async fn request_usage(&self, node: NodeId) -> Result<Usage, PeerError> {
+        match self.peers.request(node, &PeerRequest::Usage, QUERY_TIMEOUT).await? {
+            PeerResponse::Usage(metrics) => Ok(Usage { metrics: metrics.into_iter().collect() }),
             _ => Err(PeerError::Unexpected(node)),
         }
     }

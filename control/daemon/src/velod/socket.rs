@@ -52,7 +52,8 @@ struct Limits {
 
 impl Limits {
     fn new() -> Self {
-        let [ordinary, waits, ingests] = [MAX_REQUESTS, MAX_WAITS, MAX_INGESTS].map(Semaphore::new);
+        let [ordinary, waits, ingests] =
+            [MAX_REQUESTS, MAX_WAITS, crate::host::scaled(MAX_INGESTS)].map(Semaphore::new);
         Self { ordinary, waits, ingests }
     }
 

@@ -24,6 +24,7 @@ use velo_proto::backoff::Backoff;
 
 use self::upload::{Target, Uploads};
 use crate::bounded::BoundedCache;
+use crate::host;
 use crate::remote::{
     self, Bucket, HttpFile, Limit, ObjectStores, Remote, RemoteError, STALL_TIMEOUT, VersionCheck,
     redact_url, with_retries,
@@ -203,7 +204,7 @@ impl Origin {
             limit: Arc::clone(&stores.limit),
             shared_reads: Mutex::default(),
             backoffs: Mutex::default(),
-            read_permits: Semaphore::new(MAX_READS),
+            read_permits: Semaphore::new(host::scaled(MAX_READS)),
             uploads: Uploads::default(),
         })
     }
@@ -307,7 +308,7 @@ impl Origin {
             let parts = parts(root.blob, read(velod, root.blob, MAX_TABLE_BYTES).await?)?;
             let mut puts = futures_util::stream::iter(parts)
                 .map(|part| self.put_blob(velod, part))
-                .buffer_unordered(CONCURRENT_BLOBS);
+                .buffer_unordered(host::scaled(CONCURRENT_BLOBS));
             while let Some(put) = puts.try_next().await? {
                 totals.add(put);
             }
@@ -351,7 +352,7 @@ impl Origin {
                 let fetched = self.fetch_blob(velod, blob, &read_bytes).await;
                 (blob, fetched, read_bytes.into_inner())
             })
-            .buffer_unordered(CONCURRENT_BLOBS);
+            .buffer_unordered(host::scaled(CONCURRENT_BLOBS));
         while let Some((blob, read, read_bytes)) = reads.next().await {
             fetched.read_bytes += read_bytes;
             match read {
