@@ -4,6 +4,7 @@
 //! `benches/results/AREA.md`. The exit status is 1 if a row misses its threshold.
 #![deny(unsafe_code)]
 
+mod ceiling;
 mod chart;
 mod containers;
 mod fabrics;
@@ -24,6 +25,7 @@ mod timing;
 mod tools;
 mod transfer;
 mod vm;
+mod volume;
 mod warm_memory;
 mod weights;
 
@@ -35,6 +37,8 @@ use report::Report;
 enum Area {
     /// File transfers between nodes on loopback, compared with cp, nginx + curl, rsync, sendme and rqbit.
     Transfer,
+    /// Processor and lock time of each stage of a transfer, and the computed rate and cores of a large host.
+    Ceiling,
     /// A million files, 100,000 names, a sparse image of 100 GiB, and the memory of an idle node.
     Scale,
     /// XOR, scans and checksums, compared with memcpy and the memory bandwidth.
@@ -74,6 +78,7 @@ impl Area {
     fn measure(self) -> (&'static str, bool, Measure) {
         match self {
             Self::Transfer => ("transfer", false, transfer::measure),
+            Self::Ceiling => ("ceiling", false, ceiling::measure),
             Self::Scale => ("scale", false, scale::measure),
             Self::Kernels => ("kernels", true, kernels::measure),
             Self::Fabrics => ("fabrics", true, fabrics::measure),

@@ -10,25 +10,25 @@ use crate::tools;
 
 /// A kind of file system.
 #[derive(Clone, Copy)]
-pub(super) struct Kind {
-    pub(super) name: &'static str,
+pub(crate) struct Kind {
+    pub(crate) name: &'static str,
     /// Magic number that `statfs` reports.
     magic: u32,
     mkfs: &'static str,
 }
 
-pub(super) const EXT4: Kind = Kind { name: "ext4", magic: 0xEF53, mkfs: "mkfs.ext4" };
+pub(crate) const EXT4: Kind = Kind { name: "ext4", magic: 0xEF53, mkfs: "mkfs.ext4" };
 /// `mkfs.xfs` enables reflinks by default.
-pub(super) const XFS: Kind = Kind { name: "XFS", magic: 0x5846_5342, mkfs: "mkfs.xfs" };
+pub(crate) const XFS: Kind = Kind { name: "XFS", magic: 0x5846_5342, mkfs: "mkfs.xfs" };
 
 /// A temporary directory. If its file system is of another kind, a new one is mounted from a loop device.
-pub(super) struct Volume {
+pub(crate) struct Volume {
     folder: tempfile::TempDir,
     mounted: Option<PathBuf>,
 }
 
 impl Volume {
-    pub(super) fn new(kind: Kind, bytes: u64) -> anyhow::Result<Self> {
+    pub(crate) fn new(kind: Kind, bytes: u64) -> anyhow::Result<Self> {
         let folder = tempfile::Builder::new().prefix("velo-bench-").tempdir()?;
         if rustix::fs::statfs(folder.path())?.f_type as u32 == kind.magic {
             return Ok(Self { folder, mounted: None });
@@ -49,12 +49,12 @@ impl Volume {
         Ok(volume)
     }
 
-    pub(super) fn path(&self) -> &Path {
+    pub(crate) fn path(&self) -> &Path {
         self.mounted.as_deref().unwrap_or(self.folder.path())
     }
 
     /// Writes everything to the disk, and returns the bytes that are in use there.
-    pub(super) fn settle(&self) -> anyhow::Result<u64> {
+    pub(crate) fn settle(&self) -> anyhow::Result<u64> {
         rustix::fs::syncfs(File::open(self.path())?)?;
         let system = rustix::fs::statvfs(self.path())?;
         Ok((system.f_blocks - system.f_bfree) * system.f_frsize)

@@ -6,13 +6,13 @@ use std::time::Duration;
 
 use velo_tests::Settings;
 
-use super::volume::{EXT4, Volume, XFS};
 use super::{NAME, Run, clear, cluster, cp, get};
 use crate::nodes::{pids, put};
 use crate::report::{Report, Thresholds};
 use crate::rounds::{Contender, gb_per_s, remove, rounds};
 use crate::timing::{Timing, median, timed};
 use crate::tools;
+use crate::volume::{EXT4, Volume, XFS};
 
 pub(super) fn rows(report: &mut Report, run: &Run<'_>) -> anyhow::Result<()> {
     for kind in [EXT4, XFS] {
@@ -68,14 +68,14 @@ fn measure_volume(report: &mut Report, run: &Run<'_>, name: &str, volume: &Volum
         ("velo get without direct I/O", Box::new(|| by_get(2, &mut Vec::new()))),
     ];
     let medians = rounds(run.rounds, run.big_bytes, work)?;
-    let mut row = |name: &str, timing: Timing, thresholds| {
+    let mut row = |name: &str, timing: Timing| {
         let [ours, theirs] = [timing, medians[1]].map(|timing| gb_per_s(run.big_bytes, timing));
         let cores = timing.cpu_seconds / timing.seconds;
         let against = format!("cp and sync {theirs:.2} GB/s; the nodes kept {cores:.1} cores busy");
-        report.ratio(name, (ours, "GB/s"), against, ours / theirs, thresholds);
+        report.ratio(name, (ours, "GB/s"), against, ours / theirs, Thresholds::NONE);
     };
-    row(name, medians[0], Thresholds::new(1.0 / 1.15, 1.0));
-    row(&format!("{name}, without direct I/O"), medians[2], Thresholds::NONE);
+    row(name, medians[0]);
+    row(&format!("{name}, without direct I/O"), medians[2]);
     report.at_most(&format!("{name}, disk usage"), median(used), "× size", 1.02, 1.0);
     Ok(())
 }

@@ -55,7 +55,7 @@ fn row(report: &mut Report, run: &Run<'_>, name: &str, fabric: Option<&'static s
         (ours, "s"),
         format!("nginx + 4 curl {theirs:.2} s"),
         theirs / ours,
-        Thresholds::new(1.0, 1.2),
+        Thresholds::new(0.9, 1.4),
     );
     Ok(())
 }

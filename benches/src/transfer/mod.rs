@@ -5,10 +5,10 @@
 
 mod disks;
 mod fan_out;
+mod first_get;
 mod one_to_one;
 mod put;
 mod small_files;
-mod volume;
 
 use std::path::Path;
 use std::process::Command;
@@ -51,6 +51,7 @@ pub fn measure(report: &mut Report, quick: bool) -> anyhow::Result<()> {
 
     put::rows(report, &run)?;
     one_to_one::rows(report, &run)?;
+    first_get::rows(report, &run)?;
     disks::rows(report, &run)?;
     small_files::row(report, &run)?;
     fan_out::rows(report, &run)
