@@ -1,8 +1,8 @@
 //! Estimates this node's total download rate and the latency of seeds, and derives the budget for outstanding
 //! bytes.
 
-/// A transfer reads one more blob at a time for each multiple of this rate. It is well below the write rate of
-/// one file, and above the rate of a rotating disk, which needs sequential access.
+/// A transfer reads one more blob at a time for each multiple of this rate. It is well below the write rate
+/// of one file, and above the rate of a rotating disk, which needs sequential access.
 const BYTES_PER_S_PER_BLOB: u64 = 500_000_000;
 const SAMPLE_US: u64 = 250_000;
 /// The budget covers this many seconds at the current rate. Further requests would only queue at uplinks that

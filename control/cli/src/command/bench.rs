@@ -93,7 +93,7 @@ fn describe_limit(side: Option<&str>, resource: &str) -> String {
             return "the network, the sender's disk or `net.limits`; both nodes had time to spare".into();
         }
         "unknown" => return "the network or the sender, which does not report its load".into(),
-        "cores" => "give velod more cores, or stop other programs there",
+        "cores" => "free or add cores there. Waiting for cores also inflates the times of locks",
         "workers" => "raise `dataplane.workers` or `fabric.udp.workers` on both nodes",
         "verifiers" => "raise `dataplane.verify_threads` there",
         "lock of each file" => "a larger --size uses more files",

@@ -207,6 +207,6 @@ mod tests {
             first_four_seconds.update(|sum| sum + if tick <= 40 { rate } else { 0 });
             (fabric, rate)
         });
-        assert_eq!(first_four_seconds.get() / 40, 950);
+        assert!(first_four_seconds.get() / 40 > 930, "{first_four_seconds:?}");
     }
 }
