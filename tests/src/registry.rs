@@ -109,7 +109,8 @@ impl Registry {
             });
             let (path, mut command) = (self.dir.path().join("config.yml"), Command::new(&self.program));
             fs::write(&path, config.to_string()).expect("written");
-            command.arg("serve").arg(path);
+            // The registry takes each variable `REGISTRY_*` for a setting.
+            command.env_clear().arg("serve").arg(path);
             command
         });
         *self.link.target.lock() = Some(self.service.insert(service).address);
@@ -214,7 +215,9 @@ pub fn skopeo(home: &Path, image: &str) -> Command {
     command.env_clear().envs(std::env::var_os("PATH").map(|path| ("PATH", path)));
     command.env("HOME", home).env("XDG_RUNTIME_DIR", home).stdin(Stdio::null());
     command.args(["--insecure-policy", "copy", "--quiet", "--all", "--src-tls-verify=false"]);
-    command.arg(format!("docker://{image}")).arg(format!("dir:{}/image", home.display()));
+    // With this kind of destination it fetches layers concurrently, as podman and containerd do.
+    command.arg("--dest-oci-accept-uncompressed-layers");
+    command.arg(format!("docker://{image}")).arg(format!("oci:{}/image", home.display()));
     command
 }
 
