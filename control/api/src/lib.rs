@@ -34,6 +34,7 @@
 //! | `POST /v1/warm` | [`WarmRequest`] → [`WarmView`]: fetches content to several nodes |
 //! | `GET /v1/warm/N`, `DELETE /v1/warm/N` | → [`WarmView`] |
 //! | `GET /v1/live` | server-sent events; see [`LiveSnapshot`] |
+//! | `GET /v1/overview[?samples=N]` | → [`Overview`] |
 //! | `GET /v1/clocks` | → [`ClocksView`] |
 //! | `GET /v1/network` | → [`NetworkView`] |
 //! | `POST /v1/trial` | [`SpeedTestRequest`] → [`SpeedTestReply`] |
@@ -71,6 +72,7 @@ mod holders;
 mod imports;
 mod live;
 mod network;
+mod overview;
 mod peers;
 mod redact;
 mod refs;
@@ -94,6 +96,7 @@ pub use holders::*;
 pub use imports::*;
 pub use live::*;
 pub use network::*;
+pub use overview::*;
 pub use peers::*;
 pub use redact::*;
 pub use refs::*;

@@ -175,6 +175,10 @@ impl Services {
                 Ok(PeerResponse::Done)
             }
             PeerRequest::Rollout(inner) => self.rollouts.handle(inner).await.map(PeerResponse::Rollout),
+            PeerRequest::Overview { others, samples } => {
+                let report = self.overviews.report(&others, samples).await;
+                serde_json::to_string(&report).map(PeerResponse::Overview).map_err(|error| error.to_string())
+            }
             PeerRequest::Reports(ids) => Ok(PeerResponse::Reports(self.replication.reports(&ids))),
             PeerRequest::Mapped(signed) => {
                 self.imports.accept_mapping(&signed).await.map(|()| PeerResponse::Done)

@@ -19,6 +19,7 @@ use crate::metrics::Metrics;
 use crate::mirror::Mirror;
 use crate::names::Names;
 use crate::observe::live::Live;
+use crate::observe::overview::{Overviews, Reporter};
 use crate::observe::reports::ReportProblems;
 use crate::observe::speed_test::SpeedTests;
 use crate::oci::{Images, Registries};
@@ -82,6 +83,7 @@ pub struct Services {
     pub(crate) repositories: Arc<Repositories>,
     pub(crate) speed_tests: Arc<SpeedTests>,
     pub(crate) live: Arc<Live>,
+    pub(crate) overviews: Overviews,
 }
 
 impl Services {
@@ -184,6 +186,15 @@ impl Services {
             Arc::clone(&imports.urls),
             problem_reporters,
         ));
+        let overviews = Overviews::new(Reporter {
+            cluster: Arc::clone(&cluster),
+            live: Arc::clone(&live),
+            transfers: Arc::clone(&transfers),
+            replication: Arc::clone(&replication),
+            rollouts: Arc::clone(&rollouts),
+            repositories: Arc::clone(&repositories),
+        });
+        metrics.set_identity(&cluster.profile.name, &cluster.profile.zone);
         Ok(Arc::new(Self {
             node: cluster.node,
             velod,
@@ -205,6 +216,7 @@ impl Services {
             sync,
             repositories,
             live,
+            overviews,
         }))
     }
 

@@ -38,6 +38,8 @@ pub const MAX_POLICY_IDS: usize = 512;
 pub const PAGE_NAMES: usize = 1000;
 /// Maximum number of records that one message pushes.
 pub const MAX_RECORDS: usize = 1000;
+/// Maximum number of members whose overviews one member collects.
+pub const MAX_OVERVIEW_GROUP: usize = 32;
 
 /// Maximum total size of a speed test.
 pub const MAX_TEST_BYTES: u64 = 4 << 30;
@@ -167,6 +169,13 @@ pub enum PeerRequest {
     Network(NetworkRequest),
     /// Requests the processor and lock times of the data plane. [`PeerResponse::Usage`].
     Usage,
+    /// Queries the state of the callee for the live page. [`PeerResponse::Overview`]. Since 0.15.0.
+    Overview {
+        /// Further members, which the callee queries and includes.
+        others: Vec<NodeId>,
+        /// Number of throughput samples.
+        samples: u16,
+    },
 }
 
 /// A summary of a node's replicated state.
@@ -345,6 +354,8 @@ pub enum PeerResponse {
     Paths(Vec<PathReport>),
     /// Values of metrics, by name.
     Usage(Vec<(String, u64)>),
+    /// An `Overview` of the HTTP API, as JSON.
+    Overview(String),
 }
 
 /// A message that cannot be decoded.
@@ -393,6 +404,7 @@ impl PeerRequest {
             Self::Mirror(MirrorRequest::Discard(keys)) => keys.len() <= MAX_IDS,
             Self::Mirror(MirrorRequest::Read { .. }) => true,
             Self::Network(request) => request.within_limits(),
+            Self::Overview { others, .. } => others.len() <= MAX_OVERVIEW_GROUP,
             Self::Trees(ids) => ids.len() <= MAX_TREES,
             Self::Fetch { file, .. } => file.url.len() <= MAX_URL_BYTES,
             Self::SpotCheck { file, outboard, .. } => {

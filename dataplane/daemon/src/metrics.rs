@@ -69,6 +69,8 @@ metric_group! { Counters:
     hot_misses_total,
     /// Bytes that were not sent because pieces were coded.
     packed_saved_bytes_total,
+    /// Bytes that were not received because pieces were coded.
+    coding_received_saved_bytes_total,
     /// Pieces sent with each codec.
     coding_float_pieces_total,
     coding_lz4_pieces_total,

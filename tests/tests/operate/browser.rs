@@ -49,13 +49,22 @@ impl Browser {
         });
         let host = format!("127.0.0.1:{}", port.expect("chromedriver says its port"));
         let mut browser = Self { driver, host, session: String::new() };
-        let options =
-            json!({ "args": ["--headless=new", "--no-sandbox", "--disable-gpu", "--window-size=1200,1000"] });
+        let options = json!({ "args": ["--headless=new", "--no-sandbox", "--disable-gpu", "--disable-background-networking", "--disable-component-update", "--window-size=1200,1000"] });
         let wanted = json!({ "capabilities": { "alwaysMatch": { "goog:chromeOptions": options } } });
         let made = browser.request("POST", "/session", &wanted);
         browser.session = format!("/session/{}", made["sessionId"].as_str().expect("a session"));
-        browser.request("POST", &format!("{}/url", browser.session), &json!({ "url": address }));
+        browser.go_to(address);
         browser
+    }
+
+    /// Loads another page.
+    pub fn go_to(&self, address: &str) {
+        self.request("POST", &format!("{}/url", self.session), &json!({ "url": address }));
+    }
+
+    /// Clicks an element.
+    pub fn click(&self, selector: &str) {
+        self.run(&format!("document.querySelector('{selector}').click()"));
     }
 
     fn request(&self, method: &str, path: &str, body: &Value) -> Value {

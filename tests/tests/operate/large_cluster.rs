@@ -1,17 +1,21 @@
-//! The live page for a cluster of 200 nodes, fed by a mock server.
+//! The live page for a cluster of 1,000 nodes, fed by a server that replays data.
 
 use std::collections::BTreeMap;
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::net::{TcpListener, TcpStream};
+use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use serde_json::{Value, json};
-use velo_api::{Link, LiveSnapshot, MemberSummary, Problem, Sample, Severity, TierStats, Transfer};
+use velo_api::{
+    Link, LiveSnapshot, MemberSummary, NodeList, NodeOverview, Overview, PolicyLag, Problem, RepositoryLag,
+    RolloutProgress, Sample, Severity, SharedProblem, Straggler, TierStats, Transfer, ZoneTraffic,
+};
 use velo_tests::{has_program, skip, wait_until};
 
 use crate::browser::Browser;
 
-const MEMBERS: u64 = 200;
+const MEMBERS: u64 = 1000;
 /// Samples of an hour.
 const SAMPLES: u64 = 1800;
 /// Members that have died.
@@ -19,6 +23,10 @@ const DOWN: [u64; 3] = [18, 94, 152];
 
 fn name(member: u64) -> String {
     format!("gpu-{member:03}")
+}
+
+fn zone(member: u64) -> String {
+    ["ams", "fra", "iad", "sin"][member as usize % 4].to_owned()
 }
 
 fn node(member: u64) -> String {
@@ -29,7 +37,7 @@ fn members() -> Vec<MemberSummary> {
     let member = |at| MemberSummary {
         node: node(at),
         name: name(at),
-        zone: if at % 2 == 0 { "ams" } else { "fra" }.to_owned(),
+        zone: zone(at),
         state: if DOWN.contains(&at) { "down" } else { "alive" }.to_owned(),
         this: at == 1,
     };
@@ -113,16 +121,139 @@ fn moment(rates: Sample) -> LiveSnapshot {
     }
 }
 
-/// Serves one request: a file of the page, or the event stream until the client disconnects.
-fn serve(mut tcp: TcpStream) -> std::io::Result<()> {
+/// Returns one member's progress of a running rollout. A few members lag.
+fn rollout(member: u64, bytes_per_s: u64) -> RolloutProgress {
+    const SIZE_BYTES: u64 = 141_000_000_000;
+    let (done_permille, bytes_per_s, reason) = match member {
+        407 => (40, 0, "the store has no room for 141 GB"),
+        612 => (170, bytes_per_s / 4, "waiting for its disk"),
+        _ if member % 4 == 3 => {
+            (430 + member * 13 % 290, bytes_per_s, "waiting for busy peers or a rate limit")
+        }
+        _ => ((800 + member % 330).min(1000), bytes_per_s, "waiting for the network"),
+    };
+    let (failed, received_bytes) = (bytes_per_s == 0, SIZE_BYTES / 1000 * done_permille);
+    let straggler = Straggler {
+        name: name(member),
+        zone: zone(member),
+        done_permille,
+        bytes_per_s,
+        failed,
+        reason: reason.to_owned(),
+    };
+    RolloutProgress {
+        id: format!("tree:{}", node(1)),
+        name: Some("models/llama-3-70b:prod".to_owned()),
+        followed: true,
+        nodes: 1,
+        complete: (done_permille == 1000).into(),
+        failed: failed.into(),
+        size_bytes: SIZE_BYTES,
+        done_permille,
+        bytes_per_s,
+        left_s: (SIZE_BYTES - received_bytes).checked_div(bytes_per_s),
+        idle_s: Some(0),
+        received_bytes,
+        saved_by_coding_bytes: received_bytes / 3,
+        slowest: vec![straggler],
+        sources: [(name(0), received_bytes / 100), (name(2), received_bytes)].into(),
+        receivers: [name(member)].into(),
+        ..RolloutProgress::default()
+    }
+}
+
+/// Returns the report of one member.
+fn report(member: u64) -> Overview {
+    let version = env!("CARGO_PKG_VERSION").to_owned();
+    let row = NodeOverview {
+        node: node(member),
+        name: name(member),
+        zone: zone(member),
+        version,
+        ..NodeOverview::default()
+    };
+    if DOWN.contains(&member) {
+        return Overview {
+            nodes: vec![NodeOverview { state: "down".to_owned(), ..row }],
+            ..Overview::default()
+        };
+    }
+    let (received, nodes) = (300_000_000 + member * 7919 % 97 * 2_000_000, NodeList::of(&name(member)));
+    let store_free_bytes = if member == 407 { 12_000_000 } else { (900 + member * 31 % 700) * 1_000_000_000 };
+    let is_busy = |age: u64| age < 130 + member % 23 || (260 + member % 61..350 + member % 11).contains(&age);
+    let local =
+        ZoneTraffic { from: zone(member), to: zone(member), bytes_per_s: received, ..ZoneTraffic::default() };
+    let (bytes_per_s, limit) =
+        if member % 4 == 3 { (990_000, 250_000_000) } else { (1_700_000, 1_250_000_000) };
+    let remote = ZoneTraffic { from: zone(1), bytes_per_s, limit_bytes_per_s: Some(limit), ..local.clone() };
+    let down = format!("3 members do not answer: {}; `velo peers` shows them", DOWN.map(name).join(", "));
+    let mut report = Overview {
+        throughput: (0..450)
+            .map(|age| [u64::from(is_busy(age)) * (received - age * 7919 % 31 * 500_000), 0, 0])
+            .collect(),
+        nodes: vec![NodeOverview {
+            state: "alive".to_owned(),
+            received,
+            sent: 790_000_000 - received,
+            store_used_bytes: 3_800_000_000_000 - store_free_bytes,
+            store_free_bytes,
+            ..row
+        }],
+        traffic: if remote.from == remote.to { vec![local] } else { vec![local, remote] },
+        rollouts: vec![rollout(member, received)],
+        problems: vec![SharedProblem { severity: Severity::Warning, text: down, nodes: nodes.clone() }],
+        ..Overview::default()
+    };
+    if member == 407 {
+        let text = "the disk of the store is full (12 MB are free): free disk space, or set `store.capacity`"
+            .to_owned();
+        report.problems.push(SharedProblem { severity: Severity::Error, text, nodes: nodes.clone() });
+        report.repositories.push(RepositoryLag {
+            name: "platform/monorepo".to_owned(),
+            behind_updates: 14,
+            behind_ms: 312_000,
+            nodes,
+        });
+        let name = Some("datasets/captions".to_owned());
+        report.policies.push(PolicyLag { name, desired: 3, present: 2, moving: 1, ..PolicyLag::default() });
+    }
+    report
+}
+
+/// Serves the page with a fixed overview, and returns its address.
+pub fn serve_page(overview: Overview) -> String {
+    let server = TcpListener::bind("127.0.0.1:0").expect("a port");
+    let address = format!("http://{}/#token=any", server.local_addr().expect("its address"));
+    let overview = Arc::new(overview);
+    std::thread::spawn(move || {
+        for tcp in server.incoming().map_while(Result::ok) {
+            let overview = Arc::clone(&overview);
+            std::thread::spawn(move || serve(tcp, &overview));
+        }
+    });
+    address
+}
+
+/// Serves one request: a file of the page, the overview, or the event stream until the client disconnects.
+fn serve(mut tcp: TcpStream, overview: &Overview) -> std::io::Result<()> {
     let mut lines = BufReader::new(tcp.try_clone()?).lines();
     let first = lines.next().transpose()?.unwrap_or_default();
     lines.map_while(Result::ok).take_while(|line| !line.is_empty()).for_each(drop);
+    let encoded;
     let (kind, body) = match first.split(' ').nth(1) {
         Some("/") => ("text/html", include_str!("../../../control/daemon/src/http/page/index.html")),
         Some("/page.css") => ("text/css", include_str!("../../../control/daemon/src/http/page/page.css")),
         Some("/page.js") => {
             ("text/javascript", include_str!("../../../control/daemon/src/http/page/page.js"))
+        }
+        Some("/cluster.js") => {
+            ("text/javascript", include_str!("../../../control/daemon/src/http/page/cluster.js"))
+        }
+        Some(path) if path.starts_with("/v1/overview") => {
+            let mut overview = overview.clone();
+            overview.throughput.truncate(if path.ends_with("samples=1") { 1 } else { usize::MAX });
+            encoded = json!(overview).to_string();
+            ("application/json", encoded.as_str())
         }
         _ => ("text/event-stream", ""),
     };
@@ -145,25 +276,47 @@ fn serve(mut tcp: TcpStream) -> std::io::Result<()> {
 }
 
 #[test]
-fn the_page_fits_200_members() {
+fn the_page_fits_1000_members() {
     if let Some(missing) = ["chromium", "chromedriver"].iter().find(|program| !has_program(program)) {
-        return skip(&format!("the page of 200 members: {missing} is missing"));
+        return skip(&format!("the page of 1000 members: {missing} is missing"));
     }
-    let server = TcpListener::bind("127.0.0.1:0").expect("a port");
-    let address = format!("http://{}/#token=any", server.local_addr().expect("its address"));
-    std::thread::spawn(move || {
-        for tcp in server.incoming().map_while(Result::ok) {
-            std::thread::spawn(|| serve(tcp));
-        }
-    });
-    let browser = Browser::open(&address);
+    let browser = Browser::open(&serve_page(Overview::merge((1..=MEMBERS).map(report)).finish(1 << 40)));
+    check_cluster_view(&browser);
+    check_node_view(&browser);
+}
+
+fn check_cluster_view(browser: &Browser) {
+    wait_until("the page counts the members", || browser.text("#cluster-up") == "997 of 1000");
+    let count =
+        |selector: &str| browser.run(&format!("return document.querySelectorAll('{selector}').length"));
+    assert_eq!(count("#cluster-problems li"), 2);
+    assert_eq!(browser.text("#zones .saturated"), "248 MB/sat limit 250 MB/s");
+    assert!(browser.text(".slowest tr:nth-of-type(2)").ends_with("waiting for its disk"));
+    assert!(browser.text("#cluster-nodes tr").starts_with("gpu-018down"));
+    for width in [390, 1180] {
+        browser.resize(width, false);
+        assert_eq!(browser.run("return document.documentElement.scrollWidth <= innerWidth"), true, "{width}");
+        browser.screenshot(&format!("cluster-{width}"));
+    }
+    browser.click("[data-sort=store_free_bytes]");
+    assert!(browser.text("#cluster-nodes tr").starts_with("gpu-407"));
+    let time_update = "const start = performance.now(); showCluster(); return performance.now() - start";
+    println!("rendering the cluster takes {} ms", browser.run(time_update));
+    browser.click("[data-list=nodes]");
+    assert_eq!(count("#cluster-nodes tr"), MEMBERS);
+    browser.run("at('cluster-find').value = 'down'; at('cluster-find').dispatchEvent(new Event('input'))");
+    assert_eq!(count("#cluster-nodes tr"), DOWN.len());
+}
+
+fn check_node_view(browser: &Browser) {
+    browser.click("[data-view=node]");
     let rows = "return document.querySelectorAll('#members tr').length";
     wait_until("every member has its row", || browser.run(rows) == MEMBERS);
     assert!(browser.text("#members tr:nth-child(2)").contains("down"), "failed members are listed first");
     for width in [1180, 390] {
         browser.resize(width, false);
         assert_eq!(browser.run("return document.documentElement.scrollWidth <= innerWidth"), true, "{width}");
-        browser.screenshot(if width > 1000 { "members-200" } else { "phone" });
+        browser.screenshot(if width > 1000 { "members-1000" } else { "phone" });
     }
     browser.run("const find = document.querySelector('#find'); find.value = 'gpu-094'; find.dispatchEvent(new Event('input'))");
     assert_eq!(browser.run(rows), 1);
@@ -183,5 +336,5 @@ fn the_page_fits_200_members() {
     let before = browser.run(started_at).as_f64().expect("a time");
     browser.run("for (let turn = 0; turn < 20; turn++) { find.value = ''; showMembers(); showCharts(); }");
     let took_ms = (browser.run(started_at).as_f64().expect("a time") - before) / 20.0;
-    println!("rendering an update of 200 members takes {took_ms:.1} ms");
+    println!("rendering an update of 1000 members takes {took_ms:.1} ms");
 }

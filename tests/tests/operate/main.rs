@@ -12,6 +12,7 @@ mod joining;
 mod large_cluster;
 mod names;
 mod output;
+mod overview;
 mod prometheus;
 mod replication;
 mod rollout;
@@ -86,6 +87,7 @@ fn dashboards_and_the_page_show_what_happens() {
     let cluster = Cluster::start(4);
     let page = cluster.nodes[1].json(&["dashboard"])["url"].as_str().expect("an address").to_owned();
     let browser = Browser::open(&page);
+    browser.click("[data-view=node]");
     browser.resize(1180, false);
     wait_until("the page shows all members", || browser.text("#up").starts_with("4 of 4"));
     browser.screenshot("empty");

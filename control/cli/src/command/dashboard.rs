@@ -5,7 +5,7 @@ use velo_api::client::Client;
 
 use crate::node::Node;
 
-/// Print the address of this node's live page, including the access token
+/// Print the address of the live page for the cluster and this node, including the access token
 #[derive(Debug, clap::Args)]
 pub struct Dashboard {}
 

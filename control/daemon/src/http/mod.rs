@@ -132,6 +132,8 @@ pub(crate) fn router(services: Arc<Services>, token: &str, addresses: Addresses,
         .route("/v1/usage/{node}", get(api::usage))
         .route("/v1/trial", post(api::speed_test))
         .route("/v1/live", get(page::live))
+        .route("/v1/overview", get(page::overview))
+        .route("/cluster.js", get(page::cluster_script))
         .route("/", get(page::html))
         .route("/page.css", get(page::css))
         .route("/page.js", get(page::script))

@@ -1,7 +1,7 @@
-//! The live page: three files that are part of the program, and the stream of events that they display.
+//! The live page: its files, which are part of the program, and the data that they display.
 //!
-//! The files contain nothing about the node, so they need no token. The page sends the token with its request
-//! for the stream.
+//! The files contain nothing about the node, so they need no token. The page sends the token with its
+//! requests for data.
 
 use std::collections::VecDeque;
 use std::convert::Infallible;
@@ -12,9 +12,10 @@ use axum::extract::State;
 use axum::http::header::{self, HeaderName};
 use axum::response::sse::{Event, KeepAlive, Sse};
 use axum::response::{IntoResponse, Response};
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 use tokio::sync::{OwnedSemaphorePermit, watch};
 
+use super::api::Query;
 use super::transfers::acquire_stream_permit;
 use super::{ApiError, App};
 use crate::services::Services;
@@ -25,7 +26,7 @@ const CONTENT_SECURITY_POLICY: &str = "default-src 'none'; script-src 'self'; st
                       form-action 'none'; frame-ancestors 'none'";
 
 /// URL paths of the page's files.
-pub(super) const PATHS: [&str; 3] = ["/", "/page.css", "/page.js"];
+pub(super) const PATHS: [&str; 4] = ["/", "/page.css", "/page.js", "/cluster.js"];
 
 fn static_response(content_type: &'static str, text: &'static str) -> impl IntoResponse {
     let headers: [(HeaderName, &str); 5] = [
@@ -48,6 +49,20 @@ pub(super) async fn css() -> impl IntoResponse {
 
 pub(super) async fn script() -> impl IntoResponse {
     static_response("text/javascript; charset=utf-8", include_str!("page/page.js"))
+}
+
+pub(super) async fn cluster_script() -> impl IntoResponse {
+    static_response("text/javascript; charset=utf-8", include_str!("page/cluster.js"))
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct OverviewQuery {
+    samples: Option<u16>,
+}
+
+pub(super) async fn overview(State(app): State<App>, Query(query): Query<OverviewQuery>) -> Response {
+    axum::Json(&*app.services.overviews.get(query.samples.unwrap_or(1)).await).into_response()
 }
 
 /// The state of one client's event stream.

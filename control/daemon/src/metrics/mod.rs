@@ -335,6 +335,16 @@ impl Metrics {
         }
     }
 
+    /// Exports the node's name and zone, which dashboards join to its other series. Call it once.
+    pub(crate) fn set_identity(&self, name: &str, zone: &str) {
+        // Service discovery often attaches the labels `name` and `zone` itself.
+        let info = Opts::new("velo_node_info", "Always 1; its labels are the name and the zone of the node");
+        let info = IntGauge::with_opts(info.const_label("node_name", name).const_label("node_zone", zone));
+        let info = info.expect("a valid name");
+        info.set(1);
+        self.registry.register(Box::new(info)).expect("registered once");
+    }
+
     /// Records a lookup in a tier. `None` is a miss.
     pub(crate) fn record_lookup(&self, tier: Tier, found_bytes: Option<u64>, elapsed: Duration) {
         let name = &[tier.name()];

@@ -1,7 +1,7 @@
 //! Samples the state of the node every two seconds for the live page and `velo top`, and keeps one hour of
 //! history.
 
-use std::collections::{BTreeMap, HashMap, VecDeque};
+use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -9,13 +9,14 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::{Instant, MissedTickBehavior};
 use velo_object::{NodeId, ObjectId};
-use velo_proto::refs::{RefState, Refs, is_internal};
+use velo_proto::refs::{Refs, is_internal};
 use velo_socket::{JobId, JobState, JobStatus, Status, TransferCounter};
 
 use crate::cluster::Cluster;
 use crate::imports::Urls;
 use crate::metrics::{Lookups, Metrics};
 use crate::now_ms;
+use crate::observe::efficiency::Efficiency;
 use crate::observe::problems::{self, ErrorCounts};
 use crate::observe::reports::ReportProblems;
 use crate::observe::slow_peers::PeerRates;
@@ -27,11 +28,15 @@ const SAMPLE_INTERVAL: Duration = Duration::from_secs(2);
 const HISTORY_SAMPLES: usize = 60 * 60 / SAMPLE_INTERVAL.as_secs() as usize;
 /// Number of samples over which lookups are counted (15 minutes).
 const LOOKUP_WINDOW_SAMPLES: usize = HISTORY_SAMPLES / 4;
+/// Number of samples over which the traffic between zones is averaged. Slow links deliver in bursts.
+const LINK_WINDOW_SAMPLES: usize = 5;
 /// Time for which a problem is reported after it was last seen.
 const PROBLEM_WINDOW: Duration = Duration::from_secs(120);
 /// Number of finished transfers of each size class that are displayed, and their retention.
 const MAX_FINISHED: usize = 50;
 const FINISHED_RETENTION: Duration = Duration::from_secs(300);
+/// Size from which a transfer counts as large.
+pub(super) const LARGE_BYTES: u64 = 1_000_000;
 /// Maximum number of sources listed for a transfer.
 const MAX_LISTED: usize = 8;
 /// Weight of the newest sample in a transfer's moving average, which spans about ten seconds.
@@ -52,6 +57,9 @@ pub(crate) struct Live {
     error_counts: Mutex<VecDeque<(Instant, ErrorCounts)>>,
     /// Slow peers, with the time of the last detection. They can be detected only under load.
     slow_peers: Mutex<BTreeMap<String, Instant>>,
+    /// The receive rates of the busy links at each recent sample, newest first.
+    link_rates: Mutex<VecDeque<HashMap<String, u64>>>,
+    pub(super) efficiency: Mutex<Efficiency>,
     latest: watch::Sender<Arc<LiveSnapshot>>,
 }
 
@@ -76,6 +84,8 @@ impl Live {
             lookups: Mutex::default(),
             error_counts: Mutex::default(),
             slow_peers: Mutex::default(),
+            link_rates: Mutex::default(),
+            efficiency: Mutex::default(),
             latest: watch::channel(Arc::default()).0,
         }
     }
@@ -83,6 +93,12 @@ impl Live {
     /// Returns the samples of the last hour, oldest first.
     pub(crate) fn history(&self) -> Vec<Sample> {
         self.history.lock().iter().cloned().collect()
+    }
+
+    /// Returns the receive rates from peers, the cache and the origin, newest first.
+    pub(super) fn throughput(&self, samples: usize) -> Vec<[u64; 3]> {
+        let rates = |sample: &Sample| [sample.received.values().sum(), sample.cache, sample.origin];
+        self.history.lock().iter().rev().take(samples).map(rates).collect()
     }
 
     /// Subscribes to the current and future samples.
@@ -99,6 +115,18 @@ impl Live {
     /// Returns the ids of the slow peers.
     pub(crate) fn slow_peers(&self) -> Vec<String> {
         self.slow_peers.lock().keys().cloned().collect()
+    }
+
+    fn record_link_rates(&self, received: Vec<(String, u64)>) {
+        let mut rates = self.link_rates.lock();
+        rates.push_front(received.into_iter().filter(|(_, rate)| *rate > 0).collect());
+        rates.truncate(LINK_WINDOW_SAMPLES);
+    }
+
+    /// Returns the receive rate from a peer over the last ten seconds.
+    pub(super) fn average_rate_from(&self, node: &str) -> u64 {
+        let total: u64 = self.link_rates.lock().iter().filter_map(|rates| rates.get(node)).sum();
+        total / LINK_WINDOW_SAMPLES as u64
     }
 
     fn record_slow_peers(&self, detected: Vec<String>) {
@@ -173,10 +201,14 @@ impl Live {
             let jobs = if status.is_ok() { self.velod.jobs().await.unwrap_or_default() } else { Vec::new() };
             let elapsed_s = last_tick.elapsed().as_secs_f64().max(0.001);
             last_tick = Instant::now();
+            if let Ok(status) = &status {
+                self.efficiency.lock().sample(status, &jobs);
+            }
             let snapshot = self.build_snapshot(status.as_ref().ok(), jobs, &mut last_sample, elapsed_s);
             let received: Vec<_> =
                 snapshot.links.iter().map(|link| (link.node.clone(), link.received)).collect();
             self.record_slow_peers(peer_rates.sample(&received));
+            self.record_link_rates(received);
             self.metrics.slow_sources.set(self.slow_peers().len() as i64);
             let problems = self.problems(&status);
             let status = status.ok();
@@ -341,25 +373,31 @@ impl Live {
         listed.into_iter().map(transfer).collect()
     }
 
-    /// Returns a name that refers to one of the roots, or else the URL or id of the first.
+    /// Returns the name or URL of one of the roots, or else the id of the first.
     fn display_name(&self, roots: &[ObjectId]) -> String {
-        let refs = self.names.lock();
-        let matches_root = |state: &&RefState| state.current.value().id.is_some_and(|id| roots.contains(&id));
-        // Prefer users' names to internal ones.
-        let internal = |state: &&RefState| is_internal(state.current.record.name.as_str());
-        let matching_ref = refs.iter_live().filter(matches_root).min_by_key(internal);
-        match (matching_ref, roots) {
-            (Some(state), _) => state.current.record.name.to_string(),
-            (None, [first, ..]) => self.urls.get(&first.blob).unwrap_or_else(|| first.to_string()),
-            (None, []) => String::new(),
+        let names = self.names_of(&roots.iter().copied().collect());
+        let name = roots.iter().filter_map(|root| names.get(root)).min_by_key(|name| is_internal(name));
+        name.cloned().or_else(|| roots.first().map(ToString::to_string)).unwrap_or_default()
+    }
+
+    /// Finds a name, or else a URL, for each id. Users' names take precedence over internal ones.
+    pub(super) fn names_of(&self, ids: &HashSet<ObjectId>) -> HashMap<ObjectId, String> {
+        let mut names: HashMap<ObjectId, String> = HashMap::new();
+        for state in self.names.lock().iter_live() {
+            if let Some(id) = state.current.value().id.filter(|id| ids.contains(id))
+                && names.get(&id).is_none_or(|name| is_internal(name))
+            {
+                names.insert(id, state.current.record.name.to_string());
+            }
         }
+        let urls = ids.iter().filter_map(|id| Some((*id, self.urls.get(&id.blob)?)));
+        urls.chain(names).collect()
     }
 }
 
 /// Keeps the latest [`MAX_FINISHED`] small and large transfers, in order. The limits are separate, so that
 /// many small transfers do not displace a large one.
 fn latest_finished<T>(mut finished: Vec<T>, size_of_job: impl Fn(&T) -> u64) -> Vec<T> {
-    const LARGE_BYTES: u64 = 1_000_000;
     let (mut small, mut large) = (0, 0);
     finished.reverse();
     finished.retain(|job| {

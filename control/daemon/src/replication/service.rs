@@ -487,6 +487,11 @@ impl Replication {
         i64::try_from(self.reconciler.lock().under_replicated()).unwrap_or(i64::MAX)
     }
 
+    /// Returns the policies that this node coordinates and that lack copies, with their required copies.
+    pub(crate) fn unmet_policies(&self) -> Vec<(ObjectId, u16, Report)> {
+        self.reconciler.lock().unmet().map(|(id, copies, report)| (id, copies, report.clone())).collect()
+    }
+
     /// Returns this node's reports as the coordinator of `ids`.
     pub(crate) fn reports(&self, ids: &[ObjectId]) -> Vec<Option<Report>> {
         let reconciler = self.reconciler.lock();

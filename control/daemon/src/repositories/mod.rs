@@ -309,18 +309,23 @@ impl Repositories {
         Ok(status)
     }
 
-    /// Returns the lag of each local repository in updates and milliseconds. A primary reports that of the
-    /// replicas that are cut off, whose own metrics may be out of reach.
+    /// Returns the local copy of each repository. A primary adds the replicas that are cut off, which cannot
+    /// report their lag themselves.
+    pub(crate) fn known_copies(&self) -> impl Iterator<Item = (String, Vec<(NodeId, CopyStatus)>)> + '_ {
+        self.list().into_iter().map(|(name, primary, local)| {
+            let mut copies = Vec::from_iter(local.map(|copy| (self.node, copy)));
+            if primary == self.node && !name.is_mirror() {
+                copies.extend(self.status.absent_copies(&name, primary));
+            }
+            (name.base().to_owned(), copies)
+        })
+    }
+
+    /// Returns the largest lag among the known copies of each repository, in updates and milliseconds.
     pub(crate) fn lags(&self) -> impl Iterator<Item = (String, u64, u64)> + '_ {
-        self.list().into_iter().filter_map(|(name, primary, local)| {
-            let absent = if primary == self.node && !name.is_mirror() {
-                self.status.absent_copies(&name, primary)
-            } else {
-                Vec::new()
-            };
-            let copies = absent.into_iter().map(|(_, copy)| copy).chain(local);
-            let (updates, ms) = copies.map(|copy| (copy.behind_updates, copy.behind_ms)).max()?;
-            Some((name.base().to_owned(), updates, ms))
+        self.known_copies().filter_map(|(name, copies)| {
+            let (updates, ms) = copies.iter().map(|(_, copy)| (copy.behind_updates, copy.behind_ms)).max()?;
+            Some((name, updates, ms))
         })
     }
 

@@ -170,6 +170,11 @@ impl Transfers {
         self.deltas.is_building(job)
     }
 
+    /// Returns the bytes that a recent job did not fetch because it used deltas.
+    pub(crate) fn saved_by_deltas_bytes(&self, job: JobId) -> u64 {
+        self.deltas.savings.lock().get(&job).copied().unwrap_or(0)
+    }
+
     pub(crate) fn planner(&self) -> &Planner {
         &self.deltas.planner
     }

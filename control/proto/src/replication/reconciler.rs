@@ -450,6 +450,14 @@ impl Reconciler {
         self.tasks.get(id)?.report.as_ref()
     }
 
+    /// Returns this node's policies whose copies are missing or in progress, with their required copies.
+    pub fn unmet(&self) -> impl Iterator<Item = (ObjectId, u16, &Report)> {
+        self.tasks.iter().filter_map(|(id, task)| {
+            let (copies, report) = (task.requirement.copies, task.report.as_ref()?);
+            (report.present < copies || !report.deficit.is_empty()).then_some((*id, copies, report))
+        })
+    }
+
     /// Returns the number of this node's policies that lacked copies in their last round.
     pub fn under_replicated(&self) -> usize {
         let reports = self.tasks.values().filter_map(|task| task.report.as_ref());

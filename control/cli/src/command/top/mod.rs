@@ -1,5 +1,6 @@
-//! `velo top`: a live view of this node in the terminal.
+//! `velo top`: a live view of this node or of the cluster in the terminal.
 
+mod cluster;
 mod paint;
 mod view;
 
@@ -8,7 +9,7 @@ use std::io::{IsTerminal, Write};
 use std::sync::mpsc::{RecvTimeoutError, Sender, channel};
 use std::time::Duration;
 
-use velo_api::{LiveSnapshot, MemberSummary, Sample};
+use velo_api::{LiveSnapshot, MemberSummary, Overview, Sample};
 
 use self::paint::Paint;
 use self::view::View;
@@ -19,6 +20,8 @@ use crate::node::Node;
 
 /// Number of samples in the graphs (five minutes).
 const SAMPLES: usize = 150;
+/// Interval between two overviews of the cluster.
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// Width of the output without a terminal.
 const DEFAULT_COLUMNS: usize = 80;
 
@@ -30,6 +33,24 @@ pub struct Top {
     /// Print one snapshot and exit; this is the default with --json and without a terminal
     #[arg(long)]
     once: bool,
+    /// Show all nodes: throughput, problems, rollouts, policies, repositories and traffic between zones
+    #[arg(long)]
+    cluster: bool,
+}
+
+/// The data of one update.
+enum Frame {
+    Node(Box<View>),
+    Cluster(Box<Overview>),
+}
+
+impl Frame {
+    fn text(&self, columns: usize, paint: Paint) -> String {
+        match self {
+            Self::Node(view) => view.text(columns, paint),
+            Self::Cluster(overview) => cluster::text(overview, columns, paint),
+        }
+    }
 }
 
 /// Guard for the terminal's alternate screen. Dropping it restores the normal screen.
@@ -74,7 +95,7 @@ impl Top {
         let interrupt = Interrupt::catch()?;
         let (events, views) = channel();
         std::thread::spawn(move || {
-            let ended = follow(&control, &events);
+            let ended = if self.cluster { poll(&control, &events) } else { follow(&control, &events) };
             let _ = events.send(Err(ended.err()));
         });
         let screen = live.then(AlternateScreen::open);
@@ -96,7 +117,11 @@ impl Top {
                 }
                 Some(_) => {}
                 None => {
-                    return node.output.result_with_status(&view.snapshot, None, || view.text(size.0, paint));
+                    let text = || view.text(size.0, paint);
+                    return match &*view {
+                        Frame::Node(view) => node.output.result_with_status(&view.snapshot, None, text),
+                        Frame::Cluster(overview) => node.output.result_with_status(overview, None, text),
+                    };
                 }
             }
         }
@@ -104,8 +129,17 @@ impl Top {
     }
 }
 
+/// Requests overviews until the receiver is dropped.
+fn poll(control: &Control, views: &Sender<Result<Frame, Option<anyhow::Error>>>) -> anyhow::Result<()> {
+    let query = || control.get("/v1/overview", &[("samples", &SAMPLES.to_string())]);
+    while views.send(Ok(Frame::Cluster(query()?))).is_ok() {
+        std::thread::sleep(POLL_INTERVAL);
+    }
+    Ok(())
+}
+
 /// Converts live events into views until the receiver is dropped.
-fn follow(control: &Control, views: &Sender<Result<View, Option<anyhow::Error>>>) -> anyhow::Result<()> {
+fn follow(control: &Control, views: &Sender<Result<Frame, Option<anyhow::Error>>>) -> anyhow::Result<()> {
     let (mut members, mut samples): (Vec<MemberSummary>, VecDeque<Sample>) = Default::default();
     control.follow("/v1/live", None, |event, data| {
         match event {
@@ -119,7 +153,7 @@ fn follow(control: &Control, views: &Sender<Result<View, Option<anyhow::Error>>>
                 samples.drain(..samples.len().saturating_sub(SAMPLES));
                 let view =
                     View { snapshot, members: members.clone(), samples: samples.iter().cloned().collect() };
-                return Ok(views.send(Ok(view)).is_ok());
+                return Ok(views.send(Ok(Frame::Node(Box::new(view)))).is_ok());
             }
             _ => {}
         }

@@ -32,12 +32,12 @@ fn rates<'a>(sample: &'a Sample, name: &str) -> &'a BTreeMap<String, u64> {
     if name == "sent" { &sample.sent } else { &sample.received }
 }
 
-fn format_rate(bytes: u64) -> String {
+pub fn format_rate(bytes: u64) -> String {
     if bytes == 0 { "-".to_owned() } else { format!("{}/s", output::bytes(bytes)) }
 }
 
 /// Draws `values` as `columns` bars that span `window` samples. Each bar shows the maximum of its interval.
-fn sparkline(values: &[u64], columns: usize, window: usize) -> String {
+pub fn sparkline(values: &[u64], columns: usize, window: usize) -> String {
     const BARS: [char; 8] = ['▁', '▂', '▃', '▄', '▅', '▆', '▇', '█'];
     let peak = values.iter().max().copied().unwrap_or(0).max(1);
     let bar = |column: usize| {
@@ -47,6 +47,25 @@ fn sparkline(values: &[u64], columns: usize, window: usize) -> String {
         highest.map_or(' ', |value| BARS[(value as u128 * 7).div_ceil(peak.into()) as usize])
     };
     (0..columns).map(bar).collect()
+}
+
+pub fn format_problem(severity: Severity, text: &str, columns: usize, paint: Paint) -> String {
+    let (name, colour) = match severity {
+        Severity::Error => ("error", Colour::Bad),
+        Severity::Warning => ("warning", Colour::Warning),
+        Severity::Note => ("note", Colour::Dim),
+    };
+    let wrapped = wrap(&format!("{name:<9} {text}"), columns);
+    wrapped.replacen(name, &paint.text(colour, name), 1)
+}
+
+/// Shortens an id, and leaves a name or a URL as it is.
+pub fn format_title(content: &str) -> String {
+    match content.split_once(':') {
+        Some(("blob", _)) => format!("file {}", output::id(content)),
+        Some(("tree", _)) => format!("directory {}", output::id(content)),
+        _ => content.to_owned(),
+    }
 }
 
 fn has_ended(transfer: &Transfer) -> bool {
@@ -140,16 +159,10 @@ impl View {
                 text += &format!("{:<9} {}\n", "", parts.join(", "));
             }
         }
-        text += &paint.text(Colour::Dim, &format!("{:<9} the last 5 minutes", ""));
+        text += &paint.text(Colour::Dim, &format!("{:<9} the last 5 minutes; --cluster shows all nodes", ""));
         text += "\n";
         for problem in &snapshot.problems {
-            let (name, colour) = match problem.severity {
-                Severity::Error => ("error", Colour::Bad),
-                Severity::Warning => ("warning", Colour::Warning),
-                Severity::Note => ("note", Colour::Dim),
-            };
-            let wrapped = wrap(&format!("{name:<9} {}", problem.text), columns);
-            text += &wrapped.replacen(name, &paint.text(colour, name), 1);
+            text += &format_problem(problem.severity, &problem.text, columns, paint);
         }
         self.render_transfers(&mut text, columns, paint);
         self.render_peers(&mut text, columns);
@@ -178,12 +191,7 @@ impl View {
                         (Colour::Bad, other.to_owned(), format!("{} ago", output::duration(ended_ms / 1000)))
                     }
                 };
-                let (kind, _) = transfer.what.split_once(':').unwrap_or_default();
-                let label = match kind {
-                    "blob" => format!("file {}", output::id(&transfer.what)),
-                    "tree" => format!("directory {}", output::id(&transfer.what)),
-                    _ => transfer.what.clone(),
-                };
+                let label = format_title(&transfer.what);
                 let from = transfer.error.clone().unwrap_or_else(|| format_sources(transfer));
                 let size = output::bytes(transfer.total_bytes);
                 vec![label, size, paint.text(colour, &state), format_rate(speed(transfer)), time, from]

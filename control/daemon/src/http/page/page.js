@@ -22,6 +22,8 @@ if (given) {
   history.replaceState(null, "", location.pathname);
 }
 
+const authorization = () => ({ Authorization: `Bearer ${sessionStorage.getItem("token") ?? ""}` });
+
 let samples = [];
 let members = [];
 let links = new Map();
@@ -208,6 +210,7 @@ function showTiers(tiers) {
 const CELLS = ["", "", "wide", "wide", "number", "number", "number wide"];
 
 function showMembers() {
+  if (at("node").hidden) return;
   const wanted = at("find").value.trim().toLowerCase();
   const fits = (member) => `${member.name} ${member.zone} ${member.state} ${member.node}`.toLowerCase().includes(wanted);
   const shown = members.filter(fits).sort((one, other) =>
@@ -253,7 +256,7 @@ function ceiling(value) {
 }
 
 // Averages the visible samples down to at most one for every two pixels.
-function thinned(rates, width) {
+function thinned(samples, rates, width) {
   const since = (samples.at(-1)?.at_ms ?? 0) - minutes * 60000;
   const shown = samples.filter((sample) => sample.at_ms >= since);
   const step = Math.max(1, Math.ceil((shown.length * 2) / width));
@@ -270,13 +273,13 @@ function thinned(rates, width) {
   return points.map(({ at_ms, count, sums }) => ({ at_ms, rates: Object.fromEntries(Object.entries(sums).map(([kind, all]) => [kind, all / count])) }));
 }
 
-function chart(figure, rates) {
+function chart(figure, samples, rates) {
   const width = Math.max(figure.clientWidth - 32, 100);
   const [height, left, bottom] = [170, 62, 20];
   const until = samples.at(-1)?.at_ms ?? Date.now();
-  const points = thinned(rates, width - left);
+  const points = thinned(samples, rates, width - left);
   const x = (ms) => left + (width - left) * Math.max(0, 1 - (until - ms) / (minutes * 60000));
-  const kinds = [...FABRICS, "cache", "origin"].filter((fabric) => points.some((point) => point.rates[fabric]));
+  const kinds = [...FABRICS, "peers", "cache", "origin"].filter((fabric) => points.some((point) => point.rates[fabric]));
   const top = ceiling(Math.max(...points.map((point) => sum(point.rates)), 1));
   const y = (rate) => 6 + (height - bottom - 6) * (1 - rate / top);
   const picture = svg("svg", { viewBox: `0 0 ${width} ${height}`, role: "img", "aria-label": `${figure.querySelector("h3").textContent}: the last ${minutes} minutes, up to ${bytes(top)}/s` });
@@ -297,7 +300,7 @@ function chart(figure, rates) {
     picture.append(svg("polygon", { class: kind, points: corners.join(" ") }));
   }
   const legend = make("ul", { className: "legend" }, ...kinds.map((kind) => {
-    const all = points.map((point) => point.rates[kind] ?? 0);
+    const all = samples.filter((sample) => sample.at_ms >= until - minutes * 60000).map((sample) => rates(sample)[kind] ?? 0);
     return make("li", {}, make("i", { className: kind }), `${kind}, peak ${bytes(Math.max(...all))}/s`);
   }));
   if (!kinds.length) legend.append(make("li", { className: "quiet" }, "no traffic in this period"));
@@ -305,8 +308,8 @@ function chart(figure, rates) {
 }
 
 function showCharts() {
-  chart(at("in"), ({ received, cache, origin }) => ({ ...received, ...(cache && { cache }), ...(origin && { origin }) }));
-  chart(at("out"), (sample) => sample.sent);
+  chart(at("in"), samples, ({ received, cache, origin }) => ({ ...received, ...(cache && { cache }), ...(origin && { origin }) }));
+  chart(at("out"), samples, (sample) => sample.sent);
 }
 
 // ---- the connection
@@ -349,8 +352,7 @@ async function follow() {
   let last = Date.now();
   const watch = setInterval(() => Date.now() - last > SILENCE_MS && stop.abort(), 1000);
   try {
-    const headers = { Authorization: `Bearer ${sessionStorage.getItem("token") ?? ""}` };
-    const answer = await fetch("/v1/live", { headers, signal: stop.signal, cache: "no-store" });
+    const answer = await fetch("/v1/live", { headers: authorization(), signal: stop.signal, cache: "no-store" });
     if (answer.status === 401) return "token";
     if (!answer.ok) return `the node answers with status ${answer.status}`;
     const reader = answer.body.pipeThrough(new TextDecoderStream()).getReader();

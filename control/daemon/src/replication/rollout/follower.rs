@@ -11,6 +11,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
+use velo_object::ObjectId;
 use velo_proto::refs::RefName;
 use velo_proto::replication::rollout::{MemberState, NameVersion};
 use velo_socket::Priority;
@@ -44,6 +45,15 @@ struct Followed {
     /// The goal of the last step, and the time at which it ended.
     last_step: Option<(Option<NameVersion>, Instant)>,
     error: Option<String>,
+}
+
+/// The current content of a name that this node must keep.
+pub(crate) struct Goal {
+    pub(crate) name: RefName,
+    pub(crate) id: ObjectId,
+    pub(crate) is_reached: bool,
+    /// The cause of the last failure.
+    pub(crate) error: Option<String>,
 }
 
 pub(crate) struct Follower {
@@ -93,6 +103,16 @@ impl Follower {
     pub(crate) fn failures(&self) -> Vec<(RefName, String)> {
         let names = self.names.lock();
         names.iter().filter_map(|(name, followed)| Some((name.clone(), followed.error.clone()?))).collect()
+    }
+
+    pub(crate) fn goals(&self) -> Vec<Goal> {
+        let names = self.names.lock();
+        let goals = names.iter().filter(|(_, followed)| followed.is_target).filter_map(|(name, followed)| {
+            let id = self.current(name)?.id;
+            let is_reached = followed.pinned.is_some_and(|pinned| pinned.id == id);
+            Some(Goal { name: name.clone(), id, is_reached, error: followed.error.clone() })
+        });
+        goals.collect()
     }
 
     /// Checks which version is in the store. The name needs no policy.

@@ -13,7 +13,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::{StreamExt as _, stream};
-use velo_object::NodeId;
+use velo_object::{NodeId, ObjectId};
 use velo_proto::refs::RefName;
 use velo_proto::replication::rollout::{MemberState, NameVersion, RolloutRequest, RolloutResponse, Targets};
 
@@ -78,6 +78,18 @@ impl Rollouts {
     async fn local_state(&self, name: &RefName) -> Result<MemberState, VelodError> {
         let state = self.follower.state(name).await?;
         Ok(MemberState { servers: self.servers.list(name), ..state })
+    }
+
+    /// Returns each followed name with its current content and its targets.
+    pub(crate) fn targets(&self) -> Vec<(RefName, ObjectId, Vec<NodeId>)> {
+        let candidates = self.members.candidates();
+        let policies: Vec<_> =
+            self.policies.table().iter().map(|(name, targets)| (name.clone(), targets.clone())).collect();
+        let followed = policies.into_iter().filter_map(|(name, targets)| {
+            let (id, nodes) = (self.follower.current(&name)?.id, targets.choose(&name, &candidates));
+            Some((name, id, nodes))
+        });
+        followed.collect()
     }
 
     /// Returns the current version of a name, and the state of each member.

@@ -10,7 +10,7 @@ mod failures;
 mod graph;
 mod plan;
 
-use std::collections::{BTreeSet, HashMap, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -47,6 +47,8 @@ const BATCH_BYTES: u64 = 64 << 20;
 const QUICK_BUILD_BYTES: u64 = 32 << 20;
 /// Attempts for one blob before the main job takes over.
 const MAX_ATTEMPTS: usize = 3;
+/// Number of jobs whose savings are remembered.
+const MAX_SAVINGS: usize = 1024;
 
 fn root(blob: BlobId) -> ObjectId {
     ObjectId { kind: ObjectKind::Blob, blob }
@@ -60,6 +62,8 @@ pub(super) struct Deltas {
     builder: Builder,
     /// The jobs for which a chain is being fetched or applied.
     building: Mutex<HashSet<JobId>>,
+    /// For the latest jobs with deltas: the built bytes less the fetched bytes.
+    pub(super) savings: Mutex<BTreeMap<JobId, u64>>,
 }
 
 impl Deltas {
@@ -71,6 +75,7 @@ impl Deltas {
             sources,
             planner,
             building: Mutex::default(),
+            savings: Mutex::default(),
         }
     }
 
@@ -173,7 +178,20 @@ impl DeltaJob {
             error = reports => Err(error),
         };
         self.deltas.building.lock().remove(&self.job);
+        self.record_savings();
         result
+    }
+
+    fn record_savings(&self) {
+        let built_bytes = self.builds.done_bytes.load(Ordering::Relaxed);
+        let saved_bytes = built_bytes.saturating_sub(self.finished.lock().received_bytes());
+        let mut savings = self.deltas.savings.lock();
+        if saved_bytes > 0 {
+            savings.insert(self.job, saved_bytes);
+        }
+        if savings.len() > MAX_SAVINGS {
+            savings.pop_first();
+        }
     }
 
     async fn report(&self) -> Result<(), VelodError> {

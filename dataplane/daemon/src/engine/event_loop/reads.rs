@@ -132,6 +132,12 @@ impl Engine {
                 self.verifiers.check_started();
                 self.transport.read_completed(now, path, u64::from(bytes));
                 add(&self.shared.metrics.counters.pieces_received_total, 1);
+                if let Some(ReadPurpose::Piece { len, .. }) =
+                    self.swarm.reads.get(tag).map(|read| &read.purpose)
+                {
+                    let saved_bytes = u64::from(len.saturating_sub(bytes));
+                    add(&self.shared.metrics.counters.coding_received_saved_bytes_total, saved_bytes);
+                }
                 // It is too late to discard the piece. A verifier has it, and will report it as a duplicate.
                 let (Arrival::Check | Arrival::Discard) =
                     self.swarm.planner.handle_piece_read(now, tag, bytes);

@@ -1,0 +1,229 @@
+//! Combines overviews. Only the lists of nodes and receivers grow with the size of the cluster.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
+use std::mem::take;
+
+use super::{NodeList, Overview, RolloutProgress, SharedProblem};
+
+/// Maximum number of rollouts, policies, repositories and problems.
+const MAX_ENTRIES: usize = 100;
+/// Maximum number of nodes that an entry names.
+const MAX_NAMED: usize = 5;
+/// Maximum number of failed nodes among them, so that slow nodes stay visible.
+const MAX_NAMED_FAILURES: usize = 3;
+/// Number of sources of a rollout that are tracked. With more, the share of peers is extrapolated.
+const MAX_SOURCES: usize = 64;
+
+fn add(total: &mut u64, value: u64) {
+    *total = total.saturating_add(value);
+}
+
+fn min_known(a: Option<u64>, b: Option<u64>) -> Option<u64> {
+    a.into_iter().chain(b).min()
+}
+
+/// Merges the entries with equal keys, and sorts the result by key.
+fn merge_by_key<T, K: Ord>(entries: &mut Vec<T>, key: impl Fn(&T) -> K, merge: impl Fn(&mut T, T)) {
+    let mut merged = BTreeMap::new();
+    for entry in take(entries) {
+        match merged.entry(key(&entry)) {
+            Entry::Vacant(slot) => _ = slot.insert(entry),
+            Entry::Occupied(mut slot) => merge(slot.get_mut(), entry),
+        }
+    }
+    entries.extend(merged.into_values());
+}
+
+/// Returns whether entries were dropped.
+fn truncate<T>(entries: &mut Vec<T>) -> bool {
+    let is_too_long = entries.len() > MAX_ENTRIES;
+    entries.truncate(MAX_ENTRIES);
+    is_too_long
+}
+
+/// Removes the figures from a problem's text, so that full disks with different free space are one problem.
+fn without_figures(problem: &SharedProblem) -> String {
+    let is_figure = |word: &&str| word.trim_matches(['(', ')', ',', ':']).parse::<u64>().is_ok();
+    problem.text.split(' ').filter(|word| !is_figure(word)).collect()
+}
+
+impl Overview {
+    /// Combines the overviews of disjoint sets of nodes.
+    pub fn merge(parts: impl IntoIterator<Item = Self>) -> Self {
+        let mut all = Self::default();
+        for part in parts {
+            // Samples are aligned by their age, so the clocks of the nodes do not matter.
+            all.throughput.resize(all.throughput.len().max(part.throughput.len()), [0; 3]);
+            let rates = all.throughput.iter_mut().flatten().zip(part.throughput.into_iter().flatten());
+            rates.for_each(|(total, rate)| add(total, rate));
+            all.nodes.extend(part.nodes);
+            all.traffic.extend(part.traffic);
+            all.rollouts.extend(part.rollouts);
+            all.policies.extend(part.policies);
+            all.repositories.extend(part.repositories);
+            all.problems.extend(part.problems);
+            all.truncated.extend(part.truncated);
+        }
+        all.merge_entries();
+        all.sort_and_truncate();
+        all
+    }
+
+    fn merge_entries(&mut self) {
+        merge_by_key(
+            &mut self.traffic,
+            |traffic| (traffic.from.clone(), traffic.to.clone()),
+            |total, other| {
+                add(&mut total.bytes_per_s, other.bytes_per_s);
+                total.limit_bytes_per_s = min_known(total.limit_bytes_per_s, other.limit_bytes_per_s);
+                total.rtt_us = min_known(total.rtt_us, other.rtt_us);
+            },
+        );
+        merge_by_key(&mut self.rollouts, |rollout| rollout.id.clone(), RolloutProgress::merge);
+        // Two nodes coordinate a policy only while they disagree about the members.
+        merge_by_key(&mut self.policies, |policy| policy.id.clone(), |_, _| {});
+        merge_by_key(
+            &mut self.repositories,
+            |repository| repository.name.clone(),
+            |total, other| {
+                total.behind_updates = total.behind_updates.max(other.behind_updates);
+                total.behind_ms = total.behind_ms.max(other.behind_ms);
+                total.nodes.merge(other.nodes);
+            },
+        );
+        merge_by_key(&mut self.problems, without_figures, |total, other| {
+            if other.nodes.names.first() < total.nodes.names.first() {
+                total.text = other.text;
+            }
+            total.severity = total.severity.min(other.severity);
+            total.nodes.merge(other.nodes);
+        });
+    }
+
+    fn sort_and_truncate(&mut self) {
+        self.nodes.sort_by(|a, b| (&a.name, &a.node).cmp(&(&b.name, &b.node)));
+        self.rollouts.iter_mut().for_each(RolloutProgress::truncate);
+        self.rollouts.sort_by_key(|rollout| {
+            (rollout.complete == rollout.nodes, rollout.idle_s.unwrap_or(u64::MAX), Reverse(rollout.nodes))
+        });
+        self.policies.sort_by_key(|policy| policy.present);
+        self.repositories.sort_by_key(|repository| Reverse(repository.behind_ms));
+        self.problems.sort_by_key(|problem| (problem.severity, Reverse(problem.nodes.count)));
+        for (list, is_truncated) in [
+            ("rollouts", truncate(&mut self.rollouts)),
+            ("policies", truncate(&mut self.policies)),
+            ("repositories", truncate(&mut self.repositories)),
+            ("problems", truncate(&mut self.problems)),
+        ] {
+            self.truncated.extend(is_truncated.then(|| list.to_owned()));
+        }
+    }
+
+    /// Computes the figures that need the reports of all nodes. The result cannot be merged again.
+    pub fn finish(mut self, at_ms: u64) -> Self {
+        for rollout in &mut self.rollouts {
+            let (sources, receivers) = (take(&mut rollout.sources), take(&mut rollout.receivers));
+            let (mut from_peers, mut tracked) = (0, 0);
+            for (source, bytes) in sources {
+                add(&mut tracked, bytes);
+                add(&mut from_peers, if receivers.contains(&source) { bytes } else { 0 });
+            }
+            let scaled = u128::from(rollout.received_bytes) * u128::from(from_peers);
+            rollout.saved_by_peers_bytes = scaled.checked_div(tracked.into()).unwrap_or(0) as u64;
+        }
+        Self { at_ms, ..self }
+    }
+}
+
+impl RolloutProgress {
+    fn merge(&mut self, other: Self) {
+        self.name = self.name.take().max(other.name);
+        self.followed |= other.followed;
+        self.size_bytes = self.size_bytes.max(other.size_bytes);
+        self.left_s = self.left_s.max(other.left_s);
+        self.idle_s = min_known(self.idle_s, other.idle_s);
+        add(&mut self.nodes, other.nodes);
+        add(&mut self.complete, other.complete);
+        add(&mut self.failed, other.failed);
+        add(&mut self.done_permille, other.done_permille);
+        add(&mut self.bytes_per_s, other.bytes_per_s);
+        add(&mut self.received_bytes, other.received_bytes);
+        add(&mut self.saved_by_deltas_bytes, other.saved_by_deltas_bytes);
+        add(&mut self.saved_by_coding_bytes, other.saved_by_coding_bytes);
+        self.slowest.extend(other.slowest);
+        self.receivers.extend(other.receivers);
+        for (source, bytes) in other.sources {
+            add(self.sources.entry(source).or_default(), bytes);
+        }
+    }
+
+    fn truncate(&mut self) {
+        self.slowest.sort_by_cached_key(|node| (!node.failed, node.done_permille, node.name.clone()));
+        let failures = self.slowest.partition_point(|node| node.failed);
+        self.slowest.drain(failures.min(MAX_NAMED_FAILURES)..failures);
+        self.slowest.truncate(MAX_NAMED);
+        let mut sources = Vec::from_iter(take(&mut self.sources));
+        sources.sort_by_key(|(_, bytes)| Reverse(*bytes));
+        self.sources.extend(sources.into_iter().take(MAX_SOURCES));
+    }
+}
+
+impl NodeList {
+    fn merge(&mut self, other: Self) {
+        add(&mut self.count, other.count);
+        self.names.extend(other.names);
+        self.names.sort();
+        self.names.truncate(MAX_NAMED);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{Severity, Straggler};
+
+    fn problem(node: &str, text: String) -> SharedProblem {
+        SharedProblem { severity: Severity::Error, text, nodes: NodeList::of(node) }
+    }
+
+    fn report(index: u64) -> Overview {
+        let name = format!("n{index:03}");
+        let (done_permille, failed) = (999 - index, index % 100 == 7);
+        let rollout = RolloutProgress {
+            nodes: 1,
+            received_bytes: 100,
+            slowest: vec![Straggler { name: name.clone(), done_permille, failed, ..Straggler::default() }],
+            sources: [("seed".to_owned(), 10), (format!("n{:03}", index % 50), 90)].into(),
+            receivers: [name.clone()].into(),
+            ..RolloutProgress::default()
+        };
+        Overview {
+            throughput: vec![[1, 2, 3]; 1 + index as usize % 2],
+            rollouts: vec![rollout],
+            problems: vec![problem(&name, format!("the disk is full ({index} MB are free)"))],
+            ..Overview::default()
+        }
+    }
+
+    #[test]
+    fn grouping_and_order_do_not_change_the_result() {
+        let reports: Vec<_> = (0..1000).map(report).collect();
+        let groups = reports.chunks(32).rev().map(|group| Overview::merge(group.to_vec()));
+        let all = Overview::merge(groups).finish(0);
+        assert_eq!(all, Overview::merge(reports).finish(0));
+        assert_eq!(all.throughput, [[1000, 2000, 3000], [500, 1000, 1500]]);
+        let slowest: Vec<_> = all.rollouts[0].slowest.iter().map(|node| &node.name).collect();
+        assert_eq!(slowest, ["n907", "n807", "n707", "n999", "n998"]);
+        assert_eq!(all.rollouts[0].saved_by_peers_bytes, 90_000);
+        assert_eq!((all.problems.len(), all.problems[0].nodes.count), (1, 1000));
+    }
+
+    #[test]
+    fn problems_about_different_nodes_stay_apart_up_to_the_limit() {
+        let problems = (0..500).map(|index| problem("a", format!("gpu-{index} is slow"))).collect();
+        let all = Overview::merge([Overview { problems, ..Overview::default() }]);
+        assert_eq!((all.problems.len(), all.truncated), (MAX_ENTRIES, ["problems".to_owned()].into()));
+    }
+}
