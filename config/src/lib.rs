@@ -13,6 +13,7 @@ mod limits;
 mod load;
 pub mod logging;
 mod oci;
+mod packages;
 mod paths;
 pub mod text;
 mod value;
@@ -28,6 +29,7 @@ pub use format::{FORMAT, FormatError};
 pub use host_port::HostPort;
 pub use load::default_file;
 pub use oci::Oci;
+pub use packages::{Ecosystem, Packages};
 pub use paths::Paths;
 pub use value::{Bytes, Count, DirectIo, Durability, LogFormat, Pin, Poll, Rate};
 
@@ -69,6 +71,8 @@ pub struct Config {
     pub hub: Hub,
     /// The mirror for container registries.
     pub oci: Oci,
+    /// The mirror for Python, npm and Rust packages.
+    pub packages: Packages,
     /// The S3 endpoint.
     pub s3: S3,
     /// Logging.
@@ -277,7 +281,7 @@ pub struct Http {
     pub metrics: Option<SocketAddr>,
     /// Host names that clients may use in addition to the node's own addresses and names.
     pub names: Vec<String>,
-    /// PEM file with the certificate chain for the API, hub, S3 and Git ports, or empty for no TLS.
+    /// PEM file with the certificate chain for the API and all endpoints, or empty for no TLS.
     pub certificate: PathBuf,
     /// PEM file with its private key, or empty if `certificate` contains it.
     pub private_key: PathBuf,

@@ -36,6 +36,7 @@ pub(crate) fn check(config: &Config, locations: &Locations) -> Result<(), Config
         cache,
         hub,
         oci,
+        packages,
         s3,
         log,
     } = config;
@@ -223,6 +224,10 @@ pub(crate) fn check(config: &Config, locations: &Locations) -> Result<(), Config
         && !hub.upstream.starts_with("http://")
     {
         return fail("hub.upstream", "empty or the URL of a hub".into(), "something else".into());
+    }
+    check_range("packages.revalidate_s", packages.revalidate_s.into(), 0..=86_400)?;
+    if let Some((key, expected, actual)) = packages.find_fault() {
+        return fail(key, expected.into(), actual);
     }
     check_range("oci.revalidate_s", oci.revalidate_s.into(), 0..=86_400)?;
     if let Some(entry) = oci.registries.iter().find(|entry| crate::Oci::parse_entry(entry).is_none()) {

@@ -23,6 +23,9 @@ pub struct ControlJson {
     /// Address of the Git endpoint, if enabled.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub git: Option<std::net::SocketAddr>,
+    /// Address of the package mirror, if enabled.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub packages: Option<std::net::SocketAddr>,
 }
 
 /// Response of `GET /v1/status`.

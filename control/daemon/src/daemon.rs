@@ -207,7 +207,7 @@ async fn serve(config: Config, stopped: watch::Receiver<bool>) -> anyhow::Result
     }
     tokio::spawn(Arc::clone(&services.live).live_loop());
 
-    let EndpointAddresses { hub, oci, s3, git } =
+    let EndpointAddresses { hub, oci, s3, git, packages } =
         open_endpoints(&services, &config, tls.as_ref(), &stopped).await?;
     let token = write_token(&data_paths)?;
     let addresses = Addresses { http: http_address, gossip: gossip_address };
@@ -235,6 +235,7 @@ async fn serve(config: Config, stopped: watch::Receiver<bool>) -> anyhow::Result
         oci,
         s3,
         git,
+        packages,
     };
     replace(&paths.control_ready(), &serde_json::to_vec(&ready)?, 0o644)?;
     let _ = std::fs::remove_file(data_paths.run_dir().join(ERROR_FILE));

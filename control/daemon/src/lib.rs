@@ -23,6 +23,7 @@ mod mirror;
 mod names;
 mod observe;
 mod oci;
+mod packages;
 mod peer_requests;
 mod peers;
 mod ports;

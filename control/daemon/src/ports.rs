@@ -27,6 +27,7 @@ use velo_proto::refs::Refs;
 use crate::endpoint::{ContentReader, HostNames, ImportFailure, Node, Tls, guard, serve};
 use crate::git_http;
 use crate::imports::{ImportError, Part};
+use crate::packages;
 use crate::remote::{Bucket, RemoteError, redact_url};
 use crate::s3::{self, S3Node};
 use crate::services::Services;
@@ -40,6 +41,7 @@ pub(crate) struct EndpointAddresses {
     pub(crate) oci: Option<SocketAddr>,
     pub(crate) s3: Option<SocketAddr>,
     pub(crate) git: Option<SocketAddr>,
+    pub(crate) packages: Option<SocketAddr>,
 }
 
 /// Opens the optional ports that the configuration enables, and serves them until `stop` becomes true.
@@ -68,6 +70,9 @@ pub(crate) async fn open_endpoints(
     let oci = open("oci.listen", config.oci.listen, tls, &oci_router).await?;
     let s3 = open("s3.listen", config.s3.listen, tls, &s3_router).await?;
     let git = open("repositories.listen", config.repositories.listen, tls, &git_router).await?;
+    let routes = packages::router(Arc::clone(&services.mirror), &config.packages)?;
+    let packages_router = |_, names| guard::open_port(routes.clone(), &services.metrics, names);
+    let packages = open("packages.listen", config.packages.listen, tls, &packages_router).await?;
     open("`http.metrics`", config.http.metrics, None, &http::metrics_router).await?;
 
     let scheme = if tls.is_some() { "https" } else { "http" };
@@ -81,7 +86,7 @@ pub(crate) async fn open_endpoints(
     if let Some(address) = s3 {
         tracing::info!("AWS_ENDPOINT_URL={scheme}://{address} reads S3 through this node");
     }
-    Ok(EndpointAddresses { hub, oci, s3, git })
+    Ok(EndpointAddresses { hub, oci, s3, git, packages })
 }
 
 /// Returns the routes for `hub.listen`.

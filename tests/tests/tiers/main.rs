@@ -5,3 +5,4 @@ mod cache;
 mod containers;
 mod imports;
 mod origin;
+mod packages;

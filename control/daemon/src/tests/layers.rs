@@ -26,6 +26,7 @@ const LAYERS: &[&str] = &[
     "uploads",
     "oci",
     "s3",
+    "packages",
     "replication",
     "warming",
     "sync",
