@@ -171,6 +171,8 @@ async fn serve(config: Config, stopped: watch::Receiver<bool>) -> anyhow::Result
     let member_ids = services.cluster.roster().iter().map(|entry| entry.member.node()).collect();
     gossip.mark_verified(member_ids);
     let _ = services.cluster.gossip.set(gossip.clone());
+    // The preferred network must be known before the first dial, because sessions stay on theirs.
+    services.cluster.refresh_addresses().await;
     let (hint_sender, hint_receiver) = mpsc::channel(HINT_QUEUE_CAPACITY);
     tokio::spawn(Arc::clone(&services.cluster).gossip_loop(events, hint_sender));
     tokio::spawn(Arc::clone(&services.directory).gossiped_holdings_loop(hint_receiver));

@@ -11,17 +11,24 @@ use velo_socket::Member;
 /// A member and the address at which it has answered, or the reason why none has.
 pub(crate) type Contact = Result<(NodeId, SocketAddr), String>;
 
+#[derive(Debug)]
+struct Entry {
+    contact: Contact,
+    /// Whether the member has advertised the address. If it no longer does, it has moved.
+    was_advertised: bool,
+}
+
 /// The last result for each join address.
 #[derive(Debug, Default)]
-pub(crate) struct Contacts(Mutex<HashMap<HostPort, Contact>>);
+pub(crate) struct Contacts(Mutex<HashMap<HostPort, Entry>>);
 
 impl Contacts {
     pub(crate) fn get(&self, name: &HostPort) -> Option<Contact> {
-        self.0.lock().get(name).cloned()
+        self.0.lock().get(name).map(|entry| entry.contact.clone())
     }
 
     pub(crate) fn set(&self, name: &HostPort, contact: Contact) {
-        self.0.lock().insert(name.clone(), contact);
+        self.0.lock().insert(name.clone(), Entry { contact, was_advertised: false });
     }
 
     /// Removes the results of all other addresses.
@@ -31,28 +38,57 @@ impl Contacts {
 
     /// Describes the join addresses that have failed.
     pub(crate) fn failures(&self) -> Vec<String> {
-        let describe = |(name, contact): (_, &Contact)| Some(format!("{name} ({})", contact.as_ref().err()?));
+        let describe =
+            |(name, entry): (_, &Entry)| Some(format!("{name} ({})", entry.contact.as_ref().err()?));
         self.0.lock().iter().filter_map(describe).collect()
     }
 
     /// Adds the contacts to a member list. An address that the member advertises comes first. Any other comes
     /// last, because it may be a proxy that content should bypass.
     pub(super) fn add_to(&self, members: &mut Vec<Member>) {
-        for &(node, address) in self.0.lock().values().flatten() {
+        let (mut entries, mut additional) = (self.0.lock(), Vec::new());
+        for entry in entries.values_mut() {
+            let Ok((node, address)) = entry.contact else { continue };
             match members.iter_mut().find(|member| member.node == node) {
                 Some(member) if member.addresses.contains(&address) => {
+                    entry.was_advertised = true;
                     member.addresses.sort_by_key(|other| *other != address);
                 }
-                Some(member) => member.addresses.push(address),
-                None => {
-                    members.push(Member {
-                        node,
-                        name: String::new(),
-                        addresses: vec![address],
-                        zone: String::new(),
-                    });
-                }
+                _ if entry.was_advertised => {}
+                _ => additional.push((node, address)),
             }
         }
+        for (node, address) in additional {
+            match members.iter_mut().find(|member| member.node == node) {
+                Some(member) => member.addresses.push(address),
+                None => members.push(Member {
+                    node,
+                    name: String::new(),
+                    addresses: vec![address],
+                    zone: String::new(),
+                }),
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_proxy_stays_listed_but_a_withdrawn_address_does_not() {
+        let (contacts, node) = (Contacts::default(), NodeId::from_bytes([1; 32]));
+        let [other, joined, proxy] = [1, 2, 3].map(|port| SocketAddr::from(([127, 0, 0, 1], port)));
+        for address in [joined, proxy] {
+            contacts.set(&address.to_string().parse().expect("an address"), Ok((node, address)));
+        }
+        let dialled = |addresses| {
+            let mut members = vec![Member { node, name: String::new(), addresses, zone: String::new() }];
+            contacts.add_to(&mut members);
+            members.remove(0).addresses
+        };
+        assert_eq!(dialled(vec![other, joined]), [joined, other, proxy]);
+        assert_eq!(dialled(vec![other]), [other, proxy]);
     }
 }

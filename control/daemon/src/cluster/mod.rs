@@ -3,6 +3,7 @@
 //! | file | content |
 //! |---|---|
 //! | `service.rs` | the roster, this node's record, and gossip events |
+//! | `refresh.rs` | changes of this node's record and addresses |
 //! | `updates.rs` | records, revocations and keys from other members |
 //! | `admission.rs` | joins and certificate renewal |
 //! | `holders.rs` | revocation, key rotation, and copies of the authority |
@@ -29,6 +30,7 @@ pub(crate) mod finder;
 pub(crate) mod gossip;
 mod holders;
 mod interfaces;
+mod refresh;
 pub(crate) mod service;
 pub(crate) mod stamp;
 pub(crate) mod survey;

@@ -24,7 +24,7 @@ use velo_proto::replication::Policies;
 use velo_proto::signed::Signed;
 use velo_socket::Member;
 
-use super::address::{self, AddressResolver, Advertised};
+use super::address::{AddressResolver, Advertised};
 use super::authority::{self, Authority, AuthorityError, Revocations};
 use super::contacts::Contacts;
 use super::duplicate::{DuplicateIdentity, DuplicateMonitor};
@@ -45,8 +45,6 @@ pub(crate) const GOSSIP_KEY: &[u8] = b"gossip-key";
 pub(crate) const LIVENESS_GRACE: Duration = Duration::from_secs(60);
 // Otherwise a starting node would replace the copies of members whose liveness is still unknown.
 const _: () = assert!(LIVENESS_GRACE.as_secs() < velo_proto::replication::STARTUP_GRACE.as_secs());
-/// Interval of the check for changed addresses.
-const ADDRESS_CHECK_INTERVAL: Duration = Duration::from_secs(3);
 /// Maximum number of concurrent requests in a broadcast.
 const MAX_CONCURRENT_REQUESTS: usize = 32;
 
@@ -129,7 +127,7 @@ pub(crate) struct Cluster {
     signers: Mutex<Vec<SignerSource>>,
     revocations: Mutex<Revocations>,
     pub(crate) local_member: Mutex<Option<CheckedMember>>,
-    advertised: ArcSwap<Advertised>,
+    pub(super) advertised: ArcSwap<Advertised>,
     pub(crate) contacts: Contacts,
 }
 
@@ -385,31 +383,6 @@ impl Cluster {
         self.advertised.load().addresses.clone()
     }
 
-    /// Publishes new addresses if those of the host have changed, or velod has restarted on another port.
-    pub(crate) async fn refresh_addresses(&self) {
-        let Some(resolver) = &self.profile.address_resolver else { return };
-        let Some(listeners) = address::listen_addresses(&self.paths.velod_ready(), self.node) else { return };
-        let new = Arc::new(resolver.advertised(&listeners).await);
-        let old = self.advertised.swap(Arc::clone(&new));
-        if (&old.addresses, old.gossip) != (&new.addresses, new.gossip) {
-            tracing::info!(old = ?old.addresses, new = ?new.addresses, "this node has new addresses");
-            if let Some(gossip) = self.gossip.get() {
-                gossip.set_address(new.gossip).await;
-            }
-            self.publish_own_record(false, true).await;
-        } else if old.joined != new.joined {
-            self.members_changed.notify_one();
-        }
-    }
-
-    /// Keeps the advertised addresses up to date.
-    pub(crate) async fn refresh_addresses_loop(self: Arc<Self>) {
-        loop {
-            tokio::time::sleep(ADDRESS_CHECK_INTERVAL).await;
-            self.refresh_addresses().await;
-        }
-    }
-
     /// This node's record.
     pub(crate) fn own_record(&self) -> Option<Signed> {
         self.local_member.lock().as_ref().map(|local_member| local_member.signed.clone())
@@ -544,20 +517,6 @@ impl Cluster {
             tracing::debug!(%error, "cannot close the sessions of velod");
         }
         error
-    }
-
-    /// Keeps this node's record up to date.
-    pub(crate) async fn refresh_record_loop(self: Arc<Self>) {
-        loop {
-            tokio::time::sleep(velo_proto::membership::RECORD_CHECK_INTERVAL).await;
-            self.publish_own_record(false, false).await;
-            // Gossip again, in case there was no key at the first attempt.
-            if self.keyring.lock().epoch().is_some()
-                && let (Some(gossip), Some(record)) = (self.gossip.get(), self.own_record())
-            {
-                gossip.broadcast_record(&record).await;
-            }
-        }
     }
 
     /// Returns the next `max` member records at most. Successive calls cycle through the roster, because a
