@@ -78,7 +78,7 @@ impl Network {
     /// Puts a site behind NAT: its hosts can connect to other sites, but not the other way round.
     pub fn masquerade(&self, site: u8) {
         let chain = "add table ip n; add chain ip n c { type nat hook postrouting priority 100; }";
-        let rule = format!("ip saddr 10.{site}.0.0/24 ip daddr != 10.{site}.0.0/24 masquerade");
+        let rule = format!("ip saddr 10.{site}.0.0/24 ip daddr != 10.{site}.0.0/24 masquerade random");
         shell(&self.router, &format!("nft '{chain}; add rule ip n c {rule}'"));
         self.filter(&format!("iifname != site{site} oifname site{site} ct state new drop"));
     }

@@ -108,12 +108,12 @@ fn a_node_behind_nat_is_a_full_member() {
     let hosts = [network.host(1, 1, V4), network.host(2, 1, V4), network.host(1, 2, V4)];
     // The last node joins after the branch, and cannot dial it.
     let [_first, branch, mut last] = start(hosts, "10.1.0.1:7440", &[]);
-    let id = put(&last.node, 1);
+    let id = put(&last.node, 0);
     wait_until("warming includes the branch", || {
         last.node.run(&["warm", &id, "--nodes", "all"]).status.success()
             && branch.node.counter("store_blobs") > 0
     });
-    transfer(&branch.node, &last.node, 2);
+    transfer_until_udp_is_used(&branch.node, &last.node);
     if full() {
         last.node.stop();
         last.node.up(&[]);

@@ -156,7 +156,7 @@ impl Probing {
 
     /// Starts address validation if the newest packet came from a new address.
     pub(super) fn on_packet_from(&mut self, now: u64, from: SocketAddr) {
-        if from == self.remote || self.confirmed_size == 0 {
+        if from == self.remote {
             return;
         }
         let is_validating =
@@ -207,8 +207,14 @@ impl Probing {
             }
             self.remote = from;
             result.new_address = Some(from);
-            // The new route may have a smaller MTU.
-            if self.confirmed_size > DATAGRAM_MIN_BYTES {
+            if self.confirmed_size == 0 {
+                // The offered address never worked, as behind a NAT that translates ports.
+                self.probes = [None; MAX_PROBES];
+                (self.confirmed_size, self.failed_size) = (bytes, self.max_size + 1);
+                (result.validated, result.resized) = (true, true);
+                self.probe_common_sizes(now);
+            } else if self.confirmed_size > DATAGRAM_MIN_BYTES {
+                // The new route may have a smaller MTU.
                 self.start_probe(now, Purpose::ConfirmCurrent, self.confirmed_size, from);
             }
         }
