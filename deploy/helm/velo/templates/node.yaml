@@ -79,6 +79,11 @@ spec:
             {{- range $name, $endpoint := .Values.endpoints }}
             {{- if $endpoint.enabled }}
             - --set={{ eq $name "git" | ternary "repositories" $name }}.listen={{ include "velo.wildcard" $ }}:{{ $endpoint.port }}
+            {{- range $key, $upstreams := pick $endpoint "pypi" "npm" "crates" }}
+            {{- with $upstreams }}
+            - {{ join "," . | printf "--set=packages.%s=%s" $key | quote }}
+            {{- end }}
+            {{- end }}
             {{- end }}
             {{- end }}
             {{- if .Values.oci.enabled }}
