@@ -219,7 +219,11 @@ impl Path {
     ) {
         let RxDatagram { from, datagram, ecn } = rx_datagram;
         let len = datagram.len() + scattered;
-        let opened = match self.opener.open_scattered(datagram, scattered) {
+        let reader = &mut self.reader;
+        let opened = match self
+            .opener
+            .open_scattered(datagram, scattered, |data, len| reader.missing_segment(data, len))
+        {
             Ok(opened) => opened,
             Err(OpenError::Protocol(error)) => {
                 return self.close(now, error.into(), Some(CloseReason::Protocol), shared);

@@ -334,6 +334,16 @@ impl Reader {
         (data.slot, data.read, usize::from(data.segment)) == (slot, read, usize::from(first) + nth)
     }
 
+    /// Returns the destination of a payload of `len` bytes, unless that segment has arrived.
+    pub(super) fn missing_segment(&mut self, data: &Data, len: usize) -> Option<&mut [u8]> {
+        let slot = usize::from(data.slot);
+        let state = self.slots[slot].as_mut().filter(|_| self.read_numbers[slot] == data.read)?;
+        match state.segment_buffer(data.segment.into(), len) {
+            SegmentBuffer::Free(buffer) => Some(buffer),
+            SegmentBuffer::Filled | SegmentBuffer::Invalid => None,
+        }
+    }
+
     /// Handles the DATA frame in packet `number`. `newest` is the highest packet number so far.
     #[expect(clippy::too_many_arguments, reason = "they are independent properties of one packet")]
     pub(super) fn handle_data(

@@ -223,7 +223,7 @@ pub struct Data {
 }
 
 impl Data {
-    /// Reads and checks the fields of an authenticated DATA frame.
+    /// Reads and checks the fields of a DATA frame.
     pub(super) fn parse(frame: &[u8]) -> Result<Self, ProtocolError> {
         let bad = |field| ProtocolError::Field { frame: "data", field };
         let (bytes, _) = DataBytes::ref_from_prefix(&frame[HEADER_BYTES..]).map_err(|_| bad("length"))?;

@@ -197,6 +197,30 @@ impl Generation {
         tag.copy_from_slice(sealed.as_ref());
     }
 
+    /// Like [`seal`](Self::seal), but takes the plaintext from `payload`, which saves a copy.
+    pub(super) fn seal_from(&self, number: u64, frame: &mut [u8], clear: usize, payload: &[u8]) {
+        let (clear, rest) = frame.split_at_mut(clear);
+        let (text, tag) = rest.split_at_mut(payload.len());
+        self.key
+            .seal_out_of_place_scatter(self.nonce(number), Aad::from(&*clear), payload, text, &[], tag)
+            .expect("the frame has the length of its header, payload and tag");
+    }
+
+    /// Like [`open`](Self::open), but writes the plaintext to `to`, and returns only the clear part. If
+    /// authentication fails, the bytes of `to` are unspecified.
+    pub(super) fn open_into<'a>(
+        &self,
+        number: u64,
+        frame: &'a [u8],
+        clear: usize,
+        to: &mut [u8],
+    ) -> Option<&'a [u8]> {
+        let (clear, rest) = frame.split_at(clear);
+        let (text, tag) = rest.split_at(rest.len() - TAG_BYTES);
+        self.key.open_separate_gather(self.nonce(number), Aad::from(clear), text, tag, to).ok()?;
+        Some(clear)
+    }
+
     /// Decrypts `frame` in place after its first `clear` bytes, and returns both parts. If authentication
     /// fails, it returns `None`, and the bytes are unspecified.
     pub(super) fn open<'a>(

@@ -106,9 +106,7 @@ impl Sealer {
         data.encode(frame);
         match &self.keys {
             DirectionKeys::Sealed(generation) => {
-                let end = len - TAG_BYTES;
-                frame[DATA_HEADER_BYTES..end].copy_from_slice(payload);
-                generation.seal(self.number, frame, DATA_HEADER_BYTES);
+                generation.seal_from(self.number, frame, DATA_HEADER_BYTES, payload);
             }
             DirectionKeys::Trusted(trusted) => {
                 let (head, to) = frame.split_at_mut(DATA_OVERHEAD_BYTES);

@@ -72,7 +72,7 @@ pub enum Frame<'a> {
 #[expect(clippy::len_without_is_empty, reason = "a payload is never empty")]
 pub struct Payload<'a> {
     bytes: &'a [u8],
-    /// The length of a payload that was received at its destination. `bytes` is then empty.
+    /// The length of a payload that was received or decrypted at its destination. `bytes` is then empty.
     scattered: usize,
     crc: Option<u32>,
 }
@@ -181,15 +181,19 @@ impl Opener {
     /// [`OpenError::Rejected`] if it is not authentic, and [`OpenError::Protocol`] if it is authentic but
     /// invalid.
     pub fn open<'a>(&mut self, datagram: &'a mut [u8]) -> Result<Opened<'a>, OpenError> {
-        self.open_scattered(datagram, 0)
+        self.open_scattered(datagram, 0, |_, _| None)
     }
 
     /// Like [`open`](Self::open). If `scattered` is not 0, `datagram` is only the header of a plain DATA
     /// frame, whose payload of that length is already at its destination.
-    pub(in crate::packet::protocol) fn open_scattered<'a>(
+    ///
+    /// An encrypted payload is decrypted straight into the buffer that `destination` returns for its fields
+    /// and length. The fields are not authenticated yet, so that buffer must hold nothing of value.
+    pub(in crate::packet::protocol) fn open_scattered<'a, 'b>(
         &mut self,
         datagram: &'a mut [u8],
-        scattered: usize,
+        mut scattered: usize,
+        destination: impl FnOnce(&Data, usize) -> Option<&'b mut [u8]>,
     ) -> Result<Opened<'a>, OpenError> {
         let header = Header::parse_prefix(datagram, datagram.len() + scattered)?;
         if header.path != self.path {
@@ -207,7 +211,12 @@ impl Opener {
             return Err(Reject::Forged.into());
         }
         let authenticated = match &self.keys {
-            ReceiveKeys::Sealed(ring) => unseal(ring, &header, datagram),
+            ReceiveKeys::Sealed(ring) => {
+                let data = if header.kind == Kind::Data { Data::parse(datagram).ok() } else { None };
+                let to = data.and_then(|data| destination(&data, datagram.len() - DATA_OVERHEAD_BYTES));
+                scattered = to.as_ref().map_or(0, |to| to.len());
+                unseal(ring, &header, datagram, to)
+            }
             ReceiveKeys::Trusted(trusted) => verify(trusted, &header, datagram),
         };
         if matches!(authenticated, Err(Reject::Forged)) {
@@ -249,13 +258,18 @@ fn unseal<'a>(
     ring: &KeyRing,
     header: &Header,
     datagram: &'a mut [u8],
+    to: Option<&mut [u8]>,
 ) -> Result<AuthenticatedParts<'a>, Reject> {
     let generation = ring.get(header.number / KEY_UPDATE_PACKETS).ok_or(Reject::Number)?;
     if !header.sealed || header.phase != generation.phase() {
         return Err(Reject::Flags);
     }
     let clear = if header.kind == Kind::Data { DATA_HEADER_BYTES } else { HEADER_BYTES };
-    let (clear, bytes) = generation.open(header.number, datagram, clear).ok_or(Reject::Forged)?;
+    let parts = match to {
+        Some(to) => generation.open_into(header.number, datagram, clear, to).map(|clear| (clear, &[][..])),
+        None => generation.open(header.number, datagram, clear),
+    };
+    let (clear, bytes) = parts.ok_or(Reject::Forged)?;
     Ok(AuthenticatedParts { clear, bytes, crc: None })
 }
 

@@ -151,7 +151,7 @@ fn an_omitted_checksum_is_accepted_only_if_allowed() {
             "{allowed} {with_checksum} {damaged}"
         );
         sealer.write_data_header(&mut frame, &data, &payload, with_checksum).unwrap();
-        let opened = opener.open_scattered(&mut frame, destination.len()).unwrap();
+        let opened = opener.open_scattered(&mut frame, destination.len(), |_, _| None).unwrap();
         assert_eq!(opened.auth_strength, AuthStrength::Token);
         let Frame::Data(_, arrived) = opened.frame else { panic!("expected a DATA frame") };
         assert_eq!((arrived.len(), arrived.copy_to(&mut destination).is_ok()), (2_000, should_accept));
@@ -163,6 +163,9 @@ fn an_omitted_checksum_is_accepted_only_if_allowed() {
 fn only_plain_data_frames_can_be_scattered() {
     for protection in [Protection::Trusted, Protection::Sealed(Cipher::Aes128Gcm)] {
         let (mut sealer, mut opener) = pair(protection);
-        assert_eq!(opener.open_scattered(&mut frame(&mut sealer), 5).unwrap_err(), Reject::Length.into());
+        assert_eq!(
+            opener.open_scattered(&mut frame(&mut sealer), 5, |_, _| None).unwrap_err(),
+            Reject::Length.into()
+        );
     }
 }
