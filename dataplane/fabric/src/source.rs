@@ -15,6 +15,7 @@ use std::time::Instant;
 use bytes::Bytes;
 use velo_object::{BlobId, NodeId};
 
+use crate::bits::SlotSet;
 use crate::pool::{Buffer, IdleWatch, Pool};
 use crate::ring::{Consumer, Producer, Sleeper, ring};
 use crate::{PathId, ReadKind, Refusal, Serve, Served, ServedContent};
@@ -160,15 +161,15 @@ pub struct ThreadedSource {
 /// The buffers that one path uses.
 #[derive(Default)]
 struct Usage {
-    /// A bit for each slot with a dispatched request that is not released.
-    slots: u64,
+    /// The slots with a dispatched request that is not released.
+    slots: SlotSet,
     /// Number of released requests whose buffers a thread still holds.
     released: usize,
 }
 
 impl Usage {
     fn buffers(&self) -> usize {
-        self.slots.count_ones() as usize + self.released
+        self.slots.len() + self.released
     }
 }
 
@@ -262,7 +263,7 @@ impl ThreadedSource {
             };
             let Some(at) = self.waiting.iter().position(within_share) else { return };
             let (Some(jobs), Some(request)) = (&mut io_thread.jobs, self.waiting.remove(at)) else { return };
-            self.usage.entry(request.id.path).or_default().slots |= 1 << request.id.slot;
+            self.usage.entry(request.id.path).or_default().slots.insert(request.id.slot.into());
             // The ring has space, because `in_flight` has fewer than `JOBS_PER_THREAD` entries.
             if jobs.push(Job { request, buffer }).is_ok() {
                 io_thread.in_flight.push_back(Loading { id: request.id, released: false });
@@ -313,7 +314,7 @@ impl DataSource for ThreadedSource {
             loading.released = true;
         }
         Self::reduce_usage(&mut self.usage, id.path, |usage| {
-            usage.slots &= !(1 << id.slot);
+            usage.slots.remove(id.slot.into());
             usage.released += released;
         });
     }

@@ -7,7 +7,9 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use bytes::Bytes;
-use velo_fabric::packet::limits::{MAX_PENDING_EVENTS, READS_PER_PATH, SEGMENTS_PER_READ, WINDOW_MAX_BYTES};
+use velo_fabric::packet::limits::{
+    BASE_READS_PER_PATH, MAX_PENDING_EVENTS, READS_PER_PATH, SEGMENTS_PER_READ, WINDOW_MAX_BYTES,
+};
 use velo_fabric::packet::port::{Ecn, RxDatagram};
 use velo_fabric::packet::protocol::frame::{CloseReason, Credit, Data, Message, ReadRequest};
 use velo_fabric::packet::protocol::seal::{Cipher, Frame, PathKeys, PathName, PathSecret, Protection, Role};
@@ -212,7 +214,7 @@ impl Harness {
     fn send_control(&mut self, input: &mut Input<'_>) {
         let mut messages = Vec::new();
         for _ in 0..1 + input.byte() % 24 {
-            let slot = (input.byte() % READS_PER_PATH as u8).into();
+            let slot = slot_of(input.byte());
             let read = input.below(8);
             messages.push(match input.byte() % 13 {
                 0..=3 => Message::Read(ReadRequest {
@@ -257,7 +259,7 @@ impl Harness {
     }
 
     fn send_arbitrary_data(&mut self, input: &mut Input<'_>) {
-        let slot: u16 = (input.byte() % READS_PER_PATH as u8).into();
+        let slot: u16 = slot_of(input.byte());
         let request = self.requests.get(&slot);
         let data = Data {
             slot,
@@ -417,5 +419,13 @@ impl Harness {
         }
         assert_eq!(self.endpoint.poll_timeout(), None, "a closed path still has a timer");
         assert_eq!(self.pool.counters().in_use, 0, "a buffer leaked");
+    }
+}
+
+/// Maps a byte to a slot. Most are low ones, so that messages often meet in a slot.
+fn slot_of(byte: u8) -> u16 {
+    match usize::from(byte) {
+        low @ ..240 => (low % BASE_READS_PER_PATH) as u16,
+        high => ((high - 239) * READS_PER_PATH / 16 - 1) as u16,
     }
 }

@@ -126,6 +126,11 @@ impl<P: Port> PacketFabric<P> {
         Ok(())
     }
 
+    /// See [`Endpoint::set_background`].
+    pub fn set_background(&mut self, path: PathId, is_background: bool) {
+        self.endpoint.set_background(path, is_background);
+    }
+
     /// The address that peers send to.
     pub fn local(&self) -> SocketAddr {
         self.port.local()

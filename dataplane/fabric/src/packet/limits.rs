@@ -3,7 +3,10 @@
 use crate::pool::BUFFER_BYTES;
 
 /// Maximum outstanding reads on a path, in each direction. Each read occupies one slot. Part of the protocol.
-pub const READS_PER_PATH: usize = 64;
+pub const READS_PER_PATH: usize = 512;
+/// The slots that every path has memory for from its start, and all that releases up to 0.14.0 accept. A
+/// reader takes the lowest free slot, so it uses no other while it has at most this many reads.
+pub const BASE_READS_PER_PATH: usize = 64;
 /// Maximum datagram size of any port, without IP and UDP headers.
 pub const DATAGRAM_MAX_BYTES: usize = 65_487;
 /// The datagram size that every path must support: the minimum MTU of IPv6, without IP and UDP headers.
@@ -34,6 +37,10 @@ pub const REPLAY_WINDOW_PACKETS: u64 = 4_032;
 pub const WINDOW_MAX_BYTES: u64 = (READS_PER_PATH * BUFFER_BYTES) as u64;
 /// Initial congestion window.
 pub const INITIAL_WINDOW_BYTES: u64 = 64 << 10;
+/// Minimum RTT of a long path. There, round trips take more time than the hosts do, so a reader saves them.
+pub const LONG_RTT_NS: u64 = 10_000_000;
+/// Initial congestion window of a long path. It is paced, and lets a small file arrive in one round trip.
+pub const INITIAL_WINDOW_LONG_BYTES: u64 = 256 << 10;
 /// Maximum initial window if the bandwidth-delay product is known.
 pub const INITIAL_WINDOW_MAX_BYTES: u64 = 1 << 20;
 /// Overhead of a packet on the wire: UDP, IPv6, Ethernet with preamble and gap, and the DATA header.
@@ -43,7 +50,7 @@ pub const LINE_SHARE_PERCENT: u64 = 98;
 /// Burst size of the pacer, as a duration at line rate.
 pub const PACER_BURST_NS: u64 = 50_000;
 /// Maximum queued grants of a path. This bounds the memory that a peer can occupy.
-pub const GRANTS_PER_PATH: usize = 1_024;
+pub const GRANTS_PER_PATH: usize = 16 * READS_PER_PATH;
 /// Maximum queued grants of a slot.
 pub const GRANTS_PER_SLOT: usize = 256;
 /// Maximum paths of an endpoint.
@@ -81,6 +88,7 @@ pub const READ_REPEAT_NS: u64 = SERVE_IDLE_NS / 4;
 /// Number of times that CLOSE is sent.
 pub const CLOSE_TRANSMISSIONS: u32 = 3;
 
+const _: () = assert!(READS_PER_PATH == crate::bits::SlotSet::CAPACITY);
 // The replay window must accept every packet that does not count as lost yet.
 const _: () = assert!(*REORDERING_PACKETS.end() as u64 <= REPLAY_WINDOW_PACKETS / 2);
 const _: () = assert!(GRANTS_PER_PATH < u16::MAX as usize && GRANTS_PER_SLOT <= GRANTS_PER_PATH);

@@ -3,7 +3,7 @@
 use std::net::UdpSocket;
 use std::time::{Duration, Instant};
 
-use velo_fabric::packet::limits::READS_PER_PATH;
+use velo_fabric::packet::limits::BASE_READS_PER_PATH;
 use velo_fabric::packet::port::{Ecn, RxDatagram};
 use velo_fabric::packet::protocol::frame::{Credit, Message, ReadRequest};
 use velo_fabric::packet::protocol::{Endpoint, EndpointOptions, NewPath, Timestamp};
@@ -186,7 +186,7 @@ fn requests_of_a_silent_peer_expire() {
     let mut pair = Pair::new(PROTECTIONS[0]);
     let blob = pair.b_source.add(&noise(32, 64 * MIB), &[]);
     pair.connect(1);
-    for i in 0..READS_PER_PATH as u64 {
+    for i in 0..BASE_READS_PER_PATH as u64 {
         pair.a.post_read(1, pair.read(i, blob, i * MIB as u64, MIB as u32)).unwrap();
     }
     pair.drive(|pair| pair.b_source.leases() > 0);

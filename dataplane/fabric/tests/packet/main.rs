@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 use pair::{AES, PROTECTIONS, Pair, keys, options, packet, udp};
 use support::{B, MIB, Source, closed, ended, noise};
 use velo_fabric::packet::PacketFabric;
-use velo_fabric::packet::limits::READS_PER_PATH;
+use velo_fabric::packet::limits::{BASE_READS_PER_PATH, READS_PER_PATH};
 use velo_fabric::packet::port::udp::Udp;
 use velo_fabric::packet::protocol::seal::Protection;
 use velo_fabric::packet::protocol::{EndpointOptions, NewPath};
@@ -162,7 +162,7 @@ fn a_peer_that_stalls_is_dropped_and_its_reads_come_back() {
     let blob = pair.b_source.add(&noise(7, 64 * MIB), &[]);
     pair.connect(1);
     let read = |i| pair.read(i, blob, i * MIB as u64, MIB as u32);
-    let reads: Vec<_> = (0..READS_PER_PATH as u64).map(read).collect();
+    let reads: Vec<_> = (0..BASE_READS_PER_PATH as u64).map(read).collect();
     // An idle path does not stall, even after the timeout. The clock is simulated.
     let mut later = Instant::now() + Duration::from_secs(20);
     pair.a.poll(later, &mut pair.a_done);
@@ -187,8 +187,8 @@ fn a_peer_that_stalls_is_dropped_and_its_reads_come_back() {
         matches!(pair.a_done.last(), Some(Completion::PathClosed { path: 1, peer: B, .. })),
         "the last word"
     );
-    assert_eq!(pair.a_done.len(), READS_PER_PATH + 1, "every read has ended");
-    let ends = (0..READS_PER_PATH as u64).map(|tag| ended(&pair.a_done, tag).unwrap().1);
+    assert_eq!(pair.a_done.len(), BASE_READS_PER_PATH + 1, "every read has ended");
+    let ends = (0..BASE_READS_PER_PATH as u64).map(|tag| ended(&pair.a_done, tag).unwrap().1);
     assert!(ends.into_iter().all(|end| matches!(end, Ok(_) | Err(ReadError::Stalled))));
     assert_eq!((pair.a.counters().stalls, pair.a.paths()), (1, 0));
     pair.a_done.clear();
@@ -222,9 +222,9 @@ fn a_path_with_much_to_do_does_not_starve_another() {
         let blob = pair.b_source.add(&noise(8, 24 * MIB), &[]);
         pair.connect(1);
         pair.connect(2);
-        // The first path always has the maximum number of reads, and the second has a few.
+        // The first path always has many reads, and the second has a few.
         let mut next = 0;
-        for _ in 0..READS_PER_PATH {
+        for _ in 0..BASE_READS_PER_PATH {
             pair.a.post_read(1, pair.read(next, blob, next % 24 * MIB as u64, MIB as u32)).unwrap();
             next += 1;
         }

@@ -82,7 +82,7 @@ impl<P: Port> Pair<P> {
             b: packet(b, &b_source, EndpointOptions { seed: 2, ..options }, 32),
             a_source,
             b_source,
-            pool: Pool::new(128 << 20).unwrap(),
+            pool: Pool::with(PoolOptions { bytes: 640 << 20, huge_pages: false, populate: false }).unwrap(),
             protection,
             a_done: Vec::new(),
             b_done: Vec::new(),

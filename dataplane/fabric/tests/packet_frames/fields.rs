@@ -44,7 +44,7 @@ fn every_bad_field_of_a_header() {
 #[test]
 fn every_bad_field_of_data() {
     let cases: [(Data, &str); 5] = [
-        (Data { slot: 64, ..DATA }, "slot"),
+        (Data { slot: 512, ..DATA }, "slot"),
         (Data { segment: 1024, ..DATA }, "segment"),
         (Data { len: 0, ..DATA }, "len"),
         (Data { len: (1 << 20) + 1, ..DATA }, "len"),
@@ -67,8 +67,8 @@ fn every_bad_field_of_a_message() {
     // (message index, offset, new bytes, frame name, field name)
     let cases: Vec<(usize, usize, Vec<u8>, &str, &str)> = vec![
         (0, 1, vec![5], "read", "kind"),
-        (0, 2, vec![64, 0], "read", "slot"),
-        (0, 3, vec![1], "read", "slot"),
+        (0, 2, vec![0, 2], "read", "slot"),
+        (0, 3, vec![2], "read", "slot"),
         (0, 40, vec![0xff; 8], "read", "offset"),
         (0, 48, vec![0; 4], "read", "len"),
         (0, 48, vec![1, 0, 16, 0], "read", "len"),
@@ -77,15 +77,15 @@ fn every_bad_field_of_a_message() {
         (0, 54, vec![2], "read", "unsummed"),
         (0, 55, vec![1], "read", "zero"),
         (1, 1, vec![1], "credit", "zero"),
-        (1, 2, vec![64], "credit", "slot"),
+        (1, 2, vec![0, 2], "credit", "slot"),
         (1, 16, vec![0xc1, 3], "credit", "mask"),
         (1, 16, vec![0xff, 0xff], "credit", "mask"),
         (1, 18, vec![1], "credit", "zero"),
         (1, 20, vec![0; 8], "credit", "mask"),
         (2, 1, vec![1], "control", "zero"),
-        (2, 2, vec![64], "control", "slot"),
+        (2, 2, vec![0, 2], "control", "slot"),
         (3, 1, vec![2], "control", "reason"),
-        (3, 2, vec![64], "control", "slot"),
+        (3, 2, vec![0, 2], "control", "slot"),
         (5, 1, vec![4], "control", "reason"),
         (5, 2, vec![1], "control", "zero"),
         (5, 7, vec![1], "control", "zero"),
@@ -94,7 +94,7 @@ fn every_bad_field_of_a_message() {
         (7, 1, vec![1], "control", "zero"),
         (7, 2, vec![1], "control", "zero"),
         (8, 1, vec![1], "control", "zero"),
-        (8, 2, vec![64], "control", "slot"),
+        (8, 2, vec![0, 2], "control", "slot"),
     ];
     for (which, at, bytes, frame, field) in cases {
         let message = messages()[which];

@@ -8,6 +8,7 @@
 mod buffers;
 mod changes;
 mod goodput;
+mod long_paths;
 mod operations;
 mod random_transfers;
 mod sharing;

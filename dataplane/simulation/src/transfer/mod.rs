@@ -16,6 +16,8 @@ mod world;
 pub use outcome::{Outcome, jain};
 pub use random_settings::LOSSES;
 pub use reno::{RenoFlow, RenoOutcome};
-pub use scenarios::{INCAST_RATE, NETWORK_PROFILES, NetworkProfile, TwoFlows, compete_with_tcp, incast};
+pub use scenarios::{
+    INCAST_RATE, NETWORK_PROFILES, NetworkProfile, TwoFlows, compete_with_tcp, incast, long_path,
+};
 pub use settings::Transfer;
 pub use world::World;

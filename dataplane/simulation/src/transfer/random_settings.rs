@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use velo_fabric::packet::limits::{READS_PER_PATH, WINDOW_MAX_BYTES};
+use velo_fabric::packet::limits::{BASE_READS_PER_PATH, WINDOW_MAX_BYTES};
 
 use super::settings::Transfer;
 use crate::network::Reordering;
@@ -52,7 +52,7 @@ impl Transfer {
             transfer = transfer.sealed();
         }
         transfer.paced = random.one_in(3);
-        transfer.reads = 1 + (random.next_u64() % READS_PER_PATH as u64) as usize;
+        transfer.reads = 1 + (random.next_u64() % BASE_READS_PER_PATH as u64) as usize;
         if random.one_in(4) {
             transfer.window_max_bytes = random.log_uniform(256e3, WINDOW_MAX_BYTES as f64) as u64;
         }

@@ -3,6 +3,9 @@
 
 use std::time::Duration;
 
+use velo_fabric::packet::limits::READS_PER_PATH;
+use velo_fabric::packet::protocol::EndpointOptions;
+
 use super::outcome::Outcome;
 use super::reno::{RenoFlow, RenoOutcome};
 use super::settings::Transfer;
@@ -56,6 +59,16 @@ impl NetworkProfile {
         transfer.datagram_max_bytes = self.datagram_max_bytes;
         transfer
     }
+}
+
+/// A transfer with velod's settings over one long path, whose bottleneck queues a quarter of the round trip.
+pub fn long_path(seed: u64, bytes: u64, rate_bytes_per_s: u64, rtt: Duration) -> Transfer {
+    let mut transfer = Transfer::new(seed, bytes, rate_bytes_per_s, rtt);
+    transfer.sender = Link::new(4 * rate_bytes_per_s, transfer.sender.delay_ns);
+    (transfer.reads, transfer.buffers) = (READS_PER_PATH, READS_PER_PATH);
+    let defaults = EndpointOptions::default();
+    (transfer.queue_target, transfer.stall_timeout) = (defaults.queue_target, defaults.stall_timeout);
+    transfer
 }
 
 /// The receiver's line rate in [`incast`].

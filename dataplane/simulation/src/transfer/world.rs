@@ -214,6 +214,11 @@ impl World {
         });
     }
 
+    /// Sets whether a station's reads on a path yield to other traffic.
+    pub fn set_background(&mut self, station: usize, path: PathId, is_background: bool) {
+        self.stations[station].endpoint.set_background(path, is_background);
+    }
+
     /// Adds two hosts and a flow of TCP Reno between them. Returns the flow's number.
     pub fn add_reno(&mut self, from: (LinkId, LinkId), to: (LinkId, LinkId), flow: RenoFlow) -> usize {
         let sender = self.network.add_host(self.next_address(), from.0, from.1);

@@ -7,11 +7,19 @@
 //! As in Swift (Kumar et al., SIGCOMM 2020), the window shrinks in proportion to the delay above a target.
 //! Smaller windows get a larger target, so that flows converge to equal shares. ECN marks are handled as in
 //! DCTCP (RFC 8257). Only loss above the baseline counts as congestion.
+//!
+//! On a long path a wrong window costs seconds. So slow start ends within a round, at the measured
+//! bandwidth-delay product, and a reduction for delay removes no more than the flow's own queue.
 
+mod background;
+mod sampler;
+
+use self::background::Background;
+use self::sampler::{Sample, Sampler};
 use super::rtt::RttEstimator;
 
-/// Rounds between two drains. A drain reduces the window to a quarter, so that every flow can measure the RTT
-/// of the empty path.
+/// Rounds between two drains. A drain reduces the window for one round, so that every flow can measure the
+/// RTT of the empty path.
 const DRAIN_ROUNDS: u32 = 64;
 /// Number of measurement spans from which the baseline loss is computed.
 const LOSS_SPANS: usize = 8;
@@ -36,6 +44,23 @@ struct Round {
     min_rtt: u64,
     /// Whether the window delayed a grant.
     window_limited: bool,
+    /// Whether the round's packets were granted before the last reduction, and so say nothing about it.
+    is_stale: bool,
+}
+
+impl Round {
+    fn new(started: u64, end_credit: u32) -> Self {
+        Self {
+            end_credit,
+            started,
+            bytes: 0,
+            packets: 0,
+            marked: 0,
+            min_rtt: u64::MAX,
+            window_limited: false,
+            is_stale: false,
+        }
+    }
 }
 
 /// The window of one path.
@@ -50,6 +75,11 @@ pub(super) struct Congestion {
     queue_target: u64,
     slow_start: bool,
     round: Round,
+    sampler: Sampler,
+    /// Bytes per second of the last sample.
+    sampled_rate: u64,
+    /// Present while the flow yields to all others.
+    background: Option<Background>,
     /// Bytes per second of the last round.
     rate: u64,
     /// Share of marked packets, smoothed.
@@ -77,15 +107,10 @@ impl Congestion {
             segment_bytes: 1,
             queue_target: queue_target_ns,
             slow_start: true,
-            round: Round {
-                end_credit: 0,
-                started: 0,
-                bytes: 0,
-                packets: 0,
-                marked: 0,
-                min_rtt: u64::MAX,
-                window_limited: false,
-            },
+            round: Round::new(0, 0),
+            sampler: Sampler::default(),
+            sampled_rate: 0,
+            background: None,
             rate: 0,
             marked_fraction: 0,
             lost_in_span: 0,
@@ -111,7 +136,29 @@ impl Congestion {
         }
         let per_second = u128::from(self.window) * 1_000_000_000 / u128::from(rtt.smoothed());
         let per_second = per_second as u64;
-        Some(if self.slow_start { per_second + per_second / 2 } else { per_second + per_second / 4 })
+        let margin = match (self.slow_start, &self.background) {
+            (true, _) if rtt.is_long() => per_second,
+            (true, _) => per_second / 2,
+            (false, None) => per_second / 4,
+            // A background flow would yield to the queue of its own bursts.
+            (false, Some(_)) => per_second / 32,
+        };
+        Some(per_second + margin)
+    }
+
+    /// Returns the bytes that a paced path may grant at once.
+    pub(super) fn burst_bytes(&self) -> u64 {
+        self.window / if self.background.is_some() { 32 } else { 8 }
+    }
+
+    /// Sets whether the flow yields to all others.
+    pub(super) fn set_background(&mut self, is_background: bool) {
+        if is_background {
+            self.background.get_or_insert_default();
+        } else if self.background.take().is_some() {
+            // The window may be far below a fair share.
+            self.slow_start = true;
+        }
     }
 
     pub(super) fn rate(&self) -> u64 {
@@ -153,6 +200,12 @@ impl Congestion {
         marked: bool,
         rtt: &RttEstimator,
     ) -> bool {
+        if !self.disabled
+            && (rtt.is_long() || self.background.is_some())
+            && let Some(sample) = self.sampler.on_packet(now, bytes, rtt_ns, rtt.min_rtt())
+        {
+            self.on_sample(now, sample, next_credit, rtt);
+        }
         let round = &mut self.round;
         if self.rate == 0 && round.bytes == 0 {
             round.started = now.saturating_sub(rtt_ns);
@@ -181,10 +234,43 @@ impl Congestion {
         true
     }
 
+    /// Makes the reductions that cannot wait for the end of the round.
+    fn on_sample(&mut self, now: u64, sample: Sample, next_credit: u32, rtt: &RttEstimator) {
+        self.sampled_rate = sample.rate;
+        if self.round.is_stale {
+            return;
+        }
+        let target = self.target_delay(rtt.min_rtt());
+        let mut window = self.window;
+        let must_yield = self.background.is_some()
+            && sample.min_rtt > rtt.base_rtt() + (target / 4).max(self.queue_target);
+        if self.slow_start && (must_yield || sample.min_rtt > rtt.min_rtt() + target) {
+            // The queue never emptied during the sample, so its rate is this flow's share of the bottleneck.
+            window = bytes_in(sample.rate, rtt.min_rtt() + target / 2).max(window / 3);
+            if window >= self.window {
+                return;
+            }
+            self.rounds_since_drain = DRAIN_ROUNDS / 2;
+        }
+        if let Some(background) = self.background.as_mut().filter(|_| must_yield) {
+            window =
+                background.reduce(window).max(bytes_in(background::MIN_RATE, sample.min_rtt)).min(window);
+            self.growth_rounds = 0;
+        }
+        if window < self.window {
+            self.window = window.max(2 * self.segment_bytes);
+            (self.slow_start, self.growth_rounds, self.window_before_drain) = (false, 0, None);
+            self.reductions += 1;
+            self.round = Round { is_stale: true, ..Round::new(now, next_credit) };
+        }
+    }
+
     /// Whether the window limits the throughput. If the sender is the bottleneck, arrivals do not measure the
     /// path's capacity.
     fn is_window_utilised(&self, rtt: &RttEstimator) -> bool {
-        self.rate == 0 || self.window <= 4 * self.delivered_in(rtt.smoothed()).max(4 * self.segment_bytes)
+        // The last round may include a pause between two reads.
+        let rate = self.rate.max(if rtt.is_long() { self.sampled_rate } else { 0 });
+        self.rate == 0 || self.window <= 4 * bytes_in(rate, rtt.smoothed()).max(4 * self.segment_bytes)
     }
 
     /// Records `count` lost segments.
@@ -203,7 +289,11 @@ impl Congestion {
     /// Restarts slow start after the peer's address has changed.
     pub(super) fn restart(&mut self, initial_window: u64) {
         let (segment, end) = (self.segment_bytes, self.round.end_credit);
-        *self = Self::new(self.disabled, initial_window, self.max_window, self.queue_target);
+        let background = self.background.take();
+        *self = Self {
+            background,
+            ..Self::new(self.disabled, initial_window, self.max_window, self.queue_target)
+        };
         self.round.end_credit = end;
         self.set_segment_bytes(segment);
     }
@@ -234,24 +324,18 @@ impl Congestion {
 
     /// Returns the bytes that arrive in `ns` at the measured rate.
     fn delivered_in(&self, ns: u64) -> u64 {
-        (u128::from(self.rate) * u128::from(ns) / 1_000_000_000) as u64
+        bytes_in(self.rate, ns)
     }
 
     fn end_round(&mut self, now: u64, next_credit: u32, rtt: &RttEstimator) {
-        let round = self.round;
-        self.round = Round {
-            end_credit: next_credit,
-            started: now,
-            bytes: 0,
-            packets: 0,
-            marked: 0,
-            min_rtt: u64::MAX,
-            window_limited: false,
-        };
+        let round = std::mem::replace(&mut self.round, Round::new(now, next_credit));
         let elapsed = now.saturating_sub(round.started).max(1);
         self.rate = (u128::from(round.bytes) * 1_000_000_000 / u128::from(elapsed)) as u64;
         let excess = self.loss_excess(round.packets);
-        if self.disabled {
+        if round.is_stale {
+            self.sampler = Sampler::default();
+        }
+        if self.disabled || round.is_stale {
             return;
         }
         if let Some(window) = self.window_before_drain.take() {
@@ -264,7 +348,13 @@ impl Congestion {
         let target = self.target_delay(rtt.min_rtt());
         let mut reduction = if round.marked > 0 { (self.marked_fraction / 2).max(1) } else { 0 };
         if queue_delay > target {
-            reduction = reduction.max((queue_delay - target) * ONE / 2 / round.min_rtt.max(1));
+            let mut for_delay = (queue_delay - target) * ONE / 2 / round.min_rtt.max(1);
+            if rtt.is_long() {
+                // The delay lags behind the window, which may be small enough already.
+                let queued = self.window.saturating_sub(self.delivered_in(rtt.min_rtt()));
+                for_delay = for_delay.min(queued * ONE / self.window).max(1);
+            }
+            reduction = reduction.max(for_delay);
         }
         // The delivery rate under loss is the path's capacity. Stay slightly below it, so that other flows
         // can catch up.
@@ -300,6 +390,10 @@ impl Congestion {
                 3..6 => self.window / 16,
                 _ => self.window / 8,
             };
+            let step = self
+                .background
+                .as_ref()
+                .map_or(step, |background| background.growth(self.window, self.growth_rounds));
             let step = step.max(self.segment_bytes);
             self.window = (self.window + step).min(self.max_window);
         }
@@ -307,10 +401,13 @@ impl Congestion {
         if self.rounds_since_drain >= DRAIN_ROUNDS
             && !self.slow_start
             && self.window > 16 * self.segment_bytes
+            && self.background.is_none()
         {
             self.rounds_since_drain = 0;
             self.window_before_drain = Some(self.window);
-            self.window /= 4;
+            // The queue is a small part of a long path's window, and a deeper drain would idle the link.
+            let queue_share = if rtt.is_long() { 2 * target * ONE / rtt.min_rtt() } else { ONE };
+            self.window -= self.window * queue_share.min(ONE / 4 * 3) / ONE;
         }
     }
 
@@ -336,4 +433,9 @@ impl Congestion {
         let tolerance = 4 * (expected + 4).isqrt();
         if lost > expected + tolerance && loss > baseline + ONE / 50 { loss - baseline } else { 0 }
     }
+}
+
+/// Returns the bytes that arrive in `ns` at `rate` bytes per second.
+fn bytes_in(rate: u64, ns: u64) -> u64 {
+    (u128::from(rate) * u128::from(ns) / 1_000_000_000) as u64
 }

@@ -168,6 +168,13 @@ impl Endpoint {
         }
     }
 
+    /// Sets whether the reads of a path yield to all other traffic when a queue builds up.
+    pub fn set_background(&mut self, path: PathId, is_background: bool) {
+        if let Some(path) = self.by_id.get(&path).and_then(|index| self.paths.get_mut(*index as usize)) {
+            path.set_background(is_background);
+        }
+    }
+
     /// Closes a path, fails its reads and notifies the peer.
     pub fn close(&mut self, now: Timestamp, path: PathId) {
         let Some(&index) = self.by_id.get(&path) else { return };

@@ -12,6 +12,7 @@
 #![forbid(unsafe_code)]
 
 mod congestion;
+mod control;
 mod deadlines;
 mod endpoint;
 pub mod frame;

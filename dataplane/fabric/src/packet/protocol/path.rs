@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use velo_object::NodeId;
 
-use super::frame::{Body, CloseReason, Data, Header, Kind, MESSAGE_MAX_BYTES, Message};
+use super::control::{push_message, push_pending_messages};
+use super::frame::{CloseReason, Data, Header, Kind, Message};
 use super::nonces::Nonces;
 use super::pacer::Pacer;
 use super::probing::{Outgoing, ProbeResult, Probing};
@@ -132,6 +133,10 @@ impl Path {
     pub(super) fn cancel(&mut self, tag: u64, shared: &mut Shared) {
         let (reader, mut context) = self.reader_with_context(shared);
         reader.cancel(tag, &mut context);
+    }
+
+    pub(super) fn set_background(&mut self, is_background: bool) {
+        self.reader.congestion.set_background(is_background);
     }
 
     pub(super) fn respond(&mut self, now: u64, response: LoadResponse, shared: &mut Shared) {
@@ -555,48 +560,5 @@ impl Path {
         let tail = if self.reader.inflight() > 0 { self.reader.earliest_timeout(now) } else { u64::MAX };
         let stalls = self.reader.stalls_at(options.stall_timeout.as_nanos() as u64).unwrap_or(u64::MAX);
         tail.min(stalls).min(self.probing.next_timeout()).min(self.ping_at_ns)
-    }
-}
-
-/// Appends a message that is known to fit.
-fn push_message(body: &mut Body<'_>, message: &Message) {
-    let fitted = body.push(message);
-    debug_assert!(fitted, "{message:?} does not fit");
-}
-
-/// Appends as many pending messages as fit.
-fn push_pending_messages(
-    body: &mut Body<'_>,
-    now: u64,
-    sender: &mut Sender,
-    reader: &mut Reader,
-    pacer: &mut Pacer,
-    validated: bool,
-) {
-    let fits = |body: &Body<'_>| body.remaining() >= MESSAGE_MAX_BYTES;
-    while fits(body)
-        && let Some((slot, read, reason)) = sender.next_refuse()
-    {
-        push_message(body, &Message::Refuse { slot, read, reason });
-    }
-    while fits(body)
-        && let Some((slot, read)) = sender.next_ready()
-    {
-        push_message(body, &Message::Ready { slot, read });
-    }
-    if !validated {
-        return;
-    }
-    reader.write_ends(|slot, read| fits(body) && body.push(&Message::End { slot, read }));
-    while fits(body)
-        && let Some(request) = reader.next_request()
-    {
-        push_message(body, &Message::Read(request));
-    }
-    let mut budget = pacer.quantum();
-    while fits(body)
-        && let Some(credit) = reader.next_credit(now, &mut budget, pacer)
-    {
-        push_message(body, &Message::Credit(credit));
     }
 }

@@ -13,7 +13,7 @@ use super::reordering::Reordering;
 use super::rtt::RttEstimator;
 use super::seal::Payload;
 use super::{EndpointCounters, EndpointOptions, Event};
-use crate::bits::set_bits;
+use crate::bits::SlotSet;
 use crate::packet::limits;
 use crate::{Completion, PathId, Read, ReadError, Refusal};
 
@@ -22,9 +22,9 @@ const SLOTS: usize = limits::READS_PER_PATH;
 const SEGMENTS_PER_CREDIT: u32 = u64::BITS;
 
 /// Number of recent grants for which delivery is tracked.
-const TRACKED_CREDITS: usize = limits::GRANTS_PER_PATH;
-
-const _: () = assert!(SLOTS == u64::BITS as usize);
+const TRACKED_CREDITS: usize = 1_024;
+/// Limit of the unused credit of a short response that counts as delivered, as a multiple of its length.
+const MAX_UNUSED_CREDIT_FACTOR: u64 = 3;
 
 /// Reusable read states. They are boxed because they move between this list and the slots.
 pub(super) type SpareReadStates = Vec<Box<ReadState>>;
@@ -64,24 +64,24 @@ pub(super) struct Reader {
     order: [u32; SLOTS],
     next_order: u32,
     /// Slots with a read.
-    active: u64,
+    active: SlotSet,
     /// Slots with a pending READ.
-    request: u64,
+    request: SlotSet,
     /// Slots with a pending END, and slots whose END is repeated in the next frame.
-    pending_end: u64,
-    end_repeat: u64,
+    pending_end: SlotSet,
+    end_repeat: SlotSet,
     /// Slots with segments that can be granted now.
-    grantable: u64,
+    grantable: SlotSet,
     /// Slots with lost segments that must be granted again.
-    needs_retransmit: u64,
-    /// Slots whose data the sender has loaded, and unconfirmed slots that already have credit.
-    confirmed: u64,
-    tentative: u64,
+    needs_retransmit: SlotSet,
+    /// Grantable slots whose data the sender has loaded, and unconfirmed slots that already have credit.
+    confirmed: SlotSet,
+    tentative: SlotSet,
     /// Nonzero while the sender seems short of buffers. Set by the timeout of an unconfirmed read, and
     /// decremented as later reads receive data.
     sender_backlog: u32,
     /// Slots with granted segments that later ones have overtaken.
-    overtaken: u64,
+    overtaken: SlotSet,
     inflight: u64,
     next_credit: u32,
     /// The numbers of recent grants for which data arrived, indexed modulo [`TRACKED_CREDITS`].
@@ -124,16 +124,16 @@ impl Reader {
             read_numbers: [0; SLOTS],
             order: [0; SLOTS],
             next_order: 0,
-            active: 0,
-            request: 0,
-            pending_end: 0,
-            end_repeat: 0,
-            grantable: 0,
-            needs_retransmit: 0,
-            confirmed: 0,
-            tentative: 0,
+            active: SlotSet::default(),
+            request: SlotSet::default(),
+            pending_end: SlotSet::default(),
+            end_repeat: SlotSet::default(),
+            grantable: SlotSet::default(),
+            needs_retransmit: SlotSet::default(),
+            confirmed: SlotSet::default(),
+            tentative: SlotSet::default(),
             sender_backlog: 0,
-            overtaken: 0,
+            overtaken: SlotSet::default(),
             inflight: 0,
             next_credit: 1,
             delivered_credits: Box::new([0; TRACKED_CREDITS]),
@@ -167,18 +167,19 @@ impl Reader {
 
     /// Adds a read. Returns it if no slot is free or its tag is in use.
     pub(super) fn post(&mut self, now: u64, read: Read, context: &mut ReaderContext<'_>) -> Result<(), Read> {
-        let slot = (!self.active).trailing_zeros() as usize;
-        if slot >= SLOTS || self.slot_of_tag(read.tag).is_some() {
+        let Some(slot) = self.active.first_absent() else { return Err(read) };
+        if self.slot_of_tag(read.tag).is_some() {
             return Err(read);
         }
         let mut state = context.spare.pop().unwrap_or_else(ReadState::vacant);
         state.begin(read);
         state.last_activity_ns = now;
-        if self.active == 0 {
+        if self.active.is_empty() {
             self.last_progress_ns = now;
+            self.sender_backlog = 0;
         }
         self.slots[slot] = Some(state);
-        self.active |= 1 << slot;
+        self.active.insert(slot);
         self.move_to_back(slot);
         if self.segment_bytes != 0 {
             self.request(slot);
@@ -192,12 +193,12 @@ impl Reader {
     }
 
     /// Returns the slot of the mask that is first in scheduling order.
-    fn first_scheduled(&self, slots: u64) -> Option<usize> {
-        set_bits(slots).min_by_key(|slot| self.order[*slot].wrapping_sub(self.next_order))
+    fn first_scheduled(&self, slots: &SlotSet) -> Option<usize> {
+        slots.iter().min_by_key(|slot| self.order[*slot].wrapping_sub(self.next_order))
     }
 
     fn slot_of_tag(&self, tag: u64) -> Option<usize> {
-        set_bits(self.active).find(|slot| self.slots[*slot].as_ref().is_some_and(|state| state.tag == tag))
+        self.active.iter().find(|slot| self.slots[*slot].as_ref().is_some_and(|state| state.tag == tag))
     }
 
     /// Queues a READ for the slot, with a new read number.
@@ -206,11 +207,10 @@ impl Reader {
         self.inflight -= state.granted_bytes();
         state.prepare_request(self.segment_bytes);
         self.read_numbers[slot] = self.read_numbers[slot].wrapping_add(1);
-        let bit = 1 << slot;
-        self.request |= bit;
-        self.pending_end &= !bit;
-        self.end_repeat &= !bit;
-        self.overtaken &= !bit;
+        self.request.insert(slot);
+        self.pending_end.remove(slot);
+        self.end_repeat.remove(slot);
+        self.overtaken.remove(slot);
         self.update_masks(slot);
     }
 
@@ -218,7 +218,7 @@ impl Reader {
     pub(super) fn set_segment_bytes(&mut self, bytes: u32) {
         let before = std::mem::replace(&mut self.segment_bytes, bytes);
         self.congestion.set_segment_bytes(bytes.into());
-        for slot in set_bits(self.active) {
+        for slot in self.active.iter() {
             let larger = self.slots[slot].as_ref().is_some_and(|state| state.segment_bytes > bytes);
             if before == 0 || larger {
                 self.request(slot);
@@ -226,8 +226,11 @@ impl Reader {
         }
     }
 
-    /// Raises the initial window to the bandwidth-delay product, if the line rate is known.
+    /// Raises the initial window of a long path, and to the bandwidth-delay product if the line rate is known.
     pub(super) fn raise_initial_window(&mut self) {
+        if self.rtt.is_long() {
+            self.congestion.raise_initial_window(limits::INITIAL_WINDOW_LONG_BYTES);
+        }
         if let Some(rate) = self.line_rate {
             let bdp_bytes = u128::from(rate) * u128::from(self.rtt.min_rtt()) / 1_000_000_000;
             self.congestion.raise_initial_window((bdp_bytes as u64).min(limits::INITIAL_WINDOW_MAX_BYTES));
@@ -241,7 +244,7 @@ impl Reader {
     }
 
     pub(super) fn fail_all(&mut self, error: ReadError, context: &mut ReaderContext<'_>) {
-        for slot in set_bits(self.active) {
+        for slot in self.active.iter() {
             self.finish(slot, Err(error), context);
         }
     }
@@ -279,10 +282,9 @@ impl Reader {
     fn finish(&mut self, slot: usize, result: Result<u32, ReadError>, context: &mut ReaderContext<'_>) {
         let Some(state) = self.slots[slot].take() else { return };
         self.inflight -= state.granted_bytes();
-        let bit = 1u64 << slot;
-        self.active &= !bit;
+        self.active.remove(slot);
         // Send END even if the READ was not sent, because the sender may still hold the slot's previous read.
-        self.pending_end |= bit;
+        self.pending_end.insert(slot);
         for mask in [
             &mut self.request,
             &mut self.grantable,
@@ -291,7 +293,7 @@ impl Reader {
             &mut self.confirmed,
             &mut self.tentative,
         ] {
-            *mask &= !bit;
+            mask.remove(slot);
         }
         context.complete_read(state, result);
     }
@@ -299,14 +301,19 @@ impl Reader {
     /// Updates the bits of `slot` in the masks.
     fn update_masks(&mut self, slot: usize) {
         let Some(state) = &self.slots[slot] else { return };
-        let bit = 1u64 << slot;
-        let set = |mask: &mut u64, to: bool| if to { *mask |= bit } else { *mask &= !bit };
-        // An unconfirmed read gets only its first grant.
-        set(&mut self.grantable, state.needs_grant() && (state.confirmed || !state.has_credit));
-        set(&mut self.needs_retransmit, state.has_lost() && state.confirmed);
-        set(&mut self.confirmed, state.confirmed);
-        set(&mut self.tentative, state.has_credit && !state.confirmed);
-        set(&mut self.overtaken, state.has_overtaken());
+        // An unconfirmed read gets only its first grant, unless the wait for the confirmation is expensive.
+        let is_grantable =
+            state.needs_grant() && (state.confirmed || !state.has_credit || self.grants_ahead());
+        self.grantable.set(slot, is_grantable);
+        self.needs_retransmit.set(slot, state.has_lost() && state.confirmed);
+        self.confirmed.set(slot, is_grantable && state.confirmed);
+        self.tentative.set(slot, state.has_credit && !state.confirmed);
+        self.overtaken.set(slot, state.has_overtaken());
+    }
+
+    /// Whether reads are granted in full before the sender confirms them, which saves a round trip.
+    fn grants_ahead(&self) -> bool {
+        self.sender_backlog == 0 && self.rtt.is_long()
     }
 
     /// Predicts the destination of the next payloads, and returns it with their size. The sender transmits in
@@ -319,7 +326,7 @@ impl Reader {
         } else {
             let age =
                 |slot: &usize| next(*slot).map_or(0, |(_, credit)| self.next_credit.wrapping_sub(credit));
-            set_bits(self.active).max_by_key(age)?
+            self.active.iter().max_by_key(age)?
         };
         let (segment, _) = next(slot)?;
         self.expected = (slot as u16, self.read_numbers[slot], segment as u16);
@@ -364,8 +371,8 @@ impl Reader {
         else {
             context.counters.segments_late += 1;
             // The END may have been lost. If the slot was reused, its new READ implies the END.
-            if self.active >> slot & 1 == 0 {
-                self.pending_end |= 1 << slot;
+            if !self.active.contains(slot) {
+                self.pending_end.insert(slot);
             }
             return;
         };
@@ -386,6 +393,10 @@ impl Reader {
             return;
         }
         let len = payload.len() as u64;
+        // On a long path, a read is granted before its coded length is known. The window could never grow
+        // if only the shorter response counted as its use.
+        let unused_credit = if self.rtt.is_long() { granted_before - state.granted_bytes() } else { 0 };
+        let used_credit = len + unused_credit.min(MAX_UNUSED_CREDIT_FACTOR * u64::from(data.len));
         self.delivered_credits[data.credit as usize % TRACKED_CREDITS] = data.credit;
         self.last_received = (slot, data.credit);
         let previous_state = state.mark_received(segment, data.credit, number);
@@ -405,7 +416,7 @@ impl Reader {
         self.last_progress_ns = now;
         self.arrived += 1;
         context.counters.fabric.payload_bytes_in += len;
-        self.update_rtt_and_window(now, len, data, marked, was_declared_lost, context);
+        self.update_rtt_and_window(now, used_credit, data, marked, was_declared_lost, context);
         let Some(state) = &self.slots[slot] else { return };
         if state.is_complete() {
             let len = state.len;
@@ -413,11 +424,11 @@ impl Reader {
         }
         if state.has_overtaken() {
             self.detect_loss_in(now, slot, newest, context);
-        } else if changed || self.overtaken >> slot & 1 == 1 {
+        } else if changed || self.overtaken.contains(slot) {
             self.update_masks(slot);
         }
         // Run loss detection for the other slots on every eighth packet.
-        if number.is_multiple_of(8) && self.overtaken != 0 {
+        if number.is_multiple_of(8) && !self.overtaken.is_empty() {
             self.detect_loss(now, newest, context);
         }
     }

@@ -1,21 +1,47 @@
 //! Estimates the smoothed RTT and the minimum RTT of a path, and the response time of the sender.
 
-use crate::packet::limits::PROBE_INITIAL_NS;
+use crate::packet::limits::{LONG_RTT_NS, PROBE_INITIAL_NS};
 
 /// The minimum RTT covers between one and two of these periods.
 const MIN_RTT_PERIOD_NS: u64 = 5_000_000_000;
-/// Limit of the remembered late response, so that one long pause does not delay the repair of real losses.
+/// The period of the base RTT. It outlasts the cycle in which a loss-based flow fills a queue.
+const BASE_RTT_PERIOD_NS: u64 = 60_000_000_000;
+/// Limit of the remembered late response above the minimum RTT, so that one long pause does not delay the
+/// repair of real losses.
 const MAX_LATE_RESPONSE_NS: u64 = 25_000_000;
 /// The late response decays by 1/n in each round.
 const LATE_DECAY_ROUNDS: u64 = 128;
+
+/// The minimum of the samples of the current and the previous period.
+#[derive(Debug, Clone, Copy)]
+struct WindowedMin<const PERIOD_NS: u64> {
+    minima: [u64; 2],
+    period_start_ns: u64,
+}
+
+impl<const PERIOD_NS: u64> WindowedMin<PERIOD_NS> {
+    const EMPTY: Self = Self { minima: [u64::MAX; 2], period_start_ns: 0 };
+
+    fn add(&mut self, now: u64, sample: u64) {
+        if now.saturating_sub(self.period_start_ns) > PERIOD_NS {
+            *self = Self { minima: [u64::MAX, self.minima[0]], period_start_ns: now };
+        }
+        self.minima[0] = self.minima[0].min(sample);
+    }
+
+    /// Returns the minimum, or 0 without samples.
+    fn get(&self) -> u64 {
+        let min = self.minima[0].min(self.minima[1]);
+        if min == u64::MAX { 0 } else { min }
+    }
+}
 
 /// Estimates of one path, in nanoseconds.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct RttEstimator {
     smoothed: u64,
-    /// The minimum of the period that began at `since`, and of the previous period.
-    min_rtt: [u64; 2],
-    period_start_ns: u64,
+    min_rtt: WindowedMin<MIN_RTT_PERIOD_NS>,
+    base_rtt: WindowedMin<BASE_RTT_PERIOD_NS>,
     /// The longest time from a grant to its data in this round and the last.
     max_response_ns: [u64; 2],
     /// The longest recent response time of a segment that was wrongly declared lost.
@@ -28,8 +54,8 @@ impl RttEstimator {
     pub(super) fn new(slack_ns: u64) -> Self {
         Self {
             smoothed: 0,
-            min_rtt: [u64::MAX; 2],
-            period_start_ns: 0,
+            min_rtt: WindowedMin::EMPTY,
+            base_rtt: WindowedMin::EMPTY,
             max_response_ns: [0; 2],
             late_response_ns: 0,
             slack: slack_ns,
@@ -39,18 +65,16 @@ impl RttEstimator {
     /// Adds a sample. `response` also includes the delay at the sender.
     pub(super) fn add_sample(&mut self, now: u64, rtt: u64, response: u64) {
         self.smoothed = if self.smoothed == 0 { rtt } else { self.smoothed - self.smoothed / 8 + rtt / 8 };
-        if now.saturating_sub(self.period_start_ns) > MIN_RTT_PERIOD_NS {
-            self.min_rtt = [u64::MAX, self.min_rtt[0]];
-            self.period_start_ns = now;
-        }
-        self.min_rtt[0] = self.min_rtt[0].min(rtt);
+        self.min_rtt.add(now, rtt);
+        self.base_rtt.add(now, rtt);
         self.max_response_ns[0] = self.max_response_ns[0].max(response);
     }
 
     /// Records the response time of a segment that was declared lost. Shapers and busy hosts deliver in
     /// bursts, with pauses that recur after more than two rounds. Each would cause another retransmission.
     pub(super) fn on_spurious_loss(&mut self, response: u64) {
-        self.late_response_ns = self.late_response_ns.max(response.min(MAX_LATE_RESPONSE_NS));
+        self.late_response_ns =
+            self.late_response_ns.max(response.min(self.min_rtt() + MAX_LATE_RESPONSE_NS));
     }
 
     pub(super) fn end_round(&mut self) {
@@ -74,8 +98,17 @@ impl RttEstimator {
 
     /// Returns the recent minimum RTT, or 0 without samples.
     pub(super) fn min_rtt(&self) -> u64 {
-        let min_rtt = self.min_rtt[0].min(self.min_rtt[1]);
-        if min_rtt == u64::MAX { 0 } else { min_rtt }
+        self.min_rtt.get()
+    }
+
+    /// Returns the minimum RTT of the last minutes, which excludes the standing queues of other flows.
+    pub(super) fn base_rtt(&self) -> u64 {
+        self.base_rtt.get()
+    }
+
+    /// Whether this is a [long path](LONG_RTT_NS).
+    pub(super) fn is_long(&self) -> bool {
+        self.base_rtt() >= LONG_RTT_NS
     }
 
     /// Returns the idle time after which granted segments count as lost.

@@ -8,9 +8,10 @@ use velo_object::NodeId;
 
 use super::frame::{Credit, Data, ReadRequest};
 use super::{EndpointCounters, Event, LoadRequest, LoadResponse, Loaded, LoadedBytes, RequestId};
-use crate::bits::set_bits;
+use crate::bits::SlotSet;
 use crate::packet::limits::{
-    DATA_OVERHEAD_BYTES, GRANTS_PER_PATH, GRANTS_PER_SLOT, MAX_PENDING_EVENTS, READS_PER_PATH, SERVE_IDLE_NS,
+    BASE_READS_PER_PATH, DATA_OVERHEAD_BYTES, GRANTS_PER_PATH, GRANTS_PER_SLOT, MAX_PENDING_EVENTS,
+    READS_PER_PATH, SERVE_IDLE_NS,
 };
 use crate::{PathId, Refusal};
 
@@ -61,19 +62,19 @@ pub(super) struct SenderContext<'a> {
 
 /// Serves the peer's reads on one path.
 pub(super) struct Sender {
-    slots: Box<[Slot]>,
-    grants: Box<[Grant]>,
+    slots: Vec<Slot>,
+    grants: Vec<Grant>,
     free_list: u16,
     /// Slots that hold a read.
-    active: u64,
+    active: SlotSet,
     /// Slots with loaded data and at least one grant.
-    sendable: u64,
+    sendable: SlotSet,
     /// The slot whose first grant is being sent.
-    current: Option<u8>,
+    current: Option<usize>,
     /// Slots with a pending REFUSE.
-    pending_refuse: u64,
+    pending_refuse: SlotSet,
     /// Slots with a pending READY.
-    pending_ready: u64,
+    pending_ready: SlotSet,
 }
 
 /// Consecutive segments to send.
@@ -92,6 +93,25 @@ pub(super) struct Run<'a> {
 
 impl Sender {
     pub(super) fn new() -> Self {
+        let mut sender = Self {
+            slots: Vec::new(),
+            grants: Vec::new(),
+            free_list: NONE,
+            active: SlotSet::default(),
+            sendable: SlotSet::default(),
+            current: None,
+            pending_refuse: SlotSet::default(),
+            pending_ready: SlotSet::default(),
+        };
+        sender.ensure_slot(BASE_READS_PER_PATH - 1);
+        sender
+    }
+
+    /// Grows the tables to include a slot. Few paths need this after their start, and at most three times.
+    fn ensure_slot(&mut self, index: usize) {
+        if index < self.slots.len() {
+            return;
+        }
         let vacant = || Slot {
             state: State::Vacant,
             read: 0,
@@ -104,50 +124,39 @@ impl Sender {
             sent_bytes: 0,
             last_received_ns: 0,
         };
-        let grant = |index: usize| Grant {
-            mask: 0,
-            arrived_ns: 0,
-            number: 0,
-            stamp: 0,
-            first: 0,
-            next: if index + 1 == GRANTS_PER_PATH { NONE } else { index as u16 + 1 },
-        };
-        Self {
-            slots: (0..READS_PER_PATH).map(|_| vacant()).collect(),
-            grants: (0..GRANTS_PER_PATH).map(grant).collect(),
-            free_list: 0,
-            active: 0,
-            sendable: 0,
-            current: None,
-            pending_refuse: 0,
-            pending_ready: 0,
-        }
+        self.slots.resize_with((index + 1).next_power_of_two(), vacant);
+        let added = self.grants.len()..self.slots.len() * (GRANTS_PER_PATH / READS_PER_PATH);
+        self.grants.extend(added.map(|index| {
+            let next = std::mem::replace(&mut self.free_list, index as u16);
+            Grant { mask: 0, arrived_ns: 0, number: 0, stamp: 0, first: 0, next }
+        }));
     }
 
     /// Whether the peer has open requests.
     pub(super) fn is_active(&self) -> bool {
-        self.active != 0
+        !self.active.is_empty()
     }
 
     pub(super) fn has_data(&self) -> bool {
-        self.sendable != 0
+        !self.sendable.is_empty()
     }
 
     pub(super) fn has_messages(&self) -> bool {
-        (self.pending_refuse | self.pending_ready) != 0
+        !self.pending_refuse.is_empty() || !self.pending_ready.is_empty()
     }
 
     /// Handles a READ. A duplicate refreshes the idle timer, and repeats a REFUSE or READY.
     pub(super) fn handle_read(&mut self, now: u64, request: &ReadRequest, context: &mut SenderContext<'_>) {
         let index = usize::from(request.slot);
+        self.ensure_slot(index);
         let slot = &mut self.slots[index];
         if !matches!(slot.state, State::Vacant) {
             if slot.read == request.read {
                 slot.last_received_ns = now;
                 match slot.state {
-                    State::Refused(_) => self.pending_refuse |= 1 << index,
+                    State::Refused(_) => self.pending_refuse.insert(index),
                     // The READY may have been lost.
-                    State::Loaded(_) if slot.first_grant == NONE => self.pending_ready |= 1 << index,
+                    State::Loaded(_) if slot.first_grant == NONE => self.pending_ready.insert(index),
                     _ => {}
                 }
                 return;
@@ -170,7 +179,7 @@ impl Sender {
         slot.omit_checksum = request.omit_checksum;
         slot.sent_bytes = 0;
         slot.last_received_ns = now;
-        self.active |= 1 << index;
+        self.active.insert(index);
         context.events.push_back(Event::Request(LoadRequest {
             id: RequestId { path: context.path, slot: request.slot, read: request.read },
             peer: context.peer,
@@ -184,15 +193,15 @@ impl Sender {
     /// Handles a CREDIT.
     pub(super) fn handle_credit(&mut self, now: u64, credit: &Credit, context: &mut SenderContext<'_>) {
         let index = usize::from(credit.slot);
-        let slot = &mut self.slots[index];
+        let Some(slot) = self.slots.get_mut(index) else { return };
         if slot.read != credit.read || !matches!(slot.state, State::Loading | State::Loaded(_)) {
             if slot.read == credit.read && matches!(slot.state, State::Refused(_)) {
-                self.pending_refuse |= 1 << index;
+                self.pending_refuse.insert(index);
             }
             return;
         }
         slot.last_received_ns = now;
-        self.pending_ready &= !(1 << index);
+        self.pending_ready.remove(index);
         self.remove_regranted(index, credit);
         let slot = &mut self.slots[index];
         if self.free_list == NONE || usize::from(slot.grant_count) >= GRANTS_PER_SLOT {
@@ -211,7 +220,7 @@ impl Sender {
         };
         self.insert_grant(index, grant_index);
         if matches!(self.slots[index].state, State::Loaded(_)) {
-            self.sendable |= 1 << index;
+            self.sendable.insert(index);
         }
     }
 
@@ -277,9 +286,9 @@ impl Sender {
         }
         slot.grant_count -= 1;
         if slot.first_grant == NONE {
-            self.sendable &= !(1 << index);
+            self.sendable.remove(index);
         }
-        if previous == NONE && self.current == Some(index as u8) {
+        if previous == NONE && self.current == Some(index) {
             self.current = None;
         }
     }
@@ -287,6 +296,7 @@ impl Sender {
     /// Handles an END, which also covers all earlier reads of the slot.
     pub(super) fn handle_end(&mut self, slot: u16, read: u32, context: &mut SenderContext<'_>) {
         let index = usize::from(slot);
+        self.ensure_slot(index);
         if (self.slots[index].read.wrapping_sub(read) as i32) <= 0 {
             self.release(index, context);
             // Remember the number, so that a late READ is ignored.
@@ -311,14 +321,14 @@ impl Sender {
                 // If there is credit, the DATA frames make READY unnecessary.
                 let mask =
                     if slot.first_grant == NONE { &mut self.pending_ready } else { &mut self.sendable };
-                *mask |= 1 << index;
+                mask.insert(index);
             }
             // A refusal, or a response with an invalid length.
             other => {
                 slot.state = State::Refused(other.err().unwrap_or(Refusal::NotHere));
                 context.counters.fabric.reads_refused += 1;
                 self.drop_grants(index);
-                self.pending_refuse |= 1 << index;
+                self.pending_refuse.insert(index);
             }
         }
     }
@@ -333,9 +343,9 @@ impl Sender {
         self.drop_grants(index);
         let slot = &mut self.slots[index];
         let state = std::mem::replace(&mut slot.state, State::Vacant);
-        self.active &= !(1 << index);
-        self.pending_refuse &= !(1 << index);
-        self.pending_ready &= !(1 << index);
+        self.active.remove(index);
+        self.pending_refuse.remove(index);
+        self.pending_ready.remove(index);
         if !matches!(state, State::Vacant) {
             let id = RequestId { path: context.path, slot: index as u16, read: slot.read };
             context.events.push_back(Event::Release { id, peer: context.peer, sent_bytes: slot.sent_bytes });
@@ -344,14 +354,14 @@ impl Sender {
 
     /// Releases all requests.
     pub(super) fn release_all(&mut self, context: &mut SenderContext<'_>) {
-        for index in set_bits(self.active) {
+        for index in self.active.iter() {
             self.release(index, context);
         }
     }
 
     /// Releases the requests that were idle for [`SERVE_IDLE_NS`].
     pub(super) fn release_idle(&mut self, now: u64, context: &mut SenderContext<'_>) {
-        for index in set_bits(self.active) {
+        for index in self.active.iter() {
             if now >= self.slots[index].last_received_ns.saturating_add(SERVE_IDLE_NS) {
                 self.release(index, context);
                 // Accept the same READ again, in case the reader was only slow.
@@ -362,8 +372,7 @@ impl Sender {
 
     /// Returns the slot, read number and reason of the next pending REFUSE.
     pub(super) fn next_refuse(&mut self) -> Option<(u16, u32, Refusal)> {
-        let index = set_bits(self.pending_refuse).next()?;
-        self.pending_refuse &= !(1 << index);
+        let index = self.pending_refuse.pop_first()?;
         let slot = &self.slots[index];
         match slot.state {
             State::Refused(reason) => Some((index as u16, slot.read, reason)),
@@ -373,8 +382,7 @@ impl Sender {
 
     /// Returns the slot and read number of the next pending READY.
     pub(super) fn next_ready(&mut self) -> Option<(u16, u32)> {
-        let index = set_bits(self.pending_ready).next()?;
-        self.pending_ready &= !(1 << index);
+        let index = self.pending_ready.pop_first()?;
         Some((index as u16, self.slots[index].read))
     }
 
@@ -388,16 +396,18 @@ impl Sender {
     ) -> Option<Run<'_>> {
         loop {
             let index = match self.current {
-                Some(index) => usize::from(index),
+                Some(index) => index,
                 None => {
                     let number = |index: &usize| {
                         let first = self.slots[*index].first_grant;
                         self.grants.get(usize::from(first)).map_or(0, |grant| grant.number)
                     };
-                    let base_number = number(&set_bits(self.sendable).next()?);
-                    let index = set_bits(self.sendable)
+                    let base_number = number(&self.sendable.iter().next()?);
+                    let index = self
+                        .sendable
+                        .iter()
                         .min_by_key(|index| number(index).wrapping_sub(base_number) as i32)?;
-                    self.current = Some(index as u8);
+                    self.current = Some(index);
                     index
                 }
             };

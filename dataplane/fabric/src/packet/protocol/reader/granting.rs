@@ -1,25 +1,30 @@
 //! Schedules the READ, END and CREDIT messages of a reader.
 
-use super::{Reader, SEGMENTS_PER_CREDIT};
-use crate::bits::set_bits;
+use super::{Reader, SEGMENTS_PER_CREDIT, SLOTS};
 use crate::packet::protocol::frame::{Credit, ReadRequest};
 use crate::packet::protocol::pacer::Pacer;
+
+/// Minimum frequency of paced grants.
+const PACING_STEPS_PER_S: u64 = 1_000;
 
 impl Reader {
     /// Whether a message can be sent now.
     pub(in crate::packet::protocol) fn has_messages(&self) -> bool {
-        (self.request | self.pending_end) != 0 || self.may_grant()
+        !self.request.is_empty() || !self.pending_end.is_empty() || self.may_grant()
     }
 
     /// Whether a grant is worth a frame now.
     fn may_grant(&self) -> bool {
-        if self.grantable == 0 || self.paced || self.paced_until.is_some() {
+        if self.grantable.is_empty() || self.paced || self.paced_until.is_some() {
             return false;
         }
         let available_window = self.available_window();
         // Retransmissions do not wait for a full batch.
-        let batch_bytes =
-            if self.needs_retransmit != 0 { u64::from(self.segment_bytes) } else { self.batch_bytes() };
+        let batch_bytes = if !self.needs_retransmit.is_empty() {
+            u64::from(self.segment_bytes)
+        } else {
+            self.batch_bytes()
+        };
         available_window >= batch_bytes || self.inflight == 0
     }
 
@@ -27,7 +32,7 @@ impl Reader {
     fn available_window(&self) -> u64 {
         let window = self.congestion.window();
         let available_window = window.saturating_sub(self.inflight);
-        if self.grantable & self.confirmed != 0 {
+        if !self.confirmed.is_empty() || self.grants_ahead() {
             return available_window;
         }
         let half = (window / 2).max(self.segment_bytes.into());
@@ -36,7 +41,7 @@ impl Reader {
         }
         // Unconfirmed reads may be waiting for buffers. Limit their total to half the window, so that they
         // cannot block other reads.
-        let tentative = set_bits(self.tentative).filter_map(|slot| self.slots[slot].as_ref());
+        let tentative = self.tentative.iter().filter_map(|slot| self.slots[slot].as_ref());
         let granted: u64 = tentative.map(|state| state.granted_bytes()).sum();
         available_window.min(half.saturating_sub(granted))
     }
@@ -49,8 +54,8 @@ impl Reader {
 
     /// Returns the next pending READ.
     pub(in crate::packet::protocol) fn next_request(&mut self) -> Option<ReadRequest> {
-        let slot = self.first_scheduled(self.request)?;
-        self.request &= !(1 << slot);
+        let slot = self.first_scheduled(&self.request)?;
+        self.request.remove(slot);
         let state = self.slots[slot].as_ref()?;
         Some(ReadRequest {
             slot: slot as u16,
@@ -67,21 +72,21 @@ impl Reader {
     /// Passes the slot and read number of each pending END to `push`, until it returns false.
     pub(in crate::packet::protocol) fn write_ends(&mut self, mut push: impl FnMut(u16, u32) -> bool) {
         // Each END is repeated in the next frame, in case this one is lost.
-        let repeats = self.end_repeat & !self.pending_end;
-        for slot in set_bits(self.pending_end).chain(set_bits(repeats)) {
+        let pending = self.pending_end;
+        let repeats = self.end_repeat.iter().filter(|slot| !pending.contains(*slot));
+        for slot in pending.iter().chain(repeats) {
             if !push(slot as u16, self.read_numbers[slot]) {
                 return;
             }
-            let bit = 1 << slot;
-            self.end_repeat = (self.end_repeat & !bit) | (self.pending_end & bit);
-            self.pending_end &= !bit;
+            self.end_repeat.set(slot, pending.contains(slot));
+            self.pending_end.remove(slot);
         }
     }
 
     /// Queues END again for all idle slots that were used before.
     pub(in crate::packet::protocol) fn repeat_ends(&mut self) {
-        for slot in set_bits(!self.active).filter(|slot| self.read_numbers[*slot] != 0) {
-            self.pending_end |= 1 << slot;
+        for slot in (0..SLOTS).filter(|slot| self.read_numbers[*slot] != 0 && !self.active.contains(*slot)) {
+            self.pending_end.insert(slot);
         }
     }
 
@@ -94,9 +99,7 @@ impl Reader {
     ) -> Option<Credit> {
         // Prefer reads whose data the sender has loaded.
         let mut available_window = self.available_window();
-        let slot = self
-            .first_scheduled(self.grantable & self.confirmed)
-            .or_else(|| self.first_scheduled(self.grantable))?;
+        let slot = self.first_scheduled(&self.confirmed).or_else(|| self.first_scheduled(&self.grantable))?;
         let state = self.slots[slot].as_mut()?;
         let next_bytes = u64::from(state.next_segment_len()?);
         let window = self.congestion.window();
@@ -109,12 +112,17 @@ impl Reader {
         }
         if let Some(rate) = self.congestion.pacing_rate(&self.rtt) {
             let added = u128::from(now - self.refilled_ns) * u128::from(rate) / 1_000_000_000;
-            let max = (window / 8).max(4 * u64::from(self.segment_bytes));
+            let max = self.congestion.burst_bytes().max(4 * u64::from(self.segment_bytes));
             self.pacing_tokens = (added as u64).saturating_add(self.pacing_tokens).min(max);
             self.refilled_ns = now;
             if self.pacing_tokens < next_bytes && self.inflight > 0 {
-                // Wait for a sixteenth of the window at a time, to limit the number of timers.
-                let missing = u128::from((window / 16).max(next_bytes) - self.pacing_tokens);
+                // Larger steps need fewer timers, but each arrives at the bottleneck as a burst.
+                let step = (self.congestion.burst_bytes() / 2).min(rate / PACING_STEPS_PER_S);
+                let missing = u128::from(step.max(next_bytes) - self.pacing_tokens);
+                if self.rtt.is_long() {
+                    // The pacing rate follows from the window.
+                    self.congestion.on_window_limited();
+                }
                 self.paced_until = Some(now + (missing * 1_000_000_000 / u128::from(rate.max(1))) as u64 + 1);
                 return None;
             }

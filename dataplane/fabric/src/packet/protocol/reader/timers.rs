@@ -1,7 +1,6 @@
 //! Decides when a segment counts as lost: when later ones have arrived, or when it is overdue.
 
-use super::{Reader, ReaderContext, SLOTS, TRACKED_CREDITS};
-use crate::bits::set_bits;
+use super::{Reader, ReaderContext, TRACKED_CREDITS};
 use crate::packet::limits;
 
 impl Reader {
@@ -12,7 +11,7 @@ impl Reader {
         newest: u64,
         context: &mut ReaderContext<'_>,
     ) {
-        for slot in set_bits(self.overtaken) {
+        for slot in self.overtaken.iter() {
             self.detect_loss_in(now, slot, newest, context);
         }
     }
@@ -49,15 +48,14 @@ impl Reader {
     ) -> bool {
         let mut unresponsive = false;
         self.paced_until = self.paced_until.filter(|until| *until > now);
-        for slot in set_bits(self.active) {
-            let wait = self.slot_timeout(slot);
-            let Some(state) = self.slots[slot].as_mut() else { continue };
-            if now < state.last_activity_ns.saturating_add(wait) {
-                continue;
-            }
+        for slot in self.active.iter() {
+            let is_due = self.slot_deadline(slot) <= now;
+            let Some(state) = self.slots[slot].as_mut().filter(|_| is_due) else { continue };
             if !state.has_in_flight() {
                 // Repeat the request, because the sender drops idle ones.
-                self.request |= u64::from(state.is_requested()) << slot;
+                if state.is_requested() {
+                    self.request.insert(slot);
+                }
                 state.last_activity_ns = now;
                 continue;
             }
@@ -76,10 +74,10 @@ impl Reader {
                 let unconfirmed = !state.confirmed;
                 state.confirmed &= state.timeouts < limits::MAX_TAIL_TIMEOUTS;
                 state.has_credit &= state.confirmed;
-                self.request |= 1 << slot;
+                self.request.insert(slot);
                 if unconfirmed {
                     self.move_to_back(slot);
-                    self.sender_backlog = SLOTS as u32;
+                    self.sender_backlog = limits::BASE_READS_PER_PATH as u32;
                 }
                 self.repeat_ends();
             }
@@ -93,32 +91,44 @@ impl Reader {
         unresponsive
     }
 
-    /// Returns the timeout of a slot: the tail loss timeout, or the repeat interval if no segment is in
-    /// flight.
-    fn slot_timeout(&self, slot: usize) -> u64 {
+    /// Returns the time of a slot's tail loss timeout, or of its next READ if no segment is in flight.
+    fn slot_deadline(&self, slot: usize) -> u64 {
         let Some(state) = &self.slots[slot] else { return u64::MAX };
+        let (timeouts, wait) = (state.timeouts, self.rtt.tail_timeout());
         if !state.has_in_flight() {
-            return limits::READ_REPEAT_NS;
+            // Confirmed reads go first, so a read whose READ or READY was lost could wait for long.
+            let may_be_lost = !state.confirmed && self.rtt.is_long();
+            let interval = if may_be_lost { 2 * wait } else { u64::MAX };
+            return state.last_activity_ns.saturating_add(interval.min(limits::READ_REPEAT_NS));
         }
-        let timeouts = state.timeouts;
-        let wait = self.rtt.tail_timeout();
         // Back off only every second time: one retransmission causes no congestion, and heavy loss needs
         // several.
         let wait = (wait << (timeouts / 2).min(16)).min(limits::TAIL_MAX_NS.max(wait));
-        wait.min(self.tail_max_ns)
+        // The cap must not expire segments that cannot have arrived yet.
+        let wait = wait.min(self.tail_max_ns.max(self.rtt.min_rtt() / 2 * 3));
+        let deadline = state.last_activity_ns.saturating_add(wait);
+        // Data arrives in the order of the grants. While earlier ones deliver, this one is only queued.
+        let is_queued = state
+            .next_expected()
+            .is_some_and(|(_, credit)| credit.wrapping_sub(self.last_received.1) as i32 > 0);
+        if is_queued && (state.confirmed || self.grants_ahead()) {
+            deadline.max(self.last_progress_ns.saturating_add(wait / 2))
+        } else {
+            deadline
+        }
     }
 
     /// Returns the next deadline for [`handle_timeout`](Self::handle_timeout).
     pub(in crate::packet::protocol) fn next_timeout(&self, now: u64) -> Option<u64> {
         let wait = self.rtt.tail_timeout();
-        let overtaken = set_bits(self.overtaken).filter_map(|slot| {
+        let overtaken = self.overtaken.iter().filter_map(|slot| {
             let age_us = self.slots[slot].as_ref()?.overtaken_age_us((now / 1_000) as u32)?;
             Some(now + wait.saturating_sub(u64::from(age_us) * 1_000))
         });
-        let waiting = set_bits(self.active).filter_map(|slot| {
-            let state = self.slots[slot].as_ref().filter(|state| state.is_requested())?;
-            Some(state.last_activity_ns.saturating_add(self.slot_timeout(slot)))
-        });
+        let waiting = self
+            .active
+            .iter()
+            .filter_map(|slot| self.slots[slot].as_ref()?.is_requested().then(|| self.slot_deadline(slot)));
         // Coalesce deadlines that are close to each other.
         let tail = waiting.chain(overtaken).min().map(|at| at.max(now + wait / 8));
         tail.into_iter().chain(self.paced_until).min()
@@ -131,6 +141,6 @@ impl Reader {
 
     /// Returns the time at which the path stalls without further progress.
     pub(in crate::packet::protocol) fn stalls_at(&self, stall_timeout_ns: u64) -> Option<u64> {
-        (self.active != 0).then(|| self.last_progress_ns.saturating_add(stall_timeout_ns))
+        (!self.active.is_empty()).then(|| self.last_progress_ns.saturating_add(stall_timeout_ns))
     }
 }

@@ -169,3 +169,24 @@ fn only_plain_data_frames_can_be_scattered() {
         );
     }
 }
+
+#[test]
+fn a_payload_is_decrypted_at_its_destination_only_if_it_is_authentic() {
+    let data = Data { slot: 300, segment: 0, read: 1, len: 2_000, credit: 1, echo: 0, held: 0 };
+    for cipher in CIPHERS {
+        let (mut sealer, mut opener) = pair(Protection::Sealed(cipher));
+        let (mut frame, mut destination) = ([0; 2_000 + DATA_OVERHEAD_BYTES], [0; 2_000]);
+        sealer.data(&mut frame, &data, &[9; 2_000]).unwrap();
+        for at in [DATA_HEADER_BYTES - 1, DATA_HEADER_BYTES, frame.len() - 1] {
+            let mut damaged = frame;
+            damaged[at] ^= 1;
+            let opened = opener.open_scattered(&mut damaged, 0, |_, _| Some(&mut destination[..]));
+            assert_eq!(opened.unwrap_err(), Reject::Forged.into());
+        }
+        let opened = opener.open_scattered(&mut frame, 0, |_, len| Some(&mut destination[..len])).unwrap();
+        assert!(
+            matches!(opened.frame, Frame::Data(fields, payload) if fields == data && payload.len() == 2_000)
+        );
+        assert_eq!(destination, [9; 2_000]);
+    }
+}
