@@ -13,6 +13,8 @@ pub struct Limits {
     /// Maximum number of outstanding reads per source. The actual window starts smaller and follows the
     /// source's rate.
     pub reads_per_source: u32,
+    /// A higher maximum for a source in another zone. It applies as far as the round trip needs it.
+    pub reads_per_remote_source: u32,
     /// Maximum bytes requested but not yet verified, over all sources. One piece is always allowed.
     pub bytes_in_flight: u64,
     /// Stall timeout. If a source completes no read for this long, its reads are reassigned and it is paused.
@@ -39,6 +41,7 @@ impl Default for Limits {
     fn default() -> Self {
         Self {
             reads_per_source: 64,
+            reads_per_remote_source: 64,
             bytes_in_flight: 256 << 20,
             stall_us: 10_000_000,
             puller_timeout_us: 500_000,

@@ -28,6 +28,7 @@ pub(crate) type SourceSlot = u32;
 #[derive(Debug)]
 pub(crate) struct WindowLimits {
     pub(crate) reads_per_source: u32,
+    pub(crate) reads_per_remote_source: u32,
     pub(crate) pipeline_us: u64,
 }
 
@@ -170,20 +171,29 @@ impl Source {
         }
     }
 
-    /// Returns the request window: the bytes delivered in the pipeline time plus two minimum round trips. So
-    /// the window grows until the rate stops growing.
+    /// Returns the request window: the bytes delivered in the pipeline time plus the transit time. So the
+    /// window grows until the rate stops growing.
     fn window_bytes(&self, limits: &WindowLimits) -> u64 {
-        if self.rate == 0 {
-            return MIN_WINDOW_BYTES;
-        }
-        let time_us = limits.pipeline_us + 2 * self.min_latency_us;
-        let bytes = u128::from(self.rate) * u128::from(time_us) / 1_000_000;
-        (bytes as u64).max(MIN_WINDOW_BYTES)
+        self.bytes_in(limits.pipeline_us + self.transit_us()).max(MIN_WINDOW_BYTES)
+    }
+
+    /// Returns the time that a read may need without a queue. Between zones this includes a retransmission.
+    fn transit_us(&self) -> u64 {
+        self.min_latency_us * if self.is_in_zone() { 2 } else { 4 }
+    }
+
+    fn bytes_in(&self, time_us: u64) -> u64 {
+        (u128::from(self.rate) * u128::from(time_us) / 1_000_000) as u64
+    }
+
+    fn max_reads(&self, limits: &WindowLimits) -> u32 {
+        let in_transit = if self.is_in_zone() { 0 } else { self.bytes_in(self.transit_us()) / PIECE_BYTES };
+        limits.reads_per_source.max(in_transit.min(limits.reads_per_remote_source.into()) as u32)
     }
 
     pub(crate) fn has_capacity(&self, limits: &WindowLimits) -> bool {
         let has_recovered = self.backoff_level == 0;
-        self.reads_in_flight < limits.reads_per_source
+        self.reads_in_flight < self.max_reads(limits)
             && (self.reads_in_flight == 0
                 || (has_recovered && self.bytes_in_flight < self.window_bytes(limits)))
     }
@@ -232,6 +242,9 @@ impl Source {
             // requests.
             if self.rate == 0 {
                 self.rate = sample.max(1);
+            } else if sample / 2 > self.rate && !self.is_in_zone() {
+                // The window must keep ahead of the fabric's slow start.
+                self.rate = self.rate.midpoint(sample);
             } else if sample > self.rate || self.window_filled {
                 self.rate = (self.rate - self.rate / 4 + sample / 4).max(1);
             }

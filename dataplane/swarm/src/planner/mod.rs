@@ -53,8 +53,11 @@ pub struct Planner {
 impl Planner {
     /// Creates a planner for the node `local_node`. `seed` determines its random choices.
     pub fn new(local_node: NodeId, limits: Limits, seed: u64) -> Self {
-        let window =
-            WindowLimits { reads_per_source: limits.reads_per_source, pipeline_us: limits.pipeline_us };
+        let window = WindowLimits {
+            reads_per_source: limits.reads_per_source,
+            reads_per_remote_source: limits.reads_per_remote_source,
+            pipeline_us: limits.pipeline_us,
+        };
         Self {
             local_node,
             blobs: BlobTable::default(),
