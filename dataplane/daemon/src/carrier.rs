@@ -89,6 +89,9 @@ pub(crate) trait Carrier: Fabric {
     /// If the path belongs to another fabric, or the fabric rejects it.
     fn adopt_path(&mut self, path: AnyPath) -> Result<(), PathError>;
 
+    /// Sets whether a path's reads yield to other traffic. Only packet fabrics can do that.
+    fn set_background(&mut self, _path: PathId, _is_background: bool) {}
+
     /// Returns a path's measurements, if the fabric has any.
     fn health(&self, path: PathId) -> Option<PathHealth> {
         let _ = path;
@@ -139,6 +142,10 @@ impl<P: Port> Carrier for PacketFabric<P> {
             }),
             AnyPath::Tcp(_) | AnyPath::Rdma(_) => Err(wrong_fabric()),
         }
+    }
+
+    fn set_background(&mut self, path: PathId, is_background: bool) {
+        Self::set_background(self, path, is_background);
     }
 
     fn health(&self, path: PathId) -> Option<PathHealth> {

@@ -41,6 +41,8 @@ pub(crate) enum Command {
     Read(PathId, Read, OnComplete),
     /// Cancel the read with this tag.
     Cancel(PathId, u64),
+    /// Set whether the path's reads yield to other traffic.
+    SetBackground(PathId, bool),
     Close(PathId),
     /// Continue with a reopened port after a device failure.
     ReplaceCarrier(Box<PortCarrier>),
@@ -243,6 +245,7 @@ impl Worker {
                 }
             }
             Command::Cancel(path, tag) => self.fabric.cancel(path, tag),
+            Command::SetBackground(path, is_background) => self.fabric.set_background(path, is_background),
             Command::Close(path) => self.fabric.close(path),
             Command::ReplaceCarrier(port) => {
                 let PortCarrier { carrier, description, info } = *port;

@@ -88,6 +88,37 @@ fn a_transfer_continues_when_udp_is_blocked() {
 }
 
 #[test]
+fn tcp_takes_over_if_udp_only_trickles() {
+    let description = "a network that lets UDP only trickle";
+    let Some(link) = link_or_skip(1_500, description) else { return };
+    // Packets never stop for the stall timeout, but a piece takes 40 seconds.
+    let limit = format!(
+        "tc qdisc add dev {DEVICE} root handle 1: htb && \
+         tc class add dev {DEVICE} parent 1: classid 1:1 htb rate 10gbit quantum 60000 && \
+         tc qdisc add dev {DEVICE} parent 1:1 tbf rate 200kbit burst 8kb latency 200ms && \
+         nft 'add table inet velo; add chain inet velo out {{ type filter hook output priority 0; }}; \
+         add rule inet velo out udp sport 7442-7505 meta priority set 1:1'"
+    );
+    let limited = Command::new("ip").args(["netns", "exec", link.a.name(), "sh", "-c", &limit]).status();
+    if !limited.is_ok_and(|status| status.success()) {
+        return skip(&format!("{description}: `tc … htb` or nftables are missing"));
+    }
+    let cluster = Cluster::at_ends(&link, &Settings { fabric: Some("udp"), ..Settings::default() });
+    let (id, node, dest) = (put(&cluster, 8 << 20), &cluster.nodes[1], cluster.path("dest"));
+    // The first transfer may end over TCP before UDP is validated.
+    wait_until("UDP gives way", || {
+        let mut get =
+            node.command(&["get", "--no-keep", &id, velo_tests::text(&dest)]).spawn().expect("velo starts");
+        wait_until("the transfer ends", || get.try_wait().expect("a child process").is_some());
+        assert!(get.wait().expect("a child process").success(), "{}", node.log_tail());
+        assert!(same_file(&cluster.path("source"), &dest));
+        std::fs::remove_file(&dest).expect("the file exists");
+        node.counter("fabric_fallbacks_total") > 0
+    });
+    println!("{}", node.log_tail());
+}
+
+#[test]
 fn tcp_replaces_udp_where_the_network_limits_udp() {
     let description = "a network that limits the rate of UDP";
     let Some(link) = link_or_skip(9_000, description) else { return };

@@ -62,7 +62,7 @@ const SERVE_SHARE: u64 = 8;
 const PATHS_SHARE: u64 = 16;
 /// The cache of coded pieces gets 1/n.
 const CODED_SHARE: u64 = 16;
-/// Memory of one packet path.
+/// Memory of one packet path. It grows by less than 1 KiB for each concurrent read above 64.
 const PATH_BYTES: usize = 64 << 10;
 /// Minimum size of one worker's serve pool.
 const MIN_SERVE_BYTES: u64 = 4 * PIECE_BYTES;
@@ -281,6 +281,7 @@ impl DataPlane {
                 .reads_per_source
                 .max((worker_count * sizing::READS_PER_WORKER) as u32),
             writers: verifier_count,
+            reads_per_remote_source: velo_fabric::packet::limits::READS_PER_PATH as u32,
             ..Limits::default()
         };
         let mut seed = [0; 8];
@@ -432,6 +433,7 @@ fn plan_workers(
     });
     let tcp_rank = config.order.iter().position(|fabric| *fabric == Fabric::Tcp);
     let fabrics = LocalFabrics {
+        stall_timeout_us: options.stall_timeout.as_micros() as u64,
         packets,
         rdma: rdma.filter(RdmaFabric::has_ports),
         tcp_rank: tcp_rank.unwrap_or(config.order.len()) as u8,

@@ -3,7 +3,7 @@
 use velo_config::Fabric;
 use velo_fabric::{PathId, Read, ReadError, ReadKind};
 use velo_object::{BlobId, NodeId, PIECE_BYTES};
-use velo_socket::{Error, ErrorCode};
+use velo_socket::{Error, ErrorCode, Priority};
 use velo_swarm::{Action, Arrival, Failure, Tag};
 
 use super::Engine;
@@ -123,7 +123,11 @@ impl Engine {
             }
         };
         let read = Read { tag, blob, read_kind, offset_bytes, len, buffer };
-        outstanding.fabric = self.transport.post(path, read, on_complete);
+        // Within a zone, delay comes from busy hosts rather than from queues. Outboards have a deadline.
+        let is_background = conditions.is_in_other_zone
+            && read_kind != ReadKind::Outboard
+            && self.transfers.wants().get(&blob).is_some_and(|want| want.priority == Priority::Background);
+        outstanding.fabric = self.transport.post(path, read, on_complete, is_background);
     }
 
     pub(super) fn handle_worker_event(&mut self, now: u64, event: WorkerEvent) {
@@ -148,7 +152,7 @@ impl Engine {
                 self.handle_outboard_part(now, tag, buffer.as_ref());
             }
             WorkerEvent::Failed { path, tag, error } => {
-                self.transport.read_failed(path);
+                self.transport.read_failed(path, error);
                 self.handle_read_error(now, path, tag, error);
             }
             WorkerEvent::PathValidated { path } => self.transport.handle_path_validated(now, path),

@@ -115,7 +115,13 @@ impl Fixture {
             swarm: Swarm::new(planner, sessions.clone(), tasks.clone(), shared.clone()),
             transport: Transport::new(
                 Workers::new(channels, 1, 8),
-                LocalFabrics { packets: Vec::new(), rdma: None, tcp_rank: TCP, streams_per_peer: 2 },
+                LocalFabrics {
+                    stall_timeout_us: 2_000_000,
+                    packets: Vec::new(),
+                    rdma: None,
+                    tcp_rank: TCP,
+                    streams_per_peer: 2,
+                },
                 Calibrator::disabled(),
                 Pool::new(16 << 20).expect("memory"),
                 sessions,

@@ -5,11 +5,12 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use velo_config::Fabric;
-use velo_fabric::{PathId, rdma, tcp};
+use velo_fabric::{PathId, packet, rdma, tcp};
 use velo_object::NodeId;
 use velo_swarm::Tag;
 
 use super::peer_fabrics::{PathSet, PeerFabrics};
+use super::watchdog::Watchdog;
 use crate::metrics::{Metrics, PeerCounters};
 
 /// Table size at which unused links are removed.
@@ -26,6 +27,7 @@ pub(super) struct Link {
     pub(super) node: NodeId,
     pub(super) paths: Vec<Path>,
     pub(super) fabrics: PeerFabrics,
+    pub(super) watchdog: Watchdog,
     /// Reads that wait for a path or a buffer.
     pub(super) queue: VecDeque<Tag>,
     pub(super) streams_requested_at: Option<u64>,
@@ -42,7 +44,12 @@ pub(super) struct Path {
     pub(super) id: PathId,
     /// Number of outstanding reads.
     pub(super) outstanding_reads: u32,
-    max_reads: u32,
+    pub(super) max_reads: u32,
+    pub(super) fabric: Fabric,
+    /// Whether the worker lets the path yield to other traffic.
+    pub(super) is_background: bool,
+    /// Number of outstanding reads up to the last one that must not yield. Reads complete roughly in order.
+    foreground_reads: u32,
     /// The fabric's position in the order of preference. Lower is better.
     rank: u8,
     /// Whether the path takes reads. A TCP stream does so immediately, other paths once they are validated.
@@ -52,10 +59,17 @@ pub(super) struct Path {
     pub(super) created_at: u64,
 }
 
+pub(super) fn is_packet_fabric(fabric: Fabric) -> bool {
+    matches!(fabric, Fabric::Udp | Fabric::Xdp | Fabric::Dpdk)
+}
+
 impl Path {
     pub(super) fn new(now: u64, id: PathId, fabric: Fabric, rank: u8) -> Self {
-        let max_reads =
-            if fabric == Fabric::Rdma { rdma::limits::READS_PER_PATH } else { tcp::READS_PER_PATH };
+        let max_reads = match fabric {
+            Fabric::Rdma => rdma::limits::READS_PER_PATH,
+            Fabric::Tcp => tcp::READS_PER_PATH,
+            Fabric::Udp | Fabric::Xdp | Fabric::Dpdk => packet::limits::BASE_READS_PER_PATH,
+        };
         let usable = fabric == Fabric::Tcp;
         Self {
             id,
@@ -65,7 +79,19 @@ impl Path {
             usable,
             broken: false,
             created_at: now,
+            fabric,
+            is_background: false,
+            foreground_reads: 0,
         }
+    }
+
+    /// Records the priority of a posted read. Returns the new value of `is_background` if it changes.
+    pub(super) fn record_priority(&mut self, is_background: bool) -> Option<bool> {
+        if !is_background {
+            self.foreground_reads = self.outstanding_reads;
+        }
+        let is_background = is_background && self.foreground_reads == 0;
+        (std::mem::replace(&mut self.is_background, is_background) != is_background).then_some(is_background)
     }
 }
 
@@ -127,6 +153,7 @@ impl Link {
     /// Returns whether reads use a fabric that ranks above TCP, so that no streams are needed.
     pub(super) fn uses_better_fabric(&self, tcp_rank: u8) -> bool {
         (self.calibrated_rank.is_none() || self.forced_fabric.is_some())
+            && !self.watchdog.is_in_trial()
             && self.usable_paths().any(|path| path.rank < tcp_rank)
     }
 
@@ -134,8 +161,11 @@ impl Link {
         self.streams_requested_at.is_some_and(|at| now >= at + STREAM_TIMEOUT_US)
     }
 
-    /// Returns the calibrated rank if a path of that rank is usable.
+    /// Returns the rank of TCP if the watchdog or the calibration prefers it, and a stream is usable.
     fn preferred_rank(&self) -> Option<u8> {
+        if self.watchdog.is_in_trial() {
+            return self.usable_paths().find(|path| path.fabric == Fabric::Tcp).map(|path| path.rank);
+        }
         self.calibrated_rank.filter(|rank| self.usable_paths().any(|path| path.rank == *rank))
     }
 
@@ -152,6 +182,7 @@ impl Link {
     pub(super) fn release_slot(&mut self, id: PathId) {
         if let Some(path) = self.path_mut(id) {
             path.outstanding_reads = path.outstanding_reads.saturating_sub(1);
+            path.foreground_reads = path.foreground_reads.saturating_sub(1);
         }
     }
 
@@ -189,6 +220,7 @@ impl Links {
             node,
             paths: Vec::new(),
             fabrics: PeerFabrics::default(),
+            watchdog: Watchdog::default(),
             queue: VecDeque::new(),
             streams_requested_at: None,
             opening_streams: 0..0,

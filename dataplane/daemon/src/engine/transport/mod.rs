@@ -4,7 +4,7 @@
 //!
 //! 1. When there is something to read from a peer, this node offers it the fabrics that rank above TCP. The
 //!    peer accepts the first one that it has too. TCP streams wait at most 150 ms for this, and only in the
-//!    first attempt of a session.
+//!    first attempt of a session. A peer in another zone gets the offer before the first read.
 //! 2. Both sides add the same paths. A path takes no reads until it is *validated*: traffic has passed in
 //!    both directions. From then on all reads use that fabric, unless the calibration prefers TCP.
 //! 3. If the fabric fails, its reads are queued again and TCP streams take over. It is offered again after a
@@ -22,6 +22,7 @@ mod peer_fabrics;
 mod queue_pairs;
 mod rdma;
 mod rdma_setup;
+mod watchdog;
 mod workers;
 
 use std::collections::HashSet;
@@ -31,13 +32,13 @@ use std::time::Instant;
 
 use velo_config::Fabric;
 use velo_fabric::pool::{Buffer, IdleWatch, Pool};
-use velo_fabric::{PathError, PathId, Read};
+use velo_fabric::{PathError, PathId, Read, ReadError};
 use velo_object::NodeId;
 use velo_swarm::Tag;
 
 use self::connector::Connector;
 pub(super) use self::connector::LocalFabrics;
-use self::link::Links;
+use self::link::{Links, is_packet_fabric};
 pub(super) use self::packets::PacketFabric;
 use self::rdma::DeviceEvent;
 pub(super) use self::rdma::{DeviceResult, RdmaFabric};
@@ -159,9 +160,24 @@ impl Transport {
         NextRead::Ready(Reservation { tag, path, buffer })
     }
 
-    /// Sends a read to the worker of its path. Returns the path's fabric.
-    pub(super) fn post(&mut self, path: PathId, read: Read, on_complete: OnComplete) -> Option<Fabric> {
+    /// Sends a read to the worker of its path. Returns the path's fabric. A packet path yields to other
+    /// traffic while it has only background reads.
+    pub(super) fn post(
+        &mut self,
+        path: PathId,
+        read: Read,
+        on_complete: OnComplete,
+        is_background: bool,
+    ) -> Option<Fabric> {
         let route = self.connector.workers.route(path)?;
+        if is_packet_fabric(route.fabric)
+            && let Some(link) = self.links.get_mut(&route.node)
+        {
+            link.watchdog.last_read = Some((path, read.tag));
+            if let Some(changed) = link.path_mut(path).and_then(|path| path.record_priority(is_background)) {
+                self.connector.workers.send(route.worker, Command::SetBackground(path, changed));
+            }
+        }
         self.connector.workers.send(route.worker, Command::Read(path, read, on_complete));
         self.posted_reads += 1;
         Some(route.fabric)
@@ -185,10 +201,23 @@ impl Transport {
         if let Some(link) = self.links.get_mut(&route.node) {
             link.release_slot(path);
             add(&link.counters.received_bytes, bytes);
+            if route.fabric != Fabric::Tcp {
+                link.watchdog.record_response();
+            } else if link.watchdog.is_in_trial() {
+                self.connector.handle_lost_trial(now, link);
+            }
         }
     }
 
-    pub(super) fn read_failed(&mut self, path: PathId) {
+    pub(super) fn read_failed(&mut self, path: PathId, error: ReadError) {
+        // Any error but a cancellation is a response of the peer, or ends the path.
+        if error != ReadError::Cancelled
+            && let Some(route) =
+                self.connector.workers.route(path).filter(|route| route.fabric != Fabric::Tcp)
+            && let Some(link) = self.links.get_mut(&route.node)
+        {
+            link.watchdog.record_response();
+        }
         self.posted_reads = self.posted_reads.saturating_sub(1);
         self.release_slot(path);
     }

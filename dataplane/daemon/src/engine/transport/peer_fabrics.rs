@@ -88,6 +88,10 @@ impl PeerFabrics {
         }
     }
 
+    pub(super) fn was_attempted(&self) -> bool {
+        self.attempted
+    }
+
     pub(super) fn end_attempt(&mut self) {
         self.first_attempt_at = None;
     }

@@ -56,6 +56,11 @@ impl Workers {
         self.max_negotiated_paths.saturating_sub(self.negotiated_paths)
     }
 
+    /// Returns whether paths may be opened before they are needed. Most capacity is kept for transfers.
+    pub(super) fn has_spare_paths(&self) -> bool {
+        self.negotiated_paths < self.max_negotiated_paths / 4
+    }
+
     /// Returns the worker for the next TCP stream (round robin).
     pub(super) fn next_tcp_worker(&self) -> usize {
         (self.next_path as usize + 1) % self.tcp_workers

@@ -5,18 +5,22 @@
 //!   (`fabric_paths_lost_total`). After a backoff all ports are offered again.
 //! - If a packet path or the last queue pair fails, all paths of that fabric to the peer are closed, and TCP
 //!   streams open immediately (`fabric_fallbacks_total`).
+//! - A packet fabric also fails if TCP overtakes it in a trial of the link's watchdog.
 
 use velo_config::Fabric;
 use velo_fabric::{PathError, PathId};
 use velo_object::plural;
 
 use super::Connector;
-use crate::engine::transport::link::{Link, Path};
+use crate::engine::transport::link::{Link, Path, is_packet_fabric};
 use crate::engine::transport::peer_fabrics::PathSet;
+use crate::engine::transport::watchdog::Watchdog;
 use crate::engine::transport::workers::Route;
 use crate::metrics::FallbackReason;
 use crate::worker::Command;
 
+/// A shorter stall timeout does not apply to the watchdog, which waits for whole reads.
+const MIN_WATCHDOG_STALL_US: u64 = 2_000_000;
 const OFFER_TIMEOUT_US: u64 = 3_000_000;
 const VALIDATION_TIMEOUT_US: u64 = 3_000_000;
 
@@ -153,6 +157,7 @@ impl Connector {
         detail: &str,
     ) {
         link.fabrics.reset_failures_if_stable(now, fabric);
+        link.watchdog = Watchdog::default();
         self.close_sets(link, |set| set.fabric == fabric);
         link.fabrics.back_off(now, fabric);
         if fabric == Fabric::Rdma {
@@ -205,8 +210,52 @@ impl Connector {
         }
         self.close_unvalidated(now, link);
         self.close_redundant(link);
-        if link.has_reads() {
+        self.watch_progress(now, link);
+        if link.has_reads() || self.should_offer_early(link) {
             self.start_offer(now, link);
+        }
+    }
+
+    /// Returns whether to open paths before the first read. That saves it two round trips to another zone.
+    fn should_offer_early(&self, link: &Link) -> bool {
+        !link.fabrics.was_attempted()
+            && self.workers.has_spare_paths()
+            && self.sessions.distance(&link.node) > 1
+    }
+
+    /// Runs the watchdog, and provides its trial with streams and a read.
+    fn watch_progress(&mut self, now: u64, link: &mut Link) {
+        let is_waiting =
+            |path: &&Path| is_packet_fabric(path.fabric) && path.usable && path.outstanding_reads > 0;
+        let waiting = link.paths.iter().find(is_waiting).filter(|_| link.forced_fabric.is_none());
+        // A silent path closes by itself before this. A background path is slow on purpose.
+        let stall_us = self.local.stall_timeout_us.max(MIN_WATCHDOG_STALL_US);
+        let timeout_us =
+            if waiting.is_some_and(|path| path.is_background) { 4 * stall_us } else { stall_us / 2 * 3 };
+        link.watchdog.tick(now, waiting.is_some(), timeout_us);
+        if !link.watchdog.is_in_trial() {
+            return;
+        }
+        self.ensure_paths(now, link);
+        if link.count_paths(self.local.tcp_rank) > 0
+            && let Some((path, tag)) = link.watchdog.last_read.take()
+        {
+            // The planner requests the piece again.
+            self.workers.send_for_path(path, Command::Cancel(path, tag));
+        }
+    }
+
+    /// Handles a read that completed over TCP during a trial.
+    pub(crate) fn handle_lost_trial(&mut self, now: u64, link: &mut Link) {
+        let in_use = link.fabrics.sets.iter().filter(|set| set.validated).min_by_key(|set| set.rank);
+        if let Some(fabric) = in_use.map(|set| set.fabric).filter(|fabric| is_packet_fabric(*fabric)) {
+            self.handle_fabric_failure(
+                now,
+                link,
+                fabric,
+                FallbackReason::Stalled,
+                "no read completed for seconds, but one did over TCP",
+            );
         }
     }
 

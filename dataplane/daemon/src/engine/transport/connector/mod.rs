@@ -28,6 +28,8 @@ const MAX_STREAMS_PER_PEER: usize = 64;
 
 /// The fabrics that this node has opened.
 pub(crate) struct LocalFabrics {
+    /// Time without any data after which a path closes.
+    pub(crate) stall_timeout_us: u64,
     pub(crate) packets: Vec<PacketFabric>,
     pub(crate) rdma: Option<RdmaFabric>,
     /// Position of TCP in the order of preference.

@@ -5,11 +5,11 @@
 //! replace the existing ones of their fabric, so a peer cannot accumulate paths.
 
 use velo_config::Fabric;
-use velo_fabric::PathId;
+use velo_fabric::{PathId, packet};
 
 use super::Connector;
 use crate::carrier::{AnyPath, RdmaPath};
-use crate::engine::transport::link::{Link, Path};
+use crate::engine::transport::link::{Link, Path, is_packet_fabric};
 use crate::engine::transport::packets::{choose_protection, new_path, supported_protections};
 use crate::engine::transport::peer_fabrics::{LocalEndpoints, PathSet, PendingOffer};
 use crate::engine::transport::queue_pairs::{
@@ -395,7 +395,12 @@ impl Connector {
             link.fabrics.record_replaced_pair(worker);
             let id = self.workers.add_path(Route { worker, node: link.node, fabric }, &link.counters, build);
             set.paths.push(id);
-            link.paths.push(Path::new(now, id, fabric, rank));
+            let mut path = Path::new(now, id, fabric, rank);
+            // The additional slots came in the same release as coding.
+            if is_packet_fabric(fabric) && self.sessions.supports_coding(&link.node) {
+                path.max_reads = packet::limits::READS_PER_PATH as u32;
+            }
+            link.paths.push(path);
         }
         link.fabrics.sets.push(set);
     }
