@@ -36,6 +36,8 @@ pub(crate) enum Purpose {
     ContinuePull,
     /// Listing the holders.
     List,
+    /// Finding any holder in few round trips, before a fetch.
+    Probe,
 }
 
 /// One member's state of each blob, or `None` if it did not respond.
@@ -142,7 +144,7 @@ type Requests = FuturesUnordered<BoxFuture<'static, Outcome>>;
 
 impl Search {
     fn pulling(&self) -> bool {
-        self.purpose != Purpose::List
+        matches!(self.purpose, Purpose::Pull | Purpose::ContinuePull)
     }
 
     fn limit(&self) -> usize {
@@ -159,7 +161,17 @@ impl Search {
         loop {
             if requests.is_empty() || self.pulling() {
                 // A fetch registers with all index holders, even if the content is already found.
-                for (node, keys) in lookup.next_requests(|key| !located.contains(&key), self.pulling()) {
+                let mut next: Vec<_> =
+                    lookup.next_requests(|key| !located.contains(&key), self.pulling()).into_iter().collect();
+                if self.purpose == Purpose::Probe
+                    && next.iter().any(|(node, _)| directory.index().is_in_other_zone(node))
+                {
+                    // Each further step costs a long round trip. So all other zones are queried at once, and
+                    // their index holders also for their own copy, which is likely in a small zone.
+                    next.extend(lookup.next_requests(|_| true, true));
+                    next.iter().for_each(|(node, _)| self.query_member(&mut requests, *node));
+                }
+                for (node, keys) in next {
                     requests.push(self.query_index(node, keys));
                 }
             }

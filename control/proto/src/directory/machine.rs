@@ -393,6 +393,11 @@ impl Directory {
         self.placement.holders_of_key(key, &self.zone)
     }
 
+    /// Returns whether a member is in another zone than this node.
+    pub fn is_in_other_zone(&self, node: &NodeId) -> bool {
+        self.placement.zone(node).is_some_and(|zone| zone != self.zone)
+    }
+
     /// Returns live members that hold or fetch this id: at most `max` plus [`MAX_EXTRA_RESULTS`]. If
     /// `pulling`, records `requester` as fetching it.
     pub fn find(
