@@ -10,6 +10,7 @@ mod containers;
 mod fabrics;
 mod hub;
 mod kernels;
+mod links;
 mod load;
 mod machine;
 mod mount;
@@ -26,6 +27,7 @@ mod tools;
 mod transfer;
 mod vm;
 mod volume;
+mod wan;
 mod warm_memory;
 mod weights;
 
@@ -45,6 +47,8 @@ enum Area {
     Kernels,
     /// The packet fabric over every port, compared with iperf3 and the port's bare loop; rings and pools.
     Fabrics,
+    /// Long links between zones: goodput, round trips and fairness, compared with TCP; the cost of UDP.
+    Links,
     /// The RDMA fabric compared with perftest. Uses a guest with soft-RoCE if this host has no device.
     Rdma,
     /// Deltas between versions of an image, compared with xdelta3, zstd --patch-from, rsync and qemu-img.
@@ -82,6 +86,7 @@ impl Area {
             Self::Scale => ("scale", false, scale::measure),
             Self::Kernels => ("kernels", true, kernels::measure),
             Self::Fabrics => ("fabrics", true, fabrics::measure),
+            Self::Links => ("links", false, links::measure),
             Self::Rdma => ("rdma", false, fabrics::rdma::measure),
             Self::Vm => ("vm", false, vm::measure),
             Self::Repo => ("repo", false, repo::measure),

@@ -4,7 +4,6 @@
 mod clones;
 mod first;
 mod pushes;
-mod wan;
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};

@@ -9,22 +9,21 @@ use velo_tests::repository::{Author, git, git_command};
 use velo_tests::{Cluster, Settings};
 
 use super::first::Daemon;
-use super::wan::Wan;
 use super::{check_all, text, wait_for_all};
 use crate::report::{Report, Thresholds};
+use crate::wan::{Link, Wan};
 
 /// Name of the repository.
 const NAME: &str = "pushed";
 const ZONES: usize = 3;
-const MBIT: u32 = 100;
-/// One-way delay.
-const DELAY: Duration = Duration::from_millis(15);
+const LINK: Link =
+    Link { mbit: 100, delay: Duration::from_millis(15), queue: Duration::from_millis(100), loss: 0.0 };
 
 pub(super) fn measure(report: &mut Report, quick: bool) -> anyhow::Result<()> {
     if !report.is_selected("pushes") {
         return Ok(());
     }
-    let wan = match Wan::new(ZONES as u8, MBIT, DELAY) {
+    let wan = match Wan::new(ZONES as u8, LINK) {
         Ok(wan) => wan,
         Err(error) => {
             report.note(format!(

@@ -5,17 +5,33 @@
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
+use std::sync::mpsc::{Receiver, Sender, channel};
 use std::time::{Duration, Instant};
 
+use rand::rngs::StdRng;
+use rand::{RngExt as _, SeedableRng as _};
 use tun_rs::{DeviceBuilder, SyncDevice};
 use velo_tests::namespaces::{DEVICE, End};
 
 const MTU: u16 = 1500;
-/// Maximum number of packets queued or in flight on a link. Further packets are dropped, as in a router.
-const QUEUE: usize = 1000;
+/// Packets that are due within this time are delivered together, which saves wake-ups.
+const MIN_SLEEP: Duration = Duration::from_micros(200);
 
+/// A packet with its time of arrival.
 type Packet = (Instant, Vec<u8>);
+
+/// The properties of a link in each direction.
+#[derive(Debug, Clone, Copy)]
+pub struct Link {
+    /// The rate in Mbit/s, including IP headers.
+    pub mbit: u32,
+    /// The one-way delay.
+    pub delay: Duration,
+    /// The longest wait in the queue. Further packets are dropped, as in a router.
+    pub queue: Duration,
+    /// The probability that a packet is lost after the queue.
+    pub loss: f64,
+}
 
 /// A full mesh of zones.
 pub struct Wan {
@@ -30,28 +46,30 @@ impl Wan {
     ///
     /// # Errors
     /// Fails without root, `ip` or tun devices.
-    pub fn new(zones: u8, mbit: u32, delay: Duration) -> io::Result<Self> {
+    pub fn new(zones: u8, link: Link) -> io::Result<Self> {
         let ends = (1..=zones).map(End::alone).collect::<io::Result<Vec<End>>>()?;
         let mut devices = Vec::new();
         for end in &ends {
             let device = end.run(|| DeviceBuilder::new().name(DEVICE).mtu(MTU).build_sync())?;
             end.up()?;
+            // Only the emulated queue may drop packets.
+            end.ip(&["link", "set", DEVICE, "txqueuelen", "10000"])?;
             devices.push(Arc::new(device));
         }
         let counters = || ends.iter().map(|_| AtomicU64::new(0)).collect();
         let carried: Arc<Vec<Vec<AtomicU64>>> = Arc::new(ends.iter().map(|_| counters()).collect());
         for (from, device) in devices.iter().enumerate() {
-            let links: Vec<SyncSender<Packet>> = devices
+            let links: Vec<Sender<Packet>> = devices
                 .iter()
                 .map(|to| {
-                    let (link, packets) = sync_channel(QUEUE);
+                    let (sender, packets) = channel();
                     let to = Arc::clone(to);
-                    std::thread::spawn(move || deliver(&packets, &to, mbit, delay));
-                    link
+                    std::thread::spawn(move || deliver(&packets, &to));
+                    sender
                 })
                 .collect();
             let (device, carried) = (Arc::clone(device), Arc::clone(&carried));
-            std::thread::spawn(move || route(&device, &links, &carried[from]));
+            std::thread::spawn(move || route(&device, link, &links, &carried[from]));
         }
         Ok(Self { ends, carried })
     }
@@ -63,12 +81,22 @@ impl Wan {
 }
 
 /// Queues each packet of a zone on the link to its destination, until the device is closed.
-fn route(device: &SyncDevice, links: &[SyncSender<Packet>], carried: &[AtomicU64]) {
+fn route(device: &SyncDevice, link: Link, links: &[Sender<Packet>], carried: &[AtomicU64]) {
     let mut buffer = vec![0; usize::from(MTU) + 100];
+    let mut idle_at = vec![Instant::now(); links.len()];
+    let mut random = StdRng::seed_from_u64(1);
     while let Ok(length) = device.recv(&mut buffer) {
         let packet = &buffer[..length];
         let Some((to, payload)) = destination(packet).filter(|(to, _)| *to < links.len()) else { continue };
-        if links[to].try_send((Instant::now(), packet.to_vec())).is_ok() {
+        let now = Instant::now();
+        if idle_at[to] > now + link.queue {
+            continue;
+        }
+        idle_at[to] =
+            idle_at[to].max(now) + Duration::from_nanos(length as u64 * 8_000 / u64::from(link.mbit));
+        if !random.random_bool(link.loss)
+            && links[to].send((idle_at[to] + link.delay, packet.to_vec())).is_ok()
+        {
             carried[to].fetch_add(payload, Ordering::Relaxed);
         }
     }
@@ -86,13 +114,12 @@ fn destination(packet: &[u8]) -> Option<(usize, u64)> {
     Some((to, packet.len().saturating_sub(headers + transport) as u64))
 }
 
-/// Delivers each packet after its transmission time and the link's delay.
-fn deliver(packets: &Receiver<Packet>, to: &SyncDevice, mbit: u32, delay: Duration) {
-    let mut idle_at = Instant::now();
-    while let Ok((queued_at, packet)) = packets.recv() {
-        idle_at = idle_at.max(queued_at)
-            + Duration::from_secs_f64(packet.len() as f64 * 8.0 / (f64::from(mbit) * 1e6));
-        std::thread::sleep((idle_at + delay).saturating_duration_since(Instant::now()));
+/// Delivers each packet at its time of arrival.
+fn deliver(packets: &Receiver<Packet>, to: &SyncDevice) {
+    while let Ok((arrival, packet)) = packets.recv() {
+        if let Some(wait) = arrival.checked_duration_since(Instant::now()) {
+            std::thread::sleep(wait.max(MIN_SLEEP));
+        }
         // A failed send counts as packet loss.
         let _ = to.send(&packet);
     }
