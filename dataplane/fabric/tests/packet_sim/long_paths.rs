@@ -100,6 +100,15 @@ fn one_path_fills_ten_gigabits_across_an_ocean() {
 }
 
 #[test]
+fn a_queue_of_a_tenth_of_the_round_trip_is_enough() {
+    let mut transfer = long_path(1, 0, RATE, 5 * RTT);
+    (transfer.reads, transfer.down.queue_bytes) = (40, RATE * 40 / 1_000);
+    let mut flow = Flow::start(&transfer, u64::MAX);
+    flow.run(4);
+    assert!(flow.run(8)[0] >= 0.88);
+}
+
+#[test]
 fn a_background_flow_uses_an_idle_link_and_yields_to_tcp() {
     let mut transfer = long_path(1, 0, RATE / 2, RTT);
     (transfer.reads, transfer.down.queue_bytes) = (10, RATE / 2 * 80 / 1_000);

@@ -13,6 +13,9 @@ use super::peer_fabrics::{PathSet, PeerFabrics};
 use super::watchdog::Watchdog;
 use crate::metrics::{Metrics, PeerCounters};
 
+/// A transfer between zones uses one packet path for this many outstanding reads. Each path claims its own
+/// share of a bottleneck, so a slow transfer over all of them would displace other traffic.
+const READS_PER_REMOTE_PATH: u32 = 12;
 /// Table size at which unused links are removed.
 const MAX_LINKS: usize = 16_384;
 /// Time for requested TCP streams to open.
@@ -170,12 +173,19 @@ impl Link {
     }
 
     /// Returns the least loaded path of the best fabric, unless it is full.
-    pub(super) fn least_loaded_path(&mut self) -> Option<&mut Path> {
+    pub(super) fn least_loaded_path(&mut self, is_in_other_zone: impl FnOnce() -> bool) -> Option<&mut Path> {
         let best = self.preferred_rank().or_else(|| self.usable_paths().map(|path| path.rank).min())?;
-        let candidates = self.paths.iter_mut().filter(|path| path.usable && path.rank == best);
-        candidates
-            .min_by_key(|path| path.outstanding_reads)
-            .filter(|path| path.outstanding_reads < path.max_reads)
+        let candidates = self.paths.iter().filter(|path| path.usable && path.rank == best);
+        let (first, count) = (candidates.clone().next()?, candidates.clone().count());
+        let (mut start, mut used) = (0, count);
+        if count > 1 && is_packet_fabric(first.fabric) && is_in_other_zone() {
+            let reads: u32 = candidates.clone().map(|path| path.outstanding_reads).sum();
+            used = count.min((1 + reads / READS_PER_REMOTE_PATH) as usize);
+            // An arbitrary but stable start spreads the peers over the workers of both sides.
+            start = first.created_at as usize % count;
+        }
+        let path = candidates.cycle().skip(start).take(used).min_by_key(|path| path.outstanding_reads)?;
+        self.path_mut(path.id).filter(|path| path.outstanding_reads < path.max_reads)
     }
 
     /// Frees the slot that a read occupied on a path.

@@ -22,6 +22,8 @@ mod peer_fabrics;
 mod queue_pairs;
 mod rdma;
 mod rdma_setup;
+#[cfg(test)]
+mod tests;
 mod watchdog;
 mod workers;
 
@@ -152,7 +154,9 @@ impl Transport {
             self.connector.ensure_paths(now, link);
             return NextRead::NoneForPeer;
         }
-        let Some(path) = link.least_loaded_path() else { return NextRead::NoneForPeer };
+        let Some(path) = link.least_loaded_path(|| self.sessions.distance(&node) > 1) else {
+            return NextRead::NoneForPeer;
+        };
         let Some(buffer) = self.pool.take() else { return NextRead::NoBuffer };
         path.outstanding_reads += 1;
         let path = path.id;

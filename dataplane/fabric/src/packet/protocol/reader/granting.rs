@@ -6,6 +6,8 @@ use crate::packet::protocol::pacer::Pacer;
 
 /// Minimum frequency of paced grants.
 const PACING_STEPS_PER_S: u64 = 1_000;
+/// Steps that a late timer may catch up on at once. A router's queue does not grow with the length of a path.
+const MAX_BURST_STEPS: u64 = 12;
 
 impl Reader {
     /// Whether a message can be sent now.
@@ -112,7 +114,11 @@ impl Reader {
         }
         if let Some(rate) = self.congestion.pacing_rate(&self.rtt) {
             let added = u128::from(now - self.refilled_ns) * u128::from(rate) / 1_000_000_000;
-            let max = self.congestion.burst_bytes().max(4 * u64::from(self.segment_bytes));
+            let max = self
+                .congestion
+                .burst_bytes()
+                .min(MAX_BURST_STEPS * rate / PACING_STEPS_PER_S)
+                .max(4 * u64::from(self.segment_bytes));
             self.pacing_tokens = (added as u64).saturating_add(self.pacing_tokens).min(max);
             self.refilled_ns = now;
             if self.pacing_tokens < next_bytes && self.inflight > 0 {
