@@ -193,8 +193,8 @@ pub struct IdleWatch {
 }
 
 impl IdleWatch {
-    /// Releases the memory if the pool is idle. Only the thread that takes buffers may call this, because the
-    /// pool appears empty meanwhile.
+    /// Releases the memory if the pool is idle. The pool appears empty meanwhile, so no other thread may
+    /// depend on getting a buffer.
     pub fn release_if_idle(&mut self, pool: &Pool, now: Instant) {
         let takes = pool.slab.takes.load(Ordering::Relaxed);
         if std::mem::replace(&mut self.takes, takes) != takes {

@@ -149,6 +149,8 @@ pub struct ThreadedSource {
     serve: Arc<dyn Serve>,
     pool: Pool,
     idle: IdleWatch,
+    /// See [`Self::with_reserve`].
+    reserve: Option<(Pool, IdleWatch)>,
     /// Requests that wait for a buffer or a thread.
     waiting: VecDeque<LoadRequest>,
     /// The buffer usage of each path. Each is limited to a share, so that a stalled reader cannot starve
@@ -215,6 +217,14 @@ impl ThreadedSource {
         Self::start(serve, pool, threads, true)
     }
 
+    /// Adds a pool that several sources share, for paths that have used up their share. A long path holds
+    /// each buffer for a round trip or more. No request depends on the reserve, so it may be empty at any time.
+    #[must_use]
+    pub fn with_reserve(mut self, reserve: Option<Pool>) -> Self {
+        self.reserve = reserve.map(|pool| (pool, IdleWatch::default()));
+        self
+    }
+
     fn start(serve: Arc<dyn Serve>, pool: Pool, threads: usize, copy_to_pool: bool) -> io::Result<Self> {
         let sleeper = Sleeper::new()?;
         let mut io_threads = Vec::new();
@@ -231,7 +241,7 @@ impl ThreadedSource {
         }
         let waiting = VecDeque::with_capacity(MAX_QUEUED_REQUESTS);
         let (idle, usage) = (IdleWatch::default(), HashMap::with_capacity(MAX_QUEUED_REQUESTS));
-        Ok(Self { serve, pool, idle, waiting, usage, io_threads, sleeper })
+        Ok(Self { serve, pool, idle, reserve: None, waiting, usage, io_threads, sleeper })
     }
 
     /// Updates the usage of a path, and removes the entry when it reaches zero.
@@ -255,13 +265,18 @@ impl ThreadedSource {
             if io_thread.in_flight.len() == JOBS_PER_THREAD {
                 return;
             }
-            let Some(buffer) = self.pool.take() else { return };
             // Keep one share free for a new path.
             let share = (self.pool.capacity() / (self.usage.len() + 1)).max(1);
             let within_share = |request: &LoadRequest| {
                 self.usage.get(&request.id.path).is_none_or(|usage| usage.buffers() < share)
             };
-            let Some(at) = self.waiting.iter().position(within_share) else { return };
+            let own = self
+                .pool
+                .take()
+                .and_then(|buffer| Some((self.waiting.iter().position(within_share)?, buffer)));
+            let Some((at, buffer)) = own.or_else(|| Some((0, self.reserve.as_ref()?.0.take()?))) else {
+                return;
+            };
             let (Some(jobs), Some(request)) = (&mut io_thread.jobs, self.waiting.remove(at)) else { return };
             self.usage.entry(request.id.path).or_default().slots.insert(request.id.slot.into());
             // The ring has space, because `in_flight` has fewer than `JOBS_PER_THREAD` entries.
@@ -327,6 +342,9 @@ impl DataSource for ThreadedSource {
         // A buffer may have been freed since the last poll.
         self.dispatch();
         self.idle.release_if_idle(&self.pool, Instant::now());
+        if let Some((reserve, idle)) = &mut self.reserve {
+            idle.release_if_idle(reserve, Instant::now());
+        }
         self.sleeper.arm(|| self.io_threads.iter().any(|io_thread| !io_thread.responses.is_empty()))
     }
 

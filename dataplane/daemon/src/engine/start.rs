@@ -60,6 +60,8 @@ const SEND_SHARE: u64 = 8;
 /// All other workers together get 1/n for their serve pools, and 1/n for the state of their paths.
 const SERVE_SHARE: u64 = 8;
 const PATHS_SHARE: u64 = 16;
+/// Several packet workers share 1/n as a reserve, so that one path can have as much as with a single worker.
+const RESERVE_SHARE: u64 = 16;
 /// The cache of coded pieces gets 1/n.
 const CODED_SHARE: u64 = 16;
 /// Memory of one packet path. It grows by less than 1 KiB for each concurrent read above 64.
@@ -371,6 +373,9 @@ fn plan_workers(
     let serve_share = options.memory_bytes / SERVE_SHARE / (packet_workers + rdma_workers).max(1) as u64;
     let serve_share = serve_share.max(MIN_SERVE_BYTES);
     let serve_threads = if topology::usable_core_count(cores) < 4 { 1 } else { SERVE_THREADS };
+    let reserve = (packet_workers > 1)
+        .then(|| Pool::new((options.memory_bytes / RESERVE_SHARE).max(PIECE_BYTES)))
+        .transpose()?;
     let mut packets = Vec::new();
     for fabric in opened.packets {
         let (kind, count) = (fabric.kind, fabric.ports.len());
@@ -390,7 +395,7 @@ fn plan_workers(
                     pool,
                     serve_threads,
                 )?;
-                Ok((port.build_carrier)(Box::new(source), endpoint)?)
+                Ok((port.build_carrier)(Box::new(source.with_reserve(reserve.clone())), endpoint)?)
             })?;
             endpoints.push((planned_workers.len(), port.address));
             let description = format!("{} {index} {}", kind.fabric(), port.description);

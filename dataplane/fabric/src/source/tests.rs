@@ -217,3 +217,22 @@ fn a_response_wakes_an_armed_worker() {
         threads.release(RequestId { path: 1, slot: 0, read });
     }
 }
+
+#[test]
+fn a_path_borrows_from_the_reserve_but_does_not_depend_on_it() {
+    let reserve = Pool::new(3 << 20).unwrap();
+    let [mut first, mut second] = [(); 2].map(|()| {
+        let source = ThreadedSource::new(TestContent::new(), Pool::new(4 << 20).unwrap(), 1).unwrap();
+        source.with_reserve(Some(reserve.clone()))
+    });
+    for source in [&mut first, &mut second] {
+        for slot in 500..510 {
+            let id = RequestId { path: 1, slot, read: 1 };
+            source.request(LoadRequest { id, ..request(1, ReadKind::Blob, 10) }).unwrap();
+        }
+    }
+    assert_eq!((first.waiting.len(), second.waiting.len()), (5, 8));
+    assert_eq!(responses(&mut second, 10).len(), 10);
+    assert_eq!(responses(&mut first, 10).len(), 10);
+    assert_eq!(reserve.counters().in_use, 0);
+}
