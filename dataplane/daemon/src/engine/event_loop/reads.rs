@@ -123,10 +123,12 @@ impl Engine {
             }
         };
         let read = Read { tag, blob, read_kind, offset_bytes, len, buffer };
-        // Within a zone, delay comes from busy hosts rather than from queues. Outboards have a deadline.
+        // Within a zone, delay comes from busy hosts rather than from queues. An outboard has a short
+        // deadline, and so has the piece that proves it.
         let is_background = conditions.is_in_other_zone
             && read_kind != ReadKind::Outboard
-            && self.transfers.wants().get(&blob).is_some_and(|want| want.priority == Priority::Background);
+            && self.transfers.wants().get(&blob).is_some_and(|want| want.priority == Priority::Background)
+            && self.swarm.planner.progress(&blob).is_some_and(|progress| !progress.provisional);
         outstanding.fabric = self.transport.post(path, read, on_complete, is_background);
     }
 

@@ -206,7 +206,7 @@ impl Transport {
             link.release_slot(path);
             add(&link.counters.received_bytes, bytes);
             if route.fabric != Fabric::Tcp {
-                link.watchdog.record_response();
+                link.watchdog.record_response(bytes);
             } else if link.watchdog.is_in_trial() {
                 self.connector.handle_lost_trial(now, link);
             }
@@ -220,7 +220,7 @@ impl Transport {
                 self.connector.workers.route(path).filter(|route| route.fabric != Fabric::Tcp)
             && let Some(link) = self.links.get_mut(&route.node)
         {
-            link.watchdog.record_response();
+            link.watchdog.record_response(0);
         }
         self.posted_reads = self.posted_reads.saturating_sub(1);
         self.release_slot(path);

@@ -9,6 +9,10 @@ use velo_swarm::Tag;
 
 /// A longer interval between two ticks means that this process did not run, which is no fault of the fabric.
 const MAX_TICK_US: u64 = 500_000;
+/// Even a trickle delivers a response below this size, such as an outboard between two timeouts of a piece.
+const SMALL_RESPONSE_BYTES: u64 = 64 << 10;
+/// The wait that a small response accounts for. It exceeds the round trip of any link.
+const SMALL_RESPONSE_US: u64 = 1_000_000;
 /// Trials become rarer on a link that is simply slow, by up to this power of two.
 const MAX_BACKOFF: u32 = 6;
 
@@ -30,7 +34,11 @@ impl Watchdog {
     }
 
     /// Records that the fabric has completed a read, or delivered its refusal.
-    pub(super) fn record_response(&mut self) {
+    pub(super) fn record_response(&mut self, bytes: u64) {
+        if bytes < SMALL_RESPONSE_BYTES {
+            self.waited_us = self.waited_us.saturating_sub(SMALL_RESPONSE_US);
+            return;
+        }
         if self.trial_until.take().is_none() && self.waited_us <= MAX_TICK_US {
             self.backoff = 0;
         }
@@ -59,11 +67,11 @@ mod tests {
     const TICK_US: u64 = 100_000;
 
     /// Returns the ticks of one minute at which trials start, with a timeout of 30 ticks.
-    fn trials(is_waiting: impl Fn(u64) -> bool, response_interval: u64) -> Vec<u64> {
+    fn trials(is_waiting: impl Fn(u64) -> bool, response_interval: u64, bytes: u64) -> Vec<u64> {
         let mut watchdog = Watchdog::default();
         let starts_trial = |tick: &u64| {
             if tick.is_multiple_of(response_interval) {
-                watchdog.record_response();
+                watchdog.record_response(bytes);
             }
             let was_in_trial = watchdog.is_in_trial();
             watchdog.tick(tick * TICK_US, is_waiting(*tick), 30 * TICK_US);
@@ -74,14 +82,24 @@ mod tests {
 
     #[test]
     fn only_waiting_without_responses_starts_trials() {
-        assert!(trials(|_| true, 20).is_empty() && trials(|_| false, u64::MAX).is_empty());
-        assert_eq!(trials(|_| true, u64::MAX), [30, 90, 210, 450]);
-        assert_eq!(trials(|tick| tick % 2 == 0, u64::MAX)[0], 60, "pauses between retries reset nothing");
+        assert!(trials(|_| true, 20, 1 << 20).is_empty() && trials(|_| false, u64::MAX, 1 << 20).is_empty());
+        assert_eq!(trials(|_| true, u64::MAX, 1 << 20), [30, 90, 210, 450]);
+        assert_eq!(
+            trials(|tick| tick % 2 == 0, u64::MAX, 1 << 20)[0],
+            60,
+            "pauses between retries reset nothing"
+        );
+    }
+
+    #[test]
+    fn only_frequent_small_responses_are_progress() {
+        assert!(trials(|_| true, 7, 300).is_empty());
+        assert_eq!(trials(|_| true, 25, 300)[0], 40);
     }
 
     #[test]
     fn trials_end_on_a_slow_link() {
-        assert_eq!(trials(|_| true, 50), [30]);
+        assert_eq!(trials(|_| true, 50, 1 << 20), [30]);
     }
 
     #[test]
