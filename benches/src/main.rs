@@ -7,6 +7,7 @@
 mod ceiling;
 mod chart;
 mod containers;
+mod env;
 mod fabrics;
 mod hub;
 mod kernels;
@@ -70,6 +71,8 @@ enum Area {
     Containers,
     /// Mounted content of another node, compared with velo get, rclone mount and the plain file.
     Mount,
+    /// Python and Node environments compared with uv, npm and pnpm, and the start of a tenant.
+    Env,
     /// Real models: coding on the wire compared with curl, deltas of new versions, and publishing.
     Weights,
 }
@@ -97,6 +100,7 @@ impl Area {
             Self::Hub => ("hub", false, hub::measure),
             Self::Containers => ("containers", false, containers::measure),
             Self::Mount => ("mount", false, mount::measure),
+            Self::Env => ("env", false, env::measure),
             Self::Weights => ("weights", false, weights::measure),
         }
     }

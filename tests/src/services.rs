@@ -173,8 +173,9 @@ pathlib.Path(sysconfig.get_path('purelib'), 'torch.pth').write_text(sys.argv[1])
 
 /// Returns a program of a PyPI package. It gets its own environment, to avoid conflicts between dependencies.
 pub fn tool(package: &str, program: &str) -> Option<PathBuf> {
-    static INSTALLING: Mutex<()> = Mutex::new(());
-    let _guard = INSTALLING.lock();
+    // Several test programs may need the same tool at once.
+    let lock = std::fs::File::create(target()?.join(format!("{package}.lock"))).expect("a lock file");
+    lock.lock().expect("a lock");
     let home = target()?.join("tools").join(package);
     let (python, program) = (home.join("bin/python"), home.join("bin").join(program));
     let is_installed = program.is_file()

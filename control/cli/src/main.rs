@@ -11,6 +11,7 @@ mod control;
 mod csi;
 mod demo;
 mod doctor;
+mod environments;
 mod exit;
 mod get;
 mod global;

@@ -3,6 +3,7 @@
 
 mod csi;
 mod damage;
+mod environments;
 mod failures;
 mod limits;
 mod small_files;

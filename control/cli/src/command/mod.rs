@@ -7,6 +7,7 @@ mod csi;
 mod daemon;
 mod dashboard;
 mod drain;
+mod env;
 mod get;
 mod kubernetes;
 mod ls;
@@ -22,6 +23,7 @@ mod refs;
 mod replicate;
 mod repo;
 mod rm;
+mod run;
 mod stat;
 mod status;
 mod top;
@@ -46,6 +48,9 @@ pub enum Command {
     Csi(csi::Csi),
     #[command(subcommand)]
     Kubernetes(kubernetes::Kubernetes),
+    #[command(subcommand)]
+    Env(env::Env),
+    Run(run::Run),
     Stat(stat::Stat),
     Where(whereis::Where),
     Ls(ls::Ls),
@@ -91,6 +96,8 @@ impl Command {
             Self::Mount(command) => command.run(node),
             Self::Csi(command) => command.run(node),
             Self::Kubernetes(command) => command.run(node),
+            Self::Env(command) => command.run(node),
+            Self::Run(command) => command.run(node),
             Self::Stat(command) => command.run(node),
             Self::Where(command) => command.run(node),
             Self::Ls(command) => command.run(node),

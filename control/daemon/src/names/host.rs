@@ -10,7 +10,7 @@ use velo_object::NodeId;
 use velo_proto::membership::RosterEntry;
 use velo_proto::messages::{PeerRequest, PeerResponse};
 use velo_proto::refs::paxos::{Message, Proposal, Request, Response};
-use velo_proto::refs::{RefName, RefRecord, RefState, SignedState, is_internal};
+use velo_proto::refs::{RefName, RefRecord, RefState, SignedState, has_single_writer};
 use velo_proto::signed::Signed;
 use velo_socket::ErrorCode;
 
@@ -151,10 +151,9 @@ impl Host for NodeHost {
         let conflicts = new.conflicts().into_iter().map(|conflict| conflict.loser);
         let losers =
             conflicts.filter(|loser| old.is_some() && known.iter().all(|known| known.loser != *loser));
-        let lost_creation = new
-            .lost
-            .iter()
-            .filter(|_| is_internal(new.name().as_str()) && old.is_some_and(|old| old.lost != new.lost));
+        let lost_creation = new.lost.iter().filter(|_| {
+            has_single_writer(new.name().as_str()) && old.is_some_and(|old| old.lost != new.lost)
+        });
         let losers = losers.map(|loser| (loser.writer(), loser.id()));
         for (writer, id) in losers.chain(lost_creation.map(|lost| (lost.writer, lost.id))) {
             self.peers.metrics.ref_conflicts.inc();

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use velo_names::{Host as _, Write, WriteError};
 use velo_object::NodeId;
 use velo_proto::messages::{PeerRequest, PeerResponse};
-use velo_proto::refs::{Change, CheckedRef, REPOSITORIES, RefError, RefState, Refs, Step, is_internal};
+use velo_proto::refs::{Change, CheckedRef, REPOSITORIES, RefError, RefState, Refs, Step, has_single_writer};
 use velo_proto::signed::Signed;
 
 use super::error::ChangeError;
@@ -114,7 +114,7 @@ impl Names {
     async fn write(self: &Arc<Self>, write: Write) -> Result<Written, ChangeError> {
         drop(self.change_gate.read().await);
         let this = Arc::clone(self);
-        if is_internal(write.change.name.as_str()) {
+        if has_single_writer(write.change.name.as_str()) {
             return run_to_completion(async move {
                 let may_replace =
                     |node: &NodeId| write.take_over_from == Some(*node) || this.cluster.is_revoked(node);

@@ -8,9 +8,17 @@ pub const DELTAS: &str = "deltas/";
 pub const REPOSITORIES: &str = "repositories/";
 /// Prefix of the names of mount profiles. The tree's id follows in hexadecimal.
 pub const PROFILES: &str = "profiles/";
+/// Prefix of the names of packages and their builders. They end with a key in hexadecimal.
+pub const ENVIRONMENTS: &str = "envs/";
 
 /// Returns whether Velo manages this name.
 pub fn is_internal(name: &str) -> bool {
+    let key = name.strip_prefix(ENVIRONMENTS).and_then(|rest| rest.rsplit_once(':'));
+    has_single_writer(name) || key.is_some_and(|(_, key)| BlobId::from_hex(key).is_ok())
+}
+
+/// Returns whether one node orders the changes of this internal name, instead of the voters.
+pub fn has_single_writer(name: &str) -> bool {
     let is_profile = |rest: &str| BlobId::from_hex(rest).is_ok();
     [DELTAS, REPOSITORIES].iter().any(|prefix| name.starts_with(prefix))
         || name.strip_prefix(PROFILES).is_some_and(is_profile)
@@ -28,6 +36,8 @@ mod tests {
             ("repositories/website", true),
             (&*format!("profiles/{tree}"), true),
             ("profiles/alice", false),
+            (&*format!("envs/python-six-1.17.0:{tree}"), true),
+            ("envs/training:prod", false),
             ("models/deltas/x", false),
         ] {
             assert_eq!(is_internal(name), internal, "{name}");

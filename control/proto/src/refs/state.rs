@@ -5,7 +5,7 @@ use std::convert::Infallible;
 use serde::{Deserialize, Serialize};
 use velo_object::{NodeId, ObjectId};
 
-use super::internal::is_internal;
+use super::internal::has_single_writer;
 use super::lineage::{self, Conflict, ConflictStatus, Lineage};
 use super::name::RefName;
 use super::record::{Branch, CheckedRef, Position};
@@ -124,7 +124,7 @@ impl RefState {
         } else {
             self.lost.clone().filter(|_| winner.same_creation(old))
         };
-        if is_internal(self.name().as_str()) {
+        if has_single_writer(self.name().as_str()) {
             return Self { lost, ..winner.clone().into() };
         }
         let (current, lineage) = lineage::join([(old, &self.lineage), (new, &other.lineage)]);

@@ -1,0 +1,174 @@
+//! `velo env`: Python and Node environments from packages that the cluster builds once.
+
+use std::path::PathBuf;
+use std::time::{Duration, Instant};
+
+use anyhow::Result;
+use serde_json::json;
+use velo_api::RefView;
+use velo_env::{Cluster, Options, Project, Summary};
+use velo_proto::refs::{ENVIRONMENTS, is_internal};
+
+use crate::environments::{NodeCluster, PoolOption};
+use crate::interrupt::Interrupt;
+use crate::node::Node;
+use crate::output::{self, count};
+
+/// Create Python and Node environments from packages that the cluster builds once
+#[derive(Debug, clap::Subcommand)]
+pub enum Env {
+    /// Create or update .venv and node_modules from uv.lock, requirements.txt or package-lock.json
+    Sync {
+        #[command(flatten)]
+        project: ProjectOptions,
+        /// Copy files instead of linking them, so that they can be edited
+        #[arg(long)]
+        copy: bool,
+    },
+    /// Write the tree of each package to velo.lock, which `velo env sync` then uses
+    Lock(ProjectOptions),
+    Prune(Prune),
+}
+
+/// The options of `sync` and `lock`.
+#[derive(Debug, clap::Args)]
+pub struct ProjectOptions {
+    /// Directory of the project
+    #[arg(default_value = ".")]
+    dir: PathBuf,
+    /// Python interpreter: a version or a path
+    #[arg(long)]
+    python: Option<String>,
+    /// Omit development dependencies
+    #[arg(long)]
+    no_dev: bool,
+    /// Include these optional dependencies of uv.lock
+    #[arg(long, value_name = "NAME")]
+    extra: Vec<String>,
+    /// Include this dependency group of uv.lock
+    #[arg(long, value_name = "NAME")]
+    group: Vec<String>,
+    /// Include all members of a uv workspace
+    #[arg(long)]
+    all_packages: bool,
+    /// Run no install scripts of npm
+    #[arg(long)]
+    ignore_scripts: bool,
+    /// Share builds only under this label, for example for other compiler flags
+    #[arg(long, value_name = "LABEL")]
+    variant: Option<String>,
+    /// Hash the files in the pool, even if their timestamps show no change
+    #[arg(long)]
+    checksum: bool,
+    /// Take over the build of a node that has not responded for this time
+    #[arg(long, value_name = "TIME", default_value = "20s", value_parser = humantime::parse_duration)]
+    takeover_after: Duration,
+    #[command(flatten)]
+    pool: PoolOption,
+}
+
+/// Remove the trees of the pool that no environment or tenant uses
+#[derive(Debug, clap::Args)]
+pub struct Prune {
+    /// Also remove trees that environments link to. These environments keep working
+    #[arg(long)]
+    all: bool,
+    /// Also remove the cluster's names of packages that no running node has
+    #[arg(long)]
+    names: bool,
+    #[command(flatten)]
+    pool: PoolOption,
+}
+
+impl Env {
+    pub fn run(self, node: &Node) -> Result<()> {
+        match self {
+            Self::Sync { project, copy } => project.run(node, copy, |project| project.sync(), describe_sync),
+            Self::Lock(project) => project.run(node, false, |project| project.lock(), describe_lock),
+            Self::Prune(prune) => prune.run(node),
+        }
+    }
+}
+
+impl ProjectOptions {
+    fn run(
+        self,
+        node: &Node,
+        copy: bool,
+        action: fn(&Project<'_>) -> Result<Vec<Summary>>,
+        describe: fn(&Summary) -> String,
+    ) -> Result<()> {
+        let started = Instant::now();
+        let options = Options {
+            python: self.python,
+            no_dev: self.no_dev,
+            extras: self.extra,
+            groups: self.group,
+            all_packages: self.all_packages,
+            ignore_scripts: self.ignore_scripts,
+            variant: self.variant,
+            copy,
+            checksum: self.checksum,
+            takeover_timeout: self.takeover_after,
+        };
+        let (pool, cluster) = (self.pool.open()?, NodeCluster::new(node, Interrupt::catch()?));
+        let summaries = action(&Project::open(&self.dir, &cluster, &pool, &options)?)?;
+        for reason in summaries.iter().filter_map(|summary| summary.written.copy_reason.as_ref()) {
+            node.output.note(format!("packages were copied, because {reason}"));
+        }
+        let (received_bytes, seconds) = (cluster.received_bytes(), started.elapsed().as_secs_f64());
+        let result = json!({ "ok": true, "environments": summaries, "received_bytes": received_bytes, "seconds": seconds });
+        node.output.result(&result, || {
+            let lines: Vec<_> = summaries.iter().map(describe).collect();
+            format!(
+                "{}\nDone in {}, {} received.",
+                lines.join("\n"),
+                output::seconds(seconds),
+                output::bytes(received_bytes)
+            )
+        })
+    }
+}
+
+fn describe_sync(Summary { path, trees, work, written, .. }: &Summary) -> String {
+    let files = match (written.linked_files, written.copied_files) {
+        (0, 0) => "up to date".into(),
+        (linked, 0) => format!("{} linked", count(linked, "file")),
+        (linked, copied) => format!("{} copied, {linked} linked", count(copied, "file")),
+    };
+    format!("{path}: {}, {} built here, {files}", count(*trees, "tree"), work.built)
+}
+
+fn describe_lock(Summary { source, platform, trees, work, .. }: &Summary) -> String {
+    format!("velo.lock: {} for {source} on {platform}, {} built here", count(*trees, "tree"), work.built)
+}
+
+impl Prune {
+    fn run(self, node: &Node) -> Result<()> {
+        let removed_names = if self.names { remove_unused_names(node)? } else { 0 };
+        let pruned = self.pool.open()?.prune(self.all)?;
+        let mut result = json!(pruned);
+        (result["ok"], result["removed_names"]) = (true.into(), removed_names.into());
+        node.output.result(&result, || {
+            let names =
+                if self.names { format!(" and {}", count(removed_names, "name")) } else { String::new() };
+            let (trees, freed) = (count(pruned.removed, "tree"), output::bytes(pruned.freed_bytes));
+            format!("Removed {trees}{names}: {freed} freed, {} in use.", count(pruned.kept, "tree"))
+        })
+    }
+}
+
+/// Claims of running builds are removed too, which at worst repeats a build.
+fn remove_unused_names(node: &Node) -> Result<u64> {
+    let cluster = NodeCluster::new(node, Interrupt::never());
+    let mut names: Vec<RefView> = node.control()?.get("/v1/refs", &[("prefix", ENVIRONMENTS)])?;
+    // Users may have names with the same prefix.
+    names.retain(|view| is_internal(&view.name));
+    let ids = names.iter().map(|view| view.id.parse()).collect::<Result<Vec<_>, _>>()?;
+    let mut removed = 0;
+    for (view, _) in names.iter().zip(cluster.available(&ids)?).filter(|(_, is_available)| !is_available) {
+        cluster.remove_name(&view.name, Some(view.version))?;
+        removed += 1;
+    }
+    Ok(removed)
+}

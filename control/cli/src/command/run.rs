@@ -1,0 +1,223 @@
+//! `velo run`: a command in a sandbox over shared content.
+
+use std::ffi::OsString;
+use std::fs::File;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context, Result};
+use velo_api::PathFilter;
+use velo_config::Bytes;
+use velo_env::{Cluster, Pool, Runtime};
+use velo_object::ObjectKind;
+use velo_sandbox::{Access, Limits, Mount, Tenant};
+
+use crate::environments::{NodeCluster, PoolOption};
+use crate::exit::{self, Failure, Reported};
+use crate::get::import;
+use crate::interrupt::Interrupt;
+use crate::node::Node;
+use crate::progress::Progress;
+
+const SYSTEM_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
+const INHERITED_VARIABLES: [&str; 4] = ["TERM", "COLORTERM", "LANG", "TZ"];
+
+/// Run a command in a sandbox, with private writes over shared environments, images and weights
+///
+/// The exit status is that of the command. The sandbox shares the host's kernel: it is not a virtual machine.
+#[derive(Debug, clap::Args)]
+pub struct Run {
+    /// Project or venv. The command starts in it, with its programs in PATH
+    #[arg(long, value_name = "DIR")]
+    env: Option<PathBuf>,
+    /// Root file system: an id, a name or oci://IMAGE [default: the host's /usr, read-only]
+    #[arg(long, value_name = "NAME")]
+    rootfs: Option<String>,
+    /// Show content at an absolute path. NAME can also be an id or a URL
+    #[arg(long, value_name = "NAME:PATH", value_parser = pair)]
+    mount: Vec<(String, String)>,
+    /// Pass a blob as an immutable descriptor, whose number is in this environment variable
+    #[arg(long, value_name = "NAME:VARIABLE", value_parser = pair)]
+    blob: Vec<(String, String)>,
+    /// Share a directory of the host for writing, for example for results
+    #[arg(long, value_name = "DIR:PATH", value_parser = pair)]
+    volume: Vec<(String, String)>,
+    /// Set an environment variable, or pass it on
+    #[arg(long, value_name = "NAME[=VALUE]")]
+    setenv: Vec<String>,
+    /// Working directory [default: that of --env, or /]
+    #[arg(long, value_name = "PATH")]
+    workdir: Option<PathBuf>,
+    /// Limit for memory, including private writes, such as 8G
+    #[arg(long, value_name = "SIZE", value_parser = size)]
+    memory: Option<u64>,
+    /// Limit for processor time, such as 2 or 0.5 processors
+    #[arg(long, value_name = "NUMBER", value_parser = cpus)]
+    cpus: Option<f64>,
+    /// Limit for processes and threads, of which the sandbox takes two
+    #[arg(long, value_name = "NUMBER", value_parser = clap::value_parser!(u32).range(3..))]
+    pids: Option<u32>,
+    /// Limit for private writes, including /tmp and /dev/shm. They are kept in memory
+    #[arg(long, value_name = "SIZE", default_value = "1GiB", value_parser = size)]
+    scratch: u64,
+    /// Directory of cgroup v2 below which the limits are set [default: the nearest that allows it]
+    #[arg(long, value_name = "DIR")]
+    cgroup: Option<PathBuf>,
+    /// Network
+    #[arg(long, value_enum, default_value = "none")]
+    net: Network,
+    /// Hash the content in the pool before the start
+    #[arg(long)]
+    checksum: bool,
+    #[command(flatten)]
+    pool: PoolOption,
+    /// The program and its arguments
+    #[arg(required = true, trailing_var_arg = true)]
+    command: Vec<OsString>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
+enum Network {
+    /// Only a private loopback device
+    None,
+    /// The host's network, including its local ports
+    Host,
+}
+
+/// Splits at the last colon, because ids, tags and URLs contain colons too.
+fn pair(text: &str) -> Result<(String, String), &'static str> {
+    let parts = text.rsplit_once(':').filter(|(left, right)| !left.is_empty() && !right.is_empty());
+    parts
+        .map(|(left, right)| (left.into(), right.into()))
+        .ok_or("expected two parts with a colon between them")
+}
+
+fn size(text: &str) -> Result<u64, String> {
+    // Container tools read `8G` as 8 GiB.
+    let suffix = if text.to_uppercase().ends_with(['K', 'M', 'G', 'T']) { "iB" } else { "" };
+    let Bytes(bytes) = format!("{text}{suffix}").parse()?;
+    if bytes < 1_000_000 { Err("the minimum is 1M".into()) } else { Ok(bytes) }
+}
+
+fn cpus(text: &str) -> Result<f64, &'static str> {
+    text.parse()
+        .ok()
+        .filter(|cpus| (0.01..=100_000.0).contains(cpus))
+        .ok_or("expected a number from 0.01 to 100000")
+}
+
+impl Run {
+    pub fn run(self, node: &Node) -> Result<()> {
+        let mut content =
+            Content { node, pool: self.pool.open()?, checksum: self.checksum, holds: Vec::new() };
+        let tenant = self.into_tenant(&mut content)?;
+        // An open pool would block `velo env prune`. The holds protect this tenant's content.
+        drop(content.pool);
+        let end = velo_sandbox::run(&tenant)?;
+        if end.out_of_memory {
+            node.output.warn("a process of the tenant was killed for lack of memory: raise --memory");
+        }
+        if end.status == exit::DONE { Ok(()) } else { Err(Reported(end.status).into()) }
+    }
+
+    fn into_tenant(self, content: &mut Content<'_>) -> Result<Tenant> {
+        let mut tenant = Tenant {
+            command: self.command,
+            variables: vec![("PATH".into(), SYSTEM_PATH.into()), ("HOME".into(), "/tmp".into())],
+            workdir: "/".into(),
+            root: self.rootfs.map(|name| content.unpack(&name, Some(ObjectKind::Tree))).transpose()?,
+            host_network: self.net == Network::Host,
+            scratch_bytes: self.scratch,
+            limits: Limits {
+                memory_bytes: self.memory,
+                cpus: self.cpus,
+                pids: self.pids,
+                parent: self.cgroup,
+            },
+            mount_point: content.pool.mount_point(),
+            ..Tenant::default()
+        };
+        if let Some(dir) = self.env {
+            add_environment(&mut tenant, host_path(&dir)?)?;
+        }
+        tenant.workdir.extend(self.workdir);
+        for (name, dest) in self.mount {
+            let source = content.unpack(&name, None)?;
+            let access = if source.is_dir() { Access::Overlay } else { Access::ReadOnly };
+            tenant.mounts.push(Mount { source, dest: dest.into(), access });
+        }
+        for (dir, dest) in self.volume {
+            tenant.mounts.push(Mount {
+                source: host_path(dir.as_ref())?,
+                dest: dest.into(),
+                access: Access::Shared,
+            });
+        }
+        for (name, variable) in self.blob {
+            tenant.descriptors.push((content.unpack(&name, Some(ObjectKind::Blob))?, variable));
+        }
+        for setting in INHERITED_VARIABLES.into_iter().chain(self.setenv.iter().map(String::as_str)) {
+            tenant.variables.extend(match setting.split_once('=') {
+                Some((name, value)) => Some((name.into(), value.into())),
+                None => std::env::var_os(setting).map(|value| (setting.into(), value)),
+            });
+        }
+        Ok(tenant)
+    }
+}
+
+fn host_path(path: &Path) -> Result<PathBuf> {
+    path.canonicalize().with_context(|| format!("cannot open {}", path.display()))
+}
+
+/// The project keeps its path, which editable installs contain.
+fn add_environment(tenant: &mut Tenant, dir: PathBuf) -> Result<()> {
+    let Runtime { venv, search_path, interpreter_dirs } = Runtime::of(&dir)?;
+    let path = std::env::join_paths(search_path.into_iter().chain(std::env::split_paths(SYSTEM_PATH)))?;
+    tenant.variables.push(("PATH".into(), path));
+    tenant.variables.extend(venv.map(|venv| ("VIRTUAL_ENV".into(), venv.into())));
+    for (source, dest) in interpreter_dirs {
+        tenant.mounts.push(Mount { source, dest, access: Access::ReadOnly });
+    }
+    tenant.mounts.push(Mount { source: dir.clone(), dest: dir.clone(), access: Access::Overlay });
+    tenant.workdir = dir;
+    Ok(())
+}
+
+/// The content of one tenant in the pool.
+struct Content<'a> {
+    node: &'a Node,
+    pool: Pool,
+    checksum: bool,
+    holds: Vec<File>,
+}
+
+impl Content<'_> {
+    /// Returns the path of an id, name or URL in the pool.
+    fn unpack(&mut self, what: &str, kind: Option<ObjectKind>) -> Result<PathBuf> {
+        // Signal handlers would outlive this phase, and the signals belong to the tenant.
+        let (node, interrupt) = (self.node, Interrupt::never());
+        let id = if import::is_url(what) {
+            let mut progress = Progress::begin(&node.output, "finding", 0);
+            let imported = import::import(node, what, &PathFilter::default(), &interrupt, &mut progress)?;
+            import::report_skipped(node, &imported.left_out)?;
+            imported.id
+        } else {
+            node.resolve(what)?
+        };
+        if kind.is_some_and(|kind| kind != id.kind) {
+            return Err(Failure::usage(format!(
+                "{id} is of the wrong kind: --rootfs takes a tree, and --blob a blob"
+            )));
+        }
+        let unpacked = match self.pool.find(id, self.checksum) {
+            Some(unpacked) => unpacked,
+            None => {
+                let cluster = NodeCluster::new(node, interrupt);
+                cluster.fetch(&[id])?;
+                self.pool.unpack(&cluster, id)?.0
+            }
+        };
+        self.holds.push(unpacked.hold()?);
+        Ok(unpacked.path())
+    }
+}

@@ -1,0 +1,168 @@
+//! Connects `velo env` and `velo run` to the node and to the user's pool.
+
+use std::path::{Path, PathBuf};
+use std::sync::OnceLock;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use anyhow::Result;
+use velo_api::client::ClientError;
+use velo_api::{Holders, RefPut, RefView};
+use velo_env::{Cluster, NameState, Pool};
+use velo_object::ObjectId;
+use velo_socket::Priority;
+
+use crate::control::{Control, encode_path};
+use crate::exit::{self, Failure};
+use crate::interrupt::Interrupt;
+use crate::job::{self, Limits};
+use crate::node::Node;
+use crate::output::Output;
+use crate::progress::Progress;
+use crate::{get, put};
+
+/// Ids in one request.
+const BATCH_IDS: usize = 256;
+
+/// The option that selects the pool.
+#[derive(Debug, clap::Args)]
+pub struct PoolOption {
+    /// Directory for unpacked trees, best on the file system of the projects [default: $VELO_POOL, or
+    /// ~/.cache/velo/pool]
+    #[arg(long, value_name = "DIR")]
+    pool: Option<PathBuf>,
+}
+
+impl PoolOption {
+    pub fn open(&self) -> Result<Pool> {
+        let variable = |name| std::env::var_os(name).filter(|value| !value.is_empty()).map(PathBuf::from);
+        let cache = || variable("XDG_CACHE_HOME").or_else(|| Some(std::env::home_dir()?.join(".cache")));
+        let dir =
+            self.pool.clone().or_else(|| variable("VELO_POOL")).or_else(|| Some(cache()?.join("velo/pool")));
+        Pool::open(&dir.ok_or_else(|| Failure::usage("this user has no home directory: pass --pool"))?)
+    }
+}
+
+/// The cluster, through the local node. It connects on first use, because a warm pool needs no node.
+pub struct NodeCluster<'a> {
+    node: &'a Node,
+    interrupt: Interrupt,
+    control: OnceLock<Control>,
+    received_bytes: AtomicU64,
+}
+
+impl<'a> NodeCluster<'a> {
+    pub fn new(node: &'a Node, interrupt: Interrupt) -> Self {
+        Self { node, interrupt, control: OnceLock::new(), received_bytes: AtomicU64::new(0) }
+    }
+
+    pub fn received_bytes(&self) -> u64 {
+        self.received_bytes.load(Ordering::Relaxed)
+    }
+
+    fn control(&self) -> Result<&Control> {
+        match self.control.get() {
+            Some(control) => Ok(control),
+            None => self.node.control().map(|control| self.control.get_or_init(|| control)),
+        }
+    }
+
+    fn limits(&self) -> Limits<'_> {
+        Limits { priority: Priority::Normal, interrupt: &self.interrupt, timeout: job::SOURCE_TIMEOUT }
+    }
+
+    /// Returns a progress display for operations that run in parallel.
+    fn hidden_progress(&self) -> Progress {
+        Progress::begin(&Output { quiet: true, ..self.node.output }, "", 0)
+    }
+}
+
+fn route(name: &str) -> String {
+    format!("/v1/refs/{}", encode_path(name))
+}
+
+fn has_code(error: &anyhow::Error, codes: &[&str]) -> bool {
+    error.downcast_ref().and_then(ClientError::code).is_some_and(|code| codes.contains(&code))
+}
+
+impl Cluster for NodeCluster<'_> {
+    fn name(&self, name: &str) -> Result<Option<NameState>> {
+        match self.control()?.get::<RefView>(&route(name), &[]) {
+            Ok(view) => Ok(Some(NameState { id: view.id.parse()?, version: view.version })),
+            Err(error) if has_code(&error, &["not_found"]) => Ok(None),
+            Err(error) => Err(error),
+        }
+    }
+
+    fn set_name(&self, name: &str, id: ObjectId, expect: Option<u64>) -> Result<bool> {
+        match self.control()?.put::<RefView>(&route(name), &RefPut { id: id.to_string(), expect }) {
+            Err(error) if expect.is_some() && has_code(&error, &["conflict", "not_found"]) => Ok(false),
+            // Compare-and-set needs a quorum. A duplicate build is better than none.
+            Err(error) if expect.is_some() && exit::status(&error) == exit::UNREACHABLE => {
+                self.set_name(name, id, None)
+            }
+            result => result.map(|_| true),
+        }
+    }
+
+    fn remove_name(&self, name: &str, expect: Option<u64>) -> Result<()> {
+        let query = expect.map(|version| format!("?expect={version}")).unwrap_or_default();
+        match self.control()?.delete::<RefView>(&(route(name) + &query)) {
+            Err(error) if has_code(&error, &["conflict", "not_found"]) => Ok(()),
+            result => result.map(drop),
+        }
+    }
+
+    fn available(&self, ids: &[ObjectId]) -> Result<Vec<bool>> {
+        let mut available = Vec::new();
+        for batch in ids.chunks(BATCH_IDS) {
+            let ids: Vec<_> = batch.iter().map(ToString::to_string).collect();
+            let query: Vec<_> = ids.iter().map(|id| ("id", id.as_str())).collect();
+            for found in self.control()?.get::<Vec<Holders>>("/v1/where", &query)? {
+                available
+                    .push(found.origin == Some(true) || found.holders.iter().any(|holder| holder.complete));
+            }
+        }
+        Ok(available)
+    }
+
+    fn put(&self, dir: &Path) -> Result<ObjectId> {
+        let mut velod = self.node.velod()?;
+        let pins = velod.pins()?;
+        let id =
+            put::put(&mut velod, dir, put::Options::default(), &self.interrupt, &mut self.hidden_progress())?
+                .id;
+        // Another key can give a tree that the user has pinned.
+        if !pins.contains(&id) {
+            velod.pin(id, false)?;
+        }
+        Ok(id)
+    }
+
+    fn fetch(&self, ids: &[ObjectId]) -> Result<()> {
+        for batch in ids.chunks(BATCH_IDS) {
+            let mut progress = Progress::begin(&self.node.output, "getting", 0);
+            let traffic = get::fetch(self.node, batch, false, self.limits(), &mut progress)?;
+            self.received_bytes.fetch_add(traffic.received_bytes, Ordering::Relaxed);
+        }
+        Ok(())
+    }
+
+    fn get(&self, id: ObjectId, dest: &Path) -> Result<()> {
+        let options = get::Options { link: false, keep: get::Keep::InStore, force: false };
+        get::Get::new(self.node, options, self.limits(), &mut self.hidden_progress())
+            .run(&id.to_string(), dest)
+            .map(drop)
+    }
+
+    fn table(&self, id: ObjectId) -> Result<Vec<u8>> {
+        Ok(get::table(&mut self.node.velod()?, id)?.into_bytes())
+    }
+
+    fn note(&self, text: &str) {
+        self.node.output.note(text);
+    }
+
+    fn check_interrupt(&self) -> Result<()> {
+        self.interrupt.check()
+    }
+}

@@ -1,0 +1,177 @@
+//! A tenant's cgroups, in version 1 or 2. The memory and processor limits of the caller continue to apply.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context, Result, anyhow, ensure};
+
+use crate::tenant::Limits;
+
+const CPU_PERIOD_US: f64 = 100_000.0;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Version {
+    V1,
+    V2,
+}
+
+/// The settings of one controller.
+struct Limit {
+    controller: &'static str,
+    dir: PathBuf,
+    files: Vec<(&'static str, String)>,
+}
+
+/// The planned cgroups of a tenant.
+#[derive(Default)]
+pub struct Cgroups(Vec<Limit>);
+
+impl Cgroups {
+    /// Chooses the directories. Fails if the host cannot enforce a limit.
+    pub fn plan(limits: &Limits) -> Result<Self> {
+        let quota_us = limits.cpus.map(|cpus| (cpus * CPU_PERIOD_US).round() as u64);
+        let values =
+            [("memory", limits.memory_bytes), ("cpu", quota_us), ("pids", limits.pids.map(u64::from))];
+        let values: Vec<_> = values.into_iter().filter_map(|(name, value)| Some((name, value?))).collect();
+        if values.is_empty() {
+            return Ok(Self::default());
+        }
+        let (mounts, membership) = (read("/proc/self/mountinfo"), read("/proc/self/cgroup"));
+        let own = |controller| own_cgroup(&mounts, &membership, controller);
+        let in_v2: Vec<_> =
+            values.iter().map(|(name, _)| *name).filter(|name| own(Some(name)).is_none()).collect();
+        let name = format!("velo-run-{:016x}", getrandom::u64().map_err(|error| anyhow!("{error}"))?);
+        let has_swap = read("/proc/swaps").lines().count() > 1;
+        let plan = |&(controller, value): &(&'static str, u64)| {
+            let (version, parent) = match (own(Some(controller)), &limits.parent) {
+                (_, Some(parent)) => {
+                    (Version::V2, Some(parent.clone()).filter(|dir| delegates(dir, &[controller])))
+                }
+                (Some(dir), None) => (Version::V1, Some(dir)),
+                (None, None) => (Version::V2, own(None).and_then(|dir| v2_parent(&dir, &in_v2))),
+            };
+            let parent = parent.with_context(|| {
+                format!(
+                    "cannot enforce the {controller} limit: no usable cgroup has this controller in \
+                     cgroup.subtree_control. Name one with --cgroup, or omit the limit"
+                )
+            })?;
+            Ok(Limit {
+                controller,
+                dir: parent.join(&name),
+                files: settings(version, controller, value, has_swap),
+            })
+        };
+        values.iter().map(plan).collect::<Result<_>>().map(Self)
+    }
+
+    /// Returns the directories. Controllers can share one.
+    pub fn dirs(&self) -> impl Iterator<Item = &Path> {
+        self.0.iter().map(|limit| &*limit.dir)
+    }
+
+    /// Creates the cgroups. The caller removes them.
+    pub fn create(&self) -> Result<()> {
+        for Limit { controller, dir, files } in &self.0 {
+            let create = || {
+                fs::create_dir_all(dir)
+                    .context("it needs root, or a cgroup that is delegated to this user")?;
+                files.iter().try_for_each(|(file, value)| {
+                    ensure!(dir.join(file).exists(), "the kernel has no {file}");
+                    fs::write(dir.join(file), value)
+                        .with_context(|| format!("the kernel refuses {file} = {value}"))
+                })
+            };
+            create()
+                .with_context(|| format!("cannot enforce the {controller} limit in {}", dir.display()))?;
+        }
+        Ok(())
+    }
+
+    /// Whether the kernel has killed a process for lack of memory.
+    pub fn ran_out_of_memory(&self) -> bool {
+        let mut events = self
+            .dirs()
+            .flat_map(|dir| ["memory.events", "memory.oom_control"].map(|file| read(dir.join(file))));
+        events.any(|text| {
+            text.lines().filter_map(|line| line.strip_prefix("oom_kill ")).any(|count| count != "0")
+        })
+    }
+}
+
+fn read(path: impl AsRef<Path>) -> String {
+    String::from_utf8_lossy(&fs::read(path).unwrap_or_default()).into_owned()
+}
+
+fn settings(version: Version, controller: &str, value: u64, has_swap: bool) -> Vec<(&'static str, String)> {
+    let value = value.to_string();
+    let with_swap = |memory, swap| if has_swap { vec![memory, swap] } else { vec![memory] };
+    match (controller, version) {
+        ("memory", Version::V1) => {
+            with_swap(("memory.limit_in_bytes", value.clone()), ("memory.memsw.limit_in_bytes", value))
+        }
+        ("memory", Version::V2) => with_swap(("memory.max", value), ("memory.swap.max", "0".into())),
+        ("cpu", Version::V1) => {
+            vec![("cpu.cfs_period_us", CPU_PERIOD_US.to_string()), ("cpu.cfs_quota_us", value)]
+        }
+        ("cpu", Version::V2) => vec![("cpu.max", format!("{value} {CPU_PERIOD_US}"))],
+        _ => vec![("pids.max", value)],
+    }
+}
+
+/// Returns the directory of this process's cgroup for a controller of version 1, or else for version 2.
+fn own_cgroup(mountinfo: &str, membership: &str, controller: Option<&str>) -> Option<PathBuf> {
+    let is_listed = |list: &str| list.split(',').any(|name| name == controller.unwrap_or_default());
+    let mut lines = membership.lines().filter_map(|line| line.split_once(':')?.1.split_once(':'));
+    let (_, path) = lines.find(|(controllers, _)| is_listed(controllers))?;
+    mountinfo.lines().find_map(|line| {
+        let fields: Vec<_> = line.split(' ').collect();
+        let [_, _, _, root, mount_point, .., kind, _, options] = fields[..] else { return None };
+        let is_match =
+            if controller.is_some() { kind == "cgroup" && is_listed(options) } else { kind == "cgroup2" };
+        Some(Path::new(mount_point).join(Path::new(path).strip_prefix(root).ok().filter(|_| is_match)?))
+    })
+}
+
+fn delegates(dir: &Path, controllers: &[&str]) -> bool {
+    let enabled = read(dir.join("cgroup.subtree_control"));
+    controllers.iter().all(|controller| enabled.split_whitespace().any(|name| name == *controller))
+}
+
+/// Returns the nearest cgroup that delegates the controllers. In version 2, one with processes cannot do so.
+/// The search ends at a cgroup with limits, which the tenant must not leave.
+fn v2_parent(own: &Path, controllers: &[&str]) -> Option<PathBuf> {
+    let has_limits = |dir: &Path| {
+        let files = ["memory.max", "memory.high", "cpu.max", "cpuset.cpus"];
+        files.iter().any(|file| read(dir.join(file)).starts_with(|c: char| c.is_ascii_digit()))
+    };
+    let nearest = own.ancestors().find(|dir| delegates(dir, controllers) || has_limits(dir))?;
+    delegates(nearest, controllers).then(|| nearest.to_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn finds_the_own_cgroup_in_both_versions() {
+        let mounts = "1 0 0:1 /pod /cg/cpu rw shared:1 - cgroup cgroup rw,cpu,cpuacct\n2 0 0:2 / /cg/v2 rw - cgroup2 none rw";
+        let own = |controller| own_cgroup(mounts, "2:cpu,cpuacct:/pod/a\n0::/b:c", controller);
+        assert_eq!(own(Some("cpu")), Some("/cg/cpu/a".into()));
+        assert_eq!(own(None), Some("/cg/v2/b:c".into()));
+        assert_eq!(own(Some("memory")), None);
+    }
+
+    #[test]
+    fn a_tenant_stays_within_the_limits_of_its_caller() {
+        let slice = tempfile::tempdir().unwrap();
+        let own = slice.path().join("scope");
+        fs::create_dir(&own).unwrap();
+        fs::write(slice.path().join("cgroup.subtree_control"), "cpuset memory\n").unwrap();
+        fs::write(own.join("memory.max"), "max\n").unwrap();
+        assert_eq!(v2_parent(&own, &["memory"]).as_deref(), Some(slice.path()));
+        assert_eq!(v2_parent(&own, &["memory", "cpu"]), None);
+        fs::write(own.join("memory.max"), "4096\n").unwrap();
+        assert_eq!(v2_parent(&own, &["memory"]), None);
+    }
+}

@@ -1,0 +1,162 @@
+//! Python environments, from an index on loopback.
+
+use std::fs::{self, File};
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+
+use velo_tests::services::{Service, tool};
+use velo_tests::{Cluster, text, wait_until};
+
+use super::{assert_fails, counters, json, shell, stdout, tenants, velo, write};
+
+const INDEX: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/mount/environments/index.py");
+
+struct Fixture {
+    index: Service,
+    cluster: Cluster,
+    /// `PATH` with uv and pip.
+    path: String,
+}
+
+impl Fixture {
+    fn start() -> Option<Self> {
+        let uv = tool("uv", "uv")?;
+        let (cluster, python) = (Cluster::start(2), uv.with_file_name("python"));
+        stdout(Command::new(&python).arg(INDEX).arg(cluster.path("index")));
+        let index = Service::start(|port| {
+            let mut server = Command::new(&python);
+            server.args(["-m", "http.server", "--bind", "127.0.0.1", &port.to_string()]);
+            server.current_dir(cluster.path("index")).stderr(Stdio::null());
+            server
+        });
+        Some(Self { index, cluster, path: format!("{}:{}", text(uv.parent()?), std::env::var("PATH").ok()?) })
+    }
+
+    fn with_uv(&self, mut command: Command, node: usize) -> Command {
+        command.env("PATH", &self.path).env("UV_CACHE_DIR", self.cluster.nodes[node].dir.join("uv"));
+        command.env("UV_DEFAULT_INDEX", self.index.url()).env("UV_HTTP_RETRIES", "0");
+        command.env("UV_PYTHON_DOWNLOADS", "never").env("PIP_DISABLE_PIP_VERSION_CHECK", "1");
+        command
+    }
+
+    #[track_caller]
+    fn shell(&self, project: &Path, script: &str) -> String {
+        stdout(&mut self.with_uv(shell(project, script), 0))
+    }
+
+    fn env(&self, node: usize, verb: &str, project: &Path) -> Command {
+        self.with_uv(velo(&self.cluster.nodes[node], &["env", verb, text(project)]), node)
+    }
+
+    fn project(&self, name: &str, dependencies: &[&str]) -> PathBuf {
+        let dir = self.cluster.path(name);
+        let manifest = format!("[project]\nname = 'app'\nversion = '1'\ndependencies = {dependencies:?}\n");
+        write(&dir.join("pyproject.toml"), &manifest);
+        self.shell(&dir, "uv lock");
+        dir
+    }
+}
+
+#[test]
+fn a_venv_is_built_once_behaves_like_any_other_and_is_repaired() {
+    let Some(f) = Fixture::start() else { return };
+    let dependencies = ["alpha", "beta==1", "foreign; sys_platform == 'win32'"];
+    let [first, second] = ["first", "second one"].map(|name| f.project(name, &dependencies));
+    assert_eq!(counters(&mut f.env(0, "sync", &first), ["trees", "built"]), [2, 2]);
+    fs::copy(INDEX, second.join("index.py")).unwrap();
+    f.shell(&second, "tail -n 4 ../index/pyproject.toml >> pyproject.toml; uv lock");
+    assert_eq!(counters(&mut f.env(1, "sync", &second), ["built", "unpacked", "copied_files"]), [0, 2, 0]);
+    assert_eq!(counters(&mut f.env(1, "sync", &second), ["linked_files"]), [0]);
+
+    let find =
+        |pattern: &str| second.join(f.shell(&second, &format!("echo .venv/lib/*/site-packages/{pattern}")));
+    assert_eq!(fs::read_to_string(find("app.pth")).unwrap(), text(&second));
+    assert_eq!(f.shell(&second, ".venv/bin/alpha; .venv/bin/python -m shared"), "alpha 1\nalpha");
+    let bytecode = find("alpha/__pycache__/__init__.*");
+    assert_eq!(fs::read(&bytecode).unwrap()[4], 3, "checked-hash bytecode");
+    assert_eq!(bytecode.metadata().unwrap().nlink(), 2, "the import has not replaced it");
+    if tenants::can_run() {
+        assert_eq!(
+            stdout(&mut velo(&f.cluster.nodes[1], &["run", "--env", text(&second), "--", "beta"])),
+            "beta 1"
+        );
+    }
+    f.shell(
+        &second,
+        "uv sync --check; pip --python .venv check; uv pip install beta==2; uv pip uninstall alpha",
+    );
+    assert!(!find("alpha").exists());
+    assert_eq!(counters(f.env(1, "sync", &second).arg("--checksum"), ["unpacked"]), [0]);
+
+    let source = find("beta/__init__.py");
+    fs::write(&source, fs::read_to_string(&source).unwrap().replace('1', "7")).unwrap();
+    assert_eq!(counters(&mut f.env(1, "sync", &second), ["built", "repaired_files"]), [0, 1]);
+    assert_eq!(f.shell(&second, ".venv/bin/beta"), "beta 1");
+    f.cluster.nodes[1].ok(&["verify"]);
+
+    f.project("first", &["beta==1"]);
+    assert_eq!(counters(&mut f.env(0, "sync", &first), ["built"]), [0]);
+    assert_eq!(f.shell(&first, ".venv/bin/python -m shared"), "beta", "each tree has its own version");
+    let pruned = json(&mut velo(&f.cluster.nodes[0], &["env", "prune"]));
+    assert_eq!([&pruned["removed"], &pruned["kept"]], [1, 1]);
+}
+
+#[test]
+fn velo_lock_is_stable_reproducible_and_checked() {
+    let Some(mut f) = Fixture::start() else { return };
+    let project = f.project("project", &["alpha"]);
+    f.shell(&project, "uv export -o requirements.txt; rm uv.lock pyproject.toml");
+    let lock = |node| {
+        stdout(&mut f.env(node, "lock", &project));
+        fs::read_to_string(project.join("velo.lock")).unwrap()
+    };
+    let locked = lock(0);
+    let tree = locked.split('"').find(|word| word.starts_with("tree:")).unwrap();
+    f.cluster.nodes[0].ok(&["rm", tree]);
+    assert_eq!(counters(&mut f.env(1, "sync", &project), ["built"]), [1]);
+    assert_eq!(lock(1), locked);
+
+    f.index.kill();
+    let shm = tempfile::tempdir_in("/dev/shm").unwrap();
+    let output = f.env(0, "sync", &project).env("VELO_POOL", shm.path()).output().unwrap();
+    assert!(
+        output.status.success() && String::from_utf8_lossy(&output.stderr).contains("were copied"),
+        "{output:?}"
+    );
+    write(&project.join("velo.lock"), &locked.replace(tree, &format!("tree:{}", "1".repeat(64))));
+    assert_fails(&mut f.env(0, "sync", &project), "its build gives another");
+    assert_eq!(f.shell(&project, "echo >> requirements.txt; .venv/bin/alpha"), "alpha 1");
+    assert_fails(&mut f.env(0, "sync", &project), "requirements.txt has changed");
+}
+
+#[test]
+fn failed_builds_store_nothing_and_a_dead_builder_is_replaced() {
+    let Some(mut f) = Fixture::start() else { return };
+    let [first, second, third] = ["first", "second", "third"].map(|name| f.project(name, &["native"]));
+    let wheel = f.project("wheel", &["alpha"]);
+    f.shell(&wheel, &format!("sed -i 's/sha256:[0-9a-f]*/sha256:{}/' uv.lock", "0".repeat(64)));
+    assert_fails(&mut f.env(0, "sync", &wheel), "Hash mismatch");
+    assert_fails(f.env(0, "sync", &first).env("BUILD_ERROR", "no compiler"), "no compiler");
+    assert!(f.cluster.nodes[0].json(&["ref", "ls", "envs/"])["refs"][0].is_null());
+    assert_eq!(f.cluster.nodes[0].counter("store_committed_total"), 0);
+    assert!(!first.join(".venv").exists());
+
+    let gate = f.cluster.path("gate");
+    let mut builder = f.env(0, "sync", &first).env("GATE", &gate).spawn().unwrap();
+    wait_until("the build runs", || gate.exists());
+    let log = f.cluster.path("waiter.log");
+    let mut waiter = f.env(0, "sync", &second);
+    waiter.args(["--takeover-after", "10min"]).stdout(Stdio::piped()).stderr(File::create(&log).unwrap());
+    let waiter = waiter.spawn().unwrap();
+    wait_until("the second sync waits", || fs::read_to_string(&log).unwrap().contains("waiting"));
+    builder.kill().unwrap();
+    builder.wait().unwrap();
+    fs::remove_file(gate).unwrap();
+    assert_eq!(counters(f.env(1, "sync", &third).args(["--takeover-after", "1s"]), ["built"]), [1]);
+    assert!(String::from_utf8_lossy(&waiter.wait_with_output().unwrap().stdout).contains("0 built here"));
+    assert_eq!(f.shell(&second, ".venv/bin/native"), "native 1");
+
+    f.index.kill();
+    assert_fails(&mut f.env(1, "sync", &wheel), "Connection refused");
+}
