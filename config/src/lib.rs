@@ -17,6 +17,7 @@ mod packages;
 mod paths;
 pub mod text;
 mod value;
+mod zone_limits;
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
@@ -32,6 +33,7 @@ pub use oci::Oci;
 pub use packages::{Ecosystem, Packages};
 pub use paths::Paths;
 pub use value::{Bytes, Count, DirectIo, Durability, LogFormat, Pin, Poll, Rate};
+pub use zone_limits::ZoneLimits;
 
 /// The commented default file.
 pub const DEFAULT_FILE: &str = include_str!("../velo.toml");
@@ -121,6 +123,8 @@ pub struct Net {
     pub max_sessions: u32,
     /// Whether peers may code the content that this node fetches, when that speeds up the transfer.
     pub compress: bool,
+    /// Whether this node is a gateway for members that cannot connect to each other.
+    pub relay: bool,
     /// Rate limits.
     pub limits: Limits,
 }
@@ -143,6 +147,8 @@ pub struct Limits {
     pub normal: Rate,
     /// Receive rate of jobs with background priority.
     pub background: Rate,
+    /// Receive rate of this whole zone from each other zone.
+    pub zones: ZoneLimits,
 }
 
 impl Default for Net {
@@ -157,6 +163,7 @@ impl Default for Net {
             stall_timeout_ms: 2000,
             max_sessions: 4096,
             compress: true,
+            relay: true,
             limits: Limits::default(),
         }
     }

@@ -106,7 +106,8 @@ pub(crate) fn check(config: &Config, locations: &Locations) -> Result<(), Config
         }
     }
     let limits = &net.limits;
-    for (key, rate) in [
+    let zones = limits.zones.0.values().map(|rate| ("net.limits.zones", *rate));
+    for (key, rate) in zones.chain([
         ("net.line_rate", net.line_rate),
         ("net.limits.upload", limits.upload),
         ("net.limits.upload_per_peer", limits.upload_per_peer),
@@ -114,7 +115,7 @@ pub(crate) fn check(config: &Config, locations: &Locations) -> Result<(), Config
         ("net.limits.interactive", limits.interactive),
         ("net.limits.normal", limits.normal),
         ("net.limits.background", limits.background),
-    ] {
+    ]) {
         if rate.0 != 0 && !(MIN_RATE..=MAX_RATE).contains(&rate) {
             return fail(key, format!("0 or between {MIN_RATE} and {MAX_RATE}"), rate.to_string());
         }

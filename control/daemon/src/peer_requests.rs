@@ -226,6 +226,12 @@ impl Services {
             PeerRequest::Network(NetworkRequest::Survey(nodes)) => {
                 Ok(PeerResponse::Paths(survey_members(&self.cluster, &nodes).await))
             }
+            PeerRequest::Admit(address, request) => {
+                Ok(PeerResponse::Admitted(self.admission.handle_as_authority(address, &request).await))
+            }
+            PeerRequest::List(request) => {
+                self.imports.egress.handle(node, request).await.map(PeerResponse::List)
+            }
             PeerRequest::Clock => Ok(PeerResponse::Clock(now_ms())),
             PeerRequest::Usage => self.speed_tests.own_usage().await,
             PeerRequest::TestContent { count, size_bytes } => {

@@ -29,6 +29,7 @@
 pub mod authority;
 pub mod backoff;
 pub mod directory;
+pub mod egress;
 pub mod hub;
 mod limits;
 pub mod mapping;

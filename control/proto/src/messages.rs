@@ -13,6 +13,7 @@ use velo_object::{BlobId, IdPrefix, NodeId, ObjectId};
 
 use crate::authority::AuthorityCopy;
 use crate::directory::Key;
+use crate::egress::{ListRequest, ListResponse, MAX_PAGE_BYTES};
 use crate::hub::{HubLocation, HubRequest, HubResponse};
 use crate::membership::{NetworkRequest, PathReport};
 use crate::mirror::{MirrorRequest, MirrorResponse};
@@ -176,6 +177,10 @@ pub enum PeerRequest {
         /// Number of throughput samples.
         samples: u16,
     },
+    /// Forwards the request of an unauthenticated peer to a holder of the authority. Since 0.15.0.
+    Admit(std::net::SocketAddr, Vec<u8>),
+    /// Lists a URL whose server the caller cannot reach. Since 0.15.0.
+    List(ListRequest),
 }
 
 /// A summary of a node's replicated state.
@@ -356,6 +361,10 @@ pub enum PeerResponse {
     Usage(Vec<(String, u64)>),
     /// An `Overview` of the HTTP API, as JSON.
     Overview(String),
+    /// The authority's response for the unauthenticated peer.
+    Admitted(Result<Vec<u8>, String>),
+    /// The state of a listing.
+    List(ListResponse),
 }
 
 /// A message that cannot be decoded.
@@ -398,7 +407,8 @@ impl PeerRequest {
             Self::Names { page, .. } => page.len() <= PAGE_NAMES,
             Self::Push(records) => records.len() <= MAX_RECORDS,
             Self::Have { ids, .. } => ids.len() <= MAX_IDS,
-            Self::Renew { request } => request.len() <= 16 << 10,
+            Self::List(request) => request.source.len() <= MAX_PAGE_BYTES,
+            Self::Renew { request } | Self::Admit(_, request) => request.len() <= 16 << 10,
             Self::Upload(request) => request.within_limits(),
             Self::Mirror(MirrorRequest::Document { request, .. }) => request.url.len() <= MAX_URL_BYTES,
             Self::Mirror(MirrorRequest::Discard(keys)) => keys.len() <= MAX_IDS,

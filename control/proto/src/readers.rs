@@ -40,7 +40,7 @@ const MAX_READERS: usize = 8;
 const MAX_FAILURES: usize = 2;
 /// Number of readers without access after which the requester tries itself. If it has no access either, the
 /// read fails.
-const MAX_REFUSALS: usize = 3;
+pub const MAX_REFUSALS: usize = 3;
 /// Minimum and maximum polling interval. It doubles until the reader's rate gives an estimate.
 const POLL_INTERVALS: [Duration; 2] = [Duration::from_millis(15), Duration::from_millis(500)];
 /// A second node checks one in this many ranges.

@@ -98,6 +98,11 @@ pub(crate) trait Carrier: Fabric {
         None
     }
 
+    /// Returns the retransmissions per million sent segments, if the path is a TCP stream.
+    fn tcp_loss_ppm(&self, _path: PathId) -> Option<u64> {
+        None
+    }
+
     /// Returns the reason if the device has failed.
     fn failure(&self) -> Option<String> {
         None
@@ -125,6 +130,10 @@ fn wrong_fabric() -> PathError {
 }
 
 impl Carrier for Tcp {
+    fn tcp_loss_ppm(&self, path: PathId) -> Option<u64> {
+        self.retransmitted_ppm(path)
+    }
+
     fn adopt_path(&mut self, path: AnyPath) -> Result<(), PathError> {
         match path {
             AnyPath::Tcp(path) => self.add_path(*path).map_err(path_error),

@@ -29,8 +29,8 @@ use velo_object::NodeId;
 
 /// ALPN of a session.
 pub const SESSION_ALPN: &[u8] = b"velo-session/1";
-/// ALPN of a session whose nodes also serve coded reads. It is preferred, and has the same frames. The hello
-/// cannot carry this, because releases up to 0.14.0 reject any other version or length of it.
+/// ALPN of a session whose nodes also support coded reads, circuits and zone limits. It is preferred. The
+/// hello cannot carry this, because releases up to 0.14.0 reject any other version or length of it.
 pub(crate) const CODING_SESSION_ALPN: &[u8] = b"velo-session/2";
 /// ALPN of a data stream.
 pub const DATA_ALPN: &[u8] = b"velo-data/1";

@@ -207,12 +207,22 @@ pub struct PeerTraffic {
     pub rtt_us: Option<u64>,
     /// Lost segments per million. Packet fabrics only.
     pub loss_ppm: Option<u64>,
+    /// Retransmissions per million segments sent by TCP.
+    pub tcp_loss_ppm: Option<u64>,
 }
 
 impl Default for PeerTraffic {
     fn default() -> Self {
         let fabric = Fabric::Tcp;
-        Self { received_bytes: 0, sent_bytes: 0, bad_pieces: 0, fabric, rtt_us: None, loss_ppm: None }
+        Self {
+            received_bytes: 0,
+            sent_bytes: 0,
+            bad_pieces: 0,
+            fabric,
+            rtt_us: None,
+            loss_ppm: None,
+            tcp_loss_ppm: None,
+        }
     }
 }
 
@@ -243,6 +253,8 @@ pub(crate) struct PeerCounters {
     fabric: AtomicU8,
     rtt_us: AtomicU64,
     loss_ppm: AtomicU64,
+    /// The value plus one, or 0 if it is unknown.
+    tcp_loss_ppm: AtomicU64,
 }
 
 impl PeerCounters {
@@ -267,6 +279,10 @@ impl PeerCounters {
         self.loss_ppm.store(loss_ppm, Ordering::Relaxed);
     }
 
+    pub(crate) fn set_tcp_loss(&self, loss_ppm: u64) {
+        self.tcp_loss_ppm.store(loss_ppm + 1, Ordering::Relaxed);
+    }
+
     fn traffic(&self) -> PeerTraffic {
         let get = |value: &AtomicU64| value.load(Ordering::Relaxed);
         let fabric = self.fabric();
@@ -279,6 +295,7 @@ impl PeerCounters {
             fabric,
             rtt_us: packet_fabric.map(|_| get(&self.rtt_us)),
             loss_ppm: packet_fabric.map(|_| get(&self.loss_ppm)),
+            tcp_loss_ppm: get(&self.tcp_loss_ppm).checked_sub(1),
         }
     }
 }

@@ -216,6 +216,8 @@ impl Worker {
         for (path, counters) in paths {
             if let Some(health) = self.fabric.health(*path) {
                 counters.set_health(health);
+            } else if let Some(loss_ppm) = self.fabric.tcp_loss_ppm(*path) {
+                counters.set_tcp_loss(loss_ppm);
             }
         }
     }

@@ -21,6 +21,7 @@ pub mod rdma;
 pub mod ring;
 pub mod source;
 pub mod tcp;
+mod tcp_info;
 
 /// The reference-counted buffer of [`ServedContent::Bytes`].
 pub use bytes::Bytes;
@@ -29,3 +30,4 @@ pub use fabric::{
     Serve, Served, ServedContent,
 };
 pub use plugin::PluginError;
+pub use tcp_info::retransmitted_ppm;

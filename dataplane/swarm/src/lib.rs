@@ -15,6 +15,8 @@
 //!
 //! - Pieces that no puller in the zone has are divided among the gateways by rendezvous hashing. So about one
 //!   copy leaves a seed, and one crosses into each zone. Pullers exchange the other pieces, rarest first.
+//! - A source behind another zone gets no reads while that zone fetches the blob too, so the link between
+//!   them carries one copy. Reads from a [limited zone](Planner::limit_zone) need credit.
 //! - Seeds get reads first, but only enough to keep their uplinks busy. Among other sources, the shortest
 //!   expected wait wins.
 //! - Outstanding bytes are bounded in total and per source. They queue at every uplink, so more of them would
@@ -52,6 +54,7 @@ mod bits;
 mod blob;
 mod blob_table;
 mod corruption;
+mod credit;
 mod lag;
 mod neighbours;
 mod picker;

@@ -18,6 +18,8 @@ const SMALL_BLOB_PIECES: u64 = 64;
 const RARITY_SAMPLE: usize = 6;
 /// Bound on the pieces that a search skips because the source cannot provide them.
 const MAX_SKIPPED: u32 = 64;
+/// Time without announcements after which a puller in a zone on the route is bypassed.
+const TRANSIT_TIMEOUT_US: u64 = 5_000_000;
 
 /// An item to request.
 #[derive(Debug, Clone, Copy)]
@@ -194,12 +196,18 @@ impl Picker {
         source: SourceSlot,
         sources: &mut SourceTable,
     ) -> Option<u64> {
+        if is_behind_holder(now, blob, source, sources) {
+            return None;
+        }
         let distance = sources.get(source)?.info.distance.max(1);
         if blob.fallback_quota > 0 {
             let start = mix(self.random_seed ^ self.node_key ^ blob.key ^ now) % blob.unrequested.len();
-            let index = any_piece(blob, blob.holder(source)?, start)?;
-            self.use_fallback_quota(blob, source);
-            return Some(index);
+            // A faster seed is no reason to carry a piece between zones twice.
+            let is_wanted = |index| distance == 1 || !zone_provides(now, blob, index, sources);
+            if let Some(index) = any_piece(blob, blob.holder(source)?, start, is_wanted) {
+                self.use_fallback_quota(blob, source);
+                return Some(index);
+            }
         }
         let is_nearer = |other: &Source| other.info.distance.max(1) < distance && other.is_usable(now);
         let is_nearer_copy = |holder: &Holder| {
@@ -214,8 +222,12 @@ impl Picker {
         let (mut from, mut skipped) = (blob.cursor, 0);
         while skipped <= MAX_SKIPPED {
             let holder = blob.holder(source)?;
-            let index = match blob.unrequested.len() {
-                ..=SMALL_BLOB_PIECES => self.highest_scoring(blob, holder)?,
+            let index = match (blob.unrequested.len(), &holder.map) {
+                (..=SMALL_BLOB_PIECES, _) => self.highest_scoring(blob, holder)?,
+                (_, HaveMap::Partial(bits)) => {
+                    let next = |from| bits.next_common(&blob.from_seeds, None, from);
+                    next(from).or_else(|| next(0))?
+                }
                 _ => blob.from_seeds.next_wrapping(from)?,
             };
             from = index + 1;
@@ -261,16 +273,7 @@ impl Picker {
         index: u64,
         sources: &SourceTable,
     ) -> bool {
-        let provides = |holder: &Holder| {
-            // A lagging puller is slow to pass pieces on, until it has finished its own download.
-            let can_relay_quickly = |source: &Source| {
-                source.is_in_zone() && source.is_responsive(now) && (!source.lagging || holder.is_complete())
-            };
-            holder.is_puller
-                && holder.can_serve(now, blob.size, index)
-                && sources.get(holder.source).is_some_and(can_relay_quickly)
-        };
-        !blob.holders.iter().any(provides) && self.is_assigned_here(now, blob, index, sources)
+        !zone_provides(now, blob, index, sources) && self.is_assigned_here(now, blob, index, sources)
     }
 
     /// Returns whether at most [`Blob::takeover_rank`] reliable gateways outrank this node for a piece.
@@ -294,11 +297,40 @@ impl Picker {
     }
 }
 
+/// Returns whether a puller in this zone can provide a piece.
+fn zone_provides(now: u64, blob: &Blob, index: u64, sources: &SourceTable) -> bool {
+    let provides = |holder: &Holder| {
+        // A lagging puller is slow to pass pieces on, until it has finished its own download.
+        let can_relay_quickly = |source: &Source| {
+            source.is_in_zone() && source.is_responsive(now) && (!source.lagging || holder.is_complete())
+        };
+        holder.is_puller
+            && holder.can_serve(now, blob.size, index)
+            && sources.get(holder.source).is_some_and(can_relay_quickly)
+    };
+    blob.holders.iter().any(provides)
+}
+
+/// Returns whether the route to a source crosses a zone that has the blob or is fetching it.
+pub(crate) fn is_behind_holder(now: u64, blob: &Blob, source: SourceSlot, sources: &SourceTable) -> bool {
+    let [transit @ .., _] = sources.route(source) else { return false };
+    let provides = |holder: &Holder| {
+        sources.get(holder.source).is_some_and(|other| {
+            let is_fetching = holder.is_puller && now < other.last_announcement_us + TRANSIT_TIMEOUT_US;
+            other.route.len() <= transit.len()
+                && other.route.last().is_some_and(|zone| transit.contains(zone))
+                && other.is_usable(now)
+                && if holder.is_complete() { holder.is_eligible(now, blob.size) } else { is_fetching }
+        })
+    };
+    !transit.is_empty() && blob.holders.iter().any(provides)
+}
+
 /// Returns any unrequested piece of a holder, searching from `from`.
-fn any_piece(blob: &Blob, holder: &Holder, mut from: u64) -> Option<u64> {
+fn any_piece(blob: &Blob, holder: &Holder, mut from: u64, is_wanted: impl Fn(u64) -> bool) -> Option<u64> {
     for _ in 0..MAX_SKIPPED {
         let index = blob.unrequested.next_wrapping(from)?;
-        if holder.has(index) && !blob.maybe_hole(index) {
+        if holder.has(index) && !blob.maybe_hole(index) && is_wanted(index) {
             return Some(index);
         }
         from = index + 1;

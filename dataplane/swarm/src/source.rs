@@ -37,6 +37,10 @@ pub(crate) struct Source {
     pub(crate) node: NodeId,
     pub(crate) key: u64,
     pub(crate) info: SourceInfo,
+    /// The remote zones that its pieces cross, nearest first. The last is its own.
+    pub(crate) route: Vec<String>,
+    /// Whether a zone on the route is out of credit.
+    pub(crate) awaits_credit: bool,
     /// Whether the source has been a seed for any blob.
     pub(crate) is_seed: bool,
     /// (sort key, blob slot) of the blobs for which the source may have a useful piece. Only these are
@@ -79,6 +83,8 @@ impl Source {
             node,
             key: crate::rendezvous::node_key(&node),
             info,
+            route: Vec::new(),
+            awaits_credit: false,
             is_seed: false,
             ready: BTreeSet::new(),
             reads_in_flight: 0,
@@ -160,12 +166,12 @@ impl Source {
     }
 
     pub(crate) fn is_busy(&self, now: u64) -> bool {
-        now < self.busy_until_us
+        now < self.busy_until_us || self.awaits_credit
     }
 
     /// Handles a "busy" response. Responses to concurrent reads count once.
     pub(crate) fn mark_busy(&mut self, now: u64) {
-        if !self.is_busy(now) {
+        if now >= self.busy_until_us {
             self.busy_until_us = now + (BUSY_BACKOFF_US << self.busy_level);
             self.busy_level = (self.busy_level + 1).min(4);
         }

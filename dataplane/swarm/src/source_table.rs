@@ -51,6 +51,10 @@ impl SourceTable {
         self.sources.get_mut(slot as usize)
     }
 
+    pub(crate) fn route(&self, slot: SourceSlot) -> &[String] {
+        self.get(slot).map_or(&[], |source| &source.route)
+    }
+
     pub(crate) fn iter(&self) -> impl Iterator<Item = &Source> {
         self.sources.iter().map(|(_, source)| source)
     }

@@ -8,6 +8,7 @@ mod dpdk;
 mod failures;
 mod fallback;
 mod fan_out;
+mod gateways;
 mod namespaces;
 mod networks;
 mod peers;

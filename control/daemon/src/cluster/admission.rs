@@ -1,7 +1,8 @@
 //! Admits new nodes with a token, and renews certificates.
 //!
 //! A node with an expired certificate gets no session. It sends a signing request and its old certificate
-//! through the join protocol instead.
+//! through the join protocol instead. Any member forwards both kinds of request to the authority, which may be
+//! behind gateways.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -9,10 +10,12 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use arc_swap::ArcSwapOption;
+use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use velo_object::NodeId;
 use velo_proto::messages::{PeerRequest, PeerResponse};
+use velo_socket::Member;
 use velo_socket::join::{JOIN_VERSION, JoinRequest, Joined, MAX_JOIN_BYTES, Token};
 
 use crate::cluster::Cluster;
@@ -45,6 +48,17 @@ struct Renewal {
 
 /// Maximum number of members in a join response.
 const MAX_SEEDS: usize = 16;
+/// Timeout of a forwarded request. It allows for a dial through gateways.
+const FORWARD_TIMEOUT: Duration = Duration::from_secs(12);
+/// Number of members of its zone through which a node tries to renew an expired certificate.
+const MAX_FORWARDERS: usize = 3;
+
+fn parse_request(payload: &[u8]) -> Result<JoinRequest, String> {
+    match postcard::take_from_bytes(payload) {
+        Ok((request, [])) if payload.len() <= MAX_JOIN_BYTES => Ok(request),
+        _ => Err("the join request is malformed".to_owned()),
+    }
+}
 
 /// Admits and revokes nodes, and renews this node's certificate.
 pub(crate) struct Admission {
@@ -117,10 +131,58 @@ impl Admission {
         address: SocketAddr,
         payload: &[u8],
     ) -> Result<Vec<u8>, String> {
-        let request: JoinRequest = match postcard::take_from_bytes(payload) {
-            Ok((request, [])) if payload.len() <= MAX_JOIN_BYTES => request,
-            _ => return Err("the join request is malformed".to_owned()),
-        };
+        let is_join = parse_request(payload)?.version == JOIN_VERSION;
+        if self.authority().is_some() {
+            return self.handle_as_authority(address, payload).await;
+        }
+        let response = self.forward(&PeerRequest::Admit(address, payload.to_vec())).await?;
+        if !is_join {
+            return Ok(response);
+        }
+        let mut joined: Joined = postcard::from_bytes(&response).map_err(|error| error.to_string())?;
+        joined.members =
+            self.seeds_for(authority::public_key(&joined.certificate).map_err(|error| error.to_string())?);
+        postcard::to_stdvec(&joined).map_err(|error| error.to_string())
+    }
+
+    /// Sends a request to all holders of the authority, because only one of them knows the token. The error
+    /// names no member, since the caller is not authenticated.
+    async fn forward(&self, request: &PeerRequest) -> Result<Vec<u8>, String> {
+        let send = |node| self.cluster.peers.request(node, request, FORWARD_TIMEOUT);
+        let mut responses: FuturesUnordered<_> = self.authority_holders().into_iter().map(send).collect();
+        let mut refusal = "the cluster's authority is not on this node, and does not answer it: \
+                           join at the node where the token was made"
+            .to_owned();
+        while let Some(response) = responses.next().await {
+            match response {
+                Ok(PeerResponse::Admitted(Ok(response))) => return Ok(response),
+                Ok(PeerResponse::Admitted(Err(reason))) => refusal = reason,
+                Ok(_) | Err(_) => {}
+            }
+        }
+        Err(refusal)
+    }
+
+    fn authority_holders(&self) -> Vec<NodeId> {
+        self.cluster.roster().authority_holders().map(|entry| entry.member.node()).collect()
+    }
+
+    /// Returns the first members for a new node. It is known to reach this one, and probably its zone.
+    fn seeds_for(&self, node: NodeId) -> Vec<Member> {
+        let mut members = self.cluster.members();
+        members.retain(|member| member.node != node);
+        members.sort_by_key(|member| (member.node != self.node, member.zone != self.cluster.profile.zone));
+        members.truncate(MAX_SEEDS);
+        members
+    }
+
+    /// Handles the request of an unauthenticated peer without forwarding it.
+    pub(crate) async fn handle_as_authority(
+        self: &Arc<Self>,
+        address: SocketAddr,
+        payload: &[u8],
+    ) -> Result<Vec<u8>, String> {
+        let request = parse_request(payload)?;
         match request.version {
             JOIN_VERSION => {}
             RENEWAL_VERSION => {
@@ -161,11 +223,7 @@ impl Admission {
             return Err(AuthorityError::Refused("this key is revoked: join with a new one".to_owned()));
         }
         tokens.redeem(&request.secret, node, now_ms())?;
-        let mut members = self.cluster.members();
-        members.retain(|member| member.node != node);
-        // This node comes first, because the new node is known to reach it.
-        members.sort_by_key(|member| member.node != self.node);
-        members.truncate(MAX_SEEDS);
+        let members = self.seeds_for(node);
         let authority = authority.certificate().to_vec();
         Ok((node, Joined { certificate: certificate.to_vec(), authority, members }))
     }
@@ -254,10 +312,19 @@ impl Admission {
 
     /// Asks one holder of the authority after the other, until one issues a certificate that is valid now.
     async fn request_certificate(&self, csr: Vec<u8>) -> Result<Vec<u8>, String> {
-        let nodes: Vec<NodeId> = {
-            let roster = self.cluster.roster();
-            roster.authority_holders().map(|entry| entry.member.node()).collect()
-        };
+        let holders = self.authority_holders();
+        let mut nodes = holders.clone();
+        if !nodes.is_empty() && self.cluster.identity.load().expires_ms <= now_ms() {
+            // Gateways relay only for nodes with a session.
+            let mut neighbours = self.cluster.members();
+            neighbours.retain(|member| {
+                member.zone == self.cluster.profile.zone
+                    && member.node != self.node
+                    && !nodes.contains(&member.node)
+            });
+            neighbours.sort_by_cached_key(|_| getrandom::u32().unwrap_or_default());
+            nodes.extend(neighbours.iter().take(MAX_FORWARDERS).map(|member| member.node));
+        }
         let mut last_error = "no known member holds the cluster's authority".to_owned();
         let mut not_yet_valid = None;
         for node in nodes {
@@ -274,7 +341,8 @@ impl Admission {
                         "the new certificate is not yet valid: run `velo doctor` to find the wrong clock"
                             .to_owned();
                 }
-                Err(error) => last_error = error,
+                Err(error) if holders.contains(&node) => last_error = error,
+                Err(error) => tracing::debug!(error, "a forwarded renewal has failed"),
             }
         }
         // A certificate that seems not yet valid is usable if the wrong clock is this node's. Accept it as a

@@ -15,10 +15,11 @@ use tokio::time::Instant;
 use velo_object::NodeId;
 use velo_proto::messages::{PeerRequest, PeerResponse};
 use velo_proto::payloads::{FetchStatus, SourceFile};
-use velo_proto::readers::{Key, READER_TIMEOUT, ReaderState, ReaderTracker, Step};
+use velo_proto::readers::{Key, MAX_REFUSALS, READER_TIMEOUT, ReaderState, ReaderTracker, Step};
 
 use super::ImportError;
 use super::download::{Downloader, NO_CONNECTION_WIRE_TEXT};
+use super::egress::Egress;
 use super::mapping::{Mapping, Mappings};
 use super::url_secrets::{contains_full_url, move_secrets_to_token};
 use crate::bounded::BoundedCache;
@@ -107,6 +108,7 @@ pub(super) struct Dispatcher {
     cluster: Arc<Cluster>,
     mappings: Arc<Mappings>,
     downloader: Arc<Downloader>,
+    egress: Arc<Egress>,
     skipped: SkippedNodes,
     /// The node that was last polled for each download.
     readers: Mutex<BoundedCache<Key, NodeId, 4096>>,
@@ -117,6 +119,7 @@ impl Dispatcher {
         cluster: Arc<Cluster>,
         mappings: Arc<Mappings>,
         downloader: Arc<Downloader>,
+        egress: Arc<Egress>,
     ) -> Arc<Self> {
         Arc::new(Self {
             node: cluster.node,
@@ -124,6 +127,7 @@ impl Dispatcher {
             cluster,
             mappings,
             downloader,
+            egress,
             skipped: SkippedNodes::default(),
             readers: Mutex::default(),
         })
@@ -138,6 +142,28 @@ impl Dispatcher {
         progress_bytes: &AtomicU64,
     ) -> Result<Mapping, ImportError> {
         let (file, token) = &move_secrets_to_token(file, token);
+        let had_reader = self.egress.reader(&server(&file.url)).is_some();
+        let result = self.try_candidates(file, token.as_deref(), progress_bytes).await;
+        // The failover tries only a few nodes, and one of the others may have a route.
+        let has_untried = || had_reader || self.cluster.reachable_members().len() > MAX_REFUSALS;
+        let lacks_route =
+            |error: &ImportError| error.is_transient() || matches!(error, ImportError::NoDownloader(_));
+        if result.as_ref().is_err_and(lacks_route)
+            && has_untried()
+            && (self.egress.find_reader(&file.url).await || had_reader)
+        {
+            return self.try_candidates(file, token.as_deref(), progress_bytes).await;
+        }
+        result
+    }
+
+    async fn try_candidates(
+        &self,
+        file: &SourceFile,
+        token: Option<&str>,
+        progress_bytes: &AtomicU64,
+    ) -> Result<Mapping, ImportError> {
+        let token = token.map(str::to_owned);
         let key = file.key();
         if let Some((mapping, _)) = self.mappings.get(&key).await
             && self.mappings.has_holder(&mapping).await
@@ -213,6 +239,9 @@ impl Dispatcher {
     /// Returns the nodes that may read a URL. The list is never empty.
     pub(super) fn candidates(&self, url: &str, is_mirrored: bool) -> Vec<NodeId> {
         let (host, mut nodes) = (server(url), self.mappings.capable_members(is_mirrored));
+        if let Some(reader) = self.egress.reader(&host).filter(|reader| nodes.contains(reader)) {
+            return vec![reader];
+        }
         nodes.push(self.node);
         let eligible: Vec<NodeId> = nodes
             .iter()

@@ -264,7 +264,7 @@ impl Imports {
             return images.import(source, import).await;
         }
         let token = source.hub.token.as_deref();
-        let (listing, snapshot) = self.sources.list(source).await?;
+        let (listing, snapshot) = self.egress.list(source).await?;
         *import.snapshot.lock() = snapshot;
         if on_demand && let Some(listed) = ListedFiles::new(&listing, token) {
             let _ = import.listed.set(listed);
@@ -385,7 +385,7 @@ impl Imports {
                 break FetchedFile { content: self.store_bytes(content).await?, matches_listing: false };
             }
             // Errors of other nodes arrive only as text, so probe the server for a new version.
-            match self.sources.probe(&file.url, token.map(str::to_owned)).await? {
+            match self.egress.probe(&file.url, token.map(str::to_owned)).await? {
                 Listing::File(current) if !seen_versions.contains(&current.version) => {
                     seen_versions.push(current.version.clone());
                     file = current;

@@ -8,6 +8,7 @@
 //! 4. It signs which blob the URL contained (`mapping.rs`).
 //! 5. Other nodes fetch the blob from its holders (`pull.rs`), and join the segments (`assemble.rs`).
 //!
+//! A node that cannot connect to the server leaves steps 1 and 3 to a member that can (`egress.rs`).
 //! A directory becomes the tree of its files, and every node makes the same tree.
 //! A caller can instead request single files as it reads them (`on_demand.rs`).
 //!
@@ -21,6 +22,7 @@ mod assemble;
 mod cross_check;
 mod dispatch;
 mod download;
+mod egress;
 mod import;
 mod in_flight;
 mod limit_share;
@@ -62,6 +64,7 @@ use self::assemble::Assembler;
 use self::cross_check::CrossChecker;
 use self::dispatch::Dispatcher;
 use self::download::Downloader;
+use self::egress::Egress;
 use self::in_flight::InFlight;
 use self::limit_share::LimitShare;
 use self::list::Sources;
@@ -176,6 +179,7 @@ pub(crate) struct Imports {
     pub(crate) images: OnceLock<Weak<dyn ImageImporter>>,
     pub(crate) urls: Arc<Urls>,
     pub(crate) sources: Arc<Sources>,
+    pub(crate) egress: Arc<Egress>,
     pub(crate) mappings: Arc<Mappings>,
     pub(crate) in_flight: Arc<InFlight>,
     pub(crate) limit_share: Arc<LimitShare>,
@@ -203,7 +207,9 @@ impl Imports {
         let cross_checker = CrossChecker::new(cluster.clone(), sources.clone(), mappings.clone());
         let downloader =
             Downloader::new(cluster.clone(), sources.clone(), mappings.clone(), cross_checker.clone());
-        let dispatcher = Dispatcher::new(cluster.clone(), mappings.clone(), downloader.clone());
+        let egress = Egress::new(cluster.clone(), sources.clone());
+        let dispatcher =
+            Dispatcher::new(cluster.clone(), mappings.clone(), downloader.clone(), egress.clone());
         let puller = Puller::new(velod.clone(), Box::new(transfers), mappings.clone());
         let assembler = Assembler::new(cluster.clone(), mappings.clone(), dispatcher.clone(), puller.clone());
         let in_flight = InFlight::new(cluster, dispatcher.clone(), assembler);
@@ -216,6 +222,7 @@ impl Imports {
             images: OnceLock::new(),
             urls,
             sources,
+            egress,
             mappings,
             in_flight,
             limit_share,

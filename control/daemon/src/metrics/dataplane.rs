@@ -33,13 +33,18 @@ pub(super) fn write(text: &mut String, kind: &str, samples: &[(String, u64)]) {
     }
 }
 
-/// Converts times to seconds. The buckets and counts of histograms keep their values.
+/// Converts times to seconds, and loss to a ratio. The buckets and counts of histograms keep their values.
 fn in_base_units(name: &str, value: u64) -> (String, f64) {
     let is_count = name.contains("_bucket{") || name.ends_with("_count");
-    for (unit, per_second) in [("_microseconds", 1e6), ("_milliseconds", 1e3)] {
-        if name.contains(unit) {
-            let value = if is_count { value as f64 } else { value as f64 / per_second };
-            return (name.replacen(unit, "_seconds", 1), value);
+    let family = name.split('{').next().unwrap_or(name);
+    for (unit, base_unit, divisor) in [
+        ("_microseconds", "_seconds", 1e6),
+        ("_milliseconds", "_seconds", 1e3),
+        ("_loss_ppm", "_loss_ratio", 1e6),
+    ] {
+        if family.contains(unit) {
+            let value = if is_count { value as f64 } else { value as f64 / divisor };
+            return (name.replacen(unit, base_unit, 1), value);
         }
     }
     (name.to_owned(), value as f64)

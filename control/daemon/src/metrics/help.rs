@@ -103,6 +103,8 @@ const FAMILIES: &[(&str, &str)] = &[
     ("pool_misses_total", "Times that there was no free buffer"),
     ("reads_failed_total", "Reads that ended without bytes"),
     ("reads_in_flight", "Reads that are outstanding"),
+    ("relay_bytes_total", "Bytes that this node has forwarded as a gateway"),
+    ("relay_connections", "Connections that this node forwards as a gateway"),
     ("serve_refused_total", "Read requests from peers that were refused or asked for missing content"),
     ("session_accepted_total", "Connections of other nodes that were accepted"),
     ("session_begun_total", "Sessions opened"),
@@ -161,6 +163,13 @@ const FAMILIES: &[(&str, &str)] = &[
     ("verifier_write_seconds_total", "Total time that verifier threads spent writing to the store"),
     ("verifiers", "Threads that hash and store received content"),
     ("worker_idle_seconds_total", "Idle time of a worker"),
+    ("zone_limit_bytes_per_second", "Limit for the content that this node's whole zone receives from a zone"),
+    ("zone_loss_ratio", "Median share of lost packets on the direct connections with a zone"),
+    ("zone_received_bytes_total", "Bytes of content received from a zone, after compression"),
+    ("zone_relayed_sessions", "Sessions with a zone that cross gateways"),
+    ("zone_round_trip_seconds", "Median round trip of the sessions with a zone"),
+    ("zone_sent_bytes_total", "Bytes of content sent to a zone, after compression"),
+    ("zone_sessions", "Sessions with a zone"),
 ];
 
 /// Returns the help text of a family, or else its name with spaces.

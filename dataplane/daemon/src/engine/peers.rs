@@ -21,6 +21,20 @@ pub trait Peers: Send + Sync {
     fn supports_coding(&self, _node: &NodeId) -> bool {
         false
     }
+    /// Returns whether the session with a node crosses gateways, which forward only TCP.
+    fn is_relayed(&self, _node: &NodeId) -> bool {
+        false
+    }
+    /// Returns the remote zones on the way to a node, ending with its own.
+    fn zones_to(&self, _node: &NodeId) -> Vec<String> {
+        Vec::new()
+    }
+    /// Returns whether reads from a zone need credit.
+    fn is_limited(&self, _zone: &str) -> bool {
+        false
+    }
+    /// Requests credit for a limited zone. `SessionEvent::Credit` follows.
+    fn request_credit(&self, _zone: String) {}
 }
 
 impl Peers for Sessions {
@@ -42,5 +56,21 @@ impl Peers for Sessions {
 
     fn supports_coding(&self, node: &NodeId) -> bool {
         Self::supports_coding(self, node)
+    }
+
+    fn is_relayed(&self, node: &NodeId) -> bool {
+        Self::is_relayed(self, node)
+    }
+
+    fn zones_to(&self, node: &NodeId) -> Vec<String> {
+        Self::zones_to(self, node)
+    }
+
+    fn is_limited(&self, zone: &str) -> bool {
+        self.zone_limit(zone).is_some()
+    }
+
+    fn request_credit(&self, zone: String) {
+        Self::request_credit(self, zone);
     }
 }

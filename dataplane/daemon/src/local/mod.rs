@@ -12,6 +12,7 @@ mod put;
 mod serve;
 mod status;
 mod stream;
+mod zones;
 
 use std::collections::HashMap;
 use std::fmt;
@@ -75,6 +76,7 @@ pub(crate) struct Context {
     pub(crate) engine: EngineHandle,
     pub(crate) jobs: Jobs,
     attribute_expiry: attributes::Expiry,
+    zone_traffic: parking_lot::Mutex<zones::ZoneTraffic>,
     pub(crate) call_forwarder: CallForwarder,
     pub(crate) stopping: AtomicBool,
     pub(crate) counters: LocalCounters,
@@ -128,6 +130,7 @@ impl LocalSocket {
             jobs: Jobs::new(engine.clone()),
             attribute_expiry: attributes::Expiry::default(),
             engine,
+            zone_traffic: parking_lot::Mutex::default(),
             call_forwarder: CallForwarder::default(),
             stopping: AtomicBool::new(false),
             counters: LocalCounters::default(),

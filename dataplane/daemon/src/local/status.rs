@@ -8,7 +8,8 @@ use super::Context;
 use crate::engine::PeerTraffic;
 
 pub(super) fn status(context: &Context) -> Status {
-    let report = context.engine.report();
+    let mut report = context.engine.report();
+    context.zone_traffic.lock().append_samples(&context.sessions, &mut report);
     let (mut counters, mut gauges, mut notes) = (report.counters, report.gauges, report.notes);
     let store = context.store.counters();
     let sessions = context.sessions.counters();
@@ -36,6 +37,7 @@ pub(super) fn status(context: &Context) -> Status {
         ("session_refused_total", sessions.refused.load(Ordering::Relaxed)),
         ("session_begun_total", sessions.established.load(Ordering::Relaxed)),
         ("session_joins_limited_total", sessions.joins_limited.load(Ordering::Relaxed)),
+        ("relay_bytes_total", sessions.relayed_bytes.load(Ordering::Relaxed)),
         ("local_connections_total", local.connections.load(Ordering::Relaxed)),
         ("local_denied_total", local.denied.load(Ordering::Relaxed)),
         ("local_requests_total", local.requests.load(Ordering::Relaxed)),
@@ -81,18 +83,19 @@ pub(super) fn status(context: &Context) -> Status {
     }
     let active_sessions = context.sessions.status();
     gauges.push(("sessions".to_owned(), active_sessions.len() as u64));
+    gauges.push(("relay_connections".to_owned(), sessions.circuits.load(Ordering::Relaxed)));
     let traffic = |node| {
         let entry = report.peers.iter().find(|(peer, _)| *peer == node);
         entry.map(|(_, traffic)| *traffic).unwrap_or_default()
     };
     let sessions = active_sessions.into_iter().map(|session| {
-        let PeerTraffic { received_bytes, sent_bytes, bad_pieces, fabric, rtt_us, loss_ppm } =
+        let PeerTraffic { received_bytes, sent_bytes, bad_pieces, fabric, rtt_us, loss_ppm, .. } =
             traffic(session.node);
         SessionStatus {
             node: session.node,
             address: session.address,
             up_ms: session.uptime.as_millis() as u64,
-            fabric: fabric.to_string(),
+            fabric: if session.relayed { "relay".to_owned() } else { fabric.to_string() },
             rtt_us,
             loss_ppm,
             received_bytes,

@@ -16,12 +16,14 @@ use tokio::time::timeout;
 use tokio_rustls::{LazyConfigAcceptor, TlsStream};
 use velo_fabric::tcp::TlsKeys;
 use velo_fabric::tcp::plain::{PREAMBLE_BYTES, Preamble};
+use velo_object::NodeId;
 use velo_socket::join::MAX_JOIN_BYTES;
 use velo_socket::{Caller, set_tcp_options};
 
+use super::circuit::LEG_MARKER;
 use super::connection::{self, Authenticated, EstablishError};
 use super::tcp::HANDSHAKE_TIMEOUT;
-use super::wire::{read_bytes, write_bytes};
+use super::wire::{Token, read_bytes, write_bytes};
 use super::{CallReply, DataStream, SessionError, Shared};
 use crate::identity::{CODING_SESSION_ALPN, DATA_ALPN, JOIN_ALPN, SESSION_ALPN};
 
@@ -170,6 +172,8 @@ enum Incoming {
     Data(Box<Authenticated>),
     Join(Box<tokio_rustls::server::TlsStream<TcpStream>>),
     Plain(TcpStream, Box<[u8; PREAMBLE_BYTES]>),
+    /// A leg of a circuit.
+    Leg(TcpStream, Token),
 }
 
 async fn handle_connection(
@@ -184,6 +188,10 @@ async fn handle_connection(
         .map_err(|_| "the handshake timed out".to_owned())??;
     match connection {
         Incoming::PortCheck => Ok(()),
+        Incoming::Leg(stream, token) => {
+            shared.circuits.accept_leg(&token, stream);
+            Ok(())
+        }
         Incoming::Session(peer) => {
             // The permit also covers the wait for the hello, which has its own timeout.
             let started = connection::establish_incoming(shared, *peer).await;
@@ -210,6 +218,26 @@ async fn handle_connection(
     }
 }
 
+/// Accepts a session or a data stream at the end of a circuit.
+pub(super) async fn handle_circuit(
+    shared: &Arc<Shared>,
+    stream: TcpStream,
+    address: SocketAddr,
+    gateways: Vec<NodeId>,
+) -> Result<(), String> {
+    let connection = timeout(HANDSHAKE_TIMEOUT, handshake(shared, stream, address)).await;
+    match connection.map_err(|_| "the handshake timed out")?? {
+        Incoming::Session(peer) => {
+            match connection::establish_incoming(shared, peer.through(shared, gateways)).await {
+                Ok(()) | Err(EstablishError::Duplicate) => Ok(()),
+                Err(EstablishError::Failed(reason)) => Err(reason),
+            }
+        }
+        Incoming::Data(peer) => accept_data(shared, *peer),
+        _ => Err("the circuit carries neither a session nor a data stream".to_owned()),
+    }
+}
+
 async fn handshake(shared: &Shared, mut stream: TcpStream, address: SocketAddr) -> Result<Incoming, String> {
     let error_text = |error: std::io::Error| error.to_string();
     let mut first_byte = [0];
@@ -218,6 +246,12 @@ async fn handshake(shared: &Shared, mut stream: TcpStream, address: SocketAddr) 
     }
     match first_byte[0] {
         TLS_HANDSHAKE => {}
+        LEG_MARKER => {
+            let mut preamble = [0; 1 + size_of::<Token>()];
+            stream.read_exact(&mut preamble).await.map_err(error_text)?;
+            let [_, token @ ..] = preamble;
+            return Ok(Incoming::Leg(stream, token));
+        }
         b'V' => {
             let mut preamble = Box::new([0; PREAMBLE_BYTES]);
             stream.read_exact(&mut preamble[..]).await.map_err(error_text)?;

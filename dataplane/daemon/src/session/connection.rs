@@ -9,13 +9,14 @@ use parking_lot::Mutex;
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader, ReadHalf, WriteHalf};
 use tokio::net::TcpStream;
 use tokio::sync::{Semaphore, mpsc, watch};
-use tokio::time::timeout;
+use tokio::time::{timeout, timeout_at};
 use tokio_rustls::TlsStream;
 use velo_fabric::packet::protocol::seal::PathSecret;
 use velo_object::NodeId;
 use velo_socket::Caller;
 
-use super::registry::{MAX_QUEUED_FRAMES, Session};
+use super::registry::{MAX_CIRCUIT_REQUESTS, MAX_QUEUED_FRAMES, Session};
+use super::routes::{MAX_GATEWAYS, MAX_ZONE_BYTES};
 use super::wire::{
     Frame, Hello, MAX_FRAME_BYTES, MAX_HELLO_BYTES, Refusal, VERSION, read_frame, write_frame,
 };
@@ -26,8 +27,8 @@ pub(super) const HELLO_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time that the node with the smaller id waits for its outgoing connection before it accepts an incoming
 /// one.
 const OWN_DIAL_GRACE: Duration = Duration::from_secs(2);
-/// A session on which nothing is sent for this long gets a ping.
-const PING_AFTER: Duration = Duration::from_secs(5);
+/// Interval between pings, which keep the session alive and measure its round trip.
+const PING_INTERVAL: Duration = Duration::from_secs(5);
 /// The session ends if nothing is received for this long.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(20);
 /// Timeout for writing one frame, and for reading the remainder of one.
@@ -45,6 +46,8 @@ pub(super) struct Authenticated {
     pub(super) address: SocketAddr,
     pub(super) node: NodeId,
     pub(super) expires: SystemTime,
+    /// The gateways of the connection, nearest first.
+    gateways: Vec<NodeId>,
 }
 
 impl Authenticated {
@@ -53,7 +56,14 @@ impl Authenticated {
         let certificates = stream.get_ref().1.peer_certificates();
         let info = certificates.and_then(|chain| certificate_info(chain.first()?));
         let info = info.ok_or("the peer has no ed25519 certificate")?;
-        Ok(Self { stream, address, node: info.node, expires: info.expires })
+        Ok(Self { stream, address, node: info.node, expires: info.expires, gateways: Vec::new() })
+    }
+
+    /// Marks the connection as a circuit. The socket's address is a gateway's, so the member's own replaces it.
+    pub(super) fn through(self, shared: &Shared, gateways: Vec<NodeId>) -> Self {
+        let advertised =
+            shared.members.lock().get(&self.node).and_then(|member| member.addresses.first().copied());
+        Self { address: advertised.unwrap_or(self.address), gateways, ..self }
     }
 }
 
@@ -222,8 +232,12 @@ fn register(
         dialled,
         boot_id: hello.boot,
         stream_addresses: stream_addresses(peer.address, dialled, &hello.listen),
-        plain: hello.trusted && shared.options.trusted,
-        supports_coding: peer.stream.get_ref().1.alpn_protocol() == Some(CODING_SESSION_ALPN),
+        plain: hello.trusted && shared.options.trusted && peer.gateways.is_empty(),
+        gateways: peer.gateways.clone(),
+        is_new: true.into(),
+        circuit_permits: Semaphore::new(MAX_CIRCUIT_REQUESTS),
+        health: Mutex::default(),
+        is_extended: peer.stream.get_ref().1.alpn_protocol() == Some(CODING_SESSION_ALPN),
         established_at: Instant::now(),
         expires: peer.expires,
         queue,
@@ -248,8 +262,14 @@ fn register(
         Err(refusal) => return Err(Box::new((refusal, peer))),
     };
     if let Some(old) = replaced {
-        old.close("another connection replaced it".to_owned());
+        let reason = "another connection replaced it".to_owned();
+        old.close(reason.clone());
+        if old.is_relayed() {
+            // Its data streams must leave the gateways too.
+            shared.emit_event(SessionEvent::Down { node: peer.node, reason });
+        }
     }
+    shared.set_routes(peer.node, &[]);
     let keying = PathKeying { secret: PathSecret(exported.path_secret), trusted: session.plain };
     shared.emit_event(SessionEvent::Up {
         node: peer.node,
@@ -304,6 +324,7 @@ impl PendingSession {
             session.calls.lock().clear();
             let _order = shared.registry.event_order.lock();
             if shared.registry.remove(&session) {
+                shared.set_routes(session.node, &[]);
                 tracing::info!(peer = %session.node.short(), %reason, "session ended");
                 shared.emit_event(SessionEvent::Down { node: session.node, reason });
             }
@@ -335,11 +356,14 @@ async fn transmit(
         Ok(ping) => ping,
         Err(error) => return error.to_string(),
     };
+    let mut ping_at = Instant::now() + PING_INTERVAL;
     loop {
-        let bytes = match timeout(PING_AFTER, queue.recv()).await {
+        let bytes = match timeout_at(ping_at.into(), queue.recv()).await {
             Ok(Some(bytes)) => bytes,
             Ok(None) => return "velod is stopping".to_owned(),
             Err(_) => {
+                ping_at = Instant::now() + PING_INTERVAL;
+                session.health.lock().pinged_at.get_or_insert_with(Instant::now);
                 session.queued_bytes.fetch_add(ping.len(), Ordering::Relaxed);
                 ping.clone()
             }
@@ -403,8 +427,34 @@ async fn receive(shared: &Arc<Shared>, session: &Arc<Session>, reader: ReadHalf<
                 Ok(())
             }
             Frame::Ping => session.send(&Frame::Pong),
-            Frame::Pong => Ok(()),
-            Frame::Hello(_) | Frame::Refuse(_) => Err("the peer violated the protocol".to_owned()),
+            Frame::Pong => {
+                let mut health = session.health.lock();
+                health.rtt_us = health.pinged_at.take().map(|at| at.elapsed().as_micros() as u64);
+                Ok(())
+            }
+            Frame::Routes(routes) if session.carries_circuits() => {
+                shared.set_routes(session.node, &routes);
+                Ok(())
+            }
+            Frame::Circuit { seq, request }
+                if session.carries_circuits()
+                    && request.trail.len() + request.route.len() <= MAX_GATEWAYS =>
+            {
+                shared.circuits.requests.try_send((session.clone(), seq, request)).or_else(|_| {
+                    session.send(&Frame::Reply { seq, reply: Err("a gateway is busy".to_owned()) })
+                })
+            }
+            Frame::Reserve { seq, zone, duration_us } if zone.len() <= MAX_ZONE_BYTES => {
+                let delay =
+                    shared.zone_limiter.reserve(Instant::now(), &zone, Duration::from_micros(duration_us));
+                session
+                    .send(&Frame::Reply { seq, reply: Ok((delay.as_micros() as u64).to_le_bytes().into()) })
+            }
+            Frame::Hello(_)
+            | Frame::Refuse(_)
+            | Frame::Routes(_)
+            | Frame::Circuit { .. }
+            | Frame::Reserve { .. } => Err("the peer violated the protocol".to_owned()),
         };
         if let Err(reason) = result {
             return reason;

@@ -9,7 +9,8 @@ use rustls::Connection;
 use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
-use tokio::time::timeout;
+use tokio::task::JoinSet;
+use tokio::time::{sleep, timeout};
 use tokio_rustls::{TlsConnector, TlsStream};
 use velo_fabric::tcp::TlsKeys;
 use velo_fabric::tcp::plain::Preamble;
@@ -20,13 +21,21 @@ use super::connection::{self, Authenticated, EstablishError};
 use super::registry::Session;
 use super::tcp::{Attempts, HANDSHAKE_TIMEOUT, MAX_ADDRESSES, connect_tcp};
 use super::wire::{Frame, MAX_FRAME_BYTES};
-use super::{DataStream, MAX_DIALS, SessionEvent, Shared, anonymous};
+use super::{DataStream, MAX_DIALS, SessionEvent, Shared, anonymous, circuit};
 use crate::identity::server_name;
 
 /// Time for the peer's connection to become the session, after both sides dialled simultaneously.
 const DUPLICATE_GRACE: Duration = Duration::from_secs(6);
 /// Connect timeout of a data stream to a peer that can open it from its side.
 const REVERSE_AFTER: Duration = Duration::from_millis(750);
+/// Head start of each chain of gateways over the next one.
+const ROUTE_DELAY: Duration = Duration::from_millis(750);
+/// Timeout for a circuit within the zone. It is short because the member is probably down.
+const LOCAL_CIRCUIT_TIMEOUT: Duration = Duration::from_secs(1);
+/// Wait for a session with the node at which a route leaves this zone.
+const EXIT_TIMEOUT: Duration = Duration::from_secs(2);
+/// Initial and maximum interval between direct dials to a member with a relayed session.
+const DIRECT_RETRY: [Duration; 2] = [Duration::from_secs(2), Duration::from_secs(300)];
 
 /// The results of earlier dials to one member.
 #[derive(Debug, Default)]
@@ -63,13 +72,13 @@ pub(super) fn connect(shared: &Arc<Shared>, node: NodeId) {
     }
     let shared = shared.clone();
     shared.runtime.clone().spawn(async move {
-        let dialled = dial_member(&shared, node).await;
+        let dialled = dial_any_way(&shared, node).await;
         shared.dialling.lock().remove(&node);
         drop(dial_guard);
         let reason = match dialled {
             Ok(()) => return,
             Err(EstablishError::Duplicate) => {
-                if wait_for_incoming(&shared, node).await {
+                if wait_for_incoming(&shared, node, false).await {
                     return;
                 }
                 "the peer refused this connection as a duplicate, but did not connect itself".to_owned()
@@ -85,16 +94,100 @@ pub(super) fn connect(shared: &Arc<Shared>, node: NodeId) {
 }
 
 /// Waits briefly for a session that the peer establishes.
-async fn wait_for_incoming(shared: &Shared, node: NodeId) -> bool {
+async fn wait_for_incoming(shared: &Shared, node: NodeId, needs_direct: bool) -> bool {
     let session_established = async {
-        while shared.registry.get(&node).is_none() {
+        while shared.registry.get(&node).is_none_or(|session| needs_direct && session.is_relayed()) {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     };
     timeout(DUPLICATE_GRACE, session_established).await.is_ok()
 }
 
-async fn dial_member(shared: &Arc<Shared>, node: NodeId) -> Result<(), EstablishError> {
+/// Dials directly and through gateways, starting with the more promising.
+async fn dial_any_way(shared: &Arc<Shared>, node: NodeId) -> Result<(), EstablishError> {
+    let zone = shared.zone_of(&node).filter(|_| node != shared.node() && !shared.revoked.contains(&node));
+    let Some(zone) = zone else { return dial_member(shared, node, false).await };
+    let was_direct = shared.dial_history.lock().get(&node).is_some_and(|history| history.working.is_some());
+    let gateways_first = !was_direct && shared.circuits.relayed_zones.lock().contains(&zone);
+    if gateways_first && let Some(result) = dial_relayed(shared, node, &zone).await {
+        return result;
+    }
+    let direct = dial_member(shared, node, false).await;
+    if gateways_first || !matches!(direct, Err(EstablishError::Failed(_))) {
+        return direct;
+    }
+    dial_relayed(shared, node, &zone).await.unwrap_or(direct)
+}
+
+/// Dials through gateways. Returns `None` if that fails: the error of the direct dial is more useful.
+async fn dial_relayed(shared: &Arc<Shared>, node: NodeId, zone: &str) -> Option<Result<(), EstablishError>> {
+    let limit = if zone == shared.options.zone { LOCAL_CIRCUIT_TIMEOUT } else { HANDSHAKE_TIMEOUT };
+    let (stream, gateways) = timeout(limit, open_circuit(shared, node, zone)).await.ok()??;
+    if shared.registry.get(&node).is_some() {
+        return Some(Ok(()));
+    }
+    let peer = authenticate(shared, node, stream.peer_addr().ok()?, stream).await.ok()?;
+    let result = connection::establish_outgoing(shared, peer.through(shared, gateways)).await;
+    Some(result).filter(|result| !matches!(result, Err(EstablishError::Failed(_))))
+}
+
+/// Makes staggered attempts over several chains of gateways. Returns the first circuit and its chain.
+async fn open_circuit(shared: &Arc<Shared>, node: NodeId, zone: &str) -> Option<(TcpStream, Vec<NodeId>)> {
+    let salt = getrandom::u64().unwrap_or_default();
+    let mut chains = shared.circuits.routes.lock().candidates(&node, zone, salt).into_iter();
+    let mut attempts = JoinSet::new();
+    loop {
+        if let Some(gateways) = chains.next() {
+            let shared = shared.clone();
+            attempts.spawn(async move {
+                dial_exit(&shared, &gateways).await;
+                let (stream, _) = circuit::extend(&shared, &[], &[&gateways[..], &[node]].concat()).await?;
+                Ok::<_, String>((stream, gateways))
+            });
+        }
+        tokio::select! {
+            attempt = attempts.join_next() => match attempt?.ok()? {
+                Ok(circuit) => return Some(circuit),
+                Err(reason) => tracing::debug!(peer = %node.short(), reason, "no circuit"),
+            },
+            () = sleep(ROUTE_DELAY), if chains.len() > 0 => {}
+        }
+    }
+}
+
+/// Dials the last node of a route that is in this zone, unless a session leads at least as far.
+pub(super) async fn dial_exit(shared: &Arc<Shared>, route: &[NodeId]) {
+    if let Some(exit) = route.iter().rposition(|node| shared.is_in_zone(node))
+        && circuit::next_hop(shared, &route[exit..]).is_none()
+    {
+        connect(shared, route[exit]);
+        let _ = timeout(EXIT_TIMEOUT, shared.wait_for_dial(route[exit])).await;
+    }
+}
+
+/// Dials the peer of a relayed session directly until that session ends. Both ends do so, because a firewall
+/// may admit only one of them.
+pub(super) async fn replace_with_direct(shared: Arc<Shared>, session: Arc<Session>) {
+    let mut delay = DIRECT_RETRY[0];
+    loop {
+        let failed = matches!(dial_member(&shared, session.node, true).await, Err(EstablishError::Failed(_)));
+        if let Some(zone) = shared.zone_of(&session.node).filter(|zone| *zone != shared.options.zone) {
+            let mut relayed_zones = shared.circuits.relayed_zones.lock();
+            if failed {
+                relayed_zones.insert(zone);
+            } else {
+                relayed_zones.remove(&zone);
+            }
+        }
+        if timeout(delay, session.closed()).await.is_ok() {
+            return;
+        }
+        delay = DIRECT_RETRY[1].min(delay * 2);
+    }
+}
+
+/// Dials a member's own addresses. With `needs_direct`, a relayed session does not end the attempt.
+async fn dial_member(shared: &Arc<Shared>, node: NodeId, needs_direct: bool) -> Result<(), EstablishError> {
     if node == shared.node() {
         return Err(EstablishError::Failed("a node cannot connect to itself".to_owned()));
     }
@@ -111,7 +204,7 @@ async fn dial_member(shared: &Arc<Shared>, node: NodeId) -> Result<(), Establish
         let attempt = tokio::select! {
             biased;
             // A peer behind NAT may connect in the meantime.
-            true = wait_for_incoming(shared, node) => return Ok(()),
+            true = wait_for_incoming(shared, node, needs_direct) => return Ok(()),
             attempt = attempts.next() => attempt,
         };
         let Some((address, connected)) = attempt else { break };
@@ -136,12 +229,20 @@ async fn establish(
     address: SocketAddr,
     stream: TcpStream,
 ) -> Result<(), EstablishError> {
+    connection::establish_outgoing(shared, authenticate(shared, node, address, stream).await?).await
+}
+
+async fn authenticate(
+    shared: &Shared,
+    node: NodeId,
+    address: SocketAddr,
+    stream: TcpStream,
+) -> Result<Authenticated, EstablishError> {
     let connector = TlsConnector::from(shared.identity().session_client());
     let stream = timeout(HANDSHAKE_TIMEOUT, connector.connect(server_name(&node), stream))
         .await
         .map_err(|_| EstablishError::Failed("the handshake timed out".to_owned()))??;
-    let peer = Authenticated::new(TlsStream::Client(stream), address).map_err(EstablishError::Failed)?;
-    connection::establish_outgoing(shared, peer).await
+    Authenticated::new(TlsStream::Client(stream), address).map_err(EstablishError::Failed)
 }
 
 /// Calls the control service of a node.
@@ -195,7 +296,7 @@ async fn call_anonymously(
 }
 
 /// Returns the session with a node, dialling if there is none.
-async fn get_or_dial_session(shared: &Arc<Shared>, node: NodeId) -> Result<Arc<Session>, String> {
+pub(super) async fn get_or_dial_session(shared: &Arc<Shared>, node: NodeId) -> Result<Arc<Session>, String> {
     if let Some(session) = shared.registry.get(&node) {
         return Ok(session);
     }
@@ -249,7 +350,9 @@ impl Shared {
         self.runtime.spawn(async move {
             let _permit = permit;
             let peer = session.node.short();
-            let opened = if may_reverse && !session.dialled {
+            let opened = if session.is_relayed() {
+                open_relayed_stream(&shared, &session).await
+            } else if may_reverse && !session.dialled {
                 open_stream_to_dialler(&shared, &session).await
             } else {
                 open_stream(&shared, &session).await
@@ -260,6 +363,8 @@ impl Shared {
                         tracing::debug!(%peer, reason, "dropping a data stream");
                     }
                 }
+                // The next dial finds other gateways, long before this session would time out.
+                Err(reason) if session.is_relayed() => session.close(reason),
                 Err(reason) => {
                     tracing::debug!(%peer, %reason, "cannot open a data stream");
                     if may_reverse && let Err(reason) = session.send(&Frame::OpenStreams(1)) {
@@ -295,6 +400,11 @@ async fn open_stream_to_dialler(shared: &Shared, session: &Session) -> Result<Da
     }
     let tcp =
         timeout(REVERSE_AFTER, connect_tcp(address)).await.map_err(|_| "the peer does not answer")??;
+    start_stream(shared, session, tcp).await
+}
+
+async fn open_relayed_stream(shared: &Shared, session: &Session) -> Result<DataStream, String> {
+    let (tcp, _) = circuit::extend(shared, &[], &[&session.gateways[..], &[session.node]].concat()).await?;
     start_stream(shared, session, tcp).await
 }
 

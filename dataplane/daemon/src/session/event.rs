@@ -50,6 +50,13 @@ pub enum SessionEvent {
         /// The stream.
         stream: DataStream,
     },
+    /// Requested credit is available.
+    Credit {
+        /// The limited zone.
+        zone: String,
+        /// Further bytes that may be read from it.
+        bytes: u64,
+    },
 }
 
 /// Key material for packet paths, known only to the two ends of a session.

@@ -4,18 +4,25 @@
 //! stream. ALPN distinguishes sessions, data streams and join requests. Sessions run on their own small
 //! runtime and report [`SessionEvent`]s.
 //!
+//! Members that cannot connect to each other have their session and its data streams relayed by gateways:
+//! `routes` finds these, `circuit` connects through them, and `gateway` forwards the bytes.
+//!
 //! **Architecture invariant:** a peer receives nothing but the handshake until its certificate is verified.
 //! The response to a join request is the only exception.
 
 mod accept;
 mod anonymous;
+mod circuit;
 mod connection;
 mod dial;
 mod event;
+mod gateway;
 pub mod paths;
 mod registry;
+mod routes;
 mod tcp;
 mod wire;
+mod zone_limit;
 
 use std::collections::HashMap;
 use std::fmt;
@@ -29,7 +36,7 @@ use arc_swap::ArcSwap;
 use parking_lot::{Mutex, RwLock};
 use tokio::runtime::{Handle, Runtime};
 use tokio::sync::{oneshot, watch};
-use velo_config::Paths;
+use velo_config::{Paths, ZoneLimits};
 use velo_object::NodeId;
 use velo_socket::{Caller, Error, ErrorCode, Member};
 
@@ -57,6 +64,10 @@ pub struct SessionOptions {
     pub max_sessions: usize,
     /// The zone of this node.
     pub zone: String,
+    /// Whether this node is a gateway for others.
+    pub relay: bool,
+    /// The limits for the traffic from other zones.
+    pub zone_limits: ZoneLimits,
 }
 
 impl SessionOptions {
@@ -69,6 +80,8 @@ impl SessionOptions {
             trusted: config.net.trusted,
             max_sessions: config.net.max_sessions as usize,
             zone: config.node.zone.clone(),
+            relay: config.net.relay,
+            zone_limits: config.net.limits.zones.clone(),
         }
     }
 }
@@ -110,6 +123,12 @@ pub struct SessionInfo {
     pub uptime: Duration,
     /// Whether data streams are unencrypted.
     pub plain: bool,
+    /// Whether the session crosses gateways.
+    pub relayed: bool,
+    /// The round trip of the last ping.
+    pub rtt_us: Option<u64>,
+    /// Retransmissions per million segments that this node has forwarded to the peer as a gateway.
+    pub relay_loss_ppm: Option<u64>,
 }
 
 /// Counters of the sessions.
@@ -125,6 +144,10 @@ pub struct SessionCounters {
     pub established: AtomicU64,
     /// Join requests rejected by the rate limit.
     pub joins_limited: AtomicU64,
+    /// Circuits that this node is forwarding now.
+    pub circuits: AtomicU64,
+    /// Bytes forwarded for other nodes.
+    pub relayed_bytes: AtomicU64,
 }
 
 struct Shared {
@@ -134,6 +157,8 @@ struct Shared {
     boot_id: u64,
     listening: Vec<SocketAddr>,
     registry: Registry,
+    circuits: circuit::Circuits,
+    zone_limiter: zone_limit::ZoneLimiter,
     members: Mutex<HashMap<NodeId, Member>>,
     /// Dials in progress. A channel closes when its dial ends.
     dialling: Mutex<HashMap<NodeId, watch::Receiver<()>>>,
@@ -152,6 +177,25 @@ impl Shared {
 
     fn node(&self) -> NodeId {
         self.identity.load().node()
+    }
+
+    fn zone_of(&self, node: &NodeId) -> Option<String> {
+        self.members.lock().get(node).map(|member| member.zone.clone())
+    }
+
+    fn is_in_zone(&self, node: &NodeId) -> bool {
+        self.members.lock().get(node).is_some_and(|member| member.zone == self.options.zone)
+    }
+
+    /// Replaces the routes of a neighbour, and wakes the gateway task.
+    fn set_routes(&self, neighbour: NodeId, routes: &[routes::Route]) {
+        let mut table = self.circuits.routes.lock();
+        if routes.is_empty() {
+            table.remove(&neighbour);
+        } else {
+            table.update(neighbour, routes);
+        }
+        self.circuits.changed.notify_one();
     }
 
     fn emit_event(&self, event: SessionEvent) {
@@ -241,7 +285,10 @@ impl Sessions {
         let mut boot = [0; 8];
         getrandom::fill(&mut boot)
             .map_err(|error| SessionError::Runtime(std::io::Error::other(error.to_string())))?;
+        let (circuits, circuit_requests) = circuit::Circuits::new(identity.node(), options.zone.clone());
         let shared = Arc::new(Shared {
+            circuits,
+            zone_limiter: zone_limit::ZoneLimiter::default(),
             options,
             identity: ArcSwap::from_pointee(identity),
             revoked,
@@ -258,6 +305,7 @@ impl Sessions {
             runtime: runtime.handle().clone(),
         });
         accept::start(&shared, listeners);
+        gateway::start(&shared, circuit_requests);
         Ok(Self { shared, runtime: Arc::new(Mutex::new(Some(runtime))) })
     }
 
@@ -302,7 +350,40 @@ impl Sessions {
 
     /// Returns whether the session with a node has negotiated coded reads.
     pub(crate) fn supports_coding(&self, node: &NodeId) -> bool {
-        self.shared.registry.get(node).is_some_and(|session| session.supports_coding)
+        self.shared.registry.get(node).is_some_and(|session| session.is_extended)
+    }
+
+    /// Returns whether the session with a node crosses gateways.
+    pub(crate) fn is_relayed(&self, node: &NodeId) -> bool {
+        self.shared.registry.get(node).is_some_and(|session| session.is_relayed())
+    }
+
+    pub(crate) fn zone_of(&self, node: &NodeId) -> Option<String> {
+        self.shared.zone_of(node)
+    }
+
+    /// Returns the remote zones on the way to a node, ending with its own. Empty for a node in this zone.
+    pub(crate) fn zones_to(&self, node: &NodeId) -> Vec<String> {
+        if !self.is_in_other_zone(node) {
+            return Vec::new();
+        }
+        let session = self.shared.registry.get(node);
+        let nodes = session.iter().flat_map(|session| &session.gateways).chain([node]);
+        let mut zones: Vec<String> = nodes.filter_map(|node| self.zone_of(node)).collect();
+        zones.retain(|zone| *zone != self.shared.options.zone);
+        zones.dedup();
+        zones
+    }
+
+    /// Returns the limit for the traffic from a zone, in bytes per second.
+    pub(crate) fn zone_limit(&self, zone: &str) -> Option<u64> {
+        let options = &self.shared.options;
+        options.zone_limits.bytes_per_s(zone).filter(|_| zone != options.zone)
+    }
+
+    /// Requests credit for a limited zone. [`SessionEvent::Credit`] follows.
+    pub(crate) fn request_credit(&self, zone: String) {
+        self.shared.runtime.spawn(zone_limit::acquire_credit(self.shared.clone(), zone));
     }
 
     /// Replaces the set of revoked nodes. Their sessions end, and new ones are refused.
@@ -411,11 +492,17 @@ impl Sessions {
 
     /// The sessions that are up.
     pub fn status(&self) -> Vec<SessionInfo> {
-        let info = |session: Arc<registry::Session>| SessionInfo {
-            node: session.node,
-            address: session.address,
-            uptime: session.established_at.elapsed(),
-            plain: session.plain,
+        let info = |session: Arc<registry::Session>| {
+            let registry::Health { rtt_us, relay_loss_ppm, .. } = *session.health.lock();
+            SessionInfo {
+                node: session.node,
+                address: session.address,
+                uptime: session.established_at.elapsed(),
+                plain: session.plain,
+                relayed: session.is_relayed(),
+                rtt_us,
+                relay_loss_ppm,
+            }
         };
         self.shared.registry.all().into_iter().map(info).collect()
     }

@@ -3,11 +3,11 @@
 use std::collections::{BTreeMap, HashMap};
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
-use std::time::{Instant, SystemTime};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::time::{Duration, Instant, SystemTime};
 
 use parking_lot::Mutex;
-use tokio::sync::{mpsc, oneshot, watch};
+use tokio::sync::{Semaphore, mpsc, oneshot, watch};
 use velo_fabric::tcp::plain::StreamReplayWindow;
 use velo_object::NodeId;
 
@@ -19,6 +19,20 @@ pub(super) const MAX_QUEUED_FRAMES: usize = 4096;
 const MAX_QUEUED_BYTES: usize = 32 << 20;
 /// Maximum number of outstanding calls to one peer.
 const MAX_OUTGOING_CALLS: usize = 256;
+/// Maximum number of these calls that request a circuit.
+pub(super) const MAX_CIRCUIT_REQUESTS: usize = MAX_OUTGOING_CALLS / 2;
+/// Age of a relayed session after which a second one means that the peer has lost it.
+const SIMULTANEOUS_DIALS: Duration = Duration::from_secs(5);
+
+/// Measurements of the network to a peer.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct Health {
+    /// The time of the unanswered ping.
+    pub(super) pinged_at: Option<Instant>,
+    pub(super) rtt_us: Option<u64>,
+    /// Retransmissions per million segments that this node has forwarded to the peer.
+    pub(super) relay_loss_ppm: Option<u64>,
+}
 
 /// A session that is up.
 #[derive(Debug)]
@@ -38,8 +52,14 @@ pub(super) struct Session {
     pub(super) stream_addresses: Vec<SocketAddr>,
     /// Whether both sides declare their network trusted.
     pub(super) plain: bool,
-    /// Whether the peer serves coded reads.
-    pub(super) supports_coding: bool,
+    /// Whether the peer supports coded reads, circuits and zone limits.
+    pub(super) is_extended: bool,
+    /// The gateways to the peer, nearest first. Empty for a direct session.
+    pub(super) gateways: Vec<NodeId>,
+    /// Set until the gateway task has seen the session.
+    pub(super) is_new: AtomicBool,
+    pub(super) circuit_permits: Semaphore,
+    pub(super) health: Mutex<Health>,
     pub(super) established_at: Instant,
     /// Expiry time of the peer's certificate.
     pub(super) expires: SystemTime,
@@ -53,6 +73,26 @@ pub(super) struct Session {
 }
 
 impl Session {
+    pub(super) fn is_relayed(&self) -> bool {
+        !self.gateways.is_empty()
+    }
+
+    pub(super) fn carries_circuits(&self) -> bool {
+        self.is_extended && !self.is_relayed()
+    }
+
+    /// Waits until the session ends.
+    pub(super) async fn closed(&self) {
+        let _ = self.closing.subscribe().wait_for(Option::is_some).await;
+    }
+
+    /// Sends a frame with a new sequence number, and waits for its reply.
+    pub(super) async fn request(&self, frame: impl FnOnce(u64) -> Frame) -> CallReply {
+        let (seq, reply) = self.register_call()?;
+        self.send(&frame(seq))?;
+        reply.await.map_err(|_| "the session ended before the response")?
+    }
+
     /// Queues a frame. Closes the session if the queue is full.
     pub(super) fn send(&self, frame: &Frame) -> Result<(), String> {
         let bytes = frame.encode().map_err(|error| error.to_string())?;
@@ -116,7 +156,8 @@ impl Registry {
     /// Adds a session and returns the one that it replaces.
     ///
     /// Of two connections to the same process, the one dialled by the smaller node id wins. A newer
-    /// connection also wins if the same side dialled both, or if the peer has restarted.
+    /// connection also wins if the same side dialled both, or if the peer has restarted. A direct connection
+    /// wins over a relayed one.
     pub(super) fn admit(
         &self,
         local_node: NodeId,
@@ -130,7 +171,13 @@ impl Registry {
             Some(old) => {
                 let dialled_by_smaller = session.dialled == (local_node < session.node);
                 let same_dialler = old.dialled == session.dialled;
-                if old.boot_id == session.boot_id && !same_dialler && !dialled_by_smaller {
+                let wins = match (old.is_relayed(), session.is_relayed()) {
+                    (true, false) => true,
+                    (false, true) => false,
+                    (true, true) if old.established_at.elapsed() > SIMULTANEOUS_DIALS => true,
+                    _ => same_dialler || dialled_by_smaller,
+                };
+                if old.boot_id == session.boot_id && !wins {
                     return Err(Refusal::Duplicate);
                 }
             }

@@ -13,6 +13,7 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use velo_object::NodeId;
 
 use super::PeerMessage;
+use super::routes::Route;
 
 /// Version of the session protocol.
 pub(super) const VERSION: u32 = 4;
@@ -36,6 +37,19 @@ pub(super) struct Hello {
     pub(super) listen: Vec<SocketAddr>,
     /// Whether the sender declares its network trusted. Data streams are unencrypted only if both sides do.
     pub(super) trusted: bool,
+}
+
+/// The random number that ties a new connection to a [`CircuitRequest`].
+pub(super) type Token = [u8; 16];
+
+/// A request to accept a circuit, or to extend it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct CircuitRequest {
+    pub(super) token: Token,
+    /// The nodes before the sender, starting with the origin.
+    pub(super) trail: Vec<NodeId>,
+    /// The nodes after the receiver, ending with the target.
+    pub(super) route: Vec<NodeId>,
 }
 
 /// The reason for refusing a session.
@@ -69,6 +83,19 @@ pub(super) enum Frame {
     OpenStreams(u8),
     Ping,
     Pong,
+    /// Replaces the sender's routes. This frame and the following ones need the extended ALPN.
+    Routes(Vec<Route>),
+    /// Requests a circuit. An empty reply accepts it.
+    Circuit {
+        seq: u64,
+        request: CircuitRequest,
+    },
+    /// Reserves time on the link from a zone. The reply is the delay in microseconds, as a little-endian u64.
+    Reserve {
+        seq: u64,
+        zone: String,
+        duration_us: u64,
+    },
 }
 
 impl Frame {
@@ -286,6 +313,20 @@ mod tests {
             assert_eq!(encoded, golden, "encoding differs from version 4: {frame:?}");
         }
         assert_eq!(encoded, golden, "a frame was added: add its line to the file");
+    }
+
+    #[test]
+    fn extended_frames_keep_their_bytes() {
+        let node = NodeId::from_bytes([7; 32]);
+        let request = CircuitRequest { token: [9; 16], trail: Vec::new(), route: vec![node] };
+        let routes = vec![Route { zone: "a".to_owned(), nodes: vec![node] }];
+        for (frame, bytes) in [
+            (Frame::Routes(routes), [&[8, 1, 1, b'a', 1][..], &[7; 32]].concat()),
+            (Frame::Circuit { seq: 2, request }, [&[9, 2][..], &[9; 16], &[0, 1], &[7; 32]].concat()),
+            (Frame::Reserve { seq: 2, zone: "a".to_owned(), duration_us: 300 }, vec![10, 2, 1, b'a', 172, 2]),
+        ] {
+            assert_eq!(frame.encode().expect("encode")[4..], bytes);
+        }
     }
 
     #[test]

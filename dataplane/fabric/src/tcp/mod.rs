@@ -204,6 +204,11 @@ impl Tcp {
         Ok(())
     }
 
+    /// Returns [`retransmitted_ppm`](crate::retransmitted_ppm) for a path.
+    pub fn retransmitted_ppm(&self, path: PathId) -> Option<u64> {
+        crate::retransmitted_ppm(&self.paths.get(&path)?.stream)
+    }
+
     /// Returns the number of paths.
     pub fn paths(&self) -> usize {
         self.paths.len()

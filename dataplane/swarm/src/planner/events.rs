@@ -198,6 +198,7 @@ impl Planner {
             }
             return Arrival::Discard;
         };
+        self.credit.refund(self.sources.route(request.source), request.bytes.saturating_sub(bytes.into()));
         // Use the requested length, because `bytes` may be a compressed one.
         self.throughput.record_bytes(request.bytes);
         if self.blobs.is_seed(request.slot, request.source) {

@@ -5,6 +5,8 @@
 
 mod events;
 mod recovery;
+#[cfg(test)]
+mod tests;
 mod timers;
 
 use std::collections::VecDeque;
@@ -17,6 +19,7 @@ use crate::action::{
 };
 use crate::blob::{BlobSlot, HaveMap, Holder, Phase};
 use crate::blob_table::BlobTable;
+use crate::credit::Credit;
 use crate::neighbours::Gateways;
 use crate::picker::{Pick, Picker};
 use crate::rate_limit::RateLimiter;
@@ -41,6 +44,7 @@ pub struct Planner {
     /// The few blobs of which only urgent pieces are read.
     urgent_only: Vec<BlobId>,
     limiter: RateLimiter,
+    credit: Credit,
     throughput: Throughput,
     /// Actions caused by events and timers. [`Self::poll`] returns them before any new read.
     actions: VecDeque<Action>,
@@ -67,6 +71,7 @@ impl Planner {
             urgent: UrgentPieces::default(),
             urgent_only: Vec::new(),
             limiter: RateLimiter::new(limits.rates),
+            credit: Credit::default(),
             throughput: Throughput::default(),
             actions: VecDeque::new(),
             next_tick_us: 0,
@@ -163,6 +168,40 @@ impl Planner {
         }
         self.sources.insert(Source::new(now, node, info));
         true
+    }
+
+    /// Sets the remote zones that a source's pieces cross, nearest first and ending with its own. Each adds
+    /// to its distance.
+    pub fn set_route(&mut self, node: &NodeId, route: Vec<String>) {
+        if let Some(source) = self.sources.slot_of(node).and_then(|slot| self.sources.get_mut(slot)) {
+            if !route.is_empty() {
+                source.info.distance = u8::try_from(route.len() + 1).unwrap_or(u8::MAX);
+            }
+            source.route = route;
+        }
+    }
+
+    /// Makes reads from or through a zone depend on [`Self::handle_credit`].
+    pub fn limit_zone(&mut self, zone: &str) {
+        self.credit.limit(zone);
+    }
+
+    /// Returns the zones that have run out of credit. Each needs one call of [`Self::handle_credit`].
+    pub fn take_credit_requests(&mut self) -> Vec<String> {
+        std::mem::take(&mut self.credit.requests)
+    }
+
+    /// Allows further bytes from a limited zone.
+    pub fn handle_credit(&mut self, now: u64, zone: &str, bytes: u64) {
+        self.credit.grant(zone, bytes);
+        for slot in self.sources.slots() {
+            if let Some(source) = self.sources.get_mut(slot).filter(|source| source.awaits_credit) {
+                source.awaits_credit = false;
+                // The wait is no reason to take over the pieces of other pullers.
+                source.idle_since_us = source.idle_since_us.max(now);
+                self.sources.reschedule(now, slot);
+            }
+        }
     }
 
     /// Cancels a source's reads whose data has not arrived. They are planned again.
@@ -278,7 +317,10 @@ impl Planner {
         }
         loop {
             let source = self.sources.pick(now)?;
-            if let Some((slot, pick)) = self.pick_for(now, source) {
+            if !self.credit.allows(self.sources.route(source)) {
+                self.credit.request(self.sources.route(source));
+                self.sources.get_mut(source)?.awaits_credit = true;
+            } else if let Some((slot, pick)) = self.pick_for(now, source) {
                 return self.start_request(now, slot, source, pick);
             }
             // Any blobs left in its ready set are rate limited. The next tick reschedules the source.
@@ -329,6 +371,7 @@ impl Planner {
         blob.in_flight += 1;
         blob.reserve_piece(index);
         self.limiter.spend(blob.sort_key, bytes);
+        self.credit.spend(self.sources.route(source), bytes);
         if kind != RequestKind::Hole {
             self.sources.start_read(now, source, bytes);
         }
@@ -348,6 +391,7 @@ impl Planner {
             blob.in_flight -= 1;
             if !delivered && !request.arrived {
                 self.limiter.refund(blob.sort_key, request.bytes);
+                self.credit.refund(self.sources.route(request.source), request.bytes);
             }
         }
         if request.awaits_data() {

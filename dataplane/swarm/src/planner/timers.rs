@@ -3,7 +3,7 @@
 use super::Planner;
 use crate::action::Failure;
 use crate::blob::{Blob, Holder, Phase};
-use crate::picker::Pick;
+use crate::picker::{Pick, is_behind_holder};
 use crate::requests::{Request, RequestKind};
 use crate::source::{Source, SourceSlot};
 
@@ -106,6 +106,7 @@ impl Planner {
                 holder.is_complete()
                     && !holder.is_puller
                     && self.sources.get(holder.source).is_some_and(|source| source.is_idle_for(now, delay_us))
+                    && !is_behind_holder(now, blob, holder.source, &self.sources)
             };
             if blob.holders.iter().any(is_idle_seed) {
                 blob.takeover_rank += 1;
@@ -157,7 +158,12 @@ impl Planner {
             };
             let allowed =
                 self.limiter.allows(blob.sort_key) && (!gateways_only || self.picker.is_gateway(blob));
-            if quota > 0 && allowed && is_seed && needs_read {
+            if quota > 0
+                && allowed
+                && is_seed
+                && needs_read
+                && !is_behind_holder(now, blob, source, &self.sources)
+            {
                 blob.fallback_quota = blob.unrequested.count().clamp(1, quota.into()) as u32;
                 quota -= blob.fallback_quota;
                 granted.push((slot, position));
@@ -215,6 +221,7 @@ impl Planner {
         let is_fast_enough = |source: &&Source| {
             source.is_responsive(now)
                 && source.has_capacity(&self.sources.window)
+                && self.credit.allows(&source.route)
                 && LATE_FACTOR * source.latency_us < waited_us
         };
         blob.holders

@@ -63,6 +63,8 @@ impl Peer {
             advertise: Vec::new(),
             trusted,
             max_sessions: 16,
+            relay: true,
+            zone_limits: Default::default(),
             zone: "default".to_owned(),
         };
         let (sender, events) = channel();

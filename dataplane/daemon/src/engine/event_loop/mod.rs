@@ -134,6 +134,7 @@ impl Engine {
         while let Some(action) = self.swarm.planner.poll(now) {
             self.execute(now, action);
         }
+        self.swarm.request_credit();
         self.post_queued_reads(now);
 
         if now >= self.timers.next_announcement {
@@ -183,6 +184,7 @@ impl Engine {
                 let unposted = self.transport.handle_session_down(node);
                 self.swarm.handle_session_down(now, node, &reason, unposted);
             }
+            SessionEvent::Credit { zone, bytes } => self.swarm.planner.handle_credit(now, &zone, bytes),
             SessionEvent::VersionMismatch { message } => self.shared.metrics.note(message),
             SessionEvent::Message { node, message } => self.handle_message(now, node, message),
             SessionEvent::Stream { node, stream } => self.transport.add_stream(now, node, stream),

@@ -114,6 +114,13 @@ impl Swarm {
         self.deferred.release(now, &self.peers, &mut self.planner);
     }
 
+    /// Requests the credit that the planner is waiting for.
+    pub(super) fn request_credit(&mut self) {
+        for zone in self.planner.take_credit_requests() {
+            self.sessions.request_credit(zone);
+        }
+    }
+
     /// Ends a read without data, so that the planner retries it.
     pub(super) fn fail_read(&mut self, now: u64, tag: Tag, failure: Failure) {
         let planner_tag = self.reads.planner_tag(tag);
@@ -174,6 +181,11 @@ impl Swarm {
         if !peer.is_source {
             let info = SourceInfo { distance: self.sessions.distance(&node) };
             peer.is_source = self.planner.add_source(now, node, info);
+            let route = self.sessions.zones_to(&node);
+            for zone in route.iter().filter(|zone| self.sessions.is_limited(zone)) {
+                self.planner.limit_zone(zone);
+            }
+            self.planner.set_route(&node, route);
         }
         let has_pieces = !have.have.is_empty();
         self.deferred.push(now, node, blob, have);

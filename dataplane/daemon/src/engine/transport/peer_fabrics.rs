@@ -24,6 +24,8 @@ pub(super) struct SessionParams {
     pub(super) keying: PathKeying,
     /// Whether this node dialled.
     pub(super) dialled: bool,
+    /// Whether the session crosses gateways, which forward only TCP.
+    pub(super) relayed: bool,
     /// The peer's address.
     pub(super) address: IpAddr,
     /// Serial number of the last packet path allocated before this session.

@@ -53,6 +53,8 @@ impl Velod {
             advertise: Vec::new(),
             trusted: false,
             max_sessions: 16,
+            relay: true,
+            zone_limits: Default::default(),
             zone: "test".to_owned(),
         };
         let sessions = Sessions::start(options, move |event| events.session_event(event)).expect("sessions");

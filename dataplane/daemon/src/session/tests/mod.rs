@@ -2,6 +2,7 @@
 
 pub(crate) mod authority;
 mod cluster;
+mod gateways;
 mod hostile;
 mod joining;
 mod unauthenticated;
@@ -38,6 +39,8 @@ pub(crate) fn options(dir: &TempDir) -> SessionOptions {
         advertise: Vec::new(),
         trusted: false,
         max_sessions: 16,
+        relay: true,
+        zone_limits: Default::default(),
         zone: "default".to_owned(),
     }
 }

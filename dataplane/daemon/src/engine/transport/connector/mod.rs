@@ -102,6 +102,7 @@ impl Connector {
             number: self.session_number,
             keying,
             dialled: !incoming,
+            relayed: self.sessions.is_relayed(&link.node),
             address: address.ip().to_canonical(),
             first_serial: self.path_serial,
         });

@@ -30,7 +30,8 @@ impl Connector {
     /// Offers the fabrics that rank above the link's current one, unless a negotiation is in progress.
     pub(super) fn start_offer(&mut self, now: u64, link: &mut Link) {
         let negotiating = link.fabrics.offer.is_some() || link.fabrics.pair_step.is_some();
-        if link.is_up() && !negotiating && !self.prepare_pairs(now, link) {
+        let is_direct = link.fabrics.session.as_ref().is_some_and(|session| !session.relayed);
+        if is_direct && !negotiating && !self.prepare_pairs(now, link) {
             self.send_offer(now, link, Vec::new());
         }
     }

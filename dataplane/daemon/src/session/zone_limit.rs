@@ -1,0 +1,121 @@
+//! Enforces `net.limits.zones` for a zone as a whole, by virtual scheduling (GCRA).
+//!
+//! A node reads from a limited zone only with credit. It reserves the link time for each credit at its zone's
+//! *coordinator*, which replies when that time starts. So the nodes that read share the full rate, however
+//! many they are. The coordinator is the responsive member with the smallest id. Its only state is the end of
+//! the last reservation, so the next one takes over without a handover.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+use tokio::time::{sleep, timeout};
+use velo_object::{NodeId, PIECE_BYTES};
+
+use super::wire::Frame;
+use super::{SessionEvent, Shared, dial};
+
+/// Number of credits per second at high rates. A credit is at least one piece.
+const CREDITS_PER_S: u64 = 100;
+/// Unused link time that later reservations may use. It covers the round trips to the coordinator.
+const BURST: Duration = Duration::from_millis(100);
+/// Bounds on the values from other nodes. One piece takes 8.4 s at the lowest rate.
+const MAX_RESERVATION: Duration = Duration::from_secs(10);
+const MAX_DELAY: Duration = Duration::from_secs(600);
+const MAX_ZONES: usize = 1024;
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
+/// Interval between checks whether a skipped member has returned.
+const RECHECK_INTERVAL: Duration = Duration::from_secs(2);
+
+/// The coordinator's schedule, and this node's view of the candidates.
+#[derive(Debug, Default)]
+pub(super) struct ZoneLimiter {
+    /// The end of the last reservation for each remote zone.
+    reserved_until: Mutex<HashMap<String, Instant>>,
+    /// Members that did not respond, and the time of their last check.
+    skipped: Mutex<HashMap<NodeId, Instant>>,
+}
+
+impl ZoneLimiter {
+    /// Reserves link time. Returns the delay until it starts.
+    pub(super) fn reserve(&self, now: Instant, zone: &str, duration: Duration) -> Duration {
+        let earliest = now.checked_sub(BURST).unwrap_or(now);
+        let mut schedule = self.reserved_until.lock();
+        if schedule.len() >= MAX_ZONES {
+            schedule.clear();
+        }
+        let until = schedule.entry(zone.to_owned()).or_insert(earliest);
+        let start = (*until).clamp(earliest, now + MAX_DELAY);
+        *until = start + duration.min(MAX_RESERVATION);
+        start.saturating_duration_since(now)
+    }
+}
+
+/// Waits for the next credit for a limited zone, and reports it to the engine.
+pub(super) async fn acquire_credit(shared: Arc<Shared>, zone: String) {
+    let Some(bytes_per_s) = shared.options.zone_limits.bytes_per_s(&zone) else { return };
+    let bytes = PIECE_BYTES.max(bytes_per_s / CREDITS_PER_S);
+    let duration = Duration::from_secs_f64(bytes as f64 / bytes_per_s as f64);
+    let delay = loop {
+        let Some(node) = coordinator(&shared, &zone) else {
+            break shared.zone_limiter.reserve(Instant::now(), &zone, duration);
+        };
+        match reserve_at(&shared, node, &zone, duration).await {
+            Some(delay) => break delay,
+            None => shared.zone_limiter.skipped.lock().insert(node, Instant::now()),
+        };
+    };
+    sleep(delay).await;
+    shared.emit_event(SessionEvent::Credit { zone, bytes });
+}
+
+/// Returns the coordinator, unless it is this node. Checks skipped members in the background.
+fn coordinator(shared: &Arc<Shared>, zone: &str) -> Option<NodeId> {
+    let (members, mut skipped) = (shared.members.lock(), shared.zone_limiter.skipped.lock());
+    skipped.retain(|node, _| members.contains_key(node));
+    for (&node, checked_at) in skipped.iter_mut().filter(|(_, at)| at.elapsed() >= RECHECK_INTERVAL) {
+        *checked_at = Instant::now();
+        let (shared, zone) = (shared.clone(), zone.to_owned());
+        tokio::spawn(async move {
+            if reserve_at(&shared, node, &zone, Duration::ZERO).await.is_some() {
+                shared.zone_limiter.skipped.lock().remove(&node);
+            }
+        });
+    }
+    let in_zone = members.values().filter(|member| member.zone == shared.options.zone);
+    let first = in_zone.map(|member| member.node).filter(|node| !skipped.contains_key(node)).min();
+    first.filter(|node| *node < shared.node())
+}
+
+async fn reserve_at(shared: &Arc<Shared>, node: NodeId, zone: &str, duration: Duration) -> Option<Duration> {
+    let request = async {
+        let session =
+            dial::get_or_dial_session(shared, node).await.ok().filter(|session| session.is_extended)?;
+        let duration_us = duration.as_micros() as u64;
+        let reply = session.request(|seq| Frame::Reserve { seq, zone: zone.to_owned(), duration_us }).await;
+        Some(Duration::from_micros(u64::from_le_bytes(reply.ok()?.try_into().ok()?)).min(MAX_DELAY))
+    };
+    timeout(RESPONSE_TIMEOUT, request).await.ok()?
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn any_number_of_nodes_gets_the_full_rate_and_no_more() {
+        let (slot, round_trip) = (Duration::from_millis(10), Duration::from_millis(3));
+        for nodes in [1, 3, 200] {
+            let (limiter, start) = (ZoneLimiter::default(), Instant::now());
+            let (mut next_request, mut granted_at) = (vec![start; nodes], start);
+            for _ in 0..1000 {
+                let now = next_request.iter_mut().min().expect("a node");
+                granted_at = *now + limiter.reserve(*now, "eu", slot);
+                *now = granted_at + round_trip;
+            }
+            assert_eq!(granted_at - start, 999 * slot - BURST, "{nodes} nodes");
+            assert_eq!(limiter.reserve(start, "us", slot), Duration::ZERO);
+        }
+    }
+}
