@@ -50,6 +50,8 @@ pub(crate) struct Holder {
     /// Whether the blob is in the source's ready set.
     pub(crate) ready: bool,
     pub(crate) failures: u8,
+    /// Number of times that its reads were cancelled as too slow.
+    pub(crate) timeouts: u8,
     pub(crate) not_before_us: u64,
     pub(crate) outboard_not_before_us: u64,
 }
@@ -66,6 +68,7 @@ impl Holder {
             early_pieces: Vec::new(),
             ready: false,
             failures: 0,
+            timeouts: 0,
             not_before_us: 0,
             outboard_not_before_us: 0,
         }
@@ -251,6 +254,19 @@ impl Blob {
     pub(crate) fn holder_mut(&mut self, source: SourceSlot) -> Option<&mut Holder> {
         let position = self.holder_position(source).ok()?;
         Some(&mut self.holders[position])
+    }
+
+    /// Returns the fewest timeouts among `source` and the holders that could take over its read of `index`.
+    pub(crate) fn min_timeouts(&self, source: SourceSlot, index: u64) -> u8 {
+        let could_serve = |holder: &&Holder| match self.phase {
+            _ if holder.source == source => true,
+            Phase::Open | Phase::Done => holder.has(index),
+            Phase::NeedsOutboard => !matches!(holder.map, HaveMap::Empty),
+            Phase::Unsized | Phase::Provisional(_) => {
+                holder.size.is_some_and(|size| holder.has(Pieces::new(size).last()))
+            }
+        };
+        self.holders.iter().filter(could_serve).map(|holder| holder.timeouts).min().unwrap_or(0)
     }
 
     /// Applies a holder's early announcements once the blob's size is known.

@@ -235,6 +235,46 @@ fn checking_an_outboard_has_no_timeout() {
     assert!(matches!(actions[..], [Action::ReadPiece { index: 4, .. }]), "{actions:?}");
 }
 
+/// Fetches a blob from seeds that need these times for a piece. Returns the number of cancelled reads.
+fn fetch_slowly(known: Known, piece_seconds: &[u64]) -> usize {
+    let mut planner = planner();
+    let id = want(&mut planner, "a", known, 0);
+    for number in 1..=piece_seconds.len() as u8 {
+        planner.handle_have(0, &node(number), &id, all_of(3 * PIECE_BYTES));
+    }
+    let (mut reads, mut cancelled) = (Vec::<(Tag, u64, u64)>::new(), 0);
+    for second in 0..1000 {
+        let now = second * 1_000_000;
+        for (tag, index, _) in reads.extract_if(.., |read| read.2 <= second) {
+            if planner.handle_piece_read(now, tag, PIECE_BYTES as u32) == Arrival::Check {
+                planner.handle_verified(now, &id, index);
+            }
+        }
+        while let Some(action) = planner.poll(now) {
+            match action {
+                Action::ReadOutboard { tag, .. } => planner.handle_outboard(now, tag),
+                Action::ReadPiece { tag, node: seed, index, .. } => {
+                    reads.push((tag, index, second + piece_seconds[usize::from(seed == node(2))]));
+                }
+                Action::Cancel { .. } => cancelled += 1,
+                Action::BlobReady { .. } => return cancelled,
+                _ => {}
+            }
+        }
+    }
+    panic!("{known:?}, {piece_seconds:?}: unfinished after {cancelled} cancelled reads");
+}
+
+#[test]
+fn a_slow_link_completes_a_blob() {
+    for known in [Known::Nothing, Known::Outboard(3 * PIECE_BYTES)] {
+        assert_eq!(fetch_slowly(known, &[8]), 0, "no other holder could be faster");
+        for piece_seconds in [&[30][..], &[30, 30], &[30, 9999]] {
+            assert!(fetch_slowly(known, piece_seconds) > 0);
+        }
+    }
+}
+
 #[test]
 fn an_outboard_is_refetched_if_its_sender_leaves_during_the_check() {
     let mut planner = planner();

@@ -1,8 +1,10 @@
 //! Periodic work: detects stalls and inactive pullers, keeps seeds busy, and runs the end game.
 
+use std::collections::BTreeSet;
+
 use super::Planner;
 use crate::action::Failure;
-use crate::blob::{Blob, Holder, Phase};
+use crate::blob::{BlobSlot, Holder, Phase};
 use crate::picker::{Pick, is_behind_holder};
 use crate::requests::{Request, RequestKind};
 use crate::source::{Source, SourceSlot};
@@ -10,6 +12,8 @@ use crate::source::{Source, SourceSlot};
 const TICK_US: u64 = 25_000;
 /// Timeout for an outboard, or for the last piece that proves it, plus one microsecond per byte.
 const OUTBOARD_TIMEOUT_US: u64 = 2_000_000;
+/// Timeouts double at most this often, which is enough for a piece at 200 kbit/s.
+const MAX_TIMEOUT_DOUBLINGS: u8 = 4;
 /// Minimum idle time of a seed before this node takes over other pullers' pieces.
 const MIN_TAKEOVER_US: u64 = 100_000;
 /// Maximum fallback quota granted at once for one seed.
@@ -44,10 +48,14 @@ impl Planner {
 
     fn detect_stalls(&mut self, now: u64) {
         for slot in self.sources.slots() {
-            let Some(source) = self.sources.get_mut(slot) else { continue };
-            let timeout_us = self.limits.stall_us.max(4 * source.latency_us);
-            if source.reads_in_flight > 0 && now.saturating_sub(source.last_delivery_us) > timeout_us {
-                source.back_off(now);
+            if self.is_stalled(now, slot) {
+                let blobs: BTreeSet<_> = self.reads_of(slot).map(|request| request.slot).collect();
+                for blob in blobs {
+                    self.count_timeout(blob, slot);
+                }
+                if let Some(source) = self.sources.get_mut(slot) {
+                    source.back_off(now);
+                }
                 self.counters.stalls += 1;
                 self.picker.invalidate_assignments();
                 self.retry_reads_of(now, slot, true);
@@ -56,17 +64,49 @@ impl Planner {
         }
     }
 
+    fn is_stalled(&self, now: u64, slot: SourceSlot) -> bool {
+        let Some(source) = self.sources.get(slot) else { return false };
+        let waited_us = now.saturating_sub(source.last_delivery_us);
+        source.reads_in_flight > 0
+            && waited_us > 4 * source.latency_us
+            && waited_us > self.limits.stall_us
+            && self.reads_of(slot).all(|request| self.is_overdue(request, waited_us, self.limits.stall_us))
+    }
+
+    fn reads_of(&self, source: SourceSlot) -> impl Iterator<Item = &Request> {
+        self.requests.iter().filter(move |request| request.source == source && request.awaits_data())
+    }
+
+    /// Gives other holders their turn if the one read that a blob waits for is late.
     fn expire_outboard_reads(&mut self, now: u64) {
         let expired = self.requests.tags_where(|request| {
-            let is_proof = self.blobs.get(request.slot).is_some_and(Blob::is_provisional);
+            let Some(blob) = self.blobs.get(request.slot) else { return false };
+            let waited_us = now.saturating_sub(request.started_us);
             request.awaits_data()
-                && (request.kind == RequestKind::Outboard || is_proof)
-                && now > request.started_us + OUTBOARD_TIMEOUT_US + request.bytes
+                && (request.kind == RequestKind::Outboard || blob.is_provisional())
+                && blob.holders.iter().any(|holder| holder.source != request.source)
+                && self.is_overdue(request, waited_us, OUTBOARD_TIMEOUT_US + request.bytes)
         });
         for tag in expired {
             if let Some(request) = self.cancel(now, tag) {
+                self.count_timeout(request.slot, request.source);
                 self.retry(now, &request, Failure::Stalled);
             }
+        }
+    }
+
+    /// Applies a timeout that doubles whenever all holders have missed it. A cancelled read loses its data,
+    /// so with a fixed timeout a slow link would never complete one.
+    fn is_overdue(&self, request: &Request, waited_us: u64, timeout_us: u64) -> bool {
+        waited_us > timeout_us
+            && self.blobs.get(request.slot).is_none_or(|blob| {
+                waited_us > (timeout_us << blob.min_timeouts(request.source, request.index))
+            })
+    }
+
+    fn count_timeout(&mut self, slot: BlobSlot, source: SourceSlot) {
+        if let Some(holder) = self.blobs.get_mut(slot).and_then(|blob| blob.holder_mut(source)) {
+            holder.timeouts = (holder.timeouts + 1).min(MAX_TIMEOUT_DOUBLINGS);
         }
     }
 
