@@ -1,5 +1,6 @@
 //! Two nodes in network namespaces, connected by a veth pair: AF_XDP, and networks that block or limit UDP.
 
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::process::Command;
 
 use velo_tests::content::{random_file, same_file};
@@ -106,7 +107,7 @@ fn tcp_takes_over_if_udp_only_trickles() {
     let cluster = Cluster::at_ends(&link, &Settings { fabric: Some("udp"), ..Settings::default() });
     let (id, node, dest) = (put(&cluster, 8 << 20), &cluster.nodes[1], cluster.path("dest"));
     // The first transfer may end over TCP before UDP is validated.
-    wait_until("UDP gives way", || {
+    let gives_way = || {
         let mut get =
             node.command(&["get", "--no-keep", &id, velo_tests::text(&dest)]).spawn().expect("velo starts");
         wait_until("the transfer ends", || get.try_wait().expect("a child process").is_some());
@@ -114,8 +115,9 @@ fn tcp_takes_over_if_udp_only_trickles() {
         assert!(same_file(&cluster.path("source"), &dest));
         std::fs::remove_file(&dest).expect("the file exists");
         node.counter("fabric_fallbacks_total") > 0
-    });
-    println!("{}", node.log_tail());
+    };
+    let outcome = catch_unwind(AssertUnwindSafe(|| wait_until("UDP gives way", gives_way)));
+    assert!(outcome.is_ok(), "receiver:\n{}\nsender:\n{}", node.log_tail(), cluster.nodes[0].log_tail());
 }
 
 #[test]
