@@ -91,10 +91,14 @@ impl AddressResolver {
     }
 
     async fn join_targets(&self) -> Vec<SocketAddr> {
-        match self.paths.read_join_addresses().first() {
-            Some(name) => [self.cached_lookup(name).await, self.seed.clone()].concat(),
-            None => self.seed.clone(),
-        }
+        let mut targets = match self.paths.read_join_addresses().first() {
+            Some(name) => self.cached_lookup(name).await,
+            None => Vec::new(),
+        };
+        // Only the seed shows that the cluster is on loopback. The name may be this host's own, or a tunnel.
+        targets.retain(|target| !target.ip().is_loopback());
+        targets.extend(&self.seed);
+        targets
     }
 
     /// Resolves a name. The last result stays valid while the name server fails.
@@ -181,6 +185,16 @@ mod tests {
     fn a_member_of_a_cluster_on_loopback_advertises_only_loopback() {
         let host = HostAddresses::read(&list("127.0.0.1:9"));
         assert_eq!(expand(&list("0.0.0.0:1"), &host), list("127.0.0.1:1"));
+    }
+
+    #[tokio::test]
+    async fn a_join_address_on_loopback_does_not_hide_the_first_node() {
+        let (dir, mut config) = (tempfile::tempdir().expect("a directory"), Config::default());
+        config.node.data_dir = dir.path().to_owned();
+        std::fs::create_dir(config.paths().identity_dir()).expect("created");
+        std::fs::write(config.paths().join_addresses(), "127.0.1.1:7440\n").expect("written");
+        let resolver = AddressResolver::new(&config, list("[::]:5")[0], &[]);
+        assert!(resolver.join_targets().await.is_empty());
     }
 
     #[test]
