@@ -74,6 +74,7 @@ fn a_token_of_another_cluster_is_an_error() {
         let message = String::from_utf8_lossy(&output.stderr);
         assert!(output.status.code() == Some(1) && message.contains("from another cluster"), "{message}");
     }
+    other.ok(&["cluster", "join", "placeholder", "--token", "placeholder"]);
     // Follow the remedy of the message.
     other.stop();
     for folder in ["data/identity", "data/authority"] {

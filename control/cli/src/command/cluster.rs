@@ -152,11 +152,14 @@ pub fn join(node: &Node, address: &str, token: &str) -> anyhow::Result<String> {
         if let Ok(token) = &token {
             velod::check_same_cluster(&paths, token)?;
         }
-        // A full disk must not keep a member from starting.
-        if let Err(error) = velod::remember_join_address(&paths, &parse_address()?) {
-            node.output.warn(format!("cannot store the address: {error}"));
-        }
         let dir = node.data_dir().display();
+        // Neither a placeholder nor a full disk may keep a member from starting.
+        let stored = parse_address()
+            .and_then(|address| velod::remember_join_address(&paths, &address).map_err(anyhow::Error::from));
+        if let Err(error) = stored {
+            node.output.warn(format!("cannot store the address: {error}"));
+            return Ok(format!("The node in {dir} is already in a cluster."));
+        }
         return Ok(format!(
             "The node in {dir} is already in a cluster. It looks for the other members at {address}."
         ));
