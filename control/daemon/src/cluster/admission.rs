@@ -149,7 +149,9 @@ impl Admission {
     /// names no member, since the caller is not authenticated.
     async fn forward(&self, request: &PeerRequest) -> Result<Vec<u8>, String> {
         let send = |node| self.cluster.peers.request(node, request, FORWARD_TIMEOUT);
-        let mut responses: FuturesUnordered<_> = self.authority_holders().into_iter().map(send).collect();
+        let mut holders = self.authority_holders();
+        holders.retain(|node| !self.cluster.predates_gateways(node));
+        let mut responses: FuturesUnordered<_> = holders.into_iter().map(send).collect();
         let mut refusal = "the cluster's authority is not on this node, and does not answer it: \
                            join at the node where the token was made"
             .to_owned();

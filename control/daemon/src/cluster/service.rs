@@ -288,6 +288,11 @@ impl Cluster {
         self.roster().get(node).is_none_or(|entry| entry.member.record.is_target())
     }
 
+    /// Returns whether a member is known to run a release that forwards neither joins nor listings.
+    pub(crate) fn predates_gateways(&self, node: &NodeId) -> bool {
+        self.roster().get(node).is_some_and(|entry| !entry.member.record.runs_at_least(0, 15))
+    }
+
     /// Returns a node's display name, or an empty string.
     pub(crate) fn name_of(&self, node: &NodeId) -> String {
         self.roster().get(node).map(|entry| entry.member.record.name.clone()).unwrap_or_default()

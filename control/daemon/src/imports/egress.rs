@@ -167,7 +167,9 @@ impl Egress {
             return None;
         }
         let key = BlobId::of(server.as_bytes());
-        let mut queue = VecDeque::from(rank_readers(key.as_bytes(), self.cluster.reachable_members()));
+        let mut members = self.cluster.reachable_members();
+        members.retain(|node| !self.cluster.predates_gateways(node));
+        let mut queue = VecDeque::from(rank_readers(key.as_bytes(), members));
         let mut untried: HashSet<NodeId> = queue.iter().copied().collect();
         let (mut running, mut batch) = (FuturesUnordered::new(), 1);
         let mut batches = tokio::time::interval(BATCH_INTERVAL);
