@@ -50,7 +50,7 @@ struct Renewal {
 const MAX_SEEDS: usize = 16;
 /// Timeout of a forwarded request. It allows for a dial through gateways.
 const FORWARD_TIMEOUT: Duration = Duration::from_secs(12);
-/// Number of members of its zone through which a node tries to renew an expired certificate.
+/// Number of members inside its zone, and outside, through which a node tries to renew an expired certificate.
 const MAX_FORWARDERS: usize = 3;
 
 fn parse_request(payload: &[u8]) -> Result<JoinRequest, String> {
@@ -317,15 +317,15 @@ impl Admission {
         let holders = self.authority_holders();
         let mut nodes = holders.clone();
         if !nodes.is_empty() && self.cluster.identity.load().expires_ms <= now_ms() {
-            // Gateways relay only for nodes with a session.
-            let mut neighbours = self.cluster.members();
-            neighbours.retain(|member| {
-                member.zone == self.cluster.profile.zone
-                    && member.node != self.node
-                    && !nodes.contains(&member.node)
-            });
-            neighbours.sort_by_cached_key(|_| getrandom::u32().unwrap_or_default());
-            nodes.extend(neighbours.iter().take(MAX_FORWARDERS).map(|member| member.node));
+            // Gateways relay only for nodes with a session. This node's whole zone may have expired with it.
+            let mut others = self.cluster.members();
+            others.retain(|member| member.node != self.node && !holders.contains(&member.node));
+            others.sort_by_cached_key(|_| getrandom::u32().unwrap_or_default());
+            let (near, far): (Vec<_>, Vec<_>) =
+                others.into_iter().partition(|member| member.zone == self.cluster.profile.zone);
+            for members in [near, far] {
+                nodes.extend(members.iter().take(MAX_FORWARDERS).map(|member| member.node));
+            }
         }
         let mut last_error = "no known member holds the cluster's authority".to_owned();
         let mut not_yet_valid = None;

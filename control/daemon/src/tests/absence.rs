@@ -160,6 +160,17 @@ async fn joins_are_not_forwarded_to_an_older_release() {
 }
 
 #[tokio::test]
+async fn an_expired_certificate_is_renewed_through_a_member_of_any_zone() {
+    let (mut nodes, _net) = cluster(3, None).await;
+    nodes[2].velod.state.lock().firewalled = vec![nodes[0].id()];
+    for zone in ["z", "branch"] {
+        nodes[2].setup.profile.zone = zone.to_owned();
+        expire_certificate(&mut nodes, 2).await;
+        nodes[2].services.admission.renew().await.expect("renewed");
+    }
+}
+
+#[tokio::test]
 async fn start_times_increase_even_if_the_clock_goes_back() {
     let (mut nodes, _net) = cluster(1, None).await;
     let future_ms = now_ms() + 3_600_000;

@@ -54,6 +54,8 @@ pub(crate) struct State {
     pub(crate) revoked: Vec<NodeId>,
     /// With an expired certificate, the node calls as an unauthenticated peer.
     pub(crate) expired: bool,
+    /// Members that this node cannot call.
+    pub(crate) firewalled: Vec<NodeId>,
     pub(crate) reloads: usize,
 }
 
@@ -111,6 +113,9 @@ impl Fake {
     async fn call(&self, node: NodeId, payload: Vec<u8>, timeout_ms: u64) -> Result<Response, VelodError> {
         let unreachable = || refused(ErrorCode::Unreachable, "not there");
         if self.net.cut.lock().contains(&node) || self.net.cut.lock().contains(&self.node) {
+            return Err(unreachable());
+        }
+        if self.state.lock().firewalled.contains(&node) {
             return Err(unreachable());
         }
         let serving = self.net.serving.lock().get(&node).cloned().ok_or_else(unreachable)?;
