@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
+use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 use velo_object::{NodeId, PIECE_BYTES};
 
@@ -27,17 +28,25 @@ const MAX_ZONES: usize = 1024;
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Interval between checks whether a skipped member has returned.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(2);
+/// The interval grows to this value for a member without a session.
+const MAX_RECHECK_INTERVAL: Duration = Duration::from_secs(60);
+/// Number of members that are checked at once in the search for the next coordinator.
+const SEARCH_BATCH: usize = 64;
 
 /// The coordinator's schedule, and this node's view of the candidates.
 #[derive(Debug, Default)]
 pub(super) struct ZoneLimiter {
     /// The end of the last reservation for each remote zone.
     reserved_until: Mutex<HashMap<String, Instant>>,
-    /// Members that did not respond, and the time of their last check.
-    skipped: Mutex<HashMap<NodeId, Instant>>,
+    /// Members that did not respond, and the times of their first and last checks.
+    skipped: Mutex<HashMap<NodeId, [Instant; 2]>>,
 }
 
 impl ZoneLimiter {
+    fn skip(&self, node: NodeId) {
+        self.skipped.lock().insert(node, [Instant::now(); 2]);
+    }
+
     /// Reserves link time. Returns the delay until it starts.
     pub(super) fn reserve(&self, now: Instant, zone: &str, duration: Duration) -> Duration {
         let earliest = now.checked_sub(BURST).unwrap_or(now);
@@ -57,35 +66,69 @@ pub(super) async fn acquire_credit(shared: Arc<Shared>, zone: String) {
     let Some(bytes_per_s) = shared.options.zone_limits.bytes_per_s(&zone) else { return };
     let bytes = PIECE_BYTES.max(bytes_per_s / CREDITS_PER_S);
     let duration = Duration::from_secs_f64(bytes as f64 / bytes_per_s as f64);
+    recheck_skipped(&shared, &zone);
     let delay = loop {
-        let Some(node) = coordinator(&shared, &zone) else {
+        let Some(node) = candidates(&shared).into_iter().min() else {
             break shared.zone_limiter.reserve(Instant::now(), &zone, duration);
         };
-        match reserve_at(&shared, node, &zone, duration).await {
-            Some(delay) => break delay,
-            None => shared.zone_limiter.skipped.lock().insert(node, Instant::now()),
-        };
+        if let Some(delay) = reserve_at(&shared, node, &zone, duration).await {
+            break delay;
+        }
+        shared.zone_limiter.skip(node);
+        skip_unresponsive(&shared, &zone).await;
     };
     sleep(delay).await;
     shared.emit_event(SessionEvent::Credit { zone, bytes });
 }
 
-/// Returns the coordinator, unless it is this node. Checks skipped members in the background.
-fn coordinator(shared: &Arc<Shared>, zone: &str) -> Option<NodeId> {
+/// Returns the members that precede this node as the coordinator.
+fn candidates(shared: &Shared) -> Vec<NodeId> {
+    let local_node = shared.node();
     let (members, mut skipped) = (shared.members.lock(), shared.zone_limiter.skipped.lock());
     skipped.retain(|node, _| members.contains_key(node));
-    for (&node, checked_at) in skipped.iter_mut().filter(|(_, at)| at.elapsed() >= RECHECK_INTERVAL) {
-        *checked_at = Instant::now();
-        let (shared, zone) = (shared.clone(), zone.to_owned());
-        tokio::spawn(async move {
-            if reserve_at(&shared, node, &zone, Duration::ZERO).await.is_some() {
-                shared.zone_limiter.skipped.lock().remove(&node);
-            }
-        });
-    }
     let in_zone = members.values().filter(|member| member.zone == shared.options.zone);
-    let first = in_zone.map(|member| member.node).filter(|node| !skipped.contains_key(node)).min();
-    first.filter(|node| *node < shared.node())
+    in_zone
+        .map(|member| member.node)
+        .filter(|node| *node < local_node && !skipped.contains_key(node))
+        .collect()
+}
+
+/// Skips the candidates before the first that responds. The member list may have hundreds of former nodes, so
+/// their timeouts must overlap.
+async fn skip_unresponsive(shared: &Arc<Shared>, zone: &str) {
+    let mut nodes = candidates(shared);
+    nodes.sort_unstable();
+    for batch in nodes.chunks(SEARCH_BATCH) {
+        let checks: Vec<_> = batch.iter().map(|&node| (node, spawn_check(shared, node, zone))).collect();
+        for (node, check) in checks {
+            if check.await.unwrap_or(false) {
+                return;
+            }
+            shared.zone_limiter.skip(node);
+        }
+    }
+}
+
+fn recheck_skipped(shared: &Arc<Shared>, zone: &str) {
+    for (&node, [first, last]) in shared.zone_limiter.skipped.lock().iter_mut() {
+        let (waited, backoff) = (last.elapsed(), MAX_RECHECK_INTERVAL.min(first.elapsed() / 4));
+        if waited >= RECHECK_INTERVAL && (waited >= backoff || shared.registry.get(&node).is_some()) {
+            *last = Instant::now();
+            spawn_check(shared, node, zone);
+        }
+    }
+}
+
+/// Checks in the background whether a member responds, and stops skipping it if so.
+fn spawn_check(shared: &Arc<Shared>, node: NodeId, zone: &str) -> JoinHandle<bool> {
+    let (shared, zone) = (shared.clone(), zone.to_owned());
+    tokio::spawn(async move {
+        let responds = reserve_at(&shared, node, &zone, Duration::ZERO).await.is_some();
+        if responds {
+            shared.zone_limiter.skipped.lock().remove(&node);
+        }
+        responds
+    })
 }
 
 async fn reserve_at(shared: &Arc<Shared>, node: NodeId, zone: &str, duration: Duration) -> Option<Duration> {

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use velo_object::NodeId;
 use velo_socket::{Caller, Member};
 
 use super::authority::{self, Authority};
@@ -101,4 +102,20 @@ fn credit_survives_the_coordinator() {
         nodes[1].wait(|event| matches!(event, SessionEvent::Credit { bytes: 1_250_000, .. }).then_some(()));
         nodes[0].sessions.stop();
     }
+}
+
+/// One after the other, their timeouts would exceed that of the test.
+#[test]
+fn former_members_do_not_hold_up_credit() {
+    let [node] = nodes(["a"], true);
+    let silent = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
+    let former = |number: u8| {
+        let mut id = [0; 32];
+        id[31] = number;
+        let addresses = vec![silent.local_addr().expect("bound")];
+        Member { node: NodeId::from_bytes(id), name: String::new(), addresses, zone: "a".to_owned() }
+    };
+    node.sessions.set_members((0..40).map(former).collect());
+    node.sessions.request_credit("b".to_owned());
+    node.wait(|event| matches!(event, SessionEvent::Credit { .. }).then_some(()));
 }
