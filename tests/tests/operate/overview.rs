@@ -67,7 +67,7 @@ fn any_node_shows_the_whole_cluster() {
     cluster.join(&settings("viewer", "fra", ""));
     cluster.join(&settings("resting", "ams", ""));
     // The rollout takes this node nine minutes, so it stays unfinished.
-    cluster.join(&settings("slow", "ams", "[net.limits]\ndownload = \"1Mbit/s\""));
+    cluster.join(&settings("slow", "ams", "[net.limits]\ndownload = \"1Mbit/s\"\nzones = [\"*=80Mbit/s\"]"));
     cluster.wait_for_members();
     let [trainer, viewer, resting, _] = &cluster.nodes[..] else { unreachable!() };
     let browser = Browser::open(viewer.json(&["dashboard"])["url"].as_str().expect("an address"));
@@ -90,6 +90,12 @@ fn any_node_shows_the_whole_cluster() {
     shows("#cluster-policies", "of 5 copies");
     wait_until("the matrix shows traffic from fra to ams", || {
         !browser.text("#zones tr:nth-child(3) td").starts_with('–')
+    });
+    shows("#zones tr:nth-child(3) td", "limit");
+    wait_until("only that direction has a limit", || {
+        let mut traffic = overview(viewer).traffic;
+        traffic.retain(|link| link.limit_bytes_per_s.is_some());
+        matches!(&traffic[..], [link] if link.from == "fra" && link.limit_bytes_per_s == Some(10_000_000))
     });
     wait_until("the terminal shows the same", || {
         let top = resting.ok(&["top", "--cluster"]);
