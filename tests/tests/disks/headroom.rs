@@ -1,7 +1,11 @@
 //! Cache leaves a share of the disk free for other programs (`store.min_free_percent`).
 
-use velo_tests::Settings;
+use std::fs;
+
+use velo_tests::content::random_file;
 use velo_tests::disk::Disk;
+use velo_tests::repository::git;
+use velo_tests::{Settings, text, wait_until};
 
 use crate::Pair;
 use crate::fixtures::Tree;
@@ -30,4 +34,29 @@ fn only_requested_content_takes_the_free_share() {
     socket.hold(Vec::new()).expect("a working set");
     let requested = [get(9, 80), get(10, 10), get(11, 10)];
     assert!(requested.iter().all(|tree| tree.is_on(node)) && free_percent(disk) < 60);
+}
+
+#[test]
+fn a_checkout_does_not_evict_its_own_files() {
+    let settings = Settings { extra: "[store]\nmin_free_percent = 90\n".to_owned(), ..Settings::default() };
+    let Some(Pair { cluster, .. }) = &Pair::start(256 << 20, &settings) else { return };
+    let [work, origin, copy] = ["work", "origin.git", "copy"].map(|name| cluster.path(name));
+    let files = ["a", "b", "c", "d", "e", "f"];
+    fs::create_dir(&work).expect("a directory");
+    for (seed, file) in (1..).zip(files) {
+        random_file(&work.join(file), seed, 4 << 20);
+    }
+    git(&work, &["init", "--quiet", "--initial-branch=main"]);
+    git(&work, &["-c", "core.compression=0", "add", "."]);
+    git(&work, &["-c", "user.name=a", "-c", "user.email=a@example.com", "commit", "-qm", "first"]);
+    git(&work, &["clone", "--quiet", "--bare", ".", text(&origin)]);
+    let node = &cluster.nodes[1];
+    node.ok(&["repo", "add", text(&origin), "--name", "app"]);
+    wait_until("the checkout succeeds", || {
+        node.run(&["get", "repo://app@main", text(&copy)]).status.success()
+    });
+    for file in files {
+        let [expected, actual] = [&work, &copy].map(|dir| fs::read(dir.join(file)).expect("a file"));
+        assert!(expected == actual, "{file} differs");
+    }
 }

@@ -26,7 +26,7 @@ use super::mirror::{Mirrors, Upstream};
 use crate::imports::TreeWriter;
 use crate::keyed_lock::KeyedLock;
 use crate::transfers::origin;
-use crate::velod::Velod;
+use crate::velod::{Hold, Velod};
 
 /// Number of repositories whose last checkout is remembered.
 const MAX_REMEMBERED: NonZeroUsize = NonZeroUsize::new(16).expect("not zero");
@@ -112,6 +112,7 @@ impl Checkouts {
                 return Ok(last.id);
             }
         }
+        let _working_set = Hold::working_set(&self.velod).await;
         let (mut writer, mut reader, mut open_pack) =
             (TreeWriter::new(&self.velod), BlobReader::new(git)?, None);
         let mut overflow = tempfile::tempfile_in(&self.temporary_dir)?;

@@ -14,6 +14,7 @@ use super::error::UploadError;
 use super::view::{Root, Source, content_of, key_of};
 use crate::endpoint::content::as_blob;
 use crate::imports::{TreeWriteError, TreeWriter};
+use crate::velod::Hold;
 
 /// Small files that are read concurrently.
 const CONCURRENT_READS: usize = 16;
@@ -43,6 +44,7 @@ pub(super) async fn build(
             record("").map_or(base.file(""), |record| record.object().map(|(_, content, _)| content));
         return Ok(single.map(|content| as_blob(content.blob)));
     }
+    let _working_set = Hold::working_set(&reader.bases.velod).await;
     let fetched = prefetch(reader, &entries).await?;
     let mut writer = TreeWriter::new(&reader.bases.velod);
     for batch in entries.chunks(CONCURRENT_READS) {
