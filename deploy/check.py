@@ -85,6 +85,8 @@ def main():
             print(f"lint: {message}")
     for where, manifest in manifests():
         what = f"{manifest['kind']} {manifest['metadata']['name']} ({where})"
+        if manifest["metadata"]["name"] == "velo-csi":
+            assert "--set=log.format=json" in manifest["spec"]["template"]["spec"]["containers"][0]["args"], what
         if manifest["kind"] == "ServiceMonitor":
             assert manifest["spec"]["endpoints"] and manifest["spec"]["selector"], what
             continue

@@ -62,6 +62,11 @@ spec:
             {{- end }}
             - --cgroup-root=/host/cgroup
             - --timeout={{ .Values.csi.timeout }}
+            {{- /* The driver gets only the known keys of [log] from `config`, so a wrong key cannot stop it. */}}
+            {{- $log := regexFind `(?m)^\s*\[log\].*(\n[ \t]*([^\[\s].*)?)*` .Values.config }}
+            {{- range regexFindAll `(?m)^\s*(level|format|collector)\s*=\s*["'][^"']*` $log -1 }}
+            - {{ regexReplaceAll `[\s"']` . "" | printf "--set=log.%s" | quote }}
+            {{- end }}
             {{- range $namespace, $patterns := .Values.csi.allow }}
             {{- /* An empty list needs a rule too, because no rules mean no limits. */}}
             {{- range $patterns | default (list "") }}
