@@ -58,5 +58,6 @@ mod tests {
         assert_eq!(limit_bytes(root.path(), "0::/pods/a/velo\n"), Some(500));
         assert_eq!(limit_bytes(root.path(), "5:cpu:/x\n4:memory:/host/path\n0::/\n"), Some(700));
         assert_eq!(limit_bytes(root.path(), "0::/other\n"), None);
+        assert_eq!(limit_bytes(&root.path().join("pods/a"), "0::/\n"), Some(500), "a cgroup namespace");
     }
 }

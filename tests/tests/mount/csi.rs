@@ -150,6 +150,14 @@ fn a_pod_mounts_content_through_the_driver() {
         return skip("velo csi: the kernel refuses to mount");
     }
     assert!(output.status.success(), "{message}\n{}", log.unwrap_or_default());
+    let parent = format!("\nPPid:\t{}\n", driver.0.id());
+    wait_until("the driver has reaped its mount processes", || {
+        let mut processes = fs::read_dir("/proc").expect("a directory").flatten();
+        !processes.any(|process| {
+            let status = fs::read_to_string(process.path().join("status")).unwrap_or_default();
+            status.contains(&parent) && status.contains("State:\tZ")
+        })
+    });
 
     kill_process(Pid::from_child(&driver.0), Signal::TERM).expect("it runs");
     assert!(driver.0.wait().expect("it ends").success());

@@ -114,3 +114,24 @@ fn move_to_cgroup(root: &Path, process: u32) -> io::Result<()> {
     }
     Ok(())
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn version_2_gets_one_cgroup_below_the_root() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let root = dir.path();
+        assert!(move_to_cgroup(root, 7).is_err(), "no hierarchy");
+        // Unlike in version 1, the root has no `cpuset.cpus`, and its subdirectories are no hierarchies.
+        for file in ["cgroup.procs", "kubepods.slice/cgroup.procs", "velo-mounts/cpuset.cpus"] {
+            let path = root.join(file);
+            fs::create_dir_all(path.parent().expect("a parent")).expect("a directory");
+            fs::write(path, "").expect("a file");
+        }
+        move_to_cgroup(root, 7).expect("moved");
+        assert_eq!(fs::read_to_string(root.join("velo-mounts/cgroup.procs")).expect("a file"), "7");
+        assert!(!root.join("kubepods.slice").join(CGROUP).exists());
+    }
+}
