@@ -10,7 +10,7 @@ use futures_util::StreamExt as _;
 use tokio::sync::Semaphore;
 use velo_proto::mirror::MirrorResponse;
 
-use super::{Checksum, DocumentRequest, MirroredFile};
+use super::{Checksum, DocumentMethod, DocumentRequest, MirroredFile};
 use crate::remote::mock::serve;
 use crate::tests::cluster;
 
@@ -117,4 +117,25 @@ async fn credentials_do_not_follow_a_redirect_or_its_challenge() {
         assert_eq!(result.expect_err("refused").status(), StatusCode::UNAUTHORIZED);
     }
     assert_eq!(requests.load(Ordering::Relaxed), 2);
+}
+
+#[tokio::test]
+async fn a_redirect_to_a_login_page_proves_no_access() {
+    let (nodes, _net) = cluster(1, None).await;
+    let server = serve(|request| match request.target.strip_prefix("/to") {
+        Some(target) => axum::response::Redirect::temporary(target).into_response(),
+        None if request.target == "/page" => axum::response::Html("text").into_response(),
+        None => vec![0u8].into_response(),
+    })
+    .await;
+    for step @ (method, path, expected) in [
+        (DocumentMethod::Head, "page", 401),
+        (DocumentMethod::FirstByte, "page", 401),
+        (DocumentMethod::Head, "storage", 200),
+        (DocumentMethod::Get, "page", 200),
+    ] {
+        let request = DocumentRequest { url: format!("{server}/to/{path}"), method, ..Default::default() };
+        let result = nodes[0].services.mirror.document(&request).await;
+        assert_eq!(result.map_or_else(|error| error.status().as_u16(), |_| 200), expected, "{step:?}");
+    }
 }

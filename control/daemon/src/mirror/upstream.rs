@@ -5,9 +5,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use reqwest::header::{
-    ACCEPT, ACCEPT_ENCODING, CONTENT_ENCODING, HeaderMap, IF_MODIFIED_SINCE, IF_NONE_MATCH, RANGE,
+    ACCEPT, ACCEPT_ENCODING, CONTENT_ENCODING, CONTENT_TYPE, HeaderMap, IF_MODIFIED_SINCE, IF_NONE_MATCH,
+    RANGE,
 };
-use reqwest::{Method, Response, StatusCode};
+use reqwest::{Method, Response, StatusCode, Url};
 use velo_object::BlobId;
 use velo_proto::mirror::{DocumentMethod, DocumentOutcome, DocumentRecord, DocumentRequest, Refusal};
 
@@ -90,6 +91,15 @@ fn request_head(request: &DocumentRequest, known: Option<&DocumentRecord>) -> (M
     (method, headers)
 }
 
+/// Detects a single sign-on proxy, which refuses a caller with a redirect to a page that has status 200.
+fn is_login_page(request: &DocumentRequest, response: &Response) -> bool {
+    let may_be_html = request.method == DocumentMethod::Get && request.checksum.is_none();
+    !may_be_html
+        && response.status().is_success()
+        && response.headers().get(CONTENT_TYPE).is_some_and(|kind| kind.as_bytes().starts_with(b"text/html"))
+        && Url::parse(&request.url).is_ok_and(|url| url != *response.url())
+}
+
 async fn decoded_body(url: &str, response: Response, max_bytes: usize) -> Result<Vec<u8>, RemoteError> {
     let is_gzip = response.headers().get(CONTENT_ENCODING).is_some_and(|coding| coding == "gzip");
     let body = read_body(url, response, max_bytes).await?;
@@ -148,6 +158,14 @@ impl Upstream {
             url: url.clone(),
             reason: format!("no data arrived for {} s", RESPONSE_TIMEOUT.as_secs()),
         })??;
+        if is_login_page(request, &response) {
+            return Ok(DocumentOutcome::Refused(Refusal {
+                url: redact_url(url),
+                status: StatusCode::UNAUTHORIZED.as_u16(),
+                headers: Vec::new(),
+                body: b"velo: upstream redirects to a web page: check your credentials\n".to_vec(),
+            }));
+        }
         let status = response.status();
         let is_unchanged =
             status == StatusCode::NOT_MODIFIED || status.is_success() && request.checksum.is_some();
