@@ -11,7 +11,7 @@ use velo_object::BlobId;
 
 use super::listing::{Artifact, Listings, Parser};
 use crate::endpoint::ApiError;
-use crate::mirror::{Document, DocumentRequest, Mirror, MirrorError, MirroredFile};
+use crate::mirror::{Document, DocumentMethod, DocumentRequest, Mirror, MirrorError, MirroredFile};
 
 /// A configured registry.
 pub(super) struct Upstream {
@@ -88,6 +88,16 @@ impl Request<'_> {
         }
     }
 
+    /// Checks that upstream gives a file to the caller. An index can be more public than its files.
+    async fn check_access(&self, url: &str) -> Result<(), MirrorError> {
+        let with = |method| DocumentRequest { url: url.to_owned(), method, ..self.document_request("", "") };
+        // The refusal of a HEAD has no body, and a redirect may be signed only for GET.
+        if self.mirror.document(&with(DocumentMethod::Head)).await.is_err() {
+            self.mirror.document(&with(DocumentMethod::FirstByte)).await?;
+        }
+        Ok(())
+    }
+
     /// Serves a listed file. The caller's credentials go only to the upstream's own origin, unless the
     /// registry has declared that its downloads need them.
     pub(super) async fn serve_file(
@@ -107,7 +117,13 @@ impl Request<'_> {
             let request = DocumentRequest { url, authorization, ..self.document_request("", "*/*") };
             return Ok(self.respond("application/octet-stream", self.mirror.document(&request).await?.body));
         };
-        let file = MirroredFile { url, checksum, size_bytes, authorization, scope: scope.into() };
+        // The stored copy may have been downloaded with the credentials of another caller.
+        if is_trusted {
+            self.check_access(&url).await?;
+        }
+        // Upstreams share no files, or a link in one index would bypass that check for another.
+        let scope = format!("{} {scope}", self.upstream.url);
+        let file = MirroredFile { url, checksum, size_bytes, authorization, scope };
         let mut response = self.mirror.serve_file(&file, self.method, self.headers).await?;
         if response.status().is_success() {
             // Without this, pip and uv do not reuse their own copies.

@@ -7,9 +7,45 @@ use serde_json::json;
 use super::simple::Page;
 use super::*;
 use crate::mirror::Checksum;
+use crate::remote::mock;
 
 fn page_url() -> Url {
     "https://index.example/simple/a/".parse().expect("a URL")
+}
+
+#[tokio::test]
+async fn a_listed_file_needs_its_own_permission() {
+    use axum::http::header::AUTHORIZATION;
+
+    let (nodes, _net) = crate::tests::cluster(1, None).await;
+    let server = mock::serve(|request| {
+        let mut response = mock::file(&request, b"wheel", &[]);
+        if request.header(AUTHORIZATION) != "alice" {
+            *response.status_mut() = StatusCode::FORBIDDEN;
+        }
+        response
+    })
+    .await;
+    let upstream =
+        Upstream { ecosystem: Ecosystem::Pypi, name: "pypi".to_owned(), url: server.parse().expect("a URL") };
+    for (caller, expected) in [(Some("alice"), 200), (Some("bob"), 403), (None, 403)] {
+        let mut headers = HeaderMap::new();
+        if let Some(caller) = caller {
+            headers.insert(AUTHORIZATION, caller.parse().expect("a valid header value"));
+        }
+        let request = Request {
+            mirror: &nodes[0].services.mirror,
+            listings: &Listings::default(),
+            upstream: &upstream,
+            revalidate_s: 60,
+            method: &Method::GET,
+            headers: &headers,
+        };
+        let (url, checksum) = (format!("{server}/a-1.whl"), Some(Checksum::of(b"wheel")));
+        let result = request.serve_file(listing::Artifact { url, checksum, size_bytes: None }, false).await;
+        let status = result.map_or_else(|error| error.status(), |response| response.status());
+        assert_eq!(status.as_u16(), expected, "{caller:?}");
+    }
 }
 
 #[test]
