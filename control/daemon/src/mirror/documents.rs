@@ -26,6 +26,8 @@ use crate::remote::{redact_url, server};
 const STALE_AFTER: Duration = Duration::from_secs(5);
 /// The same for a server that was already silent.
 const STALE_AGAIN_AFTER: Duration = Duration::from_secs(1);
+/// Time for which a server counts as silent after it has missed [`STALE_AFTER`].
+const SILENT_PERIOD: Duration = Duration::from_secs(30);
 /// Number of nodes that are tried before this node sends the request itself.
 const MAX_READERS: usize = 2;
 /// Time after which a failed request is not repeated on another node.
@@ -72,7 +74,7 @@ impl Mirror {
             return Ok(document);
         }
         let host = server(&request.url);
-        let was_silent = self.silent_servers.lock().get(&host).is_some();
+        let was_silent = self.silent_servers.lock().get(&host).is_some_and(|until| Instant::now() < *until);
         let after_timeout = async {
             tokio::time::sleep(if was_silent { STALE_AGAIN_AFTER } else { STALE_AFTER }).await;
             self.last_known(request).await
@@ -80,7 +82,10 @@ impl Mirror {
         let outcome = tokio::select! {
             outcome = self.revalidate(request) => outcome,
             Some(document) = after_timeout => {
-                self.silent_servers.lock().insert(host, ());
+                // A healthy server can miss the short timeout every time, so that must not extend the period.
+                if !was_silent {
+                    self.silent_servers.lock().insert(host, Instant::now() + SILENT_PERIOD);
+                }
                 return Ok(document);
             }
         };

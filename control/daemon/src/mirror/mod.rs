@@ -25,6 +25,7 @@ use std::time::Duration;
 
 use axum::http::StatusCode;
 use parking_lot::Mutex;
+use tokio::time::Instant;
 use velo_proto::mirror::{MirrorRequest, MirrorResponse};
 
 pub(crate) use documents::Document;
@@ -55,8 +56,8 @@ pub(crate) struct Mirror {
     content: Arc<ContentReader>,
     grants: Grants,
     revalidator: Arc<Revalidator>,
-    /// The servers that did not respond in time to their last request.
-    silent_servers: Mutex<BoundedCache<String, (), 256>>,
+    /// The servers that did not respond in time, and the time until which they get a shorter timeout.
+    silent_servers: Mutex<BoundedCache<String, Instant, 256>>,
 }
 
 impl Mirror {

@@ -139,3 +139,20 @@ async fn a_redirect_to_a_login_page_proves_no_access() {
         assert_eq!(result.map_or_else(|error| error.status().as_u16(), |_| 200), expected, "{step:?}");
     }
 }
+
+#[tokio::test]
+async fn a_short_timeout_does_not_keep_a_server_silent() {
+    let (nodes, _net) = cluster(1, None).await;
+    let mirror = &nodes[0].services.mirror;
+    let url = serve(|request| match request.index {
+        0 => "index".into_response(),
+        _ => Body::from_stream(futures_util::stream::pending::<std::io::Result<Vec<u8>>>()).into_response(),
+    })
+    .await;
+    let (host, request) = (crate::remote::server(&url), DocumentRequest { url, ..Default::default() });
+    mirror.document(&request).await.expect("a document");
+    let until = tokio::time::Instant::now() + std::time::Duration::from_secs(3600);
+    mirror.silent_servers.lock().insert(host.clone(), until);
+    assert!(mirror.document(&request).await.expect("the last document").is_stale);
+    assert_eq!(mirror.silent_servers.lock().get(&host), Some(&until));
+}
