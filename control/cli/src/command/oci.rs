@@ -60,7 +60,7 @@ impl Oci {
         for change in changes.iter().filter(|_| is_applied) {
             change.apply().with_context(|| format!("cannot change {}", change.path.display()))?;
         }
-        let describe = |Change { path, content }: &Change| match content {
+        let describe = |Change { path, content, .. }: &Change| match content {
             Some(_) if is_applied => format!("Wrote {}", path.display()),
             Some(content) => format!("# {}\n{content}", path.display()),
             None => format!("Removed {}", path.display()),

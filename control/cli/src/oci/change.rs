@@ -20,6 +20,9 @@ pub struct Change {
     pub path: PathBuf,
     /// `None` removes the file.
     pub content: Option<String>,
+    /// The file from which settings were copied. They may be secret, so its owner and mode apply.
+    #[serde(skip)]
+    pub template: Option<PathBuf>,
 }
 
 fn if_found<T>(result: io::Result<T>, path: &Path) -> anyhow::Result<Option<T>> {
@@ -49,6 +52,10 @@ pub fn parse_toml(text: &str, path: &Path) -> anyhow::Result<toml::Table> {
 }
 
 impl Change {
+    pub fn new(path: PathBuf, content: Option<String>) -> Self {
+        Self { path, content, template: None }
+    }
+
     /// Replaces the file atomically. It keeps its owner and mode, and a link to it stays a link.
     pub fn apply(&self) -> io::Result<()> {
         let path = fs::canonicalize(&self.path).or_else(|_| std::path::absolute(&self.path))?;
@@ -61,7 +68,7 @@ impl Change {
         };
         fs::create_dir_all(dir)?;
         let (mut file, mut mode) = (tempfile::NamedTempFile::new_in(dir)?, 0o644);
-        if let Ok(existing) = fs::metadata(&path) {
+        if let Ok(existing) = fs::metadata(self.template.as_ref().unwrap_or(&path)) {
             fchown(&file, Some(existing.uid()), Some(existing.gid()))?;
             mode = existing.mode();
         }

@@ -37,8 +37,13 @@ fn quoted(path: &Path) -> String {
     Value::from(&*path.to_string_lossy()).to_string()
 }
 
-/// Returns the settings that containerd uses without a file in `dir`, which a new file would hide.
-fn implied_settings(root: &Path, dir: &Path, registry: &Registry) -> anyhow::Result<String> {
+/// Returns the settings that containerd uses without a file in `dir`, which a new file would hide, and the
+/// file that has them.
+fn implied_settings(
+    root: &Path,
+    dir: &Path,
+    registry: &Registry,
+) -> anyhow::Result<(String, Option<PathBuf>)> {
     let mut files = list(dir)?;
     files.retain(|file| !file.ends_with(FILE));
     let docker = (root == Path::new(DEFAULT_PATH)).then(|| Path::new(DOCKER_PATH).join(&registry.host));
@@ -55,7 +60,7 @@ fn implied_settings(root: &Path, dir: &Path, registry: &Registry) -> anyhow::Res
             let moved = quoted(&Path::new("..").join(file.strip_prefix(root).unwrap_or(file)));
             text = text.replace(&format!("\"{name}\""), &moved).replace(&format!("'{name}'"), &moved);
         }
-        return Ok(text + "\n");
+        return Ok((text + "\n", Some(path.clone())));
     }
     let with_extension =
         |wanted: &'static str| files.iter().filter(move |file| file.extension() == Some(wanted.as_ref()));
@@ -73,7 +78,7 @@ fn implied_settings(root: &Path, dir: &Path, registry: &Registry) -> anyhow::Res
             text += &format!("{key} = [{}]\n", values.join(", "));
         }
     }
-    Ok(text)
+    Ok((text, None))
 }
 
 /// Plans to put the mirror before the other hosts of a registry.
@@ -84,7 +89,8 @@ pub fn add(root: &Path, mirror: &str, registry: &Registry) -> anyhow::Result<Cha
     let path = dir.join(FILE);
     let existing = read(&path)?.unwrap_or_default();
     let existing = without_block(&existing).unwrap_or(existing);
-    let base = if existing.is_empty() { implied_settings(root, &dir, registry)? } else { existing.clone() };
+    let (base, template) =
+        if existing.is_empty() { implied_settings(root, &dir, registry)? } else { (existing.clone(), None) };
     let is_listed = parse_toml(&base, &path)?.get("host").is_some_and(|hosts| hosts.get(mirror).is_some());
     let table = if is_listed {
         String::new()
@@ -97,7 +103,7 @@ pub fn add(root: &Path, mirror: &str, registry: &Registry) -> anyhow::Result<Cha
         insert_first(&base, &[BEGIN, &table, END].concat())
     };
     parse_toml(&content, &path)?;
-    Ok(Change { path, content: Some(content) })
+    Ok(Change { path, content: Some(content), template })
 }
 
 /// Plans to remove the mirror from all registries.
@@ -105,7 +111,7 @@ pub fn undo(root: &Path) -> anyhow::Result<Vec<Change>> {
     let mut changes = Vec::new();
     for path in list(root)?.into_iter().map(|dir| dir.join(FILE)) {
         if let Some(rest) = read(&path)?.as_deref().and_then(without_block) {
-            changes.push(Change { path, content: Some(rest).filter(|rest| !rest.is_empty()) });
+            changes.push(Change::new(path, Some(rest).filter(|rest| !rest.is_empty())));
         }
     }
     Ok(changes)

@@ -28,5 +28,5 @@ pub fn change(path: &Path, mirror: &str, undo: bool) -> anyhow::Result<Option<Ch
     if !mirrors.is_empty() {
         settings.insert(KEY.to_owned(), mirrors.into());
     }
-    Ok(Some(Change { path: path.to_owned(), content: Some(serde_json::to_string_pretty(&settings)? + "\n") }))
+    Ok(Some(Change::new(path.to_owned(), Some(serde_json::to_string_pretty(&settings)? + "\n"))))
 }

@@ -77,10 +77,10 @@ pub fn add(root: &Path, mirror: &str, registries: &[Registry], output: &Output) 
         entries.push(entry);
     }
     let text = toml::to_string(&BTreeMap::from([("registry", entries)]))?;
-    Ok(Change { path: own_file(root), content: Some(format!("{HEADER}{text}")) })
+    Ok(Change::new(own_file(root), Some(format!("{HEADER}{text}"))))
 }
 
 /// Plans to remove the drop-in.
 pub fn undo(root: &Path) -> Option<Change> {
-    Some(Change { path: own_file(root), content: None }).filter(|change| change.path.exists())
+    Some(Change::new(own_file(root), None)).filter(|change| change.path.exists())
 }

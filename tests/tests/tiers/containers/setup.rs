@@ -1,6 +1,7 @@
 //! `velo oci setup` keeps existing settings, and restores them.
 
 use std::fs;
+use std::os::unix::fs::PermissionsExt as _;
 
 use velo_tests::content::listing;
 use velo_tests::{Node, Settings, text};
@@ -54,6 +55,19 @@ fn containerd_keeps_its_mirrors_defaults_and_certificates() {
     assert_in_order(&docker, &["# ours", "'b'", MIRROR, "other.test"]);
     assert_in_order(&quay, &["ca = [\"ca.crt\"]", MIRROR]);
     assert_in_order(&ghcr, &[MIRROR, "all.test", "../_default/all.pem"]);
+}
+
+#[test]
+fn a_copy_of_private_defaults_is_private() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let (node, root) = (Node::new(dir.path(), &Settings::default()), dir.path().join("etc"));
+    let defaults = root.join("_default/hosts.toml");
+    fs::create_dir_all(root.join("_default")).expect("created");
+    fs::write(&defaults, "[header]\nauthorization = \"secret\"\n").expect("written");
+    fs::set_permissions(&defaults, fs::Permissions::from_mode(0o600)).expect("restricted");
+    node.ok(&["oci", "setup", "containerd", "--mirror", MIRROR, "--path", text(&root), "--write"]);
+    let copy = fs::metadata(root.join("ghcr.io/hosts.toml")).expect("a copy");
+    assert_eq!(copy.permissions().mode() & 0o777, 0o600);
 }
 
 #[test]
