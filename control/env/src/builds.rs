@@ -1,7 +1,7 @@
 //! Elects one builder for each missing package, with leases on top of names.
 //!
 //! A package's name points to its tree. During a build it holds a claim instead: a random blob id, set by
-//! compare-and-set. The builder rewrites the name `envs/builder:CLAIM` as its heartbeat. A waiter that sees
+//! compare-and-set. The builder rewrites `deltas/envs/builder:CLAIM` as its heartbeat. A waiter that sees
 //! no heartbeat for a while, by its own clock, claims the package itself.
 //!
 //! Leases only save work. If two nodes build a package, both results are valid.

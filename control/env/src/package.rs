@@ -13,7 +13,7 @@ pub struct Package {
     /// Identifies the package within its environment, and in `velo.lock`.
     pub label: String,
     pub key: BlobId,
-    /// The name in the cluster, such as `envs/python-numpy-2.1.0:KEY`.
+    /// The name in the cluster, such as `deltas/envs/python-numpy-2.1.0:KEY`.
     pub name: String,
 }
 
@@ -42,7 +42,7 @@ mod tests {
     #[test]
     fn keys_separate_their_inputs_and_names_stay_valid() {
         let package = Package::new("a", "npm @types/node 1.0+x", &["ab", "c"]);
-        assert!(package.name.starts_with("envs/npm-types-node-1.0-x:"));
+        assert!(package.name.starts_with("deltas/envs/npm-types-node-1.0-x:"));
         assert_eq!(package.key, Package::new("b", "npm @types/node 1.0+x", &["ab", "c"]).key);
         assert_ne!(package.key, Package::new("a", "npm @types/node 1.0+x", &["a", "bc"]).key);
         assert!(Package::new("a", &"xä".repeat(300), &[]).name.len() <= 200);

@@ -8,7 +8,7 @@ use std::collections::{HashMap, HashSet, VecDeque};
 
 use velo_object::BlobId;
 
-use crate::refs::{DELTAS, Refs};
+use crate::refs::{DELTAS, ENVIRONMENTS, Refs};
 
 pub use retention::{RETAINED_STEPS, expired_deltas};
 
@@ -153,7 +153,7 @@ pub fn target_prefix(target: BlobId) -> String {
 /// Returns the published deltas whose names start with `prefix`.
 pub fn published<'a>(refs: &'a Refs, prefix: &'a str) -> impl Iterator<Item = Link> + 'a {
     refs.with_prefix(prefix).filter_map(|entry| {
-        entry.current.id()?;
+        entry.current.id().filter(|_| !entry.name().as_str().starts_with(ENVIRONMENTS))?;
         let record = &entry.current.record;
         let values = record.values.iter().filter_map(|value| Some((value.id?.blob, value.version)));
         Link::parse(record.name.as_str(), &values.collect::<Vec<_>>())

@@ -7,7 +7,7 @@ use anyhow::Result;
 use serde_json::json;
 use velo_api::RefView;
 use velo_env::{Cluster, Options, Project, Summary};
-use velo_proto::refs::{ENVIRONMENTS, is_internal};
+use velo_proto::refs::{ENVIRONMENTS, is_package};
 
 use crate::environments::{NodeCluster, PoolOption};
 use crate::interrupt::Interrupt;
@@ -163,7 +163,7 @@ fn remove_unused_names(node: &Node) -> Result<u64> {
     let cluster = NodeCluster::new(node, Interrupt::never());
     let mut names: Vec<RefView> = node.control()?.get("/v1/refs", &[("prefix", ENVIRONMENTS)])?;
     // Users may have names with the same prefix.
-    names.retain(|view| is_internal(&view.name));
+    names.retain(|view| is_package(&view.name));
     let ids = names.iter().map(|view| view.id.parse()).collect::<Result<Vec<_>, _>>()?;
     let mut removed = 0;
     for (view, _) in names.iter().zip(cluster.available(&ids)?).filter(|(_, is_available)| !is_available) {

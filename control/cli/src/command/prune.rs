@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::Serialize;
 use velo_api::{RefView, ReplicationView};
 use velo_object::{BlobId, ObjectId, ObjectKind};
-use velo_proto::refs::{DELTAS, is_internal};
+use velo_proto::refs::{DELTAS, is_internal, is_package};
 use velo_socket::{BlobStat, Client};
 
 use super::ls::list_all_blobs;
@@ -69,7 +69,7 @@ impl Prune {
         // The control service is required, because it knows which content has a name.
         let (mut velod, control) = (node.velod()?, node.control()?);
         let refs: Vec<RefView> = control.get("/v1/refs", &[("history", "true")])?;
-        let named_roots = refs.iter().filter(|view| !view.name.starts_with(DELTAS));
+        let named_roots = refs.iter().filter(|view| !view.name.starts_with(DELTAS) || is_package(&view.name));
         let named_roots: Vec<ObjectId> = named_roots.filter_map(|view| view.id.parse().ok()).collect();
         let mut links = vm::list_deltas(&control)?;
         let absent =

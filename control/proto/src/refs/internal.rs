@@ -8,20 +8,26 @@ pub const DELTAS: &str = "deltas/";
 pub const REPOSITORIES: &str = "repositories/";
 /// Prefix of the names of mount profiles. The tree's id follows in hexadecimal.
 pub const PROFILES: &str = "profiles/";
-/// Prefix of the names of packages and their builders. They end with a key in hexadecimal.
-pub const ENVIRONMENTS: &str = "envs/";
+/// Prefix of the names of packages and their builders. It is below [`DELTAS`], which 0.14.0 already reserves:
+/// any other prefix may have names of users, and S3 clients could write to it through a node of 0.14.0.
+pub const ENVIRONMENTS: &str = "deltas/envs/";
 
 /// Returns whether Velo manages this name.
 pub fn is_internal(name: &str) -> bool {
+    let is_profile = |rest: &str| BlobId::from_hex(rest).is_ok();
+    [DELTAS, REPOSITORIES].iter().any(|prefix| name.starts_with(prefix))
+        || name.strip_prefix(PROFILES).is_some_and(is_profile)
+}
+
+/// Returns whether this is the name of a package or of its builder. These end with a key in hexadecimal.
+pub fn is_package(name: &str) -> bool {
     let key = name.strip_prefix(ENVIRONMENTS).and_then(|rest| rest.rsplit_once(':'));
-    has_single_writer(name) || key.is_some_and(|(_, key)| BlobId::from_hex(key).is_ok())
+    key.is_some_and(|(_, key)| BlobId::from_hex(key).is_ok())
 }
 
 /// Returns whether one node orders the changes of this internal name, instead of the voters.
 pub fn has_single_writer(name: &str) -> bool {
-    let is_profile = |rest: &str| BlobId::from_hex(rest).is_ok();
-    [DELTAS, REPOSITORIES].iter().any(|prefix| name.starts_with(prefix))
-        || name.strip_prefix(PROFILES).is_some_and(is_profile)
+    is_internal(name) && !is_package(name)
 }
 
 #[cfg(test)]
@@ -36,11 +42,17 @@ mod tests {
             ("repositories/website", true),
             (&*format!("profiles/{tree}"), true),
             ("profiles/alice", false),
-            (&*format!("envs/python-six-1.17.0:{tree}"), true),
-            ("envs/training:prod", false),
+            (&*format!("envs/training:{tree}"), false),
             ("models/deltas/x", false),
         ] {
             assert_eq!(is_internal(name), internal, "{name}");
         }
+    }
+
+    #[test]
+    fn packages_are_internal_but_any_node_writes_them() {
+        let name = format!("{ENVIRONMENTS}python-six-1.17.0:{}", BlobId::of(b"a key").to_hex());
+        assert!(is_package(&name) && is_internal(&name) && !has_single_writer(&name));
+        assert!(has_single_writer("deltas/envs/other"));
     }
 }

@@ -34,7 +34,9 @@ use velo_object::{NodeId, ObjectId};
 
 use digest::CachedDigest;
 pub use digest::RefDigest;
-pub use internal::{DELTAS, ENVIRONMENTS, PROFILES, REPOSITORIES, has_single_writer, is_internal};
+pub use internal::{
+    DELTAS, ENVIRONMENTS, PROFILES, REPOSITORIES, has_single_writer, is_internal, is_package,
+};
 pub use lineage::{Conflict, ConflictStatus, Lineage};
 pub use name::{MAX_NAME_BYTES, NameError, RefName};
 pub use record::{Branch, CheckedRef, HISTORY, Position, RefRecord, Value};

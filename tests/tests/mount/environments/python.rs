@@ -64,6 +64,8 @@ fn a_venv_is_built_once_behaves_like_any_other_and_is_repaired() {
     let dependencies = ["alpha", "beta==1", "foreign; sys_platform == 'win32'"];
     let [first, second] = ["first", "second one"].map(|name| f.project(name, &dependencies));
     assert_eq!(counters(&mut f.env(0, "sync", &first), ["trees", "built"]), [2, 2]);
+    // Packages have names, so they stay.
+    f.cluster.nodes[0].ok(&["prune"]);
     fs::copy(INDEX, second.join("index.py")).unwrap();
     f.shell(&second, "tail -n 4 ../index/pyproject.toml >> pyproject.toml; uv lock");
     assert_eq!(counters(&mut f.env(1, "sync", &second), ["built", "unpacked", "copied_files"]), [0, 2, 0]);
@@ -138,7 +140,7 @@ fn failed_builds_store_nothing_and_a_dead_builder_is_replaced() {
     f.shell(&wheel, &format!("sed -i 's/sha256:[0-9a-f]*/sha256:{}/' uv.lock", "0".repeat(64)));
     assert_fails(&mut f.env(0, "sync", &wheel), "Hash mismatch");
     assert_fails(f.env(0, "sync", &first).env("BUILD_ERROR", "no compiler"), "no compiler");
-    assert!(f.cluster.nodes[0].json(&["ref", "ls", "envs/"])["refs"][0].is_null());
+    assert!(f.cluster.nodes[0].json(&["ref", "ls", "deltas/envs/"])["refs"][0].is_null());
     assert_eq!(f.cluster.nodes[0].counter("store_committed_total"), 0);
     assert!(!first.join(".venv").exists());
 
