@@ -64,9 +64,9 @@ impl Pool {
             if is_empty {
                 fs::write(&tag, CACHE_TAG)?;
             }
-            // The tag is incomplete while another process writes it.
+            // The tag is empty while another process writes it.
             ensure!(
-                read_optional(&tag)?.is_some_and(|text| CACHE_TAG.starts_with(&text)),
+                read_optional(&tag)?.is_some_and(|text| text.is_empty() || text == CACHE_TAG),
                 "it has other files"
             );
             let lock = File::options().read(true).append(true).open(tag)?;
@@ -329,5 +329,20 @@ impl Unpacked {
         };
         let damaged = self.entries().into_iter().filter(|entry| !is_intact(entry).unwrap_or(false));
         Ok(damaged.map(|entry| as_path(entry.path).to_owned()).collect())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_cache_of_another_program_is_refused() {
+        let dir = tempfile::tempdir().unwrap();
+        let foreign = dir.path().join("scratch/results");
+        fs::create_dir_all(&foreign).unwrap();
+        fs::write(dir.path().join("CACHEDIR.TAG"), CACHE_TAG.lines().next().unwrap()).unwrap();
+        assert!(Pool::open(dir.path()).is_err());
+        assert!(foreign.exists());
     }
 }
