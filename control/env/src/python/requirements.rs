@@ -1,5 +1,7 @@
 //! Splits a `requirements.txt` into pinned packages and options. uv interprets the lines.
 
+use std::collections::{HashMap, HashSet};
+
 use anyhow::{Result, bail, ensure};
 
 /// A package from an index, with an exact version and hashes.
@@ -63,7 +65,18 @@ impl Requirements {
                 requirements.pinned.push(Pinned { name, version, hashes, has_wheels: false, line });
             }
         }
+        requirements.remove_ambiguous();
         Ok(requirements)
+    }
+
+    /// Leaves a version to uv if markers choose between its hashes. uv's report does not show the choice, so
+    /// the key could have the hashes of another file.
+    fn remove_ambiguous(&mut self) {
+        let mut variants: HashMap<String, HashSet<Vec<String>>> = HashMap::new();
+        for package in &self.pinned {
+            variants.entry(package.label()).or_default().insert(package.hashes.clone());
+        }
+        self.pinned.retain(|package| variants[&package.label()].len() == 1);
     }
 }
 
@@ -100,6 +113,13 @@ mod tests {
         for unpinned in ["a", "a==1", "a>=1 --hash=sha256:1", "a==1.* --hash=sha256:1", "-r other.txt"] {
             assert!(Requirements::parse(unpinned).is_err(), "{unpinned}");
         }
+    }
+
+    #[test]
+    fn a_version_whose_hashes_depend_on_markers_gets_no_key() {
+        let text = "a==1 ; os_name == 'posix' --hash=sha256:1\na==1 ; os_name == 'nt' --hash=sha256:2";
+        assert!(Requirements::parse(text).unwrap().pinned.is_empty());
+        assert_eq!(Requirements::parse(&text.replace(":2", ":1")).unwrap().pinned.len(), 2);
     }
 
     proptest::proptest! {
