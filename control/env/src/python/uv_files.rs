@@ -9,8 +9,16 @@ use super::requirements::Pinned;
 use crate::tool::read_optional;
 
 /// Prefixes of the settings that change the files of a package.
-const BUILD_SETTINGS: [&str; 5] =
-    ["config-settings", "no-binary", "no-build", "extra-build", "build-constraint"];
+const BUILD_SETTINGS: [&str; 8] = [
+    "config-settings",
+    "no-binary",
+    "no-build",
+    "extra-build",
+    "build-constraint",
+    "only-binary",
+    "python-platform",
+    "python-version",
+];
 
 #[derive(Deserialize)]
 struct Lock {
@@ -74,4 +82,19 @@ pub fn build_settings(project: &Path, requirement_options: &[String]) -> Result<
     lines.retain(|line| BUILD_SETTINGS.iter().any(|prefix| line.starts_with(prefix)));
     lines.sort();
     Ok(lines.join("\n"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn settings_that_select_other_wheels_are_part_of_keys() {
+        let dir = tempfile::tempdir().unwrap();
+        let plain = build_settings(dir.path(), &[]).unwrap();
+        for setting in ["python-platform = 'macos'", "python-version = '3.9'", "only-binary = ['a']"] {
+            std::fs::write(dir.path().join("uv.toml"), format!("[pip]\n{setting}")).unwrap();
+            assert_ne!(build_settings(dir.path(), &[]).unwrap(), plain, "{setting}");
+        }
+    }
 }
