@@ -1,4 +1,4 @@
-//! A tenant's cgroups, in version 1 or 2. The memory and processor limits of the caller continue to apply.
+//! A tenant's cgroups, in version 1 or 2. The resource limits of the caller continue to apply.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -32,7 +32,8 @@ impl Cgroups {
         let quota_us = limits.cpus.map(|cpus| (cpus * CPU_PERIOD_US).round() as u64);
         let values =
             [("memory", limits.memory_bytes), ("cpu", quota_us), ("pids", limits.pids.map(u64::from))];
-        let values: Vec<_> = values.into_iter().filter_map(|(name, value)| Some((name, value?))).collect();
+        let mut values: Vec<_> =
+            values.into_iter().filter_map(|(name, value)| Some((name, value?))).collect();
         if values.is_empty() {
             return Ok(Self::default());
         }
@@ -40,6 +41,13 @@ impl Cgroups {
         let own = |controller| own_cgroup(&mounts, &membership, controller);
         let in_v2: Vec<_> =
             values.iter().map(|(name, _)| *name).filter(|name| own(Some(name)).is_none()).collect();
+        if limits.parent.is_none()
+            && !in_v2.is_empty()
+            && let Some(inherited) = own(None).and_then(|dir| v2_inherited_pids(&dir, &in_v2))
+        {
+            values.retain(|(name, _)| *name != "pids");
+            values.push(("pids", limits.pids.map_or(inherited, |pids| inherited.min(u64::from(pids)))));
+        }
         let name = format!("velo-run-{:016x}", getrandom::u64().map_err(|error| anyhow!("{error}"))?);
         let has_swap = read("/proc/swaps").lines().count() > 1;
         let plan = |&(controller, value): &(&'static str, u64)| {
@@ -142,11 +150,27 @@ fn delegates(dir: &Path, controllers: &[&str]) -> bool {
 /// The search ends at a cgroup with limits, which the tenant must not leave.
 fn v2_parent(own: &Path, controllers: &[&str]) -> Option<PathBuf> {
     let has_limits = |dir: &Path| {
-        let files = ["memory.max", "memory.high", "cpu.max", "cpuset.cpus"];
+        let files = [
+            "memory.max",
+            "memory.high",
+            "memory.swap.max",
+            "cpu.max",
+            "cpuset.cpus",
+            "cpuset.mems",
+            "io.max",
+        ];
         files.iter().any(|file| read(dir.join(file)).starts_with(|c: char| c.is_ascii_digit()))
     };
     let nearest = own.ancestors().find(|dir| delegates(dir, controllers) || has_limits(dir))?;
     delegates(nearest, controllers).then(|| nearest.to_owned())
+}
+
+/// Returns the lowest process limit of the cgroups that the tenant leaves. It is copied instead of ending the
+/// search, because systemd gives one to almost every unit.
+fn v2_inherited_pids(own: &Path, controllers: &[&str]) -> Option<u64> {
+    let parent = v2_parent(own, controllers)?;
+    let left = own.ancestors().take_while(|dir| *dir != parent.as_path());
+    left.filter_map(|dir| read(dir.join("pids.max")).trim().parse::<u64>().ok()).min()
 }
 
 #[cfg(test)]
@@ -171,7 +195,17 @@ mod tests {
         fs::write(own.join("memory.max"), "max\n").unwrap();
         assert_eq!(v2_parent(&own, &["memory"]).as_deref(), Some(slice.path()));
         assert_eq!(v2_parent(&own, &["memory", "cpu"]), None);
-        fs::write(own.join("memory.max"), "4096\n").unwrap();
-        assert_eq!(v2_parent(&own, &["memory"]), None);
+        fs::write(slice.path().join("pids.max"), "10\n").unwrap();
+        for (text, inherited) in [("max\n", None), ("50\n", Some(50))] {
+            fs::write(own.join("pids.max"), text).unwrap();
+            assert_eq!(v2_inherited_pids(&own, &["memory"]), inherited);
+        }
+        for (file, limit) in
+            [("memory.max", "4096\n"), ("memory.swap.max", "0\n"), ("io.max", "8:0 rbps=9\n")]
+        {
+            fs::write(own.join(file), limit).unwrap();
+            assert_eq!(v2_parent(&own, &["memory"]), None, "{file}");
+            fs::remove_file(own.join(file)).unwrap();
+        }
     }
 }
