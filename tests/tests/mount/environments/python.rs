@@ -78,6 +78,7 @@ fn a_venv_is_built_once_behaves_like_any_other_and_is_repaired() {
     let bytecode = find("alpha/__pycache__/__init__.*");
     assert_eq!(fs::read(&bytecode).unwrap()[4], 3, "checked-hash bytecode");
     assert_eq!(bytecode.metadata().unwrap().nlink(), 2, "the import has not replaced it");
+    assert_eq!(f.shell(&second, "pip --python .venv list --format=freeze"), "alpha==1\napp==1\nbeta==1");
     if tenants::can_run() {
         assert_eq!(
             stdout(&mut velo(&f.cluster.nodes[1], &["run", "--env", text(&second), "--", "beta"])),
