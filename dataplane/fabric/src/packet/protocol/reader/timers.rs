@@ -128,7 +128,8 @@ impl Reader {
         let waiting = self
             .active
             .iter()
-            .filter_map(|slot| self.slots[slot].as_ref()?.is_requested().then(|| self.slot_deadline(slot)));
+            .filter(|&slot| self.slots[slot].as_ref().is_some_and(|read| read.is_requested()))
+            .map(|slot| self.slot_deadline(slot));
         // Coalesce deadlines that are close to each other.
         let tail = waiting.chain(overtaken).min().map(|at| at.max(now + wait / 8));
         tail.into_iter().chain(self.paced_until).min()
