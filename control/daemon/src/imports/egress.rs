@@ -153,14 +153,15 @@ impl Egress {
         Ok(self.list(&file_source(url, token)).await?.0)
     }
 
-    /// Searches for a new reader for the server of a file. Any response of the server proves a route, so the
-    /// search needs no credentials.
+    /// Searches for a new reader for the server of a file. Any response of a web server proves a route, so
+    /// the search needs no token.
     pub(super) async fn find_reader(&self, url: &str) -> bool {
         self.readers.lock().remove(&server(url));
-        self.search(&file_source(url, None)).await.is_some()
+        self.search(&file_source(url, None)).await.is_some_and(|listed| !lacks_credentials(url, &listed))
     }
 
-    /// Returns the listing of the first member that reaches the server.
+    /// Returns the listing of the first member that reaches the server. A member without credentials is no
+    /// reader, and its error is returned only if there is no other.
     async fn search(&self, source: &Source) -> Option<Listed> {
         let server = server_of(source);
         if is_host_local(&server) {
@@ -172,6 +173,7 @@ impl Egress {
         let mut queue = VecDeque::from(rank_readers(key.as_bytes(), members));
         let mut untried: HashSet<NodeId> = queue.iter().copied().collect();
         let (mut running, mut batch) = (FuturesUnordered::new(), 1);
+        let mut denial = None;
         let mut batches = tokio::time::interval(BATCH_INTERVAL);
         let request = |node| async move { (node, self.list_at(node, source).await) };
         while !(untried.is_empty() && running.is_empty()) {
@@ -182,6 +184,7 @@ impl Egress {
                     running.extend(nodes.filter(|node| untried.remove(node)).map(request));
                 }
                 Some((node, result)) = running.next() => match result {
+                    Ok(listed) if lacks_credentials(&server, &listed) => denial = Some(listed),
                     Ok(listed) => {
                         let reader = self.cluster.describe(&node);
                         tracing::info!(server, reader, "reading through a member");
@@ -192,7 +195,7 @@ impl Egress {
                 },
             }
         }
-        None
+        denial
     }
 
     /// Has one member list a URL. If it cannot, the error has the member that it refers to.
@@ -299,6 +302,17 @@ fn lacks_route(listed: &Listed) -> bool {
     listed.as_ref().is_err_and(|error| error.to_string().contains(NO_CONNECTION))
 }
 
+/// Returns whether a node has no access to a bucket. Other nodes may have, because each uses its own account.
+fn lacks_credentials(url: &str, listed: &Listed) -> bool {
+    let is_bucket = matches!(url.split_once("://"), Some(("s3" | "gs" | "az", _)));
+    match listed {
+        Err(RemoteError::Denied { .. }) => is_bucket,
+        // The node's environment is not enough to create a client.
+        Err(RemoteError::Url(reason)) => is_bucket && reason.contains("cannot be used"),
+        _ => false,
+    }
+}
+
 /// Returns whether an address means a different server on each host.
 fn is_host_local(server: &str) -> bool {
     let Ok(url) = reqwest::Url::parse(server) else { return false };
@@ -313,6 +327,16 @@ fn is_host_local(server: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_the_denial_of_a_bucket_depends_on_the_member() {
+        let is_skipped = |url: &str, response: WireListing| {
+            lacks_credentials(url, &response.into_listed(url.to_owned(), "member"))
+        };
+        assert!(is_skipped("s3://bucket", WireListing::Denied(String::new())));
+        assert!(!is_skipped("s3://bucket", WireListing::NotFound));
+        assert!(!is_skipped("https://hub.example", WireListing::Denied(String::new())));
+    }
 
     #[test]
     fn local_addresses_are_recognised() {
