@@ -133,7 +133,7 @@ impl Egress {
     }
 
     /// Lists a URL like [`Sources::list`], on another member if necessary.
-    pub(super) async fn list(&self, source: &Source) -> Listed {
+    pub(super) async fn list(self: &Arc<Self>, source: &Source) -> Listed {
         let server = server_of(source);
         if let Some(reader) = self.reader(&server) {
             match self.list_at(reader, source).await {
@@ -146,7 +146,11 @@ impl Egress {
     }
 
     /// Finds the current version of one file, like [`Sources::probe`].
-    pub(super) async fn probe(&self, url: &str, token: Option<String>) -> Result<Listing, RemoteError> {
+    pub(super) async fn probe(
+        self: &Arc<Self>,
+        url: &str,
+        token: Option<String>,
+    ) -> Result<Listing, RemoteError> {
         if self.reader(&server(url)).is_none() {
             return self.sources.probe(url, token).await;
         }
@@ -155,14 +159,14 @@ impl Egress {
 
     /// Searches for a new reader for the server of a file. Any response of a web server proves a route, so
     /// the search needs no token.
-    pub(super) async fn find_reader(&self, url: &str) -> bool {
+    pub(super) async fn find_reader(self: &Arc<Self>, url: &str) -> bool {
         self.readers.lock().remove(&server(url));
         self.search(&file_source(url, None)).await.is_some_and(|listed| !lacks_credentials(url, &listed))
     }
 
     /// Returns the listing of the first member that reaches the server. A member without credentials is no
     /// reader, and its error is returned only if there is no other.
-    async fn search(&self, source: &Source) -> Option<Listed> {
+    async fn search(self: &Arc<Self>, source: &Source) -> Option<Listed> {
         let server = server_of(source);
         if is_host_local(&server) {
             return None;
@@ -189,6 +193,7 @@ impl Egress {
                         let reader = self.cluster.describe(&node);
                         tracing::info!(server, reader, "reading through a member");
                         self.readers.lock().insert(server, (node, Instant::now()));
+                        tokio::spawn(Arc::clone(self).recheck_route(source.clone()));
                         return Some(listed);
                     }
                     Err(referral) => running.extend(referral.filter(|node| untried.remove(node)).map(request)),
@@ -196,6 +201,19 @@ impl Egress {
             }
         }
         denial
+    }
+
+    /// Drops a new reader if this node reaches the server too. The search then only outlasted an outage.
+    async fn recheck_route(self: Arc<Self>, mut source: Source) {
+        let server = server_of(&source);
+        if source.url.starts_with("hf://") {
+            // A repository can be listed from offline records, which proves no route.
+            source = file_source(&source.hub.endpoint, None);
+        }
+        let listed = self.sources.list(&source).await;
+        if !lacks_route(&listed) && !lacks_credentials(&server, &listed) {
+            self.readers.lock().remove(&server);
+        }
     }
 
     /// Has one member list a URL. If it cannot, the error has the member that it refers to.
@@ -336,6 +354,26 @@ mod tests {
         assert!(is_skipped("s3://bucket", WireListing::Denied(String::new())));
         assert!(!is_skipped("s3://bucket", WireListing::NotFound));
         assert!(!is_skipped("https://hub.example", WireListing::Denied(String::new())));
+    }
+
+    #[tokio::test]
+    async fn a_reader_is_dropped_only_if_the_server_is_back() {
+        let (nodes, _net) = crate::tests::cluster(1, None).await;
+        let (egress, reader) = (&nodes[0].services.imports.egress, NodeId::from_bytes([1; 32]));
+        // The port refuses connections until the socket listens.
+        let socket = tokio::net::TcpSocket::new_v4().expect("a socket");
+        socket.bind(([127, 0, 0, 1], 0).into()).expect("a free port");
+        let origin = format!("http://{}", socket.local_addr().expect("a local address"));
+        let source = file_source(&format!("{origin}/file"), None);
+        egress.readers.lock().insert(origin.clone(), (reader, Instant::now()));
+        Arc::clone(egress).recheck_route(source.clone()).await;
+        assert_eq!(egress.reader(&origin), Some(reader));
+
+        let (listener, router): (_, axum::Router) =
+            (socket.listen(8).expect("listening"), axum::Router::new());
+        tokio::spawn(async move { axum::serve(listener, router).await });
+        Arc::clone(egress).recheck_route(source).await;
+        assert_eq!(egress.reader(&origin), None);
     }
 
     #[test]
