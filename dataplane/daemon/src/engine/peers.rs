@@ -29,6 +29,10 @@ pub trait Peers: Send + Sync {
     fn zones_to(&self, _node: &NodeId) -> Vec<String> {
         Vec::new()
     }
+    /// Returns a number that changes whenever the zone of a node may have changed.
+    fn members_version(&self) -> u64 {
+        0
+    }
     /// Returns whether reads from a zone need credit.
     fn is_limited(&self, _zone: &str) -> bool {
         false
@@ -64,6 +68,10 @@ impl Peers for Sessions {
 
     fn zones_to(&self, node: &NodeId) -> Vec<String> {
         Self::zones_to(self, node)
+    }
+
+    fn members_version(&self) -> u64 {
+        Self::members_version(self)
     }
 
     fn is_limited(&self, zone: &str) -> bool {

@@ -160,6 +160,8 @@ struct Shared {
     circuits: circuit::Circuits,
     zone_limiter: zone_limit::ZoneLimiter,
     members: Mutex<HashMap<NodeId, Member>>,
+    /// Increases after each update of `members`.
+    members_version: AtomicU64,
     /// Dials in progress. A channel closes when its dial ends.
     dialling: Mutex<HashMap<NodeId, watch::Receiver<()>>>,
     dial_history: Mutex<HashMap<NodeId, dial::History>>,
@@ -296,6 +298,7 @@ impl Sessions {
             listening,
             registry: Registry::default(),
             members: Mutex::default(),
+            members_version: AtomicU64::new(0),
             dialling: Mutex::default(),
             dial_history: Mutex::default(),
             events: Box::new(events),
@@ -341,6 +344,11 @@ impl Sessions {
             }
         }
         *known = members;
+        self.shared.members_version.fetch_add(1, Ordering::Release);
+    }
+
+    pub(crate) fn members_version(&self) -> u64 {
+        self.shared.members_version.load(Ordering::Acquire)
     }
 
     /// Returns whether a node is known to be a member in another zone.

@@ -47,6 +47,9 @@ struct Recorded {
     streams: usize,
     /// The number of pieces in each have-map.
     pieces: Vec<u64>,
+    /// The zones on the way to the peer. All have a limit.
+    route: Vec<String>,
+    credit_requests: Vec<String>,
 }
 
 impl Peers for FakeSessions {
@@ -62,6 +65,22 @@ impl Peers for FakeSessions {
 
     fn open_streams(&self, _: NodeId, count: usize) {
         self.0.lock().streams += count;
+    }
+
+    fn zones_to(&self, _: &NodeId) -> Vec<String> {
+        self.0.lock().route.clone()
+    }
+
+    fn members_version(&self) -> u64 {
+        self.0.lock().route.len() as u64
+    }
+
+    fn is_limited(&self, _: &str) -> bool {
+        true
+    }
+
+    fn request_credit(&self, zone: String) {
+        self.0.lock().credit_requests.push(zone);
     }
 }
 
@@ -319,4 +338,20 @@ fn one_damaged_file_does_not_quarantine_its_holder() {
         fixture.engine.transfers.blame(1, &mut fixture.engine.swarm, damaged(content, 0));
     }
     assert!(is_quarantined(&fixture), "three damaged files are too many");
+}
+
+#[test]
+fn a_source_is_limited_once_its_zone_is_known() {
+    let mut fixture = Fixture::new(1);
+    fixture.connect();
+    fixture.step_until("the session is up", |fixture| fixture.engine.swarm.is_up(&PEER).then_some(()));
+    fixture.add_path(0, Fabric::Tcp);
+    fixture.start_pull(b"one");
+    fixture.next_read(0, &mut Vec::new());
+
+    fixture.recorded.0.lock().route.push("eu".to_owned());
+    fixture.start_pull(b"two");
+    let zone =
+        fixture.step_until("credit is requested", |fixture| fixture.recorded.0.lock().credit_requests.pop());
+    assert_eq!(zone, "eu");
 }

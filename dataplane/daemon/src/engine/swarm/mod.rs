@@ -45,6 +45,8 @@ pub(super) struct Swarm {
     peers: PeerTable,
     deferred: DeferredHaves,
     quarantine: Quarantine,
+    /// The version of the member list at the last check of the routes.
+    members_version: u64,
     sessions: Arc<dyn Peers>,
     shared: Arc<Shared>,
 }
@@ -63,6 +65,7 @@ impl Swarm {
             peers: PeerTable::default(),
             deferred: DeferredHaves::default(),
             quarantine: Quarantine::default(),
+            members_version: 0,
             sessions,
             shared,
         }
@@ -108,10 +111,40 @@ impl Swarm {
         self.deferred.next_deadline().into_iter().chain(self.planner.next_deadline()).min()
     }
 
-    /// Sends queued subscription changes, and passes due have-maps to the planner.
+    /// Sends queued subscription changes, and passes changed routes and due have-maps to the planner.
     pub(super) fn flush(&mut self, now: u64) {
+        self.update_routes(now);
         self.peers.send_changes(self.shared.clock.now(), &*self.sessions);
         self.deferred.release(now, &self.peers, &mut self.planner);
+    }
+
+    /// Follows the member list, because a session can be up before the zones on its route are known.
+    fn update_routes(&mut self, now: u64) {
+        let version = self.sessions.members_version();
+        if std::mem::replace(&mut self.members_version, version) == version {
+            return;
+        }
+        let changed: Vec<NodeId> = self
+            .peers
+            .iter()
+            .filter(|(node, peer)| peer.is_source && peer.route != self.sessions.zones_to(node))
+            .map(|(node, _)| *node)
+            .collect();
+        for node in changed {
+            self.add_source(now, node);
+        }
+    }
+
+    /// Adds a source to the planner, or updates its distance and route.
+    fn add_source(&mut self, now: u64, node: NodeId) {
+        let peer = self.peers.get_or_insert(node);
+        peer.route = self.sessions.zones_to(&node);
+        let info = SourceInfo { distance: self.sessions.distance(&node) };
+        peer.is_source = self.planner.add_source(now, node, info);
+        for zone in peer.route.iter().filter(|zone| self.sessions.is_limited(zone)) {
+            self.planner.limit_zone(zone);
+        }
+        self.planner.set_route(&node, peer.route.clone());
     }
 
     /// Requests the credit that the planner is waiting for.
@@ -179,13 +212,7 @@ impl Swarm {
             return false;
         }
         if !peer.is_source {
-            let info = SourceInfo { distance: self.sessions.distance(&node) };
-            peer.is_source = self.planner.add_source(now, node, info);
-            let route = self.sessions.zones_to(&node);
-            for zone in route.iter().filter(|zone| self.sessions.is_limited(zone)) {
-                self.planner.limit_zone(zone);
-            }
-            self.planner.set_route(&node, route);
+            self.add_source(now, node);
         }
         let has_pieces = !have.have.is_empty();
         self.deferred.push(now, node, blob, have);

@@ -34,6 +34,8 @@ pub(super) struct Peer {
     subscriptions: Subscriptions,
     /// Whether the planner has the peer as a source.
     pub(super) is_source: bool,
+    /// The route that the planner has for this source.
+    pub(super) route: Vec<String>,
     /// Last known delivery rate in bytes per second, or 0.
     pub(super) rate: u64,
 }
