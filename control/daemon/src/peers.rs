@@ -20,18 +20,18 @@ pub(crate) const PUSH_TIMEOUT: Duration = Duration::from_secs(30);
 /// Timeout of a query for content.
 pub(crate) const QUERY_TIMEOUT: Duration = Duration::from_millis(1500);
 
-/// A failed request to another control service.
+/// A failed request to another control service. The text for the node is from [`Roster::describe`].
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum PeerError {
-    /// velod is down, or cannot reach the peer. The text is from [`Roster::describe`].
+    /// velod is down, or cannot reach the peer.
     #[error("node {0} cannot be queried: {1}")]
     Unreachable(String, VelodError),
     /// The response is malformed or of the wrong kind.
-    #[error("node {} sent an unexpected response", .0.short())]
-    Unexpected(NodeId),
+    #[error("node {0} sent an unexpected response")]
+    Unexpected(String),
     /// The exchange of names has failed.
-    #[error("cannot exchange names with node {}: {}", .0.short(), .1)]
-    Names(NodeId, velo_names::CallError),
+    #[error("cannot exchange names with node {0}: {1}")]
+    Names(String, velo_names::CallError),
     /// This node's certificate has expired.
     #[error("node {0} cannot be queried: the certificate of this node has expired and is being renewed")]
     Expired(String),
@@ -77,6 +77,11 @@ impl Peers {
             self.metrics.calls_failed.inc();
             PeerError::Unreachable(self.roster.lock().describe(&node), error)
         })?;
-        messages::decode(&reply).map_err(|_| PeerError::Unexpected(node))
+        messages::decode(&reply).map_err(|_| self.unexpected(node))
+    }
+
+    /// Returns the error for a response that is malformed or of the wrong kind. Locks the roster.
+    pub(crate) fn unexpected(&self, node: NodeId) -> PeerError {
+        PeerError::Unexpected(self.roster.lock().describe(&node))
     }
 }

@@ -180,7 +180,7 @@ impl Host for NodeHost {
         let reply = tokio::spawn(async move { peers.request(node, &request, timeout).await });
         match reply.await.map_err(|error| CallError::Failed(error.to_string()))? {
             Ok(PeerResponse::Paxos(response)) => self.check(*response).await.map_err(CallError::Failed),
-            Ok(_) => Err(CallError::Failed(PeerError::Unexpected(node).to_string())),
+            Ok(_) => Err(CallError::Failed(self.peers.unexpected(node).to_string())),
             Err(error) if is_overload(&error) => Ok(Response::Busy.into()),
             Err(PeerError::Unreachable(_, VelodError::Refused(error)))
                 if error.code == ErrorCode::TimedOut =>

@@ -101,7 +101,7 @@ impl SpeedTests {
                 node: node.to_hex(),
                 blobs: blobs.iter().map(ToString::to_string).collect(),
             }),
-            _ => Err(PeerError::Unexpected(node)),
+            _ => Err(self.peers.unexpected(node)),
         }
     }
 
@@ -115,7 +115,7 @@ impl SpeedTests {
     pub(crate) async fn request_usage(&self, node: NodeId) -> Result<Usage, PeerError> {
         match self.peers.request(node, &PeerRequest::Usage, QUERY_TIMEOUT).await? {
             PeerResponse::Usage(metrics) => Ok(Usage { metrics: metrics.into_iter().collect() }),
-            _ => Err(PeerError::Unexpected(node)),
+            _ => Err(self.peers.unexpected(node)),
         }
     }
 

@@ -12,6 +12,7 @@ use async_trait::async_trait;
 use futures_util::StreamExt as _;
 use futures_util::future::join_all;
 use parking_lot::Mutex;
+use velo_names::CallError;
 use velo_object::NodeId;
 use velo_proto::membership::Liveness;
 use velo_proto::messages::{MAX_RECORDS, PAGE_NAMES, PeerRequest, PeerResponse, SignedRecord, SyncSummary};
@@ -48,7 +49,7 @@ pub(crate) trait RecordSink: Send + Sync {
     async fn merge(&self, from: NodeId, records: Vec<Signed>) -> Vec<Result<bool, String>>;
 
     /// Synchronises with a node by the service's own protocol. Returns false if they have none in common.
-    async fn synchronise(&self, _node: NodeId) -> Result<bool, PeerError> {
+    async fn synchronise(&self, _node: NodeId) -> Result<bool, CallError> {
         Ok(false)
     }
 }
@@ -59,8 +60,8 @@ impl RecordSink for Arc<Names> {
         self.apply_refs(from, records).await
     }
 
-    async fn synchronise(&self, node: NodeId) -> Result<bool, PeerError> {
-        Names::synchronise(self, node).await.map_err(|error| PeerError::Names(node, error))
+    async fn synchronise(&self, node: NodeId) -> Result<bool, CallError> {
+        Names::synchronise(self, node).await
     }
 }
 
@@ -165,7 +166,7 @@ impl AntiEntropy {
             policies,
         } = reply
         else {
-            return Err(PeerError::Unexpected(node));
+            return Err(self.peers.unexpected(node));
         };
         let updates = updates.into_iter().take(MAX_RECORDS + 2).collect();
         log_rejected(node, &self.apply_records(node, updates).await);
@@ -184,7 +185,10 @@ impl AntiEntropy {
         if !outgoing.is_empty() {
             self.peers.request(node, &PeerRequest::Push(outgoing), PUSH_TIMEOUT).await?;
         }
-        if !self.names.sink.synchronise(node).await? && refs != self.names.table.lock().digest(now_ms()) {
+        let result = self.names.sink.synchronise(node).await;
+        let is_synchronised =
+            result.map_err(|error| PeerError::Names(self.cluster.describe(&node), error))?;
+        if !is_synchronised && refs != self.names.table.lock().digest(now_ms()) {
             self.sync_names(node).await?;
         }
         if policies != self.policies.table.lock().digest(now_ms()) {
@@ -251,7 +255,7 @@ impl AntiEntropy {
                 .request(node, &PeerRequest::Names { after: after.clone(), page, last }, CALL_TIMEOUT)
                 .await?;
             let PeerResponse::Names { records, want } = reply else {
-                return Err(PeerError::Unexpected(node));
+                return Err(self.peers.unexpected(node));
             };
             // If the response was truncated, continue after its last name.
             let truncated_at = (records.len() >= MAX_RECORDS)

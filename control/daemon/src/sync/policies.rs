@@ -54,7 +54,7 @@ impl AntiEntropy {
             }
             let reply = self.peers.request(node, &PeerRequest::Policies(local_digests), CALL_TIMEOUT).await?;
             let PeerResponse::Policies { policies, digests } = reply else {
-                return Err(PeerError::Unexpected(node));
+                return Err(self.peers.unexpected(node));
             };
             *peer_digests = digests;
             is_complete = policies.len() < MAX_RECORDS;

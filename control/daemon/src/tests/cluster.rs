@@ -529,3 +529,10 @@ async fn policies_reach_members_after_a_partition() {
     let forged = SignedRecord::Policy(policy.expect("enough space").signed);
     assert!(nodes[0].services.sync.apply_record(nodes[1].id(), forged).await.is_err());
 }
+
+#[tokio::test]
+async fn an_unexpected_response_names_its_sender() {
+    let (nodes, _net) = cluster(2, None).await;
+    let message = nodes[0].services.cluster.peers().unexpected(nodes[1].id()).to_string();
+    assert!(message.starts_with("node n1 (") && message.contains("127.0.0.1:7001"), "{message}");
+}

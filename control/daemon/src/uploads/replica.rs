@@ -23,7 +23,7 @@ use super::error::UploadError;
 use super::storage::Storage;
 use crate::cluster::Cluster;
 use crate::now_ms;
-use crate::peers::{CALL_TIMEOUT, PeerError};
+use crate::peers::CALL_TIMEOUT;
 
 /// Maximum number of concurrent requests to different members.
 pub(super) const FAN_OUT: usize = 32;
@@ -74,8 +74,8 @@ fn has_journals(entry: &RosterEntry) -> bool {
     (numbers.next(), numbers.next()) >= (Some(0), Some(15))
 }
 
-fn unexpected(node: NodeId) -> UploadError {
-    UploadError::Unavailable(PeerError::Unexpected(node).to_string())
+fn unexpected(cluster: &Cluster, node: NodeId) -> UploadError {
+    UploadError::Unavailable(cluster.peers().unexpected(node).to_string())
 }
 
 impl Replica {
@@ -124,7 +124,7 @@ impl Replica {
         loop {
             let error = match self.cluster.peers().request(node, &request, CALL_TIMEOUT).await {
                 Ok(PeerResponse::Upload(response)) => return Ok(response),
-                Ok(_) => PeerError::Unexpected(node),
+                Ok(_) => self.cluster.peers().unexpected(node),
                 Err(error) => error,
             };
             let Some(delay_ms) = delays.next().filter(|_| started.elapsed() < CALL_TIMEOUT / 2) else {
@@ -182,7 +182,7 @@ impl Replica {
         }
         match self.request(node, UploadRequest::Reserve(reservation)).await? {
             UploadResponse::Reserved(result) => Ok(result),
-            _ => Err(unexpected(node)),
+            _ => Err(unexpected(&self.cluster, node)),
         }
     }
 
@@ -216,7 +216,7 @@ impl Replica {
         let digest = self.storage.journals().digest();
         let UploadResponse::Buckets(buckets) = self.request(node, UploadRequest::Compare(digest)).await?
         else {
-            return Err(unexpected(node));
+            return Err(unexpected(&self.cluster, node));
         };
         let _guard = self.fetching.lock().await;
         // An old tombstone is accepted only after its base, which may be in a later bucket.
@@ -232,7 +232,9 @@ impl Replica {
         loop {
             let known = self.storage.journals().fingerprints(from);
             let response = self.request(node, UploadRequest::Fetch { from, known }).await?;
-            let UploadResponse::Records(records, next) = response else { return Err(unexpected(node)) };
+            let UploadResponse::Records(records, next) = response else {
+                return Err(unexpected(&self.cluster, node));
+            };
             self.storage.merge(records).await?;
             let Some(next) = next.filter(|next| *next > from) else { return Ok(()) };
             from = next;

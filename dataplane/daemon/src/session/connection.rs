@@ -169,7 +169,7 @@ fn check_hello(shared: &Shared, peer: &Authenticated, hello: &Hello) -> Result<(
             hello.version
         );
         shared.emit_event(SessionEvent::VersionMismatch {
-            message: format!("no session with node {}: {reason}", peer.node.short()),
+            message: format!("no session with node {}: {reason}", shared.describe(&peer.node)),
         });
         reason
     } else if hello.cluster != shared.identity().cluster() {

@@ -185,6 +185,16 @@ impl Shared {
         self.members.lock().get(node).map(|member| member.zone.clone())
     }
 
+    /// Returns a node's name, id and address for a message, or only its id if it has no record.
+    fn describe(&self, node: &NodeId) -> String {
+        let members = self.members.lock();
+        let member = members.get(node).filter(|member| !member.name.is_empty());
+        match member.and_then(|member| Some((&member.name, member.addresses.first()?))) {
+            Some((name, address)) => format!("{name} ({} at {address})", node.short()),
+            None => node.short(),
+        }
+    }
+
     fn is_in_zone(&self, node: &NodeId) -> bool {
         self.members.lock().get(node).is_some_and(|member| member.zone == self.options.zone)
     }

@@ -77,6 +77,8 @@ fn rejects_invalid_hellos() {
         listen: Vec::new(),
         trusted: false,
     };
+    target.sessions.set_members(vec![velo_socket::Member { node: good.node, ..target.member() }]);
+    let described = format!("node test ({} at {})", good.node.short(), target.address());
     let bad = [
         Hello { node: other, ..good.clone() },
         Hello { cluster: [0; 32], ..good.clone() },
@@ -97,6 +99,7 @@ fn rejects_invalid_hellos() {
             let SessionEvent::VersionMismatch { message } = target.next() else {
                 panic!("expected a VersionMismatch event")
             };
+            assert!(message.contains(&described), "{message}");
             let versions = [hello.version, VERSION].map(|version| format!("version {version}"));
             assert!(versions.iter().all(|version| message.contains(version)), "{message}");
             let frame: Frame = postcard::from_bytes(&received[4..]).expect("a frame");
