@@ -351,7 +351,7 @@ impl Cluster {
                 name: self.profile.name.chars().filter(|c| !c.is_control()).take(32).collect(),
                 addresses: self.addresses(),
                 gossip: self.advertised.load().gossip,
-                zone: self.profile.zone.chars().filter(|c| !c.is_control()).take(32).collect(),
+                zone: self.profile.zone.clone(),
                 free_bytes,
                 fabrics: self.profile.fabrics.clone(),
                 software: env!("CARGO_PKG_VERSION").to_owned(),

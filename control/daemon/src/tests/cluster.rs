@@ -536,3 +536,13 @@ async fn an_unexpected_response_names_its_sender() {
     let message = nodes[0].services.cluster.peers().unexpected(nodes[1].id()).to_string();
     assert!(message.starts_with("node n1 (") && message.contains("127.0.0.1:7001"), "{message}");
 }
+
+#[tokio::test]
+async fn members_learn_the_longest_zone_name() {
+    let zone = "z".repeat(64);
+    let (nodes, _net) =
+        super::cluster_with_setup(2, |_| None, |setup| setup.profile.zone.clone_from(&zone)).await;
+    let zones: Vec<String> =
+        nodes[0].services.cluster.members().into_iter().map(|member| member.zone).collect();
+    assert_eq!(zones, [zone.as_str(); 2]);
+}
