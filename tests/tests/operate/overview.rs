@@ -25,6 +25,19 @@ fn wait_for_rollout(node: &Node, description: &str, condition: impl Fn(&RolloutP
     wait_until(description, || overview(node).rollouts.iter().any(&condition));
 }
 
+/// A write of a name waits only briefly for the other nodes.
+fn wait_for_name(node: &Node, id: &serde_json::Value) {
+    let id = id.as_str().expect("an id");
+    wait_until("the name arrives", || {
+        let names = node.json(&["ref", "ls"]);
+        names["refs"]
+            .as_array()
+            .expect("a list")
+            .iter()
+            .any(|entry| entry["name"] == "model" && entry["id"] == id)
+    });
+}
+
 #[test]
 fn rollouts_report_their_savings() {
     let mut cluster = Cluster::start_with(1, &settings("trainer", "fra", ""));
@@ -36,22 +49,29 @@ fn rollouts_report_their_savings() {
     std::fs::create_dir(&folder).expect("a directory");
     weights_file(&path, 1, BYTES);
     let id = trainer.json(&["put", text(&folder), "--name", "model"])["id"].clone();
+    cluster.nodes.iter().for_each(|node| wait_for_name(node, &id));
     first.ok(&["pin", "model"]);
-    // A drained node is no source, so the second receiver must read from the first.
+    // A drained node is not listed as a holder, so the second receiver reads from the first.
     trainer.ok(&["drain"]);
     second.ok(&["get", "model", text(&cluster.path("copy"))]);
     trainer.ok(&["drain", "--undo"]);
+    // velod also asks its connected peers, so the trainer steps in if the first receiver is slow to answer.
+    let sources = second.socket().jobs().expect("velod responds").into_iter().flat_map(|job| job.sources);
+    let from_trainer: u64 =
+        sources.filter(|(node, _)| node.to_hex() == trainer.id()).map(|(_, bytes)| bytes).sum();
+    let from_peers = BYTES.saturating_sub(from_trainer)..BYTES * 11 / 10;
     // A busy sender codes fewer pieces, and the figure of a rollout is an estimate.
     let coded_bytes: u64 = cluster.nodes.iter().map(|node| node.counter("packed_saved_bytes_total")).sum();
     wait_for_rollout(trainer, "peers and coding have saved bytes", |rollout| {
         (id == rollout.id && rollout.name.as_deref() == Some("model") && rollout.complete == 2)
-            && (BYTES..BYTES * 11 / 10).contains(&rollout.saved_by_peers_bytes)
+            && from_peers.contains(&rollout.saved_by_peers_bytes)
             && (coded_bytes / 4..=coded_bytes * 4).contains(&rollout.saved_by_coding_bytes)
     });
 
     let file = std::fs::OpenOptions::new().write(true).open(&path).expect("exists");
     file.write_all_at(b"changed", 100).expect("free space");
-    trainer.ok(&["put", text(&folder), "--name", "model", "--base", "model"]);
+    let changed = trainer.json(&["put", text(&folder), "--name", "model", "--base", "model"]);
+    wait_for_name(first, &changed["id"]);
     first.ok(&["pin", "model"]);
     wait_for_rollout(second, "a delta has saved bytes", |rollout| {
         (BYTES * 9 / 10..BYTES).contains(&rollout.saved_by_deltas_bytes)
