@@ -334,7 +334,8 @@ fn check_node_view(browser: &Browser) {
     // Measures the time to render one update.
     let started_at = "return performance.now()";
     let before = browser.run(started_at).as_f64().expect("a time");
-    browser.run("for (let turn = 0; turn < 20; turn++) { find.value = ''; showMembers(); showCharts(); }");
+    browser
+        .run("for (let turn = 0; turn < 20; turn++) { at('find').value = ''; showMembers(); showCharts(); }");
     let took_ms = (browser.run(started_at).as_f64().expect("a time") - before) / 20.0;
     println!("rendering an update of 1000 members takes {took_ms:.1} ms");
 }
