@@ -6,6 +6,7 @@
 #![forbid(unsafe_code)]
 
 mod bounded;
+mod buffer;
 mod cluster;
 mod daemon;
 mod directory;

@@ -6,6 +6,7 @@ use axum::response::{IntoResponse, Response};
 use velo_proto::refs::RefError;
 use velo_socket::ErrorCode;
 
+use crate::buffer::BufferError;
 use crate::cluster::authority::AuthorityError;
 use crate::names::ChangeError;
 use crate::remote::RemoteError;
@@ -132,5 +133,14 @@ impl From<RemoteError> for ApiError {
     fn from(error: RemoteError) -> Self {
         let (status, code) = code(error.code());
         Self::new(status, code, error)
+    }
+}
+
+impl From<BufferError> for ApiError {
+    fn from(error: BufferError) -> Self {
+        match error {
+            BufferError::Busy => Self::new(StatusCode::SERVICE_UNAVAILABLE, "busy", error),
+            BufferError::TooLarge(_) | BufferError::Invalid(_) => Self::invalid(error),
+        }
     }
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use axum::http::StatusCode;
 use bytes::Bytes;
-use futures_util::TryStreamExt as _;
+use futures_util::{StreamExt as _, TryStreamExt as _};
 use tokio::time::Instant;
 use velo_object::{BlobId, NodeId};
 use velo_proto::backoff::Backoff;
@@ -17,6 +17,7 @@ use velo_socket::ErrorCode;
 use super::error::MirrorError;
 use super::upstream::find_header;
 use super::{Mirror, while_velod_responds};
+use crate::buffer::{Buffer, BufferError};
 use crate::endpoint::ApiError;
 use crate::endpoint::content::{as_blob, chunks};
 use crate::endpoint::error::code;
@@ -34,6 +35,8 @@ const MAX_READERS: usize = 2;
 const FAILOVER_PERIOD: Duration = Duration::from_secs(15);
 /// Minimum and maximum interval between polls.
 const POLL_INTERVALS: [Duration; 2] = [Duration::from_millis(10), Duration::from_millis(250)];
+/// Maximum wait for memory. A request that already holds a document could otherwise wait forever.
+const BUDGET_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A successful response of upstream.
 #[derive(Debug, Clone)]
@@ -49,7 +52,24 @@ pub(crate) struct Document {
     headers: Vec<(String, String)>,
 }
 
+/// A body that keeps its source, and thereby the source's share of the budget.
+struct Rewritten {
+    text: String,
+    _source: Bytes,
+}
+
+impl AsRef<[u8]> for Rewritten {
+    fn as_ref(&self) -> &[u8] {
+        self.text.as_bytes()
+    }
+}
+
 impl Document {
+    /// Returns another form of the body. The document counts against the budget until that is sent.
+    pub(crate) fn rewritten(self, text: String) -> Bytes {
+        Bytes::from_owner(Rewritten { text, _source: self.body })
+    }
+
     /// Returns one of the headers that `upstream.rs` keeps.
     pub(crate) fn header(&self, name: &str) -> Option<&str> {
         find_header(&self.headers, name)
@@ -171,17 +191,25 @@ impl Mirror {
             )
         };
         let body = match text {
-            Some(text) => text.into_bytes(),
+            Some(text) => Bytes::from(text),
             None => {
                 let opened = self.content.open(as_blob(blob), Some(size_bytes)).await;
                 let opened = opened.map_err(|error| unreadable(error.message))?;
-                let read: Result<Vec<Bytes>, _> = chunks(opened, 0..size_bytes, None).try_collect().await;
-                read.map_err(|error| unreadable(error.to_string()))?.concat()
+                let reserve = Buffer::reserve(&self.budget, u32::try_from(size_bytes).unwrap_or(u32::MAX));
+                let reserved = tokio::time::timeout(BUDGET_TIMEOUT, reserve).await;
+                let mut buffer = reserved.map_err(|_| BufferError::Busy)?;
+                let mut read = chunks(opened, 0..size_bytes, None).boxed();
+                while let Some(chunk) =
+                    read.try_next().await.map_err(|error| unreadable(error.to_string()))?
+                {
+                    buffer.append(&chunk)?;
+                }
+                Bytes::from_owner(buffer)
             }
         };
         if BlobId::of(&body) != blob {
             return Err(unreadable("it is damaged".to_owned()));
         }
-        Ok(Document { body: body.into(), id: blob, url, is_stale: false, headers })
+        Ok(Document { body, id: blob, url, is_stale: false, headers })
     }
 }

@@ -25,6 +25,7 @@ use std::time::Duration;
 
 use axum::http::StatusCode;
 use parking_lot::Mutex;
+use tokio::sync::Semaphore;
 use tokio::time::Instant;
 use velo_proto::mirror::{MirrorRequest, MirrorResponse};
 
@@ -35,7 +36,7 @@ pub(crate) use velo_proto::mirror::{Checksum, DocumentMethod, DocumentRequest};
 
 use self::grants::Grants;
 use self::revalidator::Revalidator;
-use self::upstream::Upstream;
+use self::upstream::{BUDGET_BYTES, Upstream};
 use crate::bounded::BoundedCache;
 use crate::cluster::Cluster;
 use crate::endpoint::{ApiError, ContentReader};
@@ -56,6 +57,8 @@ pub(crate) struct Mirror {
     content: Arc<ContentReader>,
     grants: Grants,
     revalidator: Arc<Revalidator>,
+    /// The budget of the documents that requests hold. Downloads have their own, because they cannot wait.
+    budget: Arc<Semaphore>,
     /// The servers that did not respond in time, and the time until which they get a shorter timeout.
     silent_servers: Mutex<BoundedCache<String, Instant, 256>>,
 }
@@ -64,11 +67,16 @@ impl Mirror {
     pub(crate) fn new(cluster: &Cluster, imports: Arc<Imports>, transfers: Arc<Transfers>) -> Arc<Self> {
         let peers = cluster.peers();
         let grants = Grants { records: Arc::clone(&imports.hub_client.records), cluster: cluster.id };
-        let upstream =
-            Upstream { peers: peers.clone(), imports: Arc::clone(&imports), grants: grants.clone() };
+        let upstream = Upstream {
+            peers: peers.clone(),
+            imports: Arc::clone(&imports),
+            grants: grants.clone(),
+            budget: Arc::new(Semaphore::new(BUDGET_BYTES)),
+        };
         Arc::new(Self {
             content: Arc::new(ContentReader::new(peers.velod.clone(), transfers)),
             revalidator: Revalidator::new(upstream),
+            budget: Arc::new(Semaphore::new(BUDGET_BYTES)),
             silent_servers: Mutex::default(),
             peers,
             imports,

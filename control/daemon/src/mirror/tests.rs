@@ -156,3 +156,19 @@ async fn a_short_timeout_does_not_keep_a_server_silent() {
     assert!(mirror.document(&request).await.expect("the last document").is_stale);
     assert_eq!(mirror.silent_servers.lock().get(&host), Some(&until));
 }
+
+#[tokio::test]
+async fn a_document_holds_its_share_of_the_budget_until_it_is_sent() {
+    const SIZE: usize = 100_000;
+    let (nodes, _net) = cluster(1, None).await;
+    let mirror = &nodes[0].services.mirror;
+    let url = serve(|_| vec![7u8; SIZE].into_response()).await;
+    let request = DocumentRequest { url, ..Default::default() };
+    let free_bytes = mirror.budget.available_permits();
+    let document = mirror.document(&request).await.expect("a document");
+    assert!(document.body[..] == [7u8; SIZE]);
+    let body = document.rewritten("page".to_owned());
+    assert_eq!(mirror.budget.available_permits(), free_bytes - SIZE);
+    drop(body);
+    assert_eq!(mirror.budget.available_permits(), free_bytes);
+}

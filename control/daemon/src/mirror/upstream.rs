@@ -1,6 +1,5 @@
 //! Sends one request for a document to upstream, and stores the response.
 
-use std::io::Read as _;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -9,21 +8,25 @@ use reqwest::header::{
     RANGE,
 };
 use reqwest::{Method, Response, StatusCode, Url};
+use tokio::sync::Semaphore;
 use velo_object::BlobId;
 use velo_proto::mirror::{DocumentMethod, DocumentOutcome, DocumentRecord, DocumentRequest, Refusal};
 
 use super::grants::Grants;
+use crate::buffer::{Buffer, BufferError};
 use crate::imports::{ImportError, Imports};
 use crate::now_ms;
 use crate::peers::Peers;
-use crate::remote::{RemoteError, read_body, redact_url};
+use crate::remote::{RemoteError, redact_url, request_failed};
 
 /// Maximum size of a document, before and after decompression.
-const MAX_DOCUMENT_BYTES: usize = 256 << 20;
+const MAX_DOCUMENT_BYTES: u32 = 256 << 20;
+/// Size of each budget for documents. The largest one fits together with its compressed form.
+pub(super) const BUDGET_BYTES: usize = 2 * MAX_DOCUMENT_BYTES as usize;
 /// Maximum size of a body that is kept in its record, where the store cannot evict it.
 const MAX_INLINE_BYTES: usize = 32 << 10;
 /// Maximum size of an error body that is passed on.
-const MAX_ERROR_BYTES: usize = 64 << 10;
+const MAX_ERROR_BYTES: u32 = 64 << 10;
 /// Timeout for the start of a response, including a login.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(20);
 /// The headers that are kept with a document.
@@ -45,6 +48,8 @@ pub(super) struct Upstream {
     pub(super) peers: Peers,
     pub(super) imports: Arc<Imports>,
     pub(super) grants: Grants,
+    /// The budget of the responses that are being downloaded.
+    pub(super) budget: Arc<Semaphore>,
 }
 
 pub(super) fn find_header<'a>(headers: &'a [(String, String)], name: &str) -> Option<&'a str> {
@@ -100,21 +105,25 @@ fn is_login_page(request: &DocumentRequest, response: &Response) -> bool {
         && Url::parse(&request.url).is_ok_and(|url| url != *response.url())
 }
 
-async fn decoded_body(url: &str, response: Response, max_bytes: usize) -> Result<Vec<u8>, RemoteError> {
+async fn decoded_body(
+    url: &str,
+    mut response: Response,
+    budget: &Arc<Semaphore>,
+    max_bytes: u32,
+) -> Result<Buffer, RemoteError> {
+    let failed = |reason: String| RemoteError::Failed { url: url.to_owned(), reason };
+    let refused = |error: BufferError| failed(error.to_string());
     let is_gzip = response.headers().get(CONTENT_ENCODING).is_some_and(|coding| coding == "gzip");
-    let body = read_body(url, response, max_bytes).await?;
+    let mut body = Buffer::new(budget, max_bytes);
+    while let Some(chunk) = response.chunk().await.map_err(|error| request_failed(url, &error))? {
+        body.append(&chunk).map_err(refused)?;
+    }
     if !is_gzip {
         return Ok(body);
     }
-    let decode = move || {
-        let mut decoded = Vec::new();
-        let mut decoder = flate2::read::MultiGzDecoder::new(&body[..]).take(max_bytes as u64 + 1);
-        decoder.read_to_end(&mut decoded).is_ok_and(|length| length <= max_bytes).then_some(decoded)
-    };
-    tokio::task::spawn_blocking(decode).await.ok().flatten().ok_or_else(|| RemoteError::Failed {
-        url: url.to_owned(),
-        reason: format!("the response is not valid gzip of at most {max_bytes} bytes"),
-    })
+    let decoded = Buffer::new(budget, max_bytes);
+    let decode = move || decoded.decompress(flate2::read::MultiGzDecoder::<&[u8]>::new(body.as_ref()));
+    tokio::task::spawn_blocking(decode).await.map_err(|error| failed(error.to_string()))?.map_err(refused)
 }
 
 impl Upstream {
@@ -174,7 +183,8 @@ impl Upstream {
         }
         if !status.is_success() {
             let headers = select_headers(&response, ERROR_HEADERS);
-            let body = decoded_body(url, response, MAX_ERROR_BYTES).await.unwrap_or_default();
+            let buffer = decoded_body(url, response, &self.budget, MAX_ERROR_BYTES).await;
+            let body = buffer.map(|mut buffer| buffer.take_bytes()).unwrap_or_default();
             return Ok(DocumentOutcome::Refused(Refusal {
                 url: redact_url(url),
                 status: status.as_u16(),
@@ -184,10 +194,11 @@ impl Upstream {
         }
         let (headers, mut final_url) = (select_headers(&response, DOCUMENT_HEADERS), response.url().clone());
         final_url.set_query(None);
-        let body = match request.method {
-            DocumentMethod::Get => decoded_body(url, response, MAX_DOCUMENT_BYTES).await?,
-            DocumentMethod::Head | DocumentMethod::FirstByte => Vec::new(),
+        let mut buffer = match request.method {
+            DocumentMethod::Get => decoded_body(url, response, &self.budget, MAX_DOCUMENT_BYTES).await?,
+            DocumentMethod::Head | DocumentMethod::FirstByte => Buffer::new(&self.budget, 0),
         };
+        let body = buffer.take_bytes();
         if request.checksum.as_ref().is_some_and(|checksum| !checksum.matches(&body)) {
             return Err(RemoteError::Damaged(url.clone()).into());
         }

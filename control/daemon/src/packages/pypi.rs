@@ -78,7 +78,8 @@ async fn serve_page(request: &Request<'_>, project: String) -> Result<Response, 
         }
         Ok(if as_json { page.into_json(&project) } else { page.to_html(&project) })
     });
-    Ok(request.respond(if as_json { JSON } else { "text/html; charset=utf-8" }, body.await?.into()))
+    let text = body.await?;
+    Ok(request.respond(if as_json { JSON } else { "text/html; charset=utf-8" }, document.rewritten(text)))
 }
 
 async fn serve_file(request: &Request<'_>, path: &str) -> Result<Response, MirrorError> {

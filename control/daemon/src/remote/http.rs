@@ -241,7 +241,7 @@ impl HttpFile {
 }
 
 /// Reads a body into memory. Fails if it exceeds the limit.
-pub(crate) async fn read_body(
+pub(super) async fn read_body(
     url: &str,
     mut response: Response,
     max_bytes: usize,

@@ -35,7 +35,7 @@ use velo_socket::ErrorCode;
 
 pub(crate) use bucket::{Bucket, Object};
 pub(crate) use client::{NO_CONNECTION, client, failed as request_failed, no_redirect_client};
-pub(crate) use http::{HttpFile, read_body};
+pub(crate) use http::HttpFile;
 pub(crate) use limit::Limit;
 pub(crate) use login::Logins;
 pub(crate) use metered::{Metering, RequestBudget};

@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 const LAYERS: &[&str] = &[
     "lib",
     "bounded",
+    "buffer",
     "host",
     "keyed_lock",
     "metrics",
