@@ -19,6 +19,7 @@ use velo_proto::membership::{
     CheckedMember, GossipEvent, Keyring, Liveness, MemberRecord, Reconnector, Roster, RosterEntry,
 };
 use velo_proto::messages::{PeerRequest, PeerResponse, SignedRecord};
+use velo_proto::mirror::supports_mirrors;
 use velo_proto::refs::Refs;
 use velo_proto::replication::Policies;
 use velo_proto::signed::Signed;
@@ -279,6 +280,18 @@ impl Cluster {
             {
                 nodes.push(seed.node);
             }
+        }
+        nodes
+    }
+
+    /// Returns the other reachable members. For a mirror, it omits those of earlier releases.
+    pub(crate) fn capable_members(&self, is_mirrored: bool) -> Vec<NodeId> {
+        let mut nodes = self.reachable_members();
+        if is_mirrored {
+            let roster = self.roster();
+            nodes.retain(|node| {
+                roster.get(node).is_some_and(|entry| supports_mirrors(&entry.member.record.software))
+            });
         }
         nodes
     }

@@ -238,7 +238,7 @@ impl Dispatcher {
 
     /// Returns the nodes that may read a URL. The list is never empty.
     pub(super) fn candidates(&self, url: &str, is_mirrored: bool) -> Vec<NodeId> {
-        let (host, mut nodes) = (server(url), self.mappings.capable_members(is_mirrored));
+        let (host, mut nodes) = (server(url), self.cluster.capable_members(is_mirrored));
         if let Some(reader) = self.egress.reader(&host).filter(|reader| nodes.contains(reader)) {
             return vec![reader];
         }

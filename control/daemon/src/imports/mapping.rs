@@ -14,7 +14,7 @@ use velo_object::{BlobId, NodeId, ObjectId, ObjectKind, SizedBlob};
 use velo_proto::mapping;
 pub(crate) use velo_proto::mapping::Mapping;
 use velo_proto::messages::{MAX_IDS, PeerRequest, PeerResponse};
-use velo_proto::mirror::{MirrorRequest, supports_mirrors};
+use velo_proto::mirror::MirrorRequest;
 use velo_proto::payloads::{FetchStatus, SourceFile};
 use velo_proto::readers::{Key, rank_readers};
 use velo_proto::signed::{Signed, Statement};
@@ -277,18 +277,6 @@ impl Mappings {
         }
     }
 
-    /// Returns the other reachable members. For a mirror, it omits those of earlier releases.
-    pub(super) fn capable_members(&self, is_mirrored: bool) -> Vec<NodeId> {
-        let mut nodes = self.cluster.reachable_members();
-        if is_mirrored {
-            let roster = self.cluster.roster();
-            nodes.retain(|node| {
-                roster.get(node).is_some_and(|entry| supports_mirrors(&entry.member.record.software))
-            });
-        }
-        nodes
-    }
-
     /// Removes mappings from this node.
     pub(crate) async fn remove(&self, keys: &[Key]) {
         self.velod.metadata_put_all(TABLE, keys.iter().map(|key| (key.to_vec(), None)).collect()).await;
@@ -298,7 +286,7 @@ impl Mappings {
     /// Removes mappings here and on the nodes that have attested them, so that they are downloaded again.
     pub(super) async fn discard(&self, keys: &[Key], attestations: &[Signed]) {
         self.remove(keys).await;
-        let mut signers = self.capable_members(true);
+        let mut signers = self.cluster.capable_members(true);
         signers.retain(|node| attestations.iter().any(|attestation| attestation.signer == *node));
         for keys in keys.chunks(MAX_IDS) {
             let request = PeerRequest::Mirror(MirrorRequest::Discard(keys.to_vec()));
@@ -307,7 +295,7 @@ impl Mappings {
     }
 
     fn witnesses(&self, file: &SourceFile) -> Vec<NodeId> {
-        let mut nodes = rank_readers(&file.key(), self.capable_members(file.version.is_mirrored()));
+        let mut nodes = rank_readers(&file.key(), self.cluster.capable_members(file.version.is_mirrored()));
         nodes.truncate(WITNESSES);
         nodes
     }

@@ -11,7 +11,7 @@ use velo_proto::mirror::{DocumentOutcome, DocumentRecord, DocumentRequest};
 use velo_proto::readers::Key;
 
 use crate::hub::client::records::{
-    DOCUMENT_PREFIX, REVOCATION_PREFIX, RecordStore, parse_time, timed_record,
+    DOCUMENT_PREFIX, MIRROR_SUFFIX, REVOCATION_PREFIX, RecordStore, parse_time, timed_record,
 };
 use crate::now_ms;
 
@@ -44,6 +44,7 @@ impl Grants {
         let subject = postcard::to_stdvec(subject).expect("plain data");
         let mut key = *blake3::keyed_hash(&self.cluster, &subject).as_bytes();
         key[..prefix.len()].copy_from_slice(&prefix);
+        key[size_of::<Key>() - MIRROR_SUFFIX.len()..].copy_from_slice(&MIRROR_SUFFIX);
         key
     }
 
