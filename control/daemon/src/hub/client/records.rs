@@ -7,7 +7,7 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
 use parking_lot::Mutex;
 use serde::Serialize;
@@ -15,7 +15,7 @@ use serde::de::IgnoredAny;
 use velo_object::NodeId;
 use velo_proto::hub::{HubRequest, HubResponse};
 use velo_proto::messages::{PeerRequest, PeerResponse};
-use velo_proto::readers::{Key, rank_readers};
+use velo_proto::readers::{Key, READER_TIMEOUT, rank_readers};
 
 use super::{Repo, Upstream};
 use crate::cluster::Cluster;
@@ -64,6 +64,11 @@ pub(super) fn key(hub: &Upstream, repo: &Repo, subject: &str) -> Key {
 /// Encodes a record whose copies can differ between nodes, for [`RecordStore::get_newest`].
 pub(crate) fn timed_record(time_ms: u64, value: impl Serialize) -> Vec<u8> {
     serde_json::to_vec(&(time_ms, value)).unwrap_or_default()
+}
+
+/// A mirror waits for a witness as long as for a reader, because its clients fail without the record.
+fn witness_timeout(key: &Key) -> Duration {
+    if key.ends_with(&MIRROR_SUFFIX) { READER_TIMEOUT } else { QUERY_TIMEOUT }
 }
 
 impl RecordStore {
@@ -130,7 +135,7 @@ impl RecordStore {
                     .request(
                         node,
                         &PeerRequest::Hub(HubRequest::PutCached(key, value.clone())),
-                        QUERY_TIMEOUT,
+                        witness_timeout(&key),
                     )
                     .await;
             }
@@ -152,8 +157,10 @@ impl RecordStore {
     }
 
     async fn get_remote(&self, node: NodeId, key: &Key) -> Option<Vec<u8>> {
-        let response =
-            self.peers.request(node, &PeerRequest::Hub(HubRequest::GetCached(*key)), QUERY_TIMEOUT).await;
+        let response = self
+            .peers
+            .request(node, &PeerRequest::Hub(HubRequest::GetCached(*key)), witness_timeout(key))
+            .await;
         let Ok(PeerResponse::Hub(HubResponse::Cached(Some(value)))) = response else { return None };
         Some(value)
     }
