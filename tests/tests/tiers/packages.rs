@@ -170,6 +170,8 @@ impl Fixture {
 
     /// Returns the bytes that upstream has sent of each package file.
     fn downloads(&self) -> BTreeMap<String, u64> {
+        // nginx logs a response after sending it, but before its one process handles another request.
+        http("HEAD", &self.upstream.url(), &[], b"");
         let mut sent = BTreeMap::new();
         for line in fs::read_to_string(self.path("nginx/bytes")).expect("a log").lines() {
             if let ["GET", path, bytes] = line.split(' ').collect::<Vec<_>>()[..]
