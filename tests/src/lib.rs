@@ -525,6 +525,18 @@ impl Cluster {
         }
     }
 
+    /// Waits until all nodes agree on the names with this prefix. A writer waits only briefly for them.
+    pub fn wait_for_names(&self, prefix: &str) {
+        let names = |node: &Node| -> Vec<[Value; 2]> {
+            let listed = node.json(&["ref", "ls", prefix]);
+            let views = listed["refs"].as_array().expect("a list");
+            views.iter().map(|view| [view["name"].clone(), view["id"].clone()]).collect()
+        };
+        wait_until("all nodes have the same names", || {
+            self.nodes.windows(2).all(|pair| names(&pair[0]) == names(&pair[1]))
+        });
+    }
+
     /// A path in the scratch directory.
     pub fn path(&self, name: &str) -> PathBuf {
         self.scratch.path().join(name)

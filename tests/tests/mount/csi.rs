@@ -2,6 +2,7 @@
 
 use std::fs::{self, File};
 use std::os::unix::fs::PermissionsExt as _;
+use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 
@@ -131,7 +132,9 @@ fn a_pod_mounts_content_through_the_driver() {
     command.arg("--allow=team=models/*");
     let mut driver = Driver(command.stdin(Stdio::null()).stderr(log).spawn().expect("velo runs"));
     let sockets = [endpoint, registry.join("csi.velo-reg.sock")];
-    wait_until("it listens", || sockets.iter().all(|socket| socket.exists()));
+    // The file of a socket exists before it accepts connections, and gRPC does not retry.
+    wait_until("it listens", || sockets.iter().all(|socket| UnixStream::connect(socket).is_ok()));
+    cluster.wait_for_names("models/");
 
     let id = put["id"].as_str().expect("an id");
     let config = text(&node.dir.join("velo.toml"));

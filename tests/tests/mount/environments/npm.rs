@@ -51,6 +51,7 @@ fn node_modules_equals_that_of_npm() {
     run(&first, "cp ../reference/package-lock.json .; cp -r . ../second");
 
     assert_eq!(counters(&mut sync(0, &first), ["trees", "built"]), [3, 3], "plain, native and the skeleton");
+    cluster.wait_for_names("deltas/envs/");
     assert_eq!(counters(&mut sync(1, &second), ["built", "copied_files"]), [0, 0]);
     run(&second, "diff -r --no-dereference -x .velo-env -x .package-lock.json . ../reference");
     assert_eq!(run(&second, "cat prepared node_modules/*/output"), "plain\nchanged\nbuilt");

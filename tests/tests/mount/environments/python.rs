@@ -64,6 +64,7 @@ fn a_venv_is_built_once_behaves_like_any_other_and_is_repaired() {
     let dependencies = ["alpha", "beta==1", "foreign; sys_platform == 'win32'"];
     let [first, second] = ["first", "second one"].map(|name| f.project(name, &dependencies));
     assert_eq!(counters(&mut f.env(0, "sync", &first), ["trees", "built"]), [2, 2]);
+    f.cluster.wait_for_names("deltas/envs/");
     // Packages have names, so they stay.
     f.cluster.nodes[0].ok(&["prune"]);
     fs::copy(INDEX, second.join("index.py")).unwrap();
@@ -153,6 +154,8 @@ fn failed_builds_store_nothing_and_a_dead_builder_is_replaced() {
     waiter.args(["--takeover-after", "10min"]).stdout(Stdio::piped()).stderr(File::create(&log).unwrap());
     let waiter = waiter.spawn().unwrap();
     wait_until("the second sync waits", || fs::read_to_string(&log).unwrap().contains("waiting"));
+    // Without the claim, the other node would have nothing to take over.
+    f.cluster.wait_for_names("deltas/envs/python-");
     builder.kill().unwrap();
     builder.wait().unwrap();
     fs::remove_file(gate).unwrap();
