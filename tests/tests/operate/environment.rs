@@ -1,6 +1,7 @@
 //! Files from Windows editors, proxies and private certificate authorities.
 
 use std::fs;
+use std::net::{TcpListener, TcpStream};
 
 use velo_tests::{Cluster, Node, Settings, text};
 
@@ -35,9 +36,13 @@ fn errors_name_the_proxy_and_the_certificate_authority() {
     let (pem, copy) = (scratch.path().join("tls.pem"), scratch.path().join("copy"));
     let parts = [identity.cert.pem(), identity.signing_key.serialize_pem()];
     fs::write(&pem, parts.map(|part| as_on_windows(&part)).concat()).expect("written");
+    // The port of a client refuses connections, and no server can take it.
+    let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
+    let client = TcpStream::connect(listener.local_addr().expect("an address")).expect("connected");
+    let proxy = client.local_addr().expect("an address");
     let environment = vec![
         ("VELO_HTTP_CERTIFICATE", text(&pem).to_owned()),
-        ("HTTP_PROXY", "http://user:hunter2@127.0.0.1:9".to_owned()),
+        ("HTTP_PROXY", format!("http://user:hunter2@{proxy}")),
         ("NO_PROXY", "127.0.0.1".to_owned()),
     ];
     let cluster = Cluster::start_with(1, &Settings { environment, ..Settings::default() });
