@@ -123,10 +123,10 @@ pub fn python_without_dependencies(environment: &str, packages: &[&str]) -> Opti
 }
 
 fn install(environment: &str, packages: &[&str], options: &[&str]) -> Option<PathBuf> {
-    // Concurrent installations into one environment would corrupt it.
-    static INSTALLING: Mutex<()> = Mutex::new(());
-    let _guard = INSTALLING.lock();
     let target = target()?;
+    // Concurrent installations into one environment would corrupt it, also those of other test programs.
+    let lock = fs::File::create(target.join(format!("{environment}.venv.lock"))).expect("a lock file");
+    lock.lock().expect("a lock");
     let home = target.join(environment);
     let python = home.join("bin/python");
     const CHECK_INSTALLED: &str =
