@@ -26,9 +26,10 @@ pub fn authorization(repository: &Repository) -> Option<String> {
             or_home("DOCKER_CONFIG", ".docker").map(|dir| dir.join("config.json")),
         ],
     };
-    files
-        .into_iter()
-        .find_map(|file| find(&serde_json::from_slice(&std::fs::read(file?).ok()?).ok()?, repository))
+    files.into_iter().find_map(|file| {
+        let json = std::fs::read_to_string(file?).ok()?;
+        find(&serde_json::from_str(velo_config::text::trim(&json)).ok()?, repository)
+    })
 }
 
 fn text(value: &Value) -> Option<&str> {
