@@ -75,7 +75,7 @@ impl Names {
         let record = CheckedRef::check(signed, &self.cluster.id).map_err(ChangeError::Record)?;
         record.check_numbers(now_ms()).map_err(ChangeError::Record)?;
         if record.record.name != change.name || record.id() != change.id {
-            let writer = record.writer();
+            let writer = self.cluster.describe(&record.writer());
             return Err(ChangeError::Record(format!(
                 "node {writer} wrote a record that does not match the request"
             )));
@@ -91,7 +91,7 @@ impl Names {
             Ok(Err(writer)) => Err(writer_error(
                 &change,
                 writer,
-                format!("node {} is not its writer", self.cluster.node.short()),
+                format!("node {} is not its writer", self.cluster.describe(&self.cluster.node)),
             )),
             Err(ChangeError::Ref(error)) => Err(error),
             Err(error) => return Err(error.to_string()),

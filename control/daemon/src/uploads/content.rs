@@ -125,7 +125,10 @@ impl ObjectReader {
     /// Fetches blobs from their writer, without a search.
     pub(super) async fn fetch_from(&self, writer: NodeId, blobs: &[SizedBlob]) -> Result<(), UploadError> {
         if !self.bases.replica.responsive().contains(&writer) {
-            return Err(unavailable(format!("node {} does not respond", writer.short())));
+            return Err(unavailable(format!(
+                "node {} does not respond",
+                self.bases.replica.cluster.describe(&writer)
+            )));
         }
         let (roots, sizes) =
             blobs.iter().map(|content| (as_blob(content.blob), Some(content.size_bytes))).unzip();

@@ -139,7 +139,7 @@ async fn read(
     }
     reader.read_small(Some(name), entry.path, content_of(entry), source).await.map_err(|error| {
         let holder = match source {
-            Source::Writer(node) => format!("node {}", node.short()),
+            Source::Writer(node) => format!("node {}", reader.bases.replica.cluster.describe(&node)),
             Source::Base(id) => format!("a node that has {id}"),
         };
         let path = path_text(entry.path);
