@@ -1,7 +1,7 @@
 //! Space allocation: chooses the volume for a new file, reserves space on it, and evicts in LRU order.
 
 use std::cmp::Reverse;
-use std::collections::{HashMap, HashSet, VecDeque};
+use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
@@ -14,7 +14,7 @@ use crate::catalog::Catalog;
 use crate::catalog::dependencies::Dependencies;
 use crate::catalog::index::{FileRecord, IndexEntry};
 use crate::change_lock::ChangeLock;
-use crate::headroom::{self, Headroom};
+use crate::headroom::{self, ClockHistory, Headroom, Limits};
 use crate::pins::Pins;
 use crate::pins::spare::Spares;
 use crate::remove::{DELETE_BATCH_SIZE, Remover};
@@ -219,21 +219,21 @@ impl Allocator {
         Err(volumes.full_error(bytes))
     }
 
-    /// Restores the headroom that other programs take, until the background threads end. It spares recently
-    /// used files. That also gives clients the time to renew their holds after a restart.
+    /// Restores the headroom that other programs take, until the background threads end.
     pub fn maintain_headroom(&self) {
-        let (mut clock_samples, mut used_before) = (VecDeque::new(), None);
+        let mut history = ClockHistory::default();
         while self.shared.checks.sleep(headroom::CHECK_INTERVAL) {
-            clock_samples.push_back((Instant::now(), self.catalog.files.tick()));
-            while clock_samples.front().is_some_and(|(time, _)| time.elapsed() >= headroom::GRACE) {
-                used_before = clock_samples.pop_front().map(|(_, clock)| clock);
-            }
-            let Some(used_before) = used_before else { continue };
-            let used_before = used_before.min(self.headroom.exempt_since());
-            for volume in self.shared.volumes.accepting() {
-                let _reserving = self.reservation_lock.lock();
-                self.restore_headroom(volume, 0, used_before);
-            }
+            self.check_headroom(&mut history, Instant::now());
+        }
+    }
+
+    /// Runs one background check. It spares the files that were used within [`headroom::GRACE`].
+    fn check_headroom(&self, history: &mut ClockHistory, now: Instant) {
+        self.headroom.expire(now);
+        let Some(used_before) = history.advance(now, self.catalog.files.tick()) else { return };
+        for volume in self.shared.volumes.accepting() {
+            let _reserving = self.reservation_lock.lock();
+            self.restore_headroom(volume, 0, used_before);
         }
     }
 
@@ -241,42 +241,59 @@ impl Allocator {
     /// `bytes`. A failure must not fail that write, which has its space.
     fn restore_headroom(&self, volume: &Volume, bytes: u64, used_before: u64) {
         let started = Instant::now();
+        if self.may_scan(volume) && !self.evict_for_headroom(volume, bytes, used_before).unwrap_or(false) {
+            self.delay_scan(volume, started);
+        }
+    }
+
+    /// Returns the limits of a volume. They are zero if its disk cannot be queried.
+    fn limits(&self, volume: &Volume) -> Limits {
+        self.headroom.limits(volume.space.free_and_total_bytes().map_or(0, |(_, total)| total))
+    }
+
+    /// Whether a volume may have cache to evict for headroom, so that a scan of all files is worthwhile.
+    fn may_scan(&self, volume: &Volume) -> bool {
         if !self.headroom.is_enabled()
-            || self.next_scan.lock().get(&volume.number).is_some_and(|next| started < *next)
+            || self.next_scan.lock().get(&volume.number).is_some_and(|next| Instant::now() < *next)
         {
-            return;
+            return false;
         }
-        if !self.evict_for_headroom(volume, bytes, used_before).unwrap_or(false) {
-            let delay = (started.elapsed() * SCAN_BACKOFF_FACTOR).min(Duration::from_secs(60));
-            self.next_scan.lock().insert(volume.number, Instant::now() + delay);
-        }
+        let limits = self.limits(volume);
+        volume.space.unpinned_bytes() > limits.min_cache_bytes + limits.slack_bytes
+    }
+
+    /// Backs off after a scan that began at `started` and found too little.
+    fn delay_scan(&self, volume: &Volume, started: Instant) {
+        let delay = (started.elapsed() * SCAN_BACKOFF_FACTOR).min(Duration::from_secs(60));
+        self.next_scan.lock().insert(volume.number, Instant::now() + delay);
     }
 
     /// Returns false if a scan of all files found too little to evict.
     fn evict_for_headroom(&self, volume: &Volume, bytes: u64, used_before: u64) -> Result<bool, StoreError> {
-        let limits = self.headroom.limits(volume.space.free_and_total_bytes()?.1);
-        if volume.space.unpinned_bytes() <= limits.min_cache_bytes + limits.slack_bytes {
-            return Ok(true);
-        }
+        let limits = self.limits(volume);
         let commit = || self.shared.volumes.commit_fs_transaction(volume);
         let shortfall = volume.space.shortfall(bytes + limits.free_bytes, Some(&commit))?;
         if shortfall == 0 {
             return Ok(true);
         }
-        let used_before = used_before.min(self.headroom.exempt_since());
         let freed = self.evict(0, (volume.number, shortfall + limits.slack_bytes), |candidates| {
-            candidates
-                .retain(|(id, record)| record.volume == volume.number && self.catalog.files.is_idle(id));
-            let mut kept_bytes = 0;
-            while kept_bytes < limits.min_cache_bytes
-                && let Some((_, newest)) = candidates.pop()
-            {
-                kept_bytes += newest.stored_bytes;
-            }
-            let last_used = self.catalog.files.last_use_times();
-            candidates.retain(|(id, record)| *last_used.get(id).unwrap_or(&record.last_used) < used_before);
-        })?;
-        Ok(freed >= shortfall)
+            self.remove_exempt(candidates, volume, used_before);
+        });
+        Ok(freed? >= shortfall)
+    }
+
+    /// Reduces the result of [`Self::evictable`] to the files that may be evicted for a volume's headroom.
+    fn remove_exempt(&self, candidates: &mut Vec<(BlobId, FileRecord)>, volume: &Volume, used_before: u64) {
+        candidates.retain(|(id, record)| record.volume == volume.number && self.catalog.files.is_idle(id));
+        let (mut kept_bytes, limits) = (0, self.limits(volume));
+        while kept_bytes < limits.min_cache_bytes
+            && let Some((_, newest)) = candidates.pop()
+        {
+            kept_bytes += newest.stored_bytes;
+        }
+        let last_used = self.catalog.files.last_use_times();
+        let used_before = used_before.min(self.headroom.exempt_since());
+        candidates.retain(|(id, record)| *last_used.get(id).unwrap_or(&record.last_used) < used_before);
     }
 
     /// Returns the files that no pin needs, least recently used first. A base follows its dependents.
@@ -411,17 +428,4 @@ fn select_victims(
 }
 
 #[cfg(test)]
-mod tests {
-    use crate::{Store, StoreError, StoreOptions};
-
-    #[test]
-    fn nothing_is_evicted_after_the_store_was_closed() {
-        let dir = tempfile::tempdir().expect("a directory");
-        let (store, _) = Store::open(StoreOptions::new(dir.path())).expect("opens");
-        let cached = store.ingest_sized(&mut &b"cached"[..], 6).expect("free space");
-        store.close().expect("flushed");
-        // Simulates a reservation that started just before the store was closed.
-        assert!(matches!(store.0.allocator.evict(1 << 20, (0, 0), |_| {}), Err(StoreError::Closed)));
-        assert!(store.has(&cached.blob).expect("index"));
-    }
-}
+mod tests;

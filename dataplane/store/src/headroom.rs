@@ -3,7 +3,7 @@
 //! It is a soft limit. No write fails because of it, and it never evicts the working set of an operation or
 //! the newest cache. So a node stays useful on a disk that other programs have filled.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -60,11 +60,28 @@ impl Headroom {
         WorkingSet { headroom: self.clone(), start }
     }
 
-    /// Returns the start of the oldest working set, after removing the expired ones.
+    /// Returns the start of the oldest working set.
     pub fn exempt_since(&self) -> u64 {
-        let mut sets = self.working_sets.lock();
-        sets.retain(|_, end| end.is_none_or(|end| end.elapsed() < GRACE));
-        sets.keys().next().copied().unwrap_or(u64::MAX)
+        self.working_sets.lock().keys().next().copied().unwrap_or(u64::MAX)
+    }
+
+    /// Removes the exemptions that ended at least [`GRACE`] before `now`.
+    pub fn expire(&self, now: Instant) {
+        self.working_sets.lock().retain(|_, end| end.is_none_or(|end| now < end + GRACE));
+    }
+}
+
+/// Recent samples of the LRU clock, which relate it to real time.
+#[derive(Debug, Default)]
+pub(crate) struct ClockHistory(VecDeque<(Instant, u64)>);
+
+impl ClockHistory {
+    /// Adds a sample, and returns the newest one that is at least [`GRACE`] old.
+    pub fn advance(&mut self, now: Instant, clock: u64) -> Option<u64> {
+        self.0.push_back((now, clock));
+        let newest = self.0.partition_point(|(time, _)| *time + GRACE <= now).checked_sub(1)?;
+        self.0.drain(..newest);
+        self.0.front().map(|(_, clock)| *clock)
     }
 }
 

@@ -1,0 +1,114 @@
+//! Eviction on small file systems. The tests run the background check themselves, at times that they choose.
+
+use std::fs;
+use std::path::PathBuf;
+use std::process::Command;
+use std::time::Instant;
+
+use tempfile::TempDir;
+use velo_object::BlobId;
+
+use crate::headroom::{ClockHistory, GRACE};
+use crate::{Store, StoreError, StoreOptions};
+
+/// Larger than the cache that may always stay, so that exactly the newest blob does.
+const BLOB_BYTES: usize = 3 << 20;
+
+/// The disks of a store that keeps half of each free.
+struct Disks {
+    scratch: TempDir,
+    mounts: Vec<PathBuf>,
+}
+
+impl Disks {
+    /// Returns `None` without the right to mount.
+    fn mount(sizes_mib: &[usize]) -> Option<Self> {
+        let mut disks = Self { scratch: tempfile::tempdir().expect("a directory"), mounts: Vec::new() };
+        for (number, mib) in sizes_mib.iter().enumerate() {
+            let dir = disks.scratch.path().join(format!("disk{number}"));
+            fs::create_dir(&dir).expect("a directory");
+            let size = format!("-osize={mib}m");
+            let output = Command::new("mount").args(["-t", "tmpfs", &size, "tmpfs"]).arg(&dir).output();
+            if !output.is_ok_and(|output| output.status.success()) {
+                println!("SKIP: eviction for headroom: this needs the right to mount");
+                return None;
+            }
+            disks.mounts.push(dir);
+        }
+        Some(disks)
+    }
+
+    fn open(&self) -> Store {
+        let options = StoreOptions {
+            content_dirs: self.mounts.iter().map(|dir| dir.join("content")).collect(),
+            min_free_percent: 50,
+            ..StoreOptions::new(self.scratch.path().join("home"))
+        };
+        // A child process of another test shares the lock of a closed store until it calls exec.
+        for _ in 0..6000 {
+            match Store::open(options.clone()) {
+                Err(StoreError::Locked { .. }) => std::thread::sleep(std::time::Duration::from_millis(10)),
+                opened => return opened.expect("opens").0,
+            }
+        }
+        panic!("the previous store keeps its lock");
+    }
+
+    /// Sets the space that another program takes.
+    fn occupy(&self, disk: usize, mib: usize) {
+        fs::write(self.mounts[disk].join("other"), vec![1u8; mib << 20]).expect("free space");
+    }
+}
+
+impl Drop for Disks {
+    fn drop(&mut self) {
+        for dir in &self.mounts {
+            let _ = Command::new("umount").arg("--lazy").arg(dir).output();
+        }
+    }
+}
+
+/// Writes a blob, without the backoff of earlier scans.
+fn cache(store: &Store, byte: u8) -> BlobId {
+    store.0.allocator.next_scan.lock().clear();
+    let content = vec![byte; BLOB_BYTES];
+    store.ingest_sized(&mut content.as_slice(), BLOB_BYTES as u64).expect("free space").blob
+}
+
+fn check(store: &Store, history: &mut ClockHistory, now: Instant) {
+    store.0.allocator.next_scan.lock().clear();
+    store.0.allocator.check_headroom(history, now);
+}
+
+fn stored<const N: usize>(store: &Store, blobs: [BlobId; N]) -> [bool; N] {
+    blobs.map(|blob| store.has(&blob).expect("index"))
+}
+
+#[test]
+fn nothing_is_evicted_after_the_store_was_closed() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let (store, _) = Store::open(StoreOptions::new(dir.path())).expect("opens");
+    let cached = store.ingest_sized(&mut &b"cached"[..], 6).expect("free space");
+    store.close().expect("flushed");
+    // Simulates a reservation that started just before the store was closed.
+    assert!(matches!(store.0.allocator.evict(1 << 20, (0, 0), |_| {}), Err(StoreError::Closed)));
+    assert!(store.has(&cached.blob).expect("index"));
+}
+
+#[test]
+fn the_background_check_evicts_only_idle_cache_below_the_share() {
+    let Some(disks) = Disks::mount(&[100]) else { return };
+    let (store, mut history, start) = (disks.open(), ClockHistory::default(), Instant::now());
+    let [held, old] = [1, 2].map(|byte| cache(&store, byte));
+    let mut hold = store.hold();
+    hold.add(held);
+    check(&store, &mut history, start);
+    let blobs = [held, old, cache(&store, 3), cache(&store, 4)];
+    check(&store, &mut history, start + GRACE);
+    assert_eq!(stored(&store, blobs), [true; 4], "enough is free");
+    disks.occupy(0, 50);
+    check(&store, &mut history, start + GRACE);
+    assert_eq!(stored(&store, blobs), [true, false, true, true]);
+    check(&store, &mut history, start + 2 * GRACE);
+    assert_eq!(stored(&store, blobs), [true, false, false, true]);
+}
