@@ -48,11 +48,19 @@ pub struct NodeCluster<'a> {
     interrupt: Interrupt,
     control: OnceLock<Control>,
     received_bytes: AtomicU64,
+    /// Soft holds on the fetched trees, which are unpacked later.
+    holds: parking_lot::Mutex<Vec<velo_socket::Client>>,
 }
 
 impl<'a> NodeCluster<'a> {
     pub fn new(node: &'a Node, interrupt: Interrupt) -> Self {
-        Self { node, interrupt, control: OnceLock::new(), received_bytes: AtomicU64::new(0) }
+        Self {
+            node,
+            interrupt,
+            control: OnceLock::new(),
+            received_bytes: AtomicU64::new(0),
+            holds: Default::default(),
+        }
     }
 
     pub fn received_bytes(&self) -> u64 {
@@ -139,6 +147,9 @@ impl Cluster for NodeCluster<'_> {
     }
 
     fn fetch(&self, ids: &[ObjectId]) -> Result<()> {
+        if !ids.is_empty() {
+            self.holds.lock().extend(self.node.soft_hold(ids.to_vec()));
+        }
         for batch in ids.chunks(BATCH_IDS) {
             let mut progress = Progress::begin(&self.node.output, "getting", 0);
             let traffic = get::fetch(self.node, batch, false, self.limits(), &mut progress)?;

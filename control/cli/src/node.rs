@@ -77,6 +77,15 @@ impl Node {
         Ok(Client::connect(&self.paths().socket())?)
     }
 
+    /// Exempts content from `store.min_free_percent` until the result is dropped. Errors are ignored: an older
+    /// velod has no such limit, and the caller's next request reports a stopped one.
+    #[must_use]
+    pub fn soft_hold(&self, roots: Vec<ObjectId>) -> Option<Client> {
+        let mut velod = self.velod().ok()?;
+        velod.soft_hold(roots).ok()?;
+        Some(velod)
+    }
+
     /// Returns a client for velo-control.
     pub fn control(&self) -> anyhow::Result<Control> {
         // A pod can have the node's data directory without its network.

@@ -404,6 +404,11 @@ pub enum Request {
     IndexPack(BlobId),
     /// Finds out which member listens at an address. [`Response::Node`].
     Identify(SocketAddr),
+    /// Exempts blobs and entire trees from `store.min_free_percent` until this connection closes. They need not
+    /// be stored yet, and a full store still evicts them. [`Response::Done`].
+    SoftHold(Vec<ObjectId>),
+    /// Like [`Request::Stat`], but counts as a use of the blobs.
+    Touch(Vec<BlobId>),
 }
 
 /// The pin that is set together with a chain.

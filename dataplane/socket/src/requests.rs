@@ -230,6 +230,11 @@ impl Client {
         expect!(self.call(&Request::Hold(blobs), &[]), Response::Done => ())
     }
 
+    /// Exempts content from `store.min_free_percent` until this connection closes.
+    pub fn soft_hold(&mut self, roots: Vec<ObjectId>) -> Result<(), ClientError> {
+        expect!(self.call(&Request::SoftHold(roots), &[]), Response::Done => ())
+    }
+
     /// Starts a job.
     pub fn pull(&mut self, pull: Pull<'_>) -> Result<JobId, ClientError> {
         let (sinks, fds): (Vec<_>, Vec<_>) = pull.sinks.into_iter().unzip();

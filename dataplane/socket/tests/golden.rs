@@ -126,6 +126,8 @@ fn requests() -> Vec<Request> {
         Request::OpenRun { blob: blob(), offset_bytes: 5, partial: true },
         Request::IndexPack(blob()),
         Request::Identify(([192, 0, 2, 1], 1).into()),
+        Request::SoftHold(vec![root()]),
+        Request::Touch(vec![blob()]),
     ]
 }
 

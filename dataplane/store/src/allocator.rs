@@ -3,11 +3,12 @@
 use std::cmp::Reverse;
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
-use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::{Relaxed, SeqCst};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use velo_object::BlobId;
+use velo_object::{BlobId, ObjectKind};
 
 use crate::StoreError;
 use crate::catalog::Catalog;
@@ -39,6 +40,8 @@ pub(crate) struct Allocator {
     pub headroom: Arc<Headroom>,
     /// The earliest time of the next eviction for headroom, by volume.
     next_scan: Mutex<HashMap<u8, Instant>>,
+    /// Set during an eviction for headroom. The reservation lock allows only one at a time.
+    is_restoring: AtomicBool,
     shared: Arc<Shared>,
     catalog: Arc<Catalog>,
     pins: Arc<Pins>,
@@ -61,6 +64,7 @@ impl Allocator {
             reservation_lock: Mutex::default(),
             headroom: Headroom::new(min_free_percent),
             next_scan: Mutex::default(),
+            is_restoring: AtomicBool::new(false),
             shared: shared.clone(),
             catalog: catalog.clone(),
             pins: pins.clone(),
@@ -276,15 +280,43 @@ impl Allocator {
         if shortfall == 0 {
             return Ok(true);
         }
+        self.is_restoring.store(true, SeqCst);
         let freed = self.evict(0, (volume.number, shortfall + limits.slack_bytes), |candidates| {
             self.remove_exempt(candidates, volume, used_before);
         });
+        self.is_restoring.store(false, SeqCst);
         Ok(freed? >= shortfall)
+    }
+
+    /// Waits for an eviction that chose its files before the caller added an exemption. So exempt files that
+    /// the caller finds afterwards will stay.
+    pub fn wait_for_headroom_eviction(&self) {
+        if self.is_restoring.load(SeqCst) {
+            drop(self.change_lock.acquire());
+        }
+    }
+
+    /// Returns the files of the exempt roots. Tables are read only here, so a soft hold can precede its table
+    /// and costs nothing on a disk with enough space.
+    fn exempt_files(&self) -> HashSet<BlobId> {
+        let mut blobs = Vec::new();
+        for root in self.headroom.exempt_roots() {
+            blobs.push(root.blob);
+            if root.kind == ObjectKind::Tree
+                && let Ok(tree) = self.catalog.tree(&root.blob)
+            {
+                blobs.extend(tree.packs().chain(tree.blobs()).map(|part| part.blob));
+            }
+        }
+        blobs.iter().filter_map(|blob| Some(self.catalog.locate(blob).ok()??.file)).collect()
     }
 
     /// Reduces the result of [`Self::evictable`] to the files that may be evicted for a volume's headroom.
     fn remove_exempt(&self, candidates: &mut Vec<(BlobId, FileRecord)>, volume: &Volume, used_before: u64) {
-        candidates.retain(|(id, record)| record.volume == volume.number && self.catalog.files.is_idle(id));
+        let exempt = self.exempt_files();
+        candidates.retain(|(id, record)| {
+            record.volume == volume.number && !exempt.contains(id) && self.catalog.files.is_idle(id)
+        });
         let (mut kept_bytes, limits) = (0, self.limits(volume));
         while kept_bytes < limits.min_cache_bytes
             && let Some((_, newest)) = candidates.pop()

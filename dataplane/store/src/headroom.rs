@@ -1,13 +1,15 @@
 //! Headroom: the share of each disk that cache leaves free for other programs.
 //!
-//! It is a soft limit. No write fails because of it, and it never evicts the working set of an operation or
-//! the newest cache. So a node stays useful on a disk that other programs have filled.
+//! It is a soft limit. No write fails because of it, and it never evicts the newest cache or the content of
+//! a running operation. So a node stays useful on a disk that other programs have filled. An operation takes
+//! a [`SoftHold`] if it knows its roots, and opens a [`WorkingSet`] otherwise.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
+use velo_object::ObjectId;
 
 /// Percentage of a disk that the most recently used cache may always take.
 const MIN_CACHE_PERCENT: u64 = 2;
@@ -26,17 +28,19 @@ pub(crate) struct Limits {
     pub slack_bytes: u64,
 }
 
-/// The configured share, and the working sets that are exempt from it.
+/// The configured share, and the content that is exempt from it.
 #[derive(Debug)]
 pub(crate) struct Headroom {
     percent: u8,
     /// The end of each working set, by its start on the LRU clock.
     working_sets: Mutex<BTreeMap<u64, Option<Instant>>>,
+    /// The roots of each soft hold, by its start on the LRU clock.
+    soft_holds: Mutex<HashMap<u64, Vec<ObjectId>>>,
 }
 
 impl Headroom {
     pub fn new(percent: u8) -> Arc<Self> {
-        Arc::new(Self { percent, working_sets: Mutex::default() })
+        Arc::new(Self { percent, working_sets: Mutex::default(), soft_holds: Mutex::default() })
     }
 
     pub fn is_enabled(&self) -> bool {
@@ -58,6 +62,17 @@ impl Headroom {
             self.working_sets.lock().insert(start, None);
         }
         WorkingSet { headroom: self.clone(), start }
+    }
+
+    /// Takes a soft hold. `start` is a unique time of the LRU clock.
+    pub fn soft_hold(self: &Arc<Self>, start: u64, roots: Vec<ObjectId>) -> SoftHold {
+        self.soft_holds.lock().insert(start, roots);
+        SoftHold { headroom: self.clone(), start }
+    }
+
+    /// Returns the roots that may take the headroom regardless of their last use.
+    pub fn exempt_roots(&self) -> HashSet<ObjectId> {
+        self.soft_holds.lock().values().flatten().copied().collect()
     }
 
     /// Returns the start of the oldest working set.
@@ -96,5 +111,19 @@ pub struct WorkingSet {
 impl Drop for WorkingSet {
     fn drop(&mut self) {
         self.headroom.working_sets.lock().entry(self.start).and_modify(|end| *end = Some(Instant::now()));
+    }
+}
+
+/// Lets blobs and entire trees take the headroom until it is dropped. Unlike a [`crate::Hold`], it prevents
+/// neither removal nor eviction from a full store, so it cannot make a write fail.
+#[derive(Debug)]
+pub struct SoftHold {
+    headroom: Arc<Headroom>,
+    start: u64,
+}
+
+impl Drop for SoftHold {
+    fn drop(&mut self) {
+        self.headroom.soft_holds.lock().remove(&self.start);
     }
 }

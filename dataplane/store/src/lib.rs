@@ -119,7 +119,7 @@ mod volumes;
 
 pub use error::StoreError;
 pub use flush::reports_lost_writes;
-pub use headroom::WorkingSet;
+pub use headroom::{SoftHold, WorkingSet};
 pub use hold::Hold;
 pub use in_place::OfferedFile;
 pub use maintenance::Maintenance;

@@ -76,6 +76,17 @@ impl OpenFiles {
         Some(file.clone())
     }
 
+    /// Records a use of a stored file without opening it.
+    pub fn touch(&self, id: BlobId) {
+        let now = self.tick();
+        let mut table = self.table.lock();
+        if let Some((_, used)) = table.open.get_mut(&id) {
+            *used = now;
+        } else {
+            table.closed.insert(id, now);
+        }
+    }
+
     /// Returns the cached file, or calls `open`. Retries if any file was removed meanwhile: it may have been
     /// this one, and a damaged file must not stay cached after its replacement.
     pub fn get_or_open(

@@ -1,6 +1,8 @@
 //! Cache leaves a share of the disk free for other programs (`store.min_free_percent`).
 
 use std::fs;
+use std::io::Read as _;
+use std::process::Stdio;
 
 use velo_tests::content::random_file;
 use velo_tests::disk::Disk;
@@ -25,9 +27,17 @@ fn only_requested_content_takes_the_free_share() {
         tree.assert_readable(node);
         tree
     };
+    // This command reads the oldest tree, and blocks on its pipe.
+    let in_use = get(12, 2);
+    let mut command = node.command(&["get", &in_use.id, "-", "--path", "large"]);
+    let mut reader = command.stdout(Stdio::piped()).spawn().expect("velo starts");
+    reader.stdout.as_mut().expect("a pipe").read_exact(&mut [0]).expect("the first byte");
+
     let cached = [1, 2, 3, 4, 5, 6, 7, 8].map(|seed| get(seed, 10));
     assert!(free_percent(disk) >= 68, "{} % are free", free_percent(disk));
     assert!(!cached[0].is_on(node) && cached[6].is_on(node));
+    assert!(in_use.is_on(node), "the tree of a running command was evicted");
+    assert!(reader.wait_with_output().expect("velo ends").status.success());
 
     // An import does this, because it does not know the ids of its files in advance.
     let mut socket = node.socket();

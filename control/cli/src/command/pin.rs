@@ -30,6 +30,7 @@ impl Pin {
     pub fn run(self, node: &Node) -> anyhow::Result<()> {
         let id = node.resolve(&self.what)?;
         let mut velod = node.velod()?;
+        let _hold = node.soft_hold(vec![id]);
         // A job for local content ends at once.
         if node.control().is_ok() {
             let mut progress = Progress::begin(&node.output, "getting", 0);

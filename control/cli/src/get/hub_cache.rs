@@ -194,6 +194,7 @@ pub fn place(
     progress: &mut Progress,
 ) -> anyhow::Result<Summary> {
     validate_snapshot(snapshot)?;
+    let _hold = node.soft_hold(vec![id]);
     let name = format!("{}--{}", snapshot.kind, snapshot.name.replace('/', "--"));
     let root = cache_dir(|name| std::env::var(name).ok())?.join(name);
     let path = std::path::absolute(root.join("snapshots").join(&snapshot.commit))?;

@@ -167,6 +167,7 @@ impl<'a> Get<'a> {
         let started = Instant::now();
         let mut velod = self.node.velod()?;
         let id = self.node.resolve(what)?;
+        let _hold = self.node.soft_hold(vec![id]);
         let quarantined = repair::quarantined_files(&mut velod)?;
         let result = match id.kind {
             ObjectKind::Tree => self.get_tree(&mut velod, id, dest, request),

@@ -187,6 +187,8 @@ impl<'a> Loader<'a> {
         start: Option<Version>,
         progress: &mut Progress,
     ) -> anyhow::Result<(Version, Traffic)> {
+        // The base is old, so fetching the deltas would evict it first.
+        let _hold = self.node.soft_hold(plan.chain.blobs().map(blob).collect());
         let mut traffic = Traffic::default();
         if !plan.missing.is_empty() {
             progress.phase("getting");

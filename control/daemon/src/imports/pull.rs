@@ -38,7 +38,7 @@ impl Puller {
         mapping: &Mapping,
         done_bytes: &AtomicU64,
     ) -> Result<bool, VelodError> {
-        let local = self.velod.stat(vec![mapping.blob]).await?;
+        let local = self.velod.touch(vec![mapping.blob]).await?;
         if local.iter().flatten().any(|stat| stat.complete) {
             return Ok(true);
         }

@@ -94,7 +94,7 @@ impl Checkouts {
 
     async fn are_stored(&self, blobs: &[BlobId]) -> bool {
         for batch in blobs.chunks(1024) {
-            let stats = self.velod.stat(batch.to_vec()).await;
+            let stats = self.velod.touch(batch.to_vec()).await;
             if !stats.is_ok_and(|stats| stats.into_iter().all(|stat| stat.is_some_and(|stat| stat.complete)))
             {
                 return false;

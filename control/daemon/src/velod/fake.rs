@@ -135,7 +135,9 @@ impl Fake {
     fn handle(&self, request: Request, descriptors: Vec<OwnedFd>) -> Result<Reply, VelodError> {
         let mut state = self.state.lock();
         let response = match request {
-            Request::Stat(blobs) => Response::Stats(blobs.iter().map(|blob| state.stat(blob)).collect()),
+            Request::Stat(blobs) | Request::Touch(blobs) => {
+                Response::Stats(blobs.iter().map(|blob| state.stat(blob)).collect())
+            }
             Request::List { after, limit } => {
                 let ids = state.blobs.keys().filter(|id| after.is_none_or(|after| **id > after));
                 let list = ids.filter_map(|id| Some((*id, state.stat(id)?)));

@@ -179,6 +179,11 @@ impl Velod {
         if stats.len() == count { Ok(stats) } else { Err(VelodError::Unexpected("stat")) }
     }
 
+    /// Like [`Self::stat`], for blobs that the caller reuses. They become part of its [`Hold::working_set`].
+    pub(crate) async fn touch(&self, blobs: Vec<BlobId>) -> Result<Vec<Option<BlobStat>>, VelodError> {
+        expect!(self.request(Request::Touch(blobs)), "touch", Response::Stats(stats) => stats)
+    }
+
     /// Lists all complete and partial blobs.
     pub async fn list(&self) -> Result<Vec<BlobId>, VelodError> {
         const PAGE: u32 = 1000;

@@ -61,6 +61,7 @@ pub(super) fn serve_client(context: &Context, mut connection: Connection, creden
         context,
         jobs: Vec::new(),
         holds: HashMap::new(),
+        soft_holds: Vec::new(),
         working_set: None,
         forced_fabric_peer: None,
     };
@@ -102,6 +103,7 @@ struct ClientState<'a> {
     jobs: Vec<(JobId, Vec<BlobId>)>,
     /// Blobs that the client protects from eviction.
     holds: HashMap<BlobId, Vec<Hold>>,
+    soft_holds: Vec<velo_store::SoftHold>,
     working_set: Option<velo_store::WorkingSet>,
     /// The node whose reads are restricted to one fabric.
     forced_fabric_peer: Option<NodeId>,
@@ -288,6 +290,14 @@ fn handle(
                 state.holds.entry(blob).or_default().push(hold);
             }
             Response::Done
+        }
+        Request::SoftHold(roots) => {
+            state.soft_holds.push(store.soft_hold(roots));
+            Response::Done
+        }
+        Request::Touch(blobs) => {
+            store.touch(&blobs).map_err(|e| store_error(&e))?;
+            Response::Stats(stat_blobs(context, &blobs)?)
         }
         Request::ReleaseHold(blobs) => {
             blobs.iter().for_each(|blob| drop(state.holds.get_mut(blob).and_then(Vec::pop)));

@@ -6,7 +6,7 @@ use std::process::Command;
 use std::time::Instant;
 
 use tempfile::TempDir;
-use velo_object::BlobId;
+use velo_object::{BlobId, EntryKind, ObjectId, ObjectKind, SizedBlob, TreeBuilder};
 
 use crate::headroom::{ClockHistory, GRACE};
 use crate::{Store, StoreError, StoreOptions};
@@ -111,4 +111,40 @@ fn the_background_check_evicts_only_idle_cache_below_the_share() {
     assert_eq!(stored(&store, blobs), [true, false, true, true]);
     check(&store, &mut history, start + 2 * GRACE);
     assert_eq!(stored(&store, blobs), [true, false, false, true]);
+}
+
+#[test]
+fn a_soft_hold_keeps_a_tree_but_does_not_prevent_removal() {
+    let Some(disks) = Disks::mount(&[100]) else { return };
+    let store = disks.open();
+    let blobs = [1, 2, 3, 4].map(|byte| cache(&store, byte));
+    let mut builder = TreeBuilder::new();
+    for (path, blob) in [(b"a", blobs[0]), (b"b", blobs[1])] {
+        let content = SizedBlob { blob, size_bytes: BLOB_BYTES as u64 };
+        builder.content(path, EntryKind::File, content, 0).expect("in order");
+    }
+    let tree = builder.finish(&[]).expect("a tree");
+    let hold = store.soft_hold(vec![ObjectId { kind: ObjectKind::Tree, blob: tree.id() }]);
+    store.ingest_expected(&mut tree.as_bytes(), tree.id()).expect("free space");
+    disks.occupy(0, 50);
+    cache(&store, 5);
+    assert_eq!(stored(&store, blobs), [true, true, false, true]);
+    store.remove_cached(&blobs[..1]).expect("removed");
+    assert_eq!(stored(&store, blobs), [false, true, false, true]);
+    drop(hold);
+    cache(&store, 6);
+    assert_eq!(stored(&store, blobs), [false; 4]);
+}
+
+#[test]
+fn a_touched_blob_joins_the_working_set() {
+    let Some(disks) = Disks::mount(&[100]) else { return };
+    let store = disks.open();
+    let blobs = [1, 2].map(|byte| cache(&store, byte));
+    let _working_set = store.working_set();
+    store.touch(&blobs[..1]).expect("index");
+    cache(&store, 3);
+    disks.occupy(0, 50);
+    cache(&store, 4);
+    assert_eq!(stored(&store, blobs), [true, false]);
 }

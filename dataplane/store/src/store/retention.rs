@@ -20,6 +20,27 @@ impl Store {
         self.0.allocator.headroom.open_working_set(self.0.catalog.files.tick())
     }
 
+    /// Takes a [`crate::SoftHold`]. The roots need not be stored yet.
+    pub fn soft_hold(&self, roots: Vec<ObjectId>) -> crate::SoftHold {
+        let hold = self.0.allocator.headroom.soft_hold(self.0.catalog.files.tick(), roots);
+        self.0.allocator.wait_for_headroom_eviction();
+        hold
+    }
+
+    /// Records a use of the stored blobs among these, which adds them to the open working sets.
+    ///
+    /// # Errors
+    /// [`StoreError::Database`].
+    pub fn touch(&self, blobs: &[BlobId]) -> Result<(), StoreError> {
+        for blob in blobs {
+            if let Some(located) = self.0.catalog.locate(blob)? {
+                self.0.catalog.files.touch(located.file);
+            }
+        }
+        self.0.allocator.wait_for_headroom_eviction();
+        Ok(())
+    }
+
     /// Pins a root. Content that is absent is protected once it arrives. Content in files outside the store
     /// is copied into the store first.
     ///
