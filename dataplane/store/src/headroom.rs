@@ -36,11 +36,18 @@ pub(crate) struct Headroom {
     working_sets: Mutex<BTreeMap<u64, Option<Instant>>>,
     /// The roots of each soft hold, by its start on the LRU clock.
     soft_holds: Mutex<HashMap<u64, Vec<ObjectId>>>,
+    /// The time at which each blob lost a hold that its client may renew.
+    lost_holds: Mutex<HashMap<ObjectId, Instant>>,
 }
 
 impl Headroom {
     pub fn new(percent: u8) -> Arc<Self> {
-        Arc::new(Self { percent, working_sets: Mutex::default(), soft_holds: Mutex::default() })
+        Arc::new(Self {
+            percent,
+            working_sets: Mutex::default(),
+            soft_holds: Mutex::default(),
+            lost_holds: Mutex::default(),
+        })
     }
 
     pub fn is_enabled(&self) -> bool {
@@ -72,7 +79,17 @@ impl Headroom {
 
     /// Returns the roots that may take the headroom regardless of their last use.
     pub fn exempt_roots(&self) -> HashSet<ObjectId> {
-        self.soft_holds.lock().values().flatten().copied().collect()
+        let mut roots: HashSet<ObjectId> = self.lost_holds.lock().keys().copied().collect();
+        roots.extend(self.soft_holds.lock().values().flatten().copied());
+        roots
+    }
+
+    /// Exempts these roots for [`GRACE`].
+    pub fn expect_renewal(&self, roots: impl Iterator<Item = ObjectId>) {
+        if self.is_enabled() {
+            let now = Instant::now();
+            self.lost_holds.lock().extend(roots.map(|root| (root, now)));
+        }
     }
 
     /// Returns the start of the oldest working set.
@@ -83,6 +100,7 @@ impl Headroom {
     /// Removes the exemptions that ended at least [`GRACE`] before `now`.
     pub fn expire(&self, now: Instant) {
         self.working_sets.lock().retain(|_, end| end.is_none_or(|end| now < end + GRACE));
+        self.lost_holds.lock().retain(|_, end| now < *end + GRACE);
     }
 }
 

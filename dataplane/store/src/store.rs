@@ -66,6 +66,8 @@ impl Store {
         }
         recovery.resumable = self.0.slots.load()?;
         recovery.files = self.0.catalog.load_usage()?;
+        // The holds of the previous process are unknown, so all files are exempt until clients can renew them.
+        let _all_files = (recovery.files > 0).then(|| self.0.allocator.headroom.open_working_set(0));
         self.0.pins.load()?;
         self.0.spares.load()?;
         self.0.incomplete.load()?;

@@ -57,6 +57,7 @@ impl Keeper {
             status: Arc::clone(&status),
             stop: stop.clone(),
             held: None,
+            last_version: None,
             next_import: Instant::now(),
         };
         std::thread::spawn(move || task.run());
@@ -87,6 +88,8 @@ struct Task {
     status: Arc<Mutex<Status>>,
     stop: Interrupt,
     held: Option<Held>,
+    /// The last complete version and its soft hold, which protects it while `held` cannot be renewed.
+    last_version: Option<(ObjectId, Option<Client>)>,
     next_import: Instant,
 }
 
@@ -98,7 +101,7 @@ impl Task {
         let (mut failures, step) = (FailureLog::default(), format!("keep {}", redact_url(&self.source)));
         // A node that has just joined must first learn the members, with whom it shares the download.
         let mut delay = if is_url { POLL_INTERVAL } else { Duration::ZERO };
-        while self.stop.sleep(delay) {
+        while self.sleep(delay) {
             let result = self.update().inspect_err(|error| {
                 // The last version of a URL stays usable while its server is down.
                 let state = if is_url && self.held.is_some() { "ready" } else { "failed" };
@@ -108,6 +111,23 @@ impl Task {
                 backoff.reset();
             }
             delay = backoff.next_delay();
+        }
+    }
+
+    /// Sleeps, and returns false if the task must end. It renews the soft hold meanwhile, because a retry can
+    /// take longer than a restarted velod waits for holds.
+    fn sleep(&mut self, mut delay: Duration) -> bool {
+        loop {
+            if let Some((id, hold)) = &mut self.last_version
+                && hold.as_mut().is_none_or(|velod| velod.stat(Vec::new()).is_err())
+            {
+                *hold = self.node.soft_hold(vec![*id]);
+            }
+            let is_running = self.stop.sleep(delay.min(POLL_INTERVAL));
+            delay = delay.saturating_sub(POLL_INTERVAL);
+            if !is_running || delay.is_zero() {
+                return is_running;
+            }
         }
     }
 
@@ -135,6 +155,7 @@ impl Task {
                 self.report("fetching", &id.to_string());
             }
             self.held = Some(self.fetch(id, &mut progress)?);
+            self.last_version = Some((id, None));
         }
         self.report("ready", &id.to_string());
         Ok(())

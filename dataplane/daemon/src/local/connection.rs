@@ -146,6 +146,10 @@ impl Drop for ClientState<'_> {
         if let Some(node) = self.forced_fabric_peer {
             drop(self.context.engine.force_fabric(node, None));
         }
+        self.holds.retain(|_, holds| !holds.is_empty());
+        if !self.holds.is_empty() {
+            self.context.store.expect_hold_renewal(self.holds.keys().copied());
+        }
     }
 }
 

@@ -148,3 +148,37 @@ fn a_touched_blob_joins_the_working_set() {
     cache(&store, 4);
     assert_eq!(stored(&store, blobs), [true, false]);
 }
+
+#[test]
+fn a_restarted_store_waits_for_holds() {
+    let Some(disks) = Disks::mount(&[100]) else { return };
+    let (store, start) = (disks.open(), Instant::now());
+    let blobs = [1, 2, 3].map(|byte| cache(&store, byte));
+    store.close().expect("flushed");
+    drop(store);
+    disks.occupy(0, 50);
+    let store = disks.open();
+    check(&store, &mut ClockHistory::default(), start + GRACE / 2);
+    cache(&store, 4);
+    assert_eq!(stored(&store, blobs), [true; 3]);
+    let mut hold = store.hold();
+    hold.add(blobs[0]);
+    check(&store, &mut ClockHistory::default(), Instant::now() + GRACE);
+    cache(&store, 5);
+    assert_eq!(stored(&store, blobs), [true, false, false]);
+}
+
+#[test]
+fn a_restarted_client_has_time_to_renew_its_hold() {
+    let Some(disks) = Disks::mount(&[100]) else { return };
+    let (store, start) = (disks.open(), Instant::now());
+    let blobs = [1, 2, 3].map(|byte| cache(&store, byte));
+    store.expect_hold_renewal([blobs[0]]);
+    disks.occupy(0, 50);
+    check(&store, &mut ClockHistory::default(), start + GRACE / 2);
+    cache(&store, 4);
+    assert_eq!(stored(&store, blobs), [true, false, true]);
+    check(&store, &mut ClockHistory::default(), Instant::now() + GRACE);
+    cache(&store, 5);
+    assert_eq!(stored(&store, blobs), [false; 3]);
+}

@@ -27,6 +27,12 @@ impl Store {
         hold
     }
 
+    /// Lets blobs take the headroom for a few minutes, so that a client that restarts can hold them again.
+    pub fn expect_hold_renewal(&self, blobs: impl IntoIterator<Item = BlobId>) {
+        self.0.allocator.headroom.expect_renewal(blobs.into_iter().map(blob_root));
+        self.0.allocator.wait_for_headroom_eviction();
+    }
+
     /// Records a use of the stored blobs among these, which adds them to the open working sets.
     ///
     /// # Errors
