@@ -182,3 +182,21 @@ fn a_restarted_client_has_time_to_renew_its_hold() {
     cache(&store, 5);
     assert_eq!(stored(&store, blobs), [false; 3]);
 }
+
+#[test]
+fn a_file_goes_to_the_disk_that_can_keep_its_share() {
+    let Some(disks) = Disks::mount(&[120, 60]) else { return };
+    let store = disks.open();
+    let volume = |blob: BlobId| store.0.catalog.index.file(&blob).expect("index").expect("stored").volume;
+    let large_disk = volume(cache(&store, 1));
+    // The large disk has 54 MiB free and keeps 60. The small one has 50 and keeps 30.
+    disks.occupy(0, 63);
+    disks.occupy(1, 10);
+    let blobs = [2, 3, 4, 5].map(|byte| cache(&store, byte));
+    assert!(blobs.iter().all(|blob| volume(*blob) != large_disk));
+    // Neither has room now. The large disk lacks less, but only the small one has old cache.
+    disks.occupy(0, 52);
+    disks.occupy(1, 16);
+    assert_ne!(volume(cache(&store, 6)), large_disk);
+    assert_eq!(stored(&store, [blobs[0], blobs[3]]), [false, true]);
+}
