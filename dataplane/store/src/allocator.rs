@@ -281,7 +281,8 @@ impl Allocator {
 
     /// Returns the limits of a volume. They are zero if its disk cannot be queried.
     fn limits(&self, volume: &Volume) -> Limits {
-        self.headroom.limits(volume.space.free_and_total_bytes().map_or(0, |(_, total)| total))
+        let (disk_bytes, privileged_bytes) = volume.space.total_and_privileged_bytes().unwrap_or_default();
+        self.headroom.limits(disk_bytes, privileged_bytes)
     }
 
     /// Whether a volume may have cache to evict for headroom, so that a scan of all files is worthwhile.

@@ -54,10 +54,11 @@ impl Headroom {
         self.percent > 0
     }
 
-    pub fn limits(&self, disk_bytes: u64) -> Limits {
+    /// Like `df`, the share leaves out `privileged_bytes`, which no eviction can make available.
+    pub fn limits(&self, disk_bytes: u64, privileged_bytes: u64) -> Limits {
         let percent = disk_bytes / 100;
         Limits {
-            free_bytes: percent * u64::from(self.percent),
+            free_bytes: disk_bytes.saturating_sub(privileged_bytes) / 100 * u64::from(self.percent),
             min_cache_bytes: percent * MIN_CACHE_PERCENT,
             slack_bytes: percent.min(MAX_SLACK_BYTES),
         }

@@ -14,7 +14,7 @@ use crate::fixtures::Tree;
 
 fn free_percent(disk: &Disk) -> u64 {
     let stat = rustix::fs::statvfs(disk.dir()).expect("a file system");
-    100 * stat.f_bavail / stat.f_blocks
+    100 * stat.f_bavail / (stat.f_blocks - stat.f_bfree + stat.f_bavail)
 }
 
 #[test]

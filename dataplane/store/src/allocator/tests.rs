@@ -8,7 +8,7 @@ use std::time::Instant;
 use tempfile::TempDir;
 use velo_object::{BlobId, EntryKind, ObjectId, ObjectKind, SizedBlob, TreeBuilder};
 
-use crate::headroom::{ClockHistory, GRACE};
+use crate::headroom::{ClockHistory, GRACE, Headroom};
 use crate::{Store, StoreError, StoreOptions};
 
 /// Larger than the cache that may always stay, so that exactly the newest blob does.
@@ -199,4 +199,10 @@ fn a_file_goes_to_the_disk_that_can_keep_its_share() {
     disks.occupy(1, 16);
     assert_ne!(volume(cache(&store, 6)), large_disk);
     assert_eq!(stored(&store, [blobs[0], blobs[3]]), [false, true]);
+}
+
+#[test]
+fn reserved_blocks_do_not_count_towards_the_share() {
+    // 5,700 are used and 3,500 available, which is 38 % for `df` but only 14 % of the size.
+    assert_eq!(Headroom::new(20).limits(25_200, 16_000).free_bytes, 1840);
 }

@@ -66,6 +66,12 @@ impl Space {
         Ok((disk.f_bavail * disk.f_frsize, disk.f_blocks * disk.f_frsize))
     }
 
+    /// Returns the size of the disk, and the free part of it that only privileged users can fill.
+    pub fn total_and_privileged_bytes(&self) -> Result<(u64, u64), StoreError> {
+        let disk = rustix::fs::statvfs(&self.root).at(&self.root)?;
+        Ok((disk.f_blocks * disk.f_frsize, disk.f_bfree.saturating_sub(disk.f_bavail) * disk.f_frsize))
+    }
+
     /// Returns the bytes that can be reserved without eviction.
     pub fn available_bytes(&self) -> u64 {
         let free = self.free_and_total_bytes().map_or(0, |(free, _)| free);
