@@ -13,7 +13,7 @@ const SYNONYMS: &[(&[&str], &[&str])] = &[
     (&["add", "push", "upload", "store", "publish", "send", "share"], &["put", "add", "set"]),
     (&["pull", "download", "fetch", "cp", "copy", "receive", "clone"], &["get"]),
     (&["info", "show", "inspect", "describe", "details"], &["stat", "status", "log"]),
-    (&["start", "run", "serve", "server", "node"], &["up"]),
+    (&["start", "serve", "server", "node"], &["up"]),
     (&["members", "nodes", "hosts"], &["peers"]),
     (&["clean", "cleanup", "gc", "purge", "evict", "free"], &["prune"]),
     (&["find", "locate", "which", "whereis", "holders"], &["where"]),
