@@ -93,7 +93,7 @@ ready() { kubectl wait --for condition=Ready --timeout "${KB_TIMEOUT:-300}s" pod
 # Starts a pod that exits at its first error. Each round needs the mount's process, and a new shard from the other host.
 start_reader() {
   start_pod reader 2 "$(volume models/llama-3:prod "${1:-}")" \
-    'cd /model; while :; do while read -r sum; do stat -f . > /dev/null; echo "$sum" | sha256sum -c; sleep 1; done < sums; done'
+    'cd /model; while :; do stat -f . > /dev/null; while read -r sum; do stat -f . > /dev/null; echo "$sum" | sha256sum -c; sleep 1; done < sums; done'
   ready reader
 }
 has_read_more_than() { [ "$(kubectl logs reader | grep -c OK)" -gt "$1" ]; }
