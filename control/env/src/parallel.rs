@@ -1,4 +1,4 @@
-//! A parallel map for work whose items differ widely in size.
+//! Parallel execution of work whose items differ widely in size.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 
@@ -28,4 +28,12 @@ pub fn map<T: Sync, R: Send>(items: &[T], work: impl Fn(&T) -> Result<R> + Sync)
     });
     results.sort_unstable_by_key(|(index, _)| *index);
     results.into_iter().map(|(_, result)| result).collect()
+}
+
+/// Runs two functions at the same time, the second on this thread.
+pub fn join<A: Send, B>(first: impl FnOnce() -> A + Send, second: impl FnOnce() -> B) -> (A, B) {
+    std::thread::scope(|scope| {
+        let (first, second) = (scope.spawn(first), second());
+        (first.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)), second)
+    })
 }

@@ -5,6 +5,7 @@
 //! whatever has no tree: the project, paths, URLs and Git dependencies.
 
 pub mod requirements;
+mod uv;
 mod uv_files;
 
 use std::collections::{HashMap, HashSet};
@@ -12,7 +13,6 @@ use std::ffi::OsStr;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::sync::OnceLock;
 
 use anyhow::{Result, ensure};
 use tempfile::TempDir;
@@ -38,6 +38,15 @@ enum Source {
     Requirements { options: Vec<String> },
 }
 
+/// The pinned packages that apply to this platform and selection.
+#[derive(Default)]
+struct Selected {
+    /// Indices into the pinned packages, by label.
+    packages: HashMap<String, usize>,
+    /// Whether uv is known to have nothing to add to their trees.
+    is_complete: bool,
+}
+
 /// A Python project.
 pub struct Python<'a> {
     project: &'a Path,
@@ -48,8 +57,8 @@ pub struct Python<'a> {
     /// A venv without packages.
     skeleton: PathBuf,
     scratch: TempDir,
-    /// Whether uv is known to have nothing to add to the trees.
-    has_only_trees: OnceLock<bool>,
+    interpreter: String,
+    selected: Selected,
 }
 
 impl<'a> Python<'a> {
@@ -60,14 +69,23 @@ impl<'a> Python<'a> {
         options: &'a Options,
         scratch: TempDir,
     ) -> Result<Self> {
-        let (pinned, build_settings, source) = if file == UV_LOCK {
-            let (pinned, all_names) = uv_files::parse_lock(text)?;
-            (pinned, uv_files::build_settings(project, &[])?, Source::UvLock { all_names })
-        } else {
-            let Requirements { pinned, options } = Requirements::parse(text)?;
-            (pinned, uv_files::build_settings(project, &options)?, Source::Requirements { options })
+        let parse = || {
+            anyhow::Ok(if file == UV_LOCK {
+                let (pinned, all_names) = uv_files::parse_lock(text)?;
+                (pinned, uv_files::build_settings(project, &[])?, Source::UvLock { all_names })
+            } else {
+                let Requirements { pinned, options } = Requirements::parse(text)?;
+                (pinned, uv_files::build_settings(project, &options)?, Source::Requirements { options })
+            })
         };
         let skeleton = scratch.path().join("skeleton");
+        let (parsed, created) = parallel::join(parse, || {
+            let interpreter = options.python.clone().or_else(|| uv::current_interpreter(project));
+            uv::create_venv(project, &skeleton, interpreter.as_deref().map(OsStr::new))
+        });
+        let (pinned, build_settings, source) = parsed?;
+        created?;
+        let (interpreter, selected) = Default::default();
         let python = Self {
             project,
             options,
@@ -76,41 +94,17 @@ impl<'a> Python<'a> {
             build_settings,
             skeleton,
             scratch,
-            has_only_trees: OnceLock::new(),
+            interpreter,
+            selected,
         };
-        let interpreter = options.python.clone().or_else(|| python.current_interpreter());
-        python.create_venv(&python.skeleton, interpreter.as_deref().map(OsStr::new))?;
-        Ok(python)
-    }
-
-    /// Returns uv's choice if a venv exists, which is that venv's interpreter while it suits the project.
-    fn current_interpreter(&self) -> Option<String> {
-        let venv = self.target();
-        if !venv.join("pyvenv.cfg").exists() || std::env::var_os("UV_PYTHON").is_some() {
-            return None;
-        }
-        tool::text(self.uv(&venv).env("VIRTUAL_ENV", &venv).args(["python", "find"])).ok()
-    }
-
-    fn uv(&self, venv: &Path) -> Command {
-        let mut uv = Command::new("uv");
-        uv.current_dir(self.project).arg("--color=never").env("UV_PROJECT_ENVIRONMENT", venv);
-        for name in ["VIRTUAL_ENV", "UV_SYSTEM_PYTHON", "UV_VENV_SEED", "UV_LOCKED", "UV_COMPILE_BYTECODE"] {
-            uv.env_remove(name);
-        }
-        uv
-    }
-
-    fn create_venv(&self, venv: &Path, interpreter: Option<&OsStr>) -> Result<()> {
-        let mut uv = self.uv(venv);
-        let prompt = format!("--prompt={}", self.project.file_name().unwrap_or_default().display());
-        uv.args(["venv", "--relocatable", &prompt]).arg(venv);
-        tool::run(uv.envs(interpreter.map(|interpreter| ("UV_PYTHON", interpreter)))).map(drop)
+        let (interpreter, selected) =
+            parallel::join(|| tool::text(&mut python.python(DESCRIBE_INTERPRETER)), || python.evaluate());
+        Ok(Self { interpreter: interpreter?, selected: selected?, ..python })
     }
 
     /// Returns the command that installs the whole project into `venv`, or only some packages.
     fn sync(&self, venv: &Path, only: Option<&[&Pinned]>) -> Result<Command> {
-        let mut uv = self.uv(venv);
+        let mut uv = uv::command(self.project, venv);
         uv.env("UV_PYTHON", venv.join("bin/python"));
         match (&self.source, only) {
             (Source::UvLock { all_names }, _) => {
@@ -136,32 +130,35 @@ impl<'a> Python<'a> {
 
     /// Returns the packages for this platform and selection. uv evaluates markers and groups in a dry run.
     /// A package that is missed here is still installed, by the last run of uv.
-    fn selected(&self) -> Result<Vec<&Pinned>> {
+    fn evaluate(&self) -> Result<Selected> {
         if let Source::Requirements { .. } = self.source {
             // This dry run needs the index, so it gets only the lines with markers.
-            let (conditional, mut selected): (Vec<_>, Vec<_>) =
-                self.pinned.iter().partition(|package| package.line.contains(';'));
+            let has_marker = |package: &Pinned| package.line.contains(';');
+            let conditional: Vec<_> = self.pinned.iter().filter(|package| has_marker(package)).collect();
+            let mut packages = self.indices(|package| !has_marker(package));
             if !conditional.is_empty() {
-                selected.extend(self.dry_run(&mut self.sync(&self.skeleton, Some(&conditional))?)?.0);
+                packages.extend(self.dry_run(&mut self.sync(&self.skeleton, Some(&conditional))?)?.packages);
             }
-            return Ok(selected);
+            return Ok(Selected { packages, is_complete: false });
         }
         // uv starts Python to inspect each new venv, but has cached the base interpreter.
         let mut uv = self.sync(&self.scratch.path().join("absent"), None)?;
-        let (selected, is_all) =
-            self.dry_run(uv.env("UV_PYTHON", self.skeleton.join("bin/python").canonicalize()?))?;
-        let _ = self.has_only_trees.set(is_all);
-        Ok(selected)
+        self.dry_run(uv.env("UV_PYTHON", self.skeleton.join("bin/python").canonicalize()?))
     }
 
-    /// Returns the pinned packages that a command would install, and whether it would install no others.
-    fn dry_run(&self, uv: &mut Command) -> Result<(Vec<&Pinned>, bool)> {
+    /// Returns the pinned packages that a command would install.
+    fn dry_run(&self, uv: &mut Command) -> Result<Selected> {
         let output = tool::run(uv.arg("--dry-run"))?;
         let report = String::from_utf8_lossy(&output.stderr);
         let added: HashSet<_> = report.lines().filter_map(|line| line.strip_prefix(" + ")).collect();
-        let pinned: Vec<_> = self.pinned.iter().filter(|package| added.contains(&*package.label())).collect();
-        let is_all = report.contains(&format!("Would install {} package", pinned.len()));
-        Ok((pinned, is_all))
+        let packages = self.indices(|package| added.contains(&*package.label()));
+        let is_complete = report.contains(&format!("Would install {} package", packages.len()));
+        Ok(Selected { packages, is_complete })
+    }
+
+    fn indices(&self, is_wanted: impl Fn(&Pinned) -> bool) -> HashMap<String, usize> {
+        let wanted = self.pinned.iter().enumerate().filter(|(_, package)| is_wanted(package));
+        wanted.map(|(index, package)| (package.label(), index)).collect()
     }
 
     /// Whether builds from source can see the other packages of the project.
@@ -176,7 +173,7 @@ impl<'a> Python<'a> {
     fn build(&self, packages: &[&Pinned], in_isolation: bool) -> Result<Vec<PathBuf>> {
         let dir = TempDir::new_in(&self.scratch)?.keep();
         let venv = dir.join("venv");
-        self.create_venv(&venv, Some(self.skeleton.join("bin/python").as_os_str()))?;
+        uv::create_venv(self.project, &venv, Some(self.skeleton.join("bin/python").as_os_str()))?;
         let needs_all = self.builds_use_environment() && packages.iter().any(|package| !package.has_wheels);
         // A name can have several lines with different markers.
         let names: HashSet<_> = packages.iter().map(|package| &package.name).collect();
@@ -215,7 +212,7 @@ impl<'a> Python<'a> {
 
 impl Ecosystem for Python<'_> {
     fn interpreter(&self) -> Result<String> {
-        tool::text(&mut self.python(DESCRIBE_INTERPRETER))
+        Ok(self.interpreter.clone())
     }
 
     fn selection(&self) -> Vec<String> {
@@ -228,14 +225,13 @@ impl Ecosystem for Python<'_> {
     }
 
     fn target(&self) -> PathBuf {
-        let configured = std::env::var_os("UV_PROJECT_ENVIRONMENT").filter(|path| !path.is_empty());
-        self.project.join(configured.unwrap_or_else(|| ".venv".into()))
+        uv::venv_of(self.project)
     }
 
     fn resolve(&self, inputs: &Inputs, resolver: &Resolver<'_>) -> Result<Trees> {
-        let selected: HashMap<_, _> =
-            self.selected()?.into_iter().map(|pinned| (pinned.label(), pinned)).collect();
-        let package = |(label, pinned): (&String, &&Pinned)| {
+        let selected = &self.selected.packages;
+        let package = |(label, index): (&String, &usize)| {
+            let pinned = &self.pinned[*index];
             let others =
                 if self.builds_use_environment() && !pinned.has_wheels { &*inputs.source_blake3 } else { "" };
             let hashes = pinned.hashes.join(" ");
@@ -246,7 +242,10 @@ impl Ecosystem for Python<'_> {
             )
         };
         resolver.resolve(&selected.iter().map(package).collect::<Vec<_>>(), &|packages| {
-            self.build(&packages.iter().map(|package| selected[&package.label]).collect::<Vec<_>>(), false)
+            self.build(
+                &packages.iter().map(|package| &self.pinned[selected[&package.label]]).collect::<Vec<_>>(),
+                false,
+            )
         })
     }
 
@@ -265,7 +264,7 @@ impl Ecosystem for Python<'_> {
         layout.install(&venv, self.options.copy, written)?;
         // A venv that was kept may have additional packages, which uv removes.
         let is_new = written.linked_files + written.copied_files > 0;
-        if is_new && self.has_only_trees.get() == Some(&true) {
+        if is_new && self.selected.is_complete {
             return Ok(());
         }
         tool::run(&mut self.sync(&venv, None)?).map(drop)
