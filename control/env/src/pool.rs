@@ -7,6 +7,7 @@
 //! | `content/ID/linked` | exists once the files have had links outside the pool |
 //! | `content/ID/unflushed` | the boot id at the last write. After another boot, the files are hashed once |
 //! | `keys/KEY` | a symbolic link whose text is the package's tree id |
+//! | `keys/HASH.trees` | the trees that the lock file with this hash last needed. Only a hint |
 //! | `scratch/`, `mount/` | builds in progress; an empty mount point |
 //!
 //! All files of a tree have the modification time of its table, which is in the past. A write through a link
@@ -107,6 +108,24 @@ impl Pool {
         let path = self.root.join("keys").join(key.to_hex());
         let _ = fs::remove_file(&path);
         let _ = symlink(tree.to_string(), path);
+    }
+
+    fn hint_path(&self, lock_hash: &str) -> PathBuf {
+        self.root.join("keys").join(format!("{lock_hash}.trees"))
+    }
+
+    /// Returns the trees that a lock file probably needs.
+    pub(crate) fn likely_trees(&self, lock_hash: &str) -> Vec<ObjectId> {
+        let text = fs::read_to_string(self.hint_path(lock_hash)).unwrap_or_default();
+        text.lines().filter_map(|id| id.parse().ok()).collect()
+    }
+
+    /// Records the trees for [`Self::likely_trees`]. A failure only costs time.
+    pub(crate) fn record_trees(&self, lock_hash: &str, trees: &[ObjectId]) {
+        if self.likely_trees(lock_hash) != trees {
+            let lines: Vec<_> = trees.iter().map(ObjectId::to_string).collect();
+            let _ = fs::write(self.hint_path(lock_hash), lines.join("\n"));
+        }
     }
 
     /// Returns content if it is present and intact. `checksum` hashes all its files.

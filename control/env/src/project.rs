@@ -15,8 +15,8 @@ use crate::npm::{self, Npm};
 use crate::options::Options;
 use crate::pool::Pool;
 use crate::python::{self, Python};
-use crate::resolver::{Authority, Resolver, Trees, Work};
-use crate::tool;
+use crate::resolver::{self, Authority, Intact, Resolver, Trees, Work};
+use crate::{parallel, tool};
 
 /// The result for one environment.
 #[derive(Debug, Serialize)]
@@ -69,10 +69,10 @@ impl<'a> Project<'a> {
         let lockfile = Lockfile::read(&self.dir)?;
         let mut summaries = Vec::new();
         for source in &self.sources {
-            let (ecosystem, inputs) = self.ecosystem(source)?;
+            let (ecosystem, inputs, checked) = self.ecosystem(source)?;
             let locked = lockfile.as_ref().map(|file| file.packages(&inputs)).transpose()?;
             let authority = locked.map_or(Authority::Pool, Authority::Lockfile);
-            let (trees, mut summary) = self.resolve(&*ecosystem, &inputs, authority)?;
+            let (trees, mut summary) = self.resolve(&*ecosystem, &inputs, checked, authority)?;
             self.cluster.check_interrupt()?;
             ecosystem.install(&trees, &mut summary.written)?;
             summaries.push(summary);
@@ -85,8 +85,8 @@ impl<'a> Project<'a> {
         let mut lockfile = Lockfile::read(&self.dir)?.unwrap_or_default();
         let mut summaries = Vec::new();
         for source in &self.sources {
-            let (ecosystem, inputs) = self.ecosystem(source)?;
-            let (trees, summary) = self.resolve(&*ecosystem, &inputs, Authority::Cluster)?;
+            let (ecosystem, inputs, checked) = self.ecosystem(source)?;
+            let (trees, summary) = self.resolve(&*ecosystem, &inputs, checked, Authority::Cluster)?;
             lockfile.insert(
                 inputs,
                 trees.into_iter().map(|(label, tree)| (label, tree.id.to_string())).collect(),
@@ -97,31 +97,38 @@ impl<'a> Project<'a> {
         Ok(summaries)
     }
 
-    fn ecosystem(&self, source: &str) -> Result<(Box<dyn Ecosystem + '_>, Inputs)> {
+    /// Starts the package manager, and meanwhile checks the trees that it will probably select.
+    fn ecosystem(&self, source: &str) -> Result<(Box<dyn Ecosystem + '_>, Inputs, Intact)> {
         let text = std::fs::read_to_string(self.dir.join(source))
             .with_context(|| format!("cannot read {source}"))?;
         let source_blake3 = BlobId::of(text.as_bytes()).to_hex();
         let scratch = self.pool.scratch()?;
-        let ecosystem: Box<dyn Ecosystem> = match source {
-            npm::SOURCE => Box::new(Npm::new(&self.dir, text, self.options, scratch)?),
-            _ => Box::new(Python::new(&self.dir, source, &text, self.options, scratch)?),
-        };
+        let check = || resolver::check(self.pool, &self.pool.likely_trees(&source_blake3), self.options);
+        let (checked, ecosystem) = parallel::join(check, || -> Result<Box<dyn Ecosystem>> {
+            Ok(match source {
+                npm::SOURCE => Box::new(Npm::new(&self.dir, text, self.options, scratch)?),
+                _ => Box::new(Python::new(&self.dir, source, &text, self.options, scratch)?),
+            })
+        });
+        let ecosystem = ecosystem?;
         let platform = tool::platform(&ecosystem.interpreter()?, self.options.variant.as_deref());
         let mut selection = ecosystem.selection();
         selection.sort();
         selection.dedup();
-        Ok((ecosystem, Inputs { source: source.into(), source_blake3, platform, selection }))
+        Ok((ecosystem, Inputs { source: source.into(), source_blake3, platform, selection }, checked?))
     }
 
     fn resolve(
         &self,
         ecosystem: &dyn Ecosystem,
         inputs: &Inputs,
+        checked: Intact,
         authority: Authority<'_>,
     ) -> Result<(Trees, Summary)> {
         let Self { cluster, pool, options, .. } = *self;
-        let resolver = Resolver { cluster, pool, options, authority, work: Default::default() };
+        let resolver = Resolver { cluster, pool, options, authority, checked, work: Default::default() };
         let trees = ecosystem.resolve(inputs, &resolver)?;
+        pool.record_trees(&inputs.source_blake3, &trees.values().map(|tree| tree.id).collect::<Vec<_>>());
         let summary = Summary {
             source: inputs.source.clone(),
             platform: inputs.platform.clone(),

@@ -43,10 +43,21 @@ pub struct Resolver<'a> {
     pub options: &'a Options,
     pub authority: Authority<'a>,
     pub work: RefCell<Work>,
+    /// Trees that this command has already checked.
+    pub checked: Intact,
 }
 
 /// Unpacked trees by the labels of their packages.
 pub type Trees = BTreeMap<String, Arc<Unpacked>>;
+
+/// Trees of the pool that were found intact.
+pub type Intact = HashMap<ObjectId, Arc<Unpacked>>;
+
+/// Checks trees of the pool, and returns the intact ones.
+pub fn check(pool: &Pool, ids: &[ObjectId], options: &Options) -> Result<Intact> {
+    let found = parallel::map(ids, |id| Ok(pool.find(*id, options.checksum)))?;
+    Ok(found.into_iter().flatten().map(|unpacked| (unpacked.id, Arc::new(unpacked))).collect())
+}
 
 impl Resolver<'_> {
     /// Makes sure that the cluster has the packages, and returns their trees by key.
@@ -60,7 +71,7 @@ impl Resolver<'_> {
     /// Makes sure that the pool has the packages.
     pub fn resolve(&self, packages: &[Package], build: Build<'_>) -> Result<Trees> {
         let known = packages.iter().map(|package| self.known_tree(package)).collect::<Result<Vec<_>>>()?;
-        let mut present = HashMap::new();
+        let mut present = self.checked.clone();
         let absent = self.load(known.iter().flatten(), &mut present)?;
         let is_locked = matches!(self.authority, Authority::Lockfile(_));
         let available = if is_locked { self.cluster.available(&absent)? } else { Vec::new() };
@@ -118,12 +129,11 @@ impl Resolver<'_> {
     fn load<'a>(
         &self,
         ids: impl Iterator<Item = &'a ObjectId>,
-        present: &mut HashMap<ObjectId, Arc<Unpacked>>,
+        present: &mut Intact,
     ) -> Result<Vec<ObjectId>> {
         let distinct: HashSet<_> = ids.copied().filter(|id| !present.contains_key(id)).collect();
-        let (mut ids, Self { pool, options, .. }) = (Vec::from_iter(distinct), self);
-        let found = parallel::map(&ids, |id| Ok(pool.find(*id, options.checksum)))?;
-        present.extend(found.into_iter().flatten().map(|unpacked| (unpacked.id, Arc::new(unpacked))));
+        let mut ids = Vec::from_iter(distinct);
+        present.extend(check(self.pool, &ids, self.options)?);
         ids.retain(|id| !present.contains_key(id));
         Ok(ids)
     }
