@@ -5,7 +5,7 @@
 
 use std::collections::{HashMap, HashSet};
 use std::fs::{self, File};
-use std::os::unix::fs::symlink;
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, symlink};
 use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 
@@ -89,17 +89,35 @@ impl<'a> Layout<'a> {
         Ok(())
     }
 
-    /// Replaces the content of `target`, unless it already consists of these links.
-    pub fn install(&self, target: &Path, copy: bool, written: &mut Written) -> Result<()> {
+    /// Replaces the content of `target`, unless it already consists of these links. `keep` lists the
+    /// relative paths that stay, where the new content has no file of the same name.
+    pub fn install(
+        &self,
+        target: &Path,
+        copy: bool,
+        keep: &dyn Fn() -> Result<Vec<PathBuf>>,
+        written: &mut Written,
+    ) -> Result<()> {
         if !copy && self.is_installed(target).unwrap_or(false) {
             return Ok(());
         }
         let staging = target.join(STAGING_DIR);
         let _ = fs::remove_dir_all(&staging);
-        let result = self.write(&staging.join("new"), copy, written).and_then(|()| {
-            fs::create_dir(staging.join("old"))?;
-            move_entries(target, &staging.join("old"))?;
-            move_entries(&staging.join("new"), target)?;
+        let (old, new) = (staging.join("old"), staging.join("new"));
+        let result = self.write(&new, copy, written).and_then(|()| {
+            let _ = fs::remove_file(target.join(DIGEST_FILE));
+            let mut untouched = HashSet::from([STAGING_DIR.into()]);
+            for path in keep()? {
+                if path.components().count() == 1 && new.join(&path).symlink_metadata().is_err() {
+                    untouched.insert(path);
+                } else {
+                    merge(&target.join(&path), &new.join(&path))
+                        .with_context(|| format!("cannot keep {}: move it away", path.display()))?;
+                }
+            }
+            fs::create_dir(&old)?;
+            move_entries(target, &old, &untouched)?;
+            move_entries(&new, target, &untouched)?;
             Ok(fs::write(target.join(DIGEST_FILE), self.digest.finalize().to_string())?)
         });
         let _ = fs::remove_dir_all(&staging);
@@ -199,9 +217,25 @@ impl Group<'_> {
     }
 }
 
-fn move_entries(from: &Path, to: &Path) -> Result<()> {
+/// Links a file, or the files of a directory, without replacing any at `to`.
+fn merge(from: &Path, to: &Path) -> Result<()> {
+    let metadata = from.symlink_metadata()?;
+    if metadata.is_dir() {
+        fs::DirBuilder::new().recursive(true).mode(metadata.mode()).create(to)?;
+        for entry in from.read_dir()? {
+            let name = entry?.file_name();
+            merge(&from.join(&name), &to.join(&name))?;
+        }
+    } else if to.symlink_metadata().is_err() {
+        to.parent().map(fs::create_dir_all).transpose()?;
+        fs::hard_link(from, to).or_else(|_| fs::copy(from, to).map(drop))?;
+    }
+    Ok(())
+}
+
+fn move_entries(from: &Path, to: &Path, except: &HashSet<PathBuf>) -> Result<()> {
     for entry in from.read_dir()?.collect::<Result<Vec<_>, _>>()? {
-        if entry.file_name() == STAGING_DIR {
+        if except.contains(Path::new(&entry.file_name())) {
             continue;
         }
         match fs::rename(entry.path(), to.join(entry.file_name())) {

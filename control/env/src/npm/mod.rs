@@ -288,7 +288,7 @@ impl Ecosystem for Npm<'_> {
             if dir.is_empty() && record.exists() {
                 layout.add_private(&record, Path::new(INSTALLED).strip_prefix(MODULES)?)?;
             }
-            layout.install(&self.project.join(modules), copy, written)?;
+            layout.install(&self.project.join(modules), copy, &|| Ok(Vec::new()), written)?;
         }
         self.install_project()
     }

@@ -5,6 +5,7 @@
 //! whatever has no tree: the project, paths, URLs and Git dependencies.
 
 pub mod requirements;
+mod user_files;
 mod uv;
 mod uv_files;
 
@@ -261,10 +262,9 @@ impl Ecosystem for Python<'_> {
         let mut layout = Layout::default();
         layout.add_private(&self.skeleton, root)?;
         trees.values().try_for_each(|tree| layout.add(tree, root, root))?;
-        layout.install(&venv, self.options.copy, written)?;
-        // A venv that was kept may have additional packages, which uv removes.
-        let is_new = written.linked_files + written.copied_files > 0;
-        if is_new && self.selected.is_complete {
+        layout.install(&venv, self.options.copy, &|| user_files::find(&venv, &self.skeleton), written)?;
+        // An existing venv may have additional packages, which uv removes.
+        if !has_files && self.selected.is_complete {
             return Ok(());
         }
         tool::run(&mut self.sync(&venv, None)?).map(drop)

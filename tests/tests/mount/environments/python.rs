@@ -100,7 +100,10 @@ fn a_venv_is_built_once_behaves_like_any_other_and_is_repaired() {
     f.cluster.nodes[1].ok(&["verify"]);
 
     f.project("first", &["beta==1"]);
+    f.shell(&first, "cd .venv; mkdir src; echo a > src/a; cd lib/*/site-packages; echo 'print(2)' > mine.py");
     assert_eq!(counters(&mut f.env(0, "sync", &first), ["built"]), [0]);
+    assert_eq!(f.shell(&first, "cat .venv/src/a; .venv/bin/python -m mine"), "a\n2", "the user's files stay");
+    assert_eq!(f.shell(&first, "find .venv -name 'alpha*'"), "");
     assert_eq!(f.shell(&first, ".venv/bin/python -m shared"), "beta", "each tree has its own version");
     let pruned = json(&mut velo(&f.cluster.nodes[0], &["env", "prune"]));
     assert_eq!([&pruned["removed"], &pruned["kept"]], [1, 1]);
