@@ -63,7 +63,7 @@ impl Workspace {
     /// Returns the medians of interleaved runs. Each runs in a new copy of `template` at `copy`.
     pub fn compare<const N: usize>(&self, mut commands: [Command; N]) -> Result<[Timing; N]> {
         let mut timings = [(); N].map(|()| Vec::new());
-        for _ in 0..if self.quick { 1 } else { 3 } {
+        for _ in 0..if self.quick { 1 } else { 5 } {
             for (command, timings) in commands.iter_mut().zip(&mut timings) {
                 // Copies are kept, because ext4 allocates inodes slowly right after many were freed.
                 self.run("[ ! -e copy ] || mv copy $(mktemp -d -p .); cp -r template copy")?;
