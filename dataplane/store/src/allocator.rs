@@ -1,4 +1,7 @@
 //! Space allocation: chooses the volume for a new file, reserves space on it, and evicts in LRU order.
+//!
+//! The built image of a pinned version is evicted only after its chain has been hashed. Writes wait for that
+//! if they lack space. Eviction for headroom defers it to the background check.
 
 use std::cmp::Reverse;
 use std::collections::{HashMap, HashSet};
@@ -15,12 +18,15 @@ use crate::catalog::Catalog;
 use crate::catalog::dependencies::Dependencies;
 use crate::catalog::index::{FileRecord, IndexEntry};
 use crate::change_lock::ChangeLock;
+use crate::hashing::ScanControl;
+use crate::hashing::pacer::Pacer;
 use crate::headroom::{self, ClockHistory, Headroom, Limits};
 use crate::pins::Pins;
 use crate::pins::spare::Spares;
 use crate::remove::{DELETE_BATCH_SIZE, Remover};
 use crate::repack::Evictor;
 use crate::shared::Shared;
+use crate::verifier::Verifier;
 use crate::volumes::reservation::Reservation;
 use crate::volumes::volume::Volume;
 
@@ -42,15 +48,19 @@ pub(crate) struct Allocator {
     next_scan: Mutex<HashMap<u8, Instant>>,
     /// Set during an eviction for headroom. The reservation lock allows only one at a time.
     is_restoring: AtomicBool,
+    /// The built images that the next background check evicts if their chains are intact.
+    deferred_images: Mutex<HashSet<BlobId>>,
     shared: Arc<Shared>,
     catalog: Arc<Catalog>,
     pins: Arc<Pins>,
     spares: Arc<Spares>,
     change_lock: Arc<ChangeLock>,
     remover: Arc<Remover>,
+    verifier: Arc<Verifier>,
 }
 
 impl Allocator {
+    #[expect(clippy::too_many_arguments, reason = "one for each dependency")]
     pub fn new(
         min_free_percent: u8,
         shared: &Arc<Shared>,
@@ -59,18 +69,21 @@ impl Allocator {
         spares: &Arc<Spares>,
         change_lock: &Arc<ChangeLock>,
         remover: &Arc<Remover>,
+        verifier: &Arc<Verifier>,
     ) -> Arc<Self> {
         Arc::new(Self {
             reservation_lock: Mutex::default(),
             headroom: Headroom::new(min_free_percent),
             next_scan: Mutex::default(),
             is_restoring: AtomicBool::new(false),
+            deferred_images: Mutex::default(),
             shared: shared.clone(),
             catalog: catalog.clone(),
             pins: pins.clone(),
             spares: spares.clone(),
             change_lock: change_lock.clone(),
             remover: remover.clone(),
+            verifier: verifier.clone(),
         })
     }
 
@@ -244,7 +257,7 @@ impl Allocator {
                 && shortfall <= self.evictable_bytes(volume);
             if evictions == MAX_EVICTION_ROUNDS
                 || !can_fit
-                || self.evict(excess, (volume.number, shortfall), |_| {})? == 0
+                || self.evict(excess, (volume.number, shortfall), HashMap::new(), |_| {})? == 0
             {
                 break;
             }
@@ -263,6 +276,7 @@ impl Allocator {
     /// Runs one background check. It spares the files that were used within [`headroom::GRACE`].
     fn check_headroom(&self, history: &mut ClockHistory, now: Instant) {
         self.headroom.expire(now);
+        self.evict_deferred_images();
         let Some(used_before) = history.advance(now, self.catalog.files.tick()) else { return };
         for volume in self.shared.volumes.accepting() {
             let _reserving = self.reservation_lock.lock();
@@ -311,11 +325,46 @@ impl Allocator {
             return Ok(true);
         }
         self.is_restoring.store(true, SeqCst);
-        let freed = self.evict(0, (volume.number, shortfall + limits.slack_bytes), |candidates| {
+        let wanted_bytes = shortfall + limits.slack_bytes;
+        let freed = self.evict(0, (volume.number, wanted_bytes), HashMap::new(), |candidates| {
             self.remove_exempt(candidates, volume, used_before);
+            self.defer_images(candidates, wanted_bytes);
         });
         self.is_restoring.store(false, SeqCst);
         Ok(freed? >= shortfall)
+    }
+
+    /// Removes the built images from the candidates, and defers those within the first `bytes`.
+    fn defer_images(&self, candidates: &mut Vec<(BlobId, FileRecord)>, mut bytes: u64) {
+        candidates.retain(|(id, record)| {
+            let is_image = self.pins.relies_on_chain(id);
+            if is_image && bytes > 0 {
+                self.deferred_images.lock().insert(*id);
+            }
+            bytes = bytes.saturating_sub(record.stored_bytes);
+            !is_image
+        });
+    }
+
+    /// Hashes the chains of the deferred images without a lock. Then evicts the images that are still unused.
+    fn evict_deferred_images(&self) {
+        let images = std::mem::take(&mut *self.deferred_images.lock());
+        // The pacer limits no rate here, but stops the hashing at a shutdown.
+        let control = ScanControl::paced(Pacer::new(u64::MAX, self.shared.checks.clone()));
+        let (used_before, mut intact) = (self.catalog.files.tick(), HashSet::new());
+        for image in images {
+            if let Ok(Some(record)) = self.catalog.index.file(&image)
+                && self.verifier.verify_chain(image, &mut intact, &control).unwrap_or(false)
+            {
+                let _reserving = self.reservation_lock.lock();
+                self.is_restoring.store(true, SeqCst);
+                let _ = self.evict(0, (record.volume, 1), HashMap::from([(image, true)]), |candidates| {
+                    self.remove_exempt(candidates, self.catalog.volume(&record), used_before);
+                    candidates.retain(|(id, _)| *id == image);
+                });
+                self.is_restoring.store(false, SeqCst);
+            }
+        }
     }
 
     /// Waits for an eviction that chose its files before the caller added an exemption. So exempt files that
@@ -384,10 +433,13 @@ impl Allocator {
     /// Tries to free `total_bytes` bytes in the store and `volume_bytes` bytes on one volume, plus some
     /// slack. Skips pinned, leased and held files. `restrict` can remove further candidates. Returns the
     /// bytes freed.
+    ///
+    /// `originals` records whether the original of a spare copy, or the chain of an image, was intact.
     fn evict(
         &self,
         total_bytes: u64,
         (volume, volume_bytes): (u8, u64),
+        mut originals: HashMap<BlobId, bool>,
         restrict: impl Fn(&mut Vec<(BlobId, FileRecord)>),
     ) -> Result<u64, StoreError> {
         // The slack avoids a scan of all files for every small blob.
@@ -395,16 +447,17 @@ impl Allocator {
             self.shared.volumes.capacity_bytes.map_or(0, |capacity| (capacity / 128).min(SLACK_BYTES));
         let with_slack = |bytes| if bytes == 0 { 0 } else { bytes + slack };
         let (total_bytes, volume_bytes) = (with_slack(total_bytes), with_slack(volume_bytes));
-        // Records for each spare copy whether its original was intact when hashed.
-        let mut originals: HashMap<BlobId, bool> = HashMap::new();
+        let mut intact = HashSet::new();
         loop {
             let guard = self.change_lock.acquire()?;
             self.pins.retry_unreadable();
             let mut candidates = self.evictable()?;
             restrict(&mut candidates);
             candidates.retain(|(id, _)| originals.get(id) != Some(&false));
-            let is_unproven =
-                |id: &BlobId| !originals.contains_key(id) && self.spares.has_unverified_original(id);
+            let is_unproven = |id: &BlobId| {
+                !originals.contains_key(id)
+                    && (self.spares.has_unverified_original(id) || self.pins.relies_on_chain(id))
+            };
 
             // A dry run finds the originals that must be hashed, which happens without the lock.
             let mut unproven = Vec::new();
@@ -429,7 +482,14 @@ impl Allocator {
                 return freed;
             }
             drop(guard);
-            originals.extend(unproven.into_iter().map(|id| (id, self.spares.verify_original(&id))));
+            for id in unproven {
+                let is_intact = if self.pins.relies_on_chain(&id) {
+                    self.verifier.verify_chain(id, &mut intact, &ScanControl::default()).unwrap_or(false)
+                } else {
+                    self.spares.verify_original(&id)
+                };
+                originals.insert(id, is_intact);
+            }
         }
     }
 

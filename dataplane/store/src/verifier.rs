@@ -5,6 +5,7 @@
 //! each range is hashed when a reader waits for it. A damaged or missing file leaves the store, so the reader
 //! finds the blob absent and fetches it.
 
+use std::collections::HashSet;
 use std::fs::{self, File, Metadata};
 use std::io;
 use std::ops::Range;
@@ -27,6 +28,7 @@ use crate::error::At as _;
 use crate::hashing::{Hasher, ScanControl};
 use crate::open_files::{OpenFile, VerifyProgress};
 use crate::pins::Pins;
+use crate::pins::chains::blob_root;
 use crate::pins::incomplete::IncompletePins;
 use crate::repack::Repacker;
 use crate::shared::Shared;
@@ -109,6 +111,40 @@ impl Verifier {
             }
         }
         Ok(())
+    }
+
+    /// Hashes the chain of a pinned version, and returns whether it is intact. Skips the files in `intact`, and
+    /// adds to them, because chains share files. The caller may hold the rewrite and reservation locks.
+    pub fn verify_chain(
+        &self,
+        version: BlobId,
+        intact: &mut HashSet<BlobId>,
+        control: &ScanControl,
+    ) -> Result<bool, StoreError> {
+        let mut pending = self.pins.files_of(blob_root(version))?;
+        pending.retain(|id| *id != version);
+        while let Some(id) = pending.pop() {
+            let Some(record) = self.catalog.index.file(&id)? else { return Ok(false) };
+            pending.extend(
+                self.catalog.ancestors(&id, &record)?.into_iter().filter(|base| !intact.contains(base)),
+            );
+            if !intact.contains(&id)
+                && let Some(pieces) = self.find_damage(&id, record, control)?
+            {
+                if record.kind == FileKind::Loose {
+                    self.quarantine(id, record, pieces.into_iter().flatten().collect())?;
+                } else {
+                    // Removing a pack takes both locks, so it is left to the queued checks.
+                    self.catalog.files.close(&id);
+                    let _guard = self.change_lock.acquire()?;
+                    self.catalog.index.clear_verified(&id)?;
+                    self.shared.checks.push(id);
+                }
+                return Ok(false);
+            }
+            intact.insert(id);
+        }
+        Ok(true)
     }
 
     /// Finishes an index rebuild. Quarantines the `damaged` bases that it has kept, and the thin packs whose
@@ -421,6 +457,17 @@ mod tests {
         let ((_dir, store), id) = (silently_damaged(b"content"), BlobId::of(b"content"));
         store.0.spares.set_spare(&id, true).expect("metadata");
         assert!(!store.ingest_expected(&mut &b"content"[..], id).expect("free space").known);
+    }
+
+    #[test]
+    fn a_silently_damaged_base_fails_the_verification_of_its_chain() {
+        let ((_dir, store), base) = (silently_damaged(b"base"), BlobId::of(b"base"));
+        let (delta, version) = (BlobId::of(b"delta"), BlobId::of(b"image"));
+        store.ingest_expected(&mut &b"delta"[..], delta).expect("free space");
+        store.pin_chain(base, &[(delta, version)], crate::ChainPin::Caller).expect("complete");
+        let result = store.0.verifier.verify_chain(version, &mut HashSet::new(), &ScanControl::default());
+        assert!(!result.expect("readable"));
+        assert_eq!(store.incomplete_pins(), [blob_root(version)]);
     }
 
     #[test]

@@ -1,5 +1,6 @@
 //! Eviction on small file systems. The tests run the background check themselves, at times that they choose.
 
+use std::collections::HashMap;
 use std::fs;
 use std::path::PathBuf;
 use std::process::Command;
@@ -9,7 +10,7 @@ use tempfile::TempDir;
 use velo_object::{BlobId, EntryKind, ObjectId, ObjectKind, SizedBlob, TreeBuilder};
 
 use crate::headroom::{ClockHistory, GRACE, Headroom};
-use crate::{Store, StoreError, StoreOptions};
+use crate::{ChainPin, Store, StoreError, StoreOptions};
 
 /// Larger than the cache that may always stay, so that exactly the newest blob does.
 const BLOB_BYTES: usize = 3 << 20;
@@ -91,7 +92,10 @@ fn nothing_is_evicted_after_the_store_was_closed() {
     let cached = store.ingest_sized(&mut &b"cached"[..], 6).expect("free space");
     store.close().expect("flushed");
     // Simulates a reservation that started just before the store was closed.
-    assert!(matches!(store.0.allocator.evict(1 << 20, (0, 0), |_| {}), Err(StoreError::Closed)));
+    assert!(matches!(
+        store.0.allocator.evict(1 << 20, (0, 0), HashMap::new(), |_| {}),
+        Err(StoreError::Closed)
+    ));
     assert!(store.has(&cached.blob).expect("index"));
 }
 
@@ -134,6 +138,27 @@ fn a_soft_hold_keeps_a_tree_but_does_not_prevent_removal() {
     drop(hold);
     cache(&store, 6);
     assert_eq!(stored(&store, blobs), [false; 4]);
+}
+
+#[test]
+fn a_built_image_is_evicted_in_the_background_if_its_chain_is_intact() {
+    for is_damaged in [false, true] {
+        let Some(disks) = Disks::mount(&[100]) else { return };
+        let store = disks.open();
+        let [base, delta] = [1, 2].map(|byte| cache(&store, byte));
+        let content = vec![3; BLOB_BYTES];
+        store.pin_chain(base, &[(delta, BlobId::of(&content))], ChainPin::Caller).expect("complete");
+        let blobs = [3, 4, 5].map(|byte| cache(&store, byte));
+        if is_damaged {
+            let record = store.0.catalog.index.file(&base).expect("index").expect("stored");
+            fs::remove_file(store.0.catalog.path(&base, &record)).expect("removed");
+        }
+        disks.occupy(0, 50);
+        cache(&store, 6);
+        assert_eq!(stored(&store, blobs), [true, false, true]);
+        check(&store, &mut ClockHistory::default(), Instant::now());
+        assert_eq!(stored(&store, blobs), [is_damaged, false, true]);
+    }
 }
 
 #[test]

@@ -80,6 +80,12 @@ impl Pins {
         written.and(self.update_pinned_bytes(&changed))
     }
 
+    /// Whether this stored file is the image of a pinned version, and evictable only because of its chain.
+    pub fn relies_on_chain(&self, file: &BlobId) -> bool {
+        let pins = self.set.lock();
+        pins.owners.contains_key(&blob_root(*file)) && !pins.protects(file)
+    }
+
     /// Returns the files of a version with a recorded chain: its complete image if needed, its deltas from
     /// last to first, and its base.
     pub(super) fn chain_files(&self, root: ObjectId) -> Result<Option<RootFiles>, StoreError> {

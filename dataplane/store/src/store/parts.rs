@@ -99,6 +99,7 @@ impl Parts {
             ChangeLock::new(&shared, &references, &metadata_db, &catalog, &pins, &incomplete, &slots);
         let repacker = Repacker::new(options, &shared, &catalog, &pins, &change_lock);
         let remover = Remover::new(&shared, &references, &catalog, &pins, &spares, &change_lock, &repacker);
+        let verifier = Verifier::new(&shared, &hasher, &catalog, &pins, &incomplete, &change_lock, &repacker);
         let allocator = Allocator::new(
             options.min_free_percent,
             &shared,
@@ -107,11 +108,11 @@ impl Parts {
             &spares,
             &change_lock,
             &remover,
+            &verifier,
         );
         repacker.evictor.get_or_init(|| Arc::<Allocator>::downgrade(&allocator));
         let publisher =
             Publisher::new(&shared, &hasher, &catalog, &pins, &slots, &change_lock, &repacker, &remover);
-        let verifier = Verifier::new(&shared, &hasher, &catalog, &pins, &incomplete, &change_lock, &repacker);
         let committer = Committer::new(&references, &hasher, &slots, &allocator, &publisher);
         let transfers = Transfers::new(
             options.direct_io,

@@ -99,6 +99,24 @@ fn saving_the_base_or_the_image_repairs_a_broken_chain() {
     }
 }
 
+#[test]
+fn eviction_keeps_a_built_image_only_if_its_chain_is_damaged() {
+    for damaged_part in [None, Some(0), Some(1)] {
+        let dir = tempdir();
+        let (store, image) = (open_small(&dir), noise(1 << 20, 3));
+        let chain = [1, 2].map(|seed| cache_blob(&store, &noise(1 << 20, seed)));
+        store.pin_chain(chain[0], &[(chain[1], BlobId::of(&image))], ChainPin::Caller).expect("complete");
+        let version = cache_blob(&store, &image);
+        assert!(!is_pinned(&store, &version));
+        if let Some(part) = damaged_part {
+            integrity::edit(&integrity::stored_path(&dir, &chain[part]), 5);
+        }
+        evict_all(&store, 0);
+        assert_eq!(store.has(&version).expect("index"), damaged_part.is_some());
+        assert!(damaged_part.is_none() || (is_pinned(&store, &version) && read(&store, &version) == image));
+    }
+}
+
 /// Puts a tree with one loose file.
 pub fn put_tree(store: &Store, content: &[u8]) -> ObjectId {
     let (mut put, mut builder) = (store.begin_put().expect("open"), TreeBuilder::new());
