@@ -100,6 +100,9 @@ impl Refs {
                 let expect = expect.map_or_else(String::new, |version| format!("?expect={version}"));
                 let view: RefView = control.delete(&format!("{}{expect}", ref_path(&name)))?;
                 node.output.result(&json!({ "ok": true, "removed": view }), || {
+                    if view.id.is_empty() {
+                        return format!("Removed the name {} and its unpublished uploads.", view.name);
+                    }
                     format!("Removed the name {}. Its content {} stays.", view.name, output::id(&view.id))
                 })
             }

@@ -292,7 +292,7 @@ pub(super) async fn put_ref(
     let Path(text) = path?;
     let id: ObjectId = request.id.parse().map_err(ApiError::invalid)?;
     let change = Change { name: parse_writable_name(&text)?, id: Some(id), expect: request.expect };
-    let entry = app.services.uploads.change_name(change).await?;
+    let entry = app.services.uploads.change_name(change).await?.ok_or_else(|| no_such_name(&text))?;
     app.services.transfers.count_delta(&text, id.blob).await;
     ref_view(&app.services, &entry, true).map(Json).ok_or_else(|| no_such_name(&text))
 }
@@ -310,7 +310,20 @@ pub(super) async fn delete_ref(
 ) -> JsonResult<RefView> {
     let Path(text) = path?;
     let change = Change { name: parse_writable_name(&text)?, id: None, expect: query.expect };
-    let entry = app.services.uploads.change_name(change).await?;
+    let Some(entry) = app.services.uploads.change_name(change).await? else {
+        let cluster = &app.services.cluster;
+        return Ok(Json(RefView {
+            name: text,
+            id: String::new(),
+            version: 0,
+            writer: cluster.node.to_hex(),
+            writer_name: cluster.name_of(&cluster.node),
+            updated_ms: crate::now_ms(),
+            history: Vec::new(),
+            conflicts: Vec::new(),
+            lost_to_this: None,
+        }));
+    };
     ref_view(&app.services, &entry, true).map(Json).ok_or_else(|| no_such_name(&text))
 }
 

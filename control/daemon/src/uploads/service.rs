@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use axum::http::StatusCode;
 use futures_util::{StreamExt as _, stream};
 use parking_lot::Mutex;
 use velo_object::NodeId;
@@ -129,10 +130,14 @@ impl Uploads {
         stream::iter(names).for_each_concurrent(CONCURRENT_PUBLICATIONS, publish).await;
     }
 
-    /// Changes a whole name for a user. See `bases.rs` for the effect on its uploads.
-    pub(crate) async fn change_name(self: &Arc<Self>, change: Change) -> Result<RefState, UploadError> {
+    /// Changes a whole name for a user. See `bases.rs` for the effect on its uploads. Returns `None` after
+    /// the removal of a name that had uploads but no version.
+    pub(crate) async fn change_name(
+        self: &Arc<Self>,
+        change: Change,
+    ) -> Result<Option<RefState>, UploadError> {
         if !self.has_uploads(&change.name).await? {
-            return Ok(self.bases.names.change_ref(change).await?);
+            return Ok(Some(self.bases.names.change_ref(change).await?));
         }
         let (this, name) = (Arc::clone(self), change.name.clone());
         uninterrupted(async move {
@@ -142,15 +147,21 @@ impl Uploads {
                 let state = this.bases.names.change_ref(change).await?;
                 // The next access retries after a failure.
                 let _ = this.bases.rebase(&name).await;
-                return Ok(state);
+                return Ok(Some(state));
             }
             // Only a published name can be deleted.
             let is_unpublished = change.id.is_none() && this.bases.names.resolve_name(&name).is_none();
-            if is_unpublished && this.publisher.publish(&name).await.is_err() {
-                let timestamp = this.bases.timestamp(&name);
-                this.bases.discard_uploads(name, timestamp, Version { id: None, number: 0 }).await?;
+            let has_only_uploads = is_unpublished && this.publisher.publish(&name).await.is_err();
+            let timestamp = this.bases.timestamp(&name);
+            match this.bases.replace(change).await {
+                Err(UploadError::Other(error))
+                    if has_only_uploads && error.status == StatusCode::NOT_FOUND =>
+                {
+                    this.bases.discard_uploads(name, timestamp, Version { id: None, number: 0 }).await?;
+                    Ok(None)
+                }
+                result => result.map(Some),
             }
-            this.bases.replace(change).await
         })
         .await
     }

@@ -159,6 +159,24 @@ async fn changes_of_the_name_are_ordered_with_uploads() {
 }
 
 #[tokio::test]
+async fn a_name_that_cannot_be_published_is_removed_without_an_error() {
+    let (nodes, _) = cluster(1, None).await;
+    let (node, uploads) = (&nodes[0], &nodes[0].services.uploads);
+    // In the second round, the name has a history.
+    for _ in 0..2 {
+        let content = SizedBlob { blob: BlobId::of(b"right"), size_bytes: 5 };
+        node.velod.state.lock().blobs.insert(content.blob, b"wrong".to_vec());
+        uploads.put("a:1/damaged", content, Attributes::default(), Condition::None).await.expect("written");
+        assert!(uploads.publish(&name("a:1")).await.is_err());
+        assert!(change(node, "a:1", None, None).await);
+        assert_eq!((keys(node).await.len(), publish(node, "a:1").await), (0, None));
+        assert!(!change(node, "a:1", None, None).await, "nothing is left to remove");
+        put(node, "a:1/file", 1).await;
+        assert!(change(node, "a:1", None, None).await);
+    }
+}
+
+#[tokio::test]
 async fn content_is_released_once_nothing_refers_to_it() {
     let (mut nodes, _) = cluster(2, None).await;
     let named = put(&nodes[0], "a:1/file", 1).await;
