@@ -426,15 +426,22 @@ impl Cluster {
         }
     }
 
+    /// Returns the timeout of a query that is not repeated. Silence then counts as absent content, so a member
+    /// that gossip regards as alive gets time to recover from a pause.
+    pub(crate) fn query_timeout(&self, node: &NodeId) -> Duration {
+        let is_active = self.roster().get(node).is_some_and(|entry| self.is_active(entry));
+        if is_active { CALL_TIMEOUT } else { QUERY_TIMEOUT }
+    }
+
     /// Sends one request to each of these members. The replies are in the order of their arrival.
     pub(crate) async fn request_each(
         &self,
         members: Vec<NodeId>,
         request: &PeerRequest,
     ) -> Vec<(NodeId, Result<PeerResponse, PeerError>)> {
-        let requests = members
-            .into_iter()
-            .map(|node| async move { (node, self.peers.request(node, request, QUERY_TIMEOUT).await) });
+        let requests = members.into_iter().map(|node| async move {
+            (node, self.peers.request(node, request, self.query_timeout(&node)).await)
+        });
         stream::iter(requests).buffer_unordered(MAX_CONCURRENT_REQUESTS).collect().await
     }
 

@@ -258,7 +258,9 @@ impl Search {
             let _permit = permits.acquire().await;
             let count = ids.len();
             let request = PeerRequest::Have { ids: ids.to_vec(), pulling };
-            let reply = directory.peers.request(node, &request, QUERY_TIMEOUT).await;
+            // A fetch asks again in its next round, and must not delay its fallback to the origin.
+            let timeout = if pulling { QUERY_TIMEOUT } else { directory.cluster.query_timeout(&node) };
+            let reply = directory.peers.request(node, &request, timeout).await;
             let holdings = match reply {
                 Ok(PeerResponse::Have(holdings)) if holdings.len() == count => Some(holdings),
                 Ok(PeerResponse::Drained) => return Outcome::Drained(node),

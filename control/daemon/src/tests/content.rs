@@ -3,11 +3,12 @@
 use std::time::Duration;
 
 use velo_object::{BlobId, EntryKind, ObjectId, ObjectKind, SizedBlob, TreeBuilder};
+use velo_proto::membership::Liveness;
 use velo_socket::{ErrorCode, JobState, Priority};
 
 use super::{Node, cluster, cluster_with_origins, until};
 use crate::transfers::origin::OriginError;
-use crate::velod::VelodError;
+use crate::velod::{Velod, VelodError};
 
 fn blob(content: &[u8]) -> ObjectId {
     ObjectId { kind: ObjectKind::Blob, blob: BlobId::of(content) }
@@ -44,6 +45,33 @@ async fn holders_and_other_pullers_become_sources() {
         vec![(nodes[0].id(), true, false), (nodes[1].id(), false, true), (nodes[2].id(), false, true)];
     expected.sort();
     assert_eq!(actual, expected);
+}
+
+#[tokio::test]
+async fn a_listing_waits_for_a_slow_holder_unless_it_is_down() {
+    let (nodes, _net) = cluster(2, None).await;
+    let (holder, asker) = (nodes[0].services.clone(), nodes[1].id());
+    let id = nodes[0].velod.state.lock().store(b"weights");
+    nodes[0].serving.abort();
+    let mut calls = Velod::new(nodes[0].velod.clone()).serve().await.expect("the server starts");
+    tokio::spawn(async move {
+        while let Some(call) = calls.recv().await {
+            let holder = holder.clone();
+            tokio::spawn(async move {
+                let reply = holder.handle_member_request(asker, &call.payload).await;
+                tokio::time::sleep(Duration::from_secs(3)).await;
+                call.respond(reply.map(|reply| velo_proto::messages::encode(&reply))).await;
+            });
+        }
+    });
+    tokio::time::pause();
+    let services = &nodes[1].services;
+    services.cluster.roster().set_liveness(nodes[0].id(), Liveness::Alive);
+    let mut responses = services.directory.search(&[id], crate::directory::Purpose::List);
+    let (_, holdings) = responses.recv().await.expect("the holder is asked");
+    assert!(holdings.expect("a response")[0].is_some());
+    services.cluster.roster().set_liveness(nodes[0].id(), Liveness::Down);
+    assert_eq!(services.cluster.query_timeout(&nodes[0].id()), crate::peers::QUERY_TIMEOUT);
 }
 
 #[tokio::test]

@@ -17,11 +17,11 @@ use velo_socket::Attribute;
 use super::graph::{Costs, Graph, local_costs};
 use super::root;
 use crate::directory::{Holders, Purpose};
-use crate::peers::QUERY_TIMEOUT;
+use crate::peers::{CALL_TIMEOUT, QUERY_TIMEOUT};
 use crate::velod::{Velod, VelodError, store_available_bytes};
 
 /// Maximum duration of a search: a timeout each for two index holders, a listed holder and a broadcast.
-const SEARCH_TIMEOUT: Duration = QUERY_TIMEOUT.saturating_mul(4);
+const SEARCH_TIMEOUT: Duration = QUERY_TIMEOUT.saturating_add(CALL_TIMEOUT).saturating_mul(2);
 
 /// A chain whose blobs are all available, for a caller that reads or pins it.
 #[derive(Debug)]
