@@ -1,5 +1,6 @@
 //! Cluster checks: the daemons, the certificate, and the network path to each member.
 
+use std::collections::HashSet;
 use std::net::{SocketAddr, TcpStream};
 use std::time::Duration;
 
@@ -65,9 +66,11 @@ pub(super) fn check(node: &Node) -> Vec<Finding> {
         findings.push(Finding::good("members", "this node is the only one"));
         return findings;
     }
-    findings.push(check_reachability(&others));
+    let clocks: Option<ClocksView> = node.control().and_then(|control| control.get("/v1/clocks", &[])).ok();
+    let responders = clocks.iter().flat_map(|view| &view.clocks).map(|clock| clock.node.as_str());
+    findings.push(check_reachability(&others, &responders.collect()));
     findings.extend(super::network::check(node));
-    findings.extend(check_clocks(node));
+    findings.extend(clocks.as_ref().map(check_clocks));
     findings
 }
 
@@ -111,12 +114,14 @@ fn addresses(peer: &PeerView) -> impl Iterator<Item = SocketAddr> {
     peer.addresses.iter().filter_map(|address| address.parse().ok())
 }
 
-/// Dials the velod of every member without a working session.
-fn check_reachability(others: &[&PeerView]) -> Finding {
+/// Dials the velod of every member without a working session. `responders` have just answered a request, which
+/// may have crossed gateways.
+fn check_reachability(others: &[&PeerView], responders: &HashSet<&str>) -> Finding {
     let mut unreachable = Vec::new();
     for batch in others.chunks(MAX_CONCURRENT_CONNECTS) {
         let accepts = |peer: &PeerView| {
-            peer.state == "alive" && peer.fabric.is_some()
+            responders.contains(peer.node.as_str())
+                || peer.state == "alive" && peer.fabric.is_some()
                 || addresses(peer)
                     .any(|address| TcpStream::connect_timeout(&address, CONNECT_TIMEOUT).is_ok())
         };
@@ -143,8 +148,7 @@ fn check_reachability(others: &[&PeerView]) -> Finding {
 }
 
 /// Checks the clock skew between this node and the other members.
-fn check_clocks(node: &Node) -> Option<Finding> {
-    let clocks: ClocksView = node.control().and_then(|control| control.get("/v1/clocks", &[])).ok()?;
+fn check_clocks(clocks: &ClocksView) -> Finding {
     let skewed: Vec<_> =
         clocks.clocks.iter().filter(|clock| clock.ahead_ms.unsigned_abs() > MAX_SKEW_MS).collect();
     if let Some(worst) = skewed.iter().max_by_key(|clock| clock.ahead_ms.unsigned_abs()) {
@@ -155,9 +159,9 @@ fn check_clocks(node: &Node) -> Option<Finding> {
             output::name_list(names)
         );
         let remedy = "synchronise all hosts by NTP (`timedatectl set-ntp true`): certificates and names depend on the time";
-        return Some(Finding::new(Verdict::Warning, "clocks", message, remedy));
+        return Finding::new(Verdict::Warning, "clocks", message, remedy);
     }
     let count = clocks.clocks.len() as u64;
     let (members, differ) = (output::count(count, "member"), output::agree(count, "differs", "differ"));
-    Some(Finding::good("clocks", format!("{members} {differ} by less than {} s", MAX_SKEW_MS / 1000)))
+    Finding::good("clocks", format!("{members} {differ} by less than {} s", MAX_SKEW_MS / 1000))
 }

@@ -12,11 +12,13 @@ use velo_proto::messages::{PeerRequest, PeerResponse};
 
 use crate::cluster::Cluster;
 use crate::now_ms;
-use crate::peers::{PeerError, Peers, QUERY_TIMEOUT};
+use crate::peers::{CALL_TIMEOUT, PeerError, Peers, QUERY_TIMEOUT};
 use crate::velod::Velod;
 use velo_api::ceiling::Usage;
 use velo_api::{ClockView, ClocksView, SpeedTestReply, SpeedTestRequest};
 
+/// Time for a failed direct dial and a circuit through gateways.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout for creating the test content.
 const CREATE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Lifetime of the test content. It is not pinned, so it may be evicted earlier.
@@ -122,9 +124,11 @@ impl SpeedTests {
     /// Estimates the clock offset of each member from one round trip.
     pub(crate) async fn clocks(&self) -> ClocksView {
         let requests = self.cluster.reachable_members().into_iter().map(|node| async move {
+            // The first request may have to open a session through gateways, which would distort the estimate.
+            self.peers.request(node, &PeerRequest::Clock, CONNECT_TIMEOUT).await.ok()?;
             let sent_ms = now_ms();
             let Ok(PeerResponse::Clock(peer_ms)) =
-                self.peers.request(node, &PeerRequest::Clock, QUERY_TIMEOUT).await
+                self.peers.request(node, &PeerRequest::Clock, CALL_TIMEOUT).await
             else {
                 return None;
             };
