@@ -357,7 +357,7 @@ impl Admission {
         let peer_request = PeerRequest::Renew { request: csr.to_vec() };
         match self.cluster.peers.request(node, &peer_request, CALL_TIMEOUT).await {
             Ok(PeerResponse::Certificate(certificate)) => Ok(certificate),
-            Ok(_) => Err(format!("node {} sent an unexpected response", node.short())),
+            Ok(_) => Err(self.cluster.peers.unexpected(node).to_string()),
             Err(_) if !self.cluster.identity.load().is_valid(now_ms()) => {
                 self.request_unauthenticated(node, csr.to_vec()).await
             }

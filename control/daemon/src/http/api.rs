@@ -379,7 +379,7 @@ pub(super) fn find_member(services: &Services, text: &str) -> Result<NodeId, Api
         ([node], _) => Ok(*node),
         ([], _) => Err(ApiError::not_found(format!("no member is called `{text}`"))),
         (several, _) => {
-            let ids: Vec<String> = several.iter().map(NodeId::short).collect();
+            let ids: Vec<String> = several.iter().map(|node| services.cluster.describe(node)).collect();
             let message = format!("`{text}` matches several members: {}", ids.join(", "));
             Err(ApiError::new(StatusCode::CONFLICT, "ambiguous", message))
         }

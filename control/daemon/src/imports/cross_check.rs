@@ -80,7 +80,7 @@ impl CrossChecker {
                 Ok(PeerResponse::SpotCheck(SpotCheckResult::Differs)) => {
                     return Err(ImportError::CrossCheckMismatch {
                         url: file.url.clone(),
-                        node: node.short(),
+                        node: self.cluster.describe(&node),
                     });
                 }
                 Ok(PeerResponse::SpotCheck(SpotCheckResult::Unable(reason))) => {

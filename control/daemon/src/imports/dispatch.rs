@@ -188,7 +188,7 @@ impl Dispatcher {
                     || contains_full_url(token.as_deref())
                         && node != self.node
                         && !file.version.is_mirrored();
-                failures.add(self.name_and_id(&node), reason);
+                failures.add(self.cluster.describe(&node), reason);
                 if others_may_succeed { ReaderState::Refused } else { ReaderState::Failed }
             };
             let response = if node == self.node {
@@ -254,14 +254,6 @@ impl Dispatcher {
     pub(super) fn current_reader(&self, key: &Key) -> Option<NodeId> {
         self.readers.lock().get(key).copied()
     }
-
-    /// Formats a node for error messages.
-    fn name_and_id(&self, node: &NodeId) -> String {
-        match self.cluster.name_of(node) {
-            name if name.is_empty() => node.short(),
-            name => format!("{} ({name})", node.short()),
-        }
-    }
 }
 
 #[cfg(test)]
@@ -319,7 +311,10 @@ mod tests {
         let error = download("/g").await.expect_err("all nodes are denied");
         let message = error.to_string();
         assert!(error.is_denied(), "{error:?}");
-        assert!(message.contains(&reader.short()) && message.contains("credentials"), "{message}");
+        assert!(
+            message.contains(&services.cluster.describe(&reader)) && message.contains("credentials"),
+            "{message}"
+        );
     }
 
     #[tokio::test]

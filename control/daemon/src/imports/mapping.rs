@@ -111,12 +111,15 @@ impl Mappings {
         let (signer, file) = (signed.signer, &mapping.file);
         self.check_signer(&signer)?;
         if mapping.cluster != self.cluster.id || file.key() != *key {
-            return Err(format!("node {} signed a mapping for a different file", signer.short()));
+            return Err(format!(
+                "node {} signed a mapping for a different file",
+                self.cluster.describe(&signer)
+            ));
         }
         if file.size_bytes.is_some_and(|size| size != mapping.size_bytes) {
             return Err(format!(
                 "node {} signed a different size for {}",
-                signer.short(),
+                self.cluster.describe(&signer),
                 redact_url(&file.url)
             ));
         }
@@ -133,7 +136,7 @@ impl Mappings {
         if self.cluster.is_revoked(signer) {
             return Err(format!(
                 "node {} is revoked, so its downloads are no longer trusted",
-                signer.short()
+                self.cluster.describe(signer)
             ));
         }
         if !self.cluster.was_member(signer) {
@@ -233,7 +236,7 @@ impl Mappings {
         if statement.cluster == self.cluster.id && same_file && blob_matches {
             return Ok(());
         }
-        Err(format!("node {} confirmed different content", signer.short()))
+        Err(format!("node {} confirmed different content", self.cluster.describe(&signer)))
     }
 
     /// Whether this node or another member has the complete blob.

@@ -22,11 +22,12 @@ fn ordinary(change: Change) -> Write {
     Write { needs_quorum: change.expect.is_some_and(|version| version > 0), change, take_over_from: None }
 }
 
-fn writer_error(change: &Change, writer: NodeId, reason: impl ToString) -> RefError {
-    RefError::Writer { name: change.name.to_string(), writer: writer.to_hex(), reason: reason.to_string() }
-}
-
 impl Names {
+    fn writer_error(&self, change: &Change, writer: NodeId, reason: impl ToString) -> RefError {
+        let writer = self.cluster.describe(&writer);
+        RefError::Writer { name: change.name.to_string(), writer, reason: reason.to_string() }
+    }
+
     /// Changes a name, and returns its new state.
     ///
     /// # Errors
@@ -58,12 +59,12 @@ impl Names {
                 {
                     Ok(PeerResponse::Changed(result)) => return self.accept_forwarded(change, result?).await,
                     Ok(_) => {
-                        return Err(
-                            writer_error(change, writer, "the node sent an unexpected response").into()
-                        );
+                        return Err(self
+                            .writer_error(change, writer, "the node sent an unexpected response")
+                            .into());
                     }
                     Err(error) if may_take_over && !is_overload(&error) => {}
-                    Err(error) => return Err(writer_error(change, writer, error).into()),
+                    Err(error) => return Err(self.writer_error(change, writer, error).into()),
                 }
             }
             write.take_over_from = Some(writer);
@@ -88,7 +89,7 @@ impl Names {
     pub(crate) async fn handle_forwarded(self: &Arc<Self>, change: Change) -> Result<PeerResponse, String> {
         let changed = match self.write(ordinary(change.clone())).await {
             Ok(Ok(state)) => Ok(state.current.signed),
-            Ok(Err(writer)) => Err(writer_error(
+            Ok(Err(writer)) => Err(self.writer_error(
                 &change,
                 writer,
                 format!("node {} is not its writer", self.cluster.describe(&self.cluster.node)),

@@ -278,8 +278,8 @@ impl Offers {
         let VerifiedUpdate { signer, update, .. } = self.store.read_update(name, id).await?;
         if signer != from || update.cluster != self.cluster_id || update.repository != *name {
             return Err(RepositoryError::Refused(format!(
-                "update {id} was not written by node {}",
-                from.short()
+                "update {id} was not written by {}",
+                self.heads.describe_node(&from)
             )));
         }
         let own_prefix = format!("{CONFLICTS}{}/", from.short());
@@ -289,8 +289,8 @@ impl Offers {
         };
         if let Some(change) = update.changes.iter().find(|change| !is_allowed(change)) {
             return Err(RepositoryError::Refused(format!(
-                "node {} may not write `{}`",
-                from.short(),
+                "{} may not write `{}`",
+                self.heads.describe_node(&from),
                 change.name
             )));
         }
