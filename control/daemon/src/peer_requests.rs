@@ -68,6 +68,8 @@ impl Services {
         self.velod.set_revoked(revoked).await?;
         self.velod.set_members(self.cluster.members()).await?;
         let calls = self.velod.serve().await?;
+        // Only a hint for peers, which a velod of an earlier release refuses.
+        let _ = self.velod.set_drained(self.cluster.drained.load(Ordering::Relaxed)).await;
         self.cluster.refresh_addresses().await;
         // Jobs of a previous control service still need sources.
         tokio::spawn(Arc::clone(&self.transfers).adopt_all());

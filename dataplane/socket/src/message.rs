@@ -409,6 +409,8 @@ pub enum Request {
     SoftHold(Vec<ObjectId>),
     /// Like [`Request::Stat`], but counts as a use of the blobs.
     Touch(Vec<BlobId>),
+    /// From control: sets whether peers should avoid this node as a source. [`Response::Done`].
+    SetDrained(bool),
 }
 
 /// The pin that is set together with a chain.

@@ -128,6 +128,7 @@ fn requests() -> Vec<Request> {
         Request::Identify(([192, 0, 2, 1], 1).into()),
         Request::SoftHold(vec![root()]),
         Request::Touch(vec![blob()]),
+        Request::SetDrained(true),
     ]
 }
 

@@ -17,7 +17,7 @@ const GRACE: Duration = Duration::from_secs(10);
 
 /// Finish the transfers of this node before it is stopped
 ///
-/// A drained node starts no transfers, and other nodes stop using it as a source.
+/// A drained node starts no transfers, and other nodes use it only as a last resort.
 #[derive(Debug, clap::Args)]
 pub struct Drain {
     /// Longest time to wait; afterwards the node stays drained

@@ -110,7 +110,7 @@ pub(crate) struct Cluster {
     pub(crate) started: Instant,
     /// The start time, raised if necessary to exceed all earlier starts.
     pub(crate) started_ms: u64,
-    /// Whether this node is drained for shutdown: it neither starts nor serves new transfers.
+    /// Whether this node is drained for shutdown: it starts no transfers, and peers avoid it as a source.
     pub(crate) drained: AtomicBool,
     pub(crate) duplicates: DuplicateMonitor,
     /// Cursor for sending member records in rotation.

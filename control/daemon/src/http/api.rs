@@ -150,6 +150,8 @@ pub(super) async fn drain(State(app): State<App>, Body(request): Body<Drain>) ->
         app.services.uploads.publish_own(crate::peers::CALL_TIMEOUT).await;
     }
     app.services.cluster.drained.store(request.drained, Ordering::Relaxed);
+    // If velod is down, it is told when it reconnects.
+    let _ = app.services.velod.set_drained(request.drained).await;
     // Other members place no replicas on a drained node.
     app.services.cluster.publish_own_record(false, true).await;
     Json(request)

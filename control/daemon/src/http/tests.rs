@@ -420,6 +420,7 @@ async fn a_drained_node_rejects_pulls_and_is_not_a_holder() {
         async || other.get(&format!("/v1/where?id={blob}")).await.json::<Vec<Holders>>()[0].holders.len();
     assert_eq!(holders().await, 1);
     assert_eq!(drained.request("POST", "/v1/drain", "{\"drained\":true}").await.status, 200);
+    assert!(nodes[0].velod.state.lock().drained);
     assert_eq!(holders().await, 0);
     let pull = format!("{{\"what\":[\"{blob}\"]}}");
     assert_eq!(drained.request("POST", "/v1/pull", &pull).await.code(), (503, "unavailable".to_owned()));

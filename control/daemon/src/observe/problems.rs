@@ -73,7 +73,7 @@ pub(super) fn find(
     if cluster.drained.load(Ordering::Relaxed) {
         report(
             Severity::Note,
-            "this node is drained: it starts no transfers and accepts no new readers (`velo drain --undo` ends this)"
+            "this node is drained: it starts no transfers and other nodes avoid it (`velo drain --undo` ends this)"
                 .to_owned(),
         );
     }

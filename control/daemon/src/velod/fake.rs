@@ -57,6 +57,7 @@ pub(crate) struct State {
     /// Members that this node cannot call.
     pub(crate) firewalled: Vec<NodeId>,
     pub(crate) reloads: usize,
+    pub(crate) drained: bool,
 }
 
 #[derive(Clone)]
@@ -258,6 +259,10 @@ impl Fake {
             }
             Request::SetRevoked(nodes) => {
                 state.revoked = nodes;
+                Response::Done
+            }
+            Request::SetDrained(drained) => {
+                state.drained = drained;
                 Response::Done
             }
             Request::ReloadIdentity => {

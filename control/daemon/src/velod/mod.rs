@@ -447,6 +447,11 @@ impl Velod {
         expect!(self.request(Request::SetMembers(members)), "members", Response::Done => ())
     }
 
+    /// Sets whether peers should avoid this node as a source.
+    pub async fn set_drained(&self, drained: bool) -> Result<(), VelodError> {
+        expect!(self.request(Request::SetDrained(drained)), "drain", Response::Done => ())
+    }
+
     /// Replaces the list of revoked nodes.
     pub async fn set_revoked(&self, nodes: Vec<NodeId>) -> Result<(), VelodError> {
         expect!(self.request(Request::SetRevoked(nodes)), "revoked", Response::Done => ())

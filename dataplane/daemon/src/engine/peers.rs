@@ -21,6 +21,10 @@ pub trait Peers: Send + Sync {
     fn supports_coding(&self, _node: &NodeId) -> bool {
         false
     }
+    /// Returns whether a connected node is drained.
+    fn is_drained(&self, _node: &NodeId) -> bool {
+        false
+    }
     /// Returns whether the session with a node crosses gateways, which forward only TCP.
     fn is_relayed(&self, _node: &NodeId) -> bool {
         false
@@ -60,6 +64,10 @@ impl Peers for Sessions {
 
     fn supports_coding(&self, node: &NodeId) -> bool {
         Self::supports_coding(self, node)
+    }
+
+    fn is_drained(&self, node: &NodeId) -> bool {
+        Self::is_drained(self, node)
     }
 
     fn is_relayed(&self, node: &NodeId) -> bool {

@@ -430,6 +430,10 @@ fn handle(
             context.sessions.set_revoked(nodes);
             Response::Done
         }
+        Request::SetDrained(drained) => {
+            context.sessions.set_drained(drained);
+            Response::Done
+        }
         Request::Identify(address) => Response::Node(context.sessions.identify(address)?),
         Request::ReloadIdentity => {
             let reloaded = context.sessions.reload_identity();

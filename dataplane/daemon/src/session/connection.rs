@@ -235,6 +235,7 @@ fn register(
         plain: hello.trusted && shared.options.trusted && peer.gateways.is_empty(),
         gateways: peer.gateways.clone(),
         is_new: true.into(),
+        is_drained: false.into(),
         circuit_permits: Semaphore::new(MAX_CIRCUIT_REQUESTS),
         health: Mutex::default(),
         is_extended: peer.stream.get_ref().1.alpn_protocol() == Some(CODING_SESSION_ALPN),
@@ -270,6 +271,9 @@ fn register(
         }
     }
     shared.set_routes(peer.node, &[]);
+    if session.is_extended && shared.drained.load(Ordering::Relaxed) {
+        let _ = session.send(&Frame::Drained(true));
+    }
     let keying = PathKeying { secret: PathSecret(exported.path_secret), trusted: session.plain };
     shared.emit_event(SessionEvent::Up {
         node: peer.node,
@@ -424,6 +428,10 @@ async fn receive(shared: &Arc<Shared>, session: &Arc<Session>, reader: ReadHalf<
             }
             Frame::OpenStreams(count) => {
                 shared.open_requested_streams(session, count, &stream_permits);
+                Ok(())
+            }
+            Frame::Drained(drained) => {
+                session.is_drained.store(drained, Ordering::Relaxed);
                 Ok(())
             }
             Frame::Ping => session.send(&Frame::Pong),

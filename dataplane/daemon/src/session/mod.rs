@@ -168,6 +168,8 @@ struct Shared {
     events: Box<dyn Fn(SessionEvent) + Send + Sync>,
     handler: RwLock<Option<CallHandler>>,
     stopping: AtomicBool,
+    /// Changes only under `registry.event_order`, so that a new session misses no change.
+    drained: AtomicBool,
     counters: SessionCounters,
     runtime: Handle,
 }
@@ -314,6 +316,7 @@ impl Sessions {
             events: Box::new(events),
             handler: RwLock::default(),
             stopping: AtomicBool::new(false),
+            drained: AtomicBool::new(false),
             counters: SessionCounters::default(),
             runtime: runtime.handle().clone(),
         });
@@ -369,6 +372,20 @@ impl Sessions {
     /// Returns whether the session with a node has negotiated coded reads.
     pub(crate) fn supports_coding(&self, node: &NodeId) -> bool {
         self.shared.registry.get(node).is_some_and(|session| session.is_extended)
+    }
+
+    /// Tells present and future peers whether this node is drained.
+    pub(crate) fn set_drained(&self, drained: bool) {
+        let _order = self.shared.registry.event_order.lock();
+        if self.shared.drained.swap(drained, Ordering::Relaxed) != drained {
+            for session in self.shared.registry.all().iter().filter(|session| session.is_extended) {
+                let _ = session.send(&Frame::Drained(drained));
+            }
+        }
+    }
+
+    pub(crate) fn is_drained(&self, node: &NodeId) -> bool {
+        self.shared.registry.get(node).is_some_and(|session| session.is_drained.load(Ordering::Relaxed))
     }
 
     /// Returns whether the session with a node crosses gateways.

@@ -54,6 +54,8 @@ pub(super) struct Session {
     pub(super) plain: bool,
     /// Whether the peer supports coded reads, circuits and zone limits.
     pub(super) is_extended: bool,
+    /// The value of the peer's last [`Frame::Drained`].
+    pub(super) is_drained: AtomicBool,
     /// The gateways to the peer, nearest first. Empty for a direct session.
     pub(super) gateways: Vec<NodeId>,
     /// Set until the gateway task has seen the session.

@@ -96,6 +96,8 @@ pub(super) enum Frame {
         zone: String,
         duration_us: u64,
     },
+    /// Whether the sender is about to stop, and should be a source only as a last resort.
+    Drained(bool),
 }
 
 impl Frame {
@@ -324,6 +326,7 @@ mod tests {
             (Frame::Routes(routes), [&[8, 1, 1, b'a', 1][..], &[7; 32]].concat()),
             (Frame::Circuit { seq: 2, request }, [&[9, 2][..], &[9; 16], &[0, 1], &[7; 32]].concat()),
             (Frame::Reserve { seq: 2, zone: "a".to_owned(), duration_us: 300 }, vec![10, 2, 1, b'a', 172, 2]),
+            (Frame::Drained(true), vec![11, 1]),
         ] {
             assert_eq!(frame.encode().expect("encode")[4..], bytes);
         }

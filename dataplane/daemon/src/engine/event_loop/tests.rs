@@ -23,7 +23,7 @@ use crate::engine::job::PullRequest;
 use crate::engine::peers::Peers;
 use crate::engine::store_tasks;
 use crate::engine::swarm::Swarm;
-use crate::engine::transfers::Transfers;
+use crate::engine::transfers::{Transfers, WAITING_AFTER_US};
 use crate::engine::transport::{LocalFabrics, Transport, Workers};
 use crate::engine::verifiers::Verifiers;
 use crate::engine::wants::Stage;
@@ -50,6 +50,7 @@ struct Recorded {
     /// The zones on the way to the peer. All have a limit.
     route: Vec<String>,
     credit_requests: Vec<String>,
+    is_drained: bool,
 }
 
 impl Peers for FakeSessions {
@@ -73,6 +74,10 @@ impl Peers for FakeSessions {
 
     fn members_version(&self) -> u64 {
         self.0.lock().route.len() as u64
+    }
+
+    fn is_drained(&self, _: &NodeId) -> bool {
+        self.0.lock().is_drained
     }
 
     fn is_limited(&self, _: &str) -> bool {
@@ -354,4 +359,16 @@ fn a_source_is_limited_once_its_zone_is_known() {
     let zone =
         fixture.step_until("credit is requested", |fixture| fixture.recorded.0.lock().credit_requests.pop());
     assert_eq!(zone, "eu");
+}
+
+#[test]
+fn a_drained_peer_is_the_last_resort() {
+    let mut fixture = Fixture::new(1);
+    fixture.recorded.0.lock().is_drained = true;
+    fixture.connect();
+    let started_at = fixture.engine.shared.clock.now();
+    let roots = vec![ObjectId { kind: ObjectKind::Blob, blob: BlobId::of(b"only copy") }];
+    fixture.handle.pull(PullRequest { roots, ..PullRequest::default() }).expect("a job");
+    fixture.step_until("the peer is asked", |fixture| fixture.recorded.0.lock().blobs.pop());
+    assert!(fixture.engine.shared.clock.now() >= started_at + WAITING_AFTER_US);
 }

@@ -92,6 +92,10 @@ impl Swarm {
         self.peers.get(node).is_some_and(|peer| peer.may_respond(now))
     }
 
+    pub(super) fn drained_peers(&self) -> Vec<NodeId> {
+        self.peers.connected().filter(|node| self.sessions.is_drained(node)).collect()
+    }
+
     pub(super) fn source_count(&self) -> usize {
         self.peers.iter().filter(|(_, peer)| peer.is_source).count()
     }
@@ -263,9 +267,10 @@ impl Swarm {
 
     /// Subscribes at a peer to all active blobs that it may have.
     fn resubscribe(&mut self, node: NodeId, jobs: &Jobs, wants: &Wants) {
-        let few_peers = self.peers.connected().count() <= MAX_OPPORTUNISTIC_PEERS;
+        let ask_for_all =
+            self.peers.connected().count() <= MAX_OPPORTUNISTIC_PEERS && !self.sessions.is_drained(&node);
         for blob in wants.admitted() {
-            if few_peers || jobs.get_many(wants.jobs_of(blob)).any(|job| job.neighbours().contains(&node)) {
+            if ask_for_all || jobs.get_many(wants.jobs_of(blob)).any(|job| job.neighbours().contains(&node)) {
                 self.subscribe(node, *blob, wants);
             }
         }
@@ -278,7 +283,11 @@ impl Swarm {
             self.planner.set_gateways(now, &blob, job.neighbourhood.gateways());
         }
         let neighbours = jobs.get_many(wants.jobs_of(&blob)).flat_map(Job::neighbours).copied();
-        let connected = self.peers.connected().take(MAX_OPPORTUNISTIC_PEERS);
+        let connected = self
+            .peers
+            .connected()
+            .filter(|node| !self.sessions.is_drained(node))
+            .take(MAX_OPPORTUNISTIC_PEERS);
         let nodes: BTreeSet<_> =
             neighbours.chain(self.announcer.subscribers(&blob)).chain(connected).collect();
         for node in nodes {

@@ -31,7 +31,7 @@ use super::wants::{Stage, Wants};
 use super::withheld::Withheld;
 
 /// Minimum time without progress before a job is reported as waiting.
-const WAITING_AFTER_US: u64 = 500_000;
+pub(super) const WAITING_AFTER_US: u64 = 500_000;
 /// Time to wait for unreachable sources when all connected sources announce a size above the limit.
 const SIZE_ERROR_GRACE_US: u64 = 10_000_000;
 /// Maximum number of withheld blobs that are open for readers. They must leave admission slots to their deltas.
@@ -254,7 +254,7 @@ impl Transfers {
     /// Marks each job as running or waiting, and fails jobs whose sources announce only unacceptable sizes.
     fn update_job_states(&mut self, now: u64, swarm: &mut Swarm) {
         let queue_can_progress = self.wants.admitted().any(|blob| self.can_blob_progress(swarm, blob));
-        let mut failed = Vec::new();
+        let (mut failed, mut drained) = (Vec::new(), None);
         for id in self.jobs.running().map(|job| job.id).collect::<Vec<_>>() {
             let Some(job) = self.jobs.get(id) else { continue };
             if self.can_job_progress(now, swarm, job, queue_can_progress) {
@@ -263,6 +263,13 @@ impl Transfers {
                 }
                 continue;
             }
+            // A drained peer may have the only copy, so it is asked before the job counts as waiting.
+            let last_resort: &[NodeId] = drained.get_or_insert_with(|| swarm.drained_peers()).as_slice();
+            if self.jobs.get_mut(id).is_some_and(|job| job.neighbourhood.add_candidates(last_resort, false)) {
+                swarm.select_neighbours(now, id, &mut self.jobs, &self.wants);
+                continue;
+            }
+            let Some(job) = self.jobs.get(id) else { continue };
             failed.extend(self.final_size_error(now, swarm, job).map(|error| (id, error.clone())));
             let outcomes = swarm.source_outcomes(job);
             if job.state != JobState::Waiting || job.source_outcomes != outcomes {

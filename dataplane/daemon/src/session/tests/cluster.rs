@@ -271,3 +271,14 @@ fn listens_on_ipv4_and_ipv6_and_reports_a_busy_port() {
     let error = crate::session::Sessions::start(taken, |_| {}).expect_err("port in use");
     assert!(error.to_string().contains("net.listen"), "{error}");
 }
+
+#[test]
+fn new_and_connected_peers_learn_of_a_drain() {
+    let authority = Authority::new();
+    let (a, b) = (Node::new(&authority), Node::new(&authority));
+    a.sessions.set_drained(true);
+    connect_nodes(&a, &b);
+    eventually("the new peer knows", || b.sessions.is_drained(&a.node));
+    a.sessions.set_drained(false);
+    eventually("the drain has ended", || !b.sessions.is_drained(&a.node));
+}
