@@ -135,6 +135,13 @@ fn velo_lock_is_stable_reproducible_and_checked() {
     assert_fails(&mut f.env(0, "sync", &project), "its build gives another");
     assert_eq!(f.shell(&project, "echo >> requirements.txt; .venv/bin/alpha"), "alpha 1");
     assert_fails(&mut f.env(0, "sync", &project), "requirements.txt has changed");
+
+    let prune = || json(&mut velo(&f.cluster.nodes[1], &["env", "prune", "--names"]));
+    assert_eq!(prune()["removed_names"], 0);
+    for node in &f.cluster.nodes {
+        node.ok(&["rm", tree]);
+    }
+    wait_until("the unused name is removed", || prune()["removed_names"] == 1);
 }
 
 #[test]
