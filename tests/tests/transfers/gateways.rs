@@ -155,8 +155,10 @@ fn holds(node: &Node, name: &str) -> bool {
 #[test]
 fn names_policies_content_and_pushes_reach_three_zones() {
     let Some(mut zones) = Zones::start(LIMIT_BYTES_PER_S) else { return };
-    let doctor = zones.hosts[IPV6_ONLY].node.run(&["--json", "doctor"]);
-    assert!(String::from_utf8_lossy(&doctor.stdout).contains("other nodes can be reached"), "{doctor:?}");
+    wait_until("doctor reaches all members", || {
+        let doctor = zones.hosts[IPV6_ONLY].node.run(&["--json", "doctor"]);
+        String::from_utf8_lossy(&doctor.stdout).contains("other nodes can be reached")
+    });
     zones.warm(OPEN, 1, 8 << 20);
     let received = |host: &Host| host.node.counter("zone_received_bytes_total{zone=\"site1\"}");
     assert!(zones.hosts.iter().map(received).sum::<u64>() >= 8 << 20);
