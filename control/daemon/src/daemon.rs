@@ -218,9 +218,10 @@ async fn serve(config: Config, stopped: watch::Receiver<bool>) -> anyhow::Result
         tracing::warn!(%error, "cannot create run/api.sock; Git hooks use the TCP port of the API");
     }
     let mut stop_http = stopped.clone();
-    let api_server = tokio::spawn(endpoint::serve(listener, router, tls, async move {
-        let _ = stop_http.wait_for(|&stop| stop).await;
-    }));
+    let api_server =
+        tokio::spawn(endpoint::serve(listener, router, tls, endpoint::STALL_TIMEOUT, async move {
+            let _ = stop_http.wait_for(|&stop| stop).await;
+        }));
 
     // Other nodes may connect as soon as readiness is reported, so peer requests must be served first.
     let mut stop = stopped.clone();

@@ -12,6 +12,7 @@ use std::ops::Deref;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
+use std::time::Duration;
 
 use anyhow::Context as _;
 use async_trait::async_trait;
@@ -24,7 +25,9 @@ use velo_object::SizedBlob;
 use velo_proto::payloads::SourceFile;
 use velo_proto::refs::Refs;
 
-use crate::endpoint::{ContentReader, HostNames, ImportFailure, Node, Tls, guard, serve};
+use crate::endpoint::{
+    ContentReader, HostNames, ImportFailure, MIRROR_STALL_TIMEOUT, Node, STALL_TIMEOUT, Tls, guard, serve,
+};
 use crate::git_http;
 use crate::imports::{ImportError, Part};
 use crate::packages;
@@ -54,26 +57,29 @@ pub(crate) async fn open_endpoints(
     let open = async |setting: &str,
                       listen: Option<SocketAddr>,
                       tls: Option<&Arc<Tls>>,
+                      stall_timeout: Duration,
                       router: &dyn Fn(Arc<Services>, HostNames) -> Router| {
         let Some(listen) = listen else { return anyhow::Ok(None) };
         let listener = TcpListener::bind(listen).await;
         let listener = listener.with_context(|| format!("{setting}: cannot listen on {listen}"))?;
         let (address, mut stop) = (listener.local_addr()?, stop.clone());
         let router = router(Arc::clone(services), HostNames::new(config));
-        tokio::spawn(serve(listener, router, tls.cloned(), async move {
+        tokio::spawn(serve(listener, router, tls.cloned(), stall_timeout, async move {
             let _ = stop.wait_for(|&stop| stop).await;
         }));
         Ok(Some(address))
     };
     let s3_router = |services, names| s3_router(services, config.s3.clone(), names);
-    let hub = open("hub.listen", config.hub.listen, tls, &hub_router).await?;
-    let oci = open("oci.listen", config.oci.listen, tls, &oci_router).await?;
-    let s3 = open("s3.listen", config.s3.listen, tls, &s3_router).await?;
-    let git = open("repositories.listen", config.repositories.listen, tls, &git_router).await?;
+    let hub = open("hub.listen", config.hub.listen, tls, STALL_TIMEOUT, &hub_router).await?;
+    let oci = open("oci.listen", config.oci.listen, tls, MIRROR_STALL_TIMEOUT, &oci_router).await?;
+    let s3 = open("s3.listen", config.s3.listen, tls, STALL_TIMEOUT, &s3_router).await?;
+    let git =
+        open("repositories.listen", config.repositories.listen, tls, STALL_TIMEOUT, &git_router).await?;
     let routes = packages::router(Arc::clone(&services.mirror), &config.packages)?;
     let packages_router = |_, names| guard::open_port(routes.clone(), &services.metrics, names);
-    let packages = open("packages.listen", config.packages.listen, tls, &packages_router).await?;
-    open("`http.metrics`", config.http.metrics, None, &http::metrics_router).await?;
+    let packages =
+        open("packages.listen", config.packages.listen, tls, MIRROR_STALL_TIMEOUT, &packages_router).await?;
+    open("`http.metrics`", config.http.metrics, None, STALL_TIMEOUT, &http::metrics_router).await?;
 
     let scheme = if tls.is_some() { "https" } else { "http" };
     if let Some(address) = hub {

@@ -12,6 +12,7 @@ pub(crate) mod range;
 pub(crate) mod reader;
 pub(crate) mod sendfile;
 mod serve;
+mod stall;
 mod tables;
 mod tls;
 
@@ -26,6 +27,7 @@ pub(crate) use error::ApiError;
 pub(crate) use guard::HostNames;
 pub(crate) use reader::ContentReader;
 pub(crate) use serve::{serve, serve_unix};
+pub(crate) use stall::{MIRROR_STALL_TIMEOUT, STALL_TIMEOUT};
 pub(crate) use tls::Tls;
 
 /// Returns the base URL under which the client reached this node, directly or through a proxy.

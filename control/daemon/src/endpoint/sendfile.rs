@@ -239,6 +239,7 @@ mod tests {
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
     use super::*;
+    use crate::endpoint::{STALL_TIMEOUT, serve};
 
     #[tokio::test]
     async fn file_ranges_and_buffers_arrive_in_order() {
@@ -275,7 +276,7 @@ mod tests {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("a free port");
         let address = listener.local_addr().expect("a local address");
         let router = Router::new().fallback(handler);
-        let server = tokio::spawn(super::super::serve(listener, router, None, std::future::pending()));
+        let server = tokio::spawn(serve(listener, router, None, STALL_TIMEOUT, std::future::pending()));
         let mut client = TcpStream::connect(address).await.expect("a connection");
         // The second response reuses the connection.
         for _ in 0..2 {
