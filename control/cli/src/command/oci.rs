@@ -1,5 +1,6 @@
 //! `velo oci setup`: makes a container runtime pull through this node.
 
+use std::collections::HashSet;
 use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 
@@ -149,6 +150,9 @@ impl Setup {
                 }
             }
         }
+        // The first entry counts, as on the node. podman refuses a file whose entries disagree.
+        let mut hosts = HashSet::new();
+        registries.retain(|registry| hosts.insert(registry.host.clone()));
         Ok(registries)
     }
 }

@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use toml::{Table, Value};
 
 use super::change::{Change, Registry, list, parse_toml, read};
+use crate::exit::Failure;
 use crate::output::Output;
 
 pub const DEFAULT_PATH: &str = "/etc/containers";
@@ -49,6 +50,12 @@ fn existing_entries(root: &Path) -> anyhow::Result<BTreeMap<String, Table>> {
 pub fn add(root: &Path, mirror: &str, registries: &[Registry], output: &Output) -> anyhow::Result<Change> {
     let (existing, mut entries) = (existing_entries(root)?, Vec::new());
     let (scheme, address) = mirror.split_once("://").unwrap_or_default();
+    // The address becomes part of an image's name. If that is invalid, a pull fails without a fallback.
+    if address.starts_with('[') || !(address.contains(['.', ':']) || address == "localhost") {
+        return Err(Failure::usage(format!(
+            "podman and CRI-O cannot use {mirror}: give --mirror with a host name or IPv4 address, and a port"
+        )));
+    }
     for Registry { host, is_plain_http } in registries {
         let names = [host, host.split(':').next().unwrap_or_default()];
         let applies = |prefix: &str| {

@@ -6,6 +6,8 @@ use std::os::unix::fs::PermissionsExt as _;
 use velo_tests::content::listing;
 use velo_tests::{Node, Settings, text};
 
+use super::clients::fails_with;
+
 const MIRROR: &str = "http://127.0.0.1:7446";
 
 /// Applies the setup to `files` twice, returns the content of `results`, and checks the undo.
@@ -77,6 +79,19 @@ fn crio_keeps_its_mirrors_and_blocked_registries() {
     let [own] = setup("crio", "", &[("registries.conf", existing)], ["registries.conf.d/zz-velo.conf"]);
     assert_in_order(&own, &["7446/docker.io", "other.test", "7446/ghcr.io"]);
     assert!(!own.contains("k8s.io"), "{own}");
+}
+
+#[test]
+fn podman_gets_no_settings_that_would_fail_its_pulls() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let (node, root) = (Node::new(dir.path(), &Settings::default()), dir.path().join("etc"));
+    let command = ["oci", "setup", "podman", "--path", text(&root), "--mirror"];
+    for mirror in ["http://[::1]:7446", "http://velo"] {
+        fails_with(node.command(&command).arg(mirror), "cannot use");
+    }
+    let twice = [MIRROR, "--registry=a.test", "--registry=http://a.test"];
+    let printed = node.ok(&[&command[..], &twice[..]].concat());
+    assert_eq!(printed.matches("[[registry]]").count(), 1, "{printed}");
 }
 
 #[test]
