@@ -65,23 +65,31 @@ pub fn add(root: &Path, mirror: &str, registries: &[Registry], output: &Output) 
         };
         let previous =
             existing.iter().filter(|(prefix, _)| applies(prefix)).max_by_key(|(prefix, _)| prefix.len());
-        let mut entry = previous.map(|(_, entry)| entry.clone()).unwrap_or_default();
-        let is_redirected = entry
-            .get("location")
-            .and_then(Value::as_str)
-            .is_some_and(|to| !to.is_empty() && !names.contains(&to));
-        if is_redirected || entry.get("blocked") == Some(&Value::Boolean(true)) {
-            output.warn(format_args!("skipped {host}, which registries.conf blocks or redirects"));
-            continue;
+        let mut whole = previous.map(|(_, entry)| entry.clone()).unwrap_or_default();
+        whole.extend(is_plain_http.then(|| ("insecure".to_owned(), Value::from(true))));
+        // Clients use only the entry with the longest prefix, so those of namespaces need the mirror too.
+        let namespaces = existing.iter().filter_map(|(prefix, entry)| {
+            let path = prefix.strip_prefix(host.as_str()).filter(|path| path.starts_with('/'))?;
+            Some((path, entry.clone()))
+        });
+        for (path, mut entry) in [("", whole)].into_iter().chain(namespaces) {
+            let prefix = format!("{host}{path}");
+            let target =
+                entry.get("location").and_then(Value::as_str).unwrap_or_default().trim_end_matches('/');
+            let is_direct =
+                target.is_empty() || target == prefix || (path.is_empty() && names.contains(&target));
+            if !is_direct || entry.get("blocked") == Some(&Value::Boolean(true)) {
+                output.warn(format_args!("skipped {prefix}, which registries.conf blocks or redirects"));
+                continue;
+            }
+            let location = format!("{address}/{}{path}", host.replace(':', "__"));
+            let own = [("location", Value::from(location)), ("insecure", Value::from(scheme == "http"))];
+            let mut mirrors = vec![Value::from(BTreeMap::from(own))];
+            mirrors.extend(entry.get("mirror").and_then(Value::as_array).into_iter().flatten().cloned());
+            entry.insert("mirror".to_owned(), mirrors.into());
+            entry.extend(["prefix", "location"].map(|key| (key.to_owned(), Value::from(prefix.as_str()))));
+            entries.push(entry);
         }
-        let location = format!("{address}/{}", host.replace(':', "__"));
-        let own = [("location", Value::from(location)), ("insecure", Value::from(scheme == "http"))];
-        let mut mirrors = vec![Value::from(BTreeMap::from(own))];
-        mirrors.extend(entry.get("mirror").and_then(Value::as_array).into_iter().flatten().cloned());
-        entry.insert("mirror".to_owned(), mirrors.into());
-        entry.extend(["prefix", "location"].map(|key| (key.to_owned(), Value::from(&**host))));
-        entry.extend(is_plain_http.then(|| ("insecure".to_owned(), Value::from(true))));
-        entries.push(entry);
     }
     let text = toml::to_string(&BTreeMap::from([("registry", entries)]))?;
     Ok(Change::new(own_file(root), Some(format!("{HEADER}{text}"))))

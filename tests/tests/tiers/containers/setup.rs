@@ -2,9 +2,11 @@
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
+use std::process::Command;
 
 use velo_tests::content::listing;
-use velo_tests::{Node, Settings, text};
+use velo_tests::registry::{Registry, random_layer, run_all};
+use velo_tests::{Cluster, Node, Settings, text};
 
 use super::clients::fails_with;
 
@@ -75,10 +77,11 @@ fn a_copy_of_private_defaults_is_private() {
 #[test]
 fn crio_keeps_its_mirrors_and_blocked_registries() {
     let existing = "[[registry]]\nlocation = 'docker.io'\n[[registry.mirror]]\nlocation = 'other.test'\n\
-                    [[registry]]\nprefix = '*.k8s.io'\nblocked = true\n";
+                    [[registry]]\nprefix = '*.k8s.io'\nblocked = true\n\
+                    [[registry]]\nprefix = 'quay.io/moved'\nlocation = 'quay.io'\n";
     let [own] = setup("crio", "", &[("registries.conf", existing)], ["registries.conf.d/zz-velo.conf"]);
     assert_in_order(&own, &["7446/docker.io", "other.test", "7446/ghcr.io"]);
-    assert!(!own.contains("k8s.io"), "{own}");
+    assert!(!own.contains("k8s.io") && !own.contains("moved"), "{own}");
 }
 
 #[test]
@@ -92,6 +95,30 @@ fn podman_gets_no_settings_that_would_fail_its_pulls() {
     let twice = [MIRROR, "--registry=a.test", "--registry=http://a.test"];
     let printed = node.ok(&[&command[..], &twice[..]].concat());
     assert_eq!(printed.matches("[[registry]]").count(), 1, "{printed}");
+}
+
+/// skopeo gets no option about TLS here, so the written file alone must make the pull work.
+#[test]
+fn skopeo_uses_the_mirror_also_for_a_namespace_with_its_own_entry() {
+    const LAYER_BYTES: usize = 100_000;
+    let Some(registry) = Registry::start() else { return };
+    let cluster = Cluster::start_with(1, &registry.settings());
+    let (node, home) = (&cluster.nodes[0], cluster.path("home"));
+    let root = home.join(".config/containers");
+    fs::create_dir_all(&root).expect("created");
+    let existing = format!("[[registry]]\nlocation = '{}/team'\ninsecure = true\n", registry.address);
+    fs::write(root.join("registries.conf"), existing).expect("written");
+    node.ok(&["oci", "setup", "podman", "--write", "--path", text(&root)]);
+    for name in ["app", "team/app"] {
+        registry.push_image(name, "v1", "amd64", &[&random_layer(name, LAYER_BYTES)]);
+        let mut copy = Command::new("skopeo");
+        copy.env_clear().envs(std::env::var_os("PATH").map(|path| ("PATH", path)));
+        copy.env("HOME", &home).env("XDG_RUNTIME_DIR", &home).current_dir(&home);
+        let image = format!("docker://{}/{name}:v1", registry.address);
+        copy.args(["--insecure-policy", "copy", image.as_str(), "dir:copy"]);
+        run_all([copy]);
+    }
+    assert!(node.metric("velo_control_mirror_served_bytes_total") >= 2 * LAYER_BYTES as u64);
 }
 
 #[test]
