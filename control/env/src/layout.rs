@@ -1,10 +1,11 @@
 //! Assembles an environment's directory from trees of the pool.
 //!
 //! The new content is staged inside the directory, which may be a mount point or a symbolic link. A few
-//! renames then replace the old content.
+//! renames then replace the old content. If they are interrupted, the next sync completes them first.
 
 use std::collections::{HashMap, HashSet};
 use std::fs::{self, File};
+use std::io::ErrorKind;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, symlink};
 use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
@@ -20,6 +21,10 @@ use crate::pool::{Unpacked, as_path};
 
 /// Exists while a sync runs, and after it was killed.
 pub const STAGING_DIR: &str = ".velo-staging";
+/// The complete new content in the staging directory. It may have the only copies of the user's files.
+const READY_DIR: &str = "ready";
+/// The replaced content in the staging directory.
+const OLD_DIR: &str = "old";
 /// Holds the digest of a complete layout.
 const DIGEST_FILE: &str = ".velo-env";
 /// Directories in one unit of parallel work. Threads in distant directories do not contend for locks.
@@ -98,30 +103,37 @@ impl<'a> Layout<'a> {
         keep: &dyn Fn() -> Result<Vec<PathBuf>>,
         written: &mut Written,
     ) -> Result<()> {
+        let staging = target.join(STAGING_DIR);
+        let (new, ready) = (staging.join("new"), staging.join(READY_DIR));
+        let context = || format!("cannot write {}", target.display());
+        if ready.exists() {
+            swap(target, &names_in(&ready)?).with_context(context)?;
+        }
+        let _ = fs::remove_dir_all(&staging);
         if !copy && self.is_installed(target).unwrap_or(false) {
             return Ok(());
         }
-        let staging = target.join(STAGING_DIR);
-        let _ = fs::remove_dir_all(&staging);
-        let (old, new) = (staging.join("old"), staging.join("new"));
         let result = self.write(&new, copy, written).and_then(|()| {
             let _ = fs::remove_file(target.join(DIGEST_FILE));
-            let mut untouched = HashSet::from([STAGING_DIR.into()]);
+            let mut replaced = names_in(target)?;
+            replaced.remove(Path::new(STAGING_DIR));
             for path in keep()? {
                 if path.components().count() == 1 && new.join(&path).symlink_metadata().is_err() {
-                    untouched.insert(path);
+                    replaced.remove(&path);
                 } else {
                     merge(&target.join(&path), &new.join(&path))
                         .with_context(|| format!("cannot keep {}: move it away", path.display()))?;
                 }
             }
-            fs::create_dir(&old)?;
-            move_entries(target, &old, &untouched)?;
-            move_entries(&new, target, &untouched)?;
+            fs::create_dir(staging.join(OLD_DIR))?;
+            fs::rename(&new, &ready)?;
+            swap(target, &replaced)?;
             Ok(fs::write(target.join(DIGEST_FILE), self.digest.finalize().to_string())?)
         });
-        let _ = fs::remove_dir_all(&staging);
-        result.with_context(|| format!("cannot write {}", target.display()))
+        if !ready.exists() {
+            let _ = fs::remove_dir_all(&staging);
+        }
+        result.with_context(context)
     }
 
     fn is_installed(&self, target: &Path) -> Result<bool> {
@@ -233,18 +245,49 @@ fn merge(from: &Path, to: &Path) -> Result<()> {
     Ok(())
 }
 
-fn move_entries(from: &Path, to: &Path, except: &HashSet<PathBuf>) -> Result<()> {
-    for entry in from.read_dir()?.collect::<Result<Vec<_>, _>>()? {
-        if except.contains(Path::new(&entry.file_name())) {
-            continue;
-        }
-        match fs::rename(entry.path(), to.join(entry.file_name())) {
-            // overlayfs cannot rename a directory of a lower layer. Only old content can be there.
-            Err(error) if error.kind() == std::io::ErrorKind::CrossesDevices => {
-                fs::remove_dir_all(entry.path())?
+fn names_in(dir: &Path) -> Result<HashSet<PathBuf>> {
+    dir.read_dir()?.map(|entry| Ok(PathBuf::from(entry?.file_name()))).collect()
+}
+
+/// Moves the `replaced` entries out of `target`, and the staged ones in. It can be repeated after a failure.
+fn swap(target: &Path, replaced: &HashSet<PathBuf>) -> Result<()> {
+    let [old, ready] = [OLD_DIR, READY_DIR].map(|name| target.join(STAGING_DIR).join(name));
+    for name in replaced.iter().filter(|name| target.join(name).symlink_metadata().is_ok()) {
+        match fs::rename(target.join(name), old.join(name)) {
+            // overlayfs cannot rename a directory of a lower layer. And a package manager may have created the
+            // directory again after an interrupted swap.
+            Err(error)
+                if matches!(error.kind(), ErrorKind::CrossesDevices | ErrorKind::DirectoryNotEmpty) =>
+            {
+                fs::remove_dir_all(target.join(name))?;
             }
             result => result?,
         }
     }
-    Ok(())
+    for name in names_in(&ready)? {
+        fs::rename(ready.join(&name), target.join(&name))?;
+    }
+    Ok(fs::remove_dir(ready)?)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn kept_files_survive_an_interrupted_swap() {
+        let dir = tempfile::tempdir().unwrap();
+        let (target, staging) = (dir.path(), dir.path().join(STAGING_DIR));
+        // The interrupted sync has moved `lib` out, but not `bin`.
+        let staged = ["old/lib/mine", "ready/lib/mine", "ready/bin/mine"].map(|path| staging.join(path));
+        for path in staged.into_iter().chain([target.join("bin/mine"), target.join("bin/stale")]) {
+            fs::create_dir_all(path.parent().unwrap()).unwrap();
+            fs::write(path, "text").unwrap();
+        }
+        let keep = || anyhow::Ok(vec![PathBuf::from("bin"), PathBuf::from("lib/mine")]);
+        Layout::default().install(target, false, &keep, &mut Written::default()).unwrap();
+        let exists =
+            ["lib/mine", "bin/mine", "bin/stale", STAGING_DIR].map(|path| target.join(path).exists());
+        assert_eq!(exists, [true, true, false, false]);
+    }
 }
