@@ -9,7 +9,8 @@ use anyhow::Result;
 /// Returns the user's files and directories, relative to `venv`. `skeleton` is the new venv without packages.
 pub fn find(venv: &Path, skeleton: &Path) -> Result<Vec<PathBuf>> {
     let (mut owned, mut is_same_version) = (HashSet::new(), false);
-    for version in children(venv, Path::new("lib"))? {
+    // Usually `lib64` is a link, but virtualenv on Fedora creates a directory for compiled packages.
+    for version in [children(venv, Path::new("lib"))?, children(venv, Path::new("lib64"))?].concat() {
         is_same_version |= skeleton.join(&version).exists();
         let site = version.join("site-packages");
         for metadata in children(venv, &site)?.into_iter().filter(|path| is_metadata(path)) {
@@ -26,7 +27,8 @@ pub fn find(venv: &Path, skeleton: &Path) -> Result<Vec<PathBuf>> {
     }
     let (mut found, mut pending) = (Vec::new(), children(venv, Path::new(""))?);
     // Scripts and modules for another version of Python would not work.
-    pending.retain(|path| is_same_version || !["bin", "lib"].map(Path::new).contains(&path.as_path()));
+    pending
+        .retain(|path| is_same_version || !["bin", "lib", "lib64"].map(Path::new).contains(&path.as_path()));
     while let Some(path) = pending.pop() {
         if is_metadata(&path) || path.ends_with("__pycache__") {
             continue;
@@ -77,7 +79,15 @@ mod tests {
         let [venv, same, newer] = ["venv", "same", "newer"].map(|name| dir.path().join(name));
         let site = Path::new("lib/python3.11/site-packages");
         let in_site = ["a-1.dist-info/RECORD", "a/x,\"y\".py", "a/__pycache__/x.pyc", "a/downloaded"];
-        let others = ["bin/a", "bin/mine", "share/a/data", "src/checkout/file"].map(PathBuf::from);
+        let others = [
+            "lib64/python3.11/site-packages/b-1.dist-info/RECORD",
+            "lib64/python3.11/site-packages/a/x,\"y\".py",
+            "bin/a",
+            "bin/mine",
+            "share/a/data",
+            "src/checkout/file",
+        ]
+        .map(PathBuf::from);
         for path in in_site.map(|name| site.join(name)).iter().chain(&others) {
             fs::create_dir_all(venv.join(path).parent().unwrap()).unwrap();
             let record = "\"a/x,\"\"y\"\".py\",sha256=0,1\r\n../../../bin/a,,\n../../../share/a/data,,\n";
