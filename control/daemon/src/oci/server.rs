@@ -114,7 +114,12 @@ async fn respond(
             (document_response(&document), digest)
         }
         Resource::Blob(digest) => {
-            (registries.mirror.serve_file(&session.blob(&digest).await?, method, headers).await?, digest)
+            let file = session.blob(&digest).await?;
+            // RFC 9110 also allows ignoring such a range, but the OCI conformance suite expects a refusal.
+            if range_bounds(headers).is_some_and(|(first, last)| first > last) {
+                return Ok(StatusCode::RANGE_NOT_SATISFIABLE.into_response());
+            }
+            (registries.mirror.serve_file(&file, method, headers).await?, digest)
         }
         Resource::Tags | Resource::Referrers(_) => {
             let (own, forwarded): (Vec<_>, Vec<_>) =
@@ -130,6 +135,12 @@ async fn respond(
     };
     set_header(&mut response, "docker-content-digest", &digest.to_string());
     Ok(response)
+}
+
+/// Returns the numbers of `Range: bytes=FIRST-LAST`.
+fn range_bounds(headers: &HeaderMap) -> Option<(u64, u64)> {
+    let (first, last) = headers.get(header::RANGE)?.to_str().ok()?.strip_prefix("bytes=")?.split_once('-')?;
+    Some((first.parse().ok()?, last.parse().ok()?))
 }
 
 /// Returns the query of the next page in a `Link` header.

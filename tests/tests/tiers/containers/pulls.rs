@@ -63,7 +63,9 @@ fn the_endpoint_follows_the_specification() {
         assert!(head.contains(&format!("docker-content-digest: {}", Checksum::of(&manifest))), "{head}");
         let (status, _, part) = get(&blob_path("app", &layer), &[("Range", "bytes=1000-1999")]);
         assert!(status == 206 && part == layer[1000..2000], "{status}");
-        assert_eq!(get(&blob_path("app", &layer), &[("Range", "bytes=999999-")]).0, 416);
+        for (range, expected) in [("bytes=999999-", 416), ("bytes=500-0", 416), ("bytes=500-500", 206)] {
+            assert_eq!(get(&blob_path("app", &layer), &[("Range", range)]).0, expected, "{range}");
+        }
     }
     registry.push_blob("app", "", b"");
     for (path, expected, part) in [
