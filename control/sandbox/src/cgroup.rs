@@ -3,8 +3,9 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context, Result, anyhow, ensure};
+use anyhow::{Context, Result, anyhow, bail, ensure};
 
+use crate::systemd::{self, Scope};
 use crate::tenant::Limits;
 
 const CPU_PERIOD_US: f64 = 100_000.0;
@@ -24,7 +25,11 @@ struct Limit {
 
 /// The planned cgroups of a tenant.
 #[derive(Default)]
-pub struct Cgroups(Vec<Limit>);
+pub struct Cgroups {
+    limits: Vec<Limit>,
+    /// The scope that must run before the cgroups are created.
+    pub scope: Option<Scope>,
+}
 
 impl Cgroups {
     /// Chooses the directories. Fails if the host cannot enforce a limit.
@@ -41,49 +46,63 @@ impl Cgroups {
         let own = |controller| own_cgroup(&mounts, &membership, controller);
         let in_v2: Vec<_> =
             values.iter().map(|(name, _)| *name).filter(|name| own(Some(name)).is_none()).collect();
-        if limits.parent.is_none()
-            && !in_v2.is_empty()
-            && let Some(inherited) = own(None).and_then(|dir| v2_inherited_pids(&dir, &in_v2))
-        {
-            values.retain(|(name, _)| *name != "pids");
-            values.push(("pids", limits.pids.map_or(inherited, |pids| inherited.min(u64::from(pids)))));
-        }
         let name = format!("velo-run-{:016x}", getrandom::u64().map_err(|error| anyhow!("{error}"))?);
+        let refusal = |controller: &str| format!("cannot enforce the {controller} limit");
+        let (mut v2_dir, mut scope) = (limits.parent.clone(), None);
+        if let Some(parent) = &limits.parent {
+            for &(controller, _) in &values {
+                ensure!(
+                    delegates(parent, &[controller]),
+                    "{}: {}/cgroup.subtree_control does not list this controller",
+                    refusal(controller),
+                    parent.display()
+                );
+            }
+        } else if !in_v2.is_empty()
+            && let Some(caller) = own(None)
+        {
+            let planned = Scope::beside(&caller, &name);
+            let parent = v2_parent(&caller, &in_v2, planned.as_ref().map(|scope| scope.slice.as_path()))
+                .with_context(|| refusal(&in_v2.join(" and ")))?;
+            if let Some(inherited) = v2_inherited_pids(&caller, &parent) {
+                values.retain(|(name, _)| *name != "pids");
+                values.push(("pids", limits.pids.map_or(inherited, |pids| inherited.min(u64::from(pids)))));
+            }
+            scope = planned.filter(|scope| scope.slice == parent);
+            v2_dir = Some(scope.as_ref().map_or(parent, Scope::dir));
+        }
         let has_swap = read("/proc/swaps").lines().count() > 1;
-        let plan = |&(controller, value): &(&'static str, u64)| {
-            let (version, parent) = match (own(Some(controller)), &limits.parent) {
-                (_, Some(parent)) => {
-                    (Version::V2, Some(parent.clone()).filter(|dir| delegates(dir, &[controller])))
-                }
-                (Some(dir), None) => (Version::V1, Some(dir)),
-                (None, None) => (Version::V2, own(None).and_then(|dir| v2_parent(&dir, &in_v2))),
+        let plan = |&(controller, value): &(&'static str, u64)| -> Result<Limit> {
+            let (version, parent) = match (own(Some(controller)), &v2_dir) {
+                (Some(dir), _) if limits.parent.is_none() => (Version::V1, dir),
+                (_, Some(dir)) => (Version::V2, dir.clone()),
+                _ => bail!("{}: no mounted cgroup has this controller", refusal(controller)),
             };
-            let parent = parent.with_context(|| {
-                format!(
-                    "cannot enforce the {controller} limit: no usable cgroup has this controller in \
-                     cgroup.subtree_control. Name one with --cgroup, or omit the limit"
-                )
-            })?;
             Ok(Limit {
                 controller,
                 dir: parent.join(&name),
                 files: settings(version, controller, value, has_swap),
             })
         };
-        values.iter().map(plan).collect::<Result<_>>().map(Self)
+        Ok(Self { limits: values.iter().map(plan).collect::<Result<_>>()?, scope })
     }
 
     /// Returns the directories. Controllers can share one.
     pub fn dirs(&self) -> impl Iterator<Item = &Path> {
-        self.0.iter().map(|limit| &*limit.dir)
+        self.limits.iter().map(|limit| &*limit.dir)
     }
 
-    /// Creates the cgroups. The caller removes them.
-    pub fn create(&self) -> Result<()> {
-        for Limit { controller, dir, files } in &self.0 {
+    /// Creates the cgroups. The watchdog removes them, and is the only process of the scope so far.
+    pub fn create(&self, watchdog_pid: u32) -> Result<()> {
+        for Limit { controller, dir, files } in &self.limits {
             let create = || {
-                fs::create_dir_all(dir)
-                    .context("it needs root, or a cgroup that is delegated to this user")?;
+                if let Some(scope) = self.scope.as_ref().filter(|scope| dir.starts_with(scope.dir())) {
+                    scope.enable(controller, watchdog_pid)?;
+                }
+                fs::create_dir_all(dir).context(
+                    "it needs root, or a cgroup that is delegated to this user. With cgroups v2, start with \
+                     `systemd-run --user --scope velo run`",
+                )?;
                 files.iter().try_for_each(|(file, value)| {
                     ensure!(dir.join(file).exists(), "the kernel has no {file}");
                     fs::write(dir.join(file), value)
@@ -147,8 +166,9 @@ fn delegates(dir: &Path, controllers: &[&str]) -> bool {
 }
 
 /// Returns the nearest cgroup that delegates the controllers. In version 2, one with processes cannot do so.
-/// The search ends at a cgroup with limits, which the tenant must not leave.
-fn v2_parent(own: &Path, controllers: &[&str]) -> Option<PathBuf> {
+/// The search ends at `slice`, where systemd can create one, and fails at a cgroup with limits, which the
+/// tenant must not leave.
+fn v2_parent(own: &Path, controllers: &[&str], slice: Option<&Path>) -> Result<PathBuf> {
     let has_limits = |dir: &Path| {
         let files = [
             "memory.max",
@@ -161,15 +181,25 @@ fn v2_parent(own: &Path, controllers: &[&str]) -> Option<PathBuf> {
         ];
         files.iter().any(|file| read(dir.join(file)).starts_with(|c: char| c.is_ascii_digit()))
     };
-    let nearest = own.ancestors().find(|dir| delegates(dir, controllers) || has_limits(dir))?;
-    delegates(nearest, controllers).then(|| nearest.to_owned())
+    for dir in own.ancestors() {
+        let is_managed = slice.is_some() && systemd::is_managed(dir);
+        if Some(dir) == slice || (!is_managed && delegates(dir, controllers)) {
+            return Ok(dir.to_owned());
+        }
+        ensure!(
+            !has_limits(dir),
+            "the tenant would escape the limits of {}, which does not delegate its controllers. Set those \
+             limits on a parent such as its slice, or name a cgroup with --cgroup",
+            dir.display()
+        );
+    }
+    bail!("no cgroup above this process enables it in cgroup.subtree_control. Name one with --cgroup")
 }
 
 /// Returns the lowest process limit of the cgroups that the tenant leaves. It is copied instead of ending the
 /// search, because systemd gives one to almost every unit.
-fn v2_inherited_pids(own: &Path, controllers: &[&str]) -> Option<u64> {
-    let parent = v2_parent(own, controllers)?;
-    let left = own.ancestors().take_while(|dir| *dir != parent.as_path());
+fn v2_inherited_pids(own: &Path, parent: &Path) -> Option<u64> {
+    let left = own.ancestors().take_while(|dir| *dir != parent);
     left.filter_map(|dir| read(dir.join("pids.max")).trim().parse::<u64>().ok()).min()
 }
 
@@ -193,18 +223,21 @@ mod tests {
         fs::create_dir(&own).unwrap();
         fs::write(slice.path().join("cgroup.subtree_control"), "cpuset memory\n").unwrap();
         fs::write(own.join("memory.max"), "max\n").unwrap();
-        assert_eq!(v2_parent(&own, &["memory"]).as_deref(), Some(slice.path()));
-        assert_eq!(v2_parent(&own, &["memory", "cpu"]), None);
+        assert_eq!(v2_parent(&own, &["memory"], None).unwrap(), slice.path());
+        assert!(v2_parent(&own, &["memory", "cpu"], None).is_err());
+        assert_eq!(v2_parent(&own, &["cpu"], Some(slice.path())).unwrap(), slice.path());
         fs::write(slice.path().join("pids.max"), "10\n").unwrap();
         for (text, inherited) in [("max\n", None), ("50\n", Some(50))] {
             fs::write(own.join("pids.max"), text).unwrap();
-            assert_eq!(v2_inherited_pids(&own, &["memory"]), inherited);
+            assert_eq!(v2_inherited_pids(&own, slice.path()), inherited);
         }
         for (file, limit) in
             [("memory.max", "4096\n"), ("memory.swap.max", "0\n"), ("io.max", "8:0 rbps=9\n")]
         {
             fs::write(own.join(file), limit).unwrap();
-            assert_eq!(v2_parent(&own, &["memory"]), None, "{file}");
+            for slice in [None, Some(slice.path())] {
+                assert!(v2_parent(&own, &["memory"], slice).is_err(), "{file}");
+            }
             fs::remove_file(own.join(file)).unwrap();
         }
     }

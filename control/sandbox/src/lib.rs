@@ -3,7 +3,8 @@
 //! bubblewrap creates the namespaces, changes the root, drops the capabilities and loads the seccomp filters
 //! (`seccomp.rs`). It has no resource limits, so its process first joins cgroups (`cgroup.rs`) and mounts
 //! overlays on a tmpfs of limited size (`plan.rs`, `setup.rs`). These mounts are in a private namespace,
-//! and end with the tenant. `supervise.rs` forwards signals and cleans up.
+//! and end with the tenant. `supervise.rs` forwards signals and cleans up. Under systemd, the cgroups are in
+//! a scope of their own (`systemd.rs`).
 #![deny(unsafe_code)]
 
 mod cgroup;
@@ -12,6 +13,7 @@ mod seccomp;
 #[allow(unsafe_code)]
 mod setup;
 mod supervise;
+mod systemd;
 mod tenant;
 
 pub use supervise::{Exit, run};

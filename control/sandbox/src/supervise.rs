@@ -3,7 +3,7 @@
 //! The processes are: this one, bubblewrap, the init of the tenant's PID namespace, and the command. The death
 //! of init ends the whole tenant.
 
-use std::io::{BufReader, Write};
+use std::io::{BufReader, Read, Write};
 use std::os::unix::process::{CommandExt, ExitStatusExt};
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::time::Duration;
@@ -49,7 +49,7 @@ pub fn run(tenant: &Tenant) -> Result<Exit> {
     let cgroups = Cgroups::plan(&tenant.limits)?;
     let mut watchdog = Watchdog::start(&cgroups)?;
     let mut plan = Plan::new(tenant, cgroups.dirs())?;
-    cgroups.create()?;
+    cgroups.create(watchdog.0.id())?;
     let (info, info_writer) = std::io::pipe()?;
     plan.pass("--info-fd", info_writer.into());
     plan.pass("--block-fd", watchdog.0.stdout.take().context("the watchdog has no output")?.into());
@@ -134,10 +134,19 @@ struct Watchdog(Child);
 
 impl Watchdog {
     fn start(cgroups: &Cgroups) -> Result<Self> {
-        let mut shell = Command::new("/bin/sh");
-        shell.args(["-c", WATCHDOG_SCRIPT, "tenant-watchdog"]).args(cgroups.dirs()).process_group(0);
-        shell.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null());
-        shell.spawn().map(Self).context("cannot run /bin/sh")
+        let spawn = |shell: &mut Command| {
+            shell.arg("tenant-watchdog").args(cgroups.dirs()).process_group(0);
+            shell.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().map(Self)
+        };
+        let Some(scope) = &cgroups.scope else {
+            return spawn(Command::new("/bin/sh").args(["-c", WATCHDOG_SCRIPT]).stderr(Stdio::null()))
+                .context("cannot run /bin/sh");
+        };
+        let failure = "cannot enforce the limits: `systemd-run --scope` failed. Name a cgroup with --cgroup";
+        let mut watchdog = spawn(&mut scope.shell(WATCHDOG_SCRIPT)).context(failure)?;
+        let output = watchdog.0.stdout.as_mut().context("the watchdog has no output")?;
+        output.read_exact(&mut [0]).ok().context(failure)?;
+        Ok(watchdog)
     }
 
     fn send(&mut self, line: impl std::fmt::Display) -> Result<()> {

@@ -160,7 +160,7 @@ fn status_signals_and_the_terminal_pass_through_and_nothing_is_left() {
     );
     let (mut tenant, _) = Running::start(run(&cluster, &limits, "sleep 9999 & echo; wait"));
     let script = format!(
-        "name=$(grep -ho 'velo-run-.*' /proc/$(pgrep -P {} bwrap)/cgroup | head -1); find . -name $name || true",
+        "name=$(grep -ho 'velo-run-[0-9a-f]*$' /proc/$(pgrep -P {} bwrap)/cgroup | head -1); find . -name $name || true",
         tenant.0.id()
     );
     let root = Path::new("/sys/fs/cgroup");
