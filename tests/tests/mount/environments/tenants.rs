@@ -7,7 +7,9 @@ use std::path::Path;
 use std::process::{Child, ChildStdout, Command, Stdio};
 
 use rustix::process::{Pid, Signal, kill_process};
+use tar::EntryType::{Regular, Symlink};
 use velo_tests::content::random_file;
+use velo_tests::registry::{Registry, archive};
 use velo_tests::{Cluster, has_program, skip, text, velo_executable, wait_until};
 
 use super::{assert_fails, json, shell, stdout, velo, write};
@@ -22,14 +24,19 @@ pub fn can_run() -> bool {
     can_run
 }
 
-/// Starts a node with the name `root`: a few programs of the host with their libraries.
-fn cluster_with_root() -> Option<Cluster> {
-    let cluster = can_run().then(|| Cluster::start(1))?;
-    let root = cluster.path("root");
+/// Creates a root file system: a few programs of the host with their libraries.
+fn write_root(root: &Path) {
     write(&root.join("data/file"), "original\n");
     let script =
         "for p in sh cat grep sleep; do cp --parents /bin/$p $(ldd /bin/$p | grep -o '/[^ ]*') .; done";
-    stdout(&mut shell(&root, script));
+    stdout(&mut shell(root, script));
+}
+
+/// Starts a node that has such a tree under the name `root`.
+fn cluster_with_root() -> Option<Cluster> {
+    let cluster = can_run().then(|| Cluster::start(1))?;
+    let root = cluster.path("root");
+    write_root(&root);
     cluster.nodes[0].ok(&["put", text(&root), "--name", "root"]);
     Some(cluster)
 }
@@ -92,6 +99,28 @@ fn twenty_tenants_share_pages_but_neither_files_nor_processes() {
     drop(tenants);
     assert_eq!(json(&mut velo(node, &["env", "prune"]))["removed"], 1);
     node.ok(&["verify"]);
+}
+
+#[test]
+fn an_image_is_the_root_and_follows_its_tag() {
+    let Some(registry) = can_run().then(Registry::start).flatten() else { return };
+    let cluster = Cluster::start_with(1, &registry.settings());
+    let (root, url) = (cluster.path("root"), format!("oci://{}/app:v1", registry.address));
+    write_root(&root);
+    let base = shell(&root, "tar -cf - .").output().unwrap().stdout;
+    let architecture = if cfg!(target_arch = "aarch64") { "arm64" } else { "amd64" };
+    let options = ["--rootfs", &url, "--mount", &format!("{url}:/image")];
+    let script = "grep -q tenant /etc/hosts; echo private >> /data/file; cat /data/file /image/data/*";
+    registry.push_image("app", "v1", architecture, &[&base]);
+    assert_eq!(stdout(&mut run(&cluster, &options, script)), "original\nprivate\noriginal");
+
+    let top = archive(&[
+        ("data/.wh.file", Regular, 0o644, b""),
+        ("data/new", Regular, 0o644, b"new"),
+        ("etc/hosts", Symlink, 0o777, b"/missing"),
+    ]);
+    registry.push_image("app", "v1", architecture, &[&base, &top]);
+    assert_eq!(stdout(&mut run(&cluster, &options, script)), "private\nnew");
 }
 
 #[test]
