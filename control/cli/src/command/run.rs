@@ -33,13 +33,13 @@ pub struct Run {
     #[arg(long, value_name = "NAME")]
     rootfs: Option<String>,
     /// Show content at an absolute path. NAME can also be an id or a URL
-    #[arg(long, value_name = "NAME:PATH", value_parser = pair)]
+    #[arg(long, value_name = "NAME:PATH", value_parser = mount)]
     mount: Vec<(String, String)>,
     /// Pass a blob as an immutable descriptor, whose number is in this environment variable
     #[arg(long, value_name = "NAME:VARIABLE", value_parser = pair)]
     blob: Vec<(String, String)>,
     /// Share a directory of the host for writing, for example for results
-    #[arg(long, value_name = "DIR:PATH", value_parser = pair)]
+    #[arg(long, value_name = "DIR:PATH", value_parser = mount)]
     volume: Vec<(String, String)>,
     /// Set an environment variable, or pass it on
     #[arg(long, value_name = "NAME[=VALUE]")]
@@ -89,6 +89,12 @@ fn pair(text: &str) -> Result<(String, String), &'static str> {
     parts
         .map(|(left, right)| (left.into(), right.into()))
         .ok_or("expected two parts with a colon between them")
+}
+
+/// Without this check, a missing path would turn the tag into the path and fetch other content.
+fn mount(text: &str) -> Result<(String, String), &'static str> {
+    let parts = pair(text).ok().filter(|(_, path)| path.starts_with('/') && !path.starts_with("//"));
+    parts.ok_or("expected a colon and an absolute path at the end, such as :/data")
 }
 
 fn size(text: &str) -> Result<u64, String> {

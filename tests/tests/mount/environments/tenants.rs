@@ -121,6 +121,7 @@ fn an_image_is_the_root_and_follows_its_tag() {
     ]);
     registry.push_image("app", "v1", architecture, &[&base, &top]);
     assert_eq!(stdout(&mut run(&cluster, &options, script)), "private\nnew");
+    assert_fails(&mut run(&cluster, &["--mount", &url], "true"), "an absolute path at the end");
 }
 
 #[test]
