@@ -23,7 +23,7 @@ use crate::tenant::{Access, Mount, Tenant};
 const ISOLATION: [&str; 7] =
     ["--unshare-all", "--die-with-parent", "--new-session", "--cap-drop", "ALL", "--hostname", "tenant"];
 /// The parts of the host that a tenant without a root file system can read.
-const SYSTEM_PATHS: [&str; 11] = [
+const SYSTEM_PATHS: [&str; 14] = [
     "/usr",
     "/bin",
     "/sbin",
@@ -32,6 +32,9 @@ const SYSTEM_PATHS: [&str; 11] = [
     "/etc/alternatives",
     "/etc/ld.so.cache",
     "/etc/localtime",
+    "/etc/os-release",
+    "/etc/protocols",
+    "/etc/services",
     "/etc/ssl/certs",
     "/etc/pki/ca-trust",
     "/etc/pki/tls/certs",
@@ -143,6 +146,7 @@ impl<'a> Plan<'a> {
         self.write("root/etc/passwd", format!("tenant:x:{uid}:{gid}::/tmp:/bin/sh\n"))?;
         self.write("root/etc/group", format!("tenant:x:{gid}:\n"))?;
         self.bind("--bind", self.tenant.mount_point.join("root"), "/");
+        self.arguments(["--dir", "/var/tmp"]);
         for path in SYSTEM_PATHS {
             match Path::new(path).canonicalize() {
                 Ok(real) if real != Path::new(path) && real.starts_with("/usr") => {

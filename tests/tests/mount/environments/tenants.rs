@@ -159,6 +159,8 @@ fn root_and_other_users_get_immutable_blobs_and_limited_writes() {
 #[test]
 fn status_signals_and_the_terminal_pass_through_and_nothing_is_left() {
     let Some(cluster) = can_run().then(|| Cluster::start(1)) else { return };
+    let script = "test -w /var/tmp; cat /etc/os-release /etc/protocols /etc/services | cksum";
+    assert_eq!(stdout(&mut run(&cluster, &[], script)), stdout(&mut shell(Path::new("/"), script)));
     let network = fs::read_link("/proc/self/ns/net").unwrap();
     for (mode, is_shared) in [("none", false), ("host", true)] {
         assert_eq!(
