@@ -9,7 +9,7 @@ pub struct Holders {
     pub id: String,
     /// The members that have all or part of it.
     pub holders: Vec<Holder>,
-    /// Members that did not respond in time.
+    /// Members that did not respond in time, or are drained. They may have the content.
     #[serde(rename = "silent")]
     pub unresponsive: Vec<String>,
     /// Whether the origin has the content. Absent if no origin is configured.

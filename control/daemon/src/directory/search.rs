@@ -192,7 +192,9 @@ impl Search {
                     }
                 }
                 Some(Outcome::Drained(node)) => {
-                    if self.responses.send((node, Some(vec![None; keys.len()]))).await.is_err() {
+                    // A fetch must not wait for it, but a listing must not claim that it has nothing.
+                    let holdings = (self.purpose != Purpose::List).then(|| vec![None; keys.len()]);
+                    if self.responses.send((node, holdings)).await.is_err() {
                         break;
                     }
                 }

@@ -421,7 +421,8 @@ async fn a_drained_node_rejects_pulls_and_is_not_a_holder() {
     assert_eq!(holders().await, 1);
     assert_eq!(drained.request("POST", "/v1/drain", "{\"drained\":true}").await.status, 200);
     assert!(nodes[0].velod.state.lock().drained);
-    assert_eq!(holders().await, 0);
+    let listed = other.get(&format!("/v1/where?id={blob}")).await.json::<Vec<Holders>>().remove(0);
+    assert_eq!((listed.holders.len(), listed.unresponsive), (0, vec![nodes[0].id().to_hex()]));
     let pull = format!("{{\"what\":[\"{blob}\"]}}");
     assert_eq!(drained.request("POST", "/v1/pull", &pull).await.code(), (503, "unavailable".to_owned()));
     let status: StatusView = drained.get("/v1/status").await.json();
