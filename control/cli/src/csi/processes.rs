@@ -6,12 +6,14 @@
 use std::ffi::OsString;
 use std::fs::{self, File};
 use std::io::{self, Seek as _};
+use std::os::fd::AsFd as _;
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command};
 
 use anyhow::Context as _;
 use rustix::process::{WaitOptions, wait};
+use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 
 use crate::node::Node;
 
@@ -63,6 +65,10 @@ impl Launcher {
         let mut child = command.stderr(self.log_writer.try_clone()?).spawn()?;
         if let Some(root) = &self.cgroup_root {
             move_to_cgroup(root, child.id())
+                .or_else(|error| match error.kind() {
+                    io::ErrorKind::NotFound => move_in_host_namespace(root, child.id()),
+                    _ => Err(error),
+                })
                 .inspect_err(|_| _ = child.kill())
                 .with_context(|| format!("cannot use the cgroup {CGROUP} in {}", root.display()))?;
         }
@@ -84,6 +90,20 @@ impl Launcher {
 /// Reaps all children that have exited. As process 1, the driver also inherits orphans.
 pub fn reap() {
     while let Ok(Some(_)) = wait(WaitOptions::NOHANG) {}
+}
+
+/// Runs [`move_to_cgroup`] on a thread in the host's cgroup namespace.
+///
+/// Docker gives even privileged containers a private namespace. Under systemd's mount option `nsdelegate`, a
+/// move to a cgroup outside the writer's namespace fails with `ENOENT`.
+fn move_in_host_namespace(root: &Path, process: u32) -> io::Result<()> {
+    let root = root.to_owned();
+    let thread = std::thread::Builder::new().spawn(move || {
+        let namespace = File::open("/proc/1/ns/cgroup")?;
+        move_into_link_name_space(namespace.as_fd(), Some(LinkNameSpaceType::ControlGroup))?;
+        move_to_cgroup(&root, process)
+    })?;
+    thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
 }
 
 /// Moves a process in the one hierarchy of cgroups version 2, or in all hierarchies of version 1.
