@@ -92,12 +92,17 @@ fn compressible_pieces_are_compressed_unless_the_receiver_declines() {
     let blobs = [here.put(&text), here.put(&noise)];
     for (node, saves) in [(&declining, false), (&near, true), (&far, true)] {
         let before = here.counter("packed_saved_bytes_total");
+        let skipped_before = here.counter("coding_skipped_total");
         for (blob, content) in blobs.iter().zip([&text, &noise]) {
             node.complete(pull(node, *blob, here.id, Priority::Normal));
             assert!(node.read(blob) == *content);
         }
         let saved = here.counter("packed_saved_bytes_total") - before;
-        assert_eq!(saved > MIB as u64, saves, "{saved} bytes");
+        // A sender that has used up its processor budget sends plain pieces, and counts them.
+        let skipped = here.counter("coding_skipped_total") - skipped_before;
+        let is_expected = if saves { saved > MIB as u64 || skipped > 0 } else { saved + skipped == 0 };
+        assert!(is_expected, "{saved} bytes saved, {skipped} pieces skipped");
         assert_eq!(node.counter("pieces_bad_total"), 0);
     }
+    assert!(here.counter("packed_saved_bytes_total") > 0, "the budget always covers the first piece");
 }
