@@ -1,7 +1,8 @@
 //! A packet worker allocates nothing once it runs: proved by an allocator that counts.
 
-#[path = "packet/pair.rs"]
+#[path = "fabric/pair.rs"]
 mod pair;
+#[path = "fabric/support.rs"]
 mod support;
 
 use std::alloc::{GlobalAlloc, Layout, System};

@@ -2,8 +2,9 @@
 //! growth, the right bytes. `VELO_FULL` makes it fifty times as long. What is left of the goodput is printed
 //! here and measured by `velo-benches fabrics`.
 
-#[path = "packet/pair.rs"]
+#[path = "fabric/pair.rs"]
 mod pair;
+#[path = "fabric/support.rs"]
 mod support;
 
 use std::net::UdpSocket;

@@ -8,7 +8,7 @@
 //!
 //! Each is given byte by byte at the head of its module, begins or ends with a magic and a version byte, and
 //! has a golden file (`tests/golden`), a round-trip property test (`tests/formats`) and a fuzz target
-//! (`fuzz`).
+//! (the workspace's `tests/fuzz`).
 //!
 //! | format | magic | what it is | how it is trusted |
 //! |---|---|---|---|

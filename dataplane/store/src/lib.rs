@@ -67,7 +67,7 @@
 //! - A [`Staging`] accepts only [`velo_object::Verified`] pieces. Only complete, verified content gets a
 //!   final path.
 //! - Data whose flush failed is discarded and never flushed again, because Linux reports a lost write only
-//!   once. `tests/faults` makes each system call fail.
+//!   once. `tests/store/faults` makes each system call fail.
 //! - Referenced files are only read. Their bytes are verified here, or by the peer that receives them.
 //! - Local readers get only bytes that were verified since the stamp of their file last changed.
 //! - Eviction skips files that a pin needs, bases, and leased, held or partial files. Lack of space fails

@@ -3,7 +3,7 @@
 //! Both ends exchange small [`message`]s over a reliable connection. The reader requests a range (REQUEST).
 //! The server loads it into registered memory and leases that for a limited time (GRANT). The reader
 //! fetches it with one work request and ends the lease (END). [`Rdma`] implements this protocol as a
-//! [`crate::Fabric`] over any [`Verbs`]: a real [`device`], or the simulated one of `tests/rdma_sim`.
+//! [`crate::Fabric`] over any [`Verbs`]: a real [`device`], or the simulated one of `tests/fabric/rdma_sim`.
 //!
 //! A lease runs on the server's clock. The reader computes the expiry from the time of its request, minus a
 //! margin for clock drift. It checks for expiry with a timestamp taken after the READ completed. The start

@@ -1,0 +1,14 @@
+//! Tests of the store through its public interface.
+
+mod direct;
+mod faults;
+mod fixtures;
+mod in_place;
+mod kill;
+mod put;
+mod recover;
+mod resume;
+mod space;
+mod stage;
+mod thin;
+mod volumes;

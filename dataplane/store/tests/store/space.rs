@@ -1,0 +1,594 @@
+//! Tests of pins, removal, eviction, full disks and verification.
+
+use std::fs;
+use std::io::Write as _;
+use std::ops::ControlFlow;
+use std::os::unix::fs::{FileExt, PermissionsExt};
+use std::panic::UnwindSafe;
+use std::path::PathBuf;
+use std::process::Command;
+
+use tempfile::TempDir;
+use velo_object::{BlobId, ObjectId, ObjectKind, Outboard};
+use velo_store::{BlobPart, StageKind, Store, StoreError, StoreOptions};
+
+use crate::fixtures::*;
+
+fn small_store(dir: &TempDir, capacity_bytes: u64) -> Store {
+    Store::open(StoreOptions { capacity_bytes: Some(capacity_bytes), ..options(dir) }).expect("opens").0
+}
+
+fn path_of(dir: &TempDir, id: &BlobId) -> PathBuf {
+    dir.path().join("blobs").join(&id.to_hex()[..2]).join(id.to_hex())
+}
+
+#[test]
+fn eviction_follows_lru_order() {
+    let dir = tempdir();
+    let store = small_store(&dir, (5 << 20) + (1 << 19));
+    let ids: Vec<BlobId> = (0..4).map(|n| cache_blob(&store, &noise(1 << 20, n))).collect();
+    read(&store, &ids[0]);
+    let more: Vec<BlobId> = (10..12).map(|n| cache_blob(&store, &noise(1 << 20, n))).collect();
+    let here = |id| store.has(id).expect("index");
+    assert!(here(&ids[0]), "read lately");
+    assert!(!here(&ids[1]), "used longest ago");
+    assert!(more.iter().all(here));
+    assert!(store.counters().evicted >= 1);
+    assert!(store.usage().expect("usage").used_bytes <= (5 << 20) + (1 << 19));
+    assert!(!path_of(&dir, &ids[1]).exists());
+    // The order survives a clean end.
+    read(&store, &ids[2]);
+    store.close().expect("flushed");
+    drop(store);
+    let store = small_store(&dir, (5 << 20) + (1 << 19));
+    for n in 20..23 {
+        cache_blob(&store, &noise(1 << 20, n));
+    }
+    assert!(store.has(&ids[2]).expect("index") && !store.has(&ids[3]).expect("index"));
+}
+
+#[test]
+fn pinned_leased_held_and_arriving_content_stays() {
+    let dir = tempdir();
+    let store = small_store(&dir, 6 << 20);
+    let mut hold = store.hold();
+    let wanted = noise(1 << 20, 4);
+    hold.add(BlobId::of(&wanted));
+    let wanted = cache_blob(&store, &wanted);
+    let pinned = put_blob(&store, &noise(1 << 20, 1));
+    let leased = cache_blob(&store, &noise(1 << 20, 2));
+    let lease = store.serve(&leased, BlobPart::Blob, 0..10).expect("stored");
+    let arriving = noise((1 << 20) + 1, 3);
+    let staging = store
+        .stage(BlobId::of(&arriving), arriving.len() as u64, outboard_of(&arriving), None, StageKind::Blob)
+        .expect("free space");
+    for n in 10..16 {
+        cache_blob(&store, &noise(1 << 20, n));
+    }
+    for id in [&pinned, &leased, &wanted] {
+        assert!(store.has(id).expect("index"));
+    }
+    assert_eq!(store.staging(&staging.id()).expect("exists").remaining(), 2);
+    drop((lease, hold));
+    for n in 20..26 {
+        cache_blob(&store, &noise(1 << 20, n));
+    }
+    assert!(!store.has(&leased).expect("index"), "nobody reads it any more");
+    assert!(!store.has(&wanted).expect("index"), "nobody waits for it any more");
+    assert!(store.has(&pinned).expect("index"));
+}
+
+#[test]
+fn pinned_content_that_fills_the_capacity_is_a_clear_error() {
+    let dir = tempdir();
+    let store = small_store(&dir, 4 << 20);
+    let kept = put_blob(&store, &noise(3 << 20, 1));
+    let mut put = store.begin_put().expect("open");
+    match put.ingest_file(&file_of(&noise(2 << 20, 2))) {
+        Err(error @ StoreError::Full { .. }) => {
+            assert!(error.is_full());
+            let text = error.to_string();
+            assert!(text.contains("3145728 pinned") && text.contains("capacity is 4194304"), "{text}");
+        }
+        other => panic!("{other:?}"),
+    }
+    let id = BlobId::of(b"big");
+    assert!(store.stage(id, 1 << 20, None, None, StageKind::Blob).expect("exactly fits").abandon().is_ok());
+    assert!(matches!(
+        store.stage(id, (1 << 20) - 1 + 2, None, None, StageKind::Blob),
+        Err(StoreError::NoOutboard(_) | StoreError::Full { .. })
+    ));
+    // The put stays usable, and freed space can be reused.
+    let small = put.ingest_file(&file_of(&noise(400 << 10, 3))).expect("fits");
+    put.commit(blob_root(small.blob), None).expect("fits");
+    assert_eq!(read(&store, &kept).len(), 3 << 20);
+    assert!(store.counters().full >= 1);
+    store.remove(blob_root(kept)).expect("pinned");
+    put_blob(&store, &noise(3 << 20, 4));
+}
+
+#[test]
+fn a_put_with_an_incomplete_pack_cannot_be_committed() {
+    let dir = tempdir();
+    let store = small_store(&dir, 4 << 20);
+    let kept = put_blob(&store, &noise(3500 << 10, 1));
+    let mut put = store.begin_put().expect("open");
+    let first = put.ingest_small(b"first").expect("free space");
+    let refused = (0..20).find_map(|n| put.ingest_small(&noise(100 << 10, 10 + n)).err());
+    assert!(refused.is_some_and(|error| error.is_full()));
+    // There is space again, but the pack is incomplete.
+    store.remove(blob_root(kept)).expect("pinned");
+    assert!(matches!(put.ingest_small(b"more"), Err(StoreError::PutBroken)));
+    assert!(matches!(put.finish_packs(), Err(StoreError::PutBroken)));
+    assert!(matches!(put.commit(blob_root(first.blob), None), Err(StoreError::PutBroken)));
+    assert!(!store.has(&first.blob).expect("index"));
+    assert_eq!(fs::read_dir(dir.path().join("staging")).expect("exists").count(), 0);
+    put_blob(&store, b"first");
+}
+
+#[test]
+fn reservations_cannot_exceed_the_capacity() {
+    let dir = tempdir();
+    let store = small_store(&dir, 10 << 20);
+    let stage = |n: u64| {
+        let content = noise(4 << 20, n);
+        store.stage(BlobId::of(&content), 4 << 20, outboard_of(&content), None, StageKind::Blob)
+    };
+    let first = stage(1).expect("free space");
+    let second = stage(2).expect("free space");
+    assert!(matches!(stage(3), Err(StoreError::Full { staged_bytes: 0x80_0000, .. })));
+    first.abandon().expect("gone");
+    let third = stage(3).expect("free space");
+    assert_eq!(store.usage().expect("usage").staged_bytes, 8 << 20);
+    drop((second, third));
+}
+
+#[test]
+fn removing_cached_files_skips_pinned_and_held_ones() {
+    let dir = tempdir();
+    let store = open(&dir);
+    let [cached, held] = [1, 2].map(|n| cache_blob(&store, &noise(200_000, n)));
+    let pinned = put_blob(&store, &noise(200_000, 3));
+    let mut hold = store.hold();
+    hold.add(held);
+    let removed = store.remove_cached(&[cached, held, pinned, BlobId::of(b"never here")]).expect("open");
+    assert_eq!((removed.blobs, removed.kept), (1, 2));
+    assert!(!store.has(&cached).expect("index"));
+    assert!(store.has(&held).expect("index") && store.has(&pinned).expect("index"));
+    assert!(store.stat(&pinned).expect("index").expect("stored").pinned);
+}
+
+#[test]
+fn a_size_that_nothing_proves_evicts_nothing() {
+    let dir = tempdir();
+    let store = small_store(&dir, 10 << 20);
+    let cached = cache_blob(&store, &noise(6 << 20, 1));
+    let content = noise(5 << 20, 2);
+    let sent = outboard_of(&content).expect("five pieces").encode();
+    let provisional = Outboard::decode(BlobId::of(&content), &sent).expect("complete");
+    assert!(!provisional.is_confirmed());
+    let staging = store
+        .stage(BlobId::of(&content), 5 << 20, Some(provisional.clone()), None, StageKind::Blob)
+        .expect("space for a piece");
+    staging.write(&piece(&content, Some(&provisional), 0)).expect("free space");
+    assert!(store.has(&cached).expect("index"));
+    // The last piece proves the size and triggers eviction.
+    staging.write(&piece(&content, Some(&provisional), 4)).expect("free space");
+    assert!(!store.has(&cached).expect("index"));
+    assert_eq!(store.usage().expect("usage").staged_bytes, 5 << 20);
+    (1..4).for_each(|index| {
+        _ = staging.write(&piece(&content, Some(&provisional), index)).expect("free space")
+    });
+    staging.commit().expect("all is here");
+    assert_eq!(read(&store, &BlobId::of(&content)), content);
+
+    // A blob that is too large fails once its size is proven.
+    put_blob(&store, &noise(3 << 20, 4));
+    let content = noise(8 << 20, 3);
+    let sent = outboard_of(&content).expect("eight pieces").encode();
+    let provisional = Outboard::decode(BlobId::of(&content), &sent).expect("complete");
+    let staging = store
+        .stage(BlobId::of(&content), 8 << 20, Some(provisional.clone()), None, StageKind::Blob)
+        .expect("space for a piece");
+    let last = staging.write(&piece(&content, Some(&provisional), 7));
+    assert!(matches!(last, Err(StoreError::Full { needed_bytes: 0x70_0000, .. })), "{last:?}");
+    assert!(!staging.has(7));
+}
+
+#[test]
+fn removal_keeps_the_files_of_other_pins() {
+    let dir = tempdir();
+    let store = open(&dir);
+    let (shared, own_a, own_b) = (noise(300 << 10, 1), noise(300 << 10, 2), noise(300 << 10, 3));
+    let a = put_tree(&store, &[shared.clone(), own_a.clone(), b"only in a".to_vec(), b"in both".to_vec()]);
+    let b = put_tree(&store, &[shared.clone(), own_b.clone(), b"in both".to_vec()]);
+    let before = store.usage().expect("usage").used_bytes;
+    let removed = store.remove(a).expect("pinned");
+    assert_eq!((removed.blobs, removed.kept), (3, 1), "table, pack and blob go; the shared blob stays");
+    assert_eq!(store.usage().expect("usage").used_bytes, before - removed.bytes);
+    let here = |content: &[u8]| store.has(&BlobId::of(content)).expect("index");
+    assert!(here(&shared) && here(&own_b) && here(b"in both"));
+    assert!(!here(&own_a) && !here(b"only in a"));
+    assert_eq!(read(&store, &BlobId::of(b"in both")), b"in both", "from the pack that is left");
+    assert_eq!(store.pins().expect("metadata"), [b]);
+    assert!(matches!(store.remove(a), Err(StoreError::NotFound(_))));
+    let removed = store.remove(b).expect("pinned");
+    assert_eq!((removed.blobs, removed.kept), (4, 0));
+    let usage = store.usage().expect("usage");
+    assert_eq!((usage.used_bytes, usage.blobs, usage.packs, usage.packed), (0, 0, 0, 0));
+    // The removal survives a restart.
+    drop(store);
+    let (store, recovery) = reopen(&dir);
+    assert_eq!(recovery.files, 0);
+    assert!(store.pins().expect("metadata").is_empty());
+}
+
+#[test]
+fn callers_cannot_remove_a_policy_pin() {
+    let dir = tempdir();
+    let store = small_store(&dir, 6 << 20);
+    let content = noise(1 << 20, 1);
+    let root = ObjectId { kind: ObjectKind::Blob, blob: BlobId::of(&content) };
+    store.pin_for_policy(root).expect("not here yet");
+    cache_blob(&store, &content);
+    store.pin(root).expect("stored");
+    assert!(store.unpin(root).expect("metadata") && !store.unpin(root).expect("metadata"));
+    assert!(matches!(store.remove(root), Err(StoreError::PinnedByPolicy(kept)) if kept == root));
+    drop(store);
+    let store = small_store(&dir, 6 << 20);
+    assert_eq!((store.pins().expect("metadata"), store.policy_pins()), (vec![], vec![root]));
+    for n in 0..8 {
+        cache_blob(&store, &noise(1 << 20, 100 + n));
+    }
+    assert_eq!(read(&store, &root.blob), content);
+    store.pin(root).expect("stored");
+    assert!(
+        store.unpin_for_policy(root).expect("metadata") && !store.unpin_for_policy(root).expect("metadata")
+    );
+    assert_eq!(store.pins().expect("metadata"), [root]);
+    assert!(store.unpin(root).expect("metadata"));
+    assert_eq!(store.usage().expect("usage").pinned_bytes, 0);
+}
+
+#[test]
+fn a_pin_protects_what_arrives_later_and_unpinning_makes_it_cache() {
+    let dir = tempdir();
+    let source_dir = tempdir();
+    let source = open(&source_dir);
+    let large = noise(2 << 20, 1);
+    let root = put_tree(&source, &[large.clone(), b"small".to_vec()]);
+    let table = source.tree(&root.blob).expect("stored");
+    let pack = table.packs().next().expect("one");
+    let store = small_store(&dir, 6 << 20);
+    store.pin(root).expect("not here yet");
+    cache_blob(&store, table.as_bytes());
+    let pack_bytes = read(&source, &pack.blob);
+    let staging = store.stage(pack.blob, pack.size_bytes, None, None, StageKind::Pack).expect("free space");
+    staging.write(&piece(&pack_bytes, None, 0)).expect("free space");
+    staging.commit().expect("complete");
+    cache_blob(&store, &large);
+    for n in 0..8 {
+        cache_blob(&store, &noise(1 << 20, 100 + n));
+    }
+    assert!(store.tree(&root.blob).is_ok() && store.has(&BlobId::of(b"small")).expect("index"));
+    assert_eq!(read(&store, &BlobId::of(&large)), large);
+    assert!(store.usage().expect("usage").pinned_bytes >= 2 << 20);
+    drop(store);
+    let store = small_store(&dir, 6 << 20);
+    assert_eq!(store.pins().expect("metadata"), [root]);
+    assert!(store.stat(&BlobId::of(&large)).expect("index").expect("stored").pinned);
+    assert!(store.unpin(root).expect("metadata") && !store.unpin(root).expect("metadata"));
+    assert_eq!(store.usage().expect("usage").pinned_bytes, 0);
+    for n in 0..8 {
+        cache_blob(&store, &noise(1 << 20, 200 + n));
+    }
+    assert!(!store.has(&BlobId::of(&large)).expect("index"), "cache goes");
+}
+
+#[test]
+fn removing_a_transfer_releases_its_space() {
+    let dir = tempdir();
+    let store = open(&dir);
+    let content = noise(3 << 20, 1);
+    let id = BlobId::of(&content);
+    store.stage(id, 3 << 20, outboard_of(&content), None, StageKind::Blob).expect("free space");
+    store.remove(blob_root(id)).expect("arriving");
+    assert!(store.stat(&id).expect("index").is_none());
+    assert_eq!(store.usage().expect("usage").staged_bytes, 0);
+    assert!(matches!(store.remove(blob_root(id)), Err(StoreError::NotFound(_))));
+}
+
+#[test]
+fn the_scrub_finds_a_flipped_bit_and_names_it() {
+    let dir = tempdir();
+    let store = open(&dir);
+    let good = put_blob(&store, &noise(2 << 20, 1));
+    let bad = put_blob(&store, &noise(5 << 20, 2));
+    let no_outboard = put_blob(&store, &noise(3 << 20, 3));
+    let short = put_blob(&store, &noise(400 << 10, 4));
+    let gone = put_blob(&store, &noise(300 << 10, 5));
+    let damage = |id: &BlobId, job: &dyn Fn(&fs::File)| {
+        let path = path_of(&dir, id);
+        fs::set_permissions(&path, fs::Permissions::from_mode(0o600)).expect("permitted");
+        job(&fs::OpenOptions::new().read(true).write(true).open(&path).expect("exists"));
+    };
+    let flip = |file: &fs::File| {
+        let mut byte = [0];
+        file.read_exact_at(&mut byte, (3 << 20) - 1).expect("exists");
+        file.write_all_at(&[byte[0] ^ 4], (3 << 20) - 1).expect("writable");
+    };
+    damage(&bad, &flip);
+    damage(&no_outboard, &flip);
+    fs::remove_file(path_of(&dir, &no_outboard).with_extension("ob")).expect("beside it");
+    damage(&short, &|file| file.set_len(1000).expect("cut"));
+    fs::remove_file(path_of(&dir, &gone)).expect("exists");
+    let mut calls = 0;
+    let report = store
+        .verify(|state| {
+            calls += 1;
+            assert_eq!(state.blobs, calls);
+            ControlFlow::Continue(())
+        })
+        .expect("readable");
+    assert_eq!((report.blobs, report.bytes), (5, report.total_bytes));
+    let found = |id: &BlobId| report.damaged.iter().find(|damage| damage.blob == *id).cloned();
+    assert_eq!(found(&good), None);
+    assert_eq!(found(&bad).expect("found").pieces, [2], "the piece with the bit");
+    for id in [&bad, &no_outboard, &short, &gone] {
+        assert!(found(id).expect("found").pinned);
+        assert!(!store.has(id).expect("index"));
+        assert!(!path_of(&dir, id).exists());
+        assert_eq!(dir.path().join("quarantine").join(id.to_hex()).exists(), id != &gone);
+    }
+    assert_eq!(report.damaged.len(), 4);
+    assert_eq!(store.verify(|_| ControlFlow::Continue(())).expect("readable").damaged, []);
+    // The blob can be stored again.
+    put_blob(&store, &noise(5 << 20, 2));
+    assert_eq!(read(&store, &bad).len(), 5 << 20);
+    let mut stopped = 0;
+    store
+        .verify(|_| {
+            stopped += 1;
+            ControlFlow::Break(())
+        })
+        .expect("readable");
+    assert_eq!(stopped, 1);
+}
+
+#[test]
+fn verification_can_be_cancelled_within_a_large_file() {
+    let dir = tempdir();
+    let store = open(&dir);
+    let sparse = tempfile::tempfile().expect("a file");
+    sparse.set_len(100 << 20).expect("sparse");
+    sparse.write_all_at(&noise(1 << 20, 1), 30 << 20).expect("free space");
+    let mut put = store.begin_put().expect("open");
+    let ingested = put.ingest_file(&sparse).expect("free space");
+    put.commit(blob_root(ingested.blob), None).expect("free space");
+    let mut reports = Vec::new();
+    let report = store
+        .verify(|state| {
+            reports.push((state.blobs, state.bytes));
+            ControlFlow::Break(())
+        })
+        .expect("readable");
+    assert_eq!((report.blobs, report.bytes, &reports[..]), (0, 0, &[(0, 0)][..]));
+    assert!(report.damaged.is_empty() && store.has(&ingested.blob).expect("index"));
+    let report = store.verify(|_| ControlFlow::Continue(())).expect("readable");
+    assert_eq!((report.blobs, report.bytes, report.damaged.len()), (1, 100 << 20, 0));
+}
+
+#[test]
+fn a_damaged_pack_takes_its_contents_with_it() {
+    let dir = tempdir();
+    let store = open(&dir);
+    let contents: Vec<Vec<u8>> = (1..30).map(|n| noise(n * 500, n as u64)).collect();
+    let root = put_tree(&store, &contents);
+    let pack = store.tree(&root.blob).expect("stored").packs().next().expect("one").blob;
+    let path = dir.path().join("packs").join(pack.to_hex());
+    fs::set_permissions(&path, fs::Permissions::from_mode(0o600)).expect("permitted");
+    fs::write(&path, noise(fs::metadata(&path).expect("exists").len() as usize, 1)).expect("writable");
+    let report = store.verify(|_| ControlFlow::Continue(())).expect("readable");
+    assert_eq!(report.damaged.len(), 1);
+    assert_eq!((report.damaged[0].blob, report.damaged[0].contents), (pack, 29));
+    assert!(!store.has(&BlobId::of(&contents[3])).expect("index"));
+    assert!(store.tree(&root.blob).is_ok(), "the table is whole");
+    put_tree(&store, &contents);
+    assert_eq!(read(&store, &BlobId::of(&contents[3])), contents[3]);
+}
+
+#[test]
+fn a_pinned_small_file_stays_whatever_file_repairs_it() {
+    let dir = tempdir();
+    let store = small_store(&dir, 6 << 20);
+    let small = noise(40_000, 1);
+    let id = put_blob(&store, &small);
+    let pack =
+        fs::read_dir(dir.path().join("packs")).expect("a folder").next().expect("one").expect("readable");
+    fs::set_permissions(pack.path(), fs::Permissions::from_mode(0o600)).expect("permitted");
+    fs::write(pack.path(), noise(40_000, 2)).expect("writable");
+    let report = store.verify(|_| ControlFlow::Continue(())).expect("readable");
+    assert!(report.damaged[0].pinned && !store.has(&id).expect("index"));
+    let evict = || (0..8).for_each(|n| _ = cache_blob(&store, &noise(1 << 20, 100 + n)));
+    // A file of its own replaces the pack.
+    cache_blob(&store, &small);
+    evict();
+    assert_eq!(read(&store, &id), small);
+    assert!(store.stat(&id).expect("index").expect("stored").pinned);
+    // And so does another pack, also one that was here before.
+    let tree = put_tree(&store, &[small.clone(), b"another".to_vec()]);
+    store.unpin(tree).expect("metadata");
+    fs::remove_file(path_of(&dir, &id)).expect("exists");
+    store.verify(|_| ControlFlow::Continue(())).expect("readable");
+    evict();
+    assert_eq!(read(&store, &id), small);
+    store.unpin(blob_root(id)).expect("metadata");
+    assert_eq!(store.usage().expect("usage").pinned_bytes, 0);
+    evict();
+    assert!(!store.has(&id).expect("index"), "nothing pins it any more");
+}
+
+#[test]
+fn a_pack_that_cannot_be_read_hides_no_content_of_another() {
+    let dir = tempdir();
+    let store = open(&dir);
+    let roots =
+        [b"only in a", b"only in b"].map(|own| put_tree(&store, &[b"in both".to_vec(), own.to_vec()]));
+    let mut packs =
+        roots.map(|root| store.tree(&root.blob).expect("stored").packs().next().expect("one").blob);
+    packs.sort_unstable();
+    roots.iter().for_each(|root| _ = store.unpin(*root).expect("metadata"));
+    let path = dir.path().join("packs").join(packs[0].to_hex());
+    fs::set_permissions(&path, fs::Permissions::from_mode(0o600)).expect("permitted");
+    fs::write(&path, b"no pack").expect("writable");
+    assert_eq!(store.remove_cached(&packs[..1]).expect("open").blobs, 1);
+    assert_eq!(read(&store, &BlobId::of(b"in both")), b"in both");
+}
+
+#[test]
+fn a_scrub_writes_nothing_after_the_store_was_closed() {
+    let dir = tempdir();
+    let store = open(&dir);
+    let ids = [1, 2].map(|n| cache_blob(&store, &noise(300 << 10, n)));
+    ids.iter().for_each(|id| fs::remove_file(path_of(&dir, id)).expect("exists"));
+    let scrubbed = store.verify(|_| {
+        store.close().expect("flushed");
+        ControlFlow::Continue(())
+    });
+    assert!(matches!(scrubbed, Err(StoreError::Closed)), "{scrubbed:?}");
+    let here = ids.iter().filter(|id| store.has(id).expect("index")).count();
+    assert_eq!(here, 1, "the index changed after it was marked as clean");
+}
+
+#[test]
+fn a_put_fails_if_a_deduplicated_blob_is_lost() {
+    let dir = tempdir();
+    let store = open(&dir);
+    let content = noise(300 << 10, 1);
+    let id = cache_blob(&store, &content);
+    let mut put = store.begin_put().expect("open");
+    assert!(put.ingest_file(&file_of(&content)).expect("free space").known);
+    fs::remove_file(path_of(&dir, &id)).expect("exists");
+    assert_eq!(store.verify(|_| ControlFlow::Continue(())).expect("readable").damaged.len(), 1);
+    match put.commit(blob_root(id), None) {
+        Err(StoreError::Missing { first, count: 1, .. }) => assert_eq!(first, id),
+        other => panic!("{other:?}"),
+    }
+    assert!(store.pins().expect("metadata").is_empty());
+    assert_eq!(put_blob(&store, &content), id);
+    assert_eq!(read(&store, &id), content);
+}
+
+/// Reports a skip to `tests/run`, which does not show the output of passing tests.
+fn skip(reason: &str) {
+    eprintln!("SKIP: {reason}");
+    if let Some(path) = std::env::var_os("VELO_SKIPS")
+        && let Ok(mut file) = fs::OpenOptions::new().append(true).open(path)
+    {
+        let _ = writeln!(file, "SKIP: {reason}");
+    }
+}
+
+fn succeeds(program: &str, arguments: &[&str]) -> bool {
+    Command::new(program).args(arguments).output().is_ok_and(|output| output.status.success())
+}
+
+/// Runs `job` on a newly mounted file system. Returns false if mounting fails.
+fn on_mounted(arguments: &[&str], job: impl FnOnce(&TempDir) + UnwindSafe) -> bool {
+    let dir = tempdir();
+    let directory = dir.path().to_str().expect("text");
+    if !succeeds("mount", &[arguments, &[directory]].concat()) {
+        return false;
+    }
+    let result = std::panic::catch_unwind(|| job(&dir));
+    assert!(succeeds("umount", &[directory]));
+    result.expect("the disk was full, the store was not broken");
+    true
+}
+
+#[test]
+fn a_full_disk_fails_one_operation_and_no_more() {
+    if !on_mounted(&["-t", "tmpfs", "-o", "size=24m", "none"], fill_the_disk) {
+        skip("the store on a full disk: a small tmpfs cannot be mounted here (root is needed)");
+    }
+}
+
+#[test]
+fn an_old_version_is_removed_from_a_disk_that_is_full_of_cache() {
+    let job = |dir: &TempDir| {
+        let (store, files) = (open(dir), Vec::from_iter((0..41).map(|n| noise(100_000, n))));
+        let [old, _] = [0, 1].map(|first| put_tree(&store, &files[first..first + 40]));
+        (100..130).for_each(|seed| _ = cache_blob(&store, &noise(1 << 20, seed)));
+        assert!(store.has_thin_packs().expect("index"));
+        assert_eq!(store.remove(old).expect("removed").kept, 0);
+        assert!(files[1..].iter().all(|file| read(&store, &BlobId::of(file)) == *file));
+    };
+    if !on_mounted(&["-t", "tmpfs", "-o", "size=24m", "none"], job) {
+        skip("the store on a full disk: a small tmpfs cannot be mounted here (root is needed)");
+    }
+}
+
+/// XFS frees the space of deleted files in the background.
+#[test]
+fn eviction_waits_for_space_that_is_freed_late() {
+    let image = tempfile::NamedTempFile::new().expect("a file");
+    image.as_file().set_len(400 << 20).expect("free space");
+    let path = image.path().to_str().expect("text");
+    if !succeeds("mkfs.xfs", &["-q", "-f", path]) || !on_mounted(&["-o", "loop", path], evict_again_and_again)
+    {
+        skip("eviction on XFS: mkfs.xfs is missing, or nothing can be mounted here");
+    }
+}
+
+fn evict_again_and_again(dir: &TempDir) {
+    let store = open(dir);
+    let free = store.usage().expect("usage").disk_free_bytes;
+    let ballast = dir.path().join("ballast");
+    let ballast = ballast.to_str().expect("text");
+    assert!(
+        succeeds("fallocate", &["-l", &(free - (60 << 20)).to_string(), ballast]),
+        "no room for the ballast"
+    );
+    for n in 0..24 {
+        let content = noise(20 << 20, n);
+        assert_eq!(read(&store, &cache_blob(&store, &content)), content);
+    }
+    assert!(store.counters().evicted >= 20);
+}
+
+fn fill_the_disk(dir: &TempDir) {
+    let store = open(dir);
+    let first = put_blob(&store, &noise(8 << 20, 1));
+    let mut put = store.begin_put().expect("open");
+    match put.ingest_file(&file_of(&noise(16 << 20, 2))) {
+        Err(StoreError::Full { capacity_bytes, .. }) => assert_eq!(capacity_bytes, 24 << 20),
+        other => panic!("{other:?}"),
+    }
+    drop(put);
+    // Somebody else fills the disk while a transfer is under way.
+    let content = noise(3 << 20, 3);
+    let outboard = outboard_of(&content);
+    let staging = store
+        .stage(BlobId::of(&content), 3 << 20, outboard.clone(), None, StageKind::Blob)
+        .expect("free space");
+    // These two may share a large page.
+    for index in 0..2 {
+        staging.write(&piece(&content, outboard.as_ref(), index)).expect("free space");
+    }
+    let ballast = dir.path().join("ballast");
+    let _ = fs::write(&ballast, vec![1; 24 << 20]);
+    let error = staging.write(&piece(&content, outboard.as_ref(), 2)).expect_err("a full disk");
+    assert!(error.is_full(), "{error}");
+    assert!(!staging.has(2));
+    assert_eq!(read(&store, &first).len(), 8 << 20);
+    fs::remove_file(&ballast).expect("exists");
+    staging.write(&piece(&content, outboard.as_ref(), 2)).expect("free space");
+    staging.commit().expect("free space");
+    assert_eq!(read(&store, &BlobId::of(&content)), content);
+    store.close().expect("flushed");
+    drop(store);
+    let (store, recovery) = reopen(dir);
+    assert!(recovery.clean);
+    assert_eq!(read(&store, &first).len(), 8 << 20);
+    drop(store);
+}
