@@ -5,13 +5,16 @@
     python3 deploy/check.py
 
 Each set of values below is one way that people install it. The ServiceMonitor has a schema only where its operator is
-installed, so that of it only the form is checked.
+installed, so that of it only the form is checked. The values of all releases must still have an effect.
 """
 
+import copy
 import pathlib
 import re
 import sys
 import tomllib
+from collections.abc import Iterator
+from typing import Any
 
 import kubernetes_validate
 import yaml
@@ -46,6 +49,21 @@ VALUES = {
         "csi": {"enabled": True, "urls": True, "allow": {"team": ["models/*"]}, "resources": {"limits": {"memory": "1Gi"}}},
     },
     "without the host's network": {"node": {"hostNetwork": False}, "networkPolicy": {"enabled": False}},
+    # As `helm upgrade --reuse-values` renders it for an installation of 0.15.0.
+    "without node.joinSecret": {"node": {"joinSecret": None}},
+    "with the chart's Secret as node.joinSecret": {"node": {"joinSecret": "velo-token"}},
+}
+RELEASED = {
+    path.parent.name: yaml.safe_load(path.read_text())
+    for path in FOLDER.parents[2].glob("tests/tests/releases/*/values.yaml")
+}
+VALUES |= {f"values of {version}": values for version, values in RELEASED.items()}
+# Changed values for the keys that do not accept an arbitrary one.
+CHANGED = {
+    ("content",): [{"name": "other", "source": "models/other"}],
+    ("csi", "allow"): {"other": ["*"]},
+    ("csi", "updateStrategy"): "OnDelete",
+    ("env",): [{"name": "OTHER", "value": "other"}],
 }
 
 
@@ -74,9 +92,52 @@ def outdated():
                 yield f"{place.relative_to(root)} names the version {found}, and Cargo.toml {version}"
 
 
+def leaves(values: dict[str, Any], prefix: tuple[str, ...] = ()) -> Iterator[tuple[tuple[str, ...], Any]]:
+    """Yields the path and the value of each key that has no keys below it."""
+    for key, value in values.items():
+        if isinstance(value, dict) and value:
+            yield from leaves(value, (*prefix, key))
+        else:
+            yield (*prefix, key), value
+
+
+def another(value: Any) -> Any:
+    """Returns a different value of the same type."""
+    if isinstance(value, bool):
+        return not value
+    if isinstance(value, int):
+        return value + 1
+    return {str: "other", list: ["other"], dict: {"other": "other"}}[type(value)]
+
+
+def render_with(chart: Chart, path: tuple[str, ...], value: Any) -> dict[str, str]:
+    """Renders the manifests with one value set, and with the feature that it belongs to turned on."""
+    values = {key: copy.deepcopy(part) for key, part in VALUES["everything on"].items() if key == path[0]}
+    parent = values
+    for key in path[:-1]:
+        parent = parent.setdefault(key, {})
+    parent[path[-1]] = value
+    rendered = chart.render(values=values, name="velo", namespace="velo")
+    return {template: text for template, text in rendered.items() if template.endswith(".yaml")}
+
+
+def incompatible() -> Iterator[str]:
+    """Finds released values that the chart ignores, and defaults that differ from the last release."""
+    defaults = dict(leaves(yaml.safe_load((FOLDER / "values.yaml").read_text())))
+    last = max(RELEASED, key=lambda version: [int(number) for number in version.split(".")])
+    for path, value in leaves(RELEASED[last]):
+        if defaults.get(path) != value:
+            yield f"the default of {'.'.join(path)} differs from that of {last}"
+    released = {path: value for values in RELEASED.values() for path, value in leaves(values)}
+    with Chart.load(FOLDER) as chart:
+        for path, value in released.items():
+            if render_with(chart, path, value) == render_with(chart, path, CHANGED.get(path, another(value))):
+                yield f"the released value {'.'.join(path)} has no effect"
+
+
 def main():
     checked, failed = 0, 0
-    for message in outdated():
+    for message in [*outdated(), *incompatible()]:
         failed += 1
         print(message)
     for message in lint(FOLDER, strict=True)["messages"]:
@@ -85,6 +146,11 @@ def main():
             print(f"lint: {message}")
     for where, manifest in manifests():
         what = f"{manifest['kind']} {manifest['metadata']['name']} ({where})"
+        if what == "DaemonSet velo (values of 0.14.0)":
+            # Installations of 0.15.0 lack this Secret.
+            source = {"secretKeyRef": {"name": "velo-join", "key": "token", "optional": True}}
+            variables = manifest["spec"]["template"]["spec"]["containers"][0]["env"]
+            assert {"name": "VELO_TOKEN", "valueFrom": source} in variables, what
         if manifest["metadata"]["name"] == "velo-csi":
             assert "--set=log.format=json" in manifest["spec"]["template"]["spec"]["containers"][0]["args"], what
         if manifest["kind"] == "ServiceMonitor":

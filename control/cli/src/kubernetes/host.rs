@@ -8,6 +8,7 @@ use std::time::{Duration, Instant, UNIX_EPOCH};
 use anyhow::{Context as _, ensure};
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
+use velo_socket::join::Token;
 
 use super::api::{Api, Metadata};
 use super::content::Keeper;
@@ -27,6 +28,9 @@ pub struct Host {
     /// The Secret with the join token
     #[arg(long, value_name = "NAME")]
     secret: String,
+    /// A join token to try before that of the Secret
+    #[arg(long, env = "VELO_TOKEN", hide_env_values = true)]
+    token: Option<String>,
     /// Address of the authority's Service
     #[arg(long, value_name = "HOST:PORT")]
     join: String,
@@ -48,15 +52,45 @@ struct Declaration {
 impl Host {
     /// Waits until this node belongs to the cluster of the token.
     pub fn prepare(&self, node: &Node, api: &Api, interrupt: &Interrupt) {
-        let mut failures = FailureLog::default();
-        while failures.check("join the cluster", self.join(node, api)).is_none()
-            && interrupt.sleep(POLL_INTERVAL)
-        {}
+        let mut given_failures = FailureLog::default();
+        let mut published_failures = FailureLog::default();
+        loop {
+            let published = api.token(&api.namespace, &self.secret);
+            let current = published.as_ref().ok().and_then(Option::as_ref);
+            let has_joined = self.token.as_ref().is_some_and(|given| {
+                let result = self.join_with_given(node, given, current);
+                given_failures.check("use the token of node.joinSecret", result).is_some()
+            });
+            if has_joined
+                || published_failures
+                    .check("join the cluster", self.join_with_published(node, published))
+                    .is_some()
+                || !interrupt.sleep(POLL_INTERVAL)
+            {
+                return;
+            }
+        }
     }
 
-    fn join(&self, node: &Node, api: &Api) -> anyhow::Result<()> {
+    /// Joins with the user's token. It may be left over from an earlier installation, so it never decides
+    /// against the published token or the node's identity.
+    fn join_with_given(&self, node: &Node, given: &str, published: Option<&Token>) -> anyhow::Result<()> {
+        let token: Token = given.trim().parse().map_err(anyhow::Error::msg)?;
+        ensure!(
+            published.is_none_or(|published| published.cluster == token.cluster),
+            "it belongs to another cluster"
+        );
+        self.join(node, &token)
+    }
+
+    /// Joins with the authority's token. A member of another cluster leaves that one first.
+    fn join_with_published(
+        &self,
+        node: &Node,
+        published: anyhow::Result<Option<Token>>,
+    ) -> anyhow::Result<()> {
         let identity = identity(node)?;
-        let token = match api.token(&api.namespace, &self.secret) {
+        let token = match published {
             Err(_) if identity.is_some() => return Ok(()),
             token => token?.context("the authority's pod has not published a token yet")?,
         };
@@ -70,6 +104,10 @@ impl Host {
                 tracing::warn!(saved = %saved.display(), "this host leaves the cluster of an earlier installation");
             }
         }
+        self.join(node, &token)
+    }
+
+    fn join(&self, node: &Node, token: &Token) -> anyhow::Result<()> {
         let mut command = Command::new(std::env::current_exe()?);
         command.args(&node.flags).args(["cluster", "join", &self.join]).env("VELO_TOKEN", token.to_string());
         let output = command.stdin(Stdio::null()).output()?;

@@ -92,6 +92,10 @@ spec:
             {{- end }}
           workingDir: /tmp
           {{- include "velo.environment" . | nindent 10 }}
+            {{- with .Values.node.joinSecret }}
+            - name: VELO_TOKEN
+              valueFrom: {secretKeyRef: {name: {{ quote . }}, key: token, optional: true}}
+            {{- end }}
             {{- with .Values.node.disks }}
             - {name: VELO_STORE_DIRS, value: {{ join "," . | quote }}}
             {{- end }}

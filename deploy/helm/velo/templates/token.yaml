@@ -1,4 +1,11 @@
 {{- range $namespace := prepend .Values.token.namespaces .Release.Namespace | uniq }}
+{{- /* `node.joinSecret` may have this name, and Helm refuses to replace a Secret that the user created. */}}
+{{- $existing := dict }}
+{{- if eq (toString $.Values.node.joinSecret) (printf "%s-token" $.Release.Name) }}
+{{- $existing = lookup "v1" "Secret" $namespace $.Values.node.joinSecret }}
+{{- end }}
+{{- $owner := dig "metadata" "annotations" "meta.helm.sh/release-name" "" $existing }}
+{{- if or (not $existing) (eq $owner $.Release.Name) }}
 ---
 # The authority adds the key `token` at run time, so rendering is deterministic.
 apiVersion: v1
@@ -9,6 +16,7 @@ metadata:
   labels: {{- include "velo.labels" $ | nindent 4 }}
 data:
   address: {{ include "velo.authorityAddress" $ | b64enc }}
+{{- end }}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
