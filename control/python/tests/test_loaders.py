@@ -1,5 +1,6 @@
 """The loaders and hooks on real nodes, with mocks of the engines and with numpy in place of torch."""
 
+import re
 import shutil
 import sys
 from pathlib import Path
@@ -9,6 +10,7 @@ from unittest import mock
 
 import numpy
 import pytest
+from cluster import Running
 from conftest import Put
 from hub import COMMIT, hub
 from safetensors import safe_open
@@ -131,6 +133,30 @@ def test_tokens_reach_the_hub(model: Path, token_file: Path, monkeypatch: pytest
     server.shutdown()
 
 
+def test_the_token_of_the_node_applies_where_the_stored_one_fails(
+    model: Path, tmp_path: Path, token_file: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    server = hub(model, token="secret")
+    running = Running(tmp_path / "node")
+    monkeypatch.setenv("HF_TOKEN", "secret")
+    monkeypatch.delenv("HF_ENDPOINT", raising=False)
+    monkeypatch.setenv("VELO_DATA_DIR", str(running.node.data_dir))
+    running.start("--init", f"--set=hub.upstream=http://127.0.0.1:{server.server_port}")
+    try:
+        token_file.write_text("expired")
+        monkeypatch.setenv("HF_TOKEN", "wrong")
+        with pytest.raises(velo.DeniedError):
+            vllm_names("org/model")
+        monkeypatch.delenv("HF_TOKEN")
+        with pytest.raises(velo.DeniedError):
+            vllm_names("org/model", hf_token="wrong")
+        assert vllm_names("org/model") == MISTRAL
+        assert sorted(velo.load_file("hf://org/model", framework="numpy")) == sorted(TRANSFORMERS)
+    finally:
+        running.stop()
+        server.shutdown()
+
+
 @pytest.mark.parametrize(("version", "warns"), [("0.32.1+cpu", False), ("99.0.0", True)])
 def test_vllm_hooks_pass_arguments_and_results(engine: Any, caplog: pytest.LogCaptureFixture, version: str, warns: bool) -> None:
     class Executor:
@@ -152,10 +178,13 @@ def test_vllm_hooks_pass_arguments_and_results(engine: Any, caplog: pytest.LogCa
 @pytest.mark.parametrize(
     ("method", "reason"), [(None, "is missing"), (lambda self, other: None, "takes"), (property(), "no longer")]
 )
-def test_changed_methods_are_refused(engine: Any, method: Optional[object], reason: str) -> None:
+def test_changed_methods_are_not_hooked(
+    engine: Any, caplog: pytest.LogCaptureFixture, method: Optional[object], reason: str
+) -> None:
     engine.Executor = engine.DefaultModelLoader = type("Changed", (), {"__init__": method, "_get_weights_iterator": method})
-    with pytest.raises(velo.InvalidError, match=f"{reason}.*unset VELO_COMPILED"):
-        vllm_compiled.install("compiled")
+    vllm_compiled.install("compiled")
+    assert re.search(f"VELO_COMPILED has no effect.*{reason}", caplog.text)
+    assert vars(engine.Executor)["__init__"] is method
     with pytest.raises(velo.InvalidError, match=f"{reason}.*velo get"):
         velo.sglang.register.__wrapped__()
 

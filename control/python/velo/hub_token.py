@@ -7,10 +7,14 @@ from pathlib import Path
 from typing import Optional
 
 
+def explicit() -> Optional[str]:
+    """Returns the token of the environment."""
+    return (os.environ.get("HF_TOKEN") or os.environ.get("HUGGING_FACE_HUB_TOKEN") or "").strip() or None
+
+
 def find() -> Optional[str]:
     """Returns the token of the environment, or else the one that ``hf auth login`` stored."""
-    token = (os.environ.get("HF_TOKEN") or os.environ.get("HUGGING_FACE_HUB_TOKEN") or "").strip()
-    if token:
+    if token := explicit():
         return token
     if os.environ.get("HF_HUB_DISABLE_IMPLICIT_TOKEN", "").upper() in ("1", "ON", "YES", "TRUE"):
         return None

@@ -106,7 +106,7 @@ def stream_in_order(source: Source, what: str, framework: str, prefer_mistral: b
 
 
 def _open_stream(source: Source, what: str, select: _Select, make: TensorFactory, ordered: bool) -> Iterator[Tuple[str, Any]]:
-    content = Import.start(source, what) if transfers.is_url(what) else what
+    content = transfers.with_credentials(source, what, Import.start) if transfers.is_url(what) else what
     if isinstance(content, str):
         return _stream(source, what, Weights.find(source, content, select), make, ordered)
     tree = content.tree()

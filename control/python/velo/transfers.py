@@ -5,11 +5,11 @@ from __future__ import annotations
 import contextlib
 import os
 import time
-from typing import Any, List, NamedTuple, Optional
+from typing import Any, Callable, List, NamedTuple, Optional, TypeVar
 from urllib.parse import quote
 
 from . import hub_token
-from .errors import CancelledError, NotFoundError, UnreachableError, VeloError, from_code
+from .errors import CancelledError, DeniedError, NotFoundError, UnreachableError, VeloError, from_code
 from .node import Node
 from .progress import OnProgress, Progress
 from .waiting import pauses
@@ -17,6 +17,10 @@ from .waiting import pauses
 # The default of `velo get --wait`.
 DEFAULT_WAIT_S = 30.0
 _MAX_POLL_INTERVAL_S = 0.1
+# The hub hides private repositories, and offline a node serves only the tokens that it knows.
+_ACCESS_ERRORS = (DeniedError, NotFoundError, UnreachableError)
+
+_T = TypeVar("_T")
 
 
 class ContentPath(NamedTuple):
@@ -76,7 +80,18 @@ def resolve(node: Node, name: str) -> str:
 
 def import_url(source: Source, url: str) -> str:
     """Imports a URL, and returns its id."""
-    return wait_for_import(source, url, start_import(source, url))
+    return with_credentials(source, url, lambda source, url: wait_for_import(source, url, start_import(source, url)))
+
+
+def with_credentials(source: Source, url: str, attempt: Callable[[Source, str], _T]) -> _T:
+    """Calls ``attempt``. If the token of ``hf auth login`` fails, repeats it with the access of the node."""
+    try:
+        return attempt(source, url)
+    except _ACCESS_ERRORS:
+        if url.startswith("hf://") and source.token is None and not hub_token.explicit() and hub_token.find():
+            with contextlib.suppress(*_ACCESS_ERRORS):
+                return attempt(source._replace(token=""), url)
+        raise
 
 
 def start_import(source: Source, url: str, on_demand: bool = False) -> Any:

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any, Optional
 
 from . import compiled, hooks
-from .errors import UnreachableError, VeloError
+from .errors import InvalidError, UnreachableError, VeloError
 
 VARIABLE = "VELO_COMPILED"
 # Environment variable that preserves vLLM's original cache root.
@@ -30,9 +30,17 @@ _log = logging.getLogger("vllm.velo")
 def install(names: str) -> None:
     """Lets the engines that this process starts use what other nodes have compiled, and share what is new.
 
+    If the hooked methods of vLLM are missing or have changed, it logs a warning, and vLLM compiles as usual.
+
     :param names: the prefix of the names under which it is shared.
-    :raises InvalidError: if the hooked methods of vLLM are missing or have changed.
     """
+    try:
+        _hook_executor(names)
+    except InvalidError as error:
+        _log.warning("%s has no effect: %s", VARIABLE, error)
+
+
+def _hook_executor(names: str) -> None:
     import vllm
 
     remedy = f"unset {VARIABLE}"

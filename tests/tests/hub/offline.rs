@@ -164,3 +164,36 @@ fn a_caller_who_regains_access_gets_listings_offline() {
     go_offline(&upstream, &mut cluster);
     assert_eq!(get(&cluster, tree, "first"), listing);
 }
+
+#[test]
+fn the_token_of_the_node_applies_where_the_stored_login_has_no_access() {
+    let upstream = Hub::like_the_public_one();
+    upstream.gate("models/org/gated", "node");
+    for owner in ["node", "user", "stranger"] {
+        upstream.make_private(&format!("models/org/{owner}"), owner);
+    }
+    let settings = Settings {
+        extra: format!("[hub]\nupstream = \"http://{}\"\nrevalidate_s = 0\n", upstream.serve()),
+        environment: vec![("HF_TOKEN", "node".to_owned())],
+        ..Settings::default()
+    };
+    let cluster = Cluster::start_with(1, &settings);
+    let login = cluster.path("token");
+    std::fs::write(&login, "user").expect("written");
+    for repo in ["gated", "node", "user", "stranger"] {
+        upstream.set(&format!("models/org/{repo}"), sample(repo, 0));
+        let url = format!("hf://org/{repo}");
+        let dest = cluster.path(repo);
+        for words in [&["get", &url, text(&dest)][..], &["warm", &url, "--nodes", "all"]] {
+            let mut command = cluster.nodes[0].command(words);
+            command.env("HF_TOKEN_PATH", &login);
+            let stored = command.env_remove("HF_TOKEN").output().expect("velo starts");
+            assert_eq!(stored.status.success(), repo != "stranger", "{words:?}: {stored:?}");
+            let explicit = command.env("HF_TOKEN", "user").output().expect("velo starts");
+            assert_eq!(explicit.status.success(), repo == "user", "{words:?}: {explicit:?}");
+        }
+        if repo != "stranger" {
+            assert_has(&sample(repo, 0), &dest);
+        }
+    }
+}

@@ -8,7 +8,7 @@ use serde::Serialize;
 use velo_api::{WarmNode, WarmRequest, WarmView};
 
 use crate::control::Control;
-use crate::exit::{FAILED, Failure, status};
+use crate::exit::{DONE, FAILED, Failure, status};
 use crate::get::import;
 use crate::interrupt::Interrupt;
 use crate::node::Node;
@@ -58,7 +58,25 @@ impl Warm {
         let started = Instant::now();
         let interrupt = Interrupt::catch()?;
         let control = node.control()?;
-        let mut view: WarmView = control.post("/v1/warm", &self.request(&control))?;
+        let exit_status = |view: &WarmView| failure(view).map_or(DONE, |(status, _)| status);
+        let view = import::with_credentials(&control, &self.what, exit_status, |hub, token| {
+            let request = WarmRequest { what: self.what.clone(), nodes: self.nodes.clone(), hub, token };
+            Self::warm(node, &control, &request, &interrupt)
+        })?;
+        let seconds = started.elapsed().as_secs_f64();
+        node.output.result_with_status(&Summary { view: &view, seconds }, failure(&view), || {
+            format_summary(&view, seconds)
+        })
+    }
+
+    /// Shows the progress until each node has finished or failed.
+    fn warm(
+        node: &Node,
+        control: &Control,
+        request: &WarmRequest,
+        interrupt: &Interrupt,
+    ) -> anyhow::Result<WarmView> {
+        let mut view: WarmView = control.post("/v1/warm", request)?;
         let path = format!("/v1/warm/{}", view.warm);
         if !view.down.is_empty() {
             node.output.warn(format_args!("skipped nodes that are down: {}", view.down.join(", ")));
@@ -74,16 +92,7 @@ impl Warm {
             view = control.get(&path, &[])?;
         }
         bars.show(&view.nodes);
-        drop(bars);
-        let seconds = started.elapsed().as_secs_f64();
-        node.output.result_with_status(&Summary { view: &view, seconds }, failure(&view), || {
-            format_summary(&view, seconds)
-        })
-    }
-
-    fn request(&self, control: &Control) -> WarmRequest {
-        let (hub, token) = import::hub_settings_from_env(control, &self.what);
-        WarmRequest { what: self.what.clone(), nodes: self.nodes.clone(), hub, token }
+        Ok(view)
     }
 }
 

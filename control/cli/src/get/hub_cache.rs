@@ -90,21 +90,25 @@ pub fn cache_dir(variable: impl Fn(&str) -> Option<String>) -> anyhow::Result<Pa
     })
 }
 
-/// Returns the user's token from the environment, or else from the file of `hf auth login`. The daemon must
-/// not read that file, because it uses its own token for every request that has none.
-pub fn token(variable: impl Fn(&str) -> Option<String>) -> Option<String> {
-    let cleaned = |text: String| {
-        Some(velo_config::text::trim(&text).trim().to_owned()).filter(|token| !token.is_empty())
-    };
-    let env_token =
-        ["HF_TOKEN", "HUGGING_FACE_HUB_TOKEN"].into_iter().find_map(|name| cleaned(variable(name)?));
+fn cleaned_token(text: &str) -> Option<String> {
+    Some(velo_config::text::trim(text).trim().to_owned()).filter(|token| !token.is_empty())
+}
+
+/// Returns the token in the user's environment.
+pub fn explicit_token(variable: impl Fn(&str) -> Option<String>) -> Option<String> {
+    ["HF_TOKEN", "HUGGING_FACE_HUB_TOKEN"].into_iter().find_map(|name| cleaned_token(&variable(name)?))
+}
+
+/// Returns the token in the file of `hf auth login`. The daemon must not read that file, because it uses its
+/// own token for every request that has none.
+pub fn stored_token(variable: impl Fn(&str) -> Option<String>) -> Option<String> {
     let disabled = variable("HF_HUB_DISABLE_IMPLICIT_TOKEN").unwrap_or_default().to_ascii_lowercase();
-    if env_token.is_some() || ["1", "on", "yes", "true"].contains(&disabled.as_str()) {
-        return env_token;
+    if ["1", "on", "yes", "true"].contains(&disabled.as_str()) {
+        return None;
     }
     let path =
         path_from_env("HF_TOKEN_PATH", &variable).or_else(|| Some(client_home(&variable)?.join("token")))?;
-    cleaned(std::fs::read_to_string(path).ok()?)
+    cleaned_token(&std::fs::read_to_string(path).ok()?)
 }
 
 fn client_home(variable: &impl Fn(&str) -> Option<String>) -> Option<PathBuf> {

@@ -8,8 +8,9 @@ use velo_object::ObjectId;
 use velo_object::plural;
 use velo_object::tree::path_text;
 
+use super::hub_cache::{explicit_token, stored_token};
 use crate::control::Control;
-use crate::exit::{FAILED, Failure, Reported};
+use crate::exit::{self, FAILED, Failure, Reported};
 use crate::interrupt::Interrupt;
 use crate::node::Node;
 use crate::output;
@@ -33,16 +34,42 @@ pub struct Imported {
     pub left_out: Vec<SkippedFile>,
 }
 
-/// Returns the user's endpoint and token if `url` is an `hf://` URL, and the login for an `oci://` URL.
-pub fn hub_settings_from_env(control: &Control, url: &str) -> (Option<String>, Option<String>) {
+/// Runs `attempt` with the user's endpoint and token for an `hf://` URL, or the login for an `oci://` URL.
+///
+/// The token of `hf auth login` may have less access than that of the node. If it fails, a second attempt
+/// sends no token. If that fails too, the first result counts. `status` returns the exit status of a result.
+pub fn with_credentials<T>(
+    control: &Control,
+    url: &str,
+    status: impl Fn(&T) -> u8,
+    mut attempt: impl FnMut(Option<String>, Option<String>) -> anyhow::Result<T>,
+) -> anyhow::Result<T> {
     if let Some(image) = velo_proto::oci::ImageUrl::parse(url) {
-        return (None, crate::oci::login::authorization(&image.repository));
+        return attempt(None, crate::oci::login::authorization(&image.repository));
     }
-    let is_hub_url = url.starts_with("hf://");
-    let variable =
-        |name: &str| std::env::var(name).ok().filter(|value: &String| is_hub_url && !value.is_empty());
+    if !url.starts_with("hf://") {
+        return attempt(None, None);
+    }
+    let variable = |name: &str| std::env::var(name).ok().filter(|value| !value.is_empty());
     // If the endpoint is this node itself, the node uses its configured upstream.
-    (variable("HF_ENDPOINT").filter(|hub| !control.is_hub(hub)), super::hub_cache::token(variable))
+    let hub = variable("HF_ENDPOINT").filter(|hub| !control.is_hub(hub));
+    if let Some(token) = explicit_token(variable) {
+        return attempt(hub, Some(token));
+    }
+    let Some(token) = stored_token(variable) else { return attempt(hub, None) };
+    // The hub hides private repositories, and offline a node serves only the tokens that it knows.
+    let may_lack_access = |result: &anyhow::Result<T>| {
+        matches!(
+            result.as_ref().map_or_else(exit::status, &status),
+            FAILED | exit::NOT_FOUND | exit::UNREACHABLE
+        )
+    };
+    let first = attempt(hub.clone(), Some(token));
+    if !may_lack_access(&first) {
+        return first;
+    }
+    let second = attempt(hub, None);
+    if may_lack_access(&second) { first } else { second }
 }
 
 /// Imports a URL into this node's store.
@@ -62,9 +89,22 @@ pub fn import(
         });
     }
     let control = node.control()?;
-    let (hub, token) = hub_settings_from_env(&control, url);
-    let request = ImportRequest { url: url.to_owned(), hub, token, filter: filter.clone() };
-    let mut view: ImportView = control.post("/v1/imports", &request)?;
+    let attempt = |hub, token| {
+        let request = ImportRequest { url: url.to_owned(), hub, token, filter: filter.clone() };
+        run_import(node, &control, &request, interrupt, progress)
+    };
+    with_credentials(&control, url, |_| exit::DONE, attempt)
+}
+
+fn run_import(
+    node: &Node,
+    control: &Control,
+    request: &ImportRequest,
+    interrupt: &Interrupt,
+    progress: &mut Progress,
+) -> anyhow::Result<Imported> {
+    let url = &request.url;
+    let mut view: ImportView = control.post("/v1/imports", request)?;
     let path = format!("/v1/imports/{}", view.import);
     progress.phase("reading");
     let mut wait_reported = false;

@@ -51,10 +51,16 @@ pub(crate) fn router(repositories: Arc<Repositories>, metrics: Arc<Metrics>, cac
 }
 
 async fn handle(State(endpoint): State<Arc<Endpoint>>, request: Request) -> Response {
+    // Git shows only plain text to its user. Other programs get the JSON errors of the API.
+    let agent = request.headers().get(header::USER_AGENT).and_then(|agent| agent.to_str().ok());
+    let is_git = agent.is_some_and(|agent| agent.to_ascii_lowercase().contains("git"));
     endpoint.dispatch(request).await.unwrap_or_else(|error| {
-        // Git shows only plain text to its user.
-        let mut response = (error.status, format!("velo: {}\n", error.message)).into_response();
-        if error.status == StatusCode::UNAUTHORIZED {
+        let mut response = if is_git {
+            (error.status, format!("velo: {}\n", error.message)).into_response()
+        } else {
+            error.into_response()
+        };
+        if response.status() == StatusCode::UNAUTHORIZED {
             response
                 .headers_mut()
                 .insert(header::WWW_AUTHENTICATE, HeaderValue::from_static("Basic realm=\"Velo\""));

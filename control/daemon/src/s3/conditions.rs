@@ -5,6 +5,7 @@
 use std::time::SystemTime;
 
 use axum::http::{HeaderMap, HeaderName, header};
+use velo_object::BlobId;
 
 /// The result of the evaluation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -28,20 +29,23 @@ fn matches_etag(list: &str, etag: &str) -> bool {
     list.split(',').map(normalize).any(|tag| tag == "*" || tag == etag)
 }
 
-/// Evaluates a request for the object that `head` describes.
-pub(super) fn evaluate(request: &HeaderMap, head: &HeaderMap) -> Outcome {
+/// Evaluates a request for the object that `head` describes. The `hash` of its content counts as a second
+/// ETag, because programs for release 0.14.0 compute it as the ETag of an upload.
+pub(super) fn evaluate(request: &HeaderMap, head: &HeaderMap, hash: Option<BlobId>) -> Outcome {
     fn text(headers: &HeaderMap, name: HeaderName) -> Option<&str> {
         headers.get(name)?.to_str().ok()
     }
     let etag = text(head, header::ETAG).unwrap_or_default();
+    let matches =
+        |list| matches_etag(list, etag) || hash.is_some_and(|hash| matches_etag(list, &hash.to_hex()));
     let modified = text(head, header::LAST_MODIFIED).and_then(parse_http_date);
     let changed_after = |name| Some(modified? > text(request, name).and_then(parse_http_date)?);
     let precondition_holds = match text(request, header::IF_MATCH) {
-        Some(list) => matches_etag(list, etag),
+        Some(list) => matches(list),
         None => changed_after(header::IF_UNMODIFIED_SINCE) != Some(true),
     };
     let not_modified = match text(request, header::IF_NONE_MATCH) {
-        Some(list) => matches_etag(list, etag),
+        Some(list) => matches(list),
         None => changed_after(header::IF_MODIFIED_SINCE) == Some(false),
     };
     if !precondition_holds {
@@ -51,8 +55,7 @@ pub(super) fn evaluate(request: &HeaderMap, head: &HeaderMap) -> Outcome {
         return Outcome::NotModified;
     }
     let with_range = text(request, header::IF_RANGE).is_none_or(|validator| {
-        matches_etag(validator, etag)
-            || parse_http_date(validator).is_some_and(|validator| Some(validator) == modified)
+        matches(validator) || parse_http_date(validator).is_some_and(|validator| Some(validator) == modified)
     });
     Outcome::Send { with_range }
 }
@@ -87,7 +90,7 @@ mod tests {
             (vec![(header::IF_RANGE, NEW)], send(true)),
             (vec![(header::IF_RANGE, "\"b\"")], send(false)),
         ] {
-            assert_eq!(evaluate(&headers(&request), &head), expected, "{request:?}");
+            assert_eq!(evaluate(&headers(&request), &head, None), expected, "{request:?}");
         }
     }
 }

@@ -94,7 +94,10 @@ async fn share_content(
     let uploads = endpoint.node.uploads();
     let missing = || S3Error::new(Code::NoSuchKey, format!("the source `{}` does not exist", source.key));
     let object = uploads.head(&source.key).await?.ok_or_else(missing)?;
-    if !matches!(evaluate(&source.headers, &object_headers(&object)), Outcome::Send { .. }) {
+    if !matches!(
+        evaluate(&source.headers, &object_headers(&object), Some(object.content.blob)),
+        Outcome::Send { .. }
+    ) {
         return Err(precondition_failed());
     }
     let Attributes { etag, mut headers } = object.attributes.clone();

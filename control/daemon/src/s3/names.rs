@@ -122,7 +122,7 @@ pub(super) async fn get(node: &dyn S3Node, request: &Request) -> Result<Response
         S3Error::new(Code::NoSuchKey, format!("`{key}` matches no name or file in the cluster"))
     })?;
     let (mut head, size) = (object_headers(&object), object.content.size_bytes);
-    let range = match evaluate(&request.headers, &head) {
+    let range = match evaluate(&request.headers, &head, Some(object.content.blob)) {
         Outcome::Failed => return Err(UploadError::ConditionFailed.into()),
         Outcome::NotModified => return Ok((StatusCode::NOT_MODIFIED, head).into_response()),
         Outcome::Send { with_range } => request.headers.get(header::RANGE).filter(|_| with_range),

@@ -153,7 +153,7 @@ impl Endpoint {
                 Err(error_response) => return Ok(error_response),
             };
             // The client may know a newer ETag from another node.
-            if retries_left == MAX_RETRIES && evaluate(&request.headers, &head) == Outcome::Failed {
+            if retries_left == MAX_RETRIES && evaluate(&request.headers, &head, None) == Outcome::Failed {
                 self.heads.invalidate(&path);
                 retries_left -= 1;
                 continue;
@@ -228,7 +228,7 @@ impl Endpoint {
         part: Option<PartRange>,
     ) -> Result<Response, Option<S3Error>> {
         let size = source.size_bytes.unwrap_or(0);
-        let range = match evaluate(&request.headers, head) {
+        let range = match evaluate(&request.headers, head, None) {
             Outcome::Failed => {
                 let reason = "the object does not match the requested version";
                 return Err(Some(S3Error::new(Code::PreconditionFailed, reason)));
