@@ -25,6 +25,17 @@ pub fn settings() -> Settings {
 /// Sends a signed request, and returns the status, the raw header and the body. The only character of `key`
 /// that may need escaping is the colon.
 pub fn request(node: &Node, method: &str, key: &str, body: &[u8]) -> (u16, String, Vec<u8>) {
+    request_with(node, method, key, &[], body)
+}
+
+/// Sends a [`request`] with further, unsigned headers.
+pub fn request_with(
+    node: &Node,
+    method: &str,
+    key: &str,
+    unsigned: &[(&str, &str)],
+    body: &[u8],
+) -> (u16, String, Vec<u8>) {
     const SIGNED: &str = "host;x-amz-content-sha256;x-amz-date";
     const PAYLOAD: &str = "UNSIGNED-PAYLOAD";
     let (host, path) =
@@ -47,7 +58,7 @@ pub fn request(node: &Node, method: &str, key: &str, body: &[u8]) -> (u16, Strin
     );
     let headers =
         [("authorization", &*authorization), ("x-amz-content-sha256", PAYLOAD), ("x-amz-date", &date)];
-    http(method, &format!("http://{host}{path}"), &headers, body)
+    http(method, &format!("http://{host}{path}"), &[&headers, unsigned].concat(), body)
 }
 
 /// Uploads an object. Panics on failure.

@@ -49,6 +49,9 @@ fn respond(mut stream: &TcpStream, head: &str, body: &[u8]) -> io::Result<()> {
 }
 
 impl Forge {
+    /// A base URL that is the same in every run, for clients that use the server as their HTTP proxy.
+    pub const PROXIED_URL: &str = "http://forge.invalid";
+
     /// Starts the server.
     pub fn start(root: &Path) -> Arc<Self> {
         let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
@@ -68,6 +71,7 @@ impl Forge {
         let (mut reader, mut line) = (BufReader::new(stream), String::new());
         reader.read_line(&mut line)?;
         let [method, target, _] = line.split(' ').collect::<Vec<_>>()[..] else { return Ok(()) };
+        let target = target.strip_prefix(Self::PROXIED_URL).unwrap_or(target);
         let ((path, query), headers) =
             (target.split_once('?').unwrap_or((target, "")), read_headers(&mut reader));
         let header = |name: &str| headers.get(name).map_or("", String::as_str);

@@ -5,8 +5,9 @@
 //! | `data` | the data directory: a tree, an image with a delta, a pin, a policy, a repository and a copy of the authority |
 //! | `disk-1`, `disk-2` | the directories of `store.dirs` |
 //! | `in-place` | a file that the node keeps outside its store |
+//! | `forge` | the repository that the node mirrors |
 //!
-//! The archive of 0.1.0 has only a data directory.
+//! The archive of 0.1.0 has only a data directory. `format_2.rs` describes what was added in 0.15.0.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt as _;
@@ -18,16 +19,18 @@ use velo_tests::repository::{Author, git};
 use velo_tests::{Cluster, Node, Settings, wait_until};
 
 use crate::released::{FIRST, Release};
-use crate::text;
+use crate::{format_2, text};
 
 /// The directories of `store.dirs`, relative to the folder of the node.
 pub const DISKS: [&str; 2] = ["disk-1", "disk-2"];
 /// The file that is kept in place, relative to the folder of the node.
 pub const IN_PLACE: &str = "in-place/weights";
 
-fn with_disks(dir: &Path) -> Settings {
+fn settings(dir: &Path) -> Settings {
     let dirs = DISKS.map(|disk| dir.join(disk));
-    Settings { extra: format!("[store]\ndirs = {dirs:?}\n"), ..Settings::default() }
+    let mut settings = format_2::settings(dir);
+    settings.extra += &format!("[store]\ndirs = {dirs:?}\n");
+    settings
 }
 
 fn tar(arguments: &[&str]) {
@@ -45,7 +48,7 @@ pub fn unpack(release: &Release, dir: &Path) -> Node {
     }
     tar(&["-xzf", text(&archive), "--no-same-owner", "-C", text(dir)]);
     relocate_reference(dir);
-    Node::new(dir, &with_disks(dir))
+    Node::new(dir, &settings(dir))
 }
 
 /// Writes the path, inode and times of the unpacked file into its reference, because tar cannot restore them.
@@ -82,7 +85,7 @@ pub fn record(executable: PathBuf, archive: &Path) {
     for folder in [DISKS[0], DISKS[1], "in-place"] {
         fs::create_dir_all(dir.join(folder)).expect("a folder");
     }
-    let mut node = Node::new(&dir, &Settings { executable, ..with_disks(&dir) });
+    let mut node = Node::new(&dir, &Settings { executable, ..settings(&dir) });
     let founder = &mut cluster.nodes[0];
     let token = founder.json(&["cluster", "token"])["token"].as_str().expect("a token").to_owned();
     // The tree goes to the first disk. The second one is added afterwards, and gets the image.
@@ -126,8 +129,12 @@ pub fn record(executable: PathBuf, archive: &Path) {
     git(&work, &["clone", "--quiet", "--mirror", text(&work), text(&origin)]);
     node.ok(&["repo", "add", text(&origin), "--name", "project"]);
 
+    format_2::fill(&node, &work);
+
     wait_until("the policy is met", || node.json(&["replicate", "status"])["policies"][0]["present"] == 1);
     node.stop();
+    // Another program may have the founder's port when the archive is opened.
+    fs::remove_file(velo_config::Paths::new(dir.join("data")).join_addresses()).expect("removed");
     tar(&[
         "-czSf",
         text(archive),
@@ -138,5 +145,6 @@ pub fn record(executable: PathBuf, archive: &Path) {
         DISKS[0],
         DISKS[1],
         IN_PLACE,
+        format_2::FORGE,
     ]);
 }

@@ -10,12 +10,12 @@ use rcgen::{CertificateParams, KeyPair};
 use velo_config::{FORMAT, Paths};
 use velo_control::authority::Authority;
 use velo_tests::content::{listing, random_file, same_file};
-use velo_tests::repository::{Author, git};
-use velo_tests::{Cluster, Node, Settings, has_program, skip, wait_until};
+use velo_tests::repository::git;
+use velo_tests::{Cluster, Node, has_program, skip, wait_until};
 
 use crate::archive::{DISKS, IN_PLACE, unpack};
-use crate::released::{FIRST, RELEASES, Release};
-use crate::text;
+use crate::released::{FIRST, LAST, RELEASES, Release, last_executable};
+use crate::{format_2, text};
 
 /// Checks everything that the archived node contains.
 fn assert_complete(release: &Release, node: &Node) {
@@ -25,7 +25,13 @@ fn assert_complete(release: &Release, node: &Node) {
         items.iter().map(|item| (text(&item["name"]), text(&item["id"]))).collect()
     };
     let names = ids(node.json(&["ref", "ls"]), "refs");
-    assert_eq!(names.keys().collect::<Vec<_>>(), ["models/test:1", "vm/test"]);
+    let mut expected = vec!["models/test:1", "vm/test"];
+    if release.format >= 2 {
+        format_2::assert_complete(node);
+        expected.extend(format_2::NAMES);
+        expected.sort_unstable();
+    }
+    assert_eq!(names.keys().collect::<Vec<_>>(), expected);
 
     let (tree, image) = (node.dir.join("tree"), node.dir.join("image"));
     node.ok(&["get", "models/test:1", text(&tree)]);
@@ -68,7 +74,7 @@ fn assert_repository(node: &Node) {
         return skip("the repository in the directory of a release: git is missing");
     }
     let token = node.json(&["cluster", "token"])["token"].as_str().expect("a token").to_owned();
-    let mut newcomer = Node::new(&node.dir.join("newcomer"), &Settings::default());
+    let mut newcomer = Node::new(&node.dir.join("newcomer"), &format_2::settings(&node.dir));
     newcomer.up(&["--join", &node.listen().expect("it listens").to_string(), "--token", &token]);
     let replica = newcomer.dir.join("data/repositories/project.git");
     wait_until("the repository is replicated", || replica.is_dir());
@@ -87,6 +93,9 @@ fn a_directory_of_a_release_opens_with_one_command() {
         // What this tree has written there, it reads as well.
         node.up(&[]);
         assert_complete(release, &node);
+        if release.format >= 2 {
+            format_2::assert_continues(&node);
+        }
         assert_repository(&node);
     }
 }
@@ -112,6 +121,9 @@ fn a_directory_whose_certificate_has_ended_opens_too() {
             expires.is_some_and(|expires| u128::from(expires) > now.as_millis())
         });
         assert_complete(release, &node);
+        if release.format >= 2 {
+            format_2::assert_continues(&node);
+        }
     }
 }
 
@@ -135,7 +147,7 @@ fn everything(dir: &Path) -> BTreeMap<PathBuf, (u32, i64, i64, blake3::Hash)> {
 #[test]
 fn a_directory_of_a_later_release_is_refused_and_stays_as_it_is() {
     let scratch = tempfile::tempdir().expect("a directory");
-    let node = unpack(&RELEASES[0], scratch.path());
+    let node = unpack(&LAST, scratch.path());
     let data = node.dir.join("data");
     std::fs::write(data.join("format"), format!("{}\n9.8.7\n", FORMAT + 1)).expect("written");
     let before = everything(&data);
@@ -161,17 +173,10 @@ fn a_directory_of_a_later_release_is_refused_and_stays_as_it_is() {
     assert!(before == everything(&data) && !backup.exists());
 }
 
-/// What is written today is still of the format that all releases read.
 #[test]
-fn releases_open_what_this_tree_has_written() {
-    for release in &RELEASES {
-        if let Some(executable) = release.executable() {
-            assert_opens(release, executable);
-        }
-    }
-}
-
-fn assert_opens(release: &Release, executable: PathBuf) {
+fn the_last_release_opens_what_this_tree_has_written() {
+    let Some(executable) = last_executable() else { return };
+    let release = &LAST;
     let scratch = tempfile::tempdir().expect("a directory");
     let mut node = unpack(release, scratch.path());
     node.up(&[]);
@@ -185,35 +190,6 @@ fn assert_opens(release: &Release, executable: PathBuf) {
     let dest = scratch.path().join("dest");
     node.ok(&["get", &id, text(&dest)]);
     assert!(same_file(&file, &dest));
-}
-
-/// Release 0.1.0 does not know the hooks of this tree: docs/compatibility.md says how they are taken away.
-#[test]
-fn repositories_take_pushes_after_a_return_to_the_first_release() {
-    let Some(executable) = FIRST.executable() else { return };
-    if !has_program("git") {
-        return skip("repositories after a return to the first release: git is missing");
-    }
-    let mut cluster = Cluster::start(1);
-    let scratch = cluster.scratch.path().to_owned();
-    let (origin, mut author) = (scratch.join("origin.git"), Author::new(&scratch.join("work.git"), 1));
-    author.write("main", 3);
-    git(author.dir(), &["clone", "--quiet", "--mirror", text(author.dir()), text(&origin)]);
-    let node = &mut cluster.nodes[0];
-    node.ok(&["repo", "add", text(&origin), "--name", "project"]);
-    let logged = |node: &Node| {
-        node.json(&["repo", "status", "project"])["repository"]["copies"][0]["sequence"]
-            .as_u64()
-            .expect("a number")
-    };
-    let before = logged(node);
-    node.stop();
-    node.executable = Some(executable);
-    node.up(&[]);
-    crate::manual::run(node, &scratch, "git -C");
-    author.write("main", 1);
-    git(author.dir(), &["push", "--quiet", text(&origin), "main"]);
-    wait_until("the push is logged", || logged(node) > before);
 }
 
 #[test]

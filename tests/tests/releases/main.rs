@@ -1,5 +1,5 @@
 //! What was released goes on working: commands, answers, routes, metrics, the configuration, data
-//! directories, and nodes of an earlier release in one cluster with those of this tree.
+//! directories, and nodes of the last release in one cluster with those of this tree.
 //!
 //! Each folder here describes a release; docs/development.md says how one is added.
 
@@ -7,11 +7,16 @@ mod answers;
 mod archive;
 mod commands;
 mod directory;
+mod failures;
+mod format_2;
+mod join_secret;
 mod manual;
 mod mixed;
 mod names;
 mod packs;
+mod policies;
 mod released;
+mod responses;
 mod surface;
 mod uploads;
 

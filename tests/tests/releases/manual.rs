@@ -23,7 +23,7 @@ fn block(begins: &str) -> String {
 }
 
 /// Runs such a block as somebody who works on this node would, in the folder `within`.
-pub fn run(node: &Node, within: &Path, begins: &str) {
+fn run(node: &Node, within: &Path, begins: &str) {
     let velo = node.executable.clone().unwrap_or_else(velo_tests::velo_executable);
     let bin = within.join("bin");
     std::fs::create_dir_all(&bin).expect("a folder");

@@ -10,7 +10,7 @@ use velo_tests::repository::{Author, assert_same_repository, git, refs, try_git}
 use velo_tests::safetensors::{self, Tensor};
 use velo_tests::{Cluster, Node, Settings, has_program, skip, wait_until};
 
-use crate::released::{RELEASES, Release};
+use crate::released::{LAST, last_executable};
 use crate::text;
 
 const NODES: usize = 3;
@@ -63,11 +63,11 @@ impl<'a> Fleet<'a> {
         });
     }
 
-    /// Starts a node again with a newer program; `None` is that of this tree.
-    fn upgrade(&self, at: usize, newer: Option<PathBuf>) {
+    /// Starts a node again with the program of this tree.
+    fn upgrade(&self, at: usize) {
         let mut node = self.nodes[at].write().expect("no panic on another thread");
         // The new program looks at the node while the old one runs. Warnings are no wonder here.
-        node.executable = newer;
+        node.executable = None;
         let checked = node.run(&["--json", "upgrade", "--check"]);
         let said = String::from_utf8_lossy(&checked.stdout).into_owned();
         assert!(matches!(checked.status.code(), Some(0 | 6)) && said.contains("the node runs"), "{said}");
@@ -83,17 +83,9 @@ fn kept(node: &Node) -> Option<usize> {
     policies.iter().all(|policy| policy["present"].is_u64() && as_asked(policy)).then_some(policies.len())
 }
 
-/// Upgrades each release to the next one, and the newest to this tree.
+/// Upgrades the last release to this tree.
 fn upgrade_in_order(order: [usize; NODES]) {
-    let mut newer = None;
-    for release in &RELEASES {
-        let Some(executable) = release.executable() else { return };
-        upgrade(release, executable.clone(), newer, order);
-        newer = Some(executable);
-    }
-}
-
-fn upgrade(release: &Release, executable: PathBuf, newer: Option<PathBuf>, order: [usize; NODES]) {
+    let Some(executable) = last_executable() else { return };
     if !has_program("git") {
         return skip("mixed clusters: git is missing");
     }
@@ -146,7 +138,7 @@ fn upgrade(release: &Release, executable: PathBuf, newer: Option<PathBuf>, order
         });
         let finish = Finish(&done);
         for (step, at) in order.into_iter().enumerate() {
-            fleet.upgrade(at, newer.clone());
+            fleet.upgrade(at);
             // Each pair, both ways, of which one may be older than the other.
             for from in 0..NODES {
                 let to = (from + 1 + step % 2) % NODES;
@@ -157,7 +149,7 @@ fn upgrade(release: &Release, executable: PathBuf, newer: Option<PathBuf>, order
         (transfers.join().expect("transfers go on"), pushes.join().expect("pushes go on"))
     });
     drop(fleet);
-    println!("{transfers} transfers and {pushes} pushes during the upgrade from {}", release.version);
+    println!("{transfers} transfers and {pushes} pushes during the upgrade from {}", LAST.version);
 
     cluster.wait_for_members();
     git(author.dir(), &["push", "--quiet", text(&origin), "main"]);
@@ -185,7 +177,7 @@ fn a_cluster_is_upgraded_while_it_works_the_authority_last() {
 
 #[test]
 fn pieces_are_coded_only_in_formats_that_the_last_release_reads() {
-    let Some(older) = RELEASES[0].executable() else { return };
+    let Some(older) = last_executable() else { return };
     for (zone, fabric) in [("here", "tcp"), ("there", "udp")] {
         let settings = |zone: &str, executable| Settings {
             executable,
@@ -206,7 +198,8 @@ fn pieces_are_coded_only_in_formats_that_the_last_release_reads() {
                 receiver.ok(&["get", put["id"].as_str().expect("an id"), text(&dest)]);
                 assert!(same_file(&source, &dest));
             }
-            assert_eq!(sender.counter("packed_saved_bytes_total") > 0, zone == "there");
+            // Within a zone, the speed of the link decides whether coding pays.
+            assert!(zone == "here" || sender.counter("packed_saved_bytes_total") > 0);
             assert_eq!(
                 sender.counter("fabric_protocol_errors_total") + receiver.counter("pieces_bad_total"),
                 0
@@ -216,8 +209,8 @@ fn pieces_are_coded_only_in_formats_that_the_last_release_reads() {
 }
 
 #[test]
-fn the_last_release_ignores_tensor_deltas() {
-    let Some(executable) = RELEASES[0].executable() else { return };
+fn both_releases_use_each_others_tensor_deltas() {
+    let Some(executable) = last_executable() else { return };
     let mut cluster = Cluster::start(1);
     cluster.join(&Settings { executable: Some(executable), ..Settings::default() });
     cluster.wait_for_members();
@@ -238,13 +231,6 @@ fn the_last_release_ignores_tensor_deltas() {
         });
         let got = reader.json(&["get", &base, text(&dest), "--keep-copy"]);
         assert_same(&model, &dest);
-        let used_delta = got["received_bytes"].as_u64() < Some(1 << 20);
-        assert_eq!(used_delta, step == 1, "only the delta of the last release suits both: {got}");
-        if step == 0 {
-            let refs = old.json(&["ref", "ls", "deltas/"]);
-            let delta: velo_object::ObjectId =
-                refs["refs"][0]["id"].as_str().expect("an id").parse().expect("an id");
-            assert_eq!(old.socket().stat_one(delta.blob).expect("a response"), None);
-        }
+        assert!(got["received_bytes"].as_u64().is_some_and(|bytes| bytes < 1 << 20), "{got}");
     }
 }

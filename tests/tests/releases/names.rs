@@ -1,8 +1,8 @@
-//! Nodes of 0.14.0 read, own and forward names in a cluster with nodes of this tree.
+//! Names in a cluster with nodes of the last release.
 
-use velo_tests::{Cluster, Node, Settings, wait_until};
+use velo_tests::{Node, Settings, wait_until};
 
-use crate::released::RELEASES;
+use crate::released::{in_both_directions, while_second_is_down};
 
 fn id(version: u64) -> String {
     format!("blob:{}", blake3::hash(&version.to_le_bytes()))
@@ -20,44 +20,52 @@ fn wait_for(nodes: &[Node], name: &str, version: u64) {
 }
 
 #[test]
-fn names_are_shared_with_nodes_that_have_single_writers() {
-    let release = RELEASES.iter().find(|release| release.version == "0.14.0").expect("a release");
-    let Some(executable) = release.executable() else { return };
-    let mut cluster =
-        Cluster::start_with(1, &Settings { executable: Some(executable), ..Settings::default() });
-    cluster.join(&Settings::default());
-    cluster.join(&Settings::default());
-    cluster.wait_for_members();
-    let nodes = &mut cluster.nodes;
-
-    // Each step is the node that makes the change, and the node that must sign it.
-    for (name, steps) in [("old", [(0, 0), (1, 0), (2, 0)]), ("new", [(1, 1), (2, 2), (0, 2)])] {
-        for (version, (client, signer)) in (1..).zip(steps) {
-            assert_eq!(write(&nodes[client], name, version), nodes[signer].id());
-            wait_for(nodes, name, version);
+fn both_releases_vote_on_each_others_writes() {
+    in_both_directions([&Settings::default(); 2], |cluster| {
+        cluster.join(&Settings { executable: cluster.nodes[1].executable.clone(), ..Settings::default() });
+        cluster.wait_for_members();
+        let nodes = &mut cluster.nodes;
+        let voters = |node: &Node| node.json(&["ref", "voters"]).to_string();
+        wait_until("all nodes vote", || {
+            nodes.iter().map(voters).all(|voters| nodes.iter().all(|node| voters.contains(&node.id())))
+        });
+        for (version, node) in (1..).zip(nodes.iter()) {
+            assert_eq!(write(node, "name", version), node.id());
+            wait_for(nodes, "name", version);
         }
         for node in nodes.iter() {
-            assert_eq!(node.run(&["ref", "set", name, &id(9), "--expect", "2"]).status.code(), Some(1));
+            assert_eq!(node.run(&["ref", "set", "name", &id(9), "--expect", "2"]).status.code(), Some(1));
         }
-    }
+        // The remaining majority has one node of each release.
+        nodes[2].kill();
+        write(&nodes[0], "name", 4);
+        write(&nodes[1], "name", 5);
+        nodes[2].executable = None;
+        nodes[2].up(&[]);
+        wait_for(nodes, "name", 5);
+        assert!(nodes.iter().all(|node| node.json(&["ref", "conflicts"])["names"][0].is_null()));
+    });
+}
 
-    nodes[0].kill();
-    assert_eq!(nodes[1].run(&["ref", "set", "old", &id(4), "--expect", "3"]).status.code(), Some(4));
-    nodes[1].ok(&["ref", "set", "old", &id(4)]);
-    nodes[0].up(&[]);
-    wait_for(nodes, "old", 4);
-    assert_eq!(write(&nodes[0], "old", 5), nodes[1].id());
-    wait_for(nodes, "old", 5);
-
-    nodes[0].ok(&["ref", "rm", "new"]);
-    nodes[0].ok(&["ref", "set", "new", &id(5)]);
-    wait_for(nodes, "new", 5);
-    assert!(!nodes[0].log().contains("cannot be read"), "{}", nodes[0].log_tail());
-
-    nodes[0].stop();
-    nodes[0].executable = None;
-    nodes[0].up(&[]);
-    write(&nodes[0], "new", 6);
-    wait_for(nodes, "new", 6);
-    assert!(nodes.iter().all(|node| node.json(&["ref", "conflicts"])["names"][0].is_null()));
+#[test]
+fn names_are_repaired_after_a_node_was_down() {
+    in_both_directions([&Settings::default(); 2], |cluster| {
+        for name in ["changed", "removed"] {
+            write(&cluster.nodes[1], name, 1);
+            wait_for(&cluster.nodes, name, 1);
+        }
+        while_second_is_down(cluster, |first| {
+            write(first, "changed", 2);
+            write(first, "changed", 3);
+            write(first, "created", 1);
+            first.ok(&["ref", "rm", "removed"]);
+        });
+        wait_for(&cluster.nodes, "changed", 3);
+        wait_for(&cluster.nodes, "created", 1);
+        for node in &cluster.nodes {
+            wait_until("the name is removed", || node.json(&["ref", "ls", "removed"])["refs"][0].is_null());
+            let log = node.json(&["ref", "log", "changed"]);
+            assert_eq!(log["ref"]["history"].as_array().map(Vec::len), Some(3), "{log}");
+        }
+    });
 }

@@ -1,17 +1,16 @@
-//! Thin packs and partial transfers of packs, together with release 0.14.0.
+//! Thin packs and partial transfers of packs, together with the last release.
 
 use std::fs;
 
 use velo_tests::content::{assert_same, change_files, many_files};
 use velo_tests::{Cluster, Node, Settings};
 
-use crate::released::RELEASES;
+use crate::released::last_executable;
 use crate::text;
 
 #[test]
-fn release_0_14_exchanges_versions_and_opens_an_expanded_store() {
-    let release = RELEASES.iter().find(|release| release.version == "0.14.0").expect("a release");
-    let Some(executable) = release.executable() else { return };
+fn the_last_release_exchanges_versions_and_opens_an_expanded_store() {
+    let Some(executable) = last_executable() else { return };
     let mut cluster = Cluster::start(1);
     cluster.join(&Settings { executable: Some(executable.clone()), ..Settings::default() });
     cluster.wait_for_members();

@@ -11,7 +11,7 @@ use crate::node::Node;
 use crate::output;
 
 /// All releases, oldest first. Only equal or adjacent releases work in one cluster.
-const RELEASES: [Release; 2] = [Release(0, 1), Release(0, 14)];
+const RELEASES: [Release; 3] = [Release(0, 1), Release(0, 14), Release(0, 15)];
 
 /// Check whether this node can be upgraded now, and list the steps to take first
 ///
@@ -227,6 +227,11 @@ mod tests {
         assert!(found(Release(0, 14), "0.1.0").is_empty());
         assert!(found(Release(0, 15), "0.14.3").is_empty());
         assert!(found(Release(0, 15), "0.15.0").is_empty());
+        assert!(found(Release(0, 16), "0.15.0").is_empty());
+        assert_eq!(
+            found(Release(0, 16), "0.14.0"),
+            ["not compatible with 0.16: a; upgrade all nodes to 0.15 first"]
+        );
         assert_eq!(
             found(Release(0, 15), "0.1.0"),
             ["not compatible with 0.15: a; upgrade all nodes to 0.14 first"]
