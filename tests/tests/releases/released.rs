@@ -100,7 +100,10 @@ pub fn in_both_directions(settings: [&Settings; 2], test: impl Fn(&mut Cluster))
         assert_eq!(cluster.nodes[old].json(&["status"])["status"]["version"], LAST.version);
         test(&mut cluster);
         for node in &cluster.nodes {
-            assert!(!node.log().contains("cannot be read"), "{}", node.log_tail());
+            // The error of a failed download has the same words.
+            let is_about_a_message =
+                |line: &str| line.contains("cannot be read") && !line.contains("http://");
+            assert!(!node.log().lines().any(is_about_a_message), "{}", node.log_tail());
         }
     }
 }
