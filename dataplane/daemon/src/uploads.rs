@@ -151,25 +151,28 @@ impl LimiterState {
 
 /// Thread-safe enforcement of [`UploadLimits`]. Takes no lock if there are no limits.
 #[derive(Debug)]
-pub(crate) struct UploadLimiter(Option<Mutex<LimiterState>>);
+pub(crate) struct UploadLimiter {
+    state: Option<Mutex<LimiterState>>,
+    clock: fn() -> Instant,
+}
 
 impl UploadLimiter {
-    pub(crate) fn new(limits: UploadLimits) -> Self {
+    pub(crate) fn new(limits: UploadLimits, clock: fn() -> Instant) -> Self {
         let limited = limits != UploadLimits::default();
-        Self(limited.then(|| Mutex::new(LimiterState::new(Instant::now(), limits))))
+        Self { state: limited.then(|| Mutex::new(LimiterState::new(clock(), limits))), clock }
     }
 
     /// Decides whether to serve a read now, and charges it if so. An `exempt` read is always served.
     pub(crate) fn admit(&self, peer: NodeId, bytes: u64, exempt: bool) -> bool {
-        let Some(limiter) = &self.0 else { return true };
-        limiter.lock().admit(Instant::now(), peer, bytes, exempt)
+        let Some(limiter) = &self.state else { return true };
+        limiter.lock().admit((self.clock)(), peer, bytes, exempt)
     }
 
     /// Records sending progress, so that a peer on a slow link keeps its slot.
     pub(crate) fn record_activity(&self, peer: NodeId) {
-        let Some(limiter) = &self.0 else { return };
+        let Some(limiter) = &self.state else { return };
         if let Some(peer_state) = limiter.lock().peers.get_mut(&peer) {
-            peer_state.last_active = Instant::now();
+            peer_state.last_active = (self.clock)();
         }
     }
 }

@@ -1,6 +1,8 @@
 //! A set of piece indexes that finds its next member quickly, also in sparse sets. Up to 64 pieces fit into
 //! one word; larger sets have two levels of summaries.
 
+use crate::work;
+
 /// A set over `0..len`.
 #[derive(Debug, Clone)]
 pub(crate) enum Bits {
@@ -47,6 +49,7 @@ impl Bits {
         }
         let summary = |lower_level: &[u64]| -> Vec<u64> {
             let group = |words: &[u64]| {
+                work::step();
                 words
                     .iter()
                     .enumerate()
@@ -83,6 +86,7 @@ impl Bits {
     }
 
     pub(crate) fn words(&self) -> &[u64] {
+        work::step();
         match self {
             Self::Small { word, .. } => std::slice::from_ref(word),
             Self::Big(big) => &big.levels[0],
@@ -184,6 +188,7 @@ impl Bits {
         let (own_words, other_words) = (&self.words()[..end], &other.words()[..end]);
         let mut from = begin + 1;
         while from < end {
+            work::step();
             let to = (from + BLOCK_WORDS).min(end);
             let any =
                 own_words[from..to].iter().zip(&other_words[from..to]).fold(0, |sum, (a, b)| sum | a & b);
@@ -210,6 +215,7 @@ impl Big {
         let mut position = from;
         let mut level = 0;
         loop {
+            work::step();
             let word =
                 self.levels[level].get((position / 64) as usize).copied().unwrap_or(0) >> (position % 64);
             if word != 0 {

@@ -14,6 +14,7 @@ use crate::bits::Bits;
 use crate::blob::{Blob, BlobSlot, HaveMap, Holder, Phase};
 use crate::source::{Source, SourceSlot};
 use crate::source_table::SourceTable;
+use crate::work;
 
 /// Blobs are fetched in groups of this size, in the order added. Within a group each node has its own order,
 /// so that nodes which start together request different blobs.
@@ -48,15 +49,17 @@ impl BlobTable {
     }
 
     pub(crate) fn get(&self, slot: BlobSlot) -> Option<&Blob> {
+        work::step();
         self.blobs.get(slot as usize)
     }
 
     pub(crate) fn get_mut(&mut self, slot: BlobSlot) -> Option<&mut Blob> {
+        work::step();
         self.blobs.get_mut(slot as usize)
     }
 
     pub(crate) fn iter(&self) -> impl Iterator<Item = &Blob> {
-        self.blobs.iter().map(|(_, blob)| blob)
+        self.blobs.iter().map(|(_, blob)| blob).inspect(|_| work::step())
     }
 
     /// Returns a range that covers all occupied slots, for loops that modify the planner.
@@ -271,6 +274,7 @@ impl BlobTable {
     ) -> bool {
         let mut slots = Vec::new();
         for &slot in &self.blocked {
+            work::step();
             if let Some(blob) = self.blobs.get_mut(slot as usize).filter(|blob| blob.epoch != epoch) {
                 blob.reassign(epoch);
                 slots.push(slot);

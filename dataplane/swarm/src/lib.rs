@@ -66,6 +66,7 @@ mod source;
 mod source_table;
 mod throughput;
 mod urgent;
+mod work;
 
 pub use action::{
     Accusation, Action, Arrival, Blame, BlobSpec, Counters, DropReason, Failure, Have, Known, Limits,

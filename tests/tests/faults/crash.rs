@@ -8,7 +8,6 @@ use std::fs;
 use std::os::unix::process::ExitStatusExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
-use std::time::Duration;
 
 use velo_object::{BlobId, NodeId, ObjectId};
 use velo_socket::Client;
@@ -16,29 +15,34 @@ use velo_tests::content::{assert_same, many_files, random_file};
 use velo_tests::local::{self, read};
 use velo_tests::{Node, Settings, full, has_program, skip, text, velo_executable, wait_until};
 
-/// All system calls with which the store modifies the disk.
-const CALLS: &[&str] = &[
-    "write",
-    "pwrite64",
-    "pwritev",
-    "copy_file_range",
-    "fallocate",
-    "ftruncate",
-    "fsync",
-    "fdatasync",
-    "msync",
-    "rename",
-    "renameat",
-    "renameat2",
-    "linkat",
-    "unlink",
-    "unlinkat",
-    "mkdir",
-    "mkdirat",
-    "openat",
-    "fchmod",
-    "ioctl",
-];
+/// Defines the tests for a group of system calls, with the fewest kills that each must cause.
+macro_rules! kill_at {
+    ($group:ident, $calls:expr, put: $put:expr, pull: $pull:expr, update: $update:expr) => {
+        mod $group {
+            #[test]
+            fn a_put_survives_a_kill() {
+                super::kill_puts(&$calls, $put);
+            }
+
+            #[test]
+            fn a_pull_survives_a_kill() {
+                super::kill_pulls(&$calls, $pull);
+            }
+
+            #[test]
+            fn an_image_survives_a_kill_of_its_update() {
+                super::kill_updates(&$calls, $update);
+            }
+        }
+    };
+}
+
+// All system calls with which the store modifies the disk.
+kill_at!(writes, ["write", "pwrite64", "pwritev", "copy_file_range"], put: 6, pull: 6, update: 3);
+kill_at!(flushes, ["fsync", "fdatasync", "msync"], put: 3, pull: 3, update: 1);
+kill_at!(attributes, ["fallocate", "ftruncate", "fchmod", "ioctl"], put: 3, pull: 3, update: 1);
+kill_at!(links, ["rename", "renameat", "renameat2", "linkat", "unlink", "unlinkat"], put: 2, pull: 2, update: 1);
+kill_at!(creation, ["mkdir", "mkdirat", "openat"], put: 7, pull: 7, update: 5);
 
 /// Upper limit of the invocation count, far above the count of any call in one run.
 const LAST_HIT: u32 = 1 << 15;
@@ -83,6 +87,16 @@ impl Velod {
             !alive || self.node.listen().is_some()
         });
         alive
+    }
+
+    /// Ends velod after an operation, and returns whether the injected signal had killed it. Only that signal
+    /// may fail the operation, and strace exits some time after it.
+    fn end_after(&mut self, succeeded: bool) -> bool {
+        if !succeeded || self.socket().is_none_or(|mut socket| socket.pins().is_err()) {
+            let child = self.child.as_mut().expect("started");
+            wait_until("velod is dead after a failure", || child.try_wait().expect("a child").is_some());
+        }
+        self.end()
     }
 
     /// Kills velod. Returns true if the injected signal had killed it already, and panics on any other exit.
@@ -146,7 +160,7 @@ fn probe(option: &str) -> Option<ExitStatus> {
 }
 
 /// Returns the calls at which strace can inject a signal, and reports skips for the others.
-fn calls() -> Vec<&'static str> {
+fn injectable(calls: &[&'static str]) -> Vec<&'static str> {
     if !has_program("strace") {
         skip("the crash tests: strace is not installed");
         return Vec::new();
@@ -164,13 +178,24 @@ fn calls() -> Vec<&'static str> {
         }
         known
     };
-    CALLS.iter().filter(known).copied().collect()
+    calls.iter().filter(known).copied().collect()
 }
 
 /// Returns the next invocation to kill at, up to [`LAST_HIT`].
 fn next_hit(hit: u32) -> Option<u32> {
     let next = if full() || hit < 3 { hit + 1 } else { hit * 2 };
     (next <= LAST_HIT).then_some(next)
+}
+
+/// Runs `attempt` for later and later invocations of each call, until it returns that nothing was killed.
+fn for_each_kill(calls: &[&str], min_kills: u32, attempt: impl Fn(&str, u32) -> bool) {
+    let mut kills = 0;
+    for call in calls {
+        let invocations = std::iter::successors(Some(1), |when| next_hit(*when));
+        kills += invocations.take_while(|when| attempt(call, *when)).count() as u32;
+    }
+    println!("{kills} kills");
+    assert!(kills >= min_kills, "only {kills} kills: the injection does not work");
 }
 
 struct Source {
@@ -191,57 +216,43 @@ fn id_of(output: &std::process::Output) -> Option<ObjectId> {
     value["id"].as_str()?.parse().ok()
 }
 
-#[test]
-fn an_ingest_survives_a_kill_at_every_call() {
-    let calls = calls();
+fn kill_puts(calls: &[&'static str], min_kills: u32) {
+    let calls = injectable(calls);
     if calls.is_empty() {
         return;
     }
     let source = source();
-    let mut hits = 0;
-    for call in calls {
-        let mut hit_at = Some(1);
-        while let Some(when) = hit_at {
-            let scratch = tempfile::Builder::new().prefix("velo-crash-").tempdir().expect("a directory");
-            let mut velod = Velod::new(&scratch.path().join("node"));
-            velod.start(Some(&format!("inject={call}:signal=KILL:when={when}")));
-            let mut acknowledged = None;
-            if velod.ready() {
-                let output = velod.node.run(&["--json", "put", text(&source.path)]);
-                if output.status.success() {
-                    acknowledged = Some(id_of(&output).expect("put prints the id"));
-                }
+    for_each_kill(&calls, min_kills, |call, when| {
+        let scratch = tempfile::Builder::new().prefix("velo-crash-").tempdir().expect("a directory");
+        let mut velod = Velod::new(&scratch.path().join("node"));
+        velod.start(Some(&format!("inject={call}:signal=KILL:when={when}")));
+        let mut acknowledged = None;
+        if velod.ready() {
+            let output = velod.node.run(&["--json", "put", text(&source.path)]);
+            if output.status.success() {
+                acknowledged = Some(id_of(&output).expect("put prints the id"));
             }
-            std::thread::sleep(Duration::from_millis(20));
-            let hit = velod.end();
-            velod.start(None);
-            assert!(velod.ready(), "{call} {when}: velod does not start again:\n{}", velod.node.log_tail());
-            let mut socket = velod.socket().expect("velod responds");
-            check_all(&mut socket);
-            if let Some(id) = acknowledged {
-                let dest = scratch.path().join("dest");
-                velod.node.ok(&["put", text(&source.path)]);
-                assert_eq!(
-                    BlobId::of(&read(&mut socket, id.blob)),
-                    id.blob,
-                    "{call} {when}: the acknowledged tree is lost"
-                );
-                assert!(
-                    socket.pins().expect("velod responds").contains(&id),
-                    "{call} {when}: its pin is lost"
-                );
-                materialise(&velod, id, &dest);
-                assert_same(&source.path, &dest);
-            } else {
-                let again = velod.node.run(&["--json", "put", text(&source.path)]);
-                assert!(again.status.success(), "{call} {when}: a second put fails: {again:?}");
-            }
-            hits += u32::from(hit);
-            hit_at = next_hit(when).filter(|_| hit);
         }
-    }
-    println!("{hits} kills");
-    assert!(hits > 20, "only {hits} kills: the injection does not work");
+        let hit = velod.end_after(acknowledged.is_some());
+        velod.start(None);
+        assert!(velod.ready(), "{call} {when}: velod does not start again:\n{}", velod.node.log_tail());
+        let mut socket = velod.socket().expect("velod responds");
+        check_all(&mut socket);
+        if let Some(id) = acknowledged {
+            let dest = scratch.path().join("dest");
+            assert_eq!(
+                BlobId::of(&read(&mut socket, id.blob)),
+                id.blob,
+                "{call} {when}: the acknowledged tree is lost"
+            );
+            assert!(socket.pins().expect("velod responds").contains(&id), "{call} {when}: its pin is lost");
+            materialise(&velod, id, &dest);
+            assert_same(&source.path, &dest);
+        }
+        let again = velod.node.run(&["--json", "put", text(&source.path)]);
+        assert!(again.status.success(), "{call} {when}: a second put fails: {again:?}");
+        hit
+    });
 }
 
 /// Writes a tree to `dest`, using only velod's socket.
@@ -262,9 +273,8 @@ fn materialise(velod: &Velod, id: ObjectId, dest: &Path) {
     }
 }
 
-#[test]
-fn a_pull_survives_a_kill_at_every_call() {
-    let calls = calls();
+fn kill_pulls(calls: &[&'static str], min_kills: u32) {
+    let calls = injectable(calls);
     if calls.is_empty() {
         return;
     }
@@ -279,41 +289,37 @@ fn a_pull_survives_a_kill_at_every_call() {
         addresses: vec![provider.listen().expect("it listens")],
         zone: "default".to_owned(),
     };
-    let mut hits = 0;
-    for call in calls {
-        let mut hit_at = Some(1);
-        while let Some(when) = hit_at {
-            let scratch = tempfile::Builder::new().prefix("velo-crash-").tempdir().expect("a directory");
-            let mut velod =
-                Velod { node: Node::new(&scratch.path().join("node"), &Settings::default()), child: None };
-            copy_identity(&cluster, &velod.node);
-            velod.start(Some(&format!("inject={call}:signal=KILL:when={when}")));
-            if velod.ready() {
-                let _ = pull(&velod, &member, id);
-            }
-            let hit = velod.end();
-            velod.start(None);
-            assert!(velod.ready(), "{call} {when}: velod does not start again:\n{}", velod.node.log_tail());
-            check_all(&mut velod.socket().expect("velod responds"));
-            let status = pull(&velod, &member, id)
-                .unwrap_or_else(|| panic!("{call} {when}: {}", velod.node.log_tail()));
-            assert_eq!(status.state, velo_socket::JobState::Complete, "{call} {when}");
-            let dest = scratch.path().join("dest");
-            materialise(&velod, id, &dest);
-            assert_same(&source.path, &dest);
-            hits += u32::from(hit);
-            hit_at = next_hit(when).filter(|_| hit);
+    for_each_kill(&calls, min_kills, |call, when| {
+        let scratch = tempfile::Builder::new().prefix("velo-crash-").tempdir().expect("a directory");
+        let mut velod =
+            Velod { node: Node::new(&scratch.path().join("node"), &Settings::default()), child: None };
+        copy_identity(&cluster, &velod.node);
+        velod.start(Some(&format!("inject={call}:signal=KILL:when={when}")));
+        let status = velod.ready().then(|| pull(&velod, &member, id)).flatten();
+        let acknowledged = status.is_some_and(|status| status.state == velo_socket::JobState::Complete);
+        let hit = velod.end_after(acknowledged);
+        velod.start(None);
+        assert!(velod.ready(), "{call} {when}: velod does not start again:\n{}", velod.node.log_tail());
+        check_all(&mut velod.socket().expect("velod responds"));
+        if acknowledged {
+            let kept = scratch.path().join("kept");
+            materialise(&velod, id, &kept);
+            assert_same(&source.path, &kept);
         }
-    }
-    println!("{hits} kills");
-    assert!(hits > 20, "only {hits} kills: the injection does not work");
+        let status =
+            pull(&velod, &member, id).unwrap_or_else(|| panic!("{call} {when}: {}", velod.node.log_tail()));
+        assert_eq!(status.state, velo_socket::JobState::Complete, "{call} {when}");
+        let dest = scratch.path().join("dest");
+        materialise(&velod, id, &dest);
+        assert_same(&source.path, &dest);
+        hit
+    });
 }
 
 /// `velo vm get` itself is killed: the base is never damaged, DEST is the old version or the new one, and the
 /// same command completes.
-#[test]
-fn an_image_survives_a_kill_of_its_update_at_every_call() {
-    let calls = calls();
+fn kill_updates(calls: &[&'static str], min_kills: u32) {
+    let calls = injectable(calls);
     if calls.is_empty() {
         return;
     }
@@ -330,39 +336,32 @@ fn an_image_survives_a_kill_of_its_update_at_every_call() {
     node.ok(&["vm", "put", text(&image), "--base", "vm", "--name", "vm"]);
     fs::write(&base, &old).expect("free space");
     let arguments = ["vm", "get", "vm", text(&dest), "--from", text(&base)];
-    let mut hits = 0;
-    for call in calls {
-        let mut hit_at = Some(1);
-        while let Some(when) = hit_at {
-            fs::write(&dest, &old).expect("free space");
-            let traced = node.command(&arguments);
-            let mut command = Command::new("strace");
-            command.args([
-                "-f",
-                "-qq",
-                "-o",
-                "/dev/null",
-                "-e",
-                &format!("inject={call}:signal=KILL:when={when}"),
-            ]);
-            command.arg(traced.get_program()).args(traced.get_args());
-            let ended = command.stdin(Stdio::null()).output().expect("strace runs");
-            let hit = killed(ended.status);
-            assert!(hit || ended.status.success(), "{call} {when}: {ended:?}");
-            let there = fs::read(&dest).expect("DEST never goes");
-            assert!(there == new || (hit && there == old), "{call} {when}: DEST is neither version");
-            assert!(fs::read(&base).expect("the file exists") == old, "{call} {when}: the base was changed");
-            node.ok(&arguments);
-            assert!(
-                fs::read(&dest).expect("it was written") == new,
-                "{call} {when}: the rerun gives other bytes"
-            );
-            hits += u32::from(hit);
-            hit_at = next_hit(when).filter(|_| hit);
-        }
-    }
-    println!("{hits} kills");
-    assert!(hits > 10, "only {hits} kills: the injection does not work");
+    for_each_kill(&calls, min_kills, |call, when| {
+        fs::write(&dest, &old).expect("free space");
+        let traced = node.command(&arguments);
+        let mut command = Command::new("strace");
+        command.args([
+            "-f",
+            "-qq",
+            "-o",
+            "/dev/null",
+            "-e",
+            &format!("inject={call}:signal=KILL:when={when}"),
+        ]);
+        command.arg(traced.get_program()).args(traced.get_args());
+        let ended = command.stdin(Stdio::null()).output().expect("strace runs");
+        let hit = killed(ended.status);
+        assert!(hit || ended.status.success(), "{call} {when}: {ended:?}");
+        let there = fs::read(&dest).expect("DEST never goes");
+        assert!(there == new || (hit && there == old), "{call} {when}: DEST is neither version");
+        assert!(fs::read(&base).expect("the file exists") == old, "{call} {when}: the base was changed");
+        node.ok(&arguments);
+        assert!(
+            fs::read(&dest).expect("it was written") == new,
+            "{call} {when}: the rerun gives other bytes"
+        );
+        hit
+    });
 }
 
 /// Gives a node without velo-control a certificate, by copying the identity of a node that has joined.

@@ -126,7 +126,7 @@ fn tcp_replaces_udp_where_the_network_limits_udp() {
     let Some(link) = link_or_skip(9_000, description) else { return };
     // Only UDP is assigned to the limited class.
     let limit = format!(
-        "tc qdisc add dev {DEVICE} root handle 1: htb && tc class add dev {DEVICE} parent 1: classid 1:1 htb rate 200mbit && \
+        "tc qdisc add dev {DEVICE} root handle 1: htb && tc class add dev {DEVICE} parent 1: classid 1:1 htb rate 100mbit && \
          nft 'add table inet velo; add chain inet velo out {{ type filter hook output priority 0; }}; \
          add rule inet velo out udp sport 7442-7505 meta priority set 1:1'"
     );
@@ -149,12 +149,14 @@ fn tcp_replaces_udp_where_the_network_limits_udp() {
         }
     }
     let udp = node.counter("calibration_udp_bytes_per_second");
-    assert!((1..40_000_000).contains(&udp), "{udp} bytes a second: {}", node.log_tail());
-    if node.counter("calibration_prefers_tcp") == 0 {
-        return skip(&format!("{description}: this machine is too busy to exceed the limit over TCP"));
-    }
+    assert!((1..20_000_000).contains(&udp), "{udp} bytes a second: {}", node.log_tail());
+    // TCP is many times faster, unless the machine is overloaded. The choice must follow the rates either way.
+    let tcp = node.counter("calibration_tcp_bytes_per_second");
+    assert!(tcp > 0, "TCP was not measured");
+    let tcp_wins = tcp / 110 > udp / 100;
+    assert_eq!(node.counter("calibration_prefers_tcp") == 1, tcp_wins, "TCP {tcp} B/s, UDP {udp} B/s");
     let doctor = String::from_utf8_lossy(&node.run(&["doctor"]).stdout).into_owned();
-    assert!(doctor.contains("TCP is used"), "{doctor}");
+    assert_eq!(doctor.contains("TCP is used"), tcp_wins, "{doctor}");
 
     node.stop();
     node.up(&[]);
@@ -162,8 +164,9 @@ fn tcp_replaces_udp_where_the_network_limits_udp() {
     let received =
         |fabric: &str| node.counter(&format!("fabric_received_bytes_total{{fabric=\"{fabric}\"}}"));
     assert_eq!(node.counter("calibration_udp_bytes_per_second"), udp, "the result is kept");
-    assert!(
+    assert_eq!(
         received("tcp") > received("udp"),
+        tcp_wins,
         "{} bytes over TCP, {} over UDP",
         received("tcp"),
         received("udp")

@@ -5,7 +5,7 @@ use std::cell::RefCell;
 use std::os::unix::fs::FileExt as _;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use rustix::time::ClockId;
 use velo_fabric::{Bytes, ReadKind, ServedContent};
@@ -25,15 +25,27 @@ thread_local! {
     static WORKSPACE: RefCell<Workspace> = RefCell::default();
 }
 
+/// Returns the processor time of this thread. Wall time would include waits for the disk, which a plain piece
+/// has too.
+pub(crate) fn thread_time() -> Duration {
+    cpu_time(ClockId::ThreadCPUTime)
+}
+
 pub(crate) struct Encoder {
     cache: CodedCache,
     load: CpuLoad,
+    clock: fn() -> Duration,
     metrics: Arc<Metrics>,
 }
 
 impl Encoder {
-    pub(crate) fn new(cache_bytes: u64, cores: &[Core], metrics: Arc<Metrics>) -> Self {
-        Self { cache: CodedCache::new(cache_bytes), load: CpuLoad::new(cores), metrics }
+    pub(crate) fn new(
+        cache_bytes: u64,
+        cores: &[Core],
+        clock: fn() -> Duration,
+        metrics: Arc<Metrics>,
+    ) -> Self {
+        Self { cache: CodedCache::new(cache_bytes), load: CpuLoad::new(cores), clock, metrics }
     }
 
     /// Returns the coded response to a read, or `None` if the plain piece should be sent.
@@ -72,13 +84,12 @@ impl Encoder {
         effort: Effort,
         content: &ServedContent,
     ) -> Option<(Codec, Bytes)> {
-        // Wall time would include waits for the disk, which a plain piece has too.
-        let started = cpu_time(ClockId::ThreadCPUTime);
+        let started = (self.clock)();
         let coded = WORKSPACE.with_borrow_mut(|workspace| {
             let (codec, coded) = workspace.encode(read_kind, effort, content, key.len as usize)?;
             Some((codec, self.cache.insert(Instant::now(), key, codec, &coded)))
         });
-        let spent = cpu_time(ClockId::ThreadCPUTime).saturating_sub(started);
+        let spent = (self.clock)().saturating_sub(started);
         budget::spend(spent);
         add(&self.metrics.counters.coding_encode_microseconds_total, spent.as_micros() as u64);
         coded
@@ -131,24 +142,62 @@ fn read<'a>(content: &'a ServedContent, len: usize, buffer: &'a mut Vec<u8>) -> 
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
+    use std::sync::Barrier;
 
     use velo_object::BlobId;
 
     use super::*;
 
     #[test]
-    fn a_piece_is_coded_once_for_each_format_and_state_of_its_file() {
+    fn threads_that_code_at_once_each_get_their_piece() {
+        const THREADS: u8 = 4;
+        const LEN: usize = 50_000;
+        static MEETING: Barrier = Barrier::new(THREADS as usize);
+        // The encoder reads its clock before and after coding. So all threads miss the cache together, and
+        // none returns before all have competed for its only slot.
+        let clock = || {
+            MEETING.wait();
+            Duration::ZERO
+        };
+        let encoder = Encoder::new(0, &[], clock, Arc::default());
+        let file = tempfile::tempfile().expect("a file");
+        let kind = ReadKind::CodedFast;
+        let check = |byte: u8| {
+            let plain = vec![byte; LEN];
+            let key =
+                PieceKey::new((BlobId::of(&plain), 0), LEN as u32, kind, &file, true).expect("metadata");
+            let content = ServedContent::Bytes(plain.clone().into());
+            let coded = encoder.encode(key, kind, &content).expect("compressible");
+            let mut coder = PieceCoder::default();
+            let (_, alone) = format::encode(&mut coder, kind, Effort::Dense, &plain).expect("compressible");
+            assert!(*coded == *alone, "the response has another piece");
+            assert!(
+                encoder.cache.get(&key).is_none_or(|(_, cached)| cached == coded),
+                "the cache has another piece"
+            );
+        };
+        std::thread::scope(|scope| {
+            for thread in 0..THREADS {
+                scope.spawn(move || check(thread % 2));
+            }
+        });
+    }
+
+    #[test]
+    fn a_piece_is_cached_for_each_format_and_state_of_its_file() {
         let file = Arc::new(tempfile::tempfile().expect("a file"));
         file.write_all_at(&[1; 50_000], 0).expect("free space");
-        let encoder = Encoder::new(1 << 20, &[], Arc::default());
+        let encoder = Encoder::new(1 << 20, &[], thread_time, Arc::default());
         let key = |read_kind| {
             PieceKey::new((BlobId::of(b""), 0), 50_000, read_kind, &file, true).expect("metadata")
         };
         let content = ServedContent::File { file: file.clone(), offset_bytes: 0 };
         let encode = |read_kind| encoder.encode(key(read_kind), read_kind, &content);
+        encode(ReadKind::CodedFast).expect("compressible");
         std::thread::scope(|scope| {
-            (0..4).for_each(|_| drop(scope.spawn(|| encode(ReadKind::CodedFast)).join()))
+            for _ in 0..3 {
+                scope.spawn(|| encode(ReadKind::CodedFast).expect("cached"));
+            }
         });
         assert_eq!(encoder.metrics.counters.coding_cache_hits_total.load(Relaxed), 3);
 

@@ -16,6 +16,6 @@ mod policy;
 
 pub(crate) use self::budget::record_idle;
 pub(crate) use self::cache::PieceKey;
-pub(crate) use self::encoder::Encoder;
+pub(crate) use self::encoder::{Encoder, thread_time};
 pub(crate) use self::format::Decoder;
 pub(crate) use self::policy::{Conditions, RequestPolicy};

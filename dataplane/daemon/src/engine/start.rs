@@ -9,7 +9,7 @@ use std::io;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::thread::{Builder, JoinHandle};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use velo_config::{Fabric, Pin, Poll};
 use velo_fabric::packet::protocol::EndpointOptions;
@@ -35,7 +35,7 @@ use super::transfers::Transfers;
 use super::transport::{LocalFabrics, PacketFabric, RdmaFabric, RdmaSetup, Transport, Workers};
 use super::verifiers::Verifiers;
 use crate::carrier::{Carrier, PortCarrier, PortInfo};
-use crate::coding::{Encoder, RequestPolicy};
+use crate::coding::{Encoder, RequestPolicy, thread_time};
 use crate::fabrics::{self, FabricOptions};
 use crate::metrics::Metrics;
 use crate::piece_cache::PieceCache;
@@ -111,6 +111,10 @@ pub struct DataPlaneOptions {
     pub uploads: UploadLimits,
     /// Download rate limits.
     pub rates: Rates,
+    /// Clock of the upload limits.
+    pub upload_clock: fn() -> Instant,
+    /// Clock by which coding is charged to a thread's budget: the processor time of the calling thread.
+    pub coding_clock: fn() -> Duration,
 }
 
 impl DataPlaneOptions {
@@ -143,6 +147,8 @@ impl DataPlaneOptions {
                 total: limits.download.0 / 8,
                 by_priority: [limits.background, limits.normal, limits.interactive].map(|rate| rate.0 / 8),
             },
+            upload_clock: Instant::now,
+            coding_clock: thread_time,
         }
     }
 }
@@ -207,11 +213,12 @@ impl DataPlane {
                 backlog: Arc::default(),
             });
         }
-        let encoder = Arc::new(Encoder::new(options.memory_bytes / CODED_SHARE, &cores, metrics.clone()));
+        let coded_bytes = options.memory_bytes / CODED_SHARE;
+        let encoder = Arc::new(Encoder::new(coded_bytes, &cores, options.coding_clock, metrics.clone()));
         let serve = Arc::new(StoreServe {
             store: store.clone(),
             metrics: metrics.clone(),
-            uploads: UploadLimiter::new(options.uploads),
+            uploads: UploadLimiter::new(options.uploads, options.upload_clock),
             cache: PieceCache::new(options.hot_bytes, metrics.clone()),
             encoder: encoder.clone(),
         });

@@ -306,6 +306,15 @@ impl Drop for Node {
     }
 }
 
+/// Waits until a condition holds.
+pub fn eventually(description: &str, mut condition: impl FnMut() -> bool) {
+    let started = Instant::now();
+    while !condition() {
+        assert!(started.elapsed() < Duration::from_secs(120), "{description}");
+        std::thread::sleep(Duration::from_millis(10));
+    }
+}
+
 /// Bytes that do not repeat, different for each seed.
 pub fn content(seed: u64, bytes: usize) -> Vec<u8> {
     let mut state = seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1;

@@ -4,7 +4,7 @@ use std::net::{SocketAddr, UdpSocket};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use velo_config::Fabric;
 use velo_object::NodeId;
@@ -13,7 +13,7 @@ use velod::engine::PeerTraffic;
 use velod::session::SessionEvent;
 
 use crate::MIB;
-use crate::network::{Network, Node, content};
+use crate::network::{Network, Node, content, eventually};
 
 /// Content bytes that came over a fabric. Workers publish this counter at intervals, so it may lag behind a
 /// job.
@@ -28,14 +28,6 @@ fn fallbacks(node: &Node, reason: &str) -> u64 {
 fn traffic(node: &Node, peer: NodeId) -> PeerTraffic {
     let report = node.handle().report();
     report.peers.iter().find(|(found, _)| *found == peer).map(|(_, traffic)| *traffic).expect("a peer")
-}
-
-fn eventually(description: &str, mut condition: impl FnMut() -> bool) {
-    let started = Instant::now();
-    while !condition() {
-        assert!(started.elapsed() < Duration::from_secs(120), "{description}");
-        std::thread::sleep(Duration::from_millis(10));
-    }
 }
 
 /// A UDP relay between two nodes, which can be cut.

@@ -196,10 +196,11 @@ pub struct Pair {
     pub b_done: Vec<Completion>,
 }
 
+/// Options with timeouts that a busy machine does not reach.
 pub fn options() -> TcpOptions {
     TcpOptions {
-        stall_timeout: Duration::from_millis(200),
-        send_timeout: Duration::from_millis(400),
+        stall_timeout: Duration::from_secs(600),
+        send_timeout: Duration::from_secs(600),
         ..TcpOptions::default()
     }
 }
@@ -239,7 +240,7 @@ impl Pair {
 
     /// Polls both until `until` says so.
     pub fn drive(&mut self, mut until: impl FnMut(&mut Self) -> bool) {
-        let end = Instant::now() + Duration::from_secs(20);
+        let end = Instant::now() + Duration::from_secs(60);
         while !until(self) {
             let now = Instant::now();
             assert!(now < end, "timed out: {:?} {:?}", self.a.counters(), self.b.counters());

@@ -149,17 +149,17 @@ fn a_cancelled_read_ends_at_once_and_the_others_are_untouched() {
 }
 
 /// A fabric with one path to a bare socket.
-fn against_a_socket() -> (Tcp, std::net::TcpStream, Arc<Source>, Pair) {
+fn against_a_socket(options: TcpOptions) -> (Tcp, std::net::TcpStream, Arc<Source>, Pair) {
     let pair = Pair::new(Protection::Plain);
     let source = Arc::new(Source::default());
     let (bare, stream) = sockets("127.0.0.1:0");
-    let mut tcp = Tcp::new(options(), source.clone()).unwrap();
+    let mut tcp = Tcp::new(options, source.clone()).unwrap();
     tcp.add_path(TcpPath { id: 1, peer: A, stream, tls: None }).unwrap();
     (tcp, bare, source, pair)
 }
 
 fn drive(tcp: &mut Tcp, done: &mut Vec<Completion>, mut until: impl FnMut(&[Completion]) -> bool) {
-    let end = Instant::now() + Duration::from_secs(10);
+    let end = Instant::now() + Duration::from_secs(60);
     while !until(done) {
         assert!(Instant::now() < end, "timed out: {:?}", tcp.counters());
         if tcp.poll(Instant::now(), done) == 0 {
@@ -172,7 +172,8 @@ const GREETING: [u8; 16] = *b"\x01\x01\0\0\0\0\0\0VELODATA";
 
 #[test]
 fn a_peer_that_stalls_is_dropped_and_its_reads_come_back() {
-    let (mut tcp, mut bare, _, pair) = against_a_socket();
+    let (mut tcp, mut bare, _, pair) =
+        against_a_socket(TcpOptions { stall_timeout: Duration::from_millis(200), ..options() });
     let mut done = Vec::new();
     // The clock is simulated, so that delays in the kernel cannot cause a timeout.
     let mut now = Instant::now();
@@ -217,7 +218,7 @@ fn a_peer_that_stalls_is_dropped_and_its_reads_come_back() {
 
 #[test]
 fn a_peer_that_closes_in_mid_payload_gives_the_read_back() {
-    let (mut tcp, mut bare, _, pair) = against_a_socket();
+    let (mut tcp, mut bare, _, pair) = against_a_socket(options());
     let mut done = Vec::new();
     tcp.post_read(1, pair.read(1, BlobId::of(b""), 0, 1000)).unwrap();
     bare.write_all(&GREETING).unwrap();
@@ -263,7 +264,7 @@ fn garbage_closes_the_path_with_its_reason() {
         (true, read(1, 0).repeat(READS_PER_PATH + 1), ProtocolError::TooManyReads { limit: READS_PER_PATH }),
     ];
     for (greet, bytes, expected) in cases {
-        let (mut tcp, mut bare, source, pair) = against_a_socket();
+        let (mut tcp, mut bare, source, pair) = against_a_socket(options());
         let mut done = Vec::new();
         tcp.post_read(1, pair.read(5, BlobId::of(b""), 0, 1000)).unwrap();
         if greet {
@@ -298,8 +299,14 @@ fn a_tampered_record_closes_the_path() {
 #[test]
 fn a_peer_that_reads_nothing_is_dropped() {
     for protection in [Protection::Plain, Protection::Chacha] {
-        let mut pair =
-            Pair::with(protection, TcpOptions { socket_buffer_bytes: Some(64 << 10), ..options() });
+        let options = TcpOptions {
+            socket_buffer_bytes: Some(64 << 10),
+            send_timeout: Duration::from_millis(400),
+            // Timeouts have a resolution of a sixteenth of this.
+            stall_timeout: Duration::from_secs(16),
+            ..options()
+        };
+        let mut pair = Pair::with(protection, options);
         let blob = pair.b_source.add(&noise(7, 64 * MIB), &[]);
         pair.connect(1, "127.0.0.1:0");
         for i in 0..READS_PER_PATH as u64 {
@@ -382,36 +389,32 @@ fn closing_notifies_both_sides() {
 fn a_worker_may_sleep_on_the_descriptor() {
     use rustix::event::{PollFd, PollFlags, Timespec, poll};
     for protection in [Protection::Plain, Protection::Aes128] {
-        let mut pair =
-            Pair::with(protection, TcpOptions { stall_timeout: Duration::from_secs(30), ..options() });
+        let mut pair = Pair::new(protection);
         let content = noise(11, 40 * MIB);
         let blob = pair.b_source.add(&content, &[]);
         pair.connect(1, "127.0.0.1:0");
         for i in 0..40 {
             pair.a.post_read(1, pair.read(i, blob, i * MIB as u64, MIB as u32)).unwrap();
         }
-        let Pair { a, b, mut a_done, mut b_done, .. } = pair;
-        let (mut a, mut b) = (a, b);
-        let stop = std::sync::atomic::AtomicBool::new(false);
-        let run = |fabric: &mut Tcp, done: &mut Vec<Completion>, until: &dyn Fn(&[Completion]) -> bool| {
-            let end = Instant::now() + Duration::from_secs(60);
-            while !until(done) {
-                assert!(Instant::now() < end, "a wake-up was missed: {:?}", fabric.counters());
-                if fabric.poll(Instant::now(), done) == 0 && fabric.arm(Instant::now()) {
-                    let mut fds = [PollFd::from_borrowed_fd(fabric.descriptor().unwrap(), PollFlags::IN)];
-                    let timeout = Timespec { tv_sec: 0, tv_nsec: 500_000_000 };
-                    let _ = poll(&mut fds, Some(&timeout));
+        let Pair { mut a, mut b, mut a_done, mut b_done, .. } = pair;
+        // An end runs only after its descriptor has woken it, so one missed wake-up stops the transfer.
+        let mut awake = [true; 2];
+        loop {
+            for (fabric, done, is_awake) in [(&mut a, &mut a_done, awake[0]), (&mut b, &mut b_done, awake[1])]
+            {
+                if is_awake {
+                    while fabric.poll(Instant::now(), done) > 0 || !fabric.arm(Instant::now()) {}
                 }
             }
-        };
-        let start = Instant::now();
-        std::thread::scope(|scope| {
-            scope.spawn(|| run(&mut b, &mut b_done, &|_| stop.load(Ordering::Relaxed)));
-            run(&mut a, &mut a_done, &|done| done.len() == 40);
-            stop.store(true, Ordering::Relaxed);
-        });
-        // Each missed wake-up costs half a second.
-        assert!(start.elapsed() < Duration::from_secs(18));
+            if a_done.len() >= 40 {
+                break;
+            }
+            let mut fds =
+                [&a, &b].map(|fabric| PollFd::from_borrowed_fd(fabric.descriptor().unwrap(), PollFlags::IN));
+            let ready = poll(&mut fds, Some(&Timespec { tv_sec: 60, tv_nsec: 0 })).unwrap();
+            assert!(ready > 0, "a wake-up was missed: {:?} {:?}", a.counters(), b.counters());
+            awake = fds.map(|fd| !fd.revents().is_empty());
+        }
         assert_eq!((b.counters().protocol_errors, closed(&a_done).is_none()), (0, true));
     }
 }

@@ -117,3 +117,19 @@ fn read_exact(source: &File, bytes: &mut [u8], offset_bytes: u64) -> Result<(), 
         _ => CopyError::Read(error),
     })
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn holes_are_hashed_without_reading_them() {
+        let dir = tempfile::tempdir().expect("a folder");
+        // Every read of this descriptor fails.
+        let write_only = File::create(dir.path().join("sparse")).expect("a file");
+        write_only.set_len(4 * PIECE_BYTES).expect("a hole");
+        let pass = Pass { threads: 2, buffers: &Buffers::default(), bytes_read: &AtomicU64::new(0) };
+        let hashed = hash(&write_only, 4 * PIECE_BYTES, pass).expect("no hole is read");
+        assert_eq!(hashed.id, BlobId::of(&vec![0; 4 * PIECE_BYTES as usize]));
+    }
+}

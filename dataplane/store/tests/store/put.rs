@@ -184,18 +184,16 @@ fn a_table_that_is_too_large_is_refused_before_it_is_read() {
 }
 
 #[test]
-fn sparse_stays_sparse_and_takes_no_time() {
+fn sparse_stays_sparse() {
     let dir = tempdir();
     let store = open(&dir);
     let file = tempfile::tempfile_in(dir.path()).expect("a file");
     file.set_len(1 << 30).expect("sparse");
     file.write_all_at(&noise(3 << 20, 5), (100 << 20) + 4096).expect("free space");
     file.write_all_at(b"x", (700 << 20) + 123).expect("free space");
-    let started = Instant::now();
     let mut put = store.begin_put().expect("open");
     let ingested = put.ingest_file(&file).expect("free space");
     put.commit(blob_root(ingested.blob), None).expect("free space");
-    assert!(started.elapsed() < Duration::from_secs(20));
     let opened = store.open_blob(&ingested.blob, false).expect("stored");
     let metadata = opened.file.metadata().expect("open");
     assert_eq!(metadata.len(), 1 << 30);

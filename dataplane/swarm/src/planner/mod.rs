@@ -3,6 +3,8 @@
 //! This file adds and removes blobs and sources, and starts and ends requests. `events` handles announcements
 //! and results, `recovery` handles failures, and `timers` has the periodic work.
 
+#[cfg(test)]
+mod cost;
 mod events;
 mod recovery;
 #[cfg(test)]

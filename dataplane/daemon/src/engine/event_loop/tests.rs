@@ -156,7 +156,7 @@ impl Fixture {
             shared: shared.clone(),
             sleeper,
             coding: crate::coding::RequestPolicy::new(false, &[]),
-            encoder: Arc::new(crate::coding::Encoder::new(0, &[], shared.metrics.clone())),
+            encoder: Arc::new(crate::coding::Encoder::new(0, &[], || Duration::ZERO, shared.metrics.clone())),
             timers: Timers::default(),
             max_streams_per_peer: 2,
         };

@@ -1,11 +1,11 @@
-//! Planning at scale: 50,000 blobs, and one blob of two million pieces. The tests assert completeness and
-//! only print the times.
+//! Tests of planning at scale, which bound the work for each blob or piece.
 
 use std::collections::{HashSet, VecDeque};
-use std::time::Instant;
 
 use velo_object::{BlobId, NodeId, PIECE_BYTES, PieceSet};
-use velo_swarm::*;
+
+use crate::work::STEPS;
+use crate::{Action, Arrival, BlobSpec, Have, Known, Limits, Planner, SourceInfo};
 
 fn node(number: u64) -> NodeId {
     NodeId::from_bytes(*BlobId::of(&number.to_le_bytes()).as_bytes())
@@ -23,8 +23,9 @@ fn full_map(pieces: u64) -> Have {
     }
 }
 
-fn drain(planner: &mut Planner, now: &mut u64) -> (u64, u64) {
-    let (mut actions, mut ready) = (0, 0);
+/// Answers all actions, and returns the number of blobs that became ready.
+fn drain(planner: &mut Planner, now: &mut u64) -> u64 {
+    let mut ready = 0;
     loop {
         match planner.poll(*now) {
             Some(Action::ReadPiece { tag, blob, index, len, .. }) => {
@@ -35,41 +36,60 @@ fn drain(planner: &mut Planner, now: &mut u64) -> (u64, u64) {
             Some(Action::ReadOutboard { tag, .. }) => planner.handle_outboard(*now, tag),
             Some(Action::BlobReady { .. }) => ready += 1,
             Some(other) => panic!("unexpected {other:?}"),
-            None => return (actions, ready),
+            None => return ready,
         }
-        actions += 1;
+    }
+}
+
+/// Returns the average number of steps for one of `count` items.
+fn steps_per_item(fetch: fn(u64), count: u64) -> u64 {
+    STEPS.set(0);
+    fetch(count);
+    assert!(STEPS.get() >= count, "steps are not counted");
+    STEPS.get() / count
+}
+
+#[test]
+fn work_is_linear_in_the_number_of_blobs() {
+    let base = steps_per_item(fetch_blobs, 500);
+    for blobs in [5_000, 50_000] {
+        let steps = steps_per_item(fetch_blobs, blobs);
+        assert!(steps <= 2 * base, "{steps} steps for each of {blobs} blobs, {base} for each of 500");
     }
 }
 
 #[test]
-fn fifty_thousand_blobs() {
+fn work_for_a_piece_grows_slowly_with_the_size_of_its_blob() {
+    let base = steps_per_item(fetch_pieces, 20_000);
+    // The work is not constant, because `Bits::next_common` scans the maps of pullers without summaries.
+    for (pieces, factor) in [(200_000, 2), (2_000_000, 6)] {
+        let steps = steps_per_item(fetch_pieces, pieces);
+        assert!(
+            steps <= factor * base,
+            "{steps} steps for each of {pieces} pieces, {base} for each of 20000"
+        );
+    }
+}
+
+fn fetch_blobs(blobs: u64) {
     let mut planner = Planner::new(node(0), Limits::default(), 1);
     let mut now = 1;
-    let started = Instant::now();
     for source in 1..=8 {
         assert!(planner.add_source(now, node(source), SourceInfo { distance: 1 }));
     }
-    for number in 0..50_000 {
+    for number in 0..blobs {
         let spec = BlobSpec { blob: blob(number), known: Known::Size(PIECE_BYTES), have: None, priority: 0 };
         assert!(planner.add_blob(now, spec));
         for source in 1..=8 {
             planner.handle_have(now, &node(source), &blob(number), full_map(1));
         }
     }
-    let added = Instant::now();
-    let (actions, ready) = drain(&mut planner, &mut now);
-    println!(
-        "50,000 blobs at 8 sources: added in {:?}, {actions} actions in {:?}",
-        added - started,
-        added.elapsed()
-    );
-    assert_eq!(ready, 50_000);
-    assert_eq!(planner.counters().verified, 50_000);
+    let ready = drain(&mut planner, &mut now);
+    assert_eq!(ready, blobs);
+    assert_eq!(planner.counters().verified, blobs);
 }
 
-#[test]
-fn two_million_pieces() {
-    let pieces = 2_000_000;
+fn fetch_pieces(pieces: u64) {
     let mut planner = Planner::new(node(0), Limits::default(), 1);
     let mut now = 1;
     let size = pieces * PIECE_BYTES;
@@ -87,16 +107,12 @@ fn two_million_pieces() {
         }
         planner.handle_have(now, &node(source), &blob(1), have);
     }
-    let started = Instant::now();
-    let (mut actions, mut ready) = (0, 0);
+    let mut ready = 0;
     while ready == 0 {
-        let (more, done) = drain(&mut planner, &mut now);
-        actions += more;
-        ready += done;
+        ready += drain(&mut planner, &mut now);
         // Pieces assigned to the other pullers are taken over after a timeout.
         now = now.max(planner.next_deadline().unwrap_or(now));
     }
-    println!("2,000,000 pieces: {actions} actions in {:?}", started.elapsed());
     assert_eq!(planner.counters().verified, pieces);
 }
 
