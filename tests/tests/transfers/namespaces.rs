@@ -3,6 +3,7 @@
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::process::Command;
 
+use velo_fabric::packet::port::xdp::{Xdp, XdpError, XdpOptions};
 use velo_tests::content::{random_file, same_file};
 use velo_tests::namespaces::{DEVICE, Link, link_or_skip};
 use velo_tests::{Cluster, Settings, skip, wait_until};
@@ -19,16 +20,21 @@ fn put(cluster: &Cluster, bytes: u64) -> String {
 fn content_is_transferred_over_xdp() {
     let description = "velod over xdp";
     let Some(link) = link_or_skip(9_000, description) else { return };
+    // The probe has its own link, because the kernel releases a queue some time after its socket is closed.
+    let Some(probe) = link_or_skip(9_000, description) else { return };
+    let options = XdpOptions::new(DEVICE, (probe.b.v4, 7510).into());
+    match probe.b.run(|| Xdp::open(&options).map(drop)) {
+        Err(error @ (XdpError::Unsupported { .. } | XdpError::Privilege { .. })) => {
+            return skip(&format!("{description}: {error}"));
+        }
+        opened => opened.expect("an XDP port"),
+    }
     for trusted in [true, false] {
         let extra = format!("[fabric.xdp]\ninterface = \"{DEVICE}\"\n");
         let settings = Settings { fabric: Some("xdp"), trusted, extra, ..Settings::default() };
         let cluster = Cluster::at_ends(&link, &settings);
         let message = cluster.nodes[1].ok(&["status"]);
-        if !message.contains("xdp 0 at 10.77.0.2:7510") {
-            let lines: Vec<_> = message.lines().filter(|line| line.contains("xdp")).collect();
-            assert!(!lines.is_empty(), "the status says nothing of xdp:\n{message}");
-            return skip(&format!("{description}: {}", lines.join("; ")));
-        }
+        assert!(message.contains("xdp 0 at 10.77.0.2:7510"), "the XDP port is not open:\n{message}");
         let id = put(&cluster, 64 << 20);
         // Transfers use TCP until the XDP probe has succeeded.
         wait_until("content comes over xdp", || {

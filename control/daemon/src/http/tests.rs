@@ -466,8 +466,11 @@ async fn a_member_generates_speed_test_content() {
         caller.request("POST", "/v1/trial", "{\"node\":\"n7\",\"count\":1,\"size_bytes\":1}").await.status,
         404
     );
+    let started = std::time::Instant::now();
     let clocks: ClocksView = caller.get("/v1/clocks").await.json();
-    assert!(clocks.clocks.len() == 1 && clocks.clocks[0].ahead_ms.abs() < 1000, "{clocks:?}");
+    // Both nodes read one clock, so they differ by at most the round trip, and by rounding.
+    let max_ms = started.elapsed().as_millis() as i64 + 2;
+    assert!(clocks.clocks.len() == 1 && clocks.clocks[0].ahead_ms.abs() <= max_ms, "{clocks:?}");
 }
 
 #[tokio::test]
