@@ -39,8 +39,9 @@ macro_rules! kill_at {
 
 // All system calls with which the store modifies the disk.
 kill_at!(writes, ["write", "pwrite64", "pwritev", "copy_file_range"], put: 6, pull: 6, update: 3);
-kill_at!(flushes, ["fsync", "fdatasync", "msync"], put: 3, pull: 3, update: 1);
-kill_at!(attributes, ["fallocate", "ftruncate", "fchmod", "ioctl"], put: 3, pull: 3, update: 1);
+// `velo vm get` makes none of these calls here.
+kill_at!(flushes, ["fsync", "fdatasync", "msync"], put: 3, pull: 3, update: 0);
+kill_at!(attributes, ["fallocate", "ftruncate", "fchmod", "ioctl"], put: 3, pull: 3, update: 2);
 kill_at!(links, ["rename", "renameat", "renameat2", "linkat", "unlink", "unlinkat"], put: 2, pull: 2, update: 1);
 kill_at!(creation, ["mkdir", "mkdirat", "openat"], put: 7, pull: 7, update: 5);
 
