@@ -1,8 +1,7 @@
 # shellcheck shell=bash
 # Functions for the scripts that run the commands of README.md and docs/. The scripts load this file in the top folder of the repository.
 
-repository=$PWD
-: "${VELO_SKIPS:=/dev/null}"
+. tests/tools/environment.sh
 # In the order in which tests/manual/commands runs them.
 pages=(docs/installation.md README.md docs/[!i]*.md docs/integrity.md docs/images.md)
 # Their commands are checked, but tests/manual/commands does not run them.
@@ -11,7 +10,6 @@ other_pages=(deploy/README.md control/python/README.md)
 no_cloud=(AWS_EC2_METADATA_DISABLED=true AWS_ACCESS_KEY_ID=none AWS_SECRET_ACCESS_KEY=none)
 export "${no_cloud[@]}"
 
-skip() { echo "SKIP: $*" | tee -a "$VELO_SKIPS"; }
 fail() { echo "FAILED: $*" >&2; exit 1; }
 
 # Succeeds if all programs are installed. Reports a skip otherwise.

@@ -82,7 +82,7 @@ impl Registry {
             skip("skopeo is missing (the Debian package skopeo)");
             return None;
         }
-        let program = debian_program("docker-registry", "docker-registry")?;
+        let program = debian_program("docker-registry")?;
         let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
         let (address, link) = (listener.local_addr().expect("an address"), Arc::<Link>::default());
         let dir = tempfile::tempdir().expect("a directory");

@@ -8,8 +8,6 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-use parking_lot::Mutex;
-
 use crate::{Settings, TIMEOUT, has_program, skip};
 
 /// A server process, killed on drop.
@@ -86,24 +84,26 @@ fn succeeds(command: &mut Command) -> bool {
     run.is_ok_and(|status| status.success())
 }
 
-/// Returns a program of a Debian package. The package is only unpacked, because its installation would start
-/// a service.
-pub fn debian_program(package: &str, program: &str) -> Option<PathBuf> {
-    let target = target()?;
-    let home = target.join(format!("debian-{package}"));
-    if !home.exists() {
-        let scratch = tempfile::tempdir_in(&target).expect("a directory");
-        let script = r#"{ apt-get download "$0" || { apt-get update && apt-get download "$0"; }; } && dpkg -x ./*.deb files"#;
-        if succeeds(Command::new("sh").args(["-c", script, package]).current_dir(&scratch)) {
-            // Another test may have been faster.
-            let _ = fs::rename(scratch.path().join("files"), &home);
-        }
-    }
-    let path = Some(home.join("usr/bin").join(program)).filter(|path| path.is_file());
-    if path.is_none() {
-        skip(&format!("the Debian package {package} cannot be downloaded"));
-    }
-    path
+/// Runs a script of `tests/tools`, and returns the path that it prints. The scripts do nothing if `tests/run`
+/// has installed the tool, and they wait for each other.
+fn provide(script: &str, arguments: &[&str]) -> Option<PathBuf> {
+    let mut command = Command::new(Path::new(env!("CARGO_MANIFEST_DIR")).join("tools").join(script));
+    command.args(arguments).env("CARGO_TARGET_DIR", target()?).stderr(Stdio::inherit());
+    let Some(output) = command.output().ok().filter(|output| output.status.success()) else {
+        skip(&format!("the installation failed: tests/tools/{script} {}", arguments.join(" ")));
+        return None;
+    };
+    Some(String::from_utf8_lossy(&output.stdout).trim().into())
+}
+
+/// Returns a program that `tests/tools/debian-packages` lists.
+pub fn debian_program(program: &str) -> Option<PathBuf> {
+    provide("debian", &["--path", program])
+}
+
+/// Returns Debian's kernel and an initial file system with busybox.
+pub fn guest_kernel() -> Option<[PathBuf; 2]> {
+    provide("kernel", &[]).map(|home| ["vmlinux", "initrd"].map(|name| home.join(name)))
 }
 
 /// Returns the interpreter of the shared Python environment, after installing the missing `packages`.
@@ -114,83 +114,24 @@ pub fn python(packages: &[&str]) -> Option<PathBuf> {
 /// Like [`python`], in a separate environment for other package versions. Packages are given as `NAME` or
 /// `NAME==VERSION`.
 pub fn python_in(environment: &str, packages: &[&str]) -> Option<PathBuf> {
-    install(environment, packages, &[])
+    provide("python", &[&[environment], packages].concat()).map(|home| home.join("bin/python"))
 }
 
 /// Like [`python_in`], without installing dependencies.
 pub fn python_without_dependencies(environment: &str, packages: &[&str]) -> Option<PathBuf> {
-    install(environment, packages, &["--no-deps"])
+    python_in(environment, &[&["--no-deps"], packages].concat())
 }
 
-fn install(environment: &str, packages: &[&str], options: &[&str]) -> Option<PathBuf> {
-    let target = target()?;
-    // Concurrent installations into one environment would corrupt it, also those of other test programs.
-    let lock = fs::File::create(target.join(format!("{environment}.venv.lock"))).expect("a lock file");
-    lock.lock().expect("a lock");
-    let home = target.join(environment);
-    let python = home.join("bin/python");
-    const CHECK_INSTALLED: &str =
-        "import sys, importlib.metadata as all; [all.version(name) for name in sys.argv[1:]]";
-    let installed = succeeds(Command::new(&python).args(["-c", CHECK_INSTALLED]).args(names(packages)));
-    if installed {
-        return Some(python);
-    }
-    let made = python.is_file() || succeeds(Command::new("python3").args(["-m", "venv"]).arg(&home));
-    if made
-        && succeeds(
-            Command::new(&python).args(["-m", "pip", "install", "--quiet"]).args(options).args(packages),
-        )
-    {
-        return Some(python);
-    }
-    skip(&format!("the Python packages {} are missing and could not be installed", packages.join(", ")));
-    None
-}
-
-/// Makes PyTorch available in a Python environment, or reports a skip and returns false. All environments
-/// share one installation, because it takes gigabytes.
+/// Installs PyTorch in the environment of this interpreter, or reports a skip and returns false. uv links the
+/// files from its cache, so all environments share the gigabytes.
 pub fn add_torch(python: &Path) -> bool {
-    static INSTALLING: Mutex<()> = Mutex::new(());
-    let _guard = INSTALLING.lock();
-    let Some(home) = target().map(|target| target.join("torch")) else { return false };
-    const LINK: &str = "
-import pathlib, sys, sysconfig
-pathlib.Path(sysconfig.get_path('purelib'), 'torch.pth').write_text(sys.argv[1])
-";
-    let linked = succeeds(Command::new(python).args(["-c", LINK]).arg(&home));
-    let is_installed = || succeeds(Command::new(python).args(["-c", "import torch"]));
-    let install = || {
-        succeeds(
-            Command::new(python).args(["-m", "pip", "install", "--quiet", "torch", "--target"]).arg(&home),
-        )
-    };
-    let added = linked && (is_installed() || install() && is_installed());
-    if !added {
-        skip("PyTorch is missing and could not be installed");
-    }
-    added
+    let environment = python.iter().nth_back(2).expect("a path that ends with NAME/bin/python");
+    python_in(&environment.to_string_lossy(), &["torch"]).is_some()
 }
 
 /// Returns a program of a PyPI package. It gets its own environment, to avoid conflicts between dependencies.
 pub fn tool(package: &str, program: &str) -> Option<PathBuf> {
-    // Several test programs may need the same tool at once.
-    let lock = std::fs::File::create(target()?.join(format!("{package}.lock"))).expect("a lock file");
-    lock.lock().expect("a lock");
-    let home = target()?.join("tools").join(package);
-    let (python, program) = (home.join("bin/python"), home.join("bin").join(program));
-    let is_installed = program.is_file()
-        || succeeds(Command::new("python3").args(["-m", "venv"]).arg(&home))
-            && succeeds(Command::new(&python).args(["-m", "pip", "install", "--quiet", package]))
-            && program.is_file();
-    if !is_installed {
-        skip(&format!("{package} is missing and could not be installed"));
-    }
-    is_installed.then_some(program)
-}
-
-/// Strips extras and versions: `moto[server]==5.1` becomes `moto`.
-fn names<'a>(packages: &'a [&str]) -> impl Iterator<Item = &'a str> {
-    packages.iter().map(|package| package.split(['[', '=', '<', '>']).next().unwrap_or(package))
+    python_in(package, &[package]).map(|python| python.with_file_name(program))
 }
 
 /// Starts the S3 server moto, from PyPI, with a bucket `models`.
@@ -235,17 +176,7 @@ pub fn s3_of_files(root: &Path) -> Option<Service> {
 
 /// Starts Azurite, an emulator of Azure Blob Storage from npm.
 pub fn azure() -> Option<Service> {
-    let home = target()?.join("azurite");
-    let program = home.join("node_modules/azurite/dist/src/blob/main.js");
-    if !program.is_file() {
-        let _ = std::fs::create_dir_all(&home);
-        let mut install = Command::new("npm");
-        install.args(["install", "--silent", "--prefix"]).arg(&home).arg("azurite@3.35.0");
-        if !succeeds(&mut install) {
-            skip("Azurite is missing and could not be installed with npm");
-            return None;
-        }
-    }
+    let program = provide("azurite", &[])?;
     Some(Service::start(|port| {
         let mut command = Command::new("node");
         command.arg(&program).args(["--blobHost", "127.0.0.1", "--blobPort", &port.to_string()]);
@@ -271,11 +202,7 @@ pub fn s3_endpoint(bucket: &Service, extra_keys: &str) -> Settings {
 
 /// Starts nginx to serve `root`. `directives` is added to its `location` block.
 pub fn nginx(root: &Path, scratch: &Path, directives: &str) -> Option<Service> {
-    if !has_program("nginx") && !Path::new("/usr/sbin/nginx").is_file() {
-        skip("nginx is missing (the Debian package nginx-light)");
-        return None;
-    }
-    let program = if has_program("nginx") { "nginx" } else { "/usr/sbin/nginx" };
+    let program = debian_program("nginx")?;
     let dir = scratch.join("nginx");
     fs::create_dir_all(&dir).expect("a folder for nginx");
     let (root, dir) = (root.display().to_string(), dir.display().to_string());
@@ -289,7 +216,7 @@ pub fn nginx(root: &Path, scratch: &Path, directives: &str) -> Option<Service> {
         );
         let path = Path::new(&dir).join("nginx.conf");
         fs::write(&path, config).expect("its configuration");
-        let mut command = Command::new(program);
+        let mut command = Command::new(&program);
         command.arg("-p").arg(&dir).arg("-c").arg(&path);
         command
     }))

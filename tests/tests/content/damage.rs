@@ -7,6 +7,7 @@ use std::process::Command;
 
 use velo_tests::content::{assert_same, same_file};
 use velo_tests::damage::stored_file;
+use velo_tests::services::debian_program;
 use velo_tests::{Cluster, wait_until};
 
 use crate::update::version;
@@ -74,6 +75,7 @@ fn damaged_content_is_fetched_again_by_every_route() {
 
 #[test]
 fn a_write_through_a_mapping_on_tmpfs_is_noticed() {
+    let Some(python) = debian_program("python3") else { return };
     let (cluster, memory) = (Cluster::start(2), tempfile::tempdir_in("/dev/shm").expect("a tmpfs"));
     let source = version(&cluster, 1, &["weights.bin"]);
     let file = memory.path().join("weights.bin");
@@ -82,7 +84,7 @@ fn a_write_through_a_mapping_on_tmpfs_is_noticed() {
         let id = put(&cluster.nodes[0], &source);
         cluster.nodes[1].ok(&["get", &id, text(dest)]);
         let before = fs::read(&file).expect("a file");
-        assert!(Command::new("python3").args(["-c", edit, text(&file)]).status().expect("Python").success());
+        assert!(Command::new(&python).args(["-c", edit, text(&file)]).status().expect("Python").success());
         assert_eq!(cluster.nodes[1].json(&["get", &id, text(dest)])["written_entries"], 1);
         assert!(fs::read(&file).expect("a file") == before);
     }
@@ -90,13 +92,14 @@ fn a_write_through_a_mapping_on_tmpfs_is_noticed() {
 
 #[test]
 fn pin_fetches_a_file_whose_copy_in_place_is_damaged() {
+    let Some(python) = debian_program("python3") else { return };
     let (cluster, memory) = (Cluster::start(2), tempfile::tempdir_in("/dev/shm").expect("a tmpfs"));
     let source = version(&cluster, 1, &["weights.bin"]).join("weights.bin");
     let (id, file) = (put(&cluster.nodes[0], &source), memory.path().join("weights.bin"));
     let node = &cluster.nodes[1];
     node.ok(&["get", &id, text(&file)]);
     let edit = "import mmap, sys\nwith open(sys.argv[1], 'r+b') as f: mmap.mmap(f.fileno(), 0)[5000] ^= 1";
-    assert!(Command::new("python3").args(["-c", edit, text(&file)]).status().expect("Python").success());
+    assert!(Command::new(&python).args(["-c", edit, text(&file)]).status().expect("Python").success());
     node.ok(&["pin", &id]);
     let blob = id.parse::<velo_object::ObjectId>().expect("an id").blob;
     assert!(same_file(&source, &stored_file(node, blob)));

@@ -5,6 +5,7 @@ use std::path::Path;
 use std::process::Command;
 
 use velo_tests::content::random_file;
+use velo_tests::services::debian_program;
 use velo_tests::{Cluster, Settings, text};
 
 fn write_certificate(path: &Path) {
@@ -14,6 +15,7 @@ fn write_certificate(path: &Path) {
 
 #[test]
 fn all_ports_serve_content_over_tls_and_use_a_renewed_certificate() {
+    let Some(program) = debian_program("curl") else { return };
     let extra = "[hub]\nlisten = \"127.0.0.1:0\"\nupstream = \"http://127.0.0.1:1\"\nnames_prefix = \"velo\"\nnames_key = \"names\"\n\
                  [s3]\nlisten = \"127.0.0.1:0\"\nany_signature = true\n";
     let mut cluster = Cluster::start_with(1, &Settings { extra: extra.to_owned(), ..Settings::default() });
@@ -37,7 +39,7 @@ fn all_ports_serve_content_over_tls_and_use_a_renewed_certificate() {
     ];
     let reads = |trusted: &Path| {
         requests.each_ref().map(|(address, path, token)| {
-            let mut curl = Command::new("curl");
+            let mut curl = Command::new(&program);
             curl.args([
                 "--silent",
                 "--location",

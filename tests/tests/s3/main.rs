@@ -104,8 +104,8 @@ fn programs_read_a_bucket_through_two_nodes_and_it_is_read_once() {
     let mut add = |name: &str, program: Option<std::path::PathBuf>| {
         programs.extend(program.map(|program| format!("{name}={}", program.display())));
     };
-    add("aws", if has_program("aws") { Some("aws".into()) } else { tool("awscli", "aws") });
-    add("s5cmd", if has_program("s5cmd") { Some("s5cmd".into()) } else { tool("s5cmd", "s5cmd") });
+    add("aws", tool("awscli", "aws"));
+    add("s5cmd", tool("s5cmd", "s5cmd"));
     match has_program("rclone") {
         true => add("rclone", Some("rclone".into())),
         false => skip("rclone is missing (the Debian package rclone)"),

@@ -34,7 +34,7 @@ fn names_and_buckets_support_the_same_write_operations() {
 
 #[test]
 fn aws_synchronises_and_renames() {
-    let program = if has_program("aws") { Some("aws".into()) } else { tool("awscli", "aws") };
+    let program = tool("awscli", "aws");
     write_with("aws", python(&["boto3"]), program);
 }
 
@@ -54,21 +54,22 @@ fn s3cmd_synchronises_and_renames() {
 
 #[test]
 fn pyarrow_and_zarr_overwrite_data_sets() {
-    if full() {
-        // s3fs needs its own version of botocore.
-        let python = python_in("python-data", &["pyarrow", "zarr", "s3fs"]);
-        for writer in ["pyarrow", "zarr"] {
-            write_with(writer, python.clone(), python.clone());
-        }
+    if !full() {
+        return skip("pyarrow and zarr are only installed in the full run");
+    }
+    // s3fs needs its own version of botocore.
+    let python = python_in("python-data", &["pyarrow", "zarr", "s3fs"]);
+    for writer in ["pyarrow", "zarr"] {
+        write_with(writer, python.clone(), python.clone());
     }
 }
 
 #[test]
 fn duckdb_overwrites_partitions() {
-    if full() {
-        // DuckDB verifies its maker's signature on this copy of the extension. conda-forge's build has none.
-        let python =
-            python_in("python-data", &["botocore", "duckdb==1.5.5", "duckdb-extension-httpfs==1.5.5"]);
-        write_with("duckdb", python.clone(), python);
+    if !full() {
+        return skip("DuckDB is only installed in the full run");
     }
+    // DuckDB verifies its maker's signature on this copy of the extension. conda-forge's build has none.
+    let python = python_in("python-data", &["botocore", "duckdb==1.5.5", "duckdb-extension-httpfs==1.5.5"]);
+    write_with("duckdb", python.clone(), python);
 }

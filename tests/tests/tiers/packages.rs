@@ -5,7 +5,6 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::sync::Mutex;
 
 use velo_tests::services::{Service, http, nginx, tool};
 use velo_tests::{Cluster, Settings, has_program, skip};
@@ -45,7 +44,6 @@ struct Fixture {
 
 impl Fixture {
     fn start(nodes: usize, directives: &str) -> Option<Self> {
-        static DOWNLOADING: Mutex<()> = Mutex::new(());
         if !has_program("npm") {
             skip("the package mirror: npm is missing");
             return None;
@@ -57,7 +55,7 @@ impl Fixture {
         let url = upstream.url();
         let mut fill = Command::new(tools.join("python"));
         fill.args(["-c", include_str!("registries.py")]).arg(tools.join("../packages")).arg(root).arg(&url);
-        if !DOWNLOADING.lock().is_ok_and(|_guard| fill.status().is_ok_and(|status| status.success())) {
+        if !fill.status().is_ok_and(|status| status.success()) {
             skip("the package mirror: packages could not be downloaded");
             return None;
         }

@@ -1,9 +1,10 @@
 """Writes a static Python index, npm registry and crates index with real packages.
 
-Usage: registries.py CACHE ROOT URL. The machine's own clients download the packages into CACHE once.
+Usage: registries.py CACHE [ROOT URL]. The machine's own clients download the packages into CACHE once.
 """
 
 import base64
+import fcntl
 import hashlib
 import json
 import os
@@ -125,9 +126,7 @@ def add_crate(crate: Path, root: Path) -> None:
     write(root / "index" / prefix / name, json.dumps(line).encode() + b"\n")
 
 
-def main(cache: Path, root: Path, url: str) -> None:
-    if not cache.exists():
-        download(cache)
+def write_indexes(cache: Path, root: Path, url: str) -> None:
     for wheel in cache.glob("*.whl"):
         add_wheel(wheel, root)
     for tarball in cache.glob("*.tgz"):
@@ -137,5 +136,15 @@ def main(cache: Path, root: Path, url: str) -> None:
     write(root / "index/config.json", json.dumps({"dl": f"{url}/crates"}).encode())
 
 
+def main() -> None:
+    cache = Path(sys.argv[1])
+    with cache.with_suffix(".lock").open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        if not cache.exists():
+            download(cache)
+    if len(sys.argv) > 2:
+        write_indexes(cache, Path(sys.argv[2]), sys.argv[3])
+
+
 if __name__ == "__main__":
-    main(Path(sys.argv[1]), Path(sys.argv[2]), sys.argv[3])
+    main()

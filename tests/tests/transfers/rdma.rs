@@ -93,7 +93,10 @@ fn content_is_read_from_the_providers_memory_and_nothing_goes_by_tcp() {
 
 #[test]
 fn a_killed_provider_is_replaced_by_another() {
-    if !full() || !ready() {
+    if !full() {
+        return skip("RDMA: a killed provider is only tested in the full run");
+    }
+    if !ready() {
         return;
     }
     let mut cluster = Cluster::start_with(3, &settings(""));
@@ -128,7 +131,10 @@ fn content_sent(node: &Node) -> u64 {
 
 #[test]
 fn short_leases_cause_no_corruption() {
-    if !full() || !ready() {
+    if !full() {
+        return skip("RDMA: a short lease is only tested in the full run");
+    }
+    if !ready() {
         return;
     }
     let cluster = Cluster::start_with(2, &settings("lease_ms = 100\n"));
@@ -258,7 +264,10 @@ fn removing_all_devices_falls_back_to_tcp() {
 
 #[test]
 fn removing_an_idle_device_releases_it_until_it_returns() {
-    if !full() || !ready() {
+    if !full() {
+        return skip("RDMA: the removal of an idle device is only tested in the full run");
+    }
+    if !ready() {
         return;
     }
     let Some(devices) = Removable::all() else {
@@ -290,7 +299,7 @@ fn removing_an_idle_device_releases_it_until_it_returns() {
 #[test]
 fn removing_one_device_fails_over_to_another() {
     if !full() {
-        return;
+        return skip("RDMA: failover to another device is only tested in the full run");
     }
     with_devices_removed(
         |all| all - 1,
@@ -322,7 +331,10 @@ impl Drop for Links {
 
 #[test]
 fn a_link_that_goes_down_and_up_is_used_again() {
-    if !full() || !ready() {
+    if !full() {
+        return skip("RDMA: a link that goes down is only tested in the full run");
+    }
+    if !ready() {
         return;
     }
     let Some(devices) = Removable::all() else {

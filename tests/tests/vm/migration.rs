@@ -8,26 +8,11 @@ use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 use serde_json::{Value, json};
+use velo_tests::services::guest_kernel;
 use velo_tests::{Cluster, full, has_program, skip, wait_until};
 
 /// Text that the guest writes before the migration and reads afterwards.
 const VALUE: &str = "written before it moved";
-
-/// Returns the kernel and initrd that `tests/guest/run` builds on its first run.
-fn kernel() -> Option<[PathBuf; 2]> {
-    let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("the workspace");
-    let target = std::env::var_os("CARGO_TARGET_DIR").map_or_else(|| root.join("target"), PathBuf::from);
-    let files = ["vmlinux", "initrd"].map(|name| target.join("guest").join(name));
-    if !files.iter().all(|file| file.exists()) {
-        let made =
-            Command::new(root.join("tests/guest/run")).args(["--", "true"]).status().expect("it starts");
-        if made.code() == Some(77) {
-            return None;
-        }
-        assert!(made.success(), "tests/guest/run: {made}");
-    }
-    Some(files)
-}
 
 /// A guest whose memory is a file, with a shell at its serial port.
 struct Guest {
@@ -136,7 +121,7 @@ fn a_running_guest_migrates_to_another_node() {
         skip("a guest that moves while it runs: qemu-system-x86_64 is not installed");
         return;
     }
-    let Some(kernel) = kernel() else { return };
+    let Some(kernel) = guest_kernel() else { return };
     let cluster = Cluster::start(2);
     let (source_node, target_node) = (&cluster.nodes[0], &cluster.nodes[1]);
     let text = |name: &str| cluster.path(name).to_str().expect("UTF-8").to_owned();

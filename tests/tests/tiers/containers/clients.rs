@@ -22,8 +22,7 @@ impl Containerd {
             skip("containerd needs root");
             return None;
         }
-        let (program, ctr) =
-            (debian_program("containerd", "containerd")?, debian_program("containerd", "ctr")?);
+        let (program, ctr) = (debian_program("containerd")?, debian_program("ctr")?);
         let dir = node.dir.join("containerd");
         node.ok(&["oci", "setup", "containerd", "--write", "--path", text(&dir.join("hosts"))]);
         let service = Service::start(|port| {

@@ -1,0 +1,57 @@
+# shellcheck shell=bash
+# The build, and the checks that run its programs outside cargo-nextest.
+
+build() {
+  local nextest
+  cargo build --quiet $(workspace) --all-targets || return
+  [[ " $VELO_CHECKS " =~ \ (unit|dpdk|rdma|system)\  ]] || return 0
+  # With these two lists nextest does not call cargo, whose lock the lints will hold.
+  nextest=$(tests/tools/program cargo-nextest) &&
+    cargo metadata --quiet --format-version=1 --no-deps > "$results/crates.json" &&
+    "$nextest" nextest list --cargo-quiet $(workspace) --list-type=binaries-only --message-format=json \
+      > "$results/programs.json"
+}
+
+doctests() { cargo test --quiet $(workspace) --doc --no-fail-fast | grep -vE '^$|^running|ok\. 0 passed'; }
+
+test_program() { # id in nextest
+  grep -o "\"$1\":{[^}]*" "$results/programs.json" | sed 's/.*"binary-path":"\([^"]*\)".*/\1/'
+}
+
+rdma() {
+  if ! has_rdma; then skip "RDMA: libibverbs-dev, librdmacm-dev or libclang-dev is missing"; return 0; fi
+  local device transfers
+  device=$(test_program velo-fabric-rdma::device) && transfers=$(test_program velo-tests::transfers) || return
+  # Soft-RoCE stands in for a device. One guest runs everything that needs one, because booting takes long.
+  tests/guest/rdma --memory 3G --timeout 1800 -- env ${VELO_FULL:+VELO_FULL=1} bash -c '
+    status=0
+    "$1" --test-threads=1 || status=1
+    "$2" --test-threads=1 rdma || status=1
+    exit $status' tests "$device" "$transfers" || [ $? = 77 ]
+}
+
+python_client() {
+  local home status requirements=control/python/tests/requirements
+  home=$(tests/tools/python "client${VELO_FULL:+-full}" -r $requirements.txt ${VELO_FULL:+-r $requirements-full.txt}) ||
+    { skip "the Python package: the packages of $requirements.txt cannot be installed"; return 0; }
+  export PATH=$home/bin:$PATH RUFF_NO_CACHE=true
+  ruff check --quiet --config control/python/pyproject.toml --ignore D benches/src control/env/src &&
+    ruff format --quiet --check --config control/python/pyproject.toml benches/src control/env/src &&
+    mypy --no-error-summary --strict --ignore-missing-imports --cache-dir "$home/mypy-scripts" \
+      benches/src/fabrics/engines.py control/env/src/python/extract.py || return
+  cd control/python && ruff check --quiet . && ruff format --quiet --check . &&
+    mypy --no-error-summary --cache-dir "$home/mypy-package" || return
+  PYTHONPATH=. VELO_EXECUTABLE=$target/debug/velo timeout --kill-after=10 900 \
+    pytest --quiet -rfEs -p no:cacheprovider | tee "$results/pytest"
+  status=$?
+  sed -n 's/^SKIPPED \[[0-9]*\] \([^:]*\)[0-9:]*/SKIP: Python, \1:/p' "$results/pytest" >> "$VELO_SKIPS"
+  return $status
+}
+
+power() {
+  local images=120
+  [ -z "${VELO_FULL:-}" ] || images=10000
+  VELO_BUILT=1 VELO_EXECUTABLE=$target/debug/velo tests/guest/power-loss "${VELO_IMAGES:-$images}"
+}
+
+readme() { tests/readme "$target/debug/velo"; }

@@ -1,0 +1,47 @@
+# shellcheck shell=bash
+# The checks that only read the source code.
+
+format() { cargo fmt --all --check; }
+
+dependencies() {
+  local deny
+  cargo tree --locked --workspace > /dev/null || return 1
+  deny=$(tests/tools/program cargo-deny) || { skip "cargo-deny cannot be installed"; return 0; }
+  "$deny" --log-level error check bans licenses sources || return 1
+  # Without a connection the download of the database takes minutes to fail.
+  local status=0
+  timeout --kill-after=10 60 "$deny" --log-level error check advisories > "$results/advisories" 2>&1 || status=$?
+  if [ $status = 124 ] || grep -q "failed to fetch advisory database\|failed to clone\|failed to open advisory" "$results/advisories"; then
+    skip "cargo deny check advisories: the advisory database cannot be reached"
+  elif [ $status != 0 ]; then
+    cat "$results/advisories"
+    return 1
+  fi
+}
+
+manifests() {
+  local home
+  home=$(tests/tools/python manifests -r deploy/check-requirements.txt) ||
+    { skip "Kubernetes' manifests: the packages of deploy/check-requirements.txt cannot be installed"; return 0; }
+  "$home/bin/python" deploy/check.py
+}
+
+lint() {
+  local with
+  read -ra with <<< "$(workspace)"
+  if has_hwloc; then with+=(--features velod/hwloc); fi
+  # Without their libraries the plugins are other code.
+  cargo clippy --quiet -p velo-fabric-dpdk -p velo-fabric-rdma -- -D warnings &&
+    cargo clippy --quiet "${with[@]}" --all-targets -- -D warnings
+}
+
+documentation() { RUSTDOCFLAGS="-D warnings" cargo doc --workspace --no-deps --quiet; }
+
+fuzz_targets() { # They are workspaces of their own.
+  local manifest
+  for manifest in $(git ls-files '*/fuzz/Cargo.toml'); do
+    # Nothing is linked, so libFuzzer itself is not built.
+    CUSTOM_LIBFUZZER_PATH=/none/libfuzzer.a CARGO_TARGET_DIR=target/fuzz \
+      cargo check --quiet --locked --manifest-path "$manifest" || return 1
+  done
+}
