@@ -37,11 +37,8 @@ lint() {
 
 documentation() { RUSTDOCFLAGS="-D warnings" cargo doc --workspace --no-deps --quiet; }
 
-fuzz_targets() { # They are workspaces of their own.
-  local manifest
-  for manifest in $(git ls-files '*/fuzz/Cargo.toml'); do
-    # Nothing is linked, so libFuzzer itself is not built.
-    CUSTOM_LIBFUZZER_PATH=/none/libfuzzer.a CARGO_TARGET_DIR=target/fuzz \
-      cargo check --quiet --locked --manifest-path "$manifest" || return 1
-  done
+# They are a workspace of their own. Nothing is linked, so libFuzzer itself is not built.
+fuzz_targets() {
+  CUSTOM_LIBFUZZER_PATH=/none/libfuzzer.a CARGO_TARGET_DIR=$target/fuzz \
+    cargo check --quiet --locked --manifest-path tests/fuzz/Cargo.toml
 }

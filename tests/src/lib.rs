@@ -3,7 +3,6 @@
 #![deny(unsafe_code)]
 
 use std::fs;
-use std::io::Write;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
@@ -29,6 +28,7 @@ pub mod sim;
 mod watchdog;
 
 pub use velo_simulation::{flood, namespaces};
+pub use velo_skip::skip;
 pub use watchdog::Watchdog;
 
 /// Timeout for expected events. It is generous, because it only determines how soon a failure is reported.
@@ -37,16 +37,6 @@ pub const TIMEOUT: Duration = Duration::from_secs(60);
 /// Returns whether the long tests are enabled (`tests/run --full`).
 pub fn full() -> bool {
     std::env::var_os("VELO_FULL").is_some()
-}
-
-/// Reports a skipped test on standard error and to `tests/run`.
-pub fn skip(reason: &str) {
-    eprintln!("SKIP: {reason}");
-    if let Some(path) = std::env::var_os("VELO_SKIPS")
-        && let Ok(mut file) = fs::OpenOptions::new().append(true).open(path)
-    {
-        let _ = writeln!(file, "SKIP: {reason}");
-    }
 }
 
 /// Converts a path to a command-line argument. Panics unless it is UTF-8.

@@ -28,11 +28,7 @@ const TIMEOUT: Duration = Duration::from_secs(20);
 fn device() -> Option<(Device, Address)> {
     let skip = |reason: String| {
         assert!(std::env::var_os("VELO_RDMA_REQUIRED").is_none(), "{reason}");
-        println!("SKIP: rdma: {reason}");
-        if let Some(skips) = std::env::var_os("VELO_SKIPS") {
-            let skips = File::options().append(true).create(true).open(skips);
-            let _ = skips.and_then(|mut skips| writeln!(skips, "SKIP: rdma: {reason}"));
-        }
+        velo_skip::skip(&format!("rdma: {reason}"));
     };
     let found = addresses();
     let Some(address) = found.iter().find(|address| address.ip.is_ipv4()).or(found.first()) else {

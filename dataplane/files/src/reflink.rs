@@ -181,7 +181,7 @@ mod tests {
         if !run("mkfs.xfs", &["-q".as_ref(), disk.as_ref()])
             || !run("mount", &["-o".as_ref(), "loop".as_ref(), disk.as_ref(), mounted.as_ref()])
         {
-            eprintln!("SKIP: files that share extents: no XFS can be made and mounted here (root, xfsprogs)");
+            velo_skip::skip("files that share extents: no XFS can be made and mounted here (root, xfsprogs)");
             return;
         }
         let result = std::panic::catch_unwind(|| change_a_clone(&mounted));

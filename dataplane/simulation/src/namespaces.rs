@@ -2,7 +2,7 @@
 //! namespaces, and a bridge connects more.
 
 use std::fs;
-use std::io::{self, Write};
+use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr};
 use std::os::fd::AsFd;
 use std::process::Command;
@@ -10,6 +10,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::thread;
 
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
+use velo_skip::skip;
 
 /// The name of the device at both ends.
 pub const DEVICE: &str = "velo0";
@@ -230,16 +231,6 @@ pub fn link_or_skip(mtu: u32, subject: &str) -> Option<Link> {
             skip(&format!("{subject}: network namespaces cannot be made here: {error}"));
             None
         }
-    }
-}
-
-/// Reports a skipped test to `tests/run`.
-pub fn skip(reason: &str) {
-    println!("SKIP: {reason}");
-    if let Some(path) = std::env::var_os("VELO_SKIPS")
-        && let Ok(mut file) = fs::OpenOptions::new().append(true).open(path)
-    {
-        let _ = writeln!(file, "SKIP: {reason}");
     }
 }
 

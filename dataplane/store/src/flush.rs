@@ -169,7 +169,7 @@ mod tests {
     #[test]
     fn syncfs_reports_lost_writes_as_predicted() {
         let Some(disk) = FailingDisk::mount() else {
-            println!("SKIP: lost writes: this needs root, loop devices and mkfs.ext4");
+            velo_skip::skip("lost writes: this needs root, loop devices and mkfs.ext4");
             return;
         };
         let root = File::open(disk.files()).expect("open the mount point");

@@ -1,24 +1,7 @@
 //! Test fixtures: the supported levels and seeded bytes.
 
-use std::collections::BTreeSet;
-use std::io::Write as _;
-use std::sync::Mutex;
-
 use velo_simd::{Kernels, Level};
-
-/// Reports a skip once to `tests/run`, which does not show the output of passing tests.
-fn skip(reason: &str) {
-    static REPORTED: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
-    if !REPORTED.lock().expect("no panic").insert(reason.to_owned()) {
-        return;
-    }
-    eprintln!("SKIP: {reason}");
-    if let Some(path) = std::env::var_os("VELO_SKIPS")
-        && let Ok(mut file) = std::fs::OpenOptions::new().append(true).open(path)
-    {
-        let _ = writeln!(file, "SKIP: {reason}");
-    }
-}
+use velo_skip::skip;
 
 /// Returns the kernels of each supported level, and reports the others as skipped.
 pub fn levels() -> Vec<Kernels> {

@@ -178,7 +178,7 @@ mod tests {
                     Some((disk, size_bytes)) => {
                         assert!(any_range_starts_with(&disk, size_bytes, &magic), "{mkfs:?}, GPT: {gpt}")
                     }
-                    None => println!("SKIP: {} is missing", mkfs[0]),
+                    None => velo_skip::skip(&format!("{} is missing", mkfs[0])),
                 }
             }
         }

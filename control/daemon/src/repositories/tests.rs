@@ -217,7 +217,7 @@ async fn a_former_primary_unpins_its_log_after_the_next_snapshot() {
 #[tokio::test]
 async fn etcd_fences_a_primary_that_was_replaced_during_a_partition() {
     let Some(etcd) = Etcd::start() else {
-        return println!("SKIP: etcd is missing (the Debian package etcd-server)");
+        return velo_skip::skip("etcd is missing (the Debian package etcd-server)");
     };
     let (nodes, net) =
         cluster_with_setup(2, |_| None, |setup| setup.repositories.etcd = vec![etcd.url.clone()]).await;

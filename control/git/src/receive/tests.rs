@@ -155,7 +155,7 @@ fn observer_refusal_rejects_the_entire_push() {
 fn a_push_removes_stale_ref_locks() {
     let repository = Repository::new();
     if !crate::lock::all_processes_visible(repository.dir.path()) {
-        return eprintln!("SKIP: locks of killed pushes: processes of Git may be hidden here");
+        return velo_skip::skip("locks of killed pushes: processes of Git may be hidden here");
     }
     repository.git(&["update-ref", "refs/heads/main", &repository.commits[0]]);
     for name in ["refs/heads/main", "HEAD", "packed-refs"] {

@@ -45,7 +45,7 @@ fn listed(git: &Git) -> Vec<u8> {
 #[test]
 fn a_repository_may_be_on_another_file_system_than_temporary_files() {
     let Ok(elsewhere) = tempfile::tempdir_in("/dev/shm") else {
-        return println!("SKIP: there is no second file system at /dev/shm");
+        return velo_skip::skip("there is no second file system at /dev/shm");
     };
     let scratch = Scratch::new(ObjectFormat::Sha1);
     scratch.commit("loose", 12);

@@ -1,26 +1,16 @@
 //! The C shim against fakes of DPDK's library, which behave as its documentation and the source of its
 //! drivers say. Needs a C compiler and DPDK's headers, not the library.
 
-use std::fs::OpenOptions;
-use std::io::Write as _;
 use std::path::Path;
 use std::process::Command;
 
-fn skip(reason: &str) {
-    let line = format!("SKIP: the DPDK shim against fakes: {reason}");
-    println!("{line}");
-    if let Some(path) = std::env::var_os("VELO_SKIPS")
-        && let Ok(mut file) = OpenOptions::new().append(true).open(path)
-    {
-        let _ = writeln!(file, "{line}");
-    }
-}
+use velo_skip::skip;
 
 /// Compiles a part of the shim with the fake that plays its library, and runs it.
 fn passes(part: &str, fake: &str) {
     let flags = match Command::new("pkg-config").args(["--cflags", "libdpdk"]).output() {
         Ok(output) if output.status.success() => String::from_utf8_lossy(&output.stdout).into_owned(),
-        _ => return skip("DPDK's headers are missing (Debian: libdpdk-dev)"),
+        _ => return skip("the DPDK shim: DPDK's headers are missing (Debian: libdpdk-dev)"),
     };
     let folder = Path::new(env!("CARGO_MANIFEST_DIR"));
     let scratch = tempfile::tempdir().expect("a folder can be made");
@@ -30,7 +20,7 @@ fn passes(part: &str, fake: &str) {
     compiler.arg(folder.join("shim").join(part)).arg(folder.join("tests/fakes").join(fake));
     let compiled = match compiler.output() {
         Ok(compiled) => compiled,
-        Err(error) => return skip(&format!("cc: {error}")),
+        Err(error) => return skip(&format!("the DPDK shim: cc: {error}")),
     };
     assert!(compiled.status.success(), "{}", String::from_utf8_lossy(&compiled.stderr));
     let run = Command::new(&program).output().expect("it was just made");

@@ -3,7 +3,7 @@
 
 use std::env;
 use std::fs;
-use std::io::{self, Write};
+use std::io;
 use std::os::unix::process::ExitStatusExt;
 use std::path::Path;
 use std::process::{Child, Command, ExitStatus, Stdio};
@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::{Mutex, MutexGuard};
 use velo_fabric::packet::port::dpdk::{Device, Dpdk, DpdkError, DpdkOptions, DpdkPort, HugePages};
+pub use velo_skip::skip;
 
 pub mod echo;
 pub mod namespace;
@@ -24,16 +25,6 @@ pub const TIMEOUT: Duration = Duration::from_secs(120);
 pub const EXIT_SKIPPED: i32 = 75;
 
 const ROLE: &str = "VELO_DPDK_TEST_ROLE";
-
-/// Reports a skipped test to `tests/run`.
-pub fn skip(reason: &str) {
-    println!("SKIP: {reason}");
-    if let Some(path) = env::var_os("VELO_SKIPS")
-        && let Ok(mut file) = fs::OpenOptions::new().append(true).open(path)
-    {
-        let _ = writeln!(file, "SKIP: {reason}");
-    }
-}
 
 /// Whether the plugin can be loaded. Reports a skip otherwise.
 pub fn dpdk_available(subject: &str) -> bool {

@@ -1,7 +1,8 @@
 //! Tests that DPDK refuses an interface that the host uses, directly or through stacked interfaces.
 
 use velo_fabric::packet::port::dpdk::Sharing;
-use velo_simulation::namespaces::{DEVICE, End, link_or_skip, skip};
+use velo_simulation::namespaces::{DEVICE, End, link_or_skip};
+use velo_skip::skip;
 
 /// Returns the error for `device` in the namespace of `end`, or `None` if DPDK may take it.
 fn refusal(end: &End, device: &str) -> Option<String> {

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::fs::File;
-use std::io::{BufWriter, Write};
+use std::io::BufWriter;
 use std::net::SocketAddr;
 use std::path::Path;
 use std::process::{Command, Stdio};
@@ -74,13 +74,7 @@ fn has_tshark() -> bool {
     if found.is_ok_and(|status| status.success()) {
         return true;
     }
-    let line = "SKIP: the Wireshark dissector: tshark is not installed";
-    println!("{line}");
-    if let Some(path) = std::env::var_os("VELO_SKIPS") {
-        let mut file =
-            File::options().append(true).create(true).open(path).expect("VELO_SKIPS can be written");
-        writeln!(file, "{line}").expect("VELO_SKIPS can be written");
-    }
+    velo_skip::skip("the Wireshark dissector: tshark is not installed");
     false
 }
 

@@ -31,7 +31,7 @@ impl Disks {
             let size = format!("-osize={mib}m");
             let output = Command::new("mount").args(["-t", "tmpfs", &size, "tmpfs"]).arg(&dir).output();
             if !output.is_ok_and(|output| output.status.success()) {
-                println!("SKIP: eviction for headroom: this needs the right to mount");
+                velo_skip::skip("eviction for headroom: this needs the right to mount");
                 return None;
             }
             disks.mounts.push(dir);

@@ -1,7 +1,6 @@
 //! Tests of pins, removal, eviction, full disks and verification.
 
 use std::fs;
-use std::io::Write as _;
 use std::ops::ControlFlow;
 use std::os::unix::fs::{FileExt, PermissionsExt};
 use std::panic::UnwindSafe;
@@ -10,6 +9,7 @@ use std::process::Command;
 
 use tempfile::TempDir;
 use velo_object::{BlobId, ObjectId, ObjectKind, Outboard};
+use velo_skip::skip;
 use velo_store::{BlobPart, StageKind, Store, StoreError, StoreOptions};
 
 use crate::fixtures::*;
@@ -477,16 +477,6 @@ fn a_put_fails_if_a_deduplicated_blob_is_lost() {
     assert!(store.pins().expect("metadata").is_empty());
     assert_eq!(put_blob(&store, &content), id);
     assert_eq!(read(&store, &id), content);
-}
-
-/// Reports a skip to `tests/run`, which does not show the output of passing tests.
-fn skip(reason: &str) {
-    eprintln!("SKIP: {reason}");
-    if let Some(path) = std::env::var_os("VELO_SKIPS")
-        && let Ok(mut file) = fs::OpenOptions::new().append(true).open(path)
-    {
-        let _ = writeln!(file, "SKIP: {reason}");
-    }
 }
 
 fn succeeds(program: &str, arguments: &[&str]) -> bool {

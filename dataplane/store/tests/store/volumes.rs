@@ -39,7 +39,7 @@ impl Machine {
         for (disk, mib) in machine.disks.iter().zip(sizes_mib) {
             fs::create_dir(disk).expect("a folder");
             if !mount(disk, *mib) {
-                println!("SKIP: a store on several disks: this needs the right to mount");
+                velo_skip::skip("a store on several disks: this needs the right to mount");
                 return None;
             }
         }
@@ -387,7 +387,7 @@ fn files_that_could_not_be_deleted_go_with_the_next_change() {
         store.stage(BlobId::of(&content), 2 * PIECE_BYTES, outboard_of(&content), None, StageKind::Blob);
     let transfer = staged.expect("free space");
     if !run("chattr", &["+i"], &staging) {
-        return println!("SKIP: files that cannot be deleted: this tmpfs has no immutable folders");
+        return velo_skip::skip("files that cannot be deleted: this tmpfs has no immutable folders");
     }
     drop(put);
     assert!(transfer.abandon().is_err());
@@ -443,7 +443,7 @@ fn a_commit_that_cannot_be_undone_does_not_block_its_blob() {
         // An outboard that exists can be written in an immutable folder.
         fs::write(second.join(BlobId::of(&contents[1]).to_hex() + ".ob"), "").expect("free space");
         if !(run("chattr", &["+a"], &first) && run("chattr", &["+i"], &second)) {
-            return println!("SKIP: files that cannot be renamed: this tmpfs has no append-only folders");
+            return velo_skip::skip("files that cannot be renamed: this tmpfs has no append-only folders");
         }
         let results = store.commit_all(&transfers);
         assert!(matches!(results[0], Err(StoreError::LostWrite { .. })), "{results:?}");

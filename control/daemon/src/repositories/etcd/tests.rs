@@ -93,7 +93,7 @@ async fn authenticates_with_password_and_client_certificate() {
         &format!("--key-file={}", file("server.key")),
     ];
     let Some(server) = Server::start_with("https", &tls) else {
-        return println!("SKIP: etcd is missing (the Debian package etcd-server)");
+        return velo_skip::skip("etcd is missing (the Debian package etcd-server)");
     };
     config.etcd = vec![server.url.clone()];
     let name: RepositoryName = "project".parse().expect("a name");

@@ -14,7 +14,8 @@ use velo_fabric::packet::limits::DATAGRAM_MAX_BYTES;
 use velo_fabric::packet::port::ether::{Ether, EtherOptions, FramePort, Resolution};
 use velo_fabric::packet::port::xdp::{Xdp, XdpError, XdpOptions, predict_support};
 use velo_fabric::packet::port::{Ecn, Port, TxDatagram};
-use velo_simulation::namespaces::{DEVICE, End, link_or_skip, skip};
+use velo_simulation::namespaces::{DEVICE, End, link_or_skip};
+use velo_skip::skip;
 
 const PORT: u16 = 4800;
 const TIMEOUT: Duration = Duration::from_secs(20);

@@ -11,7 +11,6 @@ mod workload;
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::fs;
-use std::io::Write as _;
 use std::ops::{ControlFlow, RangeInclusive};
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitStatus, Stdio};
@@ -20,6 +19,7 @@ use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use parking_lot::Mutex;
 use tempfile::TempDir;
 use velo_object::{BlobId, ObjectId, ObjectKind};
+use velo_skip::skip;
 use velo_store::Store;
 
 use crate::fixtures::read;
@@ -89,16 +89,6 @@ fn the_victim() {
 
 fn full() -> bool {
     std::env::var_os("VELO_FULL").is_some()
-}
-
-/// Reports a skip to `tests/run`, which does not show the output of passing tests.
-fn skip(reason: &str) {
-    eprintln!("SKIP: {reason}");
-    if let Some(path) = std::env::var_os("VELO_SKIPS")
-        && let Ok(mut file) = fs::OpenOptions::new().append(true).open(path)
-    {
-        let _ = writeln!(file, "SKIP: {reason}");
-    }
 }
 
 /// A template store and a directory for its copies, on tmpfs if possible because of the many flushes.

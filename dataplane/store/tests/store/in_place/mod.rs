@@ -21,8 +21,8 @@ fn store_and_user_dirs() -> Option<(TempDir, TempDir)> {
     let (dir, user_dir) = (tempdir(), tempdir());
     let can_tell = velo_files::stamp::has_precise_timestamps(File::open(user_dir.path()).expect("a folder"));
     if !can_tell {
-        eprintln!(
-            "SKIP: files in place: the temporary folder lies on a file system that is not known to tell of changes"
+        velo_skip::skip(
+            "files in place: the temporary folder lies on a file system that is not known to tell of changes",
         );
     }
     can_tell.then_some((dir, user_dir))
@@ -347,7 +347,7 @@ fn files_of_a_reference_that_could_not_be_added_go_with_the_next_change() {
         |flag| Command::new("chattr").arg(flag).arg(&folder).output().is_ok_and(|ran| ran.status.success());
     let paths = [1, 2].map(|seed| write(&user_dir, &seed.to_string(), &noise(2 << 20, seed)));
     if !chattr("+a") {
-        return println!("SKIP: files that cannot be deleted: this needs append-only folders");
+        return velo_skip::skip("files that cannot be deleted: this needs append-only folders");
     }
     let refused = paths.each_ref().map(|path| {
         let mut put = store.begin_put()?;

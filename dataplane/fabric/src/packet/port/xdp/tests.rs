@@ -1,6 +1,5 @@
 //! Runs the XDP program on synthetic frames in the kernel, and compares it with a filter in Rust.
 
-use std::io::Write as _;
 use std::net::{IpAddr, SocketAddr};
 
 use proptest::prelude::*;
@@ -15,12 +14,7 @@ fn load(local: SocketAddr, vlan: Option<u16>, multi_buffer: bool) -> Option<Prog
     match Program::load(&steering_program(local, vlan, Verdict::Return(MATCHED)), multi_buffer) {
         Ok(program) => Some(program),
         Err(error) if matches!(error.raw_os_error(), Some(libc::EPERM | libc::ENOSYS)) => {
-            println!("SKIP: XDP programs cannot be loaded here: {error}");
-            if let Some(path) = std::env::var_os("VELO_SKIPS")
-                && let Ok(mut file) = std::fs::OpenOptions::new().append(true).open(path)
-            {
-                let _ = writeln!(file, "SKIP: XDP programs cannot be loaded here: {error}");
-            }
+            velo_skip::skip(&format!("XDP programs cannot be loaded here: {error}"));
             None
         }
         Err(error) => panic!("the kernel rejected the program: {error}"),
