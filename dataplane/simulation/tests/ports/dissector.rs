@@ -1,9 +1,11 @@
 //! Tests captures with Wireshark: `deploy/velo.lua` must recognise every frame and field.
 
 use std::collections::BTreeSet;
-use std::fs::File;
+use std::fs::{self, File, Permissions};
 use std::io::{BufWriter, Write};
 use std::net::SocketAddr;
+use std::os::unix::fs::PermissionsExt as _;
+use std::os::unix::process::CommandExt as _;
 use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
@@ -82,8 +84,25 @@ fn has_tshark() -> bool {
 fn tshark(capture: &Path, fields: &[&str]) -> Vec<Vec<String>> {
     let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../deploy/velo.lua");
     let mut command = Command::new("tshark");
-    command.arg("-X").arg(format!("lua_script:{}", script.display()));
-    command.args(["-o", "ip.check_checksum:TRUE", "-o", "udp.check_checksum:TRUE", "-n", "-r"]).arg(capture);
+    let home = tempfile::tempdir_in("/tmp").unwrap();
+    fs::set_permissions(&home, Permissions::from_mode(0o755)).unwrap();
+    for (file, name) in [(script.as_path(), "velo.lua"), (capture, "capture.pcap")] {
+        let copy = home.path().join(name);
+        fs::copy(file, &copy).unwrap();
+        fs::set_permissions(&copy, Permissions::from_mode(0o644)).unwrap();
+    }
+    // Newer versions of tshark load no scripts for root.
+    if rustix::process::geteuid().is_root() {
+        const NOBODY: u32 = 65534;
+        command.uid(NOBODY).gid(NOBODY);
+    }
+    command.current_dir(&home).env("HOME", home.path()).args([
+        "-X",
+        "lua_script:velo.lua",
+        "-r",
+        "capture.pcap",
+    ]);
+    command.args(["-o", "ip.check_checksum:TRUE", "-o", "udp.check_checksum:TRUE", "-n"]);
     command.args(["-T", "fields"]);
     for field in fields {
         command.args(["-e", field]);
