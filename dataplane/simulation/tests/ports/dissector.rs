@@ -110,7 +110,10 @@ fn tshark(capture: &Path, fields: &[&str]) -> Vec<Vec<String>> {
     let output = command.output().expect("tshark runs");
     let errors = String::from_utf8_lossy(&output.stderr);
     assert!(output.status.success() && !errors.contains("Lua"), "{errors}");
+    // Older versions print Booleans as digits.
     String::from_utf8_lossy(&output.stdout)
+        .replace("True", "1")
+        .replace("False", "0")
         .lines()
         .map(|line| line.split('\t').map(str::to_owned).collect())
         .collect()
