@@ -27,6 +27,9 @@ use crate::{Log, LogFormat};
 /// Maximum number of lines from one call site in each [`WINDOW`].
 const MAX_LINES: u32 = 20;
 const WINDOW: Duration = Duration::from_secs(10);
+/// The crates that `velo-control` is assembled from, without their prefix `velo-`.
+const CONTROL_CRATES: [&str; 7] =
+    ["authority", "remote", "core", "serving", "upstream", "repositories", "endpoints"];
 
 /// Installs the global logger, unless one is installed. `service` is the name reported to a collector.
 ///
@@ -57,9 +60,21 @@ pub fn start(service: &'static str, config: &Log) -> Result<(), String> {
     init(Registry::default().with(layer).with(filter), service, &config.collector)
 }
 
-/// The filter that `log.level` describes. Spaces are ignored.
+/// The filter that `log.level` describes. Spaces are ignored, and the target `velo_control` includes all
+/// crates of that service.
 fn filter(level: &str) -> Result<EnvFilter, ParseError> {
-    EnvFilter::try_new(level.split_whitespace().collect::<String>())
+    let level: String = level.split_whitespace().collect();
+    let mut directives = Vec::new();
+    for directive in level.split(',') {
+        if let Some(rest) = directive.strip_prefix("velo_control").filter(|rest| !rest.contains('{')) {
+            for name in CONTROL_CRATES {
+                let module = format!("::{name}");
+                directives.push(format!("velo_{name}{}", rest.strip_prefix(&module).unwrap_or(rest)));
+            }
+        }
+        directives.push(directive.to_owned());
+    }
+    EnvFilter::try_new(directives.join(","))
 }
 
 /// Installs `subscriber` globally, with an exporter if `collector` is set.
@@ -173,6 +188,19 @@ mod tests {
         fn flush(&mut self) -> std::io::Result<()> {
             Ok(())
         }
+    }
+
+    #[test]
+    fn the_target_of_the_control_service_includes_its_layers() {
+        let level = "warn,velo_control=info,velo_control::imports=debug,velo_control::remote=debug";
+        let subscriber = Registry::default().with(filter(level).expect("a valid filter"));
+        tracing::subscriber::with_default(subscriber, || {
+            assert!(tracing::event_enabled!(target: "velo_core::names", Level::INFO));
+            assert!(!tracing::event_enabled!(target: "velo_core::names", Level::DEBUG));
+            assert!(tracing::event_enabled!(target: "velo_upstream::imports::list", Level::DEBUG));
+            assert!(tracing::event_enabled!(target: "velo_remote::read", Level::DEBUG));
+            assert!(!tracing::event_enabled!(target: "velod", Level::INFO));
+        });
     }
 
     #[test]

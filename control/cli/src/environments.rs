@@ -11,14 +11,15 @@ use velo_env::{Cluster, NameState, Pool};
 use velo_object::ObjectId;
 use velo_socket::Priority;
 
-use crate::control::{Control, encode_path};
-use crate::exit::{self, Failure};
-use crate::interrupt::Interrupt;
-use crate::job::{self, Limits};
-use crate::node::Node;
-use crate::output::Output;
-use crate::progress::Progress;
-use crate::{get, put};
+use velo_client::control::{Control, encode_path};
+use velo_client::exit::{self, Failure};
+use velo_client::interrupt::Interrupt;
+use velo_client::job::{self, Limits};
+use velo_client::node::Node;
+use velo_client::output::Output;
+use velo_client::progress::Progress;
+use velo_content::get;
+use velo_content::put;
 
 /// Ids in one request.
 const BATCH_IDS: usize = 256;

@@ -1,43 +1,22 @@
 //! `velo`: the one executable that users run, and the daemons that it starts.
 //!
 //! This file reads the command line, runs the command and turns its result into an exit status. Every command
-//! has a file of its own in `command`. The work on files is in `get`, `put`, `mount` and `vm`.
+//! has a file of its own in `command`. The work on files is in the crate `velo-content`.
 #![forbid(unsafe_code)]
 
-mod beneath;
-mod chains;
 mod command;
-mod control;
-mod csi;
 mod demo;
 mod doctor;
 mod environments;
-mod exit;
-mod get;
-mod global;
-mod imported;
-mod instance;
-mod interrupt;
-mod job;
-mod kubernetes;
 mod locations;
-mod mount;
-mod node;
 mod oci;
-mod output;
 mod patterns;
-mod policy_pins;
-mod progress;
-mod put;
-mod readers;
 mod remote_helper;
 mod service;
 mod settings;
 mod speed_test;
 mod supervise;
-mod table;
 mod usage;
-mod vm;
 
 use std::ffi::OsString;
 use std::process::ExitCode;
@@ -46,9 +25,9 @@ use clap::error::ErrorKind;
 use clap::parser::ValueSource;
 use clap::{CommandFactory as _, FromArgMatches as _, Parser};
 
-use crate::global::Global;
-use crate::node::Node;
-use crate::output::Output;
+use velo_client::global::Global;
+use velo_client::node::Node;
+use velo_client::output::Output;
 
 /// Velo moves large, immutable content between machines: model weights, VM images, directories.
 ///

@@ -10,8 +10,8 @@ use anyhow::Context;
 use velo_api::{RepositoryAction, RepositoryActionReply, RepositoryView};
 use velo_git::{HookNode, PARTIAL_CLONE_OPTIONS, RepositoryName, shell_quote};
 
-use crate::exit::{Failure, Reported};
-use crate::node::Node;
+use velo_client::exit::{Failure, Reported};
+use velo_client::node::Node;
 
 /// Variables that describe the client's repository. The server process must not inherit them.
 const REPOSITORY_VARIABLES: [&str; 15] = [
@@ -116,7 +116,7 @@ fn run(service: &str, path: &Path) -> anyhow::Result<()> {
         .arg(service)
         .arg(path);
     let status = command.status().context("cannot run git: install the package `git`")?;
-    if status.success() { Ok(()) } else { Err(Reported(crate::exit::FAILED).into()) }
+    if status.success() { Ok(()) } else { Err(Reported(velo_client::exit::FAILED).into()) }
 }
 
 /// Relays the remaining commands to Git's HTTP helper. Git repeats `connect`, which that helper does not know.
@@ -129,5 +129,5 @@ fn push_to_forge(remote: &str, url: &str) -> anyhow::Result<()> {
             line => input.write_all(&[&line[..], b"\n"].concat()),
         })
     });
-    if helper.wait()?.success() { Ok(()) } else { Err(Reported(crate::exit::FAILED).into()) }
+    if helper.wait()?.success() { Ok(()) } else { Err(Reported(velo_client::exit::FAILED).into()) }
 }

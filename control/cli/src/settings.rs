@@ -11,8 +11,8 @@ use std::path::PathBuf;
 use serde::{Deserialize, Serialize};
 use velo_config::Limits;
 
-use crate::node::Node;
 use crate::supervise::{self, VelodJson};
+use velo_client::node::Node;
 
 /// The file in the run directory.
 const FILE: &str = "settings.json";

@@ -13,10 +13,10 @@ use velo_config::Fabric;
 use velo_object::{BlobId, NodeId, ObjectId, ObjectKind};
 use velo_socket::{Client, JobState, Pull, Response};
 
-use crate::control::Control;
-use crate::exit::Failure;
-use crate::interrupt::Interrupt;
-use crate::node::Node;
+use velo_client::control::Control;
+use velo_client::exit::Failure;
+use velo_client::interrupt::Interrupt;
+use velo_client::node::Node;
 
 /// Size of the first transfer, which establishes connections and probes the fabrics.
 const WARM_UP_BYTES: u64 = 32 << 20;

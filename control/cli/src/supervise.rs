@@ -11,9 +11,9 @@ use serde::Deserialize;
 use velo_api::ControlJson;
 use velo_proto::backoff::Backoff;
 
-use crate::exit::{FAILED, Failure, Reported};
-use crate::interrupt::Interrupt;
-use crate::node::Node;
+use velo_client::exit::{FAILED, Failure, Reported};
+use velo_client::interrupt::Interrupt;
+use velo_client::node::Node;
 
 /// Initial restart delay. It doubles with each crash that follows soon.
 const MIN_RESTART_DELAY: Duration = Duration::from_millis(250);

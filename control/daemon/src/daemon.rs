@@ -16,28 +16,30 @@ use tokio::net::{TcpListener, UdpSocket};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::{mpsc, watch};
 use velo_config::{Config, Paths};
+use velo_core::peer_requests::serve_loop;
+use velo_core::{Core, Setup};
 use velo_object::NodeId;
 use velo_proto::membership::GossipOptions;
 use velo_socket::Member;
 use velo_socket::join::SEEDS_FILE;
 
-use crate::cluster::Profile;
-use crate::cluster::address::{self, AddressResolver};
-use crate::cluster::authority::replace;
-use crate::cluster::finder::DuplicateProber;
-use crate::cluster::gossip::Gossip;
-use crate::cluster::identity::Identity;
-use crate::endpoint::{self, HostNames};
 use crate::http::{self, Addresses};
-use crate::names::RESIGN_TIMEOUT;
 use crate::ports::{EndpointAddresses, open_endpoints};
-use crate::remote::ObjectStores;
-use crate::services::{Services, Setup};
-use crate::sync::rejoin::rejoin_loop;
-use crate::transfers::cache::Cache;
-use crate::transfers::origin::Origin;
-use crate::velod::{Socket, Velod, VelodError};
+use crate::services::Services;
 use velo_api::ControlJson;
+use velo_authority::identity::Identity;
+use velo_authority::replace;
+use velo_core::cluster::Profile;
+use velo_core::cluster::address::{self, AddressResolver};
+use velo_core::cluster::finder::DuplicateProber;
+use velo_core::cluster::gossip::Gossip;
+use velo_core::names::RESIGN_TIMEOUT;
+use velo_core::sync::rejoin::rejoin_loop;
+use velo_core::transfers::cache::Cache;
+use velo_core::transfers::origin::Origin;
+use velo_core::velod::{Socket, Velod, VelodError};
+use velo_remote::ObjectStores;
+use velo_serving::HostNames;
 
 /// Delay before a missing velod is logged. Both daemons start at the same time.
 const VELOD_LOG_DELAY: Duration = Duration::from_secs(3);
@@ -54,11 +56,11 @@ const HINT_QUEUE_CAPACITY: usize = 1024;
 /// The node has no identity, a port is in use, or the configuration is invalid.
 pub fn run(config: Config) -> anyhow::Result<()> {
     velo_config::logging::start("velo-control", &config.log).map_err(anyhow::Error::msg)?;
-    let workers = crate::host::runtime_workers();
+    let workers = velo_runtime::host::runtime_workers();
     velo_files::memory::limit_heap_retention(workers);
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(workers)
-        .max_blocking_threads(crate::host::scaled(32))
+        .max_blocking_threads(velo_runtime::host::scaled(32))
         .thread_name("control")
         .enable_all()
         .build()?;
@@ -120,7 +122,7 @@ async fn serve(config: Config, stopped: watch::Receiver<bool>) -> anyhow::Result
         .await
         .with_context(|| format!("HTTP cannot listen on {}", config.http.listen))?;
     let http_address = listener.local_addr()?;
-    let tls = endpoint::Tls::open(&config.http)?;
+    let tls = velo_serving::Tls::open(&config.http)?;
     if tls.is_none() {
         http::warn_of_exposure(http_address);
     }
@@ -141,14 +143,15 @@ async fn serve(config: Config, stopped: watch::Receiver<bool>) -> anyhow::Result
     let setup = Setup {
         data_dir: data_dir.clone(),
         profile,
-        hub: crate::hub::upstream_url(&config.hub, config.hub.listen)?,
+        hub: velo_endpoints::hub::upstream_url(&config.hub, config.hub.listen)?,
         hub_config: config.hub.clone(),
         oci: config.oci.clone(),
         names: config.names.clone(),
         repair_after: Duration::from_secs(config.replication.repair_after_s),
         repositories: config.repositories.clone(),
     };
-    let services = Services::open(setup, velod, origin, cache, stores).await?;
+    let core = Core::open(setup.clone(), velod, origin, cache.clone()).await?;
+    let services = Services::open(core, setup, cache, stores).await?;
     let random_error = |error| anyhow::anyhow!("cannot generate random bytes: {error}");
     let duplicate_prober =
         DuplicateProber::new(services.cluster.identity.load_full(), services.cluster.profile.gossip, started);
@@ -178,7 +181,7 @@ async fn serve(config: Config, stopped: watch::Receiver<bool>) -> anyhow::Result
     tokio::spawn(Arc::clone(&services.directory).gossiped_holdings_loop(hint_receiver));
     let changes_guard = services.names.pause_changes().await;
     let (ready_sender, peer_service_ready) = tokio::sync::oneshot::channel();
-    tokio::spawn(Arc::clone(&services).serve_loop(ready_sender));
+    tokio::spawn(serve_loop(Arc::clone(&services) as _, ready_sender));
     tokio::spawn(Arc::clone(&services.cluster).push_members_loop());
     let uploads_task = Arc::clone(&services.uploads).background_task();
     let (sync, names) = (Arc::clone(&services.sync), Arc::clone(&services.names));
@@ -214,12 +217,12 @@ async fn serve(config: Config, stopped: watch::Receiver<bool>) -> anyhow::Result
     let token = write_token(&data_paths)?;
     let addresses = Addresses { http: http_address, gossip: gossip_address };
     let router = http::router(Arc::clone(&services), &token, addresses, host_names);
-    if let Err(error) = endpoint::serve_unix(&paths.api_socket(), router.clone()) {
+    if let Err(error) = velo_serving::serve_unix(&paths.api_socket(), router.clone()) {
         tracing::warn!(%error, "cannot create run/api.sock; Git hooks use the TCP port of the API");
     }
     let mut stop_http = stopped.clone();
     let api_server =
-        tokio::spawn(endpoint::serve(listener, router, tls, endpoint::STALL_TIMEOUT, async move {
+        tokio::spawn(velo_serving::serve(listener, router, tls, velo_serving::STALL_TIMEOUT, async move {
             let _ = stop_http.wait_for(|&stop| stop).await;
         }));
 

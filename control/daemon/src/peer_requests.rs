@@ -1,217 +1,22 @@
-//! Dispatches the requests of other nodes. Members are identified by their certificates. Unauthenticated
-//! peers may only join, or renew an expired certificate.
+//! Dispatches the requests of other nodes to the services of the top layer.
 
-use std::sync::Arc;
-use std::sync::atomic::Ordering;
-use std::time::Duration;
-
-use tokio::sync::Semaphore;
+use async_trait::async_trait;
+use velo_core::{Core, Layer, Setup};
 use velo_object::NodeId;
-use velo_proto::membership::NetworkRequest;
-use velo_proto::messages::{self, PeerRequest, PeerResponse};
-use velo_proto::warming::WarmingRequest;
-use velo_socket::Caller;
+use velo_proto::messages::{PeerRequest, PeerResponse};
 
-use crate::cluster::authority::CERTIFICATE_LIFETIME;
-use crate::cluster::survey::survey_members;
-use crate::now_ms;
 use crate::services::Services;
-use crate::velod::{Incoming, VelodError};
 
-/// Maximum number of concurrent requests from members.
-const MAX_MEMBER_REQUESTS: usize = 64;
-/// Maximum number of concurrent requests from unauthenticated peers.
-const MAX_UNAUTHENTICATED_REQUESTS: usize = 4;
-
-impl Services {
-    /// Serves the calls that velod delivers, and sends it the members and revocations after each reconnect.
-    /// Signals `ready` after the first connection. Never returns.
-    pub(crate) async fn serve_loop(self: Arc<Self>, ready: tokio::sync::oneshot::Sender<()>) {
-        let mut ready = Some(ready);
-        let member_permits = Arc::new(Semaphore::new(MAX_MEMBER_REQUESTS));
-        let unauthenticated_permits = Arc::new(Semaphore::new(MAX_UNAUTHENTICATED_REQUESTS));
-        loop {
-            match self.attach().await {
-                Ok(mut calls) => {
-                    self.metrics.velod_up.set(1);
-                    if let Some(ready) = ready.take() {
-                        let _ = ready.send(());
-                    }
-                    while let Some(call) = calls.recv().await {
-                        let permits = if matches!(call.from, Caller::Member(_)) {
-                            &member_permits
-                        } else {
-                            &unauthenticated_permits
-                        };
-                        let Ok(permit) = Arc::clone(permits).try_acquire_owned() else {
-                            self.metrics.calls_refused.inc();
-                            call.respond(Err("busy: try again".to_owned())).await;
-                            continue;
-                        };
-                        let this = Arc::clone(&self);
-                        tokio::spawn(async move {
-                            this.handle_call(call).await;
-                            drop(permit);
-                        });
-                    }
-                    tracing::warn!("lost the connection to velod; waiting for it");
-                }
-                Err(error) => tracing::debug!(%error, "cannot connect to velod"),
-            }
-            self.metrics.velod_up.set(0);
-            tokio::time::sleep(Duration::from_millis(200)).await;
-        }
+#[async_trait]
+impl Layer for Services {
+    fn core(&self) -> &Core {
+        &self.upstream
     }
 
-    async fn attach(self: &Arc<Self>) -> Result<tokio::sync::mpsc::Receiver<Incoming>, VelodError> {
-        let revoked = self.cluster.revocations().nodes();
-        self.velod.set_revoked(revoked).await?;
-        self.velod.set_members(self.cluster.members()).await?;
-        let calls = self.velod.serve().await?;
-        // Only a hint for peers, which a velod of an earlier release refuses.
-        let _ = self.velod.set_drained(self.cluster.drained.load(Ordering::Relaxed)).await;
-        self.cluster.refresh_addresses().await;
-        // Jobs of a previous control service still need sources.
-        tokio::spawn(Arc::clone(&self.transfers).adopt_all());
-        Ok(calls)
-    }
-
-    async fn handle_call(self: &Arc<Self>, mut call: Incoming) {
-        let payload = std::mem::take(&mut call.payload);
-        let result = match call.from {
-            Caller::Member(node) => {
-                self.handle_member_request(node, &payload).await.map(|reply| messages::encode(&reply))
-            }
-            Caller::Unauthenticated(address) => {
-                self.admission.handle_unauthenticated(address, &payload).await
-            }
-        };
-        match &result {
-            Ok(_) => self.metrics.calls_answered.inc(),
-            Err(error) => {
-                self.metrics.calls_refused.inc();
-                tracing::info!(error, from = ?call.from, "a call was refused");
-            }
-        }
-        call.respond(result).await;
-    }
-
-    pub(crate) async fn handle_member_request(
-        self: &Arc<Self>,
-        node: NodeId,
-        payload: &[u8],
-    ) -> Result<PeerResponse, String> {
-        if self.cluster.is_revoked(&node) {
-            return Err("this node is revoked".to_owned());
-        }
-        let peer_request: PeerRequest = messages::decode(payload).map_err(|error| error.to_string())?;
-        if !peer_request.within_limits() {
-            return Err("the request exceeds the size limits of this node".to_owned());
-        }
-        match peer_request {
-            PeerRequest::Sync(peer_summary) => {
-                let local_summary = self.sync.summary();
-                if peer_summary.revoked_serial > local_summary.revoked_serial
-                    || peer_summary.gossip_epoch > local_summary.gossip_epoch
-                {
-                    self.cluster.sync_wanted.notify_one();
-                }
-                Ok(self.sync.handle_sync(&peer_summary))
-            }
-            PeerRequest::Names { .. } => {
-                self.sync.handle_names(&peer_request).ok_or_else(|| "invalid request for names".to_owned())
-            }
-            PeerRequest::Push(records) => {
-                let mut refused = Vec::new();
-                for (index, result) in (0..).zip(self.sync.apply_records(node, records).await) {
-                    if let Err(error) = result {
-                        tracing::debug!(error, from = %node.short(), "rejected an update from another node");
-                        refused.push((index, error));
-                    }
-                }
-                Ok(if refused.is_empty() { PeerResponse::Done } else { PeerResponse::Refused(refused) })
-            }
-            PeerRequest::ChangeRef(change) => self.names.handle_forwarded(change).await,
-            PeerRequest::Paxos(request) => self.names.handle_paxos(node, *request).await,
-            PeerRequest::Have { ids, pulling } => {
-                if pulling {
-                    self.transfers.add_fetching_peer(node, &ids).await;
-                    let mut directory = self.directory.index();
-                    ids.iter()
-                        .for_each(|id| directory.note_requester(velo_proto::directory::Key::of(id), node));
-                }
-                if self.cluster.drained.load(Ordering::Relaxed) {
-                    return Ok(PeerResponse::Drained);
-                }
-                self.transfers.holdings(&ids).await.map(PeerResponse::Have).map_err(|error| error.to_string())
-            }
-            PeerRequest::Announce(signed) => self.directory.accept_announcement(node, signed).await,
-            PeerRequest::Find { keys, pulling, limit: max } => {
-                let max = usize::from(max).min(crate::directory::MAX_LISTED_HOLDERS);
-                Ok(PeerResponse::HolderLists(self.directory.lookup_local(node, &keys, pulling, max)))
-            }
-            PeerRequest::FindPrefix(key_prefix) => {
-                let mut holder_lists = messages::HolderLists::default();
-                holder_lists.push(&self.directory.index().find_prefix(std::time::Instant::now(), key_prefix));
-                Ok(PeerResponse::HolderLists(holder_lists))
-            }
-            PeerRequest::Invalidate { node: stale_holder, keys } => {
-                let mut directory = self.directory.index();
-                keys.iter().for_each(|key| _ = directory.invalidate(node, stale_holder, *key));
-                Ok(PeerResponse::Done)
-            }
-            PeerRequest::Policies(peer_summary) => {
-                let policies = self.replication.policies.lock();
-                let now_ms = crate::now_ms();
-                let differing = policies.differing(&peer_summary, messages::MAX_RECORDS, now_ms);
-                Ok(PeerResponse::Policies { policies: differing, digests: policies.digests(now_ms) })
-            }
-            PeerRequest::Copies(ids) => self
-                .replication
-                .copy_states(&ids)
-                .await
-                .map(PeerResponse::Copies)
-                .map_err(|error| error.to_string()),
-            PeerRequest::Keep { keep, release } => {
-                self.replication.apply_order(node, &keep, &release).await;
-                Ok(PeerResponse::Done)
-            }
-            PeerRequest::Rollout(inner) => self.rollouts.handle(inner).await.map(PeerResponse::Rollout),
-            PeerRequest::Overview { others, samples } => {
-                let report = self.overviews.report(&others, samples).await;
-                serde_json::to_string(&report).map(PeerResponse::Overview).map_err(|error| error.to_string())
-            }
-            PeerRequest::Reports(ids) => Ok(PeerResponse::Reports(self.replication.reports(&ids))),
-            PeerRequest::Mapped(signed) => {
-                self.imports.accept_mapping(&signed).await.map(|()| PeerResponse::Done)
-            }
-            PeerRequest::Fetch { file, token } => {
-                Ok(PeerResponse::Fetching(self.imports.handle_download(&file, token, false).await))
-            }
-            PeerRequest::SpotCheck { file, token, blob, outboard } => Ok(PeerResponse::SpotCheck(
-                self.imports.handle_cross_check(&file, token, blob, &outboard).await,
-            )),
-            PeerRequest::Warm(WarmingRequest::Begin(_)) if self.warming.is_drained() => {
-                Ok(PeerResponse::Drained)
-            }
-            PeerRequest::Warm(inner) => {
-                self.warming.handle(inner).await.map(PeerResponse::Warm).map_err(|error| error.to_string())
-            }
-            PeerRequest::Mirror(inner) => Ok(PeerResponse::Mirror(self.mirror.handle(inner).await)),
-            PeerRequest::Hub(inner) => Ok(PeerResponse::Hub(self.imports.handle_hub_request(inner).await)),
+    async fn handle(&self, node: NodeId, request: PeerRequest) -> Result<PeerResponse, String> {
+        match request {
             PeerRequest::Repository(inner) => {
                 Ok(PeerResponse::Repository(self.repositories.handle_request(node, inner).await))
-            }
-            PeerRequest::Trees(ids) => Ok(PeerResponse::Trees(self.transfers.tree_holdings(&ids).await)),
-            PeerRequest::Resolve(prefix) => self
-                .resolver
-                .known_ids(&prefix)
-                .await
-                .map(PeerResponse::Ids)
-                .map_err(|error| error.to_string()),
-            PeerRequest::HoldAuthority(copy) => {
-                let result = self.admission.store_authority_copy(&copy).await;
-                result.map(|()| PeerResponse::Done).map_err(|error| error.to_string())
             }
             PeerRequest::Upload(inner) => self
                 .uploads
@@ -219,37 +24,15 @@ impl Services {
                 .await
                 .map(PeerResponse::Upload)
                 .map_err(|error| error.to_string()),
-            PeerRequest::Network(NetworkRequest::Gossip(datagrams)) => {
-                if let Some(gossip) = self.cluster.gossip.get() {
-                    gossip.deliver(node, datagrams);
-                }
-                Ok(PeerResponse::Done)
+            PeerRequest::Overview { others, samples } => {
+                let report = self.overviews.report(&others, samples).await;
+                serde_json::to_string(&report).map(PeerResponse::Overview).map_err(|error| error.to_string())
             }
-            PeerRequest::Network(NetworkRequest::Survey(nodes)) => {
-                Ok(PeerResponse::Paths(survey_members(&self.cluster, &nodes).await))
-            }
-            PeerRequest::Admit(address, request) => {
-                Ok(PeerResponse::Admitted(self.admission.handle_as_authority(address, &request).await))
-            }
-            PeerRequest::List(request) => {
-                self.imports.egress.handle(node, request).await.map(PeerResponse::List)
-            }
-            PeerRequest::Clock => Ok(PeerResponse::Clock(now_ms())),
             PeerRequest::Usage => self.speed_tests.own_usage().await,
             PeerRequest::TestContent { count, size_bytes } => {
                 self.speed_tests.make_test_content(count, size_bytes).await.map(PeerResponse::TestContent)
             }
-            PeerRequest::Renew { request } => {
-                let authority =
-                    self.admission.authority().ok_or("the cluster's authority is not on this node")?;
-                let issued = authority.0.issue(&request, CERTIFICATE_LIFETIME);
-                let (certified, certificate) = issued.map_err(|error| error.to_string())?;
-                if certified != node {
-                    return Err("a node can renew only its own certificate".to_owned());
-                }
-                tracing::info!(node = %node.short(), "certificate renewed");
-                Ok(PeerResponse::Certificate(certificate.to_vec()))
-            }
+            request => self.upstream.handle(node, request).await,
         }
     }
 }

@@ -25,18 +25,20 @@ use velo_object::SizedBlob;
 use velo_proto::payloads::SourceFile;
 use velo_proto::refs::Refs;
 
-use crate::endpoint::{
+use crate::http;
+use crate::services::Services;
+use velo_core::velod::{Velod, VelodError};
+use velo_endpoints::git;
+use velo_endpoints::hub;
+use velo_endpoints::packages;
+use velo_endpoints::s3::{self, S3Node};
+use velo_endpoints::uploads::Uploads;
+use velo_remote::{Bucket, RemoteError, redact_url};
+use velo_serving::{
     ContentReader, HostNames, ImportFailure, MIRROR_STALL_TIMEOUT, Node, STALL_TIMEOUT, Tls, guard, serve,
 };
-use crate::git_http;
-use crate::imports::{ImportError, Part};
-use crate::packages;
-use crate::remote::{Bucket, RemoteError, redact_url};
-use crate::s3::{self, S3Node};
-use crate::services::Services;
-use crate::uploads::Uploads;
-use crate::velod::{Velod, VelodError};
-use crate::{http, hub, oci};
+use velo_upstream::imports::{ImportError, Part};
+use velo_upstream::oci;
 
 /// The bound addresses of the endpoints that are enabled.
 pub(crate) struct EndpointAddresses {

@@ -21,7 +21,7 @@ fn passphrase_files_open_new_and_old_backups() {
     fs::write(path("unix"), "secret").expect("written");
     node.ok(&["cluster", "export", text(&path("new")), "--passphrase-file", text(&path("windows"))]);
     // Release 0.14.0 removed only the line feed.
-    let old = velo_control::authority::export(&node.dir.join("data"), "\u{feff}secret\r", Vec::new());
+    let old = velo_authority::export(&node.dir.join("data"), "\u{feff}secret\r", Vec::new());
     fs::write(path("old"), old.expect("a backup")).expect("written");
     for (backup, passphrase) in [("new", "unix"), ("old", "windows")] {
         fs::remove_dir_all(node.dir.join("data/authority")).expect("removed");

@@ -7,8 +7,8 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
 use rcgen::{CertificateParams, KeyPair};
+use velo_authority::Authority;
 use velo_config::{FORMAT, Paths};
-use velo_control::authority::Authority;
 use velo_tests::content::{listing, random_file, same_file};
 use velo_tests::repository::git;
 use velo_tests::{Cluster, Node, has_program, skip, wait_until};

@@ -6,10 +6,10 @@ use serde_json::json;
 use velo_api::ceiling::{Ceiling, LINKS_GBIT_PER_S};
 use velo_config::{Bytes, Fabric};
 
-use crate::interrupt::Interrupt;
-use crate::node::Node;
-use crate::output;
 use crate::speed_test::{SpeedTest, Throughput};
+use velo_client::interrupt::Interrupt;
+use velo_client::node::Node;
+use velo_client::output;
 
 const LATENCY_SAMPLES: u32 = 200;
 const SMALL_BYTES: u64 = 4096;

@@ -10,15 +10,15 @@ use serde_json::json;
 use velo_api::{
     AuthorityReply, AuthorityRequest, PeerView, RevokeReply, RevokeRequest, TokenReply, TokenRequest,
 };
+use velo_authority::AuthorityError;
 use velo_config::HostPort;
-use velo_control::authority::{self, AuthorityError};
 use velo_socket::Member;
 use velo_socket::join::Token;
 
 use super::stat::short_node_id;
-use crate::exit::Failure;
-use crate::node::Node;
-use crate::output;
+use velo_client::exit::Failure;
+use velo_client::node::Node;
+use velo_client::output;
 
 const MAX_BACKUP_BYTES: u64 = 64 << 20;
 
@@ -110,7 +110,7 @@ impl Cluster {
 }
 
 fn init(node: &Node, name: &str) -> anyhow::Result<()> {
-    let identity = authority::init(node.data_dir(), name)?;
+    let identity = velo_authority::init(node.data_dir(), name)?;
     let result = json!({ "ok": true, "cluster": identity.cluster, "node": identity.node.to_hex() });
     node.output.result(&result, || {
         format!(
@@ -231,7 +231,7 @@ fn export(node: &Node, file: &Path, passphrase_file: Option<&Path>) -> anyhow::R
     if passphrase.is_empty() {
         return Err(Failure::usage("the passphrase is empty"));
     }
-    let backup = authority::export(node.data_dir(), &passphrase, backup_members(node))?;
+    let backup = velo_authority::export(node.data_dir(), &passphrase, backup_members(node))?;
     if file == Path::new("-") {
         let mut out = std::io::stdout();
         if out.is_terminal() || node.output.json {
@@ -272,9 +272,9 @@ fn import(node: &Node, file: &Path, passphrase_file: Option<&Path>) -> anyhow::R
     }
     let backup = std::fs::read(file).with_context(context)?;
     let (passphrase, untrimmed) = read_passphrase(passphrase_file, false)?;
-    let identity = match authority::import(node.data_dir(), &backup, &passphrase) {
+    let identity = match velo_authority::import(node.data_dir(), &backup, &passphrase) {
         Err(AuthorityError::Passphrase) if untrimmed != passphrase => {
-            authority::import(node.data_dir(), &backup, &untrimmed)
+            velo_authority::import(node.data_dir(), &backup, &untrimmed)
         }
         result => result,
     }?;

@@ -4,7 +4,7 @@ use std::io::Write;
 
 use clap::CommandFactory;
 
-use crate::node::Node;
+use velo_client::node::Node;
 
 /// Print the completion script for a shell
 #[derive(Debug, clap::Args)]

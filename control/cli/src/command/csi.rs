@@ -10,11 +10,11 @@ use std::time::Duration;
 use anyhow::Context as _;
 use velo_csi::{Driver, NAME, PERSISTENT_NAME};
 
-use crate::csi::processes::{self, Launcher};
-use crate::csi::records::Records;
-use crate::csi::{Mounts, Policy};
-use crate::interrupt::Interrupt;
-use crate::node::Node;
+use velo_client::interrupt::Interrupt;
+use velo_client::node::Node;
+use velo_kubernetes::volumes::processes::{self, Launcher};
+use velo_kubernetes::volumes::records::Records;
+use velo_kubernetes::volumes::{Mounts, Policy};
 
 /// Interval between checks of the sockets, the log and the child processes.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);

@@ -3,7 +3,7 @@
 use serde_json::json;
 use velo_api::client::Client;
 
-use crate::node::Node;
+use velo_client::node::Node;
 
 /// Print the address of the live page for the cluster and this node, including the access token
 #[derive(Debug, clap::Args)]

@@ -5,10 +5,10 @@ use std::time::{Duration, Instant};
 use serde_json::json;
 use velo_api::{Drain as Request, LiveSnapshot};
 
-use crate::exit::FAILED;
-use crate::interrupt::Interrupt;
-use crate::node::Node;
-use crate::output;
+use velo_client::exit::FAILED;
+use velo_client::interrupt::Interrupt;
+use velo_client::node::Node;
+use velo_client::output;
 
 /// Number of consecutive samples without traffic after which the node is idle. Samples are two seconds apart.
 const IDLE_SAMPLES: u32 = 2;

@@ -10,9 +10,9 @@ use velo_env::{Cluster, Options, Project, Summary};
 use velo_proto::refs::{ENVIRONMENTS, is_package};
 
 use crate::environments::{NodeCluster, PoolOption};
-use crate::interrupt::Interrupt;
-use crate::node::Node;
-use crate::output::{self, count};
+use velo_client::interrupt::Interrupt;
+use velo_client::node::Node;
+use velo_client::output::{self, count};
 
 /// Create Python and Node environments from packages that the cluster builds once
 #[derive(Debug, clap::Subcommand)]

@@ -9,16 +9,16 @@ use velo_api::{SkippedFile, SnapshotView};
 use velo_object::ObjectKind;
 use velo_socket::Priority;
 
-use crate::exit::Failure;
-use crate::get::{self, Explain, Keep, Traffic, hub_cache, import, naming};
-use crate::imported;
-use crate::interrupt::Interrupt;
-use crate::job::{self, Limits};
-use crate::node::Node;
-use crate::output;
 use crate::patterns::Patterns;
-use crate::progress::Progress;
-use crate::vm;
+use velo_client::exit::Failure;
+use velo_client::interrupt::Interrupt;
+use velo_client::job::{self, Limits};
+use velo_client::node::Node;
+use velo_client::output;
+use velo_client::progress::Progress;
+use velo_content::get::{self, Explain, Keep, Traffic, hub_cache, import, naming};
+use velo_content::imported;
+use velo_content::vm;
 
 /// Get content by id, name or URL and write it to DEST
 ///

@@ -1,11 +1,11 @@
 //! `velo kubernetes`: runs a node and its agent in a pod of the Helm chart.
 
-use crate::interrupt::Interrupt;
-use crate::kubernetes::api::Api;
-use crate::kubernetes::authority::Authority;
-use crate::kubernetes::host::Host;
-use crate::node::Node;
 use crate::supervise;
+use velo_client::interrupt::Interrupt;
+use velo_client::node::Node;
+use velo_kubernetes::api::Api;
+use velo_kubernetes::authority::Authority;
+use velo_kubernetes::host::Host;
 
 /// The longest `node.name`. Kubernetes allows longer names.
 const MAX_NAME_CHARS: usize = 64;

@@ -10,17 +10,17 @@ use velo_object::{BlobId, EntryKind, ObjectId, ObjectKind, Tree};
 use velo_proto::refs::{REPOSITORIES, is_internal};
 use velo_socket::{BlobStat, Client, Priority};
 
-use crate::exit::Failure;
-use crate::get;
-use crate::imported;
-use crate::interrupt::Interrupt;
-use crate::job::{self, Limits};
 use crate::locations;
-use crate::node::Node;
-use crate::output::{self, LazyList};
-use crate::policy_pins::policy_roots;
-use crate::progress::Progress;
-use crate::vm;
+use velo_client::exit::Failure;
+use velo_client::interrupt::Interrupt;
+use velo_client::job::{self, Limits};
+use velo_client::node::Node;
+use velo_client::output::{self, LazyList};
+use velo_client::progress::Progress;
+use velo_content::get;
+use velo_content::imported;
+use velo_content::policy_pins::policy_roots;
+use velo_content::vm;
 
 /// Number of blobs per list request.
 const PAGE_SIZE: u32 = 1000;

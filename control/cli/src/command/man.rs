@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use anyhow::Context;
 use clap::CommandFactory;
 
-use crate::node::Node;
+use velo_client::node::Node;
 
 /// Write the manual, one page for each command
 #[derive(Debug, clap::Args)]

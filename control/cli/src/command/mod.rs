@@ -36,7 +36,7 @@ mod whereis;
 
 use crate::demo;
 use crate::doctor;
-use crate::node::Node;
+use velo_client::node::Node;
 
 /// The subcommands of `velo`.
 #[derive(Debug, clap::Subcommand)]

@@ -10,15 +10,17 @@ use velo_mount::{FetchOptions, Mounted, Options, Subject};
 use velo_object::{ObjectId, ObjectKind};
 use velo_socket::{Client, Priority};
 
-use crate::exit::Failure;
-use crate::get::{self, import, naming};
-use crate::interrupt::Interrupt;
-use crate::job::{self, Limits};
-use crate::mount::standby::{self, Standby};
-use crate::mount::{ControlClient, background, blobs_of, fetch_sized_blob};
-use crate::node::Node;
-use crate::progress::Progress;
-use crate::{imported, output, readers};
+use velo_client::exit::Failure;
+use velo_client::interrupt::Interrupt;
+use velo_client::job::{self, Limits};
+use velo_client::node::Node;
+use velo_client::output;
+use velo_client::progress::Progress;
+use velo_content::get::{self, import, naming};
+use velo_content::imported;
+use velo_content::mount::standby::{self, Standby};
+use velo_content::mount::{ControlClient, background, blobs_of, fetch_sized_blob};
+use velo_content::readers;
 
 /// Interval between checks for the end of the mount.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -147,7 +149,7 @@ impl Mount {
 
     /// Runs as the standby: takes over the mount if the parent process is killed.
     fn take_over(&self, node: &Node) -> anyhow::Result<()> {
-        crate::mount::start_logging(node)?;
+        velo_content::mount::start_logging(node)?;
         let Some(handover) = standby::wait(&self.dir)? else { return Ok(()) };
         let interrupt = Interrupt::catch()?;
         interrupt.catch_hangup()?;
@@ -226,7 +228,7 @@ impl Mount {
         };
         let options = self.options(&mut velod, id)?;
         drop(progress);
-        crate::mount::start_logging(node)?;
+        velo_content::mount::start_logging(node)?;
         let (socket, store) = (node.paths().socket(), node.paths().store_dir());
         let control = Arc::new(ControlClient::new(node, id));
         let mounted = velo_mount::mount(&self.dir, subject, (&socket, &store), control, &options)?;

@@ -4,8 +4,8 @@ use serde_json::json;
 use velo_api::PeerView;
 
 use super::stat::short_node_id;
-use crate::node::Node;
-use crate::output;
+use velo_client::node::Node;
+use velo_client::output;
 
 /// List the nodes of the cluster
 #[derive(Debug, clap::Args)]

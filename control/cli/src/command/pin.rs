@@ -3,12 +3,12 @@
 use serde_json::json;
 use velo_socket::Priority;
 
-use crate::get;
-use crate::interrupt::Interrupt;
-use crate::job::{self, Limits};
-use crate::node::Node;
-use crate::progress::Progress;
-use crate::vm;
+use velo_client::interrupt::Interrupt;
+use velo_client::job::{self, Limits};
+use velo_client::node::Node;
+use velo_client::progress::Progress;
+use velo_content::get;
+use velo_content::vm;
 
 /// Protect content on this node from eviction, and fetch it first if it is missing
 #[derive(Debug, clap::Args)]

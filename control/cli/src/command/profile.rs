@@ -7,8 +7,8 @@ use std::time::Duration;
 use anyhow::Context;
 use serde_json::json;
 
-use crate::interrupt::Interrupt;
-use crate::node::Node;
+use velo_client::interrupt::Interrupt;
+use velo_client::node::Node;
 
 /// Record where velod spends its CPU time, and write a flame graph (SVG)
 ///

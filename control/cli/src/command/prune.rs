@@ -9,14 +9,14 @@ use velo_proto::refs::{DELTAS, is_internal, is_package};
 use velo_socket::{BlobStat, Client};
 
 use super::ls::list_all_blobs;
-use crate::chains;
-use crate::control::Control;
-use crate::get;
-use crate::interrupt::Interrupt;
-use crate::node::Node;
-use crate::output;
-use crate::policy_pins::policy_roots;
-use crate::vm;
+use velo_client::control::Control;
+use velo_client::interrupt::Interrupt;
+use velo_client::node::Node;
+use velo_client::output;
+use velo_content::chains;
+use velo_content::get;
+use velo_content::policy_pins::policy_roots;
+use velo_content::vm;
 
 /// Remove content that this node does not need, and show the freed space
 ///

@@ -8,15 +8,17 @@ use velo_api::{OriginPut, OriginPutReply, RefPut, RefView, StatusView};
 use velo_proto::refs::RefName;
 use velo_socket::Priority;
 
-use crate::control::{Control, encode_path};
-use crate::exit::{self, Failure};
-use crate::interrupt::Interrupt;
-use crate::job::Limits;
-use crate::node::Node;
-use crate::output;
 use crate::patterns::Patterns;
-use crate::progress::Progress;
-use crate::{put, readers, vm};
+use velo_client::control::{Control, encode_path};
+use velo_client::exit::{self, Failure};
+use velo_client::interrupt::Interrupt;
+use velo_client::job::Limits;
+use velo_client::node::Node;
+use velo_client::output;
+use velo_client::progress::Progress;
+use velo_content::put;
+use velo_content::readers;
+use velo_content::vm;
 
 /// Timeout for finding a node with the base. It is short, because deltas are only an optimisation.
 const BASE_TIMEOUT: Duration = Duration::from_secs(10);

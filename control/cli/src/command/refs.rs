@@ -5,10 +5,10 @@ use velo_api::{NameConflicts, RefLoserView, RefPut, RefView, VoterView};
 use velo_proto::refs::is_internal;
 
 use super::stat::short_node_id;
-use crate::control::{Control, encode_path};
-use crate::exit::{self, Failure};
-use crate::node::Node;
-use crate::output;
+use velo_client::control::{Control, encode_path};
+use velo_client::exit::{self, Failure};
+use velo_client::node::Node;
+use velo_client::output;
 
 const NO_CONFLICTS: &str = "No name has an unresolved conflict.";
 

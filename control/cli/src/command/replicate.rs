@@ -10,10 +10,10 @@ use velo_api::{PeerView, RefView, ReplicationPut, ReplicationView, RolloutTarget
 use velo_proto::refs::is_internal;
 
 use super::refs;
-use crate::control::{Control, encode_path};
-use crate::exit::{self, Failure};
-use crate::node::Node;
-use crate::output;
+use velo_client::control::{Control, encode_path};
+use velo_client::exit::{self, Failure};
+use velo_client::node::Node;
+use velo_client::output;
 
 /// Keep a number of copies in the cluster, even when nodes fail
 ///

@@ -20,10 +20,10 @@ use velo_git::{
 };
 
 use self::hook::Nodes;
-use crate::control::{Control, encode_path};
-use crate::exit::Failure;
-use crate::node::Node;
-use crate::output;
+use velo_client::control::{Control, encode_path};
+use velo_client::exit::Failure;
+use velo_client::node::Node;
+use velo_client::output;
 
 use super::stat::short_node_id;
 use crate::remote_helper;

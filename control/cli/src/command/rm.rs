@@ -6,12 +6,12 @@ use velo_api::{Holders, RefView};
 use velo_object::{ObjectId, ObjectKind};
 use velo_socket::{Client, ClientError, ErrorCode};
 
-use crate::chains;
-use crate::exit::Failure;
-use crate::node::Node;
-use crate::output;
-use crate::policy_pins::policy_roots;
-use crate::vm;
+use velo_client::exit::Failure;
+use velo_client::node::Node;
+use velo_client::output;
+use velo_content::chains;
+use velo_content::policy_pins::policy_roots;
+use velo_content::vm;
 
 /// Remove content from this node
 ///

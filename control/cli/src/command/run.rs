@@ -12,11 +12,11 @@ use velo_object::ObjectKind;
 use velo_sandbox::{Access, Limits, Mount, Tenant};
 
 use crate::environments::{NodeCluster, PoolOption};
-use crate::exit::{self, Failure, Reported};
-use crate::get::import;
-use crate::interrupt::Interrupt;
-use crate::node::Node;
-use crate::progress::Progress;
+use velo_client::exit::{self, Failure, Reported};
+use velo_client::interrupt::Interrupt;
+use velo_client::node::Node;
+use velo_client::progress::Progress;
+use velo_content::get::import;
 
 const SYSTEM_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 const INHERITED_VARIABLES: [&str; 4] = ["TERM", "COLORTERM", "LANG", "TZ"];

@@ -5,10 +5,12 @@ use velo_api::{Holder, Holders};
 use velo_object::{BlobId, ObjectId, ObjectKind, Tree};
 use velo_socket::{BlobStat, Location};
 
-use crate::exit::Failure;
-use crate::get;
-use crate::node::Node;
-use crate::{locations, output, vm};
+use crate::locations;
+use velo_client::exit::Failure;
+use velo_client::node::Node;
+use velo_client::output;
+use velo_content::get;
+use velo_content::vm;
 
 /// Show the size of some content, and which nodes have it
 #[derive(Debug, clap::Args)]
@@ -96,7 +98,8 @@ impl ObjectInfo {
             tree = Some(table);
         }
         // The local state is available without velo-control.
-        let lookup = |control: crate::control::Control| control.get("/v1/where", &[("id", &id.to_string())]);
+        let lookup =
+            |control: velo_client::control::Control| control.get("/v1/where", &[("id", &id.to_string())]);
         let remote = node.control().and_then(lookup);
         if let Err(error) = &remote {
             node.output.warn(format!("{error:#}; showing only this node"));

@@ -7,10 +7,10 @@ use velo_api::{JobView, PeerView, RefView, SessionView, Severity, StatusView};
 use velo_proto::refs::is_internal;
 
 use super::stat::short_node_id;
-use crate::control::Control;
-use crate::node::Node;
-use crate::output;
 use crate::settings::Settings;
+use velo_client::control::Control;
+use velo_client::node::Node;
+use velo_client::output;
 
 /// Show the state of this node: cluster, connections, transfers, problems
 #[derive(Debug, clap::Args)]

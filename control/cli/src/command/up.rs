@@ -6,13 +6,12 @@ use std::io::{BufRead as _, IsTerminal as _};
 use anyhow::bail;
 use serde_json::json;
 use velo_api::{TokenReply, TokenRequest};
-use velo_control::authority;
 use velo_socket::Client;
 
-use crate::interrupt::Interrupt;
-use crate::node::Node;
 use crate::service;
 use crate::supervise::{self, Ready};
+use velo_client::interrupt::Interrupt;
+use velo_client::node::Node;
 
 /// Limits of the join token that `velo up --init` prints.
 const INITIAL_TOKEN: TokenRequest = TokenRequest { expires_s: 3600, uses: 10 };
@@ -51,7 +50,7 @@ impl Up {
         service::warn_root(node);
         let print_join_command = self.ensure_membership(
             node,
-            |node| Ok(authority::init(node.data_dir(), "").map(drop)?),
+            |node| Ok(velo_authority::init(node.data_dir(), "").map(drop)?),
             |node, address, token| {
                 super::cluster::join(node, address, token).map(|joined| node.output.note(joined))
             },

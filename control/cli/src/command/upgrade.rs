@@ -4,11 +4,11 @@ use std::fmt;
 
 use velo_api::{JobView, PeerView, ReplicationView, RepositoryView, Severity, StatusView};
 
-use crate::control::{Control, encode_path};
 use crate::doctor::{self, Finding, Verdict};
-use crate::exit::Failure;
-use crate::node::Node;
-use crate::output;
+use velo_client::control::{Control, encode_path};
+use velo_client::exit::Failure;
+use velo_client::node::Node;
+use velo_client::output;
 
 /// All releases, oldest first. Only equal or adjacent releases work in one cluster.
 const RELEASES: [Release; 3] = [Release(0, 1), Release(0, 14), Release(0, 15)];

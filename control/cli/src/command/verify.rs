@@ -8,12 +8,14 @@ use serde_json::json;
 use velo_object::{BlobId, ObjectKind};
 use velo_socket::{ErrorCode, Location};
 
-use crate::exit::INTEGRITY;
-use crate::interrupt::Interrupt;
-use crate::node::Node;
-use crate::output;
-use crate::progress::Progress;
-use crate::{get, job, locations};
+use crate::locations;
+use velo_client::exit::INTEGRITY;
+use velo_client::interrupt::Interrupt;
+use velo_client::job;
+use velo_client::node::Node;
+use velo_client::output;
+use velo_client::progress::Progress;
+use velo_content::get;
 
 /// Interval between checks for an interrupt.
 const INTERRUPT_POLL_INTERVAL: Duration = Duration::from_millis(50);

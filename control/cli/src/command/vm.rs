@@ -8,15 +8,17 @@ use velo_api::{RefPut, RefView};
 use velo_proto::refs::RefName;
 use velo_socket::Priority;
 
-use crate::control::{Control, encode_path};
-use crate::exit::{self, Failure};
-use crate::get::naming;
-use crate::interrupt::Interrupt;
-use crate::job::{self, Limits};
-use crate::node::Node;
-use crate::output;
-use crate::progress::Progress;
-use crate::{put, readers, vm};
+use velo_client::control::{Control, encode_path};
+use velo_client::exit::{self, Failure};
+use velo_client::interrupt::Interrupt;
+use velo_client::job::{self, Limits};
+use velo_client::node::Node;
+use velo_client::output;
+use velo_client::progress::Progress;
+use velo_content::get::naming;
+use velo_content::put;
+use velo_content::readers;
+use velo_content::vm;
 
 /// Interval at which `--follow` resolves the name.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);

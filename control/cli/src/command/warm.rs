@@ -7,12 +7,12 @@ use indicatif::{MultiProgress, ProgressBar, ProgressDrawTarget, ProgressStyle};
 use serde::Serialize;
 use velo_api::{WarmNode, WarmRequest, WarmView};
 
-use crate::control::Control;
-use crate::exit::{DONE, FAILED, Failure, status};
-use crate::get::import;
-use crate::interrupt::Interrupt;
-use crate::node::Node;
-use crate::output;
+use velo_client::control::Control;
+use velo_client::exit::{DONE, FAILED, Failure, status};
+use velo_content::get::import;
+use velo_client::interrupt::Interrupt;
+use velo_client::node::Node;
+use velo_client::output;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Interval between progress lines without a terminal.

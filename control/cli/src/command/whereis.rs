@@ -2,9 +2,9 @@
 
 use velo_api::{TierView, TiersView};
 
-use crate::exit::NOT_FOUND;
-use crate::node::Node;
-use crate::output;
+use velo_client::exit::NOT_FOUND;
+use velo_client::node::Node;
+use velo_client::output;
 
 /// Show where `velo get` would find some content: this host, the shared cache, other nodes, the origin
 ///

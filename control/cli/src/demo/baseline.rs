@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail};
 
-use crate::interrupt::Interrupt;
+use velo_client::interrupt::Interrupt;
 
 const MAX_WRITE_BYTES: u64 = 256 << 20;
 const MAX_WRITE_TIME: Duration = Duration::from_secs(5);

@@ -9,7 +9,7 @@ use std::path::Path;
 
 use anyhow::Context;
 
-use crate::interrupt::Interrupt;
+use velo_client::interrupt::Interrupt;
 
 const MAX_DIFFERENCES: usize = 20;
 

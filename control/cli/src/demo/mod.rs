@@ -16,10 +16,10 @@ use compare::{Comparison, compare};
 use fleet::Fleet;
 use source::{Size, Source, measure};
 
-use crate::exit::FAILED;
-use crate::interrupt::Interrupt;
-use crate::node::Node;
-use crate::output::{self, Output};
+use velo_client::exit::FAILED;
+use velo_client::interrupt::Interrupt;
+use velo_client::node::Node;
+use velo_client::output::{self, Output};
 
 /// Content bytes that a node's velod has sent.
 const SENT_BYTES_COUNTER: &str = "fabric_sent_bytes_total";

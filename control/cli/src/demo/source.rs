@@ -8,8 +8,8 @@ use std::process::{Command, Stdio};
 
 use anyhow::Context;
 
-use crate::interrupt::Interrupt;
-use crate::output::Output;
+use velo_client::interrupt::Interrupt;
+use velo_client::output::Output;
 
 const MAX_TOOLCHAIN_BYTES: u64 = 2_000_000_000;
 /// Sizes of the generated large files.

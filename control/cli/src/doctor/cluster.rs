@@ -8,8 +8,8 @@ use velo_api::{ClocksView, PeerView, Severity, StatusView, TierView, TiersView};
 use velo_object::{BlobId, ObjectId, ObjectKind};
 
 use super::{Finding, Verdict};
-use crate::node::Node;
-use crate::output;
+use velo_client::node::Node;
+use velo_client::output;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 const MAX_CONCURRENT_CONNECTS: usize = 64;

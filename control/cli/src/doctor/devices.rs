@@ -6,8 +6,8 @@ use velo_config::Fabric;
 use velod::host::{Device, HostInterface, Sharing, XdpSupport, reports_lost_writes, xdp_outlook};
 
 use super::{Finding, Verdict};
-use crate::node::Node;
-use crate::output;
+use velo_client::node::Node;
+use velo_client::output;
 
 pub(super) fn check(node: &Node) -> Vec<Finding> {
     let mut findings = Vec::new();

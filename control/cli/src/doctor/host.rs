@@ -8,9 +8,9 @@ use std::path::Path;
 use velo_config::{Fabric, Poll};
 
 use super::{Finding, Verdict};
-use crate::node::Node;
-use crate::output;
 use crate::settings::Settings;
+use velo_client::node::Node;
+use velo_client::output;
 
 /// UDP buffer size that velod requests. It logs a warning if it gets less.
 const SOCKET_BUFFER_BYTES: u64 = 16 << 20;

@@ -9,10 +9,10 @@ mod rdma;
 use serde::Serialize;
 use serde_json::json;
 
-use crate::exit::{FAILED, WARNED};
-use crate::node::Node;
-use crate::output::{self, Output};
 use crate::speed_test::SpeedTest;
+use velo_client::exit::{FAILED, WARNED};
+use velo_client::node::Node;
+use velo_client::output::{self, Output};
 
 /// Check this host and its connections for common problems, and suggest fixes
 ///

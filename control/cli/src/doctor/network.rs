@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use velo_api::{NetworkPathView, NetworkView};
 
 use super::{Finding, Verdict};
-use crate::node::Node;
-use crate::output;
+use velo_client::node::Node;
+use velo_client::output;
 
 /// A smaller path MTU indicates a tunnel or a misconfigured route.
 const ETHERNET_MTU: u16 = 1_500;

@@ -5,7 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 use velod::rdma::{Address, AddressKind, addresses, is_active, select_route};
 
 use super::{Finding, Verdict};
-use crate::output;
+use velo_client::output;
 
 const SUBJECT: &str = "rdma";
 

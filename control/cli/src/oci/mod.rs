@@ -1,7 +1,6 @@
-//! The files of container tools: their mirror settings, and the user's logins.
+//! The mirror settings in the files of container tools.
 
 pub mod change;
 pub mod containerd;
 pub mod docker;
-pub mod login;
 pub mod podman;

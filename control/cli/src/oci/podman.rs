@@ -9,8 +9,8 @@ use std::path::{Path, PathBuf};
 use toml::{Table, Value};
 
 use super::change::{Change, Registry, list, parse_toml, read};
-use crate::exit::Failure;
-use crate::output::Output;
+use velo_client::exit::Failure;
+use velo_client::output::Output;
 
 pub const DEFAULT_PATH: &str = "/etc/containers";
 const HEADER: &str = "# Written by `velo oci setup`. It repeats the entries of the other files: run it again after they change.\n";

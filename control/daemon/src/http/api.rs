@@ -16,9 +16,9 @@ use velo_proto::membership::{Liveness, RosterEntry};
 use velo_proto::refs::{Change, Conflict, Lost, REPOSITORIES, RefError, RefName, RefState};
 
 use super::{ApiError, App};
-use crate::metrics::Audience;
 use crate::services::Services;
 use velo_api::*;
+use velo_core::metrics::Audience;
 
 /// Extractor for a JSON body that rejects with an [`ApiError`].
 pub(super) struct Body<T>(pub(super) T);
@@ -37,24 +37,6 @@ impl<S: Send + Sync, T: DeserializeOwned> FromRequestParts<S> for Query<T> {
     type Rejection = ApiError;
     async fn from_request_parts(parts: &mut Parts, state: &S) -> Result<Self, ApiError> {
         Ok(Self(axum::extract::Query::from_request_parts(parts, state).await?.0))
-    }
-}
-
-impl From<JsonRejection> for ApiError {
-    fn from(error: JsonRejection) -> Self {
-        Self::new(error.status(), "invalid", error.body_text())
-    }
-}
-
-impl From<QueryRejection> for ApiError {
-    fn from(error: QueryRejection) -> Self {
-        Self::invalid(error.body_text())
-    }
-}
-
-impl From<PathRejection> for ApiError {
-    fn from(error: PathRejection) -> Self {
-        Self::invalid(error.body_text())
     }
 }
 
@@ -147,7 +129,7 @@ pub(super) async fn status(State(app): State<App>) -> JsonResult<StatusView> {
 pub(super) async fn drain(State(app): State<App>, Body(request): Body<Drain>) -> Json<Drain> {
     tracing::info!(drained = request.drained, "drain");
     if request.drained {
-        app.services.uploads.publish_own(crate::peers::CALL_TIMEOUT).await;
+        app.services.uploads.publish_own(velo_core::peers::CALL_TIMEOUT).await;
     }
     app.services.cluster.drained.store(request.drained, Ordering::Relaxed);
     // If velod is down, it is told when it reconnects.
@@ -255,7 +237,7 @@ fn parse_writable_name(text: &str) -> Result<RefName, ApiError> {
 }
 
 fn no_such_name(name: &str) -> ApiError {
-    crate::names::ChangeError::Ref(RefError::Absent(name.to_owned())).into()
+    velo_core::names::ChangeError::Ref(RefError::Absent(name.to_owned())).into()
 }
 
 #[derive(Deserialize)]
@@ -320,7 +302,7 @@ pub(super) async fn delete_ref(
             version: 0,
             writer: cluster.node.to_hex(),
             writer_name: cluster.name_of(&cluster.node),
-            updated_ms: crate::now_ms(),
+            updated_ms: velo_runtime::now_ms(),
             history: Vec::new(),
             conflicts: Vec::new(),
             lost_to_this: None,

@@ -9,12 +9,12 @@ use velo_object::NodeId;
 
 use super::api::{Body, JsonResult, find_member};
 use super::{ApiError, App};
-use crate::cluster::survey::survey_zones;
-use crate::now_ms;
 use crate::services::Services;
 use velo_api::{
     AuthorityReply, AuthorityRequest, NetworkView, RevokeReply, RevokeRequest, TokenReply, TokenRequest,
 };
+use velo_core::cluster::survey::survey_zones;
+use velo_runtime::now_ms;
 
 pub(super) async fn create_token(
     State(app): State<App>,

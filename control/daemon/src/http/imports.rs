@@ -10,10 +10,10 @@ use super::api::{Body, JsonResult, Query};
 use super::error::code;
 use super::transfers::refuse_drained;
 use super::{ApiError, App};
-use crate::hub::client::Upstream;
-use crate::imports::{Import, ImportError, Source};
-use crate::remote::redact_url;
 use velo_api::{ErrorView, ImportRequest, ImportView, ListedFile, PartRequest, PartView, SnapshotView};
+use velo_remote::redact_url;
+use velo_upstream::hub::Upstream;
+use velo_upstream::imports::{Import, ImportError, Source};
 
 fn view(import: &Import) -> ImportView {
     // Both lists can be long, so only the final state includes them.
@@ -135,19 +135,6 @@ pub(super) async fn cancel(
     let import = find(&app, path)?;
     app.services.imports.cancel(&import);
     Ok(Json(view(&import)))
-}
-
-impl From<ImportError> for ApiError {
-    fn from(error: ImportError) -> Self {
-        match error {
-            ImportError::Remote(error) => error.into(),
-            ImportError::Velod(error) => error.into(),
-            error => {
-                let (status, code) = code(error.code());
-                Self::new(status, code, error)
-            }
-        }
-    }
 }
 
 #[cfg(test)]

@@ -27,8 +27,8 @@ use axum::response::{IntoResponse as _, Response};
 use axum::routing::{MethodRouter, delete, get, post, put};
 use tokio::sync::Semaphore;
 
-use crate::endpoint::{ApiError, ContentReader, HostNames, error, guard};
 use crate::services::Services;
+use velo_serving::{ApiError, ContentReader, HostNames, error, guard};
 
 /// Maximum size of a request body.
 const MAX_BODY_BYTES: usize = 1 << 20;

@@ -10,18 +10,8 @@ use velo_proto::replication::{CopyRequirement, Report};
 
 use super::api::{Body, JsonResult, Query, resolve_reference};
 use super::{ApiError, App};
-use crate::replication::PolicyError;
 use velo_api::*;
-
-impl From<PolicyError> for ApiError {
-    fn from(error: PolicyError) -> Self {
-        match error {
-            PolicyError::Absent(_) => Self::not_found(error),
-            PolicyError::Refused(_) => Self::new(StatusCode::CONFLICT, "limit", error),
-            PolicyError::Velod(error) => error.into(),
-        }
-    }
-}
+use velo_core::replication::PolicyError;
 
 fn view((id, requirement, report): (ObjectId, CopyRequirement, Option<Report>)) -> ReplicationView {
     let present = report.as_ref().map(|report| report.present);

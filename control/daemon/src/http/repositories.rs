@@ -10,38 +10,10 @@ use velo_proto::payloads::CopyStatus;
 
 use super::api::{Body, JsonResult};
 use super::{ApiError, App};
-use crate::repositories::mirror::Upstream;
-use crate::repositories::{RepositoryError, TakeoverMode, Transaction};
 use crate::services::Services;
 use velo_api::*;
-
-impl From<RepositoryError> for ApiError {
-    fn from(error: RepositoryError) -> Self {
-        let (status, code) = match error {
-            RepositoryError::Velod(error) => return error.into(),
-            RepositoryError::Change(error) => return error.into(),
-            RepositoryError::Read(error) => return error.into(),
-            RepositoryError::NotFound(_) | RepositoryError::NoLocalCopy(_) => {
-                (StatusCode::NOT_FOUND, "not_found")
-            }
-            RepositoryError::AlreadyExists { .. }
-            | RepositoryError::NotPrimary { .. }
-            | RepositoryError::HandoverInProgress(_)
-            | RepositoryError::Busy(_) => (StatusCode::CONFLICT, "conflict"),
-            RepositoryError::PrimaryUnreachable { .. }
-            | RepositoryError::Missing { .. }
-            | RepositoryError::Forge(_)
-            | RepositoryError::Etcd(_) => (StatusCode::BAD_GATEWAY, "unreachable"),
-            RepositoryError::Io(_) => (StatusCode::INTERNAL_SERVER_ERROR, "io"),
-            RepositoryError::Unacknowledged { .. } => (StatusCode::GATEWAY_TIMEOUT, "unacknowledged"),
-            RepositoryError::Update { .. } | RepositoryError::Chain { .. } => {
-                (StatusCode::UNPROCESSABLE_ENTITY, "mismatch")
-            }
-            RepositoryError::Refused(_) | RepositoryError::Git(_) => (StatusCode::CONFLICT, "refused"),
-        };
-        Self::new(status, code, error)
-    }
-}
+use velo_repositories::mirror::Upstream;
+use velo_repositories::{RepositoryError, TakeoverMode, Transaction};
 
 fn parse_name(path: Result<Path<String>, PathRejection>) -> Result<RepositoryName, ApiError> {
     let Path(text) = path?;

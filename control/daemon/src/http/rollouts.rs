@@ -13,7 +13,7 @@ use velo_proto::replication::rollout::{NameVersion, ServerState, Targets};
 
 use super::api::{Body, JsonResult, find_member};
 use super::{ApiError, App};
-use crate::replication::MemberStatus;
+use velo_core::replication::MemberStatus;
 
 type NamePath = Result<Path<String>, PathRejection>;
 

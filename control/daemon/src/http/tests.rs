@@ -15,10 +15,10 @@ use velo_proto::signed::Signer;
 use velo_socket::JobState;
 
 use super::*;
-use crate::endpoint::reader::MAX_PENDING_BLOBS;
 use crate::ports::{git_router, hub_router, s3_router};
 use crate::tests::{Node, cluster, until};
 use velo_api::*;
+use velo_serving::reader::MAX_PENDING_BLOBS;
 
 struct TestResponse {
     status: StatusCode,

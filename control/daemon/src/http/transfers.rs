@@ -19,10 +19,10 @@ use velo_socket::{JobState, JobStatus};
 
 use super::api::{Body, JsonResult, Query, ReferenceQuery, resolve_reference};
 use super::{ApiError, App};
-use crate::directory::Purpose;
 use crate::services::Services;
-use crate::transfers::{Destination, Fetch, Parts, Plan};
 use velo_api::*;
+use velo_core::directory::Purpose;
+use velo_core::transfers::{Destination, Fetch, Parts, Plan};
 
 /// Maximum number of ids in one request.
 const MAX_ROOTS: usize = 1024;

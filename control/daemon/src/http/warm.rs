@@ -10,15 +10,9 @@ use velo_proto::warming::{WarmContent, WarmEnd};
 use super::api::{Body, JsonResult, resolve_reference};
 use super::error::code;
 use super::{ApiError, App};
-use crate::remote::redact_url;
-use crate::warming::{Target, Warm, WarmError};
 use velo_api::{ErrorView, WarmNode, WarmRequest, WarmView};
-
-impl From<WarmError> for ApiError {
-    fn from(error: WarmError) -> Self {
-        Self::invalid(error)
-    }
-}
+use velo_remote::redact_url;
+use velo_upstream::warming::{Target, Warm, WarmError};
 
 fn view(app: &App, warm: &Warm) -> WarmView {
     let name = |node: &NodeId| app.services.cluster.name_of(node);

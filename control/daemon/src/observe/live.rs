@@ -12,16 +12,16 @@ use velo_object::{NodeId, ObjectId};
 use velo_proto::refs::{Refs, is_internal};
 use velo_socket::{JobId, JobState, JobStatus, Status, TransferCounter};
 
-use crate::cluster::Cluster;
-use crate::imports::Urls;
-use crate::metrics::{Lookups, Metrics};
-use crate::now_ms;
 use crate::observe::efficiency::Efficiency;
 use crate::observe::problems::{self, ErrorCounts};
 use crate::observe::reports::ReportProblems;
 use crate::observe::slow_peers::PeerRates;
-use crate::velod::{self, Velod, VelodError, gauge};
 use velo_api::{Link, LiveSnapshot, MemberSummary, Problem, Sample, TierStats, Transfer};
+use velo_core::cluster::Cluster;
+use velo_core::metrics::{Lookups, Metrics};
+use velo_core::velod::{self, Velod, VelodError, gauge};
+use velo_runtime::now_ms;
+use velo_upstream::imports::Urls;
 
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(2);
 /// Number of samples in the history (one hour).

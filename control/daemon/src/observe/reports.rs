@@ -1,13 +1,13 @@
 //! The problem reports of individual services.
 
-use crate::cluster::admission::Admission;
-use crate::names::Names;
-use crate::now_ms;
-use crate::replication::{Replication, Rollouts};
-use crate::repositories::Repositories;
-use crate::transfers::cache::Cache;
-use crate::uploads::Uploads;
 use velo_api::Severity;
+use velo_core::cluster::admission::Admission;
+use velo_core::names::Names;
+use velo_core::replication::{Replication, Rollouts};
+use velo_core::transfers::cache::Cache;
+use velo_endpoints::uploads::Uploads;
+use velo_repositories::Repositories;
+use velo_runtime::now_ms;
 
 /// Remaining validity below which automatic renewal has evidently failed.
 const EXPIRY_WARNING_MS: u64 = 7 * 24 * 3_600_000;

@@ -10,12 +10,12 @@ use futures_util::future::join_all;
 use velo_object::{BlobId, NodeId};
 use velo_proto::messages::{PeerRequest, PeerResponse};
 
-use crate::cluster::Cluster;
-use crate::now_ms;
-use crate::peers::{CALL_TIMEOUT, PeerError, Peers, QUERY_TIMEOUT};
-use crate::velod::Velod;
 use velo_api::ceiling::Usage;
 use velo_api::{ClockView, ClocksView, SpeedTestReply, SpeedTestRequest};
+use velo_core::cluster::Cluster;
+use velo_core::peers::{CALL_TIMEOUT, PeerError, Peers, QUERY_TIMEOUT};
+use velo_core::velod::Velod;
+use velo_runtime::now_ms;
 
 /// Time for a failed direct dial and a circuit through gateways.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);

@@ -13,12 +13,11 @@ use velo_proto::refs::{CheckedRef, RefRecord, RefState, Value};
 use velo_proto::replication::{CopyRequirement, CopyState, Policies};
 
 use super::{Node, cluster, until};
-use crate::cluster::authority;
-use crate::cluster::finder::DuplicateProber;
-use crate::cluster::identity::Identity;
-use crate::now_ms;
-use crate::peers::PeerError;
 use crate::services::Services;
+use velo_authority::identity::Identity;
+use velo_core::cluster::finder::DuplicateProber;
+use velo_core::peers::PeerError;
+use velo_runtime::now_ms;
 
 fn id(kind: ObjectKind, n: u32) -> ObjectId {
     ObjectId { kind, blob: BlobId::of(&n.to_le_bytes()) }
@@ -85,7 +84,7 @@ async fn a_member_learns_thousands_of_names_in_one_exchange() {
     nodes[1].restart().await;
     assert_eq!(record_count(&nodes[1]), names, "from the metadata database");
     // A stored value needs a valid MAC or a valid signature.
-    let entries = nodes[1].services.velod.metadata_scan(crate::metadata::REFS).await.expect("read");
+    let entries = nodes[1].services.velod.metadata_scan(velo_core::metadata::REFS).await.expect("read");
     let damaged = |index: usize, change: fn(&mut Vec<u8>)| {
         let (key, mut value) = entries[index].clone();
         change(&mut value);
@@ -96,7 +95,7 @@ async fn a_member_learns_thousands_of_names_in_one_exchange() {
         damaged(1, |value| *value.last_mut().expect("bytes") ^= 1),
         damaged(2, |value| value[100] ^= 1),
     ];
-    nodes[1].services.velod.metadata_put_all(crate::metadata::REFS, changes).await;
+    nodes[1].services.velod.metadata_put_all(velo_core::metadata::REFS, changes).await;
     nodes[1].restart().await;
     assert_eq!(record_count(&nodes[1]), names - 1, "only the corrupted record is skipped");
 }
@@ -105,10 +104,10 @@ async fn a_member_learns_thousands_of_names_in_one_exchange() {
 async fn expire_certificate(nodes: &mut [Node], index: usize) {
     let files = Paths::new(nodes[index].dir.path().to_owned());
     let key = std::fs::read_to_string(files.node_key()).expect("a key");
-    let csr = authority::create_csr(&key).expect("a request");
+    let csr = velo_authority::create_csr(&key).expect("a request");
     let ca = nodes[0].services.admission.authority().expect("the authority");
     let (_, expired_certificate) = ca.0.issue(&csr, Duration::ZERO).expect("a certificate");
-    std::fs::write(files.node_certificate(), authority::pem(&expired_certificate)).expect("written");
+    std::fs::write(files.node_certificate(), velo_authority::pem(&expired_certificate)).expect("written");
     nodes[index].restart().await;
     nodes[index].velod.state.lock().expired = true;
 }
@@ -174,7 +173,7 @@ async fn an_expired_certificate_is_renewed_through_a_member_of_any_zone() {
 async fn start_times_increase_even_if_the_clock_goes_back() {
     let (mut nodes, _net) = cluster(1, None).await;
     let future_ms = now_ms() + 3_600_000;
-    crate::cluster::stamp::save(&nodes[0].services.velod, future_ms).await.expect("stored");
+    velo_core::cluster::stamp::save(&nodes[0].services.velod, future_ms).await.expect("stored");
     let mut last = future_ms;
     for _ in 0..3 {
         nodes[0].restart().await;

@@ -10,12 +10,11 @@ use velo_proto::signed::Signed;
 use velo_socket::join::{JOIN_VERSION, JoinRequest};
 
 use super::{Node, cluster, join, until};
-use crate::cluster::StartError;
-use crate::cluster::authority;
-use crate::cluster::identity::Identity;
-use crate::names::ChangeError;
-use crate::peers::PeerError;
 use crate::services::Services;
+use velo_authority::identity::Identity;
+use velo_core::cluster::StartError;
+use velo_core::names::ChangeError;
+use velo_core::peers::PeerError;
 
 fn id(n: u8) -> ObjectId {
     ObjectId { kind: ObjectKind::Tree, blob: BlobId::of(&[n]) }
@@ -203,8 +202,8 @@ async fn concurrent_creations_converge_after_a_partition() {
         assert_eq!(losers, [nodes[1].id()]);
     }
     assert_eq!(
-        nodes[0].services.names.refs().digest(crate::now_ms()),
-        nodes[2].services.names.refs().digest(crate::now_ms())
+        nodes[0].services.names.refs().digest(velo_runtime::now_ms()),
+        nodes[2].services.names.refs().digest(velo_runtime::now_ms())
     );
 }
 
@@ -213,7 +212,7 @@ async fn names_with_unknown_signers_or_implausible_numbers_are_rejected() {
     let (nodes, _net) = cluster(3, None).await;
     nodes[1].services.names.change_ref(set("x", 1, Some(0))).await.expect("created");
     until("all nodes see the change", || nodes.iter().all(|n| read(&n.services, "x").is_some())).await;
-    let now = crate::now_ms();
+    let now = velo_runtime::now_ms();
     let record = |epoch, version| RefRecord {
         cluster: nodes[0].services.cluster.id,
         name: "x".parse().expect("a name"),
@@ -252,7 +251,7 @@ async fn names_with_unknown_signers_or_implausible_numbers_are_rejected() {
 #[tokio::test]
 async fn tombstones_expire_except_on_their_writer() {
     let (mut nodes, _net) = cluster(2, None).await;
-    let long_ago = crate::now_ms() - velo_proto::refs::TOMBSTONE_LIFETIME_MS - 1000;
+    let long_ago = velo_runtime::now_ms() - velo_proto::refs::TOMBSTONE_LIFETIME_MS - 1000;
     let identity = nodes[0].services.cluster.identity.load_full();
     let tombstone = |name: &str| RefRecord {
         cluster: nodes[0].services.cluster.id,
@@ -267,7 +266,7 @@ async fn tombstones_expire_except_on_their_writer() {
         let state = RefState::from(current);
         node.services
             .velod
-            .metadata_put(crate::metadata::REFS, b"gone", Some(state.encode()))
+            .metadata_put(velo_core::metadata::REFS, b"gone", Some(state.encode()))
             .await
             .expect("stored");
     }
@@ -331,14 +330,8 @@ async fn revocation_excludes_the_node_and_rotates_the_gossip_key() {
     // A revoked node rarely receives the revocation list. If it does, it refuses to start.
     let list = Paths::new(nodes[1].dir.path().to_owned()).revoked();
     std::fs::copy(list, Paths::new(nodes[2].dir.path().to_owned()).revoked()).expect("copied");
-    let reopened = Services::open(
-        nodes[2].setup.clone(),
-        nodes[2].services.velod.clone(),
-        None,
-        None,
-        Default::default(),
-    )
-    .await;
+    let reopened =
+        velo_core::Core::open(nodes[2].setup.clone(), nodes[2].services.velod.clone(), None, None).await;
     assert!(matches!(reopened, Err(StartError::Revoked(node)) if node == revoked));
 }
 
@@ -353,12 +346,11 @@ async fn anti_entropy_delivers_a_missed_revocation() {
     assert!(nodes[1].services.cluster.is_revoked(&nodes[2].id()));
     assert_eq!(epoch(&nodes[1]), epoch(&nodes[0]));
     // A list or key without the authority's signature is rejected.
-    let forged =
-        nodes[1].services.cluster.identity.load().signer.sign(&crate::cluster::authority::RevocationList {
-            cluster: nodes[0].services.cluster.id,
-            serial: 9,
-            revoked: vec![],
-        });
+    let forged = nodes[1].services.cluster.identity.load().signer.sign(&velo_authority::RevocationList {
+        cluster: nodes[0].services.cluster.id,
+        serial: 9,
+        revoked: vec![],
+    });
     assert!(
         nodes[0]
             .services
@@ -416,12 +408,11 @@ async fn a_revocation_is_confirmed_only_once_persisted() {
         .request(nodes[1].id(), &duplicate_push, Duration::from_secs(1))
         .await;
     assert!(matches!(response, Ok(PeerResponse::Done)), "a duplicate push should be confirmed: {response:?}");
-    let forged =
-        nodes[0].services.cluster.identity.load().signer.sign(&crate::cluster::authority::RevocationList {
-            cluster: nodes[0].services.cluster.id,
-            serial: 9,
-            revoked: vec![],
-        });
+    let forged = nodes[0].services.cluster.identity.load().signer.sign(&velo_authority::RevocationList {
+        cluster: nodes[0].services.cluster.id,
+        serial: 9,
+        revoked: vec![],
+    });
     let forged_push = PeerRequest::Push(vec![
         SignedRecord::Member(nodes[0].services.cluster.own_record().expect("a signed record")),
         SignedRecord::Revoked(forged),
@@ -452,12 +443,12 @@ async fn certificates_renew_themselves() {
     // With ten minutes of backdating and four of validity, two thirds of the lifetime are over, so the loop
     // renews at once.
     let before = Identity::load(nodes[1].dir.path()).expect("a valid identity");
-    let key = authority::read(&Paths::new(nodes[1].dir.path().to_owned()).node_key()).expect("a key");
-    let csr = authority::create_csr(&String::from_utf8(key).expect("PEM")).expect("a request");
+    let key = velo_authority::read(&Paths::new(nodes[1].dir.path().to_owned()).node_key()).expect("a key");
+    let csr = velo_authority::create_csr(&String::from_utf8(key).expect("PEM")).expect("a request");
     let ca = nodes[0].services.admission.authority().expect("the authority");
     let (_, short_lived) = ca.0.issue(&csr, Duration::from_secs(240)).expect("a certificate");
     let path = Paths::new(nodes[1].dir.path().to_owned()).node_certificate();
-    std::fs::write(&path, authority::pem(&short_lived)).expect("written");
+    std::fs::write(&path, velo_authority::pem(&short_lived)).expect("written");
     nodes[1].restart().await;
     assert!(nodes[1].services.cluster.identity.load().expires_ms < before.expires_ms);
     let reloads = nodes[1].velod.state.lock().reloads;
@@ -471,7 +462,7 @@ async fn certificates_renew_themselves() {
     renewing.abort();
 
     let other = rcgen::KeyPair::generate_for(&rcgen::PKCS_ED25519).expect("a key").serialize_pem();
-    let csr = authority::create_csr(&other).expect("a request");
+    let csr = velo_authority::create_csr(&other).expect("a request");
     let response = nodes[1]
         .services
         .cluster
@@ -541,7 +532,8 @@ async fn an_unexpected_response_names_its_sender() {
 async fn members_learn_the_longest_zone_name() {
     let zone = "z".repeat(64);
     let (nodes, _net) =
-        super::cluster_with_setup(2, |_| None, |setup| setup.profile.zone.clone_from(&zone)).await;
+        super::cluster_with_setup::<Services>(2, |_| None, |setup| setup.profile.zone.clone_from(&zone))
+            .await;
     let zones: Vec<String> =
         nodes[0].services.cluster.members().into_iter().map(|member| member.zone).collect();
     assert_eq!(zones, [zone.as_str(); 2]);

@@ -6,9 +6,9 @@ use velo_object::{BlobId, EntryKind, ObjectId, ObjectKind, SizedBlob, TreeBuilde
 use velo_proto::membership::Liveness;
 use velo_socket::{ErrorCode, JobState, Priority};
 
-use super::{Node, cluster, cluster_with_origins, until};
-use crate::transfers::origin::OriginError;
-use crate::velod::{Velod, VelodError};
+use super::{Node, Services, cluster, cluster_with_setup, until};
+use velo_core::transfers::origin::OriginError;
+use velo_core::velod::{Velod, VelodError};
 
 fn blob(content: &[u8]) -> ObjectId {
     ObjectId { kind: ObjectKind::Blob, blob: BlobId::of(content) }
@@ -33,7 +33,7 @@ async fn holders_and_other_pullers_become_sources() {
     until("the second job has both sources", || has_both_sources(&nodes[2], second, [0, 1])).await;
     until("the first job has both sources", || has_both_sources(&nodes[1], first, [0, 2])).await;
 
-    let mut responses = nodes[3].services.directory.search(&[root.blob], crate::directory::Purpose::List);
+    let mut responses = nodes[3].services.directory.search(&[root.blob], velo_core::directory::Purpose::List);
     let mut actual = Vec::new();
     while let Some((node, holdings)) = responses.recv().await {
         actual.extend(
@@ -58,7 +58,8 @@ async fn a_listing_waits_for_a_slow_holder_unless_it_is_down() {
         while let Some(call) = calls.recv().await {
             let holder = holder.clone();
             tokio::spawn(async move {
-                let reply = holder.handle_member_request(asker, &call.payload).await;
+                let reply =
+                    velo_core::peer_requests::handle_member_request(&*holder, asker, &call.payload).await;
                 tokio::time::sleep(Duration::from_secs(3)).await;
                 call.respond(reply.map(|reply| velo_proto::messages::encode(&reply))).await;
             });
@@ -67,11 +68,11 @@ async fn a_listing_waits_for_a_slow_holder_unless_it_is_down() {
     tokio::time::pause();
     let services = &nodes[1].services;
     services.cluster.roster().set_liveness(nodes[0].id(), Liveness::Alive);
-    let mut responses = services.directory.search(&[id], crate::directory::Purpose::List);
+    let mut responses = services.directory.search(&[id], velo_core::directory::Purpose::List);
     let (_, holdings) = responses.recv().await.expect("the holder is asked");
     assert!(holdings.expect("a response")[0].is_some());
     services.cluster.roster().set_liveness(nodes[0].id(), Liveness::Down);
-    assert_eq!(services.cluster.query_timeout(&nodes[0].id()), crate::peers::QUERY_TIMEOUT);
+    assert_eq!(services.cluster.query_timeout(&nodes[0].id()), velo_core::peers::QUERY_TIMEOUT);
 }
 
 #[tokio::test]
@@ -102,7 +103,7 @@ async fn false_index_entries_are_invalidated() {
     let false_key = velo_proto::directory::Key::of(&BlobId::of(b"nothing"));
     let announcement = velo_proto::directory::Announcement {
         cluster: false_holder.cluster.id[..8].try_into().expect("8 bytes"),
-        sent_ms: crate::now_ms() + 1000,
+        sent_ms: velo_runtime::now_ms() + 1000,
         holds: vec![key, false_key],
         dropped: vec![],
     };
@@ -283,7 +284,7 @@ async fn the_origin_supplies_files_although_a_member_has_the_table() {
 async fn pullers_that_cannot_read_the_origin_are_not_waited_for() {
     let folder = tempfile::tempdir().expect("a folder");
     let origin_of = |node| [0, 5].contains(&node).then_some(folder.path());
-    let (nodes, _net) = cluster_with_origins(6, origin_of).await;
+    let (nodes, _net) = cluster_with_setup::<Services>(6, origin_of, |_| ()).await;
     let (root, _) = move_tree_to_origin(&nodes[0]).await;
     let mut jobs = Vec::new();
     for node in &nodes[1..] {
@@ -297,7 +298,7 @@ async fn pullers_that_cannot_read_the_origin_are_not_waited_for() {
 async fn fails_over_to_a_node_whose_origin_has_the_content() {
     let (full, empty) = (tempfile::tempdir().expect("a folder"), tempfile::tempdir().expect("a folder"));
     let origin_of = |node| Some(if [0, 5].contains(&node) { full.path() } else { empty.path() });
-    let (nodes, _net) = cluster_with_origins(6, origin_of).await;
+    let (nodes, _net) = cluster_with_setup::<Services>(6, origin_of, |_| ()).await;
     let (root, _) = move_tree_to_origin(&nodes[0]).await;
     let mut jobs = Vec::new();
     for node in &nodes[1..] {
@@ -369,7 +370,7 @@ async fn uploads_with_a_hash_mismatch_are_rejected() {
     assert!(matches!(origin.put(&nodes[0].services.velod, no_tree).await, Err(OriginError::Tree { .. })));
     for bad in ["", "/tmp", "s3://", "file://relative", "file:///no/such/folder/here"] {
         assert!(
-            crate::transfers::origin::Origin::open(bad, &crate::remote::ObjectStores::default()).is_err(),
+            velo_core::transfers::origin::Origin::open(bad, &velo_remote::ObjectStores::default()).is_err(),
             "{bad}"
         );
     }
@@ -405,7 +406,7 @@ async fn a_fetch_starts_with_the_holder_that_reported_the_size() {
     net.cut(nodes[0].id(), true);
     let roots = [(ObjectId { kind: ObjectKind::Blob, blob }, None)];
     for expected in [vec![nodes[0].id()], Vec::new()] {
-        let round = transfers.look_up(&roots, crate::transfers::Parts::All).await.expect("velod runs");
+        let round = transfers.look_up(&roots, velo_core::transfers::Parts::All).await.expect("velod runs");
         assert_eq!(round.sources(), expected);
     }
 }

@@ -7,9 +7,9 @@ use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 
 use anyhow::{Context as _, anyhow, ensure};
+use velo_authority::Authority;
+use velo_authority::identity::Identity;
 use velo_config::Paths;
-use velo_control::authority::Authority;
-use velo_control::identity::Identity;
 use velo_files::extents::data_ranges;
 use velo_object::{BlobId, Expected, ObjectId, ObjectKind, Pieces, Verified};
 use velo_proto::refs::RefState;

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, HashSet};
 
-use velo_control::authority::{MergeOutcome, Revocations};
+use velo_authority::{MergeOutcome, Revocations};
 use velo_object::NodeId;
 use velo_proto::mapping;
 use velo_proto::membership::{CheckedMember, Liveness, Roster, RosterEntry};

@@ -3,10 +3,10 @@
 use serde_json::json;
 use velo_api::{RolloutNode, RolloutPolicyView, RolloutTargets, RolloutView, ServerView};
 
-use crate::control::{Control, encode_path};
-use crate::exit;
-use crate::node::Node;
-use crate::output;
+use velo_client::control::{Control, encode_path};
+use velo_client::exit;
+use velo_client::node::Node;
+use velo_client::output;
 
 fn rollout_path(name: &str) -> String {
     format!("/v1/rollouts/{}", encode_path(name))

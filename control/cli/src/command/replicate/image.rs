@@ -4,13 +4,13 @@ use velo_api::{PathFilter, ReplicationView};
 use velo_object::ObjectId;
 use velo_proto::oci::ImageUrl;
 
-use crate::control::Control;
-use crate::exit::Failure;
-use crate::get::import::import;
-use crate::imported::{list_urls, record_url};
-use crate::interrupt::Interrupt;
-use crate::node::Node;
-use crate::progress::Progress;
+use velo_client::control::Control;
+use velo_client::exit::Failure;
+use velo_client::interrupt::Interrupt;
+use velo_client::node::Node;
+use velo_client::progress::Progress;
+use velo_content::get::import::import;
+use velo_content::imported::{list_urls, record_url};
 
 pub fn is_image(content: &str) -> bool {
     content.starts_with("oci://")

@@ -14,9 +14,9 @@ use velo_git::{
 };
 
 use super::{api_path, hook_node, repository};
-use crate::control::Control;
-use crate::exit::Failure;
-use crate::node::Node;
+use velo_client::control::Control;
+use velo_client::exit::Failure;
+use velo_client::node::Node;
 
 #[derive(Debug, clap::Args)]
 pub struct Add {

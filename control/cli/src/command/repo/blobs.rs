@@ -9,7 +9,7 @@ use velo_object::BlobId;
 use velo_proto::signed::{Signed, Statement};
 use velo_socket::Client;
 
-use crate::get;
+use velo_content::get;
 
 /// Maximum size of an update or snapshot.
 const MAX_ENTRY_BYTES: u64 = 128 << 20;

@@ -12,9 +12,9 @@ use velo_config::Paths;
 use velo_git::{Location, TransactionObserver, Watcher, encode_hook_input, flush_changes, watchers};
 
 use super::api_path;
-use crate::control::Control;
-use crate::exit;
-use crate::output::Output;
+use velo_client::control::Control;
+use velo_client::exit;
+use velo_client::output::Output;
 
 /// Global Git options whose value is a separate argument.
 const OPTIONS_WITH_VALUE: [&[u8]; 7] =

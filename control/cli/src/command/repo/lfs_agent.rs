@@ -11,8 +11,8 @@ use velo_api::{RepositoryAction, RepositoryActionReply, RepositoryView};
 use velo_git::{Git, LfsOid, LfsStore};
 
 use super::api_path;
-use crate::control::Control;
 use crate::remote_helper::parse_name;
+use velo_client::control::Control;
 
 fn git(arguments: &[&str]) -> anyhow::Result<String> {
     let output = Command::new("git").args(arguments).output()?;

@@ -7,8 +7,8 @@ use velo_api::{NodeList, Overview, RolloutProgress};
 
 use super::paint::{Colour, Paint};
 use super::view::{format_problem, format_rate, format_title, sparkline};
-use crate::output;
-use crate::table::{lay_out, wrap};
+use velo_client::output;
+use velo_client::table::{lay_out, wrap};
 
 /// Maximum number of problems, rollouts, policies and repositories. `--json` has more.
 const MAX_ENTRIES: usize = 5;

@@ -13,10 +13,10 @@ use velo_api::{LiveSnapshot, MemberSummary, Overview, Sample};
 
 use self::paint::Paint;
 use self::view::View;
-use crate::control::Control;
-use crate::exit::Failure;
-use crate::interrupt::Interrupt;
-use crate::node::Node;
+use velo_client::control::Control;
+use velo_client::exit::Failure;
+use velo_client::interrupt::Interrupt;
+use velo_client::node::Node;
 
 /// Number of samples in the graphs (five minutes).
 const SAMPLES: usize = 150;

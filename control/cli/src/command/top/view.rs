@@ -7,8 +7,8 @@ use velo_proto::refs::is_internal;
 
 use super::paint::{Colour, Paint};
 use crate::command::stat::short_node_id;
-use crate::output;
-use crate::table::{lay_out, wrap};
+use velo_client::output;
+use velo_client::table::{lay_out, wrap};
 
 /// Maximum number of peers to display, busiest first.
 const MAX_PEERS: usize = 20;

@@ -10,12 +10,12 @@ use velo_api::{
 use velo_object::{NodeId, ObjectId};
 use velo_socket::{JobState, JobStatus, Status};
 
-use crate::cluster::Cluster;
-use crate::now_ms;
 use crate::observe::live::{LARGE_BYTES, Live};
-use crate::replication::{Replication, Rollouts};
-use crate::repositories::Repositories;
-use crate::transfers::Transfers;
+use velo_core::cluster::Cluster;
+use velo_core::replication::{Replication, Rollouts};
+use velo_core::transfers::Transfers;
+use velo_repositories::Repositories;
+use velo_runtime::now_ms;
 
 /// Time for which a finished job counts towards its rollout.
 const RETENTION_S: u64 = 3600;

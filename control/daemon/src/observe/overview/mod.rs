@@ -74,7 +74,7 @@ impl Overviews {
         let reported: HashSet<_> = parts.iter().flat_map(|part| &part.nodes).map(|node| &node.node).collect();
         members.retain(|_, member| !reported.contains(&member.node));
         parts.push(self.describe_silent(members));
-        let mut overview = Overview::merge(parts).finish(crate::now_ms());
+        let mut overview = Overview::merge(parts).finish(velo_runtime::now_ms());
         self.add_names(&mut overview);
         overview
     }

@@ -14,21 +14,21 @@ use velo_proto::refs::{Change, RefState, Refs, Step};
 use velo_proto::signed::Signed;
 use velo_socket::{JobId, JobStatus, Priority};
 
-use crate::cluster::identity::Identity;
-use crate::directory::{HolderResponse, Holders, Purpose};
-use crate::imports::{Import, Source};
-use crate::names::{ChangeError, WriteNames};
-use crate::now_ms;
 use crate::observe::reports::ReportProblems;
-use crate::peers::PeerError;
-use crate::repositories::SyncPeer;
-use crate::sync::RecordSink;
-use crate::transfers::Jobs;
-use crate::transfers::progress::Progress;
-use crate::velod::fake::Fake;
-use crate::velod::{Velod, VelodError};
-use crate::warming::UrlImporter;
 use velo_api::Severity;
+use velo_authority::identity::Identity;
+use velo_core::directory::{HolderResponse, Holders, Purpose};
+use velo_core::names::{ChangeError, WriteNames};
+use velo_core::peers::PeerError;
+use velo_core::sync::RecordSink;
+use velo_core::transfers::Jobs;
+use velo_core::transfers::progress::Progress;
+use velo_core::velod::fake::Fake;
+use velo_core::velod::{Velod, VelodError};
+use velo_repositories::SyncPeer;
+use velo_runtime::now_ms;
+use velo_upstream::imports::{Import, Source};
+use velo_upstream::warming::UrlImporter;
 
 /// The holding of a complete blob.
 pub(super) const COMPLETE: Holding =
@@ -89,7 +89,7 @@ impl Jobs for FakeJobs {
         Ok(job)
     }
 
-    async fn chain_to_keep(&self, _: BlobId) -> Result<Option<crate::transfers::Plan>, VelodError> {
+    async fn chain_to_keep(&self, _: BlobId) -> Result<Option<velo_core::transfers::Plan>, VelodError> {
         Ok(None)
     }
 

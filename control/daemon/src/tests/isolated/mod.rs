@@ -27,28 +27,28 @@ use self::fakes::{
     COMPLETE, FakeJobs, FixedImporter, FixedProblem, LocalNames, NoSync, OneHolder, RecordingSink,
 };
 use super::{profile, signer, until};
-use crate::cluster::Cluster;
-use crate::cluster::admission::Admission;
-use crate::cluster::authority::{self, Authority, Tokens};
-use crate::directory::{DirectoryService, Purpose};
-use crate::hub::client::Upstream;
-use crate::imports::{Imports, Source};
-use crate::metrics::Metrics;
-use crate::names::Names;
-use crate::now_ms;
 use crate::observe::live::Live;
 use crate::observe::speed_test::SpeedTests;
-use crate::peers::{PeerError, QUERY_TIMEOUT};
-use crate::remote::{ObjectStores, mock};
-use crate::replication::Replication;
-use crate::repositories::Repositories;
-use crate::resolve::Resolver;
-use crate::sync::{AntiEntropy, ReplicatedTable};
-use crate::transfers::Transfers;
-use crate::velod::Velod;
-use crate::velod::fake::{Fake, Net};
-use crate::warming::Warming;
 use velo_api::SpeedTestRequest;
+use velo_authority::{Authority, Tokens};
+use velo_core::cluster::Cluster;
+use velo_core::cluster::admission::Admission;
+use velo_core::directory::{DirectoryService, Purpose};
+use velo_core::metrics::Metrics;
+use velo_core::names::Names;
+use velo_core::peers::{PeerError, QUERY_TIMEOUT};
+use velo_core::replication::Replication;
+use velo_core::resolve::Resolver;
+use velo_core::sync::{AntiEntropy, ReplicatedTable};
+use velo_core::transfers::Transfers;
+use velo_core::velod::Velod;
+use velo_core::velod::fake::{Fake, Net};
+use velo_remote::{ObjectStores, mock};
+use velo_repositories::Repositories;
+use velo_runtime::now_ms;
+use velo_upstream::hub::Upstream;
+use velo_upstream::imports::{Imports, Source};
+use velo_upstream::warming::Warming;
 
 /// A cluster of this node and one scripted peer.
 struct Fixture {
@@ -73,7 +73,7 @@ impl Fixture {
         respond: impl Fn(&PeerRequest) -> PeerResponse + Send + 'static,
     ) -> Self {
         let (dir, net) = (tempfile::tempdir().expect("a directory"), Arc::new(Net::default()));
-        let node = authority::init(dir.path(), "test").expect("a cluster").node;
+        let node = velo_authority::init(dir.path(), "test").expect("a cluster").node;
         let (velod, peer, requests) =
             (Fake::new(node, &net), peer.public(), Arc::new(Mutex::new(Vec::new())));
         let mut calls = Velod::new(Fake::new(peer, &net)).serve().await.expect("the server starts");

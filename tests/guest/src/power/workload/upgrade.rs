@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use rand::rngs::StdRng;
 use rcgen::{CertificateParams, KeyPair};
+use velo_authority::Authority;
 use velo_config::Paths;
-use velo_control::authority::Authority;
 use velo_proto::refs::DELTAS;
 use velo_tests::wait_until;
 

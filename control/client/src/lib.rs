@@ -1,0 +1,13 @@
+//! The base of all commands: the connection to the local node, output, progress, signals and exit statuses.
+#![forbid(unsafe_code)]
+
+pub mod control;
+pub mod exit;
+pub mod global;
+pub mod instance;
+pub mod interrupt;
+pub mod job;
+pub mod node;
+pub mod output;
+pub mod progress;
+pub mod table;

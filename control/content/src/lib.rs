@@ -1,0 +1,12 @@
+//! Moves content between a user's files and the local node, with the rights of that user.
+#![forbid(unsafe_code)]
+
+mod beneath;
+pub mod chains;
+pub mod get;
+pub mod imported;
+pub mod mount;
+pub mod policy_pins;
+pub mod put;
+pub mod readers;
+pub mod vm;

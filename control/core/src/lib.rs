@@ -1,0 +1,25 @@
+//! The lowest layer of velo-control: members, names, the directory, fetching by id, and replication.
+//!
+//! [`Core`] holds these services. A higher layer adds its own, and serves their requests from other nodes
+//! through [`Layer`].
+#![forbid(unsafe_code)]
+
+pub mod cluster;
+pub mod directory;
+pub mod etcd;
+pub mod metadata;
+pub mod metrics;
+pub mod names;
+pub mod peer_requests;
+pub mod peers;
+pub mod replication;
+pub mod resolve;
+mod services;
+pub mod sync;
+#[cfg(any(test, feature = "testing"))]
+pub mod testing;
+pub mod transfers;
+pub mod velod;
+
+pub use peer_requests::Layer;
+pub use services::{Core, Setup};

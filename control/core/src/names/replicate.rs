@@ -1,0 +1,121 @@
+//! Exchanges names with other members. Nodes of release 0.14.0 get only the current record of each name.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::{StreamExt as _, stream};
+use velo_names::CallError;
+use velo_object::NodeId;
+use velo_proto::messages::{PeerRequest, PeerResponse, SignedRecord};
+use velo_proto::refs::paxos::{Message, Request};
+use velo_proto::refs::{CheckedRef, Merged, RefError, RefState, SignedState};
+use velo_proto::signed::Signed;
+
+use super::{Names, run_to_completion};
+use crate::peers::CALL_TIMEOUT;
+use velo_runtime::now_ms;
+
+/// Maximum wait for the members to confirm a change.
+const BROADCAST_TIMEOUT: Duration = Duration::from_millis(500);
+/// Maximum number of concurrent requests in a broadcast.
+const MAX_CONCURRENT_REQUESTS: usize = 32;
+
+impl Names {
+    /// Sends a state to all members. It waits for them, so that a following read on another member sees the
+    /// change. The timeout keeps an unresponsive member from blocking the caller.
+    pub(super) async fn broadcast(self: &Arc<Self>, state: RefState) {
+        let voters = self.voters();
+        let mut members = self.cluster.reachable_members();
+        // The next writer waits until the voters have the state.
+        members.sort_by_key(|node| !voters.contains(node));
+        let this = Arc::clone(self);
+        let broadcast = tokio::spawn(async move {
+            stream::iter(members)
+                .for_each_concurrent(MAX_CONCURRENT_REQUESTS, |node| this.push(node, &state))
+                .await;
+        });
+        let _ = tokio::time::timeout(BROADCAST_TIMEOUT, broadcast).await;
+    }
+
+    async fn push(&self, node: NodeId, state: &RefState) {
+        let error = if self.host.supports_paxos(node) {
+            let request = Message { learned: vec![state.clone()], ..Request::Learn.into() };
+            self.replica.call(node, request).await.err().map(|error| error.to_string())
+        } else {
+            let request = PeerRequest::Push(vec![SignedRecord::Ref(state.current.signed.clone())]);
+            self.peers.request(node, &request, CALL_TIMEOUT).await.err().map(|error| error.to_string())
+        };
+        if let Some(error) = error {
+            tracing::debug!(error, "a member will receive the name at the next synchronisation");
+        }
+    }
+
+    /// Handles a request of the protocol.
+    pub(crate) async fn handle_paxos(
+        &self,
+        from: NodeId,
+        request: Message<Request, SignedState>,
+    ) -> Result<PeerResponse, String> {
+        let request = self.host.check(request).await?;
+        let response = self.replica.handle(from, request).await.map_err(|error| error.to_string())?;
+        Ok(PeerResponse::Paxos(Box::new(response.into_signed())))
+    }
+
+    /// Exchanges names and voters with a member whose roster has just been merged. Returns false, and does
+    /// nothing, if it has an earlier release.
+    pub async fn synchronise(&self, node: NodeId) -> Result<bool, CallError> {
+        self.host.knows_members.send_replace(true);
+        if !self.host.supports_paxos(node) {
+            return Ok(false);
+        }
+        // An exchange outlives a caller that times out, so the lock keeps exchanges from piling up.
+        let (guard, replica) = (self.sync_locks.lock(&node.to_hex()).await, Arc::clone(&self.replica));
+        run_to_completion(async move {
+            let _guard = guard;
+            velo_names::synchronise(&replica, node).await.map(|()| true)
+        })
+        .await
+    }
+
+    /// Merges records that come without their lineage. Returns for each whether it was new, or the reason for
+    /// its failure.
+    pub async fn apply_refs(&self, from: NodeId, signed: Vec<Signed>) -> Vec<Result<bool, String>> {
+        let (cluster, count) = (self.cluster.id, signed.len());
+        // Verifying a thousand signatures would block the runtime for too long.
+        let checked = tokio::task::spawn_blocking(move || CheckedRef::check_all(signed, &cluster)).await;
+        let checked = checked.unwrap_or_else(|error| vec![Err(error.to_string()); count]);
+        let mut states = Vec::new();
+        let admit = |record: Result<CheckedRef, String>| {
+            let record = record?;
+            let is_new = self.admit(from, &record)?;
+            states.extend(is_new.then(|| RefState::from(record)));
+            Ok(is_new)
+        };
+        let mut results: Vec<Result<bool, String>> = checked.into_iter().map(admit).collect();
+        if let Err(error) = self.learn(states).await {
+            results
+                .iter_mut()
+                .filter(|result| **result == Ok(true))
+                .for_each(|result| *result = Err(error.to_string()));
+        }
+        results
+    }
+
+    /// Checks that a record may be merged, and returns whether it changes the table.
+    fn admit(&self, from: NodeId, record: &CheckedRef) -> Result<bool, String> {
+        let writer = record.writer();
+        // A node with a session is a member, even if its record has not arrived yet.
+        if writer != from && !self.cluster.was_member(&writer) {
+            return Err(format!(
+                "`{}` is signed by {}, which was never a member as far as this node knows",
+                record.record.name,
+                writer.short()
+            ));
+        }
+        record.check_numbers(now_ms())?;
+        match self.refs().preview_merge(record, now_ms()) {
+            (Merged::Full, _) => Err(RefError::Full.to_string()),
+            (_, state) => Ok(state.is_some()),
+        }
+    }
+}

@@ -1,0 +1,114 @@
+//! The service for policies that follow a name ([`velo_proto::replication::rollout`]).
+//!
+//! `policies.rs` stores and distributes the policies. `members.rs` lists and queries the possible targets.
+//! `follower.rs` keeps versions on this node. `servers.rs` has the reports of the programs that serve them.
+
+mod follower;
+mod members;
+mod policies;
+mod servers;
+
+use std::collections::HashSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::{StreamExt as _, stream};
+use velo_object::{NodeId, ObjectId};
+use velo_proto::refs::RefName;
+use velo_proto::replication::rollout::{MemberState, NameVersion, RolloutRequest, RolloutResponse, Targets};
+
+use self::follower::Follower;
+use self::members::{CONCURRENT_REQUESTS, Members};
+use self::policies::PolicyStore;
+use self::servers::Servers;
+use super::service::Replication;
+use crate::velod::VelodError;
+
+pub(crate) use members::Member;
+
+/// One member's part in a rollout.
+pub struct MemberStatus {
+    pub(crate) member: Member,
+    pub(crate) is_target: bool,
+    /// `None` if the member cannot be queried.
+    pub(crate) state: Option<MemberState>,
+}
+
+/// The rollout service.
+pub struct Rollouts {
+    members: Arc<Members>,
+    pub(crate) follower: Arc<Follower>,
+    pub(crate) policies: Arc<PolicyStore>,
+    pub(crate) servers: Servers,
+}
+
+impl Rollouts {
+    /// Loads the stored state. This must precede the replication loop, which releases unclaimed pins.
+    pub async fn open(replication: Arc<Replication>, repair_after: Duration) -> Result<Self, VelodError> {
+        let members = Arc::new(Members::new(Arc::clone(&replication.cluster), repair_after));
+        let policies = Arc::new(PolicyStore::open(Arc::clone(&members)).await?);
+        let follower = Follower::open(replication, Arc::clone(&policies), Arc::clone(&members)).await?;
+        Ok(Self { members, follower: Arc::new(follower), policies, servers: Servers::default() })
+    }
+
+    /// Runs for as long as the node does.
+    pub async fn rollout_loop(self: Arc<Self>) {
+        tokio::join!(self.policies.sync_loop(), self.follower.follow_loop());
+    }
+
+    /// Handles the request of another member.
+    pub async fn handle(&self, request: RolloutRequest) -> Result<RolloutResponse, String> {
+        Ok(match request {
+            RolloutRequest::Push(signed) => {
+                self.policies.accept(signed).await.map_err(|error| error.to_string())?;
+                RolloutResponse::Done
+            }
+            RolloutRequest::Pull(digests) => {
+                RolloutResponse::Policies(self.policies.table().missing_from(&digests))
+            }
+            RolloutRequest::State(name) => {
+                RolloutResponse::State(self.local_state(&name).await.map_err(|error| error.to_string())?)
+            }
+        })
+    }
+
+    async fn local_state(&self, name: &RefName) -> Result<MemberState, VelodError> {
+        let state = self.follower.state(name).await?;
+        Ok(MemberState { servers: self.servers.list(name), ..state })
+    }
+
+    /// Returns each followed name with its current content and its targets.
+    pub fn targets(&self) -> Vec<(RefName, ObjectId, Vec<NodeId>)> {
+        let candidates = self.members.candidates();
+        let policies: Vec<_> =
+            self.policies.table().iter().map(|(name, targets)| (name.clone(), targets.clone())).collect();
+        let followed = policies.into_iter().filter_map(|(name, targets)| {
+            let (id, nodes) = (self.follower.current(&name)?.id, targets.choose(&name, &candidates));
+            Some((name, id, nodes))
+        });
+        followed.collect()
+    }
+
+    /// Returns the current version of a name, and the state of each member.
+    pub async fn status(
+        &self,
+        name: &RefName,
+        targets: Option<&Targets>,
+    ) -> (Option<NameVersion>, Vec<MemberStatus>) {
+        let chosen = targets.map(|targets| targets.choose(name, &self.members.candidates()));
+        let chosen: &HashSet<NodeId> = &chosen.into_iter().flatten().collect();
+        let query = |member: Member| async move {
+            let state = if member.node == self.members.cluster.node {
+                self.local_state(name).await.ok()
+            } else if member.is_up && member.is_supported {
+                self.members.query(member.node, name).await
+            } else {
+                None
+            };
+            MemberStatus { is_target: chosen.contains(&member.node), member, state }
+        };
+        let statuses =
+            stream::iter(self.members.all()).map(query).buffer_unordered(CONCURRENT_REQUESTS).collect().await;
+        (self.follower.current(name), statuses)
+    }
+}

@@ -1,0 +1,137 @@
+//! Constructs the services of the core in dependency order.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use velo_config::Paths;
+use velo_object::NodeId;
+
+use crate::cluster::admission::Admission;
+use crate::cluster::service::LIVENESS_GRACE;
+use crate::cluster::{Cluster, Profile, StartError};
+use crate::directory::DirectoryService;
+use crate::etcd::EtcdClient;
+use crate::metrics::Metrics;
+use crate::names::Names;
+use crate::replication::{Replication, Rollouts};
+use crate::resolve::Resolver;
+use crate::sync::{AntiEntropy, ReplicatedTable};
+use crate::transfers::Transfers;
+use crate::transfers::cache::Cache;
+use crate::transfers::origin::Origin;
+use crate::velod::Velod;
+use velo_authority::{Authority, AuthorityError, Tokens};
+use velo_remote::ObjectStores;
+
+/// Startup settings of the control daemon.
+#[derive(Debug, Clone)]
+pub struct Setup {
+    /// The node's data directory.
+    pub data_dir: PathBuf,
+    /// The properties that the node publishes to other members.
+    pub profile: Profile,
+    /// URL of the Hugging Face hub.
+    pub hub: String,
+    /// Settings of the hub endpoint.
+    pub hub_config: velo_config::Hub,
+    /// Settings for container registries.
+    pub oci: velo_config::Oci,
+    /// Settings for names.
+    pub names: velo_config::Names,
+    /// Time after which the copies of a member that is down are replaced.
+    pub repair_after: Duration,
+    /// Git repositories.
+    pub repositories: velo_config::Repositories,
+}
+
+/// The services of the core.
+pub struct Core {
+    /// The id of this node.
+    pub node: NodeId,
+    /// The connection to the data plane.
+    pub velod: Velod,
+    /// The metrics of all layers.
+    pub metrics: Arc<Metrics>,
+    /// The members.
+    pub cluster: Arc<Cluster>,
+    /// Joins and certificates.
+    pub admission: Arc<Admission>,
+    /// The names.
+    pub names: Arc<Names>,
+    /// The index of holders.
+    pub directory: Arc<DirectoryService>,
+    /// The lookup of names and short ids.
+    pub resolver: Resolver,
+    /// The fetch service.
+    pub transfers: Arc<Transfers>,
+    /// The policies for copies.
+    pub replication: Arc<Replication>,
+    /// The policies that follow names.
+    pub rollouts: Arc<Rollouts>,
+    /// The repair of missed updates.
+    pub sync: Arc<AntiEntropy>,
+}
+
+impl Core {
+    /// Loads the persisted state. Background tasks are not started.
+    ///
+    /// # Errors
+    /// [`StartError`].
+    pub async fn open(
+        setup: Setup,
+        velod: Velod,
+        origin: Option<Origin>,
+        cache: Option<Arc<Cache>>,
+    ) -> Result<Self, StartError> {
+        let files = Paths::new(setup.data_dir.clone());
+        let authority = match Authority::open(&setup.data_dir) {
+            Ok(authority) => Some((authority, Tokens::open(&files)?)),
+            Err(AuthorityError::Absent(_)) => None,
+            Err(error) => return Err(error.into()),
+        };
+        let metrics = Arc::new(Metrics::new());
+        let local_authority = authority.as_ref().map(|(authority, _)| authority);
+        let (cluster, refs, policies) =
+            Cluster::open(files, setup.profile, local_authority, velod.clone(), Arc::clone(&metrics)).await?;
+        let admission = Arc::new(Admission::new(Arc::clone(&cluster), authority));
+        let etcd = EtcdClient::new(&setup.repositories, &cluster.id);
+        let names = Arc::new(Names::open(Arc::clone(&cluster), refs, setup.names, etcd).await?);
+        let directory =
+            Arc::new(DirectoryService::new(Arc::clone(&cluster)).map_err(StartError::Randomness)?);
+        let resolver = Resolver::new(Arc::clone(&cluster), names.table(), Arc::clone(&directory));
+        let transfers =
+            Transfers::new(Arc::clone(&cluster), Arc::clone(&directory), names.table(), origin, cache);
+        let transfers = Arc::new(transfers);
+        let replication = Arc::new(Replication::new(
+            Arc::clone(&cluster),
+            Arc::clone(&directory),
+            Arc::clone(&transfers),
+            Arc::clone(&names),
+            policies,
+            setup.repair_after,
+        ));
+        replication.convert_delta_pins().await;
+        let rollouts = Arc::new(Rollouts::open(Arc::clone(&replication), setup.repair_after).await?);
+        let sync = Arc::new(AntiEntropy::new(
+            Arc::clone(&cluster),
+            ReplicatedTable::new(names.table(), Arc::clone(&names)),
+            ReplicatedTable::new(Arc::clone(&replication.policies), Arc::clone(&replication)),
+        ));
+        metrics.set_identity(&cluster.profile.name, &cluster.profile.zone);
+        Ok(Self {
+            node: cluster.node,
+            velod,
+            metrics,
+            cluster,
+            admission,
+            names,
+            directory,
+            resolver,
+            transfers,
+            replication,
+            rollouts,
+            sync,
+        })
+    }
+}

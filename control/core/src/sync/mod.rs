@@ -1,0 +1,355 @@
+//! Anti-entropy: two nodes compare their members, keys, names and policies, and exchange the differences.
+//! Changes are pushed at once; this repairs missed pushes.
+
+mod policies;
+pub mod rejoin;
+
+use std::cmp::Reverse;
+use std::sync::Arc;
+use std::time::Duration;
+
+use async_trait::async_trait;
+use futures_util::StreamExt as _;
+use futures_util::future::join_all;
+use parking_lot::Mutex;
+use velo_names::CallError;
+use velo_object::NodeId;
+use velo_proto::membership::Liveness;
+use velo_proto::messages::{MAX_RECORDS, PAGE_NAMES, PeerRequest, PeerResponse, SignedRecord, SyncSummary};
+use velo_proto::refs::{RefRecord, Refs};
+use velo_proto::replication::Policies;
+use velo_proto::signed::Signed;
+
+use crate::cluster::Cluster;
+use crate::metrics::Metrics;
+use crate::names::Names;
+use crate::peers::{CALL_TIMEOUT, PUSH_TIMEOUT, PeerError, Peers};
+use crate::replication::Replication;
+use velo_runtime::now_ms;
+
+/// Number of peers, and the timeout, for catching up after a request for an unknown name.
+const CATCH_UP_PEERS: usize = 3;
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Timeout of the initial synchronisation, and the delay after a failed attempt.
+const INITIAL_SYNC_TIMEOUT: Duration = Duration::from_secs(10);
+const RETRY_DELAY: Duration = Duration::from_millis(100);
+
+/// Logs the rejected records.
+fn log_rejected(from: NodeId, results: &[Result<bool, String>]) {
+    for error in results.iter().filter_map(|result| result.as_ref().err()) {
+        tracing::debug!(error, from = %from.short(), "rejected an update from another node");
+    }
+}
+
+/// Merges signed records of one kind.
+#[async_trait]
+pub trait RecordSink: Send + Sync {
+    /// Returns for each record whether it was new, or the reason for its failure.
+    async fn merge(&self, from: NodeId, records: Vec<Signed>) -> Vec<Result<bool, String>>;
+
+    /// Synchronises with a node by the service's own protocol. Returns false if they have none in common.
+    async fn synchronise(&self, _node: NodeId) -> Result<bool, CallError> {
+        Ok(false)
+    }
+}
+
+#[async_trait]
+impl RecordSink for Arc<Names> {
+    async fn merge(&self, from: NodeId, records: Vec<Signed>) -> Vec<Result<bool, String>> {
+        self.apply_refs(from, records).await
+    }
+
+    async fn synchronise(&self, node: NodeId) -> Result<bool, CallError> {
+        Names::synchronise(self, node).await
+    }
+}
+
+#[async_trait]
+impl RecordSink for Arc<Replication> {
+    async fn merge(&self, _: NodeId, records: Vec<Signed>) -> Vec<Result<bool, String>> {
+        self.apply_policies(records).await
+    }
+}
+
+/// A table that is replicated to all members.
+pub struct ReplicatedTable<T> {
+    /// The local records.
+    table: Arc<Mutex<T>>,
+    /// The service that merges new records.
+    sink: Box<dyn RecordSink>,
+}
+
+impl<T> ReplicatedTable<T> {
+    pub fn new(table: Arc<Mutex<T>>, sink: impl RecordSink + 'static) -> Self {
+        Self { table, sink: Box::new(sink) }
+    }
+}
+
+/// The anti-entropy service.
+pub struct AntiEntropy {
+    peers: Peers,
+    metrics: Arc<Metrics>,
+    cluster: Arc<Cluster>,
+    names: ReplicatedTable<Refs>,
+    policies: ReplicatedTable<Policies>,
+}
+
+impl AntiEntropy {
+    pub fn new(
+        cluster: Arc<Cluster>,
+        names: ReplicatedTable<Refs>,
+        policies: ReplicatedTable<Policies>,
+    ) -> Self {
+        let peers = cluster.peers();
+        Self { metrics: Arc::clone(&peers.metrics), peers, cluster, names, policies }
+    }
+
+    pub(crate) fn summary(&self) -> SyncSummary {
+        let members = self.cluster.roster().versions();
+        let gossip_epoch = self.cluster.keyring.lock().epoch();
+        let revoked_serial = self.cluster.revocations().serial();
+        let policies = self.policies.table.lock().digest(now_ms());
+        SyncSummary {
+            members,
+            revoked_serial,
+            gossip_epoch,
+            refs: self.names.table.lock().digest(now_ms()),
+            policies,
+        }
+    }
+
+    /// Responds to a peer's summary with the records that it lacks. The revocation list comes first.
+    pub(crate) fn handle_sync(&self, remote: &SyncSummary) -> PeerResponse {
+        let mut updates = Vec::new();
+        let revoked_serial = {
+            let revocations = self.cluster.revocations();
+            let newer = revocations.serial() > remote.revoked_serial;
+            updates.extend(revocations.signed().filter(|_| newer).cloned().map(SignedRecord::Revoked));
+            revocations.serial()
+        };
+        let gossip_epoch = {
+            let keyring = self.cluster.keyring.lock();
+            let newer = keyring.epoch() > remote.gossip_epoch;
+            updates.extend(keyring.signed().filter(|_| newer).cloned().map(SignedRecord::GossipKey));
+            keyring.epoch()
+        };
+        let (members, want_members) = self.cluster.roster().compare(&remote.members);
+        updates.extend(members.into_iter().take(MAX_RECORDS).map(SignedRecord::Member));
+        let refs = self.names.table.lock().digest(now_ms());
+        let policies = self.policies.table.lock().digest(now_ms());
+        PeerResponse::Sync { records: updates, want_members, revoked_serial, gossip_epoch, refs, policies }
+    }
+
+    /// Responds to one page of a peer's name digests.
+    pub(crate) fn handle_names(&self, request: &PeerRequest) -> Option<PeerResponse> {
+        let PeerRequest::Names { after, page, last } = request else { return None };
+        let (records, want) =
+            self.names.table.lock().compare(after.as_ref(), page, *last, MAX_RECORDS, now_ms());
+        Some(PeerResponse::Names { records, want })
+    }
+
+    /// Synchronises with one node in both directions.
+    ///
+    /// # Errors
+    /// [`PeerError`].
+    pub async fn sync_with(&self, node: NodeId) -> Result<(), PeerError> {
+        let local = self.summary();
+        let reply =
+            self.peers.request(node, &PeerRequest::Sync(Box::new(local.clone())), CALL_TIMEOUT).await?;
+        let PeerResponse::Sync {
+            records: updates,
+            want_members,
+            revoked_serial,
+            gossip_epoch,
+            refs,
+            policies,
+        } = reply
+        else {
+            return Err(self.peers.unexpected(node));
+        };
+        let updates = updates.into_iter().take(MAX_RECORDS + 2).collect();
+        log_rejected(node, &self.apply_records(node, updates).await);
+        let mut outgoing = Vec::new();
+        if local.revoked_serial > revoked_serial {
+            outgoing.extend(self.cluster.revocations().signed().cloned().map(SignedRecord::Revoked));
+        }
+        if local.gossip_epoch > gossip_epoch {
+            outgoing.extend(self.cluster.keyring.lock().signed().cloned().map(SignedRecord::GossipKey));
+        }
+        if want_members {
+            outgoing.extend(
+                self.cluster.next_member_records(MAX_RECORDS - 2).into_iter().map(SignedRecord::Member),
+            );
+        }
+        if !outgoing.is_empty() {
+            self.peers.request(node, &PeerRequest::Push(outgoing), PUSH_TIMEOUT).await?;
+        }
+        let result = self.names.sink.synchronise(node).await;
+        let is_synchronised =
+            result.map_err(|error| PeerError::Names(self.cluster.describe(&node), error))?;
+        if !is_synchronised && refs != self.names.table.lock().digest(now_ms()) {
+            self.sync_names(node).await?;
+        }
+        if policies != self.policies.table.lock().digest(now_ms()) {
+            self.sync_policies(node).await?;
+        }
+        self.metrics.syncs.inc();
+        Ok(())
+    }
+
+    /// Synchronises with a few members concurrently, in case this node has only just joined.
+    pub async fn catch_up(&self) {
+        let members = self.cluster.reachable_members().into_iter().take(CATCH_UP_PEERS);
+        let syncs = members.map(|node| tokio::time::timeout(CATCH_UP_TIMEOUT, self.sync_with(node)));
+        for result in join_all(syncs).await {
+            if let Ok(Err(error)) = result {
+                tracing::debug!(%error, "cannot synchronise with a member");
+            }
+        }
+    }
+
+    /// Retries until one synchronisation succeeds or [`INITIAL_SYNC_TIMEOUT`] passes.
+    ///
+    /// Most stored members may be gone, and gossip is still discovering the live ones, so each attempt
+    /// chooses a member anew. It takes the member with the fewest attempts. Ties go to live members, then to
+    /// the newest record.
+    pub async fn catch_up_after_start(&self) {
+        let members = self.cluster.other_members();
+        let concurrency = members.len().clamp(1, CATCH_UP_PEERS);
+        let attempt = |node| async move {
+            let result = self.sync_with(node).await;
+            if let Err(error) = &result {
+                tracing::debug!(%error, "cannot synchronise with a member");
+                tokio::time::sleep(RETRY_DELAY).await;
+            }
+            result.is_ok()
+        };
+        let mut attempt_counts: Vec<(usize, NodeId)> = members.into_iter().map(|node| (0, node)).collect();
+        let next_member = move || {
+            let roster = self.cluster.roster();
+            let rank = |node| {
+                roster.get(node).map(|entry| (entry.liveness == Liveness::Alive, entry.member.record.version))
+            };
+            let index = (0..attempt_counts.len())
+                .min_by_key(|index| (attempt_counts[*index].0, Reverse(rank(&attempt_counts[*index].1))))?;
+            attempt_counts[index].0 += 1;
+            Some(attempt_counts[index].1)
+        };
+        let attempts = futures_util::stream::iter(std::iter::from_fn(next_member)).map(attempt);
+        let one_success = attempts.buffer_unordered(concurrency).any(std::future::ready);
+        if tokio::time::timeout(INITIAL_SYNC_TIMEOUT, one_success).await.is_err() {
+            tracing::info!("initial synchronisation timed out; continuing with the stored names");
+        }
+    }
+
+    /// Exchanges the current records of names with a node of release 0.14.0.
+    async fn sync_names(&self, node: NodeId) -> Result<(), PeerError> {
+        let mut after = None;
+        loop {
+            let page = self.names.table.lock().page(after.as_ref(), PAGE_NAMES, now_ms());
+            let last = page.len() < PAGE_NAMES;
+            let last_name = page.last().map(|digest| digest.name.clone());
+            let reply = self
+                .peers
+                .request(node, &PeerRequest::Names { after: after.clone(), page, last }, CALL_TIMEOUT)
+                .await?;
+            let PeerResponse::Names { records, want } = reply else {
+                return Err(self.peers.unexpected(node));
+            };
+            // If the response was truncated, continue after its last name.
+            let truncated_at = (records.len() >= MAX_RECORDS)
+                .then(|| records.last()?.decode_unverified::<RefRecord>().ok().map(|record| record.name))
+                .flatten()
+                .filter(|name| after.as_ref().is_none_or(|after| name > after));
+            let records = records.into_iter().take(MAX_RECORDS).map(SignedRecord::Ref).collect();
+            log_rejected(node, &self.apply_records(node, records).await);
+            let wanted: Vec<SignedRecord> = {
+                let refs = self.names.table.lock();
+                let state = want.iter().take(MAX_RECORDS).filter_map(|name| refs.get(name));
+                state.map(|state| SignedRecord::Ref(state.current.signed.clone())).collect()
+            };
+            if !wanted.is_empty() {
+                self.peers.request(node, &PeerRequest::Push(wanted), PUSH_TIMEOUT).await?;
+            }
+            after = match truncated_at {
+                Some(name) => Some(name),
+                None if last => return Ok(()),
+                None => last_name,
+            };
+        }
+    }
+
+    /// Synchronises with the next member every few seconds. The delay is shorter while this node has no
+    /// gossip key, and `sync_wanted` ends it early. Never returns.
+    pub async fn sync_loop(self: Arc<Self>) {
+        let mut round: usize = 0;
+        loop {
+            let lacks_gossip_key = self.cluster.keyring.lock().epoch().is_none();
+            let mut nodes = self.cluster.reachable_members();
+            if nodes.is_empty() {
+                // Gossip reports no reachable member, so try all of them. Requests use velod's sessions,
+                // which may still work, for example after another process has used this node's identity in
+                // gossip.
+                nodes = self.cluster.other_members();
+            }
+            let mut delay = Duration::from_millis(if lacks_gossip_key { 300 } else { 4000 });
+            if !nodes.is_empty() {
+                let node = nodes[round % nodes.len()];
+                round += 1;
+                if let Err(error) = self.sync_with(node).await {
+                    tracing::debug!(%error, "cannot synchronise with a member");
+                    delay = delay.min(Duration::from_secs(1));
+                }
+            }
+            // Jitter keeps nodes that start together from synchronising in step.
+            let mut random = [0; 2];
+            let _ = getrandom::fill(&mut random);
+            let jitter = Duration::from_millis(u64::from(u16::from_le_bytes(random) % 500));
+            tokio::select! {
+                () = tokio::time::sleep(delay + jitter) => {}
+                () = self.cluster.sync_wanted.notified() => tokio::time::sleep(Duration::from_millis(50)).await,
+            }
+        }
+    }
+
+    /// Merges records from a member. Returns for each whether it was new, or the reason for its failure.
+    pub(crate) async fn apply_records(
+        &self,
+        from: NodeId,
+        updates: Vec<SignedRecord>,
+    ) -> Vec<Result<bool, String>> {
+        let mut results: Vec<Result<bool, String>> = vec![Ok(false); updates.len()];
+        let (mut members, mut refs, mut policies) = (Vec::new(), Vec::new(), Vec::new());
+        for (index, update) in updates.into_iter().enumerate() {
+            match update {
+                SignedRecord::Revoked(signed) => {
+                    results[index] = self.cluster.apply_revocations(&signed).await
+                }
+                SignedRecord::GossipKey(signed) => {
+                    results[index] = self.cluster.apply_gossip_key(&signed).await
+                }
+                SignedRecord::Member(signed) => members.push((index, signed)),
+                SignedRecord::Ref(signed) => refs.push((index, signed)),
+                SignedRecord::Policy(signed) => policies.push((index, signed)),
+            }
+        }
+        // Members come first, because names and policies need a known signer.
+        let (indexes, members): (Vec<usize>, Vec<Signed>) = members.into_iter().unzip();
+        indexes
+            .into_iter()
+            .zip(self.cluster.apply_members(members).await)
+            .for_each(|(index, result)| results[index] = result);
+        let (indexes, refs): (Vec<usize>, Vec<Signed>) = refs.into_iter().unzip();
+        indexes
+            .into_iter()
+            .zip(self.names.sink.merge(from, refs).await)
+            .for_each(|(index, result)| results[index] = result);
+        let (indexes, policies): (Vec<usize>, Vec<Signed>) = policies.into_iter().unzip();
+        indexes
+            .into_iter()
+            .zip(self.policies.sink.merge(from, policies).await)
+            .for_each(|(index, result)| results[index] = result);
+        results
+    }
+}

@@ -1,0 +1,119 @@
+//! Reports the state of content in each tier, for `GET /v1/tiers`.
+
+use std::collections::{BTreeSet, HashMap};
+use std::sync::Arc;
+use std::time::Instant;
+
+use velo_object::plural;
+use velo_object::{NodeId, ObjectId, ObjectKind};
+use velo_proto::messages::TreeHolding;
+
+use super::Transfers;
+use super::cache::CacheKey;
+use crate::directory::Purpose;
+use velo_api::TierView;
+
+/// Describes a tree of which a node lacks parts.
+fn describe_partial(tree: &TreeHolding) -> Option<String> {
+    (tree.complete < tree.total)
+        .then(|| format!("{} of {}", tree.complete, plural::count(tree.total, "part")))
+}
+
+impl Transfers {
+    /// Queries each tier for `id`, and measures its latency.
+    pub async fn tiers(self: &Arc<Self>, id: ObjectId) -> Vec<TierView> {
+        let view = |tier: &str, started: Instant, state: &str, detail: String| TierView {
+            tier: tier.to_owned(),
+            state: state.to_owned(),
+            micros: u64::try_from(started.elapsed().as_micros()).unwrap_or(u64::MAX),
+            detail,
+        };
+        let mut tiers = Vec::with_capacity(4);
+        let started = Instant::now();
+        let local = self.velod.stat(vec![id.blob]).await;
+        let is_tree = id.kind == ObjectKind::Tree;
+        let tree = if is_tree { self.tree_holding(id.blob).await } else { None };
+        tiers.push(match local.as_ref().map(|stats| stats[0].as_ref()) {
+            Ok(Some(stat)) if stat.complete => match tree.as_ref().and_then(describe_partial) {
+                Some(detail) => view("L1", started, "part", detail),
+                None => view("L1", started, "has", "this host".to_owned()),
+            },
+            Ok(Some(stat)) => view(
+                "L1",
+                started,
+                "part",
+                format!("{} of {}", stat.have.count(), plural::count(stat.have.len(), "piece")),
+            ),
+            Ok(None) => view("L1", started, "lacks", "this host".to_owned()),
+            Err(error) => view("L1", started, "down", error.to_string()),
+        });
+        let started = Instant::now();
+        tiers.push(match &self.cache {
+            None => view("L2", started, "none", "no cache is configured (the key cache.url)".to_owned()),
+            Some(cache) => match cache.size(CacheKey::Content(id.blob)).await {
+                Some(0) => view("L2", started, "lacks", "the cache".to_owned()),
+                Some(_) => view("L2", started, "has", "the cache".to_owned()),
+                None => view("L2", started, "down", "the cache does not answer".to_owned()),
+            },
+        });
+        let started = Instant::now();
+        let (mut responses, mut holders, mut unresponsive) =
+            (self.directory.search(&[id.blob], Purpose::List), BTreeSet::new(), 0);
+        let mut first = None;
+        while let Some((node, holdings)) = responses.recv().await {
+            unresponsive += usize::from(holdings.is_none());
+            if holdings.iter().flatten().flatten().any(|holding| holding.complete) {
+                first.get_or_insert_with(Instant::now);
+                holders.insert(node);
+            }
+        }
+        // The holders have the table of a tree, but maybe not its files.
+        let trees = if is_tree { self.query_trees(&[id.blob], &holders).await } else { HashMap::new() };
+        let shortfall = |node: &NodeId| match trees.get(&(*node, id.blob)) {
+            Some(tree) => describe_partial(tree),
+            None => is_tree.then(|| "files not counted".to_owned()),
+        };
+        let describe = |node: &NodeId| {
+            let name = self.cluster.name_of(node);
+            let name = if name.is_empty() { node.short() } else { name };
+            shortfall(node).map(|detail| format!("{name} ({detail})")).unwrap_or(name)
+        };
+        let state = if holders.iter().any(|node| shortfall(node).is_none()) { "has" } else { "part" };
+        let mut peers = match (holders.is_empty(), unresponsive) {
+            (false, _) => {
+                view("L3", started, state, holders.iter().map(describe).collect::<Vec<_>>().join(", "))
+            }
+            (true, 0) => view("L3", started, "lacks", "no other member".to_owned()),
+            (true, unresponsive) => view(
+                "L3",
+                started,
+                "lacks",
+                format!("no reachable member has it; {unresponsive} did not answer"),
+            ),
+        };
+        // A transfer would start with the first holder.
+        if let Some(first) = first {
+            peers.micros = u64::try_from((first - started).as_micros()).unwrap_or(u64::MAX);
+        }
+        tiers.push(peers);
+        let started = Instant::now();
+        tiers.push(match &self.origin {
+            None => view("L4", started, "none", "no origin is configured (the key origin.url)".to_owned()),
+            Some(origin) => match origin.has(&id.blob).await {
+                Ok(true) => view("L4", started, "has", origin.url().to_owned()),
+                Ok(false) => view("L4", started, "lacks", origin.url().to_owned()),
+                Err(error) => view("L4", started, "down", error.to_string()),
+            },
+        });
+        tiers
+    }
+
+    /// Checks the origin at startup, because a misconfigured bucket looks empty, and aborts stale uploads.
+    pub async fn check_origin(self: Arc<Self>) {
+        let Some(origin) = &self.origin else { return };
+        if let Some(error) = origin.check().await {
+            tracing::warn!(%error, "the origin cannot be read");
+        }
+        origin.abort_stale_uploads(&self.velod).await;
+    }
+}

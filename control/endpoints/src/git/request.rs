@@ -1,0 +1,190 @@
+//! Parses the requests of the Git endpoint, and checks their tokens.
+
+use axum::body::{Body, Bytes};
+use axum::http::request::Parts;
+use axum::http::{StatusCode, header};
+use base64::Engine as _;
+use velo_git::{FetchRequest, LfsOid, RepositoryName};
+
+use super::body::{gunzip, read_body};
+use velo_serving::ApiError;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Service {
+    Upload,
+    Receive,
+}
+
+impl Service {
+    pub(super) fn command(self) -> &'static str {
+        match self {
+            Self::Upload => "upload-pack",
+            Self::Receive => "receive-pack",
+        }
+    }
+
+    fn parse(name: &str) -> Option<Self> {
+        [Self::Upload, Self::Receive]
+            .into_iter()
+            .find(|service| name.strip_prefix("git-") == Some(service.command()))
+    }
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Route {
+    Advertise(Service),
+    Rpc(Service),
+    LfsBatch,
+    LfsDownload(LfsOid),
+    LfsUpload(LfsOid),
+    /// A part of the LFS API that only a forge has, such as locks.
+    LfsOther,
+    Webhook,
+}
+
+impl Route {
+    pub(super) fn is_write(self) -> bool {
+        matches!(self, Self::Advertise(Service::Receive) | Self::Rpc(Service::Receive) | Self::LfsUpload(_))
+    }
+}
+
+/// Splits a path into the repository, the route and the resource.
+fn parse_route<'a>(method: &str, path: &'a str, query: &str) -> Option<(RepositoryName, Route, &'a str)> {
+    let (parent, last) = path.rsplit_once('/')?;
+    let (name, route) = if let Some(name) = path.strip_suffix("/info/refs") {
+        let service = query.split('&').find_map(|pair| pair.strip_prefix("service="))?;
+        (name, Route::Advertise(Service::parse(service)?))
+    } else if let Some(service) = Service::parse(last).filter(|_| method == "POST") {
+        (parent, Route::Rpc(service))
+    } else if (method, last) == ("POST", "webhook") {
+        (parent, Route::Webhook)
+    } else {
+        let (name, rest) = path.rsplit_once("/info/lfs/")?;
+        let route = match (method, rest.strip_prefix("objects/").and_then(LfsOid::parse)) {
+            ("POST", None) if rest == "objects/batch" => Route::LfsBatch,
+            ("GET", Some(oid)) => Route::LfsDownload(oid),
+            ("PUT", Some(oid)) => Route::LfsUpload(oid),
+            // A forwarded path must not leave its repository.
+            _ if rest.contains(['.', '%', '\\']) => return None,
+            _ => Route::LfsOther,
+        };
+        (name, route)
+    };
+    // The internal name of a mirror would bypass its access check.
+    let repository = RepositoryName::from_url_path(name).ok().filter(|name| !name.is_mirror())?;
+    Some((repository, route, &path[name.len() + 1..]))
+}
+
+/// Compares a secret in constant time. An empty one matches nothing.
+pub(super) fn matches_secret(given: &[u8], secret: &str) -> bool {
+    !secret.is_empty() && blake3::hash(given) == blake3::hash(secret.as_bytes())
+}
+
+pub(super) fn io_error(error: impl ToString) -> ApiError {
+    ApiError::new(StatusCode::INTERNAL_SERVER_ERROR, "io", error)
+}
+
+/// A request without its body.
+pub(super) struct GitRequest {
+    pub(super) parts: Parts,
+    pub(super) name: RepositoryName,
+    pub(super) route: Route,
+    /// The path below the repository.
+    pub(super) resource: String,
+    /// Whether it is for a mirror whose forge is down.
+    pub(super) is_offline: bool,
+}
+
+impl GitRequest {
+    pub(super) fn parse(parts: Parts) -> Result<Self, ApiError> {
+        let path = parts.uri.path();
+        let (name, route, resource) =
+            parse_route(parts.method.as_str(), path, parts.uri.query().unwrap_or_default())
+                .ok_or_else(|| ApiError::not_found(format!("no repository is served at {path}")))?;
+        Ok(Self { name, route, resource: resource.to_owned(), is_offline: false, parts })
+    }
+
+    pub(super) fn header(&self, name: &str) -> &str {
+        self.parts.headers.get(name).and_then(|value| value.to_str().ok()).unwrap_or_default()
+    }
+
+    pub(super) fn is_version_2(&self) -> bool {
+        self.header("git-protocol").split(':').any(|parameter| parameter == "version=2")
+    }
+
+    /// Returns the bearer token or the password.
+    fn token(&self) -> Option<Vec<u8>> {
+        let (scheme, value) = self.header("authorization").split_once(' ')?;
+        if scheme.eq_ignore_ascii_case("bearer") {
+            return Some(value.into());
+        }
+        let decoded = base64::engine::general_purpose::STANDARD.decode(value).ok()?;
+        decoded.splitn(2, |byte| *byte == b':').nth(1).map(<[u8]>::to_vec)
+    }
+
+    /// Checks access to a repository whose primary is in Velo.
+    pub(super) fn check_token(
+        &self,
+        settings: &velo_config::Repositories,
+        is_write: bool,
+    ) -> Result<(), ApiError> {
+        let token = self.token().unwrap_or_default();
+        let has_read_token = matches_secret(&token, &settings.read_token);
+        if matches_secret(&token, &settings.write_token)
+            || !is_write && (has_read_token || settings.read_token.is_empty())
+        {
+            return Ok(());
+        }
+        let is_final = is_write && (has_read_token || settings.write_token.is_empty());
+        let status = if is_final { StatusCode::FORBIDDEN } else { StatusCode::UNAUTHORIZED };
+        let key = if is_write { "write_token" } else { "read_token" };
+        Err(ApiError::new(
+            status,
+            "denied",
+            format!("this needs the node's `repositories.{key}` as the password"),
+        ))
+    }
+
+    /// Reads and decompresses the body. The headers then describe the result.
+    pub(super) async fn read_decoded(&mut self, body: Body) -> Result<Bytes, ApiError> {
+        let mut body = read_body(body).await?;
+        if self.parts.headers.remove(header::CONTENT_ENCODING).is_some_and(|coding| coding != "identity") {
+            body = tokio::task::spawn_blocking(move || gunzip(&body)).await.map_err(io_error)??;
+        }
+        self.parts.headers.insert(header::CONTENT_LENGTH, body.len().into());
+        Ok(body)
+    }
+
+    pub(super) async fn read_fetch(&mut self, body: Body) -> Result<(FetchRequest, Body), ApiError> {
+        let body = self.read_decoded(body).await?;
+        Ok((
+            FetchRequest::parse(&body).ok_or_else(|| ApiError::invalid("malformed packet lines"))?,
+            body.into(),
+        ))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::parse_route;
+
+    #[test]
+    fn only_known_resources_of_valid_names_are_routed() {
+        let route = |path| {
+            parse_route("POST", path, "service=git-upload-pack")
+                .map(|(name, _, resource)| format!("{name} {resource}"))
+        };
+        assert_eq!(route("/team/project.git/info/refs").as_deref(), Some("team/project info/refs"));
+        assert_eq!(route("/project/git-upload-pack").as_deref(), Some("project git-upload-pack"));
+        for bad in [
+            "/",
+            "/info/refs",
+            "/../x/info/refs",
+            "/project.git/config",
+            "/a@0123456789ab.git/info/refs",
+            "/a/info/lfs/../../b",
+        ] {
+            assert_eq!(route(bad), None, "{bad}");
+        }
+    }
+}

@@ -1,0 +1,142 @@
+//! Parses the path of a hub request into a route.
+
+use velo_upstream::hub::{Repo, RevisionPath, is_revision, kind, percent_decode};
+
+/// A route of the hub's API.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum Route {
+    Revision(Repo, String),
+    /// The files in a folder of a revision.
+    Tree(Repo, RevisionPath),
+    File(Repo, RevisionPath),
+    /// A token for Xet.
+    Token(Repo, String),
+    /// The entries at given paths of a revision (`paths-info`).
+    Paths(Repo, String),
+    /// Another route of a repository, such as `refs`.
+    Detail(Repo, String),
+    /// Any other route of the API.
+    Other,
+}
+
+impl Route {
+    pub(super) fn repo(&self) -> Option<&Repo> {
+        match self {
+            Self::Revision(repo, _)
+            | Self::Tree(repo, _)
+            | Self::File(repo, _)
+            | Self::Token(repo, _)
+            | Self::Paths(repo, _)
+            | Self::Detail(repo, _) => Some(repo),
+            Self::Other => None,
+        }
+    }
+}
+
+/// Parses a path. Returns `None` if it is invalid or unsupported.
+pub(super) fn parse_route(path: &str) -> Option<Route> {
+    let path = path.trim_start_matches('/');
+    let api = path.strip_prefix("api/");
+    let (kind, rest) = kind(api.unwrap_or(path));
+    let has_kind = kind.is_some();
+    let kind = kind.unwrap_or("models");
+    // The action follows the repository's name, which has two parts, or one for old repositories.
+    let parts: Vec<&str> = rest.split('/').collect();
+    let is_action = |part: &&str| match api {
+        Some(_) => ["revision", "tree", "xet-read-token", "paths-info"].contains(part),
+        None => *part == "resolve",
+    };
+    if api.is_some() && !has_kind {
+        return Some(Route::Other);
+    }
+    let Some(action_index) =
+        [2, 1].into_iter().find(|action_index| parts.get(*action_index).is_some_and(is_action))
+    else {
+        api?;
+        // A route below a repository, such as `refs` or `commits`.
+        if parts.len() > 2 {
+            let repo = Repo::new(kind, &parts[..2].join("/"));
+            return Some(repo.map_or(Route::Other, |repo| Route::Detail(repo, parts[2..].join("/"))));
+        }
+        let repo = Repo::new(kind, rest);
+        return Some(repo.map_or(Route::Other, |repo| Route::Revision(repo, "main".to_owned())));
+    };
+    let (repo, rest) =
+        (Repo::new(kind, &parts[..action_index].join("/"))?, parts[action_index + 1..].join("/"));
+    if parts[action_index] != "tree" && parts[action_index] != "resolve" {
+        let revision = percent_decode(&rest).filter(|revision| is_revision(revision))?;
+        return Some(match parts[action_index] {
+            "xet-read-token" => Route::Token(repo, revision),
+            "paths-info" => Route::Paths(repo, revision),
+            _ => Route::Revision(repo, revision),
+        });
+    }
+    let rest = rest.trim_end_matches('/');
+    // Reject invalid percent-encoding, wherever the revision ends.
+    percent_decode(rest)?;
+    let revision_path = RevisionPath::parse(rest, |path| percent_decode(path).unwrap_or_default())?;
+    Some(if parts[action_index] == "tree" {
+        Route::Tree(repo, revision_path)
+    } else {
+        Route::File(repo, revision_path.with_path()?)
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn parses_client_paths_into_routes() {
+        let read = |path: &str| match parse_route(path)? {
+            Route::Revision(repo, revision) => Some(format!("{} {} is {revision}", repo.kind, repo.name)),
+            Route::Tree(repo, revision_path) => {
+                Some(format!("{} {} lists {revision_path}", repo.kind, repo.name))
+            }
+            Route::File(repo, revision_path) => {
+                Some(format!("{} {} has {revision_path}", repo.kind, repo.name))
+            }
+            Route::Token(repo, revision) => Some(format!("{} {} opens {revision}", repo.kind, repo.name)),
+            Route::Paths(repo, revision) => Some(format!("{} {} knows {revision}", repo.kind, repo.name)),
+            Route::Detail(repo, route) => Some(format!("{} {} {route}", repo.kind, repo.name)),
+            Route::Other => Some("other".to_owned()),
+        };
+        for (path, expected) in [
+            ("/api/models/org/model", "models org/model is main"),
+            ("/api/datasets/squad", "datasets squad is main"),
+            ("/api/datasets/squad/xet-read-token/c0", "datasets squad opens c0"),
+            ("/api/datasets/o/s/paths-info/refs%2Fpr%2F1", "datasets o/s knows refs/pr/1"),
+            ("/api/whoami-v2", "other"),
+            ("/api/models", "other"),
+            ("/api/datasets/o/s/refs", "datasets o/s refs"),
+            ("/api/models/org/model/revision/v1", "models org/model is v1"),
+            ("/api/models/org/model/revision/feature/x", "models org/model is feature/x"),
+            ("/api/models/org/model/revision/refs%2Fpr%2F1", "models org/model is refs/pr/1"),
+            ("/api/models/org/tree/revision/tree", "models org/tree is tree"),
+            ("/api/models/org/model/tree/abc", "models org/model lists abc:"),
+            ("/api/models/org/model/tree/refs%2Fpr%2F1/a%20b/c/", "models org/model lists refs/pr/1:a b/c"),
+            ("/api/models/org/model/tree/refs/pr/1", "models org/model lists refs/pr/1:"),
+            ("/api/models/gpt2/tree/main/tree/x", "models gpt2 lists main:tree/x main/tree:x main/tree/x:"),
+            ("/org/model/resolve/main/a%20b/c.txt", "models org/model has main:a b/c.txt"),
+            ("/gpt2/resolve/main/resolve", "models gpt2 has main:resolve"),
+            ("/datasets/org/set/resolve/refs%2Fpr%2F1/x", "datasets org/set has refs/pr/1:x"),
+            (
+                "/datasets/org/set/resolve/refs/convert/parquet/x",
+                "datasets org/set has refs/convert/parquet:x",
+            ),
+            ("/org/model/resolve/feature/x/c.txt", "models org/model has feature:x/c.txt feature/x:c.txt"),
+        ] {
+            assert_eq!(read(path).as_deref(), Some(expected), "{path}");
+        }
+        for other in [
+            "/",
+            "/org/model",
+            "/org/model/resolve/main",
+            "/o/m/resolve/main/%zz",
+            "/o/m/resolve/../x",
+            "/api/models/o/m/revision/a%2F..%2Fb",
+        ] {
+            assert_eq!(parse_route(other), None, "{other}");
+        }
+    }
+}

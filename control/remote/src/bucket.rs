@@ -1,0 +1,385 @@
+//! Reads S3 buckets with directly signed HTTP requests.
+//!
+//! `object_store` finds the credentials and writes objects. It is not used for reading, because it rejects
+//! keys that S3 allows (`a//b`), hides the marker object `a/` of a folder behind the name `a`, and does not
+//! report why a service refuses a request or how long it asks to wait.
+
+use std::fmt::Write as _;
+use std::sync::Arc;
+
+use async_trait::async_trait;
+use object_store::aws::{AmazonS3, AmazonS3Builder, AmazonS3ConfigKey, AwsAuthorizer};
+use object_store::client::{HttpRequest, HttpRequestBody};
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
+use reqwest::header::{
+    HeaderMap, HeaderName, IF_MATCH, IF_MODIFIED_SINCE, IF_NONE_MATCH, IF_UNMODIFIED_SINCE, RANGE,
+};
+use reqwest::{Method, Response, StatusCode};
+
+use super::http::RequestSigner;
+use super::region::Region;
+use super::store_error::no_credentials;
+use super::xml::Element;
+use super::{HttpFile, RemoteError, from_store_error, with_retries};
+
+/// Maximum size of a listing page: 1,000 keys of 1,000 characters, each escaped as an XML entity.
+const MAX_PAGE_BYTES: usize = 16 << 20;
+
+/// Characters that S3 signatures percent-encode: all but letters, digits and `-._~`.
+const QUERY_ESCAPES: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
+/// Keys keep their slashes.
+const KEY_ESCAPES: &AsciiSet = &QUERY_ESCAPES.remove(b'/');
+
+/// The header with the SHA-256 of a request's body.
+pub(super) const PAYLOAD_HASH: &str = "x-amz-content-sha256";
+
+/// A client for one S3 bucket.
+#[derive(Debug)]
+pub struct Bucket {
+    name: String,
+    /// `https://HOST/BUCKET` or `https://BUCKET.HOST`, in the configured region.
+    base_url: String,
+    pub(super) region: Region,
+    /// The source of credentials, or `None` for anonymous access.
+    signer: Option<Arc<AmazonS3>>,
+    requester_pays: bool,
+}
+
+/// An entry of a bucket listing.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Object {
+    /// The complete key, including the listed prefix.
+    pub(crate) key: String,
+    pub(crate) size_bytes: u64,
+    pub(crate) etag: Option<String>,
+    /// The unparsed modification time.
+    pub(crate) modified: String,
+}
+
+impl Bucket {
+    /// Creates a client with the settings of `store`. Returns `None` for S3 Express and SSE-C, which only
+    /// `store` supports.
+    pub(super) fn new(settings: &AmazonS3Builder, name: &str, store: &Arc<AmazonS3>) -> Option<Self> {
+        let setting = |key| settings.get_config_value(&key).filter(|value| !value.is_empty());
+        let is_set = |key| {
+            let value = setting(key).unwrap_or_default().to_ascii_lowercase();
+            ["1", "true", "on", "yes", "y", "requester"].contains(&value.as_str())
+        };
+        let customer_key = "aws_sse_customer_key_base64".parse().ok().and_then(setting);
+        if is_set(AmazonS3ConfigKey::S3Express) || customer_key.is_some() {
+            return None;
+        }
+        let region = setting(AmazonS3ConfigKey::Region).unwrap_or_else(|| "us-east-1".to_owned());
+        let endpoint =
+            setting(AmazonS3ConfigKey::S3Endpoint).or_else(|| setting(AmazonS3ConfigKey::Endpoint));
+        // As in `object_store`, a virtual-hosted endpoint already includes the bucket's name.
+        let base = match (endpoint, is_set(AmazonS3ConfigKey::VirtualHostedStyleRequest)) {
+            (Some(endpoint), true) => endpoint.trim_end_matches('/').to_owned(),
+            (Some(endpoint), false) => format!("{}/{name}", endpoint.trim_end_matches('/')),
+            (None, true) => format!("https://{name}.s3.{region}.amazonaws.com"),
+            (None, false) => format!("https://s3.{region}.amazonaws.com/{name}"),
+        };
+        let signer = (!is_set(AmazonS3ConfigKey::SkipSignature)).then(|| Arc::clone(store));
+        let requester_pays = is_set(AmazonS3ConfigKey::RequestPayer);
+        Some(Self {
+            name: name.to_owned(),
+            base_url: base,
+            region: Region::new(region),
+            signer,
+            requester_pays,
+        })
+    }
+
+    /// Returns an object as a file. Fails if a URL cannot express its key.
+    pub fn file(self: &Arc<Self>, key: &str) -> Result<HttpFile, RemoteError> {
+        let url = format!("s3://{}/{key}", self.name);
+        // URL parsers would resolve these segments.
+        if key.split('/').any(|part| part == "." || part == "..") {
+            return Err(RemoteError::Url(format!(
+                "`{url}` has a `.` or `..` segment, which is not allowed in requests"
+            )));
+        }
+        let address = format!("{}/{}", self.base_url, utf8_percent_encode(key, KEY_ESCAPES));
+        Ok(HttpFile::signed(url, address, Arc::<Self>::clone(self)))
+    }
+
+    pub fn name(&self) -> &str {
+        &self.name
+    }
+
+    /// Returns the request target for an object, or for the bucket if `key` is empty.
+    pub(super) fn target(
+        self: &Arc<Self>,
+        key: &str,
+        parameters: &[(String, String)],
+    ) -> Result<HttpFile, RemoteError> {
+        let mut file = self.file(key)?;
+        let encoded = |text| utf8_percent_encode(text, QUERY_ESCAPES);
+        let query = parameters.iter().map(|(name, value)| format!("{}={}", encoded(name), encoded(value)));
+        let query: Vec<String> = query.collect();
+        if key.is_empty() {
+            self.base_url.clone_into(&mut file.address);
+        }
+        if !query.is_empty() {
+            let _ = write!(file.address, "?{}", query.join("&"));
+        }
+        Ok(file)
+    }
+
+    /// Forwards a client's read request for an object, or for the bucket if `key` is empty. Returns error
+    /// responses too.
+    pub async fn forward_read(
+        self: &Arc<Self>,
+        method: &Method,
+        key: &str,
+        parameters: &[(String, String)],
+        headers: &HeaderMap,
+    ) -> Result<Response, RemoteError> {
+        let names = [RANGE, IF_MATCH, IF_NONE_MATCH, IF_MODIFIED_SINCE, IF_UNMODIFIED_SINCE];
+        let checksums = HeaderName::from_static("x-amz-checksum-mode");
+        let forwarded = names.into_iter().chain([checksums]);
+        let forwarded = forwarded.filter_map(|name| Some((name.clone(), headers.get(&name)?.clone())));
+        self.target(key, parameters)?.send(method.clone(), forwarded.collect()).await
+    }
+
+    /// Returns the value of `x-amz-copy-source` for an object.
+    pub fn copy_source(&self, key: &str, version: Option<&str>) -> String {
+        let version = version.map(|id| format!("?versionId={}", utf8_percent_encode(id, QUERY_ESCAPES)));
+        format!("{}/{}{}", self.name, utf8_percent_encode(key, KEY_ESCAPES), version.unwrap_or_default())
+    }
+
+    /// Examines the response to a request for `region`. Returns another region if the request must be
+    /// repeated there.
+    pub(super) async fn retry_region(
+        &self,
+        region: &str,
+        status: StatusCode,
+        headers: &HeaderMap,
+    ) -> Option<String> {
+        if status.is_success() {
+            self.region.confirm(region);
+        }
+        if !matches!(status.as_u16(), 301 | 307 | 400) {
+            return None;
+        }
+        self.region.update(headers);
+        self.discover_region().await;
+        Some(self.region.current()).filter(|current| current != region)
+    }
+
+    /// Finds an unconfirmed region with HeadBucket, which reports it even if access is denied. After a
+    /// failure the region stays unconfirmed, and the caller's own request reports the error.
+    pub(super) async fn discover_region(&self) {
+        if self.region.is_confirmed() {
+            return;
+        }
+        let (file, region) = (HttpFile::new(self.base_url.clone(), None), self.region.current());
+        if let Ok(response) = self.send_in(&region, Method::HEAD, &file, HeaderMap::new()).await
+            && !response.status().is_success()
+        {
+            self.region.update(response.headers());
+        }
+    }
+
+    async fn send_in(
+        &self,
+        region: &str,
+        method: Method,
+        file: &HttpFile,
+        headers: HeaderMap,
+    ) -> Result<Response, RemoteError> {
+        let (address, headers) = self.sign(&method, (&file.address, file.url()), headers, region).await?;
+        file.send_to(&address, method, headers).await
+    }
+
+    /// Returns the address and the signed headers of a request in `region`. S3 requires all `x-amz-*` headers
+    /// to be signed. A request with a body must have the header [`PAYLOAD_HASH`].
+    pub(super) async fn sign(
+        &self,
+        method: &Method,
+        (address, url): (&str, &str),
+        mut headers: HeaderMap,
+        region: &str,
+    ) -> Result<(String, HeaderMap), RemoteError> {
+        let address = self.region.address(address, region);
+        let Some(store) = &self.signer else { return Ok((address, headers)) };
+        let mut request = HttpRequest::new(HttpRequestBody::empty());
+        *request.method_mut() = method.clone();
+        *request.uri_mut() = address.parse().map_err(|error| {
+            RemoteError::Url(format!("{address} is not a server address: {error}; check origin.endpoint"))
+        })?;
+        for (name, value) in headers.iter().filter(|(name, _)| name.as_str().starts_with("x-amz-")) {
+            if std::str::from_utf8(value.as_bytes()).is_err() {
+                return Err(RemoteError::Url(format!("the header {name} is not UTF-8")));
+            }
+            request.headers_mut().append(name.clone(), value.clone());
+        }
+        let credential =
+            store.credentials().get_credential().await.map_err(|error| no_credentials(url, &error))?;
+        let sha256 = headers.get(PAYLOAD_HASH).and_then(|value| hex::decode(value).ok());
+        AwsAuthorizer::new(&credential, "s3", region)
+            .with_request_payer(self.requester_pays)
+            .with_sign_payload(headers.get(PAYLOAD_HASH).is_none_or(|value| value != "UNSIGNED-PAYLOAD"))
+            .try_authorize(&mut request, sha256.as_deref())
+            .map_err(|error| from_store_error(url, &error))?;
+        headers.extend(std::mem::take(request.headers_mut()));
+        Ok((address, headers))
+    }
+
+    /// Lists the objects under a prefix in key order. Stops after the page that exceeds `max` objects.
+    pub async fn list(self: &Arc<Self>, prefix: &str, max: usize) -> Result<Vec<Object>, RemoteError> {
+        let (mut objects, mut continuation_token) = (Vec::new(), None::<String>);
+        loop {
+            let mut address = format!(
+                "{}?list-type=2&prefix={}",
+                self.base_url,
+                utf8_percent_encode(prefix, QUERY_ESCAPES)
+            );
+            if let Some(continuation_token) = &continuation_token {
+                let _ = write!(
+                    address,
+                    "&continuation-token={}",
+                    utf8_percent_encode(continuation_token, QUERY_ESCAPES)
+                );
+            }
+            let url = format!("s3://{}/{prefix}", self.name);
+            let page = HttpFile::signed(url, address, Arc::<Self>::clone(self));
+            let body = with_retries(|| page.read_text(MAX_PAGE_BYTES)).await?;
+            let invalid_listing = || {
+                RemoteError::Failed {
+                url: page.url().to_owned(),
+                reason: "the response is not a list of objects: check that origin.endpoint is an S3-compatible service".to_owned(),
+            }
+            };
+            let list = Element::parse(&body)
+                .filter(|list| list.name() == "ListBucketResult")
+                .ok_or_else(invalid_listing)?;
+            for object in list.children_named("Contents") {
+                objects.push(Object::parse(object).ok_or_else(invalid_listing)?);
+            }
+            let token =
+                list.get("NextContinuationToken").filter(|token| !token.is_empty()).map(str::to_owned);
+            // A repeated token would loop forever.
+            if token.is_none() || token == continuation_token || objects.len() > max {
+                return Ok(objects);
+            }
+            continuation_token = token;
+        }
+    }
+}
+
+#[async_trait]
+impl RequestSigner for Bucket {
+    async fn send_signed(
+        &self,
+        method: Method,
+        file: &HttpFile,
+        headers: HeaderMap,
+    ) -> Result<Response, RemoteError> {
+        let region = self.region.current();
+        let response = self.send_in(&region, method.clone(), file, headers.clone()).await?;
+        match self.retry_region(&region, response.status(), response.headers()).await {
+            Some(region) => self.send_in(&region, method, file, headers).await,
+            None => Ok(response),
+        }
+    }
+}
+
+impl Object {
+    fn parse(object: &Element) -> Option<Self> {
+        // Some services omit the quotes of an ETag in listings.
+        let etag =
+            object.get("ETag").map(|etag| etag.trim().trim_matches('"')).filter(|etag| !etag.is_empty());
+        Some(Self {
+            key: object.get("Key")?.to_owned(),
+            size_bytes: object.get("Size")?.trim().parse().ok()?,
+            etag: etag.map(|etag| format!("\"{etag}\"")),
+            modified: object.get("LastModified").unwrap_or_default().to_owned(),
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use axum::Router;
+    use axum::http::{HeaderMap, Uri};
+    use parking_lot::Mutex;
+
+    use super::*;
+
+    fn bucket(endpoint: &str, change: impl FnOnce(AmazonS3Builder) -> AmazonS3Builder) -> Option<Bucket> {
+        super::super::install_tls_provider();
+        let settings =
+            AmazonS3Builder::new().with_endpoint(endpoint).with_bucket_name("b").with_allow_http(true);
+        let settings = change(settings.with_access_key_id("key").with_secret_access_key("secret"));
+        let store = Arc::new(settings.clone().build().expect("a bucket"));
+        Bucket::new(&settings, "b", &store)
+    }
+
+    #[test]
+    fn the_base_url_follows_the_settings() {
+        let base = |endpoint, hosted| {
+            bucket(endpoint, |settings| settings.with_virtual_hosted_style_request(hosted))
+                .map(|bucket| bucket.base_url)
+        };
+        assert_eq!(base("http://h:9/", false).as_deref(), Some("http://h:9/b"));
+        assert_eq!(base("http://b.h:9", true).as_deref(), Some("http://b.h:9"));
+        let anonymous = bucket("http://h", |settings| settings.with_skip_signature(true)).expect("a bucket");
+        assert!(anonymous.signer.is_none());
+    }
+
+    #[test]
+    fn all_keys_without_dot_segments_can_be_requested() {
+        let bucket = Arc::new(bucket("http://h", |settings| settings).expect("a bucket"));
+        let address = |key: &str| format!("{:?}", bucket.file(key).map(|file| file.address.clone()));
+        assert_eq!(address("a//b c/\u{1}?é"), "Ok(\"http://h/b/a//b%20c/%01%3F%C3%A9\")");
+        assert!(address("a/../b").starts_with("Err"));
+    }
+
+    #[test]
+    fn missing_credentials_count_as_denied_access() {
+        use object_store::Error;
+        let source = || "the web identity has expired".into();
+        let path = "role".to_owned();
+        for error in
+            [Error::Generic { store: "S3", source: source() }, Error::NotFound { path, source: source() }]
+        {
+            let error = no_credentials("s3://b/x", &error);
+            assert!(
+                matches!(&error, RemoteError::Denied { reason, .. } if reason.contains("expired")),
+                "{error:?}"
+            );
+        }
+    }
+
+    #[tokio::test]
+    async fn listing_paginates_with_signed_requests() {
+        let queries = Arc::new(Mutex::new(Vec::new()));
+        let recorded = Arc::clone(&queries);
+        let handler = move |uri: Uri, headers: HeaderMap| {
+            let signature =
+                headers.get("authorization").and_then(|value| value.to_str().ok()).unwrap_or_default();
+            assert!(signature.contains("Credential=key/"), "{signature}");
+            let query = uri.query().unwrap_or_default().to_owned();
+            let (key, continuation) = match query.contains("continuation-token=x%2F%3D") {
+                true => ("m//b", ""),
+                false => ("m/a&amp;/", "<NextContinuationToken>x/=</NextContinuationToken>"),
+            };
+            recorded.lock().push(query);
+            let object =
+                format!("<Contents><Key>{key}</Key><Size>3</Size><ETag>&quot;t&quot;</ETag></Contents>");
+            std::future::ready(format!(
+                "<ListBucketResult xmlns=\"x\">{object}{continuation}</ListBucketResult>"
+            ))
+        };
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("a free port");
+        let endpoint = format!("http://{}", listener.local_addr().expect("a local address"));
+        tokio::spawn(async move { axum::serve(listener, Router::new().fallback(handler)).await });
+        let bucket = Arc::new(bucket(&endpoint, |settings| settings).expect("a bucket"));
+        let objects = bucket.list("m/", 100).await.expect("a list");
+        let keys: Vec<_> = objects.iter().map(|object| object.key.as_str()).collect();
+        assert_eq!(keys, ["m/a&/", "m//b"]);
+        assert_eq!((objects[0].size_bytes, objects[0].etag.as_deref()), (3, Some("\"t\"")));
+        assert_eq!(queries.lock().len(), 2);
+    }
+}

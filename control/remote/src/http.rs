@@ -1,0 +1,325 @@
+//! Files over HTTP, including S3 objects: sends one request and interprets its response.
+
+use std::ops::Range;
+use std::sync::Arc;
+use std::time::SystemTime;
+
+use async_trait::async_trait;
+use futures_util::{StreamExt as _, TryStreamExt as _};
+use reqwest::header::{
+    ACCEPT_ENCODING, AUTHORIZATION, CONTENT_LENGTH, CONTENT_RANGE, HeaderMap, RANGE, RETRY_AFTER,
+    TRANSFER_ENCODING,
+};
+use reqwest::{Method, Response, StatusCode, Version};
+
+use super::client::{client, failed};
+use super::metered::{MeteredFile, Metering};
+use super::retry::parse_retry_after;
+use super::xml::ErrorDocument;
+use super::{Chunks, FIRST_BYTE_TIMEOUT, RemoteError, STALL_TIMEOUT, Validator, VersionCheck, redact_url};
+
+/// Maximum size of an error body that is parsed.
+const MAX_ERROR_BODY_BYTES: usize = 64 << 10;
+
+/// The body of a response.
+pub(super) struct ResponseBody {
+    pub(super) chunks: Chunks,
+    /// Whether a truncated body can be detected.
+    pub(super) has_framing: bool,
+}
+
+/// A file on an HTTP server.
+#[derive(Clone)]
+pub struct HttpFile {
+    /// The URL for messages, such as `s3://BUCKET/KEY`.
+    url: String,
+    /// The HTTP URL for requests.
+    pub(super) address: String,
+    access: Access,
+    /// Set if requests count against the hub's rate limit.
+    metered: Option<Arc<MeteredFile>>,
+}
+
+/// Sends authenticated requests to a bucket or registry.
+#[async_trait]
+pub(super) trait RequestSigner: Send + Sync {
+    /// Signs and sends a request that has no body.
+    async fn send_signed(
+        &self,
+        method: Method,
+        file: &HttpFile,
+        headers: HeaderMap,
+    ) -> Result<Response, RemoteError>;
+}
+
+/// The authentication of requests.
+#[derive(Clone)]
+enum Access {
+    Anonymous,
+    Token(String),
+    Signed(Arc<dyn RequestSigner>),
+}
+
+impl std::fmt::Debug for HttpFile {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "HttpFile({})", redact_url(&self.url))
+    }
+}
+
+impl HttpFile {
+    /// Creates a file that is read with an optional bearer token.
+    pub fn new(url: String, token: Option<String>) -> Self {
+        let access = token.map_or(Access::Anonymous, Access::Token);
+        Self { address: url.clone(), url, access, metered: None }
+    }
+
+    /// Subjects the file's requests to the hub's rate limit.
+    pub fn metered(self, metering: &Metering) -> Self {
+        let metered = metering.file(&self.address, self.token());
+        Self { metered: Some(Arc::new(metered)), ..self }
+    }
+
+    /// Whether every range request counts against a rate limit.
+    pub(super) fn is_rate_limited(&self) -> bool {
+        self.metered.as_deref().is_some_and(MeteredFile::is_rate_limited)
+    }
+
+    pub(super) fn token(&self) -> Option<&str> {
+        if let Access::Token(token) = &self.access { Some(token) } else { None }
+    }
+
+    /// Creates a file whose requests `signer` sends. `address` is its HTTP URL.
+    pub(super) fn signed(url: String, address: String, signer: Arc<dyn RequestSigner>) -> Self {
+        Self { url, address, access: Access::Signed(signer), metered: None }
+    }
+
+    pub fn url(&self) -> &str {
+        &self.url
+    }
+
+    /// Downloads the file as text. Fails if it exceeds the limit.
+    pub(super) async fn read_text(&self, max_bytes: usize) -> Result<String, RemoteError> {
+        let response = self.send_checked(Method::GET, HeaderMap::new()).await?;
+        let text = read_body(&self.url, response, max_bytes).await?;
+        let utf8_error = |error: std::string::FromUtf8Error| RemoteError::Failed {
+            url: self.url.clone(),
+            reason: format!("the response is not text: {error}"),
+        };
+        String::from_utf8(text).map_err(utf8_error)
+    }
+
+    /// Sends one request. Returns error responses too.
+    pub async fn send(&self, method: Method, headers: HeaderMap) -> Result<Response, RemoteError> {
+        if let Some(metered) = self.metered.as_ref().filter(|_| method == Method::GET) {
+            return metered.send(headers).await;
+        }
+        match &self.access {
+            Access::Signed(bucket) => bucket.send_signed(method, self, headers).await,
+            Access::Anonymous | Access::Token(_) => self.send_to(&self.address, method, headers).await,
+        }
+    }
+
+    /// Sends one request to this address, without adding a signature.
+    pub(super) async fn send_to(
+        &self,
+        address: &str,
+        method: Method,
+        headers: HeaderMap,
+    ) -> Result<Response, RemoteError> {
+        // Compression would change the size and the ranges.
+        let mut request =
+            client().request(method.clone(), address).header(ACCEPT_ENCODING, "identity").headers(headers);
+        if let Some(token) = self.token() {
+            request = request.header(AUTHORIZATION, format!("Bearer {token}"));
+        }
+        // A server should respond to HEAD quickly.
+        let timeout = if method == Method::HEAD { STALL_TIMEOUT } else { FIRST_BYTE_TIMEOUT };
+        let response = tokio::time::timeout(timeout, request.send()).await;
+        let response = response.map_err(|_| RemoteError::NoResponse(self.url.clone()))?;
+        response.map_err(|error| failed(&self.url, &error))
+    }
+
+    /// Sends one request, and converts an error response into an error.
+    pub(crate) async fn send_checked(
+        &self,
+        method: Method,
+        headers: HeaderMap,
+    ) -> Result<Response, RemoteError> {
+        let response = self.send(method, headers).await?;
+        if response.status().is_success() { Ok(response) } else { Err(self.response_error(response).await) }
+    }
+
+    /// Classifies an error response.
+    pub async fn response_error(&self, response: Response) -> RemoteError {
+        let (status, url) = (response.status(), self.url.clone());
+        let header_value = |name: &str| response.headers().get(name).and_then(|value| value.to_str().ok());
+        let retry_delay =
+            header_value(RETRY_AFTER.as_str()).and_then(|value| parse_retry_after(value, SystemTime::now()));
+        let message = header_value("x-error-message").map(str::to_owned);
+        let document = if message.is_none() { read_error_document(response).await } else { None };
+        let code = document.as_ref().map_or("", |document| document.code.as_str()).to_owned();
+        let reason = match message.or_else(|| document.map(|document| document.to_string())) {
+            Some(message) => format!("the response is {status}: {message}"),
+            None => format!("the response is {status}"),
+        };
+        match status {
+            _ if code == "NoSuchBucket" => RemoteError::Failed {
+                url,
+                reason: "there is no such bucket; check its name, origin.endpoint and origin.region"
+                    .to_owned(),
+            },
+            StatusCode::NOT_FOUND | StatusCode::GONE => RemoteError::NotFound(url),
+            StatusCode::FORBIDDEN if code == "InvalidObjectState" => RemoteError::Archived { url, reason },
+            StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN => {
+                let advice = "check the credentials in the environment of velo-control, or give a token";
+                RemoteError::Denied { url, reason: format!("{reason}; {advice}") }
+            }
+            StatusCode::PRECONDITION_FAILED => RemoteError::Changed(url),
+            StatusCode::RANGE_NOT_SATISFIABLE => RemoteError::NoRange(url),
+            StatusCode::NOT_IMPLEMENTED | StatusCode::HTTP_VERSION_NOT_SUPPORTED => {
+                RemoteError::Failed { url, reason }
+            }
+            StatusCode::REQUEST_TIMEOUT | StatusCode::TOO_MANY_REQUESTS => {
+                RemoteError::Busy { url, status: status.as_u16(), reason, retry_after: retry_delay }
+            }
+            _ if status.is_server_error() => {
+                RemoteError::Busy { url, status: status.as_u16(), reason, retry_after: retry_delay }
+            }
+            _ => RemoteError::Failed { url, reason },
+        }
+    }
+
+    /// Returns the size, if the server reports it. Falls back to a GET of the first byte if HEAD is rejected.
+    pub async fn size(&self) -> Result<Option<u64>, RemoteError> {
+        let response = match self.send_checked(Method::HEAD, HeaderMap::new()).await {
+            Err(RemoteError::Failed { .. } | RemoteError::Denied { .. }) => {
+                let first_byte =
+                    HeaderMap::from_iter([(RANGE, "bytes=0-0".parse().expect("a valid header value"))]);
+                self.send_checked(Method::GET, first_byte).await?
+            }
+            response => response?,
+        };
+        Ok(Validator::from_headers(response.headers()).size_bytes)
+    }
+
+    /// Starts downloading the file or a range. Fails for an unexpected version. The server may send less than
+    /// the range.
+    pub(super) async fn open(
+        &self,
+        range: Option<&Range<u64>>,
+        expected: &VersionCheck,
+    ) -> Result<ResponseBody, RemoteError> {
+        let changed = || RemoteError::Changed(self.url.clone());
+        let validator =
+            if let VersionCheck::Validator(validator) = expected { Some(validator) } else { None };
+        let mut headers = HeaderMap::new();
+        if let Some(range) = range {
+            let bytes = format!("bytes={}-{}", range.start, range.end - 1);
+            headers.insert(RANGE, bytes.parse().expect("a valid header value"));
+        }
+        headers.extend(validator.and_then(Validator::precondition));
+        let response = match self.send_checked(Method::GET, headers).await {
+            // The range existed in the expected version, so the file has shrunk.
+            Err(RemoteError::NoRange(_)) if validator.is_some() => return Err(changed()),
+            response => response?,
+        };
+        // Some servers ignore preconditions.
+        if validator.is_some_and(|validator| !validator.matches(&Validator::from_headers(response.headers())))
+        {
+            return Err(changed());
+        }
+        if let Some(range) = range
+            && (response.status() != StatusCode::PARTIAL_CONTENT
+                || !range_starts_at(response.headers(), range.start))
+        {
+            return Err(RemoteError::NoRange(self.url.clone()));
+        }
+        let (url, is_framed) = (self.url.clone(), has_framing(&response));
+        let chunks = response.bytes_stream().map_err(move |error| failed(&url, &error)).boxed();
+        Ok(ResponseBody { chunks, has_framing: is_framed })
+    }
+}
+
+/// Reads a body into memory. Fails if it exceeds the limit.
+pub(super) async fn read_body(
+    url: &str,
+    mut response: Response,
+    max_bytes: usize,
+) -> Result<Vec<u8>, RemoteError> {
+    let mut body = Vec::new();
+    while let Some(chunk) = response.chunk().await.map_err(|error| failed(url, &error))? {
+        body.extend_from_slice(&chunk);
+        if body.len() > max_bytes {
+            let reason = format!("the response has more than {max_bytes} bytes");
+            return Err(RemoteError::Failed { url: url.to_owned(), reason });
+        }
+    }
+    Ok(body)
+}
+
+/// Whether `Content-Range` starts at `start`.
+pub(super) fn range_starts_at(headers: &HeaderMap, start: u64) -> bool {
+    let range = headers.get(CONTENT_RANGE).and_then(|value| value.to_str().ok());
+    let range = range.and_then(|range| range.trim().strip_prefix("bytes"));
+    range.and_then(|range| range.trim().split('-').next()?.parse().ok()) == Some(start)
+}
+
+/// Reads the S3 error in a response body, if any.
+async fn read_error_document(mut response: Response) -> Option<ErrorDocument> {
+    let reading = async {
+        let mut body = Vec::new();
+        while let Some(chunk) = response.chunk().await.ok()? {
+            body.extend_from_slice(&chunk);
+            if body.len() > MAX_ERROR_BODY_BYTES {
+                return None;
+            }
+        }
+        ErrorDocument::parse(&body)
+    };
+    tokio::time::timeout(STALL_TIMEOUT, reading).await.ok()?
+}
+
+/// Whether the body has framing, so that truncation can be detected. Otherwise it ends with the connection.
+pub(super) fn has_framing(response: &Response) -> bool {
+    let headers = response.headers();
+    let is_framed = headers.contains_key(CONTENT_LENGTH) || headers.contains_key(TRANSFER_ENCODING);
+    is_framed || response.version() >= Version::HTTP_2
+}
+
+#[cfg(test)]
+mod tests {
+    use axum::http::header;
+    use axum::response::IntoResponse as _;
+    use parking_lot::Mutex;
+
+    use super::super::mock::{file, serve};
+    use super::*;
+
+    #[tokio::test]
+    async fn redirects_do_not_leak_secrets() {
+        let received_headers = Arc::new(Mutex::new(Vec::new()));
+        let recorder = Arc::clone(&received_headers);
+        let storage = serve(move |request| {
+            recorder.lock().push(request.headers.clone());
+            file(&request, b"content", &[])
+        });
+        let target = format!("{}/content", storage.await);
+        let origin = serve(move |request| match request.header(AUTHORIZATION) {
+            "" => StatusCode::UNAUTHORIZED.into_response(),
+            _ => (StatusCode::FOUND, [(header::LOCATION, target.clone())]).into_response(),
+        });
+        let origin = origin.await;
+        let with_password = origin.replace("http://", "http://user:secret@");
+        for (url, token) in [(&with_password, None), (&origin, Some("secret".to_owned()))] {
+            let source = HttpFile::new(format!("{url}/file?signature=secret"), token);
+            assert_eq!(source.read_text(100).await.expect("read succeeds"), "content", "{url}");
+        }
+        let received_headers = received_headers.lock();
+        assert_eq!(received_headers.len(), 2);
+        for headers in received_headers.iter() {
+            assert!(!headers.contains_key(header::REFERER), "{headers:?}");
+            assert!(!headers.contains_key(AUTHORIZATION), "{headers:?}");
+            assert!(!format!("{headers:?}").contains("secret"), "{headers:?}");
+        }
+    }
+}

@@ -1,0 +1,208 @@
+//! Reads from outside the cluster: objects in S3, in other clouds or in a folder, and files over HTTP.
+//! [`Remote::probe`] finds the current version, and [`Remote::read`] returns its bytes in order while it
+//! reads many ranges at once.
+#![forbid(unsafe_code)]
+
+mod advice;
+mod bucket;
+mod client;
+mod clouds;
+mod connector;
+mod http;
+mod limit;
+mod login;
+mod metered;
+#[cfg(any(test, feature = "testing"))]
+pub mod mock;
+mod objects;
+mod pipe;
+mod probe;
+mod read;
+mod region;
+mod retry;
+mod sequential;
+mod store_error;
+mod validator;
+mod write;
+mod xml;
+
+use std::sync::{Arc, Once};
+use std::time::Duration;
+
+use futures_util::stream::BoxStream;
+use object_store::ObjectStore;
+use object_store::path::Path;
+use velo_socket::ErrorCode;
+
+pub use bucket::{Bucket, Object};
+pub use client::{NO_CONNECTION, client, failed as request_failed, no_redirect_client};
+pub use http::HttpFile;
+pub use limit::Limit;
+pub use login::Logins;
+pub use metered::{Metering, RequestBudget};
+pub use objects::ObjectStores;
+pub use pipe::{Digest, PipeWriter};
+pub use probe::ProbeResult;
+pub use read::await_first_chunk;
+pub use retry::{current_delay, record_delay, server, with_retries};
+pub use sequential::SequentialRead;
+pub use store_error::from_store_error;
+pub use validator::{Validator, VersionCheck};
+pub use velo_api::{redact_url, redact_urls_in};
+pub use write::UploadBody;
+pub use xml::Element;
+
+/// Timeout for establishing a connection.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+/// Timeout for the start of a response. Some services fetch or hash an object first.
+const FIRST_BYTE_TIMEOUT: Duration = Duration::from_secs(60);
+/// Timeout for a metadata request, and between two chunks of a body.
+pub const STALL_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Identifies a digest mismatch in an error text. Members exchange errors as text, so it must not change.
+pub const DAMAGED_TEXT: &str = "is damaged where it comes from";
+
+/// The bytes of a file, in order.
+pub type Chunks = BoxStream<'static, Result<bytes::Bytes, RemoteError>>;
+
+/// An error when reading an external file. Messages show URLs without their secrets.
+#[derive(Debug, Clone, thiserror::Error)]
+pub enum RemoteError {
+    /// The file does not exist.
+    #[error("there is nothing at {}", redact_url(.0))]
+    NotFound(String),
+    /// Access is denied.
+    #[error("{} may not be read: {}", redact_url(url), redact_urls_in(reason))]
+    Denied {
+        url: String,
+        /// The server's response, and a suggested fix.
+        reason: String,
+    },
+    /// The object must be restored from an archive first.
+    #[error("{} is archived: {}; restore it there first", redact_url(url), redact_urls_in(reason))]
+    Archived { url: String, reason: String },
+    /// The version changed during the download.
+    #[error("{} was changed while it was read: try again when no program is writing to it", redact_url(.0))]
+    Changed(String),
+    /// The server does not serve the requested range.
+    #[error("{} does not support range requests", redact_url(.0))]
+    NoRange(String),
+    /// The server limits the rate, or has a transient error.
+    #[error("{} cannot be read now: {}{}", redact_url(url), redact_urls_in(reason), retry_hint(*retry_after))]
+    Busy {
+        url: String,
+        /// 408, 429 or 5xx.
+        status: u16,
+        reason: String,
+        /// The delay in `Retry-After`.
+        retry_after: Option<Duration>,
+    },
+    /// The connection failed or was interrupted.
+    #[error("{} cannot be read: {}", redact_url(url), redact_urls_in(reason))]
+    Connection { url: String, reason: String },
+    /// A permanent failure.
+    #[error("{} cannot be read: {}", redact_url(url), redact_urls_in(reason))]
+    Failed { url: String, reason: String },
+    /// The data does not match the digest that the server reports.
+    #[error("{} {DAMAGED_TEXT}: the data does not match the digest that its server reports", redact_url(.0))]
+    Damaged(String),
+    /// The body stopped arriving.
+    #[error("{} has stalled: no data arrived for {} s", redact_url(.0), STALL_TIMEOUT.as_secs())]
+    Stalled(String),
+    /// The response did not start in time.
+    #[error("{} does not answer: no data arrived for {} s", redact_url(.0), FIRST_BYTE_TIMEOUT.as_secs())]
+    NoResponse(String),
+    /// The URL is invalid or unsupported.
+    #[error("{}", redact_urls_in(.0))]
+    Url(String),
+}
+
+impl RemoteError {
+    pub fn code(&self) -> ErrorCode {
+        match self {
+            Self::NotFound(_) => ErrorCode::NotFound,
+            Self::Denied { .. } | Self::Archived { .. } => ErrorCode::Denied,
+            Self::Changed(_) => ErrorCode::Conflict,
+            Self::Damaged(_) => ErrorCode::Mismatch,
+            Self::Url(_) => ErrorCode::Invalid,
+            _ => ErrorCode::Unreachable,
+        }
+    }
+}
+
+fn retry_hint(after: Option<Duration>) -> String {
+    after.map_or(String::new(), |after| format!("; the server asks for a retry in {} s", after.as_secs()))
+}
+
+/// An external file that is read within the cluster's rate limits.
+#[derive(Debug, Clone)]
+pub struct Remote {
+    pub(crate) location: Location,
+    pub(crate) limit: Arc<Limit>,
+}
+
+/// The location of an external file.
+#[derive(Debug, Clone)]
+pub enum Location {
+    /// An object in a folder or bucket that is read through `object_store`.
+    Object {
+        /// The bucket or folder.
+        store: Arc<dyn ObjectStore>,
+        path: Path,
+        /// The URL for messages.
+        url: String,
+    },
+    /// A file over HTTP, which may be an object of S3.
+    Http(HttpFile),
+}
+
+impl Remote {
+    /// Returns the URL for messages.
+    pub fn url(&self) -> &str {
+        match &self.location {
+            Location::Object { url, .. } => url,
+            Location::Http(file) => file.url(),
+        }
+    }
+
+    /// Finds the current version of the file.
+    pub async fn probe(&self) -> Result<ProbeResult, RemoteError> {
+        use object_store::ObjectStoreExt as _;
+        self.limit.acquire_request(self.url()).await;
+        let (store, path, url) = match &self.location {
+            Location::Http(file) => return file.probe().await,
+            Location::Object { store, path, url } => (store, path, url),
+        };
+        let meta = store.head(path).await.map_err(|error| from_store_error(url, &error))?;
+        let validator = Validator { etag: meta.e_tag, modified: None, size_bytes: Some(meta.size) };
+        let ranges = validator.etag.is_some();
+        Ok(ProbeResult::File { validator, ranges })
+    }
+
+    /// Downloads a small HTTP file without ranges, in any version. Returns `None` for other files.
+    pub async fn download_small(&self) -> Result<Option<bytes::Bytes>, RemoteError> {
+        let Location::Http(file) = &self.location else { return Ok(None) };
+        self.limit.acquire_request(self.url()).await;
+        file.download_small().await
+    }
+
+    /// Returns the size, if the server reports it. Fails if the file is missing.
+    pub async fn size(&self) -> Result<Option<u64>, RemoteError> {
+        match &self.location {
+            Location::Object { store, path, url } => {
+                use object_store::ObjectStoreExt as _;
+                let meta = store.head(path).await.map_err(|error| from_store_error(url, &error))?;
+                Ok(Some(meta.size))
+            }
+            Location::Http(file) => file.size().await,
+        }
+    }
+}
+
+/// Installs the cryptography provider of rustls. Call this before opening a TLS connection to another
+/// service.
+pub fn install_tls_provider() {
+    static ONCE: Once = Once::new();
+    // A provider that is already installed is fine.
+    ONCE.call_once(|| _ = rustls::crypto::aws_lc_rs::default_provider().install_default());
+}

@@ -1,0 +1,199 @@
+//! Retries busy servers (408, 429, 5xx) and broken connections with backoff, honours `Retry-After`, and
+//! records the reason for the user.
+//!
+//! Two callers have shorter limits: uploads to the origin (`objects.rs`), and requests of a client at the hub
+//! endpoint (`hub/server/`).
+
+use std::collections::HashMap;
+use std::sync::LazyLock;
+use std::time::{Duration, SystemTime};
+
+use parking_lot::Mutex;
+use tokio::time::Instant;
+use velo_proto::backoff::Backoff;
+
+use super::RemoteError;
+
+/// Retry period for 429 and 503. Rate limits have windows of several minutes.
+const BUSY_RETRY_PERIOD: Duration = Duration::from_secs(600);
+/// Retry period for other transient errors.
+const ERROR_RETRY_PERIOD: Duration = Duration::from_secs(60);
+/// Retry period for connection errors before any data has arrived. The host name may be wrong, or only
+/// another node may have a route.
+const CONNECT_RETRY_PERIOD: Duration = Duration::from_secs(3);
+/// Initial and maximum delay of the exponential backoff.
+const BACKOFF_RANGE: [Duration; 2] = [Duration::from_millis(200), Duration::from_secs(15)];
+
+/// The retry state of one request.
+#[derive(Debug)]
+pub(super) struct RetryBudget {
+    started_at: Instant,
+    backoff: Backoff,
+    has_received_data: bool,
+}
+
+impl RetryBudget {
+    /// `has_received_data` is true if the server has already sent data.
+    pub(super) fn new(has_received_data: bool) -> Self {
+        Self {
+            started_at: Instant::now(),
+            backoff: Backoff::new(BACKOFF_RANGE[0], BACKOFF_RANGE[1]),
+            has_received_data,
+        }
+    }
+
+    /// Waits before the next attempt. Returns the error if it is permanent or the retry period is over.
+    pub(super) async fn wait(&mut self, error: RemoteError) -> Result<(), RemoteError> {
+        let Some(delay) = self.next_delay(&error, random()) else { return Err(error) };
+        self.backoff.next_delay();
+        tracing::debug!(%error, ?delay, "retrying a request");
+        if let RemoteError::Busy { url, reason, .. } | RemoteError::Connection { url, reason } = &error {
+            record_delay(url, reason, delay);
+        }
+        tokio::time::sleep(delay).await;
+        Ok(())
+    }
+
+    /// Returns the next delay. `random`, from 0 to 1, adds jitter so that clients do not retry together.
+    fn next_delay(&self, error: &RemoteError, random: f64) -> Option<Duration> {
+        let (period, requested) = match error {
+            RemoteError::Busy { status: 429 | 503, retry_after: after, .. } => {
+                (BUSY_RETRY_PERIOD, after.unwrap_or_default())
+            }
+            RemoteError::Busy { retry_after: after, .. } => (ERROR_RETRY_PERIOD, after.unwrap_or_default()),
+            RemoteError::Connection { .. } | RemoteError::NoResponse(_) | RemoteError::Stalled(_) => (
+                if self.has_received_data { ERROR_RETRY_PERIOD } else { CONNECT_RETRY_PERIOD },
+                Duration::ZERO,
+            ),
+            _ => return None,
+        };
+        let backoff = self.backoff.peek();
+        // A huge `Retry-After` must not overflow.
+        let delay = requested.saturating_add(backoff.mul_f64(0.5 + random / 2.0));
+        (self.started_at.elapsed().saturating_add(delay) <= period).then_some(delay)
+    }
+}
+
+fn random() -> f64 {
+    let mut byte = [0];
+    // Without jitter, retries are slower but still correct.
+    let _ = getrandom::fill(&mut byte);
+    f64::from(byte[0]) / 255.0
+}
+
+/// Runs an operation, and retries it after transient errors.
+pub async fn with_retries<T, F>(attempt: impl Fn() -> F) -> Result<T, RemoteError>
+where
+    F: Future<Output = Result<T, RemoteError>>,
+{
+    let mut retries = RetryBudget::new(false);
+    loop {
+        match attempt().await {
+            Err(error) => retries.wait(error).await?,
+            result => return result,
+        }
+    }
+}
+
+/// Parses `Retry-After`: seconds, or a date.
+pub(super) fn parse_retry_after(text: &str, now: SystemTime) -> Option<Duration> {
+    let text = text.trim();
+    if let Ok(seconds) = text.parse() {
+        return Some(Duration::from_secs(seconds));
+    }
+    // A date in the past means no delay.
+    Some(httpdate::parse_http_date(text).ok()?.duration_since(now).unwrap_or_default())
+}
+
+/// The end and reason of the current retry delay for each server, including delays that other nodes report.
+static RETRY_DELAYS: LazyLock<Mutex<HashMap<String, (Instant, String)>>> = LazyLock::new(Mutex::default);
+
+/// The server of a URL, such as `https://host:8443` or `s3://bucket`.
+pub fn server(url: &str) -> String {
+    super::redact_url(url).split('/').take(3).collect::<Vec<_>>().join("/")
+}
+
+/// Records a retry delay for the server of a URL.
+pub fn record_delay(url: &str, reason: &str, delay: Duration) {
+    let now = Instant::now();
+    let mut delays = RETRY_DELAYS.lock();
+    delays.retain(|_, (until, _)| *until > now);
+    delays.insert(server(url), (now + delay, super::redact_urls_in(reason)));
+}
+
+/// Returns the reason and the remaining time of a server's retry delay.
+pub fn current_delay(server: &str) -> Option<(String, Duration)> {
+    let (until, reason) = RETRY_DELAYS.lock().get(server).cloned()?;
+    let remaining = until.saturating_duration_since(Instant::now());
+    (!remaining.is_zero()).then_some((reason, remaining))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn busy(status: u16, after: Option<u64>) -> RemoteError {
+        let after = after.map(Duration::from_secs);
+        RemoteError::Busy {
+            url: "http://a.test/x".to_owned(),
+            status,
+            reason: "busy".to_owned(),
+            retry_after: after,
+        }
+    }
+
+    fn connection_error() -> RemoteError {
+        RemoteError::Connection { url: "http://b.test/x".to_owned(), reason: "reset".to_owned() }
+    }
+
+    #[test]
+    fn retry_after_is_seconds_or_a_date() {
+        let now = httpdate::parse_http_date("Thu, 01 Jan 2026 00:00:00 GMT").expect("a date");
+        let after = |text| parse_retry_after(text, now).map(|after| after.as_secs());
+        assert_eq!(after(" 120 "), Some(120));
+        assert_eq!(after("Thu, 01 Jan 2026 00:01:30 GMT"), Some(90));
+        assert_eq!(after("Wed, 31 Dec 2025 00:00:00 GMT"), Some(0));
+        assert_eq!((after("soon"), after("-1")), (None, None));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn only_transient_errors_are_retried() {
+        let retries = RetryBudget::new(false);
+        for random in [0.0, 1.0] {
+            let delay = retries.next_delay(&busy(429, Some(30)), random).expect("a retry delay");
+            assert!((30_100..=30_200).contains(&delay.as_millis()), "{delay:?}");
+        }
+        assert_eq!(retries.next_delay(&busy(503, Some(3600)), 0.0), None, "longer than the retry period");
+        assert_eq!(retries.next_delay(&RemoteError::NotFound(String::new()), 0.0), None);
+        tokio::time::advance(Duration::from_secs(2)).await;
+        assert_eq!(retries.next_delay(&busy(503, Some(u64::MAX)), 1.0), None);
+
+        for (has_received_data, error, min_s, max_s) in [
+            (false, busy(503, None), 500, 600),
+            (false, busy(500, None), 40, 60),
+            (true, connection_error(), 40, 60),
+            (false, connection_error(), 1, 3),
+        ] {
+            let (started, mut retries) = (Instant::now(), RetryBudget::new(has_received_data));
+            let mut tries = 0;
+            while retries.wait(error.clone()).await.is_ok() {
+                tries += 1;
+            }
+            let elapsed_s = started.elapsed().as_secs();
+            assert!((min_s..=max_s).contains(&elapsed_s), "{error} was tried for {elapsed_s} s");
+            // The backoff grows to at least 7.5 s.
+            assert!(tries < 100, "{tries} times");
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_delay_is_reported_until_it_ends() {
+        record_delay("https://user:secret@c.test/x?secret", "the response is 503", Duration::from_secs(5));
+        let server = server("https://c.test/y");
+        assert_eq!(server, "https://c.test");
+        let (reason, remaining) = current_delay(&server).expect("an active delay");
+        assert_eq!((reason.as_str(), remaining.as_secs()), ("the response is 503", 5));
+        tokio::time::sleep(Duration::from_secs(6)).await;
+        assert_eq!(current_delay(&server), None);
+    }
+}

@@ -1,0 +1,41 @@
+//! Sends repository requests to other nodes.
+
+use std::time::Duration;
+
+use velo_object::NodeId;
+use velo_proto::messages::{PeerRequest, PeerResponse};
+use velo_proto::payloads::{RepositoryRequest, RepositoryResponse};
+
+use velo_core::peers::Peers;
+
+/// Timeout of requests that make the primary write to its log.
+pub(super) const LOG_WRITE_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// A client of the repository service of other nodes.
+pub(super) struct Client {
+    peers: Peers,
+}
+
+impl Client {
+    pub(super) fn new(peers: Peers) -> Self {
+        Self { peers }
+    }
+
+    pub(super) async fn request(
+        &self,
+        node: NodeId,
+        request: RepositoryRequest,
+        timeout: Duration,
+    ) -> Result<RepositoryResponse, String> {
+        match self
+            .peers
+            .request(node, &PeerRequest::Repository(request), timeout)
+            .await
+            .map_err(|error| error.to_string())?
+        {
+            PeerResponse::Repository(RepositoryResponse::Refused(reason)) => Err(reason),
+            PeerResponse::Repository(response) => Ok(response),
+            _ => Err("unexpected response".to_owned()),
+        }
+    }
+}

@@ -1,0 +1,270 @@
+//! The URLs that the cluster follows, with their settings and credentials.
+//!
+//! The name `repositories/NAME:source` holds the hash of a salted JSON record. The record never enters the
+//! store, which the node's group can read. Members request it from each other, and keep it in `forges/`.
+
+use std::collections::{HashMap, HashSet};
+use std::os::unix::fs::DirBuilderExt as _;
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+use percent_encoding::percent_decode_str;
+use serde::{Deserialize, Serialize};
+use velo_api::{FollowSettings, FollowView};
+use velo_git::{RemoteUrl, RepositoryName};
+use velo_object::{BlobId, NodeId};
+use velo_proto::payloads::{RepositoryRequest, RepositoryResponse};
+use velo_proto::refs::{Change, REPOSITORIES, RefName};
+
+use crate::client::Client;
+use crate::error::RepositoryError;
+use crate::heads::{Head, Heads, blob};
+use velo_authority::replace;
+use velo_core::cluster::Cluster;
+use velo_core::peers::CALL_TIMEOUT;
+
+const TAG: &str = "source";
+
+/// A followed URL.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct Source {
+    /// The settings, without credentials.
+    pub(crate) settings: FollowSettings,
+    /// User name and password.
+    pub(super) credentials: Option<(String, String)>,
+    /// Keeps the public hash from confirming a guessed password.
+    salt: [u8; 16],
+}
+
+impl Source {
+    /// Normalises the URL, and separates the credentials.
+    pub(super) fn new(settings: FollowSettings) -> Result<Self, RepositoryError> {
+        let invalid = |reason: &str| RepositoryError::Refused(reason.to_owned());
+        let url = RemoteUrl::parse(&settings.url);
+        let url = url
+            .filter(|url| reqwest::Url::parse(&url.public()).is_ok() && !url.public().contains(['?', '#']));
+        let url =
+            url.ok_or_else(|| invalid("Velo follows URLs such as https://HOST/PATH or git@HOST:PATH"))?;
+        let decode = |text| percent_decode_str(text).decode_utf8_lossy().into_owned();
+        let in_url = url.credentials.map(|text| text.split_once(':').unwrap_or((text, "")));
+        let credentials = match (in_url, &settings.token) {
+            // The forges accept any user name with a token, and GitLab's OAuth tokens need this one.
+            (_, Some(token)) => Some((decode(in_url.map_or("oauth2", |(user, _)| user)), token.clone())),
+            (Some((token, "")), None) => Some(("oauth2".to_owned(), decode(token))),
+            (_, None) => in_url.map(|(user, password)| (decode(user), decode(password))),
+        };
+        if credentials
+            .iter()
+            .any(|(user, password)| user.chars().chain(password.chars()).any(char::is_control))
+        {
+            return Err(invalid("the credentials contain a control character"));
+        }
+        let mut salt = [0; 16];
+        getrandom::fill(&mut salt).map_err(|error| invalid(&error.to_string()))?;
+        Ok(Self {
+            settings: FollowSettings { url: url.public(), token: None, ..settings },
+            credentials,
+            salt,
+        })
+    }
+
+    /// Returns the name of a repository below this prefix, given its description by the forge's API or in a
+    /// webhook. The host is ignored, because a forge may know itself by another one.
+    pub(crate) fn name_of(
+        &self,
+        prefix: &RepositoryName,
+        repository: &serde_json::Value,
+    ) -> Option<RepositoryName> {
+        let path = |url: &str| Some(format!("/{}", RemoteUrl::parse(url)?.path.to_ascii_lowercase()));
+        let full = path(repository["html_url"].as_str().or(repository["web_url"].as_str())?)?;
+        let rest = full.strip_prefix(path(&self.settings.url)?.trim_end_matches('/'))?.strip_prefix('/')?;
+        format!("{prefix}/{rest}").parse().ok()
+    }
+
+    pub(super) fn includes_zone(&self, zone: &String) -> bool {
+        self.settings.zones.is_empty() || self.settings.zones.contains(zone)
+    }
+}
+
+/// A repository on a forge, whether its mirror exists yet or not.
+#[derive(Clone)]
+pub struct Upstream {
+    /// The name of its mirror.
+    pub(crate) name: RepositoryName,
+    pub(crate) url: String,
+    pub(crate) source: Arc<Source>,
+    /// The node on which the source was added.
+    pub(super) added_by: NodeId,
+}
+
+impl Upstream {
+    /// Returns the URL of a resource of the repository, such as `info/refs`.
+    pub fn resource_url(&self, resource: &str) -> String {
+        let needs_suffix = resource.starts_with("info/lfs") && !self.url.ends_with(".git");
+        format!("{}{}/{resource}", self.url, if needs_suffix { ".git" } else { "" })
+    }
+}
+
+fn record_name(name: &str) -> Option<RefName> {
+    name.to_ascii_lowercase().parse::<RepositoryName>().ok()?.tagged(TAG)
+}
+
+/// The replicated set of sources.
+pub(crate) struct Sources {
+    cluster: Arc<Cluster>,
+    heads: Arc<Heads>,
+    client: Arc<Client>,
+    cache: Mutex<HashMap<BlobId, Arc<Source>>>,
+    /// Keeps a new file from being deleted before its name is written.
+    write_lock: tokio::sync::Mutex<()>,
+}
+
+impl Sources {
+    pub(super) fn new(cluster: Arc<Cluster>, heads: Arc<Heads>, client: Arc<Client>) -> Self {
+        Self { cluster, heads, client, cache: Mutex::default(), write_lock: Default::default() }
+    }
+
+    /// Returns a stored record.
+    pub(crate) fn read(&self, id: BlobId) -> Result<Vec<u8>, RepositoryError> {
+        Ok(std::fs::read(self.cluster.paths.forges_dir().join(id.to_hex()))?)
+    }
+
+    fn write(&self, record: &[u8]) -> Result<BlobId, RepositoryError> {
+        let (dir, id) = (self.cluster.paths.forges_dir(), BlobId::of(record));
+        // Concurrent writers would share one temporary file.
+        let _guard = self.cache.lock();
+        std::fs::DirBuilder::new().recursive(true).mode(0o700).create(&dir)?;
+        replace(&dir.join(id.to_hex()), record, 0o600).map_err(std::io::Error::other)?;
+        Ok(id)
+    }
+
+    /// Sets or removes a source.
+    pub(crate) async fn set(
+        &self,
+        name: &RepositoryName,
+        source: Option<&Source>,
+    ) -> Result<(), RepositoryError> {
+        let name = record_name(name.base())
+            .ok_or_else(|| RepositoryError::Refused(format!("`{name}` is too long")))?;
+        let _guard = self.write_lock.lock().await;
+        let id =
+            source.map(|source| self.write(&serde_json::to_vec(source).expect("plain data"))).transpose()?;
+        Ok(self.heads.names().take_over_ref(&Change { name, id: id.map(blob), expect: None }).await?)
+    }
+
+    /// Returns the active members that are in a wanted zone, in an order on which all nodes agree.
+    pub(super) fn candidates(&self, first: NodeId, is_wanted: impl Fn(&String) -> bool) -> Vec<NodeId> {
+        let roster = self.cluster.roster();
+        let entries = roster.iter().filter(|entry| {
+            self.cluster.is_active(entry)
+                && (entry.member.node() == first
+                    || entry.member.record.is_target() && is_wanted(&entry.member.record.zone))
+        });
+        let mut nodes: Vec<NodeId> = entries.map(|entry| entry.member.node()).collect();
+        nodes.sort_by_key(|node| (*node != first, *node));
+        nodes
+    }
+
+    /// Requests a record from another node.
+    pub(super) async fn request(&self, node: NodeId, id: BlobId) -> Option<Vec<u8>> {
+        match self.client.request(node, RepositoryRequest::Source(id), CALL_TIMEOUT).await {
+            Ok(RepositoryResponse::Source(record)) if BlobId::of(&record) == id => Some(record),
+            _ => None,
+        }
+    }
+
+    pub(super) async fn load(&self, head: Head) -> Result<Arc<Source>, RepositoryError> {
+        if let Some(source) = self.cache.lock().get(&head.id) {
+            return Ok(Arc::clone(source));
+        }
+        let mut record = self.read(head.id).ok().filter(|record| BlobId::of(record) == head.id);
+        for node in self.candidates(head.primary, |_| true) {
+            if record.is_none() && node != self.cluster.node {
+                record = self.request(node, head.id).await;
+                record.as_deref().map(|record| self.write(record)).transpose()?;
+            }
+        }
+        let source = record
+            .and_then(|record| serde_json::from_slice(&record).ok())
+            .map(Arc::new)
+            .ok_or_else(|| {
+                let node = self.heads.describe_node(&head.primary);
+                RepositoryError::Forge(format!(
+                    "no reachable node has the settings of this mirror: start {node}, or add it again"
+                ))
+            })?;
+        self.cache.lock().insert(head.id, Arc::clone(&source));
+        Ok(source)
+    }
+
+    /// Returns the source with exactly this name, and the node on which it was added.
+    pub(crate) async fn get(&self, name: &str) -> Result<Option<(Arc<Source>, NodeId)>, RepositoryError> {
+        let head = record_name(name)
+            .and_then(|name| Head::from_record(&self.heads.names().refs().live(&name)?.current));
+        let Some(head) = head else { return Ok(None) };
+        Ok(Some((self.load(head).await?, head.primary)))
+    }
+
+    /// Returns the repository on a forge that a name stands for. A repository in Velo takes precedence.
+    pub(crate) async fn upstream(&self, name: &RepositoryName) -> Result<Option<Upstream>, RepositoryError> {
+        if !name.is_mirror() && self.heads.get(name).is_ok() {
+            return Ok(None);
+        }
+        let upstream = |url: String, source, added_by| {
+            let mirror = name.mirror_of(&url).ok().filter(|mirror| !name.is_mirror() || mirror == name)?;
+            Some(Upstream { name: mirror, url, source, added_by })
+        };
+        // The longest prefix wins.
+        let path = name.base().to_ascii_lowercase();
+        for end in (0..=path.len()).rev() {
+            let (prefix, rest) = path.split_at(end);
+            if (rest.is_empty() || rest.starts_with('/'))
+                && let Some((source, added_by)) = self.get(prefix).await?
+                && source.settings.is_prefix() != rest.is_empty()
+            {
+                let url =
+                    format!("{}{rest}{}", source.settings.url, if rest.is_empty() { "" } else { ".git" });
+                return Ok(upstream(url, source, added_by));
+            }
+        }
+        Ok(None)
+    }
+
+    pub(super) fn heads(&self) -> Vec<(RepositoryName, Head)> {
+        let refs = self.heads.names().refs();
+        let states =
+            refs.with_prefix(REPOSITORIES).filter(|state| state.current.record.name.as_str().ends_with(TAG));
+        let heads = states.filter_map(|state| {
+            Some((
+                RepositoryName::from_tagged(&state.current.record.name)?.0,
+                Head::from_record(&state.current)?,
+            ))
+        });
+        heads.collect()
+    }
+
+    /// Lists the sources, and fetches those that this node lacks.
+    pub(crate) async fn list(&self) -> Vec<FollowView> {
+        let mut views = Vec::new();
+        for (name, head) in self.heads() {
+            if let Ok(source) = self.load(head).await {
+                views.push(FollowView { name: name.into(), settings: source.settings.clone() });
+            }
+        }
+        views
+    }
+
+    /// Deletes the credentials of sources that were replaced or removed.
+    pub(super) async fn delete_unused(&self) {
+        let _guard = self.write_lock.lock().await;
+        let files: Vec<_> =
+            std::fs::read_dir(self.cluster.paths.forges_dir()).into_iter().flatten().flatten().collect();
+        let used: HashSet<BlobId> = self.heads().into_iter().map(|(_, head)| head.id).collect();
+        self.cache.lock().retain(|id, _| used.contains(id));
+        for file in files {
+            if BlobId::from_hex(&file.file_name().to_string_lossy()).is_ok_and(|id| !used.contains(&id)) {
+                let _ = std::fs::remove_file(file.path());
+            }
+        }
+    }
+}

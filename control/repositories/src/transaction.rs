@@ -1,0 +1,152 @@
+//! Handles the ref transactions that the hooks report, before and after Git applies them.
+//!
+//! An intent is stored before Git changes a ref. If it cannot be stored, Git aborts the transaction.
+
+use std::sync::Arc;
+
+use tokio::sync::Notify;
+use velo_api::ChangePhase;
+use velo_git::{Oid, RepositoryName, check_ref_name};
+use velo_object::{BlobId, NodeId};
+
+use super::acknowledgement::Acknowledgements;
+use super::error::RepositoryError;
+use super::heads::Heads;
+use super::intents::{Intent, git_start_time, key_of};
+use super::journal::Journal;
+use super::offer::Offers;
+use super::registry::Registry;
+
+/// A ref transaction as the hook reports it.
+#[derive(Debug)]
+pub struct Transaction {
+    pub(crate) phase: ChangePhase,
+    /// Process id of Git.
+    pub(crate) process: u32,
+    /// Lines of `OLD NEW REF`.
+    pub(crate) changes: String,
+}
+
+fn parse_changes(lines: &str) -> Vec<(String, Option<Oid>, Option<Oid>)> {
+    let parse_line = |line: &str| {
+        let mut words = line.splitn(3, ' ');
+        let (old, new, name) = (words.next()?, words.next()?, words.next()?);
+        // Symbolic values do not parse and are skipped. Every update checks those refs.
+        Some((name.to_owned(), Oid::parse_optional(old).ok()?, Oid::parse_optional(new).ok()?))
+    };
+    lines.lines().filter_map(parse_line).filter(|(name, ..)| name.starts_with("refs/")).collect()
+}
+
+/// Accepts, forwards or refuses the ref transactions of local repositories.
+pub(super) struct Transactions {
+    pub(super) node: NodeId,
+    /// Whether a replica forwards pushes instead of refusing them.
+    pub(super) forward_pushes: bool,
+    /// Wakes the scheduler when a log or a repository has changed.
+    pub(super) wakeup: Arc<Notify>,
+    pub(super) heads: Arc<Heads>,
+    pub(super) registry: Arc<Registry>,
+    pub(super) journal: Arc<Journal>,
+    pub(super) acknowledgements: Arc<Acknowledgements>,
+    pub(super) offers: Arc<Offers>,
+}
+
+impl Transactions {
+    /// Handles one phase of a ref transaction.
+    ///
+    /// # Errors
+    /// [`RepositoryError`] if Git must abort.
+    pub(super) async fn handle(
+        &self,
+        name: &RepositoryName,
+        transaction: Transaction,
+    ) -> Result<(), RepositoryError> {
+        let head = self.heads.get(name)?;
+        let repository = self.registry.get_or_insert(name);
+        let Transaction { phase, process, changes } = transaction;
+        let hash = BlobId::of(format!("{process}\n{changes}").as_bytes());
+        let key = key_of(hash);
+        let changes = parse_changes(&changes);
+        match phase {
+            ChangePhase::Prepared if name.is_mirror() => {
+                Err(RepositoryError::Refused(format!("`{}` is a mirror: push to its forge", name.base())))
+            }
+            ChangePhase::Prepared => {
+                if head.primary != self.node && self.forward_pushes && repository.git.dir().is_dir() {
+                    return self.offers.forward_push(&repository, head, key, &changes).await;
+                }
+                if head.primary != self.node {
+                    return Err(self.heads.not_primary(name, head.primary));
+                }
+                if let Some((name, reason)) = changes.iter().find_map(|(name, _, new)| {
+                    Some((name, check_ref_name(name).err().filter(|_| new.is_some())?))
+                }) {
+                    return Err(RepositoryError::Refused(format!("`{name}` cannot be replicated: {reason}")));
+                }
+                let process = git_start_time(process).map(|started_at| (process, started_at));
+                let log_ahead = self.acknowledgements.logs_ahead(&repository).await?;
+                let intent = Intent { logged: log_ahead, ..Intent::new(process, changes.clone()) };
+                {
+                    let mut intents = repository.intents.lock();
+                    if intents.is_closed() {
+                        return Err(RepositoryError::HandoverInProgress(name.clone()));
+                    }
+                    intents.active.insert(key, intent.clone());
+                }
+                // The primary may have changed during the wait for the log. From here on, a handover waits
+                // for this transaction.
+                if let Err(error) = self.heads.head_as_primary(name) {
+                    repository.intents.lock().active.remove(&key);
+                    return Err(error);
+                }
+                let saved = self.journal.save(name, key, intent).await;
+                if saved.is_err() {
+                    repository.intents.lock().active.remove(&key);
+                }
+                saved?;
+                if log_ahead {
+                    self.acknowledgements.log_ahead(&repository, &changes, None).await
+                } else {
+                    Ok(())
+                }
+            }
+            ChangePhase::Committed => {
+                repository.intents.lock().forwarded.remove(&key);
+                // An unknown transaction started while the control service was down.
+                let intent = Intent { committed: true, ..Intent::new(None, changes) };
+                repository.intents.lock().active.entry(key).or_insert(intent).committed = true;
+                self.wakeup.notify_one();
+                Ok(())
+            }
+            ChangePhase::Aborted => {
+                let logged_ahead = {
+                    let mut intents = repository.intents.lock();
+                    intents.forwarded.remove(&key);
+                    // If it was logged ahead, the next update reverts it.
+                    intents.active.get(&key).is_some_and(|intent| intent.logged) && intents.mark_ended(&key)
+                };
+                self.wakeup.notify_one();
+                if logged_ahead { Ok(()) } else { self.journal.remove(&repository, vec![key]).await }
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn parses_the_input_of_the_hook() {
+        let (zero, one) = ("0".repeat(40), "1".repeat(40));
+        let lines = format!(
+            "{zero} {one} refs/heads/a b\n{one} {zero} refs/tags/x\n{zero} {one} HEAD\nref:refs/heads/a ref:refs/heads/b HEAD\n\n"
+        );
+        let changes = parse_changes(&lines);
+        let oid = Some(Oid::Sha1([0x11; 20]));
+        assert_eq!(
+            changes,
+            [("refs/heads/a b".to_owned(), None, oid), ("refs/tags/x".to_owned(), oid, None)]
+        );
+    }
+}

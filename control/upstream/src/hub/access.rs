@@ -1,0 +1,143 @@
+//! Records of the access that the hub gave to each caller. They are used while the hub is unreachable.
+//!
+//! A *grant* covers one item of one commit, such as a file, and can hold the hub's response. A *right* covers
+//! a repository, but applies only to public commits: other callers can add commits to the cache after this
+//! caller has lost its access. The records of the anonymous caller count for everybody.
+//!
+//! A *revocation* is the time of the caller's last refusal, and invalidates all its older grants for the
+//! repository. Times come from the clocks of the nodes that wrote the records.
+
+use std::sync::Arc;
+
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use velo_proto::readers::Key;
+
+use super::records::{FILE_PREFIX, REVOCATION_PREFIX, RecordStore, key, timed_record};
+use super::{Repo, Upstream, View};
+use velo_runtime::now_ms;
+
+/// A permission for a repository. The names are part of stored keys.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Right {
+    /// The caller may see the descriptions of public commits.
+    Sees,
+    /// The caller may read the commits that are described as not gated. The right alone proves nothing:
+    /// releases up to 0.14 record it after any file, even the public README of a gated repository.
+    Reads,
+}
+
+/// The subject of a grant, within one commit.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum Item<'a> {
+    /// The description of the commit.
+    Commit,
+    File(&'a str),
+    /// Every file, after each was checked.
+    AllFiles,
+    /// The complete listing of a folder, with its digests.
+    Tree(&'a str),
+    /// The response to one request for a listing.
+    Page(&'a str),
+}
+
+fn caller_key(hub: &Upstream, repo: &Repo, subject: &str) -> Key {
+    key(hub, repo, &format!("{subject}\n{}", hub.caller_id()))
+}
+
+fn right_key(hub: &Upstream, repo: &Repo, right: Right) -> Key {
+    caller_key(hub, repo, &format!("{right:?}"))
+}
+
+fn grant_key(View { hub, repo, commit }: View<'_>, item: Item<'_>) -> Key {
+    let subject = match item {
+        Item::Commit => "commit".to_owned(),
+        Item::File(path) => format!("file {path}"),
+        Item::AllFiles => "all files".to_owned(),
+        Item::Tree(folder) => format!("tree {folder}"),
+        Item::Page(request) => format!("page {request}"),
+    };
+    let mut key = caller_key(hub, repo, &format!("grant {commit} {subject}"));
+    if matches!(item, Item::File(_)) {
+        key[..FILE_PREFIX.len()].copy_from_slice(&FILE_PREFIX);
+    }
+    key
+}
+
+fn revocation_key(hub: &Upstream, repo: &Repo) -> Key {
+    let mut key = caller_key(hub, repo, "revoked");
+    key[..REVOCATION_PREFIX.len()].copy_from_slice(&REVOCATION_PREFIX);
+    key
+}
+
+/// Returns the callers whose records apply: the caller itself and the anonymous caller.
+fn effective_callers(hub: &Upstream) -> Vec<Upstream> {
+    std::iter::once(hub.clone()).chain(hub.token.is_some().then(|| hub.anonymous())).collect()
+}
+
+impl RecordStore {
+    pub(super) async fn set_right(self: &Arc<Self>, hub: &Upstream, repo: &Repo, right: Right, has: bool) {
+        let key = right_key(hub, repo, right);
+        // Unknown callers must not fill the directory with refusals.
+        if has || self.get_local(&key).await.is_some() {
+            self.put(key, vec![u8::from(has)]).await;
+        }
+    }
+
+    pub(super) async fn has_right(&self, hub: &Upstream, repo: &Repo, right: Right) -> bool {
+        for caller in effective_callers(hub) {
+            if self.get(&right_key(&caller, repo, right)).await == Some(vec![1]) {
+                return true;
+            }
+        }
+        false
+    }
+
+    /// Revokes all grants of a caller after a refusal. A gated repository stays visible.
+    pub(super) async fn revoke(self: &Arc<Self>, hub: &Upstream, repo: &Repo, stays_visible: bool) {
+        // Also for a caller without local records: some may have been evicted, or be stored on other nodes.
+        self.put(revocation_key(hub, repo), now_ms().to_le_bytes().to_vec()).await;
+        self.set_right(hub, repo, Right::Reads, false).await;
+        if !stays_visible {
+            self.set_right(hub, repo, Right::Sees, false).await;
+        }
+    }
+
+    pub(super) async fn grant(self: &Arc<Self>, view: View<'_>, item: Item<'_>, response: impl Serialize) {
+        self.grant_at(now_ms(), view, item, response).await;
+    }
+
+    /// Records a grant from a cached permission. It gets the time of the hub's approval, so that a later
+    /// refusal on another node still ends it.
+    pub(super) async fn grant_at(
+        self: &Arc<Self>,
+        approved_ms: u64,
+        view: View<'_>,
+        item: Item<'_>,
+        response: impl Serialize,
+    ) {
+        let record = timed_record(approved_ms, response);
+        self.set_right(view.hub, view.repo, Right::Sees, true).await;
+        self.put(grant_key(view, item), record).await;
+    }
+
+    /// The response in a grant that is newer than the caller's last refusal.
+    pub(super) async fn granted_response<T: DeserializeOwned>(
+        &self,
+        view: View<'_>,
+        item: Item<'_>,
+    ) -> Option<T> {
+        for hub in &effective_callers(view.hub) {
+            let Some(record) = self.get_newest(&grant_key(View { hub, ..view }, item)).await else {
+                continue;
+            };
+            let revoked_ms = self.revoked_ms(&revocation_key(hub, view.repo)).await;
+            if let Ok((granted_ms, response)) = serde_json::from_slice::<(u64, T)>(&record)
+                && granted_ms > revoked_ms
+            {
+                return Some(response);
+            }
+        }
+        None
+    }
+}

@@ -1,0 +1,58 @@
+//! Errors of the mirrors. Upstream's own error responses reach the client unchanged.
+
+use axum::body::Body;
+use axum::http::{HeaderName, StatusCode};
+use axum::response::{IntoResponse, Response};
+use velo_proto::mirror::Refusal;
+
+use velo_serving::ApiError;
+
+/// The reason why a document or file cannot be served.
+#[derive(Debug, thiserror::Error)]
+pub enum MirrorError {
+    /// Upstream has responded with an error.
+    #[error("{} responds with status {}{}", .0.url, .0.status, excerpt(&.0.body))]
+    Upstream(Box<Refusal>),
+    #[error("{}", .0.message)]
+    Failed(ApiError),
+}
+
+/// Quotes the start of a body without control characters, which a terminal would interpret.
+fn excerpt(body: &[u8]) -> String {
+    let text: String = String::from_utf8_lossy(body).chars().filter(|c| !c.is_control()).take(300).collect();
+    if text.is_empty() { text } else { format!(": {text}") }
+}
+
+impl MirrorError {
+    pub fn status(&self) -> StatusCode {
+        match self {
+            Self::Upstream(refusal) => {
+                StatusCode::from_u16(refusal.status).unwrap_or(StatusCode::BAD_GATEWAY)
+            }
+            Self::Failed(error) => error.status,
+        }
+    }
+}
+
+impl From<ApiError> for MirrorError {
+    fn from(error: ApiError) -> Self {
+        Self::Failed(error)
+    }
+}
+
+impl IntoResponse for MirrorError {
+    fn into_response(self) -> Response {
+        let status = self.status();
+        let Self::Upstream(refusal) = self else {
+            return (status, format!("velo: {self}\n")).into_response();
+        };
+        let Refusal { headers, body, .. } = *refusal;
+        let mut response = (status, Body::from(body)).into_response();
+        for (name, value) in headers {
+            if let (Ok(name), Ok(value)) = (name.parse::<HeaderName>(), value.parse()) {
+                response.headers_mut().append(name, value);
+            }
+        }
+        response
+    }
+}

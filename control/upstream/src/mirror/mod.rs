@@ -1,0 +1,121 @@
+//! The shared layer of the mirrors for container images and packages.
+//!
+//! - A *document* is a response that can change, such as an index, or that proves a caller's access. One node
+//!   revalidates it for all that request it at the same time (`revalidator.rs`). The last response is served
+//!   while upstream is down (`documents.rs`, `grants.rs`).
+//! - A *file* has a digest. It is imported once for the cluster, and sent while it arrives (`files.rs`).
+//!
+//! **Architecture invariants:**
+//!
+//! - A caller gets only documents that upstream gave to the same credentials, or to everybody. The node has
+//!   no credentials of its own. An endpoint serves a file only after a document has proved the access.
+//! - The last byte of a response leaves only after all its bytes are known to match the digest.
+
+mod documents;
+mod error;
+mod files;
+mod grants;
+mod revalidator;
+#[cfg(test)]
+mod tests;
+mod upstream;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::http::StatusCode;
+use parking_lot::Mutex;
+use tokio::sync::Semaphore;
+use tokio::time::Instant;
+use velo_proto::mirror::{MirrorRequest, MirrorResponse};
+
+pub use documents::Document;
+pub use error::MirrorError;
+pub use files::MirroredFile;
+pub use velo_proto::mirror::{Checksum, DocumentMethod, DocumentRequest};
+
+use self::grants::Grants;
+use self::revalidator::Revalidator;
+use self::upstream::{BUDGET_BYTES, Upstream};
+use crate::imports::Imports;
+use velo_core::cluster::Cluster;
+use velo_core::peers::Peers;
+use velo_core::transfers::Transfers;
+use velo_core::velod::Velod;
+use velo_runtime::bounded::BoundedCache;
+use velo_serving::{ApiError, ContentReader};
+
+/// Interval at which a waiting request checks that velod responds.
+const LIVENESS_INTERVAL: Duration = Duration::from_secs(5);
+/// Timeout of that check.
+const LIVENESS_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// The service behind all mirror endpoints.
+pub struct Mirror {
+    peers: Peers,
+    imports: Arc<Imports>,
+    content: Arc<ContentReader>,
+    grants: Grants,
+    revalidator: Arc<Revalidator>,
+    /// The budget of the documents that requests hold. Downloads have their own, because they cannot wait.
+    budget: Arc<Semaphore>,
+    /// The servers that did not respond in time, and the time until which they get a shorter timeout.
+    silent_servers: Mutex<BoundedCache<String, Instant, 256>>,
+}
+
+impl Mirror {
+    pub(crate) fn new(cluster: &Cluster, imports: Arc<Imports>, transfers: Arc<Transfers>) -> Arc<Self> {
+        let peers = cluster.peers();
+        let grants = Grants { records: Arc::clone(&imports.hub_client.records), cluster: cluster.id };
+        let upstream = Upstream {
+            peers: peers.clone(),
+            imports: Arc::clone(&imports),
+            grants: grants.clone(),
+            budget: Arc::new(Semaphore::new(BUDGET_BYTES)),
+        };
+        Arc::new(Self {
+            content: Arc::new(ContentReader::new(peers.velod.clone(), transfers)),
+            revalidator: Revalidator::new(upstream),
+            budget: Arc::new(Semaphore::new(BUDGET_BYTES)),
+            silent_servers: Mutex::default(),
+            peers,
+            imports,
+            grants,
+        })
+    }
+
+    /// Handles a member's request.
+    pub async fn handle(&self, request: MirrorRequest) -> MirrorResponse {
+        match request {
+            MirrorRequest::Document { request, ticket } => {
+                self.revalidator.poll(&request, ticket, false).await
+            }
+            MirrorRequest::Read { key, offset } => {
+                MirrorResponse::Arrived(self.imports.handle_read(&key, offset).await)
+            }
+            MirrorRequest::Discard(keys) => {
+                self.imports.mappings.remove(&keys).await;
+                MirrorResponse::Discarded
+            }
+        }
+    }
+}
+
+/// Fails `work` if velod hangs. All other waits of a mirror have their own timeouts for progress.
+async fn while_velod_responds<T>(velod: &Velod, work: impl Future<Output = T>) -> Result<T, ApiError> {
+    let hangs = async {
+        loop {
+            tokio::time::sleep(LIVENESS_INTERVAL).await;
+            if tokio::time::timeout(LIVENESS_TIMEOUT, velod.stat(Vec::new())).await.is_err() {
+                return;
+            }
+        }
+    };
+    tokio::select! {
+        result = work => Ok(result),
+        () = hangs => {
+            let reason = "velod does not respond: run `velo doctor` on this node";
+            Err(ApiError::new(StatusCode::SERVICE_UNAVAILABLE, "unavailable", reason))
+        }
+    }
+}

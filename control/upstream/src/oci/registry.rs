@@ -1,0 +1,137 @@
+//! Reads one repository of a registry on behalf of one caller.
+
+use std::sync::Arc;
+
+use axum::http::StatusCode;
+use velo_proto::oci::{DOCKER_HUB, Reference, Repository, Resource, parse_digest};
+
+use super::manifest::MEDIA_TYPES;
+use crate::mirror::{Checksum, Document, DocumentMethod, DocumentRequest, Mirror, MirrorError, MirroredFile};
+
+/// Minimum time for which a caller's access to a digest counts as current. A pull on many nodes then costs
+/// the registry one request for each layer.
+const MIN_ACCESS_AGE_S: u32 = 10;
+
+/// The mirror, and the settings for registries.
+#[derive(Clone)]
+pub struct Registries {
+    pub(crate) mirror: Arc<Mirror>,
+    pub(crate) config: Arc<velo_config::Oci>,
+}
+
+/// A repository and a caller.
+pub(super) struct Session<'a> {
+    registries: &'a Registries,
+    /// The URL of the registry.
+    server: String,
+    name: &'a str,
+    pub(super) authorization: Option<String>,
+}
+
+impl Registries {
+    pub(super) fn session<'a>(
+        &'a self,
+        repository: &'a Repository,
+        authorization: Option<String>,
+    ) -> Session<'a> {
+        let Repository { registry, name } = repository;
+        let host = if registry == DOCKER_HUB { "registry-1.docker.io" } else { registry };
+        let server = format!("{}://{host}", self.config.scheme(registry).unwrap_or("https"));
+        Session { registries: self, server, name, authorization }
+    }
+}
+
+impl Session<'_> {
+    fn request(&self, resource: &Resource) -> DocumentRequest {
+        let scope = format!("{}/v2/{}", self.server, self.name);
+        let is_immutable = matches!(resource, Resource::Blob(_) | Resource::Manifest(Reference::Digest(_)));
+        DocumentRequest {
+            url: format!("{scope}/{resource}"),
+            // One value for all clients, so that they share responses.
+            accept: if matches!(resource, Resource::Manifest(_)) {
+                MEDIA_TYPES.join(", ")
+            } else {
+                String::new()
+            },
+            authorization: self.authorization.clone(),
+            scope,
+            max_age_s: self.registries.config.revalidate_s.max(if is_immutable {
+                MIN_ACCESS_AGE_S
+            } else {
+                0
+            }),
+            ..DocumentRequest::default()
+        }
+    }
+
+    /// Sends a HEAD. Its refusal has no body, so `fallback` then obtains the registry's explanation.
+    async fn head(
+        &self,
+        request: &DocumentRequest,
+        fallback: DocumentMethod,
+    ) -> Result<Document, MirrorError> {
+        let (mirror, with) =
+            (&self.registries.mirror, |method| DocumentRequest { method, ..request.clone() });
+        let result = mirror.document(&with(DocumentMethod::Head)).await;
+        if let Err(error @ MirrorError::Upstream(refusal)) = &result
+            && refusal.body.is_empty()
+            && matches!(
+                error.status(),
+                StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN | StatusCode::NOT_FOUND
+            )
+            && let Err(explained) = mirror.document(&with(fallback)).await
+            && explained.status() == error.status()
+        {
+            return Err(explained);
+        }
+        result
+    }
+
+    /// Returns a verified manifest or index, and its digest.
+    pub(super) async fn manifest(&self, reference: &Reference) -> Result<(Checksum, Document), MirrorError> {
+        let mirror = &self.registries.mirror;
+        let digest = match reference {
+            Reference::Digest(digest) => digest.clone(),
+            Reference::Tag(_) => {
+                let request = self.request(&Resource::Manifest(reference.clone()));
+                let head = self.head(&request, DocumentMethod::Get).await?;
+                match head.header("docker-content-digest").and_then(parse_digest) {
+                    Some(digest) => digest,
+                    None => Checksum::of(&mirror.document(&request).await?.body),
+                }
+            }
+        };
+        let request = self.request(&Resource::Manifest(Reference::Digest(digest.clone())));
+        let document =
+            mirror.document(&DocumentRequest { checksum: Some(digest.clone()), ..request }).await?;
+        Ok((digest, document))
+    }
+
+    /// Checks the caller's access to a blob. The repositories of a registry share equal blobs.
+    pub(super) async fn blob(&self, digest: &Checksum) -> Result<MirroredFile, MirrorError> {
+        let request = self.request(&Resource::Blob(digest.clone()));
+        let head = self.head(&request, DocumentMethod::FirstByte).await?;
+        Ok(MirroredFile {
+            url: request.url,
+            checksum: digest.clone(),
+            // Some servers report the length of the empty response.
+            size_bytes: head
+                .header("content-length")
+                .and_then(|size| size.parse().ok())
+                .filter(|size| *size > 0),
+            authorization: request.authorization,
+            scope: self.server.clone(),
+        })
+    }
+
+    /// Returns a page of tags or referrers. `query` is already percent-encoded.
+    pub(super) async fn list(&self, resource: &Resource, query: &str) -> Result<Document, MirrorError> {
+        let mut request = self.request(resource);
+        if !query.is_empty() {
+            request.url = format!("{}?{query}", request.url);
+        }
+        // Listing can be a separate permission, whose refusal says nothing about pulls.
+        request.scope += "/lists";
+        self.registries.mirror.document(&request).await
+    }
+}

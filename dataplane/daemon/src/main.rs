@@ -1,7 +1,0 @@
-//! Standalone velod. The optional first argument is the configuration file.
-
-fn main() -> anyhow::Result<()> {
-    let file = std::env::args_os().nth(1).map(std::path::PathBuf::from);
-    let config = velo_config::Config::load(file.as_deref(), std::env::vars(), &[])?;
-    velod::run(config)
-}
