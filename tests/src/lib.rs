@@ -15,6 +15,7 @@ pub mod bucket;
 pub mod content;
 pub mod damage;
 pub mod disk;
+pub mod faulty_source;
 pub mod forge;
 pub mod guest;
 pub mod local;

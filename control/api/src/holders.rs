@@ -2,6 +2,8 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::TierState;
+
 /// The holders of an id.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Holders {
@@ -58,7 +60,7 @@ pub struct TierView {
     /// `L1` this host, `L2` the datacentre's cache, `L3` the members, `L4` the origin.
     pub tier: String,
     /// `has`, `part`, `lacks`, `down` (no response) or `none` (not configured).
-    pub state: String,
+    pub state: TierState,
     /// Duration of the lookup in microseconds.
     pub micros: u64,
     /// The holders, or an error message.

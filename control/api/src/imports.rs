@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::{ErrorView, PathFilter};
+use crate::{ErrorView, JobPhase, PathFilter};
 
 /// Request of `POST /v1/imports`.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -29,7 +29,7 @@ pub struct ImportView {
     /// Source URL.
     pub url: String,
     /// `running`, `complete` or `failed`.
-    pub state: String,
+    pub state: JobPhase,
     /// Id of the content, once it is complete on this node.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub id: Option<String>,
@@ -63,6 +63,9 @@ pub struct SkippedFile {
     /// Error message of the origin.
     #[serde(rename = "why")]
     pub reason: String,
+    /// Code of the failed download, as in [`ErrorView`]. A file that the listing omitted has none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub code: Option<String>,
 }
 
 /// Request of `POST /v1/origin/put`.

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use crate::Problem;
+use crate::{JobPhase, PeerState, Problem};
 
 /// Content throughput with all peers, in bytes per second.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -84,7 +84,7 @@ pub struct Transfer {
     /// Name of the content, else its import URL, else its id.
     pub what: String,
     /// `running`, `waiting`, `complete`, `cancelled` or `failed`.
-    pub state: String,
+    pub state: JobPhase,
     /// Cause of the failure.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub error: Option<String>,
@@ -135,7 +135,7 @@ pub struct MemberSummary {
     /// Zone of the node.
     pub zone: String,
     /// `alive`, `left`, `down` or `unknown`.
-    pub state: String,
+    pub state: PeerState,
     /// Whether this is the local node.
     pub this: bool,
 }

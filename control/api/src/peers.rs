@@ -2,6 +2,8 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::PeerState;
+
 /// A member of the cluster as this node sees it.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct PeerView {
@@ -15,8 +17,8 @@ pub struct PeerView {
     pub addresses: Vec<String>,
     /// Gossip address.
     pub gossip: String,
-    /// `alive`, `suspect`, `down`, `left` or `revoked`.
-    pub state: String,
+    /// `alive`, `unknown`, `down`, `left` or `revoked`.
+    pub state: PeerState,
     /// Whether this is the local node.
     pub this: bool,
     /// Free space in its store.

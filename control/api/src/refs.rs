@@ -3,6 +3,8 @@
 use serde::{Deserialize, Serialize};
 use velo_proto::refs::{Conflict, ConflictStatus, RefRecord};
 
+use crate::PeerState;
+
 /// A name and its target.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct RefView {
@@ -100,7 +102,7 @@ pub struct VoterView {
     /// Its name, if known.
     pub name: String,
     /// `alive`, `left`, `down` or `unknown`.
-    pub state: String,
+    pub state: PeerState,
 }
 
 /// A summary of the losing side of a conflict.

@@ -4,6 +4,8 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
+use crate::RolloutState;
+
 /// Request of `PUT /v1/rollouts/NAME`: either `nodes`, or `copies` and `zones`.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
@@ -52,7 +54,7 @@ pub struct RolloutNode {
     /// Whether the policy selects it.
     pub target: bool,
     /// `current`, `fetching`, `failed`, `behind`, `absent`, `unreachable` or `unsupported`.
-    pub state: String,
+    pub state: RolloutState,
     /// The content that it is fetching for the policy.
     pub fetching: Option<String>,
     /// The content of its newest complete version.

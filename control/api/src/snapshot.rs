@@ -2,11 +2,13 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::HubKind;
+
 /// Response of `GET /v1/imports/N/snapshot`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SnapshotView {
-    /// `models`, `datasets` or `spaces`.
-    pub kind: String,
+    /// `models`, `datasets`, `spaces` or `kernels`.
+    pub kind: HubKind,
     /// `ORG/NAME`, or a name alone.
     pub name: String,
     /// The requested branch, tag or commit.

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::{ErrorView, Priority};
+use crate::{ErrorView, JobPhase, Priority};
 
 /// Request of `POST /v1/pull`. A waiting job is cancelled if no client requests its state, events or sources
 /// for an hour.
@@ -60,7 +60,7 @@ pub struct JobView {
     /// Ids of the requested objects.
     pub roots: Vec<String>,
     /// `running`, `waiting`, `complete`, `cancelled` or `failed`.
-    pub state: String,
+    pub state: JobPhase,
     /// Cause of the failure.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub error: Option<ErrorView>,

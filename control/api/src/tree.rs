@@ -2,6 +2,8 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::TreeEntryKind;
+
 /// Response of `GET /v1/trees/ID`.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct TreeView {
@@ -17,7 +19,7 @@ pub struct TreeEntryView {
     /// Path, with invalid UTF-8 escaped as `\xHH` and a backslash as `\\`.
     pub path: String,
     /// `file`, `executable`, `symlink` or `directory`.
-    pub kind: String,
+    pub kind: TreeEntryKind,
     /// Size of the content.
     pub size_bytes: u64,
     /// Id of the content.

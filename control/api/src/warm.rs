@@ -2,6 +2,8 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::JobPhase;
+
 use super::ErrorView;
 
 /// Request of `POST /v1/warm`.
@@ -44,7 +46,7 @@ pub struct WarmNode {
     /// Zone of the node.
     pub zone: String,
     /// `running`, `complete` or `failed`.
-    pub state: String,
+    pub state: JobPhase,
     /// Id of the content, once it is complete.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub id: Option<String>,

@@ -9,7 +9,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use velo_config::Paths;
-use velo_object::NodeId;
+use velo_object::{Failure, FailureCode, NodeId};
 use velo_proto::authority::AuthorityCopy;
 use velo_socket::Member;
 use velo_socket::join::SEEDS_FILE;
@@ -65,6 +65,20 @@ pub enum AuthorityError {
     /// The caller may not join (or renew).
     #[error("{0}")]
     Refused(String),
+}
+
+impl From<AuthorityError> for Failure {
+    fn from(error: AuthorityError) -> Self {
+        let code = match &error {
+            AuthorityError::Exists(_) => FailureCode::Conflict,
+            AuthorityError::Absent(_) | AuthorityError::Passphrase | AuthorityError::Refused(_) => {
+                FailureCode::Denied
+            }
+            AuthorityError::Malformed { .. } => FailureCode::Invalid,
+            AuthorityError::Io { .. } => FailureCode::Other,
+        };
+        Self::new(code, error)
+    }
 }
 
 /// The result of creating a cluster or restoring its authority.

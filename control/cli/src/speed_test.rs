@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, bail, ensure};
 use rustix::fs::{MemfdFlags, memfd_create};
 use velo_api::ceiling::{Ceiling, Usage, Workload};
-use velo_api::{PeerView, SpeedTestReply, SpeedTestRequest};
+use velo_api::{PeerState, PeerView, SpeedTestReply, SpeedTestRequest};
 use velo_config::Fabric;
 use velo_object::{BlobId, NodeId, ObjectId, ObjectKind};
 use velo_socket::{Client, JobState, Pull, Response};
@@ -58,7 +58,7 @@ impl SpeedTest {
         let peers: Vec<PeerView> = control.get("/v1/peers", &[])?;
         let is_match =
             |view: &PeerView| view.name == peer || (peer.len() >= 8 && view.node.starts_with(peer));
-        let mut matches = peers.into_iter().filter(|view| is_match(view) && view.state != "revoked");
+        let mut matches = peers.into_iter().filter(|view| is_match(view) && view.state != PeerState::Revoked);
         let peer = match (matches.next(), matches.next()) {
             (Some(member), None) => member,
             (None, _) => {

@@ -3,7 +3,7 @@
 use std::fmt;
 
 use velo_authority::AuthorityError;
-use velo_socket::{ClientError, ErrorCode};
+use velo_socket::ClientError;
 
 /// Success.
 pub const DONE: u8 = 0;
@@ -95,10 +95,10 @@ pub fn status(error: &anyhow::Error) -> u8 {
             return *status;
         }
         if let Some(error) = cause.downcast_ref::<velo_socket::Error>() {
-            return from_socket_code(error.code);
+            return from_api_code(error.code.name());
         }
         match cause.downcast_ref::<ClientError>() {
-            Some(ClientError::Velod(error)) => return from_socket_code(error.code),
+            Some(ClientError::Velod(error)) => return from_api_code(error.code.name()),
             Some(error) if error.is_disconnected() => return UNREACHABLE,
             _ => {}
         }
@@ -132,20 +132,11 @@ fn from_api_code(code: &str) -> u8 {
     }
 }
 
-fn from_socket_code(code: ErrorCode) -> u8 {
-    match code {
-        ErrorCode::NotFound => NOT_FOUND,
-        ErrorCode::Ambiguous | ErrorCode::Invalid => USAGE,
-        ErrorCode::Unreachable | ErrorCode::TimedOut => UNREACHABLE,
-        ErrorCode::Mismatch => INTEGRITY,
-        _ => FAILED,
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
     use anyhow::Context;
+    use velo_socket::ErrorCode;
 
     #[test]
     fn error_context_preserves_exit_status() {

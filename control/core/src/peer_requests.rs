@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use tokio::sync::Semaphore;
-use velo_object::NodeId;
+use velo_object::{Failure, FailureCode, NodeId};
 use velo_proto::membership::NetworkRequest;
 use velo_proto::messages::{self, PeerRequest, PeerResponse};
 use velo_proto::warming::WarmingRequest;
@@ -31,7 +31,7 @@ pub trait Layer: Send + Sync + 'static {
     fn core(&self) -> &Core;
 
     /// Serves a member's request, or passes it to the layer below.
-    async fn handle(&self, node: NodeId, request: PeerRequest) -> Result<PeerResponse, String>;
+    async fn handle(&self, node: NodeId, request: PeerRequest) -> Result<PeerResponse, Failure>;
 }
 
 /// Serves the calls that velod delivers, and sends it the members and revocations after each reconnect.
@@ -56,7 +56,7 @@ pub async fn serve_loop(layer: Arc<dyn Layer>, ready: tokio::sync::oneshot::Send
                     };
                     let Ok(permit) = Arc::clone(permits).try_acquire_owned() else {
                         core.metrics.calls_refused.inc();
-                        call.respond(Err("busy: try again".to_owned())).await;
+                        call.respond(Err(Failure::busy("busy"))).await;
                         continue;
                     };
                     let layer = Arc::clone(&layer);
@@ -100,7 +100,7 @@ async fn handle_call(layer: &dyn Layer, mut call: Incoming) {
         Ok(_) => core.metrics.calls_answered.inc(),
         Err(error) => {
             core.metrics.calls_refused.inc();
-            tracing::info!(error, from = ?call.from, "a call was refused");
+            tracing::info!(%error, code = ?error.code, from = ?call.from, "a call was refused");
         }
     }
     call.respond(result).await;
@@ -111,13 +111,14 @@ pub async fn handle_member_request(
     layer: &dyn Layer,
     node: NodeId,
     payload: &[u8],
-) -> Result<PeerResponse, String> {
+) -> Result<PeerResponse, Failure> {
     if layer.core().cluster.is_revoked(&node) {
-        return Err("this node is revoked".to_owned());
+        return Err(Failure::denied("this node is revoked"));
     }
-    let peer_request: PeerRequest = messages::decode(payload).map_err(|error| error.to_string())?;
+    let peer_request: PeerRequest =
+        messages::decode(payload).map_err(|error| Failure::new(FailureCode::Unsupported, error))?;
     if !peer_request.within_limits() {
-        return Err("the request exceeds the size limits of this node".to_owned());
+        return Err(Failure::invalid("the request exceeds the size limits of this node"));
     }
     layer.handle(node, peer_request).await
 }
@@ -128,7 +129,7 @@ impl Layer for Core {
         self
     }
 
-    async fn handle(&self, node: NodeId, peer_request: PeerRequest) -> Result<PeerResponse, String> {
+    async fn handle(&self, node: NodeId, peer_request: PeerRequest) -> Result<PeerResponse, Failure> {
         match peer_request {
             PeerRequest::Sync(peer_summary) => {
                 let local_summary = self.sync.summary();
@@ -139,15 +140,16 @@ impl Layer for Core {
                 }
                 Ok(self.sync.handle_sync(&peer_summary))
             }
-            PeerRequest::Names { .. } => {
-                self.sync.handle_names(&peer_request).ok_or_else(|| "invalid request for names".to_owned())
-            }
+            PeerRequest::Names { .. } => self
+                .sync
+                .handle_names(&peer_request)
+                .ok_or_else(|| Failure::invalid("invalid request for names")),
             PeerRequest::Push(records) => {
                 let mut refused = Vec::new();
                 for (index, result) in (0..).zip(self.sync.apply_records(node, records).await) {
                     if let Err(error) = result {
                         tracing::debug!(error, from = %node.short(), "rejected an update from another node");
-                        refused.push((index, error));
+                        refused.push((index, Failure::other(error)));
                     }
                 }
                 Ok(if refused.is_empty() { PeerResponse::Done } else { PeerResponse::Refused(refused) })
@@ -164,7 +166,7 @@ impl Layer for Core {
                 if self.cluster.drained.load(Ordering::Relaxed) {
                     return Ok(PeerResponse::Drained);
                 }
-                self.transfers.holdings(&ids).await.map(PeerResponse::Have).map_err(|error| error.to_string())
+                self.transfers.holdings(&ids).await.map(PeerResponse::Have).map_err(Failure::from)
             }
             PeerRequest::Announce(signed) => self.directory.accept_announcement(node, signed).await,
             PeerRequest::Find { keys, pulling, limit: max } => {
@@ -187,12 +189,9 @@ impl Layer for Core {
                 let differing = policies.differing(&peer_summary, messages::MAX_RECORDS, now_ms);
                 Ok(PeerResponse::Policies { policies: differing, digests: policies.digests(now_ms) })
             }
-            PeerRequest::Copies(ids) => self
-                .replication
-                .copy_states(&ids)
-                .await
-                .map(PeerResponse::Copies)
-                .map_err(|error| error.to_string()),
+            PeerRequest::Copies(ids) => {
+                self.replication.copy_states(&ids).await.map(PeerResponse::Copies).map_err(Failure::from)
+            }
             PeerRequest::Keep { keep, release } => {
                 self.replication.apply_order(node, &keep, &release).await;
                 Ok(PeerResponse::Done)
@@ -200,15 +199,12 @@ impl Layer for Core {
             PeerRequest::Rollout(inner) => self.rollouts.handle(inner).await.map(PeerResponse::Rollout),
             PeerRequest::Reports(ids) => Ok(PeerResponse::Reports(self.replication.reports(&ids))),
             PeerRequest::Trees(ids) => Ok(PeerResponse::Trees(self.transfers.tree_holdings(&ids).await)),
-            PeerRequest::Resolve(prefix) => self
-                .resolver
-                .known_ids(&prefix)
-                .await
-                .map(PeerResponse::Ids)
-                .map_err(|error| error.to_string()),
+            PeerRequest::Resolve(prefix) => {
+                self.resolver.known_ids(&prefix).await.map(PeerResponse::Ids).map_err(Failure::from)
+            }
             PeerRequest::HoldAuthority(copy) => {
                 let result = self.admission.store_authority_copy(&copy).await;
-                result.map(|()| PeerResponse::Done).map_err(|error| error.to_string())
+                result.map(|()| PeerResponse::Done).map_err(Failure::from)
             }
             PeerRequest::Network(NetworkRequest::Gossip(datagrams)) => {
                 if let Some(gossip) = self.cluster.gossip.get() {
@@ -224,12 +220,12 @@ impl Layer for Core {
             }
             PeerRequest::Clock => Ok(PeerResponse::Clock(now_ms())),
             PeerRequest::Renew { request } => {
-                let authority =
-                    self.admission.authority().ok_or("the cluster's authority is not on this node")?;
+                let absent = || Failure::denied("the cluster's authority is not on this node");
+                let authority = self.admission.authority().ok_or_else(absent)?;
                 let issued = authority.0.issue(&request, CERTIFICATE_LIFETIME);
-                let (certified, certificate) = issued.map_err(|error| error.to_string())?;
+                let (certified, certificate) = issued?;
                 if certified != node {
-                    return Err("a node can renew only its own certificate".to_owned());
+                    return Err(Failure::denied("a node can renew only its own certificate"));
                 }
                 tracing::info!(node = %node.short(), "certificate renewed");
                 Ok(PeerResponse::Certificate(certificate.to_vec()))
@@ -246,7 +242,9 @@ impl Layer for Core {
             | PeerRequest::Upload(_)
             | PeerRequest::Overview { .. }
             | PeerRequest::Usage
-            | PeerRequest::TestContent { .. } => Err("this node has no service for the request".to_owned()),
+            | PeerRequest::TestContent { .. } => {
+                Err(Failure::new(FailureCode::Unsupported, "this node has no service for the request"))
+            }
         }
     }
 }

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use velo_object::NodeId;
+use velo_object::{ErrorCode, Failure, FailureCode, NodeId};
 use velo_proto::membership::Roster;
 use velo_proto::messages::{self, PeerRequest, PeerResponse};
 
@@ -26,6 +26,9 @@ pub enum PeerError {
     /// velod is down, or cannot reach the peer.
     #[error("node {0} cannot be queried: {1}")]
     Unreachable(String, VelodError),
+    /// The peer has refused the request.
+    #[error("node {0} cannot be queried: {1}")]
+    Refused(String, Failure),
     /// The response is malformed or of the wrong kind.
     #[error("node {0} sent an unexpected response")]
     Unexpected(String),
@@ -38,10 +41,27 @@ pub enum PeerError {
 }
 
 impl PeerError {
-    /// Whether the peer is alive, but has no free slot for a request.
+    /// Returns the cause.
+    pub fn code(&self) -> FailureCode {
+        match self {
+            Self::Refused(_, refusal) => refusal.code,
+            Self::Unreachable(_, VelodError::Refused(error)) if error.code == ErrorCode::Limit => {
+                FailureCode::Busy
+            }
+            Self::Unexpected(_) => FailureCode::Other,
+            _ => FailureCode::Unavailable,
+        }
+    }
+
+    /// Whether the peer, or the session with it, has no free slot for a request.
     pub fn is_busy(&self) -> bool {
-        matches!(self, Self::Unreachable(_, VelodError::Refused(error))
-            if error.code == velo_socket::ErrorCode::Denied && error.message.contains("busy"))
+        self.code() == FailureCode::Busy
+    }
+}
+
+impl From<PeerError> for Failure {
+    fn from(error: PeerError) -> Self {
+        Self::new(error.code(), error)
     }
 }
 
@@ -75,7 +95,11 @@ impl Peers {
         let reply = self.velod.call(node, payload, timeout).await;
         let reply = reply.map_err(|error| {
             self.metrics.calls_failed.inc();
-            PeerError::Unreachable(self.roster.lock().describe(&node), error)
+            let peer = self.roster.lock().describe(&node);
+            match error.refusal() {
+                Some(refusal) => PeerError::Refused(peer, refusal),
+                None => PeerError::Unreachable(peer, error),
+            }
         })?;
         messages::decode(&reply).map_err(|_| self.unexpected(node))
     }

@@ -113,7 +113,8 @@ pub async fn join(first: &Core, dir: &TempDir, secret: [u8; 16]) -> Result<Joine
     let request = velo_authority::create_csr(&key).expect("a request");
     let request = JoinRequest { version: JOIN_VERSION, secret, request };
     let payload = postcard::to_stdvec(&request).expect("serialisable");
-    let reply = first.admission.handle_unauthenticated(([127, 0, 0, 1], 9).into(), &payload).await?;
+    let reply = first.admission.handle_unauthenticated(([127, 0, 0, 1], 9).into(), &payload).await;
+    let reply = reply.map_err(|refusal| refusal.message)?;
     let joined: Joined = postcard::from_bytes(&reply).expect("a response");
     std::fs::write(files.node_certificate(), velo_authority::pem(&joined.certificate)).expect("written");
     std::fs::write(files.ca_certificate(), velo_authority::pem(&joined.authority)).expect("written");

@@ -2,7 +2,7 @@
 
 use async_trait::async_trait;
 use velo_core::{Core, Layer, Setup};
-use velo_object::NodeId;
+use velo_object::{Failure, NodeId};
 use velo_proto::messages::{PeerRequest, PeerResponse};
 
 use crate::services::Services;
@@ -13,20 +13,17 @@ impl Layer for Services {
         &self.upstream
     }
 
-    async fn handle(&self, node: NodeId, request: PeerRequest) -> Result<PeerResponse, String> {
+    async fn handle(&self, node: NodeId, request: PeerRequest) -> Result<PeerResponse, Failure> {
         match request {
             PeerRequest::Repository(inner) => {
                 Ok(PeerResponse::Repository(self.repositories.handle_request(node, inner).await))
             }
-            PeerRequest::Upload(inner) => self
-                .uploads
-                .handle(node, inner)
-                .await
-                .map(PeerResponse::Upload)
-                .map_err(|error| error.to_string()),
+            PeerRequest::Upload(inner) => {
+                self.uploads.handle(node, inner).await.map(PeerResponse::Upload).map_err(Failure::from)
+            }
             PeerRequest::Overview { others, samples } => {
                 let report = self.overviews.report(&others, samples).await;
-                serde_json::to_string(&report).map(PeerResponse::Overview).map_err(|error| error.to_string())
+                serde_json::to_string(&report).map(PeerResponse::Overview).map_err(Failure::other)
             }
             PeerRequest::Usage => self.speed_tests.own_usage().await,
             PeerRequest::TestContent { count, size_bytes } => {

@@ -8,7 +8,7 @@ use async_trait::async_trait;
 use velo_core::testing::{self, TestLayer};
 use velo_core::velod::fake::Net;
 use velo_core::{Core, Layer, Setup};
-use velo_object::NodeId;
+use velo_object::{Failure, NodeId};
 use velo_proto::messages::{PeerRequest, PeerResponse};
 use velo_remote::ObjectStores;
 use velo_upstream::UpstreamServices;
@@ -34,14 +34,11 @@ impl Layer for Services {
         &self.upstream
     }
 
-    async fn handle(&self, node: NodeId, request: PeerRequest) -> Result<PeerResponse, String> {
+    async fn handle(&self, node: NodeId, request: PeerRequest) -> Result<PeerResponse, Failure> {
         match request {
-            PeerRequest::Upload(inner) => self
-                .uploads
-                .handle(node, inner)
-                .await
-                .map(PeerResponse::Upload)
-                .map_err(|error| error.to_string()),
+            PeerRequest::Upload(inner) => {
+                self.uploads.handle(node, inner).await.map(PeerResponse::Upload).map_err(Failure::from)
+            }
             request => self.upstream.handle(node, request).await,
         }
     }

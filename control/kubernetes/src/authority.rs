@@ -5,7 +5,7 @@ use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
 use anyhow::ensure;
-use velo_api::{PeerView, RevokeReply, RevokeRequest, TokenReply, TokenRequest};
+use velo_api::{PeerState, PeerView, RevokeReply, RevokeRequest, TokenReply, TokenRequest};
 
 use super::api::Api;
 use super::{FailureLog, IDENTITY_LABEL, identity, identity_label};
@@ -100,9 +100,14 @@ impl Authority {
 fn revoke_replaced(node: &Node, api: &Api) -> anyhow::Result<()> {
     let control = node.control()?;
     let peers: Vec<PeerView> = control.get("/v1/peers", &[])?;
-    let alive: HashMap<&str, &str> =
-        peers.iter().filter(|peer| peer.state == "alive").map(|peer| (&*peer.name, &*peer.node)).collect();
-    for old in peers.iter().filter(|peer| matches!(&*peer.state, "down" | "left") && !peer.authority) {
+    let alive: HashMap<&str, &str> = peers
+        .iter()
+        .filter(|peer| peer.state == PeerState::Alive)
+        .map(|peer| (&*peer.name, &*peer.node))
+        .collect();
+    for old in
+        peers.iter().filter(|peer| matches!(peer.state, PeerState::Down | PeerState::Left) && !peer.authority)
+    {
         if let Some(new) = alive.get(&*old.name)
             && api.has_host_with(IDENTITY_LABEL, identity_label(new))?
             && !api.has_host_with(IDENTITY_LABEL, identity_label(&old.node))?

@@ -9,7 +9,7 @@
 
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use velo_object::{BlobId, IdPrefix, NodeId, ObjectId};
+use velo_object::{BlobId, Failure, IdPrefix, NodeId, ObjectId};
 
 use crate::authority::AuthorityCopy;
 use crate::directory::Key;
@@ -315,7 +315,7 @@ pub enum PeerResponse {
     Trees(Vec<Option<TreeHolding>>),
     /// Index and reason for each pushed record that was rejected or could not be stored. All others were
     /// accepted.
-    Refused(Vec<(u32, String)>),
+    Refused(Vec<(u32, Failure)>),
     /// Milliseconds since the Unix epoch.
     Clock(u64),
     /// The created blobs.
@@ -362,7 +362,7 @@ pub enum PeerResponse {
     /// An `Overview` of the HTTP API, as JSON.
     Overview(String),
     /// The authority's response for the unauthenticated peer.
-    Admitted(Result<Vec<u8>, String>),
+    Admitted(Result<Vec<u8>, Failure>),
     /// The state of a listing.
     List(ListResponse),
 }
@@ -450,6 +450,23 @@ impl PeerRequest {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn failures_are_strings_for_earlier_releases() {
+        let failure = || Failure::denied("no");
+        for (response, head) in [
+            (PeerResponse::Refused(vec![(7, failure())]), &[3, 8, 1, 7][..]),
+            (PeerResponse::Fetching(FetchStatus::Failed(failure())), &[3, 17, 2]),
+            (PeerResponse::Repository(RepositoryResponse::Refused(failure())), &[3, 18, 2]),
+            (PeerResponse::Repository(RepositoryResponse::Fetched(Err(failure()))), &[3, 18, 4, 1]),
+            (PeerResponse::SpotCheck(SpotCheckResult::Unable(failure())), &[3, 19, 2]),
+            (PeerResponse::Admitted(Err(failure())), &[3, 29, 1]),
+        ] {
+            assert_eq!(encode(&response), [head, b"\x0b[denied] no"].concat(), "{response:?}");
+            let uncoded = [head, b"\x02no"].concat();
+            assert_eq!(encode(&decode::<PeerResponse>(&uncoded).expect("a response")), uncoded);
+        }
+    }
 
     #[test]
     fn other_versions_and_trailing_bytes_are_rejected() {

@@ -8,12 +8,6 @@ use velo_object::{BlobId, ErrorCode};
 
 use crate::readers::Key;
 
-/// Returns whether a member with this software version understands these messages and mirrored files.
-pub fn supports_mirrors(software: &str) -> bool {
-    let mut numbers = software.split('.').map(|number| number.parse::<u32>().unwrap_or(0));
-    (numbers.next(), numbers.next()) >= (Some(0), Some(15))
-}
-
 /// The digest by which a registry or an index identifies a file.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum Checksum {

@@ -1,7 +1,7 @@
 //! The parts of messages that concern files outside the cluster and Git repositories.
 
 use serde::{Deserialize, Serialize};
-use velo_object::BlobId;
+use velo_object::{BlobId, Failure};
 
 use crate::mirror::Checksum;
 use crate::readers::Key;
@@ -88,7 +88,7 @@ pub enum FetchStatus {
     /// It has finished, and returns the signed mapping.
     Done(Signed),
     /// It cannot be read.
-    Failed(String),
+    Failed(Failure),
     /// It has no mapping, and the requester must import the file in segments.
     InSegments,
     /// The read is queued. The number counts the bytes of all reads on that node.
@@ -112,7 +112,7 @@ pub enum SpotCheckResult {
     /// The content differs.
     Differs,
     /// The node cannot read the file.
-    Unable(String),
+    Unable(Failure),
 }
 
 /// A request about a Git repository.
@@ -146,11 +146,11 @@ pub enum RepositoryResponse {
     /// The last update.
     Head(BlobId),
     /// The reason for a refusal.
-    Refused(String),
+    Refused(Failure),
     /// The encoded settings and credentials of a forge.
     Source(Vec<u8>),
     /// The update that has the forge's state, or the reason why the fetch failed.
-    Fetched(Result<Position, String>),
+    Fetched(Result<Position, Failure>),
     /// The callee handles too many fetches. The caller retries.
     Busy,
 }

@@ -4,11 +4,7 @@ use std::sync::OnceLock;
 
 use reqwest::Client;
 
-use super::advice::connection_advice;
 use super::{CONNECT_TIMEOUT, FIRST_BYTE_TIMEOUT, RemoteError, install_tls_provider};
-
-/// Marks the error of a server that this node cannot connect to.
-pub const NO_CONNECTION: &str = "the connection failed";
 
 /// Returns the shared client that follows redirects.
 pub fn client() -> &'static Client {
@@ -52,8 +48,7 @@ pub fn failed(url: &str, error: &reqwest::Error) -> RemoteError {
         return RemoteError::Failed { url, reason };
     }
     if error.is_connect() {
-        let reason = format!("{NO_CONNECTION} ({reason}); {}", connection_advice(&url, &reason));
-        return RemoteError::Connection { url, reason };
+        return RemoteError::no_route(url, &reason);
     }
     RemoteError::Connection { url, reason }
 }

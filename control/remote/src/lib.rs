@@ -32,10 +32,10 @@ use std::time::Duration;
 use futures_util::stream::BoxStream;
 use object_store::ObjectStore;
 use object_store::path::Path;
-use velo_socket::ErrorCode;
+use velo_object::{ErrorCode, Failure, FailureCode};
 
 pub use bucket::{Bucket, Object};
-pub use client::{NO_CONNECTION, client, failed as request_failed, no_redirect_client};
+pub use client::{client, failed as request_failed, no_redirect_client};
 pub use http::HttpFile;
 pub use limit::Limit;
 pub use login::Logins;
@@ -58,9 +58,6 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 const FIRST_BYTE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Timeout for a metadata request, and between two chunks of a body.
 pub const STALL_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// Identifies a digest mismatch in an error text. Members exchange errors as text, so it must not change.
-pub const DAMAGED_TEXT: &str = "is damaged where it comes from";
 
 /// The bytes of a file, in order.
 pub type Chunks = BoxStream<'static, Result<bytes::Bytes, RemoteError>>;
@@ -97,14 +94,25 @@ pub enum RemoteError {
         /// The delay in `Retry-After`.
         retry_after: Option<Duration>,
     },
-    /// The connection failed or was interrupted.
+    /// This node cannot connect to the server.
+    #[error("{} cannot be read: {}", redact_url(url), redact_urls_in(reason))]
+    NoRoute {
+        /// The file.
+        url: String,
+        /// The cause, and a suggested fix.
+        reason: String,
+    },
+    /// The connection was interrupted.
     #[error("{} cannot be read: {}", redact_url(url), redact_urls_in(reason))]
     Connection { url: String, reason: String },
     /// A permanent failure.
     #[error("{} cannot be read: {}", redact_url(url), redact_urls_in(reason))]
     Failed { url: String, reason: String },
     /// The data does not match the digest that the server reports.
-    #[error("{} {DAMAGED_TEXT}: the data does not match the digest that its server reports", redact_url(.0))]
+    #[error(
+        "{} is damaged where it comes from: the data does not match the digest that its server reports",
+        redact_url(.0)
+    )]
     Damaged(String),
     /// The body stopped arriving.
     #[error("{} has stalled: no data arrived for {} s", redact_url(.0), STALL_TIMEOUT.as_secs())]
@@ -115,18 +123,59 @@ pub enum RemoteError {
     /// The URL is invalid or unsupported.
     #[error("{}", redact_urls_in(.0))]
     Url(String),
+    /// No client for a bucket or folder can be created on this node.
+    #[error("{}", redact_urls_in(.0))]
+    Unconfigured(String),
+    /// A failure that a node has classified already.
+    #[error(transparent)]
+    Reported(Failure),
 }
 
 impl RemoteError {
+    /// Returns the code for callers of the API.
     pub fn code(&self) -> ErrorCode {
+        self.failure_code().into()
+    }
+
+    /// Returns the code for other nodes.
+    pub fn failure_code(&self) -> FailureCode {
         match self {
-            Self::NotFound(_) => ErrorCode::NotFound,
-            Self::Denied { .. } | Self::Archived { .. } => ErrorCode::Denied,
-            Self::Changed(_) => ErrorCode::Conflict,
-            Self::Damaged(_) => ErrorCode::Mismatch,
-            Self::Url(_) => ErrorCode::Invalid,
-            _ => ErrorCode::Unreachable,
+            Self::NotFound(_) => FailureCode::NotFound,
+            Self::Denied { .. } => FailureCode::Denied,
+            Self::Archived { .. } => FailureCode::Archived,
+            Self::Changed(_) => FailureCode::Changed,
+            Self::Damaged(_) => FailureCode::Mismatch,
+            Self::Url(_) => FailureCode::Invalid,
+            Self::Unconfigured(_) => FailureCode::Unconfigured,
+            Self::NoRoute { .. } => FailureCode::NoRoute,
+            Self::Busy { .. } | Self::Connection { .. } | Self::Stalled(_) | Self::NoResponse(_) => {
+                FailureCode::Unavailable
+            }
+            Self::NoRange(_) | Self::Failed { .. } => FailureCode::Upstream,
+            Self::Reported(failure) => failure.code,
         }
+    }
+
+    /// Whether the server is unreachable or busy.
+    pub fn is_transient(&self) -> bool {
+        matches!(self.failure_code(), FailureCode::NoRoute | FailureCode::Unavailable)
+    }
+
+    /// Creates the error for a failed attempt to connect.
+    fn no_route(url: String, cause: &str) -> Self {
+        let reason = format!("the connection failed ({cause}); {}", advice::connection_advice(&url, cause));
+        Self::NoRoute { url, reason }
+    }
+
+    /// Creates the error for a client that cannot be created.
+    fn unconfigured(url: &str, reason: &str) -> Self {
+        Self::Unconfigured(format!("`{url}` cannot be used: {reason}"))
+    }
+}
+
+impl From<RemoteError> for Failure {
+    fn from(error: RemoteError) -> Self {
+        Self::new(error.failure_code(), error)
     }
 }
 
@@ -205,4 +254,30 @@ pub fn install_tls_provider() {
     static ONCE: Once = Once::new();
     // A provider that is already installed is fine.
     ONCE.call_once(|| _ = rustls::crypto::aws_lc_rs::default_provider().install_default());
+}
+
+#[cfg(test)]
+mod tests {
+    use velo_object::compat;
+
+    use super::*;
+
+    #[test]
+    fn messages_keep_the_phrases_that_release_0_15_searches_for() {
+        let url = || "s3://bucket/key".to_owned();
+        for error in [
+            RemoteError::NotFound(url()),
+            RemoteError::Denied { url: url(), reason: String::new() },
+            RemoteError::Archived { url: url(), reason: String::new() },
+            RemoteError::Failed { url: url(), reason: String::new() },
+            RemoteError::Changed(url()),
+            RemoteError::Damaged(url()),
+            RemoteError::no_route(url(), "refused"),
+            RemoteError::unconfigured(&url(), "no account"),
+        ] {
+            let sent = Failure::from(error);
+            let as_text = Failure::new(FailureCode::Uncoded, sent.encode());
+            assert_eq!(compat::failed_download(as_text, FailureCode::Upstream).code, sent.code, "{sent}");
+        }
+    }
 }

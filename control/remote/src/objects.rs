@@ -52,7 +52,7 @@ impl ObjectStores {
 
     /// Returns the store for a URL, and the path within it.
     pub fn open(&self, url: &str) -> Result<(Arc<dyn ObjectStore>, Path), RemoteError> {
-        let url_error = |reason: String| RemoteError::Url(format!("`{url}` cannot be used: {reason}"));
+        let url_error = |reason: String| RemoteError::unconfigured(url, &reason);
         if let Some(folder) = url.strip_prefix("file://") {
             if !folder.starts_with('/') {
                 return Err(url_error("expected file:/// followed by an absolute folder path".to_owned()));
@@ -84,7 +84,7 @@ impl ObjectStores {
     }
 
     fn cloud_store(&self, url: &str, cloud: Cloud, name: &str) -> Result<Arc<dyn ObjectStore>, RemoteError> {
-        let url_error = |reason: String| RemoteError::Url(format!("`{url}` cannot be used: {reason}"));
+        let url_error = |reason: String| RemoteError::unconfigured(url, &reason);
         if name.is_empty() {
             return Err(url_error("missing bucket or container name".to_owned()));
         }
@@ -120,7 +120,7 @@ impl ObjectStores {
     }
 
     fn s3_clients<'a>(&self, url: &'a str) -> Result<(S3Clients, &'a str), RemoteError> {
-        let url_error = |reason: String| RemoteError::Url(format!("`{url}` cannot be used: {reason}"));
+        let url_error = |reason: String| RemoteError::unconfigured(url, &reason);
         let rest = url
             .strip_prefix("s3://")
             .ok_or_else(|| url_error("expected the URL of a bucket or folder".to_owned()))?;

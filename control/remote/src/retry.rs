@@ -47,7 +47,10 @@ impl RetryBudget {
         let Some(delay) = self.next_delay(&error, random()) else { return Err(error) };
         self.backoff.next_delay();
         tracing::debug!(%error, ?delay, "retrying a request");
-        if let RemoteError::Busy { url, reason, .. } | RemoteError::Connection { url, reason } = &error {
+        if let RemoteError::Busy { url, reason, .. }
+        | RemoteError::Connection { url, reason }
+        | RemoteError::NoRoute { url, reason } = &error
+        {
             record_delay(url, reason, delay);
         }
         tokio::time::sleep(delay).await;
@@ -61,7 +64,7 @@ impl RetryBudget {
                 (BUSY_RETRY_PERIOD, after.unwrap_or_default())
             }
             RemoteError::Busy { retry_after: after, .. } => (ERROR_RETRY_PERIOD, after.unwrap_or_default()),
-            RemoteError::Connection { .. } | RemoteError::NoResponse(_) | RemoteError::Stalled(_) => (
+            error if error.is_transient() => (
                 if self.has_received_data { ERROR_RETRY_PERIOD } else { CONNECT_RETRY_PERIOD },
                 Duration::ZERO,
             ),

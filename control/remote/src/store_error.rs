@@ -2,8 +2,7 @@
 
 use object_store::Error;
 
-use super::advice::connection_advice;
-use super::{NO_CONNECTION, RemoteError, clouds};
+use super::{RemoteError, clouds};
 
 /// Formats an error with its sources. The useful part, such as a DNS error, is at the end of the chain.
 pub(super) fn error_chain(error: &Error) -> String {
@@ -70,10 +69,7 @@ pub fn from_store_error(url: &str, error: &Error) -> RemoteError {
         }
         Error::Precondition { .. } => RemoteError::Changed(url),
         Error::NotSupported { .. } => RemoteError::NoRange(url),
-        _ if reason.contains("(Connect)") => {
-            let reason = format!("{NO_CONNECTION} ({reason}); {}", connection_advice(&url, &reason));
-            RemoteError::Connection { url, reason }
-        }
+        _ if reason.contains("(Connect)") => RemoteError::no_route(url, &reason),
         _ => RemoteError::Connection { url, reason },
     }
 }
@@ -85,6 +81,6 @@ mod tests {
     #[test]
     fn an_unreachable_bucket_is_marked_for_other_members() {
         let error = Error::Generic { store: "GCS", source: "client error (Connect): dns error".into() };
-        assert!(from_store_error("gs://bucket/key", &error).to_string().contains(NO_CONNECTION));
+        assert!(matches!(from_store_error("gs://bucket/key", &error), RemoteError::NoRoute { .. }));
     }
 }

@@ -12,7 +12,7 @@ use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use velo_git::{Acknowledgement, Oid, Position, RefChange, RepositoryName, Update, VerifiedUpdate};
-use velo_object::{BlobId, NodeId};
+use velo_object::{BlobId, Failure, NodeId};
 use velo_proto::payloads::{RepositoryRequest, RepositoryResponse};
 
 use super::client::{Client, LOG_WRITE_TIMEOUT};
@@ -203,10 +203,10 @@ impl Acknowledgements {
         if head.primary != self.node {
             let request = RepositoryRequest::SetAcknowledgement(name.clone(), level);
             let response = self.client.request(head.primary, request, LOG_WRITE_TIMEOUT).await;
-            let missing = |reason| RepositoryError::Missing {
+            let missing = |failure: Failure| RepositoryError::Missing {
                 name: name.clone(),
                 what: "the confirmation of the primary".to_owned(),
-                reason,
+                reason: failure.message,
             };
             return response.map(drop).map_err(missing);
         }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use velo_object::NodeId;
+use velo_object::{Failure, NodeId};
 use velo_proto::messages::{PeerRequest, PeerResponse};
 use velo_proto::payloads::{RepositoryRequest, RepositoryResponse};
 
@@ -26,16 +26,11 @@ impl Client {
         node: NodeId,
         request: RepositoryRequest,
         timeout: Duration,
-    ) -> Result<RepositoryResponse, String> {
-        match self
-            .peers
-            .request(node, &PeerRequest::Repository(request), timeout)
-            .await
-            .map_err(|error| error.to_string())?
-        {
+    ) -> Result<RepositoryResponse, Failure> {
+        match self.peers.request(node, &PeerRequest::Repository(request), timeout).await? {
             PeerResponse::Repository(RepositoryResponse::Refused(reason)) => Err(reason),
             PeerResponse::Repository(response) => Ok(response),
-            _ => Err("unexpected response".to_owned()),
+            _ => Err(self.peers.unexpected(node).into()),
         }
     }
 }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use axum::http::StatusCode;
 use velo_git::{Acknowledgement, ChainError, GitError, RepositoryName, UpdateError};
-use velo_object::BlobId;
+use velo_object::{BlobId, Failure, FailureCode};
 use velo_serving::ApiError;
 
 use super::etcd::EtcdError;
@@ -75,6 +75,29 @@ pub enum RepositoryError {
     /// A blob could not be read.
     #[error(transparent)]
     Read(#[from] OriginError),
+}
+
+impl From<RepositoryError> for Failure {
+    fn from(error: RepositoryError) -> Self {
+        let code = match &error {
+            RepositoryError::NotFound(_) | RepositoryError::NoLocalCopy(_) => FailureCode::NotFound,
+            RepositoryError::AlreadyExists { .. }
+            | RepositoryError::NotPrimary { .. }
+            | RepositoryError::HandoverInProgress(_)
+            | RepositoryError::Refused(_) => FailureCode::Conflict,
+            RepositoryError::Busy(_) => FailureCode::Busy,
+            RepositoryError::PrimaryUnreachable { .. }
+            | RepositoryError::Unacknowledged { .. }
+            | RepositoryError::Missing { .. }
+            | RepositoryError::Etcd(_)
+            | RepositoryError::Change(_) => FailureCode::Unavailable,
+            RepositoryError::Forge(_) => FailureCode::Upstream,
+            RepositoryError::Update { .. } | RepositoryError::Chain { .. } => FailureCode::Mismatch,
+            RepositoryError::Velod(error) => error.failure_code(),
+            RepositoryError::Io(_) | RepositoryError::Git(_) | RepositoryError::Read(_) => FailureCode::Other,
+        };
+        Self::new(code, error)
+    }
 }
 
 impl From<RepositoryError> for ApiError {

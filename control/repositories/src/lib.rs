@@ -494,6 +494,6 @@ impl Repositories {
                 set.and_then(|()| Ok(RepositoryResponse::Head(self.heads.get(&name)?.id)))
             }
         };
-        result.unwrap_or_else(|error| RepositoryResponse::Refused(error.to_string()))
+        result.unwrap_or_else(|error| RepositoryResponse::Refused(error.into()))
     }
 }

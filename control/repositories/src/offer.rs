@@ -215,7 +215,7 @@ impl Offers {
                 self.heads.describe_node(&head.primary)
             ))
         };
-        let RepositoryResponse::Head(last) = result.map_err(refused)? else {
+        let RepositoryResponse::Head(last) = result.map_err(|failure| refused(failure.message))? else {
             return Err(refused("unexpected response".to_owned()));
         };
         Ok(last)
@@ -255,7 +255,7 @@ impl Offers {
             what: "the primary's confirmation that it keeps a conflict".to_owned(),
             reason,
         };
-        kept.map(drop).map_err(missing)
+        kept.map(drop).map_err(|failure| missing(failure.message))
     }
 
     /// Applies an offer: the sender's conflict refs if `is_conflict_offer`, otherwise a forwarded push.

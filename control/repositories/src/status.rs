@@ -8,9 +8,8 @@ use futures_util::{StreamExt as _, stream};
 use parking_lot::Mutex;
 use velo_api::Severity;
 use velo_git::RepositoryName;
-use velo_object::NodeId;
 use velo_object::plural;
-use velo_proto::messages::MessageError;
+use velo_object::{FailureCode, NodeId};
 use velo_proto::payloads::{CopyStatus, RepositoryRequest, RepositoryResponse};
 
 use super::client::Client;
@@ -157,8 +156,8 @@ impl StatusReporter {
                 Ok(RepositoryResponse::CopyStatus(copy)) => Some((node, Ok(copy?))),
                 Ok(_) => None,
                 // An earlier release cannot parse every name, and has no copy then.
-                Err(reason) if reason.contains(&MessageError::Format.to_string()) => None,
-                Err(reason) => Some((node, Err(reason))),
+                Err(failure) if failure.code == FailureCode::Unsupported => None,
+                Err(failure) => Some((node, Err(failure.message))),
             }
         });
         let responses: Vec<_> =

@@ -156,7 +156,7 @@ impl Takeovers {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
         let mut handed_over_head = None;
-        match handed_over {
+        match handed_over.map_err(|failure| failure.message) {
             Ok(RepositoryResponse::Head(last)) => {
                 handed_over_head = Some(last);
                 self.heads.wait_for(name, last, primary).await?;

@@ -52,21 +52,22 @@ impl IntoResponse for ApiError {
 
 /// Maps an error code of velod to an HTTP status and an API error code.
 pub fn code(code: ErrorCode) -> (StatusCode, &'static str) {
-    match code {
-        ErrorCode::NotFound => (StatusCode::NOT_FOUND, "not_found"),
-        ErrorCode::Ambiguous => (StatusCode::CONFLICT, "ambiguous"),
-        ErrorCode::Invalid => (StatusCode::BAD_REQUEST, "invalid"),
-        ErrorCode::Mismatch => (StatusCode::UNPROCESSABLE_ENTITY, "mismatch"),
-        ErrorCode::Full => (StatusCode::INSUFFICIENT_STORAGE, "full"),
-        ErrorCode::Conflict => (StatusCode::CONFLICT, "conflict"),
-        ErrorCode::InUse => (StatusCode::CONFLICT, "in_use"),
-        ErrorCode::TimedOut => (StatusCode::GATEWAY_TIMEOUT, "timed_out"),
-        ErrorCode::Unreachable => (StatusCode::BAD_GATEWAY, "unreachable"),
-        ErrorCode::Denied => (StatusCode::FORBIDDEN, "denied"),
-        ErrorCode::Limit => (StatusCode::TOO_MANY_REQUESTS, "limit"),
-        ErrorCode::Cancelled => (StatusCode::CONFLICT, "cancelled"),
-        _ => (StatusCode::INTERNAL_SERVER_ERROR, "io"),
-    }
+    let status = match code {
+        ErrorCode::NotFound => StatusCode::NOT_FOUND,
+        ErrorCode::Ambiguous => StatusCode::CONFLICT,
+        ErrorCode::Invalid => StatusCode::BAD_REQUEST,
+        ErrorCode::Mismatch => StatusCode::UNPROCESSABLE_ENTITY,
+        ErrorCode::Full => StatusCode::INSUFFICIENT_STORAGE,
+        ErrorCode::Conflict => StatusCode::CONFLICT,
+        ErrorCode::InUse => StatusCode::CONFLICT,
+        ErrorCode::TimedOut => StatusCode::GATEWAY_TIMEOUT,
+        ErrorCode::Unreachable => StatusCode::BAD_GATEWAY,
+        ErrorCode::Denied => StatusCode::FORBIDDEN,
+        ErrorCode::Limit => StatusCode::TOO_MANY_REQUESTS,
+        ErrorCode::Cancelled => StatusCode::CONFLICT,
+        _ => StatusCode::INTERNAL_SERVER_ERROR,
+    };
+    (status, code.name())
 }
 
 impl From<VelodError> for ApiError {
@@ -100,9 +101,9 @@ impl From<ChangeError> for ApiError {
             ChangeError::Ref(RefError::Full | RefError::OutOfVersions(_)) => {
                 (StatusCode::TOO_MANY_REQUESTS, "limit")
             }
-            ChangeError::Ref(RefError::Writer { .. }) | ChangeError::Unavailable(_) => {
-                (StatusCode::BAD_GATEWAY, "unreachable")
-            }
+            ChangeError::Ref(RefError::Writer { .. })
+            | ChangeError::Unavailable(_)
+            | ChangeError::Contended(_) => (StatusCode::BAD_GATEWAY, "unreachable"),
         };
         Self::new(status, code, error)
     }

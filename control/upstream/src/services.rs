@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use velo_core::{Core, Layer, Setup};
-use velo_object::NodeId;
+use velo_object::{Failure, NodeId};
 use velo_proto::messages::{PeerRequest, PeerResponse};
 use velo_proto::warming::WarmingRequest;
 use velo_remote::ObjectStores;
@@ -74,7 +74,7 @@ impl Layer for UpstreamServices {
         &self.core
     }
 
-    async fn handle(&self, node: NodeId, request: PeerRequest) -> Result<PeerResponse, String> {
+    async fn handle(&self, node: NodeId, request: PeerRequest) -> Result<PeerResponse, Failure> {
         match request {
             PeerRequest::Mapped(signed) => {
                 self.imports.accept_mapping(&signed).await.map(|()| PeerResponse::Done)
@@ -89,7 +89,7 @@ impl Layer for UpstreamServices {
                 Ok(PeerResponse::Drained)
             }
             PeerRequest::Warm(inner) => {
-                self.warming.handle(inner).await.map(PeerResponse::Warm).map_err(|error| error.to_string())
+                self.warming.handle(inner).await.map(PeerResponse::Warm).map_err(Failure::from)
             }
             PeerRequest::Mirror(inner) => Ok(PeerResponse::Mirror(self.mirror.handle(inner).await)),
             PeerRequest::Hub(inner) => Ok(PeerResponse::Hub(self.imports.handle_hub_request(inner).await)),

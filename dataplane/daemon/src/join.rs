@@ -25,7 +25,7 @@ use rustls::{
 use rustls_pki_types::pem::PemObject as _;
 use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
 use velo_config::{HostPort, Paths};
-use velo_object::NodeId;
+use velo_object::{Failure, NodeId};
 use velo_socket::join::{JOIN_VERSION, JoinRequest, Joined, MAX_JOIN_BYTES, SEEDS_FILE, Token};
 
 use crate::identity::{self, JOIN_ALPN, certificate_info, cluster_of, server_name};
@@ -78,8 +78,8 @@ pub enum JoinError {
     Refused {
         /// The server's address as given.
         address: String,
-        /// The server's message.
-        reason: String,
+        /// The server's code and message.
+        reason: Failure,
     },
     /// The response is invalid.
     #[error("{address} sent an invalid response: {reason}")]
@@ -285,7 +285,7 @@ fn send_request(address: &str, token: &Token, request: &JoinRequest) -> Result<J
         stream.read_exact(&mut bytes)?;
         Ok(bytes)
     })();
-    let reply: Result<Vec<u8>, String> = postcard::from_bytes(&response.map_err(unreachable)?)
+    let reply: Result<Vec<u8>, Failure> = postcard::from_bytes(&response.map_err(unreachable)?)
         .map_err(|_| invalid_response("malformed message".to_owned()))?;
     let joined = reply.map_err(|reason| JoinError::Refused { address: address.to_owned(), reason })?;
     postcard::from_bytes(&joined).map_err(|_| invalid_response("incompatible protocol version".to_owned()))

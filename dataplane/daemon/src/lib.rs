@@ -39,7 +39,7 @@ pub use uploads::UploadLimits;
 pub mod host {
     //! Capabilities of this host's kernel and network devices that the fabrics and the store use.
 
-    pub use velo_fabric::packet::port::dpdk::{Device, HostInterface, Sharing};
+    pub use velo_fabric::packet::port::dpdk::{Device, DpdkError, HostInterface, Sharing};
     pub use velo_fabric::packet::port::xdp::{XdpSupport, predict_support as xdp_outlook};
     pub use velo_store::reports_lost_writes;
 }

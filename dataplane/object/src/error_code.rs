@@ -33,3 +33,24 @@ pub enum ErrorCode {
     /// The operation was cancelled, or velod is stopping.
     Cancelled,
 }
+
+impl ErrorCode {
+    /// Returns the name of the code in the HTTP API.
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::NotFound => "not_found",
+            Self::Ambiguous => "ambiguous",
+            Self::Invalid => "invalid",
+            Self::Mismatch => "mismatch",
+            Self::Full => "full",
+            Self::Conflict => "conflict",
+            Self::InUse => "in_use",
+            Self::TimedOut => "timed_out",
+            Self::Unreachable => "unreachable",
+            Self::Denied => "denied",
+            Self::Limit => "limit",
+            Self::Io => "io",
+            Self::Cancelled => "cancelled",
+        }
+    }
+}

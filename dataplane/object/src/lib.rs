@@ -27,8 +27,10 @@
 #![forbid(unsafe_code)]
 
 mod batch_hash;
+pub mod compat;
 pub mod delta;
 mod error_code;
+mod failure;
 mod id;
 mod outboard;
 pub mod pack;
@@ -47,6 +49,7 @@ pub use delta::{
     ArrayPair, ChangedPiece, Delta, DeltaBuilder, DeltaError, PieceBody, PieceEncoder, SegmentEncoder,
 };
 pub use error_code::ErrorCode;
+pub use failure::{Failure, FailureCode};
 pub use id::{BlobId, IdError, IdPrefix, NodeId, ObjectId, ObjectKind};
 pub use outboard::{
     MAX_BLOB_BYTES, Outboard, OutboardBuilder, OutboardError, PieceHasher, chaining_value,

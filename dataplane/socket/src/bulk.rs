@@ -5,6 +5,7 @@
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use serde_bytes::{ByteBuf, Bytes};
+use velo_object::Failure;
 
 /// A metadata key and its value.
 pub type MetadataEntry = (Vec<u8>, Vec<u8>);
@@ -41,14 +42,14 @@ pub(crate) mod pairs {
     }
 }
 
-/// The response to a call, or an error message.
+/// The response to a call, or its refusal.
 pub mod reply {
     use super::*;
 
     /// # Errors
     /// Those of the serializer.
     pub fn serialize<S: Serializer>(
-        reply: &Result<Vec<u8>, String>,
+        reply: &Result<Vec<u8>, Failure>,
         serializer: S,
     ) -> Result<S::Ok, S::Error> {
         reply.as_deref().map(Bytes::new).serialize(serializer)
@@ -58,8 +59,8 @@ pub mod reply {
     /// Those of the deserializer.
     pub fn deserialize<'de, D: Deserializer<'de>>(
         deserializer: D,
-    ) -> Result<Result<Vec<u8>, String>, D::Error> {
-        Ok(Result::<ByteBuf, String>::deserialize(deserializer)?.map(ByteBuf::into_vec))
+    ) -> Result<Result<Vec<u8>, Failure>, D::Error> {
+        Ok(Result::<ByteBuf, Failure>::deserialize(deserializer)?.map(ByteBuf::into_vec))
     }
 }
 
@@ -76,7 +77,7 @@ mod tests {
         #[serde(with = "serde_bytes")] Option<Vec<u8>>,
         #[serde(with = "list")] Vec<Vec<u8>>,
         #[serde(with = "pairs")] Vec<MetadataEntry>,
-        #[serde(with = "reply")] Reply,
+        #[serde(with = "reply")] Result<Vec<u8>, Failure>,
     );
 
     proptest! {
@@ -85,7 +86,7 @@ mod tests {
         #[test]
         fn encoding_matches_plain_vectors(plain in any::<(Option<Vec<u8>>, Vec<Vec<u8>>, Vec<MetadataEntry>, Reply)>()) {
             let encoded = postcard::to_stdvec(&plain).expect("serialise");
-            let bulk = Bulk(plain.0, plain.1, plain.2, plain.3);
+            let bulk = Bulk(plain.0, plain.1, plain.2, plain.3.map_err(|wire| Failure::decode(&wire)));
             prop_assert_eq!(&postcard::to_stdvec(&bulk).expect("serialise"), &encoded);
             prop_assert_eq!(postcard::from_bytes::<Bulk>(&encoded), Ok(bulk));
         }

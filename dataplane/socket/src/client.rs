@@ -5,10 +5,10 @@ use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::time::Duration;
 
-use velo_object::NodeId;
+use velo_object::{NodeId, compat};
 
+use crate::FrameError;
 use crate::{ClientError, Connection, JobState, PROTOCOL_VERSION, Request, Response};
-use crate::{ErrorCode, FrameError};
 
 /// Timeout of the handshake.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(10);
@@ -132,8 +132,7 @@ impl Client {
         }
         match self.call(request, fds) {
             Err(ClientError::Velod(error))
-                if error.code == ErrorCode::Invalid
-                    && error.message.starts_with("a message cannot be read") =>
+                if compat::is_unknown_local_request(error.code, &error.message) =>
             {
                 let address = self.connection.stream().peer_addr().map_err(FrameError::Io)?;
                 self.connection = Self::connect(address.as_pathname().ok_or(error)?)?.connection;

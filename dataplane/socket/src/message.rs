@@ -11,7 +11,7 @@ use std::net::SocketAddr;
 use std::ops::Range;
 
 use serde::{Deserialize, Serialize};
-use velo_object::{BlobId, NodeId, ObjectId, PieceSet};
+use velo_object::{BlobId, Failure, NodeId, ObjectId, PieceSet};
 
 use crate::{Attribute, Error, JobId, JobStatus, Location, Preparation, Priority, Status, Withholding};
 #[cfg(doc)]
@@ -191,9 +191,9 @@ pub enum Request {
     Respond {
         /// The call.
         call: u64,
-        /// The response, or an error message.
+        /// The response, or the refusal.
         #[serde(with = "crate::bulk::reply")]
-        reply: Result<Vec<u8>, String>,
+        reply: Result<Vec<u8>, Failure>,
     },
 
     /// Reads a value of the metadata database. [`Response::MetadataValue`].

@@ -1,6 +1,7 @@
 //! The connection on which velod forwards calls from other nodes ([`Request::Serve`](crate::Request::Serve)).
 
 use parking_lot::Mutex;
+use velo_object::Failure;
 
 use std::sync::Arc;
 
@@ -66,11 +67,11 @@ impl Calls {
 }
 
 impl Responder {
-    /// Completes a call with a response or an error message.
+    /// Completes a call with a response or a refusal.
     ///
     /// # Errors
     /// [`ClientError::Frame`].
-    pub fn respond(&self, call: u64, reply: Result<Vec<u8>, String>) -> Result<(), ClientError> {
+    pub fn respond(&self, call: u64, reply: Result<Vec<u8>, Failure>) -> Result<(), ClientError> {
         let mut connection = self.0.lock();
         Ok(connection.send_request(&Request::Respond { call, reply }, &[])?)
     }

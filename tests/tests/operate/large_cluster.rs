@@ -8,8 +8,9 @@ use std::time::{Duration, SystemTime};
 
 use serde_json::{Value, json};
 use velo_api::{
-    Link, LiveSnapshot, MemberSummary, NodeList, NodeOverview, Overview, PolicyLag, Problem, RepositoryLag,
-    RolloutProgress, Sample, Severity, SharedProblem, Straggler, TierStats, Transfer, ZoneTraffic,
+    JobPhase, Link, LiveSnapshot, MemberSummary, NodeList, NodeOverview, Overview, OverviewState, PeerState,
+    PolicyLag, Problem, RepositoryLag, RolloutProgress, Sample, Severity, SharedProblem, Straggler,
+    TierStats, Transfer, ZoneTraffic,
 };
 use velo_tests::{has_program, skip, wait_until};
 
@@ -38,7 +39,7 @@ fn members() -> Vec<MemberSummary> {
         node: node(at),
         name: name(at),
         zone: zone(at),
-        state: if DOWN.contains(&at) { "down" } else { "alive" }.to_owned(),
+        state: if DOWN.contains(&at) { PeerState::Down } else { PeerState::Alive },
         this: at == 1,
     };
     (1..=MEMBERS).map(member).collect()
@@ -69,15 +70,15 @@ fn history(now_ms: u64) -> Vec<Sample> {
 }
 
 fn moment(rates: Sample) -> LiveSnapshot {
-    let transfer = |job, what: &str, state: &str, total_bytes, done_bytes| Transfer {
+    let transfer = |job, what: &str, state: JobPhase, total_bytes, done_bytes| Transfer {
         job,
         what: what.to_owned(),
-        state: state.to_owned(),
+        state,
         error: None,
         total_bytes,
         done_bytes,
-        bytes_per_s: if state == "running" { rates.received.values().sum() } else { 0 },
-        left_s: (state == "running").then_some(31),
+        bytes_per_s: if state == JobPhase::Running { rates.received.values().sum() } else { 0 },
+        left_s: (state == JobPhase::Running).then_some(31),
         elapsed_ms: 24_000,
         sources: 14,
         received_bytes: done_bytes,
@@ -108,9 +109,9 @@ fn moment(rates: Sample) -> LiveSnapshot {
         store_used_bytes: 930_000_000_000,
         store_free_bytes: 2_870_000_000_000,
         transfers: vec![
-            transfer(3, "models/llama-3-70b:prod", "running", 141_000_000_000, 61_000_000_000),
-            transfer(2, "images/debian-12:golden", "waiting", 8_000_000_000, 1_000_000_000),
-            transfer(1, "datasets/captions:2026-11", "complete", 2_000_000_000, 2_000_000_000),
+            transfer(3, "models/llama-3-70b:prod", JobPhase::Running, 141_000_000_000, 61_000_000_000),
+            transfer(2, "images/debian-12:golden", JobPhase::Waiting, 8_000_000_000, 1_000_000_000),
+            transfer(1, "datasets/captions:2026-11", JobPhase::Complete, 2_000_000_000, 2_000_000_000),
         ],
         links: links.collect(),
         problems: vec![problem(
@@ -174,7 +175,7 @@ fn report(member: u64) -> Overview {
     };
     if DOWN.contains(&member) {
         return Overview {
-            nodes: vec![NodeOverview { state: "down".to_owned(), ..row }],
+            nodes: vec![NodeOverview { state: OverviewState::Down, ..row }],
             ..Overview::default()
         };
     }
@@ -192,7 +193,7 @@ fn report(member: u64) -> Overview {
             .map(|age| [u64::from(is_busy(age)) * (received - age * 7919 % 31 * 500_000), 0, 0])
             .collect(),
         nodes: vec![NodeOverview {
-            state: "alive".to_owned(),
+            state: OverviewState::Alive,
             received,
             sent: 790_000_000 - received,
             store_used_bytes: 3_800_000_000_000 - store_free_bytes,

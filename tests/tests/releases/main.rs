@@ -7,6 +7,7 @@ mod answers;
 mod archive;
 mod commands;
 mod directory;
+mod exit_statuses;
 mod failures;
 mod format_2;
 mod join_secret;

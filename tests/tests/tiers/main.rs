@@ -3,6 +3,7 @@
 mod buckets;
 mod cache;
 mod containers;
+mod failed_downloads;
 mod imports;
 mod origin;
 mod packages;

@@ -144,7 +144,7 @@ fn a_job_started_on_velod_gets_deltas_when_it_finds_no_source() {
             .jobs()
             .expect("jobs")
             .iter()
-            .any(|status| status.job == job && status.state.name() == "complete")
+            .any(|status| status.job == job && status.state == velo_socket::JobState::Complete)
     });
 }
 

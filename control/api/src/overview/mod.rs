@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-use crate::Severity;
+use crate::{OverviewState, Severity};
 
 /// The state of a set of nodes.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -48,7 +48,7 @@ pub struct NodeOverview {
     /// Version of Velo.
     pub version: String,
     /// `alive`, or the reason for missing figures: `down`, `unreachable` or `unsupported`.
-    pub state: String,
+    pub state: OverviewState,
     /// Receive rate from all tiers.
     pub received: u64,
     /// Send rate.

@@ -213,7 +213,7 @@ fn list_authority_holders(node: &Node) -> anyhow::Result<()> {
         .collect();
     node.output.result(&json!({ "ok": true, "holders": result }), || {
         let row = |peer: &PeerView| {
-            vec![peer.name.clone(), short_node_id(&peer.node).to_owned(), peer.state.clone()]
+            vec![peer.name.clone(), short_node_id(&peer.node).to_owned(), peer.state.to_string()]
         };
         output::table(&["NODE", "ID", "STATE"], &[], &peers.iter().map(row).collect::<Vec<_>>())
     })

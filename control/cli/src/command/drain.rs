@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use serde_json::json;
-use velo_api::{Drain as Request, LiveSnapshot};
+use velo_api::{Drain as Request, JobPhase, LiveSnapshot};
 
 use velo_client::exit::FAILED;
 use velo_client::interrupt::Interrupt;
@@ -45,7 +45,8 @@ impl Drain {
             if event == "now" {
                 let snapshot: LiveSnapshot = serde_json::from_str(data)?;
                 let running =
-                    snapshot.transfers.iter().filter(|transfer| transfer.state == "running").count() as u64;
+                    snapshot.transfers.iter().filter(|transfer| transfer.state == JobPhase::Running).count()
+                        as u64;
                 let sent: u64 = snapshot.rates.sent.values().sum();
                 idle_samples =
                     if snapshot.measured && running == 0 && sent == 0 { idle_samples + 1 } else { 0 };

@@ -4,9 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::Serialize;
 use serde_json::json;
-use velo_api::RefView;
+use velo_api::{RefView, TreeEntryKind};
 use velo_object::tree::path_text;
-use velo_object::{BlobId, EntryKind, ObjectId, ObjectKind, Tree};
+use velo_object::{BlobId, ObjectId, ObjectKind, Tree};
 use velo_proto::refs::{REPOSITORIES, is_internal};
 use velo_socket::{BlobStat, Client, Priority};
 
@@ -77,7 +77,7 @@ struct Blob {
 struct Item {
     bytes: u64,
     id: Option<String>,
-    kind: &'static str,
+    kind: TreeEntryKind,
     mode: String,
     path: String,
 }
@@ -366,7 +366,7 @@ fn list_tree(node: &Node, id: ObjectId, table: &Tree<Vec<u8>>, path: &[u8]) -> a
             Item {
                 bytes: entry.size_bytes,
                 id: entry.has_content().then(|| content.to_string()),
-                kind: kind_name(entry.kind),
+                kind: entry.kind.into(),
                 mode: format!("{:04o}", entry.mode()),
                 path: path_text(entry.path),
             }
@@ -374,18 +374,13 @@ fn list_tree(node: &Node, id: ObjectId, table: &Tree<Vec<u8>>, path: &[u8]) -> a
     });
     node.output.result(&Listing { id: Some(id.to_string()), items, ok: true }, || {
         let row = |entry: velo_object::Entry<'_>| {
-            vec![output::bytes(entry.size_bytes), kind_name(entry.kind).to_owned(), path_text(entry.path)]
+            vec![
+                output::bytes(entry.size_bytes),
+                TreeEntryKind::from(entry.kind).to_string(),
+                path_text(entry.path),
+            ]
         };
         let rows: Vec<Vec<String>> = entries.clone().map(row).collect();
         output::table(&["size", "kind", "path"], &[0], &rows)
     })
-}
-
-fn kind_name(kind: EntryKind) -> &'static str {
-    match kind {
-        EntryKind::File => "file",
-        EntryKind::Executable => "executable",
-        EntryKind::Symlink => "symlink",
-        EntryKind::Directory => "directory",
-    }
 }

@@ -95,8 +95,7 @@ impl Prune {
         named_blobs.extend(vm::ancestors(&links, named_roots.iter().map(|id| id.blob).collect()));
         named_blobs.extend(links.iter().map(|link| link.delta).filter(|delta| !only_old.contains(delta)));
         // Partial blobs may belong to an active job.
-        let has_active_jobs =
-            velod.jobs()?.iter().any(|job| matches!(job.state.name(), "running" | "waiting"));
+        let has_active_jobs = velod.jobs()?.iter().any(|job| job.state.is_active());
         let mut removable = Vec::new();
         for (blob, stat) in list_all_blobs(&mut velod)? {
             // In-place content takes no space in the store.

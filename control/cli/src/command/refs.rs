@@ -219,7 +219,7 @@ fn format_voters(voters: &[VoterView]) -> String {
             .to_owned();
     }
     let row = |voter: &VoterView| {
-        vec![voter.name.clone(), short_node_id(&voter.node).to_owned(), voter.state.clone()]
+        vec![voter.name.clone(), short_node_id(&voter.node).to_owned(), voter.state.to_string()]
     };
     output::table(&["name", "node", "state"], &[], &voters.iter().map(row).collect::<Vec<_>>())
 }

@@ -6,7 +6,7 @@ mod image;
 use std::collections::{BTreeMap, HashMap};
 
 use serde_json::json;
-use velo_api::{PeerView, RefView, ReplicationPut, ReplicationView, RolloutTargets};
+use velo_api::{PeerState, PeerView, RefView, ReplicationPut, ReplicationView, RolloutTargets};
 use velo_proto::refs::is_internal;
 
 use super::refs;
@@ -156,7 +156,7 @@ impl Replicate {
 /// Returns a warning if the policy needs more nodes than are up.
 fn too_few_members(view: &ReplicationView, peers: &[PeerView]) -> Option<String> {
     let members = |zone: Option<&str>| {
-        let up = peers.iter().filter(|peer| peer.state == "alive");
+        let up = peers.iter().filter(|peer| peer.state == PeerState::Alive);
         up.filter(|peer| zone.is_none_or(|zone| peer.zone == zone)).count()
     };
     let required = view.zones.iter().map(|(zone, copies)| (Some(zone.as_str()), *copies));

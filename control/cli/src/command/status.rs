@@ -3,7 +3,7 @@
 use std::collections::{HashMap, HashSet};
 
 use serde_json::json;
-use velo_api::{JobView, PeerView, RefView, SessionView, Severity, StatusView};
+use velo_api::{JobPhase, JobView, PeerView, RefView, SessionView, Severity, StatusView};
 use velo_proto::refs::is_internal;
 
 use super::stat::short_node_id;
@@ -141,12 +141,12 @@ impl Status {
         }
         // Jobs for the same content share one transfer.
         let mut listed = HashSet::new();
-        let active = jobs.iter().filter(|job| matches!(job.state.as_str(), "running" | "waiting"));
+        let active = jobs.iter().filter(|job| job.state.is_active());
         for job in active.filter(|job| listed.insert(&job.roots)) {
             let contents: Vec<String> = job.roots.iter().map(|id| names.content(id)).collect();
             let (done, total) = (output::bytes(job.done_bytes), output::bytes(job.total_bytes));
-            let state = match job.state.as_str() {
-                "waiting" => "waiting for a node that has the rest".to_owned(),
+            let state = match job.state {
+                JobPhase::Waiting => "waiting for a node that has the rest".to_owned(),
                 _ => format!("from {}", output::count(job.sources.len() as u64, "node")),
             };
             line("transfer", format!("{}: {done} of {total}, {state}", contents.join(" ")));

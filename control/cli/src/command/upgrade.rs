@@ -1,8 +1,9 @@
 //! `velo upgrade --check`: finds obstacles before a node is upgraded.
 
-use std::fmt;
-
-use velo_api::{JobView, PeerView, ReplicationView, RepositoryView, Severity, StatusView};
+use velo_api::{
+    JobPhase, JobView, PeerState, PeerView, ReplicationView, RepositoryView, Severity, StatusView,
+};
+use velo_object::compat::Release;
 
 use crate::doctor::{self, Finding, Verdict};
 use velo_client::control::{Control, encode_path};
@@ -24,30 +25,9 @@ pub struct Upgrade {
     check: bool,
 }
 
-/// The first two numbers of a version. Releases that differ only in the third are compatible in every way.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-struct Release(u32, u32);
-
-impl Release {
-    fn current() -> Self {
-        Self::parse(env!("CARGO_PKG_VERSION")).expect("Cargo validates the package version")
-    }
-
-    fn parse(version: &str) -> Option<Self> {
-        let mut numbers = version.split('.').map(|number| number.parse().ok());
-        Some(Self(numbers.next()??, numbers.next()??))
-    }
-
-    /// Returns the next intermediate release that an upgrade to `target` requires, if any.
-    fn step_towards(self, target: Self) -> Option<Self> {
-        RELEASES.into_iter().find(|&release| self < release && release < target)
-    }
-}
-
-impl fmt::Display for Release {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}.{}", self.0, self.1)
-    }
+/// Returns the next intermediate release that an upgrade to `target` requires, if any.
+fn step_towards(from: Release, target: Release) -> Option<Release> {
+    RELEASES.into_iter().find(|&release| from < release && release < target)
 }
 
 impl Upgrade {
@@ -116,7 +96,7 @@ fn check_running_node(control: &Control, status: &StatusView) -> anyhow::Result<
     }
     findings.extend(check_repositories(&repositories));
     let jobs: Vec<JobView> = control.get("/v1/jobs", &[])?;
-    findings.push(match jobs.iter().filter(|job| job.state == "running").count() {
+    findings.push(match jobs.iter().filter(|job| job.state == JobPhase::Running).count() {
         0 => Finding::good("transfers", "no transfer to this node is running"),
         count => Finding::new(
             Verdict::Hint,
@@ -131,7 +111,7 @@ fn check_running_node(control: &Control, status: &StatusView) -> anyhow::Result<
 /// Compares the members' releases with this one. Returns a verdict, message and remedy for each problem.
 fn check_member_releases(this_release: Release, peers: &[PeerView]) -> Vec<(Verdict, String, String)> {
     let current =
-        peers.iter().filter(|peer| !peer.this && !matches!(peer.state.as_str(), "left" | "revoked"));
+        peers.iter().filter(|peer| !peer.this && !matches!(peer.state, PeerState::Left | PeerState::Revoked));
     let current: Vec<(&PeerView, Release)> =
         current.filter_map(|peer| Some((peer, Release::parse(&peer.version)?))).collect();
     let names_where = |predicate: &dyn Fn(Release) -> bool| -> Option<String> {
@@ -144,7 +124,7 @@ fn check_member_releases(this_release: Release, peers: &[PeerView]) -> Vec<(Verd
     };
     let mut problems = Vec::new();
     for step in RELEASES {
-        if let Some(names) = names_where(&|release| release.step_towards(this_release) == Some(step)) {
+        if let Some(names) = names_where(&|release| step_towards(release, this_release) == Some(step)) {
             problems.push((
                 Verdict::Warning,
                 format!("not compatible with {this_release}: {names}"),

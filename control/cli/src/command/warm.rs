@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use indicatif::{MultiProgress, ProgressBar, ProgressDrawTarget, ProgressStyle};
 use serde::Serialize;
-use velo_api::{WarmNode, WarmRequest, WarmView};
+use velo_api::{JobPhase, WarmNode, WarmRequest, WarmView};
 
 use velo_client::control::Control;
 use velo_client::exit::{DONE, FAILED, Failure, status};
@@ -82,7 +82,7 @@ impl Warm {
             node.output.warn(format_args!("skipped nodes that are down: {}", view.down.join(", ")));
         }
         let mut bars = Bars::begin(node);
-        while view.nodes.iter().any(|node| node.state == "running") {
+        while view.nodes.iter().any(|node| node.state == JobPhase::Running) {
             bars.show(&view.nodes);
             if interrupt.is_set() {
                 let _ = control.delete::<WarmView>(&path);
@@ -118,7 +118,7 @@ fn format_summary(view: &WarmView, seconds: f64) -> String {
     };
     let rows: Vec<Vec<String>> = view.nodes.iter().map(row).collect();
     let table = output::table(&["node", "zone", "fetched", "state"], &[2], &rows);
-    let complete = view.nodes.iter().filter(|node| node.state == "complete").count();
+    let complete = view.nodes.iter().filter(|node| node.state == JobPhase::Complete).count();
     let total = output::count(view.nodes.len() as u64, "node");
     format!("{table}\n{} is on {complete} of {total} after {}", view.what, output::seconds(seconds))
 }
@@ -163,7 +163,7 @@ impl Bars {
         }
         if self.print_lines && self.last_line_at.elapsed() >= LINE_INTERVAL {
             self.last_line_at = Instant::now();
-            for node in nodes.iter().filter(|node| node.state == "running") {
+            for node in nodes.iter().filter(|node| node.state == JobPhase::Running) {
                 let (done, total) = (output::bytes(node.done_bytes), output::bytes(node.total_bytes));
                 eprintln!("{}: {done} of {total} {}", node.name, progress_message(node));
             }
@@ -180,7 +180,9 @@ impl Drop for Bars {
 }
 
 fn progress_message(node: &WarmNode) -> String {
-    node.waiting.clone().unwrap_or_else(|| if node.state == "running" { "" } else { &node.state }.to_owned())
+    node.waiting.clone().unwrap_or_else(|| {
+        if node.state == JobPhase::Running { String::new() } else { node.state.to_string() }
+    })
 }
 
 #[cfg(test)]
@@ -195,7 +197,7 @@ mod tests {
             node: "00".to_owned(),
             name: "a".to_owned(),
             zone: "z".to_owned(),
-            state: if error.is_some() { "failed" } else { "complete" }.to_owned(),
+            state: if error.is_some() { JobPhase::Failed } else { JobPhase::Complete },
             id: None,
             error: error.map(|code| ErrorView { code: code.to_owned(), message: "no".to_owned() }),
             total_bytes: 5,

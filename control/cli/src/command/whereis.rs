@@ -1,6 +1,6 @@
 //! `velo where`: looks up an id in each tier.
 
-use velo_api::{TierView, TiersView};
+use velo_api::{TierState, TierView, TiersView};
 
 use velo_client::exit::NOT_FOUND;
 use velo_client::node::Node;
@@ -19,7 +19,8 @@ pub struct Where {
 impl Where {
     pub fn run(self, node: &Node) -> anyhow::Result<()> {
         let lookup: TiersView = node.control()?.get("/v1/tiers", &[("what", &self.content)])?;
-        let is_available = lookup.tiers.iter().any(|tier| ["has", "part"].contains(&tier.state.as_str()));
+        let is_available =
+            lookup.tiers.iter().any(|tier| [TierState::Has, TierState::Part].contains(&tier.state));
         let failed =
             (!is_available).then(|| (NOT_FOUND, format!("no node, cache or origin has {}", lookup.id)));
         node.output.result_with_status(&lookup, failed, || {
@@ -31,12 +32,13 @@ impl Where {
                     "L3" => "other nodes",
                     _ => "origin",
                 };
-                let state = match tier.state.as_str() {
-                    "has" => "complete",
-                    "part" => "partial",
-                    "lacks" => "not there",
-                    "down" => "no answer",
-                    _ => "not configured",
+                let state = match tier.state {
+                    TierState::Has => "complete",
+                    TierState::Part => "partial",
+                    TierState::Lacks => "not there",
+                    TierState::Down => "no answer",
+                    TierState::None => "not configured",
+                    TierState::Unknown => "unknown",
                 };
                 vec![tier_name.to_owned(), state.to_owned(), elapsed, tier.detail.clone()]
             };

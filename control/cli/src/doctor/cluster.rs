@@ -4,7 +4,7 @@ use std::collections::HashSet;
 use std::net::{SocketAddr, TcpStream};
 use std::time::Duration;
 
-use velo_api::{ClocksView, PeerView, Severity, StatusView, TierView, TiersView};
+use velo_api::{ClocksView, PeerState, PeerView, Severity, StatusView, TierState, TierView, TiersView};
 use velo_object::{BlobId, ObjectId, ObjectKind};
 
 use super::{Finding, Verdict};
@@ -58,7 +58,7 @@ pub(super) fn check(node: &Node) -> Vec<Finding> {
     let peers: Vec<PeerView> = peers.unwrap_or_default();
     let others: Vec<&PeerView> = peers
         .iter()
-        .filter(|peer| !peer.this && !matches!(peer.state.as_str(), "left" | "revoked"))
+        .filter(|peer| !peer.this && !matches!(peer.state, PeerState::Left | PeerState::Revoked))
         .collect();
     let members: Vec<SocketAddr> = others.iter().filter_map(|peer| addresses(peer).next()).collect();
     findings.extend(super::rdma::check(node.config.fabric.rdma.trusted, &members));
@@ -90,9 +90,9 @@ fn check_cache_and_origin(node: &Node) -> Vec<Finding> {
     let probe_id = ObjectId { kind: ObjectKind::Blob, blob: BlobId::of(b"velo doctor") }.to_string();
     let tiers = node.control().and_then(|control| control.get("/v1/tiers", &[("what", probe_id.as_str())]));
     let Ok(TiersView { tiers, .. }) = tiers else { return Vec::new() };
-    let finding = |subject: &str, tier: &TierView, key: &str, remedy: &str| match tier.state.as_str() {
-        "none" => None,
-        "down" => Some(Finding::new(
+    let finding = |subject: &str, tier: &TierView, key: &str, remedy: &str| match tier.state {
+        TierState::None => None,
+        TierState::Down => Some(Finding::new(
             Verdict::Warning,
             subject,
             tier.detail.clone(),
@@ -121,7 +121,7 @@ fn check_reachability(others: &[&PeerView], responders: &HashSet<&str>) -> Findi
     for batch in others.chunks(MAX_CONCURRENT_CONNECTS) {
         let accepts = |peer: &PeerView| {
             responders.contains(peer.node.as_str())
-                || peer.state == "alive" && peer.fabric.is_some()
+                || peer.state == PeerState::Alive && peer.fabric.is_some()
                 || addresses(peer)
                     .any(|address| TcpStream::connect_timeout(&address, CONNECT_TIMEOUT).is_ok())
         };

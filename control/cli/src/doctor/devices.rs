@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 
 use velo_config::Fabric;
-use velod::host::{Device, HostInterface, Sharing, XdpSupport, reports_lost_writes, xdp_outlook};
+use velod::host::{Device, DpdkError, HostInterface, Sharing, XdpSupport, reports_lost_writes, xdp_outlook};
 
 use super::{Finding, Verdict};
 use velo_client::node::Node;
@@ -37,11 +37,11 @@ fn check_dpdk(settings: &velo_config::Dpdk) -> Finding {
             Finding::good(SUBJECT, format!("DPDK receives all traffic of {device}"))
         }
         Err(error) if error.is_busy() => Finding::good(SUBJECT, format!("{device} is in use")),
+        Err(DpdkError::Prerequisite { device, path, reason, advice }) => {
+            Finding::new(Verdict::Error, SUBJECT, format!("{device}: {}: {reason}", path.display()), advice)
+        }
         Err(error) => {
-            // The error message ends with a remedy.
-            let text = error.to_string();
-            let (message, remedy) = text.split_once("; ").unwrap_or((&text, "see `ip link` and `lspci -D`"));
-            Finding::new(Verdict::Error, SUBJECT, message, remedy)
+            Finding::new(Verdict::Error, SUBJECT, error.to_string(), "see `ip link` and `lspci -D`")
         }
     }
 }

@@ -462,7 +462,7 @@ mod tests {
             tag: tag.to_owned(),
         };
         let snapshot = |revision: &str, commit: &str, file| SnapshotView {
-            kind: "models".to_owned(),
+            kind: velo_api::HubKind::Models,
             name: "org/model".to_owned(),
             revision: revision.to_owned(),
             commit: commit.to_owned(),

@@ -145,7 +145,7 @@ pub fn report_skipped(node: &Node, left_out: &[SkippedFile]) -> anyhow::Result<(
     if left_out.is_empty() {
         return Ok(());
     }
-    for SkippedFile { name, reason } in left_out.iter().take(MAX_LISTED) {
+    for SkippedFile { name, reason, .. } in left_out.iter().take(MAX_LISTED) {
         let [name, reason] = [name, reason].map(|text| path_text(text.as_bytes()));
         node.output.warn(format_args!("not fetched: {name}: {reason}"));
     }

@@ -13,7 +13,7 @@ use arc_swap::ArcSwapOption;
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
-use velo_object::NodeId;
+use velo_object::{Failure, FailureCode, NodeId};
 use velo_proto::messages::{PeerRequest, PeerResponse};
 use velo_socket::Member;
 use velo_socket::join::{JOIN_VERSION, JoinRequest, Joined, MAX_JOIN_BYTES, Token};
@@ -53,10 +53,10 @@ const FORWARD_TIMEOUT: Duration = Duration::from_secs(12);
 /// Number of members inside its zone, and outside, through which a node tries to renew an expired certificate.
 const MAX_FORWARDERS: usize = 3;
 
-fn parse_request(payload: &[u8]) -> Result<JoinRequest, String> {
+fn parse_request(payload: &[u8]) -> Result<JoinRequest, Failure> {
     match postcard::take_from_bytes(payload) {
         Ok((request, [])) if payload.len() <= MAX_JOIN_BYTES => Ok(request),
-        _ => Err("the join request is malformed".to_owned()),
+        _ => Err(Failure::invalid("the join request is malformed")),
     }
 }
 
@@ -130,7 +130,7 @@ impl Admission {
         self: &Arc<Self>,
         address: SocketAddr,
         payload: &[u8],
-    ) -> Result<Vec<u8>, String> {
+    ) -> Result<Vec<u8>, Failure> {
         let is_join = parse_request(payload)?.version == JOIN_VERSION;
         if self.authority().is_some() {
             return self.handle_as_authority(address, payload).await;
@@ -139,22 +139,23 @@ impl Admission {
         if !is_join {
             return Ok(response);
         }
-        let mut joined: Joined = postcard::from_bytes(&response).map_err(|error| error.to_string())?;
-        joined.members = self
-            .seeds_for(velo_authority::public_key(&joined.certificate).map_err(|error| error.to_string())?);
-        postcard::to_stdvec(&joined).map_err(|error| error.to_string())
+        let mut joined: Joined = postcard::from_bytes(&response).map_err(Failure::other)?;
+        joined.members =
+            self.seeds_for(velo_authority::public_key(&joined.certificate).map_err(Failure::other)?);
+        postcard::to_stdvec(&joined).map_err(Failure::other)
     }
 
     /// Sends a request to all holders of the authority, because only one of them knows the token. The error
     /// names no member, since the caller is not authenticated.
-    async fn forward(&self, request: &PeerRequest) -> Result<Vec<u8>, String> {
+    async fn forward(&self, request: &PeerRequest) -> Result<Vec<u8>, Failure> {
         let send = |node| self.cluster.peers.request(node, request, FORWARD_TIMEOUT);
         let mut holders = self.authority_holders();
         holders.retain(|node| !self.cluster.predates_gateways(node));
         let mut responses: FuturesUnordered<_> = holders.into_iter().map(send).collect();
-        let mut refusal = "the cluster's authority is not on this node, and does not answer it: \
-                           join at the node where the token was made"
-            .to_owned();
+        let mut refusal = Failure::unavailable(
+            "the cluster's authority is not on this node, and does not answer it: \
+             join at the node where the token was made",
+        );
         while let Some(response) = responses.next().await {
             match response {
                 Ok(PeerResponse::Admitted(Ok(response))) => return Ok(response),
@@ -183,31 +184,27 @@ impl Admission {
         self: &Arc<Self>,
         address: SocketAddr,
         payload: &[u8],
-    ) -> Result<Vec<u8>, String> {
+    ) -> Result<Vec<u8>, Failure> {
         let request = parse_request(payload)?;
         match request.version {
             JOIN_VERSION => {}
             RENEWAL_VERSION => {
-                let (node, certificate) =
-                    self.renew_expired(&request.request).map_err(|error| error.to_string())?;
+                let (node, certificate) = self.renew_expired(&request.request)?;
                 tracing::info!(node = %node.short(), %address, "renewed the expired certificate of a returning node");
                 return Ok(certificate);
             }
             other => {
-                return Err(format!(
-                    "this node uses version {JOIN_VERSION} of the join protocol, not {other}"
-                ));
+                let message =
+                    format!("this node uses version {JOIN_VERSION} of the join protocol, not {other}");
+                return Err(Failure::new(FailureCode::Unsupported, message));
             }
         }
         let this = Arc::clone(self);
         let joined = tokio::task::spawn_blocking(move || this.admit(&request)).await;
-        let (node, joined) = match joined {
-            Ok(joined) => joined.map_err(|error| error.to_string())?,
-            Err(error) => return Err(error.to_string()),
-        };
+        let (node, joined) = joined.map_err(Failure::other)??;
         self.cluster.peers.metrics.joins.inc();
         tracing::info!(node = %node.short(), %address, "a node has joined");
-        postcard::to_stdvec(&joined).map_err(|error| error.to_string())
+        postcard::to_stdvec(&joined).map_err(Failure::other)
     }
 
     fn admit(&self, request: &JoinRequest) -> Result<(NodeId, Joined), AuthorityError> {
@@ -378,6 +375,7 @@ impl Admission {
         self.cluster.velod.set_members(self.cluster.members()).await.map_err(|error| error.to_string())?;
         let response = self.cluster.velod.call(node, payload, RENEWAL_TIMEOUT).await;
         response.map_err(|error| {
+            let error = error.refusal().unwrap_or_else(|| error.into());
             format!("node {} did not renew the certificate: {error}", self.cluster.describe(&node))
         })
     }

@@ -14,12 +14,12 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, mpsc};
 use velo_config::Paths;
 use velo_object::NodeId;
+use velo_object::compat::Release;
 use velo_proto::directory::Announcement;
 use velo_proto::membership::{
     CheckedMember, GossipEvent, Keyring, Liveness, MemberRecord, Reconnector, Roster, RosterEntry,
 };
 use velo_proto::messages::{PeerRequest, PeerResponse, SignedRecord};
-use velo_proto::mirror::supports_mirrors;
 use velo_proto::refs::Refs;
 use velo_proto::replication::Policies;
 use velo_proto::signed::Signed;
@@ -290,7 +290,7 @@ impl Cluster {
         if is_mirrored {
             let roster = self.roster();
             nodes.retain(|node| {
-                roster.get(node).is_some_and(|entry| supports_mirrors(&entry.member.record.software))
+                roster.get(node).is_some_and(|entry| entry.member.record.runs_at_least(Release::V0_15))
             });
         }
         nodes
@@ -303,7 +303,7 @@ impl Cluster {
 
     /// Returns whether a member is known to run a release that forwards neither joins nor listings.
     pub fn predates_gateways(&self, node: &NodeId) -> bool {
-        self.roster().get(node).is_some_and(|entry| !entry.member.record.runs_at_least(0, 15))
+        self.roster().get(node).is_some_and(|entry| !entry.member.record.runs_at_least(Release::V0_15))
     }
 
     /// Returns a node's display name, or an empty string.

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use tokio::sync::{Notify, mpsc, oneshot};
-use velo_object::NodeId;
+use velo_object::{Failure, FailureCode, NodeId};
 use velo_proto::directory::{Delivery, Directory, Indexer, Key, Refusal};
 use velo_proto::messages::{HolderLists, PeerRequest, PeerResponse};
 use velo_proto::signed::Signed;
@@ -137,7 +137,7 @@ impl DirectoryService {
     }
 
     /// Verifies and indexes another node's announcement.
-    pub async fn accept_announcement(&self, from: NodeId, signed: Signed) -> Result<PeerResponse, String> {
+    pub async fn accept_announcement(&self, from: NodeId, signed: Signed) -> Result<PeerResponse, Failure> {
         let (verdict, receiver) = oneshot::channel();
         let ticket = NEXT_TICKET.fetch_add(1, Ordering::Relaxed);
         {
@@ -156,9 +156,15 @@ impl DirectoryService {
             }
             Ok(Err(refusal)) => {
                 tracing::debug!(%refusal, from = %from.short(), "rejected an announcement");
-                Err(refusal.to_string())
+                let code = match refusal {
+                    Refusal::Signature => FailureCode::Invalid,
+                    Refusal::Replay => FailureCode::Conflict,
+                    Refusal::TooFast(_) => FailureCode::Busy,
+                    Refusal::Full => FailureCode::Full,
+                };
+                Err(Failure::new(code, refusal))
             }
-            Err(_) => Err("this node is shutting down".to_owned()),
+            Err(_) => Err(Failure::unavailable("this node is shutting down")),
         }
     }
 

@@ -9,6 +9,7 @@ use prometheus::{
     Encoder as _, Gauge, GaugeVec, HistogramOpts, HistogramVec, IntCounter, IntCounterVec, IntGauge,
     IntGaugeVec, Opts, Registry, TextEncoder,
 };
+use velo_proto::membership::PeerState;
 use velo_socket::Status;
 
 /// A storage tier.
@@ -41,7 +42,7 @@ impl Tier {
 pub type Lookups = [(&'static str, u64, u64); Tier::ALL.len()];
 
 /// The states of members (see [`velo_proto::membership::RosterEntry::state`]).
-const STATES: [&str; 4] = ["alive", "left", "down", "unknown"];
+const STATES: [PeerState; 4] = [PeerState::Alive, PeerState::Left, PeerState::Down, PeerState::Unknown];
 
 /// Histogram buckets for lookup latency: from 0.1 ms on this host to hundreds of milliseconds at an origin.
 const LOOKUP_SECONDS: [f64; 10] = [0.0001, 0.0005, 0.002, 0.01, 0.05, 0.1, 0.25, 0.5, 1.0, 5.0];
@@ -376,13 +377,13 @@ impl Metrics {
     }
 
     /// Sets the member gauges from the state of each member.
-    pub fn set_members<'a>(&self, states: impl Iterator<Item = &'a str>) {
+    pub fn set_members(&self, states: impl Iterator<Item = PeerState>) {
         let mut counts = STATES.map(|state| (state, 0));
         for state in states {
             counts.iter_mut().filter(|(name, _)| *name == state).for_each(|(_, count)| *count += 1);
         }
         for (state, count) in counts {
-            self.members.with_label_values(&[state]).set(count);
+            self.members.with_label_values(&[&state.to_string()]).set(count);
         }
     }
 
@@ -429,8 +430,8 @@ mod tests {
     fn renders_member_counts_and_velod_metrics() {
         let metrics = Metrics::new();
         metrics.pulls.inc();
-        metrics.set_members(["alive", "down", "alive"].into_iter());
-        metrics.set_members(["alive"].into_iter());
+        metrics.set_members([PeerState::Alive, PeerState::Down, PeerState::Alive].into_iter());
+        metrics.set_members([PeerState::Alive].into_iter());
         let status = Status { gauges: vec![("g".to_owned(), 4)], ..Status::default() };
         let text = metrics.render(Some(&status), Audience::Trusted);
         for line in [

@@ -1,6 +1,7 @@
 //! The failures of a change of a name.
 
 use velo_names::{StorageError, WriteError};
+use velo_object::{Failure, FailureCode};
 use velo_proto::refs::{RefError, RefName};
 
 use crate::velod::VelodError;
@@ -20,6 +21,25 @@ pub enum ChangeError {
     /// The voters or etcd have not confirmed the change.
     #[error("{0}")]
     Unavailable(String),
+    /// Too many nodes are changing the name.
+    #[error("{0}")]
+    Contended(String),
+}
+
+impl From<ChangeError> for Failure {
+    fn from(error: ChangeError) -> Self {
+        let code = match &error {
+            ChangeError::Ref(RefError::Absent(_)) => FailureCode::NotFound,
+            ChangeError::Ref(RefError::Writer { .. }) | ChangeError::Unavailable(_) => {
+                FailureCode::Unavailable
+            }
+            ChangeError::Ref(_) => FailureCode::Conflict,
+            ChangeError::Velod(error) => error.failure_code(),
+            ChangeError::Record(_) => FailureCode::Invalid,
+            ChangeError::Contended(_) => FailureCode::Busy,
+        };
+        Self::new(code, error)
+    }
 }
 
 impl ChangeError {
@@ -33,6 +53,7 @@ impl ChangeError {
         match error {
             WriteError::Refused(error) => error.into(),
             WriteError::Storage(error) => Self::from_storage(error),
+            WriteError::Busy => Self::Contended(format!("cannot change `{name}`: {error}")),
             error => Self::Unavailable(format!("cannot change `{name}`: {error}")),
         }
     }

@@ -7,6 +7,7 @@ use async_trait::async_trait;
 use tokio::sync::{Notify, watch};
 use velo_names::{CallError, Host, Member, StorageError, Update, VoterState};
 use velo_object::NodeId;
+use velo_object::compat::Release;
 use velo_proto::membership::RosterEntry;
 use velo_proto::messages::{PeerRequest, PeerResponse};
 use velo_proto::refs::paxos::{Message, Proposal, Request, Response};
@@ -29,14 +30,7 @@ const MAX_INLINE_STATES: usize = 8;
 
 /// Returns whether a member's release has the protocol.
 fn supports_paxos(entry: &RosterEntry) -> bool {
-    entry.member.record.runs_at_least(0, 15)
-}
-
-/// Returns whether a call was refused because too many are in progress. Refusals carry only a text.
-pub(super) fn is_overload(error: &PeerError) -> bool {
-    let PeerError::Unreachable(_, VelodError::Refused(error)) = error else { return false };
-    error.code == ErrorCode::Limit
-        || (error.code == ErrorCode::Denied && error.message.ends_with("try again"))
+    entry.member.record.runs_at_least(Release::V0_15)
 }
 
 /// The environment of the protocol in velo-control.
@@ -181,7 +175,7 @@ impl Host for NodeHost {
         match reply.await.map_err(|error| CallError::Failed(error.to_string()))? {
             Ok(PeerResponse::Paxos(response)) => self.check(*response).await.map_err(CallError::Failed),
             Ok(_) => Err(CallError::Failed(self.peers.unexpected(node).to_string())),
-            Err(error) if is_overload(&error) => Ok(Response::Busy.into()),
+            Err(error) if error.is_busy() => Ok(Response::Busy.into()),
             Err(PeerError::Unreachable(_, VelodError::Refused(error)))
                 if error.code == ErrorCode::TimedOut =>
             {

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use futures_util::{StreamExt as _, stream};
 use velo_names::CallError;
-use velo_object::NodeId;
+use velo_object::{Failure, NodeId};
 use velo_proto::messages::{PeerRequest, PeerResponse, SignedRecord};
 use velo_proto::refs::paxos::{Message, Request};
 use velo_proto::refs::{CheckedRef, Merged, RefError, RefState, SignedState};
@@ -55,9 +55,9 @@ impl Names {
         &self,
         from: NodeId,
         request: Message<Request, SignedState>,
-    ) -> Result<PeerResponse, String> {
-        let request = self.host.check(request).await?;
-        let response = self.replica.handle(from, request).await.map_err(|error| error.to_string())?;
+    ) -> Result<PeerResponse, Failure> {
+        let request = self.host.check(request).await.map_err(Failure::invalid)?;
+        let response = self.replica.handle(from, request).await.map_err(Failure::unavailable)?;
         Ok(PeerResponse::Paxos(Box::new(response.into_signed())))
     }
 

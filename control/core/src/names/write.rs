@@ -3,13 +3,12 @@
 use std::sync::Arc;
 
 use velo_names::{Host as _, Write, WriteError};
-use velo_object::NodeId;
+use velo_object::{Failure, NodeId};
 use velo_proto::messages::{PeerRequest, PeerResponse};
 use velo_proto::refs::{Change, CheckedRef, REPOSITORIES, RefError, RefState, Refs, Step, has_single_writer};
 use velo_proto::signed::Signed;
 
 use super::error::ChangeError;
-use super::host::is_overload;
 use super::{Names, run_to_completion};
 use crate::peers::CALL_TIMEOUT;
 use velo_runtime::now_ms;
@@ -63,7 +62,7 @@ impl Names {
                             .writer_error(change, writer, "the node sent an unexpected response")
                             .into());
                     }
-                    Err(error) if may_take_over && !is_overload(&error) => {}
+                    Err(error) if may_take_over && !error.is_busy() => {}
                     Err(error) => return Err(self.writer_error(change, writer, error).into()),
                 }
             }
@@ -86,7 +85,7 @@ impl Names {
     }
 
     /// Handles a change from a member that regards this node as the name's single writer.
-    pub(crate) async fn handle_forwarded(self: &Arc<Self>, change: Change) -> Result<PeerResponse, String> {
+    pub(crate) async fn handle_forwarded(self: &Arc<Self>, change: Change) -> Result<PeerResponse, Failure> {
         let changed = match self.write(ordinary(change.clone())).await {
             Ok(Ok(state)) => Ok(state.current.signed),
             Ok(Err(writer)) => Err(self.writer_error(
@@ -95,7 +94,7 @@ impl Names {
                 format!("node {} is not its writer", self.cluster.describe(&self.cluster.node)),
             )),
             Err(ChangeError::Ref(error)) => Err(error),
-            Err(error) => return Err(error.to_string()),
+            Err(error) => return Err(error.into()),
         };
         Ok(PeerResponse::Changed(changed))
     }

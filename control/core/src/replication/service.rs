@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use tokio::sync::Notify;
-use velo_object::{NodeId, ObjectId, ObjectKind, PIECE_BYTES, Tree};
+use velo_object::{Failure, FailureCode, NodeId, ObjectId, ObjectKind, PIECE_BYTES, Tree};
 use velo_proto::directory::Key;
 use velo_proto::membership::MemberRecord;
 use velo_proto::messages::{MAX_IDS, MAX_POLICY_IDS, PeerRequest, PeerResponse, SignedRecord};
@@ -50,6 +50,17 @@ pub enum PolicyError {
     /// The policy could not be persisted.
     #[error(transparent)]
     Velod(#[from] VelodError),
+}
+
+impl From<PolicyError> for Failure {
+    fn from(error: PolicyError) -> Self {
+        let code = match &error {
+            PolicyError::Refused(_) => FailureCode::Invalid,
+            PolicyError::Absent(_) => FailureCode::NotFound,
+            PolicyError::Velod(error) => error.failure_code(),
+        };
+        Self::new(code, error)
+    }
 }
 
 /// Returns the key of a policy in the metadata database.

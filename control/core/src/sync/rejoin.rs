@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 use futures_util::future::{join_all, select_ok};
 use velo_config::HostPort;
 use velo_object::NodeId;
+use velo_proto::membership::PeerState;
 
 use super::AntiEntropy;
 use crate::cluster::Cluster;
@@ -50,7 +51,7 @@ fn retry_interval(cluster: &Cluster) -> Option<Duration> {
     if roster.is_alone(cluster.node) {
         return Some(ALONE_INTERVAL);
     }
-    let has_lost_members = roster.iter().any(|entry| entry.state() != "alive");
+    let has_lost_members = roster.iter().any(|entry| entry.state() != PeerState::Alive);
     has_lost_members.then_some(PARTITION_INTERVAL)
 }
 

@@ -11,7 +11,7 @@ use velo_proto::messages::TreeHolding;
 use super::Transfers;
 use super::cache::CacheKey;
 use crate::directory::Purpose;
-use velo_api::TierView;
+use velo_api::{TierState, TierView};
 
 /// Describes a tree of which a node lacks parts.
 fn describe_partial(tree: &TreeHolding) -> Option<String> {
@@ -22,9 +22,9 @@ fn describe_partial(tree: &TreeHolding) -> Option<String> {
 impl Transfers {
     /// Queries each tier for `id`, and measures its latency.
     pub async fn tiers(self: &Arc<Self>, id: ObjectId) -> Vec<TierView> {
-        let view = |tier: &str, started: Instant, state: &str, detail: String| TierView {
+        let view = |tier: &str, started: Instant, state: TierState, detail: String| TierView {
             tier: tier.to_owned(),
-            state: state.to_owned(),
+            state,
             micros: u64::try_from(started.elapsed().as_micros()).unwrap_or(u64::MAX),
             detail,
         };
@@ -35,25 +35,27 @@ impl Transfers {
         let tree = if is_tree { self.tree_holding(id.blob).await } else { None };
         tiers.push(match local.as_ref().map(|stats| stats[0].as_ref()) {
             Ok(Some(stat)) if stat.complete => match tree.as_ref().and_then(describe_partial) {
-                Some(detail) => view("L1", started, "part", detail),
-                None => view("L1", started, "has", "this host".to_owned()),
+                Some(detail) => view("L1", started, TierState::Part, detail),
+                None => view("L1", started, TierState::Has, "this host".to_owned()),
             },
             Ok(Some(stat)) => view(
                 "L1",
                 started,
-                "part",
+                TierState::Part,
                 format!("{} of {}", stat.have.count(), plural::count(stat.have.len(), "piece")),
             ),
-            Ok(None) => view("L1", started, "lacks", "this host".to_owned()),
-            Err(error) => view("L1", started, "down", error.to_string()),
+            Ok(None) => view("L1", started, TierState::Lacks, "this host".to_owned()),
+            Err(error) => view("L1", started, TierState::Down, error.to_string()),
         });
         let started = Instant::now();
         tiers.push(match &self.cache {
-            None => view("L2", started, "none", "no cache is configured (the key cache.url)".to_owned()),
+            None => {
+                view("L2", started, TierState::None, "no cache is configured (the key cache.url)".to_owned())
+            }
             Some(cache) => match cache.size(CacheKey::Content(id.blob)).await {
-                Some(0) => view("L2", started, "lacks", "the cache".to_owned()),
-                Some(_) => view("L2", started, "has", "the cache".to_owned()),
-                None => view("L2", started, "down", "the cache does not answer".to_owned()),
+                Some(0) => view("L2", started, TierState::Lacks, "the cache".to_owned()),
+                Some(_) => view("L2", started, TierState::Has, "the cache".to_owned()),
+                None => view("L2", started, TierState::Down, "the cache does not answer".to_owned()),
             },
         });
         let started = Instant::now();
@@ -78,16 +80,20 @@ impl Transfers {
             let name = if name.is_empty() { node.short() } else { name };
             shortfall(node).map(|detail| format!("{name} ({detail})")).unwrap_or(name)
         };
-        let state = if holders.iter().any(|node| shortfall(node).is_none()) { "has" } else { "part" };
+        let state = if holders.iter().any(|node| shortfall(node).is_none()) {
+            TierState::Has
+        } else {
+            TierState::Part
+        };
         let mut peers = match (holders.is_empty(), unresponsive) {
             (false, _) => {
                 view("L3", started, state, holders.iter().map(describe).collect::<Vec<_>>().join(", "))
             }
-            (true, 0) => view("L3", started, "lacks", "no other member".to_owned()),
+            (true, 0) => view("L3", started, TierState::Lacks, "no other member".to_owned()),
             (true, unresponsive) => view(
                 "L3",
                 started,
-                "lacks",
+                TierState::Lacks,
                 format!("no reachable member has it; {unresponsive} did not answer"),
             ),
         };
@@ -98,11 +104,16 @@ impl Transfers {
         tiers.push(peers);
         let started = Instant::now();
         tiers.push(match &self.origin {
-            None => view("L4", started, "none", "no origin is configured (the key origin.url)".to_owned()),
+            None => view(
+                "L4",
+                started,
+                TierState::None,
+                "no origin is configured (the key origin.url)".to_owned(),
+            ),
             Some(origin) => match origin.has(&id.blob).await {
-                Ok(true) => view("L4", started, "has", origin.url().to_owned()),
-                Ok(false) => view("L4", started, "lacks", origin.url().to_owned()),
-                Err(error) => view("L4", started, "down", error.to_string()),
+                Ok(true) => view("L4", started, TierState::Has, origin.url().to_owned()),
+                Ok(false) => view("L4", started, TierState::Lacks, origin.url().to_owned()),
+                Err(error) => view("L4", started, TierState::Down, error.to_string()),
             },
         });
         tiers

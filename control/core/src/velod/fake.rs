@@ -128,7 +128,7 @@ impl Fake {
         let waiting = tokio::time::timeout(std::time::Duration::from_millis(timeout_ms), replies.recv());
         match waiting.await {
             Ok(Some((7, Ok(reply)))) => Ok(Response::Reply(reply)),
-            Ok(Some((_, Err(reason)))) => Err(refused(ErrorCode::Denied, &reason)),
+            Ok(Some((_, Err(refusal)))) => Err(Error::from_refusal(&refusal).into()),
             _ => Err(refused(ErrorCode::TimedOut, "no answer")),
         }
     }

@@ -16,7 +16,7 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 use futures_util::{StreamExt as _, stream};
 use tokio::sync::mpsc;
-use velo_object::{BlobId, IdPrefix, NodeId, ObjectId};
+use velo_object::{BlobId, ErrorCode, Failure, FailureCode, IdPrefix, NodeId, ObjectId};
 use velo_proto::versions::{CHAINS, Chain};
 use velo_socket::{
     Attribute, BlobStat, Caller, Ingested, JobId, JobStatus, Member, Preparation, Priority, Request,
@@ -39,6 +39,30 @@ pub enum VelodError {
     Unexpected(&'static str),
 }
 
+impl VelodError {
+    /// Returns the refusal of the other node, if this is the error of a [`Velod::call`].
+    pub fn refusal(&self) -> Option<Failure> {
+        let Self::Refused(error) = self else { return None };
+        error.refusal()
+    }
+
+    /// Returns the code for another node. That node did not make the request to velod, so only the state of
+    /// the disk concerns it.
+    pub fn failure_code(&self) -> FailureCode {
+        match self {
+            Self::Refused(error) if error.code == ErrorCode::Full => FailureCode::Full,
+            Self::Refused(error) if error.code == ErrorCode::Io => FailureCode::Other,
+            _ => FailureCode::Unavailable,
+        }
+    }
+}
+
+impl From<VelodError> for Failure {
+    fn from(error: VelodError) -> Self {
+        Self::new(error.failure_code(), error)
+    }
+}
+
 /// A response with its descriptors.
 pub type Reply = (Response, Vec<OwnedFd>);
 
@@ -50,7 +74,7 @@ pub struct Incoming {
     /// The encoded request.
     pub payload: Vec<u8>,
     call: u64,
-    responses: mpsc::Sender<(u64, Result<Vec<u8>, String>)>,
+    responses: mpsc::Sender<(u64, Result<Vec<u8>, Failure>)>,
 }
 
 impl Incoming {
@@ -59,13 +83,13 @@ impl Incoming {
         from: Caller,
         payload: Vec<u8>,
         call: u64,
-        responses: mpsc::Sender<(u64, Result<Vec<u8>, String>)>,
+        responses: mpsc::Sender<(u64, Result<Vec<u8>, Failure>)>,
     ) -> Self {
         Self { from, payload, call, responses }
     }
 
     /// Sends the response.
-    pub async fn respond(self, reply: Result<Vec<u8>, String>) {
+    pub async fn respond(self, reply: Result<Vec<u8>, Failure>) {
         let _ = self.responses.send((self.call, reply)).await;
     }
 }

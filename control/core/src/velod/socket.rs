@@ -18,7 +18,7 @@ use rustix::net::{
 use tokio::io::Interest;
 use tokio::net::UnixStream;
 use tokio::sync::{Semaphore, mpsc};
-use velo_object::NodeId;
+use velo_object::{Failure, NodeId};
 use velo_socket::{
     JobId, JobState, JobStatus, MAX_DESCRIPTORS, MAX_FRAME_BYTES, PROTOCOL_VERSION, Request, Response,
 };
@@ -283,7 +283,7 @@ impl Link for Socket {
             let (mut connection, _) = self.connect().await?;
             send(&connection.stream, &Request::Serve, &[]).await.map_err(down)?;
             let (calls, receiver) = mpsc::channel(64);
-            let (responses, mut replies) = mpsc::channel::<(u64, Result<Vec<u8>, String>)>(64);
+            let (responses, mut replies) = mpsc::channel::<(u64, Result<Vec<u8>, Failure>)>(64);
             let stream = Arc::clone(&connection.stream);
             tokio::spawn(async move {
                 while let Some((call, reply)) = replies.recv().await {

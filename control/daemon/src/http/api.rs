@@ -11,6 +11,7 @@ use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
+use velo_api::PeerState;
 use velo_object::{IdPrefix, NodeId, ObjectId};
 use velo_proto::membership::{Liveness, RosterEntry};
 use velo_proto::refs::{Change, Conflict, Lost, REPOSITORIES, RefError, RefName, RefState};
@@ -67,8 +68,12 @@ pub(super) async fn open_metrics(State(services): State<Arc<Services>>) -> impl 
 
 async fn render_metrics(services: &Services, reader: Audience) -> impl IntoResponse + use<> {
     services.metrics.set_members(services.cluster.roster().iter().map(RosterEntry::state));
-    let holders =
-        services.cluster.roster().authority_holders().filter(|entry| entry.state() == "alive").count();
+    let holders = services
+        .cluster
+        .roster()
+        .authority_holders()
+        .filter(|entry| entry.state() == PeerState::Alive)
+        .count();
     services.metrics.authority_holders.set(i64::try_from(holders).unwrap_or(i64::MAX));
     let names = services.names.refs().iter_live().count();
     services.metrics.refs.set(i64::try_from(names).unwrap_or(i64::MAX));
@@ -154,7 +159,7 @@ pub(super) async fn peers(State(app): State<App>) -> Json<Vec<PeerView>> {
             zone: record.zone.clone(),
             addresses: record.addresses.iter().map(ToString::to_string).collect(),
             gossip: record.gossip.to_string(),
-            state: entry.state().to_owned(),
+            state: entry.state(),
             this: entry.member.node() == services.node,
             free_bytes: record.free_bytes,
             fabrics: record.fabrics.clone(),
@@ -177,7 +182,7 @@ pub(super) async fn peers(State(app): State<App>) -> Json<Vec<PeerView>> {
         zone: String::new(),
         addresses: Vec::new(),
         gossip: String::new(),
-        state: "revoked".to_owned(),
+        state: PeerState::Revoked,
         this: false,
         free_bytes: 0,
         fabrics: Vec::new(),

@@ -5,7 +5,7 @@ use axum::extract::rejection::PathRejection;
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use serde::Deserialize;
-use velo_api::{NameConflicts, RefLoserView, VoterView};
+use velo_api::{NameConflicts, PeerState, RefLoserView, VoterView};
 use velo_proto::membership::RosterEntry;
 use velo_proto::refs::{Conflict, ConflictStatus, RefName, RefState};
 
@@ -48,7 +48,7 @@ pub(super) async fn dismiss(
 pub(super) async fn voters(State(app): State<App>) -> Json<Vec<VoterView>> {
     let cluster = &app.services.cluster;
     let voters = app.services.names.voters().into_iter().map(|node| {
-        let state = cluster.roster().get(&node).map_or("unknown", RosterEntry::state).to_owned();
+        let state = cluster.roster().get(&node).map_or(PeerState::Unknown, RosterEntry::state);
         VoterView { node: node.to_hex(), name: cluster.name_of(&node), state }
     });
     Json(voters.collect())

@@ -6,7 +6,7 @@ use axum::extract::{Path, State};
 use axum::http::{HeaderMap, Method};
 use axum::response::Response;
 use velo_api::{TreeEntryView, TreeView};
-use velo_object::{EntryKind, ObjectId, ObjectKind};
+use velo_object::{ObjectId, ObjectKind};
 
 use super::api::resolve_reference;
 use super::{ApiError, App};
@@ -47,13 +47,7 @@ pub(super) async fn tree(
     let table = app.content.load_table(id).await?;
     let entries = table.tree().iter().map(|entry| TreeEntryView {
         path: escape_path(entry.path),
-        kind: match entry.kind {
-            EntryKind::File => "file",
-            EntryKind::Executable => "executable",
-            EntryKind::Symlink => "symlink",
-            EntryKind::Directory => "directory",
-        }
-        .to_owned(),
+        kind: entry.kind.into(),
         size_bytes: entry.size_bytes,
         id: entry.has_content().then(|| entry.blob.to_string()),
     });

@@ -10,7 +10,9 @@ use super::api::{Body, JsonResult, Query};
 use super::error::code;
 use super::transfers::refuse_drained;
 use super::{ApiError, App};
-use velo_api::{ErrorView, ImportRequest, ImportView, ListedFile, PartRequest, PartView, SnapshotView};
+use velo_api::{
+    ErrorView, ImportRequest, ImportView, JobPhase, ListedFile, PartRequest, PartView, SnapshotView,
+};
 use velo_remote::redact_url;
 use velo_upstream::hub::Upstream;
 use velo_upstream::imports::{Import, ImportError, Source};
@@ -19,28 +21,28 @@ fn view(import: &Import) -> ImportView {
     // Both lists can be long, so only the final state includes them.
     let (mut skipped_files, mut notes) = Default::default();
     let (state, id, error) = match import.result() {
-        None => ("running", None, None),
+        None => (JobPhase::Running, None, None),
         Some(Ok(id)) => {
             (skipped_files, notes) = (import.skipped_files(), import.notes());
-            ("complete", Some(id.to_string()), None)
+            (JobPhase::Complete, Some(id.to_string()), None)
         }
         Some(Err(error)) => {
             let error = ApiError::from(error);
-            ("failed", None, Some(ErrorView { code: error.code.to_owned(), message: error.message }))
+            (JobPhase::Failed, None, Some(ErrorView { code: error.code.to_owned(), message: error.message }))
         }
     };
     let [files, files_done] = [0, 1].map(|index: usize| import.file_counts[index].load(Ordering::Relaxed));
     ImportView {
         import: import.number,
         url: redact_url(&import.url),
-        state: state.to_owned(),
+        state,
         id,
         error,
         files,
         files_done,
         total_bytes: import.total_bytes.load(Ordering::Relaxed),
         done_bytes: import.done_bytes(),
-        waiting: import.retry_status().filter(|_| state == "running"),
+        waiting: import.retry_status().filter(|_| state == JobPhase::Running),
         left_out: skipped_files,
         notes,
     }

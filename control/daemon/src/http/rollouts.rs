@@ -6,7 +6,7 @@ use axum::Json;
 use axum::extract::rejection::PathRejection;
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
-use velo_api::{RolloutNode, RolloutPolicyView, RolloutTargets, RolloutView, ServerView};
+use velo_api::{RolloutNode, RolloutPolicyView, RolloutState, RolloutTargets, RolloutView, ServerView};
 use velo_proto::refs::RefName;
 use velo_proto::replication::CopyRequirement;
 use velo_proto::replication::rollout::{NameVersion, ServerState, Targets};
@@ -63,16 +63,16 @@ fn targets_view(targets: Targets) -> RolloutTargets {
 
 fn node_view(app: &App, current: Option<NameVersion>, status: MemberStatus) -> RolloutNode {
     let MemberStatus { member, is_target, state } = status;
-    let state_name = match &state {
-        None if !member.is_supported => "unsupported",
-        None => "unreachable",
+    let progress = match &state {
+        None if !member.is_supported => RolloutState::Unsupported,
+        None => RolloutState::Unreachable,
         Some(state) if current.is_some() && state.complete == current && (state.is_pinned || !is_target) => {
-            "current"
+            RolloutState::Current
         }
-        Some(state) if state.error.is_some() => "failed",
-        Some(_) if is_target && current.is_some() => "fetching",
-        Some(state) if state.complete.is_some() => "behind",
-        Some(_) => "absent",
+        Some(state) if state.error.is_some() => RolloutState::Failed,
+        Some(_) if is_target && current.is_some() => RolloutState::Fetching,
+        Some(state) if state.complete.is_some() => RolloutState::Behind,
+        Some(_) => RolloutState::Absent,
     };
     let state = state.unwrap_or_default();
     let server_view = |server: ServerState| ServerView {
@@ -87,7 +87,7 @@ fn node_view(app: &App, current: Option<NameVersion>, status: MemberStatus) -> R
         name: app.services.cluster.name_of(&member.node),
         zone: member.zone,
         target: is_target,
-        state: state_name.to_owned(),
+        state: progress,
         fetching: state.fetching.map(|version| version.id.to_string()),
         id: state.complete.map(|complete| complete.id.to_string()),
         version: state.complete.map(|complete| complete.version),

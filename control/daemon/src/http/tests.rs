@@ -9,6 +9,7 @@ use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use serde::de::DeserializeOwned;
 use tower::ServiceExt as _;
+use velo_api::{JobPhase, PeerState};
 use velo_object::{BlobId, EntryKind, ObjectId, ObjectKind, PackBuilder, PackStep, SizedBlob, TreeBuilder};
 use velo_proto::membership::{CheckedMember, Liveness};
 use velo_proto::signed::Signer;
@@ -179,7 +180,7 @@ async fn names_and_peers() {
         caller.request("POST", "/v1/cluster/revoke", "{\"node\":\"n1\"}").await.json();
     assert_eq!((revocation.node, revocation.name.as_str()), (nodes[1].id().to_hex(), "n1"));
     let peers: Vec<PeerView> = caller.get("/v1/peers").await.json();
-    assert_eq!(peers.iter().filter(|peer| peer.state == "revoked").count(), 1);
+    assert_eq!(peers.iter().filter(|peer| peer.state == PeerState::Revoked).count(), 1);
 }
 
 #[tokio::test]
@@ -287,7 +288,7 @@ async fn pulls_and_their_events() {
         caller.request("POST", "/v1/sources", &format!("{{\"job\":{}}}", job.job)).await.json();
     assert_eq!(sources.sources, [nodes[1].id().to_hex()]);
     let cancelled: JobView = caller.request("DELETE", &format!("/v1/jobs/{}", job.job), "").await.json();
-    assert_eq!(cancelled.state, "cancelled");
+    assert_eq!(cancelled.state, JobPhase::Cancelled);
     assert_eq!(caller.get("/v1/jobs/1").await.code(), (404, "not_found".to_owned()));
     assert_eq!(caller.get("/v1/jobs/x").await.code(), (400, "invalid".to_owned()));
     assert_eq!(caller.request("POST", "/v1/pull", "{\"what\":[]}").await.status, 400);

@@ -14,6 +14,7 @@ use axum::response::sse::{Event, KeepAlive, Sse};
 use axum::response::{IntoResponse as _, Response};
 use serde::Deserialize;
 use tokio::sync::OwnedSemaphorePermit;
+use velo_api::JobPhase;
 use velo_object::{BlobId, NodeId, ObjectId, ObjectKind};
 use velo_socket::{JobState, JobStatus};
 
@@ -227,7 +228,7 @@ pub(super) async fn sources(
 }
 
 fn job_view(services: &Services, status: JobStatus) -> JobView {
-    let state = status.state.name();
+    let state = JobPhase::from(&status.state);
     let error = match status.state {
         JobState::Failed(error) => {
             let code = super::error::code(error.code).1.to_owned();
@@ -248,7 +249,7 @@ fn job_view(services: &Services, status: JobStatus) -> JobView {
     JobView {
         job: status.job,
         roots: status.roots.iter().map(ToString::to_string).collect(),
-        state: state.to_owned(),
+        state,
         error,
         total_bytes: status.total_bytes,
         done_bytes: status.done_bytes,

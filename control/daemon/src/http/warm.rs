@@ -10,7 +10,7 @@ use velo_proto::warming::{WarmContent, WarmEnd};
 use super::api::{Body, JsonResult, resolve_reference};
 use super::error::code;
 use super::{ApiError, App};
-use velo_api::{ErrorView, WarmNode, WarmRequest, WarmView};
+use velo_api::{ErrorView, JobPhase, WarmNode, WarmRequest, WarmView};
 use velo_remote::redact_url;
 use velo_upstream::warming::{Target, Warm, WarmError};
 
@@ -19,25 +19,27 @@ fn view(app: &App, warm: &Warm) -> WarmView {
     let node = |target: Target| {
         let Target { node, zone, state, .. } = target;
         let error = |error_code, message| Some(ErrorView { code: code(error_code).1.to_owned(), message });
-        let (state_name, id, error) = match state.ended {
-            None => ("running", None, None),
-            Some(WarmEnd::Complete { id, skipped_files: 0 }) => ("complete", Some(id.to_string()), None),
+        let (phase, id, error) = match state.ended {
+            None => (JobPhase::Running, None, None),
+            Some(WarmEnd::Complete { id, skipped_files: 0 }) => {
+                (JobPhase::Complete, Some(id.to_string()), None)
+            }
             Some(WarmEnd::Complete { id, skipped_files }) => {
                 let reason = format!("{skipped_files} of its files could not be read: `velo get` names them");
-                ("failed", Some(id.to_string()), error(velo_socket::ErrorCode::Unreachable, reason))
+                (JobPhase::Failed, Some(id.to_string()), error(velo_socket::ErrorCode::Unreachable, reason))
             }
-            Some(WarmEnd::Failed { code, reason }) => ("failed", None, error(code, reason)),
+            Some(WarmEnd::Failed { code, reason }) => (JobPhase::Failed, None, error(code, reason)),
         };
         WarmNode {
             node: node.to_hex(),
             name: name(&node),
             zone,
-            state: state_name.to_owned(),
+            state: phase,
             id,
             error,
             total_bytes: state.total_bytes,
             done_bytes: state.done_bytes,
-            waiting: state.waiting.filter(|_| state_name == "running"),
+            waiting: state.waiting.filter(|_| phase == JobPhase::Running),
         }
     };
     WarmView {

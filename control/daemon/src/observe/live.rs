@@ -16,7 +16,7 @@ use crate::observe::efficiency::Efficiency;
 use crate::observe::problems::{self, ErrorCounts};
 use crate::observe::reports::ReportProblems;
 use crate::observe::slow_peers::PeerRates;
-use velo_api::{Link, LiveSnapshot, MemberSummary, Problem, Sample, TierStats, Transfer};
+use velo_api::{Link, LiveSnapshot, MemberSummary, PeerState, Problem, Sample, TierStats, Transfer};
 use velo_core::cluster::Cluster;
 use velo_core::metrics::{Lookups, Metrics};
 use velo_core::velod::{self, Velod, VelodError, gauge};
@@ -224,7 +224,7 @@ impl Live {
             node: entry.member.node().to_hex(),
             name: entry.member.record.name.clone(),
             zone: entry.member.record.zone.clone(),
-            state: entry.state().to_owned(),
+            state: entry.state(),
             this: entry.member.node() == self.node,
         });
         members.collect()
@@ -288,9 +288,9 @@ impl Live {
         *last_sample = velod.map(|_| next);
         let measured = velod.is_some() && previous.is_some();
         let (mut members_up, mut members) = (0, 0);
-        for entry in self.cluster.roster().iter().filter(|entry| entry.state() != "left") {
+        for entry in self.cluster.roster().iter().filter(|entry| entry.state() != PeerState::Left) {
             members += 1;
-            members_up += u64::from(entry.state() == "alive");
+            members_up += u64::from(entry.state() == PeerState::Alive);
         }
         LiveSnapshot {
             measured,
@@ -353,7 +353,7 @@ impl Live {
             Transfer {
                 job: job.job,
                 what: title,
-                state: job.state.name().to_owned(),
+                state: (&job.state).into(),
                 error: if let JobState::Failed(error) = &job.state {
                     Some(error.message.clone())
                 } else {

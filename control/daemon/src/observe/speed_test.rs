@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use velo_object::{BlobId, NodeId};
+use velo_object::{BlobId, Failure, NodeId};
 use velo_proto::messages::{PeerRequest, PeerResponse};
 
 use velo_api::ceiling::Usage;
@@ -62,25 +62,23 @@ impl SpeedTests {
         self: &Arc<Self>,
         count: u32,
         size_bytes: u64,
-    ) -> Result<Vec<BlobId>, String> {
-        let _guard = self
-            .generation_lock
-            .try_lock()
-            .map_err(|_| "another speed test is running: try again in a moment")?;
+    ) -> Result<Vec<BlobId>, Failure> {
+        let _guard =
+            self.generation_lock.try_lock().map_err(|_| Failure::busy("another speed test is running"))?;
         let mut blobs = Vec::with_capacity(count as usize);
         for _ in 0..count {
             let mut seed = [0; 32];
-            getrandom::fill(&mut seed).map_err(|error| error.to_string())?;
-            let (pipe_reader, pipe_writer) = rustix::pipe::pipe_with(rustix::pipe::PipeFlags::CLOEXEC)
-                .map_err(|error| error.to_string())?;
+            getrandom::fill(&mut seed).map_err(Failure::other)?;
+            let (pipe_reader, pipe_writer) =
+                rustix::pipe::pipe_with(rustix::pipe::PipeFlags::CLOEXEC).map_err(Failure::other)?;
             let (report, receiver) = tokio::sync::oneshot::channel();
             let write_task = tokio::task::spawn_blocking(move || {
                 hash_and_write(&seed, size_bytes, pipe_writer, |blob| _ = report.send(blob))
             });
-            let blob = receiver.await.map_err(|error| error.to_string())?;
+            let blob = receiver.await.map_err(Failure::other)?;
             let ingested = self.velod.ingest(blob, pipe_reader).await;
-            write_task.await.map_err(|error| error.to_string())?.map_err(|error| error.to_string())?;
-            ingested.map_err(|error| error.to_string())?;
+            write_task.await.map_err(Failure::other)?.map_err(Failure::other)?;
+            ingested?;
             blobs.push(blob);
         }
         let (this, test_blobs) = (Arc::clone(self), blobs.clone());
@@ -108,8 +106,8 @@ impl SpeedTests {
     }
 
     /// Responds with the processor and lock times of this node.
-    pub(crate) async fn own_usage(&self) -> Result<PeerResponse, String> {
-        let status = self.velod.status().await.map_err(|error| error.to_string())?;
+    pub(crate) async fn own_usage(&self) -> Result<PeerResponse, Failure> {
+        let status = self.velod.status().await?;
         Ok(PeerResponse::Usage(Usage::from_status(status).metrics.into_iter().collect()))
     }
 

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use velo_config::Paths;
-use velo_object::{BlobId, ObjectId, ObjectKind};
+use velo_object::{BlobId, FailureCode, ObjectId, ObjectKind};
 use velo_proto::messages::{PeerRequest, PeerResponse, SignedRecord, SyncSummary};
 use velo_proto::refs::{Branch, Change, CheckedRef, RefError, RefRecord, RefState, Value};
 use velo_proto::signed::Signed;
@@ -315,7 +315,10 @@ async fn revocation_excludes_the_node_and_rotates_the_gossip_key() {
         .peers()
         .request(nodes[1].id(), &PeerRequest::Sync(Box::new(summary)), Duration::from_secs(1))
         .await;
-    assert!(matches!(response, Err(PeerError::Unreachable(..))), "{response:?}");
+    assert!(
+        matches!(&response, Err(PeerError::Refused(_, refusal)) if refusal.code == FailureCode::Denied),
+        "{response:?}"
+    );
     // Its record is rejected if a peer sends it, and its names can be taken over.
     let record = nodes[2].services.cluster.own_record().expect("the node's member record");
     assert_eq!(

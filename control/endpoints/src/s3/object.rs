@@ -19,7 +19,7 @@ use super::error::{Code, S3Error};
 use super::node::S3Node;
 use super::response::proxy_response;
 use super::{Endpoint, Request, forward};
-use velo_remote::{Bucket, RemoteError};
+use velo_remote::Bucket;
 use velo_serving::ApiError;
 use velo_serving::content::{as_blob, chunks};
 use velo_serving::range::{RequestedRange, parse_range};
@@ -52,12 +52,6 @@ const PER_RESPONSE_HEADERS: [&str; 10] = [
 fn is_within(bucket: &str, key: &str, scope: &str) -> bool {
     let (name, prefix) = scope.split_once('/').unwrap_or((scope, ""));
     name == bucket && key.starts_with(prefix)
-}
-
-/// Whether the import failed because the object was replaced.
-fn is_changed(error: &ImportError) -> bool {
-    matches!(error, ImportError::Remote(RemoteError::Changed(_)))
-        || error.to_string().contains("was changed while it was read")
 }
 
 /// The range of one part of a multipart object, and the number of parts.
@@ -104,7 +98,7 @@ enum SegmentError {
 
 impl From<ImportError> for SegmentError {
     fn from(error: ImportError) -> Self {
-        if is_changed(&error) { Self::Changed } else { Self::Other(error.into()) }
+        if error.is_changed() { Self::Changed } else { Self::Other(error.into()) }
     }
 }
 

@@ -1,6 +1,7 @@
 //! The errors of reads and writes of objects.
 
 use axum::http::StatusCode;
+use velo_object::{Failure, FailureCode};
 use velo_proto::refs::RefName;
 
 use velo_core::names::ChangeError;
@@ -28,6 +29,22 @@ pub(crate) enum UploadError {
     Unavailable(String),
     #[error("{}", .0.message)]
     Other(ApiError),
+}
+
+impl From<UploadError> for Failure {
+    fn from(error: UploadError) -> Self {
+        let code = match &error {
+            UploadError::Invalid(_) | UploadError::Reserved(_) | UploadError::SingleFile(_) => {
+                FailureCode::Invalid
+            }
+            UploadError::ConditionFailed => FailureCode::Conflict,
+            UploadError::NoSuchKey => FailureCode::NotFound,
+            UploadError::Full => FailureCode::Full,
+            UploadError::Unavailable(_) => FailureCode::Unavailable,
+            UploadError::Other(_) => FailureCode::Other,
+        };
+        Self::new(code, error)
+    }
 }
 
 impl From<ApiError> for UploadError {

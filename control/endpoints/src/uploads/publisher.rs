@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use tokio::sync::{Notify, Semaphore};
-use velo_object::{NodeId, ObjectId, ObjectKind};
+use velo_object::{Failure, NodeId, ObjectId, ObjectKind};
 use velo_proto::refs::{Change, RefError, RefName, Value};
 use velo_proto::uploads::{Journal, Record, UploadRequest, UploadResponse, Version, coordinator};
 
@@ -177,19 +177,20 @@ impl Publisher {
         name: &RefName,
         digest: Option<u128>,
         waited: Duration,
-    ) -> Option<Result<u64, String>> {
+    ) -> Option<Result<u64, Failure>> {
         let replica = &self.bases.replica;
         if replica.cluster.drained.load(Ordering::Relaxed) {
-            return Some(Err("this node is drained".to_owned()));
+            return Some(Err(Failure::unavailable("this node is drained")));
         }
         if digest.is_some_and(|digest| digest != replica.storage.read(name, Journal::digest))
             && let Err(error) = replica.pull(from).await
         {
-            return Some(Err(error.to_string()));
+            return Some(Err(error.into()));
         }
         let age = if digest.is_some() { Duration::ZERO } else { waited.saturating_add(POLL_TIME) };
         let since = Instant::now().checked_sub(age).unwrap_or(replica.cluster.started);
-        tokio::time::timeout(POLL_TIME, self.run_since(name, since)).await.ok()
+        let result = tokio::time::timeout(POLL_TIME, self.run_since(name, since)).await.ok()?;
+        Some(result.map_err(Failure::unavailable))
     }
 
     /// Returns the result of a local publication that started after `since`. Concurrent callers share one.

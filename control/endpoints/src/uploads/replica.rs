@@ -12,6 +12,7 @@ use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 use velo_object::NodeId;
+use velo_object::compat::Release;
 use velo_proto::membership::{Liveness, RosterEntry};
 use velo_proto::messages::{PeerRequest, PeerResponse};
 use velo_proto::uploads::{
@@ -69,9 +70,7 @@ struct PeerStates {
 }
 
 fn has_journals(entry: &RosterEntry) -> bool {
-    let mut numbers =
-        entry.member.record.software.split('.').map(|number| number.parse::<u32>().unwrap_or(0));
-    (numbers.next(), numbers.next()) >= (Some(0), Some(15))
+    entry.member.record.runs_at_least(Release::V0_15)
 }
 
 fn unexpected(cluster: &Cluster, node: NodeId) -> UploadError {

@@ -1,5 +1,7 @@
 //! One member in the roster: its record and its liveness.
 
+use std::fmt;
+
 use serde::{Deserialize, Serialize};
 
 use super::CheckedMember;
@@ -15,6 +17,29 @@ pub enum Liveness {
     Down,
 }
 
+/// The state of a member, as the API and the metrics report it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum PeerState {
+    /// It responds to probes.
+    Alive,
+    /// It has left the cluster.
+    Left,
+    /// It has stopped responding.
+    Down,
+    /// Its certificate is revoked, so it has no entry in the roster.
+    Revoked,
+    /// Gossip has not reported on it.
+    #[serde(other)]
+    Unknown,
+}
+
+impl fmt::Display for PeerState {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.serialize(f)
+    }
+}
+
 /// One member.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RosterEntry {
@@ -25,13 +50,13 @@ pub struct RosterEntry {
 }
 
 impl RosterEntry {
-    /// `alive`, `left`, `down` or `unknown`.
-    pub fn state(&self) -> &'static str {
+    /// Returns the state for users.
+    pub fn state(&self) -> PeerState {
         match self.liveness {
-            _ if self.member.record.left => "left",
-            Liveness::Alive => "alive",
-            Liveness::Down => "down",
-            Liveness::Unknown => "unknown",
+            _ if self.member.record.left => PeerState::Left,
+            Liveness::Alive => PeerState::Alive,
+            Liveness::Down => PeerState::Down,
+            Liveness::Unknown => PeerState::Unknown,
         }
     }
 }

@@ -20,7 +20,7 @@ use std::time::Duration;
 pub use crate::limits::MAX_MEMBERS;
 pub use absent::{KEPT_ABSENT, RECORD_LIFETIME};
 pub use echo::{Echo, EchoKind, MAX_ECHO_BYTES};
-pub use entry::{Liveness, RosterEntry};
+pub use entry::{Liveness, PeerState, RosterEntry};
 pub use machine::{GossipCounts, GossipEvent, GossipOptions, MAX_PACKET_BYTES, Machine, Transmit};
 pub use network::{MAX_SURVEYED, NetworkRequest, PathReport};
 pub use outbox::{Outbox, Recipient};

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use velo_object::NodeId;
+use velo_object::compat::Release;
 use velo_object::rendezvous::node_key;
 
 use super::CERTIFICATE_LIFETIME;
@@ -63,14 +64,13 @@ impl MemberRecord {
     }
 
     /// Returns whether the member runs this release or a later one.
-    pub fn runs_at_least(&self, major: u32, minor: u32) -> bool {
-        let mut numbers = self.software.split('.').map(|number| number.parse::<u32>().ok());
-        (numbers.next().flatten(), numbers.next().flatten()) >= (Some(major), Some(minor))
+    pub fn runs_at_least(&self, release: Release) -> bool {
+        Release::parse(&self.software) >= Some(release)
     }
 
     /// Returns whether the member answers echoes and network requests.
     pub fn supports_echo(&self) -> bool {
-        self.runs_at_least(0, 15)
+        self.runs_at_least(Release::V0_15)
     }
 
     /// Returns whether the record must be signed again although nothing has changed. Its age shows how long a

@@ -234,6 +234,7 @@ impl Reconnector {
 mod tests {
     use super::super::{KEPT_ABSENT, MemberRecord, RECORD_LIFETIME};
     use super::*;
+    use crate::membership::PeerState;
     use crate::signed::{Signer, tests::signer};
 
     fn record(version: u64, left: bool) -> MemberRecord {
@@ -283,7 +284,7 @@ mod tests {
         let second = checked(&a, &record(2, false)).expect("valid");
         assert!(roster.merge(&second) && !roster.merge(&second));
         assert!(!roster.merge(&checked(&a, &record(1, false)).expect("valid")));
-        assert_eq!(roster.get(&a.public()).expect("exists").state(), "alive");
+        assert_eq!(roster.get(&a.public()).expect("exists").state(), PeerState::Alive);
         assert_eq!(roster.compare(&[(a.public(), 3)]), (vec![], true));
         assert_eq!(roster.compare(&[(a.public(), 1)]), (vec![second.signed.clone()], false));
         assert!(roster.compare(&[(a.public(), 2), (b.public(), 1)]).1, "the peer has an unknown member");
@@ -294,7 +295,10 @@ mod tests {
         assert!(roster.reachable(a.public()).is_empty());
         assert_eq!(roster.iter().count(), 2, "members that are down stay in the roster");
         roster.merge(&checked(&b, &record(2, true)).expect("valid"));
-        assert_eq!((roster.iter().count(), roster.get(&b.public()).expect("exists").state()), (2, "left"));
+        assert_eq!(
+            (roster.iter().count(), roster.get(&b.public()).expect("exists").state()),
+            (2, PeerState::Left)
+        );
         assert_eq!(roster.find("n").len(), 2);
         assert_eq!(roster.find(&a.public().to_hex()[..8]), [a.public()]);
         assert!(roster.find("nobody").is_empty());
@@ -310,7 +314,7 @@ mod tests {
         }
         roster.set_liveness(last.public(), Liveness::Alive);
         roster.merge(&checked(&last, &record(1, false)).expect("valid"));
-        assert_eq!(roster.get(&last.public()).expect("exists").state(), "alive");
+        assert_eq!(roster.get(&last.public()).expect("exists").state(), PeerState::Alive);
     }
 
     const LIFETIME_MS: u64 = RECORD_LIFETIME.as_millis() as u64;

@@ -25,12 +25,6 @@ const MAX_RECORD_BYTES: usize = 32 << 10;
 /// Maximum number of records in one response.
 const PAGE_RECORDS: usize = 100;
 
-/// Returns whether a member with this software version takes part in rollouts.
-pub fn supports_rollouts(software: &str) -> bool {
-    let mut numbers = software.split('.').map(|number| number.parse::<u32>().ok());
-    (numbers.next().flatten(), numbers.next().flatten()) >= (Some(0), Some(15))
-}
-
 /// The members that keep the current version.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Targets {
@@ -328,11 +322,5 @@ mod tests {
     fn the_encoding_is_stable() {
         let record = Record { cluster: CLUSTER, name: name(1), version: 5, targets: Some(Targets::All) };
         assert_eq!(postcard::to_stdvec(&record).expect("plain data")[32..], *b"\x08models/1\x05\x01\x00");
-    }
-
-    #[test]
-    fn earlier_releases_do_not_take_part() {
-        assert_eq!(["", "0.1.0", "0.14.0"].map(supports_rollouts), [false; 3]);
-        assert_eq!(["0.15.0", "0.100.1", "1.0.0"].map(supports_rollouts), [true; 3]);
     }
 }

@@ -1,8 +1,8 @@
 //! The messages about journals. Only members since release 0.15.0 receive them.
 
 use serde::{Deserialize, Serialize};
-use velo_object::BlobId;
 use velo_object::tree::MAX_PATH_BYTES;
+use velo_object::{BlobId, Failure};
 
 use super::record::{Record, Timestamp};
 use super::reservations::Reservation;
@@ -56,7 +56,7 @@ pub enum UploadResponse {
     /// Success, or the timestamp of a conflicting write.
     Reserved(Result<(), Timestamp>),
     /// The version of the name or an error message. `None` while the publication runs.
-    Published(Option<Result<u64, String>>),
+    Published(Option<Result<u64, Failure>>),
     /// The blobs that are in use.
     Held(Vec<BlobId>),
 }

@@ -7,7 +7,7 @@ use tokio::sync::Semaphore;
 use tokio::time::{sleep, timeout};
 use velo_api::FollowSettings;
 use velo_git::{Git, LfsPointer, LfsStore, Position, RepositoryName};
-use velo_object::NodeId;
+use velo_object::{Failure, FailureCode, NodeId};
 use velo_proto::messages::MAX_IDS;
 use velo_proto::payloads::{RepositoryRequest, RepositoryResponse};
 
@@ -169,8 +169,9 @@ impl Mirrors {
                 return self.fetcher.run(upstream, lfs_files).await.map(drop);
             }
             match self.request(node, &request).await {
-                Ok(fetched) => return self.wait_for(upstream, node, fetched?).await,
-                Err(reason) => failure = reason,
+                Ok(update) => return self.wait_for(upstream, node, update).await,
+                Err(RequestError::Forge(reason)) => return Err(reason),
+                Err(RequestError::Node(reason)) => failure = reason,
             }
         }
         Err(failure)
@@ -185,21 +186,18 @@ impl Mirrors {
         }
     }
 
-    /// The outer error is a failure of the node, and the inner one a failure of its fetch.
-    async fn request(
-        &self,
-        node: NodeId,
-        request: &RepositoryRequest,
-    ) -> Result<Result<Position, String>, String> {
+    async fn request(&self, node: NodeId, request: &RepositoryRequest) -> Result<Position, RequestError> {
         let send = || Box::pin(self.client.request(node, request.clone(), FETCH_TIMEOUT));
         let mut pending = send();
         loop {
-            self.check_active(node)?;
+            self.check_active(node).map_err(RequestError::Node)?;
             let Ok(response) = timeout(CHECK_INTERVAL, &mut pending).await else { continue };
-            match response? {
-                RepositoryResponse::Fetched(result) => return Ok(result),
+            match response.map_err(|failure| RequestError::Node(failure.message))? {
+                RepositoryResponse::Fetched(result) => {
+                    return result.map_err(|failure| RequestError::Forge(failure.message));
+                }
                 RepositoryResponse::Busy => sleep(CHECK_INTERVAL).await,
-                _ => return Err("unexpected response".to_owned()),
+                _ => return Err(RequestError::Node("unexpected response".to_owned())),
             }
             pending = send();
         }
@@ -250,8 +248,17 @@ impl Mirrors {
         }
         let upstream =
             self.sources.upstream(name).await?.ok_or_else(|| RepositoryError::NotFound(name.clone()))?;
-        Ok(RepositoryResponse::Fetched(self.fetcher.run(&upstream, lfs_files).await))
+        let fetched = self.fetcher.run(&upstream, lfs_files).await;
+        Ok(RepositoryResponse::Fetched(fetched.map_err(|reason| Failure::new(FailureCode::Upstream, reason))))
     }
+}
+
+/// The reason why another node has not fetched a mirror.
+enum RequestError {
+    /// The node has failed, so the next one may succeed.
+    Node(String),
+    /// Its fetch from the forge has failed.
+    Forge(String),
 }
 
 /// Checks the credentials, and returns the URL of the repository. The form with `.git` comes first, because

@@ -8,7 +8,7 @@ use async_trait::async_trait;
 use velo_core::testing::{self, TestLayer};
 use velo_core::velod::fake::Net;
 use velo_core::{Core, Layer, Setup};
-use velo_object::NodeId;
+use velo_object::{Failure, NodeId};
 use velo_proto::messages::{PeerRequest, PeerResponse};
 use velo_remote::ObjectStores;
 
@@ -33,7 +33,7 @@ impl Layer for Services {
         &self.core
     }
 
-    async fn handle(&self, node: NodeId, request: PeerRequest) -> Result<PeerResponse, String> {
+    async fn handle(&self, node: NodeId, request: PeerRequest) -> Result<PeerResponse, Failure> {
         match request {
             PeerRequest::Repository(inner) => {
                 Ok(PeerResponse::Repository(self.repositories.handle_request(node, inner).await))

@@ -52,10 +52,9 @@ impl HubError {
 
     /// Whether the hub made no decision: it is unreachable, has a server error, or limits the rate.
     pub(crate) fn is_unavailable(&self) -> bool {
-        use RemoteError::{Busy, Connection, NoResponse, Stalled};
         match &self.response {
             Some(response) => response.status.is_server_error() || self.is_rate_limit(),
-            None => matches!(self.error, Connection { .. } | Busy { .. } | NoResponse(_) | Stalled(_)),
+            None => self.error.is_transient(),
         }
     }
 

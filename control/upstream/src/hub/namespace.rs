@@ -47,7 +47,7 @@ mod tests {
     fn only_ids_under_the_prefix_are_names() {
         let name = |prefix: &str, id| {
             let config = velo_config::Hub { names_prefix: prefix.to_owned(), ..Default::default() };
-            Namespace::new(&config).name(&Repo::new("models", id).expect("an id"))
+            Namespace::new(&config).name(&Repo::new(velo_api::HubKind::Models, id).expect("an id"))
         };
         assert_eq!(name("velo", "velo/llama-3.1").as_deref(), Some("llama-3.1"));
         assert_eq!(name("velo", "Velo.a.B/c").as_deref(), Some("a/B/c"));

@@ -7,6 +7,7 @@
 use std::borrow::Cow;
 
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
+use velo_api::HubKind;
 
 /// Characters that are percent-encoded in a path segment.
 const ESCAPED: AsciiSet = NON_ALPHANUMERIC
@@ -23,7 +24,8 @@ const ESCAPED: AsciiSet = NON_ALPHANUMERIC
     .remove(b')');
 
 /// The kinds of repository.
-pub(crate) const KINDS: [&str; 4] = ["models", "datasets", "spaces", "kernels"];
+pub(crate) const KINDS: [HubKind; 4] =
+    [HubKind::Models, HubKind::Datasets, HubKind::Spaces, HubKind::Kernels];
 /// Maximum number of slash-separated parts in a revision. Each candidate can cost a request.
 const MAX_REVISION_PARTS: usize = 8;
 
@@ -31,7 +33,7 @@ const MAX_REVISION_PARTS: usize = 8;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Repo {
     /// One of [`KINDS`].
-    pub(crate) kind: &'static str,
+    pub(crate) kind: HubKind,
     /// `ORG/NAME`, or a name alone.
     pub(crate) name: String,
 }
@@ -52,11 +54,11 @@ impl Repo {
             }
             None => (name, RevisionPath(vec![("main".to_owned(), after.trim_start_matches('/').to_owned())])),
         };
-        Some((Self::new(kind.unwrap_or(KINDS[0]), name)?, revision_path))
+        Some((Self::new(kind.unwrap_or(HubKind::Models), name)?, revision_path))
     }
 
     /// Returns `None` if the name is invalid.
-    pub fn new(kind: &'static str, name: &str) -> Option<Self> {
+    pub fn new(kind: HubKind, name: &str) -> Option<Self> {
         let is_valid_part =
             |part: &str| !["", ".", ".."].contains(&part) && !part.contains(['?', '#', '%', '\\', '@']);
         let is_valid = name.split('/').count() <= 2 && name.split('/').all(is_valid_part);
@@ -75,13 +77,13 @@ impl Repo {
 
     /// Returns the repository's prefix in file URLs. Models have no kind there.
     pub(super) fn url_prefix(&self) -> String {
-        if self.kind == KINDS[0] { self.name.clone() } else { format!("{}/{}", self.kind, self.name) }
+        if self.kind == HubKind::Models { self.name.clone() } else { format!("{}/{}", self.kind, self.name) }
     }
 }
 
 /// Splits off a leading repository kind.
-pub fn kind(text: &str) -> (Option<&'static str>, &str) {
-    let rest = |kind: &&'static str| Some((Some(*kind), text.strip_prefix(*kind)?.strip_prefix('/')?));
+pub fn kind(text: &str) -> (Option<HubKind>, &str) {
+    let rest = |kind: &HubKind| Some((Some(*kind), text.strip_prefix(&kind.to_string())?.strip_prefix('/')?));
     KINDS.iter().find_map(rest).unwrap_or((None, text))
 }
 

@@ -6,6 +6,7 @@ use super::{
     HubClient, HubError, Repo, ResolvedPath, Revision, RevisionPath, Upstream, View, cache_key, is_commit,
     selects_fields,
 };
+use velo_api::HubKind;
 use velo_remote::RemoteError;
 
 /// Maximum size of a small repository's description, which lists every file.
@@ -14,8 +15,8 @@ const MAX_SMALL_BYTES: usize = 256 << 10;
 /// The query for a description without the names of files. The hub refuses fields that a kind lacks.
 fn brief_query(repo: &Repo) -> &'static str {
     match repo.kind {
-        "models" | "datasets" => "expand=gated&expand=private",
-        "spaces" => "expand=private",
+        HubKind::Models | HubKind::Datasets => "expand=gated&expand=private",
+        HubKind::Spaces => "expand=private",
         _ => "",
     }
 }

@@ -341,7 +341,7 @@ mod tests {
         let unknown = json!({"type": "file", "path": "c", "size": 3});
         assert!(HubFile::parse(&unknown).expect_err("it has no digest").contains("`c`"));
         let hub = Upstream { endpoint: "http://h".to_owned(), token: None };
-        let repo = Repo::new("datasets", "o/n").expect("a name");
+        let repo = Repo::new(velo_api::HubKind::Datasets, "o/n").expect("a name");
         assert_eq!(hub.source(&repo, "c0", &file).url, "http://h/datasets/o/n/resolve/c0/a%20b/w");
     }
 }

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use futures_util::TryStreamExt as _;
 use parking_lot::Mutex;
-use velo_object::{BlobId, Outboard, Pieces, chaining_value};
+use velo_object::{BlobId, Failure, Outboard, Pieces, chaining_value};
 use velo_proto::messages::{PeerRequest, PeerResponse};
 use velo_proto::payloads::{SourceFile, SpotCheckResult};
 use velo_proto::readers::{LIVENESS_TIMEOUT, SpotCheckSampler, rank_readers};
@@ -85,7 +85,8 @@ impl CrossChecker {
                 }
                 Ok(PeerResponse::SpotCheck(SpotCheckResult::Unable(reason))) => {
                     let url = redact_url(&file.url);
-                    tracing::info!(node = %node.short(), url, reason, "a node cannot cross-check a download");
+                    let node = node.short();
+                    tracing::info!(%node, url, %reason, "a node cannot cross-check a download");
                 }
                 Ok(_) | Err(_) => {}
             }
@@ -105,9 +106,9 @@ impl CrossChecker {
         let outboard = Outboard::decode(blob, outboard).ok();
         let size_matches = |outboard: &Outboard| Some(outboard.size_bytes()) == file.size_bytes;
         if pieces.count() > 1 && !outboard.as_ref().is_some_and(size_matches) {
-            return SpotCheckResult::Unable(
-                "the outboard in the request does not match the blob or its size".to_owned(),
-            );
+            return SpotCheckResult::Unable(Failure::invalid(
+                "the outboard in the request does not match the blob or its size",
+            ));
         }
         let random = || {
             let mut bytes = [0; 8];
@@ -128,7 +129,7 @@ impl CrossChecker {
             match is_match {
                 Ok(true) => {}
                 Ok(false) => return SpotCheckResult::Differs,
-                Err(error) => return SpotCheckResult::Unable(error.to_string()),
+                Err(error) => return SpotCheckResult::Unable(error.into()),
             }
         }
         SpotCheckResult::Same(

@@ -12,24 +12,21 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::time::Instant;
-use velo_object::NodeId;
+use velo_object::{Failure, FailureCode, NodeId, compat};
 use velo_proto::messages::{PeerRequest, PeerResponse};
 use velo_proto::payloads::{FetchStatus, SourceFile};
 use velo_proto::readers::{Key, MAX_REFUSALS, READER_TIMEOUT, ReaderState, ReaderTracker, Step};
 
-use super::ImportError;
-use super::download::{Downloader, NO_CONNECTION_WIRE_TEXT};
+use super::download::Downloader;
 use super::egress::Egress;
 use super::mapping::{Mapping, Mappings};
 use super::url_secrets::{contains_full_url, move_secrets_to_token};
+use super::{ImportError, is_about_one_file};
 use velo_core::cluster::Cluster;
 use velo_core::peers::Peers;
-use velo_remote::{NO_CONNECTION, record_delay, redact_url, server};
+use velo_remote::{record_delay, redact_url, server};
 use velo_runtime::bounded::BoundedCache;
 
-/// Identifies [`RemoteError::Denied`](velo_remote::RemoteError) in the error text from another node of any
-/// release.
-const DENIED_TEXT: &str = "may not be read";
 /// Time for which a node without access to a server is skipped. It may get credentials or a route later.
 const SKIP_DURATION: Duration = Duration::from_secs(120);
 /// Maximum number of skipped pairs of server and node.
@@ -58,46 +55,33 @@ impl SkippedNodes {
     }
 }
 
-impl ImportError {
-    /// Whether the server denied access to the nodes that tried.
-    pub(crate) fn is_denied(&self) -> bool {
-        matches!(self, Self::Download { reason, .. } if is_denied(reason))
-    }
-}
-
-/// Whether an error text reports denied access.
-fn is_denied(reason: &str) -> bool {
-    reason.contains(DENIED_TEXT)
-}
-
 /// Whether a failure is specific to one node, so that another node may succeed.
-fn is_node_specific(reason: &str) -> bool {
-    is_denied(reason) || reason.contains(NO_CONNECTION)
+fn is_node_specific(code: FailureCode) -> bool {
+    matches!(code, FailureCode::Denied | FailureCode::NoRoute | FailureCode::Unconfigured)
 }
 
-/// The nodes that failed to download a file, and the reason.
+/// The failure to report for a file, and the nodes that had a failure with its code.
 #[derive(Debug, Default)]
 struct Failures {
     nodes: Vec<String>,
-    reason: String,
+    reported: Option<Failure>,
 }
 
 impl Failures {
-    /// Keeps the first reason, and lists all nodes with the same kind of failure.
-    fn add(&mut self, node: String, reason: String) {
-        if self.nodes.is_empty() {
-            self.reason = reason;
-        } else if is_denied(&self.reason) != is_denied(&reason) {
-            return;
+    /// Keeps the first failure, unless a later node has reached the file and found the fault there.
+    fn add(&mut self, node: String, failure: Failure) {
+        match &self.reported {
+            Some(kept) if kept.code == failure.code => self.nodes.push(node),
+            Some(kept) if is_about_one_file(kept.code) || !is_about_one_file(failure.code) => {}
+            _ => *self = Self { nodes: vec![node], reported: Some(failure) },
         }
-        self.nodes.push(node);
     }
 
     fn into_error(self, file: &SourceFile) -> ImportError {
-        if self.nodes.is_empty() {
-            return ImportError::NoDownloader(file.url.clone());
+        match self.reported {
+            Some(failure) => ImportError::Download { node: self.nodes.join(", "), failure },
+            None => ImportError::NoDownloader(file.url.clone()),
         }
-        ImportError::Download { node: self.nodes.join(", "), reason: self.reason }
     }
 }
 
@@ -146,8 +130,9 @@ impl Dispatcher {
         let result = self.try_candidates(file, token.as_deref(), progress_bytes).await;
         // The failover tries only a few nodes, and one of the others may have a route.
         let has_untried = || had_reader || self.cluster.reachable_members().len() > MAX_REFUSALS;
-        let lacks_route =
-            |error: &ImportError| error.is_transient() || matches!(error, ImportError::NoDownloader(_));
+        let lacks_route = |error: &ImportError| {
+            error.failure_code() == FailureCode::NoRoute || matches!(error, ImportError::NoDownloader(_))
+        };
         if result.as_ref().is_err_and(lacks_route)
             && has_untried()
             && (self.egress.find_reader(&file.url).await || had_reader)
@@ -179,16 +164,16 @@ impl Dispatcher {
         loop {
             let node = failover.reader();
             self.readers.lock().insert(key, node);
-            let mut record_failure = |reason: String| {
-                if is_node_specific(&reason) {
+            let mut record_failure = |failure: Failure| {
+                if is_node_specific(failure.code) {
                     failed_nodes.push(node);
                 }
                 // Nodes of 0.1.0 do not support tokens that contain the full URL.
-                let others_may_succeed = is_node_specific(&reason)
+                let others_may_succeed = is_node_specific(failure.code)
                     || contains_full_url(token.as_deref())
                         && node != self.node
                         && !file.version.is_mirrored();
-                failures.add(self.cluster.describe(&node), reason);
+                failures.add(self.cluster.describe(&node), failure);
                 if others_may_succeed { ReaderState::Refused } else { ReaderState::Failed }
             };
             let response = if node == self.node {
@@ -205,11 +190,11 @@ impl Dispatcher {
                             failed_nodes.into_iter().for_each(|node| skipped.add(&host, node));
                             return Ok(mapping);
                         }
-                        Err(reason) => record_failure(reason),
+                        Err(reason) => record_failure(Failure::unavailable(reason)),
                     }
                 }
-                Ok(PeerResponse::Fetching(FetchStatus::Failed(reason))) => {
-                    record_failure(reason.replace(NO_CONNECTION_WIRE_TEXT, NO_CONNECTION))
+                Ok(PeerResponse::Fetching(FetchStatus::Failed(failure))) => {
+                    record_failure(compat::failed_download(failure, FailureCode::Upstream))
                 }
                 Ok(PeerResponse::Fetching(FetchStatus::InSegments)) => ReaderState::Declined,
                 Ok(PeerResponse::Fetching(FetchStatus::Waiting { read_bytes, reason, seconds })) => {
@@ -264,7 +249,6 @@ mod tests {
 
     use super::*;
     use velo_proto::payloads::Version;
-    use velo_remote::RemoteError;
 
     /// Starts a server that denies the given number of requests, and then responds with the request path.
     async fn server(refusals: Arc<AtomicU64>) -> String {
@@ -310,7 +294,7 @@ mod tests {
         refusals.store(u64::MAX, Ordering::Relaxed);
         let error = download("/g").await.expect_err("all nodes are denied");
         let message = error.to_string();
-        assert!(error.is_denied(), "{error:?}");
+        assert_eq!(error.failure_code(), FailureCode::Denied, "{error:?}");
         assert!(
             message.contains(&services.cluster.describe(&reader)) && message.contains("credentials"),
             "{message}"
@@ -339,17 +323,14 @@ mod tests {
     }
 
     #[test]
-    fn denials_and_connection_errors_are_recognised_by_their_text() {
-        let (url, reason) = ("s3://bucket/key".to_owned(), "access is denied".to_owned());
-        let connection_error = |reason: &str| {
-            RemoteError::Connection { url: url.clone(), reason: reason.to_owned() }.to_string()
-        };
-        let no_route = connection_error(&format!("{NO_CONNECTION} (refused)"));
-        assert!(is_node_specific(&no_route) && !is_denied(&no_route));
-        assert!(!is_node_specific(&connection_error("the response ended early")));
-        assert!(is_denied(&RemoteError::Denied { url: url.clone(), reason: reason.clone() }.to_string()));
-        assert!(!is_denied(&RemoteError::Archived { url: url.clone(), reason: reason.clone() }.to_string()));
-        assert!(!is_denied(&RemoteError::Failed { url: url.clone(), reason }.to_string()));
-        assert!(!is_denied(&RemoteError::NotFound(url).to_string()));
+    fn a_node_without_a_route_does_not_hide_a_damaged_file() {
+        use FailureCode::{Denied, Mismatch, NoRoute};
+        let mut failures = Failures::default();
+        for (node, code) in [("a", NoRoute), ("b", Mismatch), ("c", Denied), ("d", Mismatch)] {
+            failures.add(node.to_owned(), Failure::new(code, format!("{code:?}")));
+        }
+        let error = failures.into_error(&file("", "/a"));
+        assert!(error.is_digest_mismatch());
+        assert_eq!(error.to_string(), "Mismatch (reported by node b, d)");
     }
 }

@@ -1,6 +1,7 @@
 //! Downloads a file for the whole cluster, on the node that is responsible for it.
 
 use std::collections::HashMap;
+use std::io::ErrorKind;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -9,7 +10,7 @@ use futures_util::TryStreamExt as _;
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
-use velo_object::Pieces;
+use velo_object::{Failure, FailureCode, Pieces};
 use velo_proto::mirror::Arrived;
 use velo_proto::payloads::{FetchStatus, SourceFile};
 use velo_proto::readers::{Key, RANGE_BYTES, RANGES, READ_BYTES, READER_STALL_TIMEOUT};
@@ -23,7 +24,6 @@ use super::{ImportError, catch_panic, version};
 use velo_core::cluster::Cluster;
 use velo_core::metrics::Metrics;
 use velo_core::velod::{Velod, VelodError};
-use velo_remote::NO_CONNECTION;
 use velo_remote::{
     Digest, PipeWriter, Remote, RemoteError, SequentialRead, await_first_chunk, current_delay, redact_url,
     server,
@@ -33,8 +33,6 @@ use velo_remote::{
 const FAILURE_TTL: Duration = Duration::from_secs(3);
 /// Maximum number of running and queued downloads.
 const MAX_DOWNLOADS: usize = 64;
-/// The wire form of [`NO_CONNECTION`]. Nodes of all releases match on this text, so it must not change.
-pub(super) const NO_CONNECTION_WIRE_TEXT: &str = "no connection comes about";
 
 /// The state of one download.
 #[derive(Debug, Default)]
@@ -43,7 +41,7 @@ pub(super) struct Download {
     read_bytes: Arc<AtomicU64>,
     /// The progress at the previous poll.
     reported_bytes: AtomicU64,
-    failure: Mutex<Option<(Instant, String)>>,
+    failure: Mutex<Option<Failure>>,
     spool: Mutex<Weak<Spool>>,
 }
 
@@ -119,9 +117,7 @@ impl Downloader {
             return match failure {
                 None if state.started.load(Ordering::Relaxed) => state.progress(&file.url),
                 None => FetchStatus::Queued(self.total_read_bytes(&downloads)),
-                Some((_, reason)) => {
-                    FetchStatus::Failed(reason.replace(NO_CONNECTION, NO_CONNECTION_WIRE_TEXT))
-                }
+                Some(failure) => FetchStatus::Failed(failure),
             };
         }
         if downloads.len() >= MAX_DOWNLOADS {
@@ -134,7 +130,7 @@ impl Downloader {
         tokio::spawn(async move {
             if let Err(error) = catch_panic(&file.url, this.download(&key, &file, token, &state)).await {
                 tracing::warn!(%error, url = redact_url(&file.url), "cannot download a file for the cluster");
-                *state.failure.lock() = Some((Instant::now(), error.to_string()));
+                *state.failure.lock() = Some(Failure::new(error.failure_code(), error));
                 tokio::time::sleep(FAILURE_TTL).await;
             }
             this.downloads.lock().remove(&key);
@@ -287,9 +283,13 @@ impl Downloader {
 }
 
 fn spool_error(file: &SourceFile) -> impl Fn(std::io::Error) -> RemoteError {
-    |error| RemoteError::Failed {
-        url: file.url.clone(),
-        reason: format!("cannot buffer the file in the data directory: {error}"),
+    |error| {
+        let code = match error.kind() {
+            ErrorKind::StorageFull | ErrorKind::QuotaExceeded => FailureCode::Full,
+            _ => FailureCode::Other,
+        };
+        let message = format!("cannot buffer {} in the data directory: {error}", redact_url(&file.url));
+        RemoteError::Reported(Failure::new(code, message))
     }
 }
 
@@ -322,7 +322,7 @@ mod tests {
         let key = source("/first").key();
         let connected = rank_readers(&key, nodes.iter().map(Node::id).collect())[2];
         for node in nodes.iter().filter(|node| node.id() != connected) {
-            let failure = Mutex::new(Some((Instant::now(), format!("{NO_CONNECTION} (refused)"))));
+            let failure = Mutex::new(Some(Failure::new(FailureCode::NoRoute, "refused")));
             let state = Download { failure, ..Download::default() };
             node.services.imports.downloader.downloads.lock().insert(key, Arc::new(state));
         }

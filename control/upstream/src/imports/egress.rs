@@ -17,7 +17,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 use velo_api::{PathFilter, SkippedFile, SnapshotView};
-use velo_object::{BlobId, NodeId};
+use velo_object::{BlobId, ErrorCode, Failure, FailureCode, NodeId, compat};
 use velo_proto::egress::{ListRequest, ListResponse, MAX_PAGE_BYTES};
 use velo_proto::messages::{PeerRequest, PeerResponse};
 use velo_proto::payloads::SourceFile;
@@ -27,7 +27,7 @@ use super::list::{Directory, Listing, Source, Sources};
 use crate::hub::Upstream;
 use velo_core::cluster::Cluster;
 use velo_core::peers::PUSH_TIMEOUT;
-use velo_remote::{NO_CONNECTION, RemoteError, server};
+use velo_remote::{RemoteError, server};
 use velo_runtime::bounded::BoundedCache;
 
 /// Size of the first batch of members, and the factor by which it grows.
@@ -67,8 +67,8 @@ enum WireListing {
     Content(Vec<u8>),
     NotFound,
     Denied(String),
-    Invalid(String),
-    Failed(String),
+    Invalid(Failure),
+    Failed(Failure),
 }
 
 impl WireListing {
@@ -81,8 +81,8 @@ impl WireListing {
             Ok((Listing::Content(content), _)) => Self::Content(content.into()),
             Err(RemoteError::NotFound(_)) => Self::NotFound,
             Err(RemoteError::Denied { reason, .. }) => Self::Denied(reason),
-            Err(RemoteError::Url(reason)) => Self::Invalid(reason),
-            Err(error) => Self::Failed(error.to_string()),
+            Err(error) if error.code() == ErrorCode::Invalid => Self::Invalid(error.into()),
+            Err(error) => Self::Failed(error.into()),
         }
     }
 
@@ -96,8 +96,13 @@ impl WireListing {
             Self::Content(content) => Ok((Listing::Content(content.into()), None)),
             Self::NotFound => Err(RemoteError::NotFound(url)),
             Self::Denied(reason) => Err(RemoteError::Denied { url, reason: reported(reason) }),
-            Self::Invalid(reason) => Err(RemoteError::Url(reason)),
-            Self::Failed(reason) => Err(RemoteError::Failed { url, reason: reported(reason) }),
+            Self::Invalid(failure) => {
+                Err(RemoteError::Reported(compat::failed_download(failure, FailureCode::Invalid)))
+            }
+            Self::Failed(failure) => {
+                let Failure { code, message } = compat::failed_download(failure, FailureCode::Upstream);
+                Err(RemoteError::Reported(Failure::new(code, reported(message))))
+            }
         }
     }
 }
@@ -246,9 +251,9 @@ impl Egress {
         self: &Arc<Self>,
         caller: NodeId,
         request: ListRequest,
-    ) -> Result<ListResponse, String> {
-        let WireSource { url, hub, token, filter } =
-            serde_json::from_str(&request.source).map_err(|_| "the source of the listing is malformed")?;
+    ) -> Result<ListResponse, Failure> {
+        let WireSource { url, hub, token, filter } = serde_json::from_str(&request.source)
+            .map_err(|_| Failure::invalid("the source of the listing is malformed"))?;
         let source = Source { url, hub: Upstream { endpoint: hub, token }, filter };
         let (server, key) = (server_of(&source), (caller, request.ticket));
         let reader = self.reader(&server);
@@ -262,7 +267,9 @@ impl Egress {
             let task = match tasks.entry(key) {
                 Entry::Occupied(entry) => entry.into_mut(),
                 // Pages of two listings must not be mixed.
-                Entry::Vacant(_) if request.offset > 0 => return Err("the listing has expired".to_owned()),
+                Entry::Vacant(_) if request.offset > 0 => {
+                    return Err(Failure::new(FailureCode::NotFound, "the listing has expired"));
+                }
                 Entry::Vacant(_) if is_full => return Ok(ListResponse::Pending),
                 Entry::Vacant(entry) => entry.insert(self.start(key, source)),
             };
@@ -274,7 +281,9 @@ impl Egress {
             Ok(Err(_)) => return Ok(ListResponse::NoRoute { reader }),
             Err(_) => return Ok(ListResponse::Pending),
         };
-        let rest = listing.get(request.offset as usize..).ok_or("the offset is beyond the listing")?;
+        let rest = listing
+            .get(request.offset as usize..)
+            .ok_or_else(|| Failure::invalid("the offset is beyond the listing"))?;
         let is_last = rest.len() <= MAX_PAGE_BYTES;
         if is_last {
             self.tasks.lock().remove(&key);
@@ -317,18 +326,14 @@ fn server_of(source: &Source) -> String {
 }
 
 fn lacks_route(listed: &Listed) -> bool {
-    listed.as_ref().is_err_and(|error| error.to_string().contains(NO_CONNECTION))
+    listed.as_ref().is_err_and(|error| error.failure_code() == FailureCode::NoRoute)
 }
 
 /// Returns whether a node has no access to a bucket. Other nodes may have, because each uses its own account.
 fn lacks_credentials(url: &str, listed: &Listed) -> bool {
     let is_bucket = matches!(url.split_once("://"), Some(("s3" | "gs" | "az", _)));
-    match listed {
-        Err(RemoteError::Denied { .. }) => is_bucket,
-        // The node's environment is not enough to create a client.
-        Err(RemoteError::Url(reason)) => is_bucket && reason.contains("cannot be used"),
-        _ => false,
-    }
+    let code = listed.as_ref().err().map(RemoteError::failure_code);
+    is_bucket && matches!(code, Some(FailureCode::Denied | FailureCode::Unconfigured))
 }
 
 /// Returns whether an address means a different server on each host.
@@ -353,6 +358,15 @@ mod tests {
         };
         assert!(is_skipped("s3://bucket", WireListing::Denied(String::new())));
         assert!(!is_skipped("s3://bucket", WireListing::NotFound));
+        for (json, expected) in [
+            (r#"{"Invalid":"[unconfigured] no account"}"#, true),
+            (r#"{"Invalid":"`az://bucket` cannot be used: no account"}"#, true),
+            (r#"{"Invalid":"[invalid] `az://bucket` cannot be used: no account"}"#, false),
+        ] {
+            let listing: WireListing = serde_json::from_str(json).expect("a listing");
+            assert_eq!(serde_json::to_string(&listing).expect("plain data"), json);
+            assert_eq!(is_skipped("az://bucket", listing), expected, "{json}");
+        }
         assert!(!is_skipped("https://hub.example", WireListing::Denied(String::new())));
     }
 

@@ -16,7 +16,7 @@ use velo_proto::readers::Key;
 use super::list::{Directory, Listing, Source};
 use super::on_demand::ListedFiles;
 use super::partial::Part;
-use super::{ImportError, Imports, catch_panic, version};
+use super::{ImportError, Imports, catch_panic, is_about_one_file, version};
 use velo_api::{SkippedFile, SnapshotView};
 use velo_core::transfers::tree::build_tree;
 use velo_core::velod::VelodError;
@@ -35,9 +35,6 @@ const MAX_IMPORTS: usize = 256;
 const MAX_ATTEMPTS: usize = 4;
 /// Interval between checks whether an import is still wanted.
 const CANCEL_POLL_INTERVAL: Duration = Duration::from_millis(200);
-/// Identifies [`RemoteError::Changed`] in the error text from another node of any
-/// release.
-const CHANGED_TEXT: &str = "was changed while it was read";
 /// Maximum number of restarts for a file that changes during its download.
 const MAX_RESTARTS: u32 = 4;
 /// Delay before the first restart, so that the writer can finish. It doubles each time.
@@ -148,10 +145,16 @@ impl Import {
         self.notes.lock().push(format!("{}: {reason}", redact_url(&self.url)));
     }
 
-    fn skip_file(&self, url: &str, reason: &str) {
+    fn skip_file(&self, url: &str, error: &ImportError) {
+        let message = error.to_string();
         let name = redact_url(url);
-        let reason = reason.strip_prefix(&name).unwrap_or(reason).trim_start_matches([':', ' ']).to_owned();
-        self.skipped_files.lock().push(SkippedFile { name, reason });
+        let reason =
+            message.strip_prefix(&name).unwrap_or(&message).trim_start_matches([':', ' ']).to_owned();
+        self.skipped_files.lock().push(SkippedFile {
+            name,
+            reason,
+            code: Some(error.code().name().to_owned()),
+        });
     }
 
     fn is_abandoned(&self) -> bool {
@@ -333,7 +336,7 @@ impl Imports {
                     fetched_files.push((path, fetched.content));
                 }
                 Err(error) => {
-                    failures += usize::from(!error.is_about_one_file());
+                    failures += usize::from(!is_about_one_file(error.failure_code()));
                     let is_fatal = match &error {
                         ImportError::Velod(_) | ImportError::Cancelled(_) => true,
                         error if error.is_transient() => failures >= MAX_CONSECUTIVE_FAILURES,
@@ -343,7 +346,7 @@ impl Imports {
                         return Err(error);
                     }
                     matches_listing = false;
-                    import.skip_file(&url, &error.to_string());
+                    import.skip_file(&url, &error);
                     first_error.get_or_insert(error);
                 }
             }
@@ -384,7 +387,7 @@ impl Imports {
                 let content = remote.download_small().await?.ok_or(error)?;
                 break FetchedFile { content: self.store_bytes(content).await?, matches_listing: false };
             }
-            // Errors of other nodes arrive only as text, so probe the server for a new version.
+            // A change can also cause other errors, so probe the server for a new version.
             match self.egress.probe(&file.url, token.map(str::to_owned)).await? {
                 Listing::File(current) if !seen_versions.contains(&current.version) => {
                     seen_versions.push(current.version.clone());
@@ -392,7 +395,7 @@ impl Imports {
                 }
                 // A version that reappears indicates load-balanced servers. Use a single response from one of
                 // them.
-                Listing::File(current) if error.to_string().contains(CHANGED_TEXT) => {
+                Listing::File(current) if error.is_changed() => {
                     file = SourceFile {
                         version: version::from_validator(&Validator::default()),
                         ranges: false,

@@ -155,7 +155,7 @@ mod tests {
     use velo_proto::payloads::Version;
 
     use super::*;
-    use velo_remote::{DAMAGED_TEXT, mock};
+    use velo_remote::mock;
 
     #[tokio::test]
     async fn a_digest_mismatch_is_cached() {
@@ -175,7 +175,7 @@ mod tests {
         };
         let error =
             imports.in_flight.fetch(&file, None, &AtomicU64::new(0)).await.expect_err("digest mismatch");
-        assert!(error.to_string().contains(DAMAGED_TEXT), "{error}");
+        assert!(error.is_digest_mismatch(), "{error}");
         assert!(imports.in_flight.files.lock().contains_key(&file.key()), "the error should be cached");
     }
 }

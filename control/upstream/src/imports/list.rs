@@ -189,7 +189,11 @@ impl Sources {
 fn build_directory(bucket: &str, prefix: &str, objects: Vec<Object>) -> Directory {
     let mut listing = Directory::default();
     let mut skip = |key: &str, reason: String| {
-        listing.skipped_files.push(SkippedFile { name: redact_url(&format!("{bucket}/{key}")), reason });
+        listing.skipped_files.push(SkippedFile {
+            name: redact_url(&format!("{bucket}/{key}")),
+            reason,
+            code: None,
+        });
     };
     let mut valid_objects = Vec::new();
     for object in objects {
@@ -273,7 +277,7 @@ impl Sources {
         let ResolvedPath { revision, commit, path } = resolved;
         let view = View { hub: upstream, repo: &repo, commit: &commit };
         let mut snapshot = SnapshotView {
-            kind: repo.kind.to_owned(),
+            kind: repo.kind,
             name: repo.name.clone(),
             revision,
             commit: commit.clone(),
@@ -315,9 +319,11 @@ impl Sources {
                     snapshot.files.push(snapshot_file(path, file));
                     listing.files.push((path.to_owned(), source));
                 }
-                Some(problem) => {
-                    listing.skipped_files.push(SkippedFile { name: redact_url(&source.url), reason: problem })
-                }
+                Some(problem) => listing.skipped_files.push(SkippedFile {
+                    name: redact_url(&source.url),
+                    reason: problem,
+                    code: None,
+                }),
             }
         }
         Ok((Listing::Directory(listing), snapshot))

@@ -10,7 +10,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
-use velo_object::{BlobId, NodeId, ObjectId, ObjectKind, SizedBlob};
+use velo_object::{BlobId, Failure, NodeId, ObjectId, ObjectKind, SizedBlob};
 use velo_proto::mapping;
 pub(crate) use velo_proto::mapping::Mapping;
 use velo_proto::messages::{MAX_IDS, PeerRequest, PeerResponse};
@@ -161,10 +161,10 @@ impl Mappings {
     }
 
     /// Verifies and stores a mapping that a member has pushed.
-    pub(crate) async fn accept(&self, signed: &Signed) -> Result<(), String> {
-        let key = signed.open::<Mapping>().map_err(|error| error.to_string())?.file.key();
-        self.verify(signed, &key)?;
-        self.store(&key, signed).await.map_err(|error| error.to_string())
+    pub(crate) async fn accept(&self, signed: &Signed) -> Result<(), Failure> {
+        let key = signed.open::<Mapping>().map_err(Failure::invalid)?.file.key();
+        self.verify(signed, &key).map_err(Failure::invalid)?;
+        Ok(self.store(&key, signed).await?)
     }
 
     pub(super) async fn store(&self, key: &Key, signed: &Signed) -> Result<(), VelodError> {

@@ -43,7 +43,8 @@ use std::sync::{Arc, OnceLock, Weak};
 
 use futures_util::FutureExt as _;
 use parking_lot::Mutex;
-use velo_object::{BlobId, NodeId};
+use reqwest::StatusCode;
+use velo_object::{BlobId, Failure, FailureCode, NodeId};
 use velo_proto::hub::{HubRequest, HubResponse};
 use velo_proto::mirror::Arrived;
 use velo_proto::payloads::{FetchStatus, SourceFile, SpotCheckResult};
@@ -76,7 +77,7 @@ use velo_core::cluster::Cluster;
 use velo_core::directory::Holders;
 use velo_core::transfers::Jobs;
 use velo_core::velod::{Velod, VelodError};
-use velo_remote::{DAMAGED_TEXT, Metering, NO_CONNECTION, ObjectStores, RemoteError, redact_url};
+use velo_remote::{Metering, ObjectStores, RemoteError, redact_url};
 
 /// The reason why an import failed.
 #[derive(Debug, Clone, thiserror::Error)]
@@ -85,8 +86,8 @@ pub enum ImportError {
     #[error(transparent)]
     Remote(#[from] RemoteError),
     /// The nodes that were assigned the download reported a failure.
-    #[error("{reason} (reported by node {node})")]
-    Download { node: String, reason: String },
+    #[error("{failure} (reported by node {node})")]
+    Download { node: String, failure: Failure },
     /// The cross-check found different bytes.
     #[error(
         "{} sent different bytes to node {node} and to this node: the file is changing, or is altered in transit; try again",
@@ -119,6 +120,10 @@ impl From<ImportError> for ApiError {
         match error {
             ImportError::Remote(error) => error.into(),
             ImportError::Velod(error) => error.into(),
+            // The clients of the endpoints would take a 4xx for a fault of their own request.
+            ImportError::Download { ref failure, .. } if failure.code != FailureCode::Denied => {
+                Self::new(StatusCode::BAD_GATEWAY, error.code().name(), error)
+            }
             error => {
                 let (status, code) = code(error.code());
                 Self::new(status, code, error)
@@ -128,45 +133,48 @@ impl From<ImportError> for ApiError {
 }
 
 impl ImportError {
-    /// Whether the error concerns only one file, and not its server.
-    fn is_about_one_file(&self) -> bool {
-        use RemoteError::{Archived, Changed, Damaged, NotFound, Url};
-        let Self::Remote(error) = self else { return matches!(self, Self::CrossCheckMismatch { .. }) };
-        matches!(error, NotFound(_) | Archived { .. } | Changed(_) | Damaged(_) | Url(_))
-    }
-
-    /// Whether a download on any node did not match its digest.
-    pub(crate) fn is_digest_mismatch(&self) -> bool {
+    /// Returns the cause, which does not depend on the node that has read the file.
+    pub fn failure_code(&self) -> FailureCode {
         match self {
-            Self::Remote(error) => matches!(error, RemoteError::Damaged(_)),
-            Self::Download { reason, .. } => reason.contains(DAMAGED_TEXT),
-            _ => false,
+            Self::Remote(error) => error.failure_code(),
+            Self::Download { failure, .. } => failure.code,
+            Self::Velod(error) => error.failure_code(),
+            Self::CrossCheckMismatch { .. } => FailureCode::Conflict,
+            Self::Tree { .. } => FailureCode::Invalid,
+            Self::Lost(_) | Self::NoDownloader(_) | Self::Cancelled(_) => FailureCode::Unavailable,
         }
     }
 
+    /// Whether a download on any node did not match its digest.
+    pub fn is_digest_mismatch(&self) -> bool {
+        self.failure_code() == FailureCode::Mismatch
+    }
+
+    /// Whether the file was replaced during a download on any node.
+    pub fn is_changed(&self) -> bool {
+        self.failure_code() == FailureCode::Changed
+    }
+
+    /// Returns the code for callers of the API.
     pub fn code(&self) -> ErrorCode {
         match self {
-            Self::Remote(error) => error.code(),
             Self::Velod(VelodError::Refused(error)) => error.code,
-            error if error.is_denied() => ErrorCode::Denied,
-            Self::CrossCheckMismatch { .. } => ErrorCode::Conflict,
-            Self::Tree { .. } => ErrorCode::Invalid,
             Self::Cancelled(_) => ErrorCode::Cancelled,
-            _ => ErrorCode::Unreachable,
+            _ => self.failure_code().into(),
         }
     }
 
     /// Whether the server stayed unreachable or busy through all retries.
     pub fn is_transient(&self) -> bool {
-        use RemoteError::{Busy, Connection, NoResponse, Stalled};
-        match self {
-            Self::Remote(error) => {
-                matches!(error, Connection { .. } | Busy { .. } | NoResponse(_) | Stalled(_))
-            }
-            Self::Download { reason, .. } => reason.contains(NO_CONNECTION),
-            _ => false,
-        }
+        matches!(self, Self::Remote(_) | Self::Download { .. })
+            && matches!(self.failure_code(), FailureCode::NoRoute | FailureCode::Unavailable)
     }
+}
+
+/// Whether a failure concerns only one file, and not its server or its reader.
+fn is_about_one_file(code: FailureCode) -> bool {
+    use FailureCode::{Archived, Changed, Conflict, Invalid, Mismatch, NotFound};
+    matches!(code, NotFound | Archived | Changed | Conflict | Mismatch | Invalid)
 }
 
 /// Converts a panic into an error, so that callers who wait for the result do not hang.
@@ -175,8 +183,9 @@ async fn catch_panic<T>(
     work: impl Future<Output = Result<T, ImportError>>,
 ) -> Result<T, ImportError> {
     let panic_error = |_| {
-        let reason = "velo-control had an internal error: see its log".to_owned();
-        Err(RemoteError::Failed { url: url.to_owned(), reason }.into())
+        let message =
+            format!("cannot read {}: velo-control had an internal error: see its log", redact_url(url));
+        Err(RemoteError::Reported(Failure::other(message)).into())
     };
     AssertUnwindSafe(work).catch_unwind().await.unwrap_or_else(panic_error)
 }
@@ -279,7 +288,7 @@ impl Imports {
     }
 
     /// Verifies and stores a mapping that a member has pushed.
-    pub(crate) async fn accept_mapping(&self, signed: &Signed) -> Result<(), String> {
+    pub(crate) async fn accept_mapping(&self, signed: &Signed) -> Result<(), Failure> {
         self.mappings.accept(signed).await
     }
 

@@ -183,10 +183,8 @@ impl Images {
 
         let _working_set = Hold::working_set(&self.velod).await;
         let fetches = futures_util::stream::iter(sources).map(|file| async move {
-            match self.imports.fetch_file(&file, session.authorization.as_deref(), import).await {
-                Err(error) if error.is_digest_mismatch() => Err(RemoteError::Damaged(file.url).into()),
-                fetched => fetched.map(|fetched| fetched.content),
-            }
+            let fetched = self.imports.fetch_file(&file, session.authorization.as_deref(), import).await;
+            fetched.map(|fetched| fetched.content)
         });
         let contents: Vec<SizedBlob> = fetches.buffered(MAX_CONCURRENT_BLOBS).try_collect().await?;
         let mut unpacker = Unpacker::new(self.velod.clone(), tempfile::tempfile_in(&self.temporary_dir)?);

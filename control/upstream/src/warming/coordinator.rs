@@ -7,7 +7,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use parking_lot::Mutex;
 use tokio::time::Instant;
-use velo_object::{BlobId, NodeId, ObjectId, ObjectKind};
+use velo_object::{BlobId, FailureCode, NodeId, ObjectId, ObjectKind};
 use velo_proto::messages::{Holding, PeerRequest, PeerResponse};
 use velo_proto::replication::{Candidate, CopyRequirement, CopyStage, place};
 use velo_proto::warming::{WarmContent, WarmEnd, WarmState, WarmingRequest};
@@ -23,8 +23,6 @@ use velo_core::velod::VelodError;
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum number of remembered requests.
 const MAX_REQUESTS: usize = 256;
-/// Part of the error with which an earlier release rejects an unknown request.
-const UNKNOWN_REQUEST_TEXT: &str = "cannot be read or is too long";
 
 /// An invalid choice of nodes.
 #[derive(Debug, thiserror::Error)]
@@ -238,7 +236,7 @@ impl Warming {
             Ok(PeerResponse::Warm(state)) => Ok(state),
             Ok(PeerResponse::Drained) => Err(drained()),
             Ok(_) => Err(Failure::Transient("the node sent an unexpected response".to_owned())),
-            Err(error) if error.to_string().contains(UNKNOWN_REQUEST_TEXT) => {
+            Err(error) if error.code() == FailureCode::Unsupported => {
                 let roster = self.cluster.roster();
                 let release = roster.get(&node).map(|entry| entry.member.record.software.clone());
                 let release = release.unwrap_or_default();

@@ -98,7 +98,14 @@ impl Warming {
                                 .set_attribute(Attribute::SourceUrl, id, redact_url(&import.url))
                                 .await?;
                         }
-                        Some(WarmEnd::Complete { id, skipped_files: import.skipped_files().len() as u64 })
+                        let skipped = import.skipped_files();
+                        let mismatch = Some(ErrorCode::Mismatch.name());
+                        match skipped.iter().find(|file| file.code.as_deref() == mismatch) {
+                            Some(file) => {
+                                failed(ErrorCode::Mismatch, format!("{} {}", file.name, file.reason))
+                            }
+                            None => Some(WarmEnd::Complete { id, skipped_files: skipped.len() as u64 }),
+                        }
                     }
                 };
             }

@@ -10,6 +10,7 @@ use std::thread::Builder;
 
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
+use velo_object::Failure;
 use velo_socket::{Caller, Connection, Request, Response};
 
 use super::Context;
@@ -43,7 +44,7 @@ impl PendingCalls {
                 waiting.retain(|_, reply| !reply.is_closed());
             }
             if waiting.len() >= MAX_CALLS {
-                let _ = reply.send(Err("velo-control is busy on that node: try again".to_owned()));
+                let _ = reply.send(Err(Failure::busy("velo-control is busy on that node")));
                 return;
             }
             waiting.insert(call, reply);
@@ -51,7 +52,7 @@ impl PendingCalls {
         if self.queue.try_send(Response::Incoming { call, from, payload }).is_err()
             && let Some(reply) = self.waiting.lock().remove(&call)
         {
-            let _ = reply.send(Err("velo-control is busy on that node: try again".to_owned()));
+            let _ = reply.send(Err(Failure::busy("velo-control is busy on that node")));
         }
     }
 }

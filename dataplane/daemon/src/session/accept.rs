@@ -16,7 +16,7 @@ use tokio::time::timeout;
 use tokio_rustls::{LazyConfigAcceptor, TlsStream};
 use velo_fabric::tcp::TlsKeys;
 use velo_fabric::tcp::plain::{PREAMBLE_BYTES, Preamble};
-use velo_object::NodeId;
+use velo_object::{Failure, FailureCode, NodeId};
 use velo_socket::join::MAX_JOIN_BYTES;
 use velo_socket::{Caller, set_tcp_options};
 
@@ -328,11 +328,14 @@ async fn accept_join(
         Ok(_permit) if limits.take_join_token() => {
             timeout(JOIN_TIMEOUT, shared.handle_call(Caller::Unauthenticated(address), request))
                 .await
-                .unwrap_or_else(|_| Err("the authority did not answer in time: try again".to_owned()))
+                .unwrap_or_else(|_| {
+                    Err(Failure::unavailable("the authority did not answer in time: try again"))
+                })
         }
         _ => {
             shared.counters.joins_limited.fetch_add(1, Ordering::Relaxed);
-            Err("too many nodes are joining at once: try again in a few seconds".to_owned())
+            let message = "too many nodes are joining at once: try again in a few seconds";
+            Err(Failure::new(FailureCode::Busy, message))
         }
     };
     let bytes = postcard::to_stdvec(&reply).map_err(|error| error.to_string())?;

@@ -121,7 +121,7 @@ pub(super) async fn extend(
     let open = async {
         let _permit = session.circuit_permits.acquire().await;
         let leg = Leg::new(&shared.circuits, &session, token);
-        session.request(|seq| Frame::Circuit { seq, request }).await?;
+        session.request(|seq| Frame::Circuit { seq, request }).await.map_err(|refusal| refusal.message)?;
         leg.connect().await
     };
     let stream = timeout(HANDSHAKE_TIMEOUT, open).await.map_err(|_| "a gateway does not answer")??;

@@ -12,7 +12,7 @@ use tokio::sync::{Semaphore, mpsc, watch};
 use tokio::time::{timeout, timeout_at};
 use tokio_rustls::TlsStream;
 use velo_fabric::packet::protocol::seal::PathSecret;
-use velo_object::NodeId;
+use velo_object::{Failure, NodeId};
 use velo_socket::Caller;
 
 use super::registry::{MAX_CIRCUIT_REQUESTS, MAX_QUEUED_FRAMES, Session};
@@ -449,7 +449,7 @@ async fn receive(shared: &Arc<Shared>, session: &Arc<Session>, reader: ReadHalf<
                     && request.trail.len() + request.route.len() <= MAX_GATEWAYS =>
             {
                 shared.circuits.requests.try_send((session.clone(), seq, request)).or_else(|_| {
-                    session.send(&Frame::Reply { seq, reply: Err("a gateway is busy".to_owned()) })
+                    session.send(&Frame::Reply { seq, reply: Err(Failure::busy("a gateway is busy")) })
                 })
             }
             Frame::Reserve { seq, zone, duration_us } if zone.len() <= MAX_ZONE_BYTES => {
@@ -478,8 +478,9 @@ fn serve_call(
     payload: Vec<u8>,
 ) -> Result<(), String> {
     let Ok(permit) = call_permits.clone().try_acquire_owned() else {
-        let reply =
-            Err(format!("{MAX_INCOMING_CALLS} calls from this node are already being served: try again"));
+        let reply = Err(Failure::busy(&format!(
+            "{MAX_INCOMING_CALLS} calls from this node are already being served"
+        )));
         return session.send(&Frame::Reply { seq, reply });
     };
     let reply = shared.handle_call(Caller::Member(session.node), payload);

@@ -21,7 +21,7 @@ use super::connection::{self, Authenticated, EstablishError};
 use super::registry::Session;
 use super::tcp::{Attempts, HANDSHAKE_TIMEOUT, MAX_ADDRESSES, connect_tcp};
 use super::wire::{Frame, MAX_FRAME_BYTES};
-use super::{DataStream, MAX_DIALS, SessionEvent, Shared, anonymous, circuit};
+use super::{CallReply, DataStream, MAX_DIALS, SessionEvent, Shared, anonymous, circuit};
 use crate::identity::server_name;
 
 /// Time for the peer's connection to become the session, after both sides dialled simultaneously.
@@ -249,7 +249,10 @@ async fn authenticate(
 pub(super) async fn call(shared: &Arc<Shared>, node: NodeId, payload: Vec<u8>) -> Result<Vec<u8>, Error> {
     let error = |code, message| Err(Error { code, message });
     if payload.len() > MAX_FRAME_BYTES - 1024 {
-        return error(ErrorCode::Limit, format!("a call carries at most 4 MiB, not {} bytes", payload.len()));
+        return error(
+            ErrorCode::Invalid,
+            format!("a call carries at most 4 MiB, not {} bytes", payload.len()),
+        );
     }
     let reply = if node == shared.node() {
         shared.handle_call(Caller::Member(node), payload).await
@@ -262,7 +265,7 @@ pub(super) async fn call(shared: &Arc<Shared>, node: NodeId, payload: Vec<u8>) -
             // anonymous call is only a fallback.
             Err(_) if !shared.identity().validity_has_started() => {
                 let reply = call_anonymously(shared, node, &payload).await?;
-                return reply.map_err(|message| Error { code: ErrorCode::Denied, message });
+                return reply.map_err(|refusal| Error::from_refusal(&refusal));
             }
             Err(reason) => {
                 return error(ErrorCode::Unreachable, reason);
@@ -282,15 +285,11 @@ pub(super) async fn call(shared: &Arc<Shared>, node: NodeId, payload: Vec<u8>) -
             }
         }
     };
-    reply.map_err(|message| Error { code: ErrorCode::Denied, message })
+    reply.map_err(|refusal| Error::from_refusal(&refusal))
 }
 
 /// Calls without a client certificate, like a joining node. The peer handles only certificate requests.
-async fn call_anonymously(
-    shared: &Arc<Shared>,
-    node: NodeId,
-    payload: &[u8],
-) -> Result<Result<Vec<u8>, String>, Error> {
+async fn call_anonymously(shared: &Arc<Shared>, node: NodeId, payload: &[u8]) -> Result<CallReply, Error> {
     let unreachable = |message| Error { code: ErrorCode::Unreachable, message };
     anonymous::call(shared, node, payload).await.map_err(unreachable)
 }

@@ -11,7 +11,7 @@ use tokio::net::TcpStream;
 use tokio::net::tcp::{ReadHalf, WriteHalf};
 use tokio::sync::{Semaphore, mpsc};
 use tokio::time::{Instant, sleep};
-use velo_object::NodeId;
+use velo_object::{Failure, FailureCode, NodeId};
 
 use super::circuit::{self, Incoming, Leg};
 use super::registry::Session;
@@ -62,10 +62,13 @@ async fn serve_all(shared: Arc<Shared>, mut requests: mpsc::Receiver<Incoming>) 
         tokio::spawn(async move {
             let result = match permit {
                 Ok(_permit) => serve(&shared, &session, seq, request).await,
-                Err(_) => Err(format!("a gateway carries {max} connections already: add gateways")),
+                Err(_) => {
+                    let message = format!("a gateway carries {max} connections already: add gateways");
+                    Err(Failure::new(FailureCode::Busy, message))
+                }
             };
             if let Err(reason) = result {
-                tracing::debug!(peer = %session.node.short(), reason, "no circuit");
+                tracing::debug!(peer = %session.node.short(), %reason, "no circuit");
                 // The neighbour ignores this if it has had a reply.
                 let _ = session.send(&Frame::Reply { seq, reply: Err(reason) });
             }
@@ -78,29 +81,31 @@ async fn serve(
     previous: &Session,
     seq: u64,
     request: CircuitRequest,
-) -> Result<(), String> {
+) -> Result<(), Failure> {
     let CircuitRequest { token, mut trail, route } = request;
     trail.push(previous.node);
     let accept_leg = async {
         let leg = Leg::new(&shared.circuits, previous, token);
-        previous.send(&Frame::Reply { seq, reply: Ok(Vec::new()) })?;
-        leg.connect().await
+        previous.send(&Frame::Reply { seq, reply: Ok(Vec::new()) }).map_err(Failure::unavailable)?;
+        leg.connect().await.map_err(Failure::unavailable)
     };
     if route.is_empty() {
         let gateways: Vec<NodeId> = trail[1..].iter().rev().copied().collect();
         if gateways.is_empty() {
-            return Err("a circuit needs a gateway".to_owned());
+            return Err(Failure::invalid("a circuit needs a gateway"));
         }
-        return accept::handle_circuit(shared, accept_leg.await?, previous.address, gateways).await;
+        return accept::handle_circuit(shared, accept_leg.await?, previous.address, gateways)
+            .await
+            .map_err(Failure::unavailable);
     }
     if !shared.options.relay {
-        return Err("`net.relay` is off on a gateway".to_owned());
+        return Err(Failure::denied("`net.relay` is off on a gateway"));
     }
     // Within a zone, a node that one member cannot dial is usually down. Further dials would only add load.
     if !shared.is_in_zone(&trail[0]) {
         dial::dial_exit(shared, &route).await;
     }
-    let (mut outgoing, next) = circuit::extend(shared, &trail, &route).await?;
+    let (mut outgoing, next) = circuit::extend(shared, &trail, &route).await.map_err(Failure::unavailable)?;
     let mut incoming = accept_leg.await?;
     let ((from_previous, to_previous), (from_next, to_next)) = (incoming.split(), outgoing.split());
     let both_directions = async {

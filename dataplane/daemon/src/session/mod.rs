@@ -37,7 +37,7 @@ use parking_lot::{Mutex, RwLock};
 use tokio::runtime::{Handle, Runtime};
 use tokio::sync::{oneshot, watch};
 use velo_config::{Paths, ZoneLimits};
-use velo_object::NodeId;
+use velo_object::{Failure, NodeId};
 use velo_socket::{Caller, Error, ErrorCode, Member};
 
 pub use event::{DataStream, PathKeying, PeerMessage, SessionEvent};
@@ -106,8 +106,8 @@ pub enum SessionError {
     Runtime(std::io::Error),
 }
 
-/// The response to a call, or an error message.
-pub type CallReply = Result<Vec<u8>, String>;
+/// The response to a call, or its refusal.
+pub type CallReply = Result<Vec<u8>, Failure>;
 /// Handler for incoming calls. It receives the caller, the payload and a channel for the response, and must
 /// not block.
 pub type CallHandler = Arc<dyn Fn(Caller, Vec<u8>, oneshot::Sender<CallReply>) + Send + Sync>;
@@ -252,9 +252,9 @@ impl Shared {
             handler(from, payload, sender);
         }
         async move {
-            receiver
-                .await
-                .unwrap_or_else(|_| Err("velo-control does not run there: try again later".to_owned()))
+            receiver.await.unwrap_or_else(|_| {
+                Err(Failure::unavailable("velo-control does not run there: try again later"))
+            })
         }
     }
 }
@@ -492,7 +492,7 @@ impl Sessions {
     /// run on the sessions' runtime.
     ///
     /// # Errors
-    /// `Unreachable`, `TimedOut`, or `Denied` with the message of the called service.
+    /// `Unreachable`, `TimedOut`, `Limit` if too many calls wait, or an [`Error::refusal`].
     pub fn call(&self, node: NodeId, payload: Vec<u8>, timeout: Duration) -> Result<Vec<u8>, Error> {
         let (sender, receiver) = std::sync::mpsc::sync_channel(1);
         let shared = self.shared.clone();

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant, SystemTime};
 use parking_lot::Mutex;
 use tokio::sync::{Semaphore, mpsc, oneshot, watch};
 use velo_fabric::tcp::plain::StreamReplayWindow;
-use velo_object::NodeId;
+use velo_object::{Failure, NodeId};
 
 use super::CallReply;
 use super::wire::{Frame, Refusal};
@@ -90,9 +90,9 @@ impl Session {
 
     /// Sends a frame with a new sequence number, and waits for its reply.
     pub(super) async fn request(&self, frame: impl FnOnce(u64) -> Frame) -> CallReply {
-        let (seq, reply) = self.register_call()?;
-        self.send(&frame(seq))?;
-        reply.await.map_err(|_| "the session ended before the response")?
+        let (seq, reply) = self.register_call().map_err(|reason| Failure::busy(&reason))?;
+        self.send(&frame(seq)).map_err(Failure::unavailable)?;
+        reply.await.map_err(|_| Failure::unavailable("the session ended before the response"))?
     }
 
     /// Queues a frame. Closes the session if the queue is full.

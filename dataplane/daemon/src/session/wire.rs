@@ -10,7 +10,7 @@ use std::net::SocketAddr;
 
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
-use velo_object::NodeId;
+use velo_object::{Failure, NodeId};
 
 use super::PeerMessage;
 use super::routes::Route;
@@ -77,7 +77,7 @@ pub(super) enum Frame {
     Reply {
         seq: u64,
         #[serde(with = "velo_socket::bulk::reply")]
-        reply: Result<Vec<u8>, String>,
+        reply: Result<Vec<u8>, Failure>,
     },
     /// Requests that the receiver opens this many data streams, because the sender cannot connect to it.
     OpenStreams(u8),
@@ -196,7 +196,7 @@ mod tests {
         frames.extend([
             Frame::Refuse(Refusal::Full),
             Frame::Call { seq: u64::MAX, payload: vec![1; 300] },
-            Frame::Reply { seq: 0, reply: Err("é".to_owned()) },
+            Frame::Reply { seq: 0, reply: Err(Failure::busy("é")) },
             Frame::OpenStreams(3),
             Frame::Ping,
             Frame::Pong,
@@ -289,7 +289,7 @@ mod tests {
             Frame::Message(PeerMessage::Done { blobs: vec![blob] }),
             Frame::Call { seq: 1, payload: vec![1, 2, 3] },
             Frame::Reply { seq: 1, reply: Ok(vec![4]) },
-            Frame::Reply { seq: 2, reply: Err("no".to_owned()) },
+            Frame::Reply { seq: 2, reply: Err(Failure::decode("no")) },
             Frame::OpenStreams(4),
             Frame::Ping,
             Frame::Pong,
@@ -327,6 +327,10 @@ mod tests {
             (Frame::Circuit { seq: 2, request }, [&[9, 2][..], &[9; 16], &[0, 1], &[7; 32]].concat()),
             (Frame::Reserve { seq: 2, zone: "a".to_owned(), duration_us: 300 }, vec![10, 2, 1, b'a', 172, 2]),
             (Frame::Drained(true), vec![11, 1]),
+            (
+                Frame::Reply { seq: 2, reply: Err(Failure::denied("no")) },
+                b"\x04\x02\x01\x0b[denied] no".to_vec(),
+            ),
         ] {
             assert_eq!(frame.encode().expect("encode")[4..], bytes);
         }

@@ -7,7 +7,7 @@ use std::os::unix::net::{UnixListener, UnixStream};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use velo_object::{BlobId, NodeId, PIECE_BYTES};
+use velo_object::{BlobId, Failure, NodeId, PIECE_BYTES};
 use velo_socket::{
     Caller, Client, ClientError, Connection, Error, ErrorCode, JobState, JobStatus, PROTOCOL_VERSION,
     Request, Response,
@@ -193,7 +193,7 @@ fn calls_are_answered_in_any_order() {
             let incoming = Response::Incoming { call, from, payload: vec![call as u8] };
             connection.send_response(&incoming, &[]).expect("sent");
         }
-        for (call, expected) in [(2, Ok(vec![2])), (1, Err("no".to_owned()))] {
+        for (call, expected) in [(2, Ok(vec![2])), (1, Err(Failure::denied("no")))] {
             match connection.receive_request(None).expect("an answer").0 {
                 Request::Respond { call: answered, reply } => assert_eq!((answered, reply), (call, expected)),
                 other => panic!("{other:?}"),
@@ -204,7 +204,7 @@ fn calls_are_answered_in_any_order() {
     let (first, second) = (calls.next_call().expect("one"), calls.next_call().expect("two"));
     assert_eq!((first.payload, second.payload.clone()), (vec![1], vec![2]));
     responses.respond(second.call, Ok(second.payload)).expect("answered");
-    std::thread::spawn(move || responses.respond(first.call, Err("no".to_owned())))
+    std::thread::spawn(move || responses.respond(first.call, Err(Failure::denied("no"))))
         .join()
         .expect("no panic")
         .expect("answered");

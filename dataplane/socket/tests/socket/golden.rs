@@ -6,7 +6,7 @@ use std::fmt::{Debug, Write as _};
 use std::path::Path;
 
 use serde::{Serialize, de::DeserializeOwned};
-use velo_object::{BlobId, NodeId, ObjectId, ObjectKind, PieceSet};
+use velo_object::{BlobId, Failure, NodeId, ObjectId, ObjectKind, PieceSet};
 use velo_socket::{
     Attribute, BlobStat, Caller, Error, ErrorCode, InPlaceFile, Ingested, JobState, JobStatus, Member,
     PROTOCOL_VERSION, Preparation, Priority, Quarantined, Request, Response, SessionStatus, SourceOutcome,
@@ -67,7 +67,7 @@ fn requests() -> Vec<Request> {
         Request::ReloadIdentity,
         Request::Call { node: node(), payload: vec![1, 2, 3], timeout_ms: 5000 },
         Request::Serve,
-        Request::Respond { call: 3, reply: Err("no".to_owned()) },
+        Request::Respond { call: 3, reply: Err(Failure::decode("no")) },
         Request::MetadataGet { table: "refs".to_owned(), key: b"k".to_vec() },
         Request::MetadataPut {
             table: "refs".to_owned(),
@@ -255,4 +255,11 @@ fn a_hello_of_version_1_is_understood() {
     assert!(matches!(request, Request::Hello { version: 1, .. }));
     let response = postcard::from_bytes(&hello("response")).expect("it reads");
     assert!(matches!(response, Response::Hello { version: 1, .. }));
+}
+
+#[test]
+fn a_coded_refusal_is_a_string_for_earlier_releases() {
+    let encode = |refusal| Request::Respond { call: 3, reply: Err(refusal) }.to_bytes().expect("encode");
+    assert_eq!(encode(Failure::decode("no"))[1..], *b"\x03\x01\x02no");
+    assert_eq!(encode(Failure::denied("no"))[1..], *b"\x03\x01\x0b[denied] no");
 }

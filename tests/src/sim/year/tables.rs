@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, HashSet};
 use velo_authority::{MergeOutcome, Revocations};
 use velo_object::NodeId;
 use velo_proto::mapping;
-use velo_proto::membership::{CheckedMember, Liveness, Roster, RosterEntry};
+use velo_proto::membership::{CheckedMember, Liveness, PeerState, Roster, RosterEntry};
 use velo_proto::messages::PAGE_NAMES;
 use velo_proto::refs::{CheckedRef, Refs};
 use velo_proto::replication::{Policies, Policy};
@@ -126,7 +126,7 @@ impl Tables {
             self.database(Table::Policies).remove(id.to_string().as_bytes());
         }
         let signers: HashSet<NodeId> = self.refs.writers().chain(self.policies.writers()).collect();
-        let takes_part = |entry: &RosterEntry| entry.state() == "alive";
+        let takes_part = |entry: &RosterEntry| entry.state() == PeerState::Alive;
         let gone =
             self.change(Account::Members, |this| this.roster.expire_absent(now_ms, takes_part, &signers));
         for node in &gone {

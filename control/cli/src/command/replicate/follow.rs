@@ -1,7 +1,7 @@
 //! `velo replicate --follow`: policies that follow a name, and the versions on each node.
 
 use serde_json::json;
-use velo_api::{RolloutNode, RolloutPolicyView, RolloutTargets, RolloutView, ServerView};
+use velo_api::{RolloutNode, RolloutPolicyView, RolloutState, RolloutTargets, RolloutView, ServerView};
 
 use velo_client::control::{Control, encode_path};
 use velo_client::exit;
@@ -29,7 +29,7 @@ pub fn set(node: &Node, control: &Control, name: &str, targets: &RolloutTargets)
     if view.id.is_none() {
         node.output.warn(format!("there is no name {name} yet: the policy starts with its first version"));
     }
-    if view.nodes.iter().any(|node| node.state == "unsupported") {
+    if view.nodes.iter().any(|node| node.state == RolloutState::Unsupported) {
         node.output.warn("nodes of earlier releases do not follow names: upgrade them");
     }
     warn_of_missing_targets(node, &view);
@@ -116,13 +116,13 @@ fn format_rollout(view: &RolloutView) -> String {
 }
 
 fn node_state(node: &RolloutNode) -> String {
-    match (node.state.as_str(), &node.error) {
-        ("failed", Some(error)) => format!("failed: {error}"),
-        ("fetching", _) if node.total_bytes > 0 => {
+    match (node.state, &node.error) {
+        (RolloutState::Failed, Some(error)) => format!("failed: {error}"),
+        (RolloutState::Fetching, _) if node.total_bytes > 0 => {
             format!("fetching, {} of {}", output::bytes(node.done_bytes), output::bytes(node.total_bytes))
         }
-        ("unsupported", _) => "runs an earlier release".to_owned(),
-        (state, _) => state.to_owned(),
+        (RolloutState::Unsupported, _) => "runs an earlier release".to_owned(),
+        (state, _) => state.to_string(),
     }
 }
 

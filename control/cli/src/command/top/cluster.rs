@@ -3,7 +3,7 @@
 
 use std::cmp::Reverse;
 
-use velo_api::{NodeList, Overview, RolloutProgress};
+use velo_api::{NodeList, Overview, OverviewState, RolloutProgress};
 
 use super::paint::{Colour, Paint};
 use super::view::{format_problem, format_rate, format_title, sparkline};
@@ -17,7 +17,7 @@ const MAX_ROWS: usize = 12;
 
 /// Renders the frame for a terminal with `columns` columns.
 pub fn text(overview: &Overview, columns: usize, paint: Paint) -> String {
-    let up = overview.nodes.iter().filter(|node| node.state != "down").count();
+    let up = overview.nodes.iter().filter(|node| node.state != OverviewState::Down).count();
     let mut text = format!(
         "{}  {up} of {} up, stores {}, {} free\n",
         paint.text(Colour::Bold, "cluster"),
@@ -118,11 +118,17 @@ fn format_zones(overview: &Overview, columns: usize) -> String {
 
 fn format_members(overview: &Overview, columns: usize) -> String {
     let mut nodes = Vec::from_iter(&overview.nodes);
-    nodes.sort_by_key(|node| (node.state == "alive", Reverse(node.received.saturating_add(node.sent))));
+    nodes.sort_by_key(|node| {
+        (node.state == OverviewState::Alive, Reverse(node.received.saturating_add(node.sent)))
+    });
     let rows = nodes.iter().map(|node| {
-        let free = if node.state == "alive" { output::bytes(node.store_free_bytes) } else { "-".to_owned() };
+        let free = if node.state == OverviewState::Alive {
+            output::bytes(node.store_free_bytes)
+        } else {
+            "-".to_owned()
+        };
         let (received, sent) = (format_rate(node.received), format_rate(node.sent));
-        vec![node.name.clone(), node.zone.clone(), node.state.clone(), received, sent, free]
+        vec![node.name.clone(), node.zone.clone(), node.state.to_string(), received, sent, free]
     });
     let headings = ["node", "zone", "state", "received", "sent", "free"];
     table(&headings, &[3, 4, 5], &rows.collect::<Vec<_>>(), MAX_ROWS, columns)

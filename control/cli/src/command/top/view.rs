@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use velo_api::{LiveSnapshot, MemberSummary, Sample, Severity, Transfer};
+use velo_api::{JobPhase, LiveSnapshot, MemberSummary, Sample, Severity, Transfer};
 use velo_proto::refs::is_internal;
 
 use super::paint::{Colour, Paint};
@@ -69,7 +69,7 @@ pub fn format_title(content: &str) -> String {
 }
 
 fn has_ended(transfer: &Transfer) -> bool {
-    !matches!(transfer.state.as_str(), "running" | "waiting")
+    !transfer.state.is_active()
 }
 
 /// Returns the current rate in bytes per second, or the average if the transfer has ended.
@@ -88,7 +88,7 @@ fn replaces(later: &Transfer, earlier: &Transfer) -> bool {
         return !has_ended(later) && later.total_bytes >= earlier.total_bytes;
     }
     let is_small = later.received_bytes < SMALL_BYTES.min(earlier.received_bytes);
-    !(is_small && later.state == "complete" && earlier.state == "complete")
+    !(is_small && later.state == JobPhase::Complete && earlier.state == JobPhase::Complete)
 }
 
 /// The names of a transfer's sources, or their number if the names do not fit on one line. The table of nodes
@@ -110,7 +110,7 @@ fn visible_transfers(transfers: &[Transfer], now_ms: u64) -> (Vec<&Transfer>, us
     in_order.sort_by_key(|transfer| transfer.job);
     for transfer in in_order {
         let has_name = !transfer.what.starts_with("blob:") && !transfer.what.starts_with("tree:");
-        let small = transfer.state == "complete" && transfer.total_bytes < SMALL_BYTES && !has_name;
+        let small = transfer.state == JobPhase::Complete && transfer.total_bytes < SMALL_BYTES && !has_name;
         if small || is_internal(&transfer.what) {
             hidden_count += 1;
             continue;
@@ -176,19 +176,19 @@ impl View {
             let rows = visible.iter().map(|transfer| {
                 let percent = (transfer.done_bytes * 100).checked_div(transfer.total_bytes).unwrap_or(0);
                 let ended_ms = now_ms.saturating_sub(transfer.job + transfer.elapsed_ms);
-                let (colour, state, time) = match transfer.state.as_str() {
-                    "running" => {
+                let (colour, state, time) = match transfer.state {
+                    JobPhase::Running => {
                         let left = transfer.left_s.map(|left| format!("{} left", output::duration(left)));
                         (Colour::Active, format!("{percent} %"), left.unwrap_or_default())
                     }
-                    "waiting" => (Colour::Warning, "waiting".to_owned(), String::new()),
-                    "complete" => (
+                    JobPhase::Waiting => (Colour::Warning, "waiting".to_owned(), String::new()),
+                    JobPhase::Complete => (
                         Colour::Good,
                         "done".to_owned(),
                         format!("{} ago", output::duration(ended_ms / 1000)),
                     ),
                     other => {
-                        (Colour::Bad, other.to_owned(), format!("{} ago", output::duration(ended_ms / 1000)))
+                        (Colour::Bad, other.to_string(), format!("{} ago", output::duration(ended_ms / 1000)))
                     }
                 };
                 let label = format_title(&transfer.what);
@@ -240,11 +240,11 @@ mod tests {
 
     const NOW_MS: u64 = 1_000_000_000;
 
-    fn transfer(label: &str, state: &str, total_bytes: u64, ended_ago_ms: u64) -> Transfer {
+    fn transfer(label: &str, state: JobPhase, total_bytes: u64, ended_ago_ms: u64) -> Transfer {
         Transfer {
             job: NOW_MS - ended_ago_ms - 2000,
             what: label.to_owned(),
-            state: state.to_owned(),
+            state,
             error: None,
             total_bytes,
             done_bytes: total_bytes,
@@ -268,10 +268,10 @@ mod tests {
     fn finished_transfers_stay_and_internal_ones_do_not_show() {
         let id = format!("blob:{}", "0123456789abcdef".repeat(4));
         let transfers = [
-            transfer("models/x", "complete", 500, 30_000),
-            transfer("models/x", "complete", 5_000_000, 20_000),
-            transfer("deltas/0/1", "complete", 5_000_000, 10_000),
-            transfer(&id, "complete", 500, 10_000),
+            transfer("models/x", JobPhase::Complete, 500, 30_000),
+            transfer("models/x", JobPhase::Complete, 5_000_000, 20_000),
+            transfer("deltas/0/1", JobPhase::Complete, 5_000_000, 10_000),
+            transfer(&id, JobPhase::Complete, 500, 10_000),
         ];
         let (visible, hidden_count) = visible_transfers(&transfers, NOW_MS);
         assert_eq!((visible.len(), visible[0].total_bytes, hidden_count), (1, 5_000_000, 2));
@@ -291,7 +291,7 @@ mod tests {
 
     #[test]
     fn old_transfers_are_hidden() {
-        let old = |at: u64| transfer(&format!("models/{at}"), "complete", 500, 61_000 + at);
+        let old = |at: u64| transfer(&format!("models/{at}"), JobPhase::Complete, 500, 61_000 + at);
         let transfers: Vec<Transfer> = (0..9).map(old).collect();
         assert_eq!(visible_transfers(&transfers, NOW_MS).0.len(), MIN_FINISHED);
     }

@@ -6,10 +6,11 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use velo_object::NodeId;
+use velo_object::compat::Release;
 use velo_proto::messages::{PeerRequest, PeerResponse};
 use velo_proto::refs::RefName;
 use velo_proto::replication::Candidate;
-use velo_proto::replication::rollout::{MemberState, RolloutRequest, RolloutResponse, supports_rollouts};
+use velo_proto::replication::rollout::{MemberState, RolloutRequest, RolloutResponse};
 
 use crate::cluster::Cluster;
 use crate::peers::CALL_TIMEOUT;
@@ -48,7 +49,7 @@ impl Members {
                 node: entry.member.node(),
                 zone: entry.member.record.zone.clone(),
                 is_up: self.cluster.is_active(entry),
-                is_supported: supports_rollouts(&entry.member.record.software),
+                is_supported: entry.member.record.runs_at_least(Release::V0_15),
             })
             .collect();
         let (mut down_since, now) = (self.down_since.lock(), Instant::now());

@@ -13,7 +13,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::{StreamExt as _, stream};
-use velo_object::{NodeId, ObjectId};
+use velo_object::{Failure, NodeId, ObjectId};
 use velo_proto::refs::RefName;
 use velo_proto::replication::rollout::{MemberState, NameVersion, RolloutRequest, RolloutResponse, Targets};
 
@@ -57,18 +57,16 @@ impl Rollouts {
     }
 
     /// Handles the request of another member.
-    pub async fn handle(&self, request: RolloutRequest) -> Result<RolloutResponse, String> {
+    pub async fn handle(&self, request: RolloutRequest) -> Result<RolloutResponse, Failure> {
         Ok(match request {
             RolloutRequest::Push(signed) => {
-                self.policies.accept(signed).await.map_err(|error| error.to_string())?;
+                self.policies.accept(signed).await?;
                 RolloutResponse::Done
             }
             RolloutRequest::Pull(digests) => {
                 RolloutResponse::Policies(self.policies.table().missing_from(&digests))
             }
-            RolloutRequest::State(name) => {
-                RolloutResponse::State(self.local_state(&name).await.map_err(|error| error.to_string())?)
-            }
+            RolloutRequest::State(name) => RolloutResponse::State(self.local_state(&name).await?),
         })
     }
 

@@ -4,8 +4,8 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use velo_api::{
-    LiveSnapshot, NodeList, NodeOverview, Overview, PolicyLag, RepositoryLag, RolloutProgress, SharedProblem,
-    Straggler, ZoneTraffic,
+    LiveSnapshot, NodeList, NodeOverview, Overview, OverviewState, PolicyLag, RepositoryLag, RolloutProgress,
+    SharedProblem, Straggler, ZoneTraffic,
 };
 use velo_object::{NodeId, ObjectId};
 use velo_socket::{JobState, JobStatus, Status};
@@ -74,7 +74,7 @@ impl Reporter {
             name: profile.name.clone(),
             zone: profile.zone.clone(),
             version: env!("CARGO_PKG_VERSION").to_owned(),
-            state: "alive".to_owned(),
+            state: OverviewState::Alive,
             received: rates.received.values().sum::<u64>() + rates.cache + rates.origin,
             sent: rates.sent.values().sum(),
             store_used_bytes: snapshot.store_used_bytes,

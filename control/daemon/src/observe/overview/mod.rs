@@ -12,11 +12,11 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use tokio::time::Instant;
-use velo_api::{NodeOverview, Overview, RolloutProgress, Straggler};
+use velo_api::{NodeOverview, Overview, OverviewState, RolloutProgress, Straggler};
+use velo_object::compat::Release;
 use velo_object::{NodeId, ObjectId};
 use velo_proto::messages::{MAX_OVERVIEW_GROUP, PeerRequest, PeerResponse};
 use velo_proto::refs::is_internal;
-use velo_proto::replication::rollout::supports_rollouts;
 
 pub(crate) use self::local::Reporter;
 
@@ -61,7 +61,7 @@ impl Overviews {
         let mut members = self.members();
         let mut zones: BTreeMap<&str, Vec<NodeId>> = BTreeMap::new();
         for (node, member) in &members {
-            if member.state == "unreachable" && *node != self.local.cluster.node {
+            if member.state == OverviewState::Unreachable && *node != self.local.cluster.node {
                 zones.entry(&member.zone).or_default().push(*node);
             }
         }
@@ -86,17 +86,17 @@ impl Overviews {
         let members = roster.iter().filter(|entry| !entry.member.record.left).map(|entry| {
             let (node, record) = (entry.member.node(), &entry.member.record);
             // Overviews and rollouts came with the same release.
-            let state = match (cluster.is_active(entry), supports_rollouts(&record.software)) {
-                (false, _) => "down",
-                (true, false) => "unsupported",
-                (true, true) => "unreachable",
+            let state = match (cluster.is_active(entry), record.runs_at_least(Release::V0_15)) {
+                (false, _) => OverviewState::Down,
+                (true, false) => OverviewState::Unsupported,
+                (true, true) => OverviewState::Unreachable,
             };
             let member = NodeOverview {
                 node: node.to_hex(),
                 name: record.name.clone(),
                 zone: record.zone.clone(),
                 version: record.software.clone(),
-                state: state.to_owned(),
+                state,
                 ..NodeOverview::default()
             };
             (node, member)

@@ -1,5 +1,6 @@
 //! Parses the path of a hub request into a route.
 
+use velo_api::HubKind;
 use velo_upstream::hub::{Repo, RevisionPath, is_revision, kind, percent_decode};
 
 /// A route of the hub's API.
@@ -39,7 +40,7 @@ pub(super) fn parse_route(path: &str) -> Option<Route> {
     let api = path.strip_prefix("api/");
     let (kind, rest) = kind(api.unwrap_or(path));
     let has_kind = kind.is_some();
-    let kind = kind.unwrap_or("models");
+    let kind = kind.unwrap_or(HubKind::Models);
     // The action follows the repository's name, which has two parts, or one for old repositories.
     let parts: Vec<&str> = rest.split('/').collect();
     let is_action = |part: &&str| match api {

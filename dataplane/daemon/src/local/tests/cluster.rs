@@ -5,7 +5,7 @@ use std::os::fd::AsFd;
 use std::os::unix::fs::FileExt;
 use std::time::{Duration, Instant};
 
-use velo_object::{BlobId, ObjectId, ObjectKind, PIECE_BYTES};
+use velo_object::{BlobId, Failure, ObjectId, ObjectKind, PIECE_BYTES};
 use velo_socket::{Caller, Client, ErrorCode, JobState, JobStatus, Pull, Response};
 
 use super::{TIMEOUT, Velod, error_code, file, noise};
@@ -162,7 +162,7 @@ fn forwards_calls_between_control_services() {
     let serving = std::thread::spawn(move || {
         while let Ok(call) = calls.next_call() {
             let reply = match call.payload[..] {
-                [0] => Err("no".to_owned()),
+                [0] => Err(Failure::invalid("no")),
                 _ => Ok([&call.payload[..], &[9]].concat()),
             };
             if let Caller::Member(_) = call.from {
@@ -172,7 +172,10 @@ fn forwards_calls_between_control_services() {
     });
     eventually("the call handler is installed", || caller.call_node(b.node, vec![1], TIMEOUT).is_ok());
     assert_eq!(caller.call_node(b.node, vec![4], TIMEOUT).expect("a reply"), [4, 9]);
-    assert_eq!(error_code(caller.call_node(b.node, vec![0], TIMEOUT)), ErrorCode::Denied);
+    let Err(velo_socket::ClientError::Velod(error)) = caller.call_node(b.node, vec![0], TIMEOUT) else {
+        panic!("the call is not refused")
+    };
+    assert_eq!(error.refusal(), Some(Failure::invalid("no")));
     // A node's call to itself takes the same route.
     assert_eq!(b.client().call_node(b.node, vec![5], TIMEOUT).expect("a reply"), [5, 9]);
     // A second serving connection replaces the first.

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use velo_object::{BlobId, PieceSet};
+use velo_object::{BlobId, Failure, PieceSet};
 use velo_socket::{Caller, ErrorCode};
 
 use super::authority::{Authority, key};
@@ -104,7 +104,7 @@ fn calls_are_answered_refused_or_time_out() {
     b.sessions.set_call_handler(Some(Arc::new(move |from, payload, reply| {
         assert_eq!(from, Caller::Member(caller_node));
         match payload.first() {
-            Some(0) => drop(reply.send(Err("no".to_owned()))),
+            Some(0) => drop(reply.send(Err(Failure::invalid("no")))),
             // Never answered.
             Some(1) => std::mem::forget(reply),
             _ => drop(reply.send(Ok(payload))),
@@ -113,13 +113,13 @@ fn calls_are_answered_refused_or_time_out() {
     let large: Vec<u8> = (0..4 << 20).map(|at| (at % 251) as u8 | 2).collect();
     assert_eq!(a.sessions.call(b.node, large.clone(), TIMEOUT).expect("a response"), large);
     let refused = a.sessions.call(b.node, vec![0], TIMEOUT).expect_err("refused");
-    assert_eq!((refused.code, refused.message.as_str()), (ErrorCode::Denied, "no"));
+    assert_eq!((refused.code, refused.refusal()), (ErrorCode::Denied, Some(Failure::invalid("no"))));
     let started = Instant::now();
     let timed_out = a.sessions.call(b.node, vec![1], Duration::from_millis(100)).expect_err("never answered");
     assert_eq!(timed_out.code, ErrorCode::TimedOut);
     assert!(started.elapsed() < TIMEOUT);
     let too_large = a.sessions.call(b.node, vec![2; 5 << 20], TIMEOUT).expect_err("too large");
-    assert_eq!(too_large.code, ErrorCode::Limit);
+    assert_eq!(too_large.code, ErrorCode::Invalid);
     assert!(a.sessions.is_up(&b.node), "the session must stay up");
 
     let unknown_node = super::authority::node_of(&key());

@@ -5,7 +5,7 @@ use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::time::Duration;
 
 use rustls::{ClientConnection, StreamOwned};
-use velo_object::NodeId;
+use velo_object::{Failure, FailureCode, NodeId};
 
 use super::Node;
 use super::authority::{Authority, key, node_of};
@@ -147,7 +147,7 @@ fn a_peer_that_does_not_read_is_dropped() {
     let (node, _stream) = raw_session(&authority, &target);
     let session = target.sessions.shared.registry.get(&node).expect("a session");
     // postcard copies a string in one step. The queue must overflow before the idle timeout.
-    let reply = Frame::Reply { seq: 0, reply: Err("x".repeat(1 << 20)) };
+    let reply = Frame::Reply { seq: 0, reply: Err(Failure::other("x".repeat(1 << 20))) };
     let sent = (0..).take_while(|_| session.send(&reply).is_ok()).count();
     assert!((32..200).contains(&sent), "{sent} MiB queued for a peer that reads nothing");
     session.close("second reason, which is ignored".to_owned());
@@ -180,7 +180,8 @@ fn pings_are_answered_and_stray_replies_ignored() {
     while served + refused < 200 {
         match read(&mut stream) {
             Frame::Reply { reply: Ok(_), .. } => served += 1,
-            Frame::Reply { reply: Err(_), .. } => {
+            Frame::Reply { reply: Err(refusal), .. } => {
+                assert_eq!(refusal.code, FailureCode::Busy);
                 refused += 1;
                 drop(gate_guard.take());
             }

@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use rcgen::CertificateSigningRequestParams;
 use rustls_pki_types::CertificateSigningRequestDer;
 use velo_config::Paths;
+use velo_object::Failure;
 use velo_socket::Caller;
 use velo_socket::join::{JoinRequest, Joined, SEEDS_FILE, Token};
 
@@ -34,7 +35,7 @@ fn handle_joins(server: &Node, authority: &Arc<Authority>) -> Arc<AtomicUsize> {
             };
             Ok(postcard::to_stdvec(&joined).expect("serialise"))
         } else {
-            Err("the token is not one of this cluster".to_owned())
+            Err(Failure::denied("the token is not one of this cluster"))
         };
         let _ = reply.send(response);
     })));

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use rcgen::KeyPair;
 use rustls::{ClientConfig, ClientConnection};
-use velo_object::NodeId;
+use velo_object::{Failure, NodeId};
 use velo_socket::join::MAX_JOIN_BYTES;
 use velo_socket::{Caller, ErrorCode};
 
@@ -294,8 +294,11 @@ fn an_expired_node_requests_renewal_only_from_members() {
     for node in [&member, &outsider] {
         node.sessions.set_call_handler(Some(Arc::new(|from, payload, reply| {
             assert!(matches!(from, Caller::Unauthenticated(_)), "{from:?}");
-            let _ =
-                reply.send(if payload == b"renew" { Ok(b"renewed".to_vec()) } else { Err("what?".into()) });
+            let _ = reply.send(if payload == b"renew" {
+                Ok(b"renewed".to_vec())
+            } else {
+                Err(Failure::invalid("what?"))
+            });
         })));
     }
     expired_node.sessions.set_members(vec![member.member(), outsider.member()]);

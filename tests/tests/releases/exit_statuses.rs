@@ -1,0 +1,12 @@
+//! The failed downloads of the last release, which have no codes, get the right exit statuses.
+
+use velo_tests::faulty_source::FaultySource;
+
+use crate::released::last_executable;
+
+#[test]
+fn failures_of_the_last_release_get_their_exit_statuses() {
+    let Some(released) = last_executable() else { return };
+    let source = FaultySource::start();
+    source.assert_exit_statuses(&source.reader_and_requester(Some(released), None));
+}
