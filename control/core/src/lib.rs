@@ -16,6 +16,7 @@ pub mod replication;
 pub mod resolve;
 mod services;
 pub mod sync;
+pub mod table;
 #[cfg(any(test, feature = "testing"))]
 pub mod testing;
 pub mod transfers;

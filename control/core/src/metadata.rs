@@ -1,5 +1,5 @@
-//! The tables that velod stores for the control service: members, names and policies. They are read at the
-//! start.
+//! The tables that velod stores for the control service: members, names and each [`crate::table`]. They are
+//! read at the start.
 //!
 //! A value that this node has verified is stored with a 16-byte MAC at its end, which decoders ignore.
 //! Signatures are checked again only for values without a valid MAC (for example from an earlier release), so
@@ -11,8 +11,7 @@
 use velo_object::NodeId;
 use velo_proto::membership::{CheckedMember, Roster};
 use velo_proto::refs::{RefState, Refs};
-use velo_proto::replication::{Policies, Policy};
-use velo_proto::signed::{self, Signed, Signer, Statement};
+use velo_proto::signed::{self, Signed, Signer};
 
 use crate::velod::{Velod, VelodError};
 
@@ -20,8 +19,6 @@ use crate::velod::{Velod, VelodError};
 pub(crate) const MEMBERS: &str = "members";
 /// The table of names: name → record.
 pub const REFS: &str = "refs";
-/// The table of policies: id → signed policy.
-pub(crate) const POLICIES: &str = "policies";
 /// The table of single values, such as the gossip key.
 pub(crate) const CLUSTER: &str = "cluster";
 
@@ -67,7 +64,6 @@ impl MacKey {
 pub(crate) struct StoredState {
     pub(crate) refs: Refs,
     pub(crate) roster: Roster,
-    pub(crate) policies: Policies,
 }
 
 /// Loads the stored state. Skips invalid records and revoked members.
@@ -89,48 +85,33 @@ pub(crate) async fn load(
         }
     }
     let mut roster = Roster::default();
-    let members = load_statements(velod, mac_key, MEMBERS, |record, signed| {
-        CheckedMember::from_verified(record, signed, cluster)
-    });
-    for member in members.await? {
+    for opened in signed::open_unless_verified(load_signed(velod, mac_key, MEMBERS).await?) {
+        let opened = opened.map_err(|error| error.to_string());
+        let member =
+            opened.and_then(|(record, signed)| CheckedMember::from_verified(record, signed, cluster));
         match member {
             Ok(member) if !revoked(&member.node()) => _ = roster.merge(&member),
             Ok(_) => {}
             Err(error) => tracing::warn!(error, "skipped a stored member"),
         }
     }
-    let mut policies = Policies::default();
-    let stored = load_statements(velod, mac_key, POLICIES, |record, signed| {
-        Policy::from_verified(record, signed, cluster)
-    });
-    for policy in stored.await? {
-        match policy {
-            Ok(policy) => policies.merge(policy),
-            Err(error) => tracing::warn!(error, "skipped a stored policy"),
-        }
-    }
-    Ok(StoredState { refs, roster, policies })
+    Ok(StoredState { refs, roster })
 }
 
-/// Loads and validates a table of signed statements.
-async fn load_statements<T: Statement, C>(
+/// Loads a table of signed statements. A statement's flag is true if its MAC is valid.
+pub(crate) async fn load_signed(
     velod: &Velod,
     mac_key: &MacKey,
     table: &str,
-    validate: impl Fn(T, Signed) -> Result<C, String>,
-) -> Result<Vec<Result<C, String>>, VelodError> {
-    let (mut signed, mut results) = (Vec::new(), Vec::new());
+) -> Result<Vec<(Signed, bool)>, VelodError> {
+    let mut statements = Vec::new();
     for (_, value) in velod.metadata_scan(table).await? {
-        match postcard::from_bytes::<Signed>(&value) {
-            Ok(record) => signed.push((record, mac_key.verify(table, &value))),
-            Err(error) => results.push(Err(error.to_string())),
+        match postcard::from_bytes(&value) {
+            Ok(signed) => statements.push((signed, mac_key.verify(table, &value))),
+            Err(error) => tracing::warn!(table, %error, "skipped a stored record"),
         }
     }
-    results.extend(signed::open_unless_verified::<T>(signed).into_iter().map(|decoded| {
-        let (statement, signed) = decoded.map_err(|error| error.to_string())?;
-        validate(statement, signed)
-    }));
-    Ok(results)
+    Ok(statements)
 }
 
 #[cfg(test)]

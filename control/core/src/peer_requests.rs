@@ -186,7 +186,7 @@ impl Layer for Core {
             PeerRequest::Policies(peer_summary) => {
                 let policies = self.replication.policies.lock();
                 let now_ms = velo_runtime::now_ms();
-                let differing = policies.differing(&peer_summary, messages::MAX_RECORDS, now_ms);
+                let differing = policies.page(&peer_summary, now_ms);
                 Ok(PeerResponse::Policies { policies: differing, digests: policies.digests(now_ms) })
             }
             PeerRequest::Copies(ids) => {

@@ -16,7 +16,8 @@ use crate::metrics::Metrics;
 use crate::names::Names;
 use crate::replication::{Replication, Rollouts};
 use crate::resolve::Resolver;
-use crate::sync::{AntiEntropy, ReplicatedTable};
+use crate::sync::AntiEntropy;
+use crate::table::ReplicatedTable;
 use crate::transfers::Transfers;
 use crate::transfers::cache::Cache;
 use crate::transfers::origin::Origin;
@@ -92,7 +93,7 @@ impl Core {
         };
         let metrics = Arc::new(Metrics::new());
         let local_authority = authority.as_ref().map(|(authority, _)| authority);
-        let (cluster, refs, policies) =
+        let (cluster, refs) =
             Cluster::open(files, setup.profile, local_authority, velod.clone(), Arc::clone(&metrics)).await?;
         let admission = Arc::new(Admission::new(Arc::clone(&cluster), authority));
         let etcd = EtcdClient::new(&setup.repositories, &cluster.id);
@@ -108,15 +109,17 @@ impl Core {
             Arc::clone(&directory),
             Arc::clone(&transfers),
             Arc::clone(&names),
-            policies,
+            ReplicatedTable::open(Arc::clone(&cluster)).await?,
             setup.repair_after,
         ));
         replication.convert_delta_pins().await;
         let rollouts = Arc::new(Rollouts::open(Arc::clone(&replication), setup.repair_after).await?);
         let sync = Arc::new(AntiEntropy::new(
             Arc::clone(&cluster),
-            ReplicatedTable::new(names.table(), Arc::clone(&names)),
-            ReplicatedTable::new(Arc::clone(&replication.policies), Arc::clone(&replication)),
+            names.table(),
+            Arc::clone(&names),
+            replication.policies.clone(),
+            vec![Box::new(rollouts.policies.clone())],
         ));
         metrics.set_identity(&cluster.profile.name, &cluster.profile.zone);
         Ok(Self {

@@ -70,7 +70,7 @@ impl Services {
             Arc::clone(cluster),
             Arc::clone(names),
             Arc::clone(transfers),
-            Arc::clone(&replication.policies),
+            replication.policies.clone(),
         )
         .await?;
         let repositories = Arc::new(Repositories::new(
@@ -110,7 +110,7 @@ impl Services {
         let mut interval = LIVENESS_GRACE;
         loop {
             self.names.expire_tombstones().await;
-            self.replication.expire_policies().await;
+            self.sync.expire_tables().await;
             self.cluster.expire_absent_members().await;
             self.imports.expire_mappings().await;
             self.uploads.expire_tombstones();

@@ -50,7 +50,7 @@ impl TestLayer for Services {
             Arc::clone(&core.cluster),
             Arc::clone(&core.names),
             Arc::clone(&core.transfers),
-            Arc::clone(&core.replication.policies),
+            core.replication.policies.clone(),
         )
         .await
         .expect("loaded");

@@ -9,6 +9,7 @@
 //! | [`signed`] | signed statements |
 //! | [`authority`] | the transfer of the certificate authority to another member |
 //! | [`membership`] | member records, gossip and its keys |
+//! | [`table`] | the replicated table: signed records, their expiry and their repair |
 //! | [`refs`] | names, and how their changes are merged |
 //! | [`uploads`] | the objects that S3 clients write below names |
 //! | [`versions`] | the names of deltas, and delta chains |
@@ -43,6 +44,7 @@ pub mod refs;
 pub mod replication;
 pub mod repository;
 pub mod signed;
+pub mod table;
 pub mod uploads;
 pub mod versions;
 pub mod warming;

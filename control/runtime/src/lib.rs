@@ -4,6 +4,7 @@
 pub mod bounded;
 pub mod host;
 pub mod keyed_lock;
+pub mod task;
 
 /// Milliseconds since the Unix epoch.
 pub fn now_ms() -> u64 {

@@ -5,6 +5,7 @@ use axum::extract::rejection::{JsonRejection, PathRejection, QueryRejection};
 use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use velo_core::replication::PolicyError;
+use velo_core::table::TableError;
 use velo_proto::refs::RefError;
 use velo_socket::ErrorCode;
 
@@ -152,8 +153,16 @@ impl From<PolicyError> for ApiError {
     fn from(error: PolicyError) -> Self {
         match error {
             PolicyError::Absent(_) => Self::not_found(error),
-            PolicyError::Refused(_) => Self::new(StatusCode::CONFLICT, "limit", error),
-            PolicyError::Velod(error) => error.into(),
+            PolicyError::Table(error) => error.into(),
+        }
+    }
+}
+
+impl From<TableError> for ApiError {
+    fn from(error: TableError) -> Self {
+        match error {
+            TableError::Rejected(_) => Self::new(StatusCode::CONFLICT, "limit", error),
+            TableError::Velod(error) => error.into(),
         }
     }
 }

@@ -6,9 +6,7 @@ use std::time::{Duration, Instant};
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 use velo_object::{BlobId, NodeId, ObjectId, ObjectKind};
-use velo_proto::replication::{
-    Candidate, CopyRequirement, CopyState, Keeper, Policies, Policy, Reconciler, Step,
-};
+use velo_proto::replication::{Candidate, CopyRequirement, CopyState, Keeper, Policies, Reconciler, Step};
 
 use super::members::signer;
 use super::queue::Queue;
@@ -146,11 +144,11 @@ impl World {
             world.sizes.insert(id, size);
             let node_index = world.rng.random_range(0..count);
             world.nodes[node_index].store.insert(id, StoredCopy { done_bytes: size, put: true });
-            let policy: Policy = world
+            let policy = world
                 .policies
-                .sign_policy(CLUSTER, id, Some(wanted.clone()), &writer, BEGIN_MS + 5000)
+                .sign(CLUSTER, id, Some(wanted.clone()), &writer, BEGIN_MS + 5000)
                 .expect("there is room");
-            world.policies.merge(policy);
+            world.policies.insert(policy);
         }
         world
     }
@@ -401,7 +399,7 @@ impl World {
                 let living = (0..self.nodes.len())
                     .filter(|node_index| self.nodes[*node_index].alive && self.is_complete(*node_index, &id));
                 let before = living.count();
-                let wanted = self.policies.get(&id).and_then(|policy| policy.record.wanted.as_ref());
+                let wanted = self.policies.get(&id);
                 self.policy_violations +=
                     usize::from(wanted.is_some_and(|wanted| before == usize::from(wanted.copies)));
                 self.evicted += 1;

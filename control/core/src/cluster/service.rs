@@ -21,7 +21,6 @@ use velo_proto::membership::{
 };
 use velo_proto::messages::{PeerRequest, PeerResponse, SignedRecord};
 use velo_proto::refs::Refs;
-use velo_proto::replication::Policies;
 use velo_proto::signed::Signed;
 use velo_socket::Member;
 
@@ -136,8 +135,7 @@ pub struct Cluster {
 pub(crate) type RevocationGuard<'a> = tokio::sync::MutexGuard<'a, ()>;
 
 impl Cluster {
-    /// Loads the identity and the stored state. Also returns the names and policies, which the same pass
-    /// reads.
+    /// Loads the identity and the stored state. Also returns the names, which the same pass reads.
     ///
     /// # Errors
     /// [`StartError`].
@@ -147,7 +145,7 @@ impl Cluster {
         authority: Option<&Authority>,
         velod: Velod,
         metrics: Arc<Metrics>,
-    ) -> Result<(Arc<Self>, Refs, Policies), StartError> {
+    ) -> Result<(Arc<Self>, Refs), StartError> {
         let identity = Identity::load(files.data_dir())?;
         let (node, id, authority_key) = (identity.node, identity.cluster, identity.authority);
         let revocations = Revocations::load(&files, id, authority_key)?;
@@ -156,8 +154,7 @@ impl Cluster {
         }
         let mac_key = MacKey::new(&identity.signer);
         let is_revoked = |node: &NodeId| revocations.contains(node);
-        let StoredState { refs, roster, policies } =
-            metadata::load(&velod, &mac_key, &id, is_revoked).await?;
+        let StoredState { refs, roster } = metadata::load(&velod, &mac_key, &id, is_revoked).await?;
         let last_ms = roster.get(&node).map_or(0, |local_member| local_member.member.record.version);
         let started_ms = stamp::next(&velod, last_ms).await?;
         let mut keyring = Keyring::default();
@@ -211,7 +208,7 @@ impl Cluster {
             revocations: Mutex::new(revocations),
             local_member: Mutex::new(None),
         };
-        Ok((Arc::new(cluster), refs, policies))
+        Ok((Arc::new(cluster), refs))
     }
 
     /// Switches to a renewed certificate.

@@ -2,6 +2,8 @@
 //!
 //! The voters order the changes of a name (`velo-names`), or etcd does (`fence.rs`). Internal names, and
 //! names that a node of release 0.14.0 wrote last, have a single writer instead (`write.rs`).
+//!
+//! Operations of `velo-names` must not be cancelled, so they use [`run_to_completion`].
 
 mod error;
 mod fence;
@@ -19,6 +21,7 @@ use tokio::sync::{Notify, OwnedRwLockWriteGuard, RwLock, Semaphore};
 use velo_names::{Host as _, MAINTENANCE_INTERVAL, Maintenance, Replica, majority};
 use velo_object::{NodeId, ObjectId};
 use velo_proto::refs::{Change, CheckedRef, ConflictStatus, RefError, RefName, RefState, Refs};
+use velo_runtime::task::run_to_completion;
 
 pub use self::error::ChangeError;
 use self::fence::Fence;
@@ -36,16 +39,6 @@ const MAX_PROPOSERS: usize = 16;
 const ROSTER_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum time that a stopping node spends on handing over its vote.
 pub const RESIGN_TIMEOUT: Duration = Duration::from_secs(8);
-
-/// Runs a future in its own task, so that it is not cancelled with its caller. `velo-names` requires this.
-async fn run_to_completion<T: Send + 'static>(future: impl Future<Output = T> + Send + 'static) -> T {
-    match tokio::spawn(future).await.map_err(tokio::task::JoinError::try_into_panic) {
-        Ok(output) => output,
-        Err(Ok(panic)) => std::panic::resume_unwind(panic),
-        // The runtime is shutting down.
-        Err(Err(_)) => std::future::pending().await,
-    }
-}
 
 /// The names of the cluster.
 pub struct Names {

@@ -1,10 +1,9 @@
 //! The replication service, which executes the decisions of [`velo_proto::replication`].
 //!
-//! `service.rs` enforces policies and keeps copies. `accept.rs` verifies and stores the policies of other
-//! members. `refill.rs` fetches pinned content that was lost with a disk. `chains.rs` handles versions that
-//! are stored as deltas. `rollout/` has the policies that follow a name.
+//! `service.rs` enforces policies and keeps copies. `refill.rs` fetches pinned content that was lost with a
+//! disk. `chains.rs` handles versions that are stored as deltas. `rollout/` has the policies that follow a
+//! name.
 
-mod accept;
 mod chains;
 mod refill;
 mod rollout;

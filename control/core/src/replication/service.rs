@@ -1,5 +1,4 @@
-//! Distributes policies, carries out the decisions of the reconciler, and fetches and pins the copies that
-//! belong on this node.
+//! Carries out the decisions of the reconciler, and fetches and pins the copies that belong on this node.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
@@ -11,18 +10,18 @@ use tokio::sync::Notify;
 use velo_object::{Failure, FailureCode, NodeId, ObjectId, ObjectKind, PIECE_BYTES, Tree};
 use velo_proto::directory::Key;
 use velo_proto::membership::MemberRecord;
-use velo_proto::messages::{MAX_IDS, MAX_POLICY_IDS, PeerRequest, PeerResponse, SignedRecord};
+use velo_proto::messages::{MAX_IDS, MAX_POLICY_IDS, PeerRequest, PeerResponse};
 use velo_proto::replication::{
-    Candidate, CopyRequirement, CopyState, Keeper, Members, Policies, Reconciler, Report, Step, VerifiedCopy,
+    Candidate, CopyRequirement, CopyState, Keeper, Members, Reconciler, Report, Step, VerifiedCopy,
     reconciler_of,
 };
 use velo_socket::{BlobStat, ChainPin, Priority};
 
 use crate::cluster::Cluster;
 use crate::directory::Holders;
-use crate::metadata::POLICIES;
 use crate::names::WriteNames;
 use crate::peers::{CALL_TIMEOUT, Peers};
+use crate::table::{ReplicatedTable, TableError};
 use crate::transfers::origin::{self, MAX_TABLE_BYTES};
 use crate::transfers::{Jobs, Plan};
 use crate::velod::{Velod, VelodError};
@@ -41,31 +40,12 @@ type IsNeeded<'a> = &'a (dyn Fn(Duration) -> bool + Sync);
 /// Failure to set or remove a policy.
 #[derive(Debug, thiserror::Error)]
 pub enum PolicyError {
-    /// The policy table rejects the change.
-    #[error("{0}")]
-    Refused(String),
     /// The policy to remove does not exist.
     #[error("there is no policy for {0}: `velo replicate status` lists them")]
     Absent(ObjectId),
-    /// The policy could not be persisted.
+    /// The policy could not be written.
     #[error(transparent)]
-    Velod(#[from] VelodError),
-}
-
-impl From<PolicyError> for Failure {
-    fn from(error: PolicyError) -> Self {
-        let code = match &error {
-            PolicyError::Refused(_) => FailureCode::Invalid,
-            PolicyError::Absent(_) => FailureCode::NotFound,
-            PolicyError::Velod(error) => error.failure_code(),
-        };
-        Self::new(code, error)
-    }
-}
-
-/// Returns the key of a policy in the metadata database.
-pub(super) fn key(id: &ObjectId) -> Vec<u8> {
-    id.to_string().into_bytes()
+    Table(#[from] TableError),
 }
 
 /// The policies of the cluster, and the copies that this node coordinates or holds.
@@ -77,14 +57,12 @@ pub struct Replication {
     pub(super) directory: Box<dyn Holders>,
     pub(super) names: Box<dyn WriteNames>,
     transfers: Box<dyn Jobs>,
-    pub(crate) policies: Arc<Mutex<Policies>>,
+    pub(crate) policies: ReplicatedTable<CopyRequirement>,
     reconciler: Mutex<Reconciler>,
     pub(crate) keeper: Mutex<Keeper>,
     /// The number of followed names that need each policy pin. It is locked while a pin is released.
     claims: tokio::sync::Mutex<HashMap<ObjectId, usize>>,
     pub(super) changed: Notify,
-    /// Serialises writes, so that the persisted policy is never older than the visible one.
-    pub(super) policy_writes: tokio::sync::Mutex<()>,
 }
 
 impl Replication {
@@ -95,12 +73,10 @@ impl Replication {
         directory: impl Holders + 'static,
         transfers: impl Jobs + 'static,
         names: impl WriteNames + 'static,
-        policies: Policies,
+        policies: ReplicatedTable<CopyRequirement>,
         repair_after: Duration,
     ) -> Self {
-        let (peers, policies) = (cluster.peers(), Arc::new(Mutex::new(policies)));
-        let shared_policies = Arc::clone(&policies);
-        cluster.keep_signers(move |signers| signers.extend(shared_policies.lock().writers()));
+        let peers = cluster.peers();
         Self {
             node: cluster.node,
             velod: peers.velod.clone(),
@@ -114,7 +90,6 @@ impl Replication {
             keeper: Mutex::default(),
             claims: tokio::sync::Mutex::default(),
             changed: Notify::new(),
-            policy_writes: tokio::sync::Mutex::new(()),
         }
     }
 
@@ -123,34 +98,14 @@ impl Replication {
     /// # Errors
     /// [`PolicyError`].
     pub async fn set_policy(
-        self: &Arc<Self>,
+        &self,
         id: ObjectId,
         requirement: Option<CopyRequirement>,
     ) -> Result<(), PolicyError> {
-        let policy = {
-            let policies = self.policies.lock();
-            if requirement.is_none() && policies.get(&id).is_none() {
-                return Err(PolicyError::Absent(id));
-            }
-            let signer = &self.cluster.identity.load().signer;
-            policies
-                .sign_policy(self.cluster.id, id, requirement, signer, now_ms())
-                .map_err(PolicyError::Refused)?
-        };
-        let update = SignedRecord::Policy(policy.signed.clone());
-        self.store_policies(vec![policy]).await.pop().transpose()?;
-        // Anti-entropy reaches the members that miss the broadcast.
-        let this = Arc::clone(self);
-        let broadcast = tokio::spawn(async move { this.cluster.broadcast(vec![update]).await });
-        let _ = tokio::time::timeout(TICK, broadcast).await;
-        Ok(())
-    }
-
-    /// Expires the tombstones of removed policies.
-    pub async fn expire_policies(&self) {
-        let expired = self.policies.lock().expire_tombstones(now_ms());
-        // After a failed deletion, the tombstone returns with the next start and expires again.
-        self.velod.metadata_put_all(POLICIES, expired.iter().map(|id| (key(id), None)).collect()).await;
+        if requirement.is_none() && self.policies.lock().get(&id).is_none() {
+            return Err(PolicyError::Absent(id));
+        }
+        Ok(self.policies.set(id, requirement).await?)
     }
 
     /// Enforces policies for as long as the node runs.
@@ -177,6 +132,7 @@ impl Replication {
             tokio::select! {
                 () = tokio::time::sleep(TICK) => {}
                 () = self.changed.notified() => {}
+                () = self.policies.changed() => {}
             }
         }
     }
@@ -464,8 +420,8 @@ impl Replication {
     ) -> Vec<(ObjectId, CopyRequirement, Option<Report>)> {
         let required: BTreeMap<ObjectId, CopyRequirement> = {
             let policies = self.policies.lock();
-            let selected = policies.iter().filter(|(id, ..)| only.is_none_or(|only| only == *id));
-            selected.map(|(id, required, _)| (id, required.clone())).collect()
+            let selected = policies.iter().filter(|(id, ..)| only.is_none_or(|only| only == **id));
+            selected.map(|(id, required, _)| (*id, required.clone())).collect()
         };
         let members: Members = self.live_members().into_iter().map(|member| member.node).collect();
         let mut by_node: HashMap<NodeId, Vec<ObjectId>> = HashMap::new();

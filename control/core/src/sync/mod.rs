@@ -1,7 +1,6 @@
-//! Anti-entropy: two nodes compare their members, keys, names and policies, and exchange the differences.
+//! Anti-entropy: two nodes compare their members, keys, names and tables, and exchange the differences.
 //! Changes are pushed at once; this repairs missed pushes.
 
-mod policies;
 pub mod rejoin;
 
 use std::cmp::Reverse;
@@ -17,14 +16,14 @@ use velo_object::NodeId;
 use velo_proto::membership::Liveness;
 use velo_proto::messages::{MAX_RECORDS, PAGE_NAMES, PeerRequest, PeerResponse, SignedRecord, SyncSummary};
 use velo_proto::refs::{RefRecord, Refs};
-use velo_proto::replication::Policies;
+use velo_proto::replication::CopyRequirement;
 use velo_proto::signed::Signed;
 
 use crate::cluster::Cluster;
 use crate::metrics::Metrics;
 use crate::names::Names;
 use crate::peers::{CALL_TIMEOUT, PUSH_TIMEOUT, PeerError, Peers};
-use crate::replication::Replication;
+use crate::table::{AnyTable, ReplicatedTable};
 use velo_runtime::now_ms;
 
 /// Number of peers, and the timeout, for catching up after a request for an unknown name.
@@ -42,7 +41,7 @@ fn log_rejected(from: NodeId, results: &[Result<bool, String>]) {
     }
 }
 
-/// Merges signed records of one kind.
+/// Merges the signed records of names.
 #[async_trait]
 pub trait RecordSink: Send + Sync {
     /// Returns for each record whether it was new, or the reason for its failure.
@@ -65,56 +64,50 @@ impl RecordSink for Arc<Names> {
     }
 }
 
-#[async_trait]
-impl RecordSink for Arc<Replication> {
-    async fn merge(&self, _: NodeId, records: Vec<Signed>) -> Vec<Result<bool, String>> {
-        self.apply_policies(records).await
-    }
-}
-
-/// A table that is replicated to all members.
-pub struct ReplicatedTable<T> {
-    /// The local records.
-    table: Arc<Mutex<T>>,
-    /// The service that merges new records.
-    sink: Box<dyn RecordSink>,
-}
-
-impl<T> ReplicatedTable<T> {
-    pub fn new(table: Arc<Mutex<T>>, sink: impl RecordSink + 'static) -> Self {
-        Self { table, sink: Box::new(sink) }
-    }
-}
-
 /// The anti-entropy service.
 pub struct AntiEntropy {
     peers: Peers,
     metrics: Arc<Metrics>,
     cluster: Arc<Cluster>,
-    names: ReplicatedTable<Refs>,
-    policies: ReplicatedTable<Policies>,
+    refs: Arc<Mutex<Refs>>,
+    names: Box<dyn RecordSink>,
+    /// The table whose digest is part of a [`SyncSummary`], and whose records are [`SignedRecord`]s.
+    policies: ReplicatedTable<CopyRequirement>,
+    /// All other tables.
+    tables: Vec<Box<dyn AnyTable>>,
 }
 
 impl AntiEntropy {
+    /// Creates the service. `names` merges records into `refs`.
     pub fn new(
         cluster: Arc<Cluster>,
-        names: ReplicatedTable<Refs>,
-        policies: ReplicatedTable<Policies>,
+        refs: Arc<Mutex<Refs>>,
+        names: impl RecordSink + 'static,
+        policies: ReplicatedTable<CopyRequirement>,
+        tables: Vec<Box<dyn AnyTable>>,
     ) -> Self {
         let peers = cluster.peers();
-        Self { metrics: Arc::clone(&peers.metrics), peers, cluster, names, policies }
+        let metrics = Arc::clone(&peers.metrics);
+        Self { metrics, peers, cluster, refs, names: Box::new(names), policies, tables }
     }
 
-    pub(crate) fn summary(&self) -> SyncSummary {
+    /// Removes the expired tombstones of all tables.
+    pub async fn expire_tables(&self) {
+        self.policies.expire().await;
+        join_all(self.tables.iter().map(|table| table.expire())).await;
+    }
+
+    /// Returns the summary of this node's state.
+    pub fn summary(&self) -> SyncSummary {
         let members = self.cluster.roster().versions();
         let gossip_epoch = self.cluster.keyring.lock().epoch();
         let revoked_serial = self.cluster.revocations().serial();
-        let policies = self.policies.table.lock().digest(now_ms());
+        let policies = self.policies.lock().digest(now_ms());
         SyncSummary {
             members,
             revoked_serial,
             gossip_epoch,
-            refs: self.names.table.lock().digest(now_ms()),
+            refs: self.refs.lock().digest(now_ms()),
             policies,
         }
     }
@@ -136,16 +129,15 @@ impl AntiEntropy {
         };
         let (members, want_members) = self.cluster.roster().compare(&remote.members);
         updates.extend(members.into_iter().take(MAX_RECORDS).map(SignedRecord::Member));
-        let refs = self.names.table.lock().digest(now_ms());
-        let policies = self.policies.table.lock().digest(now_ms());
+        let refs = self.refs.lock().digest(now_ms());
+        let policies = self.policies.lock().digest(now_ms());
         PeerResponse::Sync { records: updates, want_members, revoked_serial, gossip_epoch, refs, policies }
     }
 
     /// Responds to one page of a peer's name digests.
     pub(crate) fn handle_names(&self, request: &PeerRequest) -> Option<PeerResponse> {
         let PeerRequest::Names { after, page, last } = request else { return None };
-        let (records, want) =
-            self.names.table.lock().compare(after.as_ref(), page, *last, MAX_RECORDS, now_ms());
+        let (records, want) = self.refs.lock().compare(after.as_ref(), page, *last, MAX_RECORDS, now_ms());
         Some(PeerResponse::Names { records, want })
     }
 
@@ -185,16 +177,25 @@ impl AntiEntropy {
         if !outgoing.is_empty() {
             self.peers.request(node, &PeerRequest::Push(outgoing), PUSH_TIMEOUT).await?;
         }
-        let result = self.names.sink.synchronise(node).await;
+        // A failure of one exchange does not hold up the others.
+        let names = self.sync_names(node, refs).await;
+        let mut repairs: Vec<_> = self.tables.iter().map(|table| table.repair(node)).collect();
+        if policies != self.policies.lock().digest(now_ms()) {
+            repairs.push(self.policies.repair(node));
+        }
+        names.and(join_all(repairs).await.into_iter().collect::<Result<(), _>>())?;
+        self.metrics.syncs.inc();
+        Ok(())
+    }
+
+    /// Exchanges names with a node whose summary has the digest `refs`.
+    async fn sync_names(&self, node: NodeId, refs: [u8; 32]) -> Result<(), PeerError> {
+        let result = self.names.synchronise(node).await;
         let is_synchronised =
             result.map_err(|error| PeerError::Names(self.cluster.describe(&node), error))?;
-        if !is_synchronised && refs != self.names.table.lock().digest(now_ms()) {
-            self.sync_names(node).await?;
+        if !is_synchronised && refs != self.refs.lock().digest(now_ms()) {
+            self.sync_name_records(node).await?;
         }
-        if policies != self.policies.table.lock().digest(now_ms()) {
-            self.sync_policies(node).await?;
-        }
-        self.metrics.syncs.inc();
         Ok(())
     }
 
@@ -244,10 +245,10 @@ impl AntiEntropy {
     }
 
     /// Exchanges the current records of names with a node of release 0.14.0.
-    async fn sync_names(&self, node: NodeId) -> Result<(), PeerError> {
+    async fn sync_name_records(&self, node: NodeId) -> Result<(), PeerError> {
         let mut after = None;
         loop {
-            let page = self.names.table.lock().page(after.as_ref(), PAGE_NAMES, now_ms());
+            let page = self.refs.lock().page(after.as_ref(), PAGE_NAMES, now_ms());
             let last = page.len() < PAGE_NAMES;
             let last_name = page.last().map(|digest| digest.name.clone());
             let reply = self
@@ -265,7 +266,7 @@ impl AntiEntropy {
             let records = records.into_iter().take(MAX_RECORDS).map(SignedRecord::Ref).collect();
             log_rejected(node, &self.apply_records(node, records).await);
             let wanted: Vec<SignedRecord> = {
-                let refs = self.names.table.lock();
+                let refs = self.refs.lock();
                 let state = want.iter().take(MAX_RECORDS).filter_map(|name| refs.get(name));
                 state.map(|state| SignedRecord::Ref(state.current.signed.clone())).collect()
             };
@@ -343,13 +344,13 @@ impl AntiEntropy {
         let (indexes, refs): (Vec<usize>, Vec<Signed>) = refs.into_iter().unzip();
         indexes
             .into_iter()
-            .zip(self.names.sink.merge(from, refs).await)
+            .zip(self.names.merge(from, refs).await)
             .for_each(|(index, result)| results[index] = result);
         let (indexes, policies): (Vec<usize>, Vec<Signed>) = policies.into_iter().unzip();
         indexes
             .into_iter()
-            .zip(self.policies.sink.merge(from, policies).await)
-            .for_each(|(index, result)| results[index] = result);
+            .zip(self.policies.merge(policies).await)
+            .for_each(|(index, result)| results[index] = result.map_err(|error| error.to_string()));
         results
     }
 }

@@ -99,7 +99,7 @@ fn node_view(app: &App, current: Option<NameVersion>, status: MemberStatus) -> R
 }
 
 async fn view(app: &App, name: &RefName) -> JsonResult<RolloutView> {
-    let targets = app.services.rollouts.policies.table().get(name).cloned();
+    let targets = app.services.rollouts.policies.lock().get(name).cloned();
     if targets.is_none() && app.services.names.resolve_name(name).is_none() {
         return Err(ApiError::not_found(format!("there is no name `{name}`: `velo ref ls` lists them")));
     }
@@ -116,8 +116,8 @@ async fn view(app: &App, name: &RefName) -> JsonResult<RolloutView> {
 }
 
 pub(super) async fn list(State(app): State<App>) -> Json<Vec<RolloutPolicyView>> {
-    let table = app.services.rollouts.policies.table();
-    let views = table.iter().map(|(name, targets)| RolloutPolicyView {
+    let table = app.services.rollouts.policies.lock();
+    let views = table.iter().map(|(name, targets, _)| RolloutPolicyView {
         name: name.to_string(),
         targets: targets_view(targets.clone()),
     });
@@ -140,7 +140,7 @@ pub(super) async fn set(
 
 pub(super) async fn remove(State(app): State<App>, path: NamePath) -> JsonResult<RolloutPolicyView> {
     let (name, policies) = (parse_name(path)?, &app.services.rollouts.policies);
-    let targets = policies.table().get(&name).cloned();
+    let targets = policies.lock().get(&name).cloned();
     let targets = targets.ok_or_else(|| ApiError::not_found(format!("no policy follows `{name}`")))?;
     policies.set(name.clone(), None).await?;
     Ok(Json(RolloutPolicyView { name: name.into(), targets: targets_view(targets) }))

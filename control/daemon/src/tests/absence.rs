@@ -29,7 +29,7 @@ fn set_policies(writer: &Services, nodes: &[&Node], kind: ObjectKind, count: u32
         let requirement = copies
             .map(|copies| CopyRequirement::new(copies, Default::default()).expect("a valid requirement"));
         let signer = &writer.cluster.identity.load().signer;
-        let policy = writer.replication.policies.lock().sign_policy(
+        let policy = writer.replication.policies.lock().sign(
             writer.cluster.id,
             id(kind, n),
             requirement,
@@ -37,7 +37,7 @@ fn set_policies(writer: &Services, nodes: &[&Node], kind: ObjectKind, count: u32
             now_ms(),
         );
         let policy = policy.expect("enough space");
-        nodes.iter().for_each(|node| node.services.replication.policies.lock().merge(policy.clone()));
+        nodes.iter().for_each(|node| node.services.replication.policies.lock().insert(policy.clone()));
     }
 }
 
@@ -233,14 +233,9 @@ async fn expired_members_are_deleted_and_do_not_return_from_peers() {
     nodes[0].services.cluster.apply_members(records.collect()).await;
     // The oldest has signed a policy.
     let requirement = Some(CopyRequirement::new(1, Default::default()).expect("a valid requirement"));
-    let policy = Policies::default().sign_policy(
-        template.cluster,
-        id(ObjectKind::Blob, 1),
-        requirement,
-        &absent[0],
-        1,
-    );
-    nodes[0].services.replication.policies.lock().merge(policy.expect("enough space"));
+    let policy =
+        Policies::default().sign(template.cluster, id(ObjectKind::Blob, 1), requirement, &absent[0], 1);
+    nodes[0].services.replication.policies.lock().insert(policy.expect("enough space"));
     let record_count = |node: &Node| node.services.cluster.roster().len() - 2;
     nodes[1].services.sync.sync_with(nodes[0].id()).await.expect("synced");
     assert_eq!(record_count(&nodes[1]), KEPT_ABSENT + 3);

@@ -513,14 +513,14 @@ async fn policies_reach_members_after_a_partition() {
     nodes[2].restart().await;
     assert_eq!(count(&nodes[2]), 19, "from the metadata database");
     let outsider = crate::tests::signer();
-    let policy = nodes[0].services.replication.policies.lock().sign_policy(
+    let policy = nodes[0].services.replication.policies.lock().sign(
         nodes[0].services.cluster.id,
         id(5),
         requirement(9),
         &outsider,
         0,
     );
-    let forged = SignedRecord::Policy(policy.expect("enough space").signed);
+    let forged = SignedRecord::Policy(policy.expect("enough space").signed().clone());
     assert!(nodes[0].services.sync.apply_record(nodes[1].id(), forged).await.is_err());
 }
 

@@ -12,8 +12,9 @@ use std::time::{Duration, Instant};
 
 use futures_util::{StreamExt as _, stream};
 use parking_lot::Mutex;
+use velo_core::table::ReplicatedTable;
 use velo_object::{BlobId, Lookup, ObjectId, ObjectKind, PACKED_FILE_BYTES};
-use velo_proto::replication::Policies;
+use velo_proto::replication::CopyRequirement;
 use velo_proto::uploads::{MAX_BATCH_BLOBS, UploadRequest, UploadResponse};
 
 use super::bases::Bases;
@@ -38,7 +39,7 @@ pub(super) struct Collector {
     bases: Arc<Bases>,
     reader: Arc<ObjectReader>,
     pins: Arc<Pins>,
-    policies: Arc<Mutex<Policies>>,
+    policies: ReplicatedTable<CopyRequirement>,
     /// Publications that need no check, either for good or until the given time.
     skipped: Mutex<HashMap<ObjectId, Option<Instant>>>,
 }
@@ -59,7 +60,11 @@ struct References {
 }
 
 impl Collector {
-    pub(super) fn new(reader: Arc<ObjectReader>, pins: Arc<Pins>, policies: Arc<Mutex<Policies>>) -> Self {
+    pub(super) fn new(
+        reader: Arc<ObjectReader>,
+        pins: Arc<Pins>,
+        policies: ReplicatedTable<CopyRequirement>,
+    ) -> Self {
         Self { bases: Arc::clone(&reader.bases), reader, pins, policies, skipped: Mutex::default() }
     }
 
@@ -93,7 +98,7 @@ impl Collector {
 
     fn references(&self) -> References {
         let (node, mut found) = (self.bases.replica.cluster.node, References::default());
-        found.roots.extend(self.policies.lock().iter().map(|(id, ..)| id));
+        found.roots.extend(self.policies.lock().iter().map(|(id, ..)| *id));
         found.roots.extend(self.bases.names.refs().iter_live().filter_map(|state| state.current.id()));
         for state in self.bases.names.refs().conflicted() {
             // Either side may have the only copy of an object that lost in the merge.

@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use axum::http::StatusCode;
 use futures_util::{StreamExt as _, stream};
-use parking_lot::Mutex;
+use velo_core::table::ReplicatedTable;
 use velo_object::NodeId;
 use velo_proto::refs::{Change, RefName, RefState};
-use velo_proto::replication::Policies;
+use velo_proto::replication::CopyRequirement;
 use velo_proto::uploads::{MAX_BATCH_RECORDS, UploadRequest, UploadResponse, Version};
 
 use super::bases::Bases;
@@ -50,7 +50,7 @@ impl Uploads {
         cluster: Arc<Cluster>,
         names: Arc<Names>,
         transfers: Arc<Transfers>,
-        policies: Arc<Mutex<Policies>>,
+        policies: ReplicatedTable<CopyRequirement>,
     ) -> Result<Arc<Self>, VelodError> {
         let velod = cluster.peers().velod;
         let replica = Arc::new(Replica::new(cluster, Storage::load(velod.clone()).await?));

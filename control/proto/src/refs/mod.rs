@@ -17,6 +17,11 @@
 //! and anti-entropy ignores it. If a member that was absent for longer reintroduces the name, the writer's
 //! tombstone wins at their next exchange. A recreated name starts in a higher epoch than any expired
 //! tombstone, so such a tombstone cannot delete it.
+//!
+//! **Not a [`crate::table`].** The released messages would need a second path through each part of it. They
+//! carry a state of several signed records, and a merge joins two states into a third instead of choosing
+//! one. Their digest is a hash of all states in the order of the names, and they compare ranges of names
+//! instead of partitions. The comparison is also a Paxos request, with which voters hand over their state.
 
 mod digest;
 mod internal;

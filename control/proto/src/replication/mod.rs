@@ -23,8 +23,5 @@ pub mod rollout;
 pub use grace_period::STARTUP_GRACE;
 pub use keeper::{Keeper, MAX_POLICY_FETCHES, VerifiedCopy};
 pub use placing::{Candidate, CopyPlacement, CopyStage, place};
-pub use policy::{
-    CopyRequirement, CopyRequirementError, MAX_COPIES, MAX_POLICIES, PARTITIONS, Policies, Policy,
-    PolicyRecord,
-};
+pub use policy::{CopyRequirement, CopyRequirementError, MAX_COPIES, PARTITIONS, Policies};
 pub use reconciler::{CopyState, Members, Reconciler, Report, Step, reconciler_of};

@@ -192,7 +192,7 @@ impl Reconciler {
         let members: Members = live.iter().copied().collect();
         let mut old = std::mem::take(&mut self.tasks);
         let mut needs_round = changed;
-        for (id, requirement, set_ms) in policies.iter() {
+        for (&id, requirement, set_ms) in policies.iter() {
             let is_responsible = reconciler_of(&id, &members) == Some(self.node);
             let existing_task = old.remove(&id).filter(|task| task.requirement == *requirement);
             needs_round |= existing_task.is_none() && is_responsible;

@@ -6,24 +6,21 @@
 //!
 //! Releases before 0.15.0 cannot read these records, so they have their own table and their own requests.
 
-use std::collections::{BTreeMap, BTreeSet, HashSet};
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 use velo_object::{BlobId, NodeId, ObjectId};
 
 use super::placing::{Candidate, place};
 use super::policy::CopyRequirement;
-use crate::refs::{RefName, TOMBSTONE_LIFETIME_MS, highest_number};
-use crate::signed::{Signed, Signer, Statement};
+use crate::membership::MemberRecord;
+use crate::messages::{PeerRequest, PeerResponse};
+use crate::refs::RefName;
+use crate::signed::Signed;
+use crate::table::{Digest, Messages, Page, Record, Schema};
 
-/// Maximum number of followed names in a cluster, including those whose removal is still remembered.
-pub const MAX_ROLLOUTS: usize = 10_000;
 /// Maximum number of zones and nodes that one policy lists.
 pub const MAX_LISTED_TARGETS: usize = 256;
-/// Maximum size of a record. [`PAGE_RECORDS`] of them fit into a message.
-const MAX_RECORD_BYTES: usize = 32 << 10;
-/// Maximum number of records in one response.
-const PAGE_RECORDS: usize = 100;
 
 /// The members that keep the current version.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -57,147 +54,58 @@ impl Targets {
             }
         }
     }
-
-    fn is_valid(&self) -> bool {
-        match self {
-            Self::All => true,
-            Self::Listed { zones, nodes } => (1..=MAX_LISTED_TARGETS).contains(&(zones.len() + nodes.len())),
-            Self::Copies(requirement) => CopyRequirement::new(requirement.copies, requirement.zones.clone())
-                .is_ok_and(|normalized| normalized == *requirement),
-        }
-    }
 }
 
-/// A policy as it is signed.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-struct Record {
-    cluster: [u8; 32],
-    name: RefName,
-    /// Time of the change in ms since the Unix epoch, raised if necessary to exceed the previous version.
-    version: u64,
-    /// `None` if the policy is removed.
-    targets: Option<Targets>,
-}
+impl Schema for Targets {
+    type Key = RefName;
+    /// Each record has its own digest.
+    type Partition = RefName;
 
-impl Statement for Record {
+    const NAME: &'static str = "rollouts";
     const DOMAIN: &'static str = "velo/rollout/1";
-}
+    const MAX_RECORDS: usize = 10_000;
+    const MAX_RECORD_BYTES: usize = 32 << 10;
+    const PAGE_RECORDS: usize = 100;
 
-/// A policy whose signature and limits have been checked.
-#[derive(Debug, Clone)]
-pub struct RolloutPolicy {
-    record: Record,
-    digest: [u8; 8],
-    /// The signed encoding.
-    pub signed: Signed,
-}
-
-impl RolloutPolicy {
-    /// Verifies and validates a policy.
-    ///
-    /// # Errors
-    /// The reason for rejecting it.
-    pub fn check(signed: Signed, cluster: &[u8; 32]) -> Result<Self, String> {
-        let record: Record = signed.open().map_err(|error| error.to_string())?;
-        if record.cluster != *cluster {
-            return Err(format!("the policy for `{}` belongs to another cluster", record.name));
-        }
-        if signed.body_bytes() > MAX_RECORD_BYTES || !record.targets.as_ref().is_none_or(Targets::is_valid) {
-            return Err(format!(
-                "a policy needs a number of copies, or 1 to {MAX_LISTED_TARGETS} zones and nodes"
-            ));
-        }
-        let digest = signed.digest();
-        Ok(Self { record, digest: std::array::from_fn(|index| digest[index]), signed })
+    fn rank(record: &Record<Self>) -> impl Ord {
+        record.version
     }
 
-    /// Returns the followed name.
-    pub fn name(&self) -> &RefName {
-        &self.record.name
-    }
-
-    fn is_expired(&self, now_ms: u64) -> bool {
-        self.record.targets.is_none() && self.record.version.saturating_add(TOMBSTONE_LIFETIME_MS) < now_ms
-    }
-}
-
-/// The policies of all followed names.
-#[derive(Debug, Default)]
-pub struct RolloutTable {
-    policies: BTreeMap<RefName, RolloutPolicy>,
-    change_count: u64,
-}
-
-impl RolloutTable {
-    /// Signs a policy, or its removal, that wins against the present one.
-    pub fn sign(
-        &self,
-        cluster: [u8; 32],
-        name: RefName,
-        targets: Option<Targets>,
-        signer: &Signer,
-        now_ms: u64,
-    ) -> Signed {
-        let version = self.policies.get(&name).map_or(0, |policy| policy.record.version + 1).max(now_ms);
-        signer.sign(&Record { cluster, name, version, targets })
-    }
-
-    /// Returns whether a policy is new, and the table has space for it.
-    pub fn should_merge(&self, policy: &RolloutPolicy, now_ms: u64) -> bool {
-        let rank = |policy: &RolloutPolicy| (policy.record.version, policy.digest);
-        policy.record.version <= highest_number(now_ms)
-            && match self.policies.get(policy.name()) {
-                Some(existing) => rank(policy) > rank(existing),
-                None => !policy.is_expired(now_ms) && self.policies.len() < MAX_ROLLOUTS,
+    fn validate(&self) -> Result<(), String> {
+        match self {
+            Self::Listed { zones, nodes }
+                if !(1..=MAX_LISTED_TARGETS).contains(&(zones.len() + nodes.len())) =>
+            {
+                Err(format!(
+                    "a policy needs a number of copies, or 1 to {MAX_LISTED_TARGETS} zones and nodes"
+                ))
             }
+            Self::All | Self::Listed { .. } => Ok(()),
+            Self::Copies(requirement) => requirement.validate(),
+        }
     }
 
-    /// Inserts a policy that has passed [`Self::should_merge`].
-    pub fn merge(&mut self, policy: RolloutPolicy) {
-        self.change_count += 1;
-        self.policies.insert(policy.name().clone(), policy);
+    fn partition(name: &RefName) -> RefName {
+        name.clone()
+    }
+}
+
+impl Messages for Targets {
+    fn is_supported(member: Option<&MemberRecord>) -> bool {
+        member.is_some_and(|member| supports_rollouts(&member.software))
     }
 
-    /// Returns a counter that increases with every merge.
-    pub fn change_count(&self) -> u64 {
-        self.change_count
+    fn pull_request(digests: Vec<Digest>) -> PeerRequest {
+        PeerRequest::Rollout(RolloutRequest::Pull(digests))
     }
 
-    /// Returns the targets of a followed name.
-    pub fn get(&self, name: &RefName) -> Option<&Targets> {
-        self.policies.get(name)?.record.targets.as_ref()
+    fn page(response: PeerResponse) -> Option<Page> {
+        let PeerResponse::Rollout(RolloutResponse::Policies(records)) = response else { return None };
+        Some(Page { records, digests: None })
     }
 
-    /// Returns all followed names, in order.
-    pub fn iter(&self) -> impl Iterator<Item = (&RefName, &Targets)> {
-        self.policies.iter().filter_map(|(name, policy)| Some((name, policy.record.targets.as_ref()?)))
-    }
-
-    /// Returns the signers of all records.
-    pub fn writers(&self) -> impl Iterator<Item = NodeId> {
-        self.policies.values().map(|policy| policy.signed.signer)
-    }
-
-    /// Returns the hash of each record.
-    pub fn digests(&self) -> Vec<[u8; 8]> {
-        self.policies.values().map(|policy| policy.digest).collect()
-    }
-
-    /// Returns the newest records that a member with these digests lacks.
-    pub fn missing_from(&self, digests: &[[u8; 8]]) -> Vec<Signed> {
-        let known: HashSet<&[u8; 8]> = digests.iter().collect();
-        let mut missing: Vec<_> =
-            self.policies.values().filter(|policy| !known.contains(&policy.digest)).collect();
-        missing.sort_by_key(|policy| std::cmp::Reverse(policy.record.version));
-        missing.into_iter().take(PAGE_RECORDS).map(|policy| policy.signed.clone()).collect()
-    }
-
-    /// Removes expired tombstones, and returns their names.
-    pub fn expire_tombstones(&mut self, now_ms: u64) -> Vec<RefName> {
-        let expired = self.policies.values().filter(|policy| policy.is_expired(now_ms));
-        let expired = expired.map(|policy| policy.name().clone()).collect();
-        self.policies.retain(|_, policy| !policy.is_expired(now_ms));
-        expired
+    fn push_requests(records: Vec<Signed>) -> Vec<PeerRequest> {
+        records.into_iter().map(RolloutRequest::Push).map(PeerRequest::Rollout).collect()
     }
 }
 
@@ -247,15 +155,15 @@ pub struct MemberState {
 pub enum RolloutRequest {
     /// Delivers a policy. [`RolloutResponse::Done`].
     Push(Signed),
-    /// Anti-entropy: the caller's [`RolloutTable::digests`]. [`RolloutResponse::Policies`].
-    Pull(Vec<[u8; 8]>),
+    /// Anti-entropy: the caller's digest of each record. [`RolloutResponse::Policies`].
+    Pull(Vec<Digest>),
     /// Queries the callee's state of a name. [`RolloutResponse::State`].
     State(RefName),
 }
 
 impl RolloutRequest {
     pub(crate) fn within_limits(&self) -> bool {
-        !matches!(self, Self::Pull(digests) if digests.len() > MAX_ROLLOUTS)
+        !matches!(self, Self::Pull(digests) if digests.len() > Targets::MAX_RECORDS)
     }
 }
 
@@ -273,54 +181,25 @@ pub enum RolloutResponse {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::signed::tests::signer;
-
-    const CLUSTER: [u8; 32] = [0; 32];
-
-    fn name(number: usize) -> RefName {
-        format!("models/{number}").parse().expect("a name")
-    }
-
-    fn merge(table: &mut RolloutTable, signed: Signed, now_ms: u64) -> bool {
-        let policy = RolloutPolicy::check(signed, &CLUSTER).expect("valid");
-        table.should_merge(&policy, now_ms).then(|| table.merge(policy)).is_some()
-    }
 
     #[test]
-    fn tables_converge_and_a_removal_wins_despite_a_slow_clock() {
-        let (signer, mut one, mut two) = (signer(), RolloutTable::default(), RolloutTable::default());
-        for number in 0..=PAGE_RECORDS {
-            let signed = one.sign(CLUSTER, name(number), Some(Targets::All), &signer, 100);
-            assert!(merge(&mut one, signed, 100));
-        }
-        for _ in 0..2 {
-            assert!(one.missing_from(&two.digests()).into_iter().all(|signed| merge(&mut two, signed, 100)));
-        }
-        assert_eq!(one.digests(), two.digests());
-        let removal = two.sign(CLUSTER, name(0), None, &signer, 1);
-        assert!(merge(&mut one, removal.clone(), 100) && one.get(&name(0)).is_none());
-        let outdated = two.missing_from(&one.digests()).remove(0);
-        assert!(!merge(&mut one, outdated, 100));
-        let later = TOMBSTONE_LIFETIME_MS + 200;
-        assert_eq!(one.expire_tombstones(later), [name(0)]);
-        assert!(!merge(&mut one, removal, later));
-    }
-
-    #[test]
-    fn invalid_policies_are_rejected() {
-        let is_accepted = |cluster, targets| {
-            let signed = RolloutTable::default().sign(cluster, name(0), Some(targets), &signer(), 1);
-            RolloutPolicy::check(signed, &CLUSTER).is_ok()
+    fn invalid_targets_are_rejected() {
+        let listed = |count| Targets::Listed {
+            zones: (0..count).map(|zone| format!("z{zone}")).collect(),
+            nodes: BTreeSet::new(),
         };
-        assert!(!is_accepted([1; 32], Targets::All));
-        assert!(!is_accepted(CLUSTER, Targets::Listed { zones: BTreeSet::new(), nodes: BTreeSet::new() }));
+        assert_eq!(
+            [0, 1, 256, 257].map(|count| listed(count).validate().is_ok()),
+            [false, true, true, false]
+        );
         let zones = BTreeMap::from([("a".to_owned(), 2)]);
-        assert!(!is_accepted(CLUSTER, Targets::Copies(CopyRequirement { copies: 1, zones })));
+        assert!(Targets::Copies(CopyRequirement { copies: 1, zones }).validate().is_err());
     }
 
     #[test]
     fn the_encoding_is_stable() {
-        let record = Record { cluster: CLUSTER, name: name(1), version: 5, targets: Some(Targets::All) };
+        let key: RefName = "models/1".parse().expect("a name");
+        let record = Record { cluster: [0; 32], key, version: 5, value: Some(Targets::All) };
         assert_eq!(postcard::to_stdvec(&record).expect("plain data")[32..], *b"\x08models/1\x05\x01\x00");
     }
 }

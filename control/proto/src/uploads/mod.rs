@@ -12,6 +12,11 @@
 //! connected members.
 //!
 //! Records are not signed. They travel only between members, and every member may write every name.
+//!
+//! **Not a [`crate::table`].** The released messages would need a second path through each part of it. Their
+//! records have no signature, and are stored and partitioned by their own hash instead of a key. A comparison
+//! has three levels (table, bucket, fingerprints) and a cursor. One [`Body::Replaced`] supersedes the records
+//! of many keys, and the expiry of a tombstone depends on the other records of its journal.
 
 mod journal;
 mod messages;

@@ -139,7 +139,7 @@ impl World {
 
     fn set_policy(&mut self, id: ObjectId, wanted: Option<CopyRequirement>) {
         let (writer, now_ms) = (self.any_running(0..self.nodes.len()), self.now_ms());
-        let policy = self.first.policies.sign_policy(CLUSTER, id, wanted, &self.nodes[writer].signer, now_ms);
+        let policy = self.first.policies.sign(CLUSTER, id, wanted, &self.nodes[writer].signer, now_ms);
         self.first.merge_policy(&policy.expect("room for a policy"), now_ms);
     }
 
@@ -218,7 +218,7 @@ impl World {
         let policies = &self.first.policies;
         charge(Account::Policies, || {
             self.reconciler.handle_members(now, now_ms, candidates.clone(), policies);
-            for (id, wanted, _) in policies.iter().filter(|(_, _, set_ms)| *set_ms >= now_ms) {
+            for (&id, wanted, _) in policies.iter().filter(|(_, _, set_ms)| *set_ms >= now_ms) {
                 if place(&id.blob, wanted, &candidates, &BTreeMap::new(), VERSION_BYTES).chosen.contains(&me)
                 {
                     self.keeper.keep(now, id);

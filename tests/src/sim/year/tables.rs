@@ -8,8 +8,9 @@ use velo_proto::mapping;
 use velo_proto::membership::{CheckedMember, Liveness, PeerState, Roster, RosterEntry};
 use velo_proto::messages::PAGE_NAMES;
 use velo_proto::refs::{CheckedRef, Refs};
-use velo_proto::replication::{Policies, Policy};
+use velo_proto::replication::{CopyRequirement, Policies};
 use velo_proto::signed::Signed;
+use velo_proto::table::{CheckedRecord, Page, Repair};
 
 use super::CLUSTER;
 use super::usage::Table;
@@ -103,10 +104,12 @@ impl Tables {
         }
     }
 
-    pub fn merge_policy(&mut self, policy: &Policy, now_ms: u64) {
-        if self.was_member(&policy.writer()) && self.policies.should_merge(policy, now_ms) {
-            self.store(Table::Policies, policy.record.id.to_string().as_bytes(), &encode(&policy.signed));
-            self.change(Account::Policies, |this| this.policies.merge(policy.clone()));
+    pub fn merge_policy(&mut self, policy: &CheckedRecord<CopyRequirement>, now_ms: u64) {
+        if self.was_member(&policy.writer())
+            && !self.policies.select(std::slice::from_ref(policy), now_ms).is_empty()
+        {
+            self.store(Table::Policies, policy.key.to_string().as_bytes(), &encode(policy.signed()));
+            self.change(Account::Policies, |this| this.policies.insert(policy.clone()));
         }
     }
 
@@ -122,7 +125,7 @@ impl Tables {
             self.database(Table::Names).remove(name.as_str().as_bytes());
             self.change(Account::Names, |this| this.refs.remove_tombstone(&name));
         }
-        for id in self.change(Account::Policies, |this| this.policies.expire_tombstones(now_ms)) {
+        for id in self.change(Account::Policies, |this| this.policies.expire(now_ms)) {
             self.database(Table::Policies).remove(id.to_string().as_bytes());
         }
         let signers: HashSet<NodeId> = self.refs.writers().chain(self.policies.writers()).collect();
@@ -142,8 +145,7 @@ impl Tables {
         gone
     }
 
-    /// Runs anti-entropy from another node, without message size limits. Returns the number of member records
-    /// that were sent.
+    /// Runs anti-entropy from another node. Returns the number of member records that were sent.
     pub fn sync_from(&mut self, other: &Self, now_ms: u64) -> usize {
         if other.revocations.serial() > self.revocations.serial() {
             self.merge_revocations(other.revocations.signed().expect("a list"));
@@ -170,10 +172,14 @@ impl Tables {
             }
             after = page.last().map(|digest| digest.name.clone());
         }
-        let mut policies = other.policies.differing(&self.policies.digests(now_ms), usize::MAX, now_ms);
-        policies.retain(|signed| !self.policies.has(signed));
-        for policy in Policy::check_all(policies, &CLUSTER) {
-            self.merge_policy(&policy.expect("a valid policy"), now_ms);
+        let mut repair = Repair::default();
+        while let Some(digests) = repair.poll_pull(&self.policies, now_ms) {
+            let page = Page { records: other.policies.page(&digests, now_ms), digests: None };
+            let unknown = repair.handle_page(page).into_iter().filter(|signed| !self.policies.has(signed));
+            for policy in CheckedRecord::check_all(unknown.map(|signed| (signed, false)).collect(), &CLUSTER)
+            {
+                self.merge_policy(&policy.expect("a valid policy"), now_ms);
+            }
         }
         sent
     }

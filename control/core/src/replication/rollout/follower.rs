@@ -17,8 +17,8 @@ use velo_proto::replication::rollout::{MemberState, NameVersion};
 use velo_socket::Priority;
 
 use super::members::Members;
-use super::policies::PolicyStore;
 use crate::replication::service::Replication;
+use crate::table::ReplicatedTable;
 use crate::velod::VelodError;
 
 /// The table of the metadata database: the pinned version by name.
@@ -58,7 +58,7 @@ pub(crate) struct Goal {
 
 pub(crate) struct Follower {
     replication: Arc<Replication>,
-    policies: Arc<PolicyStore>,
+    policies: ReplicatedTable<Targets>,
     members: Arc<Members>,
     names: Mutex<BTreeMap<RefName, Followed>>,
 }
@@ -66,7 +66,7 @@ pub(crate) struct Follower {
 impl Follower {
     pub(super) async fn open(
         replication: Arc<Replication>,
-        policies: Arc<PolicyStore>,
+        policies: ReplicatedTable<Targets>,
         members: Arc<Members>,
     ) -> Result<Self, VelodError> {
         let records = replication.velod.metadata_scan(TABLE).await?;
@@ -135,7 +135,7 @@ impl Follower {
     pub(super) async fn follow_loop(self: &Arc<Self>) {
         let mut last_inputs = None;
         loop {
-            let change_count = self.policies.table().change_count();
+            let change_count = self.policies.lock().change_count();
             let candidates = if change_count == 0 { Vec::new() } else { self.members.candidates() };
             let inputs = Some((change_count, candidates));
             if inputs != last_inputs {
@@ -159,7 +159,7 @@ impl Follower {
     fn update_targets(&self) {
         let candidates = self.members.candidates();
         let mut own: Vec<_> =
-            self.policies.table().iter().map(|(name, targets)| (name.clone(), targets.clone())).collect();
+            self.policies.lock().iter().map(|(name, targets, _)| (name.clone(), targets.clone())).collect();
         own.retain(|(name, targets)| targets.choose(name, &candidates).contains(&self.replication.node));
         let mut names = self.names.lock();
         names.values_mut().for_each(|followed| followed.is_target = false);
@@ -241,7 +241,7 @@ impl Follower {
 
     /// Returns whether the copy of a node that is no longer a target has become unnecessary.
     async fn may_release(&self, name: &RefName) -> bool {
-        let targets = self.policies.table().get(name).cloned();
+        let targets = self.policies.lock().get(name).cloned();
         let (Some(targets), Some(current), Some(pinned)) =
             (targets, self.current(name), self.followed(name).pinned)
         else {

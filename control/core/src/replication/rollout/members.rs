@@ -73,26 +73,14 @@ impl Members {
         supported.map(|Member { node, zone, .. }| Candidate { node, zone, free_bytes: 0 }).collect()
     }
 
-    /// Returns the other members that can be called.
-    pub(super) fn peers(&self) -> Vec<NodeId> {
-        let callable = self.all().into_iter().filter(|member| member.is_up && member.is_supported);
-        callable.map(|member| member.node).filter(|node| *node != self.cluster.node).collect()
-    }
-
-    pub(super) async fn call(&self, node: NodeId, request: RolloutRequest) -> Option<RolloutResponse> {
-        match self.cluster.peers().request(node, &PeerRequest::Rollout(request), CALL_TIMEOUT).await {
-            Ok(PeerResponse::Rollout(response)) => Some(response),
+    pub(super) async fn query(&self, node: NodeId, name: &RefName) -> Option<MemberState> {
+        let request = PeerRequest::Rollout(RolloutRequest::State(name.clone()));
+        match self.cluster.peers().request(node, &request, CALL_TIMEOUT).await {
+            Ok(PeerResponse::Rollout(RolloutResponse::State(state))) => Some(state),
             result => {
-                tracing::debug!(error = ?result.err(), node = %node.short(), "a request about rollouts failed");
+                tracing::debug!(error = ?result.err(), node = %node.short(), "cannot query a rollout");
                 None
             }
-        }
-    }
-
-    pub(super) async fn query(&self, node: NodeId, name: &RefName) -> Option<MemberState> {
-        match self.call(node, RolloutRequest::State(name.clone())).await? {
-            RolloutResponse::State(state) => Some(state),
-            _ => None,
         }
     }
 }

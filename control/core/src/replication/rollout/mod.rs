@@ -1,11 +1,10 @@
 //! The service for policies that follow a name ([`velo_proto::replication::rollout`]).
 //!
-//! `policies.rs` stores and distributes the policies. `members.rs` lists and queries the possible targets.
+//! The policies are a [`ReplicatedTable`]. `members.rs` lists and queries the possible targets.
 //! `follower.rs` keeps versions on this node. `servers.rs` has the reports of the programs that serve them.
 
 mod follower;
 mod members;
-mod policies;
 mod servers;
 
 use std::collections::HashSet;
@@ -16,12 +15,13 @@ use futures_util::{StreamExt as _, stream};
 use velo_object::{Failure, NodeId, ObjectId};
 use velo_proto::refs::RefName;
 use velo_proto::replication::rollout::{MemberState, NameVersion, RolloutRequest, RolloutResponse, Targets};
+use velo_runtime::now_ms;
 
 use self::follower::Follower;
 use self::members::{CONCURRENT_REQUESTS, Members};
-use self::policies::PolicyStore;
 use self::servers::Servers;
 use super::service::Replication;
+use crate::table::ReplicatedTable;
 use crate::velod::VelodError;
 
 pub(crate) use members::Member;
@@ -38,7 +38,7 @@ pub struct MemberStatus {
 pub struct Rollouts {
     members: Arc<Members>,
     pub(crate) follower: Arc<Follower>,
-    pub(crate) policies: Arc<PolicyStore>,
+    pub(crate) policies: ReplicatedTable<Targets>,
     pub(crate) servers: Servers,
 }
 
@@ -46,25 +46,25 @@ impl Rollouts {
     /// Loads the stored state. This must precede the replication loop, which releases unclaimed pins.
     pub async fn open(replication: Arc<Replication>, repair_after: Duration) -> Result<Self, VelodError> {
         let members = Arc::new(Members::new(Arc::clone(&replication.cluster), repair_after));
-        let policies = Arc::new(PolicyStore::open(Arc::clone(&members)).await?);
-        let follower = Follower::open(replication, Arc::clone(&policies), Arc::clone(&members)).await?;
+        let policies = ReplicatedTable::open(Arc::clone(&members.cluster)).await?;
+        let follower = Follower::open(replication, policies.clone(), Arc::clone(&members)).await?;
         Ok(Self { members, follower: Arc::new(follower), policies, servers: Servers::default() })
     }
 
     /// Runs for as long as the node does.
     pub async fn rollout_loop(self: Arc<Self>) {
-        tokio::join!(self.policies.sync_loop(), self.follower.follow_loop());
+        self.follower.follow_loop().await;
     }
 
     /// Handles the request of another member.
     pub async fn handle(&self, request: RolloutRequest) -> Result<RolloutResponse, Failure> {
         Ok(match request {
             RolloutRequest::Push(signed) => {
-                self.policies.accept(signed).await?;
+                self.policies.merge(vec![signed]).await.remove(0)?;
                 RolloutResponse::Done
             }
             RolloutRequest::Pull(digests) => {
-                RolloutResponse::Policies(self.policies.table().missing_from(&digests))
+                RolloutResponse::Policies(self.policies.lock().page(&digests, now_ms()))
             }
             RolloutRequest::State(name) => RolloutResponse::State(self.local_state(&name).await?),
         })
@@ -79,7 +79,7 @@ impl Rollouts {
     pub fn targets(&self) -> Vec<(RefName, ObjectId, Vec<NodeId>)> {
         let candidates = self.members.candidates();
         let policies: Vec<_> =
-            self.policies.table().iter().map(|(name, targets)| (name.clone(), targets.clone())).collect();
+            self.policies.lock().iter().map(|(name, targets, _)| (name.clone(), targets.clone())).collect();
         let followed = policies.into_iter().filter_map(|(name, targets)| {
             let (id, nodes) = (self.follower.current(&name)?.id, targets.choose(&name, &candidates));
             Some((name, id, nodes))

@@ -39,7 +39,8 @@ use velo_core::names::Names;
 use velo_core::peers::{PeerError, QUERY_TIMEOUT};
 use velo_core::replication::Replication;
 use velo_core::resolve::Resolver;
-use velo_core::sync::{AntiEntropy, ReplicatedTable};
+use velo_core::sync::AntiEntropy;
+use velo_core::table::ReplicatedTable;
 use velo_core::transfers::Transfers;
 use velo_core::velod::Velod;
 use velo_core::velod::fake::{Fake, Net};
@@ -56,7 +57,7 @@ struct Fixture {
     velod: Fake,
     cluster: Arc<Cluster>,
     refs: Option<Refs>,
-    policies: Option<Policies>,
+    policies: ReplicatedTable<CopyRequirement>,
     peer: NodeId,
     /// The requests that the peer has received.
     requests: Arc<Mutex<Vec<PeerRequest>>>,
@@ -98,9 +99,10 @@ impl Fixture {
             Velod::new(velod.clone()),
             Arc::new(Metrics::new()),
         );
-        let (cluster, refs, policies) = opened.await.expect("the cluster opens");
+        let (cluster, refs) = opened.await.expect("the cluster opens");
+        let policies = ReplicatedTable::open(Arc::clone(&cluster)).await.expect("the table opens");
         cluster.publish_own_record(false, true).await;
-        Self { dir, velod, cluster, refs: Some(refs), policies: Some(policies), peer, requests }
+        Self { dir, velod, cluster, refs: Some(refs), policies, peer, requests }
     }
 
     fn admission(&self) -> Arc<Admission> {
@@ -320,7 +322,8 @@ async fn warming_fetches_locally_and_starts_peer_tasks() {
 #[tokio::test]
 async fn a_policy_pins_local_content() {
     let mut fixture = Fixture::new(respond_as_holder).await;
-    let (policies, jobs) = (fixture.policies.take().expect("not yet taken"), fixture.fake_jobs(&[]));
+    let policies = fixture.policies.clone();
+    let jobs = fixture.fake_jobs(&[]);
     let (holder, repair_after) = (OneHolder(fixture.cluster.node), Duration::from_secs(1));
     let refs = Arc::new(Mutex::new(fixture.refs.take().expect("not yet taken")));
     let names = LocalNames { identity: fixture.cluster.identity.load_full(), refs };
@@ -345,13 +348,9 @@ async fn anti_entropy_exchanges_records_in_both_directions() {
     let Ok(Step::Write(name)) = peer_state else {
         panic!("the name should have no other writer: {peer_state:?}")
     };
-    let mut peer_state = Policies::default();
-    let requirement = CopyRequirement::new(2, Default::default()).expect("a valid requirement");
-    let policy = peer_state
-        .sign_policy(cluster, blob(b"x"), Some(requirement), &peer, now_ms())
-        .expect("enough capacity");
-    let signed = (name.signed.clone(), policy.signed.clone());
-    peer_state.merge(policy);
+    let signed_name = name.signed.clone();
+    let peer_policies = Arc::new(Mutex::new(Policies::default()));
+    let served_policies = Arc::clone(&peer_policies);
     let mut fixture = Fixture::with_peer(&peer, move |request| match request {
         PeerRequest::Sync(summary) => PeerResponse::Sync {
             records: Vec::new(),
@@ -365,23 +364,28 @@ async fn anti_entropy_exchanges_records_in_both_directions() {
         PeerRequest::Names { .. } => {
             PeerResponse::Names { records: vec![name.signed.clone()], want: Vec::new() }
         }
-        PeerRequest::Policies(local_policies) => PeerResponse::Policies {
-            policies: peer_state.differing(local_policies, 10, now_ms()),
-            digests: peer_state.digests(now_ms()),
-        },
+        PeerRequest::Policies(digests) => {
+            let table = served_policies.lock();
+            PeerResponse::Policies {
+                policies: table.page(digests, now_ms()),
+                digests: table.digests(now_ms()),
+            }
+        }
         request => respond_as_holder(request),
     })
     .await;
-    let (names, policies) = (RecordingSink::default(), RecordingSink::default());
+    let requirement = CopyRequirement::new(2, Default::default()).expect("a valid requirement");
+    let policy = Policies::default().sign(fixture.cluster.id, blob(b"x"), Some(requirement), &peer, now_ms());
+    let policy = policy.expect("enough capacity");
+    peer_policies.lock().insert(policy.clone());
+    let names = RecordingSink::default();
     let refs = Arc::new(Mutex::new(fixture.refs.take().expect("not yet taken")));
-    let local_policies = Arc::new(Mutex::new(fixture.policies.take().expect("not yet taken")));
-    let (names_table, policies_table) =
-        (ReplicatedTable::new(refs, names.clone()), ReplicatedTable::new(local_policies, policies.clone()));
-    let sync = AntiEntropy::new(fixture.cluster(), names_table, policies_table);
+    let sync = AntiEntropy::new(fixture.cluster(), refs, names.clone(), fixture.policies.clone(), Vec::new());
     sync.sync_with(fixture.peer).await.expect("synced");
     let key_and_member = |request: &PeerRequest| matches!(request, PeerRequest::Push(records) if matches!(records[..], [SignedRecord::GossipKey(_), SignedRecord::Member(_)]));
     assert!(fixture.received(key_and_member));
-    assert_eq!((names.0.lock().clone(), policies.0.lock().clone()), (vec![signed.0], vec![signed.1]));
+    assert_eq!(*names.0.lock(), [signed_name]);
+    assert!(fixture.policies.lock().has(policy.signed()));
 }
 
 #[tokio::test]

@@ -1,0 +1,63 @@
+//! The traits that define a table.
+
+use std::fmt::{Debug, Display};
+
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use super::{Digest, Page, Record};
+use crate::membership::MemberRecord;
+use crate::messages::{PeerRequest, PeerResponse};
+use crate::signed::Signed;
+
+/// The value of a table's records, with the rules of that table. All members must apply the same rules, so
+/// they cannot change after a release.
+pub trait Schema: Clone + Debug + Serialize + DeserializeOwned + Send + Sync + 'static {
+    /// The key of a record. Its text is the key in the metadata database.
+    type Key: Clone + Debug + Display + Ord + Serialize + DeserializeOwned + Send + Sync;
+    /// A group of keys with one digest. If the digests of two members differ, one sends the whole group.
+    type Partition: Clone + Debug + Ord + Send + Sync;
+
+    /// The name of the table in the metadata database and in errors: a noun in the plural.
+    const NAME: &'static str;
+    /// The [domain](crate::signed::Statement::DOMAIN) of the signatures.
+    const DOMAIN: &'static str;
+    /// Maximum number of records, including tombstones.
+    const MAX_RECORDS: usize;
+    /// Maximum size of a record without its signature.
+    const MAX_RECORD_BYTES: usize;
+    /// Maximum number of records in one message. A larger partition is not pulled completely.
+    const PAGE_RECORDS: usize;
+
+    /// Ranks the records of one key, which is the merge rule: the highest wins, and the hash breaks ties.
+    fn rank(record: &Record<Self>) -> impl Ord;
+
+    /// Checks the limits of a value.
+    ///
+    /// # Errors
+    /// The explanation for the user.
+    fn validate(&self) -> Result<(), String>;
+
+    /// Returns the partition of a key.
+    fn partition(key: &Self::Key) -> Self::Partition;
+
+    /// Returns the partitions that have a digest even while they are empty.
+    fn fixed_partitions() -> impl Iterator<Item = Self::Partition> {
+        std::iter::empty()
+    }
+}
+
+/// The messages that carry a table.
+pub trait Messages: Schema {
+    /// Returns whether a node understands them. The member record of a seed may not have arrived yet.
+    fn is_supported(member: Option<&MemberRecord>) -> bool;
+
+    /// Returns the request for the records that a member with these digests lacks.
+    fn pull_request(digests: Vec<Digest>) -> PeerRequest;
+
+    /// Extracts the page from the response to a pull. Returns `None` for any other response.
+    fn page(response: PeerResponse) -> Option<Page>;
+
+    /// Returns the requests that deliver up to [`Schema::PAGE_RECORDS`] records.
+    fn push_requests(records: Vec<Signed>) -> Vec<PeerRequest>;
+}
