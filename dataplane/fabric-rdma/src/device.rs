@@ -285,13 +285,13 @@ mod tests {
         ];
         // SAFETY: all zeros are a valid value.
         let mut event: ibv_async_event = unsafe { zeroed() };
-        for (kind, local_kind) in cases {
+        for (case, (kind, local_kind)) in cases.into_iter().enumerate() {
             event.event_type = kind;
             for (port, expected) in [(1, ASYNC_OTHER), (2, local_kind), (3, ASYNC_OTHER)] {
                 event.element.port_num = port;
                 // SAFETY: `port_num` is set for this port event.
                 let translated = unsafe { translate(&event, 2) };
-                assert_eq!((translated.kind, translated.number), (expected, 0), "{kind:?} of port {port}");
+                assert_eq!((translated.kind, translated.number), (expected, 0), "case {case}, port {port}");
             }
         }
         // A device event has no port number.
