@@ -9,7 +9,7 @@ use anyhow::{Context, bail};
 use rustix::process::{Pid, Signal, kill_process};
 use serde::Deserialize;
 use velo_api::ControlJson;
-use velo_proto::backoff::Backoff;
+use velo_pacing::Backoff;
 
 use velo_client::exit::{FAILED, Failure, Reported};
 use velo_client::interrupt::Interrupt;

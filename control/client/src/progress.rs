@@ -4,6 +4,7 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
+use velo_pacing::Backoff;
 
 use crate::interrupt::Interrupt;
 use crate::output::{self, Output};
@@ -151,10 +152,9 @@ impl Progress {
         };
         let result = std::thread::scope(|scope| {
             let worker = scope.spawn(|| work(&on_progress));
-            let mut pause = Duration::from_micros(200);
+            let mut backoff = Backoff::new(Duration::from_micros(200), Duration::from_millis(50));
             while !worker.is_finished() {
-                std::thread::sleep(pause);
-                pause = (pause * 2).min(Duration::from_millis(50));
+                std::thread::sleep(backoff.next_delay());
                 self.set(done.load(Relaxed), "");
             }
             worker.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))

@@ -41,11 +41,10 @@ fn client_for(config: &velo_config::Repositories) -> Result<Client, String> {
     if identity.as_os_str().is_empty() && authorities.as_os_str().is_empty() {
         return Ok(client().clone());
     }
-    install_tls_provider();
     let invalid = |key: &str, path: &Path, error: &dyn std::fmt::Display| {
         format!("`repositories.{key}`: {} cannot be used: {error}", path.display())
     };
-    let mut builder = Client::builder();
+    let mut builder = velo_remote::client_builder();
     if !identity.as_os_str().is_empty() {
         let invalid = |error: &dyn std::fmt::Display| invalid("etcd_identity", identity, error);
         let pem = velo_config::text::read_pem(identity).map_err(|error| invalid(&error))?;

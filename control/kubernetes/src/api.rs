@@ -49,12 +49,11 @@ impl Api {
             return Err(Failure::usage("this command runs only in a pod: elsewhere, use `velo up`"));
         };
         let host = if host.contains(':') { format!("[{host}]") } else { host };
-        let _ = rustls::crypto::aws_lc_rs::default_provider().install_default();
         let roots = Certificate::from_pem_bundle(read_account("ca.crt")?.as_bytes())?;
         // The runtime runs only during calls, so it could not maintain an idle connection.
-        let client = Client::builder().pool_max_idle_per_host(0).http1_only().no_proxy();
+        let client = velo_remote::client_builder().pool_max_idle_per_host(0).http1_only().no_proxy();
         Ok(Self {
-            client: client.tls_certs_only(roots).user_agent("velo").timeout(TIMEOUT).build()?,
+            client: client.tls_certs_only(roots).timeout(TIMEOUT).build()?,
             runtime: tokio::runtime::Builder::new_current_thread().enable_all().build()?,
             base: format!("https://{host}:{port}/api/v1").parse()?,
             namespace: read_account("namespace")?,

@@ -10,7 +10,7 @@ use anyhow::bail;
 use parking_lot::Mutex;
 use velo_api::{PathFilter, redact_url};
 use velo_object::{BlobId, ObjectId, ObjectKind};
-use velo_proto::backoff::Backoff;
+use velo_pacing::Backoff;
 use velo_socket::{Client, Priority};
 
 use super::FailureLog;

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::{Condvar, Mutex};
 use velo_object::BlobId;
+use velo_pacing::Backoff;
 use velo_socket::{Client, ClientError, ErrorCode, JobId, JobState, JobStatus, Response};
 
 use crate::context::Context;
@@ -184,7 +185,7 @@ impl Shared {
 
     /// Fetches the complete tree, retrying with exponential backoff.
     fn fetch_tree(&self) {
-        let mut pause = RETRY_DELAYS[0];
+        let mut backoff = Backoff::new(RETRY_DELAYS[0], RETRY_DELAYS[1]);
         loop {
             let started = Instant::now();
             match self.transfer() {
@@ -194,12 +195,10 @@ impl Shared {
                 }
                 Err(error) => tracing::debug!(%error, "the transfer of the content was interrupted"),
             }
-            pause = if started.elapsed() > RETRY_DELAYS[1] {
-                RETRY_DELAYS[0]
-            } else {
-                (pause * 2).min(RETRY_DELAYS[1])
-            };
-            if !self.sleep_unless_stopped(pause) {
+            if started.elapsed() > RETRY_DELAYS[1] {
+                backoff.reset();
+            }
+            if !self.sleep_unless_stopped(backoff.next_delay()) {
                 return;
             }
         }

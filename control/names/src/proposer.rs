@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use velo_object::{NodeId, ObjectId};
-use velo_proto::backoff::Backoff;
+use velo_pacing::Backoff;
 use velo_proto::refs::paxos::{Ballot, Message, Proposal, Request, Response, Term};
 use velo_proto::refs::{Branch, Change, RefError, RefName, RefState, Refs};
 

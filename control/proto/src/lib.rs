@@ -24,11 +24,9 @@
 //! | [`warming`] | messages for fetching content ahead of time |
 //! | [`messages`] | the requests and responses between nodes |
 //! | [`payloads`] | their parts that concern remote files and repositories |
-//! | [`backoff`] | exponential backoff |
 #![forbid(unsafe_code)]
 
 pub mod authority;
-pub mod backoff;
 pub mod directory;
 pub mod egress;
 pub mod hub;

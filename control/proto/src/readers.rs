@@ -5,8 +5,7 @@ use std::time::{Duration, Instant};
 
 use velo_object::NodeId;
 use velo_object::rendezvous::{node_key, weight};
-
-use crate::backoff::Backoff;
+use velo_pacing::Backoff;
 
 /// Identifies a version of a file, or of a part of it.
 pub type Key = [u8; 32];

@@ -2,22 +2,28 @@
 
 use std::sync::OnceLock;
 
-use reqwest::Client;
+use reqwest::{Client, ClientBuilder};
 
 use super::{CONNECT_TIMEOUT, FIRST_BYTE_TIMEOUT, RemoteError, install_tls_provider};
+
+/// Returns a builder with the settings of all HTTP clients for other servers.
+pub fn client_builder() -> ClientBuilder {
+    install_tls_provider();
+    // A `Referer` would reveal the secrets of the URL to the target of a redirect.
+    Client::builder()
+        .connect_timeout(CONNECT_TIMEOUT)
+        .referer(false)
+        .user_agent(concat!("velo/", env!("CARGO_PKG_VERSION")))
+}
 
 /// Returns the shared client that follows redirects.
 pub fn client() -> &'static Client {
     static CLIENT: OnceLock<Client> = OnceLock::new();
     CLIENT.get_or_init(|| {
-        install_tls_provider();
-        let agent = concat!("velo/", env!("CARGO_PKG_VERSION"));
-        // A `Referer` would reveal the secrets of the URL to the target of a redirect.
-        let client = Client::builder()
-            .connect_timeout(CONNECT_TIMEOUT)
+        client_builder()
             .read_timeout(FIRST_BYTE_TIMEOUT)
-            .referer(false);
-        client.user_agent(agent).build().expect("the default TLS configuration is valid")
+            .build()
+            .expect("the default TLS configuration is valid")
     })
 }
 
@@ -25,11 +31,9 @@ pub fn client() -> &'static Client {
 pub fn no_redirect_client() -> &'static Client {
     static CLIENT: OnceLock<Client> = OnceLock::new();
     CLIENT.get_or_init(|| {
-        install_tls_provider();
-        let agent = concat!("velo/", env!("CARGO_PKG_VERSION"));
-        let client = Client::builder().connect_timeout(CONNECT_TIMEOUT).read_timeout(FIRST_BYTE_TIMEOUT);
-        let client = client.redirect(reqwest::redirect::Policy::none()).referer(false).user_agent(agent);
-        client.build().expect("the default TLS configuration is valid")
+        let builder =
+            client_builder().read_timeout(FIRST_BYTE_TIMEOUT).redirect(reqwest::redirect::Policy::none());
+        builder.build().expect("the default TLS configuration is valid")
     })
 }
 

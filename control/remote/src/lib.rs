@@ -35,7 +35,7 @@ use object_store::path::Path;
 use velo_object::{ErrorCode, Failure, FailureCode};
 
 pub use bucket::{Bucket, Object};
-pub use client::{client, failed as request_failed, no_redirect_client};
+pub use client::{client, client_builder, failed as request_failed, no_redirect_client};
 pub use http::HttpFile;
 pub use limit::Limit;
 pub use login::Logins;

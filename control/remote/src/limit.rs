@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::time::Instant;
+use velo_pacing::{Rate, TokenBucket};
 
 use super::record_delay;
 
@@ -24,23 +25,23 @@ pub struct Limit {
     requests_per_s: u64,
     /// Number of nodes that share the limit.
     nodes: AtomicU64,
-    bytes: Mutex<TokenBucket>,
-    requests: Mutex<TokenBucket>,
+    bytes: Mutex<Usage>,
+    requests: Mutex<Usage>,
 }
 
-/// The cumulative requested and granted amounts of one resource.
+/// The use of one resource.
 #[derive(Debug, Clone, Copy)]
-struct TokenBucket {
-    requested: f64,
-    granted: f64,
-    refilled_at: Instant,
+struct Usage {
+    bucket: TokenBucket<Instant>,
+    /// The sum of all requests. A request does not wait for the debt of later ones.
+    requested: u64,
     /// Time of the last request.
     last_used: Option<Instant>,
 }
 
-impl Default for TokenBucket {
+impl Default for Usage {
     fn default() -> Self {
-        Self { requested: 0.0, granted: 0.0, refilled_at: Instant::now(), last_used: None }
+        Self { bucket: TokenBucket::new(Instant::now(), 0.0), requested: 0, last_used: None }
     }
 }
 
@@ -64,8 +65,8 @@ impl Limit {
 
     /// Whether a limit is set and this node has used it recently.
     pub fn is_used(&self) -> bool {
-        let was_used_recently = |bucket: &Mutex<TokenBucket>| {
-            bucket.lock().last_used.is_some_and(|last_used| last_used.elapsed() < ACTIVITY_WINDOW)
+        let was_used_recently = |usage: &Mutex<Usage>| {
+            usage.lock().last_used.is_some_and(|last_used| last_used.elapsed() < ACTIVITY_WINDOW)
         };
         was_used_recently(&self.bytes) || was_used_recently(&self.requests)
     }
@@ -80,30 +81,32 @@ impl Limit {
         self.acquire(&self.bytes, self.bytes_per_s, bytes as u64, url).await;
     }
 
-    async fn acquire(&self, bucket: &Mutex<TokenBucket>, cluster_rate: u64, amount: u64, url: &str) {
+    async fn acquire(&self, usage: &Mutex<Usage>, cluster_rate: u64, amount: u64, url: &str) {
         if cluster_rate == 0 {
             return;
         }
-        let mut target = None;
+        let mut position = None;
         loop {
             let share = cluster_rate as f64 / self.nodes.load(Ordering::Relaxed) as f64;
-            let wait_s = {
-                let (mut bucket, now) = (bucket.lock(), Instant::now());
-                let max_granted = bucket.requested + share * BURST.as_secs_f64();
-                bucket.granted += share * now.duration_since(bucket.refilled_at).as_secs_f64();
-                bucket.granted = bucket.granted.min(max_granted);
-                (bucket.refilled_at, bucket.last_used) = (now, Some(now));
-                let target = *target.get_or_insert_with(|| {
-                    bucket.requested += amount as f64;
-                    bucket.requested
+            let rate = Rate::with_burst(share, BURST, 0.0);
+            let wait = {
+                let mut usage = usage.lock();
+                let now = Instant::now();
+                usage.bucket.refill(now, rate);
+                usage.last_used = Some(now);
+                let position = *position.get_or_insert_with(|| {
+                    usage.bucket.spend(amount as f64);
+                    usage.requested += amount;
+                    usage.requested
                 });
-                (target - bucket.granted) / share
+                let requested_later = (usage.requested - position) as f64;
+                rate.time_for(-usage.bucket.level() - requested_later)
             };
             // Below the timer's resolution.
-            if wait_s < 1e-4 {
+            if wait < Duration::from_micros(100) {
                 return;
             }
-            let delay = Duration::from_secs_f64(wait_s.min(MAX_SLEEP.as_secs_f64()));
+            let delay = wait.min(MAX_SLEEP);
             if delay == MAX_SLEEP {
                 record_delay(url, "the limits of the section [origin] are reached", delay);
             }

@@ -10,7 +10,7 @@ use std::time::{Duration, SystemTime};
 
 use parking_lot::Mutex;
 use tokio::time::Instant;
-use velo_proto::backoff::Backoff;
+use velo_pacing::Backoff;
 
 use super::RemoteError;
 

@@ -11,6 +11,7 @@ use reqwest::{Body, Client, Method, Response};
 
 use super::bucket::PAYLOAD_HASH;
 use super::client::failed;
+use super::client_builder;
 use super::{Bucket, CONNECT_TIMEOUT, FIRST_BYTE_TIMEOUT, HttpFile, RemoteError, install_tls_provider};
 
 /// Minimum upload rate, from which the timeout is computed.
@@ -35,12 +36,7 @@ pub struct UploadBody {
 /// sent.
 fn client() -> &'static Client {
     static CLIENT: OnceLock<Client> = OnceLock::new();
-    CLIENT.get_or_init(|| {
-        install_tls_provider();
-        let client = Client::builder().connect_timeout(CONNECT_TIMEOUT).referer(false);
-        let client = client.user_agent(concat!("velo/", env!("CARGO_PKG_VERSION")));
-        client.build().expect("the default TLS configuration is valid")
-    })
+    CLIENT.get_or_init(|| client_builder().build().expect("the default TLS configuration is valid"))
 }
 
 impl UploadBody {

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use velo_git::{Acknowledgement, CONFLICTS, Fingerprint, Git, Position, RepositoryName};
 use velo_object::{BlobId, NodeId};
-use velo_proto::backoff::Backoff;
+use velo_pacing::Backoff;
 
 use super::error::RepositoryError;
 use super::heads::Head;

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use tokio::sync::Notify;
 use velo_git::{Fingerprint, ObjectIndex, RefLocks};
 use velo_object::NodeId;
-use velo_proto::backoff::Backoff;
+use velo_pacing::Backoff;
 
 use super::error::{RepositoryError, blocking};
 use super::failover::Failover;

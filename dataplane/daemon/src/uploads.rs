@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use velo_object::{NodeId, PIECE_BYTES};
+use velo_pacing::{Rate, TokenBucket};
 
 /// Reads up to this size, such as the table of a small tree, are never deferred.
 const SMALL_BYTES: u64 = 64 << 10;
@@ -38,33 +39,8 @@ impl UploadLimits {
     }
 }
 
-/// A token bucket whose balance may become negative.
-#[derive(Debug)]
-struct TokenBucket {
-    bytes: f64,
-    refilled_at: Instant,
-}
-
-impl TokenBucket {
-    fn new(now: Instant) -> Self {
-        Self { bytes: PIECE_BYTES as f64, refilled_at: now }
-    }
-
-    /// Returns the capacity, which is also the maximum debt.
-    fn capacity(rate: u64) -> f64 {
-        (rate as f64 * BURST.as_secs_f64()).max(2.0 * PIECE_BYTES as f64)
-    }
-
-    fn spend(&mut self, bytes: u64, rate: u64) {
-        self.bytes = (self.bytes - bytes as f64).max(-Self::capacity(rate));
-    }
-
-    fn has_tokens(&mut self, now: Instant, rate: u64) -> bool {
-        let added = rate as f64 * now.saturating_duration_since(self.refilled_at).as_secs_f64();
-        self.bytes = (self.bytes + added).min(Self::capacity(rate));
-        self.refilled_at = self.refilled_at.max(now);
-        rate == 0 || self.bytes > 0.0
-    }
+fn rate(bytes_per_s: u64) -> Rate {
+    Rate::with_burst(bytes_per_s as f64, BURST, 2.0 * PIECE_BYTES as f64)
 }
 
 #[derive(Debug)]
@@ -78,7 +54,12 @@ struct PeerState {
 
 impl PeerState {
     fn new(now: Instant) -> Self {
-        Self { bucket: TokenBucket::new(now), slot_since: None, last_active: now, waiting_since: None }
+        Self {
+            bucket: TokenBucket::new(now, PIECE_BYTES as f64),
+            slot_since: None,
+            last_active: now,
+            waiting_since: None,
+        }
     }
 }
 
@@ -92,7 +73,7 @@ struct LimiterState {
 
 impl LimiterState {
     fn new(now: Instant, limits: UploadLimits) -> Self {
-        Self { limits, total: TokenBucket::new(now), peers: HashMap::new() }
+        Self { limits, total: TokenBucket::new(now, PIECE_BYTES as f64), peers: HashMap::new() }
     }
 
     /// Decides whether to serve a read now, and charges it if so. An `exempt` read is always served, and also
@@ -106,11 +87,18 @@ impl LimiterState {
         let has_slot = slots == 0 || self.acquire_slot(now, peer);
         let peer_state = self.peers.entry(peer).or_insert_with(|| PeerState::new(now));
         peer_state.last_active = now;
-        let has_tokens = self.total.has_tokens(now, total_rate) & peer_state.bucket.has_tokens(now, per_peer);
+        let mut buckets = [(&mut self.total, total_rate), (&mut peer_state.bucket, per_peer)];
+        let mut has_tokens = true;
+        for (bucket, limit) in &mut buckets {
+            bucket.refill(now, rate(*limit));
+            has_tokens &= *limit == 0 || bucket.level() > 0.0;
+        }
         let admitted = has_slot && has_tokens || exempt || bytes <= SMALL_BYTES;
         if admitted {
-            self.total.spend(bytes, total_rate);
-            peer_state.bucket.spend(bytes, per_peer);
+            for (bucket, limit) in buckets {
+                bucket.spend(bytes as f64);
+                bucket.limit_debt(rate(limit).burst);
+            }
         }
         admitted
     }

@@ -4,9 +4,10 @@
 //! pieces are retried only when nothing else is left: they may have been repaired, or damaged in transit.
 
 use velo_object::NodeId;
+use velo_pacing::Backoff;
 
 /// Initial pause. It doubles each time that the same item is corrupt again, up to a factor of 256.
-const BACKOFF_US: u64 = 1_000_000;
+const BACKOFF: Backoff = Backoff::from_micros(1_000_000, 256_000_000);
 /// A source with at least this many corrupt items is banned, unless the blob has [`GOOD_PER_CORRUPT`]
 /// verified pieces per corrupt item.
 const SOFT_LIMIT: usize = 16;
@@ -47,7 +48,7 @@ impl CorruptionLog {
         } else {
             record.items.push(item);
         }
-        record.backoff_until_us = now + (BACKOFF_US << record.repeats.min(8));
+        record.backoff_until_us = now + BACKOFF.delay_us(record.repeats);
         let count = record.items.len();
         if count >= HARD_LIMIT || (count >= SOFT_LIMIT && count as u64 * GOOD_PER_CORRUPT > verified) {
             Severity::Ban

@@ -3,7 +3,10 @@
 //! Each limit is a token bucket. A request may overdraw it. Then nothing is requested until its level is
 //! positive again.
 
+use std::time::Duration;
+
 use velo_object::PIECE_BYTES;
+use velo_pacing::{Rate, TokenBucket};
 
 /// Burst duration at the full rate. A bucket holds at least one piece.
 const BURST_US: u64 = 100_000;
@@ -17,37 +20,26 @@ pub struct Rates {
     pub by_priority: [u64; 3],
 }
 
-/// Tokens are fractions of a byte, because whole bytes are too coarse for frequent refills at a low rate.
-const TOKENS_PER_BYTE: i128 = 1_000_000;
-
 #[derive(Debug)]
-struct TokenBucket {
-    rate: u64,
-    level: i128,
-    filled_us: u64,
+struct Limit {
+    rate: Rate,
+    bucket: TokenBucket<Duration>,
 }
 
-impl TokenBucket {
-    fn new(rate: u64) -> Self {
-        Self { rate, level: i128::from(PIECE_BYTES) * TOKENS_PER_BYTE, filled_us: 0 }
-    }
-
-    fn refill(&mut self, now: u64) {
-        let tokens_for = |us: u64| i128::from(self.rate) * i128::from(us);
-        let capacity = tokens_for(BURST_US).max(i128::from(PIECE_BYTES) * TOKENS_PER_BYTE);
-        self.level = (self.level + tokens_for(now.saturating_sub(self.filled_us))).min(capacity);
-        self.filled_us = self.filled_us.max(now);
-    }
-
-    fn allows(&self) -> bool {
-        self.rate == 0 || self.level > 0
+impl Limit {
+    /// Returns `None` for an unlimited rate.
+    fn new(bytes_per_s: u64) -> Option<Self> {
+        (bytes_per_s > 0).then(|| Self {
+            rate: Rate::with_burst(bytes_per_s as f64, Duration::from_micros(BURST_US), PIECE_BYTES as f64),
+            bucket: TokenBucket::new(Duration::ZERO, PIECE_BYTES as f64),
+        })
     }
 }
 
 #[derive(Debug)]
 pub(crate) struct RateLimiter {
-    total: TokenBucket,
-    by_priority: [TokenBucket; 3],
+    total: Option<Limit>,
+    by_priority: [Option<Limit>; 3],
 }
 
 /// Extracts the priority, which is stored inverted in the highest byte of a blob's sort key.
@@ -57,33 +49,34 @@ fn priority_index(sort_key: u64) -> usize {
 
 impl RateLimiter {
     pub(crate) fn new(rates: Rates) -> Self {
-        Self { total: TokenBucket::new(rates.total), by_priority: rates.by_priority.map(TokenBucket::new) }
+        Self { total: Limit::new(rates.total), by_priority: rates.by_priority.map(Limit::new) }
     }
 
     pub(crate) fn refill(&mut self, now: u64) {
-        self.by_priority.iter_mut().chain([&mut self.total]).for_each(|bucket| bucket.refill(now));
+        for limit in self.by_priority.iter_mut().chain([&mut self.total]).flatten() {
+            limit.bucket.refill(Duration::from_micros(now), limit.rate);
+        }
     }
 
     /// Returns whether a blob with this sort key may be requested now.
     pub(crate) fn allows(&self, sort_key: u64) -> bool {
-        self.total.allows() && self.by_priority[priority_index(sort_key)].allows()
+        self.total
+            .iter()
+            .chain(&self.by_priority[priority_index(sort_key)])
+            .all(|limit| limit.bucket.level() > 0.0)
     }
 
     pub(crate) fn spend(&mut self, sort_key: u64, bytes: u64) {
-        self.add_tokens(sort_key, -i128::from(bytes));
+        self.limits(sort_key).for_each(|limit| limit.bucket.spend(bytes as f64));
     }
 
     /// Refunds the tokens of a request that delivered nothing.
     pub(crate) fn refund(&mut self, sort_key: u64, bytes: u64) {
-        self.add_tokens(sort_key, bytes.into());
+        self.limits(sort_key).for_each(|limit| limit.bucket.refund(bytes as f64));
     }
 
-    fn add_tokens(&mut self, sort_key: u64, bytes: i128) {
-        for bucket in [&mut self.total, &mut self.by_priority[priority_index(sort_key)]] {
-            if bucket.rate > 0 {
-                bucket.level += bytes * TOKENS_PER_BYTE;
-            }
-        }
+    fn limits(&mut self, sort_key: u64) -> impl Iterator<Item = &mut Limit> {
+        self.total.iter_mut().chain(&mut self.by_priority[priority_index(sort_key)])
     }
 }
 

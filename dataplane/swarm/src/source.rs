@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use velo_object::{NodeId, PIECE_BYTES};
+use velo_pacing::Backoff;
 
 use crate::action::SourceInfo;
 use crate::rate_limit::RateLimiter;
@@ -17,9 +18,9 @@ const STALLED_LATENCY_US: u64 = 1_000_000;
 const MIN_SAMPLE_US: u64 = 20_000;
 /// An idle source's latency estimate decays to zero within this multiple of the latency.
 const DECAY_FACTOR: u64 = 2;
-const BACKOFF_US: u64 = 100_000;
-/// Initial delay after a source responds "busy". It doubles each time, up to a factor of 16.
-const BUSY_BACKOFF_US: u64 = 20_000;
+const BACKOFF: Backoff = Backoff::from_micros(100_000, 12_800_000);
+/// Delay after a source responds "busy".
+const BUSY_BACKOFF: Backoff = Backoff::from_micros(20_000, 320_000);
 
 /// Index into the table of sources.
 pub(crate) type SourceSlot = u32;
@@ -172,8 +173,8 @@ impl Source {
     /// Handles a "busy" response. Responses to concurrent reads count once.
     pub(crate) fn mark_busy(&mut self, now: u64) {
         if now >= self.busy_until_us {
-            self.busy_until_us = now + (BUSY_BACKOFF_US << self.busy_level);
-            self.busy_level = (self.busy_level + 1).min(4);
+            self.busy_until_us = now + BUSY_BACKOFF.delay_us(self.busy_level);
+            self.busy_level = self.busy_level.saturating_add(1);
         }
     }
 
@@ -262,8 +263,8 @@ impl Source {
 
     /// Pauses the source with exponential backoff. It then gets one read at a time until it delivers again.
     pub(crate) fn back_off(&mut self, now: u64) {
-        self.backoff_until_us = now + (BACKOFF_US << self.backoff_level);
-        self.backoff_level = (self.backoff_level + 1).min(7);
+        self.backoff_until_us = now + BACKOFF.delay_us(self.backoff_level);
+        self.backoff_level = self.backoff_level.saturating_add(1);
         self.rate /= 2;
         self.latency_us = self.latency_us.max(STALLED_LATENCY_US);
     }

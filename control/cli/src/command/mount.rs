@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use serde::Serialize;
 use velo_mount::{FetchOptions, Mounted, Options, Subject};
 use velo_object::{ObjectId, ObjectKind};
+use velo_pacing::Backoff;
 use velo_socket::{Client, Priority};
 
 use velo_client::exit::Failure;
@@ -293,8 +294,9 @@ impl Mount {
 
     /// Serves the mount until an interrupt or an unmount.
     fn serve(&self, node: &Node, mut mounted: Mounted, interrupt: &Interrupt) -> anyhow::Result<()> {
-        let (mut start_at, mut restart_delay, mut successor) =
-            (Instant::now() + STANDBY_DELAY, STANDBY_DELAY, None);
+        let mut backoff = Backoff::new(STANDBY_DELAY, Duration::MAX);
+        let mut start_at = Instant::now() + backoff.next_delay();
+        let mut successor = None;
         while !mounted.has_ended() && !interrupt.is_set() {
             if successor.as_mut().is_some_and(Standby::has_ended) {
                 tracing::warn!("the standby process has exited; starting a new one");
@@ -302,8 +304,7 @@ impl Mount {
             }
             if successor.is_none() && Instant::now() >= start_at {
                 successor = self.start_standby(node, &mounted);
-                restart_delay *= 2;
-                start_at = Instant::now() + restart_delay;
+                start_at = Instant::now() + backoff.next_delay();
             }
             std::thread::sleep(POLL_INTERVAL);
         }

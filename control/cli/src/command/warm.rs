@@ -9,10 +9,10 @@ use velo_api::{JobPhase, WarmNode, WarmRequest, WarmView};
 
 use velo_client::control::Control;
 use velo_client::exit::{DONE, FAILED, Failure, status};
-use velo_content::get::import;
 use velo_client::interrupt::Interrupt;
 use velo_client::node::Node;
 use velo_client::output;
+use velo_content::get::import;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Interval between progress lines without a terminal.

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use velo_object::EntryKind;
+use velo_pacing::Backoff;
 
 use super::content::Contents;
 use super::destination::Destination;
@@ -107,11 +108,10 @@ impl Writer<'_> {
                 }
             }
             drop(send);
-            let mut backoff = Duration::from_micros(200);
+            let mut backoff = Backoff::new(Duration::from_micros(200), Duration::from_millis(50));
             while !workers.iter().all(|worker| worker.is_finished()) {
                 progress.set(shared.done_bytes.load(Ordering::Relaxed), "");
-                std::thread::sleep(backoff);
-                backoff = (backoff * 2).min(Duration::from_millis(50));
+                std::thread::sleep(backoff.next_delay());
             }
             anyhow::Ok(())
         });

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use futures_util::{StreamExt as _, stream};
 use velo_object::{NodeId, ObjectId, ObjectKind, PIECE_BYTES};
+use velo_pacing::Backoff;
 use velo_socket::Priority;
 
 use super::Replication;
@@ -36,12 +37,16 @@ struct RetrySchedule {
     /// The conditions at the last attempt, minus the members that have gone down since.
     last_conditions: Conditions,
     last_attempt: Instant,
-    backoff: Duration,
+    backoff: Backoff,
 }
 
 impl RetrySchedule {
     fn new(now: Instant) -> Self {
-        Self { last_conditions: Conditions::default(), last_attempt: now, backoff: CHECK_INTERVAL }
+        Self {
+            last_conditions: Conditions::default(),
+            last_attempt: now,
+            backoff: Backoff::new(CHECK_INTERVAL, MAX_BACKOFF),
+        }
     }
 
     /// Returns whether to try now. If so, the caller must call [`RetrySchedule::record_attempt`] afterwards.
@@ -51,10 +56,13 @@ impl RetrySchedule {
         let changed = conditions.incomplete != self.last_conditions.incomplete;
         let improved = conditions.members.len() > self.last_conditions.members.len()
             || gained_bytes > (self.last_conditions.free_bytes / 1024).max(PIECE_BYTES);
-        let backoff = if improved { self.backoff.min(BACKOFF_AFTER_CHANGE) } else { self.backoff };
+        let backoff =
+            if improved { self.backoff.peek().min(BACKOFF_AFTER_CHANGE) } else { self.backoff.peek() };
         let due = changed || now >= self.last_attempt + backoff;
-        if due {
-            self.backoff = if changed { CHECK_INTERVAL } else { (self.backoff * 2).min(MAX_BACKOFF) };
+        if changed {
+            self.backoff.reset();
+        } else if due {
+            self.backoff.next_delay();
         }
         due
     }
@@ -140,7 +148,7 @@ mod tests {
                 count += 1;
             }
         }
-        assert!(count < 15 && attempts.backoff == MAX_BACKOFF, "{count} attempts");
+        assert!(count < 15 && attempts.backoff.peek() == MAX_BACKOFF, "{count} attempts");
         let last_attempt = attempts.last_attempt;
         (attempts, last_attempt)
     }

@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 use redis::aio::MultiplexedConnection;
 use redis::{AsyncConnectionConfig, Client, RedisError, RedisResult};
 use velo_object::{BlobId, Outboard};
-use velo_proto::backoff::Backoff;
+use velo_pacing::Backoff;
 
 use velo_remote::{install_tls_provider, redact_urls_in};
 

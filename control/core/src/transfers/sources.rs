@@ -14,7 +14,7 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 use velo_object::rendezvous::{node_key, weight};
 use velo_object::{BlobId, NodeId, ObjectId, ObjectKind};
-use velo_proto::backoff::Backoff;
+use velo_pacing::Backoff;
 use velo_proto::directory::Key;
 use velo_proto::readers::READER_STALL_TIMEOUT;
 use velo_socket::{BlobStat, JobId, JobState, JobStatus};

@@ -47,9 +47,9 @@ pub(super) struct Forwarder {
 
 impl Forwarder {
     pub(super) fn new(metrics: &Metrics) -> Self {
-        install_tls_provider();
-        let client =
-            Client::builder().connect_timeout(CONNECT_TIMEOUT).redirect(reqwest::redirect::Policy::none());
+        let client = velo_remote::client_builder()
+            .connect_timeout(CONNECT_TIMEOUT)
+            .redirect(reqwest::redirect::Policy::none());
         Self {
             client: client.build().map_err(|error| error.to_string()),
             requests: metrics.git_passed_requests.clone(),

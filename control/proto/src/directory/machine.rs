@@ -12,9 +12,9 @@ use std::time::{Duration, Instant};
 
 use velo_object::NodeId;
 use velo_object::rendezvous::{node_key, weight};
+use velo_pacing::Backoff;
 
 use super::table::Table;
-use crate::backoff::Backoff;
 use crate::directory::{Announcement, Indexer, Key, MAX_HOT, MAX_KEYS, Placement, Refusal, TableCounts};
 use crate::refs::CLOCK_SKEW_MS;
 use crate::signed::{self, Signed};

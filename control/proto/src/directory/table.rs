@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use slab::Slab;
 use velo_object::NodeId;
+use velo_pacing::{Rate, TokenBucket};
 
 use crate::directory::{Announcement, Key};
 use crate::limits::MAX_MEMBERS;
@@ -49,8 +50,7 @@ struct Sender {
     /// Time of its last accepted announcement.
     accepted_at: Instant,
     /// Token bucket, in ids.
-    tokens: u64,
-    refilled: Instant,
+    tokens: TokenBucket,
 }
 
 /// The size of an index.
@@ -109,8 +109,7 @@ impl Table {
             pulls: 0,
             last_ms: 0,
             accepted_at: now,
-            tokens: u64::MAX,
-            refilled: now,
+            tokens: TokenBucket::new(now, f64::INFINITY),
         };
         if self.senders.len() >= MAX_MEMBERS {
             return None;
@@ -150,19 +149,12 @@ impl Table {
             return Err(Refusal::Replay);
         }
         // The burst is twice the share, so that a change of placement can directly follow a renewal.
-        let burst = 2 * quota + 64 * ANNOUNCEMENT_COST;
-        let elapsed_ms = now.saturating_duration_since(sender.refilled).as_millis() as u64;
-        let refill = burst.saturating_mul(elapsed_ms) / REFILL_PERIOD.as_millis() as u64;
-        if refill > 0 {
-            (sender.tokens, sender.refilled) = (sender.tokens.saturating_add(refill).min(burst), now);
-        }
+        let burst = (2 * quota + 64 * ANNOUNCEMENT_COST) as f64;
+        let rate = Rate { per_s: burst / REFILL_PERIOD.as_secs_f64(), burst };
         let cost = ANNOUNCEMENT_COST + (announcement.holds.len() + announcement.dropped.len()) as u64;
-        sender.tokens = sender.tokens.min(burst);
-        if cost > sender.tokens {
-            let wait = REFILL_PERIOD.mul_f64((cost - sender.tokens) as f64 / burst as f64);
+        if let Err(wait) = sender.tokens.try_spend(now, rate, cost as f64) {
             return Err(Refusal::TooFast(wait + Duration::from_secs(1)));
         }
-        sender.tokens -= cost;
         (sender.last_ms, sender.accepted_at) = (announcement.sent_ms, now);
         for key in &announcement.dropped {
             sender.entries -= u32::from(self.holders.remove(&entry_key(*key, slot)).is_some());
@@ -248,7 +240,7 @@ impl Table {
             // limit.
             let retain = sender.entries > 0
                 || sender.pulls > 0
-                || now.saturating_duration_since(sender.refilled) < 2 * REFILL_PERIOD;
+                || now.saturating_duration_since(sender.tokens.refilled_at()) < 2 * REFILL_PERIOD;
             if !retain {
                 senders.remove(usize::from(*slot));
             }

@@ -7,6 +7,7 @@ use reqwest::header::LINK;
 use serde_json::Value;
 use velo_api::ForgeKind;
 use velo_git::RemoteUrl;
+use velo_pacing::Backoff;
 
 use super::forge::{authenticate, http_error, read_json};
 use super::sources::Source;
@@ -15,6 +16,8 @@ use velo_remote::client;
 use velo_runtime::now_ms;
 
 const MAX_PAGES: u32 = 2000;
+/// Delay after a rate limit whose response names none.
+const RATE_LIMIT_BACKOFF: Backoff = Backoff::new(Duration::from_secs(60), Duration::from_secs(3600));
 /// Maximum number of waits for a rate limit in one listing.
 const MAX_WAITS: u32 = 5;
 
@@ -41,9 +44,9 @@ fn rate_limit_delay(response: &Response, waits: u32) -> Option<Duration> {
     let number = |name: &str| response.headers().get(name)?.to_str().ok()?.parse::<u64>().ok();
     let reset = number("x-ratelimit-reset").filter(|_| number("x-ratelimit-remaining") == Some(0));
     let seconds = number("retry-after").or(reset.map(|reset| reset.saturating_sub(now_ms() / 1000)));
-    [403, 429]
-        .contains(&response.status().as_u16())
-        .then(|| Duration::from_secs(seconds.unwrap_or(60 << waits).min(3600) + 1))
+    [403, 429].contains(&response.status().as_u16()).then(|| {
+        Duration::from_secs(seconds.unwrap_or(RATE_LIMIT_BACKOFF.delay(waits).as_secs()).min(3600) + 1)
+    })
 }
 
 /// Returns the web addresses of the repositories, as the forge describes them. Without `is_complete`, only

@@ -10,6 +10,7 @@ use futures_util::StreamExt as _;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 use velo_object::{BlobId, ObjectId, ObjectKind, SizedBlob};
+use velo_pacing::Backoff;
 use velo_proto::payloads::SourceFile;
 use velo_proto::readers::Key;
 
@@ -37,8 +38,8 @@ const MAX_ATTEMPTS: usize = 4;
 const CANCEL_POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Maximum number of restarts for a file that changes during its download.
 const MAX_RESTARTS: u32 = 4;
-/// Delay before the first restart, so that the writer can finish. It doubles each time.
-const RESTART_DELAY: Duration = Duration::from_millis(250);
+/// Delay before a restart, so that the writer can finish.
+const RESTART_BACKOFF: Backoff = Backoff::new(Duration::from_millis(250), Duration::from_secs(2));
 /// Number of consecutive failures after which an unresponsive server fails the import.
 const MAX_CONSECUTIVE_FAILURES: usize = 8;
 /// Number of failures without any success after which the import fails.
@@ -411,7 +412,7 @@ impl Imports {
                 url = redact_url(&file.url),
                 "a file changed during its download; restarting the download"
             );
-            tokio::time::sleep(RESTART_DELAY * 2u32.pow(restarts)).await;
+            tokio::time::sleep(RESTART_BACKOFF.delay(restarts)).await;
             restarts += 1;
         };
         done_bytes.store(fetched.content.size_bytes, Ordering::Relaxed);

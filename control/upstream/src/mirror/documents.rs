@@ -8,7 +8,7 @@ use bytes::Bytes;
 use futures_util::{StreamExt as _, TryStreamExt as _};
 use tokio::time::Instant;
 use velo_object::{BlobId, NodeId};
-use velo_proto::backoff::Backoff;
+use velo_pacing::Backoff;
 use velo_proto::messages::{PeerRequest, PeerResponse};
 use velo_proto::mirror::{DocumentOutcome, DocumentRecord, DocumentRequest, MirrorRequest, MirrorResponse};
 use velo_proto::readers::{READER_TIMEOUT, rank_readers};

@@ -17,6 +17,7 @@ use tokio_rustls::{LazyConfigAcceptor, TlsStream};
 use velo_fabric::tcp::TlsKeys;
 use velo_fabric::tcp::plain::{PREAMBLE_BYTES, Preamble};
 use velo_object::{Failure, FailureCode, NodeId};
+use velo_pacing::{Rate, TokenBucket};
 use velo_socket::join::MAX_JOIN_BYTES;
 use velo_socket::{Caller, set_tcp_options};
 
@@ -32,9 +33,8 @@ const MAX_HALF_OPEN: usize = 512;
 const MAX_HALF_OPEN_PER_ADDRESS: u32 = 128;
 /// Maximum number of join requests in progress.
 const MAX_JOINS: usize = 8;
-/// Token bucket for join requests.
-const JOIN_BURST: f64 = 20.0;
-const JOINS_PER_S: f64 = 5.0;
+/// Limit on join requests.
+const JOIN_RATE: Rate = Rate { per_s: 5.0, burst: 20.0 };
 /// Time that velo-control has to handle a join request.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(20);
 /// The first byte of a TLS record with a handshake.
@@ -76,7 +76,7 @@ struct AcceptLimits {
     half_open: Arc<Semaphore>,
     by_address: Mutex<HashMap<IpAddr, u32>>,
     joins: Semaphore,
-    join_tokens: Mutex<(f64, Instant)>,
+    join_tokens: Mutex<TokenBucket<Instant>>,
 }
 
 /// Counts one half-open connection until it is dropped.
@@ -100,15 +100,7 @@ impl AcceptLimits {
 
     /// Takes a token for a join request, if one is left.
     fn take_join_token(&self) -> bool {
-        let mut tokens = self.join_tokens.lock();
-        let now = Instant::now();
-        let new_tokens = now.duration_since(tokens.1).as_secs_f64() * JOINS_PER_S;
-        *tokens = ((tokens.0 + new_tokens).min(JOIN_BURST), now);
-        let allowed = tokens.0 >= 1.0;
-        if allowed {
-            tokens.0 -= 1.0;
-        }
-        allowed
+        self.join_tokens.lock().try_spend(Instant::now(), JOIN_RATE, 1.0).is_ok()
     }
 }
 
@@ -130,7 +122,7 @@ pub(super) fn start(shared: &Arc<Shared>, listeners: Vec<TcpListener>) {
         half_open: Arc::new(Semaphore::new(MAX_HALF_OPEN)),
         by_address: Mutex::default(),
         joins: Semaphore::new(MAX_JOINS),
-        join_tokens: Mutex::new((JOIN_BURST, Instant::now())),
+        join_tokens: Mutex::new(TokenBucket::new(Instant::now(), JOIN_RATE.burst)),
     });
     for listener in listeners {
         shared.runtime.spawn(accept_all(shared.clone(), limits.clone(), listener));

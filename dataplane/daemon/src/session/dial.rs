@@ -15,6 +15,7 @@ use tokio_rustls::{TlsConnector, TlsStream};
 use velo_fabric::tcp::TlsKeys;
 use velo_fabric::tcp::plain::Preamble;
 use velo_object::NodeId;
+use velo_pacing::Backoff;
 use velo_socket::{Caller, Error, ErrorCode};
 
 use super::connection::{self, Authenticated, EstablishError};
@@ -35,7 +36,7 @@ const LOCAL_CIRCUIT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Wait for a session with the node at which a route leaves this zone.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Initial and maximum interval between direct dials to a member with a relayed session.
-const DIRECT_RETRY: [Duration; 2] = [Duration::from_secs(2), Duration::from_secs(300)];
+const DIRECT_RETRY: Backoff = Backoff::new(Duration::from_secs(2), Duration::from_secs(300));
 
 /// The results of earlier dials to one member.
 #[derive(Debug, Default)]
@@ -168,7 +169,7 @@ pub(super) async fn dial_exit(shared: &Arc<Shared>, route: &[NodeId]) {
 /// Dials the peer of a relayed session directly until that session ends. Both ends do so, because a firewall
 /// may admit only one of them.
 pub(super) async fn replace_with_direct(shared: Arc<Shared>, session: Arc<Session>) {
-    let mut delay = DIRECT_RETRY[0];
+    let mut backoff = DIRECT_RETRY;
     loop {
         let failed = matches!(dial_member(&shared, session.node, true).await, Err(EstablishError::Failed(_)));
         if let Some(zone) = shared.zone_of(&session.node).filter(|zone| *zone != shared.options.zone) {
@@ -179,10 +180,9 @@ pub(super) async fn replace_with_direct(shared: Arc<Shared>, session: Arc<Sessio
                 relayed_zones.remove(&zone);
             }
         }
-        if timeout(delay, session.closed()).await.is_ok() {
+        if timeout(backoff.next_delay(), session.closed()).await.is_ok() {
             return;
         }
-        delay = DIRECT_RETRY[1].min(delay * 2);
     }
 }
 

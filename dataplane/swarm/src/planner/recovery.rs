@@ -1,6 +1,7 @@
 //! Handles failed reads and invalid data: retries pieces, and backs off from or bans sources.
 
 use velo_object::NodeId;
+use velo_pacing::Backoff;
 
 use super::Planner;
 use crate::action::{Accusation, Action, Blame, DropReason, Failure, Tag};
@@ -13,7 +14,7 @@ use crate::source::SourceSlot;
 const MAX_FAILURES: u8 = 8;
 /// Delay before an outboard is requested from the same source again.
 const OUTBOARD_RETRY_US: u64 = 1_000_000;
-const REFUSED_RETRY_US: u64 = 100_000;
+const REFUSED_RETRY: Backoff = Backoff::from_micros(100_000, 6_400_000);
 const LOCAL_RETRY_US: u64 = 10_000;
 
 impl Planner {
@@ -170,7 +171,7 @@ impl Planner {
             });
             self.picker.invalidate_assignments();
         } else if failure == Failure::Refused {
-            holder.not_before_us = now + (REFUSED_RETRY_US << holder.failures.min(6));
+            holder.not_before_us = now + REFUSED_RETRY.delay_us(holder.failures.into());
             self.blobs.mark_blocked(request.slot);
         } else if lacks_piece && let HaveMap::Partial(bits) = &mut holder.map {
             bits.remove(request.index);

@@ -20,7 +20,7 @@ use object_store::{ObjectStore, ObjectStoreExt as _};
 use parking_lot::Mutex;
 use tokio::sync::{OnceCell, Semaphore};
 use velo_object::{BlobId, ObjectId, ObjectKind, Tree};
-use velo_proto::backoff::Backoff;
+use velo_pacing::Backoff;
 
 use self::upload::{Target, Uploads};
 use crate::velod::{Velod, VelodError};

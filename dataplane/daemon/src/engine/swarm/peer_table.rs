@@ -5,6 +5,7 @@ use std::collections::{BTreeSet, HashMap, HashSet};
 
 use velo_object::plural;
 use velo_object::{BlobId, NodeId};
+use velo_pacing::Backoff;
 
 use crate::engine::peers::Peers;
 use crate::session::PeerMessage;
@@ -13,9 +14,8 @@ use crate::session::PeerMessage;
 const MAX_PEERS: usize = 16_384;
 /// At 32 bytes per id, this stays far below the maximum frame size.
 const MAX_IDS_PER_MESSAGE: usize = 8192;
-/// Initial and maximum backoff between two dials.
-const REDIAL_US: u64 = 250_000;
-const MAX_REDIAL_US: u64 = 10_000_000;
+/// Delay between two dials.
+const REDIAL: Backoff = Backoff::from_micros(250_000, 10_000_000);
 const DIAL_TIMEOUT_US: u64 = 10_000_000;
 /// After this many failed dials, a peer counts as unreachable for [`UNREACHABLE_US`].
 const MAX_DIAL_FAILURES: u32 = 3;
@@ -94,7 +94,7 @@ impl Peer {
 
     /// Returns whether the peer should be dialled now, and records the dial if so.
     pub(super) fn start_dial(&mut self, now: u64) -> bool {
-        let backoff = (REDIAL_US << self.dial_failures.min(8)).min(MAX_REDIAL_US);
+        let backoff = REDIAL.delay_us(self.dial_failures);
         let delay = if self.dialling { DIAL_TIMEOUT_US } else { backoff };
         let due = !self.up && self.dialled_at.is_none_or(|at| now >= at + delay);
         if due {

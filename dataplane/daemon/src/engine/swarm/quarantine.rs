@@ -4,6 +4,7 @@
 use std::collections::HashMap;
 
 use velo_object::NodeId;
+use velo_pacing::Backoff;
 
 /// Time window in which faults add up.
 const WINDOW_US: u64 = 600_000_000;
@@ -30,10 +31,10 @@ impl Fault {
 
     /// Returns the initial and the maximum duration. They are short for disconnects, because the peer may
     /// have the last copy.
-    const fn durations_us(self) -> (u64, u64) {
+    const fn backoff(self) -> Backoff {
         match self {
-            Self::InvalidData => (60_000_000, 3_600_000_000),
-            Self::Disconnected => (2_000_000, 10_000_000),
+            Self::InvalidData => Backoff::from_micros(60_000_000, 3_600_000_000),
+            Self::Disconnected => Backoff::from_micros(2_000_000, 10_000_000),
         }
     }
 }
@@ -78,8 +79,7 @@ impl Quarantine {
         if record.points < THRESHOLD_POINTS {
             return false;
         }
-        let (first_us, longest_us) = fault.durations_us();
-        record.until = now + (first_us << record.quarantine_count.min(16)).min(longest_us);
+        record.until = now + fault.backoff().delay_us(record.quarantine_count);
         record.quarantine_count += 1;
         record.points = 0;
         record.reason = reason;

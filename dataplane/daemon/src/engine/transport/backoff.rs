@@ -1,12 +1,14 @@
 //! Exponential backoff for failed fabrics, queue pairs and ports.
 
+use velo_pacing::Backoff;
+
 const INITIAL_US: u64 = 2_000_000;
 const MAX_US: u64 = 300_000_000;
 const STABLE_US: u64 = 60_000_000;
 
 /// Returns the time of the next attempt after this many consecutive failures.
 pub(super) fn retry_at(now: u64, failures: u32) -> u64 {
-    now + (INITIAL_US << failures.saturating_sub(1).min(16)).min(MAX_US)
+    now + Backoff::from_micros(INITIAL_US, MAX_US).delay_us(failures.saturating_sub(1))
 }
 
 /// Returns whether a path or port has worked long enough to reset its failure count.

@@ -57,7 +57,7 @@ pub(super) struct PathSet {
     pub(super) since: u64,
 }
 
-struct Backoff {
+struct FabricFailures {
     fabric: Fabric,
     failures: u32,
     until: u64,
@@ -76,7 +76,7 @@ pub(super) struct PeerFabrics {
     /// Start of the session's first negotiation, while it is in progress.
     first_attempt_at: Option<u64>,
     attempted: bool,
-    backoffs: Vec<Backoff>,
+    backoffs: Vec<FabricFailures>,
     /// Workers whose queue pair failed while others kept working, and the backoff for replacing them.
     lost_pairs: Vec<usize>,
     pair_failures: u32,
@@ -164,9 +164,9 @@ impl PeerFabrics {
             .map(|backoff| backoff.fabric)
     }
 
-    fn backoff_mut(&mut self, fabric: Fabric) -> &mut Backoff {
+    fn backoff_mut(&mut self, fabric: Fabric) -> &mut FabricFailures {
         let index = self.backoffs.iter().position(|backoff| backoff.fabric == fabric).unwrap_or_else(|| {
-            self.backoffs.push(Backoff { fabric, failures: 0, until: 0 });
+            self.backoffs.push(FabricFailures { fabric, failures: 0, until: 0 });
             self.backoffs.len() - 1
         });
         &mut self.backoffs[index]

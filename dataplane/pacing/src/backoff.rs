@@ -16,6 +16,21 @@ impl Backoff {
         Self { initial, next: initial, max }
     }
 
+    /// Like [`Backoff::new`], in microseconds.
+    pub const fn from_micros(initial_us: u64, max_us: u64) -> Self {
+        Self::new(Duration::from_micros(initial_us), Duration::from_micros(max_us))
+    }
+
+    /// Returns the initial delay after `doublings`, for callers that count their failures themselves.
+    pub fn delay(&self, doublings: u32) -> Duration {
+        self.initial.saturating_mul(2u32.saturating_pow(doublings)).min(self.max)
+    }
+
+    /// Like [`Backoff::delay`], in microseconds.
+    pub fn delay_us(&self, doublings: u32) -> u64 {
+        u64::try_from(self.delay(doublings).as_micros()).unwrap_or(u64::MAX)
+    }
+
     /// Returns to the initial delay.
     pub fn reset(&mut self) {
         self.next = self.initial;
@@ -34,7 +49,7 @@ impl Backoff {
     /// Like [`Backoff::next_delay`], but limits this delay to `limit`.
     pub fn next_delay_within(&mut self, limit: Duration) -> Duration {
         let delay = self.next.min(limit);
-        self.next = (delay * 2).min(self.max);
+        self.next = delay.saturating_mul(2).min(self.max);
         delay
     }
 }
@@ -42,6 +57,12 @@ impl Backoff {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn any_number_of_failures_stays_within_the_limit() {
+        let backoff = Backoff::from_micros(3, 20);
+        assert_eq!([0, 1, 2, 3, 64, u32::MAX].map(|count| backoff.delay_us(count)), [3, 6, 12, 20, 20, 20]);
+    }
 
     #[test]
     fn delays_double_up_to_the_limit() {
