@@ -7,10 +7,6 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use anyhow::Result;
 use velo_api::client::ClientError;
 use velo_api::{Holders, RefPut, RefView};
-use velo_env::{Cluster, NameState, Pool};
-use velo_object::ObjectId;
-use velo_socket::Priority;
-
 use velo_client::control::{Control, encode_path};
 use velo_client::exit::{self, Failure};
 use velo_client::interrupt::Interrupt;
@@ -20,6 +16,9 @@ use velo_client::output::Output;
 use velo_client::progress::Progress;
 use velo_content::get;
 use velo_content::put;
+use velo_env::{Cluster, NameState, Pool};
+use velo_object::ObjectId;
+use velo_socket::Priority;
 
 /// Ids in one request.
 const BATCH_IDS: usize = 256;

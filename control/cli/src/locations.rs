@@ -2,10 +2,9 @@
 
 use std::path::Path;
 
+use velo_client::node::Node;
 use velo_object::{BlobId, ObjectId, PIECE_BYTES, Tree};
 use velo_socket::{ErrorCode, Location};
-
-use velo_client::node::Node;
 
 /// Blobs in one request. Their paths must fit one frame.
 const BATCH_SIZE: usize = 32;

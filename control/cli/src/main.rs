@@ -24,10 +24,11 @@ use std::process::ExitCode;
 use clap::error::ErrorKind;
 use clap::parser::ValueSource;
 use clap::{CommandFactory as _, FromArgMatches as _, Parser};
-
+use velo_client::exit;
 use velo_client::global::Global;
 use velo_client::node::Node;
-use velo_client::output::Output;
+use velo_client::output::{self, Output};
+use velo_content::mount;
 
 /// Velo moves large, immutable content between machines: model weights, VM images, directories.
 ///

@@ -2,16 +2,14 @@
 //! replica. Pushes to a mirror are left to Git's HTTP helper.
 
 use std::io::{BufRead as _, Read as _, Write as _};
-
 use std::path::Path;
 use std::process::{Command, Stdio};
 
 use anyhow::Context;
 use velo_api::{RepositoryAction, RepositoryActionReply, RepositoryView};
-use velo_git::{HookNode, PARTIAL_CLONE_OPTIONS, RepositoryName, shell_quote};
-
 use velo_client::exit::{Failure, Reported};
 use velo_client::node::Node;
+use velo_git::{HookNode, PARTIAL_CLONE_OPTIONS, RepositoryName, shell_quote};
 
 /// Variables that describe the client's repository. The server process must not inherit them.
 const REPOSITORY_VARIABLES: [&str; 15] = [

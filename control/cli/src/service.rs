@@ -8,10 +8,10 @@ use std::process::{Command, Stdio};
 
 use anyhow::{Context, bail};
 use serde::de::DeserializeOwned;
-
-use crate::supervise::Ready;
 use velo_client::exit::{FAILED, Failure, Reported};
 use velo_client::node::Node;
+
+use crate::supervise::Ready;
 
 const UNITS: [&str; 2] = ["velod.service", "velo-control.service"];
 

@@ -9,10 +9,10 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
+use velo_client::node::Node;
 use velo_config::Limits;
 
 use crate::supervise::{self, VelodJson};
-use velo_client::node::Node;
 
 /// The file in the run directory.
 const FILE: &str = "settings.json";

@@ -9,14 +9,13 @@ use anyhow::{Context as _, bail, ensure};
 use rustix::fs::{MemfdFlags, memfd_create};
 use velo_api::ceiling::{Ceiling, Usage, Workload};
 use velo_api::{PeerState, PeerView, SpeedTestReply, SpeedTestRequest};
-use velo_config::Fabric;
-use velo_object::{BlobId, NodeId, ObjectId, ObjectKind};
-use velo_socket::{Client, JobState, Pull, Response};
-
 use velo_client::control::Control;
 use velo_client::exit::Failure;
 use velo_client::interrupt::Interrupt;
 use velo_client::node::Node;
+use velo_config::Fabric;
+use velo_object::{BlobId, NodeId, ObjectId, ObjectKind};
+use velo_socket::{Client, JobState, Pull, Response};
 
 /// Size of the first transfer, which establishes connections and probes the fabrics.
 const WARM_UP_BYTES: u64 = 32 << 20;

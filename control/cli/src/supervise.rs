@@ -9,11 +9,10 @@ use anyhow::{Context, bail};
 use rustix::process::{Pid, Signal, kill_process};
 use serde::Deserialize;
 use velo_api::ControlJson;
-use velo_pacing::Backoff;
-
 use velo_client::exit::{FAILED, Failure, Reported};
 use velo_client::interrupt::Interrupt;
 use velo_client::node::Node;
+use velo_pacing::Backoff;
 
 /// Initial restart delay. It doubles with each crash that follows soon.
 const MIN_RESTART_DELAY: Duration = Duration::from_millis(250);

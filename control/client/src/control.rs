@@ -5,8 +5,9 @@ use std::time::Duration;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use velo_api::client::Client;
-pub use velo_api::client::encode_path;
 use velo_config::Paths;
+
+pub use velo_api::client::encode_path;
 
 /// Timeout of the `_long` requests, such as an upload to the origin. It only guards against a hung server.
 const LONG_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
@@ -16,46 +17,57 @@ const LONG_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
 pub struct Control(Client);
 
 impl Control {
+    /// Connects to the node's HTTP API.
     pub fn find(paths: &Paths) -> anyhow::Result<Self> {
         Ok(Self(Client::find(paths)?))
     }
 
+    /// Connects through the Unix socket only.
     pub fn over_socket(paths: &Paths) -> anyhow::Result<Self> {
         Ok(Self(Client::over_socket(paths)?))
     }
 
+    /// Returns whether `url` is this node's hub endpoint.
     pub fn is_hub(&self, url: &str) -> bool {
         self.0.is_hub(url)
     }
 
+    /// Sends a GET request.
     pub fn get<T: DeserializeOwned>(&self, path: &str, query: &[(&str, &str)]) -> anyhow::Result<T> {
         Ok(self.0.get(path, query)?)
     }
 
+    /// Sends a GET request, and returns the raw body.
     pub fn get_bytes(&self, path: &str) -> anyhow::Result<Vec<u8>> {
         Ok(self.0.bytes(path)?)
     }
 
+    /// Sends a DELETE request.
     pub fn delete<T: DeserializeOwned>(&self, path: &str) -> anyhow::Result<T> {
         Ok(self.0.delete(path)?)
     }
 
+    /// Sends a PUT request.
     pub fn put<T: DeserializeOwned>(&self, path: &str, body: &impl Serialize) -> anyhow::Result<T> {
         Ok(self.0.put(path, body)?)
     }
 
+    /// Sends a PUT request for a slow operation.
     pub fn put_long<T: DeserializeOwned>(&self, path: &str, body: &impl Serialize) -> anyhow::Result<T> {
         Ok(self.0.with_timeout(Some(LONG_TIMEOUT)).put(path, body)?)
     }
 
+    /// Sends a POST request.
     pub fn post<T: DeserializeOwned>(&self, path: &str, body: &impl Serialize) -> anyhow::Result<T> {
         Ok(self.0.post(path, body)?)
     }
 
+    /// Sends a POST request for a slow operation.
     pub fn post_long<T: DeserializeOwned>(&self, path: &str, body: &impl Serialize) -> anyhow::Result<T> {
         Ok(self.0.with_timeout(Some(LONG_TIMEOUT)).post(path, body)?)
     }
 
+    /// Reads a streamed response.
     pub fn follow(
         &self,
         path: &str,

@@ -134,9 +134,10 @@ fn from_api_code(code: &str) -> u8 {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use anyhow::Context;
     use velo_socket::ErrorCode;
+
+    use super::*;
 
     #[test]
     fn error_context_preserves_exit_status() {

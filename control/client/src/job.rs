@@ -19,7 +19,9 @@ pub const SOURCE_TIMEOUT: Duration = Duration::from_secs(30);
 /// The priority of a job, and the conditions that cancel it.
 #[derive(Debug, Clone, Copy)]
 pub struct Limits<'a> {
+    /// The priority of the transfer.
     pub priority: Priority,
+    /// The signal to stop.
     pub interrupt: &'a Interrupt,
     /// Maximum wait for a source.
     pub timeout: Duration,

@@ -17,7 +17,9 @@ use crate::output::Output;
 /// The node that a command operates on.
 #[derive(Debug, Clone)]
 pub struct Node {
+    /// The node's configuration.
     pub config: Config,
+    /// The command's output.
     pub output: Output,
     /// Flags that start another `velo` for the same node.
     pub flags: Vec<std::ffi::OsString>,
@@ -64,10 +66,12 @@ impl Node {
         Ok(Self { config, output, flags })
     }
 
+    /// Returns the layout of the data directory.
     pub fn paths(&self) -> Paths {
         self.config.paths()
     }
 
+    /// Returns the data directory.
     pub fn data_dir(&self) -> &Path {
         &self.config.node.data_dir
     }

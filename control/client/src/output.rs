@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
 use serde::Serialize;
 use serde_json::{Value, json};
+
 pub use velo_object::plural::{agree, count};
 
 use crate::exit::Reported;

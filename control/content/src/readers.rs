@@ -4,10 +4,9 @@
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 
+use velo_client::output::Output;
 use velo_object::{ObjectId, Readers};
 use velo_socket::{Attribute, Client};
-
-use velo_client::output::Output;
 
 /// Returns the read permissions of a path. A source that is not a local file, such as a QEMU export, counts
 /// as private.

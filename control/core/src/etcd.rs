@@ -14,8 +14,7 @@ use parking_lot::Mutex;
 use reqwest::header::AUTHORIZATION;
 use reqwest::{Certificate, Client, Identity, StatusCode};
 use serde_json::{Value, json};
-
-use velo_remote::{client, install_tls_provider, redact_urls_in};
+use velo_remote::{client, redact_urls_in};
 
 /// Timeout of a request to one etcd member.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
@@ -174,6 +173,7 @@ impl EtcdClient {
         STANDARD.encode(format!("{}{path}", self.prefix))
     }
 
+    /// Replaces the login token.
     #[cfg(feature = "testing")]
     pub fn set_token(&self, token: &str) {
         *self.token.lock() = Some(token.to_owned());

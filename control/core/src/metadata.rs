@@ -116,8 +116,9 @@ pub(crate) async fn load_signed(
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use velo_authority::testing::signer;
+
+    use super::*;
 
     #[test]
     fn mac_is_bound_to_node_table_and_value() {

@@ -7,17 +7,16 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use tokio::sync::Semaphore;
+use velo_authority::CERTIFICATE_LIFETIME;
 use velo_object::{Failure, FailureCode, NodeId};
 use velo_proto::membership::NetworkRequest;
 use velo_proto::messages::{self, PeerRequest, PeerResponse};
-use velo_proto::warming::WarmingRequest;
+use velo_runtime::now_ms;
 use velo_socket::Caller;
 
 use crate::cluster::survey::survey_members;
 use crate::services::Core;
 use crate::velod::{Incoming, VelodError};
-use velo_authority::CERTIFICATE_LIFETIME;
-use velo_runtime::now_ms;
 
 /// Maximum number of concurrent requests from members.
 const MAX_MEMBER_REQUESTS: usize = 64;

@@ -8,10 +8,10 @@ use parking_lot::Mutex;
 use velo_object::{ErrorCode, Failure, FailureCode, NodeId};
 use velo_proto::membership::Roster;
 use velo_proto::messages::{self, PeerRequest, PeerResponse};
+use velo_runtime::now_ms;
 
 use crate::metrics::Metrics;
 use crate::velod::{Velod, VelodError};
-use velo_runtime::now_ms;
 
 /// Timeout of an ordinary request.
 pub const CALL_TIMEOUT: Duration = Duration::from_secs(5);
@@ -68,12 +68,15 @@ impl From<PeerError> for Failure {
 /// A client for the control services of other nodes.
 #[derive(Clone)]
 pub struct Peers {
-    pub(crate) node: NodeId,
+    /// The id of this node.
+    pub node: NodeId,
     /// Expiry time of this node's certificate.
-    pub(crate) expires_ms: Arc<AtomicU64>,
+    pub expires_ms: Arc<AtomicU64>,
     pub(crate) roster: Arc<Mutex<Roster>>,
-    pub(crate) velod: Velod,
-    pub(crate) metrics: Arc<Metrics>,
+    /// The connection to the data plane.
+    pub velod: Velod,
+    /// The counters of calls.
+    pub metrics: Arc<Metrics>,
 }
 
 impl Peers {

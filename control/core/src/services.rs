@@ -2,13 +2,13 @@
 
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
+use velo_authority::{Authority, AuthorityError, Tokens};
 use velo_config::Paths;
 use velo_object::NodeId;
 
 use crate::cluster::admission::Admission;
-use crate::cluster::service::LIVENESS_GRACE;
 use crate::cluster::{Cluster, Profile, StartError};
 use crate::directory::DirectoryService;
 use crate::etcd::EtcdClient;
@@ -22,8 +22,6 @@ use crate::transfers::Transfers;
 use crate::transfers::cache::Cache;
 use crate::transfers::origin::Origin;
 use crate::velod::Velod;
-use velo_authority::{Authority, AuthorityError, Tokens};
-use velo_remote::ObjectStores;
 
 /// Startup settings of the control daemon.
 #[derive(Debug, Clone)]

@@ -6,9 +6,11 @@ use std::time::Duration;
 
 use tempfile::TempDir;
 use tokio::task::AbortHandle;
+use velo_authority::identity::Identity;
 use velo_config::Paths;
 use velo_object::NodeId;
 use velo_proto::messages::SignedRecord;
+use velo_remote::ObjectStores;
 use velo_socket::join::{JOIN_VERSION, JoinRequest, Joined};
 
 use crate::cluster::Profile;
@@ -18,8 +20,6 @@ use crate::sync::AntiEntropy;
 use crate::transfers::origin::Origin;
 use crate::velod::Velod;
 use crate::velod::fake::{Fake, Net};
-use velo_authority::identity::Identity;
-use velo_remote::ObjectStores;
 
 /// A layer that a test can start.
 pub trait TestLayer: Layer {
@@ -35,15 +35,20 @@ impl TestLayer for Core {
 
 /// A node whose highest layer is `L`.
 pub struct Node<L> {
+    /// The data directory.
     pub dir: TempDir,
+    /// The data plane.
     pub velod: Fake,
+    /// The running services.
     pub services: Arc<L>,
     /// The task that serves peer requests.
-    serving: AbortHandle,
+    pub serving: AbortHandle,
+    /// The settings for a restart.
     pub setup: Setup,
 }
 
 impl<L: TestLayer> Node<L> {
+    /// Returns the node's id.
     pub fn id(&self) -> NodeId {
         self.velod.node
     }
@@ -64,6 +69,7 @@ impl AntiEntropy {
     }
 }
 
+/// Returns the profile of a node on loopback.
 pub fn profile(name: &str, port: u16) -> Profile {
     Profile {
         is_target: true,
@@ -77,6 +83,7 @@ pub fn profile(name: &str, port: u16) -> Profile {
     }
 }
 
+/// Returns default settings with an unreachable hub.
 pub fn setup(dir: &TempDir, name: &str, port: u16) -> Setup {
     Setup {
         data_dir: dir.path().to_owned(),

@@ -1,7 +1,7 @@
 //! Dispatches the requests of other nodes to the services of the top layer.
 
 use async_trait::async_trait;
-use velo_core::{Core, Layer, Setup};
+use velo_core::{Core, Layer};
 use velo_object::{Failure, NodeId};
 use velo_proto::messages::{PeerRequest, PeerResponse};
 

@@ -2,7 +2,7 @@
 //!
 //! To add an endpoint:
 //!
-//! 1. Create a folder beside `hub/` and `s3/` with a function `router` that takes an `Arc<dyn Node>`. If the
+//! 1. Create a folder in `velo-endpoints` with a function `router` that takes an `Arc<dyn Node>`. If the
 //!    endpoint needs more than [`Node`], define a trait in that folder and implement it for [`LocalNode`].
 //! 2. Add its `listen` setting to `velo-config`.
 //! 3. Wrap the router with [`guard::open_port`] as [`hub_router`] does, and add it to [`open_endpoints`].
@@ -20,25 +20,24 @@ use axum::Router;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
 use velo_config::Config;
-
-use velo_object::SizedBlob;
-use velo_proto::payloads::SourceFile;
-use velo_proto::refs::Refs;
-
-use crate::http;
-use crate::services::Services;
 use velo_core::velod::{Velod, VelodError};
 use velo_endpoints::git;
 use velo_endpoints::hub;
+use velo_endpoints::oci;
 use velo_endpoints::packages;
 use velo_endpoints::s3::{self, S3Node};
 use velo_endpoints::uploads::Uploads;
+use velo_object::SizedBlob;
+use velo_proto::payloads::SourceFile;
+use velo_proto::refs::Refs;
 use velo_remote::{Bucket, RemoteError, redact_url};
 use velo_serving::{
     ContentReader, HostNames, ImportFailure, MIRROR_STALL_TIMEOUT, Node, STALL_TIMEOUT, Tls, guard, serve,
 };
 use velo_upstream::imports::{ImportError, Part};
-use velo_upstream::oci;
+
+use crate::http;
+use crate::services::Services;
 
 /// The bound addresses of the endpoints that are enabled.
 pub(crate) struct EndpointAddresses {
@@ -122,7 +121,7 @@ pub(crate) fn s3_router(services: Arc<Services>, settings: velo_config::S3, name
 
 /// Returns the routes for `repositories.listen`.
 pub(crate) fn git_router(services: Arc<Services>, names: HostNames) -> Router {
-    let router = git_http::router(
+    let router = git::router(
         Arc::clone(&services.repositories),
         Arc::clone(&services.metrics),
         services.cluster.paths.repositories_dir(),

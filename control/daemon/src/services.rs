@@ -1,42 +1,22 @@
 //! Constructs the services of the control daemon in dependency order.
 
 use std::ops::Deref;
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use velo_config::Paths;
+use velo_core::cluster::StartError;
+use velo_core::cluster::service::LIVENESS_GRACE;
+use velo_core::transfers::cache::Cache;
 use velo_core::{Core, Setup};
-use velo_object::NodeId;
+use velo_endpoints::uploads::Uploads;
+use velo_remote::ObjectStores;
+use velo_repositories::Repositories;
 use velo_upstream::UpstreamServices;
 
 use crate::observe::live::Live;
 use crate::observe::overview::{Overviews, Reporter};
 use crate::observe::reports::ReportProblems;
 use crate::observe::speed_test::SpeedTests;
-use velo_authority::{Authority, AuthorityError, Tokens};
-use velo_core::cluster::admission::Admission;
-use velo_core::cluster::service::LIVENESS_GRACE;
-use velo_core::cluster::{Cluster, Profile, StartError};
-use velo_core::directory::DirectoryService;
-use velo_core::etcd::EtcdClient;
-use velo_core::metrics::Metrics;
-use velo_core::names::Names;
-use velo_core::replication::{Replication, Rollouts};
-use velo_core::resolve::Resolver;
-use velo_core::sync::{AntiEntropy, ReplicatedTable};
-use velo_core::transfers::Transfers;
-use velo_core::transfers::cache::Cache;
-use velo_core::transfers::origin::Origin;
-use velo_core::velod::Velod;
-use velo_endpoints::uploads::Uploads;
-use velo_remote::ObjectStores;
-use velo_repositories::Repositories;
-use velo_serving::ContentReader;
-use velo_upstream::imports::Imports;
-use velo_upstream::mirror::Mirror;
-use velo_upstream::oci::{Images, Registries};
-use velo_upstream::warming::Warming;
 
 /// Interval between expiry passes.
 const EXPIRY_INTERVAL: Duration = Duration::from_secs(3600);

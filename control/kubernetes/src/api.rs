@@ -10,9 +10,8 @@ use reqwest::header::{ACCEPT, CONTENT_TYPE};
 use reqwest::{Certificate, Client, RequestBuilder, Url};
 use serde::Deserialize;
 use serde_json::{Value, json};
-use velo_socket::join::Token;
-
 use velo_client::exit::Failure;
+use velo_socket::join::Token;
 
 const ACCOUNT_DIR: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
 const TIMEOUT: Duration = Duration::from_secs(10);
@@ -23,7 +22,9 @@ const METADATA_ONLY: &str = "application/json;as=PartialObjectMetadata;g=meta.k8
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
 pub struct Metadata {
+    /// The object's labels.
     pub labels: BTreeMap<String, String>,
+    /// The object's annotations.
     pub annotations: BTreeMap<String, String>,
 }
 
@@ -43,6 +44,7 @@ fn read_account(file: &str) -> anyhow::Result<String> {
 }
 
 impl Api {
+    /// Creates a client with the pod's service account.
     pub fn in_cluster() -> anyhow::Result<Self> {
         let [Ok(host), Ok(port)] = ["KUBERNETES_SERVICE_HOST", "KUBERNETES_SERVICE_PORT"].map(std::env::var)
         else {
@@ -92,6 +94,7 @@ impl Api {
         Ok(Metadata::deserialize(&self.send(request.header(ACCEPT, METADATA_ONLY))?["metadata"])?)
     }
 
+    /// Returns the metadata of a Kubernetes node.
     pub fn host(&self, name: &str) -> anyhow::Result<Metadata> {
         self.metadata(self.client.get(self.url(&["nodes", name])))
     }
@@ -101,6 +104,7 @@ impl Api {
         self.metadata(self.patch(&["nodes", name], &json!({ "metadata": metadata })))
     }
 
+    /// Returns whether any Kubernetes node has this label.
     pub fn has_host_with(&self, label: &str, value: &str) -> anyhow::Result<bool> {
         let mut url = self.url(&["nodes"]);
         url.query_pairs_mut().append_pair("labelSelector", &format!("{label}={value}"));
@@ -114,6 +118,7 @@ impl Api {
         Ok(String::from_utf8_lossy(&bytes).trim().parse().ok())
     }
 
+    /// Writes a join token to a Secret.
     pub fn set_token(&self, namespace: &str, secret: &str, token: &str) -> anyhow::Result<()> {
         let patch = json!({ "data": { "token": BASE64_STANDARD.encode(token) } });
         self.send(self.patch(&["namespaces", namespace, "secrets", secret], &patch)).map(drop)

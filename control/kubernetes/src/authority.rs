@@ -6,11 +6,11 @@ use std::time::{Duration, Instant};
 
 use anyhow::ensure;
 use velo_api::{PeerState, PeerView, RevokeReply, RevokeRequest, TokenReply, TokenRequest};
+use velo_client::interrupt::Interrupt;
+use velo_client::node::Node;
 
 use super::api::Api;
 use super::{FailureLog, IDENTITY_LABEL, identity, identity_label};
-use velo_client::interrupt::Interrupt;
-use velo_client::node::Node;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(10);
 /// Lifetime of a token in rotation intervals. A pod may have read it just before a rotation.

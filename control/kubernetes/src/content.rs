@@ -9,11 +9,6 @@ use std::time::{Duration, Instant};
 use anyhow::bail;
 use parking_lot::Mutex;
 use velo_api::{PathFilter, redact_url};
-use velo_object::{BlobId, ObjectId, ObjectKind};
-use velo_pacing::Backoff;
-use velo_socket::{Client, Priority};
-
-use super::FailureLog;
 use velo_client::interrupt::Interrupt;
 use velo_client::job::{Limits, SOURCE_TIMEOUT};
 use velo_client::node::Node;
@@ -22,6 +17,11 @@ use velo_client::progress::Progress;
 use velo_content::get::{self, import};
 use velo_content::imported;
 use velo_content::mount::blobs_of;
+use velo_object::{BlobId, ObjectId, ObjectKind};
+use velo_pacing::Backoff;
+use velo_socket::{Client, Priority};
+
+use super::FailureLog;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// Interval at which a URL is checked for a new version. It is also the longest delay between its retries.

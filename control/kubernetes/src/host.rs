@@ -8,13 +8,13 @@ use std::time::{Duration, Instant, UNIX_EPOCH};
 use anyhow::{Context as _, ensure};
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
+use velo_client::interrupt::Interrupt;
+use velo_client::node::Node;
 use velo_socket::join::Token;
 
 use super::api::{Api, Metadata};
 use super::content::Keeper;
 use super::{FailureLog, IDENTITY_LABEL, identity, identity_label};
-use velo_client::interrupt::Interrupt;
-use velo_client::node::Node;
 
 /// Prefix of the label and the annotation of each declared content.
 const CONTENT_PREFIX: &str = "content.velo/";

@@ -18,7 +18,6 @@ pub mod host;
 pub mod volumes;
 
 use velo_authority::identity::Identity;
-
 use velo_client::node::Node;
 
 /// The label of a host that names its current node.

@@ -49,11 +49,13 @@ pub struct Bucket {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Object {
     /// The complete key, including the listed prefix.
-    pub(crate) key: String,
-    pub(crate) size_bytes: u64,
-    pub(crate) etag: Option<String>,
+    pub key: String,
+    /// The size in bytes.
+    pub size_bytes: u64,
+    /// The ETag, if the server reports one.
+    pub etag: Option<String>,
     /// The unparsed modification time.
-    pub(crate) modified: String,
+    pub modified: String,
 }
 
 impl Bucket {
@@ -103,6 +105,7 @@ impl Bucket {
         Ok(HttpFile::signed(url, address, Arc::<Self>::clone(self)))
     }
 
+    /// Returns the bucket's name.
     pub fn name(&self) -> &str {
         &self.name
     }

@@ -93,6 +93,7 @@ impl HttpFile {
         Self { url, address, access: Access::Signed(signer), metered: None }
     }
 
+    /// Returns the file's URL.
     pub fn url(&self) -> &str {
         &self.url
     }

@@ -71,13 +71,19 @@ pub enum RemoteError {
     /// Access is denied.
     #[error("{} may not be read: {}", redact_url(url), redact_urls_in(reason))]
     Denied {
+        /// The URL to display.
         url: String,
         /// The server's response, and a suggested fix.
         reason: String,
     },
     /// The object must be restored from an archive first.
     #[error("{} is archived: {}; restore it there first", redact_url(url), redact_urls_in(reason))]
-    Archived { url: String, reason: String },
+    Archived {
+        /// The URL to display.
+        url: String,
+        /// The cause.
+        reason: String,
+    },
     /// The version changed during the download.
     #[error("{} was changed while it was read: try again when no program is writing to it", redact_url(.0))]
     Changed(String),
@@ -87,9 +93,11 @@ pub enum RemoteError {
     /// The server limits the rate, or has a transient error.
     #[error("{} cannot be read now: {}{}", redact_url(url), redact_urls_in(reason), retry_hint(*retry_after))]
     Busy {
+        /// The URL to display.
         url: String,
         /// 408, 429 or 5xx.
         status: u16,
+        /// The cause.
         reason: String,
         /// The delay in `Retry-After`.
         retry_after: Option<Duration>,
@@ -104,10 +112,20 @@ pub enum RemoteError {
     },
     /// The connection was interrupted.
     #[error("{} cannot be read: {}", redact_url(url), redact_urls_in(reason))]
-    Connection { url: String, reason: String },
+    Connection {
+        /// The URL to display.
+        url: String,
+        /// The cause.
+        reason: String,
+    },
     /// A permanent failure.
     #[error("{} cannot be read: {}", redact_url(url), redact_urls_in(reason))]
-    Failed { url: String, reason: String },
+    Failed {
+        /// The URL to display.
+        url: String,
+        /// The cause.
+        reason: String,
+    },
     /// The data does not match the digest that the server reports.
     #[error(
         "{} is damaged where it comes from: the data does not match the digest that its server reports",
@@ -186,8 +204,10 @@ fn retry_hint(after: Option<Duration>) -> String {
 /// An external file that is read within the cluster's rate limits.
 #[derive(Debug, Clone)]
 pub struct Remote {
-    pub(crate) location: Location,
-    pub(crate) limit: Arc<Limit>,
+    /// The place of the file.
+    pub location: Location,
+    /// The rate limits for reading it.
+    pub limit: Arc<Limit>,
 }
 
 /// The location of an external file.
@@ -197,6 +217,7 @@ pub enum Location {
     Object {
         /// The bucket or folder.
         store: Arc<dyn ObjectStore>,
+        /// The object's key.
         path: Path,
         /// The URL for messages.
         url: String,

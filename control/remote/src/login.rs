@@ -18,11 +18,11 @@ use reqwest::{Method, RequestBuilder, Response, StatusCode, Url};
 use serde::Deserialize;
 use tokio::time::Instant;
 use velo_proto::oci::{Challenge, IDENTITY_SCHEME, Route};
+use velo_runtime::bounded::BoundedCache;
 
 use super::client::{client, failed, no_redirect_client};
 use super::http::{RequestSigner, read_body};
 use super::{HttpFile, RemoteError, server};
-use velo_runtime::bounded::BoundedCache;
 
 /// Time for which a token is reused. Tokens last at least 60 s. A longer use would delay revocations.
 const TOKEN_LIFETIME: Duration = Duration::from_secs(50);

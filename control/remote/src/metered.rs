@@ -67,6 +67,7 @@ fn hash(text: &str) -> Key {
 }
 
 impl Metering {
+    /// Counts requests against `budget`.
     pub fn new(budget: Arc<dyn RequestBudget>) -> Self {
         Self { budget, locations: Mutex::default(), has_rate_limit: Arc::default() }
     }

@@ -11,17 +11,20 @@ use axum::http::{HeaderMap, HeaderName, Method, StatusCode, header};
 use axum::response::{IntoResponse as _, Response};
 
 /// A request that a mock server received.
-pub(crate) struct MockRequest {
+pub struct MockRequest {
     /// Number of earlier requests.
-    pub(crate) index: usize,
-    pub(crate) method: Method,
+    pub index: usize,
+    /// The HTTP method.
+    pub method: Method,
     /// The path and the query.
-    pub(crate) target: String,
-    pub(crate) headers: HeaderMap,
+    pub target: String,
+    /// The request's headers.
+    pub headers: HeaderMap,
 }
 
 impl MockRequest {
-    pub(crate) fn header(&self, name: HeaderName) -> &str {
+    /// Returns a header as text.
+    pub fn header(&self, name: HeaderName) -> &str {
         self.headers.get(name).and_then(|value| value.to_str().ok()).unwrap_or_default()
     }
 

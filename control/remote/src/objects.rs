@@ -13,13 +13,13 @@ use object_store::local::LocalFileSystem;
 use object_store::path::Path;
 use object_store::{BackoffConfig, ClientOptions, Error, ObjectStore, RetryConfig};
 use parking_lot::Mutex;
+use velo_runtime::bounded::BoundedCache;
 
 use super::bucket::Bucket;
 use super::clouds::{self, Cloud};
 use super::connector::RegionConnector;
 use super::store_error::error_chain;
 use super::{CONNECT_TIMEOUT, HttpFile, Limit, Location, RemoteError, install_tls_provider};
-use velo_runtime::bounded::BoundedCache;
 
 /// Timeout of one `object_store` request, including its body.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(120);
@@ -31,7 +31,7 @@ const MAX_CLIENTS: usize = 64;
 pub struct ObjectStores {
     config: velo_config::Origin,
     /// The rate limit for all external downloads.
-    pub(crate) limit: Arc<Limit>,
+    pub limit: Arc<Limit>,
     open: Mutex<BoundedCache<String, S3Clients, MAX_CLIENTS>>,
     clouds: Mutex<BoundedCache<(Cloud, String), Arc<dyn ObjectStore>, MAX_CLIENTS>>,
 }
@@ -45,6 +45,7 @@ struct S3Clients {
 }
 
 impl ObjectStores {
+    /// Creates the clients with the settings of `[origin]`.
     pub fn new(config: velo_config::Origin) -> Self {
         let limit = Arc::new(Limit::new(config.limit.0 / 8, config.requests_per_s.into()));
         Self { config, limit, open: Mutex::default(), clouds: Mutex::default() }

@@ -23,6 +23,7 @@ impl Digest {
         Self(None)
     }
 
+    /// Expects this SHA-256 digest.
     pub fn sha256(digest: [u8; 32]) -> Self {
         Self(Some((Context::new(&SHA256), digest.to_vec())))
     }
@@ -34,17 +35,20 @@ impl Digest {
         Self(Some((context, digest.to_vec())))
     }
 
+    /// Expects this checksum.
     pub fn checksum(checksum: &Checksum) -> Self {
         let (_, algorithm, digest) = checksum.parts();
         Self(Some((Context::new(algorithm), digest.to_vec())))
     }
 
+    /// Hashes the next bytes.
     pub fn update(&mut self, bytes: &[u8]) {
         if let Some((context, _)) = &mut self.0 {
             context.update(bytes);
         }
     }
 
+    /// Returns whether the bytes have the expected digest.
     pub fn matches(self) -> bool {
         self.0.is_none_or(|(context, expected)| context.finish().as_ref() == expected)
     }

@@ -7,11 +7,11 @@ use bytes::{Bytes, BytesMut};
 use reqwest::header::{CONTENT_LENGTH, DATE, HeaderMap, RANGE};
 use reqwest::{Method, Response, StatusCode};
 use velo_proto::readers::RANGE_BYTES;
+use velo_runtime::now_ms;
 
 use super::client::failed;
 use super::http::{has_framing, range_starts_at};
 use super::{HttpFile, RemoteError, Validator};
-use velo_runtime::now_ms;
 
 /// Maximum number of downloads of a body whose truncation cannot be detected. The body is accepted when two
 /// consecutive downloads are equal.

@@ -32,10 +32,11 @@ pub struct SequentialRead<'a> {
     body: Option<(Chunks, u64)>,
     has_received_data: bool,
     /// The size of the complete file, once the server has reported it.
-    pub(crate) file_bytes: Option<u64>,
+    pub file_bytes: Option<u64>,
 }
 
 impl<'a> SequentialRead<'a> {
+    /// Prepares to read the file, or one part of it.
     pub fn new(remote: &'a Remote, part: Option<(u64, u64)>, read_bytes: &'a AtomicU64) -> Self {
         let (position, end) = (part.map_or(0, |(start, _)| start), part.map(|(_, end)| end));
         Self { remote, read_bytes, position, end, body: None, has_received_data: false, file_bytes: None }

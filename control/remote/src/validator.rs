@@ -10,11 +10,11 @@ use reqwest::header::{
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Validator {
     /// The entity tag, strong or weak.
-    pub(crate) etag: Option<String>,
+    pub etag: Option<String>,
     /// The unparsed `Last-Modified` header.
-    pub(crate) modified: Option<String>,
+    pub modified: Option<String>,
     /// The size of the whole file.
-    pub(crate) size_bytes: Option<u64>,
+    pub size_bytes: Option<u64>,
 }
 
 /// The check that all responses for a file belong to one version.

@@ -12,7 +12,7 @@ use reqwest::{Body, Client, Method, Response};
 use super::bucket::PAYLOAD_HASH;
 use super::client::failed;
 use super::client_builder;
-use super::{Bucket, CONNECT_TIMEOUT, FIRST_BYTE_TIMEOUT, HttpFile, RemoteError, install_tls_provider};
+use super::{Bucket, FIRST_BYTE_TIMEOUT, HttpFile, RemoteError};
 
 /// Minimum upload rate, from which the timeout is computed.
 const MIN_BYTES_PER_S: u64 = 64 << 10;
@@ -27,9 +27,11 @@ const DISCOVER_REGION_BYTES: u64 = 16 << 10;
 #[derive(Clone)]
 pub struct UploadBody {
     /// The body starts at offset 0.
-    pub(crate) file: Arc<File>,
-    pub(crate) size_bytes: u64,
-    pub(crate) sha256: Vec<u8>,
+    pub file: Arc<File>,
+    /// The size in bytes.
+    pub size_bytes: u64,
+    /// The SHA-256 digest of the body.
+    pub sha256: Vec<u8>,
 }
 
 /// Returns the client for uploads. The read timeout of the download client would expire while a large body is

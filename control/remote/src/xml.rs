@@ -53,6 +53,7 @@ impl Element {
         document.children.into_iter().next()
     }
 
+    /// Returns the element's name.
     pub fn name(&self) -> &str {
         &self.name
     }

@@ -11,6 +11,7 @@ use std::time::Duration;
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
+use velo_core::cluster::Cluster;
 use velo_git::{Acknowledgement, Oid, Position, RefChange, RepositoryName, Update, VerifiedUpdate};
 use velo_object::{BlobId, Failure, NodeId};
 use velo_proto::payloads::{RepositoryRequest, RepositoryResponse};
@@ -21,7 +22,6 @@ use super::heads::Heads;
 use super::primary::{Primary, UpdateDraft};
 use super::registry::{LocalRepository, Registry};
 use super::replica::Follower;
-use velo_core::cluster::Cluster;
 
 /// Maximum time for which a replica waits for an update before reporting it as missing.
 const LONG_POLL_TIMEOUT: Duration = Duration::from_secs(4);

@@ -15,18 +15,18 @@ use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::sync::Semaphore;
 use velo_api::PathFilter;
+use velo_core::transfers::origin;
+use velo_core::transfers::tree::TreeWriter;
+use velo_core::velod::{Hold, Velod};
 use velo_git::{BlobReader, CommitFile, CommitFiles, Git, LfsStore};
 use velo_object::tree::{MAX_TABLE_BYTES, PackLocation, path_text};
 use velo_object::{
     BlobId, Entry, EntryKind, ObjectId, PACKED_FILE_BYTES, Readers, SizedBlob, Tree, path_order,
 };
+use velo_runtime::keyed_lock::KeyedLock;
 
 use super::error::{RepositoryError, blocking};
 use super::mirror::{Mirrors, Upstream};
-use velo_core::transfers::origin;
-use velo_core::transfers::tree::TreeWriter;
-use velo_core::velod::{Hold, Velod};
-use velo_runtime::keyed_lock::KeyedLock;
 
 /// Number of repositories whose last checkout is remembered.
 const MAX_REMEMBERED: NonZeroUsize = NonZeroUsize::new(16).expect("not zero");
@@ -49,7 +49,7 @@ fn packed(bytes: Vec<u8>) -> Content {
 }
 
 /// Builds the trees of commits.
-pub(crate) struct Checkouts {
+pub struct Checkouts {
     velod: Velod,
     mirrors: Arc<Mirrors>,
     temporary_dir: PathBuf,
@@ -66,7 +66,7 @@ impl Checkouts {
     }
 
     /// Returns the tree of the selected files, or `None` if the revision does not exist.
-    pub(crate) async fn tree(
+    pub async fn tree(
         self: &Arc<Self>,
         git: Git,
         upstream: Option<Upstream>,

@@ -2,11 +2,10 @@
 
 use std::time::Duration;
 
+use velo_core::peers::Peers;
 use velo_object::{Failure, NodeId};
 use velo_proto::messages::{PeerRequest, PeerResponse};
 use velo_proto::payloads::{RepositoryRequest, RepositoryResponse};
-
-use velo_core::peers::Peers;
 
 /// Timeout of requests that make the primary write to its log.
 pub(super) const LOG_WRITE_TIMEOUT: Duration = Duration::from_secs(30);

@@ -7,10 +7,9 @@ use std::time::Duration;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::{Value, json};
+use velo_core::etcd::EtcdClient;
 use velo_git::RepositoryName;
 use velo_object::{BlobId, NodeId};
-
-use velo_core::etcd::EtcdClient;
 
 /// Lifetime of the lease that marks a node as alive.
 const LEASE_S: u64 = 15;
@@ -20,7 +19,7 @@ const LEASE_S: u64 = 15;
 #[error(
     "etcd (`repositories.etcd`) does not answer: {0}; pushes fail until it does, because it decides which node is the primary"
 )]
-pub(crate) struct EtcdError(String);
+pub struct EtcdError(String);
 
 /// The value that etcd stores for a repository.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

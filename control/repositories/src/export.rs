@@ -8,6 +8,8 @@ use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 
 use futures_util::{StreamExt as _, TryStreamExt as _};
+use velo_core::cluster::Cluster;
+use velo_core::velod::Velod;
 use velo_git::{
     FileBlob, LfsFile, LfsOid, LfsStore, ObjectFile, ObjectFormat, ObjectStore, Oid, Position, RefChange,
     Refs, RepositoryName, Snapshot, StoredFile,
@@ -18,8 +20,6 @@ use super::error::{RepositoryError, blocking};
 use super::heads::blob;
 use super::log::{Log, LogStore};
 use super::registry::LocalRepository;
-use velo_core::cluster::Cluster;
-use velo_core::velod::Velod;
 
 /// Maximum number of files that are stored concurrently.
 const MAX_CONCURRENT_FILES: usize = 8;

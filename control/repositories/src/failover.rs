@@ -8,6 +8,7 @@ use std::cmp::Reverse;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use velo_core::cluster::Cluster;
 use velo_object::NodeId;
 use velo_object::plural;
 use velo_proto::membership::Liveness;
@@ -17,7 +18,6 @@ use super::heads::Head;
 use super::registry::LocalRepository;
 use super::status::StatusReporter;
 use super::takeover::{TakeoverMode, Takeovers};
-use velo_core::cluster::Cluster;
 
 /// Time for which the primary of a mirror must be down.
 const MIRROR_DELAY: Duration = Duration::from_secs(3);

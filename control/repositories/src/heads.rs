@@ -6,16 +6,16 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use tokio::time::Instant;
+use velo_core::cluster::Cluster;
+use velo_core::names::WriteNames;
+use velo_core::peers::PeerError;
+use velo_core::sync::AntiEntropy;
 use velo_git::RepositoryName;
 use velo_object::{BlobId, NodeId, ObjectId, ObjectKind};
 use velo_proto::refs::{Change, CheckedRef, REPOSITORIES};
 
 use super::error::RepositoryError;
 use super::etcd::Etcd;
-use velo_core::cluster::Cluster;
-use velo_core::names::WriteNames;
-use velo_core::peers::PeerError;
-use velo_core::sync::AntiEntropy;
 
 /// Time to wait for a pushed name update before synchronising with the primary.
 const PROPAGATION_TIMEOUT: Duration = Duration::from_millis(300);

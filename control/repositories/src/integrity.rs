@@ -8,11 +8,11 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use velo_core::velod::Velod;
 use velo_git::{GitError, RefChange, Refs, RepositoryName, is_reserved};
 
 use super::error::{RepositoryError, blocking};
 use super::registry::{LocalRepository, Registry};
-use velo_core::velod::Velod;
 
 /// Metadata table of copies that have not passed `git fsck`: repository name → damage, or empty if unchecked.
 const FSCK_RESULTS: &str = "repositories-unsound";

@@ -7,7 +7,6 @@ use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 use velo_git::Oid;
 use velo_object::BlobId;
-
 use velo_runtime::now_ms;
 
 /// Time after which a process in another PID namespace is assumed dead.

@@ -6,13 +6,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use velo_core::velod::Velod;
 use velo_git::{Applied, DesiredRefs, Oid, RefLocks, Refs, RepositoryName};
+use velo_runtime::now_ms;
 
 use super::error::{RepositoryError, blocking};
 use super::intents::{Intent, IntentKey};
 use super::registry::{LocalRepository, Registry};
-use velo_core::velod::Velod;
-use velo_runtime::now_ms;
 
 /// Metadata table: repository name and transaction key → [`Intent`].
 const INTENTS: &str = "repository-changes";

@@ -9,25 +9,25 @@
 //!
 //! | part | responsibility |
 //! |---|---|
-//! | [`Heads`] | the names of the logs, and etcd |
-//! | [`LogStore`] | log entries in the store, and their signers |
-//! | [`Registry`] | the local repositories and their checkpoints |
-//! | [`Journal`] | stored intents of ref transactions |
-//! | [`Integrity`] | results of `git fsck` |
-//! | [`Client`] | requests to other nodes |
-//! | [`Hooks`] | installation of the hooks |
-//! | [`Exporter`] | snapshots and packs |
-//! | [`StatusReporter`] | the status on all nodes |
-//! | [`Cleanup`] | removed repositories, and obsolete parts of logs |
-//! | [`Follower`] | loads and applies a log |
-//! | [`Primary`] | appends to a log |
-//! | [`Acknowledgements`] | pushes that wait for other nodes |
-//! | [`Offers`] | forwarded pushes and conflicts |
-//! | [`Transactions`] | calls from the hooks |
-//! | [`Takeovers`], [`Failover`] | changes of the primary |
-//! | [`Mirrors`] | repositories that follow a forge |
-//! | [`Checkouts`] | commits as trees |
-//! | [`Scheduler`] | the background loop |
+//! | `Heads` | the names of the logs, and etcd |
+//! | `LogStore` | log entries in the store, and their signers |
+//! | `Registry` | the local repositories and their checkpoints |
+//! | `Journal` | stored intents of ref transactions |
+//! | `Integrity` | results of `git fsck` |
+//! | `Client` | requests to other nodes |
+//! | `Hooks` | installation of the hooks |
+//! | `Exporter` | snapshots and packs |
+//! | `StatusReporter` | the status on all nodes |
+//! | `Cleanup` | removed repositories, and obsolete parts of logs |
+//! | `Follower` | loads and applies a log |
+//! | `Primary` | appends to a log |
+//! | `Acknowledgements` | pushes that wait for other nodes |
+//! | `Offers` | forwarded pushes and conflicts |
+//! | `Transactions` | calls from the hooks |
+//! | `Takeovers`, `Failover` | changes of the primary |
+//! | `Mirrors` | repositories that follow a forge |
+//! | `Checkouts` | commits as trees |
+//! | `Scheduler` | the background loop |
 //!
 //! **Architecture invariant:** the refs of a replica change only after everything that they need was checked
 //! and is in the repository.
@@ -66,9 +66,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use velo_api::Severity;
+use velo_core::cluster::Cluster;
+use velo_core::names::WriteNames;
+use velo_core::transfers::Jobs;
 use velo_git::{Acknowledgement, CONFLICTS, LfsFile, LfsOid, ObjectIndex, Oid, RefChange, RepositoryName};
 use velo_object::NodeId;
 use velo_proto::payloads::{CopyStatus, RepositoryRequest, RepositoryResponse};
+
+pub use error::RepositoryError;
+pub use heads::SyncPeer;
+pub use takeover::TakeoverMode;
+pub use transaction::Transaction;
 
 use self::acknowledgement::Acknowledgements;
 use self::checkout::Checkouts;
@@ -92,20 +100,15 @@ use self::scheduler::Scheduler;
 use self::status::{ClusterStatus, StatusReporter};
 use self::takeover::Takeovers;
 use self::transaction::Transactions;
-use velo_core::cluster::Cluster;
-use velo_core::names::WriteNames;
-use velo_core::transfers::Jobs;
-
-pub use error::RepositoryError;
-pub use heads::SyncPeer;
-pub use takeover::TakeoverMode;
-pub use transaction::Transaction;
 
 /// The repository service, as the rest of the node sees it.
 pub struct Repositories {
-    pub(crate) settings: velo_config::Repositories,
-    pub(crate) mirrors: Arc<Mirrors>,
-    pub(crate) checkouts: Arc<Checkouts>,
+    /// The section `[repositories]`.
+    pub settings: velo_config::Repositories,
+    /// The repositories that follow a forge.
+    pub mirrors: Arc<Mirrors>,
+    /// Commits as trees.
+    pub checkouts: Arc<Checkouts>,
     node: NodeId,
     heads: Arc<Heads>,
     registry: Arc<Registry>,

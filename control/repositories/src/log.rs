@@ -6,6 +6,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use velo_core::cluster::Cluster;
+use velo_core::transfers::{Jobs, origin};
+use velo_core::velod::Velod;
 use velo_git::{
     Git, LfsFile, LfsOid, LfsStore, MAX_PREDECESSORS, Oid, Position, Refs, RepositoryName, Snapshot, Update,
     UpdateError, VerifiedUpdate,
@@ -16,9 +19,6 @@ use velo_socket::Priority;
 
 use super::error::{RepositoryError, blocking};
 use super::heads::blob;
-use velo_core::cluster::Cluster;
-use velo_core::transfers::{Jobs, origin};
-use velo_core::velod::Velod;
 
 /// The reason given for an entry whose signer is not in the roster.
 pub(super) const UNKNOWN_SIGNER: &str = "it is signed by a node that is not known as a member";

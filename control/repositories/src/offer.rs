@@ -7,12 +7,14 @@ use std::time::Duration;
 
 use tokio::sync::Notify;
 use tokio::time::Instant;
+use velo_core::peers::CALL_TIMEOUT;
 use velo_git::{
     CONFLICTS, LfsFile, LfsOid, LfsStore, Oid, Quarantine, RefChange, Refs, RepositoryName, Update,
     VerifiedUpdate, is_reserved, symbolic_refs,
 };
 use velo_object::{BlobId, NodeId};
 use velo_proto::payloads::{RepositoryRequest, RepositoryResponse};
+use velo_runtime::now_ms;
 
 use super::acknowledgement::Acknowledgements;
 use super::client::{Client, LOG_WRITE_TIMEOUT};
@@ -24,8 +26,6 @@ use super::log::{Log, LogStore};
 use super::primary::Primary;
 use super::registry::{LocalRepository, Registry};
 use super::replica::Follower;
-use velo_core::peers::CALL_TIMEOUT;
-use velo_runtime::now_ms;
 
 /// Timeout of a forwarded push, including the transfer of its pack.
 const PUSH_TIMEOUT: Duration = Duration::from_secs(600);

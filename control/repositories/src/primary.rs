@@ -5,11 +5,13 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Instant;
 
+use velo_core::metrics::Metrics;
 use velo_git::{
     Acknowledgement, LfsFile, LfsStore, ObjectFormat, RefChange, RepositoryName, Update, VerifiedUpdate,
     with_symbolic,
 };
 use velo_object::{NodeId, SizedBlob};
+use velo_runtime::now_ms;
 
 use super::error::{RepositoryError, blocking};
 use super::etcd::Entry;
@@ -20,8 +22,6 @@ use super::journal::Journal;
 use super::log::{Log, LogStore};
 use super::registry::{LocalRepository, Registry};
 use super::replica::Follower;
-use velo_core::metrics::Metrics;
-use velo_runtime::now_ms;
 
 /// Number of updates between two snapshots.
 const SNAPSHOT_INTERVAL: u64 = 200;

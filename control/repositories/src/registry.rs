@@ -8,6 +8,7 @@ use std::time::Instant;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
+use velo_core::velod::Velod;
 use velo_git::{Acknowledgement, CONFLICTS, Fingerprint, Git, Position, RepositoryName};
 use velo_object::{BlobId, NodeId};
 use velo_pacing::Backoff;
@@ -16,7 +17,6 @@ use super::error::RepositoryError;
 use super::heads::Head;
 use super::intents::Intents;
 use super::log::Log;
-use velo_core::velod::Velod;
 
 /// Metadata table: repository name → [`Checkpoint`].
 const CHECKPOINTS: &str = "repositories";

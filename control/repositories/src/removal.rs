@@ -3,6 +3,7 @@
 use std::collections::HashSet;
 use std::sync::Arc;
 
+use velo_core::velod::Velod;
 use velo_git::{GitError, RepositoryName, remove_hook};
 use velo_object::{BlobId, NodeId};
 
@@ -12,7 +13,6 @@ use super::hooks::Hooks;
 use super::log::{Log, LogStore};
 use super::registry::{LocalRepository, Registry};
 use super::status::StatusReporter;
-use velo_core::velod::Velod;
 
 /// Metadata table of the logs that this node wrote as a former primary. A key is the repository name and the
 /// last update; values are empty.

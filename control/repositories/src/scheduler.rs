@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use tokio::sync::Notify;
+use velo_core::cluster::Cluster;
 use velo_git::{Fingerprint, ObjectIndex, RefLocks};
 use velo_object::NodeId;
 use velo_pacing::Backoff;
@@ -22,7 +23,6 @@ use super::removal::Cleanup;
 use super::replica::Follower;
 use super::status::StatusReporter;
 use super::takeover::Takeovers;
-use velo_core::cluster::Cluster;
 
 /// Interval of the loop in the absence of notifications.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);

@@ -7,6 +7,8 @@ use std::time::{Duration, Instant};
 use futures_util::{StreamExt as _, stream};
 use parking_lot::Mutex;
 use velo_api::Severity;
+use velo_core::cluster::Cluster;
+use velo_core::peers::CALL_TIMEOUT;
 use velo_git::RepositoryName;
 use velo_object::plural;
 use velo_object::{FailureCode, NodeId};
@@ -16,8 +18,6 @@ use super::client::Client;
 use super::error::RepositoryError;
 use super::heads::Heads;
 use super::registry::Registry;
-use velo_core::cluster::Cluster;
-use velo_core::peers::CALL_TIMEOUT;
 
 /// Maximum number of concurrent status requests.
 const MAX_CONCURRENT_REQUESTS: usize = 16;
@@ -34,10 +34,10 @@ fn elapsed_ms(since: Instant) -> u64 {
 }
 
 /// The copies of a repository in the cluster.
-pub(crate) struct ClusterStatus {
-    pub(crate) primary: NodeId,
+pub struct ClusterStatus {
+    pub primary: NodeId,
     /// The status or request error of each node, the primary first.
-    pub(crate) copies: Vec<(NodeId, Result<CopyStatus, String>)>,
+    pub copies: Vec<(NodeId, Result<CopyStatus, String>)>,
 }
 
 /// Reports the state of local and remote copies.

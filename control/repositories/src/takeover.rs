@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use tokio::sync::Notify;
 use tokio::time::Instant;
+use velo_core::peers::CALL_TIMEOUT;
 use velo_git::RepositoryName;
 use velo_object::{BlobId, NodeId};
 use velo_proto::payloads::{RepositoryRequest, RepositoryResponse};
@@ -27,7 +28,6 @@ use super::log::LogStore;
 use super::primary::Primary;
 use super::registry::{LocalRepository, Registry};
 use super::replica::Follower;
-use velo_core::peers::CALL_TIMEOUT;
 
 /// Time for which a primary refuses pushes after a handover.
 const HANDOVER_WINDOW: Duration = Duration::from_secs(10);

@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::Arc;
 
+use velo_core::testing::{cluster_with_setup, until};
 use velo_git::{Acknowledgement, Oid, RefChange, Update};
 use velo_object::{BlobId, SizedBlob};
 use velo_proto::refs::Change;
@@ -17,7 +18,6 @@ use super::etcd::Entry;
 use super::etcd::tests::Server as Etcd;
 use super::heads::blob;
 use super::{RepositoryError, TakeoverMode};
-use velo_core::testing::{cluster_with_setup, until};
 
 fn git(dir: &Path, arguments: &[&str]) -> String {
     let mut command = Command::new("git");

@@ -20,11 +20,12 @@ use super::registry::Registry;
 /// A ref transaction as the hook reports it.
 #[derive(Debug)]
 pub struct Transaction {
-    pub(crate) phase: ChangePhase,
+    /// The step that Git has reached.
+    pub phase: ChangePhase,
     /// Process id of Git.
-    pub(crate) process: u32,
+    pub process: u32,
     /// Lines of `OLD NEW REF`.
-    pub(crate) changes: String,
+    pub changes: String,
 }
 
 fn parse_changes(lines: &str) -> Vec<(String, Option<Oid>, Option<Oid>)> {

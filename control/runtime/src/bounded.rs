@@ -24,6 +24,7 @@ impl<K: Hash + Eq, V, const CAPACITY: usize> BoundedCache<K, V, CAPACITY> {
         self.0.get(key)
     }
 
+    /// Adds an entry, and evicts another if the cache is full.
     pub fn insert(&mut self, key: K, value: V) {
         self.0.put(key, value);
         if self.0.len() > CAPACITY {
@@ -31,6 +32,7 @@ impl<K: Hash + Eq, V, const CAPACITY: usize> BoundedCache<K, V, CAPACITY> {
         }
     }
 
+    /// Removes an entry.
     pub fn remove<Q: Hash + Eq + ?Sized>(&mut self, key: &Q)
     where
         K: Borrow<Q>,

@@ -10,10 +10,13 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 /// The reason why a buffer cannot take more bytes.
 #[derive(Debug, thiserror::Error)]
 pub enum BufferError {
+    /// The body exceeds this limit.
     #[error("the body exceeds {} MiB", .0 >> 20)]
     TooLarge(u32),
+    /// Other requests use all buffer memory.
     #[error("too many large requests: try again")]
     Busy,
+    /// The body could not be read.
     #[error("the body is not valid gzip")]
     Invalid(#[from] io::Error),
 }

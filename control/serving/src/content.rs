@@ -27,6 +27,7 @@ pub enum Content {
     Packed(BlobId, Bytes),
 }
 
+/// Returns the object id of a blob.
 pub fn as_blob(blob: BlobId) -> ObjectId {
     ObjectId { kind: ObjectKind::Blob, blob }
 }

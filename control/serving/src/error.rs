@@ -4,37 +4,43 @@ use axum::Json;
 use axum::extract::rejection::{JsonRejection, PathRejection, QueryRejection};
 use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
-use velo_core::replication::PolicyError;
-use velo_core::table::TableError;
-use velo_proto::refs::RefError;
-use velo_socket::ErrorCode;
-
-use crate::buffer::BufferError;
 use velo_api::{ErrorBody, ErrorView};
 use velo_authority::AuthorityError;
 use velo_core::names::ChangeError;
+use velo_core::replication::PolicyError;
 use velo_core::resolve::ResolveError;
+use velo_core::table::TableError;
 use velo_core::transfers::origin::OriginError;
 use velo_core::velod::VelodError;
+use velo_proto::refs::RefError;
 use velo_remote::RemoteError;
+use velo_socket::ErrorCode;
+
+use crate::buffer::BufferError;
 
 /// An error that is sent to the caller as JSON.
 #[derive(Debug)]
 pub struct ApiError {
-    pub(crate) status: StatusCode,
-    pub(crate) code: &'static str,
-    pub(crate) message: String,
+    /// The HTTP status.
+    pub status: StatusCode,
+    /// The code for programs.
+    pub code: &'static str,
+    /// The text for people.
+    pub message: String,
 }
 
 impl ApiError {
+    /// Creates an error response.
     pub fn new(status: StatusCode, code: &'static str, message: impl ToString) -> Self {
         Self { status, code, message: message.to_string() }
     }
 
+    /// Creates the response to an invalid request.
     pub fn invalid(message: impl ToString) -> Self {
         Self::new(StatusCode::BAD_REQUEST, "invalid", message)
     }
 
+    /// Creates the response for something that does not exist.
     pub fn not_found(message: impl ToString) -> Self {
         Self::new(StatusCode::NOT_FOUND, "not_found", message)
     }

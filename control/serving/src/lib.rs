@@ -64,7 +64,8 @@ pub trait Node: Send + Sync {
 /// The error of [`Node::import`].
 #[derive(Debug)]
 pub struct ImportFailure {
-    pub(crate) error: ApiError,
+    /// The response for the client.
+    pub error: ApiError,
     /// Whether the server was unreachable or busy, so that a retry may succeed.
-    pub(crate) is_transient: bool,
+    pub is_transient: bool,
 }

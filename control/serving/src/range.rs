@@ -8,7 +8,9 @@ use std::ops::Range;
 /// The bytes that a request selects.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum RequestedRange {
+    /// The complete content.
     Full,
+    /// These bytes of the content.
     Partial(Range<u64>),
     /// The range is empty or starts past the end.
     Unsatisfiable,

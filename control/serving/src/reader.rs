@@ -12,16 +12,16 @@ use std::time::{Duration, Instant, SystemTime};
 use axum::http::StatusCode;
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
+use velo_core::transfers::Transfers;
+use velo_core::transfers::origin::{MAX_TABLE_BYTES, read};
+use velo_core::transfers::registry::is_active;
+use velo_core::velod::{Velod, VelodError};
 use velo_object::{BlobId, Lookup, ObjectId, ObjectKind};
 use velo_socket::{ErrorCode, JobId, JobState, JobStatus, Priority, check_current};
 
 use super::ApiError;
 use super::open_files::OpenFiles;
 use super::tables::TableCache;
-use velo_core::transfers::Transfers;
-use velo_core::transfers::origin::{MAX_TABLE_BYTES, read};
-use velo_core::transfers::registry::is_active;
-use velo_core::velod::{Velod, VelodError};
 
 /// Maximum wait without progress when a source is known.
 const STALL_TIMEOUT: Duration = Duration::from_secs(30);
@@ -47,13 +47,16 @@ const MAX_LOADED_TABLE_BYTES: u64 = if MAX_TABLE_BYTES < 256 << 20 { MAX_TABLE_B
 
 /// An open blob, which may be incomplete.
 pub struct OpenBlob {
-    pub(crate) blob: BlobId,
+    /// The id of the content.
+    pub blob: BlobId,
     /// See [`OpenBlob::position`].
     position: Mutex<(Arc<File>, u64)>,
     /// The modification time of the file when it was opened.
     modified: Option<SystemTime>,
-    pub(crate) size: u64,
-    pub(crate) complete: bool,
+    /// The size in bytes.
+    pub size: u64,
+    /// Whether all bytes have arrived.
+    pub complete: bool,
     /// Keeps the transfer of an incomplete blob running.
     pending: Option<Arc<PendingBlob>>,
     /// End of the range that has been prioritised.
@@ -142,6 +145,7 @@ fn get_or_try_insert<T>(
 }
 
 impl ContentReader {
+    /// Creates a reader with its own limits and caches.
     pub fn new(velod: Velod, transfers: Arc<Transfers>) -> Self {
         Self {
             velod,

@@ -11,9 +11,9 @@ use lru::LruCache;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 use velo_object::{BlobId, Lookup, ObjectId};
+use velo_runtime::keyed_lock::KeyedLock;
 
 use super::ApiError;
-use velo_runtime::keyed_lock::KeyedLock;
 
 /// Memory budget of the cache. The newest table stays even if it is larger.
 const MAX_BYTES: usize = 256 << 20;

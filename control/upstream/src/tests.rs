@@ -1,17 +1,14 @@
 //! Test clusters whose nodes run this layer.
 
-use std::ops::Deref;
 use std::path::Path;
 use std::sync::Arc;
 
-use async_trait::async_trait;
-pub(crate) use velo_core::testing::until;
 use velo_core::testing::{self, TestLayer};
 use velo_core::velod::fake::Net;
-use velo_core::{Core, Layer, Setup};
-use velo_object::NodeId;
-use velo_proto::messages::{PeerRequest, PeerResponse};
+use velo_core::{Core, Setup};
 use velo_remote::ObjectStores;
+
+pub(crate) use velo_core::testing::until;
 
 use crate::UpstreamServices;
 

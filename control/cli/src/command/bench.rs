@@ -4,12 +4,12 @@ use std::time::Duration;
 
 use serde_json::json;
 use velo_api::ceiling::{Ceiling, LINKS_GBIT_PER_S};
-use velo_config::{Bytes, Fabric};
-
-use crate::speed_test::{SpeedTest, Throughput};
 use velo_client::interrupt::Interrupt;
 use velo_client::node::Node;
 use velo_client::output;
+use velo_config::{Bytes, Fabric};
+
+use crate::speed_test::{SpeedTest, Throughput};
 
 const LATENCY_SAMPLES: u32 = 200;
 const SMALL_BYTES: u64 = 4096;

@@ -11,14 +11,14 @@ use velo_api::{
     AuthorityReply, AuthorityRequest, PeerView, RevokeReply, RevokeRequest, TokenReply, TokenRequest,
 };
 use velo_authority::AuthorityError;
+use velo_client::exit::Failure;
+use velo_client::node::Node;
+use velo_client::output;
 use velo_config::HostPort;
 use velo_socket::Member;
 use velo_socket::join::Token;
 
 use super::stat::short_node_id;
-use velo_client::exit::Failure;
-use velo_client::node::Node;
-use velo_client::output;
 
 const MAX_BACKUP_BYTES: u64 = 64 << 20;
 

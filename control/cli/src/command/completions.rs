@@ -3,7 +3,6 @@
 use std::io::Write;
 
 use clap::CommandFactory;
-
 use velo_client::node::Node;
 
 /// Print the completion script for a shell

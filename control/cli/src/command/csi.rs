@@ -8,10 +8,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context as _;
-use velo_csi::{Driver, NAME, PERSISTENT_NAME};
-
 use velo_client::interrupt::Interrupt;
 use velo_client::node::Node;
+use velo_csi::{Driver, NAME, PERSISTENT_NAME};
 use velo_kubernetes::volumes::processes::{self, Launcher};
 use velo_kubernetes::volumes::records::Records;
 use velo_kubernetes::volumes::{Mounts, Policy};

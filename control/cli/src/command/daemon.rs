@@ -2,9 +2,9 @@
 
 use anyhow::Context;
 use rustix::process::{Pid, Signal};
+use velo_client::node::Node;
 
 use crate::settings::Settings;
-use velo_client::node::Node;
 
 /// Run one of the two daemons, as systemd does (`velo up` runs both)
 #[derive(Debug, clap::Subcommand)]

@@ -2,7 +2,6 @@
 
 use serde_json::json;
 use velo_api::client::Client;
-
 use velo_client::node::Node;
 
 /// Print the address of the live page for the cluster and this node, including the access token

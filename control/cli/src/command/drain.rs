@@ -4,7 +4,6 @@ use std::time::{Duration, Instant};
 
 use serde_json::json;
 use velo_api::{Drain as Request, JobPhase, LiveSnapshot};
-
 use velo_client::exit::FAILED;
 use velo_client::interrupt::Interrupt;
 use velo_client::node::Node;

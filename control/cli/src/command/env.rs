@@ -6,13 +6,13 @@ use std::time::{Duration, Instant};
 use anyhow::Result;
 use serde_json::json;
 use velo_api::RefView;
+use velo_client::interrupt::Interrupt;
+use velo_client::node::Node;
+use velo_client::output::{self, count};
 use velo_env::{Cluster, Options, Project, Summary};
 use velo_proto::refs::{ENVIRONMENTS, is_package};
 
 use crate::environments::{NodeCluster, PoolOption};
-use velo_client::interrupt::Interrupt;
-use velo_client::node::Node;
-use velo_client::output::{self, count};
 
 /// Create Python and Node environments from packages that the cluster builds once
 #[derive(Debug, clap::Subcommand)]

@@ -6,10 +6,6 @@ use std::time::{Duration, Instant};
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 use serde::Serialize;
 use velo_api::{SkippedFile, SnapshotView};
-use velo_object::ObjectKind;
-use velo_socket::Priority;
-
-use crate::patterns::Patterns;
 use velo_client::exit::Failure;
 use velo_client::interrupt::Interrupt;
 use velo_client::job::{self, Limits};
@@ -19,6 +15,10 @@ use velo_client::progress::Progress;
 use velo_content::get::{self, Explain, Keep, Traffic, hub_cache, import, naming};
 use velo_content::imported;
 use velo_content::vm;
+use velo_object::ObjectKind;
+use velo_socket::Priority;
+
+use crate::patterns::Patterns;
 
 /// Get content by id, name or URL and write it to DEST
 ///

@@ -1,11 +1,12 @@
 //! `velo kubernetes`: runs a node and its agent in a pod of the Helm chart.
 
-use crate::supervise;
 use velo_client::interrupt::Interrupt;
 use velo_client::node::Node;
 use velo_kubernetes::api::Api;
 use velo_kubernetes::authority::Authority;
 use velo_kubernetes::host::Host;
+
+use crate::supervise;
 
 /// The longest `node.name`. Kubernetes allows longer names.
 const MAX_NAME_CHARS: usize = 64;

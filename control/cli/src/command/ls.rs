@@ -5,12 +5,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::Serialize;
 use serde_json::json;
 use velo_api::{RefView, TreeEntryKind};
-use velo_object::tree::path_text;
-use velo_object::{BlobId, ObjectId, ObjectKind, Tree};
-use velo_proto::refs::{REPOSITORIES, is_internal};
-use velo_socket::{BlobStat, Client, Priority};
-
-use crate::locations;
 use velo_client::exit::Failure;
 use velo_client::interrupt::Interrupt;
 use velo_client::job::{self, Limits};
@@ -21,6 +15,12 @@ use velo_content::get;
 use velo_content::imported;
 use velo_content::policy_pins::policy_roots;
 use velo_content::vm;
+use velo_object::tree::path_text;
+use velo_object::{BlobId, ObjectId, ObjectKind, Tree};
+use velo_proto::refs::{REPOSITORIES, is_internal};
+use velo_socket::{BlobStat, Client, Priority};
+
+use crate::locations;
 
 /// Number of blobs per list request.
 const PAGE_SIZE: u32 = 1000;

@@ -4,7 +4,6 @@ use std::path::PathBuf;
 
 use anyhow::Context;
 use clap::CommandFactory;
-
 use velo_client::node::Node;
 
 /// Write the manual, one page for each command

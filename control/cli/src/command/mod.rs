@@ -34,9 +34,10 @@ mod vm;
 mod warm;
 mod whereis;
 
+use velo_client::node::Node;
+
 use crate::demo;
 use crate::doctor;
-use velo_client::node::Node;
 
 /// The subcommands of `velo`.
 #[derive(Debug, clap::Subcommand)]

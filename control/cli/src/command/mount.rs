@@ -6,11 +6,6 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use serde::Serialize;
-use velo_mount::{FetchOptions, Mounted, Options, Subject};
-use velo_object::{ObjectId, ObjectKind};
-use velo_pacing::Backoff;
-use velo_socket::{Client, Priority};
-
 use velo_client::exit::Failure;
 use velo_client::interrupt::Interrupt;
 use velo_client::job::{self, Limits};
@@ -22,6 +17,10 @@ use velo_content::imported;
 use velo_content::mount::standby::{self, Standby};
 use velo_content::mount::{ControlClient, background, blobs_of, fetch_sized_blob};
 use velo_content::readers;
+use velo_mount::{FetchOptions, Mounted, Options, Subject};
+use velo_object::{ObjectId, ObjectKind};
+use velo_pacing::Backoff;
+use velo_socket::{Client, Priority};
 
 /// Interval between checks for the end of the mount.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);

@@ -7,12 +7,12 @@ use std::path::{Path, PathBuf};
 use anyhow::Context as _;
 use serde_json::json;
 use velo_api::ControlJson;
+use velo_client::exit::Failure;
+use velo_client::node::Node;
 use velo_proto::oci::{canonical_registry, is_registry};
 
 use crate::oci::change::{Change, Registry};
 use crate::oci::{containerd, docker, podman};
-use velo_client::exit::Failure;
-use velo_client::node::Node;
 
 /// Pull container images through Velo
 #[derive(Debug, clap::Subcommand)]

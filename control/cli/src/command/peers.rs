@@ -2,10 +2,10 @@
 
 use serde_json::json;
 use velo_api::PeerView;
-
-use super::stat::short_node_id;
 use velo_client::node::Node;
 use velo_client::output;
+
+use super::stat::short_node_id;
 
 /// List the nodes of the cluster
 #[derive(Debug, clap::Args)]

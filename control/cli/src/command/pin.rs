@@ -1,14 +1,13 @@
 //! `velo pin` and `velo unpin`: whether content may be evicted here.
 
 use serde_json::json;
-use velo_socket::Priority;
-
 use velo_client::interrupt::Interrupt;
 use velo_client::job::{self, Limits};
 use velo_client::node::Node;
 use velo_client::progress::Progress;
 use velo_content::get;
 use velo_content::vm;
+use velo_socket::Priority;
 
 /// Protect content on this node from eviction, and fetch it first if it is missing
 #[derive(Debug, clap::Args)]

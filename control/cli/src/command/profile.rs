@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use anyhow::Context;
 use serde_json::json;
-
 use velo_client::interrupt::Interrupt;
 use velo_client::node::Node;
 

@@ -4,11 +4,6 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::Serialize;
 use velo_api::{RefView, ReplicationView};
-use velo_object::{BlobId, ObjectId, ObjectKind};
-use velo_proto::refs::{DELTAS, is_internal, is_package};
-use velo_socket::{BlobStat, Client};
-
-use super::ls::list_all_blobs;
 use velo_client::control::Control;
 use velo_client::interrupt::Interrupt;
 use velo_client::node::Node;
@@ -17,6 +12,11 @@ use velo_content::chains;
 use velo_content::get;
 use velo_content::policy_pins::policy_roots;
 use velo_content::vm;
+use velo_object::{BlobId, ObjectId, ObjectKind};
+use velo_proto::refs::{DELTAS, is_internal, is_package};
+use velo_socket::{BlobStat, Client};
+
+use super::ls::list_all_blobs;
 
 /// Remove content that this node does not need, and show the freed space
 ///

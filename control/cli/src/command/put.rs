@@ -5,10 +5,6 @@ use std::time::{Duration, Instant};
 
 use serde_json::json;
 use velo_api::{OriginPut, OriginPutReply, RefPut, RefView, StatusView};
-use velo_proto::refs::RefName;
-use velo_socket::Priority;
-
-use crate::patterns::Patterns;
 use velo_client::control::{Control, encode_path};
 use velo_client::exit::{self, Failure};
 use velo_client::interrupt::Interrupt;
@@ -19,6 +15,10 @@ use velo_client::progress::Progress;
 use velo_content::put;
 use velo_content::readers;
 use velo_content::vm;
+use velo_proto::refs::RefName;
+use velo_socket::Priority;
+
+use crate::patterns::Patterns;
 
 /// Timeout for finding a node with the base. It is short, because deltas are only an optimisation.
 const BASE_TIMEOUT: Duration = Duration::from_secs(10);

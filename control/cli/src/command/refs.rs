@@ -2,13 +2,13 @@
 
 use serde_json::json;
 use velo_api::{NameConflicts, RefLoserView, RefPut, RefView, VoterView};
-use velo_proto::refs::is_internal;
-
-use super::stat::short_node_id;
 use velo_client::control::{Control, encode_path};
 use velo_client::exit::{self, Failure};
 use velo_client::node::Node;
 use velo_client::output;
+use velo_proto::refs::is_internal;
+
+use super::stat::short_node_id;
 
 const NO_CONFLICTS: &str = "No name has an unresolved conflict.";
 

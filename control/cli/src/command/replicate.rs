@@ -7,13 +7,13 @@ use std::collections::{BTreeMap, HashMap};
 
 use serde_json::json;
 use velo_api::{PeerState, PeerView, RefView, ReplicationPut, ReplicationView, RolloutTargets};
-use velo_proto::refs::is_internal;
-
-use super::refs;
 use velo_client::control::{Control, encode_path};
 use velo_client::exit::{self, Failure};
 use velo_client::node::Node;
 use velo_client::output;
+use velo_proto::refs::is_internal;
+
+use super::refs;
 
 /// Keep a number of copies in the cluster, even when nodes fail
 ///

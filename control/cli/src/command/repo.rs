@@ -7,24 +7,21 @@ mod lfs_agent;
 
 use std::fs;
 use std::os::fd::AsFd as _;
-
 use std::path::PathBuf;
 
 use anyhow::Context;
 use serde_json::json;
-
 use velo_api::{FollowView, RepositoryAction, RepositoryActionReply, RepositoryCopyView, RepositoryView};
+use velo_client::control::{Control, encode_path};
+use velo_client::exit::Failure;
+use velo_client::node::Node;
+use velo_client::output;
 use velo_git::{
     Acknowledgement, Git, HookNode, ObjectIndex, ObjectLocation, Oid, RepositoryName, Watcher, install_hook,
     remove_hook,
 };
 
 use self::hook::Nodes;
-use velo_client::control::{Control, encode_path};
-use velo_client::exit::Failure;
-use velo_client::node::Node;
-use velo_client::output;
-
 use super::stat::short_node_id;
 use crate::remote_helper;
 

@@ -3,15 +3,14 @@
 use serde::Serialize;
 use serde_json::json;
 use velo_api::{Holders, RefView};
-use velo_object::{ObjectId, ObjectKind};
-use velo_socket::{Client, ClientError, ErrorCode};
-
 use velo_client::exit::Failure;
 use velo_client::node::Node;
 use velo_client::output;
 use velo_content::chains;
 use velo_content::policy_pins::policy_roots;
 use velo_content::vm;
+use velo_object::{ObjectId, ObjectKind};
+use velo_socket::{Client, ClientError, ErrorCode};
 
 /// Remove content from this node
 ///

@@ -6,17 +6,17 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
 use velo_api::PathFilter;
+use velo_client::exit::{self, Failure, Reported};
+use velo_client::interrupt::Interrupt;
+use velo_client::node::Node;
+use velo_client::progress::Progress;
 use velo_config::Bytes;
+use velo_content::get::import;
 use velo_env::{Cluster, Pool, Runtime};
 use velo_object::ObjectKind;
 use velo_sandbox::{Access, Limits, Mount, Tenant};
 
 use crate::environments::{NodeCluster, PoolOption};
-use velo_client::exit::{self, Failure, Reported};
-use velo_client::interrupt::Interrupt;
-use velo_client::node::Node;
-use velo_client::progress::Progress;
-use velo_content::get::import;
 
 const SYSTEM_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 const INHERITED_VARIABLES: [&str; 4] = ["TERM", "COLORTERM", "LANG", "TZ"];

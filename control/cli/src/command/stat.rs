@@ -2,15 +2,15 @@
 
 use serde_json::json;
 use velo_api::{Holder, Holders};
-use velo_object::{BlobId, ObjectId, ObjectKind, Tree};
-use velo_socket::{BlobStat, Location};
-
-use crate::locations;
 use velo_client::exit::Failure;
 use velo_client::node::Node;
 use velo_client::output;
 use velo_content::get;
 use velo_content::vm;
+use velo_object::{BlobId, ObjectId, ObjectKind, Tree};
+use velo_socket::{BlobStat, Location};
+
+use crate::locations;
 
 /// Show the size of some content, and which nodes have it
 #[derive(Debug, clap::Args)]

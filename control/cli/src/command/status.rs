@@ -4,13 +4,13 @@ use std::collections::{HashMap, HashSet};
 
 use serde_json::json;
 use velo_api::{JobPhase, JobView, PeerView, RefView, SessionView, Severity, StatusView};
+use velo_client::control::Control;
+use velo_client::node::Node;
+use velo_client::output;
 use velo_proto::refs::is_internal;
 
 use super::stat::short_node_id;
 use crate::settings::Settings;
-use velo_client::control::Control;
-use velo_client::node::Node;
-use velo_client::output;
 
 /// Show the state of this node: cluster, connections, transfers, problems
 #[derive(Debug, clap::Args)]

@@ -6,12 +6,12 @@ use std::io::{BufRead as _, IsTerminal as _};
 use anyhow::bail;
 use serde_json::json;
 use velo_api::{TokenReply, TokenRequest};
+use velo_client::interrupt::Interrupt;
+use velo_client::node::Node;
 use velo_socket::Client;
 
 use crate::service;
 use crate::supervise::{self, Ready};
-use velo_client::interrupt::Interrupt;
-use velo_client::node::Node;
 
 /// Limits of the join token that `velo up --init` prints.
 const INITIAL_TOKEN: TokenRequest = TokenRequest { expires_s: 3600, uses: 10 };

@@ -3,13 +3,13 @@
 use velo_api::{
     JobPhase, JobView, PeerState, PeerView, ReplicationView, RepositoryView, Severity, StatusView,
 };
-use velo_object::compat::Release;
-
-use crate::doctor::{self, Finding, Verdict};
 use velo_client::control::{Control, encode_path};
 use velo_client::exit::Failure;
 use velo_client::node::Node;
 use velo_client::output;
+use velo_object::compat::Release;
+
+use crate::doctor::{self, Finding, Verdict};
 
 /// All releases, oldest first. Only equal or adjacent releases work in one cluster.
 const RELEASES: [Release; 3] = [Release(0, 1), Release(0, 14), Release(0, 15)];

@@ -5,10 +5,6 @@ use std::time::{Duration, Instant};
 
 use serde::Serialize;
 use serde_json::json;
-use velo_object::{BlobId, ObjectKind};
-use velo_socket::{ErrorCode, Location};
-
-use crate::locations;
 use velo_client::exit::INTEGRITY;
 use velo_client::interrupt::Interrupt;
 use velo_client::job;
@@ -16,6 +12,10 @@ use velo_client::node::Node;
 use velo_client::output;
 use velo_client::progress::Progress;
 use velo_content::get;
+use velo_object::{BlobId, ObjectKind};
+use velo_socket::{ErrorCode, Location};
+
+use crate::locations;
 
 /// Interval between checks for an interrupt.
 const INTERRUPT_POLL_INTERVAL: Duration = Duration::from_millis(50);

@@ -5,9 +5,6 @@ use std::time::Duration;
 
 use serde_json::json;
 use velo_api::{RefPut, RefView};
-use velo_proto::refs::RefName;
-use velo_socket::Priority;
-
 use velo_client::control::{Control, encode_path};
 use velo_client::exit::{self, Failure};
 use velo_client::interrupt::Interrupt;
@@ -19,6 +16,8 @@ use velo_content::get::naming;
 use velo_content::put;
 use velo_content::readers;
 use velo_content::vm;
+use velo_proto::refs::RefName;
+use velo_socket::Priority;
 
 /// Interval at which `--follow` resolves the name.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);

@@ -6,7 +6,6 @@ use std::time::{Duration, Instant};
 use indicatif::{MultiProgress, ProgressBar, ProgressDrawTarget, ProgressStyle};
 use serde::Serialize;
 use velo_api::{JobPhase, WarmNode, WarmRequest, WarmView};
-
 use velo_client::control::Control;
 use velo_client::exit::{DONE, FAILED, Failure, status};
 use velo_client::interrupt::Interrupt;

@@ -1,7 +1,6 @@
 //! `velo where`: looks up an id in each tier.
 
 use velo_api::{TierState, TierView, TiersView};
-
 use velo_client::exit::NOT_FOUND;
 use velo_client::node::Node;
 use velo_client::output;

@@ -7,7 +7,6 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail};
-
 use velo_client::interrupt::Interrupt;
 
 const MAX_WRITE_BYTES: u64 = 256 << 20;

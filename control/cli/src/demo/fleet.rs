@@ -11,7 +11,6 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, bail};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
-
 use velo_client::interrupt::Interrupt;
 
 const START_TIMEOUT: Duration = Duration::from_secs(60);

@@ -9,13 +9,11 @@ use std::path::{Path, PathBuf};
 use std::time::Instant;
 
 use anyhow::{Context, bail};
-use serde_json::{Value, json};
-
 use baseline::{CpuTimes, cp, disk_bytes_per_s};
 use compare::{Comparison, compare};
 use fleet::Fleet;
+use serde_json::{Value, json};
 use source::{Size, Source, measure};
-
 use velo_client::exit::FAILED;
 use velo_client::interrupt::Interrupt;
 use velo_client::node::Node;

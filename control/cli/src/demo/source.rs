@@ -7,7 +7,6 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use anyhow::Context;
-
 use velo_client::interrupt::Interrupt;
 use velo_client::output::Output;
 

@@ -5,11 +5,11 @@ use std::net::{SocketAddr, TcpStream};
 use std::time::Duration;
 
 use velo_api::{ClocksView, PeerState, PeerView, Severity, StatusView, TierState, TierView, TiersView};
+use velo_client::node::Node;
+use velo_client::output;
 use velo_object::{BlobId, ObjectId, ObjectKind};
 
 use super::{Finding, Verdict};
-use velo_client::node::Node;
-use velo_client::output;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 const MAX_CONCURRENT_CONNECTS: usize = 64;

@@ -2,12 +2,12 @@
 
 use std::net::IpAddr;
 
+use velo_client::node::Node;
+use velo_client::output;
 use velo_config::Fabric;
 use velod::host::{Device, DpdkError, HostInterface, Sharing, XdpSupport, reports_lost_writes, xdp_outlook};
 
 use super::{Finding, Verdict};
-use velo_client::node::Node;
-use velo_client::output;
 
 pub(super) fn check(node: &Node) -> Vec<Finding> {
     let mut findings = Vec::new();

@@ -5,12 +5,12 @@ use std::io::ErrorKind;
 use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
 
+use velo_client::node::Node;
+use velo_client::output;
 use velo_config::{Fabric, Poll};
 
 use super::{Finding, Verdict};
 use crate::settings::Settings;
-use velo_client::node::Node;
-use velo_client::output;
 
 /// UDP buffer size that velod requests. It logs a warning if it gets less.
 const SOCKET_BUFFER_BYTES: u64 = 16 << 20;

@@ -8,11 +8,11 @@ mod rdma;
 
 use serde::Serialize;
 use serde_json::json;
-
-use crate::speed_test::SpeedTest;
 use velo_client::exit::{FAILED, WARNED};
 use velo_client::node::Node;
 use velo_client::output::{self, Output};
+
+use crate::speed_test::SpeedTest;
 
 /// Check this host and its connections for common problems, and suggest fixes
 ///

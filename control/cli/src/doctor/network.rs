@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 
 use velo_api::{NetworkPathView, NetworkView};
-
-use super::{Finding, Verdict};
 use velo_client::node::Node;
 use velo_client::output;
+
+use super::{Finding, Verdict};
 
 /// A smaller path MTU indicates a tunnel or a misconfigured route.
 const ETHERNET_MTU: u16 = 1_500;

@@ -2,10 +2,10 @@
 
 use std::net::{IpAddr, SocketAddr};
 
+use velo_client::output;
 use velod::rdma::{Address, AddressKind, addresses, is_active, select_route};
 
 use super::{Finding, Verdict};
-use velo_client::output;
 
 const SUBJECT: &str = "rdma";
 

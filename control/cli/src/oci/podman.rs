@@ -7,10 +7,10 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use toml::{Table, Value};
-
-use super::change::{Change, Registry, list, parse_toml, read};
 use velo_client::exit::Failure;
 use velo_client::output::Output;
+
+use super::change::{Change, Registry, list, parse_toml, read};
 
 pub const DEFAULT_PATH: &str = "/etc/containers";
 const HEADER: &str = "# Written by `velo oci setup`. It repeats the entries of the other files: run it again after they change.\n";

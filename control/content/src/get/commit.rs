@@ -5,13 +5,13 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use velo_api::{PathFilter, RepositoryAction, RepositoryActionReply};
-use velo_git::RepositoryName;
-use velo_object::ObjectId;
-
 use velo_client::exit::Failure;
 use velo_client::interrupt::Interrupt;
 use velo_client::node::Node;
+use velo_git::RepositoryName;
+use velo_object::ObjectId;
 
+/// The prefix of URLs that name a commit.
 pub const SCHEME: &str = "repo://";
 const INTERRUPT_INTERVAL: Duration = Duration::from_millis(100);
 

@@ -8,6 +8,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use anyhow::Context;
 use parking_lot::Mutex;
 use rustix::fs::{Mode, OFlags};
+use velo_client::interrupt::Interrupt;
+use velo_client::progress::Progress;
 use velo_files::Version;
 use velo_object::{BlobId, Entry, EntryKind, PIECE_BYTES, Readers, SizedBlob};
 use velo_socket::{Client, InPlaceFile};
@@ -20,8 +22,6 @@ use super::permissions::restrict_readers;
 use super::selection::Selection;
 use super::{Request, temporary, threads};
 use crate::beneath;
-use velo_client::interrupt::Interrupt;
-use velo_client::progress::Progress;
 
 /// Larger files are hashed by all cores together, smaller ones by one core each.
 const LARGE_BYTES: u64 = 8 << 20;

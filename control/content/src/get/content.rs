@@ -7,6 +7,11 @@ use std::os::unix::fs::MetadataExt as _;
 use std::sync::Arc;
 
 use anyhow::{Context, bail};
+use velo_client::exit::{self, Failure};
+use velo_client::job::Limits;
+use velo_client::node::Node;
+use velo_client::output::Output;
+use velo_client::progress::Progress;
 use velo_object::{BlobId, Entry, ObjectId, ObjectKind, Tree};
 use velo_socket::{Client, ClientError, ErrorCode};
 
@@ -14,11 +19,6 @@ use super::copy::read_small;
 use super::fetch::{all_local, fetch};
 use super::source::Content;
 use super::source::{Damaged, MAX_REPAIRS};
-use velo_client::exit::{self, Failure};
-use velo_client::job::Limits;
-use velo_client::node::Node;
-use velo_client::output::Output;
-use velo_client::progress::Progress;
 
 /// The largest table that is read into memory.
 const MAX_TABLE_BYTES: u64 = 4 << 30;

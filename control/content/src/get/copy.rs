@@ -7,6 +7,7 @@ use std::sync::LazyLock;
 
 use parking_lot::Mutex;
 use rustix::io::Errno;
+use velo_client::interrupt::Interrupt;
 use velo_files::cores::{Buffers, parallel_map_ordered};
 use velo_files::extents::{data_ranges, has_no_data, write_sparse};
 use velo_object::{BlobId, OutboardBuilder, PieceHasher, Pieces, hole_chaining_value};
@@ -14,7 +15,6 @@ use velo_object::{BlobId, OutboardBuilder, PieceHasher, Pieces, hole_chaining_va
 use super::source::Content;
 use super::source::Damaged;
 use super::threads;
-use velo_client::interrupt::Interrupt;
 
 /// The unit of reading, hashing and writing. It fits the processor's second-level cache.
 const PART_BYTES: usize = 256 << 10;

@@ -14,12 +14,12 @@ use std::sync::Arc;
 use anyhow::Context;
 use rustix::fs::{AtFlags, FileType, Mode, OFlags, Stat};
 use rustix::io::Errno;
+use velo_client::exit::Failure;
 use velo_object::Readers;
 use velo_object::tree::path_text;
 
 use super::selection::Selection;
 use crate::beneath;
-use velo_client::exit::Failure;
 
 /// A directory to write to.
 #[derive(Debug)]
@@ -92,6 +92,7 @@ impl Destination {
         Ok(Self { path: path.to_owned(), last_opened: (Vec::new(), Arc::clone(&root)), root, restricted })
     }
 
+    /// Returns the open descriptor.
     pub fn fd(&self) -> BorrowedFd<'_> {
         self.root.as_fd()
     }

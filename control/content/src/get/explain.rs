@@ -6,11 +6,11 @@
 use std::time::Duration;
 
 use serde::Serialize;
+use velo_client::output;
+use velo_client::progress::Progress;
 use velo_socket::{Client, Status};
 
 use super::Traffic;
-use velo_client::output;
-use velo_client::progress::Progress;
 
 /// Phases in which velod's transfers run.
 const TRANSFER_PHASES: [&str; 2] = ["finding", "getting"];
@@ -52,10 +52,12 @@ struct Verifiers {
 pub struct Explain(Status);
 
 impl Explain {
+    /// Records the state before a transfer.
     pub fn begin(velod: &mut Client) -> anyhow::Result<Self> {
         Ok(Self(velod.status()?))
     }
 
+    /// Explains the transfer since the start.
     pub fn end(
         self,
         velod: &mut Client,

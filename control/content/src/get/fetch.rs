@@ -5,14 +5,13 @@ use std::time::{Duration, Instant};
 
 use velo_api::{PlanDetail, PlanRequest, PlanView};
 use velo_api::{PullReply, PullRequest, SourcesReply, SourcesRequest};
-use velo_object::{BlobId, ObjectId, Tree};
-use velo_socket::{Client, JobState, JobStatus, TransferCounter};
-
 use velo_client::exit;
 use velo_client::job::{self, Limits};
 use velo_client::node::Node;
 use velo_client::output;
 use velo_client::progress::Progress;
+use velo_object::{BlobId, ObjectId, Tree};
+use velo_socket::{Client, JobState, JobStatus, TransferCounter};
 
 /// Interval between keep-alive requests for a job.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(300);
@@ -20,6 +19,7 @@ const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(300);
 /// Network statistics of a command.
 #[derive(Debug, Clone, Default, serde::Serialize)]
 pub struct Traffic {
+    /// Bytes that this node received.
     pub received_bytes: u64,
     /// Number of nodes that sent data.
     pub sources: u64,
@@ -36,6 +36,7 @@ pub struct Traffic {
 }
 
 impl Traffic {
+    /// Adds the traffic of a job.
     pub fn add(&mut self, status: &JobStatus) {
         self.received_bytes += status.received_bytes;
         let sources = status.sources.iter().filter(|(_, bytes)| *bytes > 0).count() as u64;
@@ -46,6 +47,7 @@ impl Traffic {
         self.jobs_ms += status.elapsed_ms;
     }
 
+    /// Adds the traffic of a batch.
     pub fn merge(&mut self, batch: &Self) {
         self.received_bytes += batch.received_bytes;
         self.sources = self.sources.max(batch.sources);

@@ -9,6 +9,7 @@ use std::time::Instant;
 
 use anyhow::Context;
 use velo_api::PlanDetail;
+use velo_client::exit::Failure;
 use velo_object::{BlobId, EntryKind, Expected, ObjectId, ObjectKind, PIECE_BYTES, Verified};
 use velo_socket::{Client, ErrorCode};
 
@@ -23,7 +24,6 @@ use super::{
     compare, ensure_free_space, evict, fetch, image_lock, naming, save_pinned, sink, special, temporary,
 };
 use crate::readers;
-use velo_client::exit::Failure;
 
 impl Get<'_> {
     pub(super) fn get_blob(

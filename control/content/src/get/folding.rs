@@ -91,8 +91,9 @@ fn find_case_collision(tree: &Selection<'_>) -> Option<(String, String)> {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use velo_object::{EntryKind, SizedBlob, TreeBuilder};
+
+    use super::*;
 
     #[test]
     fn the_test_file_of_a_killed_run_is_removed() {

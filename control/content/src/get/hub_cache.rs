@@ -24,6 +24,11 @@ use anyhow::Context as _;
 use rustix::fs::{AtFlags, Mode, OFlags};
 use serde::Serialize;
 use velo_api::{SnapshotFile, SnapshotView};
+use velo_client::exit::Failure;
+use velo_client::job::Limits;
+use velo_client::node::Node;
+use velo_client::output;
+use velo_client::progress::Progress;
 use velo_object::tree::check_path;
 use velo_object::{BlobId, EntryKind, ObjectId, ObjectKind, PACKED_FILE_BYTES, PIECE_BYTES, Readers};
 use velo_socket::Client;
@@ -37,11 +42,6 @@ use super::source::Content;
 use super::temporary::{private_name, recreate, sweep};
 use super::{in_place, is_in_place};
 use crate::beneath;
-use velo_client::exit::Failure;
-use velo_client::job::Limits;
-use velo_client::node::Node;
-use velo_client::output;
-use velo_client::progress::Progress;
 
 /// Maximum number of sinks in one job.
 const MAX_SINKS: usize = 64;
@@ -49,14 +49,17 @@ const MAX_SINKS: usize = 64;
 /// The command's result.
 #[derive(Debug, Clone, Serialize)]
 pub struct Summary {
+    /// Whether the command succeeded.
     pub ok: bool,
     /// The id of the content.
     pub id: String,
     /// The directory of the snapshot, which clients return.
     pub path: String,
+    /// The hash of the commit.
     pub commit: String,
     /// Files of the snapshot.
     pub entries: u64,
+    /// The size of the files.
     pub bytes: u64,
     /// Files written to the cache.
     pub written_entries: u64,
@@ -64,10 +67,12 @@ pub struct Summary {
     pub linked_entries: u64,
     /// Files that the cache had already.
     pub unchanged_entries: u64,
+    /// The duration of the command.
     pub seconds: f64,
 }
 
 impl Summary {
+    /// Formats the result for a terminal.
     pub fn text(&self) -> String {
         let files = output::count(self.entries, "file");
         let (bytes, seconds) = (output::bytes(self.bytes), output::seconds(self.seconds));

@@ -4,17 +4,17 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use velo_api::{ImportRequest, ImportView, PathFilter, SkippedFile};
-use velo_object::ObjectId;
-use velo_object::plural;
-use velo_object::tree::path_text;
-
-use super::hub_cache::{explicit_token, stored_token};
 use velo_client::control::Control;
 use velo_client::exit::{self, FAILED, Failure, Reported};
 use velo_client::interrupt::Interrupt;
 use velo_client::node::Node;
 use velo_client::output;
 use velo_client::progress::Progress;
+use velo_object::ObjectId;
+use velo_object::plural;
+use velo_object::tree::path_text;
+
+use super::hub_cache::{explicit_token, stored_token};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Maximum number of unreadable files that are listed.
@@ -31,6 +31,7 @@ pub struct Imported {
     pub import: u64,
     /// The id of the content.
     pub id: ObjectId,
+    /// The files that could not be read.
     pub left_out: Vec<SkippedFile>,
 }
 

@@ -7,13 +7,13 @@ use std::io::Seek as _;
 use std::os::fd::AsFd as _;
 
 use anyhow::Context;
+use velo_client::interrupt::Interrupt;
+use velo_client::node::Node;
 use velo_object::{BlobId, Entry, PIECE_BYTES};
 use velo_socket::{Client, ClientError, ErrorCode, InPlaceFile, MAX_DESCRIPTORS};
 
 use super::destination::{Destination, open_regular_file};
 use super::keep::is_in_place;
-use velo_client::interrupt::Interrupt;
-use velo_client::node::Node;
 
 /// A complete file under its final name.
 #[derive(Debug)]

@@ -42,14 +42,13 @@ use std::time::Instant;
 use anyhow::bail;
 use serde::Serialize;
 use velo_api::PathFilter;
-use velo_object::{BlobId, ObjectId, ObjectKind};
-use velo_socket::{Client, ErrorCode};
-
 use velo_client::exit::Failure;
 use velo_client::job::Limits;
 use velo_client::node::Node;
 use velo_client::output;
 use velo_client::progress::Progress;
+use velo_object::{BlobId, ObjectId, ObjectKind};
+use velo_socket::{Client, ErrorCode};
 
 pub use content::{open, table};
 pub use destination::Destination;
@@ -80,6 +79,7 @@ pub struct Options {
 /// The part of the content to get, and the treatment of existing files.
 #[derive(Debug, Clone, Default)]
 pub struct Request {
+    /// The selection of paths.
     pub filter: PathFilter,
     /// Hash existing files even if their timestamps are unchanged, and received files once more.
     pub checksum: bool,
@@ -104,21 +104,28 @@ impl Request {
 /// The command's result.
 #[derive(Debug, Clone, Default, Serialize)]
 pub struct Summary {
+    /// Whether the command succeeded.
     pub ok: bool,
+    /// The id of the content.
     pub id: String,
     /// Entries of the tree; 1 for a blob.
     pub entries: u64,
     /// Bytes of all contents.
     pub bytes: u64,
+    /// The number of entries that were written.
     pub written_entries: u64,
+    /// The size of the written entries.
     pub written_bytes: u64,
     /// Entries that are hard links to the store.
     pub linked_entries: u64,
+    /// The number of entries that were already correct.
     pub unchanged_entries: u64,
+    /// The transfers that were needed.
     #[serde(flatten)]
     pub traffic: Traffic,
     /// Time until all content had arrived.
     pub transfer_seconds: f64,
+    /// The duration of the command.
     pub seconds: f64,
     /// The paths that differ, in a dry run.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -146,14 +153,19 @@ impl Summary {
 
 /// One `velo get`.
 pub struct Get<'a> {
+    /// The local node.
     pub node: &'a Node,
+    /// The command's options.
     pub options: Options,
+    /// The limits of the jobs.
     pub limits: Limits<'a>,
+    /// The progress display.
     pub progress: &'a mut Progress,
     unusable_copies: repair::UnusableCopies,
 }
 
 impl<'a> Get<'a> {
+    /// Prepares a run of the command.
     pub fn new(node: &'a Node, options: Options, limits: Limits<'a>, progress: &'a mut Progress) -> Self {
         Self { node, options, limits, progress, unusable_copies: Default::default() }
     }

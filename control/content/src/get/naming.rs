@@ -4,10 +4,10 @@ use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
+use velo_client::exit::Failure;
 use velo_object::ObjectId;
 
 use super::import::is_url;
-use velo_client::exit::Failure;
 
 /// Minimum length of an id prefix.
 const MIN_ID_DIGITS: usize = 8;

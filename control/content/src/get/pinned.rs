@@ -6,6 +6,10 @@ use std::io::Seek as _;
 use std::os::fd::AsFd as _;
 
 use anyhow::Context;
+use velo_client::exit;
+use velo_client::interrupt::Interrupt;
+use velo_client::node::Node;
+use velo_client::progress::Progress;
 use velo_files::Version;
 use velo_object::{BlobId, ObjectKind, PIECE_BYTES};
 use velo_socket::{Client, ErrorCode};
@@ -15,10 +19,6 @@ use super::fetch::all_local;
 use super::{Destination, is_in_place, quarantine, table, threads};
 use crate::chains;
 use crate::policy_pins::policy_roots;
-use velo_client::exit;
-use velo_client::interrupt::Interrupt;
-use velo_client::node::Node;
-use velo_client::progress::Progress;
 
 /// Saves the pinned content among the files at `paths`. Files are identified by their hash, because velod
 /// does not recognise one that was just renamed or given other permissions.

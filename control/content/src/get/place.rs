@@ -9,6 +9,8 @@ use std::sync::Arc;
 use anyhow::{Context, anyhow, bail};
 use rustix::fs::{AtFlags, OFlags, Stat, Timespec, Timestamps};
 use rustix::io::Errno;
+use velo_client::exit::Failure;
+use velo_client::interrupt::Interrupt;
 use velo_files::link_open_file;
 use velo_object::{BlobId, EntryKind, Readers};
 
@@ -17,8 +19,6 @@ use super::destination::rename_over;
 use super::permissions::Permissions;
 use super::source::Content;
 use super::temporary::{lock_file, private_name, recreate};
-use velo_client::exit::Failure;
-use velo_client::interrupt::Interrupt;
 
 /// One entry to place.
 #[derive(Debug)]

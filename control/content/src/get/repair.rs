@@ -1,13 +1,13 @@
 //! Repair of content that this node lists as complete, but that is damaged or gone.
 
+use velo_client::exit::{self, Failure};
+use velo_client::interrupt::Interrupt;
+use velo_client::node::Node;
 use velo_object::BlobId;
 use velo_socket::{Client, ErrorCode, Response};
 
 use super::source::{Damaged, MAX_REPAIRS};
 use super::{Get, Request, import, missing_blobs};
-use velo_client::exit::{self, Failure};
-use velo_client::interrupt::Interrupt;
-use velo_client::node::Node;
 
 /// Has velod check these blobs and quarantine the damaged ones, so that they can be fetched again.
 pub fn quarantine(node: &Node, blobs: &[BlobId], interrupt: &Interrupt) -> anyhow::Result<()> {

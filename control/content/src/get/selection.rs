@@ -3,10 +3,10 @@
 use std::collections::HashSet;
 
 use velo_api::PathFilter;
+use velo_client::exit::Failure;
 use velo_object::{Entry, Tree, path_order};
 
 use crate::beneath;
-use velo_client::exit::Failure;
 
 /// Entries of a tree, in the order of the tree.
 #[derive(Debug)]

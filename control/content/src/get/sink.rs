@@ -7,6 +7,11 @@ use std::sync::Arc;
 
 use anyhow::{Context, bail};
 use velo_api::{FetchRequest, PullReply, SourcesReply, SourcesRequest};
+use velo_client::exit::Failure;
+use velo_client::interrupt::Interrupt;
+use velo_client::job::Limits;
+use velo_client::node::Node;
+use velo_client::progress::Progress;
 use velo_object::{BlobId, EntryKind, ObjectId, ObjectKind, Readers};
 use velo_socket::{Client, JobId, Pull};
 
@@ -19,11 +24,6 @@ use super::place::set_mtime;
 use super::source::Content;
 use super::source::Damaged;
 use super::temporary::{ReceiveFile, receive as receive_into, remove_if_empty};
-use velo_client::exit::Failure;
-use velo_client::interrupt::Interrupt;
-use velo_client::job::Limits;
-use velo_client::node::Node;
-use velo_client::progress::Progress;
 
 /// A file that a blob is received into, and the entry that it becomes.
 #[derive(Debug)]
@@ -60,6 +60,7 @@ impl Sink {
         Ok(Self { blob, size_bytes, file, dir, temporary, _lock: lock, name, permissions, mtime_ns })
     }
 
+    /// Returns the open file.
     pub fn file(&self) -> &File {
         &self.file
     }

@@ -4,9 +4,8 @@ use std::fmt;
 use std::fs::File;
 use std::sync::Arc;
 
-use velo_object::BlobId;
-
 use velo_client::exit::Failure;
+use velo_object::BlobId;
 
 /// A blob as a range of an open file.
 #[derive(Debug, Clone)]

@@ -11,11 +11,10 @@ use std::time::Duration;
 use anyhow::Context;
 use rustix::fs::OFlags;
 use rustix::io::Errno;
-use velo_object::Pieces;
-
 use velo_client::exit::Failure;
 use velo_client::interrupt::Interrupt;
 use velo_client::output;
+use velo_object::Pieces;
 
 /// Interval between attempts to open a pipe without a reader.
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);

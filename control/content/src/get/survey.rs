@@ -6,13 +6,13 @@ use std::os::fd::{AsFd, OwnedFd};
 use anyhow::{Context, bail};
 use rustix::fs::{Access, AtFlags, Dir, FileType, Mode, OFlags};
 use rustix::io::Errno;
+use velo_client::node::Node;
 use velo_object::path_order;
 use velo_object::tree::path_text;
 
 use super::selection::Selection;
 use super::{Destination, Request, folding, temporary};
 use crate::beneath;
-use velo_client::node::Node;
 
 /// An entry of the destination.
 #[derive(Debug)]

@@ -6,6 +6,7 @@ use std::path::Path;
 use std::time::Instant;
 
 use rustix::process::{Resource, getrlimit};
+use velo_client::exit::Failure;
 use velo_object::tree::path_text;
 use velo_object::{EntryKind, ObjectId, Tree};
 use velo_socket::Client;
@@ -25,7 +26,6 @@ use super::{
 use super::{image_lock, save_pinned};
 use crate::beneath;
 use crate::readers;
-use velo_client::exit::Failure;
 
 /// The limit for received files that wait for their final names. velod holds at most 4,096 of them.
 const MAX_STAGED_SINKS: u64 = 4000;

@@ -7,6 +7,8 @@ use std::sync::mpsc::{Receiver, sync_channel};
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use velo_client::interrupt::Interrupt;
+use velo_client::progress::Progress;
 use velo_object::EntryKind;
 use velo_pacing::Backoff;
 
@@ -17,8 +19,6 @@ use super::selection::Selection;
 use super::source::Damaged;
 use super::staging::{Replacement, Slot};
 use super::threads;
-use velo_client::interrupt::Interrupt;
-use velo_client::progress::Progress;
 
 /// Placements that wait for a thread; each may hold two open files.
 const QUEUE_CAPACITY: usize = 128;
@@ -152,12 +152,14 @@ impl Writer<'_> {
 
 #[cfg(test)]
 mod tests {
+    use std::ffi::OsString;
+    use std::sync::Arc;
+
+    use velo_object::{BlobId, Readers};
+
     use super::*;
     use crate::get::source::Content;
     use crate::get::temporary::{private_name, sweep};
-    use std::ffi::OsString;
-    use std::sync::Arc;
-    use velo_object::{BlobId, Readers};
 
     fn placement(dir: &std::path::Path, name: &str, kind: EntryKind, bytes: &[u8]) -> Placement {
         use std::os::unix::fs::FileExt;

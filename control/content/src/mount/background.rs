@@ -8,7 +8,6 @@ use std::process::{Command, Stdio};
 
 use anyhow::{Context, bail};
 use serde_json::Value;
-
 use velo_client::exit::{FAILED, Reported};
 use velo_client::node::Node;
 

@@ -10,6 +10,10 @@ use std::sync::{OnceLock, mpsc};
 use std::time::{Duration, Instant};
 
 use velo_api::{PullReply, PullRequest, SourcesReply, SourcesRequest};
+use velo_client::exit::Failure;
+use velo_client::interrupt::Interrupt;
+use velo_client::job::SOURCE_TIMEOUT;
+use velo_client::node::Node;
 use velo_mount::Control;
 use velo_object::{BlobId, ObjectKind};
 use velo_object::{NodeId, ObjectId, SizedBlob};
@@ -17,10 +21,6 @@ use velo_socket::JobState;
 use velo_socket::{Client, ErrorCode, JobId, Priority};
 
 use crate::get;
-use velo_client::exit::Failure;
-use velo_client::interrupt::Interrupt;
-use velo_client::job::SOURCE_TIMEOUT;
-use velo_client::node::Node;
 
 /// Interval between checks whether a file's size is known.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
@@ -37,6 +37,7 @@ pub struct ControlClient {
 }
 
 impl ControlClient {
+    /// Creates the client for one mount.
     pub fn new(node: &Node, content: ObjectId) -> Self {
         Self { node: node.clone(), content, builds: OnceLock::new() }
     }

@@ -4,11 +4,10 @@ use std::io::Seek as _;
 use std::os::fd::AsFd as _;
 
 use velo_api::{RefPut, RefView};
-use velo_object::{BlobId, ObjectId, ObjectKind};
-use velo_proto::refs::PROFILES;
-
 use velo_client::control::encode_path;
 use velo_client::node::Node;
+use velo_object::{BlobId, ObjectId, ObjectKind};
+use velo_proto::refs::PROFILES;
 
 /// Returns the profile of a tree, if one is published.
 pub fn read(node: &Node, tree: ObjectId) -> anyhow::Result<Option<Vec<u8>>> {

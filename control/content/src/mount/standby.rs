@@ -12,10 +12,10 @@ use anyhow::Context;
 use signal_hook::SigId;
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 use signal_hook::low_level::{pipe, unregister};
+use velo_client::node::Node;
 use velo_mount::{CLEAN_EXIT, HandoverState};
 
 use super::background;
-use velo_client::node::Node;
 
 /// Handle of the standby process, which exits on drop.
 #[derive(Debug)]

@@ -14,23 +14,24 @@ use std::sync::mpsc::RecvTimeoutError;
 use std::time::Duration;
 
 use anyhow::{Context, anyhow, bail};
+use batch::Batch;
 use rustix::fs::FileType;
 use velo_api::PathFilter;
+use velo_client::exit::Failure;
+use velo_client::interrupt::Interrupt;
+use velo_client::progress::Progress;
 use velo_files::Version;
 use velo_files::cores::{Buffers, parallel_map_ordered};
 use velo_object::tree::path_text;
 use velo_object::{BlobId, EntryKind, ObjectId, ObjectKind, PIECE_BYTES, Readers, SizedBlob, TreeBuilder};
 use velo_socket::{Client, ClientError, ErrorCode, Ingested, PutId};
+use walk::{Kind, Root, WalkEntry, points_outside};
+
+pub use stdin::put_stdin;
+pub use walk::Stamp;
 
 use crate::get::{is_in_place, threads};
 use crate::readers;
-use batch::Batch;
-pub use stdin::put_stdin;
-use velo_client::exit::Failure;
-use velo_client::interrupt::Interrupt;
-use velo_client::progress::Progress;
-pub use walk::Stamp;
-use walk::{Kind, Root, WalkEntry, points_outside};
 
 /// For batches of at least this size, velod is polled for progress.
 const MIN_POLLED_BYTES: u64 = 64 << 20;
@@ -43,6 +44,7 @@ const MAX_STAT_IDS: usize = 4096;
 /// The result of a put.
 #[derive(Debug, Clone)]
 pub struct Summary {
+    /// The id of the content.
     pub id: ObjectId,
     /// Regular files.
     pub files: u64,

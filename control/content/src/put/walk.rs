@@ -8,14 +8,14 @@ use anyhow::{Context, bail};
 use rustix::fs::{AtFlags, Dir, FileType, Mode, OFlags, Stat};
 use rustix::io::Errno;
 use velo_api::PathFilter;
+use velo_client::exit::Failure;
+use velo_client::interrupt::Interrupt;
 use velo_files::cores::{Buffers, parallel_map_ordered};
 use velo_object::tree::{MAX_ENTRIES, check_path, path_text};
 use velo_object::{Readers, TreeError, path_order};
 
 use crate::beneath;
 use crate::get::{is_temporary, mtime_ns, threads};
-use velo_client::exit::Failure;
-use velo_client::interrupt::Interrupt;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Kind {
@@ -75,6 +75,7 @@ impl Stamp {
         (self.size, self.mtime) == (other.size, other.mtime)
     }
 
+    /// Takes the values from a file's status.
     pub fn of(stat: &Stat) -> Self {
         Self {
             size: stat.st_size,

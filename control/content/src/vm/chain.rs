@@ -4,6 +4,10 @@ use std::time::{Duration, Instant};
 
 use anyhow::Context;
 use velo_api::{PlanDetail, PlanRequest, PlanView};
+use velo_client::exit::{self, Failure};
+use velo_client::job::Limits;
+use velo_client::node::Node;
+use velo_client::progress::Progress;
 use velo_files::{FileError, Version};
 use velo_object::{BlobId, ObjectId, SizedBlob};
 use velo_socket::Client;
@@ -11,10 +15,6 @@ use velo_socket::Client;
 use super::blob;
 use super::links::{Chain, Link, Name};
 use crate::get::{Traffic, fetch, fetch_available, missing_blobs, open, quarantine};
-use velo_client::exit::{self, Failure};
-use velo_client::job::Limits;
-use velo_client::node::Node;
-use velo_client::progress::Progress;
 
 /// Maximum number of attempts with repaired or different chains.
 const MAX_ATTEMPTS: usize = 4;

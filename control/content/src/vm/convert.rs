@@ -7,14 +7,14 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail};
+use velo_client::exit::Failure;
+use velo_client::interrupt::Interrupt;
+use velo_client::progress::Progress;
 use velo_files::Version;
 use velo_object::Pieces;
 
 use super::journals;
 use super::nbd::{Export, Uri};
-use velo_client::exit::Failure;
-use velo_client::interrupt::Interrupt;
-use velo_client::progress::Progress;
 
 /// Timeout for `qemu-nbd` to open an image.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(20);
@@ -74,10 +74,12 @@ impl Overlay {
 }
 
 impl RawImage {
+    /// Refers to the image at `path`.
     pub fn of(path: &Path) -> Self {
         Self { path: path.to_owned(), overlay: None, _scratch: None }
     }
 
+    /// Returns the path to read.
     pub fn path(&self) -> &Path {
         &self.path
     }

@@ -10,6 +10,9 @@ use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
 use rustix::fs::OFlags;
+use velo_client::exit::Failure;
+use velo_client::interrupt::Interrupt;
+use velo_client::progress::Progress;
 use velo_files::cores::{Buffers, parallel_map};
 use velo_files::{FileError, Version};
 use velo_object::{ObjectId, PIECE_BYTES, Pieces};
@@ -18,9 +21,6 @@ use velo_socket::{Client, Request, Response};
 use super::{blob, verified, with_progress};
 use crate::get::image_lock;
 use crate::get::{missing_blobs, threads};
-use velo_client::exit::Failure;
-use velo_client::interrupt::Interrupt;
-use velo_client::progress::Progress;
 
 /// A block device that cannot be mounted, or written by QEMU, while it is open. Its timestamps would not
 /// reveal such writes.

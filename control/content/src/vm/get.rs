@@ -14,6 +14,11 @@ use std::time::Instant;
 use anyhow::{Context, bail};
 use serde::Serialize;
 use velo_api::PlanDetail;
+use velo_client::exit::Failure;
+use velo_client::job::Limits;
+use velo_client::node::Node;
+use velo_client::output;
+use velo_client::progress::Progress;
 use velo_files::Version;
 use velo_object::{BlobId, EntryKind};
 use velo_socket::Client;
@@ -24,11 +29,6 @@ use crate::get::{self, Destination, Sink, Traffic, ensure_free_space, threads};
 use crate::get::{image_lock, save_pinned};
 use crate::put::Stamp;
 use crate::readers;
-use velo_client::exit::Failure;
-use velo_client::job::Limits;
-use velo_client::node::Node;
-use velo_client::output;
-use velo_client::progress::Progress;
 
 /// The command's result.
 #[derive(Debug, Clone, Serialize)]
@@ -71,6 +71,7 @@ pub struct VersionSummary {
 }
 
 impl VersionSummary {
+    /// Summarises an image that was built from deltas.
     pub fn of_chain(summary: &Summary) -> Self {
         let Summary { ok, id, bytes, way, deltas, traffic, seconds } = summary.clone();
         let written_entries = u64::from(way != "unchanged");
@@ -90,6 +91,7 @@ impl VersionSummary {
         Self { file, way, deltas }
     }
 
+    /// Summarises an image that was fetched as a file.
     pub fn of_image(file: &get::Summary) -> Self {
         Self {
             way: if file.unchanged_entries > 0 { "unchanged" } else { "whole" },
@@ -101,12 +103,15 @@ impl VersionSummary {
 
 /// One `velo vm get`.
 pub struct Get<'a> {
+    /// The local node.
     pub node: &'a Node,
     /// Skip the check for free space.
     pub force: bool,
     /// Time to wait for a version of which no chain is available.
     pub wait: Duration,
+    /// The limits of the jobs.
     pub limits: Limits<'a>,
+    /// The progress display.
     pub progress: &'a mut Progress,
 }
 

@@ -1,12 +1,12 @@
 //! Reads and writes the names that publish deltas.
 
 use velo_api::{RefPut, RefView};
+use velo_client::control::{Control, encode_path};
 use velo_object::{BlobId, ObjectId};
 use velo_proto::refs::DELTAS;
 use velo_proto::versions::{self, ring_prefix, target_prefix};
-pub use velo_proto::versions::{Chain, Link, Name, cheapest, dependents};
 
-use velo_client::control::{Control, encode_path};
+pub use velo_proto::versions::{Chain, Link, Name, cheapest, dependents};
 
 const _: () = assert!(versions::MAX_STEPS == velo_files::MAX_CHAIN_LENGTH);
 

@@ -25,15 +25,13 @@ mod watch;
 
 use anyhow::anyhow;
 use velo_api::PlanDetail;
-use velo_files::FileError;
-use velo_object::{BlobId, ObjectId, ObjectKind};
-use velo_socket::Attribute;
-
-use crate::get::{Keep, fetch_plan};
 use velo_client::exit::Failure;
 use velo_client::interrupt::Interrupt;
 use velo_client::node::Node;
 use velo_client::progress::Progress;
+use velo_files::FileError;
+use velo_object::{BlobId, ObjectId, ObjectKind};
+use velo_socket::Attribute;
 
 pub use companions::{create_deltas, release_old_deltas, resolve_base};
 pub use convert::{Format, RawImage};
@@ -47,6 +45,8 @@ pub use remove::{remove, remove_unused_deltas};
 pub use serve::Serve;
 pub use squash::squash;
 pub use watch::Watch;
+
+use crate::get::{Keep, fetch_plan};
 
 /// The id of an image: a blob.
 fn resolve_image(node: &Node, reference: &str) -> anyhow::Result<BlobId> {

@@ -20,6 +20,7 @@ enum Compress {
 }
 
 impl DeltaOptions {
+    /// Returns the selected compression.
     pub fn compression(&self) -> Compression {
         match self.compress {
             Compress::Lz4 => Compression::Lz4,

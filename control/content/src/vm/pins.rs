@@ -5,16 +5,16 @@ use std::fs::File;
 use std::os::fd::AsFd as _;
 
 use anyhow::Context;
+use velo_client::control::Control;
+use velo_client::job::Limits;
+use velo_client::node::Node;
+use velo_client::progress::Progress;
 use velo_files::EncodedDelta;
 use velo_object::BlobId;
 use velo_socket::{ChainPin, Client, ErrorCode};
 
 use super::chain::Loader;
 use super::links::{Chain, Link, Name, deltas_producing, publish};
-use velo_client::control::Control;
-use velo_client::job::Limits;
-use velo_client::node::Node;
-use velo_client::progress::Progress;
 
 /// Fetches the cheapest chain of a version and pins it.
 pub fn pin(node: &Node, version: BlobId, limits: Limits<'_>, progress: &mut Progress) -> anyhow::Result<()> {

@@ -12,6 +12,10 @@ use std::time::Instant;
 
 use anyhow::{Context, bail};
 use serde::Serialize;
+use velo_client::exit::Failure;
+use velo_client::job::Limits;
+use velo_client::node::Node;
+use velo_client::progress::Progress;
 use velo_files::extents::written_ranges;
 use velo_files::{Encoding, MAX_CHAIN_LENGTH, NewVersion, Version};
 use velo_object::PIECE_BYTES;
@@ -21,10 +25,6 @@ use super::chain::Loader;
 use super::{DeltaOptions, Device, RawImage, chain, pins, verified};
 use crate::get::threads;
 use crate::put::Stamp;
-use velo_client::exit::Failure;
-use velo_client::job::Limits;
-use velo_client::node::Node;
-use velo_client::progress::Progress;
 
 /// The command's result.
 #[derive(Debug, Clone, Serialize)]
@@ -43,11 +43,15 @@ pub struct Summary {
 
 /// One `velo vm put` with a base.
 pub struct Put<'a> {
+    /// The local node.
     pub node: &'a Node,
+    /// The encoding of deltas.
     pub options: DeltaOptions,
     /// Treat holes as unchanged from the base.
     pub diff: bool,
+    /// The limits of the jobs.
     pub limits: Limits<'a>,
+    /// The progress display.
     pub progress: &'a mut Progress,
 }
 

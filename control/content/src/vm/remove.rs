@@ -5,6 +5,9 @@ use std::collections::HashSet;
 use anyhow::bail;
 use serde::Serialize;
 use velo_api::{Holders, RefView, ReplicationView};
+use velo_client::control::Control;
+use velo_client::exit::{self, Failure};
+use velo_client::node::Node;
 use velo_object::BlobId;
 use velo_proto::refs::is_internal;
 use velo_socket::Attribute;
@@ -13,9 +16,6 @@ use velo_socket::{ChainPin, Client, ClientError, ErrorCode};
 use super::links::{Chain, Link, cheapest, dependents, list_deltas, unpublish};
 use super::{blob, pins, resolve_image};
 use crate::chains;
-use velo_client::control::Control;
-use velo_client::exit::{self, Failure};
-use velo_client::node::Node;
 
 /// The command's result.
 #[derive(Debug, Clone, Serialize)]

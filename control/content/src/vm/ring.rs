@@ -6,10 +6,10 @@
 use std::collections::HashSet;
 
 use velo_api::RefView;
+use velo_client::control::Control;
 use velo_object::BlobId;
 
 use super::links::{Link, Name, list_ring_refs, parse, unpublish};
-use velo_client::control::Control;
 
 /// A ring and its occupied slots.
 #[derive(Debug)]

@@ -9,16 +9,16 @@ use std::time::{Duration, Instant};
 
 use anyhow::Context;
 use serde::Serialize;
-use velo_mount::{FetchOptions, Handshake, Memory, MemoryError};
-use velo_object::{ObjectId, ObjectKind};
-
-use super::resolve_image;
-use crate::mount::{ControlClient, fetch_sized_blob, start_logging};
 use velo_client::exit::Failure;
 use velo_client::interrupt::Interrupt;
 use velo_client::node::Node;
 use velo_client::output;
 use velo_client::progress::Progress;
+use velo_mount::{FetchOptions, Handshake, Memory, MemoryError};
+use velo_object::{ObjectId, ObjectKind};
+
+use super::resolve_image;
+use crate::mount::{ControlClient, fetch_sized_blob, start_logging};
 
 /// Interval between checks for Firecracker's connection and for the end of the guest.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
@@ -27,8 +27,11 @@ const PAGE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// One `velo vm serve`.
 pub struct Serve<'a> {
+    /// The local node.
     pub node: &'a Node,
+    /// The signal to stop.
     pub interrupt: Interrupt,
+    /// The progress display.
     pub progress: Progress,
     /// Only touched pages are filled.
     pub lazy: bool,

@@ -2,6 +2,9 @@
 
 use anyhow::Context;
 use serde::Serialize;
+use velo_client::job::Limits;
+use velo_client::node::Node;
+use velo_client::progress::Progress;
 use velo_files::{Encoding, NewVersion};
 use velo_object::BlobId;
 use velo_socket::ChainPin;
@@ -12,9 +15,6 @@ use super::remove::remove_unused_deltas;
 use super::{DeltaOptions, chain, pins, resolve_image, verified};
 use crate::chains;
 use crate::get::threads;
-use velo_client::job::Limits;
-use velo_client::node::Node;
-use velo_client::progress::Progress;
 
 /// The command's result.
 #[derive(Debug, Clone, Serialize)]

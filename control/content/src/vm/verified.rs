@@ -3,15 +3,15 @@
 use std::fs::File;
 
 use anyhow::Context;
+use velo_client::exit::Failure;
+use velo_client::interrupt::Interrupt;
+use velo_client::progress::Progress;
 use velo_files::cores::{Buffers, parallel_map};
 use velo_files::{EncodedDelta, Encoding, FileError, NewVersion, Version};
 use velo_object::{Mismatch, PieceHasher, Pieces};
 
 use super::with_progress;
 use crate::get::threads;
-use velo_client::exit::Failure;
-use velo_client::interrupt::Interrupt;
-use velo_client::progress::Progress;
 
 /// The remedy for a damaged base or delta.
 pub const REPAIR_HINT: &str =

@@ -17,6 +17,12 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, bail};
 use serde::Serialize;
 use velo_api::{RefPut, RefView, ReplicationView};
+use velo_client::control::{Control, encode_path};
+use velo_client::exit::{self, Failure};
+use velo_client::job::Limits;
+use velo_client::node::Node;
+use velo_client::output::{self, Output};
+use velo_client::progress::Progress;
 use velo_files::extents::{data_ranges, write_sparse};
 use velo_files::{EncodedDelta, Encoding, MAX_CHAIN_LENGTH, NewVersion, Version, encode};
 use velo_object::{BlobId, ObjectId, Outboard, PIECE_BYTES, SizedBlob};
@@ -29,12 +35,6 @@ use super::qmp::Qmp;
 use super::ring::Ring;
 use super::{DeltaOptions, chain, pins, verified, with_progress};
 use crate::get::threads;
-use velo_client::control::{Control, encode_path};
-use velo_client::exit::{self, Failure};
-use velo_client::job::Limits;
-use velo_client::node::Node;
-use velo_client::output::{self, Output};
-use velo_client::progress::Progress;
 
 /// Interval, in versions, between deltas from the chain's start. They keep the chain short for new followers.
 const SHORTCUT_INTERVAL: usize = 16;
@@ -76,7 +76,9 @@ impl Round {
 
 /// One `velo vm watch`.
 pub struct Watch<'a> {
+    /// The local node.
     pub node: &'a Node,
+    /// The encoding of deltas.
     pub options: DeltaOptions,
     /// The time from one round to the next.
     pub every: Duration,
@@ -86,7 +88,9 @@ pub struct Watch<'a> {
     pub stop_and_copy: bool,
     /// The QMP socket for pausing the guest.
     pub qmp: Option<&'a Path>,
+    /// The limits of the jobs.
     pub limits: Limits<'a>,
+    /// The progress display.
     pub progress: Progress,
 }
 

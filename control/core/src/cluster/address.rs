@@ -44,10 +44,11 @@ pub(crate) async fn lookup(name: &HostPort) -> Result<Vec<SocketAddr>, String> {
 
 /// The addresses at which peers reach this node.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Advertised {
+pub struct Advertised {
     /// Those of velod, best first.
-    pub(crate) addresses: Vec<SocketAddr>,
-    pub(crate) gossip: SocketAddr,
+    pub addresses: Vec<SocketAddr>,
+    /// The address for gossip.
+    pub gossip: SocketAddr,
     /// The network over which the node has joined. Addresses of peers in it are dialled first.
     pub(super) joined: Option<Network>,
 }
@@ -65,6 +66,7 @@ pub struct AddressResolver {
 }
 
 impl AddressResolver {
+    /// Creates a resolver for this configuration.
     pub fn new(config: &Config, gossip_socket: SocketAddr, seeds: &[Member]) -> Self {
         Self {
             paths: config.paths(),

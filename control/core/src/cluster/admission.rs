@@ -13,16 +13,16 @@ use arc_swap::ArcSwapOption;
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
+use velo_authority::identity::{Identity, own_certificate, validity_ms};
+use velo_authority::{Authority, AuthorityError, CERTIFICATE_LIFETIME, Tokens};
 use velo_object::{Failure, FailureCode, NodeId};
 use velo_proto::messages::{PeerRequest, PeerResponse};
+use velo_runtime::now_ms;
 use velo_socket::Member;
 use velo_socket::join::{JOIN_VERSION, JoinRequest, Joined, MAX_JOIN_BYTES, Token};
 
 use crate::cluster::Cluster;
 use crate::peers::CALL_TIMEOUT;
-use velo_authority::identity::{Identity, own_certificate, validity_ms};
-use velo_authority::{Authority, AuthorityError, CERTIFICATE_LIFETIME, Tokens};
-use velo_runtime::now_ms;
 
 const MAX_TOKEN_LIFETIME: Duration = Duration::from_secs(366 * 24 * 3600);
 /// Interval of the renewal check. One long sleep would miss the weeks for which a machine was suspended.
@@ -63,14 +63,16 @@ fn parse_request(payload: &[u8]) -> Result<JoinRequest, Failure> {
 /// Admits and revokes nodes, and renews this node's certificate.
 pub struct Admission {
     pub(super) node: NodeId,
-    pub(crate) cluster: Arc<Cluster>,
+    /// The members.
+    pub cluster: Arc<Cluster>,
     /// The authority and this node's join tokens, if this node holds a copy.
     authority: ArcSwapOption<(Authority, Tokens)>,
     /// The error of the last renewal.
-    pub(crate) renewal_failure: Mutex<Option<String>>,
+    pub renewal_failure: Mutex<Option<String>>,
 }
 
 impl Admission {
+    /// Creates the service. Only holders of the authority pass one.
     pub fn new(cluster: Arc<Cluster>, authority: Option<(Authority, Tokens)>) -> Self {
         let authority = ArcSwapOption::from_pointee(authority);
         Self { node: cluster.node, cluster, authority, renewal_failure: Mutex::default() }

@@ -20,7 +20,7 @@ struct Entry {
 
 /// The last result for each join address.
 #[derive(Debug, Default)]
-pub(crate) struct Contacts(Mutex<HashMap<HostPort, Entry>>);
+pub struct Contacts(Mutex<HashMap<HostPort, Entry>>);
 
 impl Contacts {
     pub(crate) fn get(&self, name: &HostPort) -> Option<Contact> {
@@ -37,7 +37,7 @@ impl Contacts {
     }
 
     /// Describes the join addresses that have failed.
-    pub(crate) fn failures(&self) -> Vec<String> {
+    pub fn failures(&self) -> Vec<String> {
         let describe =
             |(name, entry): (_, &Entry)| Some(format!("{name} ({})", entry.contact.as_ref().err()?));
         self.0.lock().iter().filter_map(describe).collect()

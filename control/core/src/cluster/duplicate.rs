@@ -7,12 +7,12 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use velo_proto::membership::{Duplicate, MemberRecord};
+use velo_runtime::now_ms;
 
 use crate::cluster::finder::DuplicateProber;
 use crate::cluster::stamp;
 use crate::metadata::CLUSTER;
 use crate::velod::Velod;
-use velo_runtime::now_ms;
 
 /// Key in [`CLUSTER`]: the gossip address of the process to which this node yielded.
 const YIELDED_TO_KEY: &[u8] = b"gave-way";
@@ -20,7 +20,7 @@ const YIELDED_TO_KEY: &[u8] = b"gave-way";
 const REPORT_DURATION: Duration = Duration::from_secs(900);
 
 /// The known processes that share this node's identity.
-pub(crate) struct DuplicateMonitor {
+pub struct DuplicateMonitor {
     velod: Velod,
     prober: OnceLock<Arc<DuplicateProber>>,
     /// A record of this node that another process has signed, and that is not investigated yet.
@@ -36,7 +36,7 @@ pub(crate) struct DuplicateMonitor {
 #[error(
     "another node runs with the identity of this one (gossip at {0}): this data directory is a copy of that node's. Identities must be unique, so this node stops. To run it as a separate node, remove its data directory and join with a new token (`velo cluster token`); to replace the other node by this one, stop that one first"
 )]
-pub(crate) struct DuplicateIdentity(SocketAddr);
+pub struct DuplicateIdentity(SocketAddr);
 
 impl DuplicateMonitor {
     pub(super) fn new(velod: Velod) -> Self {
@@ -51,7 +51,7 @@ impl DuplicateMonitor {
     }
 
     /// Returns the message about a recently seen younger duplicate.
-    pub(crate) fn problem(&self) -> Option<String> {
+    pub fn problem(&self) -> Option<String> {
         let (address, _) = self.younger.lock().filter(|(_, seen_at)| seen_at.elapsed() < REPORT_DURATION)?;
         Some(format!(
             "another node was started with the identity of this one (gossip at {address}): its data directory is a copy of this node's. This node continues, and the other must stop. Remove the data directory there and join with a new token (`velo cluster token`)"
@@ -59,7 +59,7 @@ impl DuplicateMonitor {
     }
 
     /// Returns whether a foreign record awaits investigation.
-    pub(crate) fn has_foreign_record(&self) -> bool {
+    pub fn has_foreign_record(&self) -> bool {
         self.foreign_record.lock().is_some()
     }
 

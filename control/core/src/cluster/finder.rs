@@ -15,11 +15,11 @@ use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::net::UdpSocket;
+use velo_authority::identity::Identity;
 use velo_proto::membership::Duplicate;
 use velo_proto::signed::{Signed, Statement};
 
 use crate::cluster::interfaces::unspecified_for;
-use velo_authority::identity::Identity;
 
 const MAGIC: &[u8; 8] = b"VELODUP1";
 /// The largest datagram, in bytes.
@@ -98,6 +98,7 @@ impl DuplicateProber {
         Ok(Self { identity, gossip, instance: random()?, started, last_probe: Mutex::default() })
     }
 
+    /// Returns the gossip address.
     #[cfg(any(test, feature = "testing"))]
     pub fn gossip(&self) -> SocketAddr {
         self.gossip

@@ -9,11 +9,11 @@ use tokio::sync::{mpsc, oneshot};
 use velo_object::NodeId;
 use velo_proto::membership::{GossipEvent, GossipOptions, MAX_ECHO_BYTES, Machine};
 use velo_proto::signed::Signed;
+use velo_runtime::now_ms;
 
 use super::finder::DuplicateProber;
 use super::tunnel::Tunnel;
 use crate::peers::Peers;
-use velo_runtime::now_ms;
 
 /// Capacity of the command and event queues.
 const QUEUE_CAPACITY: usize = 1024;
@@ -246,6 +246,7 @@ mod tests {
     use std::sync::Arc;
 
     use parking_lot::Mutex;
+    use velo_authority::testing::signer;
     use velo_proto::membership::{GossipKey, Keyring, Liveness, MemberRecord};
     use velo_proto::signed::Signer;
 
@@ -253,7 +254,6 @@ mod tests {
     use crate::metrics::Metrics;
     use crate::velod::Velod;
     use crate::velod::fake::Fake;
-    use velo_authority::testing::signer;
 
     struct Node {
         signer: Signer,

@@ -7,15 +7,15 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use velo_authority::{AuthorityError, Tokens};
 use velo_object::NodeId;
 use velo_proto::authority::AuthorityCopy;
 use velo_proto::membership::Liveness;
 use velo_proto::messages::{PeerRequest, PeerResponse, SignedRecord};
+use velo_runtime::now_ms;
 
 use crate::cluster::admission::Admission;
 use crate::peers::CALL_TIMEOUT;
-use velo_authority::{AuthorityError, Tokens};
-use velo_runtime::now_ms;
 
 /// Interval of the check for diverged lists and an old gossip key.
 const CHECK_INTERVAL: Duration = Duration::from_secs(if cfg!(test) { 1 } else { 10 });

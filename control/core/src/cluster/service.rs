@@ -12,6 +12,8 @@ use arc_swap::ArcSwap;
 use futures_util::{StreamExt as _, stream};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, mpsc};
+use velo_authority::identity::Identity;
+use velo_authority::{Authority, AuthorityError, Revocations};
 use velo_config::Paths;
 use velo_object::NodeId;
 use velo_object::compat::Release;
@@ -22,6 +24,7 @@ use velo_proto::membership::{
 use velo_proto::messages::{PeerRequest, PeerResponse, SignedRecord};
 use velo_proto::refs::Refs;
 use velo_proto::signed::Signed;
+use velo_runtime::now_ms;
 use velo_socket::Member;
 
 use super::address::{AddressResolver, Advertised};
@@ -34,9 +37,6 @@ use crate::metadata::{self, CLUSTER, MEMBERS, MacKey, StoredState};
 use crate::metrics::Metrics;
 use crate::peers::{CALL_TIMEOUT, PeerError, Peers, QUERY_TIMEOUT};
 use crate::velod::{self, Velod, VelodError};
-use velo_authority::identity::Identity;
-use velo_authority::{Authority, AuthorityError, Revocations};
-use velo_runtime::now_ms;
 
 /// Key in [`CLUSTER`]: the signed gossip key.
 pub(crate) const GOSSIP_KEY: &[u8] = b"gossip-key";
@@ -94,41 +94,51 @@ pub enum StartError {
 
 /// The cluster, as this node knows it.
 pub struct Cluster {
-    pub(crate) node: NodeId,
+    /// The id of this node.
+    pub node: NodeId,
     /// The cluster's id.
-    pub(crate) id: [u8; 32],
-    pub(crate) profile: Profile,
-    pub(crate) paths: Paths,
-    pub(crate) identity: ArcSwap<Identity>,
+    pub id: [u8; 32],
+    /// The properties that this node publishes.
+    pub profile: Profile,
+    /// The layout of the data directory.
+    pub paths: Paths,
+    /// This node's key and current certificate.
+    pub identity: ArcSwap<Identity>,
     /// Whether this node holds a copy of the cluster's authority.
     pub(super) has_authority: AtomicBool,
     pub(super) velod: Velod,
     pub(super) peers: Peers,
     /// Authenticates verified values in the metadata database.
     pub(crate) mac_key: MacKey,
-    pub(crate) started: Instant,
+    /// The start of this process.
+    pub started: Instant,
     /// The start time, raised if necessary to exceed all earlier starts.
-    pub(crate) started_ms: u64,
+    pub started_ms: u64,
     /// Whether this node is drained for shutdown: it starts no transfers, and peers avoid it as a source.
-    pub(crate) drained: AtomicBool,
-    pub(crate) duplicates: DuplicateMonitor,
+    pub drained: AtomicBool,
+    /// The detection of other processes with this identity.
+    pub duplicates: DuplicateMonitor,
     /// Cursor for sending member records in rotation.
     member_cursor: AtomicUsize,
-    pub(crate) gossip: OnceLock<Gossip>,
-    pub(crate) keyring: Arc<Mutex<Keyring>>,
+    /// The gossip task, after it has started.
+    pub gossip: OnceLock<Gossip>,
+    /// The keys for gossip.
+    pub keyring: Arc<Mutex<Keyring>>,
     /// Serialises changes of the revocation list and the gossip key.
     pub(super) revocation_lock: tokio::sync::Mutex<()>,
     /// Notified when revocation lists have diverged.
     pub(super) revocations_diverged: Notify,
     /// Notified when velod needs a new member list.
-    pub(crate) members_changed: Notify,
+    pub members_changed: Notify,
     /// Notified when a peer has newer state.
     pub(crate) sync_wanted: Notify,
     signers: Mutex<Vec<SignerSource>>,
     revocations: Mutex<Revocations>,
-    pub(crate) local_member: Mutex<Option<CheckedMember>>,
+    /// This node's own record, after it was published.
+    pub local_member: Mutex<Option<CheckedMember>>,
     pub(super) advertised: ArcSwap<Advertised>,
-    pub(crate) contacts: Contacts,
+    /// The members at the join addresses.
+    pub contacts: Contacts,
 }
 
 /// The guard of the lock that protects the revocation list and the gossip key.
@@ -235,14 +245,17 @@ impl Cluster {
         nodes
     }
 
+    /// Locks the list of members.
     pub fn roster(&self) -> MutexGuard<'_, Roster> {
         self.peers.roster.lock()
     }
 
+    /// Locks the list of revoked nodes.
     pub fn revocations(&self) -> MutexGuard<'_, Revocations> {
         self.revocations.lock()
     }
 
+    /// Returns whether `node` is revoked.
     pub fn is_revoked(&self, node: &NodeId) -> bool {
         self.revocations().contains(node)
     }

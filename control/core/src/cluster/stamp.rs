@@ -4,10 +4,10 @@
 use std::time::Duration;
 
 use velo_proto::refs::CLOCK_SKEW_MS;
+use velo_runtime::now_ms;
 
 use crate::metadata::CLUSTER;
 use crate::velod::{Velod, VelodError};
-use velo_runtime::now_ms;
 
 /// Key in [`CLUSTER`]: the latest timestamp that this node has used in a message, in ms since the Unix epoch
 /// (little-endian).

@@ -15,11 +15,11 @@ use velo_api::{NetworkPathView, NetworkView};
 use velo_object::NodeId;
 use velo_proto::membership::{Echo, EchoKind, MAX_ECHO_BYTES, MAX_SURVEYED, NetworkRequest, PathReport};
 use velo_proto::messages::{PeerRequest, PeerResponse};
+use velo_runtime::now_ms;
 
 use super::Cluster;
 use super::interfaces::unspecified_for;
 use crate::peers::CALL_TIMEOUT;
-use velo_runtime::now_ms;
 
 /// Timeout of another member's survey.
 const SURVEY_TIMEOUT: Duration = Duration::from_secs(15);

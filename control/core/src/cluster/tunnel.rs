@@ -21,11 +21,11 @@ use velo_proto::membership::{
     RouteAction, Routes, Transmit,
 };
 use velo_proto::messages::{self, PeerRequest};
+use velo_runtime::now_ms;
 use velo_socket::ErrorCode;
 
 use crate::peers::{CALL_TIMEOUT, Peers};
 use crate::velod::VelodError;
-use velo_runtime::now_ms;
 
 /// Interval of the check for missing sessions.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);

@@ -1,15 +1,15 @@
 //! Applies records, revocations and keys that other members send. Records that arrive together are verified
 //! and stored together.
 
+use velo_authority::MergeOutcome;
 use velo_object::NodeId;
 use velo_proto::membership::{CheckedMember, Keyring};
 use velo_proto::signed::Signed;
+use velo_runtime::now_ms;
 
 use crate::cluster::Cluster;
 use crate::cluster::service::{GOSSIP_KEY, RevocationGuard};
 use crate::metadata::{CLUSTER, MEMBERS};
-use velo_authority::MergeOutcome;
-use velo_runtime::now_ms;
 
 /// Maximum number of members that are evicted at once.
 const MAX_EVICTIONS: usize = 500;

@@ -11,12 +11,12 @@ use velo_object::{Failure, FailureCode, NodeId};
 use velo_proto::directory::{Delivery, Directory, Indexer, Key, Refusal};
 use velo_proto::messages::{HolderLists, PeerRequest, PeerResponse};
 use velo_proto::signed::Signed;
+use velo_runtime::now_ms;
 
 use crate::cluster::service::{HotHoldings, LIVENESS_GRACE};
 use crate::cluster::{Cluster, stamp};
 use crate::peers::{CALL_TIMEOUT, Peers};
 use crate::velod::{Velod, VelodError};
-use velo_runtime::now_ms;
 
 /// Interval of the check for changes of the store and the members.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -32,7 +32,8 @@ static NEXT_TICKET: AtomicU64 = AtomicU64::new(0);
 
 /// Drives this node's [`Directory`].
 pub struct DirectoryService {
-    pub(crate) node: NodeId,
+    /// The id of the node.
+    pub node: NodeId,
     velod: Velod,
     pub(super) peers: Peers,
     pub(super) cluster: Arc<Cluster>,

@@ -63,10 +63,13 @@ pub struct Metrics {
     /// Metric families with labels that only [`Audience::Trusted`] may see. Other clients get `unlabelled`.
     labelled: Registry,
     unlabelled: Registry,
+    /// Requests to other nodes.
     pub calls_sent: IntCounter,
     /// Sent requests without a response.
     pub calls_failed: IntCounter,
+    /// Gossip datagrams that took a session.
     pub gossip_tunnelled: IntCounter,
+    /// Requests of other nodes that were served.
     pub calls_answered: IntCounter,
     /// Requests refused as unauthorised, invalid or over a limit.
     pub calls_refused: IntCounter,

@@ -9,10 +9,10 @@ use parking_lot::Mutex;
 use serde_json::json;
 use velo_names::{Host, Replica, WriteError};
 use velo_proto::refs::{Branch, Change, RefName, RefState, Refs, SignedState};
+use velo_runtime::now_ms;
 
 use super::error::ChangeError;
 use crate::etcd::EtcdClient;
-use velo_runtime::now_ms;
 
 /// Time after which a change that keeps losing against others gives up.
 const DEADLINE: Duration = Duration::from_secs(40);

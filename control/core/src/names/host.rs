@@ -13,13 +13,13 @@ use velo_proto::messages::{PeerRequest, PeerResponse};
 use velo_proto::refs::paxos::{Message, Proposal, Request, Response};
 use velo_proto::refs::{RefName, RefRecord, RefState, SignedState, has_single_writer};
 use velo_proto::signed::Signed;
+use velo_runtime::now_ms;
 use velo_socket::ErrorCode;
 
 use crate::cluster::Cluster;
 use crate::metadata::{CLUSTER, REFS};
 use crate::peers::{PeerError, Peers};
 use crate::velod::VelodError;
-use velo_runtime::now_ms;
 
 /// The table of accepted proposals: name → proposal.
 const PROPOSALS: &str = "ref-proposals";

@@ -21,9 +21,11 @@ use tokio::sync::{Notify, OwnedRwLockWriteGuard, RwLock, Semaphore};
 use velo_names::{Host as _, MAINTENANCE_INTERVAL, Maintenance, Replica, majority};
 use velo_object::{NodeId, ObjectId};
 use velo_proto::refs::{Change, CheckedRef, ConflictStatus, RefError, RefName, RefState, Refs};
+use velo_runtime::keyed_lock::KeyedLock;
 use velo_runtime::task::run_to_completion;
 
 pub use self::error::ChangeError;
+
 use self::fence::Fence;
 use self::host::NodeHost;
 use crate::cluster::Cluster;
@@ -31,7 +33,6 @@ use crate::cluster::service::LIVENESS_GRACE;
 use crate::etcd::EtcdClient;
 use crate::peers::Peers;
 use crate::velod::VelodError;
-use velo_runtime::keyed_lock::KeyedLock;
 
 /// Maximum number of concurrent proposals. It is well below the requests that a voter serves at once.
 const MAX_PROPOSERS: usize = 16;
@@ -54,7 +55,7 @@ pub struct Names {
     /// Write-locked while local changes are paused.
     change_gate: Arc<RwLock<()>>,
     /// Notified when a record from another node has changed a name.
-    pub(crate) changed: Arc<Notify>,
+    pub changed: Arc<Notify>,
 }
 
 impl Names {
@@ -133,6 +134,7 @@ impl Names {
         reset.await.map_err(ChangeError::from_storage)
     }
 
+    /// Returns whether etcd orders the changes of `name`.
     pub fn is_fenced(&self, name: &RefName) -> bool {
         self.fence.as_ref().is_some_and(|fence| fence.covers(name))
     }
@@ -170,6 +172,7 @@ impl Names {
         state.current.id().map(|id| (id, state.current.value().version))
     }
 
+    /// Locks the table of names.
     pub fn refs(&self) -> MutexGuard<'_, Refs> {
         self.refs.lock()
     }

@@ -10,10 +10,10 @@ use velo_proto::messages::{PeerRequest, PeerResponse, SignedRecord};
 use velo_proto::refs::paxos::{Message, Request};
 use velo_proto::refs::{CheckedRef, Merged, RefError, RefState, SignedState};
 use velo_proto::signed::Signed;
+use velo_runtime::now_ms;
 
 use super::{Names, run_to_completion};
 use crate::peers::CALL_TIMEOUT;
-use velo_runtime::now_ms;
 
 /// Maximum wait for the members to confirm a change.
 const BROADCAST_TIMEOUT: Duration = Duration::from_millis(500);

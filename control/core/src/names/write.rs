@@ -7,11 +7,11 @@ use velo_object::{Failure, NodeId};
 use velo_proto::messages::{PeerRequest, PeerResponse};
 use velo_proto::refs::{Change, CheckedRef, REPOSITORIES, RefError, RefState, Refs, Step, has_single_writer};
 use velo_proto::signed::Signed;
+use velo_runtime::now_ms;
 
 use super::error::ChangeError;
 use super::{Names, run_to_completion};
 use crate::peers::CALL_TIMEOUT;
-use velo_runtime::now_ms;
 
 /// The written state, or the single writer to which the change must be forwarded.
 type Written = Result<RefState, NodeId>;

@@ -10,11 +10,11 @@ use velo_proto::directory::Key;
 use velo_proto::messages::MAX_IDS;
 use velo_proto::refs::{Change, DELTAS, is_internal};
 use velo_proto::versions::{CHAINS, Chain, Link, cheapest, leading_to, published, target_prefix};
+use velo_runtime::now_ms;
 use velo_socket::ChainPin;
 
 use super::Replication;
 use crate::velod::VelodError;
-use velo_runtime::now_ms;
 
 /// The interval at which changed names are compared with the recorded chains.
 const PUBLISH_INTERVAL: Duration = Duration::from_secs(2);

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use tokio::sync::Notify;
-use velo_object::{Failure, FailureCode, NodeId, ObjectId, ObjectKind, PIECE_BYTES, Tree};
+use velo_object::{NodeId, ObjectId, ObjectKind, PIECE_BYTES, Tree};
 use velo_proto::directory::Key;
 use velo_proto::membership::MemberRecord;
 use velo_proto::messages::{MAX_IDS, MAX_POLICY_IDS, PeerRequest, PeerResponse};
@@ -15,6 +15,7 @@ use velo_proto::replication::{
     Candidate, CopyRequirement, CopyState, Keeper, Members, Reconciler, Report, Step, VerifiedCopy,
     reconciler_of,
 };
+use velo_runtime::now_ms;
 use velo_socket::{BlobStat, ChainPin, Priority};
 
 use crate::cluster::Cluster;
@@ -25,7 +26,6 @@ use crate::table::{ReplicatedTable, TableError};
 use crate::transfers::origin::{self, MAX_TABLE_BYTES};
 use crate::transfers::{Jobs, Plan};
 use crate::velod::{Velod, VelodError};
-use velo_runtime::now_ms;
 
 /// Interval of the reconciliation loop.
 const TICK: Duration = Duration::from_secs(1);
@@ -57,9 +57,11 @@ pub struct Replication {
     pub(super) directory: Box<dyn Holders>,
     pub(super) names: Box<dyn WriteNames>,
     transfers: Box<dyn Jobs>,
-    pub(crate) policies: ReplicatedTable<CopyRequirement>,
+    /// The required copies of each id.
+    pub policies: ReplicatedTable<CopyRequirement>,
     reconciler: Mutex<Reconciler>,
-    pub(crate) keeper: Mutex<Keeper>,
+    /// The state machine that places copies.
+    pub keeper: Mutex<Keeper>,
     /// The number of followed names that need each policy pin. It is locked while a pin is released.
     claims: tokio::sync::Mutex<HashMap<ObjectId, usize>>,
     pub(super) changed: Notify,

@@ -18,13 +18,13 @@ use velo_proto::messages::{MAX_RECORDS, PAGE_NAMES, PeerRequest, PeerResponse, S
 use velo_proto::refs::{RefRecord, Refs};
 use velo_proto::replication::CopyRequirement;
 use velo_proto::signed::Signed;
+use velo_runtime::now_ms;
 
 use crate::cluster::Cluster;
 use crate::metrics::Metrics;
 use crate::names::Names;
 use crate::peers::{CALL_TIMEOUT, PUSH_TIMEOUT, PeerError, Peers};
 use crate::table::{AnyTable, ReplicatedTable};
-use velo_runtime::now_ms;
 
 /// Number of peers, and the timeout, for catching up after a request for an unknown name.
 const CATCH_UP_PEERS: usize = 3;

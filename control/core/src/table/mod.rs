@@ -11,6 +11,7 @@ use std::sync::Arc;
 
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, OwnedMutexGuard};
+use velo_object::{Failure, FailureCode};
 use velo_proto::signed::Signed;
 use velo_proto::table::{CheckedRecord, Messages, RecordError, Table};
 use velo_runtime::now_ms;
@@ -32,6 +33,16 @@ pub enum TableError {
     /// The record could not be stored.
     #[error(transparent)]
     Velod(#[from] VelodError),
+}
+
+impl From<TableError> for Failure {
+    fn from(error: TableError) -> Self {
+        let code = match &error {
+            TableError::Rejected(_) => FailureCode::Invalid,
+            TableError::Velod(error) => error.failure_code(),
+        };
+        Self::new(code, error)
+    }
 }
 
 /// This node's copy of a table. Clones share it.

@@ -14,7 +14,6 @@ use redis::aio::MultiplexedConnection;
 use redis::{AsyncConnectionConfig, Client, RedisError, RedisResult};
 use velo_object::{BlobId, Outboard};
 use velo_pacing::Backoff;
-
 use velo_remote::{install_tls_provider, redact_urls_in};
 
 /// First and maximum backoff between attempts to reach a failed cache.
@@ -32,13 +31,14 @@ const HEALTH_KEY: &str = "velo:1:";
 /// An invalid cache URL.
 #[derive(Debug, thiserror::Error)]
 #[error("cache.url: {0}; write redis://[USER:PASSWORD@]HOST[:PORT][/DB], or rediss:// for TLS")]
-pub(crate) struct CacheError(RedisError);
+pub struct CacheError(RedisError);
 
 /// Result of a lookup.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum LookupResult {
+pub enum LookupResult {
     /// The verified value.
     Found(Vec<u8>),
+    /// The cache has no such entry.
     Absent,
     /// The value did not match its hash, and was deleted.
     Poisoned,
@@ -113,7 +113,8 @@ impl std::fmt::Debug for Cache {
 
 /// Identifies a cache entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum CacheKey {
+pub enum CacheKey {
+    /// The bytes of a blob.
     Content(BlobId),
     /// The outboard of a blob of this size.
     Outboard(BlobId, u64),
@@ -154,6 +155,7 @@ impl Cache {
         })))
     }
 
+    /// Returns whether content of this size may be cached.
     pub fn accepts(&self, size_bytes: u64) -> bool {
         size_bytes <= self.limit_bytes
     }
@@ -241,6 +243,7 @@ impl Cache {
         }
     }
 
+    /// Returns whether the cache is unreachable.
     pub fn is_down(&self) -> bool {
         self.state.lock().down.is_some()
     }

@@ -24,9 +24,11 @@ const MAX_TABLE_BYTES: u64 = 64 << 20;
 /// The parts of a tree that a job fetches into the store.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Parts {
+    /// Only the tables of trees.
     Tables,
     /// Tables and packs. Large files go to the caller, and their outboards would reserve space in the store.
     Small,
+    /// Tables and content.
     All,
 }
 

@@ -62,19 +62,24 @@ const CONCURRENT_ADOPTIONS: usize = 16;
 
 /// The fetch service of this node.
 pub struct Transfers {
-    pub(crate) node: NodeId,
+    /// The id of this node.
+    pub node: NodeId,
     velod: Velod,
     metrics: Arc<Metrics>,
     cluster: Arc<Cluster>,
     directory: Arc<dyn Holders>,
     sources: Arc<SourceFinder>,
     deltas: Arc<Deltas>,
-    pub(crate) pulls: Arc<JobRegistry>,
-    pub(crate) origin: Option<Arc<Origin>>,
-    pub(crate) cache: Option<Arc<Cache>>,
+    /// The current jobs.
+    pub pulls: Arc<JobRegistry>,
+    /// The origin (L4), if one is configured.
+    pub origin: Option<Arc<Origin>>,
+    /// The datacentre cache (L2), if one is configured.
+    pub cache: Option<Arc<Cache>>,
 }
 
 impl Transfers {
+    /// Creates the service on top of the services that it uses.
     pub fn new(
         cluster: Arc<Cluster>,
         directory: impl Holders + 'static,
@@ -177,6 +182,7 @@ impl Transfers {
         self.deltas.savings.lock().get(&job).copied().unwrap_or(0)
     }
 
+    /// Returns the planner of delta chains.
     pub fn planner(&self) -> &Planner {
         &self.deltas.planner
     }

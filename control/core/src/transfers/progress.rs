@@ -16,10 +16,13 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Reason for which a job did not complete.
 #[derive(Debug, thiserror::Error)]
 pub enum JobError {
+    /// The job failed.
     #[error("{0}")]
     Failed(velo_socket::Error),
+    /// The job was cancelled.
     #[error("its transfer was cancelled")]
     Cancelled,
+    /// A request to velod failed.
     #[error(transparent)]
     Velod(#[from] VelodError),
 }
@@ -78,6 +81,7 @@ impl Progress {
         Ok(true)
     }
 
+    /// Returns the bytes that have arrived.
     pub fn done_bytes(&self) -> u64 {
         self.done_bytes
     }
@@ -92,6 +96,7 @@ impl Progress {
         self.last_source.elapsed()
     }
 
+    /// Cancels the job.
     pub async fn cancel(self) {
         if let Err(error) = self.velod.cancel(self.job).await {
             tracing::debug!(%error, job = self.job, "cannot cancel a job");

@@ -11,20 +11,28 @@ use super::cache_tier::Parts;
 #[derive(Debug, Clone)]
 pub struct Fetch {
     /// The blobs and trees, each with its size if a trusted source states it.
-    pub(crate) roots: Vec<(ObjectId, Option<u64>)>,
+    pub roots: Vec<(ObjectId, Option<u64>)>,
     /// Fetch the tables of trees without their files.
-    pub(crate) tables_only: bool,
-    pub(crate) destination: Destination,
-    pub(crate) priority: Priority,
+    pub tables_only: bool,
+    /// The place that receives the content.
+    pub destination: Destination,
+    /// The priority of the transfer.
+    pub priority: Priority,
 }
 
+/// The place that receives the content.
 #[derive(Debug, Clone)]
 pub enum Destination {
     /// This node's store, as cache.
     Store,
     /// The blobs `sinks` go to files that the caller has passed to velod with the deferred `job`. The rest
     /// goes to the store.
-    Files { job: JobId, sinks: HashSet<BlobId> },
+    Files {
+        /// The deferred job.
+        job: JobId,
+        /// The blobs that have a file.
+        sinks: HashSet<BlobId>,
+    },
 }
 
 impl Fetch {

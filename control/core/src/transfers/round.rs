@@ -11,7 +11,7 @@ pub(super) const FIRST_HOLDER_TIMEOUT: Duration = Duration::from_millis(800);
 
 /// The responses to one search for the blobs of a job.
 #[derive(Debug, Default)]
-pub(crate) struct Round {
+pub struct Round {
     pub(super) ids: Vec<BlobId>,
     /// Whether any member failed to respond.
     pub(super) has_unresponsive: bool,
@@ -57,7 +57,7 @@ impl Round {
     }
 
     /// Returns the smallest size reported for the first blob. It is unverified.
-    pub(crate) fn first_size_bytes(&self) -> Option<u64> {
+    pub fn first_size_bytes(&self) -> Option<u64> {
         self.first_size_bytes
     }
 
@@ -66,7 +66,7 @@ impl Round {
     }
 
     /// Returns the members that hold or are fetching any of the blobs.
-    pub(crate) fn sources(&self) -> Vec<NodeId> {
+    pub fn sources(&self) -> Vec<NodeId> {
         self.holders.union(&self.pullers).copied().collect()
     }
 

@@ -4,6 +4,7 @@ use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::Instant;
 
+use velo_api::{TierState, TierView};
 use velo_object::plural;
 use velo_object::{NodeId, ObjectId, ObjectKind};
 use velo_proto::messages::TreeHolding;
@@ -11,7 +12,6 @@ use velo_proto::messages::TreeHolding;
 use super::Transfers;
 use super::cache::CacheKey;
 use crate::directory::Purpose;
-use velo_api::{TierState, TierView};
 
 /// Describes a tree of which a node lacks parts.
 fn describe_partial(tree: &TreeHolding) -> Option<String> {

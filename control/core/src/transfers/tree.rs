@@ -1,12 +1,9 @@
 //! Builds trees for imports and uploads. The same files give the same tree on every node.
 
 use velo_object::{
-    BlobId, Entry, EntryKind, ObjectId, ObjectKind, PACKED_FILE_BYTES, PackBuilder, PackStep, Readers,
-    SizedBlob, TreeBuilder, TreeError, path_order,
+    BlobId, Entry, EntryKind, ObjectId, ObjectKind, PackBuilder, PackStep, SizedBlob, TreeBuilder, TreeError,
 };
 
-use super::ImportError;
-use crate::transfers::origin;
 use crate::velod::{Velod, VelodError};
 
 /// An error when building a tree.
@@ -31,6 +28,7 @@ pub struct TreeWriter<'a> {
 }
 
 impl<'a> TreeWriter<'a> {
+    /// Starts an empty tree.
     pub fn new(velod: &'a Velod) -> Self {
         let (builder, packs) = (TreeBuilder::new(), PackBuilder::new());
         Self {
@@ -80,33 +78,6 @@ impl<'a> TreeWriter<'a> {
         let blob = store(self.velod, tree.into_bytes()).await?.blob;
         Ok(ObjectId { kind: ObjectKind::Tree, blob })
     }
-}
-
-/// Builds and stores the tree of imported files.
-pub async fn build_tree(
-    velod: &Velod,
-    url: &str,
-    mut files: Vec<(String, SizedBlob)>,
-) -> Result<ObjectId, ImportError> {
-    let tree_error = |reason: String| ImportError::Tree { url: url.to_owned(), reason };
-    let import_error = |error: TreeWriteError| match error {
-        TreeWriteError::Tree(error) => tree_error(error.to_string()),
-        TreeWriteError::Velod(error) => error.into(),
-    };
-    files.sort_by(|(a, _), (b, _)| path_order(a.as_bytes(), b.as_bytes()));
-    let mut writer = TreeWriter::new(velod);
-    for (path, SizedBlob { blob, size_bytes }) in &files {
-        let (path, kind, readers) = (path.as_bytes(), EntryKind::File, Readers::Everybody);
-        let entry = Entry { path, kind, blob: *blob, size_bytes: *size_bytes, mtime_ns: 0, readers };
-        let packed_content = if entry.is_packed() {
-            let content = origin::read(velod, *blob, PACKED_FILE_BYTES).await;
-            content.map_err(|error| tree_error(error.to_string()))?
-        } else {
-            Vec::new()
-        };
-        writer.add(&entry, &packed_content).await.map_err(import_error)?;
-    }
-    writer.finish().await.map_err(import_error)
 }
 
 fn pack_step(

@@ -35,36 +35,51 @@ impl Net {
     }
 }
 
+/// The contents of a fake velod.
 #[derive(Default)]
-pub(crate) struct State {
-    pub(crate) metadata: BTreeMap<(String, Vec<u8>), Vec<u8>>,
-    pub(crate) blobs: BTreeMap<BlobId, Vec<u8>>,
-    pub(crate) pins: BTreeSet<ObjectId>,
-    pub(crate) kept: BTreeSet<ObjectId>,
-    pub(crate) upload_pins: BTreeSet<BlobId>,
-    pub(crate) held: BTreeSet<BlobId>,
-    pub(crate) jobs: BTreeMap<JobId, JobStatus>,
-    pub(crate) sources: BTreeMap<JobId, BTreeSet<NodeId>>,
+pub struct State {
+    /// The metadata database, by table and key.
+    pub metadata: BTreeMap<(String, Vec<u8>), Vec<u8>>,
+    /// The store.
+    pub blobs: BTreeMap<BlobId, Vec<u8>>,
+    /// The pins of users.
+    pub pins: BTreeSet<ObjectId>,
+    /// The pins of policies.
+    pub kept: BTreeSet<ObjectId>,
+    /// The pins of uploads.
+    pub upload_pins: BTreeSet<BlobId>,
+    /// The blobs with a hold.
+    pub held: BTreeSet<BlobId>,
+    /// The jobs.
+    pub jobs: BTreeMap<JobId, JobStatus>,
+    /// The sources of each job.
+    pub sources: BTreeMap<JobId, BTreeSet<NodeId>>,
     /// Number of `AddSources` requests for each job, including empty ones.
-    pub(crate) add_sources_calls: BTreeMap<JobId, usize>,
+    pub add_sources_calls: BTreeMap<JobId, usize>,
     pub(crate) tables_only: BTreeSet<JobId>,
     /// The last pull's priority and sizes.
-    pub(crate) last_pull: (Priority, Vec<Option<u64>>),
+    pub last_pull: (Priority, Vec<Option<u64>>),
     pub(crate) members: Vec<Member>,
-    pub(crate) revoked: Vec<NodeId>,
+    /// The revoked nodes.
+    pub revoked: Vec<NodeId>,
     /// With an expired certificate, the node calls as an unauthenticated peer.
-    pub(crate) expired: bool,
+    pub expired: bool,
     /// Members that this node cannot call.
-    pub(crate) firewalled: Vec<NodeId>,
-    pub(crate) reloads: usize,
-    pub(crate) drained: bool,
+    pub firewalled: Vec<NodeId>,
+    /// The number of certificate reloads.
+    pub reloads: usize,
+    /// Whether the node is drained.
+    pub drained: bool,
 }
 
+/// A velod in memory.
 #[derive(Clone)]
 pub struct Fake {
-    pub(crate) node: NodeId,
+    /// The node's id.
+    pub node: NodeId,
     pub(crate) net: Arc<Net>,
-    pub(crate) state: Arc<Mutex<State>>,
+    /// Its contents.
+    pub state: Arc<Mutex<State>>,
 }
 
 fn refused(code: ErrorCode, message: &str) -> VelodError {
@@ -74,7 +89,7 @@ fn refused(code: ErrorCode, message: &str) -> VelodError {
 impl State {
     /// Stores a blob and updates the jobs that lack it. If it is a tree table, its absent parts are added to
     /// their missing blobs.
-    pub(crate) fn store(&mut self, content: &[u8]) -> BlobId {
+    pub fn store(&mut self, content: &[u8]) -> BlobId {
         let id = BlobId::of(content);
         self.blobs.insert(id, content.to_vec());
         for job in self.jobs.values_mut() {
@@ -107,6 +122,7 @@ impl State {
 }
 
 impl Fake {
+    /// Creates an empty velod on this network.
     pub fn new(node: NodeId, net: &Arc<Net>) -> Self {
         Self { node, net: Arc::clone(net), state: Arc::default() }
     }

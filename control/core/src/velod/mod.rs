@@ -181,6 +181,7 @@ impl Hold {
         expect!(self.0.lock().await.request(Request::Hold(blobs)), "hold", Response::Done => ())
     }
 
+    /// Ends the hold on these blobs.
     pub async fn release(&self, blobs: Vec<BlobId>) -> Result<(), VelodError> {
         expect!(self.0.lock().await.request(Request::ReleaseHold(blobs)), "release", Response::Done => ())
     }

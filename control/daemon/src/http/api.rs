@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use axum::Json;
-use axum::extract::rejection::{JsonRejection, PathRejection, QueryRejection};
+use axum::extract::rejection::PathRejection;
 use axum::extract::{FromRequest, FromRequestParts, Path, Request, State};
 use axum::http::request::Parts;
 use axum::http::{StatusCode, header};
@@ -12,14 +12,14 @@ use axum::response::{IntoResponse, Response};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use velo_api::PeerState;
+use velo_api::*;
+use velo_core::metrics::Audience;
 use velo_object::{IdPrefix, NodeId, ObjectId};
 use velo_proto::membership::{Liveness, RosterEntry};
 use velo_proto::refs::{Change, Conflict, Lost, REPOSITORIES, RefError, RefName, RefState};
 
 use super::{ApiError, App};
 use crate::services::Services;
-use velo_api::*;
-use velo_core::metrics::Audience;
 
 /// Extractor for a JSON body that rejects with an [`ApiError`].
 pub(super) struct Body<T>(pub(super) T);

@@ -5,16 +5,16 @@ use std::time::Duration;
 use axum::Json;
 use axum::extract::State;
 use axum::http::StatusCode;
-use velo_object::NodeId;
-
-use super::api::{Body, JsonResult, find_member};
-use super::{ApiError, App};
-use crate::services::Services;
 use velo_api::{
     AuthorityReply, AuthorityRequest, NetworkView, RevokeReply, RevokeRequest, TokenReply, TokenRequest,
 };
 use velo_core::cluster::survey::survey_zones;
+use velo_object::NodeId;
 use velo_runtime::now_ms;
+
+use super::api::{Body, JsonResult, find_member};
+use super::{ApiError, App};
+use crate::services::Services;
 
 pub(super) async fn create_token(
     State(app): State<App>,

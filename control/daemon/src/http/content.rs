@@ -7,10 +7,10 @@ use axum::http::{HeaderMap, Method};
 use axum::response::Response;
 use velo_api::{TreeEntryView, TreeView};
 use velo_object::{ObjectId, ObjectKind};
+use velo_serving::content::{Content, content_response, escape_path, unescape_path};
 
 use super::api::resolve_reference;
 use super::{ApiError, App};
-use velo_serving::content::{Content, content_response, escape_path, unescape_path};
 
 async fn resolve_object(app: &App, text: &str, kind: ObjectKind) -> Result<ObjectId, ApiError> {
     let is_bare_hex = text.bytes().all(|byte| byte.is_ascii_hexdigit());

@@ -5,17 +5,16 @@ use std::sync::atomic::Ordering;
 use axum::Json;
 use axum::extract::rejection::PathRejection;
 use axum::extract::{Path, State};
-
-use super::api::{Body, JsonResult, Query};
-use super::error::code;
-use super::transfers::refuse_drained;
-use super::{ApiError, App};
 use velo_api::{
     ErrorView, ImportRequest, ImportView, JobPhase, ListedFile, PartRequest, PartView, SnapshotView,
 };
 use velo_remote::redact_url;
 use velo_upstream::hub::Upstream;
-use velo_upstream::imports::{Import, ImportError, Source};
+use velo_upstream::imports::{Import, Source};
+
+use super::api::{Body, JsonResult, Query};
+use super::transfers::refuse_drained;
+use super::{ApiError, App};
 
 fn view(import: &Import) -> ImportView {
     // Both lists can be long, so only the final state includes them.

@@ -26,9 +26,9 @@ use axum::middleware::Next;
 use axum::response::{IntoResponse as _, Response};
 use axum::routing::{MethodRouter, delete, get, post, put};
 use tokio::sync::Semaphore;
+use velo_serving::{ApiError, ContentReader, HostNames, error, guard};
 
 use crate::services::Services;
-use velo_serving::{ApiError, ContentReader, HostNames, error, guard};
 
 /// Maximum size of a request body.
 const MAX_BODY_BYTES: usize = 1 << 20;

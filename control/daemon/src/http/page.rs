@@ -14,12 +14,12 @@ use axum::response::sse::{Event, KeepAlive, Sse};
 use axum::response::{IntoResponse, Response};
 use serde::{Deserialize, Serialize};
 use tokio::sync::{OwnedSemaphorePermit, watch};
+use velo_api::{LiveSnapshot, MemberSummary};
 
 use super::api::Query;
 use super::transfers::acquire_stream_permit;
 use super::{ApiError, App};
 use crate::services::Services;
-use velo_api::{LiveSnapshot, MemberSummary};
 
 /// Content security policy: no external resources and no framing.
 const CONTENT_SECURITY_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; img-src data:; base-uri 'none'; \

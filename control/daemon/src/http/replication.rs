@@ -3,15 +3,14 @@
 use axum::Json;
 use axum::extract::rejection::PathRejection;
 use axum::extract::{Path, State};
-use axum::http::StatusCode;
 use serde::Deserialize;
+use velo_api::*;
+use velo_core::replication::PolicyError;
 use velo_object::ObjectId;
 use velo_proto::replication::{CopyRequirement, Report};
 
 use super::api::{Body, JsonResult, Query, resolve_reference};
 use super::{ApiError, App};
-use velo_api::*;
-use velo_core::replication::PolicyError;
 
 fn view((id, requirement, report): (ObjectId, CopyRequirement, Option<Report>)) -> ReplicationView {
     let present = report.as_ref().map(|report| report.present);

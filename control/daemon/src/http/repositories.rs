@@ -3,17 +3,16 @@
 use axum::Json;
 use axum::extract::rejection::PathRejection;
 use axum::extract::{Path, State};
-use axum::http::StatusCode;
+use velo_api::*;
 use velo_git::{LfsOid, LfsPointer, RepositoryName};
 use velo_object::NodeId;
 use velo_proto::payloads::CopyStatus;
+use velo_repositories::mirror::Upstream;
+use velo_repositories::{RepositoryError, TakeoverMode, Transaction};
 
 use super::api::{Body, JsonResult};
 use super::{ApiError, App};
 use crate::services::Services;
-use velo_api::*;
-use velo_repositories::mirror::Upstream;
-use velo_repositories::{RepositoryError, TakeoverMode, Transaction};
 
 fn parse_name(path: Result<Path<String>, PathRejection>) -> Result<RepositoryName, ApiError> {
     let Path(text) = path?;

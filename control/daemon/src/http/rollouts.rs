@@ -7,13 +7,13 @@ use axum::extract::rejection::PathRejection;
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use velo_api::{RolloutNode, RolloutPolicyView, RolloutState, RolloutTargets, RolloutView, ServerView};
+use velo_core::replication::MemberStatus;
 use velo_proto::refs::RefName;
 use velo_proto::replication::CopyRequirement;
 use velo_proto::replication::rollout::{NameVersion, ServerState, Targets};
 
 use super::api::{Body, JsonResult, find_member};
 use super::{ApiError, App};
-use velo_core::replication::MemberStatus;
 
 type NamePath = Result<Path<String>, PathRejection>;
 

@@ -9,17 +9,17 @@ use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use serde::de::DeserializeOwned;
 use tower::ServiceExt as _;
+use velo_api::*;
 use velo_api::{JobPhase, PeerState};
 use velo_object::{BlobId, EntryKind, ObjectId, ObjectKind, PackBuilder, PackStep, SizedBlob, TreeBuilder};
 use velo_proto::membership::{CheckedMember, Liveness};
 use velo_proto::signed::Signer;
+use velo_serving::reader::MAX_PENDING_BLOBS;
 use velo_socket::JobState;
 
 use super::*;
 use crate::ports::{git_router, hub_router, s3_router};
 use crate::tests::{Node, cluster, until};
-use velo_api::*;
-use velo_serving::reader::MAX_PENDING_BLOBS;
 
 struct TestResponse {
     status: StatusCode,

@@ -15,15 +15,15 @@ use axum::response::{IntoResponse as _, Response};
 use serde::Deserialize;
 use tokio::sync::OwnedSemaphorePermit;
 use velo_api::JobPhase;
+use velo_api::*;
+use velo_core::directory::Purpose;
+use velo_core::transfers::{Destination, Fetch, Parts, Plan};
 use velo_object::{BlobId, NodeId, ObjectId, ObjectKind};
 use velo_socket::{JobState, JobStatus};
 
 use super::api::{Body, JsonResult, Query, ReferenceQuery, resolve_reference};
 use super::{ApiError, App};
 use crate::services::Services;
-use velo_api::*;
-use velo_core::directory::Purpose;
-use velo_core::transfers::{Destination, Fetch, Parts, Plan};
 
 /// Maximum number of ids in one request.
 const MAX_ROOTS: usize = 1024;

@@ -3,16 +3,16 @@
 use axum::Json;
 use axum::extract::rejection::PathRejection;
 use axum::extract::{Path, State};
+use velo_api::{ErrorView, JobPhase, WarmNode, WarmRequest, WarmView};
 use velo_object::NodeId;
 use velo_proto::oci::ImageUrl;
 use velo_proto::warming::{WarmContent, WarmEnd};
+use velo_remote::redact_url;
+use velo_upstream::warming::{Target, Warm};
 
 use super::api::{Body, JsonResult, resolve_reference};
 use super::error::code;
 use super::{ApiError, App};
-use velo_api::{ErrorView, JobPhase, WarmNode, WarmRequest, WarmView};
-use velo_remote::redact_url;
-use velo_upstream::warming::{Target, Warm, WarmError};
 
 fn view(app: &App, warm: &Warm) -> WarmView {
     let name = |node: &NodeId| app.services.cluster.name_of(node);

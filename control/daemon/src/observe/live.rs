@@ -8,20 +8,20 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::{Instant, MissedTickBehavior};
+use velo_api::{Link, LiveSnapshot, MemberSummary, PeerState, Problem, Sample, TierStats, Transfer};
+use velo_core::cluster::Cluster;
+use velo_core::metrics::{Lookups, Metrics};
+use velo_core::velod::{self, Velod, VelodError, gauge};
 use velo_object::{NodeId, ObjectId};
 use velo_proto::refs::{Refs, is_internal};
+use velo_runtime::now_ms;
 use velo_socket::{JobId, JobState, JobStatus, Status, TransferCounter};
+use velo_upstream::imports::Urls;
 
 use crate::observe::efficiency::Efficiency;
 use crate::observe::problems::{self, ErrorCounts};
 use crate::observe::reports::ReportProblems;
 use crate::observe::slow_peers::PeerRates;
-use velo_api::{Link, LiveSnapshot, MemberSummary, PeerState, Problem, Sample, TierStats, Transfer};
-use velo_core::cluster::Cluster;
-use velo_core::metrics::{Lookups, Metrics};
-use velo_core::velod::{self, Velod, VelodError, gauge};
-use velo_runtime::now_ms;
-use velo_upstream::imports::Urls;
 
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(2);
 /// Number of samples in the history (one hour).

@@ -3,14 +3,14 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use velo_api::{Problem, Severity};
+use velo_core::cluster::Cluster;
+use velo_core::velod::{VelodError, gauge};
 use velo_object::NodeId;
 use velo_proto::membership::{Liveness, Roster, RosterEntry};
 use velo_socket::Status;
 
 use crate::observe::reports::ReportProblems;
-use velo_api::{Problem, Severity};
-use velo_core::cluster::Cluster;
-use velo_core::velod::{VelodError, gauge};
 
 /// Free space below which the disk counts as full.
 const MIN_FREE_BYTES: u64 = 64 << 20;

@@ -7,14 +7,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use velo_object::{BlobId, Failure, NodeId};
-use velo_proto::messages::{PeerRequest, PeerResponse};
-
 use velo_api::ceiling::Usage;
 use velo_api::{ClockView, ClocksView, SpeedTestReply, SpeedTestRequest};
 use velo_core::cluster::Cluster;
 use velo_core::peers::{CALL_TIMEOUT, PeerError, Peers, QUERY_TIMEOUT};
 use velo_core::velod::Velod;
+use velo_object::{BlobId, Failure, NodeId};
+use velo_proto::messages::{PeerRequest, PeerResponse};
 use velo_runtime::now_ms;
 
 /// Time for a failed direct dial and a circuit through gateways.

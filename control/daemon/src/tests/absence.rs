@@ -5,19 +5,19 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use tokio::net::UdpSocket;
+use velo_authority::identity::Identity;
 use velo_config::Paths;
+use velo_core::cluster::finder::DuplicateProber;
+use velo_core::peers::PeerError;
 use velo_object::{BlobId, NodeId, ObjectId, ObjectKind};
 use velo_proto::membership::{CheckedMember, KEPT_ABSENT, MAX_MEMBERS, MemberRecord};
 use velo_proto::messages::{PeerRequest, SignedRecord};
 use velo_proto::refs::{CheckedRef, RefRecord, RefState, Value};
 use velo_proto::replication::{CopyRequirement, CopyState, Policies};
+use velo_runtime::now_ms;
 
 use super::{Node, cluster, until};
 use crate::services::Services;
-use velo_authority::identity::Identity;
-use velo_core::cluster::finder::DuplicateProber;
-use velo_core::peers::PeerError;
-use velo_runtime::now_ms;
 
 fn id(kind: ObjectKind, n: u32) -> ObjectId {
     ObjectId { kind, blob: BlobId::of(&n.to_le_bytes()) }

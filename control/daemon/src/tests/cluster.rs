@@ -2,7 +2,11 @@
 
 use std::time::Duration;
 
+use velo_authority::identity::Identity;
 use velo_config::Paths;
+use velo_core::cluster::StartError;
+use velo_core::names::ChangeError;
+use velo_core::peers::PeerError;
 use velo_object::{BlobId, FailureCode, ObjectId, ObjectKind};
 use velo_proto::messages::{PeerRequest, PeerResponse, SignedRecord, SyncSummary};
 use velo_proto::refs::{Branch, Change, CheckedRef, RefError, RefRecord, RefState, Value};
@@ -11,10 +15,6 @@ use velo_socket::join::{JOIN_VERSION, JoinRequest};
 
 use super::{Node, cluster, join, until};
 use crate::services::Services;
-use velo_authority::identity::Identity;
-use velo_core::cluster::StartError;
-use velo_core::names::ChangeError;
-use velo_core::peers::PeerError;
 
 fn id(n: u8) -> ObjectId {
     ObjectId { kind: ObjectKind::Tree, blob: BlobId::of(&[n]) }

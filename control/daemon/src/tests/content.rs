@@ -2,13 +2,13 @@
 
 use std::time::Duration;
 
+use velo_core::transfers::origin::OriginError;
+use velo_core::velod::{Velod, VelodError};
 use velo_object::{BlobId, EntryKind, ObjectId, ObjectKind, SizedBlob, TreeBuilder};
 use velo_proto::membership::Liveness;
 use velo_socket::{ErrorCode, JobState, Priority};
 
 use super::{Node, Services, cluster, cluster_with_setup, until};
-use velo_core::transfers::origin::OriginError;
-use velo_core::velod::{Velod, VelodError};
 
 fn blob(content: &[u8]) -> ObjectId {
     ObjectId { kind: ObjectKind::Blob, blob: BlobId::of(content) }

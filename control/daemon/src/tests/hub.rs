@@ -7,7 +7,6 @@ use axum::http::{StatusCode, Uri};
 use axum::response::{IntoResponse as _, Response};
 use reqwest::Method;
 use serde_json::json;
-
 use velo_remote::client;
 use velo_serving::HostNames;
 use velo_upstream::hub::{Repo, Upstream};

@@ -7,19 +7,16 @@ mod holders;
 mod hub;
 mod isolated;
 
-use std::ops::Deref;
 use std::path::Path;
 use std::sync::Arc;
 
-use async_trait::async_trait;
 use velo_authority::testing::signer;
 use velo_core::testing::{self, TestLayer};
-pub(crate) use velo_core::testing::{cluster_with_setup, join, profile, setup, until};
 use velo_core::velod::fake::Net;
-use velo_core::{Core, Layer, Setup};
-use velo_object::NodeId;
-use velo_proto::messages::{PeerRequest, PeerResponse};
+use velo_core::{Core, Setup};
 use velo_remote::ObjectStores;
+
+pub(crate) use velo_core::testing::{cluster_with_setup, join, profile, until};
 
 use crate::services::Services;
 

@@ -6,7 +6,6 @@ use std::time::Duration;
 use axum::body::{Body, Bytes};
 use futures_util::StreamExt as _;
 use tokio::sync::Semaphore;
-
 use velo_serving::ApiError;
 use velo_serving::buffer::Buffer;
 

@@ -7,12 +7,12 @@ use axum::http::{HeaderMap, Method, StatusCode, header};
 use axum::response::{IntoResponse as _, Response};
 use prometheus::IntCounter;
 use reqwest::Client;
-
-use super::request::GitRequest;
 use velo_core::metrics::Metrics;
-use velo_remote::{install_tls_provider, request_failed};
+use velo_remote::request_failed;
 use velo_repositories::mirror::Upstream;
 use velo_serving::ApiError;
+
+use super::request::GitRequest;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// The headers that pass in either direction.

@@ -12,16 +12,16 @@ use serde_json::{Value, json};
 use tokio::io::AsyncWriteExt as _;
 use tokio::time::timeout;
 use velo_git::{Git, LfsOid, LfsPointer, LfsStore};
-
-use super::body::{IDLE_TIMEOUT, read_body};
-use super::forward::Forwarder;
-use super::packs::read_chunk;
-use super::request::{GitRequest, io_error};
 use velo_repositories::Repositories;
 use velo_repositories::mirror::{LFS_JSON, Mirrors, Upstream};
 use velo_serving::range::{RequestedRange, parse_range};
 use velo_serving::sendfile::SendfileQueue;
 use velo_serving::{ApiError, base_url};
+
+use super::body::{IDLE_TIMEOUT, read_body};
+use super::forward::Forwarder;
+use super::packs::read_chunk;
+use super::request::{GitRequest, io_error};
 
 /// Maximum number of files in a batch. Clients send 100.
 const MAX_FILES: usize = 10_000;

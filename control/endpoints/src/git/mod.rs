@@ -20,16 +20,16 @@ use axum::body::Body;
 use axum::extract::{Request, State};
 use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse as _, Response};
+use velo_core::metrics::Metrics;
 use velo_git::{FetchRequest, Git, ObjectStore, Oid};
+use velo_repositories::mirror::{Upstream, Verdict};
+use velo_repositories::{Repositories, RepositoryError};
+use velo_serving::ApiError;
 
 use self::forward::Forwarder;
 use self::packs::PackCache;
 use self::process::{Invocation, Processes};
 use self::request::{GitRequest, Route, Service};
-use velo_core::metrics::Metrics;
-use velo_repositories::mirror::{Upstream, Verdict};
-use velo_repositories::{Repositories, RepositoryError};
-use velo_serving::ApiError;
 
 /// Maximum wait for a refresh while this node cannot reach the forge. The primary may still reach it.
 const OFFLINE_REFRESH_TIMEOUT: Duration = Duration::from_secs(5);
@@ -43,7 +43,7 @@ struct Endpoint {
 }
 
 /// Returns the routes for all repositories. Shared packs are unnamed files in `cache_dir`.
-pub(crate) fn router(repositories: Arc<Repositories>, metrics: Arc<Metrics>, cache_dir: PathBuf) -> Router {
+pub fn router(repositories: Arc<Repositories>, metrics: Arc<Metrics>, cache_dir: PathBuf) -> Router {
     let packs = PackCache::start(cache_dir, repositories.settings.pack_cache.0, Arc::clone(&metrics));
     let forwarder = Forwarder::new(&metrics);
     let endpoint = Endpoint { repositories, metrics, processes: Processes::new(), packs, forwarder };

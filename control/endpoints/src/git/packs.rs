@@ -18,13 +18,13 @@ use lru::LruCache;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
+use velo_core::metrics::Metrics;
 use velo_git::{Git, RepositoryName};
 use velo_object::BlobId;
-
-use super::process::{Invocation, Processes};
-use velo_core::metrics::Metrics;
 use velo_serving::ApiError;
 use velo_serving::sendfile::SendfileQueue;
+
+use super::process::{Invocation, Processes};
 
 /// Time for which a response is kept after its last request.
 const LIFETIME: Duration = Duration::from_secs(300);

@@ -13,10 +13,10 @@ use tokio::process::{Child, ChildStdout, Command};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio::time::timeout;
 use velo_git::Git;
+use velo_serving::ApiError;
 
 use super::body::IDLE_TIMEOUT;
 use super::request::{GitRequest, Service, io_error};
-use velo_serving::ApiError;
 
 const MAX_PROCESSES: usize = 32;
 const CHUNK_BYTES: usize = 256 << 10;

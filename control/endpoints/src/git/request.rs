@@ -5,9 +5,9 @@ use axum::http::request::Parts;
 use axum::http::{StatusCode, header};
 use base64::Engine as _;
 use velo_git::{FetchRequest, LfsOid, RepositoryName};
+use velo_serving::ApiError;
 
 use super::body::{gunzip, read_body};
-use velo_serving::ApiError;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Service {

@@ -6,11 +6,11 @@ use aws_lc_rs::hmac;
 use axum::body::Body;
 use axum::http::StatusCode;
 use axum::response::{IntoResponse as _, Response};
+use velo_repositories::Repositories;
+use velo_serving::ApiError;
 
 use super::body::read_body;
 use super::request::{GitRequest, matches_secret};
-use velo_repositories::Repositories;
-use velo_serving::ApiError;
 
 /// GitHub and Gitea sign the body, and GitLab sends the secret itself.
 fn is_authentic(request: &GitRequest, body: &[u8], secret: &str) -> bool {

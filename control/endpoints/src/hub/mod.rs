@@ -15,16 +15,18 @@ mod xet;
 
 use std::sync::Arc;
 
-pub use server::{router, upstream_url};
-
 use velo_serving::Node;
 use velo_upstream::hub::HubClient;
+
+pub use server::{router, upstream_url};
 
 /// The state that all requests to the hub endpoint share.
 #[derive(Clone)]
 pub struct Endpoint {
-    pub(crate) node: Arc<dyn Node>,
-    pub(crate) client: Arc<HubClient>,
+    /// The local node.
+    pub node: Arc<dyn Node>,
+    /// The client for the real hub.
+    pub client: Arc<HubClient>,
     /// The URL of the real hub.
-    pub(crate) upstream_url: String,
+    pub upstream_url: String,
 }

@@ -14,7 +14,6 @@ use axum::{Json, Router};
 use percent_encoding::percent_decode_str;
 use serde_json::json;
 use velo_proto::oci::{Repository, Resource, Route};
-
 use velo_serving::ApiError;
 use velo_upstream::mirror::{Document, MirrorError};
 use velo_upstream::oci::Registries;
@@ -23,7 +22,7 @@ use velo_upstream::oci::Registries;
 const MAX_FORM_BYTES: usize = 64 << 10;
 
 /// Returns the routes of `oci.listen`.
-pub(crate) fn router(registries: Registries) -> Router {
+pub fn router(registries: Registries) -> Router {
     Router::new()
         .route(token::PATH, get(token::issue).post(token::issue).layer(DefaultBodyLimit::max(MAX_FORM_BYTES)))
         .fallback(handle)
@@ -31,7 +30,7 @@ pub(crate) fn router(registries: Registries) -> Router {
 }
 
 /// Formats an error as the specification requires.
-pub(crate) fn error_response(error: ApiError) -> Response {
+pub fn error_response(error: ApiError) -> Response {
     let code = match error.status {
         StatusCode::BAD_REQUEST => "NAME_INVALID",
         StatusCode::UNAUTHORIZED => "UNAUTHORIZED",

@@ -13,7 +13,6 @@ use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
 use percent_encoding::percent_decode_str;
 use serde_json::json;
 use velo_proto::oci::IDENTITY_SCHEME;
-
 use velo_serving::base_url;
 
 /// The path of the token server.

@@ -5,11 +5,11 @@ use axum::http::{StatusCode, header};
 use axum::response::Response;
 use reqwest::Url;
 use serde::{Deserialize, Serialize};
+use velo_serving::{ApiError, base_url};
+use velo_upstream::mirror::{Checksum, MirrorError};
 
 use super::listing::{self, Artifact, Listing};
 use super::request::{Request, is_name};
-use velo_serving::{ApiError, base_url};
-use velo_upstream::mirror::{Checksum, MirrorError};
 
 const ACCEPT: &str = "*/*";
 

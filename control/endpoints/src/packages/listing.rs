@@ -8,7 +8,6 @@ use lru::LruCache;
 use parking_lot::Mutex;
 use reqwest::Url;
 use velo_object::BlobId;
-
 use velo_serving::ApiError;
 use velo_upstream::mirror::{Checksum, Document};
 

@@ -21,11 +21,11 @@ use axum::extract::State;
 use axum::http::{HeaderMap, Method, StatusCode, Uri};
 use axum::response::{IntoResponse as _, Redirect, Response};
 use velo_config::Ecosystem;
+use velo_serving::ApiError;
+use velo_upstream::mirror::{Mirror, MirrorError};
 
 use self::listing::Listings;
 use self::request::{Request, Upstream, decode};
-use velo_serving::ApiError;
-use velo_upstream::mirror::{Mirror, MirrorError};
 
 struct Endpoint {
     mirror: Arc<Mirror>,

@@ -13,11 +13,11 @@ use reqwest::Url;
 use serde::Deserialize;
 use serde_json::Value;
 use velo_config::Ecosystem;
+use velo_serving::ApiError;
+use velo_upstream::mirror::{Checksum, MirrorError};
 
 use super::listing::{Artifact, Listing};
 use super::request::{Request, Upstream, decode, is_name};
-use velo_serving::ApiError;
-use velo_upstream::mirror::{Checksum, MirrorError};
 
 const FULL: &str = "application/json";
 const ABBREVIATED: &str = "application/vnd.npm.install-v1+json";

@@ -7,12 +7,12 @@ use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse as _, Redirect, Response};
 use reqwest::Url;
 use serde_json::{Map, Value};
+use velo_serving::ApiError;
+use velo_upstream::mirror::{Checksum, MirrorError};
 
 use super::listing::{self, Artifact, Listing};
 use super::request::{Request, decode, is_name};
 use super::simple::Page;
-use velo_serving::ApiError;
-use velo_upstream::mirror::{Checksum, MirrorError};
 
 const JSON: &str = "application/vnd.pypi.simple.v1+json";
 const ACCEPT: &str =

@@ -8,10 +8,10 @@ use bytes::Bytes;
 use reqwest::Url;
 use velo_config::Ecosystem;
 use velo_object::BlobId;
-
-use super::listing::{Artifact, Listings, Parser};
 use velo_serving::ApiError;
 use velo_upstream::mirror::{Document, DocumentMethod, DocumentRequest, Mirror, MirrorError, MirroredFile};
+
+use super::listing::{Artifact, Listings, Parser};
 
 /// A configured registry.
 pub(super) struct Upstream {

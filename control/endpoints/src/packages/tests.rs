@@ -3,11 +3,11 @@
 use proptest::prelude::*;
 use reqwest::Url;
 use serde_json::json;
+use velo_remote::mock;
+use velo_upstream::mirror::Checksum;
 
 use super::simple::Page;
 use super::*;
-use velo_remote::mock;
-use velo_upstream::mirror::Checksum;
 
 fn page_url() -> Url {
     "https://index.example/simple/a/".parse().expect("a URL")

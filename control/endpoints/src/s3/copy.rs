@@ -6,6 +6,7 @@
 use axum::http::{HeaderMap, HeaderValue, Method, StatusCode, header};
 use axum::response::Response;
 use percent_encoding::percent_decode_str;
+use velo_runtime::now_ms;
 
 use super::checksum::{self, Algorithm, Checksum};
 use super::conditions::{Outcome, evaluate};
@@ -17,7 +18,6 @@ use super::response::{document, element, header_map, spawn_with_keep_alive};
 use super::signature::parse_query;
 use super::{Endpoint, NAMES_BUCKET, Request, check_unversioned, forward, has_dot_segment, put};
 use crate::uploads::Attributes;
-use velo_runtime::now_ms;
 
 /// The header that turns an upload into a copy. It is also the prefix of the source's conditions.
 pub(super) const SOURCE_HEADER: &str = "x-amz-copy-source";

@@ -3,6 +3,7 @@
 use axum::http::StatusCode;
 use axum::response::{IntoResponse as _, Response};
 use futures_util::StreamExt as _;
+use velo_remote::Element;
 
 use super::error::{Code, S3Error};
 use super::node::S3Node;
@@ -10,7 +11,6 @@ use super::put::{match_condition, write_condition};
 use super::response::{document, element};
 use super::{Request, check_unversioned, not_implemented};
 use crate::uploads::Condition;
-use velo_remote::Element;
 
 /// Maximum number of keys in one request, as in S3.
 const MAX_KEYS: usize = 1000;

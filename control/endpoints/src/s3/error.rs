@@ -3,7 +3,6 @@
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use quick_xml::escape::escape;
-
 use velo_serving::ApiError;
 
 /// An S3 error code. The names of the variants are sent to clients.

@@ -7,6 +7,9 @@ use axum::body::Body;
 use axum::http::{HeaderMap, HeaderName, Method, StatusCode, header};
 use axum::response::{IntoResponse as _, Response};
 use futures_util::StreamExt as _;
+use velo_remote::{Bucket, UploadBody};
+use velo_serving::ApiError;
+use velo_upstream::imports::s3_object;
 
 use super::checksum::{Algorithm, Checksum};
 use super::error::{Code, S3Error};
@@ -18,9 +21,6 @@ use super::put::store;
 use super::response::{header_map, proxy_response};
 use super::spool::temporary_file;
 use super::{Endpoint, Request, not_implemented};
-use velo_remote::{Bucket, UploadBody};
-use velo_serving::ApiError;
-use velo_upstream::imports::s3_object;
 
 /// Maximum size of a listing. Some services return more than S3's 1,000 keys.
 const MAX_LISTING_BYTES: usize = 64 << 20;

@@ -9,10 +9,10 @@ use std::time::Instant;
 
 use axum::http::{HeaderMap, header};
 use parking_lot::Mutex;
-
-use super::signature::decode_query_text;
 use velo_remote::Element;
 use velo_runtime::keyed_lock::KeyedLock;
+
+use super::signature::decode_query_text;
 
 /// Maximum number of objects whose metadata is cached.
 const MAX_ENTRIES: usize = 100_000;

@@ -44,6 +44,9 @@ use axum::extract::State;
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, Uri, header};
 use axum::response::{IntoResponse, Response};
 use percent_encoding::percent_decode_str;
+use velo_remote::{Bucket, RemoteError};
+use velo_runtime::now_ms;
+use velo_serving::{ApiError, HostNames};
 
 pub use node::S3Node;
 
@@ -52,9 +55,6 @@ use self::head_cache::HeadCache;
 use self::multipart::MultipartUploads;
 use self::response::{document, element};
 use self::signature::{Authorization, Credentials};
-use velo_remote::{Bucket, RemoteError};
-use velo_runtime::now_ms;
-use velo_serving::{ApiError, HostNames};
 
 /// The bucket of the cluster's names.
 const NAMES_BUCKET: &str = "velo";

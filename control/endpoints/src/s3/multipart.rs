@@ -13,6 +13,8 @@ use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse as _, Response};
 use parking_lot::Mutex;
 use rustix::process::{Resource, getrlimit};
+use velo_runtime::bounded::BoundedCache;
+use velo_runtime::now_ms;
 
 use super::checksum::{ALGORITHM_HEADER, Algorithm, Checksum, ChecksumType, TYPE_HEADER};
 use super::error::{Code, S3Error};
@@ -25,8 +27,6 @@ use super::response::{document, element, header_map, quoted};
 use super::spool::temporary_file;
 use super::{NAMES_BUCKET, Request, metadata};
 use crate::uploads::{Attributes, check_key};
-use velo_runtime::bounded::BoundedCache;
-use velo_runtime::now_ms;
 
 /// Maximum number of open uploads, and of remembered results.
 const MAX_UPLOADS: usize = 10_000;

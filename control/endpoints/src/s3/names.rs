@@ -5,6 +5,8 @@
 
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, header};
 use axum::response::{IntoResponse as _, Response};
+use velo_serving::content::{content_response, response_head};
+use velo_serving::range::{RequestedRange, parse_range};
 
 use super::Request;
 use super::conditions::{Outcome, evaluate};
@@ -12,8 +14,6 @@ use super::error::{Code, S3Error};
 use super::listing::{self, Page, Query};
 use super::node::S3Node;
 use crate::uploads::{ListedName, Object, UploadError, Uploads};
-use velo_serving::content::{content_response, response_head};
-use velo_serving::range::{RequestedRange, parse_range};
 
 impl From<UploadError> for S3Error {
     fn from(error: UploadError) -> Self {

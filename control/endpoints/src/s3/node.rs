@@ -4,14 +4,14 @@ use std::path::Path;
 use std::sync::Arc;
 
 use async_trait::async_trait;
+use velo_core::velod::{Velod, VelodError};
 use velo_object::SizedBlob;
 use velo_proto::payloads::SourceFile;
-
-use crate::uploads::Uploads;
-use velo_core::velod::{Velod, VelodError};
 use velo_remote::{Bucket, RemoteError};
 use velo_serving::Node;
 use velo_upstream::imports::{ImportError, Part};
+
+use crate::uploads::Uploads;
 
 /// The operations for buckets and uploads that the S3 endpoint needs in addition to [`Node`].
 #[async_trait]

@@ -13,12 +13,6 @@ use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, header}
 use axum::response::{IntoResponse as _, Response};
 use futures_util::TryStreamExt as _;
 use velo_proto::payloads::SourceFile;
-
-use super::conditions::{Outcome, evaluate};
-use super::error::{Code, S3Error};
-use super::node::S3Node;
-use super::response::proxy_response;
-use super::{Endpoint, Request, forward};
 use velo_remote::Bucket;
 use velo_serving::ApiError;
 use velo_serving::content::{as_blob, chunks};
@@ -26,6 +20,12 @@ use velo_serving::range::{RequestedRange, parse_range};
 use velo_serving::reader::OpenBlob;
 use velo_serving::sendfile::SendfileQueue;
 use velo_upstream::imports::{ImportError, Part, s3_object};
+
+use super::conditions::{Outcome, evaluate};
+use super::error::{Code, S3Error};
+use super::node::S3Node;
+use super::response::proxy_response;
+use super::{Endpoint, Request, forward};
 
 /// Maximum wait for the first bytes of an object that is being imported. Clients time out after 60 s, and
 /// retry after an error.

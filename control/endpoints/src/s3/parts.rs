@@ -8,14 +8,14 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures_util::StreamExt as _;
 use parking_lot::Mutex;
+use velo_core::velod::Velod;
 use velo_object::SizedBlob;
+use velo_remote::{Element, PipeWriter, RemoteError};
+use velo_serving::ApiError;
 
 use super::checksum::{Algorithm, Checksum};
 use super::error::{Code, S3Error};
 use super::payload::ReceivedBody;
-use velo_core::velod::Velod;
-use velo_remote::{Element, PipeWriter, RemoteError};
-use velo_serving::ApiError;
 
 /// Size of one read from the temporary file.
 const CHUNK_BYTES: u64 = 1 << 20;

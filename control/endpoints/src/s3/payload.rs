@@ -17,12 +17,12 @@ use axum::body::Body;
 use axum::http::{HeaderMap, header};
 use bytes::Bytes;
 use futures_util::StreamExt as _;
+use velo_remote::Element;
 
 use super::checksum::{Algorithm, Checksum};
 use super::error::{Code, S3Error};
 use super::signature::{Authorization, ChunkVerifier, UNSIGNED};
 use super::spool::{Spool, temporary_file};
-use velo_remote::Element;
 
 /// Prefix of `x-amz-content-sha256` for an `aws-chunked` body.
 const STREAMING_PREFIX: &str = "STREAMING-";

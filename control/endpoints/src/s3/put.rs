@@ -5,6 +5,7 @@ use std::fs::File;
 use axum::http::header;
 use axum::response::{IntoResponse as _, Response};
 use velo_object::SizedBlob;
+use velo_serving::ApiError;
 
 use super::checksum::{Algorithm, Checksum};
 use super::error::S3Error;
@@ -14,7 +15,6 @@ use super::response::{header_map, quoted};
 use super::spool::temporary_file;
 use super::{Request, metadata, not_implemented};
 use crate::uploads::{Attributes, Condition, check_key};
-use velo_serving::ApiError;
 
 /// Headers that change the meaning of a write, so that ignoring them would destroy data.
 const UNSUPPORTED_HEADERS: [&str; 3] =

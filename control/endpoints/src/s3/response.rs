@@ -88,9 +88,9 @@ async fn root_element(response: Response) -> String {
 #[cfg(test)]
 mod tests {
     use axum::http::StatusCode;
+    use velo_remote::Element;
 
     use super::*;
-    use velo_remote::Element;
 
     #[tokio::test(start_paused = true)]
     async fn a_slow_operation_ends_with_its_result_or_an_error() {

@@ -10,18 +10,18 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
+use velo_core::names::Names;
+use velo_core::velod::Velod;
 use velo_object::{ObjectId, ObjectKind};
 use velo_proto::refs::{Change, HISTORY, RefName, RefState, Refs, Value};
 use velo_proto::uploads::{Body, KeyState, Record, Timestamp, Version};
+use velo_runtime::keyed_lock::KeyedLock;
+use velo_runtime::now_ms;
+use velo_serving::ContentReader;
 
 use super::error::{UploadError, uninterrupted};
 use super::replica::Replica;
 use super::view::{Root, View};
-use velo_core::names::Names;
-use velo_core::velod::Velod;
-use velo_runtime::keyed_lock::KeyedLock;
-use velo_runtime::now_ms;
-use velo_serving::ContentReader;
 
 /// Time for which writes do not wait again for a base that no node delivered.
 const MISSING_BASE_BACKOFF: Duration = Duration::from_secs(60);

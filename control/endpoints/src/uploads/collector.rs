@@ -16,13 +16,13 @@ use velo_core::table::ReplicatedTable;
 use velo_object::{BlobId, Lookup, ObjectId, ObjectKind, PACKED_FILE_BYTES};
 use velo_proto::replication::CopyRequirement;
 use velo_proto::uploads::{MAX_BATCH_BLOBS, UploadRequest, UploadResponse};
+use velo_runtime::now_ms;
 
 use super::bases::Bases;
 use super::content::ObjectReader;
 use super::error::UploadError;
 use super::pins::Pins;
 use super::replica::FAN_OUT;
-use velo_runtime::now_ms;
 
 const INTERVAL: Duration = Duration::from_secs(3);
 /// Time that a reader has between resolving a name or a key and starting its transfer.

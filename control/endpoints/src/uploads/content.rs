@@ -8,16 +8,16 @@ use std::time::Duration;
 
 use axum::body::Bytes;
 use futures_util::TryStreamExt as _;
+use velo_core::transfers::{Jobs as _, Transfers, origin};
 use velo_object::{BlobId, NodeId, ObjectId, ObjectKind, PACKED_FILE_BYTES, SizedBlob};
 use velo_proto::refs::RefName;
 use velo_proto::uploads::key_path;
+use velo_serving::content::{Content, as_blob, chunks};
 use velo_socket::{JobId, Priority};
 
 use super::bases::Bases;
 use super::error::{UploadError, uninterrupted};
 use super::view::{Object, Source};
-use velo_core::transfers::{Jobs as _, Transfers, origin};
-use velo_serving::content::{Content, as_blob, chunks};
 
 /// Maximum wait without progress, and without a source.
 const STALL_TIMEOUT: Duration = Duration::from_secs(30);

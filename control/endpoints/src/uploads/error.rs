@@ -1,16 +1,15 @@
 //! The errors of reads and writes of objects.
 
 use axum::http::StatusCode;
-use velo_object::{Failure, FailureCode};
-use velo_proto::refs::RefName;
-
 use velo_core::names::ChangeError;
 use velo_core::velod::VelodError;
+use velo_object::{Failure, FailureCode};
+use velo_proto::refs::RefName;
 use velo_serving::ApiError;
 
 /// A failed operation on an object.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum UploadError {
+pub enum UploadError {
     /// The key or the attributes cannot be stored.
     #[error("{0}")]
     Invalid(String),

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use velo_object::{ObjectKind, SizedBlob};
 use velo_proto::refs::{RefName, is_internal};
 use velo_proto::uploads::{Attributes, KeyState, MAX_ATTRIBUTE_BYTES};
+use velo_serving::content::Content;
 
 use super::bases::history;
 use super::error::{UploadError, uninterrupted};
@@ -12,7 +13,6 @@ use super::key::{check_key, split_writable, splits};
 use super::service::Uploads;
 use super::view::{Object, Source, View};
 use super::write::Condition;
-use velo_serving::content::Content;
 
 /// A name that may have objects.
 pub(crate) struct ListedName {

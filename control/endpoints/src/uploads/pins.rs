@@ -9,11 +9,11 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use tokio::sync::{OnceCell, RwLock};
+use velo_core::velod::{Velod, VelodError};
 use velo_object::BlobId;
 use velo_proto::uploads::MAX_BATCH_BLOBS;
 
 use super::error::UploadError;
-use velo_core::velod::{Velod, VelodError};
 
 /// The pins and their leases.
 pub(super) struct Pins {

@@ -11,6 +11,8 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use tokio::sync::{Notify, Semaphore};
+use velo_core::names::ChangeError;
+use velo_core::peers::CALL_TIMEOUT;
 use velo_object::{Failure, NodeId, ObjectId, ObjectKind};
 use velo_proto::refs::{Change, RefError, RefName, Value};
 use velo_proto::uploads::{Journal, Record, UploadRequest, UploadResponse, Version, coordinator};
@@ -20,8 +22,6 @@ use super::content::ObjectReader;
 use super::error::UploadError;
 use super::pins::{Lease, Pins};
 use super::tree;
-use velo_core::names::ChangeError;
-use velo_core::peers::CALL_TIMEOUT;
 
 const TICK: Duration = Duration::from_millis(500);
 /// Time without a write after which the leader publishes.

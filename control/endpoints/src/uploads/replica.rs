@@ -11,6 +11,8 @@ use std::time::{Duration, Instant};
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
+use velo_core::cluster::Cluster;
+use velo_core::peers::CALL_TIMEOUT;
 use velo_object::NodeId;
 use velo_object::compat::Release;
 use velo_proto::membership::{Liveness, RosterEntry};
@@ -19,12 +21,10 @@ use velo_proto::uploads::{
     MAX_BATCH_RECORDS, Record, Reservation, Reservations, Timestamp, UploadRequest, UploadResponse,
     coordinator,
 };
+use velo_runtime::now_ms;
 
 use super::error::UploadError;
 use super::storage::Storage;
-use velo_core::cluster::Cluster;
-use velo_core::peers::CALL_TIMEOUT;
-use velo_runtime::now_ms;
 
 /// Maximum number of concurrent requests to different members.
 pub(super) const FAN_OUT: usize = 32;

@@ -5,11 +5,16 @@ use std::time::Duration;
 
 use axum::http::StatusCode;
 use futures_util::{StreamExt as _, stream};
+use velo_core::cluster::Cluster;
+use velo_core::names::Names;
 use velo_core::table::ReplicatedTable;
+use velo_core::transfers::Transfers;
+use velo_core::velod::VelodError;
 use velo_object::NodeId;
 use velo_proto::refs::{Change, RefName, RefState};
 use velo_proto::replication::CopyRequirement;
 use velo_proto::uploads::{MAX_BATCH_RECORDS, UploadRequest, UploadResponse, Version};
+use velo_serving::ContentReader;
 
 use super::bases::Bases;
 use super::collector::Collector;
@@ -20,11 +25,6 @@ use super::publisher::Publisher;
 use super::replica::Replica;
 use super::storage::Storage;
 use super::write::Writer;
-use velo_core::cluster::Cluster;
-use velo_core::names::Names;
-use velo_core::transfers::Transfers;
-use velo_core::velod::VelodError;
-use velo_serving::ContentReader;
 
 /// Maximum wait of an S3 request for the synchronisation at the start.
 const READY_TIMEOUT: Duration = Duration::from_secs(30);

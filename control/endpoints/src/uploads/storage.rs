@@ -6,10 +6,9 @@
 use std::sync::Arc;
 
 use parking_lot::{Mutex, MutexGuard};
+use velo_core::velod::{Velod, VelodError};
 use velo_proto::refs::RefName;
 use velo_proto::uploads::{Hashed, Journal, Journals, Record};
-
-use velo_core::velod::{Velod, VelodError};
 use velo_runtime::now_ms;
 
 const TABLE: &str = "uploads";

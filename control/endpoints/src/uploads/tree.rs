@@ -4,17 +4,17 @@ use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
 
 use futures_util::future::try_join_all;
+use velo_core::transfers::tree::{TreeWriteError, TreeWriter};
+use velo_core::velod::Hold;
 use velo_object::tree::{is_under, path_text};
 use velo_object::{BlobId, Entry, EntryKind, NodeId, ObjectId, Readers, SizedBlob, path_order};
 use velo_proto::refs::RefName;
 use velo_proto::uploads::{Body, Hashed, MAX_BATCH_BLOBS, key_path};
+use velo_serving::content::as_blob;
 
 use super::content::ObjectReader;
 use super::error::UploadError;
 use super::view::{Root, Source, content_of, key_of};
-use velo_core::transfers::tree::{TreeWriteError, TreeWriter};
-use velo_core::velod::Hold;
-use velo_serving::content::as_blob;
 
 /// Small files that are read concurrently.
 const CONCURRENT_READS: usize = 16;

@@ -2,18 +2,18 @@
 
 use std::sync::Arc;
 
+use velo_core::velod::Velod;
 use velo_object::{Entry, EntryKind, Lookup, NodeId, ObjectId, ObjectKind, SizedBlob};
 use velo_proto::refs::RefName;
 use velo_proto::uploads::{Attributes, Journal, Record, key_path};
+use velo_serving::ContentReader;
 
 use super::error::UploadError;
 use super::storage::Storage;
-use velo_core::velod::Velod;
-use velo_serving::ContentReader;
 
 /// One version of an object.
 #[derive(Debug, Clone)]
-pub(crate) struct Object {
+pub struct Object {
     pub content: SizedBlob,
     pub modified_ms: u64,
     pub attributes: Attributes,

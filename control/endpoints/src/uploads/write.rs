@@ -3,14 +3,14 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use velo_core::names::ChangeError;
 use velo_proto::refs::{RefError, RefName};
 use velo_proto::uploads::{Body, KeyState, MAX_TABLE_BYTES, Record, Reservation, Timestamp, Version};
+use velo_runtime::keyed_lock::KeyedLock;
 
 use super::bases::Bases;
 use super::error::UploadError;
 use super::view::{Object, View};
-use velo_core::names::ChangeError;
-use velo_runtime::keyed_lock::KeyedLock;
 
 /// Maximum wait for conflicting writes, or for gossip to replace an unresponsive coordinator.
 const RESERVE_TIMEOUT: Duration = Duration::from_secs(20);
@@ -18,7 +18,7 @@ const MAX_RETRY_DELAY: Duration = Duration::from_millis(250);
 
 /// The precondition of a write.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) enum Condition {
+pub enum Condition {
     #[default]
     None,
     /// `If-None-Match: *`.

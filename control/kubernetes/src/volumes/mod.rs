@@ -17,13 +17,13 @@ use parking_lot::Mutex;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 use velo_api::redact_url;
+use velo_client::exit::{NOT_FOUND, UNREACHABLE, USAGE};
+use velo_client::node::Node;
+use velo_content::get::import;
 use velo_csi::{AccessRule, Code, Status, Volume, Volumes};
 
 use self::processes::Launcher;
 use self::records::{LockedRecord, Record, Records};
-use velo_client::exit::{NOT_FOUND, UNREACHABLE, USAGE};
-use velo_client::node::Node;
-use velo_content::get::import;
 
 /// The options for new volumes.
 #[derive(Debug, Clone, clap::Args)]
@@ -78,6 +78,7 @@ pub struct Mounts {
 }
 
 impl Mounts {
+    /// Creates the driver's set of volumes.
     pub fn new(node: &Node, policy: Policy, records: Records, launcher: Arc<Launcher>) -> Self {
         Self { node: node.clone(), policy, records, launcher, mounting: Arc::default() }
     }

@@ -14,7 +14,6 @@ use std::process::{Child, Command};
 use anyhow::Context as _;
 use rustix::process::{WaitOptions, wait};
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
-
 use velo_client::node::Node;
 
 const CGROUP: &str = "velo-mounts";
@@ -54,6 +53,7 @@ impl Launcher {
         })
     }
 
+    /// Returns the command for a mount process.
     pub fn command(&self) -> Command {
         let mut command = Command::new(&self.executable);
         command.args(&self.flags).current_dir("/");

@@ -18,10 +18,12 @@ pub struct Record {
     /// Hash of the attribute `content`, which can be a URL with a secret.
     content: String,
     group: Option<u32>,
+    /// The id of the content.
     pub id: Option<String>,
 }
 
 impl Record {
+    /// Creates the record of a volume.
     pub fn new(volume: &Volume, id: Option<String>) -> Self {
         Self {
             target: volume.target.clone(),
@@ -31,6 +33,7 @@ impl Record {
         }
     }
 
+    /// Returns whether this is the record of `volume`.
     pub fn describes(&self, volume: &Volume) -> bool {
         self.content == hash(volume.content.as_bytes()) && self.group == volume.group
     }
@@ -45,6 +48,7 @@ fn hash(bytes: &[u8]) -> String {
 pub struct Records(PathBuf);
 
 impl Records {
+    /// Opens the directory of records.
     pub fn open(dir: PathBuf) -> io::Result<Self> {
         fs::create_dir_all(&dir)?;
         Ok(Self(dir))
@@ -54,6 +58,7 @@ impl Records {
         self.0.join(hash(target.as_os_str().as_encoded_bytes()))
     }
 
+    /// Returns the record for a mount point.
     pub fn read(&self, target: &Path) -> io::Result<Option<Record>> {
         read(&self.path(target))
     }
@@ -69,6 +74,7 @@ impl Records {
         }
     }
 
+    /// Removes the record for a mount point.
     pub fn remove(&self, target: &Path) -> io::Result<()> {
         match fs::remove_file(self.path(target)) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
@@ -109,6 +115,7 @@ impl LockedRecord {
         self.0.try_clone()
     }
 
+    /// Stores a record.
     pub fn write(&self, record: &Record) -> io::Result<()> {
         self.0.set_len(0)?;
         self.0.write_all_at(&serde_json::to_vec(record)?, 0)?;

@@ -9,6 +9,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
+use velo_object::compat::Release;
 use velo_object::{BlobId, NodeId, ObjectId};
 
 use super::placing::{Candidate, place};
@@ -92,7 +93,7 @@ impl Schema for Targets {
 
 impl Messages for Targets {
     fn is_supported(member: Option<&MemberRecord>) -> bool {
-        member.is_some_and(|member| supports_rollouts(&member.software))
+        member.is_some_and(|member| member.runs_at_least(Release::V0_15))
     }
 
     fn pull_request(digests: Vec<Digest>) -> PeerRequest {

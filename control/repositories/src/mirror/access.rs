@@ -14,15 +14,15 @@ use parking_lot::Mutex;
 use reqwest::StatusCode;
 use reqwest::header::{AUTHORIZATION, CONTENT_TYPE, HeaderValue, RETRY_AFTER};
 use serde::{Deserialize, Serialize};
+use velo_core::cluster::Cluster;
+use velo_core::velod::Velod;
 use velo_object::BlobId;
+use velo_remote::client;
+use velo_runtime::now_ms;
 
 use super::coalesce::Coalescer;
 use super::sources::Upstream;
 use crate::heads::Heads;
-use velo_core::cluster::Cluster;
-use velo_core::velod::Velod;
-use velo_remote::client;
-use velo_runtime::now_ms;
 
 /// Metadata table: [`Key`] → [`Grant`].
 const GRANTS: &str = "repository-grants";
@@ -41,6 +41,7 @@ type CachedVerdict = (Instant, Option<BlobId>, Verdict);
 /// The result of an access check.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Verdict {
+    /// The caller may read the repository.
     Admitted,
     /// The forge is down, and has admitted the caller before.
     Remembered,
@@ -96,7 +97,7 @@ async fn probe(upstream: &Upstream, authorization: Option<HeaderValue>) -> Verdi
 }
 
 /// Checks and remembers the access of callers.
-pub(crate) struct Access {
+pub struct Access {
     velod: Velod,
     heads: Arc<Heads>,
     secret: [u8; 32],
@@ -133,7 +134,7 @@ impl Access {
     }
 
     /// Decides whether a caller may read. The first request of a Git command always reaches the forge.
-    pub(crate) async fn check(
+    pub async fn check(
         self: &Arc<Self>,
         upstream: &Upstream,
         authorization: Option<HeaderValue>,

@@ -9,6 +9,7 @@ use velo_git::{
     Acknowledgement, CommitFiles, Git, LfsPointer, LfsStore, Position, REPLICA_MODE, RemoteRefs,
     RepositoryName, STAGING_PREFIX,
 };
+use velo_runtime::keyed_lock::KeyedLock;
 
 use super::coalesce::Coalescer;
 use super::forge::{download_lfs_file, locate_lfs_files, run_git};
@@ -16,7 +17,6 @@ use super::sources::Upstream;
 use crate::error::{RepositoryError, blocking};
 use crate::primary::Primary;
 use crate::registry::LocalRepository;
-use velo_runtime::keyed_lock::KeyedLock;
 
 /// Maximum number of mirrors that are updated at once.
 const MAX_FETCHES: usize = 32;

@@ -10,10 +10,10 @@ use serde::de::DeserializeOwned;
 use serde_json::json;
 use tokio::io::AsyncWriteExt as _;
 use velo_git::{Git, LfsPointer, LfsStore, RemoteUrl};
+use velo_remote::{client, redact_url, redact_urls_in, request_failed};
 
 use super::sources::{Source, Upstream};
 use crate::error::{RepositoryError, blocking};
-use velo_remote::{client, redact_url, redact_urls_in, request_failed};
 
 /// The media type of the Git LFS API.
 pub const LFS_JSON: &str = "application/vnd.git-lfs+json";

@@ -8,12 +8,12 @@ use serde_json::Value;
 use velo_api::ForgeKind;
 use velo_git::RemoteUrl;
 use velo_pacing::Backoff;
+use velo_remote::client;
+use velo_runtime::now_ms;
 
 use super::forge::{authenticate, http_error, read_json};
 use super::sources::Source;
 use crate::error::RepositoryError;
-use velo_remote::client;
-use velo_runtime::now_ms;
 
 const MAX_PAGES: u32 = 2000;
 /// Delay after a rate limit whose response names none.

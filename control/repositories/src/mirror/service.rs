@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 use tokio::sync::Semaphore;
 use tokio::time::{sleep, timeout};
 use velo_api::FollowSettings;
+use velo_core::cluster::Cluster;
 use velo_git::{Git, LfsPointer, LfsStore, Position, RepositoryName};
 use velo_object::{Failure, FailureCode, NodeId};
 use velo_proto::messages::MAX_IDS;
@@ -22,7 +23,6 @@ use crate::error::RepositoryError;
 use crate::heads::Heads;
 use crate::primary::Primary;
 use crate::registry::Registry;
-use velo_core::cluster::Cluster;
 
 /// Timeout of a fetch through another node, which may be the first clone of a large repository.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(3600);
@@ -33,8 +33,10 @@ const MAX_PEER_FETCHES: usize = 32;
 
 /// The mirrors of the cluster, as this node sees them.
 pub struct Mirrors {
-    pub(crate) sources: Sources,
-    pub(crate) access: Arc<Access>,
+    /// The configured forges.
+    pub sources: Sources,
+    /// The callers that a forge has admitted.
+    pub access: Arc<Access>,
     pub(super) cluster: Arc<Cluster>,
     pub(super) heads: Arc<Heads>,
     registry: Arc<Registry>,

@@ -11,6 +11,9 @@ use parking_lot::Mutex;
 use percent_encoding::percent_decode_str;
 use serde::{Deserialize, Serialize};
 use velo_api::{FollowSettings, FollowView};
+use velo_authority::replace;
+use velo_core::cluster::Cluster;
+use velo_core::peers::CALL_TIMEOUT;
 use velo_git::{RemoteUrl, RepositoryName};
 use velo_object::{BlobId, NodeId};
 use velo_proto::payloads::{RepositoryRequest, RepositoryResponse};
@@ -19,17 +22,14 @@ use velo_proto::refs::{Change, REPOSITORIES, RefName};
 use crate::client::Client;
 use crate::error::RepositoryError;
 use crate::heads::{Head, Heads, blob};
-use velo_authority::replace;
-use velo_core::cluster::Cluster;
-use velo_core::peers::CALL_TIMEOUT;
 
 const TAG: &str = "source";
 
 /// A followed URL.
 #[derive(Serialize, Deserialize)]
-pub(crate) struct Source {
+pub struct Source {
     /// The settings, without credentials.
-    pub(crate) settings: FollowSettings,
+    pub settings: FollowSettings,
     /// User name and password.
     pub(super) credentials: Option<(String, String)>,
     /// Keeps the public hash from confirming a guessed password.
@@ -70,11 +70,7 @@ impl Source {
 
     /// Returns the name of a repository below this prefix, given its description by the forge's API or in a
     /// webhook. The host is ignored, because a forge may know itself by another one.
-    pub(crate) fn name_of(
-        &self,
-        prefix: &RepositoryName,
-        repository: &serde_json::Value,
-    ) -> Option<RepositoryName> {
+    pub fn name_of(&self, prefix: &RepositoryName, repository: &serde_json::Value) -> Option<RepositoryName> {
         let path = |url: &str| Some(format!("/{}", RemoteUrl::parse(url)?.path.to_ascii_lowercase()));
         let full = path(repository["html_url"].as_str().or(repository["web_url"].as_str())?)?;
         let rest = full.strip_prefix(path(&self.settings.url)?.trim_end_matches('/'))?.strip_prefix('/')?;
@@ -90,9 +86,11 @@ impl Source {
 #[derive(Clone)]
 pub struct Upstream {
     /// The name of its mirror.
-    pub(crate) name: RepositoryName,
-    pub(crate) url: String,
-    pub(crate) source: Arc<Source>,
+    pub name: RepositoryName,
+    /// The repository's URL at the forge.
+    pub url: String,
+    /// The configuration of the forge.
+    pub source: Arc<Source>,
     /// The node on which the source was added.
     pub(super) added_by: NodeId,
 }
@@ -110,7 +108,7 @@ fn record_name(name: &str) -> Option<RefName> {
 }
 
 /// The replicated set of sources.
-pub(crate) struct Sources {
+pub struct Sources {
     cluster: Arc<Cluster>,
     heads: Arc<Heads>,
     client: Arc<Client>,
@@ -139,11 +137,7 @@ impl Sources {
     }
 
     /// Sets or removes a source.
-    pub(crate) async fn set(
-        &self,
-        name: &RepositoryName,
-        source: Option<&Source>,
-    ) -> Result<(), RepositoryError> {
+    pub async fn set(&self, name: &RepositoryName, source: Option<&Source>) -> Result<(), RepositoryError> {
         let name = record_name(name.base())
             .ok_or_else(|| RepositoryError::Refused(format!("`{name}` is too long")))?;
         let _guard = self.write_lock.lock().await;
@@ -198,7 +192,7 @@ impl Sources {
     }
 
     /// Returns the source with exactly this name, and the node on which it was added.
-    pub(crate) async fn get(&self, name: &str) -> Result<Option<(Arc<Source>, NodeId)>, RepositoryError> {
+    pub async fn get(&self, name: &str) -> Result<Option<(Arc<Source>, NodeId)>, RepositoryError> {
         let head = record_name(name)
             .and_then(|name| Head::from_record(&self.heads.names().refs().live(&name)?.current));
         let Some(head) = head else { return Ok(None) };
@@ -206,7 +200,7 @@ impl Sources {
     }
 
     /// Returns the repository on a forge that a name stands for. A repository in Velo takes precedence.
-    pub(crate) async fn upstream(&self, name: &RepositoryName) -> Result<Option<Upstream>, RepositoryError> {
+    pub async fn upstream(&self, name: &RepositoryName) -> Result<Option<Upstream>, RepositoryError> {
         if !name.is_mirror() && self.heads.get(name).is_ok() {
             return Ok(None);
         }
@@ -244,7 +238,7 @@ impl Sources {
     }
 
     /// Lists the sources, and fetches those that this node lacks.
-    pub(crate) async fn list(&self) -> Vec<FollowView> {
+    pub async fn list(&self) -> Vec<FollowView> {
         let mut views = Vec::new();
         for (name, head) in self.heads() {
             if let Ok(source) = self.load(head).await {

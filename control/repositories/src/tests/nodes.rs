@@ -10,7 +10,6 @@ use velo_core::velod::fake::Net;
 use velo_core::{Core, Layer, Setup};
 use velo_object::{Failure, NodeId};
 use velo_proto::messages::{PeerRequest, PeerResponse};
-use velo_remote::ObjectStores;
 
 use crate::Repositories;
 

@@ -2,11 +2,11 @@
 
 use std::fs;
 
+use velo_api::ChangePhase;
 use velo_proto::payloads::{RepositoryRequest, RepositoryResponse};
 
 use super::*;
 use crate::Transaction;
-use velo_api::ChangePhase;
 
 fn name() -> velo_git::RepositoryName {
     "x".parse().expect("a name")

@@ -12,10 +12,10 @@ use std::sync::Arc;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use velo_proto::readers::Key;
+use velo_runtime::now_ms;
 
 use super::records::{FILE_PREFIX, REVOCATION_PREFIX, RecordStore, key, timed_record};
 use super::{Repo, Upstream, View};
-use velo_runtime::now_ms;
 
 /// A permission for a repository. The names are part of stored keys.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -6,13 +6,12 @@ use std::time::Instant;
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
+use velo_core::cluster::Cluster;
+use velo_core::peers::{Peers, QUERY_TIMEOUT};
 use velo_object::NodeId;
 use velo_proto::hub::{Budget, HubRequest, HubResponse};
 use velo_proto::messages::{PeerRequest, PeerResponse};
 use velo_proto::readers::{Key, rank_readers};
-
-use velo_core::cluster::Cluster;
-use velo_core::peers::{Peers, QUERY_TIMEOUT};
 use velo_remote::RequestBudget;
 
 /// Routes budget requests to the responsible member, and keeps the budgets that are assigned to this node.

@@ -3,7 +3,6 @@
 
 use reqwest::header::{HeaderMap, HeaderName, HeaderValue};
 use reqwest::{Response, StatusCode};
-
 use velo_remote::{HttpFile, RemoteError};
 
 /// The headers of an error response that clients read.
@@ -15,10 +14,10 @@ pub const NO_ENTRY: &str = "EntryNotFound";
 
 /// An error response of the hub.
 #[derive(Debug, Clone)]
-pub(crate) struct ErrorResponse {
-    pub(crate) status: StatusCode,
+pub struct ErrorResponse {
+    pub status: StatusCode,
     /// Only the headers in [`ERROR_HEADERS`].
-    pub(crate) headers: HeaderMap,
+    pub headers: HeaderMap,
 }
 
 impl ErrorResponse {
@@ -39,8 +38,9 @@ impl ErrorResponse {
 #[error("{error}")]
 pub struct HubError {
     /// The response, if one was received.
-    pub(crate) response: Option<Box<ErrorResponse>>,
-    pub(crate) error: RemoteError,
+    pub response: Option<Box<ErrorResponse>>,
+    /// The cause.
+    pub error: RemoteError,
 }
 
 impl HubError {

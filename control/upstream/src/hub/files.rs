@@ -5,12 +5,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::{StreamExt as _, stream};
+use velo_remote::{RemoteError, redact_urls_in, with_retries};
 
 use super::access::Item;
 use super::head::{Head, head};
 use super::repo::has_dot_part;
 use super::{HubClient, HubError, HubFile, View};
-use velo_remote::{RemoteError, redact_urls_in, with_retries};
 
 /// Access checks that an import runs at once.
 const PARALLEL_CHECKS: usize = 8;

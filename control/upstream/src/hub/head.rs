@@ -3,10 +3,10 @@
 
 use reqwest::header::{ACCEPT_ENCODING, HeaderMap, HeaderValue, LOCATION, RANGE};
 use reqwest::{Method, Response, StatusCode};
+use velo_remote::{HttpFile, RemoteError, no_redirect_client, request_failed};
 
 use super::upstream::is_hex;
 use super::{HubError, HubFile, Upstream, View, urls};
-use velo_remote::{HttpFile, RemoteError, no_redirect_client, request_failed};
 
 /// Redirects within the hub that are followed, for example to the new name of a repository.
 const MAX_REDIRECTS: usize = 5;

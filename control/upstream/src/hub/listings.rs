@@ -8,11 +8,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use serde_json::Value;
+use velo_remote::RemoteError;
 
 use super::access::Item;
 use super::records::key;
 use super::{HubClient, HubError, HubFile, HubTree, PERMISSION_TTL, Page, View, form_encoded};
-use velo_remote::RemoteError;
 
 /// Entries on one page of the hub.
 pub const PAGE_ENTRIES: usize = 1000;
@@ -24,19 +24,24 @@ const PREFETCH_TIMEOUT: Duration = Duration::from_secs(3);
 pub enum Selection<'a> {
     /// The content of a folder. The query is the client's, and may have a cursor.
     Folder {
+        /// The folder to list.
         path: &'a str,
+        /// Whether subfolders are included.
         recursive: bool,
+        /// The query of the request.
         query: &'a str,
     },
+    /// The entries with these paths.
     Paths(&'a [String]),
 }
 
 /// A request for one page.
 #[derive(Debug, Clone, Copy)]
 pub struct ListRequest<'a> {
-    pub(crate) selection: Selection<'a>,
+    /// The entries to list.
+    pub selection: Selection<'a>,
     /// Whether entries name their last commit, which only the hub knows.
-    pub(crate) expand: bool,
+    pub expand: bool,
 }
 
 impl ListRequest<'_> {

@@ -27,6 +27,8 @@ use std::time::{Duration, Instant};
 
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
+use velo_runtime::bounded::BoundedCache;
+use velo_runtime::keyed_lock::KeyedLock;
 
 pub(crate) use budget::ClusterBudget;
 pub use error::{ERROR_HEADERS, HubError, NO_ENTRY, NO_REVISION};
@@ -42,8 +44,6 @@ pub use upstream::{HubFile, PUBLIC_HUB_URL, Page, ResolvedPath, Upstream};
 pub use urls::points_to;
 
 use self::namespace::Namespace;
-use velo_runtime::bounded::BoundedCache;
-use velo_runtime::keyed_lock::KeyedLock;
 
 /// Time for which stored responses are preferred after the hub has failed.
 const OUTAGE_BACKOFF: Duration = Duration::from_secs(15);
@@ -55,9 +55,12 @@ const PERMISSION_TTL: Duration = Duration::from_secs(60);
 /// A commit of a repository, as one caller sees it.
 #[derive(Debug, Clone, Copy)]
 pub struct View<'a> {
-    pub(crate) hub: &'a Upstream,
-    pub(crate) repo: &'a Repo,
-    pub(crate) commit: &'a str,
+    /// The hub, with the caller's token.
+    pub hub: &'a Upstream,
+    /// The repository.
+    pub repo: &'a Repo,
+    /// The hash of the commit.
+    pub commit: &'a str,
 }
 
 impl View<'_> {
@@ -99,8 +102,10 @@ impl<V: Clone, const MAX: usize> Cache<V, MAX> {
 
 /// A caching client of the hub, shared by all callers.
 pub struct HubClient {
-    pub(crate) records: Arc<RecordStore>,
-    pub(crate) namespace: Namespace,
+    /// The stored responses.
+    pub records: Arc<RecordStore>,
+    /// The scope of the records' keys.
+    pub namespace: Namespace,
     /// Time for which the commit of a branch counts as current.
     revalidate_after: Duration,
     /// The time of the last outage of each hub.

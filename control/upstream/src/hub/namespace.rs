@@ -6,7 +6,7 @@
 use super::Repo;
 
 /// The settings `hub.names_*`.
-pub(crate) struct Namespace {
+pub struct Namespace {
     prefix: String,
     /// Hashes are compared in constant time.
     key: Option<blake3::Hash>,
@@ -20,7 +20,7 @@ impl Namespace {
     }
 
     /// The name for a repository, without a tag. None for a repository of the real hub.
-    pub(crate) fn name(&self, repo: &Repo) -> Option<String> {
+    pub fn name(&self, repo: &Repo) -> Option<String> {
         let (owner, last) = repo.name.split_once('/')?;
         let mut parts = owner.split('.');
         // Ignore case as the hub does, so that a differently cased prefix is not forwarded to it.
@@ -29,12 +29,12 @@ impl Namespace {
     }
 
     /// Whether a token is the key, which must not reach the real hub.
-    pub(crate) fn is_key(&self, token: Option<&str>) -> bool {
+    pub fn is_key(&self, token: Option<&str>) -> bool {
         token.is_some_and(|token| self.key == Some(blake3::hash(token.as_bytes())))
     }
 
     /// Whether a caller with this token may read the names.
-    pub(crate) fn admits(&self, token: Option<&str>) -> bool {
+    pub fn admits(&self, token: Option<&str>) -> bool {
         self.is_key(token) || self.key.is_none() && self.without_key
     }
 }

@@ -12,14 +12,14 @@ use std::time::{Duration, SystemTime};
 use parking_lot::Mutex;
 use serde::Serialize;
 use serde::de::IgnoredAny;
+use velo_core::cluster::Cluster;
+use velo_core::peers::{Peers, QUERY_TIMEOUT};
 use velo_object::NodeId;
 use velo_proto::hub::{HubRequest, HubResponse};
 use velo_proto::messages::{PeerRequest, PeerResponse};
 use velo_proto::readers::{Key, READER_TIMEOUT, rank_readers};
 
 use super::{Repo, Upstream};
-use velo_core::cluster::Cluster;
-use velo_core::peers::{Peers, QUERY_TIMEOUT};
 
 /// Number of other members that store each record.
 const WITNESSES: usize = 2;
@@ -46,7 +46,7 @@ pub(crate) const MIRROR_SUFFIX: [u8; 4] = *b"mirr";
 const WATERMARK_FILE: &str = "evicted-revocations";
 
 /// The store of hub records.
-pub(crate) struct RecordStore {
+pub struct RecordStore {
     dir: PathBuf,
     cluster: Arc<Cluster>,
     peers: Peers,

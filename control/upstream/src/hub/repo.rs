@@ -33,9 +33,9 @@ const MAX_REVISION_PARTS: usize = 8;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Repo {
     /// One of [`KINDS`].
-    pub(crate) kind: HubKind,
+    pub kind: HubKind,
     /// `ORG/NAME`, or a name alone.
-    pub(crate) name: String,
+    pub name: String,
 }
 
 impl Repo {

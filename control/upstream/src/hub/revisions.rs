@@ -1,13 +1,14 @@
 //! Resolves branches and tags to commits, and finds out whether a repository is gated.
 
+use velo_api::HubKind;
+use velo_remote::RemoteError;
+
 use super::access::{Item, Right};
 use super::records::{key, timed_record};
 use super::{
     HubClient, HubError, Repo, ResolvedPath, Revision, RevisionPath, Upstream, View, cache_key, is_commit,
     selects_fields,
 };
-use velo_api::HubKind;
-use velo_remote::RemoteError;
 
 /// Maximum size of a small repository's description, which lists every file.
 const MAX_SMALL_BYTES: usize = 256 << 10;

@@ -8,7 +8,7 @@ use super::HubFile;
 
 /// The files of a commit, and their folders.
 #[derive(Debug, Clone, Default, PartialEq)]
-pub(crate) struct HubTree {
+pub struct HubTree {
     /// The files, in the hub's order.
     pub(crate) files: Vec<HubFile>,
     /// The entry of each file, in the same order.

@@ -6,10 +6,10 @@ use reqwest::header::{CONTENT_TYPE, HeaderMap, LINK};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use velo_proto::payloads::{SourceFile, Version};
+use velo_remote::{HttpFile, RemoteError, client, redact_url, request_failed, with_retries};
 
 use super::repo::{encode_segment, has_dot_part, selects_fields};
 use super::{HubError, Repo, urls};
-use velo_remote::{HttpFile, RemoteError, client, redact_url, request_failed, with_retries};
 
 /// The URL of the public hub.
 pub const PUBLIC_HUB_URL: &str = "https://huggingface.co";
@@ -20,10 +20,10 @@ const MAX_PAGES: usize = 1000;
 
 /// The description of a revision.
 #[derive(Debug, Clone)]
-pub(crate) struct Revision {
+pub struct Revision {
     pub(crate) commit: String,
     /// The hub's complete response.
-    pub(crate) json: Bytes,
+    pub json: Bytes,
     /// Whether a caller who sees the repository may still be refused its files. None if the hub does not say.
     pub(super) gated: Option<bool>,
     pub(super) private: Option<bool>,
@@ -44,17 +44,20 @@ impl Revision {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ResolvedPath {
     /// The requested branch, tag or commit.
-    pub(crate) revision: String,
-    pub(crate) commit: String,
-    pub(crate) path: String,
+    pub revision: String,
+    /// The hash of the commit.
+    pub commit: String,
+    /// The path in the repository.
+    pub path: String,
 }
 
 /// A page of a listing.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Page {
-    pub(crate) entries: Vec<Value>,
+    /// The entries in the hub's format.
+    pub entries: Vec<Value>,
     /// The query that requests the next page.
-    pub(crate) next: Option<String>,
+    pub next: Option<String>,
 }
 
 pub(super) fn is_hex(text: &str) -> bool {
@@ -64,10 +67,12 @@ pub(super) fn is_hex(text: &str) -> bool {
 /// A file of a repository.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct HubFile {
-    pub(crate) path: String,
-    pub(crate) size_bytes: u64,
+    /// The path in the repository.
+    pub path: String,
+    /// The size in bytes.
+    pub size_bytes: u64,
     /// The hub's ETag: the SHA-256 of an LFS file, or else Git's SHA-1.
-    pub(crate) tag: String,
+    pub tag: String,
     xet_hash: Option<String>,
 }
 
@@ -121,9 +126,9 @@ impl HubFile {
 #[derive(Clone)]
 pub struct Upstream {
     /// The hub's URL, without a trailing slash.
-    pub(crate) endpoint: String,
+    pub endpoint: String,
     /// The caller's token.
-    pub(crate) token: Option<String>,
+    pub token: Option<String>,
 }
 
 impl std::fmt::Debug for Upstream {

@@ -9,6 +9,7 @@ use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
 use tokio::task::JoinSet;
+use velo_core::peers::Peers;
 use velo_proto::messages::{PeerRequest, PeerResponse};
 use velo_proto::mirror::{Arrived, MirrorRequest, MirrorResponse};
 use velo_proto::payloads::SourceFile;
@@ -17,7 +18,6 @@ use velo_proto::readers::{READER_TIMEOUT, segment_bytes};
 use super::Imports;
 use super::assemble::OpenSegment;
 use super::segments::segments;
-use velo_core::peers::Peers;
 
 /// Size of one read from this node's own download.
 const LOCAL_READ_BYTES: u64 = 1 << 20;

@@ -15,10 +15,13 @@ use bytes::Bytes;
 use futures_util::{Stream, StreamExt as _, TryStreamExt as _};
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
+use velo_core::cluster::Cluster;
+use velo_core::velod::{Velod, VelodError};
 use velo_object::BlobId;
 use velo_proto::payloads::SourceFile;
 use velo_proto::readers::{Key, READ_AHEAD_SEGMENTS};
 use velo_proto::signed::Signed;
+use velo_remote::{Chunks, PipeWriter, RemoteError};
 use velo_socket::ErrorCode;
 
 use super::dispatch::Dispatcher;
@@ -27,9 +30,6 @@ use super::pull::Puller;
 use super::spool::read_range;
 use super::url_secrets::move_secrets_to_token;
 use super::{ImportError, version};
-use velo_core::cluster::Cluster;
-use velo_core::velod::{Velod, VelodError};
-use velo_remote::{Chunks, PipeWriter, RemoteError};
 
 /// Number of segments that a single node fetches ahead. It matches the node's concurrent downloads: more
 /// would only delay a segment that a reader is waiting for.
@@ -239,9 +239,9 @@ mod tests {
     use axum::Router;
     use axum::http::{StatusCode, header};
     use tokio::sync::Semaphore;
+    use velo_proto::payloads::Version;
 
     use super::*;
-    use velo_proto::payloads::Version;
 
     /// Starts a server for `one|two|`, in ranges of four bytes. The first range waits for a permit.
     async fn server(first_range_permits: Arc<Semaphore>) -> String {

@@ -8,20 +8,20 @@ use std::time::Duration;
 
 use futures_util::TryStreamExt as _;
 use parking_lot::Mutex;
+use velo_core::cluster::Cluster;
+use velo_core::metrics::Metrics;
+use velo_core::peers::Peers;
+use velo_core::velod::Velod;
 use velo_object::{BlobId, Failure, Outboard, Pieces, chaining_value};
 use velo_proto::messages::{PeerRequest, PeerResponse};
 use velo_proto::payloads::{SourceFile, SpotCheckResult};
 use velo_proto::readers::{LIVENESS_TIMEOUT, SpotCheckSampler, rank_readers};
 use velo_proto::signed::Signed;
+use velo_remote::{RemoteError, redact_url};
 
 use super::list::Sources;
 use super::mapping::Mappings;
 use super::{ImportError, version};
-use velo_core::cluster::Cluster;
-use velo_core::metrics::Metrics;
-use velo_core::peers::Peers;
-use velo_core::velod::Velod;
-use velo_remote::{RemoteError, redact_url};
 
 /// Maximum number of nodes that are tried for a cross-check.
 const MAX_CANDIDATES: usize = 2;
@@ -163,9 +163,9 @@ mod tests {
 
     use axum::Router;
     use axum::http::{StatusCode, header};
+    use velo_proto::payloads::Version;
 
     use super::*;
-    use velo_proto::payloads::Version;
 
     /// Starts a server whose file has other bytes while the flag is set.
     async fn server(is_corrupt: Arc<AtomicBool>) -> String {

@@ -12,20 +12,20 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::time::Instant;
+use velo_core::cluster::Cluster;
+use velo_core::peers::Peers;
 use velo_object::{Failure, FailureCode, NodeId, compat};
 use velo_proto::messages::{PeerRequest, PeerResponse};
 use velo_proto::payloads::{FetchStatus, SourceFile};
 use velo_proto::readers::{Key, MAX_REFUSALS, READER_TIMEOUT, ReaderState, ReaderTracker, Step};
+use velo_remote::{record_delay, redact_url, server};
+use velo_runtime::bounded::BoundedCache;
 
 use super::download::Downloader;
 use super::egress::Egress;
 use super::mapping::{Mapping, Mappings};
 use super::url_secrets::{contains_full_url, move_secrets_to_token};
 use super::{ImportError, is_about_one_file};
-use velo_core::cluster::Cluster;
-use velo_core::peers::Peers;
-use velo_remote::{record_delay, redact_url, server};
-use velo_runtime::bounded::BoundedCache;
 
 /// Time for which a node without access to a server is skipped. It may get credentials or a route later.
 const SKIP_DURATION: Duration = Duration::from_secs(120);
@@ -246,9 +246,9 @@ mod tests {
     use aws_lc_rs::digest::{SHA256, digest};
     use axum::Router;
     use axum::http::StatusCode;
+    use velo_proto::payloads::Version;
 
     use super::*;
-    use velo_proto::payloads::Version;
 
     /// Starts a server that denies the given number of requests, and then responds with the request path.
     async fn server(refusals: Arc<AtomicU64>) -> String {

@@ -10,10 +10,17 @@ use futures_util::TryStreamExt as _;
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
+use velo_core::cluster::Cluster;
+use velo_core::metrics::Metrics;
+use velo_core::velod::{Velod, VelodError};
 use velo_object::{Failure, FailureCode, Pieces};
 use velo_proto::mirror::Arrived;
 use velo_proto::payloads::{FetchStatus, SourceFile};
 use velo_proto::readers::{Key, RANGE_BYTES, RANGES, READ_BYTES, READER_STALL_TIMEOUT};
+use velo_remote::{
+    Digest, PipeWriter, Remote, RemoteError, SequentialRead, await_first_chunk, current_delay, redact_url,
+    server,
+};
 use velo_socket::Ingested;
 
 use super::cross_check::CrossChecker;
@@ -21,13 +28,6 @@ use super::list::Sources;
 use super::mapping::Mappings;
 use super::spool::Spool;
 use super::{ImportError, catch_panic, version};
-use velo_core::cluster::Cluster;
-use velo_core::metrics::Metrics;
-use velo_core::velod::{Velod, VelodError};
-use velo_remote::{
-    Digest, PipeWriter, Remote, RemoteError, SequentialRead, await_first_chunk, current_delay, redact_url,
-    server,
-};
 
 /// Time for which a failure is kept, so that all polling nodes receive it.
 const FAILURE_TTL: Duration = Duration::from_secs(3);
@@ -296,12 +296,12 @@ fn spool_error(file: &SourceFile) -> impl Fn(std::io::Error) -> RemoteError {
 #[cfg(test)]
 mod tests {
     use axum::http::header;
-
-    use super::*;
-    use crate::tests::{Node, cluster};
     use velo_proto::payloads::Version;
     use velo_proto::readers::rank_readers;
     use velo_remote::mock::{file, serve};
+
+    use super::*;
+    use crate::tests::{Node, cluster};
 
     #[tokio::test]
     async fn a_node_without_a_route_fails_over_and_is_skipped_later() {

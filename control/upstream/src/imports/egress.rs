@@ -17,18 +17,18 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 use velo_api::{PathFilter, SkippedFile, SnapshotView};
+use velo_core::cluster::Cluster;
+use velo_core::peers::PUSH_TIMEOUT;
 use velo_object::{BlobId, ErrorCode, Failure, FailureCode, NodeId, compat};
 use velo_proto::egress::{ListRequest, ListResponse, MAX_PAGE_BYTES};
 use velo_proto::messages::{PeerRequest, PeerResponse};
 use velo_proto::payloads::SourceFile;
 use velo_proto::readers::rank_readers;
+use velo_remote::{RemoteError, server};
+use velo_runtime::bounded::BoundedCache;
 
 use super::list::{Directory, Listing, Source, Sources};
 use crate::hub::Upstream;
-use velo_core::cluster::Cluster;
-use velo_core::peers::PUSH_TIMEOUT;
-use velo_remote::{RemoteError, server};
-use velo_runtime::bounded::BoundedCache;
 
 /// Size of the first batch of members, and the factor by which it grows.
 const BATCH_FACTOR: usize = 4;

@@ -9,19 +9,19 @@ use bytes::Bytes;
 use futures_util::StreamExt as _;
 use parking_lot::Mutex;
 use tokio::time::Instant;
+use velo_api::{SkippedFile, SnapshotView};
+use velo_core::velod::VelodError;
 use velo_object::{BlobId, ObjectId, ObjectKind, SizedBlob};
 use velo_pacing::Backoff;
 use velo_proto::payloads::SourceFile;
 use velo_proto::readers::Key;
+use velo_remote::{RemoteError, Validator, VersionCheck, current_delay, redact_url, server};
 
 use super::list::{Directory, Listing, Source};
 use super::on_demand::ListedFiles;
 use super::partial::Part;
+use super::tree::build_tree;
 use super::{ImportError, Imports, catch_panic, is_about_one_file, version};
-use velo_api::{SkippedFile, SnapshotView};
-use velo_core::transfers::tree::build_tree;
-use velo_core::velod::VelodError;
-use velo_remote::{RemoteError, Validator, VersionCheck, current_delay, redact_url, server};
 
 /// Number of files that one import fetches concurrently. All nodes use the same order, so that finished files
 /// spread while the next ones are downloaded.
@@ -47,7 +47,7 @@ const MAX_INITIAL_FAILURES: usize = 64;
 
 /// Imports `oci://` URLs.
 #[async_trait::async_trait]
-pub(crate) trait ImageImporter: Send + Sync {
+pub trait ImageImporter: Send + Sync {
     /// Builds the tree of an image, and reports the progress to `import`.
     async fn import(&self, source: &Source, import: &Import) -> Result<ObjectId, ImportError>;
 }
@@ -63,12 +63,13 @@ pub(crate) struct FetchedFile {
 #[derive(Debug)]
 pub struct Import {
     /// The id in the HTTP API.
-    pub(crate) number: u64,
-    pub(crate) url: String,
+    pub number: u64,
+    /// The URL to display.
+    pub url: String,
     /// The total and the finished number of files.
-    pub(crate) file_counts: [AtomicU64; 2],
+    pub file_counts: [AtomicU64; 2],
     /// Bytes of all files.
-    pub(crate) total_bytes: AtomicU64,
+    pub total_bytes: AtomicU64,
     /// The server whose retry status is shown.
     server: String,
     skipped_files: Mutex<Vec<SkippedFile>>,
@@ -78,10 +79,11 @@ pub struct Import {
     result: Mutex<Option<Result<ObjectId, ImportError>>>,
     last_polled: Mutex<Instant>,
     /// The files of an import on demand, once they are listed.
-    pub(crate) listed: OnceLock<ListedFiles>,
+    pub listed: OnceLock<ListedFiles>,
 }
 
 impl Import {
+    /// Creates the state of a new import.
     pub fn new(number: u64, source: &Source) -> Self {
         let is_hub_url = source.url.starts_with("hf://");
         Self {
@@ -178,6 +180,7 @@ impl Import {
 }
 
 impl Imports {
+    /// Returns the import with this number.
     pub fn find(&self, number: u64) -> Option<Arc<Import>> {
         self.imports.lock().get(&number).cloned()
     }

@@ -9,6 +9,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::Instant;
+use velo_core::cluster::Cluster;
 use velo_proto::payloads::SourceFile;
 use velo_proto::readers::Key;
 
@@ -16,7 +17,6 @@ use super::assemble::Assembler;
 use super::dispatch::Dispatcher;
 use super::mapping::Mapping;
 use super::{ImportError, catch_panic};
-use velo_core::cluster::Cluster;
 
 /// Interval at which a waiting caller keeps the fetch alive and reads its progress.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_millis(200);
@@ -46,7 +46,7 @@ impl PendingFile {
 }
 
 /// The external files that callers on this node are waiting for.
-pub(crate) struct InFlight {
+pub struct InFlight {
     cluster: Arc<Cluster>,
     dispatcher: Arc<Dispatcher>,
     pub(super) assembler: Arc<Assembler>,
@@ -64,7 +64,7 @@ impl InFlight {
 
     /// Waits until a member has the complete file, and returns its mapping. `done_bytes` receives the
     /// progress in bytes.
-    pub(crate) async fn fetch(
+    pub async fn fetch(
         self: &Arc<Self>,
         file: &SourceFile,
         token: Option<&str>,
@@ -153,9 +153,9 @@ impl InFlight {
 mod tests {
     use aws_lc_rs::digest::{SHA256, digest};
     use velo_proto::payloads::Version;
+    use velo_remote::mock;
 
     use super::*;
-    use velo_remote::mock;
 
     #[tokio::test]
     async fn a_digest_mismatch_is_cached() {

@@ -4,13 +4,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use velo_object::{BlobId, NodeId};
-use velo_proto::directory::Key;
-use velo_proto::messages::{HolderLists, PeerRequest, PeerResponse};
-
 use velo_core::cluster::Cluster;
 use velo_core::directory::{Holders, MAX_LISTED_HOLDERS};
 use velo_core::peers::{Peers, QUERY_TIMEOUT};
+use velo_object::{BlobId, NodeId};
+use velo_proto::directory::Key;
+use velo_proto::messages::{HolderLists, PeerRequest, PeerResponse};
 use velo_remote::Limit;
 
 /// Content of a blob that is never stored. Downloading nodes register in the directory as fetching this blob,
@@ -20,7 +19,7 @@ const MARKER_BLOB: &[u8] = b"velo: the share of the limits of origin";
 const UPDATE_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Keeps this node's share of the cluster's download limits up to date.
-pub(crate) struct LimitShare {
+pub struct LimitShare {
     node: NodeId,
     peers: Peers,
     cluster: Arc<Cluster>,
@@ -34,7 +33,7 @@ impl LimitShare {
     }
 
     /// Updates this node's share periodically. Never returns.
-    pub(crate) async fn limit_loop(self: Arc<Self>) {
+    pub async fn limit_loop(self: Arc<Self>) {
         loop {
             let members = self.cluster.reachable_members().len() + 1;
             // Without a count, assume that all members are downloading.

@@ -5,17 +5,17 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures_util::TryStreamExt as _;
 use reqwest::header::HeaderMap;
+use velo_api::{PathFilter, SkippedFile, SnapshotFile, SnapshotView};
 use velo_object::path_order;
 use velo_object::tree::{check_path, is_under};
 use velo_proto::payloads::{SourceFile, Version};
-
-use super::{url_secrets, version};
-use crate::hub::{HubClient, HubFile, Repo, ResolvedPath, Upstream, View, relative_path};
-use velo_api::{PathFilter, SkippedFile, SnapshotFile, SnapshotView};
 use velo_remote::{
     Location, Logins, Metering, Object, ObjectStores, ProbeResult, Remote, RemoteError, Validator,
     from_store_error, redact_url, with_retries,
 };
+
+use super::{url_secrets, version};
+use crate::hub::{HubClient, HubFile, Repo, ResolvedPath, Upstream, View, relative_path};
 
 /// Maximum number of files in one import.
 const MAX_FILES: usize = 100_000;
@@ -25,11 +25,11 @@ const MAX_FILES: usize = 100_000;
 pub struct Source {
     /// `s3://BUCKET/KEY`, `gs://BUCKET/KEY`, `az://CONTAINER/KEY`, `http(s)://…`,
     /// `hf://ORG/MODEL[@REVISION][/PATH]`.
-    pub(crate) url: String,
+    pub url: String,
     /// The hub behind `hf://`.
-    pub(crate) hub: Upstream,
+    pub hub: Upstream,
     /// The files of a directory to read.
-    pub(crate) filter: PathFilter,
+    pub filter: PathFilter,
 }
 
 /// The file or directory that a URL refers to.
@@ -56,8 +56,8 @@ fn no_match(url: &str) -> RemoteError {
 }
 
 /// Lists and opens external files on web servers, in buckets and on the hub.
-pub(crate) struct Sources {
-    pub(crate) stores: ObjectStores,
+pub struct Sources {
+    pub stores: ObjectStores,
     pub(crate) logins: Logins,
     metering: Metering,
     hub_client: Arc<HubClient>,

@@ -10,23 +10,24 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
+use velo_core::cluster::Cluster;
+use velo_core::directory::{Holders, Purpose};
+use velo_core::peers::Peers;
+use velo_core::velod::{Velod, VelodError};
 use velo_object::{BlobId, Failure, NodeId, ObjectId, ObjectKind, SizedBlob};
 use velo_proto::mapping;
-pub(crate) use velo_proto::mapping::Mapping;
 use velo_proto::messages::{MAX_IDS, PeerRequest, PeerResponse};
 use velo_proto::mirror::MirrorRequest;
 use velo_proto::payloads::{FetchStatus, SourceFile};
 use velo_proto::readers::{Key, rank_readers};
 use velo_proto::signed::{Signed, Statement};
-
-use super::urls::Urls;
-use velo_core::cluster::Cluster;
-use velo_core::directory::{Holders, Purpose};
-use velo_core::peers::Peers;
-use velo_core::velod::{Velod, VelodError};
 use velo_remote::redact_url;
 use velo_runtime::bounded::BoundedCache;
 use velo_runtime::now_ms;
+
+pub(crate) use velo_proto::mapping::Mapping;
+
+use super::urls::Urls;
 
 /// Table in the metadata database: file key → signed mapping, and listing key → tree id.
 const TABLE: &str = "urls";
@@ -66,7 +67,7 @@ impl Statement for Attestation {
 }
 
 /// Signs, verifies, stores and distributes mappings.
-pub(crate) struct Mappings {
+pub struct Mappings {
     velod: Velod,
     peers: Peers,
     cluster: Arc<Cluster>,
@@ -88,7 +89,7 @@ impl Mappings {
     }
 
     /// Returns the locally stored mapping of a file version, if it is still trusted.
-    pub(crate) async fn get(&self, key: &Key) -> Option<(Mapping, Signed)> {
+    pub async fn get(&self, key: &Key) -> Option<(Mapping, Signed)> {
         let cached = self.cache.0.lock().get(key).cloned();
         if let Some((mapping, signed)) = cached
             && [&signed]
@@ -304,7 +305,7 @@ impl Mappings {
     }
 
     /// Signs and distributes the mapping of a file that was uploaded through this node.
-    pub(crate) async fn record_upload(
+    pub async fn record_upload(
         self: &Arc<Self>,
         file: &SourceFile,
         content: SizedBlob,

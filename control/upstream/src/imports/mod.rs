@@ -33,6 +33,7 @@ mod partial;
 mod pull;
 mod segments;
 mod spool;
+mod tree;
 mod url_secrets;
 mod urls;
 mod version;
@@ -44,12 +45,17 @@ use std::sync::{Arc, OnceLock, Weak};
 use futures_util::FutureExt as _;
 use parking_lot::Mutex;
 use reqwest::StatusCode;
+use velo_core::cluster::Cluster;
+use velo_core::directory::Holders;
+use velo_core::transfers::Jobs;
+use velo_core::velod::{Velod, VelodError};
 use velo_object::{BlobId, Failure, FailureCode, NodeId};
 use velo_proto::hub::{HubRequest, HubResponse};
 use velo_proto::mirror::Arrived;
 use velo_proto::payloads::{FetchStatus, SourceFile, SpotCheckResult};
 use velo_proto::readers::Key;
 use velo_proto::signed::Signed;
+use velo_remote::{Metering, ObjectStores, RemoteError, redact_url};
 use velo_serving::ApiError;
 use velo_serving::error::code;
 use velo_socket::ErrorCode;
@@ -73,11 +79,6 @@ use self::list::Sources;
 use self::mapping::Mappings;
 use self::pull::Puller;
 use crate::hub::{ClusterBudget, HubClient, RecordStore};
-use velo_core::cluster::Cluster;
-use velo_core::directory::Holders;
-use velo_core::transfers::Jobs;
-use velo_core::velod::{Velod, VelodError};
-use velo_remote::{Metering, ObjectStores, RemoteError, redact_url};
 
 /// The reason why an import failed.
 #[derive(Debug, Clone, thiserror::Error)]
@@ -87,13 +88,19 @@ pub enum ImportError {
     Remote(#[from] RemoteError),
     /// The nodes that were assigned the download reported a failure.
     #[error("{failure} (reported by node {node})")]
-    Download { node: String, failure: Failure },
+    Download {
+        /// The name of the node.
+        node: String,
+        /// Its report.
+        failure: Failure,
+    },
     /// The cross-check found different bytes.
     #[error(
         "{} sent different bytes to node {node} and to this node: the file is changing, or is altered in transit; try again",
         redact_url(url)
     )]
     CrossCheckMismatch {
+        /// The URL to display.
         url: String,
         /// The node that performed the cross-check.
         node: String,
@@ -109,7 +116,12 @@ pub enum ImportError {
     Velod(#[from] VelodError),
     /// The files do not form a valid tree.
     #[error("the files of {} do not form a valid directory: {reason}", redact_url(url))]
-    Tree { url: String, reason: String },
+    Tree {
+        /// The URL to display.
+        url: String,
+        /// The cause.
+        reason: String,
+    },
     /// The import was cancelled or abandoned.
     #[error("stopped: no client is waiting for {} any more", redact_url(.0))]
     Cancelled(String),
@@ -195,17 +207,23 @@ pub struct Imports {
     velod: Velod,
     imports: Mutex<BTreeMap<u64, Arc<Import>>>,
     /// The URL of the configured Hugging Face hub.
-    pub(crate) hub_url: String,
-    pub(crate) hub_client: Arc<HubClient>,
+    pub hub_url: String,
+    /// The client for the real hub.
+    pub hub_client: Arc<HubClient>,
     hub_budget: Arc<ClusterBudget>,
     /// Set after construction, because that service uses this one.
-    pub(crate) images: OnceLock<Weak<dyn ImageImporter>>,
-    pub(crate) urls: Arc<Urls>,
-    pub(crate) sources: Arc<Sources>,
+    pub images: OnceLock<Weak<dyn ImageImporter>>,
+    /// The URLs of imported blobs.
+    pub urls: Arc<Urls>,
+    /// The listing of URLs.
+    pub sources: Arc<Sources>,
     pub(crate) egress: Arc<Egress>,
-    pub(crate) mappings: Arc<Mappings>,
-    pub(crate) in_flight: Arc<InFlight>,
-    pub(crate) limit_share: Arc<LimitShare>,
+    /// The blob for each version of a URL.
+    pub mappings: Arc<Mappings>,
+    /// The running downloads.
+    pub in_flight: Arc<InFlight>,
+    /// This node's share of the rate limits.
+    pub limit_share: Arc<LimitShare>,
     cross_checker: Arc<CrossChecker>,
     downloader: Arc<Downloader>,
     dispatcher: Arc<Dispatcher>,
@@ -213,6 +231,7 @@ pub struct Imports {
 }
 
 impl Imports {
+    /// Creates the service on top of the services that it uses.
     pub fn new(
         cluster: Arc<Cluster>,
         directory: impl Holders + 'static,

@@ -21,9 +21,9 @@ type Outcome = watch::Receiver<Option<Result<Part, ImportError>>>;
 
 /// The files of an import on demand.
 #[derive(Debug)]
-pub(crate) struct ListedFiles {
+pub struct ListedFiles {
     /// Paths and versions. All sizes are known. The path of a single file is empty.
-    pub(crate) files: Vec<(String, SourceFile)>,
+    pub files: Vec<(String, SourceFile)>,
     /// The caller's token for the server.
     pub(super) token: Option<String>,
     /// The requested parts by file and offset, until their outcome is delivered.

@@ -20,8 +20,10 @@ use super::{ImportError, Imports};
 /// A blob in the cluster, and the range of a file that it holds.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Part {
-    pub(crate) blob: BlobId,
-    pub(crate) bytes: Range<u64>,
+    /// The id of the content.
+    pub blob: BlobId,
+    /// The part's range in the file.
+    pub bytes: Range<u64>,
 }
 
 impl Part {
@@ -79,9 +81,9 @@ mod tests {
     use axum::http::{StatusCode, header};
     use axum::response::IntoResponse as _;
     use velo_proto::payloads::Version;
+    use velo_remote::mock::{file, serve};
 
     use super::*;
-    use velo_remote::mock::{file, serve};
 
     const SIZE: usize = 65 << 20;
 

@@ -5,14 +5,14 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use tokio::time::Instant;
+use velo_core::transfers::Jobs;
+use velo_core::transfers::progress::JobError;
+use velo_core::velod::{Velod, VelodError};
 use velo_object::{ObjectId, ObjectKind};
 use velo_proto::readers::HOLDER_CHECK_DELAY;
 use velo_socket::Priority;
 
 use super::mapping::{Mapping, Mappings};
-use velo_core::transfers::Jobs;
-use velo_core::transfers::progress::JobError;
-use velo_core::velod::{Velod, VelodError};
 
 /// Maximum wait for a member that serves the content.
 const SOURCE_TIMEOUT: Duration = Duration::from_secs(60);

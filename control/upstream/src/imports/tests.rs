@@ -8,11 +8,11 @@ use axum::http::{StatusCode, header};
 use axum::response::IntoResponse as _;
 use velo_object::ObjectId;
 use velo_proto::payloads::{SourceFile, Version};
+use velo_remote::mock::{chunked, file, serve};
 
 use super::{Import, ImportError, Source, catch_panic};
 use crate::hub::Upstream;
 use crate::tests::{Node, cluster};
-use velo_remote::mock::{chunked, file, serve};
 
 const SIZE: usize = 9 << 20;
 

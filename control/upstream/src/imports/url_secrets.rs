@@ -52,8 +52,9 @@ fn has_user(url: &Url) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use velo_proto::payloads::Version;
+
+    use super::*;
 
     fn file(url: &str) -> SourceFile {
         let version = Version::Tag("\"a\"".to_owned());

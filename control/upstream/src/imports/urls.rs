@@ -2,7 +2,6 @@
 
 use parking_lot::Mutex;
 use velo_object::BlobId;
-
 use velo_remote::redact_url;
 use velo_runtime::bounded::BoundedCache;
 
@@ -22,6 +21,7 @@ impl Urls {
         }
     }
 
+    /// Returns the URL from which a blob was imported.
     pub fn get(&self, blob: &BlobId) -> Option<String> {
         self.0.lock().get(blob).cloned()
     }

@@ -1,7 +1,6 @@
 //! Identifies the version of a file outside the cluster.
 
 use velo_proto::payloads::Version;
-
 use velo_remote::{Digest, Validator, VersionCheck};
 use velo_runtime::now_ms;
 

@@ -12,16 +12,16 @@ use velo_pacing::Backoff;
 use velo_proto::messages::{PeerRequest, PeerResponse};
 use velo_proto::mirror::{DocumentOutcome, DocumentRecord, DocumentRequest, MirrorRequest, MirrorResponse};
 use velo_proto::readers::{READER_TIMEOUT, rank_readers};
-use velo_socket::ErrorCode;
-
-use super::error::MirrorError;
-use super::upstream::find_header;
-use super::{Mirror, while_velod_responds};
 use velo_remote::{redact_url, server};
 use velo_serving::ApiError;
 use velo_serving::buffer::{Buffer, BufferError};
 use velo_serving::content::{as_blob, chunks};
 use velo_serving::error::code;
+use velo_socket::ErrorCode;
+
+use super::error::MirrorError;
+use super::upstream::find_header;
+use super::{Mirror, while_velod_responds};
 
 /// Time without a response after which the last known document is served.
 const STALE_AFTER: Duration = Duration::from_secs(5);
@@ -42,13 +42,13 @@ const BUDGET_TIMEOUT: Duration = Duration::from_secs(10);
 #[derive(Debug, Clone)]
 pub struct Document {
     /// Without content encoding.
-    pub(crate) body: Bytes,
+    pub body: Bytes,
     /// The hash of the body.
-    pub(crate) id: BlobId,
+    pub id: BlobId,
     /// The URL after redirects, without its query.
-    pub(crate) url: String,
+    pub url: String,
     /// Whether upstream could not confirm it.
-    pub(crate) is_stale: bool,
+    pub is_stale: bool,
     headers: Vec<(String, String)>,
 }
 

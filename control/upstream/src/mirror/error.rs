@@ -4,7 +4,6 @@ use axum::body::Body;
 use axum::http::{HeaderName, StatusCode};
 use axum::response::{IntoResponse, Response};
 use velo_proto::mirror::Refusal;
-
 use velo_serving::ApiError;
 
 /// The reason why a document or file cannot be served.
@@ -13,6 +12,7 @@ pub enum MirrorError {
     /// Upstream has responded with an error.
     #[error("{} responds with status {}{}", .0.url, .0.status, excerpt(&.0.body))]
     Upstream(Box<Refusal>),
+    /// The mirror could not serve the request.
     #[error("{}", .0.message)]
     Failed(ApiError),
 }
@@ -24,6 +24,7 @@ fn excerpt(body: &[u8]) -> String {
 }
 
 impl MirrorError {
+    /// Returns the status for the client.
     pub fn status(&self) -> StatusCode {
         match self {
             Self::Upstream(refusal) => {

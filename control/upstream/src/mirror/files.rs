@@ -20,14 +20,14 @@ use tokio::task::{JoinError, JoinHandle};
 use velo_object::BlobId;
 use velo_proto::mirror::{Checksum, DocumentMethod, DocumentRequest};
 use velo_proto::payloads::{SourceFile, Version};
-
-use super::error::MirrorError;
-use super::{Mirror, while_velod_responds};
-use crate::imports::{ArrivingFile, segments};
 use velo_serving::ApiError;
 use velo_serving::content::{as_blob, chunks, response_head};
 use velo_serving::reader::OpenBlob;
 use velo_serving::sendfile::SendfileQueue;
+
+use super::error::MirrorError;
+use super::{Mirror, while_velod_responds};
+use crate::imports::{ArrivingFile, segments};
 
 /// Time for which a response waits for the verified file before it starts without it.
 const STREAM_AFTER: Duration = Duration::from_secs(1);
@@ -37,13 +37,16 @@ const RANGES_MAX_AGE_S: u32 = 86_400;
 /// A file of a registry or an index.
 #[derive(Clone)]
 pub struct MirroredFile {
-    pub(crate) url: String,
-    pub(crate) checksum: Checksum,
-    pub(crate) size_bytes: Option<u64>,
+    /// The file's upstream URL.
+    pub url: String,
+    /// The expected digest.
+    pub checksum: Checksum,
+    /// The size, if it is known.
+    pub size_bytes: Option<u64>,
     /// The `Authorization` header for the file's server.
-    pub(crate) authorization: Option<String>,
+    pub authorization: Option<String>,
     /// See [`Version::Mirrored`].
-    pub(crate) scope: String,
+    pub scope: String,
 }
 
 impl MirroredFile {

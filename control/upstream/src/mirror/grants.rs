@@ -9,11 +9,11 @@ use std::sync::Arc;
 use serde::Serialize;
 use velo_proto::mirror::{DocumentOutcome, DocumentRecord, DocumentRequest};
 use velo_proto::readers::Key;
+use velo_runtime::now_ms;
 
 use crate::hub::records::{
     DOCUMENT_PREFIX, MIRROR_SUFFIX, REVOCATION_PREFIX, RecordStore, parse_time, timed_record,
 };
-use velo_runtime::now_ms;
 
 /// A stored response.
 pub(super) struct Grant {

@@ -27,7 +27,13 @@ use axum::http::StatusCode;
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
+use velo_core::cluster::Cluster;
+use velo_core::peers::Peers;
+use velo_core::transfers::Transfers;
+use velo_core::velod::Velod;
 use velo_proto::mirror::{MirrorRequest, MirrorResponse};
+use velo_runtime::bounded::BoundedCache;
+use velo_serving::{ApiError, ContentReader};
 
 pub use documents::Document;
 pub use error::MirrorError;
@@ -38,12 +44,6 @@ use self::grants::Grants;
 use self::revalidator::Revalidator;
 use self::upstream::{BUDGET_BYTES, Upstream};
 use crate::imports::Imports;
-use velo_core::cluster::Cluster;
-use velo_core::peers::Peers;
-use velo_core::transfers::Transfers;
-use velo_core::velod::Velod;
-use velo_runtime::bounded::BoundedCache;
-use velo_serving::{ApiError, ContentReader};
 
 /// Interval at which a waiting request checks that velod responds.
 const LIVENESS_INTERVAL: Duration = Duration::from_secs(5);

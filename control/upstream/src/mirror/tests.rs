@@ -9,10 +9,10 @@ use axum::response::IntoResponse as _;
 use futures_util::StreamExt as _;
 use tokio::sync::Semaphore;
 use velo_proto::mirror::MirrorResponse;
+use velo_remote::mock::serve;
 
 use super::{Checksum, DocumentMethod, DocumentRequest, MirroredFile};
 use crate::tests::cluster;
-use velo_remote::mock::serve;
 
 #[tokio::test]
 async fn callers_share_requests_that_start_after_their_arrival() {

@@ -9,15 +9,15 @@ use reqwest::header::{
 };
 use reqwest::{Method, Response, StatusCode, Url};
 use tokio::sync::Semaphore;
+use velo_core::peers::Peers;
 use velo_object::BlobId;
 use velo_proto::mirror::{DocumentMethod, DocumentOutcome, DocumentRecord, DocumentRequest, Refusal};
-
-use super::grants::Grants;
-use crate::imports::{ImportError, Imports};
-use velo_core::peers::Peers;
 use velo_remote::{RemoteError, redact_url, request_failed};
 use velo_runtime::now_ms;
 use velo_serving::buffer::{Buffer, BufferError};
+
+use super::grants::Grants;
+use crate::imports::{ImportError, Imports};
 
 /// Maximum size of a document, before and after decompression.
 const MAX_DOCUMENT_BYTES: u32 = 256 << 20;

@@ -14,9 +14,13 @@ use futures_util::{StreamExt as _, TryStreamExt as _};
 use serde_json::json;
 use tokio::task::spawn_blocking;
 use velo_api::PathFilter;
+use velo_core::velod::{Hold, Velod, VelodError};
 use velo_object::{ObjectId, SizedBlob};
 use velo_proto::oci::{ImageUrl, Reference};
 use velo_proto::payloads::SourceFile;
+use velo_remote::RemoteError;
+use velo_serving::ContentReader;
+use velo_serving::content::{as_blob, chunks};
 
 use super::filesystem::Kind;
 use super::manifest::{MEDIA_TYPES, Manifest, native_platform, select};
@@ -24,10 +28,6 @@ use super::registry::{Registries, Session};
 use super::unpack::Unpacker;
 use crate::imports::{ImageImporter, Import, ImportError, Imports, Source};
 use crate::mirror::{Checksum, Document, MirrorError};
-use velo_core::velod::{Hold, Velod, VelodError};
-use velo_remote::RemoteError;
-use velo_serving::ContentReader;
-use velo_serving::content::{as_blob, chunks};
 
 /// Maximum number of manifests that one import reads.
 const MAX_MANIFESTS: usize = 256;
@@ -38,10 +38,14 @@ const MAX_CONCURRENT_BLOBS: usize = 8;
 
 /// The importer of `oci://` URLs.
 pub struct Images {
-    pub(crate) registries: Registries,
-    pub(crate) imports: Arc<Imports>,
-    pub(crate) velod: Velod,
-    pub(crate) content: ContentReader,
+    /// The access to registries.
+    pub registries: Registries,
+    /// The service for imports.
+    pub imports: Arc<Imports>,
+    /// The connection to the data plane.
+    pub velod: Velod,
+    /// The reader for layers.
+    pub content: ContentReader,
     pub(crate) temporary_dir: PathBuf,
 }
 

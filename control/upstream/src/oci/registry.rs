@@ -15,12 +15,14 @@ const MIN_ACCESS_AGE_S: u32 = 10;
 /// The mirror, and the settings for registries.
 #[derive(Clone)]
 pub struct Registries {
-    pub(crate) mirror: Arc<Mirror>,
-    pub(crate) config: Arc<velo_config::Oci>,
+    /// The cache of documents and files.
+    pub mirror: Arc<Mirror>,
+    /// The section `[oci]`.
+    pub config: Arc<velo_config::Oci>,
 }
 
 /// A repository and a caller.
-pub(super) struct Session<'a> {
+pub struct Session<'a> {
     registries: &'a Registries,
     /// The URL of the registry.
     server: String,
@@ -29,11 +31,8 @@ pub(super) struct Session<'a> {
 }
 
 impl Registries {
-    pub(super) fn session<'a>(
-        &'a self,
-        repository: &'a Repository,
-        authorization: Option<String>,
-    ) -> Session<'a> {
+    /// Returns one caller's access to a repository.
+    pub fn session<'a>(&'a self, repository: &'a Repository, authorization: Option<String>) -> Session<'a> {
         let Repository { registry, name } = repository;
         let host = if registry == DOCKER_HUB { "registry-1.docker.io" } else { registry };
         let server = format!("{}://{host}", self.config.scheme(registry).unwrap_or("https"));
@@ -88,7 +87,7 @@ impl Session<'_> {
     }
 
     /// Returns a verified manifest or index, and its digest.
-    pub(super) async fn manifest(&self, reference: &Reference) -> Result<(Checksum, Document), MirrorError> {
+    pub async fn manifest(&self, reference: &Reference) -> Result<(Checksum, Document), MirrorError> {
         let mirror = &self.registries.mirror;
         let digest = match reference {
             Reference::Digest(digest) => digest.clone(),
@@ -108,7 +107,7 @@ impl Session<'_> {
     }
 
     /// Checks the caller's access to a blob. The repositories of a registry share equal blobs.
-    pub(super) async fn blob(&self, digest: &Checksum) -> Result<MirroredFile, MirrorError> {
+    pub async fn blob(&self, digest: &Checksum) -> Result<MirroredFile, MirrorError> {
         let request = self.request(&Resource::Blob(digest.clone()));
         let head = self.head(&request, DocumentMethod::FirstByte).await?;
         Ok(MirroredFile {
@@ -125,7 +124,7 @@ impl Session<'_> {
     }
 
     /// Returns a page of tags or referrers. `query` is already percent-encoded.
-    pub(super) async fn list(&self, resource: &Resource, query: &str) -> Result<Document, MirrorError> {
+    pub async fn list(&self, resource: &Resource, query: &str) -> Result<Document, MirrorError> {
         let mut request = self.request(resource);
         if !query.is_empty() {
             request.url = format!("{}?{query}", request.url);

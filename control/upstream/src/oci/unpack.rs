@@ -14,13 +14,13 @@ use tar::EntryType;
 use tokio::runtime::Handle;
 use tokio::sync::mpsc::Receiver;
 use velo_api::PathFilter;
+use velo_core::transfers::origin;
+use velo_core::transfers::tree::TreeWriter;
+use velo_core::velod::Velod;
 use velo_object::tree::path_text;
 use velo_object::{BlobId, Entry, EntryKind, ObjectId, PACKED_FILE_BYTES, SizedBlob};
 
 use super::filesystem::{FileSystem, Kind};
-use velo_core::transfers::origin;
-use velo_core::transfers::tree::TreeWriter;
-use velo_core::velod::Velod;
 
 /// Maximum size of the headers of one entry, which the tar reader holds in memory.
 const MAX_HEADER_BYTES: u64 = 4 << 20;

@@ -7,6 +7,9 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use parking_lot::Mutex;
 use tokio::time::Instant;
+use velo_core::directory::Purpose;
+use velo_core::peers::CALL_TIMEOUT;
+use velo_core::velod::VelodError;
 use velo_object::{BlobId, FailureCode, NodeId, ObjectId, ObjectKind};
 use velo_proto::messages::{Holding, PeerRequest, PeerResponse};
 use velo_proto::replication::{Candidate, CopyRequirement, CopyStage, place};
@@ -15,9 +18,6 @@ use velo_serving::ApiError;
 use velo_socket::ErrorCode;
 
 use super::Warming;
-use velo_core::directory::Purpose;
-use velo_core::peers::CALL_TIMEOUT;
-use velo_core::velod::VelodError;
 
 /// A target fails after this time without a response.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -27,12 +27,24 @@ const MAX_REQUESTS: usize = 256;
 /// An invalid choice of nodes.
 #[derive(Debug, thiserror::Error)]
 pub enum WarmError {
+    /// The zone has no available node.
     #[error(
         "no running node is in the zone {zone:?}: the zones are {zones}; write `all`, a number, or one of them"
     )]
-    Zone { zone: String, zones: String },
+    Zone {
+        /// The requested zone.
+        zone: String,
+        /// The zones that exist.
+        zones: String,
+    },
+    /// Fewer nodes are available than were requested.
     #[error("{requested} nodes were requested, but the number of nodes that are up is {available}")]
-    TooFew { requested: String, available: usize },
+    TooFew {
+        /// The requested number.
+        requested: String,
+        /// The number of available nodes.
+        available: usize,
+    },
 }
 
 impl From<WarmError> for ApiError {
@@ -44,9 +56,12 @@ impl From<WarmError> for ApiError {
 /// A target node.
 #[derive(Debug, Clone)]
 pub struct Target {
-    pub(crate) node: NodeId,
-    pub(crate) zone: String,
-    pub(crate) state: WarmState,
+    /// The id of the node.
+    pub node: NodeId,
+    /// The node's zone.
+    pub zone: String,
+    /// The last reported progress.
+    pub state: WarmState,
     /// Whether the node has acknowledged the task.
     started: bool,
     last_response: Instant,
@@ -55,11 +70,12 @@ pub struct Target {
 /// A warm request that this node coordinates.
 #[derive(Debug)]
 pub struct Warm {
-    pub(crate) number: u64,
+    /// The number by which the API refers to the request.
+    pub number: u64,
     /// The id, name or URL that the user gave.
-    pub(crate) reference: String,
+    pub reference: String,
     /// Members that are down.
-    pub(crate) down: Vec<NodeId>,
+    pub down: Vec<NodeId>,
     content: WarmContent,
     nodes: Mutex<Vec<Target>>,
     /// Serialises the polling rounds.
@@ -179,6 +195,7 @@ impl Warming {
         Ok(warm)
     }
 
+    /// Returns the request with this number.
     pub fn find(&self, number: u64) -> Option<Arc<Warm>> {
         self.requests.lock().get(&number).cloned()
     }

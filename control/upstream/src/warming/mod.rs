@@ -9,15 +9,15 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-use velo_object::NodeId;
-
-use crate::imports::{Import, Imports, Source};
 use velo_core::cluster::Cluster;
 use velo_core::directory::Holders;
 use velo_core::peers::Peers;
 use velo_core::transfers::Jobs;
+use velo_object::NodeId;
 
 pub use coordinator::{Target, Warm, WarmError};
+
+use crate::imports::{Import, Imports, Source};
 
 /// The interface of the import service that warming uses.
 pub trait UrlImporter: Send + Sync {
@@ -60,6 +60,7 @@ pub struct Warming {
 }
 
 impl Warming {
+    /// Creates the service on top of the services that it uses.
     pub fn new(
         cluster: Arc<Cluster>,
         directory: impl Holders + 'static,

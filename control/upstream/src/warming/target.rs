@@ -6,15 +6,15 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::time::Instant;
+use velo_core::velod::VelodError;
 use velo_object::ObjectId;
 use velo_proto::warming::{WarmContent, WarmEnd, WarmState, WarmingRequest};
+use velo_remote::redact_url;
 use velo_socket::{Attribute, ErrorCode, JobId, JobState, Priority};
 
 use super::Warming;
 use crate::hub::Upstream;
 use crate::imports::{Import, Source};
-use velo_core::velod::VelodError;
-use velo_remote::redact_url;
 
 /// Maximum wait for a holder.
 const SOURCE_TIMEOUT: Duration = Duration::from_secs(30);

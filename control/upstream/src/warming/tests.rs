@@ -5,11 +5,11 @@ use std::time::Duration;
 
 use velo_object::{BlobId, ObjectId, ObjectKind};
 use velo_proto::warming::{WarmContent, WarmEnd};
+use velo_remote::mock::{file, serve};
 use velo_socket::ErrorCode;
 
 use super::Warm;
 use crate::tests::{Node, cluster};
-use velo_remote::mock::{file, serve};
 
 /// Polls until all targets have finished.
 async fn wait_for_results(node: &Node, warm: &Arc<Warm>) -> Vec<WarmEnd> {

@@ -1,4 +1,4 @@
-//! Reads of segments from the origin on behalf of the cluster, modelled on `control/daemon/src/imports`.
+//! Reads of segments from the origin on behalf of the cluster, modelled on `velo_upstream::imports`.
 
 use rand::RngExt as _;
 use velo_object::{NodeId, PIECE_BYTES, PieceSet};

@@ -2,7 +2,6 @@
 
 use serde_json::json;
 use velo_api::{RolloutNode, RolloutPolicyView, RolloutState, RolloutTargets, RolloutView, ServerView};
-
 use velo_client::control::{Control, encode_path};
 use velo_client::exit;
 use velo_client::node::Node;

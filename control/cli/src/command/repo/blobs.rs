@@ -4,12 +4,11 @@
 use std::collections::BTreeSet;
 use std::os::unix::fs::FileExt as _;
 
+use velo_content::get;
 use velo_git::{Snapshot, Update};
 use velo_object::BlobId;
 use velo_proto::signed::{Signed, Statement};
 use velo_socket::Client;
-
-use velo_content::get;
 
 /// Maximum size of an update or snapshot.
 const MAX_ENTRY_BYTES: u64 = 128 << 20;

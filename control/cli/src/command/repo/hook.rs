@@ -8,13 +8,13 @@ use std::path::{Path, PathBuf};
 
 use anyhow::Context;
 use velo_api::{ChangePhase, RepositoryAction, RepositoryActionReply};
+use velo_client::control::Control;
+use velo_client::exit;
+use velo_client::output::Output;
 use velo_config::Paths;
 use velo_git::{Location, TransactionObserver, Watcher, encode_hook_input, flush_changes, watchers};
 
 use super::api_path;
-use velo_client::control::Control;
-use velo_client::exit;
-use velo_client::output::Output;
 
 /// Global Git options whose value is a separate argument.
 const OPTIONS_WITH_VALUE: [&[u8]; 7] =

@@ -8,11 +8,11 @@ use std::process::Command;
 use anyhow::{Context as _, ensure};
 use serde_json::{Value, json};
 use velo_api::{RepositoryAction, RepositoryActionReply, RepositoryView};
+use velo_client::control::Control;
 use velo_git::{Git, LfsOid, LfsStore};
 
 use super::api_path;
 use crate::remote_helper::parse_name;
-use velo_client::control::Control;
 
 fn git(arguments: &[&str]) -> anyhow::Result<String> {
     let output = Command::new("git").args(arguments).output()?;

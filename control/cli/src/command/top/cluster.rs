@@ -4,11 +4,11 @@
 use std::cmp::Reverse;
 
 use velo_api::{NodeList, Overview, OverviewState, RolloutProgress};
+use velo_client::output;
+use velo_client::table::{lay_out, wrap};
 
 use super::paint::{Colour, Paint};
 use super::view::{format_problem, format_rate, format_title, sparkline};
-use velo_client::output;
-use velo_client::table::{lay_out, wrap};
 
 /// Maximum number of problems, rollouts, policies and repositories. `--json` has more.
 const MAX_ENTRIES: usize = 5;

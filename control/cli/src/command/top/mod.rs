@@ -10,13 +10,13 @@ use std::sync::mpsc::{RecvTimeoutError, Sender, channel};
 use std::time::Duration;
 
 use velo_api::{LiveSnapshot, MemberSummary, Overview, Sample};
-
-use self::paint::Paint;
-use self::view::View;
 use velo_client::control::Control;
 use velo_client::exit::Failure;
 use velo_client::interrupt::Interrupt;
 use velo_client::node::Node;
+
+use self::paint::Paint;
+use self::view::View;
 
 /// Number of samples in the graphs (five minutes).
 const SAMPLES: usize = 150;

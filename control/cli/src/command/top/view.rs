@@ -3,12 +3,12 @@
 use std::collections::BTreeMap;
 
 use velo_api::{JobPhase, LiveSnapshot, MemberSummary, Sample, Severity, Transfer};
+use velo_client::output;
+use velo_client::table::{lay_out, wrap};
 use velo_proto::refs::is_internal;
 
 use super::paint::{Colour, Paint};
 use crate::command::stat::short_node_id;
-use velo_client::output;
-use velo_client::table::{lay_out, wrap};
 
 /// Maximum number of peers to display, busiest first.
 const MAX_PEERS: usize = 20;

@@ -4,6 +4,10 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 use std::rc::Rc;
 use std::sync::Arc;
 
+use velo_client::exit;
+use velo_client::job::Limits;
+use velo_client::node::Node;
+use velo_client::progress::Progress;
 use velo_files::Version;
 use velo_files::tensors::{TensorFile, TensorIndex};
 use velo_object::{BlobId, ObjectId, ObjectKind};
@@ -12,10 +16,6 @@ use velo_socket::Client;
 use crate::beneath::split;
 use crate::get::{fetch, missing_blobs, table};
 use crate::vm::{blob, chain};
-use velo_client::exit;
-use velo_client::job::Limits;
-use velo_client::node::Node;
-use velo_client::progress::Progress;
 
 /// Maximum number of blobs in one request to the fetch service.
 const MAX_ROOTS: usize = 1024;

@@ -14,6 +14,11 @@ use std::path::Path;
 use std::rc::Rc;
 
 use anyhow::Context as _;
+use velo_client::control::Control;
+use velo_client::exit::Failure;
+use velo_client::job::Limits;
+use velo_client::node::Node;
+use velo_client::progress::Progress;
 use velo_files::tensors::{Pairing, TensorFile, encode_tensors};
 use velo_files::{Encoding, NewVersion, Version};
 use velo_object::tree::path_text;
@@ -28,11 +33,6 @@ use super::links::{Link, Name, publish};
 use super::{DeltaOptions, chain, verified, with_progress};
 use crate::get::threads;
 use crate::put::put_open_file;
-use velo_client::control::Control;
-use velo_client::exit::Failure;
-use velo_client::job::Limits;
-use velo_client::node::Node;
-use velo_client::progress::Progress;
 
 /// Resolves `base`, which must be of the same kind as `path`.
 pub fn resolve_base(node: &Node, base: &str, path: &Path) -> anyhow::Result<ObjectId> {

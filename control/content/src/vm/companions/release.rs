@@ -2,13 +2,13 @@
 
 use std::collections::{HashMap, HashSet};
 
+use velo_client::exit;
+use velo_client::node::Node;
 use velo_object::BlobId;
 use velo_proto::versions::expired_deltas;
 
 use crate::vm::links::{Link, list_deltas, unpublish};
 use crate::vm::remove::remove_delta;
-use velo_client::exit;
-use velo_client::node::Node;
 
 /// Maximum number of ids in one stat request.
 const MAX_STAT_IDS: usize = 4096;

@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 
 use serde::Serialize;
+use velo_client::output;
 use velo_object::BlobId;
 
 use crate::get::list_paths;
-use velo_client::output;
 
 /// The deltas of one put.
 #[derive(Debug, Clone, Default, Serialize)]

@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use velo_object::ObjectId;
 use velo_proto::refs::RefName;
-use velo_proto::replication::rollout::{MemberState, NameVersion};
+use velo_proto::replication::rollout::{MemberState, NameVersion, Targets};
 use velo_socket::Priority;
 
 use super::members::Members;
@@ -48,15 +48,15 @@ struct Followed {
 }
 
 /// The current content of a name that this node must keep.
-pub(crate) struct Goal {
-    pub(crate) name: RefName,
-    pub(crate) id: ObjectId,
-    pub(crate) is_reached: bool,
+pub struct Goal {
+    pub name: RefName,
+    pub id: ObjectId,
+    pub is_reached: bool,
     /// The cause of the last failure.
-    pub(crate) error: Option<String>,
+    pub error: Option<String>,
 }
 
-pub(crate) struct Follower {
+pub struct Follower {
     replication: Arc<Replication>,
     policies: ReplicatedTable<Targets>,
     members: Arc<Members>,
@@ -100,12 +100,12 @@ impl Follower {
     }
 
     /// Returns the names whose last update has failed, with the reasons.
-    pub(crate) fn failures(&self) -> Vec<(RefName, String)> {
+    pub fn failures(&self) -> Vec<(RefName, String)> {
         let names = self.names.lock();
         names.iter().filter_map(|(name, followed)| Some((name.clone(), followed.error.clone()?))).collect()
     }
 
-    pub(crate) fn goals(&self) -> Vec<Goal> {
+    pub fn goals(&self) -> Vec<Goal> {
         let names = self.names.lock();
         let goals = names.iter().filter(|(_, followed)| followed.is_target).filter_map(|(name, followed)| {
             let id = self.current(name)?.id;

@@ -19,12 +19,12 @@ use crate::peers::CALL_TIMEOUT;
 pub(super) const CONCURRENT_REQUESTS: usize = 32;
 
 /// A member of the cluster.
-pub(crate) struct Member {
-    pub(crate) node: NodeId,
-    pub(crate) zone: String,
+pub struct Member {
+    pub node: NodeId,
+    pub zone: String,
     pub(crate) is_up: bool,
     /// False for an earlier release.
-    pub(crate) is_supported: bool,
+    pub is_supported: bool,
 }
 
 pub(super) struct Members {

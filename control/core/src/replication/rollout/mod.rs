@@ -17,6 +17,8 @@ use velo_proto::refs::RefName;
 use velo_proto::replication::rollout::{MemberState, NameVersion, RolloutRequest, RolloutResponse, Targets};
 use velo_runtime::now_ms;
 
+pub(crate) use members::Member;
+
 use self::follower::Follower;
 use self::members::{CONCURRENT_REQUESTS, Members};
 use self::servers::Servers;
@@ -24,22 +26,25 @@ use super::service::Replication;
 use crate::table::ReplicatedTable;
 use crate::velod::VelodError;
 
-pub(crate) use members::Member;
-
 /// One member's part in a rollout.
 pub struct MemberStatus {
-    pub(crate) member: Member,
-    pub(crate) is_target: bool,
+    /// The member.
+    pub member: Member,
+    /// Whether the policy selects the member.
+    pub is_target: bool,
     /// `None` if the member cannot be queried.
-    pub(crate) state: Option<MemberState>,
+    pub state: Option<MemberState>,
 }
 
 /// The rollout service.
 pub struct Rollouts {
     members: Arc<Members>,
-    pub(crate) follower: Arc<Follower>,
-    pub(crate) policies: ReplicatedTable<Targets>,
-    pub(crate) servers: Servers,
+    /// The task that keeps the current versions on this node.
+    pub follower: Arc<Follower>,
+    /// The targets of each followed name.
+    pub policies: ReplicatedTable<Targets>,
+    /// The reports of local inference servers.
+    pub servers: Servers,
 }
 
 impl Rollouts {

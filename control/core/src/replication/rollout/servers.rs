@@ -14,11 +14,11 @@ const MAX_SERVERS: usize = 512;
 const MAX_TEXT_CHARS: usize = 500;
 
 #[derive(Default)]
-pub(crate) struct Servers(Mutex<BTreeMap<(RefName, String), (Instant, ServerState)>>);
+pub struct Servers(Mutex<BTreeMap<(RefName, String), (Instant, ServerState)>>);
 
 impl Servers {
     /// Records a report. Returns false if there are too many servers.
-    pub(crate) fn report(&self, name: RefName, mut state: ServerState) -> bool {
+    pub fn report(&self, name: RefName, mut state: ServerState) -> bool {
         for text in state.error.iter_mut().chain([&mut state.server]) {
             *text = text.chars().take(MAX_TEXT_CHARS).map(|c| if c.is_control() { ' ' } else { c }).collect();
         }

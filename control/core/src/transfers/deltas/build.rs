@@ -11,10 +11,10 @@ use tokio::sync::Semaphore;
 use velo_files::{FileError, Version};
 use velo_object::{BlobId, Delta, Outboard, Pieces, SizedBlob};
 use velo_proto::versions::{Chain, Recipe};
+use velo_runtime::keyed_lock::KeyedLock;
 use velo_socket::{ErrorCode, Priority};
 
 use crate::velod::{Velod, VelodError};
-use velo_runtime::keyed_lock::KeyedLock;
 
 /// Maximum number of concurrent builds for blocked readers, and of all other builds.
 const MAX_BUILDS: usize = 4;

@@ -26,12 +26,14 @@ const SEARCH_TIMEOUT: Duration = QUERY_TIMEOUT.saturating_add(CALL_TIMEOUT).satu
 /// A chain whose blobs are all available, for a caller that reads or pins it.
 #[derive(Debug)]
 pub struct Plan {
-    pub(crate) chain: Chain,
+    /// The deltas to apply, and their base.
+    pub chain: Chain,
     /// The blobs of the chain that are not local.
-    pub(crate) missing: Vec<BlobId>,
-    pub(crate) missing_bytes: u64,
+    pub missing: Vec<BlobId>,
+    /// Bytes that this node lacks.
+    pub missing_bytes: u64,
     /// A local ancestor of the target.
-    pub(crate) seed: Option<BlobId>,
+    pub seed: Option<BlobId>,
 }
 
 impl Plan {
@@ -104,7 +106,7 @@ fn is_derived(version: BlobId, links: &[Link]) -> bool {
     links.iter().any(|link| link.target == version && !link.is_companion())
 }
 
-pub(crate) struct Planner {
+pub struct Planner {
     velod: Velod,
     names: Arc<Mutex<Refs>>,
     directory: Arc<dyn Holders>,
@@ -131,7 +133,7 @@ impl Planner {
     }
 
     /// Returns the deltas that a [`Plan`] for `target` can use.
-    pub(crate) async fn links_to(&self, target: BlobId) -> Result<Vec<Link>, VelodError> {
+    pub async fn links_to(&self, target: BlobId) -> Result<Vec<Link>, VelodError> {
         let mut index = self.index();
         index.add(self.velod.recorded_chain(target).await?);
         Ok(walk_links(target, |version| {
@@ -185,7 +187,7 @@ impl Planner {
     }
 
     /// Selects the candidates for which a caller with files of its own should wait for a build.
-    pub(crate) async fn buildable(&self, candidates: &[BlobId]) -> Result<Vec<BlobId>, VelodError> {
+    pub async fn buildable(&self, candidates: &[BlobId]) -> Result<Vec<BlobId>, VelodError> {
         if candidates.is_empty() {
             return Ok(Vec::new());
         }
@@ -201,7 +203,7 @@ impl Planner {
     }
 
     /// Returns the cheapest available chain over `links`. `have` is a version that the caller has in a file.
-    pub(crate) async fn plan(
+    pub async fn plan(
         &self,
         target: BlobId,
         links: &[Link],
@@ -214,7 +216,7 @@ impl Planner {
 
     /// Returns the chain to pin. It starts at an image that was put, if possible. Otherwise each image that
     /// some node has built for a reader would become a complete copy on all nodes that pin its version.
-    pub(crate) async fn plan_pin(&self, target: BlobId, links: &[Link]) -> Result<Option<Plan>, VelodError> {
+    pub async fn plan_pin(&self, target: BlobId, links: &[Link]) -> Result<Option<Plan>, VelodError> {
         let costs = local_costs(&self.velod, &Vec::from_iter(blobs_of(target, links))).await?;
         let pinned_start = self.velod.recorded_chain(target).await?.map(|chain| chain.start);
         let mut built = HashSet::new();
@@ -250,7 +252,7 @@ impl Planner {
     }
 
     /// Returns whether a pin of `target` keeps a chain. The answer does not depend on any node's cache.
-    pub(crate) async fn is_kept_as_delta(&self, target: BlobId, links: &[Link]) -> Result<bool, VelodError> {
+    pub async fn is_kept_as_delta(&self, target: BlobId, links: &[Link]) -> Result<bool, VelodError> {
         Ok(is_derived(target, links) && (!self.velod.has(target).await? || self.is_built(target).await?))
     }
 

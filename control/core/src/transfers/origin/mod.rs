@@ -21,15 +21,15 @@ use parking_lot::Mutex;
 use tokio::sync::{OnceCell, Semaphore};
 use velo_object::{BlobId, ObjectId, ObjectKind, Tree};
 use velo_pacing::Backoff;
-
-use self::upload::{Target, Uploads};
-use crate::velod::{Velod, VelodError};
 use velo_remote::{
     Bucket, HttpFile, Limit, ObjectStores, Remote, RemoteError, STALL_TIMEOUT, VersionCheck, redact_url,
     with_retries,
 };
 use velo_runtime::bounded::BoundedCache;
 use velo_runtime::host;
+
+use self::upload::{Target, Uploads};
+use crate::velod::{Velod, VelodError};
 
 /// Concurrent blob transfers for one caller.
 const CONCURRENT_BLOBS: usize = 4;
@@ -84,6 +84,7 @@ pub enum OriginError {
 pub struct TransferTotals {
     /// Number of transferred blobs.
     pub blobs: u64,
+    /// The size in bytes.
     pub bytes: u64,
     /// Number of blobs that the destination already had.
     pub present: u64,

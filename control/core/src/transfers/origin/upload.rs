@@ -17,10 +17,10 @@ use object_store::path::Path;
 use object_store::{ObjectStore, ObjectStoreExt as _, WriteMultipart};
 use parking_lot::Mutex;
 use velo_object::BlobId;
+use velo_remote::from_store_error;
 
 use super::OriginError;
 use crate::velod::{Velod, VelodError};
-use velo_remote::from_store_error;
 
 /// Metadata table that maps an upload id to its origin and object key.
 const TABLE: &str = "uploads";

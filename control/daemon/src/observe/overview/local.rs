@@ -7,15 +7,15 @@ use velo_api::{
     LiveSnapshot, NodeList, NodeOverview, Overview, OverviewState, PolicyLag, RepositoryLag, RolloutProgress,
     SharedProblem, Straggler, ZoneTraffic,
 };
-use velo_object::{NodeId, ObjectId};
-use velo_socket::{JobState, JobStatus, Status};
-
-use crate::observe::live::{LARGE_BYTES, Live};
 use velo_core::cluster::Cluster;
 use velo_core::replication::{Replication, Rollouts};
 use velo_core::transfers::Transfers;
+use velo_object::{NodeId, ObjectId};
 use velo_repositories::Repositories;
 use velo_runtime::now_ms;
+use velo_socket::{JobState, JobStatus, Status};
+
+use crate::observe::live::{LARGE_BYTES, Live};
 
 /// Time for which a finished job counts towards its rollout.
 const RETENTION_S: u64 = 3600;

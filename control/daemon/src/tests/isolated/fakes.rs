@@ -7,14 +7,6 @@ use std::time::Duration;
 use async_trait::async_trait;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, mpsc};
-use velo_object::{BlobId, NodeId, ObjectId};
-use velo_proto::directory::Key;
-use velo_proto::messages::{HolderLists, Holding, TreeHolding};
-use velo_proto::refs::{Change, RefState, Refs, Step};
-use velo_proto::signed::Signed;
-use velo_socket::{JobId, JobStatus, Priority};
-
-use crate::observe::reports::ReportProblems;
 use velo_api::Severity;
 use velo_authority::identity::Identity;
 use velo_core::directory::{HolderResponse, Holders, Purpose};
@@ -25,10 +17,18 @@ use velo_core::transfers::Jobs;
 use velo_core::transfers::progress::Progress;
 use velo_core::velod::fake::Fake;
 use velo_core::velod::{Velod, VelodError};
+use velo_object::{BlobId, NodeId, ObjectId};
+use velo_proto::directory::Key;
+use velo_proto::messages::{HolderLists, Holding, TreeHolding};
+use velo_proto::refs::{Change, RefState, Refs, Step};
+use velo_proto::signed::Signed;
 use velo_repositories::SyncPeer;
 use velo_runtime::now_ms;
+use velo_socket::{JobId, JobStatus, Priority};
 use velo_upstream::imports::{Import, Source};
 use velo_upstream::warming::UrlImporter;
+
+use crate::observe::reports::ReportProblems;
 
 /// The holding of a complete blob.
 pub(super) const COMPLETE: Holding =

@@ -12,25 +12,9 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use tempfile::TempDir;
-use velo_config::Paths;
-use velo_git::Acknowledgement;
-use velo_object::{BlobId, NodeId, ObjectId, ObjectKind};
-use velo_proto::membership::MemberRecord;
-use velo_proto::messages::{self, HolderLists, PeerRequest, PeerResponse, SignedRecord};
-use velo_proto::refs::{Change, Refs, Step};
-use velo_proto::replication::{CopyRequirement, Policies};
-use velo_proto::signed::Signer;
-use velo_proto::warming::{WarmContent, WarmEnd, WarmState, WarmingRequest};
-use velo_socket::{Member, Priority};
-
-use self::fakes::{
-    COMPLETE, FakeJobs, FixedImporter, FixedProblem, LocalNames, NoSync, OneHolder, RecordingSink,
-};
-use super::{profile, signer, until};
-use crate::observe::live::Live;
-use crate::observe::speed_test::SpeedTests;
 use velo_api::SpeedTestRequest;
 use velo_authority::{Authority, Tokens};
+use velo_config::Paths;
 use velo_core::cluster::Cluster;
 use velo_core::cluster::admission::Admission;
 use velo_core::directory::{DirectoryService, Purpose};
@@ -44,12 +28,28 @@ use velo_core::table::ReplicatedTable;
 use velo_core::transfers::Transfers;
 use velo_core::velod::Velod;
 use velo_core::velod::fake::{Fake, Net};
+use velo_git::Acknowledgement;
+use velo_object::{BlobId, NodeId, ObjectId, ObjectKind};
+use velo_proto::membership::MemberRecord;
+use velo_proto::messages::{self, HolderLists, PeerRequest, PeerResponse, SignedRecord};
+use velo_proto::refs::{Change, Refs, Step};
+use velo_proto::replication::{CopyRequirement, Policies};
+use velo_proto::signed::Signer;
+use velo_proto::warming::{WarmContent, WarmEnd, WarmState, WarmingRequest};
 use velo_remote::{ObjectStores, mock};
 use velo_repositories::Repositories;
 use velo_runtime::now_ms;
+use velo_socket::{Member, Priority};
 use velo_upstream::hub::Upstream;
 use velo_upstream::imports::{Imports, Source};
 use velo_upstream::warming::Warming;
+
+use self::fakes::{
+    COMPLETE, FakeJobs, FixedImporter, FixedProblem, LocalNames, NoSync, OneHolder, RecordingSink,
+};
+use super::{profile, signer, until};
+use crate::observe::live::Live;
+use crate::observe::speed_test::SpeedTests;
 
 /// A cluster of this node and one scripted peer.
 struct Fixture {

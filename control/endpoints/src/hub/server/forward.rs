@@ -4,11 +4,11 @@
 use axum::body::Body;
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, Uri, header};
 use axum::response::{IntoResponse as _, Response};
+use velo_remote::no_redirect_client;
+use velo_serving::ApiError;
 
 use super::error_response;
 use crate::hub::xet;
-use velo_remote::no_redirect_client;
-use velo_serving::ApiError;
 
 /// Request headers that are forwarded.
 const REQUEST_HEADERS: [HeaderName; 2] = [header::ACCEPT, header::AUTHORIZATION];

@@ -6,13 +6,13 @@ use axum::response::{IntoResponse as _, Response};
 use futures_util::{StreamExt as _, stream};
 use reqwest::Url;
 use serde_json::Value;
-
-use super::{Request, error_response, missing_entry, with_headers};
-use crate::hub::{Endpoint, xet};
 use velo_serving::ApiError;
 use velo_upstream::hub::{
     HubError, HubFile, ListRequest, Page, Repo, ResolvedPath, RevisionPath, Selection, Upstream, View,
 };
+
+use super::{Request, error_response, missing_entry, with_headers};
+use crate::hub::{Endpoint, xet};
 
 /// Maximum number of concurrent lookups for the entries of a listing.
 const MAX_CONCURRENT_LOOKUPS: usize = 32;

@@ -34,9 +34,6 @@ use axum::body::{Body, Bytes, to_bytes};
 use axum::extract::State;
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};
-
-use self::route::{Route, parse_route};
-use crate::hub::{Endpoint, xet};
 use velo_remote::{RemoteError, redact_url};
 use velo_serving::ApiError;
 use velo_serving::content::{Content, as_blob, content_response};
@@ -45,6 +42,9 @@ use velo_upstream::hub::{
     ERROR_HEADERS, HubError, NO_ENTRY, NO_REVISION, PUBLIC_HUB_URL, Repo, ResolvedPath, RevisionPath,
     Upstream, View, points_to,
 };
+
+use self::route::{Route, parse_route};
+use crate::hub::{Endpoint, xet};
 
 /// Maximum wait for an import or a rate limit within one request. Clients time out after 10 s.
 const MAX_WAIT: Duration = Duration::from_secs(7);

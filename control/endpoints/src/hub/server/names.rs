@@ -9,16 +9,16 @@ use axum::response::{IntoResponse as _, Response};
 use serde_json::{Value, json};
 use velo_object::{Entry, EntryKind, Lookup, ObjectId, ObjectKind};
 use velo_proto::refs::{RefState, is_internal};
-
-use super::route::Route;
-use super::{Request, error_response, file_headers, head_response, listing, missing_entry, with_headers};
-use crate::hub::{Endpoint, xet};
 use velo_serving::ApiError;
 use velo_serving::content::content_response;
 use velo_upstream::hub::{
     NO_REVISION, PAGE_ENTRIES, Page, Repo, ResolvedPath, RevisionPath, form_encoded, is_commit,
     selects_fields,
 };
+
+use super::route::Route;
+use super::{Request, error_response, file_headers, head_response, listing, missing_entry, with_headers};
+use crate::hub::{Endpoint, xet};
 
 /// Smaller files are not worth the additional requests of Xet.
 const MIN_XET_BYTES: u64 = 8 << 20;

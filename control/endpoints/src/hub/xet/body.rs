@@ -7,10 +7,10 @@ use std::sync::Arc;
 
 use axum::body::{Body, Bytes};
 use velo_object::PIECE_BYTES;
-
-use super::layout::{Layout, Part};
 use velo_serving::reader::OpenBlob;
 use velo_serving::sendfile::SendfileQueue;
+
+use super::layout::{Layout, Part};
 
 /// A xorb that is being sent.
 struct XorbStream {

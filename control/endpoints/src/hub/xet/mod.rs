@@ -29,17 +29,18 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use velo_object::{BlobId, ObjectId, SizedBlob};
 use velo_proto::payloads::SourceFile;
+use velo_runtime::now_ms;
+use velo_serving::content::as_blob;
+use velo_serving::range::{RequestedRange, parse_range};
+use velo_serving::{ApiError, ImportFailure, Node};
+use velo_upstream::hub::{HubError, Repo, Upstream, View};
+
+pub(super) use velo_serving::base_url;
 
 use self::body::body;
 use self::layout::Layout;
 use self::sealed::AeadKey;
 use super::Endpoint;
-use velo_runtime::now_ms;
-pub(super) use velo_serving::base_url;
-use velo_serving::content::as_blob;
-use velo_serving::range::{RequestedRange, parse_range};
-use velo_serving::{ApiError, ImportFailure, Node};
-use velo_upstream::hub::{HubError, Repo, Upstream, View};
 
 /// Lifetime of tokens and xorb addresses. Clients renew tokens themselves.
 const LIFETIME_MS: u64 = 3600 * 1000;

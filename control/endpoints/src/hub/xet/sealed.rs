@@ -42,8 +42,9 @@ impl AeadKey {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use velo_authority::testing::signer;
+
+    use super::*;
 
     #[test]
     fn decryption_requires_the_same_node_and_purpose() {
