@@ -16,6 +16,7 @@ use crate::directory::Key;
 use crate::egress::{ListRequest, ListResponse, MAX_PAGE_BYTES};
 use crate::hub::{HubLocation, HubRequest, HubResponse};
 use crate::membership::{NetworkRequest, PathReport};
+pub use crate::message_limits::{MAX_MESSAGE_BYTES, MAX_RECORDS};
 use crate::mirror::{MirrorRequest, MirrorResponse};
 use crate::payloads::{FetchStatus, RepositoryRequest, RepositoryResponse, SourceFile, SpotCheckResult};
 use crate::refs::{Change, RefDigest, RefError, RefName, SignedState, paxos};
@@ -27,8 +28,6 @@ use crate::warming::{WarmContent, WarmState, WarmingRequest};
 
 /// Version of these messages.
 const VERSION: u8 = 3;
-/// Maximum size of a message, as limited by velod.
-pub const MAX_MESSAGE_BYTES: usize = 4 << 20;
 /// Maximum number of ids in one request.
 pub const MAX_IDS: usize = 4096;
 /// Maximum number of trees in one request.
@@ -37,8 +36,6 @@ pub const MAX_TREES: usize = 16;
 pub const MAX_POLICY_IDS: usize = 512;
 /// Maximum number of names in one page of digests.
 pub const PAGE_NAMES: usize = 1000;
-/// Maximum number of records that one message pushes.
-pub const MAX_RECORDS: usize = 1000;
 /// Maximum number of members whose overviews one member collects.
 pub const MAX_OVERVIEW_GROUP: usize = 32;
 

@@ -192,7 +192,9 @@ fn attributes_and_name(item: &syn::Item) -> (&[syn::Attribute], Option<&syn::Ide
 fn is_cfg_test(attribute: &syn::Attribute) -> bool {
     let syn::Meta::List(list) = &attribute.meta else { return false };
     let condition = list.tokens.to_string().replace(' ', "");
-    list.path.is_ident("cfg") && (condition == "test" || condition.starts_with("all(test,"))
+    list.path.is_ident("cfg")
+        && (["test", r#"any(test,feature="testing")"#].contains(&&*condition)
+            || condition.starts_with("all(test,"))
 }
 
 fn segments(path: &syn::Path) -> ItemPath {

@@ -7,7 +7,8 @@ use futures_util::{StreamExt as _, stream};
 use velo_object::NodeId;
 use velo_proto::messages::PeerResponse;
 use velo_proto::signed::Signed;
-use velo_proto::table::{Messages, Repair};
+use velo_proto::table::Repair;
+use velo_proto::table_messages::Messages;
 use velo_runtime::now_ms;
 
 use super::ReplicatedTable;

@@ -13,7 +13,8 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, OwnedMutexGuard};
 use velo_object::{Failure, FailureCode};
 use velo_proto::signed::Signed;
-use velo_proto::table::{CheckedRecord, Messages, RecordError, Table};
+use velo_proto::table::{CheckedRecord, RecordError, Table};
+use velo_proto::table_messages::Messages;
 use velo_runtime::now_ms;
 use velo_runtime::task::{joined, run_to_completion};
 

@@ -2,7 +2,7 @@
 //!
 //! It listens on loopback by default. All routes except health checks and the page's static files need the
 //! bearer token from `run/token`, which only the node's user and group can read. Cross-origin browser
-//! requests are rejected (`endpoint/guard.rs`).
+//! requests are rejected (`velo_serving::guard`).
 //!
 //! `docs/development.md` explains how to add a route.
 

@@ -9,10 +9,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 use velo_object::ObjectId;
 
-use crate::membership::MemberRecord;
-use crate::messages::{self, PeerRequest, PeerResponse, SignedRecord};
-use crate::signed::Signed;
-use crate::table::{Digest, Messages, Page, Record, Schema, Table};
+use crate::table::{Record, Schema, Table};
 
 /// Maximum number of copies that a policy may ask for.
 pub const MAX_COPIES: u16 = 64;
@@ -79,7 +76,7 @@ impl Schema for CopyRequirement {
     const DOMAIN: &'static str = "velo/policy/1";
     const MAX_RECORDS: usize = 100_000;
     const MAX_RECORD_BYTES: usize = 2 * MAX_POLICY_ZONES * MAX_ZONE_BYTES;
-    const PAGE_RECORDS: usize = messages::MAX_RECORDS;
+    const PAGE_RECORDS: usize = crate::message_limits::MAX_RECORDS;
 
     fn rank(record: &Record<Self>) -> impl Ord {
         record.version
@@ -98,25 +95,6 @@ impl Schema for CopyRequirement {
 
     fn fixed_partitions() -> impl Iterator<Item = usize> {
         0..PARTITIONS
-    }
-}
-
-impl Messages for CopyRequirement {
-    fn is_supported(_: Option<&MemberRecord>) -> bool {
-        true
-    }
-
-    fn pull_request(digests: Vec<Digest>) -> PeerRequest {
-        PeerRequest::Policies(digests)
-    }
-
-    fn page(response: PeerResponse) -> Option<Page> {
-        let PeerResponse::Policies { policies, digests } = response else { return None };
-        Some(Page { records: policies, digests: Some(digests) })
-    }
-
-    fn push_requests(records: Vec<Signed>) -> Vec<PeerRequest> {
-        vec![PeerRequest::Push(records.into_iter().map(SignedRecord::Policy).collect())]
     }
 }
 

@@ -9,16 +9,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
-use velo_object::compat::Release;
 use velo_object::{BlobId, NodeId, ObjectId};
 
 use super::placing::{Candidate, place};
 use super::policy::CopyRequirement;
-use crate::membership::MemberRecord;
-use crate::messages::{PeerRequest, PeerResponse};
 use crate::refs::RefName;
 use crate::signed::Signed;
-use crate::table::{Digest, Messages, Page, Record, Schema};
+use crate::table::{Digest, Record, Schema};
 
 /// Maximum number of zones and nodes that one policy lists.
 pub const MAX_LISTED_TARGETS: usize = 256;
@@ -88,25 +85,6 @@ impl Schema for Targets {
 
     fn partition(name: &RefName) -> RefName {
         name.clone()
-    }
-}
-
-impl Messages for Targets {
-    fn is_supported(member: Option<&MemberRecord>) -> bool {
-        member.is_some_and(|member| member.runs_at_least(Release::V0_15))
-    }
-
-    fn pull_request(digests: Vec<Digest>) -> PeerRequest {
-        PeerRequest::Rollout(RolloutRequest::Pull(digests))
-    }
-
-    fn page(response: PeerResponse) -> Option<Page> {
-        let PeerResponse::Rollout(RolloutResponse::Policies(records)) = response else { return None };
-        Some(Page { records, digests: None })
-    }
-
-    fn push_requests(records: Vec<Signed>) -> Vec<PeerRequest> {
-        records.into_iter().map(RolloutRequest::Push).map(PeerRequest::Rollout).collect()
     }
 }
 

@@ -12,7 +12,7 @@
 //! 1. Implement [`Schema`] for the type of the values, as `replication/policy.rs` does. Call `converges` of
 //!    `tests/convergence.rs` with it.
 //! 2. Append a pull request, a push request and a response with a [`Page`] to [`crate::messages`], and name
-//!    them in an implementation of [`Messages`].
+//!    them in [`crate::table_messages`].
 //! 3. In `velo-core`, open a `ReplicatedTable`, add it to the tables of `AntiEntropy`, which repairs and
 //!    expires it, and answer the two requests with [`Table::page`] and `ReplicatedTable::merge`.
 //!
@@ -28,9 +28,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use velo_object::NodeId;
 
-pub use record::{CheckedRecord, Record, RecordError};
+pub use record::{CheckedRecord, RecordError};
 pub use repair::{Digest, Page, Repair};
-pub use schema::{Messages, Schema};
+pub use schema::{Record, Schema};
 
 use crate::refs::{CLOCK_SKEW_MS, highest_number};
 use crate::signed::{Signed, Signer};

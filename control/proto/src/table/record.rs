@@ -2,26 +2,11 @@
 
 use std::ops::Deref;
 
-use serde::{Deserialize, Serialize};
 use velo_object::NodeId;
 
-use super::Schema;
+use super::{Record, Schema};
 use crate::refs::TOMBSTONE_LIFETIME_MS;
 use crate::signed::{self, SignatureError, Signed, Statement};
-
-/// A record as it is signed.
-#[derive(Debug, Clone, Serialize, Deserialize)]
-#[serde(bound = "")]
-pub struct Record<V: Schema> {
-    /// The cluster.
-    pub cluster: [u8; 32],
-    /// The key.
-    pub key: V::Key,
-    /// Time of the change in ms since the Unix epoch, raised if necessary to exceed the previous version.
-    pub version: u64,
-    /// The value, or `None` in a tombstone.
-    pub value: Option<V>,
-}
 
 impl<V: Schema> Statement for Record<V> {
     const DOMAIN: &'static str = V::DOMAIN;

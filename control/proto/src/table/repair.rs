@@ -13,7 +13,7 @@ use std::collections::{BTreeMap, HashSet};
 
 use super::record::fingerprint;
 use super::{CheckedRecord, Record, Schema, Table};
-use crate::messages::MAX_MESSAGE_BYTES;
+use crate::message_limits::MAX_MESSAGE_BYTES;
 use crate::signed::Signed;
 
 /// Upper bound for the signer, the signature and the framing of one record.

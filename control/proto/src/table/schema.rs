@@ -1,14 +1,23 @@
-//! The traits that define a table.
+//! The records and rules that define a table.
 
 use std::fmt::{Debug, Display};
 
-use serde::Serialize;
 use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
 
-use super::{Digest, Page, Record};
-use crate::membership::MemberRecord;
-use crate::messages::{PeerRequest, PeerResponse};
-use crate::signed::Signed;
+/// A record as it is signed.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(bound = "")]
+pub struct Record<V: Schema> {
+    /// The cluster.
+    pub cluster: [u8; 32],
+    /// The key.
+    pub key: V::Key,
+    /// Time of the change in ms since the Unix epoch, raised if necessary to exceed the previous version.
+    pub version: u64,
+    /// The value, or `None` in a tombstone.
+    pub value: Option<V>,
+}
 
 /// The value of a table's records, with the rules of that table. All members must apply the same rules, so
 /// they cannot change after a release.
@@ -45,19 +54,4 @@ pub trait Schema: Clone + Debug + Serialize + DeserializeOwned + Send + Sync + '
     fn fixed_partitions() -> impl Iterator<Item = Self::Partition> {
         std::iter::empty()
     }
-}
-
-/// The messages that carry a table.
-pub trait Messages: Schema {
-    /// Returns whether a node understands them. The member record of a seed may not have arrived yet.
-    fn is_supported(member: Option<&MemberRecord>) -> bool;
-
-    /// Returns the request for the records that a member with these digests lacks.
-    fn pull_request(digests: Vec<Digest>) -> PeerRequest;
-
-    /// Extracts the page from the response to a pull. Returns `None` for any other response.
-    fn page(response: PeerResponse) -> Option<Page>;
-
-    /// Returns the requests that deliver up to [`Schema::PAGE_RECORDS`] records.
-    fn push_requests(records: Vec<Signed>) -> Vec<PeerRequest>;
 }

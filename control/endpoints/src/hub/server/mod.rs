@@ -14,7 +14,7 @@
 //! Clients with `hf_xet` fetch large files by Xet (`hub/xet/`), the others by plain HTTP.
 //!
 //! A revision may contain slashes, encoded or not. Errors of the hub keep their status and `X-Error-Code`.
-//! While the hub is unreachable, stored responses are used (`hub/client/`).
+//! While the hub is unreachable, stored responses are used (`velo_upstream::hub`).
 //!
 //! Importing a file can take longer than clients wait for the first byte. They are redirected to the same
 //! file repeatedly until it is ready.

@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::messages::encode;
+use crate::table_messages::Messages;
 
 /// The time at which half of the tombstones of [`sample`] have expired.
 const LATER_MS: u64 = NOW_MS + TOMBSTONE_LIFETIME_MS + 300;

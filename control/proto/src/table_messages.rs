@@ -1,0 +1,63 @@
+//! Maps each replicated [table](crate::table) to its [messages](crate::messages).
+
+use velo_object::compat::Release;
+
+use crate::membership::MemberRecord;
+use crate::messages::{PeerRequest, PeerResponse, SignedRecord};
+use crate::replication::CopyRequirement;
+use crate::replication::rollout::{RolloutRequest, RolloutResponse, Targets};
+use crate::signed::Signed;
+use crate::table::{Digest, Page, Schema};
+
+/// The messages that carry a table.
+pub trait Messages: Schema {
+    /// Returns whether a node understands them. The member record of a seed may not have arrived yet.
+    fn is_supported(member: Option<&MemberRecord>) -> bool;
+
+    /// Returns the request for the records that a member with these digests lacks.
+    fn pull_request(digests: Vec<Digest>) -> PeerRequest;
+
+    /// Extracts the page from the response to a pull. Returns `None` for any other response.
+    fn page(response: PeerResponse) -> Option<Page>;
+
+    /// Returns the requests that deliver up to [`Schema::PAGE_RECORDS`] records.
+    fn push_requests(records: Vec<Signed>) -> Vec<PeerRequest>;
+}
+
+impl Messages for CopyRequirement {
+    fn is_supported(_: Option<&MemberRecord>) -> bool {
+        true
+    }
+
+    fn pull_request(digests: Vec<Digest>) -> PeerRequest {
+        PeerRequest::Policies(digests)
+    }
+
+    fn page(response: PeerResponse) -> Option<Page> {
+        let PeerResponse::Policies { policies, digests } = response else { return None };
+        Some(Page { records: policies, digests: Some(digests) })
+    }
+
+    fn push_requests(records: Vec<Signed>) -> Vec<PeerRequest> {
+        vec![PeerRequest::Push(records.into_iter().map(SignedRecord::Policy).collect())]
+    }
+}
+
+impl Messages for Targets {
+    fn is_supported(member: Option<&MemberRecord>) -> bool {
+        member.is_some_and(|member| member.runs_at_least(Release::V0_15))
+    }
+
+    fn pull_request(digests: Vec<Digest>) -> PeerRequest {
+        PeerRequest::Rollout(RolloutRequest::Pull(digests))
+    }
+
+    fn page(response: PeerResponse) -> Option<Page> {
+        let PeerResponse::Rollout(RolloutResponse::Policies(records)) = response else { return None };
+        Some(Page { records, digests: None })
+    }
+
+    fn push_requests(records: Vec<Signed>) -> Vec<PeerRequest> {
+        records.into_iter().map(RolloutRequest::Push).map(PeerRequest::Rollout).collect()
+    }
+}
