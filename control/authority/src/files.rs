@@ -11,7 +11,7 @@ use super::AuthorityError;
 /// The largest file, in bytes.
 pub(super) const MAX_BYTES: u64 = 1 << 20;
 
-/// Reads a file of at most [`MAX_BYTES`].
+/// Reads a file of at most `MAX_BYTES`.
 pub fn read(path: &Path) -> Result<Vec<u8>, AuthorityError> {
     let error = |source| AuthorityError::Io { path: path.to_owned(), source };
     let bytes = fs::metadata(path).map_err(error)?.len();

@@ -421,7 +421,7 @@ impl OpenBlob {
         self.wait_with_read_ahead(range, end).await
     }
 
-    /// Like [`Self::wait_for_range`], with read-ahead towards `end`.
+    /// Like `Self::wait_for_range`, with read-ahead towards `end`.
     pub async fn wait_with_read_ahead(&self, range: Range<u64>, end: u64) -> Result<(), VelodError> {
         if self.complete && modified(&self.position().0) != self.modified {
             let message = format!("the stored file of {} was modified: repeat the request", self.blob);

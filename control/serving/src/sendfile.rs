@@ -1,7 +1,7 @@
 //! Sends ranges of files to connections without reading them into this process (`sendfile`).
 //!
 //! hyper has no interface for this. So a body yields a *placeholder* instead of the file's bytes: a slice of
-//! a static buffer, as long as the range. hyper passes the slice on without copying it. [`Socket`] recognises
+//! a static buffer, as long as the range. hyper passes the slice on without copying it. `Socket` recognises
 //! it by its address, and makes the kernel send the range instead.
 //!
 //! hyper does not promise that behaviour, so it is checked. While a range is pending, every write must

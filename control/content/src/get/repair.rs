@@ -75,7 +75,7 @@ impl Get<'_> {
         Ok(())
     }
 
-    /// Runs `attempt`, and repeats it after discarding each blob that it reports as [`Damaged`].
+    /// Runs `attempt`, and repeats it after discarding each blob that it reports as `Damaged`.
     pub fn with_repair<T>(
         &mut self,
         request: &Request,

@@ -4,7 +4,7 @@
 //! the original. So a node probes each gossip address that its records have listed. A process with the same
 //! key responds by signing the probe's nonce. The younger process stops.
 //!
-//! Probe and response are datagrams on the gossip port: [`MAGIC`] and a signed statement. Older releases drop
+//! Probe and response are datagrams on the gossip port: `MAGIC` and a signed statement. Older releases drop
 //! them.
 
 use std::net::{SocketAddr, UdpSocket as StdSocket};

@@ -1,4 +1,4 @@
-//! The gossip task: sends and receives datagrams for [`Machine`], over UDP and through the [`Tunnel`].
+//! The gossip task: sends and receives datagrams for [`Machine`], over UDP and through the `Tunnel`.
 
 use std::net::SocketAddr;
 use std::sync::Arc;

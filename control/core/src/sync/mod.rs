@@ -210,7 +210,7 @@ impl AntiEntropy {
         }
     }
 
-    /// Retries until one synchronisation succeeds or [`INITIAL_SYNC_TIMEOUT`] passes.
+    /// Retries until one synchronisation succeeds or `INITIAL_SYNC_TIMEOUT` passes.
     ///
     /// Most stored members may be gone, and gossip is still discovering the live ones, so each attempt
     /// chooses a member anew. It takes the member with the fewest attempts. Ties go to live members, then to

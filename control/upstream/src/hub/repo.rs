@@ -32,7 +32,7 @@ const MAX_REVISION_PARTS: usize = 8;
 /// A repository, such as `models/ORG/NAME`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Repo {
-    /// One of [`KINDS`].
+    /// One of `KINDS`.
     pub kind: HubKind,
     /// `ORG/NAME`, or a name alone.
     pub name: String,
