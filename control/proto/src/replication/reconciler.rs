@@ -114,6 +114,9 @@ pub struct Reconciler {
     /// The value of [`Policies::change_count`] from which `tasks` was computed.
     policies_seen: Option<u64>,
     grace: GracePeriod,
+    /// The wall time of the last call of [`Reconciler::handle_members`].
+    last_seen_ms: u64,
+    /// The earliest wall time at which the last membership change may have happened.
     last_change_ms: u64,
     tasks: BTreeMap<ObjectId, Task>,
     /// The sizes of the copies that the last round could not place.
@@ -150,6 +153,7 @@ impl Reconciler {
             candidates: Vec::new(),
             policies_seen: None,
             grace: GracePeriod::new(now, repair_delay),
+            last_seen_ms: wall_ms,
             last_change_ms: wall_ms,
             tasks: BTreeMap::new(),
             unplaced_bytes: BTreeSet::new(),
@@ -167,6 +171,7 @@ impl Reconciler {
         candidates: Vec<Candidate>,
         policies: &Policies,
     ) {
+        let previous_ms = std::mem::replace(&mut self.last_seen_ms, wall_ms);
         let live: BTreeSet<NodeId> = candidates.iter().map(|candidate| candidate.node).collect();
         let retained_count =
             self.candidates.iter().filter(|candidate| live.contains(&candidate.node)).count();
@@ -176,7 +181,8 @@ impl Reconciler {
                 &self.candidates.iter().map(|candidate| candidate.node).collect(),
                 &live,
             );
-            self.last_change_ms = wall_ms;
+            // The caller polls, so a policy that is newer than its previous call may be newer than the change.
+            self.last_change_ms = previous_ms;
         }
         let changed = self.candidates.len() != candidates.len()
             || self.candidates.iter().zip(&candidates).any(|(a, b)| a.node != b.node || a.zone != b.zone);
@@ -199,8 +205,8 @@ impl Reconciler {
             if is_responsible {
                 let new = || Task {
                     requirement: requirement.clone(),
-                    // The clock of its writer may have been ahead.
-                    set_ms: set_ms.min(wall_ms),
+                    // The clock of its writer may have been ahead, so its age is unknown.
+                    set_ms: if set_ms > wall_ms { previous_ms } else { set_ms },
                     postponed_since: None,
                     report: None,
                     last_progress: None,
@@ -462,5 +468,55 @@ impl Reconciler {
     pub fn under_replicated(&self) -> usize {
         let reports = self.tasks.values().filter_map(|task| task.report.as_ref());
         reports.filter(|report| !report.deficit.is_empty()).count()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use velo_object::{BlobId, ObjectKind};
+
+    use super::*;
+    use crate::signed::tests::signer;
+
+    /// Returns whether the first round orders a copy. The reconciler polls at 10 s and at 11 s, and sees the
+    /// second member and the policy only then.
+    fn copies_at_once(set_ms: u64) -> bool {
+        let id = ObjectId { kind: ObjectKind::Blob, blob: BlobId::of(b"model") };
+        let mut nodes = [1, 2].map(|byte| NodeId::from_bytes([byte; 32]));
+        if reconciler_of(&id, &nodes.into_iter().collect()) != Some(nodes[0]) {
+            nodes.reverse();
+        }
+        let candidates = nodes.map(|node| Candidate { node, zone: String::new(), free_bytes: 10 });
+        let start = Instant::now();
+        let at = |seconds| start + Duration::from_secs(seconds);
+        let mut reconciler = Reconciler::new(start, 0, nodes[0], Duration::from_secs(300));
+        let mut policies = Policies::default();
+        reconciler.handle_members(at(10), 10_000, candidates[..1].to_vec(), &policies);
+
+        let requirement = CopyRequirement::new(2, BTreeMap::new()).expect("valid");
+        let record = policies.sign([0; 32], id, Some(requirement), &signer(), set_ms).expect("valid");
+        policies.insert(record);
+        reconciler.handle_members(at(11), 11_000, candidates.to_vec(), &policies);
+
+        reconciler.handle_timeout(at(12));
+        reconciler.handle_found(at(12), &BTreeMap::from([(id, vec![nodes[0]])]));
+        let copy = CopyState {
+            complete: true,
+            kept: true,
+            moving: false,
+            failed: false,
+            done_bytes: 1,
+            total_bytes: 1,
+        };
+        reconciler.handle_copy_states(at(12), nodes[0], Some(&[Some(copy)]));
+        std::iter::from_fn(|| reconciler.poll_step())
+            .any(|step| step == Step::Order { node: nodes[1], keep: vec![id], release: Vec::new() })
+    }
+
+    #[test]
+    fn a_policy_that_is_set_right_after_a_join_has_no_grace_period() {
+        assert!(copies_at_once(10_900));
+        assert!(!copies_at_once(9000), "the new member may have a copy for an older policy");
+        assert!(!copies_at_once(99_000), "the age of a policy from the future is unknown");
     }
 }
