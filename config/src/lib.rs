@@ -396,6 +396,8 @@ pub struct Origin {
     pub limit: Rate,
     /// Cluster-wide limit on the request rate. 0 means unlimited.
     pub requests_per_s: u32,
+    /// Cluster-wide limit on the concurrent range requests to one server. 0 means unlimited.
+    pub connections: u32,
 }
 
 impl Default for Origin {
@@ -407,6 +409,7 @@ impl Default for Origin {
             path_style: true,
             limit: Rate(0),
             requests_per_s: 0,
+            connections: 4096,
         }
     }
 }

@@ -10,9 +10,9 @@ use velo_pacing::Backoff;
 /// Identifies a version of a file, or of a part of it.
 pub type Key = [u8; 32];
 
-/// Size of one range request.
+/// Size above which a file is read in ranges.
 pub const RANGE_BYTES: u64 = 4 << 20;
-/// Number of concurrent range requests for one file or segment.
+/// The share of [`READ_BYTES`] for one file or segment, as a multiple of [`RANGE_BYTES`].
 pub const RANGES: usize = 8;
 /// Maximum bytes in flight that a node reads for others. Further reads queue in order of arrival.
 pub const READ_BYTES: u64 = 3 * RANGES as u64 * RANGE_BYTES;

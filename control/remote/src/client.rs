@@ -1,9 +1,10 @@
 //! The shared HTTP clients for downloads, and the translation of their errors.
 
-use std::sync::OnceLock;
+use std::sync::{Arc, OnceLock};
 
 use reqwest::{Client, ClientBuilder};
 
+use super::resolver::SpreadingResolver;
 use super::{CONNECT_TIMEOUT, FIRST_BYTE_TIMEOUT, RemoteError, install_tls_provider};
 
 /// Returns a builder with the settings of all HTTP clients for other servers.
@@ -16,23 +17,23 @@ pub fn client_builder() -> ClientBuilder {
         .user_agent(concat!("velo/", env!("CARGO_PKG_VERSION")))
 }
 
+/// Returns a builder for the shared clients. They use HTTP/1.1, because HTTP/2 would carry all requests to a
+/// server on one connection, at the rate of one path and one window.
+fn download_builder() -> ClientBuilder {
+    client_builder().read_timeout(FIRST_BYTE_TIMEOUT).http1_only().dns_resolver(Arc::new(SpreadingResolver))
+}
+
 /// Returns the shared client that follows redirects.
 pub fn client() -> &'static Client {
     static CLIENT: OnceLock<Client> = OnceLock::new();
-    CLIENT.get_or_init(|| {
-        client_builder()
-            .read_timeout(FIRST_BYTE_TIMEOUT)
-            .build()
-            .expect("the default TLS configuration is valid")
-    })
+    CLIENT.get_or_init(|| download_builder().build().expect("the default TLS configuration is valid"))
 }
 
 /// Returns the shared client that does not follow redirects.
 pub fn no_redirect_client() -> &'static Client {
     static CLIENT: OnceLock<Client> = OnceLock::new();
     CLIENT.get_or_init(|| {
-        let builder =
-            client_builder().read_timeout(FIRST_BYTE_TIMEOUT).redirect(reqwest::redirect::Policy::none());
+        let builder = download_builder().redirect(reqwest::redirect::Policy::none());
         builder.build().expect("the default TLS configuration is valid")
     })
 }

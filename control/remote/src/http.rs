@@ -7,8 +7,8 @@ use std::time::SystemTime;
 use async_trait::async_trait;
 use futures_util::{StreamExt as _, TryStreamExt as _};
 use reqwest::header::{
-    ACCEPT_ENCODING, AUTHORIZATION, CONTENT_LENGTH, CONTENT_RANGE, HeaderMap, RANGE, RETRY_AFTER,
-    TRANSFER_ENCODING,
+    ACCEPT_ENCODING, AUTHORIZATION, CONTENT_LENGTH, CONTENT_RANGE, HeaderMap, HeaderValue, RANGE,
+    RETRY_AFTER, TRANSFER_ENCODING,
 };
 use reqwest::{Method, Response, StatusCode, Version};
 
@@ -16,7 +16,9 @@ use super::client::{client, failed};
 use super::metered::{MeteredFile, Metering};
 use super::retry::parse_retry_after;
 use super::xml::ErrorDocument;
-use super::{Chunks, FIRST_BYTE_TIMEOUT, RemoteError, STALL_TIMEOUT, Validator, VersionCheck, redact_url};
+use super::{
+    Chunks, Digest, FIRST_BYTE_TIMEOUT, RemoteError, STALL_TIMEOUT, Validator, VersionCheck, redact_url,
+};
 
 /// Maximum size of an error body that is parsed.
 const MAX_ERROR_BODY_BYTES: usize = 64 << 10;
@@ -82,6 +84,15 @@ impl HttpFile {
     /// Whether every range request counts against a rate limit.
     pub(super) fn is_rate_limited(&self) -> bool {
         self.metered.as_deref().is_some_and(MeteredFile::is_rate_limited)
+    }
+
+    /// Whether a request may first have to wait for the hub's rate limit.
+    pub(super) fn is_metered(&self) -> bool {
+        self.metered.is_some()
+    }
+
+    fn is_s3_object(&self) -> bool {
+        self.url.starts_with("s3://")
     }
 
     pub(super) fn token(&self) -> Option<&str> {
@@ -204,7 +215,7 @@ impl HttpFile {
     }
 
     /// Starts downloading the file or a range. Fails for an unexpected version. The server may send less than
-    /// the range.
+    /// the range. The body of a whole S3 object ends with an error unless it matches its checksum.
     pub(super) async fn open(
         &self,
         range: Option<&Range<u64>>,
@@ -217,6 +228,11 @@ impl HttpFile {
         if let Some(range) = range {
             let bytes = format!("bytes={}-{}", range.start, range.end - 1);
             headers.insert(RANGE, bytes.parse().expect("a valid header value"));
+        }
+        // S3 has no checksums for ranges. A caller that knows the hash needs none.
+        let wants_checksum = self.is_s3_object() && range.is_none() && *expected != VersionCheck::Hash;
+        if wants_checksum {
+            request_checksum(&mut headers);
         }
         headers.extend(validator.and_then(Validator::precondition));
         let response = match self.send_checked(Method::GET, headers).await {
@@ -236,9 +252,30 @@ impl HttpFile {
             return Err(RemoteError::NoRange(self.url.clone()));
         }
         let (url, is_framed) = (self.url.clone(), has_framing(&response));
+        let digest = if wants_checksum { Digest::of_s3_body(response.headers()) } else { Digest::none() };
         let chunks = response.bytes_stream().map_err(move |error| failed(&url, &error)).boxed();
-        Ok(ResponseBody { chunks, has_framing: is_framed })
+        Ok(ResponseBody { chunks: digest.verify(chunks, &self.url), has_framing: is_framed })
     }
+
+    /// Whether [`Self::checksum`] needs a request.
+    pub(super) fn may_have_checksum(&self, expected: &VersionCheck) -> bool {
+        self.is_s3_object() && matches!(expected, VersionCheck::Validator(_))
+    }
+
+    /// Returns the checksum that S3 has for this version of the object.
+    pub(super) async fn checksum(&self, expected: &VersionCheck) -> Result<Digest, RemoteError> {
+        let mut headers = HeaderMap::new();
+        request_checksum(&mut headers);
+        let response = self.send_checked(Method::HEAD, headers).await?;
+        // The requests for the content report another version.
+        let is_expected = matches!(expected, VersionCheck::Validator(validator)
+            if validator.matches(&Validator::from_headers(response.headers())));
+        Ok(if is_expected { Digest::of_s3_object(response.headers()) } else { Digest::none() })
+    }
+}
+
+fn request_checksum(headers: &mut HeaderMap) {
+    headers.insert("x-amz-checksum-mode", HeaderValue::from_static("ENABLED"));
 }
 
 /// Reads a body into memory. Fails if it exceeds the limit.

@@ -5,11 +5,15 @@
 
 mod advice;
 mod bucket;
+pub mod checksum;
 mod client;
 mod clouds;
+mod concurrency;
 mod connector;
+mod digest;
 mod http;
 mod limit;
+mod link;
 mod login;
 mod metered;
 #[cfg(any(test, feature = "testing"))]
@@ -17,8 +21,11 @@ pub mod mock;
 mod objects;
 mod pipe;
 mod probe;
+mod range;
 mod read;
+mod read_ahead;
 mod region;
+mod resolver;
 mod retry;
 mod sequential;
 mod store_error;
@@ -36,12 +43,13 @@ use velo_object::{ErrorCode, Failure, FailureCode};
 
 pub use bucket::{Bucket, Object};
 pub use client::{client, client_builder, failed as request_failed, no_redirect_client};
+pub use digest::Digest;
 pub use http::HttpFile;
 pub use limit::Limit;
 pub use login::Logins;
 pub use metered::{Metering, RequestBudget};
 pub use objects::ObjectStores;
-pub use pipe::{Digest, PipeWriter};
+pub use pipe::PipeWriter;
 pub use probe::ProbeResult;
 pub use read::await_first_chunk;
 pub use retry::{current_delay, record_delay, server, with_retries};

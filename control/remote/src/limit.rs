@@ -1,14 +1,18 @@
-//! Token buckets that limit the cluster's external downloads. Each downloading node uses its share of the
-//! limit, so requests need no coordination.
+//! The limits of external downloads: rates, connections and memory. Each downloading node uses its share of
+//! the cluster's limits, so requests need no coordination.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::time::Instant;
 use velo_pacing::{Rate, TokenBucket};
+use velo_runtime::bounded::BoundedCache;
 
-use super::record_delay;
+use super::link::Link;
+use super::read_ahead::Budget;
+use super::{record_delay, server};
 
 /// Capacity of a bucket, as time at the full rate.
 const BURST: Duration = Duration::from_millis(250);
@@ -16,17 +20,24 @@ const BURST: Duration = Duration::from_millis(250);
 const MAX_SLEEP: Duration = Duration::from_secs(1);
 /// Time for which a node counts as downloading after its last use of the limit.
 const ACTIVITY_WINDOW: Duration = Duration::from_secs(5);
+/// Maximum number of servers whose measurements are kept.
+const MAX_LINKS: usize = 256;
 
-/// The cluster's rate limits, and this node's use of its share.
+/// The cluster's limits, and this node's use of its share.
 #[derive(Debug)]
 pub struct Limit {
     /// The limit for all nodes together. 0 means unlimited.
     bytes_per_s: u64,
     requests_per_s: u64,
+    connections_per_server: u64,
     /// Number of nodes that share the limit.
     nodes: AtomicU64,
     bytes: Mutex<Usage>,
     requests: Mutex<Usage>,
+    /// Time of the last request for a range.
+    last_connection: Mutex<Option<Instant>>,
+    links: Mutex<BoundedCache<String, Arc<Link>, MAX_LINKS>>,
+    pub(super) read_ahead: Budget,
 }
 
 /// The use of one resource.
@@ -47,15 +58,24 @@ impl Default for Usage {
 
 impl Default for Limit {
     fn default() -> Self {
-        Self::new(0, 0)
+        Self::new(0, 0, 0)
     }
 }
 
 impl Limit {
     /// Creates the limits. This node has the full share until [`Self::share_among`] is called.
-    pub(crate) fn new(bytes_per_s: u64, requests_per_s: u64) -> Self {
-        let (bytes, requests) = (Mutex::default(), Mutex::default());
-        Self { bytes_per_s, requests_per_s, nodes: AtomicU64::new(1), bytes, requests }
+    pub(crate) fn new(bytes_per_s: u64, requests_per_s: u64, connections_per_server: u64) -> Self {
+        Self {
+            bytes_per_s,
+            requests_per_s,
+            connections_per_server,
+            nodes: AtomicU64::new(1),
+            bytes: Mutex::default(),
+            requests: Mutex::default(),
+            last_connection: Mutex::default(),
+            links: Mutex::default(),
+            read_ahead: Budget::default(),
+        }
     }
 
     /// Sets the number of downloading nodes, including this one.
@@ -63,12 +83,40 @@ impl Limit {
         self.nodes.store(nodes.max(1) as u64, Ordering::Relaxed);
     }
 
-    /// Whether a limit is set and this node has used it recently.
-    pub fn is_used(&self) -> bool {
-        let was_used_recently = |usage: &Mutex<Usage>| {
-            usage.lock().last_used.is_some_and(|last_used| last_used.elapsed() < ACTIVITY_WINDOW)
-        };
-        was_used_recently(&self.bytes) || was_used_recently(&self.requests)
+    /// Whether this node has recently used a limit that can restrict it in a cluster of `members` nodes.
+    pub fn is_used(&self, members: usize) -> bool {
+        let is_recent = |time: Option<Instant>| time.is_some_and(|time| time.elapsed() < ACTIVITY_WINDOW);
+        let limits_connections = self.connections_among(members as u64) < self.read_ahead.max_connections();
+        is_recent(self.bytes.lock().last_used)
+            || is_recent(self.requests.lock().last_used)
+            || (limits_connections && is_recent(*self.last_connection.lock()))
+    }
+
+    pub(super) fn has_rate_limit(&self) -> bool {
+        self.bytes_per_s > 0 || self.requests_per_s > 0
+    }
+
+    /// Returns the link to the server of a URL.
+    pub(super) fn link(&self, url: &str) -> Arc<Link> {
+        let server = server(url);
+        let mut links = self.links.lock();
+        let link = links.get(&server).cloned().unwrap_or_else(Link::new);
+        links.insert(server, Arc::clone(&link));
+        link
+    }
+
+    /// Returns this node's limit of connections to one server, and records its use.
+    pub(super) fn max_connections(&self) -> usize {
+        *self.last_connection.lock() = Some(Instant::now());
+        self.connections_among(self.nodes.load(Ordering::Relaxed))
+    }
+
+    fn connections_among(&self, nodes: u64) -> usize {
+        let max = self.read_ahead.max_connections();
+        match self.connections_per_server {
+            0 => max,
+            all => (all / nodes).clamp(1, max as u64) as usize,
+        }
     }
 
     /// Waits until one more request may be made.
@@ -123,7 +171,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn each_node_takes_its_share() {
-        let limit = Limit::new(4000, 4);
+        let limit = Limit::new(4000, 4, 0);
         limit.share_among(4);
         let started = Instant::now();
         for _ in 0..10 {
@@ -144,8 +192,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_waiting_request_benefits_from_a_larger_share() {
-        let limit = Limit::new(0, 10);
-        assert!(!limit.is_used());
+        let limit = Limit::new(0, 10, 0);
+        assert!(!limit.is_used(1));
         limit.share_among(1000);
         let started = Instant::now();
         let increase_share = async {
@@ -158,8 +206,20 @@ mod tests {
             "the larger share was ignored: waited for {:?}",
             started.elapsed()
         );
-        assert!(limit.is_used());
+        assert!(limit.is_used(1));
         tokio::time::sleep(ACTIVITY_WINDOW).await;
-        assert!(!limit.is_used());
+        assert!(!limit.is_used(1));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn nodes_share_the_connections_to_a_server() {
+        let limit = Limit::new(0, 0, 4096);
+        let alone = limit.max_connections();
+        assert!(!limit.is_used(4), "a small cluster need not count its readers");
+        assert!(limit.is_used(500));
+        for (nodes, expected) in [(4, alone), (512, 8), (10_000, 1)] {
+            limit.share_among(nodes);
+            assert_eq!(limit.max_connections(), expected);
+        }
     }
 }

@@ -2,57 +2,15 @@
 
 use std::os::fd::OwnedFd;
 
-use aws_lc_rs::digest::{Context, SHA1_FOR_LEGACY_USE_ONLY, SHA256};
 use bytes::Bytes;
 use futures_util::TryStreamExt as _;
 use tokio::io::AsyncWriteExt as _;
 use tokio::net::unix::pipe;
-use velo_proto::mirror::Checksum;
 
-use super::{Chunks, RemoteError};
+use super::{Chunks, Digest, RemoteError};
 
 /// Requested capacity of the pipe.
 const PIPE_BYTES: usize = 1 << 20;
-
-/// A running hash, and the digest that the server reported.
-pub struct Digest(Option<(Context, Vec<u8>)>);
-
-impl Digest {
-    /// Accepts any content.
-    pub fn none() -> Self {
-        Self(None)
-    }
-
-    /// Expects this SHA-256 digest.
-    pub fn sha256(digest: [u8; 32]) -> Self {
-        Self(Some((Context::new(&SHA256), digest.to_vec())))
-    }
-
-    /// Expects Git's SHA-1 of a blob. It detects corruption, but not a deliberate collision.
-    pub fn git(digest: [u8; 20], size_bytes: u64) -> Self {
-        let mut context = Context::new(&SHA1_FOR_LEGACY_USE_ONLY);
-        context.update(format!("blob {size_bytes}\0").as_bytes());
-        Self(Some((context, digest.to_vec())))
-    }
-
-    /// Expects this checksum.
-    pub fn checksum(checksum: &Checksum) -> Self {
-        let (_, algorithm, digest) = checksum.parts();
-        Self(Some((Context::new(algorithm), digest.to_vec())))
-    }
-
-    /// Hashes the next bytes.
-    pub fn update(&mut self, bytes: &[u8]) {
-        if let Some((context, _)) = &mut self.0 {
-            context.update(bytes);
-        }
-    }
-
-    /// Returns whether the bytes have the expected digest.
-    pub fn matches(self) -> bool {
-        self.0.is_none_or(|(context, expected)| context.finish().as_ref() == expected)
-    }
-}
 
 /// Copies a stream into a pipe.
 pub struct PipeWriter {

@@ -4,21 +4,24 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use futures_util::{StreamExt as _, TryStreamExt as _};
 use object_store::{GetOptions, GetRange};
-use velo_proto::readers::{RANGE_BYTES, RANGES};
+use velo_proto::readers::RANGE_BYTES;
 
 use super::http::ResponseBody;
+use super::range::RangeReader;
+use super::read_ahead::ReadAhead;
 use super::retry::RetryBudget;
 use super::{
-    Chunks, FIRST_BYTE_TIMEOUT, Location, Remote, RemoteError, STALL_TIMEOUT, Validator, VersionCheck,
-    from_store_error,
+    Chunks, Digest, FIRST_BYTE_TIMEOUT, Location, Remote, RemoteError, STALL_TIMEOUT, Validator,
+    VersionCheck, from_store_error, with_retries,
 };
 
 impl Remote {
     /// Downloads the file, and returns once the first chunk has arrived. Transient failures are retried, and
-    /// an unexpected version is an error. `read_bytes` counts all received bytes, including repeated ones.
+    /// an unexpected version is an error. The stream ends with an error if S3 has another checksum.
+    /// `read_bytes` counts all received bytes, including repeated ones.
     pub async fn read(
         &self,
         size_bytes: Option<u64>,
@@ -28,36 +31,43 @@ impl Remote {
         let ranged_size =
             size_bytes.filter(|size| *size > RANGE_BYTES && expected != VersionCheck::Unavailable);
         let Some(size) = ranged_size else { return self.read_without_ranges(expected, read_bytes).await };
-        // The first range shows whether the server supports ranges.
-        let (first, rest) = (0..RANGE_BYTES, RANGE_BYTES..size);
-        let first = match self.read_range(first, &expected, &read_bytes).await {
+        let mut ranges = self.ranges(0..size, expected.clone(), Arc::clone(&read_bytes));
+        let (checked, digest) = tokio::join!(ranges.check_ranges(), self.checksum(&expected));
+        match checked {
             // Some servers reject `Range`. Any other cause fails the plain request too.
             Err(RemoteError::NoRange(_) | RemoteError::Failed { .. }) => {
                 return self.read_without_ranges(expected, read_bytes).await;
             }
-            first => first?,
+            checked => checked?,
+        }
+        await_first_chunk(digest.verify(ranges.into_chunks(), self.url())).await
+    }
+
+    /// Returns the checksum that S3 has for a version of the whole file. A failure means no checksum: the
+    /// service may not know the request, or only other nodes may have access.
+    pub async fn checksum(&self, expected: &VersionCheck) -> Digest {
+        let file = match &self.location {
+            Location::Http(file) if file.may_have_checksum(expected) => file,
+            _ => return Digest::none(),
         };
-        let first = futures_util::stream::iter([Ok(first)]);
-        Ok(first.chain(self.read_part(rest, expected, read_bytes)).boxed())
+        let request = || async {
+            self.limit.acquire_request(self.url()).await;
+            file.checksum(expected).await
+        };
+        with_retries(request).await.unwrap_or_else(|error| {
+            tracing::debug!(%error, "cannot get the checksum of an object");
+            Digest::none()
+        })
     }
 
     /// Like [`Self::read`], for a range of the file.
     pub fn read_part(&self, part: Range<u64>, expected: VersionCheck, read_bytes: Arc<AtomicU64>) -> Chunks {
-        let (size, remote) = (part.end, self.clone());
-        // Under a rate limit, use fewer and larger ranges. Both modes buffer the same amount.
-        let is_rate_limited = matches!(&self.location, Location::Http(file) if file.is_rate_limited());
-        let (range_bytes, concurrency) =
-            if is_rate_limited { (RANGES as u64 * RANGE_BYTES, 1) } else { (RANGE_BYTES, RANGES) };
-        let starts = part.step_by(range_bytes as usize);
-        let ranges =
-            futures_util::stream::iter(starts).map(move |start| {
-                let (remote, expected, read_bytes) =
-                    (remote.clone(), expected.clone(), Arc::clone(&read_bytes));
-                async move {
-                    remote.read_range(start..size.min(start + range_bytes), &expected, &read_bytes).await
-                }
-            });
-        ranges.buffered(concurrency).boxed()
+        self.ranges(part, expected, read_bytes).into_chunks()
+    }
+
+    fn ranges(&self, part: Range<u64>, expected: VersionCheck, read_bytes: Arc<AtomicU64>) -> ReadAhead {
+        let link = self.limit.link(self.url());
+        ReadAhead::new(RangeReader { remote: self.clone(), link, expected, read_bytes }, part)
     }
 
     async fn read_without_ranges(
@@ -83,53 +93,6 @@ impl Remote {
         await_first_chunk(chunks.boxed()).await
     }
 
-    /// Downloads one range, and resumes it after interruptions.
-    async fn read_range(
-        &self,
-        range: Range<u64>,
-        expected: &VersionCheck,
-        read_bytes: &AtomicU64,
-    ) -> Result<Bytes, RemoteError> {
-        let length = usize::try_from(range.end - range.start).unwrap_or(usize::MAX);
-        let mut bytes = BytesMut::with_capacity(length);
-        let mut retries = RetryBudget::new(read_bytes.load(Ordering::Relaxed) > 0);
-        while bytes.len() < length {
-            let received_bytes = bytes.len();
-            let rest = range.start + received_bytes as u64..range.end;
-            if let Err(error) = self.append_range(rest, expected, &mut bytes, read_bytes).await {
-                if bytes.len() > received_bytes {
-                    retries = RetryBudget::new(true);
-                }
-                retries.wait(error).await?;
-            }
-        }
-        bytes.truncate(length);
-        Ok(bytes.freeze())
-    }
-
-    async fn append_range(
-        &self,
-        range: Range<u64>,
-        expected: &VersionCheck,
-        bytes: &mut BytesMut,
-        read_bytes: &AtomicU64,
-    ) -> Result<(), RemoteError> {
-        let end = bytes.len() as u64 + (range.end - range.start);
-        let mut chunks = self.open(Some(&range), expected).await?.chunks;
-        while let Some(chunk) = self.next_chunk(&mut chunks, read_bytes).await? {
-            bytes.extend_from_slice(&chunk);
-            // A server may send more than the range, even endlessly.
-            if bytes.len() as u64 > end {
-                break;
-            }
-        }
-        if (bytes.len() as u64) < end {
-            let reason = "the response ended early".to_owned();
-            return Err(RemoteError::Connection { url: self.url().to_owned(), reason });
-        }
-        Ok(())
-    }
-
     /// Returns the next chunk, within the rate limit.
     pub(super) async fn next_chunk(
         &self,
@@ -144,7 +107,7 @@ impl Remote {
         Ok(chunk)
     }
 
-    async fn open(
+    pub(super) async fn open(
         &self,
         range: Option<&Range<u64>>,
         expected: &VersionCheck,

@@ -1,9 +1,13 @@
 //! Imports from `s3://` and web URLs. The cluster reads the source once, even if the reading node fails.
 
+use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command};
 use std::time::Duration;
 
+use aws_lc_rs::digest::{SHA256, digest};
+use base64::Engine as _;
+use base64::prelude::BASE64_STANDARD;
 use velo_tests::content::{assert_same, many_files, random_file, same_file};
 use velo_tests::services::{Service, http, nginx, nginx_sent_bytes, s3};
 use velo_tests::{Cluster, Settings, full, skip, text, wait_until};
@@ -153,6 +157,43 @@ fn unreadable_objects_are_reported_and_the_rest_arrives() {
     assert_eq!(got.status.code(), Some(1), "{message}");
     assert!(message.contains("s3://models/m/old") && message.contains("InvalidObjectState"), "{message}");
     assert!(dest.join("sub/config.json").is_file() && !dest.join("old").exists());
+}
+
+#[test]
+fn an_object_that_does_not_match_its_checksum_is_neither_delivered_nor_kept() {
+    // One response, several ranges, and the segments of two nodes.
+    for (bytes, nodes) in [(100_000, 1), (9 << 20, 1), (65 << 20, 2)] {
+        let scratch = tempfile::tempdir().expect("a directory");
+        let folder = scratch.path().join("files");
+        std::fs::create_dir_all(folder.join("bucket")).expect("a directory");
+        let object = folder.join("bucket/weights");
+        random_file(&object, 1, bytes);
+        let content = std::fs::read(&object).expect("a file");
+        let checksum = BASE64_STANDARD.encode(digest(&SHA256, &content));
+        // The date stays, so that the damage does not change the ETag.
+        let set_byte = |byte: u8| {
+            let file = std::fs::File::options().write(true).open(&object).expect("a file");
+            file.write_all_at(&[byte], bytes / 2).expect("written");
+            file.set_modified(std::time::UNIX_EPOCH + Duration::from_secs(86_400)).expect("its date is set");
+        };
+        let headers = format!(
+            "if ($http_x_amz_checksum_mode) {{ add_header x-amz-checksum-sha256 {checksum}; \
+             add_header x-amz-checksum-type FULL_OBJECT; }}"
+        );
+        let Some(nginx) = nginx(&folder, scratch.path(), &headers) else { return };
+        let cluster = Cluster::start_with(nodes, &with_s3(&nginx));
+        let dest = cluster.path("dest");
+        let get = || cluster.nodes[0].run(&["get", "s3://bucket/weights", text(&dest)]);
+
+        set_byte(!content[bytes as usize / 2]);
+        let output = get();
+        assert_eq!(output.status.code(), Some(5), "{bytes} bytes: {output:?}");
+        assert!(!dest.exists());
+
+        set_byte(content[bytes as usize / 2]);
+        wait_until("the repaired object arrives", || get().status.success());
+        assert!(same_file(&object, &dest));
+    }
 }
 
 /// Returns the node that currently has a connection to the web server.

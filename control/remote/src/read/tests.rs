@@ -150,3 +150,55 @@ async fn a_body_without_framing_needs_a_second_download() {
     let url = serve_raw(vec![response(b"abc"), response(b"abcdef")]).await;
     assert_eq!(read(&remote(&url), None, VersionCheck::Unavailable).await.expect("read succeeds"), b"abcdef");
 }
+
+/// Responds to a range with a body that trickles forever, so that no timeout ends it.
+fn trickle(request: &mock::MockRequest, content: &[u8]) -> axum::response::Response {
+    let bytes = futures_util::stream::repeat(content[0]).then(|byte| async move {
+        tokio::time::sleep(std::time::Duration::from_millis(100)).await;
+        Ok::<_, std::io::Error>(vec![byte])
+    });
+    file(request, content, &[]).map(|_| axum::body::Body::from_stream(bytes))
+}
+
+#[tokio::test]
+async fn a_slow_range_continues_on_another_connection() {
+    let content = Arc::new(vec![7; 48 << 20]);
+    let served = Arc::clone(&content);
+    let url = mock::serve(move |request| match request.index {
+        1 => trickle(&request, &served),
+        _ => file(&request, &served, &[]),
+    });
+    let read_bytes = Arc::new(AtomicU64::new(0));
+    let remote = remote(&url.await);
+    let chunks = remote.read_part(0..48 << 20, VersionCheck::Hash, Arc::clone(&read_bytes));
+    let chunks: Vec<Bytes> = chunks.try_collect().await.expect("read succeeds");
+    assert!(chunks.concat() == *content);
+    assert_eq!(read_bytes.load(Ordering::Relaxed), 48 << 20, "the received part is kept");
+}
+
+#[tokio::test]
+async fn a_download_whose_consumer_waits_does_not_stop_another() {
+    let content: Arc<Vec<u8>> = Arc::new((0..9u8).flat_map(|byte| vec![byte; (1 << 20) + 1]).collect());
+    let served = Arc::clone(&content);
+    let remote = remote(&mock::serve(move |request| file(&request, &served, &[])).await);
+    let _all_memory = remote.limit.read_ahead.take_all();
+    let result = read(&remote, Some(content.len() as u64), VersionCheck::Hash).await;
+    assert!(result.expect("read succeeds") == *content);
+}
+
+#[tokio::test]
+async fn a_busy_server_gets_fewer_connections() {
+    let url = mock::serve(|request| match request.index {
+        0 => StatusCode::SERVICE_UNAVAILABLE.into_response(),
+        _ => file(&request, b"content", &[]),
+    });
+    let remote = remote(&url.await);
+    let link = remote.limit.link(remote.url());
+    let before = link.connections();
+    let chunks: Result<Vec<Bytes>, _> =
+        remote.read_part(0..7, VersionCheck::Hash, Arc::default()).try_collect().await;
+    assert_eq!(
+        (chunks.expect("read succeeds").concat(), link.connections()),
+        (b"content".to_vec(), before / 2)
+    );
+}

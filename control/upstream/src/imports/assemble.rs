@@ -24,12 +24,12 @@ use velo_proto::signed::Signed;
 use velo_remote::{Chunks, PipeWriter, RemoteError};
 use velo_socket::ErrorCode;
 
+use super::ImportError;
 use super::dispatch::Dispatcher;
 use super::mapping::{Mapping, Mappings};
 use super::pull::Puller;
 use super::spool::read_range;
 use super::url_secrets::move_secrets_to_token;
-use super::{ImportError, version};
 
 /// Number of segments that a single node fetches ahead. It matches the node's concurrent downloads: more
 /// would only delay a segment that a reader is waiting for.
@@ -138,6 +138,7 @@ impl Assembler {
         if let Some(mapping) = self.mappings.fetch_from_witnesses(&key, file).await {
             return Ok(mapping);
         }
+        let digest = self.dispatcher.digest(file).await;
         let _permit = self.permits.acquire().await;
         let assembly = Arc::new(Mutex::new(Assembly::default()));
         let failure = Arc::new(Mutex::new(None));
@@ -145,7 +146,7 @@ impl Assembler {
         let size_bytes = file.size_bytes.unwrap_or(0);
         let pipe_error = |error: std::io::Error| VelodError::Down(error.to_string());
         let (writer, reader) = PipeWriter::new(chunks, &file.url).map_err(pipe_error)?;
-        let writer = writer.with_digest(version::digest(&file.version, size_bytes));
+        let writer = writer.with_digest(digest);
         let (ingested, written) = tokio::join!(self.velod.ingest_sized(size_bytes, reader), writer.run());
         if let Some(error) = failure.lock().take() {
             return Err(error);

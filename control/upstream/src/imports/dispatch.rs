@@ -18,14 +18,14 @@ use velo_object::{Failure, FailureCode, NodeId, compat};
 use velo_proto::messages::{PeerRequest, PeerResponse};
 use velo_proto::payloads::{FetchStatus, SourceFile};
 use velo_proto::readers::{Key, MAX_REFUSALS, READER_TIMEOUT, ReaderState, ReaderTracker, Step};
-use velo_remote::{record_delay, redact_url, server};
+use velo_remote::{Digest, record_delay, redact_url, server};
 use velo_runtime::bounded::BoundedCache;
 
 use super::download::Downloader;
 use super::egress::Egress;
 use super::mapping::{Mapping, Mappings};
 use super::url_secrets::{contains_full_url, move_secrets_to_token};
-use super::{ImportError, is_about_one_file};
+use super::{ImportError, is_about_one_file, version};
 
 /// Time for which a node without access to a server is skipped. It may get credentials or a route later.
 const SKIP_DURATION: Duration = Duration::from_secs(120);
@@ -234,6 +234,14 @@ impl Dispatcher {
             .filter(|node| !self.skipped.contains(&host, *node) && self.cluster.is_target(node))
             .collect();
         if eligible.is_empty() { nodes } else { eligible }
+    }
+
+    /// Returns the digest that the segments of a file must match together.
+    pub(super) async fn digest(&self, file: &SourceFile) -> Digest {
+        if file.version.is_digest() || self.egress.reader(&server(&file.url)).is_some() {
+            return version::digest(&file.version, file.size_bytes.unwrap_or(0));
+        }
+        self.downloader.checksum(file).await
     }
 
     pub(super) fn current_reader(&self, key: &Key) -> Option<NodeId> {

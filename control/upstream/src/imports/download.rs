@@ -69,7 +69,8 @@ pub(super) struct Downloader {
     mappings: Arc<Mappings>,
     cross_checker: Arc<CrossChecker>,
     downloads: Mutex<HashMap<Key, Arc<Download>>>,
-    /// Limits buffered data, with one permit for each KiB.
+    /// Limits the running downloads by their size, with one permit for each KiB. So large files finish in the
+    /// order of their requests, and spread while the next ones are read.
     buffer_permits: Semaphore,
 }
 
@@ -136,6 +137,14 @@ impl Downloader {
             this.downloads.lock().remove(&key);
         });
         FetchStatus::Queued(0)
+    }
+
+    /// Returns the checksum that the bucket has for a file, if this node can get it.
+    pub(super) async fn checksum(&self, file: &SourceFile) -> Digest {
+        match self.sources.open_remote(file, None) {
+            Ok(remote) => remote.checksum(&version::consistency_check(&file.version)).await,
+            Err(_) => Digest::none(),
+        }
     }
 
     /// Returns the bytes of all finished and running downloads.

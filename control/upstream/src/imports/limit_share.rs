@@ -37,7 +37,7 @@ impl LimitShare {
         loop {
             let members = self.cluster.reachable_members().len() + 1;
             // Without a count, assume that all members are downloading.
-            let is_shared = members > 1 && self.limit.is_used();
+            let is_shared = members > 1 && self.limit.is_used(members);
             let downloaders = if is_shared { self.count_downloaders().await } else { None };
             self.limit.share_among(downloaders.unwrap_or(members).min(members));
             tokio::time::sleep(UPDATE_INTERVAL).await;
