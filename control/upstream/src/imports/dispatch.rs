@@ -68,11 +68,12 @@ struct Failures {
 }
 
 impl Failures {
-    /// Keeps the first failure, unless a later node has reached the file and found the fault there.
+    /// Keeps the first failure, unless a later node has come further: to the server, or to the file.
     fn add(&mut self, node: String, failure: Failure) {
+        let depth = |code| if is_about_one_file(code) { 2 } else { u8::from(!is_node_specific(code)) };
         match &self.reported {
             Some(kept) if kept.code == failure.code => self.nodes.push(node),
-            Some(kept) if is_about_one_file(kept.code) || !is_about_one_file(failure.code) => {}
+            Some(kept) if depth(kept.code) >= depth(failure.code) => {}
             _ => *self = Self { nodes: vec![node], reported: Some(failure) },
         }
     }
@@ -340,5 +341,31 @@ mod tests {
         let error = failures.into_error(&file("", "/a"));
         assert!(error.is_digest_mismatch());
         assert_eq!(error.to_string(), "Mismatch (reported by node b, d)");
+    }
+
+    #[test]
+    fn a_node_without_a_route_does_not_hide_a_failing_server() {
+        let mut failures = Failures::default();
+        for code in [FailureCode::NoRoute, FailureCode::Unavailable, FailureCode::Denied] {
+            failures.add(format!("{code:?}"), Failure::new(code, ""));
+        }
+        assert_eq!(failures.into_error(&file("", "/a")).failure_code(), FailureCode::Unavailable);
+    }
+
+    #[tokio::test]
+    async fn a_damaged_file_does_not_fail_another_url_with_its_digest() {
+        let (nodes, _net) = crate::tests::cluster(1, None).await;
+        let server = server(Arc::default()).await;
+        let intact = file(&server, "/good");
+        let damaged = SourceFile { url: format!("{server}/flaw"), ..intact.clone() };
+        let in_flight = &nodes[0].services.imports.in_flight;
+        let progress = AtomicU64::new(0);
+        // The second request joins the fetch of the first.
+        let (first, second) = tokio::join!(
+            in_flight.fetch(&damaged, None, &progress),
+            in_flight.fetch(&intact, None, &progress)
+        );
+        assert!(first.expect_err("the digest differs").is_digest_mismatch());
+        assert_eq!(second.expect("this URL is intact").blob, velo_object::BlobId::of(b"/good"));
     }
 }

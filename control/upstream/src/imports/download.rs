@@ -41,7 +41,6 @@ pub(super) struct Download {
     read_bytes: Arc<AtomicU64>,
     /// The progress at the previous poll.
     reported_bytes: AtomicU64,
-    failure: Mutex<Option<Failure>>,
     spool: Mutex<Weak<Spool>>,
 }
 
@@ -60,6 +59,12 @@ impl Download {
     }
 }
 
+/// Identifies a request for a file. Several URLs can have one key, and a failure concerns only one of them.
+fn request_key(file: &SourceFile, token: Option<&str>) -> Key {
+    *blake3::keyed_hash(&file.key(), format!("{}\n{}", file.url, token.unwrap_or_default()).as_bytes())
+        .as_bytes()
+}
+
 /// Runs the downloads that this node is responsible for.
 pub(super) struct Downloader {
     velod: Velod,
@@ -69,6 +74,8 @@ pub(super) struct Downloader {
     mappings: Arc<Mappings>,
     cross_checker: Arc<CrossChecker>,
     downloads: Mutex<HashMap<Key, Arc<Download>>>,
+    /// The recent failures, by [`request_key`].
+    failures: Mutex<HashMap<Key, Failure>>,
     /// Limits the running downloads by their size, with one permit for each KiB. So large files finish in the
     /// order of their requests, and spread while the next ones are read.
     buffer_permits: Semaphore,
@@ -89,6 +96,7 @@ impl Downloader {
             mappings,
             cross_checker,
             downloads: Mutex::default(),
+            failures: Mutex::default(),
             buffer_permits: Semaphore::new(velo_runtime::host::scaled((READ_BYTES >> 10) as usize)),
         })
     }
@@ -113,13 +121,14 @@ impl Downloader {
             return FetchStatus::InSegments;
         }
         let mut downloads = self.downloads.lock();
-        if let Some(state) = downloads.get(&key) {
-            let failure = state.failure.lock().clone();
-            return match failure {
-                None if state.started.load(Ordering::Relaxed) => state.progress(&file.url),
-                None => FetchStatus::Queued(self.total_read_bytes(&downloads)),
-                Some(failure) => FetchStatus::Failed(failure),
-            };
+        let request = request_key(file, token.as_deref());
+        if let Some(failure) = self.failures.lock().get(&request) {
+            return FetchStatus::Failed(failure.clone());
+        }
+        match downloads.get(&key) {
+            Some(state) if state.started.load(Ordering::Relaxed) => return state.progress(&file.url),
+            Some(_) => return FetchStatus::Queued(self.total_read_bytes(&downloads)),
+            None => {}
         }
         if downloads.len() >= MAX_DOWNLOADS {
             return FetchStatus::Queued(self.total_read_bytes(&downloads));
@@ -129,12 +138,15 @@ impl Downloader {
         drop(downloads);
         let (this, file) = (Arc::clone(self), file.clone());
         tokio::spawn(async move {
-            if let Err(error) = catch_panic(&file.url, this.download(&key, &file, token, &state)).await {
-                tracing::warn!(%error, url = redact_url(&file.url), "cannot download a file for the cluster");
-                *state.failure.lock() = Some(Failure::new(error.failure_code(), error));
-                tokio::time::sleep(FAILURE_TTL).await;
-            }
+            let Err(error) = catch_panic(&file.url, this.download(&key, &file, token, &state)).await else {
+                this.downloads.lock().remove(&key);
+                return;
+            };
+            tracing::warn!(%error, url = redact_url(&file.url), "cannot download a file for the cluster");
+            this.failures.lock().insert(request, Failure::new(error.failure_code(), error));
             this.downloads.lock().remove(&key);
+            tokio::time::sleep(FAILURE_TTL).await;
+            this.failures.lock().remove(&request);
         });
         FetchStatus::Queued(0)
     }
@@ -331,9 +343,13 @@ mod tests {
         let key = source("/first").key();
         let connected = rank_readers(&key, nodes.iter().map(Node::id).collect())[2];
         for node in nodes.iter().filter(|node| node.id() != connected) {
-            let failure = Mutex::new(Some(Failure::new(FailureCode::NoRoute, "refused")));
-            let state = Download { failure, ..Download::default() };
-            node.services.imports.downloader.downloads.lock().insert(key, Arc::new(state));
+            let failure = Failure::new(FailureCode::NoRoute, "refused");
+            node.services
+                .imports
+                .downloader
+                .failures
+                .lock()
+                .insert(request_key(&source("/first"), None), failure);
         }
         assert_eq!(download("/first").await.expect("the third node can connect"), connected);
         for path in ["/a", "/b", "/c", "/d", "/e", "/f"] {

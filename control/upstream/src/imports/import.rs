@@ -388,7 +388,12 @@ impl Imports {
                 // Load-balanced servers can report different ETags for one file. A single response is still
                 // consistent.
                 let remote = self.sources.open_remote(&file, token.map(str::to_owned))?;
-                let content = remote.download_small().await?.ok_or(error)?;
+                let content = match remote.download_small().await {
+                    // Another node has read the server for this one.
+                    Ok(None) | Err(RemoteError::NoRoute { .. }) => return Err(error),
+                    Ok(Some(content)) => content,
+                    Err(error) => return Err(error.into()),
+                };
                 break FetchedFile { content: self.store_bytes(content).await?, matches_listing: false };
             }
             // A change can also cause other errors, so probe the server for a new version.

@@ -31,6 +31,8 @@ const MAX_MISMATCH_TTL: Duration = Duration::from_secs(300);
 /// A file that is being fetched.
 #[derive(Debug)]
 pub(super) struct PendingFile {
+    /// The URL that is being read. Files with equal digests share a fetch, but not its failure.
+    url: String,
     in_segments: bool,
     done_bytes: Arc<AtomicU64>,
     wanted_until: Mutex<Instant>,
@@ -42,6 +44,19 @@ impl PendingFile {
     fn keep_alive(&self, until: Instant) {
         let mut wanted_until = self.wanted_until.lock();
         *wanted_until = until.max(*wanted_until);
+    }
+
+    /// Keeps the fetch alive until it ends, and copies its progress to `done_bytes`.
+    async fn wait(&self, done_bytes: &AtomicU64) -> Result<Mapping, ImportError> {
+        let mut result = self.result.subscribe();
+        loop {
+            self.keep_alive(Instant::now());
+            done_bytes.fetch_max(self.done_bytes.load(Ordering::Relaxed), Ordering::Relaxed);
+            if let Some(result) = result.borrow_and_update().clone() {
+                return result;
+            }
+            let _ = tokio::time::timeout(KEEP_ALIVE_INTERVAL, result.changed()).await;
+        }
     }
 }
 
@@ -70,16 +85,21 @@ impl InFlight {
         token: Option<&str>,
         done_bytes: &AtomicU64,
     ) -> Result<Mapping, ImportError> {
-        // Segments divide the work among nodes, so a single node does not need them.
-        let pending = self.get_or_start(file, token, !self.cluster.reachable_members().is_empty());
-        let mut result = pending.result.subscribe();
         loop {
-            pending.keep_alive(Instant::now());
-            done_bytes.fetch_max(pending.done_bytes.load(Ordering::Relaxed), Ordering::Relaxed);
-            if let Some(result) = result.borrow_and_update().clone() {
-                return result;
+            // Segments divide the work among nodes, so a single node does not need them.
+            let pending = self.get_or_start(file, token, !self.cluster.reachable_members().is_empty());
+            match pending.wait(done_bytes).await {
+                Err(_) if pending.url != file.url => self.remove(&file.key(), &pending),
+                result => return result,
             }
-            let _ = tokio::time::timeout(KEEP_ALIVE_INTERVAL, result.changed()).await;
+        }
+    }
+
+    /// Forgets a fetch, unless another has replaced it.
+    fn remove(&self, key: &Key, pending: &Arc<PendingFile>) {
+        let mut files = self.files.lock();
+        if files.get(key).is_some_and(|current| Arc::ptr_eq(current, pending)) {
+            files.remove(key);
         }
     }
 
@@ -107,6 +127,7 @@ impl InFlight {
         }
         let segments = super::segments::segments(file).filter(|_| in_segments);
         let pending = Arc::new(PendingFile {
+            url: file.url.clone(),
             in_segments: segments.is_some(),
             done_bytes: Arc::default(),
             wanted_until: Mutex::new(Instant::now()),
@@ -138,11 +159,11 @@ impl InFlight {
                 // Cache the error, or every retry of a client would download a large file again.
                 task_state.result.send_replace(Some(result));
                 tokio::time::sleep(started.elapsed().min(MAX_MISMATCH_TTL)).await;
-                this.files.lock().remove(&key);
+                this.remove(&key, &task_state);
                 return;
             }
             // Remove the entry first, so that a later caller checks again whether the content is available.
-            this.files.lock().remove(&key);
+            this.remove(&key, &task_state);
             task_state.result.send_replace(Some(result));
         });
         pending
