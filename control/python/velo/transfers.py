@@ -124,8 +124,8 @@ def wait_for_import(source: Source, url: str, view: Any) -> str:
     if view.get("left_out"):
         first = view["left_out"][0]
         message = f"{len(view['left_out'])} of the files of {url} could not be read, the first is {first['name']}: {first['why']}"
-        is_damaged = any(file.get("code") == "mismatch" for file in view["left_out"])
-        raise from_code("mismatch" if is_damaged else "unreachable", message)
+        codes = [file["code"] for file in view["left_out"] if file.get("code")] or ["unreachable"]
+        raise from_code("mismatch" if "mismatch" in codes else codes[0], message)
     return str(view["id"])
 
 

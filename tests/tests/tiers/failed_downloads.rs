@@ -25,6 +25,7 @@ fn one_damaged_file_of_a_model_is_reported_as_damaged() {
     assert_eq!(output.status.code(), Some(1), "{output:?}");
     let result: serde_json::Value = serde_json::from_slice(&output.stdout).expect("JSON");
     assert_eq!(result["left_out"][0]["code"], "mismatch", "{result}");
+    assert!(result["ok"] == false && result["status"] == 1, "{result}");
     assert!(dest.join("weights").is_file() && !dest.join("damaged").exists());
     for url in ["hf://org/mixed", "hf://org/damaged"] {
         let output = cluster.nodes[0].run(&["warm", url, "--nodes", "all"]);

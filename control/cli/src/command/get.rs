@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 use serde::Serialize;
 use velo_api::{SkippedFile, SnapshotView};
-use velo_client::exit::Failure;
+use velo_client::exit::{self, Failure};
 use velo_client::interrupt::Interrupt;
 use velo_client::job::{self, Limits};
 use velo_client::node::Node;
@@ -358,7 +358,7 @@ fn print_result(
     let explained = explain.map(|explain| explain.end(&mut node.velod()?, &progress, traffic)).transpose()?;
     drop(progress);
     let response = Answer { done, left_out, explained };
-    node.output.result(&response, || {
+    let text = || {
         let text = if node.output.quiet { String::new() } else { text() };
         let explained = response.explained.as_ref().map(get::Explanation::text);
         [Some(text), explained]
@@ -367,6 +367,11 @@ fn print_result(
             .filter(|text| !text.is_empty())
             .collect::<Vec<_>>()
             .join("\n")
-    })?;
-    import::report_skipped(node, left_out)
+    };
+    if left_out.is_empty() {
+        return node.output.result(&response, text);
+    }
+    let reason = format!("{} could not be read", output::count(left_out.len() as u64, "file"));
+    let printed = node.output.result_with_status(&response, Some((exit::FAILED, reason)), text);
+    import::report_skipped(node, left_out).and(printed)
 }
