@@ -26,12 +26,13 @@ fn a_blocked_udp_port_causes_a_reported_fallback() {
 
     let unproven = "fabric_fallbacks_total{fabric=\"udp\",reason=\"unproven\"}";
     wait_until("the attempt has failed and is counted", || node.counter(unproven) > 0);
-    let message = node.ok(&["status"]);
     let provider = cluster.nodes[0].id();
     let name = velo_tests::network::peer_entry(node, &cluster.nodes[0])["name"].clone();
     let (name, address) = (name.as_str().expect("a name"), cluster.nodes[0].listen().expect("an address"));
     let note = format!("udp to node {name} ({provider:.12} at {address}) has failed (no reply arrived)");
-    assert!(message.contains(&note) && message.contains("over tcp"), "{message}");
+    wait_until("the status reports the failure", || node.ok(&["status"]).contains(&note));
+    let message = node.ok(&["status"]);
+    assert!(message.contains("over tcp"), "{message}");
     assert!(
         message.lines().any(|line| line.starts_with("worker") && line.contains("udp 0 at 127.0.0.1:")),
         "{message}"
