@@ -7,6 +7,7 @@ mod cut;
 mod differential;
 mod large;
 mod limits;
+mod llama_cpp;
 mod names;
 mod offline;
 mod pretrained;

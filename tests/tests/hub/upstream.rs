@@ -125,6 +125,7 @@ struct Request {
     range: Option<(u64, Option<u64>)>,
     token: String,
     host: String,
+    agent: String,
     body: String,
 }
 
@@ -313,6 +314,7 @@ impl Hub {
         }
         let path = request.path.trim_start_matches('/');
         let (api, path) = path.strip_prefix("api/").map_or((false, path), |path| (true, path));
+        let path = path.strip_prefix("v2/").unwrap_or(path);
         let kinds = ["models/", "datasets/", "spaces/", "kernels/"];
         let full = if kinds.iter().any(|kind| path.starts_with(kind)) {
             path.to_owned()
@@ -361,7 +363,13 @@ impl Hub {
                 Response::json(&wanted.map(|path| entry_at(files, path, masked)).collect())
             }
             (true, "refs") => Response::json(&json!({"branches": [{"name": "main", "ref": "refs/heads/main",
-                "targetCommit": commit}], "converts": [], "tags": []})),
+                "targetCommit": commit}], "converts": [],
+                "tags": [{"name": "v1", "ref": "refs/tags/v1", "targetCommit": "0".repeat(40)}]})),
+            (false, "manifests") if !masked => {
+                let file = files.keys().find(|path| path.ends_with(&format!("{rest}.gguf")));
+                let file = file.filter(|_| request.agent.starts_with("llama-cpp"));
+                Response::json(&json!({"schemaVersion": 2, "ggufFile": {"rfilename": file}}))
+            }
             (false, "resolve") if masked && path != "README.md" => Response::error(
                 if request.token.is_empty() { "401 Unauthorized" } else { "403 Forbidden" },
                 "GatedRepo",
@@ -432,6 +440,7 @@ fn read(reader: &mut BufReader<&TcpStream>) -> Option<Request> {
         return None;
     }
     let (mut range, mut token, mut host, mut length) = (None, String::new(), String::new(), 0);
+    let mut agent = String::new();
     loop {
         let mut header = String::new();
         if reader.read_line(&mut header).unwrap_or(0) == 0 {
@@ -447,6 +456,7 @@ fn read(reader: &mut BufReader<&TcpStream>) -> Option<Request> {
             }
             "authorization" => token = value.trim_start_matches("Bearer ").to_owned(),
             "host" => host = value.to_owned(),
+            "user-agent" => agent = value.to_owned(),
             "content-length" => length = value.parse().unwrap_or(0),
             _ => {}
         }
@@ -463,6 +473,7 @@ fn read(reader: &mut BufReader<&TcpStream>) -> Option<Request> {
         range,
         token,
         host,
+        agent,
         body: String::from_utf8_lossy(&body).into_owned(),
     })
 }

@@ -39,6 +39,8 @@ pub(super) enum Item<'a> {
     Tree(&'a str),
     /// The response to one request for a listing.
     Page(&'a str),
+    /// The response from a URL that concerns the whole repository. Its commit is empty.
+    Catalog(&'a str),
 }
 
 fn caller_key(hub: &Upstream, repo: &Repo, subject: &str) -> Key {
@@ -56,6 +58,7 @@ fn grant_key(View { hub, repo, commit }: View<'_>, item: Item<'_>) -> Key {
         Item::AllFiles => "all files".to_owned(),
         Item::Tree(folder) => format!("tree {folder}"),
         Item::Page(request) => format!("page {request}"),
+        Item::Catalog(url) => format!("catalog {url}"),
     };
     let mut key = caller_key(hub, repo, &format!("grant {commit} {subject}"));
     if matches!(item, Item::File(_)) {

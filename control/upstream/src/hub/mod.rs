@@ -2,6 +2,7 @@
 //!
 //! [`HubClient`] looks up revisions (`revisions.rs`), listings (`listings.rs`) and files (`files.rs`). It
 //! stores the responses (`records.rs`) and the callers that received them (`access.rs`) for offline use.
+//! `catalog.rs` has the responses that belong to no commit, such as the list of branches.
 //!
 //! **Architecture invariant:** a caller gets a file only if the hub gave that caller this very file, or
 //! described its commit as not gated. A commit that is not public must have been described to that very
@@ -9,6 +10,7 @@
 
 mod access;
 mod budget;
+pub mod catalog;
 mod error;
 mod files;
 mod head;

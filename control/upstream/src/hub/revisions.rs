@@ -228,6 +228,11 @@ impl HubClient {
         Err(missing.unwrap_or_else(|| RemoteError::NotFound(hub.endpoint.clone()).into()))
     }
 
+    /// The last known commit of a revision, if the caller may see it.
+    pub(super) async fn stored_commit(&self, hub: &Upstream, repo: &Repo, revision: &str) -> Option<String> {
+        Some(self.stored_revision(hub, repo, revision, brief_query(repo)).await?.commit)
+    }
+
     /// Resolves the first split whose revision has a stored description.
     async fn resolve_stored_path(
         &self,
@@ -236,9 +241,7 @@ impl HubClient {
         splits: &RevisionPath,
     ) -> Option<ResolvedPath> {
         for (revision, path) in &splits.0 {
-            if let Some(Revision { commit, .. }) =
-                self.stored_revision(hub, repo, revision, brief_query(repo)).await
-            {
+            if let Some(commit) = self.stored_commit(hub, repo, revision).await {
                 return Some(ResolvedPath { revision: revision.clone(), commit, path: path.clone() });
             }
         }

@@ -2,7 +2,8 @@
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use reqwest::header::{CONTENT_TYPE, HeaderMap, LINK};
+use reqwest::RequestBuilder;
+use reqwest::header::{CONTENT_TYPE, HeaderMap, LINK, USER_AGENT};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use velo_proto::payloads::{SourceFile, Version};
@@ -183,19 +184,13 @@ impl Upstream {
         if has_dot_part(folder) { Err(RemoteError::NotFound(url)) } else { Ok(url) }
     }
 
-    /// Sends GET, or POST with a form. None if the response is longer than `max_bytes`.
-    async fn request(
+    /// Sends a request for `url` with the caller's token. None if the response is longer than `max_bytes`.
+    async fn send(
         &self,
         url: &str,
-        form: Option<String>,
+        mut request: RequestBuilder,
         max_bytes: usize,
     ) -> Result<Option<(Bytes, HeaderMap)>, HubError> {
-        let mut request = match form {
-            Some(form) => {
-                client().post(url).header(CONTENT_TYPE, "application/x-www-form-urlencoded").body(form)
-            }
-            None => client().get(url),
-        };
         if let Some(token) = &self.token {
             request = request.bearer_auth(token);
         }
@@ -240,7 +235,7 @@ impl Upstream {
         if selects_fields(query) {
             url.push_str("&expand=sha");
         }
-        let Some((json, _)) = self.request(&url, None, max_bytes).await? else { return Ok(None) };
+        let Some((json, _)) = self.send(&url, client().get(&url), max_bytes).await? else { return Ok(None) };
         let no_commit = || {
             failed(
                 &url,
@@ -250,10 +245,27 @@ impl Upstream {
         Ok(Some(Revision::parse(json).ok_or_else(no_commit)?))
     }
 
+    /// Any JSON response. `user_agent` replaces Velo's own.
+    pub(super) async fn json(&self, url: &str, user_agent: Option<&str>) -> Result<Value, HubError> {
+        let mut request = client().get(url);
+        if let Some(user_agent) = user_agent {
+            request = request.header(USER_AGENT, user_agent);
+        }
+        let (text, _) = self.send(url, request, MAX_RESPONSE_BYTES).await?.ok_or_else(|| too_long(url))?;
+        let parsed = serde_json::from_slice(&text);
+        Ok(parsed.map_err(|error| failed(url, format!("the response is not JSON: {error}")))?)
+    }
+
     /// One page of a listing.
     pub(super) async fn page(&self, url: &str, form: Option<String>) -> Result<Page, HubError> {
+        let request = match form {
+            Some(form) => {
+                client().post(url).header(CONTENT_TYPE, "application/x-www-form-urlencoded").body(form)
+            }
+            None => client().get(url),
+        };
         let (text, headers) =
-            self.request(url, form, MAX_RESPONSE_BYTES).await?.ok_or_else(|| too_long(url))?;
+            self.send(url, request, MAX_RESPONSE_BYTES).await?.ok_or_else(|| too_long(url))?;
         let entries = serde_json::from_slice(&text)
             .map_err(|error| failed(url, format!("the response is not a list of files: {error}")))?;
         let link = headers.get(LINK).and_then(|link| link.to_str().ok()).unwrap_or_default();

@@ -1,4 +1,4 @@
-//! Proxies requests that are not cached, such as searches or lists of branches. They carry the caller's
+//! Proxies requests that are not cached, such as searches or lists of commits. They carry the caller's
 //! token, never the node's.
 
 use axum::body::Body;

@@ -6,6 +6,8 @@
 //! | `/api/KIND/REPO[/revision/REVISION]` | the hub's description of the revision |
 //! | `/api/KIND/REPO/tree/REVISION[/FOLDER]` | the entries of a folder, optionally `recursive=true` |
 //! | `POST /api/KIND/REPO/paths-info/REVISION` | the entries at given paths |
+//! | `/api/KIND/REPO/refs` | the branches and tags |
+//! | `/v2/REPO/manifests/TAG` | the hub's choice of a GGUF file, for older releases of llama.cpp |
 //! | `[/KIND]/REPO/resolve/REVISION/PATH` | the file, with `Range` |
 //! | any other `GET /api/…` | forwarded to the hub |
 //!
@@ -29,18 +31,18 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::bail;
-use axum::Router;
 use axum::body::{Body, Bytes, to_bytes};
 use axum::extract::State;
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};
+use axum::{Json, Router};
 use velo_remote::{RemoteError, redact_url};
 use velo_serving::ApiError;
 use velo_serving::content::{Content, as_blob, content_response};
 use velo_serving::range::{RequestedRange, parse_range};
 use velo_upstream::hub::{
     ERROR_HEADERS, HubError, NO_ENTRY, NO_REVISION, PUBLIC_HUB_URL, Repo, ResolvedPath, RevisionPath,
-    Upstream, View, points_to,
+    Upstream, View, catalog, points_to,
 };
 
 use self::route::{Route, parse_route};
@@ -177,10 +179,31 @@ async fn dispatch(
         Route::File(repo, revision_path) => {
             serve_file(endpoint, upstream, repo, revision_path, request).await
         }
+        Route::Refs(repo) => serve_refs(endpoint, upstream, repo, request).await,
+        Route::Manifest(repo, tag) => {
+            Ok(Json(catalog::gguf_manifest(client, upstream, repo, tag).await?).into_response())
+        }
         Route::Detail(..) | Route::Other => {
             Ok(forward::forward(&upstream.endpoint, &request.method, &request.uri, &request.headers).await)
         }
     }
+}
+
+/// Lists the branches and tags that the caller's own token may see. The node's token serves only downloads,
+/// so it reveals only `main`.
+async fn serve_refs(
+    endpoint: &Endpoint,
+    upstream: &Upstream,
+    repo: &Repo,
+    request: &Request,
+) -> Result<Response, HubError> {
+    let token = bearer_token(&request.headers).map(str::to_owned);
+    let caller = Upstream { endpoint: upstream.endpoint.clone(), token };
+    let refs = match catalog::refs(&endpoint.client, &caller, repo, request.query()).await {
+        Err(_) if caller.token != upstream.token => catalog::main_ref(&endpoint.client, upstream, repo).await,
+        refs => refs,
+    };
+    Ok(Json(refs?).into_response())
 }
 
 fn bearer_token(headers: &HeaderMap) -> Option<&str> {

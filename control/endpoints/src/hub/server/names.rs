@@ -85,8 +85,8 @@ pub(super) async fn handle(
         }
         Route::Tree(_, revision_path) | Route::File(_, revision_path) => revision_path.clone(),
         Route::Detail(_, detail) if detail == "auth-check" => return StatusCode::OK.into_response(),
-        Route::Detail(_, detail) if detail == "refs" => return refs_response(&branches),
-        Route::Detail(..) | Route::Other => {
+        Route::Refs(_) => return refs_response(&branches),
+        Route::Manifest(..) | Route::Detail(..) | Route::Other => {
             return error_response(
                 ApiError::not_found("names of the cluster support only downloads and listings"),
                 "",

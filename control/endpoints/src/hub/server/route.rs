@@ -14,7 +14,11 @@ pub(super) enum Route {
     Token(Repo, String),
     /// The entries at given paths of a revision (`paths-info`).
     Paths(Repo, String),
-    /// Another route of a repository, such as `refs`.
+    /// The branches and tags.
+    Refs(Repo),
+    /// The GGUF file for a tag, such as `Q4_K_M`.
+    Manifest(Repo, String),
+    /// Another route of a repository, such as `commits`.
     Detail(Repo, String),
     /// Any other route of the API.
     Other,
@@ -28,6 +32,8 @@ impl Route {
             | Self::File(repo, _)
             | Self::Token(repo, _)
             | Self::Paths(repo, _)
+            | Self::Refs(repo)
+            | Self::Manifest(repo, _)
             | Self::Detail(repo, _) => Some(repo),
             Self::Other => None,
         }
@@ -53,11 +59,16 @@ pub(super) fn parse_route(path: &str) -> Option<Route> {
     let Some(action_index) =
         [2, 1].into_iter().find(|action_index| parts.get(*action_index).is_some_and(is_action))
     else {
-        api?;
+        if api.is_none() {
+            return parse_manifest(path);
+        }
         // A route below a repository, such as `refs` or `commits`.
         if parts.len() > 2 {
-            let repo = Repo::new(kind, &parts[..2].join("/"));
-            return Some(repo.map_or(Route::Other, |repo| Route::Detail(repo, parts[2..].join("/"))));
+            return Some(match (Repo::new(kind, &parts[..2].join("/")), &parts[2..]) {
+                (Some(repo), ["refs"]) => Route::Refs(repo),
+                (Some(repo), detail) => Route::Detail(repo, detail.join("/")),
+                (None, _) => Route::Other,
+            });
         }
         let repo = Repo::new(kind, rest);
         return Some(repo.map_or(Route::Other, |repo| Route::Revision(repo, "main".to_owned())));
@@ -83,6 +94,13 @@ pub(super) fn parse_route(path: &str) -> Option<Route> {
     })
 }
 
+/// Parses `v2/REPO/manifests/TAG`.
+fn parse_manifest(path: &str) -> Option<Route> {
+    let (name, tag) = path.strip_prefix("v2/")?.rsplit_once("/manifests/")?;
+    let tag = percent_decode(tag).filter(|tag| is_revision(tag))?;
+    Some(Route::Manifest(Repo::new(HubKind::Models, name)?, tag))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -99,6 +117,8 @@ mod tests {
             }
             Route::Token(repo, revision) => Some(format!("{} {} opens {revision}", repo.kind, repo.name)),
             Route::Paths(repo, revision) => Some(format!("{} {} knows {revision}", repo.kind, repo.name)),
+            Route::Refs(repo) => Some(format!("{} {} has branches", repo.kind, repo.name)),
+            Route::Manifest(repo, tag) => Some(format!("{} {} chooses {tag}", repo.kind, repo.name)),
             Route::Detail(repo, route) => Some(format!("{} {} {route}", repo.kind, repo.name)),
             Route::Other => Some("other".to_owned()),
         };
@@ -109,7 +129,10 @@ mod tests {
             ("/api/datasets/o/s/paths-info/refs%2Fpr%2F1", "datasets o/s knows refs/pr/1"),
             ("/api/whoami-v2", "other"),
             ("/api/models", "other"),
-            ("/api/datasets/o/s/refs", "datasets o/s refs"),
+            ("/api/datasets/o/s/refs", "datasets o/s has branches"),
+            ("/api/datasets/o/s/commits/main", "datasets o/s commits/main"),
+            ("/v2/org/model/manifests/Q4_K_M", "models org/model chooses Q4_K_M"),
+            ("/v2/model/resolve/main/manifests/x", "models v2/model has main:manifests/x main/manifests:x"),
             ("/api/models/org/model/revision/v1", "models org/model is v1"),
             ("/api/models/org/model/revision/feature/x", "models org/model is feature/x"),
             ("/api/models/org/model/revision/refs%2Fpr%2F1", "models org/model is refs/pr/1"),
@@ -135,6 +158,8 @@ mod tests {
             "/org/model/resolve/main",
             "/o/m/resolve/main/%zz",
             "/o/m/resolve/../x",
+            "/v2/o/m/manifests/..",
+            "/v2/o/../manifests/latest",
             "/api/models/o/m/revision/a%2F..%2Fb",
         ] {
             assert_eq!(parse_route(other), None, "{other}");
