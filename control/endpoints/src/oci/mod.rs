@@ -1,8 +1,6 @@
 //! The pull side of the OCI Distribution Specification.
-//!
-//! containerd names the registry in `?ns=`, podman and CRI-O put it before the repository, and Docker uses a
-//! mirror only for Docker Hub.
 
+mod naming;
 mod token;
 
 use axum::body::Body;
@@ -97,16 +95,7 @@ async fn respond(
     let Route { name, resource } = Route::parse(&path).ok_or_else(|| {
         ApiError::not_found("the path is not that of a manifest, a blob, tags or referrers")
     })?;
-    let repository = match token::parameter(query, "ns") {
-        Some(registry) => Repository::new(&registry, &name),
-        None => Repository::parse(&name),
-    };
-    let repository =
-        repository.ok_or_else(|| ApiError::invalid("invalid name of a registry or repository"))?;
-    if registries.config.scheme(&repository.registry).is_none() {
-        let reason = format!("{} is not mirrored: add it to `oci.registries`", repository.registry);
-        return Err(ApiError::not_found(reason).into());
-    }
+    let repository = naming::repository(&registries.config, &name, query, headers)?;
     let session = registries.session(&repository, token::credentials(headers));
     let (mut response, digest) = match resource {
         Resource::Manifest(reference) => {
@@ -119,7 +108,14 @@ async fn respond(
             if range_bounds(headers).is_some_and(|(first, last)| first > last) {
                 return Ok(StatusCode::RANGE_NOT_SATISFIABLE.into_response());
             }
-            (registries.mirror.serve_file(&file, method, headers).await?, digest)
+            let mut response = registries.mirror.serve_file(&file, method, headers).await?;
+            // ollama reads a blob only from the URL in this header, even after a 200. It sends neither its
+            // name nor credentials there. The URL grants nothing: each request to it is checked like this one.
+            if response.status() == StatusCode::OK {
+                let Repository { registry, name } = &repository;
+                set_header(&mut response, "location", &format!("/v2/{name}/blobs/{digest}?ns={registry}"));
+            }
+            (response, digest)
         }
         Resource::Tags | Resource::Referrers(_) => {
             let (own, forwarded): (Vec<_>, Vec<_>) =

@@ -124,7 +124,7 @@ async fn plan(session: &Session<'_>, image: &ImageUrl, import: &Import) -> anyho
             import.note("its registry is down, so this is the last known version");
         }
         if is_layout {
-            return plan_layout(session, digest, &document).await;
+            return plan_layout(session, digest, document, manifest).await;
         }
         let blobs =
             manifest.layers.iter().flatten().map(|layer| (manifest.file_path(layer), layer.digest.clone()));
@@ -134,15 +134,24 @@ async fn plan(session: &Session<'_>, image: &ImageUrl, import: &Import) -> anyho
 }
 
 /// Lists everything that a manifest or index refers to.
-async fn plan_layout(session: &Session<'_>, root: Checksum, document: &Document) -> anyhow::Result<Plan> {
+async fn plan_layout(
+    session: &Session<'_>,
+    root: Checksum,
+    document: Document,
+    manifest: Manifest,
+) -> anyhow::Result<Plan> {
     let path = |digest: &Checksum| format!("blobs/{}", digest.to_string().replace(':', "/"));
-    let media_type =
-        document.header("content-type").and_then(|text| text.split(';').next()).unwrap_or(MEDIA_TYPES[0]);
+    // ollama's registry sends manifests as `text/plain`.
+    let sent_type = document.header("content-type").and_then(|text| text.split(';').next());
+    let mut types = sent_type.into_iter().chain(manifest.media_type.as_deref());
+    let media_type = types.find(|name| MEDIA_TYPES.contains(name)).unwrap_or(MEDIA_TYPES[0]);
     let entry = json!({ "digest": root.to_string(), "mediaType": media_type, "size": document.body.len() });
-    let (mut plan, mut pending, mut seen) = (Plan::default(), vec![root], HashSet::new());
-    while let Some(digest) = pending.pop() {
+    let mut plan = Plan::default();
+    let mut pending = Vec::new();
+    let mut seen = HashSet::new();
+    let mut next = Some((root, document, manifest));
+    while let Some((digest, document, manifest)) = next.take() {
         ensure!(plan.documents.len() < MAX_MANIFESTS, "it has more than {MAX_MANIFESTS} manifests");
-        let (digest, document, manifest) = read_manifest(session, &Reference::Digest(digest)).await?;
         plan.documents.insert(path(&digest), document.body);
         let children = manifest.manifests.into_iter().flatten().map(|child| child.digest);
         pending.extend(children.filter(|digest| seen.insert(digest.clone())));
@@ -150,6 +159,9 @@ async fn plan_layout(session: &Session<'_>, root: Checksum, document: &Document)
         plan.blobs.extend(
             blobs.filter(|digest| seen.insert(digest.clone())).map(|digest| (Some(path(&digest)), digest)),
         );
+        if let Some(digest) = pending.pop() {
+            next = Some(read_manifest(session, &Reference::Digest(digest)).await?);
+        }
     }
     plan.documents.insert(
         "index.json".to_owned(),

@@ -24,6 +24,7 @@ const IMAGE_CONFIGS: [&str; 2] =
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(super) struct Manifest {
+    pub(super) media_type: Option<String>,
     artifact_type: Option<String>,
     pub(super) manifests: Option<Vec<Descriptor>>,
     pub(super) config: Option<Descriptor>,

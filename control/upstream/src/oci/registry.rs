@@ -88,22 +88,28 @@ impl Session<'_> {
 
     /// Returns a verified manifest or index, and its digest.
     pub async fn manifest(&self, reference: &Reference) -> Result<(Checksum, Document), MirrorError> {
-        let mirror = &self.registries.mirror;
-        let digest = match reference {
-            Reference::Digest(digest) => digest.clone(),
-            Reference::Tag(_) => {
-                let request = self.request(&Resource::Manifest(reference.clone()));
-                let head = self.head(&request, DocumentMethod::Get).await?;
-                match head.header("docker-content-digest").and_then(parse_digest) {
-                    Some(digest) => digest,
-                    None => Checksum::of(&mirror.document(&request).await?.body),
-                }
-            }
-        };
-        let request = self.request(&Resource::Manifest(Reference::Digest(digest.clone())));
-        let document =
-            mirror.document(&DocumentRequest { checksum: Some(digest.clone()), ..request }).await?;
+        if let Reference::Digest(digest) = reference {
+            return self.manifest_by_digest(digest.clone()).await;
+        }
+        let request = self.request(&Resource::Manifest(reference.clone()));
+        let head = self.head(&request, DocumentMethod::Get).await?;
+        if let Some(digest) = head.header("docker-content-digest").and_then(parse_digest) {
+            return self.manifest_by_digest(digest).await;
+        }
+        let document = self.registries.mirror.document(&request).await?;
+        let digest = Checksum::of(&document.body);
+        // This prepares pulls by digest during an outage. It may fail, because a registry that names no digest
+        // need not know it: ollama's serves manifests only by tag.
+        if !document.is_stale {
+            let _ = self.manifest_by_digest(digest.clone()).await;
+        }
         Ok((digest, document))
+    }
+
+    async fn manifest_by_digest(&self, digest: Checksum) -> Result<(Checksum, Document), MirrorError> {
+        let request = self.request(&Resource::Manifest(Reference::Digest(digest.clone())));
+        let request = DocumentRequest { checksum: Some(digest.clone()), ..request };
+        Ok((digest, self.registries.mirror.document(&request).await?))
     }
 
     /// Checks the caller's access to a blob. The repositories of a registry share equal blobs.

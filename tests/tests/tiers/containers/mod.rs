@@ -3,5 +3,6 @@
 mod clients;
 mod files;
 mod logins;
+mod ollama;
 mod pulls;
 mod setup;
