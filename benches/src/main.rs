@@ -16,6 +16,7 @@ mod load;
 mod machine;
 mod mount;
 mod nodes;
+mod origin;
 mod repo;
 mod report;
 mod rounds;
@@ -61,6 +62,8 @@ enum Area {
     Swarm,
     /// Latency of each tier, and read amplification at the origin.
     Tiers,
+    /// First reads from a bucket and a hub, compared with s5cmd, aria2 and curl.
+    Origin,
     /// Reads through the S3 endpoint of a node, compared with nginx and s3s-fs.
     S3,
     /// Loading and updating weights in Python, compared with safetensors and huggingface_hub.
@@ -95,6 +98,7 @@ impl Area {
             Self::Repo => ("repo", false, repo::measure),
             Self::Swarm => ("swarm", false, swarm::measure),
             Self::Tiers => ("tiers", false, tiers::measure),
+            Self::Origin => ("origin", false, origin::measure),
             Self::S3 => ("s3", false, s3::measure),
             Self::Load => ("load", false, load::measure),
             Self::Hub => ("hub", false, hub::measure),

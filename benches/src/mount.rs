@@ -37,7 +37,7 @@ with open(sys.argv[1], 'rb') as file:
 ";
 
 /// A mount that is unmounted on drop.
-struct MountGuard {
+pub struct MountGuard {
     dir: PathBuf,
     /// `/proc` entry of the serving process, which protects the content from eviction until it exits.
     process: Option<PathBuf>,
@@ -45,10 +45,15 @@ struct MountGuard {
 
 impl MountGuard {
     fn begin(node: &Node, dir: &Path, options: &[&str]) -> anyhow::Result<Self> {
+        Self::of(node, NAME, dir, options)
+    }
+
+    /// Mounts a name or a URL.
+    pub fn of(node: &Node, source: &str, dir: &Path, options: &[&str]) -> anyhow::Result<Self> {
         fs::create_dir_all(dir)?;
         let mut arguments = vec!["mount", "--background"];
         arguments.extend_from_slice(options);
-        arguments.extend([NAME, dir.to_str().context("a path in UTF-8")?]);
+        arguments.extend([source, dir.to_str().context("a path in UTF-8")?]);
         let process = PathBuf::from(format!("/proc/{}", node.json(&arguments)["pid"]));
         Ok(Self { dir: dir.to_owned(), process: Some(process) })
     }

@@ -43,7 +43,8 @@ pub struct Server {
 }
 
 impl Server {
-    fn start(mut command: Command, address: SocketAddr) -> anyhow::Result<Self> {
+    /// Starts a command, and waits until it listens on `address`.
+    pub fn start(mut command: Command, address: SocketAddr) -> anyhow::Result<Self> {
         let child = command
             .stdin(Stdio::null())
             .stdout(Stdio::null())

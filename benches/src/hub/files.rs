@@ -69,7 +69,7 @@ pub(super) fn serve(scratch: &Path, root: &Path, files: &[ModelFile]) -> anyhow:
 }
 
 /// The id of a file's content, and its SHA-256.
-fn hashes(path: &Path) -> anyhow::Result<(BlobId, String)> {
+pub fn hashes(path: &Path) -> anyhow::Result<(BlobId, String)> {
     let (mut file, mut buffer) = (File::open(path)?, PageBuffer::new(1 << 20));
     let (mut blake3, mut sha256) = (blake3::Hasher::new(), Context::new(&SHA256));
     loop {

@@ -17,6 +17,7 @@ use velo_tests::content::same_file;
 use velo_tests::services::python;
 use velo_tests::{Cluster, Node, Settings};
 
+pub use self::files::hashes;
 use self::files::{COMMIT, MODEL, ModelFile};
 use crate::report::{Report, Thresholds};
 use crate::rounds::{Contender, rounds};
