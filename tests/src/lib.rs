@@ -192,6 +192,8 @@ impl Node {
         let velo = self.executable.clone().unwrap_or_else(velo_executable);
         words.push(velo.to_str().expect("a path in UTF-8").to_owned());
         let mut command = Command::new(&words[0]);
+        // The AWS profile of the person who runs the tests must not redirect a node.
+        command.envs([("AWS_CONFIG_FILE", "/dev/null"), ("AWS_SHARED_CREDENTIALS_FILE", "/dev/null")]);
         command.args(&words[1..]).envs(self.environment.iter().map(|(name, value)| (name, value)));
         command.arg("--config").arg(self.dir.join("velo.toml")).arg("--data-dir").arg(self.dir.join("data"));
         command.args(arguments).stdin(Stdio::null());

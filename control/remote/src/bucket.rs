@@ -1,6 +1,6 @@
 //! Reads S3 buckets with directly signed HTTP requests.
 //!
-//! `object_store` finds the credentials and writes objects. It is not used for reading, because it rejects
+//! `object_store` signs requests and writes objects. It is not used for reading, because it rejects
 //! keys that S3 allows (`a//b`), hides the marker object `a/` of a folder behind the name `a`, and does not
 //! report why a service refuses a request or how long it asks to wait.
 
@@ -8,17 +8,19 @@ use std::fmt::Write as _;
 use std::sync::Arc;
 
 use async_trait::async_trait;
-use object_store::aws::{AmazonS3, AmazonS3Builder, AmazonS3ConfigKey, AwsAuthorizer};
+use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey, AwsAuthorizer, AwsCredential};
 use object_store::client::{HttpRequest, HttpRequestBody};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use reqwest::header::{
-    HeaderMap, HeaderName, IF_MATCH, IF_MODIFIED_SINCE, IF_NONE_MATCH, IF_UNMODIFIED_SINCE, RANGE,
+    CONTENT_LENGTH, HeaderMap, HeaderName, IF_MATCH, IF_MODIFIED_SINCE, IF_NONE_MATCH, IF_UNMODIFIED_SINCE,
+    RANGE, TRANSFER_ENCODING,
 };
 use reqwest::{Method, Response, StatusCode};
 
+use super::credentials::Credentials;
 use super::http::RequestSigner;
 use super::region::Region;
-use super::store_error::no_credentials;
+use super::response::ErrorResponse;
 use super::xml::Element;
 use super::{HttpFile, RemoteError, from_store_error, with_retries};
 
@@ -30,8 +32,14 @@ const QUERY_ESCAPES: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').rem
 /// Keys keep their slashes.
 const KEY_ESCAPES: &AsciiSet = &QUERY_ESCAPES.remove(b'/');
 
+/// The region if no setting names one.
+pub(super) const DEFAULT_REGION: &str = "us-east-1";
+
 /// The header with the SHA-256 of a request's body.
 pub(super) const PAYLOAD_HASH: &str = "x-amz-content-sha256";
+
+/// Maximum number of signatures for one request: the first, one for another region, and one with new credentials.
+pub(super) const MAX_SIGNATURES: usize = 3;
 
 /// A client for one S3 bucket.
 #[derive(Debug)]
@@ -39,10 +47,17 @@ pub struct Bucket {
     name: String,
     /// `https://HOST/BUCKET` or `https://BUCKET.HOST`, in the configured region.
     base_url: String,
-    pub(super) region: Region,
+    region: Region,
     /// The source of credentials, or `None` for anonymous access.
-    signer: Option<Arc<AmazonS3>>,
+    credentials: Option<Arc<Credentials>>,
     requester_pays: bool,
+}
+
+/// The inputs of a signature that can change between two requests.
+#[derive(Clone)]
+pub(super) struct Signing {
+    region: String,
+    credential: Option<Arc<AwsCredential>>,
 }
 
 /// An entry of a bucket listing.
@@ -59,9 +74,8 @@ pub struct Object {
 }
 
 impl Bucket {
-    /// Creates a client with the settings of `store`. Returns `None` for S3 Express and SSE-C, which only
-    /// `store` supports.
-    pub(super) fn new(settings: &AmazonS3Builder, name: &str, store: &Arc<AmazonS3>) -> Option<Self> {
+    /// Creates a client. Returns `None` for S3 Express and SSE-C, which only `object_store` supports.
+    pub(super) fn new(settings: &AmazonS3Builder, name: &str, credentials: Arc<Credentials>) -> Option<Self> {
         let setting = |key| settings.get_config_value(&key).filter(|value| !value.is_empty());
         let is_set = |key| {
             let value = setting(key).unwrap_or_default().to_ascii_lowercase();
@@ -71,7 +85,7 @@ impl Bucket {
         if is_set(AmazonS3ConfigKey::S3Express) || customer_key.is_some() {
             return None;
         }
-        let region = setting(AmazonS3ConfigKey::Region).unwrap_or_else(|| "us-east-1".to_owned());
+        let region = setting(AmazonS3ConfigKey::Region).unwrap_or_else(|| DEFAULT_REGION.to_owned());
         let endpoint =
             setting(AmazonS3ConfigKey::S3Endpoint).or_else(|| setting(AmazonS3ConfigKey::Endpoint));
         // As in `object_store`, a virtual-hosted endpoint already includes the bucket's name.
@@ -81,13 +95,13 @@ impl Bucket {
             (None, true) => format!("https://{name}.s3.{region}.amazonaws.com"),
             (None, false) => format!("https://s3.{region}.amazonaws.com/{name}"),
         };
-        let signer = (!is_set(AmazonS3ConfigKey::SkipSignature)).then(|| Arc::clone(store));
+        let credentials = (!is_set(AmazonS3ConfigKey::SkipSignature)).then_some(credentials);
         let requester_pays = is_set(AmazonS3ConfigKey::RequestPayer);
         Some(Self {
             name: name.to_owned(),
             base_url: base,
             region: Region::new(region),
-            signer,
+            credentials,
             requester_pays,
         })
     }
@@ -151,23 +165,65 @@ impl Bucket {
         format!("{}/{}{}", self.name, utf8_percent_encode(key, KEY_ESCAPES), version.unwrap_or_default())
     }
 
-    /// Examines the response to a request for `region`. Returns another region if the request must be
-    /// repeated there.
-    pub(super) async fn retry_region(
+    /// Returns the current region and credential. `url` is for messages.
+    pub(super) async fn signing(&self, url: &str) -> Result<Signing, RemoteError> {
+        let credential = match &self.credentials {
+            Some(credentials) => Some(credentials.get().await.map_err(|error| error.denial(url))?),
+            None => None,
+        };
+        Ok(Signing { region: self.region.current(), credential })
+    }
+
+    /// Records that the service has accepted a request.
+    pub(super) fn confirm(&self, signing: &Signing) {
+        self.region.confirm(&signing.region);
+    }
+
+    /// Examines a refusal. Returns whether the request must be repeated in another region or with other
+    /// credentials.
+    pub(super) async fn update(&self, signing: &Signing, refusal: &ErrorResponse) -> bool {
+        if !refusal.rejects_credentials() && matches!(refusal.status.as_u16(), 301 | 307 | 400) {
+            self.region.update(&refusal.headers);
+            self.discover_region().await;
+            if self.region.current() != signing.region {
+                return true;
+            }
+        }
+        // A response to HEAD has no code.
+        let may_have_expired = refusal.status == StatusCode::BAD_REQUEST && refusal.code().is_none();
+        match (&self.credentials, &signing.credential) {
+            (Some(credentials), Some(used)) if refusal.rejects_credentials() || may_have_expired => {
+                credentials.replace(used).await
+            }
+            _ => false,
+        }
+    }
+
+    /// Sends a request, and repeats it if its signature was out of date. Returns error responses too.
+    pub(super) async fn send_with_renewal<F>(
         &self,
-        region: &str,
-        status: StatusCode,
-        headers: &HeaderMap,
-    ) -> Option<String> {
-        if status.is_success() {
-            self.region.confirm(region);
+        url: &str,
+        send: impl Fn(Signing) -> F,
+    ) -> Result<Response, RemoteError>
+    where
+        F: Future<Output = Result<Response, RemoteError>>,
+    {
+        let mut signatures = 0;
+        loop {
+            let signing = self.signing(url).await?;
+            let response = send(signing.clone()).await?;
+            signatures += 1;
+            if response.status().is_success() {
+                self.confirm(&signing);
+            }
+            if signatures == MAX_SIGNATURES || !matches!(response.status().as_u16(), 301 | 307 | 400 | 403) {
+                return Ok(response);
+            }
+            let refusal = ErrorResponse::from_response(response).await;
+            if !self.update(&signing, &refusal).await {
+                return Ok(restore_response(refusal));
+            }
         }
-        if !matches!(status.as_u16(), 301 | 307 | 400) {
-            return None;
-        }
-        self.region.update(headers);
-        self.discover_region().await;
-        Some(self.region.current()).filter(|current| current != region)
     }
 
     /// Finds an unconfirmed region with HeadBucket, which reports it even if access is denied. After a
@@ -176,36 +232,37 @@ impl Bucket {
         if self.region.is_confirmed() {
             return;
         }
-        let (file, region) = (HttpFile::new(self.base_url.clone(), None), self.region.current());
-        if let Ok(response) = self.send_in(&region, Method::HEAD, &file, HeaderMap::new()).await
+        let file = HttpFile::new(self.base_url.clone(), None);
+        if let Ok(signing) = self.signing(file.url()).await
+            && let Ok(response) = self.send_once(signing, Method::HEAD, &file, HeaderMap::new()).await
             && !response.status().is_success()
         {
             self.region.update(response.headers());
         }
     }
 
-    async fn send_in(
+    async fn send_once(
         &self,
-        region: &str,
+        signing: Signing,
         method: Method,
         file: &HttpFile,
         headers: HeaderMap,
     ) -> Result<Response, RemoteError> {
-        let (address, headers) = self.sign(&method, (&file.address, file.url()), headers, region).await?;
+        let (address, headers) = self.sign(&method, (&file.address, file.url()), headers, &signing)?;
         file.send_to(&address, method, headers).await
     }
 
-    /// Returns the address and the signed headers of a request in `region`. S3 requires all `x-amz-*` headers
-    /// to be signed. A request with a body must have the header [`PAYLOAD_HASH`].
-    pub(super) async fn sign(
+    /// Returns the address and the signed headers of a request. S3 requires all `x-amz-*` headers to be signed.
+    /// A request with a body must have the header [`PAYLOAD_HASH`].
+    pub(super) fn sign(
         &self,
         method: &Method,
         (address, url): (&str, &str),
         mut headers: HeaderMap,
-        region: &str,
+        signing: &Signing,
     ) -> Result<(String, HeaderMap), RemoteError> {
-        let address = self.region.address(address, region);
-        let Some(store) = &self.signer else { return Ok((address, headers)) };
+        let address = self.region.address(address, &signing.region);
+        let Some(credential) = &signing.credential else { return Ok((address, headers)) };
         let mut request = HttpRequest::new(HttpRequestBody::empty());
         *request.method_mut() = method.clone();
         *request.uri_mut() = address.parse().map_err(|error| {
@@ -217,10 +274,8 @@ impl Bucket {
             }
             request.headers_mut().append(name.clone(), value.clone());
         }
-        let credential =
-            store.credentials().get_credential().await.map_err(|error| no_credentials(url, &error))?;
         let sha256 = headers.get(PAYLOAD_HASH).and_then(|value| hex::decode(value).ok());
-        AwsAuthorizer::new(&credential, "s3", region)
+        AwsAuthorizer::new(credential, "s3", &signing.region)
             .with_request_payer(self.requester_pays)
             .with_sign_payload(headers.get(PAYLOAD_HASH).is_none_or(|value| value != "UNSIGNED-PAYLOAD"))
             .try_authorize(&mut request, sha256.as_deref())
@@ -279,13 +334,20 @@ impl RequestSigner for Bucket {
         file: &HttpFile,
         headers: HeaderMap,
     ) -> Result<Response, RemoteError> {
-        let region = self.region.current();
-        let response = self.send_in(&region, method.clone(), file, headers.clone()).await?;
-        match self.retry_region(&region, response.status(), response.headers()).await {
-            Some(region) => self.send_in(&region, method, file, headers).await,
-            None => Ok(response),
-        }
+        let send = |signing| self.send_once(signing, method.clone(), file, headers.clone());
+        self.send_with_renewal(file.url(), send).await
     }
+}
+
+/// Returns a response whose body can be read again.
+fn restore_response(ErrorResponse { status, mut headers, body, .. }: ErrorResponse) -> Response {
+    // The body may have been cut off.
+    headers.remove(TRANSFER_ENCODING);
+    headers.insert(CONTENT_LENGTH, body.len().into());
+    let mut response = axum::http::Response::new(body);
+    *response.status_mut() = status;
+    *response.headers_mut() = headers;
+    response.into()
 }
 
 impl Object {
@@ -314,9 +376,7 @@ mod tests {
         super::super::install_tls_provider();
         let settings =
             AmazonS3Builder::new().with_endpoint(endpoint).with_bucket_name("b").with_allow_http(true);
-        let settings = change(settings.with_access_key_id("key").with_secret_access_key("secret"));
-        let store = Arc::new(settings.clone().build().expect("a bucket"));
-        Bucket::new(&settings, "b", &store)
+        Bucket::new(&change(settings), "b", Arc::new(Credentials::with_keys("key", "secret")))
     }
 
     #[test]
@@ -328,7 +388,7 @@ mod tests {
         assert_eq!(base("http://h:9/", false).as_deref(), Some("http://h:9/b"));
         assert_eq!(base("http://b.h:9", true).as_deref(), Some("http://b.h:9"));
         let anonymous = bucket("http://h", |settings| settings.with_skip_signature(true)).expect("a bucket");
-        assert!(anonymous.signer.is_none());
+        assert!(anonymous.credentials.is_none());
     }
 
     #[test]
@@ -337,22 +397,6 @@ mod tests {
         let address = |key: &str| format!("{:?}", bucket.file(key).map(|file| file.address.clone()));
         assert_eq!(address("a//b c/\u{1}?é"), "Ok(\"http://h/b/a//b%20c/%01%3F%C3%A9\")");
         assert!(address("a/../b").starts_with("Err"));
-    }
-
-    #[test]
-    fn missing_credentials_count_as_denied_access() {
-        use object_store::Error;
-        let source = || "the web identity has expired".into();
-        let path = "role".to_owned();
-        for error in
-            [Error::Generic { store: "S3", source: source() }, Error::NotFound { path, source: source() }]
-        {
-            let error = no_credentials("s3://b/x", &error);
-            assert!(
-                matches!(&error, RemoteError::Denied { reason, .. } if reason.contains("expired")),
-                "{error:?}"
-            );
-        }
     }
 
     #[tokio::test]

@@ -2,26 +2,21 @@
 
 use std::ops::Range;
 use std::sync::Arc;
-use std::time::SystemTime;
 
 use async_trait::async_trait;
 use futures_util::{StreamExt as _, TryStreamExt as _};
 use reqwest::header::{
     ACCEPT_ENCODING, AUTHORIZATION, CONTENT_LENGTH, CONTENT_RANGE, HeaderMap, HeaderValue, RANGE,
-    RETRY_AFTER, TRANSFER_ENCODING,
+    TRANSFER_ENCODING,
 };
 use reqwest::{Method, Response, StatusCode, Version};
 
 use super::client::{client, failed};
 use super::metered::{MeteredFile, Metering};
-use super::retry::parse_retry_after;
-use super::xml::ErrorDocument;
+use super::response::ErrorResponse;
 use super::{
     Chunks, Digest, FIRST_BYTE_TIMEOUT, RemoteError, STALL_TIMEOUT, Validator, VersionCheck, redact_url,
 };
-
-/// Maximum size of an error body that is parsed.
-const MAX_ERROR_BODY_BYTES: usize = 64 << 10;
 
 /// The body of a response.
 pub(super) struct ResponseBody {
@@ -163,42 +158,7 @@ impl HttpFile {
 
     /// Classifies an error response.
     pub async fn response_error(&self, response: Response) -> RemoteError {
-        let (status, url) = (response.status(), self.url.clone());
-        let header_value = |name: &str| response.headers().get(name).and_then(|value| value.to_str().ok());
-        let retry_delay =
-            header_value(RETRY_AFTER.as_str()).and_then(|value| parse_retry_after(value, SystemTime::now()));
-        let message = header_value("x-error-message").map(str::to_owned);
-        let document = if message.is_none() { read_error_document(response).await } else { None };
-        let code = document.as_ref().map_or("", |document| document.code.as_str()).to_owned();
-        let reason = match message.or_else(|| document.map(|document| document.to_string())) {
-            Some(message) => format!("the response is {status}: {message}"),
-            None => format!("the response is {status}"),
-        };
-        match status {
-            _ if code == "NoSuchBucket" => RemoteError::Failed {
-                url,
-                reason: "there is no such bucket; check its name, origin.endpoint and origin.region"
-                    .to_owned(),
-            },
-            StatusCode::NOT_FOUND | StatusCode::GONE => RemoteError::NotFound(url),
-            StatusCode::FORBIDDEN if code == "InvalidObjectState" => RemoteError::Archived { url, reason },
-            StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN => {
-                let advice = "check the credentials in the environment of velo-control, or give a token";
-                RemoteError::Denied { url, reason: format!("{reason}; {advice}") }
-            }
-            StatusCode::PRECONDITION_FAILED => RemoteError::Changed(url),
-            StatusCode::RANGE_NOT_SATISFIABLE => RemoteError::NoRange(url),
-            StatusCode::NOT_IMPLEMENTED | StatusCode::HTTP_VERSION_NOT_SUPPORTED => {
-                RemoteError::Failed { url, reason }
-            }
-            StatusCode::REQUEST_TIMEOUT | StatusCode::TOO_MANY_REQUESTS => {
-                RemoteError::Busy { url, status: status.as_u16(), reason, retry_after: retry_delay }
-            }
-            _ if status.is_server_error() => {
-                RemoteError::Busy { url, status: status.as_u16(), reason, retry_after: retry_delay }
-            }
-            _ => RemoteError::Failed { url, reason },
-        }
+        ErrorResponse::from_response(response).await.classify(&self.url)
     }
 
     /// Returns the size, if the server reports it. Falls back to a GET of the first byte if HEAD is rejected.
@@ -300,21 +260,6 @@ pub(super) fn range_starts_at(headers: &HeaderMap, start: u64) -> bool {
     let range = headers.get(CONTENT_RANGE).and_then(|value| value.to_str().ok());
     let range = range.and_then(|range| range.trim().strip_prefix("bytes"));
     range.and_then(|range| range.trim().split('-').next()?.parse().ok()) == Some(start)
-}
-
-/// Reads the S3 error in a response body, if any.
-async fn read_error_document(mut response: Response) -> Option<ErrorDocument> {
-    let reading = async {
-        let mut body = Vec::new();
-        while let Some(chunk) = response.chunk().await.ok()? {
-            body.extend_from_slice(&chunk);
-            if body.len() > MAX_ERROR_BODY_BYTES {
-                return None;
-            }
-        }
-        ErrorDocument::parse(&body)
-    };
-    tokio::time::timeout(STALL_TIMEOUT, reading).await.ok()?
 }
 
 /// Whether the body has framing, so that truncation can be detected. Otherwise it ends with the connection.

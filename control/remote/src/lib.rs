@@ -5,11 +5,13 @@
 
 mod advice;
 mod bucket;
+mod causes;
 pub mod checksum;
 mod client;
 mod clouds;
 mod concurrency;
 mod connector;
+mod credentials;
 mod digest;
 mod http;
 mod limit;
@@ -26,6 +28,7 @@ mod read;
 mod read_ahead;
 mod region;
 mod resolver;
+mod response;
 mod retry;
 mod sequential;
 mod store_error;

@@ -3,23 +3,26 @@
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use futures_util::future::BoxFuture;
-use object_store::aws::{AmazonS3, AmazonS3Builder, AmazonS3ConfigKey, AwsCredential};
-use object_store::client::CredentialProvider;
+use object_store::aws::{AmazonS3, AmazonS3Builder, AmazonS3ConfigKey};
+use object_store::list::PaginatedListOptions;
 use object_store::local::LocalFileSystem;
 use object_store::path::Path;
-use object_store::{BackoffConfig, ClientOptions, Error, ObjectStore, RetryConfig};
+use object_store::{BackoffConfig, ClientOptions, ObjectStore, RetryConfig};
 use parking_lot::Mutex;
 use velo_runtime::bounded::BoundedCache;
 
-use super::bucket::Bucket;
-use super::clouds::{self, Cloud};
-use super::connector::RegionConnector;
-use super::store_error::error_chain;
-use super::{CONNECT_TIMEOUT, HttpFile, Limit, Location, RemoteError, install_tls_provider};
+use super::bucket::{Bucket, DEFAULT_REGION, Object};
+use super::causes::error_chain;
+use super::clouds::{self, Cloud, PagedStore};
+use super::connector::Connector;
+use super::credentials::{Credentials, ServiceSettings, SharedFiles};
+use super::{
+    CONNECT_TIMEOUT, HttpFile, Limit, Location, RemoteError, from_store_error, install_tls_provider,
+    with_retries,
+};
 
 /// Timeout of one `object_store` request, including its body.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(120);
@@ -32,8 +35,39 @@ pub struct ObjectStores {
     config: velo_config::Origin,
     /// The rate limit for all external downloads.
     pub limit: Arc<Limit>,
+    account: OnceLock<S3Account>,
     open: Mutex<BoundedCache<String, S3Clients, MAX_CLIENTS>>,
-    clouds: Mutex<BoundedCache<(Cloud, String), Arc<dyn ObjectStore>, MAX_CLIENTS>>,
+    clouds: Mutex<BoundedCache<(Cloud, String), Arc<dyn PagedStore>, MAX_CLIENTS>>,
+}
+
+/// The settings and credentials that all S3 buckets share.
+#[derive(Debug)]
+struct S3Account {
+    region: String,
+    /// `None` for AWS.
+    endpoint: Option<String>,
+    credentials: Arc<Credentials>,
+}
+
+impl S3Account {
+    /// Takes each setting from the configuration, else from the environment, else from the profile.
+    fn new(config: &velo_config::Origin) -> Self {
+        let environment = AmazonS3Builder::from_env();
+        let variable = |key| environment.get_config_value(&key);
+        let first =
+            |values: &[Option<String>]| values.iter().flatten().find(|value| !value.is_empty()).cloned();
+        let files = SharedFiles::of_this_process();
+        let ServiceSettings { region, endpoint } = files.service_settings();
+        let region = first(&[Some(config.region.clone()), variable(AmazonS3ConfigKey::Region), region]);
+        let region = region.unwrap_or_else(|| DEFAULT_REGION.to_owned());
+        let endpoint = first(&[
+            Some(config.endpoint.clone()),
+            variable(AmazonS3ConfigKey::S3Endpoint),
+            variable(AmazonS3ConfigKey::Endpoint),
+            endpoint,
+        ]);
+        Self { credentials: Arc::new(Credentials::new(files, region.clone())), region, endpoint }
+    }
 }
 
 /// The clients for one S3 bucket.
@@ -49,7 +83,7 @@ impl ObjectStores {
     pub fn new(config: velo_config::Origin) -> Self {
         let limit =
             Arc::new(Limit::new(config.limit.0 / 8, config.requests_per_s.into(), config.connections.into()));
-        Self { config, limit, open: Mutex::default(), clouds: Mutex::default() }
+        Self { config, limit, account: OnceLock::new(), open: Mutex::default(), clouds: Mutex::default() }
     }
 
     /// Returns the store for a URL, and the path within it.
@@ -64,15 +98,50 @@ impl ObjectStores {
                 store.map_err(|error| url_error(format!("the directory is not accessible ({error})")))?;
             return Ok((Arc::new(store.with_fsync(true)), Path::default()));
         }
-        let (store, key): (Arc<dyn ObjectStore>, _) = match clouds::parse_url(url) {
+        let (store, path) = self.paged_store(url)?;
+        Ok((store, path))
+    }
+
+    fn paged_store(&self, url: &str) -> Result<(Arc<dyn PagedStore>, Path), RemoteError> {
+        let (store, key): (Arc<dyn PagedStore>, _) = match clouds::parse_url(url) {
             Some((cloud, name, key)) => (self.cloud_store(url, cloud, name)?, key),
             None => {
                 let (clients, key) = self.s3_clients(url)?;
                 (clients.store, key)
             }
         };
-        let path = Path::parse(key.trim_end_matches('/')).map_err(|error| url_error(error.to_string()))?;
-        Ok((store, path))
+        let path = Path::parse(key.trim_end_matches('/'));
+        Ok((store, path.map_err(|error| RemoteError::unconfigured(url, &error.to_string()))?))
+    }
+
+    /// Lists the objects under a prefix in the bucket of a URL. Stops after the page that exceeds `max` objects.
+    pub async fn list(&self, url: &str, prefix: &str, max: usize) -> Result<Vec<Object>, RemoteError> {
+        if let (Some(bucket), _) = self.bucket(url)? {
+            return bucket.list(prefix, max).await;
+        }
+        let (store, _) = self.paged_store(url)?;
+        let prefix = Some(prefix).filter(|prefix| !prefix.is_empty());
+        let mut objects = Vec::new();
+        let mut page_token: Option<String> = None;
+        loop {
+            let page = with_retries(|| async {
+                let options = PaginatedListOptions { page_token: page_token.clone(), ..Default::default() };
+                store.list_paginated(prefix, options).await.map_err(|error| from_store_error(url, &error))
+            });
+            let page = page.await?;
+            objects.extend(page.result.objects.into_iter().map(|meta| Object {
+                key: meta.location.to_string(),
+                size_bytes: meta.size,
+                etag: meta.e_tag,
+                modified: meta.last_modified.to_rfc3339(),
+            }));
+            let next = page.page_token.filter(|token| !token.is_empty());
+            // A repeated token would loop forever.
+            if next.is_none() || next == page_token || objects.len() > max {
+                return Ok(objects);
+            }
+            page_token = next;
+        }
     }
 
     /// Returns the S3 bucket and the key of a URL. If there is no [`Bucket`] for it, use
@@ -85,7 +154,7 @@ impl ObjectStores {
         Ok((clients.bucket, key))
     }
 
-    fn cloud_store(&self, url: &str, cloud: Cloud, name: &str) -> Result<Arc<dyn ObjectStore>, RemoteError> {
+    fn cloud_store(&self, url: &str, cloud: Cloud, name: &str) -> Result<Arc<dyn PagedStore>, RemoteError> {
         let url_error = |reason: String| RemoteError::unconfigured(url, &reason);
         if name.is_empty() {
             return Err(url_error("missing bucket or container name".to_owned()));
@@ -95,7 +164,7 @@ impl ObjectStores {
             return Ok(Arc::clone(store));
         }
         install_tls_provider();
-        let created = cloud.open(name, client_options(), retry_config());
+        let created = cloud.open(name, client_options(), retry_config(), Connector(None));
         let created = created
             .map_err(|error| url_error(format!("{}; {}", error_chain(&error), cloud.credentials_hint())))?;
         self.clouds.lock().insert(key, Arc::clone(&created));
@@ -133,93 +202,51 @@ impl ObjectStores {
         if let Some(clients) = self.open.lock().get(name) {
             return Ok((clients.clone(), key));
         }
-        let settings = self.s3_builder(name);
-        let build =
-            |settings: AmazonS3Builder| settings.build().map_err(|error| url_error(error.to_string()));
-        let mut store = Arc::new(build(settings.clone())?);
-        let bucket = Bucket::new(&settings, name, &store).map(Arc::new);
-        if let Some(bucket) = &bucket {
-            // Requests for credentials keep the plain client of the first store.
-            let settings = settings.with_credentials(Arc::clone(store.credentials()));
-            store = Arc::new(build(settings.with_http_connector(RegionConnector(Arc::clone(bucket))))?);
-        }
+        let account = self.account.get_or_init(|| S3Account::new(&self.config));
+        let settings = self.s3_builder(account, name);
+        let bucket = Bucket::new(&settings, name, Arc::clone(&account.credentials)).map(Arc::new);
+        let store = settings.with_http_connector(Connector(bucket.clone())).build();
+        let store = Arc::new(store.map_err(|error| url_error(error.to_string()))?);
         let created = S3Clients { store, bucket };
         self.open.lock().insert(name.to_owned(), created.clone());
         Ok((created, key))
     }
 
-    fn s3_builder(&self, bucket: &str) -> AmazonS3Builder {
+    fn s3_builder(&self, account: &S3Account, bucket: &str) -> AmazonS3Builder {
         install_tls_provider();
-        let config = &self.config;
-        let mut builder = AmazonS3Builder::from_env()
+        let is_virtual_hosted = !self.config.path_style;
+        let builder = AmazonS3Builder::from_env()
             .with_bucket_name(bucket)
-            .with_virtual_hosted_style_request(!config.path_style)
+            .with_region(&account.region)
+            .with_credentials(Arc::<Credentials>::clone(&account.credentials))
             .with_client_options(client_options())
             .with_retry(retry_config());
-        if !config.endpoint.is_empty() {
-            builder =
-                builder.with_config(AmazonS3ConfigKey::S3Endpoint, config.endpoint.trim_end_matches('/'));
-        }
-        let endpoint = [AmazonS3ConfigKey::S3Endpoint, AmazonS3ConfigKey::Endpoint]
-            .iter()
-            .find_map(|key| builder.get_config_value(key).filter(|endpoint| !endpoint.is_empty()));
-        if let Some(endpoint) = endpoint.filter(|_| !config.path_style) {
-            builder = match virtual_hosted_endpoint(&endpoint, bucket) {
-                Some(endpoint) => builder.with_config(AmazonS3ConfigKey::S3Endpoint, endpoint),
-                None => builder.with_virtual_hosted_style_request(false),
-            };
-        }
-        if !config.region.is_empty() {
-            builder = builder.with_region(&config.region);
-        }
-        // `object_store` does not know this variable, which every other client of S3 respects.
-        let is_imds_disabled =
-            std::env::var("AWS_EC2_METADATA_DISABLED").is_ok_and(|value| value.eq_ignore_ascii_case("true"));
-        if is_imds_disabled && !CREDENTIALS.iter().any(|key| builder.get_config_value(key).is_some()) {
-            builder = builder.with_credentials(Arc::new(NoCredentials));
-        }
+        let Some(endpoint) = account.endpoint.as_deref().map(|endpoint| endpoint.trim_end_matches('/'))
+        else {
+            return builder.with_virtual_hosted_style_request(is_virtual_hosted);
+        };
+        let hosted = virtual_hosted_endpoint(endpoint, bucket).filter(|_| is_virtual_hosted);
         builder
+            .with_virtual_hosted_style_request(hosted.is_some())
+            .with_config(AmazonS3ConfigKey::S3Endpoint, hosted.as_deref().unwrap_or(endpoint))
     }
 }
 
 fn client_options() -> ClientOptions {
+    // HTTP/2 would put all ranges on one connection.
     ClientOptions::new()
+        .with_http1_only()
         .with_connect_timeout(CONNECT_TIMEOUT)
         .with_timeout(REQUEST_TIMEOUT)
         .with_allow_http(true)
 }
 
+/// Returns the limits for writes and for requests for tokens. Reads follow `retry.rs`.
 fn retry_config() -> RetryConfig {
     RetryConfig {
         backoff: BackoffConfig { max_backoff: Duration::from_secs(2), ..BackoffConfig::default() },
         max_retries: 4,
         retry_timeout: Duration::from_secs(20),
-    }
-}
-
-/// Settings that provide credentials without the instance metadata service.
-const CREDENTIALS: [AmazonS3ConfigKey; 4] = [
-    AmazonS3ConfigKey::AccessKeyId,
-    AmazonS3ConfigKey::WebIdentityTokenFile,
-    AmazonS3ConfigKey::ContainerCredentialsRelativeUri,
-    AmazonS3ConfigKey::ContainerCredentialsFullUri,
-];
-
-/// A provider that always fails. It replaces the instance metadata service if that is disabled.
-#[derive(Debug)]
-struct NoCredentials;
-
-impl CredentialProvider for NoCredentials {
-    type Credential = AwsCredential;
-
-    fn get_credential<'a, 'b>(&'a self) -> BoxFuture<'b, object_store::Result<Arc<AwsCredential>>>
-    where
-        'a: 'b,
-        Self: 'b,
-    {
-        let reason =
-            "the environment has none, and AWS_EC2_METADATA_DISABLED disables the instance metadata service";
-        Box::pin(std::future::ready(Err(Error::Generic { store: "S3", source: reason.into() })))
     }
 }
 

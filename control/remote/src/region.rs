@@ -23,7 +23,7 @@ impl Region {
         self.confirmed.lock().as_ref().unwrap_or(&self.configured).clone()
     }
 
-    pub(super) fn is_configured(&self, region: &str) -> bool {
+    fn is_configured(&self, region: &str) -> bool {
         self.configured == region
     }
 

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use reqwest::header::{CONTENT_LENGTH, HeaderMap};
 use reqwest::{Body, Client, Method, Response};
 
-use super::bucket::PAYLOAD_HASH;
+use super::bucket::{PAYLOAD_HASH, Signing};
 use super::client::failed;
 use super::client_builder;
 use super::{Bucket, FIRST_BYTE_TIMEOUT, HttpFile, RemoteError};
@@ -81,25 +81,21 @@ impl Bucket {
                 self.discover_region().await;
             }
         }
-        let region = self.region.current();
-        let response =
-            self.write_in(&region, method.clone(), &target, headers.clone(), content.clone()).await?;
-        match self.retry_region(&region, response.status(), response.headers()).await {
-            Some(region) => self.write_in(&region, method, &target, headers, content).await,
-            None => Ok(response),
-        }
+        let send =
+            |signing| self.write_signed(signing, method.clone(), &target, headers.clone(), content.clone());
+        self.send_with_renewal(target.url(), send).await
     }
 
-    async fn write_in(
+    async fn write_signed(
         &self,
-        region: &str,
+        signing: Signing,
         method: Method,
         target: &HttpFile,
         headers: HeaderMap,
         content: Option<UploadBody>,
     ) -> Result<Response, RemoteError> {
         let url = target.url().to_owned();
-        let (address, mut headers) = self.sign(&method, (&target.address, &url), headers, region).await?;
+        let (address, mut headers) = self.sign(&method, (&target.address, &url), headers, &signing)?;
         let size_bytes = content.as_ref().map_or(0, |content| content.size_bytes);
         headers.insert(CONTENT_LENGTH, size_bytes.into());
         let mut request = client().request(method, &address).headers(headers);

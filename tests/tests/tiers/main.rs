@@ -3,7 +3,10 @@
 mod buckets;
 mod cache;
 mod containers;
+mod credentials;
 mod failed_downloads;
 mod imports;
 mod origin;
 mod packages;
+mod refusals;
+mod scripted_bucket;

@@ -26,7 +26,7 @@ use crate::patterns::Patterns;
 ///
 ///   velo get s3://BUCKET/PREFIX DEST
 ///       Gets one file, or all files under a prefix. Credentials come from the
-///       daemon's environment (AWS_ACCESS_KEY_ID and so on). The key
+///       daemon's environment or AWS profile, as for `aws s3 cp`. The key
 ///       origin.endpoint selects another S3 service.
 ///   velo get https://HOST/PATH DEST
 ///       Gets one file.

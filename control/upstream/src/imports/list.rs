@@ -3,7 +3,6 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use futures_util::TryStreamExt as _;
 use reqwest::header::HeaderMap;
 use velo_api::{PathFilter, SkippedFile, SnapshotFile, SnapshotView};
 use velo_object::path_order;
@@ -11,7 +10,7 @@ use velo_object::tree::{check_path, is_under};
 use velo_proto::payloads::{SourceFile, Version};
 use velo_remote::{
     Location, Logins, Metering, Object, ObjectStores, ProbeResult, Remote, RemoteError, Validator,
-    from_store_error, redact_url, with_retries,
+    redact_url, with_retries,
 };
 
 use super::{url_secrets, version};
@@ -145,42 +144,27 @@ impl Sources {
         let bucket = url.split('/').take(3).collect::<Vec<_>>().join("/");
         let key = url.strip_prefix(&bucket).and_then(|key| key.strip_prefix('/')).unwrap_or_default();
         let folder = if key.is_empty() || key.ends_with('/') { key.to_owned() } else { format!("{key}/") };
+        let list = || async {
+            let objects = self.stores.list(url, &folder, MAX_FILES).await?;
+            Ok::<_, RemoteError>(build_directory(&bucket, &folder, objects))
+        };
         if folder == key {
-            return Ok(Listing::Directory(build_directory(
-                &bucket,
-                &folder,
-                self.list_objects(url, &folder, MAX_FILES).await?,
-            )));
+            return list().await.map(Listing::Directory);
         }
-        let empty_file = match self.probe(url, None).await {
+        let probed = match self.probe(url, None).await {
+            Err(RemoteError::NotFound(_)) => return list().await.map(Listing::Directory),
             // Some programs mark a folder by an empty object with its name.
-            Ok(Listing::File(file)) if file.size_bytes == Some(0) => Some(Listing::File(file)),
-            Err(RemoteError::NotFound(_)) => None,
+            Ok(Listing::File(file)) if file.size_bytes == Some(0) => Ok(Listing::File(file)),
+            // S3 denies a missing key to those who may not list it, even if they may list the folder.
+            denied @ Err(RemoteError::Denied { .. }) => denied,
             probed => return probed,
         };
-        let entries = build_directory(&bucket, &folder, self.list_objects(url, &folder, MAX_FILES).await?);
-        Ok(empty_file.filter(|_| entries.files.is_empty()).unwrap_or(Listing::Directory(entries)))
-    }
-
-    /// Lists the objects under a prefix.
-    async fn list_objects(&self, url: &str, prefix: &str, max: usize) -> Result<Vec<Object>, RemoteError> {
-        if let (Some(bucket), _) = self.stores.bucket(url)? {
-            return bucket.list(prefix, max).await;
+        match list().await {
+            Ok(entries) if !entries.files.is_empty() => Ok(Listing::Directory(entries)),
+            // Reading one object needs no right to list.
+            Ok(_) | Err(RemoteError::Denied { .. }) => probed,
+            Err(error) => Err(error),
         }
-        let (store, path) = self.stores.open(url)?;
-        let (mut objects, mut stream) = (Vec::new(), store.list(Some(&path)));
-        while let Some(meta) = stream.try_next().await.map_err(|error| from_store_error(url, &error))? {
-            if objects.len() > max {
-                break;
-            }
-            objects.push(Object {
-                key: meta.location.to_string(),
-                size_bytes: meta.size,
-                etag: meta.e_tag,
-                modified: meta.last_modified.to_rfc3339(),
-            });
-        }
-        Ok(objects)
     }
 }
 
