@@ -9,6 +9,7 @@ use bytes::{Bytes, BytesMut};
 use futures_util::{Stream, StreamExt as _};
 use reqwest::StatusCode;
 use reqwest::header::{HeaderMap, RETRY_AFTER};
+use velo_object::{Failure, FailureCode};
 
 use super::clouds;
 use super::retry::parse_retry_after;
@@ -113,15 +114,20 @@ impl ErrorResponse {
             let status = if is_timeout { StatusCode::REQUEST_TIMEOUT } else { self.status };
             return RemoteError::Busy { url, status: status.as_u16(), reason, retry_after };
         }
-        let is_denied = matches!(self.status, StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN);
+        let is_denied = matches!(
+            self.status,
+            StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN | StatusCode::UNAVAILABLE_FOR_LEGAL_REASONS
+        );
         match (self.status, self.code()) {
             (_, Some("NoSuchBucket" | "ContainerNotFound")) => {
                 let settings =
                     if url.starts_with("s3://") { ", origin.endpoint and origin.region" } else { "" };
-                RemoteError::Failed {
-                    url,
-                    reason: format!("there is no such bucket; check its name{settings}"),
-                }
+                let reason = format!("there is no such bucket; check its name{settings}");
+                // `RemoteError::NotFound` would make callers treat the bucket as empty.
+                RemoteError::Reported(Failure::new(
+                    FailureCode::NotFound,
+                    RemoteError::Failed { url, reason },
+                ))
             }
             (StatusCode::NOT_FOUND | StatusCode::GONE, _) => RemoteError::NotFound(url),
             (_, Some("InvalidObjectState" | "BlobArchived")) => RemoteError::Archived { url, reason },

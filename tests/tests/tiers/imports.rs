@@ -71,6 +71,7 @@ fn a_prefix_of_a_bucket_becomes_a_directory_on_every_node() {
     assert_eq!(none.status.code(), Some(3), "{none:?}");
     let none = cluster.nodes[0].run(&["get", "s3://no-such-bucket/x", text(&dir)]);
     assert!(String::from_utf8_lossy(&none.stderr).contains("s3://no-such-bucket"), "{none:?}");
+    assert_eq!(none.status.code(), Some(3), "{none:?}");
 }
 
 #[test]
