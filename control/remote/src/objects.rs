@@ -1,7 +1,7 @@
 //! Opens buckets and folders as the configuration and the environment describe: by `object_store`, or as a
 //! [`Bucket`] of S3 where possible.
 
-use std::net::{Ipv4Addr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -35,6 +35,8 @@ pub struct ObjectStores {
     config: velo_config::Origin,
     /// The rate limit for all external downloads.
     pub limit: Arc<Limit>,
+    /// The address of this node's own S3 endpoint.
+    own_endpoint: Option<SocketAddr>,
     account: OnceLock<S3Account>,
     open: Mutex<BoundedCache<String, S3Clients, MAX_CLIENTS>>,
     clouds: Mutex<BoundedCache<(Cloud, String), Arc<dyn PagedStore>, MAX_CLIENTS>>,
@@ -51,7 +53,7 @@ struct S3Account {
 
 impl S3Account {
     /// Takes each setting from the configuration, else from the environment, else from the profile.
-    fn new(config: &velo_config::Origin) -> Self {
+    fn new(config: &velo_config::Origin, own_endpoint: Option<SocketAddr>) -> Self {
         let environment = AmazonS3Builder::from_env();
         let variable = |key| environment.get_config_value(&key);
         let first =
@@ -64,10 +66,19 @@ impl S3Account {
             Some(config.endpoint.clone()),
             variable(AmazonS3ConfigKey::S3Endpoint),
             variable(AmazonS3ConfigKey::Endpoint),
-            endpoint,
+            // The user's programs share the profile, and may read through this node.
+            endpoint.filter(|endpoint| !own_endpoint.is_some_and(|own| leads_to(endpoint, own))),
         ]);
         Self { credentials: Arc::new(Credentials::new(files, region.clone())), region, endpoint }
     }
+}
+
+/// Whether a URL names a listener of this host, by its address or through loopback.
+fn leads_to(url: &str, listener: SocketAddr) -> bool {
+    let Ok(url) = reqwest::Url::parse(url) else { return false };
+    let host = url.host_str().unwrap_or_default().trim_matches(['[', ']']);
+    let is_local = |ip: IpAddr| ip == listener.ip() || (ip.is_loopback() && listener.ip().is_unspecified());
+    url.port_or_known_default() == Some(listener.port()) && host.parse().map_or(host == "localhost", is_local)
 }
 
 /// The clients for one S3 bucket.
@@ -83,7 +94,12 @@ impl ObjectStores {
     pub fn new(config: velo_config::Origin) -> Self {
         let limit =
             Arc::new(Limit::new(config.limit.0 / 8, config.requests_per_s.into(), config.connections.into()));
-        Self { config, limit, account: OnceLock::new(), open: Mutex::default(), clouds: Mutex::default() }
+        Self { config, limit, ..Self::default() }
+    }
+
+    /// Sets the address of this node's own S3 endpoint, from which it must not read.
+    pub fn with_own_endpoint(self, own_endpoint: Option<SocketAddr>) -> Self {
+        Self { own_endpoint, ..self }
     }
 
     /// Returns the store for a URL, and the path within it.
@@ -202,7 +218,7 @@ impl ObjectStores {
         if let Some(clients) = self.open.lock().get(name) {
             return Ok((clients.clone(), key));
         }
-        let account = self.account.get_or_init(|| S3Account::new(&self.config));
+        let account = self.account.get_or_init(|| S3Account::new(&self.config, self.own_endpoint));
         let settings = self.s3_builder(account, name);
         let bucket = Bucket::new(&settings, name, Arc::clone(&account.credentials)).map(Arc::new);
         let store = settings.with_http_connector(Connector(bucket.clone())).build();
@@ -280,5 +296,19 @@ mod tests {
         assert_eq!(address("https://models.s3.example/", false), "https://models.s3.example/a%20b");
         assert_eq!(address("http://127.0.0.1:9000", false), "http://127.0.0.1:9000/models/a%20b");
         assert_eq!(address("http://[::1]:9000", false), "http://[::1]:9000/models/a%20b");
+    }
+
+    #[test]
+    fn the_own_endpoint_is_recognised() {
+        for (url, listener, expected) in [
+            ("http://127.0.0.1:7445/", "127.0.0.1:7445", true),
+            ("http://localhost:7445", "127.0.0.1:7445", true),
+            ("http://[::1]:7445", "[::]:7445", true),
+            ("http://127.0.0.1:9000", "0.0.0.0:7445", false),
+            ("http://127.0.0.2:7445", "127.0.0.1:7445", false),
+            ("http://s3.example:7445", "0.0.0.0:7445", false),
+        ] {
+            assert_eq!(leads_to(url, listener.parse().expect("an address")), expected, "{url}");
+        }
     }
 }
