@@ -140,7 +140,7 @@ fn a_backup_is_unpacked_over_the_newer_directory() {
 fn files_that_the_backup_lacks_or_truncated_are_fetched_again() {
     for damage in [
         r#"find "$1/store/blobs" "$1/store/packs" -type f -delete"#,
-        r#"find "$1/store/blobs" -size +1M -exec truncate --size 1M {} +"#,
+        r#"find "$1/store/blobs" -size +1M -exec sh -c 'chmod u+w "$0" && truncate --size 1M "$0" && chmod u-w "$0"' {} \;"#,
     ] {
         let mut cluster = Cluster::start(2);
         let tree = Tree::put(&cluster, 1, 1, 2 << 20, &[]);
