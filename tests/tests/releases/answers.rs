@@ -178,8 +178,9 @@ impl Subject {
             }
             self.ask(words, true, &mut found);
         }
-        // What it finds depends on the host.
+        // The findings depend on the host, and so does the presence of the keys of a failure.
         self.ask("doctor", false, &mut found);
+        found.retain(|line| !["doctor → .error text", "doctor → .status number"].contains(&line.as_str()));
         // It is there once the node has looked.
         found.retain(|line| !line.contains("→ .policy.present "));
         found
