@@ -27,9 +27,17 @@ fn lost(release: &Release, file: &str, now: &BTreeSet<String>) -> Vec<String> {
         from.filter_map(|line| typed(line).filter(|(other, _)| *other == about).map(|(_, kind)| kind))
             .collect()
     };
+    // A healthy host has no notes and no problems.
+    let is_in_empty_list = |line: &str| {
+        let mut lists = [".notes[]", ".problems[]"]
+            .into_iter()
+            .filter_map(|list| Some(&line[..line.find(list)? + list.len()]));
+        lists.any(|items| !now.iter().any(|other| other.starts_with(items)))
+    };
     let holds = |line: &String| {
         now.contains(line)
             || line.starts_with("needs ")
+            || is_in_empty_list(line)
             || typed(line).is_some_and(|(about, kind)| {
                 // Where there is nothing to say now, the key is there all the same.
                 let now = kinds(about);
