@@ -398,6 +398,8 @@ pub struct Origin {
     pub requests_per_s: u32,
     /// Cluster-wide limit on the concurrent range requests to one server. 0 means unlimited.
     pub connections: u32,
+    /// Whether a range of a URL may be served before the whole file has matched its digest.
+    pub early_ranges: bool,
 }
 
 impl Default for Origin {
@@ -410,6 +412,7 @@ impl Default for Origin {
             limit: Rate(0),
             requests_per_s: 0,
             connections: 4096,
+            early_ranges: true,
         }
     }
 }

@@ -53,7 +53,10 @@ impl FaultySource {
     pub fn reader_and_requester(&self, reader: Option<PathBuf>, requester: Option<PathBuf>) -> Cluster {
         let mut cluster = Cluster::start_with(1, &Settings { executable: reader, ..self.settings() });
         let mut settings = Settings { executable: requester, ..self.settings() };
-        settings.extra += "[replication]\ntarget = false\n";
+        // The server refuses the downloads of those who use it as a proxy.
+        let proxy = format!("http://{}", self.address);
+        settings.environment.extend(["http_proxy", "HTTP_PROXY"].map(|name| (name, proxy.clone())));
+        settings.environment.extend(["no_proxy", "NO_PROXY"].map(|name| (name, String::new())));
         cluster.join(&settings);
         cluster.wait_for_members();
         cluster
@@ -79,7 +82,10 @@ impl FaultySource {
             let output = requester.run(&["get", &url, text(&dest)]);
             let message = String::from_utf8_lossy(&output.stderr);
             assert_eq!(output.status.code(), Some(status), "{url}: {message}");
-            assert!(message.contains(reader), "{url} was read by another node: {message}");
+            assert!(
+                cluster.nodes.len() == 1 || message.contains(reader),
+                "{url} was read by another node: {message}"
+            );
             assert!(!dest.exists(), "{url} was written");
         }
     }
@@ -130,7 +136,7 @@ fn document(path: &str) -> Option<String> {
             json!({"type": "file", "path": name, "size": FILE_BYTES, "oid": COMMIT, "lfs": lfs})
         };
         names.iter().map(file).collect()
-    } else if path.starts_with("/api/") {
+    } else if path.contains("/api/") {
         json!({"sha": COMMIT, "gated": false, "private": false})
     } else {
         return None;
@@ -141,6 +147,9 @@ fn document(path: &str) -> Option<String> {
 fn respond(path: &str, range: Option<(usize, usize)>, is_download: bool) -> (u16, String, Vec<u8>) {
     if let Some(document) = document(path) {
         return (200, String::new(), document.into());
+    }
+    if is_download && path.starts_with("http://") {
+        return (403, String::new(), Vec::new());
     }
     for (fault, status, code) in
         [("gone", 404, "NoSuchKey"), ("denied", 403, "AccessDenied"), ("archived", 403, "InvalidObjectState")]

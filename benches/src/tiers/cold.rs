@@ -12,8 +12,7 @@ use crate::report::Report;
 
 const BYTES: u64 = 140_000_000_000;
 const NODES: usize = 512;
-/// Unit of transfer between nodes. It is larger than a piece, because half a million segments must be
-/// fetched.
+/// Unit of transfer between nodes. It is larger than a piece, because the nodes together need 68 million pieces.
 const UNIT_BYTES: u64 = 32 << 20;
 
 pub(super) fn measure(report: &mut Report, quick: bool) -> anyhow::Result<()> {

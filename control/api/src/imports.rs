@@ -53,6 +53,36 @@ pub struct ImportView {
     /// Messages for the user about the import.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub notes: Vec<String>,
+    /// The large files, while an import with `?placed=true` waits for a [`FilePlacement`]. Since 0.16.0.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub plan: Option<Vec<PlannedFile>>,
+}
+
+/// A file that an import is about to fetch.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct PlannedFile {
+    /// The path in the directory. It is empty for a single file.
+    pub path: String,
+    /// The size.
+    pub size_bytes: u64,
+    /// The key under which the caller can offer velod a file for the download.
+    pub draft: String,
+    /// The id of the content, if this node knows it.
+    pub id: Option<String>,
+    /// The server's digest: `sha256:`, `git:` or `md5:`, and hexadecimal digits.
+    pub digest: Option<String>,
+}
+
+/// The body of `POST /v1/imports/{import}/placement`. Files are named by their paths.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct FilePlacement {
+    /// Whether the caller itself fetches the large files that the cluster already has.
+    pub direct: bool,
+    /// The files for which the caller has offered velod a file.
+    pub sinks: Vec<String>,
+    /// The files that the caller has already, each with its id.
+    pub present: std::collections::BTreeMap<String, String>,
 }
 
 /// A file that an import could not read.
@@ -96,6 +126,9 @@ pub struct ListedFile {
     pub path: String,
     /// Its size.
     pub size_bytes: u64,
+    /// Equal in two listings if the file has not changed. Since 0.16.0.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub version: Option<String>,
 }
 
 /// Request of `POST /v1/imports/N/files`.
@@ -108,7 +141,7 @@ pub struct PartRequest {
     pub offset: u64,
 }
 
-/// A verified part of a file, which is a complete blob on this node.
+/// A verified part of a file, which is a complete blob on this node. Since 0.16.0 it is the whole file.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct PartView {
     /// The blob.

@@ -28,8 +28,10 @@
 //! | `GET /v1/jobs/ID/events[?every_ms=N]` | server-sent events `progress`, each a [`JobView`], until the job ends |
 //! | `POST /v1/imports` | [`ImportRequest`] → [`ImportView`]: imports a URL |
 //! | `GET /v1/imports/N`, `DELETE /v1/imports/N` | → [`ImportView`] |
+//! | `POST /v1/imports/N/placement` | [`FilePlacement`] → [`ImportView`], for an import with `?placed=true` |
 //! | `GET /v1/imports/N/snapshot` | → [`SnapshotView`], for an import from the Hugging Face hub |
 //! | `GET /v1/imports/N/files` | → `[`[`ListedFile`]`]` or `null`, for an import with `?on_demand=true` |
+//! | `GET /v1/imports/N/files/I` | → the bytes of a listed file, or a range of them |
 //! | `POST /v1/imports/N/files` | [`PartRequest`] → [`PartView`], or `null` if it has not arrived yet |
 //! | `POST /v1/warm` | [`WarmRequest`] → [`WarmView`]: fetches content to several nodes |
 //! | `GET /v1/warm/N`, `DELETE /v1/warm/N` | → [`WarmView`] |

@@ -6,6 +6,7 @@
 
 pub mod cluster;
 pub mod directory;
+pub mod drafts;
 pub mod etcd;
 pub mod metadata;
 pub mod metrics;

@@ -237,6 +237,7 @@ impl Layer for Core {
             | PeerRequest::Mirror(_)
             | PeerRequest::Hub(_)
             | PeerRequest::List(_)
+            | PeerRequest::Download(_)
             | PeerRequest::Repository(_)
             | PeerRequest::Upload(_)
             | PeerRequest::Overview { .. }

@@ -34,6 +34,8 @@ pub struct Setup {
     pub hub: String,
     /// Settings of the hub endpoint.
     pub hub_config: velo_config::Hub,
+    /// Whether a range of a URL may be read before its file is verified.
+    pub early_ranges: bool,
     /// Settings for container registries.
     pub oci: velo_config::Oci,
     /// Settings for names.

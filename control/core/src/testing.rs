@@ -89,6 +89,7 @@ pub fn setup(dir: &TempDir, name: &str, port: u16) -> Setup {
         data_dir: dir.path().to_owned(),
         profile: profile(name, port),
         hub: "http://127.0.0.1:9".to_owned(),
+        early_ranges: true,
         hub_config: velo_config::Hub { revalidate_s: 0, ..Default::default() },
         oci: velo_config::Oci::default(),
         names: velo_config::Names::default(),

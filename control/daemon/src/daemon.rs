@@ -144,6 +144,7 @@ async fn serve(config: Config, stopped: watch::Receiver<bool>) -> anyhow::Result
         data_dir: data_dir.clone(),
         profile,
         hub: velo_endpoints::hub::upstream_url(&config.hub, config.hub.listen)?,
+        early_ranges: config.origin.early_ranges,
         hub_config: config.hub.clone(),
         oci: config.oci.clone(),
         names: config.names.clone(),

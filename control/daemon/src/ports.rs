@@ -8,10 +8,9 @@
 //! 3. Wrap the router with [`guard::open_port`] as [`hub_router`] does, and add it to [`open_endpoints`].
 
 use std::net::SocketAddr;
-use std::ops::Deref;
+use std::ops::{Deref, Range};
 use std::path::Path;
 use std::sync::Arc;
-use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
 use anyhow::Context as _;
@@ -34,7 +33,7 @@ use velo_remote::{Bucket, RemoteError, redact_url};
 use velo_serving::{
     ContentReader, HostNames, ImportFailure, MIRROR_STALL_TIMEOUT, Node, STALL_TIMEOUT, Tls, guard, serve,
 };
-use velo_upstream::imports::{ImportError, Part};
+use velo_upstream::imports::Body;
 
 use crate::http;
 use crate::services::Services;
@@ -133,12 +132,12 @@ pub(crate) fn git_router(services: Arc<Services>, names: HostNames) -> Router {
 /// caches.
 struct LocalNode {
     services: Arc<Services>,
-    content: ContentReader,
+    content: Arc<ContentReader>,
 }
 
 impl LocalNode {
     fn new(services: &Arc<Services>) -> Arc<Self> {
-        let content = ContentReader::new(services.velod.clone(), Arc::clone(&services.transfers));
+        let content = Arc::new(ContentReader::new(services.velod.clone(), Arc::clone(&services.transfers)));
         Arc::new(Self { services: Arc::clone(services), content })
     }
 }
@@ -167,10 +166,16 @@ impl Node for LocalNode {
     }
 
     async fn import(&self, file: &SourceFile, token: Option<&str>) -> Result<SizedBlob, ImportFailure> {
-        match self.services.imports.in_flight.fetch(file, token, &AtomicU64::new(0)).await {
-            Ok(mapping) => Ok(SizedBlob { blob: mapping.blob, size_bytes: mapping.size_bytes }),
-            Err(error) => Err(ImportFailure { is_transient: error.is_transient(), error: error.into() }),
-        }
+        Ok(self.services.imports.fetch(file, token).await?)
+    }
+
+    async fn read(
+        &self,
+        file: &SourceFile,
+        token: Option<&str>,
+        range: Range<u64>,
+    ) -> Result<Body, ImportFailure> {
+        Ok(self.services.imports.read(&self.content, (file, token), range).await?.1)
     }
 }
 
@@ -188,12 +193,8 @@ impl S3Node for LocalNode {
         Ok(self.services.imports.sources.stores.bucket(&format!("s3://{name}/"))?.0)
     }
 
-    async fn import_part(&self, object: &SourceFile, offset: u64) -> Result<Part, ImportError> {
-        self.services.imports.part_at(object, offset).await
-    }
-
     async fn record_upload(&self, object: &SourceFile, content: SizedBlob) -> Result<(), VelodError> {
-        self.services.imports.mappings.record_upload(object, content).await
+        self.services.imports.witnesses.record_upload(object, content).await
     }
 
     fn uploads(&self) -> &Arc<Uploads> {

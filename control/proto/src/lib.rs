@@ -28,6 +28,7 @@
 
 pub mod authority;
 pub mod directory;
+pub mod drafts;
 pub mod egress;
 pub mod hub;
 mod limits;

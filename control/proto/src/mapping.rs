@@ -22,8 +22,8 @@ pub struct Mapping {
     pub size_bytes: u64,
     /// When it was read.
     pub read_ms: u64,
-    /// Attestations of the nodes that spot-checked a file without a digest. For a segmented file, one of each
-    /// node that read segments.
+    /// Attestations of the nodes that spot-checked a file without a digest. For a file of several readers, also one
+    /// of each reader.
     pub attestations: Vec<Signed>,
 }
 

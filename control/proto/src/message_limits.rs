@@ -4,3 +4,7 @@
 pub const MAX_MESSAGE_BYTES: usize = 4 << 20;
 /// Maximum number of records that one message pushes.
 pub const MAX_RECORDS: usize = 1000;
+/// Maximum number of ids in one request.
+pub const MAX_IDS: usize = 4096;
+/// The longest URL, in bytes.
+pub const MAX_URL_BYTES: usize = 16 << 10;

@@ -13,10 +13,11 @@ use velo_object::{BlobId, Failure, IdPrefix, NodeId, ObjectId};
 
 use crate::authority::AuthorityCopy;
 use crate::directory::Key;
+use crate::drafts::{DownloadRequest, DownloadResponse};
 use crate::egress::{ListRequest, ListResponse, MAX_PAGE_BYTES};
 use crate::hub::{HubLocation, HubRequest, HubResponse};
 use crate::membership::{NetworkRequest, PathReport};
-pub use crate::message_limits::{MAX_MESSAGE_BYTES, MAX_RECORDS};
+pub use crate::message_limits::{MAX_IDS, MAX_MESSAGE_BYTES, MAX_RECORDS, MAX_URL_BYTES};
 use crate::mirror::{MirrorRequest, MirrorResponse};
 use crate::payloads::{FetchStatus, RepositoryRequest, RepositoryResponse, SourceFile, SpotCheckResult};
 use crate::refs::{Change, RefDigest, RefError, RefName, SignedState, paxos};
@@ -28,8 +29,6 @@ use crate::warming::{WarmContent, WarmState, WarmingRequest};
 
 /// Version of these messages.
 const VERSION: u8 = 3;
-/// Maximum number of ids in one request.
-pub const MAX_IDS: usize = 4096;
 /// Maximum number of trees in one request.
 pub const MAX_TREES: usize = 16;
 /// Maximum number of ids with a policy in one request.
@@ -45,8 +44,6 @@ pub const MAX_TEST_BYTES: u64 = 4 << 30;
 pub const MAX_TEST_BLOBS: u32 = 1000;
 /// Maximum size of an outboard in a request, enough for one segment.
 const MAX_OUTBOARD_BYTES: usize = 16 << 10;
-/// The longest URL, in bytes.
-pub const MAX_URL_BYTES: usize = 16 << 10;
 
 /// A request to another control service. Each variant links to its response.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -178,6 +175,8 @@ pub enum PeerRequest {
     Admit(std::net::SocketAddr, Vec<u8>),
     /// Lists a URL whose server the caller cannot reach. Since 0.15.0.
     List(ListRequest),
+    /// A request about the download of a URL. Since 0.16.0.
+    Download(DownloadRequest),
 }
 
 /// A summary of a node's replicated state.
@@ -362,6 +361,8 @@ pub enum PeerResponse {
     Admitted(Result<Vec<u8>, Failure>),
     /// The state of a listing.
     List(ListResponse),
+    /// To [`PeerRequest::Download`].
+    Download(DownloadResponse),
 }
 
 /// A message that cannot be decoded.
@@ -406,6 +407,7 @@ impl PeerRequest {
             Self::Have { ids, .. } => ids.len() <= MAX_IDS,
             Self::List(request) => request.source.len() <= MAX_PAGE_BYTES,
             Self::Renew { request } | Self::Admit(_, request) => request.len() <= 16 << 10,
+            Self::Download(request) => request.within_limits(),
             Self::Upload(request) => request.within_limits(),
             Self::Mirror(MirrorRequest::Document { request, .. }) => request.url.len() <= MAX_URL_BYTES,
             Self::Mirror(MirrorRequest::Discard(keys)) => keys.len() <= MAX_IDS,

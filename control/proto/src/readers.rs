@@ -1,5 +1,5 @@
-//! Rules for reading a remote file once for the entire cluster: the choice of the reader, failover, segments,
-//! read-ahead and spot checks. The simulation in `velo-tests` runs the same code.
+//! Rules for reading remote files: the ranking of nodes, the failover of a download that another node does for this
+//! one, and spot checks. [`crate::drafts`] divides a file among the nodes that want it.
 
 use std::time::{Duration, Instant};
 
@@ -10,22 +10,12 @@ use velo_pacing::Backoff;
 /// Identifies a version of a file, or of a part of it.
 pub type Key = [u8; 32];
 
-/// Size above which a file is read in ranges.
+/// Size up to which a file is read with one request.
 pub const RANGE_BYTES: u64 = 4 << 20;
-/// The share of [`READ_BYTES`] for one file or segment, as a multiple of [`RANGE_BYTES`].
-pub const RANGES: usize = 8;
-/// Maximum bytes in flight that a node reads for others. Further reads queue in order of arrival.
-pub const READ_BYTES: u64 = 3 * RANGES as u64 * RANGE_BYTES;
 /// Timeout of a request to a reader.
 pub const READER_TIMEOUT: Duration = Duration::from_secs(3);
 /// Timeout of the liveness probe before a spot check.
 pub const LIVENESS_TIMEOUT: Duration = Duration::from_secs(1);
-/// Number of segments of one file that a node fetches concurrently, so that origin reads overlap with
-/// distribution.
-pub const READ_AHEAD_SEGMENTS: usize = 16;
-/// Target number of segments in a file, subject to their size limits.
-const TARGET_SEGMENTS: u64 = 2048;
-const SEGMENT_BYTES: std::ops::RangeInclusive<u64> = 32 << 20..=128 << 20;
 /// Idle time after which a transfer checks whether any member has the complete content. Its reader may have
 /// died.
 pub const HOLDER_CHECK_DELAY: Duration = Duration::from_secs(3);
@@ -37,21 +27,12 @@ const MAX_TIMEOUTS: u32 = 2;
 const MAX_READERS: usize = 8;
 /// Number of failed readers after which the read fails. Others would hardly do better.
 const MAX_FAILURES: usize = 2;
-/// Number of readers without access after which the requester tries itself. If it has no access either, the
-/// read fails.
+/// Number of readers without access after which the read fails.
 pub const MAX_REFUSALS: usize = 3;
 /// Minimum and maximum polling interval. It doubles until the reader's rate gives an estimate.
 const POLL_INTERVALS: [Duration; 2] = [Duration::from_millis(15), Duration::from_millis(500)];
 /// A second node checks one in this many ranges.
 const SPOT_CHECK_RATIO: u64 = 100;
-
-/// Returns the segment size for a file. It affects the keys of segments, so all nodes must agree on it.
-pub fn segment_bytes(size_bytes: u64) -> u64 {
-    size_bytes
-        .div_ceil(TARGET_SEGMENTS)
-        .next_power_of_two()
-        .clamp(*SEGMENT_BYTES.start(), *SEGMENT_BYTES.end())
-}
 
 /// Sorts nodes by their rank as readers of `key`.
 pub fn rank_readers(key: &Key, mut nodes: Vec<NodeId>) -> Vec<NodeId> {
@@ -96,8 +77,6 @@ pub struct ReaderTracker {
     order: Vec<NodeId>,
     current: usize,
     size_bytes: u64,
-    /// The requester, if it can read the file itself.
-    requester: Option<NodeId>,
     failures: usize,
     refusals: usize,
     timeouts: u32,
@@ -118,7 +97,6 @@ impl ReaderTracker {
             order: rank_readers(key, nodes),
             current: 0,
             size_bytes,
-            requester: None,
             failures: 0,
             refusals: 0,
             timeouts: 0,
@@ -127,11 +105,6 @@ impl ReaderTracker {
             since: now,
             first_report: None,
         }
-    }
-
-    /// Declares that the requester has access, so that it takes over early if others have none.
-    pub fn with_requester(self, requester: NodeId) -> Self {
-        Self { requester: Some(requester), ..self }
     }
 
     /// Returns the current reader.
@@ -152,9 +125,6 @@ impl ReaderTracker {
             }
             ReaderState::Refused => {
                 self.refusals += 1;
-                if self.refusals >= MAX_REFUSALS {
-                    self.prioritize_requester();
-                }
                 return self.fail_over(now);
             }
             ReaderState::Failed | ReaderState::Declined => {
@@ -184,16 +154,9 @@ impl ReaderTracker {
         Some(Duration::from_secs_f64(remaining.clamp(0.0, 3600.0)))
     }
 
-    fn prioritize_requester(&mut self) {
-        let untried = &mut self.order[self.current + 1..];
-        if let Some(index) = untried.iter().position(|node| Some(*node) == self.requester) {
-            untried[..=index].rotate_right(1);
-        }
-    }
-
     fn fail_over(&mut self, now: Instant) -> Step {
         let max = self.order.len().min(MAX_READERS + self.refusals);
-        if self.failures >= MAX_FAILURES || self.refusals > MAX_REFUSALS || self.current + 1 >= max {
+        if self.failures >= MAX_FAILURES || self.refusals >= MAX_REFUSALS || self.current + 1 >= max {
             return Step::GiveUp;
         }
         self.current += 1;
@@ -277,27 +240,6 @@ mod tests {
     }
 
     #[test]
-    fn the_requester_takes_over_from_readers_without_access() {
-        let now = Instant::now();
-        let many: Vec<NodeId> = (0..100).map(|number| NodeId::from_bytes([number; 32])).collect();
-        let order = rank_readers(&[7; 32], many.clone());
-        let requester = order[90];
-        let mut tracker = ReaderTracker::new(now, &[7; 32], 1000, many.clone()).with_requester(requester);
-        let mut polled = vec![tracker.reader()];
-        while tracker.handle_state(now, ReaderState::Refused) != Step::GiveUp {
-            polled.push(tracker.reader());
-        }
-        assert_eq!(polled, [order[0], order[1], order[2], requester]);
-        // Failures still end the read, regardless of refusals.
-        let mut tracker = ReaderTracker::new(now, &[7; 32], 1000, many).with_requester(requester);
-        let state = [ReaderState::Refused, ReaderState::Failed, ReaderState::Refused, ReaderState::Failed];
-        assert_eq!(
-            state.map(|state| tracker.handle_state(now, state))[2..],
-            [Step::Poll(Duration::ZERO), Step::GiveUp]
-        );
-    }
-
-    #[test]
     fn a_throttled_reader_is_not_replaced() {
         let mut now = Instant::now();
         let mut tracker = ReaderTracker::new(now, &[7; 32], 1000, nodes());
@@ -334,11 +276,5 @@ mod tests {
             }
             assert!((9_500..10_500).contains(&chosen), "{chosen}");
         }
-    }
-
-    #[test]
-    fn large_files_have_larger_segments() {
-        let sizes = [1, 2 << 30, 64 << 30, 140_000_000_000, 1 << 46].map(segment_bytes);
-        assert_eq!(sizes, [32 << 20, 32 << 20, 32 << 20, 128 << 20, 128 << 20]);
     }
 }

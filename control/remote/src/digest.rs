@@ -60,6 +60,11 @@ impl Digest {
         }
     }
 
+    /// Whether any content is accepted.
+    pub fn is_none(&self) -> bool {
+        self.0.is_none()
+    }
+
     /// Hashes the next bytes.
     pub fn update(&mut self, bytes: &[u8]) {
         if let Some((hasher, _)) = &mut self.0 {
@@ -73,7 +78,7 @@ impl Digest {
     }
 
     /// Passes the chunks on, and ends with [`RemoteError::Damaged`] unless they match.
-    pub(super) fn verify(self, chunks: Chunks, url: &str) -> Chunks {
+    pub fn verify(self, chunks: Chunks, url: &str) -> Chunks {
         if self.0.is_none() {
             return chunks;
         }

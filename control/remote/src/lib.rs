@@ -1,6 +1,6 @@
 //! Reads from outside the cluster: objects in S3, in other clouds or in a folder, and files over HTTP.
-//! [`Remote::probe`] finds the current version, and [`Remote::read`] returns its bytes in order while it
-//! reads many ranges at once.
+//! [`Remote::probe`] finds the current version, and [`Remote::read`] returns its bytes with one request.
+//! [`Ranges`] reads many ranges at once.
 #![forbid(unsafe_code)]
 
 mod advice;
@@ -25,7 +25,6 @@ mod pipe;
 mod probe;
 mod range;
 mod read;
-mod read_ahead;
 mod region;
 mod resolver;
 mod response;
@@ -54,9 +53,8 @@ pub use metered::{Metering, RequestBudget};
 pub use objects::ObjectStores;
 pub use pipe::PipeWriter;
 pub use probe::ProbeResult;
-pub use read::await_first_chunk;
+pub use range::Ranges;
 pub use retry::{current_delay, record_delay, server, with_retries};
-pub use sequential::SequentialRead;
 pub use store_error::from_store_error;
 pub use validator::{Validator, VersionCheck};
 pub use velo_api::{redact_url, redact_urls_in};

@@ -1,4 +1,4 @@
-//! The limits of external downloads: rates, connections and memory. Each downloading node uses its share of
+//! The limits of external downloads: rates and connections. Each downloading node uses its share of
 //! the cluster's limits, so requests need no coordination.
 
 use std::sync::Arc;
@@ -9,9 +9,9 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 use velo_pacing::{Rate, TokenBucket};
 use velo_runtime::bounded::BoundedCache;
+use velo_runtime::host;
 
 use super::link::Link;
-use super::read_ahead::Budget;
 use super::{record_delay, server};
 
 /// Capacity of a bucket, as time at the full rate.
@@ -22,6 +22,8 @@ const MAX_SLEEP: Duration = Duration::from_secs(1);
 const ACTIVITY_WINDOW: Duration = Duration::from_secs(5);
 /// Maximum number of servers whose measurements are kept.
 const MAX_LINKS: usize = 256;
+/// Maximum number of connections to one server on a small host. Each needs the memory of a piece.
+const MAX_CONNECTIONS: usize = 96;
 
 /// The cluster's limits, and this node's use of its share.
 #[derive(Debug)]
@@ -37,7 +39,6 @@ pub struct Limit {
     /// Time of the last request for a range.
     last_connection: Mutex<Option<Instant>>,
     links: Mutex<BoundedCache<String, Arc<Link>, MAX_LINKS>>,
-    pub(super) read_ahead: Budget,
 }
 
 /// The use of one resource.
@@ -74,7 +75,6 @@ impl Limit {
             requests: Mutex::default(),
             last_connection: Mutex::default(),
             links: Mutex::default(),
-            read_ahead: Budget::default(),
         }
     }
 
@@ -86,7 +86,7 @@ impl Limit {
     /// Whether this node has recently used a limit that can restrict it in a cluster of `members` nodes.
     pub fn is_used(&self, members: usize) -> bool {
         let is_recent = |time: Option<Instant>| time.is_some_and(|time| time.elapsed() < ACTIVITY_WINDOW);
-        let limits_connections = self.connections_among(members as u64) < self.read_ahead.max_connections();
+        let limits_connections = self.connections_among(members as u64) < host::scaled(MAX_CONNECTIONS);
         is_recent(self.bytes.lock().last_used)
             || is_recent(self.requests.lock().last_used)
             || (limits_connections && is_recent(*self.last_connection.lock()))
@@ -112,7 +112,7 @@ impl Limit {
     }
 
     fn connections_among(&self, nodes: u64) -> usize {
-        let max = self.read_ahead.max_connections();
+        let max = host::scaled(MAX_CONNECTIONS);
         match self.connections_per_server {
             0 => max,
             all => (all / nodes).clamp(1, max as u64) as usize,

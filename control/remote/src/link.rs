@@ -3,13 +3,14 @@
 
 use std::collections::VecDeque;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
+use super::RemoteError;
 use super::concurrency::Concurrency;
 
 /// The limits of the interval over which a rate is measured.
@@ -33,6 +34,8 @@ const REPLACEMENT_INTERVAL: Duration = Duration::from_secs(1);
 pub(super) struct Link {
     /// One permit for each connection that may start.
     permits: Semaphore,
+    /// The number of files with running ranges.
+    pub(super) files: AtomicUsize,
     state: Mutex<State>,
 }
 
@@ -113,20 +116,20 @@ impl Link {
             last_busy: None,
             last_replacement: None,
         };
-        Arc::new(Self { permits: Semaphore::new(0), state: Mutex::new(state) })
+        Arc::new(Self { permits: Semaphore::new(0), files: AtomicUsize::new(0), state: Mutex::new(state) })
     }
 
-    /// Returns the current number of connections.
-    pub(super) fn connections(&self) -> usize {
-        self.state.lock().allowed()
+    /// Returns the current number of connections, which is at most `max_connections`.
+    pub(super) fn connections(&self, max_connections: usize) -> usize {
+        self.state.lock().concurrency.target().min(max_connections)
     }
 
     /// Waits for a free connection, in the order of the calls. `max_connections` is at least 1.
-    pub(super) async fn connect(&self, max_connections: usize) -> Connection<'_> {
+    pub(super) async fn connect(self: &Arc<Self>, max_connections: usize) -> Connection {
         self.update(|state, _| state.max_connections = max_connections);
         self.permits.acquire().await.expect("the semaphore is never closed").forget();
         self.update(|state, _| state.active += 1);
-        Connection { link: self, started: Instant::now(), has_response: AtomicBool::new(false) }
+        Connection { link: Arc::clone(self), started: Instant::now(), has_response: AtomicBool::new(false) }
     }
 
     /// Changes the state, and adapts the permits to it.
@@ -148,13 +151,13 @@ impl Link {
 
 /// The right to one request.
 #[derive(Debug)]
-pub(super) struct Connection<'a> {
-    link: &'a Link,
+pub(super) struct Connection {
+    link: Arc<Link>,
     started: Instant,
     has_response: AtomicBool,
 }
 
-impl Connection<'_> {
+impl Connection {
     /// Records that the response has begun.
     pub(super) fn record_response(&self) {
         self.has_response.store(true, Ordering::Relaxed);
@@ -179,8 +182,14 @@ impl Connection<'_> {
         });
     }
 
+    pub(super) fn record_error(&self, error: &RemoteError) {
+        if matches!(error, RemoteError::Busy { status: 429 | 503, .. }) {
+            self.record_busy();
+        }
+    }
+
     /// Records that the server has asked for fewer requests. Its responses to concurrent requests count once.
-    pub(super) fn record_busy(&self) {
+    fn record_busy(&self) {
         self.link.update(|state, now| {
             if state.last_busy.is_none_or(|last| last < self.started && now - last >= state.interval_length())
             {
@@ -207,7 +216,7 @@ impl Connection<'_> {
     }
 }
 
-impl Drop for Connection<'_> {
+impl Drop for Connection {
     fn drop(&mut self) {
         self.link.update(|state, _| {
             state.active -= 1;
@@ -223,7 +232,7 @@ mod tests {
 
     use super::*;
 
-    fn connect_all(link: &Link, max: usize) -> Vec<Connection<'_>> {
+    fn connect_all(link: &Arc<Link>, max: usize) -> Vec<Connection> {
         std::iter::from_fn(|| tokio::task::unconstrained(link.connect(max)).now_or_never()).collect()
     }
 
@@ -237,7 +246,7 @@ mod tests {
             connections[0].record_bytes(1 << (40 - in_use));
             advance(MIN_INTERVAL).await;
             connections[0].record_bytes(0);
-            assert_eq!(link.connections(), expected);
+            assert_eq!(link.connections(256), expected);
         }
         drop(connections);
         assert_eq!(connect_all(&link, 256).len(), 32, "the next download starts with the result");

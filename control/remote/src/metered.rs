@@ -236,7 +236,7 @@ mod tests {
     use velo_proto::hub::Budget;
 
     use super::super::mock::{file, serve};
-    use super::super::{HttpFile, Limit, Location, Remote, VersionCheck};
+    use super::super::{HttpFile, Limit, Location, Ranges, Remote, VersionCheck};
     use super::*;
 
     const SIZE: usize = (33 << 20) + 5;
@@ -256,11 +256,12 @@ mod tests {
     }
 
     async fn read(remote: &Remote) -> Vec<u8> {
-        let chunks = remote
-            .read(Some(SIZE as u64), VersionCheck::Hash, Arc::default())
-            .await
-            .expect("the transfer starts");
-        let chunks: Vec<bytes::Bytes> = chunks.try_collect().await.expect("read succeeds");
+        let (ranges, size) = (Ranges::new(remote.clone(), VersionCheck::Hash, Arc::default()), SIZE as u64);
+        let mut chunks: Vec<bytes::Bytes> = Vec::new();
+        for start in (0..size).step_by(4 << 20) {
+            let range = ranges.read(start..size.min(start + (4 << 20)));
+            chunks.extend(range.try_collect::<Vec<_>>().await.expect("read succeeds"));
+        }
         chunks.concat()
     }
 

@@ -1,106 +1,183 @@
-//! Downloads one range of a file over a [`Link`]. It continues on another connection after a failure, and if
-//! its own is far slower than the others.
+//! Downloads ranges of one file over a [`Link`]. A range continues on another connection after a failure, and if its
+//! own is far slower than the others.
 
 use std::ops::Range;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
-use tokio::sync::oneshot;
+use bytes::Bytes;
+use futures_util::StreamExt as _;
+use tokio::time::{Instant, sleep_until};
 
 use super::link::{Connection, Link};
 use super::retry::RetryBudget;
-use super::{Location, Remote, RemoteError, VersionCheck};
+use super::{Chunks, Location, Remote, RemoteError, VersionCheck};
 
 /// Interval at which a request is compared with the others.
 const SLOW_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// Maximum number of times that a slow range is repeated. After that, the file is the likely cause.
 const MAX_REPLACEMENTS: u32 = 2;
 
-/// The source of the ranges of one file.
-pub(super) struct RangeReader {
-    pub(super) remote: Remote,
-    pub(super) link: Arc<Link>,
-    pub(super) expected: VersionCheck,
-    /// Counts all received bytes, including repeated ones.
-    pub(super) read_bytes: Arc<AtomicU64>,
+/// The source of the ranges of one version of a file.
+pub struct Ranges {
+    remote: Remote,
+    link: Arc<Link>,
+    expected: VersionCheck,
+    read_bytes: Arc<AtomicU64>,
+    /// The number of unfinished ranges.
+    running: AtomicUsize,
 }
 
-impl RangeReader {
-    /// Appends a range to an empty buffer. `accepted` is notified once the server has accepted the range.
-    pub(super) async fn read(
-        &self,
-        range: Range<u64>,
-        buffer: &mut Vec<u8>,
-        mut accepted: Option<oneshot::Sender<()>>,
-    ) -> Result<(), RemoteError> {
-        let mut retries = RetryBudget::new(self.read_bytes.load(Ordering::Relaxed) > 0);
-        // Under a rate limit, the duration of a request says nothing about its connection.
-        let is_throttled = self.remote.limit.has_rate_limit() || self.is_rate_limited();
-        let mut replacements = if is_throttled { MAX_REPLACEMENTS } else { 0 };
-        loop {
-            let rest = range.start + buffer.len() as u64..range.end;
-            let connection = self.link.connect(self.remote.limit.max_connections()).await;
-            let result = tokio::select! {
-                biased;
-                result = self.request(&rest, &connection, buffer, &mut accepted) => result,
-                // HTTP/1.1 closes the connection of an unfinished response, so the next request gets another.
-                () = self.until_slow(&connection, rest.end - rest.start), if replacements < MAX_REPLACEMENTS => {
-                    replacements += 1;
-                    continue;
-                }
-            };
-            let Err(error) = result else { return Ok(()) };
-            if matches!(error, RemoteError::Busy { status: 429 | 503, .. }) {
-                connection.record_busy();
-            }
-            drop(connection);
-            if range.start + buffer.len() as u64 > rest.start {
-                retries = RetryBudget::new(true);
-            }
-            retries.wait(error).await?;
+impl Ranges {
+    /// Prepares to read a file. `read_bytes` counts all received bytes, including repeated ones.
+    pub fn new(remote: Remote, expected: VersionCheck, read_bytes: Arc<AtomicU64>) -> Arc<Self> {
+        let link = remote.limit.link(remote.url());
+        Arc::new(Self { remote, link, expected, read_bytes, running: AtomicUsize::new(0) })
+    }
+
+    /// Returns the number of ranges to request at a time. The files of a server share its connections equally, and a
+    /// few more ranges wait, so that no connection is idle.
+    pub fn window(&self) -> usize {
+        if self.is_rate_limited() {
+            return 1;
         }
+        let connections = self.link.connections(self.remote.limit.max_connections());
+        let files =
+            self.link.files.load(Ordering::Relaxed) + usize::from(self.running.load(Ordering::Relaxed) == 0);
+        (connections + connections / 4).div_ceil(files.max(1))
     }
 
     /// Whether every range counts against the hub's rate limit.
-    pub(super) fn is_rate_limited(&self) -> bool {
+    pub fn is_rate_limited(&self) -> bool {
         matches!(&self.remote.location, Location::Http(file) if file.is_rate_limited())
     }
 
-    async fn until_slow(&self, connection: &Connection<'_>, bytes: u64) {
-        // Before its response, a request to the hub may be resolving the file for the whole cluster.
-        let is_metered = matches!(&self.remote.location, Location::Http(file) if file.is_metered());
-        loop {
-            tokio::time::sleep(SLOW_CHECK_INTERVAL).await;
-            if (connection.has_response() || !is_metered) && connection.should_replace(bytes) {
-                return;
+    /// Downloads a range. Transient failures are retried, and an unexpected version is an error.
+    pub fn read(self: &Arc<Self>, range: Range<u64>) -> Chunks {
+        if self.running.fetch_add(1, Ordering::Relaxed) == 0 {
+            self.link.files.fetch_add(1, Ordering::Relaxed);
+        }
+        // Under a rate limit, the duration of a request says nothing about its connection.
+        let is_throttled = self.remote.limit.has_rate_limit() || self.is_rate_limited();
+        let read = RangeRead {
+            ranges: Arc::clone(self),
+            rest: range,
+            request: None,
+            retries: RetryBudget::new(self.read_bytes.load(Ordering::Relaxed) > 0),
+            replacements: if is_throttled { MAX_REPLACEMENTS } else { 0 },
+        };
+        let next = |mut read: RangeRead| async move { Ok(read.next().await?.map(|chunk| (chunk, read))) };
+        futures_util::stream::try_unfold(read, next).boxed()
+    }
+}
+
+/// One attempt to get the rest of a range.
+struct Request {
+    connection: Connection,
+    bytes: u64,
+    /// `None` until the response begins.
+    body: Option<Chunks>,
+    check_at: Instant,
+}
+
+struct RangeRead {
+    ranges: Arc<Ranges>,
+    rest: Range<u64>,
+    request: Option<Request>,
+    retries: RetryBudget,
+    replacements: u32,
+}
+
+impl RangeRead {
+    async fn next(&mut self) -> Result<Option<Bytes>, RemoteError> {
+        while !self.rest.is_empty() {
+            let Ranges { remote, link, .. } = &*self.ranges;
+            let mut request = match self.request.take() {
+                Some(request) => request,
+                None => Request {
+                    connection: link.connect(remote.limit.max_connections()).await,
+                    bytes: self.rest.end - self.rest.start,
+                    body: None,
+                    check_at: Instant::now() + SLOW_CHECK_INTERVAL,
+                },
+            };
+            let Request { connection, bytes, body, check_at } = &mut request;
+            let received = tokio::select! {
+                biased;
+                received = receive(&self.ranges, &self.rest, connection, body) => received,
+                // HTTP/1.1 closes the connection of an unfinished response, so the next request gets another.
+                () = until_slow(remote, connection, *bytes, check_at), if self.replacements < MAX_REPLACEMENTS => {
+                    self.replacements += 1;
+                    continue;
+                }
+            };
+            match received {
+                Ok(mut chunk) => {
+                    // A server may send more than the range, even endlessly.
+                    chunk.truncate(usize::try_from(self.rest.end - self.rest.start).unwrap_or(usize::MAX));
+                    self.rest.start += chunk.len() as u64;
+                    self.retries = RetryBudget::new(true);
+                    if self.rest.is_empty() {
+                        connection.record_complete(*bytes);
+                    } else {
+                        self.request = Some(request);
+                    }
+                    return Ok(Some(chunk));
+                }
+                Err(error) => {
+                    connection.record_error(&error);
+                    drop(request);
+                    self.retries.wait(error).await?;
+                }
             }
         }
+        Ok(None)
     }
+}
 
-    async fn request(
-        &self,
-        range: &Range<u64>,
-        connection: &Connection<'_>,
-        buffer: &mut Vec<u8>,
-        accepted: &mut Option<oneshot::Sender<()>>,
-    ) -> Result<(), RemoteError> {
-        let mut chunks = self.remote.open(Some(range), &self.expected).await?.chunks;
-        connection.record_response();
-        if let Some(accepted) = accepted.take() {
-            let _ = accepted.send(());
+impl Drop for RangeRead {
+    fn drop(&mut self) {
+        if self.ranges.running.fetch_sub(1, Ordering::Relaxed) == 1 {
+            self.ranges.link.files.fetch_sub(1, Ordering::Relaxed);
         }
-        let end = buffer.len() + (range.end - range.start) as usize;
-        while buffer.len() < end {
-            let Some(chunk) = self.remote.next_chunk(&mut chunks, &self.read_bytes).await? else {
-                let reason = "the response ended early".to_owned();
-                return Err(RemoteError::Connection { url: self.remote.url().to_owned(), reason });
-            };
-            connection.record_bytes(chunk.len());
-            // A server may send more than the range, even endlessly.
-            buffer.extend_from_slice(&chunk[..chunk.len().min(end - buffer.len())]);
+    }
+}
+
+/// Returns the next chunk, and sends the request first if necessary.
+async fn receive(
+    ranges: &Ranges,
+    rest: &Range<u64>,
+    connection: &Connection,
+    body: &mut Option<Chunks>,
+) -> Result<Bytes, RemoteError> {
+    let chunks = match body {
+        Some(chunks) => chunks,
+        None => {
+            // The future of a request is large, and most calls do not need it.
+            let response = Box::pin(ranges.remote.open(Some(rest), &ranges.expected)).await?;
+            connection.record_response();
+            body.insert(response.chunks)
         }
-        connection.record_complete(range.end - range.start);
-        Ok(())
+    };
+    let chunk = ranges.remote.next_chunk(chunks, &ranges.read_bytes).await?.ok_or_else(|| {
+        RemoteError::Connection {
+            url: ranges.remote.url().to_owned(),
+            reason: "the response ended early".to_owned(),
+        }
+    })?;
+    connection.record_bytes(chunk.len());
+    Ok(chunk)
+}
+
+async fn until_slow(remote: &Remote, connection: &Connection, bytes: u64, check_at: &mut Instant) {
+    // Before its response, a request to the hub may be resolving the file for the whole cluster.
+    let is_metered = matches!(&remote.location, Location::Http(file) if file.is_metered());
+    loop {
+        sleep_until(*check_at).await;
+        *check_at = Instant::now() + SLOW_CHECK_INTERVAL;
+        if (connection.has_response() || !is_metered) && connection.should_replace(bytes) {
+            return;
+        }
     }
 }

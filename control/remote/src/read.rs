@@ -1,4 +1,4 @@
-//! Reads the bytes of a remote file in order and in one version, while many ranges are requested at once.
+//! Reads the bytes of a remote file in order and in one version, with a single request.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -7,11 +7,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use bytes::Bytes;
 use futures_util::{StreamExt as _, TryStreamExt as _};
 use object_store::{GetOptions, GetRange};
-use velo_proto::readers::RANGE_BYTES;
 
 use super::http::ResponseBody;
-use super::range::RangeReader;
-use super::read_ahead::ReadAhead;
 use super::retry::RetryBudget;
 use super::{
     Chunks, Digest, FIRST_BYTE_TIMEOUT, Location, Remote, RemoteError, STALL_TIMEOUT, Validator,
@@ -19,28 +16,49 @@ use super::{
 };
 
 impl Remote {
-    /// Downloads the file, and returns once the first chunk has arrived. Transient failures are retried, and
-    /// an unexpected version is an error. The stream ends with an error if S3 has another checksum.
-    /// `read_bytes` counts all received bytes, including repeated ones.
-    pub async fn read(
+    /// Downloads the file. Transient failures are retried, and an unexpected version is an error. The stream ends
+    /// with an error if S3 has another checksum. `read_bytes` counts all received bytes, including repeated ones.
+    pub fn read(&self, expected: VersionCheck, read_bytes: Arc<AtomicU64>) -> Chunks {
+        let download = PlainDownload {
+            remote: self.clone(),
+            expected,
+            read_bytes,
+            body: None,
+            delivered_bytes: 0,
+            hash: blake3::Hasher::new(),
+            unconfirmed_length: None,
+            retries: RetryBudget::new(false),
+        };
+        let chunks = futures_util::stream::try_unfold(download, |mut download| async move {
+            Ok(download.next().await?.map(|chunk| (chunk, download)))
+        });
+        chunks.boxed()
+    }
+
+    /// Like [`Self::read`], for one of many small files. It waits for one of the server's connections, whose number
+    /// follows the rate. It stops early if the file has more than `max_bytes`.
+    pub async fn read_small(
         &self,
-        size_bytes: Option<u64>,
-        expected: VersionCheck,
-        read_bytes: Arc<AtomicU64>,
-    ) -> Result<Chunks, RemoteError> {
-        let ranged_size =
-            size_bytes.filter(|size| *size > RANGE_BYTES && expected != VersionCheck::Unavailable);
-        let Some(size) = ranged_size else { return self.read_without_ranges(expected, read_bytes).await };
-        let mut ranges = self.ranges(0..size, expected.clone(), Arc::clone(&read_bytes));
-        let (checked, digest) = tokio::join!(ranges.check_ranges(), self.checksum(&expected));
-        match checked {
-            // Some servers reject `Range`. Any other cause fails the plain request too.
-            Err(RemoteError::NoRange(_) | RemoteError::Failed { .. }) => {
-                return self.read_without_ranges(expected, read_bytes).await;
+        expected: &VersionCheck,
+        max_bytes: u64,
+        read_bytes: &AtomicU64,
+    ) -> Result<Vec<u8>, RemoteError> {
+        let link = self.limit.link(self.url());
+        let attempt = || async {
+            let connection = link.connect(self.limit.max_connections()).await;
+            let mut chunks =
+                self.open(None, expected).await.inspect_err(|error| connection.record_error(error))?.chunks;
+            connection.record_response();
+            let mut content = Vec::with_capacity(max_bytes as usize);
+            while content.len() as u64 <= max_bytes
+                && let Some(chunk) = self.next_chunk(&mut chunks, read_bytes).await?
+            {
+                connection.record_bytes(chunk.len());
+                content.extend_from_slice(&chunk);
             }
-            checked => checked?,
-        }
-        await_first_chunk(digest.verify(ranges.into_chunks(), self.url())).await
+            Ok(content)
+        };
+        with_retries(attempt).await
     }
 
     /// Returns the checksum that S3 has for a version of the whole file. A failure means no checksum: the
@@ -58,39 +76,6 @@ impl Remote {
             tracing::debug!(%error, "cannot get the checksum of an object");
             Digest::none()
         })
-    }
-
-    /// Like [`Self::read`], for a range of the file.
-    pub fn read_part(&self, part: Range<u64>, expected: VersionCheck, read_bytes: Arc<AtomicU64>) -> Chunks {
-        self.ranges(part, expected, read_bytes).into_chunks()
-    }
-
-    fn ranges(&self, part: Range<u64>, expected: VersionCheck, read_bytes: Arc<AtomicU64>) -> ReadAhead {
-        let link = self.limit.link(self.url());
-        ReadAhead::new(RangeReader { remote: self.clone(), link, expected, read_bytes }, part)
-    }
-
-    async fn read_without_ranges(
-        &self,
-        expected: VersionCheck,
-        read_bytes: Arc<AtomicU64>,
-    ) -> Result<Chunks, RemoteError> {
-        let retries = RetryBudget::new(false);
-        let (remote, hash) = (self.clone(), blake3::Hasher::new());
-        let download = PlainDownload {
-            remote,
-            expected,
-            read_bytes,
-            body: None,
-            delivered_bytes: 0,
-            hash,
-            unconfirmed_length: None,
-            retries,
-        };
-        let chunks = futures_util::stream::try_unfold(download, |mut download| async move {
-            Ok(download.next().await?.map(|chunk| (chunk, download)))
-        });
-        await_first_chunk(chunks.boxed()).await
     }
 
     /// Returns the next chunk, within the rate limit.
@@ -142,12 +127,6 @@ impl Remote {
         let chunks = object.into_stream().map_err(move |error| from_store_error(&url, &error)).boxed();
         Ok(ResponseBody { chunks, has_framing: true })
     }
-}
-
-/// Waits for the first chunk, so that the consumer is not started while the server is still busy.
-pub async fn await_first_chunk(mut chunks: Chunks) -> Result<Chunks, RemoteError> {
-    let first = chunks.try_next().await?;
-    Ok(futures_util::stream::iter(first.map(Ok)).chain(chunks).boxed())
 }
 
 /// A download without ranges. After an interruption it restarts, and checks that the bytes already delivered

@@ -59,13 +59,30 @@ pub trait Node: Send + Sync {
 
     /// Downloads an external file once for the whole cluster. `token` is the bearer token for its server.
     async fn import(&self, file: &SourceFile, token: Option<&str>) -> Result<SizedBlob, ImportFailure>;
+
+    /// Reads a range of an external file, and downloads what that needs. The range must not be empty. Returns once its
+    /// first byte can be sent.
+    async fn read(
+        &self,
+        file: &SourceFile,
+        token: Option<&str>,
+        range: std::ops::Range<u64>,
+    ) -> Result<futures_util::stream::BoxStream<'static, std::io::Result<axum::body::Bytes>>, ImportFailure>;
 }
 
-/// The error of [`Node::import`].
+/// The error of [`Node::import`] and [`Node::read`].
 #[derive(Debug)]
 pub struct ImportFailure {
     /// The response for the client.
     pub error: ApiError,
     /// Whether the server was unreachable or busy, so that a retry may succeed.
     pub is_transient: bool,
+    /// Whether the file has been replaced by another version.
+    pub is_changed: bool,
+}
+
+impl From<ApiError> for ImportFailure {
+    fn from(error: ApiError) -> Self {
+        Self { error, is_transient: false, is_changed: false }
+    }
 }

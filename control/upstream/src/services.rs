@@ -40,6 +40,7 @@ impl UpstreamServices {
             stores,
             setup.hub,
             &setup.hub_config,
+            setup.early_ranges,
         ));
         let mirror = Mirror::new(cluster, Arc::clone(&imports), Arc::clone(transfers));
         let images = Arc::new(Images {
@@ -77,13 +78,13 @@ impl Layer for UpstreamServices {
     async fn handle(&self, node: NodeId, request: PeerRequest) -> Result<PeerResponse, Failure> {
         match request {
             PeerRequest::Mapped(signed) => {
-                self.imports.accept_mapping(&signed).await.map(|()| PeerResponse::Done)
+                self.imports.mappings.accept(vec![signed]).await.map(|()| PeerResponse::Done)
             }
             PeerRequest::Fetch { file, token } => {
-                Ok(PeerResponse::Fetching(self.imports.handle_download(&file, token, false).await))
+                Ok(PeerResponse::Fetching(self.imports.handle_fetch(file, token).await))
             }
             PeerRequest::SpotCheck { file, token, blob, outboard } => Ok(PeerResponse::SpotCheck(
-                self.imports.handle_cross_check(&file, token, blob, &outboard).await,
+                self.imports.handle_spot_check(&file, token, blob, &outboard).await,
             )),
             PeerRequest::Warm(WarmingRequest::Begin(_)) if self.warming.is_drained() => {
                 Ok(PeerResponse::Drained)
@@ -91,6 +92,7 @@ impl Layer for UpstreamServices {
             PeerRequest::Warm(inner) => {
                 self.warming.handle(inner).await.map(PeerResponse::Warm).map_err(Failure::from)
             }
+            PeerRequest::Download(request) => self.imports.handle(node, request).await,
             PeerRequest::Mirror(inner) => Ok(PeerResponse::Mirror(self.mirror.handle(inner).await)),
             PeerRequest::Hub(inner) => Ok(PeerResponse::Hub(self.imports.handle_hub_request(inner).await)),
             PeerRequest::List(request) => {

@@ -8,8 +8,6 @@ use velo_core::velod::fake::Net;
 use velo_core::{Core, Setup};
 use velo_remote::ObjectStores;
 
-pub(crate) use velo_core::testing::until;
-
 use crate::UpstreamServices;
 
 impl TestLayer for UpstreamServices {

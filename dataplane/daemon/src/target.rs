@@ -6,7 +6,7 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use velo_object::{BlobId, Expected, Outboard, Verified};
 use velo_socket::Error;
-use velo_store::{StageKind, Staging, Store, StoreError};
+use velo_store::{Draft, StageKind, Staging, Store, StoreError};
 
 use crate::error::store_error;
 
@@ -14,8 +14,17 @@ use crate::error::store_error;
 #[derive(Debug)]
 pub(crate) struct Target {
     blob: BlobId,
-    outboard: Option<Outboard>,
+    hashes: Hashes,
     state: Mutex<StagingState>,
+}
+
+/// The source of the hashes of the pieces.
+#[derive(Debug)]
+enum Hashes {
+    /// The id of a blob of one piece.
+    Id,
+    Outboard(Outboard),
+    Draft(Arc<Draft>),
 }
 
 #[derive(Debug)]
@@ -34,20 +43,30 @@ enum StagingState {
 impl Target {
     /// A blob of at most one piece.
     pub(crate) fn single_piece(store: Store, blob: BlobId, kind: StageKind, sink: Option<File>) -> Self {
-        Self { blob, outboard: None, state: Mutex::new(StagingState::Pending { store, kind, sink }) }
+        Self { blob, hashes: Hashes::Id, state: Mutex::new(StagingState::Pending { store, kind, sink }) }
     }
 
     /// A blob of more than one piece, staged under this outboard.
     pub(crate) fn with_outboard(outboard: Outboard, staging: Arc<Staging>) -> Self {
         Self {
             blob: outboard.id(),
-            outboard: Some(outboard),
+            hashes: Hashes::Outboard(outboard),
             state: Mutex::new(StagingState::Staged(staging)),
         }
     }
 
+    /// A draft. Its owner commits it and releases its sink.
+    pub(crate) fn of_draft(draft: Arc<Draft>) -> Self {
+        let state = Mutex::new(StagingState::Staged(draft.staging().clone()));
+        Self { blob: draft.staging().id(), hashes: Hashes::Draft(draft), state }
+    }
+
+    pub(crate) fn draft(&self) -> Option<&Draft> {
+        if let Hashes::Draft(draft) = &self.hashes { Some(draft) } else { None }
+    }
+
     pub(crate) fn is_single_piece(&self) -> bool {
-        self.outboard.is_none()
+        matches!(self.hashes, Hashes::Id)
     }
 
     pub(crate) fn blob(&self) -> BlobId {
@@ -56,9 +75,10 @@ impl Target {
 
     /// Returns the expected hash of piece `index`.
     pub(crate) fn expected(&self, index: u64) -> Expected<'_> {
-        match &self.outboard {
-            Some(outboard) => Expected::Piece(outboard, index),
-            None => Expected::Blob(self.blob),
+        match &self.hashes {
+            Hashes::Id => Expected::Blob(self.blob),
+            Hashes::Outboard(outboard) => Expected::Piece(outboard, index),
+            Hashes::Draft(draft) => draft.expected(index),
         }
     }
 
@@ -75,7 +95,7 @@ impl Target {
         let mut state = self.state.lock();
         match &*state {
             StagingState::Pending { sink: Some(_), .. } => {}
-            StagingState::Staged(staging) if staging.is_sink() => {
+            StagingState::Staged(staging) if staging.is_sink() && self.draft().is_none() => {
                 // Abandoning a sink deletes nothing, so it cannot fail.
                 let _ = staging.abandon();
             }

@@ -15,6 +15,8 @@ pub struct Release(pub u32, pub u32);
 impl Release {
     /// The first release with voters, gateways, echoes, mirrors, rollouts and upload journals.
     pub const V0_15: Self = Self(0, 15);
+    /// The first release with drafts.
+    pub const V0_16: Self = Self(0, 16);
 
     /// Returns the release of this program.
     pub fn current() -> Self {

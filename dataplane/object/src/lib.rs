@@ -52,7 +52,7 @@ pub use error_code::ErrorCode;
 pub use failure::{Failure, FailureCode};
 pub use id::{BlobId, IdError, IdPrefix, NodeId, ObjectId, ObjectKind};
 pub use outboard::{
-    MAX_BLOB_BYTES, Outboard, OutboardBuilder, OutboardError, PieceHasher, chaining_value,
+    ChainingValue, MAX_BLOB_BYTES, Outboard, OutboardBuilder, OutboardError, PieceHasher, chaining_value,
     hole_chaining_value,
 };
 pub use pack::{PACKED_FILE_BYTES, PackBuilder, PackEntry, PackIndex, PackReader, PackStep};

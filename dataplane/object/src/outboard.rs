@@ -26,6 +26,9 @@ const HEADER_BYTES: usize = 16;
 /// Maximum blob size (64 TiB). It is far below BLAKE3's limit, so size arithmetic cannot overflow.
 pub const MAX_BLOB_BYTES: u64 = 1 << 46;
 
+/// The hash of one piece at its position in a blob.
+pub type ChainingValue = [u8; 32];
+
 /// An invalid outboard.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]

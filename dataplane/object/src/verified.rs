@@ -1,6 +1,6 @@
 //! [`Verified`]: bytes that match the id they are to be stored under. The only thing that a store accepts.
 
-use crate::outboard::{chaining_value, hole_chaining_value};
+use crate::outboard::{ChainingValue, chaining_value, hole_chaining_value};
 use crate::piece::{PIECE_BYTES, Pieces};
 use crate::{BlobId, Outboard};
 
@@ -11,6 +11,17 @@ pub enum Expected<'a> {
     Blob(BlobId),
     /// A piece of a larger blob.
     Piece(&'a Outboard, u64),
+    /// A piece of a draft, whose id is not known yet.
+    Draft {
+        /// The key that stands for the id.
+        key: BlobId,
+        /// The layout of the draft.
+        pieces: Pieces,
+        /// The piece.
+        index: u64,
+        /// The chaining value that its reader has signed. No bytes match `None`.
+        value: Option<ChainingValue>,
+    },
 }
 
 /// A piece that does not match its hash.
@@ -52,10 +63,8 @@ impl<B: AsRef<[u8]>> Verified<B> {
         let matches = match (expected, buffer.as_ref().get(..len)) {
             (_, None) => false,
             (Expected::Blob(id), Some(bytes)) => len as u64 <= PIECE_BYTES && BlobId::of(bytes) == id,
-            (Expected::Piece(outboard, index), Some(bytes)) => {
-                index < outboard.pieces().count()
-                    && len as u64 == outboard.pieces().len(index)
-                    && chaining_value(index, bytes) == outboard.values()[index as usize]
+            (_, Some(bytes)) => {
+                expected.value(len).is_some_and(|value| chaining_value(index, bytes) == value)
             }
         };
         if matches {
@@ -77,11 +86,7 @@ impl<B> Verified<B> {
             Expected::Blob(id) => {
                 len as u64 <= PIECE_BYTES && BlobId::of(&vec![0; len.min(PIECE_BYTES as usize)]) == id
             }
-            Expected::Piece(outboard, index) => {
-                index < outboard.pieces().count()
-                    && len as u64 == outboard.pieces().len(index)
-                    && hole_chaining_value(index, len as u64) == outboard.values()[index as usize]
-            }
+            _ => expected.value(len).is_some_and(|value| hole_chaining_value(index, len as u64) == value),
         };
         if matches {
             Ok(Self { blob, size_bytes, index, len, content: Content::Hole })
@@ -144,7 +149,20 @@ impl Expected<'_> {
                 let pieces: Pieces = outboard.pieces();
                 (outboard.id(), *index, (*index == pieces.last()).then_some(outboard.size_bytes()))
             }
+            Self::Draft { key, index, .. } => (*key, *index, None),
         }
+    }
+
+    /// Returns the chaining value of the piece, if it exists and has this length.
+    fn value(&self, len: usize) -> Option<ChainingValue> {
+        let (pieces, index, value) = match *self {
+            Self::Blob(_) => return None,
+            Self::Piece(outboard, index) => {
+                (outboard.pieces(), index, *outboard.values().get(index as usize)?)
+            }
+            Self::Draft { pieces, index, value, .. } => (pieces, index, value?),
+        };
+        (index < pieces.count() && len as u64 == pieces.len(index)).then_some(value)
     }
 }
 

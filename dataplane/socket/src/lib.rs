@@ -7,6 +7,7 @@
 mod attribute;
 pub mod bulk;
 mod client;
+mod draft;
 mod dual_stack;
 mod error;
 mod frame;
@@ -24,6 +25,7 @@ mod tcp;
 pub use attribute::Attribute;
 pub use bulk::MetadataEntry;
 pub use client::{Client, Responses};
+pub use draft::{DraftRequest, DraftState, DraftUpdate, MAX_DRAFT_VALUES, PieceValues};
 pub use dual_stack::dual_stack;
 pub use error::{ClientError, FrameError};
 pub use frame::Connection;

@@ -13,7 +13,10 @@ use std::ops::Range;
 use serde::{Deserialize, Serialize};
 use velo_object::{BlobId, Failure, NodeId, ObjectId, PieceSet};
 
-use crate::{Attribute, Error, JobId, JobStatus, Location, Preparation, Priority, Status, Withholding};
+use crate::{
+    Attribute, DraftRequest, DraftState, Error, JobId, JobStatus, Location, PieceValues, Preparation,
+    Priority, Status, Withholding,
+};
 #[cfg(doc)]
 use crate::{ErrorCode, JobState};
 
@@ -411,6 +414,13 @@ pub enum Request {
     Touch(Vec<BlobId>),
     /// From control: sets whether peers should avoid this node as a source. [`Response::Done`].
     SetDrained(bool),
+    /// From control: opens or changes the draft of this connection. Since 0.16.0.
+    Draft(DraftRequest),
+    /// Makes the attached file the destination of the draft with this key, until this connection closes. The
+    /// file must be open for reading and writing. [`Response::Done`]. Since 0.16.0.
+    OfferSink(BlobId),
+    /// Writes values of one table durably, with one flush. [`Response::Done`]. Since 0.16.0.
+    MetadataPutMany(String, #[serde(with = "crate::bulk::pairs")] Vec<(Vec<u8>, Vec<u8>)>),
 }
 
 /// The pin that is set together with a chain.
@@ -522,6 +532,10 @@ pub enum Response {
     Locations(Vec<Location>),
     /// To [`Request::Identify`].
     Node(NodeId),
+    /// To [`DraftRequest::Open`] and [`DraftRequest::Update`].
+    Draft(DraftState),
+    /// To [`DraftRequest::Values`].
+    Values(PieceValues),
 }
 
 /// The sender of a call.

@@ -147,6 +147,11 @@ impl Client {
         expect!(response, Response::Done => ())
     }
 
+    /// Makes a file the destination of a draft, until this connection closes.
+    pub fn offer_sink(&mut self, key: BlobId, file: BorrowedFd<'_>) -> Result<(), ClientError> {
+        expect!(self.call(&Request::OfferSink(key), &[file]), Response::Done => ())
+    }
+
     /// Ingests one blob from a pipe or a file, as cache.
     pub fn ingest(&mut self, expected: BlobId, input: BorrowedFd<'_>) -> Result<Ingested, ClientError> {
         let response = self.call(&Request::Ingest { expected }, &[input]);

@@ -26,6 +26,7 @@ use crate::pins::spare::Spares;
 use crate::remove::{DELETE_BATCH_SIZE, Remover};
 use crate::repack::Evictor;
 use crate::shared::Shared;
+use crate::slots::TransferSlots;
 use crate::verifier::Verifier;
 use crate::volumes::reservation::Reservation;
 use crate::volumes::volume::Volume;
@@ -57,6 +58,7 @@ pub(crate) struct Allocator {
     change_lock: Arc<ChangeLock>,
     remover: Arc<Remover>,
     verifier: Arc<Verifier>,
+    slots: Arc<TransferSlots>,
 }
 
 impl Allocator {
@@ -70,6 +72,7 @@ impl Allocator {
         change_lock: &Arc<ChangeLock>,
         remover: &Arc<Remover>,
         verifier: &Arc<Verifier>,
+        slots: &Arc<TransferSlots>,
     ) -> Arc<Self> {
         Arc::new(Self {
             reservation_lock: Mutex::default(),
@@ -84,6 +87,7 @@ impl Allocator {
             change_lock: change_lock.clone(),
             remover: remover.clone(),
             verifier: verifier.clone(),
+            slots: slots.clone(),
         })
     }
 
@@ -245,6 +249,7 @@ impl Allocator {
     fn make_space(&self, volume: &Volume, bytes: u64, unwritten_bytes: u64) -> Result<(), StoreError> {
         let volumes = &self.shared.volumes;
         let commit = || self.shared.volumes.commit_fs_transaction(volume);
+        self.evict_idle_drafts(volume, bytes, unwritten_bytes)?;
         for evictions in 0..=MAX_EVICTION_ROUNDS {
             let excess = volumes.bytes_over_capacity(bytes);
             let shortfall = volume.space.shortfall(unwritten_bytes, (excess == 0).then_some(&commit))?;
@@ -263,6 +268,24 @@ impl Allocator {
             }
         }
         Err(volumes.full_error(bytes))
+    }
+
+    /// Deletes idle drafts until `bytes` fit the capacity and `unwritten_bytes` fit the disk. They go before other
+    /// cache, because only their own URL can use them.
+    fn evict_idle_drafts(&self, volume: &Volume, bytes: u64, unwritten_bytes: u64) -> Result<(), StoreError> {
+        let lacks_capacity = || self.shared.volumes.bytes_over_capacity(bytes) > 0;
+        let lacks_space = || volume.space.available_bytes() < unwritten_bytes;
+        if !lacks_capacity() && !lacks_space() {
+            return Ok(());
+        }
+        for draft in self.slots.idle_drafts() {
+            if lacks_capacity()
+                || draft.volume().is_some_and(|own| own.number == volume.number) && lacks_space()
+            {
+                draft.abandon_if_idle()?;
+            }
+        }
+        Ok(())
     }
 
     /// Restores the headroom that other programs take, until the background threads end.

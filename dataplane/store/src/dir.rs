@@ -11,6 +11,7 @@
 //! | `staging/repack-<n>` | the new form of a pack |
 //! | `quarantine/<hex>` | a damaged file |
 //! | `index/`, `book/` | home volume only: the index and the metadata database |
+//! | `drafts/<hex>` | home volume only: the chaining values that let a draft resume |
 //! | `references/` | home volume only: see [`crate::references`] |
 //! | `probe`, `owner` | other volumes only: the target of health checks, and the ids of store and volume |
 

@@ -2,11 +2,12 @@
 
 use std::fs::File;
 use std::io::ErrorKind;
-use std::os::unix::fs::FileExt as _;
+use std::os::unix::fs::{FileExt as _, MetadataExt as _};
 use std::sync::Arc;
 
 use velo_files::PieceWriter;
 use velo_files::cores::parallel_map;
+use velo_files::stamp::Stamp;
 use velo_object::{BlobId, Expected, Outboard, PIECE_BYTES, Pieces, Verified};
 
 use crate::catalog::Catalog;
@@ -59,6 +60,10 @@ impl Exporter {
 
     /// Implements [`crate::Store::copy_to`].
     pub fn copy_to(&self, id: &BlobId, sink: &File, on_progress: &ProgressFn<'_>) -> Result<u64, StoreError> {
+        if let Some(size_bytes) = self.received_into(id, sink)? {
+            on_progress(size_bytes);
+            return Ok(size_bytes);
+        }
         if let Some(located) = self.catalog.locate(id)? {
             let copied = self.reader.open_blob(id, false).and_then(|opened| {
                 let BlobFile { file, offset_bytes, size_bytes, .. } = &opened;
@@ -89,6 +94,22 @@ impl Exporter {
             }
         }
         Err(StoreError::NotFound(*id))
+    }
+
+    /// Returns the size of a blob that was just received into this very file. If the file has changed since, it
+    /// is no longer a copy.
+    fn received_into(&self, id: &BlobId, sink: &File) -> Result<Option<u64>, StoreError> {
+        let Some(held) = self.references.held(id) else { return Ok(None) };
+        let Ok(Ok(source)) = held.open().map(|file| file.metadata()) else { return Ok(None) };
+        let target = sink.metadata().at("the destination")?;
+        if (source.dev(), source.ino()) != (target.dev(), target.ino()) {
+            return Ok(None);
+        }
+        if self.references.received_outboard(id, &Stamp::of(&target), 0).is_some() {
+            return Ok(Some(target.len()));
+        }
+        self.references.release_held(&[*id]);
+        Ok(None)
     }
 
     /// Copies and verifies a blob on all cores, and returns its size. Holes stay holes.

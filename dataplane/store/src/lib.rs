@@ -27,6 +27,7 @@
 //! | `Allocator` | the reservation lock; it chooses volumes and evicts |
 //! | `Verifier` | the running outboard rebuild; it checks stamps and quarantines |
 //! | `Transfers` | the inotify watches of sinks; it starts and resumes transfers |
+//! | `Drafts` | the open drafts, the sinks offered for them, and the ids of committed ones |
 //! | `Spooler` | the names of temporary files |
 //! | `Copier` | the running copies of referenced blobs |
 //! | `Reader` | the thin packs that were assembled for readers |
@@ -64,8 +65,8 @@
 //!
 //! # Invariants
 //!
-//! - A [`Staging`] accepts only [`velo_object::Verified`] pieces. Only complete, verified content gets a
-//!   final path.
+//! - A [`Staging`] accepts only [`velo_object::Verified`] pieces, except from the owner of a [`Draft`], which
+//!   hashes them itself. Only complete content gets a final path.
 //! - Data whose flush failed is discarded and never flushed again, because Linux reports a lost write only
 //!   once. `tests/store/faults` makes each system call fail.
 //! - Referenced files are only read. Their bytes are verified here, or by the peer that receives them.
@@ -83,6 +84,7 @@ mod check_queue;
 mod checker;
 mod copier;
 mod dir;
+mod drafts;
 mod error;
 mod export;
 mod flush;
@@ -117,6 +119,7 @@ mod types;
 mod verifier;
 mod volumes;
 
+pub use drafts::{Draft, DraftSpec, OfferedSink, OpenDraft};
 pub use error::StoreError;
 pub use flush::reports_lost_writes;
 pub use headroom::{SoftHold, WorkingSet};

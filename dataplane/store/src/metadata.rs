@@ -148,6 +148,16 @@ impl MetadataDb {
         change.result.lock().take().unwrap_or(Err(StoreError::Closed))
     }
 
+    /// Writes values of one table with one flush.
+    ///
+    /// # Errors
+    /// [`StoreError::InvalidKey`], [`StoreError::Database`].
+    pub fn put_many(&self, table: &str, entries: &[(Vec<u8>, Vec<u8>)]) -> Result<(), StoreError> {
+        self.put_all(
+            &entries.iter().map(|(key, value)| (table, &key[..], Some(&value[..]))).collect::<Vec<_>>(),
+        )
+    }
+
     /// Updates the store's own tables durably and atomically.
     pub(crate) fn put_all(&self, updates: &[Update<'_>]) -> Result<(), StoreError> {
         let changes: Vec<_> =

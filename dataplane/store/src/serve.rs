@@ -16,7 +16,7 @@ use crate::serve::outboard_cache::OutboardCache;
 use crate::slots::TransferSlots;
 use crate::staging::Staging;
 use crate::verifier::Verifier;
-use crate::{BlobPart, Lease, ServedContent, ServedRange, StoreError};
+use crate::{BlobPart, Lease, ServedContent, ServedRange, StageKind, StoreError};
 
 /// The read path for peers.
 #[derive(Debug)]
@@ -171,7 +171,8 @@ fn serve_partial(staging: &Staging, id: &BlobId, range: Range<u64>) -> Result<Se
                 content,
                 len_bytes: range.end - range.start,
                 lease: Lease(None),
-                foreign: false,
+                // A discarded draft may return with other bytes, so its pieces must not be cached.
+                foreign: staging.kind() == StageKind::Draft,
             })
         }
         _ => Err(unavailable),

@@ -9,12 +9,12 @@ use std::sync::Arc;
 use parking_lot::{Condvar, Mutex};
 use velo_object::BlobId;
 
-use crate::StoreError;
 use crate::catalog::Catalog;
 use crate::dir::staged_ids;
 use crate::shared::Shared;
 use crate::staging::Staging;
 use crate::volumes::volume::{Volume, remove_staged};
+use crate::{StageKind, StoreError};
 
 /// The state of a transfer. `Parked` is on disk but not loaded, and has the volume number. `Busy` is claimed
 /// by one thread. `Active` is open.
@@ -116,6 +116,19 @@ impl TransferSlots {
     /// Returns the ids for which `matches` holds, in any order.
     pub fn ids(&self, matches: impl Fn(&BlobId) -> bool) -> Vec<BlobId> {
         self.table.lock().keys().copied().filter(matches).collect()
+    }
+
+    /// Returns the drafts that nobody has open, the longest idle first.
+    pub fn idle_drafts(&self) -> Vec<Arc<Staging>> {
+        let is_draft = |slot: &Slot| match slot {
+            Slot::Active(staging) if staging.kind() == StageKind::Draft => Some(staging.clone()),
+            _ => None,
+        };
+        let drafts: Vec<Arc<Staging>> = self.table.lock().values().filter_map(is_draft).collect();
+        let mut idle: Vec<_> =
+            drafts.into_iter().filter_map(|draft| Some((draft.idle_since()?, draft))).collect();
+        idle.sort_by_key(|(since, _)| *since);
+        idle.into_iter().map(|(_, draft)| draft).collect()
     }
 
     /// Calls `inspect` with the slot of `id`. No transfer can start or end meanwhile.

@@ -1,12 +1,15 @@
 //! One open transfer: a blob that many threads write piece by piece, and that can be read meanwhile.
 
+mod draft;
 pub(crate) mod have_map;
 pub(crate) mod open_watch;
 
 use std::fs::File;
 use std::path::PathBuf;
+use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Weak};
+use std::time::Instant;
 
 use parking_lot::{Mutex, MutexGuard};
 use velo_files::extents::punch;
@@ -64,7 +67,9 @@ pub struct Staging {
     /// `None` for a sink, or if the blob was already stored.
     volume: Option<Arc<Volume>>,
     /// The file may have stale data in missing pieces, so holes must be punched.
-    dirty: bool,
+    dirty: AtomicBool,
+    /// For a draft in the store, the time since which nobody has had it open.
+    idle_since: Mutex<Option<Instant>>,
     /// The commit will flush the file, so writeback starts after each piece.
     early_writeback: bool,
     /// `None` if the blob was already stored.
@@ -127,7 +132,8 @@ impl Staging {
             reader: init.reader,
             map: init.map,
             volume: init.reservation.as_ref().map(|reservation| reservation.volume.clone()),
-            dirty: init.dirty,
+            dirty: AtomicBool::new(init.dirty),
+            idle_since: Mutex::new((init.kind == StageKind::Draft).then(Instant::now)),
             early_writeback: flushed,
             state: Mutex::new(init.state),
             phase: Mutex::new(if committed { Phase::Committed } else { Phase::Open }),
@@ -251,18 +257,34 @@ impl Staging {
         let offset = piece.offset_bytes();
         let hole = piece.is_hole();
         let written = match piece.bytes() {
-            Some(bytes) if self.dirty => writer.overwrite(file, bytes, offset),
+            Some(bytes) if self.is_dirty() => writer.overwrite(file, bytes, offset),
             Some(bytes) => writer.write(file, bytes, offset),
-            None if self.dirty => punch(file, offset, len),
+            None if self.is_dirty() => punch(file, offset, len),
             None => writer.write_hole(file, offset),
         };
-        written.and_then(|()| self.map.as_ref().map_or(Ok(()), |map| map.set(index, hole))).map_err(
-            |error| self.shared.volumes.write_error(self.volume.as_deref(), error, &self.path(), len),
-        )?;
+        written.map_err(|error| self.write_error(error, len))?;
         self.shared.counts.write_lock_ns.fetch_add(writer.take_exclusive_time().as_nanos() as u64, Relaxed);
         if self.early_writeback && !hole {
             begin_writeback(file, offset, len);
         }
+        self.record_piece(index, hole)
+    }
+
+    pub(crate) fn is_dirty(&self) -> bool {
+        self.dirty.load(Relaxed)
+    }
+
+    fn write_error(&self, error: std::io::Error, bytes: u64) -> StoreError {
+        self.shared.volumes.write_error(self.volume.as_deref(), error, &self.path(), bytes)
+    }
+
+    /// Marks a piece that is in the file. Returns false if it was marked already.
+    pub(crate) fn record_piece(&self, index: u64, hole: bool) -> Result<bool, StoreError> {
+        let len = self.pieces.len(index);
+        self.map
+            .as_ref()
+            .map_or(Ok(()), |map| map.set(index, hole))
+            .map_err(|error| self.write_error(error, len))?;
         if let Some(reservation) = &*self.reservation.lock() {
             if hole { reservation.release(len) } else { reservation.record_written(len) }
         }
@@ -327,12 +349,16 @@ impl Staging {
     }
 
     /// Hashes a complete sink again if another program may have written to it.
-    pub(crate) fn sink_is_intact(&self, hasher: &Hasher) -> Result<bool, StoreError> {
+    pub(crate) fn sink_is_intact(
+        &self,
+        hasher: &Hasher,
+        outboard: Option<&Outboard>,
+    ) -> Result<bool, StoreError> {
         let is_quiet = self.open_watch.as_ref().is_some_and(OpenWatch::is_quiet);
         let Some(file) = self.reader.as_ref().filter(|_| !is_quiet) else { return Ok(true) };
         let indexes: Vec<u64> = (0..self.pieces.count()).collect();
         Ok(file.metadata().at(self.path())?.len() == self.size_bytes()
-            && hasher.pieces_match(&self.id, file, self.pieces, self.outboard.as_ref(), &indexes)?)
+            && hasher.pieces_match(&self.id, file, self.pieces, outboard, &indexes)?)
     }
 
     /// Returns the file to publish. `None` for a sink or a committed transfer.
@@ -354,6 +380,7 @@ impl Staging {
         volume.ensure_usable()?;
         let (kind, contents) = match self.kind {
             StageKind::Blob => (FileKind::Loose, Vec::new()),
+            StageKind::Draft => return Err(StoreError::NoOutboard(self.id)),
             StageKind::Pack => (
                 FileKind::Pack,
                 hasher
@@ -370,7 +397,7 @@ impl Staging {
             size_bytes: self.size_bytes(),
             outboard: self.outboard.as_ref().map(Outboard::encode),
             contents,
-            resumed: self.dirty,
+            resumed: self.is_dirty(),
         }))
     }
 

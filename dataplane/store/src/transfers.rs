@@ -134,6 +134,38 @@ impl Transfers {
         Ok(staging)
     }
 
+    /// Starts an empty draft without reserving space, in a caller's file or in the store. It replaces an earlier
+    /// one. `expected_bytes` chooses the volume.
+    pub fn stage_draft(
+        &self,
+        key: BlobId,
+        (size_bytes, expected_bytes): (u64, u64),
+        sink: Option<File>,
+    ) -> Result<Arc<Staging>, StoreError> {
+        self.change_lock.ensure_open()?;
+        let claim = loop {
+            match self.claim(&key)? {
+                ClaimResult::Vacant(claim) => break claim,
+                ClaimResult::Present(existing) if existing.kind() == StageKind::Draft => {
+                    existing.abandon()?
+                }
+                ClaimResult::Present(_) => return Err(StoreError::InUse(key)),
+            }
+        };
+        let init = match sink {
+            Some(sink) => self.stage_sink(key, size_bytes, None, sink, StageKind::Draft)?,
+            None => self.allocator.allocate(expected_bytes, 0, |reservation| {
+                let volume = Arc::clone(&reservation.volume);
+                let init = self.stage_file(key, size_bytes, None, StageKind::Draft, reservation);
+                init.inspect_err(|_| _ = volume.discard_staged(&key))
+            })?,
+        };
+        let staging = self.new_staging(init);
+        staging.mark_in_use();
+        claim.activate(&staging);
+        Ok(staging)
+    }
+
     /// Implements [`crate::Store::staging`].
     pub fn staging(&self, id: &BlobId) -> Option<Arc<Staging>> {
         match self.claim(id) {
@@ -262,7 +294,7 @@ impl Transfers {
         let readable = is_readable(&sink);
         let dirty = existing_bytes > 0;
         sink.set_len(size_bytes).at(name)?;
-        if dirty && readable {
+        if dirty && readable && kind != StageKind::Draft {
             let mut claimed = PieceSet::new(count);
             for range in data_ranges(&sink, size_bytes).at(name)? {
                 Pieces::new(size_bytes).covering(range).for_each(|index| _ = claimed.insert(index));
@@ -312,7 +344,8 @@ impl Transfers {
         let map_path = volume.dir.staged_path(&id, Part::Map);
         let Some(mut saved_map) = HaveMap::load(&map_path).at(&map_path)? else { return Ok(None) };
         let size_bytes = saved_map.size_bytes;
-        let outboard = if Pieces::new(size_bytes).count() > 1 {
+        let is_draft = saved_map.kind == StageKind::Draft;
+        let outboard = if Pieces::new(size_bytes).count() > 1 && !is_draft {
             let path = volume.dir.staged_path(&id, Part::Outboard);
             let bytes = match fs::read(&path) {
                 Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
@@ -341,12 +374,14 @@ impl Transfers {
             return Ok(None);
         }
         if !saved_map.same_boot {
+            // The pieces of a draft are hashed when it is opened.
+            let claimed = if is_draft { &PieceSet::new(saved_map.have.len()) } else { &saved_map.have };
             let valid = self.hasher.valid_pieces(
                 id,
                 &file,
                 size_bytes,
                 outboard.as_ref(),
-                &saved_map.have,
+                claimed,
                 &saved_map.holes,
             )?;
             let lost: Vec<u64> = saved_map.have.iter().filter(|index| !valid.contains(*index)).collect();
@@ -367,6 +402,9 @@ impl Transfers {
             } else {
                 reservation.record_written(len)
             }
+        }
+        if is_draft {
+            reservation.release(reservation.unwritten_bytes());
         }
         Ok(Some(StagingInit {
             id,

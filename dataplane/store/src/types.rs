@@ -126,6 +126,8 @@ pub enum StageKind {
     Blob,
     /// A pack: its contents are hashed and indexed when it is committed.
     Pack,
+    /// A blob under a key, because its id is not known yet. See [`Draft`](crate::Draft).
+    Draft,
 }
 
 /// The part of a blob to read.

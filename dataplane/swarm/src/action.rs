@@ -65,6 +65,9 @@ pub enum Known {
     /// Its size, and its confirmed outboard is stored. A provisional outboard from an earlier run does not
     /// qualify: discard it and pass [`Known::Nothing`] or [`Known::Size`].
     Outboard(u64),
+    /// Its size. The hashes of its pieces become known one by one, through
+    /// [`Planner::expect`](crate::Planner::expect).
+    Draft(u64),
 }
 
 /// A blob to fetch.

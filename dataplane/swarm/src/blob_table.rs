@@ -87,10 +87,14 @@ impl BlobTable {
         self.added += 1;
         let mut blob = Blob::new(spec.blob, sort_key, random);
         blob.epoch = epoch;
-        if let Known::Size(size) | Known::Outboard(size) = spec.known {
+        if let Known::Size(size) | Known::Outboard(size) | Known::Draft(size) = spec.known {
             blob.set_size(size, spec.have.as_ref());
             blob.size_proven = true;
-            let open = matches!(spec.known, Known::Outboard(_)) || Blob::is_single_piece(size);
+            let open = !matches!(spec.known, Known::Size(_)) || Blob::is_single_piece(size);
+            if matches!(spec.known, Known::Draft(_)) {
+                blob.unrequested = Bits::new(blob.verified.len());
+                blob.from_seeds = blob.unrequested.clone();
+            }
             blob.phase = if open { Phase::Open } else { Phase::NeedsOutboard };
         }
         self.unfinished += 1;

@@ -7,7 +7,7 @@ use velo_tests::full;
 use super::upstream::{Content, Files, Hub};
 use super::{cluster, text};
 
-/// Zeros with some bytes in them, so that the segments differ.
+/// Zeros with some bytes in them, so that the pieces differ.
 fn sparse(size: u64) -> Content {
     let parts = (0..size / (16 << 20)).map(|number| (number * (16 << 20), number.to_le_bytes().to_vec()));
     Content::sparse(size, parts.collect())

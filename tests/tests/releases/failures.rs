@@ -56,6 +56,10 @@ fn start_hub(content: String, fault: Fault, peer_is_old: bool) -> (String, mpsc:
                 let is_peer = request.contains(&format!("velo/{}", LAST.version)) == peer_is_old;
                 let _ = sender.send(is_peer);
                 match (fault, is_peer) {
+                    // This tree passes a download on only if it has no access.
+                    (Fault::None | Fault::Missing | Fault::Damaged, false) if peer_is_old => {
+                        (403, String::new())
+                    }
                     (Fault::Missing, _) => (404, String::new()),
                     (Fault::Damaged, _) => (200, content.to_lowercase()),
                     (Fault::Denied, _) | (Fault::DeniedToPeer, true) => (403, String::new()),
@@ -88,7 +92,8 @@ fn assert_ends(output: &Output, status: i32, reason: &str) {
 fn assert_download(fault: Fault, statuses: [i32; 2], reason: &str) {
     in_both_directions([&Settings::default(); 2], |cluster| {
         let peer_is_old = cluster.nodes[1].executable.is_some();
-        // A hash chooses the node that tries first, so half of all files start at the peer.
+        let is_passed_on = !matches!(fault, Fault::DeniedToPeer | Fault::NoRouteFromPeer);
+        // In the last release a hash chooses the node that tries first, so half of all files start at the peer.
         for attempt in 0..40 {
             let content = format!("File {attempt}\n").repeat(100_000);
             let (hub, downloads) = start_hub(content.clone(), fault, peer_is_old);
@@ -96,7 +101,9 @@ fn assert_download(fault: Fault, statuses: [i32; 2], reason: &str) {
             let mut command = cluster.nodes[0].command(&["get", "hf://org/model", text(&dest)]);
             let output =
                 command.env("HF_ENDPOINT", hub).env("HF_TOKEN", "test").output().expect("velo starts");
-            if downloads.try_recv() == Ok(true) {
+            let by_peer: Vec<bool> = downloads.try_iter().collect();
+            if peer_is_old || by_peer.first() == Some(&true) {
+                assert!(!peer_is_old || by_peer.contains(&true) == is_passed_on, "{by_peer:?}");
                 assert_ends(&output, statuses[usize::from(peer_is_old)], reason);
                 let received = std::fs::read_to_string(dest.join("w")).ok();
                 assert!(received == output.status.success().then_some(content));

@@ -28,7 +28,7 @@ fn an_origin_is_read_once_and_never_waits() {
 }
 
 #[test]
-fn only_the_segments_of_crashed_readers_are_read_again() {
+fn only_the_runs_of_crashed_readers_are_read_again() {
     let (outcome, _) = run(&scenario(24).with_crashes());
     assert!(outcome.amplification <= 1.1, "{outcome:?}");
 }

@@ -95,7 +95,7 @@ fn a_web_server_is_read_once_also_when_a_reader_is_killed() {
             assert!(same_file(&folder.join("weights"), &dest));
         }
     }
-    // Only segments that the killed node had not passed on are read again.
+    // Only pieces that the killed node had not passed on are read again.
     let ratio = nginx_sent_bytes(scratch.path()) as f64 / bytes as f64;
     println!("read {ratio:.3} times");
     assert!(ratio < 1.6, "{ratio}");
@@ -109,7 +109,6 @@ fn a_file_that_is_replaced_while_several_nodes_read_it_is_one_version_everywhere
     let scratch = tempfile::tempdir().expect("a directory");
     let folder = scratch.path().join("files");
     std::fs::create_dir(&folder).expect("a directory");
-    // Larger than the read-ahead of two nodes.
     let bytes = 400 << 20;
     let versions = [1, 2].map(|seed| {
         let path = scratch.path().join(seed.to_string());
@@ -162,7 +161,7 @@ fn unreadable_objects_are_reported_and_the_rest_arrives() {
 
 #[test]
 fn an_object_that_does_not_match_its_checksum_is_neither_delivered_nor_kept() {
-    // One response, several ranges, and the segments of two nodes.
+    // One response, several ranges, and a cluster.
     for (bytes, nodes) in [(100_000, 1), (9 << 20, 1), (65 << 20, 2)] {
         let scratch = tempfile::tempdir().expect("a directory");
         let folder = scratch.path().join("files");

@@ -22,7 +22,7 @@ use crate::patterns::Patterns;
 
 /// Get content by id, name or URL and write it to DEST
 ///
-/// The cluster reads a URL once. Its nodes then get the content from each other.
+/// The cluster reads a URL once. Nodes that want it together each read a part.
 ///
 ///   velo get s3://BUCKET/PREFIX DEST
 ///       Gets one file, or all files under a prefix. Credentials come from the
@@ -148,10 +148,18 @@ impl Get {
         let limits = Limits { priority: self.priority, interrupt: &interrupt, timeout };
         let (mut resolved_id, mut skipped_files) = (None, Vec::new());
         let mut keep = self.keep(node);
+        let mut downloads = get::Downloads::new(&dest, &request, keep);
         if import::is_url(&self.what) {
             let committed_before = committed_count(node)?;
-            let imported = import::import(node, &self.what, &request.filter, &interrupt, &mut progress)?;
-            // An import passes through the store. Move it out only if it was not stored before.
+            let imported = import::import_into(
+                node,
+                &self.what,
+                &request.filter,
+                downloads.as_mut(),
+                &interrupt,
+                &mut progress,
+            )?;
+            // Some files pass through the store. Move them out only if they were not stored before.
             // The files of a commit stay, for the next one.
             if keep == Keep::Received
                 && !self.what.starts_with(get::commit::SCHEME)
@@ -208,7 +216,8 @@ impl Get {
             );
         }
         let options = get::Options { link: self.link, keep, force: self.force };
-        let get = get::Get::new(node, options, limits, &mut progress);
+        let mut get = get::Get::new(node, options, limits, &mut progress);
+        get.downloads = downloads;
         let mut done = get.run_with(&self.what, &dest, &request)?;
         if let Some(id) = imported.filter(|_| self.no_keep) {
             get::evict_import(&mut node.velod()?, id);

@@ -46,6 +46,7 @@ impl Get<'_> {
             return self.stream_blob(velod, id, dest, request, started);
         }
         let dest = &special::resolve_link(dest);
+        self.downloads.iter_mut().for_each(|downloads| downloads.identify(|_| Some(id.blob)));
         if request.dry_run {
             return self.preview(velod, id, dest, request);
         }
@@ -154,7 +155,7 @@ impl Get<'_> {
             };
             let size = stat.as_ref().map_or(plan.size_bytes, |stat| stat.size_bytes);
             traffic.jobs += plan.builds.len() as u64;
-            let received = temporary::received_bytes(dir.as_fd(), name, &id.blob);
+            let received = self.received_bytes(dir.as_fd(), name, &id.blob);
             let space_check = match size.filter(|_| stat.is_none() && !self.options.force) {
                 Some(size) => {
                     let needed = size.saturating_sub(received).saturating_add(SPARE_BYTES);
@@ -169,7 +170,8 @@ impl Get<'_> {
                 || size.is_some_and(|size| size <= self.small_file_limit_bytes());
             if keep == Keep::Nothing || !via_store {
                 space_check?;
-                let sinks = [Sink::open(readers, dir.clone(), name, kind, id.blob, None, 0)?];
+                let sink = Sink::open(readers, dir.clone(), name, kind, id.blob, None, 0)?;
+                let sinks = [sink.or_download(self.take_download(&id.blob))];
                 traffic.merge(&sink::pull(self.node, velod, &sinks, self.limits, self.progress)?);
                 if request.checksum {
                     sinks[0].verify(self.limits.interrupt)?;

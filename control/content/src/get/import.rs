@@ -1,7 +1,5 @@
 //! Imports a URL through the control service, which has the cluster read it once.
 
-use std::time::Duration;
-
 use anyhow::Context as _;
 use velo_api::{ImportRequest, ImportView, PathFilter, SkippedFile};
 use velo_client::control::Control;
@@ -14,16 +12,14 @@ use velo_object::ObjectId;
 use velo_object::plural;
 use velo_object::tree::path_text;
 
+use super::Downloads;
 use super::hub_cache::{explicit_token, stored_token};
+pub use super::naming::is_url;
 
-const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// Interval of the progress, in milliseconds. The end of an import is reported at once.
+const POLL_INTERVAL_MS: &str = "100";
 /// Maximum number of unreadable files that are listed.
 const MAX_LISTED: usize = 20;
-
-/// Distinguishes a URL from an id or a name.
-pub fn is_url(source: &str) -> bool {
-    source.contains("://")
-}
 
 /// The result of an import.
 pub struct Imported {
@@ -81,6 +77,18 @@ pub fn import(
     interrupt: &Interrupt,
     progress: &mut Progress,
 ) -> anyhow::Result<Imported> {
+    import_into(node, url, filter, None, interrupt, progress)
+}
+
+/// Like [`import`], but `downloads` decides where the large files go.
+pub fn import_into(
+    node: &Node,
+    url: &str,
+    filter: &PathFilter,
+    mut downloads: Option<&mut Downloads>,
+    interrupt: &Interrupt,
+    progress: &mut Progress,
+) -> anyhow::Result<Imported> {
     if let Some(commit) = url.strip_prefix(super::commit::SCHEME) {
         progress.phase("reading");
         return Ok(Imported {
@@ -92,7 +100,7 @@ pub fn import(
     let control = node.control()?;
     let attempt = |hub, token| {
         let request = ImportRequest { url: url.to_owned(), hub, token, filter: filter.clone() };
-        run_import(node, &control, &request, interrupt, progress)
+        run_import(node, &control, &request, downloads.as_deref_mut(), interrupt, progress)
     };
     with_credentials(&control, url, |_| exit::DONE, attempt)
 }
@@ -101,11 +109,13 @@ fn run_import(
     node: &Node,
     control: &Control,
     request: &ImportRequest,
+    mut downloads: Option<&mut Downloads>,
     interrupt: &Interrupt,
     progress: &mut Progress,
 ) -> anyhow::Result<Imported> {
     let url = &request.url;
-    let mut view: ImportView = control.post("/v1/imports", request)?;
+    let mut view: ImportView =
+        control.post(&format!("/v1/imports?placed={}", downloads.is_some()), request)?;
     let path = format!("/v1/imports/{}", view.import);
     progress.phase("reading");
     let mut wait_reported = false;
@@ -123,7 +133,11 @@ fn run_import(
             wait_reported = true;
         }
         if let Some(error) = view.error {
-            return Err(Failure::from_code(&error.code, error.message));
+            let failure = Failure::from_code(&error.code, error.message);
+            return Err(match downloads {
+                Some(downloads) => downloads.explain(&error.code, failure),
+                None => failure,
+            });
         }
         if let Some(id) = view.id {
             view.notes.iter().for_each(|note| node.output.note(note));
@@ -132,12 +146,17 @@ fn run_import(
             })?;
             return Ok(Imported { import: view.import, id, left_out: view.left_out });
         }
+        if let (Some(plan), Some(downloads)) = (&view.plan, &mut downloads) {
+            let placement = downloads.place(node, plan, interrupt, progress);
+            let placement = placement.inspect_err(|_| _ = control.delete::<ImportView>(&path))?;
+            control.post::<ImportView>(&format!("{path}/placement"), &placement)?;
+            progress.phase("reading");
+        }
         if interrupt.is_set() {
             let _ = control.delete::<ImportView>(&path);
             return Err(Failure::interrupted());
         }
-        std::thread::sleep(POLL_INTERVAL);
-        view = control.get(&path, &[])?;
+        view = control.get(&path, &[("wait_ms", POLL_INTERVAL_MS)])?;
     }
 }
 

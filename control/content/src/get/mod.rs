@@ -10,6 +10,7 @@ mod compare;
 mod content;
 mod copy;
 mod destination;
+mod downloads;
 mod explain;
 mod fetch;
 mod file;
@@ -23,6 +24,7 @@ pub mod naming;
 mod permissions;
 mod pinned;
 mod place;
+mod recognize;
 mod registry_login;
 mod repair;
 mod selection;
@@ -36,13 +38,15 @@ mod tree;
 mod update;
 mod write;
 
+use std::ffi::OsStr;
+use std::os::fd::BorrowedFd;
 use std::path::Path;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use anyhow::bail;
 use serde::Serialize;
 use velo_api::PathFilter;
-use velo_client::exit::Failure;
+use velo_client::exit::{self, Failure};
 use velo_client::job::Limits;
 use velo_client::node::Node;
 use velo_client::output;
@@ -52,6 +56,7 @@ use velo_socket::{Client, ErrorCode};
 
 pub use content::{open, table};
 pub use destination::Destination;
+pub use downloads::Downloads;
 pub use explain::{Explain, Explanation};
 pub use fetch::{Traffic, all_local, blobs_built_from_deltas, fetch, fetch_available, plan as fetch_plan};
 pub use keep::Keep;
@@ -60,10 +65,13 @@ pub use pinned::save_pinned;
 pub use place::mtime_ns;
 pub use repair::quarantine;
 pub use sink::{Sink, pull as pull_into};
+pub use source::Content;
 pub use temporary::is_temporary;
 
 /// Free space that must remain in the destination.
 const SPARE_BYTES: u64 = 1 << 20;
+/// Time to wait for the holder of a file of a URL, before the file is downloaded instead.
+const HOLDER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Options for writing files.
 #[derive(Debug, Clone, Copy)]
@@ -161,13 +169,15 @@ pub struct Get<'a> {
     pub limits: Limits<'a>,
     /// The progress display.
     pub progress: &'a mut Progress,
+    /// The files that an import has downloaded into the destination.
+    pub downloads: Option<Downloads>,
     unusable_copies: repair::UnusableCopies,
 }
 
 impl<'a> Get<'a> {
     /// Prepares a run of the command.
     pub fn new(node: &'a Node, options: Options, limits: Limits<'a>, progress: &'a mut Progress) -> Self {
-        Self { node, options, limits, progress, unusable_copies: Default::default() }
+        Self { node, options, limits, progress, downloads: None, unusable_copies: Default::default() }
     }
 
     /// Gets `what` into `dest`.
@@ -182,10 +192,25 @@ impl<'a> Get<'a> {
         let id = self.node.resolve(what)?;
         let _hold = self.node.soft_hold(vec![id]);
         let quarantined = repair::quarantined_files(&mut velod)?;
-        let result = match id.kind {
-            ObjectKind::Tree => self.get_tree(&mut velod, id, dest, request),
-            ObjectKind::Blob => self.get_blob(&mut velod, id, dest, request),
-        };
+        let url = request.url.as_ref().filter(|_| self.downloads.as_ref().is_some_and(Downloads::is_direct));
+        let limits = self.limits;
+        if url.is_some() {
+            self.limits.timeout = limits.timeout.min(HOLDER_TIMEOUT);
+        }
+        let mut result = self.get(&mut velod, id, dest, request);
+        if let (Some(url), Err(exit::UNREACHABLE)) = (url, result.as_ref().map_err(exit::status)) {
+            self.limits = limits;
+            let downloads = self.downloads.as_mut();
+            let imported = import::import_into(
+                self.node,
+                url,
+                &request.filter,
+                downloads,
+                limits.interrupt,
+                self.progress,
+            )?;
+            result = self.get(&mut velod, imported.id, dest, request);
+        }
         // velod has only descriptors, so its message lacks the path.
         let summary = result.map_err(|error| match error.downcast_ref() {
             Some(velo_socket::Error { code: ErrorCode::Full, .. }) => {
@@ -193,7 +218,31 @@ impl<'a> Get<'a> {
             }
             _ => self.unusable_copies.explain(error, &mut velod, quarantined),
         })?;
+        self.downloads.iter().for_each(Downloads::remove_unused);
         Ok(Summary { seconds: started.elapsed().as_secs_f64(), ..summary })
+    }
+
+    fn get(
+        &mut self,
+        velod: &mut Client,
+        id: ObjectId,
+        dest: &Path,
+        request: &Request,
+    ) -> anyhow::Result<Summary> {
+        match id.kind {
+            ObjectKind::Tree => self.get_tree(velod, id, dest, request),
+            ObjectKind::Blob => self.get_blob(velod, id, dest, request),
+        }
+    }
+
+    fn take_download(&mut self, blob: &BlobId) -> Option<sink::SinkFile> {
+        self.downloads.as_mut()?.take(blob)
+    }
+
+    /// Returns the space that a blob occupies already, from a download or an earlier run.
+    fn received_bytes(&self, dir: BorrowedFd<'_>, name: &OsStr, blob: &BlobId) -> u64 {
+        let downloaded = self.downloads.as_ref().map_or(0, |downloads| downloads.received_bytes(blob));
+        downloaded.max(temporary::received_bytes(dir, name, blob))
     }
 
     /// Returns the effective [`Keep`] for a destination.

@@ -7,10 +7,13 @@ use std::path::{Path, PathBuf};
 use velo_client::exit::Failure;
 use velo_object::ObjectId;
 
-use super::import::is_url;
-
 /// Minimum length of an id prefix.
 const MIN_ID_DIGITS: usize = 8;
+
+/// Distinguishes a URL from an id or a name.
+pub fn is_url(source: &str) -> bool {
+    source.contains("://")
+}
 
 /// Whether DEST means a folder: it is one, or it ends with a slash.
 pub fn is_folder(dest: &Path) -> bool {

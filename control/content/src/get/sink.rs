@@ -6,6 +6,7 @@ use std::os::fd::{AsFd, OwnedFd};
 use std::sync::Arc;
 
 use anyhow::{Context, bail};
+use rustix::fs::{AtFlags, Mode};
 use velo_api::{FetchRequest, PullReply, SourcesReply, SourcesRequest};
 use velo_client::exit::Failure;
 use velo_client::interrupt::Interrupt;
@@ -16,7 +17,7 @@ use velo_object::{BlobId, EntryKind, ObjectId, ObjectKind, Readers};
 use velo_socket::{Client, JobId, Pull};
 
 use super::copy::verify;
-use super::destination::rename_over;
+use super::destination::move_over;
 use super::fetch::{self, Traffic};
 use super::in_place::CompleteFile;
 use super::permissions::Permissions;
@@ -25,17 +26,44 @@ use super::source::Content;
 use super::source::Damaged;
 use super::temporary::{ReceiveFile, receive as receive_into, remove_if_empty};
 
+/// A resumable temporary file. It is deleted when it is dropped, unless it has data.
+#[derive(Debug)]
+pub(super) struct SinkFile {
+    pub file: Arc<File>,
+    dir: Arc<OwnedFd>,
+    name: OsString,
+    /// Marks the file as in use.
+    _lock: OwnedFd,
+}
+
+impl SinkFile {
+    /// Opens the file for the content `key` and the final name `name`.
+    pub fn open(dir: Arc<OwnedFd>, key: &BlobId, name: &OsStr, mode: Mode) -> anyhow::Result<Self> {
+        let ReceiveFile { file, name, lock } = receive_into(dir.as_fd(), key, name, mode)
+            .with_context(|| format!("cannot create a temporary file for {}", name.display()))?;
+        Ok(Self { file: Arc::new(file), dir, name, _lock: lock })
+    }
+
+    /// Deletes the file. If that fails, a later run removes it.
+    pub fn remove(&self) {
+        let _ = rustix::fs::unlinkat(&self.dir, &self.name, AtFlags::empty());
+    }
+}
+
+impl Drop for SinkFile {
+    fn drop(&mut self) {
+        remove_if_empty(self.dir.as_fd(), &self.name, self.file.as_fd());
+    }
+}
+
 /// A file that a blob is received into, and the entry that it becomes.
 #[derive(Debug)]
 pub struct Sink {
     blob: BlobId,
     /// The size from a verified tree, if any.
     size_bytes: Option<u64>,
-    file: Arc<File>,
+    temporary: SinkFile,
     dir: Arc<OwnedFd>,
-    temporary: OsString,
-    /// Marks the temporary file as in use.
-    _lock: OwnedFd,
     name: OsString,
     permissions: Permissions,
     mtime_ns: u64,
@@ -53,42 +81,48 @@ impl Sink {
         mtime_ns: u64,
     ) -> anyhow::Result<Self> {
         let permissions = Permissions::of(dir.as_fd(), name, kind, readers);
-        let ReceiveFile { file, name: temporary, lock } =
-            receive_into(dir.as_fd(), &blob, name, permissions.initial_mode())
-                .with_context(|| format!("cannot create a temporary file for {}", name.display()))?;
-        let (file, name) = (Arc::new(file), name.to_owned());
-        Ok(Self { blob, size_bytes, file, dir, temporary, _lock: lock, name, permissions, mtime_ns })
+        let temporary = SinkFile::open(Arc::clone(&dir), &blob, name, permissions.initial_mode())?;
+        Ok(Self { blob, size_bytes, temporary, dir, name: name.to_owned(), permissions, mtime_ns })
+    }
+
+    /// Uses the file that the blob was downloaded into, if there is one. It is not renamed before it is finished,
+    /// because velod would then hash it again.
+    pub(super) fn or_download(self, downloaded: Option<SinkFile>) -> Self {
+        match downloaded {
+            Some(temporary) => Self { temporary, ..self },
+            None => self,
+        }
     }
 
     /// Returns the open file.
     pub fn file(&self) -> &File {
-        &self.file
+        &self.temporary.file
     }
 
     /// Describes the file for registration as a location. It must have its final name.
     pub fn as_complete(&self) -> CompleteFile<'_> {
-        CompleteFile { blob: self.blob, file: &self.file, mtime_ns: self.mtime_ns }
+        CompleteFile { blob: self.blob, file: &self.temporary.file, mtime_ns: self.mtime_ns }
     }
 
     /// Gives the file its final name, and returns its content.
     pub fn finish(&self) -> anyhow::Result<Content> {
         let content = self.apply_metadata()?;
-        rename_over(self.dir.as_fd(), &self.temporary, &self.name)
+        move_over(self.temporary.dir.as_fd(), &self.temporary.name, self.dir.as_fd(), &self.name)
             .with_context(|| format!("cannot write {}", self.name.display()))?;
         Ok(content)
     }
 
     /// The directory and the name of the temporary file.
     pub(super) fn temporary(&self) -> (&OwnedFd, &OsStr) {
-        (&self.dir, &self.temporary)
+        (&self.temporary.dir, &self.temporary.name)
     }
 
     /// Hashes the received file.
     pub(super) fn verify(&self, interrupt: &Interrupt) -> anyhow::Result<()> {
-        match verify(&Content::of(self.file.try_clone()?)?, self.blob, interrupt, &mut |_| {}) {
+        match verify(&Content::of(self.temporary.file.try_clone()?)?, self.blob, interrupt, &mut |_| {}) {
             Err(error) if error.is::<Damaged>() => Err(Failure::integrity(format!(
                 "{} was changed during the transfer: run the same command again to repair it",
-                self.temporary.display()
+                self.temporary.name.display()
             ))),
             result => result,
         }
@@ -97,19 +131,15 @@ impl Sink {
     /// Gives the received file its permissions and its time.
     pub(super) fn apply_metadata(&self) -> anyhow::Result<Content> {
         let context = || format!("cannot write {}", self.name.display());
-        let size_bytes = self.file.metadata().with_context(context)?.len();
+        let size_bytes = self.temporary.file.metadata().with_context(context)?.len();
         if let Some(expected) = self.size_bytes.filter(|expected| *expected != size_bytes) {
-            bail!("velod wrote {size_bytes} bytes of {expected} into {}", self.temporary.display());
+            bail!("velod wrote {size_bytes} bytes of {expected} into {}", self.temporary.name.display());
         }
-        self.permissions.apply_to_resumed(self.dir.as_fd(), self.file.as_fd()).with_context(context)?;
-        set_mtime(self.file.as_fd(), self.mtime_ns).with_context(context)?;
-        Ok(Content::new(Arc::clone(&self.file), 0, size_bytes))
-    }
-}
-
-impl Drop for Sink {
-    fn drop(&mut self) {
-        remove_if_empty(self.dir.as_fd(), &self.temporary, self.file.as_fd());
+        self.permissions
+            .apply_to_resumed(self.dir.as_fd(), self.temporary.file.as_fd())
+            .with_context(context)?;
+        set_mtime(self.temporary.file.as_fd(), self.mtime_ns).with_context(context)?;
+        Ok(Content::new(Arc::clone(&self.temporary.file), 0, size_bytes))
     }
 }
 
@@ -135,7 +165,7 @@ impl<'a> Job<'a> {
     pub fn start(&self, node: &Node, velod: &mut Client, limits: Limits<'_>) -> anyhow::Result<JobId> {
         let (roots, sizes) = self.roots.iter().copied().unzip();
         let (tables_only, priority) = (self.tables_only, limits.priority);
-        let sinks = self.sinks.iter().map(|sink| (sink.blob, sink.file.as_fd())).collect();
+        let sinks = self.sinks.iter().map(|sink| (sink.blob, sink.file().as_fd())).collect();
         let pull = Pull { roots, tables_only, sources: Vec::new(), priority, sinks, sizes };
         if !self.is_local
             && let Some(job) = velod.pull_deferred(&pull)?

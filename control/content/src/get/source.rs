@@ -10,12 +10,16 @@ use velo_object::BlobId;
 /// A blob as a range of an open file.
 #[derive(Debug, Clone)]
 pub struct Content {
+    /// The file.
     pub file: Arc<File>,
+    /// The offset of the blob in the file.
     pub offset_bytes: u64,
+    /// The size of the blob.
     pub size_bytes: u64,
 }
 
 impl Content {
+    /// Describes a range of a file.
     pub fn new(file: Arc<File>, offset_bytes: u64, size_bytes: u64) -> Self {
         Self { file, offset_bytes, size_bytes }
     }

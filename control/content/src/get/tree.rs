@@ -20,9 +20,7 @@ use super::staging::Slot;
 use super::survey::{ExistingEntry, Survey};
 use super::update::{Plan, Update};
 use super::{Destination, Get, Keep, Request, SPARE_BYTES, Summary, Traffic};
-use super::{
-    compare, ensure_free_space, evict, fetch, folding, is_in_place, missing_blobs, naming, special, temporary,
-};
+use super::{compare, ensure_free_space, evict, fetch, folding, is_in_place, missing_blobs, naming, special};
 use super::{image_lock, save_pinned};
 use crate::beneath;
 use crate::readers;
@@ -47,6 +45,9 @@ impl Get<'_> {
         }
         let mut opener = BlobOpener::new(self.node, self.limits);
         let tree = self.with_repair(request, |_| opener.table(velod, id))?;
+        if let Some(downloads) = &mut self.downloads {
+            downloads.identify(|path| Some(tree.find(path.as_bytes())?.blob));
+        }
         if self.options.keep == Keep::Nothing {
             fetched.extend(missing_blobs(
                 velod,
@@ -208,7 +209,7 @@ impl Get<'_> {
                 let stat = velod.stat_one(entry.blob)?.filter(|stat| stat.complete && !is_in_place(stat));
                 let stored = stat.map_or(entry.size_bytes, |stat| stat.stored_bytes.min(entry.size_bytes));
                 let Slot { dir, name, .. } = Slot::of(destination, entry.path, true)?;
-                let received = temporary::received_bytes(dir.as_fd(), &name, &entry.blob);
+                let received = self.received_bytes(dir.as_fd(), &name, &entry.blob);
                 needed_bytes = needed_bytes.saturating_add(stored.saturating_sub(received));
             }
         }

@@ -195,7 +195,8 @@ impl<'a, 'g> Update<'a, 'g> {
         for &index in indexes {
             let Entry { path, readers, kind, blob, size_bytes, mtime_ns } = selection.entry(index);
             let Slot { dir, name, .. } = Slot::of(self.destination, path, self.staging.is_some())?;
-            sinks.push(Sink::open(readers, dir, &name, kind, blob, Some(size_bytes), mtime_ns)?);
+            let sink = Sink::open(readers, dir, &name, kind, blob, Some(size_bytes), mtime_ns)?;
+            sinks.push(sink.or_download(self.get.take_download(&blob)));
         }
         let mut job = Job::of(&sinks);
         if with_tree {

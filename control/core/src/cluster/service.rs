@@ -306,6 +306,14 @@ impl Cluster {
         nodes
     }
 
+    /// Returns the other reachable members that take part in joint downloads, each with its zone.
+    pub fn downloading_members(&self) -> Vec<(NodeId, String)> {
+        let (nodes, roster) = (self.reachable_members(), self.roster());
+        let records = nodes.into_iter().filter_map(|node| Some((node, &roster.get(&node)?.member.record)));
+        let current = records.filter(|(_, record)| record.runs_at_least(Release::V0_16));
+        current.map(|(node, record)| (node, record.zone.clone())).collect()
+    }
+
     /// Returns whether the cluster may place content on a node.
     pub fn is_target(&self, node: &NodeId) -> bool {
         self.roster().get(node).is_none_or(|entry| entry.member.record.is_target())

@@ -17,28 +17,61 @@ pub enum TreeWriteError {
     Velod(#[from] VelodError),
 }
 
+/// Stores small files in packs, unpinned. Files in tree order give the packs of their tree.
+pub struct PackWriter<'a> {
+    velod: &'a Velod,
+    builder: PackBuilder,
+    open: Vec<u8>,
+    closed: Vec<Vec<u8>>,
+    stored: Vec<SizedBlob>,
+}
+
+impl<'a> PackWriter<'a> {
+    /// Starts the first pack.
+    pub fn new(velod: &'a Velod) -> Self {
+        Self { velod, builder: PackBuilder::new(), open: Vec::new(), closed: Vec::new(), stored: Vec::new() }
+    }
+
+    /// Adds the next file.
+    pub async fn add(&mut self, blob: BlobId, content: &[u8]) -> Result<(), VelodError> {
+        let (open, closed) = (&mut self.open, &mut self.closed);
+        self.builder.push(blob, content, |step| pack_step(open, closed, step)).unwrap_or_default();
+        self.store_closed().await
+    }
+
+    async fn store_closed(&mut self) -> Result<(), VelodError> {
+        for pack in self.closed.drain(..) {
+            let pack = store(self.velod, pack).await?;
+            self.velod.index_pack(pack.blob).await?;
+            self.stored.push(pack);
+        }
+        Ok(())
+    }
+
+    /// Stores the last pack, and returns all.
+    pub async fn finish(mut self) -> Result<Vec<SizedBlob>, VelodError> {
+        let (open, closed) = (&mut self.open, &mut self.closed);
+        std::mem::take(&mut self.builder).finish(|step| pack_step(open, closed, step)).unwrap_or_default();
+        self.store_closed().await?;
+        Ok(self.stored)
+    }
+}
+
 /// Builds a tree entry by entry, and stores its packs and table unpinned.
 pub struct TreeWriter<'a> {
-    velod: &'a Velod,
     builder: TreeBuilder,
-    packs: PackBuilder,
-    open_pack: Vec<u8>,
-    closed_packs: Vec<Vec<u8>>,
-    stored_packs: Vec<SizedBlob>,
+    packs: PackWriter<'a>,
 }
 
 impl<'a> TreeWriter<'a> {
     /// Starts an empty tree.
     pub fn new(velod: &'a Velod) -> Self {
-        let (builder, packs) = (TreeBuilder::new(), PackBuilder::new());
-        Self {
-            velod,
-            builder,
-            packs,
-            open_pack: Vec::new(),
-            closed_packs: Vec::new(),
-            stored_packs: Vec::new(),
-        }
+        Self::with_packs(PackWriter::new(velod))
+    }
+
+    /// Starts an empty tree whose first small files are in `packs` already. Their entries need no content.
+    pub fn with_packs(packs: PackWriter<'a>) -> Self {
+        Self { builder: TreeBuilder::new(), packs }
     }
 
     /// Adds the next entry in tree order. `packed_content` is its content if it belongs in a pack.
@@ -51,31 +84,16 @@ impl<'a> TreeWriter<'a> {
         }
         self.builder.readable_by(entry.readers);
         if entry.is_packed() {
-            let (open, closed) = (&mut self.open_pack, &mut self.closed_packs);
-            self.packs
-                .push(entry.blob, packed_content, |step| pack_step(open, closed, step))
-                .unwrap_or_default();
-            self.store_packs().await?;
-        }
-        Ok(())
-    }
-
-    async fn store_packs(&mut self) -> Result<(), VelodError> {
-        for pack in self.closed_packs.drain(..) {
-            let pack = store(self.velod, pack).await?;
-            self.velod.index_pack(pack.blob).await?;
-            self.stored_packs.push(pack);
+            self.packs.add(entry.blob, packed_content).await?;
         }
         Ok(())
     }
 
     /// Stores the last pack and the table, and returns the tree's id.
-    pub async fn finish(mut self) -> Result<ObjectId, TreeWriteError> {
-        let (open, closed) = (&mut self.open_pack, &mut self.closed_packs);
-        std::mem::take(&mut self.packs).finish(|step| pack_step(open, closed, step)).unwrap_or_default();
-        self.store_packs().await?;
-        let tree = self.builder.finish(&self.stored_packs)?;
-        let blob = store(self.velod, tree.into_bytes()).await?.blob;
+    pub async fn finish(self) -> Result<ObjectId, TreeWriteError> {
+        let velod = self.packs.velod;
+        let tree = self.builder.finish(&self.packs.finish().await?)?;
+        let blob = store(velod, tree.into_bytes()).await?.blob;
         Ok(ObjectId { kind: ObjectKind::Tree, blob })
     }
 }

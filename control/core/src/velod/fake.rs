@@ -1,5 +1,7 @@
 //! A velod for tests that keeps its state in maps, and a network of such velods.
 
+mod drafts;
+
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::io::{Read as _, Write as _};
 use std::os::fd::OwnedFd;
@@ -14,6 +16,7 @@ use velo_socket::{
     Response, Status,
 };
 
+use self::drafts::Drafts;
 use super::{Incoming, Link, Reply, VelodError};
 
 /// Routes calls between fake nodes.
@@ -21,6 +24,7 @@ use super::{Incoming, Link, Reply, VelodError};
 pub struct Net {
     serving: Mutex<HashMap<NodeId, mpsc::Sender<Incoming>>>,
     cut: Mutex<HashSet<NodeId>>,
+    drafts: Drafts,
 }
 
 impl Net {
@@ -80,6 +84,8 @@ pub struct Fake {
     pub(crate) net: Arc<Net>,
     /// Its contents.
     pub state: Arc<Mutex<State>>,
+    /// The draft of a dedicated connection.
+    draft: Arc<Mutex<Option<drafts::Draft>>>,
 }
 
 fn refused(code: ErrorCode, message: &str) -> VelodError {
@@ -124,7 +130,7 @@ impl State {
 impl Fake {
     /// Creates an empty velod on this network.
     pub fn new(node: NodeId, net: &Arc<Net>) -> Self {
-        Self { node, net: Arc::clone(net), state: Arc::default() }
+        Self { node, net: Arc::clone(net), state: Arc::default(), draft: Arc::default() }
     }
 
     async fn call(&self, node: NodeId, payload: Vec<u8>, timeout_ms: u64) -> Result<Response, VelodError> {
@@ -152,6 +158,13 @@ impl Fake {
     fn handle(&self, request: Request, descriptors: Vec<OwnedFd>) -> Result<Reply, VelodError> {
         let mut state = self.state.lock();
         let response = match request {
+            Request::Draft(request) => {
+                return Ok(self.net.drafts.handle(&mut self.draft.lock(), &mut state, request));
+            }
+            Request::MetadataPutMany(table, entries) => {
+                state.metadata.extend(entries.into_iter().map(|(key, value)| ((table.clone(), key), value)));
+                Response::Done
+            }
             Request::Stat(blobs) | Request::Touch(blobs) => {
                 Response::Stats(blobs.iter().map(|blob| state.stat(blob)).collect())
             }
@@ -176,8 +189,9 @@ impl Fake {
                 true => Response::Done,
                 false => return Err(refused(ErrorCode::TimedOut, "it has not come yet")),
             },
-            // Test blobs have a single piece, and so no outboard.
-            Request::Outboard { .. } => Response::Done,
+            Request::Outboard { blob } => {
+                return Ok(drafts::outboard(state.blobs.get(&blob).map_or(&[], |content| content)));
+            }
             Request::IndexPack(_) => Response::Done,
             Request::Ingest { expected } => {
                 let mut content = Vec::new();
@@ -316,7 +330,7 @@ impl Fake {
 
 impl Link for Fake {
     fn dedicated(&self) -> Arc<dyn Link> {
-        Arc::new(self.clone())
+        Arc::new(Self { draft: Arc::default(), ..self.clone() })
     }
 
     fn request(

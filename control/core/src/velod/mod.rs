@@ -2,6 +2,7 @@
 //!
 //! [`Velod`] hides the transport: the socket (`socket.rs`), or a velod for tests.
 
+mod draft;
 #[cfg(any(test, feature = "testing"))]
 pub mod fake;
 mod socket;
@@ -23,6 +24,7 @@ use velo_socket::{
     Response, Status, Withholding,
 };
 
+pub use draft::DraftLink;
 pub use socket::Socket;
 
 /// Failure of a request to velod.
@@ -554,6 +556,15 @@ impl Velod {
         let request =
             Request::MetadataPut { table: table.to_owned(), key: key.to_owned(), value, expect: None };
         expect!(self.request(request), "metadata", Response::Done => ())
+    }
+
+    /// Writes values durably, with one flush.
+    pub async fn metadata_put_many(
+        &self,
+        table: &str,
+        entries: Vec<(Vec<u8>, Vec<u8>)>,
+    ) -> Result<(), VelodError> {
+        expect!(self.request(Request::MetadataPutMany(table.to_owned(), entries)), "metadata", Response::Done => ())
     }
 
     /// Applies changes concurrently, so that they share flushes. Returns the results in order.

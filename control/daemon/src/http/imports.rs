@@ -1,16 +1,22 @@
 //! Handlers for imports of content by URL.
 
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use axum::Json;
 use axum::extract::rejection::PathRejection;
 use axum::extract::{Path, State};
+use axum::http::{HeaderMap, HeaderValue, Method, header};
+use axum::response::Response;
 use velo_api::{
-    ErrorView, ImportRequest, ImportView, JobPhase, ListedFile, PartRequest, PartView, SnapshotView,
+    ErrorView, FilePlacement, ImportRequest, ImportView, JobPhase, ListedFile, PartRequest, PartView,
+    SnapshotView,
 };
+use velo_object::BlobId;
 use velo_remote::redact_url;
+use velo_serving::content::response_head;
 use velo_upstream::hub::Upstream;
-use velo_upstream::imports::{Import, Source};
+use velo_upstream::imports::{Import, Mode, Source};
 
 use super::api::{Body, JsonResult, Query};
 use super::transfers::refuse_drained;
@@ -44,6 +50,7 @@ fn view(import: &Import) -> ImportView {
         waiting: import.retry_status().filter(|_| state == JobPhase::Running),
         left_out: skipped_files,
         notes,
+        plan: import.plan().filter(|_| state == JobPhase::Running),
     }
 }
 
@@ -51,6 +58,37 @@ fn view(import: &Import) -> ImportView {
 pub(super) struct StartQuery {
     #[serde(default)]
     on_demand: bool,
+    #[serde(default)]
+    placed: bool,
+    #[serde(default)]
+    unless_cached: bool,
+}
+
+#[derive(serde::Deserialize)]
+pub(super) struct StatusQuery {
+    /// The time for which the response may wait for the end of the import or for its plan.
+    #[serde(default)]
+    wait_ms: u16,
+}
+
+#[derive(serde::Deserialize)]
+pub(super) struct FileQuery {
+    /// The listed version. It guards against an import that got the same number after a restart.
+    version: Option<String>,
+}
+
+impl FileQuery {
+    /// Returns the version and the size of a listed file.
+    fn find(&self, import: &Import, index: usize) -> Option<(BlobId, u64)> {
+        let (_, file) = import.listed.get()?.files.get(index)?;
+        let version = BlobId::from_bytes(file.key());
+        let is_expected = self.version.as_ref().is_none_or(|expected| *expected == version.to_hex());
+        is_expected.then_some((version, file.size_bytes.unwrap_or(0)))
+    }
+}
+
+fn not_listed(import: &Import, index: usize) -> ApiError {
+    ApiError::not_found(format!("import {} has listed no such file {index}", import.number))
 }
 
 pub(super) async fn start(
@@ -64,7 +102,12 @@ pub(super) async fn start(
     }
     let hub = select_upstream(&request, &app.services.imports.hub_url, std::env::var("HF_TOKEN").ok());
     let source = Source { url: request.url, hub, filter: request.filter };
-    Ok(Json(view(&app.services.imports.start(source, query.on_demand))))
+    let mode = match query {
+        StartQuery { on_demand: true, unless_cached, .. } => Mode::OnDemand { unless_cached },
+        StartQuery { placed: true, .. } => Mode::Placed,
+        StartQuery { .. } => Mode::Store,
+    };
+    Ok(Json(view(&app.services.imports.start(source, mode))))
 }
 
 /// Selects the hub and the token for an import request.
@@ -87,8 +130,46 @@ fn find(app: &App, path: Result<Path<u64>, PathRejection>) -> Result<std::sync::
 pub(super) async fn status(
     State(app): State<App>,
     path: Result<Path<u64>, PathRejection>,
+    Query(query): Query<StatusQuery>,
 ) -> JsonResult<ImportView> {
-    Ok(Json(view(&*find(&app, path)?)))
+    let import = find(&app, path)?;
+    import.wait(Duration::from_millis(query.wait_ms.into())).await;
+    Ok(Json(view(&import)))
+}
+
+pub(super) async fn place(
+    State(app): State<App>,
+    path: Result<Path<u64>, PathRejection>,
+    Body(placement): Body<FilePlacement>,
+) -> JsonResult<ImportView> {
+    let import = find(&app, path)?;
+    import.place(placement.try_into().map_err(ApiError::invalid)?);
+    Ok(Json(view(&import)))
+}
+
+/// Responds with a listed file or a range of it.
+pub(super) async fn content(
+    State(app): State<App>,
+    path: Result<Path<(u64, usize)>, PathRejection>,
+    Query(query): Query<FileQuery>,
+    (method, headers): (Method, HeaderMap),
+) -> Result<Response, ApiError> {
+    let Path((number, index)) = path?;
+    let import = find(&app, Ok(Path(number)))?;
+    let (version, size_bytes) = query.find(&import, index).ok_or_else(|| not_listed(&import, index))?;
+    let (mut response, range) = response_head(&headers, version, size_bytes);
+    // The number of an import is used again after a restart.
+    response.headers_mut().insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
+    if let Some(range) = range.filter(|range| !range.is_empty() && method != Method::HEAD) {
+        let read = app.services.imports.read_listed(&import, &app.content, index, range).await;
+        let body = read.map_err(|failure| match failure.is_changed {
+            // A repeated request would not help.
+            true => ApiError::not_found("the file has changed at its server: list or mount the URL again"),
+            false => failure.error,
+        })?;
+        *response.body_mut() = axum::body::Body::from_stream(body);
+    }
+    Ok(response)
 }
 
 pub(super) async fn snapshot(
@@ -110,7 +191,11 @@ pub(super) async fn files(
     Ok(Json(find(&app, path)?.listed.get().map(|listed| {
         let files = listed.files.iter();
         files
-            .map(|(path, file)| ListedFile { path: path.clone(), size_bytes: file.size_bytes.unwrap_or(0) })
+            .map(|(path, file)| ListedFile {
+                path: path.clone(),
+                size_bytes: file.size_bytes.unwrap_or(0),
+                version: Some(BlobId::from_bytes(file.key()).to_hex()),
+            })
             .collect()
     })))
 }
@@ -118,15 +203,15 @@ pub(super) async fn files(
 pub(super) async fn part(
     State(app): State<App>,
     path: Result<Path<u64>, PathRejection>,
+    Query(query): Query<FileQuery>,
     Body(request): Body<PartRequest>,
 ) -> JsonResult<Option<PartView>> {
     let import = find(&app, path)?;
-    let part = app.services.imports.poll_part(&import, request.file, request.offset).await?;
-    Ok(Json(part.map(|part| PartView {
-        id: part.blob.to_string(),
-        start: part.bytes.start,
-        end: part.bytes.end,
-    })))
+    if query.version.is_some() && query.find(&import, request.file).is_none() {
+        return Err(not_listed(&import, request.file));
+    }
+    let file = app.services.imports.poll_file(&import, request.file, request.offset).await?;
+    Ok(Json(file.map(|file| PartView { id: file.blob.to_string(), start: 0, end: file.size_bytes })))
 }
 
 pub(super) async fn cancel(

@@ -117,6 +117,8 @@ pub(crate) fn router(services: Arc<Services>, token: &str, addresses: Addresses,
         .route("/v1/imports/{import}", get(imports::status).delete(imports::cancel))
         .route("/v1/imports/{import}/snapshot", get(imports::snapshot))
         .route("/v1/imports/{import}/files", get(imports::files).post(imports::part))
+        .route("/v1/imports/{import}/files/{file}", get(imports::content))
+        .route("/v1/imports/{import}/placement", post(imports::place))
         .route("/v1/warm", post(warm::begin))
         .route("/v1/warm/{warm}", get(warm::status).delete(warm::stop))
         .route("/v1/origin/put", post(transfers::origin_put))

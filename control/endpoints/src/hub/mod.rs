@@ -5,9 +5,9 @@
 //! - `xet/` serves large files on the same port with the Xet protocol.
 //!
 //! The bytes of files are imported like those of any URL, with HTTP ranges and not with Xet. A file then
-//! costs one rate-limited request (see `velo-remote`), and ranges fit the segments that nodes divide among
+//! costs one rate-limited request (see `velo-remote`), and ranges fit the pieces that nodes divide among
 //! themselves. Xet would first need a token and a list of chunks for each file. Its chunks vary in size, so
-//! neighbouring segments would fetch some of them twice. It would transfer less only for content that is
+//! neighbouring runs would fetch some of them twice. It would transfer less only for content that is
 //! compressible, or shares chunks with another version.
 
 mod server;

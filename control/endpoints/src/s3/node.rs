@@ -9,7 +9,6 @@ use velo_object::SizedBlob;
 use velo_proto::payloads::SourceFile;
 use velo_remote::{Bucket, RemoteError};
 use velo_serving::Node;
-use velo_upstream::imports::{ImportError, Part};
 
 use crate::uploads::Uploads;
 
@@ -24,9 +23,6 @@ pub trait S3Node: Node {
 
     /// Opens a bucket with the node's credentials. Returns `None` if it needs SSE-C or S3 Express.
     fn bucket(&self, name: &str) -> Result<Option<Arc<Bucket>>, RemoteError>;
-
-    /// Imports the part of an object that contains `offset`. The rest follows in the background.
-    async fn import_part(&self, object: &SourceFile, offset: u64) -> Result<Part, ImportError>;
 
     /// Records the content of an object that was written through this node, so that it need not be
     /// downloaded.

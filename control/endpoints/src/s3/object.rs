@@ -1,10 +1,8 @@
 //! Objects of buckets, read from the store, the cluster or the bucket.
 //!
 //! The metadata of an object is cached for `s3.revalidate_s`. A response never mixes versions: if the object
-//! is replaced before the old version has been imported completely, the response ends with an error.
+//! is replaced before the old version has been read completely, the response ends with an error.
 
-use std::io;
-use std::ops::Range;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -14,16 +12,11 @@ use axum::response::{IntoResponse as _, Response};
 use futures_util::TryStreamExt as _;
 use velo_proto::payloads::SourceFile;
 use velo_remote::Bucket;
-use velo_serving::ApiError;
-use velo_serving::content::{as_blob, chunks};
 use velo_serving::range::{RequestedRange, parse_range};
-use velo_serving::reader::OpenBlob;
-use velo_serving::sendfile::SendfileQueue;
-use velo_upstream::imports::{ImportError, Part, s3_object};
+use velo_upstream::imports::s3_object;
 
 use super::conditions::{Outcome, evaluate};
 use super::error::{Code, S3Error};
-use super::node::S3Node;
 use super::response::proxy_response;
 use super::{Endpoint, Request, forward};
 
@@ -58,54 +51,6 @@ fn is_within(bucket: &str, key: &str, scope: &str) -> bool {
 struct PartRange {
     range: String,
     count: Option<HeaderValue>,
-}
-
-/// An open blob that holds a range of an object.
-struct OpenSegment {
-    opened: OpenBlob,
-    part: Part,
-}
-
-/// Opens the blob that holds the byte `offset` of an object.
-async fn open_segment(
-    node: &Arc<dyn S3Node>,
-    source: &SourceFile,
-    offset: u64,
-) -> Result<OpenSegment, SegmentError> {
-    if let Some(content) = node.imported(source).await
-        && let Some(opened) = node.content().open_local(content.blob).await
-    {
-        return Ok(OpenSegment { opened, part: Part { blob: content.blob, bytes: 0..content.size_bytes } });
-    }
-    let mut retries_left = MAX_RETRIES;
-    loop {
-        let part = node.import_part(source, offset).await?;
-        let size = part.bytes.end - part.bytes.start;
-        match node.content().open(as_blob(part.blob), Some(size)).await {
-            Ok(opened) => return Ok(OpenSegment { opened, part }),
-            // The segment's holder has left, or has deleted it after assembling the object.
-            Err(error) if error.status == StatusCode::NOT_FOUND && retries_left > 0 => retries_left -= 1,
-            Err(error) => return Err(error.into()),
-        }
-    }
-}
-
-/// An error when opening a range of an object.
-enum SegmentError {
-    Changed,
-    Other(ApiError),
-}
-
-impl From<ImportError> for SegmentError {
-    fn from(error: ImportError) -> Self {
-        if error.is_changed() { Self::Changed } else { Self::Other(error.into()) }
-    }
-}
-
-impl From<ApiError> for SegmentError {
-    fn from(error: ApiError) -> Self {
-        Self::Other(error)
-    }
 }
 
 impl Endpoint {
@@ -245,18 +190,16 @@ impl Endpoint {
         let body = if request.method == Method::HEAD || bytes.is_empty() {
             Body::empty()
         } else {
-            let first =
-                tokio::time::timeout(FIRST_BYTE_TIMEOUT, open_segment(&self.node, &source, bytes.start))
-                    .await;
-            let first = first.map_err(|_| {
+            let read =
+                tokio::time::timeout(FIRST_BYTE_TIMEOUT, self.node.read(&source, None, bytes.clone())).await;
+            let read = read.map_err(|_| {
                 let reason = "the object is still being read from its bucket: try again";
                 Some(S3Error::new(Code::SlowDown, reason))
             })?;
-            let first = first.map_err(|error| match error {
-                SegmentError::Changed => None,
-                SegmentError::Other(error) => Some(error.into()),
-            })?;
-            self.stream_range(bucket, source, first, bytes.clone())
+            let chunks = read.map_err(|failure| (!failure.is_changed).then(|| failure.error.into()))?;
+            // The object may have been replaced.
+            let (heads, path) = (Arc::clone(&self.heads), format!("{}/{}", bucket.name(), request.key));
+            Body::from_stream(chunks.inspect_err(move |_| heads.invalidate(&path)))
         };
         let mut response = (status, body).into_response();
         let headers = response.headers_mut();
@@ -272,43 +215,6 @@ impl Endpoint {
             headers.insert(PARTS_COUNT, count);
         }
         Ok(response)
-    }
-
-    /// Streams a range of an object, which may span several segments.
-    fn stream_range(
-        &self,
-        bucket: &Arc<Bucket>,
-        source: SourceFile,
-        first: OpenSegment,
-        range: Range<u64>,
-    ) -> Body {
-        let (node, heads) = (self.node.clone(), Arc::clone(&self.heads));
-        let path = format!("{}/{}", bucket.name(), source.url.splitn(4, '/').last().unwrap_or_default());
-        let (source, ranges) = (Arc::new(source), SendfileQueue::current());
-        let segments =
-            futures_util::stream::try_unfold((range.start, Some(first)), move |(offset, opened)| {
-                let (node, heads, source) = (node.clone(), Arc::clone(&heads), Arc::clone(&source));
-                let (path, ranges) = (path.clone(), ranges.clone());
-                async move {
-                    if offset >= range.end {
-                        return Ok(None);
-                    }
-                    let OpenSegment { opened, part } = match opened {
-                        Some(opened) => opened,
-                        None => open_segment(&node, &source, offset).await.map_err(|error| match error {
-                            SegmentError::Changed => {
-                                heads.invalidate(&path);
-                                io::Error::other("the object was replaced while it was read")
-                            }
-                            SegmentError::Other(error) => io::Error::other(error.message),
-                        })?,
-                    };
-                    let end = range.end.min(part.bytes.end);
-                    let segment_range = offset - part.bytes.start..end - part.bytes.start;
-                    Ok::<_, io::Error>(Some((chunks(opened, segment_range, ranges), (end, None))))
-                }
-            });
-        Body::from_stream(segments.try_flatten())
     }
 }
 

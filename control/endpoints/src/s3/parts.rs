@@ -117,7 +117,7 @@ pub(super) async fn assemble(
             read.map_err(|error| RemoteError::Failed { url: "a part".to_owned(), reason: error.to_string() })
         }
     });
-    let (writer, reader) = PipeWriter::new(chunks.boxed(), "").map_err(S3Error::internal)?;
+    let (writer, reader) = PipeWriter::new(chunks.boxed()).map_err(S3Error::internal)?;
     let (ingested, written) = tokio::join!(velod.ingest_sized(size_bytes, reader), writer.run());
     written?;
     let blob = ingested.map_err(ApiError::from)?.blob;

@@ -8,7 +8,7 @@ use parking_lot::Mutex;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
 use super::super::mock::{self, file};
-use super::super::{HttpFile, Limit, ProbeResult};
+use super::super::{HttpFile, Limit, ProbeResult, Ranges};
 use super::*;
 
 const SIZE: usize = (9 << 20) + 5;
@@ -26,8 +26,17 @@ fn validator(etag: &str, modified: &str) -> Validator {
 }
 
 async fn read(remote: &Remote, size: Option<u64>, expected: VersionCheck) -> Result<Vec<u8>, RemoteError> {
-    let chunks: Vec<Bytes> = remote.read(size, expected, Arc::default()).await?.try_collect().await?;
-    Ok(chunks.concat())
+    let chunks = match size {
+        Some(size) => {
+            let ranges = Ranges::new(remote.clone(), expected, Arc::default());
+            let starts = (0..size).step_by(4 << 20);
+            futures_util::stream::iter(starts)
+                .flat_map(move |start| ranges.read(start..size.min(start + (4 << 20))))
+                .boxed()
+        }
+        None => remote.read(expected, Arc::default()),
+    };
+    Ok(chunks.try_collect::<Vec<Bytes>>().await?.concat())
 }
 
 #[tokio::test]
@@ -76,28 +85,12 @@ async fn truncation_and_failed_preconditions_count_as_changes() {
     let url = url.await;
     for (path, version) in [("/checks", validator("\"a\"", "")), ("/shrank", validator("", DAY))] {
         let part =
-            remote(&format!("{url}{path}")).read_part(5..9, VersionCheck::Validator(version), Arc::default());
+            Ranges::new(remote(&format!("{url}{path}")), VersionCheck::Validator(version), Arc::default())
+                .read(5..9);
         let result: Result<Vec<Bytes>, _> = part.try_collect().await;
         assert!(matches!(result, Err(RemoteError::Changed(_))), "{path}: {result:?}");
     }
     assert_eq!(*conditions.lock(), ["\"a\"", DAY]);
-}
-
-#[tokio::test]
-async fn an_unversioned_file_uses_a_single_response() {
-    let url = mock::serve(|request| file(&request, &vec![request.index as u8; SIZE], &[])).await;
-    let result =
-        read(&remote(&url), Some(SIZE as u64), VersionCheck::Unavailable).await.expect("read succeeds");
-    assert!(result == vec![0; SIZE], "versions must not be mixed");
-    for range_status in [StatusCode::OK, StatusCode::NOT_IMPLEMENTED] {
-        let url = mock::serve(move |request| match request.headers.contains_key(header::RANGE) {
-            true => range_status.into_response(),
-            false => file(&request, &vec![7; SIZE], &[]),
-        });
-        let result =
-            read(&remote(&url.await), Some(SIZE as u64), VersionCheck::Hash).await.expect("read succeeds");
-        assert!(result == vec![7; SIZE], "falls back to a request without ranges");
-    }
 }
 
 #[tokio::test]
@@ -110,7 +103,7 @@ async fn a_busy_server_is_retried() {
     });
     let remote = remote(&url.await);
     let started = std::time::Instant::now();
-    assert_eq!(read(&remote, Some(7), VersionCheck::Unavailable).await.expect("read succeeds"), b"content");
+    assert_eq!(read(&remote, None, VersionCheck::Unavailable).await.expect("read succeeds"), b"content");
     assert!(started.elapsed().as_millis() >= 1000, "the retry was too early");
 }
 
@@ -135,12 +128,9 @@ async fn serve_raw(responses: Vec<Vec<u8>>) -> String {
 async fn an_interrupted_download_resumes_only_with_the_same_prefix() {
     let response = |content: &[u8]| [b"HTTP/1.1 200 OK\r\nContent-Length: 6\r\n\r\n", content].concat();
     let url = serve_raw(vec![response(b"abc"), response(b"abcd"), response(b"abcdef")]).await;
-    assert_eq!(
-        read(&remote(&url), Some(6), VersionCheck::Unavailable).await.expect("read succeeds"),
-        b"abcdef"
-    );
+    assert_eq!(read(&remote(&url), None, VersionCheck::Unavailable).await.expect("read succeeds"), b"abcdef");
     let url = serve_raw(vec![response(b"abc"), response(b"xbcdef")]).await;
-    let result = read(&remote(&url), Some(6), VersionCheck::Unavailable).await;
+    let result = read(&remote(&url), None, VersionCheck::Unavailable).await;
     assert!(matches!(result, Err(RemoteError::Changed(_))), "{result:?}");
 }
 
@@ -170,20 +160,21 @@ async fn a_slow_range_continues_on_another_connection() {
     });
     let read_bytes = Arc::new(AtomicU64::new(0));
     let remote = remote(&url.await);
-    let chunks = remote.read_part(0..48 << 20, VersionCheck::Hash, Arc::clone(&read_bytes));
-    let chunks: Vec<Bytes> = chunks.try_collect().await.expect("read succeeds");
-    assert!(chunks.concat() == *content);
+    let ranges = Ranges::new(remote, VersionCheck::Hash, Arc::clone(&read_bytes));
+    let reads = (0..12).map(|index| ranges.read(index << 22..(index + 1) << 22).try_collect::<Vec<Bytes>>());
+    let chunks = futures_util::future::try_join_all(reads).await.expect("read succeeds");
+    assert!(chunks.concat().concat() == *content);
     assert_eq!(read_bytes.load(Ordering::Relaxed), 48 << 20, "the received part is kept");
 }
 
 #[tokio::test]
-async fn a_download_whose_consumer_waits_does_not_stop_another() {
-    let content: Arc<Vec<u8>> = Arc::new((0..9u8).flat_map(|byte| vec![byte; (1 << 20) + 1]).collect());
-    let served = Arc::clone(&content);
-    let remote = remote(&mock::serve(move |request| file(&request, &served, &[])).await);
-    let _all_memory = remote.limit.read_ahead.take_all();
-    let result = read(&remote, Some(content.len() as u64), VersionCheck::Hash).await;
-    assert!(result.expect("read succeeds") == *content);
+async fn files_share_the_connections_of_their_server() {
+    let remote = remote("http://127.0.0.1:9/file");
+    let [first, second] = [(); 2].map(|()| Ranges::new(remote.clone(), VersionCheck::Hash, Arc::default()));
+    let reads = [first.read(0..1), first.read(1..2)];
+    assert_eq!([first.window(), second.window()], [20, 10]);
+    drop(reads);
+    assert_eq!(second.window(), 20);
 }
 
 #[tokio::test]
@@ -194,11 +185,11 @@ async fn a_busy_server_gets_fewer_connections() {
     });
     let remote = remote(&url.await);
     let link = remote.limit.link(remote.url());
-    let before = link.connections();
+    let before = link.connections(256);
     let chunks: Result<Vec<Bytes>, _> =
-        remote.read_part(0..7, VersionCheck::Hash, Arc::default()).try_collect().await;
+        Ranges::new(remote, VersionCheck::Hash, Arc::default()).read(0..7).try_collect().await;
     assert_eq!(
-        (chunks.expect("read succeeds").concat(), link.connections()),
+        (chunks.expect("read succeeds").concat(), link.connections(256)),
         (b"content".to_vec(), before / 2)
     );
 }

@@ -2,6 +2,7 @@
 //! a random 1 % of the pieces. It uses another network path and other memory, so it detects errors of the
 //! first node. Its signed attestation becomes part of the mapping.
 
+use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -10,15 +11,14 @@ use futures_util::TryStreamExt as _;
 use parking_lot::Mutex;
 use velo_core::cluster::Cluster;
 use velo_core::metrics::Metrics;
-use velo_core::peers::Peers;
-use velo_core::velod::Velod;
-use velo_object::{BlobId, Failure, Outboard, Pieces, chaining_value};
-use velo_proto::messages::{PeerRequest, PeerResponse};
+use velo_object::{BlobId, ChainingValue, Failure, Outboard, PieceHasher, Pieces};
+use velo_proto::drafts::{DownloadRequest, DownloadResponse};
 use velo_proto::payloads::{SourceFile, SpotCheckResult};
-use velo_proto::readers::{LIVENESS_TIMEOUT, SpotCheckSampler, rank_readers};
+use velo_proto::readers::{LIVENESS_TIMEOUT, SpotCheckSampler};
 use velo_proto::signed::Signed;
-use velo_remote::{RemoteError, redact_url};
+use velo_remote::{Ranges, RemoteError, redact_url};
 
+use super::hosts::Hosts;
 use super::list::Sources;
 use super::mapping::Mappings;
 use super::{ImportError, version};
@@ -30,128 +30,144 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Requests cross-checks of this node's downloads, and performs them for other nodes.
 pub(super) struct CrossChecker {
-    velod: Velod,
-    peers: Peers,
     metrics: Arc<Metrics>,
     cluster: Arc<Cluster>,
+    hosts: Arc<Hosts>,
     sources: Arc<Sources>,
     mappings: Arc<Mappings>,
     sampler: Mutex<SpotCheckSampler>,
 }
 
 impl CrossChecker {
-    pub(super) fn new(cluster: Arc<Cluster>, sources: Arc<Sources>, mappings: Arc<Mappings>) -> Arc<Self> {
+    pub(super) fn new(
+        cluster: Arc<Cluster>,
+        hosts: Arc<Hosts>,
+        sources: Arc<Sources>,
+        mappings: Arc<Mappings>,
+    ) -> Arc<Self> {
         Arc::new(Self {
-            velod: cluster.peers().velod,
-            peers: cluster.peers(),
             metrics: cluster.peers().metrics,
             cluster,
+            hosts,
             sources,
             mappings,
             sampler: Mutex::default(),
         })
     }
 
-    /// Requests a cross-check from another node. Returns its attestation if it sampled any piece.
+    fn sample(&self, pieces: u64) -> Vec<u64> {
+        // Without randomness the sample is predictable, but still valid.
+        self.sampler.lock().choose(pieces, || getrandom::u64().unwrap_or(0))
+    }
+
+    /// Decides whether the next downloaded piece of a file is checked.
+    pub(super) fn is_due(&self, file: &SourceFile) -> bool {
+        !file.version.is_digest() && file.ranges && file.size_bytes > Some(0) && !self.sample(1).is_empty()
+    }
+
+    /// Has another node check a piece, in this zone if possible. Returns its attestation, if any node could. The value
+    /// of a file of one piece is its id.
     pub(super) async fn request(
         &self,
         file: &SourceFile,
-        token: Option<String>,
-        blob: BlobId,
+        token: Option<&str>,
+        (index, value): (u64, ChainingValue),
     ) -> Result<Option<Signed>, ImportError> {
-        if file.version.is_digest() || !file.ranges || file.size_bytes == Some(0) {
-            return Ok(None);
-        }
-        let outboard = self.velod.outboard(blob).await?.unwrap_or_default();
-        for node in
-            rank_readers(&file.key(), self.cluster.reachable_members()).into_iter().take(MAX_CANDIDATES)
-        {
-            if self.peers.request(node, &PeerRequest::Clock, LIVENESS_TIMEOUT).await.is_err() {
+        for node in self.hosts.nearest(&file.key()).into_iter().take(MAX_CANDIDATES) {
+            if self.hosts.call(node, DownloadRequest::Find(Vec::new()), LIVENESS_TIMEOUT).await.is_none() {
                 continue;
             }
-            let request = PeerRequest::SpotCheck {
-                file: file.clone(),
-                token: token.clone(),
-                blob,
-                outboard: outboard.clone(),
-            };
-            match self.peers.request(node, &request, TIMEOUT).await {
-                Ok(PeerResponse::SpotCheck(SpotCheckResult::Same(attestation))) => return Ok(attestation),
-                Ok(PeerResponse::SpotCheck(SpotCheckResult::Differs)) => {
-                    return Err(ImportError::CrossCheckMismatch {
-                        url: file.url.clone(),
-                        node: self.cluster.describe(&node),
-                    });
+            let (token, value) = (token.map(str::to_owned), BlobId::from_bytes(value));
+            match self
+                .hosts
+                .call(node, DownloadRequest::Check { file: file.clone(), token, index, value }, TIMEOUT * 2)
+                .await
+            {
+                Some(DownloadResponse::Checked(SpotCheckResult::Same(attestation))) => {
+                    return Ok(attestation
+                        .filter(|signed| self.mappings.verify_attestation(signed, file, value).is_ok()));
                 }
-                Ok(PeerResponse::SpotCheck(SpotCheckResult::Unable(reason))) => {
-                    let url = redact_url(&file.url);
-                    let node = node.short();
+                Some(DownloadResponse::Checked(SpotCheckResult::Differs)) => {
+                    let node = format!("node {}", self.cluster.describe(&node));
+                    return Err(ImportError::CrossCheckMismatch { url: file.url.clone(), node });
+                }
+                Some(DownloadResponse::Checked(SpotCheckResult::Unable(reason))) => {
+                    let (url, node) = (redact_url(&file.url), node.short());
                     tracing::info!(%node, url, %reason, "a node cannot cross-check a download");
                 }
-                Ok(_) | Err(_) => {}
+                Some(_) | None => {}
             }
         }
         Ok(None)
     }
 
-    /// Downloads a sample of a file's pieces, and compares it with another node's blob.
-    pub(crate) async fn check(
-        self: &Arc<Self>,
+    /// Downloads a piece, and compares it with another node's.
+    pub(super) async fn check(
+        &self,
+        file: &SourceFile,
+        token: Option<String>,
+        index: u64,
+        value: BlobId,
+    ) -> SpotCheckResult {
+        let pieces = Pieces::new(file.size_bytes.unwrap_or(0));
+        if index >= pieces.count() || pieces.size_bytes() == 0 {
+            return SpotCheckResult::Unable(Failure::invalid("the file has no such piece"));
+        }
+        let (start, range) = (file.part.map_or(0, |(start, _)| start), pieces.range(index));
+        let range = start + range.start..start + range.end;
+        // The requester times out too, and this handler occupies one of the few slots for peer requests.
+        let read = tokio::time::timeout(TIMEOUT, self.read(file, token, range.clone())).await;
+        let bytes = match read.unwrap_or_else(|_| Err(RemoteError::NoResponse(file.url.clone()))) {
+            Ok(bytes) => bytes,
+            Err(error) => return SpotCheckResult::Unable(error.into()),
+        };
+        let mut hasher = PieceHasher::new(pieces, index);
+        hasher.update(&bytes);
+        if hasher.value() != *value.as_bytes() {
+            return SpotCheckResult::Differs;
+        }
+        let piece = SourceFile { part: Some((range.start, range.end)), ..file.clone() };
+        SpotCheckResult::Same(Some(self.mappings.attest(&piece, value, 1)))
+    }
+
+    /// Checks a sample of a blob that a node of release 0.15.0 has downloaded.
+    pub(super) async fn check_blob(
+        &self,
         file: &SourceFile,
         token: Option<String>,
         blob: BlobId,
         outboard: &[u8],
     ) -> SpotCheckResult {
-        let pieces = Pieces::new(file.size_bytes.unwrap_or(0));
-        let outboard = Outboard::decode(blob, outboard).ok();
-        let size_matches = |outboard: &Outboard| Some(outboard.size_bytes()) == file.size_bytes;
-        if pieces.count() > 1 && !outboard.as_ref().is_some_and(size_matches) {
-            return SpotCheckResult::Unable(Failure::invalid(
-                "the outboard in the request does not match the blob or its size",
-            ));
-        }
-        let random = || {
-            let mut bytes = [0; 8];
-            // Without randomness the sample is predictable, but still valid.
-            let _ = getrandom::fill(&mut bytes);
-            u64::from_le_bytes(bytes)
+        let values = match Outboard::decode(blob, outboard) {
+            Ok(outboard) if Some(outboard.size_bytes()) == file.size_bytes => outboard.values().to_vec(),
+            _ if Pieces::new(file.size_bytes.unwrap_or(0)).count() == 1 => vec![*blob.as_bytes()],
+            _ => {
+                return SpotCheckResult::Unable(Failure::invalid(
+                    "the outboard in the request does not match the blob or its size",
+                ));
+            }
         };
-        let sampled_pieces = self.sampler.lock().choose(pieces.count(), random);
-        for index in &sampled_pieces {
-            // The requester times out too, and this handler occupies one of the few slots for peer requests.
-            let read = self.read_piece(file, token.clone(), pieces.range(*index));
-            let read = tokio::time::timeout(TIMEOUT, read).await;
-            let read = read.unwrap_or_else(|_| Err(RemoteError::NoResponse(file.url.clone())));
-            let is_match = read.map(|bytes| match &outboard {
-                Some(outboard) => chaining_value(*index, &bytes) == outboard.values()[*index as usize],
-                None => BlobId::of(&bytes) == blob,
-            });
-            match is_match {
-                Ok(true) => {}
-                Ok(false) => return SpotCheckResult::Differs,
-                Err(error) => return SpotCheckResult::Unable(error.into()),
+        let sample = self.sample(values.len() as u64);
+        for index in &sample {
+            match self.check(file, token.clone(), *index, BlobId::from_bytes(values[*index as usize])).await {
+                SpotCheckResult::Same(_) => {}
+                other => return other,
             }
         }
         SpotCheckResult::Same(
-            (!sampled_pieces.is_empty())
-                .then(|| self.mappings.attest(file, blob, sampled_pieces.len() as u64)),
+            (!sample.is_empty()).then(|| self.mappings.attest(file, blob, sample.len() as u64)),
         )
     }
 
-    async fn read_piece(
+    async fn read(
         &self,
         file: &SourceFile,
         token: Option<String>,
-        range: std::ops::Range<u64>,
+        range: Range<u64>,
     ) -> Result<Vec<u8>, RemoteError> {
-        let start = file.part.map_or(0, |(start, _)| start);
-        let remote = self.sources.open_remote(file, token)?;
-        let read_bytes = Arc::new(AtomicU64::new(0));
-        let range = start + range.start..start + range.end;
-        let chunks: Result<Vec<_>, _> = remote
-            .read_part(range, version::consistency_check(&file.version), Arc::clone(&read_bytes))
-            .try_collect()
-            .await;
+        let (remote, read_bytes) = (self.sources.open_remote(file, token)?, Arc::new(AtomicU64::new(0)));
+        let ranges = Ranges::new(remote, version::consistency_check(&file.version), Arc::clone(&read_bytes));
+        let chunks: Result<Vec<_>, _> = ranges.read(range).try_collect().await;
         self.metrics.origin_read_bytes.inc_by(read_bytes.load(Ordering::Relaxed));
         Ok(chunks?.concat())
     }
@@ -187,33 +203,22 @@ mod tests {
         let (url, version) = (server(Arc::clone(&is_corrupt)).await, Version::Tag("\"a\"".to_owned()));
         let file = SourceFile { url, version, size_bytes: Some(5), ranges: true, part: None };
         let blob = BlobId::of(b"right");
-        // One piece in a hundred is sampled, so 199 attempts include at least one.
-        let mut attestation = None;
-        for _ in 0..199 {
-            attestation = attestation.or(services
-                .imports
-                .cross_checker
-                .request(&file, None, blob)
-                .await
-                .expect("the bytes match"));
-        }
-        let attestation = attestation.expect("a piece was sampled");
+        let request = || services.imports.context.cross_checker.request(&file, None, (0, *blob.as_bytes()));
+        let attestation = request().await.expect("the bytes match").expect("a node has checked them");
         let (mapping, signed) = services.imports.mappings.sign(&file, blob, 5, vec![attestation.clone()]);
         assert_eq!(nodes[1].services.imports.mappings.verify(&signed, &file.key()), Ok(mapping));
-        let (_, forged) = services.imports.mappings.sign(&file, BlobId::of(b"wrong"), 5, vec![attestation]);
+        let other = SourceFile { url: format!("{}2", file.url), ..file.clone() };
+        let (_, forged) = services.imports.mappings.sign(&other, blob, 5, vec![attestation]);
         let reason = nodes[1]
             .services
             .imports
             .mappings
-            .verify(&forged, &file.key())
-            .expect_err("the attestation is for another blob");
+            .verify(&forged, &other.key())
+            .expect_err("it attests another file");
         assert!(reason.contains("confirmed different content"), "{reason}");
 
         is_corrupt.store(true, Ordering::Relaxed);
-        let mut error = None;
-        for _ in 0..398 {
-            error = error.or(services.imports.cross_checker.request(&file, None, blob).await.err());
-        }
+        let error = request().await.err();
         assert!(matches!(error, Some(ImportError::CrossCheckMismatch { .. })), "{error:?}");
     }
 
@@ -235,7 +240,7 @@ mod tests {
         let listing = services.imports.mappings.listing_key(&files);
         assert!(services.imports.mappings.verify(&attested, &key).is_ok());
         assert!(services.imports.mappings.verify(&assembled, &key).is_ok());
-        services.imports.accept_mapping(&downloaded).await.expect("the signer is a member");
+        services.imports.mappings.accept(vec![downloaded.clone()]).await.expect("the signer is a member");
         assert_eq!(services.imports.mappings.get(&key).await, Some((mapping, downloaded.clone())));
 
         services.admission.revoke(nodes[2].id()).await.expect("revoked");
@@ -244,7 +249,7 @@ mod tests {
             let reason = services.imports.mappings.verify(signed, &key).expect_err("the signer is revoked");
             assert!(reason.contains("is revoked"), "{reason}");
         }
-        assert!(services.imports.accept_mapping(&downloaded).await.is_err());
+        assert!(services.imports.mappings.accept(vec![downloaded]).await.is_err());
         assert_ne!(services.imports.mappings.listing_key(&files), listing, "trees are rebuilt");
     }
 }

@@ -1,25 +1,20 @@
 //! Mappings: signed records of the blob that one version of a URL contained.
 //!
-//! The downloading node signs a mapping, and every requesting node stores it in its metadata database.
-//! Mappings of large files also go to two *witnesses*, which are chosen by rendezvous hashing. Signatures of
-//! revoked nodes are not trusted.
+//! The node that completes a download signs a mapping, and every requesting node stores it in its metadata database.
+//! Signatures of revoked nodes are not trusted.
 
 use std::sync::Arc;
-use std::time::Duration;
 
-use futures_util::future::join_all;
+use futures_util::StreamExt as _;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use velo_core::cluster::Cluster;
 use velo_core::directory::{Holders, Purpose};
-use velo_core::peers::Peers;
 use velo_core::velod::{Velod, VelodError};
-use velo_object::{BlobId, Failure, NodeId, ObjectId, ObjectKind, SizedBlob};
+use velo_object::{BlobId, Failure, NodeId, ObjectId, ObjectKind};
 use velo_proto::mapping;
-use velo_proto::messages::{MAX_IDS, PeerRequest, PeerResponse};
-use velo_proto::mirror::MirrorRequest;
-use velo_proto::payloads::{FetchStatus, SourceFile};
-use velo_proto::readers::{Key, rank_readers};
+use velo_proto::payloads::SourceFile;
+use velo_proto::readers::Key;
 use velo_proto::signed::{Signed, Statement};
 use velo_remote::redact_url;
 use velo_runtime::bounded::BoundedCache;
@@ -34,10 +29,11 @@ const TABLE: &str = "urls";
 
 /// Maximum number of mappings in memory.
 const MAX_CACHED: usize = 1000;
-/// Number of other members that store the mapping of a large file.
-const WITNESSES: usize = 2;
-/// Timeout of a request to a witness.
-const WITNESS_TIMEOUT: Duration = Duration::from_secs(2);
+/// Maximum number of concurrent reads of the table.
+const CONCURRENT_READS: usize = 16;
+
+/// A verified mapping and its signed form.
+pub(crate) type Mapped = (Mapping, Signed);
 
 /// A cache of mappings with verified signatures. A client reads a large file with hundreds of requests.
 #[derive(Debug, Default)]
@@ -53,9 +49,9 @@ impl MappingCache {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Attestation {
     pub(crate) cluster: [u8; 32],
-    /// The key of the file version or segment.
+    /// The key of the file version or part.
     pub(crate) key: Key,
-    /// The byte range of a segment.
+    /// The byte range of a part.
     pub(crate) part: Option<(u64, u64)>,
     pub(crate) blob: BlobId,
     /// Number of pieces that the node downloaded.
@@ -69,7 +65,6 @@ impl Statement for Attestation {
 /// Signs, verifies, stores and distributes mappings.
 pub struct Mappings {
     velod: Velod,
-    peers: Peers,
     cluster: Arc<Cluster>,
     directory: Arc<dyn Holders>,
     urls: Arc<Urls>,
@@ -80,7 +75,6 @@ impl Mappings {
     pub(super) fn new(cluster: Arc<Cluster>, directory: Arc<dyn Holders>, urls: Arc<Urls>) -> Arc<Self> {
         Arc::new(Self {
             velod: cluster.peers().velod,
-            peers: cluster.peers(),
             cluster,
             directory,
             urls,
@@ -161,16 +155,54 @@ impl Mappings {
         (mapping, signed)
     }
 
-    /// Verifies and stores a mapping that a member has pushed.
-    pub(crate) async fn accept(&self, signed: &Signed) -> Result<(), Failure> {
-        let key = signed.open::<Mapping>().map_err(Failure::invalid)?.file.key();
-        self.verify(signed, &key).map_err(Failure::invalid)?;
-        Ok(self.store(&key, signed).await?)
+    /// Lets the live view show the URL of a draft.
+    pub(super) fn label(&self, draft: BlobId, file: &SourceFile) {
+        self.urls.insert(draft, file.size_bytes.unwrap_or(0), &file.url);
     }
 
-    pub(super) async fn store(&self, key: &Key, signed: &Signed) -> Result<(), VelodError> {
-        self.velod.metadata_put(TABLE, key, postcard::to_stdvec(signed).ok()).await?;
-        self.cache.0.lock().remove(key);
+    /// Like [`Self::verify`], for callers that do without an invalid mapping.
+    pub(super) fn open(&self, signed: Signed, key: &Key) -> Option<Mapped> {
+        Some((self.verify(&signed, key).ok()?, signed))
+    }
+
+    /// Returns the stored mappings without verifying them.
+    pub(super) async fn get_unverified(&self, keys: Vec<Key>) -> Vec<Option<Signed>> {
+        let get = |key: Key| async move {
+            postcard::from_bytes(&self.velod.metadata_get(TABLE, &key).await.ok()??).ok()
+        };
+        futures_util::stream::iter(keys).map(get).buffered(CONCURRENT_READS).collect().await
+    }
+
+    /// Verifies and stores mappings that a member has pushed. An invalid one does not keep the others out.
+    pub(crate) async fn accept(&self, mappings: Vec<Signed>) -> Result<(), Failure> {
+        let (mut valid, mut result) = (Vec::new(), Ok(()));
+        for signed in mappings {
+            let key = signed.decode_unverified::<Mapping>().map(|mapping| mapping.file.key());
+            match key
+                .map_err(|error| error.to_string())
+                .and_then(|key| self.verify(&signed, &key).map(|_| key))
+            {
+                Ok(key) => valid.push((key, signed)),
+                Err(reason) => result = Err(Failure::invalid(reason)),
+            }
+        }
+        self.store_all(&valid).await?;
+        result
+    }
+
+    /// Stores a verified mapping, and returns it.
+    pub(super) async fn store(&self, mapped: Mapped) -> Result<Mapped, VelodError> {
+        self.store_all(&[(mapped.0.file.key(), mapped.1.clone())]).await.map(|()| mapped)
+    }
+
+    /// Stores verified mappings with one flush.
+    pub(super) async fn store_all(&self, mappings: &[(Key, Signed)]) -> Result<(), VelodError> {
+        if mappings.is_empty() {
+            return Ok(());
+        }
+        let encode = |(key, signed): &(Key, Signed)| Some((key.to_vec(), postcard::to_stdvec(signed).ok()?));
+        self.velod.metadata_put_many(TABLE, mappings.iter().filter_map(encode).collect()).await?;
+        mappings.iter().for_each(|(key, _)| self.cache.0.lock().remove(key));
         Ok(())
     }
 
@@ -215,14 +247,14 @@ impl Mappings {
             .await;
     }
 
-    /// Signs an attestation for a file or segment.
+    /// Signs an attestation for a file or a part of it.
     pub(super) fn attest(&self, file: &SourceFile, blob: BlobId, pieces: u64) -> Signed {
         let (cluster, key, part) = (self.cluster.id, file.key(), file.part);
         let pieces = u32::try_from(pieces).unwrap_or(u32::MAX);
         self.cluster.identity.load().signer.sign(&Attestation { cluster, key, part, blob, pieces })
     }
 
-    /// Verifies an attestation for a file or one of its segments.
+    /// Verifies an attestation for a file or one of its parts.
     pub(super) fn verify_attestation(
         &self,
         attestation: &Signed,
@@ -255,66 +287,9 @@ impl Mappings {
         false
     }
 
-    /// Fetches the mapping of a large file from its witnesses.
-    pub(super) async fn fetch_from_witnesses(
-        self: &Arc<Self>,
-        key: &Key,
-        file: &SourceFile,
-    ) -> Option<Mapping> {
-        for node in self.witnesses(file) {
-            let request = PeerRequest::Fetch { file: file.clone(), token: None };
-            if let Ok(PeerResponse::Fetching(FetchStatus::Done(signed))) =
-                self.peers.request(node, &request, WITNESS_TIMEOUT).await
-                && let Ok(mapping) = self.verify(&signed, key)
-                && self.store(key, &signed).await.is_ok()
-            {
-                return Some(mapping);
-            }
-        }
-        None
-    }
-
-    /// Sends a mapping to its witnesses.
-    pub(super) async fn send_to_witnesses(&self, file: &SourceFile, signed: Signed) {
-        for node in self.witnesses(file) {
-            let _ = self.peers.request(node, &PeerRequest::Mapped(signed.clone()), WITNESS_TIMEOUT).await;
-        }
-    }
-
     /// Removes mappings from this node.
     pub(crate) async fn remove(&self, keys: &[Key]) {
         self.velod.metadata_put_all(TABLE, keys.iter().map(|key| (key.to_vec(), None)).collect()).await;
         keys.iter().for_each(|key| self.cache.0.lock().remove(key));
-    }
-
-    /// Removes mappings here and on the nodes that have attested them, so that they are downloaded again.
-    pub(super) async fn discard(&self, keys: &[Key], attestations: &[Signed]) {
-        self.remove(keys).await;
-        let mut signers = self.cluster.capable_members(true);
-        signers.retain(|node| attestations.iter().any(|attestation| attestation.signer == *node));
-        for keys in keys.chunks(MAX_IDS) {
-            let request = PeerRequest::Mirror(MirrorRequest::Discard(keys.to_vec()));
-            join_all(signers.iter().map(|node| self.peers.request(*node, &request, WITNESS_TIMEOUT))).await;
-        }
-    }
-
-    fn witnesses(&self, file: &SourceFile) -> Vec<NodeId> {
-        let mut nodes = rank_readers(&file.key(), self.cluster.capable_members(file.version.is_mirrored()));
-        nodes.truncate(WITNESSES);
-        nodes
-    }
-
-    /// Signs and distributes the mapping of a file that was uploaded through this node.
-    pub async fn record_upload(
-        self: &Arc<Self>,
-        file: &SourceFile,
-        content: SizedBlob,
-    ) -> Result<(), VelodError> {
-        let (key, SizedBlob { blob, size_bytes }) = (file.key(), content);
-        let (_, signed) = self.sign(file, blob, size_bytes, Vec::new());
-        self.store(&key, &signed).await?;
-        let (this, file) = (Arc::clone(self), file.clone());
-        tokio::spawn(async move { this.send_to_witnesses(&file, signed).await });
-        Ok(())
     }
 }

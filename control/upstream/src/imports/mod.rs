@@ -1,84 +1,104 @@
 //! Imports of content by URL. The id of such content is unknown until it has been read.
 //!
-//! 1. `list.rs` resolves the URL to files and versions. `in_flight.rs` combines requests for the same file.
-//! 2. Rendezvous hashing chooses one node for each file, and for each segment (32 to 128 MiB) of a large
-//!    file. If that node fails or stalls, the next one takes over (`dispatch.rs`).
-//! 3. The node downloads the data and checks the digest, size and ETag that the server reports
-//!    (`download.rs`). Without a digest, a second node checks a sample (`cross_check.rs`).
-//! 4. It signs which blob the URL contained (`mapping.rs`).
-//! 5. Other nodes fetch the blob from its holders (`pull.rs`), and join the segments (`assemble.rs`).
+//! 1. `list.rs` resolves the URL to files and versions. `directory.rs` and `file.rs` fetch them for an import, and
+//!    `reader.rs` reads ranges for the endpoints. `downloads.rs` combines the requests for one file.
+//! 2. `strategy.rs` looks for a signed record of the blob that this version contained (`mapping.rs`, `witnesses.rs`).
+//!    If a member has that blob, it is fetched like any other (`pull.rs`).
+//! 3. Otherwise the nodes of a zone that want the file download it: together in ranges (`joint/`), or one of them with
+//!    a single request (`single.rs`, and `batch.rs` for small files). `hosts.rs` carries their coordination. The bytes
+//!    go to a draft ([`velo_core::drafts`]).
+//! 4. The file must match the digest, size and ETag that the server reports. Without a digest, a second node checks a
+//!    sample (`cross_check.rs`). Then the draft becomes a blob, and a node signs the mapping.
 //!
-//! A node that cannot connect to the server leaves steps 1 and 3 to a member that can (`egress.rs`).
+//! A node without access to the server leaves the listing (`egress.rs`) and the download (`delegate.rs`) to another.
 //! A directory becomes the tree of its files, and every node makes the same tree.
-//! A caller can instead request single files as it reads them (`on_demand.rs`).
 //!
-//! **Architecture invariant:** no reader sees a byte of a file before the blob with that byte has a known id
-//! and matches the server's metadata. That blob is the complete file if the server reports a digest, and
-//! otherwise at least a segment (`partial.rs`). Only the mirrors read earlier (`arriving.rs`), and they
-//! complete no response before that.
+//! **Architecture invariant:** an import and a response with a whole file succeed only after the file has matched the
+//! server's digest. A range may be read earlier, but never mixes two versions.
 
-mod arriving;
-mod assemble;
+mod batch;
+mod context;
 mod cross_check;
-mod dispatch;
+mod delegate;
+mod directory;
 mod download;
+mod downloads;
 mod egress;
+mod file;
+mod hosts;
 mod import;
-mod in_flight;
+mod joint;
 mod limit_share;
 mod list;
 mod mapping;
 mod on_demand;
-mod partial;
+mod placement;
 mod pull;
-mod segments;
-mod spool;
+mod reader;
+mod single;
+mod state;
+mod strategy;
 mod tree;
 mod url_secrets;
 mod urls;
 mod version;
+mod wants;
+mod witnesses;
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::panic::AssertUnwindSafe;
 use std::sync::{Arc, OnceLock, Weak};
 
 use futures_util::FutureExt as _;
 use parking_lot::Mutex;
 use reqwest::StatusCode;
+use tokio::sync::Semaphore;
 use velo_core::cluster::Cluster;
 use velo_core::directory::Holders;
+use velo_core::drafts::DraftError;
 use velo_core::transfers::Jobs;
-use velo_core::velod::{Velod, VelodError};
-use velo_object::{BlobId, Failure, FailureCode, NodeId};
+use velo_core::velod::VelodError;
+use velo_object::{BlobId, Failure, FailureCode, NodeId, SizedBlob};
+use velo_proto::drafts::{DownloadRequest, DownloadResponse};
 use velo_proto::hub::{HubRequest, HubResponse};
+use velo_proto::messages::PeerResponse;
 use velo_proto::mirror::Arrived;
 use velo_proto::payloads::{FetchStatus, SourceFile, SpotCheckResult};
 use velo_proto::readers::Key;
-use velo_proto::signed::Signed;
 use velo_remote::{Metering, ObjectStores, RemoteError, redact_url};
-use velo_serving::ApiError;
 use velo_serving::error::code;
+use velo_serving::{ApiError, ContentReader, ImportFailure};
 use velo_socket::ErrorCode;
 
-pub(crate) use arriving::ArrivingFile;
+pub(crate) use download::MIRROR_REQUEST_BYTES;
+pub(crate) use file::FileFetch;
 pub(crate) use import::ImageImporter;
-pub use import::Import;
 pub use list::{Source, s3_object};
-pub use partial::Part;
-pub(crate) use segments::segments;
+pub use placement::Placement;
+pub use reader::Body;
+pub use state::{Import, Mode};
 pub use urls::Urls;
 
-use self::assemble::Assembler;
+use self::context::{Context, MAX_DRAFTS};
 use self::cross_check::CrossChecker;
-use self::dispatch::Dispatcher;
-use self::download::Downloader;
+use self::delegate::Delegator;
+use self::download::Access;
+use self::downloads::{Caller, Downloads};
 use self::egress::Egress;
-use self::in_flight::InFlight;
+use self::file::Files;
+use self::hosts::Hosts;
 use self::limit_share::LimitShare;
 use self::list::Sources;
 use self::mapping::Mappings;
 use self::pull::Puller;
+use self::reader::ReadRequest;
+use self::wants::ALL_PIECES;
+use self::witnesses::Witnesses;
 use crate::hub::{ClusterBudget, HubClient, RecordStore};
+
+/// Size above which a node of release 0.15.0 requests a file in parts, if its server supports ranges.
+const SEGMENTED_BYTES: u64 = 64 << 20;
 
 /// The reason why an import failed.
 #[derive(Debug, Clone, thiserror::Error)]
@@ -96,7 +116,7 @@ pub enum ImportError {
     },
     /// The cross-check found different bytes.
     #[error(
-        "{} sent different bytes to node {node} and to this node: the file is changing, or is altered in transit; try again",
+        "{} sent different bytes to {node} and to this node: the file is changing, or is altered in transit; try again",
         redact_url(url)
     )]
     CrossCheckMismatch {
@@ -144,7 +164,23 @@ impl From<ImportError> for ApiError {
     }
 }
 
+impl From<ImportError> for ImportFailure {
+    fn from(error: ImportError) -> Self {
+        Self { is_changed: error.is_changed(), is_transient: error.is_transient(), error: error.into() }
+    }
+}
+
 impl ImportError {
+    fn of_draft(error: DraftError, url: &str) -> Self {
+        match error {
+            DraftError::Remote(error) => error.into(),
+            DraftError::Velod(error) => error.into(),
+            DraftError::Conflict => {
+                Self::CrossCheckMismatch { url: url.to_owned(), node: "another download".to_owned() }
+            }
+        }
+    }
+
     /// Returns the cause, which does not depend on the node that has read the file.
     pub fn failure_code(&self) -> FailureCode {
         match self {
@@ -189,6 +225,11 @@ fn is_about_one_file(code: FailureCode) -> bool {
     matches!(code, NotFound | Archived | Changed | Conflict | Mismatch | Invalid)
 }
 
+/// Whether a failure is specific to one node, so that another node may succeed.
+fn is_node_specific(code: FailureCode) -> bool {
+    matches!(code, FailureCode::Denied | FailureCode::NoRoute | FailureCode::Unconfigured)
+}
+
 /// Converts a panic into an error, so that callers who wait for the result do not hang.
 async fn catch_panic<T>(
     url: &str,
@@ -204,7 +245,6 @@ async fn catch_panic<T>(
 
 /// The import service: the imports that callers on this node have started, and the components that run them.
 pub struct Imports {
-    velod: Velod,
     imports: Mutex<BTreeMap<u64, Arc<Import>>>,
     /// The URL of the configured Hugging Face hub.
     pub hub_url: String,
@@ -220,14 +260,15 @@ pub struct Imports {
     pub(crate) egress: Arc<Egress>,
     /// The blob for each version of a URL.
     pub mappings: Arc<Mappings>,
-    /// The running downloads.
-    pub in_flight: Arc<InFlight>,
+    /// The nodes that store copies of mappings.
+    pub witnesses: Arc<Witnesses>,
     /// This node's share of the rate limits.
     pub limit_share: Arc<LimitShare>,
-    cross_checker: Arc<CrossChecker>,
-    downloader: Arc<Downloader>,
-    dispatcher: Arc<Dispatcher>,
-    puller: Arc<Puller>,
+    context: Arc<Context>,
+    downloads: Arc<Downloads>,
+    pub(crate) files: Files,
+    /// Whether a range may be read before its file is verified.
+    reads_early: bool,
 }
 
 impl Imports {
@@ -239,6 +280,7 @@ impl Imports {
         stores: ObjectStores,
         hub: String,
         hub_config: &velo_config::Hub,
+        reads_early: bool,
     ) -> Self {
         let (velod, directory, urls) = (cluster.peers().velod, Arc::new(directory), Arc::<Urls>::default());
         let hub_budget = Arc::new(ClusterBudget::new(cluster.clone()));
@@ -246,17 +288,28 @@ impl Imports {
         let limit_share = LimitShare::new(cluster.clone(), directory.clone(), stores.limit.clone());
         let sources = Sources::new(stores, Metering::new(hub_budget.clone()), hub_client.clone());
         let mappings = Mappings::new(cluster.clone(), directory, urls.clone());
-        let cross_checker = CrossChecker::new(cluster.clone(), sources.clone(), mappings.clone());
-        let downloader =
-            Downloader::new(cluster.clone(), sources.clone(), mappings.clone(), cross_checker.clone());
-        let egress = Egress::new(cluster.clone(), sources.clone());
-        let dispatcher =
-            Dispatcher::new(cluster.clone(), mappings.clone(), downloader.clone(), egress.clone());
-        let puller = Puller::new(velod.clone(), Box::new(transfers), mappings.clone());
-        let assembler = Assembler::new(cluster.clone(), mappings.clone(), dispatcher.clone(), puller.clone());
-        let in_flight = InFlight::new(cluster, dispatcher.clone(), assembler);
+        let (hosts, egress) = (Hosts::new(cluster.clone()), Egress::new(cluster.clone(), sources.clone()));
+        let witnesses = Witnesses::new(hosts.clone(), mappings.clone());
+        let context = Arc::new(Context {
+            velod: velod.clone(),
+            metrics: cluster.peers().metrics,
+            sources: sources.clone(),
+            mappings: mappings.clone(),
+            witnesses: witnesses.clone(),
+            cross_checker: CrossChecker::new(
+                cluster.clone(),
+                hosts.clone(),
+                sources.clone(),
+                mappings.clone(),
+            ),
+            delegator: Delegator::new(cluster.clone(), mappings.clone(), egress.clone()),
+            draft_permits: Semaphore::new(MAX_DRAFTS),
+            hosts,
+            cluster,
+        });
+        let (downloads, puller) =
+            (Downloads::new(context.clone()), Puller::new(velod, Box::new(transfers), mappings.clone()));
         Self {
-            velod,
             imports: Mutex::default(),
             hub_url: hub,
             hub_client,
@@ -264,51 +317,114 @@ impl Imports {
             images: OnceLock::new(),
             urls,
             sources,
+            files: Files {
+                context: context.clone(),
+                downloads: downloads.clone(),
+                egress: egress.clone(),
+                puller,
+            },
             egress,
             mappings,
-            in_flight,
+            witnesses,
             limit_share,
-            cross_checker,
-            downloader,
-            dispatcher,
-            puller,
+            context,
+            downloads,
+            reads_early,
         }
     }
 
-    /// Handles a request to download a file. See [`Downloader::start_or_poll`].
-    pub(crate) async fn handle_download(
+    /// Waits until a member has a complete file. If the caller leaves, the download goes on for some time.
+    pub async fn fetch(&self, file: &SourceFile, token: Option<&str>) -> Result<SizedBlob, ImportError> {
+        let (mapping, _) =
+            self.downloads.want(Access::new(file, token), ALL_PIECES, Caller::Client).result().await?;
+        Ok(SizedBlob { blob: mapping.blob, size_bytes: mapping.size_bytes })
+    }
+
+    /// Reads a range that is not empty, and downloads what that needs. Returns once the first byte can be sent, with
+    /// the size of the file if it is known by then.
+    pub async fn read(
         &self,
-        file: &SourceFile,
-        token: Option<String>,
-        is_local: bool,
-    ) -> FetchStatus {
-        self.downloader.start_or_poll(file, token, is_local).await
+        content: &Arc<ContentReader>,
+        (file, token): (&SourceFile, Option<&str>),
+        range: Range<u64>,
+    ) -> Result<(Option<u64>, Body), ImportFailure> {
+        let (access, is_early) = (Access::new(file, token), self.reads_early || file.version.is_mirrored());
+        reader::read(
+            &self.downloads,
+            content,
+            ReadRequest { access, range, is_early, served: Arc::default() },
+        )
+        .await
+    }
+
+    /// Handles a member's request about a download.
+    pub(crate) async fn handle(
+        &self,
+        caller: NodeId,
+        request: DownloadRequest,
+    ) -> Result<PeerResponse, Failure> {
+        let Context { hosts, cross_checker, .. } = &*self.context;
+        Ok(PeerResponse::Download(match request {
+            DownloadRequest::Report(key, report) => {
+                DownloadResponse::Reply(Box::new(hosts.handle_report(caller, key, *report)))
+            }
+            DownloadRequest::Claim(claim) => DownloadResponse::Turns(hosts.handle_claim(caller, &claim)),
+            DownloadRequest::Release(ticket, files) => {
+                hosts.handle_release(ticket, files);
+                DownloadResponse::Done
+            }
+            DownloadRequest::Find(keys) => {
+                DownloadResponse::Mappings(self.mappings.get_unverified(keys).await)
+            }
+            DownloadRequest::Store(mappings) => {
+                if let Err(error) = self.mappings.accept(mappings).await {
+                    tracing::debug!(%error, node = %caller.short(), "cannot keep the mappings of a node");
+                }
+                DownloadResponse::Done
+            }
+            DownloadRequest::Check { file, token, index, value } => {
+                DownloadResponse::Checked(cross_checker.check(&file, token, index, value).await)
+            }
+            DownloadRequest::Delegate(file, token) => {
+                return Ok(PeerResponse::Fetching(
+                    self.downloads.poll_for_peer(Access::new(&file, token.as_deref())).await,
+                ));
+            }
+        }))
+    }
+
+    /// Handles the request of a node of release 0.15.0 to download a file or a part. For a large file, it only asks
+    /// whether the cluster has it.
+    pub(crate) async fn handle_fetch(&self, file: SourceFile, token: Option<String>) -> FetchStatus {
+        if file.ranges && file.part.is_none() && file.size_bytes > Some(SEGMENTED_BYTES) {
+            let mapped = self.context.local_mapping(&file.key()).await;
+            return mapped.map_or(FetchStatus::InSegments, |(_, signed)| FetchStatus::Done(signed));
+        }
+        self.downloads.poll_for_peer(Access { file, token, is_for_peer: true }).await
     }
 
     /// Handles a member's request for bytes of a running download.
     pub(crate) async fn handle_read(&self, key: &Key, offset: u64) -> Arrived {
-        self.downloader.read_running(key, offset, arriving::REMOTE_READ_BYTES).await
+        match self.downloads.find(key) {
+            Some(download) => reader::trickle(&download, offset).await,
+            None => Arrived::default(),
+        }
     }
 
     /// Returns the nodes that may read a URL for a mirror.
     pub(crate) fn mirror_readers(&self, url: &str) -> Vec<NodeId> {
-        self.dispatcher.candidates(url, true)
+        self.context.delegator.candidates(url, true)
     }
 
-    /// Handles a member's request to cross-check its download.
-    pub(crate) async fn handle_cross_check(
+    /// Handles the request of a node of release 0.15.0 to cross-check its download.
+    pub(crate) async fn handle_spot_check(
         &self,
         file: &SourceFile,
         token: Option<String>,
         blob: BlobId,
         outboard: &[u8],
     ) -> SpotCheckResult {
-        self.cross_checker.check(file, token, blob, outboard).await
-    }
-
-    /// Verifies and stores a mapping that a member has pushed.
-    pub(crate) async fn accept_mapping(&self, signed: &Signed) -> Result<(), Failure> {
-        self.mappings.accept(signed).await
+        self.context.cross_checker.check_blob(file, token, blob, outboard).await
     }
 
     /// Removes untrusted and surplus mappings.

@@ -1,23 +1,25 @@
-//! Imports on demand: the URL is only listed, and the caller requests the parts of files in the order in which
-//! it reads them. All parts belong to the versions of that listing.
+//! Imports on demand: the URL is only listed, and the caller requests files and ranges in the order in which it reads
+//! them. All belong to the versions of that listing.
 
 use std::collections::HashMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::sync::watch;
+use velo_object::SizedBlob;
 use velo_proto::payloads::SourceFile;
 
 use super::ImportError;
 use super::list::{Directory, Listing};
-use super::partial::Part;
+use super::reader::Served;
 
-/// Maximum time for which one request waits for a part.
+/// Maximum time for which one request waits for a file.
 const WAIT: Duration = Duration::from_secs(1);
-/// Maximum number of parts that one import fetches at a time.
+/// Maximum number of files that one import fetches at a time.
 const MAX_PENDING: usize = 64;
 
-type Outcome = watch::Receiver<Option<Result<Part, ImportError>>>;
+type Outcome = watch::Receiver<Option<Result<SizedBlob, ImportError>>>;
 
 /// The files of an import on demand.
 #[derive(Debug)]
@@ -26,8 +28,10 @@ pub struct ListedFiles {
     pub files: Vec<(String, SourceFile)>,
     /// The caller's token for the server.
     pub(super) token: Option<String>,
-    /// The requested parts by file and offset, until their outcome is delivered.
-    pending: Mutex<HashMap<(usize, u64), Outcome>>,
+    /// The requested files, until their outcome is delivered.
+    pending: Mutex<HashMap<usize, Outcome>>,
+    /// The pieces of each file that the caller has read early.
+    served: Mutex<HashMap<usize, Arc<Served>>>,
 }
 
 impl ListedFiles {
@@ -44,15 +48,20 @@ impl ListedFiles {
             files,
             token: token.map(str::to_owned),
             pending: Mutex::default(),
+            served: Mutex::default(),
         })
     }
 
-    /// Waits briefly for a part. The first request runs `fetch`, which continues between requests.
-    pub(super) async fn poll_part(
+    pub(super) fn served(&self, index: usize) -> Arc<Served> {
+        Arc::clone(self.served.lock().entry(index).or_default())
+    }
+
+    /// Waits briefly for a file. The first request runs `fetch`, which continues between requests.
+    pub(super) async fn poll_file(
         &self,
-        key: (usize, u64),
-        fetch: impl Future<Output = Result<Part, ImportError>> + Send + 'static,
-    ) -> Option<Result<Part, ImportError>> {
+        key: usize,
+        fetch: impl Future<Output = Result<SizedBlob, ImportError>> + Send + 'static,
+    ) -> Option<Result<SizedBlob, ImportError>> {
         let mut outcome = {
             let mut pending = self.pending.lock();
             if pending.len() >= MAX_PENDING && !pending.contains_key(&key) {
@@ -67,7 +76,7 @@ impl ListedFiles {
             pending.entry(key).or_insert_with(start).clone()
         };
         let result = tokio::time::timeout(WAIT, outcome.wait_for(Option::is_some)).await.ok()?.ok()?.clone();
-        // The part may be evicted, so a later request checks again.
+        // The file may be evicted, so a later request checks again.
         self.pending.lock().remove(&key);
         result
     }

@@ -39,7 +39,12 @@ impl Puller {
         done_bytes: &AtomicU64,
     ) -> Result<bool, VelodError> {
         let local = self.velod.touch(vec![mapping.blob]).await?;
-        if local.iter().flatten().any(|stat| stat.complete) {
+        // A file outside the store may belong to a caller who does not keep it. The job then copies it.
+        if local
+            .iter()
+            .flatten()
+            .any(|stat| stat.complete && (stat.stored_bytes > 0 || mapping.size_bytes == 0))
+        {
             return Ok(true);
         }
         let root = ObjectId { kind: ObjectKind::Blob, blob: mapping.blob };

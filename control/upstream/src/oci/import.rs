@@ -26,7 +26,7 @@ use super::filesystem::Kind;
 use super::manifest::{MEDIA_TYPES, Manifest, native_platform, select};
 use super::registry::{Registries, Session};
 use super::unpack::Unpacker;
-use crate::imports::{ImageImporter, Import, ImportError, Imports, Source};
+use crate::imports::{FileFetch, ImageImporter, Import, ImportError, Imports, Source};
 use crate::mirror::{Checksum, Document, MirrorError};
 
 /// Maximum number of manifests that one import reads.
@@ -193,13 +193,15 @@ impl Images {
         let file_keys: Vec<_> = sources.iter().map(SourceFile::key).collect();
         let recipe = serde_json::to_vec(&(documents.keys().collect::<Vec<_>>(), &blobs, file_keys, filter))?;
         let key = self.imports.mappings.recipe_key(&recipe);
-        if let Some(tree) = self.imports.complete_tree(&key).await {
+        if let Some(tree) = self.imports.files.complete_tree(&key).await {
             return Ok(tree);
         }
 
         let _working_set = Hold::working_set(&self.velod).await;
         let fetches = futures_util::stream::iter(sources).map(|file| async move {
-            let fetched = self.imports.fetch_file(&file, session.authorization.as_deref(), import).await;
+            let fetched = FileFetch::new(&self.imports.files, session.authorization.as_deref(), import)
+                .file("", &file, None)
+                .await;
             fetched.map(|fetched| fetched.content)
         });
         let contents: Vec<SizedBlob> = fetches.buffered(MAX_CONCURRENT_BLOBS).try_collect().await?;
@@ -211,7 +213,7 @@ impl Images {
                 .map_err(|reason| anyhow!("{path:?}: {reason}"))
         };
         for (path, bytes) in documents {
-            add_file(&mut unpacker, path, self.imports.store_bytes(bytes).await?)?;
+            add_file(&mut unpacker, path, self.imports.files.store_bytes(bytes).await?)?;
         }
         for ((path, digest), content) in blobs.into_iter().zip(contents) {
             match path {

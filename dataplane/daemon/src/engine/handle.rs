@@ -11,7 +11,7 @@ use velo_object::{BlobId, NodeId};
 use velo_socket::{Error, ErrorCode, JobId, JobState, JobStatus, Withholding};
 
 use super::clock::Clock;
-use super::inbox::{Inbox, Input};
+use super::inbox::{DraftChange, Inbox, Input};
 use super::job::PullRequest;
 use super::status_board::StatusBoard;
 use crate::metrics::{Metrics, Report};
@@ -199,6 +199,11 @@ impl EngineHandle {
     /// interested peers are notified.
     pub fn notify_stored(&self, blob: BlobId, size_bytes: u64) {
         self.shared.inbox.push(Input::Stored(blob, size_bytes));
+    }
+
+    /// Reports the pieces that the owner of a draft has added, and those that its job may now fetch.
+    pub(crate) fn notify_draft(&self, key: BlobId, added: Vec<u64>, expected: Vec<u64>) {
+        self.shared.inbox.push(Input::Draft(Box::new(DraftChange { key, added, expected })));
     }
 
     /// Returns the status of a running or recently ended job.

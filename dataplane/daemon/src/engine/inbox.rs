@@ -37,10 +37,21 @@ pub(crate) enum Input {
     ForceFabric(NodeId, Option<Fabric>),
     /// A complete blob of this size entered the store without a transfer from peers.
     Stored(BlobId, u64),
+    Draft(Box<DraftChange>),
     Session(Box<SessionEvent>),
     StoreResult(Box<StoreResult>),
     DeviceResult(Box<DeviceResult>),
     Stop,
+}
+
+/// A change that the owner of a draft has made.
+#[derive(Debug)]
+pub(crate) struct DraftChange {
+    pub(crate) key: BlobId,
+    /// The pieces that are now in the file.
+    pub(crate) added: Vec<u64>,
+    /// The pieces that can now be verified.
+    pub(crate) expected: Vec<u64>,
 }
 
 #[derive(Debug)]

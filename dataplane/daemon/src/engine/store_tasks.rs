@@ -112,7 +112,7 @@ pub(crate) enum OpenOutcome {
     Complete {
         size_bytes: u64,
     },
-    /// The blob is staged under a confirmed outboard.
+    /// The blob is staged under a confirmed outboard, or is a draft.
     Partial {
         target: Arc<Target>,
         staging: Arc<Staging>,
@@ -258,6 +258,12 @@ fn open(
     sink: Option<Sink>,
 ) -> Result<OpenOutcome, Error> {
     let convert = |error| store_error(&error);
+    if let Some(draft) = store.draft(&blob).filter(|_| sink.is_none()) {
+        return Ok(OpenOutcome::Partial {
+            staging: draft.staging().clone(),
+            target: Arc::new(Target::of_draft(draft)),
+        });
+    }
     store.recheck_if_modified(&blob).map_err(convert)?;
     let stored = match &sink {
         // A blob that is stored already is copied into the sink.

@@ -79,6 +79,10 @@ impl Want {
         self.target.as_ref()?.staging()
     }
 
+    pub(super) fn is_draft(&self) -> bool {
+        self.target.as_ref().is_some_and(|target| target.draft().is_some())
+    }
+
     pub(super) fn clone_sink(&self) -> Option<File> {
         self.sink.as_ref()?.try_clone().ok()
     }

@@ -15,6 +15,7 @@ use velo_socket::{
 };
 use velo_store::{Hold, OfferedFile, StageKind};
 
+use super::drafts::{self, OwnedDraft};
 use super::peer::Credentials;
 use super::put::{Puts, to_protocol_ingested};
 use super::status::status;
@@ -64,6 +65,9 @@ pub(super) fn serve_client(context: &Context, mut connection: Connection, creden
         soft_holds: Vec::new(),
         working_set: None,
         forced_fabric_peer: None,
+        credentials,
+        draft: None,
+        offered_sinks: Vec::new(),
     };
     loop {
         let (request, fds) = match connection.receive_request(None) {
@@ -107,6 +111,9 @@ struct ClientState<'a> {
     working_set: Option<velo_store::WorkingSet>,
     /// The node whose reads are restricted to one fabric.
     forced_fabric_peer: Option<NodeId>,
+    credentials: Credentials,
+    draft: Option<OwnedDraft>,
+    offered_sinks: Vec<velo_store::OfferedSink>,
 }
 
 impl ClientState<'_> {
@@ -201,6 +208,7 @@ fn handle(
         | Request::IngestSized { .. }
         | Request::Adopt { .. }
         | Request::SupplyOutboard { .. }
+        | Request::OfferSink(_)
         | Request::Profile { .. } => 1..=1,
         _ => 0..=0,
     };
@@ -225,6 +233,19 @@ fn handle(
             false => return Err(store_error(&velo_store::StoreError::NotFound(pack))),
         },
         Request::Outboard { blob } => return open_outboard(context, blob),
+        Request::Draft(request) => {
+            return drafts::handle(context, state.credentials, &mut state.draft, request);
+        }
+        Request::OfferSink(key) => {
+            for sink in fds {
+                state.offered_sinks.push(store.offer_sink(key, sink.into()).map_err(|e| store_error(&e))?);
+            }
+            Response::Done
+        }
+        Request::MetadataPutMany(table, entries) => {
+            store.metadata().put_many(&table, &entries).map_err(|e| store_error(&e))?;
+            Response::Done
+        }
         Request::Stat(blobs) => Response::Stats(stat_blobs(context, &blobs)?),
         Request::List { after, limit } => {
             let list =

@@ -5,6 +5,7 @@
 
 mod attributes;
 mod connection;
+mod drafts;
 mod jobs;
 mod peer;
 mod profile;

@@ -14,6 +14,13 @@ pub(super) struct Credentials {
     pub(super) uid: u32,
 }
 
+impl Credentials {
+    /// Whether the client could write the store's files anyway.
+    pub(super) fn owns_the_store(self) -> bool {
+        self.uid == 0 || self.uid == geteuid().as_raw()
+    }
+}
+
 /// Authorises a client. `group` owns the socket.
 pub(super) fn authorize(stream: &UnixStream, group: u32) -> Result<Credentials, String> {
     let peer = getsockopt(stream, PeerCredentials).map_err(|error| format!("no credentials: {error}"))?;

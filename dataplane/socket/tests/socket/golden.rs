@@ -8,9 +8,9 @@ use std::path::Path;
 use serde::{Serialize, de::DeserializeOwned};
 use velo_object::{BlobId, Failure, NodeId, ObjectId, ObjectKind, PieceSet};
 use velo_socket::{
-    Attribute, BlobStat, Caller, Error, ErrorCode, InPlaceFile, Ingested, JobState, JobStatus, Member,
-    PROTOCOL_VERSION, Preparation, Priority, Quarantined, Request, Response, SessionStatus, SourceOutcome,
-    Status,
+    Attribute, BlobStat, Caller, DraftRequest, DraftState, Error, ErrorCode, InPlaceFile, Ingested, JobState,
+    JobStatus, Member, PROTOCOL_VERSION, Preparation, Priority, Quarantined, Request, Response,
+    SessionStatus, SourceOutcome, Status,
 };
 
 fn blob() -> BlobId {
@@ -129,6 +129,9 @@ fn requests() -> Vec<Request> {
         Request::SoftHold(vec![root()]),
         Request::Touch(vec![blob()]),
         Request::SetDrained(true),
+        Request::Draft(DraftRequest::Open { key: blob(), size_bytes: Some(5), is_resumable: true }),
+        Request::OfferSink(blob()),
+        Request::MetadataPutMany("t".to_owned(), vec![(b"k".to_vec(), b"v".to_vec())]),
     ]
 }
 
@@ -204,6 +207,13 @@ fn responses() -> Vec<Response> {
         Response::MetadataEntries(vec![(b"k".to_vec(), b"v".to_vec())]),
         Response::Locations(vec![velo_socket::Location { path: "/a".to_owned(), available: true }]),
         Response::Node(NodeId::from_bytes([7; 32])),
+        Response::Draft(DraftState {
+            have: PieceSet::full(3),
+            is_sink: true,
+            is_clean: false,
+            lacks_source: true,
+        }),
+        Response::Values(vec![(2, [9; 32])]),
     ]
 }
 

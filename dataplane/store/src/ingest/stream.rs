@@ -4,7 +4,7 @@ use std::io::{ErrorKind, Read};
 use std::thread::Builder;
 
 use parking_lot::Mutex;
-use velo_object::PageBuffer;
+use velo_object::{ChainingValue, PageBuffer};
 
 use crate::StoreError;
 use crate::error::At as _;
@@ -15,7 +15,6 @@ const MAX_THREADS: usize = 4;
 /// A stream of up to this many pieces is not worth further threads.
 const SERIAL_PIECES: usize = 8;
 
-type ChainingValue = [u8; 32];
 type PieceJob<'a> = dyn Fn(u64, &[u8]) -> Result<ChainingValue, StoreError> + Sync + 'a;
 
 struct Input<'a> {

@@ -6,7 +6,7 @@
 //! |---|---|
 //! | 0..3 | `VHM` |
 //! | 3 | the version: `1` (0x31) |
-//! | 4 | 0 a blob, 1 a pack |
+//! | 4 | 0 a blob, 1 a pack, 2 a draft (since 0.16.0; earlier releases delete it) |
 //! | 5 | 1 where the size was proven when the transfer began (a verified tree states it), else 0 |
 //! | 6..8 | zero |
 //! | 8..16 | size of the blob |
@@ -55,7 +55,11 @@ pub(crate) struct LoadedHaveMap {
 fn header(kind: StageKind, size_bytes: u64, proven: bool) -> [u8; HEADER_BYTES] {
     let mut bytes = [0; HEADER_BYTES];
     bytes[..4].copy_from_slice(&MAGIC);
-    bytes[4] = u8::from(kind == StageKind::Pack);
+    bytes[4] = match kind {
+        StageKind::Blob => 0,
+        StageKind::Pack => 1,
+        StageKind::Draft => 2,
+    };
     bytes[5] = u8::from(proven);
     bytes[8..16].copy_from_slice(&size_bytes.to_le_bytes());
     bytes[16..].copy_from_slice(&boot_hash());
@@ -82,7 +86,11 @@ impl HaveMap {
         }
         file.read_exact_at(&mut bytes, 0)?;
         let size_bytes = u64::from_le_bytes(bytes[8..16].try_into().expect("8 bytes"));
-        let kind = if bytes[4] == 1 { StageKind::Pack } else { StageKind::Blob };
+        let kind = match bytes[4] {
+            1 => StageKind::Pack,
+            2 => StageKind::Draft,
+            _ => StageKind::Blob,
+        };
         let count = Pieces::new(size_bytes.min(MAX_BLOB_BYTES)).count();
         let is_valid =
             bytes[..4] == MAGIC && size_bytes <= MAX_BLOB_BYTES && len == HEADER_BYTES as u64 + count;

@@ -9,6 +9,7 @@ use crate::change_lock::ChangeLock;
 use crate::check_queue::CheckQueue;
 use crate::checker::Checker;
 use crate::copier::Copier;
+use crate::drafts::Drafts;
 use crate::export::Exporter;
 use crate::hashing::Hasher;
 use crate::in_place::InPlace;
@@ -55,6 +56,7 @@ pub(crate) struct Parts {
     pub verifier: Arc<Verifier>,
     pub committer: Arc<Committer>,
     pub transfers: Arc<Transfers>,
+    pub drafts: Arc<Drafts>,
     pub ingester: Arc<Ingester>,
     pub in_place: Arc<InPlace>,
     pub copier: Arc<Copier>,
@@ -109,6 +111,7 @@ impl Parts {
             &change_lock,
             &remover,
             &verifier,
+            &slots,
         );
         repacker.evictor.get_or_init(|| Arc::<Allocator>::downgrade(&allocator));
         let publisher =
@@ -124,6 +127,7 @@ impl Parts {
             &allocator,
             &committer,
         );
+        let drafts = Drafts::new(&shared, &references, &hasher, &slots, &committer, &transfers);
         let spooler = Spooler::new(&shared, &hasher, &allocator);
         let ingester = Ingester::new(&shared, &spares, &change_lock, &publisher, &verifier, &spooler);
         let in_place = InPlace::new(&shared, &references, &hasher, &pins, &change_lock, &verifier, &ingester);
@@ -174,6 +178,7 @@ impl Parts {
             verifier,
             committer,
             transfers,
+            drafts,
             ingester,
             in_place,
             copier,

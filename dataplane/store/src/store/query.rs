@@ -16,8 +16,8 @@ use crate::references::reference::Reference;
 use crate::staging::Staging;
 use crate::store::Store;
 use crate::{
-    AvailablePieces, BlobFile, BlobPart, BlobStat, Counters, DiskUsage, Location, ServedRange, StoreError,
-    Usage,
+    AvailablePieces, BlobFile, BlobPart, BlobStat, Counters, DiskUsage, Location, ServedRange, StageKind,
+    StoreError, Usage,
 };
 
 impl Store {
@@ -73,7 +73,7 @@ impl Store {
     }
 
     /// Lists up to `limit` loose, referenced and partial blobs and packs, in id order after `after`. Blobs
-    /// inside packs are not listed.
+    /// inside packs and drafts are not listed.
     ///
     /// # Errors
     /// [`StoreError::Database`], [`StoreError::Io`].
@@ -92,10 +92,9 @@ impl Store {
             .extend(referenced.take(limit).map(|reference| (reference.id, self.stat_reference(&reference))));
         let mut partial: Vec<BlobId> = self.0.slots.ids(|id| after.is_none_or(|after| id > after));
         partial.sort();
-        for id in partial.into_iter().take(limit) {
-            if let Some(staging) = self.0.transfers.staging_unless_busy(&id) {
-                entries.push((id, self.stat_partial(&staging)));
-            }
+        let partial = partial.iter().filter_map(|id| self.0.transfers.staging_unless_busy(id));
+        for staging in partial.filter(|staging| staging.kind() != StageKind::Draft).take(limit) {
+            entries.push((staging.id(), self.stat_partial(&staging)));
         }
         // The sort is stable, so a stored file takes precedence over a reference or a transfer.
         entries.sort_by_key(|(id, _)| *id);
@@ -127,6 +126,7 @@ impl Store {
     /// # Errors
     /// [`StoreError::Database`], [`StoreError::Io`].
     pub fn available_pieces(&self, id: &BlobId) -> Result<Option<AvailablePieces>, StoreError> {
+        let id = &self.0.drafts.committed_id(id).filter(|_| self.0.slots.active(id).is_none()).unwrap_or(*id);
         self.0.checker.check_for_peer(id)?;
         Ok(self.0.lookup.find(id, || self.0.transfers.staging_unless_busy(id))?.map(|source| match source {
             BlobSource::Complete(located) => {
@@ -194,7 +194,13 @@ impl Store {
         blob_part: BlobPart,
         range: Range<u64>,
     ) -> Result<ServedRange, StoreError> {
-        self.0.server.serve(id, blob_part, range)
+        match self.0.server.serve(id, blob_part, range.clone()) {
+            Err(StoreError::NotFound(_)) => {
+                let committed = self.0.drafts.committed_id(id).ok_or(StoreError::NotFound(*id))?;
+                self.0.server.serve(&committed, blob_part, range)
+            }
+            served => served,
+        }
     }
 
     /// Opens a blob read-only for a local reader. A file outside the store is copied first, because its owner

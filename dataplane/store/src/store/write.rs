@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use velo_object::{BlobId, Outboard, PackEntry};
 
+use crate::drafts::{Draft, DraftSpec, OfferedSink, OpenDraft};
 use crate::in_place::OfferedFile;
 use crate::patch::{self, PackPatch};
 use crate::put::Put;
@@ -90,6 +91,28 @@ impl Store {
     /// An unreadable transfer is logged and treated as absent.
     pub fn staging(&self, id: &BlobId) -> Option<Arc<Staging>> {
         self.0.transfers.staging(id)
+    }
+
+    /// Opens or resumes the draft with this key. See [`DraftSpec`].
+    ///
+    /// # Errors
+    /// [`StoreError::InUse`] if it is open, [`StoreError::Io`].
+    pub fn open_draft(&self, key: BlobId, spec: DraftSpec) -> Result<OpenDraft, StoreError> {
+        self.0.drafts.open(key, spec)
+    }
+
+    /// Returns the draft with this key, if it is open.
+    pub fn draft(&self, key: &BlobId) -> Option<Arc<Draft>> {
+        self.0.drafts.find(key)
+    }
+
+    /// Makes a caller's file the destination of a draft that is opened later. The file must be open for reading
+    /// and writing.
+    ///
+    /// # Errors
+    /// [`StoreError::InUse`] if another file is offered for the key.
+    pub fn offer_sink(&self, key: BlobId, sink: File) -> Result<OfferedSink, StoreError> {
+        self.0.drafts.offer(key, sink)
     }
 
     /// Commits a batch of transfers with shared flushes. Returns the result of [`Staging::commit`] for each.

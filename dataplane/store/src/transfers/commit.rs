@@ -5,19 +5,21 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use parking_lot::MutexGuard;
+use velo_object::Outboard;
 
-use crate::StoreError;
 use crate::allocator::Allocator;
-use crate::dir::{Part, remove_file};
+use crate::dir::{FileKind, Part, remove_file};
 use crate::error::At as _;
 use crate::flush::clone_io_error;
 use crate::hashing::Hasher;
 use crate::publish::Publisher;
 use crate::references::References;
 use crate::slots::TransferSlots;
+use crate::staged_file::StagedFile;
 use crate::staging::{Phase, Staging, StagingOwner};
 use crate::volumes::reservation::Reservation;
 use crate::volumes::volume::{Leftover, Volume, remove_staged};
+use crate::{StageKind, StoreError};
 
 /// The [`StagingOwner`] of all transfers.
 #[derive(Debug)]
@@ -95,6 +97,44 @@ impl Committer {
         stagings.iter().map(result).collect()
     }
 
+    /// Gives a complete draft the id of `outboard`, and commits it.
+    pub fn commit_draft(&self, staging: &Staging, outboard: &Outboard) -> Result<(), StoreError> {
+        let file = staging.writable_file()?;
+        let mut phase = staging.lock_phase();
+        let committed = match staging.shared_volume() {
+            Some(volume) => {
+                if outboard.size_bytes() != staging.size_bytes() {
+                    file.set_len(outboard.size_bytes()).at(staging.path())?;
+                }
+                let staged = StagedFile {
+                    id: outboard.id(),
+                    kind: FileKind::Loose,
+                    volume,
+                    path: staging.path(),
+                    file: staging.reader(),
+                    size_bytes: outboard.size_bytes(),
+                    outboard: Some(outboard.encode()),
+                    contents: Vec::new(),
+                    resumed: staging.is_dirty(),
+                };
+                self.publisher.publish(&[staged], None)
+            }
+            None if !staging.sink_is_intact(&self.hasher, Some(outboard))? => sink_changed(staging),
+            None => {
+                staging
+                    .reader()
+                    .into_iter()
+                    .for_each(|file| self.references.hold(outboard.id(), file, Some(outboard)));
+                Ok(())
+            }
+        };
+        match committed {
+            Ok(()) => self.finish(staging, &mut phase),
+            Err(_) => self.abandon_invalid(staging, &mut phase),
+        }
+        committed
+    }
+
     /// Cleans up after a successful commit.
     fn finish(&self, staging: &Staging, phase: &mut Phase) {
         if *phase != Phase::Open {
@@ -110,6 +150,7 @@ impl Committer {
             }
         }
         if staging.is_sink()
+            && staging.kind() != StageKind::Draft
             && let Some(file) = staging.reader()
         {
             // Peers and other transfers can read the file until its owner registers it.
@@ -130,6 +171,11 @@ impl Committer {
     }
 }
 
+fn sink_changed(staging: &Staging) -> Result<(), StoreError> {
+    let reason = "another program changed the file while it arrived: repeat the command";
+    Err(std::io::Error::other(reason)).at(staging.path())
+}
+
 impl StagingOwner for Committer {
     fn reserve(&self, volume: &Arc<Volume>, bytes: u64) -> Result<Reservation, StoreError> {
         self.allocator.reserve(volume, bytes)
@@ -143,10 +189,11 @@ impl StagingOwner for Committer {
                     self.abandon_invalid(staging, &mut phase);
                 }
             })?;
-        } else if *phase == Phase::Open && !staging.sink_is_intact(&self.hasher)? {
+        } else if *phase == Phase::Open
+            && !staging.sink_is_intact(&self.hasher, staging.outboard().as_ref())?
+        {
             self.abandon_invalid(staging, &mut phase);
-            let reason = "another program changed the file while it arrived: repeat the command";
-            return Err(std::io::Error::other(reason)).at(staging.path());
+            return sink_changed(staging);
         }
         self.finish(staging, &mut phase);
         Ok(())

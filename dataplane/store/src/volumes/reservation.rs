@@ -22,6 +22,11 @@ impl Reservation {
         Self { volume: volume.clone(), bytes: AtomicU64::new(bytes), unwritten: AtomicU64::new(bytes) }
     }
 
+    /// Returns the reserved bytes that are not written yet.
+    pub fn unwritten_bytes(&self) -> u64 {
+        self.unwritten.load(Relaxed)
+    }
+
     /// Records that `bytes` were written.
     pub fn record_written(&self, bytes: u64) {
         let before =
@@ -33,6 +38,11 @@ impl Reservation {
     /// Releases `bytes` that turned out to be a hole.
     pub fn release(&self, bytes: u64) {
         self.record_written(bytes);
+        self.uncount(bytes);
+    }
+
+    /// Releases `bytes` that were written.
+    pub fn uncount(&self, bytes: u64) {
         let before =
             self.bytes.fetch_update(Relaxed, Relaxed, |remaining| Some(remaining.saturating_sub(bytes)));
         self.volume.space.reserved_bytes.fetch_sub(before.unwrap_or(0).min(bytes), Relaxed);

@@ -1,6 +1,7 @@
 //! Tests of the store through its public interface.
 
 mod direct;
+mod drafts;
 mod faults;
 mod fixtures;
 mod in_place;

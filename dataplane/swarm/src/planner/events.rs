@@ -159,6 +159,24 @@ impl Planner {
         }
     }
 
+    /// Allows reads of these pieces of a draft, whose hashes are now known.
+    pub fn expect(&mut self, now: u64, blob: &BlobId, pieces: impl IntoIterator<Item = u64>) {
+        let Some(slot) = self.blobs.slot_of(blob) else { return };
+        let Some(state) = self.blobs.get_mut(slot).filter(|state| state.phase == Phase::Open) else { return };
+        for index in pieces {
+            let is_missing = index < state.verified.len() && !state.verified.contains(index);
+            if is_missing && self.requests.tags_of_piece(slot, index).is_empty() {
+                state.release_piece(index);
+            }
+        }
+        self.wake_holders(now, slot);
+    }
+
+    /// Returns whether a blob has a piece that may be requested, and is not.
+    pub fn needs_reads(&self, blob: &BlobId) -> bool {
+        self.blobs.slot_of(blob).and_then(|slot| self.blobs.get(slot)).is_some_and(Blob::needs_reads)
+    }
+
     /// Reports that an outboard's bytes have arrived. This frees the source, and ends the read's timeout. The
     /// check may take long, because it also hashes existing data at the destination.
     pub fn handle_outboard_read(&mut self, now: u64, tag: Tag) {

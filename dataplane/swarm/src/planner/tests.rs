@@ -65,3 +65,18 @@ fn a_puller_on_the_route_replaces_the_seed_until_it_stalls() {
     }
     assert_eq!(read_all(&mut planner, 60_000_000, PIECE_BYTES), [seed; PIECES as usize - 10]);
 }
+
+#[test]
+fn only_the_expected_pieces_of_a_draft_are_read_and_each_once() {
+    let mut planner = Planner::new(NodeId::from_bytes([0; 32]), Limits::default(), 7);
+    let known = Known::Draft(PIECES * PIECE_BYTES);
+    planner.add_blob(0, BlobSpec { blob: blob(), known, have: None, priority: 0 });
+    add_holder(&mut planner, 1, &[], PieceSet::full(PIECES));
+    assert_eq!(planner.poll(0), None);
+    planner.expect(0, &blob(), [7, PIECES]);
+    assert!(matches!(planner.poll(0), Some(Action::ReadPiece { index: 7, .. })));
+    planner.handle_verified(0, &blob(), 8);
+    planner.expect(0, &blob(), 7..12);
+    assert_eq!(read_all(&mut planner, 0, PIECE_BYTES).len(), 3);
+    assert!(!planner.needs_reads(&blob()));
+}

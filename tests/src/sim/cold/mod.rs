@@ -1,7 +1,7 @@
 //! Simulates a cold start: all nodes request one large file that only the origin has.
 //!
-//! The product's `velo_proto::readers` assigns segments to readers, replaces failed readers and chooses the
-//! spot checks. velod's planner distributes the segments between nodes.
+//! The product's `velo_proto::drafts` hands out runs of pieces, relays their values and replaces failed readers.
+//! velod's planner distributes the pieces between nodes.
 //!
 //! The origin serves ranges one at a time, in request order. Each node has its own uplink and downlink, as in
 //! [`super::swarm`].
@@ -62,7 +62,7 @@ pub struct Outcome {
     pub makespan_s: Option<f64>,
     /// Bytes that the origin sent, divided by the file size.
     pub amplification: f64,
-    /// Number of segment reads from the origin, including repeated ones.
+    /// Number of runs that were requested from the origin, including repeated ones.
     pub reads: u64,
     /// Hash of the run, equal for equal seeds.
     pub trace: u64,

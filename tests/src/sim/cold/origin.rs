@@ -1,189 +1,145 @@
-//! Reads of segments from the origin on behalf of the cluster, modelled on `velo_upstream::imports`.
+//! The joint download from the origin, modelled on `velo_upstream::imports::joint`.
+
+use std::ops::Range;
+use std::time::Duration;
 
 use rand::RngExt as _;
-use velo_object::{NodeId, PIECE_BYTES, PieceSet};
-use velo_proto::readers::{
-    LIVENESS_TIMEOUT, RANGE_BYTES, RANGES, READ_BYTES, READER_TIMEOUT, ReaderState, ReaderTracker, Step,
-    rank_readers,
-};
+use velo_object::PIECE_BYTES;
+use velo_proto::drafts::{Board, Capacity, Note, PieceRanges, RUN_PIECES, Reply, Report, Source};
+use velo_proto::readers::{READER_TIMEOUT, rank_readers};
 
-use super::world::{Event, LATENCY_NS, SegmentState, World};
+use super::world::{Event, LATENCY_NS, World};
 
 /// One-way latency to the origin.
 const ORIGIN_LATENCY_NS: u64 = 10_000_000;
-/// Maximum number of segments that a node reads concurrently.
-const MAX_CONCURRENT_READS: usize = (READ_BYTES / (RANGES as u64 * RANGE_BYTES)) as usize;
-
-/// Progress of a segment read.
-#[derive(Debug, Default)]
-pub(super) struct Read {
-    started: bool,
-    requested_bytes: u64,
-    received_bytes: u64,
-    outstanding: Vec<u64>,
-}
+/// The number of runs that all nodes together download at a time. A real node finds its share by measuring.
+const RUNS: usize = 64;
 
 impl World {
-    pub(super) fn start_request(&mut self, node_index: u32, segment: usize, had: PieceSet) {
-        let node = &self.nodes[node_index as usize];
-        let nodes: Vec<NodeId> = (0..)
-            .zip(&self.nodes)
-            .filter(|(position, _)| !node.gone.contains(position))
-            .map(|(_, node)| node.id)
-            .collect();
-        let wanted = &self.segments[segment];
-        let following = ReaderTracker::new(self.instant(), &wanted.key, wanted.bytes, nodes);
-        self.nodes[node_index as usize].parts.insert(segment, SegmentState::Requesting(following, had));
-        self.send_request(node_index, segment);
+    /// Returns the first node in the order of hosts that this one considers alive.
+    fn host(&self, node_index: u32) -> u32 {
+        let gone = &self.nodes[node_index as usize].gone;
+        self.hosts.iter().copied().find(|host| !gone.contains(host)).unwrap_or(node_index)
     }
 
-    pub(super) fn send_request(&mut self, node_index: u32, segment: usize) {
-        let Some(SegmentState::Requesting(following, _)) =
-            self.nodes[node_index as usize].parts.get(&segment)
-        else {
-            return;
-        };
-        let reader = self.indexes[&following.reader()];
-        let other = &self.nodes[reader as usize];
-        if reader == node_index {
-            let progress = self.handle_request(node_index, segment);
-            self.handle_response(node_index, segment, progress);
-        } else if other.alive {
-            self.push(self.now + LATENCY_NS, Event::Request { node: reader, by: node_index, segment });
-        } else {
-            let after = if other.silent { READER_TIMEOUT.as_nanos() as u64 } else { 2 * LATENCY_NS };
-            self.push(
-                self.now + after,
-                Event::Response { node: node_index, segment, progress: Some(ReaderState::NoResponse) },
-            );
+    pub(super) fn rank_hosts(&mut self) {
+        let ranked = rank_readers(self.draft.as_bytes(), self.nodes.iter().map(|node| node.id).collect());
+        self.hosts = ranked.iter().map(|id| self.indexes[id]).collect();
+    }
+
+    fn capacity(&self, running: usize) -> Capacity {
+        let window = RUNS.div_ceil(self.nodes.len());
+        let units = |pieces: u16| (u64::from(pieces) * PIECE_BYTES).div_ceil(self.scenario.unit_bytes) as u16;
+        let [min_pieces, max_pieces] = RUN_PIECES.map(units);
+        Capacity {
+            runs: window.saturating_sub(running) as u16,
+            window: window as u16,
+            min_pieces,
+            max_pieces,
         }
     }
 
-    /// Queues a segment read if necessary, and returns its progress. `None` means that the segment is
-    /// available.
-    pub(super) fn handle_request(&mut self, node_index: u32, segment: usize) -> Option<ReaderState> {
-        let known = self.segments[segment].holders > 0;
+    pub(super) fn send_report(&mut self, node_index: u32) {
+        let (now, host, all) = (self.instant(), self.host(node_index), 0..self.units);
+        let capacity = self.capacity(self.nodes[node_index as usize].reading.len());
+        let node = &mut self.nodes[node_index as usize];
+        if !node.alive || node.report_due_ns.take_if(|due_ns| *due_ns <= self.now).is_none() {
+            return;
+        }
+        node.reported_ns = self.now;
+        let mut report = node.participant.report(std::slice::from_ref(&all), node.reading.clone(), capacity);
+        let has_source = node
+            .planner
+            .progress(&self.draft)
+            .is_some_and(|progress| progress.in_flight > 0 || progress.sources > 0);
+        let source = match node.peers.is_empty() {
+            true => Source::None,
+            false if has_source => Source::Found,
+            false => Source::Missing,
+        };
+        report.lost =
+            node.participant.lost(now, &PieceRanges::from_iter([all]), (&node.have, node.from_peers), source);
+        self.push(self.now + LATENCY_NS, Event::Report { node: node_index, host, report: Box::new(report) });
+    }
+
+    pub(super) fn handle_report(&mut self, node_index: u32, host_index: u32, report: Report<()>) {
+        let (now, id) = (self.instant(), self.nodes[node_index as usize].id);
+        let host = &mut self.nodes[host_index as usize];
+        if !host.alive {
+            let after = if host.silent { READER_TIMEOUT.as_nanos() as u64 } else { LATENCY_NS };
+            return self.push(self.now + after, Event::NoReply { node: node_index, host: host_index });
+        }
+        let reply = host.board.get_or_insert_with(|| Board::new(self.rng.random())).handle(now, id, report);
+        self.push(self.now + LATENCY_NS, Event::Reply { node: node_index, reply: Box::new(reply) });
+    }
+
+    pub(super) fn replace_host(&mut self, node_index: u32, host: u32) {
+        self.nodes[node_index as usize].gone.insert(host);
+        self.schedule_report(node_index, self.now);
+    }
+
+    fn schedule_report(&mut self, node_index: u32, due_ns: u64) {
+        self.nodes[node_index as usize].report_due_ns = Some(due_ns);
+        self.push(due_ns.max(self.now), Event::ReportDue(node_index));
+    }
+
+    pub(super) fn handle_reply(&mut self, node_index: u32, reply: &Reply<()>) {
         let node = &mut self.nodes[node_index as usize];
         if !node.alive {
-            return Some(ReaderState::NoResponse);
-        }
-        if node.stored[segment] || node.mapped[segment] && known {
-            return None;
-        }
-        match node.reads.get(&segment) {
-            Some(read) if read.started => Some(ReaderState::Reading(read.received_bytes)),
-            Some(_) => Some(ReaderState::Queued(node.read_bytes)),
-            None => {
-                node.reads.insert(segment, Read::default());
-                node.queued.push_back(segment);
-                self.start_queued_read(node_index);
-                Some(ReaderState::Queued(0))
-            }
-        }
-    }
-
-    fn start_queued_read(&mut self, node_index: u32) {
-        let node = &mut self.nodes[node_index as usize];
-        let reading = node.reads.values().filter(|read| read.started && !read.outstanding.is_empty()).count();
-        if reading >= MAX_CONCURRENT_READS {
             return;
         }
-        let Some(segment) = node.queued.pop_front() else { return };
-        node.reads.entry(segment).or_default().started = true;
-        self.reads += 1;
-        for _ in 0..RANGES {
-            self.request_range(node_index, segment);
+        node.participant.handle_reply(reply);
+        for note in &reply.notes {
+            match note {
+                Note::Joined(peer) => node.peers.add(*peer),
+                Note::Values(ranges, ()) => {
+                    node.planner.expect(self.now / 1000, &self.draft, ranges.iter().cloned().flatten());
+                }
+                Note::Attestation(..) => {}
+            }
+        }
+        let missing: Vec<_> =
+            reply.granted.iter().filter(|run| !node.have.contains_all((*run).clone())).collect();
+        let due_ns = node.reported_ns + node.participant.intervals()[1].as_nanos() as u64;
+        let goes_on = node.finished_ns.is_none() || node.participant.is_behind();
+        for source in node.peers.take_sources() {
+            self.connect(node_index, self.indexes[&source]);
+        }
+        missing.into_iter().for_each(|run| self.start_run(node_index, run.clone()));
+        self.poll_planner(node_index);
+        if goes_on {
+            self.schedule_report(node_index, due_ns);
         }
     }
 
-    /// Requests the next range, if there is one.
-    fn request_range(&mut self, node_index: u32, segment: usize) {
-        let size_bytes = self.segments[segment].bytes;
-        let Some(read) = self.nodes[node_index as usize].reads.get_mut(&segment) else { return };
-        let bytes = RANGE_BYTES.min(size_bytes - read.requested_bytes);
-        if bytes > 0 {
-            read.requested_bytes += bytes;
-            read.outstanding.push(bytes);
-            let arrival_ns = self.queue_at_origin(bytes);
-            self.push(arrival_ns, Event::Range { node: node_index, segment });
-        }
-    }
-
-    /// Queues a request at the origin, and returns the arrival time of its response.
-    fn queue_at_origin(&mut self, bytes: u64) -> u64 {
-        self.origin_bytes += bytes;
+    /// Requests a run, and the pieces of it that a second node checks.
+    fn start_run(&mut self, node_index: u32, run: Range<u64>) {
+        let unit_bytes = self.scenario.unit_bytes;
+        let bytes = self.scenario.size_bytes.min(run.end * unit_bytes) - run.start * unit_bytes;
+        let node = &mut self.nodes[node_index as usize];
+        node.reading.push(run.clone());
+        let checked = node.spot_check.choose(bytes.div_ceil(PIECE_BYTES), || self.rng.random()).len() as u64;
+        let bytes = bytes + checked * PIECE_BYTES;
+        (self.reads, self.origin_bytes) = (self.reads + 1, self.origin_bytes + bytes);
         let duration_ns = (bytes as f64 / self.scenario.origin_rate * 1e9) as u64;
         self.origin_free_ns = self.origin_free_ns.max(self.now + ORIGIN_LATENCY_NS) + duration_ns;
-        self.origin_free_ns + ORIGIN_LATENCY_NS
+        let arrival_ns = self.origin_free_ns + ORIGIN_LATENCY_NS * (1 + 2 * checked.min(1));
+        self.push(arrival_ns, Event::Run { node: node_index, run, started_ns: self.now });
     }
 
-    pub(super) fn handle_range(&mut self, node_index: u32, segment: usize) {
-        if !self.nodes[node_index as usize].alive {
+    pub(super) fn handle_run(&mut self, node_index: u32, run: Range<u64>, started_ns: u64) {
+        let node = &mut self.nodes[node_index as usize];
+        if !node.alive {
             return;
         }
-        self.request_range(node_index, segment);
-        let node = &mut self.nodes[node_index as usize];
-        let Some(read) = node.reads.get_mut(&segment) else { return };
-        let bytes = read.outstanding.remove(0);
-        read.received_bytes += bytes;
-        node.read_bytes += bytes;
-        if read.outstanding.is_empty() {
-            self.spot_check(node_index, segment);
-            self.start_queued_read(node_index);
+        node.reading.retain(|other| *other != run);
+        node.participant.record_run(run.end - run.start, Duration::from_nanos(self.now - started_ns));
+        node.participant.publish(Note::Values(vec![run.clone()], ()));
+        let soonest_ns = node.reported_ns + node.participant.intervals()[0].as_nanos() as u64;
+        if node.report_due_ns.is_some_and(|due_ns| soonest_ns < due_ns) {
+            self.schedule_report(node_index, soonest_ns);
         }
-    }
-
-    /// Lets a second node read sample pieces from the origin. The segment is published afterwards.
-    fn spot_check(&mut self, node_index: u32, segment: usize) {
-        let node = &self.nodes[node_index as usize];
-        let others = (0..)
-            .zip(&self.nodes)
-            .filter(|(position, _)| *position != node_index && !node.gone.contains(position));
-        let others: Vec<NodeId> = others.map(|(_, node)| node.id).collect();
-        let mut arrival_ns = self.now;
-        for id in rank_readers(&self.segments[segment].key, others) {
-            let second = self.indexes[&id] as usize;
-            if !self.nodes[second].alive {
-                arrival_ns += if self.nodes[second].silent {
-                    LIVENESS_TIMEOUT.as_nanos() as u64
-                } else {
-                    2 * LATENCY_NS
-                };
-                continue;
-            }
-            let pieces = self.segments[segment].bytes.div_ceil(PIECE_BYTES);
-            let rng = &mut self.rng;
-            let chosen = self.nodes[second].spot_check.choose(pieces, || rng.random());
-            arrival_ns += 4 * LATENCY_NS;
-            for _ in chosen {
-                arrival_ns = arrival_ns.max(self.queue_at_origin(PIECE_BYTES));
-            }
-            break;
-        }
-        self.push(arrival_ns, Event::Read { node: node_index, segment });
-    }
-
-    pub(super) fn handle_response(&mut self, node_index: u32, segment: usize, progress: Option<ReaderState>) {
-        let now = self.instant();
-        let node = &mut self.nodes[node_index as usize];
-        let Some(SegmentState::Requesting(following, had)) =
-            node.parts.get_mut(&segment).filter(|_| node.alive)
-        else {
-            return;
-        };
-        let Some(progress) = progress else {
-            let had = std::mem::take(had);
-            node.mapped[segment] = true;
-            return self.start_fetch(node_index, segment, had);
-        };
-        match following.handle_state(now, progress) {
-            Step::Poll(pause) => {
-                self.push(
-                    self.now + pause.as_nanos() as u64,
-                    Event::SendRequest { node: node_index, segment },
-                );
-            }
-            Step::GiveUp => self.give_up(),
-        }
+        run.for_each(|index| self.add_piece(node_index, index));
+        self.poll_planner(node_index);
     }
 }

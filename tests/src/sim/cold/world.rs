@@ -1,18 +1,17 @@
 //! State and event loop of the cold-start simulation.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
+use std::collections::{BTreeSet, HashMap};
+use std::ops::Range;
 use std::time::{Duration, Instant};
 
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 use velo_object::{BlobId, NodeId, PIECE_BYTES, PieceSet};
-use velo_proto::readers::{
-    Key, READ_AHEAD_SEGMENTS, ReaderState, ReaderTracker, SpotCheckSampler, segment_bytes,
-};
-use velo_swarm::{Failure, Limits, Planner};
+use velo_proto::drafts::{Board, Participant, Peers, Reply, Report};
+use velo_proto::readers::SpotCheckSampler;
+use velo_swarm::{BlobSpec, Failure, Known, Limits, Planner};
 
 use super::distribution::Transfer;
-use super::origin::Read;
 use super::{Outcome, Scenario};
 use crate::sim::queue::Queue;
 
@@ -21,39 +20,35 @@ const BEGIN_NS: u64 = 100_000_000;
 /// One-way latency between two nodes.
 pub(super) const LATENCY_NS: u64 = 50_000;
 /// Time until a node detects a crash, as measured by the membership simulation.
-const DETECTION_NS: std::ops::Range<u64> = 4_000_000_000..10_000_000_000;
+const DETECTION_NS: Range<u64> = 4_000_000_000..10_000_000_000;
 /// Maximum number of outstanding units per node.
 const IN_FLIGHT: u64 = 32;
 
 #[derive(Debug)]
 pub(super) enum Event {
-    Begin(u32),
-    /// A node sends a request to the reader of a segment.
-    SendRequest {
+    /// A node's next report may be due.
+    ReportDue(u32),
+    /// The host of the board receives a report.
+    Report {
         node: u32,
-        segment: usize,
+        host: u32,
+        report: Box<Report<()>>,
     },
-    /// The reader receives the request.
-    Request {
+    /// A node receives the reply.
+    Reply {
         node: u32,
-        by: u32,
-        segment: usize,
+        reply: Box<Reply<()>>,
     },
-    /// The requester receives the reader's progress, or `None` if the segment is available.
-    Response {
+    /// A report gets no reply.
+    NoReply {
         node: u32,
-        segment: usize,
-        progress: Option<ReaderState>,
+        host: u32,
     },
-    /// A range arrives from the origin.
-    Range {
+    /// A run has arrived from the origin, and has been cross-checked.
+    Run {
         node: u32,
-        segment: usize,
-    },
-    /// A segment has been read and spot-checked.
-    Read {
-        node: u32,
-        segment: usize,
+        run: Range<u64>,
+        started_ns: u64,
     },
     /// A transfer from another node completes.
     Arrived(Transfer),
@@ -62,11 +57,6 @@ pub(super) enum Event {
     Announce(u32),
     /// A planner's deadline.
     Wake(u32),
-    /// A node checks whether a segment has stalled.
-    CheckStall {
-        node: u32,
-        segment: usize,
-    },
     Crash(usize),
     /// A node has lost its session with another one.
     Lost {
@@ -80,34 +70,6 @@ pub(super) enum Event {
     },
 }
 
-/// State of a segment on a node that needs it.
-#[derive(Debug)]
-pub(super) enum SegmentState {
-    /// Waits for the reader. Keeps the pieces that arrived before an earlier holder crashed.
-    Requesting(ReaderTracker, PieceSet),
-    /// Fetches the segment from other nodes.
-    Fetching { have: PieceSet, outboard: bool, progress_ns: u64 },
-}
-
-#[derive(Debug)]
-pub(super) struct Segment {
-    pub(super) key: Key,
-    pub(super) blob: BlobId,
-    pub(super) bytes: u64,
-    pub(super) units: u64,
-    /// Number of live nodes with a complete copy.
-    pub(super) holders: u32,
-    /// For each node, its neighbours for this segment.
-    pub(super) neighbours: Vec<Vec<u32>>,
-}
-
-impl Segment {
-    /// Size as the planners see it, with one piece for each unit.
-    pub(super) fn planned_bytes(&self) -> u64 {
-        self.units * PIECE_BYTES
-    }
-}
-
 #[derive(Debug)]
 pub(super) struct Node {
     pub(super) id: NodeId,
@@ -115,32 +77,31 @@ pub(super) struct Node {
     /// Whether the node crashed without resetting its connections.
     pub(super) silent: bool,
     pub(super) died_ns: u64,
+    pub(super) have: PieceSet,
+    pub(super) from_peers: u64,
     pub(super) planner: Planner,
-    /// Sources that were added to the planner.
-    pub(super) sources: BTreeSet<u32>,
+    /// The nodes that it exchanges have-maps with.
+    pub(super) neighbours: BTreeSet<u32>,
     pub(super) up_free_ns: u64,
     pub(super) down_free_ns: u64,
     pub(super) wakes_ns: u64,
-    pub(super) new_pieces: Vec<(usize, u64)>,
+    pub(super) new_pieces: Vec<(u64, bool)>,
     pub(super) next_announce_ns: u64,
-    pub(super) parts: BTreeMap<usize, SegmentState>,
-    /// The first incomplete segment.
-    first: usize,
-    next_segment: usize,
-    pub(super) stored: Vec<bool>,
-    /// For each segment, whether the node knows its id.
-    pub(super) mapped: Vec<bool>,
-    complete: Vec<bool>,
-    pub(super) reads: BTreeMap<usize, Read>,
-    /// Segment reads that wait for a free slot.
-    pub(super) queued: VecDeque<usize>,
-    pub(super) read_bytes: u64,
+    pub(super) participant: Participant<()>,
+    pub(super) peers: Peers,
+    /// The board, if this node has been its host.
+    pub(super) board: Option<Board<()>>,
+    pub(super) reported_ns: u64,
+    /// The time of the next report, or `None` while one is under way.
+    pub(super) report_due_ns: Option<u64>,
+    pub(super) reading: Vec<Range<u64>>,
     pub(super) spot_check: SpotCheckSampler,
+    /// The nodes that it knows to have failed.
     pub(super) gone: BTreeSet<u32>,
-    finished_ns: Option<u64>,
+    pub(super) finished_ns: Option<u64>,
 }
 
-/// A simulated cluster and its origin.
+/// A simulated cluster and its origin. The board and the planners see one piece for each unit of the file.
 pub struct World {
     pub(super) scenario: Scenario,
     base: Instant,
@@ -149,12 +110,14 @@ pub struct World {
     pub(super) rng: StdRng,
     pub(super) nodes: Vec<Node>,
     pub(super) indexes: HashMap<NodeId, u32>,
-    pub(super) segments: Vec<Segment>,
+    /// The nodes in the order in which they host the board.
+    pub(super) hosts: Vec<u32>,
+    pub(super) draft: BlobId,
+    pub(super) units: u64,
     pub(super) origin_free_ns: u64,
     pub(super) origin_bytes: u64,
     pub(super) reads: u64,
     unfinished: usize,
-    failed: bool,
     trace: u64,
 }
 
@@ -162,41 +125,36 @@ impl World {
     /// Creates the nodes, and schedules their starts and crashes.
     pub fn new(scenario: Scenario) -> Self {
         let mut rng = StdRng::seed_from_u64(scenario.seed);
-        let segment = segment_bytes(scenario.size_bytes);
-        let count = scenario.size_bytes.div_ceil(segment) as usize;
-        let segments: Vec<Segment> = (0..count as u64)
-            .map(|index| {
-                let bytes = segment.min(scenario.size_bytes - index * segment);
-                let key: Key = rng.random();
-                let units = bytes.div_ceil(scenario.unit_bytes);
-                let contacts = vec![Vec::new(); scenario.nodes];
-                Segment { key, blob: BlobId::of(&key), bytes, units, holders: 0, neighbours: contacts }
-            })
-            .collect();
+        let (draft, units) =
+            (BlobId::from_bytes(rng.random()), scenario.size_bytes.div_ceil(scenario.unit_bytes));
         let limits = Limits { bytes_in_flight: IN_FLIGHT * PIECE_BYTES, ..Limits::default() };
         let mut node = |_| {
             let id = NodeId::from_bytes(rng.random());
+            let mut planner = Planner::new(id, limits.clone(), rng.random());
+            planner.add_blob(
+                0,
+                BlobSpec { blob: draft, known: Known::Draft(units * PIECE_BYTES), have: None, priority: 1 },
+            );
             Node {
                 id,
                 alive: true,
                 silent: false,
                 died_ns: u64::MAX,
-                planner: Planner::new(id, limits.clone(), rng.random()),
-                sources: BTreeSet::new(),
+                have: PieceSet::new(units),
+                from_peers: 0,
+                planner,
+                neighbours: BTreeSet::new(),
                 up_free_ns: 0,
                 down_free_ns: 0,
                 wakes_ns: u64::MAX,
                 new_pieces: Vec::new(),
                 next_announce_ns: 0,
-                parts: BTreeMap::new(),
-                first: 0,
-                next_segment: 0,
-                stored: vec![false; count],
-                mapped: vec![false; count],
-                complete: vec![false; count],
-                reads: BTreeMap::new(),
-                queued: VecDeque::new(),
-                read_bytes: 0,
+                participant: Participant::default(),
+                peers: Peers::new(id),
+                board: None,
+                reported_ns: 0,
+                report_due_ns: Some(rng.random_range(0..BEGIN_NS)),
+                reading: Vec::new(),
                 spot_check: SpotCheckSampler::default(),
                 gone: BTreeSet::new(),
                 finished_ns: None,
@@ -210,18 +168,19 @@ impl World {
             indexes: nodes.iter().zip(0..).map(|(node, position)| (node.id, position)).collect(),
             unfinished: nodes.len(),
             nodes,
-            segments,
+            hosts: Vec::new(),
+            draft,
+            units,
             origin_free_ns: 0,
             origin_bytes: 0,
             reads: 0,
-            failed: false,
             trace: 0,
             rng,
             scenario,
         };
-        for node in 0..world.nodes.len() as u32 {
-            let when = world.rng.random_range(0..BEGIN_NS);
-            world.push(when, Event::Begin(node));
+        world.rank_hosts();
+        for node in 0..world.nodes.len() {
+            world.push(world.nodes[node].report_due_ns.unwrap_or(0), Event::ReportDue(node as u32));
         }
         for number in 0..world.scenario.crashes.len() {
             world.push(world.scenario.crashes[number].0 * 1000, Event::Crash(number));
@@ -239,7 +198,7 @@ impl World {
 
     /// Runs until all live nodes are complete, for at most `limit_s` seconds.
     pub fn run(&mut self, limit_s: f64) -> Outcome {
-        while self.unfinished > 0 && !self.failed {
+        while self.unfinished > 0 {
             let Some(event) = self.queue.pop_until(Duration::from_secs_f64(limit_s)) else { break };
             self.now = self.queue.now().as_nanos() as u64;
             self.handle_event(event);
@@ -256,20 +215,11 @@ impl World {
 
     fn handle_event(&mut self, event: Event) {
         match event {
-            Event::Begin(node) => self.read_ahead(node),
-            Event::SendRequest { node, segment } => self.send_request(node, segment),
-            Event::Request { node, by, segment } => {
-                let progress = self.handle_request(node, segment);
-                self.push(self.now + LATENCY_NS, Event::Response { node: by, segment, progress });
-            }
-            Event::Response { node, segment, progress } => self.handle_response(node, segment, progress),
-            Event::Range { node, segment } => self.handle_range(node, segment),
-            Event::Read { node, segment } => {
-                if self.nodes[node as usize].alive {
-                    self.nodes[node as usize].reads.remove(&segment);
-                    self.store(node, segment);
-                }
-            }
+            Event::ReportDue(node) => self.send_report(node),
+            Event::Report { node, host, report } => self.handle_report(node, host, *report),
+            Event::Reply { node, reply } => self.handle_reply(node, &reply),
+            Event::NoReply { node, host } => self.replace_host(node, host),
+            Event::Run { node, run, started_ns } => self.handle_run(node, run, started_ns),
             Event::Arrived(transfer) => self.arrived(transfer),
             Event::Failed(transfer, failure) => self.transfer_failed(transfer, failure),
             Event::Announce(node) => self.announce(node),
@@ -279,7 +229,6 @@ impl World {
                     self.poll_planner(node);
                 }
             }
-            Event::CheckStall { node, segment } => self.check_stall(node, segment),
             Event::Crash(number) => self.crash(number),
             Event::Lost { node, peer } => self.lost(node, peer),
             Event::Gone { node, peer } => {
@@ -289,43 +238,12 @@ impl World {
         }
     }
 
-    /// Starts all segments within the node's read-ahead window.
-    fn read_ahead(&mut self, node_index: u32) {
-        loop {
-            let node = &mut self.nodes[node_index as usize];
-            if !node.alive
-                || node.next_segment == self.segments.len()
-                || node.next_segment >= node.first + READ_AHEAD_SEGMENTS
-            {
-                return;
-            }
-            let segment = node.next_segment;
-            node.next_segment += 1;
-            self.start_request(node_index, segment, PieceSet::new(self.segments[segment].units));
-        }
-    }
-
-    /// Marks a segment as complete on a node, and advances its window.
-    pub(super) fn complete_segment(&mut self, node_index: u32, segment: usize) {
-        let node = &mut self.nodes[node_index as usize];
-        node.parts.remove(&segment);
-        node.complete[segment] = true;
-        while node.complete.get(node.first) == Some(&true) {
-            node.first += 1;
-        }
-        if node.first == self.segments.len() && node.finished_ns.is_none() {
-            node.finished_ns = Some(self.now);
-            self.unfinished -= 1;
-            let mixed =
-                (self.trace ^ self.now ^ u64::from(node_index) << 40).wrapping_mul(0x9e37_79b9_7f4a_7c15);
-            self.trace = mixed ^ mixed >> 29;
-        }
-        self.read_ahead(node_index);
-    }
-
-    /// Fails the run, because a node has found no reader for a segment.
-    pub(super) fn give_up(&mut self) {
-        self.failed = true;
+    /// Records that a node has the whole file.
+    pub(super) fn finish(&mut self, node_index: u32) {
+        self.nodes[node_index as usize].finished_ns = Some(self.now);
+        self.unfinished -= 1;
+        let mixed = (self.trace ^ self.now ^ u64::from(node_index) << 40).wrapping_mul(0x9e37_79b9_7f4a_7c15);
+        self.trace = mixed ^ mixed >> 29;
     }
 
     fn crash(&mut self, number: usize) {
@@ -333,9 +251,6 @@ impl World {
         let node = &mut self.nodes[node_index as usize];
         (node.alive, node.silent, node.died_ns) = (false, silent, self.now);
         self.unfinished -= usize::from(node.finished_ns.is_none());
-        for (segment, _) in node.stored.iter().enumerate().filter(|(_, stored)| **stored) {
-            self.segments[segment].holders -= 1;
-        }
         for other in (0..self.nodes.len() as u32).filter(|other| *other != node_index) {
             if !silent {
                 self.push(self.now + LATENCY_NS, Event::Lost { node: other, peer: node_index });

@@ -110,7 +110,7 @@ fn pages_of_referrers_lead_back_to_the_mirror() {
 fn a_damaged_layer_is_refused_by_name_until_it_is_repaired() {
     let Some(registry) = Registry::start() else { return };
     let cluster = Cluster::start_with(2, &registry.settings());
-    // The large layer is read in segments.
+    // The large layer is read in ranges.
     let [small, large] = [1000, 65 << 20].map(|bytes| random_layer("file", bytes));
     for (tag, layer) in [("small", &small), ("large", &large)] {
         registry.push_image("app", tag, "amd64", &[layer]);

@@ -5,6 +5,7 @@
 //! tree tables alike). The table of a tree is written after everything that it names, so a table that exists
 //! belongs to a complete tree.
 
+mod download;
 mod upload;
 
 use std::collections::HashMap;
@@ -22,8 +23,7 @@ use tokio::sync::{OnceCell, Semaphore};
 use velo_object::{BlobId, ObjectId, ObjectKind, Tree};
 use velo_pacing::Backoff;
 use velo_remote::{
-    Bucket, HttpFile, Limit, ObjectStores, Remote, RemoteError, STALL_TIMEOUT, VersionCheck, redact_url,
-    with_retries,
+    Bucket, HttpFile, Limit, ObjectStores, Remote, RemoteError, STALL_TIMEOUT, redact_url, with_retries,
 };
 use velo_runtime::bounded::BoundedCache;
 use velo_runtime::host;
@@ -74,7 +74,7 @@ pub enum OriginError {
     /// The origin lacks the blob.
     #[error("the origin has no {0}")]
     Absent(BlobId),
-    /// A file or a pipe failed.
+    /// A file failed.
     #[error("cannot transfer {0}: {1}")]
     Io(BlobId, std::io::Error),
 }
@@ -413,12 +413,7 @@ impl Origin {
             Err(RemoteError::NotFound(_)) => return Err(OriginError::Absent(blob)),
             size_bytes => size_bytes?,
         };
-        let chunks = remote.read(size_bytes, VersionCheck::Hash, Arc::clone(read_bytes)).await?;
-        let (copy, reader) = velo_remote::PipeWriter::new(chunks, remote.url()).map_err(io)?;
-        let (ingested, copied) = tokio::join!(velod.ingest(blob, reader), copy.run());
-        // Report the origin's error first: it also makes the ingest fail.
-        copied?;
-        Ok(ingested?.size_bytes)
+        download::read(velod, &remote, blob, size_bytes, read_bytes).await
     }
 }
 

@@ -274,8 +274,15 @@ async fn imports_a_file_by_url() {
     let url = mock::serve(|request| mock::file(&request, b"weights", &[])).await;
     let hub = Upstream { endpoint: String::new(), token: None };
     let (stores, jobs) = (ObjectStores::default(), fixture.fake_jobs(&[]));
-    let imports =
-        Imports::new(fixture.cluster(), fixture.holder(), jobs, stores, String::new(), &Default::default());
+    let imports = Imports::new(
+        fixture.cluster(),
+        fixture.holder(),
+        jobs,
+        stores,
+        String::new(),
+        &Default::default(),
+        true,
+    );
     let import =
         Arc::new(imports).import(Source { url: format!("{url}/file"), hub, filter: Default::default() });
     until("the import has finished", || import.result().is_some()).await;

@@ -36,10 +36,10 @@ use axum::extract::State;
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};
 use axum::{Json, Router};
+use velo_object::BlobId;
 use velo_remote::{RemoteError, redact_url};
 use velo_serving::ApiError;
-use velo_serving::content::{Content, as_blob, content_response};
-use velo_serving::range::{RequestedRange, parse_range};
+use velo_serving::content::response_head;
 use velo_upstream::hub::{
     ERROR_HEADERS, HubError, NO_ENTRY, NO_REVISION, PUBLIC_HUB_URL, Repo, ResolvedPath, RevisionPath,
     Upstream, View, catalog, points_to,
@@ -299,32 +299,22 @@ async fn serve_file(
     if request.method == Method::HEAD {
         return Ok(with_headers(head_response(repo, &resolved, file.size_bytes), extra_headers));
     }
-    let import = endpoint.node.import(&source, upstream.token.as_deref());
-    let mapping = match tokio::time::timeout(request.remaining_time(), import).await {
-        Err(_) => return Ok(redirect_to_wait(&repo.file_path(commit, &file.path), request.query())),
-        Ok(Err(failure)) => return Ok(error_response(failure.error, NO_ENTRY)),
-        Ok(Ok(mapping)) => mapping,
-    };
-    // These headers contain the hub's ETags, which differ from blob ids.
+    // These headers contain the hub's ETags, which differ from Velo's.
     let mut headers = request.headers.clone();
     for name in [header::IF_NONE_MATCH, header::IF_RANGE] {
         headers.remove(name);
     }
-    let range = headers.get(header::RANGE).and_then(|range| range.to_str().ok());
-    let offset = match parse_range(range, mapping.size_bytes) {
-        RequestedRange::Partial(bytes) => bytes.start,
-        RequestedRange::Full | RequestedRange::Unsatisfiable => 0,
-    };
-    let opened = match endpoint
-        .node
-        .content()
-        .open_at(as_blob(mapping.blob), Some(mapping.size_bytes), offset)
-        .await
-    {
-        Err(error) => return Ok(error_response(error, "")),
-        Ok(opened) => opened,
-    };
-    Ok(with_headers(content_response(&request.method, &headers, Content::Stored(opened)), extra_headers))
+    // The ETag must not change when the blob's id becomes known.
+    let (mut response, range) = response_head(&headers, BlobId::from_bytes(source.key()), file.size_bytes);
+    if let Some(range) = range.filter(|range| !range.is_empty()) {
+        let read = endpoint.node.read(&source, upstream.token.as_deref(), range);
+        *response.body_mut() = match tokio::time::timeout(request.remaining_time(), read).await {
+            Err(_) => return Ok(redirect_to_wait(&repo.file_path(commit, &file.path), request.query())),
+            Ok(Err(failure)) => return Ok(error_response(failure.error, NO_ENTRY)),
+            Ok(Ok(chunks)) => axum::body::Body::from_stream(chunks),
+        };
+    }
+    Ok(with_headers(response, extra_headers))
 }
 
 fn with_headers(mut response: Response, extra_headers: Vec<(HeaderName, String)>) -> Response {

@@ -223,7 +223,7 @@ async fn serve_reconstruction(
         Ok(Ok(file)) => {
             build_body(file).map_or_else(IntoResponse::into_response, |json| Json(json).into_response())
         }
-        Ok(Err(ImportFailure { error, is_transient })) => {
+        Ok(Err(ImportFailure { error, is_transient, .. })) => {
             // Clients retry a 5xx for minutes, and fail at once on a 404.
             let status = if is_transient { StatusCode::SERVICE_UNAVAILABLE } else { StatusCode::NOT_FOUND };
             ApiError { status, ..error }.into_response()

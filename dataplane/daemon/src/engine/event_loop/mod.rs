@@ -166,6 +166,7 @@ impl Engine {
             Input::Prioritize(blob, pieces) => swarm.planner.prioritize(now, &blob, pieces),
             Input::ForceFabric(node, fabric) => transport.force_fabric(now, node, fabric),
             Input::Stored(blob, size_bytes) => transfers.handle_stored(now, swarm, blob, size_bytes),
+            Input::Draft(change) => transfers.handle_draft_change(now, swarm, *change),
             Input::Session(event) => self.handle_session_event(now, *event),
             Input::StoreResult(result) => transfers.handle_store_result(now, swarm, *result),
             Input::DeviceResult(result) => transport.handle_device_result(now, *result),

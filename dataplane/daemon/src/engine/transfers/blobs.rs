@@ -191,6 +191,7 @@ impl Transfers {
         }
         let Some(want) = self.wants.get_mut(&blob) else { return };
         let mut spec = BlobSpec { blob, known: Known::Nothing, have: None, priority: want.priority as u8 };
+        let mut draft_values = None;
         match opened {
             Err(error) => return self.fail_blob(now, swarm, blob, &error),
             Ok(OpenOutcome::Complete { size_bytes }) => {
@@ -202,11 +203,16 @@ impl Transfers {
             Ok(OpenOutcome::Partial { target, staging }) => {
                 // Read the have-map only now: an earlier job's reads may have completed since the task ran.
                 let (size_bytes, have) = (staging.size_bytes(), staging.have());
+                draft_values = target.draft().map(|draft| draft.values(0, usize::MAX));
                 want.target = Some(target);
                 want.stage = Stage::Active;
                 self.set_size(blob, Some(size_bytes));
                 self.add_resumed(now, blob, size_bytes, &have);
-                spec.known = Known::Outboard(size_bytes);
+                spec.known = if draft_values.is_some() {
+                    Known::Draft(size_bytes)
+                } else {
+                    Known::Outboard(size_bytes)
+                };
                 spec.have = Some(have);
             }
             // The blob was stored after the task ran, so it can be copied into the sink.
@@ -225,6 +231,9 @@ impl Transfers {
         if !swarm.planner.add_blob(now, spec) {
             let message = "too many blobs are being received: try again when other jobs have ended".into();
             return self.fail_blob(now, swarm, blob, &Error { code: ErrorCode::Limit, message });
+        }
+        if let Some(values) = draft_values {
+            swarm.planner.expect(now, &blob, values.into_iter().map(|(index, _)| index));
         }
         swarm.start_fetching(now, blob, &self.jobs, &self.wants);
     }
@@ -277,9 +286,13 @@ impl Transfers {
         self.set_size(blob, trusted_bytes);
     }
 
-    /// Starts the commit of a blob whose pieces are all verified.
+    /// Starts the commit of a blob whose pieces are all verified. A draft is committed by its owner.
     pub(crate) fn commit(&mut self, now: u64, swarm: &mut Swarm, blob: BlobId) {
-        let Some(want) = self.wants.get_mut(&blob).filter(|want| want.stage == Stage::Active) else { return };
+        let Some(want) =
+            self.wants.get_mut(&blob).filter(|want| want.stage == Stage::Active && !want.is_draft())
+        else {
+            return;
+        };
         let Some(staging) = want.staging() else {
             let message = format!("{blob} is marked as complete but is missing: report this");
             return self.fail_blob(now, swarm, blob, &Error { code: ErrorCode::Io, message });

@@ -287,6 +287,8 @@ impl Transfers {
 
     fn can_blob_progress(&self, swarm: &Swarm, blob: &BlobId) -> bool {
         self.wants.stage(blob).is_some_and(|stage| stage != Stage::Active)
+            // The rest of the draft is being downloaded from upstream.
+            || self.wants.get(blob).is_some_and(|want| want.is_draft() && !swarm.planner.needs_reads(blob))
             || swarm
                 .planner
                 .progress(blob)

@@ -2,11 +2,12 @@
 
 use std::sync::Arc;
 
-use velo_object::{BlobId, Expected, NodeId};
+use velo_object::{BlobId, Expected, NodeId, Pieces};
 use velo_socket::Error;
 use velo_swarm::{Accusation, Blame, DropReason, Failure, Tag};
 
 use super::Transfers;
+use crate::engine::inbox::DraftChange;
 use crate::engine::store_tasks::{OutboardError, StoreTask, UncheckedOutboard};
 use crate::engine::swarm::{Fault, OutstandingRead, ReadPurpose, Swarm};
 use crate::engine::wants::{Stage, Want};
@@ -52,7 +53,7 @@ impl Transfers {
             Ok(target) => {
                 let size_bytes = match target.expected(0) {
                     Expected::Piece(outboard, _) => outboard.size_bytes(),
-                    Expected::Blob(_) => 0,
+                    Expected::Blob(_) | Expected::Draft { .. } => 0,
                 };
                 want.target = Some(Arc::clone(&target));
                 want.size_error = None;
@@ -167,6 +168,22 @@ impl Transfers {
                 }
             }
         }
+    }
+
+    /// Handles the pieces that the owner of a draft has added, and those that it expects from peers.
+    pub(crate) fn handle_draft_change(&mut self, now: u64, swarm: &mut Swarm, change: DraftChange) {
+        let DraftChange { key, added, expected } = change;
+        let Some(want) = self.wants.get_mut(&key) else { return swarm.announcer.announce_stored(key) };
+        // A want that becomes active reads the state of its draft.
+        let Some(pieces) = want.size_bytes.map(Pieces::new).filter(|_| want.is_draft()) else { return };
+        want.unannounced.extend(added.iter().map(|index| (*index, false)));
+        swarm.announcer.schedule_update(key);
+        for index in added {
+            if swarm.planner.handle_verified(now, &key, index) {
+                self.add_progress(now, key, None, pieces.len(index));
+            }
+        }
+        swarm.planner.expect(now, &key, expected);
     }
 
     pub(crate) fn announce_new_pieces(&mut self, swarm: &mut Swarm) {

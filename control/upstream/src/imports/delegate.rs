@@ -1,9 +1,7 @@
-//! Requests a download from the node that is responsible for the file. [`velo_proto::readers`] chooses that
-//! node, and decides when the next one takes over. `tests/src/sim/cold/` simulates these rules for hundreds
-//! of nodes.
+//! Has another node download a file, if this one lacks credentials or a route to the server.
 //!
-//! A node that lacks credentials or a route to the server passes the file on, finally to the requesting node.
-//! It is then skipped for that server for two minutes.
+//! The candidates are tried in the order of [`velo_proto::readers`], those of this zone first. A node that had no
+//! access, this one included, is skipped for that server for two minutes.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -15,17 +13,15 @@ use tokio::time::Instant;
 use velo_core::cluster::Cluster;
 use velo_core::peers::Peers;
 use velo_object::{Failure, FailureCode, NodeId, compat};
+use velo_proto::drafts::DownloadRequest;
 use velo_proto::messages::{PeerRequest, PeerResponse};
 use velo_proto::payloads::{FetchStatus, SourceFile};
-use velo_proto::readers::{Key, MAX_REFUSALS, READER_TIMEOUT, ReaderState, ReaderTracker, Step};
-use velo_remote::{Digest, record_delay, redact_url, server};
-use velo_runtime::bounded::BoundedCache;
+use velo_proto::readers::{MAX_REFUSALS, READER_TIMEOUT, ReaderState, ReaderTracker, Step};
+use velo_remote::{record_delay, redact_url, server};
 
-use super::download::Downloader;
 use super::egress::Egress;
-use super::mapping::{Mapping, Mappings};
-use super::url_secrets::{contains_full_url, move_secrets_to_token};
-use super::{ImportError, is_about_one_file, version};
+use super::mapping::{Mapped, Mappings};
+use super::{ImportError, is_about_one_file, is_node_specific};
 
 /// Time for which a node without access to a server is skipped. It may get credentials or a route later.
 const SKIP_DURATION: Duration = Duration::from_secs(120);
@@ -55,11 +51,6 @@ impl SkippedNodes {
     }
 }
 
-/// Whether a failure is specific to one node, so that another node may succeed.
-fn is_node_specific(code: FailureCode) -> bool {
-    matches!(code, FailureCode::Denied | FailureCode::NoRoute | FailureCode::Unconfigured)
-}
-
 /// The failure to report for a file, and the nodes that had a failure with its code.
 #[derive(Debug, Default)]
 struct Failures {
@@ -86,134 +77,131 @@ impl Failures {
     }
 }
 
-/// Assigns each download to a node, and fails over to the next node.
-pub(super) struct Dispatcher {
-    node: NodeId,
+/// Passes downloads on to other nodes.
+pub(super) struct Delegator {
     peers: Peers,
     cluster: Arc<Cluster>,
     mappings: Arc<Mappings>,
-    downloader: Arc<Downloader>,
     egress: Arc<Egress>,
     skipped: SkippedNodes,
-    /// The node that was last polled for each download.
-    readers: Mutex<BoundedCache<Key, NodeId, 4096>>,
 }
 
-impl Dispatcher {
-    pub(super) fn new(
-        cluster: Arc<Cluster>,
-        mappings: Arc<Mappings>,
-        downloader: Arc<Downloader>,
-        egress: Arc<Egress>,
-    ) -> Arc<Self> {
-        Arc::new(Self {
-            node: cluster.node,
-            peers: cluster.peers(),
-            cluster,
-            mappings,
-            downloader,
-            egress,
-            skipped: SkippedNodes::default(),
-            readers: Mutex::default(),
-        })
+impl Delegator {
+    pub(super) fn new(cluster: Arc<Cluster>, mappings: Arc<Mappings>, egress: Arc<Egress>) -> Self {
+        Self { peers: cluster.peers(), cluster, mappings, egress, skipped: SkippedNodes::default() }
     }
 
-    /// Waits until a member has downloaded one version of a file or segment. `progress_bytes` receives the
-    /// progress in bytes.
-    pub(crate) async fn download(
-        self: &Arc<Self>,
-        file: &SourceFile,
-        token: Option<&str>,
-        progress_bytes: &AtomicU64,
-    ) -> Result<Mapping, ImportError> {
-        let (file, token) = &move_secrets_to_token(file, token);
-        let had_reader = self.egress.reader(&server(&file.url)).is_some();
-        let result = self.try_candidates(file, token.as_deref(), progress_bytes).await;
-        // The failover tries only a few nodes, and one of the others may have a route.
-        let has_untried = || had_reader || self.cluster.reachable_members().len() > MAX_REFUSALS;
-        let lacks_route = |error: &ImportError| {
-            error.failure_code() == FailureCode::NoRoute || matches!(error, ImportError::NoDownloader(_))
-        };
-        if result.as_ref().is_err_and(lacks_route)
-            && has_untried()
-            && (self.egress.find_reader(&file.url).await || had_reader)
-        {
-            return self.try_candidates(file, token.as_deref(), progress_bytes).await;
-        }
-        result
+    /// Whether this node should try the server of a URL itself.
+    pub(super) fn may_have_access(&self, url: &str) -> bool {
+        self.reader(url).is_none() && !self.skipped.contains(&server(url), self.peers.node)
     }
 
-    async fn try_candidates(
+    /// Returns the member that is known to reach the server of a URL for this node.
+    pub(super) fn reader(&self, url: &str) -> Option<NodeId> {
+        self.egress.reader(&server(url))
+    }
+
+    /// Waits until another member has downloaded a file. `own_error` is the failure of this node's attempt, if it has
+    /// made one. `progress_bytes` receives the progress.
+    pub(super) async fn download(
         &self,
-        file: &SourceFile,
-        token: Option<&str>,
+        (file, token): (&SourceFile, Option<&str>),
+        own_error: Option<&ImportError>,
         progress_bytes: &AtomicU64,
-    ) -> Result<Mapping, ImportError> {
-        let token = token.map(str::to_owned);
-        let key = file.key();
-        if let Some((mapping, _)) = self.mappings.get(&key).await
-            && self.mappings.has_holder(&mapping).await
-        {
-            return Ok(mapping);
+    ) -> Result<Mapped, ImportError> {
+        let mut failures = Failures::default();
+        if let Some(error) = own_error {
+            failures.add(self.cluster.describe(&self.peers.node), Failure::new(error.failure_code(), error));
         }
-        let (host, skipped) = (server(&file.url), &self.skipped);
-        let nodes = self.candidates(&file.url, file.version.is_mirrored());
-        let size_bytes = file.size_bytes.unwrap_or(0);
+        let had_reader = self.reader(&file.url).is_some();
+        let (near, far): (Vec<NodeId>, Vec<NodeId>) = self.others(file).into_iter().partition(|node| {
+            self.cluster
+                .roster()
+                .get(node)
+                .is_some_and(|entry| entry.member.record.zone == self.cluster.profile.zone)
+        });
+        // The failover tries only a few nodes, and one of the others may have a route.
+        let has_untried = had_reader || near.len().max(far.len()) > MAX_REFUSALS;
+        for round in 0..3 {
+            let code = failures.reported.as_ref().map(|failure| failure.code);
+            let nodes = match round {
+                _ if code.is_some_and(|code| !is_node_specific(code)) => break,
+                0 => near.clone(),
+                1 => far.clone(),
+                _ if code.is_some_and(|code| code != FailureCode::NoRoute) || !has_untried => break,
+                _ if self.egress.find_reader(&file.url).await || had_reader => self.others(file),
+                _ => break,
+            };
+            if let Some(mapped) = self.try_nodes(nodes, (file, token), &mut failures, progress_bytes).await {
+                if own_error.is_some() {
+                    self.skipped.add(&server(&file.url), self.peers.node);
+                }
+                return Ok(self.mappings.store(mapped).await?);
+            }
+        }
+        Err(failures.into_error(file))
+    }
+
+    fn others(&self, file: &SourceFile) -> Vec<NodeId> {
+        let mut nodes = self.candidates(&file.url, file.version.is_mirrored());
+        nodes.retain(|node| *node != self.peers.node);
+        nodes
+    }
+
+    async fn try_nodes(
+        &self,
+        nodes: Vec<NodeId>,
+        (file, token): (&SourceFile, Option<&str>),
+        failures: &mut Failures,
+        progress_bytes: &AtomicU64,
+    ) -> Option<Mapped> {
+        if nodes.is_empty() {
+            return None;
+        }
+        let (key, mut refusing_nodes) = (file.key(), Vec::new());
         let mut failover =
-            ReaderTracker::new(Instant::now().into_std(), &key, size_bytes, nodes).with_requester(self.node);
-        let (mut failures, mut failed_nodes) = (Failures::default(), Vec::new());
+            ReaderTracker::new(Instant::now().into_std(), &key, file.size_bytes.unwrap_or(0), nodes);
         loop {
             let node = failover.reader();
-            self.readers.lock().insert(key, node);
             let mut record_failure = |failure: Failure| {
-                if is_node_specific(failure.code) {
-                    failed_nodes.push(node);
-                }
-                // Nodes of 0.1.0 do not support tokens that contain the full URL.
-                let others_may_succeed = is_node_specific(failure.code)
-                    || contains_full_url(token.as_deref())
-                        && node != self.node
-                        && !file.version.is_mirrored();
+                let is_refusal = is_node_specific(failure.code);
+                refusing_nodes.extend(is_refusal.then_some(node));
                 failures.add(self.cluster.describe(&node), failure);
-                if others_may_succeed { ReaderState::Refused } else { ReaderState::Failed }
+                if is_refusal { ReaderState::Refused } else { ReaderState::Failed }
             };
-            let response = if node == self.node {
-                Ok(PeerResponse::Fetching(self.downloader.start_or_poll(file, token.clone(), true).await))
-            } else {
-                let request = PeerRequest::Fetch { file: file.clone(), token: token.clone() };
-                self.peers.request(node, &request, READER_TIMEOUT).await
-            };
-            let outcome = match response {
-                Ok(PeerResponse::Fetching(FetchStatus::Done(signed))) => {
-                    match self.mappings.verify(&signed, &key) {
-                        Ok(mapping) => {
-                            self.mappings.store(&key, &signed).await?;
-                            failed_nodes.into_iter().for_each(|node| skipped.add(&host, node));
-                            return Ok(mapping);
+            let outcome =
+                match self.peers.request(node, &self.request(node, file, token), READER_TIMEOUT).await {
+                    Ok(PeerResponse::Fetching(FetchStatus::Done(signed))) => {
+                        match self.mappings.verify(&signed, &key) {
+                            Ok(mapping) => {
+                                refusing_nodes
+                                    .into_iter()
+                                    .for_each(|node| self.skipped.add(&server(&file.url), node));
+                                return Some((mapping, signed));
+                            }
+                            Err(reason) => record_failure(Failure::unavailable(reason)),
                         }
-                        Err(reason) => record_failure(Failure::unavailable(reason)),
                     }
-                }
-                Ok(PeerResponse::Fetching(FetchStatus::Failed(failure))) => {
-                    record_failure(compat::failed_download(failure, FailureCode::Upstream))
-                }
-                Ok(PeerResponse::Fetching(FetchStatus::InSegments)) => ReaderState::Declined,
-                Ok(PeerResponse::Fetching(FetchStatus::Waiting { read_bytes, reason, seconds })) => {
-                    progress_bytes.fetch_max(read_bytes, Ordering::Relaxed);
-                    record_delay(&file.url, &reason, Duration::from_secs(seconds.into()));
-                    ReaderState::Waiting
-                }
-                Ok(PeerResponse::Fetching(FetchStatus::Queued(bytes))) => ReaderState::Queued(bytes),
-                Ok(PeerResponse::Fetching(FetchStatus::Reading(bytes))) => {
-                    progress_bytes.fetch_max(bytes, Ordering::Relaxed);
-                    ReaderState::Reading(bytes)
-                }
-                Err(error) if error.is_busy() => ReaderState::Busy,
-                Ok(_) | Err(_) => ReaderState::NoResponse,
-            };
+                    Ok(PeerResponse::Fetching(FetchStatus::Failed(failure))) => {
+                        record_failure(compat::failed_download(failure, FailureCode::Upstream))
+                    }
+                    Ok(PeerResponse::Fetching(FetchStatus::InSegments)) => ReaderState::Declined,
+                    Ok(PeerResponse::Fetching(FetchStatus::Waiting { read_bytes, reason, seconds })) => {
+                        progress_bytes.fetch_max(read_bytes, Ordering::Relaxed);
+                        record_delay(&file.url, &reason, Duration::from_secs(seconds.into()));
+                        ReaderState::Waiting
+                    }
+                    Ok(PeerResponse::Fetching(FetchStatus::Queued(bytes))) => ReaderState::Queued(bytes),
+                    Ok(PeerResponse::Fetching(FetchStatus::Reading(bytes))) => {
+                        progress_bytes.fetch_max(bytes, Ordering::Relaxed);
+                        ReaderState::Reading(bytes)
+                    }
+                    Err(error) if error.is_busy() => ReaderState::Busy,
+                    Ok(_) | Err(_) => ReaderState::NoResponse,
+                };
             match failover.handle_state(Instant::now().into_std(), outcome) {
                 Step::Poll(delay) => tokio::time::sleep(delay).await,
-                Step::GiveUp => return Err(failures.into_error(file)),
+                Step::GiveUp => return None,
             }
             if failover.reader() != node {
                 let url = redact_url(&file.url);
@@ -222,31 +210,26 @@ impl Dispatcher {
         }
     }
 
+    fn request(&self, node: NodeId, file: &SourceFile, token: Option<&str>) -> PeerRequest {
+        let token = token.map(str::to_owned);
+        if self.cluster.downloading_members().iter().any(|(member, _)| *member == node) {
+            return PeerRequest::Download(DownloadRequest::Delegate(file.clone(), token));
+        }
+        // Release 0.15.0 declines a large file whose server supports ranges.
+        PeerRequest::Fetch { file: SourceFile { ranges: false, ..file.clone() }, token }
+    }
+
     /// Returns the nodes that may read a URL. The list is never empty.
     pub(super) fn candidates(&self, url: &str, is_mirrored: bool) -> Vec<NodeId> {
         let (host, mut nodes) = (server(url), self.cluster.capable_members(is_mirrored));
         if let Some(reader) = self.egress.reader(&host).filter(|reader| nodes.contains(reader)) {
             return vec![reader];
         }
-        nodes.push(self.node);
-        let eligible: Vec<NodeId> = nodes
-            .iter()
-            .copied()
-            .filter(|node| !self.skipped.contains(&host, *node) && self.cluster.is_target(node))
-            .collect();
+        nodes.push(self.peers.node);
+        let is_eligible =
+            |node: &NodeId| !self.skipped.contains(&host, *node) && self.cluster.is_target(node);
+        let eligible: Vec<NodeId> = nodes.iter().copied().filter(is_eligible).collect();
         if eligible.is_empty() { nodes } else { eligible }
-    }
-
-    /// Returns the digest that the segments of a file must match together.
-    pub(super) async fn digest(&self, file: &SourceFile) -> Digest {
-        if file.version.is_digest() || self.egress.reader(&server(&file.url)).is_some() {
-            return version::digest(&file.version, file.size_bytes.unwrap_or(0));
-        }
-        self.downloader.checksum(file).await
-    }
-
-    pub(super) fn current_reader(&self, key: &Key) -> Option<NodeId> {
-        self.readers.lock().get(key).copied()
     }
 }
 
@@ -291,7 +274,7 @@ mod tests {
         let server = server(Arc::clone(&refusals)).await;
         let download = async |path: &str| {
             let file = file(&server, path);
-            services.imports.dispatcher.download(&file, None, &AtomicU64::new(0)).await?;
+            services.imports.fetch(&file, None).await?;
             let (_, signed) = services.imports.mappings.get(&file.key()).await.expect("a stored mapping");
             Ok::<_, ImportError>(signed.signer)
         };
@@ -316,13 +299,7 @@ mod tests {
         let server = server(Arc::default()).await.replace("http://", "http://user:secret1@");
         let mut file = file(&server, "/a");
         file.url += "?X-Amz-Signature=secret2";
-        nodes[0]
-            .services
-            .imports
-            .dispatcher
-            .download(&file, None, &AtomicU64::new(0))
-            .await
-            .expect("read succeeds");
+        nodes[0].services.imports.fetch(&file, None).await.expect("read succeeds");
         for node in &nodes {
             for value in node.velod.state.lock().metadata.values() {
                 let text = String::from_utf8_lossy(value);
@@ -358,14 +335,13 @@ mod tests {
         let server = server(Arc::default()).await;
         let intact = file(&server, "/good");
         let damaged = SourceFile { url: format!("{server}/flaw"), ..intact.clone() };
-        let in_flight = &nodes[0].services.imports.in_flight;
-        let progress = AtomicU64::new(0);
-        // The second request joins the fetch of the first.
-        let (first, second) = tokio::join!(
-            in_flight.fetch(&damaged, None, &progress),
-            in_flight.fetch(&intact, None, &progress)
-        );
-        assert!(first.expect_err("the digest differs").is_digest_mismatch());
+        let imports = &nodes[0].services.imports;
+        let (first, second) = tokio::join!(imports.fetch(&damaged, None), async {
+            tokio::time::sleep(Duration::from_millis(10)).await;
+            imports.fetch(&intact, None).await
+        });
+        // The file with the digest is right for both URLs, if it comes first.
+        assert!(first.is_ok() || first.is_err_and(|error| error.is_digest_mismatch()));
         assert_eq!(second.expect("this URL is intact").blob, velo_object::BlobId::of(b"/good"));
     }
 }

@@ -1,0 +1,181 @@
+//! Tests of boards, participants and claims in virtual time.
+
+use std::time::{Duration, Instant};
+
+use proptest::prelude::*;
+use velo_object::PieceSet;
+
+use super::*;
+
+const PIECES: u64 = 40;
+
+fn node(number: u8) -> NodeId {
+    NodeId::from_bytes([number; 32])
+}
+
+/// A participant that wants all pieces, and downloads up to two runs of four.
+#[derive(Default)]
+struct Reader {
+    number: u8,
+    participant: Participant<()>,
+    runs: Vec<Range<u64>>,
+    downloaded: Vec<u64>,
+}
+
+impl Reader {
+    fn new(number: u8) -> Self {
+        Self { number, ..Self::default() }
+    }
+
+    fn report_with(
+        &mut self,
+        board: &mut Board<()>,
+        now: Instant,
+        edit: impl FnOnce(&mut Report<()>),
+    ) -> Reply<()> {
+        let capacity = Capacity { runs: 2 - self.runs.len() as u16, window: 2, min_pieces: 4, max_pieces: 4 };
+        let mut report =
+            self.participant.report(std::slice::from_ref(&(0..PIECES)), self.runs.clone(), capacity);
+        report.wants_all = true;
+        edit(&mut report);
+        assert!(report.within_limits());
+        let reply = board.handle(now, node(self.number), report);
+        self.participant.handle_reply(&reply);
+        self.runs.extend(reply.granted.iter().cloned());
+        reply
+    }
+
+    fn report(&mut self, board: &mut Board<()>, now: Instant) -> Reply<()> {
+        self.report_with(board, now, |_| {})
+    }
+
+    fn finish_runs(&mut self) {
+        for run in std::mem::take(&mut self.runs) {
+            self.downloaded.extend(run.clone());
+            self.participant.record_run(run.end - run.start, Duration::from_millis(100));
+            self.participant.publish(Note::Values(vec![run], ()));
+        }
+    }
+
+    /// Downloads until the board has nothing more.
+    fn drain(&mut self, board: &mut Board<()>, now: Instant) {
+        while !self.report(board, now).granted.is_empty() || self.participant.is_behind() {
+            self.finish_runs();
+        }
+    }
+}
+
+proptest! {
+    #[test]
+    fn each_piece_is_downloaded_once_in_any_order_of_reports(steps in prop::collection::vec((0..3usize, any::<bool>()), 0..60)) {
+        let (now, mut board, mut readers) = (Instant::now(), Board::new(7), [0, 1, 2].map(Reader::new));
+        for (index, finishes) in steps {
+            readers[index].report(&mut board, now);
+            if finishes {
+                readers[index].finish_runs();
+            }
+        }
+        for index in [0, 1, 2, 0, 1] {
+            readers[index].finish_runs();
+            readers[index].drain(&mut board, now);
+        }
+        let mut downloaded: Vec<u64> = readers.iter().flat_map(|reader| reader.downloaded.clone()).collect();
+        downloaded.sort_unstable();
+        prop_assert_eq!(downloaded, (0..PIECES).collect::<Vec<_>>());
+        prop_assert!(readers.iter().all(|reader| reader.participant.knows(&(0..PIECES))));
+    }
+}
+
+#[test]
+fn the_runs_and_the_role_of_a_silent_participant_pass_to_another() {
+    let (start, mut board, [mut silent, mut other]) =
+        (Instant::now(), Board::new(7), [0, 1].map(Reader::new));
+    assert!(silent.report(&mut board, start).is_verifier);
+    other.drain(&mut board, start);
+    assert_eq!(other.downloaded.len() as u64, PIECES - 8);
+    let reply = other.report(&mut board, start + PARTICIPANT_TIMEOUT);
+    assert_eq!((reply.granted, reply.is_verifier, reply.participants), (vec![0..4, 4..8], true, 1));
+}
+
+#[test]
+fn an_idle_participant_measures_itself_and_then_takes_over_slow_runs() {
+    let (start, mut board, [mut slow, mut idle]) = (Instant::now(), Board::new(7), [0, 1].map(Reader::new));
+    let only_eight = |report: &mut Report<()>| report.wanted.iter_mut().for_each(|range| range.end = 8);
+    let mut granted = Vec::new();
+    for second in 0..7 {
+        slow.report_with(&mut board, start + Duration::from_secs(second), only_eight);
+        granted.push(idle.report_with(&mut board, start + Duration::from_secs(second), only_eight).granted);
+        idle.finish_runs();
+    }
+    assert!(granted[..5].iter().all(Vec::is_empty), "{granted:?}");
+    assert_eq!(granted[5..].concat(), [3..4, 0..3, 4..8]);
+}
+
+#[test]
+fn a_new_board_learns_the_values_before_it_grants_runs() {
+    let (now, mut reader) = (Instant::now(), Reader::new(0));
+    let mut board = Board::new(7);
+    reader.report(&mut board, now);
+    reader.finish_runs();
+    reader.report(&mut board, now);
+    let mut board = Board::new(9);
+    assert!(reader.report(&mut board, now).granted.is_empty());
+    reader.report(&mut board, now);
+    assert_eq!(Reader::new(1).report(&mut board, now).granted, [16..20, 20..24]);
+}
+
+#[test]
+fn damage_ends_the_download_of_all_and_leaves_no_values() {
+    let (now, mut board, [mut first, mut second]) = (Instant::now(), Board::new(7), [0, 1].map(Reader::new));
+    second.report(&mut board, now);
+    first.drain(&mut board, now);
+    let damaged = Some(End::Damaged(Failure::other("damaged")));
+    first.report_with(&mut board, now, |report| report.end.clone_from(&damaged));
+    second.finish_runs();
+    assert_eq!(second.report(&mut board, now).end, damaged);
+    let reply = Reader::new(1).report(&mut board, now);
+    assert_eq!((reply.end, reply.granted), (None, vec![0..4, 4..8]));
+}
+
+#[test]
+fn lost_pieces_are_downloaded_again_by_one_participant() {
+    let (start, mut board, [mut dead, mut first, mut second]) =
+        (Instant::now(), Board::new(7), [0, 1, 2].map(Reader::new));
+    dead.drain(&mut board, start);
+    let (wanted, mut have) = (PieceRanges::from_iter(std::iter::once(0..PIECES)), PieceSet::full(PIECES));
+    have.remove(5);
+    let mut granted = |reader: &mut Reader, seconds| {
+        let now = start + Duration::from_secs(seconds);
+        let lost = reader.participant.lost(now, &wanted, (&have, 0), Source::Missing);
+        let reply = reader.report_with(&mut board, now, |report| report.lost = lost);
+        reader.finish_runs();
+        reply.granted.into_iter().flatten().collect::<Vec<_>>()
+    };
+    for seconds in [0, 0] {
+        assert!(granted(&mut first, seconds).is_empty() && granted(&mut second, seconds).is_empty());
+    }
+    assert_eq!(granted(&mut first, 1), [5]);
+    assert!(granted(&mut first, 1).is_empty() && granted(&mut second, 2).is_empty());
+}
+
+#[test]
+fn a_claim_holds_while_it_is_renewed_and_makes_progress() {
+    let (start, mut claims) = (Instant::now(), Claims::<u8>::default());
+    let mut turn = |second, ticket, read_bytes| {
+        let claim =
+            Claim { ticket, keys: vec![[1; 32]], read_bytes, is_delayed: false, ignores_mappings: false };
+        claims.claim(start + Duration::from_secs(second), node(ticket as u8), &claim).remove(0)
+    };
+    for second in 0..35 {
+        assert_eq!(turn(second, 1, second.min(20)), Turn::Granted);
+        assert!(matches!(turn(second, 2, 0), Turn::Held { ticket: 1, .. }), "{second}");
+    }
+    assert_eq!(turn(35, 2, 0), Turn::Granted, "the first claim has stalled");
+    assert_eq!(turn(38, 3, 0), Turn::Granted, "the second claim is silent");
+    let now = start + Duration::from_secs(38);
+    claims.release(now, 1, vec![([1; 32], Some(9))]);
+    let claim =
+        Claim { ticket: 4, keys: vec![[1; 32]], read_bytes: 0, is_delayed: false, ignores_mappings: false };
+    assert_eq!(claims.claim(now, node(4), &claim), [Turn::Mapped(9)]);
+    assert_eq!(claims.claim(now, node(4), &Claim { ignores_mappings: true, ..claim }), [Turn::Granted]);
+}
