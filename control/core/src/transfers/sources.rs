@@ -144,10 +144,12 @@ impl SearchState {
             self.peer_reads.get(node).is_some_and(|counter| now - counter.since >= READER_STALL_TIMEOUT)
         };
         let wanted = status.missing.iter().filter(|id| {
-            let readers = round.origin_readers.get(id).into_iter().flatten().map(|(node, _)| *node);
+            let readers = round.origin_readers.get(id).into_iter().flatten().filter(|(node, _)| !stuck(node));
             round.ids.contains(id)
                 && (members_failed || !round.available.contains(id))
-                && elect_reader(id, local_node, readers.filter(|node| !stuck(node))) == local_node
+                // A member that started before this node was known keeps its read.
+                && readers.clone().all(|(_, read_bytes)| *read_bytes == 0)
+                && elect_reader(id, local_node, readers.map(|(node, _)| *node)) == local_node
         });
         wanted.copied().collect()
     }
@@ -546,6 +548,18 @@ mod tests {
         );
         state.update(&status, now);
         assert_eq!(state.origin_reads(node(1), &status, &round, now), [part], "no peer is sending");
+    }
+
+    #[test]
+    fn a_running_origin_read_is_not_repeated_by_a_higher_ranked_node() {
+        let (blob, local_node) = (BlobId::of(b"x"), node(1));
+        let other = (2..50).map(node).find(|other| elect_reader(&blob, local_node, [*other]) == local_node);
+        let reads = [0, 1].map(|origin_bytes| {
+            let mut round = Round::of(&[blob]);
+            round.record(other.expect("a lower-ranked node"), Some(&[holding(false, Some(origin_bytes))]));
+            SearchState::new().origin_reads(local_node, &waiting(&[blob]), &round, Instant::now()).len()
+        });
+        assert_eq!(reads, [1, 0]);
     }
 
     #[test]
