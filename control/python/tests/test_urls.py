@@ -70,15 +70,14 @@ def test_a_shard_with_a_wrong_digest_gives_no_tensor(monkeypatch: pytest.MonkeyP
     server.shutdown()
 
 
-def test_a_file_without_a_digest_is_read_segment_by_segment(second: Node) -> None:
-    """Objects of S3 are such files. The tensor `b` spans three segments."""
+def test_a_tensor_is_read_before_its_file_is_complete(second: Node) -> None:
     tensors = {"a": numpy.arange(1000), "b": numpy.arange(65 << 17), "empty": numpy.arange(0)}
     content, released, ends = memoryview(save(tensors)), threading.Event(), []
 
     class Handler(http.server.BaseHTTPRequestHandler):
         def do_GET(self) -> None:
             first, last = map(int, self.headers["Range"].partition("=")[2].split("-"))
-            if first >= 64 << 20:
+            if last >= 64 << 20:
                 released.wait(TIMEOUT_S)
             ends.append(last + 1)
             self.send_response(206)

@@ -1,14 +1,16 @@
 """Reads weights from a URL while the node imports them, in the order in which they are needed.
 
-The node releases a file with a digest once it is verified, and other files segment by segment.
+A complete file is mapped. Until then, tensors are copied from ranges, and the stream ends only when all files are verified.
 """
 
 from __future__ import annotations
 
 import contextlib
+import http.client
 import threading
 import weakref
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import FIRST_COMPLETED, Future, ThreadPoolExecutor, wait
+from dataclasses import dataclass
 from typing import Any, Dict, Generator, List, Optional, Tuple, Union
 
 from . import contents, transfers
@@ -23,6 +25,15 @@ from .waiting import pause, pauses
 # With more files at a time, the first one would arrive later. Each file is already read in parallel ranges.
 _CONCURRENT_FILES = 2
 _MAX_POLL_INTERVAL_S = 0.1
+# A smaller file is not read in ranges.
+_MIN_RANGED_BYTES = 16 << 20
+
+
+@dataclass
+class _File:
+    path: str
+    id: Future[str]
+    mapped: Optional[MappedFile] = None
 
 
 class Import:
@@ -35,6 +46,7 @@ class Import:
         self._indexes = {file["path"]: index for index, file in enumerate(files)}
         self._sizes: Dict[str, int] = {file["path"]: file["size_bytes"] for file in files}
         self._stopped = threading.Event()
+        self._pool = ThreadPoolExecutor(_CONCURRENT_FILES, "velo-import")
         self._cancel = weakref.finalize(self, _cancel, source.node, route)
         self._total_bytes = 0
 
@@ -48,8 +60,13 @@ class Import:
                 # An earlier release lacks this route.
                 with contextlib.suppress(NotFoundError):
                     files = source.node.ask("GET", f"{route}/files")
-                    if files is not None:
+                    if files is not None and all("version" in file for file in files):
                         return cls(source, url, route, files)
+                    if files is not None:
+                        # Release 0.15.0 serves no ranges.
+                        _cancel(source.node, route)
+                        view = transfers.start_import(source, url, on_demand=False)
+                        break
                 view = source.node.ask("GET", route)
                 if view["state"] != "running" or view["files"]:
                     break
@@ -65,7 +82,8 @@ class Import:
         entries = {}
         for path, size in self._sizes.items():
             is_index = path.endswith(INDEX_SUFFIX) and "/" not in path
-            entries[path] = Entry(path, "file", size, self._complete_id(path) if is_index else None, path)
+            blob = self._wait(self._pool.submit(self._fetch, path)) if is_index else None
+            entries[path] = Entry(path, "file", size, blob, path)
         return Tree(self._url, entries)
 
     def tensors(self, paths: List[str], make: TensorFactory) -> Generator[Tuple[str, Any], None, None]:
@@ -73,62 +91,71 @@ class Import:
         for path in set(paths) - self._sizes.keys():
             raise NotFoundError(f"{self._url} has no file {path!r}", "not_found")
         self._total_bytes = sum(self._sizes[path] for path in paths)
-        prefetcher = ThreadPoolExecutor(_CONCURRENT_FILES, "velo-import")
+        ranges = ThreadPoolExecutor(thread_name_prefix="velo-range")
         try:
-            for path in paths:
-                # The reader gets any error from its own request.
-                prefetcher.submit(self._prefetch, path)
-            for path in paths:
-                parts: Dict[range, MappedFile] = {}
-                end = header_end(self._read(path, parts, 0, 8).memory)
-                for tensor in sorted(read_header(self._read(path, parts, 0, end).memory, self._sizes[path])):
-                    data = self._read(path, parts, tensor.start, tensor.end)
+            files = [_File(path, self._pool.submit(self._fetch, path)) for path in paths]
+            for file in files:
+                # A file that this node has is ready almost at once.
+                wait([file.id], _MAX_POLL_INTERVAL_S)
+                end = header_end(self._read(ranges, file, 0, 8).memory)
+                for tensor in sorted(read_header(self._read(ranges, file, 0, end).memory, self._sizes[file.path])):
+                    data = self._read(ranges, file, tensor.start, tensor.end)
                     yield tensor.name, make(data, tensor._replace(start=0, end=len(data.memory)))
+                file.mapped = None
+            for file in files:
+                self._wait(file.id)
             self._source.report(self._total_bytes, self._total_bytes)
         finally:
             self._stopped.set()
-            prefetcher.shutdown(wait=False, cancel_futures=True)
+            for pool in (self._pool, ranges):
+                pool.shutdown(wait=False, cancel_futures=True)
             self._cancel()
 
-    def _prefetch(self, path: str) -> None:
-        offset = 0
-        while offset < self._sizes[path] and not self._stopped.is_set():
-            part = self._poll(path, offset)
-            offset = part["end"] if part else offset
+    def _fetch(self, path: str) -> str:
+        """Returns the id of a file, once it is verified and on this node."""
+        while not self._stopped.is_set():
+            if part := self._source.node.ask("POST", f"{self._route}/files", {"file": self._indexes[path], "offset": 0}):
+                return str(part["id"])
+        raise CancelledError(f"the import of {self._url} has ended", "cancelled")
 
-    def _poll(self, path: str, offset: int) -> Any:
-        return self._source.node.ask("POST", f"{self._route}/files", {"file": self._indexes[path], "offset": offset})
-
-    def _wait(self, path: str, offset: int) -> Any:
-        while not (part := self._poll(path, offset)):
+    def _wait_for_any(self, futures: List[Future[Any]]) -> None:
+        while not wait(futures, _MAX_POLL_INTERVAL_S, FIRST_COMPLETED).done:
             pause(0)
             if self._source.progress:
                 view = self._source.node.ask("GET", self._route)
                 self._source.report(min(view["done_bytes"], self._total_bytes), self._total_bytes, view.get("waiting"))
-        return part
 
-    def _complete_id(self, path: str) -> str:
-        while (part := self._wait(path, 0))["end"] < self._sizes[path]:
-            pause(_MAX_POLL_INTERVAL_S)
-        return str(part["id"])
+    def _wait(self, future: Future[str]) -> str:
+        try:
+            self._wait_for_any([future])
+        except BaseException:
+            self._stopped.set()
+            raise
+        return future.result()
 
-    def _read(self, path: str, parts: Dict[range, MappedFile], start: int, end: int) -> MappedFile:
-        """Returns a range of a file. It is copied only if it spans several parts. ``parts`` caches their mappings."""
-        if end > self._sizes[path]:
-            raise InvalidError(f"{path or self._url} is not a complete safetensors file", "invalid")
-        pieces = []
-        while start < end:
-            span = next((span for span in reversed(parts) if start in span), None)
-            if span is None:
-                part = self._wait(path, start)
-                span = range(part["start"], part["end"])
-                [parts[span]] = contents.map_private([contents.fetch(self._source._replace(progress=None), part["id"])])
-            (memory, offset), skipped = parts[span], start - span.start
-            pieces.append(MappedFile(memory[skipped : end - span.start], offset + skipped))
-            start = span.stop
-        if len(pieces) == 1:
-            return pieces[0]
-        return MappedFile(memoryview(bytearray().join(piece.memory for piece in pieces)), 0)
+    def _read(self, ranges: ThreadPoolExecutor, file: _File, start: int, end: int) -> MappedFile:
+        """Returns a range of a file. It is copied only if it arrives before the whole file."""
+        if end > self._sizes[file.path]:
+            raise InvalidError(f"{file.path or self._url} is not a complete safetensors file", "invalid")
+        if start == end:
+            return MappedFile(memoryview(bytearray()), 0)
+        if not file.id.done() and self._sizes[file.path] >= _MIN_RANGED_BYTES:
+            early = ranges.submit(self._read_range, file.path, start, end)
+            self._wait_for_any([early, file.id])
+            if early.done() and (data := early.result()) is not None:
+                return MappedFile(memoryview(data), 0)
+        if file.mapped is None:
+            [file.mapped] = contents.map_private([contents.fetch(self._source._replace(progress=None), self._wait(file.id))])
+        return MappedFile(file.mapped.memory[start:end], file.mapped.offset + start)
+
+    def _read_range(self, path: str, start: int, end: int) -> Optional[bytearray]:
+        """Returns ``None`` after a failure. The request for the whole file reports the cause."""
+        target, data = f"{self._route}/files/{self._indexes[path]}", bytearray(end - start)
+        with contextlib.suppress(VeloError, OSError, http.client.HTTPException):
+            connection, response = self._source.node.request("GET", target, headers={"Range": f"bytes={start}-{end - 1}"})
+            with contextlib.closing(connection):
+                return data if response.readinto(data) == len(data) else None
+        return None
 
 
 def _cancel(node: Node, route: str) -> None:
