@@ -2,6 +2,7 @@
 
 use std::io::{self, BufRead as _, BufReader};
 use std::net::{IpAddr, SocketAddr};
+use std::ops::Range;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -136,6 +137,15 @@ impl Client {
     /// Sends a `GET` request and returns the raw body, which may have up to 256 MiB.
     pub fn bytes(&self, path: &str) -> Result<Vec<u8>, ClientError> {
         self.read_body(path, self.prepare(self.agent.get(self.url(path))).call())
+    }
+
+    /// Like [`Client::bytes`], for a range that is not empty.
+    pub fn range(&self, path: &str, range: Range<u64>) -> Result<Vec<u8>, ClientError> {
+        let request = self
+            .agent
+            .get(self.url(path))
+            .header("Range", format!("bytes={}-{}", range.start, range.end - 1));
+        self.read_body(path, self.prepare(request).call())
     }
 
     /// Sends a `DELETE` request and decodes the JSON response.

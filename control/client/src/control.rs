@@ -1,5 +1,6 @@
 //! Adapts the API [`Client`] to commands: `anyhow` errors, and the timeouts of slow operations.
 
+use std::ops::Range;
 use std::time::Duration;
 
 use serde::Serialize;
@@ -40,6 +41,11 @@ impl Control {
     /// Sends a GET request, and returns the raw body.
     pub fn get_bytes(&self, path: &str) -> anyhow::Result<Vec<u8>> {
         Ok(self.0.bytes(path)?)
+    }
+
+    /// Sends a GET request for a range of the body.
+    pub fn get_range(&self, path: &str, range: Range<u64>, timeout: Duration) -> anyhow::Result<Vec<u8>> {
+        Ok(self.0.with_timeout(Some(timeout)).range(path, range)?)
     }
 
     /// Sends a DELETE request.

@@ -1,6 +1,7 @@
 //! Sets up the reads and background tasks that provide the data of a listing.
 
 use std::io;
+use std::ops::Range;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
@@ -12,7 +13,8 @@ use crate::context::Context;
 use crate::demands::Demands;
 use crate::listing::Listing;
 use crate::profile::Recorder;
-use crate::reads::Reads;
+use crate::reads::{ReadCallback, Reads};
+use crate::remote::RemoteReads;
 use crate::{Control, FetchOptions};
 
 /// The data source of a mount or of a guest's memory.
@@ -51,5 +53,28 @@ impl DataSource {
     /// Starts the tasks that fetch the content and protect it from eviction.
     pub(crate) fn start_background(self) -> io::Result<Background> {
         Background::start(self.context, !self.fetching.lazy)
+    }
+}
+
+/// The origin of the bytes of a mount's files.
+#[derive(Clone)]
+pub(crate) enum FileReads {
+    Stored(Reads),
+    Remote(RemoteReads),
+}
+
+impl FileReads {
+    pub(crate) fn read(&self, inode: u64, range: Range<u64>, callback: ReadCallback) {
+        match self {
+            Self::Stored(reads) => reads.read(inode, range, callback),
+            Self::Remote(reads) => reads.read(inode, range, callback),
+        }
+    }
+
+    pub(crate) fn stop(&self) {
+        match self {
+            Self::Stored(reads) => reads.stop(),
+            Self::Remote(reads) => reads.stop(),
+        }
     }
 }

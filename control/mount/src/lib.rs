@@ -9,6 +9,7 @@
 //! | `open_files` | tracks open files and their I/O mode |
 //! | `data_source` | sets up `reads` and `background` with their shared `context` |
 //! | `reads` | serves reads, with a thread pool for those that must wait |
+//! | `remote` | serves reads of a URL that has not been downloaded |
 //! | `blobs` | caches descriptors from velod and tracks verified pieces |
 //! | `page_cache` | decides whether the kernel's cached pages are still valid |
 //! | `demands` | starts on-demand transfers |
@@ -22,6 +23,7 @@
 //! | `memory` | handles the page faults of a Firecracker guest |
 //!
 //! The crate reaches velod only through its local socket, and reads only ranges that velod has verified.
+//! The exception is a [`Subject::Remote`], whose ranges velo-control provides.
 //! Packed files are also checked against their own hash, because a tree may refer to any pack.
 #![deny(unsafe_code)]
 
@@ -42,14 +44,17 @@ mod page_cache;
 mod prefetch;
 mod profile;
 mod reads;
+mod remote;
 mod session;
 mod small_files;
 mod stale;
 
+use std::ops::Range;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Duration;
 
-use velo_object::{NodeId, ObjectId, Readers, SizedBlob, Tree};
+use velo_object::{BlobId, NodeId, ObjectId, Readers, SizedBlob, Tree};
 use velo_socket::JobId;
 
 pub use error::MountError;
@@ -87,7 +92,31 @@ pub trait Control: Send + Sync + 'static {
     fn publish_profile(&self, tree: ObjectId, profile: &[u8]) -> Result<(), String>;
 
     /// Starts a job through the control service if that service can build the blob from deltas.
-    fn build(&self, blob: velo_object::BlobId) -> Option<JobId>;
+    fn build(&self, blob: BlobId) -> Option<JobId>;
+}
+
+/// The failure of a [`RemoteFiles::read`], with a message for the log.
+#[derive(Debug, Clone)]
+pub enum RemoteError {
+    /// A retry may succeed.
+    Transient(String),
+    /// A retry cannot succeed.
+    Permanent(String),
+}
+
+/// Files at a server. Each has a key that stands for one version of it.
+pub trait RemoteFiles: std::fmt::Debug + Send + Sync + 'static {
+    /// Returns a key that stands for all paths and versions.
+    fn key(&self) -> BlobId;
+
+    /// Returns the paths, with their keys and sizes.
+    fn list(&self) -> Vec<(Vec<u8>, SizedBlob)>;
+
+    /// Reads a range that lies within a file.
+    ///
+    /// # Errors
+    /// [`RemoteError`].
+    fn read(&self, key: BlobId, range: Range<u64>, timeout: Duration) -> Result<Vec<u8>, RemoteError>;
 }
 
 /// The content to mount.
@@ -102,6 +131,8 @@ pub enum Subject {
         /// Its content.
         content: SizedBlob,
     },
+    /// Files whose ids are unknown.
+    Remote(Arc<dyn RemoteFiles>),
 }
 
 /// Options for fetching missing content.

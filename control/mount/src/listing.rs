@@ -7,7 +7,7 @@
 use std::collections::HashSet;
 use velo_object::{
     BlobId, Entry, EntryKind, PACKED_FILE_BYTES, PackBuilder, PackLocation, PackStep, Readers, SizedBlob,
-    Tree, TreeBuilder, TreeError,
+    Tree, TreeBuilder, TreeError, path_order,
 };
 
 /// Inode number of the root directory.
@@ -115,24 +115,39 @@ impl Listing {
     /// # Errors
     /// Fails if `name` is not a valid file name.
     pub fn of_file(name: &[u8], content: SizedBlob, umask: u32, readers: Readers) -> Result<Self, TreeError> {
-        let mut tree = TreeBuilder::new();
-        tree.content(name, EntryKind::File, content, 0)?;
-        tree.readable_by(readers);
-        // A valid tree stores small files in packs, so add a placeholder pack and remove it afterwards.
-        let mut pack_bytes = 0;
-        if content.size_bytes <= PACKED_FILE_BYTES {
-            let mut count = |step: PackStep<'_>| -> Result<(), TreeError> {
-                if let PackStep::Append(bytes) = step {
-                    pack_bytes += bytes.len() as u64;
+        Self::of_files(vec![(name.to_vec(), content)], umask, readers)
+    }
+
+    /// Like [`Self::of_file`], for several paths.
+    pub(crate) fn of_files(
+        mut files: Vec<(Vec<u8>, SizedBlob)>,
+        umask: u32,
+        readers: Readers,
+    ) -> Result<Self, TreeError> {
+        files.sort_by(|(a, _), (b, _)| path_order(a, b));
+        // A valid tree stores small files in packs, so add placeholder packs and remove them afterwards.
+        let (mut packs, mut pack_bytes) = (Vec::new(), 0);
+        let mut count = |step: PackStep<'_>| -> Result<(), TreeError> {
+            match step {
+                PackStep::Append(bytes) => pack_bytes += bytes.len() as u64,
+                PackStep::Close(_) => {
+                    let blob = BlobId::of(&packs.len().to_le_bytes());
+                    packs.push(SizedBlob { blob, size_bytes: std::mem::take(&mut pack_bytes) });
                 }
-                Ok(())
-            };
-            let mut pack = PackBuilder::new();
-            pack.push(content.blob, &vec![0; content.size_bytes as usize], &mut count)?;
-            pack.finish(&mut count)?;
+            }
+            Ok(())
+        };
+        let (mut tree, mut builder, zeros) =
+            (TreeBuilder::new(), PackBuilder::new(), vec![0; PACKED_FILE_BYTES as usize]);
+        for (path, content) in files {
+            tree.content(&path, EntryKind::File, content, 0)?;
+            tree.readable_by(readers);
+            if content.size_bytes <= PACKED_FILE_BYTES {
+                builder.push(content.blob, &zeros[..content.size_bytes as usize], &mut count)?;
+            }
         }
-        let pack = SizedBlob { blob: content.blob, size_bytes: pack_bytes };
-        let tree = tree.finish(if pack_bytes > 0 { std::slice::from_ref(&pack) } else { &[] })?;
+        builder.finish(&mut count)?;
+        let tree = tree.finish(&packs)?;
         let mut listing = Self::new(tree, umask, Readers::Everybody);
         listing.packs.clear();
         listing.pack_locations.fill(None);

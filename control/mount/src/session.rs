@@ -14,14 +14,14 @@ use nix::errno::Errno;
 use velo_object::{ObjectId, ObjectKind, TreeError};
 
 use crate::background::Background;
-use crate::data_source::DataSource;
+use crate::data_source::{DataSource, FileReads};
 use crate::filesystem::{Passthrough, TreeFilesystem};
 use crate::handover::{HandoverState, KernelInit};
 use crate::listing::Listing;
 use crate::overlay::{Changes, Overlay};
-use crate::reads::Reads;
+use crate::remote::RemoteReads;
 use crate::stale::remove_stale;
-use crate::{Control, MountError, Options, Subject};
+use crate::{Control, MountError, Options, RemoteFiles, Subject};
 
 /// Read-ahead size. The default of 128 KiB would cause many small requests.
 const READ_AHEAD_KIB: u64 = 4096;
@@ -41,7 +41,7 @@ pub struct Mounted {
     /// `None` if the mount was inherited from a predecessor.
     unmounter: Option<SessionUnmounter>,
     handover: Option<HandoverState>,
-    reads: Reads,
+    reads: FileReads,
     /// Must be dropped after the session.
     background: Option<Background>,
 }
@@ -61,10 +61,11 @@ pub fn mount(
         return Err(MountError::NoFuse);
     }
     remove_stale(path)?;
-    let (id, listing) = build_listing(path, subject, options)?;
+    let content = ListedContent::of(path, subject, options)?;
+    let id = content.id;
     let changes = options.changes.as_ref().map(|changes| Changes::open(changes, id)).transpose()?;
     let time = default_time(id);
-    let service = MountParts::new(id, listing, (socket, store), control, options, (time, None))?;
+    let service = MountParts::new(content, (socket, store), control, options, (time, None))?;
     let (kernel, notifier, open_table) =
         (service.filesystem.kernel(), service.filesystem.notifier(), service.open_table);
     let is_root = rustix::process::geteuid().is_root();
@@ -81,7 +82,8 @@ pub fn mount(
         }
     };
     let unmounter = session.unmount_callable();
-    let mut mounted = Mounted::serve(path, session, Some(unmounter), handover, service.source)?;
+    let mut mounted =
+        Mounted::serve(path, session, Some(unmounter), handover, (service.reads, service.source))?;
     raise_read_ahead(path);
     if let Some(changes) = changes {
         mounted.overlay = Some(changes.mount(path, options.exec)?);
@@ -101,10 +103,11 @@ pub fn take_over(
     options: &Options,
     inherited: &HandoverState,
 ) -> Result<Mounted, MountError> {
-    let (id, listing) = build_listing(path, subject, options)?;
+    let content = ListedContent::of(path, subject, options)?;
+    let id = content.id;
     let opens = inherited.opens().try_clone().map_err(MountError::Serve)?;
     let time = inherited.default_time();
-    let service = MountParts::new(id, listing, paths, control, options, (time, Some(opens)))?;
+    let service = MountParts::new(content, paths, control, options, (time, Some(opens)))?;
     let (kernel, notifier, open_table) =
         (service.filesystem.kernel(), service.filesystem.notifier(), service.open_table);
     let session = inherited.adopt(service.filesystem, config(options, rustix::process::geteuid().is_root()));
@@ -115,7 +118,7 @@ pub fn take_over(
     if let Some(handover) = &mut handover {
         handover.inherit(inherited);
     }
-    Mounted::serve(path, session, None, handover, service.source)
+    Mounted::serve(path, session, None, handover, (service.reads, service.source))
 }
 
 /// The time of entries that have none in the tree: a second between 2000 and 2017, derived from the id.
@@ -128,36 +131,44 @@ fn default_time(id: ObjectId) -> SystemTime {
         + Duration::from_secs(YEAR_2000_S + u64::from(u32::from_le_bytes([a, b, c, d]) >> 3))
 }
 
-/// Returns the id and listing of the content to mount.
-fn build_listing(
-    path: &Path,
-    subject: Subject,
-    options: &Options,
-) -> Result<(ObjectId, Listing), MountError> {
-    match subject {
-        Subject::Tree(id, tree) => Ok((id, Listing::new(tree, umask(), options.readers))),
-        Subject::File { name, content } => {
-            let listing = Listing::of_file(&name, content, umask(), options.readers);
-            let invalid_name = |error: TreeError| MountError::MountPoint {
-                path: path.to_owned(),
-                reason: error.to_string(),
-            };
-            Ok((ObjectId { kind: ObjectKind::Blob, blob: content.blob }, listing.map_err(invalid_name)?))
-        }
+/// The content to mount.
+struct ListedContent {
+    /// Its id, or the key of remote files.
+    id: ObjectId,
+    listing: Listing,
+    remote: Option<Arc<dyn RemoteFiles>>,
+}
+
+impl ListedContent {
+    fn of(path: &Path, subject: Subject, options: &Options) -> Result<Self, MountError> {
+        let (id, listing, remote) = match subject {
+            Subject::Tree(id, tree) => (id, Ok(Listing::new(tree, umask(), options.readers)), None),
+            Subject::File { name, content } => {
+                let id = ObjectId { kind: ObjectKind::Blob, blob: content.blob };
+                (id, Listing::of_file(&name, content, umask(), options.readers), None)
+            }
+            Subject::Remote(files) => {
+                let id = ObjectId { kind: ObjectKind::Tree, blob: files.key() };
+                (id, Listing::of_files(files.list(), umask(), options.readers), Some(files))
+            }
+        };
+        let invalid_name =
+            |error: TreeError| MountError::MountPoint { path: path.to_owned(), reason: error.to_string() };
+        Ok(Self { id, listing: listing.map_err(invalid_name)?, remote })
     }
 }
 
 /// The parts of a mount before its session starts.
 struct MountParts {
     filesystem: TreeFilesystem,
-    source: DataSource,
+    reads: FileReads,
+    source: Option<DataSource>,
     open_table: File,
 }
 
 impl MountParts {
     fn new(
-        id: ObjectId,
-        mut listing: Listing,
+        ListedContent { id, mut listing, remote }: ListedContent,
         (socket, store): (&Path, &Path),
         control: Arc<dyn Control>,
         options: &Options,
@@ -165,8 +176,15 @@ impl MountParts {
     ) -> Result<Self, MountError> {
         listing.is_group_readable = options.group.is_some();
         let listing = Arc::new(listing);
-        let source = DataSource::new(id, Arc::clone(&listing), socket.to_owned(), control, options.fetching);
-        let source = source.map_err(MountError::Serve)?;
+        let (reads, source) = if let Some(files) = remote {
+            let reads = RemoteReads::new(Arc::clone(&listing), files, options.fetching.timeout);
+            (FileReads::Remote(reads.map_err(MountError::Serve)?), None)
+        } else {
+            let source =
+                DataSource::new(id, Arc::clone(&listing), socket.to_owned(), control, options.fetching);
+            let source = source.map_err(MountError::Serve)?;
+            (FileReads::Stored(source.reads.clone()), Some(source))
+        };
         let owner = (
             rustix::process::geteuid().as_raw(),
             options.group.unwrap_or(rustix::process::getegid().as_raw()),
@@ -174,8 +192,8 @@ impl MountParts {
         let depth = if options.passthrough { stack_depth(store) } else { 0 };
         let passthrough = Passthrough::new(depth, opens).map_err(MountError::Serve)?;
         let open_table = passthrough.open_table().map_err(MountError::Serve)?;
-        let files = TreeFilesystem::new(listing, source.reads.clone(), owner, time, passthrough);
-        Ok(Self { filesystem: files, source, open_table })
+        let files = TreeFilesystem::new(listing, reads.clone(), owner, time, passthrough);
+        Ok(Self { filesystem: files, reads, source, open_table })
     }
 }
 
@@ -257,9 +275,8 @@ impl Mounted {
         session: Session<TreeFilesystem>,
         unmounter: Option<SessionUnmounter>,
         handover: Option<HandoverState>,
-        source: DataSource,
+        (reads, source): (FileReads, Option<DataSource>),
     ) -> Result<Self, MountError> {
-        let reads = source.reads.clone();
         let thread = Builder::new().name("velo-mount".to_owned()).spawn(move || session.run());
         let thread = thread.map_err(MountError::Serve)?;
         // From here on the mount is removed again if something fails.
@@ -272,7 +289,8 @@ impl Mounted {
             reads,
             background: None,
         };
-        mounted.background = Some(source.start_background().map_err(MountError::Serve)?);
+        mounted.background =
+            source.map(DataSource::start_background).transpose().map_err(MountError::Serve)?;
         Ok(mounted)
     }
 

@@ -15,9 +15,10 @@ use velo_client::progress::Progress;
 use velo_content::get::{self, import, naming};
 use velo_content::imported;
 use velo_content::mount::standby::{self, Standby};
+use velo_content::mount::url::UrlFiles;
 use velo_content::mount::{ControlClient, background, blobs_of, fetch_sized_blob};
 use velo_content::readers;
-use velo_mount::{FetchOptions, Mounted, Options, Subject};
+use velo_mount::{FetchOptions, Mounted, Options, RemoteFiles as _, Subject};
 use velo_object::{ObjectId, ObjectKind};
 use velo_pacing::Backoff;
 use velo_socket::{Client, Priority};
@@ -37,7 +38,8 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 /// first fetches the data that programs read, then the rest. The command serves the mount until Ctrl-C,
 /// SIGTERM or `umount DIR`.
 ///
-/// A URL is downloaded completely before it is mounted, because its content is unknown until then.
+/// A URL is downloaded before it is mounted. With --lazy and without --writable it is only listed, and Velo
+/// downloads what programs read.
 #[derive(Debug, clap::Args)]
 pub struct Mount {
     /// Content: an id or its first 8 or more digits, a name, or a URL
@@ -91,7 +93,8 @@ pub struct Mount {
 #[derive(Debug, Serialize)]
 struct Summary {
     ok: bool,
-    id: String,
+    /// It is unknown for a URL that has not been downloaded.
+    id: Option<String>,
     dir: PathBuf,
     /// Entries of the tree.
     entries: u64,
@@ -161,7 +164,12 @@ impl Mount {
             let mut progress = Progress::begin(&node.output, "finding", 0);
             let attempt = node.velod().and_then(|mut velod| {
                 velod.set_timeout(Some(REQUEST_TIMEOUT));
-                let subject = self.load_subject(node, &mut velod, id, &interrupt, &mut progress)?;
+                // A mount of downloaded content does not need the server.
+                let listed = self.list_url(node, false, &interrupt).ok().flatten();
+                let subject = match listed.filter(|files| files.key() == id.blob) {
+                    Some(files) => Subject::Remote(files),
+                    None => self.load_subject(node, &mut velod, id, &interrupt, &mut progress)?,
+                };
                 let mut options = self.options(&mut velod, id)?;
                 // Do not record a profile after a takeover, because it would lack the mount's first reads.
                 options.fetching.profile = false;
@@ -197,7 +205,10 @@ impl Mount {
         }
         let mut progress = Progress::begin(&node.output, "finding", 0);
         let mut velod = node.velod()?;
-        let id = if let Some(id) = self.id {
+        let listed = self.list_url(node, true, interrupt)?;
+        let id = if let Some(files) = &listed {
+            ObjectId { kind: ObjectKind::Tree, blob: files.key() }
+        } else if let Some(id) = self.id {
             let is_local = blobs_of(&mut velod, id).and_then(|blobs| get::all_local(&mut velod, blobs));
             if import::is_url(&self.what) && !is_local.unwrap_or(false) {
                 // The URL may be the only source of evicted files. If it fails, peers may still have them.
@@ -205,8 +216,7 @@ impl Mount {
             }
             id
         } else if import::is_url(&self.what) {
-            let filter = velo_api::PathFilter { include: self.include.clone(), ..Default::default() };
-            let imported = import::import(node, &self.what, &filter, interrupt, &mut progress)?;
+            let imported = import::import(node, &self.what, &self.filter(), interrupt, &mut progress)?;
             imported::record_url(&mut velod, imported.id, &self.what)?;
             if let Some(file) = imported.left_out.first().filter(|_| self.complete) {
                 anyhow::bail!("cannot read {}: {}", file.name, file.reason);
@@ -221,8 +231,16 @@ impl Mount {
         } else {
             node.resolve(&self.what)?
         };
-        let subject = self.load_subject(node, &mut velod, id, interrupt, &mut progress)?;
+        let is_remote = listed.is_some();
+        let subject = match listed {
+            Some(files) => Subject::Remote(files),
+            None => self.load_subject(node, &mut velod, id, interrupt, &mut progress)?,
+        };
         let (entries, bytes) = match &subject {
+            Subject::Remote(files) => files
+                .list()
+                .iter()
+                .fold((0, 0), |(entries, bytes), (_, file)| (entries + 1, bytes + file.size_bytes)),
             Subject::File { content, .. } => (1, content.size_bytes),
             Subject::Tree(_, tree) => (tree.len() as u64, tree.total_bytes()),
         };
@@ -234,7 +252,7 @@ impl Mount {
         let mounted = velo_mount::mount(&self.dir, subject, (&socket, &store), control, &options)?;
         let summary = Summary {
             ok: true,
-            id: id.to_string(),
+            id: (!is_remote).then(|| id.to_string()),
             dir: std::path::absolute(&self.dir)?,
             entries,
             bytes,
@@ -242,6 +260,25 @@ impl Mount {
             seconds: started.elapsed().as_secs_f64(),
         };
         Ok((mounted, summary))
+    }
+
+    fn filter(&self) -> velo_api::PathFilter {
+        velo_api::PathFilter { include: self.include.clone(), ..Default::default() }
+    }
+
+    /// Lists a URL that can be mounted without its id. Changes and volumes are bound to an id.
+    fn list_url(
+        &self,
+        node: &Node,
+        unless_cached: bool,
+        interrupt: &Interrupt,
+    ) -> anyhow::Result<Option<Arc<UrlFiles>>> {
+        let needs_id = self.id.is_some() || self.complete || self.writable.is_some();
+        let is_built = [get::commit::SCHEME, "oci://"].iter().any(|scheme| self.what.starts_with(scheme));
+        if !self.lazy || !import::is_url(&self.what) || needs_id || is_built {
+            return Ok(None);
+        }
+        UrlFiles::list(node, &self.what, self.filter(), unless_cached, interrupt)
     }
 
     /// Returns the table of a directory or the size of a file, and fetches them if necessary.

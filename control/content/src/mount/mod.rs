@@ -4,6 +4,7 @@ pub mod background;
 pub mod fstab;
 mod profiles;
 pub mod standby;
+pub mod url;
 
 use std::collections::HashSet;
 use std::sync::{OnceLock, mpsc};
