@@ -2,8 +2,10 @@
 
 mod buckets;
 mod cache;
+mod changing_bucket;
 mod containers;
 mod credentials;
+mod drafts;
 mod failed_downloads;
 mod imports;
 mod origin;

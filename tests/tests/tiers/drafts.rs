@@ -1,0 +1,151 @@
+//! Downloads from a URL go straight to their destination, resume, skip what is there, and never mix versions.
+
+use std::fs;
+use std::io::{BufRead as _, BufReader};
+use std::os::unix::fs::FileExt as _;
+use std::process::Stdio;
+use std::sync::atomic::Ordering::SeqCst;
+
+use rand::rngs::StdRng;
+use rand::{RngExt as _, SeedableRng as _};
+use rustix::process::{Pid, Signal, kill_process};
+use velo_tests::content::{assert_same, listing, random_file};
+use velo_tests::services::{http, s3, s3_endpoint};
+use velo_tests::{Cluster, Node, full, skip, text, wait_until};
+
+use super::changing_bucket::Bucket;
+
+const MIB: u64 = 1 << 20;
+const URL: &str = "s3://bucket/weights";
+
+fn read_bytes(node: &Node) -> u64 {
+    node.metric("velo_control_origin_read_bytes_total")
+}
+
+#[test]
+fn a_file_that_is_larger_than_the_store_arrives_and_is_served_to_peers() {
+    let (bucket, mut settings) = Bucket::start(1, 40 << 20);
+    settings.extra += "[store]\ncapacity = \"16MiB\"\n";
+    let cluster = Cluster::start_with(2, &settings);
+    for (node, flags) in cluster.nodes.iter().zip([&[][..], &["--no-keep"]]) {
+        let dest = node.dir.join("new/folder");
+        node.ok(&[&["get", URL, &format!("{}/", text(&dest))], flags].concat());
+        assert!(fs::read(dest.join("weights")).unwrap() == bucket.versions[0].content);
+        assert_eq!(listing(&dest).len(), 1);
+    }
+    assert!(bucket.sent_bytes.load(SeqCst) <= 42 * MIB);
+}
+
+#[test]
+fn a_download_resumes_after_the_node_was_killed() {
+    for flags in [&[][..], &["--keep-copy"]] {
+        let (bucket, settings) = Bucket::start(2, 64 << 20);
+        bucket.held_from.store(48 * MIB, SeqCst);
+        let mut cluster = Cluster::start_with(1, &settings);
+        let dest = cluster.path("dest/weights");
+        let arguments = [&["get", URL, text(&dest)], flags].concat();
+        let mut get = cluster.nodes[0].command(&arguments).spawn().unwrap();
+        wait_until("most pieces are written", || {
+            cluster.nodes[0].metric("velo_control_origin_needed_bytes_total") >= 32 * MIB
+        });
+        cluster.nodes[0].kill();
+        assert!(!get.wait().unwrap().success() && !dest.exists());
+        bucket.held_from.store(u64::MAX, SeqCst);
+        cluster.nodes[0].up(&[]);
+        cluster.nodes[0].ok(&arguments);
+        assert!(fs::read(&dest).unwrap() == bucket.versions[0].content);
+        assert!(read_bytes(&cluster.nodes[0]) <= 48 * MIB, "{flags:?}");
+        assert_eq!(listing(&cluster.path("dest")).len(), 1);
+    }
+}
+
+#[test]
+fn only_the_files_that_differ_at_the_destination_are_downloaded() {
+    let Some(s3) = s3() else { return };
+    let cluster = Cluster::start_with(1, &s3_endpoint(&s3, "any_signature = true"));
+    let (source, dest) = (cluster.path("source"), cluster.path("dest"));
+    [&source, &dest].into_iter().for_each(|dir| fs::create_dir(dir).unwrap());
+    for (seed, name, bytes) in [(1, "same", 9 * MIB), (2, "small", MIB / 2), (3, "other", 5 * MIB)] {
+        random_file(&source.join(name), seed, bytes);
+        random_file(&dest.join(name), if name == "other" { 4 } else { seed }, bytes);
+        let url = format!("{}/models/m/{name}", s3.url());
+        assert_eq!(http("PUT", &url, &[], &fs::read(source.join(name)).unwrap()).0, 200);
+    }
+    let result = cluster.nodes[0].json(&["get", "s3://models/m", text(&dest)]);
+    assert_same(&source, &dest);
+    assert_eq!((result["written_entries"].as_u64(), read_bytes(&cluster.nodes[0])), (Some(1), 5 * MIB));
+}
+
+#[test]
+fn a_lazy_mount_downloads_only_the_ranges_that_are_read_also_after_a_restart() {
+    if fs::File::options().write(true).open("/dev/fuse").is_err() {
+        return skip("mounts: /dev/fuse cannot be opened");
+    }
+    let (bucket, settings) = Bucket::start(3, 96 << 20);
+    let (mut cluster, content) = (Cluster::start_with(1, &settings), &bucket.versions[0].content);
+    let dir = cluster.path("mount");
+    fs::create_dir(&dir).unwrap();
+    let mut mount = cluster.nodes[0].command(&["--json", "mount", "--lazy", URL, text(&dir)]);
+    let (mut mount, mut line) = (mount.stdout(Stdio::piped()).spawn().unwrap(), String::new());
+    BufReader::new(mount.stdout.as_mut().unwrap()).read_line(&mut line).unwrap();
+    let has_range = |offset: usize| {
+        let mut bytes = vec![0; 65_536];
+        let read = fs::File::open(dir.join("weights"))
+            .and_then(|file| file.read_exact_at(&mut bytes, offset as u64));
+        read.is_ok() && bytes == content[offset..][..bytes.len()]
+    };
+    let (first, sent_bytes) = (has_range(50_000_000), bucket.sent_bytes.load(SeqCst));
+    cluster.nodes[0].stop();
+    cluster.nodes[0].up(&[]);
+    let (second, whole) = (has_range(7), fs::read(dir.join("weights")));
+    kill_process(Pid::from_child(&mount), Signal::TERM).unwrap();
+    mount.wait().unwrap();
+    assert!(first && second && whole.unwrap() == *content, "{line}");
+    assert!(sent_bytes <= 16 * MIB, "{sent_bytes}");
+}
+
+#[test]
+fn a_directory_in_the_way_leaves_no_temporary_file() {
+    let (_, settings) = Bucket::start(5, 6 << 20);
+    let cluster = Cluster::start_with(1, &settings);
+    let dest = cluster.path("dest");
+    fs::create_dir_all(dest.join("weights/kept")).unwrap();
+    assert!(!cluster.nodes[0].run(&["get", URL, text(&dest)]).status.success());
+    assert_eq!(fs::read_dir(&dest).unwrap().count(), 1);
+}
+
+#[test]
+fn no_read_succeeds_with_a_wrong_byte_when_readers_die_and_the_file_changes_or_is_damaged() {
+    const SIZE: u64 = 24 * MIB + 5;
+    let ((bucket, settings), mut rng) = (Bucket::start(4, SIZE as usize), StdRng::seed_from_u64(4));
+    let mut cluster = Cluster::start_with(3, &settings);
+    for round in 0..if full() { 30 } else { 5 } {
+        let url = format!("{URL}-{round}");
+        let dests = [0, 1, 2].map(|node| cluster.path(&format!("{round}-{node}")));
+        bucket.sent_bytes.store(0, SeqCst);
+        bucket.replaced_at.store(rng.random_range(0..2 * SIZE), SeqCst);
+        bucket.fault_percent.store(rng.random_range(0..12), SeqCst);
+        let mut gets = [0, 1, 2]
+            .map(|node| cluster.nodes[node].command(&["get", &url, text(&dests[node])]).spawn().unwrap());
+        let (victim, killed_at) = (rng.random_range(0..3), rng.random_range(0..SIZE));
+        wait_until("the time of the kill", || {
+            bucket.sent_bytes.load(SeqCst) >= killed_at || gets[victim].try_wait().unwrap().is_some()
+        });
+        cluster.nodes[victim].kill();
+        for (get, dest) in gets.iter_mut().zip(&dests) {
+            let (succeeded, content) = (get.wait().unwrap().success(), fs::read(dest).ok());
+            let is_whole = bucket.versions.iter().any(|version| Some(&version.content) == content.as_ref());
+            assert!(is_whole || (content.is_none() && !succeeded), "round {round}: {}", dest.display());
+        }
+        bucket.replaced_at.store(0, SeqCst);
+        bucket.fault_percent.store(0, SeqCst);
+        cluster.nodes[victim].up(&[]);
+        cluster.wait_for_members();
+        for (node, dest) in cluster.nodes.iter().zip(&dests) {
+            wait_until("the repaired object arrives", || {
+                node.run(&["get", &url, text(dest)]).status.success()
+            });
+            assert!(fs::read(dest).unwrap() == bucket.versions[1].content, "round {round}");
+        }
+    }
+}
