@@ -227,7 +227,7 @@ async fn content_without_holders_comes_from_the_origin() {
     })
     .await;
     until("the job is done", || nodes[1].velod.state.lock().jobs[&job].state == JobState::Complete).await;
-    assert_eq!(nodes[1].services.metrics.origin_read_bytes.get(), put.bytes);
+    until("the bytes are counted", || nodes[1].services.metrics.origin_read_bytes.get() == put.bytes).await;
 
     // Damage in the origin is found when it is read.
     let digits = file.to_hex();
