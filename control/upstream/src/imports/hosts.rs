@@ -22,8 +22,11 @@ use velo_runtime::bounded::BoundedCache;
 
 /// Time for which a node that did not respond is skipped. By then gossip has found out whether it is down.
 const SILENT_DURATION: Duration = Duration::from_secs(10);
-/// Delay before a request to a busy node is repeated.
-const BUSY_DELAY: Duration = Duration::from_millis(50);
+/// Delay before a request is repeated.
+const REPEAT_DELAY: Duration = Duration::from_millis(50);
+/// The number of repetitions of a request that fails at once. One is lost if both nodes dial at the same time, because
+/// one session then replaces the other.
+const MAX_REPEATS: u32 = 2;
 /// Maximum number of boards. One that is dropped while it is in use is rebuilt from the reports.
 const MAX_BOARDS: usize = 256;
 
@@ -32,26 +35,39 @@ fn random() -> u64 {
     getrandom::u64().unwrap_or_else(|_| velo_runtime::now_ms())
 }
 
+/// The nodes that did not respond, and when.
+#[derive(Default)]
+struct Silent(Mutex<BoundedCache<NodeId, Instant, 4096>>);
+
+impl Silent {
+    fn remove_from(&self, members: &mut Vec<(NodeId, String)>) {
+        let mut silent = self.0.lock();
+        members.retain(|(node, _)| silent.get(node).is_none_or(|since| since.elapsed() >= SILENT_DURATION));
+    }
+}
+
 /// The client and the server of boards and claims.
 pub(super) struct Hosts {
     cluster: Arc<Cluster>,
     peers: Peers,
     boards: Mutex<BoundedCache<Key, Arc<Mutex<Board>>, MAX_BOARDS>>,
     claims: Mutex<Claims>,
-    silent: Mutex<BoundedCache<NodeId, Instant, 4096>>,
+    silent: Silent,
+    /// Those of them that failed as a host. A host needs no disk, so a slow witness stays one: if this node alone chose
+    /// another, it would download what the others are downloading.
+    silent_hosts: Silent,
 }
 
 impl Hosts {
     pub(super) fn new(cluster: Arc<Cluster>) -> Arc<Self> {
-        let (boards, claims, silent) = Default::default();
-        Arc::new(Self { peers: cluster.peers(), cluster, boards, claims, silent })
+        let (boards, claims, silent, silent_hosts) = Default::default();
+        Arc::new(Self { peers: cluster.peers(), cluster, boards, claims, silent, silent_hosts })
     }
 
     /// Returns the other members that take part in downloads and respond, each with its zone.
     pub(super) fn members(&self) -> Vec<(NodeId, String)> {
         let mut members = self.cluster.downloading_members();
-        let mut silent = self.silent.lock();
-        members.retain(|(node, _)| silent.get(node).is_none_or(|since| since.elapsed() >= SILENT_DURATION));
+        self.silent.remove_from(&mut members);
         members
     }
 
@@ -72,24 +88,36 @@ impl Hosts {
         request: DownloadRequest,
         timeout: Duration,
     ) -> Option<DownloadResponse> {
-        let (request, started) = (PeerRequest::Download(request), Instant::now());
-        loop {
-            match self.peers.request(node, &request, timeout).await {
+        let (request, started, mut repeats) = (PeerRequest::Download(request), Instant::now(), 0);
+        let error = loop {
+            let error = match self.peers.request(node, &request, timeout).await {
                 Ok(PeerResponse::Download(response)) => return Some(response),
-                Err(error) if error.is_busy() && started.elapsed() < timeout => {
-                    tokio::time::sleep(BUSY_DELAY).await
-                }
-                Ok(_) | Err(_) => {
-                    self.silent.lock().insert(node, Instant::now());
-                    return None;
-                }
+                Ok(_) => break self.peers.unexpected(node),
+                Err(error) => error,
+            };
+            repeats += u32::from(!error.is_busy());
+            if repeats > MAX_REPEATS || started.elapsed() + REPEAT_DELAY >= timeout {
+                break error;
             }
+            tokio::time::sleep(REPEAT_DELAY).await;
+        };
+        tracing::info!(%error, "downloads continue without a member");
+        self.silent.0.lock().insert(node, Instant::now());
+        None
+    }
+
+    async fn call_host(&self, host: NodeId, request: DownloadRequest) -> Option<DownloadResponse> {
+        let response = self.call(host, request, READER_TIMEOUT).await;
+        if response.is_none() {
+            self.silent_hosts.0.lock().insert(host, Instant::now());
         }
+        response
     }
 
     /// Returns the host of a key in the zone of `reader`, or in this zone. `None` stands for this node.
     fn host(&self, key: &Key, reader: Option<NodeId>) -> Option<NodeId> {
-        let (members, own_zone) = (self.members(), &self.cluster.profile.zone);
+        let (mut members, own_zone) = (self.cluster.downloading_members(), &self.cluster.profile.zone);
+        self.silent_hosts.remove_from(&mut members);
         let zone = members.iter().find(|(node, _)| Some(*node) == reader).map_or(own_zone, |(_, zone)| zone);
         let in_zone = members.iter().filter(|(_, other)| other == zone).map(|(node, _)| *node);
         let nodes = in_zone.chain((zone == own_zone).then_some(self.peers.node)).collect();
@@ -99,10 +127,7 @@ impl Hosts {
     /// Reports to the board of a draft. `reader` is the node that downloads for this one, if any.
     pub(super) async fn report(&self, key: Key, reader: Option<NodeId>, report: Report) -> Reply {
         while let Some(host) = self.host(&key, reader) {
-            match self
-                .call(host, DownloadRequest::Report(key, Box::new(report.clone())), READER_TIMEOUT)
-                .await
-            {
+            match self.call_host(host, DownloadRequest::Report(key, Box::new(report.clone()))).await {
                 Some(DownloadResponse::Reply(reply)) => return *reply,
                 Some(_) => break,
                 None => {}
@@ -155,7 +180,7 @@ impl<'a> Ticket<'a> {
             ignores_mappings,
         };
         while let Some(host) = self.hosts.host(&self.key, None) {
-            match self.hosts.call(host, DownloadRequest::Claim(claim.clone()), READER_TIMEOUT).await {
+            match self.hosts.call_host(host, DownloadRequest::Claim(claim.clone())).await {
                 Some(DownloadResponse::Turns(turns)) if turns.len() == keys.len() => return turns,
                 Some(_) => break,
                 None => {}
@@ -182,9 +207,9 @@ impl<'a> Ticket<'a> {
     pub(super) async fn release(&self, files: Vec<(Key, Option<Signed>)>) {
         match self.hosts.host(&self.key, None) {
             // If the host does not respond, the claim expires.
-            Some(host) => drop(
-                self.hosts.call(host, DownloadRequest::Release(self.number, files), READER_TIMEOUT).await,
-            ),
+            Some(host) => {
+                drop(self.hosts.call_host(host, DownloadRequest::Release(self.number, files)).await)
+            }
             None => self.hosts.handle_release(self.number, files),
         }
     }

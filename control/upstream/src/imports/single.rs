@@ -30,8 +30,11 @@ pub(super) async fn download(context: &Context, download: &Download) -> Result<M
     let file = &download.access.file;
     let (keys, ticket) =
         ([file.key()], Ticket::new(&context.hosts, file.key(), server(&file.url), &download.read_bytes));
-    // No member has the content of this mapping.
-    let useless = context.mappings.get(&keys[0]).await.map(|(_, signed)| signed);
+    // A witness may have received the mapping just now.
+    let useless = match context.mappings.get(&keys[0]).await {
+        Some(mapped) if context.mappings.has_holder(&mapped.0).await => return Ok(mapped),
+        mapped => mapped.map(|(_, signed)| signed),
+    };
     let (mut backoff, mut awaited, mut ignores_mappings) = (CLAIM_BACKOFF, HashSet::new(), false);
     while awaited.len() <= MAX_AWAITED_CLAIMS {
         match ticket.claim(&keys, std::mem::take(&mut ignores_mappings)).await.pop() {
