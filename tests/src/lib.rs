@@ -67,6 +67,9 @@ pub fn velo_executable() -> PathBuf {
     })
 }
 
+/// The number of lines of each node's log that a failed test prints.
+const LINES_AFTER_FAILURE: usize = 8;
+
 /// Polls `condition` until it is true. Panics with `description` after the timeout.
 pub fn wait_until(description: &str, condition: impl FnMut() -> bool) {
     wait_at_most(TIMEOUT, description, condition);
@@ -407,6 +410,12 @@ impl Node {
 
 impl Drop for Node {
     fn drop(&mut self) {
+        if std::thread::panicking() {
+            let log = self.log_tail();
+            let lines: Vec<&str> = log.lines().collect();
+            let last = lines[lines.len().saturating_sub(LINES_AFTER_FAILURE)..].join("\n");
+            eprintln!("--- the end of the log of {}\n{last}", self.dir.display());
+        }
         self.kill();
     }
 }

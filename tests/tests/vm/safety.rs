@@ -31,7 +31,8 @@ fn a_damaged_base_never_gives_a_wrong_version() {
         // No delta changes this piece.
         let file = fs::File::options().write(true).open(stored).expect("writable");
         file.write_all_at(b"damage", 2 * MIB as u64).expect("space");
-        assert!(!node.run(command).status.success() && !dest.exists(), "{command:?}");
+        let output = node.run(command);
+        assert!(!output.status.success() && !dest.exists(), "{command:?}: {output:?}");
         node.run(&["verify"]);
         node.ok(&["vm", "put", text(&base)]);
         assert_gives(node, "vm", &image.content);
