@@ -10,8 +10,7 @@ use std::time::Duration;
 
 use parking_lot::{Mutex, RwLock};
 use tokio::time::Instant;
-use velo_files::begin_writeback;
-use velo_files::extents::write_sparse;
+use velo_files::{PieceWriter, begin_writeback};
 use velo_object::{
     BlobId, ChainingValue, NodeId, OutboardBuilder, PIECE_BYTES, PieceSet, SizedBlob, chaining_value,
 };
@@ -59,6 +58,8 @@ pub struct Draft {
     /// Writers hold it shared. It is true once the draft is committed or discarded.
     has_ended: RwLock<bool>,
     file: File,
+    /// It uses the page cache, because velod writes the pieces from peers to the same file.
+    writer: PieceWriter,
     size_bytes: Option<u64>,
     is_sink: bool,
     is_clean: bool,
@@ -113,6 +114,7 @@ impl Draft {
         Ok(Arc::new(Self {
             link: link.into(),
             has_ended,
+            writer: PieceWriter::new(&file, size_bytes.unwrap_or(0)),
             file,
             size_bytes,
             is_sink,
@@ -172,8 +174,8 @@ impl Draft {
                 return Ok(());
             }
         }
-        let write = if self.is_clean { write_sparse } else { File::write_all_at };
-        write(&self.file, bytes, offset).map_err(file_error)?;
+        let write = if self.is_clean { PieceWriter::write } else { PieceWriter::overwrite };
+        write(&self.writer, &self.file, bytes, offset).map_err(file_error)?;
         begin_writeback(&self.file, offset, bytes.len() as u64);
         let mut state = self.state.lock();
         state.own += u64::from(state.have.insert(index));

@@ -1,18 +1,26 @@
 //! Checks the server's digest of a file whose pieces arrive in any order, by following its complete prefix.
 
+use std::ops::Range;
 use std::sync::Arc;
 
 use velo_core::drafts::Draft;
 use velo_core::velod::VelodError;
 use velo_object::Pieces;
-use velo_remote::{Digest, Remote, RemoteError};
+use velo_remote::{Remote, RemoteError};
 use velo_socket::ErrorCode;
 
 use super::super::download::Download;
 use super::super::{ImportError, version};
 
-/// Maximum number of pieces that one blocking task hashes. A cancelled check ends after it.
-const PIECES_PER_TASK: u64 = 64;
+/// Maximum number of pieces that one blocking task reads or hashes.
+const BATCH_PIECES: usize = 4;
+
+/// Consecutive pieces in the first `len` buffers.
+#[derive(Default)]
+struct Batch {
+    buffers: [Vec<u8>; BATCH_PIECES],
+    len: usize,
+}
 
 /// Succeeds once the draft is known to match every digest that the server has. `remote` asks S3 for its checksum.
 pub(super) async fn verify(
@@ -28,37 +36,47 @@ pub(super) async fn verify(
         }
         _ => version::digest(&file.version, size_bytes),
     };
-    let (count, mut next, mut buffer) = (Pieces::new(size_bytes).count(), 0, Vec::new());
-    let mut changed = download.arrivals.subscribe();
-    while next < count && !digest.is_none() {
-        let available =
-            (next..count.min(next + PIECES_PER_TASK)).take_while(|index| draft.has(*index)).count() as u64;
-        if available == 0 {
-            let _ = changed.changed().await;
-            continue;
-        }
-        let (draft, pieces) = (Arc::clone(&draft), next..next + available);
-        let hashed = tokio::task::spawn_blocking(move || {
-            let result =
-                pieces.into_iter().try_for_each(|index| hash_piece(&draft, index, &mut digest, &mut buffer));
-            result.map(|()| (digest, buffer))
+    let (count, mut next) = (Pieces::new(size_bytes).count(), 0);
+    let (mut ready, mut spare) = (Batch::default(), Batch::default());
+    // A digest is serial and limits a fast download. So another thread reads the next pieces meanwhile.
+    while !digest.is_none() && (next < count || ready.len > 0) {
+        let hashing = blocking(move || {
+            ready.buffers[..ready.len].iter().for_each(|piece| digest.update(piece));
+            (digest, ready)
         });
-        (digest, buffer) = hashed.await.map_err(|error| VelodError::Down(error.to_string()))??;
-        next += available;
+        let (read, hashed) = tokio::join!(read_batch(&download, &draft, next..count, spare), hashing);
+        (ready, (digest, spare)) = (read?, hashed?);
+        next += ready.len as u64;
     }
     if digest.matches() { Ok(()) } else { Err(RemoteError::Damaged(file.url.clone()).into()) }
 }
 
-fn hash_piece(
-    draft: &Draft,
-    index: u64,
-    digest: &mut Digest,
-    buffer: &mut Vec<u8>,
-) -> Result<(), VelodError> {
-    if draft.read_into(index, buffer)?.is_none() {
-        let message = "another program changed the file while it arrived: repeat the command".to_owned();
-        return Err(velo_socket::Error { code: ErrorCode::Io, message }.into());
+/// Waits for the first of these pieces, and reads it with those that follow it without a gap.
+async fn read_batch(
+    download: &Download,
+    draft: &Arc<Draft>,
+    pieces: Range<u64>,
+    mut batch: Batch,
+) -> Result<Batch, VelodError> {
+    let mut changed = download.arrivals.subscribe();
+    while !pieces.is_empty() && !draft.has(pieces.start) {
+        let _ = changed.changed().await;
     }
-    digest.update(buffer);
-    Ok(())
+    batch.len = pieces.clone().take(BATCH_PIECES).take_while(|index| draft.has(*index)).count();
+    let draft = Arc::clone(draft);
+    blocking(move || {
+        for (index, buffer) in pieces.zip(&mut batch.buffers[..batch.len]) {
+            if draft.read_into(index, buffer)?.is_none() {
+                let message =
+                    "another program changed the file while it arrived: repeat the command".to_owned();
+                return Err(velo_socket::Error { code: ErrorCode::Io, message }.into());
+            }
+        }
+        Ok(batch)
+    })
+    .await?
+}
+
+async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Result<T, VelodError> {
+    tokio::task::spawn_blocking(work).await.map_err(|error| VelodError::Down(error.to_string()))
 }
