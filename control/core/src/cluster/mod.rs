@@ -2,7 +2,8 @@
 //!
 //! | file | content |
 //! |---|---|
-//! | `service.rs` | the roster, this node's record, and gossip events |
+//! | `service.rs` | the roster and this node's record |
+//! | `events.rs` | gossip events |
 //! | `refresh.rs` | changes of this node's record and addresses |
 //! | `updates.rs` | records, revocations and keys from other members |
 //! | `admission.rs` | joins and certificate renewal |
@@ -24,6 +25,7 @@ pub mod address;
 pub mod admission;
 pub(crate) mod contacts;
 pub(crate) mod duplicate;
+pub(crate) mod events;
 pub mod finder;
 pub mod gossip;
 mod holders;

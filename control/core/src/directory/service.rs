@@ -13,7 +13,8 @@ use velo_proto::messages::{HolderLists, PeerRequest, PeerResponse};
 use velo_proto::signed::Signed;
 use velo_runtime::now_ms;
 
-use crate::cluster::service::{HotHoldings, LIVENESS_GRACE};
+use crate::cluster::events::HotHoldings;
+use crate::cluster::service::LIVENESS_GRACE;
 use crate::cluster::{Cluster, stamp};
 use crate::peers::{CALL_TIMEOUT, Peers};
 use crate::velod::{Velod, VelodError};

@@ -326,7 +326,8 @@ impl SourceFinder {
             if !is_active(&status) {
                 // The last blob completes the job just before its read returns.
                 if status.state == JobState::Complete
-                    && let Ok(Some(fetched)) = tokio::time::timeout(QUERY_TIMEOUT, state.origin_task.join_next()).await
+                    && let Ok(Some(fetched)) =
+                        tokio::time::timeout(QUERY_TIMEOUT, state.origin_task.join_next()).await
                 {
                     self.finish_origin_read(job, fetched.unwrap_or_default(), &mut state).await;
                 }
