@@ -16,6 +16,7 @@ use velo_socket::{Client, ErrorCode};
 use super::content::BlobOpener;
 use super::copy::read_at;
 use super::in_place::{self, CompleteFile, RegisterScope};
+use super::keep::is_in_place;
 use super::place::{Placed, Placement};
 use super::source::Content;
 use super::source::Damaged;
@@ -156,7 +157,13 @@ impl Get<'_> {
             let size = stat.as_ref().map_or(plan.size_bytes, |stat| stat.size_bytes);
             traffic.jobs += plan.builds.len() as u64;
             let received = self.received_bytes(dir.as_fd(), name, &id.blob);
-            let space_check = match size.filter(|_| stat.is_none() && !self.options.force) {
+            // A stored file needs no space for its holes and for shared extents. Those of a file in place are unknown.
+            let written_bytes = match &stat {
+                Some(_) if destination.shares_extents_with(&self.node.config.content_dirs()) => None,
+                Some(stat) => size.filter(|_| !is_in_place(stat)).map(|size| size.min(stat.stored_bytes)),
+                None => size,
+            };
+            let space_check = match written_bytes.filter(|_| !self.options.force) {
                 Some(size) => {
                     let needed = size.saturating_sub(received).saturating_add(SPARE_BYTES);
                     ensure_free_space(needed, destination.free_bytes()?, &destination.display_path(b""))
