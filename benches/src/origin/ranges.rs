@@ -53,7 +53,8 @@ fn by_hub(origin: &Origin, cluster: &Cluster) -> anyhow::Result<Vec<u8>> {
 
 fn by_mount(origin: &Origin, cluster: &Cluster) -> anyhow::Result<Vec<u8>> {
     let dir = cluster.path("mounted");
-    let _mounted = MountGuard::of(&cluster.nodes[0], &origin.content.large.s3_url(), &dir, &["--lazy"])?;
+    let _mounted =
+        MountGuard::of(&cluster.nodes[0], &origin.content.large.s3_url(), &dir, &["--lazy", "--no-id"])?;
     let bytes = read_start(&dir)?;
     origin.wait_until_idle();
     Ok(bytes)

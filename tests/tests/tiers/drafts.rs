@@ -3,13 +3,15 @@
 use std::fs;
 use std::io::{BufRead as _, BufReader};
 use std::os::unix::fs::FileExt as _;
-use std::process::Stdio;
+use std::path::Path;
+use std::process::{Child, Command, Stdio};
 use std::sync::atomic::Ordering::SeqCst;
 
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 use rustix::process::{Pid, Signal, kill_process};
 use velo_tests::content::{assert_same, listing, random_file};
+use velo_tests::disk::{self, Disk};
 use velo_tests::services::{http, s3, s3_endpoint};
 use velo_tests::{Cluster, Node, full, skip, text, wait_until};
 
@@ -76,32 +78,100 @@ fn only_the_files_that_differ_at_the_destination_are_downloaded() {
     assert_eq!((result["written_entries"].as_u64(), read_bytes(&cluster.nodes[0])), (Some(1), 5 * MIB));
 }
 
+/// A lazy mount of [`URL`].
+struct Mount(Child);
+
+impl Mount {
+    fn start(node: &Node, dir: &Path) -> Option<Self> {
+        if fs::File::options().write(true).open("/dev/fuse").is_err() {
+            skip("mounts: /dev/fuse cannot be opened");
+            return None;
+        }
+        fs::create_dir(dir).unwrap();
+        let mut command = node.command(&["--json", "mount", "--lazy", "--no-id", URL, text(dir)]);
+        let (mut mount, mut line) = (Self(command.stdout(Stdio::piped()).spawn().unwrap()), String::new());
+        BufReader::new(mount.0.stdout.as_mut().unwrap()).read_line(&mut line).unwrap();
+        assert!(dir.join("weights").is_file(), "{line}");
+        Some(mount)
+    }
+}
+
+impl Drop for Mount {
+    fn drop(&mut self) {
+        let _ = kill_process(Pid::from_child(&self.0), Signal::TERM);
+        let _ = self.0.wait();
+    }
+}
+
+fn read_range(file: &Path, offset: usize) -> Option<Vec<u8>> {
+    let mut bytes = vec![0; 65_536];
+    fs::File::open(file).and_then(|file| file.read_exact_at(&mut bytes, offset as u64)).ok().map(|()| bytes)
+}
+
 #[test]
 fn a_lazy_mount_downloads_only_the_ranges_that_are_read_also_after_a_restart() {
+    let (bucket, settings) = Bucket::start(3, 96 << 20);
+    let (mut cluster, content) = (Cluster::start_with(1, &settings), &bucket.versions[0].content);
+    let Some(_mount) = Mount::start(&cluster.nodes[0], &cluster.path("mount")) else { return };
+    let file = cluster.path("mount/weights");
+    assert!(content[50_000_000..].starts_with(&read_range(&file, 50_000_000).unwrap()));
+    assert!(bucket.sent_bytes.load(SeqCst) <= 16 * MIB, "{:?}", bucket.sent_bytes);
+    cluster.nodes[0].stop();
+    cluster.nodes[0].up(&[]);
+    assert!(content[7..].starts_with(&read_range(&file, 7).unwrap()));
+    assert!(fs::read(&file).unwrap() == *content);
+}
+
+#[test]
+fn a_lazy_mount_fails_instead_of_reading_a_second_version() {
+    let (bucket, settings) = Bucket::start(6, 64 << 20);
+    let (cluster, content) = (Cluster::start_with(1, &settings), &bucket.versions[0].content);
+    let Some(_mount) = Mount::start(&cluster.nodes[0], &cluster.path("mount")) else { return };
+    let file = cluster.path("mount/weights");
+    assert!(content.starts_with(&read_range(&file, 0).unwrap()));
+    bucket.replaced_at.store(0, SeqCst);
+    assert!(read_range(&file, 50_000_000).is_none());
+}
+
+#[test]
+fn a_destination_that_is_too_small_or_read_only_is_named_and_costs_no_second_download() {
+    let (bucket, settings) = Bucket::start(7, 48 << 20);
+    let cluster = Cluster::start_with(1, &settings);
+    let Ok(disk) = Disk::ext4(&cluster.path("disk"), 32 * MIB) else {
+        return skip("a small disk needs root and loop devices");
+    };
+    let dest = disk.dir().join("dest");
+    fs::create_dir(&dest).unwrap();
+    for (cause, flags) in [("are needed", &[][..]), ("Read-only", &["--force"])] {
+        let output = cluster.nodes[0].run(&[&["get", URL, text(&dest)], flags].concat());
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        assert!(
+            !output.status.success() && stderr.contains(cause) && stderr.contains(text(&dest)),
+            "{stderr}"
+        );
+        assert_eq!(listing(&dest).into_keys().next(), None);
+        wait_until("the disk is read-only", || {
+            disk::run(Command::new("mount").args(["-o", "remount,ro"]).arg(disk.dir())).is_ok()
+        });
+    }
+    cluster.nodes[0].ok(&["get", URL, text(&cluster.path("weights"))]);
+    assert!(fs::read(cluster.path("weights")).unwrap() == bucket.versions[0].content);
+    assert!(read_bytes(&cluster.nodes[0]) < 96 * MIB);
+}
+
+#[test]
+fn the_json_result_of_a_lazy_mount_has_the_id() {
     if fs::File::options().write(true).open("/dev/fuse").is_err() {
         return skip("mounts: /dev/fuse cannot be opened");
     }
-    let (bucket, settings) = Bucket::start(3, 96 << 20);
-    let (mut cluster, content) = (Cluster::start_with(1, &settings), &bucket.versions[0].content);
-    let dir = cluster.path("mount");
-    fs::create_dir(&dir).unwrap();
-    let mut mount = cluster.nodes[0].command(&["--json", "mount", "--lazy", URL, text(&dir)]);
-    let (mut mount, mut line) = (mount.stdout(Stdio::piped()).spawn().unwrap(), String::new());
-    BufReader::new(mount.stdout.as_mut().unwrap()).read_line(&mut line).unwrap();
-    let has_range = |offset: usize| {
-        let mut bytes = vec![0; 65_536];
-        let read = fs::File::open(dir.join("weights"))
-            .and_then(|file| file.read_exact_at(&mut bytes, offset as u64));
-        read.is_ok() && bytes == content[offset..][..bytes.len()]
-    };
-    let (first, sent_bytes) = (has_range(50_000_000), bucket.sent_bytes.load(SeqCst));
-    cluster.nodes[0].stop();
-    cluster.nodes[0].up(&[]);
-    let (second, whole) = (has_range(7), fs::read(dir.join("weights")));
-    kill_process(Pid::from_child(&mount), Signal::TERM).unwrap();
-    mount.wait().unwrap();
-    assert!(first && second && whole.unwrap() == *content, "{line}");
-    assert!(sent_bytes <= 16 * MIB, "{sent_bytes}");
+    let (bucket, settings) = Bucket::start(8, 6 << 20);
+    let cluster = Cluster::start_with(1, &settings);
+    fs::create_dir(cluster.path("mount")).unwrap();
+    let result =
+        cluster.nodes[0].json(&["mount", "--lazy", "--background", URL, text(&cluster.path("mount"))]);
+    kill_process(Pid::from_raw(result["pid"].as_i64().unwrap() as i32).unwrap(), Signal::TERM).unwrap();
+    assert_eq!(result["id"], velo_object::BlobId::of(&bucket.versions[0].content).to_string());
+    wait_until("the mount ends", || fs::read_dir(cluster.path("mount")).is_ok_and(|dir| dir.count() == 0));
 }
 
 #[test]

@@ -39,7 +39,7 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 /// SIGTERM or `umount DIR`.
 ///
 /// A URL is downloaded before it is mounted. With --lazy and without --writable it is only listed, and Velo
-/// downloads what programs read.
+/// downloads what programs read. With --json, this also needs --no-id.
 #[derive(Debug, clap::Args)]
 pub struct Mount {
     /// Content: an id or its first 8 or more digits, a name, or a URL
@@ -53,6 +53,9 @@ pub struct Mount {
     /// Fetch only the files that programs read, and the files that they read first in earlier mounts
     #[arg(long)]
     lazy: bool,
+    /// With --lazy and --json: do not download a URL to learn its id. `id` may then be null
+    #[arg(long, requires = "lazy")]
+    no_id: bool,
     /// Time for which a read waits for its content before it fails
     #[arg(long, value_name = "TIME", default_value = "60s", value_parser = humantime::parse_duration)]
     timeout: Duration,
@@ -109,7 +112,7 @@ struct Summary {
 impl Mount {
     pub fn run(self, node: &Node) -> anyhow::Result<()> {
         if self.background {
-            return background::start(node, &self.dir, &self.arguments()?);
+            return background::start(node, &self.dir, &self.arguments(node)?);
         }
         if self.successor {
             return self.take_over(node);
@@ -130,7 +133,7 @@ impl Mount {
     }
 
     /// Returns the arguments for another serving process, without the directory.
-    fn arguments(&self) -> anyhow::Result<Vec<OsString>> {
+    fn arguments(&self, node: &Node) -> anyhow::Result<Vec<OsString>> {
         let mut args: Vec<OsString> = vec![format!("--timeout={}ms", self.timeout.as_millis()).into()];
         if let Some(changes) = &self.writable {
             args.extend(["--writable".into(), std::path::absolute(changes)?.into()]);
@@ -141,6 +144,7 @@ impl Mount {
         args.extend(self.group.map(|group| format!("--group={group}").into()));
         let flags = [
             (self.lazy, "--lazy"),
+            (self.lazy && !self.reports_id(node), "--no-id"),
             (self.no_exec, "--no-exec"),
             (self.no_passthrough, "--no-passthrough"),
             (self.no_profile, "--no-profile"),
@@ -262,6 +266,11 @@ impl Mount {
         Ok((mounted, summary))
     }
 
+    /// Whether the caller expects the id in the result.
+    fn reports_id(&self, node: &Node) -> bool {
+        node.output.json && !self.no_id
+    }
+
     fn filter(&self) -> velo_api::PathFilter {
         velo_api::PathFilter { include: self.include.clone(), ..Default::default() }
     }
@@ -273,7 +282,7 @@ impl Mount {
         unless_cached: bool,
         interrupt: &Interrupt,
     ) -> anyhow::Result<Option<Arc<UrlFiles>>> {
-        let needs_id = self.id.is_some() || self.complete || self.writable.is_some();
+        let needs_id = self.reports_id(node) || self.id.is_some() || self.complete || self.writable.is_some();
         let is_built = [get::commit::SCHEME, "oci://"].iter().any(|scheme| self.what.starts_with(scheme));
         if !self.lazy || !import::is_url(&self.what) || needs_id || is_built {
             return Ok(None);
@@ -317,7 +326,7 @@ impl Mount {
     fn start_standby(&self, node: &Node, mounted: &Mounted) -> Option<Standby> {
         let has_log = self.detached || self.successor;
         let start =
-            |handover_state| Standby::start(node, &self.dir, &self.arguments()?, handover_state, has_log);
+            |handover_state| Standby::start(node, &self.dir, &self.arguments(node)?, handover_state, has_log);
         let started = mounted.handover_state().map(start).transpose();
         started.unwrap_or_else(|error| {
             tracing::warn!(
