@@ -153,6 +153,8 @@ impl ErrorResponse {
                 "check the name, and the rights of the credentials in the node's environment or AWS profile"
             }
             (false, true) => "get a new signed URL",
+            // S3 has no code of its own for an expired link.
+            (false, false) if self.reason().contains("Request has expired") => "get a new signed URL",
             (false, false) => "check the credentials in the environment of velo-control, or give a token",
         }
     }
