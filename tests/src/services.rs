@@ -147,7 +147,44 @@ pub fn s3() -> Option<Service> {
     Some(service)
 }
 
-/// Access key and secret key of [`s3_of_files`].
+/// Returns the program of SeaweedFS. It is installed from conda-forge unless it is on the path.
+pub fn seaweedfs_program() -> Option<PathBuf> {
+    if has_program("weed") {
+        return Some("weed".into());
+    }
+    let home = target()?.join("seaweedfs");
+    let (program, mut install) = (home.join("bin/weed"), Command::new("micromamba"));
+    install.args(["create", "--quiet", "--yes", "-c", "conda-forge", "seaweedfs", "--prefix"]).arg(&home);
+    if !program.is_file() && !succeeds(&mut install) {
+        skip("SeaweedFS is not installed, and micromamba could not install it");
+        return None;
+    }
+    Some(program)
+}
+
+/// Starts SeaweedFS as an S3 server. It opens further fixed ports, so it needs a network namespace of its own.
+pub fn seaweedfs(program: &Path, dir: &Path) -> Service {
+    let credentials = [serde_json::json!({ "accessKey": S3_KEY, "secretKey": S3_KEY })];
+    let identity = serde_json::json!({ "name": S3_KEY, "credentials": credentials, "actions": ["Admin"] });
+    fs::create_dir_all(dir).expect("a folder for SeaweedFS");
+    fs::write(dir.join("s3.json"), serde_json::json!({ "identities": [identity] }).to_string())
+        .expect("space");
+    Service::start(|port| {
+        let mut command = Command::new(program);
+        command.args([
+            "server",
+            "-dir=.",
+            "-ip=127.0.0.1",
+            "-master.volumeSizeLimitMB=300",
+            "-volume.max=30",
+        ]);
+        command.args(["-s3", "-s3.config=s3.json", "-s3.port.grpc=18333", &format!("-s3.port={port}")]);
+        command.current_dir(dir);
+        command
+    })
+}
+
+/// Access key and secret key of [`s3_of_files`] and [`seaweedfs`].
 pub const S3_KEY: &str = "tests";
 
 /// Starts the S3 server s3s-fs, from crates.io, with the directories in `root` as buckets. Unlike moto, it

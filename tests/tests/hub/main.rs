@@ -12,6 +12,7 @@ mod names;
 mod offline;
 mod pretrained;
 mod private;
+mod real_model;
 mod revocation;
 mod upstream;
 mod warm;

@@ -10,7 +10,7 @@ use velo_tests::{Cluster, Settings, full, skip, wait_until};
 use super::upstream::{Files, Hub};
 use super::{Protocol, XET_ONLY, cluster, cluster_with, get, hub, succeeded, text, with_client};
 
-const PUBLIC_MODEL: &str = "sentence-transformers/all-MiniLM-L6-v2";
+pub(super) const PUBLIC_MODEL: &str = "sentence-transformers/all-MiniLM-L6-v2";
 
 /// Saves a random model of 50 MB.
 const MAKE: &str = "
@@ -83,7 +83,7 @@ fn weights_load_with_two_major_versions_of_the_client() {
 }
 
 /// Whether the public hub or a mirror is reachable.
-fn is_public_hub_reachable(python: &Path) -> bool {
+pub(super) fn is_public_hub_reachable(python: &Path) -> bool {
     const PROBE: &str = "
 from urllib.request import urlopen
 urlopen('https://huggingface.co/sentence-transformers/all-MiniLM-L6-v2/resolve/main/config.json', timeout=30)
