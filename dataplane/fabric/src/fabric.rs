@@ -234,7 +234,7 @@ pub enum Refusal {
     NotHere,
     /// This node will not serve it.
     Refused,
-    /// This node has reached its sending limit. The peer should retry shortly.
+    /// This node has reached its sending limit, or is sending the range to another. The peer should retry shortly.
     Busy,
 }
 

@@ -36,6 +36,7 @@ mod frame;
 mod incoming;
 mod outgoing;
 mod path;
+mod patience;
 pub mod plain;
 mod record;
 mod sealed;
@@ -66,10 +67,14 @@ use crate::{Completion, Fabric, FabricCounters, PathError, PathId, Read, ReadErr
 /// Maximum outstanding reads on a path, in each direction. Part of the protocol.
 pub const READS_PER_PATH: usize = 64;
 
+/// The bytes that may wait in a socket for its congestion window. So a response ends about when it has left this node,
+/// and later requests can still be cancelled or deferred. The bytes in transit are not limited.
+const MAX_UNSENT_BYTES: u32 = 256 << 10;
+
 /// Options of a [`Tcp`] fabric.
 #[derive(Debug, Clone, Copy)]
 pub struct TcpOptions {
-    /// A path with outstanding reads is closed after this time without input.
+    /// A path with outstanding reads is closed after this time without input, or later if its reads are slow.
     pub stall_timeout: Duration,
     /// A path with pending output is closed if the peer accepts none for this time.
     pub send_timeout: Duration,
@@ -217,8 +222,9 @@ impl Tcp {
     fn configure(&self, stream: &TcpStream) -> io::Result<()> {
         stream.set_nonblocking(true)?;
         stream.set_nodelay(true)?;
+        let socket = socket2::SockRef::from(stream);
+        socket.set_tcp_notsent_lowat(MAX_UNSENT_BYTES)?;
         if let Some(bytes) = self.options.socket_buffer_bytes {
-            let socket = socket2::SockRef::from(stream);
             socket.set_send_buffer_size(bytes)?;
             socket.set_recv_buffer_size(bytes)?;
         }

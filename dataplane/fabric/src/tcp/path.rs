@@ -2,7 +2,7 @@
 
 use std::io::{self, Read as _};
 use std::net::TcpStream;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use rustix::fs::sendfile;
 use rustix::io::Errno;
@@ -11,6 +11,7 @@ use velo_object::NodeId;
 
 use super::incoming::{Event, Incoming};
 use super::outgoing::{NextOutput, Outgoing, copy_served};
+use super::patience::Patience;
 use super::record::{self, HEADER_BYTES, MAX_PLAINTEXT_BYTES, OVERHEAD_BYTES, Opened};
 use super::sealed::{CARRY_BYTES, ChunkPool, RECORDS_PER_CHUNK, Tls};
 use super::{READS_PER_PATH, TcpOptions, TlsError, TlsKeys};
@@ -53,8 +54,7 @@ pub(super) struct Path {
     pub awaiting_chunk: bool,
     /// The error with which the next poll closes the path.
     pub close_reason: Option<PathError>,
-    /// Start of the stall timer. `None` without outstanding reads.
-    waiting_since: Option<Instant>,
+    patience: Patience,
     /// Start of the send timer. `None` while the socket is writable.
     blocked_since: Option<Instant>,
 }
@@ -80,7 +80,7 @@ impl Path {
             queued: false,
             awaiting_chunk: false,
             close_reason: None,
-            waiting_since: None,
+            patience: Patience::default(),
             blocked_since: None,
         })
     }
@@ -90,6 +90,7 @@ impl Path {
         if let Some(error) = self.close_reason.take() {
             return Err(error);
         }
+        let reads_done = context.counters.reads_done;
         let received = if !self.readable {
             0
         } else if self.tls.is_some() {
@@ -97,11 +98,10 @@ impl Path {
         } else {
             self.receive_plain(context)?
         };
-        if self.incoming.outstanding() == 0 {
-            self.waiting_since = None;
-        } else if received > 0 || self.waiting_since.is_none() {
-            self.waiting_since = Some(context.now);
+        if context.counters.reads_done > reads_done {
+            self.patience.record_read(context.now);
         }
+        self.patience.update(context.now, self.incoming.outstanding() > 0, received > 0);
 
         let sent = if !self.writable {
             0
@@ -133,7 +133,7 @@ impl Path {
 
     /// Returns the time at which the path times out without further progress.
     pub(super) fn deadline(&self, options: &TcpOptions) -> Option<Instant> {
-        let stall = self.waiting_since.map(|since| since + options.stall_timeout);
+        let stall = self.patience.deadline(options.stall_timeout).map(|(at, _)| at);
         let send = self.blocked_since.map(|since| since + options.send_timeout);
         stall.into_iter().chain(send).min()
     }
@@ -141,13 +141,14 @@ impl Path {
     /// Returns the error if the path has timed out.
     pub(super) fn timeout_error(&self, now: Instant, options: &TcpOptions) -> Option<PathError> {
         let timed_out = |since: Option<Instant>, timeout| since.is_some_and(|since| now >= since + timeout);
-        let ms = |timeout: std::time::Duration| u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX);
+        let ms = |timeout: Duration| u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX);
         if self.readable {
             // There may be unread input.
             return None;
         }
-        if timed_out(self.waiting_since, options.stall_timeout) {
-            return Some(PathError::Stalled { ms: ms(options.stall_timeout) });
+        if let Some((_, timeout)) = self.patience.deadline(options.stall_timeout).filter(|(at, _)| now >= *at)
+        {
+            return Some(PathError::Stalled { ms: ms(timeout) });
         }
         if timed_out(self.blocked_since, options.send_timeout) {
             return Some(PathError::NotReading { ms: ms(options.send_timeout) });

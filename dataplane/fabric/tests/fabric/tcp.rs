@@ -204,14 +204,15 @@ fn a_peer_that_stalls_is_dropped_and_its_reads_come_back() {
         receive(&mut tcp, &mut done, now, 32 + more);
         assert!(done.is_empty(), "a peer that progresses is not dropped");
     }
-    assert!(tcp.next_deadline().is_some_and(|at| at <= now + Duration::from_millis(200)));
-    receive(&mut tcp, &mut done, now + Duration::from_millis(199), 41);
+    // A read this slow gets the longest timeout.
+    assert!(tcp.next_deadline().is_some_and(|at| at <= now + Duration::from_millis(1000)));
+    receive(&mut tcp, &mut done, now + Duration::from_millis(999), 41);
     assert!(done.is_empty(), "not before its time");
     // Timeouts have a resolution of a sixteenth of the stall timeout.
-    receive(&mut tcp, &mut done, now + Duration::from_millis(213), 41);
+    receive(&mut tcp, &mut done, now + Duration::from_millis(1013), 41);
     assert_eq!(ended(&done, 1).unwrap().1, Err(ReadError::Stalled));
     assert_eq!(ended(&done, 2).unwrap().1, Err(ReadError::Stalled));
-    assert!(matches!(closed(&done), Some(PathError::Stalled { ms: 200 })));
+    assert!(matches!(closed(&done), Some(PathError::Stalled { ms: 1000 })));
     assert_eq!((tcp.counters().stalls, tcp.paths()), (1, 0));
     assert!(matches!(done.last(), Some(Completion::PathClosed { path: 1, peer: A, .. })), "the last word");
 }

@@ -16,6 +16,9 @@ use crate::metrics::{Metrics, PeerCounters};
 /// A transfer between zones uses one packet path for this many outstanding reads. Each path claims its own
 /// share of a bottleneck, so a slow transfer over all of them would displace other traffic.
 const READS_PER_REMOTE_PATH: u32 = 12;
+/// The same for TCP within the zone. On a full link, the first of two reads ends in half the time if they share a
+/// stream, and its piece can then be passed on.
+const READS_PER_NEAR_STREAM: u32 = 2;
 /// Table size at which unused links are removed.
 const MAX_LINKS: usize = 16_384;
 /// Time for requested TCP streams to open.
@@ -178,9 +181,14 @@ impl Link {
         let candidates = self.paths.iter().filter(|path| path.usable && path.rank == best);
         let (first, count) = (candidates.clone().next()?, candidates.clone().count());
         let (mut start, mut used) = (0, count);
-        if count > 1 && is_packet_fabric(first.fabric) && is_in_other_zone() {
+        let reads_per_path = match (count > 1).then(is_in_other_zone) {
+            Some(true) if is_packet_fabric(first.fabric) => Some(READS_PER_REMOTE_PATH),
+            Some(false) if first.fabric == Fabric::Tcp => Some(READS_PER_NEAR_STREAM),
+            _ => None,
+        };
+        if let Some(reads_per_path) = reads_per_path {
             let reads: u32 = candidates.clone().map(|path| path.outstanding_reads).sum();
-            used = count.min((1 + reads / READS_PER_REMOTE_PATH) as usize);
+            used = count.min((1 + reads / reads_per_path) as usize);
             // An arbitrary but stable start spreads the peers over the workers of both sides.
             start = first.created_at as usize % count;
         }
