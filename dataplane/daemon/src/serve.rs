@@ -4,22 +4,61 @@ use std::io::ErrorKind;
 use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use velo_fabric::{Bytes, ReadKind, Refusal, Serve, Served, ServedContent};
-use velo_object::{BlobId, NodeId};
+use velo_object::{BlobId, NodeId, PIECE_BYTES};
 use velo_store::{Store, StoreError};
+use velo_swarm::{PieceRequest, Sending, Sends};
 
 use crate::coding::{self, Encoder, PieceKey};
 use crate::metrics::{Metrics, add};
 use crate::piece_cache::PieceCache;
 use crate::uploads::UploadLimiter;
 
+/// A smaller read fits into the buffer of a socket, so its duration says nothing about the link.
+const MIN_TIMED_BYTES: u64 = PIECE_BYTES / 2;
+
+/// The [`Sends`] of all workers.
+pub(crate) struct SharedSends {
+    sends: Mutex<Sends>,
+    epoch: Instant,
+}
+
+impl SharedSends {
+    pub(crate) fn new() -> Arc<Self> {
+        Arc::new(Self { sends: Mutex::default(), epoch: Instant::now() })
+    }
+
+    fn now_us(&self) -> u64 {
+        self.epoch.elapsed().as_micros() as u64
+    }
+
+    fn begin(self: &Arc<Self>, request: PieceRequest) -> Option<SendGuard> {
+        let sending = self.sends.lock().begin(self.now_us(), request)?;
+        Some(SendGuard { shared: Arc::clone(self), sending })
+    }
+}
+
+/// Ends a send when the fabric drops the lease.
+struct SendGuard {
+    shared: Arc<SharedSends>,
+    sending: Sending,
+}
+
+impl Drop for SendGuard {
+    fn drop(&mut self) {
+        self.shared.sends.lock().end(self.shared.now_us(), self.sending);
+    }
+}
+
 /// Peers' view of the store. It checks no permissions, because only authenticated members have a path.
 pub(crate) struct StoreServe {
     pub(crate) store: Store,
     pub(crate) metrics: Arc<Metrics>,
     pub(crate) uploads: UploadLimiter,
+    pub(crate) sends: Arc<SharedSends>,
     pub(crate) cache: PieceCache,
     pub(crate) encoder: Arc<Encoder>,
 }
@@ -55,11 +94,25 @@ impl Serve for StoreServe {
                 }
             }
         })?;
-        // Outboards are exempt: deferring one part would restart the whole outboard.
-        if !self.uploads.admit(peer, bytes, read_kind == ReadKind::Outboard) {
+        let busy = || {
             add(&self.metrics.counters.serve_put_off_total, 1);
-            return Err(Refusal::Busy);
+            Refusal::Busy
+        };
+        // Outboards are exempt: deferring one part would restart the whole outboard.
+        let is_outboard = read_kind == ReadKind::Outboard;
+        if !self.uploads.admit(peer, bytes, is_outboard) {
+            return Err(busy());
         }
+        let request =
+            PieceRequest { peer, blob: *blob, index: start / PIECE_BYTES, is_complete: !served.is_partial };
+        let guard = (!is_outboard && bytes >= MIN_TIMED_BYTES)
+            .then(|| {
+                self.sends.begin(request).ok_or_else(|| {
+                    self.uploads.refund(peer, bytes);
+                    busy()
+                })
+            })
+            .transpose()?;
         let len = served.len_bytes as u32;
         let coding_key = match &served.content {
             // The receiver decodes to the requested length, so a shorter range stays plain.
@@ -85,9 +138,9 @@ impl Serve for StoreServe {
         };
         if let Some(coded) = coding_key.and_then(|key| self.encoder.encode(key, read_kind, &content)) {
             let (len, content) = (coded.len() as u32, ServedContent::Bytes(coded));
-            return Ok(Served { content, len, lease: Box::new(()) });
+            return Ok(Served { content, len, lease: Box::new(guard) });
         }
-        Ok(Served { content, len, lease: Box::new(served.lease) })
+        Ok(Served { content, len, lease: Box::new((served.lease, guard)) })
     }
 
     fn record_idle(&self, idle: Duration) {

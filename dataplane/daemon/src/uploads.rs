@@ -156,6 +156,16 @@ impl UploadLimiter {
         limiter.lock().admit((self.clock)(), peer, bytes, exempt)
     }
 
+    /// Takes back the charge for an admitted read that is not served.
+    pub(crate) fn refund(&self, peer: NodeId, bytes: u64) {
+        let Some(limiter) = &self.state else { return };
+        let mut limiter = limiter.lock();
+        limiter.total.refund(bytes as f64);
+        if let Some(peer_state) = limiter.peers.get_mut(&peer) {
+            peer_state.bucket.refund(bytes as f64);
+        }
+    }
+
     /// Records sending progress, so that a peer on a slow link keeps its slot.
     pub(crate) fn record_activity(&self, peer: NodeId) {
         let Some(limiter) = &self.state else { return };

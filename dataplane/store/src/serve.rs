@@ -69,6 +69,7 @@ impl Server {
                     content: ServedContent::Bytes(part),
                     lease: Lease(None),
                     foreign: false,
+                    is_partial: false,
                 })
             }
         }
@@ -149,7 +150,7 @@ impl Server {
         } else {
             ServedContent::File { file: open.file.clone(), offset_bytes }
         };
-        Ok(ServedRange { content, len_bytes, lease: Lease(Some(open)), foreign: false })
+        Ok(ServedRange { content, len_bytes, lease: Lease(Some(open)), foreign: false, is_partial: false })
     }
 }
 
@@ -157,7 +158,13 @@ impl Server {
 fn serve_reference(reference: &Reference, range: Range<u64>) -> Result<ServedRange, StoreError> {
     let range = clamp_range(&reference.id, &range, reference.size_bytes())?;
     let content = ServedContent::File { file: reference.open()?, offset_bytes: range.start };
-    Ok(ServedRange { content, len_bytes: range.end - range.start, lease: Lease(None), foreign: true })
+    Ok(ServedRange {
+        content,
+        len_bytes: range.end - range.start,
+        lease: Lease(None),
+        foreign: true,
+        is_partial: false,
+    })
 }
 
 fn serve_partial(staging: &Staging, id: &BlobId, range: Range<u64>) -> Result<ServedRange, StoreError> {
@@ -173,6 +180,7 @@ fn serve_partial(staging: &Staging, id: &BlobId, range: Range<u64>) -> Result<Se
                 lease: Lease(None),
                 // A discarded draft may return with other bytes, so its pieces must not be cached.
                 foreign: staging.kind() == StageKind::Draft,
+                is_partial: true,
             })
         }
         _ => Err(unavailable),

@@ -164,6 +164,8 @@ pub struct ServedRange {
     pub lease: Lease,
     /// Whether the file is outside the store, so that its owner may change it during the read.
     pub foreign: bool,
+    /// Whether the blob is still arriving.
+    pub is_partial: bool,
 }
 
 /// Protects a file from eviction until it is dropped.

@@ -256,17 +256,19 @@ impl Blob {
         Some(&mut self.holders[position])
     }
 
-    /// Returns the fewest timeouts among `source` and the holders that could take over its read of `index`.
-    pub(crate) fn min_timeouts(&self, source: SourceSlot, index: u64) -> u8 {
+    /// Returns the fewest timeouts among `source` and the holders that could take over its read of `index`, or `None`
+    /// if no other holder could.
+    pub(crate) fn min_timeouts(&self, source: SourceSlot, index: u64) -> Option<u8> {
         let could_serve = |holder: &&Holder| match self.phase {
-            _ if holder.source == source => true,
+            _ if holder.source == source => false,
             Phase::Open | Phase::Done => holder.has(index),
             Phase::NeedsOutboard => !matches!(holder.map, HaveMap::Empty),
             Phase::Unsized | Phase::Provisional(_) => {
                 holder.size.is_some_and(|size| holder.has(Pieces::new(size).last()))
             }
         };
-        self.holders.iter().filter(could_serve).map(|holder| holder.timeouts).min().unwrap_or(0)
+        let others = self.holders.iter().filter(could_serve).map(|holder| holder.timeouts).min()?;
+        Some(self.holder(source).map_or(others, |own| own.timeouts.min(others)))
     }
 
     /// Applies a holder's early announcements once the blob's size is known.

@@ -26,6 +26,7 @@
 //! - Each source serves higher priorities first, and pieces that a reader is blocked on before everything
 //!   else.
 //! - A fast transfer reads several blobs at a time, because the kernel serialises the writes to one file.
+//! - A source defers the read of a piece that it is sending to another node; see [`Sends`].
 //! - End game: when nothing else is left, an unusually late piece is also requested from the fastest other
 //!   source.
 //!
@@ -62,6 +63,7 @@ mod planner;
 mod rate_limit;
 mod rendezvous;
 mod requests;
+mod sends;
 mod source;
 mod source_table;
 mod throughput;
@@ -75,3 +77,4 @@ pub use action::{
 pub use neighbours::{Candidate, Gateways, neighbours};
 pub use planner::Planner;
 pub use rate_limit::Rates;
+pub use sends::{PieceRequest, Sending, Sends};

@@ -102,7 +102,7 @@ impl Picker {
             Phase::Unsized => {
                 let size = holder.size.filter(|_| !blob.first_read_pending)?;
                 if !Blob::is_single_piece(size) {
-                    // The sender of the outboard must also prove the size with the last piece.
+                    // The sender of the outboard must be able to prove the size with the last piece.
                     let can_prove = holder.has(Pieces::new(size).last());
                     return (can_prove && may_read_outboard).then_some(Pick::outboard(size));
                 }
@@ -122,7 +122,10 @@ impl Picker {
             }
             Phase::Provisional(sender) => {
                 let last = blob.pieces().last();
-                if sources.get(source)?.node != sender || !blob.unrequested.contains(last) {
+                // If only the sender could prove the size, a seed would send its last piece to every puller.
+                let claims_same = holder.size == blob.size && holder.has(last) && may_read_outboard;
+                let can_prove = claims_same || sources.get(source)?.node == sender;
+                if !can_prove || !blob.unrequested.contains(last) {
                     return None;
                 }
                 Some(if holder.claims_hole(last) { Pick::hole(last, size) } else { Pick::piece(last, size) })

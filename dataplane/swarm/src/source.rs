@@ -14,6 +14,9 @@ const MIN_WINDOW_BYTES: u64 = 2 * PIECE_BYTES;
 const SEED_PIPELINE_BYTES: u64 = 3 * PIECE_BYTES;
 /// Assumed latency of a source after a stall.
 const STALLED_LATENCY_US: u64 = 1_000_000;
+/// A source is stuck after this time without a delivery, and after this multiple of its latency.
+const MIN_STUCK_US: u64 = 2_000_000;
+const STUCK_FACTOR: u64 = 3;
 /// Minimum duration of a rate sample.
 const MIN_SAMPLE_US: u64 = 20_000;
 /// An idle source's latency estimate decays to zero within this multiple of the latency.
@@ -164,6 +167,12 @@ impl Source {
     pub(crate) fn expected_wait_us(&self, now: u64) -> u64 {
         let idle_us = now.saturating_sub(self.idle_since_us);
         (self.latency_us * u64::from(self.reads_in_flight + 1)).saturating_sub(idle_us / DECAY_FACTOR)
+    }
+
+    /// Returns whether the source has delivered nothing for far longer than its reads usually take.
+    pub(crate) fn is_stuck(&self, now: u64) -> bool {
+        let silent_us = now.saturating_sub(self.last_delivery_us);
+        self.latency_us > 0 && silent_us > MIN_STUCK_US.max(STUCK_FACTOR * self.latency_us)
     }
 
     pub(crate) fn is_busy(&self, now: u64) -> bool {

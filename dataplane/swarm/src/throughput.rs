@@ -9,6 +9,11 @@ const SAMPLE_US: u64 = 250_000;
 /// other nodes need.
 const BUDGET_S: u64 = 2;
 const MIN_BUDGET_BYTES: u64 = 16 << 20;
+/// The budget while reads within the zone take longer than [`QUEUED_US`]. They then wait in queues and not for round
+/// trips, and each further one only adds a flow that loses packets.
+const QUEUED_BUDGET_MS: u64 = 1000;
+const MIN_QUEUED_BUDGET_BYTES: u64 = 6 << 20;
+const QUEUED_US: u64 = 500_000;
 /// The budget while readers are active. It is small because an urgent piece is verified and written after all
 /// earlier arrivals.
 const READER_BUDGET_MS: u64 = 20;
@@ -21,11 +26,17 @@ pub(crate) struct Throughput {
     /// Bytes per second. Rises immediately and falls gradually.
     rate: u64,
     seed_latency_us: u64,
+    /// The smoothed latency of reads within the zone. A read from another zone resets it.
+    zone_latency_us: u64,
 }
 
 impl Throughput {
-    pub(crate) fn record_bytes(&mut self, bytes: u64) {
+    /// Records a read. `zone_latency_us` is `None` for a source in another zone.
+    pub(crate) fn record_read(&mut self, bytes: u64, zone_latency_us: Option<u64>) {
         self.sample_bytes += bytes;
+        let previous = self.zone_latency_us;
+        self.zone_latency_us =
+            zone_latency_us.map_or(0, |latency_us| previous - previous / 4 + latency_us / 4);
     }
 
     /// Returns the number of blobs to read at a time. A source's rate is known sooner than the total.
@@ -55,6 +66,8 @@ impl Throughput {
     pub(crate) fn budget_bytes(&self, has_readers: bool) -> u64 {
         if has_readers {
             (self.rate / 1_000 * READER_BUDGET_MS).max(MIN_READER_BUDGET_BYTES)
+        } else if self.zone_latency_us > QUEUED_US {
+            (self.rate / 1_000 * QUEUED_BUDGET_MS).max(MIN_QUEUED_BUDGET_BYTES)
         } else {
             (self.rate * BUDGET_S).max(MIN_BUDGET_BYTES)
         }

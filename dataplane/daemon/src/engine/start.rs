@@ -39,7 +39,7 @@ use crate::coding::{Encoder, RequestPolicy, thread_time};
 use crate::fabrics::{self, FabricOptions};
 use crate::metrics::Metrics;
 use crate::piece_cache::PieceCache;
-use crate::serve::StoreServe;
+use crate::serve::{SharedSends, StoreServe};
 use crate::sizing;
 use crate::topology::{self, Core};
 use crate::uploads::{UploadLimiter, UploadLimits};
@@ -219,6 +219,7 @@ impl DataPlane {
             store: store.clone(),
             metrics: metrics.clone(),
             uploads: UploadLimiter::new(options.uploads, options.upload_clock),
+            sends: SharedSends::new(),
             cache: PieceCache::new(options.hot_bytes, metrics.clone()),
             encoder: encoder.clone(),
         });

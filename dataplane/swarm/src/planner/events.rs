@@ -199,7 +199,7 @@ impl Planner {
             Phase::Provisional(_) | Phase::Open | Phase::Done => return,
         }
         if blob.is_provisional() && self.sources.slot_of(&request.node).is_none() {
-            // The sender left during the check, and only the sender is used to prove the size.
+            // The sender left during the check, and may be the only source that can prove this size.
             return self.drop_outboard(now, request.slot);
         }
         self.blobs.apply_size(now, request.slot, &mut self.sources);
@@ -218,9 +218,11 @@ impl Planner {
         };
         self.credit.refund(self.sources.route(request.source), request.bytes.saturating_sub(bytes.into()));
         // Use the requested length, because `bytes` may be a compressed one.
-        self.throughput.record_bytes(request.bytes);
+        let latency_us = now.saturating_sub(request.started_us);
+        let is_in_zone = self.sources.get(request.source).is_some_and(|source| source.is_in_zone());
+        self.throughput.record_read(request.bytes, is_in_zone.then_some(latency_us));
         if self.blobs.is_seed(request.slot, request.source) {
-            self.throughput.record_seed_latency(now.saturating_sub(request.started_us));
+            self.throughput.record_seed_latency(latency_us);
         }
         self.release_source(now, &request, true);
         for other in self.requests.tags_of_piece(request.slot, request.index).to_vec() {

@@ -52,7 +52,10 @@ impl Planner {
             (RequestKind::Hole, _) if dropped => None,
             (_, Phase::Provisional(sender)) => {
                 self.drop_outboard(now, slot);
-                self.blame(now, slot, sender, Accusation::Outboard)
+                // Another source has announced the same size, so the fault is its own in any case.
+                let accusation =
+                    if node == sender { Accusation::Outboard } else { Accusation::Piece { index } };
+                self.blame(now, slot, node, accusation)
             }
             (RequestKind::Hole, _) => self.blame(now, slot, node, Accusation::Hole { index }),
             _ => self.blame(now, slot, node, Accusation::Piece { index }),

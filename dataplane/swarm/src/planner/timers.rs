@@ -96,11 +96,14 @@ impl Planner {
     }
 
     /// Applies a timeout that doubles whenever all holders have missed it. A cancelled read loses its data,
-    /// so with a fixed timeout a slow link would never complete one.
+    /// so with a fixed timeout a slow link would never complete one. The only holder of a piece gets the longest
+    /// timeout at once, because it would only have to send the piece again.
     fn is_overdue(&self, request: &Request, waited_us: u64, timeout_us: u64) -> bool {
         waited_us > timeout_us
             && self.blobs.get(request.slot).is_none_or(|blob| {
-                waited_us > (timeout_us << blob.min_timeouts(request.source, request.index))
+                waited_us
+                    > (timeout_us
+                        << blob.min_timeouts(request.source, request.index).unwrap_or(MAX_TIMEOUT_DOUBLINGS))
             })
     }
 
@@ -233,7 +236,7 @@ impl Planner {
             let seed = self.sources.get(request.source).filter(|source| source.is_seed);
             let late_us = late_us.max(seed.map_or(0, |seed| LATE_FACTOR * seed.latency_us));
             request.awaits_piece()
-                && now.saturating_sub(request.started_us) > late_us
+                && (now.saturating_sub(request.started_us) > late_us || self.is_stuck(now, request))
                 && self.requests.tags_of_piece(request.slot, request.index).len() == 1
         });
         let mut duplicates = 0;
@@ -251,6 +254,11 @@ impl Planner {
         }
     }
 
+    /// The latencies of the other sources date from when the links were full, so they cannot show this.
+    fn is_stuck(&self, now: u64, request: &Request) -> bool {
+        self.sources.get(request.source).is_some_and(|source| source.is_stuck(now))
+    }
+
     /// Returns the fastest other source for a late read, if a duplicate is allowed and promising.
     fn second_source(&self, now: u64, request: &Request) -> Option<SourceSlot> {
         let blob = self.blobs.get(request.slot)?;
@@ -262,7 +270,8 @@ impl Planner {
             source.is_responsive(now)
                 && source.has_capacity(&self.sources.window)
                 && self.credit.allows(&source.route)
-                && LATE_FACTOR * source.latency_us < waited_us
+                && (LATE_FACTOR * source.latency_us < waited_us
+                    || (source.reads_in_flight == 0 && self.is_stuck(now, request)))
         };
         blob.holders
             .iter()

@@ -93,18 +93,39 @@ fn an_unknown_size_is_proven_by_the_last_piece_before_anything_else_is_asked() {
     planner.handle_have(0, &node(1), &id, all_of(5 * PIECE_BYTES + 9));
     planner.handle_have(0, &node(2), &id, all_of(5 * PIECE_BYTES + 9));
     let actions = drain(&mut planner, 0);
-    let [Action::ReadOutboard { tag, node: sender, .. }] = actions[..] else { panic!("{actions:?}") };
+    let [Action::ReadOutboard { tag, .. }] = actions[..] else { panic!("{actions:?}") };
     planner.handle_outboard(1, tag);
     let actions = drain(&mut planner, 1);
     let [Action::ReadPiece { tag, node: requested, index: 5, len: 9, .. }] = actions[..] else {
         panic!("{actions:?}")
     };
-    assert_eq!(requested, sender, "who sent the outboard also proves it");
+    // The other source takes over if this one is busy.
+    planner.handle_failed(1, tag, Failure::Busy);
+    let actions = drain(&mut planner, 1);
+    let [Action::ReadPiece { tag, node: other, index: 5, .. }] = actions[..] else { panic!("{actions:?}") };
+    assert_ne!(other, requested);
     assert_eq!(planner.handle_piece_read(2, tag, 9), Arrival::Check);
     planner.handle_verified(3, &id, 5);
     let actions = drain(&mut planner, 3);
     assert_eq!(actions[0], Action::SizeConfirmed { blob: id, size_bytes: 5 * PIECE_BYTES + 9 });
-    assert!(actions.len() >= 3, "now both are asked: {actions:?}");
+    assert!(actions.len() >= 3, "now the other pieces are asked for: {actions:?}");
+}
+
+#[test]
+fn a_bad_last_piece_counts_against_the_source_that_sent_it() {
+    let mut planner = planner();
+    let id = want(&mut planner, "a", Known::Nothing, 0);
+    planner.handle_have(0, &node(1), &id, all_of(5 * PIECE_BYTES));
+    let [Action::ReadOutboard { tag, .. }] = drain(&mut planner, 0)[..] else { panic!() };
+    planner.handle_outboard(1, tag);
+    let [Action::ReadPiece { tag, .. }] = drain(&mut planner, 1)[..] else { panic!() };
+    planner.handle_failed(2, tag, Failure::Busy);
+    planner.handle_have(2, &node(3), &id, all_of(6 * PIECE_BYTES));
+    assert_eq!(drain(&mut planner, 2), [], "a source with another size cannot prove this one");
+    planner.handle_have(2, &node(2), &id, all_of(5 * PIECE_BYTES));
+    let [Action::ReadPiece { tag, index: 4, .. }] = drain(&mut planner, 2)[..] else { panic!() };
+    planner.handle_piece_read(3, tag, PIECE_BYTES as u32);
+    assert_eq!(planner.handle_bad_piece(3, tag).map(|blame| blame.node), Some(node(2)));
 }
 
 #[test]
@@ -268,9 +289,9 @@ fn fetch_slowly(known: Known, piece_seconds: &[u64]) -> usize {
 #[test]
 fn a_slow_link_completes_a_blob() {
     for known in [Known::Nothing, Known::Outboard(3 * PIECE_BYTES)] {
-        assert_eq!(fetch_slowly(known, &[8]), 0, "no other holder could be faster");
-        for piece_seconds in [&[30][..], &[30, 30], &[30, 9999]] {
-            assert!(fetch_slowly(known, piece_seconds) > 0);
+        assert_eq!(fetch_slowly(known, &[30]), 0, "no other holder could be faster");
+        for piece_seconds in [[30, 30], [30, 9999]] {
+            assert!(fetch_slowly(known, &piece_seconds) > 0);
         }
     }
 }
