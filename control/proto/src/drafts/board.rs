@@ -3,6 +3,9 @@
 //! A participant takes a new run whenever it finishes one, so fast nodes do more. Runs shrink towards the end of the
 //! file, so that all connections finish together. The runs of a silent participant become free. An idle participant
 //! takes over a run that is far slower than its own.
+//!
+//! The number of runs follows the rate of the whole zone. If hundreds of connections shared a slow server, no piece
+//! would be complete until most of the file had left it, and the nodes could exchange nothing meanwhile.
 
 use std::collections::{BTreeMap, HashSet, VecDeque};
 use std::ops::Range;
@@ -11,7 +14,7 @@ use std::time::{Duration, Instant};
 use rangemap::RangeMap;
 use velo_object::{Failure, NodeId};
 
-use super::{Capacity, End, MAX_NOTES, Note, PieceRanges, Reply, Report};
+use super::{Capacity, End, MAX_NOTE_PIECES, MAX_NOTES, Note, PieceRanges, Reply, Report};
 use crate::signed::Signed;
 
 /// Time without a report after which a participant loses its runs.
@@ -24,6 +27,11 @@ const MIN_SLOW_TIME: Duration = Duration::from_secs(3);
 const FIRST_PROBE_AGE: Duration = Duration::from_secs(5);
 /// Time for which a lost piece that was downloaded again is not handed out, so that it can spread.
 const REPAIR_GRACE: Duration = Duration::from_secs(3);
+
+/// A board allows one run for each piece that was completed within this time, and at least the runs of one node.
+const PIECE_TIME: Duration = Duration::from_secs(1);
+/// The longest time of a run at the participant's measured speed. Its first runs are short.
+const RUN_TIME: Duration = Duration::from_secs(4);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Lease {
@@ -38,6 +46,8 @@ struct Lease {
 struct Member {
     reported_at: Instant,
     runs: Vec<Range<u64>>,
+    /// Whether it would take another run.
+    is_asking: bool,
 }
 
 /// The shared state of one draft. `S` is a signed statement.
@@ -55,6 +65,11 @@ pub struct Board<S = Signed> {
     /// The runs of lost pieces, with the time at which each was last being downloaded.
     repairs: VecDeque<(Instant, Range<u64>)>,
     members: BTreeMap<NodeId, Member>,
+    /// The pieces that were completed within [`PIECE_TIME`], by report, and their sum.
+    completed: VecDeque<(Instant, usize)>,
+    completed_pieces: usize,
+    /// The time of the last run beyond the allowed number.
+    tried_at: Option<Instant>,
     verifier: Option<NodeId>,
     mapping: Option<S>,
     /// The previous epoch, if it ended with damage.
@@ -76,6 +91,9 @@ impl<S: Clone> Board<S> {
             taken: PieceRanges::new(),
             repairs: VecDeque::new(),
             members: BTreeMap::new(),
+            completed: VecDeque::new(),
+            completed_pieces: 0,
+            tried_at: None,
             verifier: None,
             mapping: None,
             damaged: None,
@@ -113,7 +131,9 @@ impl<S: Clone> Board<S> {
         if report.epoch == 0 && self.mapping.is_some() {
             return reply;
         }
-        std::iter::once(Note::Joined(node)).chain(report.notes.drain(..)).for_each(|note| self.append(note));
+        std::iter::once(Note::Joined(node))
+            .chain(report.notes.drain(..))
+            .for_each(|note| self.append(now, note));
         self.update_runs(now, node, &report.reading);
         // A participant from another epoch first sends its notes, or it would be given pieces that it has.
         if report.epoch == self.epoch || report.epoch == 0 {
@@ -129,15 +149,19 @@ impl<S: Clone> Board<S> {
     }
 
     /// Adds a note to the log, unless it says nothing new.
-    fn append(&mut self, note: Note<S>) {
+    fn append(&mut self, now: Instant, note: Note<S>) {
         let is_new = match &note {
             Note::Joined(node) => self.joined.insert(*node),
             Note::Attestation(node, _) => self.attested.insert(*node),
             Note::Values(ranges, _) => {
-                let is_new = ranges.iter().any(|range| self.known.gaps(range).next().is_some());
+                let gaps = ranges.iter().flat_map(|range| self.known.gaps(range));
+                let pieces = gaps.fold(0, |sum: u64, gap| sum.saturating_add(gap.end - gap.start));
+                let pieces = pieces.min(MAX_NOTE_PIECES as u64) as usize;
+                self.completed.extend((pieces > 0).then_some((now, pieces)));
+                self.completed_pieces += pieces;
                 self.known.extend(ranges.iter().cloned());
                 self.taken.extend(ranges.iter().cloned());
-                is_new
+                pieces > 0
             }
         };
         self.log.extend(is_new.then_some(note));
@@ -166,7 +190,7 @@ impl<S: Clone> Board<S> {
 
     /// Makes a participant's leases match the runs that it reports.
     fn update_runs(&mut self, now: Instant, node: NodeId, reading: &[Range<u64>]) {
-        let member = Member { reported_at: now, runs: reading.to_vec() };
+        let member = Member { reported_at: now, runs: reading.to_vec(), is_asking: false };
         let before = self.members.insert(node, member).map_or_else(Vec::new, |member| member.runs);
         for run in before.iter().filter(|run| !reading.contains(run)) {
             let own = self.leases.overlapping(run).filter(|(_, lease)| lease.node == node);
@@ -192,11 +216,11 @@ impl<S: Clone> Board<S> {
     }
 
     fn grant(&mut self, now: Instant, node: NodeId, report: &Report<S>) -> Vec<Range<u64>> {
-        let Capacity { runs, window, min_pieces, max_pieces } = report.capacity;
-        let runs = usize::from(runs);
-        if runs == 0 {
+        let Capacity { window, min_pieces, max_pieces, .. } = report.capacity;
+        if report.capacity.runs == 0 {
             return Vec::new();
         }
+        let runs = self.allowed_runs(now, node, report);
         let free = report.wanted.iter().flat_map(|wanted| self.taken.gaps(wanted));
         let connections = self.members.len() as u64 * u64::from(window.max(1));
         let share = free
@@ -204,7 +228,9 @@ impl<S: Clone> Board<S> {
             .map(|gap| gap.end - gap.start)
             .sum::<u64>()
             .div_ceil(connections);
-        let length = share.max(min_pieces.into()).min(max_pieces.into()).max(1);
+        // The first participant must not take the whole file before the others have reported.
+        let timely = report.piece_us.map_or(0, |us| RUN_TIME.as_micros() as u64 / us.max(1));
+        let length = share.min(timely).max(min_pieces.into()).min(max_pieces.into()).max(1);
         let head = |gap: Range<u64>| gap.start..gap.end.min(gap.start + length);
         let mut granted = Vec::new();
         for lost in &report.lost {
@@ -227,12 +253,42 @@ impl<S: Clone> Board<S> {
                 granted.push(run);
             }
         }
-        if granted.is_empty() && report.reading.is_empty() {
+        if granted.is_empty() && report.reading.is_empty() && (runs > 0 || share == 0) {
             granted = self.slow_runs(now, node, report);
             granted.iter().for_each(|run| self.lease(now, node, run.clone()));
         }
         self.members.entry(node).and_modify(|member| member.runs.extend(granted.iter().cloned()));
         granted
+    }
+
+    /// Returns the number of further runs that a participant may get now.
+    fn allowed_runs(&mut self, now: Instant, node: NodeId, report: &Report<S>) -> usize {
+        while let Some((_, pieces)) =
+            self.completed.front().filter(|(at, _)| now.duration_since(*at) >= PIECE_TIME)
+        {
+            self.completed_pieces -= pieces;
+            self.completed.pop_front();
+        }
+        let (runs, window) = (usize::from(report.capacity.runs), usize::from(report.capacity.window));
+        self.members.entry(node).and_modify(|member| member.is_asking = !report.wanted.is_empty());
+        let readers = self.members.values().filter(|member| member.is_asking || !member.runs.is_empty());
+        let (readers, running) =
+            readers.fold((0, 0), |(count, sum), member| (count + 1, sum + member.runs.len()));
+        // Each reader passes its pieces on, so equal shares use all their uplinks.
+        let limit = window.max(self.completed_pieces);
+        let unused = limit
+            .saturating_sub(running)
+            .min(limit.div_ceil(readers.max(1)).saturating_sub(report.reading.len()));
+        // A participant asks for more than its window if readers are waiting for ranges.
+        let urgent = (runs + report.reading.len()).saturating_sub(window);
+        let allowed = unused.max(urgent).min(runs);
+        // The nodes that have the runs may be the slow part. Then the run of another raises the rate.
+        let is_due = self.tried_at.is_none_or(|at| now.duration_since(at) >= PIECE_TIME);
+        if allowed == 0 && is_due && report.reading.is_empty() && !report.wanted.is_empty() {
+            self.tried_at = Some(now);
+            return 1;
+        }
+        allowed
     }
 
     /// Returns the unfinished parts of other participants' runs that an idle one should repeat.

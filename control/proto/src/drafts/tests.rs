@@ -112,6 +112,23 @@ fn an_idle_participant_measures_itself_and_then_takes_over_slow_runs() {
 }
 
 #[test]
+fn the_number_of_runs_follows_the_rate_of_all_participants() {
+    let (start, mut board) = (Instant::now(), Board::new(7));
+    let mut readers: Vec<Reader> = (0..8).map(Reader::new).collect();
+    let mut runs_after_reports = |readers: &mut [Reader], ms| {
+        readers
+            .iter_mut()
+            .for_each(|reader| drop(reader.report(&mut board, start + Duration::from_millis(ms))));
+        readers.iter().map(|reader| reader.runs.len()).sum::<usize>()
+    };
+    assert_eq!(runs_after_reports(&mut readers, 0), 3, "the window of one node, and a trial");
+    assert_eq!(runs_after_reports(&mut readers, 500), 3);
+    assert_eq!(runs_after_reports(&mut readers, 1000), 4);
+    readers[0].finish_runs();
+    assert_eq!(runs_after_reports(&mut readers, 1100), 8);
+}
+
+#[test]
 fn a_new_board_learns_the_values_before_it_grants_runs() {
     let (now, mut reader) = (Instant::now(), Reader::new(0));
     let mut board = Board::new(7);
