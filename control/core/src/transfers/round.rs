@@ -61,6 +61,11 @@ impl Round {
         self.first_size_bytes
     }
 
+    /// Returns the number of members that are fetching any of the blobs.
+    pub(super) fn puller_count(&self) -> usize {
+        self.pullers.len()
+    }
+
     pub(crate) fn has_holder(&self) -> bool {
         !self.holders.is_empty()
     }

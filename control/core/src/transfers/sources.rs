@@ -39,6 +39,9 @@ const FAST_SEARCH_PERIOD: Duration = Duration::from_secs(60);
 const MAX_SEARCH_INTERVAL: Duration = Duration::from_secs(5);
 /// Interval between search rounds after a successful read from the origin.
 const MIN_SEARCH_INTERVAL: Duration = Duration::from_millis(100);
+/// Minimum interval between search rounds, for each other node that fetches the content. They all query each other, and
+/// they announce their pieces anyway.
+const INTERVAL_PER_PULLER: Duration = Duration::from_millis(75);
 /// Time after the last query at which a waiting job is cancelled.
 pub(crate) const ABANDON_TIMEOUT: Duration = Duration::from_secs(3600);
 
@@ -354,7 +357,8 @@ impl SourceFinder {
             let stalled = if status.state == JobState::Waiting { status.missing.clone() } else { Vec::new() };
             self.pulls.set_stalled(job, stalled);
             self.read_origin(job, &status, &round, &mut state).await;
-            let pause = state.next_delay(Instant::now());
+            let for_pullers = INTERVAL_PER_PULLER.saturating_mul(round.puller_count() as u32);
+            let pause = state.next_delay(Instant::now()).max(for_pullers.min(MAX_SEARCH_INTERVAL));
             tokio::select! {
                 () = tokio::time::sleep(pause) => {}
                 Some(fetched) = state.origin_task.join_next(), if !state.origin_task.is_empty() => {
