@@ -12,7 +12,7 @@ use std::net::{SocketAddr, TcpStream, ToSocketAddrs};
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use rustls::client::WebPkiServerVerifier;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
@@ -25,15 +25,21 @@ use rustls::{
 use rustls_pki_types::pem::PemObject as _;
 use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
 use velo_config::{HostPort, Paths};
-use velo_object::{Failure, NodeId};
+use velo_object::{Failure, FailureCode, NodeId};
+use velo_pacing::Backoff;
 use velo_socket::join::{JOIN_VERSION, JoinRequest, Joined, MAX_JOIN_BYTES, SEEDS_FILE, Token};
 
 use crate::identity::{self, JOIN_ALPN, certificate_info, cluster_of, server_name};
 
 /// Connect timeout for each address.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-/// Read and write timeout. The authority takes at most 20 s to respond.
+/// Read and write timeout. The authority takes at most 25 s to respond.
 const IO_TIMEOUT: Duration = Duration::from_secs(30);
+/// Time for which a request is repeated while the server is busy, and the delays between the attempts.
+const BUSY_TIMEOUT: Duration = Duration::from_secs(300);
+const BUSY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(200), Duration::from_secs(5));
+/// Number of connections that a server may close without a response. It does so if it has too many.
+const MAX_CLOSED: u32 = 5;
 /// Allowance for the framing of a response.
 const ENVELOPE_BYTES: usize = 1024;
 
@@ -103,11 +109,16 @@ pub enum JoinError {
 }
 
 /// Joins the cluster that issued the token, writes `identity/`, and returns this node's id. `address`
-/// (`HOST:PORT`) is any node that holds the authority.
+/// (`HOST:PORT`) is any member. If it is busy, the request is repeated, and `on_busy` is called once.
 ///
 /// # Errors
 /// [`JoinError`].
-pub fn join(data_dir: &Path, address: &str, token: &Token) -> Result<NodeId, JoinError> {
+pub fn join(
+    data_dir: &Path,
+    address: &str,
+    token: &Token,
+    on_busy: impl FnOnce(),
+) -> Result<NodeId, JoinError> {
     let paths = Paths::new(data_dir.to_owned());
     if paths.node_certificate().exists() {
         return Err(JoinError::Member(paths.node_certificate()));
@@ -121,7 +132,7 @@ pub fn join(data_dir: &Path, address: &str, token: &Token) -> Result<NodeId, Joi
     params.distinguished_name = rcgen::DistinguishedName::new();
     let request = params.serialize_request(&key)?.der().to_vec();
     let request = JoinRequest { version: JOIN_VERSION, secret: token.secret, request };
-    let joined = send_request(address, token, &request)?;
+    let joined = repeat_while_busy(|| send_request(address, token, &request), on_busy)?;
     let invalid_response =
         |reason: &str| JoinError::InvalidResponse { address: address.to_owned(), reason: reason.to_owned() };
     let node = verify_certificate(&joined, token, &key).map_err(|reason| invalid_response(&reason))?;
@@ -242,6 +253,32 @@ fn connect(address: &str) -> io::Result<TcpStream> {
         }
     }
     Err(last_error)
+}
+
+fn repeat_while_busy(
+    mut attempt: impl FnMut() -> Result<Joined, JoinError>,
+    on_busy: impl FnOnce(),
+) -> Result<Joined, JoinError> {
+    use io::ErrorKind::{BrokenPipe, ConnectionReset, UnexpectedEof};
+    let (started, mut backoff, mut on_busy, mut closed) = (Instant::now(), BUSY_BACKOFF, Some(on_busy), 0);
+    loop {
+        let result = attempt();
+        let is_busy = match &result {
+            Err(JoinError::Refused { reason, .. }) => reason.code == FailureCode::Busy,
+            Err(JoinError::Unreachable { error, .. }) => {
+                closed += 1;
+                matches!(error.kind(), BrokenPipe | ConnectionReset | UnexpectedEof) && closed <= MAX_CLOSED
+            }
+            _ => false,
+        };
+        if !is_busy || started.elapsed() >= BUSY_TIMEOUT {
+            return result;
+        }
+        on_busy.take().into_iter().for_each(|notify| notify());
+        // Machines that started together must not return together.
+        let share = f64::from(getrandom::u32().unwrap_or(0)) / f64::from(u32::MAX);
+        std::thread::sleep(backoff.next_delay().mul_f64(0.5 + share));
+    }
 }
 
 fn send_request(address: &str, token: &Token, request: &JoinRequest) -> Result<Joined, JoinError> {
@@ -383,10 +420,10 @@ mod tests {
     fn an_expired_token_or_existing_membership_fails_before_connecting() {
         let dir = tempfile::tempdir().expect("a directory");
         let expired = Token { cluster: [1; 32], secret: [2; 16], expires_s: 1 };
-        assert!(matches!(join(dir.path(), "127.0.0.1:9", &expired), Err(JoinError::Expired)));
+        assert!(matches!(join(dir.path(), "127.0.0.1:9", &expired, || ()), Err(JoinError::Expired)));
         fs::create_dir(dir.path().join("identity")).expect("created");
         fs::write(dir.path().join("identity/node.crt"), "x").expect("written");
         let good = Token { expires_s: u64::MAX, ..expired };
-        assert!(matches!(join(dir.path(), "127.0.0.1:9", &good), Err(JoinError::Member(_))));
+        assert!(matches!(join(dir.path(), "127.0.0.1:9", &good, || ()), Err(JoinError::Member(_))));
     }
 }

@@ -166,7 +166,9 @@ pub fn join(node: &Node, address: &str, token: &str) -> anyhow::Result<String> {
     }
     let token = token.map_err(|error| Failure::usage(format!("--token: {error}")))?;
     let host_port = parse_address()?;
-    let node_id = velod::join(node.data_dir(), address, &token)?;
+    let node_id = velod::join(node.data_dir(), address, &token, || {
+        node.output.note(format!("{address} is busy; waiting"))
+    })?;
     velod::remember_join_address(&paths, &host_port)?;
     Ok(format!("Joined cluster {} as node {}.", hex::encode(&token.cluster[..6]), node_id.short()))
 }

@@ -109,7 +109,7 @@ const FAMILIES: &[(&str, &str)] = &[
     ("session_accepted_total", "Connections of other nodes that were accepted"),
     ("session_begun_total", "Sessions opened"),
     ("session_crowded_total", "Connections that were closed because there were too many"),
-    ("session_joins_limited_total", "Join requests that exceeded the rate limit"),
+    ("session_joins_limited_total", "Join requests that were told to try again later"),
     ("session_refused_total", "Connections whose certificate or hello was refused"),
     ("sessions", "Sessions with other nodes"),
     ("sources", "Peers that can be read from"),

@@ -31,9 +31,10 @@ use crate::identity::{CODING_SESSION_ALPN, DATA_ALPN, JOIN_ALPN, SESSION_ALPN};
 /// Maximum number of connections that are not authenticated yet.
 const MAX_HALF_OPEN: usize = 512;
 const MAX_HALF_OPEN_PER_ADDRESS: u32 = 128;
-/// Maximum number of join requests in progress.
-const MAX_JOINS: usize = 8;
-/// Limit on join requests.
+/// Maximum number of join requests in progress, which is also the limit of velo-control. Others wait for a turn.
+const MAX_JOINS: usize = 4;
+const JOIN_QUEUE_TIMEOUT: Duration = Duration::from_secs(5);
+/// Limit on join requests that are refused.
 const JOIN_RATE: Rate = Rate { per_s: 5.0, burst: 20.0 };
 /// Time that velo-control has to handle a join request.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(20);
@@ -316,13 +317,16 @@ async fn accept_join(
         Err(error) if error.kind() == std::io::ErrorKind::UnexpectedEof => return Ok(()),
         request => request.map_err(error_text)?,
     };
-    let reply: CallReply = match limits.joins.try_acquire() {
-        Ok(_permit) if limits.take_join_token() => {
-            timeout(JOIN_TIMEOUT, shared.handle_call(Caller::Unauthenticated(address), request))
-                .await
-                .unwrap_or_else(|_| {
-                    Err(Failure::unavailable("the authority did not answer in time: try again"))
-                })
+    let reply: CallReply = match timeout(JOIN_QUEUE_TIMEOUT, limits.joins.acquire()).await {
+        Ok(Ok(_permit)) if limits.take_join_token() => {
+            let reply =
+                timeout(JOIN_TIMEOUT, shared.handle_call(Caller::Unauthenticated(address), request)).await;
+            if matches!(reply, Ok(Ok(_))) {
+                limits.join_tokens.lock().refund(1.0);
+            }
+            reply.unwrap_or_else(|_| {
+                Err(Failure::unavailable("the authority did not answer in time: try again"))
+            })
         }
         _ => {
             shared.counters.joins_limited.fetch_add(1, Ordering::Relaxed);

@@ -52,13 +52,13 @@ fn joins_with_a_valid_token() {
     let token = Token { cluster: authority.cluster(), secret: SECRET, expires_s: u64::MAX };
 
     let wrong = Token { secret: [6; 16], ..token.clone() };
-    let refused = join(dir.path(), &address, &wrong).expect_err("another secret");
+    let refused = join(dir.path(), &address, &wrong, || ()).expect_err("another secret");
     assert!(refused.to_string().contains("not one of this cluster"), "{refused}");
     let paths = Paths::new(dir.path().to_owned());
     assert!(!paths.node_certificate().exists());
     let key = std::fs::read(paths.node_key()).expect("the key of the first attempt");
 
-    let node = join(dir.path(), &address, &token).expect("joined");
+    let node = join(dir.path(), &address, &token, || ()).expect("joined");
     assert_eq!(std::fs::read(paths.node_key()).expect("a key"), key, "the key must be reused");
     use std::os::unix::fs::PermissionsExt;
     let mode = std::fs::metadata(paths.node_key()).expect("a key").permissions().mode();
@@ -66,7 +66,7 @@ fn joins_with_a_valid_token() {
     let seeds = std::fs::read(paths.identity_dir().join(SEEDS_FILE)).expect("members");
     let seeds: Vec<velo_socket::Member> = postcard::from_bytes(&seeds).expect("members");
     assert_eq!(seeds, [server.member()]);
-    assert!(matches!(join(dir.path(), &address, &token), Err(JoinError::Member(_))));
+    assert!(matches!(join(dir.path(), &address, &token, || ()), Err(JoinError::Member(_))));
     assert_eq!(requests.load(Ordering::Relaxed), 2);
 
     // The new identity can establish a session.
@@ -85,7 +85,7 @@ fn another_cluster_never_learns_the_secret() {
     let requests = handle_joins(&server, &foreign);
     let dir = tempfile::tempdir().expect("a directory");
     let token = Token { cluster: authority.cluster(), secret: SECRET, expires_s: u64::MAX };
-    let error = join(dir.path(), &server.address().to_string(), &token).expect_err("another cluster");
+    let error = join(dir.path(), &server.address().to_string(), &token, || ()).expect_err("another cluster");
     assert!(matches!(error, JoinError::WrongCluster { .. }), "{error}");
     assert_eq!(requests.load(Ordering::Relaxed), 0);
 
@@ -96,10 +96,10 @@ fn another_cluster_never_learns_the_secret() {
     let paths = Paths::new(impostor.dir.path().to_owned());
     std::fs::write(paths.ca_certificate(), authority.certificate.pem()).expect("written");
     impostor.sessions.reload_identity().expect("the impostor loads the foreign CA certificate");
-    let error = join(dir.path(), &impostor.address().to_string(), &token).expect_err("an impostor");
+    let error = join(dir.path(), &impostor.address().to_string(), &token, || ()).expect_err("an impostor");
     assert!(matches!(error, JoinError::WrongCluster { .. }), "{error}");
     assert_eq!(requests.load(Ordering::Relaxed), 0);
-    let connect_error = join(dir.path(), "127.0.0.1:1", &token).expect_err("closed port");
+    let connect_error = join(dir.path(), "127.0.0.1:1", &token, || ()).expect_err("closed port");
     assert!(matches!(connect_error, JoinError::Unreachable { .. }), "{connect_error}");
 }
 
@@ -110,14 +110,29 @@ fn joins_are_limited_and_need_velo_control() {
     let dir = tempfile::tempdir().expect("a directory");
     let token = Token { cluster: authority.cluster(), secret: [6; 16], expires_s: u64::MAX };
     let address = server.address().to_string();
-    let error = join(dir.path(), &address, &token).expect_err("no velo-control");
+    let error = join(dir.path(), &address, &token, || ()).expect_err("no velo-control");
     assert!(error.to_string().contains("velo-control"), "{error}");
     let requests = handle_joins(&server, &authority);
-    let mut limited = 0;
-    for _ in 0..60 {
-        let error = join(dir.path(), &address, &token).expect_err("refused");
-        limited += usize::from(error.to_string().contains("too many"));
+    let (mut attempts, mut was_limited) = (0, false);
+    while !was_limited {
+        let error = join(dir.path(), &address, &token, || was_limited = true).expect_err("refused");
+        assert!(error.to_string().contains("not one of this cluster"), "{error}");
+        attempts += 1;
+        assert!(attempts < 1000);
     }
-    assert!(limited > 0, "{limited}");
-    assert_eq!(requests.load(Ordering::Relaxed) + limited, 60);
+    assert_eq!(requests.load(Ordering::Relaxed), attempts);
+}
+
+#[test]
+fn a_burst_of_valid_joins_succeeds() {
+    let authority = Arc::new(Authority::new());
+    let server = Node::new(&authority);
+    let (requests, address) = (handle_joins(&server, &authority), server.address().to_string());
+    let token = Token { cluster: authority.cluster(), secret: SECRET, expires_s: u64::MAX };
+    std::thread::scope(|scope| {
+        for _ in 0..60 {
+            scope.spawn(|| join(tempfile::tempdir().unwrap().path(), &address, &token, || ()).unwrap());
+        }
+    });
+    assert_eq!(requests.load(Ordering::Relaxed), 60);
 }
