@@ -119,7 +119,7 @@ impl Tunnel {
             }
             EchoKind::Request(_) => None,
             EchoKind::Reply => {
-                self.routes.handle_reply(echo.target, echo.sequence);
+                self.routes.handle_reply(Instant::now(), echo.target, echo.sequence);
                 None
             }
         }

@@ -9,7 +9,7 @@ use std::collections::HashSet;
 use std::sync::Arc;
 
 use bytes::{Buf, BufMut};
-use foca::{Codec, Header, Incarnation, Member, PostcardCodec, State};
+use foca::{Codec, Header, Incarnation, Member, Message, PostcardCodec, State};
 use parking_lot::Mutex;
 use velo_object::NodeId;
 
@@ -24,6 +24,8 @@ pub(super) struct Admission {
     me: Peer,
     /// The authenticated sender of the current datagram.
     sender: NodeId,
+    /// Whether the current datagram answers one of this node.
+    is_reply: bool,
     admitted: HashSet<NodeId>,
     /// The nodes with a signed record, whether or not foca knows them.
     verified: HashSet<NodeId>,
@@ -40,6 +42,7 @@ impl Admission {
         Self {
             me,
             sender,
+            is_reply: false,
             admitted: HashSet::new(),
             verified: HashSet::new(),
             direct: HashSet::new(),
@@ -50,7 +53,12 @@ impl Admission {
 
     /// Sets the authenticated sender of the next datagram.
     pub fn set_sender(&mut self, sender: NodeId) {
-        self.sender = sender;
+        (self.sender, self.is_reply) = (sender, false);
+    }
+
+    /// Returns whether the last datagram shows that its sender also receives from this node.
+    pub fn is_reply(&self) -> bool {
+        self.is_reply
     }
 
     /// Updates this node's gossip identity.
@@ -161,7 +169,11 @@ impl Codec<Peer> for AdmissionCodec {
         if node != admission.sender {
             return Err(DecodeError::Sender(node));
         }
-        if admission.admit_sender(node) { Ok(header) } else { Err(DecodeError::Full(node)) }
+        if !admission.admit_sender(node) {
+            return Err(DecodeError::Full(node));
+        }
+        admission.is_reply = matches!(header.message, Message::Ack(_) | Message::Feed);
+        Ok(header)
     }
 
     fn encode_member(&mut self, member: &Member<Peer>, buf: impl BufMut) -> Result<(), DecodeError> {

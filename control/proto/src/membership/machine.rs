@@ -20,9 +20,10 @@ use velo_object::NodeId;
 
 use super::admission::{Admission, AdmissionCodec, MAX_UNVERIFIED};
 use super::peer::Peer;
-use super::{CheckedMember, Duplicate, Keyring, Liveness, MAX_MEMBERS, OpenError, Sealer};
+use super::suspicion::{Evidence, SUSPICION_TIME};
+use super::{CheckedMember, Duplicate, Keyring, Liveness, MAX_MEMBERS, MemberRecord, OpenError, Sealer};
 use crate::directory::{Announcement, MAX_HOT};
-use crate::signed::Signed;
+use crate::signed::{SignatureError, Signed};
 
 /// The largest datagram before it is sealed.
 pub const MAX_PACKET_BYTES: usize = 1300;
@@ -150,7 +151,8 @@ impl BroadcastHandler<Peer> for BroadcastReceiver {
 
     fn receive_item(&mut self, data: &[u8], sender: Option<&Peer>) -> Result<Option<Key>, Refused> {
         let item: Item = postcard::from_bytes(data).map_err(|error| Refused(error.to_string()))?;
-        let mut newest = self.newest.lock();
+        let (mut newest, refused) = (self.newest.lock(), |error: SignatureError| Refused(error.to_string()));
+        // Each item arrives many times, so its signature is verified only if it is new.
         let (key, event) = match item {
             Item::RevokedSerial(serial) if serial <= self.serial => return Ok(None),
             Item::RevokedSerial(serial) => {
@@ -159,24 +161,26 @@ impl BroadcastHandler<Peer> for BroadcastReceiver {
             }
             Item::Holds(signed) => {
                 let node = signed.signer;
-                let announcement: Announcement = signed.open().map_err(|error| Refused(error.to_string()))?;
+                let announcement: Announcement = signed.decode_unverified().map_err(refused)?;
                 let is_stale = newest.holds.get(&node).is_some_and(|&last| last >= announcement.sent_ms);
                 // Requiring a known record bounds the size of this map.
                 if is_stale || announcement.holds.len() > MAX_HOT || !newest.versions.contains_key(&node) {
                     return Ok(None);
                 }
+                signed.open::<Announcement>().map_err(refused)?;
                 newest.holds.insert(node, announcement.sent_ms);
                 (Key::Holds(node, announcement.sent_ms), GossipEvent::Holds(node, Box::new(announcement)))
             }
             Item::Record(signed) => {
-                let member = CheckedMember::check(signed, &self.cluster).map_err(Refused)?;
-                let (node, version) = (member.node(), member.record.version);
+                let (node, version) =
+                    (signed.signer, signed.decode_unverified::<MemberRecord>().map_err(refused)?.version);
                 if newest.versions.get(&node).is_some_and(|&stored_version| stored_version >= version) {
                     return Ok(None);
                 }
                 if newest.versions.len() >= MAX_MEMBERS && !newest.versions.contains_key(&node) {
                     return Ok(None);
                 }
+                let member = CheckedMember::check(signed, &self.cluster).map_err(Refused)?;
                 newest.versions.insert(node, version);
                 self.admission.lock().mark_verified(node);
                 (Key::Record(node, version), GossipEvent::Record(Box::new(member)))
@@ -203,7 +207,7 @@ fn foca_config() -> foca::Config {
         probe_rtt: Duration::from_millis(400),
         num_indirect_probes: non_zero(3),
         max_transmissions: NonZeroU8::new(10).unwrap_or(NonZeroU8::MIN),
-        suspect_to_down_after: Duration::from_secs(4),
+        suspect_to_down_after: SUSPICION_TIME,
         remove_down_after: Some(Duration::from_secs(3600)),
         max_packet_size: non_zero(MAX_PACKET_BYTES),
         notify_down_members: true,
@@ -226,6 +230,7 @@ pub struct Machine {
     blocked: HashSet<NodeId>,
     timers: BTreeMap<(Instant, u64), Timer<Peer>>,
     next_timer: u64,
+    evidence: Evidence,
     last_warning: Option<Instant>,
     last_recount: Option<Instant>,
 }
@@ -262,6 +267,7 @@ impl Machine {
             blocked: HashSet::new(),
             timers: BTreeMap::new(),
             next_timer: 0,
+            evidence: Evidence::default(),
             last_warning: None,
             last_recount: None,
         }
@@ -275,6 +281,9 @@ impl Machine {
             Ok((sender, plaintext)) => {
                 self.admission.lock().set_sender(sender);
                 self.run_foca(now, "a datagram", |foca, runtime| foca.handle_data(&plaintext, runtime));
+                if self.admission.lock().is_reply() {
+                    self.evidence.record_reply(now, sender);
+                }
             }
             Err(OpenError::Epoch(epoch)) => {
                 if self.last_warning.is_none_or(|at| now.saturating_duration_since(at) > WARNING_INTERVAL) {
@@ -293,13 +302,36 @@ impl Machine {
             if entry.key().0 > now {
                 break;
             }
-            let timer = entry.remove();
+            let ((due, _), timer) = entry.remove_entry();
+            self.evidence.record_timer(now, due);
+            if matches!(&timer, Timer::ChangeSuspectToDown { member_id, .. } if !self.evidence.convicts(member_id.node, due))
+            {
+                continue;
+            }
+            let is_probe = matches!(timer, Timer::ProbeRandomMember(_));
             self.run_foca(now, "a timer", |foca, runtime| foca.handle_timer(timer, runtime));
+            if is_probe {
+                self.ask_suspects(now);
+            }
         }
         if self.last_recount.is_none_or(|at| now.saturating_duration_since(at) >= RECOUNT_INTERVAL) {
             self.last_recount = Some(now);
+            self.evidence.prune(now);
             self.admission.lock().recount(self.foca.iter_membership_state().map(|member| member.id().node));
         }
+    }
+
+    /// Asks the members that this node suspects for a reply.
+    fn ask_suspects(&mut self, now: Instant) {
+        let mut suspects = BTreeMap::new();
+        for ((due, _), timer) in self.timers.range(..=(now + SUSPICION_TIME, u64::MAX)) {
+            if let Timer::ChangeSuspectToDown { member_id, .. } = timer
+                && !self.evidence.has_replied(&member_id.node, *due)
+            {
+                suspects.insert(member_id.node, member_id.address);
+            }
+        }
+        self.announce(now, suspects.into_iter().collect());
     }
 
     /// Returns when to call [`handle_timeout`](Self::handle_timeout), or `None` if nothing is due.

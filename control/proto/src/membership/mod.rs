@@ -13,6 +13,7 @@ mod record;
 mod roster;
 mod routes;
 mod seal;
+mod suspicion;
 
 use std::net::SocketAddr;
 use std::time::Duration;

@@ -19,6 +19,9 @@ use super::network::{MAX_BATCH, MAX_DATAGRAM_BYTES};
 const ECHO_INTERVAL: Duration = Duration::from_secs(2);
 /// Wait for a reply. The rest of SWIM's probe period must suffice for a round trip over the session.
 const ECHO_TIMEOUT: Duration = Duration::from_millis(250);
+/// The wait is at least this multiple of the time of recent replies. If the network or this node is overloaded, all
+/// replies are late, and sessions would only add to the load.
+const REPLY_TIMES_PER_TIMEOUT: u32 = 3;
 /// The UDP payload that fits into the minimum MTU of IPv6.
 const SMALL_BYTES: usize = 1232;
 
@@ -65,6 +68,8 @@ pub struct Routes {
     deadlines: VecDeque<(Instant, Key)>,
     actions: VecDeque<RouteAction>,
     sequence: u64,
+    /// The smoothed time until a reply, from any member.
+    reply_time: Duration,
 }
 
 impl Routes {
@@ -88,7 +93,9 @@ impl Routes {
             self.actions.push_back(RouteAction::Echo { node, address, sequence: self.sequence, min_bytes });
             if matches!(route.state, State::Open) {
                 route.state = State::Testing(Vec::new());
-                self.deadlines.push_back((now + ECHO_TIMEOUT, key));
+                let timeout = (self.reply_time * REPLY_TIMES_PER_TIMEOUT).clamp(ECHO_TIMEOUT, ECHO_INTERVAL);
+                let position = self.deadlines.partition_point(|(deadline, _)| *deadline <= now + timeout);
+                self.deadlines.insert(position, (now + timeout, key));
             }
         }
         &mut route.state
@@ -104,11 +111,13 @@ impl Routes {
     }
 
     /// Handles the reply to an echo.
-    pub fn handle_reply(&mut self, node: NodeId, sequence: u64) {
+    pub fn handle_reply(&mut self, now: Instant, node: NodeId, sequence: u64) {
         for key in [(node, false), (node, true)] {
             if let Some(route) = self.routes.get_mut(&key)
-                && route.echo.is_some_and(|(last, _)| last == sequence)
+                && let Some((_, sent_at)) = route.echo.filter(|(last, _)| *last == sequence)
             {
+                let time = now.saturating_duration_since(sent_at).min(ECHO_INTERVAL);
+                self.reply_time = (self.reply_time * 7 + time) / 8;
                 route.state = State::Open;
                 self.deadlines.retain(|(_, waiting)| *waiting != key);
             }
@@ -157,10 +166,10 @@ mod tests {
             while let Some(action) = routes.poll_action() {
                 match action {
                     RouteAction::Echo { sequence, min_bytes, .. } if min_bytes < max_bytes => {
-                        routes.handle_reply(node, sequence);
+                        routes.handle_reply(now, node, sequence);
                     }
                     // A replay of an earlier reply proves nothing.
-                    RouteAction::Echo { sequence, .. } => routes.handle_reply(node, sequence - 1),
+                    RouteAction::Echo { sequence, .. } => routes.handle_reply(now, node, sequence - 1),
                     RouteAction::Tunnel(..) => tunnelled = true,
                 }
             }
@@ -176,6 +185,20 @@ mod tests {
             is_tunnelled(&mut routes, now, 100, max_bytes)
         });
         assert_eq!(tunnelled, [false, false, true, true, true, false]);
+    }
+
+    #[test]
+    fn replies_that_are_all_late_do_not_divert_gossip() {
+        let (mut routes, mut now, node) = (Routes::default(), Instant::now(), NodeId::from_bytes([1; 32]));
+        let was_blocked = [1, 2, 3, 4, 5, 6].map(|sequence| {
+            now += ECHO_INTERVAL;
+            routes.test(now, node, ([127, 0, 0, 1], 1).into());
+            routes.handle_timeout(now + 2 * ECHO_TIMEOUT);
+            let is_blocked = routes.is_blocked(node);
+            routes.handle_reply(now + 2 * ECHO_TIMEOUT, node, sequence);
+            is_blocked
+        });
+        assert_eq!((was_blocked[0], was_blocked[5]), (Some(true), Some(false)));
     }
 
     #[test]
