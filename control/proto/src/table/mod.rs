@@ -63,6 +63,11 @@ impl<V: Schema> Table<V> {
         self.records.get(key)?.value.as_ref()
     }
 
+    /// Returns the version of a key's record.
+    pub fn version(&self, key: &V::Key) -> Option<u64> {
+        self.records.get(key).map(|record| record.version)
+    }
+
     /// Returns the key, value and version of all records except tombstones, in the order of the keys.
     pub fn iter(&self) -> impl Iterator<Item = (&V::Key, &V, u64)> {
         self.records.iter().filter_map(|(key, record)| Some((key, record.value.as_ref()?, record.version)))

@@ -136,7 +136,7 @@ impl Follower {
         let mut last_inputs = None;
         loop {
             let change_count = self.policies.lock().change_count();
-            let candidates = if change_count == 0 { Vec::new() } else { self.members.candidates() };
+            let candidates = if change_count == 0 { Default::default() } else { self.members.candidates() };
             let inputs = Some((change_count, candidates));
             if inputs != last_inputs {
                 last_inputs = inputs;
@@ -158,12 +158,18 @@ impl Follower {
 
     fn update_targets(&self) {
         let candidates = self.members.candidates();
-        let mut own: Vec<_> =
-            self.policies.lock().iter().map(|(name, targets, _)| (name.clone(), targets.clone())).collect();
-        own.retain(|(name, targets)| targets.choose(name, &candidates).contains(&self.replication.node));
+        let mut own: Vec<_> = self
+            .policies
+            .lock()
+            .iter()
+            .map(|(name, targets, set_ms)| (name.clone(), targets.clone(), set_ms))
+            .collect();
+        own.retain(|(name, targets, set_ms)| {
+            candidates.choose(name, targets, *set_ms).contains(&self.replication.node)
+        });
         let mut names = self.names.lock();
         names.values_mut().for_each(|followed| followed.is_target = false);
-        own.into_iter().for_each(|(name, _)| names.entry(name).or_default().is_target = true);
+        own.into_iter().for_each(|(name, ..)| names.entry(name).or_default().is_target = true);
     }
 
     /// Starts a step for each name whose pinned version is not the wanted one, the longest waiting first.
@@ -247,7 +253,8 @@ impl Follower {
         else {
             return true;
         };
-        let successors = targets.choose(name, &self.members.candidates());
+        let set_ms = self.policies.lock().version(name).unwrap_or(0);
+        let successors = self.members.candidates().choose(name, &targets, set_ms);
         if successors.is_empty() || successors.contains(&self.replication.node) {
             return false;
         }

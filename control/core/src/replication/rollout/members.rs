@@ -10,7 +10,7 @@ use velo_object::compat::Release;
 use velo_proto::messages::{PeerRequest, PeerResponse};
 use velo_proto::refs::RefName;
 use velo_proto::replication::Candidate;
-use velo_proto::replication::rollout::{MemberState, RolloutRequest, RolloutResponse};
+use velo_proto::replication::rollout::{MemberState, RolloutRequest, RolloutResponse, Targets};
 
 use crate::cluster::Cluster;
 use crate::peers::CALL_TIMEOUT;
@@ -25,6 +25,23 @@ pub struct Member {
     pub(crate) is_up: bool,
     /// False for an earlier release.
     pub is_supported: bool,
+    /// The time of a clean stop, in ms since the Unix epoch.
+    left_ms: Option<u64>,
+}
+
+/// The possible targets, each with the time at which it has left.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(super) struct Candidates(Vec<(Candidate, Option<u64>)>);
+
+impl Candidates {
+    /// Returns the targets of a policy that was set at `set_ms`. A member that is away keeps its copies for a while,
+    /// because it may only be restarting. One that had left before the policy has none to keep.
+    pub(super) fn choose(&self, name: &RefName, targets: &Targets, set_ms: u64) -> Vec<NodeId> {
+        let counts_copies = matches!(targets, Targets::Copies(_));
+        let eligible =
+            self.0.iter().filter(|(_, left_ms)| !counts_copies || left_ms.is_none_or(|ms| ms > set_ms));
+        targets.choose(name, &eligible.map(|(candidate, _)| candidate.clone()).collect::<Vec<_>>())
+    }
 }
 
 pub(super) struct Members {
@@ -50,6 +67,7 @@ impl Members {
                 zone: entry.member.record.zone.clone(),
                 is_up: self.cluster.is_active(entry),
                 is_supported: entry.member.record.runs_at_least(Release::V0_15),
+                left_ms: entry.member.record.left.then_some(entry.member.record.version),
             })
             .collect();
         let (mut down_since, now) = (self.down_since.lock(), Instant::now());
@@ -65,12 +83,14 @@ impl Members {
     }
 
     /// Returns the possible targets. Free space is ignored, or the targets would change with each version.
-    pub(super) fn candidates(&self) -> Vec<Candidate> {
+    pub(super) fn candidates(&self) -> Candidates {
         let supported = self
             .all()
             .into_iter()
             .filter(|member| member.is_supported && self.cluster.is_target(&member.node));
-        supported.map(|Member { node, zone, .. }| Candidate { node, zone, free_bytes: 0 }).collect()
+        let candidate =
+            |Member { node, zone, left_ms, .. }| (Candidate { node, zone, free_bytes: 0 }, left_ms);
+        Candidates(supported.map(candidate).collect())
     }
 
     pub(super) async fn query(&self, node: NodeId, name: &RefName) -> Option<MemberState> {

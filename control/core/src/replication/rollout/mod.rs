@@ -83,10 +83,14 @@ impl Rollouts {
     /// Returns each followed name with its current content and its targets.
     pub fn targets(&self) -> Vec<(RefName, ObjectId, Vec<NodeId>)> {
         let candidates = self.members.candidates();
-        let policies: Vec<_> =
-            self.policies.lock().iter().map(|(name, targets, _)| (name.clone(), targets.clone())).collect();
-        let followed = policies.into_iter().filter_map(|(name, targets)| {
-            let (id, nodes) = (self.follower.current(&name)?.id, targets.choose(&name, &candidates));
+        let policies: Vec<_> = self
+            .policies
+            .lock()
+            .iter()
+            .map(|(name, targets, set_ms)| (name.clone(), targets.clone(), set_ms))
+            .collect();
+        let followed = policies.into_iter().filter_map(|(name, targets, set_ms)| {
+            let (id, nodes) = (self.follower.current(&name)?.id, candidates.choose(&name, &targets, set_ms));
             Some((name, id, nodes))
         });
         followed.collect()
@@ -98,7 +102,8 @@ impl Rollouts {
         name: &RefName,
         targets: Option<&Targets>,
     ) -> (Option<NameVersion>, Vec<MemberStatus>) {
-        let chosen = targets.map(|targets| targets.choose(name, &self.members.candidates()));
+        let set_ms = self.policies.lock().version(name).unwrap_or(0);
+        let chosen = targets.map(|targets| self.members.candidates().choose(name, targets, set_ms));
         let chosen: &HashSet<NodeId> = &chosen.into_iter().flatten().collect();
         let query = |member: Member| async move {
             let state = if member.node == self.members.cluster.node {
