@@ -3,25 +3,50 @@
 //! Only a hash of the secret is stored. The secret has at least 16 random bytes, so the hash needs no salt.
 //! Each use is written to disk before the certificate is sent. If the response is lost, the same node can
 //! retry without consuming another use.
+//!
+//! The maker of a large token gives other holders of the authority a share of its uses. It writes the division to disk
+//! before it sends a share, and a recipient accepts one share of a token only. So a lost message never adds a use.
 
+use std::collections::HashSet;
 use std::path::PathBuf;
 
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use velo_config::Paths;
 use velo_object::NodeId;
+use velo_proto::authority::TokenShare;
 
 use super::{AuthorityError, files};
 
 /// Maximum number of valid tokens.
 const MAX_TOKENS: usize = 10_000;
+/// A token with at most this many uses left is not divided, because a holder that is down takes its share with it.
+const MAX_UNDIVIDED_USES: u32 = 20;
 
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 struct StoredToken {
     hash: String,
     uses_left: u32,
     expires_ms: u64,
     joined: Vec<String>,
+    /// Whether another holder has made the token.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    is_share: bool,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    given: Vec<GivenShare>,
+}
+
+impl StoredToken {
+    fn new(hash: String, uses_left: u32, expires_ms: u64, is_share: bool) -> Self {
+        Self { hash, uses_left, expires_ms, joined: Vec::new(), is_share, given: Vec::new() }
+    }
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+struct GivenShare {
+    holder: String,
+    uses: u32,
+    is_confirmed: bool,
 }
 
 /// The tokens of an authority, in `authority/tokens.json`.
@@ -83,7 +108,7 @@ impl Tokens {
                 "the limit of {MAX_TOKENS} valid tokens is reached: wait until some expire"
             )));
         }
-        updated.push(StoredToken { hash: hash(secret), uses_left: uses, expires_ms, joined: Vec::new() });
+        updated.push(StoredToken::new(hash(secret), uses, expires_ms, false));
         self.write(&updated)?;
         *stored = updated;
         Ok(())
@@ -113,7 +138,12 @@ impl Tokens {
             return Ok(());
         }
         if token.uses_left == 0 {
-            return refused("has been used up");
+            let is_divided = token.is_share || !token.given.is_empty();
+            return refused(if is_divided {
+                "has been used up at the holders that run"
+            } else {
+                "has been used up"
+            });
         }
         token.uses_left -= 1;
         token.joined.push(node);
@@ -121,11 +151,120 @@ impl Tokens {
         *stored = updated;
         Ok(())
     }
+
+    /// Returns the uses of a token that this holder has, or `None` if it does not know the token.
+    pub fn uses_left(&self, secret: &[u8]) -> Option<u32> {
+        let hash = hash(secret);
+        self.tokens.lock().iter().find(|token| token.hash == hash).map(|token| token.uses_left)
+    }
+
+    /// Applies a change, and writes the tokens if they differ.
+    fn update(&self, change: impl FnOnce(&mut Vec<StoredToken>)) -> Result<(), AuthorityError> {
+        let mut stored = self.tokens.lock();
+        let mut updated = stored.clone();
+        change(&mut updated);
+        if updated != *stored {
+            self.write(&updated)?;
+            *stored = updated;
+        }
+        Ok(())
+    }
+
+    /// Sets equal shares of this holder's large tokens aside for those of `holders` that have none.
+    ///
+    /// # Errors
+    /// [`AuthorityError::Io`].
+    pub fn divide(&self, holders: &[NodeId], now_ms: u64) -> Result<(), AuthorityError> {
+        self.update(|tokens| {
+            for token in tokens.iter_mut().filter(|token| !token.is_share && token.expires_ms > now_ms) {
+                let is_new = |holder: &String| token.given.iter().all(|share| share.holder != *holder);
+                let new: Vec<String> = holders.iter().map(NodeId::to_hex).filter(is_new).collect();
+                let uses = token.uses_left / (new.len() as u32 + 1);
+                if token.uses_left > MAX_UNDIVIDED_USES {
+                    token.uses_left -= uses * new.len() as u32;
+                    token.given.extend(new.into_iter().map(|holder| GivenShare {
+                        holder,
+                        uses,
+                        is_confirmed: false,
+                    }));
+                }
+            }
+        })
+    }
+
+    /// Returns the shares that a holder may not have received.
+    pub fn unconfirmed(&self, holder: NodeId, now_ms: u64) -> Vec<TokenShare> {
+        let (holder, tokens) = (holder.to_hex(), self.tokens.lock());
+        let share = |token: &StoredToken| {
+            let given = token.given.iter().find(|share| share.holder == holder && !share.is_confirmed)?;
+            Some(TokenShare { hash: token.hash.clone(), uses: given.uses, expires_ms: token.expires_ms })
+        };
+        tokens.iter().filter(|token| token.expires_ms > now_ms).filter_map(share).collect()
+    }
+
+    /// Records that a holder has stored these shares.
+    ///
+    /// # Errors
+    /// [`AuthorityError::Io`].
+    pub fn confirm(&self, holder: NodeId, shares: &[TokenShare]) -> Result<(), AuthorityError> {
+        let (holder, hashes) =
+            (holder.to_hex(), shares.iter().map(|share| &share.hash).collect::<HashSet<_>>());
+        self.update(|tokens| {
+            let given = tokens
+                .iter_mut()
+                .filter(|token| hashes.contains(&token.hash))
+                .flat_map(|token| &mut token.given);
+            given.filter(|share| share.holder == holder).for_each(|share| share.is_confirmed = true);
+        })
+    }
+
+    /// Stores the shares of the tokens that this holder does not know.
+    ///
+    /// # Errors
+    /// [`AuthorityError::Refused`] if the file would be too large; [`AuthorityError::Io`].
+    pub fn accept(&self, shares: &[TokenShare], now_ms: u64) -> Result<(), AuthorityError> {
+        self.update(|tokens| {
+            let mut known: HashSet<String> = tokens.iter().map(|token| token.hash.clone()).collect();
+            let new = shares.iter().filter(|share| known.insert(share.hash.clone()));
+            tokens.extend(
+                new.map(|share| StoredToken::new(share.hash.clone(), share.uses, share.expires_ms, true)),
+            );
+            tokens.retain(|token| token.expires_ms > now_ms);
+        })
+    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn shares_add_up_to_the_uses_although_they_are_sent_twice() {
+        let dirs = [(); 3].map(|()| tempfile::tempdir().expect("a directory"));
+        let holders = dirs.each_ref().map(|dir| {
+            let files = Paths::new(dir.path().to_owned());
+            std::fs::create_dir(files.authority_dir()).expect("a folder");
+            Tokens::open(&files).expect("no tokens")
+        });
+        let ids = [0, 1, 2].map(|n| NodeId::from_bytes([n; 32]));
+        holders[0].add(b"large", 50, 1000, 0).expect("a token");
+        holders[0].add(b"small", MAX_UNDIVIDED_USES, 1000, 0).expect("a token");
+        let mut admitted = 0;
+        for round in 0..3 {
+            holders[0].divide(&ids[1..=(round + 1).min(2)], 0).expect("divided");
+            for number in [1, 2] {
+                holders[number].accept(&holders[0].unconfirmed(ids[number], 0), 0).expect("stored");
+                holders[number].divide(&ids, 0).expect("a share is not divided");
+                while holders[number].redeem(b"large", NodeId::from_bytes([admitted; 32]), 0).is_ok() {
+                    admitted += 1;
+                }
+            }
+        }
+        assert_eq!((admitted, holders[0].uses_left(b"large")), (25 + 12, Some(13)));
+        assert_eq!(holders[1].uses_left(b"small"), None);
+        holders[0].confirm(ids[1], &holders[0].unconfirmed(ids[1], 0)).expect("stored");
+        assert_eq!([1, 2].map(|number| holders[0].unconfirmed(ids[number], 0).len()), [0, 1]);
+    }
 
     #[test]
     fn uses_and_expiry_outlive_a_restart() {

@@ -205,6 +205,12 @@ impl Layer for Core {
                 let result = self.admission.store_authority_copy(&copy).await;
                 result.map(|()| PeerResponse::Done).map_err(Failure::from)
             }
+            PeerRequest::ShareTokens(signed) => self
+                .admission
+                .accept_token_shares(&signed)
+                .map(|()| PeerResponse::Done)
+                .map_err(Failure::from),
+            PeerRequest::Down => Ok(PeerResponse::Down(self.cluster.down_members())),
             PeerRequest::Network(NetworkRequest::Gossip(datagrams)) => {
                 if let Some(gossip) = self.cluster.gossip.get() {
                     gossip.deliver(node, datagrams);

@@ -177,6 +177,10 @@ pub enum PeerRequest {
     List(ListRequest),
     /// A request about the download of a URL. Since 0.16.0.
     Download(DownloadRequest),
+    /// Gives a holder of the authority [`crate::authority::TokenShares`]. [`PeerResponse::Done`]. Since 0.16.0.
+    ShareTokens(Signed),
+    /// Lists the members that the callee regards as down. [`PeerResponse::Down`]. Since 0.16.0.
+    Down,
 }
 
 /// A summary of a node's replicated state.
@@ -363,6 +367,8 @@ pub enum PeerResponse {
     List(ListResponse),
     /// To [`PeerRequest::Download`].
     Download(DownloadResponse),
+    /// To [`PeerRequest::Down`].
+    Down(Vec<NodeId>),
 }
 
 /// A message that cannot be decoded.
@@ -437,6 +443,8 @@ impl PeerRequest {
             | Self::Announce(_)
             | Self::FindPrefix(_)
             | Self::Clock
+            | Self::ShareTokens(_)
+            | Self::Down
             | Self::Usage
             | Self::Mapped(_)
             | Self::Repository(_)

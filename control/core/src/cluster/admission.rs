@@ -10,7 +10,6 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use arc_swap::ArcSwapOption;
-use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use velo_authority::identity::{Identity, own_certificate, validity_ms};
@@ -133,11 +132,31 @@ impl Admission {
         address: SocketAddr,
         payload: &[u8],
     ) -> Result<Vec<u8>, Failure> {
-        let is_join = parse_request(payload)?.version == JOIN_VERSION;
-        if self.authority().is_some() {
-            return self.handle_as_authority(address, payload).await;
-        }
-        let response = self.forward(&PeerRequest::Admit(address, payload.to_vec())).await?;
+        let request = parse_request(payload)?;
+        let (is_join, forwarded) =
+            (request.version == JOIN_VERSION, PeerRequest::Admit(address, payload.to_vec()));
+        let response = match self.authority() {
+            None => self.forward(&forwarded, self.authority_holders()).await.map_err(|refusal| {
+                refusal.unwrap_or_else(|| {
+                    Failure::unavailable(
+                        "the cluster's authority is not on this node, and does not answer it: \
+                         join at the node where the token was made",
+                    )
+                })
+            })?,
+            Some(local_authority) => {
+                let result = self.handle_as_authority(address, payload).await;
+                let uses_left = local_authority.1.uses_left(&request.secret);
+                let (Err(own), true, None | Some(0)) = (&result, is_join, uses_left) else { return result };
+                let running = self.cluster.reachable_members();
+                let holders =
+                    self.authority_holders().into_iter().filter(|node| running.contains(node)).collect();
+                let refuse = |other: Option<Failure>| {
+                    other.filter(|_| uses_left.is_none()).unwrap_or_else(|| own.clone())
+                };
+                self.forward(&forwarded, holders).await.map_err(refuse)?
+            }
+        };
         if !is_join {
             return Ok(response);
         }
@@ -147,21 +166,22 @@ impl Admission {
         postcard::to_stdvec(&joined).map_err(Failure::other)
     }
 
-    /// Sends a request to all holders of the authority, because only one of them knows the token. The error
-    /// names no member, since the caller is not authenticated.
-    async fn forward(&self, request: &PeerRequest) -> Result<Vec<u8>, Failure> {
-        let send = |node| self.cluster.peers.request(node, request, FORWARD_TIMEOUT);
-        let mut holders = self.authority_holders();
+    /// Asks holders of the authority one after the other, because each may have a share of the token and would spend
+    /// a use. Fails with the last refusal, if any holder has answered.
+    async fn forward(
+        &self,
+        request: &PeerRequest,
+        mut holders: Vec<NodeId>,
+    ) -> Result<Vec<u8>, Option<Failure>> {
         holders.retain(|node| !self.cluster.predates_gateways(node));
-        let mut responses: FuturesUnordered<_> = holders.into_iter().map(send).collect();
-        let mut refusal = Failure::unavailable(
-            "the cluster's authority is not on this node, and does not answer it: \
-             join at the node where the token was made",
-        );
-        while let Some(response) = responses.next().await {
-            match response {
+        holders.sort_by_cached_key(|node| !self.cluster.roster().is_alive(node));
+        let mut refusal = None;
+        for holder in holders {
+            match self.cluster.peers.request(holder, request, FORWARD_TIMEOUT).await {
                 Ok(PeerResponse::Admitted(Ok(response))) => return Ok(response),
-                Ok(PeerResponse::Admitted(Err(reason))) => refusal = reason,
+                Ok(PeerResponse::Admitted(Err(reason))) => refusal = Some(reason),
+                // The error names no member, since the caller is not authenticated.
+                Err(error) if error.is_busy() => return Err(Some(Failure::busy("the authority is busy"))),
                 Ok(_) | Err(_) => {}
             }
         }

@@ -87,6 +87,7 @@ impl Admission {
                 () = tokio::time::sleep(CHECK_INTERVAL) => {}
             }
             self.merge_revocations().await;
+            self.share_tokens().await;
             let epoch = self.cluster.keyring.lock().epoch();
             if epoch_since.0 != epoch {
                 epoch_since = (epoch, Instant::now());
@@ -167,6 +168,7 @@ impl Admission {
         match self.cluster.peers.request(node, &request, CALL_TIMEOUT).await {
             Ok(PeerResponse::Done) => {
                 self.wait_for_record(node).await;
+                self.share_tokens().await;
                 Ok(())
             }
             Ok(_) => Err(refused("unexpected response".to_owned())),

@@ -8,6 +8,7 @@
 //! | `updates.rs` | records, revocations and keys from other members |
 //! | `admission.rs` | joins and certificate renewal |
 //! | `holders.rs` | revocation, key rotation, and copies of the authority |
+//! | `tokens.rs` | shares of join tokens for the other holders |
 //! | `gossip.rs` | the gossip socket |
 //! | `tunnel.rs` | gossip over sessions, where datagrams do not pass |
 //! | `survey.rs` | measurements of the network for `velo doctor` |
@@ -34,6 +35,7 @@ mod refresh;
 pub mod service;
 pub mod stamp;
 pub mod survey;
+mod tokens;
 mod tunnel;
 mod updates;
 

@@ -273,9 +273,20 @@ impl Cluster {
                 }
     }
 
+    fn members_where(&self, condition: impl Fn(&RosterEntry) -> bool) -> Vec<NodeId> {
+        let roster = self.roster();
+        let others = roster.iter().filter(|entry| entry.member.node() != self.node && condition(entry));
+        others.map(|entry| entry.member.node()).collect()
+    }
+
+    /// Returns the members that are not active, and have not said that they leave.
+    pub(crate) fn down_members(&self) -> Vec<NodeId> {
+        self.members_where(|entry| !self.is_active(entry) && !entry.member.record.left)
+    }
+
     /// Returns the other members that may respond, including seeds without a record.
     pub fn reachable_members(&self) -> Vec<NodeId> {
-        let mut nodes = self.roster().reachable(self.node);
+        let mut nodes = self.members_where(|entry| self.is_active(entry));
         for seed in &self.profile.seeds {
             if seed.node != self.node
                 && self.roster().get(&seed.node).is_none()
@@ -467,10 +478,7 @@ impl Cluster {
 
     /// Returns all other members that have not left, regardless of liveness.
     pub(crate) fn other_members(&self) -> Vec<NodeId> {
-        let roster = self.roster();
-        let others =
-            roster.iter().filter(|entry| entry.member.node() != self.node && !entry.member.record.left);
-        others.map(|entry| entry.member.node()).collect()
+        self.members_where(|entry| !entry.member.record.left)
     }
 
     /// Pushes records to all reachable members. Returns those that confirmed all records, and the others.

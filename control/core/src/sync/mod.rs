@@ -13,7 +13,8 @@ use futures_util::future::join_all;
 use parking_lot::Mutex;
 use velo_names::CallError;
 use velo_object::NodeId;
-use velo_proto::membership::Liveness;
+use velo_object::compat::Release;
+use velo_proto::membership::{Liveness, PeerState, RosterEntry};
 use velo_proto::messages::{MAX_RECORDS, PAGE_NAMES, PeerRequest, PeerResponse, SignedRecord, SyncSummary};
 use velo_proto::refs::{RefRecord, Refs};
 use velo_proto::replication::CopyRequirement;
@@ -33,6 +34,12 @@ const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout of the initial synchronisation, and the delay after a failed attempt.
 const INITIAL_SYNC_TIMEOUT: Duration = Duration::from_secs(10);
 const RETRY_DELAY: Duration = Duration::from_millis(100);
+
+/// The time between two synchronisations: normally, and while the gossip key or records of live members are missing.
+const SYNC_INTERVAL: Duration = Duration::from_secs(4);
+const QUICK_INTERVAL: Duration = Duration::from_millis(300);
+/// The number of quick rounds in a row that may bring no new member.
+const MAX_QUICK_ROUNDS: u32 = 8;
 
 /// Logs the rejected records.
 fn log_rejected(from: NodeId, results: &[Result<bool, String>]) {
@@ -160,7 +167,9 @@ impl AntiEntropy {
         else {
             return Err(self.peers.unexpected(node));
         };
-        let updates = updates.into_iter().take(MAX_RECORDS + 2).collect();
+        let updates: Vec<_> = updates.into_iter().take(MAX_RECORDS + 2).collect();
+        // This comes first, so that the members in the updates never count as alive.
+        self.learn_deaths(node, &local, &updates).await;
         log_rejected(node, &self.apply_records(node, updates).await);
         let mut outgoing = Vec::new();
         if local.revoked_serial > revoked_serial {
@@ -186,6 +195,29 @@ impl AntiEntropy {
         names.and(join_all(repairs).await.into_iter().collect::<Result<(), _>>())?;
         self.metrics.syncs.inc();
         Ok(())
+    }
+
+    /// Asks a node which members are down, if this node may lack news of some. Gossip never reports those that died
+    /// before this node started.
+    async fn learn_deaths(&self, node: NodeId, local: &SyncSummary, updates: &[SignedRecord]) {
+        let is_new = |update: &SignedRecord| {
+            matches!(update, SignedRecord::Member(signed)
+                if local.members.binary_search_by_key(&signed.signer, |(member, _)| *member).is_err())
+        };
+        let is_due = {
+            let roster = self.cluster.roster();
+            let is_unknown = |entry: &RosterEntry| {
+                entry.state() == PeerState::Unknown && entry.member.node() != self.cluster.node
+            };
+            roster.get(&node).is_none_or(|entry| entry.member.record.runs_at_least(Release::V0_16))
+                && (updates.iter().any(is_new) || roster.iter().any(is_unknown))
+        };
+        if is_due
+            && let Ok(PeerResponse::Down(down)) =
+                self.peers.request(node, &PeerRequest::Down, CALL_TIMEOUT).await
+        {
+            self.cluster.roster().assume_down(down.into_iter().filter(|other| *other != self.cluster.node));
+        }
     }
 
     /// Exchanges names with a node whose summary has the digest `refs`.
@@ -284,7 +316,9 @@ impl AntiEntropy {
     /// Synchronises with the next member every few seconds. The delay is shorter while this node has no
     /// gossip key, and `sync_wanted` ends it early. Never returns.
     pub async fn sync_loop(self: Arc<Self>) {
-        let mut round: usize = 0;
+        // Nodes that start together would otherwise all ask the same member.
+        let mut round = getrandom::u32().unwrap_or(0) as usize;
+        let (mut known_members, mut quick_rounds) = (0, 0u32);
         loop {
             let lacks_gossip_key = self.cluster.keyring.lock().epoch().is_none();
             let mut nodes = self.cluster.reachable_members();
@@ -294,7 +328,7 @@ impl AntiEntropy {
                 // gossip.
                 nodes = self.cluster.other_members();
             }
-            let mut delay = Duration::from_millis(if lacks_gossip_key { 300 } else { 4000 });
+            let mut delay = if lacks_gossip_key { QUICK_INTERVAL } else { SYNC_INTERVAL };
             if !nodes.is_empty() {
                 let node = nodes[round % nodes.len()];
                 round += 1;
@@ -302,6 +336,17 @@ impl AntiEntropy {
                     tracing::debug!(%error, "cannot synchronise with a member");
                     delay = delay.min(Duration::from_secs(1));
                 }
+            }
+            // Gossip carries few records in a datagram, so those of a burst of joins spread faster this way.
+            let (members, lacks_records) = {
+                let roster = self.cluster.roster();
+                (roster.len(), roster.lacks_records())
+            };
+            if std::mem::replace(&mut known_members, members) < members {
+                quick_rounds = MAX_QUICK_ROUNDS;
+            }
+            if lacks_records && quick_rounds > 0 {
+                (delay, quick_rounds) = (QUICK_INTERVAL, quick_rounds - 1);
             }
             // Jitter keeps nodes that start together from synchronising in step.
             let mut random = [0; 2];

@@ -26,6 +26,7 @@ pub(super) async fn create_token(
     });
     let token =
         task.await.map_err(|error| ApiError::new(StatusCode::INTERNAL_SERVER_ERROR, "io", error))??;
+    app.services.admission.share_tokens().await;
     Ok(Json(TokenReply {
         token: token.to_string(),
         cluster: hex::encode(token.cluster),

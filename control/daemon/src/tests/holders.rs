@@ -120,3 +120,21 @@ async fn revocations_on_both_sides_of_a_partition_are_merged() {
     assert!(converged, "revocation lists and gossip keys should converge");
     loops.iter().for_each(tokio::task::AbortHandle::abort);
 }
+
+#[tokio::test]
+async fn a_large_token_survives_its_maker_and_admits_no_more_than_its_uses() {
+    let (nodes, net) = cluster(3, None).await;
+    let admits = async |at: usize, secret| {
+        join(&nodes[at].services, &tempfile::tempdir().unwrap(), secret).await.is_ok()
+    };
+    let create = || nodes[0].services.admission.create_token(22, Duration::from_secs(600)).unwrap().secret;
+    let (spent, surviving) = (create(), create());
+    nodes[0].services.admission.add_holder(nodes[1].id()).await.expect("accepted");
+    sync_all(&nodes).await;
+    nodes[0].services.admission.share_tokens().await;
+    for number in 0..25 {
+        assert_eq!(admits(if number < 15 { 1 } else { number % 3 }, spent).await, number < 22, "{number}");
+    }
+    net.cut(nodes[0].id(), true);
+    assert!(admits(1, surviving).await && admits(2, surviving).await);
+}

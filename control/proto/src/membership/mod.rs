@@ -9,6 +9,7 @@ mod machine;
 mod network;
 mod outbox;
 mod peer;
+mod reconnector;
 mod record;
 mod roster;
 mod routes;
@@ -25,8 +26,9 @@ pub use entry::{Liveness, PeerState, RosterEntry};
 pub use machine::{GossipCounts, GossipEvent, GossipOptions, MAX_PACKET_BYTES, Machine, Transmit};
 pub use network::{MAX_SURVEYED, NetworkRequest, PathReport};
 pub use outbox::{Outbox, Recipient};
+pub use reconnector::Reconnector;
 pub use record::{CheckedMember, MAX_ADDRESSES, MemberRecord, RECORD_CHECK_INTERVAL};
-pub use roster::{Reconnector, Roster};
+pub use roster::Roster;
 pub use routes::{RouteAction, Routes};
 pub use seal::{GossipKey, Keyring, MAX_SEALED_OVERHEAD_BYTES, OpenError, Sealer};
 

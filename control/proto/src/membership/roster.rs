@@ -1,7 +1,6 @@
 //! All members that this node knows: their newest records, and whether they respond.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
-use std::net::SocketAddr;
 
 use velo_object::NodeId;
 
@@ -110,6 +109,22 @@ impl Roster {
         }
     }
 
+    /// Returns whether gossip reports a node as alive whose record has not arrived.
+    pub fn lacks_records(&self) -> bool {
+        self.pending_liveness.values().any(|liveness| *liveness == Liveness::Alive)
+    }
+
+    /// Adopts another member's report that these nodes are down, unless gossip has reported on them.
+    pub fn assume_down(&mut self, nodes: impl IntoIterator<Item = NodeId>) {
+        for node in nodes {
+            let liveness =
+                self.get(&node).map(|entry| entry.liveness).or(self.pending_liveness.get(&node).copied());
+            if liveness.is_none_or(|liveness| liveness == Liveness::Unknown) {
+                self.set_liveness(node, Liveness::Down);
+            }
+        }
+    }
+
     /// Removes a member. Returns whether it was known.
     pub fn remove(&mut self, node: &NodeId) -> bool {
         self.pending_liveness.remove(node);
@@ -142,15 +157,6 @@ impl Roster {
         self.entries.is_empty()
     }
 
-    /// Returns the members that are not down and have not left, without `except`.
-    pub fn reachable(&self, except: NodeId) -> Vec<NodeId> {
-        self.iter()
-            .filter(|entry| entry.liveness != Liveness::Down && !entry.member.record.left)
-            .map(|entry| entry.member.node())
-            .filter(|node| *node != except)
-            .collect()
-    }
-
     /// Returns whether a member is alive and has not left.
     pub fn is_alive(&self, node: &NodeId) -> bool {
         self.get(node).is_some_and(|entry| entry.liveness == Liveness::Alive && !entry.member.record.left)
@@ -166,16 +172,6 @@ impl Roster {
         let Some(record) = self.get(node).map(|entry| &entry.member.record) else { return node.short() };
         let address = record.addresses.first().unwrap_or(&record.gossip);
         format!("{} ({} at {address})", record.name, node.short())
-    }
-
-    /// Returns the gossip addresses of the other members that are not alive, and whether none is alive.
-    fn lost_members(&self, me: NodeId) -> (Vec<(NodeId, SocketAddr)>, bool) {
-        let lost = self
-            .iter()
-            .filter(|entry| entry.member.node() != me && entry.liveness != Liveness::Alive)
-            .map(|entry| (entry.member.node(), entry.member.record.gossip))
-            .collect();
-        (lost, self.is_alone(me))
     }
 
     /// Returns the version of each record, for anti-entropy.
@@ -214,25 +210,9 @@ impl Roster {
     }
 }
 
-/// Schedules attempts to reconnect to lost members: every second if none is alive, otherwise every 30
-/// seconds.
-#[derive(Debug, Default)]
-pub struct Reconnector {
-    ticks: u32,
-}
-
-impl Reconnector {
-    /// Returns the members to contact now. Call it once a second.
-    pub fn tick(&mut self, roster: &Roster, me: NodeId) -> Vec<(NodeId, SocketAddr)> {
-        self.ticks = self.ticks.wrapping_add(1);
-        let (lost, alone) = roster.lost_members(me);
-        if alone || self.ticks.is_multiple_of(30) { lost } else { Vec::new() }
-    }
-}
-
 #[cfg(test)]
 mod tests {
-    use super::super::{KEPT_ABSENT, MemberRecord, RECORD_LIFETIME};
+    use super::super::{KEPT_ABSENT, MemberRecord, RECORD_LIFETIME, Reconnector};
     use super::*;
     use crate::membership::PeerState;
     use crate::signed::{Signer, tests::signer};
@@ -277,6 +257,26 @@ mod tests {
     }
 
     #[test]
+    fn unknown_members_are_contacted_at_once_and_lost_ones_in_turn() {
+        let (me, mut roster, mut reconnector) =
+            (signer().public(), Roster::default(), Reconnector::default());
+        let mut add = |liveness| {
+            let member = checked(&signer(), &record(1, false)).expect("valid");
+            roster.merge(&member);
+            roster.set_liveness(member.node(), liveness);
+            member.node()
+        };
+        let (_, unknown) = (add(Liveness::Alive), add(Liveness::Unknown));
+        let down: HashSet<NodeId> = (0..100).map(|_| add(Liveness::Down)).collect();
+        let ticks: Vec<Vec<NodeId>> = (0..60)
+            .map(|_| reconnector.tick(&roster, me).into_iter().map(|(node, _)| node).collect())
+            .collect();
+        assert_eq!(ticks[..3], [vec![unknown], vec![unknown], vec![]]);
+        assert!(ticks.iter().all(|contacted| contacted.len() <= 64));
+        assert!(down.is_subset(&ticks.concat().into_iter().collect()));
+    }
+
+    #[test]
     fn merges_newer_records_and_keeps_early_liveness() {
         let (a, b) = (signer(), signer());
         let mut roster = Roster::default();
@@ -290,9 +290,9 @@ mod tests {
         assert!(roster.compare(&[(a.public(), 2), (b.public(), 1)]).1, "the peer has an unknown member");
 
         roster.merge(&checked(&b, &record(1, false)).expect("valid"));
-        assert_eq!(roster.reachable(a.public()), [b.public()]);
-        assert!(roster.set_liveness(b.public(), Liveness::Down));
-        assert!(roster.reachable(a.public()).is_empty());
+        roster.assume_down([a.public(), b.public()]);
+        assert!(roster.is_alive(&a.public()));
+        assert_eq!(roster.get(&b.public()).expect("exists").state(), PeerState::Down);
         assert_eq!(roster.iter().count(), 2, "members that are down stay in the roster");
         roster.merge(&checked(&b, &record(2, true)).expect("valid"));
         assert_eq!(
