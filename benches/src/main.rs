@@ -9,6 +9,7 @@ mod chart;
 mod containers;
 mod env;
 mod fabrics;
+mod fleet;
 mod hub;
 mod kernels;
 mod links;
@@ -60,6 +61,8 @@ enum Area {
     /// Simulated distribution, membership, directory and replication; eight real nodes compared with nginx
     /// and aria2.
     Swarm,
+    /// Dozens of real nodes on slow links that get one file, compared with libtorrent and the simulator.
+    Fleet,
     /// Latency of each tier, and read amplification at the origin.
     Tiers,
     /// First reads from a bucket and a hub, compared with s5cmd, aria2 and curl.
@@ -97,6 +100,7 @@ impl Area {
             Self::Vm => ("vm", false, vm::measure),
             Self::Repo => ("repo", false, repo::measure),
             Self::Swarm => ("swarm", false, swarm::measure),
+            Self::Fleet => ("fleet", false, fleet::measure),
             Self::Tiers => ("tiers", false, tiers::measure),
             Self::Origin => ("origin", false, origin::measure),
             Self::S3 => ("s3", false, s3::measure),

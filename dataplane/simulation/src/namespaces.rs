@@ -193,6 +193,26 @@ impl Hub {
         Ok(hub)
     }
 
+    /// Sets the MTU of all links, and gives each end permanent entries for its neighbours. All namespaces share the
+    /// kernel's limit for learned entries, and a few dozen ends exceed it.
+    ///
+    /// # Errors
+    /// Returns the error output of `ip`.
+    pub fn prepare_fleet(&self, mtu: u32) -> io::Result<()> {
+        let mac = |end: &End| format!("02:00:00:00:77:{:02x}", end.v4.octets()[3]);
+        let neighbour = |end: &End| {
+            format!("neighbour replace {} lladdr {} dev {DEVICE} nud permanent\n", end.v4, mac(end))
+        };
+        let neighbours: String = self.ends.iter().map(neighbour).collect();
+        for (index, end) in self.ends.iter().enumerate() {
+            self.bridge.ip(&["link", "set", &format!("port{}", index + 1), "mtu", &mtu.to_string()])?;
+            let batch = format!("link set {DEVICE} mtu {mtu} address {}\n{neighbours}", mac(end));
+            let mut shell = Command::new("sh");
+            run(shell.args(["-c", r#"printf %s "$1" | ip -n "$0" -batch -"#, end.name(), &batch]))?;
+        }
+        Ok(())
+    }
+
     /// Disconnects or reconnects the end with index `index`.
     ///
     /// # Errors
