@@ -200,17 +200,27 @@ impl AntiEntropy {
     /// Asks a node which members are down, if this node may lack news of some. Gossip never reports those that died
     /// before this node started.
     async fn learn_deaths(&self, node: NodeId, local: &SyncSummary, updates: &[SignedRecord]) {
-        let is_new = |update: &SignedRecord| {
-            matches!(update, SignedRecord::Member(signed)
-                if local.members.binary_search_by_key(&signed.signer, |(member, _)| *member).is_err())
+        let records = || {
+            updates.iter().filter_map(|update| match update {
+                SignedRecord::Member(signed) => Some(signed),
+                _ => None,
+            })
+        };
+        let is_new = |signed: &Signed| {
+            local.members.binary_search_by_key(&signed.signer, |(member, _)| *member).is_err()
+        };
+        let is_unknown = |entry: &RosterEntry| {
+            entry.state() == PeerState::Unknown && entry.member.node() != self.cluster.node
         };
         let is_due = {
             let roster = self.cluster.roster();
-            let is_unknown = |entry: &RosterEntry| {
-                entry.state() == PeerState::Unknown && entry.member.node() != self.cluster.node
-            };
-            roster.get(&node).is_none_or(|entry| entry.member.record.runs_at_least(Release::V0_16))
-                && (updates.iter().any(is_new) || roster.iter().any(is_unknown))
+            // A node that has just joined learns the peer's release from these updates.
+            let sent = records()
+                .find(|signed| signed.signer == node)
+                .and_then(|signed| signed.decode_unverified().ok());
+            let peer = sent.as_ref().or(roster.get(&node).map(|entry| &entry.member.record));
+            peer.is_some_and(|record| record.runs_at_least(Release::V0_16))
+                && (records().any(is_new) || roster.iter().any(is_unknown))
         };
         if is_due
             && let Ok(PeerResponse::Down(down)) =

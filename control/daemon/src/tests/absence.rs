@@ -370,3 +370,13 @@ async fn the_younger_duplicate_yields() {
     nodes[1].restart().await;
     assert!(nodes[1].services.cluster.check_for_older_duplicate(new_prober(&nodes[1])).await.is_err());
 }
+
+#[tokio::test]
+async fn a_node_learns_from_a_peer_which_members_died_before_it_started() {
+    let (mut nodes, net) = cluster(3, None).await;
+    net.cut(nodes[2].id(), true);
+    nodes[0].services.cluster.roster().set_liveness(nodes[2].id(), velo_proto::membership::Liveness::Down);
+    nodes[1].restart().await;
+    nodes[1].services.sync.sync_with(nodes[0].id()).await.expect("synced");
+    assert_eq!(nodes[1].services.cluster.reachable_members(), [nodes[0].id()]);
+}

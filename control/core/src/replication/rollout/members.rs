@@ -104,3 +104,23 @@ impl Members {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use velo_proto::replication::CopyRequirement;
+
+    use super::*;
+
+    #[test]
+    fn a_member_that_left_before_the_policy_gets_no_copy() {
+        let node = |number| NodeId::from_bytes([number; 32]);
+        let candidate = |(number, left_ms)| {
+            (Candidate { node: node(number), zone: String::new(), free_bytes: 0 }, left_ms)
+        };
+        let candidates = Candidates([(1, None), (2, Some(99)), (3, Some(101))].map(candidate).into());
+        let targets = Targets::Copies(CopyRequirement { copies: 3, zones: Default::default() });
+        let mut chosen = candidates.choose(&"a".parse().expect("a name"), &targets, 100);
+        chosen.sort();
+        assert_eq!(chosen, [node(1), node(3)]);
+    }
+}
