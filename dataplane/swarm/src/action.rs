@@ -23,6 +23,8 @@ pub struct Limits {
     /// Time to wait for pieces assigned to another puller before reading them from a seed. It grows
     /// automatically if seeds are slow.
     pub puller_timeout_us: u64,
+    /// The latency of reads within the zone from which they count as queued, so that fewer are requested.
+    pub queued_us: u64,
     /// Pipeline depth: a source's request window covers this much time at its current rate.
     pub pipeline_us: u64,
     /// Number of threads that write pieces. A fast transfer spreads its reads over up to as many blobs.
@@ -45,6 +47,7 @@ impl Default for Limits {
             bytes_in_flight: 256 << 20,
             stall_us: 10_000_000,
             puller_timeout_us: 500_000,
+            queued_us: 500_000,
             pipeline_us: 100_000,
             writers: 1,
             sources: 4096,

@@ -9,11 +9,9 @@ const SAMPLE_US: u64 = 250_000;
 /// other nodes need.
 const BUDGET_S: u64 = 2;
 const MIN_BUDGET_BYTES: u64 = 16 << 20;
-/// The budget while reads within the zone take longer than [`QUEUED_US`]. They then wait in queues and not for round
-/// trips, and each further one only adds a flow that loses packets.
+/// The budget while reads within the zone wait in queues. Each further one only adds a flow that loses packets.
 const QUEUED_BUDGET_MS: u64 = 1000;
 const MIN_QUEUED_BUDGET_BYTES: u64 = 6 << 20;
-const QUEUED_US: u64 = 500_000;
 /// The budget while readers are active. It is small because an urgent piece is verified and written after all
 /// earlier arrivals.
 const READER_BUDGET_MS: u64 = 20;
@@ -63,10 +61,10 @@ impl Throughput {
         }
     }
 
-    pub(crate) fn budget_bytes(&self, has_readers: bool) -> u64 {
+    pub(crate) fn budget_bytes(&self, has_readers: bool, queued_us: u64) -> u64 {
         if has_readers {
             (self.rate / 1_000 * READER_BUDGET_MS).max(MIN_READER_BUDGET_BYTES)
-        } else if self.zone_latency_us > QUEUED_US {
+        } else if self.zone_latency_us > queued_us {
             (self.rate / 1_000 * QUEUED_BUDGET_MS).max(MIN_QUEUED_BUDGET_BYTES)
         } else {
             (self.rate * BUDGET_S).max(MIN_BUDGET_BYTES)

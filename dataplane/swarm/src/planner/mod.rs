@@ -313,7 +313,10 @@ impl Planner {
             let size = self.blobs.get(slot)?.pieces().size_bytes();
             return self.start_request(now, slot, source, Pick::hole(index, size));
         }
-        let budget = self.throughput.budget_bytes(self.urgent.has_readers()).min(self.limits.bytes_in_flight);
+        let budget = self
+            .throughput
+            .budget_bytes(self.urgent.has_readers(), self.limits.queued_us)
+            .min(self.limits.bytes_in_flight);
         if self.requests.bytes() > 0 && self.requests.bytes() + PIECE_BYTES > budget {
             return None;
         }

@@ -134,6 +134,7 @@ impl Scenario {
         Limits {
             stall_us: self.timeout_factor * usual.stall_us,
             puller_timeout_us: self.timeout_factor * usual.puller_timeout_us,
+            queued_us: self.timeout_factor * usual.queued_us,
             bytes_in_flight: self.in_flight * PIECE_BYTES,
             map_words_per_source: 4 * self.units().div_ceil(64) as usize,
             ..usual

@@ -4,9 +4,9 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use velo_fabric::pool::{BUFFER_BYTES, Pool};
+use velo_fabric::pool::{BUFFER_BYTES, Buffer, Pool};
 use velo_fabric::tcp::{Tcp, TcpOptions, TcpPath};
-use velo_fabric::{Completion, Fabric, PathId, Read, ReadKind, Refusal, Serve, Served};
+use velo_fabric::{Completion, Fabric, PathId, Read, ReadError, ReadKind, Refusal, Serve, Served};
 use velo_object::{BlobId, Expected, NodeId, Outboard, Verified};
 
 use super::peer::Peer;
@@ -68,17 +68,18 @@ impl Reader {
         assert!(self.fabric.post_read(path, read).is_ok(), "path {path} takes no read");
     }
 
-    /// Waits for completed reads, and returns the path, tag and data of each.
-    fn ended(&mut self) -> Vec<(PathId, u64, velo_fabric::pool::Buffer)> {
+    /// Waits for completed reads, and returns the path, tag and data of each. A deferred read has no data.
+    fn ended(&mut self) -> Vec<(PathId, u64, Option<Buffer>)> {
         while self.completions.is_empty() {
             if self.fabric.poll(Instant::now(), &mut self.completions) == 0 {
                 std::thread::sleep(Duration::from_micros(200));
             }
         }
         let ended = self.completions.drain(..).map(|completion| match completion {
+            Completion::Read { path, tag, result: Err(ReadError::Busy), .. } => (path, tag, None),
             Completion::Read { path, tag, buffer, result } => {
                 result.unwrap_or_else(|error| panic!("read {tag} failed: {error}"));
-                (path, tag, buffer)
+                (path, tag, Some(buffer))
             }
             Completion::PathValidated { path } => panic!("path {path} was proven before"),
             Completion::PathClosed { error, .. } => panic!("a path was closed: {error}"),
@@ -89,7 +90,8 @@ impl Reader {
     fn outboard(&mut self) -> Outboard {
         self.post(1, 0, ReadKind::Outboard, 0, BUFFER_BYTES as u32);
         let ended = self.ended();
-        Outboard::decode(self.blob, ended[0].2.as_ref()).expect("the outboard of the blob")
+        Outboard::decode(self.blob, ended[0].2.as_ref().expect("never deferred").as_ref())
+            .expect("the outboard of the blob")
     }
 
     fn pieces(&mut self, outboard: &Outboard, reads: u64) -> u64 {
@@ -105,6 +107,11 @@ impl Reader {
         let (mut done, mut verified_bytes) = (0, 0);
         while done < pieces.count() {
             for (path, index, buffer) in self.ended() {
+                let Some(buffer) = buffer else {
+                    std::thread::sleep(Duration::from_millis(1));
+                    self.post(path, index, ReadKind::Blob, pieces.range(index).start, len(index));
+                    continue;
+                };
                 let verified = Verified::check(buffer, len(index) as usize, Expected::Piece(outboard, index))
                     .unwrap_or_else(|(_, mismatch)| panic!("piece {index} is false: {mismatch:?}"));
                 done += 1;
