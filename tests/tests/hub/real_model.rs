@@ -60,7 +60,7 @@ fn from_seaweedfs() {
     namespace.run(|| {
         let scratch = tempfile::tempdir().unwrap();
         let server = seaweedfs(&weed, &scratch.path().join("server"));
-        let settings = s3_endpoint(&server, "");
+        let settings = s3_endpoint(&server, "any_signature = true");
         let s3 = |arguments: &[&str]| {
             let mut command = Command::new(&aws);
             command.args(["--endpoint-url", &server.url(), "--region", "us-east-1", "s3"]).args(arguments);
@@ -81,7 +81,8 @@ fn from_the_test_hub() {
     let files = listing(model.path()).into_iter().filter(|(_, (kind, ..))| *kind == 'f').map(|(path, _)| {
         (path.to_str().unwrap().to_owned(), fs::read(model.path().join(&path)).unwrap().into())
     });
-    let upstream = Hub::with_model(files.collect());
+    let upstream = Hub::like_the_public_one();
+    upstream.set("models/org/model", files.collect());
     let cluster = cluster(&upstream, 3);
     let (expected, home) = (cluster.path("expected"), cluster.path("home"));
     let arguments = ["download", "org/model", "--local-dir", text(&expected)];
