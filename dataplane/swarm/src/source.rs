@@ -34,6 +34,7 @@ pub(crate) struct WindowLimits {
     pub(crate) reads_per_source: u32,
     pub(crate) reads_per_remote_source: u32,
     pub(crate) pipeline_us: u64,
+    pub(crate) queued_us: u64,
 }
 
 #[derive(Debug)]
@@ -188,8 +189,12 @@ impl Source {
     }
 
     /// Returns the request window: the bytes delivered in the pipeline time plus the transit time. So the
-    /// window grows until the rate stops growing.
+    /// window grows until the rate stops growing. At a near source that needs long for each piece, a second read would
+    /// only wait, while another source could deliver it.
     fn window_bytes(&self, limits: &WindowLimits) -> u64 {
+        if self.is_in_zone() && self.rate > 0 && self.bytes_in(limits.queued_us) < PIECE_BYTES {
+            return PIECE_BYTES;
+        }
         self.bytes_in(limits.pipeline_us + self.transit_us()).max(MIN_WINDOW_BYTES)
     }
 

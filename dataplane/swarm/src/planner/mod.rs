@@ -63,6 +63,7 @@ impl Planner {
             reads_per_source: limits.reads_per_source,
             reads_per_remote_source: limits.reads_per_remote_source,
             pipeline_us: limits.pipeline_us,
+            queued_us: limits.queued_us,
         };
         Self {
             local_node,

@@ -140,7 +140,7 @@ impl World {
         let sent_bytes = node.links.sent_bytes;
         let links = std::mem::replace(&mut node.links, Links { sent_bytes, ..Links::default() });
         let peers = std::mem::take(&mut node.peers);
-        for read in links.queue.into_iter().chain(links.sending).filter(|_| silent) {
+        for read in links.uplink.into_reads().filter(|_| silent) {
             self.stall(read);
         }
         let after = if silent { SILENCE_NS } else { 1000 * self.scenario.latency_us };

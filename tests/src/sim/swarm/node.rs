@@ -6,9 +6,11 @@ use std::rc::Rc;
 use rand::RngExt as _;
 use rand::rngs::StdRng;
 use velo_object::{NodeId, PIECE_BYTES, PieceSet};
-use velo_swarm::{Action, Arrival, Blame, BlobSpec, Candidate, Have, Known, Planner, SourceInfo, neighbours};
+use velo_swarm::{
+    Action, Arrival, Blame, BlobSpec, Candidate, Have, Known, PieceRequest, Planner, SourceInfo, neighbours,
+};
 
-use super::network::{Links, OUTBOARD, Read};
+use super::network::{Links, OUTBOARD, Read, Response};
 use super::scenario::Scenario;
 use super::world::{Announcement, Event, Recipients, World, index_of, node_id};
 use crate::sim::heap::{self, Account};
@@ -89,7 +91,7 @@ impl World {
             Event::Begin(node_index) => self.begin(node_index),
             Event::Session(a, b) => self.session(a, b),
             Event::Request(read) => self.handle_request(read),
-            Event::Sent(read) => self.sent(read),
+            Event::Sent(server) => self.sent(server),
             Event::Crossed(read) => self.receive(read),
             Event::Arrived(read) => self.arrived(read),
             Event::Announcement { from, to: Recipients::One(to), announcement } => {
@@ -225,8 +227,10 @@ impl World {
                     self.update_trace(u64::from(node_index));
                 }
                 Action::Cancel { tag, node } => {
-                    let server = &mut self.nodes[index_of(&node)];
-                    server.links.queue.retain(|read| read.reader != node_index || read.tag != tag);
+                    let links = &mut self.nodes[index_of(&node)].links;
+                    if let Some(response) = links.uplink.cancel(node_index, tag) {
+                        links.end(self.now, &response);
+                    }
                 }
                 Action::Drop { node, .. } => {
                     self.nodes[node_index as usize].banned.insert(index_of(&node) as u32);
@@ -283,8 +287,6 @@ impl World {
             self.push(self.now + latency, Event::Failed(read, velo_swarm::Failure::NotHere));
         } else if self.is_cut(read.reader, read.server) {
             self.stall(read);
-        } else if self.nodes[read.server as usize].links.sending.is_some() {
-            self.nodes[read.server as usize].links.queue.push_back(read);
         } else {
             self.send(read);
         }
@@ -292,21 +294,46 @@ impl World {
 
     fn send(&mut self, read: Read) {
         let duration_ns = self.transmission_ns(read.bytes, self.scenario.nodes[read.server as usize].up);
-        let links = &mut self.nodes[read.server as usize].links;
-        links.sending = Some(read);
-        links.sent_bytes += u64::from(read.bytes);
-        self.push(self.now + duration_ns, Event::Sent(read));
+        let (server, mut sending) = (&mut self.nodes[read.server as usize], None);
+        let is_piece = self.scenario.unit_bytes == PIECE_BYTES;
+        if is_piece && read.index != OUTBOARD {
+            let (peer, is_complete) = (node_id(read.reader as usize), server.finished_ns.is_some());
+            let request = PieceRequest { peer, blob: self.blob, index: read.index.into(), is_complete };
+            sending = server.links.sends.begin(self.now / 1000, request);
+            if sending.is_none() {
+                let latency = self.latency(read.server, read.reader);
+                return self.push(self.now + latency, Event::Failed(read, velo_swarm::Failure::Busy));
+            }
+        }
+        let flow = if is_piece { read.reader } else { 0 };
+        server.links.uplink.push(self.now, flow, Response { read, sending, duration_ns });
+        self.schedule_uplink(read.server);
     }
 
-    fn sent(&mut self, read: Read) {
-        let server = &mut self.nodes[read.server as usize];
-        if server.epoch != read.epochs[1] {
+    fn schedule_uplink(&mut self, server: u32) {
+        let links = &mut self.nodes[server as usize].links;
+        if let Some(due) = links.uplink.next_end_ns().map(|due| due.max(self.now))
+            && links.sent_at_ns.is_none_or(|scheduled| due < scheduled)
+        {
+            links.sent_at_ns = Some(due);
+            self.push(due, Event::Sent(server));
+        }
+    }
+
+    fn sent(&mut self, server: u32) {
+        if self.nodes[server as usize].links.sent_at_ns.take_if(|due| *due <= self.now).is_none() {
             return;
         }
-        server.links.sending = None;
-        if let Some(next) = server.links.queue.pop_front() {
-            self.send(next);
+        while let Some(response) = self.nodes[server as usize].links.uplink.pop(self.now) {
+            let links = &mut self.nodes[server as usize].links;
+            links.sent_bytes += u64::from(response.read.bytes);
+            links.end(self.now, &response);
+            self.forward(response.read);
         }
+        self.schedule_uplink(server);
+    }
+
+    fn forward(&mut self, read: Read) {
         if self.distance(read.server, read.reader) > 1 {
             let latency = self.latency(read.server, read.reader);
             let duration_ns = self.transmission_ns(read.bytes, self.scenario.wan.rate);

@@ -35,8 +35,8 @@ pub(super) enum Event {
     Session(u32, u32),
     /// A request arrives at its server.
     Request(Read),
-    /// An uplink finishes a transmission.
-    Sent(Read),
+    /// The uplink of a node may have finished a transmission.
+    Sent(u32),
     /// Data from another zone reaches the reader's downlink.
     Crossed(Read),
     /// A read is complete.
