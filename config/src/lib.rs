@@ -91,11 +91,13 @@ pub struct Node {
     pub name: String,
     /// The label of its datacentre.
     pub zone: String,
+    /// Whether the node is short-lived. This overrides `names.voter` and `replication.target`.
+    pub ephemeral: bool,
 }
 
 impl Default for Node {
     fn default() -> Self {
-        Self { data_dir: PathBuf::new(), name: String::new(), zone: "default".into() }
+        Self { data_dir: PathBuf::new(), name: String::new(), zone: "default".into(), ephemeral: false }
     }
 }
 
@@ -121,6 +123,8 @@ pub struct Net {
     pub stall_timeout_ms: u64,
     /// Maximum number of concurrent sessions.
     pub max_sessions: u32,
+    /// Number of idle sessions that stay open.
+    pub idle_sessions: u32,
     /// Whether peers may code the content that this node fetches, when that speeds up the transfer.
     pub compress: bool,
     /// Whether this node is a gateway for members that cannot connect to each other.
@@ -162,6 +166,7 @@ impl Default for Net {
             streams_per_peer: 4,
             stall_timeout_ms: 2000,
             max_sessions: 4096,
+            idle_sessions: 16,
             compress: true,
             relay: true,
             limits: Limits::default(),

@@ -177,6 +177,7 @@ pub(crate) fn check(config: &Config, locations: &Locations) -> Result<(), Config
     check_range("net.streams_per_peer", net.streams_per_peer.into(), 1..=64)?;
     check_range("net.stall_timeout_ms", net.stall_timeout_ms, 100..=600_000)?;
     check_range("net.max_sessions", net.max_sessions.into(), 1..=65_536)?;
+    check_range("net.idle_sessions", net.idle_sessions.into(), 0..=65_536)?;
     if store.dirs.len() > MAX_STORE_DIRS {
         return fail(
             "store.dirs",

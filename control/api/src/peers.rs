@@ -37,6 +37,9 @@ pub struct PeerView {
     /// Whether it holds a copy of the cluster's authority.
     #[serde(default)]
     pub authority: bool,
+    /// Whether it is short-lived.
+    #[serde(default)]
+    pub ephemeral: bool,
     /// Its version of Velo.
     pub version: String,
     /// Time at which its membership record was signed.

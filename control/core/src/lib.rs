@@ -13,6 +13,7 @@ pub mod metrics;
 pub mod names;
 pub mod peer_requests;
 pub mod peers;
+pub mod relay;
 pub mod replication;
 pub mod resolve;
 mod services;

@@ -10,11 +10,12 @@ use tokio::sync::Semaphore;
 use velo_authority::CERTIFICATE_LIFETIME;
 use velo_object::{Failure, FailureCode, NodeId};
 use velo_proto::membership::NetworkRequest;
-use velo_proto::messages::{self, PeerRequest, PeerResponse};
+use velo_proto::messages::{self, PeerRequest, PeerResponse, Relayed};
 use velo_runtime::now_ms;
 use velo_socket::Caller;
 
 use crate::cluster::survey::survey_members;
+use crate::relay;
 use crate::services::Core;
 use crate::velod::{Incoming, VelodError};
 
@@ -114,12 +115,36 @@ pub async fn handle_member_request(
     if layer.core().cluster.is_revoked(&node) {
         return Err(Failure::denied("this node is revoked"));
     }
-    let peer_request: PeerRequest =
+    match decode_request(payload)? {
+        PeerRequest::Relay(relayed) => handle_relayed(layer, node, relayed).await,
+        request => layer.handle(node, request).await,
+    }
+}
+
+fn decode_request(payload: &[u8]) -> Result<PeerRequest, Failure> {
+    let request: PeerRequest =
         messages::decode(payload).map_err(|error| Failure::new(FailureCode::Unsupported, error))?;
-    if !peer_request.within_limits() {
+    if !request.within_limits() {
         return Err(Failure::invalid("the request exceeds the size limits of this node"));
     }
-    layer.handle(node, peer_request).await
+    Ok(request)
+}
+
+/// Serves a request, and passes it to further members meanwhile.
+async fn handle_relayed(layer: &dyn Layer, from: NodeId, relayed: Relayed) -> Result<PeerResponse, Failure> {
+    let (request, core) = (decode_request(&relayed.request)?, layer.core());
+    if !request.may_be_relayed() {
+        return Err(Failure::invalid("this request cannot be relayed"));
+    }
+    let (peers, timeout) = (core.cluster.peers(), Duration::from_millis(relayed.timeout_ms.into()));
+    let (own, mut unacknowledged) = tokio::join!(
+        layer.handle(from, request.clone()),
+        relay::deliver(&peers, &relayed.others, &request, timeout)
+    );
+    if !own.is_ok_and(|response| response.is_acknowledgement()) {
+        unacknowledged.push(core.node);
+    }
+    Ok(PeerResponse::Unacknowledged(unacknowledged))
 }
 
 #[async_trait]
@@ -210,6 +235,10 @@ impl Layer for Core {
                 .accept_token_shares(&signed)
                 .map(|()| PeerResponse::Done)
                 .map_err(Failure::from),
+            PeerRequest::Summary(hash) => Ok(PeerResponse::Equal(hash == self.sync.summary().hash())),
+            PeerRequest::Sweep { ids, max_age_ms } => Ok(PeerResponse::Swept(
+                self.directory.sweeper.handle(&ids, Duration::from_millis(max_age_ms)).await,
+            )),
             PeerRequest::Down => Ok(PeerResponse::Down(self.cluster.down_members())),
             PeerRequest::Network(NetworkRequest::Gossip(datagrams)) => {
                 if let Some(gossip) = self.cluster.gossip.get() {
@@ -236,7 +265,8 @@ impl Layer for Core {
                 Ok(PeerResponse::Certificate(certificate.to_vec()))
             }
             // Higher layers serve these.
-            PeerRequest::Mapped(_)
+            PeerRequest::Relay(_)
+            | PeerRequest::Mapped(_)
             | PeerRequest::Fetch { .. }
             | PeerRequest::SpotCheck { .. }
             | PeerRequest::Warm(_)

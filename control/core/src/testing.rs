@@ -73,6 +73,7 @@ impl AntiEntropy {
 pub fn profile(name: &str, port: u16) -> Profile {
     Profile {
         is_target: true,
+        is_ephemeral: false,
         name: name.to_owned(),
         zone: "z".to_owned(),
         addresses: vec![([127, 0, 0, 1], port).into()],

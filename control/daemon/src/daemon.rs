@@ -131,7 +131,8 @@ async fn serve(config: Config, stopped: watch::Receiver<bool>) -> anyhow::Result
     let address_resolver = Arc::new(AddressResolver::new(&config, gossip_socket.local_addr()?, &seeds));
     let advertised = address_resolver.advertised(&velod_addresses).await;
     let profile = Profile {
-        is_target: config.replication.target,
+        is_target: config.replication.target && !config.node.ephemeral,
+        is_ephemeral: config.node.ephemeral,
         name: config.node_name(),
         zone: config.node.zone.clone(),
         addresses: advertised.addresses,
@@ -147,7 +148,10 @@ async fn serve(config: Config, stopped: watch::Receiver<bool>) -> anyhow::Result
         early_ranges: config.origin.early_ranges,
         hub_config: config.hub.clone(),
         oci: config.oci.clone(),
-        names: config.names.clone(),
+        names: velo_config::Names {
+            voter: config.names.voter && !config.node.ephemeral,
+            ..config.names.clone()
+        },
         repair_after: Duration::from_secs(config.replication.repair_after_s),
         repositories: config.repositories.clone(),
     };

@@ -20,7 +20,8 @@ use crate::observe::speed_test::SpeedTests;
 
 /// Interval between expiry passes.
 const EXPIRY_INTERVAL: Duration = Duration::from_secs(3600);
-/// Interval at which the number of deleted names is checked. Too many trigger an early pass.
+/// Interval at which short-lived members expire, and the number of deleted names is checked. Too many of these
+/// trigger an early pass.
 const CHECK_INTERVAL: Duration = Duration::from_secs(4);
 
 /// All services, shared by the handlers of HTTP and peer requests. The value dereferences to the layer below.
@@ -97,6 +98,7 @@ impl Services {
             let last_pass = Instant::now();
             loop {
                 tokio::time::sleep(CHECK_INTERVAL).await;
+                self.cluster.expire_ephemeral_members(Instant::now()).await;
                 if last_pass.elapsed() >= interval || self.names.refs().has_excess_tombstones() {
                     break;
                 }

@@ -181,6 +181,29 @@ pub enum PeerRequest {
     ShareTokens(Signed),
     /// Lists the members that the callee regards as down. [`PeerResponse::Down`]. Since 0.16.0.
     Down,
+    /// Compares the [`SyncSummary::hash`] of both nodes. [`PeerResponse::Equal`]. Since 0.16.0.
+    Summary([u8; 32]),
+    /// A request for the callee, which also passes it on. [`PeerResponse::Unacknowledged`]. Since 0.16.0.
+    Relay(Relayed),
+    /// Has the callee ask all members for blobs that its index lacks. [`PeerResponse::Swept`]. Since 0.16.0.
+    Sweep {
+        /// The blobs.
+        ids: Vec<BlobId>,
+        /// The maximum time since the start of a sweep whose result the caller accepts.
+        max_age_ms: u64,
+    },
+}
+
+/// A request for several members.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct Relayed {
+    /// An encoded request that [may be relayed](PeerRequest::may_be_relayed).
+    #[serde(with = "serde_bytes")]
+    pub request: Vec<u8>,
+    /// The members besides the callee.
+    pub others: Vec<NodeId>,
+    /// The time that these have to respond.
+    pub timeout_ms: u16,
 }
 
 /// A summary of a node's replicated state.
@@ -196,6 +219,13 @@ pub struct SyncSummary {
     pub refs: [u8; 32],
     /// Hash of all policies.
     pub policies: [u8; 32],
+}
+
+impl SyncSummary {
+    /// Returns a hash, whose size does not grow with the cluster.
+    pub fn hash(&self) -> [u8; 32] {
+        blake3::hash(&encode(self)).into()
+    }
 }
 
 /// A signed record that is replicated to all members.
@@ -369,6 +399,25 @@ pub enum PeerResponse {
     Download(DownloadResponse),
     /// To [`PeerRequest::Down`].
     Down(Vec<NodeId>),
+    /// Whether the summaries are equal.
+    Equal(bool),
+    /// The recipients of a relayed request without an [acknowledgement](Self::is_acknowledgement).
+    Unacknowledged(Vec<NodeId>),
+    /// The members that may have some of the blobs, or `None` if the caller must ask again.
+    Swept(Option<Vec<NodeId>>),
+}
+
+impl PeerResponse {
+    /// Returns whether the response to a relayed request needs no attention: the member has stored the records, or
+    /// has no part of the blobs.
+    pub fn is_acknowledgement(&self) -> bool {
+        match self {
+            Self::Done | Self::Upload(UploadResponse::Done) | Self::Rollout(RolloutResponse::Done) => true,
+            Self::Paxos(message) => message.body == paxos::Response::Done,
+            Self::Have(holdings) => holdings.iter().flatten().all(|held| !held.complete && held.pieces == 0),
+            _ => false,
+        }
+    }
 }
 
 /// A message that cannot be decoded.
@@ -404,13 +453,26 @@ pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, MessageError> {
 }
 
 impl PeerRequest {
+    /// Returns whether the request can be repeated, and has the same effect whichever member sends it.
+    pub fn may_be_relayed(&self) -> bool {
+        match self {
+            Self::Push(_) | Self::Upload(UploadRequest::Push(_)) | Self::Rollout(RolloutRequest::Push(_)) => {
+                true
+            }
+            Self::Paxos(message) => matches!(message.body, paxos::Request::Learn),
+            Self::Have { pulling, .. } => !pulling,
+            _ => false,
+        }
+    }
+
     /// Returns whether the request is within the size limits.
     pub fn within_limits(&self) -> bool {
         match self {
             Self::Sync(summary) => summary.members.len() <= crate::membership::MAX_MEMBERS,
             Self::Names { page, .. } => page.len() <= PAGE_NAMES,
             Self::Push(records) => records.len() <= MAX_RECORDS,
-            Self::Have { ids, .. } => ids.len() <= MAX_IDS,
+            Self::Have { ids, .. } | Self::Sweep { ids, .. } => ids.len() <= MAX_IDS,
+            Self::Relay(relayed) => relayed.others.len() <= crate::membership::MAX_MEMBERS,
             Self::List(request) => request.source.len() <= MAX_PAGE_BYTES,
             Self::Renew { request } | Self::Admit(_, request) => request.len() <= 16 << 10,
             Self::Download(request) => request.within_limits(),
@@ -445,6 +507,7 @@ impl PeerRequest {
             | Self::Clock
             | Self::ShareTokens(_)
             | Self::Down
+            | Self::Summary(_)
             | Self::Usage
             | Self::Mapped(_)
             | Self::Repository(_)

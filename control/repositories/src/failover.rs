@@ -78,7 +78,9 @@ impl Failover {
     ) -> Result<(), RepositoryError> {
         let (active, members) = {
             let roster = self.cluster.roster();
-            let members = || roster.iter().filter(|entry| !entry.member.record.left);
+            let members = || {
+                roster.iter().filter(|entry| !entry.member.record.left && !entry.member.record.is_ephemeral())
+            };
             (members().filter(|entry| self.cluster.is_active(entry)).count(), members().count())
         };
         if active * 2 <= members && !repository.name.is_mirror() {

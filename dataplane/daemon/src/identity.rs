@@ -32,6 +32,8 @@ pub const SESSION_ALPN: &[u8] = b"velo-session/1";
 /// ALPN of a session whose nodes also support coded reads, circuits and zone limits. It is preferred. The
 /// hello cannot carry this, because releases up to 0.14.0 reject any other version or length of it.
 pub(crate) const CODING_SESSION_ALPN: &[u8] = b"velo-session/2";
+/// ALPN of such a session whose nodes can also agree to end it when it is idle. Since 0.16.0.
+pub(crate) const RETIRING_SESSION_ALPN: &[u8] = b"velo-session/3";
 /// ALPN of a data stream.
 pub const DATA_ALPN: &[u8] = b"velo-data/1";
 /// ALPN of a join request.
@@ -259,8 +261,10 @@ impl Identity {
             velo_fabric::tcp::prepare_client(&mut data_client);
             let (mut session_server, mut session_client) =
                 (server(SESSION_ALPN, true)?, client(SESSION_ALPN, true)?);
-            session_server.alpn_protocols.insert(0, CODING_SESSION_ALPN.to_vec());
-            session_client.alpn_protocols.insert(0, CODING_SESSION_ALPN.to_vec());
+            for preferred in [CODING_SESSION_ALPN, RETIRING_SESSION_ALPN] {
+                session_server.alpn_protocols.insert(0, preferred.to_vec());
+                session_client.alpn_protocols.insert(0, preferred.to_vec());
+            }
             Ok::<_, rustls::Error>(Self {
                 node: info.node,
                 cluster,

@@ -1,5 +1,7 @@
 //! `velo kubernetes`: runs a node and its agent in a pod of the Helm chart.
 
+use std::collections::BTreeMap;
+
 use velo_client::interrupt::Interrupt;
 use velo_client::node::Node;
 use velo_kubernetes::api::Api;
@@ -39,20 +41,34 @@ pub struct Placement {
     /// The label of the host that sets `node.zone`
     #[arg(long, value_name = "LABEL", default_value = "topology.kubernetes.io/zone")]
     zone_label: String,
+    /// A label of the host that sets `node.ephemeral`. May be repeated
+    #[arg(long, value_name = "LABEL[=VALUE]")]
+    ephemeral_label: Vec<String>,
 }
 
 impl Placement {
-    /// Returns the zone of the host. While the API server is down, that is the zone of the last start.
-    fn zone(&self, node: &Node, api: &Api) -> anyhow::Result<String> {
-        let saved = node.data_dir().join("kubernetes-zone");
+    fn is_ephemeral(&self, labels: &BTreeMap<String, String>) -> bool {
+        self.ephemeral_label.iter().any(|selector| match selector.split_once('=') {
+            Some((label, value)) => labels.get(label.trim()).is_some_and(|found| found == value.trim()),
+            None => labels.contains_key(selector.trim()),
+        })
+    }
+
+    /// Returns the zone of the host, and whether it is short-lived. While the API server is down, these are the
+    /// values of the last start.
+    fn read(&self, node: &Node, api: &Api) -> anyhow::Result<(String, bool)> {
+        let [saved_zone, marker] =
+            ["kubernetes-zone", "kubernetes-ephemeral"].map(|name| node.data_dir().join(name));
         match api.host(&self.host) {
-            Ok(mut host) => {
-                let zone = host.labels.remove(&self.zone_label).unwrap_or_default();
+            Ok(host) => {
+                let zone = host.labels.get(&self.zone_label).cloned().unwrap_or_default();
+                let is_ephemeral = self.is_ephemeral(&host.labels);
                 // The node must start on a full disk too.
-                let _ = std::fs::write(saved, &zone);
-                Ok(zone)
+                let _ = std::fs::write(saved_zone, &zone);
+                let _ = if is_ephemeral { std::fs::write(marker, "") } else { std::fs::remove_file(marker) };
+                Ok((zone, is_ephemeral))
             }
-            Err(error) => std::fs::read_to_string(saved).map_err(|_| error),
+            Err(error) => Ok((std::fs::read_to_string(saved_zone).map_err(|_| error)?, marker.exists())),
         }
     }
 }
@@ -75,7 +91,10 @@ impl Kubernetes {
             }
         };
         interrupt.check()?;
-        let zone = placement.zone(&node, &api)?;
+        let (zone, is_ephemeral) = placement.read(&node, &api)?;
+        if is_ephemeral {
+            node.flags.push("--set=node.ephemeral=true".into());
+        }
         if !zone.is_empty() {
             node.flags.push(format!("--set=node.zone={zone}").into());
         }
@@ -97,5 +116,24 @@ impl Kubernetes {
             interrupt.set();
             result.and(agent.map_or(Ok(()), |agent| agent.join().expect("the agent does not panic")))
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn any_listed_label_makes_a_host_ephemeral() {
+        let ephemeral_label = vec!["karpenter.sh/capacity-type=spot".to_owned(), "preemptible".to_owned()];
+        let placement = Placement { host: String::new(), zone_label: String::new(), ephemeral_label };
+        let labels = [
+            ("karpenter.sh/capacity-type", "spot"),
+            ("karpenter.sh/capacity-type", "on-demand"),
+            ("preemptible", ""),
+        ];
+        let results =
+            labels.map(|(label, value)| placement.is_ephemeral(&[(label.into(), value.into())].into()));
+        assert_eq!(results, [true, false, true]);
     }
 }

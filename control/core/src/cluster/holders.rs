@@ -158,7 +158,11 @@ impl Admission {
         }
         let request = PeerRequest::HoldAuthority(velo_authority::read_copy(&self.cluster.paths)?);
         let refused = |reason: String| {
-            let release = self.cluster.roster().get(&node).map(|entry| entry.member.record.software.clone());
+            let release = self
+                .cluster
+                .roster()
+                .get(&node)
+                .map(|entry| entry.member.record.software_version().to_owned());
             let release = release.unwrap_or_default();
             let name = self.cluster.name_of(&node);
             AuthorityError::Refused(format!(

@@ -3,6 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use velo_proto::membership::RECORD_CHECK_INTERVAL;
+
 use super::{Cluster, address};
 
 /// Interval of the check for changed addresses.
@@ -37,7 +39,7 @@ impl Cluster {
     /// Keeps this node's record up to date.
     pub async fn refresh_record_loop(self: Arc<Self>) {
         loop {
-            tokio::time::sleep(velo_proto::membership::RECORD_CHECK_INTERVAL).await;
+            let _ = tokio::time::timeout(RECORD_CHECK_INTERVAL, self.record_changed.notified()).await;
             self.publish_own_record(false, false).await;
             // Gossip again, in case there was no key at the first attempt.
             if self.keyring.lock().epoch().is_some()

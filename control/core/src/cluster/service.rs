@@ -17,7 +17,7 @@ use velo_authority::{Authority, AuthorityError, Revocations};
 use velo_config::Paths;
 use velo_object::NodeId;
 use velo_object::compat::Release;
-use velo_proto::membership::{CheckedMember, Keyring, Liveness, MemberRecord, Roster, RosterEntry};
+use velo_proto::membership::{CheckedMember, Keyring, Liveness, MemberRecord, Role, Roster, RosterEntry};
 use velo_proto::messages::{PeerRequest, PeerResponse, SignedRecord};
 use velo_proto::refs::Refs;
 use velo_proto::signed::Signed;
@@ -50,8 +50,10 @@ type SignerSource = Box<dyn Fn(&mut HashSet<NodeId>) + Send + Sync>;
 /// The advertised properties of this node, and its seeds.
 #[derive(Debug, Clone)]
 pub struct Profile {
-    /// Whether the cluster may place content on it.
+    /// Whether a number of copies may count on it.
     pub is_target: bool,
+    /// Whether it is short-lived.
+    pub is_ephemeral: bool,
     /// Its display name.
     pub name: String,
     /// Its zone.
@@ -99,6 +101,10 @@ pub struct Cluster {
     pub identity: ArcSwap<Identity>,
     /// Whether this node holds a copy of the cluster's authority.
     pub(super) has_authority: AtomicBool,
+    /// Whether this node has signed the result of a download.
+    has_signed_downloads: AtomicBool,
+    /// Notified when this node's record is out of date.
+    pub(super) record_changed: Notify,
     pub(super) velod: Velod,
     pub(super) peers: Peers,
     /// Authenticates verified values in the metadata database.
@@ -159,6 +165,7 @@ impl Cluster {
         let is_revoked = |node: &NodeId| revocations.contains(node);
         let StoredState { refs, roster } = metadata::load(&velod, &mac_key, &id, is_revoked).await?;
         let last_ms = roster.get(&node).map_or(0, |local_member| local_member.member.record.version);
+        let last_role = roster.get(&node).map(|local_member| local_member.member.record.role());
         let started_ms = stamp::next(&velod, last_ms).await?;
         let mut keyring = Keyring::default();
         if let Some(value) = velod.metadata_get(CLUSTER, GOSSIP_KEY).await?
@@ -193,6 +200,8 @@ impl Cluster {
             paths: files,
             identity,
             has_authority: AtomicBool::new(authority.is_some()),
+            has_signed_downloads: AtomicBool::new(last_role.is_some_and(|role| role != Role::Ephemeral)),
+            record_changed: Notify::new(),
             velod,
             peers,
             mac_key,
@@ -229,6 +238,22 @@ impl Cluster {
     /// because new nodes accept only signatures of known members.
     pub fn keep_signers(&self, signers: impl Fn(&mut HashSet<NodeId>) + Send + Sync + 'static) {
         self.signers.lock().push(Box::new(signers));
+    }
+
+    /// Makes the cluster keep this node's record, because it signs the result of a download. Only a few members
+    /// store that result, but all must be able to accept it.
+    pub fn note_signed_download(&self) {
+        if !self.has_signed_downloads.swap(true, Ordering::Relaxed) && self.profile.is_ephemeral {
+            self.record_changed.notify_one();
+        }
+    }
+
+    fn role(&self) -> Role {
+        match (self.profile.is_ephemeral, self.has_signed_downloads.load(Ordering::Relaxed)) {
+            (false, _) => Role::Permanent,
+            (true, false) => Role::Ephemeral,
+            (true, true) => Role::EphemeralSigner,
+        }
     }
 
     /// Returns the signers of all stored records.
@@ -287,15 +312,18 @@ impl Cluster {
     /// Returns the other members that may respond, including seeds without a record.
     pub fn reachable_members(&self) -> Vec<NodeId> {
         let mut nodes = self.members_where(|entry| self.is_active(entry));
-        for seed in &self.profile.seeds {
-            if seed.node != self.node
-                && self.roster().get(&seed.node).is_none()
-                && !self.is_revoked(&seed.node)
-            {
-                nodes.push(seed.node);
-            }
-        }
+        nodes.extend(self.unknown_seeds());
         nodes
+    }
+
+    /// Returns the members from the join response whose records have not arrived. If they are still missing long
+    /// after the start, the cluster has forgotten these members.
+    pub(crate) fn unknown_seeds(&self) -> Vec<NodeId> {
+        if self.started.elapsed() >= LIVENESS_GRACE && self.roster().len() > 1 {
+            return Vec::new();
+        }
+        let seeds = self.profile.seeds.iter().map(|seed| seed.node).filter(|node| *node != self.node);
+        seeds.filter(|node| self.roster().get(node).is_none() && !self.is_revoked(node)).collect()
     }
 
     /// Returns the other reachable members. For a mirror, it omits those of earlier releases.
@@ -318,9 +346,9 @@ impl Cluster {
         current.map(|(node, record)| (node, record.zone.clone())).collect()
     }
 
-    /// Returns whether the cluster may place content on a node.
-    pub fn is_target(&self, node: &NodeId) -> bool {
-        self.roster().get(node).is_none_or(|entry| entry.member.record.is_target())
+    /// Returns whether the cluster may have a node fetch content.
+    pub fn takes_content(&self, node: &NodeId) -> bool {
+        self.roster().get(node).is_none_or(|entry| entry.member.record.takes_content())
     }
 
     /// Returns whether a member is known to run a release that forwards neither joins nor listings.
@@ -389,7 +417,7 @@ impl Cluster {
                 zone: self.profile.zone.clone(),
                 free_bytes,
                 fabrics: self.profile.fabrics.clone(),
-                software: env!("CARGO_PKG_VERSION").to_owned(),
+                software: [env!("CARGO_PKG_VERSION"), self.role().suffix()].concat(),
                 authority: self.has_authority.load(Ordering::Relaxed),
                 started_ms: self.started_ms,
                 available_bytes,
@@ -397,6 +425,7 @@ impl Cluster {
             };
             let unchanged = previous.is_some_and(|previous| {
                 previous.left == left
+                    && previous.software == record.software
                     && !previous.needs_refresh(record.version)
                     && !previous.space_differs(&record, &self.node, member_count)
             });
@@ -478,7 +507,7 @@ impl Cluster {
 
     /// Returns all other members that have not left, regardless of liveness.
     pub(crate) fn other_members(&self) -> Vec<NodeId> {
-        self.members_where(|entry| !entry.member.record.left)
+        self.members_where(|entry| !entry.has_left())
     }
 
     /// Pushes records to all reachable members. Returns those that confirmed all records, and the others.

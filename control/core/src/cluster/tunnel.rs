@@ -4,9 +4,10 @@
 //! address, so a node behind NAT sees its routes as blocked although its own datagrams get out.
 //!
 //! A session works in both directions, but perhaps only one side can open it. So a node keeps sessions with the
-//! members that may be unable to dial it: those with a blocked route, and those of other zones.
+//! members that may be unable to dial it: those with a blocked route, and the others of their zones, which may be
+//! gateways. It also keeps a few with each remaining zone, over which that zone can open circuits.
 
-use std::collections::HashSet;
+use std::collections::{BTreeMap, HashSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -18,7 +19,7 @@ use tokio::time::{Interval, MissedTickBehavior};
 use velo_object::NodeId;
 use velo_proto::membership::{
     Echo, EchoKind, GossipOptions, Keyring, Liveness, NetworkRequest, Outbox, Recipient, RosterEntry,
-    RouteAction, Routes, Transmit,
+    RouteAction, Routes, Transmit, rank_for,
 };
 use velo_proto::messages::{self, PeerRequest};
 use velo_runtime::now_ms;
@@ -31,9 +32,11 @@ use crate::velod::VelodError;
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// Maximum number of new members whose route one check tests.
 const MAX_TESTS: usize = 64;
-/// Number of sessions above which a member's zone alone is no reason for another. Anti-entropy opens the
-/// remaining ones over time.
-const MAX_EAGER_SESSIONS: usize = 256;
+/// Interval between calls that keep these sessions from counting as idle.
+const RENEWAL_INTERVAL: Duration = Duration::from_secs(15);
+/// Number of sessions that are kept with another zone: if all its routes are open, and besides the blocked ones.
+const OPEN_ZONE_SESSIONS: usize = 4;
+const BLOCKED_ZONE_SESSIONS: usize = 256;
 
 /// The result of a request to velod.
 enum Completion {
@@ -57,6 +60,7 @@ pub(crate) struct Tunnel {
     requests: JoinSet<Completion>,
     checks: Interval,
     is_listing_sessions: bool,
+    renewed_at: Instant,
 }
 
 fn recipient(entry: &RosterEntry) -> Recipient {
@@ -80,6 +84,7 @@ impl Tunnel {
             requests: JoinSet::new(),
             checks,
             is_listing_sessions: false,
+            renewed_at: Instant::now(),
         }
     }
 
@@ -166,7 +171,7 @@ impl Tunnel {
                 Completion::Call { node, arrived } => self.outbox.handle_result(Instant::now(), node, arrived),
                 Completion::Sessions(sessions) => {
                     self.is_listing_sessions = false;
-                    sessions.inspect(|sessions| self.open_missing_sessions(sessions));
+                    sessions.inspect(|sessions| self.keep_sessions(sessions));
                 }
             },
         }
@@ -178,10 +183,27 @@ impl Tunnel {
             && entry.member.record.supports_echo()
     }
 
-    fn needs_session(&self, entry: &RosterEntry, session_count: usize) -> bool {
-        self.is_live_peer(entry)
-            && (self.routes.is_blocked(entry.member.node()) == Some(true)
-                || entry.member.record.zone != self.zone && session_count < MAX_EAGER_SESSIONS)
+    /// Returns the members with which this node keeps a session.
+    fn needed_sessions(&self) -> Vec<Recipient> {
+        let roster = self.peers.roster.lock();
+        let (mut needed, mut zones) = (Vec::new(), BTreeMap::<&str, (Vec<NodeId>, usize)>::new());
+        for entry in roster.iter().filter(|entry| self.is_live_peer(entry)) {
+            let node = entry.member.node();
+            let (open, count) =
+                zones.entry(&entry.member.record.zone).or_insert((Vec::new(), OPEN_ZONE_SESSIONS));
+            if self.routes.is_blocked(node) == Some(true) {
+                needed.push(node);
+                *count = BLOCKED_ZONE_SESSIONS;
+            } else {
+                open.push(node);
+            }
+        }
+        zones.remove(self.zone.as_str());
+        for (mut open, count) in zones.into_values() {
+            rank_for(self.peers.node, &mut open);
+            needed.extend(open.into_iter().take(count));
+        }
+        needed.iter().filter_map(|node| roster.get(node)).map(recipient).collect()
     }
 
     /// Tests the routes to new members, and lists velod's sessions if any member needs one.
@@ -195,7 +217,8 @@ impl Tunnel {
         for entry in roster.iter().filter(is_new).take(MAX_TESTS).collect::<Vec<_>>() {
             self.routes.test(Instant::now(), entry.member.node(), entry.member.record.gossip);
         }
-        if !self.is_listing_sessions && roster.iter().any(|entry| self.needs_session(entry, 0)) {
+        drop(roster);
+        if !self.is_listing_sessions && !self.needed_sessions().is_empty() {
             self.is_listing_sessions = true;
             let velod = self.peers.velod.clone();
             self.requests.spawn(async move {
@@ -207,12 +230,16 @@ impl Tunnel {
         }
     }
 
-    fn open_missing_sessions(&mut self, sessions: &HashSet<NodeId>) {
-        let mut session_count = sessions.len();
-        for entry in self.peers.roster.lock().iter() {
-            if !sessions.contains(&entry.member.node()) && self.needs_session(entry, session_count) {
-                self.outbox.push(Instant::now(), recipient(entry), None);
-                session_count += 1;
+    /// Opens the needed sessions that are missing, and uses the others from time to time.
+    fn keep_sessions(&mut self, sessions: &HashSet<NodeId>) {
+        let now = Instant::now();
+        let is_renewal = now >= self.renewed_at + RENEWAL_INTERVAL;
+        if is_renewal {
+            self.renewed_at = now;
+        }
+        for recipient in self.needed_sessions() {
+            if is_renewal || !sessions.contains(&recipient.node) {
+                self.outbox.push(now, recipient, None);
             }
         }
     }

@@ -1,6 +1,8 @@
 //! Applies records, revocations and keys that other members send. Records that arrive together are verified
 //! and stored together.
 
+use std::time::Instant;
+
 use velo_authority::MergeOutcome;
 use velo_object::NodeId;
 use velo_proto::membership::{CheckedMember, Keyring};
@@ -97,8 +99,8 @@ impl Cluster {
         self.members_changed.notify_one();
     }
 
-    /// Evicts inactive members with expired certificates from a full roster. Signers of stored records stay,
-    /// because new nodes accept only signatures of known members.
+    /// Evicts inactive members that are short-lived or have expired certificates from a full roster. Signers of
+    /// stored records stay, because new nodes accept only signatures of known members.
     async fn evict_members(&self) {
         let mut expired = self.roster().evictable(now_ms(), |entry| self.is_active(entry));
         if expired.is_empty() {
@@ -110,10 +112,7 @@ impl Cluster {
         for node in &expired {
             self.roster().remove(node);
         }
-        tracing::info!(
-            members = expired.len(),
-            "evicted inactive members with expired certificates from the full roster"
-        );
+        tracing::info!(members = expired.len(), "evicted inactive members from the full roster");
         self.erase_members(expired).await;
     }
 
@@ -123,6 +122,19 @@ impl Cluster {
         let expired = self.roster().expire_absent(now_ms(), |entry| self.is_active(entry), &signers);
         if !expired.is_empty() {
             tracing::info!(members = expired.len(), "removed members that have been absent for months");
+            self.erase_members(expired).await;
+        }
+    }
+
+    /// Removes the short-lived members that have gone. Call it every few seconds.
+    pub async fn expire_ephemeral_members(&self, now: Instant) {
+        if !self.roster().has_departures() {
+            return;
+        }
+        let signers = self.signers();
+        let expired = self.roster().expire_ephemeral(now, &signers);
+        if !expired.is_empty() {
+            tracing::info!(members = expired.len(), "removed short-lived members that have gone");
             self.erase_members(expired).await;
         }
     }

@@ -1,11 +1,12 @@
 //! The directory service, which executes the decisions of [`velo_proto::directory`].
 //!
 //! `service.rs` maintains the index and responds to other nodes. `search.rs` searches for content.
-//! `holders.rs` is the interface for other services.
+//! `sweep.rs` asks all members if the index lists no holder. `holders.rs` is the interface for other services.
 
 mod holders;
 mod search;
 mod service;
+mod sweep;
 
 pub use holders::Holders;
 pub use search::{HolderResponse, MAX_LISTED_HOLDERS, Purpose};

@@ -55,7 +55,7 @@ enum Outcome {
 
 impl DirectoryService {
     /// Queries the members that the index lists, and streams their responses. If an id has no holder, falls
-    /// back to querying all members. This fallback is rate-limited for [`Purpose::ContinuePull`].
+    /// back to a sweep of all members. This fallback is rate-limited for [`Purpose::ContinuePull`].
     pub fn search(self: &Arc<Self>, ids: &[BlobId], purpose: Purpose) -> mpsc::Receiver<HolderResponse> {
         let ids = ids[..ids.len().min(MAX_IDS)].to_vec();
         let (responses, receiver) = mpsc::channel(MAX_CONCURRENT_REQUESTS);
@@ -205,11 +205,12 @@ impl Search {
                         break;
                     }
                     has_broadcast = true;
-                    directory
-                        .cluster
-                        .reachable_members()
-                        .into_iter()
-                        .for_each(|node| self.query_member(&mut requests, node));
+                    let ids = self.ids.iter().copied().filter(|id| !located.contains(&Key::of(id))).collect();
+                    let indexers = directory.index().indexers(missing[0]);
+                    let is_repeated = self.purpose == Purpose::ContinuePull;
+                    for node in directory.sweeper.candidates(ids, &indexers, is_repeated).await {
+                        self.query_member(&mut requests, node);
+                    }
                 }
             }
         }

@@ -13,6 +13,7 @@ use velo_proto::messages::{HolderLists, PeerRequest, PeerResponse};
 use velo_proto::signed::Signed;
 use velo_runtime::now_ms;
 
+use super::sweep::Sweeper;
 use crate::cluster::events::HotHoldings;
 use crate::cluster::service::LIVENESS_GRACE;
 use crate::cluster::{Cluster, stamp};
@@ -38,6 +39,7 @@ pub struct DirectoryService {
     velod: Velod,
     pub(super) peers: Peers,
     pub(super) cluster: Arc<Cluster>,
+    pub(crate) sweeper: Arc<Sweeper>,
     /// Locked only by [`DirectoryService::index`].
     machine: Mutex<Directory>,
     /// The roster version that the state machine has seen.
@@ -63,6 +65,7 @@ impl DirectoryService {
             node: cluster.node,
             velod: peers.velod.clone(),
             peers,
+            sweeper: Sweeper::new(Arc::clone(&cluster)),
             cluster,
             machine: Mutex::new(machine),
             roster_version: AtomicU64::new(u64::MAX),

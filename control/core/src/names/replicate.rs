@@ -14,6 +14,7 @@ use velo_runtime::now_ms;
 
 use super::{Names, run_to_completion};
 use crate::peers::CALL_TIMEOUT;
+use crate::relay::{WRITE_TIMEOUT, relay};
 
 /// Maximum wait for the members to confirm a change.
 const BROADCAST_TIMEOUT: Duration = Duration::from_millis(500);
@@ -25,16 +26,28 @@ impl Names {
     /// change. The timeout keeps an unresponsive member from blocking the caller.
     pub(super) async fn broadcast(self: &Arc<Self>, state: RefState) {
         let voters = self.voters();
-        let mut members = self.cluster.reachable_members();
-        // The next writer waits until the voters have the state.
-        members.sort_by_key(|node| !voters.contains(node));
+        // The next writer waits until the voters have the state, so they get it directly.
+        let (voters, others): (Vec<NodeId>, Vec<NodeId>) =
+            self.cluster.reachable_members().into_iter().partition(|node| voters.contains(node));
         let this = Arc::clone(self);
         let broadcast = tokio::spawn(async move {
-            stream::iter(members)
-                .for_each_concurrent(MAX_CONCURRENT_REQUESTS, |node| this.push(node, &state))
-                .await;
+            let message: Message<Request> = Message {
+                learned: vec![state.clone()],
+                voters: this.replica.voters(),
+                ..Request::Learn.into()
+            };
+            let request = PeerRequest::Paxos(Box::new(message.into_signed()));
+            let relayed = async {
+                let remaining = relay(&this.cluster, others, &request, WRITE_TIMEOUT).await;
+                this.push_each(remaining, &state).await;
+            };
+            tokio::join!(this.push_each(voters, &state), relayed);
         });
         let _ = tokio::time::timeout(BROADCAST_TIMEOUT, broadcast).await;
+    }
+
+    async fn push_each(&self, nodes: Vec<NodeId>, state: &RefState) {
+        stream::iter(nodes).for_each_concurrent(MAX_CONCURRENT_REQUESTS, |node| self.push(node, state)).await;
     }
 
     async fn push(&self, node: NodeId, state: &RefState) {

@@ -156,7 +156,9 @@ impl Replication {
     /// that did not stop cleanly counts as having left just now.
     fn shortest_absence(&self) -> Option<Duration> {
         let (roster, now_ms) = (self.cluster.roster(), now_ms());
-        let absent = roster.iter().filter(|entry| !self.cluster.is_active(entry));
+        let absent = roster
+            .iter()
+            .filter(|entry| !self.cluster.is_active(entry) && !entry.member.record.is_ephemeral());
         let absent_ms =
             |record: &MemberRecord| if record.left { now_ms.saturating_sub(record.version) } else { 0 };
         absent.map(|entry| absent_ms(&entry.member.record)).min().map(Duration::from_millis)

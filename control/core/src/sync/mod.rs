@@ -14,7 +14,7 @@ use parking_lot::Mutex;
 use velo_names::CallError;
 use velo_object::NodeId;
 use velo_object::compat::Release;
-use velo_proto::membership::{Liveness, PeerState, RosterEntry};
+use velo_proto::membership::{Liveness, PeerState, RosterEntry, rank_for, repair_partner};
 use velo_proto::messages::{MAX_RECORDS, PAGE_NAMES, PeerRequest, PeerResponse, SignedRecord, SyncSummary};
 use velo_proto::refs::{RefRecord, Refs};
 use velo_proto::replication::CopyRequirement;
@@ -40,6 +40,9 @@ const SYNC_INTERVAL: Duration = Duration::from_secs(4);
 const QUICK_INTERVAL: Duration = Duration::from_millis(300);
 /// The number of quick rounds in a row that may bring no new member.
 const MAX_QUICK_ROUNDS: u32 = 8;
+
+/// The number of members from which two nodes compare the hashes of their summaries first.
+const MIN_HASHED_MEMBERS: usize = 16;
 
 /// Logs the rejected records.
 fn log_rejected(from: NodeId, results: &[Result<bool, String>]) {
@@ -154,6 +157,45 @@ impl AntiEntropy {
     /// [`PeerError`].
     pub async fn sync_with(&self, node: NodeId) -> Result<(), PeerError> {
         let local = self.summary();
+        let (refs, policies) = if self.has_equal_summary(node, &local).await? {
+            self.learn_deaths(node, &local, &[]).await;
+            (local.refs, local.policies)
+        } else {
+            self.sync_members(node, &local).await?
+        };
+        // A failure of one exchange does not hold up the others.
+        let names = self.sync_names(node, refs).await;
+        let mut repairs: Vec<_> = self.tables.iter().map(|table| table.repair(node)).collect();
+        if policies != self.policies.lock().digest(now_ms()) {
+            repairs.push(self.policies.repair(node));
+        }
+        names.and(join_all(repairs).await.into_iter().collect::<Result<(), _>>())?;
+        self.metrics.syncs.inc();
+        Ok(())
+    }
+
+    /// Returns whether a node is known to have the same summary.
+    async fn has_equal_summary(&self, node: NodeId, local: &SyncSummary) -> Result<bool, PeerError> {
+        let is_current = |entry: &RosterEntry| entry.member.record.runs_at_least(Release::V0_16);
+        if local.members.len() < MIN_HASHED_MEMBERS
+            || !self.cluster.roster().get(&node).is_some_and(is_current)
+        {
+            return Ok(false);
+        }
+        match self.peers.request(node, &PeerRequest::Summary(local.hash()), CALL_TIMEOUT).await {
+            Ok(response) => Ok(matches!(response, PeerResponse::Equal(true))),
+            // The node may have returned to an earlier release.
+            Err(PeerError::Refused(..)) => Ok(false),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Exchanges members and keys with a node. Returns its hashes of the names and of the policies.
+    async fn sync_members(
+        &self,
+        node: NodeId,
+        local: &SyncSummary,
+    ) -> Result<([u8; 32], [u8; 32]), PeerError> {
         let reply =
             self.peers.request(node, &PeerRequest::Sync(Box::new(local.clone())), CALL_TIMEOUT).await?;
         let PeerResponse::Sync {
@@ -169,7 +211,7 @@ impl AntiEntropy {
         };
         let updates: Vec<_> = updates.into_iter().take(MAX_RECORDS + 2).collect();
         // This comes first, so that the members in the updates never count as alive.
-        self.learn_deaths(node, &local, &updates).await;
+        self.learn_deaths(node, local, &updates).await;
         log_rejected(node, &self.apply_records(node, updates).await);
         let mut outgoing = Vec::new();
         if local.revoked_serial > revoked_serial {
@@ -186,15 +228,7 @@ impl AntiEntropy {
         if !outgoing.is_empty() {
             self.peers.request(node, &PeerRequest::Push(outgoing), PUSH_TIMEOUT).await?;
         }
-        // A failure of one exchange does not hold up the others.
-        let names = self.sync_names(node, refs).await;
-        let mut repairs: Vec<_> = self.tables.iter().map(|table| table.repair(node)).collect();
-        if policies != self.policies.lock().digest(now_ms()) {
-            repairs.push(self.policies.repair(node));
-        }
-        names.and(join_all(repairs).await.into_iter().collect::<Result<(), _>>())?;
-        self.metrics.syncs.inc();
-        Ok(())
+        Ok((refs, policies))
     }
 
     /// Asks a node which members are down, if this node may lack news of some. Gossip never reports those that died
@@ -258,7 +292,9 @@ impl AntiEntropy {
     /// chooses a member anew. It takes the member with the fewest attempts. Ties go to live members, then to
     /// the newest record.
     pub async fn catch_up_after_start(&self) {
-        let members = self.cluster.other_members();
+        let mut members = self.cluster.other_members();
+        members.extend(self.cluster.unknown_seeds());
+        rank_for(self.cluster.node, &mut members);
         let concurrency = members.len().clamp(1, CATCH_UP_PEERS);
         let attempt = |node| async move {
             let result = self.sync_with(node).await;
@@ -323,12 +359,10 @@ impl AntiEntropy {
         }
     }
 
-    /// Synchronises with the next member every few seconds. The delay is shorter while this node has no
+    /// Synchronises with the next partner every few seconds. The delay is shorter while this node has no
     /// gossip key, and `sync_wanted` ends it early. Never returns.
     pub async fn sync_loop(self: Arc<Self>) {
-        // Nodes that start together would otherwise all ask the same member.
-        let mut round = getrandom::u32().unwrap_or(0) as usize;
-        let (mut known_members, mut quick_rounds) = (0, 0u32);
+        let (mut round, mut known_members, mut quick_rounds) = (0, 0, 0u32);
         loop {
             let lacks_gossip_key = self.cluster.keyring.lock().epoch().is_none();
             let mut nodes = self.cluster.reachable_members();
@@ -339,8 +373,7 @@ impl AntiEntropy {
                 nodes = self.cluster.other_members();
             }
             let mut delay = if lacks_gossip_key { QUICK_INTERVAL } else { SYNC_INTERVAL };
-            if !nodes.is_empty() {
-                let node = nodes[round % nodes.len()];
+            if let Some(node) = repair_partner(self.cluster.node, nodes, round) {
                 round += 1;
                 if let Err(error) = self.sync_with(node).await {
                     tracing::debug!(%error, "cannot synchronise with a member");

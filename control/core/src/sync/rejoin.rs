@@ -51,7 +51,8 @@ fn retry_interval(cluster: &Cluster) -> Option<Duration> {
     if roster.is_alone(cluster.node) {
         return Some(ALONE_INTERVAL);
     }
-    let has_lost_members = roster.iter().any(|entry| entry.state() != PeerState::Alive);
+    let has_lost_members =
+        roster.iter().any(|entry| entry.state() != PeerState::Alive && !entry.member.record.is_ephemeral());
     has_lost_members.then_some(PARTITION_INTERVAL)
 }
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use futures_util::{StreamExt as _, stream};
 use velo_object::NodeId;
-use velo_proto::messages::PeerResponse;
+use velo_proto::messages::{PeerRequest, PeerResponse};
 use velo_proto::signed::Signed;
 use velo_proto::table::Repair;
 use velo_proto::table_messages::Messages;
@@ -13,6 +13,7 @@ use velo_runtime::now_ms;
 
 use super::ReplicatedTable;
 use crate::peers::{CALL_TIMEOUT, PUSH_TIMEOUT, PeerError};
+use crate::relay::{WRITE_TIMEOUT, relay};
 
 /// Maximum wait for the members to confirm a change.
 const BROADCAST_TIMEOUT: Duration = Duration::from_secs(1);
@@ -73,21 +74,22 @@ impl<V: Messages> ReplicatedTable<V> {
         members.retain(|node| self.is_supported_by(node));
         let this = self.clone();
         let broadcast = tokio::spawn(async move {
-            let push = |node| this.push(node, signed.clone());
-            stream::iter(members).for_each_concurrent(MAX_CONCURRENT_REQUESTS, push).await;
+            for request in V::push_requests(vec![signed]) {
+                let remaining = relay(&this.cluster, members.clone(), &request, WRITE_TIMEOUT).await;
+                let push = |node| this.push(node, &request);
+                stream::iter(remaining).for_each_concurrent(MAX_CONCURRENT_REQUESTS, push).await;
+            }
         });
         let _ = tokio::time::timeout(BROADCAST_TIMEOUT, broadcast).await;
     }
 
-    async fn push(&self, node: NodeId, signed: Signed) {
-        for request in V::push_requests(vec![signed]) {
-            match self.peers.request(node, &request, CALL_TIMEOUT).await {
-                Ok(PeerResponse::Refused(records)) => {
-                    tracing::warn!(node = %node.short(), ?records, "a member rejected a record");
-                }
-                Ok(_) => {}
-                Err(error) => tracing::debug!(%error, "a member will receive the record in a repair"),
+    async fn push(&self, node: NodeId, request: &PeerRequest) {
+        match self.peers.request(node, request, CALL_TIMEOUT).await {
+            Ok(PeerResponse::Refused(records)) => {
+                tracing::warn!(node = %node.short(), ?records, "a member rejected a record");
             }
+            Ok(_) => {}
+            Err(error) => tracing::debug!(%error, "a member will receive the record in a repair"),
         }
     }
 

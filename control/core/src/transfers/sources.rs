@@ -42,6 +42,12 @@ const MIN_SEARCH_INTERVAL: Duration = Duration::from_millis(100);
 /// Minimum interval between search rounds, for each other node that fetches the content. They all query each other, and
 /// they announce their pieces anyway.
 const INTERVAL_PER_PULLER: Duration = Duration::from_millis(75);
+/// A job with this many other pullers repeats its search only rarely while it makes progress. Further pullers find it
+/// by themselves. The interval is shorter than the time for which the index lists a puller.
+const MANY_PULLERS: usize = 8;
+const SWARM_SEARCH_INTERVAL: Duration = Duration::from_secs(20);
+/// Time after the start of a job in which the pullers are still finding each other.
+const SWARM_START: Duration = Duration::from_secs(4);
 /// Time after the last query at which a waiting job is cancelled.
 pub(crate) const ABANDON_TIMEOUT: Duration = Duration::from_secs(3600);
 
@@ -72,6 +78,8 @@ struct SearchState {
     /// Start of the current wait without progress.
     waiting_since: Option<Instant>,
     done_bytes: u64,
+    /// Whether `done_bytes` has grown since the last update.
+    has_progress: bool,
     backoff: Backoff,
 }
 
@@ -88,13 +96,14 @@ impl SearchState {
             lacking: HashSet::new(),
             waiting_since: None,
             done_bytes: 0,
+            has_progress: false,
             backoff: Backoff::new(MAX_SEARCH_INTERVAL / 10, MAX_SEARCH_INTERVAL),
         }
     }
 
     fn update(&mut self, status: &JobStatus, now: Instant) {
-        let has_progress = std::mem::replace(&mut self.done_bytes, status.done_bytes) != status.done_bytes;
-        if status.state != JobState::Waiting || has_progress {
+        self.has_progress = std::mem::replace(&mut self.done_bytes, status.done_bytes) != status.done_bytes;
+        if status.state != JobState::Waiting || self.has_progress {
             self.waiting_since = None;
         }
         if status.state == JobState::Waiting {
@@ -104,6 +113,15 @@ impl SearchState {
 
     fn waited(&self, now: Instant) -> Option<Duration> {
         self.waiting_since.map(|since| now - since)
+    }
+
+    /// Returns whether the result of an earlier round, which has this age, is still good enough.
+    fn may_reuse(&self, round: &Round, age: Duration, status: &JobStatus) -> bool {
+        self.has_progress
+            && round.puller_count() >= MANY_PULLERS
+            && age < SWARM_SEARCH_INTERVAL
+            && Duration::from_millis(status.elapsed_ms).saturating_sub(age) >= SWARM_START
+            && status.missing.iter().all(|id| round.available.contains(id))
     }
 
     /// Returns the time until the next round.
@@ -308,7 +326,7 @@ impl SourceFinder {
     /// Finds sources for a job until it ends, starting with the result of the first round.
     pub(crate) async fn run(self: Arc<Self>, job: JobId, first: Round) {
         let mut state = SearchState::new();
-        let mut first = Some(first);
+        let (mut round, mut searched_at) = (first, None);
         loop {
             let status = match self.velod.job(job).await {
                 Ok(status) => status,
@@ -342,18 +360,18 @@ impl SourceFinder {
                 let _ = self.velod.cancel(job).await;
                 break;
             }
-            let round = match first.take() {
-                Some(round) => round,
-                None => {
+            match searched_at.map(|at: Instant| at.elapsed()) {
+                None => searched_at = Some(Instant::now()),
+                Some(age) if state.may_reuse(&round, age, &status) => {}
+                Some(_) => {
                     let mut ids: Vec<BlobId> = status.roots.iter().map(|root| root.blob).collect();
                     let roots: HashSet<BlobId> = ids.iter().copied().collect();
                     ids.extend(status.missing.iter().filter(|id| !roots.contains(id)));
-                    let mut round = Round::of(&ids);
+                    (round, searched_at) = (Round::of(&ids), Some(Instant::now()));
                     let mut responses = self.directory.search(&ids, Purpose::ContinuePull);
                     self.finish_round(job, &mut responses, &mut round).await;
-                    round
                 }
-            };
+            }
             let stalled = if status.state == JobState::Waiting { status.missing.clone() } else { Vec::new() };
             self.pulls.set_stalled(job, stalled);
             self.read_origin(job, &status, &round, &mut state).await;

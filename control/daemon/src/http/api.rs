@@ -149,7 +149,10 @@ pub(super) async fn peers(State(app): State<App>) -> Json<Vec<PeerView>> {
     // A velod that is down has no sessions.
     let velod = services.velod.status().await.unwrap_or_default();
     let roster = services.cluster.roster();
-    let peers = roster.iter().map(|entry| {
+    let listed = roster
+        .iter()
+        .filter(|entry| !entry.member.record.is_ephemeral() || services.cluster.is_active(entry));
+    let peers = listed.map(|entry| {
         let record = &entry.member.record;
         let session = velod.sessions.iter().find(|session| session.node == entry.member.node());
         let quarantined = velod.quarantined.iter().find(|quarantine| quarantine.node == entry.member.node());
@@ -172,11 +175,13 @@ pub(super) async fn peers(State(app): State<App>) -> Json<Vec<PeerView>> {
                 times: quarantine.times,
             }),
             authority: record.authority,
-            version: record.software.clone(),
+            ephemeral: record.is_ephemeral(),
+            version: record.software_version().to_owned(),
             updated_ms: record.version,
         }
     });
     let revoked = services.cluster.revocations().nodes().into_iter().map(|node| PeerView {
+        ephemeral: false,
         node: node.to_hex(),
         name: String::new(),
         zone: String::new(),

@@ -7,7 +7,7 @@ use velo_api::{Problem, Severity};
 use velo_core::cluster::Cluster;
 use velo_core::velod::{VelodError, gauge};
 use velo_object::NodeId;
-use velo_proto::membership::{Liveness, Roster, RosterEntry};
+use velo_proto::membership::{Liveness, PeerState, Roster, RosterEntry};
 use velo_socket::Status;
 
 use crate::observe::reports::ReportProblems;
@@ -194,7 +194,7 @@ fn describe_down_authority_holders(roster: &Roster) -> Option<String> {
 
 /// Describes the members that are down.
 fn describe_down_members(roster: &Roster) -> Option<String> {
-    let down = roster.iter().filter(|entry| entry.liveness == Liveness::Down && !entry.member.record.left);
+    let down = roster.iter().filter(|entry| entry.state() == PeerState::Down);
     let names: Vec<String> = down.map(|entry| roster.describe(&entry.member.node())).collect();
     let listed = names[..names.len().min(MAX_LISTED)].join(", ");
     match names.len() {

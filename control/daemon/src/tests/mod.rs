@@ -6,6 +6,7 @@ mod content;
 mod holders;
 mod hub;
 mod isolated;
+mod large;
 
 use std::path::Path;
 use std::sync::Arc;

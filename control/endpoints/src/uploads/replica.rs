@@ -13,9 +13,10 @@ use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 use velo_core::cluster::Cluster;
 use velo_core::peers::CALL_TIMEOUT;
+use velo_core::relay::{WRITE_TIMEOUT, relay};
 use velo_object::NodeId;
 use velo_object::compat::Release;
-use velo_proto::membership::{Liveness, RosterEntry};
+use velo_proto::membership::{Liveness, RosterEntry, repair_partner};
 use velo_proto::messages::{PeerRequest, PeerResponse};
 use velo_proto::uploads::{
     MAX_BATCH_RECORDS, Record, Reservation, Reservations, Timestamp, UploadRequest, UploadResponse,
@@ -28,6 +29,8 @@ use super::storage::Storage;
 
 /// Maximum number of concurrent requests to different members.
 pub(super) const FAN_OUT: usize = 32;
+/// Number of members from which a node pulls at its start, if they know of no upload.
+const FIRST_PULLS: usize = 8;
 /// Buckets that are fetched concurrently from one member.
 const CONCURRENT_BUCKETS: usize = 8;
 /// Interval between rounds of anti-entropy, and between checks for members that have returned.
@@ -154,7 +157,10 @@ impl Replica {
             for batch in records.chunks(MAX_BATCH_RECORDS) {
                 let push =
                     |node| async move { drop(self.request(node, UploadRequest::Push(batch.to_vec())).await) };
-                stream::iter(self.responsive()).for_each_concurrent(FAN_OUT, push).await;
+                let request = PeerRequest::Upload(UploadRequest::Push(batch.to_vec()));
+                let remaining =
+                    relay(&self.cluster, Vec::from_iter(self.responsive()), &request, WRITE_TIMEOUT).await;
+                stream::iter(remaining).for_each_concurrent(FAN_OUT, push).await;
             }
             *pushed += records.len();
         }
@@ -249,26 +255,31 @@ impl Replica {
         stream::iter(nodes).for_each_concurrent(FAN_OUT, pull).await;
     }
 
-    /// Pulls from several members, and prefers those that are known to be alive.
+    /// Pulls from several members. It prefers those that are known to be alive, and those that have run longest,
+    /// because others may have just joined too.
     pub(super) async fn catch_up(&self) {
         let mut members = Vec::from_iter(self.members());
         members.sort_by_cached_key(|node| {
-            self.cluster.roster().get(node).is_none_or(|entry| entry.liveness != Liveness::Alive)
+            let rank =
+                |entry: &RosterEntry| (entry.liveness != Liveness::Alive, entry.member.record.started_ms);
+            self.cluster.roster().get(node).map_or((true, u64::MAX), rank)
         });
         members.truncate(FAN_OUT);
+        let others = members.split_off(members.len().min(FIRST_PULLS));
         self.pull_each(members).await;
+        if self.storage.journals().iter().next().is_some() {
+            self.pull_each(others).await;
+        }
     }
 
-    /// Pulls from members that report missed pushes, and from all others in rotation. Never returns.
+    /// Pulls from members that report missed pushes, and from its partners in rotation. Never returns.
     pub(super) async fn pull_loop(&self) {
-        // Nodes start at different members.
-        let mut round = velo_object::rendezvous::node_key(&self.cluster.node) as u16 as usize;
+        let mut round = 0;
         loop {
             let _ = tokio::time::timeout(SYNC_INTERVAL, self.wakeup.notified()).await;
             let mut nodes = std::mem::take(&mut self.peers.lock().ahead);
-            let members = self.responsive();
+            nodes.extend(repair_partner(self.cluster.node, Vec::from_iter(self.responsive()), round));
             round += 1;
-            nodes.extend(members.iter().nth(round % members.len().max(1)));
             self.pull_each(Vec::from_iter(nodes)).await;
         }
     }

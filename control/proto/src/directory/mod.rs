@@ -4,7 +4,7 @@
 //!   send them signed announcements ([`Directory`]).
 //! - A search queries the index holders, nearest first ([`Lookup`]), and then the members that they list. A
 //!   node that fetches an id notifies all its index holders, and is listed from then on.
-//! - If the index lists no holder, all members are queried, less often in larger clusters.
+//! - If the index lists no holder, all members are queried. In a large cluster, one node does that for all.
 //! - An index entry is only a hint. It is removed if a response or a failed read shows that the member lacks
 //!   the content.
 //! - Holders also announce frequently requested content by gossip.

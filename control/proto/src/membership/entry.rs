@@ -50,10 +50,15 @@ pub struct RosterEntry {
 }
 
 impl RosterEntry {
+    /// Returns whether the member is not expected to respond: it has stopped cleanly, or is short-lived and down.
+    pub fn has_left(&self) -> bool {
+        self.member.record.left || self.liveness == Liveness::Down && self.member.record.is_ephemeral()
+    }
+
     /// Returns the state for users.
     pub fn state(&self) -> PeerState {
         match self.liveness {
-            _ if self.member.record.left => PeerState::Left,
+            _ if self.has_left() => PeerState::Left,
             Liveness::Alive => PeerState::Alive,
             Liveness::Down => PeerState::Down,
             Liveness::Unknown => PeerState::Unknown,

@@ -36,13 +36,16 @@ impl Reconnector {
         let attempts = |entry: &RosterEntry| self.attempts.get(&entry.member.node()).copied().unwrap_or(0);
         let silent =
             roster.iter().filter(|entry| entry.member.node() != me && entry.liveness != Liveness::Alive);
-        let (mut due, lost): (Vec<_>, Vec<_>) =
+        let (mut due, mut lost): (Vec<_>, Vec<_>) =
             silent.partition(|entry| is_unknown(entry) && attempts(entry) < UNKNOWN_ATTEMPTS);
         // Each node begins with its own successor, so that they do not all contact the same members.
         due.sort_by_key(|entry| (attempts(entry), entry.member.node() < me));
         due.truncate(UNKNOWN_PER_TICK);
         due.iter().for_each(|entry| *self.attempts.entry(entry.member.node()).or_default() += 1);
-        if !lost.is_empty() && (roster.is_alone(me) || self.ticks.is_multiple_of(TICKS_PER_ROUND)) {
+        // A short-lived member that was only cut off contacts the others itself.
+        let is_alone = roster.is_alone(me);
+        lost.retain(|entry| is_alone || !entry.member.record.is_ephemeral());
+        if !lost.is_empty() && (is_alone || self.ticks.is_multiple_of(TICKS_PER_ROUND)) {
             let (first, count) = (self.cursor % lost.len(), lost.len().min(LOST_PER_ROUND));
             due.extend(lost.iter().cycle().skip(first).take(count));
             self.cursor = first + count;

@@ -23,6 +23,28 @@ const REFRESH_MS: u64 = 7 * 24 * 3600 * 1000;
 /// Interval at which a member checks whether its record is up to date.
 pub const RECORD_CHECK_INTERVAL: Duration = Duration::from_secs(15);
 
+/// The expected lifetime of a member.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Role {
+    /// It is expected to stay, or to return.
+    Permanent,
+    /// It is short-lived.
+    Ephemeral,
+    /// It is short-lived, and has signed the result of a download, which outlives it.
+    EphemeralSigner,
+}
+
+impl Role {
+    /// Returns the build metadata that follows the version in [`MemberRecord::software`]. Earlier releases ignore it.
+    pub fn suffix(self) -> &'static str {
+        match self {
+            Self::Permanent => "",
+            Self::Ephemeral => "+ephemeral",
+            Self::EphemeralSigner => "+ephemeral.signer",
+        }
+    }
+}
+
 /// A member. The signer of the statement is the node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MemberRecord {
@@ -42,7 +64,7 @@ pub struct MemberRecord {
     pub free_bytes: u64,
     /// The fabrics that it supports.
     pub fabrics: Vec<String>,
-    /// Its version of Velo.
+    /// Its version of Velo, followed by [`Role::suffix`].
     pub software: String,
     /// Whether it holds the cluster's authority.
     pub authority: bool,
@@ -58,9 +80,30 @@ impl MemberRecord {
     /// The `available_bytes` of a member with `replication.target = false`. To 0.14.0 it looks full.
     pub const NO_TARGET: u64 = 1;
 
-    /// Returns whether the cluster may place content on this member.
+    /// Returns whether a number of copies may count on this member.
     pub fn is_target(&self) -> bool {
         self.available_bytes != Self::NO_TARGET
+    }
+
+    /// Returns whether the cluster may have this member fetch content.
+    pub fn takes_content(&self) -> bool {
+        self.is_target() || self.is_ephemeral()
+    }
+
+    /// Returns the member's role.
+    pub fn role(&self) -> Role {
+        let mut roles = [Role::Ephemeral, Role::EphemeralSigner].into_iter();
+        roles.find(|role| self.software.ends_with(role.suffix())).unwrap_or(Role::Permanent)
+    }
+
+    /// Returns whether the member is short-lived.
+    pub fn is_ephemeral(&self) -> bool {
+        self.role() != Role::Permanent
+    }
+
+    /// Returns the member's version of Velo.
+    pub fn software_version(&self) -> &str {
+        self.software.strip_suffix(self.role().suffix()).unwrap_or(&self.software)
     }
 
     /// Returns whether the member runs this release or a later one.

@@ -1,10 +1,12 @@
 //! All members that this node knows: their newest records, and whether they respond.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
+use std::time::Instant;
 
 use velo_object::NodeId;
 
 use super::absent::Cutoff;
+use super::ephemeral::Departures;
 use super::{CheckedMember, Liveness, MAX_MEMBERS, RosterEntry};
 use crate::signed::Signed;
 
@@ -15,6 +17,7 @@ pub struct Roster {
     /// Liveness of nodes whose record has not arrived yet.
     pending_liveness: HashMap<NodeId, Liveness>,
     cutoff: Cutoff,
+    departures: Departures,
     change_count: u64,
 }
 
@@ -50,16 +53,16 @@ impl Roster {
         self.entries.len() < MAX_MEMBERS || self.entries.contains_key(node)
     }
 
-    /// Returns the inactive members whose certificates must have expired: first those that have left, oldest
-    /// first. Excludes holders of the authority, which returning nodes need.
+    /// Returns the inactive members that are short-lived or whose certificates must have expired: first those that
+    /// have left, oldest first. Excludes holders of the authority, which returning nodes need.
     pub fn evictable(&self, now_ms: u64, is_active: impl Fn(&RosterEntry) -> bool) -> Vec<NodeId> {
         let expired = |entry: &&RosterEntry| {
-            entry.member.certificate_expiry_ms() < now_ms
+            (entry.member.certificate_expiry_ms() < now_ms || entry.member.record.is_ephemeral())
                 && !entry.member.record.authority
                 && !is_active(entry)
         };
         let mut expired: Vec<&RosterEntry> = self.iter().filter(expired).collect();
-        expired.sort_by_key(|entry| (!entry.member.record.left, entry.member.record.version));
+        expired.sort_by_key(|entry| (!entry.has_left(), entry.member.record.version));
         expired.into_iter().map(|entry| entry.member.node()).collect()
     }
 
@@ -79,13 +82,25 @@ impl Roster {
         expired
     }
 
+    /// Returns whether [`Self::expire_ephemeral`] has work.
+    pub fn has_departures(&self) -> bool {
+        self.departures.is_timing() || self.iter().any(|entry| self.departures.is_dispensable(entry))
+    }
+
+    /// Removes and returns the short-lived members that have gone (see `ephemeral.rs`). Call it regularly.
+    pub fn expire_ephemeral(&mut self, now: Instant, signers: &HashSet<NodeId>) -> Vec<NodeId> {
+        let expired = self.departures.expire(now, self.entries.values(), signers);
+        expired.iter().for_each(|node| _ = self.remove(node));
+        expired
+    }
+
     fn keeps(&self, entry: &RosterEntry) -> bool {
         self.cutoff.keeps(&entry.member.node(), entry.member.record.version)
     }
 
     /// Returns the members whose records are sent to peers. Records that are due to expire are omitted.
     pub fn forwarded(&self) -> impl Iterator<Item = &RosterEntry> {
-        self.iter().filter(|entry| self.keeps(entry))
+        self.iter().filter(|entry| self.keeps(entry) && !self.departures.is_dispensable(entry))
     }
 
     /// Records a result of failure detection. Returns whether the state of a known member changed.
@@ -176,7 +191,8 @@ impl Roster {
 
     /// Returns the version of each record, for anti-entropy.
     pub fn versions(&self) -> Vec<(NodeId, u64)> {
-        self.iter().map(|entry| (entry.member.node(), entry.member.record.version)).collect()
+        let listed = self.iter().filter(|entry| !self.departures.is_dispensable(entry));
+        listed.map(|entry| (entry.member.node(), entry.member.record.version)).collect()
     }
 
     /// Returns the records that a peer with the versions `theirs` lacks, and whether it has newer ones.
@@ -200,11 +216,11 @@ impl Roster {
     pub fn find(&self, text: &str) -> Vec<NodeId> {
         let digits = text.to_ascii_lowercase();
         let prefix = digits.len() >= 8 && digits.bytes().all(|b| b.is_ascii_hexdigit());
+        let first_byte = prefix.then(|| u8::from_str_radix(&digits[..2], 16).ok()).flatten();
+        let has_prefix =
+            |node: NodeId| first_byte == Some(node.as_bytes()[0]) && node.to_hex().starts_with(&digits);
         self.iter()
-            .filter(|entry| {
-                entry.member.record.name == text
-                    || prefix && entry.member.node().to_hex().starts_with(&digits)
-            })
+            .filter(|entry| entry.member.record.name == text || has_prefix(entry.member.node()))
             .map(|entry| entry.member.node())
             .collect()
     }
@@ -372,6 +388,31 @@ mod tests {
         oldest.record.version = 2 * LIFETIME_MS;
         assert!(pruned.compare(&[(node, oldest.record.version)]).1 && pruned.merge(&oldest));
         assert_eq!((expire(&mut pruned), pruned.compare(&peer_versions).0.len()), (vec![], 1));
+    }
+
+    #[test]
+    fn short_lived_members_are_forgotten_unless_they_have_signed() {
+        use crate::membership::{EPHEMERAL_LIFETIME, Role};
+        let mut roster = Roster::default();
+        let mut add = |role: Role, liveness| {
+            let record = MemberRecord { software: format!("0.16.0{}", role.suffix()), ..record(1, false) };
+            assert_eq!((record.role(), record.software_version()), (role, "0.16.0"));
+            let member = checked(&signer(), &record).expect("valid");
+            roster.merge(&member);
+            roster.set_liveness(member.node(), liveness);
+            member.node()
+        };
+        let [gone, writer] = [(); 2].map(|()| add(Role::Ephemeral, Liveness::Down));
+        add(Role::Ephemeral, Liveness::Alive);
+        add(Role::EphemeralSigner, Liveness::Down);
+        add(Role::Permanent, Liveness::Down);
+        let (now, signers) = (Instant::now(), HashSet::from([writer]));
+        assert_eq!(roster.get(&gone).expect("exists").state(), PeerState::Left);
+        assert_eq!(roster.expire_ephemeral(now, &signers), []);
+        let (sent, versions) = (roster.compare(&[]).0, roster.versions());
+        assert!(sent.len() == 4 && sent.iter().all(|signed| signed.signer != gone), "it does not circulate");
+        assert_eq!(roster.expire_ephemeral(now + EPHEMERAL_LIFETIME, &signers), [gone]);
+        assert_eq!((roster.versions(), roster.has_departures()), (versions, false));
     }
 
     #[test]

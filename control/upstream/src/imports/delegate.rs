@@ -227,7 +227,7 @@ impl Delegator {
         }
         nodes.push(self.peers.node);
         let is_eligible =
-            |node: &NodeId| !self.skipped.contains(&host, *node) && self.cluster.is_target(node);
+            |node: &NodeId| !self.skipped.contains(&host, *node) && self.cluster.takes_content(node);
         let eligible: Vec<NodeId> = nodes.iter().copied().filter(is_eligible).collect();
         if eligible.is_empty() { nodes } else { eligible }
     }

@@ -151,6 +151,7 @@ impl Mappings {
         self.urls.insert(blob, size_bytes, &file.url);
         let (cluster, file) = (self.cluster.id, file.clone());
         let mapping = Mapping { cluster, file, blob, size_bytes, read_ms: now_ms(), attestations };
+        self.cluster.note_signed_download();
         let signed = self.cluster.identity.load().signer.sign(&mapping);
         (mapping, signed)
     }
@@ -251,6 +252,7 @@ impl Mappings {
     pub(super) fn attest(&self, file: &SourceFile, blob: BlobId, pieces: u64) -> Signed {
         let (cluster, key, part) = (self.cluster.id, file.key(), file.part);
         let pieces = u32::try_from(pieces).unwrap_or(u32::MAX);
+        self.cluster.note_signed_download();
         self.cluster.identity.load().signer.sign(&Attestation { cluster, key, part, blob, pieces })
     }
 

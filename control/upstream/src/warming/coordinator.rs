@@ -11,6 +11,7 @@ use velo_core::directory::Purpose;
 use velo_core::peers::CALL_TIMEOUT;
 use velo_core::velod::VelodError;
 use velo_object::{BlobId, FailureCode, NodeId, ObjectId, ObjectKind};
+use velo_proto::membership::MemberRecord;
 use velo_proto::messages::{Holding, PeerRequest, PeerResponse};
 use velo_proto::replication::{Candidate, CopyRequirement, CopyStage, place};
 use velo_proto::warming::{WarmContent, WarmEnd, WarmState, WarmingRequest};
@@ -98,17 +99,20 @@ impl Warming {
         selector: &str,
     ) -> Result<(Vec<(NodeId, String)>, Vec<NodeId>), WarmError> {
         let (mut candidates, mut down) = (Vec::new(), Vec::new());
+        let count = selector.parse::<u16>().ok();
+        let is_eligible =
+            |record: &MemberRecord| if count.is_some() { record.is_target() } else { record.takes_content() };
         for entry in self
             .cluster
             .roster()
             .iter()
-            .filter(|entry| !entry.member.record.left && entry.member.record.is_target())
+            .filter(|entry| !entry.has_left() && is_eligible(&entry.member.record))
         {
             let (node, record) = (entry.member.node(), &entry.member.record);
             let candidate = Candidate { node, zone: record.zone.clone(), free_bytes: record.available_bytes };
             if self.cluster.is_active(entry) { candidates.push(candidate) } else { down.push(candidate) }
         }
-        if let Ok(count) = selector.parse::<u16>() {
+        if let Some(count) = count {
             if usize::from(count) > candidates.len() || count == 0 {
                 return Err(WarmError::TooFew {
                     requested: selector.to_owned(),
@@ -255,7 +259,8 @@ impl Warming {
             Ok(_) => Err(Failure::Transient("the node sent an unexpected response".to_owned())),
             Err(error) if error.code() == FailureCode::Unsupported => {
                 let roster = self.cluster.roster();
-                let release = roster.get(&node).map(|entry| entry.member.record.software.clone());
+                let release =
+                    roster.get(&node).map(|entry| entry.member.record.software_version().to_owned());
                 let release = release.unwrap_or_default();
                 let reason = format!(
                     "its release {release} does not support `velo warm`: upgrade it, or use `velo get` there"

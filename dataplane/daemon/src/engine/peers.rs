@@ -12,6 +12,8 @@ pub trait Peers: Send + Sync {
     fn send(&self, node: NodeId, message: PeerMessage);
     /// Opens `count` data streams. `SessionEvent::Stream` follows for each.
     fn open_streams(&self, node: NodeId, count: usize);
+    /// Keeps the session with a node from counting as idle.
+    fn mark_used(&self, _node: &NodeId) {}
     /// Returns 1 for a node in this zone and 2 for a node in another.
     fn distance(&self, node: &NodeId) -> u8 {
         let _ = node;
@@ -56,6 +58,10 @@ impl Peers for Sessions {
 
     fn open_streams(&self, node: NodeId, count: usize) {
         Self::open_streams(self, node, count);
+    }
+
+    fn mark_used(&self, node: &NodeId) {
+        Self::mark_used(self, node);
     }
 
     fn distance(&self, node: &NodeId) -> u8 {

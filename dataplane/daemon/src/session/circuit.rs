@@ -119,6 +119,7 @@ pub(super) async fn extend(
     getrandom::fill(&mut token).map_err(|error| error.to_string())?;
     let request = CircuitRequest { token, trail: trail.to_vec(), route: route[position + 1..].to_vec() };
     let open = async {
+        let _hold = session.hold().await.ok_or("the session with a gateway has ended")?;
         let _permit = session.circuit_permits.acquire().await;
         let leg = Leg::new(&shared.circuits, &session, token);
         session.request(|seq| Frame::Circuit { seq, request }).await.map_err(|refusal| refusal.message)?;

@@ -20,8 +20,8 @@ use super::routes::{MAX_GATEWAYS, MAX_ZONE_BYTES};
 use super::wire::{
     Frame, Hello, MAX_FRAME_BYTES, MAX_HELLO_BYTES, Refusal, VERSION, read_frame, write_frame,
 };
-use super::{PathKeying, PeerMessage, SessionEvent, Shared};
-use crate::identity::{CODING_SESSION_ALPN, certificate_info};
+use super::{PathKeying, PeerMessage, SessionEvent, Shared, idle};
+use crate::identity::{CODING_SESSION_ALPN, RETIRING_SESSION_ALPN, certificate_info};
 
 pub(super) const HELLO_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time that the node with the smaller id waits for its outgoing connection before it accepts an incoming
@@ -223,6 +223,7 @@ fn register(
     };
     let (queue, receiver) = mpsc::channel(MAX_QUEUED_FRAMES);
     let (closing, closed) = watch::channel(None);
+    let alpn = peer.stream.get_ref().1.alpn_protocol();
     let session = Arc::new(Session {
         node: peer.node,
         id: exported.id,
@@ -238,7 +239,11 @@ fn register(
         is_drained: false.into(),
         circuit_permits: Semaphore::new(MAX_CIRCUIT_REQUESTS),
         health: Mutex::default(),
-        is_extended: peer.stream.get_ref().1.alpn_protocol() == Some(CODING_SESSION_ALPN),
+        is_extended: matches!(alpn, Some(CODING_SESSION_ALPN | RETIRING_SESSION_ALPN)),
+        can_retire: alpn == Some(RETIRING_SESSION_ALPN),
+        is_retired: false.into(),
+        users: Arc::default(),
+        used_at: Mutex::new(Instant::now()),
         established_at: Instant::now(),
         expires: peer.expires,
         queue,
@@ -265,8 +270,8 @@ fn register(
     if let Some(old) = replaced {
         let reason = "another connection replaced it".to_owned();
         old.close(reason.clone());
-        if old.is_relayed() {
-            // Its data streams must leave the gateways too.
+        if old.is_relayed() || old.is_retired.load(Ordering::Relaxed) {
+            // Its data streams must leave the gateways too, or were closed by the peer.
             shared.emit_event(SessionEvent::Down { node: peer.node, reason });
         }
     }
@@ -329,7 +334,12 @@ impl PendingSession {
             let _order = shared.registry.event_order.lock();
             if shared.registry.remove(&session) {
                 shared.set_routes(session.node, &[]);
-                tracing::info!(peer = %session.node.short(), %reason, "session ended");
+                let reason = if session.is_retired.load(Ordering::Relaxed) {
+                    idle::REASON.to_owned()
+                } else {
+                    tracing::info!(peer = %session.node.short(), %reason, "session ended");
+                    reason
+                };
                 shared.emit_event(SessionEvent::Down { node: session.node, reason });
             }
         });
@@ -412,6 +422,9 @@ async fn receive(shared: &Arc<Shared>, session: &Arc<Session>, reader: ReadHalf<
             Ok(Err(error)) => return describe_io_error(&error),
             Err(_) => return "timed out reading a frame".to_owned(),
         };
+        if !matches!(frame, Frame::Ping | Frame::Pong | Frame::Routes(_) | Frame::Retire { .. }) {
+            session.mark_used();
+        }
         let result = match frame {
             Frame::Message(message) => {
                 let checked = if let PeerMessage::Paths(paths) = &message { paths.check() } else { Ok(()) };
@@ -458,7 +471,9 @@ async fn receive(shared: &Arc<Shared>, session: &Arc<Session>, reader: ReadHalf<
                 session
                     .send(&Frame::Reply { seq, reply: Ok((delay.as_micros() as u64).to_le_bytes().into()) })
             }
+            Frame::Retire { seq } if session.can_retire => idle::handle_offer(shared, session, seq),
             Frame::Hello(_)
+            | Frame::Retire { .. }
             | Frame::Refuse(_)
             | Frame::Routes(_)
             | Frame::Circuit { .. }

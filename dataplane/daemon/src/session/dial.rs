@@ -19,7 +19,7 @@ use velo_pacing::Backoff;
 use velo_socket::{Caller, Error, ErrorCode};
 
 use super::connection::{self, Authenticated, EstablishError};
-use super::registry::Session;
+use super::registry::{Hold, Session};
 use super::tcp::{Attempts, HANDSHAKE_TIMEOUT, MAX_ADDRESSES, connect_tcp};
 use super::wire::{Frame, MAX_FRAME_BYTES};
 use super::{CallReply, DataStream, MAX_DIALS, SessionEvent, Shared, anonymous, circuit};
@@ -259,8 +259,8 @@ pub(super) async fn call(shared: &Arc<Shared>, node: NodeId, payload: Vec<u8>) -
     } else if shared.registry.get(&node).is_none() && shared.identity().expires() <= SystemTime::now() {
         call_anonymously(shared, node, &payload).await?
     } else {
-        let session = match get_or_dial_session(shared, node).await {
-            Ok(session) => session,
+        let (session, _hold) = match hold_session(shared, node).await {
+            Ok(held) => held,
             // By the local clock, this node's certificate is not valid yet. That clock may be wrong, so the
             // anonymous call is only a fallback.
             Err(_) if !shared.identity().validity_has_started() => {
@@ -294,8 +294,19 @@ async fn call_anonymously(shared: &Arc<Shared>, node: NodeId, payload: &[u8]) ->
     anonymous::call(shared, node, payload).await.map_err(unreachable)
 }
 
-/// Returns the session with a node, dialling if there is none.
-pub(super) async fn get_or_dial_session(shared: &Arc<Shared>, node: NodeId) -> Result<Arc<Session>, String> {
+/// Returns the session with a node, and keeps it from being retired. Dials if there is none, or if it is ending.
+pub(super) async fn hold_session(shared: &Arc<Shared>, node: NodeId) -> Result<(Arc<Session>, Hold), String> {
+    loop {
+        let session = get_or_dial_session(shared, node).await?;
+        match session.hold().await {
+            Some(hold) => return Ok((session, hold)),
+            // Its task is about to remove it from the registry.
+            None => sleep(Duration::from_millis(1)).await,
+        }
+    }
+}
+
+async fn get_or_dial_session(shared: &Arc<Shared>, node: NodeId) -> Result<Arc<Session>, String> {
     if let Some(session) = shared.registry.get(&node) {
         return Ok(session);
     }

@@ -114,6 +114,7 @@ async fn serve(
             forward(shared, from_next, to_previous, previous)
         )
     };
+    let _holds = (previous.hold().await, next.hold().await);
     shared.counters.circuits.fetch_add(1, Relaxed);
     // The sessions detect a neighbour that has vanished or was revoked.
     tokio::select! {

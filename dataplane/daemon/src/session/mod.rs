@@ -17,6 +17,7 @@ mod connection;
 mod dial;
 mod event;
 mod gateway;
+mod idle;
 pub mod paths;
 mod registry;
 mod routes;
@@ -48,6 +49,8 @@ use wire::{Frame, Hello};
 
 /// Maximum number of concurrent dials.
 const MAX_DIALS: usize = 1024;
+/// Time without a use after which a session is idle.
+const IDLE_AFTER: Duration = Duration::from_secs(30);
 
 /// Configuration of [`Sessions`].
 #[derive(Debug, Clone)]
@@ -62,6 +65,10 @@ pub struct SessionOptions {
     pub trusted: bool,
     /// Maximum number of sessions.
     pub max_sessions: usize,
+    /// Number of idle sessions that stay.
+    pub idle_sessions: usize,
+    /// Time without a use after which a session is idle.
+    pub idle_after: Duration,
     /// The zone of this node.
     pub zone: String,
     /// Whether this node is a gateway for others.
@@ -79,6 +86,8 @@ impl SessionOptions {
             advertise: config.net.advertise.iter().filter_map(velo_config::HostPort::literal).collect(),
             trusted: config.net.trusted,
             max_sessions: config.net.max_sessions as usize,
+            idle_sessions: config.net.idle_sessions as usize,
+            idle_after: IDLE_AFTER,
             zone: config.node.zone.clone(),
             relay: config.net.relay,
             zone_limits: config.net.limits.zones.clone(),
@@ -322,6 +331,7 @@ impl Sessions {
         });
         accept::start(&shared, listeners);
         gateway::start(&shared, circuit_requests);
+        runtime.spawn(idle::retire_loop(shared.clone()));
         Ok(Self { shared, runtime: Arc::new(Mutex::new(Some(runtime))) })
     }
 
@@ -467,11 +477,16 @@ impl Sessions {
     /// Sends a message, or drops it if there is no session. A peer that does not read its messages is
     /// disconnected.
     pub fn send(&self, node: NodeId, message: PeerMessage) {
-        if let Some(session) = self.shared.registry.get(&node)
-            && let Err(reason) = session.send(&Frame::Message(message))
-        {
+        let Some(session) = self.shared.registry.get(&node) else { return };
+        session.mark_used();
+        if let Err(reason) = session.send(&Frame::Message(message)) {
             session.close(reason);
         }
+    }
+
+    /// Counts as a use of the session with a node. Reads do not pass through their session.
+    pub(crate) fn mark_used(&self, node: &NodeId) {
+        self.shared.registry.get(node).inspect(|session| session.mark_used());
     }
 
     /// Opens data streams to a peer with a session; [`SessionEvent::Stream`] follows for each that could be

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::time::{Duration, Instant, SystemTime};
 
 use parking_lot::Mutex;
-use tokio::sync::{Semaphore, mpsc, oneshot, watch};
+use tokio::sync::{OwnedRwLockReadGuard, OwnedRwLockWriteGuard, RwLock, Semaphore, mpsc, oneshot, watch};
 use velo_fabric::tcp::plain::StreamReplayWindow;
 use velo_object::{Failure, NodeId};
 
@@ -34,6 +34,9 @@ pub(super) struct Health {
     pub(super) relay_loss_ppm: Option<u64>,
 }
 
+/// The result of [`Session::hold`].
+pub(super) type Hold = OwnedRwLockReadGuard<()>;
+
 /// A session that is up.
 #[derive(Debug)]
 pub(super) struct Session {
@@ -54,6 +57,14 @@ pub(super) struct Session {
     pub(super) plain: bool,
     /// Whether the peer supports coded reads, circuits and zone limits.
     pub(super) is_extended: bool,
+    /// Whether the peer supports [`Frame::Retire`].
+    pub(super) can_retire: bool,
+    /// Whether the session ends because it is idle.
+    pub(super) is_retired: AtomicBool,
+    /// Shared by calls and circuits, and locked exclusively while the session may be retired.
+    pub(super) users: Arc<RwLock<()>>,
+    /// The time of the last use. Pings and routes are no use.
+    pub(super) used_at: Mutex<Instant>,
     /// The value of the peer's last [`Frame::Drained`].
     pub(super) is_drained: AtomicBool,
     /// The gateways to the peer, nearest first. Empty for a direct session.
@@ -81,6 +92,27 @@ impl Session {
 
     pub(super) fn carries_circuits(&self) -> bool {
         self.is_extended && !self.is_relayed()
+    }
+
+    pub(super) fn mark_used(&self) {
+        *self.used_at.lock() = Instant::now();
+    }
+
+    /// Keeps the session from being retired while the result lives. Returns `None` if it is ending.
+    pub(super) async fn hold(&self) -> Option<Hold> {
+        let hold = Arc::clone(&self.users).read_owned().await;
+        self.mark_used();
+        (!self.is_closing()).then_some(hold)
+    }
+
+    /// Keeps new users waiting, provided that the session has had none for this long.
+    pub(super) fn lock_if_idle(&self, idle_after: Duration) -> Option<OwnedRwLockWriteGuard<()>> {
+        let exclusive = Arc::clone(&self.users).try_write_owned().ok()?;
+        (self.used_at.lock().elapsed() >= idle_after).then_some(exclusive)
+    }
+
+    fn is_closing(&self) -> bool {
+        self.closing.borrow().is_some()
     }
 
     /// Waits until the session ends.
@@ -170,6 +202,7 @@ impl Registry {
         match sessions.get(&session.node) {
             None if sessions.len() >= max_sessions => return Err(Refusal::Full),
             None => {}
+            Some(old) if old.is_retired.load(Ordering::Relaxed) => {}
             Some(old) => {
                 let dialled_by_smaller = session.dialled == (local_node < session.node);
                 let same_dialler = old.dialled == session.dialled;

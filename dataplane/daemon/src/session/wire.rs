@@ -98,6 +98,10 @@ pub(super) enum Frame {
     },
     /// Whether the sender is about to stop, and should be a source only as a last resort.
     Drained(bool),
+    /// Offers to end the session because it is idle. An empty reply accepts. It needs the ALPN of 0.16.0.
+    Retire {
+        seq: u64,
+    },
 }
 
 impl Frame {
@@ -327,6 +331,7 @@ mod tests {
             (Frame::Circuit { seq: 2, request }, [&[9, 2][..], &[9; 16], &[0, 1], &[7; 32]].concat()),
             (Frame::Reserve { seq: 2, zone: "a".to_owned(), duration_us: 300 }, vec![10, 2, 1, b'a', 172, 2]),
             (Frame::Drained(true), vec![11, 1]),
+            (Frame::Retire { seq: 2 }, vec![12, 2]),
             (
                 Frame::Reply { seq: 2, reply: Err(Failure::denied("no")) },
                 b"\x04\x02\x01\x0b[denied] no".to_vec(),

@@ -63,6 +63,8 @@ impl Peer {
             advertise: Vec::new(),
             trusted,
             max_sessions: 16,
+            idle_sessions: 16,
+            idle_after: std::time::Duration::from_secs(30),
             relay: true,
             zone_limits: Default::default(),
             zone: "default".to_owned(),

@@ -27,15 +27,17 @@ pub struct Member {
     pub is_supported: bool,
     /// The time of a clean stop, in ms since the Unix epoch.
     left_ms: Option<u64>,
+    is_ephemeral: bool,
 }
 
-/// The possible targets, each with the time at which it has left.
+/// The possible targets, each with the time from which a new number of copies cannot count on it.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Candidates(Vec<(Candidate, Option<u64>)>);
 
 impl Candidates {
     /// Returns the targets of a policy that was set at `set_ms`. A member that is away keeps its copies for a while,
-    /// because it may only be restarting. One that had left before the policy has none to keep.
+    /// because it may only be restarting. One that had left before the policy has none to keep, and neither has a
+    /// short-lived one.
     pub(super) fn choose(&self, name: &RefName, targets: &Targets, set_ms: u64) -> Vec<NodeId> {
         let counts_copies = matches!(targets, Targets::Copies(_));
         let eligible =
@@ -68,7 +70,9 @@ impl Members {
                 is_up: self.cluster.is_active(entry),
                 is_supported: entry.member.record.runs_at_least(Release::V0_15),
                 left_ms: entry.member.record.left.then_some(entry.member.record.version),
+                is_ephemeral: entry.member.record.is_ephemeral(),
             })
+            .filter(|member| member.is_up || !member.is_ephemeral)
             .collect();
         let (mut down_since, now) = (self.down_since.lock(), Instant::now());
         *down_since = members
@@ -87,9 +91,10 @@ impl Members {
         let supported = self
             .all()
             .into_iter()
-            .filter(|member| member.is_supported && self.cluster.is_target(&member.node));
-        let candidate =
-            |Member { node, zone, left_ms, .. }| (Candidate { node, zone, free_bytes: 0 }, left_ms);
+            .filter(|member| member.is_supported && self.cluster.takes_content(&member.node));
+        let candidate = |Member { node, zone, left_ms, is_ephemeral, .. }| {
+            (Candidate { node, zone, free_bytes: 0 }, if is_ephemeral { Some(0) } else { left_ms })
+        };
         Candidates(supported.map(candidate).collect())
     }
 

@@ -83,7 +83,7 @@ impl Overviews {
     fn members(&self) -> BTreeMap<NodeId, NodeOverview> {
         let cluster = &self.local.cluster;
         let roster = cluster.roster();
-        let members = roster.iter().filter(|entry| !entry.member.record.left).map(|entry| {
+        let members = roster.iter().filter(|entry| !entry.has_left()).map(|entry| {
             let (node, record) = (entry.member.node(), &entry.member.record);
             // Overviews and rollouts came with the same release.
             let state = match (cluster.is_active(entry), record.runs_at_least(Release::V0_15)) {
@@ -95,7 +95,7 @@ impl Overviews {
                 node: node.to_hex(),
                 name: record.name.clone(),
                 zone: record.zone.clone(),
-                version: record.software.clone(),
+                version: record.software_version().to_owned(),
                 state,
                 ..NodeOverview::default()
             };

@@ -30,6 +30,8 @@ const MAX_BATCH_SIZE: usize = 512;
 const ANNOUNCE_INTERVAL_US: u64 = 20_000;
 /// Interval between periodic checks.
 const TICK_US: u64 = 100_000;
+/// Interval at which the sessions of running jobs are marked as used.
+const KEEP_SESSIONS_US: u64 = 5_000_000;
 /// Minimum sleep timeout while there are no transfers.
 const IDLE_SLEEP_US: u64 = 10 * TICK_US;
 /// A wake-up costs more than the work for a piece. So a busy engine sleeps until events have come for 1/n of
@@ -57,6 +59,7 @@ pub(super) struct Engine {
 pub(super) struct Timers {
     next_announcement: u64,
     next_tick: u64,
+    next_keep_sessions: u64,
     /// Events are coalesced until this time. Each verdict extends it.
     coalesce_until: u64,
     /// The cause of the current wait and its start, while any job runs.
@@ -217,6 +220,10 @@ impl Engine {
     fn tick(&mut self, now: u64) {
         self.shared.ticks.fetch_add(1, Relaxed);
         self.transfers.refresh_sources(now, &mut self.swarm);
+        if now >= self.timers.next_keep_sessions {
+            self.timers.next_keep_sessions = now + KEEP_SESSIONS_US;
+            self.swarm.keep_sessions(self.transfers.jobs());
+        }
         self.transport.maintain_paths(now);
         if let Some(result) = self.transport.calibrate(now, !self.swarm.reads.is_empty()) {
             self.tasks.push(StoreTask::SaveCalibration(result));

@@ -175,6 +175,14 @@ impl Swarm {
         }
     }
 
+    /// Keeps the sessions that running jobs need from counting as idle.
+    pub(super) fn keep_sessions(&self, jobs: &Jobs) {
+        let subscribed = self.peers.iter().filter(|(_, peer)| peer.has_subscriptions()).map(|(node, _)| node);
+        for node in jobs.running().flat_map(Job::neighbours).chain(subscribed) {
+            self.sessions.mark_used(node);
+        }
+    }
+
     pub(super) fn handle_session_up(&mut self, node: NodeId, jobs: &Jobs, wants: &Wants) {
         // If this replaces a session, the peer may have restarted and lost all subscriptions.
         self.peers.get_or_insert(node).record_session_up();
@@ -382,7 +390,9 @@ impl Swarm {
         if let Some(record) = self.quarantine.get(node) {
             return format!("is temporarily quarantined: {}", record.reason);
         }
-        let Some(peer) = self.peers.get(node) else {
+        let was_asked =
+            |peer: &&Peer| job.neighbours().contains(node) || peer.is_up() || peer.has_failed_dials();
+        let Some(peer) = self.peers.get(node).filter(was_asked) else {
             return "was not asked: other sources were chosen".to_owned();
         };
         job.drop_reasons.get(node).map_or_else(|| peer.describe_outcome(), |reason| (*reason).to_owned())

@@ -132,6 +132,14 @@ impl Peer {
         (unanswered.contains(blob) || expected.contains(blob)) && now < last_sent_at + timeout_us
     }
 
+    pub(super) fn has_failed_dials(&self) -> bool {
+        self.dial_failures > 0
+    }
+
+    pub(super) fn has_subscriptions(&self) -> bool {
+        !self.subscriptions.sent.is_empty()
+    }
+
     pub(super) fn has_subscription(&self, blob: &BlobId) -> bool {
         self.subscriptions.sent.contains(blob)
     }

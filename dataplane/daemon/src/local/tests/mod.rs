@@ -53,6 +53,8 @@ impl Velod {
             advertise: Vec::new(),
             trusted: false,
             max_sessions: 16,
+            idle_sessions: 16,
+            idle_after: std::time::Duration::from_secs(30),
             relay: true,
             zone_limits: Default::default(),
             zone: "test".to_owned(),

@@ -4,6 +4,7 @@ pub(crate) mod authority;
 mod cluster;
 mod gateways;
 mod hostile;
+mod idle;
 mod joining;
 mod unauthenticated;
 
@@ -39,6 +40,8 @@ pub(crate) fn options(dir: &TempDir) -> SessionOptions {
         advertise: Vec::new(),
         trusted: false,
         max_sessions: 16,
+        idle_sessions: 16,
+        idle_after: super::IDLE_AFTER,
         relay: true,
         zone_limits: Default::default(),
         zone: "default".to_owned(),
