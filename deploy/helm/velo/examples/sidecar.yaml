@@ -27,7 +27,7 @@ spec:
     - name: velo
       image: velo:0.16.0
       restartPolicy: Always
-      args: [up, --set, names.voter=false]
+      args: [up, --set, node.ephemeral=true]
       startupProbe:
         exec: {command: [velo, status]}
         failureThreshold: 60

@@ -55,6 +55,17 @@ envFrom: {{- toYaml . | nindent 2 }}
 env:
   - name: HOST_NAME
     valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
+  {{- with .Values.etcd }}
+  {{- if and .fenced (not .endpoints) }}
+  {{- fail "etcd.fenced needs etcd.endpoints: list the URLs of etcd" }}
+  {{- end }}
+  {{- with .endpoints }}
+  - {name: VELO_REPOSITORIES_ETCD, value: {{ join "," . | quote }}}
+  {{- end }}
+  {{- with .fenced }}
+  - {name: VELO_NAMES_FENCED, value: {{ join "," . | quote }}}
+  {{- end }}
+  {{- end }}
   {{- with .Values.env }}
   {{- toYaml . | nindent 2 }}
   {{- end }}

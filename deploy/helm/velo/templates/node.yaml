@@ -73,6 +73,9 @@ spec:
             - node
             - --host=$(HOST_NAME)
             - --zone-label={{ .Values.node.zoneLabel }}
+            {{- range .Values.node.ephemeralLabels }}
+            - {{ printf "--ephemeral-label=%s" . | quote }}
+            {{- end }}
             - --secret={{ .Release.Name }}-token
             - --join={{ include "velo.authorityAddress" . }}
             - --content=/etc/velo-content/content.json
