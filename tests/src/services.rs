@@ -298,13 +298,18 @@ pub fn redis(password: &str) -> Option<Service> {
 
 /// Starts a single etcd member with its data in `dir`.
 pub fn etcd(dir: &Path) -> Option<Service> {
+    etcd_on(dir, std::net::Ipv4Addr::LOCALHOST)
+}
+
+/// Like [`etcd`], on an address that includes 127.0.0.1.
+pub fn etcd_on(dir: &Path, ip: std::net::Ipv4Addr) -> Option<Service> {
     if !has_program("etcd") {
         skip("etcd is missing (the Debian package etcd-server)");
         return None;
     }
     Some(Service::start(|port| {
         let mut command = Command::new("etcd");
-        let own = format!("http://127.0.0.1:{port}");
+        let own = format!("http://{ip}:{port}");
         command.arg("--data-dir").arg(dir).args([
             "--listen-client-urls",
             &own,
