@@ -33,6 +33,11 @@ impl Setting {
         f64::from(self.mbit) * 1e6 / 8.0
     }
 
+    /// The part of that rate that the headers of Ethernet, IP and TCP leave for content.
+    pub fn payload_per_s(self) -> f64 {
+        self.bytes_per_s() * f64::from(self.mtu - 52) / f64::from(self.mtu + 14)
+    }
+
     /// The time in which the file passes one link.
     pub fn least_seconds(self) -> f64 {
         self.bytes() as f64 / self.bytes_per_s()

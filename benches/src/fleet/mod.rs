@@ -2,6 +2,7 @@
 //! the least possible time, libtorrent and the simulator.
 
 mod hosts;
+mod idle;
 mod nodes;
 mod torrent;
 
@@ -13,6 +14,8 @@ use crate::report::{Report, Thresholds};
 use crate::timing::median;
 
 const QUICK: Setting = Setting { nodes: 8, mbit: 100, mib: 48, mtu: 9000 };
+/// Small enough that the links are the limit even on a slow machine.
+const SMALL: Setting = Setting { nodes: 12, mbit: 30, mib: 64, mtu: 9000 };
 const MEDIUM: Setting = Setting { nodes: 24, mbit: 40, mib: 192, mtu: 9000 };
 const LARGE: Setting = Setting { nodes: 64, mbit: 25, mib: 128, mtu: 1500 };
 /// Above this load of the machine, a real run says little about the links.
@@ -20,7 +23,7 @@ const MAX_BUSY_PERCENT: f64 = 70.0;
 
 /// Measures the whole area.
 pub fn measure(report: &mut Report, quick: bool) -> anyhow::Result<()> {
-    let (settings, count) = if quick { (vec![QUICK], 1) } else { (vec![MEDIUM, LARGE], 3) };
+    let (settings, count) = if quick { (vec![QUICK], 1) } else { (vec![SMALL, MEDIUM, LARGE], 3) };
     for setting in settings {
         let name = format!("{} nodes, {} Mbit/s, {} MiB", setting.nodes, setting.mbit, setting.mib);
         let [start, seed, web] =
@@ -37,7 +40,7 @@ pub fn measure(report: &mut Report, quick: bool) -> anyhow::Result<()> {
         };
         let (fleet, start_s) = Fleet::start(&hosts)?;
         report.at_most(&format!("{start}: until all see all"), start_s, "s", 15.0, 5.0);
-        if report.is_selected(&web) && setting != LARGE {
+        if report.is_selected(&web) && [QUICK, MEDIUM].contains(&setting) {
             let runs =
                 (0..count).map(|number| fleet.get_from_web(number)).collect::<anyhow::Result<Vec<_>>>()?;
             add_rows(report, &web, setting, &runs, Some([[1.45, 1.15], [1.1, 1.0]]));
@@ -54,12 +57,12 @@ pub fn measure(report: &mut Report, quick: bool) -> anyhow::Result<()> {
                 (setting == MEDIUM).then_some([[1.3, 1.1], [1.15, 1.02]]),
             );
             compare_with_simulator(report, &seed, setting, &runs);
-            if setting != MEDIUM {
+            if [QUICK, LARGE].contains(&setting) {
                 compare_with_libtorrent(report, &seed, &hosts, &runs);
             }
         }
     }
-    Ok(())
+    if quick { Ok(()) } else { idle::measure(report) }
 }
 
 fn median_of(runs: &[Run], value: impl Fn(&Run) -> f64) -> f64 {
@@ -84,10 +87,23 @@ fn add_rows(report: &mut Report, name: &str, setting: Setting, runs: &[Run], bou
 }
 
 fn compare_with_simulator(report: &mut Report, name: &str, setting: Setting, runs: &[Run]) {
-    let scenario =
-        Scenario::one_zone(1, setting.bytes(), usize::from(setting.nodes) - 1, setting.bytes_per_s());
-    let outcome = World::new(scenario.clone()).run(100.0 * setting.least_seconds());
-    let ratio = outcome.makespan_s(&scenario).unwrap_or(f64::INFINITY) / median_of(runs, |run| run.seconds);
+    let simulate = |seed| {
+        let scenario = Scenario::one_zone(
+            seed,
+            setting.bytes(),
+            usize::from(setting.nodes) - 1,
+            setting.payload_per_s(),
+        );
+        let outcome = World::new(scenario.clone()).run(100.0 * setting.least_seconds());
+        outcome.makespan_s(&scenario).unwrap_or(f64::INFINITY)
+    };
+    let simulated_s = median((1..=3).map(simulate).collect());
+    report.info(
+        &format!("{name}: simulated time / least possible"),
+        simulated_s / setting.least_seconds(),
+        "×",
+    );
+    let ratio = simulated_s / median_of(runs, |run| run.seconds);
     let (row, error_percent) = (format!("{name}: error of the simulator"), 100.0 * (ratio - 1.0).abs());
     if median_of(runs, |run| run.busy_percent) < MAX_BUSY_PERCENT && setting != QUICK {
         report.at_most(&row, error_percent, "%", 15.0, 5.0);

@@ -16,6 +16,9 @@ use crate::tools;
 /// Dozens of nodes share the memory of one machine.
 const CONFIGURATION: &str = "[dataplane]\nmemory = \"64MiB\"\n[store]\nmin_free_percent = 0\n";
 
+/// The number of nodes that start at once.
+const WAVE: usize = 64;
+
 /// The running nodes.
 pub struct Fleet<'a> {
     hosts: &'a Hosts,
@@ -23,7 +26,7 @@ pub struct Fleet<'a> {
 }
 
 impl<'a> Fleet<'a> {
-    /// Starts the seed, and then all other nodes at once. Returns the time until they all see each other.
+    /// Starts the seed, and then the other nodes. Returns the time until they all see each other.
     pub fn start(hosts: &'a Hosts) -> anyhow::Result<(Self, f64)> {
         let settings = Settings { extra: CONFIGURATION.to_owned(), ..Settings::default() };
         let mut cluster = Cluster { nodes: Vec::new(), scratch: Hosts::scratch()? };
@@ -39,13 +42,18 @@ impl<'a> Fleet<'a> {
         let address = seed.listen().context("the seed listens")?.to_string();
         let arguments = ["--join", &address, "--token", token["token"].as_str().context("a token")?];
         let started = Instant::now();
-        std::thread::scope(|scope| {
-            for node in others {
-                scope.spawn(move || node.up(&arguments));
-            }
-        });
+        for wave in others.chunks_mut(WAVE) {
+            std::thread::scope(|scope| {
+                wave.iter_mut().for_each(|node| _ = scope.spawn(|| node.up(&arguments)))
+            });
+        }
         cluster.wait_for_members();
         Ok((Self { hosts, cluster }, started.elapsed().as_secs_f64()))
+    }
+
+    /// The nodes, beginning with the seed.
+    pub fn nodes(&self) -> &[Node] {
+        &self.cluster.nodes
     }
 
     /// Puts a new file on the seed, and gets it on all other nodes.
