@@ -1,5 +1,6 @@
 //! Collects the counters, gauges and sessions for a status request.
 
+use std::collections::HashMap;
 use std::sync::atomic::Ordering;
 
 use velo_socket::{SessionStatus, Status};
@@ -84,13 +85,10 @@ pub(super) fn status(context: &Context) -> Status {
     let active_sessions = context.sessions.status();
     gauges.push(("sessions".to_owned(), active_sessions.len() as u64));
     gauges.push(("relay_connections".to_owned(), sessions.circuits.load(Ordering::Relaxed)));
-    let traffic = |node| {
-        let entry = report.peers.iter().find(|(peer, _)| *peer == node);
-        entry.map(|(_, traffic)| *traffic).unwrap_or_default()
-    };
+    let traffic: HashMap<_, _> = report.peers.into_iter().collect();
     let sessions = active_sessions.into_iter().map(|session| {
         let PeerTraffic { received_bytes, sent_bytes, bad_pieces, fabric, rtt_us, loss_ppm, .. } =
-            traffic(session.node);
+            traffic.get(&session.node).copied().unwrap_or_default();
         SessionStatus {
             node: session.node,
             address: session.address,

@@ -252,6 +252,7 @@ fn register(
         calls: Mutex::default(),
         next_call: 0.into(),
         next_stream: 0.into(),
+        opening_streams: 0.into(),
         seen_streams: Mutex::default(),
     });
     if !dialled {

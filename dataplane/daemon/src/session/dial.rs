@@ -328,10 +328,11 @@ async fn get_or_dial_session(shared: &Arc<Shared>, node: NodeId) -> Result<Arc<S
 }
 
 impl Shared {
-    /// Opens data streams. If that fails and `may_reverse` is set, requests that the peer opens them.
+    /// Opens data streams. If that fails and `may_reverse` is set, requests that the peer opens them. Streams that
+    /// are still opening count, so that slow handshakes do not cause more handshakes.
     pub(super) fn open_streams(self: &Arc<Self>, node: NodeId, count: u8, may_reverse: bool) {
         let Some(session) = self.registry.get(&node) else { return };
-        for _ in 0..count {
+        for _ in session.opening_streams.load(Ordering::Relaxed)..count.into() {
             self.spawn_stream(&session, may_reverse, None);
         }
     }
@@ -357,6 +358,7 @@ impl Shared {
         permit: Option<OwnedSemaphorePermit>,
     ) {
         let (shared, session) = (self.clone(), session.clone());
+        session.opening_streams.fetch_add(1, Ordering::Relaxed);
         self.runtime.spawn(async move {
             let _permit = permit;
             let peer = session.node.short();
@@ -367,6 +369,7 @@ impl Shared {
             } else {
                 open_stream(&shared, &session).await
             };
+            session.opening_streams.fetch_sub(1, Ordering::Relaxed);
             match opened {
                 Ok(stream) => {
                     if let Err(reason) = shared.deliver_stream(&session, stream) {

@@ -82,6 +82,8 @@ pub(super) struct Session {
     pub(super) calls: Mutex<HashMap<u64, oneshot::Sender<CallReply>>>,
     pub(super) next_call: AtomicU64,
     pub(super) next_stream: AtomicU64,
+    /// Number of data streams that this side is opening.
+    pub(super) opening_streams: AtomicUsize,
     pub(super) seen_streams: Mutex<StreamReplayWindow>,
 }
 

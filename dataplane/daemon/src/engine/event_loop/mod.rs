@@ -204,12 +204,13 @@ impl Engine {
             }
             PeerMessage::Have { blob, size_bytes, have, holes } => {
                 if self.swarm.handle_have(now, node, blob, Have { size_bytes, have, holes }) {
-                    self.transport.ensure_paths(now, node);
+                    self.transport.set_source_count(self.swarm.source_count());
+                    self.transport.prepare_paths(now, node);
                 }
             }
             PeerMessage::HaveMore { blob, pieces } => {
                 if self.swarm.handle_have_more(now, node, blob, &pieces) {
-                    self.transport.ensure_paths(now, node);
+                    self.transport.prepare_paths(now, node);
                 }
             }
             PeerMessage::HaveNot { blob } => self.swarm.handle_have_not(now, node, blob, jobs, wants),
@@ -224,6 +225,7 @@ impl Engine {
             self.timers.next_keep_sessions = now + KEEP_SESSIONS_US;
             self.swarm.keep_sessions(self.transfers.jobs());
         }
+        self.transport.set_source_count(self.swarm.source_count());
         self.transport.maintain_paths(now);
         if let Some(result) = self.transport.calibrate(now, !self.swarm.reads.is_empty()) {
             self.tasks.push(StoreTask::SaveCalibration(result));

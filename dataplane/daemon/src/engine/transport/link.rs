@@ -124,16 +124,23 @@ impl Link {
         self.paths.iter().filter(|path| path.rank == rank).count()
     }
 
-    /// Returns the number of streams to add so that more workers share the load. The caller opens them.
-    pub(super) fn plan_more_streams(&mut self, tcp_rank: u8, max_streams: usize) -> Option<usize> {
+    /// Returns the number of streams to add so that more workers share the load. The caller opens them. A few
+    /// reads justify `usual_streams`, and only many reads justify more.
+    pub(super) fn plan_more_streams(
+        &mut self,
+        tcp_rank: u8,
+        usual_streams: usize,
+        max_streams: usize,
+    ) -> Option<usize> {
         let streams = self.paths.iter().filter(|path| path.rank == tcp_rank);
         let reads: usize = streams.map(|path| path.outstanding_reads as usize).sum();
         let count = self.count_paths(tcp_rank);
         if reads > 0 && self.opening_streams.contains(&count) {
             return None;
         }
-        self.opening_streams =
-            count..(reads / BUSY_STREAM_READS).min(max_streams).min(count + MAX_NEW_STREAMS);
+        let usual = reads.div_ceil(READS_PER_NEAR_STREAM as usize).min(usual_streams);
+        let busy = (reads / BUSY_STREAM_READS).min(max_streams);
+        self.opening_streams = count..usual.max(busy).min(count + MAX_NEW_STREAMS);
         Some(self.opening_streams.len()).filter(|missing| *missing > 0)
     }
 
@@ -269,8 +276,10 @@ mod tests {
             link.paths = (0..streams)
                 .map(|id| Path { outstanding_reads, ..Path::new(0, id, Fabric::Tcp, 1) })
                 .collect();
-            link.plan_more_streams(1, 20)
+            link.plan_more_streams(1, 4, 20)
         };
+        assert_eq!(plan(1, 2), None);
+        assert_eq!(plan(1, 10), Some(3));
         assert_eq!(plan(4, 10), None);
         assert_eq!(plan(4, 64), Some(12));
         assert_eq!(plan(9, 64), None, "the others are still opening");

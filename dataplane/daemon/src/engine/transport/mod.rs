@@ -11,6 +11,9 @@
 //!    backoff of 2 s to 5 min, if there is something to read.
 //! 4. The end of a session closes its paths.
 //!
+//! Each stream costs a handshake. So a node with many sources opens nothing before the first read from a peer, then
+//! one stream, and more only while reads queue on it. It offers no fabric that the calibration would not use.
+//!
 //! **Architecture invariant:** TCP carries whatever no other fabric does. A failed fabric costs time, never a
 //! job.
 
@@ -53,6 +56,11 @@ use crate::session::paths::PathMessage;
 use crate::session::{DataStream, PathKeying};
 use crate::worker::{Command, OnComplete, WorkerEvent};
 
+/// A node with more sources than this opens paths only as its reads need them.
+const FEW_SOURCES: usize = 8;
+/// Interval at which the zones of all peers are looked up again. A session can start before its peer is known.
+const ZONE_CHECK_US: u64 = 2_000_000;
+
 pub(super) struct Transport {
     links: Links,
     /// Contains every peer whose read queue is not empty.
@@ -61,6 +69,8 @@ pub(super) struct Transport {
     posted_reads: usize,
     connector: Connector,
     calibrator: Calibrator,
+    /// The time at which all links last got the calibration's preference, and that preference.
+    calibrated_links: (u64, Option<u8>),
     /// Receive buffers.
     pool: Pool,
     idle_pool: IdleWatch,
@@ -100,6 +110,7 @@ impl Transport {
             posted_reads: 0,
             connector: Connector::new(workers, fabrics, sessions.clone(), metrics.clone()),
             calibrator,
+            calibrated_links: (0, None),
             pool,
             idle_pool: IdleWatch::default(),
             sessions,
@@ -282,9 +293,15 @@ impl Transport {
         }
     }
 
-    /// Starts to open paths to a peer, unless it has the best ones already.
-    pub(super) fn ensure_paths(&mut self, now: u64, node: NodeId) {
-        self.connector.ensure_paths(now, self.links.get_or_insert(node));
+    pub(super) fn set_source_count(&mut self, count: usize) {
+        self.connector.has_many_sources = count > FEW_SOURCES;
+    }
+
+    /// Starts to open paths to a peer that has wanted content, so that the first read need not wait for them.
+    pub(super) fn prepare_paths(&mut self, now: u64, node: NodeId) {
+        if !self.connector.has_many_sources || self.sessions.distance(&node) > 1 {
+            self.connector.ensure_paths(now, self.links.get_or_insert(node));
+        }
     }
 
     /// Restricts reads from a peer to one fabric. `None` lifts the restriction.
@@ -344,8 +361,11 @@ impl Transport {
         if self.posted_reads == 0 {
             return;
         }
+        let LocalFabrics { tcp_rank, streams_per_peer, .. } = self.connector.local;
+        // With few sources, the usual streams were requested at the start.
+        let usual_streams = if self.connector.has_many_sources { streams_per_peer } else { 0 };
         for link in self.links.iter_mut().filter(|link| link.is_up()) {
-            if let Some(count) = link.plan_more_streams(self.connector.local.tcp_rank, max_streams) {
+            if let Some(count) = link.plan_more_streams(tcp_rank, usual_streams, max_streams) {
                 self.sessions.open_streams(link.node, count);
             }
         }
@@ -369,7 +389,12 @@ impl Transport {
         let result = self.calibrator.tick(now, busy, &self.metrics.gauges);
         let tcp_rank = self.connector.local.tcp_rank;
         let rank = self.calibrator.prefers_tcp().then_some(tcp_rank);
-        for link in self.links.iter_mut() {
+        let (applied_at, applied_rank) = self.calibrated_links;
+        let updates_all = rank != applied_rank || now >= applied_at + ZONE_CHECK_US;
+        if updates_all {
+            self.calibrated_links = (now, rank);
+        }
+        for link in self.links.iter_mut().filter(|link| updates_all || link.has_reads()) {
             if !link.is_up() || (rank.is_none() && link.calibrated_rank.is_none()) {
                 continue;
             }

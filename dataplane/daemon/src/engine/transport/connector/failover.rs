@@ -219,6 +219,7 @@ impl Connector {
     /// Returns whether to open paths before the first read. That saves it two round trips to another zone.
     fn should_offer_early(&self, link: &Link) -> bool {
         !link.fabrics.was_attempted()
+            && link.calibrated_rank.is_none()
             && self.workers.has_spare_paths()
             && self.sessions.distance(&link.node) > 1
     }

@@ -70,6 +70,8 @@ impl LocalFabrics {
 pub(super) struct Connector {
     pub(super) workers: Workers,
     pub(super) local: LocalFabrics,
+    /// Whether this node has so many sources that it reads little or nothing from most of them.
+    pub(super) has_many_sources: bool,
     /// The most recently allocated numbers.
     path_serial: u64,
     offer_number: u32,
@@ -85,7 +87,16 @@ impl Connector {
         sessions: Arc<dyn Peers>,
         metrics: Arc<Metrics>,
     ) -> Self {
-        Self { workers, local, path_serial: 0, offer_number: 0, session_number: 0, sessions, metrics }
+        Self {
+            workers,
+            local,
+            has_many_sources: false,
+            path_serial: 0,
+            offer_number: 0,
+            session_number: 0,
+            sessions,
+            metrics,
+        }
     }
 
     pub(super) fn start_session(
@@ -126,7 +137,8 @@ impl Connector {
         if link.uses_better_fabric(self.local.tcp_rank) || awaits_offer {
             return;
         }
-        let missing = self.local.streams_per_peer.saturating_sub(link.count_paths(self.local.tcp_rank));
+        let wanted = if self.has_many_sources { 1 } else { self.local.streams_per_peer };
+        let missing = wanted.saturating_sub(link.count_paths(self.local.tcp_rank));
         let may_request = link.streams_requested_at.is_none() || link.has_stream_request_expired(now);
         if link.is_up() && may_request && missing > 0 {
             link.streams_requested_at = Some(now);

@@ -31,7 +31,9 @@ impl Connector {
     pub(super) fn start_offer(&mut self, now: u64, link: &mut Link) {
         let negotiating = link.fabrics.offer.is_some() || link.fabrics.pair_step.is_some();
         let is_direct = link.fabrics.session.as_ref().is_some_and(|session| !session.relayed);
-        if is_direct && !negotiating && !self.prepare_pairs(now, link) {
+        let stays_on_tcp =
+            self.has_many_sources && link.calibrated_rank.is_some() && link.forced_fabric.is_none();
+        if is_direct && !negotiating && !stays_on_tcp && !self.prepare_pairs(now, link) {
             self.send_offer(now, link, Vec::new());
         }
     }
