@@ -4,6 +4,9 @@
 //! reply, the datagram is sent again over the session, and so are later ones until an echo succeeds. The
 //! recipient's replay window drops the second copy. Large datagrams are judged separately, because a tunnel
 //! may drop only those.
+//!
+//! Sessions cost far more than datagrams, so overload must not look like a firewall. A late reply counts like a prompt
+//! one. Late replies and late timers lengthen the wait for all members.
 
 use std::collections::{HashMap, VecDeque};
 use std::net::SocketAddr;
@@ -19,9 +22,11 @@ use super::network::{MAX_BATCH, MAX_DATAGRAM_BYTES};
 const ECHO_INTERVAL: Duration = Duration::from_secs(2);
 /// Wait for a reply. The rest of SWIM's probe period must suffice for a round trip over the session.
 const ECHO_TIMEOUT: Duration = Duration::from_millis(250);
-/// The wait is at least this multiple of the time of recent replies. If the network or this node is overloaded, all
-/// replies are late, and sessions would only add to the load.
-const REPLY_TIMES_PER_TIMEOUT: u32 = 3;
+/// The wait is at least this multiple of the recent delay, up to [`MAX_ECHO_TIMEOUT`].
+const DELAYS_PER_TIMEOUT: u32 = 3;
+const MAX_ECHO_TIMEOUT: Duration = Duration::from_secs(15);
+/// Number of unanswered echoes of one route whose replies still count.
+const MAX_UNANSWERED: usize = 8;
 /// The UDP payload that fits into the minimum MTU of IPv6.
 const SMALL_BYTES: usize = 1232;
 
@@ -39,8 +44,9 @@ enum State {
 #[derive(Debug)]
 struct Route {
     state: State,
-    /// Sequence number and time of the last echo.
-    echo: Option<(u64, Instant)>,
+    last_echo_at: Option<Instant>,
+    /// Sequence number and time of the echoes since the last reply, oldest first.
+    unanswered: VecDeque<(u64, Instant)>,
 }
 
 /// An output of [`Routes`].
@@ -65,11 +71,13 @@ pub enum RouteAction {
 #[derive(Debug, Default)]
 pub struct Routes {
     routes: HashMap<Key, Route>,
-    deadlines: VecDeque<(Instant, Key)>,
+    /// The routes in [`State::Testing`] with the time at which that began, oldest first.
+    tests: VecDeque<(Instant, Key)>,
     actions: VecDeque<RouteAction>,
     sequence: u64,
-    /// The smoothed time until a reply, from any member.
-    reply_time: Duration,
+    /// The recent time until replies from any member, or by which timers were late.
+    delay: Duration,
+    delay_updated_at: Option<Instant>,
 }
 
 impl Routes {
@@ -84,21 +92,37 @@ impl Routes {
     }
 
     fn refresh(&mut self, now: Instant, key: Key, address: SocketAddr) -> &mut State {
-        let route = self.routes.entry(key).or_insert(Route { state: State::Open, echo: None });
-        if route.echo.is_none_or(|(_, sent_at)| now >= sent_at + ECHO_INTERVAL) {
+        self.update_delay(now, Duration::ZERO);
+        let timeout = self.timeout();
+        let new = || Route { state: State::Open, last_echo_at: None, unanswered: VecDeque::new() };
+        let route = self.routes.entry(key).or_insert_with(new);
+        if route.last_echo_at.is_none_or(|sent_at| now >= sent_at + ECHO_INTERVAL.max(timeout)) {
             self.sequence += 1;
-            route.echo = Some((self.sequence, now));
+            route.last_echo_at = Some(now);
+            if route.unanswered.len() == MAX_UNANSWERED {
+                route.unanswered.pop_front();
+            }
+            route.unanswered.push_back((self.sequence, now));
             let (node, is_large) = key;
             let min_bytes = if is_large { MAX_DATAGRAM_BYTES } else { 0 };
             self.actions.push_back(RouteAction::Echo { node, address, sequence: self.sequence, min_bytes });
             if matches!(route.state, State::Open) {
                 route.state = State::Testing(Vec::new());
-                let timeout = (self.reply_time * REPLY_TIMES_PER_TIMEOUT).clamp(ECHO_TIMEOUT, ECHO_INTERVAL);
-                let position = self.deadlines.partition_point(|(deadline, _)| *deadline <= now + timeout);
-                self.deadlines.insert(position, (now + timeout, key));
+                self.tests.push_back((now, key));
             }
         }
         &mut route.state
+    }
+
+    /// Lets the delay decay with time, and moves it towards a longer sample. One frozen member then has little effect.
+    fn update_delay(&mut self, now: Instant, sample: Duration) {
+        let elapsed = now.saturating_duration_since(self.delay_updated_at.replace(now).unwrap_or(now));
+        self.delay = self.delay.saturating_sub(elapsed / 8);
+        self.delay += sample.min(MAX_ECHO_TIMEOUT).saturating_sub(self.delay) / 4;
+    }
+
+    fn timeout(&self) -> Duration {
+        (self.delay * DELAYS_PER_TIMEOUT).clamp(ECHO_TIMEOUT, MAX_ECHO_TIMEOUT)
     }
 
     /// Handles a datagram that was sent by UDP.
@@ -114,20 +138,29 @@ impl Routes {
     pub fn handle_reply(&mut self, now: Instant, node: NodeId, sequence: u64) {
         for key in [(node, false), (node, true)] {
             if let Some(route) = self.routes.get_mut(&key)
-                && let Some((_, sent_at)) = route.echo.filter(|(last, _)| *last == sequence)
+                && let Some(&(_, sent_at)) = route.unanswered.iter().find(|(sent, _)| *sent == sequence)
             {
-                let time = now.saturating_duration_since(sent_at).min(ECHO_INTERVAL);
-                self.reply_time = (self.reply_time * 7 + time) / 8;
                 route.state = State::Open;
-                self.deadlines.retain(|(_, waiting)| *waiting != key);
+                route.unanswered.clear();
+                self.tests.retain(|(_, waiting)| *waiting != key);
+                self.update_delay(now, now.saturating_duration_since(sent_at));
             }
         }
     }
 
-    /// Gives up on overdue echoes.
+    /// Gives up on overdue echoes. If this call is late itself, their replies may be waiting in the socket, so they
+    /// get more time.
     pub fn handle_timeout(&mut self, now: Instant) {
-        while let Some(&(_, key)) = self.deadlines.front().filter(|(deadline, _)| *deadline <= now) {
-            self.deadlines.pop_front();
+        let Some(due) = self.poll_timeout() else { return };
+        // A decaying delay can move `due` into the past while this node runs.
+        let lateness = now.saturating_duration_since(due.max(self.delay_updated_at.unwrap_or(due)));
+        if lateness >= self.timeout() {
+            self.update_delay(now, lateness);
+            self.tests.iter_mut().for_each(|(started_at, _)| *started_at = now);
+        }
+        while self.poll_timeout().is_some_and(|due| due <= now)
+            && let Some((_, key)) = self.tests.pop_front()
+        {
             if let Some(route) = self.routes.get_mut(&key)
                 && let State::Testing(held) = std::mem::replace(&mut route.state, State::Blocked)
             {
@@ -143,7 +176,7 @@ impl Routes {
 
     /// Returns when to call [`handle_timeout`](Self::handle_timeout).
     pub fn poll_timeout(&self) -> Option<Instant> {
-        self.deadlines.front().map(|(deadline, _)| *deadline)
+        self.tests.front().map(|(started_at, _)| *started_at + self.timeout())
     }
 
     /// Returns the next action.
@@ -169,7 +202,7 @@ mod tests {
                         routes.handle_reply(now, node, sequence);
                     }
                     // A replay of an earlier reply proves nothing.
-                    RouteAction::Echo { sequence, .. } => routes.handle_reply(now, node, sequence - 1),
+                    RouteAction::Echo { .. } => routes.handle_reply(now, node, 1),
                     RouteAction::Tunnel(..) => tunnelled = true,
                 }
             }
@@ -187,18 +220,40 @@ mod tests {
         assert_eq!(tunnelled, [false, false, true, true, true, false]);
     }
 
+    fn member(number: u8) -> NodeId {
+        NodeId::from_bytes([number; 32])
+    }
+
+    fn test(routes: &mut Routes, now: Instant, number: u8) {
+        routes.test(now, member(number), ([127, 0, 0, number], 1).into());
+    }
+
     #[test]
-    fn replies_that_are_all_late_do_not_divert_gossip() {
-        let (mut routes, mut now, node) = (Routes::default(), Instant::now(), NodeId::from_bytes([1; 32]));
-        let was_blocked = [1, 2, 3, 4, 5, 6].map(|sequence| {
-            now += ECHO_INTERVAL;
-            routes.test(now, node, ([127, 0, 0, 1], 1).into());
-            routes.handle_timeout(now + 2 * ECHO_TIMEOUT);
-            let is_blocked = routes.is_blocked(node);
-            routes.handle_reply(now + 2 * ECHO_TIMEOUT, node, sequence);
-            is_blocked
-        });
-        assert_eq!((was_blocked[0], was_blocked[5]), (Some(true), Some(false)));
+    fn a_late_reply_opens_its_route_and_gives_the_others_more_time() {
+        let (mut routes, start) = (Routes::default(), Instant::now());
+        test(&mut routes, start, 1);
+        routes.handle_timeout(start + ECHO_TIMEOUT);
+        test(&mut routes, start + ECHO_INTERVAL, 1);
+        assert_eq!(routes.is_blocked(member(1)), Some(true));
+
+        let delay = 2 * ECHO_INTERVAL;
+        routes.handle_reply(start + delay, member(1), 1);
+        assert_eq!(routes.is_blocked(member(1)), Some(false));
+        test(&mut routes, start + delay, 2);
+        routes.handle_timeout(start + delay + ECHO_INTERVAL);
+        assert_eq!(routes.is_blocked(member(2)), Some(false));
+        routes.handle_timeout(routes.poll_timeout().unwrap());
+        assert_eq!(routes.is_blocked(member(2)), Some(true));
+    }
+
+    #[test]
+    fn a_node_that_did_not_run_waits_for_the_replies_in_its_socket() {
+        let (mut routes, start) = (Routes::default(), Instant::now());
+        test(&mut routes, start, 1);
+        routes.handle_timeout(start + ECHO_INTERVAL);
+        assert_eq!(routes.is_blocked(member(1)), Some(false));
+        routes.handle_timeout(routes.poll_timeout().unwrap());
+        assert_eq!(routes.is_blocked(member(1)), Some(true));
     }
 
     #[test]
