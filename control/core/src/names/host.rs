@@ -114,11 +114,7 @@ impl Host for NodeHost {
         let roster = self.cluster.roster();
         let mut entries: Vec<&RosterEntry> =
             roster.iter().filter(|entry| !entry.has_left() && supports_paxos(entry)).collect();
-        // Holders of the authority, and nodes that have run for long, are the most likely to stay.
-        entries.sort_by_key(|entry| {
-            let record = &entry.member.record;
-            (record.is_ephemeral(), !record.authority, record.started_ms)
-        });
+        entries.sort_by_key(|entry| entry.member.record.seniority());
         let member = |entry: &RosterEntry| Member {
             node: entry.member.node(),
             started_ms: entry.member.record.started_ms,

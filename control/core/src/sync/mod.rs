@@ -5,11 +5,14 @@ pub mod rejoin;
 
 use std::cmp::Reverse;
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use async_trait::async_trait;
 use futures_util::StreamExt as _;
 use futures_util::future::join_all;
+use futures_util::stream::FuturesUnordered;
 use parking_lot::Mutex;
 use velo_names::CallError;
 use velo_object::NodeId;
@@ -30,6 +33,8 @@ use crate::table::{AnyTable, ReplicatedTable};
 /// Number of peers, and the timeout, for catching up after a request for an unknown name.
 const CATCH_UP_PEERS: usize = 3;
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
+/// The timeout until that has succeeded once. A new node has all records to fetch, perhaps with hundreds of others.
+const FIRST_CATCH_UP_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Timeout of the initial synchronisation, and the delay after a failed attempt.
 const INITIAL_SYNC_TIMEOUT: Duration = Duration::from_secs(10);
@@ -85,6 +90,7 @@ pub struct AntiEntropy {
     policies: ReplicatedTable<CopyRequirement>,
     /// All other tables.
     tables: Vec<Box<dyn AnyTable>>,
+    has_caught_up: AtomicBool,
 }
 
 impl AntiEntropy {
@@ -98,7 +104,16 @@ impl AntiEntropy {
     ) -> Self {
         let peers = cluster.peers();
         let metrics = Arc::clone(&peers.metrics);
-        Self { metrics, peers, cluster, refs, names: Box::new(names), policies, tables }
+        Self {
+            metrics,
+            peers,
+            cluster,
+            refs,
+            names: Box::new(names),
+            policies,
+            tables,
+            has_caught_up: false.into(),
+        }
     }
 
     /// Removes the expired tombstones of all tables.
@@ -275,13 +290,27 @@ impl AntiEntropy {
         Ok(())
     }
 
-    /// Synchronises with a few members concurrently, in case this node has only just joined.
-    pub async fn catch_up(&self) {
-        let members = self.cluster.reachable_members().into_iter().take(CATCH_UP_PEERS);
-        let syncs = members.map(|node| tokio::time::timeout(CATCH_UP_TIMEOUT, self.sync_with(node)));
-        for result in join_all(syncs).await {
-            if let Ok(Err(error)) = result {
-                tracing::debug!(%error, "cannot synchronise with a member");
+    /// Synchronises with a few members concurrently until `is_done` holds, in case this node has only just joined.
+    /// It asks the member that admitted it and the most senior ones, because others may have just joined too.
+    pub async fn catch_up(&self, is_done: impl Fn() -> bool) {
+        let admitter = self.cluster.profile.seeds.first().map(|seed| seed.node);
+        let mut members = self.cluster.reachable_members();
+        members.sort_by_cached_key(|node| {
+            let seniority = self.cluster.roster().get(node).map(|entry| entry.member.record.seniority());
+            (Some(*node) != admitter, seniority.is_none(), seniority)
+        });
+        let timeout =
+            if self.has_caught_up.load(Relaxed) { CATCH_UP_TIMEOUT } else { FIRST_CATCH_UP_TIMEOUT };
+        let sync = |node| tokio::time::timeout(timeout, self.sync_with(node));
+        let mut syncs: FuturesUnordered<_> = members.into_iter().take(CATCH_UP_PEERS).map(sync).collect();
+        while let Some(result) = syncs.next().await {
+            match result {
+                Ok(Ok(())) => self.has_caught_up.store(true, Relaxed),
+                Ok(Err(error)) => tracing::debug!(%error, "cannot synchronise with a member"),
+                Err(_) => {}
+            }
+            if is_done() {
+                return;
             }
         }
     }

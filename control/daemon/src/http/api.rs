@@ -345,7 +345,7 @@ pub(super) async fn resolve_reference(app: &App, reference: &str) -> Result<Reso
         }
         Err(error) => {
             let Ok(name) = as_name else { return Err(ApiError::invalid(error)) };
-            app.services.sync.catch_up().await;
+            app.services.sync.catch_up(|| resolve_name(&name).is_some()).await;
             app.services.uploads.publish(&name).await?;
             resolve_name(&name).ok_or_else(|| no_such_name(reference))
         }

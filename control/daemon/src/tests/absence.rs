@@ -42,6 +42,16 @@ fn set_policies(writer: &Services, nodes: &[&Node], kind: ObjectKind, count: u32
 }
 
 #[tokio::test]
+async fn a_new_node_catches_up_with_a_senior_member() {
+    let (nodes, _net) = cluster(10, None).await;
+    let (senior, newest) = (&nodes[0], &nodes[9]);
+    set_policies(&senior.services, &[senior], ObjectKind::Blob, 1, Some(2));
+    let has_policy = || newest.services.replication.policies.lock().iter().count() == 1;
+    newest.services.sync.catch_up(has_policy).await;
+    assert!(has_policy());
+}
+
+#[tokio::test]
 async fn more_policies_than_fit_into_a_message_converge() {
     let (nodes, _net) = cluster(2, None).await;
     let (first, second) = (&nodes[0], &nodes[1]);

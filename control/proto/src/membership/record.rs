@@ -101,6 +101,12 @@ impl MemberRecord {
         self.role() != Role::Permanent
     }
 
+    /// Returns a key that sorts the members first that are most likely to stay and to know everything: permanent
+    /// ones, holders of the authority, and those that have run for long.
+    pub fn seniority(&self) -> (bool, bool, u64) {
+        (self.is_ephemeral(), !self.authority, self.started_ms)
+    }
+
     /// Returns the member's version of Velo.
     pub fn software_version(&self) -> &str {
         self.software.strip_suffix(self.role().suffix()).unwrap_or(&self.software)
