@@ -9,6 +9,9 @@ use velo_tests::namespaces::Hub;
 use velo_tests::services::etcd_on;
 use velo_tests::{Cluster, Node, Settings, full, skip, text, wait_at_most};
 
+const MAX_NODES: usize = 128;
+/// With twice as many, processes wait for a processor so long that their sessions time out.
+const NODES_PER_CORE: usize = 32;
 const PERMANENT: usize = 3;
 const SHARDS: u64 = 4;
 const SHARD_BYTES: u64 = 6 << 20;
@@ -56,7 +59,9 @@ fn churn(is_fenced: bool) {
     if !full() {
         return skip("a fleet of 128 nodes: `tests/run --full` has it");
     }
-    let count: u8 = std::env::var("VELO_NODES").map_or(128, |count| count.parse().expect("a number"));
+    let cores = std::thread::available_parallelism().map_or(1, usize::from);
+    let default_count = (cores * NODES_PER_CORE).min(MAX_NODES) as u8;
+    let count = std::env::var("VELO_NODES").map_or(default_count, |count| count.parse().expect("a number"));
     let hub = match Hub::new(count + 1) {
         Ok(hub) => hub,
         Err(error) => return skip(&format!("a fleet: network namespaces cannot be made here: {error}")),
