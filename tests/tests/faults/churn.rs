@@ -20,6 +20,7 @@ const MBIT: u32 = 10;
 const WAVE: usize = 32;
 const TIMEOUT: Duration = Duration::from_secs(600);
 const NAME: &str = "models/fleet:prod";
+const COUNTER: &str = "models/counter";
 
 #[test]
 fn with_voters() {
@@ -53,6 +54,17 @@ fn wait_for_members(nodes: &[Node]) {
 fn get(node: &Node) -> Child {
     let mut command = node.command(&["get", NAME, text(&node.dir.join("model"))]);
     command.stdout(Stdio::null()).stderr(Stdio::piped()).spawn().expect("velo starts")
+}
+
+fn has_version(node: &Node, version: u64) -> bool {
+    let output = node.run(&["--json", "ref", "log", COUNTER]).stdout;
+    serde_json::from_slice::<serde_json::Value>(&output).is_ok_and(|log| log["ref"]["version"] == version)
+}
+
+/// Replaces a version. A write that was not confirmed in time may have taken effect, so the log decides.
+fn write_counter(node: &Node, id: &str, version: u64) {
+    let write = ["ref", "set", COUNTER, id, "--expect", &version.to_string()];
+    wait_at_most(TIMEOUT, "a write", || node.run(&write).status.success() || has_version(node, version + 1));
 }
 
 fn churn(is_fenced: bool) {
@@ -116,8 +128,8 @@ fn churn(is_fenced: bool) {
     nodes.extend((kept..count.into()).map(|index| new_node(index, "replacement")));
     start_all(&mut nodes[kept..], &join);
     gets.extend(nodes[kept..].iter().map(get));
-    for (version, writer) in [1, PERMANENT, kept].into_iter().enumerate() {
-        nodes[writer].ok(&["ref", "set", "models/counter", &id, "--expect", &version.to_string()]);
+    for (version, writer) in (0..).zip([1, PERMANENT, kept]) {
+        write_counter(&nodes[writer], &id, version);
     }
     for (node, get) in nodes.iter().zip(gets) {
         let output = get.wait_with_output().expect("it ends");
@@ -130,19 +142,12 @@ fn churn(is_fenced: bool) {
         assert_same(&model, &node.dir.join("model"));
     }
     println!("{count} nodes have the model: {:.0?}", started.elapsed());
-    let has_version = |node: &Node, version: u64| {
-        let output = node.run(&["--json", "ref", "log", "models/counter"]).stdout;
-        serde_json::from_slice::<serde_json::Value>(&output).is_ok_and(|log| log["ref"]["version"] == version)
-    };
     wait_for_each(nodes, "all have the last write", |node| has_version(node, 3));
     wait_for_members(nodes);
 
     std::thread::scope(|scope| nodes.iter_mut().for_each(|node| _ = scope.spawn(|| node.stop())));
     start_all(nodes, &[]);
     wait_for_members(nodes);
-    let write = ["ref", "set", "models/counter", &id, "--expect", "3"];
-    wait_at_most(TIMEOUT, "a quorum", || {
-        nodes[kept].run(&write).status.success() || has_version(&nodes[kept], 4)
-    });
+    write_counter(&nodes[kept], &id, 3);
     wait_for_each(nodes, "all have the write after the restart", |node| has_version(node, 4));
 }
