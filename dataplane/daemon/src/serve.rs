@@ -13,6 +13,7 @@ use velo_store::{Store, StoreError};
 use velo_swarm::{PieceRequest, Sending, Sends};
 
 use crate::coding::{self, Encoder, PieceKey};
+use crate::engine::Peers;
 use crate::metrics::{Metrics, add};
 use crate::piece_cache::PieceCache;
 use crate::uploads::UploadLimiter;
@@ -23,12 +24,13 @@ const MIN_TIMED_BYTES: u64 = PIECE_BYTES / 2;
 /// The [`Sends`] of all workers.
 pub(crate) struct SharedSends {
     sends: Mutex<Sends>,
+    peers: Arc<dyn Peers>,
     epoch: Instant,
 }
 
 impl SharedSends {
-    pub(crate) fn new() -> Arc<Self> {
-        Arc::new(Self { sends: Mutex::default(), epoch: Instant::now() })
+    pub(crate) fn new(peers: Arc<dyn Peers>) -> Arc<Self> {
+        Arc::new(Self { sends: Mutex::default(), peers, epoch: Instant::now() })
     }
 
     fn now_us(&self) -> u64 {
@@ -36,7 +38,8 @@ impl SharedSends {
     }
 
     fn begin(self: &Arc<Self>, request: PieceRequest) -> Option<SendGuard> {
-        let sending = self.sends.lock().begin(self.now_us(), request)?;
+        let sending =
+            self.sends.lock().begin(self.now_us(), request, || self.peers.distance(&request.peer) > 1)?;
         Some(SendGuard { shared: Arc::clone(self), sending })
     }
 }

@@ -26,7 +26,7 @@
 //! - Each source serves higher priorities first, and pieces that a reader is blocked on before everything
 //!   else.
 //! - A fast transfer reads several blobs at a time, because the kernel serialises the writes to one file.
-//! - A source defers the read of a piece that it is sending to another node; see [`Sends`].
+//! - A source defers reads that it cannot serve soon, or that repeat a piece; see [`Sends`].
 //! - End game: when nothing else is left, an unusually late piece is also requested from the fastest other
 //!   source.
 //!

@@ -95,5 +95,5 @@ fn slow_links_cost_the_source_about_one_copy() {
     let scenario = Scenario::one_zone(1, 192 << 20, 23, 0.04 * GBIT);
     let (outcome, ratio) = run(&scenario);
     let copies = outcome.sent_bytes[0] as f64 / scenario.size_bytes as f64;
-    assert!(ratio <= 1.3 && copies <= 1.05, "{ratio} × the bound, {copies} copies");
+    assert!(ratio <= 1.25 && copies <= 1.15, "{ratio} × the bound, {copies} copies");
 }

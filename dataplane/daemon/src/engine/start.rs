@@ -185,7 +185,7 @@ impl DataPlane {
     /// If the system is out of memory, file descriptors or threads.
     pub fn start(self, sessions: Box<dyn Peers>) -> anyhow::Result<RunningDataPlane> {
         let Self { options, store, shared, sleeper, mut threads } = self;
-        let metrics = shared.metrics.clone();
+        let (metrics, sessions) = (shared.metrics.clone(), Arc::<dyn Peers>::from(sessions));
         let cores = topology::cores();
         let usable_cores = topology::usable_core_count(&cores);
         let worker_count = options.workers.unwrap_or_else(|| sizing::workers(usable_cores)).max(1);
@@ -219,7 +219,7 @@ impl DataPlane {
             store: store.clone(),
             metrics: metrics.clone(),
             uploads: UploadLimiter::new(options.uploads, options.upload_clock),
-            sends: SharedSends::new(),
+            sends: SharedSends::new(sessions.clone()),
             cache: PieceCache::new(options.hot_bytes, metrics.clone()),
             encoder: encoder.clone(),
         });
@@ -315,7 +315,6 @@ impl DataPlane {
         let calibrator =
             if calibrates { Calibrator::load(&store, options.trusted) } else { Calibrator::disabled() };
         let workers = Workers::new(worker_channels, worker_count, max_negotiated_paths(&options));
-        let sessions: Arc<dyn Peers> = sessions.into();
         let handle = EngineHandle::new(shared.clone());
         let engine = Engine {
             transfers: Transfers::new(store, tasks.clone(), copy_tasks, shared.clone()),

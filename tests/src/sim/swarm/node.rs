@@ -294,12 +294,13 @@ impl World {
 
     fn send(&mut self, read: Read) {
         let duration_ns = self.transmission_ns(read.bytes, self.scenario.nodes[read.server as usize].up);
+        let is_remote = self.distance(read.server, read.reader) > 1;
         let (server, mut sending) = (&mut self.nodes[read.server as usize], None);
         let is_piece = self.scenario.unit_bytes == PIECE_BYTES;
         if is_piece && read.index != OUTBOARD {
             let (peer, is_complete) = (node_id(read.reader as usize), server.finished_ns.is_some());
             let request = PieceRequest { peer, blob: self.blob, index: read.index.into(), is_complete };
-            sending = server.links.sends.begin(self.now / 1000, request);
+            sending = server.links.sends.begin(self.now / 1000, request, || is_remote);
             if sending.is_none() {
                 let latency = self.latency(read.server, read.reader);
                 return self.push(self.now + latency, Event::Failed(read, velo_swarm::Failure::Busy));
