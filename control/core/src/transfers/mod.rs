@@ -24,6 +24,7 @@ pub mod progress;
 pub mod registry;
 mod request;
 mod round;
+mod search_state;
 mod sources;
 mod tiers;
 pub mod tree;
