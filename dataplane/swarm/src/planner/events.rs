@@ -179,10 +179,12 @@ impl Planner {
 
     /// Reports that an outboard's bytes have arrived. This frees the source, and ends the read's timeout. The
     /// check may take long, because it also hashes existing data at the destination.
-    pub fn handle_outboard_read(&mut self, now: u64, tag: Tag) {
-        if let Some(request) = self.requests.mark_arrived(tag, RequestKind::Outboard) {
-            self.release_source(now, &request, true);
-        }
+    ///
+    /// Returns false if the read has ended meanwhile. The caller must then discard the bytes, because the planner reads
+    /// the outboard again.
+    pub fn handle_outboard_read(&mut self, now: u64, tag: Tag) -> bool {
+        let request = self.requests.mark_arrived(tag, RequestKind::Outboard);
+        request.inspect(|request| self.release_source(now, request, true)).is_some()
     }
 
     /// Reports an outboard that matches the blob's id and the requested size.

@@ -241,6 +241,19 @@ fn the_same_events_give_the_same_actions() {
 }
 
 #[test]
+fn an_outboard_that_is_reported_after_its_source_has_left_is_discarded() {
+    let mut planner = planner();
+    let id = want(&mut planner, "a", Known::Nothing, 0);
+    planner.handle_have(0, &node(1), &id, all_of(5 * PIECE_BYTES));
+    let [Action::ReadOutboard { tag: lost, .. }] = drain(&mut planner, 0)[..] else { panic!("no read") };
+    planner.remove_source(1, &node(1));
+    assert!(!planner.handle_outboard_read(2, lost));
+    planner.handle_have(3, &node(2), &id, all_of(5 * PIECE_BYTES));
+    let [Action::ReadOutboard { tag, .. }] = drain(&mut planner, 3)[..] else { panic!("no second read") };
+    assert!(planner.handle_outboard_read(4, tag));
+}
+
+#[test]
 fn checking_an_outboard_has_no_timeout() {
     let mut planner = planner();
     let id = want(&mut planner, "a", Known::Nothing, 0);

@@ -207,7 +207,11 @@ impl Engine {
         if (received.len() as u64) < *encoded_bytes {
             return self.transport.enqueue_front(*node, tag);
         }
-        self.swarm.planner.handle_outboard_read(now, tag);
+        if !self.swarm.planner.handle_outboard_read(now, tag) {
+            // The session ended just after the bytes had arrived.
+            self.swarm.reads.remove(tag);
+            return;
+        }
         self.transfers.check_outboard(tag, *blob, *size_bytes, std::mem::take(received));
     }
 }
