@@ -13,7 +13,6 @@ use velo_store::{Store, StoreError};
 use velo_swarm::{PieceRequest, Sending, Sends};
 
 use crate::coding::{self, Encoder, PieceKey};
-use crate::engine::Peers;
 use crate::metrics::{Metrics, add};
 use crate::piece_cache::PieceCache;
 use crate::uploads::UploadLimiter;
@@ -24,13 +23,14 @@ const MIN_TIMED_BYTES: u64 = PIECE_BYTES / 2;
 /// The [`Sends`] of all workers.
 pub(crate) struct SharedSends {
     sends: Mutex<Sends>,
-    peers: Arc<dyn Peers>,
+    /// Returns whether a node is in another zone.
+    is_remote: Box<dyn Fn(&NodeId) -> bool + Send + Sync>,
     epoch: Instant,
 }
 
 impl SharedSends {
-    pub(crate) fn new(peers: Arc<dyn Peers>) -> Arc<Self> {
-        Arc::new(Self { sends: Mutex::default(), peers, epoch: Instant::now() })
+    pub(crate) fn new(is_remote: impl Fn(&NodeId) -> bool + Send + Sync + 'static) -> Arc<Self> {
+        Arc::new(Self { sends: Mutex::default(), is_remote: Box::new(is_remote), epoch: Instant::now() })
     }
 
     fn now_us(&self) -> u64 {
@@ -38,8 +38,7 @@ impl SharedSends {
     }
 
     fn begin(self: &Arc<Self>, request: PieceRequest) -> Option<SendGuard> {
-        let sending =
-            self.sends.lock().begin(self.now_us(), request, || self.peers.distance(&request.peer) > 1)?;
+        let sending = self.sends.lock().begin(self.now_us(), request, || (self.is_remote)(&request.peer))?;
         Some(SendGuard { shared: Arc::clone(self), sending })
     }
 }

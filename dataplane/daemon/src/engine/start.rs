@@ -215,11 +215,12 @@ impl DataPlane {
         }
         let coded_bytes = options.memory_bytes / CODED_SHARE;
         let encoder = Arc::new(Encoder::new(coded_bytes, &cores, options.coding_clock, metrics.clone()));
+        let peers = sessions.clone();
         let serve = Arc::new(StoreServe {
             store: store.clone(),
             metrics: metrics.clone(),
             uploads: UploadLimiter::new(options.uploads, options.upload_clock),
-            sends: SharedSends::new(sessions.clone()),
+            sends: SharedSends::new(move |node| peers.distance(node) > 1),
             cache: PieceCache::new(options.hot_bytes, metrics.clone()),
             encoder: encoder.clone(),
         });
