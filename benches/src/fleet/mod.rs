@@ -62,6 +62,8 @@ pub fn measure(report: &mut Report, quick: bool) -> anyhow::Result<()> {
             }
         }
     }
+    // The largest fleet may fail on a small machine.
+    report.write("fleet")?;
     if quick { Ok(()) } else { idle::measure(report) }
 }
 
