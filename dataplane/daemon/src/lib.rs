@@ -15,6 +15,7 @@ mod memory_limit;
 mod metrics;
 mod piece_cache;
 mod ready;
+mod reserve;
 mod run;
 mod serve;
 pub mod session;

@@ -18,7 +18,7 @@ use crate::identity::{Identity, RevokedNodes};
 use crate::local::LocalSocket;
 use crate::ready::ReadyFile;
 use crate::session::{SessionOptions, Sessions};
-use crate::systemd;
+use crate::{reserve, systemd};
 
 /// Runs velod until SIGTERM or SIGINT.
 ///
@@ -41,6 +41,8 @@ pub fn run(mut config: Config) -> anyhow::Result<()> {
     paths.check_format()?;
     let node = Identity::load(&paths, &RevokedNodes::default())?.node();
     make_run_dir(&paths.run_dir())?;
+    let reserve_file = paths.run_dir().join("reserve");
+    reserve::prepare(&reserve_file);
     let store = open_store(&config)?;
     // A failed disk may have thin packs, so the format stays as it is then.
     let has_thin_packs = store.has_thin_packs()?;
@@ -71,6 +73,7 @@ pub fn run(mut config: Config) -> anyhow::Result<()> {
             _ = terminate.recv() => {}
             _ = interrupt.recv() => {}
             () = systemd::run_watchdog(&engine) => {}
+            () = reserve::restore_loop(&reserve_file) => {}
         }
     });
     tracing::info!("velod is stopping");
