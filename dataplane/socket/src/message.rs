@@ -228,7 +228,7 @@ pub enum Request {
         /// Maximum number of entries.
         limit: u32,
     },
-    /// Evicts blobs, except those that are pinned or in use. [`Response::Removed`].
+    /// Evicts blobs and idle transfers, except those that are pinned or in use. [`Response::Removed`].
     Evict {
         /// The blobs to evict.
         blobs: Vec<BlobId>,
@@ -421,6 +421,29 @@ pub enum Request {
     OfferSink(BlobId),
     /// Writes values of one table durably, with one flush. [`Response::Done`]. Since 0.16.0.
     MetadataPutMany(String, #[serde(with = "crate::bulk::pairs")] Vec<(Vec<u8>, Vec<u8>)>),
+    /// Lists a page of the roots of all kinds after the given one. [`Response::Roots`]. Since 0.16.0.
+    Roots(Option<ObjectId>),
+    /// Like [`Request::Remove`], but leaves these files of the root as cache. Since 0.16.0.
+    RemoveExcept(ObjectId, Vec<BlobId>),
+    /// Deletes the drafts that nobody has open. [`Response::Removed`]. Since 0.16.0.
+    EvictDrafts,
+}
+
+/// Pinned content, with the creators of its pins.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Root {
+    /// The blob or tree.
+    pub id: ObjectId,
+    /// The time of its first pin, unless a release up to 0.15.0 has set that.
+    pub since_ms: Option<u64>,
+    /// Whether it has the pin of [`Request::Pin`].
+    pub by_user: bool,
+    /// Whether it has the pin of [`Request::SetPolicyPin`].
+    pub by_policy: bool,
+    /// Whether it has a [`ChainPin::Watch`].
+    pub by_watch: bool,
+    /// Whether it has the pin of [`Request::SetUploadPins`].
+    pub by_upload: bool,
 }
 
 /// The pin that is set together with a chain.
@@ -536,6 +559,8 @@ pub enum Response {
     Draft(DraftState),
     /// To [`DraftRequest::Values`].
     Values(PieceValues),
+    /// To [`Request::Roots`]. It is empty after the last page.
+    Roots(Vec<Root>),
 }
 
 /// The sender of a call.

@@ -249,7 +249,7 @@ impl Allocator {
     fn make_space(&self, volume: &Volume, bytes: u64, unwritten_bytes: u64) -> Result<(), StoreError> {
         let volumes = &self.shared.volumes;
         let commit = || self.shared.volumes.commit_fs_transaction(volume);
-        self.evict_idle_drafts(volume, bytes, unwritten_bytes)?;
+        self.evict_idle_transfers(volume, bytes, unwritten_bytes)?;
         for evictions in 0..=MAX_EVICTION_ROUNDS {
             let excess = volumes.bytes_over_capacity(bytes);
             let shortfall = volume.space.shortfall(unwritten_bytes, (excess == 0).then_some(&commit))?;
@@ -270,20 +270,27 @@ impl Allocator {
         Err(volumes.full_error(bytes))
     }
 
-    /// Deletes idle drafts until `bytes` fit the capacity and `unwritten_bytes` fit the disk. They go before other
-    /// cache, because only their own URL can use them.
-    fn evict_idle_drafts(&self, volume: &Volume, bytes: u64, unwritten_bytes: u64) -> Result<(), StoreError> {
+    /// Deletes idle transfers until `bytes` fit the capacity and `unwritten_bytes` fit the disk. They go before other
+    /// cache, because they serve no reader, and reserve the space of their missing pieces.
+    fn evict_idle_transfers(
+        &self,
+        volume: &Volume,
+        bytes: u64,
+        unwritten_bytes: u64,
+    ) -> Result<(), StoreError> {
         let lacks_capacity = || self.shared.volumes.bytes_over_capacity(bytes) > 0;
         let lacks_space = || volume.space.available_bytes() < unwritten_bytes;
         if !lacks_capacity() && !lacks_space() {
             return Ok(());
         }
-        for draft in self.slots.idle_drafts() {
-            if lacks_capacity()
-                || draft.volume().is_some_and(|own| own.number == volume.number) && lacks_space()
-            {
-                draft.abandon_if_idle()?;
-            }
+        let is_in_the_way = |id: &BlobId| {
+            lacks_capacity() || self.slots.volume_of(id) == Some(volume.number) && lacks_space()
+        };
+        for draft in self.slots.idle_drafts().iter().filter(|draft| is_in_the_way(&draft.id())) {
+            draft.abandon_if_idle()?;
+        }
+        for id in self.slots.ids(|_| true).iter().filter(|id| is_in_the_way(id) && !self.pins.protects(id)) {
+            self.slots.remove_if_idle(id)?;
         }
         Ok(())
     }

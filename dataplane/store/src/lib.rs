@@ -71,8 +71,8 @@
 //!   once. `tests/store/faults` makes each system call fail.
 //! - Referenced files are only read. Their bytes are verified here, or by the peer that receives them.
 //! - Local readers get only bytes that were verified since the stamp of their file last changed.
-//! - Eviction skips files that a pin needs, bases, and leased, held or partial files. Lack of space fails
-//!   only one operation.
+//! - Eviction skips files that a pin needs, bases, and leased or held files. An idle transfer is cache. Lack of
+//!   space fails only one operation.
 //!
 //! Each on-disk format is described in the header of its module. Start with `dir`.
 #![deny(unsafe_code)]
@@ -128,6 +128,7 @@ pub use in_place::OfferedFile;
 pub use maintenance::Maintenance;
 pub use metadata::{Entries, MetadataDb};
 pub use patch::PackPatch;
+pub use pins::Root;
 pub use pins::chains::ChainPin;
 pub use put::Put;
 pub use staging::Staging;

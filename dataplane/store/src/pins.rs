@@ -15,6 +15,7 @@ mod uploads;
 use std::collections::HashSet;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
+use std::time::UNIX_EPOCH;
 
 use parking_lot::Mutex;
 use velo_object::{BlobId, ObjectId, ObjectKind};
@@ -30,7 +31,8 @@ const TABLE: &str = "store.pins";
 /// Maps a pinned tree to the concatenated ids of its files. Versions with a delta chain have a list too:
 /// release 0.14.0 knows no chains, but protects the listed files.
 const FILE_LISTS: &str = "store.named";
-/// Pin owners, as bits of the stored value. An empty value means [`BY_CALLER`].
+/// Pin owners, as bits of the first byte of the stored value. An empty value means [`BY_CALLER`]. Since 0.16.0, the time
+/// of the first pin follows in milliseconds, as eight little-endian bytes.
 pub(crate) const BY_CALLER: u8 = 1;
 pub(crate) const BY_POLICY: u8 = 2;
 pub(crate) const BY_WATCH: u8 = 4;
@@ -40,6 +42,37 @@ pub(crate) const BY_USER: u8 = BY_CALLER | BY_WATCH;
 
 fn key(root: &ObjectId) -> Vec<u8> {
     root.to_string().into_bytes()
+}
+
+/// Pinned content, with the creators of its pins.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Root {
+    /// The blob or tree.
+    pub id: ObjectId,
+    /// The time of its first pin in milliseconds since 1970. Releases up to 0.15.0 recorded none.
+    pub since_ms: Option<u64>,
+    /// Whether it was put or pinned.
+    pub by_user: bool,
+    /// Whether a replication policy keeps it.
+    pub by_policy: bool,
+    /// Whether it is the newest version of a watch.
+    pub by_watch: bool,
+    /// Whether it belongs to S3 uploads.
+    pub by_upload: bool,
+}
+
+impl Root {
+    fn decode(key: &[u8], value: &[u8]) -> Option<Self> {
+        let (owners, time) = value.split_first().map_or((BY_CALLER, value), |(owners, time)| (*owners, time));
+        Some(Self {
+            id: std::str::from_utf8(key).ok()?.parse().ok()?,
+            since_ms: time.first_chunk().map(|bytes| u64::from_le_bytes(*bytes)),
+            by_user: owners & BY_CALLER != 0,
+            by_policy: owners & BY_POLICY != 0,
+            by_watch: owners & BY_WATCH != 0,
+            by_upload: owners & BY_UPLOAD != 0,
+        })
+    }
 }
 
 /// The pins of a store. Callers hold the change lock for all methods that modify them.
@@ -77,6 +110,21 @@ impl Pins {
             pins.owners.iter().filter(|(_, pinned)| *pinned & owners != 0).map(|(root, _)| *root).collect();
         roots.sort();
         roots
+    }
+
+    /// Implements [`crate::Store::roots`].
+    pub fn roots(&self, after: Option<ObjectId>, limit: usize) -> Result<Vec<Root>, StoreError> {
+        let entries = self.metadata_db.scan(TABLE, after.as_ref().map(key).as_deref(), limit)?;
+        Ok(entries.iter().filter_map(|(key, value)| Root::decode(key, value)).collect())
+    }
+
+    /// Returns the stored value for a root with these owners.
+    fn encode(&self, root: &ObjectId, owners: u8) -> Result<Vec<u8>, StoreError> {
+        let time = match self.metadata_db.get(TABLE, &key(root))? {
+            Some(value) => value.get(1..).unwrap_or_default().to_vec(),
+            None => (UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as u64).to_le_bytes().to_vec(),
+        };
+        Ok([&[owners], &time[..]].concat())
     }
 
     /// Returns the stored files that no pin protects.
@@ -156,7 +204,7 @@ impl Pins {
     pub fn pin(&self, root: ObjectId, owners: u8) -> Result<(), StoreError> {
         let root_files = self.save_root_files(root)?;
         let owners = owners | self.set.lock().owners.get(&root).copied().unwrap_or_default();
-        self.metadata_db.put_if(TABLE, &key(&root), Some(&[owners]), None)?;
+        self.metadata_db.put_if(TABLE, &key(&root), Some(&self.encode(&root, owners)?), None)?;
         let changed = {
             let mut pins = self.set.lock();
             pins.owners.insert(root, owners);
@@ -172,7 +220,12 @@ impl Pins {
             return Ok(false);
         }
         if remaining_owners != 0 {
-            self.metadata_db.put_if(TABLE, &key(&root), Some(&[remaining_owners]), None)?;
+            self.metadata_db.put_if(
+                TABLE,
+                &key(&root),
+                Some(&self.encode(&root, remaining_owners)?),
+                None,
+            )?;
             self.set.lock().owners.insert(root, remaining_owners);
             return Ok(true);
         }

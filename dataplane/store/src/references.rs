@@ -184,8 +184,10 @@ impl References {
                 self.checks.push(id);
             }
         }
+        // A pin that is set after the disappearance has lost nothing, so that is reported only once.
+        let has_disappeared = reference.set_absent(state == State::Absent);
         match state {
-            State::Absent => _ = self.table.lock().lost.insert(id),
+            State::Absent if has_disappeared => _ = self.table.lock().lost.insert(id),
             State::Touched | State::Suspect if reference.is_check_due() => self.checks.push(id),
             // The file is still suspect after its last check.
             State::Suspect => _ = self.table.lock().lost.insert(id),
@@ -235,7 +237,7 @@ impl References {
         } else {
             table.locations.insert(*id, slots);
         }
-        table.lost.insert(*id);
+        table.lost.extend((!reference.is_absent()).then_some(*id));
         self.generation.fetch_add(1, Relaxed);
     }
 

@@ -95,8 +95,8 @@ impl Remover {
         Ok(removed)
     }
 
-    /// Unpins a root and deletes its complete files, except those that another pin needs.
-    pub fn remove_root(&self, root: ObjectId) -> Result<RootRemoval, StoreError> {
+    /// Unpins a root and deletes its complete files, except `kept` and those that another pin needs.
+    pub fn remove_root(&self, root: ObjectId, kept: &HashSet<BlobId>) -> Result<RootRemoval, StoreError> {
         let guard = self.change_lock.acquire()?;
         self.pins.retry_unreadable();
         if self.pins.is_pinned_by(&root, BY_POLICY) {
@@ -114,7 +114,7 @@ impl Remover {
         let mut removed = RemovalStats::default();
         let (mut files, mut absent) = (Vec::new(), Vec::new());
         for id in root_files.files {
-            if self.pins.protects(&id) {
+            if self.pins.protects(&id) || kept.contains(&id) {
                 removed.kept += 1;
                 continue;
             }

@@ -4,13 +4,14 @@
 //! the slot as busy and unlocks the table, so that only threads that need the same transfer wait.
 
 use std::collections::HashMap;
+use std::os::unix::fs::MetadataExt as _;
 use std::sync::Arc;
 
 use parking_lot::{Condvar, Mutex};
 use velo_object::BlobId;
 
 use crate::catalog::Catalog;
-use crate::dir::staged_ids;
+use crate::dir::{Part, staged_ids};
 use crate::shared::Shared;
 use crate::staging::Staging;
 use crate::volumes::volume::{Volume, remove_staged};
@@ -129,6 +130,43 @@ impl TransferSlots {
             drafts.into_iter().filter_map(|draft| Some((draft.idle_since()?, draft))).collect();
         idle.sort_by_key(|(since, _)| *since);
         idle.into_iter().map(|(_, draft)| draft).collect()
+    }
+
+    /// Deletes the transfer of `id` if no job or reader uses it, and returns the bytes of its pieces. Drafts have their
+    /// own notion of use. This never waits for a transfer, so the caller may hold the reservation lock.
+    pub fn remove_if_idle(&self, id: &BlobId) -> Result<Option<u64>, StoreError> {
+        if !self.catalog.files.is_idle(id) {
+            return Ok(None);
+        }
+        let mut slots = self.table.lock();
+        let number = match slots.get(id) {
+            Some(Slot::Parked(number)) => Some(*number),
+            // Further references come only from this table.
+            Some(Slot::Active(staging))
+                if Arc::strong_count(staging) == 1 && staging.kind() != StageKind::Draft =>
+            {
+                staging.volume().map(|volume| volume.number)
+            }
+            _ => None,
+        };
+        let Some(volume) = number.map(|number| self.shared.volumes.get(number)) else { return Ok(None) };
+        let removed = slots.insert(*id, Slot::Busy);
+        drop(slots);
+        let _claim = Claim { slots: self, id: *id, next: None };
+        let bytes = match removed {
+            Some(Slot::Active(staging)) => staging.stored_bytes(),
+            _ => volume.dir.staged_path(id, Part::Data).metadata().map_or(0, |data| data.blocks() * 512),
+        };
+        remove_staged(volume, id).map(|()| Some(bytes))
+    }
+
+    /// Returns the number of the volume that has the transfer of `id`.
+    pub fn volume_of(&self, id: &BlobId) -> Option<u8> {
+        self.with_slot(id, |slot| match slot? {
+            Slot::Parked(number) => Some(*number),
+            Slot::Active(staging) => Some(staging.volume()?.number),
+            Slot::Busy => None,
+        })
     }
 
     /// Calls `inspect` with the slot of `id`. No transfer can start or end meanwhile.

@@ -200,6 +200,13 @@ impl Staging {
         state.have.len() - state.have.count()
     }
 
+    /// The bytes of the received pieces that are in the store.
+    pub(crate) fn stored_bytes(&self) -> u64 {
+        let state = self.state.lock();
+        let is_stored = |index: &u64| !self.is_sink() && !state.holes.contains(*index);
+        state.have.iter().filter(is_stored).map(|index| self.pieces.len(index)).sum()
+    }
+
     /// Whether all pieces of a byte range are here.
     pub(crate) fn covers(&self, range: std::ops::Range<u64>) -> bool {
         self.state.lock().have.contains_all(self.pieces.covering(range))

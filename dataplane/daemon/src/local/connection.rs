@@ -19,7 +19,7 @@ use super::drafts::{self, OwnedDraft};
 use super::peer::Credentials;
 use super::put::{Puts, to_protocol_ingested};
 use super::status::status;
-use super::{Context, attributes, error, serve, stream};
+use super::{Context, attributes, error, roots, serve, stream};
 use crate::engine::PullRequest;
 use crate::error::store_error;
 
@@ -388,25 +388,21 @@ fn handle(
             state.force_fabric(node, fabric.as_deref())?;
             Response::Done
         }
-        Request::Pin { root, pinned } => pin(context, root, pinned)?,
-        Request::SetPolicyPin { root, kept } => {
-            let result = if kept {
-                context.store.pin_for_policy(root)
-            } else {
-                context.store.unpin_for_policy(root).map(drop)
-            };
-            result.map_err(|e| store_error(&e))?;
-            Response::Done
-        }
-        Request::SetUploadPins { blobs, pinned } => {
-            store.set_upload_pins(&blobs, pinned).map_err(|e| store_error(&e))?;
-            Response::Done
-        }
-        Request::UploadPins { after, limit } => Response::Ids(store.upload_pins(after, limit as usize)),
-        Request::Held(blobs) => {
-            Response::Ids(blobs.into_iter().filter(|blob| store.has_hold(blob)).collect())
-        }
-        Request::IncompletePins => Response::Pins(store.incomplete_pins()),
+        request @ (Request::Pin { .. }
+        | Request::SetPolicyPin { .. }
+        | Request::SetUploadPins { .. }
+        | Request::UploadPins { .. }
+        | Request::Held(_)
+        | Request::IncompletePins
+        | Request::PinChain { .. }
+        | Request::UnpinWatched(_)
+        | Request::PolicyPins
+        | Request::Pins
+        | Request::Roots(_)
+        | Request::Remove { .. }
+        | Request::RemoveExcept(..)
+        | Request::Evict { .. }
+        | Request::EvictDrafts) => roots::handle(store, request).map_err(|e| store_error(&e))?,
         Request::Locations(blobs) => {
             let locations = blobs.iter().flat_map(|blob| store.locations(blob));
             Response::Locations(
@@ -417,29 +413,6 @@ fn handle(
                     })
                     .collect(),
             )
-        }
-        Request::PinChain { base, steps, pin } => {
-            let pin = match pin {
-                velo_socket::ChainPin::Caller => velo_store::ChainPin::Caller,
-                velo_socket::ChainPin::Watch => velo_store::ChainPin::Watch,
-                velo_socket::ChainPin::Existing => velo_store::ChainPin::Existing,
-            };
-            store.pin_chain(base, &steps, pin).map_err(|e| store_error(&e))?;
-            Response::Done
-        }
-        Request::UnpinWatched(version) => {
-            store.unpin_watched(version).map_err(|e| store_error(&e))?;
-            Response::Done
-        }
-        Request::PolicyPins => Response::Pins(store.policy_pins()),
-        Request::Pins => Response::Pins(store.pins().map_err(|e| store_error(&e))?),
-        Request::Remove { root } => {
-            let removed = store.remove(root).map_err(|e| store_error(&e))?;
-            Response::Removed { blobs: removed.blobs, bytes: removed.bytes, kept: removed.kept }
-        }
-        Request::Evict { blobs } => {
-            let removed = store.remove_cached(&blobs).map_err(|e| store_error(&e))?;
-            Response::Removed { blobs: removed.blobs, bytes: removed.bytes, kept: removed.kept }
         }
         Request::Status => Response::Status(Box::new(status(context))),
         Request::Profile { seconds } => stream::profile(context, connection, seconds, fds)?,
@@ -577,15 +550,6 @@ fn stat_blobs(context: &Context, blobs: &[BlobId]) -> Result<Vec<Option<BlobStat
     let stat_blob =
         |blob| context.store.stat(blob).map(|stat| stat.map(blob_stat)).map_err(|e| store_error(&e));
     blobs.iter().map(stat_blob).collect()
-}
-
-fn pin(context: &Context, root: ObjectId, pinned: bool) -> Result<Response, Error> {
-    if pinned {
-        context.store.pin(root).map_err(|e| store_error(&e))?;
-    } else if !context.store.unpin(root).map_err(|e| store_error(&e))? {
-        return Err(error(ErrorCode::NotFound, format!("{root} is not pinned here")));
-    }
-    Ok(Response::Done)
 }
 
 fn pair_with_files(sinks: &[BlobId], fds: Vec<OwnedFd>) -> Vec<(BlobId, File)> {

@@ -10,6 +10,7 @@ mod jobs;
 mod peer;
 mod profile;
 mod put;
+mod roots;
 mod serve;
 mod status;
 mod stream;

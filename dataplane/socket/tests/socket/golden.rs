@@ -132,6 +132,9 @@ fn requests() -> Vec<Request> {
         Request::Draft(DraftRequest::Open { key: blob(), size_bytes: Some(5), is_resumable: true }),
         Request::OfferSink(blob()),
         Request::MetadataPutMany("t".to_owned(), vec![(b"k".to_vec(), b"v".to_vec())]),
+        Request::Roots(None),
+        Request::RemoveExcept(root(), vec![blob()]),
+        Request::EvictDrafts,
     ]
 }
 
@@ -214,6 +217,14 @@ fn responses() -> Vec<Response> {
             lacks_source: true,
         }),
         Response::Values(vec![(2, [9; 32])]),
+        Response::Roots(vec![velo_socket::Root {
+            id: root(),
+            since_ms: Some(5),
+            by_user: true,
+            by_policy: false,
+            by_watch: false,
+            by_upload: true,
+        }]),
     ]
 }
 

@@ -43,7 +43,7 @@ impl IncompletePins {
 
     /// Implements [`crate::Store::incomplete_pins`].
     pub fn list(&self) -> Vec<ObjectId> {
-        self.record_lost(self.references.take_lost());
+        self.record_lost_references();
         let mut roots = self.roots.lock();
         roots.retain(|root| {
             let is_incomplete = self.is_incomplete(root);
@@ -53,6 +53,11 @@ impl IncompletePins {
             is_incomplete
         });
         roots.iter().copied().collect()
+    }
+
+    /// Charges the files outside the store that were lost since the last call to the current pins.
+    pub fn record_lost_references(&self) {
+        self.record_lost(self.references.take_lost());
     }
 
     pub fn load(&self) -> Result<(), StoreError> {

@@ -51,6 +51,7 @@ pub(crate) struct Reference {
 #[derive(Debug, Default)]
 struct ProbeHistory {
     unavailable_since: Option<Instant>,
+    is_absent: bool,
     next_check: Option<Instant>,
     /// Stamp of a replacement file at the same path that was found to have different content.
     rejected: Option<Stamp>,
@@ -111,6 +112,15 @@ impl Reference {
     /// Whether the file was usable at its last probe.
     pub fn is_available(&self) -> bool {
         self.probe_history.lock().unavailable_since.is_none()
+    }
+
+    pub fn is_absent(&self) -> bool {
+        self.probe_history.lock().is_absent
+    }
+
+    /// Records whether the file is absent. Returns whether it has disappeared since the last probe.
+    pub fn set_absent(&self, is_absent: bool) -> bool {
+        !std::mem::replace(&mut self.probe_history.lock().is_absent, is_absent) && is_absent
     }
 
     pub fn unavailable_for(&self) -> Duration {

@@ -315,16 +315,12 @@ impl Store {
     }
 
     fn stat_partial(&self, staging: &Staging) -> BlobStat {
-        let (have, holes) = (staging.have(), staging.holes());
-        let pieces = Pieces::new(staging.size_bytes());
-        let is_stored = |index: &u64| !staging.is_sink() && !holes.contains(*index);
-        let stored = have.iter().filter(is_stored).map(|index| pieces.len(index)).sum();
         BlobStat {
             size_bytes: staging.size_bytes(),
             complete: false,
             pinned: self.0.pins.protects(&staging.id()),
-            have,
-            stored_bytes: stored,
+            have: staging.have(),
+            stored_bytes: staging.stored_bytes(),
         }
     }
 }

@@ -1,13 +1,16 @@
 //! The retention API of [`Store`]: holds, pins and removal.
 
+use std::collections::HashSet;
+
 use velo_object::{BlobId, ObjectId, ObjectKind};
 
+use crate::hashing::ScanControl;
 use crate::hold::Hold;
 use crate::pins::chains::{ChainPin, blob_root};
 use crate::pins::{BY_CALLER, BY_POLICY, BY_UPLOAD, BY_USER, BY_WATCH};
 use crate::remove::RootRemoval;
 use crate::store::Store;
-use crate::{RemovalStats, StoreError};
+use crate::{RemovalStats, Root, StoreError};
 
 impl Store {
     /// Returns an empty hold.
@@ -94,6 +97,8 @@ impl Store {
         if root.kind == ObjectKind::Tree && self.0.catalog.locate(&root.blob)?.is_some() {
             self.0.verifier.tree(&root.blob)?;
         }
+        // The new pin has not lost what disappeared before it.
+        self.0.incomplete.record_lost_references();
         let _guard = self.0.change_lock.acquire()?;
         self.0.pins.pin(root, owner)
     }
@@ -153,6 +158,14 @@ impl Store {
         Ok(self.0.pins.pinned_by(BY_USER))
     }
 
+    /// Returns up to `limit` roots of all kinds after `after`, in the order of their ids as text.
+    ///
+    /// # Errors
+    /// [`StoreError::Database`].
+    pub fn roots(&self, after: Option<ObjectId>, limit: usize) -> Result<Vec<Root>, StoreError> {
+        self.0.pins.roots(after, limit)
+    }
+
     /// The roots that policies keep here, in order.
     pub fn policy_pins(&self) -> Vec<ObjectId> {
         self.0.pins.pinned_by(BY_POLICY)
@@ -164,12 +177,42 @@ impl Store {
         self.0.incomplete.list()
     }
 
-    /// Deletes these loose blobs and packs, except those that are pinned, held or part of a put.
+    /// Deletes these loose blobs, packs and idle transfers, except those that are pinned, held or part of a put. The
+    /// built image of a pinned version is deleted only if its chain is intact.
     ///
     /// # Errors
     /// [`StoreError::Closed`], [`StoreError::Database`], [`StoreError::Io`].
     pub fn remove_cached(&self, ids: &[BlobId]) -> Result<RemovalStats, StoreError> {
-        self.0.remover.remove_cached(ids)
+        let (mut removable, mut intact) = (Vec::new(), HashSet::new());
+        for id in ids {
+            let needs_proof = self.0.pins.relies_on_chain(id) && self.has_file(id)?;
+            if !needs_proof || self.0.verifier.verify_chain(*id, &mut intact, &ScanControl::default())? {
+                removable.push(*id);
+            }
+        }
+        let mut removed = self.0.remover.remove_cached(&removable)?;
+        removed.kept += (ids.len() - removable.len()) as u64;
+        for id in ids.iter().filter(|id| !self.0.pins.protects(id)) {
+            if let Some(bytes) = self.0.slots.remove_if_idle(id)? {
+                (removed.blobs, removed.bytes) = (removed.blobs + 1, removed.bytes + bytes);
+            }
+        }
+        Ok(removed)
+    }
+
+    /// Deletes the drafts that nobody has open.
+    ///
+    /// # Errors
+    /// [`StoreError::Io`].
+    pub fn remove_idle_drafts(&self) -> Result<RemovalStats, StoreError> {
+        // A draft of an earlier process is known as such only after it was loaded.
+        self.0.slots.ids(|_| true).iter().for_each(|id| drop(self.0.transfers.staging_unless_busy(id)));
+        let mut removed = RemovalStats::default();
+        for draft in self.0.slots.idle_drafts() {
+            (removed.blobs, removed.bytes) = (removed.blobs + 1, removed.bytes + draft.stored_bytes());
+            draft.abandon_if_idle()?;
+        }
+        Ok(removed)
     }
 
     /// Unpins a root and deletes its files and partial transfers, except those that another pin needs. Open
@@ -179,7 +222,15 @@ impl Store {
     /// [`StoreError::NotFound`] if the root is neither pinned, stored nor being received;
     /// [`StoreError::PinnedByPolicy`] if a policy pins it; [`StoreError::Database`], [`StoreError::Io`].
     pub fn remove(&self, root: ObjectId) -> Result<RemovalStats, StoreError> {
-        let RootRemoval { removed, was_pinned, absent } = self.0.remover.remove_root(root)?;
+        self.remove_except(root, &HashSet::new())
+    }
+
+    /// Like [`Store::remove`], but leaves the files in `kept` as cache.
+    ///
+    /// # Errors
+    /// As for [`Store::remove`].
+    pub fn remove_except(&self, root: ObjectId, kept: &HashSet<BlobId>) -> Result<RemovalStats, StoreError> {
+        let RootRemoval { removed, was_pinned, absent } = self.0.remover.remove_root(root, kept)?;
         let mut abandoned = false;
         for id in absent {
             if let Some(staging) = self.staging(&id).filter(|staging| !staging.is_sink()) {

@@ -582,3 +582,44 @@ fn fill_the_disk(dir: &TempDir) {
     assert_eq!(read(&store, &first).len(), 8 << 20);
     drop(store);
 }
+
+#[test]
+fn an_idle_transfer_is_cache_unless_a_job_holds_it() {
+    let dir = tempdir();
+    let stage = |store: &Store, seed| {
+        let content = noise(4 << 20, seed);
+        let outboard = outboard_of(&content);
+        let staging = store.stage(BlobId::of(&content), 4 << 20, outboard.clone(), None, StageKind::Blob)?;
+        staging.write(&piece(&content, outboard.as_ref(), 0)).map(|_| staging.id())
+    };
+    let store = small_store(&dir, 6 << 20);
+    let (first, mut hold) = (stage(&store, 1).expect("free space"), store.hold());
+    hold.add(first);
+    assert!(matches!(stage(&store, 2), Err(StoreError::Full { .. })));
+    assert_eq!(store.remove_cached(&[first]).expect("removes").blobs, 0);
+    drop(hold);
+    let second = stage(&store, 2).expect("the idle transfer gives way");
+    assert!(store.staging(&first).is_none());
+    drop(store);
+    let store = small_store(&dir, 6 << 20);
+    assert_eq!(store.remove_cached(&[second]).expect("removes").blobs, 1);
+    assert_eq!(store.usage().expect("usage").partial, 0);
+}
+
+#[test]
+fn a_root_keeps_the_time_of_its_first_pin_and_those_of_earlier_releases_have_none() {
+    let dir = tempdir();
+    let store = small_store(&dir, 6 << 20);
+    let [new, old] =
+        [1, 2].map(|seed| ObjectId { kind: ObjectKind::Blob, blob: put_blob(&store, &noise(1000, seed)) });
+    store.metadata().put_if("store.pins", old.to_string().as_bytes(), Some(&[]), None).expect("written");
+    let root =
+        |id| store.roots(None, 9).expect("metadata").into_iter().find(|root| root.id == id).expect("a root");
+    let since_ms = [Some(root(new).since_ms.expect("a time")), None];
+    for (id, since_ms) in [new, old].into_iter().zip(since_ms) {
+        assert!(root(id).by_user && !root(id).by_policy);
+        store.pin_for_policy(id).expect("pinned");
+        store.unpin(id).expect("unpinned");
+        assert_eq!((root(id).since_ms, root(id).by_user, root(id).by_policy), (since_ms, false, true));
+    }
+}
