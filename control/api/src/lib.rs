@@ -8,7 +8,7 @@
 //! |---|---|
 //! | `GET /v1/status` | → [`StatusView`] |
 //! | `GET /v1/peers` | → `[`[`PeerView`]`]` |
-//! | `GET /v1/refs[?prefix=PREFIX][&history=true]` | → `[`[`RefView`]`]`, without history by default |
+//! | `GET /v1/refs[?prefix=PREFIX][&id=ID][&history=true]` | → `[`[`RefView`]`]`, without history by default |
 //! | `GET /v1/refs/NAME` | → [`RefView`], with history |
 //! | `PUT /v1/refs/NAME` | [`RefPut`] → [`RefView`] |
 //! | `DELETE /v1/refs/NAME[?expect=VERSION]` | → [`RefView`] (before the deletion) |
@@ -16,6 +16,16 @@
 //! | `DELETE /v1/conflicts/NAME` | → [`NameConflicts`] |
 //! | `GET /v1/voters`, `POST /v1/voters/reset` | → `[`[`VoterView`]`]` |
 //! | `GET /v1/resolve?what=ID\|PREFIX\|REF` | → [`Resolved`] |
+//! | `POST /v1/resolve` | [`PartOfName`] → [`Resolved`] |
+//! | `GET /v1/history/NAME` | → [`HistoryView`] |
+//! | `GET /v1/retention` | → `[`[`RetentionView`]`]` |
+//! | `PUT /v1/retention/PATTERN`, `DELETE /v1/retention/PATTERN` | [`RetentionRule`] → [`RetentionView`] |
+//! | `POST /v1/prune` | [`PruneRequest`] → [`Pruned`] |
+//! | `POST /v1/prune/NAME` | [`RetentionRule`] → [`Removal`]: applies a rule once |
+//! | `POST /v1/remove/ID` | → [`Removal`] |
+//! | `GET /v1/du[?items=true]`, `GET /v1/du/cluster` | → [`DiskUsage`], `[`[`MemberUsage`]`]` |
+//! | `GET /v1/copies[?id=ID]` | → `[`[`StoredItem`]`]`: the current names that only this node can supply |
+//! | `GET /v1/copies/ID`, `POST /v1/copies/ID` | → [`Availability`], [`Moved`] |
 //! | `GET /v1/where?id=ID[&id=ID…]` | → `[`[`Holders`]`]` |
 //! | `GET /v1/tiers?what=ID\|PREFIX\|REF` | → [`TiersView`] |
 //! | `POST /v1/pull` | [`PullRequest`] → [`PullReply`] |
@@ -80,6 +90,7 @@ mod redact;
 mod refs;
 mod replication;
 mod repositories;
+mod retention;
 mod rollouts;
 mod snapshot;
 mod states;
@@ -105,6 +116,7 @@ pub use redact::*;
 pub use refs::*;
 pub use replication::*;
 pub use repositories::*;
+pub use retention::*;
 pub use rollouts::*;
 pub use snapshot::*;
 pub use states::*;

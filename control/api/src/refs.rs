@@ -1,7 +1,7 @@
 //! Names, their history, and their resolution to ids.
 
 use serde::{Deserialize, Serialize};
-use velo_proto::refs::{Conflict, ConflictStatus, RefRecord};
+use velo_proto::refs::{Conflict, ConflictStatus, RefRecord, Value};
 
 use crate::PeerState;
 
@@ -45,7 +45,12 @@ pub struct RefVersionView {
 impl RefVersionView {
     /// Returns the versions in a record, without deletions.
     pub fn history(record: &RefRecord) -> Vec<Self> {
-        let versions = record.values.iter().filter_map(|value| {
+        Self::of(&record.values)
+    }
+
+    /// Returns these versions, without deletions.
+    pub fn of(values: &[Value]) -> Vec<Self> {
+        let versions = values.iter().filter_map(|value| {
             Some(Self { id: value.id?.to_string(), version: value.version, updated_ms: value.written_ms })
         });
         versions.collect()

@@ -38,6 +38,11 @@ impl Control {
         Ok(self.0.get(path, query)?)
     }
 
+    /// Sends a GET request for a slow operation.
+    pub fn get_long<T: DeserializeOwned>(&self, path: &str, query: &[(&str, &str)]) -> anyhow::Result<T> {
+        Ok(self.0.with_timeout(Some(LONG_TIMEOUT)).get(path, query)?)
+    }
+
     /// Sends a GET request, and returns the raw body.
     pub fn get_bytes(&self, path: &str) -> anyhow::Result<Vec<u8>> {
         Ok(self.0.bytes(path)?)

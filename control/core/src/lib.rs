@@ -1,4 +1,4 @@
-//! The lowest layer of velo-control: members, names, the directory, fetching by id, and replication.
+//! The lowest layer of velo-control: members, names, the directory, fetching by id, replication and retention.
 //!
 //! [`Core`] holds these services. A higher layer adds its own, and serves their requests from other nodes
 //! through [`Layer`].
@@ -16,6 +16,7 @@ pub mod peers;
 pub mod relay;
 pub mod replication;
 pub mod resolve;
+pub mod retention;
 mod services;
 pub mod sync;
 pub mod table;

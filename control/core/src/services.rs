@@ -16,6 +16,7 @@ use crate::metrics::Metrics;
 use crate::names::Names;
 use crate::replication::{Replication, Rollouts};
 use crate::resolve::Resolver;
+use crate::retention::Retention;
 use crate::sync::AntiEntropy;
 use crate::table::ReplicatedTable;
 use crate::transfers::Transfers;
@@ -70,6 +71,8 @@ pub struct Core {
     pub replication: Arc<Replication>,
     /// The policies that follow names.
     pub rollouts: Arc<Rollouts>,
+    /// The decisions to keep or delete content.
+    pub retention: Arc<Retention>,
     /// The repair of missed updates.
     pub sync: Arc<AntiEntropy>,
 }
@@ -114,12 +117,22 @@ impl Core {
         ));
         replication.convert_delta_pins().await;
         let rollouts = Arc::new(Rollouts::open(Arc::clone(&replication), setup.repair_after).await?);
+        let retention = Retention::open(
+            &cluster,
+            &names,
+            &replication,
+            &rollouts,
+            transfers.origin.clone(),
+            setup.data_dir,
+        )
+        .await?;
+        let retention = Arc::new(retention);
         let sync = Arc::new(AntiEntropy::new(
             Arc::clone(&cluster),
             names.table(),
             Arc::clone(&names),
             replication.policies.clone(),
-            vec![Box::new(rollouts.policies.clone())],
+            vec![Box::new(rollouts.policies.clone()), Box::new(retention.history.rules.clone())],
         ));
         metrics.set_identity(&cluster.profile.name, &cluster.profile.zone);
         Ok(Self {
@@ -134,6 +147,7 @@ impl Core {
             transfers,
             replication,
             rollouts,
+            retention,
             sync,
         })
     }

@@ -205,6 +205,7 @@ async fn serve(config: Config, stopped: watch::Receiver<bool>) -> anyhow::Result
     tokio::spawn(Arc::clone(&services.directory).directory_loop());
     tokio::spawn(Arc::clone(&services.replication).replication_loop());
     tokio::spawn(Arc::clone(&services.rollouts).rollout_loop());
+    tokio::spawn(Arc::clone(&services.retention).retention_loop());
     tokio::spawn(Arc::clone(&services.replication).refill_loop());
     tokio::spawn(Arc::clone(&services.replication).publish_loop());
     tokio::spawn(Arc::clone(&services.repositories).repositories_loop());

@@ -47,13 +47,7 @@ impl Services {
     ) -> Result<Arc<Self>, StartError> {
         let upstream = UpstreamServices::new(core, setup.clone(), stores);
         let Core { admission, cluster, names, replication, rollouts, sync, transfers, .. } = &*upstream;
-        let uploads = Uploads::load(
-            Arc::clone(cluster),
-            Arc::clone(names),
-            Arc::clone(transfers),
-            replication.policies.clone(),
-        )
-        .await?;
+        let uploads = Uploads::load(&upstream).await?;
         let repositories = Arc::new(Repositories::new(
             setup.repositories,
             Arc::clone(cluster),

@@ -46,14 +46,7 @@ impl Layer for Services {
 
 impl TestLayer for Services {
     async fn start(core: Core, setup: Setup) -> Arc<Self> {
-        let uploads = Uploads::load(
-            Arc::clone(&core.cluster),
-            Arc::clone(&core.names),
-            Arc::clone(&core.transfers),
-            core.replication.policies.clone(),
-        )
-        .await
-        .expect("loaded");
+        let uploads = Uploads::load(&core).await.expect("loaded");
         Arc::new(Self { upstream: UpstreamServices::new(core, setup, ObjectStores::default()), uploads })
     }
 }

@@ -15,6 +15,7 @@
 //! | [`versions`] | the names of deltas, and delta chains |
 //! | [`directory`] | the index of content holders |
 //! | [`replication`] | policies, and the placement of copies |
+//! | [`retention`] | the rules for old versions of names |
 //! | [`repository`] | the log of a Git repository |
 //! | [`readers`] | the choice of the node that reads a remote file |
 //! | [`mapping`] | the mapping from URLs to content |
@@ -43,6 +44,7 @@ pub mod readers;
 pub mod refs;
 pub mod replication;
 pub mod repository;
+pub mod retention;
 pub mod signed;
 pub mod table;
 pub mod table_messages;

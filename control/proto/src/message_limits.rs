@@ -8,3 +8,5 @@ pub const MAX_RECORDS: usize = 1000;
 pub const MAX_IDS: usize = 4096;
 /// The longest URL, in bytes.
 pub const MAX_URL_BYTES: usize = 16 << 10;
+/// Maximum number of ids with a policy in one request.
+pub const MAX_POLICY_IDS: usize = 512;

@@ -17,12 +17,13 @@ use crate::drafts::{DownloadRequest, DownloadResponse};
 use crate::egress::{ListRequest, ListResponse, MAX_PAGE_BYTES};
 use crate::hub::{HubLocation, HubRequest, HubResponse};
 use crate::membership::{NetworkRequest, PathReport};
-pub use crate::message_limits::{MAX_IDS, MAX_MESSAGE_BYTES, MAX_RECORDS, MAX_URL_BYTES};
+pub use crate::message_limits::{MAX_IDS, MAX_MESSAGE_BYTES, MAX_POLICY_IDS, MAX_RECORDS, MAX_URL_BYTES};
 use crate::mirror::{MirrorRequest, MirrorResponse};
 use crate::payloads::{FetchStatus, RepositoryRequest, RepositoryResponse, SourceFile, SpotCheckResult};
 use crate::refs::{Change, RefDigest, RefError, RefName, SignedState, paxos};
 use crate::replication::rollout::{RolloutRequest, RolloutResponse};
 use crate::replication::{CopyState, PARTITIONS, Report};
+use crate::retention::{RetentionRequest, RetentionResponse};
 use crate::signed::Signed;
 use crate::uploads::{UploadRequest, UploadResponse};
 use crate::warming::{WarmContent, WarmState, WarmingRequest};
@@ -31,8 +32,6 @@ use crate::warming::{WarmContent, WarmState, WarmingRequest};
 const VERSION: u8 = 3;
 /// Maximum number of trees in one request.
 pub const MAX_TREES: usize = 16;
-/// Maximum number of ids with a policy in one request.
-pub const MAX_POLICY_IDS: usize = 512;
 /// Maximum number of names in one page of digests.
 pub const PAGE_NAMES: usize = 1000;
 /// Maximum number of members whose overviews one member collects.
@@ -192,6 +191,8 @@ pub enum PeerRequest {
         /// The maximum time since the start of a sweep whose result the caller accepts.
         max_age_ms: u64,
     },
+    /// About retention rules, old versions and last copies. [`PeerResponse::Retention`]. Since 0.16.0.
+    Retention(RetentionRequest),
 }
 
 /// A request for several members.
@@ -405,6 +406,8 @@ pub enum PeerResponse {
     Unacknowledged(Vec<NodeId>),
     /// The members that may have some of the blobs, or `None` if the caller must ask again.
     Swept(Option<Vec<NodeId>>),
+    /// To [`PeerRequest::Retention`].
+    Retention(RetentionResponse),
 }
 
 impl PeerResponse {
@@ -459,6 +462,7 @@ impl PeerRequest {
             Self::Push(_) | Self::Upload(UploadRequest::Push(_)) | Self::Rollout(RolloutRequest::Push(_)) => {
                 true
             }
+            Self::Retention(request) => matches!(request, RetentionRequest::Push(_)),
             Self::Paxos(message) => matches!(message.body, paxos::Request::Learn),
             Self::Have { pulling, .. } => !pulling,
             _ => false,
@@ -496,6 +500,7 @@ impl PeerRequest {
             Self::Find { keys, .. } | Self::Invalidate { keys, .. } => keys.len() <= MAX_IDS,
             Self::Policies(digests) => digests.len() <= PARTITIONS,
             Self::Rollout(request) => request.within_limits(),
+            Self::Retention(request) => request.within_limits(),
             Self::Copies(ids) | Self::Reports(ids) => ids.len() <= MAX_POLICY_IDS,
             Self::Keep { keep, release } => keep.len().max(release.len()) <= MAX_POLICY_IDS,
             Self::Paxos(message) => message.within_limits(),

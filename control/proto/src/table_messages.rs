@@ -6,6 +6,7 @@ use crate::membership::MemberRecord;
 use crate::messages::{PeerRequest, PeerResponse, SignedRecord};
 use crate::replication::CopyRequirement;
 use crate::replication::rollout::{RolloutRequest, RolloutResponse, Targets};
+use crate::retention::{RetentionRequest, RetentionResponse, Rule};
 use crate::signed::Signed;
 use crate::table::{Digest, Page, Schema};
 
@@ -59,5 +60,24 @@ impl Messages for Targets {
 
     fn push_requests(records: Vec<Signed>) -> Vec<PeerRequest> {
         records.into_iter().map(RolloutRequest::Push).map(PeerRequest::Rollout).collect()
+    }
+}
+
+impl Messages for Rule {
+    fn is_supported(member: Option<&MemberRecord>) -> bool {
+        member.is_some_and(|member| member.runs_at_least(Release::V0_16))
+    }
+
+    fn pull_request(digests: Vec<Digest>) -> PeerRequest {
+        PeerRequest::Retention(RetentionRequest::Pull(digests))
+    }
+
+    fn page(response: PeerResponse) -> Option<Page> {
+        let PeerResponse::Retention(RetentionResponse::Rules(records)) = response else { return None };
+        Some(Page { records, digests: None })
+    }
+
+    fn push_requests(records: Vec<Signed>) -> Vec<PeerRequest> {
+        vec![PeerRequest::Retention(RetentionRequest::Push(records))]
     }
 }

@@ -16,8 +16,6 @@ from .local import ProtocolMismatch, Velod
 from .node import Node
 from .transfers import in_url
 
-# A name remembers this many versions (`velo_proto::refs::HISTORY`).
-_HISTORY = 10
 _WRITE_BYTES = 32 << 20
 # Free space that a file must leave in the data directory, which also holds the databases.
 _RESERVED_BYTES = 1 << 30
@@ -40,11 +38,12 @@ def publish(
 
     :param base: an earlier version. Nodes that have it fetch only what differs. The default is the current
         version of the name, if this node has it. An empty string selects none.
-    :param keep: how many versions of the name stay on this node, from 1 to 9. By default, all stay.
+    :param keep: how many versions of the name stay on this node. Versions with the same content count once. By
+        default, all stay.
     :raises VeloError: its ``code`` identifies the cause.
     """
-    if keep is not None and not 0 < keep < _HISTORY:
-        raise InvalidError(f"keep must be between 1 and {_HISTORY - 1}, or None for all versions", "invalid")
+    if keep is not None and keep < 1:
+        raise InvalidError("keep must be 1 or more, or None for all versions", "invalid")
     node = node or Node()
     size, buffers = safetensors.serialize(tensors)
     earlier = _history(node, name)
@@ -58,7 +57,10 @@ def publish(
         with os.fdopen(_write_file(file, buffers), "rb") as written:
             id = str(command.run(node, arguments, stdin=written)["id"])
     if keep is not None:
-        _remove_old_versions(node, name, [id, *earlier], keep)
+        try:
+            node.ask("POST", f"/v1/prune/{in_url(name)}", {"versions": keep})
+        except VeloError as error:
+            _log.warning("The old versions of %s stay until the next call: %s", name, error)
     return id
 
 
@@ -131,20 +133,3 @@ def _write(descriptor: int, buffers: Iterator[memoryview]) -> Iterator[int]:
             written = os.write(descriptor, buffer[:_WRITE_BYTES])
             buffer = buffer[written:]
             yield written
-
-
-def _remove_old_versions(node: Node, name: str, history: List[str], keep: int) -> None:
-    """Removes versions that no name, policy or follower needs. The next call repeats a removal that fails."""
-    old = {id for id in set(history) - set(history[:keep]) if _is_local_blob(node, id)}
-    if not old:
-        return
-    old -= {user["id"] for route in ("/v1/refs", "/v1/replication") for user in node.ask("GET", route)}
-    if node.ask("GET", "/v1/rollouts"):
-        fetching = {member["fetching"] for member in node.ask("GET", f"/v1/rollouts/{in_url(name)}")["nodes"]}
-        # A version that leaves the history would never be found again.
-        old -= fetching & set(history[:_HISTORY])
-    for id in old:
-        try:
-            command.run(node, ["rm", id])
-        except VeloError as error:
-            _log.info("The old version %s stays: %s", id, error)

@@ -15,6 +15,7 @@ mod output;
 mod overview;
 mod prometheus;
 mod replication;
+mod retention;
 mod rollout;
 mod scrape;
 mod targets;

@@ -237,3 +237,25 @@ fn torch_saves_checkpoints_on_three_nodes_and_loads_on_a_fourth() {
         wait_until("the old steps are deleted", || node.counter("store_used_bytes") < 4 << 20);
     }
 }
+
+#[test]
+fn a_policy_copies_uploads_before_they_are_published() {
+    let mut cluster = Cluster::start_with(2, &bucket::settings());
+    cluster.nodes[0].ok(&["replicate", "run:1", "--follow", "--copies", "2"]);
+    let expected = Expected(cluster.path("expected"));
+    let uploads = [("small", 1000), ("large", 3 << 20)]
+        .map(|(path, size)| expected.upload(&cluster.nodes[1], path, size));
+    wait_until("the objects are copied", || {
+        // A writer that never pauses is not published.
+        put(&cluster.nodes[1], "run:1/empty", b"");
+        let request = Request::UploadPins { after: None, limit: 100 };
+        let Ok((Response::Ids(pins), _)) = cluster.nodes[0].socket().call(&request, &[]) else {
+            return false;
+        };
+        uploads.iter().all(|bytes| pins.contains(&BlobId::of(bytes)))
+    });
+    expected.upload(&cluster.nodes[1], "empty", 0);
+    cluster.nodes[1].kill();
+    assert!(get(&cluster.nodes[0], "run:1/small").as_ref() == Some(&uploads[0]));
+    assert!(get(&cluster.nodes[0], "run:1/large").as_ref() == Some(&uploads[1]));
+}

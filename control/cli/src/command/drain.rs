@@ -3,7 +3,8 @@
 use std::time::{Duration, Instant};
 
 use serde_json::json;
-use velo_api::{Drain as Request, JobPhase, LiveSnapshot};
+use velo_api::{Drain as Request, JobPhase, LiveSnapshot, Moved, StoredItem};
+use velo_client::control::Control;
 use velo_client::exit::FAILED;
 use velo_client::interrupt::Interrupt;
 use velo_client::node::Node;
@@ -16,20 +17,27 @@ const GRACE: Duration = Duration::from_secs(10);
 
 /// Finish the transfers of this node before it is stopped
 ///
-/// A drained node starts no transfers, and other nodes use it only as a last resort.
+/// A drained node starts no transfers, and other nodes use it only as a last resort. The command lists
+/// the names that no other node has.
 #[derive(Debug, clap::Args)]
 pub struct Drain {
     /// Longest time to wait; afterwards the node stays drained
     #[arg(long, value_name = "TIME", default_value = "10min", value_parser = humantime::parse_duration)]
     timeout: Duration,
+    /// First have other nodes fetch and pin the names that only this node has
+    #[arg(long = "move")]
+    moves: bool,
     /// Let the node fetch and serve content again
-    #[arg(long, conflicts_with = "timeout")]
+    #[arg(long, conflicts_with_all = ["timeout", "moves"])]
     undo: bool,
 }
 
 impl Drain {
     pub fn run(self, node: &Node) -> anyhow::Result<()> {
         let control = node.control()?;
+        if self.moves {
+            move_last_copies(node, &control)?;
+        }
         let _: Request = control.post("/v1/drain", &Request { drained: !self.undo })?;
         if self.undo {
             return node.output.result(&json!({ "ok": true, "drained": false }), || {
@@ -62,7 +70,18 @@ impl Drain {
         interrupt.check()?;
         let is_idle = idle_samples >= IDLE_SAMPLES;
         let failed = (!is_idle).then(|| (FAILED, busy_reason.clone()));
-        node.output.result_with_status(&json!({ "drained": true, "idle": is_idle }), failed, || {
+        let last_copies: Vec<StoredItem> = control.get("/v1/copies", &[]).unwrap_or_else(|error| {
+            node.output.warn(format!("cannot check whether other nodes have all names: {error:#}"));
+            Vec::new()
+        });
+        if !last_copies.is_empty() {
+            let names = output::name_list(last_copies.iter().filter_map(|item| item.name.as_deref()));
+            node.output.warn(format!(
+                "this node has the only copy of {names}: if it leaves for good, run `velo drain --move` first"
+            ));
+        }
+        let result = json!({ "drained": true, "idle": is_idle, "last_copies": last_copies });
+        node.output.result_with_status(&result, failed, || {
             if is_idle {
                 "All transfers have ended. The node can be stopped.".to_owned()
             } else {
@@ -70,4 +89,28 @@ impl Drain {
             }
         })
     }
+}
+
+/// Gives each name that only this node has a pinned copy on another node.
+fn move_last_copies(node: &Node, control: &Control) -> anyhow::Result<()> {
+    // Other nodes do not find the content of a drained node.
+    let _: Request = control.post("/v1/drain", &Request { drained: false })?;
+    let mut failures = Vec::new();
+    for item in control.get_long::<Vec<StoredItem>>("/v1/copies", &[])? {
+        let name = item.name.unwrap_or_default();
+        node.output.note(format!("moving {name} ({})", output::bytes(item.bytes)));
+        match control.post_long::<Moved>(&format!("/v1/copies/{}", item.id), &json!({})) {
+            Ok(moved) => node.output.note(format!("node {} has pinned {name}", moved.node)),
+            Err(error) => {
+                node.output.warn(format!("cannot move {name}: {error:#}"));
+                failures.push(name);
+            }
+        }
+    }
+    let names = output::name_list(failures.iter().map(String::as_str));
+    anyhow::ensure!(
+        failures.is_empty(),
+        "the node is not drained, because it still has the only copy of {names}"
+    );
+    Ok(())
 }

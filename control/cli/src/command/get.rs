@@ -120,6 +120,23 @@ pub struct Get {
     explain: bool,
 }
 
+/// Resolves content of which only some files are needed. They may be readable although other uploads of the name are lost.
+fn resolve_part(
+    node: &Node,
+    what: &str,
+    filter: &velo_api::PathFilter,
+) -> anyhow::Result<velo_object::ObjectId> {
+    node.resolve(what).or_else(|error| {
+        let request = velo_api::PartOfName { name: what.to_owned(), filter: filter.clone() };
+        let part = node
+            .control()
+            .and_then(|control| control.post_long::<velo_api::Resolved>("/v1/resolve", &request));
+        let Ok(part) = part else { return Err(error) };
+        node.output.warn(format!("{error:#}. The requested files are not affected"));
+        Ok(part.id.parse()?)
+    })
+}
+
 /// Reads `interactive`, `normal` or `background`.
 fn priority() -> impl TypedValueParser<Value = Priority> {
     let names = Priority::ALL.iter().rev().map(|priority| priority.name());
@@ -178,6 +195,9 @@ impl Get {
             }
         }
         let (imported, import_seconds) = (resolved_id, started.elapsed().as_secs_f64());
+        if resolved_id.is_none() && !request.filter.is_empty() {
+            resolved_id = Some(resolve_part(node, &self.what, &request.filter)?);
+        }
         if naming::is_folder(&dest) {
             let id = resolved_id.map_or_else(|| node.resolve(&self.what), Ok)?;
             if id.kind == ObjectKind::Blob {

@@ -7,6 +7,7 @@ mod csi;
 mod daemon;
 mod dashboard;
 mod drain;
+mod du;
 mod env;
 mod get;
 mod kubernetes;
@@ -55,6 +56,7 @@ pub enum Command {
     Stat(stat::Stat),
     Where(whereis::Where),
     Ls(ls::Ls),
+    Du(du::Du),
     Rm(rm::Rm),
     Prune(prune::Prune),
     Pin(pin::Pin),
@@ -102,6 +104,7 @@ impl Command {
             Self::Stat(command) => command.run(node),
             Self::Where(command) => command.run(node),
             Self::Ls(command) => command.run(node),
+            Self::Du(command) => command.run(node),
             Self::Rm(command) => command.run(node),
             Self::Prune(command) => command.run(node),
             Self::Pin(command) => command.run(node),

@@ -1,12 +1,14 @@
 //! `velo ref`: names for ids.
 
+mod versions;
+
 use serde_json::json;
 use velo_api::{NameConflicts, RefLoserView, RefPut, RefView, VoterView};
 use velo_client::control::{Control, encode_path};
 use velo_client::exit::{self, Failure};
 use velo_client::node::Node;
 use velo_client::output;
-use velo_proto::refs::is_internal;
+use velo_proto::refs::{HISTORY, is_internal};
 
 use super::stat::short_node_id;
 
@@ -44,6 +46,8 @@ pub enum Refs {
         #[arg(long, value_name = "VERSION")]
         expect: Option<u64>,
     },
+    Rollback(versions::Rollback),
+    Keep(versions::Keep),
     /// List the changes that lost against concurrent ones during a network partition
     Conflicts {
         /// List only names that begin with this prefix
@@ -84,14 +88,26 @@ impl Refs {
                 node.output.result(&json!({ "ok": true, "refs": refs }), || format_refs(&refs))
             }
             Self::Log { name } => {
-                let view: RefView = control
+                let mut view: RefView = control
                     .get(&ref_path(&name), &[])
                     .map_err(|error| explain_absence(&control, &name, error))?;
+                if view.version > HISTORY as u64
+                    && let Ok(history) = versions::history(&control, &name)
+                {
+                    view.history = history.versions;
+                    view.history.retain(|past| past.version <= view.version);
+                }
                 node.output.result(&json!({ "ok": true, "ref": view }), || format_history(&view))
             }
             Self::Set { name, content, expect } => {
                 let id = node.resolve(&content)?.to_string();
                 let view: RefView = control.put(&ref_path(&name), &RefPut { id, expect })?;
+                if versions::is_unavailable(&control, &view.id) {
+                    node.output.warn(format!(
+                        "no reachable node has all of {}: readers of {name} will wait or fail until one has",
+                        output::id(&view.id)
+                    ));
+                }
                 node.output.result(&json!({ "ok": true, "ref": view }), || {
                     format!("{} now refers to {} (version {})", view.name, view.id, view.version)
                 })
@@ -106,6 +122,8 @@ impl Refs {
                     format!("Removed the name {}. Its content {} stays.", view.name, output::id(&view.id))
                 })
             }
+            Self::Rollback(command) => command.run(node, &control),
+            Self::Keep(command) => command.run(node, &control),
             Self::Conflicts { prefix } => {
                 let names = list_conflicts(&control, prefix.as_deref().unwrap_or_default())?;
                 node.output.result(&json!({ "ok": true, "names": names }), || format_conflicts(&names))
@@ -141,15 +159,26 @@ fn list_conflicts(control: &Control, prefix: &str) -> anyhow::Result<Vec<NameCon
     control.get("/v1/conflicts", &[("prefix", prefix)])
 }
 
-/// Adds the losing changes to the error for a name whose removal has won a conflict.
+/// Adds the last content and the losing changes to the error for a removed name.
 fn explain_absence(control: &Control, name: &str, error: anyhow::Error) -> anyhow::Error {
     if exit::status(&error) != exit::NOT_FOUND {
         return error;
     }
     let names = list_conflicts(control, name).unwrap_or_default();
-    let Some(view) = names.iter().find(|view| view.name == name) else { return error };
-    let losers: Vec<String> = view.conflicts.iter().map(format_loser).collect();
-    Failure::not_found(format!("there is no name `{name}`: it was removed. {}", losers.join(" ")))
+    let losers =
+        names.iter().filter(|view| view.name == name).flat_map(|view| &view.conflicts).map(format_loser);
+    let last = versions::history(control, name).ok().and_then(|history| {
+        let (date, last) = (output::date(history.removed_ms?), history.versions.into_iter().next()?);
+        Some(format!(
+            "Until {date} UTC it referred to {} (version {}): `velo ref rollback {name}` restores that.",
+            last.id, last.version
+        ))
+    });
+    let details: Vec<String> = last.into_iter().chain(losers).collect();
+    if details.is_empty() {
+        return error;
+    }
+    Failure::not_found(format!("there is no name `{name}`: it was removed. {}", details.join(" ")))
 }
 
 fn format_refs(refs: &[RefView]) -> String {

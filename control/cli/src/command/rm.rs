@@ -1,26 +1,30 @@
 //! `velo rm`: removes content from this node, and reports the remaining copies and names.
 
+use std::io::{IsTerminal as _, Write as _, stderr, stdin};
+
 use serde::Serialize;
 use serde_json::json;
-use velo_api::{Holders, RefView};
-use velo_client::exit::Failure;
+use velo_api::{Holders, RefView, Removal, StoredItem};
+use velo_client::control::Control;
+use velo_client::exit::{self, Failure};
 use velo_client::node::Node;
 use velo_client::output;
 use velo_content::chains;
 use velo_content::policy_pins::policy_roots;
 use velo_content::vm;
 use velo_object::{ObjectId, ObjectKind};
-use velo_socket::{Client, ClientError, ErrorCode};
+use velo_socket::Client;
 
 /// Remove content from this node
 ///
 /// Other nodes keep their copies. Velo keeps the names, and the files that other content on this node needs.
+/// On a terminal, it asks before it removes the last copy of a name.
 #[derive(Debug, clap::Args)]
 pub struct Rm {
     /// Content: ids, at least 8 digits of them, or names
     #[arg(value_name = "ID|NAME", required = true)]
     what: Vec<String>,
-    /// Remove the content even if VM images stored as deltas depend on it
+    /// Remove the content even if VM images stored as deltas depend on it, and do not ask
     #[arg(long)]
     force: bool,
 }
@@ -56,9 +60,14 @@ impl Rm {
                 .map(|holder| holder.name.clone())
                 .collect();
             let links = control.as_ref().and_then(|c| vm::list_deltas(c).ok()).unwrap_or_default();
+            let names: Vec<String> =
+                refs.into_iter().flatten().filter(|view| view.id == text).map(|view| view.name).collect();
+            if let (Some(control), false) = (&control, self.force || names.is_empty()) {
+                confirm_last_copy(control, &text)?;
+            }
             self.release_dependents(&mut velod, id)?;
-            let (blobs, bytes, kept_blobs) = match velod.remove(id) {
-                Err(ClientError::Velod(error)) if error.code == ErrorCode::NotFound => {
+            let Removal { blobs, bytes, kept_blobs } = match remove(&mut velod, control.as_ref(), id) {
+                Err(error) if exit::status(&error) == exit::NOT_FOUND => {
                     return Err(Failure::not_found(not_found_message(&id, &others)));
                 }
                 result => result?,
@@ -81,7 +90,7 @@ impl Rm {
                 kept_blobs,
                 asked: locations.is_some(),
                 other_holders: others,
-                names: refs.into_iter().flatten().filter(|view| view.id == text).map(|v| v.name).collect(),
+                names,
                 id: text,
             });
         }
@@ -112,6 +121,35 @@ impl Rm {
         }
         Ok(versions.into_iter().try_for_each(|version| velod.pin(version, false))?)
     }
+}
+
+/// Removes content. Without the collector of velo-control, only the files of pinned content are spared.
+fn remove(velod: &mut Client, collector: Option<&Control>, id: ObjectId) -> anyhow::Result<Removal> {
+    if let Some(control) = collector {
+        match control.post_long(&format!("/v1/remove/{id}"), &json!({})) {
+            // velo-control may be down, or of an earlier release.
+            Err(error) if matches!(exit::status(&error), exit::NOT_FOUND | exit::UNREACHABLE) => {}
+            result => return result,
+        }
+    }
+    let (blobs, bytes, kept_blobs) = velod.remove(id)?;
+    Ok(Removal { blobs, bytes, kept_blobs })
+}
+
+/// Asks a user at a terminal before the last copy of a name is removed.
+fn confirm_last_copy(control: &Control, id: &str) -> anyhow::Result<()> {
+    if !stdin().is_terminal() || !stderr().is_terminal() {
+        return Ok(());
+    }
+    let last: Vec<StoredItem> = control.get_long("/v1/copies", &[("id", id)]).unwrap_or_default();
+    let Some(name) = last.first().and_then(|item| item.name.as_ref()) else { return Ok(()) };
+    write!(stderr(), "No other reachable node has {name}. Remove its last copy? [y/N] ")?;
+    let mut answer = String::new();
+    stdin().read_line(&mut answer)?;
+    if !["y", "yes"].contains(&answer.trim().to_lowercase().as_str()) {
+        anyhow::bail!("{name} was not removed: `velo replicate {name} --copies 2` makes another copy");
+    }
+    Ok(())
 }
 
 fn not_found_message(id: &ObjectId, others: &[String]) -> String {

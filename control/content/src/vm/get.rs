@@ -268,7 +268,7 @@ impl Get<'_> {
             let size = sinks[0].finish()?.size_bytes;
             return Ok(self.summary(target, size, "pieces", 0, traffic, started));
         }
-        let result = self.plain_get().run(&target.to_string(), dest)?;
+        let result = self.plain_get(velod, target)?.run(&target.to_string(), dest)?;
         Ok(Summary {
             ok: true,
             id: result.id,
@@ -281,10 +281,12 @@ impl Get<'_> {
     }
 
     /// The `velo get` with the same limits.
-    fn plain_get(&mut self) -> get::Get<'_> {
-        // A VM will modify the file, so the store keeps a copy as the base of the next version.
-        let options = get::Options { link: false, keep: get::Keep::InStore, force: self.force };
-        get::Get::new(self.node, options, self.limits, self.progress)
+    fn plain_get(&mut self, velod: &mut Client, target: BlobId) -> anyhow::Result<get::Get<'_>> {
+        // A VM will modify the file, so the node needs another copy as the base of the next version.
+        let is_in_place = velod.stat_one(target)?.is_some_and(|stat| get::is_in_place(&stat));
+        let keep = if is_in_place { get::Keep::Nothing } else { get::Keep::InStore };
+        let options = get::Options { link: false, keep, force: self.force };
+        Ok(get::Get::new(self.node, options, self.limits, self.progress))
     }
 
     /// Opens the temporary file that will replace `dest`.

@@ -5,7 +5,7 @@
 //! buffer, then compared, hashed and encoded, so the id is correct even while the guest writes. Only a
 //! version taken during a pause is consistent.
 //!
-//! A watch pins only its last version, with its chain. Older deltas are cache for followers until they
+//! A watch pins its last version and those with other names, each with its chain. Older deltas are cache for followers until they
 //! expire.
 
 use std::collections::HashSet;
@@ -19,6 +19,7 @@ use serde::Serialize;
 use velo_api::{RefPut, RefView, ReplicationView};
 use velo_client::control::{Control, encode_path};
 use velo_client::exit::{self, Failure};
+use velo_client::interrupt::Interrupt;
 use velo_client::job::Limits;
 use velo_client::node::Node;
 use velo_client::output::{self, Output};
@@ -114,14 +115,33 @@ impl Watch<'_> {
     /// Takes versions of the memory at `path` until it is interrupted, or the last one was taken.
     pub fn run(mut self, path: &Path) -> anyhow::Result<()> {
         let memory = File::open(path).with_context(|| format!("cannot read {}", path.display()))?;
-        let mut qmp = self.qmp.map(Qmp::connect).transpose()?;
+        let qmp = self.qmp.map(Qmp::connect).transpose()?;
         let (mut velod, control) = (self.node.velod()?, self.node.control()?);
-        let mut started = Instant::now();
+        let started = Instant::now();
         let mut last = Loader::with_repair(self.node, self.limits, |loader| {
             self.initial_version(loader, &mut velod, &control, &memory)
         })?;
         // Hide the progress bar, because each round prints its own line.
         self.progress = Progress::begin(&Output { quiet: true, ..self.node.output }, "", 0);
+        let result = self.run_rounds(&mut velod, &control, &memory, &mut last, qmp, started);
+        // Versions may have got a name since the last compaction.
+        let interrupt = Interrupt::never();
+        let mut watch = Watch { limits: Limits { interrupt: &interrupt, ..self.limits }, ..self };
+        if let Err(error) = watch.pin_restore_points(&control, &last.steps, last.sized_blob.blob) {
+            watch.node.output.warn(format!("cannot keep the versions that have other names: {error:#}"));
+        }
+        result
+    }
+
+    fn run_rounds(
+        &mut self,
+        velod: &mut Client,
+        control: &Control,
+        memory: &File,
+        last: &mut LatestVersion,
+        mut qmp: Option<Qmp>,
+        mut started: Instant,
+    ) -> anyhow::Result<()> {
         let (mut round, mut sent_bytes) = (0, u64::MAX);
         loop {
             round += 1;
@@ -133,12 +153,11 @@ impl Watch<'_> {
             let paused = qmp.as_mut().filter(|_| is_last);
             let previous_start = std::mem::replace(&mut started, Instant::now());
             let result = match paused {
-                None => self.run_round(&mut velod, &control, &memory, &mut last),
-                Some(qmp) => qmp.while_paused(|| self.run_round(&mut velod, &control, &memory, &mut last)),
+                None => self.run_round(velod, control, memory, last),
+                Some(qmp) => qmp.while_paused(|| self.run_round(velod, control, memory, last)),
             };
             let encoded = result?;
-            if is_last && qmp.is_none() && self.run_round(&mut velod, &control, &memory, &mut last)?.pages > 0
-            {
+            if is_last && qmp.is_none() && self.run_round(velod, control, memory, last)?.pages > 0 {
                 return Err(Failure::usage(
                     "the guest is still running: pause it (QMP `stop`), or give its socket with --qmp",
                 ));
@@ -162,7 +181,7 @@ impl Watch<'_> {
                 return Ok(());
             }
             if encoded.delta_bytes > 0 {
-                self.compact_chain(&mut velod, &control, &mut last)?;
+                self.compact_chain(velod, control, last)?;
             }
         }
     }
@@ -267,11 +286,17 @@ impl Watch<'_> {
             encoded.delta_bytes = 0;
             return Ok(encoded);
         }
+        let previous = last.chain.clone();
         let link = last.append(velod, control, &encoded, &delta_file)?;
         last.outboard = encoded.delta.outboard(last.outboard.as_ref())?;
         last.sized_blob = encoded.delta.target();
         last.steps.push(link);
         self.publish(control, last.sized_blob.blob)?;
+        let names: Vec<RefView> = control.get("/v1/refs", &[("id", &link.base.to_string())])?;
+        if names.iter().any(|view| view.name != self.name && !view.name.starts_with(DELTAS)) {
+            pins::pin_chain(velod, &previous, ChainPin::Caller)?;
+            pins::publish_chain(control, &previous)?;
+        }
         velod.call(&Request::UnpinWatched(link.base), &[])?;
         Ok(encoded)
     }

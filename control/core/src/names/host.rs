@@ -16,6 +16,7 @@ use velo_proto::signed::Signed;
 use velo_runtime::now_ms;
 use velo_socket::ErrorCode;
 
+use super::replaced::ReplacedVersions;
 use crate::cluster::Cluster;
 use crate::metadata::{CLUSTER, REFS};
 use crate::peers::{PeerError, Peers};
@@ -38,6 +39,7 @@ pub(super) struct NodeHost {
     cluster: Arc<Cluster>,
     peers: Peers,
     changed: Arc<Notify>,
+    pub(super) replaced: Arc<ReplacedVersions>,
     /// False on a new node until it has received the roster.
     pub(super) knows_members: watch::Sender<bool>,
 }
@@ -47,7 +49,7 @@ impl NodeHost {
         let is_other_member = |node: &NodeId| *node != cluster.node && !cluster.is_revoked(node);
         let has_seeds = cluster.profile.seeds.iter().any(|seed| is_other_member(&seed.node));
         let knows_members = watch::Sender::new(!has_seeds || cluster.roster().len() > 1);
-        Self { peers: cluster.peers(), cluster, changed, knows_members }
+        Self { peers: cluster.peers(), cluster, changed, replaced: Arc::default(), knows_members }
     }
 
     /// Loads the state of the acceptor.
@@ -140,6 +142,7 @@ impl Host for NodeHost {
         if new.current.writer() != self.node() || new.current.value().written_ms < self.cluster.started_ms {
             self.changed.notify_one();
         }
+        self.replaced.record(old, new);
         let known = old.map(RefState::conflicts).unwrap_or_default();
         let conflicts = new.conflicts().into_iter().map(|conflict| conflict.loser);
         let losers =

@@ -8,6 +8,7 @@
 mod error;
 mod fence;
 mod host;
+mod replaced;
 mod replicate;
 mod write;
 
@@ -25,6 +26,7 @@ use velo_runtime::keyed_lock::KeyedLock;
 use velo_runtime::task::run_to_completion;
 
 pub use self::error::ChangeError;
+pub(crate) use self::replaced::ReplacedVersions;
 
 use self::fence::Fence;
 use self::host::NodeHost;
@@ -170,6 +172,10 @@ impl Names {
         let refs = self.refs();
         let state = refs.live(name)?;
         state.current.id().map(|id| (id, state.current.value().version))
+    }
+
+    pub(crate) fn replaced_versions(&self) -> Arc<ReplacedVersions> {
+        Arc::clone(&self.host.replaced)
     }
 
     /// Locks the table of names.

@@ -5,7 +5,7 @@ use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use velo_object::{BlobId, ObjectId, ObjectKind};
+use velo_object::{BlobId, NodeId, ObjectId, ObjectKind};
 use velo_proto::directory::Key;
 use velo_proto::messages::MAX_IDS;
 use velo_proto::refs::{Change, DELTAS, is_internal};
@@ -42,6 +42,19 @@ impl Replication {
         ids.iter()
             .map(|id| deltas.get(&id.blob).into_iter().flatten().chain([&id.blob]).map(Key::of).collect())
             .collect()
+    }
+
+    /// Returns the members that the directory lists for any of these ids, or for the deltas that produce them.
+    pub(crate) async fn listed_holders(&self, ids: &[ObjectId]) -> HashSet<NodeId> {
+        self.directory.lookup_all(&self.directory_keys(ids).concat()).await.into_values().flatten().collect()
+    }
+
+    /// Returns whether this node can supply all of some content: from the store, from files in place, or from deltas.
+    pub(crate) async fn can_supply(&self, id: ObjectId) -> Result<bool, VelodError> {
+        if self.is_complete(id).await? {
+            return Ok(true);
+        }
+        Ok(self.local_chain(id.blob, &self.links_to(id.blob), &HashSet::new()).await?.is_some())
     }
 
     /// Returns the recorded delta chain of a pinned version.

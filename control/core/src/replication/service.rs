@@ -375,7 +375,7 @@ impl Replication {
     }
 
     /// Fetches content while `is_needed` returns true.
-    pub(super) async fn fetch(
+    pub(crate) async fn fetch(
         &self,
         id: ObjectId,
         priority: Priority,

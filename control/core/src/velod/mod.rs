@@ -213,15 +213,24 @@ impl Velod {
 
     /// Lists all complete and partial blobs.
     pub async fn list(&self) -> Result<Vec<BlobId>, VelodError> {
+        self.list_with(|blob, _| blob).await
+    }
+
+    /// Like [`Self::list`], but returns what `extract` makes of each blob and its state.
+    pub(crate) async fn list_with<T>(
+        &self,
+        extract: impl Fn(BlobId, BlobStat) -> T,
+    ) -> Result<Vec<T>, VelodError> {
         const PAGE: u32 = 1000;
-        let mut blobs: Vec<BlobId> = Vec::new();
+        let (mut blobs, mut after) = (Vec::new(), None);
         loop {
-            let request = Request::List { after: blobs.last().copied(), limit: PAGE };
+            let request = Request::List { after, limit: PAGE };
             let page = expect!(self.request(request), "list", Response::List(list) => list)?;
             if page.is_empty() {
                 return Ok(blobs);
             }
-            blobs.extend(page.into_iter().map(|(blob, _)| blob));
+            after = page.last().map(|(blob, _)| *blob);
+            blobs.extend(page.into_iter().map(|(blob, stat)| extract(blob, stat)));
         }
     }
 
@@ -407,7 +416,25 @@ impl Velod {
 
     /// Evicts blobs, except those that are pinned or in use.
     pub async fn evict(&self, blobs: Vec<BlobId>) -> Result<(), VelodError> {
-        expect!(self.request(Request::Evict { blobs }), "evict", Response::Removed { .. } => ())
+        self.delete(Request::Evict { blobs }).await.map(drop)
+    }
+
+    /// Sends a request that deletes content.
+    pub(crate) async fn delete(&self, request: Request) -> Result<velo_api::Removal, VelodError> {
+        expect!(self.request(request), "delete", Response::Removed { blobs, bytes, kept } => velo_api::Removal { blobs, bytes, kept_blobs: kept })
+    }
+
+    /// Lists the roots of all kinds.
+    pub(crate) async fn roots(&self) -> Result<Vec<velo_socket::Root>, VelodError> {
+        let mut roots: Vec<velo_socket::Root> = Vec::new();
+        loop {
+            let request = Request::Roots(roots.last().map(|root| root.id));
+            let page = expect!(self.request(request), "roots", Response::Roots(page) => page)?;
+            if page.is_empty() {
+                return Ok(roots);
+            }
+            roots.extend(page);
+        }
     }
 
     /// Pins or unpins a root.

@@ -232,7 +232,7 @@ fn ref_view(services: &Services, entry: &RefState, with_history: bool) -> Option
     })
 }
 
-fn parse_name(text: &str) -> Result<RefName, ApiError> {
+pub(super) fn parse_name(text: &str) -> Result<RefName, ApiError> {
     text.parse().map_err(ApiError::invalid)
 }
 
@@ -246,7 +246,7 @@ fn parse_writable_name(text: &str) -> Result<RefName, ApiError> {
     parse_name(text)
 }
 
-fn no_such_name(name: &str) -> ApiError {
+pub(super) fn no_such_name(name: &str) -> ApiError {
     velo_core::names::ChangeError::Ref(RefError::Absent(name.to_owned())).into()
 }
 
@@ -257,13 +257,19 @@ pub(super) struct RefsQuery {
     prefix: String,
     #[serde(default)]
     history: bool,
+    id: Option<String>,
 }
 
-pub(super) async fn refs(State(app): State<App>, Query(query): Query<RefsQuery>) -> Json<Vec<RefView>> {
-    app.services.uploads.publish_new(&query.prefix).await;
-    let has_prefix = |entry: &&RefState| entry.current.record.name.as_str().starts_with(&query.prefix);
-    let refs: Vec<RefState> = app.services.names.refs().iter_live().filter(has_prefix).cloned().collect();
-    Json(refs.iter().filter_map(|entry| ref_view(&app.services, entry, query.history)).collect())
+pub(super) async fn refs(State(app): State<App>, Query(query): Query<RefsQuery>) -> JsonResult<Vec<RefView>> {
+    let id: Option<ObjectId> = query.id.as_deref().map(str::parse).transpose().map_err(ApiError::invalid)?;
+    if id.is_none() {
+        app.services.uploads.publish_new(&query.prefix).await;
+    }
+    let is_selected = |entry: &&RefState| {
+        entry.name().as_str().starts_with(&query.prefix) && (id.is_none() || entry.current.id() == id)
+    };
+    let refs: Vec<RefState> = app.services.names.refs().iter_live().filter(is_selected).cloned().collect();
+    Ok(Json(refs.iter().filter_map(|entry| ref_view(&app.services, entry, query.history)).collect()))
 }
 
 pub(super) async fn get_ref(
@@ -321,8 +327,42 @@ pub(super) async fn delete_ref(
     ref_view(&app.services, &entry, true).map(Json).ok_or_else(|| no_such_name(&text))
 }
 
-/// Resolves a name, a complete id or an id prefix.
+/// Resolves `NAME@VERSION`.
+async fn resolve_version(app: &App, text: &str, version: u64) -> Result<Resolved, ApiError> {
+    let name = parse_name(text)?;
+    let versions = app.services.retention.history.versions(&name, Some(version)).await?;
+    let newest = versions.first().ok_or_else(|| no_such_name(text))?.version;
+    let id = versions.iter().find(|value| value.version == version).and_then(|value| value.id).ok_or_else(
+        || {
+            let cause = if (1..=newest).contains(&version) {
+                "was a removal, or no reachable node has it"
+            } else {
+                "does not exist"
+            };
+            ApiError::not_found(format!(
+                "version {version} of `{name}` {cause}: `velo ref log {name}` lists the versions"
+            ))
+        },
+    )?;
+    Ok(Resolved { id: id.to_string(), name: Some(text.to_owned()), version: Some(version) })
+}
+
+pub(super) async fn resolve_part(
+    State(app): State<App>,
+    Body(request): Body<PartOfName>,
+) -> JsonResult<Resolved> {
+    let id = app.services.uploads.build_part(&parse_name(&request.name)?, &request.filter).await?;
+    let id = id.ok_or_else(|| ApiError::not_found(format!("`{}` has no uploads", request.name)))?;
+    Ok(Json(Resolved { id: id.to_string(), name: Some(request.name), version: None }))
+}
+
+/// Resolves a name, a version of one, a complete id or an id prefix.
 pub(super) async fn resolve_reference(app: &App, reference: &str) -> Result<Resolved, ApiError> {
+    if let Some((name, version)) = reference.split_once('@')
+        && let Ok(version) = version.parse()
+    {
+        return resolve_version(app, name, version).await;
+    }
     let as_name = reference.parse::<RefName>();
     if let Ok(name) = &as_name {
         app.services.uploads.publish(name).await?;

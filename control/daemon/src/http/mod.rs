@@ -14,6 +14,7 @@ mod imports;
 mod page;
 mod replication;
 mod repositories;
+mod retention;
 mod rollouts;
 mod transfers;
 mod warm;
@@ -91,7 +92,17 @@ pub(crate) fn router(services: Arc<Services>, token: &str, addresses: Addresses,
         .route("/v1/voters/reset", post(conflicts::reset_voters))
         .route("/v1/refs", get(api::refs))
         .route("/v1/refs/{*name}", get(api::get_ref).put(api::put_ref).delete(api::delete_ref))
-        .route("/v1/resolve", get(api::resolve))
+        .route("/v1/resolve", get(api::resolve).post(api::resolve_part))
+        .route("/v1/history/{*name}", get(retention::history))
+        .route("/v1/retention", get(retention::rules))
+        .route("/v1/retention/{*names}", put(retention::set_rule).delete(retention::remove_rule))
+        .route("/v1/prune", post(retention::prune))
+        .route("/v1/prune/{*name}", post(retention::prune_versions))
+        .route("/v1/remove/{id}", post(retention::remove))
+        .route("/v1/du", get(retention::usage))
+        .route("/v1/du/cluster", get(retention::cluster_usage))
+        .route("/v1/copies", get(retention::last_copies))
+        .route("/v1/copies/{id}", get(retention::availability).post(retention::move_away))
         .route("/v1/where", get(transfers::holders))
         .route("/v1/tiers", get(transfers::tiers))
         .route("/v1/pull", post(transfers::pull))

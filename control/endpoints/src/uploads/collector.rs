@@ -1,7 +1,7 @@
 //! A mark-and-sweep collector for the pins of uploads. It derives everything from durable state.
 //!
-//! A pin is needed by an object that this node wrote, or by a *root*: the target of a name or a policy, the
-//! base of a journal, or a version of a name with a conflict. A small object needs no pin of its own while
+//! A pin is needed by an object that this node wrote or copies, or by a *root*: the target of a name or a policy, the
+//! base of a journal, a version that a rule keeps, or a version of a name with a conflict. A small object needs no pin of its own while
 //! the local packs of a root contain it.
 //!
 //! Other pins are released after a grace period, unless a mount or a transfer on some member uses them.
@@ -12,6 +12,9 @@ use std::time::{Duration, Instant};
 
 use futures_util::{StreamExt as _, stream};
 use parking_lot::Mutex;
+use velo_core::Core;
+use velo_core::replication::Rollouts;
+use velo_core::retention::History;
 use velo_core::table::ReplicatedTable;
 use velo_object::{BlobId, Lookup, ObjectId, ObjectKind, PACKED_FILE_BYTES};
 use velo_proto::replication::CopyRequirement;
@@ -40,6 +43,8 @@ pub(super) struct Collector {
     reader: Arc<ObjectReader>,
     pins: Arc<Pins>,
     policies: ReplicatedTable<CopyRequirement>,
+    rollouts: Arc<Rollouts>,
+    history: Arc<History>,
     /// Publications that need no check, either for good or until the given time.
     skipped: Mutex<HashMap<ObjectId, Option<Instant>>>,
 }
@@ -47,7 +52,7 @@ pub(super) struct Collector {
 /// A snapshot of the references to content.
 #[derive(Default)]
 struct References {
-    /// The content of the objects that this node wrote, and its small part.
+    /// The content of the objects that this node wrote or copies, and its small part.
     objects: HashSet<BlobId>,
     small: HashSet<BlobId>,
     roots: BTreeSet<ObjectId>,
@@ -60,12 +65,18 @@ struct References {
 }
 
 impl Collector {
-    pub(super) fn new(
-        reader: Arc<ObjectReader>,
-        pins: Arc<Pins>,
-        policies: ReplicatedTable<CopyRequirement>,
-    ) -> Self {
-        Self { bases: Arc::clone(&reader.bases), reader, pins, policies, skipped: Mutex::default() }
+    pub(super) fn new(reader: Arc<ObjectReader>, pins: Arc<Pins>, core: &Core) -> Self {
+        let (policies, rollouts) = (core.replication.policies.clone(), Arc::clone(&core.rollouts));
+        let history = Arc::clone(&core.retention.history);
+        Self {
+            bases: Arc::clone(&reader.bases),
+            reader,
+            pins,
+            policies,
+            rollouts,
+            history,
+            skipped: Mutex::default(),
+        }
     }
 
     /// Collects after each change, until no unused pin is left. Never returns.
@@ -93,7 +104,20 @@ impl Collector {
         let (journals, pins) = (self.bases.replica.storage.journals().digest(), self.pins.idle_count());
         let names = (pins > 0).then(|| self.bases.names.refs().digest(now_ms()));
         let conflicts = self.bases.names.refs().conflicted().count();
-        (journals, pins, names, conflicts, (pins > 0).then(|| self.policies.lock().digest(now_ms())))
+        let kept = (pins > 0).then(|| {
+            (self.policies.lock().digest(now_ms()), self.rollouts.follower.copied_names(), self.retained())
+        });
+        (journals, pins, names, conflicts, kept)
+    }
+
+    /// Returns the versions of the names with uploads that retention rules keep.
+    fn retained(&self) -> BTreeSet<ObjectId> {
+        if self.history.rules.lock().iter().next().is_none() {
+            return BTreeSet::new();
+        }
+        let names: Vec<_> =
+            self.bases.replica.storage.journals().iter().map(|(name, _)| name.clone()).collect();
+        names.iter().flat_map(|name| self.history.retained(name)).collect()
     }
 
     fn references(&self) -> References {
@@ -105,14 +129,18 @@ impl Collector {
             found.roots.extend(state.conflicts().iter().filter_map(|conflict| conflict.loser.id()));
             found.roots.extend(state.current.record.values.iter().filter_map(|value| value.id));
         }
-        for (_, journal) in self.bases.replica.storage.journals().iter() {
+        found.roots.extend(self.retained());
+        let copied = self.rollouts.follower.copied_names();
+        for (name, journal) in self.bases.replica.storage.journals().iter() {
             found.roots.extend(journal.base_id());
             found.bases.extend(journal.base_id().filter(|id| !journal.equals_base(Some(*id))));
             found.published.extend(journal.published_ids());
-            if journal.writers().any(|writer| writer == node) {
+            let is_copied = copied.contains(name);
+            if is_copied || journal.writers().any(|writer| writer == node) {
                 found.own_bases.extend(journal.base_id());
                 found.own_published.extend(journal.published_ids());
-                let own = journal.objects_from("").filter(|record| record.timestamp.node == node);
+                let own =
+                    journal.objects_from("").filter(|record| is_copied || record.timestamp.node == node);
                 for (_, content, _) in own.filter_map(|record| record.object()) {
                     found.objects.insert(content.blob);
                     found.small.extend((content.size_bytes <= PACKED_FILE_BYTES).then_some(content.blob));

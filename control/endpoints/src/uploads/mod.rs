@@ -6,6 +6,7 @@
 //! | `bases`, `view`, `content` | lay a journal over the tree that was put, and read its objects |
 //! | `write` | conditions and timestamps |
 //! | `publisher`, `tree` | turn a journal into a version of its name |
+//! | `copier` | copy the objects of names with a policy as they arrive |
 //! | `pins`, `collector` | keep the content that is needed, and delete the rest |
 //!
 //! **Invariants:**
@@ -17,6 +18,7 @@
 mod bases;
 mod collector;
 mod content;
+mod copier;
 mod error;
 mod key;
 mod objects;

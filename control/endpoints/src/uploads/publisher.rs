@@ -251,7 +251,14 @@ impl Publisher {
             }
             let mut lease = None;
             if !changes.is_empty() {
-                id = tree::build(&self.reader, name, &self.bases.load(id).await?, &changes).await?;
+                id = tree::build(
+                    &self.reader,
+                    name,
+                    &self.bases.load(id).await?,
+                    &changes,
+                    &Default::default(),
+                )
+                .await?;
                 lease = self.pin_tree(id).await?;
             }
             let version = Version { id, number: current.number };

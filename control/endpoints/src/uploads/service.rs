@@ -5,25 +5,24 @@ use std::time::Duration;
 
 use axum::http::StatusCode;
 use futures_util::{StreamExt as _, stream};
-use velo_core::cluster::Cluster;
-use velo_core::names::Names;
-use velo_core::table::ReplicatedTable;
-use velo_core::transfers::Transfers;
+use velo_api::PathFilter;
+use velo_core::Core;
 use velo_core::velod::VelodError;
-use velo_object::NodeId;
+use velo_object::{NodeId, ObjectId};
 use velo_proto::refs::{Change, RefName, RefState};
-use velo_proto::replication::CopyRequirement;
 use velo_proto::uploads::{MAX_BATCH_RECORDS, UploadRequest, UploadResponse, Version};
 use velo_serving::ContentReader;
 
 use super::bases::Bases;
 use super::collector::Collector;
 use super::content::ObjectReader;
+use super::copier::Copier;
 use super::error::{UploadError, uninterrupted};
 use super::pins::Pins;
 use super::publisher::Publisher;
 use super::replica::Replica;
 use super::storage::Storage;
+use super::tree;
 use super::write::Writer;
 
 /// Maximum wait of an S3 request for the synchronisation at the start.
@@ -42,16 +41,14 @@ pub struct Uploads {
     pub(super) writer: Writer,
     pub(super) publisher: Arc<Publisher>,
     pub(super) collector: Collector,
+    copier: Copier,
 }
 
 impl Uploads {
     /// Loads the stored journals.
-    pub async fn load(
-        cluster: Arc<Cluster>,
-        names: Arc<Names>,
-        transfers: Arc<Transfers>,
-        policies: ReplicatedTable<CopyRequirement>,
-    ) -> Result<Arc<Self>, VelodError> {
+    pub async fn load(core: &Core) -> Result<Arc<Self>, VelodError> {
+        let (cluster, names, transfers) =
+            (Arc::clone(&core.cluster), Arc::clone(&core.names), Arc::clone(&core.transfers));
         let velod = cluster.peers().velod;
         let replica = Arc::new(Replica::new(cluster, Storage::load(velod.clone()).await?));
         let bases =
@@ -61,7 +58,8 @@ impl Uploads {
         Ok(Arc::new(Self {
             writer: Writer::new(Arc::clone(&bases)),
             publisher: Arc::new(Publisher::new(Arc::clone(&reader), Arc::clone(&pins))),
-            collector: Collector::new(Arc::clone(&reader), Arc::clone(&pins), policies),
+            collector: Collector::new(Arc::clone(&reader), Arc::clone(&pins), core),
+            copier: Copier::new(Arc::clone(&reader), Arc::clone(&pins), Arc::clone(&core.rollouts)),
             bases,
             reader,
             pins,
@@ -80,7 +78,9 @@ impl Uploads {
                 replica.pull_loop(),
                 replica.repair_loop(),
                 self.publisher.publish_loop(),
-                self.collector.collect_loop()
+                self.collector.collect_loop(),
+                self.copier.copy_loop(),
+                self.copier.repair_loop()
             );
         }
     }
@@ -104,6 +104,25 @@ impl Uploads {
     /// Makes the value of a name contain all acknowledged uploads. Call it before the name is resolved.
     pub async fn publish(&self, name: &RefName) -> Result<(), UploadError> {
         if self.has_uploads(name).await? { self.publisher.publish(name).await } else { Ok(()) }
+    }
+
+    /// Builds a tree with the selected files of a name and all its large ones, without publishing it. It serves readers
+    /// while a lost object prevents the publication.
+    pub async fn build_part(
+        &self,
+        name: &RefName,
+        filter: &PathFilter,
+    ) -> Result<Option<ObjectId>, UploadError> {
+        if !self.has_uploads(name).await? {
+            return Ok(None);
+        }
+        self.bases.rebase(name).await?;
+        let (base, changes): (_, Vec<_>) = self
+            .bases
+            .replica
+            .storage
+            .read(name, |journal| (journal.base_id(), journal.changes().cloned().collect()));
+        tree::build(&self.reader, name, &self.bases.load(base).await?, &changes, filter).await
     }
 
     /// Publishes the names with a prefix. Those that fail keep their last version.

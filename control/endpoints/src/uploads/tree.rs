@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
 
 use futures_util::future::try_join_all;
+use velo_api::PathFilter;
 use velo_core::transfers::tree::{TreeWriteError, TreeWriter};
 use velo_core::velod::Hold;
 use velo_object::tree::{is_under, path_text};
@@ -31,19 +32,22 @@ impl From<TreeWriteError> for UploadError {
 }
 
 /// Applies `changes` to `base`, and stores the table and packs unpinned. Returns `None` if no object is left.
+/// The tree lacks the small files that `filter` does not select.
 pub(super) async fn build(
     reader: &ObjectReader,
     name: &RefName,
     base: &Root,
     changes: &[Arc<Hashed>],
+    filter: &PathFilter,
 ) -> Result<Option<ObjectId>, UploadError> {
-    let entries = entries(base, changes);
+    let mut entries = entries(base, changes);
     let record = |key: &str| changes.iter().find(|record| changed_key(record) == Some(key));
     if entries.is_empty() && record("/").and_then(|marker| marker.object()).is_none() {
         let single =
             record("").map_or(base.file(""), |record| record.object().map(|(_, content, _)| content));
         return Ok(single.map(|content| as_blob(content.blob)));
     }
+    entries.retain(|(entry, _)| !entry.is_packed() || filter.is_empty() || filter.selects(entry.path, false));
     let _working_set = Hold::working_set(&reader.bases.velod).await;
     let fetched = prefetch(reader, &entries).await?;
     let mut writer = TreeWriter::new(&reader.bases.velod);

@@ -240,7 +240,8 @@ impl Refs {
         self.all().map(|state| state.current.writer())
     }
 
-    fn all(&self) -> impl Iterator<Item = &RefState> {
+    /// Returns all names, including deleted ones.
+    pub fn all(&self) -> impl Iterator<Item = &RefState> {
         self.entries.values().map(|entry| &entry.state)
     }
 

@@ -105,6 +105,20 @@ impl Follower {
         names.iter().filter_map(|(name, followed)| Some((name.clone(), followed.error.clone()?))).collect()
     }
 
+    /// Returns the names of which this node is one of a number of copies. They need not exist yet.
+    pub fn copied_names(&self) -> BTreeSet<RefName> {
+        let mut names: BTreeSet<RefName> = self
+            .names
+            .lock()
+            .iter()
+            .filter(|(_, followed)| followed.is_target)
+            .map(|(name, _)| name.clone())
+            .collect();
+        let policies = self.policies.lock();
+        names.retain(|name| matches!(policies.get(name), Some(Targets::Copies(_))));
+        names
+    }
+
     pub fn goals(&self) -> Vec<Goal> {
         let names = self.names.lock();
         let goals = names.iter().filter(|(_, followed)| followed.is_target).filter_map(|(name, followed)| {

@@ -109,6 +109,14 @@ fn rollouts_converge() {
 }
 
 #[test]
+fn retention_rules_converge() {
+    converges(false, |rng| {
+        let pattern = format!("runs/{}*", rng.random_range(0..20)).parse().expect("a prefix");
+        (pattern, crate::retention::Rule { versions: rng.random_range(1..9), age_ms: 0 })
+    });
+}
+
+#[test]
 fn a_table_with_small_pages_and_another_merge_rule_converges() {
     converges(true, |rng| (rng.random_range(0..24), Grant(rng.random_range(1..9))));
 }

@@ -1,0 +1,139 @@
+//! `velo du`: shows what fills the disks of this node, or of all nodes.
+
+use serde::Serialize;
+use serde_json::json;
+use velo_api::{DiskUsage, MemberUsage, NameUsage, Reason, StoredItem};
+use velo_client::node::Node;
+use velo_client::output;
+
+/// Number of rows that a table has without `--long`.
+const MAX_ROWS: usize = 40;
+const NO_NAME: &str = "(no name)";
+
+/// Each reason with its heading, and with the way to free its bytes.
+const REASONS: [(Reason, &str, &str); 7] = [
+    (Reason::Policy, "policy", "velo replicate rm"),
+    (Reason::Upload, "upload", "velo ref rm, or an S3 client"),
+    (Reason::Pinned, "pinned", "velo rm"),
+    (Reason::OldVersion, "old version", "velo prune --old-versions"),
+    (Reason::Named, "named cache", "velo prune --all"),
+    (Reason::Cache, "cache", "velo prune"),
+    (Reason::Partial, "partial", "velo prune"),
+];
+
+/// Show what fills the disk, by name and by reason
+///
+/// A file that several names use counts for each of them, and once in the totals. Files in place take no space.
+#[derive(Debug, clap::Args)]
+pub struct Du {
+    /// List each version of the names and URLs that begin with this prefix
+    prefix: Option<String>,
+    /// Show the totals of all nodes
+    #[arg(long, conflicts_with = "prefix")]
+    cluster: bool,
+}
+
+/// A response of the API as the JSON result of a command.
+#[derive(Serialize)]
+pub(super) struct Success<'a, T> {
+    ok: bool,
+    #[serde(flatten)]
+    result: &'a T,
+}
+
+impl<'a, T> Success<'a, T> {
+    pub(super) fn of(result: &'a T) -> Self {
+        Self { ok: true, result }
+    }
+}
+
+impl Du {
+    pub fn run(self, node: &Node) -> anyhow::Result<()> {
+        let control = node.control()?;
+        if self.cluster {
+            let nodes: Vec<MemberUsage> = control.get_long("/v1/du/cluster", &[])?;
+            return node.output.result(&json!({ "ok": true, "nodes": nodes }), || format_cluster(&nodes));
+        }
+        let mut usage: DiskUsage =
+            control.get_long("/v1/du", &[("items", &self.prefix.is_some().to_string())])?;
+        let Some(prefix) = &self.prefix else {
+            return node.output.result(&Success::of(&usage), || format_usage(&usage));
+        };
+        let matches = |name: &Option<String>| name.as_deref().unwrap_or_default().starts_with(prefix);
+        usage.names.retain(|usage| matches(&usage.name));
+        usage.items.retain(|item| matches(&item.name));
+        usage.items.sort_by(|a, b| (&a.name, b.version).cmp(&(&b.name, a.version)));
+        node.output.result(&Success::of(&usage), || match &usage.items[..] {
+            [] => format!("This node has nothing whose name begins with `{prefix}`."),
+            items => format_items(items),
+        })
+    }
+}
+
+fn heading(reason: Reason) -> String {
+    REASONS.iter().find(|(other, ..)| *other == reason).map_or("", |(_, heading, _)| heading).to_owned()
+}
+
+/// Formats a table, and shortens a long one.
+fn short_table<T>(headings: &[&str], right: &[usize], all: &[T], row: impl Fn(&T) -> Vec<String>) -> String {
+    let count = if output::is_long() { all.len() } else { all.len().min(MAX_ROWS) };
+    let mut text = output::table(headings, right, &Vec::from_iter(all[..count].iter().map(row)));
+    if count < all.len() {
+        text.push_str(&format!("and {} more: --long lists all\n", all.len() - count));
+    }
+    text
+}
+
+pub(super) fn format_items(items: &[StoredItem]) -> String {
+    short_table(&["name", "size", "reason", "pinned (UTC)", "id"], &[1], items, |item| {
+        let name = match (&item.name, item.version) {
+            (Some(name), Some(version)) => format!("{name}@{version}"),
+            (name, _) => name.as_deref().unwrap_or(NO_NAME).to_owned(),
+        };
+        let pinned = item.pinned_ms.map_or("-".to_owned(), output::date);
+        vec![name, output::bytes(item.bytes), heading(item.reason), pinned, output::id(&item.id)]
+    })
+}
+
+fn format_usage(usage: &DiskUsage) -> String {
+    let name_row = |usage: &NameUsage| {
+        let sizes = [usage.bytes, usage.shared_bytes, usage.reclaimable_bytes].map(output::bytes);
+        let name = usage.name.as_deref().unwrap_or(NO_NAME).to_owned();
+        [name, usage.items.to_string()].into_iter().chain(sizes).chain([heading(usage.reason)]).collect()
+    };
+    let headings = ["name", "versions", "size", "shared", "reclaimable", "reason"];
+    let names = if usage.names.is_empty() {
+        String::new()
+    } else {
+        short_table(&headings, &[1, 2, 3, 4], &usage.names, name_row) + "\n"
+    };
+    let row = |heading: &str, bytes, remedy: &str| {
+        vec![heading.to_owned(), output::bytes(bytes), remedy.to_owned()]
+    };
+    let reasons = REASONS
+        .iter()
+        .filter_map(|(reason, heading, remedy)| Some(row(heading, *usage.reasons.get(reason)?, remedy)));
+    let total_bytes = usage.reasons.values().sum::<u64>() + usage.other_bytes;
+    let rows: Vec<_> = reasons
+        .chain([row("Git and databases", usage.other_bytes, ""), row("total", total_bytes, "")])
+        .collect();
+    names + &output::table(&["reason", "size", "freed by"], &[1], &rows)
+}
+
+fn format_cluster(nodes: &[MemberUsage]) -> String {
+    let row = |member: &MemberUsage| {
+        let sum = |selected: &[Reason]| match &member.reasons {
+            Some(reasons) => output::bytes(selected.iter().filter_map(|reason| reasons.get(reason)).sum()),
+            None => "?".to_owned(),
+        };
+        let all = REASONS.map(|(reason, ..)| reason);
+        let sums = all[..4].chunks(1).chain([&all[4..], &all[..]]).map(sum);
+        std::iter::once(member.name.clone()).chain(sums).collect()
+    };
+    let headings = ["node", "policy", "upload", "pinned", "old version", "cache", "total"];
+    let mut text = output::table(&headings, &[1, 2, 3, 4, 5, 6], &Vec::from_iter(nodes.iter().map(row)));
+    if nodes.iter().any(|member| member.reasons.is_none()) {
+        text.push_str("A node with `?` did not respond, or runs an earlier release.\n");
+    }
+    text
+}

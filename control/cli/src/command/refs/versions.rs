@@ -1,0 +1,134 @@
+//! `velo ref rollback` and `velo ref keep`: the earlier versions of names.
+
+use std::time::Duration;
+
+use serde_json::json;
+use velo_api::{Availability, HistoryView, RefPut, RefView, RetentionRule, RetentionView};
+use velo_client::control::{Control, encode_path};
+use velo_client::exit::Failure;
+use velo_client::node::Node;
+use velo_client::output;
+
+/// Point a name to one of its earlier versions, or restore a removed name
+#[derive(Debug, clap::Args)]
+pub struct Rollback {
+    /// Name. Without a version, it returns to its previous content
+    #[arg(value_name = "NAME[@VERSION]")]
+    name: String,
+    /// Change the name even if no reachable node has that version
+    #[arg(long)]
+    force: bool,
+}
+
+/// Set how many old versions of names stay, or list these rules
+///
+/// Each node removes the versions that were put or pinned there and meet neither condition. The current version
+/// always stays, and so does content that another name or a policy keeps.
+#[derive(Debug, clap::Args)]
+pub struct Keep {
+    /// A name, or a prefix such as `checkpoints/`. The rule with the longest match applies
+    #[arg(value_name = "NAME|PREFIX", requires = "rule")]
+    names: Option<String>,
+    #[command(flatten)]
+    rule: Rule,
+}
+
+#[derive(Debug, clap::Args)]
+#[group(id = "rule", requires = "names")]
+struct Rule {
+    /// Keep this many of the newest versions. Versions with the same content count once
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
+    versions: Option<u32>,
+    /// Keep the versions that are younger than this, such as 7d
+    #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration)]
+    younger_than: Option<Duration>,
+    /// Remove the rule, so that all versions stay
+    #[arg(long, conflicts_with_all = ["versions", "younger_than"])]
+    off: bool,
+}
+
+pub(super) fn history(control: &Control, name: &str) -> anyhow::Result<HistoryView> {
+    control.get(&format!("/v1/history/{}", encode_path(name)), &[])
+}
+
+/// Returns whether it is known that nobody can supply some content.
+pub(super) fn is_unavailable(control: &Control, id: &str) -> bool {
+    control.get::<Availability>(&format!("/v1/copies/{id}"), &[]).is_ok_and(|copies| !copies.available)
+}
+
+impl Rollback {
+    pub(super) fn run(self, node: &Node, control: &Control) -> anyhow::Result<()> {
+        let (name, id) = match self.name.split_once('@') {
+            Some((name, _)) => (name, node.resolve(&self.name)?.to_string()),
+            None => (self.name.as_str(), previous_id(control, &self.name)?),
+        };
+        if !self.force && is_unavailable(control, &id) {
+            return Err(Failure::unreachable(format!(
+                "no reachable node has all of {id}: choose another version from `velo ref log {name}`, or use --force"
+            )));
+        }
+        let view: RefView =
+            control.put(&format!("/v1/refs/{}", encode_path(name)), &RefPut { id, expect: None })?;
+        node.output.result(&json!({ "ok": true, "ref": view }), || {
+            format!("{} now refers to {} (version {})", view.name, view.id, view.version)
+        })
+    }
+}
+
+/// Returns the newest content of a name that is not its current one.
+fn previous_id(control: &Control, name: &str) -> anyhow::Result<String> {
+    let HistoryView { removed_ms, versions } = history(control, name)?;
+    let current = versions.first().filter(|_| removed_ms.is_none()).map(|current| &current.id);
+    let previous = versions.iter().find(|version| Some(&version.id) != current);
+    Ok(previous.ok_or_else(|| Failure::not_found(format!("`{name}` has no earlier content")))?.id.clone())
+}
+
+impl Keep {
+    pub(super) fn run(self, node: &Node, control: &Control) -> anyhow::Result<()> {
+        let Some(names) = &self.names else {
+            let rules: Vec<RetentionView> = control.get("/v1/retention", &[])?;
+            return node.output.result(&json!({ "ok": true, "rules": rules }), || format_rules(&rules));
+        };
+        let path = format!("/v1/retention/{}", encode_path(names));
+        if self.rule.off {
+            let view: RetentionView = control.delete(&path)?;
+            return node.output.result(&json!({ "ok": true, "removed": view }), || {
+                format!("Removed the rule for {}.", view.names)
+            });
+        }
+        let age_ms =
+            self.rule.younger_than.map_or(0, |age| u64::try_from(age.as_millis()).unwrap_or(u64::MAX));
+        let view: RetentionView =
+            control.put(&path, &RetentionRule { versions: self.rule.versions.unwrap_or(0), age_ms })?;
+        node.output.result(&json!({ "ok": true, "rule": view }), || {
+            format!(
+                "Of {}, the nodes keep {}. They remove the other versions.",
+                view.names,
+                format_rule(view.keep)
+            )
+        })
+    }
+}
+
+fn format_rule(RetentionRule { versions, age_ms }: RetentionRule) -> String {
+    let newest = match versions {
+        0 | 1 => "the current version".to_owned(),
+        _ => format!("the last {versions} versions"),
+    };
+    match age_ms {
+        0 => newest,
+        _ => format!(
+            "{newest} and those younger than {}",
+            humantime::format_duration(Duration::from_millis(age_ms))
+        ),
+    }
+}
+
+fn format_rules(rules: &[RetentionView]) -> String {
+    if rules.is_empty() {
+        return "There are no rules, so all versions stay. `velo ref keep NAME --versions 3` sets one."
+            .to_owned();
+    }
+    let rows: Vec<_> = rules.iter().map(|rule| vec![rule.names.clone(), format_rule(rule.keep)]).collect();
+    output::table(&["names", "kept"], &[], &rows)
+}
