@@ -129,7 +129,7 @@ impl Tokens {
         let mut updated = stored.clone();
         // Comparing hashes keeps the timing from revealing a secret.
         let Some(token) = updated.iter_mut().find(|token| token.hash == hash) else {
-            return refused("does not belong to this cluster, or it has expired");
+            return refused("has expired, or is unknown to the holders of the authority that run");
         };
         if token.expires_ms <= now_ms {
             return refused("has expired");

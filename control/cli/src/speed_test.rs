@@ -57,7 +57,11 @@ impl SpeedTest {
         let peers: Vec<PeerView> = control.get("/v1/peers", &[])?;
         let is_match =
             |view: &PeerView| view.name == peer || (peer.len() >= 8 && view.node.starts_with(peer));
-        let mut matches = peers.into_iter().filter(|view| is_match(view) && view.state != PeerState::Revoked);
+        // A running member wins against earlier ones with its name.
+        let is_running = peers.iter().any(|view| is_match(view) && view.state == PeerState::Alive);
+        let is_eligible =
+            |state| if is_running { state == PeerState::Alive } else { state != PeerState::Revoked };
+        let mut matches = peers.into_iter().filter(|view| is_match(view) && is_eligible(view.state));
         let peer = match (matches.next(), matches.next()) {
             (Some(member), None) => member,
             (None, _) => {

@@ -40,10 +40,14 @@ fn an_ephemeral_node_follows_rollouts_but_is_not_missed() {
     let peer = listed(host).expect("a member");
     assert_eq!((&peer["ephemeral"], &peer["version"]), (&true.into(), &env!("CARGO_PKG_VERSION").into()));
 
+    assert!(!host.run(&["cluster", "authority", "add", &spot]).status.success());
+
     cluster.nodes[1].kill();
     let host = &cluster.nodes[0];
-    wait_until("the member is gone", || listed(host).is_none());
+    // It still counts as alive at the start of this command.
     host.ok(&["warm", "model:1", "--nodes", "all"]);
+    wait_until("the member is gone", || listed(host).is_none());
+    assert_eq!(host.json(&["warm", "model:1", "--nodes", "all"])["down"], serde_json::json!([]));
     let status = host.json(&["status"]).to_string();
     assert!(!status.contains("does not answer"), "{status}");
 }

@@ -111,7 +111,10 @@ fn three_full_nodes() -> World {
     let mut world = World::new(scenario, &CopyRequirement::new(3, BTreeMap::new()).expect("a valid policy"));
     (0..3).for_each(|index| world.fill(index));
     world.run(Duration::from_secs(320));
-    assert_eq!(world.deficits().1.as_deref(), Some("2 copies missing: no other member has room"));
+    assert_eq!(
+        world.deficits().1.as_deref(),
+        Some("2 copies missing: no other member takes copies and has room")
+    );
     world
 }
 

@@ -118,12 +118,17 @@ fn addresses(peer: &PeerView) -> impl Iterator<Item = SocketAddr> {
 /// may have crossed gateways.
 fn check_reachability(others: &[&PeerView], responders: &HashSet<&str>) -> Finding {
     let mut unreachable = Vec::new();
+    // A reinstalled node answers at the addresses of its predecessor.
+    let is_responder = |peer: &&&PeerView| responders.contains(peer.node.as_str());
+    let taken: HashSet<SocketAddr> =
+        others.iter().filter(is_responder).flat_map(|peer| addresses(peer)).collect();
     for batch in others.chunks(MAX_CONCURRENT_CONNECTS) {
         let accepts = |peer: &PeerView| {
             responders.contains(peer.node.as_str())
                 || peer.state == PeerState::Alive && peer.fabric.is_some()
-                || addresses(peer)
-                    .any(|address| TcpStream::connect_timeout(&address, CONNECT_TIMEOUT).is_ok())
+                || addresses(peer).any(|address| {
+                    !taken.contains(&address) && TcpStream::connect_timeout(&address, CONNECT_TIMEOUT).is_ok()
+                })
         };
         std::thread::scope(|scope| {
             let dials: Vec<_> = batch.iter().map(|peer| (peer, scope.spawn(|| accepts(peer)))).collect();

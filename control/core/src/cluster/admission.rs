@@ -140,7 +140,7 @@ impl Admission {
                 refusal.unwrap_or_else(|| {
                     Failure::unavailable(
                         "the cluster's authority is not on this node, and does not answer it: \
-                         join at the node where the token was made",
+                         start a node that holds it, or join at the node where the token was made",
                     )
                 })
             })?,

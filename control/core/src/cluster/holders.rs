@@ -156,6 +156,12 @@ impl Admission {
         if node == self.node {
             return Ok(());
         }
+        if self.cluster.roster().get(&node).is_some_and(|entry| entry.member.record.is_ephemeral()) {
+            let name = self.cluster.name_of(&node);
+            return Err(AuthorityError::Refused(format!(
+                "{name} is short-lived (`node.ephemeral`): choose a node that stays"
+            )));
+        }
         let request = PeerRequest::HoldAuthority(velo_authority::read_copy(&self.cluster.paths)?);
         let refused = |reason: String| {
             let release = self

@@ -405,6 +405,15 @@ pub(super) async fn resolve(
     resolve_reference(&app, &query.what).await.map(Json)
 }
 
+/// Like [`find_member`], but a running member wins against earlier ones with its name.
+pub(super) fn find_running_member(services: &Services, text: &str) -> Result<NodeId, ApiError> {
+    let mut matches = services.cluster.roster().find(text);
+    matches.retain(|node| {
+        services.cluster.roster().get(node).is_some_and(|entry| services.cluster.is_active(entry))
+    });
+    if let [node] = matches[..] { Ok(node) } else { find_member(services, text) }
+}
+
 /// Finds a member by its name, its id or an id prefix.
 pub(super) fn find_member(services: &Services, text: &str) -> Result<NodeId, ApiError> {
     let matches = services.cluster.roster().find(text);
@@ -428,7 +437,7 @@ pub(super) async fn usage(
     State(app): State<App>,
     path: Result<Path<String>, PathRejection>,
 ) -> JsonResult<ceiling::Usage> {
-    let node = find_member(&app.services, &path?)?;
+    let node = find_running_member(&app.services, &path?)?;
     let result = app.services.speed_tests.request_usage(node).await;
     result.map(Json).map_err(|error| ApiError::new(StatusCode::BAD_GATEWAY, "unreachable", error))
 }
@@ -437,7 +446,7 @@ pub(super) async fn speed_test(
     State(app): State<App>,
     Body(request): Body<SpeedTestRequest>,
 ) -> JsonResult<SpeedTestReply> {
-    let node = find_member(&app.services, &request.node)?;
+    let node = find_running_member(&app.services, &request.node)?;
     let result = app.services.speed_tests.request_test_content(node, &request).await;
     result.map(Json).map_err(|error| ApiError::new(StatusCode::BAD_GATEWAY, "unreachable", error))
 }

@@ -12,7 +12,7 @@ use velo_core::cluster::survey::survey_zones;
 use velo_object::NodeId;
 use velo_runtime::now_ms;
 
-use super::api::{Body, JsonResult, find_member};
+use super::api::{Body, JsonResult, find_member, find_running_member};
 use super::{ApiError, App};
 use crate::services::Services;
 
@@ -66,7 +66,7 @@ pub(super) async fn add_holder(
     State(app): State<App>,
     Body(request): Body<AuthorityRequest>,
 ) -> JsonResult<AuthorityReply> {
-    let node = find_member(&app.services, &request.node)?;
+    let node = find_running_member(&app.services, &request.node)?;
     app.services.admission.add_holder(node).await?;
     Ok(Json(authority_reply(&app.services, &node)))
 }

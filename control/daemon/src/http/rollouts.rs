@@ -12,7 +12,7 @@ use velo_proto::refs::RefName;
 use velo_proto::replication::CopyRequirement;
 use velo_proto::replication::rollout::{NameVersion, ServerState, Targets};
 
-use super::api::{Body, JsonResult, find_member};
+use super::api::{Body, JsonResult, find_running_member};
 use super::{ApiError, App};
 
 type NamePath = Result<Path<String>, PathRejection>;
@@ -42,7 +42,7 @@ fn parse_targets(app: &App, request: RolloutTargets) -> Result<Targets, ApiError
                 "`{text}` is neither a zone nor a node: `velo peers` lists them"
             )));
         } else {
-            nodes.insert(find_member(&app.services, &text)?);
+            nodes.insert(find_running_member(&app.services, &text)?);
         }
     }
     Ok(Targets::Listed { zones, nodes })

@@ -386,8 +386,8 @@ impl Reconciler {
                 Some(zone) if !self.candidates.iter().any(|candidate| candidate.zone == *zone) => {
                     format!("no member of zone {zone} is up")
                 }
-                Some(zone) => format!("no other member of zone {zone} has room"),
-                None => "no other member has room".to_owned(),
+                Some(zone) => format!("no other member of zone {zone} takes copies and has room"),
+                None => "no other member takes copies and has room".to_owned(),
             };
             let matches_zone =
                 |candidate: &&Candidate| zone.as_ref().is_none_or(|zone| candidate.zone == *zone);

@@ -39,7 +39,9 @@ pub enum WarmError {
         zones: String,
     },
     /// Fewer nodes are available than were requested.
-    #[error("{requested} nodes were requested, but the number of nodes that are up is {available}")]
+    #[error(
+        "{requested} nodes were requested, but the number of nodes that are up and take copies is {available}"
+    )]
     TooFew {
         /// The requested number.
         requested: String,
@@ -110,7 +112,11 @@ impl Warming {
         {
             let (node, record) = (entry.member.node(), &entry.member.record);
             let candidate = Candidate { node, zone: record.zone.clone(), free_bytes: record.available_bytes };
-            if self.cluster.is_active(entry) { candidates.push(candidate) } else { down.push(candidate) }
+            if self.cluster.is_active(entry) {
+                candidates.push(candidate);
+            } else if !record.is_ephemeral() {
+                down.push(candidate);
+            }
         }
         if let Some(count) = count {
             if usize::from(count) > candidates.len() || count == 0 {
@@ -204,7 +210,7 @@ impl Warming {
         self.requests.lock().get(&number).cloned()
     }
 
-    /// Polls all unfinished targets.
+    /// Polls all unfinished targets, and drops the short-lived ones that have gone.
     pub async fn poll_nodes(&self, warm: &Warm) {
         let _guard = warm.polling.lock().await;
         let unfinished =
@@ -214,6 +220,22 @@ impl Warming {
         for (index, target) in join_all(requests).await {
             warm.nodes.lock()[index] = target;
         }
+        let mut remaining = warm.nodes();
+        remaining.retain(|target| {
+            matches!(target.state.ended, Some(WarmEnd::Complete { .. })) || !self.has_gone(&target.node)
+        });
+        // Without any target, the request must fail.
+        if !remaining.is_empty() {
+            *warm.nodes.lock() = remaining;
+        }
+    }
+
+    /// Returns whether a node is short-lived, and has stopped or died.
+    fn has_gone(&self, node: &NodeId) -> bool {
+        self.cluster
+            .roster()
+            .get(node)
+            .is_some_and(|entry| entry.member.record.is_ephemeral() && !self.cluster.is_active(entry))
     }
 
     async fn poll_node(&self, warm: &Warm, mut target: Target) -> Target {
