@@ -47,7 +47,7 @@ fn an_ephemeral_node_follows_rollouts_but_is_not_missed() {
     // It still counts as alive at the start of this command.
     host.ok(&["warm", "model:1", "--nodes", "all"]);
     wait_until("the member is gone", || listed(host).is_none());
-    assert_eq!(host.json(&["warm", "model:1", "--nodes", "all"])["down"], serde_json::json!([]));
+    assert_eq!(host.json(&["warm", "model:1", "--nodes", "all"]).get("down"), None);
     let status = host.json(&["status"]).to_string();
     assert!(!status.contains("does not answer"), "{status}");
 }
