@@ -1,4 +1,4 @@
-//! What fills the store of a node, the removal of content, and the rules for old versions.
+//! The disk usage of a node, the removal of content, and the rules for old versions.
 
 use std::collections::BTreeMap;
 
