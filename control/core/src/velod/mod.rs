@@ -15,16 +15,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
-use futures_util::{StreamExt as _, stream};
 use tokio::sync::mpsc;
 use velo_object::{BlobId, ErrorCode, Failure, FailureCode, IdPrefix, NodeId, ObjectId};
-use velo_proto::versions::{CHAINS, Chain};
 use velo_socket::{
-    Attribute, BlobStat, Caller, Ingested, JobId, JobStatus, Member, Preparation, Priority, Request,
-    Response, Status, Withholding,
+    BlobStat, Caller, Ingested, JobId, JobStatus, Member, Preparation, Priority, Request, Response, Status,
+    Withholding,
 };
 
 pub use draft::DraftLink;
+pub use metadata::MetadataChange;
 pub use socket::Socket;
 
 /// Failure of a request to velod.
@@ -117,12 +116,6 @@ pub trait Link: Send + Sync + 'static {
     fn dedicated(&self) -> Arc<dyn Link>;
 }
 
-/// A metadata key and its new value. `None` deletes the key.
-pub type MetadataChange = (Vec<u8>, Option<Vec<u8>>);
-
-/// Concurrent writes of a batch of metadata changes.
-const CONCURRENT_WRITES: usize = 32;
-
 /// Returns a gauge of velod, or 0 if it is absent.
 pub fn gauge(status: &Status, name: &str) -> u64 {
     status.gauges.iter().find(|(gauge_name, _)| gauge_name == name).map_or(0, |(_, value)| *value)
@@ -161,6 +154,9 @@ macro_rules! expect {
         }
     };
 }
+
+// This module uses the macro above.
+mod metadata;
 
 /// Protects blobs from eviction until they are released, or this value is dropped.
 pub struct Hold(tokio::sync::Mutex<Velod>);
@@ -545,81 +541,5 @@ impl Velod {
     /// Hashes the files of these blobs, and quarantines the damaged ones.
     pub async fn verify(&self, blobs: Vec<BlobId>) -> Result<(), VelodError> {
         expect!(self.request(Request::VerifyBlobs(blobs)), "verify", Response::Verifying { .. } => ())
-    }
-
-    /// Returns the chain of a version that is pinned on this node.
-    pub async fn recorded_chain(&self, version: BlobId) -> Result<Option<Chain>, VelodError> {
-        Ok(self.metadata_get(CHAINS, version.as_bytes()).await?.as_deref().and_then(Chain::decode))
-    }
-
-    /// Returns whether an attribute is set.
-    pub async fn has_attribute(&self, attribute: Attribute, id: ObjectId) -> Result<bool, VelodError> {
-        expect!(self.request(Request::GetAttribute(attribute, id)), "attribute", Response::MetadataValue(value) => value.is_some())
-    }
-
-    /// Sets an attribute durably.
-    pub async fn set_attribute(
-        &self,
-        attribute: Attribute,
-        id: ObjectId,
-        value: String,
-    ) -> Result<(), VelodError> {
-        expect!(self.request(Request::SetAttribute(attribute, id, Some(value))), "attribute", Response::Done => ())
-    }
-
-    /// Reads a value of the metadata database.
-    pub async fn metadata_get(&self, table: &str, key: &[u8]) -> Result<Option<Vec<u8>>, VelodError> {
-        let request = Request::MetadataGet { table: table.to_owned(), key: key.to_owned() };
-        expect!(self.request(request), "metadata", Response::MetadataValue(value) => value)
-    }
-
-    /// Writes or deletes a metadata value durably.
-    pub async fn metadata_put(
-        &self,
-        table: &str,
-        key: &[u8],
-        value: Option<Vec<u8>>,
-    ) -> Result<(), VelodError> {
-        let request =
-            Request::MetadataPut { table: table.to_owned(), key: key.to_owned(), value, expect: None };
-        expect!(self.request(request), "metadata", Response::Done => ())
-    }
-
-    /// Writes values durably, with one flush.
-    pub async fn metadata_put_many(
-        &self,
-        table: &str,
-        entries: Vec<(Vec<u8>, Vec<u8>)>,
-    ) -> Result<(), VelodError> {
-        expect!(self.request(Request::MetadataPutMany(table.to_owned(), entries)), "metadata", Response::Done => ())
-    }
-
-    /// Applies changes concurrently, so that they share flushes. Returns the results in order.
-    pub async fn metadata_put_all(
-        &self,
-        table: &str,
-        entries: Vec<MetadataChange>,
-    ) -> Vec<Result<(), VelodError>> {
-        let puts = entries
-            .into_iter()
-            .map(|(key, value)| async move { self.metadata_put(table, &key, value).await });
-        stream::iter(puts).buffered(CONCURRENT_WRITES).collect().await
-    }
-
-    /// Reads all entries of a metadata table.
-    pub async fn metadata_scan(&self, table: &str) -> Result<Vec<(Vec<u8>, Vec<u8>)>, VelodError> {
-        const PAGE: u32 = 1000;
-        let mut entries: Vec<(Vec<u8>, Vec<u8>)> = Vec::new();
-        loop {
-            let after = entries.last().map(|(key, _)| key.clone());
-            let request = Request::MetadataScan { table: table.to_owned(), after, limit: PAGE };
-            let page =
-                expect!(self.request(request), "metadata", Response::MetadataEntries(entries) => entries)?;
-            let last = page.len() < PAGE as usize;
-            entries.extend(page);
-            if last {
-                return Ok(entries);
-            }
-        }
     }
 }
