@@ -42,7 +42,17 @@ pub struct PullRequest {
 pub(super) struct Job {
     pub(super) id: JobId,
     pub(super) roots: Vec<ObjectId>,
+    /// See [`PullRequest::sizes`].
+    pub(super) sizes: Vec<Option<u64>>,
     pub(super) tables_only: bool,
+    pub(super) has_sinks: bool,
+    /// Whether its roots suffice to start it again.
+    pub(super) can_restart: bool,
+    /// Whether it waits for space, and how often it has done so.
+    pub(super) is_parked: bool,
+    pub(super) parkings: u32,
+    /// The time of its start, or of the end of its last wait for space.
+    pub(super) resumed_at: u64,
     pub(super) neighbourhood: Neighbourhood,
     pub(super) priority: Priority,
     pub(super) state: JobState,
@@ -82,7 +92,13 @@ impl Job {
         Self {
             id,
             roots,
+            sizes: Vec::new(),
             tables_only: false,
+            has_sinks: false,
+            can_restart: false,
+            is_parked: false,
+            parkings: 0,
+            resumed_at: now,
             neighbourhood: Neighbourhood::default(),
             priority: Priority::Normal,
             state: JobState::Running,
@@ -124,7 +140,7 @@ impl Job {
     }
 
     pub(super) fn is_complete(&self) -> bool {
-        self.missing.is_empty() && self.tables_to_read == 0 && !self.withheld.is_pending()
+        self.missing.is_empty() && self.tables_to_read == 0 && !self.withheld.is_pending() && !self.is_parked
     }
 
     /// Records verified bytes. `node` is their sender, if they came from a peer.

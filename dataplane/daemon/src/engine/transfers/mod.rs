@@ -4,22 +4,24 @@
 //! that it references. So a started job can finish while velo-control is down.
 //!
 //! This file handles jobs. `blobs` takes a blob through its stages, and `pieces` handles the results of
-//! reads. `patches` reads only those parts of a pack that the store lacks.
+//! reads. `patches` reads only those parts of a pack that the store lacks. `space` parks jobs in a full store.
 
 mod admission;
 mod blobs;
 mod patches;
 mod pieces;
+mod space;
 
 use std::collections::HashMap;
 use std::fs::File;
 use std::sync::Arc;
 
 use velo_object::{BlobId, NodeId, ObjectKind};
-use velo_socket::{Error, ErrorCode, JobId, JobState, Withholding};
+use velo_socket::{Error, ErrorCode, JobId, JobState, Priority, Withholding};
 use velo_store::{StageKind, Store};
 
 use self::admission::Admission;
+use self::space::Turns;
 use super::handle::Shared;
 use super::job::{Job, PullRequest};
 use super::jobs::Jobs;
@@ -41,6 +43,7 @@ pub(super) struct Transfers {
     jobs: Jobs,
     wants: Wants,
     admission: Admission,
+    turns: Turns,
     /// Callers' files for blobs that their job has not added to the want list yet.
     sinks: HashMap<(JobId, BlobId), File>,
     store: Store,
@@ -61,6 +64,7 @@ impl Transfers {
             jobs: Jobs::new(shared.clone()),
             wants: Wants::default(),
             admission: Admission::default(),
+            turns: Turns::default(),
             sinks: HashMap::new(),
             store,
             tasks,
@@ -87,6 +91,11 @@ impl Transfers {
         let mut job = Job::new(id, roots.clone(), self.store.hold(), now);
         job.tables_only = tables_only;
         job.priority = priority;
+        job.has_sinks = !sinks.is_empty();
+        // A blocked reader gets the error, because it can release its own holds.
+        job.can_restart =
+            !job.has_sinks && !tables_only && withheld.is_empty() && priority != Priority::Interactive;
+        job.sizes = sizes;
         job.withheld = Withheld::new(withheld);
         if tables_only {
             let trees = roots.iter().filter(|root| root.kind == ObjectKind::Tree);
@@ -94,12 +103,19 @@ impl Transfers {
         }
         self.jobs.insert(job);
         self.sinks.extend(sinks.into_iter().map(|(blob, file)| ((id, blob), file)));
+        self.want_roots(swarm, id);
+        self.add_sources(now, swarm, id, &sources, false);
+        self.end_if_complete(now, swarm, id);
+    }
+
+    fn want_roots(&mut self, swarm: &mut Swarm, id: JobId) {
+        let Some((roots, sizes)) = self.jobs.get(id).map(|job| (job.roots.clone(), job.sizes.clone())) else {
+            return;
+        };
         for (index, root) in roots.iter().enumerate() {
             let size = sizes.get(index).copied().flatten();
             self.add_want(swarm, id, root.blob, StageKind::Blob, size, root.kind == ObjectKind::Tree);
         }
-        self.add_sources(now, swarm, id, &sources, false);
-        self.end_if_complete(now, swarm, id);
     }
 
     /// Releases the withheld blobs of a job, except `blobs`.
@@ -198,7 +214,7 @@ impl Transfers {
             Err(error) => return self.fail_jobs(now, swarm, ids, &error),
         };
         for id in ids {
-            if self.jobs.get(id).is_some_and(Job::is_running) {
+            if self.jobs.get(id).is_some_and(|job| job.is_running() && !job.is_parked) {
                 self.jobs.modify(&[id], |job| job.trees.push(packs.clone()));
                 for TreeChild { blob, size_bytes, kind } in &children {
                     self.add_want(swarm, id, *blob, *kind, Some(*size_bytes), false);
@@ -215,13 +231,33 @@ impl Transfers {
     }
 
     fn fail_jobs(&mut self, now: u64, swarm: &mut Swarm, ids: Vec<JobId>, error: &Error) {
-        ids.into_iter().for_each(|id| self.end_job(now, swarm, id, JobState::Failed(error.clone())));
+        for id in &ids {
+            if error.code == ErrorCode::Full && self.turns.try_park(now, &self.jobs, *id, &ids) {
+                self.park(now, swarm, *id);
+            } else {
+                self.end_job(now, swarm, *id, JobState::Failed(error.clone()));
+            }
+        }
+    }
+
+    /// Makes a job release all its blobs.
+    fn park(&mut self, now: u64, swarm: &mut Swarm, id: JobId) {
+        let Some(job) = self.jobs.get_mut(id) else { return };
+        job.hold.release();
+        job.trees.clear();
+        (job.is_parked, job.parkings) = (true, job.parkings + 1);
+        self.admission.remove_job(job.priority, id);
+        for blob in std::mem::take(&mut job.missing) {
+            self.remove_want(now, swarm, id, blob);
+        }
+        self.jobs.update_status(&[id], |job| (job.total_bytes, job.done_bytes) = (0, 0));
     }
 
     /// Ends a job if it is running, and stops the transfers that no other job shares.
     pub(super) fn end_job(&mut self, now: u64, swarm: &mut Swarm, id: JobId, state: JobState) {
         let Some(job) = self.jobs.end(now, id, state) else { return };
         let missing: Vec<_> = job.missing.iter().copied().collect();
+        self.turns.record_release(now, job);
         self.admission.remove_job(job.priority, id);
         self.sinks.retain(|(job, _), _| *job != id);
         for blob in missing {
@@ -248,6 +284,11 @@ impl Transfers {
         self.find_sourceless(now, swarm);
         self.update_copy_progress(now);
         self.update_job_states(now, swarm);
+        if let Some(id) = self.turns.next(&self.jobs) {
+            self.jobs
+                .modify(&[id], |job| (job.is_parked, job.resumed_at, job.progress_at) = (false, now, now));
+            self.want_roots(swarm, id);
+        }
         self.jobs.remove_expired(now);
     }
 
@@ -301,6 +342,7 @@ impl Transfers {
         let mut admitted = self.wants.admitted().filter(|blob| job.missing.contains(*blob)).peekable();
         let is_queued = admitted.peek().is_none() && !job.missing.is_empty();
         now < job.progress_at + WAITING_AFTER_US
+            || job.is_parked
             || job.tables_to_read > 0
             || job.withheld.is_pending()
             || (is_queued && queue_can_progress)
