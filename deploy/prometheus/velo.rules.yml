@@ -113,6 +113,20 @@ groups:
         annotations:
           summary: "Contents with fewer copies than their policy wants: {{ $value }}"
           description: "`velo replicate status` on any node names them and says why: most often members are down, or have no room."
+      - alert: VeloNamesWithoutCopy
+        expr: max by (job) (velo_control_names_without_copy{job="velo"}) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "Names whose content no reachable node has: {{ $value }}"
+          description: "`velo status` on any node lists them. Start the nodes that are down, put the content again, or remove the names."
+      - alert: VeloNamesUnderReplicated
+        expr: max by (job) (velo_control_names_under_replicated{job="velo"}) > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "Names with fewer copies than their policy requires: {{ $value }}"
+          description: "`velo status` on any node lists them, and `velo replicate status NAME` gives the reason."
       - alert: VeloBadPieces
         expr: increase(velo_pieces_bad_total{job="velo"}[10m]) > 0
         labels: {severity: warning}

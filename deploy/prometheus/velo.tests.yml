@@ -224,6 +224,30 @@ tests:
               summary: "Contents with fewer copies than their policy wants: 3"
               description: "`velo replicate status` on any node names them and says why: most often members are down, or have no room."
 
+  - name: all nodes report the same names that lack copies
+    interval: 15s
+    input_series:
+      - {series: 'velo_control_names_without_copy{job="velo",instance="a"}', values: "2x100"}
+      - {series: 'velo_control_names_without_copy{job="velo",instance="b"}', values: "2x100"}
+      - {series: 'velo_control_names_under_replicated{job="velo",instance="a"}', values: "1x100"}
+    alert_rule_test:
+      - {eval_time: 4m, alertname: VeloNamesWithoutCopy}
+      - eval_time: 10m
+        alertname: VeloNamesWithoutCopy
+        exp_alerts:
+          - exp_labels: {severity: warning, job: velo}
+            exp_annotations:
+              summary: "Names whose content no reachable node has: 2"
+              description: "`velo status` on any node lists them. Start the nodes that are down, put the content again, or remove the names."
+      - {eval_time: 10m, alertname: VeloNamesUnderReplicated}
+      - eval_time: 20m
+        alertname: VeloNamesUnderReplicated
+        exp_alerts:
+          - exp_labels: {severity: warning, job: velo}
+            exp_annotations:
+              summary: "Names with fewer copies than their policy requires: 1"
+              description: "`velo status` on any node lists them, and `velo replicate status NAME` gives the reason."
+
   - name: Redis is stopped, and a replica gets no pushes
     interval: 15s
     input_series:

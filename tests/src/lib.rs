@@ -508,7 +508,8 @@ impl Cluster {
         self.join_as(node)
     }
 
-    fn join_as(&mut self, mut node: Node) -> &mut Node {
+    /// Starts this node, which joins with a new token.
+    pub fn join_as(&mut self, mut node: Node) -> &mut Node {
         let token = self.nodes[0].json(&["cluster", "token"])["token"].as_str().expect("a token").to_owned();
         let address = self.nodes[0].listen().expect("the first node listens").to_string();
         node.up(&["--join", &address, "--token", &token]);

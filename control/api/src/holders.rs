@@ -11,6 +11,9 @@ pub struct Holders {
     pub id: String,
     /// The members that have all or part of it.
     pub holders: Vec<Holder>,
+    /// The names of members that lack the file, but have the deltas from which it is built.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub as_deltas: Vec<String>,
     /// Members that did not respond in time, or are drained. They may have the content.
     #[serde(rename = "silent")]
     pub unresponsive: Vec<String>,

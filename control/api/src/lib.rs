@@ -26,6 +26,9 @@
 //! | `GET /v1/du[?items=true]`, `GET /v1/du/cluster` | → [`DiskUsage`], `[`[`MemberUsage`]`]` |
 //! | `GET /v1/copies[?id=ID]` | → `[`[`StoredItem`]`]`: the current names that only this node can supply |
 //! | `GET /v1/copies/ID`, `POST /v1/copies/ID` | → [`Availability`], [`Moved`] |
+//! | `GET /v1/catalog[?search=TEXT]`, `GET /v1/catalog/NAME` | → [`Catalog`]: the current versions of names, or all of one |
+//! | `POST /v1/purges` | [`PurgeRequest`] → [`PurgeReply`] |
+//! | `GET /v1/purges`, `GET /v1/purges/N` | → `[`[`PurgeView`]`]`, [`PurgeView`] |
 //! | `GET /v1/where?id=ID[&id=ID…]` | → `[`[`Holders`]`]` |
 //! | `GET /v1/tiers?what=ID\|PREFIX\|REF` | → [`TiersView`] |
 //! | `POST /v1/pull` | [`PullRequest`] → [`PullReply`] |
@@ -86,6 +89,7 @@ mod live;
 mod network;
 mod overview;
 mod peers;
+mod purges;
 mod redact;
 mod refs;
 mod replication;
@@ -112,6 +116,7 @@ pub use live::*;
 pub use network::*;
 pub use overview::*;
 pub use peers::*;
+pub use purges::*;
 pub use redact::*;
 pub use refs::*;
 pub use replication::*;

@@ -18,8 +18,10 @@ pub struct StoredItem {
     pub version: Option<u64>,
     /// The reason for which it is on the node.
     pub reason: Reason,
-    /// The time of its first pin, if that is known.
+    /// The time of its last pin by a user, or else of its first pin, if that is known.
     pub pinned_ms: Option<u64>,
+    /// The last time at which one of its files was stored or read, if that is known.
+    pub used_ms: Option<u64>,
     /// The bytes of its files in the store, including shared ones. In [`Pruned::items`], those that are freed.
     pub bytes: u64,
 }
@@ -31,6 +33,8 @@ pub struct NameUsage {
     pub name: Option<String>,
     /// The number of its versions on the node.
     pub items: u64,
+    /// The last time at which one of its files was stored or read, if that is known.
+    pub used_ms: Option<u64>,
     /// The reason for most of its bytes.
     pub reason: Reason,
     /// The bytes of its files. Each file counts once.
@@ -163,6 +167,38 @@ pub struct Availability {
 pub struct Moved {
     /// The name of the node that has pinned the content.
     pub node: String,
+}
+
+/// A version of a name, with its holders.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct CatalogEntry {
+    /// The name.
+    pub name: String,
+    /// The number of the version.
+    pub version: u64,
+    /// Its content.
+    pub id: String,
+    /// The time at which it was written.
+    pub updated_ms: u64,
+    /// The size of its files, if a holder knows it.
+    pub size_bytes: Option<u64>,
+    /// The names of nodes that can supply all of it.
+    pub holders: Vec<String>,
+    /// Whether there may be further holders.
+    pub has_more_holders: bool,
+    /// Whether it has no holder, but several nodes together have all of it.
+    pub is_spread: bool,
+    /// The copies that policies ask for, or 0.
+    pub required_copies: u16,
+}
+
+/// Response of `GET /v1/catalog`.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct Catalog {
+    /// The number of matches.
+    pub total: u64,
+    /// The first of them.
+    pub entries: Vec<CatalogEntry>,
 }
 
 /// Request of `POST /v1/resolve`.

@@ -16,12 +16,15 @@ pub struct RolloutTargets {
     pub copies: u16,
     /// Minimum number of copies by zone.
     pub zones: BTreeMap<String, u16>,
+    /// The number of nodes that must have new content before its write is acknowledged.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub ack: Option<u16>,
 }
 
-/// A followed name.
+/// A followed name or prefix.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct RolloutPolicyView {
-    /// The name.
+    /// The name, or a prefix followed by `*`.
     pub name: String,
     /// The nodes that keep its current version.
     pub targets: RolloutTargets,
@@ -38,6 +41,9 @@ pub struct RolloutView {
     pub version: Option<u64>,
     /// Its policy, if it is followed.
     pub targets: Option<RolloutTargets>,
+    /// The prefix of that policy, unless it is the name's own.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub prefix: Option<String>,
     /// The members that are up, or were recently.
     pub nodes: Vec<RolloutNode>,
 }

@@ -116,23 +116,22 @@ impl Core {
             setup.repair_after,
         ));
         replication.convert_delta_pins().await;
-        let rollouts = Arc::new(Rollouts::open(Arc::clone(&replication), setup.repair_after).await?);
-        let retention = Retention::open(
-            &cluster,
-            &names,
-            &replication,
-            &rollouts,
-            transfers.origin.clone(),
-            setup.data_dir,
-        )
-        .await?;
+        let rollouts =
+            Arc::new(Rollouts::open(Arc::clone(&replication), names.table(), setup.repair_after).await?);
+        let retention =
+            Retention::open(&cluster, &names, &replication, &rollouts, &transfers, setup.data_dir).await?;
         let retention = Arc::new(retention);
         let sync = Arc::new(AntiEntropy::new(
             Arc::clone(&cluster),
             names.table(),
             Arc::clone(&names),
             replication.policies.clone(),
-            vec![Box::new(rollouts.policies.clone()), Box::new(retention.history.rules.clone())],
+            vec![
+                Box::new(rollouts.policies.rollouts.clone()),
+                Box::new(rollouts.policies.placements.clone()),
+                Box::new(retention.history.rules.clone()),
+                Box::new(retention.purges.table.clone()),
+            ],
         ));
         metrics.set_identity(&cluster.profile.name, &cluster.profile.zone);
         Ok(Self {

@@ -18,9 +18,7 @@ impl Layer for Services {
             PeerRequest::Repository(inner) => {
                 Ok(PeerResponse::Repository(self.repositories.handle_request(node, inner).await))
             }
-            PeerRequest::Upload(inner) => {
-                self.uploads.handle(node, inner).await.map(PeerResponse::Upload).map_err(Failure::from)
-            }
+            PeerRequest::Upload(inner) => self.uploads.handle(node, inner).await.map(PeerResponse::Upload),
             PeerRequest::Overview { others, samples } => {
                 let report = self.overviews.report(&others, samples).await;
                 serde_json::to_string(&report).map(PeerResponse::Overview).map_err(Failure::other)

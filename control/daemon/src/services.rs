@@ -46,7 +46,8 @@ impl Services {
         stores: ObjectStores,
     ) -> Result<Arc<Self>, StartError> {
         let upstream = UpstreamServices::new(core, setup.clone(), stores);
-        let Core { admission, cluster, names, replication, rollouts, sync, transfers, .. } = &*upstream;
+        let Core { admission, cluster, names, replication, retention, rollouts, sync, transfers, .. } =
+            &*upstream;
         let uploads = Uploads::load(&upstream).await?;
         let repositories = Arc::new(Repositories::new(
             setup.repositories,
@@ -61,6 +62,7 @@ impl Services {
         problem_reporters.extend(cache.map(|cache| cache as Arc<dyn ReportProblems>));
         problem_reporters.push(Arc::clone(&uploads) as _);
         problem_reporters.push(Arc::clone(rollouts) as _);
+        problem_reporters.push(Arc::clone(retention) as _);
         let live = Arc::new(Live::new(
             Arc::clone(cluster),
             names.table(),

@@ -36,9 +36,7 @@ impl Layer for Services {
 
     async fn handle(&self, node: NodeId, request: PeerRequest) -> Result<PeerResponse, Failure> {
         match request {
-            PeerRequest::Upload(inner) => {
-                self.uploads.handle(node, inner).await.map(PeerResponse::Upload).map_err(Failure::from)
-            }
+            PeerRequest::Upload(inner) => self.uploads.handle(node, inner).await.map(PeerResponse::Upload),
             request => self.upstream.handle(node, request).await,
         }
     }

@@ -459,10 +459,11 @@ impl PeerRequest {
     /// Returns whether the request can be repeated, and has the same effect whichever member sends it.
     pub fn may_be_relayed(&self) -> bool {
         match self {
-            Self::Push(_) | Self::Upload(UploadRequest::Push(_)) | Self::Rollout(RolloutRequest::Push(_)) => {
-                true
+            Self::Push(_) | Self::Upload(UploadRequest::Push(_)) => true,
+            Self::Rollout(request) => {
+                matches!(request, RolloutRequest::Push(_) | RolloutRequest::PushPlacement(_))
             }
-            Self::Retention(request) => matches!(request, RetentionRequest::Push(_)),
+            Self::Retention(request) => request.may_be_relayed(),
             Self::Paxos(message) => matches!(message.body, paxos::Request::Learn),
             Self::Have { pulling, .. } => !pulling,
             _ => false,

@@ -1,7 +1,10 @@
-//! Retention: the rules for old versions of names, the reasons for which a node keeps content, and their messages.
+//! Retention: the rules for old versions of names, and the reasons for which a node keeps content.
 //!
 //! Any member can sign a rule, the newest one wins, and all members hold all of them. Each node applies them to its
 //! own store. Releases before 0.16.0 do not receive them.
+
+mod messages;
+mod purge;
 
 use std::collections::HashSet;
 use std::fmt;
@@ -10,10 +13,10 @@ use std::str::FromStr;
 use serde::{Deserialize, Serialize};
 use velo_object::ObjectId;
 
-use crate::message_limits::MAX_POLICY_IDS;
+pub use self::messages::{MAX_LISTED_FILES, NameList, RetentionRequest, RetentionResponse, Shortage};
+pub use self::purge::{Outcome, PartKey, Purge, PurgePart};
 use crate::refs::{RefName, Value, is_internal};
-use crate::signed::Signed;
-use crate::table::{Digest, Record, Schema, Table};
+use crate::table::{Record, Schema, Table};
 
 /// The reason for which a file is on a node. Of several, the first counts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -39,6 +42,30 @@ pub enum Reason {
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct NamePattern(String);
+
+impl NamePattern {
+    /// Returns the pattern that matches only this name.
+    pub fn exactly(name: &RefName) -> Self {
+        Self(name.to_string())
+    }
+
+    /// Returns the patterns that match a name, from the most specific. No prefix matches Velo's own names.
+    pub fn matching(name: &RefName) -> impl Iterator<Item = Self> {
+        let ends = (0..=name.as_str().len()).rev().filter(move |_| !is_internal(name.as_str()));
+        std::iter::once(Self::exactly(name))
+            .chain(ends.map(move |end| Self(format!("{}*", &name.as_str()[..end]))))
+    }
+
+    /// Returns the prefix, unless this is a name.
+    pub fn prefix(&self) -> Option<&str> {
+        self.0.strip_suffix('*')
+    }
+
+    /// Returns the name, unless this is a prefix.
+    pub fn name(&self) -> Option<RefName> {
+        self.0.parse().ok()
+    }
+}
 
 impl FromStr for NamePattern {
     type Err = String;
@@ -88,11 +115,10 @@ pub struct Rule {
 impl Rule {
     /// Returns the rule for a name: its own, or that of its longest prefix. Velo's own names have none.
     pub fn of(rules: &Table<Self>, name: &RefName) -> Option<Self> {
-        let name = Some(name.as_str()).filter(|name| rules.change_count() > 0 && !is_internal(name))?;
-        let prefixes = (0..=name.len()).rev().map(|end| format!("{}*", &name[..end]));
-        std::iter::once(name.to_owned())
-            .chain(prefixes)
-            .find_map(|text| rules.get(&NamePattern(text)).copied())
+        if rules.change_count() == 0 || is_internal(name.as_str()) {
+            return None;
+        }
+        NamePattern::matching(name).find_map(|pattern| rules.get(&pattern).copied())
     }
 
     /// Returns the content that stays. `versions` are ordered from the newest.
@@ -133,49 +159,6 @@ impl Schema for Rule {
     fn partition(pattern: &NamePattern) -> NamePattern {
         pattern.clone()
     }
-}
-
-/// A request about retention.
-#[derive(Debug, Clone, Serialize, Deserialize)]
-pub enum RetentionRequest {
-    /// Delivers rules. [`PeerResponse::Done`](crate::messages::PeerResponse::Done).
-    Push(Vec<Signed>),
-    /// Anti-entropy: the caller's digest of each rule. [`RetentionResponse::Rules`].
-    Pull(Vec<Digest>),
-    /// Queries which of these the callee can supply, and is not about to delete. [`RetentionResponse::Ids`].
-    Supplies(Vec<ObjectId>),
-    /// Queries the versions of a name that the callee remembers beyond its record. [`RetentionResponse::Versions`].
-    History(RefName),
-    /// Queries what fills the callee's store. [`RetentionResponse::Usage`].
-    Usage,
-    /// Has the callee fetch and pin content. The caller repeats it until [`RetentionResponse::Adopted`] is true.
-    Adopt(ObjectId),
-}
-
-impl RetentionRequest {
-    pub(crate) fn within_limits(&self) -> bool {
-        match self {
-            Self::Push(records) => records.len() <= Rule::PAGE_RECORDS,
-            Self::Pull(digests) => digests.len() <= Rule::MAX_RECORDS,
-            Self::Supplies(ids) => ids.len() <= MAX_POLICY_IDS,
-            Self::History(_) | Self::Usage | Self::Adopt(_) => true,
-        }
-    }
-}
-
-/// The response to a [`RetentionRequest`].
-#[derive(Debug, Clone, Serialize, Deserialize)]
-pub enum RetentionResponse {
-    /// Rules that the caller lacks.
-    Rules(Vec<Signed>),
-    /// A part of the requested ids.
-    Ids(Vec<ObjectId>),
-    /// Versions of the name.
-    Versions(Vec<Value>),
-    /// The bytes for each reason.
-    Usage(Vec<(Reason, u64)>),
-    /// Whether the content is complete and pinned.
-    Adopted(bool),
 }
 
 #[cfg(test)]

@@ -5,8 +5,8 @@ use velo_object::compat::Release;
 use crate::membership::MemberRecord;
 use crate::messages::{PeerRequest, PeerResponse, SignedRecord};
 use crate::replication::CopyRequirement;
-use crate::replication::rollout::{RolloutRequest, RolloutResponse, Targets};
-use crate::retention::{RetentionRequest, RetentionResponse, Rule};
+use crate::replication::rollout::{Placement, RolloutRequest, RolloutResponse, Targets};
+use crate::retention::{PurgePart, RetentionRequest, RetentionResponse, Rule};
 use crate::signed::Signed;
 use crate::table::{Digest, Page, Schema};
 
@@ -73,11 +73,47 @@ impl Messages for Rule {
     }
 
     fn page(response: PeerResponse) -> Option<Page> {
-        let PeerResponse::Retention(RetentionResponse::Rules(records)) = response else { return None };
+        let PeerResponse::Retention(RetentionResponse::Records(records)) = response else { return None };
         Some(Page { records, digests: None })
     }
 
     fn push_requests(records: Vec<Signed>) -> Vec<PeerRequest> {
         vec![PeerRequest::Retention(RetentionRequest::Push(records))]
+    }
+}
+
+impl Messages for PurgePart {
+    fn is_supported(member: Option<&MemberRecord>) -> bool {
+        Rule::is_supported(member)
+    }
+
+    fn pull_request(digests: Vec<Digest>) -> PeerRequest {
+        PeerRequest::Retention(RetentionRequest::PullPurges(digests))
+    }
+
+    fn page(response: PeerResponse) -> Option<Page> {
+        Rule::page(response)
+    }
+
+    fn push_requests(records: Vec<Signed>) -> Vec<PeerRequest> {
+        vec![PeerRequest::Retention(RetentionRequest::PushPurges(records))]
+    }
+}
+
+impl Messages for Placement {
+    fn is_supported(member: Option<&MemberRecord>) -> bool {
+        member.is_some_and(|member| member.runs_at_least(Release::V0_16))
+    }
+
+    fn pull_request(digests: Vec<Digest>) -> PeerRequest {
+        PeerRequest::Rollout(RolloutRequest::PullPlacements(digests))
+    }
+
+    fn page(response: PeerResponse) -> Option<Page> {
+        Targets::page(response)
+    }
+
+    fn push_requests(records: Vec<Signed>) -> Vec<PeerRequest> {
+        records.into_iter().map(RolloutRequest::PushPlacement).map(PeerRequest::Rollout).collect()
     }
 }

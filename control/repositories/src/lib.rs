@@ -330,6 +330,18 @@ impl Repositories {
         })
     }
 
+    /// Returns the blobs that this node has pinned for the logs of repositories, each with the name of its log.
+    pub async fn pinned_blobs(&self) -> std::collections::HashMap<velo_object::BlobId, String> {
+        let mut owners = std::collections::HashMap::new();
+        for (name, head) in self.heads.all() {
+            let blobs = self.scheduler.cleanup.pinned_blobs(&name, head.id).await;
+            owners.extend(
+                blobs.into_iter().map(|blob| (blob, format!("{}{name}", velo_proto::refs::REPOSITORIES))),
+            );
+        }
+        owners
+    }
+
     /// Returns the problems of the local repositories, each with its remedy.
     pub fn repository_problems(&self) -> Vec<(Severity, String)> {
         self.status.repository_problems()

@@ -161,9 +161,17 @@ impl Cleanup {
         Ok(())
     }
 
-    /// Unpins the blobs of a log, except `retained`, from `last` back to the first update that is not pinned.
+    /// Unpins the blobs of a log, except `retained`.
     async fn release_log(&self, name: &RepositoryName, last: BlobId, retained: &HashSet<BlobId>) {
-        let mut next = Some(last);
+        for id in self.pinned_blobs(name, last).await.into_iter().filter(|id| !retained.contains(id)) {
+            // A failure only wastes space.
+            let _ = self.velod.pin(blob(id), false).await;
+        }
+    }
+
+    /// Returns the blobs of a log, from `last` back to the first update that is not pinned.
+    pub(super) async fn pinned_blobs(&self, name: &RepositoryName, last: BlobId) -> Vec<BlobId> {
+        let (mut next, mut blobs) = (Some(last), Vec::new());
         let mut snapshot = None;
         while let Some(id) = next {
             let stat = self.velod.stat(vec![id]).await.unwrap_or_default();
@@ -171,22 +179,18 @@ impl Cleanup {
                 break;
             }
             let Ok(verified) = self.store.read_update(name, id).await else { break };
-            let mut to_unpin = vec![id];
-            // Git LFS files stay pinned: a user or another repository may have pinned the same file.
-            to_unpin.extend(verified.update.pack.map(|pack| pack.blob));
+            blobs.push(id);
+            // Git LFS files are left out: a user or another repository may have pinned the same file.
+            blobs.extend(verified.update.pack.map(|pack| pack.blob));
             if snapshot != Some(verified.update.snapshot.blob) {
                 let snapshot_id = verified.update.snapshot.blob;
                 snapshot = Some(snapshot_id);
-                to_unpin.push(snapshot_id);
+                blobs.push(snapshot_id);
                 let files = self.store.read_snapshot(name, snapshot_id).await;
-                to_unpin
-                    .extend(files.iter().flat_map(|snapshot| &snapshot.files).map(|file| file.content.blob));
-            }
-            for id in to_unpin.into_iter().filter(|id| !retained.contains(id)) {
-                // A failure only wastes space.
-                let _ = self.velod.pin(blob(id), false).await;
+                blobs.extend(files.iter().flat_map(|snapshot| &snapshot.files).map(|file| file.content.blob));
             }
             next = verified.previous().map(|before| before.id);
         }
+        blobs
     }
 }

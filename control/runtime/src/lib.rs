@@ -4,6 +4,7 @@
 pub mod bounded;
 pub mod host;
 pub mod keyed_lock;
+pub mod polled;
 pub mod task;
 
 /// Milliseconds since the Unix epoch.

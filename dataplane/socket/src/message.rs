@@ -14,8 +14,8 @@ use serde::{Deserialize, Serialize};
 use velo_object::{BlobId, Failure, NodeId, ObjectId, PieceSet};
 
 use crate::{
-    Attribute, DraftRequest, DraftState, Error, JobId, JobStatus, Location, PieceValues, Preparation,
-    Priority, Status, Withholding,
+    Attribute, ChainPin, DraftRequest, DraftState, Error, JobId, JobStatus, Location, PieceValues,
+    Preparation, Priority, Root, Status, StoredFile, Withholding,
 };
 #[cfg(doc)]
 use crate::{ErrorCode, JobState};
@@ -423,38 +423,19 @@ pub enum Request {
     MetadataPutMany(String, #[serde(with = "crate::bulk::pairs")] Vec<(Vec<u8>, Vec<u8>)>),
     /// Lists a page of the roots of all kinds after the given one. [`Response::Roots`]. Since 0.16.0.
     Roots(Option<ObjectId>),
-    /// Like [`Request::Remove`], but leaves these files of the root as cache. Since 0.16.0.
-    RemoveExcept(ObjectId, Vec<BlobId>),
+    /// Like [`Request::Remove`], but leaves these files of the root as cache, and spares a root that was pinned after
+    /// this time in milliseconds. Since 0.16.0.
+    RemoveExcept(ObjectId, Vec<BlobId>, u64),
     /// Deletes the drafts that nobody has open. [`Response::Removed`]. Since 0.16.0.
     EvictDrafts,
-}
-
-/// Pinned content, with the creators of its pins.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Root {
-    /// The blob or tree.
-    pub id: ObjectId,
-    /// The time of its first pin, unless a release up to 0.15.0 has set that.
-    pub since_ms: Option<u64>,
-    /// Whether it has the pin of [`Request::Pin`].
-    pub by_user: bool,
-    /// Whether it has the pin of [`Request::SetPolicyPin`].
-    pub by_policy: bool,
-    /// Whether it has a [`ChainPin::Watch`].
-    pub by_watch: bool,
-    /// Whether it has the pin of [`Request::SetUploadPins`].
-    pub by_upload: bool,
-}
-
-/// The pin that is set together with a chain.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub enum ChainPin {
-    /// The same pin as [`Request::Pin`].
-    Caller,
-    /// The pin of `velo vm watch`, which it can release without affecting a pin of the user.
-    Watch,
-    /// No new pin. The chain is recorded only if the version is pinned already.
-    Existing,
+    /// Returns the file that contains each complete blob. [`Response::Files`]. Since 0.16.0.
+    Locate(Vec<BlobId>),
+    /// From control: replaces the set of blobs that are evicted after all others. [`Response::Done`]. Since 0.16.0.
+    EvictLast(Vec<BlobId>),
+    /// Like [`Request::Evict`], but also deletes quarantined copies, and forgets the files in place. Since 0.16.0.
+    Erase(Vec<BlobId>),
+    /// Releases a user's pin unless it was set after this time in milliseconds. [`Response::Done`]. Since 0.16.0.
+    UnpinOlder(ObjectId, u64),
 }
 
 /// Describes a file that becomes a location of a blob.
@@ -561,6 +542,8 @@ pub enum Response {
     Values(PieceValues),
     /// To [`Request::Roots`]. It is empty after the last page.
     Roots(Vec<Root>),
+    /// To [`Request::Locate`].
+    Files(Vec<Option<StoredFile>>),
 }
 
 /// The sender of a call.

@@ -51,6 +51,8 @@ pub(crate) struct Allocator {
     is_restoring: AtomicBool,
     /// The built images that the next background check evicts if their chains are intact.
     deferred_images: Mutex<HashSet<BlobId>>,
+    /// The files that are evicted after all others.
+    pub last_copies: Mutex<HashSet<BlobId>>,
     shared: Arc<Shared>,
     catalog: Arc<Catalog>,
     pins: Arc<Pins>,
@@ -80,6 +82,7 @@ impl Allocator {
             next_scan: Mutex::default(),
             is_restoring: AtomicBool::new(false),
             deferred_images: Mutex::default(),
+            last_copies: Mutex::default(),
             shared: shared.clone(),
             catalog: catalog.clone(),
             pins: pins.clone(),
@@ -437,7 +440,8 @@ impl Allocator {
         candidates.retain(|(id, record)| *last_used.get(id).unwrap_or(&record.last_used) < used_before);
     }
 
-    /// Returns the files that no pin needs, least recently used first. A base follows its dependents.
+    /// Returns the files that no pin needs, least recently used first, and last copies at the end. A base follows
+    /// its dependents.
     fn evictable(&self) -> Result<Vec<(BlobId, FileRecord)>, StoreError> {
         let last_used = self.catalog.files.last_use_times();
         let mut files = self.pins.unprotected_files()?;
@@ -454,8 +458,11 @@ impl Allocator {
                 *time = own_use(file).max(*time);
             }
         }
+        let last_copies = self.last_copies.lock();
+        let last_bases = graph.ancestors(graph.thin_packs().filter(|pack| last_copies.contains(pack)));
         files.sort_by_cached_key(|file @ (id, _)| {
-            (own_use(file).max(dependent_use.get(id).copied().unwrap_or(0)), Reverse(graph.rank(id)), *id)
+            let used = own_use(file).max(dependent_use.get(id).copied().unwrap_or(0));
+            (last_copies.contains(id) || last_bases.contains(id), used, Reverse(graph.rank(id)), *id)
         });
         Ok(files)
     }

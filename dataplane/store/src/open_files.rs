@@ -8,6 +8,7 @@ use std::fs::File;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
+use std::time::UNIX_EPOCH;
 
 use parking_lot::Mutex;
 use velo_files::stamp::Stamp;
@@ -18,6 +19,12 @@ use crate::StoreError;
 
 /// Number of open files above which idle ones are closed.
 const MAX_OPEN_FILES: usize = 512;
+/// Times below this are counts of releases up to 0.15.0, or the zero of a rebuilt index.
+const MIN_WALL_TIME_US: u64 = 1_000_000_000_000_000;
+
+fn wall_time_us() -> u64 {
+    UNIX_EPOCH.elapsed().unwrap_or_default().as_micros() as u64
+}
 
 /// A complete blob or pack, open for reading.
 #[derive(Debug)]
@@ -49,7 +56,7 @@ struct Table {
     removals: u64,
 }
 
-/// Open files by id, and the logical clock for LRU eviction.
+/// Open files by id, and the clock for LRU eviction. It counts microseconds since 1970, but never repeats a time.
 #[derive(Debug, Default)]
 pub(crate) struct OpenFiles {
     table: Mutex<Table>,
@@ -59,7 +66,16 @@ pub(crate) struct OpenFiles {
 impl OpenFiles {
     /// Advances the clock and returns the new time.
     pub fn tick(&self) -> u64 {
+        self.advance_clock(wall_time_us());
         self.clock.fetch_add(1, Relaxed) + 1
+    }
+
+    /// Returns the time of a file's last use in milliseconds since 1970. `recorded` is that of the index.
+    pub fn last_use_ms(&self, id: &BlobId, recorded: u64) -> Option<u64> {
+        let table = self.table.lock();
+        let used = table.open.get(id).map(|(_, used)| used).or_else(|| table.closed.get(id));
+        let used = used.copied().unwrap_or(recorded);
+        (used >= MIN_WALL_TIME_US).then(|| used.min(wall_time_us()) / 1000)
     }
 
     /// Advances the clock to at least `used`.

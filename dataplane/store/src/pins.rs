@@ -31,8 +31,8 @@ const TABLE: &str = "store.pins";
 /// Maps a pinned tree to the concatenated ids of its files. Versions with a delta chain have a list too:
 /// release 0.14.0 knows no chains, but protects the listed files.
 const FILE_LISTS: &str = "store.named";
-/// Pin owners, as bits of the first byte of the stored value. An empty value means [`BY_CALLER`]. Since 0.16.0, the time
-/// of the first pin follows in milliseconds, as eight little-endian bytes.
+/// Pin owners, as bits of the first byte of the stored value. An empty value means [`BY_CALLER`]. Since 0.16.0,
+/// [`Root::since_ms`] follows as eight little-endian bytes.
 pub(crate) const BY_CALLER: u8 = 1;
 pub(crate) const BY_POLICY: u8 = 2;
 pub(crate) const BY_WATCH: u8 = 4;
@@ -49,7 +49,7 @@ fn key(root: &ObjectId) -> Vec<u8> {
 pub struct Root {
     /// The blob or tree.
     pub id: ObjectId,
-    /// The time of its first pin in milliseconds since 1970. Releases up to 0.15.0 recorded none.
+    /// The time of its last pin by a user, or else of its first pin, in milliseconds since 1970. Releases up to 0.15.0 recorded none.
     pub since_ms: Option<u64>,
     /// Whether it was put or pinned.
     pub by_user: bool,
@@ -118,9 +118,15 @@ impl Pins {
         Ok(entries.iter().filter_map(|(key, value)| Root::decode(key, value)).collect())
     }
 
+    /// Whether a user has pinned this root after a time.
+    pub fn is_pinned_after(&self, root: &ObjectId, time_ms: u64) -> Result<bool, StoreError> {
+        let pin = self.metadata_db.get(TABLE, &key(root))?.and_then(|value| Root::decode(&key(root), &value));
+        Ok(pin.is_some_and(|pin| (pin.by_user || pin.by_watch) && pin.since_ms > Some(time_ms)))
+    }
+
     /// Returns the stored value for a root with these owners.
-    fn encode(&self, root: &ObjectId, owners: u8) -> Result<Vec<u8>, StoreError> {
-        let time = match self.metadata_db.get(TABLE, &key(root))? {
+    fn encode(&self, root: &ObjectId, owners: u8, keeps_time: bool) -> Result<Vec<u8>, StoreError> {
+        let time = match self.metadata_db.get(TABLE, &key(root))?.filter(|_| keeps_time) {
             Some(value) => value.get(1..).unwrap_or_default().to_vec(),
             None => (UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as u64).to_le_bytes().to_vec(),
         };
@@ -202,9 +208,9 @@ impl Pins {
     }
 
     pub fn pin(&self, root: ObjectId, owners: u8) -> Result<(), StoreError> {
-        let root_files = self.save_root_files(root)?;
+        let (root_files, keeps_time) = (self.save_root_files(root)?, owners & BY_USER == 0);
         let owners = owners | self.set.lock().owners.get(&root).copied().unwrap_or_default();
-        self.metadata_db.put_if(TABLE, &key(&root), Some(&self.encode(&root, owners)?), None)?;
+        self.metadata_db.put_if(TABLE, &key(&root), Some(&self.encode(&root, owners, keeps_time)?), None)?;
         let changed = {
             let mut pins = self.set.lock();
             pins.owners.insert(root, owners);
@@ -223,7 +229,7 @@ impl Pins {
             self.metadata_db.put_if(
                 TABLE,
                 &key(&root),
-                Some(&self.encode(&root, remaining_owners)?),
+                Some(&self.encode(&root, remaining_owners, true)?),
                 None,
             )?;
             self.set.lock().owners.insert(root, remaining_owners);

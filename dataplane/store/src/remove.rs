@@ -96,8 +96,18 @@ impl Remover {
     }
 
     /// Unpins a root and deletes its complete files, except `kept` and those that another pin needs.
-    pub fn remove_root(&self, root: ObjectId, kept: &HashSet<BlobId>) -> Result<RootRemoval, StoreError> {
+    /// A root that was pinned after `cutoff_ms` stays.
+    pub fn remove_root(
+        &self,
+        root: ObjectId,
+        kept: &HashSet<BlobId>,
+        cutoff_ms: u64,
+    ) -> Result<RootRemoval, StoreError> {
         let guard = self.change_lock.acquire()?;
+        if self.pins.is_pinned_after(&root, cutoff_ms)? {
+            let removed = RemovalStats { kept: 1, ..RemovalStats::default() };
+            return Ok(RootRemoval { removed, was_pinned: true, absent: Vec::new() });
+        }
         self.pins.retry_unreadable();
         if self.pins.is_pinned_by(&root, BY_POLICY) {
             return Err(StoreError::PinnedByPolicy(root));

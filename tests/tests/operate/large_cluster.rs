@@ -250,6 +250,9 @@ fn serve(mut tcp: TcpStream, overview: &Overview) -> std::io::Result<()> {
         Some("/cluster.js") => {
             ("text/javascript", include_str!("../../../control/daemon/src/http/page/cluster.js"))
         }
+        Some("/names.js") => {
+            ("text/javascript", include_str!("../../../control/daemon/src/http/page/names.js"))
+        }
         Some(path) if path.starts_with("/v1/overview") => {
             let mut overview = overview.clone();
             overview.throughput.truncate(if path.ends_with("samples=1") { 1 } else { usize::MAX });

@@ -10,13 +10,13 @@ use velo_tests::{Cluster, Node, text, wait_until};
 const MIB: u64 = 1 << 20;
 
 /// Puts the content with this seed as the next version of a name, and returns its id.
-fn put(cluster: &Cluster, node: &Node, name: &str, seed: u64) -> String {
+pub fn put(cluster: &Cluster, node: &Node, name: &str, seed: u64) -> String {
     let file = cluster.path("file");
     random_file(&file, seed, 2 * MIB);
     node.json(&["put", text(&file), "--name", name])["id"].as_str().expect("an id").to_owned()
 }
 
-fn assert_content(cluster: &Cluster, node: &Node, what: &str, seed: u64) {
+pub fn assert_content(cluster: &Cluster, node: &Node, what: &str, seed: u64) {
     let (expected, copy) = (cluster.path("expected"), cluster.path("copy"));
     random_file(&expected, seed, 2 * MIB);
     node.ok(&["get", what, text(&copy), "--no-keep"]);
@@ -24,13 +24,13 @@ fn assert_content(cluster: &Cluster, node: &Node, what: &str, seed: u64) {
     std::fs::remove_file(copy).expect("removed");
 }
 
-fn stored_versions(node: &Node, name: &str) -> Vec<u64> {
+pub fn stored_versions(node: &Node, name: &str) -> Vec<u64> {
     let usage = node.json(&["du", name]);
     let items = usage["items"].as_array().into_iter().flatten().filter(|item| item["name"] == name);
     items.filter_map(|item| item["version"].as_u64()).collect()
 }
 
-fn stderr(node: &Node, arguments: &[&str], status: i32) -> String {
+pub fn stderr(node: &Node, arguments: &[&str], status: i32) -> String {
     let output = node.run(arguments);
     let message = String::from_utf8_lossy(&output.stderr).into_owned();
     assert_eq!(output.status.code(), Some(status), "{arguments:?}: {message}");
@@ -156,4 +156,89 @@ fn removing_one_version_spares_the_files_of_a_cached_one() {
     assert_same(&model, &copy);
     node.ok(&["rm", "model:v2"]);
     assert_eq!(node.json(&["ls", "--all"])["items"], json!([]));
+}
+
+#[test]
+fn an_expired_version_that_is_put_again_stays_until_it_has_its_name() {
+    let cluster = Cluster::start(1);
+    let node = &cluster.nodes[0];
+    let first = put(&cluster, node, "model", 1);
+    put(&cluster, node, "model", 2);
+    node.ok(&["pin", &first]);
+    put(&cluster, node, "witness", 3);
+    put(&cluster, node, "witness", 4);
+    node.ok(&["ref", "keep", "*", "--versions", "1"]);
+    wait_until("the rule has been applied", || stored_versions(node, "witness") == [2]);
+    assert_eq!(stored_versions(node, "model"), [2, 1]);
+    put(&cluster, node, "model", 5);
+    wait_until("the next version ends that", || stored_versions(node, "model") == [3]);
+}
+
+#[test]
+fn the_last_use_survives_a_restart_and_is_not_changed_by_looking() {
+    let mut cluster = Cluster::start(1);
+    let (folder, start_ms) =
+        (cluster.path("folder"), std::time::UNIX_EPOCH.elapsed().expect("a clock").as_millis() as u64);
+    velo_tests::content::many_files(&folder, 1, 3, 1000);
+    cluster.nodes[0].ok(&["put", text(&folder), "--name", "folder"]);
+    let used_ms = |node: &Node| node.json(&["du", "folder"])["items"][0]["used_ms"].as_u64().expect("a time");
+    let stored_ms = used_ms(&cluster.nodes[0]);
+    assert!(stored_ms >= start_ms && used_ms(&cluster.nodes[0]) == stored_ms);
+    cluster.nodes[0].ok(&["get", "folder", text(&cluster.path("copy"))]);
+    let read_ms = used_ms(&cluster.nodes[0]);
+    assert!(read_ms > stored_ms);
+    cluster.nodes[0].stop();
+    cluster.nodes[0].up(&[]);
+    assert_eq!(used_ms(&cluster.nodes[0]), read_ms);
+}
+
+#[test]
+fn fetches_that_fit_only_one_after_the_other_take_turns() {
+    let mut cluster = Cluster::start(1);
+    let extra =
+        "[node]\nzone = \"small\"\n[store]\ncapacity = \"16MiB\"\n[net.limits]\ndownload = \"200Mbit/s\"\n"
+            .to_owned();
+    cluster.join(&velo_tests::Settings { extra, ..Default::default() });
+    cluster.wait_for_members();
+    let (source, small) = (&cluster.nodes[0], &cluster.nodes[1]);
+    for (seed, name, shards) in [(0, "a", 3), (10, "b", 3), (20, "c", 3), (30, "d", 3), (40, "too-large", 5)]
+    {
+        std::fs::create_dir(cluster.path(name)).expect("a folder");
+        (0..shards).for_each(|shard| {
+            random_file(&cluster.path(name).join(shard.to_string()), seed + shard, 4 * MIB)
+        });
+        source.ok(&["put", text(&cluster.path(name)), "--name", name]);
+    }
+    cluster.wait_for_names("");
+    std::thread::scope(|scope| {
+        for name in ["a", "b", "c", "d"] {
+            scope.spawn(move || small.ok(&["warm", name, "--nodes", "small"]));
+        }
+        assert!(!small.run(&["warm", "too-large", "--nodes", "small"]).status.success());
+    });
+    assert!(small.log().contains("this transfer waits for others"));
+}
+
+#[test]
+fn commands_find_a_version_that_is_stored_as_a_delta_and_name_the_files_of_git() {
+    let cluster = Cluster::start(2);
+    let (a, b, image) = (&cluster.nodes[0], &cluster.nodes[1], cluster.path("image"));
+    random_file(&image, 1, 4 * MIB);
+    a.ok(&["vm", "put", text(&image), "--name", "vm"]);
+    std::fs::write(&image, [&b"changed"[..], &std::fs::read(&image).expect("read")[7..]].concat())
+        .expect("written");
+    a.ok(&["vm", "put", text(&image), "--name", "vm", "--base", "vm"]);
+    cluster.wait_for_names("");
+    for (node, tier) in [(a, 0), (b, 2)] {
+        assert_eq!(node.json(&["stat", "vm"])["as_deltas"].as_array().map(Vec::len), Some(1));
+        assert_eq!(node.json(&["where", "vm"])["tiers"][tier]["state"], "has");
+    }
+
+    let repository = cluster.path("project.git");
+    velo_tests::repository::Author::new(&repository, 1).write("main", 3);
+    a.ok(&["repo", "add", text(&repository), "--name", "project"]);
+    let usage = a.json(&["du", ""]);
+    let mut pinned =
+        usage["items"].as_array().into_iter().flatten().filter(|item| item["reason"] == "pinned");
+    assert!(pinned.all(|item| item["name"] == "vm" || item["name"] == "repositories/project"), "{usage}");
 }

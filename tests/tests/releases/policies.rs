@@ -81,3 +81,29 @@ fn rollouts_are_shared_and_repaired() {
         });
     });
 }
+
+#[test]
+fn an_upgrade_keeps_the_pins_and_carries_out_the_purges_that_it_missed() {
+    in_both_directions([&Settings::default(); 2], |cluster| {
+        let old = cluster.nodes.iter().position(|node| node.executable.is_some()).expect("one node");
+        let (earlier, current) = (&cluster.nodes[old], &cluster.nodes[1 - old]);
+        let kept: Vec<String> = (1..=12).map(|seed| put(earlier, "models/kept", seed)).collect();
+        let leaked = put(earlier, "leaked", 20);
+        cluster.wait_for_names("");
+        current.ok(&["replicate", "models/", "--copies", "1", "--wait"]);
+        let output = current.run(&["purge", "leaked", "--yes"]);
+        assert!(String::from_utf8_lossy(&output.stdout).contains("earlier release"));
+        wait_for_pin(earlier, &leaked, true);
+
+        let node = &mut cluster.nodes[old];
+        node.stop();
+        node.executable = None;
+        node.up(&[]);
+        wait_for_pin(node, &leaked, false);
+        node.ok(&["prune", "--all"]);
+        kept.iter().for_each(|id| wait_for_pin(node, id, true));
+        let usage = node.json(&["du", ""]);
+        let items = usage["items"].as_array().expect("a list");
+        assert!(items.len() == 12 && items.iter().all(|item| item["reason"] != "cache"), "{usage}");
+    });
+}

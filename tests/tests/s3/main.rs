@@ -1,6 +1,7 @@
 //! S3 clients read and write buckets and names through any node. Each object is downloaded from its bucket
 //! once.
 
+mod acknowledged;
 mod compatibility;
 mod failures;
 mod regions;

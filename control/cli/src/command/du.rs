@@ -74,8 +74,17 @@ fn heading(reason: Reason) -> String {
     REASONS.iter().find(|(other, ..)| *other == reason).map_or("", |(_, heading, _)| heading).to_owned()
 }
 
+fn last_use(used_ms: Option<u64>) -> String {
+    used_ms.map_or("-".to_owned(), output::date)
+}
+
 /// Formats a table, and shortens a long one.
-fn short_table<T>(headings: &[&str], right: &[usize], all: &[T], row: impl Fn(&T) -> Vec<String>) -> String {
+pub(super) fn short_table<T>(
+    headings: &[&str],
+    right: &[usize],
+    all: &[T],
+    row: impl Fn(&T) -> Vec<String>,
+) -> String {
     let count = if output::is_long() { all.len() } else { all.len().min(MAX_ROWS) };
     let mut text = output::table(headings, right, &Vec::from_iter(all[..count].iter().map(row)));
     if count < all.len() {
@@ -85,13 +94,20 @@ fn short_table<T>(headings: &[&str], right: &[usize], all: &[T], row: impl Fn(&T
 }
 
 pub(super) fn format_items(items: &[StoredItem]) -> String {
-    short_table(&["name", "size", "reason", "pinned (UTC)", "id"], &[1], items, |item| {
+    short_table(&["name", "size", "reason", "pinned (UTC)", "last use", "id"], &[1], items, |item| {
         let name = match (&item.name, item.version) {
             (Some(name), Some(version)) => format!("{name}@{version}"),
             (name, _) => name.as_deref().unwrap_or(NO_NAME).to_owned(),
         };
         let pinned = item.pinned_ms.map_or("-".to_owned(), output::date);
-        vec![name, output::bytes(item.bytes), heading(item.reason), pinned, output::id(&item.id)]
+        vec![
+            name,
+            output::bytes(item.bytes),
+            heading(item.reason),
+            pinned,
+            last_use(item.used_ms),
+            output::id(&item.id),
+        ]
     })
 }
 
@@ -99,9 +115,13 @@ fn format_usage(usage: &DiskUsage) -> String {
     let name_row = |usage: &NameUsage| {
         let sizes = [usage.bytes, usage.shared_bytes, usage.reclaimable_bytes].map(output::bytes);
         let name = usage.name.as_deref().unwrap_or(NO_NAME).to_owned();
-        [name, usage.items.to_string()].into_iter().chain(sizes).chain([heading(usage.reason)]).collect()
+        [name, usage.items.to_string()]
+            .into_iter()
+            .chain(sizes)
+            .chain([heading(usage.reason), last_use(usage.used_ms)])
+            .collect()
     };
-    let headings = ["name", "versions", "size", "shared", "reclaimable", "reason"];
+    let headings = ["name", "versions", "size", "shared", "reclaimable", "reason", "last use (UTC)"];
     let names = if usage.names.is_empty() {
         String::new()
     } else {

@@ -19,6 +19,7 @@ mod peers;
 mod pin;
 mod profile;
 mod prune;
+mod purge;
 mod put;
 mod refs;
 mod replicate;
@@ -59,6 +60,7 @@ pub enum Command {
     Du(du::Du),
     Rm(rm::Rm),
     Prune(prune::Prune),
+    Purge(purge::Purge),
     Pin(pin::Pin),
     Unpin(pin::Unpin),
     #[command(subcommand)]
@@ -107,6 +109,7 @@ impl Command {
             Self::Du(command) => command.run(node),
             Self::Rm(command) => command.run(node),
             Self::Prune(command) => command.run(node),
+            Self::Purge(command) => command.run(node),
             Self::Pin(command) => command.run(node),
             Self::Unpin(command) => command.run(node),
             Self::Ref(command) => command.run(node),

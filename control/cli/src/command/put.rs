@@ -1,11 +1,12 @@
 //! `velo put`: a file or a directory goes into this node's store, where it is pinned.
 
 use std::path::PathBuf;
+use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
 use serde_json::json;
-use velo_api::{OriginPut, OriginPutReply, RefPut, RefView, StatusView};
-use velo_client::control::{Control, encode_path};
+use velo_api::{OriginPut, OriginPutReply, RefPut, RefView, ReplicationPut, ReplicationView, StatusView};
+use velo_client::control::encode_path;
 use velo_client::exit::{self, Failure};
 use velo_client::interrupt::Interrupt;
 use velo_client::job::Limits;
@@ -18,6 +19,7 @@ use velo_content::vm;
 use velo_proto::refs::RefName;
 use velo_socket::Priority;
 
+use super::replicate::Wait;
 use crate::patterns::Patterns;
 
 /// Timeout for finding a node with the base. It is short, because deltas are only an optimisation.
@@ -40,6 +42,9 @@ pub struct Put {
     /// Also store it in the origin (the key origin.url)
     #[arg(long)]
     origin: bool,
+    /// Set a policy for this many copies, and wait for them before the name changes
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..))]
+    copies: Option<u16>,
     /// Store the targets of links inside the directory instead of the links. A snapshot in the Hugging Face
     /// cache contains only links to files outside the snapshot
     #[arg(short = 'L', long)]
@@ -64,7 +69,7 @@ impl Put {
         let interrupt = Interrupt::catch()?;
         let mut velod = node.velod()?;
         // Fail early if a later step needs the control service.
-        let control = if self.name.is_some() || self.origin || self.base.is_some() {
+        let control = if self.name.is_some() || self.origin || self.base.is_some() || self.copies.is_some() {
             Some(node.control()?)
         } else {
             None
@@ -118,11 +123,32 @@ impl Put {
         if self.origin {
             progress.phase("to origin");
             let put = OriginPut { id: summary.id.to_string() };
-            origin = Some(upload_to_origin(node.control()?, put, &interrupt)?);
+            let control = node.control()?;
+            origin = Some(interruptible::<OriginPutReply>(&interrupt, move || {
+                control.post_long("/v1/origin/put", &put)
+            })?);
+        }
+        if let (Some(copies), Some(control)) = (self.copies, &control) {
+            let (id, put) = (summary.id.to_string(), ReplicationPut { copies, ..ReplicationPut::default() });
+            // A policy for more copies, or for zones, must not be weakened.
+            let policies =
+                control.get::<Vec<ReplicationView>>("/v1/replication", &[("id", &id)]).unwrap_or_default();
+            if policies.iter().all(|policy| policy.desired < copies) {
+                let zones = policies.into_iter().next().map(|policy| policy.zones).unwrap_or_default();
+                control.put::<ReplicationView>(
+                    &format!("/v1/replication/{id}"),
+                    &ReplicationPut { zones, ..put },
+                )?;
+            }
+            Wait { control, interrupt: &interrupt, progress: &mut progress, timeout: Wait::TIMEOUT }
+                .for_id(&id)?;
         }
         if let (Some(ref_name), Some(control)) = (&self.name, &control) {
             let put = RefPut { id: summary.id.to_string(), expect: None };
-            name = Some(control.put::<RefView>(&format!("/v1/refs/{}", encode_path(ref_name)), &put)?);
+            let (control, path) = (control.clone(), format!("/v1/refs/{}", encode_path(ref_name)));
+            // A policy may delay this until other nodes have the content.
+            progress.phase("naming");
+            name = Some(interruptible::<RefView>(&interrupt, move || control.put_long(&path, &put))?);
         }
         if let Some(deltas) = &deltas {
             vm::release_old_deltas(node, &deltas.targets());
@@ -188,16 +214,17 @@ impl Put {
     }
 }
 
-/// Requests the upload to the origin. It is cancelled when this process exits.
-fn upload_to_origin(
-    control: Control,
-    put: OriginPut,
+/// Waits for a slow request, which is cancelled when this process exits.
+fn interruptible<T: Send + 'static>(
     interrupt: &Interrupt,
-) -> anyhow::Result<OriginPutReply> {
-    let response = std::thread::spawn(move || control.post_long("/v1/origin/put", &put));
-    while !response.is_finished() {
-        interrupt.check()?;
-        std::thread::sleep(Duration::from_millis(50));
+    request: impl FnOnce() -> anyhow::Result<T> + Send + 'static,
+) -> anyhow::Result<T> {
+    let (sender, response) = mpsc::channel();
+    std::thread::spawn(move || sender.send(request()));
+    loop {
+        match response.recv_timeout(Duration::from_millis(50)) {
+            Err(mpsc::RecvTimeoutError::Timeout) => interrupt.check()?,
+            result => return result?,
+        }
     }
-    response.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
 }

@@ -101,7 +101,7 @@ impl Refs {
             }
             Self::Set { name, content, expect } => {
                 let id = node.resolve(&content)?.to_string();
-                let view: RefView = control.put(&ref_path(&name), &RefPut { id, expect })?;
+                let view: RefView = control.put_long(&ref_path(&name), &RefPut { id, expect })?;
                 if versions::is_unavailable(&control, &view.id) {
                     node.output.warn(format!(
                         "no reachable node has all of {}: readers of {name} will wait or fail until one has",

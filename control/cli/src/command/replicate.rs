@@ -2,34 +2,40 @@
 
 mod follow;
 mod image;
+mod wait;
 
 use std::collections::{BTreeMap, HashMap};
+use std::time::Duration;
 
 use serde_json::json;
 use velo_api::{PeerState, PeerView, RefView, ReplicationPut, ReplicationView, RolloutTargets};
 use velo_client::control::{Control, encode_path};
 use velo_client::exit::{self, Failure};
+use velo_client::interrupt::Interrupt;
 use velo_client::node::Node;
 use velo_client::output;
+use velo_client::progress::Progress;
 use velo_proto::refs::is_internal;
 
+pub(super) use self::wait::Wait;
 use super::refs;
 
 /// Keep a number of copies in the cluster, even when nodes fail
 ///
 /// `velo replicate NAME --copies 3` keeps three copies and spreads them over the zones. `--zone eu=1 --zone
 /// us=1` keeps one copy in each of these zones. Each node holds one copy at most. A policy applies to the
-/// current version of the name. With --follow, it moves to each new version.
+/// current version of the name. With --follow, it moves to each new version. A prefix such as `models/` covers all
+/// its names, including future ones, and implies --follow.
 #[derive(Debug, clap::Args)]
 #[command(args_conflicts_with_subcommands = true, subcommand_negates_reqs = true)]
 pub struct Replicate {
     #[command(subcommand)]
     action: Option<Action>,
-    /// Content: an id, at least 8 digits of one, a name, or an oci:// URL
+    /// Content: an id, at least 8 digits of one, a name, a prefix of names, or an oci:// URL
     #[arg(value_name = "ID|NAME", required = true)]
     content: Option<String>,
     /// Number of copies in the cluster
-    #[arg(long, value_name = "N", required_unless_present_any = ["zone", "follow"])]
+    #[arg(long, value_name = "N", required_unless_present_any = ["zone", "follow", "nodes"])]
     copies: Option<u16>,
     /// Minimum number of copies in a zone; may be given for several zones
     #[arg(long, value_name = "ZONE=N", value_parser = zone)]
@@ -39,8 +45,14 @@ pub struct Replicate {
     #[arg(long)]
     follow: bool,
     /// The nodes that follow: `all`, or zones and nodes separated by commas
-    #[arg(long, value_name = "NODES", value_delimiter = ',', requires = "follow", conflicts_with_all = ["copies", "zone"])]
+    #[arg(long, value_name = "NODES", value_delimiter = ',', conflicts_with_all = ["copies", "zone"])]
     nodes: Vec<String>,
+    /// Let puts and S3 uploads to the followed names succeed only when this many nodes have the content
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..))]
+    ack: Option<u16>,
+    /// Return when the copies exist. Fail if they make no progress for this time
+    #[arg(long, value_name = "TIME", num_args = 0..=1, require_equals = true, default_missing_value = "30s", value_parser = humantime::parse_duration)]
+    wait: Option<Duration>,
 }
 
 #[derive(Debug, clap::Subcommand)]
@@ -76,12 +88,17 @@ impl Replicate {
     pub fn run(self, node: &Node) -> anyhow::Result<()> {
         let control = node.control()?;
         match (self.action, self.content) {
+            (Some(Action::Status { content: Some(prefix), .. }), _) if follow::is_prefix(&prefix) => {
+                follow::prefix_status(node, &control, &prefix)
+            }
             (Some(Action::Status { content: Some(name), versions }), _)
                 if versions || follow::is_followed(&control, &name)? =>
             {
                 follow::status(node, &control, &name)
             }
-            (Some(Action::Rm { content }), _) if follow::is_followed(&control, &content)? => {
+            (Some(Action::Rm { content }), _)
+                if follow::is_prefix(&content) || follow::owns_policy(&control, &content)? =>
+            {
                 follow::remove(node, &control, &content)
             }
             (Some(Action::Status { content, .. }), _) => {
@@ -127,11 +144,34 @@ impl Replicate {
                 if self.follow && image::is_image(&content) {
                     return Err(Failure::usage("--follow takes a name of the cluster, not an image"));
                 }
-                if self.follow {
+                let follows = self.follow || follow::is_prefix(&content);
+                if !follows && (self.ack.is_some() || !self.nodes.is_empty()) {
+                    return Err(Failure::usage("--ack and --nodes require --follow, or a prefix of names"));
+                }
+                let wait = |for_copies: &dyn Fn(Wait<'_>) -> anyhow::Result<()>| {
+                    let Some(timeout) = self.wait else { return Ok(()) };
+                    let progress = &mut Progress::begin(&node.output, "copying", 0);
+                    for_copies(Wait { control: &control, interrupt: &Interrupt::never(), progress, timeout })
+                };
+                if follows {
                     let is_default = self.nodes.is_empty() && self.copies.is_none() && zones.is_empty();
                     let nodes = if is_default { vec!["all".to_owned()] } else { self.nodes };
-                    let targets = RolloutTargets { nodes, copies: self.copies.unwrap_or_default(), zones };
-                    return follow::set(node, &control, &content, &targets);
+                    let targets = RolloutTargets {
+                        nodes,
+                        copies: self.copies.unwrap_or_default(),
+                        zones,
+                        ack: self.ack,
+                    };
+                    let view = follow::set(node, &control, &content, &targets)?;
+                    for name in self
+                        .wait
+                        .map(|_| follow::names(&control, &view.name))
+                        .transpose()?
+                        .unwrap_or_default()
+                    {
+                        wait(&|wait| wait.for_name(&name))?;
+                    }
+                    return follow::report(node, &view);
                 }
                 let id = image::resolve_or_import(node, &content)?.to_string();
                 let put = ReplicationPut { copies: self.copies.unwrap_or_default(), zones };
@@ -141,8 +181,19 @@ impl Replicate {
                     node.output.warn(reason);
                 }
                 note_older_policies(node, &control, &content);
+                wait(&|wait| wait.for_id(&id))?;
+                let view = match self.wait {
+                    Some(_) => control
+                        .get::<Vec<ReplicationView>>("/v1/replication", &[("id", &id)])?
+                        .pop()
+                        .unwrap_or(view),
+                    None => view,
+                };
                 node.output.result(&json!({ "ok": true, "policy": view }), || {
                     let copies = output::count(view.desired.into(), "copy");
+                    if self.wait.is_some() {
+                        return format!("The cluster has {copies} of {content}.");
+                    }
                     format!(
                         "The policy asks for {copies} of {content}.\n`velo replicate status` shows the progress."
                     )

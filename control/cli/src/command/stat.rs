@@ -39,11 +39,12 @@ impl Stat {
         if info.local.is_none()
             && info.remote.is_some()
             && info.holders().next().is_none()
+            && info.as_deltas().next().is_none()
             && origin != Some(true)
         {
             if vm::is_stored_as_delta(node, info.id)? {
                 return Err(Failure::not_found(format!(
-                    "{} is stored only as a delta: `velo get` builds it from its base",
+                    "{} is stored as a delta, and no node has its whole chain: `velo get` tries to collect it",
                     self.content
                 )));
             }
@@ -72,6 +73,7 @@ impl Stat {
                 "blobs": tree.blobs().count(),
             })),
             "holders": info.holders().collect::<Vec<_>>(),
+            "as_deltas": info.as_deltas().collect::<Vec<_>>(),
             "origin": origin,
             "in_place": info.locations,
         });
@@ -114,6 +116,10 @@ impl ObjectInfo {
         self.remote.iter().flatten().flat_map(|response| &response.holders)
     }
 
+    fn as_deltas(&self) -> impl Iterator<Item = &str> {
+        self.remote.iter().flatten().flat_map(|response| &response.as_deltas).map(String::as_str)
+    }
+
     fn text(&self) -> String {
         let mut text = format!("{}\n", self.id);
         if let Some(tree) = &self.tree {
@@ -128,7 +134,11 @@ impl ObjectInfo {
         if !self.locations.is_empty() {
             text.push_str(&format!("in place on this node:\n{}", locations::format_lines(&self.locations)));
         }
+        if self.as_deltas().next().is_some() {
+            text.push_str(&format!("stored as deltas on {}\n", output::name_list(self.as_deltas())));
+        }
         let local = match &self.local {
+            None if self.as_deltas().next().is_some() => "not built here".to_owned(),
             None => "not here".to_owned(),
             Some(stat) => {
                 let pin = if self.pinned { ", pinned" } else { "" };

@@ -304,5 +304,5 @@ fn prepare_naming(node: &Node, name: Option<&str>) -> anyhow::Result<Option<Cont
 fn set_ref(control: Option<Control>, name: Option<&str>, id: &str) -> anyhow::Result<Option<RefView>> {
     let (Some(control), Some(name)) = (control, name) else { return Ok(None) };
     let put = RefPut { id: id.to_owned(), expect: None };
-    control.put(&format!("/v1/refs/{}", encode_path(name)), &put).map(Some)
+    control.put_long(&format!("/v1/refs/{}", encode_path(name)), &put).map(Some)
 }

@@ -409,7 +409,7 @@ impl Watch<'_> {
 
     fn publish(&self, control: &Control, version: BlobId) -> anyhow::Result<()> {
         let put = RefPut { id: version.to_string(), expect: None };
-        control.put::<RefView>(&format!("/v1/refs/{}", encode_path(self.name)), &put)?;
+        control.put_long::<RefView>(&format!("/v1/refs/{}", encode_path(self.name)), &put)?;
         Ok(())
     }
 }

@@ -144,6 +144,10 @@ pub struct Metrics {
     pub upload_publications: IntCounter,
     /// Policies that this node reconciles and that lack copies.
     pub replication_deficit: IntGauge,
+    /// Names whose current content no reachable node can supply, according to the last census.
+    pub names_without_copy: IntGauge,
+    /// Names whose current content has fewer copies than a policy requires, according to the last census.
+    pub names_under_replicated: IntGauge,
     /// Followed names whose current version this node lacks.
     pub rollouts_behind: IntGauge,
     /// Peers that are much slower than others under load.
@@ -324,6 +328,14 @@ impl Metrics {
             replication_deficit: gauge(
                 "replication_deficit",
                 "Objects managed by this node that have fewer copies than their policy requires",
+            ),
+            names_without_copy: gauge(
+                "names_without_copy",
+                "Names of the cluster whose content no reachable node has",
+            ),
+            names_under_replicated: gauge(
+                "names_under_replicated",
+                "Names of the cluster with fewer copies than their policy requires",
             ),
             rollouts_behind: gauge("rollouts_behind", "Followed names whose current version this node lacks"),
             slow_sources: gauge("slow_sources", "Peers that are much slower than others under load"),

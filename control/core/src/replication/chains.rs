@@ -1,7 +1,7 @@
 //! Versions that are stored as deltas: keeps the chains of pinned versions
 //! published, and converts the pins of releases that recorded no chains.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -29,12 +29,12 @@ impl Replication {
         published(&self.names.refs(), prefix).filter(|link| !link.is_companion()).collect()
     }
 
-    fn links_to(&self, target: BlobId) -> Vec<Link> {
+    pub(crate) fn links_to(&self, target: BlobId) -> Vec<Link> {
         leading_to(target, |prefix| self.links(prefix))
     }
 
     /// Returns the directory keys of each id and of the deltas that produce it.
-    pub(super) fn directory_keys(&self, ids: &[ObjectId]) -> Vec<Vec<Key>> {
+    fn directory_keys(&self, ids: &[ObjectId]) -> Vec<Vec<Key>> {
         let mut deltas: HashMap<BlobId, Vec<BlobId>> = HashMap::new();
         for link in self.links(DELTAS) {
             deltas.entry(link.target).or_default().push(link.delta);
@@ -44,17 +44,26 @@ impl Replication {
             .collect()
     }
 
-    /// Returns the members that the directory lists for any of these ids, or for the deltas that produce them.
-    pub(crate) async fn listed_holders(&self, ids: &[ObjectId]) -> HashSet<NodeId> {
-        self.directory.lookup_all(&self.directory_keys(ids).concat()).await.into_values().flatten().collect()
+    /// Returns the members that the directory lists for each id, or for the deltas that produce it.
+    pub(crate) async fn listed_holders(&self, ids: &[ObjectId]) -> Vec<BTreeSet<NodeId>> {
+        let keys = self.directory_keys(ids);
+        let listed = self.directory.lookup_all(&keys.concat()).await;
+        keys.iter()
+            .map(|keys| keys.iter().filter_map(|key| listed.get(key)).flatten().copied().collect())
+            .collect()
     }
 
     /// Returns whether this node can supply all of some content: from the store, from files in place, or from deltas.
     pub(crate) async fn can_supply(&self, id: ObjectId) -> Result<bool, VelodError> {
-        if self.is_complete(id).await? {
-            return Ok(true);
+        Ok(self.supplied_bytes(id).await?.is_some())
+    }
+
+    /// Like [`Self::can_supply`], but returns the size of the local files. It is 0 for a chain without a pin.
+    pub(crate) async fn supplied_bytes(&self, id: ObjectId) -> Result<Option<u64>, VelodError> {
+        if let Some(local) = self.completeness(id).await?.filter(|local| local.complete) {
+            return Ok(Some(local.total_bytes));
         }
-        Ok(self.local_chain(id.blob, &self.links_to(id.blob), &HashSet::new()).await?.is_some())
+        Ok(self.local_chain(id.blob, &self.links_to(id.blob), &HashSet::new()).await?.map(|_| 0))
     }
 
     /// Returns the recorded delta chain of a pinned version.

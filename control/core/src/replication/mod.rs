@@ -9,5 +9,5 @@ mod refill;
 mod rollout;
 mod service;
 
-pub use rollout::{MemberStatus, Rollouts};
+pub use rollout::{MemberStatus, Policies, Policy, Quorum, Role, Rollouts};
 pub use service::{PolicyError, Replication};

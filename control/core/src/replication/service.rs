@@ -8,7 +8,6 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use velo_object::{NodeId, ObjectId, ObjectKind, PIECE_BYTES, Tree};
-use velo_proto::directory::Key;
 use velo_proto::membership::MemberRecord;
 use velo_proto::messages::{MAX_IDS, MAX_POLICY_IDS, PeerRequest, PeerResponse};
 use velo_proto::replication::{
@@ -167,14 +166,8 @@ impl Replication {
     async fn execute(self: Arc<Self>, step: Step) {
         match step {
             Step::Find(ids) => {
-                // The directory lists the holder of a chain under its last delta.
-                let keys = self.directory_keys(&ids);
-                let holders_by_key = self.directory.lookup_all(&keys.concat()).await;
-                let holders = |keys: &Vec<Key>| {
-                    keys.iter().filter_map(|key| holders_by_key.get(key)).flatten().copied().collect()
-                };
-                let holders_by_id: BTreeMap<ObjectId, Vec<NodeId>> =
-                    ids.into_iter().zip(keys.iter().map(holders)).collect();
+                let holders = self.listed_holders(&ids).await.into_iter().map(Vec::from_iter);
+                let holders_by_id: BTreeMap<ObjectId, Vec<NodeId>> = ids.into_iter().zip(holders).collect();
                 self.reconciler.lock().handle_found(Instant::now(), &holders_by_id);
             }
             Step::Query(node, ids) => {

@@ -3,7 +3,7 @@
 //! The store refuses to delete what a root or a running reader needs. The collector also spares the cache that other
 //! content needs, and the last copy of a name.
 
-use std::collections::{BTreeSet, HashSet};
+use std::collections::{BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -27,6 +27,8 @@ const RULE_INTERVAL: Duration = Duration::from_secs(30);
 const ARCHIVE_INTERVAL: Duration = Duration::from_secs(3600);
 /// The pause after a pass, as a multiple of its duration.
 const PAUSE_FACTOR: u32 = 4;
+/// Time for which an old version stays after it was put again. It is probably about to become the next version.
+const NAMING_GRACE_MS: u64 = 3_600_000;
 /// Number of files in one request to delete them.
 const BATCH_FILES: usize = 4096;
 
@@ -84,7 +86,7 @@ impl Collector {
         let last = self.copies.without_other_copy(&Vec::from_iter(items.iter().map(|item| item.id))).await;
         items.retain(|item| last.contains(&item.id));
         items.sort_by_key(|item| item.title());
-        Ok(items.into_iter().map(|item| item.view(inventory.bytes_of(&item.files))).collect())
+        Ok(items.into_iter().map(|item| inventory.view(item, |_| true)).collect())
     }
 
     /// Deletes cache, and on request old versions.
@@ -147,15 +149,20 @@ impl Collector {
     /// Unpins and deletes some content, except the files that other complete content needs.
     pub async fn remove(&self, id: ObjectId) -> Result<Removal, VelodError> {
         let needed = self.needed_cache(&HashSet::from([id]), Standing::Removed).await?;
-        self.remove_except(id, &needed).await
+        self.remove_except(id, &needed, u64::MAX).await
     }
 
-    async fn remove_except(&self, id: ObjectId, needed: &HashSet<BlobId>) -> Result<Removal, VelodError> {
+    async fn remove_except(
+        &self,
+        id: ObjectId,
+        needed: &HashSet<BlobId>,
+        cutoff_ms: u64,
+    ) -> Result<Removal, VelodError> {
         let has_parts = id.kind == ObjectKind::Tree && !needed.is_empty();
         let mut kept =
             if has_parts { tree_parts(&self.velod, id.blob).await.unwrap_or_default() } else { Vec::new() };
         kept.retain(|blob| needed.contains(blob));
-        self.velod.delete(Request::RemoveExcept(id, kept)).await
+        self.velod.delete(Request::RemoveExcept(id, kept, cutoff_ms)).await
     }
 
     /// Returns the files of the complete, unpinned versions up to a standing, if a removed tree may share them.
@@ -191,10 +198,14 @@ impl Collector {
     pub async fn expire(&self, rules: &[(RefName, Rule)]) -> Result<Removal, VelodError> {
         // A full disk must not prevent the cleanup.
         let _ = self.history.update().await;
-        let mut expired = HashSet::new();
+        let mut cutoffs = HashMap::new();
         for (name, rule) in rules {
-            expired.extend(self.expired_versions(name, *rule));
+            let changed_ms =
+                self.history.refs.lock().get(name).map_or(0, |state| state.current.value().written_ms);
+            let cutoff_ms = changed_ms.max(now_ms().saturating_sub(NAMING_GRACE_MS));
+            cutoffs.extend(self.expired_versions(name, *rule).into_iter().map(|id| (id, cutoff_ms)));
         }
+        let mut expired: HashSet<ObjectId> = cutoffs.keys().copied().collect();
         if !expired.is_empty() {
             let pins: HashSet<ObjectId> = self.velod.pins().await?.into_iter().collect();
             expired.retain(|id| pins.contains(id) && self.replication.policies.lock().get(id).is_none());
@@ -208,8 +219,8 @@ impl Collector {
         for id in expired {
             tracing::info!(%id, "removing a version that no rule keeps");
             // A followed name may still pin it. It then becomes cache when the follower moves on.
-            unless_gone(self.velod.pin(id, false).await)?;
-            match self.remove_except(id, &needed).await {
+            self.velod.unpin_older(id, cutoffs[&id]).await?;
+            match self.remove_except(id, &needed, cutoffs[&id]).await {
                 Ok(removal) => {
                     (total.blobs, total.bytes) = (total.blobs + removal.blobs, total.bytes + removal.bytes);
                     total.kept_blobs += removal.kept_blobs;
@@ -238,7 +249,7 @@ impl Collector {
         for (name, _) in rules {
             let is_affected =
                 self.history.local(name).iter().any(|value| value.id.is_some_and(|id| expired.contains(&id)));
-            if is_affected && self.rollouts.policies.lock().get(name).is_some() {
+            if is_affected && self.rollouts.policies.of(name).is_some() {
                 for member in self.rollouts.status(name, None).await.1 {
                     member.state.and_then(|state| state.fetching).map(|version| expired.remove(&version.id));
                 }

@@ -1,6 +1,6 @@
-//! Finds out whether other nodes can supply some content, and moves a last copy to one of them.
+//! Finds out whether other nodes can supply some content, and has them make copies.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::HashSet;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -12,11 +12,13 @@ use velo_object::{Failure, NodeId, ObjectId};
 use velo_proto::membership::RosterEntry;
 use velo_proto::messages::{MAX_POLICY_IDS, PeerRequest, PeerResponse};
 use velo_proto::retention::{RetentionRequest, RetentionResponse};
+use velo_runtime::polled::PolledTasks;
 use velo_socket::Priority;
 
+use super::locator::Locator;
 use crate::cluster::Cluster;
 use crate::peers::{CALL_TIMEOUT, Peers};
-use crate::replication::Replication;
+use crate::replication::{Quorum, Replication};
 use crate::transfers::origin::Origin;
 use crate::velod::VelodError;
 
@@ -24,18 +26,21 @@ use crate::velod::VelodError;
 const CONCURRENT_QUERIES: usize = 16;
 /// The member may have to read the tables of trees, or to copy files in place into its store.
 const SLOW_TIMEOUT: Duration = Duration::from_secs(30);
-const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// Maximum wait of a request for the end of a fetch, and the pause after a member was too busy for one.
+const RESPONSE_TIME: Duration = Duration::from_secs(10);
+const BUSY_PAUSE: Duration = Duration::from_millis(100);
 
 /// The copies of content on this node and on others.
 pub struct Copies {
     cluster: Arc<Cluster>,
     peers: Peers,
     replication: Arc<Replication>,
+    locator: Arc<Locator>,
     origin: Option<Arc<Origin>>,
     /// The content that this node is about to delete.
     leaving: Mutex<HashSet<ObjectId>>,
-    /// The content that other members are moving here, with the result once there is one.
-    adoptions: Mutex<HashMap<ObjectId, Option<Result<(), String>>>>,
+    /// The fetches for other members, by content and pin.
+    fetches: PolledTasks<(ObjectId, bool), Result<(), String>>,
 }
 
 /// Hides copies from other members until it is dropped.
@@ -51,15 +56,17 @@ impl Copies {
     pub(super) fn new(
         cluster: Arc<Cluster>,
         replication: Arc<Replication>,
+        locator: Arc<Locator>,
         origin: Option<Arc<Origin>>,
     ) -> Self {
         Self {
             peers: cluster.peers(),
             cluster,
             replication,
+            locator,
             origin,
             leaving: Mutex::default(),
-            adoptions: Mutex::default(),
+            fetches: PolledTasks::default(),
         }
     }
 
@@ -81,17 +88,20 @@ impl Copies {
         Ok(supplied)
     }
 
-    /// Returns whether this node, another reachable member or the origin can supply all of some content.
+    /// Returns whether the reachable members together, or the origin, can supply all of some content.
     pub async fn is_available(&self, id: ObjectId) -> Result<bool, VelodError> {
-        Ok(self.replication.can_supply(id).await? || self.without_other_copy(&[id]).await.is_empty())
+        Ok(self.replication.can_supply(id).await?
+            || self.without_other_copy(&[id]).await.is_empty()
+            || self.locator.is_spread(id).await)
     }
 
     /// Returns the ids that neither another reachable member nor the origin can supply.
     pub(super) async fn without_other_copy(&self, ids: &[ObjectId]) -> HashSet<ObjectId> {
         let mut lacking = HashSet::new();
         for batch in ids.chunks(MAX_POLICY_IDS) {
-            let (listed, remaining) =
-                (self.replication.listed_holders(batch).await, Mutex::new(batch.to_vec()));
+            let listed: HashSet<NodeId> =
+                self.replication.listed_holders(batch).await.into_iter().flatten().collect();
+            let remaining = Mutex::new(batch.to_vec());
             let mut members = self.cluster.reachable_members();
             members.sort_by_key(|node| !listed.contains(node));
             let query = |node| {
@@ -163,54 +173,50 @@ impl Copies {
         };
         let target = target
             .ok_or("no other node takes copies: `velo peers` shows their state and their free space")?;
-        let request = PeerRequest::Retention(RetentionRequest::Adopt(id));
+        self.copy_to(target, id, true).await.map(|()| target)
+    }
+
+    /// Has enough targets of a name fetch its next content. Returns them.
+    ///
+    /// # Errors
+    /// The explanation for the user.
+    pub async fn distribute(&self, id: ObjectId, quorum: &Quorum) -> Result<Vec<NodeId>, String> {
+        let has_local_copy = self.replication.can_supply(id).await.map_err(|error| error.to_string())?;
+        quorum.reach(has_local_copy, quorum.targets.clone(), |node| self.copy_to(node, id, false)).await
+    }
+
+    async fn copy_to(&self, node: NodeId, id: ObjectId, pin: bool) -> Result<(), String> {
+        let request = PeerRequest::Retention(RetentionRequest::Fetch { id, pin });
         loop {
-            match self
-                .peers
-                .request(target, &request, SLOW_TIMEOUT)
-                .await
-                .map_err(|error| error.to_string())?
-            {
-                PeerResponse::Retention(RetentionResponse::Adopted(true)) => return Ok(target),
-                PeerResponse::Retention(RetentionResponse::Adopted(false)) => {
-                    tokio::time::sleep(POLL_INTERVAL).await
-                }
-                _ => return Err(self.peers.unexpected(target).to_string()),
+            match self.peers.request(node, &request, RESPONSE_TIME + CALL_TIMEOUT).await {
+                Ok(PeerResponse::Retention(RetentionResponse::Fetched(true))) => return Ok(()),
+                Ok(PeerResponse::Retention(RetentionResponse::Fetched(false))) => {}
+                Err(error) if error.is_busy() => tokio::time::sleep(BUSY_PAUSE).await,
+                Err(error) => return Err(error.to_string()),
+                Ok(_) => return Err(self.peers.unexpected(node).to_string()),
             }
         }
     }
 
-    /// Starts to fetch and pin some content, and returns whether that has ended.
-    pub(super) async fn handle_adopt(self: &Arc<Self>, id: ObjectId) -> Result<bool, Failure> {
-        let previous = {
-            let mut adoptions = self.adoptions.lock();
-            match adoptions.insert(id, None) {
-                Some(Some(result)) => adoptions.remove(&id).and(Some(result)),
-                Some(None) => return Ok(false),
-                None => None,
-            }
-        };
-        match previous {
-            // The caller that started it may have gone long ago, so the result is checked.
-            Some(Ok(())) => Ok(self.replication.can_supply(id).await?),
-            Some(Err(error)) => Err(Failure::unavailable(error)),
-            None => {
-                let this = Arc::clone(self);
-                tokio::spawn(async move {
-                    let result = this.adopt(id).await;
-                    this.adoptions.lock().insert(id, Some(result));
-                });
-                Ok(false)
-            }
+    /// Fetches content for another member. Returns false if that takes long, and continues meanwhile.
+    pub(super) async fn handle_fetch(self: &Arc<Self>, id: ObjectId, pin: bool) -> Result<bool, Failure> {
+        if self.cluster.drained.load(Ordering::Relaxed) {
+            return Err(Failure::unavailable("it is drained"));
         }
+        let this = Arc::clone(self);
+        let result =
+            self.fetches.poll((id, pin), RESPONSE_TIME, async move { this.fetch(id, pin).await }).await;
+        Ok(result.transpose().map_err(Failure::unavailable)?.is_some())
     }
 
-    async fn adopt(&self, id: ObjectId) -> Result<(), String> {
+    async fn fetch(&self, id: ObjectId, pin: bool) -> Result<(), String> {
         let velod = &self.peers.velod;
-        let was_pinned = velod.pins().await.map_err(|error| error.to_string())?.contains(&id);
-        velod.pin(id, true).await.map_err(|error| error.to_string())?;
+        let adds_pin = pin && !velod.pins().await.map_err(|error| error.to_string())?.contains(&id);
+        if adds_pin {
+            velod.pin(id, true).await.map_err(|error| error.to_string())?;
+        }
         let fetched = self.replication.fetch(id, Priority::Normal, &|_| true).await;
-        if fetched.is_err() && !was_pinned {
+        if fetched.is_err() && adds_pin {
             let _ = velod.pin(id, false).await;
         }
         fetched

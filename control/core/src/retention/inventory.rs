@@ -21,6 +21,8 @@ pub(super) struct File {
     pub(super) is_in_place: bool,
     /// Whether the store protects it.
     pub(super) is_pinned: bool,
+    /// The time of its last use, if that was queried and is known.
+    pub(super) used_ms: Option<u64>,
     /// One bit for the reason of each item that uses it.
     claims: u8,
 }
@@ -33,6 +35,7 @@ impl File {
             is_complete: stat.complete,
             is_in_place,
             is_pinned: stat.pinned,
+            used_ms: None,
             claims: 0,
         }
     }
@@ -90,7 +93,8 @@ pub(super) struct Item {
     pub(super) reason: Reason,
     /// The version with the closest standing.
     pub(super) label: Option<Label>,
-    url: Option<String>,
+    /// The URL from which it was imported, or the repository that needs it.
+    source: Option<String>,
     pinned_ms: Option<u64>,
     /// Its local files.
     pub(super) files: Vec<BlobId>,
@@ -100,7 +104,7 @@ pub(super) struct Item {
 
 impl Item {
     pub(super) fn title(&self) -> Option<&str> {
-        self.label.as_ref().map(|label| label.name.as_str()).or(self.url.as_deref())
+        self.label.as_ref().map(|label| label.name.as_str()).or(self.source.as_deref())
     }
 
     /// Whether it is the current content of a user's name.
@@ -108,14 +112,12 @@ impl Item {
         self.label.as_ref().is_some_and(|label| label.standing == Standing::Current)
     }
 
-    pub(super) fn view(&self, bytes: u64) -> StoredItem {
-        StoredItem {
-            id: self.id.to_string(),
-            name: self.title().map(str::to_owned),
-            version: self.label.as_ref().map(|label| label.version),
-            reason: self.reason,
-            pinned_ms: self.pinned_ms,
-            bytes,
+    /// Returns a text by which commands accept it.
+    pub(super) fn describe(&self) -> String {
+        match &self.label {
+            Some(Label { name, standing: Standing::Current | Standing::Internal, .. }) => name.to_string(),
+            Some(Label { name, version, .. }) => format!("{name}@{version}"),
+            None => self.id.to_string(),
         }
     }
 }
@@ -125,6 +127,8 @@ impl Item {
 pub(super) struct Inventory {
     pub(super) files: HashMap<BlobId, File>,
     pub(super) items: Vec<Item>,
+    /// The pack of each pinned blob without a file of its own.
+    packs: HashMap<BlobId, BlobId>,
 }
 
 impl Inventory {
@@ -132,12 +136,20 @@ impl Inventory {
     pub(super) async fn take(history: &History, with_policy: &HashSet<ObjectId>) -> Result<Self, VelodError> {
         let velod = &history.velod;
         let files = velod.list_with(|blob, stat| (blob, File::new(&stat))).await?;
-        let mut inventory = Self { files: files.into_iter().collect(), items: Vec::new() };
+        let mut inventory =
+            Self { files: files.into_iter().collect(), items: Vec::new(), packs: HashMap::new() };
         // Roots and names are read after the files, so that those of a concurrent put are not missed.
         let mut roots: HashMap<ObjectId, Root> =
             velod.roots().await?.into_iter().map(|root| (root.id, root)).collect();
+        let absent =
+            Vec::from_iter(roots.keys().map(|id| id.blob).filter(|blob| !inventory.files.contains_key(blob)));
+        let located = absent.iter().zip(velod.locate(&absent).await?);
+        inventory.packs.extend(located.filter_map(|(blob, stored)| Some((*blob, stored?.file))));
         for root in roots.values().filter(|root| root.by_upload) {
-            inventory.files.entry(root.id.blob).and_modify(|file| file.claim(Reason::Upload));
+            inventory
+                .files
+                .entry(inventory.file_of(root.id.blob))
+                .and_modify(|file| file.claim(Reason::Upload));
         }
         roots.retain(|_, root| root.by_user || root.by_watch || root.by_policy);
         let chains =
@@ -181,7 +193,7 @@ impl Inventory {
                 id,
                 reason,
                 label,
-                url: urls.remove(&id),
+                source: urls.remove(&id),
                 pinned_ms,
                 files,
                 is_complete,
@@ -191,6 +203,30 @@ impl Inventory {
         links.retain(|link| inventory.files[&link.delta].root_reason() != Some(Reason::OldVersion));
         inventory.claim(links.iter().map(|link| link.delta), Reason::Named);
         Ok(inventory)
+    }
+
+    fn file_of(&self, blob: BlobId) -> BlobId {
+        self.packs.get(&blob).copied().unwrap_or(blob)
+    }
+
+    pub(super) fn add_owners(&mut self, owners: &HashMap<BlobId, String>) {
+        for item in self.items.iter_mut().filter(|item| item.source.is_none()) {
+            item.source = owners.get(&item.id.blob).cloned();
+        }
+    }
+
+    pub(super) async fn add_use_times(&mut self, velod: &Velod) -> Result<(), VelodError> {
+        for stored in velod.locate(&Vec::from_iter(self.files.keys().copied())).await?.into_iter().flatten() {
+            self.files.entry(stored.file).and_modify(|file| file.used_ms = stored.used_ms);
+        }
+        Ok(())
+    }
+
+    /// Returns the last use of a file of some content. Its table does not count, because Velo itself reads that.
+    pub(super) fn used_ms(&self, item: &Item) -> Option<u64> {
+        let files =
+            item.files.iter().filter(|blob| item.id.kind == ObjectKind::Blob || **blob != item.id.blob);
+        files.filter_map(|blob| self.files[blob].used_ms).max()
     }
 
     fn claim(&mut self, blobs: impl Iterator<Item = BlobId>, reason: Reason) {
@@ -205,7 +241,8 @@ impl Inventory {
         pinned_chain: Option<&Chain>,
         links: &[Link],
     ) -> (Vec<BlobId>, bool) {
-        let is_complete = |blob: &BlobId| self.files.get(blob).is_some_and(|file| file.is_complete);
+        let is_complete =
+            |blob: &BlobId| self.files.get(&self.file_of(*blob)).is_some_and(|file| file.is_complete);
         let mut files = vec![id.blob];
         let is_whole = if id.kind == ObjectKind::Tree {
             let parts = if is_complete(&id.blob) { tree_parts(velod, id.blob).await } else { None };
@@ -218,6 +255,7 @@ impl Inventory {
             files.extend(chain.iter().flat_map(Chain::blobs));
             is_complete(&id.blob) || chain.is_some_and(|chain| chain.blobs().all(|blob| is_complete(&blob)))
         };
+        files.iter_mut().for_each(|blob| *blob = self.file_of(*blob));
         files.retain(|blob| self.files.contains_key(blob));
         files.sort_unstable();
         files.dedup();
@@ -242,17 +280,30 @@ impl Inventory {
         self.files.iter().filter(move |(blob, file)| !used.contains(blob) && !file.is_in_place)
     }
 
+    /// Describes an item. Only the selected files count.
+    pub(super) fn view(&self, item: &Item, is_selected: impl Fn(&BlobId) -> bool) -> StoredItem {
+        StoredItem {
+            id: item.id.to_string(),
+            name: item.title().map(str::to_owned),
+            version: item.label.as_ref().map(|label| label.version),
+            reason: item.reason,
+            pinned_ms: item.pinned_ms,
+            used_ms: self.used_ms(item),
+            bytes: self.bytes_of(item.files.iter().filter(|blob| is_selected(blob))),
+        }
+    }
+
     /// Describes the items and loose files, the largest first. Only the selected files count.
     pub(super) fn views(&self, is_selected: impl Fn(&BlobId) -> bool) -> Vec<StoredItem> {
         let items = self.items.iter().filter(|item| item.files.iter().any(&is_selected));
-        let items =
-            items.map(|item| item.view(self.bytes_of(item.files.iter().filter(|blob| is_selected(blob)))));
+        let items = items.map(|item| self.view(item, &is_selected));
         let loose = self.loose_files().filter(|(blob, _)| is_selected(blob)).map(|(blob, file)| StoredItem {
             id: blob.to_string(),
             name: None,
             version: None,
             reason: file.reason(),
             pinned_ms: None,
+            used_ms: file.used_ms,
             bytes: file.bytes,
         });
         let mut views: Vec<StoredItem> = items.chain(loose).collect();

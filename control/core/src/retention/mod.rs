@@ -8,17 +8,24 @@
 //! | `history` | the rules, and the versions of names beyond the ten in their records |
 //! | `inventory` | relates each file of the store to its roots and names |
 //! | `copies` | finds other copies of content, and makes them |
+//! | `locator`, `census` | find the holders of content, and count those of all names |
+//! | `purges`, `eraser` | order all members to erase content, and do so on this node |
 //! | `collector` | removes content: on request, and by the rules |
 //! | `usage` | sums up the inventory |
 //!
 //! **Invariant:** two nodes that prune at once do not both delete the last copies of a name.
 
+mod census;
 mod collector;
 mod copies;
+mod eraser;
 mod history;
 mod inventory;
+mod locator;
+mod purges;
 mod usage;
 
+use std::collections::HashMap;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -26,20 +33,24 @@ use std::time::Duration;
 use futures_util::{StreamExt as _, stream};
 use velo_api::{DiskUsage, MemberUsage};
 use velo_config::Paths;
-use velo_object::Failure;
+use velo_object::{BlobId, Failure};
 use velo_proto::messages::{PeerRequest, PeerResponse};
 use velo_proto::retention::{RetentionRequest, RetentionResponse};
 use velo_runtime::now_ms;
 use velo_runtime::task::joined;
 
+pub use self::census::Census;
 pub use self::collector::Collector;
 pub use self::copies::Copies;
 pub use self::history::History;
 use self::inventory::Inventory;
+pub use self::locator::{Holders, Locator};
+pub use self::purges::{PurgePlan, Purges};
 use crate::cluster::Cluster;
 use crate::names::Names;
 use crate::replication::{Replication, Rollouts};
-use crate::transfers::origin::Origin;
+use crate::table::TableError;
+use crate::transfers::Transfers;
 use crate::velod::VelodError;
 
 /// A member with millions of files needs this long for its inventory.
@@ -56,6 +67,12 @@ pub struct Retention {
     pub copies: Arc<Copies>,
     /// The removal of content.
     pub collector: Collector,
+    /// The search for holders.
+    pub locator: Arc<Locator>,
+    /// The names that lack copies.
+    pub census: Census,
+    /// The removal of content from all members.
+    pub purges: Purges,
 }
 
 impl Retention {
@@ -64,28 +81,64 @@ impl Retention {
         names: &Names,
         replication: &Arc<Replication>,
         rollouts: &Arc<Rollouts>,
-        origin: Option<Arc<Origin>>,
+        transfers: &Transfers,
         data_dir: PathBuf,
     ) -> Result<Self, VelodError> {
         let history = Arc::new(History::open(Arc::clone(cluster), names).await?);
-        let copies = Arc::new(Copies::new(Arc::clone(cluster), Arc::clone(replication), origin));
+        let (locator, origin) =
+            (Arc::new(Locator::new(Arc::clone(cluster), Arc::clone(replication))), &transfers.origin);
+        let copies = Arc::new(Copies::new(
+            Arc::clone(cluster),
+            Arc::clone(replication),
+            Arc::clone(&locator),
+            origin.clone(),
+        ));
+        let census = Census::new(
+            Arc::clone(cluster),
+            names.table(),
+            Arc::clone(replication),
+            rollouts.policies.clone(),
+            Arc::clone(&locator),
+            origin.clone(),
+        );
+        let purges =
+            Purges::open(Arc::clone(cluster), Arc::clone(&history), Arc::clone(&locator), transfers).await?;
         let collector = Collector::new(
             Arc::clone(&history),
             Arc::clone(&copies),
             Arc::clone(replication),
             Arc::clone(rollouts),
         );
-        Ok(Self { cluster: Arc::clone(cluster), paths: Paths::new(data_dir), history, copies, collector })
+        Ok(Self {
+            cluster: Arc::clone(cluster),
+            paths: Paths::new(data_dir),
+            history,
+            copies,
+            collector,
+            locator,
+            census,
+            purges,
+        })
     }
 
-    /// Applies the rules for as long as the node runs.
+    /// Applies the rules and the purges, and counts copies, for as long as the node runs.
     pub async fn retention_loop(self: Arc<Self>) {
-        self.collector.expire_loop().await;
+        tokio::join!(
+            self.collector.expire_loop(),
+            self.census.census_loop(),
+            self.purges.eraser.erase_loop()
+        );
     }
 
-    /// Returns what fills the disks of this node.
-    pub async fn usage(&self, with_items: bool) -> Result<DiskUsage, VelodError> {
-        let (inventory, paths) = (self.collector.inventory().await?, self.paths.clone());
+    /// Returns what fills the disks of this node. `owners` names roots that have no name or URL.
+    pub async fn usage(
+        &self,
+        with_items: bool,
+        owners: &HashMap<BlobId, String>,
+    ) -> Result<DiskUsage, VelodError> {
+        let (mut inventory, paths) = (self.collector.inventory().await?, self.paths.clone());
+        inventory.add_owners(owners);
+        inventory.add_use_times(&self.history.velod).await?;
         Ok(joined(tokio::task::spawn_blocking(move || usage::summarise(&inventory, &paths, with_items)))
             .await)
     }
@@ -113,27 +166,45 @@ impl Retention {
     }
 
     pub(crate) async fn handle(&self, request: RetentionRequest) -> Result<PeerResponse, Failure> {
+        let done = |merged: Vec<Result<bool, TableError>>| -> Result<PeerResponse, Failure> {
+            merged.into_iter().try_for_each(|merged| merged.map(drop))?;
+            Ok(PeerResponse::Done)
+        };
         let response = match request {
-            RetentionRequest::Push(records) => {
-                self.history
-                    .rules
-                    .merge(records)
-                    .await
-                    .into_iter()
-                    .try_for_each(|merged| merged.map(drop))?;
+            RetentionRequest::Push(records) => return done(self.history.rules.merge(records).await),
+            RetentionRequest::PushPurges(records) => return done(self.purges.table.merge(records).await),
+            RetentionRequest::Shortage(shortage, valid_ms) => {
+                self.census.handle_shortage(shortage, valid_ms);
+                return Ok(PeerResponse::Done);
+            }
+            RetentionRequest::LastCopies(ids, valid_ms) => {
+                self.census.handle_last_copies(ids, valid_ms).await?;
                 return Ok(PeerResponse::Done);
             }
             RetentionRequest::Pull(digests) => {
-                RetentionResponse::Rules(self.history.rules.lock().page(&digests, now_ms()))
+                RetentionResponse::Records(self.history.rules.lock().page(&digests, now_ms()))
+            }
+            RetentionRequest::PullPurges(digests) => {
+                RetentionResponse::Records(self.purges.table.lock().page(&digests, now_ms()))
             }
             RetentionRequest::Supplies(ids) => RetentionResponse::Ids(self.copies.supplied_here(ids).await?),
+            RetentionRequest::Holds(ids) => RetentionResponse::Sizes(self.locator.held_here(ids).await?),
+            RetentionRequest::Parts(table) => self.locator.handle_parts(table).await?,
             RetentionRequest::History(name) => {
                 RetentionResponse::Versions(self.history.handle_query(&name).await?)
             }
             RetentionRequest::Usage => RetentionResponse::Usage(
                 self.collector.inventory().await?.bytes_by_reason().into_iter().collect(),
             ),
-            RetentionRequest::Adopt(id) => RetentionResponse::Adopted(self.copies.handle_adopt(id).await?),
+            RetentionRequest::Fetch { id, pin } => {
+                RetentionResponse::Fetched(self.copies.handle_fetch(id, pin).await?)
+            }
+            RetentionRequest::Preview(purge) => {
+                RetentionResponse::Outcomes(vec![Some(self.purges.eraser.preview(purge).await?)])
+            }
+            RetentionRequest::Outcomes(numbers) => {
+                RetentionResponse::Outcomes(self.purges.eraser.outcomes(&numbers))
+            }
         };
         Ok(PeerResponse::Retention(response))
     }

@@ -15,6 +15,7 @@ use super::inventory::Inventory;
 #[derive(Default)]
 struct Group<'a> {
     items: u64,
+    used_ms: Option<u64>,
     files: HashSet<&'a BlobId>,
 }
 
@@ -35,11 +36,13 @@ fn by_name(inventory: &Inventory) -> Vec<NameUsage> {
     for item in &inventory.items {
         let group = groups.entry(item.title()).or_default();
         group.items += 1;
+        group.used_ms = group.used_ms.max(inventory.used_ms(item));
         group.files.extend(&item.files);
     }
-    for (blob, _) in inventory.loose_files() {
+    for (blob, file) in inventory.loose_files() {
         let group = groups.entry(None).or_default();
         group.items += 1;
+        group.used_ms = group.used_ms.max(file.used_ms);
         group.files.insert(blob);
     }
     let mut users = HashMap::<&BlobId, u32>::new();
@@ -52,6 +55,7 @@ fn by_name(inventory: &Inventory) -> Vec<NameUsage> {
         Some(NameUsage {
             name: name.map(str::to_owned),
             items: group.items,
+            used_ms: group.used_ms,
             reason: *reasons.iter().max_by_key(|(_, bytes)| **bytes)?.0,
             bytes: reasons.values().sum(),
             shared_bytes: inventory.bytes_of(group.files.iter().copied().filter(|blob| users[blob] > 1)),

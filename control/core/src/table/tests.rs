@@ -14,7 +14,7 @@ fn name(number: usize) -> RefName {
 }
 
 fn table(node: &Node<Core>) -> &ReplicatedTable<Targets> {
-    &node.services.rollouts.policies
+    &node.services.rollouts.policies.rollouts
 }
 
 fn sign(node: &Node<Core>, number: usize, version: u64, value: Option<Targets>) -> Signed {

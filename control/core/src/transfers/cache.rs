@@ -25,6 +25,9 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// Pause of all writes after the cache has refused one.
 const WRITE_BACKOFF: Duration = Duration::from_secs(30);
 
+/// Number of blobs in one command that deletes them. It must end within the deadline of a lookup.
+const DELETE_BATCH_BLOBS: usize = 64;
+
 /// Key used for health checks.
 const HEALTH_KEY: &str = "velo:1:";
 
@@ -309,6 +312,20 @@ impl Cache {
         let mut command = redis::cmd("STRLEN");
         command.arg(&key);
         self.execute(&key, command, false).await
+    }
+
+    /// Deletes the bytes and the outboards of these blobs. Returns whether that succeeded.
+    pub async fn delete(self: &Arc<Self>, blobs: &[BlobId]) -> bool {
+        for batch in blobs.chunks(DELETE_BATCH_BLOBS) {
+            let mut command = redis::cmd("DEL");
+            for blob in batch {
+                command.arg(CacheKey::Content(*blob).key()).arg(CacheKey::Outboard(*blob, 0).key());
+            }
+            if self.execute::<i64>(HEALTH_KEY, command, true).await.is_none() {
+                return false;
+            }
+        }
+        true
     }
 
     /// Stores a value that the caller has verified. Returns whether that succeeded.

@@ -20,8 +20,8 @@ fn describe_partial(tree: &TreeHolding) -> Option<String> {
 }
 
 impl Transfers {
-    /// Queries each tier for `id`, and measures its latency.
-    pub async fn tiers(self: &Arc<Self>, id: ObjectId) -> Vec<TierView> {
+    /// Queries each tier for `id`, and measures its latency. `chain_holders` can supply it, if necessary from deltas.
+    pub async fn tiers(self: &Arc<Self>, id: ObjectId, chain_holders: &[NodeId]) -> Vec<TierView> {
         let view = |tier: &str, started: Instant, state: TierState, detail: String| TierView {
             tier: tier.to_owned(),
             state,
@@ -38,6 +38,9 @@ impl Transfers {
                 Some(detail) => view("L1", started, TierState::Part, detail),
                 None => view("L1", started, TierState::Has, "this host".to_owned()),
             },
+            Ok(_) if chain_holders.contains(&self.node) => {
+                view("L1", started, TierState::Has, "this host, as deltas".to_owned())
+            }
             Ok(Some(stat)) => view(
                 "L1",
                 started,
@@ -69,6 +72,7 @@ impl Transfers {
                 holders.insert(node);
             }
         }
+        holders.extend(chain_holders.iter().filter(|node| **node != self.node));
         // The holders have the table of a tree, but maybe not its files.
         let trees = if is_tree { self.query_trees(&[id.blob], &holders).await } else { HashMap::new() };
         let shortfall = |node: &NodeId| match trees.get(&(*node, id.blob)) {

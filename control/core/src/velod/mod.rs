@@ -157,6 +157,7 @@ macro_rules! expect {
 
 // This module uses the macro above.
 mod metadata;
+mod retention;
 
 /// Protects blobs from eviction until they are released, or this value is dropped.
 pub struct Hold(tokio::sync::Mutex<Velod>);
@@ -408,83 +409,6 @@ impl Velod {
     /// Streams the status of a job until it ends.
     pub async fn watch(&self, job: JobId, every_ms: u32) -> Result<mpsc::Receiver<JobStatus>, VelodError> {
         self.0.watch(job, every_ms).await
-    }
-
-    /// Evicts blobs, except those that are pinned or in use.
-    pub async fn evict(&self, blobs: Vec<BlobId>) -> Result<(), VelodError> {
-        self.delete(Request::Evict { blobs }).await.map(drop)
-    }
-
-    /// Sends a request that deletes content.
-    pub(crate) async fn delete(&self, request: Request) -> Result<velo_api::Removal, VelodError> {
-        expect!(self.request(request), "delete", Response::Removed { blobs, bytes, kept } => velo_api::Removal { blobs, bytes, kept_blobs: kept })
-    }
-
-    /// Lists the roots of all kinds.
-    pub(crate) async fn roots(&self) -> Result<Vec<velo_socket::Root>, VelodError> {
-        let mut roots: Vec<velo_socket::Root> = Vec::new();
-        loop {
-            let request = Request::Roots(roots.last().map(|root| root.id));
-            let page = expect!(self.request(request), "roots", Response::Roots(page) => page)?;
-            if page.is_empty() {
-                return Ok(roots);
-            }
-            roots.extend(page);
-        }
-    }
-
-    /// Pins or unpins a root.
-    pub async fn pin(&self, root: ObjectId, pinned: bool) -> Result<(), VelodError> {
-        expect!(self.request(Request::Pin { root, pinned }), "pin", Response::Done => ())
-    }
-
-    /// Pins a version together with its chain of deltas.
-    pub async fn pin_chain(
-        &self,
-        chain: &velo_proto::versions::Chain,
-        pin: velo_socket::ChainPin,
-    ) -> Result<(), VelodError> {
-        let request = Request::PinChain { base: chain.start, steps: chain.steps(), pin };
-        expect!(self.request(request), "pin", Response::Done => ())
-    }
-
-    /// The pinned roots.
-    pub async fn pins(&self) -> Result<Vec<ObjectId>, VelodError> {
-        expect!(self.request(Request::Pins), "pins", Response::Pins(pins) => pins)
-    }
-
-    /// Sets or releases the pin of a replication policy.
-    pub async fn set_policy_pin(&self, root: &ObjectId, kept: bool) -> Result<(), VelodError> {
-        expect!(self.request(Request::SetPolicyPin { root: *root, kept }), "keep", Response::Done => ())
-    }
-
-    /// The roots that policies keep here.
-    pub async fn policy_pins(&self) -> Result<Vec<ObjectId>, VelodError> {
-        expect!(self.request(Request::PolicyPins), "kept", Response::Pins(pins) => pins)
-    }
-
-    /// Sets or releases the pins of S3 uploads.
-    pub async fn set_upload_pins(&self, blobs: Vec<BlobId>, pinned: bool) -> Result<(), VelodError> {
-        expect!(self.request(Request::SetUploadPins { blobs, pinned }), "pin", Response::Done => ())
-    }
-
-    /// Lists the pins of S3 uploads.
-    pub async fn upload_pins(&self) -> Result<Vec<BlobId>, VelodError> {
-        const PAGE: u32 = 200_000;
-        let mut blobs = Vec::new();
-        loop {
-            let request = Request::UploadPins { after: blobs.last().copied(), limit: PAGE };
-            let page = expect!(self.request(request), "pins", Response::Ids(ids) => ids)?;
-            blobs.extend(&page);
-            if page.len() < PAGE as usize {
-                return Ok(blobs);
-            }
-        }
-    }
-
-    /// Returns those of the blobs that a job or a mount uses.
-    pub async fn held(&self, blobs: Vec<BlobId>) -> Result<Vec<BlobId>, VelodError> {
-        expect!(self.request(Request::Held(blobs)), "held", Response::Ids(ids) => ids)
     }
 
     /// Counters and state.

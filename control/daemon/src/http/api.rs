@@ -78,6 +78,9 @@ async fn render_metrics(services: &Services, reader: Audience) -> impl IntoRespo
     let names = services.names.refs().iter_live().count();
     services.metrics.refs.set(i64::try_from(names).unwrap_or(i64::MAX));
     services.metrics.replication_deficit.set(services.replication.replication_deficit());
+    let shortage = services.retention.census.shortage();
+    services.metrics.names_without_copy.set(shortage.without_copy.count.cast_signed());
+    services.metrics.names_under_replicated.set(shortage.too_few.count.cast_signed());
     services
         .metrics
         .cache_down
@@ -291,8 +294,16 @@ pub(super) async fn put_ref(
 ) -> JsonResult<RefView> {
     let Path(text) = path?;
     let id: ObjectId = request.id.parse().map_err(ApiError::invalid)?;
-    let change = Change { name: parse_writable_name(&text)?, id: Some(id), expect: request.expect };
+    let (name, rollouts) = (parse_writable_name(&text)?, &app.services.rollouts);
+    let unreachable = |error| ApiError::new(StatusCode::BAD_GATEWAY, "unreachable", error);
+    // The copies come first, so that the loss of this node cannot leave the name without content.
+    let copies = match rollouts.quorum(&name) {
+        Some(quorum) => app.services.retention.copies.distribute(id, &quorum).await.map_err(unreachable)?,
+        None => Vec::new(),
+    };
+    let change = Change { name: name.clone(), id: Some(id), expect: request.expect };
     let entry = app.services.uploads.change_name(change).await?.ok_or_else(|| no_such_name(&text))?;
+    rollouts.wait_until_pinned(&name, entry.current.value().version, &copies).await.map_err(unreachable)?;
     app.services.transfers.count_delta(&text, id.blob).await;
     ref_view(&app.services, &entry, true).map(Json).ok_or_else(|| no_such_name(&text))
 }

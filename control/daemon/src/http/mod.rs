@@ -7,11 +7,13 @@
 //! `docs/development.md` explains how to add a route.
 
 mod api;
+mod catalog;
 mod cluster;
 mod conflicts;
 mod content;
 mod imports;
 mod page;
+mod purges;
 mod replication;
 mod repositories;
 mod retention;
@@ -103,6 +105,10 @@ pub(crate) fn router(services: Arc<Services>, token: &str, addresses: Addresses,
         .route("/v1/du/cluster", get(retention::cluster_usage))
         .route("/v1/copies", get(retention::last_copies))
         .route("/v1/copies/{id}", get(retention::availability).post(retention::move_away))
+        .route("/v1/catalog", get(catalog::search))
+        .route("/v1/catalog/{*name}", get(catalog::versions))
+        .route("/v1/purges", get(purges::list).post(purges::start))
+        .route("/v1/purges/{number}", get(purges::status))
         .route("/v1/where", get(transfers::holders))
         .route("/v1/tiers", get(transfers::tiers))
         .route("/v1/pull", post(transfers::pull))
@@ -147,6 +153,7 @@ pub(crate) fn router(services: Arc<Services>, token: &str, addresses: Addresses,
         .route("/v1/live", get(page::live))
         .route("/v1/overview", get(page::overview))
         .route("/cluster.js", get(page::cluster_script))
+        .route("/names.js", get(page::names_script))
         .route("/", get(page::html))
         .route("/page.css", get(page::css))
         .route("/page.js", get(page::script))

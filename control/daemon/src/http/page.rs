@@ -26,7 +26,7 @@ const CONTENT_SECURITY_POLICY: &str = "default-src 'none'; script-src 'self'; st
                       form-action 'none'; frame-ancestors 'none'";
 
 /// URL paths of the page's files.
-pub(super) const PATHS: [&str; 4] = ["/", "/page.css", "/page.js", "/cluster.js"];
+pub(super) const PATHS: [&str; 5] = ["/", "/page.css", "/page.js", "/cluster.js", "/names.js"];
 
 fn static_response(content_type: &'static str, text: &'static str) -> impl IntoResponse {
     let headers: [(HeaderName, &str); 5] = [
@@ -53,6 +53,10 @@ pub(super) async fn script() -> impl IntoResponse {
 
 pub(super) async fn cluster_script() -> impl IntoResponse {
     static_response("text/javascript; charset=utf-8", include_str!("page/cluster.js"))
+}
+
+pub(super) async fn names_script() -> impl IntoResponse {
+    static_response("text/javascript; charset=utf-8", include_str!("page/names.js"))
 }
 
 #[derive(Deserialize)]

@@ -93,7 +93,9 @@ pub(super) struct UsageQuery {
 }
 
 pub(super) async fn usage(State(app): State<App>, Query(query): Query<UsageQuery>) -> JsonResult<DiskUsage> {
-    Ok(Json(app.services.retention.usage(query.items).await?))
+    Ok(Json(
+        app.services.retention.usage(query.items, &app.services.repositories.pinned_blobs().await).await?,
+    ))
 }
 
 pub(super) async fn cluster_usage(State(app): State<App>) -> Json<Vec<MemberUsage>> {

@@ -7,10 +7,12 @@ use axum::extract::rejection::PathRejection;
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use velo_api::{RolloutNode, RolloutPolicyView, RolloutState, RolloutTargets, RolloutView, ServerView};
-use velo_core::replication::MemberStatus;
+use velo_core::replication::{MemberStatus, Policy};
 use velo_proto::refs::RefName;
 use velo_proto::replication::CopyRequirement;
-use velo_proto::replication::rollout::{NameVersion, ServerState, Targets};
+use velo_proto::replication::rollout::{NameVersion, Placement, ServerState, Targets};
+use velo_proto::retention::NamePattern;
+use velo_proto::table::Schema as _;
 
 use super::api::{Body, JsonResult, find_running_member};
 use super::{ApiError, App};
@@ -18,6 +20,10 @@ use super::{ApiError, App};
 type NamePath = Result<Path<String>, PathRejection>;
 
 fn parse_name(path: NamePath) -> Result<RefName, ApiError> {
+    path?.0.parse().map_err(ApiError::invalid)
+}
+
+fn parse_pattern(path: NamePath) -> Result<NamePattern, ApiError> {
     path?.0.parse().map_err(ApiError::invalid)
 }
 
@@ -48,23 +54,32 @@ fn parse_targets(app: &App, request: RolloutTargets) -> Result<Targets, ApiError
     Ok(Targets::Listed { zones, nodes })
 }
 
-fn targets_view(targets: Targets) -> RolloutTargets {
+fn targets_view(Placement { targets, ack }: Placement) -> RolloutTargets {
+    let ack = (ack > 1).then_some(ack);
     let nodes = match targets {
         Targets::All => vec!["all".to_owned()],
         Targets::Listed { zones, nodes } => {
             zones.into_iter().chain(nodes.iter().map(|node| node.short())).collect()
         }
         Targets::Copies(CopyRequirement { copies, zones }) => {
-            return RolloutTargets { nodes: Vec::new(), copies, zones };
+            return RolloutTargets { nodes: Vec::new(), copies, zones, ack };
         }
     };
-    RolloutTargets { nodes, ..RolloutTargets::default() }
+    RolloutTargets { nodes, ack, ..RolloutTargets::default() }
 }
 
-fn node_view(app: &App, current: Option<NameVersion>, status: MemberStatus) -> RolloutNode {
+fn node_view(
+    app: &App,
+    current: Option<NameVersion>,
+    policy: Option<&Policy>,
+    status: MemberStatus,
+) -> RolloutNode {
     let MemberStatus { member, is_target, state } = status;
     let progress = match &state {
         None if !member.is_supported => RolloutState::Unsupported,
+        _ if !member.follows_placements && policy.is_some_and(|policy| !policy.is_for_all_releases) => {
+            RolloutState::Unsupported
+        }
         None => RolloutState::Unreachable,
         Some(state) if current.is_some() && state.complete == current && (state.is_pinned || !is_target) => {
             RolloutState::Current
@@ -98,34 +113,44 @@ fn node_view(app: &App, current: Option<NameVersion>, status: MemberStatus) -> R
     }
 }
 
-async fn view(app: &App, name: &RefName) -> JsonResult<RolloutView> {
-    let targets = app.services.rollouts.policies.lock().get(name).cloned();
-    if targets.is_none() && app.services.names.resolve_name(name).is_none() {
-        return Err(ApiError::not_found(format!("there is no name `{name}`: `velo ref ls` lists them")));
+/// For a prefix, the targets are the members that may follow some of its names.
+async fn view(app: &App, names: &NamePattern) -> JsonResult<RolloutView> {
+    let rollouts = &app.services.rollouts;
+    let policy =
+        names.name().map_or_else(|| rollouts.policies.get(names), |name| rollouts.policies.of(&name));
+    if policy.is_none() && names.name().and_then(|name| app.services.names.resolve_name(&name)).is_none() {
+        return Err(ApiError::not_found(format!("there is no name `{names}`: `velo ref ls` lists them")));
     }
-    let (current, statuses) = app.services.rollouts.status(name, targets.as_ref()).await;
-    let mut nodes: Vec<_> = statuses.into_iter().map(|status| node_view(app, current, status)).collect();
+    let (current, statuses) = match names.name() {
+        Some(name) => rollouts.status(&name, policy.as_ref()).await,
+        None => (None, rollouts.eligible(policy.as_ref())),
+    };
+    let mut nodes: Vec<_> =
+        statuses.into_iter().map(|status| node_view(app, current, policy.as_ref(), status)).collect();
     nodes.sort_by(|a, b| (&a.zone, &a.name, &a.node).cmp(&(&b.zone, &b.name, &b.node)));
     Ok(Json(RolloutView {
-        name: name.to_string(),
+        name: names.to_string(),
         id: current.map(|current| current.id.to_string()),
         version: current.map(|current| current.version),
-        targets: targets.map(targets_view),
+        prefix: policy
+            .as_ref()
+            .filter(|policy| policy.names.prefix().is_some())
+            .map(|policy| policy.names.to_string()),
+        targets: policy.map(|policy| targets_view(policy.placement)),
         nodes,
     }))
 }
 
+fn policy_view(policy: Policy) -> RolloutPolicyView {
+    RolloutPolicyView { name: policy.names.into(), targets: targets_view(policy.placement) }
+}
+
 pub(super) async fn list(State(app): State<App>) -> Json<Vec<RolloutPolicyView>> {
-    let table = app.services.rollouts.policies.lock();
-    let views = table.iter().map(|(name, targets, _)| RolloutPolicyView {
-        name: name.to_string(),
-        targets: targets_view(targets.clone()),
-    });
-    Json(views.collect())
+    Json(app.services.rollouts.policies.list().into_iter().map(policy_view).collect())
 }
 
 pub(super) async fn status(State(app): State<App>, path: NamePath) -> JsonResult<RolloutView> {
-    view(&app, &parse_name(path)?).await
+    view(&app, &parse_pattern(path)?).await
 }
 
 pub(super) async fn set(
@@ -133,17 +158,26 @@ pub(super) async fn set(
     path: NamePath,
     Body(request): Body<RolloutTargets>,
 ) -> JsonResult<RolloutView> {
-    let (name, targets) = (parse_name(path)?, parse_targets(&app, request)?);
-    app.services.rollouts.policies.set(name.clone(), Some(targets)).await?;
-    view(&app, &name).await
+    let names = parse_pattern(path)?;
+    let placement =
+        Placement { ack: request.ack.unwrap_or_default(), targets: parse_targets(&app, request)? };
+    placement.validate().map_err(ApiError::invalid)?;
+    app.services.rollouts.policies.set(&names, Some(placement)).await?;
+    view(&app, &names).await
 }
 
 pub(super) async fn remove(State(app): State<App>, path: NamePath) -> JsonResult<RolloutPolicyView> {
-    let (name, policies) = (parse_name(path)?, &app.services.rollouts.policies);
-    let targets = policies.lock().get(&name).cloned();
-    let targets = targets.ok_or_else(|| ApiError::not_found(format!("no policy follows `{name}`")))?;
-    policies.set(name.clone(), None).await?;
-    Ok(Json(RolloutPolicyView { name: name.into(), targets: targets_view(targets) }))
+    let (names, policies) = (parse_pattern(path)?, &app.services.rollouts.policies);
+    let policy = policies.get(&names).ok_or_else(|| {
+        ApiError::not_found(match names.name().and_then(|name| policies.of(&name)) {
+            Some(Policy { names: prefix, .. }) => format!(
+                "`{names}` has the policy of `{prefix}`: remove that one, or set another for the name"
+            ),
+            None => format!("no policy follows `{names}`"),
+        })
+    })?;
+    policies.set(&names, None).await?;
+    Ok(Json(policy_view(policy)))
 }
 
 pub(super) async fn report(

@@ -78,7 +78,11 @@ pub(super) async fn holders(
                 blobs_total: parts.map(|parts| parts.total),
             })
         });
-        let holders = holders.collect();
+        let holders: Vec<Holder> = holders.collect();
+        let mut as_deltas = services.retention.locator.chain_holders(*id).await;
+        as_deltas
+            .retain(|node| !holders.iter().any(|holder| holder.complete && holder.node == node.to_hex()));
+        let as_deltas = as_deltas.iter().map(|node| services.cluster.name_of(node)).collect();
         let origin = match &services.transfers.origin {
             // A failed origin must not hide the holders.
             Some(origin) => match origin.has(&id.blob).await {
@@ -90,7 +94,13 @@ pub(super) async fn holders(
             },
             None => None,
         };
-        results.push(Holders { id: id.to_string(), holders, unresponsive: unresponsive.clone(), origin });
+        results.push(Holders {
+            id: id.to_string(),
+            holders,
+            as_deltas,
+            unresponsive: unresponsive.clone(),
+            origin,
+        });
     }
     Ok(Json(results))
 }
@@ -100,7 +110,8 @@ pub(super) async fn tiers(
     Query(query): Query<ReferenceQuery>,
 ) -> JsonResult<TiersView> {
     let id: ObjectId = resolve_reference(&app, &query.what).await?.id.parse().map_err(ApiError::invalid)?;
-    Ok(Json(TiersView { id: id.to_string(), tiers: app.services.transfers.tiers(id).await }))
+    let chain_holders = app.services.retention.locator.chain_holders(id).await;
+    Ok(Json(TiersView { id: id.to_string(), tiers: app.services.transfers.tiers(id, &chain_holders).await }))
 }
 
 /// Fails on a drained node, which starts no transfers.

@@ -4,8 +4,10 @@ use velo_api::Severity;
 use velo_core::cluster::admission::Admission;
 use velo_core::names::Names;
 use velo_core::replication::{Replication, Rollouts};
+use velo_core::retention::Retention;
 use velo_core::transfers::cache::Cache;
 use velo_endpoints::uploads::Uploads;
+use velo_proto::retention::NameList;
 use velo_repositories::Repositories;
 use velo_runtime::now_ms;
 
@@ -77,6 +79,34 @@ impl ReportProblems for Replication {
             "the cluster has fewer copies than requested for {under_replicated} of its replication policies: `velo replicate status` gives the reasons"
         );
         (under_replicated > 0).then_some((Severity::Warning, text)).into_iter().collect()
+    }
+}
+
+impl ReportProblems for Retention {
+    fn problems(&self) -> Vec<(Severity, String)> {
+        let list = |names: &NameList| {
+            let listed = Vec::from_iter(names.first.iter().map(|name| format!("`{name}`"))).join(", ");
+            match names.count - names.first.len() as u64 {
+                0 => listed,
+                more => format!("{listed} and {more} more"),
+            }
+        };
+        let (shortage, mut problems) = (self.census.shortage(), Vec::new());
+        if shortage.without_copy.count > 0 {
+            let text = format!(
+                "no reachable node has all of {}: start the nodes that are down, put the content again, or run `velo ref rm`",
+                list(&shortage.without_copy)
+            );
+            problems.push((Severity::Warning, text));
+        }
+        if shortage.too_few.count > 0 {
+            let text = format!(
+                "there are too few copies of {}: `velo replicate status NAME` gives the reason",
+                list(&shortage.too_few)
+            );
+            problems.push((Severity::Warning, text));
+        }
+        problems
     }
 }
 

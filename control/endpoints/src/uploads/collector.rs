@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 use futures_util::{StreamExt as _, stream};
 use parking_lot::Mutex;
 use velo_core::Core;
-use velo_core::replication::Rollouts;
+use velo_core::replication::{Role, Rollouts};
 use velo_core::retention::History;
 use velo_core::table::ReplicatedTable;
 use velo_object::{BlobId, Lookup, ObjectId, ObjectKind, PACKED_FILE_BYTES};
@@ -105,7 +105,11 @@ impl Collector {
         let names = (pins > 0).then(|| self.bases.names.refs().digest(now_ms()));
         let conflicts = self.bases.names.refs().conflicted().count();
         let kept = (pins > 0).then(|| {
-            (self.policies.lock().digest(now_ms()), self.rollouts.follower.copied_names(), self.retained())
+            (
+                self.policies.lock().digest(now_ms()),
+                self.rollouts.follower.roles.generation(),
+                self.retained(),
+            )
         });
         (journals, pins, names, conflicts, kept)
     }
@@ -130,12 +134,17 @@ impl Collector {
             found.roots.extend(state.current.record.values.iter().filter_map(|value| value.id));
         }
         found.roots.extend(self.retained());
-        let copied = self.rollouts.follower.copied_names();
         for (name, journal) in self.bases.replica.storage.journals().iter() {
             found.roots.extend(journal.base_id());
             found.bases.extend(journal.base_id().filter(|id| !journal.equals_base(Some(*id))));
             found.published.extend(journal.published_ids());
-            let is_copied = copied.contains(name);
+            let role = self.rollouts.follower.roles.of(name);
+            let is_copied = role == Role::Copy;
+            if matches!(role, Role::Bystander | Role::Follower) {
+                // This node was a target or has stood in for one, and the present targets may lack these objects.
+                let contents = journal.objects_from("").filter_map(|record| Some(record.object()?.1.blob));
+                found.objects.extend(contents.filter(|blob| self.pins.contains(blob)));
+            }
             if is_copied || journal.writers().any(|writer| writer == node) {
                 found.own_bases.extend(journal.base_id());
                 found.own_published.extend(journal.published_ids());

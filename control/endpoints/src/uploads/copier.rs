@@ -7,10 +7,11 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use futures_util::{StreamExt as _, stream};
-use velo_core::replication::Rollouts;
-use velo_object::{NodeId, PACKED_FILE_BYTES, SizedBlob};
+use velo_core::replication::{Role, Rollouts};
+use velo_object::{BlobId, Failure, NodeId, PACKED_FILE_BYTES, SizedBlob};
 use velo_proto::refs::RefName;
 use velo_proto::uploads::Journal;
+use velo_runtime::polled::PolledTasks;
 
 use super::bases::Bases;
 use super::content::ObjectReader;
@@ -26,23 +27,51 @@ const REPAIR_INTERVAL: Duration = Duration::from_secs(30);
 /// Objects in one job.
 const BATCH_OBJECTS: usize = 256;
 const CONCURRENT_FETCHES: usize = 8;
+/// Maximum wait of a request for the end of a copy. A waiting request takes one of few slots.
+pub(super) const RESPONSE_TIME: Duration = Duration::from_millis(500);
 
 pub(super) struct Copier {
     bases: Arc<Bases>,
     reader: Arc<ObjectReader>,
     pins: Arc<Pins>,
     rollouts: Arc<Rollouts>,
+    /// The copies that writers wait for.
+    requested: PolledTasks<BlobId, Result<(), Failure>>,
 }
 
 impl Copier {
     pub(super) fn new(reader: Arc<ObjectReader>, pins: Arc<Pins>, rollouts: Arc<Rollouts>) -> Self {
-        Self { bases: Arc::clone(&reader.bases), reader, pins, rollouts }
+        Self { bases: Arc::clone(&reader.bases), reader, pins, rollouts, requested: PolledTasks::default() }
     }
 
     fn names(&self) -> Vec<RefName> {
-        let is_drained = self.bases.replica.cluster.drained.load(Ordering::Relaxed);
-        let names = self.rollouts.follower.copied_names().into_iter();
-        names.filter(|name| !is_drained && self.bases.has_journal(name)).collect()
+        let journals = self.bases.replica.storage.journals();
+        let names = journals.iter().map(|(name, _)| name).filter(|_| !self.is_drained());
+        names.filter(|name| self.rollouts.follower.roles.of(name) == Role::Copy).cloned().collect()
+    }
+
+    fn is_drained(&self) -> bool {
+        self.bases.replica.cluster.drained.load(Ordering::Relaxed)
+    }
+
+    /// Fetches and pins an object for its writer. Returns false if that takes long, and continues meanwhile.
+    pub(super) async fn handle_copy(
+        self: &Arc<Self>,
+        writer: NodeId,
+        content: SizedBlob,
+    ) -> Result<bool, Failure> {
+        if self.is_drained() {
+            return Err(Failure::unavailable("it is drained"));
+        }
+        let this = Arc::clone(self);
+        let copy = async move {
+            if this.bases.velod.has(content.blob).await? && this.pins.lease(vec![content.blob]).await.is_ok()
+            {
+                return Ok(());
+            }
+            Ok(this.copy_from(writer, &[content]).await?)
+        };
+        Ok(self.requested.poll(content.blob, RESPONSE_TIME, copy).await.transpose()?.is_some())
     }
 
     /// Fetches new objects from their writers. Never returns.

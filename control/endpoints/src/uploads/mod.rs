@@ -7,6 +7,7 @@
 //! | `write` | conditions and timestamps |
 //! | `publisher`, `tree` | turn a journal into a version of its name |
 //! | `copier` | copy the objects of names with a policy as they arrive |
+//! | `acknowledgement` | wait for such copies before a write is acknowledged |
 //! | `pins`, `collector` | keep the content that is needed, and delete the rest |
 //!
 //! **Invariants:**
@@ -15,6 +16,7 @@
 //! - The writer keeps the content for as long as the record is current.
 //! - The work of a write does not depend on the number of objects, once all members are upgraded.
 
+mod acknowledgement;
 mod bases;
 mod collector;
 mod content;

@@ -7,6 +7,7 @@ use velo_proto::refs::{RefName, is_internal};
 use velo_proto::uploads::{Attributes, KeyState, MAX_ATTRIBUTE_BYTES};
 use velo_serving::content::Content;
 
+use super::acknowledgement::Acknowledgement;
 use super::bases::history;
 use super::error::{UploadError, uninterrupted};
 use super::key::{check_key, split_writable, splits};
@@ -88,12 +89,19 @@ impl Uploads {
     ) -> Result<u64, UploadError> {
         let this = Arc::clone(self);
         uninterrupted(async move {
-            let _lease = match &state {
-                KeyState::Object(content, _) => Some(this.pins.lease(vec![content.blob]).await?),
-                KeyState::Deleted | KeyState::Inherited => None,
+            let (content, _lease) = match &state {
+                KeyState::Object(content, _) => {
+                    (Some(*content), Some(this.pins.lease(vec![content.blob]).await?))
+                }
+                KeyState::Deleted | KeyState::Inherited => (None, None),
             };
             this.wait_until_ready().await?;
+            let copies =
+                Acknowledgement::prepare(&this.bases.replica, &this.rollouts, &name, content).await?;
             let modified_ms = this.writer.write(&name, &key, state, &condition).await?;
+            if let Some(copies) = copies {
+                copies.confirm(&name, &key).await?;
+            }
             if this.bases.replica.has_legacy_members() {
                 // The write is durable anyway, and `velo status` reports a failed publication.
                 let _ = this.publisher.publish(&name).await;

@@ -13,6 +13,7 @@ use parking_lot::Mutex;
 use tokio::sync::{Notify, Semaphore};
 use velo_core::names::ChangeError;
 use velo_core::peers::CALL_TIMEOUT;
+use velo_core::replication::Policies;
 use velo_object::{Failure, NodeId, ObjectId, ObjectKind};
 use velo_proto::refs::{Change, RefError, RefName, Value};
 use velo_proto::uploads::{Journal, Record, UploadRequest, UploadResponse, Version, coordinator};
@@ -74,24 +75,10 @@ pub(super) struct Publisher {
     bases: Arc<Bases>,
     reader: Arc<ObjectReader>,
     pins: Arc<Pins>,
+    policies: Policies,
     runs: Mutex<HashMap<RefName, Runs>>,
     finished: Notify,
     builds: Semaphore,
-}
-
-fn status(journal: &Journal, history: &[Value], nodes: &BTreeSet<NodeId>) -> Status {
-    let current = history.first().and_then(|value| value.id);
-    if journal.needs_rebase(history) {
-        Status::Outdated
-    } else if journal.equals_base(current) || journal.publishers(current).any(|node| nodes.contains(&node)) {
-        Status::Published
-    } else if journal.publishers(current).next().is_none() {
-        Status::Outdated
-    } else if journal.object_count() == 0 || journal.writers().any(|node| nodes.contains(&node)) {
-        Status::Orphaned
-    } else {
-        Status::Published
-    }
 }
 
 fn leader(name: &RefName, journal: &Journal, nodes: &BTreeSet<NodeId>) -> Option<NodeId> {
@@ -100,9 +87,36 @@ fn leader(name: &RefName, journal: &Journal, nodes: &BTreeSet<NodeId>) -> Option
 }
 
 impl Publisher {
-    pub(super) fn new(reader: Arc<ObjectReader>, pins: Arc<Pins>) -> Self {
+    pub(super) fn new(reader: Arc<ObjectReader>, pins: Arc<Pins>, policies: Policies) -> Self {
         let (bases, builds) = (Arc::clone(&reader.bases), Semaphore::new(CONCURRENT_BUILDS));
-        Self { bases, reader, pins, runs: Mutex::default(), finished: Notify::new(), builds }
+        Self { bases, reader, pins, policies, runs: Mutex::default(), finished: Notify::new(), builds }
+    }
+
+    fn status(
+        &self,
+        name: &RefName,
+        journal: &Journal,
+        history: &[Value],
+        nodes: &BTreeSet<NodeId>,
+    ) -> Status {
+        let current = history.first().and_then(|value| value.id);
+        if journal.needs_rebase(history) {
+            Status::Outdated
+        } else if journal.equals_base(current)
+            || journal.publishers(current).any(|node| nodes.contains(&node))
+        {
+            Status::Published
+        } else if journal.publishers(current).next().is_none() {
+            Status::Outdated
+        } else if journal.object_count() == 0
+            || journal.writers().any(|node| nodes.contains(&node))
+            || self.policies.of(name).is_some()
+        {
+            // The objects are on a writer, or on the nodes that copy them.
+            Status::Orphaned
+        } else {
+            Status::Published
+        }
     }
 
     fn node(&self) -> NodeId {
@@ -121,7 +135,8 @@ impl Publisher {
         let (nodes, journals) = (self.nodes(), self.bases.replica.storage.journals());
         let refs = self.bases.names.refs();
         let outdated = journals.iter().filter(|(name, journal)| {
-            filter(name, journal) && status(journal, history(&refs, name), &nodes) == Status::Outdated
+            filter(name, journal)
+                && self.status(name, journal, history(&refs, name), &nodes) == Status::Outdated
         });
         outdated.map(|(name, _)| name.clone()).collect()
     }
@@ -133,7 +148,7 @@ impl Publisher {
         }
         let nodes = self.nodes();
         let (status, leader, digest) = self.bases.replica.storage.read(name, |journal| {
-            let status = status(journal, history(&self.bases.names.refs(), name), &nodes);
+            let status = self.status(name, journal, history(&self.bases.names.refs(), name), &nodes);
             (status, leader(name, journal, &nodes), journal.digest())
         });
         if status != Status::Outdated {
@@ -242,7 +257,12 @@ impl Publisher {
             let snapshot = replica.storage.read(name, |journal| {
                 (!journal.needs_rebase(&history)).then(|| {
                     let changes: Vec<_> = journal.changes().cloned().collect();
-                    (status(journal, &history, &nodes), journal.digest(), journal.base_id(), changes)
+                    (
+                        self.status(name, journal, &history, &nodes),
+                        journal.digest(),
+                        journal.base_id(),
+                        changes,
+                    )
                 })
             });
             let Some((status, digest, mut id, changes)) = snapshot else { continue };
@@ -332,7 +352,7 @@ impl Publisher {
         let (nodes, journals) = (self.nodes(), self.bases.replica.storage.journals());
         let (mut pending, mut objects, mut outdated) = (HashMap::new(), 0, 0);
         for (name, journal) in journals.iter() {
-            let status = status(journal, history(&self.bases.names.refs(), name), &nodes);
+            let status = self.status(name, journal, history(&self.bases.names.refs(), name), &nodes);
             objects += journal.object_count() as i64;
             outdated += i64::from(status == Status::Outdated);
             if status != Status::Published && leader(name, journal, &nodes) == Some(self.node()) {

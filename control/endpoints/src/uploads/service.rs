@@ -7,8 +7,9 @@ use axum::http::StatusCode;
 use futures_util::{StreamExt as _, stream};
 use velo_api::PathFilter;
 use velo_core::Core;
+use velo_core::replication::Rollouts;
 use velo_core::velod::VelodError;
-use velo_object::{NodeId, ObjectId};
+use velo_object::{Failure, NodeId, ObjectId};
 use velo_proto::refs::{Change, RefName, RefState};
 use velo_proto::uploads::{MAX_BATCH_RECORDS, UploadRequest, UploadResponse, Version};
 use velo_serving::ContentReader;
@@ -41,7 +42,8 @@ pub struct Uploads {
     pub(super) writer: Writer,
     pub(super) publisher: Arc<Publisher>,
     pub(super) collector: Collector,
-    copier: Copier,
+    pub(super) rollouts: Arc<Rollouts>,
+    copier: Arc<Copier>,
 }
 
 impl Uploads {
@@ -57,9 +59,14 @@ impl Uploads {
         let pins = Arc::new(Pins::new(velod));
         Ok(Arc::new(Self {
             writer: Writer::new(Arc::clone(&bases)),
-            publisher: Arc::new(Publisher::new(Arc::clone(&reader), Arc::clone(&pins))),
+            publisher: Arc::new(Publisher::new(
+                Arc::clone(&reader),
+                Arc::clone(&pins),
+                core.rollouts.policies.clone(),
+            )),
             collector: Collector::new(Arc::clone(&reader), Arc::clone(&pins), core),
-            copier: Copier::new(Arc::clone(&reader), Arc::clone(&pins), Arc::clone(&core.rollouts)),
+            copier: Arc::new(Copier::new(Arc::clone(&reader), Arc::clone(&pins), Arc::clone(&core.rollouts))),
+            rollouts: Arc::clone(&core.rollouts),
             bases,
             reader,
             pins,
@@ -183,7 +190,7 @@ impl Uploads {
     }
 
     /// Handles the request of a member.
-    pub async fn handle(&self, from: NodeId, request: UploadRequest) -> Result<UploadResponse, VelodError> {
+    pub async fn handle(&self, from: NodeId, request: UploadRequest) -> Result<UploadResponse, Failure> {
         let replica = &self.bases.replica;
         Ok(match request {
             UploadRequest::Push(records) => {
@@ -206,6 +213,9 @@ impl Uploads {
                 UploadResponse::Published(self.publisher.handle_publish(from, &name, digest, waited).await)
             }
             UploadRequest::Held(blobs) => UploadResponse::Held(self.bases.velod.held(blobs).await?),
+            UploadRequest::Copy(content) => {
+                UploadResponse::Copied(self.copier.handle_copy(from, content).await?)
+            }
         })
     }
 

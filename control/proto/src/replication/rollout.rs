@@ -5,6 +5,7 @@
 //! choice depends on the name and not on its content, so a target has the base of the next delta.
 //!
 //! Releases before 0.15.0 cannot read these records, so they have their own table and their own requests.
+//! Likewise, 0.15.0 cannot read a [`Placement`]: a policy for a prefix, or one that delays acknowledgements.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,6 +15,7 @@ use velo_object::{BlobId, NodeId, ObjectId};
 use super::placing::{Candidate, place};
 use super::policy::CopyRequirement;
 use crate::refs::RefName;
+use crate::retention::NamePattern;
 use crate::signed::Signed;
 use crate::table::{Digest, Record, Schema};
 
@@ -88,6 +90,53 @@ impl Schema for Targets {
     }
 }
 
+/// A policy for a name or a prefix that only members since 0.16.0 follow.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Placement {
+    /// The members that keep the current version of each name.
+    pub targets: Targets,
+    /// The number of nodes that must have new content before its write is acknowledged. Its writer counts.
+    pub ack: u16,
+}
+
+impl Placement {
+    /// The highest [`Self::ack`].
+    pub const MAX_ACK: u16 = 16;
+}
+
+impl Schema for Placement {
+    type Key = NamePattern;
+    /// Each record has its own digest.
+    type Partition = NamePattern;
+
+    const NAME: &'static str = "placements";
+    const DOMAIN: &'static str = "velo/placement/1";
+    const MAX_RECORDS: usize = Targets::MAX_RECORDS;
+    const MAX_RECORD_BYTES: usize = Targets::MAX_RECORD_BYTES;
+    const PAGE_RECORDS: usize = Targets::PAGE_RECORDS;
+
+    fn rank(record: &Record<Self>) -> impl Ord {
+        record.version
+    }
+
+    fn validate(&self) -> Result<(), String> {
+        match &self.targets {
+            _ if self.ack > Self::MAX_ACK => {
+                Err(format!("a write can wait for at most {} copies", Self::MAX_ACK))
+            }
+            Targets::Copies(CopyRequirement { copies, .. }) if self.ack > *copies => Err(format!(
+                "a write cannot wait for {} copies if the policy keeps {copies}: raise the number of copies",
+                self.ack
+            )),
+            targets => targets.validate(),
+        }
+    }
+
+    fn partition(pattern: &NamePattern) -> NamePattern {
+        pattern.clone()
+    }
+}
+
 /// One version of a name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NameVersion {
@@ -138,11 +187,15 @@ pub enum RolloutRequest {
     Pull(Vec<Digest>),
     /// Queries the callee's state of a name. [`RolloutResponse::State`].
     State(RefName),
+    /// Like [`Self::Push`], for a [`Placement`].
+    PushPlacement(Signed),
+    /// Like [`Self::Pull`], for placements.
+    PullPlacements(Vec<Digest>),
 }
 
 impl RolloutRequest {
     pub(crate) fn within_limits(&self) -> bool {
-        !matches!(self, Self::Pull(digests) if digests.len() > Targets::MAX_RECORDS)
+        !matches!(self, Self::Pull(digests) | Self::PullPlacements(digests) if digests.len() > Targets::MAX_RECORDS)
     }
 }
 

@@ -15,7 +15,7 @@ impl<V: Schema> Statement for Record<V> {
 impl<V: Schema> Record<V> {
     /// Returns the expiry time if this is a tombstone.
     pub(super) fn expires_at_ms(&self) -> Option<u64> {
-        self.value.is_none().then(|| self.version.saturating_add(TOMBSTONE_LIFETIME_MS + 1))
+        (V::EXPIRES || self.value.is_none()).then(|| self.version.saturating_add(TOMBSTONE_LIFETIME_MS + 1))
     }
 
     pub(super) fn is_expired(&self, now_ms: u64) -> bool {

@@ -37,6 +37,8 @@ pub trait Schema: Clone + Debug + Serialize + DeserializeOwned + Send + Sync + '
     const MAX_RECORD_BYTES: usize;
     /// Maximum number of records in one message. A larger partition is not pulled completely.
     const PAGE_RECORDS: usize;
+    /// Whether values expire like tombstones.
+    const EXPIRES: bool = false;
 
     /// Ranks the records of one key, which is the merge rule: the highest wins, and the hash breaks ties.
     fn rank(record: &Record<Self>) -> impl Ord;

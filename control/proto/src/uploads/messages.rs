@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 use velo_object::tree::MAX_PATH_BYTES;
-use velo_object::{BlobId, Failure};
+use velo_object::{BlobId, Failure, SizedBlob};
 
 use super::record::{Record, Timestamp};
 use super::reservations::Reservation;
@@ -42,6 +42,9 @@ pub enum UploadRequest {
     },
     /// Queries which of these blobs a mount or a transfer uses. [`UploadResponse::Held`].
     Held(Vec<BlobId>),
+    /// Has the callee fetch an object from the caller, and pin it. The caller repeats it until [`UploadResponse::Copied`]
+    /// is true. Since 0.16.0.
+    Copy(SizedBlob),
 }
 
 /// The response to an [`UploadRequest`].
@@ -59,6 +62,8 @@ pub enum UploadResponse {
     Published(Option<Result<u64, Failure>>),
     /// The blobs that are in use.
     Held(Vec<BlobId>),
+    /// Whether the object is complete and pinned.
+    Copied(bool),
 }
 
 impl UploadRequest {
@@ -69,7 +74,7 @@ impl UploadRequest {
             Self::Fetch { known, .. } => known.len() <= 1 << 18,
             Self::Reserve(reservation) => reservation.key.len() <= MAX_PATH_BYTES + 2,
             Self::Held(blobs) => blobs.len() <= MAX_BATCH_BLOBS,
-            Self::CatchUp | Self::Compare(_) | Self::Publish { .. } => true,
+            Self::CatchUp | Self::Compare(_) | Self::Publish { .. } | Self::Copy(_) => true,
         }
     }
 }

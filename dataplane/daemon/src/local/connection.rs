@@ -402,6 +402,10 @@ fn handle(
         | Request::Remove { .. }
         | Request::RemoveExcept(..)
         | Request::Evict { .. }
+        | Request::Locate(_)
+        | Request::EvictLast(_)
+        | Request::Erase(_)
+        | Request::UnpinOlder(..)
         | Request::EvictDrafts) => roots::handle(store, request).map_err(|e| store_error(&e))?,
         Request::Locations(blobs) => {
             let locations = blobs.iter().flat_map(|blob| store.locations(blob));

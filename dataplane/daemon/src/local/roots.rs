@@ -1,6 +1,6 @@
 //! Handles the requests that list, set and release pins, and those that delete content.
 
-use velo_socket::{ChainPin, ErrorCode, Request, Response, Root};
+use velo_socket::{ChainPin, ErrorCode, Request, Response, Root, StoredFile};
 use velo_store::{RemovalStats, Store, StoreError};
 
 use super::error;
@@ -49,9 +49,18 @@ pub(super) fn handle(store: &Store, request: Request) -> Result<Response, StoreE
             Response::Ids(blobs.into_iter().filter(|blob| store.has_hold(blob)).collect())
         }
         Request::Remove { root } => removed(store.remove(root)?),
-        Request::RemoveExcept(root, kept) => removed(store.remove_except(root, &kept.into_iter().collect())?),
+        Request::RemoveExcept(root, kept, cutoff_ms) => {
+            removed(store.remove_except(root, &kept.into_iter().collect(), cutoff_ms)?)
+        }
+        Request::UnpinOlder(root, cutoff_ms) => store.unpin_older(root, cutoff_ms).map(drop).map(done)?,
         Request::Evict { blobs } => removed(store.remove_cached(&blobs)?),
         Request::EvictDrafts => removed(store.remove_idle_drafts()?),
+        Request::Erase(blobs) => removed(store.erase(&blobs)?),
+        Request::EvictLast(blobs) => store.evict_last(&blobs).map(done)?,
+        Request::Locate(blobs) => {
+            let locate = |blob| Ok(store.locate(blob)?.map(|(file, used_ms)| StoredFile { file, used_ms }));
+            Response::Files(blobs.iter().map(locate).collect::<Result<_, StoreError>>()?)
+        }
         _ => Response::Error(error(ErrorCode::Invalid, "the request does not concern roots")),
     })
 }

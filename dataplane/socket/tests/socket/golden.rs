@@ -133,8 +133,12 @@ fn requests() -> Vec<Request> {
         Request::OfferSink(blob()),
         Request::MetadataPutMany("t".to_owned(), vec![(b"k".to_vec(), b"v".to_vec())]),
         Request::Roots(None),
-        Request::RemoveExcept(root(), vec![blob()]),
+        Request::RemoveExcept(root(), vec![blob()], 5),
         Request::EvictDrafts,
+        Request::Locate(vec![blob()]),
+        Request::EvictLast(vec![blob()]),
+        Request::Erase(vec![blob()]),
+        Request::UnpinOlder(root(), 5),
     ]
 }
 
@@ -225,6 +229,7 @@ fn responses() -> Vec<Response> {
             by_watch: false,
             by_upload: true,
         }]),
+        Response::Files(vec![None, Some(velo_socket::StoredFile { file: blob(), used_ms: Some(5) })]),
     ]
 }
 

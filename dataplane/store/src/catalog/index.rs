@@ -45,7 +45,7 @@ pub(crate) struct FileRecord {
     pub size_bytes: u64,
     /// Allocated disk space.
     pub stored_bytes: u64,
-    /// Last use, on the store's logical clock.
+    /// Last use, on the LRU clock.
     pub last_used: u64,
 }
 

@@ -62,7 +62,7 @@ impl Pins {
         let written = self.metadata_db.put_all(&[
             (CHAINS, version.blob.as_bytes(), has_deltas.then_some(&record)),
             (FILE_LISTS, &key(&version), has_deltas.then_some(&list)),
-            (TABLE, &key(&version), Some(&self.encode(&version, owners)?)),
+            (TABLE, &key(&version), Some(&self.encode(&version, owners, matches!(pin, ChainPin::Existing))?)),
         ]);
         let changed = {
             let mut pins = self.set.lock();

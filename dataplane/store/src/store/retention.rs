@@ -4,6 +4,7 @@ use std::collections::HashSet;
 
 use velo_object::{BlobId, ObjectId, ObjectKind};
 
+use crate::dir::remove_file;
 use crate::hashing::ScanControl;
 use crate::hold::Hold;
 use crate::pins::chains::{ChainPin, blob_root};
@@ -132,6 +133,15 @@ impl Store {
         self.0.pins.unpin(root, BY_USER)
     }
 
+    /// Like [`Store::unpin`], unless the pin was set after `cutoff_ms`.
+    ///
+    /// # Errors
+    /// [`StoreError::Closed`], [`StoreError::Database`].
+    pub fn unpin_older(&self, root: ObjectId, cutoff_ms: u64) -> Result<bool, StoreError> {
+        let _guard = self.0.change_lock.acquire()?;
+        Ok(!self.0.pins.is_pinned_after(&root, cutoff_ms)? && self.0.pins.unpin(root, BY_USER)?)
+    }
+
     /// Removes a policy's pin, and returns whether there was one.
     ///
     /// # Errors
@@ -200,6 +210,46 @@ impl Store {
         Ok(removed)
     }
 
+    /// Like [`Store::remove_cached`], but also deletes quarantined copies, and forgets the files in place.
+    ///
+    /// # Errors
+    /// As for [`Store::remove_cached`].
+    pub fn erase(&self, ids: &[BlobId]) -> Result<RemovalStats, StoreError> {
+        let removed = self.remove_cached(ids)?;
+        let _guard = self.0.change_lock.acquire()?;
+        for id in ids {
+            if !self.0.pins.protects(id) && !self.has_hold(id) {
+                self.0.references.remove_all(id);
+            }
+            for volume in self.0.shared.volumes.all().iter().filter(|volume| volume.ensure_usable().is_ok()) {
+                remove_file(&volume.dir.quarantine_path(id))?;
+            }
+        }
+        Ok(removed)
+    }
+
+    /// Returns the loose blob or pack that contains a blob, and the time of its last use if that is known.
+    ///
+    /// # Errors
+    /// [`StoreError::Database`].
+    pub fn locate(&self, id: &BlobId) -> Result<Option<(BlobId, Option<u64>)>, StoreError> {
+        let (located, files) = (self.0.catalog.locate(id)?, &self.0.catalog.files);
+        Ok(located.map(|located| (located.file, files.last_use_ms(&located.file, located.record.last_used))))
+    }
+
+    /// Replaces the set of blobs that are evicted after all others. It is not stored.
+    ///
+    /// # Errors
+    /// [`StoreError::Database`].
+    pub fn evict_last(&self, blobs: &[BlobId]) -> Result<(), StoreError> {
+        let mut files = HashSet::new();
+        for blob in blobs {
+            files.extend(self.0.catalog.locate(blob)?.map(|located| located.file));
+        }
+        *self.0.allocator.last_copies.lock() = files;
+        Ok(())
+    }
+
     /// Deletes the drafts that nobody has open.
     ///
     /// # Errors
@@ -222,15 +272,22 @@ impl Store {
     /// [`StoreError::NotFound`] if the root is neither pinned, stored nor being received;
     /// [`StoreError::PinnedByPolicy`] if a policy pins it; [`StoreError::Database`], [`StoreError::Io`].
     pub fn remove(&self, root: ObjectId) -> Result<RemovalStats, StoreError> {
-        self.remove_except(root, &HashSet::new())
+        self.remove_except(root, &HashSet::new(), u64::MAX)
     }
 
-    /// Like [`Store::remove`], but leaves the files in `kept` as cache.
+    /// Like [`Store::remove`], but leaves the files in `kept` as cache, and does nothing if a user has pinned the root
+    /// after `cutoff_ms`.
     ///
     /// # Errors
     /// As for [`Store::remove`].
-    pub fn remove_except(&self, root: ObjectId, kept: &HashSet<BlobId>) -> Result<RemovalStats, StoreError> {
-        let RootRemoval { removed, was_pinned, absent } = self.0.remover.remove_root(root, kept)?;
+    pub fn remove_except(
+        &self,
+        root: ObjectId,
+        kept: &HashSet<BlobId>,
+        cutoff_ms: u64,
+    ) -> Result<RemovalStats, StoreError> {
+        let RootRemoval { removed, was_pinned, absent } =
+            self.0.remover.remove_root(root, kept, cutoff_ms)?;
         let mut abandoned = false;
         for id in absent {
             if let Some(staging) = self.staging(&id).filter(|staging| !staging.is_sink()) {

@@ -68,7 +68,7 @@ impl Rollback {
             )));
         }
         let view: RefView =
-            control.put(&format!("/v1/refs/{}", encode_path(name)), &RefPut { id, expect: None })?;
+            control.put_long(&format!("/v1/refs/{}", encode_path(name)), &RefPut { id, expect: None })?;
         node.output.result(&json!({ "ok": true, "ref": view }), || {
             format!("{} now refers to {} (version {})", view.name, view.id, view.version)
         })

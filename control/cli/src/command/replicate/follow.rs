@@ -1,11 +1,15 @@
 //! `velo replicate --follow`: policies that follow a name, and the versions on each node.
 
 use serde_json::json;
-use velo_api::{RolloutNode, RolloutPolicyView, RolloutState, RolloutTargets, RolloutView, ServerView};
+use velo_api::{
+    RefView, RolloutNode, RolloutPolicyView, RolloutState, RolloutTargets, RolloutView, ServerView,
+};
 use velo_client::control::{Control, encode_path};
 use velo_client::exit;
 use velo_client::node::Node;
 use velo_client::output;
+use velo_proto::refs::RefName;
+use velo_proto::retention::NamePattern;
 
 fn rollout_path(name: &str) -> String {
     format!("/v1/rollouts/{}", encode_path(name))
@@ -19,22 +23,103 @@ pub fn list(control: &Control) -> anyhow::Result<Vec<RolloutPolicyView>> {
     }
 }
 
-pub fn is_followed(control: &Control, name: &str) -> anyhow::Result<bool> {
-    Ok(list(control)?.iter().any(|policy| policy.name == name))
+pub fn is_prefix(text: &str) -> bool {
+    text.parse::<NamePattern>().is_ok_and(|names| names.prefix().is_some())
 }
 
-pub fn set(node: &Node, control: &Control, name: &str, targets: &RolloutTargets) -> anyhow::Result<()> {
+/// Returns whether a name has a policy of its own, or that of a prefix.
+pub fn is_followed(control: &Control, name: &str) -> anyhow::Result<bool> {
+    let Ok(name) = name.parse::<RefName>() else { return Ok(false) };
+    let policies = list(control)?;
+    let has_policy = |names: NamePattern| policies.iter().any(|policy| policy.name == names.to_string());
+    // A text that is no name may be an id.
+    Ok(has_policy(NamePattern::exactly(&name))
+        || NamePattern::matching(&name).any(has_policy)
+            && control.get::<RefView>(&super::refs::ref_path(name.as_str()), &[]).is_ok())
+}
+
+/// Returns whether `velo replicate rm` concerns a policy that follows this name, and not the policy of one version.
+pub fn owns_policy(control: &Control, name: &str) -> anyhow::Result<bool> {
+    if list(control)?.iter().any(|policy| policy.name == name) {
+        return Ok(true);
+    }
+    Ok(is_followed(control, name)?
+        && control.get::<Vec<velo_api::ReplicationView>>("/v1/replication", &[("id", name)]).is_err())
+}
+
+/// Returns the existing names of a prefix that ends with `*`, or else the name itself.
+pub fn names(control: &Control, pattern: &str) -> anyhow::Result<Vec<String>> {
+    let Some(prefix) = pattern.strip_suffix('*') else { return Ok(vec![pattern.to_owned()]) };
+    let refs: Vec<RefView> = control.get("/v1/refs", &[("prefix", prefix)])?;
+    Ok(refs.into_iter().map(|view| view.name).filter(|name| !velo_proto::refs::is_internal(name)).collect())
+}
+
+pub fn set(
+    node: &Node,
+    control: &Control,
+    name: &str,
+    targets: &RolloutTargets,
+) -> anyhow::Result<RolloutView> {
     let view: RolloutView = control.put(&rollout_path(name), targets)?;
-    if view.id.is_none() {
+    if view.id.is_none() && view.prefix.is_none() {
         node.output.warn(format!("there is no name {name} yet: the policy starts with its first version"));
     }
     if view.nodes.iter().any(|node| node.state == RolloutState::Unsupported) {
-        node.output.warn("nodes of earlier releases do not follow names: upgrade them");
+        node.output.warn("nodes of earlier releases do not follow this policy: upgrade them");
     }
     warn_of_missing_targets(node, &view);
+    Ok(view)
+}
+
+/// Prints a policy that has just been set.
+pub fn report(node: &Node, view: &RolloutView) -> anyhow::Result<()> {
     node.output.result(&json!({ "ok": true, "rollout": view }), || {
-        let nodes = output::count(target_count(&view), "node");
-        format!("The policy keeps the current version of {name} on {nodes}.\n`velo replicate status {name}` shows their versions.")
+        let (name, targets) = (&view.name, view.targets.clone().unwrap_or_default());
+        let count = if targets.copies > 0 { target_count(view).min(targets.copies.into()) } else { target_count(view) };
+        let (nodes, what) = (output::count(count, "node"), name.strip_suffix('*').map(|prefix| format!("each name that begins with `{prefix}`")));
+        let ack = targets.ack.map(|ack| format!(" A write succeeds when {ack} nodes have it.")).unwrap_or_default();
+        let argument = if is_prefix(name) { format!("'{name}'") } else { name.clone() };
+        format!("The policy keeps the current version of {} on {nodes}.{ack}\n`velo replicate status {argument}` shows their versions.", what.as_ref().unwrap_or(name))
+    })
+}
+
+/// Shows each name of a followed prefix with its copies.
+pub fn prefix_status(node: &Node, control: &Control, prefix: &str) -> anyhow::Result<()> {
+    let policy: RolloutView = control.get(&rollout_path(prefix), &[])?;
+    let views = names(control, &policy.name)?
+        .into_iter()
+        .map(|name| control.get::<RolloutView>(&rollout_path(&name), &[]));
+    // A name may have been removed meanwhile.
+    let views =
+        views.filter(|view| !view.as_ref().is_err_and(|error| exit::status(error) == exit::NOT_FOUND));
+    let views: Vec<RolloutView> = views.collect::<anyhow::Result<_>>()?;
+    warn_of_missing_targets(node, &policy);
+    let row = |view: &RolloutView| {
+        let (done, behind): (Vec<_>, Vec<_>) = view
+            .nodes
+            .iter()
+            .filter(|node| node.target)
+            .partition(|node| node.state == RolloutState::Current);
+        let behind = Vec::from_iter(behind.iter().map(|node| format!("{}: {}", node.name, node_state(node))));
+        let state = if behind.is_empty() {
+            "complete".to_owned()
+        } else {
+            output::name_list(behind.iter().map(String::as_str))
+        };
+        vec![
+            view.name.clone(),
+            view.version.unwrap_or_default().to_string(),
+            format!("{} of {}", done.len(), target_count(view)),
+            state,
+        ]
+    };
+    node.output.result(&json!({ "ok": true, "rollout": policy, "names": views }), || match &views[..] {
+        [] => format!("No name matches {} yet.", policy.name),
+        views => output::table(
+            &["name", "version", "copies", "state"],
+            &[1, 2],
+            &Vec::from_iter(views.iter().map(row)),
+        ),
     })
 }
 
@@ -79,9 +164,11 @@ fn format_targets(targets: &RolloutTargets) -> String {
 }
 
 pub fn format_policies(policies: &[RolloutPolicyView]) -> String {
-    let rows: Vec<_> =
-        policies.iter().map(|policy| vec![policy.name.clone(), format_targets(&policy.targets)]).collect();
-    output::table(&["followed name", "nodes"], &[], &rows)
+    let row = |policy: &RolloutPolicyView| {
+        let ack = policy.targets.ack.map(|ack| format!("; writes wait for {ack}")).unwrap_or_default();
+        vec![policy.name.clone(), format_targets(&policy.targets) + &ack]
+    };
+    output::table(&["followed name", "nodes"], &[], &Vec::from_iter(policies.iter().map(row)))
 }
 
 fn format_rollout(view: &RolloutView) -> String {

@@ -11,14 +11,17 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
+use tokio::sync::Notify;
 use velo_object::ObjectId;
-use velo_proto::refs::RefName;
-use velo_proto::replication::rollout::{MemberState, NameVersion, Targets};
+use velo_proto::refs::{RefName, Refs};
+use velo_proto::replication::rollout::{MemberState, NameVersion};
+use velo_runtime::now_ms;
 use velo_socket::Priority;
 
 use super::members::Members;
+use super::policies::Policies;
+use super::roles::{Role, Roles};
 use crate::replication::service::Replication;
-use crate::table::ReplicatedTable;
 use crate::velod::VelodError;
 
 /// The table of the metadata database: the pinned version by name.
@@ -27,6 +30,8 @@ const TABLE: &str = "followed";
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Interval at which the targets are checked. It is also the polling interval of an idle node.
 const PLACEMENT_INTERVAL: Duration = Duration::from_secs(1);
+/// With many names, the pause after a check is this multiple of its duration.
+const PAUSE_FACTOR: u32 = 10;
 /// Delay before an unfinished step is repeated.
 const RETRY_DELAY: Duration = Duration::from_secs(3);
 /// Time without a source after which the fetch of a replaced version is abandoned.
@@ -58,16 +63,21 @@ pub struct Goal {
 
 pub struct Follower {
     replication: Arc<Replication>,
-    policies: ReplicatedTable<Targets>,
+    policies: Policies,
     members: Arc<Members>,
+    pub roles: Roles,
+    pub(super) refs: Arc<Mutex<Refs>>,
+    /// Ends the wait for the next check of the targets.
+    wakeup: Notify,
     names: Mutex<BTreeMap<RefName, Followed>>,
 }
 
 impl Follower {
     pub(super) async fn open(
         replication: Arc<Replication>,
-        policies: ReplicatedTable<Targets>,
+        policies: Policies,
         members: Arc<Members>,
+        refs: Arc<Mutex<Refs>>,
     ) -> Result<Self, VelodError> {
         let records = replication.velod.metadata_scan(TABLE).await?;
         let pins = if records.is_empty() { Vec::new() } else { replication.velod.policy_pins().await? };
@@ -81,12 +91,21 @@ impl Follower {
                 names.insert(name, Followed { pinned: Some(version), ..Followed::default() });
             }
         }
-        Ok(Self { replication, policies, members, names: Mutex::new(names) })
+        let roles = Roles::new(policies.clone(), Arc::clone(&members));
+        Ok(Self {
+            replication,
+            policies,
+            members,
+            roles,
+            refs,
+            wakeup: Notify::new(),
+            names: Mutex::new(names),
+        })
     }
 
     /// Returns the versions of a name, newest first.
     fn history(&self, name: &RefName) -> Vec<NameVersion> {
-        let refs = self.replication.names.refs();
+        let refs = self.refs.lock();
         let values = refs.live(name).into_iter().flat_map(|state| &state.current.record.values);
         values.filter_map(|value| Some(NameVersion { id: value.id?, version: value.version })).collect()
     }
@@ -105,20 +124,6 @@ impl Follower {
         names.iter().filter_map(|(name, followed)| Some((name.clone(), followed.error.clone()?))).collect()
     }
 
-    /// Returns the names of which this node is one of a number of copies. They need not exist yet.
-    pub fn copied_names(&self) -> BTreeSet<RefName> {
-        let mut names: BTreeSet<RefName> = self
-            .names
-            .lock()
-            .iter()
-            .filter(|(_, followed)| followed.is_target)
-            .map(|(name, _)| name.clone())
-            .collect();
-        let policies = self.policies.lock();
-        names.retain(|name| matches!(policies.get(name), Some(Targets::Copies(_))));
-        names
-    }
-
     pub fn goals(&self) -> Vec<Goal> {
         let names = self.names.lock();
         let goals = names.iter().filter(|(_, followed)| followed.is_target).filter_map(|(name, followed)| {
@@ -131,7 +136,11 @@ impl Follower {
 
     /// Checks which version is in the store. The name needs no policy.
     pub(super) async fn state(&self, name: &RefName) -> Result<MemberState, VelodError> {
-        let Followed { pinned, fetching, error, .. } = self.followed(name);
+        let Followed { is_target, pinned, fetching, error, .. } = self.followed(name);
+        if !is_target && matches!(self.roles.of(name), Role::Follower | Role::Copy) {
+            // The name is new, and its writer may be waiting.
+            self.wakeup.notify_one();
+        }
         let mut state = MemberState { fetching, error, ..MemberState::default() };
         for (index, version) in self.history(name).into_iter().chain(pinned).enumerate() {
             let local = self.replication.completeness(version.id).await?.unwrap_or_default();
@@ -149,41 +158,38 @@ impl Follower {
     pub(super) async fn follow_loop(self: &Arc<Self>) {
         let mut last_inputs = None;
         loop {
-            let change_count = self.policies.lock().change_count();
-            let candidates = if change_count == 0 { Default::default() } else { self.members.candidates() };
-            let inputs = Some((change_count, candidates));
+            self.roles.refresh();
+            let names = self.policies.has_prefixes().then(|| self.refs.lock().digest(now_ms()));
+            let (inputs, started) = (Some((self.roles.generation(), names)), Instant::now());
             if inputs != last_inputs {
                 last_inputs = inputs;
                 let this = Arc::clone(self);
-                // Ranking all members for all policies can take long.
+                // Ranking all members for all names can take long.
                 let _ = tokio::task::spawn_blocking(move || this.update_targets()).await;
             }
-            let placed_at = Instant::now();
-            while placed_at.elapsed() < PLACEMENT_INTERVAL {
-                self.start_steps();
-                let is_idle = self.names.lock().is_empty();
-                tokio::time::sleep(if is_idle { PLACEMENT_INTERVAL } else { POLL_INTERVAL }).await;
-                if is_idle {
-                    break;
-                }
+            tokio::select! {
+                () = tokio::time::sleep(PLACEMENT_INTERVAL.max(started.elapsed() * PAUSE_FACTOR)) => {}
+                () = self.wakeup.notified() => {}
+                () = self.step_loop() => {}
             }
         }
     }
 
+    async fn step_loop(self: &Arc<Self>) {
+        loop {
+            let started = Instant::now();
+            self.start_steps();
+            let interval = if self.names.lock().is_empty() { PLACEMENT_INTERVAL } else { POLL_INTERVAL };
+            tokio::time::sleep(interval.max(started.elapsed() * PAUSE_FACTOR)).await;
+        }
+    }
+
     fn update_targets(&self) {
-        let candidates = self.members.candidates();
-        let mut own: Vec<_> = self
-            .policies
-            .lock()
-            .iter()
-            .map(|(name, targets, set_ms)| (name.clone(), targets.clone(), set_ms))
-            .collect();
-        own.retain(|(name, targets, set_ms)| {
-            candidates.choose(name, targets, *set_ms).contains(&self.replication.node)
-        });
+        let mut own = self.policies.followed_names(&self.refs);
+        own.retain(|name| matches!(self.roles.of(name), Role::Follower | Role::Copy));
         let mut names = self.names.lock();
         names.values_mut().for_each(|followed| followed.is_target = false);
-        own.into_iter().for_each(|(name, ..)| names.entry(name).or_default().is_target = true);
+        own.into_iter().for_each(|name| names.entry(name).or_default().is_target = true);
     }
 
     /// Starts a step for each name whose pinned version is not the wanted one, the longest waiting first.
@@ -261,14 +267,12 @@ impl Follower {
 
     /// Returns whether the copy of a node that is no longer a target has become unnecessary.
     async fn may_release(&self, name: &RefName) -> bool {
-        let targets = self.policies.lock().get(name).cloned();
-        let (Some(targets), Some(current), Some(pinned)) =
-            (targets, self.current(name), self.followed(name).pinned)
+        let (Some(policy), Some(current), Some(pinned)) =
+            (self.policies.of(name), self.current(name), self.followed(name).pinned)
         else {
             return true;
         };
-        let set_ms = self.policies.lock().version(name).unwrap_or(0);
-        let successors = self.members.candidates().choose(name, &targets, set_ms);
+        let successors = self.members.candidates().choose(name, &policy);
         if successors.is_empty() || successors.contains(&self.replication.node) {
             return false;
         }

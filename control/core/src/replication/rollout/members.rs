@@ -12,6 +12,7 @@ use velo_proto::refs::RefName;
 use velo_proto::replication::Candidate;
 use velo_proto::replication::rollout::{MemberState, RolloutRequest, RolloutResponse, Targets};
 
+use super::policies::Policy;
 use crate::cluster::Cluster;
 use crate::peers::CALL_TIMEOUT;
 
@@ -25,24 +26,46 @@ pub struct Member {
     pub(crate) is_up: bool,
     /// False for an earlier release.
     pub is_supported: bool,
+    /// False for 0.15.0 too.
+    pub follows_placements: bool,
     /// The time of a clean stop, in ms since the Unix epoch.
     left_ms: Option<u64>,
     is_ephemeral: bool,
 }
 
-/// The possible targets, each with the time from which a new number of copies cannot count on it.
+/// A possible target.
+#[derive(Debug, PartialEq, Eq)]
+struct Eligibility {
+    candidate: Candidate,
+    /// The time from which a new number of copies cannot count on it.
+    left_ms: Option<u64>,
+    follows_placements: bool,
+}
+
+/// The possible targets.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(super) struct Candidates(Vec<(Candidate, Option<u64>)>);
+pub(super) struct Candidates(Vec<Eligibility>);
 
 impl Candidates {
-    /// Returns the targets of a policy that was set at `set_ms`. A member that is away keeps its copies for a while,
-    /// because it may only be restarting. One that had left before the policy has none to keep, and neither has a
-    /// short-lived one.
-    pub(super) fn choose(&self, name: &RefName, targets: &Targets, set_ms: u64) -> Vec<NodeId> {
-        let counts_copies = matches!(targets, Targets::Copies(_));
-        let eligible =
-            self.0.iter().filter(|(_, left_ms)| !counts_copies || left_ms.is_none_or(|ms| ms > set_ms));
-        targets.choose(name, &eligible.map(|(candidate, _)| candidate.clone()).collect::<Vec<_>>())
+    /// Returns the members among which a policy chooses. One that is away keeps its copies for a while, because it may
+    /// only be restarting. One that had left before the policy has none to keep, and neither has a short-lived one.
+    pub(super) fn eligible(&self, policy: &Policy) -> Vec<Candidate> {
+        let eligible = self.0.iter().filter(|Eligibility { candidate, left_ms, follows_placements }| {
+            (*follows_placements || policy.is_for_all_releases)
+                && match &policy.placement.targets {
+                    Targets::All => true,
+                    Targets::Listed { zones, nodes } => {
+                        zones.contains(&candidate.zone) || nodes.contains(&candidate.node)
+                    }
+                    Targets::Copies(_) => left_ms.is_none_or(|ms| ms > policy.set_ms),
+                }
+        });
+        eligible.map(|member| member.candidate.clone()).collect()
+    }
+
+    /// Returns the targets for one name of a policy.
+    pub(super) fn choose(&self, name: &RefName, policy: &Policy) -> Vec<NodeId> {
+        policy.placement.targets.choose(name, &self.eligible(policy))
     }
 }
 
@@ -69,6 +92,7 @@ impl Members {
                 zone: entry.member.record.zone.clone(),
                 is_up: self.cluster.is_active(entry),
                 is_supported: entry.member.record.runs_at_least(Release::V0_15),
+                follows_placements: entry.member.record.runs_at_least(Release::V0_16),
                 left_ms: entry.member.record.left.then_some(entry.member.record.version),
                 is_ephemeral: entry.member.record.is_ephemeral(),
             })
@@ -92,8 +116,10 @@ impl Members {
             .all()
             .into_iter()
             .filter(|member| member.is_supported && self.cluster.takes_content(&member.node));
-        let candidate = |Member { node, zone, left_ms, is_ephemeral, .. }| {
-            (Candidate { node, zone, free_bytes: 0 }, if is_ephemeral { Some(0) } else { left_ms })
+        let candidate = |Member { node, zone, left_ms, is_ephemeral, follows_placements, .. }| Eligibility {
+            candidate: Candidate { node, zone, free_bytes: 0 },
+            left_ms: if is_ephemeral { Some(0) } else { left_ms },
+            follows_placements,
         };
         Candidates(supported.map(candidate).collect())
     }
@@ -113,19 +139,26 @@ impl Members {
 #[cfg(test)]
 mod tests {
     use velo_proto::replication::CopyRequirement;
+    use velo_proto::replication::rollout::Placement;
 
     use super::*;
 
     #[test]
-    fn a_member_that_left_before_the_policy_gets_no_copy() {
+    fn a_member_gets_no_copy_if_it_left_before_the_policy_or_cannot_read_it() {
         let node = |number| NodeId::from_bytes([number; 32]);
-        let candidate = |(number, left_ms)| {
-            (Candidate { node: node(number), zone: String::new(), free_bytes: 0 }, left_ms)
+        let candidate = |(number, left_ms)| Eligibility {
+            candidate: Candidate { node: node(number), zone: String::new(), free_bytes: 0 },
+            left_ms,
+            follows_placements: number > 1,
         };
         let candidates = Candidates([(1, None), (2, Some(99)), (3, Some(101))].map(candidate).into());
-        let targets = Targets::Copies(CopyRequirement { copies: 3, zones: Default::default() });
-        let mut chosen = candidates.choose(&"a".parse().expect("a name"), &targets, 100);
-        chosen.sort();
-        assert_eq!(chosen, [node(1), node(3)]);
+        for (is_for_all_releases, expected) in [(true, vec![node(1), node(3)]), (false, vec![node(3)])] {
+            let targets = Targets::Copies(CopyRequirement { copies: 3, zones: Default::default() });
+            let (names, placement) = ("a".parse().expect("a name"), Placement { targets, ack: 0 });
+            let policy = Policy { names, placement, set_ms: 100, is_for_all_releases };
+            let mut chosen = candidates.choose(&"a".parse().expect("a name"), &policy);
+            chosen.sort();
+            assert_eq!(chosen, expected);
+        }
     }
 }

@@ -207,6 +207,7 @@ function selectView(view) {
     button.ariaPressed = button.dataset.view === view;
     at(button.dataset.view).hidden = button.dataset.view !== view;
   }
+  at("span").hidden = view === "names";
   showMembers();
 }
 

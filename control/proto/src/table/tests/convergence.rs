@@ -117,6 +117,15 @@ fn retention_rules_converge() {
 }
 
 #[test]
+fn placements_converge() {
+    use crate::replication::rollout::{Placement, Targets};
+    converges(false, |rng| {
+        let pattern = format!("runs/{}*", rng.random_range(0..20)).parse().expect("a prefix");
+        (pattern, Placement { targets: Targets::All, ack: rng.random_range(0..9) })
+    });
+}
+
+#[test]
 fn a_table_with_small_pages_and_another_merge_rule_converges() {
     converges(true, |rng| (rng.random_range(0..24), Grant(rng.random_range(1..9))));
 }

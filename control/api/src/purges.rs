@@ -1,0 +1,80 @@
+//! The erasure of content from all nodes.
+
+use serde::{Deserialize, Serialize};
+
+/// Request of `POST /v1/purges`.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct PurgeRequest {
+    /// A name with all its versions, one version, or an id.
+    pub what: String,
+    /// Erase nothing.
+    #[serde(default)]
+    pub dry_run: bool,
+}
+
+/// Response of `POST /v1/purges`.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct PurgeReply {
+    /// The content that is erased.
+    pub ids: Vec<String>,
+    /// The name that is removed.
+    pub removed_name: Option<String>,
+    /// The other names whose current content is one of its versions, which therefore stays.
+    pub spared_for: Vec<String>,
+    /// The state of the nodes.
+    #[serde(flatten)]
+    pub purge: PurgeView,
+}
+
+/// A purge.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct PurgeView {
+    /// Its number, unless this is a dry run.
+    pub number: Option<u64>,
+    /// As in the request.
+    pub what: String,
+    /// The time of its start, unless this is a dry run.
+    pub started_ms: Option<u64>,
+    /// Whether the origin has some of the content. Velo does not delete it there.
+    pub in_origin: bool,
+    /// The members.
+    pub nodes: Vec<PurgeNode>,
+}
+
+/// The state of a purge on one node.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum PurgeState {
+    /// The node has responded to a dry run.
+    Planned,
+    /// The node has not finished.
+    Pending,
+    /// The node has erased all files that no other content needs.
+    Erased,
+    /// The node does not respond.
+    Unreachable,
+    /// The node runs a release before 0.16.0.
+    Unsupported,
+}
+
+/// A purge on one node.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct PurgeNode {
+    /// Node id.
+    pub node: String,
+    /// Display name.
+    pub name: String,
+    /// Its state.
+    pub state: PurgeState,
+    /// The reason for which it has not finished.
+    pub obstacle: Option<String>,
+    /// The bytes that were freed, or would be.
+    pub bytes: u64,
+    /// The number of files that stay for other content.
+    pub kept_files: u64,
+    /// The first names or ids of that content.
+    pub kept_for: Vec<String>,
+    /// The first paths of users' files with the content, which Velo does not delete.
+    pub user_files: Vec<String>,
+}

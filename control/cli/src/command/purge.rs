@@ -1,0 +1,200 @@
+//! `velo purge`: erases content from all nodes.
+
+use std::collections::BTreeSet;
+use std::io::{IsTerminal as _, Write as _, stderr, stdin};
+use std::time::{Duration, Instant};
+
+use serde_json::json;
+use velo_api::{PurgeNode, PurgeReply, PurgeRequest, PurgeState, PurgeView};
+use velo_client::control::Control;
+use velo_client::exit::{self, Failure};
+use velo_client::node::Node;
+use velo_client::output;
+
+use super::du::{Success, short_table};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+
+/// Erase content from every node and from the datacentre caches
+///
+/// A name is removed, and all its versions are erased. Nodes that are away erase their copies when they return. Files
+/// that other content needs stay, and so does content that is put again later. This cannot be undone.
+#[derive(Debug, clap::Args)]
+pub struct Purge {
+    /// A name, one version as NAME@7, or an id
+    #[arg(value_name = "NAME|ID", required_unless_present = "status")]
+    what: Option<String>,
+    /// Do not ask
+    #[arg(short, long)]
+    yes: bool,
+    /// Only show what would be erased
+    #[arg(long)]
+    dry_run: bool,
+    /// Maximum time to wait for the nodes that are up. They continue afterwards
+    #[arg(long, value_name = "TIME", default_value = "60s", value_parser = humantime::parse_duration)]
+    wait: Duration,
+    /// Show the last purges, and the nodes that have not confirmed them
+    #[arg(long, conflicts_with_all = ["what", "yes", "dry_run"])]
+    status: bool,
+}
+
+impl Purge {
+    pub fn run(self, node: &Node) -> anyhow::Result<()> {
+        let control = node.control()?;
+        let Some(what) = &self.what else {
+            let purges: Vec<PurgeView> = control.get_long("/v1/purges", &[])?;
+            return node.output.result(&json!({ "ok": true, "purges": purges }), || format_list(&purges));
+        };
+        let post = |dry_run| {
+            control.post_long::<PurgeReply>("/v1/purges", &PurgeRequest { what: what.clone(), dry_run })
+        };
+        if self.dry_run {
+            let plan = post(true)?;
+            return node.output.result(&Success::of(&plan), || format_reply(&plan));
+        }
+        if !self.yes {
+            if !stdin().is_terminal() || !stderr().is_terminal() {
+                return Err(Failure::usage(
+                    "a purge cannot be undone: add --yes, or --dry-run to see what it would erase",
+                ));
+            }
+            confirm(&post(true)?)?;
+        }
+        let mut reply = post(false)?;
+        self.wait_for_nodes(node, &control, &mut reply.purge)?;
+        let unconfirmed = unconfirmed(&reply.purge).map(|nodes| {
+            format!("the purge is not confirmed by {nodes}: `velo purge --status` shows when it is")
+        });
+        let text = || {
+            [
+                format_reply(&reply),
+                unconfirmed.clone().map(|text| format!("warning: {text}")).unwrap_or_default(),
+            ]
+            .concat()
+        };
+        node.output.result_with_status(
+            &reply,
+            unconfirmed.clone().map(|text| (exit::UNREACHABLE, text)),
+            text,
+        )
+    }
+
+    fn wait_for_nodes(&self, node: &Node, control: &Control, purge: &mut PurgeView) -> anyhow::Result<()> {
+        let (started, path) = (Instant::now(), format!("/v1/purges/{}", purge.number.unwrap_or_default()));
+        let mut noted = BTreeSet::new();
+        while started.elapsed() < self.wait
+            && purge.nodes.iter().any(|node| node.state == PurgeState::Pending)
+        {
+            std::thread::sleep(POLL_INTERVAL.max(started.elapsed() / 20));
+            *purge = control.get_long(&path, &[])?;
+            for member in purge.nodes.iter().filter(|_| started.elapsed() > 8 * POLL_INTERVAL) {
+                if let Some(obstacle) =
+                    member.obstacle.as_ref().filter(|obstacle| noted.insert((*obstacle).clone()))
+                {
+                    node.output.note(format!("Waiting for {}: {obstacle}.", member.name));
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+fn confirm(plan: &PurgeReply) -> anyhow::Result<()> {
+    write!(
+        stderr(),
+        "{}Erase {} from all nodes? This cannot be undone. [y/N] ",
+        format_reply(plan),
+        plan.purge.what
+    )?;
+    let mut answer = String::new();
+    stdin().read_line(&mut answer)?;
+    if !["y", "yes"].contains(&answer.trim().to_lowercase().as_str()) {
+        anyhow::bail!("nothing was erased");
+    }
+    Ok(())
+}
+
+/// Lists the nodes that have not erased the content, if there are any.
+fn unconfirmed(purge: &PurgeView) -> Option<String> {
+    let names =
+        purge.nodes.iter().filter(|node| node.state != PurgeState::Erased).map(|node| node.name.as_str());
+    Some(output::name_list(names)).filter(|names| !names.is_empty())
+}
+
+fn node_state(node: &PurgeNode) -> String {
+    let state = match (node.state, &node.obstacle) {
+        (PurgeState::Planned, _) => "would erase".to_owned(),
+        (PurgeState::Erased, _) => "erased".to_owned(),
+        (PurgeState::Pending, Some(obstacle)) => format!("waiting: {obstacle}"),
+        (PurgeState::Pending, None) => "waiting".to_owned(),
+        (PurgeState::Unreachable, _) => "does not respond: erases its copy when it returns".to_owned(),
+        (PurgeState::Unsupported, _) => {
+            "runs an earlier release: erases its copy after an upgrade".to_owned()
+        }
+    };
+    if node.kept_files == 0 {
+        return state;
+    }
+    let users = output::name_list(node.kept_for.iter().map(String::as_str));
+    format!("{state}; keeps {} for {users}", output::count(node.kept_files, "file"))
+}
+
+fn format_reply(reply: &PurgeReply) -> String {
+    let PurgeReply { ids, removed_name, spared_for, purge } = reply;
+    let mut text = format!(
+        "{}: {}\n",
+        purge.what,
+        output::name_list(Vec::from_iter(ids.iter().map(output::id)).iter().map(String::as_str))
+    );
+    let mut nodes = Vec::from_iter(&purge.nodes);
+    nodes.sort_by_key(|node| {
+        (
+            matches!(node.state, PurgeState::Planned | PurgeState::Erased),
+            node.kept_files == 0,
+            node.bytes == 0,
+        )
+    });
+    text += &short_table(&["node", "size", "state"], &[1], &nodes, |node| {
+        vec![node.name.clone(), output::bytes(node.bytes), node_state(node)]
+    });
+    if let Some(name) = removed_name {
+        text += &format!(
+            "The name {name} {} removed.\n",
+            if purge.number.is_some() { "was" } else { "would be" }
+        );
+    }
+    if !spared_for.is_empty() {
+        let names = output::name_list(spared_for.iter().map(String::as_str));
+        text += &format!("The versions that are the current content of other names stay: {names}.\n");
+    }
+    if purge.in_origin {
+        text += "The origin has the content, and nodes can fetch it from there again: delete it from the bucket.\n";
+    }
+    for (node, path) in nodes.iter().flat_map(|node| node.user_files.iter().map(move |path| (node, path))) {
+        text += &format!("Velo does not delete your file {path} on {}.\n", node.name);
+    }
+    text
+}
+
+fn format_list(purges: &[PurgeView]) -> String {
+    if purges.is_empty() {
+        return "Nothing was purged in the last 90 days.".to_owned();
+    }
+    let row = |purge: &PurgeView| {
+        let kept_for =
+            BTreeSet::from_iter(purge.nodes.iter().flat_map(|node| &node.kept_for).map(String::as_str));
+        let or_dash = |text: String| if text.is_empty() { "-".to_owned() } else { text };
+        let started = purge.started_ms.map(output::date).unwrap_or_default();
+        vec![
+            purge.what.clone(),
+            started,
+            or_dash(unconfirmed(purge).unwrap_or_default()),
+            or_dash(output::name_list(kept_for)),
+        ]
+    };
+    output::table(
+        &["content", "purged (UTC)", "not confirmed by", "files kept for"],
+        &[],
+        &Vec::from_iter(purges.iter().map(row)),
+    )
+}

@@ -1,0 +1,99 @@
+//! Waits until a policy has all its copies.
+
+use std::time::Duration;
+
+use velo_api::{ReplicationView, RolloutState, RolloutView};
+use velo_client::control::{Control, encode_path};
+use velo_client::exit::Failure;
+use velo_client::interrupt::Interrupt;
+use velo_client::output;
+use velo_client::progress::Progress;
+
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+/// The state of a policy that lacks copies.
+struct Missing {
+    total_bytes: u64,
+    left_bytes: u64,
+    copies: String,
+    reasons: Vec<String>,
+}
+
+/// A wait that ends with an error if the copies make no progress for `timeout`. The policy stays in any case.
+pub struct Wait<'a> {
+    pub control: &'a Control,
+    pub interrupt: &'a Interrupt,
+    pub progress: &'a mut Progress,
+    pub timeout: Duration,
+}
+
+impl Wait<'_> {
+    /// The timeout unless the user gives one.
+    pub const TIMEOUT: Duration = Duration::from_secs(30);
+
+    /// Waits for the policy of an id.
+    pub fn for_id(self, id: &str) -> anyhow::Result<()> {
+        let (control, mut total_bytes) = (self.control, 0);
+        self.until_met(|| {
+            let views: Vec<ReplicationView> = control.get("/v1/replication", &[("id", id)])?;
+            let mut unmet = views
+                .into_iter()
+                .filter(|view| view.present < Some(view.desired) || !view.deficit.is_empty());
+            Ok(unmet.next().map(|view| {
+                total_bytes = view.left_bytes.max(total_bytes);
+                let copies = format!("{} of {}", view.present.unwrap_or_default(), view.desired);
+                Missing { total_bytes, left_bytes: view.left_bytes, copies, reasons: view.deficit }
+            }))
+        })
+    }
+
+    /// Waits until the targets of a followed name have its present version, or a later one.
+    pub fn for_name(self, name: &str) -> anyhow::Result<()> {
+        let (control, mut wanted) = (self.control, None);
+        self.until_met(|| {
+            let view: RolloutView = control.get(&format!("/v1/rollouts/{}", encode_path(name)), &[])?;
+            wanted = wanted.or(view.version);
+            let targets = Vec::from_iter(view.nodes.iter().filter(|node| node.target));
+            let (done, behind): (Vec<_>, Vec<_>) = targets.iter().copied().partition(|node| {
+                node.state == RolloutState::Current || node.version >= wanted && node.version < view.version
+            });
+            let desired =
+                targets.len().max(view.targets.as_ref().map_or(1, |targets| targets.copies.max(1).into()));
+            let reasons = behind.iter().map(|node| {
+                format!("{}: {}", node.name, node.error.clone().unwrap_or(node.state.to_string()))
+            });
+            Ok((wanted.is_some() && done.len() < desired).then(|| Missing {
+                total_bytes: behind.iter().map(|node| node.total_bytes).sum(),
+                left_bytes: behind.iter().map(|node| node.total_bytes.saturating_sub(node.done_bytes)).sum(),
+                copies: format!("{} of {desired}", done.len()),
+                reasons: reasons
+                    .chain((targets.len() < desired).then(|| "too few nodes are up".to_owned()))
+                    .collect(),
+            }))
+        })
+    }
+
+    fn until_met(self, mut check: impl FnMut() -> anyhow::Result<Option<Missing>>) -> anyhow::Result<()> {
+        self.progress.phase("copying");
+        let (mut last, mut changed) = (None, std::time::Instant::now());
+        while let Some(Missing { total_bytes, left_bytes, copies, reasons }) = check()? {
+            self.progress.total(total_bytes);
+            self.progress.set(total_bytes.saturating_sub(left_bytes), &copies);
+            if last.replace((left_bytes, copies.clone())) != last {
+                changed = std::time::Instant::now();
+            } else if changed.elapsed() >= self.timeout {
+                let reasons = if reasons.is_empty() {
+                    "they make no progress".to_owned()
+                } else {
+                    output::name_list(reasons.iter().map(String::as_str))
+                };
+                return Err(Failure::unreachable(format!(
+                    "only {copies} copies exist ({reasons}): the policy stays, and `velo replicate status` shows its progress"
+                )));
+            }
+            self.interrupt.sleep(POLL_INTERVAL);
+            self.interrupt.check()?;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,154 @@
+//! `velo purge` leaves no byte of its content in any store or cache, and spares what others need.
+
+use std::path::Path;
+use std::process::Command;
+
+use serde_json::{Value, json};
+use velo_tests::content::{assert_same, random_file};
+use velo_tests::services::{redis, redis_command};
+use velo_tests::{Cluster, Node, Settings, bucket, skip, text, wait_until};
+
+use crate::retention::{assert_content, put, stderr, stored_versions};
+
+const SECRET: &str = "a password that has leaked";
+
+fn has_secret(node: &Node) -> bool {
+    let found = Command::new("grep").args(["-rqsaF", SECRET]).arg(node.dir.join("data")).status();
+    found.expect("grep starts").success()
+}
+
+fn secret(size_bytes: usize) -> Vec<u8> {
+    SECRET.bytes().cycle().take(size_bytes).collect()
+}
+
+/// Writes a version with a file that all versions share, and perhaps with a small and a large secret.
+fn write_version(folder: &Path, has_secrets: bool) {
+    let _ = std::fs::remove_dir_all(folder);
+    std::fs::create_dir(folder).expect("a folder");
+    random_file(&folder.join("shared"), 1, 2 << 20);
+    (0..4).for_each(|file| random_file(&folder.join(format!("small-{file}")), 2 + file, 100_000));
+    for (name, size_bytes) in
+        [("small-secret", 100), ("large-secret", 3 << 20)].into_iter().filter(|_| has_secrets)
+    {
+        std::fs::write(folder.join(name), secret(size_bytes)).expect("written");
+    }
+}
+
+fn purge(node: &Node, arguments: &[&str], status: i32) -> Value {
+    let output = node.run(&[&["--json", "purge"], arguments].concat());
+    let reply = serde_json::from_slice(&output.stdout).expect("JSON");
+    assert_eq!(output.status.code(), Some(status), "{reply}");
+    reply
+}
+
+fn on<'a>(reply: &'a Value, node: &Node) -> &'a Value {
+    reply["nodes"]
+        .as_array()
+        .into_iter()
+        .flatten()
+        .find(|entry| entry["node"] == node.id())
+        .expect("the node is listed")
+}
+
+#[test]
+fn one_version_is_erased_everywhere_also_on_a_node_that_returns() {
+    let Some(cache) = redis("password") else { return skip("the purge of a cache: there is no Redis") };
+    let extra = format!("[cache]\nurl = \"redis://:password@{}\"\ndeadline_ms = 5000\n", cache.address);
+    let mut cluster = Cluster::start_with(3, &Settings { extra, ..Settings::default() });
+    let (folder, copy) = (cluster.path("folder"), cluster.path("copy"));
+    write_version(&folder, true);
+    let leaked =
+        cluster.nodes[0].json(&["put", text(&folder), "--name", "model", "--copies", "3"])["id"].clone();
+    let table = format!("velo:1:{}", &leaked.as_str().expect("an id")[5..]);
+    wait_until("the table is in the cache", || {
+        redis_command(&cache, "password", &["EXISTS", &table]).contains('1')
+    });
+    assert!(
+        stderr(&cluster.nodes[1], &["purge", "model@1", "--yes"], 1).contains("current content of `model`")
+    );
+    cluster.nodes[2].stop();
+    write_version(&folder, false);
+    cluster.nodes[0].ok(&["put", text(&folder), "--name", "model", "--base", "model"]);
+
+    let (a, b) = (&cluster.nodes[0], &cluster.nodes[1]);
+    assert!(stderr(b, &["purge", "model@1"], 2).contains("--yes"));
+    let plan = purge(b, &["model@1", "--dry-run"], 0);
+    assert!(on(&plan, b)["bytes"].as_u64() > Some(5 << 20) && cluster.nodes.iter().all(has_secret), "{plan}");
+    let reply = purge(b, &["model@1", "--yes"], 4);
+    assert_eq!(
+        (&on(&reply, a)["state"], &on(&reply, a)["kept_for"]),
+        (&json!("erased"), &json!(["model"])),
+        "{reply}"
+    );
+    assert!(!has_secret(a) && !has_secret(b));
+    assert!(redis_command(&cache, "password", &["EXISTS", &table]).contains('0'));
+    assert_eq!(a.json(&["replicate", "status"])["policies"], json!([]));
+
+    cluster.nodes[2].up(&[]);
+    wait_until("the third node has confirmed", || {
+        on(&cluster.nodes[0].json(&["purge", "--status"])["purges"][0], &cluster.nodes[2])["state"]
+            == "erased"
+    });
+    assert!(!has_secret(&cluster.nodes[2]));
+    cluster.nodes[2].ok(&["get", "model", text(&copy)]);
+    assert_same(&folder, &copy);
+}
+
+#[test]
+fn a_name_is_erased_except_for_other_names_users_files_and_later_puts() {
+    let mut cluster = Cluster::start(3);
+    let ids: Vec<String> = (1..=12).map(|seed| put(&cluster, &cluster.nodes[0], "model", seed)).collect();
+    let own = cluster.path("own");
+    cluster.wait_for_names("model");
+    cluster.nodes[1].ok(&["get", "model", text(&own), "--in-place"]);
+    cluster.nodes[2].ok(&["pin", "model@1"]);
+    cluster.nodes[0].ok(&["ref", "set", "best", &ids[4]]);
+    cluster.nodes[2].stop();
+
+    let reply = purge(&cluster.nodes[1], &["model", "--yes"], 4);
+    assert_eq!(
+        (reply["ids"].as_array().map(Vec::len), &reply["spared_for"]),
+        (Some(11), &json!(["best"])),
+        "{reply}"
+    );
+    assert_eq!(on(&reply, &cluster.nodes[1])["user_files"], json!([text(&own)]));
+    assert!(own.exists() && cluster.nodes[1].json(&["ls", "--all"])["items"] == json!([]));
+    assert_eq!(cluster.nodes[0].json(&["ls", "--all"])["items"].as_array().map(Vec::len), Some(1));
+    assert_content(&cluster, &cluster.nodes[1], "best", 5);
+
+    put(&cluster, &cluster.nodes[0], "again", 12);
+    cluster.nodes[0].stop();
+    cluster.nodes[0].up(&[]);
+    cluster.nodes[2].up(&[]);
+    wait_until("all nodes have confirmed", || {
+        let status = cluster.nodes[0].json(&["purge", "--status"]);
+        cluster.nodes.iter().all(|node| on(&status["purges"][0], node)["state"] == "erased")
+    });
+    assert!(stored_versions(&cluster.nodes[2], "model").is_empty());
+    assert_content(&cluster, &cluster.nodes[2], "again", 12);
+}
+
+#[test]
+fn uploads_small_files_and_held_content_are_erased() {
+    let cluster = Cluster::start_with(2, &bucket::settings());
+    let (a, b) = (&cluster.nodes[0], &cluster.nodes[1]);
+    std::fs::write(cluster.path("small"), secret(300)).expect("written");
+    a.ok(&["put", text(&cluster.path("small")), "--name", "small"]);
+    std::fs::write(cluster.path("large"), secret(2 << 20)).expect("written");
+    let large = a.json(&["put", text(&cluster.path("large")), "--name", "large"])["id"].clone();
+    let mut mount = a.socket();
+    let large: velo_object::ObjectId = large.as_str().and_then(|id| id.parse().ok()).expect("an id");
+    mount.call(&velo_socket::Request::Hold(vec![large.blob]), &[]).expect("velod responds");
+    let reply = purge(b, &["large", "--yes", "--wait", "3s"], 4);
+    assert_eq!(on(&reply, a)["state"], "pending", "{reply}");
+    drop(mount);
+
+    for (key, size_bytes) in [("run:1/small", 100), ("run:1/large", 300_000)] {
+        bucket::put(a, key, &secret(size_bytes));
+        assert_eq!(bucket::get(b, key), Some(secret(size_bytes)));
+    }
+    purge(b, &["small", "--yes"], 0);
+    purge(b, &["run:1", "--yes"], 0);
+    assert_eq!(bucket::get(a, "run:1/small"), None);
+    wait_until("no node has the secret", || !has_secret(a) && !has_secret(b));
+}
