@@ -26,6 +26,12 @@ fn write_source(sequence: &mut Sequence, item: &Item, root: &Path) {
 
 /// Stores a random item with `put`, `vm put` or `vm watch`.
 fn put(sequence: &mut Sequence, command: &[&str], with_base: bool) -> Option<Outcome> {
+    // Each node sets only its own names, so the model need not know when a name reaches the other node.
+    let tag = if command.contains(&"watch") { "live" } else { sequence.choose(&["a", "b", "c", "d"])? };
+    put_as(sequence, command, with_base, format!("node{}:{tag}", sequence.node))
+}
+
+pub fn put_as(sequence: &mut Sequence, command: &[&str], with_base: bool, name: String) -> Option<Outcome> {
     let (node, is_watch) = (sequence.node, command.contains(&"watch"));
     let wants_image = command[0] == "vm" || sequence.chance(0.3);
     let mut items = sequence.catalog.clone();
@@ -36,9 +42,6 @@ fn put(sequence: &mut Sequence, command: &[&str], with_base: bool) -> Option<Out
     let source = sequence.choose_path(&item);
     write_source(sequence, &item, &source);
 
-    // Each node sets only its own names, so the model need not know when a name reaches the other node.
-    let tag = if is_watch { "live" } else { sequence.choose(&["a", "b", "c", "d"])? };
-    let name = format!("node{node}:{tag}");
     let mut arguments = [command, &[text(&source), if is_watch { "--to" } else { "--name" }, &name]].concat();
     arguments.extend(base.iter().flat_map(|(_, id)| ["--base", id]));
     let timeout = base.as_ref().map_or(TIMEOUT, |(base, _)| sequence.timeout_for(base));
@@ -114,7 +117,7 @@ fn release(sequence: &mut Sequence, command: &[&str], item: &Item) -> Option<Out
     let succeeded = sequence.run(&[command, &[&id.to_string()]].concat()).status.success();
     // The command can also fail after it has released the pin.
     if succeeded || !sequence.current_node().socket().pins().expect("velod responds").contains(&id) {
-        sequence.model.unpin(sequence.node, |index, pin| index == item.index && pin != Pin::Policy);
+        sequence.model.unpin(sequence.node, |index, pin| index == item.index && pin.is_of_user());
     }
     Some(Outcome::of(succeeded))
 }
@@ -152,7 +155,7 @@ pub fn prune(sequence: &mut Sequence) -> Option<Outcome> {
         };
         let is_named = model.nodes[node].names.values().any(|index| *index == item);
         assert!(options.contains(&"--old-versions") && !is_named, "PINNED CONTENT LOST: prune unpinned {id}");
-        model.unpin(node, |index, pin| index == item && pin != Pin::Policy);
+        model.unpin(node, |index, pin| index == item && pin.is_of_user());
     }
     Some(Outcome::Succeeded)
 }
@@ -165,8 +168,10 @@ fn has_policy_pin(node: &Node, id: &str) -> bool {
 /// Requests two copies of an undamaged item and waits for them. An item gets at most one policy in a
 /// sequence, because nodes release the pins of a removed policy at an unknown later time.
 pub fn replicate(sequence: &mut Sequence) -> Option<Outcome> {
+    let is_tight = sequence.is_tight;
     let (item, id) = sequence.choose_item(|model, item| {
-        !model.policies.contains_key(&item.index)
+        !is_tight
+            && !model.policies.contains_key(&item.index)
             && model.is_guaranteed(item.index)
             && (0..2).all(|node| !model.is_damaged(node, item.index))
     })?;

@@ -1,10 +1,13 @@
 //! Model-based test of integrity: random commands on two real nodes, while files inside and outside their
 //! stores are edited, deleted, renamed, linked and damaged between the steps.
 //!
-//! Two oracles apply:
+//! Three oracles apply:
 //! - No route returns wrong bytes with success. After silent damage, which leaves a file's metadata
 //!   unchanged, routes other than `get` are exempt until the next scrub. See [`reads`].
 //! - No step makes pinned content unobtainable. See [`model`].
+//! - Without roots and names, `prune --all` empties the store. See [`retention`].
+//!
+//! Every third sequence has stores that hold half of its content, and some steps run beside a second user.
 //!
 //! A run consists of independent sequences, each with its own seed and cluster. A seed fixes the content and
 //! the random choices. The nodes also repair content in the background, so a replay can differ.
@@ -20,6 +23,7 @@ mod commands;
 mod faults;
 mod model;
 mod reads;
+mod retention;
 mod sequence;
 mod statistics;
 mod thin;
@@ -30,12 +34,15 @@ use std::time::Instant;
 use parking_lot::Mutex;
 
 use crate::faults::FAULTS;
+use crate::retention::SecondUser;
 use crate::sequence::{Action, Sequence};
 use crate::statistics::{Outcome, Statistics};
 
 const STEPS_PER_SEQUENCE: u64 = 200;
 /// Probability of a fault before a step.
 const FAULT_PROBABILITY: f64 = 0.25;
+/// Probability that another user runs a command during a step.
+const SECOND_USER_PROBABILITY: f64 = 0.08;
 
 /// Direct reads have large weights because they start no process, and cost a fraction of a command.
 const STEPS: &[Action] = &[
@@ -55,6 +62,10 @@ const STEPS: &[Action] = &[
     ("vm squash", 4, commands::vm_squash),
     ("vm rm", 5, commands::vm_remove),
     ("vm watch", 2, commands::vm_watch),
+    ("put with a rule", 6, retention::put_with_rule),
+    ("upload", 6, retention::upload),
+    ("delete upload", 2, retention::delete_upload),
+    ("interrupted transfer", 6, retention::interrupt_transfer),
     ("vm get", 8, reads::vm_get),
     ("vm serve", 2, reads::vm_serve),
     ("get", 10, reads::get),
@@ -81,11 +92,16 @@ fn run_sequence(seed: u64, statistics: &Mutex<Statistics>) -> bool {
                 statistics.lock().count_fault(kind);
             }
             let start = Instant::now();
+            let second_user =
+                sequence.chance(SECOND_USER_PROBABILITY).then(|| SecondUser::start(&mut sequence));
             let (kind, outcome) = sequence.perform_one_of(STEPS);
+            second_user.into_iter().for_each(|user| user.finish(&mut sequence));
+            retention::release_expired(&mut sequence);
             sequence.assert_pins_survived();
             statistics.lock().count_step(kind, outcome, start.elapsed());
         }
         reads::get_all_pinned(&mut sequence);
+        retention::empty_the_stores(&mut sequence);
         sequence.stop();
     }));
     if let Err(panic) = &result {
@@ -121,7 +137,7 @@ fn reads_are_correct_and_pinned_content_survives() {
     let thin_packs = thin::SEEN.lock().len();
     println!("{thin_packs} packs were thin");
     assert!(thin_packs > 0 || count < 4, "no trees shared their files");
-    // Most steps are allowed to fail, so a route that never works would satisfy both oracles.
+    // Most steps are allowed to fail, so a route that never works would satisfy the oracles.
     for (kind, ..) in STEPS {
         let [succeeded, failed] =
             [Outcome::Succeeded, Outcome::Failed].map(|outcome| statistics.count(kind, outcome));

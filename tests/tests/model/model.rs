@@ -29,6 +29,14 @@ pub enum Pin {
     User,
     Watch,
     Policy,
+    Upload,
+}
+
+impl Pin {
+    /// Whether `rm`, `unpin`, `prune` and rules can release it.
+    pub fn is_of_user(self) -> bool {
+        matches!(self, Self::User | Self::Watch)
+    }
 }
 
 /// A path at which a node may have a blob.
@@ -76,6 +84,10 @@ pub struct NodeModel {
     silently_damaged: BTreeSet<BlobId>,
     /// The names that this node has set, with their items.
     pub names: BTreeMap<String, usize>,
+    /// The item of each key that this node has uploaded.
+    pub uploads: BTreeMap<String, usize>,
+    /// The items that were versions of its name with a rule, the newest last.
+    pub ruled_versions: Vec<usize>,
 }
 
 impl NodeModel {

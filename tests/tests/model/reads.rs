@@ -1,6 +1,6 @@
 //! The steps that read content, one for each route. Every successful read is compared with the catalog.
 //!
-//! A `get` of intact pinned content must succeed. All other reads may fail or time out.
+//! A `get` of intact pinned content must succeed, unless it needs space in a full store. All other reads may fail or time out.
 
 use std::fs::{self, File};
 use std::io::{Read as _, Write as _};
@@ -43,6 +43,9 @@ fn run_get(sequence: &mut Sequence, item: &Item, command: &[&str]) -> Option<(Ou
             return Some((outcome, output.stdout));
         }
         let error = String::from_utf8_lossy(&output.stderr);
+        if sequence.is_tight && error.contains("store.capacity") {
+            return None;
+        }
         // A peer that has sent silently damaged pieces of other content is quarantined for a minute or more.
         let is_usage_error = output.status.code() == Some(2);
         assert!(!is_usage_error && start.elapsed() < 3 * TIMEOUT, "PINNED CONTENT UNOBTAINABLE: {error}");

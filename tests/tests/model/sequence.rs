@@ -17,6 +17,7 @@ use velo_tests::{Cluster, Node, Settings, TIMEOUT};
 
 use crate::catalog::{self, Item, PATHS};
 use crate::model::Model;
+use crate::retention::KEPT_VERSIONS;
 use crate::statistics::Outcome;
 
 /// A kind of step or fault: its name, its weight, and a function that returns `None` if it does not apply.
@@ -35,6 +36,8 @@ pub struct Sequence {
     /// The node of the current step.
     pub node: usize,
     pub step: u64,
+    /// Whether the stores are too small for all content.
+    pub is_tight: bool,
     seed: u64,
     trace: Vec<String>,
 }
@@ -49,22 +52,27 @@ impl Sequence {
             ("AWS_ACCESS_KEY_ID", "unused"),
             ("AWS_SECRET_ACCESS_KEY", "unused"),
         ];
+        let (is_tight, (key, secret)) = (seed % 3 == 1, velo_tests::bucket::WRITE_KEYS);
+        let capacity = if is_tight { "capacity = \"6MiB\"" } else { "" };
         let settings = Settings {
             trusted: true,
             fabric: Some("tcp"),
-            extra: "[store]\ndurability = \"process\"\n[dataplane]\nworkers = 1\nmemory = \"32MiB\"\n\
-                    [s3]\nlisten = \"127.0.0.1:0\"\nany_signature = true\n"
-                .to_owned(),
+            extra: format!(
+                "[store]\ndurability = \"process\"\n{capacity}\n[dataplane]\nworkers = 1\nmemory = \"32MiB\"\n\
+                 [s3]\nlisten = \"127.0.0.1:0\"\nany_signature = true\n\
+                 write_access_key = \"{key}\"\nwrite_secret_key = \"{secret}\"\n"
+            ),
             environment: environment.map(|(name, value)| (name, value.to_owned())).into(),
             within: (has_tmpfs && seed % 4 != 3).then(|| "/dev/shm".into()),
             ..Settings::default()
         };
         let cluster = Cluster::start_with(2, &settings);
+        cluster.nodes[0].ok(&["ref", "keep", "kept/", "--versions", &KEPT_VERSIONS.to_string()]);
         let model = Model::new([0, 1].map(|node| cluster.nodes[node].dir.join("data/store")));
         let mut random = SmallRng::seed_from_u64(seed);
         let catalog = catalog::generate(&mut random);
         let (mounts, trace) = ([None, None], Vec::new());
-        Self { mounts, cluster, model, catalog, random, node: 0, step: 0, seed, trace }
+        Self { mounts, cluster, model, catalog, random, node: 0, step: 0, is_tight, seed, trace }
     }
 
     /// Stops the nodes, and asserts that no daemon has panicked. Unlike a kill, this lets `time` count the
