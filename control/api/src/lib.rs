@@ -25,6 +25,7 @@
 //! | `POST /v1/remove/ID` | → [`Removal`] |
 //! | `GET /v1/du[?items=true]`, `GET /v1/du/cluster` | → [`DiskUsage`], `[`[`MemberUsage`]`]` |
 //! | `GET /v1/copies[?id=ID]` | → `[`[`StoredItem`]`]`: the current names that only this node can supply |
+//! | `POST /v1/copies` | → `[`[`Moved`]`]`: other members take over the uploads of this node |
 //! | `GET /v1/copies/ID`, `POST /v1/copies/ID` | → [`Availability`], [`Moved`] |
 //! | `GET /v1/catalog[?search=TEXT]`, `GET /v1/catalog/NAME` | → [`Catalog`]: the current versions of names, or all of one |
 //! | `POST /v1/purges` | [`PurgeRequest`] → [`PurgeReply`] |

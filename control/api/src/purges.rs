@@ -20,8 +20,12 @@ pub struct PurgeReply {
     pub ids: Vec<String>,
     /// The name that is removed.
     pub removed_name: Option<String>,
-    /// The other names whose current content is one of its versions, which therefore stays.
+    /// The other names that keep one of its versions, as their current one or by a rule. That version stays.
     pub spared_for: Vec<String>,
+    /// The other versions that have the same content, and are erased with it.
+    pub equal_versions: Vec<String>,
+    /// Whether the origin has some of the content. Velo does not delete it there.
+    pub in_origin: bool,
     /// The state of the nodes.
     #[serde(flatten)]
     pub purge: PurgeView,
@@ -36,8 +40,6 @@ pub struct PurgeView {
     pub what: String,
     /// The time of its start, unless this is a dry run.
     pub started_ms: Option<u64>,
-    /// Whether the origin has some of the content. Velo does not delete it there.
-    pub in_origin: bool,
     /// The members.
     pub nodes: Vec<PurgeNode>,
 }
@@ -69,7 +71,7 @@ pub struct PurgeNode {
     pub state: PurgeState,
     /// The reason for which it has not finished.
     pub obstacle: Option<String>,
-    /// The bytes that were freed, or would be.
+    /// The bytes of the files that no other content needs.
     pub bytes: u64,
     /// The number of files that stay for other content.
     pub kept_files: u64,

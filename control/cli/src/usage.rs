@@ -15,7 +15,7 @@ const SYNONYMS: &[(&[&str], &[&str])] = &[
     (&["info", "show", "inspect", "describe", "details"], &["stat", "status", "log"]),
     (&["start", "serve", "server", "node"], &["up"]),
     (&["members", "nodes", "hosts"], &["peers"]),
-    (&["clean", "cleanup", "gc", "purge", "evict", "free"], &["prune"]),
+    (&["clean", "cleanup", "gc", "evict", "free"], &["prune"]),
     (&["find", "locate", "which", "whereis", "holders"], &["where"]),
     (&["monitor", "watch", "live", "stats"], &["top", "watch", "status"]),
     (&["check", "scrub", "fsck"], &["verify", "status"]),

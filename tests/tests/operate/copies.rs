@@ -47,7 +47,8 @@ fn a_prefix_covers_future_names_and_its_writes_wait_for_copies() {
     let (writer, file) = (&cluster.nodes[0], cluster.path("next"));
     random_file(&file, 20, 1000);
     assert!(
-        stderr(writer, &["put", text(&file), "--name", "models/prod/a"], 4).contains("requires 3 copies")
+        stderr(writer, &["put", text(&file), "--name", "models/prod/a"], 4)
+            .contains("must wait for 3 copies")
     );
     assert_content(&cluster, &cluster.nodes[1], "models/prod/a", 12);
     assert!(stderr(writer, &["replicate", "other", "--copies", "3", "--wait=1s"], 4).contains("of 3 copies"));

@@ -103,8 +103,10 @@ fn a_name_is_erased_except_for_other_names_users_files_and_later_puts() {
     cluster.nodes[1].ok(&["get", "model", text(&own), "--in-place"]);
     cluster.nodes[2].ok(&["pin", "model@1"]);
     cluster.nodes[0].ok(&["ref", "set", "best", &ids[4]]);
+    let unseen: Vec<String> = (21..=32).map(|seed| put(&cluster, &cluster.nodes[2], "away", seed)).collect();
     cluster.nodes[2].stop();
 
+    assert_eq!(purge(&cluster.nodes[1], &["away", "--yes"], 4)["ids"].as_array().map(Vec::len), Some(10));
     let reply = purge(&cluster.nodes[1], &["model", "--yes"], 4);
     assert_eq!(
         (reply["ids"].as_array().map(Vec::len), &reply["spared_for"]),
@@ -122,10 +124,20 @@ fn a_name_is_erased_except_for_other_names_users_files_and_later_puts() {
     cluster.nodes[2].up(&[]);
     wait_until("all nodes have confirmed", || {
         let status = cluster.nodes[0].json(&["purge", "--status"]);
-        cluster.nodes.iter().all(|node| on(&status["purges"][0], node)["state"] == "erased")
+        cluster
+            .nodes
+            .iter()
+            .all(|node| (0..2).all(|index| on(&status["purges"][index], node)["state"] == "erased"))
     });
     assert!(stored_versions(&cluster.nodes[2], "model").is_empty());
+    assert!(!cluster.nodes[2].json(&["ls", "--all"]).to_string().contains(&unseen[0]));
     assert_content(&cluster, &cluster.nodes[2], "again", 12);
+    assert!(stderr(&cluster.nodes[2], &["ref", "rollback", "away"], 3).contains("was purged"));
+    let third = cluster.nodes[2].id();
+    cluster.nodes[2].stop();
+    let status = cluster.nodes[0].json(&["purge", "--status"]);
+    let mut nodes = status["purges"][0]["nodes"].as_array().into_iter().flatten();
+    assert!(nodes.any(|node| node["node"] == third && node["state"] == "erased"), "{status}");
 }
 
 #[test]
@@ -141,6 +153,7 @@ fn uploads_small_files_and_held_content_are_erased() {
     mount.call(&velo_socket::Request::Hold(vec![large.blob]), &[]).expect("velod responds");
     let reply = purge(b, &["large", "--yes", "--wait", "3s"], 4);
     assert_eq!(on(&reply, a)["state"], "pending", "{reply}");
+    b.ok(&["get", &large.to_string(), text(&cluster.path("late")), "--keep-copy"]);
     drop(mount);
 
     for (key, size_bytes) in [("run:1/small", 100), ("run:1/large", 300_000)] {
@@ -151,4 +164,19 @@ fn uploads_small_files_and_held_content_are_erased() {
     purge(b, &["run:1", "--yes"], 0);
     assert_eq!(bucket::get(a, "run:1/small"), None);
     wait_until("no node has the secret", || !has_secret(a) && !has_secret(b));
+}
+
+#[test]
+fn versions_of_other_names_are_spared_or_listed() {
+    let cluster = Cluster::start(1);
+    let node = &cluster.nodes[0];
+    for (name, seed) in [("kept", 1), ("kept", 2), ("plain", 3), ("plain", 4), ("scratch", 1), ("scratch", 3)]
+    {
+        put(&cluster, node, name, seed);
+    }
+    node.ok(&["ref", "keep", "kept", "--versions", "5"]);
+    let reply = purge(node, &["scratch", "--yes"], 0);
+    assert_eq!((&reply["spared_for"], &reply["equal_versions"]), (&json!(["kept"]), &json!(["plain@1"])));
+    assert_content(&cluster, node, "kept@1", 1);
+    assert!(stderr(node, &["get", "plain@1", "-"], 3).contains("was purged"));
 }

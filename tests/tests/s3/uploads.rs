@@ -259,3 +259,29 @@ fn a_policy_copies_uploads_before_they_are_published() {
     assert!(get(&cluster.nodes[0], "run:1/small").as_ref() == Some(&uploads[0]));
     assert!(get(&cluster.nodes[0], "run:1/large").as_ref() == Some(&uploads[1]));
 }
+
+#[test]
+fn a_drain_moves_objects_that_another_node_publishes() {
+    let mut cluster = Cluster::start_with(2, &bucket::settings());
+    let expected = Expected(cluster.path("expected"));
+    many_files(&expected.0.join("base"), 1, 5, 100);
+    cluster.nodes[1].ok(&["put", text(&expected.0), "--name", "run:1"]);
+    for (path, size_bytes) in [("empty", 0), ("small", 1000), ("large", 300_000)] {
+        expected.upload(&cluster.nodes[1], path, size_bytes);
+    }
+    expected.upload(&cluster.nodes[0], "other", 1000);
+    let header = |node: &Node, name: &str| {
+        bucket::request(node, "HEAD", "run:1/large", &[])
+            .1
+            .lines()
+            .find(|line| line.starts_with(name))
+            .map(str::to_owned)
+    };
+    let etag = header(&cluster.nodes[0], "etag");
+    assert_eq!(cluster.nodes[1].json(&["drain", "--move"])["last_copies"], serde_json::json!([]));
+    cluster.nodes[1].stop();
+    cluster.nodes[0].ok(&["prune", "--all", "--old-versions"]);
+    assert!(etag.is_some() && header(&cluster.nodes[0], "etag") == etag);
+    assert_eq!(get(&cluster.nodes[0], "run:1/large"), Some(content("large", 300_000)));
+    expected.assert_on(&cluster.nodes[0]);
+}

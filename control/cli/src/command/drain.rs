@@ -2,8 +2,9 @@
 
 use std::time::{Duration, Instant};
 
+use anyhow::Context as _;
 use serde_json::json;
-use velo_api::{Drain as Request, JobPhase, LiveSnapshot, Moved, StoredItem};
+use velo_api::{Drain as Request, JobPhase, LiveSnapshot, Moved, Reason, StoredItem};
 use velo_client::control::Control;
 use velo_client::exit::FAILED;
 use velo_client::interrupt::Interrupt;
@@ -69,25 +70,29 @@ impl Drain {
         result?;
         interrupt.check()?;
         let is_idle = idle_samples >= IDLE_SAMPLES;
-        let failed = (!is_idle).then(|| (FAILED, busy_reason.clone()));
+        let mut failed = (!is_idle).then(|| (FAILED, busy_reason.clone()));
         let last_copies: Vec<StoredItem> = control.get("/v1/copies", &[]).unwrap_or_else(|error| {
             node.output.warn(format!("cannot check whether other nodes have all names: {error:#}"));
             Vec::new()
         });
         if !last_copies.is_empty() {
             let names = output::name_list(last_copies.iter().filter_map(|item| item.name.as_deref()));
+            if self.moves {
+                let reason = format!(
+                    "{names} changed on this node after the move: stop the writers, and run the command again"
+                );
+                failed.get_or_insert((FAILED, reason));
+            }
             node.output.warn(format!(
                 "this node has the only copy of {names}: if it leaves for good, run `velo drain --move` first"
             ));
         }
         let result = json!({ "drained": true, "idle": is_idle, "last_copies": last_copies });
-        node.output.result_with_status(&result, failed, || {
-            if is_idle {
-                "All transfers have ended. The node can be stopped.".to_owned()
-            } else {
-                busy_reason
-            }
-        })
+        let text = failed
+            .as_ref()
+            .map_or("All transfers have ended. The node can be stopped.", |(_, reason)| reason)
+            .to_owned();
+        node.output.result_with_status(&result, failed, || text)
     }
 }
 
@@ -96,7 +101,15 @@ fn move_last_copies(node: &Node, control: &Control) -> anyhow::Result<()> {
     // Other nodes do not find the content of a drained node.
     let _: Request = control.post("/v1/drain", &Request { drained: false })?;
     let mut failures = Vec::new();
-    for item in control.get_long::<Vec<StoredItem>>("/v1/copies", &[])? {
+    let uploads = control.post_long::<Vec<Moved>>("/v1/copies", &json!({}));
+    for moved in uploads.context("the node is not drained, because its uploads cannot be moved")? {
+        node.output.note(format!("node {} has taken over uploads", moved.node));
+    }
+    for item in control
+        .get_long::<Vec<StoredItem>>("/v1/copies", &[])?
+        .into_iter()
+        .filter(|item| item.reason != Reason::Upload)
+    {
         let name = item.name.unwrap_or_default();
         node.output.note(format!("moving {name} ({})", output::bytes(item.bytes)));
         match control.post_long::<Moved>(&format!("/v1/copies/{}", item.id), &json!({})) {

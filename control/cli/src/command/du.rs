@@ -14,7 +14,7 @@ const NO_NAME: &str = "(no name)";
 const REASONS: [(Reason, &str, &str); 7] = [
     (Reason::Policy, "policy", "velo replicate rm"),
     (Reason::Upload, "upload", "velo ref rm, or an S3 client"),
-    (Reason::Pinned, "pinned", "velo rm"),
+    (Reason::Pinned, "pinned", "velo rm NAME@VERSION, or velo rm ID"),
     (Reason::OldVersion, "old version", "velo prune --old-versions"),
     (Reason::Named, "named cache", "velo prune --all"),
     (Reason::Cache, "cache", "velo prune"),
@@ -59,7 +59,10 @@ impl Du {
         let Some(prefix) = &self.prefix else {
             return node.output.result(&Success::of(&usage), || format_usage(&usage));
         };
-        let matches = |name: &Option<String>| name.as_deref().unwrap_or_default().starts_with(prefix);
+        // The forms `models/*` and `model@7` are accepted too.
+        let version = prefix.rsplit_once('@').filter(|(_, version)| version.parse::<u64>().is_ok());
+        let start = version.map_or(prefix.trim_end_matches('*'), |(name, _)| name);
+        let matches = |name: &Option<String>| name.as_deref().unwrap_or_default().starts_with(start);
         usage.names.retain(|usage| matches(&usage.name));
         usage.items.retain(|item| matches(&item.name));
         usage.items.sort_by(|a, b| (&a.name, b.version).cmp(&(&b.name, a.version)));

@@ -65,7 +65,7 @@ fn format_result(pruned: &Pruned) -> String {
     let Left { pinned_bytes, policy_bytes, named_bytes, old_versions_bytes, last_copy_bytes } = pruned.left;
     let names = output::name_list(pruned.last_copies.iter().map(String::as_str));
     for (bytes, description) in [
-        (pinned_bytes - policy_bytes, "is pinned or in use: see `velo ls`; `velo rm` removes pinned content"),
+        (pinned_bytes - policy_bytes, "is pinned, uploaded or in use: `velo du` shows what frees it"),
         (policy_bytes, "is kept by policies: see `velo replicate status`"),
         (named_bytes, "is cache with a name: `velo prune --all` removes it"),
         (old_versions_bytes, "is in old versions of names: `velo prune --old-versions` removes it"),

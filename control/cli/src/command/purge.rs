@@ -17,7 +17,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Erase content from every node and from the datacentre caches
 ///
-/// A name is removed, and all its versions are erased. Nodes that are away erase their copies when they return. Files
+/// A name is removed, and all its versions are erased, except those that other names keep. Nodes that are away erase their copies when they return. Files
 /// that other content needs stay, and so does content that is put again later. This cannot be undone.
 #[derive(Debug, clap::Args)]
 pub struct Purge {
@@ -61,6 +61,7 @@ impl Purge {
             confirm(&post(true)?)?;
         }
         let mut reply = post(false)?;
+        node.output.note("The purge has started. It continues if this command ends.");
         self.wait_for_nodes(node, &control, &mut reply.purge)?;
         let unconfirmed = unconfirmed(&reply.purge).map(|nodes| {
             format!("the purge is not confirmed by {nodes}: `velo purge --status` shows when it is")
@@ -123,6 +124,7 @@ fn unconfirmed(purge: &PurgeView) -> Option<String> {
 
 fn node_state(node: &PurgeNode) -> String {
     let state = match (node.state, &node.obstacle) {
+        (PurgeState::Planned | PurgeState::Erased, _) if node.bytes == 0 => "nothing to erase".to_owned(),
         (PurgeState::Planned, _) => "would erase".to_owned(),
         (PurgeState::Erased, _) => "erased".to_owned(),
         (PurgeState::Pending, Some(obstacle)) => format!("waiting: {obstacle}"),
@@ -140,7 +142,7 @@ fn node_state(node: &PurgeNode) -> String {
 }
 
 fn format_reply(reply: &PurgeReply) -> String {
-    let PurgeReply { ids, removed_name, spared_for, purge } = reply;
+    let PurgeReply { ids, removed_name, spared_for, equal_versions, in_origin, purge } = reply;
     let mut text = format!(
         "{}: {}\n",
         purge.what,
@@ -165,9 +167,16 @@ fn format_reply(reply: &PurgeReply) -> String {
     }
     if !spared_for.is_empty() {
         let names = output::name_list(spared_for.iter().map(String::as_str));
-        text += &format!("The versions that are the current content of other names stay: {names}.\n");
+        text += &format!("The versions that other names keep are not erased: {names}.\n");
     }
-    if purge.in_origin {
+    if !equal_versions.is_empty() {
+        let versions = output::name_list(equal_versions.iter().map(String::as_str));
+        text += &format!("Other versions have the same content, and lose it too: {versions}.\n");
+    }
+    if nodes.iter().all(|node| node.bytes == 0 && node.kept_files == 0 && node.user_files.is_empty()) {
+        text += "No node that has responded has any of this content.\n";
+    }
+    if *in_origin {
         text += "The origin has the content, and nodes can fetch it from there again: delete it from the bucket.\n";
     }
     for (node, path) in nodes.iter().flat_map(|node| node.user_files.iter().map(move |path| (node, path))) {

@@ -4,6 +4,7 @@ use std::path::PathBuf;
 use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
+use anyhow::Context as _;
 use serde_json::json;
 use velo_api::{OriginPut, OriginPutReply, RefPut, RefView, ReplicationPut, ReplicationView, StatusView};
 use velo_client::control::encode_path;
@@ -141,14 +142,18 @@ impl Put {
                 )?;
             }
             Wait { control, interrupt: &interrupt, progress: &mut progress, timeout: Wait::TIMEOUT }
-                .for_id(&id)?;
+                .for_id(&id)
+                .with_context(|| format!("{id} is stored on this node, but has not got a name"))?;
         }
         if let (Some(ref_name), Some(control)) = (&self.name, &control) {
             let put = RefPut { id: summary.id.to_string(), expect: None };
             let (control, path) = (control.clone(), format!("/v1/refs/{}", encode_path(ref_name)));
             // A policy may delay this until other nodes have the content.
             progress.phase("naming");
-            name = Some(interruptible::<RefView>(&interrupt, move || control.put_long(&path, &put))?);
+            name = Some(
+                interruptible::<RefView>(&interrupt, move || control.put_long(&path, &put))
+                    .with_context(|| format!("{} is stored on this node", summary.id))?,
+            );
         }
         if let Some(deltas) = &deltas {
             vm::release_old_deltas(node, &deltas.targets());

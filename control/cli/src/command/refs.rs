@@ -8,7 +8,7 @@ use velo_client::control::{Control, encode_path};
 use velo_client::exit::{self, Failure};
 use velo_client::node::Node;
 use velo_client::output;
-use velo_proto::refs::{HISTORY, is_internal};
+use velo_proto::refs::is_internal;
 
 use super::stat::short_node_id;
 
@@ -91,9 +91,7 @@ impl Refs {
                 let mut view: RefView = control
                     .get(&ref_path(&name), &[])
                     .map_err(|error| explain_absence(&control, &name, error))?;
-                if view.version > HISTORY as u64
-                    && let Ok(history) = versions::history(&control, &name)
-                {
+                if let Ok(history) = versions::history(&control, &name) {
                     view.history = history.versions;
                     view.history.retain(|past| past.version <= view.version);
                 }

@@ -16,6 +16,7 @@ use velo_client::node::Node;
 use velo_client::output;
 use velo_client::progress::Progress;
 use velo_proto::refs::is_internal;
+use velo_proto::replication::rollout::Placement;
 
 pub(super) use self::wait::Wait;
 use super::refs;
@@ -48,10 +49,10 @@ pub struct Replicate {
     #[arg(long, value_name = "NODES", value_delimiter = ',', conflicts_with_all = ["copies", "zone"])]
     nodes: Vec<String>,
     /// Let puts and S3 uploads to the followed names succeed only when this many nodes have the content
-    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..))]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=i64::from(Placement::MAX_ACK)))]
     ack: Option<u16>,
     /// Return when the copies exist. Fail if they make no progress for this time
-    #[arg(long, value_name = "TIME", num_args = 0..=1, require_equals = true, default_missing_value = "30s", value_parser = humantime::parse_duration)]
+    #[arg(long, value_name = "TIME", num_args = 0..=1, default_missing_value = "30s", value_parser = humantime::parse_duration)]
     wait: Option<Duration>,
 }
 

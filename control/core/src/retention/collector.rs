@@ -72,16 +72,23 @@ impl Collector {
         Inventory::take(&self.history, &with_policy).await
     }
 
-    /// Returns the current content of users' names that would be lost with this node.
-    pub async fn last_copies(&self, only: Option<ObjectId>) -> Result<Vec<StoredItem>, VelodError> {
+    /// Returns the current content of users' names that would be lost with this node, except uploads. `bases` are the
+    /// directories to which they were added.
+    pub async fn last_copies(
+        &self,
+        only: Option<ObjectId>,
+        bases: &HashSet<ObjectId>,
+    ) -> Result<Vec<StoredItem>, VelodError> {
         let inventory = self.inventory().await?;
-        let has_uploads =
-            |item: &Item| item.files.iter().any(|blob| inventory.files[blob].has(Reason::Upload));
+        let is_publication = |item: &Item| {
+            item.reason >= Reason::Named
+                && item.files.iter().any(|blob| inventory.files[blob].has(Reason::Upload))
+        };
         let mut items: Vec<&Item> = inventory.items.iter().collect();
         items.retain(|item| {
             only.is_none_or(|id| id == item.id)
-                && item.is_current()
-                && (item.is_complete || has_uploads(item))
+                && item.is_complete
+                && (item.is_current() && !is_publication(item) || bases.contains(&item.id))
         });
         let last = self.copies.without_other_copy(&Vec::from_iter(items.iter().map(|item| item.id))).await;
         items.retain(|item| last.contains(&item.id));

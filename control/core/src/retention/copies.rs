@@ -17,7 +17,7 @@ use velo_socket::Priority;
 
 use super::locator::Locator;
 use crate::cluster::Cluster;
-use crate::peers::{CALL_TIMEOUT, Peers};
+use crate::peers::{CALL_TIMEOUT, PeerError, Peers};
 use crate::replication::{Quorum, Replication};
 use crate::transfers::origin::Origin;
 use crate::velod::VelodError;
@@ -153,26 +153,30 @@ impl Copies {
         }
     }
 
-    /// Has the member with the most space fetch and pin some content. Returns that member.
-    pub async fn move_away(&self, id: ObjectId) -> Result<NodeId, String> {
-        let target = {
-            let roster = self.cluster.roster();
-            let is_eligible = |entry: &&RosterEntry| {
-                let record = &entry.member.record;
-                entry.member.node() != self.cluster.node
-                    && self.cluster.is_active(entry)
-                    && Self::is_current(entry)
-                    && record.is_target()
-                    && record.available_bytes > 0
-            };
-            roster
-                .iter()
-                .filter(is_eligible)
-                .max_by_key(|entry| entry.member.record.available_bytes)
-                .map(|entry| entry.member.node())
+    /// Returns the member that takes the content of this node: the one with the most space, if possible among `preferred`.
+    ///
+    /// # Errors
+    /// The explanation for the user.
+    pub fn successor(&self, preferred: &[NodeId]) -> Result<NodeId, String> {
+        let roster = self.cluster.roster();
+        let is_eligible = |entry: &&RosterEntry| {
+            let record = &entry.member.record;
+            entry.member.node() != self.cluster.node
+                && self.cluster.is_active(entry)
+                && Self::is_current(entry)
+                && record.is_target()
+                && record.available_bytes > 0
         };
-        let target = target
-            .ok_or("no other node takes copies: `velo peers` shows their state and their free space")?;
+        let rank = |entry: &&RosterEntry| {
+            (preferred.contains(&entry.member.node()), entry.member.record.available_bytes)
+        };
+        let best = roster.iter().filter(is_eligible).max_by_key(rank).map(|entry| entry.member.node());
+        Ok(best.ok_or("no other node takes copies: `velo peers` shows their state and their free space")?)
+    }
+
+    /// Has another member fetch and pin some content. Returns that member.
+    pub async fn move_away(&self, id: ObjectId) -> Result<NodeId, String> {
+        let target = self.successor(&[])?;
         self.copy_to(target, id, true).await.map(|()| target)
     }
 
@@ -192,6 +196,9 @@ impl Copies {
                 Ok(PeerResponse::Retention(RetentionResponse::Fetched(true))) => return Ok(()),
                 Ok(PeerResponse::Retention(RetentionResponse::Fetched(false))) => {}
                 Err(error) if error.is_busy() => tokio::time::sleep(BUSY_PAUSE).await,
+                Err(PeerError::Refused(node, failure)) => {
+                    return Err(format!("node {node} cannot take a copy: {failure}"));
+                }
                 Err(error) => return Err(error.to_string()),
                 Ok(_) => return Err(self.peers.unexpected(node).to_string()),
             }

@@ -1,8 +1,10 @@
 //! Carries out purges on this node.
 //!
-//! The node stores what is left of each purge, and considers only that afterwards. So it erases content once, and does not
-//! touch a copy that arrives later. Files that other content needs are left over, and are erased when it has gone.
+//! The node stores what is left of each purge, and considers only that afterwards. Files that other content needs are left
+//! over, and are erased when it has gone. A purge begins again if one of its roots reappears, because it may have been
+//! fetched from a member that had not erased it yet. A root stays if it was pinned, named or given a policy after the purge.
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -13,20 +15,25 @@ use velo_object::{BlobId, ObjectId, ObjectKind};
 use velo_pacing::Backoff;
 use velo_proto::messages::MAX_IDS;
 use velo_proto::retention::{Outcome, Purge, PurgePart, Reason};
+use velo_proto::versions::{published, target_prefix};
 use velo_runtime::now_ms;
-use velo_socket::Request;
+use velo_socket::{JobStatus, Request};
 
 use super::history::History;
 use super::inventory::{Inventory, Item, Standing};
-use super::locator::Locator;
+use super::locator::{Locator, as_blob};
 use crate::table::ReplicatedTable;
 use crate::transfers::cache::Cache;
 use crate::velod::{Velod, VelodError};
 
 /// The table of the metadata database: the [`Progress`] of each purge, by its number.
 const TABLE: &str = "purged";
+/// The table with the members that have confirmed each purge to this node.
+pub(super) const CONFIRMATIONS: &str = "purge-confirmations";
 /// The first and the longest pause before a purge with an obstacle is tried again.
 const RETRY_DELAYS: [Duration; 2] = [Duration::from_millis(500), Duration::from_secs(8)];
+/// Interval at which the store is searched for roots that have reappeared.
+const WATCH_INTERVAL: Duration = Duration::from_secs(3);
 /// Interval at which the files that stayed for other content are checked.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(3600);
 /// The pause after a pass is at least this multiple of its duration.
@@ -41,8 +48,9 @@ const MAX_LISTED: usize = 10;
 struct Progress {
     cutoff_ms: u64,
     started_ms: u64,
-    /// The roots that still have to be unpinned.
     roots: Vec<ObjectId>,
+    /// The roots that were in the store after the last pass. `None` before the first.
+    present: Option<BTreeSet<BlobId>>,
     files: BTreeSet<BlobId>,
     /// The files that still have to be deleted from the datacentre cache.
     cached: Vec<BlobId>,
@@ -52,7 +60,7 @@ struct Progress {
 /// The local content, divided into the purged and the rest.
 struct Survey {
     inventory: Inventory,
-    /// The last time at which each root of a purge was pinned by a user, or given a name.
+    /// The last time at which each root of a purge was pinned by a user, or given a name or a policy.
     put_ms: HashMap<ObjectId, u64>,
 }
 
@@ -61,7 +69,7 @@ impl Survey {
         self.put_ms.get(root).is_some_and(|ms| *ms > progress.cutoff_ms)
     }
 
-    /// Returns the files that content other than `purged` needs, each with one of its users.
+    /// Returns the files that content other than `purged` needs, each with the user that is closest to a name.
     fn needed_files(&self, purged: &HashSet<ObjectId>) -> HashMap<BlobId, &Item> {
         let is_version =
             |item: &Item| item.label.as_ref().is_some_and(|label| label.standing <= Standing::Old);
@@ -69,7 +77,11 @@ impl Survey {
             !purged.contains(&item.id)
                 && (item.reason <= Reason::Named || item.is_complete && is_version(item))
         });
-        others.flat_map(|item| item.files.iter().map(move |file| (*file, item))).collect()
+        let mut others = Vec::from_iter(others);
+        others.sort_by_key(|item| {
+            Reverse(item.label.as_ref().map_or(Standing::Removed, |label| label.standing))
+        });
+        others.into_iter().flat_map(|item| item.files.iter().map(move |file| (*file, item))).collect()
     }
 }
 
@@ -107,31 +119,42 @@ impl Eraser {
 
     /// Returns what a purge would do.
     pub(super) async fn preview(&self, purge: Purge) -> Result<Outcome, VelodError> {
-        let (roots, mut progress) = (purge.roots.iter().copied().collect(), self.begin(purge).await);
+        let mut progress = self.begin(purge).await;
+        let roots = progress.roots.iter().copied().collect();
         let survey = self.survey(&roots).await?;
-        let needed = survey.needed_files(&roots);
-        let erasable = self.erasable(&mut progress, &needed).await?;
-        let stored = erasable.iter().filter(|blob| survey.inventory.files.contains_key(blob));
-        progress.outcome.bytes = survey.inventory.bytes_of(stored);
+        self.erasable(&mut progress, &survey, &survey.needed_files(&roots)).await?;
         progress.outcome.pinned_ms = survey.put_ms.values().copied().max().unwrap_or_default();
-        Ok(progress.outcome)
+        Ok(Outcome { obstacle: None, ..progress.outcome })
     }
 
-    /// Returns the start of a purge. The local tables may list files that its writer could not find out.
-    async fn begin(&self, purge: Purge) -> Progress {
+    /// Returns the start of a purge. This node may know versions and files that its writer could not find out.
+    async fn begin(&self, mut purge: Purge) -> Progress {
+        if let Some((name, last_version)) = &purge.versions {
+            // After a failure, the versions that have just left the record are missed.
+            let _ = self.history.update().await;
+            let versions =
+                self.history.local(name).into_iter().filter(|value| value.version <= *last_version);
+            let mut ids: BTreeSet<ObjectId> = versions.filter_map(|value| value.id).collect();
+            purge.roots.iter().for_each(|root| _ = ids.remove(root));
+            self.history.keepers(&ids, Some(name)).iter().for_each(|(_, id)| _ = ids.remove(id));
+            for id in ids {
+                let (refs, prefix) = (self.history.refs.lock(), target_prefix(id.blob));
+                purge.roots.extend(published(&refs, &prefix).map(|link| as_blob(link.delta)).chain([id]));
+            }
+        }
         let mut files: BTreeSet<BlobId> =
             purge.roots.iter().map(|root| root.blob).chain(purge.files).collect();
         for root in purge.roots.iter().filter(|root| root.kind == ObjectKind::Tree) {
             files.extend(self.locator.local_parts(root.blob).await.unwrap_or_default().files);
         }
-        let cached = if self.cache.is_some() { files.iter().copied().collect() } else { Vec::new() };
         Progress {
             cutoff_ms: purge.cutoff_ms,
             started_ms: now_ms(),
             roots: purge.roots,
+            present: None,
+            cached: if self.cache.is_some() { files.iter().copied().collect() } else { Vec::new() },
             files,
-            cached,
-            outcome: Outcome::default(),
+            outcome: Outcome { obstacle: Some("it is erasing the files".to_owned()), ..Outcome::default() },
         }
     }
 
@@ -141,7 +164,12 @@ impl Eraser {
         let pins = pins.filter_map(|root| Some((root.id, root.since_ms?)));
         let values = self.history.names().into_iter().flat_map(|name| self.history.local(&name));
         let mut put_ms = HashMap::<ObjectId, u64>::new();
-        for (id, ms) in pins.chain(values.filter_map(|value| Some((value.id?, value.written_ms)))) {
+        let policies = Vec::from_iter(
+            self.locator.replication.policies.lock().iter().map(|(id, _, set_ms)| (*id, set_ms)),
+        );
+        for (id, ms) in
+            pins.chain(policies).chain(values.filter_map(|value| Some((value.id?, value.written_ms))))
+        {
             if roots.contains(&id) {
                 put_ms.entry(id).and_modify(|newest| *newest = ms.max(*newest)).or_insert(ms);
             }
@@ -153,6 +181,7 @@ impl Eraser {
     async fn erasable(
         &self,
         progress: &mut Progress,
+        survey: &Survey,
         needed: &HashMap<BlobId, &Item>,
     ) -> Result<Vec<BlobId>, VelodError> {
         let files = Vec::from_iter(progress.files.iter().copied());
@@ -169,6 +198,8 @@ impl Eraser {
         }
         outcome.kept_for = kept_for.into_iter().take(MAX_LISTED).collect();
         let erasable = Vec::from_iter(erasable);
+        let stored = erasable.iter().filter(|blob| survey.inventory.files.contains_key(blob));
+        outcome.bytes = outcome.bytes.max(survey.inventory.bytes_of(stored));
         for batch in erasable.chunks(MAX_IDS) {
             for location in self.velod.locations(batch.to_vec()).await? {
                 if outcome.user_files.len() < MAX_LISTED && !outcome.user_files.contains(&location.path) {
@@ -181,88 +212,131 @@ impl Eraser {
 
     /// Carries out each purge when it arrives, and until nothing of it is left. Never returns.
     pub(super) async fn erase_loop(&self) {
-        let mut backoff = Backoff::new(RETRY_DELAYS[0], RETRY_DELAYS[1]);
+        let (mut backoff, mut next_pass) = (Backoff::new(RETRY_DELAYS[0], RETRY_DELAYS[1]), Instant::now());
         loop {
             let started = Instant::now();
-            let result = self
-                .pass()
-                .await
-                .inspect_err(|error| tracing::warn!(%error, "cannot purge content; retrying"));
-            let delay = match result {
-                Ok(false) => RECHECK_INTERVAL,
-                _ => backoff.next_delay().max(started.elapsed() * PAUSE_FACTOR),
+            let result = async {
+                if self.begin_due().await? || started >= next_pass {
+                    let delay = if self.pass().await? { backoff.next_delay() } else { RECHECK_INTERVAL };
+                    next_pass = Instant::now() + delay;
+                }
+                Ok::<(), VelodError>(())
             };
+            if let Err(error) = result.await {
+                tracing::debug!(%error, "cannot purge content; retrying");
+                next_pass = Instant::now() + RETRY_DELAYS[1];
+            }
+            let delay = next_pass.saturating_duration_since(Instant::now()).min(WATCH_INTERVAL);
             tokio::select! {
-                () = tokio::time::sleep(delay) => {}
+                () = tokio::time::sleep(delay.max(started.elapsed() * PAUSE_FACTOR)) => {}
                 () = self.table.changed() => backoff.reset(),
             }
         }
     }
 
+    /// Begins the new purges and those with a root that has reappeared, and returns whether there are any. Forgets the
+    /// expired ones.
+    async fn begin_due(&self) -> Result<bool, VelodError> {
+        let numbers: BTreeSet<u64> = self.table.lock().iter().map(|(key, ..)| key.number).collect();
+        let known: BTreeSet<u64> = self.progress.lock().keys().copied().collect();
+        for expired in &known - &numbers {
+            self.velod.metadata_put(CONFIRMATIONS, &expired.to_be_bytes(), None).await?;
+            self.save(expired, None).await?;
+        }
+        let mut absent = Vec::new();
+        for (number, progress) in self.progress.lock().iter() {
+            let is_absent = |root: &&ObjectId| {
+                progress.present.as_ref().is_some_and(|present| !present.contains(&root.blob))
+            };
+            absent.extend(progress.roots.iter().filter(is_absent).map(|root| (*number, root.blob)));
+        }
+        let present = self.present(absent.iter().map(|(_, blob)| *blob).collect()).await?;
+        let mut due = &numbers - &known;
+        due.extend(absent.iter().filter(|(_, blob)| present.contains(blob)).map(|(number, _)| number));
+        let purges = Purge::assemble(&self.table.lock(), |number| due.contains(&number));
+        let has_begun = !purges.is_empty();
+        for (number, purge) in purges {
+            tracing::info!(number, subject = purge.subject, "purging content");
+            let mut progress = self.begin(purge).await;
+            if let Some(earlier) = self.progress.lock().get(&number) {
+                progress.files.extend(&earlier.files);
+                (progress.present, progress.outcome) = (earlier.present.clone(), earlier.outcome.clone());
+            }
+            // The list must outlive the tables, but a full disk must not prevent the purge.
+            let _ = self.save(number, Some(progress)).await;
+        }
+        Ok(has_begun)
+    }
+
+    /// Returns the complete blobs among these.
+    async fn present(&self, blobs: Vec<BlobId>) -> Result<BTreeSet<BlobId>, VelodError> {
+        let mut present = BTreeSet::new();
+        for batch in blobs.chunks(MAX_IDS) {
+            let stats = batch.iter().zip(self.velod.stat(batch.to_vec()).await?);
+            present.extend(
+                stats
+                    .filter(|(_, stat)| stat.as_ref().is_some_and(|stat| stat.complete))
+                    .map(|(blob, _)| blob),
+            );
+        }
+        Ok(present)
+    }
+
     /// Works on all unfinished purges. Returns whether one of them has met an obstacle.
     async fn pass(&self) -> Result<bool, VelodError> {
-        let mut pending = self.pending().await?;
-        if pending.is_empty() {
+        let mut purges = self.progress.lock().clone();
+        let is_unfinished =
+            |progress: &Progress| progress.outcome.obstacle.is_some() || !progress.files.is_empty();
+        if !purges.values().any(is_unfinished) {
             return Ok(false);
         }
         let survey =
-            self.survey(&pending.values().flat_map(|progress| &progress.roots).copied().collect()).await?;
+            self.survey(&purges.values().flat_map(|progress| &progress.roots).copied().collect()).await?;
         let items: HashMap<ObjectId, &Item> =
             survey.inventory.items.iter().map(|item| (item.id, item)).collect();
-        // The removal of the name may not have arrived yet.
-        let current_item = |root: &ObjectId| items.get(root).filter(|item| item.is_current());
-        let mut purged = HashSet::new();
-        for progress in pending.values_mut() {
-            for root in std::mem::take(&mut progress.roots) {
-                if survey.is_put_again(&root, progress) {
-                    let files = items.get(&root).into_iter().flat_map(|item| &item.files);
-                    files.chain([&root.blob]).for_each(|file| _ = progress.files.remove(file));
-                } else {
-                    purged.extend(current_item(&root).is_none().then_some(root));
-                    progress.roots.push(root);
+        let (mut purged, mut named) = (HashSet::new(), HashMap::new());
+        for (number, progress) in &mut purges {
+            for root in &progress.roots {
+                match items.get(root) {
+                    item if survey.is_put_again(root, progress) => {
+                        let files = item.into_iter().flat_map(|item| &item.files);
+                        files.chain([&root.blob]).for_each(|file| _ = progress.files.remove(file));
+                    }
+                    // The removal of the name may not have arrived yet.
+                    Some(item) if item.is_current() => {
+                        _ = named.insert(*number, format!("{} still points to it", item.describe()))
+                    }
+                    _ => _ = purged.insert(*root),
                 }
             }
         }
-        for job in self.velod.jobs().await? {
-            if job.state.is_active() && job.roots.iter().any(|root| purged.contains(root)) {
-                let _ = self.velod.cancel(job.job).await;
+        let (needed, jobs, mut has_obstacle) =
+            (survey.needed_files(&purged), self.velod.jobs().await?, false);
+        for (number, mut progress) in purges {
+            if !self.progress.lock().get(&number).is_some_and(is_unfinished) {
+                continue;
             }
-        }
-        let (needed, mut has_obstacle) = (survey.needed_files(&purged), false);
-        for (number, mut progress) in pending {
             for root in progress.roots.iter().filter(|root| purged.contains(root)) {
+                // A later transfer may read content that was put again on another node.
+                let is_cancelled = |job: &&JobStatus| {
+                    progress.present.is_none() && job.state.is_active() && job.roots.contains(root)
+                };
+                for job in Vec::from_iter(jobs.iter().filter(is_cancelled).map(|job| job.job)) {
+                    let _ = self.velod.cancel(job).await;
+                }
                 self.velod.unpin_older(*root, progress.cutoff_ms).await?;
             }
-            progress.roots.retain(|root| !purged.contains(root));
-            let named = progress.roots.first().and_then(current_item);
-            let named = named.map(|item| format!("{} still points to it", item.describe()));
-            progress.outcome.obstacle = named.or(self.erase(&mut progress, &survey, &needed).await?);
+            progress.outcome.obstacle =
+                named.remove(&number).or(self.erase(&mut progress, &survey, &needed).await?);
+            let remaining = progress
+                .roots
+                .iter()
+                .filter(|root| !purged.contains(root) || progress.files.contains(&root.blob));
+            progress.present = Some(self.present(remaining.map(|root| root.blob).collect()).await?);
             has_obstacle |= progress.outcome.obstacle.is_some();
             self.save(number, Some(progress)).await?;
         }
         Ok(has_obstacle)
-    }
-
-    /// Returns the new purges and the unfinished ones, and forgets those that have expired.
-    async fn pending(&self) -> Result<BTreeMap<u64, Progress>, VelodError> {
-        let numbers: BTreeSet<u64> = self.table.lock().iter().map(|(key, ..)| key.number).collect();
-        let known: BTreeSet<u64> = self.progress.lock().keys().copied().collect();
-        for expired in &known - &numbers {
-            self.save(expired, None).await?;
-        }
-        let new = Purge::assemble(&self.table.lock(), |number| !known.contains(&number));
-        for (number, purge) in new {
-            tracing::info!(number, subject = purge.subject, "purging content");
-            let mut progress = self.begin(purge).await;
-            progress.outcome.obstacle = Some("it is erasing the files".to_owned());
-            // The list must outlive the tables, but a full disk must not prevent the purge.
-            let _ = self.save(number, Some(progress)).await;
-        }
-        let all = self.progress.lock();
-        let unfinished = all
-            .iter()
-            .filter(|(_, progress)| progress.outcome.obstacle.is_some() || !progress.files.is_empty());
-        Ok(unfinished.map(|(number, progress)| (*number, progress.clone())).collect())
     }
 
     /// Erases what it can, and returns the obstacle if there is one.
@@ -275,13 +349,13 @@ impl Eraser {
         let mut erased = HashSet::new();
         // A small file may be in several packs, of which only the first is found.
         loop {
-            let mut erasable = self.erasable(progress, needed).await?;
+            let mut erasable = self.erasable(progress, survey, needed).await?;
             erasable.retain(|blob| erased.insert(*blob));
             if erasable.is_empty() {
                 break;
             }
             for batch in erasable.chunks(MAX_IDS) {
-                progress.outcome.bytes += self.velod.delete(Request::Erase(batch.to_vec())).await?.bytes;
+                self.velod.delete(Request::Erase(batch.to_vec())).await?;
             }
         }
         let mut obstacle = None;
@@ -292,11 +366,11 @@ impl Eraser {
                 if stat.is_none() || !erased.contains(blob) {
                     continue;
                 }
-                let file = survey.inventory.files.get(&stored.map_or(*blob, |stored| stored.file));
-                if needed.contains_key(&stored.map_or(*blob, |stored| stored.file)) {
+                let file = stored.map_or(*blob, |stored| stored.file);
+                if needed.contains_key(&file) {
                     continue;
                 }
-                match file.and_then(|file| file.root_reason()) {
+                match survey.inventory.files.get(&file).and_then(|file| file.root_reason()) {
                     Some(Reason::Policy) => obstacle = Some("a policy has not released it yet"),
                     Some(Reason::Upload) if now_ms() < progress.started_ms + UPLOAD_RELEASE_MS => {
                         obstacle = Some("its uploads have not been released yet");

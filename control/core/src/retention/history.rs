@@ -3,7 +3,7 @@
 //! The record of a name has its last ten versions. A node remembers an earlier version in its *archive* for as long as it
 //! has that content, so the cluster knows every version that it can supply.
 
-use std::collections::{BTreeMap, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::sync::Arc;
 
 use parking_lot::Mutex;
@@ -91,6 +91,34 @@ impl History {
         versions.extend(dropped.iter().filter(|(other, _)| other == name).map(|(_, value)| value.clone()));
         versions.sort_by_key(|value| std::cmp::Reverse(value.version));
         rule.retained(&versions, now_ms())
+    }
+
+    /// Returns each name whose current version, or a version that its rule keeps, is one of these ids.
+    pub fn keepers(&self, ids: &BTreeSet<ObjectId>, except: Option<&RefName>) -> Vec<(RefName, ObjectId)> {
+        let mut keepers = Vec::new();
+        for (name, value) in self.versions_among(ids, except) {
+            let current = self.refs.lock().live(&name).and_then(|state| state.current.id());
+            let kept = value.id.filter(|id| current == Some(*id) || self.retained(&name).contains(id));
+            keepers.extend(kept.map(|id| (name, id)));
+        }
+        keepers
+    }
+
+    /// Returns the versions of existing names whose content is one of these ids.
+    pub fn versions_among(
+        &self,
+        ids: &BTreeSet<ObjectId>,
+        except: Option<&RefName>,
+    ) -> Vec<(RefName, Value)> {
+        let mut found = Vec::new();
+        for name in self.names().into_iter().filter(|name| !ids.is_empty() && Some(name) != except) {
+            let mut values = self.local(&name);
+            if values.first().is_some_and(|current| current.id.is_some()) {
+                values.retain(|value| value.id.is_some_and(|id| ids.contains(&id)));
+                found.extend(values.into_iter().map(|value| (name.clone(), value)));
+            }
+        }
+        found
     }
 
     /// Returns the versions of a name that any reachable member knows, the newest first. The members are asked only if

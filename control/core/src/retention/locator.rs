@@ -54,7 +54,7 @@ struct Search {
 pub struct Locator {
     cluster: Arc<Cluster>,
     peers: Peers,
-    replication: Arc<Replication>,
+    pub(super) replication: Arc<Replication>,
 }
 
 impl Locator {

@@ -9,14 +9,14 @@ use velo_api::{PurgeNode, PurgeState, PurgeView};
 use velo_object::compat::Release;
 use velo_object::{BlobId, NodeId, ObjectId, ObjectKind};
 use velo_proto::messages::{PeerRequest, PeerResponse};
-use velo_proto::refs::{DELTAS, RefName};
+use velo_proto::refs::{DELTAS, RefName, Value};
 use velo_proto::retention::{
     MAX_LISTED_FILES, Outcome, Purge, PurgePart, RetentionRequest, RetentionResponse,
 };
 use velo_proto::versions::{Link, Name, dependents, published};
 use velo_runtime::now_ms;
 
-use super::eraser::Eraser;
+use super::eraser::{CONFIRMATIONS, Eraser};
 use super::history::History;
 use super::locator::{Locator, as_blob};
 use crate::cluster::Cluster;
@@ -43,6 +43,8 @@ pub struct PurgePlan {
     purge: Purge,
     /// The names of the deltas that it erases.
     pub delta_names: Vec<RefName>,
+    /// Whether the origin has some of the content.
+    pub in_origin: bool,
 }
 
 /// The purges of the cluster.
@@ -69,11 +71,16 @@ impl Purges {
         Ok(Self { cluster, history, locator, origin: transfers.origin.clone(), table, eraser })
     }
 
-    /// Finds the files and the deltas of some content.
+    /// Finds the files and the deltas of some content. See [`Purge::versions`].
     ///
     /// # Errors
     /// The content exceeds the limits of a purge.
-    pub async fn plan(&self, subject: &str, ids: &[ObjectId]) -> Result<PurgePlan, String> {
+    pub async fn plan(
+        &self,
+        subject: &str,
+        ids: &[ObjectId],
+        versions: Option<(RefName, u64)>,
+    ) -> Result<PurgePlan, String> {
         let (mut files, mut packed) = (BTreeSet::new(), BTreeSet::new());
         for id in ids.iter().filter(|id| id.kind == ObjectKind::Tree) {
             let parts = self.locator.parts(id.blob).await.unwrap_or_default();
@@ -101,6 +108,10 @@ impl Purges {
                 "`{subject}` has more than {MAX_ROOTS} versions and deltas: run `velo prune --old-versions` first"
             ));
         }
+        let in_origin = match &self.origin {
+            Some(origin) => !origin.probe(&Vec::from_iter(contents.iter().copied())).await.is_empty(),
+            None => false,
+        };
         // Each member adds the files of the tables that it has.
         let files = files
             .into_iter()
@@ -108,8 +119,9 @@ impl Purges {
             .take(MAX_LISTED_FILES)
             .collect();
         Ok(PurgePlan {
-            purge: Purge { subject: subject.to_owned(), cutoff_ms: 0, roots, files },
+            purge: Purge { subject: subject.to_owned(), cutoff_ms: 0, versions, roots, files },
             delta_names,
+            in_origin,
         })
     }
 
@@ -174,6 +186,56 @@ impl Purges {
         replies.collect::<Vec<_>>().await.into_iter().flatten().chain([(self.cluster.node, own)]).collect()
     }
 
+    /// Returns the members whose last response to this node was a confirmation, so that it counts while they are away.
+    async fn record_confirmations(
+        &self,
+        number: Option<u64>,
+        outcomes: &HashMap<NodeId, Vec<Option<Outcome>>>,
+        index: usize,
+    ) -> BTreeSet<NodeId> {
+        let (Some(key), velod) = (number.map(u64::to_be_bytes), &self.history.velod) else {
+            return BTreeSet::new();
+        };
+        let stored = velod.metadata_get(CONFIRMATIONS, &key).await.unwrap_or_default();
+        let known: BTreeSet<NodeId> =
+            stored.and_then(|bytes| postcard::from_bytes(&bytes).ok()).unwrap_or_default();
+        let mut confirmed = known.clone();
+        for (node, outcomes) in outcomes {
+            match outcomes.get(index) {
+                Some(Some(Outcome { obstacle: None, .. })) => confirmed.insert(*node),
+                _ => confirmed.remove(node),
+            };
+        }
+        if confirmed != known {
+            // After a failure, a member is only listed as unconfirmed while it is away.
+            let _ = velod.metadata_put(CONFIRMATIONS, &key, postcard::to_stdvec(&confirmed).ok()).await;
+        }
+        confirmed
+    }
+
+    /// Returns the numbers of those versions of a name that were purged. They are ordered from the newest.
+    pub fn purged_versions(&self, name: &RefName, versions: &[Value]) -> HashSet<u64> {
+        let (mut cutoffs, mut last_version) = (HashMap::new(), 0);
+        for part in self.table.lock().iter().map(|(_, part, _)| &part.part) {
+            cutoffs.extend(part.roots.iter().map(|root| (*root, part.cutoff_ms)));
+            if let Some((_, last)) = part.versions.as_ref().filter(|(purged, _)| purged == name) {
+                // The numbers begin again after the cluster has forgotten a removed name.
+                let earlier = versions
+                    .iter()
+                    .find(|value| value.version <= *last && value.written_ms <= part.cutoff_ms);
+                last_version = earlier.map_or(last_version, |value| value.version.max(last_version));
+            }
+        }
+        // The newest version with some content shows whether that was put again.
+        let mut written_ms = HashMap::new();
+        let purged = versions.iter().filter(|value| {
+            let Some(id) = value.id else { return false };
+            let newest_ms = *written_ms.entry(id).or_insert(value.written_ms);
+            value.version <= last_version || cutoffs.get(&id).is_some_and(|cutoff_ms| newest_ms <= *cutoff_ms)
+        });
+        purged.map(|value| value.version).collect()
+    }
+
     async fn view(
         &self,
         number: Option<u64>,
@@ -181,12 +243,7 @@ impl Purges {
         outcomes: &HashMap<NodeId, Vec<Option<Outcome>>>,
         index: usize,
     ) -> PurgeView {
-        let in_origin = match &self.origin {
-            Some(origin) => {
-                !origin.probe(&Vec::from_iter(purge.roots.iter().map(|root| root.blob))).await.is_empty()
-            }
-            None => false,
-        };
+        let confirmed = self.record_confirmations(number, outcomes, index).await;
         let roster = self.cluster.roster();
         let members = roster
             .iter()
@@ -196,6 +253,7 @@ impl Purges {
                 outcomes.get(&entry.member.node()).map(|outcomes| outcomes.get(index).cloned().flatten());
             let state = match &reply {
                 None if !entry.member.record.runs_at_least(Release::V0_16) => PurgeState::Unsupported,
+                None if confirmed.contains(&entry.member.node()) => PurgeState::Erased,
                 None => PurgeState::Unreachable,
                 Some(Some(Outcome { obstacle: None, .. })) => PurgeState::Erased,
                 Some(_) => PurgeState::Pending,
@@ -211,7 +269,6 @@ impl Purges {
             number,
             what: purge.subject.clone(),
             started_ms: number.map(|number| number / NUMBERS_PER_MS),
-            in_origin,
             nodes,
         }
     }

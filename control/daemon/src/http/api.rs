@@ -343,6 +343,11 @@ async fn resolve_version(app: &App, text: &str, version: u64) -> Result<Resolved
     let name = parse_name(text)?;
     let versions = app.services.retention.history.versions(&name, Some(version)).await?;
     let newest = versions.first().ok_or_else(|| no_such_name(text))?.version;
+    if app.services.retention.purges.purged_versions(&name, &versions).contains(&version) {
+        return Err(ApiError::not_found(format!(
+            "version {version} of `{name}` was purged: `velo purge --status` shows when"
+        )));
+    }
     let id = versions.iter().find(|value| value.version == version).and_then(|value| value.id).ok_or_else(
         || {
             let cause = if (1..=newest).contains(&version) {

@@ -9,7 +9,8 @@ use velo_object::ObjectId;
 use velo_proto::refs::{RefName, Value, is_internal};
 
 use super::App;
-use super::api::{JsonResult, Query, no_such_name, parse_name};
+use super::api::{JsonResult, Query, parse_name};
+use super::retention::remaining_versions;
 
 /// Maximum number of entries in a response, and of the holders of each. Every holder is asked.
 const MAX_ENTRIES: usize = 50;
@@ -54,7 +55,8 @@ async fn catalog(app: &App, total: usize, versions: Vec<(RefName, Value)>) -> Ca
 
 /// Lists the names that contain all words of the search. Those that lack copies are first.
 pub(super) async fn search(State(app): State<App>, Query(query): Query<SearchQuery>) -> Json<Catalog> {
-    let (words, shortage) = (query.search.to_lowercase(), app.services.retention.census.shortage());
+    let (words, shortage) =
+        (query.search.to_lowercase().replace('*', " "), app.services.retention.census.shortage());
     let (total, versions) = {
         let refs = app.services.names.refs();
         let mut states = Vec::from_iter(refs.iter_live().filter(|state| {
@@ -78,11 +80,8 @@ pub(super) async fn versions(
     path: Result<Path<String>, PathRejection>,
 ) -> JsonResult<Catalog> {
     let name = parse_name(&path?)?;
-    let mut values = app.services.retention.history.versions(&name, None).await?;
+    let mut values = remaining_versions(&app, &name).await?;
     values.retain(|value| value.id.is_some());
-    if values.is_empty() {
-        return Err(no_such_name(name.as_str()));
-    }
     Ok(Json(
         catalog(&app, values.len(), values.into_iter().map(|value| (name.clone(), value)).collect()).await,
     ))

@@ -103,7 +103,7 @@ pub(crate) fn router(services: Arc<Services>, token: &str, addresses: Addresses,
         .route("/v1/remove/{id}", post(retention::remove))
         .route("/v1/du", get(retention::usage))
         .route("/v1/du/cluster", get(retention::cluster_usage))
-        .route("/v1/copies", get(retention::last_copies))
+        .route("/v1/copies", get(retention::last_copies).post(retention::move_uploads))
         .route("/v1/copies/{id}", get(retention::availability).post(retention::move_away))
         .route("/v1/catalog", get(catalog::search))
         .route("/v1/catalog/{*name}", get(catalog::versions))

@@ -9,7 +9,10 @@ use velo_api::{
     Availability, DiskUsage, HistoryView, MemberUsage, Moved, PruneRequest, Pruned, RefVersionView, Removal,
     RetentionRule, RetentionView, StoredItem,
 };
+use velo_core::replication::Policy;
+use velo_core::velod::VelodError;
 use velo_object::ObjectId;
+use velo_proto::refs::{RefName, Value};
 use velo_proto::retention::{NamePattern, Rule};
 use velo_proto::table::Schema as _;
 
@@ -31,11 +34,21 @@ fn rule_view(pattern: &NamePattern, Rule { versions, age_ms }: Rule) -> Retentio
     RetentionView { names: pattern.to_string(), keep: RetentionRule { versions, age_ms } }
 }
 
+/// Returns the versions of a name that have not been purged, the newest first.
+pub(super) async fn remaining_versions(app: &App, name: &RefName) -> Result<Vec<Value>, ApiError> {
+    let mut versions = app.services.retention.history.versions(name, None).await?;
+    let purged = app.services.retention.purges.purged_versions(name, &versions);
+    versions.retain(|value| !purged.contains(&value.version));
+    match versions.iter().any(|value| value.id.is_some()) {
+        true => Ok(versions),
+        false if purged.is_empty() => Err(no_such_name(name.as_str())),
+        false => Err(ApiError::not_found(format!("`{name}` was purged: `velo purge --status` shows when"))),
+    }
+}
+
 pub(super) async fn history(State(app): State<App>, path: TextPath) -> JsonResult<HistoryView> {
-    let name = parse_name(&path?)?;
-    let versions = app.services.retention.history.versions(&name, None).await?;
-    let newest = versions.first().ok_or_else(|| no_such_name(name.as_str()))?;
-    let removed_ms = newest.id.is_none().then_some(newest.written_ms);
+    let versions = remaining_versions(&app, &parse_name(&path?)?).await?;
+    let removed_ms = versions[0].id.is_none().then_some(versions[0].written_ms);
     Ok(Json(HistoryView { removed_ms, versions: RefVersionView::of(&versions) }))
 }
 
@@ -82,7 +95,19 @@ pub(super) async fn prune_versions(
 }
 
 pub(super) async fn remove(State(app): State<App>, path: TextPath) -> JsonResult<Removal> {
-    Ok(Json(app.services.retention.collector.remove(resolve(&app, path).await?).await?))
+    let (id, rollouts) = (resolve(&app, path).await?, &app.services.rollouts);
+    let mut result = app.services.retention.collector.remove(id).await;
+    // The store cannot know which policy has pinned the content.
+    if let Err(VelodError::Refused(error)) = &mut result
+        && let Some(goal) = rollouts.follower.goals().into_iter().find(|goal| goal.id == id)
+        && let Some(Policy { names, .. }) = rollouts.policies.of(&goal.name)
+    {
+        error.message = format!(
+            "{} stays here because a policy follows it: `velo replicate rm '{names}'` removes the policy",
+            goal.name
+        );
+    }
+    Ok(Json(result?))
 }
 
 #[derive(Deserialize)]
@@ -114,8 +139,17 @@ pub(super) async fn last_copies(
 ) -> JsonResult<Vec<StoredItem>> {
     let only: Option<ObjectId> =
         query.id.as_deref().map(str::parse).transpose().map_err(ApiError::invalid)?;
-    app.services.uploads.publish_own(velo_core::peers::CALL_TIMEOUT).await;
-    Ok(Json(app.services.retention.collector.last_copies(only).await?))
+    let handover = &app.services.uploads.handover;
+    let mut items = app.services.retention.collector.last_copies(only, &handover.bases()).await?;
+    if only.is_none() {
+        items.extend(handover.last_copies().await?);
+    }
+    Ok(Json(items))
+}
+
+pub(super) async fn move_uploads(State(app): State<App>) -> JsonResult<Vec<Moved>> {
+    let nodes = app.services.uploads.handover.move_away().await?;
+    Ok(Json(nodes.iter().map(|node| Moved { node: app.services.cluster.name_of(node) }).collect()))
 }
 
 pub(super) async fn availability(State(app): State<App>, path: TextPath) -> JsonResult<Availability> {

@@ -56,7 +56,7 @@ impl Acknowledgement {
             self.replica.storage.read(name, |journal| journal.get(key).map(|record| Record::clone(record))),
         );
         let confirm = |node| async move {
-            self.request(node, UploadRequest::Push(records.clone())).await?;
+            request_until_copied(&self.replica, node, UploadRequest::Push(records.clone())).await?;
             self.copy(node).await
         };
         self.quorum.reach(true, self.nodes.clone(), confirm).await.map(drop).map_err(UploadError::Unavailable)
@@ -64,24 +64,27 @@ impl Acknowledgement {
 
     async fn copy(&self, node: NodeId) -> Result<(), String> {
         let Some(content) = self.content else { return Ok(()) };
-        while !matches!(self.request(node, UploadRequest::Copy(content)).await?, UploadResponse::Copied(true))
-        {
-        }
-        Ok(())
+        request_until_copied(&self.replica, node, UploadRequest::Copy(content)).await
     }
+}
 
-    async fn request(&self, node: NodeId, request: UploadRequest) -> Result<UploadResponse, String> {
-        let (peers, request) = (self.replica.cluster.peers(), PeerRequest::Upload(request));
-        loop {
-            let error: PeerError = match peers.request(node, &request, RESPONSE_TIME + CALL_TIMEOUT).await {
-                Ok(PeerResponse::Upload(response)) => return Ok(response),
-                Ok(_) => peers.unexpected(node),
-                Err(error) => error,
-            };
-            if !error.is_busy() {
-                return Err(error.to_string());
+/// Repeats a request while the member is busy, or is still copying.
+pub(super) async fn request_until_copied(
+    replica: &Replica,
+    node: NodeId,
+    request: UploadRequest,
+) -> Result<(), String> {
+    let (peers, request) = (replica.cluster.peers(), PeerRequest::Upload(request));
+    loop {
+        match peers.request(node, &request, RESPONSE_TIME + CALL_TIMEOUT).await {
+            Ok(PeerResponse::Upload(UploadResponse::Done | UploadResponse::Copied(true))) => return Ok(()),
+            Ok(PeerResponse::Upload(UploadResponse::Copied(false))) => {}
+            Ok(_) => return Err(peers.unexpected(node).to_string()),
+            Err(error) if error.is_busy() => tokio::time::sleep(BUSY_PAUSE).await,
+            Err(PeerError::Refused(node, failure)) => {
+                return Err(format!("node {node} cannot take a copy: {failure}"));
             }
-            tokio::time::sleep(BUSY_PAUSE).await;
+            Err(error) => return Err(error.to_string()),
         }
     }
 }

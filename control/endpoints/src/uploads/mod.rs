@@ -8,6 +8,7 @@
 //! | `publisher`, `tree` | turn a journal into a version of its name |
 //! | `copier` | copy the objects of names with a policy as they arrive |
 //! | `acknowledgement` | wait for such copies before a write is acknowledged |
+//! | `handover` | move the objects of a node that leaves |
 //! | `pins`, `collector` | keep the content that is needed, and delete the rest |
 //!
 //! **Invariants:**
@@ -22,6 +23,7 @@ mod collector;
 mod content;
 mod copier;
 mod error;
+mod handover;
 mod key;
 mod objects;
 mod pins;
@@ -36,6 +38,7 @@ mod view;
 mod write;
 
 pub(crate) use error::UploadError;
+pub use handover::Handover;
 pub(crate) use key::check_key;
 pub(crate) use objects::ListedName;
 pub use service::Uploads;

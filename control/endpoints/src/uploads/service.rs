@@ -19,6 +19,7 @@ use super::collector::Collector;
 use super::content::ObjectReader;
 use super::copier::Copier;
 use super::error::{UploadError, uninterrupted};
+use super::handover::Handover;
 use super::pins::Pins;
 use super::publisher::Publisher;
 use super::replica::Replica;
@@ -44,6 +45,8 @@ pub struct Uploads {
     pub(super) collector: Collector,
     pub(super) rollouts: Arc<Rollouts>,
     copier: Arc<Copier>,
+    /// The objects of a node that leaves.
+    pub handover: Arc<Handover>,
 }
 
 impl Uploads {
@@ -66,6 +69,11 @@ impl Uploads {
             )),
             collector: Collector::new(Arc::clone(&reader), Arc::clone(&pins), core),
             copier: Arc::new(Copier::new(Arc::clone(&reader), Arc::clone(&pins), Arc::clone(&core.rollouts))),
+            handover: Arc::new(Handover::new(
+                Arc::clone(&reader),
+                Arc::clone(&pins),
+                Arc::clone(&core.retention),
+            )),
             rollouts: Arc::clone(&core.rollouts),
             bases,
             reader,
@@ -213,6 +221,9 @@ impl Uploads {
                 UploadResponse::Published(self.publisher.handle_publish(from, &name, digest, waited).await)
             }
             UploadRequest::Held(blobs) => UploadResponse::Held(self.bases.velod.held(blobs).await?),
+            UploadRequest::Adopt(records) => {
+                UploadResponse::Copied(self.handover.handle_adopt(from, records).await?)
+            }
             UploadRequest::Copy(content) => {
                 UploadResponse::Copied(self.copier.handle_copy(from, content).await?)
             }

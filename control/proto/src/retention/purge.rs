@@ -1,4 +1,4 @@
-//! Purges: orders to erase content, which every member carries out once, also if it returns much later.
+//! Purges: orders to erase content, which every member carries out, also if it returns much later.
 //!
 //! A purge lists the files of its content, because a member may have some of them without the table of their tree. A long
 //! list is divided among several records, and a member acts when it has all of them. The records expire like tombstones.
@@ -9,6 +9,7 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 use velo_object::{BlobId, ObjectId};
 
+use crate::refs::RefName;
 use crate::table::{Record, Schema, Table};
 
 /// Maximum number of roots, and of files, in one record.
@@ -21,6 +22,8 @@ pub struct Purge {
     pub subject: String,
     /// Content that is put or named after this time is spared.
     pub cutoff_ms: u64,
+    /// A name whose versions up to this number are all purged. A member may remember some that no other knows.
+    pub versions: Option<(RefName, u64)>,
     /// The content, and the deltas from which it could be built.
     pub roots: Vec<ObjectId>,
     /// The files of its trees.
@@ -46,7 +49,8 @@ impl fmt::Display for PartKey {
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct PurgePart {
     count: u16,
-    part: Purge,
+    /// The purge, with the ids of this record.
+    pub part: Purge,
 }
 
 impl Purge {
@@ -59,6 +63,7 @@ impl Purge {
             let part = Self {
                 subject: self.subject.clone(),
                 cutoff_ms: self.cutoff_ms,
+                versions: self.versions.clone(),
                 roots: roots.next().unwrap_or_default().to_vec(),
                 files: files.next().unwrap_or_default().to_vec(),
             };
@@ -71,8 +76,12 @@ impl Purge {
     pub fn assemble(table: &Table<PurgePart>, is_selected: impl Fn(u64) -> bool) -> BTreeMap<u64, Self> {
         let mut purges = BTreeMap::<u64, (u16, Self)>::new();
         for (key, PurgePart { count, part }, _) in table.iter().filter(|(key, ..)| is_selected(key.number)) {
-            let empty =
-                || Self { subject: part.subject.clone(), cutoff_ms: part.cutoff_ms, ..Self::default() };
+            let empty = || Self {
+                subject: part.subject.clone(),
+                cutoff_ms: part.cutoff_ms,
+                versions: part.versions.clone(),
+                ..Self::default()
+            };
             let (missing, purge) = purges.entry(key.number).or_insert_with(|| (*count, empty()));
             *missing = missing.saturating_sub(1);
             purge.roots.extend(&part.roots);
@@ -111,7 +120,7 @@ impl Schema for PurgePart {
 /// What a purge has done on one member, or would do.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Outcome {
-    /// The bytes that were freed.
+    /// The bytes of the files that no other content needs.
     pub bytes: u64,
     /// The reason for which the member has not finished.
     pub obstacle: Option<String>,
@@ -137,8 +146,13 @@ mod tests {
     fn a_purge_counts_only_with_all_its_records_and_expires() {
         let blob = |number: u32| BlobId::of(&number.to_le_bytes());
         let roots = (0..501).map(|number| ObjectId { kind: ObjectKind::Tree, blob: blob(number) }).collect();
-        let purge =
-            Purge { subject: "x".repeat(300), cutoff_ms: 5, roots, files: (0..1200).map(blob).collect() };
+        let purge = Purge {
+            subject: "x".repeat(300),
+            cutoff_ms: 5,
+            versions: Some(("x".repeat(200).parse().expect("a name"), 3)),
+            roots,
+            files: (0..1200).map(blob).collect(),
+        };
         let (mut table, signer) = (Table::default(), signer());
         for (key, part) in purge.split(7).into_iter().rev() {
             assert!(Purge::assemble(&table, |_| true).is_empty());

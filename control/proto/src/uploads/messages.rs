@@ -45,6 +45,8 @@ pub enum UploadRequest {
     /// Has the callee fetch an object from the caller, and pin it. The caller repeats it until [`UploadResponse::Copied`]
     /// is true. Since 0.16.0.
     Copy(SizedBlob),
+    /// Like [`Self::Copy`], but the callee becomes the writer of these objects, unless they have changed.
+    Adopt(Vec<Record>),
 }
 
 /// The response to an [`UploadRequest`].
@@ -70,7 +72,7 @@ impl UploadRequest {
     /// Returns whether the request is within the size limits.
     pub fn within_limits(&self) -> bool {
         match self {
-            Self::Push(records) => records.len() <= MAX_BATCH_RECORDS,
+            Self::Push(records) | Self::Adopt(records) => records.len() <= MAX_BATCH_RECORDS,
             Self::Fetch { known, .. } => known.len() <= 1 << 18,
             Self::Reserve(reservation) => reservation.key.len() <= MAX_PATH_BYTES + 2,
             Self::Held(blobs) => blobs.len() <= MAX_BATCH_BLOBS,

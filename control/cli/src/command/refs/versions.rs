@@ -8,6 +8,7 @@ use velo_client::control::{Control, encode_path};
 use velo_client::exit::Failure;
 use velo_client::node::Node;
 use velo_client::output;
+use velo_proto::retention::NamePattern;
 
 /// Point a name to one of its earlier versions, or restore a removed name
 #[derive(Debug, clap::Args)]
@@ -23,7 +24,7 @@ pub struct Rollback {
 /// Set how many old versions of names stay, or list these rules
 ///
 /// Each node removes the versions that were put or pinned there and meet neither condition. The current version
-/// always stays, and so does content that another name or a policy keeps.
+/// always stays, and so does content that another name or a policy keeps. A rule replaces the previous one.
 #[derive(Debug, clap::Args)]
 pub struct Keep {
     /// A name, or a prefix such as `checkpoints/`. The rule with the longest match applies
@@ -39,7 +40,7 @@ struct Rule {
     /// Keep this many of the newest versions. Versions with the same content count once
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     versions: Option<u32>,
-    /// Keep the versions that are younger than this, such as 7d
+    /// Keep the versions that were written less than this time ago, such as 7d
     #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration)]
     younger_than: Option<Duration>,
     /// Remove the rule, so that all versions stay
@@ -89,6 +90,7 @@ impl Keep {
             let rules: Vec<RetentionView> = control.get("/v1/retention", &[])?;
             return node.output.result(&json!({ "ok": true, "rules": rules }), || format_rules(&rules));
         };
+        let pattern: NamePattern = names.parse().map_err(Failure::usage)?;
         let path = format!("/v1/retention/{}", encode_path(names));
         if self.rule.off {
             let view: RetentionView = control.delete(&path)?;
@@ -100,12 +102,13 @@ impl Keep {
             self.rule.younger_than.map_or(0, |age| u64::try_from(age.as_millis()).unwrap_or(u64::MAX));
         let view: RetentionView =
             control.put(&path, &RetentionRule { versions: self.rule.versions.unwrap_or(0), age_ms })?;
+        if pattern.prefix().is_none() && history(control, names).is_err() {
+            node.output.warn(format!("there is no name {names} yet: a prefix ends with `/`, `:` or `*`"));
+        }
         node.output.result(&json!({ "ok": true, "rule": view }), || {
-            format!(
-                "Of {}, the nodes keep {}. They remove the other versions.",
-                view.names,
-                format_rule(view.keep)
-            )
+            let names =
+                pattern.prefix().map_or(view.names.clone(), |_| format!("each name that matches {pattern}"));
+            format!("The nodes keep {} of {names}, and remove the other versions.", format_rule(view.keep))
         })
     }
 }

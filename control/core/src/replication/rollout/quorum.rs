@@ -62,7 +62,7 @@ impl Quorum {
         if done.len() < needed {
             let (name, ack) = (&self.name, self.ack);
             return Err(format!(
-                "the policy of `{name}` requires {ack} copies, but {cause}: check `velo peers`, and try again"
+                "a write of `{name}` must wait for {ack} copies, but {cause}: check `velo peers`, and try again"
             ));
         }
         Ok(done)
