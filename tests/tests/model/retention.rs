@@ -141,7 +141,14 @@ fn content_files(node: &Node) -> Vec<PathBuf> {
         .collect()
 }
 
-/// Ends a sequence: removes all policies, names and pins, after which `prune --all` must delete everything.
+/// A job outlives its client, and holds its files while it waits for content that a fault has destroyed.
+fn cancel_jobs(node: &Node) {
+    for job in node.socket().jobs().expect("velod responds").iter().filter(|job| job.state.is_active()) {
+        let _ = node.socket().cancel(job.job);
+    }
+}
+
+/// Ends a sequence: removes all policies, names, pins and jobs, after which `prune --all` must delete everything.
 pub fn empty_the_stores(sequence: &mut Sequence) {
     sequence.mounts = [None, None];
     let strings = |list: Option<serde_json::Value>, (array, key): (&str, &str)| -> Vec<String> {
@@ -179,6 +186,7 @@ pub fn empty_the_stores(sequence: &mut Sequence) {
                 );
             }
             std::thread::sleep(started.elapsed().min(Duration::from_secs(4)));
+            sequence.cluster.nodes.iter().for_each(cancel_jobs);
             sequence.current_node().ok(&["prune", "--all"]);
         }
     }

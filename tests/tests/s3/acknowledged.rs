@@ -4,6 +4,7 @@
 
 use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::time::Duration;
 
 use rand::rngs::SmallRng;
@@ -36,11 +37,14 @@ fn write_until_killed(seed: u64, keys: [String; 4], write: impl Fn(&str, Option<
 
 /// Returns the allowed values of the objects, and those of the names.
 fn write_and_kill(writer: &Node, seed: u64) -> [Allowed; 2] {
+    let [uploads, puts] = &[0, 0].map(AtomicUsize::new);
     let upload = |key: &str, value: Option<&[u8]>| {
+        uploads.fetch_add(1, Relaxed);
         let method = if value.is_some() { "PUT" } else { "DELETE" };
         matches!(bucket::request(writer, method, key, value.unwrap_or_default()).0, 200 | 204)
     };
     let put = |name: &str, value: Option<&[u8]>| {
+        puts.fetch_add(1, Relaxed);
         let file = writer.dir.join("file");
         std::fs::write(&file, value.unwrap_or_default()).expect("written");
         writer.run(&["put", text(&file), "--name", name]).status.success()
@@ -53,9 +57,12 @@ fn write_and_kill(writer: &Node, seed: u64) -> [Allowed; 2] {
             scope.spawn(move || write_until_killed(seed * 3 + rank, keys, upload))
         });
         let putter = scope.spawn(|| write_until_killed(seed * 3, keys(&format!("safe/{seed}/")), put));
-        // A read by name publishes the objects, at first on their writer.
         let mut random = SmallRng::seed_from_u64(seed);
-        std::thread::sleep(Duration::from_millis(random.random_range(200..1500)));
+        let counts = [random.random_range(8..40), random.random_range(2..6)];
+        wait_until("enough writes have succeeded", || {
+            uploads.load(Relaxed) >= counts[0] && puts.load(Relaxed) >= counts[1]
+        });
+        // A read by name publishes the objects on their writer.
         if random.random_bool(0.5) {
             writer.run(&["ref", "log", &format!("safe/{seed}:run")]);
         }
@@ -127,5 +134,5 @@ fn acknowledged_writes_survive_the_loss_of_their_writer() {
         threads.into_iter().map(|thread| thread.join().expect("no trial has failed")).sum()
     });
     println!("{} trials have checked {checked} acknowledged values", clusters * trials);
-    assert!(checked > 0 || !full());
+    assert!(checked > 0);
 }

@@ -18,7 +18,7 @@ use super::destination::open_regular_file;
 use super::fetch::all_local;
 use super::{Destination, is_in_place, quarantine, table, threads};
 use crate::chains;
-use crate::policy_pins::policy_roots;
+use crate::policy_pins::{policy_roots, upload_roots};
 
 /// Saves the pinned content among the files at `paths`. Files are identified by their hash, because velod
 /// does not recognise one that was just renamed or given other permissions.
@@ -99,7 +99,7 @@ impl PinnedBlobs {
             }
             blobs.extend(chain.blobs().map(|blob| (blob, None)));
         }
-        let roots = [velod.pins()?, policy_roots(velod)?].concat();
+        let roots = [velod.pins()?, policy_roots(velod)?, upload_roots(velod)?].concat();
         for root in roots.into_iter().filter(|root| !chained.contains(&root.blob)) {
             if root.kind == ObjectKind::Blob {
                 blobs.push((root.blob, None));

@@ -113,13 +113,19 @@ impl Collector {
         let names: BTreeSet<&str> = named.iter().filter_map(|item| item.title()).collect();
         pruned.last_copies = names.into_iter().map(str::to_owned).collect();
 
-        let has_active_jobs = self.velod.jobs().await?.iter().any(|job| job.state.is_active());
+        let partial = Vec::from_iter(
+            inventory.files.iter().filter(|(_, file)| !file.is_complete).map(|(blob, _)| *blob),
+        );
+        let mut arriving = HashSet::new();
+        for batch in partial.chunks(MAX_IDS) {
+            arriving.extend(self.velod.held(batch.to_vec()).await?);
+        }
         let (left, mut removable) = (&mut pruned.left, HashSet::new());
         for (blob, file) in inventory.files.iter().filter(|(_, file)| !file.is_in_place) {
             let is_only_old = file.root_reason() == Some(Reason::OldVersion);
             if is_only_old && !request.old_versions {
                 left.old_versions_bytes += file.bytes;
-            } else if (file.is_pinned && !is_only_old) || (!file.is_complete && has_active_jobs) {
+            } else if (file.is_pinned && !is_only_old) || arriving.contains(blob) {
                 left.pinned_bytes += file.bytes;
                 left.policy_bytes += if file.has(Reason::Policy) { file.bytes } else { 0 };
             } else if file.has(Reason::Named) && !request.all {
