@@ -4,15 +4,15 @@
 
 use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
-use std::time::Duration;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
+use std::time::{Duration, Instant};
 
 use rand::rngs::SmallRng;
 use rand::{RngExt as _, SeedableRng as _};
 use rustix::process::{Pid, Signal, getpgid, kill_process_group};
-use velo_tests::{Cluster, Node, Settings, bucket, full, text, wait_until};
+use velo_tests::{Cluster, Node, Settings, TIMEOUT, bucket, full, text, wait_until};
 
-/// For each key, its last acknowledged value, followed by that of a write without a response. `None` is a deletion.
+/// For each key, its last acknowledged value, followed by those of failed writes. `None` is a deletion.
 type Allowed = BTreeMap<String, Vec<Option<Vec<u8>>>>;
 
 fn random_content(random: &mut SmallRng) -> Vec<u8> {
@@ -21,30 +21,37 @@ fn random_content(random: &mut SmallRng) -> Vec<u8> {
     bytes
 }
 
-/// Writes random values until a write fails.
-fn write_until_killed(seed: u64, keys: [String; 4], write: impl Fn(&str, Option<&[u8]>) -> bool) -> Allowed {
-    let (mut random, mut allowed) = (SmallRng::seed_from_u64(seed), Allowed::new());
-    loop {
+/// Writes random values until the node is killed, and counts the successes. A write may also fail before that, because the
+/// writer of the last trial is still one of the targets.
+fn write_until_killed(
+    seed: u64,
+    keys: [String; 4],
+    (successes, is_killed): (&AtomicUsize, &AtomicBool),
+    write: impl Fn(&str, Option<&[u8]>) -> bool,
+) -> Allowed {
+    let (mut random, mut allowed, started) = (SmallRng::seed_from_u64(seed), Allowed::new(), Instant::now());
+    while !is_killed.load(Relaxed) && started.elapsed() < 2 * TIMEOUT {
         let key = &keys[random.random_range(0..keys.len())];
         let value = (!key.contains(':') || random.random_bool(0.85)).then(|| random_content(&mut random));
-        if !catch_unwind(AssertUnwindSafe(|| write(key, value.as_deref()))).unwrap_or(false) {
+        if catch_unwind(AssertUnwindSafe(|| write(key, value.as_deref()))).unwrap_or(false) {
+            successes.fetch_add(1, Relaxed);
+            allowed.insert(key.clone(), vec![value]);
+        } else {
             allowed.entry(key.clone()).or_insert_with(|| vec![None]).push(value);
-            return allowed;
+            std::thread::sleep(Duration::from_millis(100));
         }
-        allowed.insert(key.clone(), vec![value]);
     }
+    allowed
 }
 
 /// Returns the allowed values of the objects, and those of the names.
 fn write_and_kill(writer: &Node, seed: u64) -> [Allowed; 2] {
-    let [uploads, puts] = &[0, 0].map(AtomicUsize::new);
+    let ([uploads, puts], is_killed) = (&[0, 0].map(AtomicUsize::new), &AtomicBool::new(false));
     let upload = |key: &str, value: Option<&[u8]>| {
-        uploads.fetch_add(1, Relaxed);
         let method = if value.is_some() { "PUT" } else { "DELETE" };
         matches!(bucket::request(writer, method, key, value.unwrap_or_default()).0, 200 | 204)
     };
     let put = |name: &str, value: Option<&[u8]>| {
-        puts.fetch_add(1, Relaxed);
         let file = writer.dir.join("file");
         std::fs::write(&file, value.unwrap_or_default()).expect("written");
         writer.run(&["put", text(&file), "--name", name]).status.success()
@@ -54,9 +61,10 @@ fn write_and_kill(writer: &Node, seed: u64) -> [Allowed; 2] {
     std::thread::scope(|scope| {
         let uploaders = [1, 2].map(|rank| {
             let keys = keys(&format!("safe/{seed}:run/{rank}-"));
-            scope.spawn(move || write_until_killed(seed * 3 + rank, keys, upload))
+            scope.spawn(move || write_until_killed(seed * 3 + rank, keys, (uploads, is_killed), upload))
         });
-        let putter = scope.spawn(|| write_until_killed(seed * 3, keys(&format!("safe/{seed}/")), put));
+        let putter = scope
+            .spawn(|| write_until_killed(seed * 3, keys(&format!("safe/{seed}/")), (puts, is_killed), put));
         let mut random = SmallRng::seed_from_u64(seed);
         let counts = [random.random_range(8..40), random.random_range(2..6)];
         wait_until("enough writes have succeeded", || {
@@ -68,6 +76,7 @@ fn write_and_kill(writer: &Node, seed: u64) -> [Allowed; 2] {
         }
         std::thread::sleep(Duration::from_millis(random.random_range(0..500)));
         kill_process_group(processes, Signal::KILL).expect("they run");
+        is_killed.store(true, Relaxed);
         let objects = uploaders.into_iter().flat_map(|uploader| uploader.join().expect("no panic")).collect();
         [objects, putter.join().expect("no panic")]
     })
@@ -126,7 +135,7 @@ fn acknowledged_writes_survive_the_loss_of_their_writer() {
         let mut settings = bucket::settings();
         settings.extra += "[replication]\nrepair_after_s = 1\n";
         let mut cluster = Cluster::start_with(3, &settings);
-        cluster.nodes[0].ok(&["replicate", "safe/", "--copies", "2", "--ack", "2"]);
+        cluster.nodes[0].ok(&["replicate", "safe/", "--copies", "3", "--ack", "2"]);
         (first_seed..first_seed + trials).map(|seed| trial(&mut cluster, &settings, seed)).sum::<usize>()
     };
     let checked: usize = std::thread::scope(|scope| {
