@@ -94,7 +94,7 @@ impl Handover {
     /// Returns the names with objects that no other reachable member has.
     ///
     /// # Errors
-    /// [`UploadError`].
+    /// velod does not respond.
     pub async fn last_copies(&self) -> Result<Vec<StoredItem>, UploadError> {
         let mut items = BTreeMap::<RefName, StoredItem>::new();
         for Held { record, content, .. } in
@@ -118,7 +118,7 @@ impl Handover {
     /// Makes other members the writers of this node's objects, also if they are cached somewhere. Returns these members.
     ///
     /// # Errors
-    /// [`UploadError`].
+    /// No member takes the objects, or new ones keep arriving.
     pub async fn move_away(&self) -> Result<BTreeSet<NodeId>, UploadError> {
         let (replica, mut receivers) = (&self.reader.bases.replica, BTreeSet::new());
         for _ in 0..MAX_PASSES {
