@@ -47,7 +47,7 @@ struct LastCopies {
     valid_until: Instant,
 }
 
-/// What the auditor remembers between counts.
+/// The state of the auditor between counts.
 #[derive(Default)]
 struct Audit {
     /// The members and the digest of the names at the last count.

@@ -43,7 +43,7 @@ const UPLOAD_RELEASE_MS: u64 = 45_000;
 /// Maximum number of names and paths in an outcome.
 const MAX_LISTED: usize = 10;
 
-/// What is left of a purge on this node.
+/// The remainder of a purge on this node.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 struct Progress {
     cutoff_ms: u64,

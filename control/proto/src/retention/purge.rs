@@ -117,7 +117,7 @@ impl Schema for PurgePart {
     }
 }
 
-/// What a purge has done on one member, or would do.
+/// The result of a purge on one member, or of its preview.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Outcome {
     /// The bytes of the files that no other content needs.

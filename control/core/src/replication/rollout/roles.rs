@@ -10,7 +10,7 @@ use velo_proto::replication::rollout::Targets;
 use super::members::{Candidates, Members};
 use super::policies::Policies;
 
-/// What the policy of a name asks of this node.
+/// The duty of this node under the policy of a name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Role {
     /// The name has no policy.
