@@ -40,7 +40,7 @@ pub struct Copies {
     /// The content that this node is about to delete.
     leaving: Mutex<HashSet<ObjectId>>,
     /// The fetches for other members, by content and pin.
-    fetches: PolledTasks<(ObjectId, bool), Result<(), String>>,
+    fetches: PolledTasks<(ObjectId, bool), Result<(), Failure>>,
 }
 
 /// Hides copies from other members until it is dropped.
@@ -156,8 +156,8 @@ impl Copies {
     /// Returns the member that takes the content of this node: the one with the most space, if possible among `preferred`.
     ///
     /// # Errors
-    /// The explanation for the user.
-    pub fn successor(&self, preferred: &[NodeId]) -> Result<NodeId, String> {
+    /// Too few other nodes take copies.
+    pub fn successor(&self, preferred: &[NodeId]) -> Result<NodeId, Failure> {
         let roster = self.cluster.roster();
         let is_eligible = |entry: &&RosterEntry| {
             let record = &entry.member.record;
@@ -171,11 +171,15 @@ impl Copies {
             (preferred.contains(&entry.member.node()), entry.member.record.available_bytes)
         };
         let best = roster.iter().filter(is_eligible).max_by_key(rank).map(|entry| entry.member.node());
-        Ok(best.ok_or("no other node takes copies: `velo peers` shows their state and their free space")?)
+        best.ok_or_else(|| {
+            Failure::unavailable(
+                "no other node takes copies: `velo peers` shows their state and their free space",
+            )
+        })
     }
 
     /// Has another member fetch and pin some content. Returns that member.
-    pub async fn move_away(&self, id: ObjectId) -> Result<NodeId, String> {
+    pub async fn move_away(&self, id: ObjectId) -> Result<NodeId, Failure> {
         let target = self.successor(&[])?;
         self.copy_to(target, id, true).await.map(|()| target)
     }
@@ -183,13 +187,13 @@ impl Copies {
     /// Has enough targets of a name fetch its next content. Returns them.
     ///
     /// # Errors
-    /// The explanation for the user.
-    pub async fn distribute(&self, id: ObjectId, quorum: &Quorum) -> Result<Vec<NodeId>, String> {
-        let has_local_copy = self.replication.can_supply(id).await.map_err(|error| error.to_string())?;
+    /// Too few other nodes take copies.
+    pub async fn distribute(&self, id: ObjectId, quorum: &Quorum) -> Result<Vec<NodeId>, Failure> {
+        let has_local_copy = self.replication.can_supply(id).await.map_err(Failure::unavailable)?;
         quorum.reach(has_local_copy, quorum.targets.clone(), |node| self.copy_to(node, id, false)).await
     }
 
-    async fn copy_to(&self, node: NodeId, id: ObjectId, pin: bool) -> Result<(), String> {
+    async fn copy_to(&self, node: NodeId, id: ObjectId, pin: bool) -> Result<(), Failure> {
         let request = PeerRequest::Retention(RetentionRequest::Fetch { id, pin });
         loop {
             match self.peers.request(node, &request, RESPONSE_TIME + CALL_TIMEOUT).await {
@@ -197,10 +201,13 @@ impl Copies {
                 Ok(PeerResponse::Retention(RetentionResponse::Fetched(false))) => {}
                 Err(error) if error.is_busy() => tokio::time::sleep(BUSY_PAUSE).await,
                 Err(PeerError::Refused(node, failure)) => {
-                    return Err(format!("node {node} cannot take a copy: {failure}"));
+                    return Err(Failure::new(
+                        failure.code,
+                        format!("node {node} cannot take a copy: {failure}"),
+                    ));
                 }
-                Err(error) => return Err(error.to_string()),
-                Ok(_) => return Err(self.peers.unexpected(node).to_string()),
+                Err(error) => return Err(Failure::unavailable(error)),
+                Ok(_) => return Err(Failure::other(self.peers.unexpected(node))),
             }
         }
     }
@@ -213,19 +220,19 @@ impl Copies {
         let this = Arc::clone(self);
         let result =
             self.fetches.poll((id, pin), RESPONSE_TIME, async move { this.fetch(id, pin).await }).await;
-        Ok(result.transpose().map_err(Failure::unavailable)?.is_some())
+        Ok(result.transpose()?.is_some())
     }
 
-    async fn fetch(&self, id: ObjectId, pin: bool) -> Result<(), String> {
+    async fn fetch(&self, id: ObjectId, pin: bool) -> Result<(), Failure> {
         let velod = &self.peers.velod;
-        let adds_pin = pin && !velod.pins().await.map_err(|error| error.to_string())?.contains(&id);
+        let adds_pin = pin && !velod.pins().await.map_err(Failure::unavailable)?.contains(&id);
         if adds_pin {
-            velod.pin(id, true).await.map_err(|error| error.to_string())?;
+            velod.pin(id, true).await.map_err(Failure::unavailable)?;
         }
         let fetched = self.replication.fetch(id, Priority::Normal, &|_| true).await;
         if fetched.is_err() && adds_pin {
             let _ = velod.pin(id, false).await;
         }
-        fetched
+        fetched.map_err(Failure::unavailable)
     }
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 use futures_util::{StreamExt as _, stream};
 use velo_api::{PurgeNode, PurgeState, PurgeView};
 use velo_object::compat::Release;
-use velo_object::{BlobId, NodeId, ObjectId, ObjectKind};
+use velo_object::{BlobId, Failure, NodeId, ObjectId, ObjectKind};
 use velo_proto::messages::{PeerRequest, PeerResponse};
 use velo_proto::refs::{DELTAS, RefName, Value};
 use velo_proto::retention::{
@@ -80,7 +80,7 @@ impl Purges {
         subject: &str,
         ids: &[ObjectId],
         versions: Option<(RefName, u64)>,
-    ) -> Result<PurgePlan, String> {
+    ) -> Result<PurgePlan, Failure> {
         let (mut files, mut packed) = (BTreeSet::new(), BTreeSet::new());
         for id in ids.iter().filter(|id| id.kind == ObjectKind::Tree) {
             let parts = self.locator.parts(id.blob).await.unwrap_or_default();
@@ -104,9 +104,9 @@ impl Purges {
             deltas.iter().filter(has_no_users).filter_map(|link| link.name().parse().ok()).collect();
         let roots = Vec::from_iter(ids.iter().copied().chain(deltas.iter().map(|link| as_blob(link.delta))));
         if roots.len() > MAX_ROOTS {
-            return Err(format!(
+            return Err(Failure::invalid(format!(
                 "`{subject}` has more than {MAX_ROOTS} versions and deltas: run `velo prune --old-versions` first"
-            ));
+            )));
         }
         let in_origin = match &self.origin {
             Some(origin) => !origin.probe(&Vec::from_iter(contents.iter().copied())).await.is_empty(),

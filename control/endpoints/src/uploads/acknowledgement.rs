@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use velo_core::peers::{CALL_TIMEOUT, PeerError};
 use velo_core::replication::{Quorum, Rollouts};
-use velo_object::{NodeId, SizedBlob};
+use velo_object::{Failure, NodeId, SizedBlob};
 use velo_proto::messages::{PeerRequest, PeerResponse};
 use velo_proto::refs::RefName;
 use velo_proto::uploads::{Record, UploadRequest, UploadResponse};
@@ -45,7 +45,7 @@ impl Acknowledgement {
         let content = content.filter(|content| content.size_bytes > 0);
         let mut this = Self { replica: Arc::clone(replica), quorum, content, nodes };
         let copies = this.quorum.reach(true, this.nodes.clone(), |node| this.copy(node)).await;
-        let copies = copies.map_err(UploadError::Unavailable)?;
+        let copies = copies.map_err(|failure| UploadError::Unavailable(failure.message))?;
         this.nodes.sort_by_key(|node| !copies.contains(node));
         Ok(Some(this))
     }
@@ -59,10 +59,14 @@ impl Acknowledgement {
             request_until_copied(&self.replica, node, UploadRequest::Push(records.clone())).await?;
             self.copy(node).await
         };
-        self.quorum.reach(true, self.nodes.clone(), confirm).await.map(drop).map_err(UploadError::Unavailable)
+        self.quorum
+            .reach(true, self.nodes.clone(), confirm)
+            .await
+            .map(drop)
+            .map_err(|failure| UploadError::Unavailable(failure.message))
     }
 
-    async fn copy(&self, node: NodeId) -> Result<(), String> {
+    async fn copy(&self, node: NodeId) -> Result<(), Failure> {
         let Some(content) = self.content else { return Ok(()) };
         request_until_copied(&self.replica, node, UploadRequest::Copy(content)).await
     }
@@ -73,18 +77,18 @@ pub(super) async fn request_until_copied(
     replica: &Replica,
     node: NodeId,
     request: UploadRequest,
-) -> Result<(), String> {
+) -> Result<(), Failure> {
     let (peers, request) = (replica.cluster.peers(), PeerRequest::Upload(request));
     loop {
         match peers.request(node, &request, RESPONSE_TIME + CALL_TIMEOUT).await {
             Ok(PeerResponse::Upload(UploadResponse::Done | UploadResponse::Copied(true))) => return Ok(()),
             Ok(PeerResponse::Upload(UploadResponse::Copied(false))) => {}
-            Ok(_) => return Err(peers.unexpected(node).to_string()),
+            Ok(_) => return Err(Failure::other(peers.unexpected(node))),
             Err(error) if error.is_busy() => tokio::time::sleep(BUSY_PAUSE).await,
             Err(PeerError::Refused(node, failure)) => {
-                return Err(format!("node {node} cannot take a copy: {failure}"));
+                return Err(Failure::new(failure.code, format!("node {node} cannot take a copy: {failure}")));
             }
-            Err(error) => return Err(error.to_string()),
+            Err(error) => return Err(Failure::unavailable(error)),
         }
     }
 }

@@ -124,7 +124,11 @@ impl Handover {
         for _ in 0..MAX_PASSES {
             let mut batches = BTreeMap::<NodeId, Vec<Record>>::new();
             for Held { record, holders, .. } in self.held().await? {
-                let receiver = self.retention.copies.successor(&holders).map_err(UploadError::Unavailable)?;
+                let receiver = self
+                    .retention
+                    .copies
+                    .successor(&holders)
+                    .map_err(|failure| UploadError::Unavailable(failure.message))?;
                 batches.entry(receiver).or_default().push(record);
             }
             if batches.is_empty() {
@@ -135,7 +139,7 @@ impl Handover {
                     let request = UploadRequest::Adopt(batch.to_vec());
                     request_until_copied(replica, receiver, request)
                         .await
-                        .map_err(UploadError::Unavailable)?;
+                        .map_err(|failure| UploadError::Unavailable(failure.message))?;
                 }
                 receivers.insert(receiver);
             }

@@ -9,6 +9,7 @@ mod kill;
 mod put;
 mod recover;
 mod resume;
+mod scrub;
 mod space;
 mod stage;
 mod thin;

@@ -5,7 +5,7 @@ use std::time::Duration;
 use futures_util::StreamExt as _;
 use futures_util::future::try_join_all;
 use futures_util::stream::FuturesUnordered;
-use velo_object::{BlobId, NodeId};
+use velo_object::{BlobId, Failure, NodeId};
 use velo_proto::refs::RefName;
 
 use super::Rollouts;
@@ -33,13 +33,13 @@ impl Quorum {
     /// have succeeded.
     ///
     /// # Errors
-    /// The explanation for the user.
-    pub async fn reach<F: Future<Output = Result<(), String>>>(
+    /// Too few nodes have a copy.
+    pub async fn reach<F: Future<Output = Result<(), Failure>>>(
         &self,
         has_local_copy: bool,
         nodes: Vec<NodeId>,
         copy: impl Fn(NodeId) -> F,
-    ) -> Result<Vec<NodeId>, String> {
+    ) -> Result<Vec<NodeId>, Failure> {
         let needed = self.ack - usize::from(has_local_copy);
         let mut cause =
             format!("only {} of the nodes that take them are up", nodes.len() + usize::from(has_local_copy));
@@ -54,16 +54,16 @@ impl Quorum {
             match result {
                 Ok(node) => done.push(node),
                 Err(error) => {
-                    cause = error;
+                    cause = error.message;
                     running.extend(nodes.next().map(&start));
                 }
             }
         }
         if done.len() < needed {
             let (name, ack) = (&self.name, self.ack);
-            return Err(format!(
+            return Err(Failure::unavailable(format!(
                 "a write of `{name}` must wait for {ack} copies, but {cause}: check `velo peers`, and try again"
-            ));
+            )));
         }
         Ok(done)
     }
@@ -91,13 +91,13 @@ impl Rollouts {
     /// Waits until these targets have stored and pinned a version of a name, or a later one.
     ///
     /// # Errors
-    /// The explanation for the user.
+    /// Too few nodes have a copy.
     pub async fn wait_until_pinned(
         &self,
         name: &RefName,
         version: u64,
         nodes: &[NodeId],
-    ) -> Result<(), String> {
+    ) -> Result<(), Failure> {
         let wait = |node: NodeId| async move {
             let poll = async {
                 loop {
@@ -111,7 +111,7 @@ impl Rollouts {
             };
             tokio::time::timeout(PIN_TIMEOUT, poll).await.map_err(|_| {
                 let node = self.members.cluster.describe(&node);
-                format!("`{name}` has its new version, but node {node} has not confirmed its copy: see `velo replicate status {name}`")
+                Failure::unavailable(format!("`{name}` has its new version, but node {node} has not confirmed its copy: see `velo replicate status {name}`"))
             })
         };
         try_join_all(nodes.iter().copied().map(wait)).await.map(drop)
