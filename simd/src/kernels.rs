@@ -36,20 +36,19 @@ impl Kernels {
     /// # Errors
     /// [`LevelError::Unsupported`] if this processor does not have it.
     pub fn at(level: Level) -> Result<Self, LevelError> {
-        let best = Level::best();
-        if level > best {
-            return Err(LevelError::Unsupported { requested: level, best });
+        if !level.is_available() {
+            return Err(LevelError::Unsupported { requested: level, best: Level::best() });
         }
         let table = match level {
-            Level::Scalar => &table::scalar::TABLE,
+            #[cfg(target_arch = "aarch64")]
+            Level::Neon => &table::neon::TABLE,
             #[cfg(target_arch = "x86_64")]
             Level::Sse => &table::sse::TABLE,
             #[cfg(target_arch = "x86_64")]
             Level::Avx2 => &table::avx2::TABLE,
             #[cfg(target_arch = "x86_64")]
             Level::Avx512 => &table::avx512::TABLE,
-            #[cfg(not(target_arch = "x86_64"))]
-            Level::Sse | Level::Avx2 | Level::Avx512 => &table::scalar::TABLE,
+            _ => &table::scalar::TABLE,
         };
         Ok(Self { level, table })
     }

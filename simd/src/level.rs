@@ -5,11 +5,13 @@ use std::fmt;
 use std::str::FromStr;
 use std::sync::OnceLock;
 
-/// An instruction set for which the kernels are compiled. Each level includes the lower ones.
+/// An instruction set for which the kernels are compiled. Each level includes the lower ones of its architecture.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Level {
     /// Portable Rust.
     Scalar,
+    /// 16-byte vectors on aarch64.
+    Neon,
     /// 16-byte vectors: SSE4.1 (and SSSE3).
     Sse,
     /// 32-byte vectors: AVX2 (and POPCNT).
@@ -23,7 +25,7 @@ pub enum Level {
 #[non_exhaustive]
 pub enum LevelError {
     /// The name is unknown.
-    #[error("VELO_SIMD={0} is not a level: use scalar, sse, avx2 or avx512, or leave it unset")]
+    #[error("VELO_SIMD={0} is not a level: use scalar, neon, sse, avx2 or avx512, or leave it unset")]
     Unknown(String),
     /// The CPU does not support the level.
     #[error(
@@ -39,7 +41,7 @@ pub enum LevelError {
 
 impl Level {
     /// All levels, lowest first.
-    pub const ALL: [Self; 4] = [Self::Scalar, Self::Sse, Self::Avx2, Self::Avx512];
+    pub const ALL: [Self; 5] = [Self::Scalar, Self::Neon, Self::Sse, Self::Avx2, Self::Avx512];
 
     /// The highest level that this processor has.
     pub fn best() -> Self {
@@ -60,13 +62,17 @@ impl Level {
         }
         #[cfg(not(all(target_arch = "x86_64", not(miri))))]
         {
-            Self::Scalar
+            if cfg!(all(target_arch = "aarch64", not(miri))) { Self::Neon } else { Self::Scalar }
         }
     }
 
     /// Whether this CPU supports the level.
     pub fn is_available(self) -> bool {
-        self <= Self::best()
+        Self::best().includes(self)
+    }
+
+    fn includes(self, other: Self) -> bool {
+        other <= self && (other != Self::Neon || self == Self::Neon)
     }
 }
 
@@ -74,6 +80,7 @@ impl fmt::Display for Level {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::Scalar => "scalar",
+            Self::Neon => "neon",
             Self::Sse => "sse",
             Self::Avx2 => "avx2",
             Self::Avx512 => "avx512",
@@ -95,7 +102,7 @@ fn select_level(variable: Option<&str>, best: Level) -> Result<Level, LevelError
         None => Ok(best),
         Some(text) => {
             let requested: Level = text.parse()?;
-            if requested > best { Err(LevelError::Unsupported { requested, best }) } else { Ok(requested) }
+            best.includes(requested).then_some(requested).ok_or(LevelError::Unsupported { requested, best })
         }
     }
 }
@@ -131,8 +138,13 @@ mod tests {
             lacking.to_string(),
             "VELO_SIMD=avx512 cannot be used: this processor has avx2 at most; use that or leave it unset"
         );
+        assert!(
+            select_level(Some("neon"), Level::Avx2).is_err()
+                && select_level(Some("sse"), Level::Neon).is_err()
+        );
+        assert_eq!(select_level(Some("scalar"), Level::Neon), Ok(Level::Scalar));
         let unknown = select_level(Some("mmx"), Level::Avx2).expect_err("no such level");
-        assert!(unknown.to_string().contains("scalar, sse, avx2 or avx512"), "{unknown}");
+        assert!(unknown.to_string().contains("scalar, neon, sse, avx2 or avx512"), "{unknown}");
     }
 
     #[test]

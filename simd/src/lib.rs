@@ -1,8 +1,8 @@
 //! SIMD kernels with run-time dispatch: scans, XOR deltas, checksums, and the coding of pieces.
 //!
-//! Each kernel is one generic algorithm, compiled as plain Rust, for SSE, AVX2 and AVX-512. The level is
-//! chosen once, at the first call ([`level()`]); the environment variable `VELO_SIMD` (`scalar`, `sse`,
-//! `avx2`, `avx512`) forces one. Processors other than x86-64 use `scalar`. No kernel needs any alignment,
+//! Each kernel is one generic algorithm, compiled as plain Rust, for NEON, SSE, AVX2 and AVX-512. The level is
+//! chosen once, at the first call ([`level()`]); the environment variable `VELO_SIMD` (`scalar`, `neon`, `sse`,
+//! `avx2`, `avx512`) forces one. Other architectures use `scalar`. No kernel needs any alignment,
 //! reads or writes outside its slices, or allocates, unless it says so.
 //!
 //! Maintained crates are used where they are as fast: `crc-fast` and `crc32c` for CRCs, `xxhash-rust`,

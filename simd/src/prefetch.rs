@@ -12,6 +12,13 @@ pub fn prefetch(bytes: &[u8]) {
         // SAFETY: a prefetch never faults.
         unsafe { _mm_prefetch::<_MM_HINT_T1>(line.as_ptr().cast()) }
     }
+    #[cfg(all(target_arch = "aarch64", not(miri)))]
+    for line in bytes.chunks(LINE_BYTES) {
+        // SAFETY: a prefetch never faults.
+        unsafe {
+            core::arch::asm!("prfm pldl2keep, [{}]", in(reg) line.as_ptr(), options(nostack, readonly, preserves_flags))
+        }
+    }
     #[cfg(not(target_arch = "x86_64"))]
     let _ = (bytes, LINE_BYTES);
 }

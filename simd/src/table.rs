@@ -29,6 +29,10 @@ macro_rules! kernels {
     ($($kernels:tt)*) => {
         level!(scalar, crate::vector::Plain, inline(never), $($kernels)*);
         level!(
+            #[cfg(target_arch = "aarch64")]
+            neon, core::arch::aarch64::uint8x16_t, target_feature(enable = "neon"), $($kernels)*
+        );
+        level!(
             #[cfg(target_arch = "x86_64")]
             sse, core::arch::x86_64::__m128i, target_feature(enable = "sse4.1,ssse3"), $($kernels)*
         );

@@ -39,7 +39,9 @@ fn code_rows(report: &mut Report) -> anyhow::Result<()> {
         {
             report.at_most(&size_name, code_file(&file, velo_simd::kernels())?.0, "%", limit, goal);
         }
-        for kernels in [Level::Avx512, Level::Avx2, Level::Scalar].into_iter().flat_map(Kernels::at) {
+        for kernels in
+            [Level::Avx512, Level::Avx2, Level::Neon, Level::Scalar].into_iter().flat_map(Kernels::at)
+        {
             let names = ["encode", "decode"]
                 .map(|step| format!("coding: one core, {step} {format}, {}", kernels.level()));
             if !names.iter().any(|name| report.is_selected(name)) {

@@ -6,6 +6,11 @@ use std::os::fd::AsRawFd as _;
 /// The huge page size on x86-64, and on Arm with 4 KiB pages.
 pub(crate) const HUGE_PAGE_BYTES: u64 = 2 << 20;
 
+/// Whether the kernel's transparent huge pages have that size. With 64 KiB pages they have 512 MiB.
+pub(crate) fn has_huge_pages() -> bool {
+    rustix::param::page_size() == 4096
+}
+
 /// Collapses the aligned range at this offset of a tmpfs file into one huge page. Returns false if the kernel
 /// refuses.
 pub(crate) fn make_huge_page(file: &File, offset_bytes: u64) -> bool {

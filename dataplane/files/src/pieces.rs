@@ -16,7 +16,7 @@ use velo_object::PIECE_BYTES;
 
 use crate::direct::{DirectIo, DirectWriter, Write};
 use crate::extents::{BLOCK_BYTES, punch, write_sparse};
-use crate::memory::{HUGE_PAGE_BYTES, make_huge_page};
+use crate::memory::{HUGE_PAGE_BYTES, has_huge_pages, make_huge_page};
 use crate::preallocate::Preallocation;
 use crate::stamp::is_on_tmpfs;
 
@@ -52,7 +52,8 @@ impl PieceWriter {
     pub fn new(file: &File, size_bytes: u64) -> Self {
         // Huge pages are requested through `mmap`, which needs a readable descriptor.
         let is_readable = || fcntl_getfl(file).is_ok_and(|flags| flags & OFlags::RWMODE == OFlags::RDWR);
-        let supports_huge_pages = size_bytes >= HUGE_PAGE_BYTES && is_on_tmpfs(file) && is_readable();
+        let supports_huge_pages =
+            size_bytes >= HUGE_PAGE_BYTES && has_huge_pages() && is_on_tmpfs(file) && is_readable();
         let attempts_left = if supports_huge_pages { MAX_FAILURES } else { 0 };
         Self {
             size_bytes,

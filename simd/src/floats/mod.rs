@@ -34,8 +34,12 @@ mod avx2;
 mod avx512;
 mod backend;
 mod layout;
+#[cfg(target_arch = "aarch64")]
+mod neon;
 mod plan;
 mod portable;
+#[cfg(any(target_arch = "x86_64", target_arch = "aarch64"))]
+mod shuffles;
 mod tier;
 
 use self::backend::Backend;
@@ -107,6 +111,8 @@ fn select_backend(kernels: Kernels) -> &'static Backend {
         crate::Level::Avx512 if avx512::is_available() => &avx512::BACKEND,
         #[cfg(target_arch = "x86_64")]
         crate::Level::Avx512 | crate::Level::Avx2 => &avx2::BACKEND,
+        #[cfg(target_arch = "aarch64")]
+        crate::Level::Neon => &neon::BACKEND,
         _ => &portable::BACKEND,
     }
 }

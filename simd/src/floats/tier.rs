@@ -32,7 +32,10 @@ impl Tier<'_> {
 }
 
 /// The encoder's view of a tier.
-#[cfg_attr(not(target_arch = "x86_64"), expect(dead_code, reason = "portable code needs only the codes"))]
+#[cfg_attr(
+    not(any(target_arch = "x86_64", target_arch = "aarch64")),
+    expect(dead_code, reason = "portable code needs only the codes")
+)]
 pub(super) struct CodeTable {
     /// The code of each symbol.
     pub(super) codes: [u8; 256],

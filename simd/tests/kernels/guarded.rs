@@ -4,7 +4,8 @@ use std::ptr::NonNull;
 
 use rustix::mm::{MapFlags, MprotectFlags, ProtFlags, mmap_anonymous, mprotect, munmap};
 
-const PAGE: usize = 4096;
+/// A multiple of every page size of x86-64 and aarch64.
+const PAGE: usize = 64 << 10;
 
 /// A buffer between two inaccessible pages.
 pub struct Guarded {

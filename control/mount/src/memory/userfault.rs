@@ -11,7 +11,6 @@ use nix::errno::Errno;
 /// Size of `struct uffd_msg`.
 const MESSAGE_BYTES: usize = 32;
 const MESSAGES_PER_READ: usize = 64;
-const SMALLEST_PAGE: u64 = 4096;
 /// `UFFD_EVENT_PAGEFAULT`.
 const PAGEFAULT: u8 = 0x12;
 /// `UFFD_EVENT_REMOVE`.
@@ -113,8 +112,9 @@ impl Userfault {
 
     /// Wakes the threads that wait for the page at `address`.
     pub(crate) fn wake_at(&self, address: u64) {
-        let page = address - address % SMALLEST_PAGE;
-        self.wake(&(page..page + SMALLEST_PAGE));
+        let page_bytes = rustix::param::page_size() as u64;
+        let page = address - address % page_bytes;
+        self.wake(&(page..page + page_bytes));
     }
 
     /// Stops handling faults in `range`, whose missing pages then read as zeros. Errors are ignored, because
