@@ -1,4 +1,4 @@
-//! A bounded pool of 1 MiB buffers in one memory mapping, in huge pages if the host has them. Taking and
+//! A bounded pool of 1 MiB buffers in one memory mapping, in huge pages if the process may use them. Taking and
 //! returning a buffer is lock-free. The buffer that was returned last is taken first, because the caches
 //! still hold it.
 //!
@@ -83,7 +83,7 @@ pub struct Pool {
 }
 
 impl Pool {
-    /// Creates a pool of `bytes`, in huge pages if enough are free. Pages are faulted in on first use.
+    /// Creates a pool of `bytes`, in huge pages if enough are available. Other pages are faulted in on first use.
     ///
     /// # Errors
     /// [`PoolError`].
@@ -346,15 +346,15 @@ impl Mapping {
     /// Maps at least `bytes` of zeroed memory. The flag tells whether it uses reserved huge pages.
     pub(crate) fn new(bytes: usize, options: PoolOptions) -> io::Result<(Self, bool)> {
         let rounded = bytes.next_multiple_of(HUGE_PAGE_BYTES);
-        let populate = if options.populate { MapFlags::POPULATE } else { MapFlags::empty() };
         if cfg!(miri) {
             // Miri supports neither huge pages nor `madvise`.
             return Ok((Self::map(rounded + HUGE_PAGE_BYTES, MapFlags::PRIVATE)?, false));
         }
         if options.huge_pages && free_huge_pages() >= rounded / HUGE_PAGE_BYTES {
-            let flags = MapFlags::PRIVATE | MapFlags::HUGETLB | MapFlags::HUGE_2MB | populate;
-            // Another process may have taken the pages. Then fall back to normal ones.
-            if let Ok(mapping) = Self::map(rounded, flags) {
+            let flags = MapFlags::PRIVATE | MapFlags::HUGETLB | MapFlags::HUGE_2MB | MapFlags::POPULATE;
+            // The limits of a cgroup and of a NUMA node apply only when a page is first used, and then kill the
+            // process. Populating fails silently instead.
+            if let Some(mapping) = Self::map(rounded, flags).ok().filter(Self::has_all_huge_pages) {
                 return Ok((mapping, true));
             }
         }
@@ -375,6 +375,14 @@ impl Mapping {
 
     pub(crate) fn start(&self) -> NonNull<u8> {
         self.start
+    }
+
+    fn has_all_huge_pages(&self) -> bool {
+        (0..self.mapped_bytes).step_by(HUGE_PAGE_BYTES).all(|offset| {
+            let mut state = 0;
+            // SAFETY: the address lies in the mapping, and the range covers one page, whose state is one byte.
+            unsafe { libc::mincore(self.base.byte_add(offset), 1, &mut state) == 0 && state & 1 == 1 }
+        })
     }
 
     fn map(bytes: usize, flags: MapFlags) -> io::Result<Self> {
