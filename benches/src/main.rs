@@ -54,6 +54,8 @@ enum Area {
     Links,
     /// The RDMA fabric compared with perftest. Uses a guest with soft-RoCE if this host has no device.
     Rdma,
+    /// The RDMA fabric over libfabric's providers tcp and shm, compared with a bare loop of fi_read.
+    Libfabric,
     /// Deltas between versions of an image, compared with xdelta3, zstd --patch-from, rsync and qemu-img.
     Vm,
     /// Git pushes across zones and initial replication, compared with git push and git clone.
@@ -97,6 +99,7 @@ impl Area {
             Self::Fabrics => ("fabrics", true, fabrics::measure),
             Self::Links => ("links", false, links::measure),
             Self::Rdma => ("rdma", false, fabrics::rdma::measure),
+            Self::Libfabric => ("libfabric", true, fabrics::libfabric::measure),
             Self::Vm => ("vm", false, vm::measure),
             Self::Repo => ("repo", false, repo::measure),
             Self::Swarm => ("swarm", false, swarm::measure),

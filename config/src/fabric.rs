@@ -7,13 +7,13 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-use crate::{Bytes, Count, value};
+use crate::{Bytes, Count, DeviceList, value};
 
 /// A transport for pieces.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Fabric {
-    /// Reads of a peer's memory over InfiniBand or RoCE.
+    /// Reads of a peer's memory over InfiniBand, RoCE or EFA.
     Rdma,
     /// The packet fabric over a device that DPDK drives.
     Dpdk,
@@ -136,6 +136,8 @@ pub struct Dpdk {
     pub port: u16,
     /// Queues of the device, each with a worker.
     pub queues: Count,
+    /// Descriptors of each queue in each direction.
+    pub descriptors: Count,
 }
 
 impl Default for Dpdk {
@@ -148,6 +150,7 @@ impl Default for Dpdk {
             gateway: None,
             port: 7520,
             queues: Count::Auto,
+            descriptors: Count::Auto,
         }
     }
 }
@@ -158,24 +161,39 @@ impl Default for Dpdk {
 pub struct Rdma {
     /// Declares the RDMA network trusted and enables the fabric, whose traffic is not encrypted.
     pub trusted: bool,
-    /// Devices or ports to use. Empty means all.
-    pub devices: Vec<String>,
+    /// Devices or ports to use.
+    pub devices: DeviceList,
+    /// The provider of libfabric that replaces libibverbs. Empty means `efa` for EFA devices, and otherwise none.
+    pub provider: String,
     /// Path of Velo's RDMA plugin, or empty for the default.
     pub plugin: PathBuf,
     /// Maximum time for which a peer may access the memory of one read.
     pub lease_ms: u64,
     /// Maximum memory leased to one peer through one port at a time.
     pub lent_per_peer: Bytes,
+    /// Whether the device may reorder its accesses to memory.
+    pub relaxed_ordering: bool,
+    /// The traffic class of packets: their DSCP times four.
+    pub traffic_class: u8,
+    /// The service level.
+    pub service_level: u8,
+    /// The partition key, or 0 for the port's first one.
+    pub partition: u16,
 }
 
 impl Default for Rdma {
     fn default() -> Self {
         Self {
             trusted: false,
-            devices: Vec::new(),
+            devices: DeviceList::default(),
+            provider: String::new(),
             plugin: PathBuf::new(),
             lease_ms: 10_000,
             lent_per_peer: Bytes(32 << 20),
+            relaxed_ordering: true,
+            traffic_class: 0,
+            service_level: 0,
+            partition: 0,
         }
     }
 }

@@ -5,6 +5,7 @@
 //! this crate documents every key, and a test keeps it equal to the defaults of the types.
 #![forbid(unsafe_code)]
 
+mod device_list;
 mod error;
 mod fabric;
 mod format;
@@ -24,6 +25,7 @@ use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
 
+pub use device_list::{DeviceList, DeviceListError};
 pub use error::{ConfigError, Location};
 pub use fabric::{Dpdk, Fabric, Fabrics, Rdma, Subnet, Udp, Xdp};
 pub use format::{FORMAT, FormatError};

@@ -15,7 +15,7 @@ const MAX_PACKET_WORKERS: u64 = 64;
 /// `IFNAMSIZ` without the terminating NUL.
 const INTERFACE_BYTES: usize = 15;
 const MAX_EAL: usize = 64;
-const MAX_RDMA_DEVICES: usize = 16;
+const MAX_PROVIDER_BYTES: usize = 32;
 const MAX_STORE_DIRS: usize = 64;
 const LEVELS: [&str; 6] = ["off", "error", "warn", "info", "debug", "trace"];
 
@@ -148,6 +148,15 @@ pub(crate) fn check(config: &Config, locations: &Locations) -> Result<(), Config
     }
     check_range("fabric.xdp.port", fabric.xdp.port.into(), 1..=65_535)?;
     check_count("fabric.dpdk.queues", fabric.dpdk.queues, 1..=MAX_PACKET_WORKERS)?;
+    if let Some(count) = fabric.dpdk.descriptors.fixed()
+        && !(count.is_power_of_two() && (16..=4_096).contains(&count))
+    {
+        return fail(
+            "fabric.dpdk.descriptors",
+            "\"auto\" or a power of two from 16 to 4096".into(),
+            count.to_string(),
+        );
+    }
     check_range("fabric.dpdk.port", fabric.dpdk.port.into(), 1..=65_535)?;
     if fabric.dpdk.eal.len() > MAX_EAL || fabric.dpdk.eal.iter().any(|word| word.contains('\0')) {
         let expected = format!("at most {MAX_EAL} words without zero bytes");
@@ -164,14 +173,12 @@ pub(crate) fn check(config: &Config, locations: &Locations) -> Result<(), Config
         return fail("fabric.dpdk.gateway", expected, gateway.to_string());
     }
     let rdma = &fabric.rdma;
-    let is_port = |name: &String| {
-        let (device, port) = name.split_once(':').unwrap_or((name, "1"));
-        !device.is_empty() && !device.contains(['/', '\0']) && port.parse::<u8>().is_ok_and(|port| port > 0)
-    };
-    if rdma.devices.len() > MAX_RDMA_DEVICES || !rdma.devices.iter().all(is_port) {
-        let expected = format!("at most {MAX_RDMA_DEVICES} names such as `mlx5_0` or `mlx5_0:2`");
-        return fail("fabric.rdma.devices", expected, format!("{:?}", rdma.devices));
+    let is_in_name = |letter: char| letter.is_ascii_alphanumeric() || "_-;".contains(letter);
+    if rdma.provider.len() > MAX_PROVIDER_BYTES || !rdma.provider.chars().all(is_in_name) {
+        let expected = "a provider that `fi_info -l` lists, such as `efa`".into();
+        return fail("fabric.rdma.provider", expected, format!("{:?}", rdma.provider));
     }
+    check_range("fabric.rdma.service_level", rdma.service_level.into(), 0..=15)?;
     check_range("fabric.rdma.lease_ms", rdma.lease_ms, 100..=600_000)?;
     check_size("fabric.rdma.lent_per_peer", rdma.lent_per_peer, 1 << 20..=1 << 40)?;
     check_range("net.streams_per_peer", net.streams_per_peer.into(), 1..=64)?;

@@ -11,7 +11,7 @@ use crate::error::Locations;
 use crate::{Config, ConfigError, Location, limits};
 
 /// Velo's environment variables that look like configuration keys but are not.
-const IGNORED_VARIABLES: [&str; 1] = ["VELO_DPDK_PLUGIN"];
+const IGNORED_VARIABLES: [&str; 3] = ["VELO_DPDK_PLUGIN", "VELO_LIBFABRIC_PLUGIN", "VELO_RDMA_PLUGIN"];
 const MAX_FILE_BYTES: u64 = 1 << 20;
 
 impl Config {
@@ -218,7 +218,9 @@ impl ConfigBuilder {
                     .ok_or_else(|| invalid(format!("`{text}` is neither true nor false")))?,
             ),
             Value::Integer(_) => {
-                Value::Integer(text.parse().map_err(|_| invalid(format!("`{text}` is not a whole number")))?)
+                let number =
+                    text.strip_prefix("0x").map_or_else(|| text.parse(), |hex| i64::from_str_radix(hex, 16));
+                Value::Integer(number.map_err(|_| invalid(format!("`{text}` is not a whole number")))?)
             }
             Value::Array(_) => {
                 let items = text.split(',').map(str::trim).filter(|item| !item.is_empty());

@@ -85,6 +85,13 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} reads from {{ $value }} nodes over {{ $labels.actual }} instead of {{ $labels.wanted }}"
           description: Transfers are slower than they could be. `velo status` on that node says why and what to do; most often a firewall stops UDP.
+      - alert: VeloFabricOff
+        expr: velo_fabric_off{job="velo"} > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} cannot use {{ $labels.fabric }}"
+          description: The configuration asks for this fabric, but none of its ports works. `velo status` on that node gives the cause.
       - alert: VeloSourceSlow
         expr: max_over_time(velo_control_slow_sources{job="velo"}[1m]) > 0
         for: 2m

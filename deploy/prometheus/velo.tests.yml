@@ -164,7 +164,16 @@ tests:
     input_series:
       - {series: 'velo_control_slow_sources{job="velo",instance="a"}', values: "0 1 0 1x57"}
       - {series: 'velo_fabric_degraded{job="velo",instance="a",wanted="udp",actual="tcp"}', values: "2x60"}
+      - {series: 'velo_fabric_off{job="velo",instance="a",fabric="rdma"}', values: "1x60"}
+      - {series: 'velo_fabric_off{job="velo",instance="a",fabric="xdp"}', values: "0x60"}
     alert_rule_test:
+      - eval_time: 6m
+        alertname: VeloFabricOff
+        exp_alerts:
+          - exp_labels: {severity: warning, job: velo, instance: a, fabric: rdma}
+            exp_annotations:
+              summary: a cannot use rdma
+              description: The configuration asks for this fabric, but none of its ports works. `velo status` on that node gives the cause.
       - eval_time: 5m
         alertname: VeloSourceSlow
         exp_alerts:

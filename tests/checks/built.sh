@@ -4,7 +4,7 @@
 build() {
   local nextest
   cargo build --quiet $(workspace) --all-targets || return
-  [[ " $VELO_CHECKS " =~ \ (unit|dpdk|rdma|system)\  ]] || return 0
+  [[ " $VELO_CHECKS " =~ \ (unit|dpdk|rdma|libfabric|system)\  ]] || return 0
   # With these two lists nextest does not call cargo, whose lock the lints will hold.
   nextest=$(tests/tools/program cargo-nextest) &&
     cargo metadata --quiet --format-version=1 --no-deps > "$results/crates.json" &&
@@ -28,6 +28,14 @@ rdma() {
     "$1" --test-threads=1 || status=1
     "$2" --test-threads=1 rdma || status=1
     exit $status' tests "$device" "$transfers" || [ $? = 77 ]
+}
+
+libfabric() {
+  if ! has_rdma || ! has_libfabric; then skip "libfabric: libfabric-dev or the packages for RDMA are missing"; return 0; fi
+  local provider
+  for provider in tcp shm; do
+    VELO_RDMA_REQUIRED=1 VELO_LIBFABRIC=$provider "$(test_program velo-fabric-rdma::device)" || return
+  done
 }
 
 python_client() {

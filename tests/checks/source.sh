@@ -31,7 +31,7 @@ lint() {
   read -ra with <<< "$(workspace)"
   if has_hwloc; then with+=(--features velod/hwloc); fi
   # Without their libraries the plugins are other code.
-  cargo clippy --quiet -p velo-fabric-dpdk -p velo-fabric-rdma -- -D warnings &&
+  cargo clippy --quiet -p velo-fabric-dpdk -p velo-fabric-libfabric -p velo-fabric-rdma -- -D warnings &&
     cargo clippy --quiet "${with[@]}" --all-targets -- -D warnings
 }
 

@@ -12,7 +12,7 @@ use crate::{Cluster, Node, Settings, TIMEOUT, skip};
 /// Returns whether an RDMA device and the plugin are available, and reports a skip otherwise. Panics instead
 /// in the RDMA guest, which sets `VELO_RDMA_REQUIRED`.
 pub fn ready() -> bool {
-    let reason = match Plugin::open(None) {
+    let reason = match Plugin::open("", None) {
         _ if addresses().is_empty() => "this host has no RDMA device".to_owned(),
         Ok(_) => return true,
         Err(error) => error.to_string(),

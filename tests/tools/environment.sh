@@ -34,10 +34,12 @@ own_apt() { # get|cache, argument…
 workspace() {
   local features=
   if has_dpdk; then features+=velo-fabric-dpdk/libdpdk,; fi
+  if has_libfabric; then features+=velo-fabric-libfabric/libfabric,; fi
   if has_rdma; then features+=velo-fabric-rdma/libibverbs,; fi
   echo --workspace --features="${features%,}"
 }
 
 has_hwloc() { pkg-config --exists 'hwloc >= 2.0' 2> /dev/null; }
 has_dpdk() { pkg-config --exists 'libdpdk >= 22.11' 2> /dev/null; }
+has_libfabric() { pkg-config --exists 'libfabric >= 1.17' 2> /dev/null; }
 has_rdma() { pkg-config --exists libibverbs librdmacm 2> /dev/null && compgen -G '/usr/lib/llvm-*/lib/libclang*.so*' > /dev/null; }

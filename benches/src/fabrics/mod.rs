@@ -5,6 +5,7 @@ mod endpoints;
 mod engines;
 mod flood;
 mod frames;
+pub mod libfabric;
 pub mod memif;
 mod packets;
 mod port_loop;

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, anyhow, ensure};
 use velo_fabric::pool::{Pool, PoolOptions};
-use velo_fabric::rdma::device::{Address, Completions, Device, Plugin, Purpose, addresses};
+use velo_fabric::rdma::device::{Address, Completions, Device, Plugin, PortOptions, Purpose, addresses};
 use velo_fabric::rdma::table::ConnectionInfo;
 use velo_fabric::rdma::{NewPath, Rdma, RdmaOptions};
 use velo_fabric::source::ThreadedSource;
@@ -21,7 +21,9 @@ use super::region::{COLD, Region, Target, between_threads};
 use crate::report::{Report, Thresholds};
 use crate::tools;
 
-const PATH: PathId = 1;
+pub(super) const PATH: PathId = 1;
+pub(super) const PORT_OPTIONS: PortOptions =
+    PortOptions { relaxed_ordering: true, traffic_class: 0, service_level: 0, partition: 0 };
 const MIB: f64 = (1 << 20) as f64;
 /// Timeout of the whole run in the guest.
 const GUEST_SECONDS: u32 = 1_800;
@@ -57,25 +59,29 @@ pub fn measure(report: &mut Report, quick: bool) -> anyhow::Result<()> {
         report.note(reason);
         return Ok(());
     }
-    build_plugin()?;
+    if addresses().is_empty() || !next_to_executable("libvelo_fabric_rdma.so")?.exists() {
+        build_plugin("rdma", "libibverbs")?;
+    }
     match addresses().into_iter().next() {
         Some(address) => measure_here(report, quick, &address),
         None => measure_in_guest(report, quick),
     }
 }
 
-/// Builds the plugin into the directory of this executable.
-fn build_plugin() -> anyhow::Result<()> {
-    if next_to_executable("libvelo_fabric_rdma.so")?.exists() && !addresses().is_empty() {
-        return Ok(());
-    }
+/// Builds a plugin into the directory of this executable.
+pub(super) fn build_plugin(fabric: &str, feature: &str) -> anyhow::Result<()> {
     let mut build = crate::cargo();
-    build.args(["build", "--release", "--quiet", "-p", "velo-fabric-rdma", "--features", "libibverbs"]);
+    build.args([
+        "build",
+        "--release",
+        "--quiet",
+        "-p",
+        &format!("velo-fabric-{fabric}"),
+        "--features",
+        feature,
+    ]);
     let built = build.current_dir(env!("CARGO_MANIFEST_DIR")).status()?;
-    ensure!(
-        built.success(),
-        "the plugin does not build: libibverbs-dev, librdmacm-dev and libclang-dev are needed"
-    );
+    ensure!(built.success(), "the plugin for {feature} does not build: docs/fabrics.md lists its packages");
     Ok(())
 }
 
@@ -125,14 +131,14 @@ fn measure_in_guest(report: &mut Report, quick: bool) -> anyhow::Result<()> {
 }
 
 fn measure_here(report: &mut Report, quick: bool, address: &Address) -> anyhow::Result<()> {
-    let plugin = Plugin::open(None)?;
+    let plugin = &Plugin::open("", None)?;
     region_to_region(report, quick, plugin, address)?;
     registration(report, plugin, address)?;
     stored(report, quick)
 }
 
 /// Creates two fabrics on one device, with a proven path between them.
-fn pair(
+pub(super) fn pair(
     device: &Device,
     address: &Address,
     target: &Target,
@@ -203,7 +209,7 @@ fn perftest(address: &Address, mebibytes: u64) -> anyhow::Result<f64> {
 fn region_to_region(
     report: &mut Report,
     quick: bool,
-    plugin: Plugin,
+    plugin: &Plugin,
     address: &Address,
 ) -> anyhow::Result<()> {
     let name = "reads of 1 MiB, region to region";
@@ -211,7 +217,7 @@ fn region_to_region(
         return Ok(());
     }
     let (rounds, pieces) = if quick { (1, 32) } else { (5, 96) };
-    let device = Device::open(plugin, &address.port)?;
+    let device = Device::open(plugin, &address.port, PORT_OPTIONS)?;
     let mut target = Target::new(COLD)?;
     let (mut serving, mut reading) = pair(&device, address, &target)?;
     let (mut ours, mut theirs, mut ratios) = (Vec::new(), Vec::new(), Vec::new());
@@ -239,7 +245,7 @@ fn region_to_region(
 }
 
 /// Measures the time to register the available memory.
-fn registration(report: &mut Report, plugin: Plugin, address: &Address) -> anyhow::Result<()> {
+fn registration(report: &mut Report, plugin: &Plugin, address: &Address) -> anyhow::Result<()> {
     let name = "registering 1 GiB for READs";
     if !report.is_selected(name) {
         return Ok(());
@@ -252,7 +258,7 @@ fn registration(report: &mut Report, plugin: Plugin, address: &Address) -> anyho
     let _ = std::fs::write(pages, (bytes >> 21).to_string());
     let measured = (|| -> anyhow::Result<()> {
         let pool = Pool::with(PoolOptions { bytes, huge_pages: true, populate: true })?;
-        let device = Device::open(plugin, &address.port)?;
+        let device = Device::open(plugin, &address.port, PORT_OPTIONS)?;
         let registered = device.register(&pool, Purpose::ReadTarget)?;
         let gib = registered.bytes as f64 / (1u64 << 30) as f64;
         let page_kind = if pool.is_huge() { "on huge pages" } else { "on small pages" };

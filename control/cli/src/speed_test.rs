@@ -13,7 +13,6 @@ use velo_client::control::Control;
 use velo_client::exit::Failure;
 use velo_client::interrupt::Interrupt;
 use velo_client::node::Node;
-use velo_config::Fabric;
 use velo_object::{BlobId, NodeId, ObjectId, ObjectKind};
 use velo_socket::{Client, JobState, Pull, Response};
 
@@ -41,13 +40,26 @@ pub struct Throughput {
     pub sender: Option<Ceiling>,
 }
 
+impl Throughput {
+    /// Returns the side and the resource that limited the transfer.
+    pub fn limit(&self) -> (Option<&'static str>, &'static str) {
+        match (self.receiver.limit, self.sender.as_ref().map(|sender| sender.limit)) {
+            (Some(resource), _) => (Some("receiver"), resource),
+            (None, Some(Some(resource))) => (Some("sender"), resource),
+            (None, Some(None)) => (None, "network"),
+            (None, None) => (None, "unknown"),
+        }
+    }
+}
+
 /// A speed test with one peer.
 pub struct SpeedTest {
     control: Control,
     velod: Client,
     peer: PeerView,
     id: NodeId,
-    only: Option<Fabric>,
+    /// The only fabric or port, and the connection that holds this restriction.
+    only: Option<(String, Client)>,
 }
 
 impl SpeedTest {
@@ -82,10 +94,19 @@ impl SpeedTest {
         Ok(Self { control, velod: node.velod()?, peer, id, only: None })
     }
 
-    /// Restricts reads from the peer to one fabric until the test is dropped.
-    pub fn only(&mut self, fabric: Fabric) -> anyhow::Result<()> {
-        self.velod.force_fabric(self.id, Some(fabric.name()))?;
-        self.only = Some(fabric);
+    /// Returns the peer.
+    pub fn peer(&self) -> &PeerView {
+        &self.peer
+    }
+
+    /// Restricts reads from the peer to one fabric, or to one port such as `rdma/mlx5_0:1`, until the test is dropped.
+    pub fn only(&mut self, node: &Node, fabric: &str) -> anyhow::Result<()> {
+        // The job of a failed measurement ends with its connection.
+        self.velod = node.velod()?;
+        let (_, mut connection) =
+            self.only.take().map_or_else(|| node.velod().map(|new| (String::new(), new)), Ok)?;
+        connection.force_fabric(self.id, Some(fabric))?;
+        self.only = Some((fabric.to_owned(), connection));
         Ok(())
     }
 
@@ -125,9 +146,9 @@ impl SpeedTest {
                 JobState::Failed(error) => return Err(error.into()),
                 JobState::Running | JobState::Waiting | JobState::Cancelled => {
                     let name = &self.peer.name;
-                    return Err(Failure::unreachable(match self.only {
-                        Some(fabric) => format!(
-                            "{name} sends nothing over {fabric}: both nodes need this fabric, and `velo status` on each shows failures"
+                    return Err(Failure::unreachable(match &self.only {
+                        Some((fabric, _)) => format!(
+                            "{name} sends nothing over {fabric}: both nodes need this fabric; the notes of `velo status` on each give the cause"
                         ),
                         None => format!("{name} does not send the test data: see `velo peers`"),
                     }));
@@ -137,8 +158,7 @@ impl SpeedTest {
         bail!("velod did not report the end of job {job}")
     }
 
-    /// Measures a transfer of this size.
-    pub fn throughput(&mut self, size_bytes: u64) -> anyhow::Result<Throughput> {
+    fn throughput(&mut self, size_bytes: u64) -> anyhow::Result<Throughput> {
         let max_files = (size_bytes / MIN_FILE_BYTES).min(MAX_FILES) as u32;
         let files = (1..=max_files).rfind(|files| size_bytes.is_multiple_of(u64::from(*files))).unwrap_or(1);
         let file_bytes = size_bytes / u64::from(files);
@@ -164,14 +184,22 @@ impl SpeedTest {
         })
     }
 
-    /// Measures a transfer that is sized to take about two seconds.
-    pub fn throughput_for_two_seconds(&mut self) -> anyhow::Result<Throughput> {
+    /// Measures a transfer of this size, or else one of about two seconds.
+    pub fn measure(&mut self, size_bytes: Option<u64>) -> anyhow::Result<Throughput> {
+        if let Some(size_bytes) = size_bytes {
+            return self.throughput(size_bytes);
+        }
         let first = self.throughput(WARM_UP_BYTES)?;
         self.throughput(
             ((first.bytes_per_s * 2.0) as u64)
                 .next_multiple_of(MIN_FILE_BYTES)
                 .clamp(WARM_UP_BYTES / 2, MAX_TEST_BYTES),
         )
+    }
+
+    /// Fetches one small blob, so that the next transfer finds its paths open.
+    pub fn open_paths(&mut self) -> anyhow::Result<()> {
+        self.latencies(1, 1 << 20, &Interrupt::never()).map(drop)
     }
 
     /// Fetches small blobs sequentially, and returns the sorted times from request to verification.

@@ -7,8 +7,8 @@ use std::time::Instant;
 use velo_fabric::packet::port::Port;
 use velo_fabric::packet::protocol::NewPath;
 use velo_fabric::packet::{PacketFabric, PacketPathError};
-use velo_fabric::rdma::device::{Completions, PreparedPair};
-use velo_fabric::rdma::{AddPathError, Rdma};
+use velo_fabric::rdma::device::{Completions, DevicePort, PreparedPair};
+use velo_fabric::rdma::{AddPathError, Rdma, RdmaCounters};
 use velo_fabric::tcp::{Tcp, TcpPath};
 use velo_fabric::{Completion, Fabric, FabricCounters, PathError, PathId, Read, rdma};
 use velo_object::NodeId;
@@ -46,8 +46,8 @@ impl AnyPath {
     }
 }
 
-/// Static properties of an RDMA port.
-#[derive(Debug, Clone)]
+/// The properties of an RDMA port.
+#[derive(Debug, Clone, Default)]
 pub(crate) struct PortInfo {
     /// The `port` label in the metrics.
     pub(crate) name: String,
@@ -55,6 +55,8 @@ pub(crate) struct PortInfo {
     /// Bytes registered with the device, and the duration of the registration.
     pub(crate) registered_bytes: u64,
     pub(crate) registered_us: u64,
+    /// The reason, while the port is unusable.
+    pub(crate) failure: Option<String>,
 }
 
 /// The carrier of a newly opened or reopened RDMA port.
@@ -63,6 +65,18 @@ pub(crate) struct PortCarrier {
     /// Shown in the status.
     pub(crate) description: String,
     pub(crate) info: PortInfo,
+}
+
+impl PortCarrier {
+    /// Returns the placeholder for a port that cannot be opened yet.
+    pub(crate) fn unusable(port: &DevicePort, reason: String) -> Self {
+        let extra_counters = RdmaCounters::default().named().collect();
+        Self {
+            carrier: Box::new(FailedFabric::new("rdma", FabricCounters::default(), extra_counters)),
+            description: format!("rdma {port}"),
+            info: PortInfo { name: port.label(), failure: Some(reason), ..PortInfo::default() },
+        }
+    }
 }
 
 impl fmt::Debug for PortCarrier {
@@ -213,8 +227,12 @@ impl FailedFabric {
     pub(crate) fn replacing(fabric: &dyn Carrier) -> Self {
         let mut extra_counters = Vec::new();
         fabric.extra_counters(&mut |name, value| extra_counters.push((name, value)));
+        Self::new(fabric.name(), fabric.counters(), extra_counters)
+    }
+
+    fn new(name: &'static str, counters: FabricCounters, extra_counters: Vec<(&'static str, u64)>) -> Self {
         let idle_fd = rustix::event::eventfd(0, rustix::event::EventfdFlags::CLOEXEC).ok();
-        Self { name: fabric.name(), counters: fabric.counters(), extra_counters, idle_fd }
+        Self { name, counters, extra_counters, idle_fd }
     }
 }
 

@@ -1,6 +1,6 @@
 //! Opens the ports of the configured fabrics other than TCP. Each port gets its own worker.
 //!
-//! A fabric that cannot be opened is skipped with a note to the operator, and TCP carries its traffic.
+//! A fabric that cannot be opened is reported as off, and TCP carries its traffic.
 
 use std::fs;
 use std::io;
@@ -14,11 +14,11 @@ use velo_fabric::packet::port::ether::{Ether, EtherOptions, FramePort as _, Reso
 use velo_fabric::packet::port::udp::{Udp, UdpOptions};
 use velo_fabric::packet::port::xdp::{Xdp, XdpOptions};
 use velo_fabric::packet::protocol::EndpointOptions;
-use velo_fabric::rdma::device as rdma;
-use velo_fabric::rdma::verbs::LeaseMode;
 use velo_fabric::source::DataSource;
 
 use crate::carrier::Carrier;
+use crate::metrics::Metrics;
+use crate::rdma_ports::{self, RdmaPorts};
 use crate::session::paths::PacketKind;
 use crate::sizing;
 
@@ -72,37 +72,18 @@ pub(crate) struct OpenFabric {
 #[derive(Default)]
 pub(crate) struct OpenFabrics {
     pub(crate) packets: Vec<OpenFabric>,
-    pub(crate) rdma: Option<OpenRdma>,
+    /// With its position in the order of preference.
+    pub(crate) rdma: Option<(u8, RdmaPorts)>,
 }
 
-/// Ports of RDMA devices.
-pub(crate) struct OpenRdma {
-    /// Position in the order of preference.
-    pub(crate) rank: u8,
-    pub(crate) ports: Vec<OpenDevice>,
-}
-
-/// A port of an RDMA device.
-pub(crate) struct OpenDevice {
-    pub(crate) plugin: rdma::Plugin,
-    pub(crate) device: rdma::Device,
-    /// Shown in the status.
-    pub(crate) description: String,
-    pub(crate) numa: Option<usize>,
-}
-
-/// Opens the ports of all enabled fabrics, and reports failures to `note`.
-pub(crate) fn open(config: &FabricOptions, cores: usize, note: impl Fn(String)) -> OpenFabrics {
+/// Opens the ports of all enabled fabrics.
+pub(crate) fn open(config: &FabricOptions, cores: usize, metrics: &Metrics) -> OpenFabrics {
     let mut opened = OpenFabrics::default();
     for (rank, fabric) in (0..).zip(&config.order) {
         let ports = match fabric {
             Fabric::Tcp => continue,
             Fabric::Rdma => {
-                match open_rdma(config, &note) {
-                    Ok(ports) if ports.is_empty() => {}
-                    Ok(ports) => opened.rdma = Some(OpenRdma { rank, ports }),
-                    Err(reason) => note(format!("the fabric {fabric} is off: {reason}")),
-                }
+                opened.rdma = select_rdma(&config.settings.rdma, metrics).map(|ports| (rank, ports));
                 continue;
             }
             Fabric::Udp => open_udp(config, cores).map(|ports| (PacketKind::Udp, ports)),
@@ -113,7 +94,7 @@ pub(crate) fn open(config: &FabricOptions, cores: usize, note: impl Fn(String)) 
             Ok((kind, (datagram_max_bytes, ports))) => {
                 opened.packets.push(OpenFabric { kind, rank, datagram_max_bytes, ports });
             }
-            Err(reason) => note(format!("the fabric {fabric} is off: {reason}")),
+            Err(reason) => metrics.set_off(*fabric, Some(reason)),
         }
     }
     opened
@@ -181,6 +162,7 @@ fn open_dpdk(config: &FabricOptions) -> Result<Ports, String> {
     let options = DpdkOptions {
         plugin: Some(dpdk.plugin.clone()).filter(|path| !path.as_os_str().is_empty()),
         queues: dpdk.queues.fixed().unwrap_or(1),
+        descriptors: dpdk.descriptors.fixed(),
         udp_port: Some(dpdk.port),
         arguments: dpdk.eal.clone(),
         ..DpdkOptions::device(device)
@@ -205,90 +187,21 @@ fn open_dpdk(config: &FabricOptions) -> Result<Ports, String> {
     Ok((datagram_max_bytes, ports))
 }
 
-/// Selects the configured RDMA ports, or all if none are named. If the network is not declared trusted,
-/// having such ports is an error.
-fn choose_rdma(
-    settings: &velo_config::Rdma,
-    addresses: &[rdma::Address],
-) -> Result<Vec<rdma::DevicePort>, String> {
-    let mut chosen_ports: Vec<rdma::DevicePort> = Vec::new();
-    let mut device_names = Vec::new();
-    for address in addresses {
-        let rdma::DevicePort { device, number } = &address.port;
-        let matches_name = |name: &String| *name == *device || *name == format!("{device}:{number}");
-        if !device_names.contains(device) {
-            device_names.push(device.clone());
-        }
-        let chosen = settings.devices.is_empty() || settings.devices.iter().any(matches_name);
-        if chosen && !chosen_ports.contains(&address.port) {
-            chosen_ports.push(address.port.clone());
-        }
-    }
+fn select_rdma(settings: &velo_config::Rdma, metrics: &Metrics) -> Option<RdmaPorts> {
     if !settings.trusted {
-        if chosen_ports.is_empty() {
-            return Ok(Vec::new());
-        }
-        return Err(format!(
-            "nothing is encrypted on the network of {}; set `fabric.rdma.trusted = true` where it is trusted",
-            device_names.join(", "),
+        metrics.note(format!("the fabric rdma is off: {}", rdma_ports::suggest_trust(settings)?));
+        return None;
+    }
+    let selected = rdma_ports::select(settings)
+        .inspect_err(|error| metrics.set_off(Fabric::Rdma, Some(error.to_string())))
+        .ok()?;
+    if !selected.unknown.is_empty() {
+        metrics.note(format!(
+            "`fabric.rdma.devices` names {}, which this host does not have",
+            selected.unknown.join(", ")
         ));
     }
-    if chosen_ports.is_empty() {
-        return Err(if device_names.is_empty() {
-            "this host has no RDMA device with an address".to_owned()
-        } else {
-            format!("`fabric.rdma.devices` names none of {}", device_names.join(", "))
-        });
-    }
-    Ok(chosen_ports)
-}
-
-/// Opens the selected RDMA ports that are up.
-fn open_rdma(config: &FabricOptions, note: impl Fn(String)) -> Result<Vec<OpenDevice>, String> {
-    let settings = &config.settings.rdma;
-    let chosen_ports = choose_rdma(settings, &rdma::addresses())?;
-    if chosen_ports.is_empty() {
-        return Ok(Vec::new());
-    }
-    let path = Some(&*settings.plugin).filter(|path| !path.as_os_str().is_empty());
-    let plugin = rdma::Plugin::open(path).map_err(|error| error.to_string())?;
-    let mut ports = Vec::new();
-    for device_port in chosen_ports {
-        match open_device(plugin, &device_port) {
-            Ok(port) => ports.push(port),
-            Err(error) => note(format!("the fabric rdma skips {device_port}: {error}")),
-        }
-    }
-    if ports.is_empty() { Err("no port of its devices can be used".to_owned()) } else { Ok(ports) }
-}
-
-/// Opens a port of an RDMA device that is up.
-pub(crate) fn open_device(
-    plugin: rdma::Plugin,
-    device_port: &rdma::DevicePort,
-) -> Result<OpenDevice, String> {
-    let device = rdma::Device::open(plugin, device_port).map_err(|error| error.to_string())?;
-    if !device.is_active() {
-        return Err("the port is down".to_owned());
-    }
-    let node = fs::read_to_string(format!("/sys/class/infiniband/{}/device/numa_node", device_port.device));
-    let numa = node.ok().and_then(|node| node.trim().parse().ok());
-    let access_mode = match device.lease_mode() {
-        LeaseMode::Windows => "lends by memory windows",
-        LeaseMode::WholePool => "lends whole slabs",
-    };
-    let rate = match device.rate_bytes_per_s() {
-        Some(rate) => format!("{:.1} Gbit/s", rate as f64 * 8.0 / 1e9),
-        None => "rate not known".to_owned(),
-    };
-    let location = rdma::addresses_of(device_port).first().map(|address| address.ip);
-    let location = location.map_or_else(String::new, |ip| format!(" at {ip}"));
-    Ok(OpenDevice {
-        plugin,
-        device,
-        description: format!("{device_port}{location}, {rate}, {access_mode}"),
-        numa,
-    })
+    Some(selected)
 }
 
 /// Adds the worker index to the port number. Port 0 (any free port) is left unchanged.
@@ -303,43 +216,4 @@ fn worker_address(address: SocketAddr, index: usize) -> Result<SocketAddr, Strin
 
 fn carrier_factory<P: Port + 'static>(port: P) -> CarrierFactory {
     Box::new(move |data_source, options| Ok(Box::new(PacketFabric::new(port, data_source, options)?)))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn address(device: &str, port: u32) -> rdma::Address {
-        rdma::Address {
-            port: rdma::DevicePort { device: device.to_owned(), number: port },
-            gid_index: 1,
-            gid: [0; 16],
-            ip: [10, 1, 0, 1].into(),
-            kind: rdma::AddressKind::RoceV2,
-            interface: None,
-        }
-    }
-
-    #[test]
-    fn rdma_devices_must_be_trusted_and_selected() {
-        let addresses =
-            [address("mlx5_0", 1), address("mlx5_0", 1), address("mlx5_0", 2), address("mlx5_1", 1)];
-        let chosen = |trusted, devices: &[&str]| {
-            let devices = devices.iter().map(|name| (*name).to_owned()).collect();
-            let settings = velo_config::Rdma { trusted, devices, ..velo_config::Rdma::default() };
-            choose_rdma(&settings, &addresses)
-                .map(|chosen_ports| chosen_ports.iter().map(ToString::to_string).collect::<Vec<_>>())
-        };
-        let refused = chosen(false, &[]).expect_err("its network is not trusted");
-        assert!(refused.contains("set `fabric.rdma.trusted = true`") && refused.contains("mlx5_0, mlx5_1"));
-        assert_eq!(chosen(true, &[]).expect("all").len(), 3);
-        assert_eq!(chosen(true, &["mlx5_0:2", "mlx5_1"]).expect("two"), ["mlx5_0 port 2", "mlx5_1 port 1"]);
-        assert!(
-            chosen(true, &["mlx5_7"]).is_err_and(|reason| reason.contains("names none of mlx5_0, mlx5_1"))
-        );
-        // A host without devices is an error only if RDMA was enabled.
-        assert_eq!(choose_rdma(&velo_config::Rdma::default(), &[]), Ok(Vec::new()));
-        let enabled = velo_config::Rdma { trusted: true, ..velo_config::Rdma::default() };
-        assert!(choose_rdma(&enabled, &[]).is_err_and(|reason| reason.contains("no RDMA device")));
-    }
 }

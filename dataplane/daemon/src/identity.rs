@@ -32,7 +32,7 @@ pub const SESSION_ALPN: &[u8] = b"velo-session/1";
 /// ALPN of a session whose nodes also support coded reads, circuits and zone limits. It is preferred. The
 /// hello cannot carry this, because releases up to 0.14.0 reject any other version or length of it.
 pub(crate) const CODING_SESSION_ALPN: &[u8] = b"velo-session/2";
-/// ALPN of such a session whose nodes can also agree to end it when it is idle. Since 0.16.0.
+/// ALPN of such a session whose nodes can also agree to end it when it is idle, and offer single RDMA ports. Since 0.16.0.
 pub(crate) const RETIRING_SESSION_ALPN: &[u8] = b"velo-session/3";
 /// ALPN of a data stream.
 pub const DATA_ALPN: &[u8] = b"velo-data/1";

@@ -13,7 +13,9 @@ mod join;
 pub mod local;
 mod memory_limit;
 mod metrics;
+mod notes;
 mod piece_cache;
+mod rdma_ports;
 mod ready;
 mod reserve;
 mod run;
@@ -48,5 +50,6 @@ pub mod host {
 pub mod rdma {
     //! Addresses and reachability of this host's RDMA devices.
 
-    pub use velo_fabric::rdma::device::{Address, AddressKind, addresses, is_active, select_route};
+    pub use crate::rdma_ports::enabled_devices;
+    pub use velo_fabric::rdma::device::{Address, AddressKind, addresses, select_route};
 }

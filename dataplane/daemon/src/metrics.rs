@@ -1,6 +1,6 @@
 //! velod's metrics. Any thread updates them, and [`Metrics::report`] takes a snapshot.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, AtomicU64, Ordering};
 use std::time::Instant;
@@ -10,10 +10,11 @@ use velo_config::Fabric;
 use velo_fabric::PathError;
 use velo_fabric::pool::Pool;
 use velo_object::NodeId;
-use velo_socket::Quarantined;
+use velo_socket::{Quarantined, Status};
 
 use crate::carrier::PathHealth;
 use crate::histogram::DurationHistogram;
+use crate::notes::Notes;
 use crate::thread_times::ThreadTimes;
 use crate::verifier_stats::BusyTime;
 use crate::wait_times::WaitTimes;
@@ -329,7 +330,9 @@ pub(crate) struct Metrics {
     degraded: [[AtomicU64; ALL_FABRICS.len()]; NON_TCP_FABRICS.len()],
     /// Failures of single paths, while other paths of the fabric to the same peer continued.
     paths_lost: FailureCounters,
-    notes: Mutex<Vec<String>>,
+    pub(crate) notes: Notes,
+    /// The note for each configured fabric that has no usable port.
+    off: Mutex<BTreeMap<Fabric, String>>,
     quarantined: Mutex<Vec<QuarantinedPeer>>,
     peers: RwLock<HashMap<NodeId, Arc<PeerCounters>>>,
 }
@@ -344,7 +347,6 @@ pub(crate) struct QuarantinedPeer {
 
 /// Maximum number of peers with counters.
 const MAX_PEERS: usize = 8192;
-const MAX_NOTES: usize = 64;
 
 impl Metrics {
     /// Returns a peer's counters, creating them if needed.
@@ -396,24 +398,27 @@ impl Metrics {
         }
     }
 
-    /// Whether a worker drives this fabric.
-    pub(crate) fn has_fabric(&self, fabric: Fabric) -> bool {
+    /// Whether a worker drives this fabric, and this port if one is named.
+    pub(crate) fn has_fabric(&self, fabric: Fabric, port: Option<&str>) -> bool {
         let workers = self.workers.read();
-        workers.iter().any(|worker| worker.fabric() == fabric.name())
+        workers
+            .iter()
+            .any(|worker| worker.fabric() == fabric.name() && port.is_none_or(|port| worker.has_port(port)))
+    }
+
+    /// Sets or clears the reason for which a configured fabric is not in use.
+    pub(crate) fn set_off(&self, fabric: Fabric, reason: Option<String>) {
+        let mut off = self.off.lock();
+        let Some(reason) = reason else { return drop(off.remove(&fabric)) };
+        let note = Status::off_prefix(fabric.name()) + &reason;
+        if off.insert(fabric, note.clone()).is_none() {
+            tracing::warn!("{note}");
+        }
     }
 
     /// Logs a warning and adds it to the status, unless it is listed already.
     pub(crate) fn note(&self, note: impl Into<String>) {
-        let note = note.into();
-        let mut notes = self.notes.lock();
-        if notes.contains(&note) {
-            return;
-        }
-        tracing::warn!("{note}");
-        if notes.len() == MAX_NOTES {
-            notes.remove(0);
-        }
-        notes.push(note);
+        self.notes.add(note.into());
     }
 
     /// Takes a snapshot for [`velo_socket::Status`].
@@ -444,6 +449,11 @@ impl Metrics {
                 }
             }
         }
+        let off = self.off.lock().clone();
+        gauges.extend(
+            NON_TCP_FABRICS
+                .map(|fabric| (Status::off_gauge(fabric.name()), off.contains_key(&fabric).into())),
+        );
         let verifiers = self.verifiers.read().clone();
         BusyTime::append_samples(&verifiers, &mut counters);
         gauges.push(("verifiers".into(), verifiers.len() as u64));
@@ -475,7 +485,7 @@ impl Metrics {
             counters,
             gauges,
             workers: workers.iter().map(|worker| worker.status_line(&workers)).collect(),
-            notes: self.notes.lock().clone(),
+            notes: off.into_values().chain(self.notes.all()).collect(),
             peers: peers.iter().map(|(node, peer)| (*node, peer.traffic())).collect(),
             quarantined: self.quarantined(),
         }

@@ -38,20 +38,13 @@ impl PeakRate {
     }
 }
 
-#[derive(Debug)]
-struct Port {
-    info: PortInfo,
-    /// The reason, while the port is unusable.
-    failure: Option<String>,
-}
-
 /// Statistics that one worker writes and any thread reads.
 #[derive(Debug)]
 pub(crate) struct WorkerStats {
     description: Mutex<String>,
     /// The core and the polling mode, set when the thread starts.
     pub(crate) placement: OnceLock<String>,
-    port: Mutex<Option<Port>>,
+    port: Mutex<Option<PortInfo>>,
     fabric: &'static str,
     names: Vec<&'static str>,
     values: Vec<AtomicU64>,
@@ -75,7 +68,7 @@ impl WorkerStats {
         Self {
             description: Mutex::new(description),
             placement: OnceLock::new(),
-            port: Mutex::new(port.map(|info| Port { info, failure: None })),
+            port: Mutex::new(port),
             fabric: carrier.name(),
             names,
             values,
@@ -121,6 +114,10 @@ impl WorkerStats {
         self.fabric
     }
 
+    pub(crate) fn has_port(&self, label: &str) -> bool {
+        self.port.lock().as_ref().is_some_and(|port| port.name == label)
+    }
+
     pub(crate) fn set_failed(&self, reason: &str) {
         if let Some(port) = &mut *self.port.lock() {
             port.failure = Some(reason.to_owned());
@@ -133,7 +130,7 @@ impl WorkerStats {
             base.store(value.load(Relaxed), Relaxed);
         }
         *self.description.lock() = description;
-        *self.port.lock() = Some(Port { info, failure: None });
+        *self.port.lock() = Some(info);
     }
 
     fn value(&self, name: &str) -> u64 {
@@ -147,7 +144,7 @@ impl WorkerStats {
         let mut line = format!("{description}: {}", self.placement.get().map_or("starting", String::as_str));
         let port = self.port.lock();
         let Some(port) = &*port else { return line };
-        let rate = port.info.rate_bytes_per_s;
+        let rate = port.rate_bytes_per_s;
         for (direction, name, meter) in
             [("received", "received_bytes", &self.received), ("sent", "sent_bytes", &self.sent)]
         {
@@ -180,7 +177,7 @@ impl WorkerStats {
         gauges: &mut Vec<(String, u64)>,
     ) {
         let port = self.port.lock();
-        let Some(Port { info, failure }) = &*port else { return };
+        let Some(info) = &*port else { return };
         let labels = format!("{{fabric=\"{}\",port=\"{}\"}}", self.fabric, info.name);
         for name in ["received_bytes", "sent_bytes"] {
             counters.push((format!("fabric_port_{name}_total{labels}"), self.value(name)));
@@ -192,7 +189,7 @@ impl WorkerStats {
             ("best_sent_bytes_per_second", peak(&self.sent)),
             ("registered_bytes", Some(info.registered_bytes)),
             ("registration_microseconds", Some(info.registered_us)),
-            ("usable", Some(u64::from(failure.is_none()))),
+            ("usable", Some(u64::from(info.failure.is_none()))),
         ] {
             gauges.extend(value.map(|value| (format!("fabric_port_{name}{labels}"), value)));
         }
@@ -270,7 +267,7 @@ mod tests {
 
     fn info(name: &str) -> PortInfo {
         let name = name.to_owned();
-        PortInfo { name, rate_bytes_per_s: Some(1_000_000_000), registered_bytes: 1, registered_us: 1 }
+        PortInfo { name, rate_bytes_per_s: Some(1_000_000_000), ..PortInfo::default() }
     }
 
     #[test]

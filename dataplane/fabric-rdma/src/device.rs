@@ -9,31 +9,44 @@ use rdma_sys::{
     ibv_access_flags, ibv_alloc_mw, ibv_alloc_pd, ibv_async_event, ibv_close_device, ibv_context,
     ibv_dealloc_pd, ibv_dereg_mr, ibv_device_attr, ibv_device_cap_flags, ibv_event_type,
     ibv_free_device_list, ibv_get_async_event, ibv_get_device_list, ibv_get_device_name, ibv_mr, ibv_mw,
-    ibv_mw_type, ibv_open_device, ibv_pd, ibv_query_device, ibv_reg_mr,
+    ibv_mw_type, ibv_open_device, ibv_pd, ibv_query_device,
 };
 use velo_fabric::rdma::table::{
     ASYNC_ADDRESSES, ASYNC_DEVICE, ASYNC_OTHER, ASYNC_PAIR, ASYNC_PORT_DOWN, ASYNC_PORT_UP, AsyncEvent,
-    DeviceInfo, Keys, REGION_LOCAL_WRITE, REGION_ON_DEMAND, REGION_REMOTE_READ, REGION_WINDOWS,
+    DeviceInfo, DeviceRequest, Keys, NO_PARTITION, REGION_LOCAL_WRITE, REGION_ON_DEMAND,
+    REGION_RELAXED_ORDERING, REGION_REMOTE_READ, REGION_WINDOWS,
 };
 
-use crate::verbs::{check_status, non_null, query_port, supports_on_demand_reads};
+use crate::verbs::{
+    ACCESS_RELAXED_ORDERING, check_status, ibv_query_pkey, ibv_reg_mr_iova2, non_null, query_port,
+    supports_on_demand_reads,
+};
 
-/// `IBV_PORT_ACTIVE`, `IBV_LINK_LAYER_ETHERNET`.
-const ACTIVE: u32 = 4;
+/// `IBV_LINK_LAYER_ETHERNET`.
 const ETHERNET: u8 = 2;
 /// `IBV_QPF_GRH_REQUIRED`: the port's subnet requires a global route header.
 const GRH_REQUIRED: u8 = 1;
+/// The bit of a partition key that distinguishes full from limited members.
+const FULL_MEMBER: u16 = 0x8000;
 
 pub struct Device {
     pub context: NonNull<ibv_context>,
     pub domain: NonNull<ibv_pd>,
     pub port: u8,
-    pub mtu: u32,
-    pub lid: u16,
-    /// Whether every packet of its port needs a global header.
-    pub needs_grh: bool,
+    partition: u16,
+    pub traffic_class: u8,
+    pub service_level: u8,
     pub reads_out: u8,
     pub reads_in: u8,
+}
+
+/// The attributes of a port that the subnet manager or the operator can change at any time.
+pub struct PortState {
+    pub mtu: u32,
+    pub lid: u16,
+    pub partition_index: u16,
+    /// Whether every packet needs a global header.
+    pub needs_grh: bool,
 }
 
 // SAFETY: libibverbs' objects may be used from any thread.
@@ -42,63 +55,67 @@ unsafe impl Send for Device {}
 unsafe impl Sync for Device {}
 
 impl Device {
-    pub fn open(name: &CStr, port: u32, info: &mut DeviceInfo) -> Result<Self, c_int> {
-        let port = u8::try_from(port).map_err(|_| -libc::EINVAL)?;
+    pub fn open(name: &CStr, request: &DeviceRequest, info: &mut DeviceInfo) -> Result<Self, c_int> {
         let context = open_by_name(name)?;
         // SAFETY: the context is open, and is only closed here if no `Device` owns it.
-        unsafe {
-            let opened = Self::open_port(context, port, info);
-            if opened.is_err() {
+        let device = unsafe {
+            Self::open_port(context, request, info).inspect_err(|_| {
                 ibv_close_device(context.as_ptr());
-            }
-            opened
-        }
+            })
+        }?;
+        device.port_state().map(|_| device)
     }
 
     /// # Safety
     /// The context is open.
     unsafe fn open_port(
         context: NonNull<ibv_context>,
-        port: u8,
+        request: &DeviceRequest,
         info: &mut DeviceInfo,
     ) -> Result<Self, c_int> {
-        // SAFETY: a zeroed `ibv_device_attr` is valid, and the context is open.
-        let (device, port_attr) = unsafe {
-            let mut device: ibv_device_attr = zeroed();
-            check_status(ibv_query_device(context.as_ptr(), &mut device))?;
-            (device, query_port(context.as_ptr(), port)?)
-        };
+        let port = u8::try_from(request.port).map_err(|_| -libc::EINVAL)?;
+        // SAFETY: a zeroed `ibv_device_attr` is valid.
+        let mut device: ibv_device_attr = unsafe { zeroed() };
+        // SAFETY: the context is open.
+        check_status(unsafe { ibv_query_device(context.as_ptr(), &mut device) })?;
         let windows = ibv_device_cap_flags::IBV_DEVICE_MEM_WINDOW_TYPE_2A
             | ibv_device_cap_flags::IBV_DEVICE_MEM_WINDOW_TYPE_2B;
-        let ethernet = port_attr.link_layer == ETHERNET;
         *info = DeviceInfo {
-            error: 0,
-            reads_out: device.max_qp_init_rd_atom.max(0) as u32,
-            reads_in: device.max_qp_rd_atom.max(0) as u32,
-            work_max: device.max_qp_wr.max(0) as u32,
             completions_max: device.max_cqe.max(0) as u32,
             windows: u32::from(device.device_cap_flags & windows.0 != 0),
             // SAFETY: the context is open.
             on_demand: u32::from(unsafe { supports_on_demand_reads(context.as_ptr()) }),
-            megabits_per_s: link_speed_mbit(port_attr.active_width, port_attr.active_speed),
-            mtu: port_attr.active_mtu,
-            active: u32::from(port_attr.state == ACTIVE),
-            ethernet: u32::from(ethernet),
-            lid: port_attr.lid.into(),
-            message_max_bytes: port_attr.max_msg_sz,
+            ..DeviceInfo::default()
         };
         // SAFETY: the context is open.
         let domain = non_null(unsafe { ibv_alloc_pd(context.as_ptr()) })?;
-        let byte = |value: u32| value.min(u8::MAX.into()) as u8;
+        let byte = |value: c_int| value.clamp(0, u8::MAX.into()) as u8;
         Ok(Self {
             context,
             domain,
             port,
-            mtu: port_attr.active_mtu,
-            lid: port_attr.lid,
-            needs_grh: needs_global_header(port_attr.link_layer, port_attr.flags),
-            reads_out: byte(info.reads_out),
-            reads_in: byte(info.reads_in),
+            partition: request.partition,
+            traffic_class: request.traffic_class,
+            service_level: request.service_level,
+            reads_out: byte(device.max_qp_init_rd_atom),
+            reads_in: byte(device.max_qp_rd_atom),
+        })
+    }
+
+    pub fn port_state(&self) -> Result<PortState, c_int> {
+        // SAFETY: the context is open.
+        let attr = unsafe { query_port(self.context.as_ptr(), self.port) }?;
+        let keys = (0..attr.pkey_tbl_len).map_while(|index| {
+            let mut key = 0;
+            // SAFETY: the context is open, and the output pointer is valid.
+            let status = unsafe { ibv_query_pkey(self.context.as_ptr(), self.port, index.into(), &mut key) };
+            (status == 0).then(|| u16::from_be(key))
+        });
+        Ok(PortState {
+            mtu: attr.active_mtu,
+            lid: attr.lid,
+            partition_index: partition_index(self.partition, keys).ok_or(NO_PARTITION)?,
+            needs_grh: needs_global_header(attr.link_layer, attr.flags),
         })
     }
 
@@ -117,15 +134,20 @@ impl Device {
             (REGION_REMOTE_READ, ibv_access_flags::IBV_ACCESS_REMOTE_READ),
             (REGION_WINDOWS, ibv_access_flags::IBV_ACCESS_MW_BIND),
             (REGION_ON_DEMAND, ibv_access_flags::IBV_ACCESS_ON_DEMAND),
+            (REGION_RELAXED_ORDERING, ACCESS_RELAXED_ORDERING),
         ] {
             if purpose & bit != 0 {
                 access |= flags.0;
             }
         }
+        let remote_start = address as u64;
         // SAFETY: the domain lives as long as the device, and the caller keeps the memory mapped.
-        let region = non_null(unsafe { ibv_reg_mr(self.domain.as_ptr(), address, len, access as c_int) })?;
+        let region =
+            non_null(unsafe { ibv_reg_mr_iova2(self.domain.as_ptr(), address, len, remote_start, access) })?;
         // SAFETY: the region was just created.
-        *keys = unsafe { Keys { lkey: (*region.as_ptr()).lkey, rkey: (*region.as_ptr()).rkey } };
+        *keys = unsafe {
+            Keys { lkey: (*region.as_ptr()).lkey.into(), remote_start, rkey: (*region.as_ptr()).rkey }
+        };
         Ok(region)
     }
 
@@ -239,27 +261,13 @@ fn needs_global_header(link_layer: u8, flags: u8) -> bool {
     link_layer == ETHERNET || flags & GRH_REQUIRED != 0
 }
 
-/// Returns the link speed for the width and speed codes of the InfiniBand specification (volume 1, 14.2.5.6).
-fn link_speed_mbit(width: u8, speed: u8) -> u32 {
-    let lanes = match width {
-        1 => 1,
-        2 => 4,
-        4 => 8,
-        8 => 12,
-        16 => 2,
-        _ => return 0,
-    };
-    let lane = match speed {
-        1 => 2_500,
-        2 => 5_000,
-        4 | 8 => 10_000,
-        16 => 14_000,
-        32 => 25_000,
-        64 => 50_000,
-        128 => 100_000,
-        _ => return 0,
-    };
-    lanes * lane
+/// Finds a partition in a port's table. Two limited members cannot talk, so a full membership is preferred.
+fn partition_index(partition: u16, keys: impl Iterator<Item = u16>) -> Option<u16> {
+    if partition == 0 {
+        return Some(0);
+    }
+    let entries = (0..).zip(keys).filter(|(_, key)| key | FULL_MEMBER == partition | FULL_MEMBER);
+    entries.min_by_key(|(_, key)| !key).map(|(index, _)| index)
 }
 
 #[cfg(test)]
@@ -271,6 +279,12 @@ mod tests {
         const INFINIBAND: u8 = 1;
         assert!(!needs_global_header(INFINIBAND, 0) && !needs_global_header(INFINIBAND, !GRH_REQUIRED));
         assert!(needs_global_header(INFINIBAND, GRH_REQUIRED) && needs_global_header(ETHERNET, 0));
+    }
+
+    #[test]
+    fn a_partition_is_found_with_either_membership() {
+        let index = |partition| partition_index(partition, [0xffff, 0x0001, 0x8001, 0x0002, 0].into_iter());
+        assert_eq!([0, 1, 0x8001, 0x8002, 3].map(index), [Some(0), Some(2), Some(2), Some(3), None]);
     }
 
     #[test]

@@ -1,11 +1,11 @@
 //! The one exported symbol: the table, and the functions in it.
 
-use std::ffi::{CStr, c_char, c_int, c_void};
+use std::ffi::{CStr, c_int, c_void};
 use std::{ptr, slice};
 
 use velo_fabric::rdma::table::{
-    ABI, AsyncEvent, ConnectionInfo, DeviceHandle, DeviceInfo, Keys, PairHandle, PairRequest, QueueHandle,
-    ReceiveRequest, RegionHandle, Table, WindowHandle, WorkCompletion, WorkRequest,
+    ABI, AsyncEvent, ConnectionInfo, DeviceHandle, DeviceInfo, DeviceRequest, Keys, PairHandle, PairRequest,
+    QueueHandle, ReceiveRequest, RegionHandle, Table, WindowHandle, WorkCompletion, WorkRequest,
 };
 
 use crate::device::{self, Device};
@@ -15,9 +15,10 @@ use crate::queue::Queue;
 /// The symbol that velod loads.
 #[unsafe(no_mangle)]
 #[allow(non_upper_case_globals)]
-pub static velo_rdma_v1: Table = Table {
+pub static velo_rdma_v2: Table = Table {
     abi: ABI,
     size: size_of::<Table>() as u32,
+    list: None,
     open,
     close,
     register,
@@ -54,11 +55,11 @@ fn into_handle<T, H>(object: Result<T, c_int>, error: &mut c_int) -> *mut H {
     }
 }
 
-unsafe extern "C" fn open(name: *const c_char, port: u32, info: *mut DeviceInfo) -> *mut DeviceHandle {
-    // SAFETY: `name` is a C string, and the other pointers are valid.
-    let (name, info) = unsafe { (CStr::from_ptr(name), &mut *info) };
+unsafe extern "C" fn open(request: *const DeviceRequest, info: *mut DeviceInfo) -> *mut DeviceHandle {
+    // SAFETY: the name is a C string, and the other pointers are valid.
+    let (name, request, info) = unsafe { (CStr::from_ptr((*request).name), &*request, &mut *info) };
     let mut error = 0;
-    let device: *mut DeviceHandle = into_handle(Device::open(name, port, info), &mut error);
+    let device: *mut DeviceHandle = into_handle(Device::open(name, request, info), &mut error);
     if device.is_null() {
         info.error = error;
     }

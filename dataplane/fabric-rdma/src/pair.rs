@@ -33,6 +33,8 @@ pub struct Pair {
     pair: NonNull<ibv_qp>,
     port: u8,
     needs_grh: bool,
+    traffic_class: u8,
+    service_level: u8,
     reads_out: u8,
     reads_in: u8,
 }
@@ -44,6 +46,7 @@ impl Pair {
         request: &PairRequest,
         connection_info: &mut ConnectionInfo,
     ) -> Result<Self, c_int> {
+        let state = device.port_state()?;
         // SAFETY: zeroed attributes are valid. The domain and the queue outlive the queue pair.
         let pair = unsafe {
             let mut attr: ibv_qp_init_attr = zeroed();
@@ -58,7 +61,9 @@ impl Pair {
         let this = Self {
             pair,
             port: device.port,
-            needs_grh: device.needs_grh,
+            needs_grh: state.needs_grh,
+            traffic_class: device.traffic_class,
+            service_level: device.service_level,
             reads_out: device.reads_out,
             reads_in: device.reads_in,
         };
@@ -66,6 +71,7 @@ impl Pair {
         let mut attr: ibv_qp_attr = unsafe { zeroed() };
         attr.qp_state = ibv_qp_state::IBV_QPS_INIT;
         attr.port_num = device.port;
+        attr.pkey_index = state.partition_index;
         // Allow remote reads, but never remote writes.
         attr.qp_access_flags = ibv_access_flags::IBV_ACCESS_REMOTE_READ.0;
         let mask =
@@ -80,10 +86,10 @@ impl Pair {
         *connection_info = ConnectionInfo {
             number,
             sequence: connection_info.sequence & 0x00ff_ffff,
-            mtu: device.mtu,
-            lid: device.lid.into(),
+            mtu: state.mtu,
+            lid: state.lid.into(),
             reads_in: device.reads_in.into(),
-            gid: connection_info.gid,
+            ..*connection_info
         };
         Ok(this)
     }
@@ -109,11 +115,13 @@ impl Pair {
         attr.max_dest_rd_atomic = self.reads_in;
         attr.min_rnr_timer = RNR_TIMER;
         attr.ah_attr.port_num = self.port;
+        attr.ah_attr.sl = self.service_level;
         attr.ah_attr.dlid = remote.lid as u16;
         if self.needs_grh || remote.lid == 0 {
             attr.ah_attr.is_global = 1;
             attr.ah_attr.grh.sgid_index = gid_index;
             attr.ah_attr.grh.hop_limit = HOP_LIMIT;
+            attr.ah_attr.grh.traffic_class = self.traffic_class;
             attr.ah_attr.grh.dgid.raw = remote.gid;
         }
         let mask = Mask::IBV_QP_STATE
@@ -156,7 +164,7 @@ impl Pair {
         let (mut buffers, mut requests): ([ibv_sge; BATCH], [ibv_send_wr; BATCH]) =
             unsafe { (zeroed(), zeroed()) };
         for (buffer, work) in buffers.iter_mut().zip(work) {
-            *buffer = ibv_sge { addr: work.address as u64, length: work.len, lkey: work.lkey };
+            *buffer = ibv_sge { addr: work.address as u64, length: work.len, lkey: work.lkey as u32 };
         }
         let memory = buffers.as_mut_ptr();
         for (i, work) in work[..count].iter().enumerate() {
@@ -218,7 +226,7 @@ impl Pair {
         let (mut memory, mut requests): ([ibv_sge; BATCH], [ibv_recv_wr; BATCH]) =
             unsafe { (zeroed(), zeroed()) };
         for (memory, buffer) in memory.iter_mut().zip(buffers) {
-            *memory = ibv_sge { addr: buffer.address as u64, length: buffer.len, lkey: buffer.lkey };
+            *memory = ibv_sge { addr: buffer.address as u64, length: buffer.len, lkey: buffer.lkey as u32 };
         }
         let memory = memory.as_mut_ptr();
         for (i, buffer) in buffers[..count].iter().enumerate() {

@@ -1,15 +1,31 @@
 //! Error conversion, and the inline functions of `infiniband/verbs.h` that are missing or wrong in
 //! `rdma-sys`.
 
-use std::ffi::c_int;
+use std::ffi::{c_int, c_uint, c_void};
 use std::io;
 use std::mem::offset_of;
 use std::ptr::{self, NonNull};
 
 use rdma_sys::{
-    ibv_context, ibv_device_attr_ex, ibv_odp_general_caps, ibv_odp_transport_cap_bits, ibv_port_attr,
-    verbs_context,
+    ibv_access_flags, ibv_context, ibv_device_attr_ex, ibv_mr, ibv_odp_general_caps,
+    ibv_odp_transport_cap_bits, ibv_pd, ibv_port_attr, verbs_context,
 };
+
+/// `IBV_ACCESS_RELAXED_ORDERING`. Devices and kernels without it ignore it.
+pub const ACCESS_RELAXED_ORDERING: ibv_access_flags = ibv_access_flags(1 << 20);
+
+unsafe extern "C" {
+    /// The form of `ibv_reg_mr` that takes optional access flags.
+    pub fn ibv_reg_mr_iova2(
+        domain: *mut ibv_pd,
+        address: *mut c_void,
+        len: usize,
+        iova: u64,
+        access: c_uint,
+    ) -> *mut ibv_mr;
+    /// Reads an entry of a port's partition table, in network byte order.
+    pub fn ibv_query_pkey(context: *mut ibv_context, port: u8, index: c_int, key: *mut u16) -> c_int;
+}
 
 /// Returns the negated `errno`.
 pub fn errno() -> c_int {

@@ -1,5 +1,5 @@
 //! Tests the RDMA fabric on a real device or soft-RoCE (see `tests/guest/rdma`). Reports a skip if there is
-//! none.
+//! none. `VELO_LIBFABRIC=PROVIDER` tests the plugin for libfabric instead.
 
 use std::fs::File;
 use std::io::Write as _;
@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use velo_fabric::pool::{BUFFER_BYTES, Buffer, Pool, PoolOptions};
-use velo_fabric::rdma::device::{Address, Completions, Device, Plugin, PreparedPair, Purpose, addresses};
+use velo_fabric::rdma::device::{Address, Completions, Device, Plugin, PortOptions, PreparedPair, Purpose};
 use velo_fabric::rdma::table::ConnectionInfo;
 use velo_fabric::rdma::verbs::{LeaseMode, QueuePair, Span, Verbs as _, WorkError};
 use velo_fabric::rdma::{NewPath, Rdma, RdmaOptions, verbs::Event};
@@ -24,25 +24,31 @@ const BLOB: BlobId = BlobId::from_bytes([7; 32]);
 const SIZE: usize = 20 * MIB;
 const TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Returns the first device and its address, or reports a skip.
-fn device() -> Option<(Device, Address)> {
+/// Returns the provider of libfabric, which is empty for libibverbs.
+fn provider() -> String {
+    std::env::var("VELO_LIBFABRIC").unwrap_or_default()
+}
+
+/// Opens the loopback domain or else the first port, or reports a skip.
+fn open(options: PortOptions) -> Option<Result<Device, String>> {
     let skip = |reason: String| {
         assert!(std::env::var_os("VELO_RDMA_REQUIRED").is_none(), "{reason}");
         velo_skip::skip(&format!("rdma: {reason}"));
     };
-    let found = addresses();
-    let Some(address) = found.iter().find(|address| address.ip.is_ipv4()).or(found.first()) else {
+    let plugin = Plugin::open(&provider(), None).map_err(|error| skip(error.to_string())).ok()?;
+    let Some(port) = plugin.ports().into_iter().min_by_key(|port| port.device != "lo") else {
         skip("this host has no RDMA device".to_owned());
         return None;
     };
-    let plugin = match Plugin::open(None) {
-        Ok(plugin) => plugin,
-        Err(error) => {
-            skip(error.to_string());
-            return None;
-        }
-    };
-    Some((Device::open(plugin, &address.port).expect("the device opens"), address.clone()))
+    Some(Device::open(&plugin, &port, options).map_err(|error| error.to_string()))
+}
+
+/// Returns a device and its best address.
+fn device() -> Option<(Device, Address)> {
+    let device =
+        open(PortOptions { relaxed_ordering: true, ..PortOptions::default() })?.expect("the device opens");
+    let address = device.addresses().swap_remove(0);
+    Some((device, address))
 }
 
 /// Connects two queue pairs of a device.
@@ -251,13 +257,36 @@ impl Ends {
     fn new(device: &Device, address: &Address) -> Self {
         let queue = || device.create_completion_queue(2).expect("a queue");
         let (mut reader, mut owner) = (queue(), queue());
+        let (of_reader, of_owner) = Self::connect(device, address, &mut reader, &mut owner);
+        Self { reader, of_reader, owner, of_owner }
+    }
+
+    fn connect(
+        device: &Device,
+        address: &Address,
+        reader: &mut Completions,
+        owner: &mut Completions,
+    ) -> (QueuePair, QueuePair) {
         let ours = device.create_queue_pair(reader.queue(), 1).expect("a pair");
         let theirs = device.create_queue_pair(owner.queue(), 2).expect("a pair");
         join(address, &ours, &theirs);
-        let (Some(of_reader), Some(of_owner)) = (reader.adopt(ours), owner.adopt(theirs)) else {
-            panic!("new numbers")
-        };
-        Self { reader, of_reader, owner, of_owner }
+        reader.adopt(ours).zip(owner.adopt(theirs)).expect("new numbers")
+    }
+
+    /// Replaces the connection, once the owner has destroyed its end.
+    fn reconnect(&mut self, device: &Device, address: &Address) {
+        self.reader.retire(self.of_reader);
+        self.owner.retire(self.of_owner);
+        let (end, mut destroyed) = (Instant::now() + TIMEOUT, 0);
+        while destroyed < 2 {
+            assert!(Instant::now() < end, "the pairs are not destroyed");
+            for queue in [&mut self.reader, &mut self.owner] {
+                queue.poll(&mut |_, event| {
+                    destroyed += usize::from(matches!(event, Event::Destroyed { leaked: false, .. }))
+                });
+            }
+        }
+        (self.of_reader, self.of_owner) = Self::connect(device, address, &mut self.reader, &mut self.owner);
     }
 
     /// Leases all of a buffer.
@@ -315,8 +344,16 @@ fn two_pools(device: &Device) -> (Pool, Pool) {
 fn a_read_needs_a_valid_key_address_and_lease() {
     let Some((device, address)) = device() else { return };
     let (pool, leased) = two_pools(&device);
-    for wrong in ["key", "address", "taken back"] {
-        if wrong == "taken back" && device.lease_mode() == LeaseMode::WholePool {
+    for wrong in ["key", "address", "taken back", "earlier connection"] {
+        // A whole pool stays readable during its connection. With libibverbs, its key is the same for all of them.
+        let is_checked = match (wrong, provider().as_str()) {
+            // This provider reads with the rights of the process, and without keys.
+            (_, "shm") => false,
+            ("taken back", _) => device.lease_mode() == LeaseMode::Windows,
+            ("earlier connection", "") => device.lease_mode() == LeaseMode::Windows,
+            _ => true,
+        };
+        if !is_checked {
             continue;
         }
         let mut ends = Ends::new(&device, &address);
@@ -330,11 +367,14 @@ fn a_read_needs_a_valid_key_address_and_lease() {
         match wrong {
             "key" => span.rkey ^= 0x55,
             // Use an address outside the region, because soft-RoCE does not check the bounds of a window.
-            "address" => span.address = 4096,
-            _ => ends.revoke(),
+            "address" => span.address = 1 << 30,
+            "taken back" => ends.revoke(),
+            _ => ends.reconnect(&device, &address),
         }
         let (buffer, result) = ends.read(&pool, span);
-        assert_eq!(result, Err(WorkError::RemoteAccess), "{wrong}");
+        // Some providers of libfabric just close their connection.
+        let is_denied = result == Err(WorkError::RemoteAccess) || result.is_err() && !provider().is_empty();
+        assert!(is_denied, "{wrong}: {result:?}");
         assert!(buffer.as_ref()[..4096].iter().all(|byte| *byte == 0xee), "{wrong}: something was read");
         ends.end();
     }
@@ -371,9 +411,12 @@ impl Drop for HugePages {
 fn half_of_the_memory_is_registered_in_slices_and_every_slice_can_be_read_into() {
     let Some((device, address)) = device() else { return };
     const GIB: u64 = 1 << 30;
-    let bytes = (available_bytes() / 2).clamp(64 << 20, 64 * GIB) & !((2 << 20) - 1);
-    let _pages = HugePages::for_bytes(bytes);
-    let pool = Pool::with(PoolOptions { bytes, huge_pages: true, populate: true }).expect("memory");
+    let bytes = (available_bytes() / 2)
+        .clamp(64 << 20, if provider().is_empty() { 64 * GIB } else { GIB + (64 << 20) })
+        & !((2 << 20) - 1);
+    let _pages = provider().is_empty().then(|| HugePages::for_bytes(bytes));
+    let pool =
+        Pool::with(PoolOptions { bytes, huge_pages: true, populate: provider().is_empty() }).expect("memory");
     let registered = device.register(&pool, Purpose::ReadTarget).expect("it registers");
     let leased = Pool::new(4 << 20).expect("memory");
     device.register(&leased, Purpose::Leased).expect("it registers");
@@ -470,4 +513,49 @@ fn an_overdue_lease_expires() {
     }
     // The read completes in either case: after a retry, or because the path closes.
     fixture.drive(|fixture| fixture.done.iter().any(|done| matches!(done, Completion::Read { .. })));
+}
+
+#[test]
+fn a_peer_that_freezes_during_a_read_costs_no_buffer() {
+    let Some(device) = device() else { return };
+    let options = RdmaOptions { stall_timeout: Duration::from_secs(1), ..RdmaOptions::default() };
+    let mut fixture = fixture(&device, options);
+    fixture.drive(|fixture| fixture.done.iter().any(|done| matches!(done, Completion::PathValidated { .. })));
+    (0..19).for_each(|piece| fixture.post(piece));
+    // The sides take turns, so that the READs are posted together. A software provider then sends what its socket
+    // takes, and leaves one of them half done.
+    let Fixture { reader, server, done, theirs, .. } = &mut fixture;
+    for (turn, polls) in [50, 500, 50, 2].into_iter().enumerate() {
+        let (side, done) = if turn % 2 == 0 { (&mut *reader, &mut *done) } else { (&mut *server, &mut *theirs) };
+        for _ in 0..polls {
+            side.poll(Instant::now(), done);
+            std::thread::sleep(Duration::from_micros(200));
+        }
+    }
+    fixture.post(19);
+    let end = Instant::now() + TIMEOUT;
+    while !fixture.closed() {
+        assert!(Instant::now() < end, "the path stays open");
+        fixture.reader.poll(Instant::now(), &mut fixture.done);
+        std::thread::sleep(Duration::from_micros(100));
+    }
+    assert_eq!(fixture.done.drain(..).filter(|done| matches!(done, Completion::Read { .. })).count(), 20);
+    assert_eq!(fixture.pool.counters().in_use, 0);
+}
+
+#[test]
+fn the_partition_must_be_one_of_the_port() {
+    if !provider().is_empty() {
+        return;
+    }
+    let options =
+        |partition| PortOptions { partition, traffic_class: 104, service_level: 3, ..PortOptions::default() };
+    let Some(refused) = open(options(0x1234)) else { return };
+    assert!(refused.is_err_and(|error| error.contains("not a member of partition 0x1234")));
+    let device = open(options(0x7fff)).expect("a device").expect("the default partition");
+    let (pool, leased) = two_pools(&device);
+    let mut ends = Ends::new(&device, &device.addresses()[0]);
+    let span = ends.grant_lease(&leased.take().expect("a buffer"));
+    assert_eq!(ends.read(&pool, span).1, Ok(()));
+    ends.end();
 }

@@ -28,7 +28,7 @@ layout! {
     ibv_cq ("struct ibv_cq"): context, channel, cq_context, handle, cqe;
     ibv_qp ("struct ibv_qp"): context, qp_context, pd, send_cq, recv_cq, srq, handle, qp_num, state, qp_type;
     ibv_device_attr ("struct ibv_device_attr"): max_qp_wr, device_cap_flags, max_cqe, max_qp_rd_atom, max_qp_init_rd_atom;
-    ibv_port_attr ("struct ibv_port_attr"): state, max_mtu, active_mtu, gid_tbl_len, max_msg_sz, lid, active_width, active_speed,
+    ibv_port_attr ("struct ibv_port_attr"): state, max_mtu, active_mtu, gid_tbl_len, pkey_tbl_len, lid,
         link_layer, flags;
     ibv_gid ("union ibv_gid"): raw;
     ibv_qp_init_attr ("struct ibv_qp_init_attr"): qp_context, send_cq, recv_cq, srq, cap, qp_type, sq_sig_all;
@@ -80,7 +80,7 @@ fn constants() -> Vec<(&'static str, u64)> {
             IBV_QP_RNR_RETRY, IBV_QP_SQ_PSN, IBV_QP_MAX_QP_RD_ATOMIC;
     });
     all.extend([
-        ("IBV_PORT_ACTIVE", 4),
+        ("IBV_ACCESS_RELAXED_ORDERING", 1 << 20),
         ("IBV_LINK_LAYER_ETHERNET", 2),
         ("IBV_MTU_256", 1),
         ("IBV_MTU_4096", 5),

@@ -11,6 +11,8 @@ use libloading::Library;
 pub(crate) struct PluginSpec {
     /// The name of the library that the plugin wraps.
     pub(crate) library: &'static str,
+    /// The package of Velo that contains it.
+    pub(crate) package: &'static str,
     /// The file name.
     pub(crate) file: &'static str,
     /// The environment variable that overrides the path.
@@ -30,10 +32,12 @@ pub(crate) struct PluginSpec {
 #[non_exhaustive]
 pub enum PluginError {
     /// The file was not found.
-    #[error("the {library} plugin is missing ({}): install it beside velod, or set its path in {variable}", list(.searched))]
+    #[error("the {library} plugin is missing ({}): install the package {package}, or set the plugin's path in {variable}", list(.searched))]
     Missing {
         /// The library that the plugin wraps.
         library: &'static str,
+        /// The package that contains the plugin.
+        package: &'static str,
         /// The environment variable that overrides the path.
         variable: &'static str,
         /// The paths that were searched.
@@ -81,15 +85,15 @@ pub enum PluginError {
 /// The exported symbol must start with its version and size as two `u32`, and must be a `T` if both match.
 /// The library's initialisers must be safe to run.
 pub(crate) unsafe fn open<T>(spec: &PluginSpec, path: Option<&Path>) -> Result<&'static T, PluginError> {
-    let PluginSpec { library, file, variable, symbol, abi: expected_abi, install, build } = *spec;
+    let PluginSpec { library, package, file, variable, symbol, abi: expected_abi, install, build } = *spec;
     let explicit_path = path.map(Path::to_path_buf).or_else(|| env::var_os(variable).map(PathBuf::from));
     let candidates =
         explicit_path.map_or_else(|| default_search_paths(file), |explicit_path| vec![explicit_path]);
     let Some(plugin) = candidates.iter().find(|candidate| candidate.is_file()).cloned() else {
-        return Err(PluginError::Missing { library, variable, searched: candidates });
+        return Err(PluginError::Missing { library, package, variable, searched: candidates });
     };
     // SAFETY: the caller guarantees that the initialisers are safe.
-    let opened = match unsafe { Library::new(&plugin) } {
+    let opened = match keeping_signal_handlers(|| unsafe { Library::new(&plugin) }) {
         Ok(opened) => opened,
         Err(reason) => {
             return Err(PluginError::Library { plugin, reason: format_error_chain(&reason), install });
@@ -108,6 +112,24 @@ pub(crate) unsafe fn open<T>(spec: &PluginSpec, path: Option<&Path>) -> Result<&
     std::mem::forget(opened);
     // SAFETY: it is a table of this version, and the library is never closed.
     Ok(unsafe { &*table })
+}
+
+/// Runs `load`, and restores the signal handlers that it replaces. A library that libfabric links (libinfinipath)
+/// would otherwise turn SIGTERM into an immediate exit.
+fn keeping_signal_handlers<T>(load: impl FnOnce() -> T) -> T {
+    let signals = [libc::SIGINT, libc::SIGTERM, libc::SIGABRT, libc::SIGSEGV, libc::SIGBUS, libc::SIGILL];
+    // SAFETY: a zeroed `sigaction` is valid, and the call only fills it in.
+    let actions = signals.map(|signal| unsafe {
+        let mut action = std::mem::zeroed();
+        libc::sigaction(signal, std::ptr::null(), &mut action);
+        action
+    });
+    let result = load();
+    for (signal, action) in signals.into_iter().zip(actions) {
+        // SAFETY: the process had this action before.
+        unsafe { libc::sigaction(signal, &action, std::ptr::null_mut()) };
+    }
+    result
 }
 
 fn default_search_paths(file: &str) -> Vec<PathBuf> {

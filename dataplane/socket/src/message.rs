@@ -268,7 +268,7 @@ pub enum Request {
     ForceFabric {
         /// The source node.
         node: NodeId,
-        /// `tcp`, `udp`, `xdp`, `dpdk` or `rdma`. `None` restores the automatic choice.
+        /// `tcp`, `udp`, `xdp`, `dpdk`, `rdma`, or one port as `rdma/mlx5_0:1`. `None` restores the automatic choice.
         fabric: Option<String>,
     },
     /// Profiles velod, and writes a flame graph (SVG) to the attached descriptor. [`Response::Done`].

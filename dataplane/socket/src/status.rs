@@ -23,6 +23,24 @@ pub struct Status {
     pub quarantined: Vec<Quarantined>,
 }
 
+impl Status {
+    /// Returns the name of the gauge that is 1 while a configured fabric has no usable port.
+    pub fn off_gauge(fabric: &str) -> String {
+        format!("fabric_off{{fabric=\"{fabric}\"}}")
+    }
+
+    /// Returns the start of the note that gives the reason.
+    pub fn off_prefix(fabric: &str) -> String {
+        format!("the fabric {fabric} is off: ")
+    }
+
+    /// Returns the note for a configured fabric that has no usable port.
+    pub fn off_note(&self, fabric: &str) -> Option<&String> {
+        let is_off = self.gauges.contains(&(Self::off_gauge(fabric), 1));
+        self.notes.iter().find(|note| is_off && note.starts_with(&Self::off_prefix(fabric)))
+    }
+}
+
 /// A peer that is temporarily excluded as a source.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Quarantined {

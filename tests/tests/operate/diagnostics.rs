@@ -46,6 +46,13 @@ fn a_transfer_is_explained_and_measured() {
         assert_ne!(measured["limit"]["resource"], "unknown");
         wait_until(&format!("64 MiB are counted for {fabric}"), || received() - before >= 64 << 20);
     }
+    let survey = cluster.nodes[1].json(&["bench", "--peer", &peer, "--all", "--size", "16MiB"]);
+    let rows = survey["rows"].as_array().expect("rows");
+    assert!(rows.iter().map(|row| &row["fabric"]).eq(["udp", "tcp"]), "{survey}");
+    assert!(
+        rows.iter().all(|row| row["bytes_per_s"].as_u64() > Some(0) && row["limit"].is_string()),
+        "{survey}"
+    );
     let refused = cluster.nodes[1].run(&["bench", "--peer", &peer, "--fabric", "xdp"]);
     let message = String::from_utf8_lossy(&refused.stderr).into_owned();
     assert!(

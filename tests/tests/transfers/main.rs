@@ -9,6 +9,7 @@ mod failures;
 mod fallback;
 mod fan_out;
 mod gateways;
+mod libfabric;
 mod namespaces;
 mod networks;
 mod peers;

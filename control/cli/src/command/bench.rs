@@ -1,5 +1,7 @@
 //! `velo bench`: measures transfers from another member.
 
+mod survey;
+
 use std::time::Duration;
 
 use serde_json::json;
@@ -26,18 +28,22 @@ pub struct Bench {
     /// Fabric to measure: rdma, dpdk, xdp, udp or tcp [default: the best that works]
     #[arg(long)]
     fabric: Option<Fabric>,
+    /// Measure every fabric and every RDMA port, and print a report that describes this host
+    #[arg(long, conflicts_with = "fabric")]
+    all: bool,
 }
 
 impl Bench {
     pub fn run(self, node: &Node) -> anyhow::Result<()> {
         let interrupt = Interrupt::catch()?;
         let mut speed_test = SpeedTest::new(node, &self.peer)?;
-        self.fabric.map_or(Ok(()), |fabric| speed_test.only(fabric))?;
+        let size_bytes = self.size.map(|size| size.0);
+        if self.all {
+            return survey::run(node, &mut speed_test, size_bytes, &interrupt);
+        }
+        self.fabric.map_or(Ok(()), |fabric| speed_test.only(node, fabric.name()))?;
         node.output.note(format!("receiving test data from {} into memory…", self.peer));
-        let throughput = match self.size {
-            Some(size) => speed_test.throughput(size.0)?,
-            None => speed_test.throughput_for_two_seconds()?,
-        };
+        let throughput = speed_test.measure(size_bytes)?;
         interrupt.check()?;
         let elapsed = speed_test.latencies(LATENCY_SAMPLES, SMALL_BYTES, &interrupt)?;
         let percentile = |fraction: f64| elapsed[((elapsed.len() - 1) as f64 * fraction).round() as usize];
@@ -48,7 +54,7 @@ impl Bench {
             ("p99", percentile(0.99)),
             ("max", percentile(1.0)),
         ];
-        let (side, resource) = limit(&throughput);
+        let (side, resource) = throughput.limit();
         let result = json!({
             "ok": true,
             "peer": self.peer,
@@ -74,16 +80,6 @@ impl Bench {
                 describe_limit(side, resource),
             )
         })
-    }
-}
-
-/// Returns the side and the resource that limited a transfer.
-fn limit(throughput: &Throughput) -> (Option<&'static str>, &'static str) {
-    match (throughput.receiver.limit, throughput.sender.as_ref().map(|sender| sender.limit)) {
-        (Some(resource), _) => (Some("receiver"), resource),
-        (None, Some(Some(resource))) => (Some("sender"), resource),
-        (None, Some(None)) => (None, "network"),
-        (None, None) => (None, "unknown"),
     }
 }
 

@@ -132,6 +132,18 @@ impl Status {
         }
         let (received, sent) = (value("fabric_received_bytes_total"), value("fabric_sent_bytes_total"));
         line("traffic", format!("{} received, {} sent", output::bytes(received), output::bytes(sent)));
+        for fabric in velo_config::Fabric::ALL {
+            let [received, sent] = ["received", "sent"].map(|direction| {
+                let name = format!("fabric_{direction}_bytes_total{{fabric=\"{fabric}\"}}");
+                status.counters.iter().find(|(key, _)| **key == name).map_or(0, |(_, bytes)| *bytes)
+            });
+            if received + sent > 0 {
+                line(
+                    "",
+                    format!("{fabric}: {} received, {} sent", output::bytes(received), output::bytes(sent)),
+                );
+            }
+        }
         let bad_pieces = value("pieces_bad_total");
         if bad_pieces > 0 {
             line("", format!("{} rejected", output::count(bad_pieces, "damaged piece")));
@@ -175,11 +187,11 @@ impl Status {
 fn format_session(session: &SessionView, names: &Names) -> String {
     let address = if output::is_long() { format!(" at {}", session.address) } else { String::new() };
     format!(
-        "{}{address} over {}{}: {} in, {} out",
+        "{}{address}: {} in, {} out; now over {}{}",
         names.node(&session.node),
-        session.fabric,
-        output::path_stats(session.rtt_us, session.loss_ppm),
         output::bytes(session.received_bytes),
         output::bytes(session.sent_bytes),
+        session.fabric,
+        output::path_stats(session.rtt_us, session.loss_ppm),
     )
 }

@@ -48,10 +48,14 @@ pub(super) fn check(node: &Node) -> Vec<Finding> {
         message: problem.text.clone(),
         remedy: None,
     }));
-    let fabrics = status.workers.iter().filter_map(|worker| worker.split(' ').next());
+    let usable_workers = status.workers.iter().filter(|worker| !worker.contains("currently unusable"));
+    let fabrics = usable_workers.filter_map(|worker| worker.split(' ').next());
     let mut fabrics: Vec<&str> = fabrics.collect();
     fabrics.dedup();
-    findings.push(Finding::good("fabrics", format!("{} in use", fabrics.join(", "))));
+    findings.push(Finding::good(
+        "fabrics",
+        format!("{} available; `velo peers` shows which one each node uses", fabrics.join(", ")),
+    ));
     findings.extend(check_calibration(node));
     findings.extend(check_cache_and_origin(node));
     let peers = node.control().and_then(|control| control.get("/v1/peers", &[]));
@@ -61,7 +65,10 @@ pub(super) fn check(node: &Node) -> Vec<Finding> {
         .filter(|peer| !peer.this && !matches!(peer.state, PeerState::Left | PeerState::Revoked))
         .collect();
     let members: Vec<SocketAddr> = others.iter().filter_map(|peer| addresses(peer).next()).collect();
-    findings.extend(super::rdma::check(node.config.fabric.rdma.trusted, &members));
+    // The domains of libfabric need not be RDMA devices. `velo status` reports on them.
+    if node.config.fabric.rdma.provider.is_empty() {
+        findings.extend(super::rdma::check(&node.config.fabric.rdma, &members));
+    }
     if others.is_empty() {
         findings.push(Finding::good("members", "this node is the only one"));
         return findings;

@@ -86,14 +86,15 @@ fn soft_limit(velod: Option<u32>, name: &str) -> Option<Option<u64>> {
 fn check_locked_memory(node: &Node, velod: Option<u32>) -> Finding {
     const SUBJECT: &str = "locked memory";
     let fabric = &node.config.fabric;
-    let locks_buffers = fabric.rdma.trusted || !fabric.xdp.interface.is_empty();
+    // RDMA reports its exact need when it registers memory.
+    let locks_buffers = !fabric.xdp.interface.is_empty();
     let required_bytes = node.config.dataplane.memory.0 * 2;
     match soft_limit(velod, "Max locked memory") {
         Some(Some(bytes)) if locks_buffers && bytes < required_bytes => Finding::new(
             Verdict::Error,
             SUBJECT,
             format!(
-                "velod may lock {}, but its RDMA or AF_XDP buffers need about {}",
+                "velod may lock {}, but its AF_XDP buffers need about {}",
                 output::bytes(bytes),
                 output::bytes(required_bytes)
             ),

@@ -110,7 +110,7 @@ pub fn report(output: &Output, findings: &[Finding]) -> anyhow::Result<()> {
 /// The throughput from another node, compared with the rate of the network card.
 fn check_throughput(node: &Node, peer: &str) -> Finding {
     let subject = format!("from {peer}");
-    match SpeedTest::new(node, peer).and_then(|mut speed_test| speed_test.throughput_for_two_seconds()) {
+    match SpeedTest::new(node, peer).and_then(|mut speed_test| speed_test.measure(None)) {
         Ok(measured) => {
             let rate = measured.bytes_per_s * 8.0 / 1e9;
             let message = format!("{rate:.2} Gbit/s over {}", measured.fabric);

@@ -3,7 +3,7 @@
 use std::net::{IpAddr, SocketAddr};
 
 use velo_client::output;
-use velod::rdma::{Address, AddressKind, addresses, is_active, select_route};
+use velod::rdma::{Address, AddressKind, addresses, enabled_devices, select_route};
 
 use super::{Finding, Verdict};
 
@@ -19,10 +19,11 @@ struct Port {
 }
 
 /// Runs the checks. `members` has one address for each other node.
-pub(super) fn check(trusted: bool, members: &[SocketAddr]) -> Vec<Finding> {
+pub(super) fn check(settings: &velo_config::Rdma, members: &[SocketAddr]) -> Vec<Finding> {
     let devices = std::fs::read_dir("/sys/class/infiniband").map_or(0, Iterator::count);
     let mut ports: Vec<Port> = Vec::new();
-    for local_address in addresses() {
+    let enabled = enabled_devices(settings);
+    for local_address in addresses().into_iter().filter(|address| enabled.contains(&address.port)) {
         let name = local_address.port.to_string();
         // The best address of each port comes first.
         if ports.iter().all(|port| port.name != name) {
@@ -31,14 +32,18 @@ pub(super) fn check(trusted: bool, members: &[SocketAddr]) -> Vec<Finding> {
             };
             let routable_members = members.iter().filter(has_route).count();
             ports.push(Port {
-                active: is_active(&local_address.port),
+                active: local_address.port.is_active(),
                 address: describe(&local_address),
                 name,
                 routable_members,
             });
         }
     }
-    evaluate(trusted, devices, &ports, members.len())
+    // The node itself reports a device list that selects nothing.
+    if settings.trusted && devices > 0 && enabled.is_empty() {
+        return Vec::new();
+    }
+    evaluate(settings.trusted, devices, &ports, members.len())
 }
 
 fn gid(ip: IpAddr) -> [u8; 16] {
@@ -52,7 +57,9 @@ fn describe(local_address: &Address) -> String {
     let kind = match local_address.kind {
         AddressKind::RoceV2 => "RoCE v2",
         AddressKind::RoceV1 => "RoCE v1",
+        AddressKind::InfiniBand if local_address.port.is_efa() => "EFA",
         AddressKind::InfiniBand => "InfiniBand",
+        AddressKind::Libfabric => "libfabric",
     };
     format!("{} ({kind}, GID index {})", local_address.ip, local_address.gid_index)
 }
@@ -87,6 +94,8 @@ fn evaluate(trusted: bool, devices: usize, ports: &[Port], members: usize) -> Ve
             let message = format!("{message}, but no route to the addresses of other nodes");
             let remedy = "this is correct for a separate RDMA network; otherwise check `ip route`";
             Finding::new(Verdict::Hint, SUBJECT, message, remedy)
+        } else if members == 0 {
+            Finding::good(SUBJECT, message)
         } else {
             Finding::good(
                 SUBJECT,

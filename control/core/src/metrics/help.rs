@@ -37,6 +37,7 @@ const FAMILIES: &[(&str, &str)] = &[
     ("fabric_messages_in_total", "Messages received over queue pairs"),
     ("fabric_moves_total", "Times that a peer has moved to another address"),
     ("fabric_not_reading_total", "Paths closed because the peer stopped reading"),
+    ("fabric_off", "Whether a configured fabric has no usable port"),
     ("fabric_paths_closed_total", "Paths closed, for whatever reason"),
     (
         "fabric_paths_lost_total",

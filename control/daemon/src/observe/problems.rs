@@ -155,7 +155,12 @@ pub(super) fn find(
                     report(*severity, (*text).to_owned());
                 }
             }
-            status.notes.iter().for_each(|note| report(Severity::Note, name_nodes(&cluster.roster(), note)));
+            let off_notes = velo_config::Fabric::ALL.map(|fabric| status.off_note(fabric.name()));
+            for note in &status.notes {
+                let severity =
+                    if off_notes.contains(&Some(note)) { Severity::Warning } else { Severity::Note };
+                report(severity, name_nodes(&cluster.roster(), note));
+            }
         }
     }
     problems.sort_by_key(|problem| problem.severity);

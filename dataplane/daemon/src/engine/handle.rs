@@ -171,18 +171,28 @@ impl EngineHandle {
         self.shared.inbox.push(Input::Prioritize(blob, pieces));
     }
 
-    /// Restricts reads from a node to one fabric. `None` lifts the restriction.
+    /// Restricts reads from a node to one fabric, and perhaps one of its ports. `None` lifts the restriction.
     ///
     /// # Errors
     /// [`ErrorCode::Invalid`] if this node does not have the fabric.
-    pub fn force_fabric(&self, node: NodeId, fabric: Option<Fabric>) -> Result<(), Error> {
-        if let Some(fabric) = fabric.filter(|fabric| !self.shared.metrics.has_fabric(*fabric)) {
+    pub fn force_fabric(
+        &self,
+        node: NodeId,
+        fabric: Option<Fabric>,
+        port: Option<&str>,
+    ) -> Result<(), Error> {
+        if let Some(fabric) = fabric.filter(|fabric| !self.shared.metrics.has_fabric(*fabric, port)) {
+            let port = port.map_or_else(String::new, |port| format!(" at {port}"));
             let message = format!(
-                "this node does not have the fabric {fabric}: name it in `net.fabrics`, or see in `velo status` why it could not be opened"
+                "this node does not have the fabric {fabric}{port}: name it in `net.fabrics`, or see in `velo status` why it could not be opened"
             );
             return Err(error(ErrorCode::Invalid, message));
         }
-        self.shared.inbox.push(Input::ForceFabric(node, fabric)).then_some(()).ok_or_else(stopping_error)
+        self.shared
+            .inbox
+            .push(Input::ForceFabric(node, fabric, port.map(str::to_owned)))
+            .then_some(())
+            .ok_or_else(stopping_error)
     }
 
     fn ensure_running(&self, job: JobId) -> Result<(), Error> {

@@ -34,7 +34,7 @@ pub(crate) enum Input {
     /// A reader waits for these pieces.
     Prioritize(BlobId, Range<u64>),
     /// Restricts reads from a node to one fabric, or lifts the restriction.
-    ForceFabric(NodeId, Option<Fabric>),
+    ForceFabric(NodeId, Option<Fabric>, Option<String>),
     /// A complete blob of this size entered the store without a transfer from peers.
     Stored(BlobId, u64),
     Draft(Box<DraftChange>),

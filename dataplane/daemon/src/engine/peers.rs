@@ -23,6 +23,10 @@ pub trait Peers: Send + Sync {
     fn supports_coding(&self, _node: &NodeId) -> bool {
         false
     }
+    /// Returns whether a node negotiates single RDMA ports, which releases up to 0.15.0 do not.
+    fn supports_rails(&self, _node: &NodeId) -> bool {
+        false
+    }
     /// Returns whether a connected node is drained.
     fn is_drained(&self, _node: &NodeId) -> bool {
         false
@@ -70,6 +74,10 @@ impl Peers for Sessions {
 
     fn supports_coding(&self, node: &NodeId) -> bool {
         Self::supports_coding(self, node)
+    }
+
+    fn supports_rails(&self, node: &NodeId) -> bool {
+        Self::supports_rails(self, node)
     }
 
     fn is_drained(&self, node: &NodeId) -> bool {

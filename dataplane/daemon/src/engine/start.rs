@@ -15,6 +15,7 @@ use velo_config::{Fabric, Pin, Poll};
 use velo_fabric::packet::protocol::EndpointOptions;
 use velo_fabric::pool::Pool;
 use velo_fabric::rdma::RdmaOptions;
+use velo_fabric::rdma::device::PortOptions;
 use velo_fabric::ring::{Sleeper, ring};
 use velo_fabric::source::ThreadedSource;
 use velo_fabric::tcp::{Tcp, TcpOptions};
@@ -36,9 +37,10 @@ use super::transport::{LocalFabrics, PacketFabric, RdmaFabric, RdmaSetup, Transp
 use super::verifiers::Verifiers;
 use crate::carrier::{Carrier, PortCarrier, PortInfo};
 use crate::coding::{Encoder, RequestPolicy, thread_time};
-use crate::fabrics::{self, FabricOptions};
+use crate::fabrics::{self, FabricOptions, OpenFabrics};
 use crate::metrics::Metrics;
 use crate::piece_cache::PieceCache;
+use crate::rdma_ports::RdmaPorts;
 use crate::serve::{SharedSends, StoreServe};
 use crate::sizing;
 use crate::topology::{self, Core};
@@ -52,12 +54,12 @@ use crate::worker_stats::WorkerStats;
 const RING_CAPACITY: usize = 4096;
 /// Maximum size of the receive pool. More does not speed up a transfer.
 const MAX_POOL_BYTES: u64 = 4 << 30;
-/// The receive pool gets 1/n of the configured memory. The remainder is for TLS send buffers, have-maps,
+/// The receive pool gets 1/n of the configured memory, less the serve pools of RDMA. The remainder is for TLS send buffers, have-maps,
 /// outboards and the store's index.
 const POOL_SHARE: u64 = 2;
 /// All TCP workers together get 1/n for encrypted bytes that peers have not read yet.
 const SEND_SHARE: u64 = 8;
-/// All other workers together get 1/n for their serve pools, and 1/n for the state of their paths.
+/// The packet workers together get 1/n for their serve pools. The state of all paths but TCP's gets 1/n.
 const SERVE_SHARE: u64 = 8;
 const PATHS_SHARE: u64 = 16;
 /// Several packet workers share 1/n as a reserve, so that one path can have as much as with a single worker.
@@ -73,7 +75,7 @@ const COPY_THREADS: usize = 2;
 /// Threads that create and destroy queue pairs. They are separate so that a slow device does not delay the
 /// store.
 const DEVICE_THREADS: usize = 2;
-/// Threads that fill one worker's serve pool, if the host has enough cores.
+/// Threads that fill one packet worker's serve pool, if the host has enough cores.
 const SERVE_THREADS: usize = 2;
 
 /// Configuration of a [`DataPlane`].
@@ -190,7 +192,12 @@ impl DataPlane {
         let usable_cores = topology::usable_core_count(&cores);
         let worker_count = options.workers.unwrap_or_else(|| sizing::workers(usable_cores)).max(1);
         let verifier_count = options.verifiers.unwrap_or(sizing::verifiers(usable_cores)).max(1);
-        let pool = Pool::new((options.memory_bytes / POOL_SHARE).clamp(8 * PIECE_BYTES, MAX_POOL_BYTES))?;
+        let opened = fabrics::open(&options.fabrics, usable_cores, &metrics);
+        let rails = opened.rdma.as_ref().map_or(0, |(_, rdma)| rdma.ports.len());
+        let rdma_bytes = if rails > 0 { options.memory_bytes / sizing::RDMA_SERVE_SHARE } else { 0 };
+        let pool = Pool::new(
+            (options.memory_bytes / POOL_SHARE - rdma_bytes).clamp(8 * PIECE_BYTES, MAX_POOL_BYTES),
+        )?;
         let buffers = pool.capacity();
         *metrics.pool.lock() = Some(pool.clone());
         metrics.gauges.dataplane_cores.store(usable_cores as u64, Relaxed);
@@ -225,7 +232,7 @@ impl DataPlane {
             encoder: encoder.clone(),
         });
         let (planned_workers, fabrics) =
-            plan_workers(&options, worker_count, &cores, (&serve, &pool), &metrics)?;
+            plan_workers(&options, opened, worker_count, &cores, (&serve, &pool), &metrics)?;
         let card_numa = topology::numa_node_of_cards("/sys/class/net".as_ref());
         let numa_nodes: Vec<_> = planned_workers.iter().map(|worker| worker.numa.or(card_numa)).collect();
         let pins = topology::plan_pinning(options.pin, &numa_nodes, &cores, usable_cores);
@@ -290,7 +297,7 @@ impl DataPlane {
             rates: options.rates,
             reads_per_source: Limits::default()
                 .reads_per_source
-                .max((worker_count * sizing::READS_PER_WORKER) as u32),
+                .max((worker_count.max(rails) * sizing::READS_PER_WORKER) as u32),
             writers: verifier_count,
             reads_per_remote_source: velo_fabric::packet::limits::READS_PER_PATH as u32,
             ..Limits::default()
@@ -353,9 +360,10 @@ struct PlannedWorker {
     port: Option<PortInfo>,
 }
 
-/// Opens the fabrics and builds the carriers of all workers, TCP first.
+/// Builds the carriers of all workers, TCP first.
 fn plan_workers(
     options: &DataPlaneOptions,
+    opened: OpenFabrics,
     tcp_workers: usize,
     cores: &[Core],
     (serve, pool): (&Arc<StoreServe>, &Pool),
@@ -375,10 +383,8 @@ fn plan_workers(
         });
     }
     let config = &options.fabrics;
-    let opened = fabrics::open(config, topology::usable_core_count(cores), |note| metrics.note(note));
     let packet_workers: usize = opened.packets.iter().map(|fabric| fabric.ports.len()).sum();
-    let rdma_workers = opened.rdma.as_ref().map_or(0, |rdma| rdma.ports.len());
-    let serve_share = options.memory_bytes / SERVE_SHARE / (packet_workers + rdma_workers).max(1) as u64;
+    let serve_share = options.memory_bytes / SERVE_SHARE / packet_workers.max(1) as u64;
     let serve_share = serve_share.max(MIN_SERVE_BYTES);
     let serve_threads = if topology::usable_core_count(cores) < 4 { 1 } else { SERVE_THREADS };
     let reserve = (packet_workers > 1)
@@ -411,44 +417,44 @@ fn plan_workers(
         }
         packets.push(PacketFabric::new(kind, fabric.rank, endpoints, fabric.datagram_max_bytes));
     }
-    let rdma = opened.rdma.map(|opened| {
+    let rdma = opened.rdma.map(|(rank, RdmaPorts { plugin, ports, .. })| {
         let settings = &config.settings.rdma;
         let setup = RdmaSetup {
             serve: serve.clone(),
             receive_pool: pool.clone(),
-            serve_pool_bytes: serve_share,
-            serve_threads,
+            plugin,
+            port_options: PortOptions {
+                relaxed_ordering: settings.relaxed_ordering,
+                traffic_class: settings.traffic_class,
+                service_level: settings.service_level,
+                partition: settings.partition,
+            },
+            max_serve_bytes: (options.memory_bytes / sizing::RDMA_SERVE_SHARE / ports.len() as u64)
+                .max(MIN_SERVE_BYTES),
             cores: cores.to_vec(),
             options: RdmaOptions {
                 stall_timeout: options.stall_timeout,
                 lease: Duration::from_millis(settings.lease_ms),
                 max_leased_bytes: settings.lent_per_peer.0,
             },
-            port_count: rdma_workers,
+            port_count: ports.len(),
             max_paths: max_negotiated_paths(options),
         };
-        let mut rdma = RdmaFabric::new(opened.rank, setup);
-        for port in opened.ports {
-            let (device_port, numa) = (port.device.port().clone(), port.numa);
-            match rdma.add_port(planned_workers.len(), port) {
-                Ok(PortCarrier { carrier, description, info }) => {
-                    planned_workers.push(PlannedWorker {
-                        fabric: carrier,
-                        numa,
-                        description,
-                        port: Some(info),
-                    });
-                }
-                Err(error) => metrics.note(format!("the fabric rdma skips {device_port}: {error}")),
-            }
+        let mut rdma = RdmaFabric::new(rank, setup);
+        for port in ports {
+            let numa = port.numa_node();
+            let PortCarrier { carrier, description, info } =
+                rdma.add_port(planned_workers.len(), port, metrics);
+            planned_workers.push(PlannedWorker { fabric: carrier, numa, description, port: Some(info) });
         }
+        rdma.publish_state(metrics);
         rdma
     });
     let tcp_rank = config.order.iter().position(|fabric| *fabric == Fabric::Tcp);
     let fabrics = LocalFabrics {
         stall_timeout_us: options.stall_timeout.as_micros() as u64,
         packets,
-        rdma: rdma.filter(RdmaFabric::has_ports),
+        rdma,
         tcp_rank: tcp_rank.unwrap_or(config.order.len()) as u8,
         streams_per_peer: options.streams_per_peer.min(2 * tcp_workers).max(1),
     };

@@ -132,12 +132,15 @@ impl ClientState<'_> {
     }
 
     fn force_fabric(&mut self, node: NodeId, fabric: Option<&str>) -> Result<(), Error> {
+        let (fabric, port) = fabric
+            .and_then(|text| text.split_once('/'))
+            .map_or((fabric, None), |(fabric, port)| (Some(fabric), Some(port)));
         let fabric =
             fabric.map(str::parse).transpose().map_err(|message| error(ErrorCode::Invalid, message))?;
         if let Some(previous_node) = self.forced_fabric_peer.take() {
-            self.context.engine.force_fabric(previous_node, None)?;
+            self.context.engine.force_fabric(previous_node, None, None)?;
         }
-        self.context.engine.force_fabric(node, fabric)?;
+        self.context.engine.force_fabric(node, fabric, port)?;
         self.forced_fabric_peer = fabric.map(|_| node);
         Ok(())
     }
@@ -151,7 +154,7 @@ impl Drop for ClientState<'_> {
             self.context.store.release_received(blobs);
         }
         if let Some(node) = self.forced_fabric_peer {
-            drop(self.context.engine.force_fabric(node, None));
+            drop(self.context.engine.force_fabric(node, None, None));
         }
         self.holds.retain(|_, holds| !holds.is_empty());
         if !self.holds.is_empty() {

@@ -240,7 +240,7 @@ fn register(
         circuit_permits: Semaphore::new(MAX_CIRCUIT_REQUESTS),
         health: Mutex::default(),
         is_extended: matches!(alpn, Some(CODING_SESSION_ALPN | RETIRING_SESSION_ALPN)),
-        can_retire: alpn == Some(RETIRING_SESSION_ALPN),
+        is_since_0_16: alpn == Some(RETIRING_SESSION_ALPN),
         is_retired: false.into(),
         users: Arc::default(),
         used_at: Mutex::new(Instant::now()),
@@ -472,7 +472,7 @@ async fn receive(shared: &Arc<Shared>, session: &Arc<Session>, reader: ReadHalf<
                 session
                     .send(&Frame::Reply { seq, reply: Ok((delay.as_micros() as u64).to_le_bytes().into()) })
             }
-            Frame::Retire { seq } if session.can_retire => idle::handle_offer(shared, session, seq),
+            Frame::Retire { seq } if session.is_since_0_16 => idle::handle_offer(shared, session, seq),
             Frame::Hello(_)
             | Frame::Retire { .. }
             | Frame::Refuse(_)

@@ -19,6 +19,7 @@ mod event;
 mod gateway;
 mod idle;
 pub mod paths;
+pub mod rails;
 mod registry;
 mod routes;
 mod tcp;
@@ -382,6 +383,11 @@ impl Sessions {
     /// Returns whether the session with a node has negotiated coded reads.
     pub(crate) fn supports_coding(&self, node: &NodeId) -> bool {
         self.shared.registry.get(node).is_some_and(|session| session.is_extended)
+    }
+
+    /// Returns whether the session with a node can negotiate single RDMA ports.
+    pub(crate) fn supports_rails(&self, node: &NodeId) -> bool {
+        self.shared.registry.get(node).is_some_and(|session| session.is_since_0_16)
     }
 
     /// Tells present and future peers whether this node is drained.

@@ -3,7 +3,7 @@
 //! Either side of a session may offer its fabrics. The other accepts one or refuses with a reason. Then both
 //! add the same paths to their workers and probe them. Packet paths use keys that only the two ends of the
 //! session can derive. An RDMA queue pair accepts traffic only from its connected peer. An offer costs the
-//! receiver at most [`MAX_PATHS_PER_OFFER`] paths and their probes.
+//! receiver at most [`MAX_PATHS_PER_OFFER`] packet paths or [`MAX_RAILS`] queue pairs, and their probes.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -11,14 +11,14 @@ use serde::{Deserialize, Serialize};
 use velo_fabric::packet::limits::{DATAGRAM_MAX_BYTES, DATAGRAM_MIN_BYTES};
 use velo_fabric::packet::protocol::seal;
 
+use super::rails::{self, AcceptedPair, AcceptedPort, MAX_RAILS, OfferedPair, OfferedRails};
+
 /// Maximum number of fabrics in an offer.
 pub const MAX_OFFERED_FABRICS: usize = 4;
 /// Maximum number of protections for an offered fabric.
 pub const MAX_PROTECTIONS: usize = 4;
-/// Maximum number of paths created by one offer.
+/// Maximum number of packet paths created by one offer.
 pub const MAX_PATHS_PER_OFFER: usize = 8;
-/// Maximum number of addresses of an RDMA port.
-pub const MAX_PAIR_ADDRESSES: usize = 16;
 
 /// A path negotiation message.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -50,8 +50,10 @@ pub struct PathOffer {
 pub enum OfferedFabric {
     /// A packet fabric.
     Packets(OfferedPackets),
-    /// One queue pair of each port of an RDMA device: 1 to [`MAX_PATHS_PER_OFFER`].
+    /// The form of [`Self::Rails`] for release 0.15.0: 1 to [`MAX_PATHS_PER_OFFER`] queue pairs, which replace all others.
     Rdma(Vec<OfferedPair>),
+    /// RDMA ports that have no path to the peer. It needs the ALPN of 0.16.0.
+    Rails(OfferedRails),
 }
 
 /// A packet fabric that is offered.
@@ -81,8 +83,10 @@ pub struct PathAccept {
 pub enum AcceptedFabric {
     /// A packet fabric.
     Packets(AcceptedPackets),
-    /// The accepted RDMA queue pairs: at least one, and each offered pair at most once.
+    /// The form of [`Self::Rails`] for release 0.15.0.
     Rdma(Vec<AcceptedPair>),
+    /// The accepted RDMA ports: at least one, and each offered port at most once.
+    Rails(Vec<AcceptedPort>),
 }
 
 /// A packet fabric that is accepted.
@@ -106,46 +110,6 @@ pub struct PathEnd {
     /// Destination for packets. An unspecified address means the session's address.
     pub address: SocketAddr,
 }
-
-/// One end of a reliable connection between two queue pairs.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct PairEnd {
-    /// The queue pair's number: 24 bits.
-    pub number: u32,
-    /// Initial packet sequence number: 24 bits.
-    pub sequence: u32,
-    /// The port's MTU in verbs encoding: 1 (256 bytes) to 5 (4096).
-    pub mtu: u8,
-    /// The port's LID, or 0 if it has none.
-    pub lid: u16,
-    /// Maximum number of concurrent incoming READs; at least 1.
-    pub reads_in: u8,
-}
-
-/// An offered queue pair that is not connected yet.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct OfferedPair {
-    /// Connection parameters.
-    pub end: PairEnd,
-    /// The addresses (GIDs) of its port, best first: 1 to [`MAX_PAIR_ADDRESSES`].
-    pub addresses: Vec<Gid>,
-}
-
-/// A queue pair that the sender has connected to an offered one.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct AcceptedPair {
-    /// Index of the offered queue pair.
-    pub offer_index: u8,
-    /// The chosen address of the offered queue pair.
-    pub to: Gid,
-    /// The sender's connection parameters.
-    pub end: PairEnd,
-    /// The sender's address.
-    pub from: Gid,
-}
-
-/// An address of a port of an RDMA device, in network order.
-pub type Gid = [u8; 16];
 
 /// A packet fabric.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
@@ -196,16 +160,57 @@ impl PathMessage {
             }
             Self::Accept(accept) => match &accept.fabric {
                 AcceptedFabric::Packets(packets) => check_ends(packets.datagram_max_bytes, &packets.ends),
-                AcceptedFabric::Rdma(pairs) => {
-                    check_distinct(
-                        pairs.iter().map(|pair| pair.offer_index),
-                        1..=MAX_PATHS_PER_OFFER,
-                        "invalid list of accepted queue pairs",
-                    )?;
-                    pairs.iter().try_for_each(|pair| pair.end.check())
+                AcceptedFabric::Rdma(pairs) => check_accepted(pairs.iter(), MAX_PATHS_PER_OFFER),
+                AcceptedFabric::Rails(ports) => {
+                    check_accepted(ports.iter().map(|port| &port.pair), MAX_RAILS)?;
+                    ports.iter().try_for_each(|port| rails::check_endpoint(&port.endpoint))
                 }
             },
             Self::Refuse { .. } => Ok(()),
+        }
+    }
+
+    /// Converts the RDMA forms of release 0.15.0 to the current ones.
+    pub(crate) fn upgrade(&mut self) {
+        match self {
+            Self::Offer(offer) => {
+                for fabric in &mut offer.fabrics {
+                    if let OfferedFabric::Rdma(pairs) = fabric {
+                        *fabric = OfferedFabric::Rails(std::mem::take(pairs).into());
+                    }
+                }
+            }
+            Self::Accept(PathAccept { fabric, .. }) => {
+                if let AcceptedFabric::Rdma(pairs) = fabric {
+                    let port = |pair: &AcceptedPair| AcceptedPort {
+                        pair: *pair,
+                        port: pair.offer_index,
+                        endpoint: Vec::new(),
+                    };
+                    *fabric = AcceptedFabric::Rails(pairs.iter().map(port).collect());
+                }
+            }
+            Self::Refuse { .. } => {}
+        }
+    }
+
+    /// The inverse of [`Self::upgrade`].
+    pub(crate) fn downgrade(&mut self) {
+        match self {
+            Self::Offer(offer) => {
+                for fabric in &mut offer.fabrics {
+                    if let OfferedFabric::Rails(rails) = fabric {
+                        let pairs = rails.ports.drain(..).take(MAX_PATHS_PER_OFFER).map(|port| port.pair);
+                        *fabric = OfferedFabric::Rdma(pairs.collect());
+                    }
+                }
+            }
+            Self::Accept(PathAccept { fabric, .. }) => {
+                if let AcceptedFabric::Rails(ports) = fabric {
+                    *fabric = AcceptedFabric::Rdma(ports.iter().map(|port| port.pair).collect());
+                }
+            }
+            Self::Refuse { .. } => {}
         }
     }
 }
@@ -215,7 +220,7 @@ impl OfferedFabric {
     pub fn fabric(&self) -> velo_config::Fabric {
         match self {
             Self::Packets(packets) => packets.kind.fabric(),
-            Self::Rdma(_) => velo_config::Fabric::Rdma,
+            Self::Rdma(_) | Self::Rails(_) => velo_config::Fabric::Rdma,
         }
     }
 
@@ -232,11 +237,18 @@ impl OfferedFabric {
                 if !(1..=MAX_PATHS_PER_OFFER).contains(&pairs.len()) {
                     return Err("invalid number of queue pairs");
                 }
-                pairs.iter().try_for_each(|pair| {
-                    let reason = "invalid list of queue pair addresses";
-                    check_distinct(pair.addresses.iter(), 1..=MAX_PAIR_ADDRESSES, reason)?;
-                    pair.end.check()
-                })
+                pairs.iter().try_for_each(check_offered)
+            }
+            Self::Rails(offered) => {
+                check_distinct(
+                    offered.ports.iter().map(|port| port.port),
+                    1..=MAX_RAILS,
+                    "invalid list of ports",
+                )?;
+                offered
+                    .ports
+                    .iter()
+                    .try_for_each(|port| check_offered(&port.pair).and(rails::check_endpoint(&port.endpoint)))
             }
         }
     }
@@ -247,17 +259,30 @@ impl AcceptedFabric {
     pub fn fabric(&self) -> velo_config::Fabric {
         match self {
             Self::Packets(packets) => packets.kind.fabric(),
-            Self::Rdma(_) => velo_config::Fabric::Rdma,
+            Self::Rdma(_) | Self::Rails(_) => velo_config::Fabric::Rdma,
         }
     }
 }
 
-impl PairEnd {
-    fn check(&self) -> Result<(), &'static str> {
-        let fits_24_bits = self.number.max(self.sequence) < 1 << 24;
-        let valid = fits_24_bits && (1..=5).contains(&self.mtu) && self.reads_in > 0;
-        if valid { Ok(()) } else { Err("invalid queue pair parameters") }
-    }
+fn check_offered(pair: &OfferedPair) -> Result<(), &'static str> {
+    check_distinct(
+        pair.addresses.iter(),
+        1..=rails::MAX_PAIR_ADDRESSES,
+        "invalid list of queue pair addresses",
+    )?;
+    pair.end.check()
+}
+
+fn check_accepted<'a>(
+    mut pairs: impl ExactSizeIterator<Item = &'a AcceptedPair> + Clone,
+    max: usize,
+) -> Result<(), &'static str> {
+    check_distinct(
+        pairs.clone().map(|pair| pair.offer_index),
+        1..=max,
+        "invalid list of accepted queue pairs",
+    )?;
+    pairs.try_for_each(|pair| pair.end.check())
 }
 
 fn check_ends(datagram_max_bytes: u32, ends: &[PathEnd]) -> Result<(), &'static str> {
@@ -312,6 +337,7 @@ impl From<PathProtection> for seal::Protection {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::session::rails::{MAX_PAIR_ADDRESSES, PairEnd};
 
     fn end(number: u32, address: &str) -> PathEnd {
         PathEnd { number, address: address.parse().expect("an address") }
@@ -329,7 +355,7 @@ mod tests {
     fn packets(offer: &mut PathOffer) -> &mut OfferedPackets {
         match &mut offer.fabrics[0] {
             OfferedFabric::Packets(packets) => packets,
-            OfferedFabric::Rdma(_) => panic!("expected a packet fabric"),
+            _ => panic!("expected a packet fabric"),
         }
     }
 
@@ -370,6 +396,27 @@ mod tests {
         assert_eq!(accepted(vec![one]), Ok(()));
         assert!(accepted(vec![]).is_err() && accepted(vec![one, one]).is_err());
         assert!(accepted(vec![AcceptedPair { end: PairEnd { mtu: 0, ..one.end }, ..one }]).is_err());
+    }
+
+    #[test]
+    fn rails_keep_their_bytes_and_convert_to_the_form_of_0_15() {
+        let offer = |fabric| PathMessage::Offer(PathOffer { offer: 1, fabrics: vec![fabric] });
+        let pairs = |count| vec![OfferedPair { end: pair(7), addresses: vec![[1; 16]] }; count];
+        let mut rails = OfferedRails::from(pairs(1));
+        (rails.provider, rails.ports[0].endpoint, rails.ports[0].traits.megabits) =
+            ("efa".into(), vec![9], 300);
+        let bytes =
+            [&[2, 3][..], b"efa", &[1, 7, 5, 3, 0, 16, 1], &[1; 16], &[0, 0, 172, 2, 0, 1, 9]].concat();
+        assert_eq!(postcard::to_stdvec(&OfferedFabric::Rails(rails.clone())).unwrap(), bytes);
+        rails.ports[0].endpoint = vec![9; 129];
+        assert!(offer(OfferedFabric::Rails(rails)).check().is_err());
+        assert!(offer(OfferedFabric::Rails(pairs(MAX_RAILS + 1).into())).check().is_err());
+        let mut message = offer(OfferedFabric::Rails(pairs(MAX_RAILS).into()));
+        assert_eq!(message.check(), Ok(()));
+        message.downgrade();
+        assert_eq!(message, offer(OfferedFabric::Rdma(pairs(MAX_PATHS_PER_OFFER))));
+        message.upgrade();
+        assert_eq!(message, offer(OfferedFabric::Rails(pairs(MAX_PATHS_PER_OFFER).into())));
     }
 
     #[test]

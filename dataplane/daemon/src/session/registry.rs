@@ -57,8 +57,8 @@ pub(super) struct Session {
     pub(super) plain: bool,
     /// Whether the peer supports coded reads, circuits and zone limits.
     pub(super) is_extended: bool,
-    /// Whether the peer supports [`Frame::Retire`].
-    pub(super) can_retire: bool,
+    /// Whether the peer supports [`Frame::Retire`] and offers of single RDMA ports.
+    pub(super) is_since_0_16: bool,
     /// Whether the session ends because it is idle.
     pub(super) is_retired: AtomicBool,
     /// Shared by calls and circuits, and locked exclusively while the session may be retired.

@@ -175,6 +175,7 @@ mod tests {
     use velo_object::{BlobId, PieceSet};
 
     use super::super::paths::*;
+    use super::super::rails::{AcceptedPair, OfferedPair, PairEnd};
     use super::*;
 
     fn runtime() -> tokio::runtime::Runtime {

@@ -10,7 +10,7 @@
 //! time of the poll could be too early, because the worker may have been descheduled since.
 //!
 //! With type 2 memory windows, each lease is one window. Without them, a peer can read the whole lease pool
-//! while its queue pair exists.
+//! while its queue pair exists. The plugin for libfabric presents a connectionless endpoint as such queue pairs.
 //!
 //! **Architecture invariants:**
 //! - No memory is remotely writable. Only the lease pool is remotely readable, and it only holds content that

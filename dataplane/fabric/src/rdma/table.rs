@@ -1,15 +1,19 @@
-//! The table of C functions between velod and the plugin `velo-fabric-rdma`. Nothing else crosses the
-//! boundary between them. Both sides compile this file, so that [`ABI`] and [`Table::size`] reveal a plugin
+//! The table of C functions between velod and the plugins `velo-fabric-rdma` and `velo-fabric-libfabric`. Nothing else
+//! crosses the boundary between them. Both sides compile this file, so that [`ABI`] and [`Table::size`] reveal a plugin
 //! of another build.
 
 use std::ffi::{c_char, c_int, c_void};
 
-/// The plugin's only exported symbol, a `static` [`Table`]. Its suffix is [`ABI`].
-pub const SYMBOL: &str = "velo_rdma_v1";
+/// The only exported symbol of the plugin for libibverbs, a `static` [`Table`]. Its suffix is [`ABI`].
+pub const SYMBOL: &str = "velo_rdma_v2";
+/// The same for libfabric.
+pub const LIBFABRIC_SYMBOL: &str = "velo_libfabric_v2";
 /// The ABI version. Every change of a layout, value or signature in this file needs a new one.
-pub const ABI: u32 = 1;
+pub const ABI: u32 = 2;
 /// Maximum work requests or completions in one call.
 pub const BATCH: usize = 32;
+/// Maximum length of the name of a libfabric endpoint.
+pub const ENDPOINT_BYTES: usize = 128;
 
 /// An opened port of a device, with its protection domain. Opaque.
 #[repr(C)]
@@ -41,36 +45,43 @@ pub struct WindowHandle {
     _opaque: [u8; 0],
 }
 
+/// Parameters for opening a port.
+#[repr(C)]
+#[derive(Debug, Clone, Copy)]
+pub struct DeviceRequest {
+    /// The provider of libfabric, as a C string.
+    pub provider: *const c_char,
+    /// The name of the device, as a C string.
+    pub name: *const c_char,
+    /// The port, from 1.
+    pub port: u32,
+    /// The partition key, or 0 for the first one.
+    pub partition: u16,
+    /// The traffic class.
+    pub traffic_class: u8,
+    /// The service level.
+    pub service_level: u8,
+}
+
+/// [`DeviceInfo::error`]: the port is not a member of the partition.
+pub const NO_PARTITION: i32 = -4096;
+
 /// The attributes of a device and its port.
 #[repr(C)]
 #[derive(Debug, Clone, Copy, Default)]
 pub struct DeviceInfo {
     /// 0, or the negative error number.
     pub error: i32,
-    /// Maximum outstanding READs of a queue pair as the initiator.
-    pub reads_out: u32,
-    /// Maximum outstanding READs of a queue pair as the responder.
-    pub reads_in: u32,
-    /// Maximum depth of a work queue.
-    pub work_max: u32,
     /// Maximum size of a completion queue.
     pub completions_max: u32,
     /// Whether it has memory windows of type 2.
     pub windows: u32,
     /// Whether it supports on-demand paging for READs.
     pub on_demand: u32,
-    /// The link speed in Mbit/s, or 0 if unknown.
-    pub megabits_per_s: u32,
-    /// The port's MTU as an `ibv_mtu`: from 1 for 256 bytes to 5 for 4096.
-    pub mtu: u32,
-    /// 1 if the port is active.
-    pub active: u32,
-    /// 1 for Ethernet (RoCE), 0 for InfiniBand.
-    pub ethernet: u32,
-    /// The port's LID; 0 on Ethernet.
-    pub lid: u32,
-    /// The longest message.
-    pub message_max_bytes: u32,
+    /// Whether a remote key outlives the queue pairs, so that each of them needs its own registration.
+    pub keys_per_pair: u32,
+    /// The IP address of a libfabric domain, mapped to IPv6. Zeros if it has none.
+    pub address: [u8; 16],
 }
 
 /// Region flag: the local device may write to it.
@@ -81,13 +92,17 @@ pub const REGION_REMOTE_READ: u32 = 2;
 pub const REGION_WINDOWS: u32 = 4;
 /// Region flag: use on-demand paging instead of locking the pages.
 pub const REGION_ON_DEMAND: u32 = 8;
+/// Region flag: the device may reorder its accesses. Completions still follow their data.
+pub const REGION_RELAXED_ORDERING: u32 = 16;
 
 /// The keys of registered memory.
 #[repr(C)]
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Keys {
     /// The local key.
-    pub lkey: u32,
+    pub lkey: u64,
+    /// The address by which peers read the first byte.
+    pub remote_start: u64,
     /// The remote key.
     pub rkey: u32,
 }
@@ -120,6 +135,39 @@ pub struct ConnectionInfo {
     pub reads_in: u32,
     /// The GID in network byte order.
     pub gid: [u8; 16],
+    /// The name of the libfabric endpoint.
+    pub endpoint: EndpointName,
+}
+
+/// The name of a libfabric endpoint. It is empty for libibverbs.
+#[repr(C)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct EndpointName {
+    /// The name, followed by zeros.
+    pub bytes: [u8; ENDPOINT_BYTES],
+    /// Its length.
+    pub len: u32,
+}
+
+impl EndpointName {
+    /// Copies a name, and cuts it at [`ENDPOINT_BYTES`].
+    pub fn new(name: &[u8]) -> Self {
+        let len = name.len().min(ENDPOINT_BYTES);
+        let mut bytes = [0; ENDPOINT_BYTES];
+        bytes[..len].copy_from_slice(&name[..len]);
+        Self { bytes, len: len as u32 }
+    }
+
+    /// Returns the name.
+    pub fn as_bytes(&self) -> &[u8] {
+        &self.bytes[..ENDPOINT_BYTES.min(self.len as usize)]
+    }
+}
+
+impl Default for EndpointName {
+    fn default() -> Self {
+        Self::new(&[])
+    }
 }
 
 /// [`WorkRequest::kind`]: read remote memory.
@@ -143,16 +191,14 @@ pub struct WorkRequest {
     pub signalled: u32,
     /// The local address.
     pub address: *mut c_void,
-    /// The length in bytes.
-    pub len: u32,
     /// The local key.
-    pub lkey: u32,
+    pub lkey: u64,
     /// The remote address.
     pub remote: u64,
+    /// The length in bytes.
+    pub len: u32,
     /// The remote key, or the new key of a window.
     pub rkey: u32,
-    /// Padding.
-    pub zero: u32,
     /// The window to bind.
     pub window: *mut WindowHandle,
     /// The region to bind the window to.
@@ -170,7 +216,7 @@ pub struct ReceiveRequest {
     /// The length in bytes.
     pub len: u32,
     /// The local key.
-    pub lkey: u32,
+    pub lkey: u64,
 }
 
 /// A work completion.
@@ -220,9 +266,11 @@ pub struct Table {
     pub abi: u32,
     /// The size of this structure.
     pub size: u32,
-    /// Opens a port of the named device. On failure it returns null, and the last argument has the error.
-    pub open:
-        unsafe extern "C" fn(name: *const c_char, port: u32, info: *mut DeviceInfo) -> *mut DeviceHandle,
+    /// Writes the names of a libfabric provider's devices, each followed by a line feed. Returns the number of bytes.
+    /// The devices of libibverbs are listed in sysfs instead.
+    pub list: Option<unsafe extern "C" fn(provider: *const c_char, to: *mut u8, capacity: usize) -> usize>,
+    /// Opens a port. On failure it returns null, and the last argument has the error.
+    pub open: unsafe extern "C" fn(*const DeviceRequest, info: *mut DeviceInfo) -> *mut DeviceHandle,
     /// Closes a device. All its objects must have been destroyed.
     pub close: unsafe extern "C" fn(*mut DeviceHandle),
     /// Registers memory. On failure it returns null and sets `error`.
@@ -280,6 +328,6 @@ pub struct Table {
 }
 
 const _: () = assert!(
-    size_of::<WorkRequest>() == 64 && size_of::<ReceiveRequest>() == 24 && size_of::<WorkCompletion>() == 24
+    size_of::<WorkRequest>() == 64 && size_of::<ReceiveRequest>() == 32 && size_of::<WorkCompletion>() == 24
 );
-const _: () = assert!(size_of::<ConnectionInfo>() == 36 && size_of::<Table>() == 8 + 19 * 8);
+const _: () = assert!(size_of::<ConnectionInfo>() == 168 && size_of::<Table>() == 8 + 20 * 8);

@@ -167,7 +167,9 @@ impl Engine {
             Input::Withhold(job, blobs) => transfers.narrow_withheld(now, swarm, job, blobs),
             Input::Demand(blob) => transfers.demand_withheld(now, swarm, blob),
             Input::Prioritize(blob, pieces) => swarm.planner.prioritize(now, &blob, pieces),
-            Input::ForceFabric(node, fabric) => transport.force_fabric(now, node, fabric),
+            Input::ForceFabric(node, fabric, port) => {
+                transport.force_fabric(now, node, fabric, port.as_deref())
+            }
             Input::Stored(blob, size_bytes) => transfers.handle_stored(now, swarm, blob, size_bytes),
             Input::Draft(change) => transfers.handle_draft_change(now, swarm, *change),
             Input::Session(event) => self.handle_session_event(now, *event),

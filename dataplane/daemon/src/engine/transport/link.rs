@@ -41,6 +41,10 @@ pub(super) struct Link {
     opening_streams: Range<usize>,
     /// The only fabric to read over, and its rank. Set during a speed test.
     pub(super) forced_fabric: Option<(Fabric, u8)>,
+    /// The only RDMA port to read over.
+    pub(super) forced_port: Option<usize>,
+    /// The position among the RDMA paths at which the search for the next read's path starts.
+    next_rail: usize,
     /// The rank of TCP, while the calibration prefers TCP to the configured order.
     pub(super) calibrated_rank: Option<u8>,
     pub(super) counters: Arc<PeerCounters>,
@@ -63,6 +67,14 @@ pub(super) struct Path {
     /// Whether the path has rejected a read and is being closed.
     pub(super) broken: bool,
     pub(super) created_at: u64,
+    pub(super) rail: Option<Rail>,
+}
+
+/// The two ports of an RDMA path, each with the index that its own node gives it.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Rail {
+    pub(super) local: usize,
+    pub(super) remote: u8,
 }
 
 pub(super) fn is_packet_fabric(fabric: Fabric) -> bool {
@@ -85,6 +97,7 @@ impl Path {
             usable,
             broken: false,
             created_at: now,
+            rail: None,
             fabric,
             is_background: false,
             foreground_reads: 0,
@@ -118,6 +131,19 @@ impl Link {
 
     pub(super) fn paths_of<'a>(&'a self, set: &'a PathSet) -> impl Iterator<Item = &'a Path> {
         self.paths.iter().filter(|path| set.paths.contains(&path.id))
+    }
+
+    /// Returns the RDMA paths that are not being closed.
+    pub(super) fn rails(&self) -> impl Iterator<Item = (PathId, Rail)> {
+        self.fabrics
+            .sets
+            .iter()
+            .flat_map(|set| self.paths_of(set))
+            .filter_map(|path| Some((path.id, path.rail?)))
+    }
+
+    pub(super) fn has_rail_on(&self, port: usize) -> bool {
+        self.rails().any(|(_, rail)| rail.local == port)
     }
 
     pub(super) fn count_paths(&self, rank: u8) -> usize {
@@ -157,10 +183,12 @@ impl Link {
         self.usable_paths().next().is_some()
     }
 
-    fn usable_paths(&self) -> impl Iterator<Item = &Path> {
-        self.paths
-            .iter()
-            .filter(|path| path.usable && self.forced_fabric.is_none_or(|(_, rank)| path.rank == rank))
+    fn usable_paths(&self) -> impl Iterator<Item = &Path> + Clone {
+        self.paths.iter().filter(|path| {
+            path.usable
+                && self.forced_fabric.is_none_or(|(_, rank)| path.rank == rank)
+                && self.forced_port.is_none_or(|port| path.rail.is_some_and(|rail| rail.local == port))
+        })
     }
 
     /// Returns whether reads use a fabric that ranks above TCP, so that no streams are needed.
@@ -185,7 +213,7 @@ impl Link {
     /// Returns the least loaded path of the best fabric, unless it is full.
     pub(super) fn least_loaded_path(&mut self, is_in_other_zone: impl FnOnce() -> bool) -> Option<&mut Path> {
         let best = self.preferred_rank().or_else(|| self.usable_paths().map(|path| path.rank).min())?;
-        let candidates = self.paths.iter().filter(|path| path.usable && path.rank == best);
+        let candidates = self.usable_paths().filter(|path| path.rank == best);
         let (first, count) = (candidates.clone().next()?, candidates.clone().count());
         let (mut start, mut used) = (0, count);
         let reads_per_path = match (count > 1).then(is_in_other_zone) {
@@ -198,9 +226,13 @@ impl Link {
             used = count.min((1 + reads / reads_per_path) as usize);
             // An arbitrary but stable start spreads the peers over the workers of both sides.
             start = first.created_at as usize % count;
+        } else if first.fabric == Fabric::Rdma {
+            // Few reads at a time still use all rails.
+            start = self.next_rail % count;
         }
-        let path = candidates.cycle().skip(start).take(used).min_by_key(|path| path.outstanding_reads)?;
-        self.path_mut(path.id).filter(|path| path.outstanding_reads < path.max_reads)
+        let id = candidates.cycle().skip(start).take(used).min_by_key(|path| path.outstanding_reads)?.id;
+        self.next_rail = start + 1;
+        self.path_mut(id).filter(|path| path.outstanding_reads < path.max_reads)
     }
 
     /// Frees the slot that a read occupied on a path.
@@ -250,6 +282,8 @@ impl Links {
             streams_requested_at: None,
             opening_streams: 0..0,
             forced_fabric: None,
+            forced_port: None,
+            next_rail: 0,
             calibrated_rank: None,
             counters: self.metrics.peer(&node),
         })

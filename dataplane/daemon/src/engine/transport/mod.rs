@@ -21,6 +21,7 @@ mod backoff;
 mod connector;
 mod link;
 mod packets;
+mod pairing;
 mod peer_fabrics;
 mod queue_pairs;
 mod rdma;
@@ -304,9 +305,15 @@ impl Transport {
         }
     }
 
-    /// Restricts reads from a peer to one fabric. `None` lifts the restriction.
-    pub(super) fn force_fabric(&mut self, now: u64, node: NodeId, fabric: Option<Fabric>) {
-        self.connector.force_fabric(now, self.links.get_or_insert(node), fabric);
+    /// Restricts reads from a peer to one fabric, and perhaps one of its ports. `None` lifts the restriction.
+    pub(super) fn force_fabric(
+        &mut self,
+        now: u64,
+        node: NodeId,
+        fabric: Option<Fabric>,
+        port: Option<&str>,
+    ) {
+        self.connector.force_fabric(now, self.links.get_or_insert(node), fabric, port);
     }
 
     pub(super) fn handle_path_message(&mut self, now: u64, node: NodeId, message: PathMessage) {
@@ -323,10 +330,11 @@ impl Transport {
         let route = self.connector.workers.remove_route(path);
         tracing::debug!(peer = node.short(), path, %error, "path closed");
         let link = self.links.get_or_insert(node);
-        link.paths.retain(|other| other.id != path);
+        link.set_usable(path, false);
         if let Some(route) = route.filter(|route| route.fabric != Fabric::Tcp) {
             self.connector.handle_closed(now, link, path, route, error);
         }
+        link.paths.retain(|other| other.id != path);
     }
 
     /// Handles the failure of an RDMA port. Packet ports report their failures through their paths.
@@ -349,10 +357,17 @@ impl Transport {
                 let Some(rdma) = &mut self.connector.local.rdma else { return };
                 if let Some((worker, carrier)) = rdma.handle_reopened(now, port, result, &self.metrics) {
                     self.connector.workers.send(worker, Command::ReplaceCarrier(Box::new(carrier)));
-                    // The failed port may have caused these backoffs.
-                    self.links.iter_mut().for_each(|link| link.fabrics.reset_backoff(now, Fabric::Rdma));
+                    self.handle_port_news(now);
                 }
             }
+        }
+    }
+
+    /// Offers RDMA again, because a port is back or has new addresses. A peer that only reads cannot know that.
+    fn handle_port_news(&mut self, now: u64) {
+        for link in self.links.iter_mut() {
+            link.fabrics.reset_backoff(now, Fabric::Rdma);
+            link.fabrics.has_port_news = link.fabrics.was_attempted();
         }
     }
 
@@ -375,6 +390,9 @@ impl Transport {
     pub(super) fn maintain_paths(&mut self, now: u64) {
         if let Some(rdma) = &mut self.connector.local.rdma {
             rdma.reopen_due_ports(now);
+            if rdma.take_address_change() {
+                self.handle_port_news(now);
+            }
         } else if self.connector.local.packets.is_empty() {
             return;
         }

@@ -26,6 +26,8 @@ pub(super) struct SessionParams {
     pub(super) dialled: bool,
     /// Whether the session crosses gateways, which forward only TCP.
     pub(super) relayed: bool,
+    /// Whether the peer negotiates single RDMA ports. Otherwise each offer replaces all queue pairs.
+    pub(super) supports_rails: bool,
     /// The peer's address.
     pub(super) address: IpAddr,
     /// Serial number of the last packet path allocated before this session.
@@ -39,6 +41,12 @@ pub(super) struct PendingOffer {
     pub(super) fabrics: Vec<(Fabric, LocalEndpoints)>,
 }
 
+impl PendingOffer {
+    pub(super) fn starts_with_rdma(&self) -> bool {
+        matches!(self.fabrics.first(), Some((Fabric::Rdma, _)))
+    }
+}
+
 /// This node's side of an offered fabric.
 pub(super) enum LocalEndpoints {
     /// Each endpoint with its worker index.
@@ -46,7 +54,7 @@ pub(super) enum LocalEndpoints {
     Pairs(Vec<PendingPair>),
 }
 
-/// The paths that resulted from one accepted offer.
+/// The paths of one fabric.
 pub(super) struct PathSet {
     pub(super) fabric: Fabric,
     pub(super) rank: u8,
@@ -71,16 +79,17 @@ pub(super) struct PeerFabrics {
     pub(super) pair_step: Option<PairStep>,
     /// Time at which an offer from the peer was last considered.
     pub(super) last_incoming_offer: Option<u64>,
-    /// At most one set per fabric, except that RDMA may have a validated set and its unvalidated replacement.
+    /// At most one set per fabric.
     pub(super) sets: Vec<PathSet>,
     /// Start of the session's first negotiation, while it is in progress.
     first_attempt_at: Option<u64>,
     attempted: bool,
     backoffs: Vec<FabricFailures>,
-    /// Workers whose queue pair failed while others kept working, and the backoff for replacing them.
-    lost_pairs: Vec<usize>,
-    pair_failures: u32,
-    replace_pairs_at: u64,
+    /// The backoff for offering the RDMA ports that have no path, while others have one.
+    rail_attempts: u32,
+    add_rails_at: u64,
+    /// Whether the next offer should not wait for a read, because a local port has changed.
+    pub(super) has_port_news: bool,
 }
 
 impl PeerFabrics {
@@ -148,12 +157,12 @@ impl PeerFabrics {
         }
     }
 
-    /// Allows an immediate new attempt for a fabric and for lost queue pairs.
+    /// Allows an immediate new attempt for a fabric and for missing rails.
     pub(super) fn reset_backoff(&mut self, now: u64, fabric: Fabric) {
         if let Some(backoff) = self.backoffs.iter_mut().find(|backoff| backoff.fabric == fabric) {
             (backoff.failures, backoff.until) = (0, backoff.until.min(now));
         }
-        (self.pair_failures, self.replace_pairs_at) = (0, self.replace_pairs_at.min(now));
+        (self.rail_attempts, self.add_rails_at) = (0, self.add_rails_at.min(now));
     }
 
     /// Returns the fabrics that both nodes have and that have failed.
@@ -172,37 +181,22 @@ impl PeerFabrics {
         &mut self.backoffs[index]
     }
 
-    /// Records that a worker's queue pair failed while others keep working.
-    pub(super) fn record_lost_pair(&mut self, now: u64, worker: usize) {
-        if self.is_stable(now, Fabric::Rdma) {
-            self.pair_failures = 0;
-        }
-        if !self.lost_pairs.contains(&worker) {
-            self.lost_pairs.push(worker);
-        }
-        // Losses within one backoff period count as one failure.
-        if now >= self.replace_pairs_at {
-            self.back_off_replacement(now);
+    /// Records the loss of a queue pair that was created at `created_at`, while others keep working.
+    pub(super) fn record_lost_rail(&mut self, now: u64, created_at: u64) {
+        if is_stable(now, created_at) {
+            (self.rail_attempts, self.add_rails_at) = (0, retry_at(now, 1));
         }
     }
 
-    pub(super) fn record_replaced_pair(&mut self, worker: usize) {
-        self.lost_pairs.retain(|lost| *lost != worker);
+    /// Returns whether the ports without a path should be offered now.
+    pub(super) fn may_add_rails(&self, now: u64) -> bool {
+        let supports_rails = self.session.as_ref().is_some_and(|session| session.supports_rails);
+        supports_rails && now >= self.add_rails_at && self.is_validated(Fabric::Rdma)
     }
 
-    pub(super) fn clear_lost_pairs(&mut self) {
-        self.lost_pairs.clear();
-    }
-
-    /// Returns whether a lost queue pair should be replaced now. `is_open` tests a worker's port.
-    pub(super) fn is_replacement_due(&self, now: u64, is_open: impl Fn(usize) -> bool) -> bool {
-        let settled = self.sets.iter().all(|set| set.fabric != Fabric::Rdma || set.validated);
-        settled && now >= self.replace_pairs_at && self.lost_pairs.iter().any(|worker| is_open(*worker))
-    }
-
-    pub(super) fn back_off_replacement(&mut self, now: u64) {
-        self.pair_failures = self.pair_failures.saturating_add(1);
-        self.replace_pairs_at = retry_at(now, self.pair_failures);
+    pub(super) fn record_rail_attempt(&mut self, now: u64) {
+        self.rail_attempts = self.rail_attempts.saturating_add(1);
+        self.add_rails_at = retry_at(now, self.rail_attempts);
     }
 
     /// Clears the session's state. Timed backoffs carry over to the next session.
@@ -217,39 +211,19 @@ impl PeerFabrics {
 mod tests {
     use super::*;
 
-    fn set(fabric: Fabric, validated: bool, since: u64) -> PathSet {
-        PathSet { fabric, rank: 0, paths: vec![1], since, validated }
-    }
-
     #[test]
-    fn a_lost_queue_pair_is_replaced_with_growing_backoff() {
-        let mut fabrics = PeerFabrics { sets: vec![set(Fabric::Rdma, true, 0)], ..PeerFabrics::default() };
-        let all = |_| true;
-        assert!(!fabrics.is_replacement_due(0, all), "nothing is lost");
-        fabrics.record_lost_pair(0, 7);
-        let first = retry_at(0, 1);
-        assert!(!fabrics.is_replacement_due(first - 1, all) && fabrics.is_replacement_due(first, all));
-        assert!(!fabrics.is_replacement_due(first, |worker| worker != 7), "its port is still down");
-        fabrics.record_lost_pair(1, 8);
-        assert!(fabrics.is_replacement_due(first, all), "simultaneous losses count once");
-        fabrics.record_replaced_pair(8);
-        fabrics.back_off_replacement(first);
-        let second = retry_at(first, 2);
-        assert!(
-            second - first > first
-                && !fabrics.is_replacement_due(second - 1, all)
-                && fabrics.is_replacement_due(second, all)
-        );
-        // No further attempt starts while the new queue pairs are being validated.
-        fabrics.sets.push(set(Fabric::Rdma, false, second));
-        assert!(!fabrics.is_replacement_due(second, all));
-        fabrics.sets.pop();
-        fabrics.reset_backoff(first, Fabric::Rdma);
-        assert!(fabrics.is_replacement_due(first, all), "the port has recovered");
-        fabrics.record_replaced_pair(3);
-        assert!(fabrics.is_replacement_due(first, all), "another worker");
-        fabrics.record_replaced_pair(7);
-        assert!(!fabrics.is_replacement_due(u64::MAX, all));
+    fn missing_rails_are_offered_with_growing_backoff() {
+        let mut fabrics = PeerFabrics::default();
+        fabrics.record_rail_attempt(0);
+        fabrics.record_rail_attempt(0);
+        assert_eq!(fabrics.add_rails_at, retry_at(0, 2));
+        fabrics.record_lost_rail(1, 0);
+        assert_eq!(fabrics.add_rails_at, retry_at(0, 2), "a rail that flaps keeps its backoff");
+        let later = 3_600_000_000;
+        fabrics.record_lost_rail(later, 0);
+        assert_eq!(fabrics.add_rails_at, retry_at(later, 1));
+        fabrics.reset_backoff(later, Fabric::Rdma);
+        assert_eq!(fabrics.add_rails_at, later, "a port has recovered");
     }
 
     #[test]

@@ -2,24 +2,28 @@
 //! run on task threads.
 //!
 //! A peer gets one queue pair for each port that reaches it. One is enough, because a device keeps 32 READs
-//! per pair in flight. Each read uses the least loaded path, so a slower port gets fewer. Addresses and
-//! routes are looked up for every connection, because they can change.
+//! per pair in flight. Each read uses the least loaded path, so a slower port gets fewer. All ports of an operation
+//! work in parallel, because the kernel waits a second for a neighbour that does not answer.
 
 use std::sync::Arc;
+use std::thread;
 
 use velo_fabric::rdma::device::{
-    Address, Device, PreparedPair, Queue, RdmaError, addresses_of, select_route,
+    Address, AddressKind, Device, PreparedPair, Queue, RdmaError, Route, select_route,
 };
-use velo_fabric::rdma::table::ConnectionInfo;
+use velo_fabric::rdma::table::{ConnectionInfo, EndpointName};
 use velo_object::NodeId;
 
-use crate::session::paths::{
-    AcceptedPair, Gid, MAX_PAIR_ADDRESSES, OfferedFabric, OfferedPair, PairEnd, PathOffer,
+use super::pairing::pair_ports;
+use crate::session::paths::PathOffer;
+use crate::session::rails::{
+    AcceptedPair, AcceptedPort, Gid, MAX_PAIR_ADDRESSES, OfferedPair, OfferedPort, PairEnd, PortTraits,
 };
 
 /// A reservation for one queue pair on a port.
 pub(super) struct PairSlot {
     pub(super) port: usize,
+    pub(super) traits: PortTraits,
     pub(super) device: Device,
     pub(super) queue: Arc<Queue>,
 }
@@ -28,6 +32,9 @@ pub(super) struct PairSlot {
 /// instead.
 pub(super) struct PendingPair {
     pub(super) port: usize,
+    traits: PortTraits,
+    /// The peer's index of the other port, once it is connected.
+    pub(super) remote_port: u8,
     pub(super) prepared: PreparedPair,
     /// The port's addresses, best first.
     pub(super) addresses: Vec<Gid>,
@@ -44,10 +51,10 @@ pub(super) enum PairStep {
 pub(super) enum PairOperation {
     /// Create queue pairs for this node's offer.
     Prepare(Vec<PairSlot>),
-    /// Create queue pairs and connect them to those in the peer's offer.
-    Accept(Vec<PairSlot>, PathOffer),
+    /// Create queue pairs and connect them to these ports of the peer's offer.
+    Accept(Vec<PairSlot>, Vec<OfferedPort>, PathOffer),
     /// Connect offered queue pairs to those in the peer's response.
-    Connect(Vec<(PendingPair, AcceptedPair)>),
+    Connect(Vec<(PendingPair, AcceptedPort)>),
 }
 
 impl PairOperation {
@@ -62,7 +69,7 @@ impl PairOperation {
 
 pub(super) enum PairOutcome {
     Prepared,
-    Accepted { offer: PathOffer, accepted: Vec<AcceptedPair> },
+    Accepted { offer: PathOffer, accepted: Vec<AcceptedPort> },
     Connected,
 }
 
@@ -81,15 +88,15 @@ pub(super) struct PairBatch {
     pub(super) pairs: Vec<PendingPair>,
     /// Ports whose reservation was not used.
     pub(super) unused_ports: Vec<usize>,
-    /// One of the errors, if there were any.
-    pub(super) error: Option<PairError>,
+    /// The ports that failed. An error without a port concerns all of them.
+    pub(super) errors: Vec<(Option<usize>, PairError)>,
 }
 
 #[derive(Debug, thiserror::Error)]
 pub(super) enum PairError {
     /// No local address reaches the peer. An immediate retry would not help.
-    #[error("{0}")]
-    Unreachable(String),
+    #[error("no address of this node's RDMA ports has a route to one of the peer's")]
+    Unreachable,
     /// A device error, which may be temporary.
     #[error("{0}")]
     Device(String),
@@ -106,19 +113,32 @@ pub(super) fn run(node: NodeId, session: u64, operation: PairOperation) -> PairR
     let (step, mut batch) = (operation.step(), PairBatch::default());
     let outcome = match operation {
         PairOperation::Prepare(slots) => {
-            slots.into_iter().for_each(|slot| batch.add(slot.port, slot.prepare()));
+            in_parallel(slots, |slot| (slot.port, slot.prepare()))
+                .into_iter()
+                .for_each(|(port, pair)| batch.add(port, pair));
             PairOutcome::Prepared
         }
-        PairOperation::Accept(slots, offer) => {
-            let accepted = batch.accept(slots, &offer);
-            PairOutcome::Accepted { offer, accepted }
+        PairOperation::Accept(slots, offered, offer) => {
+            PairOutcome::Accepted { offer, accepted: batch.accept(&slots, &offered) }
         }
         PairOperation::Connect(pairs) => {
-            pairs.into_iter().for_each(|(pair, accepted)| batch.add(pair.port, pair.connect(&accepted)));
+            let connected = in_parallel(pairs, |(pair, accepted)| (pair.port, pair.connect(&accepted)));
+            connected.into_iter().for_each(|(port, pair)| batch.add(port, pair));
             PairOutcome::Connected
         }
     };
     PairResult { node, session, step, outcome, batch }
+}
+
+/// Maps each item on a thread of its own, and keeps their order.
+fn in_parallel<T: Send, R: Send>(items: impl IntoIterator<Item = T>, work: impl Fn(T) -> R + Sync) -> Vec<R> {
+    thread::scope(|scope| {
+        let threads: Vec<_> = items.into_iter().map(|item| scope.spawn(|| work(item))).collect();
+        threads
+            .into_iter()
+            .map(|thread| thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)))
+            .collect()
+    })
 }
 
 impl PairBatch {
@@ -127,79 +147,81 @@ impl PairBatch {
             Ok(pair) => self.pairs.push(pair),
             Err(error) => {
                 self.unused_ports.push(port);
-                self.error = Some(error);
+                self.errors.push((Some(port), error));
             }
         }
     }
 
-    /// Connects each offered queue pair to the first free slot that reaches it.
-    fn accept(&mut self, slots: Vec<PairSlot>, offer: &PathOffer) -> Vec<AcceptedPair> {
-        let mut accepted = Vec::new();
-        let mut slots: Vec<_> =
-            slots.into_iter().map(|slot| (current_addresses(&slot.device), slot)).collect();
-        let offered = offer.fabrics.iter().find_map(|fabric| match fabric {
-            OfferedFabric::Rdma(pairs) => Some(pairs),
-            OfferedFabric::Packets(_) => None,
+    /// Connects each offered port to the slot that suits it best.
+    fn accept(&mut self, slots: &[PairSlot], offered: &[OfferedPort]) -> Vec<AcceptedPort> {
+        let addresses: Vec<_> = slots.iter().map(|slot| current_addresses(&slot.device)).collect();
+        let route = |slot: usize, remote: usize| {
+            let remote = &offered[remote].pair;
+            // The default prefix of InfiniBand equals that of link-local addresses, but only InfiniBand has LIDs.
+            select_route(&addresses[slot], &remote.addresses)
+                .filter(|route| (route.from.kind == AddressKind::InfiniBand) == (remote.end.lid != 0))
+        };
+        let local_traits: Vec<_> = slots.iter().map(|slot| slot.traits).collect();
+        let remote_traits: Vec<_> = offered.iter().map(|port| port.traits).collect();
+        let pairs =
+            pair_ports(&local_traits, &remote_traits, |slot, remote| Some(route(slot, remote)?.reach));
+        let unpaired = (0..slots.len()).filter(|slot| pairs.iter().all(|pair| pair.0 != *slot));
+        self.unused_ports.extend(unpaired.map(|slot| slots[slot].port));
+        self.errors.extend(pairs.is_empty().then_some((None, PairError::Unreachable)));
+        let results = in_parallel(pairs, |(slot, remote)| {
+            let route = route(slot, remote).ok_or(PairError::Unreachable);
+            (
+                slots[slot].port,
+                route.and_then(|route| slots[slot].accept(route, remote as u8, &offered[remote])),
+            )
         });
-        for (offer_index, remote) in offered.into_iter().flatten().enumerate() {
-            for (slot_index, (addresses, slot)) in slots.iter().enumerate() {
-                match slot.accept(addresses, offer_index, remote) {
-                    Ok((pair, response)) => {
-                        self.pairs.push(pair);
-                        accepted.push(response);
-                        slots.swap_remove(slot_index);
-                        break;
-                    }
-                    // A device error is more informative than a port without a route.
-                    Err(_) if matches!(self.error, Some(PairError::Device(_))) => {}
-                    Err(error) => self.error = Some(error),
-                }
-            }
+        let mut accepted = Vec::new();
+        for (port, result) in results {
+            accepted.extend(result.as_ref().map(|(_, response)| response.clone()));
+            self.add(port, result.map(|(pair, _)| pair));
         }
-        self.unused_ports.extend(slots.iter().map(|(_, slot)| slot.port));
         accepted
     }
 }
 
 impl PairSlot {
-    fn create(&self, addresses: &[Address]) -> Result<PendingPair, PairError> {
-        let mut sequence = [0; 4];
-        getrandom::fill(&mut sequence).map_err(|error| PairError::Device(error.to_string()))?;
-        let sequence = u32::from_le_bytes(sequence) >> 8;
-        let prepared = self.device.create_queue_pair(&self.queue, sequence)?;
-        let addresses = addresses.iter().map(|address| address.gid).collect();
-        Ok(PendingPair { port: self.port, prepared, addresses })
-    }
-
     fn prepare(&self) -> Result<PendingPair, PairError> {
-        let pair = self.create(&current_addresses(&self.device))?;
-        if pair.addresses.is_empty() {
+        let addresses: Vec<_> = current_addresses(&self.device).iter().map(|address| address.gid).collect();
+        if addresses.is_empty() {
             return Err(PairError::Device(format!("{} has no address", self.device.port())));
         }
-        Ok(pair)
+        let sequence = getrandom::u32().map_err(|error| PairError::Device(error.to_string()))? >> 8;
+        let prepared = self.device.create_queue_pair(&self.queue, sequence)?;
+        Ok(PendingPair { port: self.port, traits: self.traits, remote_port: 0, prepared, addresses })
     }
 
     fn accept(
         &self,
-        addresses: &[Address],
-        offer_index: usize,
-        remote: &OfferedPair,
-    ) -> Result<(PendingPair, AcceptedPair), PairError> {
-        let (from, to) = select_route(addresses, &remote.addresses).ok_or_else(|| {
-            let reason = format!("no address of {} reaches one of the peer's devices", self.device.port());
-            PairError::Unreachable(reason)
-        })?;
-        let pair = self.create(addresses)?;
-        pair.prepared.connect(from.gid_index, &to_connection_info(&remote.end, to))?;
-        let accepted =
-            AcceptedPair { offer_index: offer_index as u8, to, end: pair.to_pair_end(), from: from.gid };
-        Ok((pair, accepted))
+        Route { from, to, .. }: Route<'_>,
+        offer_index: u8,
+        remote: &OfferedPort,
+    ) -> Result<(PendingPair, AcceptedPort), PairError> {
+        let pending = PendingPair { remote_port: remote.port, ..self.prepare()? };
+        pending
+            .prepared
+            .connect(from.gid_index, &to_connection_info(&remote.pair.end, to, &remote.endpoint))?;
+        let pair = AcceptedPair { offer_index, to, end: pending.to_pair_end(), from: from.gid };
+        let accepted = AcceptedPort { pair, port: self.port as u8, endpoint: pending.endpoint() };
+        Ok((pending, accepted))
     }
 }
 
 impl PendingPair {
-    pub(super) fn to_offer(&self) -> OfferedPair {
-        OfferedPair { end: self.to_pair_end(), addresses: self.addresses.clone() }
+    pub(super) fn to_offer(&self) -> OfferedPort {
+        // VLANs share the link-local address of their parent, and an offer lists each address once.
+        let is_first = |(index, gid): &(usize, &Gid)| !self.addresses[..*index].contains(gid);
+        let addresses = self.addresses.iter().enumerate().filter(is_first).map(|(_, gid)| *gid).collect();
+        let pair = OfferedPair { end: self.to_pair_end(), addresses };
+        OfferedPort { pair, port: self.port as u8, traits: self.traits, endpoint: self.endpoint() }
+    }
+
+    fn endpoint(&self) -> Vec<u8> {
+        self.prepared.connection_info().endpoint.as_bytes().to_vec()
     }
 
     /// Returns the connection parameters in the form that is sent to the peer.
@@ -214,19 +236,22 @@ impl PendingPair {
         }
     }
 
-    fn connect(self, accepted: &AcceptedPair) -> Result<Self, PairError> {
+    fn connect(
+        self,
+        AcceptedPort { pair: accepted, port, endpoint }: &AcceptedPort,
+    ) -> Result<Self, PairError> {
         let device = self.prepared.device();
         let addresses = current_addresses(device);
         let Some(from) = addresses.iter().find(|address| address.gid == accepted.to) else {
             return Err(PairError::Device(format!("{} does not have the address any more", device.port())));
         };
-        self.prepared.connect(from.gid_index, &to_connection_info(&accepted.end, accepted.from))?;
-        Ok(self)
+        self.prepared.connect(from.gid_index, &to_connection_info(&accepted.end, accepted.from, endpoint))?;
+        Ok(Self { remote_port: *port, ..self })
     }
 }
 
 /// Converts a peer's connection parameters to the form that the device takes.
-fn to_connection_info(end: &PairEnd, gid: Gid) -> ConnectionInfo {
+fn to_connection_info(end: &PairEnd, gid: Gid, endpoint: &[u8]) -> ConnectionInfo {
     ConnectionInfo {
         number: end.number,
         sequence: end.sequence,
@@ -234,11 +259,12 @@ fn to_connection_info(end: &PairEnd, gid: Gid) -> ConnectionInfo {
         lid: end.lid.into(),
         reads_in: end.reads_in.into(),
         gid,
+        endpoint: EndpointName::new(endpoint),
     }
 }
 
 fn current_addresses(device: &Device) -> Vec<Address> {
-    let mut addresses = addresses_of(device.port());
+    let mut addresses = device.addresses();
     addresses.truncate(MAX_PAIR_ADDRESSES);
     addresses
 }

@@ -2,24 +2,25 @@
 //!
 //! When a port goes down or its device is removed, both the engine and the worker drop their handles, because
 //! the removal may wait for that. After a backoff, a task polls the kernel's port state, reopens the port,
-//! and registers memory again. The worker then gets a new carrier and keeps its counters. A port that is down
-//! when velod starts is not used until the next start.
+//! and registers memory again. The worker then gets a new carrier and keeps its counters. A port that is
+//! unusable when velod starts has an idle worker, and recovers in the same way.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::{fmt, io};
 
-use velo_fabric::rdma::device::{Device, DevicePort, Plugin, Queue};
+use velo_config::Fabric;
+use velo_fabric::rdma::device::{Device, DevicePort, Queue};
 use velo_object::NodeId;
 
 use super::backoff::{is_stable, retry_at};
+use super::pairing;
 use super::queue_pairs::{self, PairOperation, PairResult, PairSlot, PendingPair};
 use super::rdma_setup::{RdmaSetup, RegisteredPort};
 use crate::carrier::PortCarrier;
 use crate::engine::task_queue::TaskQueue;
-use crate::fabrics::OpenDevice;
 use crate::metrics::Metrics;
-use crate::session::paths::MAX_PATHS_PER_OFFER;
+use crate::notes::Subject;
 
 /// Polling interval for a port that is down.
 const POLL_INTERVAL_US: u64 = 2_000_000;
@@ -35,9 +36,13 @@ pub(crate) struct RdmaFabric {
 struct Port {
     worker: usize,
     device_port: DevicePort,
-    plugin: Plugin,
-    /// `None` after a failure.
+    /// The last rate at which the link was up, and the NUMA node.
+    rate_bytes_per_s: Option<u64>,
+    numa: Option<usize>,
+    /// `None` while the port is unusable.
     handles: Option<(Device, Arc<Queue>)>,
+    /// The last reason for that.
+    problem: String,
     /// Number of queue pairs that exist or are reserved.
     pair_count: usize,
     max_pairs: usize,
@@ -50,6 +55,37 @@ impl Port {
     fn back_off(&mut self, now: u64) {
         self.failures = self.failures.saturating_add(1);
         self.reopen_at = Some(retry_at(now, self.failures));
+    }
+
+    /// Records an attempt to open the port, and returns its new carrier if it succeeded.
+    fn record_attempt(
+        &mut self,
+        now: u64,
+        result: Option<anyhow::Result<RegisteredPort>>,
+        metrics: &Metrics,
+    ) -> Option<PortCarrier> {
+        match result {
+            Some(Ok(RegisteredPort { carrier, device, queue, max_pairs })) => {
+                self.rate_bytes_per_s = device.rate_bytes_per_s();
+                self.handles = Some((device, queue));
+                (self.max_pairs, self.opened_at, self.reopen_at) = (max_pairs, now, None);
+                return Some(carrier);
+            }
+            Some(Err(error)) => {
+                self.back_off(now);
+                self.problem = error.to_string();
+                metrics.notes.set(
+                    Subject::Port(self.worker),
+                    format!("the fabric rdma skips {}: {error}", self.device_port),
+                );
+            }
+            None => {
+                self.reopen_at = Some(now + POLL_INTERVAL_US);
+                self.problem =
+                    format!("the link of {} is down (see `rdma link` and `ip address`)", self.device_port);
+            }
+        }
+        None
     }
 }
 
@@ -65,7 +101,6 @@ enum DeviceTask {
     Close(Device, Arc<Queue>),
     Reopen {
         port: usize,
-        plugin: Plugin,
         device_port: DevicePort,
     },
 }
@@ -94,8 +129,8 @@ impl DeviceTask {
             Self::Pairs { node, session, operation } => {
                 Some(DeviceEvent::Pairs(queue_pairs::run(node, session, operation)))
             }
-            Self::Reopen { port, plugin, device_port } => {
-                Some(DeviceEvent::Reopened { port, result: setup.reopen(plugin, &device_port) })
+            Self::Reopen { port, device_port } => {
+                Some(DeviceEvent::Reopened { port, result: setup.open(&device_port) })
             }
             Self::Destroy(pairs) => {
                 drop(pairs);
@@ -114,25 +149,47 @@ impl RdmaFabric {
         Self { rank, ports: Vec::new(), setup: Arc::new(setup), tasks: TaskQueue::new(VecDeque::pop_front) }
     }
 
-    /// Registers a port at startup, and returns the carrier for its worker.
-    pub(crate) fn add_port(&mut self, worker: usize, device: OpenDevice) -> anyhow::Result<PortCarrier> {
-        let RegisteredPort { carrier, plugin, device, queue, max_pairs } = self.setup.register(device)?;
-        self.ports.push(Port {
+    /// Adds a port at startup, and returns the carrier for its worker.
+    pub(crate) fn add_port(
+        &mut self,
+        worker: usize,
+        device_port: DevicePort,
+        metrics: &Metrics,
+    ) -> PortCarrier {
+        let result = self.setup.open(&device_port);
+        let mut port = Port {
             worker,
-            device_port: device.port().clone(),
-            plugin,
-            handles: Some((device, queue)),
+            rate_bytes_per_s: None,
+            numa: device_port.numa_node(),
+            device_port,
+            handles: None,
+            problem: String::new(),
             pair_count: 0,
-            max_pairs,
+            max_pairs: 0,
             failures: 0,
             opened_at: 0,
             reopen_at: None,
-        });
-        Ok(carrier)
+        };
+        let carrier = port.record_attempt(0, result, metrics);
+        let carrier =
+            carrier.unwrap_or_else(|| PortCarrier::unusable(&port.device_port, port.problem.clone()));
+        self.ports.push(port);
+        carrier
     }
 
-    pub(crate) fn has_ports(&self) -> bool {
-        !self.ports.is_empty()
+    /// Reports the fabric as off while none of its ports is usable.
+    pub(crate) fn publish_state(&self, metrics: &Metrics) {
+        // An error says more than a link that is down, which may be a spare port.
+        let worst = self.ports.iter().min_by_key(|port| (port.handles.is_none(), port.failures == 0));
+        metrics.set_off(
+            Fabric::Rdma,
+            worst.filter(|port| port.handles.is_none()).map(|port| port.problem.clone()),
+        );
+    }
+
+    /// Returns the provider of libfabric, which is empty for libibverbs.
+    pub(super) fn provider(&self) -> &str {
+        self.setup.plugin.provider()
     }
 
     /// Starts the task threads. `send` delivers a result, and returns false if the engine has stopped.
@@ -153,23 +210,37 @@ impl RdmaFabric {
         self.ports[port].worker
     }
 
-    pub(super) fn device_port_of(&self, worker: usize) -> Option<&DevicePort> {
-        self.ports.iter().find(|port| port.worker == worker).map(|port| &port.device_port)
+    pub(super) fn device_port_of(&self, port: usize) -> &DevicePort {
+        &self.ports[port].device_port
     }
 
-    pub(super) fn is_open(&self, worker: usize) -> bool {
-        self.ports.iter().any(|port| port.worker == worker && port.handles.is_some())
+    pub(super) fn find_port(&self, label: &str) -> Option<usize> {
+        self.ports.iter().position(|port| port.device_port.label() == label)
     }
 
-    /// Reserves up to `count` queue pairs, at most one per port.
-    pub(super) fn reserve(&mut self, count: usize) -> Vec<PairSlot> {
-        let free = self.ports.iter_mut().enumerate().filter(|(_, port)| port.pair_count < port.max_pairs);
-        let slots = free.filter_map(|(index, port)| {
-            let (device, queue) = port.handles.clone()?;
-            port.pair_count += 1;
-            Some(PairSlot { port: index, device, queue })
-        });
-        slots.take(count.min(MAX_PATHS_PER_OFFER)).collect()
+    /// Reserves up to `count` queue pairs, one on each usable port for which `is_wanted` is true.
+    pub(super) fn reserve(&mut self, count: usize, is_wanted: impl Fn(usize) -> bool) -> Vec<PairSlot> {
+        let is_free = |(index, port): &(usize, &Port)| port.pair_count < port.max_pairs && is_wanted(*index);
+        let free = self.ports.iter().enumerate().filter(is_free);
+        let free: Vec<_> =
+            free.filter_map(|(index, port)| Some((index, port.handles.clone()?))).take(count).collect();
+        if free.is_empty() {
+            return Vec::new();
+        }
+        let traits = pairing::traits(
+            &self.ports.iter().map(|port| (port.rate_bytes_per_s, port.numa)).collect::<Vec<_>>(),
+        );
+        let reserve = |(port, (device, queue)): (usize, _)| {
+            self.ports[port].pair_count += 1;
+            PairSlot { port, traits: traits[port], device, queue }
+        };
+        free.into_iter().map(reserve).collect()
+    }
+
+    /// Returns whether the addresses of a port have changed since the last call.
+    pub(super) fn take_address_change(&self) -> bool {
+        let devices = self.ports.iter().filter_map(|port| port.handles.as_ref());
+        devices.filter(|(device, _)| device.take_address_change()).count() > 0
     }
 
     /// Returns one reservation to a port.
@@ -196,11 +267,18 @@ impl RdmaFabric {
     }
 
     /// Closes a worker's failed port. On the first call, returns its name and the number of remaining ports.
-    pub(super) fn close_failed_port(&mut self, worker: usize) -> Option<(String, usize)> {
+    pub(super) fn close_failed_port(
+        &mut self,
+        worker: usize,
+        error: &str,
+        metrics: &Metrics,
+    ) -> Option<(String, usize)> {
         let port = self.ports.iter_mut().find(|port| port.worker == worker)?;
         let (device, queue) = port.handles.take()?;
         self.tasks.push(DeviceTask::Close(device, queue));
         let name = port.device_port.to_string();
+        error.clone_into(&mut port.problem);
+        self.publish_state(metrics);
         Some((name, self.ports.iter().filter(|port| port.handles.is_some()).count()))
     }
 
@@ -216,8 +294,7 @@ impl RdmaFabric {
     pub(super) fn reopen_due_ports(&mut self, now: u64) {
         for (index, port) in self.ports.iter_mut().enumerate() {
             if port.reopen_at.take_if(|at| now >= *at).is_some() {
-                let (plugin, device_port) = (port.plugin, port.device_port.clone());
-                self.tasks.push(DeviceTask::Reopen { port: index, plugin, device_port });
+                self.tasks.push(DeviceTask::Reopen { port: index, device_port: port.device_port.clone() });
             }
         }
     }
@@ -230,20 +307,13 @@ impl RdmaFabric {
         result: Option<anyhow::Result<RegisteredPort>>,
         metrics: &Metrics,
     ) -> Option<(usize, PortCarrier)> {
-        let port = self.ports.get_mut(port)?;
-        match result {
-            Some(Ok(RegisteredPort { carrier, device, queue, max_pairs, .. })) => {
-                port.handles = Some((device, queue));
-                (port.max_pairs, port.opened_at, port.reopen_at) = (max_pairs, now, None);
-                metrics.note(format!("rdma at {} is back and is used again", port.device_port));
-                return Some((port.worker, carrier));
-            }
-            Some(Err(error)) => {
-                port.back_off(now);
-                metrics.note(format!("rdma at {} is up again but cannot be used: {error}", port.device_port));
-            }
-            None => port.reopen_at = Some(now + POLL_INTERVAL_US),
-        }
-        None
+        let carrier = self.ports[port].record_attempt(now, result, metrics);
+        self.publish_state(metrics);
+        let (carrier, port) = (carrier?, &self.ports[port]);
+        metrics.notes.set(
+            Subject::Port(port.worker),
+            format!("rdma at {} is back and is used again", port.device_port),
+        );
+        Some((port.worker, carrier))
     }
 }

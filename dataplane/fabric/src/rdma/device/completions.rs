@@ -20,8 +20,8 @@ use super::regions::{self, Purpose, Region};
 use super::requests::{Kind, Pair};
 use crate::pool::Buffer;
 use crate::rdma::table::{
-    ASYNC_DEVICE, ASYNC_PAIR, ASYNC_PORT_DOWN, AsyncEvent, BATCH, WORK_BIND, WORK_INVALIDATE, WORK_READ,
-    WORK_SEND, WorkCompletion, WorkRequest,
+    ASYNC_ADDRESSES, ASYNC_DEVICE, ASYNC_PAIR, ASYNC_PORT_DOWN, AsyncEvent, BATCH, WORK_BIND,
+    WORK_INVALIDATE, WORK_READ, WORK_SEND, WorkCompletion, WorkRequest,
 };
 use crate::rdma::verbs::{Event, LeaseMode, QueuePair, Span, Verbs, WorkError};
 
@@ -287,6 +287,7 @@ impl Completions {
                 self.deferred.push_back(Deferred::Failed { qp: event.number, error: WorkError::Remote });
                 return;
             }
+            (1, ASYNC_ADDRESSES) => return self.queue.owner().record_address_change(),
             (1, ASYNC_PORT_DOWN) => "its port is down",
             (1, ASYNC_DEVICE) => "it was removed or has stopped working",
             (1, _) => return,
@@ -309,6 +310,8 @@ impl Completions {
             self.poll_async_event();
             if self.queue.owner().is_removed() {
                 self.fail_device("it is being removed");
+            } else if self.queue.owner().has_lost_its_address() {
+                self.fail_device("its address was removed");
             }
         }
     }
@@ -345,7 +348,6 @@ const EMPTY_WORK: WorkRequest = WorkRequest {
     lkey: 0,
     remote: 0,
     rkey: 0,
-    zero: 0,
     window: null_mut(),
     region: null_mut(),
 };
@@ -412,7 +414,10 @@ impl Verbs for Completions {
             let Some(region) = regions::find_containing(regions, memory, Purpose::Leased) else {
                 return false;
             };
-            let mut rkey = region.keys.rkey;
+            let mut own_regions = pair.prepared.iter().flat_map(|prepared| &prepared.lease_regions);
+            let region = own_regions.find(|region| region.contains(address.addr())).unwrap_or(region);
+            let (mut rkey, handle) = (region.keys.rkey, region.handle);
+            let remote_address = region.remote_address(address.addr());
             if lease_mode == LeaseMode::Windows {
                 let window =
                     pair.prepared.as_mut().and_then(|prepared| prepared.windows.get_mut(tag as usize));
@@ -426,13 +431,13 @@ impl Verbs for Completions {
                     len,
                     rkey,
                     window: window.handle.as_ptr(),
-                    region: region.handle.as_ptr(),
+                    region: handle.as_ptr(),
                     ..EMPTY_WORK
                 };
                 pair.push(Kind::Bind, tag, work, &[]);
             }
             pair.lease_keys[tag as usize] = rkey;
-            span = Some(Span { address: address as u64, rkey, len });
+            span = Some(Span { address: remote_address, rkey, len });
             true
         });
         span

@@ -1,7 +1,7 @@
 //! A fake device behind the plugin's table. It records its calls, and fails on request.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::ffi::{CStr, c_char, c_int, c_void};
+use std::ffi::{CStr, c_int, c_void};
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::ptr;
 use std::sync::Arc;
@@ -10,10 +10,10 @@ use std::time::Duration;
 
 use parking_lot::{Condvar, Mutex};
 
-use super::{Device, DevicePort, Plugin, RdmaError};
+use super::{Device, DevicePort, Plugin, PortOptions, RdmaError};
 use crate::rdma::table::{
-    ABI, AsyncEvent, ConnectionInfo, DeviceHandle, DeviceInfo, Keys, PairHandle, PairRequest, QueueHandle,
-    ReceiveRequest, RegionHandle, Table, WindowHandle, WorkCompletion, WorkRequest,
+    ABI, AsyncEvent, ConnectionInfo, DeviceHandle, DeviceInfo, DeviceRequest, Keys, PairHandle, PairRequest,
+    QueueHandle, ReceiveRequest, RegionHandle, Table, WindowHandle, WorkCompletion, WorkRequest,
 };
 
 static FAKES: Mutex<BTreeMap<String, Arc<Fake>>> = Mutex::new(BTreeMap::new());
@@ -70,7 +70,8 @@ impl Fake {
     }
 
     fn open(&self) -> Result<Device, RdmaError> {
-        Device::open(Plugin { table: &TABLE }, &DevicePort { device: self.name.clone(), number: 1 })
+        let plugin = Plugin { table: &TABLE, provider: String::new() };
+        Device::open(&plugin, &DevicePort { device: self.name.clone(), number: 1 }, PortOptions::default())
     }
 
     /// Returns the current registrations.
@@ -141,12 +142,12 @@ unsafe fn fake<'a, H>(handle: *mut H) -> &'a Fake {
     unsafe { &*handle.cast::<Fake>() }
 }
 
-unsafe extern "C" fn open(name: *const c_char, _: u32, info: *mut DeviceInfo) -> *mut DeviceHandle {
+unsafe extern "C" fn open(request: *const DeviceRequest, info: *mut DeviceInfo) -> *mut DeviceHandle {
     // SAFETY: the table's contract.
-    let (name, info) = unsafe { (CStr::from_ptr(name), &mut *info) };
+    let (name, info) = unsafe { (CStr::from_ptr((*request).name), &mut *info) };
     let fake = FAKES.lock()[name.to_str().unwrap()].clone();
     let windows = u32::from(fake.windows[0].load(Ordering::Relaxed));
-    *info = DeviceInfo { completions_max: 1 << 20, active: 1, ethernet: 1, windows, ..DeviceInfo::default() };
+    *info = DeviceInfo { completions_max: 1 << 20, windows, ..DeviceInfo::default() };
     Arc::into_raw(fake).cast_mut().cast()
 }
 
@@ -287,6 +288,7 @@ unsafe extern "C" fn receive(_: *mut PairHandle, _: *const ReceiveRequest, count
 static TABLE: Table = Table {
     abi: ABI,
     size: size_of::<Table>() as u32,
+    list: None,
     open,
     close,
     register,

@@ -1,5 +1,5 @@
-//! Real devices, through the plugin `velo-fabric-rdma`. It is opened at run time, so that velod also runs
-//! where libibverbs is not installed.
+//! Real devices, through the plugin `velo-fabric-rdma` or `velo-fabric-libfabric`. It is opened at run time, so
+//! that velod also runs where neither library is installed.
 //!
 //! A [`Device`] is one port of a device, opened once in a process. Registering memory and connecting queue
 //! pairs may block, and happens on other threads. Each worker has its own [`Completions`], which implements
@@ -14,6 +14,8 @@ mod error;
 #[cfg(test)]
 mod fake_table;
 mod pair;
+mod plugin;
+mod ports;
 mod queue;
 mod regions;
 mod requests;
@@ -22,70 +24,38 @@ mod route;
 pub use completions::Completions;
 pub use error::RdmaError;
 pub use pair::PreparedPair;
+pub use plugin::{EFA_PROVIDER, Plugin};
+pub use ports::{DevicePort, ports};
 pub use queue::Queue;
-pub use regions::{Purpose, Registered, locked_bytes};
-pub use route::{Address, AddressKind, addresses, addresses_of, is_active, select_route};
+pub use regions::{Purpose, Registered};
+pub use route::{Address, AddressKind, Reach, Route, addresses, select_route};
 
 use std::ffi::CString;
-use std::path::{Path, PathBuf};
+use std::io;
+use std::net::{Ipv6Addr, UdpSocket};
+use std::path::PathBuf;
 use std::ptr::NonNull;
 use std::sync::Arc;
-use std::sync::atomic::AtomicU64;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use parking_lot::Mutex;
 
-use super::table::{ABI, ConnectionInfo, DeviceHandle, DeviceInfo, PairRequest, SYMBOL, Table};
+use super::table::{ConnectionInfo, DeviceHandle, DeviceInfo, DeviceRequest, PairRequest, Table};
 use super::verbs::LeaseMode;
-use crate::plugin::{PluginError, PluginSpec, open};
 use queue::COMPLETIONS_PER_PAIR;
 use regions::Region;
 
-const SPEC: PluginSpec = PluginSpec {
-    library: "RDMA",
-    file: "libvelo_fabric_rdma.so",
-    variable: "VELO_RDMA_PLUGIN",
-    symbol: SYMBOL,
-    abi: ABI,
-    install: "libibverbs (Debian: ibverbs-providers)",
-    build: "cargo build -p velo-fabric-rdma --features libibverbs",
-};
-
-/// The opened plugin.
-#[derive(Clone, Copy)]
-pub struct Plugin {
-    table: &'static Table,
-}
-
-impl Plugin {
-    /// Loads the plugin from `path`, from `VELO_RDMA_PLUGIN`, or from beside the executable or `../lib/velo`.
-    ///
-    /// # Errors
-    /// [`PluginError`].
-    pub fn open(path: Option<&Path>) -> Result<Self, PluginError> {
-        // SAFETY: the symbol is a `Table`, and libibverbs' initialisers have no effect on Rust state.
-        Ok(Self { table: unsafe { open(&SPEC, path) }? })
-    }
-}
-
-impl std::fmt::Debug for Plugin {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Plugin").finish_non_exhaustive()
-    }
-}
-
-/// Identifies a port of a device.
-#[derive(Debug, Clone, PartialEq, Eq, Hash)]
-pub struct DevicePort {
-    /// The kernel's name of the device.
-    pub device: String,
-    /// The port, from 1.
-    pub number: u32,
-}
-
-impl std::fmt::Display for DevicePort {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "{} port {}", self.device, self.number)
-    }
+/// The settings of a port that depend on the network.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct PortOptions {
+    /// Whether the device may reorder its accesses to pools.
+    pub relaxed_ordering: bool,
+    /// The traffic class.
+    pub traffic_class: u8,
+    /// The service level.
+    pub service_level: u8,
+    /// The partition key, or 0 for the first one.
+    pub partition: u16,
 }
 
 /// A shared handle to an open port. It is closed when all handles and dependent objects are dropped.
@@ -99,6 +69,13 @@ struct Shared {
     handle: NonNull<DeviceHandle>,
     port: DevicePort,
     info: DeviceInfo,
+    relaxed_ordering: bool,
+    rate_bytes_per_s: Option<u64>,
+    /// Cached, because reading a GID table takes up to 1,024 files.
+    addresses: Mutex<Option<Vec<Address>>>,
+    /// The worker sets both flags, and must not wait for the lock.
+    stale_addresses: AtomicBool,
+    has_new_addresses: AtomicBool,
     /// The uverbs entry in sysfs, which disappears first when the device is removed.
     sysfs_entry: Option<PathBuf>,
     regions: Mutex<Vec<Arc<Region>>>,
@@ -116,32 +93,53 @@ impl Device {
     ///
     /// # Errors
     /// [`RdmaError`] if the device is missing, inaccessible or unsuitable.
-    pub fn open(plugin: Plugin, port: &DevicePort) -> Result<Self, RdmaError> {
-        let device_error = |error| RdmaError::device(port, "opening it", error);
-        let name = CString::new(port.device.as_str()).map_err(|_| device_error(-libc::EINVAL))?;
+    pub fn open(plugin: &Plugin, port: &DevicePort, options: PortOptions) -> Result<Self, RdmaError> {
+        let open_error = |error| RdmaError::opening(port, plugin.provider(), options.partition, error);
+        let c_string = |text: &str| CString::new(text).map_err(|_| open_error(-libc::EINVAL));
+        let (provider, name) = (c_string(plugin.provider())?, c_string(&port.device)?);
+        let PortOptions { relaxed_ordering, traffic_class, service_level, partition } = options;
+        let request = DeviceRequest {
+            provider: provider.as_ptr(),
+            name: name.as_ptr(),
+            port: port.number,
+            partition,
+            traffic_class,
+            service_level,
+        };
         let mut info = DeviceInfo::default();
-        // SAFETY: `name` is a C string, and the other pointers are valid.
-        let handle = unsafe { (plugin.table.open)(name.as_ptr(), port.number, &mut info) };
-        let handle = NonNull::new(handle).ok_or_else(|| device_error(info.error))?;
-        let (table, port) = (plugin.table, port.clone());
+        let table = plugin.table;
+        // SAFETY: the request has C strings, and both pointers are valid.
+        let handle = NonNull::new(unsafe { (table.open)(&request, &mut info) })
+            .ok_or_else(|| open_error(info.error))?;
         if info.windows != 0 && !supports_windows(table, handle) {
             tracing::info!(%port, "the driver has no memory windows although the device does: peers can read the whole lease pool");
             info.windows = 0;
         }
-        let (entry, regions) = (route::uverbs_entry(&port.device), Mutex::new(Vec::new()));
-        let planned_lock_bytes = AtomicU64::new(0);
+        let domain_address = (!plugin.provider().is_empty()).then(|| Address {
+            port: port.clone(),
+            gid_index: 0,
+            gid: info.address,
+            ip: Ipv6Addr::from(info.address).to_canonical(),
+            kind: AddressKind::Libfabric,
+            interface: None,
+        });
         let device = Self {
             shared: Arc::new(Shared {
                 table,
                 handle,
-                port,
+                port: port.clone(),
                 info,
-                sysfs_entry: entry,
-                regions,
-                planned_lock_bytes,
+                relaxed_ordering,
+                rate_bytes_per_s: port.rate_bytes_per_s(),
+                addresses: Mutex::new(domain_address.map(|address| vec![address])),
+                stale_addresses: AtomicBool::new(false),
+                has_new_addresses: AtomicBool::new(false),
+                sysfs_entry: port.uverbs_entry(),
+                regions: Mutex::default(),
+                planned_lock_bytes: AtomicU64::new(0),
             }),
         };
-        if device.supports_reliable_connections() {
+        if !plugin.provider().is_empty() || device.supports_reliable_connections() {
             Ok(device)
         } else {
             Err(RdmaError::NoReliableConnections { device: device.port().device.clone() })
@@ -176,6 +174,13 @@ impl Device {
         self.shared.sysfs_entry.as_ref().is_some_and(|entry| !entry.exists())
     }
 
+    /// Whether the host no longer has the IP address of a libfabric domain, which reports no events.
+    pub fn has_lost_its_address(&self) -> bool {
+        let ip = Ipv6Addr::from(self.shared.info.address).to_canonical();
+        !ip.is_unspecified()
+            && UdpSocket::bind((ip, 0)).is_err_and(|error| error.kind() == io::ErrorKind::AddrNotAvailable)
+    }
+
     /// Returns the device name and port number.
     pub fn port(&self) -> &DevicePort {
         &self.shared.port
@@ -186,9 +191,23 @@ impl Device {
         if self.shared.info.windows != 0 { LeaseMode::Windows } else { LeaseMode::WholePool }
     }
 
-    /// Whether its port is up.
-    pub fn is_active(&self) -> bool {
-        self.shared.info.active != 0
+    /// Returns the port's addresses, best first. May block.
+    pub fn addresses(&self) -> Vec<Address> {
+        let mut addresses = self.shared.addresses.lock();
+        if self.shared.stale_addresses.swap(false, Ordering::AcqRel) {
+            *addresses = None;
+        }
+        addresses.get_or_insert_with(|| route::addresses_of(self.port())).clone()
+    }
+
+    /// Whether the port's addresses or partitions have changed since the last call.
+    pub fn take_address_change(&self) -> bool {
+        self.shared.has_new_addresses.swap(false, Ordering::AcqRel)
+    }
+
+    fn record_address_change(&self) {
+        self.shared.stale_addresses.store(true, Ordering::Release);
+        self.shared.has_new_addresses.store(true, Ordering::Release);
     }
 
     /// Returns the maximum number of queue pairs for one completion queue.
@@ -198,8 +217,7 @@ impl Device {
 
     /// Returns the link speed, if known.
     pub fn rate_bytes_per_s(&self) -> Option<u64> {
-        let megabits = u64::from(self.shared.info.megabits_per_s);
-        (megabits > 0).then_some(megabits * 1_000_000 / 8)
+        self.shared.rate_bytes_per_s
     }
 }
 

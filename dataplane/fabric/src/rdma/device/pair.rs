@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use super::error::RdmaError;
 use super::queue::Queue;
+use super::regions::Region;
 use super::{Device, Shared};
 use crate::rdma::limits::{
     MESSAGE_BYTES, PAIR_LOCKED_BYTES, READS_PER_PATH, RECEIVES_PER_PATH, SENDS_PER_PATH,
@@ -42,6 +43,8 @@ pub struct PreparedPair {
     region: NonNull<RegionHandle>,
     keys: Keys,
     pub(super) windows: Vec<Window>,
+    /// Its own registrations of the leased pools, if the device needs them.
+    pub(super) lease_regions: Vec<Region>,
     /// Whether destruction was already attempted.
     destroy_attempted: bool,
 }
@@ -92,8 +95,10 @@ impl Device {
             region,
             keys,
             windows: Vec::new(),
+            lease_regions: Vec::new(),
             destroy_attempted: false,
         };
+        prepared.lease_regions = self.register_for_pair()?;
         if self.lease_mode() == LeaseMode::Windows {
             for _ in 0..READS_PER_PATH {
                 let mut rkey = 0;
@@ -212,13 +217,14 @@ impl PreparedPair {
             }
             (table.deregister)(self.region.as_ptr());
         }
-        true
+        self.lease_regions.drain(..).all(|mut region| region.close())
     }
 }
 
 impl Drop for PreparedPair {
     fn drop(&mut self) {
         if !self.try_destroy() {
+            self.lease_regions.clear();
             // Leak the receive buffers, because the device may still write to them.
             std::mem::forget(std::mem::take(&mut self.receive_buffers));
         }

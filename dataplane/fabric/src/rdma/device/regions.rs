@@ -17,7 +17,8 @@ use super::{Device, Shared};
 use crate::pool::{Buffer, Pool};
 use crate::rdma::limits::{PAIR_LOCKED_BYTES, REGION_MAX_BYTES};
 use crate::rdma::table::{
-    Keys, REGION_LOCAL_WRITE, REGION_ON_DEMAND, REGION_REMOTE_READ, REGION_WINDOWS, RegionHandle, Table,
+    Keys, REGION_LOCAL_WRITE, REGION_ON_DEMAND, REGION_RELAXED_ORDERING, REGION_REMOTE_READ, REGION_WINDOWS,
+    RegionHandle, Table,
 };
 use crate::rdma::verbs::LeaseMode;
 
@@ -52,7 +53,8 @@ pub(super) struct Region {
     start: usize,
     len: usize,
     /// Keeps the memory mapped.
-    _pool: Pool,
+    pool: Pool,
+    is_closed: bool,
 }
 
 // SAFETY: the plugin allows use from any thread, and the pool owns the memory.
@@ -64,13 +66,24 @@ impl Region {
     pub(super) fn contains(&self, address: usize) -> bool {
         (self.start..self.start + self.len).contains(&address)
     }
+
+    /// Returns the address by which peers read a byte of the region.
+    pub(super) fn remote_address(&self, address: usize) -> u64 {
+        self.keys.remote_start + (address - self.start) as u64
+    }
+
+    /// Deregisters the region. Returns false if the device refuses.
+    pub(super) fn close(&mut self) -> bool {
+        // SAFETY: the region is deregistered once, after the queue pairs and windows that use it, which hold
+        // the device.
+        std::mem::replace(&mut self.is_closed, true)
+            || unsafe { (self.table.deregister)(self.handle.as_ptr()) } == 0
+    }
 }
 
 impl Drop for Region {
     fn drop(&mut self) {
-        // SAFETY: the region is deregistered once, after the queue pairs and windows that use it, which hold
-        // the device.
-        unsafe { (self.table.deregister)(self.handle.as_ptr()) };
+        self.close();
     }
 }
 
@@ -103,6 +116,14 @@ impl Device {
             .map(|from| (start + from, REGION_MAX_BYTES.min(len - from)))
             .collect();
         let shared = &*self.shared;
+        let flags = extra_flags
+            | match (purpose, self.lease_mode()) {
+                // This registration only locks the pages. Peers get keys from `register_for_pair`.
+                (Purpose::Leased, _) if shared.info.keys_per_pair != 0 => REGION_LOCAL_WRITE,
+                (Purpose::Leased, LeaseMode::WholePool) => REGION_REMOTE_READ,
+                (Purpose::Leased, LeaseMode::Windows) => REGION_WINDOWS,
+                (Purpose::ReadTarget, _) => REGION_LOCAL_WRITE,
+            };
         let threads = thread::available_parallelism().map_or(1, usize::from).min(slices.len());
         let mut new_regions = Vec::new();
         for group in slices.chunks(threads.max(1)) {
@@ -110,7 +131,7 @@ impl Device {
                 let slices: Vec<_> = group
                     .iter()
                     .map(|(start, len)| {
-                        scope.spawn(move || register(shared, pool, (*start, *len), purpose, extra_flags))
+                        scope.spawn(move || register(shared, pool, (*start, *len), purpose, flags))
                     })
                     .collect();
                 let join = |slice: thread::ScopedJoinHandle<'_, Result<Region, c_int>>| {
@@ -128,6 +149,30 @@ impl Device {
         Ok(registered)
     }
 
+    /// Registers the leased pools for one queue pair, if the device's keys would otherwise outlive it.
+    pub(super) fn register_for_pair(&self) -> Result<Vec<Region>, RdmaError> {
+        let mut regions = self.regions();
+        regions.retain(|region| region.purpose == Purpose::Leased && self.shared.info.keys_per_pair != 0);
+        let share = |region: &Arc<Region>| {
+            register(
+                &self.shared,
+                &region.pool,
+                (region.start, region.len),
+                Purpose::Leased,
+                REGION_REMOTE_READ,
+            )
+            .map_err(|error| self.registration_error(region.len, error))
+        };
+        regions.iter().map(share).collect()
+    }
+
+    /// Returns the memory that the device locks for a read pool, a lease pool and `pairs` queue pairs. The kernel
+    /// counts a page once for each registration.
+    pub fn locked_bytes(&self, read_bytes: u64, lease_bytes: u64, pairs: usize) -> u64 {
+        let pair_bytes = PAIR_LOCKED_BYTES + u64::from(self.shared.info.keys_per_pair) * lease_bytes;
+        read_bytes + lease_bytes + pairs as u64 * pair_bytes
+    }
+
     /// Sets the total memory that the process plans to lock for all devices, so that an error can state the
     /// required limit.
     pub fn set_planned_lock_bytes(&self, bytes: u64) {
@@ -142,12 +187,6 @@ impl Device {
     pub(super) fn regions(&self) -> Vec<Arc<Region>> {
         self.shared.regions.lock().clone()
     }
-}
-
-/// Returns the locked memory that `devices` devices need, each with `pools_bytes` of pools and `pairs` queue
-/// pairs.
-pub fn locked_bytes(devices: usize, pools_bytes: u64, pairs: usize) -> u64 {
-    devices as u64 * (pools_bytes + pairs as u64 * PAIR_LOCKED_BYTES)
 }
 
 impl Shared {
@@ -178,22 +217,25 @@ fn register(
     pool: &Pool,
     (start, len): (usize, usize),
     purpose: Purpose,
-    extra_flags: u32,
+    flags: u32,
 ) -> Result<Region, c_int> {
-    let lease_mode = if shared.info.windows != 0 { LeaseMode::Windows } else { LeaseMode::WholePool };
-    let flags = match (purpose, lease_mode) {
-        (Purpose::ReadTarget, _) => REGION_LOCAL_WRITE,
-        (Purpose::Leased, LeaseMode::WholePool) => REGION_REMOTE_READ,
-        (Purpose::Leased, LeaseMode::Windows) => REGION_WINDOWS,
-    };
+    let flags = flags | if shared.relaxed_ordering { REGION_RELAXED_ORDERING } else { 0 };
     let (mut keys, mut error) = (Keys::default(), 0);
     let device = shared.handle.as_ptr();
     // SAFETY: the region holds a clone of the pool, which keeps the memory mapped.
-    let handle = unsafe {
-        (shared.table.register)(device, start as *mut _, len, flags | extra_flags, &mut keys, &mut error)
-    };
+    let handle =
+        unsafe { (shared.table.register)(device, start as *mut _, len, flags, &mut keys, &mut error) };
     let handle = NonNull::new(handle).ok_or(error)?;
-    Ok(Region { table: shared.table, handle, keys, purpose, start, len, _pool: pool.clone() })
+    Ok(Region {
+        table: shared.table,
+        handle,
+        keys,
+        purpose,
+        start,
+        len,
+        pool: pool.clone(),
+        is_closed: false,
+    })
 }
 
 /// Returns the region with this purpose that contains `buffer`.
@@ -262,8 +304,8 @@ mod tests {
 
     #[test]
     fn a_memlock_error_states_the_required_limit() {
-        let required_bytes = locked_bytes(2, 96 << 20, 100);
-        assert_eq!(required_bytes, 2 * (96 << 20) + 200 * PAIR_LOCKED_BYTES);
+        let required_bytes = Fake::new("required").device().locked_bytes(64 << 20, 32 << 20, 100);
+        assert_eq!(required_bytes, (96 << 20) + 100 * PAIR_LOCKED_BYTES);
         const { assert!(PAIR_LOCKED_BYTES as usize > RECEIVES_PER_PATH * MESSAGE_BYTES) };
         let message = memlock_error("rxe0", 2 << 30, Some(64 << 20), -libc::ENOMEM).unwrap().to_string();
         assert!(

@@ -2,16 +2,15 @@
 //! interface.
 //!
 //! Two devices in one subnet are therefore both usable, although the kernel prefers one. A VLAN counts as a
-//! separate interface. The tables are reread for each connection, so they may change at run time.
+//! separate interface. Routes are looked up for each connection, so they may change at run time.
 #![forbid(unsafe_code)]
 
 use std::collections::HashSet;
 use std::fs;
-use std::io;
-use std::net::{IpAddr, Ipv6Addr, SocketAddr, UdpSocket};
-use std::path::{Path, PathBuf};
+use std::net::{IpAddr, Ipv6Addr};
+use std::path::Path;
 
-use super::DevicePort;
+use super::ports::{DEVICES, DevicePort, list_dir, ports_in};
 use crate::packet::port::ether::netlink::Netlink;
 
 /// The GID type, in order of preference.
@@ -23,6 +22,8 @@ pub enum AddressKind {
     InfiniBand,
     /// In Ethernet (RoCE v1): reaches the same segment only.
     RoceV1,
+    /// The IP address of a libfabric domain. It is unspecified if the provider does not use IP.
+    Libfabric,
 }
 
 /// An address of a port.
@@ -44,30 +45,25 @@ pub struct Address {
 
 /// Returns the current addresses of all devices.
 pub fn addresses() -> Vec<Address> {
-    read_addresses(Path::new("/sys/class/infiniband"))
+    read_addresses(DEVICES.as_ref())
 }
 
 /// Returns the current addresses of one port. This reads up to 1,024 table entries, so callers should reuse
 /// the result.
-pub fn addresses_of(port: &DevicePort) -> Vec<Address> {
+pub(super) fn addresses_of(port: &DevicePort) -> Vec<Address> {
     let mut entries = Vec::new();
-    read_port(Path::new("/sys/class/infiniband"), port, &mut entries);
+    read_port(DEVICES.as_ref(), port, &mut entries);
     sort_and_dedup(entries)
 }
 
 fn read_addresses(root: &Path) -> Vec<Address> {
     let mut entries = Vec::new();
-    for device in list_dir(root) {
-        for number in list_dir(&root.join(&device).join("ports")) {
-            let Ok(number) = number.parse() else { continue };
-            read_port(root, &DevicePort { device: device.clone(), number }, &mut entries);
-        }
-    }
+    ports_in(root).for_each(|port| read_port(root, &port, &mut entries));
     sort_and_dedup(entries)
 }
 
 fn read_port(root: &Path, port: &DevicePort, entries: &mut Vec<Address>) {
-    let dir = root.join(&port.device).join("ports").join(port.number.to_string());
+    let dir = port.directory(root);
     for index in list_dir(&dir.join("gids")) {
         let Ok(gid_index) = index.parse() else { continue };
         let read = |table: &str| fs::read_to_string(dir.join(table).join(&index)).ok();
@@ -92,9 +88,8 @@ fn read_port(root: &Path, port: &DevicePort, entries: &mut Vec<Address>) {
 fn sort_and_dedup(mut entries: Vec<Address>) -> Vec<Address> {
     entries.sort_by(|a, b| {
         // Link-local addresses come last.
-        let local = |ip: IpAddr| matches!(ip, IpAddr::V6(ip) if ip.is_unicast_link_local());
         let key = |address: &Address| {
-            (address.kind, local(address.ip), address.port.device.clone(), address.gid_index)
+            (address.kind, is_link_local(address.ip), address.port.device.clone(), address.gid_index)
         };
         key(a).cmp(&key(b))
     });
@@ -105,90 +100,76 @@ fn sort_and_dedup(mut entries: Vec<Address>) -> Vec<Address> {
     entries
 }
 
-/// Returns the uverbs entry of a device in sysfs.
-pub(super) fn uverbs_entry(device: &str) -> Option<PathBuf> {
-    let root = Path::new("/sys/class/infiniband_verbs");
-    let belongs_to_device = |name: &String| {
-        fs::read_to_string(root.join(name).join("ibdev")).is_ok_and(|ibdev| ibdev.trim() == device)
-    };
-    list_dir(root).into_iter().find(belongs_to_device).map(|name| root.join(name))
-}
-
-/// Whether a port exists and is active.
-pub fn is_active(port: &DevicePort) -> bool {
-    let state = format!("/sys/class/infiniband/{}/ports/{}/state", port.device, port.number);
-    fs::read_to_string(state).is_ok_and(|state| state.trim().ends_with("ACTIVE"))
-}
-
 fn is_ethernet(port: &Path) -> bool {
     fs::read_to_string(port.join("link_layer")).is_ok_and(|layer| layer.trim() == "Ethernet")
 }
 
-fn list_dir(dir: &Path) -> Vec<String> {
-    let entries = fs::read_dir(dir).into_iter().flatten().flatten();
-    entries.filter_map(|entry| entry.file_name().into_string().ok()).collect()
+fn is_link_local(ip: IpAddr) -> bool {
+    matches!(ip, IpAddr::V6(ip) if ip.is_unicast_link_local())
 }
 
-/// Returns the source address that the kernel selects for `peer`.
-///
-/// # Errors
-/// Fails if there is no route.
-fn source_address_for(peer: IpAddr) -> io::Result<IpAddr> {
-    let any: SocketAddr =
-        if peer.is_ipv4() { ([0, 0, 0, 0], 0).into() } else { (Ipv6Addr::UNSPECIFIED, 0).into() };
-    let socket = UdpSocket::bind(any)?;
-    // Sends nothing: the kernel looks the route up.
-    socket.connect((peer, 9))?;
-    Ok(socket.local_addr()?.ip())
+/// The evidence that two addresses reach each other, strongest first.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Reach {
+    /// They are in one subnet.
+    Direct,
+    /// A router lies between them.
+    Routed,
+    /// They are link-local. Every link has a route to all of those, so it proves nothing.
+    LinkLocal,
 }
 
-/// Returns `None` if an address cannot reach a peer, and otherwise whether it uses the kernel's preferred
-/// route.
+/// A local address and a remote one that it reaches.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Route<'a> {
+    /// The local address.
+    pub from: &'a Address,
+    /// The remote GID.
+    pub to: [u8; 16],
+    /// The evidence.
+    pub reach: Reach,
+}
+
+/// Returns `None` if an address has no route to a peer, and otherwise whether the route has a gateway.
 type RouteCheck<'a> = &'a mut dyn FnMut(&Address, IpAddr) -> Option<bool>;
 
-/// Implements [`RouteCheck`] with the kernel's routing table. Of two devices in one subnet, both reach the peer,
-/// but only one is preferred.
-fn check_kernel_route(netlink: &mut Option<Netlink>, local: &Address, peer: IpAddr) -> Option<bool> {
-    let (Some(netlink), Some(name)) = (netlink, &local.interface) else {
-        return source_address_for(peer).is_ok_and(|source| source == local.ip).then_some(true);
-    };
-    let index = netlink.index(name).ok()?;
-    let route = netlink.route(Some(index), peer).ok()??;
-    if route.source.is_some_and(|source| source != local.ip) {
-        return None;
-    }
-    Some(netlink.route(None, peer).ok().flatten().is_some_and(|first| first.interface == Some(index)))
+/// Looks up the route as the kernel does for a queue pair: with the address as source, and through its interface.
+fn check_kernel_route(netlink: &mut Netlink, local: &Address, peer: IpAddr) -> Option<bool> {
+    let interface = local.interface.as_ref().map(|name| netlink.index(name)).transpose().ok()?;
+    Some(netlink.route(interface, Some(local.ip), peer).ok()??.has_gateway)
 }
 
 /// Returns the best pair of a local address and a remote GID that reach each other. RoCE uses the routing
 /// table, and InfiniBand the subnet prefix.
-pub fn select_route<'a>(local: &'a [Address], remote: &[[u8; 16]]) -> Option<(&'a Address, [u8; 16])> {
+pub fn select_route<'a>(local: &'a [Address], remote: &[[u8; 16]]) -> Option<Route<'a>> {
     let mut netlink = Netlink::open().ok();
-    select_route_with(local, remote, &mut |local, peer| check_kernel_route(&mut netlink, local, peer))
+    // If a sandbox denies netlink, only an attempt can tell.
+    select_route_with(local, remote, &mut |local, peer| {
+        netlink.as_mut().map_or(Some(true), |netlink| check_kernel_route(netlink, local, peer))
+    })
 }
 
 fn select_route_with<'a>(
     local: &'a [Address],
     remote: &[[u8; 16]],
-    reaches: RouteCheck<'_>,
-) -> Option<(&'a Address, [u8; 16])> {
-    let mut fallback = None;
-    for local in local {
-        for remote in remote {
-            let ip = Ipv6Addr::from(*remote).to_canonical();
-            let reached = match local.kind {
-                AddressKind::InfiniBand => (local.gid[..8] == remote[..8]).then_some(true),
-                _ if local.ip.is_ipv4() != ip.is_ipv4() => None,
-                _ => reaches(local, ip),
-            };
-            match reached {
-                Some(true) => return Some((local, *remote)),
-                Some(false) => drop(fallback.get_or_insert((local, *remote))),
-                None => {}
+    check: RouteCheck<'_>,
+) -> Option<Route<'a>> {
+    let combinations = local.iter().flat_map(|from| remote.iter().map(move |to| (from, *to)));
+    let routes = combinations.filter_map(|(from, to)| {
+        let ip = Ipv6Addr::from(to).to_canonical();
+        let reach = match from.kind {
+            AddressKind::InfiniBand => (from.gid[..8] == to[..8]).then_some(Reach::Direct)?,
+            AddressKind::Libfabric if from.ip.is_unspecified() => Reach::Direct,
+            _ if from.ip.is_ipv4() != ip.is_ipv4() || is_link_local(from.ip) != is_link_local(ip) => {
+                return None;
             }
-        }
-    }
-    fallback
+            _ if is_link_local(ip) => Reach::LinkLocal,
+            _ if check(from, ip)? => Reach::Routed,
+            _ => Reach::Direct,
+        };
+        Some(Route { from, to, reach })
+    });
+    routes.min_by_key(|route| route.reach)
 }
 
 #[cfg(test)]
@@ -237,18 +218,18 @@ mod tests {
         assert_eq!(entry_for("fe80::202:3ff:fe04:506").gid_index, 1);
     }
 
-    /// Looks up routes of the form (network, interface, source). The first match is the preferred one.
+    /// Looks up routes of the form (network, interface, source). Other networks are behind a gateway.
     fn fake_route_check<'a>(
         routes: &'a [([u8; 3], &'a str, [u8; 4])],
     ) -> impl FnMut(&Address, IpAddr) -> Option<bool> + 'a {
         move |local, peer| {
             let IpAddr::V4(peer) = peer else { return None };
-            let mut matching = routes.iter().filter(|(network, ..)| peer.octets()[..3] == *network);
-            let first = matching.clone().next()?;
-            let (_, interface, _) = matching.find(|(_, interface, source)| {
-                local.interface.as_deref() == Some(interface) && local.ip == IpAddr::from(*source)
+            let (network, ..) = routes.iter().find(|(network, interface, source)| {
+                peer.octets()[..3] == *network
+                    && local.interface.as_deref() == Some(interface)
+                    && local.ip == IpAddr::from(*source)
             })?;
-            Some(*interface == first.1)
+            Some(local.gid[12..15] != *network)
         }
     }
 
@@ -264,7 +245,7 @@ mod tests {
             let local = read_addresses(root.path());
             let peer = [gid("10.2.0.9")];
             let selected = select_route_with(&local, &peer, &mut fake_route_check(&routes));
-            selected.map(|(local, to)| (local.gid_index, local.interface.clone(), to == peer[0]))
+            selected.map(|Route { from, to, .. }| (from.gid_index, from.interface.clone(), to == peer[0]))
         };
         write_tables(root.path(), &[("0", LOCAL, "RoCE v2", "eth0"), ("1", PLAIN, "RoCE v2", "eth0")]);
         assert_eq!(index(), None, "the VLAN does not exist yet");
@@ -278,21 +259,22 @@ mod tests {
     }
 
     #[test]
-    fn all_devices_of_a_subnet_are_usable_and_the_preferred_route_wins() {
+    fn a_shared_subnet_beats_a_router_and_a_link_local_address() {
         let address_on = |interface: &str, ip: &str| Address {
             interface: Some(interface.to_owned()),
             ..address(AddressKind::RoceV2, ip)
         };
-        let (one, two) = (address_on("eth0", "10.1.0.1"), address_on("eth1", "10.1.0.2"));
-        let routes = [([10, 1, 0], "eth1", [10, 1, 0, 2]), ([10, 1, 0], "eth0", [10, 1, 0, 1])];
-        let remote = [gid("10.3.0.9"), gid("10.1.0.9")];
+        let local =
+            [address_on("eth0", "fe80::1"), address_on("eth0", "10.2.0.1"), address_on("eth1", "10.1.0.1")];
+        let routes = [([10, 1, 0], "eth0", [10, 2, 0, 1]), ([10, 1, 0], "eth1", [10, 1, 0, 1])];
+        let remote = [gid("fe80::9"), gid("10.3.0.9"), gid("10.1.0.9")];
         let chosen = |local: &[Address]| {
             select_route_with(local, &remote, &mut fake_route_check(&routes))
-                .map(|(local, to)| (local.ip, to))
+                .map(|route| (route.from.ip, route.reach))
         };
-        assert_eq!(chosen(&[one.clone(), two.clone()]), Some((two.ip, remote[1])));
-        // The other device also works on its own.
-        assert_eq!(chosen(std::slice::from_ref(&one)), Some((one.ip, remote[1])));
+        assert_eq!(chosen(&local), Some((local[2].ip, Reach::Direct)));
+        assert_eq!(chosen(&local[..2]), Some((local[1].ip, Reach::Routed)));
+        assert_eq!(chosen(&local[..1]), Some((local[0].ip, Reach::LinkLocal)));
         // An address on the wrong interface reaches nothing.
         assert_eq!(chosen(&[address_on("eth0", "10.1.0.2")]), None);
     }
@@ -313,10 +295,13 @@ mod tests {
             (address(AddressKind::RoceV2, "10.1.2.3"), address(AddressKind::RoceV2, "127.0.0.1"));
         let both = [far, local.clone()];
         let remote = [gid("fe80::1"), gid("127.0.0.9")];
-        assert_eq!(select_route(&both, &remote), Some((&local, gid("127.0.0.9"))));
+        assert_eq!(
+            select_route(&both, &remote),
+            Some(Route { from: &local, to: gid("127.0.0.9"), reach: Reach::Direct })
+        );
         assert_eq!(select_route(&both[..1], &remote), None);
         let infiniband = [address(AddressKind::InfiniBand, "fe80::a:b:c:d")];
         let remote = [gid("fe80:1::1"), gid("fe80::1:2:3:4")];
-        assert_eq!(select_route(&infiniband, &remote), Some((&infiniband[0], remote[1])));
+        assert_eq!(select_route(&infiniband, &remote).map(|route| route.to), Some(remote[1]));
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! - A path that rejects a read gets no more reads, and is closed.
 //! - If one of several queue pairs fails or is never validated, the others continue
-//!   (`fabric_paths_lost_total`). After a backoff all ports are offered again.
+//!   (`fabric_paths_lost_total`). After a backoff its port is offered again.
 //! - If a packet path or the last queue pair fails, all paths of that fabric to the peer are closed, and TCP
 //!   streams open immediately (`fabric_fallbacks_total`).
 //! - A packet fabric also fails if TCP overtakes it in a trial of the link's watchdog.
@@ -13,28 +13,34 @@ use velo_object::plural;
 
 use super::Connector;
 use crate::engine::transport::link::{Link, Path, is_packet_fabric};
-use crate::engine::transport::peer_fabrics::PathSet;
+use crate::engine::transport::peer_fabrics::{PathSet, PendingOffer};
 use crate::engine::transport::watchdog::Watchdog;
 use crate::engine::transport::workers::Route;
 use crate::metrics::FallbackReason;
+use crate::notes::Subject;
 use crate::worker::Command;
 
 /// A shorter stall timeout does not apply to the watchdog, which waits for whole reads.
 const MIN_WATCHDOG_STALL_US: u64 = 2_000_000;
 const OFFER_TIMEOUT_US: u64 = 3_000_000;
 const VALIDATION_TIMEOUT_US: u64 = 3_000_000;
+/// Replaces both for RDMA, where the peer first has its devices set up the queue pairs.
+const RDMA_TIMEOUT_US: u64 = 10_000_000;
 
 impl Connector {
     /// Starts to use a path on which traffic has passed in both directions.
     pub(crate) fn handle_validated(&mut self, now: u64, link: &mut Link, id: PathId) {
         let Some(set) = link.fabrics.sets.iter_mut().find(|set| set.paths.contains(&id)) else { return };
+        self.metrics.notes.clear(Subject::Peer(link.node, set.fabric));
+        if let Some(rail) = link.paths.iter().find(|path| path.id == id).and_then(|path| path.rail) {
+            self.metrics.notes.clear(Subject::Rail(link.node, rail.local));
+        }
         if set.validated {
             return link.set_usable(id, true);
         }
         (set.validated, set.since) = (true, now);
         let fabric = set.fabric;
         link.fabrics.end_attempt();
-        self.close_sets(link, |set| set.fabric == fabric && !set.paths.contains(&id));
         link.set_usable(id, true);
         tracing::info!(peer = link.node.short(), %fabric, "transfers from this peer can now use this fabric");
         link.publish_fabric(self.local.tcp_rank);
@@ -65,70 +71,82 @@ impl Connector {
             self.handle_port_failure(worker, fabric, &error.to_string());
         }
         // A path without a set was closed on purpose by this node.
-        let Some(set) = link.fabrics.sets.iter().find(|set| set.paths.contains(&id)) else { return };
-        let others_work = link.paths_of(set).any(|path| path.usable);
-        let mut sets = link.fabrics.sets.iter().filter(|set| set.fabric == fabric);
-        let replacing = sets.clone().count() > 1;
-        if replacing && sets.next_back().is_some_and(|newest| !newest.paths.contains(&id)) {
-            // The peer validated the replacement first, and closed the old path.
-            link.fabrics.remove_path(id);
-            return self.fall_back(now, link);
+        if link.fabrics.sets.iter().any(|set| set.paths.contains(&id)) {
+            self.handle_path_failure(
+                now,
+                link,
+                id,
+                fabric,
+                FallbackReason::from_error(error),
+                &error.to_string(),
+            );
         }
-        let (reason, detail) = (FallbackReason::from_error(error), error.to_string());
+    }
+
+    fn handle_path_failure(
+        &mut self,
+        now: u64,
+        link: &mut Link,
+        id: PathId,
+        fabric: Fabric,
+        reason: FallbackReason,
+        detail: &str,
+    ) {
         // Each queue pair has its own port, so the others may be unaffected.
-        if fabric == Fabric::Rdma && (others_work || replacing) {
-            self.handle_pair_failure(now, link, id, worker, reason, &detail);
-        } else {
-            self.handle_fabric_failure(now, link, fabric, reason, &detail);
+        let count =
+            link.fabrics.sets.iter().find(|set| set.fabric == fabric).map_or(0, |set| set.paths.len());
+        if fabric != Fabric::Rdma || count <= 1 {
+            return self.handle_fabric_failure(now, link, fabric, reason, detail);
+        }
+        let path = link.paths.iter().find(|path| path.id == id);
+        let (created_at, rail) = path.map_or((now, None), |path| (path.created_at, path.rail));
+        link.fabrics.record_lost_rail(now, created_at);
+        self.close_rail(link, id);
+        self.metrics.record_lost_path(fabric, reason);
+        if let Some(rail) = rail {
+            let others = plural::count(count as u64 - 1, "other path");
+            self.note_rail(
+                link,
+                rail.local,
+                &format!("has failed ({detail}): traffic uses {others} until it works again"),
+            );
+        }
+        self.fall_back(now, link);
+    }
+
+    /// Reports the state of one port's path to a peer.
+    pub(super) fn note_rail(&self, link: &Link, port: usize, state: &str) {
+        if let Some(rdma) = &self.local.rdma {
+            let text = format!("rdma at {} to node {} {state}", rdma.device_port_of(port), link.node.short());
+            self.metrics.notes.set(Subject::Rail(link.node, port), text);
         }
     }
 
     /// Stops using a worker's port for new paths.
     pub(crate) fn handle_port_failure(&mut self, worker: usize, fabric: Fabric, error: &str) {
         let (failed, advice) = if fabric == Fabric::Rdma {
-            let failed = self.local.rdma.as_mut().and_then(|rdma| rdma.close_failed_port(worker));
+            let failed = self
+                .local
+                .rdma
+                .as_mut()
+                .and_then(|rdma| rdma.close_failed_port(worker, error, &self.metrics));
             (failed, "check its device; Velo uses the port again when it recovers")
         } else {
             let local = self.local.packets.iter_mut().find(|local| local.kind.fabric() == fabric);
             (local.and_then(|local| local.mark_port_failed(worker)), "check its device, then restart velo")
         };
         if let Some((name, remaining)) = failed {
-            self.metrics.note(format!(
-                "{fabric} at {name} has failed ({error}) and is not used any more \
+            self.metrics.notes.set(
+                Subject::Port(worker),
+                format!(
+                    "{fabric} at {name} has failed ({error}) and is not used any more \
                  ({remaining} of its ports are left): {advice}",
-            ));
+                ),
+            );
         }
     }
 
-    /// Closes one queue pair while the others continue.
-    fn handle_pair_failure(
-        &mut self,
-        now: u64,
-        link: &mut Link,
-        id: PathId,
-        worker: usize,
-        reason: FallbackReason,
-        detail: &str,
-    ) {
-        link.fabrics.remove_path(id);
-        link.set_usable(id, false);
-        link.fabrics.record_lost_pair(now, worker);
-        self.workers.send(worker, Command::Close(id));
-        self.metrics.record_lost_path(Fabric::Rdma, reason);
-        let sets = link.fabrics.sets.iter().filter(|set| set.fabric == Fabric::Rdma);
-        let remaining: usize = sets.map(|set| set.paths.len()).sum();
-        let port = self.local.rdma.as_ref().and_then(|rdma| rdma.device_port_of(worker));
-        let location = port.map_or_else(String::new, |port| format!(" at {port}"));
-        self.metrics.note(format!(
-            "rdma{location} to node {} has failed ({detail}): \
-             traffic uses {} until it works again",
-            link.node.short(),
-            plural::count(remaining as u64, "other path"),
-        ));
-        self.fall_back(now, link);
-    }
-
-    /// Handles a failed negotiation. If it was to replace working paths, those stay in use.
+    /// Handles a failed negotiation. Existing paths of the fabric stay in use.
     pub(super) fn handle_attempt_failure(
         &mut self,
         now: u64,
@@ -160,10 +178,6 @@ impl Connector {
         link.watchdog = Watchdog::default();
         self.close_sets(link, |set| set.fabric == fabric);
         link.fabrics.back_off(now, fabric);
-        if fabric == Fabric::Rdma {
-            // The next offer includes all ports anyway.
-            link.fabrics.clear_lost_pairs();
-        }
         link.publish_fabric(self.local.tcp_rank);
         self.metrics.record_fallback(fabric, reason);
         tracing::info!(
@@ -172,12 +186,15 @@ impl Connector {
         );
         // If the peer closed the paths, it knows the cause and reports it.
         if reason != FallbackReason::Closed {
-            self.metrics.note(format!(
-                "{fabric} to node {} has failed ({}): TCP is used until it works again; {}",
-                link.node.short(),
-                reason.description(),
-                reason.advice(fabric),
-            ));
+            self.metrics.notes.set(
+                Subject::Peer(link.node, fabric),
+                format!(
+                    "{fabric} to node {} has failed ({}): another fabric is used until it works again; {}",
+                    link.node.short(),
+                    reason.description(),
+                    reason.advice(fabric),
+                ),
+            );
         }
         self.fall_back(now, link);
     }
@@ -195,8 +212,13 @@ impl Connector {
 
     /// Expires offers and unvalidated paths, closes redundant paths, and retries fabrics after their backoff.
     pub(crate) fn maintain(&mut self, now: u64, link: &mut Link) {
-        if let Some(offer) = link.fabrics.offer.take_if(|offer| now >= offer.sent_at + OFFER_TIMEOUT_US) {
-            let fabrics: Vec<_> = offer.fabrics.iter().map(|(fabric, _)| *fabric).collect();
+        let has_expired = |offer: &mut PendingOffer| {
+            now >= offer.sent_at + if offer.starts_with_rdma() { RDMA_TIMEOUT_US } else { OFFER_TIMEOUT_US }
+        };
+        if let Some(offer) = link.fabrics.offer.take_if(has_expired) {
+            // A peer that is busy with its RDMA devices has not looked at the other fabrics.
+            let blamed = if offer.starts_with_rdma() { 1 } else { offer.fabrics.len() };
+            let fabrics: Vec<_> = offer.fabrics[..blamed].iter().map(|(fabric, _)| *fabric).collect();
             self.local.discard_offer(offer);
             for fabric in fabrics {
                 self.handle_attempt_failure(
@@ -211,7 +233,8 @@ impl Connector {
         self.close_unvalidated(now, link);
         self.close_redundant(link);
         self.watch_progress(now, link);
-        if link.has_reads() || self.should_offer_early(link) {
+        let has_news = link.fabrics.has_port_news && self.workers.has_spare_paths();
+        if link.has_reads() || has_news || self.should_offer_early(link) {
             self.start_offer(now, link);
         }
     }
@@ -261,32 +284,25 @@ impl Connector {
     }
 
     fn close_unvalidated(&mut self, now: u64, link: &mut Link) {
-        const DETAIL: &str = "path validation timed out";
-        let timed_out =
-            |path: &&Path| !path.usable && !path.broken && now >= path.created_at + VALIDATION_TIMEOUT_US;
-        let (mut fabrics, mut pairs) = (Vec::new(), Vec::new());
+        let mut expired = Vec::new();
         for set in &link.fabrics.sets {
-            let works = link.fabrics.is_validated(set.fabric);
-            if !works && now >= set.since + VALIDATION_TIMEOUT_US {
-                fabrics.push(set.fabric);
-            } else if works && set.fabric == Fabric::Rdma {
-                pairs.extend(link.paths_of(set).filter(timed_out).map(|path| path.id));
+            if set.fabric == Fabric::Rdma {
+                let has_expired =
+                    |path: &&Path| !path.usable && !path.broken && now >= path.created_at + RDMA_TIMEOUT_US;
+                expired.extend(link.paths_of(set).filter(has_expired).map(|path| (path.id, set.fabric)));
+            } else if !set.validated && now >= set.since + VALIDATION_TIMEOUT_US {
+                expired.extend(set.paths.first().map(|id| (*id, set.fabric)));
             }
         }
-        for fabric in fabrics {
-            self.handle_fabric_failure(now, link, fabric, FallbackReason::ValidationTimeout, DETAIL);
-        }
-        for id in pairs {
-            if let Some(route) = self.workers.route(id) {
-                self.handle_pair_failure(
-                    now,
-                    link,
-                    id,
-                    route.worker,
-                    FallbackReason::ValidationTimeout,
-                    DETAIL,
-                );
-            }
+        for (id, fabric) in expired {
+            self.handle_path_failure(
+                now,
+                link,
+                id,
+                fabric,
+                FallbackReason::ValidationTimeout,
+                "path validation timed out",
+            );
         }
     }
 

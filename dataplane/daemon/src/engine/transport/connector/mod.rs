@@ -10,6 +10,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use velo_config::Fabric;
+use velo_fabric::PathId;
 use velo_fabric::tcp::TcpPath;
 
 use super::link::{Link, Path};
@@ -114,6 +115,7 @@ impl Connector {
             keying,
             dialled: !incoming,
             relayed: self.sessions.is_relayed(&link.node),
+            supports_rails: self.sessions.supports_rails(&link.node),
             address: address.ip().to_canonical(),
             first_serial: self.path_serial,
         });
@@ -156,7 +158,14 @@ impl Connector {
         link.paths.push(Path::new(now, id, Fabric::Tcp, self.local.tcp_rank));
     }
 
-    pub(super) fn force_fabric(&mut self, now: u64, link: &mut Link, fabric: Option<Fabric>) {
+    pub(super) fn force_fabric(
+        &mut self,
+        now: u64,
+        link: &mut Link,
+        fabric: Option<Fabric>,
+        port: Option<&str>,
+    ) {
+        link.forced_port = port.and_then(|port| self.local.rdma.as_ref()?.find_port(port));
         link.forced_fabric = fabric.and_then(|fabric| Some((fabric, self.local.rank_of(fabric)?)));
         if let Some(fabric) = fabric.filter(|fabric| *fabric != Fabric::Tcp) {
             // If a better fabric stayed open, the peer would close the forced one as redundant.
@@ -164,6 +173,13 @@ impl Connector {
             link.fabrics.reset_backoff(now, fabric);
         }
         link.publish_fabric(self.local.tcp_rank);
+    }
+
+    /// Closes one RDMA path. It stays in the link until its worker confirms.
+    fn close_rail(&mut self, link: &mut Link, id: PathId) {
+        link.fabrics.remove_path(id);
+        link.set_usable(id, false);
+        self.workers.close_path(id);
     }
 
     /// Closes the matching path sets. Their paths stay in the link until the workers confirm.

@@ -1,15 +1,16 @@
 //! Negotiates non-TCP paths over a session: makes, accepts and refuses offers.
 //!
 //! A packet offer lists port addresses, path numbers, the maximum datagram size and the supported
-//! protections. An RDMA offer lists one queue pair per port, which a task creates beforehand. Accepted paths
-//! replace the existing ones of their fabric, so a peer cannot accumulate paths.
+//! protections. An RDMA offer lists a queue pair for each port that has no path to the peer yet, which a task creates
+//! beforehand. Accepted packet paths replace the existing ones of their fabric, and each port has at most one queue pair
+//! for a peer, so a peer cannot accumulate paths.
 
 use velo_config::Fabric;
 use velo_fabric::{PathId, packet};
 
 use super::Connector;
 use crate::carrier::{AnyPath, RdmaPath};
-use crate::engine::transport::link::{Link, Path, is_packet_fabric};
+use crate::engine::transport::link::{Link, Path, Rail, is_packet_fabric};
 use crate::engine::transport::packets::{choose_protection, new_path, supported_protections};
 use crate::engine::transport::peer_fabrics::{LocalEndpoints, PathSet, PendingOffer};
 use crate::engine::transport::queue_pairs::{
@@ -17,12 +18,15 @@ use crate::engine::transport::queue_pairs::{
 };
 use crate::engine::transport::workers::Route;
 use crate::metrics::FallbackReason;
+use crate::notes::Subject;
 use crate::session::PeerMessage;
 use crate::session::paths::{
-    AcceptedFabric, AcceptedPackets, AcceptedPair, OfferedFabric, OfferedPackets, PacketKind, PathAccept,
-    PathEnd, PathMessage, PathOffer, PathProtection, PathRefusal,
+    AcceptedFabric, AcceptedPackets, OfferedFabric, OfferedPackets, PacketKind, PathAccept, PathEnd,
+    PathMessage, PathOffer, PathProtection, PathRefusal,
 };
+use crate::session::rails::{AcceptedPort, OfferedRails};
 
+const DECLINED: &str = "that node declines it; unless it has no RDMA, `velo status` there gives the cause";
 /// Minimum interval between two offers from one peer.
 const MIN_OFFER_INTERVAL_US: u64 = 500_000;
 
@@ -33,6 +37,7 @@ impl Connector {
         let is_direct = link.fabrics.session.as_ref().is_some_and(|session| !session.relayed);
         let stays_on_tcp =
             self.has_many_sources && link.calibrated_rank.is_some() && link.forced_fabric.is_none();
+        link.fabrics.has_port_news &= negotiating;
         if is_direct && !negotiating && !stays_on_tcp && !self.prepare_pairs(now, link) {
             self.send_offer(now, link, Vec::new());
         }
@@ -45,19 +50,19 @@ impl Connector {
         if link.forced_fabric.is_some_and(|(forced, _)| forced != Fabric::Rdma) {
             return false;
         }
-        // A single lost queue pair is replaced by offering all ports again.
-        let replaces = link.fabrics.is_replacement_due(now, |worker| rdma.is_open(worker));
         let improves = rdma.rank < link.fabrics.best_rank(self.local.tcp_rank);
-        if !(replaces || improves) || !link.fabrics.may_offer(now, Fabric::Rdma) {
+        let is_due = improves && link.fabrics.may_offer(now, Fabric::Rdma) || link.fabrics.may_add_rails(now);
+        // Release 0.15.0 has only libibverbs.
+        let is_supported = rdma.provider().is_empty()
+            || link.fabrics.session.as_ref().is_some_and(|session| session.supports_rails);
+        if !is_due || !is_supported {
             return false;
         }
-        let slots = rdma.reserve(self.workers.remaining_path_capacity());
+        let slots = rdma.reserve(self.workers.remaining_path_capacity(), |port| !link.has_rail_on(port));
         if slots.is_empty() {
             return false;
         }
-        if replaces {
-            link.fabrics.back_off_replacement(now);
-        }
+        link.fabrics.record_rail_attempt(now);
         link.fabrics.start_attempt(now);
         self.submit(link, PairOperation::Prepare(slots));
         true
@@ -97,10 +102,12 @@ impl Connector {
             });
             fabrics.push((fabric.rank, offered, LocalEndpoints::Packets(ends)));
         }
-        match self.local.rank_of(Fabric::Rdma) {
-            // An equal rank is allowed, because the new queue pairs may replace existing ones.
-            Some(rank) if rank <= best_rank && rank < self.local.tcp_rank && !pairs.is_empty() => {
-                let offered = OfferedFabric::Rdma(pairs.iter().map(PendingPair::to_offer).collect());
+        match &self.local.rdma {
+            // An equal rank is allowed, because the new queue pairs may join existing ones.
+            Some(rdma) if rdma.rank <= best_rank && rdma.rank < self.local.tcp_rank && !pairs.is_empty() => {
+                let (rank, ports) = (rdma.rank, pairs.iter().map(PendingPair::to_offer).collect());
+                let offered =
+                    OfferedFabric::Rails(OfferedRails { provider: rdma.provider().to_owned(), ports });
                 fabrics.push((rank, offered, LocalEndpoints::Pairs(pairs)));
             }
             _ => self.local.discard_pairs(pairs),
@@ -121,7 +128,10 @@ impl Connector {
         self.send(link, PathMessage::Offer(offer));
     }
 
-    fn send(&self, link: &Link, message: PathMessage) {
+    fn send(&self, link: &Link, mut message: PathMessage) {
+        if link.fabrics.session.as_ref().is_some_and(|session| !session.supports_rails) {
+            message.downgrade();
+        }
         self.sessions.send(link.node, PeerMessage::Paths(message));
     }
 
@@ -129,7 +139,8 @@ impl Connector {
         self.send(link, PathMessage::Refuse { offer, reason });
     }
 
-    pub(crate) fn handle_message(&mut self, now: u64, link: &mut Link, message: PathMessage) {
+    pub(crate) fn handle_message(&mut self, now: u64, link: &mut Link, mut message: PathMessage) {
+        message.upgrade();
         match message {
             PathMessage::Offer(offer) => match self.admit_offer(now, link) {
                 Ok(()) => self.respond(now, link, offer, None),
@@ -168,7 +179,7 @@ impl Connector {
     /// already.
     fn respond(&mut self, now: u64, link: &mut Link, offer: PathOffer, rdma_failure: Option<PathRefusal>) {
         let mut refusal = rdma_failure.unwrap_or(PathRefusal::NoneInCommon);
-        let Some(session) = &link.fabrics.session else { return };
+        let Some(session) = &link.fabrics.session.clone() else { return };
         let supported = supported_protections(session.keying.trusted);
         for fabric in &offer.fabrics {
             match fabric {
@@ -179,22 +190,54 @@ impl Connector {
                         return self.accept_packets(now, link, offer.offer, choice, offered);
                     }
                 }
-                OfferedFabric::Rdma(offered) => {
-                    let (None, Some(rdma)) = (rdma_failure, &mut self.local.rdma) else { continue };
-                    // Reserve on all ports, because only the task finds out which ones reach the peer.
-                    let slots = rdma.reserve(if offered.is_empty() {
-                        0
-                    } else {
-                        self.workers.remaining_path_capacity()
+                OfferedFabric::Rails(offered)
+                    if rdma_failure.is_none() && self.has_provider(link, offered) =>
+                {
+                    // The peer offers only ports whose path it has lost.
+                    self.close_rails_to(link, |remote| {
+                        !session.supports_rails || offered.ports.iter().any(|port| port.port == remote)
                     });
-                    if !slots.is_empty() {
-                        return self.submit(link, PairOperation::Accept(slots, offer));
+                    // Reserve on all free ports, because only the task finds out which ones reach the peer.
+                    let capacity = self.workers.remaining_path_capacity();
+                    let slots = self
+                        .local
+                        .rdma
+                        .as_mut()
+                        .map(|rdma| rdma.reserve(capacity, |port| !link.has_rail_on(port)));
+                    if let Some(slots) = slots.filter(|slots| !slots.is_empty()) {
+                        let ports = offered.ports.clone();
+                        return self.submit(link, PairOperation::Accept(slots, ports, offer));
                     }
                     refusal = PathRefusal::Full;
                 }
+                OfferedFabric::Rails(_) | OfferedFabric::Rdma(_) => {}
             }
         }
         self.refuse(link, offer.offer, refusal);
+    }
+
+    fn has_provider(&self, link: &Link, offered: &OfferedRails) -> bool {
+        let Some(rdma) = &self.local.rdma else { return false };
+        let is_equal = rdma.provider() == offered.provider;
+        if !is_equal {
+            self.note_unused_rdma(link, "both nodes need the same `fabric.rdma.provider`");
+        }
+        is_equal
+    }
+
+    /// Reports why a peer has no RDMA path, unless it has one.
+    fn note_unused_rdma(&self, link: &Link, reason: &str) {
+        if link.rails().next().is_none() {
+            let text = format!("rdma to node {} is not in use: {reason}", link.node.short());
+            self.metrics.notes.set(Subject::Peer(link.node, Fabric::Rdma), text);
+        }
+    }
+
+    /// Closes the RDMA paths to some ports of the peer.
+    fn close_rails_to(&mut self, link: &mut Link, is_replaced: impl Fn(u8) -> bool) {
+        let replaced: Vec<_> = link.rails().filter(|(_, rail)| is_replaced(rail.remote)).collect();
+        replaced.into_iter().for_each(|(id, _)| self.close_rail(link, id));
+        link.publish_fabric(self.local.tcp_rank);
     }
 
     fn accept_packets(
@@ -221,6 +264,9 @@ impl Connector {
             protection,
             ends: endpoints.iter().map(|(_, end)| *end).collect(),
         });
+        // A peer offers a lesser fabric only without queue pairs, and their end causes no event here.
+        let rank = fabric.rank;
+        self.close_sets(link, |set| set.fabric == Fabric::Rdma && set.rank < rank);
         let parameters = (offered.kind, protection, offered.datagram_max_bytes);
         self.add_packet_paths(now, link, parameters, endpoints, &offered.ends);
         self.send(link, PathMessage::Accept(PathAccept { offer, fabric: accepted }));
@@ -242,6 +288,9 @@ impl Connector {
                 fabrics.disable_for_session(skipped);
             }
         }
+        if index > 0 && offer.starts_with_rdma() {
+            self.note_unused_rdma(link, DECLINED);
+        }
         let (_, endpoints) = offer.fabrics.swap_remove(index);
         self.local.discard_offer(offer);
         let valid = match (endpoints, accept.fabric) {
@@ -253,7 +302,7 @@ impl Connector {
                 self.add_packet_paths(now, link, parameters, ends, &accepted.ends);
                 true
             }
-            (LocalEndpoints::Pairs(pairs), AcceptedFabric::Rdma(accepted)) => {
+            (LocalEndpoints::Pairs(pairs), AcceptedFabric::Rails(accepted)) => {
                 self.connect_pairs(link, pairs, accepted)
             }
             _ => false,
@@ -270,12 +319,12 @@ impl Connector {
         &mut self,
         link: &mut Link,
         pairs: Vec<PendingPair>,
-        accepted: Vec<AcceptedPair>,
+        accepted: Vec<AcceptedPort>,
     ) -> bool {
         let mut pairs: Vec<_> = pairs.into_iter().map(Some).collect();
-        let take_match = |accepted: AcceptedPair| {
-            let pair = pairs.get_mut(usize::from(accepted.offer_index))?;
-            Some((pair.take_if(|pair| pair.addresses.contains(&accepted.to))?, accepted))
+        let take_match = |accepted: AcceptedPort| {
+            let pair = pairs.get_mut(usize::from(accepted.pair.offer_index))?;
+            Some((pair.take_if(|pair| pair.addresses.contains(&accepted.pair.to))?, accepted))
         };
         let matched: Vec<_> = accepted.into_iter().filter_map(take_match).collect();
         self.local.discard_pairs(pairs.into_iter().flatten().collect());
@@ -293,11 +342,16 @@ impl Connector {
             match reason {
                 // The peer's own offer is in transit.
                 PathRefusal::Crossed => {}
+                // Additional rails have their own backoff.
+                _ if fabrics.is_validated(fabric) => {}
                 // Reachability between RDMA ports changes with their links and addresses.
                 PathRefusal::NoneInCommon if fabric == Fabric::Rdma => fabrics.back_off_longest(now, fabric),
                 PathRefusal::NoneInCommon => fabrics.disable_for_session(fabric),
                 PathRefusal::TooSoon | PathRefusal::Full => fabrics.back_off(now, fabric),
             }
+        }
+        if offer.starts_with_rdma() && matches!(reason, PathRefusal::NoneInCommon | PathRefusal::Full) {
+            self.note_unused_rdma(link, DECLINED);
         }
         self.local.discard_offer(offer);
         if reason != PathRefusal::Crossed {
@@ -308,8 +362,8 @@ impl Connector {
 
     /// Continues the negotiation after a queue pair task, unless the session or the attempt has ended since.
     pub(crate) fn handle_pair_result(&mut self, now: u64, link: Option<&mut Link>, result: PairResult) {
-        let PairResult { node, session, step, outcome, batch } = result;
-        let PairBatch { pairs, unused_ports, error } = batch;
+        let PairResult { session, step, outcome, batch, .. } = result;
+        let PairBatch { pairs, unused_ports, mut errors } = batch;
         if let Some(rdma) = &mut self.local.rdma {
             unused_ports.into_iter().for_each(|port| rdma.release(port));
         }
@@ -319,9 +373,12 @@ impl Connector {
         };
         let Some(link) = link.filter(is_current) else { return self.local.discard_pairs(pairs) };
         link.fabrics.pair_step = None;
-        if let Some(reason) = &error {
-            tracing::info!(peer = node.short(), %reason, "cannot create a queue pair");
+        for (port, error) in &errors {
+            if let Some(port) = port.filter(|_| !pairs.is_empty() || link.rails().next().is_some()) {
+                self.note_rail(link, port, &format!("is not in use: {error}"));
+            }
         }
+        let error = errors.pop().map(|(_, error)| error);
         let refusal = match &error {
             Some(PairError::Device(_)) => PathRefusal::Full,
             _ => PathRefusal::NoneInCommon,
@@ -329,19 +386,20 @@ impl Connector {
         let detail = error.map(|error| error.to_string()).unwrap_or_default();
         match outcome {
             PairOutcome::Prepared => {
-                if pairs.is_empty() {
+                if pairs.is_empty() && link.rails().next().is_none() {
                     link.fabrics.back_off(now, Fabric::Rdma);
                     self.metrics.record_fallback(Fabric::Rdma, FallbackReason::Device);
-                    self.metrics.note(format!("RDMA cannot be offered to other nodes: {detail}"));
+                    self.note_unused_rdma(link, &detail);
                 }
                 self.send_offer(now, link, pairs);
             }
             PairOutcome::Accepted { offer, .. } if pairs.is_empty() => {
+                self.note_unused_rdma(link, &detail);
                 self.respond(now, link, offer, Some(refusal))
             }
             PairOutcome::Accepted { offer, accepted } => {
                 self.add_rdma_paths(now, link, pairs, false);
-                let accept = PathAccept { offer: offer.offer, fabric: AcceptedFabric::Rdma(accepted) };
+                let accept = PathAccept { offer: offer.offer, fabric: AcceptedFabric::Rails(accepted) };
                 self.send(link, PathMessage::Accept(accept));
             }
             PairOutcome::Connected if pairs.is_empty() => {
@@ -365,40 +423,43 @@ impl Connector {
         let paths = local_ends.into_iter().zip(remote_ends).map(|((worker, local), &remote)| {
             let build =
                 move |id| AnyPath::Packet(Box::new(new_path(id, node, session, parameters, (local, remote))));
-            (worker, build)
+            (worker, None, build)
         });
-        self.add_set(now, link, parameters.0.fabric(), paths.collect());
+        let fabric = parameters.0.fabric();
+        self.close_sets(link, |set| set.fabric == fabric);
+        self.add_paths(now, link, fabric, paths.collect());
     }
 
     /// The side that connected last is the `initiator`, and sends the first handshake message.
     fn add_rdma_paths(&mut self, now: u64, link: &mut Link, pairs: Vec<PendingPair>, initiator: bool) {
+        self.close_rails_to(link, |remote| pairs.iter().any(|pair| pair.remote_port == remote));
         let Some(rdma) = &self.local.rdma else { return };
         let peer = link.node;
-        let paths = pairs.into_iter().map(|PendingPair { port, prepared, .. }| {
+        let paths = pairs.into_iter().map(|PendingPair { port, remote_port, prepared, .. }| {
             let build = move |id| AnyPath::Rdma(Box::new(RdmaPath { id, peer, prepared, initiator }));
-            (rdma.worker_of(port), build)
+            (rdma.worker_of(port), Some(Rail { local: port, remote: remote_port }), build)
         });
         let paths = paths.collect();
-        self.add_set(now, link, Fabric::Rdma, paths);
+        self.add_paths(now, link, Fabric::Rdma, paths);
     }
 
-    /// Passes new paths to their workers, and closes the fabric's previous ones. Working queue pairs stay in
-    /// use until their replacements are validated.
-    fn add_set(
+    /// Passes new paths to their workers, and adds them to the set of their fabric.
+    fn add_paths(
         &mut self,
         now: u64,
         link: &mut Link,
         fabric: Fabric,
-        paths: Vec<(usize, impl FnOnce(PathId) -> AnyPath)>,
+        paths: Vec<(usize, Option<Rail>, impl FnOnce(PathId) -> AnyPath)>,
     ) {
-        self.close_sets(link, |set| set.fabric == fabric && !(set.validated && fabric == Fabric::Rdma));
         let Some(rank) = self.local.rank_of(fabric) else { return };
-        let mut set = PathSet { fabric, rank, paths: Vec::new(), validated: false, since: now };
-        for (worker, build) in paths {
-            link.fabrics.record_replaced_pair(worker);
+        let existing = link.fabrics.sets.extract_if(.., |set| set.fabric == fabric).next();
+        let mut set =
+            existing.unwrap_or(PathSet { fabric, rank, paths: Vec::new(), validated: false, since: now });
+        for (worker, rail, build) in paths {
             let id = self.workers.add_path(Route { worker, node: link.node, fabric }, &link.counters, build);
             set.paths.push(id);
             let mut path = Path::new(now, id, fabric, rank);
+            path.rail = rail;
             // The additional slots came in the same release as coding.
             if is_packet_fabric(fabric) && self.sessions.supports_coding(&link.node) {
                 path.max_reads = packet::limits::READS_PER_PATH as u32;

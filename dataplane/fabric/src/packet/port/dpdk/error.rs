@@ -14,7 +14,7 @@ pub enum DpdkError {
     Plugin(#[from] PluginError),
     /// Not enough free huge pages.
     #[error(
-        "DPDK needs {wanted_mb} MB of huge pages and {free_mb} MB are free: reserve them (sysctl vm.nr_hugepages={}), or set huge_pages = false",
+        "DPDK needs {wanted_mb} MB of huge pages and {free_mb} MB are free: reserve them (sysctl vm.nr_hugepages={}), and allow them in the container (the chart's `node.hugePages`)",
         .wanted_mb.div_ceil(2)
     )]
     NoHugePages {

@@ -59,7 +59,7 @@ impl HostInterface {
         let links = netlink.links()?;
         let mut default_interfaces = Vec::new();
         for remote in REMOTE_ADDRESSES {
-            default_interfaces.extend(netlink.route(None, remote)?.and_then(|route| route.interface));
+            default_interfaces.extend(netlink.route(None, None, remote)?.and_then(|route| route.interface));
         }
         let Link { index, mac, mtu, is_up, master, .. } = device_link;
         let card = Card { index, mac: mac.unwrap_or_default(), mtu, is_up, master };

@@ -20,6 +20,8 @@ pub const DEVICES_MAX: usize = 16;
 
 /// Target size of a shared-memory ring. Fitting into a core's caches matters more than absorbing bursts.
 const RING_BYTES: usize = 2 << 20;
+/// Descriptors of a PCI device. With jumbo frames they last 0.37 ms at 400 Gbit/s. The driver may lower the number.
+const PCI_DESCRIPTORS: usize = 2_048;
 /// Memory that EAL and the drivers need for themselves.
 const OVERHEAD_BYTES: u64 = 48 << 20;
 /// Overhead of an mbuf: its header, its headroom and the mempool's bookkeeping.
@@ -49,7 +51,7 @@ pub struct DpdkOptions {
     /// Maximum frame size including the Ethernet header, capped by the device. The default follows the MTU
     /// for a kernel interface, and is 9014 for a PCI device and [`FRAME_MAX_BYTES`] for shared memory.
     pub frame_max_bytes: Option<usize>,
-    /// Descriptors of a queue in each direction, a power of two. The default depends on the frame size.
+    /// Descriptors of a queue in each direction, a power of two. The default depends on the device and the frame size.
     pub descriptors: Option<usize>,
     /// The UDP port of queue 0. Further queues use the following ports, through flow rules if the device has
     /// them.
@@ -124,9 +126,11 @@ impl DpdkOptions {
         }
     }
 
-    pub(super) fn descriptors(&self, frame_max_bytes: usize) -> usize {
-        let ring_capacity = (RING_BYTES / frame_max_bytes.next_multiple_of(64)).next_power_of_two();
-        self.descriptors.unwrap_or(ring_capacity.clamp(32, 1_024))
+    fn descriptors(&self, device: &Device, frame_max_bytes: usize) -> usize {
+        self.descriptors.unwrap_or(match device {
+            Device::Pci { .. } => PCI_DESCRIPTORS,
+            _ => (RING_BYTES / frame_max_bytes.next_multiple_of(64)).next_power_of_two().clamp(32, 1_024),
+        })
     }
 
     pub(super) fn sizes(&self, device: &Device) -> QueueSizes {
@@ -134,7 +138,7 @@ impl DpdkOptions {
         QueueSizes {
             queues: self.queues() as u32,
             frame_max_bytes: frame_max_bytes as u32,
-            descriptors: self.descriptors(frame_max_bytes) as u32,
+            descriptors: self.descriptors(device, frame_max_bytes) as u32,
         }
     }
 

@@ -9,6 +9,7 @@ use crate::plugin::{PluginError, PluginSpec, open};
 
 const SPEC: PluginSpec = PluginSpec {
     library: "DPDK",
+    package: "velo-dpdk",
     file: "libvelo_fabric_dpdk.so",
     variable: "VELO_DPDK_PLUGIN",
     symbol: SYMBOL,

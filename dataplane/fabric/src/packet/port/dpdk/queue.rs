@@ -10,6 +10,7 @@ use std::os::fd::BorrowedFd;
 use std::slice;
 use std::sync::Arc;
 
+use super::device::Device;
 use super::opened::OpenedDevice;
 use super::table::{
     ARRIVED_BAD, ARRIVED_GOOD, BURST, FILL_CHECKSUM, FILL_IPV4, Frame, LINK_BYTES_SHIFT, NETWORK_BYTES_SHIFT,
@@ -22,6 +23,9 @@ use crate::packet::port::ether::{ChecksumRequest, ChecksumStatus, FrameCaps, Fra
 const BURST_BYTES: usize = 256 << 10;
 /// Minimum number of frames in a burst, regardless of their size.
 const BURST_MIN: usize = 4;
+/// Vectorised drivers receive frames in groups of this size, and none if fewer are requested.
+const RX_GROUP: usize = 8;
+const _: () = assert!(BURST.is_multiple_of(RX_GROUP));
 
 /// One queue of a device, in both directions. Owned by one worker.
 pub struct DpdkPort {
@@ -141,6 +145,9 @@ impl FramePort for DpdkPort {
         }
         let bytes: usize = frames[..count].iter().map(|frame| frame.len as usize).sum();
         self.rx_burst_size = (BURST_BYTES * count / bytes.max(1)).clamp(BURST_MIN, BURST);
+        if matches!(self.device.device(), Device::Pci { .. }) {
+            self.rx_burst_size = self.rx_burst_size.next_multiple_of(RX_GROUP);
+        }
         let rx_guard = RxGuard { table: self.table, queue: self.queue, frames: &mut frames[..count] };
         for frame in &mut *rx_guard.frames {
             self.counters.rx_datagrams += 1;

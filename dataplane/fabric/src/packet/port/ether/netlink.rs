@@ -100,8 +100,8 @@ pub(super) struct NeighbourEntry {
 pub(crate) struct Route {
     /// The output interface; `None` for a multipath route.
     pub(crate) interface: Option<u32>,
-    /// The preferred source address.
-    pub(crate) source: Option<IpAddr>,
+    /// Whether it leads through a router.
+    pub(crate) has_gateway: bool,
 }
 
 /// A blocking rtnetlink client.
@@ -186,7 +186,7 @@ impl Netlink {
         source: IpAddr,
         destination: IpAddr,
     ) -> io::Result<Option<IpAddr>> {
-        let mut request = route_request(Some(interface), destination);
+        let mut request = route_request(Some(interface), None, destination);
         request.header.source_prefix_length = request.header.destination_prefix_length;
         request.attributes.push(RouteAttribute::Source(source.into()));
         let Some(route) = self.get_route(request)?.filter(|route| route.header.kind == RouteType::Unicast)
@@ -208,12 +208,18 @@ impl Netlink {
         Ok(hop)
     }
 
-    /// Returns the route to `destination`, if there is one. `interface` restricts the output interface.
-    pub(crate) fn route(&mut self, interface: Option<u32>, destination: IpAddr) -> io::Result<Option<Route>> {
+    /// Returns the route to `destination`, if there is one. `interface` restricts the output interface, and `source`
+    /// selects the rules for that address.
+    pub(crate) fn route(
+        &mut self,
+        interface: Option<u32>,
+        source: Option<IpAddr>,
+        destination: IpAddr,
+    ) -> io::Result<Option<Route>> {
         // If the given interface has no route, the kernel assumes that the destination is on its link. Only
         // the matching table entry shows whether a route really exists.
         if let Some(interface) = interface {
-            let mut request = route_request(Some(interface), destination);
+            let mut request = route_request(Some(interface), source, destination);
             request.header.flags = RouteFlags::FibMatch;
             let entry = self.get_route(request)?.and_then(usable_route);
             if entry.is_none_or(|entry| {
@@ -222,7 +228,7 @@ impl Netlink {
                 return Ok(None);
             }
         }
-        Ok(self.get_route(route_request(interface, destination))?.and_then(usable_route))
+        Ok(self.get_route(route_request(interface, source, destination))?.and_then(usable_route))
     }
 
     fn get_route(&mut self, request: RouteMessage) -> io::Result<Option<RouteMessage>> {
@@ -340,12 +346,16 @@ fn open_socket(groups: u32, flags: SocketFlags) -> io::Result<OwnedFd> {
     Ok(socket)
 }
 
-fn route_request(interface: Option<u32>, destination: IpAddr) -> RouteMessage {
+fn route_request(interface: Option<u32>, source: Option<IpAddr>, destination: IpAddr) -> RouteMessage {
     let mut request = RouteMessage::default();
     request.header.address_family = family(destination);
     request.header.destination_prefix_length = if destination.is_ipv4() { 32 } else { 128 };
     request.attributes.push(RouteAttribute::Destination(destination.into()));
     request.attributes.extend(interface.map(RouteAttribute::Oif));
+    if let Some(source) = source {
+        request.header.source_prefix_length = request.header.destination_prefix_length;
+        request.attributes.push(RouteAttribute::Source(source.into()));
+    }
     request
 }
 
@@ -362,7 +372,7 @@ fn usable_route(message: RouteMessage) -> Option<Route> {
     for attribute in message.attributes {
         match attribute {
             RouteAttribute::Oif(interface) => route.interface = Some(interface),
-            RouteAttribute::PrefSource(source) => route.source = ip_address(&source),
+            RouteAttribute::Gateway(_) | RouteAttribute::Via(_) => route.has_gateway = true,
             _ => {}
         }
     }
@@ -416,11 +426,11 @@ mod tests {
         let mut netlink = Netlink::open().unwrap();
         let lo = netlink.index("lo").unwrap();
         let loopback = "127.0.0.9".parse().unwrap();
-        let route = Route { interface: Some(lo), source: Some("127.0.0.1".parse().unwrap()) };
-        assert_eq!(netlink.route(Some(lo), loopback).unwrap(), Some(route));
-        assert_eq!(netlink.route(None, loopback).unwrap(), Some(route));
+        let route = Route { interface: Some(lo), has_gateway: false };
+        assert_eq!(netlink.route(Some(lo), None, loopback).unwrap(), Some(route));
+        assert_eq!(netlink.route(None, Some(loopback), loopback).unwrap(), Some(route));
         // The routing table has no such route, although the kernel would accept a forced output interface.
-        assert_eq!(netlink.route(Some(lo), "192.0.2.1".parse().unwrap()).unwrap(), None);
+        assert_eq!(netlink.route(Some(lo), None, "192.0.2.1".parse().unwrap()).unwrap(), None);
     }
 
     #[test]
