@@ -50,6 +50,7 @@ VALUES = {
         "imagePullSecrets": [{"name": "registry"}],
         "csi": {"enabled": True, "urls": True, "allow": {"team": ["models/*"]}, "resources": {"limits": {"memory": "1Gi"}}},
     },
+    "with a device plugin": {"node": {"rdma": True, "rdmaResources": {"vpc.amazonaws.com/efa": 4}}},
     "without the host's network": {"node": {"hostNetwork": False}, "networkPolicy": {"enabled": False}},
     # As `helm upgrade --reuse-values` renders it for an installation of 0.15.0.
     "without node.joinSecret": {"node": {"joinSecret": None}},
@@ -153,6 +154,10 @@ def main():
             source = {"secretKeyRef": {"name": "velo-join", "key": "token", "optional": True}}
             variables = manifest["spec"]["template"]["spec"]["containers"][0]["env"]
             assert {"name": "VELO_TOKEN", "valueFrom": source} in variables, what
+        if what == "DaemonSet velo (with a device plugin)":
+            container = manifest["spec"]["template"]["spec"]["containers"][0]
+            assert container["resources"]["limits"]["vpc.amazonaws.com/efa"] == 4, what
+            assert "privileged" not in container["securityContext"] and "infiniband" not in str(manifest), what
         if manifest["metadata"]["name"] == "velo-csi":
             assert "--set=log.format=json" in manifest["spec"]["template"]["spec"]["containers"][0]["args"], what
         if manifest["kind"] == "ServiceMonitor":

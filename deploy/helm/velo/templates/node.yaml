@@ -1,3 +1,5 @@
+{{- $rdmaResources := and .Values.node.rdma .Values.node.rdmaResources }}
+{{- $mountsDevices := and .Values.node.rdma (not $rdmaResources) }}
 {{- if and .Values.oci.enabled (not .Values.node.hostNetwork) }}
 {{- fail "oci.enabled needs node.hostNetwork: the container runtime reaches the mirror on the loopback interface" }}
 {{- end }}
@@ -117,11 +119,21 @@ spec:
               {{- with .Values.node.hugePages }}
               hugepages-2Mi: {{ . }}
               {{- end }}
+              {{- with $rdmaResources }}
+              {{- toYaml . | nindent 14 }}
+              {{- end }}
           securityContext:
-            {{- if .Values.node.rdma }}
+            {{- if $mountsDevices }}
             # RDMA opens a host device and locks memory.
             privileged: true
             runAsUser: 0
+            {{- else if $rdmaResources }}
+            # Kubernetes gives capabilities only to root. IPC_LOCK lifts the limit on locked memory, and the other two
+            # let root use the directories of `node.user`.
+            runAsUser: 0
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities: {drop: [ALL], add: [IPC_LOCK, DAC_OVERRIDE, FOWNER]}
             {{- else }}
             runAsNonRoot: true
             {{- include "velo.restricted" . | nindent 12 }}
@@ -131,7 +143,7 @@ spec:
             {{- range $number, $disk := .Values.node.disks }}
             - {name: disk-{{ $number }}, mountPath: {{ quote $disk }}}
             {{- end }}
-            {{- if .Values.node.rdma }}
+            {{- if $mountsDevices }}
             - {name: infiniband, mountPath: /dev/infiniband}
             {{- end }}
         {{- if $containerd }}
@@ -168,6 +180,6 @@ spec:
         {{- range $number, $disk := .Values.node.disks }}
         - {name: disk-{{ $number }}, hostPath: {path: {{ quote $disk }}, type: Directory}}
         {{- end }}
-        {{- if .Values.node.rdma }}
+        {{- if $mountsDevices }}
         - {name: infiniband, hostPath: {path: /dev/infiniband, type: Directory}}
         {{- end }}
