@@ -154,11 +154,8 @@ fn wrong_values_are_refused_with_their_key_and_line() {
         "[fabric.xdp]\nport = 0",
         "[fabric.dpdk]\nqueues = 0",
         "[fabric.dpdk]\neal = [\"a\\u0000\"]",
-        "[fabric.rdma]\ndevices = [\"mlx5_0:0\"]",
-        "[fabric.rdma]\ndevices = [\"../mlx5_0\"]",
         "[fabric.rdma]\nlease_ms = 99",
         "[fabric.rdma]\nservice_level = 16",
-        "[fabric.rdma]\ntraffic_class = 256",
         "[fabric.rdma]\nprovider = \"a/b\"",
         "[fabric.dpdk]\ndescriptors = 1000",
         "[fabric.rdma]\nlent_per_peer = \"1KiB\"",
@@ -176,6 +173,13 @@ fn wrong_values_are_refused_with_their_key_and_line() {
             }
             other => panic!("{text}: {other:?}"),
         }
+    }
+    for line in ["devices = [\"mlx5_0:0\"]", "devices = \"../mlx5_0\"", "traffic_class = 256"] {
+        let refused = from(&format!("[fabric.rdma]\n{line}"));
+        assert!(
+            matches!(refused, Err(ConfigError::Value { location: Location::File(_, 2), .. })),
+            "{refused:?}"
+        );
     }
     let no_address = from("[fabric.dpdk]\ndevice = \"net_null0\"");
     assert!(matches!(no_address, Err(ConfigError::Limit { key: "fabric.dpdk.address", .. })));

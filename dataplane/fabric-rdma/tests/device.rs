@@ -526,7 +526,8 @@ fn a_peer_that_freezes_during_a_read_costs_no_buffer() {
     // takes, and leaves one of them half done.
     let Fixture { reader, server, done, theirs, .. } = &mut fixture;
     for (turn, polls) in [50, 500, 50, 2].into_iter().enumerate() {
-        let (side, done) = if turn % 2 == 0 { (&mut *reader, &mut *done) } else { (&mut *server, &mut *theirs) };
+        let (side, done) =
+            if turn % 2 == 0 { (&mut *reader, &mut *done) } else { (&mut *server, &mut *theirs) };
         for _ in 0..polls {
             side.poll(Instant::now(), done);
             std::thread::sleep(Duration::from_micros(200));

@@ -182,7 +182,10 @@ fn an_unproven_path_is_not_used() {
     // The attempt times out and is counted even though the job has ended.
     eventually("the attempt ends", || fallbacks(&b, "unproven") == 1);
     let notes = b.handle().report().notes;
-    assert!(notes.iter().any(|note| note.contains("udp to node") && note.contains("TCP")), "{notes:?}");
+    assert!(
+        notes.iter().any(|note| note.contains("udp to node") && note.contains("let UDP pass")),
+        "{notes:?}"
+    );
 }
 
 #[test]
