@@ -16,6 +16,7 @@ pub mod logging;
 mod oci;
 mod packages;
 mod paths;
+mod store;
 pub mod text;
 mod value;
 mod zone_limits;
@@ -34,6 +35,7 @@ pub use load::default_file;
 pub use oci::Oci;
 pub use packages::{Ecosystem, Packages};
 pub use paths::Paths;
+pub use store::Store;
 pub use value::{Bytes, Count, DirectIo, Durability, LogFormat, Pin, Poll, Rate};
 pub use zone_limits::ZoneLimits;
 
@@ -314,50 +316,6 @@ impl Default for Http {
     }
 }
 
-/// The L1 store.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default, deny_unknown_fields)]
-pub struct Store {
-    /// Directories for content, one on each disk; none for the data directory (see [`Config::content_dirs`]).
-    pub dirs: Vec<PathBuf>,
-    /// Maximum disk usage, or 0 for no limit (see [`Config::capacity_bytes`]).
-    pub capacity: Bytes,
-    /// Percentage of each disk that cache leaves free.
-    pub min_free_percent: u8,
-    /// Whether `velo get` always behaves as with `--keep-copy`.
-    pub keep_copy: bool,
-    /// Whether packs share the small files that they have in common.
-    pub share_packs: bool,
-    /// Durability of acknowledged writes.
-    pub durability: Durability,
-    /// Whether large transfers bypass the page cache.
-    pub direct_io: DirectIo,
-    /// Size of the cache for frequently requested pieces, in addition to [`Dataplane::memory`]. 0 disables
-    /// it.
-    pub hot_memory: Bytes,
-    /// Bytes per second that the background scrub reads; 0 turns it off.
-    pub scrub_rate: Bytes,
-    /// Days from the start of one pass of the scrub to the next.
-    pub scrub_days: u32,
-}
-
-impl Default for Store {
-    fn default() -> Self {
-        Self {
-            dirs: Vec::new(),
-            capacity: Bytes(0),
-            min_free_percent: 20,
-            keep_copy: false,
-            share_packs: true,
-            durability: Durability::default(),
-            direct_io: DirectIo::default(),
-            hot_memory: Bytes(0),
-            scrub_rate: Bytes(16 << 20),
-            scrub_days: 7,
-        }
-    }
-}
-
 /// Threads and memory of velod.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
@@ -561,6 +519,14 @@ impl Config {
         } else {
             self.store.dirs.iter().map(content_dir).collect()
         }
+    }
+
+    /// Returns this node's directory of the memory tier. Several nodes can share `store.memory_dir`.
+    pub fn memory_dir(&self) -> PathBuf {
+        let data_dir =
+            std::path::absolute(&self.node.data_dir).unwrap_or_else(|_| self.node.data_dir.clone());
+        let hash = blake3::hash(data_dir.as_os_str().as_encoded_bytes());
+        self.store.memory_dir.join(format!("velo-store-{}", &hash.to_hex()[..16]))
     }
 
     /// Returns the configured capacity of the store, or `None` if only the disk limits it.

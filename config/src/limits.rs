@@ -208,6 +208,13 @@ pub(crate) fn check(config: &Config, locations: &Locations) -> Result<(), Config
         check_size("store.capacity", store.capacity, 1 << 20..=1 << 60)?;
     }
     check_range("store.min_free_percent", store.min_free_percent.into(), 0..=90)?;
+    if store.memory.0 != 0 {
+        check_size("store.memory", store.memory, 4 << 20..=1 << 46)?;
+    }
+    if !store.memory_dir.is_absolute() {
+        let found = format!("`{}`", store.memory_dir.display());
+        return fail("store.memory_dir", "an absolute path, such as `/dev/shm`".into(), found);
+    }
     if store.hot_memory.0 != 0 {
         check_size("store.hot_memory", store.hot_memory, 1 << 20..=1 << 40)?;
     }

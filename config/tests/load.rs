@@ -73,7 +73,7 @@ fn an_unknown_key_names_the_nearest_and_its_location() {
         ("[net]\nstrems_per_peer = 1\n", "net.strems_per_peer", "net.streams_per_peer", 2),
         ("[net]\n\nlisen = []\n", "net.lisen", "net.listen", 3),
         ("[nett]\nlisten = []\n", "nett", "net", 1),
-        ("[store]\nmemory = \"1GiB\"\n", "store.memory", "dataplane.memory", 2),
+        ("[store]\nworkers = 2\n", "store.workers", "dataplane.workers", 2),
         ("trusted = true\n", "trusted", "net.trusted", 1),
         ("[fabric.udp]\nlisen = \"\"\n", "fabric.udp.lisen", "fabric.udp.listen", 2),
         ("[fabric.upd]\nlisten = \"\"\n", "fabric.upd", "fabric.udp", 1),

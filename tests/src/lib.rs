@@ -111,6 +111,8 @@ pub struct Settings {
     pub trusted: bool,
     /// The preferred fabric, with TCP as the fallback. `None` keeps the default list.
     pub fabric: Option<&'static str>,
+    /// The size of the memory tier. The default is `VELO_TEST_MEMORY`, or none.
+    pub memory: Option<&'static str>,
     /// Additional sections of the configuration file.
     pub extra: String,
     /// Additional environment variables for commands and daemons.
@@ -135,6 +137,8 @@ pub struct Node {
     /// Directory with the node's configuration, log and data directory.
     pub dir: PathBuf,
     up: Option<(Watchdog, Child)>,
+    /// Its `store.memory_dir`, if it has a memory tier.
+    pub memory_dir: Option<tempfile::TempDir>,
     wrapper: Vec<String>,
     /// Command prefix that enters the node's network namespace.
     enter: Vec<String>,
@@ -157,12 +161,23 @@ impl Node {
              [gossip]\nlisten = \"127.0.0.1:0\"\n[http]\nlisten = \"127.0.0.1:0\"\n{extra}"
         );
         fs::write(dir.join("velo.toml"), config).expect("its configuration");
+        let mut environment = settings.environment.clone();
+        let memory = settings.memory.map(str::to_owned).or_else(|| std::env::var("VELO_TEST_MEMORY").ok());
+        let memory_dir = memory.map(|size| {
+            let dir = tempfile::tempdir_in("/dev/shm").expect("a directory in memory");
+            environment.extend([
+                ("VELO_STORE_MEMORY", size),
+                ("VELO_STORE_MEMORY_DIR", text(dir.path()).to_owned()),
+            ]);
+            dir
+        });
         Self {
             dir: dir.to_owned(),
             up: None,
+            memory_dir,
             wrapper: Vec::new(),
             enter: Vec::new(),
-            environment: settings.environment.clone(),
+            environment,
             executable: settings.executable.clone(),
         }
     }

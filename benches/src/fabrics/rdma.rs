@@ -11,7 +11,7 @@ use velo_fabric::pool::{Pool, PoolOptions};
 use velo_fabric::rdma::device::{Address, Completions, Device, Plugin, PortOptions, Purpose, addresses};
 use velo_fabric::rdma::table::ConnectionInfo;
 use velo_fabric::rdma::{NewPath, Rdma, RdmaOptions};
-use velo_fabric::source::ThreadedSource;
+use velo_fabric::source::{Sendable, ThreadedSource};
 use velo_fabric::{Completion, Fabric as _, PathId};
 use velo_object::NodeId;
 use velo_tests::Cluster;
@@ -147,7 +147,7 @@ pub(super) fn pair(
     let fabric = || -> anyhow::Result<_> {
         let send_pool = Pool::new(SEND_POOL_BYTES)?;
         device.register(&send_pool, Purpose::Leased)?;
-        let supply = ThreadedSource::copying_to_pool(Arc::new(Region::new(COLD)), send_pool, 1)?;
+        let supply = ThreadedSource::sending(Arc::new(Region::new(COLD)), send_pool, 1, &Sendable::Mapped)?;
         let options = RdmaOptions { stall_timeout: Duration::from_secs(10), ..RdmaOptions::default() };
         Ok(Rdma::new(device.create_completion_queue(2)?, Box::new(supply), options)?)
     };

@@ -10,6 +10,7 @@ mod fabrics;
 mod histogram;
 pub mod identity;
 mod join;
+mod landing;
 pub mod local;
 mod memory_limit;
 mod metrics;

@@ -64,6 +64,8 @@ metric_group! { Counters:
     serve_refused_total,
     /// Reads by peers that were deferred by an upload limit.
     serve_put_off_total,
+    /// Bytes that were copied into a buffer before they were sent.
+    serve_copied_bytes_total,
     /// Pieces served from the piece cache.
     hot_hits_total,
     /// Requested pieces that were not in the piece cache.

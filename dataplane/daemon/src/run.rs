@@ -11,7 +11,7 @@ use anyhow::Context;
 use sd_notify::NotifyState;
 use tokio::signal::unix::{SignalKind, signal};
 use velo_config::{Config, DirectIo, Durability};
-use velo_store::{ScrubOptions, Store, StoreOptions};
+use velo_store::{MemoryOptions, ScrubOptions, Store, StoreOptions};
 
 use crate::engine::{DataPlane, DataPlaneOptions};
 use crate::identity::{Identity, RevokedNodes};
@@ -126,6 +126,7 @@ fn open_store(config: &Config) -> anyhow::Result<Store> {
         dir: config.paths().store_dir(),
         content_dirs: config.content_dirs(),
         capacity_bytes: config.capacity_bytes(),
+        memory: Some(MemoryOptions::new(config.memory_dir(), config.store.memory.0)),
         min_free_percent: config.store.min_free_percent,
         durability: match config.store.durability {
             Durability::Fsync => velo_store::Durability::Fsync,

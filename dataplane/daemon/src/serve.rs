@@ -116,15 +116,15 @@ impl Serve for StoreServe {
             })
             .transpose()?;
         let len = served.len_bytes as u32;
-        let coding_key = match &served.content {
-            // The receiver decodes to the requested length, so a shorter range stays plain.
-            velo_store::ServedContent::File { file, .. }
-                if read_kind.permits_coding() && served.len_bytes == bytes =>
-            {
-                PieceKey::new((*blob, start), len, read_kind, file, served.foreign)
-            }
-            _ => None,
+        let file = match &served.content {
+            velo_store::ServedContent::File { file, .. } => Some(&**file),
+            velo_store::ServedContent::Mapped(range) => Some(range.file().file()),
+            velo_store::ServedContent::Bytes(_) => None,
         };
+        // The receiver decodes to the requested length, so a shorter range stays plain.
+        let coding_key = file
+            .filter(|_| read_kind.permits_coding() && served.len_bytes == bytes)
+            .and_then(|file| PieceKey::new((*blob, start), len, read_kind, file, served.foreign));
         let content = match served.content {
             // Do not cache a caller's file, which may have changed.
             velo_store::ServedContent::File { file, offset_bytes } if served.foreign => {
@@ -137,6 +137,7 @@ impl Serve for StoreServe {
                 }
             }
             velo_store::ServedContent::Bytes(bytes) => ServedContent::Bytes(Bytes::from_owner(bytes)),
+            velo_store::ServedContent::Mapped(range) => ServedContent::Mapped(range),
         };
         if let Some(coded) = coding_key.and_then(|key| self.encoder.encode(key, read_kind, &content)) {
             let (len, content) = (coded.len() as u32, ServedContent::Bytes(coded));
@@ -147,6 +148,10 @@ impl Serve for StoreServe {
 
     fn record_idle(&self, idle: Duration) {
         coding::record_idle(idle);
+    }
+
+    fn record_copy(&self, bytes: u64) {
+        add(&self.metrics.counters.serve_copied_bytes_total, bytes);
     }
 
     fn sent(&self, peer: NodeId, bytes: u64) {

@@ -5,10 +5,7 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 use velo_object::{BlobId, Expected, Outboard, Verified};
-use velo_socket::Error;
 use velo_store::{Draft, StageKind, Staging, Store, StoreError};
-
-use crate::error::store_error;
 
 /// Shared by the engine and all outstanding reads of one blob.
 #[derive(Debug)]
@@ -105,24 +102,19 @@ impl Target {
     }
 
     /// Stores a piece. Returns false if it was stored already.
-    pub(crate) fn write(&self, verified: &Verified<impl AsRef<[u8]>>) -> Result<bool, Error> {
-        let staging = self.begin_staging(verified.len() as u64)?;
-        staging.write(verified).map_err(|error| store_error(&error))
+    pub(crate) fn write(&self, verified: &Verified<impl AsRef<[u8]>>) -> Result<bool, StoreError> {
+        self.begin_staging(verified.len() as u64)?.write(verified)
     }
 
-    fn begin_staging(&self, size_bytes: u64) -> Result<Arc<Staging>, Error> {
+    fn begin_staging(&self, size_bytes: u64) -> Result<Arc<Staging>, StoreError> {
         let mut state = self.state.lock();
         if let StagingState::Pending { store, kind, sink } = &mut *state {
-            let staging = store
-                .stage(self.blob, size_bytes, None, sink.take(), *kind)
-                .map_err(|error| store_error(&error))?;
+            let staging = store.stage(self.blob, size_bytes, None, sink.take(), *kind)?;
             *state = StagingState::Staged(staging);
         }
         match &*state {
             StagingState::Staged(staging) => Ok(staging.clone()),
-            StagingState::Pending { .. } | StagingState::Released => {
-                Err(store_error(&StoreError::Ended(self.blob)))
-            }
+            StagingState::Pending { .. } | StagingState::Released => Err(StoreError::Ended(self.blob)),
         }
     }
 }

@@ -1,16 +1,20 @@
-//! A verifier: one thread that pops filled buffers, checks their hash and writes them into the store.
+//! A verifier: one thread that pops filled buffers, checks their hash and writes them into the store. It also
+//! prepares the destinations of reads in the memory tier.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
-use velo_fabric::ReadKind;
 use velo_fabric::pool::Buffer;
 use velo_fabric::ring::{Consumer, Producer, Sleeper};
+use velo_fabric::{PathId, Read, ReadKind};
 use velo_object::{PIECE_BYTES, Verified};
 use velo_socket::Error;
+use velo_store::StoreError;
 
 use crate::coding::Decoder;
+use crate::error::store_error;
+use crate::landing::Preparation;
 use crate::target::Target;
 use crate::verifier_stats::BusyTime;
 
@@ -28,7 +32,27 @@ pub(crate) enum Check {
         index: u64,
         len: u32,
     },
+    /// Prepare the destination of a read.
+    Prepare(Box<UnpostedRead>, Preparation),
     Stop,
+}
+
+/// The destination of a read's buffer.
+#[derive(Debug)]
+pub(crate) enum OnComplete {
+    /// A verifier.
+    Verify { target: Arc<Target>, index: u64, piece_len: u32, read_kind: ReadKind },
+    /// The engine. Used for parts of outboards.
+    Collect,
+}
+
+/// A read that has its path and its buffer.
+#[derive(Debug)]
+pub(crate) struct UnpostedRead {
+    pub(crate) path: PathId,
+    pub(crate) read: Read,
+    pub(crate) on_complete: OnComplete,
+    pub(crate) is_background: bool,
 }
 
 /// A buffer with unverified bytes.
@@ -53,6 +77,15 @@ pub(crate) enum Verdict {
     Bad { tag: u64 },
     /// The piece is valid but could not be stored.
     NotStored { tag: u64, target: Arc<Target>, error: Error },
+    /// The piece is valid, but a cancelled read may still write to its place.
+    Busy { tag: u64 },
+}
+
+/// A verifier's response to a [`Check`].
+#[derive(Debug)]
+pub(crate) enum Report {
+    Verdict(Verdict),
+    Prepared(Box<UnpostedRead>),
 }
 
 /// The number of pieces that one verifier has queued or in progress. It has its own cache line.
@@ -79,7 +112,7 @@ impl VerifierQueues {
 pub(crate) struct Verifier {
     /// From the engine and from each worker.
     pub(crate) inputs: Vec<Consumer<Check>>,
-    pub(crate) verdicts: Producer<Verdict>,
+    pub(crate) verdicts: Producer<Report>,
     pub(crate) sleeper: Sleeper,
     pub(crate) busy: Arc<BusyTime>,
     pub(crate) backlog: Arc<Backlog>,
@@ -95,11 +128,14 @@ impl Verifier {
                 if let Some(check) = self.inputs[index].pop() {
                     did_work = true;
                     let is_piece = matches!(check, Check::Piece(_));
-                    let Some(verdict) = run_check(check, &mut decoder, &self.busy) else { return };
+                    let Some(report) = run_check(check, &mut decoder, &self.busy) else { return };
                     self.backlog.0.fetch_sub(usize::from(is_piece), Relaxed);
-                    let is_bulk =
-                        matches!(verdict, Verdict::Good { bytes, .. } if u64::from(bytes) == PIECE_BYTES);
-                    self.verdicts.send(verdict, is_bulk);
+                    let is_bulk = match &report {
+                        Report::Verdict(Verdict::Good { bytes, .. }) => u64::from(*bytes) == PIECE_BYTES,
+                        Report::Verdict(_) => false,
+                        Report::Prepared(_) => true,
+                    };
+                    self.verdicts.send(report, is_bulk);
                 }
             }
             if did_work {
@@ -117,7 +153,7 @@ impl Verifier {
     }
 }
 
-fn run_check(check: Check, decoder: &mut Decoder, busy: &BusyTime) -> Option<Verdict> {
+fn run_check(check: Check, decoder: &mut Decoder, busy: &BusyTime) -> Option<Report> {
     let started = Instant::now();
     let (tag, target, verified) = match check {
         Check::Piece(ReceivedPiece { tag, target, index, mut buffer, len, piece_len, read_kind }) => {
@@ -129,20 +165,26 @@ fn run_check(check: Check, decoder: &mut Decoder, busy: &BusyTime) -> Option<Ver
             let verified = Verified::check_hole(len as usize, target.expected(index)).ok();
             (tag, target, verified)
         }
+        Check::Prepare(mut unposted, preparation) => {
+            preparation.redirect(&mut unposted.read.buffer);
+            BusyTime::add(&busy.writing, started.elapsed());
+            return Some(Report::Prepared(unposted));
+        }
         Check::Stop => return None,
     };
     let hashed = Instant::now();
     BusyTime::add(&busy.hashing, hashed - started);
-    let Some(verified) = verified else { return Some(Verdict::Bad { tag }) };
+    let Some(verified) = verified else { return Some(Report::Verdict(Verdict::Bad { tag })) };
     let verdict = store_piece(tag, target, &verified);
     BusyTime::add(&busy.writing, hashed.elapsed());
-    Some(verdict)
+    Some(Report::Verdict(verdict))
 }
 
 pub(crate) fn store_piece(tag: u64, target: Arc<Target>, verified: &Verified<impl AsRef<[u8]>>) -> Verdict {
     let (index, bytes, hole) = (verified.index(), verified.len() as u32, verified.is_hole());
     match target.write(verified) {
         Ok(is_new) => Verdict::Good { tag, target, index, bytes, hole, is_new },
-        Err(error) => Verdict::NotStored { tag, target, error },
+        Err(StoreError::PieceBusy { .. }) => Verdict::Busy { tag },
+        Err(error) => Verdict::NotStored { tag, target, error: store_error(&error) },
     }
 }

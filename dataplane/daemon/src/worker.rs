@@ -12,14 +12,13 @@ use std::time::{Duration, Instant};
 use velo_config::Poll;
 use velo_fabric::pool::Buffer;
 use velo_fabric::ring::{Consumer, Producer, Sleeper};
-use velo_fabric::{Completion, PathError, PathId, Read, ReadError, ReadKind};
+use velo_fabric::{Completion, PathError, PathId, Read, ReadError};
 use velo_object::{NodeId, PIECE_BYTES};
 
 use crate::carrier::{AnyPath, Carrier, FailedFabric, PortCarrier};
 use crate::coding;
 use crate::metrics::PeerCounters;
-use crate::target::Target;
-use crate::verify::{ReceivedPiece, VerifierQueues};
+use crate::verify::{OnComplete, ReceivedPiece, VerifierQueues};
 use crate::worker_stats::WorkerStats;
 
 const COMMAND_BATCH: usize = 64;
@@ -47,15 +46,6 @@ pub(crate) enum Command {
     /// Continue with a reopened port after a device failure.
     ReplaceCarrier(Box<PortCarrier>),
     Stop,
-}
-
-/// The destination of a read's buffer.
-#[derive(Debug)]
-pub(crate) enum OnComplete {
-    /// A verifier.
-    Verify { target: Arc<Target>, index: u64, piece_len: u32, read_kind: ReadKind },
-    /// The engine. Used for parts of outboards.
-    Collect,
 }
 
 /// An event from a worker to the engine.
@@ -314,7 +304,7 @@ mod tests {
     use velo_fabric::pool::Pool;
     use velo_fabric::ring::ring;
     use velo_fabric::tcp::{Tcp, TcpOptions};
-    use velo_fabric::{Refusal, Serve, Served};
+    use velo_fabric::{ReadKind, Refusal, Serve, Served};
     use velo_object::BlobId;
 
     use super::*;

@@ -13,7 +13,7 @@ use velo_fabric::rdma::device::{Address, Completions, Device, Plugin, PortOption
 use velo_fabric::rdma::table::ConnectionInfo;
 use velo_fabric::rdma::verbs::{LeaseMode, QueuePair, Span, Verbs as _, WorkError};
 use velo_fabric::rdma::{NewPath, Rdma, RdmaOptions, verbs::Event};
-use velo_fabric::source::ThreadedSource;
+use velo_fabric::source::{Sendable, ThreadedSource};
 use velo_fabric::{
     Completion, Fabric, PathId, Read, ReadError, ReadKind, Refusal, Serve, Served, ServedContent,
 };
@@ -119,8 +119,9 @@ fn fixture((device, address): &(Device, Address), options: RdmaOptions) -> Fixtu
     println!("registered {} MiB in {} regions in {:?}", filled.bytes >> 20, filled.regions, filled.duration);
     let leased = Pool::new(24 << 20).expect("memory");
     device.register(&leased, Purpose::Leased).expect("it registers");
-    let data_source =
-        |pool: &Pool| ThreadedSource::copying_to_pool(source.clone(), pool.clone(), 1).expect("a thread");
+    let data_source = |pool: &Pool| {
+        ThreadedSource::sending(source.clone(), pool.clone(), 1, &Sendable::Mapped).expect("a thread")
+    };
     let fabric = |pool: &Pool| {
         let completions = device.create_completion_queue(8).expect("a completion queue");
         Rdma::new(completions, Box::new(data_source(pool)), options).expect("descriptors")

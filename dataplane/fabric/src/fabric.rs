@@ -3,12 +3,15 @@
 
 use std::any::Any;
 use std::fs::File;
+use std::io;
 use std::ops::Range;
 use std::os::fd::BorrowedFd;
+use std::os::unix::fs::FileExt as _;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use velo_files::mapped::MappedRange;
 use velo_object::{BlobId, NodeId};
 
 use crate::counters::counters;
@@ -164,13 +167,13 @@ pub enum PathError {
     Protocol(#[from] ProtocolError),
     /// The socket failed.
     #[error("the connection failed: {0}")]
-    Io(#[from] std::io::Error),
+    Io(#[from] io::Error),
     /// The port that all paths of this fabric use has failed. No more paths can be added.
     #[error("the port failed: {0}")]
-    Port(std::io::Error),
+    Port(io::Error),
     /// The local store could not read content after the response had begun.
     #[error("this node could not read the requested content ({0}): run `velo verify`")]
-    Source(std::io::Error),
+    Source(io::Error),
 }
 
 /// A protocol violation by a peer. Every variant closes the path.
@@ -288,6 +291,9 @@ pub trait Serve: Send + Sync {
 
     /// Records that the calling I/O thread has waited for requests, and so has time to spare.
     fn record_idle(&self, _idle: Duration) {}
+
+    /// Records that `bytes` of content were copied into a buffer before they were sent.
+    fn record_copy(&self, _bytes: u64) {}
 }
 
 /// A range about to be sent.
@@ -311,6 +317,41 @@ pub enum ServedContent {
     },
     /// Memory that starts with the range.
     Bytes(Bytes),
+    /// Exactly the range, in a file of the memory tier.
+    Mapped(MappedRange),
+}
+
+impl ServedContent {
+    /// Returns the memory that starts with the range, if no file must be read.
+    pub fn memory(&self) -> Option<&[u8]> {
+        match self {
+            Self::File { .. } => None,
+            Self::Bytes(bytes) => Some(bytes),
+            Self::Mapped(range) => Some(range.as_ref()),
+        }
+    }
+
+    /// Returns the file that has the range, and the offset in it.
+    pub fn file(&self) -> Option<(&File, u64)> {
+        match self {
+            Self::File { file, offset_bytes } => Some((file, *offset_bytes)),
+            Self::Bytes(_) => None,
+            Self::Mapped(range) => Some((range.file().file(), range.range().start)),
+        }
+    }
+
+    /// Fills `out` with the bytes that start at `from` in the range.
+    ///
+    /// # Errors
+    /// The error of reading the file, or `UnexpectedEof`.
+    pub fn copy_to(&self, from: usize, out: &mut [u8]) -> io::Result<()> {
+        if let Self::File { file, offset_bytes } = self {
+            return file.read_exact_at(out, offset_bytes + from as u64);
+        }
+        let source = self.memory().and_then(|memory| memory.get(from..from + out.len()));
+        out.copy_from_slice(source.ok_or(io::ErrorKind::UnexpectedEof)?);
+        Ok(())
+    }
 }
 
 /// A transport that moves pieces between nodes. Each instance belongs to one worker.

@@ -14,6 +14,7 @@ mod bits;
 mod counters;
 mod fabric;
 mod int_map;
+pub mod landing;
 pub mod packet;
 mod plugin;
 pub mod pool;

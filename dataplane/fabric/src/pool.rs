@@ -18,6 +18,8 @@ use std::time::{Duration, Instant};
 
 use rustix::mm::{self, Advice, MapFlags, ProtFlags};
 
+use crate::landing::Landing;
+
 /// The size of every buffer: one piece.
 pub const BUFFER_BYTES: usize = 1 << 20;
 
@@ -125,7 +127,7 @@ impl Pool {
             return None;
         };
         slab.takes.fetch_add(1, Ordering::Relaxed);
-        Some(Buffer { slab: self.slab.clone(), index, len: BUFFER_BYTES, leaked: false })
+        Some(Buffer { slab: self.slab.clone(), index, len: BUFFER_BYTES, leaked: false, landing: None })
     }
 
     /// Releases the pool's memory to the system. Returns false if any buffer is in use.
@@ -211,6 +213,8 @@ pub struct Buffer {
     index: u32,
     len: usize,
     leaked: bool,
+    /// Replaces the memory of the pool.
+    landing: Option<Box<Landing>>,
 }
 
 impl Buffer {
@@ -220,9 +224,21 @@ impl Buffer {
         self.len
     }
 
-    /// Sets the length, capped at [`BUFFER_BYTES`].
+    /// Sets the length, capped at the size of its memory.
     pub fn set_len(&mut self, len: usize) {
-        self.len = len.min(BUFFER_BYTES);
+        self.len =
+            len.min(self.landing.as_ref().map_or(BUFFER_BYTES, |landing| landing.place.as_ref().len()));
+    }
+
+    /// Makes the buffer stand for the final place of a piece. It still counts as in use, which bounds the reads.
+    pub fn redirect(&mut self, landing: Landing) {
+        self.landing = Some(Box::new(landing));
+        self.set_len(self.len);
+    }
+
+    /// Returns the key by which a device writes to a redirected buffer.
+    pub(crate) fn landing_key(&self) -> Option<u64> {
+        Some(self.landing.as_ref()?.access.as_ref()?.lkey)
     }
 
     /// Prevents the memory from ever being reused or unmapped. For buffers that a device may still access.
@@ -239,6 +255,9 @@ impl Buffer {
 
 impl AsRef<[u8]> for Buffer {
     fn as_ref(&self) -> &[u8] {
+        if let Some(landing) = &self.landing {
+            return &landing.place.as_ref()[..self.len];
+        }
         // SAFETY: the range is within the zero-initialised mapping, which `self.slab` keeps alive. This
         // buffer owns its index until it is dropped.
         unsafe { slice::from_raw_parts(self.start(), self.len) }
@@ -247,14 +266,22 @@ impl AsRef<[u8]> for Buffer {
 
 impl AsMut<[u8]> for Buffer {
     fn as_mut(&mut self) -> &mut [u8] {
-        // SAFETY: as in `as_ref`, and `&mut self` makes the borrow exclusive.
-        unsafe { slice::from_raw_parts_mut(self.start(), self.len) }
+        let start = self.start();
+        match &mut self.landing {
+            Some(landing) => &mut landing.place.as_mut()[..self.len],
+            // SAFETY: as in `as_ref`, and `&mut self` makes the borrow exclusive.
+            None => unsafe { slice::from_raw_parts_mut(start, self.len) },
+        }
     }
 }
 
 impl Drop for Buffer {
     fn drop(&mut self) {
         if self.leaked {
+            if let Some(Landing { place, access }) = self.landing.take().map(|landing| *landing) {
+                place.leak();
+                std::mem::forget(access);
+            }
             return std::mem::forget(self.slab.clone());
         }
         self.slab.returns.fetch_add(1, Ordering::Relaxed);

@@ -7,12 +7,12 @@ use std::any::Any;
 use std::collections::{HashMap, VecDeque};
 use std::io;
 use std::os::fd::BorrowedFd;
-use std::os::unix::fs::FileExt as _;
 use std::sync::Arc;
 use std::thread::{self, JoinHandle};
 use std::time::Instant;
 
 use bytes::Bytes;
+use velo_files::mapped::MappedRange;
 use velo_object::{BlobId, NodeId};
 
 use crate::bits::SlotSet;
@@ -75,6 +75,31 @@ pub enum LoadedBytes {
     Buffer(Buffer),
     /// Reference-counted memory.
     Shared(Bytes),
+    /// Memory that peers can read through an RDMA device.
+    Exposed(Box<ExposedRange>),
+}
+
+/// A range of the memory tier that is registered with an RDMA device, for as long as this value exists.
+pub struct ExposedRange {
+    pub(crate) range: MappedRange,
+    /// The address and the key by which peers read it.
+    pub(crate) address: u64,
+    pub(crate) rkey: u32,
+    pub(crate) _registration: Arc<dyn Any + Send + Sync>,
+}
+
+/// Registers ranges with an RDMA device. It may block, and returns `None` if the range must be copied instead.
+pub type Expose = Arc<dyn Fn(&MappedRange) -> Option<ExposedRange> + Send + Sync>;
+
+/// The memory that a fabric can send from. Everything else is copied into its pool.
+#[derive(Clone)]
+pub enum Sendable {
+    /// Any memory.
+    Memory,
+    /// The memory tier, which needs no further budget.
+    Mapped,
+    /// The memory tier, after its registration.
+    Registered(Expose),
 }
 
 /// Loads the ranges that a worker's peers request. No method blocks, and none allocates after warm-up.
@@ -124,8 +149,10 @@ impl DataSource for InlineSource {
         if self.responses.len() == MAX_QUEUED_REQUESTS {
             return Err(request);
         }
-        self.responses
-            .push_back(LoadResponse { id: request.id, result: load(&*self.serve, &request, None, false) });
+        self.responses.push_back(LoadResponse {
+            id: request.id,
+            result: load(&*self.serve, &request, None, &Sendable::Memory),
+        });
         Ok(())
     }
 
@@ -205,16 +232,7 @@ impl ThreadedSource {
     /// # Errors
     /// Fails if a thread or descriptor cannot be created.
     pub fn new(serve: Arc<dyn Serve>, pool: Pool, threads: usize) -> io::Result<Self> {
-        Self::start(serve, pool, threads, false)
-    }
-
-    /// Like [`new`](Self::new), but also copies in-memory content into pool buffers, because RDMA can only
-    /// lease those.
-    ///
-    /// # Errors
-    /// As [`new`](Self::new).
-    pub fn copying_to_pool(serve: Arc<dyn Serve>, pool: Pool, threads: usize) -> io::Result<Self> {
-        Self::start(serve, pool, threads, true)
+        Self::sending(serve, pool, threads, &Sendable::Memory)
     }
 
     /// Adds a pool that several sources share, for paths that have used up their share. A long path holds
@@ -225,16 +243,25 @@ impl ThreadedSource {
         self
     }
 
-    fn start(serve: Arc<dyn Serve>, pool: Pool, threads: usize, copy_to_pool: bool) -> io::Result<Self> {
+    /// Like [`new`](Self::new), for a fabric that cannot send from all memory.
+    ///
+    /// # Errors
+    /// As [`new`](Self::new).
+    pub fn sending(
+        serve: Arc<dyn Serve>,
+        pool: Pool,
+        threads: usize,
+        sendable: &Sendable,
+    ) -> io::Result<Self> {
         let sleeper = Sleeper::new()?;
         let mut io_threads = Vec::new();
         for i in 0..threads.max(1) {
             let thread_sleeper = Sleeper::new()?;
             let (jobs, job_consumer) = ring(JOBS_PER_THREAD, thread_sleeper.waker());
             let (response_producer, responses) = ring(JOBS_PER_THREAD, sleeper.waker());
-            let serve = serve.clone();
+            let (serve, sendable) = (serve.clone(), sendable.clone());
             let thread = thread::Builder::new().name(format!("velo-read-{i}")).spawn(move || {
-                run_io_thread(&*serve, job_consumer, response_producer, &thread_sleeper, copy_to_pool)
+                run_io_thread(&*serve, job_consumer, response_producer, &thread_sleeper, &sendable)
             })?;
             let in_flight = VecDeque::with_capacity(JOBS_PER_THREAD);
             io_threads.push(IoThread { jobs: Some(jobs), responses, in_flight, thread: Some(thread) });
@@ -371,13 +398,13 @@ fn run_io_thread(
     mut jobs: Consumer<Job>,
     mut responses: Producer<LoadResponse>,
     sleeper: &Sleeper,
-    copy_to_pool: bool,
+    sendable: &Sendable,
 ) {
     let mut logged = false;
     loop {
         while let Some(Job { request, buffer }) = jobs.pop() {
             let response =
-                LoadResponse { id: request.id, result: load(serve, &request, Some(buffer), copy_to_pool) };
+                LoadResponse { id: request.id, result: load(serve, &request, Some(buffer), sendable) };
             // The ring has space, because the worker limits unfinished jobs to its capacity.
             if responses.push(response).is_err() {
                 return;
@@ -401,7 +428,7 @@ fn load(
     serve: &dyn Serve,
     request: &LoadRequest,
     buffer: Option<Buffer>,
-    copy_to_pool: bool,
+    sendable: &Sendable,
 ) -> Result<Loaded, Refusal> {
     let end = request.offset_bytes.checked_add(request.len.into()).ok_or(Refusal::NotHere)?;
     let Served { content, len, lease } =
@@ -409,26 +436,28 @@ fn load(
     if !(1..=request.len).contains(&len) {
         return Err(Refusal::Refused);
     }
-    let bytes = match content {
-        ServedContent::Bytes(bytes) if bytes.len() >= len as usize && copy_to_pool => {
-            let mut buffer = buffer.ok_or(Refusal::Refused)?;
-            buffer.set_len(len as usize);
-            buffer.as_mut().copy_from_slice(&bytes[..len as usize]);
-            LoadedBytes::Buffer(buffer)
+    if content.memory().is_some_and(|memory| memory.len() < len as usize) {
+        return Err(Refusal::Refused);
+    }
+    let in_place = match (&content, sendable) {
+        (ServedContent::Bytes(bytes), Sendable::Memory) => Some(LoadedBytes::Shared(bytes.clone())),
+        (ServedContent::Mapped(range), Sendable::Registered(expose)) => {
+            expose(range).map(|exposed| LoadedBytes::Exposed(Box::new(exposed)))
         }
-        ServedContent::Bytes(bytes) if bytes.len() >= len as usize => LoadedBytes::Shared(bytes),
-        ServedContent::Bytes(_) => return Err(Refusal::Refused),
-        ServedContent::File { file, offset_bytes } => {
-            let mut buffer = buffer.ok_or(Refusal::Refused)?;
-            buffer.set_len(len as usize);
-            if let Err(error) = file.read_exact_at(buffer.as_mut(), offset_bytes) {
-                tracing::error!(blob = %request.blob, %error, "cannot read the requested content: run `velo verify`");
-                return Err(Refusal::NotHere);
-            }
-            LoadedBytes::Buffer(buffer)
-        }
+        (ServedContent::Mapped(range), _) => Some(LoadedBytes::Shared(Bytes::from_owner(range.clone()))),
+        _ => None,
     };
-    Ok(Loaded { bytes, len, lease })
+    if let Some(bytes) = in_place {
+        return Ok(Loaded { bytes, len, lease });
+    }
+    let mut buffer = buffer.ok_or(Refusal::Refused)?;
+    buffer.set_len(len as usize);
+    if let Err(error) = content.copy_to(0, buffer.as_mut()) {
+        tracing::error!(blob = %request.blob, %error, "cannot read the requested content: run `velo verify`");
+        return Err(Refusal::NotHere);
+    }
+    serve.record_copy(len.into());
+    Ok(Loaded { bytes: LoadedBytes::Buffer(buffer), len, lease })
 }
 
 #[cfg(test)]

@@ -4,13 +4,14 @@
 //!
 //! - [`Version`] is a base file with a delta chain. It is read piecewise, so no intermediate image is built.
 //! - [`encode()`] writes the delta between a version and a file.
-//! - [`tensors`] writes the deltas between safetensors files.
+//! - [`tensors`] writes the deltas between files of weights.
 //! - [`Version::write`] writes a version to a file, skipping data that is already correct.
 //! - [`PieceWriter`] writes the pieces of a new file.
+//! - [`mapped`] receives and serves the pieces of a file in memory without copying them.
 //! - [`stamp`] detects changes of a file.
 //! - [`link_open_file()`] hard-links an open file.
 //!
-//! `unsafe` is allowed only for calls that neither `std` nor rustix wraps.
+//! `unsafe` is allowed only for mappings, and for calls that neither `std` nor rustix wraps.
 #![deny(unsafe_code)]
 
 mod body_cache;
@@ -21,6 +22,8 @@ mod encode;
 mod error;
 pub mod extents;
 mod link;
+#[allow(unsafe_code)]
+pub mod mapped;
 #[allow(unsafe_code)]
 pub mod memory;
 mod page_index;

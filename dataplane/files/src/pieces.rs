@@ -16,13 +16,9 @@ use velo_object::PIECE_BYTES;
 
 use crate::direct::{DirectIo, DirectWriter, Write};
 use crate::extents::{BLOCK_BYTES, punch, write_sparse};
-use crate::memory::{HUGE_PAGE_BYTES, has_huge_pages, make_huge_page};
+use crate::memory::{HUGE_PAGE_BYTES, MAX_HUGE_PAGE_FAILURES, has_huge_pages, make_huge_page};
 use crate::preallocate::Preallocation;
 use crate::stamp::is_on_tmpfs;
-
-/// Maximum number of consecutive failed huge page requests. Linux before 6.1 refuses all, and fragmented
-/// memory makes them slow.
-const MAX_FAILURES: u32 = 4;
 
 /// Writes into one file that has its final size.
 #[derive(Debug)]
@@ -54,7 +50,7 @@ impl PieceWriter {
         let is_readable = || fcntl_getfl(file).is_ok_and(|flags| flags & OFlags::RWMODE == OFlags::RDWR);
         let supports_huge_pages =
             size_bytes >= HUGE_PAGE_BYTES && has_huge_pages() && is_on_tmpfs(file) && is_readable();
-        let attempts_left = if supports_huge_pages { MAX_FAILURES } else { 0 };
+        let attempts_left = if supports_huge_pages { MAX_HUGE_PAGE_FAILURES } else { 0 };
         Self {
             size_bytes,
             direct: None,
@@ -172,7 +168,8 @@ impl PieceWriter {
                     // The kernel does not collapse an empty range.
                     file.write_all_at(&bytes[..1], offset_bytes)?;
                     is_huge = make_huge_page(file, page);
-                    pages.attempts_left = if is_huge { MAX_FAILURES } else { pages.attempts_left - 1 };
+                    pages.attempts_left =
+                        if is_huge { MAX_HUGE_PAGE_FAILURES } else { pages.attempts_left - 1 };
                 }
                 pages.half_written.insert(page, is_huge);
             }

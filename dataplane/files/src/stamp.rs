@@ -87,29 +87,36 @@ pub fn has_precise_timestamps(file: impl AsFd) -> bool {
 /// Whether a process may be writing to the file. Writes in progress and dirty mapped pages can change data
 /// without updating the timestamps again. `file` must be open read-only.
 pub fn may_have_writer(file: &File) -> bool {
-    /// `F_SETSIG`, which `libc` does not have for all systems.
-    const SET_SIGNAL: libc::c_int = 10;
-    let fd = file.as_raw_fd();
-    // The kernel grants a read lease only if no process has the file open for writing. A writer that opens it
-    // meanwhile blocks, and this process gets a signal. The default SIGIO would kill it, so SIGURG is
-    // selected, which is ignored.
-    // SAFETY: these calls take only integers, and the descriptor is open.
-    let leased = unsafe {
-        libc::fcntl(fd, SET_SIGNAL, libc::SIGURG) == 0
-            && libc::fcntl(fd, libc::F_SETLEASE, libc::c_int::from(libc::F_RDLCK as i16)) == 0
-    };
-    if leased {
-        // SAFETY: as above.
-        unsafe { libc::fcntl(fd, libc::F_SETLEASE, libc::c_int::from(libc::F_UNLCK as i16)) };
-        return false;
-    }
-    let errno = std::io::Error::last_os_error().raw_os_error();
-    if errno == Some(libc::EAGAIN) {
-        return true;
+    // The kernel grants a read lease only if no process has the file open for writing.
+    if let Some(is_granted) = try_lease(file, libc::F_RDLCK) {
+        return !is_granted;
     }
     // Only the file's owner gets a lease. As a fallback, a flush makes the next mapped write update the
     // timestamps, except on tmpfs.
     is_on_tmpfs(file) || file.sync_data().is_err()
+}
+
+/// Whether the file is known to be open or mapped through anything but this descriptor and its duplicates.
+pub fn is_open_elsewhere(file: &File) -> bool {
+    try_lease(file, libc::F_WRLCK) == Some(false)
+}
+
+/// Takes and releases a lease. Returns false if other users of the file prevent it, and `None` for other errors.
+fn try_lease(file: &File, kind: libc::c_int) -> Option<bool> {
+    /// `F_SETSIG`, which `libc` does not have for all systems.
+    const SET_SIGNAL: libc::c_int = 10;
+    let fd = file.as_raw_fd();
+    // A process that opens the file meanwhile blocks, and this one gets a signal. The default SIGIO would kill
+    // it, so SIGURG is selected, which is ignored.
+    // SAFETY: these calls take only integers, and the descriptor is open.
+    if unsafe {
+        libc::fcntl(fd, SET_SIGNAL, libc::SIGURG) == 0 && libc::fcntl(fd, libc::F_SETLEASE, kind) == 0
+    } {
+        // SAFETY: as above.
+        unsafe { libc::fcntl(fd, libc::F_SETLEASE, libc::F_UNLCK) };
+        return Some(true);
+    }
+    (std::io::Error::last_os_error().raw_os_error() == Some(libc::EAGAIN)).then_some(false)
 }
 
 #[cfg(test)]

@@ -436,6 +436,11 @@ pub enum Request {
     Erase(Vec<BlobId>),
     /// Releases a user's pin unless it was set after this time in milliseconds. [`Response::Done`]. Since 0.16.0.
     UnpinOlder(ObjectId, u64),
+    /// Starts an interactive job for blobs with their trusted sizes, and for sources. It fetches only the ranges of
+    /// [`Request::Want`] and [`Request::Demand`], and completes when no more follow. [`Response::Job`]. Since 0.16.0.
+    PullOnDemand(Vec<(BlobId, Option<u64>)>, Vec<NodeId>),
+    /// Adds byte ranges to a running [`Request::PullOnDemand`]. [`Response::Done`]. Since 0.16.0.
+    Want(BlobId, Vec<Range<u64>>),
 }
 
 /// Describes a file that becomes a location of a blob.

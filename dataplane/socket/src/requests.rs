@@ -5,7 +5,7 @@ use std::os::fd::{BorrowedFd, OwnedFd};
 use std::os::unix::fs::FileExt;
 use std::time::Duration;
 
-use velo_object::{BlobId, IdPrefix, NodeId, ObjectId, Outboard};
+use velo_object::{BlobId, IdPrefix, NodeId, ObjectId, Outboard, SizedBlob};
 
 use crate::client::unexpected;
 use crate::{
@@ -228,6 +228,23 @@ impl Client {
     pub fn demand(&mut self, blob: BlobId, range: Range<u64>, timeout: Duration) -> Result<(), ClientError> {
         let request = Request::Demand { blob, range, timeout_ms: milliseconds(timeout) };
         expect!(self.call(&request, &[]), Response::Done => ())
+    }
+
+    /// Starts a job that fetches only the ranges of [`Self::want`] and [`Self::demand`]. Returns `None` if velod runs
+    /// release 0.15.0 or older.
+    pub fn pull_on_demand(
+        &mut self,
+        blob: SizedBlob,
+        sources: Vec<NodeId>,
+    ) -> Result<Option<JobId>, ClientError> {
+        let request = Request::PullOnDemand(vec![(blob.blob, Some(blob.size_bytes))], sources);
+        let Some(result) = self.call_if_supported(&request, &[]).transpose() else { return Ok(None) };
+        expect!(result, Response::Job(job) => Some(job))
+    }
+
+    /// Adds a range to a job of [`Self::pull_on_demand`].
+    pub fn want(&mut self, blob: BlobId, range: Range<u64>) -> Result<(), ClientError> {
+        expect!(self.call(&Request::Want(blob, vec![range]), &[]), Response::Done => ())
     }
 
     /// Protects blobs from eviction until this connection closes.

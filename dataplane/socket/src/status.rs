@@ -24,6 +24,9 @@ pub struct Status {
 }
 
 impl Status {
+    /// The start of the note about a memory tier that cannot use its size.
+    pub const MEMORY_NOTE: &str = "the memory tier has a problem: ";
+
     /// Returns the name of the gauge that is 1 while a configured fabric has no usable port.
     pub fn off_gauge(fabric: &str) -> String {
         format!("fabric_off{{fabric=\"{fabric}\"}}")

@@ -29,7 +29,7 @@ use crate::shared::Shared;
 use crate::slots::TransferSlots;
 use crate::verifier::Verifier;
 use crate::volumes::reservation::Reservation;
-use crate::volumes::volume::Volume;
+use crate::volumes::volume::{MEMORY, Volume};
 
 /// Maximum number of bytes that eviction frees beyond the request.
 const SLACK_BYTES: u64 = 64 << 20;
@@ -287,7 +287,8 @@ impl Allocator {
             return Ok(());
         }
         let is_in_the_way = |id: &BlobId| {
-            lacks_capacity() || self.slots.volume_of(id) == Some(volume.number) && lacks_space()
+            let number = self.slots.volume_of(id);
+            number != Some(MEMORY) && lacks_capacity() || number == Some(volume.number) && lacks_space()
         };
         for draft in self.slots.idle_drafts().iter().filter(|draft| is_in_the_way(&draft.id())) {
             draft.abandon_if_idle()?;
@@ -440,7 +441,7 @@ impl Allocator {
         candidates.retain(|(id, record)| *last_used.get(id).unwrap_or(&record.last_used) < used_before);
     }
 
-    /// Returns the files that no pin needs, least recently used first, and last copies at the end. A base follows
+    /// Returns the files on disks that no pin needs, least recently used first, and last copies at the end. A base follows
     /// its dependents.
     fn evictable(&self) -> Result<Vec<(BlobId, FileRecord)>, StoreError> {
         let last_used = self.catalog.files.last_use_times();
@@ -448,7 +449,7 @@ impl Allocator {
         files.extend(self.spares.spare_copies().into_iter().filter(|(id, _)| !self.spares.must_keep(id)));
         let graph = self.catalog.index.dependencies()?;
         let pinned_bases = self.pinned_bases(&graph);
-        files.retain(|(id, _)| !pinned_bases.contains(id));
+        files.retain(|(id, record)| !pinned_bases.contains(id) && record.volume != MEMORY);
         let own_use =
             |(id, record): &(BlobId, FileRecord)| last_used.get(id).copied().unwrap_or(record.last_used);
         let mut dependent_use: HashMap<BlobId, u64> = HashMap::new();

@@ -5,6 +5,7 @@
 
 pub(crate) mod dependencies;
 pub(crate) mod index;
+pub(crate) mod memory;
 mod rebuild;
 pub(crate) mod thin;
 
@@ -21,13 +22,14 @@ use velo_object::{BlobId, Outboard, OutboardBuilder, PieceSet, Pieces, Tree, Tre
 
 use crate::StoreError;
 use crate::catalog::index::{FileRecord, Index, IndexEntry};
+use crate::catalog::memory::MemoryFiles;
 use crate::dir::{FileKind, exists, remove_file};
 use crate::error::At as _;
 use crate::flush::lost_write;
 use crate::hashing::{Hasher, holes, read_pack_index};
 use crate::open_files::{OpenFile, OpenFiles};
 use crate::shared::Shared;
-use crate::volumes::volume::Volume;
+use crate::volumes::volume::{MEMORY, Volume};
 
 /// The location of a complete blob in the store.
 #[derive(Debug, Clone, Copy)]
@@ -51,6 +53,7 @@ impl BlobLocation {
 pub(crate) struct Catalog {
     pub index: Index,
     pub files: OpenFiles,
+    pub memory: MemoryFiles,
     /// Set if an operation failed midway, so that the index may not match the files.
     stale: AtomicBool,
     shared: Arc<Shared>,
@@ -62,6 +65,7 @@ impl Catalog {
         Arc::new(Self {
             index,
             files: OpenFiles::default(),
+            memory: MemoryFiles::default(),
             stale: AtomicBool::new(false),
             shared: shared.clone(),
             hasher: hasher.clone(),
@@ -231,6 +235,8 @@ impl Catalog {
 
     /// Moves a damaged file to `quarantine/` if it exists. Does not update the index.
     pub fn quarantine(&self, id: &BlobId, record: &FileRecord) -> Result<(), StoreError> {
+        // Nothing would ever free the memory of a quarantined file.
+        self.delete_from_memory(id)?;
         let path = self.path(id, record);
         match fs::rename(&path, self.volume(record).dir.quarantine_path(id)) {
             Ok(()) => _ = self.shared.counts.quarantined.fetch_add(1, Relaxed),
@@ -282,6 +288,10 @@ impl Catalog {
     pub fn close(&self) -> Result<(), StoreError> {
         let last_used: Vec<(BlobId, u64)> = self.files.last_use_times().into_iter().collect();
         self.index.touch(&last_used)?;
+        // Earlier releases do not know this volume.
+        if self.shared.volumes.memory().is_some() {
+            self.index.remove_volume(MEMORY)?;
+        }
         self.index.flush()?;
         self.files.clear();
         Ok(())

@@ -13,6 +13,7 @@ use std::time::{Duration, Instant};
 use parking_lot::{Mutex, MutexGuard};
 
 use crate::catalog::Catalog;
+use crate::catalog::memory::MemoryFile;
 use crate::error::At as _;
 use crate::metadata::MetadataDb;
 use crate::pins::Pins;
@@ -144,6 +145,12 @@ impl ChangeLock {
         record_failure(&self.metadata_db, volume, true)?;
         let removed_files = self.catalog.index.remove_volume(volume.number)?;
         removed_files.iter().for_each(|id| self.catalog.files.close(id));
+        let is_lost = |file: &MemoryFile| volume.is_memory() || file.is_copy;
+        for (id, _) in self.catalog.memory.select(is_lost) {
+            if volume.is_memory() || self.catalog.index.file(&id)?.is_none() {
+                let _ = self.catalog.delete_from_memory(&id);
+            }
+        }
         self.slots.remove_volume(volume);
         self.pins.handle_lost(&removed_files.iter().copied().collect());
         self.incomplete.suspect_all();

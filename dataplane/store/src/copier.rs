@@ -21,6 +21,7 @@ use crate::error::At as _;
 use crate::hashing::{Hasher, holes};
 use crate::hold::Hold;
 use crate::ingest::Ingester;
+use crate::memory::write_behind::WriteBehind;
 use crate::pins::Pins;
 use crate::pins::spare::Spares;
 use crate::references::References;
@@ -51,6 +52,7 @@ pub(crate) struct Copier {
     change_lock: Arc<ChangeLock>,
     transfers: Arc<Transfers>,
     ingester: Arc<Ingester>,
+    write_behind: Arc<WriteBehind>,
 }
 
 impl Copier {
@@ -65,6 +67,7 @@ impl Copier {
         change_lock: &Arc<ChangeLock>,
         transfers: &Arc<Transfers>,
         ingester: &Arc<Ingester>,
+        write_behind: &Arc<WriteBehind>,
     ) -> Arc<Self> {
         Arc::new(Self {
             copy_lock: Mutex::default(),
@@ -78,16 +81,18 @@ impl Copier {
             change_lock: change_lock.clone(),
             transfers: transfers.clone(),
             ingester: ingester.clone(),
+            write_behind: write_behind.clone(),
         })
     }
 
-    /// Makes permanent copies of the referenced blobs of a root, and adds all its files to `hold`.
+    /// Makes permanent copies of the blobs of a root that are referenced or only in memory, and adds all its files to `hold`.
     pub fn copy_root_to_store(&self, root: ObjectId, hold: &mut Hold) -> Result<(), StoreError> {
         for id in self.pins.files_of(root)? {
             hold.add(id);
             if self.catalog.index.file(&id)?.is_none() {
                 self.copy_to_store(&id)?;
             }
+            self.write_behind.write(&id)?;
             // Do this after the copy, during which a reader may have marked the blob as spare.
             self.spares.set_spare(&id, false)?;
         }
@@ -243,7 +248,11 @@ impl Copier {
                 }
                 Verified::check(&buffer[..len], len, expected).ok()
             };
-            staging.write(&verified.ok_or_else(damaged)?).map(drop)
+            match staging.write(&verified.ok_or_else(damaged)?) {
+                // A read from a peer will deliver the piece.
+                Ok(_) | Err(StoreError::PieceBusy { .. }) => Ok(()),
+                Err(error) => Err(error),
+            }
         };
         parallel_map(batch.len() as u64, self.hasher.threads, &self.hasher.buffers, &copy).map(drop)
     }

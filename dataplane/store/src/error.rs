@@ -126,6 +126,14 @@ pub enum StoreError {
         /// Number of missing pieces.
         missing: u64,
     },
+    /// A read that has claimed the place of a piece has not ended yet.
+    #[error("piece {index} of {blob} is still being received")]
+    PieceBusy {
+        /// The blob.
+        blob: BlobId,
+        /// The piece.
+        index: u64,
+    },
     /// The transfer was abandoned or committed.
     #[error("the transfer of {0} has ended")]
     Ended(BlobId),

@@ -18,7 +18,7 @@ use crate::ingest::spool::{Spool, SpooledBlob, Spooler};
 use crate::pins::spare::Spares;
 use crate::publish::Publisher;
 use crate::shared::Shared;
-use crate::staged_file::StagedFile;
+use crate::staged_file::{InMemory, StagedFile};
 use crate::verifier::Verifier;
 use crate::{Ingested, StoreError};
 
@@ -141,6 +141,7 @@ impl Ingester {
             outboard: hashed.outboard.as_ref().map(Outboard::encode),
             contents: Vec::new(),
             resumed: false,
+            memory: InMemory::No,
         };
         self.publisher.publish(&[staged], None)?;
         Ok(Ingested { blob: id, size_bytes, known: false })

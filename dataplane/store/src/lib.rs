@@ -1,5 +1,5 @@
-//! Velo's L1 store: blobs and packs in files on one or more disks, with resumable transfers, pins and
-//! eviction.
+//! Velo's L1 store: blobs and packs in files on one or more disks and in memory, with resumable transfers,
+//! pins and eviction.
 //!
 //! [`Store`] is the facade. Local content enters through a [`Put`] and is pinned. Content from peers enters
 //! through a [`Staging`] and is evictable. A blob is *loose* (a file of its own), *packed*, or *referenced*
@@ -18,13 +18,15 @@
 //! | [`MetadataDb`] | durable tables: pins, delta chains, known disks, and the tables of clients |
 //! | `Volumes` | the directories, their lock files, space accounting and failure flags |
 //! | `Hasher` | the thread limit and the buffer pool |
-//! | `Catalog` | the index, the open files, leases, holds and the LRU clock |
+//! | `Catalog` | the index, the open files, leases, holds, the LRU clock and the files in memory |
 //! | `References` | the locations of blobs outside the store |
 //! | `Pins`, `Spares`, `IncompletePins` | protected files; evictable copies of them; pins that lost content |
 //! | `TransferSlots` | the table of transfers |
 //! | `ChangeLock` | the writer lock, the volumes in use and the closed flag |
 //! | `Repacker` | the rewrite lock; it makes packs thin, and detaches them from their bases |
 //! | `Allocator` | the reservation lock; it chooses volumes and evicts |
+//! | `MemorySpace` | the budget lock of the memory tier; it evicts from memory |
+//! | `WriteBehind` | the unfinished disk copies of files in memory |
 //! | `Verifier` | the running outboard rebuild; it checks stamps and quarantines |
 //! | `Transfers` | the inotify watches of sinks; it starts and resumes transfers |
 //! | `Drafts` | the open drafts, the sinks offered for them, and the ids of committed ones |
@@ -35,16 +37,17 @@
 //! | `Checker` | the stamps that suffice only for peers; it runs the queued checks |
 //!
 //! The other parts have no state. Each implements one procedure: `Publisher` (the commit protocol),
-//! `Committer`, `Ingester`, `InPlace`, `Remover`, `Lookup`, `Exporter` and `Scrubber`.
+//! `Committer`, `Ingester`, `InPlace`, `Remover`, `Lookup`, `Exporter`, `Loader` and `Scrubber`.
 //!
 //! Calls run on the caller's thread. Background threads check each additional disk, finish copies and rebuild
-//! outboards. [`Store::start_maintenance`] adds queued checks, the file watcher and the scrub.
+//! outboards. [`Store::start_maintenance`] adds queued checks, the file watcher, the scrub, and the
+//! copies between memory and disks.
 //!
 //! # Lock order
 //!
 //! 1. The copy lock of the `Copier`, or the `checking` lock of one reference.
 //! 2. The phase of a [`Staging`] (several in id order), or its unreserved size.
-//! 3. The claim of a transfer slot.
+//! 3. A disk copy of `WriteBehind`, or the claim of a transfer slot and then the budget lock of `MemorySpace`.
 //! 4. The rewrite lock of the `Repacker`, then the reservation lock of the `Allocator`.
 //! 5. The `ChangeLock`.
 //! 6. The set of `IncompletePins`, or the verification progress of an open file.
@@ -56,7 +59,7 @@
 //! | event | lost |
 //! |---|---|
 //! | the process crashes | uncommitted puts, the LRU order, and the stamps of verified files |
-//! | the machine crashes | also unflushed pieces of transfers; the others are hashed and kept |
+//! | the machine crashes | also unflushed pieces of transfers, and cache that was only in memory |
 //! | the same with [`Durability::Process`] | also unflushed blobs, and references made in that mode |
 //! | an additional disk fails | its files, until it returns |
 //!
@@ -69,6 +72,7 @@
 //!   hashes them itself. Only complete content gets a final path.
 //! - Data whose flush failed is discarded and never flushed again, because Linux reports a lost write only
 //!   once. `tests/store/faults` makes each system call fail.
+//! - A pinned blob is on a disk before its commit or its pin succeeds. Memory then has only a copy.
 //! - Referenced files are only read. Their bytes are verified here, or by the peer that receives them.
 //! - Local readers get only bytes that were verified since the stamp of their file last changed.
 //! - Eviction skips files that a pin needs, bases, and leased or held files. An idle transfer is cache. Lack of
@@ -97,6 +101,7 @@ mod inotify;
 mod lmdb;
 mod lookup;
 mod maintenance;
+mod memory;
 mod metadata;
 mod notifier;
 mod open_files;
@@ -135,8 +140,8 @@ pub use staging::Staging;
 pub use store::Store;
 pub use types::{
     AvailablePieces, BlobFile, BlobPart, BlobStat, Counters, Damage, DiskUsage, Durability, FormatMarker,
-    Ingested, Lease, Location, Recovery, RemovalStats, ScrubOptions, ServedContent, ServedRange, StageKind,
-    StoreOptions, Usage, Verification,
+    Ingested, Lease, Location, MemoryOptions, MemoryUsage, Recovery, RemovalStats, ScrubOptions,
+    ServedContent, ServedRange, StageKind, StoreOptions, Usage, Verification,
 };
 
 /// Maximum number of content directories.

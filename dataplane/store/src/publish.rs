@@ -25,6 +25,7 @@ use velo_object::{BlobId, ObjectId, PackEntry};
 
 use crate::catalog::Catalog;
 use crate::catalog::index::{FileRecord, IndexEntry};
+use crate::catalog::memory::MemoryFile;
 use crate::change_lock::ChangeLock;
 use crate::dir::{FileKind, Part, remove_file};
 use crate::error::At as _;
@@ -35,8 +36,8 @@ use crate::remove::Remover;
 use crate::repack::Repacker;
 use crate::shared::Shared;
 use crate::slots::TransferSlots;
-use crate::staged_file::StagedFile;
-use crate::volumes::volume::Leftover;
+use crate::staged_file::{InMemory, StagedFile};
+use crate::volumes::volume::{Leftover, MEMORY};
 use crate::{Durability, StoreError};
 
 /// A root to pin together with a commit.
@@ -161,9 +162,9 @@ impl Publisher {
         if let Some(RootPin { root, existing: known }) = &pinned {
             self.check_stored(*root, known)?;
         }
-        let mut added = Vec::with_capacity(staged_files.len());
+        let (mut added, mut moved) = (Vec::with_capacity(staged_files.len()), Vec::new());
         let result = self
-            .rename_all(staged_files, &mut added)
+            .rename_all(staged_files, &mut added, &mut moved)
             .and_then(|stamps| self.catalog.index.add(&added, &stamps));
         let added_ids: HashSet<BlobId> = added.iter().map(|indexed| indexed.id).collect();
         if let Err(error) = result {
@@ -185,12 +186,16 @@ impl Publisher {
         for IndexEntry { record, .. } in &added {
             self.catalog.volume(record).space.used_bytes.fetch_add(record.stored_bytes, Relaxed);
         }
+        moved.iter().for_each(|(id, record)| self.turn_into_copy(id, record));
+        for staged in staged_files.iter().filter(|staged| added_ids.contains(&staged.id)) {
+            self.add_to_memory(staged);
+        }
         self.pins.handle_added(&added);
         if let Some(Err(error)) = pinned.map(|pinned| self.pins.pin(pinned.root, BY_CALLER)) {
             self.remover.unpublish(&added)?;
             return Err(self.map_storage_full(error));
         }
-        self.shared.counts.committed.fetch_add(added.len() as u64, Relaxed);
+        self.shared.counts.committed.fetch_add((added.len() - moved.len()) as u64, Relaxed);
         drop(guard);
         for staged in staged_files {
             if !added_ids.contains(&staged.id) {
@@ -205,11 +210,16 @@ impl Publisher {
                     staged.volume.delete_later(leftover);
                 }
                 let existing = self.catalog.index.file(&staged.id).ok().flatten();
-                if existing.is_some_and(|record| record.volume != staged.volume.number) {
+                if existing.is_none_or(|record| record.volume != staged.volume.number) {
                     let _ = remove_file(&staged.volume.dir.outboard(&staged.id, staged.kind));
                 }
             }
-            if staged.path != staged.volume.dir.staged_path(&staged.id, Part::Data)
+            let own_path = match &staged.memory {
+                InMemory::No => &staged.path,
+                InMemory::Received(path, _) => path,
+                InMemory::Stored => continue,
+            };
+            if own_path.file_name() != staged.volume.dir.staged_path(&staged.id, Part::Data).file_name()
                 && let Err(error) = self.slots.supersede(&staged.id)
             {
                 tracing::warn!(blob = %staged.id, %error, "the blob is stored; leftover transfer files remain until the next start");
@@ -218,6 +228,40 @@ impl Publisher {
         self.shared.notifier.notify();
         added.iter().for_each(|new| self.repacker.share(new));
         Ok(())
+    }
+
+    /// Accounts for a file in memory whose record now names a disk.
+    fn turn_into_copy(&self, id: &BlobId, record: &FileRecord) {
+        let space = &self.catalog.volume(record).space;
+        space.used_bytes.fetch_sub(record.stored_bytes, Relaxed);
+        if self.pins.protects(id) {
+            space.pinned_bytes.fetch_sub(record.stored_bytes, Relaxed);
+        }
+        self.catalog.memory.update(id, |file| file.is_copy = true);
+        self.catalog.files.close(id);
+    }
+
+    /// Enters a new blob into the table of the memory tier. A copy that cannot be kept is no loss.
+    fn add_to_memory(&self, staged: &StagedFile) {
+        let is_copy = !staged.volume.is_memory();
+        match &staged.memory {
+            InMemory::Received(path, mapped) => {
+                let final_path = self.shared.volumes.get(MEMORY).dir.file(&staged.id, FileKind::Loose);
+                let rename = || {
+                    fs::set_permissions(path, fs::Permissions::from_mode(0o444))
+                        .and_then(|()| fs::rename(path, final_path))
+                };
+                if !is_copy || rename().is_ok() {
+                    self.catalog
+                        .memory
+                        .insert(staged.id, MemoryFile::new(mapped.clone(), !staged.resumed, is_copy));
+                }
+            }
+            InMemory::No if staged.kind == FileKind::Loose => {
+                self.catalog.want_in_memory(&staged.id, staged.size_bytes)
+            }
+            InMemory::No | InMemory::Stored => {}
+        }
     }
 
     /// Checks that blobs are still stored. A hold prevents eviction and removal, but not quarantine.
@@ -234,21 +278,29 @@ impl Publisher {
         }
     }
 
-    /// Durably renames files to their final paths, and appends each to `added`. Returns the stamps of the
-    /// files that only this process could write.
+    /// Durably renames files to their final paths, and appends each to `added`. `moved` gets the earlier
+    /// records of those that were only in memory. Returns the stamps of the files that only this process could write.
     fn rename_all(
         &self,
         staged_files: &[StagedFile],
         added: &mut Vec<IndexEntry>,
+        moved: &mut Vec<(BlobId, FileRecord)>,
     ) -> Result<Vec<(BlobId, Stamp)>, StoreError> {
         let mut stamps = Vec::new();
         let mut folders: BTreeMap<u8, Vec<PathBuf>> = BTreeMap::new();
         for staged in staged_files {
-            if let Some(record) = self.catalog.index.file(&staged.id)? {
-                if (record.kind, staged.kind) == (FileKind::Loose, FileKind::Pack) {
-                    self.convert_to_pack(staged.id, record, staged.contents.clone())?;
+            match self.catalog.index.file(&staged.id)? {
+                Some(record) if record.volume == MEMORY && !staged.volume.is_memory() => {
+                    moved.push((staged.id, record))
                 }
-                continue;
+                Some(record) if (record.kind, staged.kind) == (FileKind::Loose, FileKind::Pack) => {
+                    self.convert_to_pack(staged.id, record, staged.contents.clone())?;
+                    continue;
+                }
+                Some(_) => continue,
+                // The blob was removed while it was written.
+                None if matches!(staged.memory, InMemory::Stored) => continue,
+                None => {}
             }
             let path = staged.volume.dir.file(&staged.id, staged.kind);
             let stored_bytes = fs::metadata(&staged.path).at(&staged.path)?.blocks() * 512;
@@ -289,7 +341,9 @@ impl Publisher {
         };
         let contents = self.hasher.check_pack(id, &file, record.size_bytes)?;
         let guard = self.change_lock.acquire()?;
-        let Some(record) = self.catalog.index.file(id)? else { return Ok(false) };
+        let Some(record) = self.catalog.index.file(id)?.filter(|record| record.volume != MEMORY) else {
+            return Ok(false);
+        };
         if record.kind == FileKind::Loose {
             self.convert_to_pack(*id, record, contents.clone())?;
             drop(guard);

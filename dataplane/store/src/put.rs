@@ -20,11 +20,12 @@ use crate::ingest::source::{
     MAX_BATCH_SIZE, MAX_CONCURRENT_FILE_BYTES, SourceContent, read_source, read_sources, regular_file_size,
 };
 use crate::ingest::spool::{Spool, SpooledBlob, Spooler};
+use crate::memory::write_behind::WriteBehind;
 use crate::pins::spare::Spares;
 use crate::publish::{Publisher, RootPin};
 use crate::references::References;
 use crate::shared::Shared;
-use crate::staged_file::StagedFile;
+use crate::staged_file::{InMemory, StagedFile};
 use crate::verifier::Verifier;
 use crate::volumes::reservation::Reservation;
 use crate::{Ingested, StoreError};
@@ -46,6 +47,7 @@ pub(crate) struct PutContext {
     spooler: Arc<Spooler>,
     in_place: Arc<InPlace>,
     copier: Arc<Copier>,
+    write_behind: Arc<WriteBehind>,
 }
 
 impl PutContext {
@@ -61,6 +63,7 @@ impl PutContext {
         spooler: &Arc<Spooler>,
         in_place: &Arc<InPlace>,
         copier: &Arc<Copier>,
+        write_behind: &Arc<WriteBehind>,
     ) -> Arc<Self> {
         Arc::new(Self {
             shared: shared.clone(),
@@ -73,6 +76,7 @@ impl PutContext {
             spooler: spooler.clone(),
             in_place: in_place.clone(),
             copier: copier.clone(),
+            write_behind: write_behind.clone(),
         })
     }
 }
@@ -288,6 +292,7 @@ impl Put {
             return Err(StoreError::Missing { root, first: root.blob, count: 1 });
         }
         let known: Vec<BlobId> = self.existing.iter().copied().collect();
+        known.iter().try_for_each(|id| self.context.write_behind.write(id))?;
         let in_place = self.context.in_place.commit(std::mem::take(&mut self.in_place))?;
         self.context
             .publisher
@@ -428,6 +433,7 @@ impl Put {
                 outboard: hashed.outboard.as_ref().map(Outboard::encode),
                 contents,
                 resumed: false,
+                memory: InMemory::No,
             });
             match self
                 .reservations

@@ -188,12 +188,23 @@ impl Reader {
         located: &BlobLocation,
         partial: bool,
     ) -> Result<BlobFile, StoreError> {
+        if let Some(mapped) = self.catalog.memory.verified(id) {
+            let (file, lease) = (reopen(mapped.file())?, Lease(Some(self.catalog.open_located(located)?)));
+            return Ok(BlobFile {
+                file,
+                offset_bytes: 0,
+                size_bytes: mapped.size_bytes(),
+                complete: true,
+                lease,
+            });
+        }
         let range = if partial && located.size_bytes > MAX_EAGER_BYTES { 0..0 } else { WHOLE_FILE };
         let (open, complete) =
             self.verifier.verify_range(located, range)?.ok_or(StoreError::NotFound(located.file))?;
         if open.extents.overlaps(located.offset_bytes..located.offset_bytes + located.size_bytes) {
             return self.open_assembled(id, located);
         }
+        self.catalog.want_in_memory(id, located.size_bytes);
         Ok(BlobFile {
             file: reopen(&open.file)?,
             offset_bytes: located.offset_bytes,

@@ -246,7 +246,8 @@ impl Remover {
             }
             let path = self.catalog.path(id, record);
             open_files.push(File::open(&path));
-            let removed = remove_file(&path);
+            // The copy goes first, or a crash could bring the blob back.
+            let removed = self.catalog.delete_from_memory(id).and(remove_file(&path));
             // Close after the unlink, or a reader could put the file back into the cache.
             self.catalog.files.close(id);
             match removed.and_then(|()| remove_file(&self.catalog.outboard_path(id, record))) {

@@ -147,7 +147,12 @@ impl Server {
         let in_file = offset_bytes..offset_bytes + len_bytes;
         let content = if open.extents.overlaps(in_file.clone()) {
             self.shared_content(&file_id, &open, in_file)?
+        } else if let Some(range) =
+            self.catalog.memory.verified(&file_id).and_then(|mapped| mapped.range(in_file))
+        {
+            ServedContent::Mapped(range)
         } else {
+            self.catalog.want_in_memory(&file_id, size_bytes);
             ServedContent::File { file: open.file.clone(), offset_bytes }
         };
         Ok(ServedRange { content, len_bytes, lease: Lease(Some(open)), foreign: false, is_partial: false })
@@ -173,7 +178,9 @@ fn serve_partial(staging: &Staging, id: &BlobId, range: Range<u64>) -> Result<Se
     match staging.reader() {
         Some(file) if staging.covers(range.clone()) => {
             staging.note_reader();
-            let content = ServedContent::File { file, offset_bytes: range.start };
+            let mapped = staging.mapped().and_then(|mapped| mapped.range(range.clone()));
+            let content =
+                mapped.map_or(ServedContent::File { file, offset_bytes: range.start }, ServedContent::Mapped);
             Ok(ServedRange {
                 content,
                 len_bytes: range.end - range.start,

@@ -37,6 +37,7 @@ pub(crate) struct AtomicCounters {
     pub scrub_completed_s: AtomicU64,
     pub reused_bytes: AtomicU64,
     pub shared_bytes: AtomicU64,
+    pub copied_bytes: AtomicU64,
     pub write_lock_ns: AtomicU64,
     pub change_lock_ns: AtomicU64,
 }
@@ -64,6 +65,7 @@ impl Shared {
             scrub_passes: counts.scrub_passes.load(Relaxed),
             reused_bytes: counts.reused_bytes.load(Relaxed),
             shared_bytes: counts.shared_bytes.load(Relaxed),
+            copied_bytes: counts.copied_bytes.load(Relaxed),
             write_lock_us: counts.write_lock_ns.load(Relaxed) / 1000,
             change_lock_us: counts.change_lock_ns.load(Relaxed) / 1000,
             full: self.volumes.refused.load(Relaxed),

@@ -4,6 +4,7 @@ use std::fs::File;
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use velo_files::mapped::MappedFile;
 use velo_object::{BlobId, PackEntry};
 
 use crate::StoreError;
@@ -29,6 +30,18 @@ pub(crate) struct StagedFile {
     pub contents: Vec<PackEntry>,
     /// Whether the transfer was resumed from an earlier process, whose data may have changed since.
     pub resumed: bool,
+    pub memory: InMemory,
+}
+
+/// The part that the memory tier has in a commit.
+#[derive(Debug)]
+pub(crate) enum InMemory {
+    No,
+    /// A transfer has received the blob into this file of the memory volume. It is the staged file itself, or
+    /// becomes a copy of that.
+    Received(PathBuf, Arc<MappedFile>),
+    /// The blob is stored there, and the staged file takes it to a disk.
+    Stored,
 }
 
 impl StagedFile {

@@ -2,6 +2,7 @@
 
 mod draft;
 pub(crate) mod have_map;
+mod in_memory;
 pub(crate) mod open_watch;
 
 use std::fs::File;
@@ -13,6 +14,7 @@ use std::time::Instant;
 
 use parking_lot::{Mutex, MutexGuard};
 use velo_files::extents::punch;
+use velo_files::mapped::MappedFile;
 use velo_files::{DirectIo, PieceWriter, begin_writeback};
 use velo_object::{BlobId, Outboard, PieceSet, Pieces, Verified};
 
@@ -74,6 +76,8 @@ pub struct Staging {
     early_writeback: bool,
     /// `None` if the blob was already stored.
     writer: Option<PieceWriter>,
+    /// Replaces `writer` on the memory volume, except for a draft, whose owner writes to the file.
+    mapped: Option<Arc<MappedFile>>,
     /// Only for a sink.
     open_watch: Option<OpenWatch>,
     state: Mutex<ReceivedPieces>,
@@ -94,6 +98,7 @@ pub(crate) struct StagingInit {
     pub file: Option<File>,
     pub reader: Option<Arc<File>>,
     pub map: Option<HaveMap>,
+    pub mapped: Option<Arc<MappedFile>>,
     pub dirty: bool,
     pub state: ReceivedPieces,
     /// Also determines the volume of the files.
@@ -131,6 +136,7 @@ impl Staging {
             file: init.file,
             reader: init.reader,
             map: init.map,
+            mapped: init.mapped,
             volume: init.reservation.as_ref().map(|reservation| reservation.volume.clone()),
             dirty: AtomicBool::new(init.dirty),
             idle_since: Mutex::new((init.kind == StageKind::Draft).then(Instant::now)),
@@ -236,8 +242,8 @@ impl Staging {
     ///
     /// # Errors
     /// [`StoreError::ForeignPiece`] for a piece of another blob, [`StoreError::Ended`], [`StoreError::Full`]
-    /// (also if the last piece proves a size that does not fit), [`StoreError::Io`]. The piece stays missing
-    /// then.
+    /// (also if the last piece proves a size that does not fit), [`StoreError::PieceBusy`], [`StoreError::Io`].
+    /// The piece stays missing then.
     pub fn write<B: AsRef<[u8]>>(&self, piece: &Verified<B>) -> Result<bool, StoreError> {
         let index = piece.index();
         let len = piece.len() as u64;
@@ -261,6 +267,9 @@ impl Staging {
         if index == self.pieces.last() {
             self.reserve_remaining()?;
         }
+        if let Some(mapped) = &self.mapped {
+            return self.write_mapped(mapped, index, piece.bytes());
+        }
         let offset = piece.offset_bytes();
         let hole = piece.is_hole();
         let written = match piece.bytes() {
@@ -270,6 +279,7 @@ impl Staging {
             None => writer.write_hole(file, offset),
         };
         written.map_err(|error| self.write_error(error, len))?;
+        self.shared.counts.copied_bytes.fetch_add(if hole { 0 } else { len }, Relaxed);
         self.shared.counts.write_lock_ns.fetch_add(writer.take_exclusive_time().as_nanos() as u64, Relaxed);
         if self.early_writeback && !hole {
             begin_writeback(file, offset, len);
@@ -293,7 +303,7 @@ impl Staging {
             .map_or(Ok(()), |map| map.set(index, hole))
             .map_err(|error| self.write_error(error, len))?;
         if let Some(reservation) = &*self.reservation.lock() {
-            if hole { reservation.release(len) } else { reservation.record_written(len) }
+            reservation.record_piece(len, hole);
         }
         let is_new = {
             let mut state = self.state.lock();
@@ -405,6 +415,7 @@ impl Staging {
             outboard: self.outboard.as_ref().map(Outboard::encode),
             contents,
             resumed: self.is_dirty(),
+            memory: self.in_memory()?,
         }))
     }
 

@@ -16,7 +16,7 @@ use crate::maintenance::{CHECK_THREADS, Maintenance};
 use crate::metadata::MetadataDb;
 use crate::store::parts::Parts;
 use crate::volumes::registry::{has_had_extra_volumes, record_failure};
-use crate::volumes::volume::{HOME, Volume};
+use crate::volumes::volume::{HOME, MEMORY, Volume};
 use crate::volumes::{RecoveryPlan, Volumes};
 use crate::{MAX_DIRS, Recovery, ScrubOptions, StoreError, StoreOptions, Verification};
 
@@ -64,7 +64,12 @@ impl Store {
                 Ok(())
             })?;
         }
+        self.0.catalog.load_memory()?;
         recovery.resumable = self.0.slots.load()?;
+        // The budget includes only the transfers that are loaded.
+        for id in self.0.slots.ids(|_| true).iter().filter(|id| self.0.slots.volume_of(id) == Some(MEMORY)) {
+            drop(self.0.transfers.staging(id));
+        }
         recovery.files = self.0.catalog.load_usage()?;
         // The holds of the previous process are unknown, so all files are exempt until clients can renew them.
         let _all_files = (recovery.files > 0).then(|| self.0.allocator.headroom.open_working_set(0));
@@ -107,6 +112,7 @@ impl Store {
     pub fn rebuild(&self) -> Result<Vec<BlobId>, StoreError> {
         let guard = self.0.change_lock.acquire()?;
         let mut damaged = self.0.catalog.rebuild_index(&[]).inspect_err(|_| self.0.catalog.mark_stale())?;
+        self.0.catalog.load_memory()?;
         self.0.catalog.load_usage()?;
         self.0.pins.load()?;
         drop(guard);
@@ -136,6 +142,11 @@ impl Store {
         if self.0.allocator.headroom.is_enabled() {
             let allocator = self.0.allocator.clone();
             maintenance.spawn("velo-headroom", move || allocator.maintain_headroom())?;
+        }
+        if self.0.shared.volumes.memory().is_some() {
+            let (write_behind, loader) = (self.0.write_behind.clone(), self.0.loader.clone());
+            maintenance.spawn("velo-write", move || write_behind.run())?;
+            maintenance.spawn("velo-load", move || loader.run())?;
         }
         if let Some(options) = scrub {
             let scrubber = self.0.scrubber.clone();
@@ -176,6 +187,6 @@ impl Store {
         blobs: Option<&[BlobId]>,
         progress: impl FnMut(&Verification) -> ControlFlow<()>,
     ) -> Result<Verification, StoreError> {
-        self.0.checker.verify_only(blobs, progress)
+        self.0.checker.verify_only(blobs, progress).inspect(|_| self.0.loader.verify_copies(blobs))
     }
 }

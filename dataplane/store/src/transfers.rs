@@ -5,12 +5,15 @@ pub(crate) mod commit;
 use std::fs::{self, File, OpenOptions};
 use std::io::ErrorKind;
 use std::os::unix::fs::{OpenOptionsExt as _, PermissionsExt as _};
+use std::path::Path;
 use std::sync::Arc;
+use std::time::Duration;
 
 use parking_lot::Mutex;
 use rustix::fs::OFlags;
 use velo_files::DirectIo;
 use velo_files::extents::data_ranges;
+use velo_files::mapped::MappedFile;
 use velo_object::{BlobId, Outboard, PIECE_BYTES, PieceSet, Pieces};
 
 use crate::allocator::Allocator;
@@ -19,6 +22,7 @@ use crate::change_lock::ChangeLock;
 use crate::dir::{Part, remove_file};
 use crate::error::At as _;
 use crate::hashing::Hasher;
+use crate::memory::space::MemorySpace;
 use crate::shared::Shared;
 use crate::slots::{ClaimResult, Slot, TransferSlots};
 use crate::staging::have_map::HaveMap;
@@ -40,6 +44,7 @@ pub(crate) struct Transfers {
     slots: Arc<TransferSlots>,
     change_lock: Arc<ChangeLock>,
     allocator: Arc<Allocator>,
+    memory_space: Arc<MemorySpace>,
     committer: Arc<Committer>,
 }
 
@@ -53,6 +58,7 @@ impl Transfers {
         slots: &Arc<TransferSlots>,
         change_lock: &Arc<ChangeLock>,
         allocator: &Arc<Allocator>,
+        memory_space: &Arc<MemorySpace>,
         committer: &Arc<Committer>,
     ) -> Arc<Self> {
         Arc::new(Self {
@@ -64,6 +70,7 @@ impl Transfers {
             slots: slots.clone(),
             change_lock: change_lock.clone(),
             allocator: allocator.clone(),
+            memory_space: memory_space.clone(),
             committer: committer.clone(),
         })
     }
@@ -125,8 +132,13 @@ impl Transfers {
                     let init = self.stage_file(id, size_bytes, outboard.clone(), kind, reservation);
                     init.inspect_err(|_| _ = volume.discard_staged(&id))
                 };
-                let init = self.allocator.allocate(size_bytes, reserved_bytes, stage)?;
-                StagingInit { unreserved_bytes: size_bytes - reserved_bytes, ..init }
+                match self.stage_in_memory(kind == StageKind::Blob, size_bytes, stage) {
+                    Some(init) => init,
+                    None => {
+                        let init = self.allocator.allocate(size_bytes, reserved_bytes, stage)?;
+                        StagingInit { unreserved_bytes: size_bytes - reserved_bytes, ..init }
+                    }
+                }
             }
         };
         let staging = self.new_staging(init);
@@ -154,16 +166,31 @@ impl Transfers {
         };
         let init = match sink {
             Some(sink) => self.stage_sink(key, size_bytes, None, sink, StageKind::Draft)?,
-            None => self.allocator.allocate(expected_bytes, 0, |reservation| {
-                let volume = Arc::clone(&reservation.volume);
-                let init = self.stage_file(key, size_bytes, None, StageKind::Draft, reservation);
-                init.inspect_err(|_| _ = volume.discard_staged(&key))
-            })?,
+            None => {
+                let stage = |reservation: Reservation| {
+                    let volume = Arc::clone(&reservation.volume);
+                    let init = self.stage_file(key, size_bytes, None, StageKind::Draft, reservation);
+                    init.inspect_err(|_| _ = volume.discard_staged(&key))
+                };
+                let in_memory = self.stage_in_memory(expected_bytes == size_bytes, size_bytes, stage);
+                in_memory.map_or_else(|| self.allocator.allocate(expected_bytes, 0, stage), Ok)?
+            }
         };
         let staging = self.new_staging(init);
         staging.mark_in_use();
         claim.activate(&staging);
         Ok(staging)
+    }
+
+    /// Starts a transfer in the memory tier, if it is eligible and fits. Otherwise it goes to a disk.
+    fn stage_in_memory(
+        &self,
+        is_eligible: bool,
+        size_bytes: u64,
+        stage: impl FnOnce(Reservation) -> Result<StagingInit, StoreError>,
+    ) -> Option<StagingInit> {
+        let reservation = is_eligible.then(|| self.memory_space.reserve(size_bytes, Duration::ZERO))??;
+        stage(reservation).inspect_err(|error| tracing::warn!(%error, "cannot use the memory tier")).ok()
     }
 
     /// Implements [`crate::Store::staging`].
@@ -233,6 +260,7 @@ impl Transfers {
             file: None,
             reader: None,
             map: None,
+            mapped: None,
             dirty: false,
             state,
             reservation: None,
@@ -264,13 +292,15 @@ impl Transfers {
         let map = HaveMap::create(&volume.dir.staged_path(&id, Part::Map), kind, size_bytes, proven)
             .map_err(write_error)?;
         let count = Pieces::new(size_bytes).count();
+        let (reader, mapped) = open_views(volume, &file, &path, kind, &PieceSet::new(count)).at(&path)?;
         Ok(StagingInit {
             id,
             size_bytes,
             kind,
             outboard,
             file: Some(file),
-            reader: Some(Arc::new(File::open(&path).at(&path)?)),
+            reader: Some(reader),
+            mapped,
             map: Some(map),
             dirty: false,
             state: ReceivedPieces { have: PieceSet::new(count), holes: PieceSet::new(count) },
@@ -318,6 +348,7 @@ impl Transfers {
             file: Some(sink),
             reader,
             map: None,
+            mapped: None,
             dirty,
             state,
             reservation: None,
@@ -396,23 +427,20 @@ impl Transfers {
         let pieces = Pieces::new(size_bytes);
         let reservation = Reservation::new(volume, size_bytes);
         for index in saved_map.have.iter() {
-            let len = pieces.len(index);
-            if saved_map.holes.contains(index) {
-                reservation.release(len)
-            } else {
-                reservation.record_written(len)
-            }
+            reservation.record_piece(pieces.len(index), saved_map.holes.contains(index));
         }
-        if is_draft {
+        if is_draft && !volume.is_memory() {
             reservation.release(reservation.unwritten_bytes());
         }
+        let (reader, mapped) = open_views(volume, &file, &path, saved_map.kind, &saved_map.have).at(&path)?;
         Ok(Some(StagingInit {
             id,
             size_bytes,
             kind: saved_map.kind,
             outboard,
             file: Some(file),
-            reader: Some(Arc::new(File::open(&path).at(&path)?)),
+            reader: Some(reader),
+            mapped,
             map: Some(saved_map.map),
             dirty: true,
             state: ReceivedPieces { have: saved_map.have, holes: saved_map.holes },
@@ -422,12 +450,28 @@ impl Transfers {
     }
 }
 
+/// Returns the descriptor for readers of a transfer, and its mapping if it needs one.
+fn open_views(
+    volume: &Volume,
+    file: &File,
+    path: &Path,
+    kind: StageKind,
+    have: &PieceSet,
+) -> std::io::Result<(Arc<File>, Option<Arc<MappedFile>>)> {
+    if !volume.is_memory() {
+        return Ok((Arc::new(File::open(path)?), None));
+    }
+    // Duplicates keep the readers of other processes detectable.
+    let mapped = (kind == StageKind::Blob).then(|| MappedFile::new(file.try_clone()?, have)).transpose()?;
+    Ok((Arc::new(file.try_clone()?), mapped))
+}
+
 /// Whether a descriptor can be read.
 pub(crate) fn is_readable(file: &File) -> bool {
     rustix::fs::fcntl_getfl(file).is_ok_and(|flags| flags & OFlags::RWMODE != OFlags::WRONLY)
 }
 
 /// Opens the data of a transfer.
-pub(crate) fn open_data(path: &std::path::Path, create: bool) -> Result<File, StoreError> {
+pub(crate) fn open_data(path: &Path, create: bool) -> Result<File, StoreError> {
     OpenOptions::new().read(true).write(true).create(create).truncate(create).mode(0o600).open(path).at(path)
 }

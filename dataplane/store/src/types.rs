@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use velo_files::mapped::MappedRange;
 use velo_object::{BlobId, PieceSet};
 
 use crate::open_files::OpenFile;
@@ -33,6 +34,8 @@ pub struct StoreOptions {
     pub capacity_bytes: Option<u64>,
     /// Percentage of each disk that cache leaves free.
     pub min_free_percent: u8,
+    /// The memory tier.
+    pub memory: Option<MemoryOptions>,
     /// The durability of commits.
     pub durability: Durability,
     /// When large transfers bypass the page cache.
@@ -62,6 +65,7 @@ impl StoreOptions {
             content_dirs: Vec::new(),
             capacity_bytes: None,
             min_free_percent: 0,
+            memory: None,
             durability: Durability::Fsync,
             direct_io: velo_files::DirectIo::Never,
             threads: 0,
@@ -69,6 +73,37 @@ impl StoreOptions {
             format_marker: None,
         }
     }
+}
+
+/// Options of the memory tier.
+#[derive(Debug, Clone)]
+pub struct MemoryOptions {
+    /// Its directory, on tmpfs. It is created if its parent exists.
+    pub dir: PathBuf,
+    /// Its size. With 0, the directory of an earlier run is deleted.
+    pub capacity_bytes: u64,
+    /// Time after which cache is written to a disk. Its first readers then do not compete with that.
+    pub write_delay: Duration,
+}
+
+impl MemoryOptions {
+    /// Returns the options with the default delay.
+    pub fn new(dir: PathBuf, capacity_bytes: u64) -> Self {
+        Self { dir, capacity_bytes, write_delay: Duration::from_secs(30) }
+    }
+}
+
+/// The state of the memory tier.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct MemoryUsage {
+    /// Its size, or 0 if it is off.
+    pub capacity_bytes: u64,
+    /// Complete files, reservations, and deleted files that are still mapped.
+    pub used_bytes: u64,
+    /// The complete files that no disk has yet.
+    pub unwritten_bytes: u64,
+    /// The reason if it cannot use its whole size, with the remedy.
+    pub problem: Option<String>,
 }
 
 /// The pace of the background scrub.
@@ -151,6 +186,8 @@ pub enum ServedContent {
     },
     /// In memory; exactly the range.
     Bytes(Arc<[u8]>),
+    /// In the memory tier; exactly the range.
+    Mapped(MappedRange),
 }
 
 /// A range to send to a peer.
@@ -329,6 +366,8 @@ pub struct Counters {
     pub reused_bytes: u64,
     /// Bytes of new packs that take no space, because other packs have them.
     pub shared_bytes: u64,
+    /// Bytes of received pieces that were not received in their final place.
+    pub copied_bytes: u64,
     /// Time in which a received piece excluded other writes to its file, summed over all files.
     pub write_lock_us: u64,
     /// Time for which commits, pins and evictions held the store's change lock.

@@ -8,6 +8,8 @@
 //! *shutdown marker* into each lock file when it closes: a token of this run, the volume's number and the
 //! volume count. Releases that support only one volume treat such a lock file as an unclean shutdown, and
 //! rebuild the index.
+//!
+//! The memory volume takes no part in that, because each reboot empties it. Each start indexes its files again.
 
 pub(crate) mod registry;
 pub(crate) mod reservation;
@@ -24,18 +26,19 @@ use std::sync::atomic::Ordering::Relaxed;
 use crate::dir::LastRun;
 use crate::flush::{SYNCFS_THRESHOLD, flush_dir, remaining_flushes};
 use crate::metadata::MetadataDb;
-use crate::volumes::registry::{open_extra_volume, token};
+use crate::volumes::registry::{open_extra_volume, open_memory_volume, token};
 use crate::volumes::space::Space;
-use crate::volumes::volume::{HOME, Volume};
+use crate::volumes::volume::{HOME, MEMORY, Volume};
 use crate::{DiskUsage, Durability, StoreError, StoreOptions};
 
 #[derive(Debug)]
 pub(crate) struct Volumes {
-    /// Indexed by volume number.
+    /// The disks by volume number, and then the memory volume.
     all: Vec<Arc<Volume>>,
     /// The volumes for new content, in the order of [`StoreOptions::content_dirs`].
     content_volumes: Vec<Arc<Volume>>,
     pub capacity_bytes: Option<u64>,
+    pub memory_bytes: u64,
     pub durability: Durability,
     /// Number of operations that failed for lack of space.
     pub refused: AtomicU64,
@@ -84,6 +87,12 @@ impl Volumes {
         if listed.is_empty() {
             listed.push(home);
         }
+        if let Some(memory) = &options.memory {
+            let opened = open_memory_volume(metadata_db, memory)
+                .unwrap_or_else(|error| Some(Volume::failed(MEMORY, &memory.dir, error.to_string())));
+            all.extend(opened.map(Arc::new));
+        }
+        let memory_bytes = options.memory.as_ref().map_or(0, |memory| memory.capacity_bytes);
         let token = last_runs[0]
             .1
             .shutdown_marker
@@ -105,7 +114,14 @@ impl Volumes {
         };
         let StoreOptions { capacity_bytes, durability, .. } = *options;
         Ok((
-            Self { all, content_volumes: listed, capacity_bytes, durability, refused: AtomicU64::new(0) },
+            Self {
+                all,
+                content_volumes: listed,
+                capacity_bytes,
+                memory_bytes,
+                durability,
+                refused: AtomicU64::new(0),
+            },
             plan,
         ))
     }
@@ -114,6 +130,7 @@ impl Volumes {
     /// volumes, and must have been flushed.
     pub fn mark_clean(volumes: &[Arc<Volume>], durability: Durability) -> Result<(), StoreError> {
         let token = token();
+        let volumes: Vec<_> = volumes.iter().filter(|volume| !volume.is_memory()).collect();
         volumes.iter().rev().try_for_each(|volume| {
             volume
                 .handles()?
@@ -128,7 +145,17 @@ impl Volumes {
 
     /// The volume with a number from the index or from a slot.
     pub fn get(&self, number: u8) -> &Arc<Volume> {
-        self.all.get(usize::from(number)).unwrap_or_else(|| self.home())
+        let volume = if number == MEMORY { self.all.last() } else { self.all.get(usize::from(number)) };
+        volume.unwrap_or_else(|| self.home())
+    }
+
+    /// Returns the memory volume, even if it has failed.
+    pub fn memory(&self) -> Option<&Arc<Volume>> {
+        self.all.last().filter(|volume| volume.is_memory())
+    }
+
+    fn working_disks(&self) -> impl Iterator<Item = &Arc<Volume>> {
+        self.working().filter(|volume| !volume.is_memory())
     }
 
     pub fn all(&self) -> &[Arc<Volume>] {
@@ -140,7 +167,7 @@ impl Volumes {
         self.all.iter().filter(|volume| volume.failure().is_none())
     }
 
-    /// Returns the working volumes that accept new content.
+    /// Returns the working disks that accept new content.
     pub fn accepting(&self) -> impl Iterator<Item = &Arc<Volume>> {
         self.content_volumes.iter().filter(|volume| volume.failure().is_none())
     }
@@ -152,14 +179,14 @@ impl Volumes {
                 && self.accepting().any(|other| other.recent_write_error().is_none())
     }
 
-    /// Sums a counter over the working volumes.
+    /// Sums a counter over the working disks.
     pub fn sum(&self, counter: fn(&Space) -> &AtomicU64) -> u64 {
-        self.working().map(|volume| counter(&volume.space).load(Relaxed)).sum()
+        self.working_disks().map(|volume| counter(&volume.space).load(Relaxed)).sum()
     }
 
     /// Returns the bytes of unpinned files.
     pub fn unpinned_bytes(&self) -> u64 {
-        self.working().map(|volume| volume.space.unpinned_bytes()).sum()
+        self.working_disks().map(|volume| volume.space.unpinned_bytes()).sum()
     }
 
     /// Returns the bytes by which `extra_bytes` would exceed the capacity.

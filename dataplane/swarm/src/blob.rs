@@ -1,5 +1,7 @@
 //! One blob: its size in pieces, which of them are missing, and which sources have them.
 
+use std::ops::Range;
+
 use velo_object::{BlobId, NodeId, PIECE_BYTES, PieceSet, Pieces};
 
 use crate::bits::Bits;
@@ -110,6 +112,15 @@ impl Holder {
     }
 }
 
+/// The state of a blob of which only some pieces are wanted.
+#[derive(Debug)]
+pub(crate) struct Restriction {
+    /// The wanted pieces, which outlive a change of the size.
+    wanted: Vec<Range<u64>>,
+    /// The missing pieces that nobody wants. They are not in [`Blob::unrequested`].
+    unwanted: Bits,
+}
+
 /// A wanted blob.
 #[derive(Debug)]
 pub(crate) struct Blob {
@@ -124,6 +135,7 @@ pub(crate) struct Blob {
     pub(crate) verified: Bits,
     /// Pieces that are neither verified nor requested.
     pub(crate) unrequested: Bits,
+    pub(crate) restriction: Option<Box<Restriction>>,
     /// Unrequested pieces that may be read from seeds, because they are not known to be assigned to another
     /// puller.
     pub(crate) from_seeds: Bits,
@@ -160,6 +172,7 @@ impl Blob {
             size_proven: false,
             verified: Bits::new(0),
             unrequested: Bits::new(0),
+            restriction: None,
             from_seeds: Bits::new(0),
             epoch: 0,
             holes: None,
@@ -189,6 +202,54 @@ impl Blob {
         self.from_seeds = self.unrequested.clone();
         self.holes = None;
         self.cursor %= count;
+        if let Some(restriction) = self.restriction.take() {
+            self.restrict();
+            restriction.wanted.into_iter().for_each(|pieces| self.want(pieces));
+        }
+    }
+
+    /// Makes all unrequested pieces unwanted, except the last one if it must prove the size.
+    pub(crate) fn restrict(&mut self) {
+        if self.restriction.is_some() {
+            return;
+        }
+        let count = self.unrequested.len();
+        let unwanted = std::mem::replace(&mut self.unrequested, Bits::new(count));
+        self.from_seeds = Bits::new(count);
+        self.restriction = Some(Box::new(Restriction { wanted: Vec::new(), unwanted }));
+        if count > 0 && (count == 1 || !self.size_proven) {
+            self.release_unwanted(count - 1..count);
+        }
+    }
+
+    /// Adds to the wanted pieces of a restricted blob.
+    pub(crate) fn want(&mut self, pieces: Range<u64>) {
+        if let Some(restriction) = self.restriction.as_mut().filter(|_| !self.size_proven) {
+            restriction.wanted.push(pieces.clone());
+        }
+        self.release_unwanted(pieces);
+    }
+
+    pub(crate) fn lift_restriction(&mut self) {
+        self.release_unwanted(0..u64::MAX);
+        self.restriction = None;
+    }
+
+    fn release_unwanted(&mut self, pieces: Range<u64>) {
+        let Some(restriction) = &mut self.restriction else { return };
+        while let Some(index) = restriction.unwanted.next(pieces.start).filter(|index| *index < pieces.end) {
+            restriction.unwanted.remove(index);
+            self.unrequested.insert(index);
+            self.from_seeds.insert(index);
+        }
+    }
+
+    /// Makes the holes of a holder wanted. They cost no traffic, and would be forgotten otherwise.
+    fn release_holes(&mut self, position: usize) {
+        let Some(holes) = self.restriction.as_ref().and(self.holders[position].holes.clone()) else { return };
+        for index in std::iter::successors(holes.next(0), |last| holes.next(last + 1)) {
+            self.release_unwanted(index..index + 1);
+        }
     }
 
     pub(crate) fn clear_size(&mut self) {
@@ -198,6 +259,7 @@ impl Blob {
         self.unrequested = Bits::new(0);
         self.from_seeds = Bits::new(0);
         self.holes = None;
+        self.restriction.iter_mut().for_each(|restriction| restriction.unwanted = Bits::new(0));
     }
 
     pub(crate) fn pieces(&self) -> Pieces {
@@ -224,6 +286,7 @@ impl Blob {
     pub(crate) fn reserve_piece(&mut self, index: u64) {
         self.unrequested.remove(index);
         self.from_seeds.remove(index);
+        self.restriction.iter_mut().for_each(|restriction| _ = restriction.unwanted.remove(index));
     }
 
     pub(crate) fn release_piece(&mut self, index: u64) {
@@ -273,7 +336,7 @@ impl Blob {
 
     /// Applies a holder's early announcements once the blob's size is known.
     pub(crate) fn apply_size(&mut self, position: usize) {
-        let (count, unrequested) = (self.pieces().count(), &self.unrequested);
+        let count = self.pieces().count();
         let holder = &mut self.holders[position];
         if !holder.matches_size(self.size) {
             return;
@@ -292,8 +355,10 @@ impl Blob {
             }
             holder.map = if bits.is_full() { HaveMap::Full } else { HaveMap::Partial(bits) };
         }
+        self.release_holes(position);
+        let holder = &mut self.holders[position];
         if let Some(holes) = &mut holder.holes {
-            **holes = holes.intersection(unrequested);
+            **holes = holes.intersection(&self.unrequested);
             if holes.is_empty() {
                 holder.holes = None;
             }

@@ -37,7 +37,7 @@
 //! 2. [`Planner::add_blob`] for each wanted blob. Pass on announcements with [`Planner::handle_have`],
 //!    [`Planner::handle_have_more`] and [`Planner::handle_have_not`]. Include pullers that have nothing yet,
 //!    so that they get a share of the pieces. [`Planner::prioritize`] marks pieces that a reader is blocked
-//!    on.
+//!    on, and [`Planner::set_restricted`] leaves out those that nobody wants.
 //! 3. After each batch of events, and at [`Planner::next_deadline`], call [`Planner::poll`] until it returns
 //!    `None`.
 //! 4. Report the outcome of each tag:

@@ -135,9 +135,11 @@ fn files_below(dir: &Path) -> Vec<PathBuf> {
 }
 
 fn content_files(node: &Node) -> Vec<PathBuf> {
-    ["blobs", "packs", "staging"]
-        .iter()
-        .flat_map(|folder| files_below(&node.dir.join("data/store").join(folder)))
+    let in_memory = node.memory_dir.iter().flat_map(|dir| fs::read_dir(dir).expect("readable").flatten());
+    let volumes = in_memory.map(|entry| entry.path()).chain([node.dir.join("data/store")]);
+    volumes
+        .flat_map(|dir| ["blobs", "packs", "staging"].map(|folder| files_below(&dir.join(folder))))
+        .flatten()
         .collect()
 }
 

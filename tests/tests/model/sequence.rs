@@ -57,6 +57,7 @@ impl Sequence {
         let settings = Settings {
             trusted: true,
             fabric: Some("tcp"),
+            memory: (seed % 5 < 2).then_some("8MiB"),
             extra: format!(
                 "[store]\ndurability = \"process\"\n{capacity}\n[dataplane]\nworkers = 1\nmemory = \"32MiB\"\n\
                  [s3]\nlisten = \"127.0.0.1:0\"\nany_signature = true\n\

@@ -10,6 +10,7 @@ mod fallback;
 mod fan_out;
 mod gateways;
 mod libfabric;
+mod memory;
 mod namespaces;
 mod networks;
 mod peers;

@@ -34,8 +34,9 @@ pub struct Put {
     /// Name for the content
     #[arg(long, value_name = "REF")]
     name: Option<String>,
-    /// Earlier version of the content: nodes that have it fetch only the differences. Safetensors files
-    /// are compared tensor by tensor, also across shards, and other large files with those of the same path
+    /// Earlier version of the content: nodes that have it fetch only the differences. Safetensors, GGUF and
+    /// PyTorch files are compared tensor by tensor, also across shards, and other large files with those of the
+    /// same path
     #[arg(long, value_name = "ID|REF")]
     base: Option<String>,
     #[command(flatten)]

@@ -120,6 +120,11 @@ impl Status {
             };
             line(&format!("disk {number}"), format!("{}: {state}", dir.display()));
         }
+        if value("store_memory_capacity_bytes") > 0 {
+            let [used, capacity, unwritten] = ["used", "capacity", "unwritten"]
+                .map(|kind| output::bytes(value(&format!("store_memory_{kind}_bytes"))));
+            line("memory tier", format!("{used} of {capacity} used, {unwritten} not yet on a disk"));
+        }
         if status.origin {
             line("origin", "configured".to_owned());
         }

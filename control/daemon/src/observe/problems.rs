@@ -157,8 +157,9 @@ pub(super) fn find(
             }
             let off_notes = velo_config::Fabric::ALL.map(|fabric| status.off_note(fabric.name()));
             for note in &status.notes {
-                let severity =
-                    if off_notes.contains(&Some(note)) { Severity::Warning } else { Severity::Note };
+                let is_warning =
+                    off_notes.contains(&Some(note)) || note.starts_with(velo_socket::Status::MEMORY_NOTE);
+                let severity = if is_warning { Severity::Warning } else { Severity::Note };
                 report(severity, name_nodes(&cluster.roster(), note));
             }
         }

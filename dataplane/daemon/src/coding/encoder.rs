@@ -2,7 +2,6 @@
 
 use std::borrow::Cow;
 use std::cell::RefCell;
-use std::os::unix::fs::FileExt as _;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
@@ -128,20 +127,19 @@ impl Workspace {
 
 /// Returns the first `len` bytes. After a failure the fabric reads the file itself, and reports the error.
 fn read<'a>(content: &'a ServedContent, len: usize, buffer: &'a mut Vec<u8>) -> Option<&'a [u8]> {
-    match content {
-        ServedContent::Bytes(bytes) => bytes.get(..len),
-        ServedContent::File { file, offset_bytes } => {
-            if buffer.len() < len {
-                *buffer = vec![0; len];
-            }
-            file.read_exact_at(&mut buffer[..len], *offset_bytes).ok()?;
-            Some(&buffer[..len])
-        }
+    if let Some(memory) = content.memory() {
+        return memory.get(..len);
     }
+    if buffer.len() < len {
+        *buffer = vec![0; len];
+    }
+    content.copy_to(0, &mut buffer[..len]).ok()?;
+    Some(&buffer[..len])
 }
 
 #[cfg(test)]
 mod tests {
+    use std::os::unix::fs::FileExt as _;
     use std::sync::Barrier;
 
     use velo_object::BlobId;

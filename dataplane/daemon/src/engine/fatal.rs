@@ -45,6 +45,10 @@ impl Serve for AbortingServe {
         self.0.record_idle(idle);
     }
 
+    fn record_copy(&self, bytes: u64) {
+        self.0.record_copy(bytes);
+    }
+
     fn sent(&self, peer: NodeId, bytes: u64) {
         self.0.sent(peer, bytes);
     }

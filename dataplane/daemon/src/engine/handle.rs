@@ -161,9 +161,14 @@ impl EngineHandle {
         self.shared.inbox.push(Input::Withhold(job, blobs)).then_some(()).ok_or_else(stopping_error)
     }
 
-    /// Starts to fetch the prioritised pieces of a withheld blob, if its job allows that.
+    /// Opens a withheld blob for the pieces that are prioritised from now on, if its job allows that.
     pub(crate) fn demand(&self, blob: BlobId) {
         self.shared.inbox.push(Input::Demand(blob));
+    }
+
+    /// Adds to the pieces that a job on demand fetches.
+    pub(crate) fn want(&self, blob: BlobId, pieces: Vec<Range<u64>>) {
+        self.shared.inbox.push(Input::Want(blob, pieces));
     }
 
     /// Fetches these pieces before all others. The job for the blob may start later.

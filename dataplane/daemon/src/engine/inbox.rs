@@ -31,6 +31,8 @@ pub(crate) enum Input {
     Withhold(JobId, Vec<(BlobId, Withholding)>),
     /// A reader is blocked on a blob that may be withheld.
     Demand(BlobId),
+    /// A reader will need these pieces.
+    Want(BlobId, Vec<Range<u64>>),
     /// A reader waits for these pieces.
     Prioritize(BlobId, Range<u64>),
     /// Restricts reads from a node to one fabric, or lifts the restriction.

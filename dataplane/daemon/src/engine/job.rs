@@ -25,6 +25,8 @@ pub struct PullRequest {
     pub roots: Vec<ObjectId>,
     /// Fetch only the tables of the trees, not their contents.
     pub tables_only: bool,
+    /// Fetch only the pieces that readers want.
+    pub on_demand: bool,
     /// Nodes that may have the content.
     pub sources: Vec<NodeId>,
     /// Priority relative to other jobs.
@@ -45,6 +47,7 @@ pub(super) struct Job {
     /// See [`PullRequest::sizes`].
     pub(super) sizes: Vec<Option<u64>>,
     pub(super) tables_only: bool,
+    pub(super) on_demand: bool,
     pub(super) has_sinks: bool,
     /// Whether its roots suffice to start it again.
     pub(super) can_restart: bool,
@@ -94,6 +97,7 @@ impl Job {
             roots,
             sizes: Vec::new(),
             tables_only: false,
+            on_demand: false,
             has_sinks: false,
             can_restart: false,
             is_parked: false,

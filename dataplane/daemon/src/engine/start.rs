@@ -17,7 +17,7 @@ use velo_fabric::pool::Pool;
 use velo_fabric::rdma::RdmaOptions;
 use velo_fabric::rdma::device::PortOptions;
 use velo_fabric::ring::{Sleeper, ring};
-use velo_fabric::source::ThreadedSource;
+use velo_fabric::source::{Sendable, ThreadedSource};
 use velo_fabric::tcp::{Tcp, TcpOptions};
 use velo_object::{NodeId, PIECE_BYTES};
 use velo_store::Store;
@@ -404,10 +404,11 @@ fn plan_workers(
             let carrier = topology::on_numa_node(port.numa, cores, || -> anyhow::Result<_> {
                 let pool = Pool::new(serve_share)?;
                 // Read into pool buffers, so that coded pieces stay within this worker's memory.
-                let source = ThreadedSource::copying_to_pool(
+                let source = ThreadedSource::sending(
                     Arc::new(AbortingServe(serve.clone())),
                     pool,
                     serve_threads,
+                    &Sendable::Mapped,
                 )?;
                 Ok((port.build_carrier)(Box::new(source.with_reserve(reserve.clone())), endpoint)?)
             })?;

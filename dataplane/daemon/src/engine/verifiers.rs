@@ -1,16 +1,16 @@
 //! The engine's connection to the verifier threads.
 
 use super::channel::Channel;
-use crate::verify::{Check, Verdict};
+use crate::verify::{Check, Report};
 
 pub(super) struct Verifiers {
-    channels: Vec<Channel<Check, Verdict>>,
+    channels: Vec<Channel<Check, Report>>,
     /// Number of checks without a verdict, including those submitted by workers.
     pending: usize,
 }
 
 impl Verifiers {
-    pub(super) fn new(channels: Vec<Channel<Check, Verdict>>) -> Self {
+    pub(super) fn new(channels: Vec<Channel<Check, Report>>) -> Self {
         Self { channels, pending: 0 }
     }
 
@@ -45,7 +45,7 @@ impl Verifiers {
     }
 
     /// Takes up to `limit` verdicts from each verifier.
-    pub(super) fn take_verdicts(&mut self, limit: usize) -> Vec<Verdict> {
+    pub(super) fn take_verdicts(&mut self, limit: usize) -> Vec<Report> {
         let mut verdicts = Vec::new();
         self.channels.iter_mut().for_each(|channel| channel.receive(&mut verdicts, limit));
         verdicts

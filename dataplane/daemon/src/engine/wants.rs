@@ -2,6 +2,7 @@
 
 use std::collections::{HashMap, HashSet};
 use std::fs::File;
+use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 
@@ -64,6 +65,22 @@ pub(super) struct Want {
     /// The received gaps of unfinished pieces, by offset. They outlive a failed read, so that retries
     /// progress.
     pub(super) gaps: HashMap<u64, Vec<u8>>,
+    /// Set while only the pieces that readers want are fetched.
+    pub(super) restriction: Option<Restriction>,
+}
+
+/// The requests of the readers of a restricted blob.
+#[derive(Debug)]
+pub(super) struct Restriction {
+    /// The pieces that were wanted before the first one arrived.
+    pub(super) early: Vec<Range<u64>>,
+    pub(super) wanted_at: u64,
+}
+
+impl Restriction {
+    pub(super) fn new(now: u64) -> Self {
+        Self { early: Vec::new(), wanted_at: now }
+    }
 }
 
 /// One job's need for a blob.
@@ -174,6 +191,7 @@ impl Wants {
             unannounced: Vec::new(),
             patch: None,
             gaps: HashMap::new(),
+            restriction: None,
         });
         (want, is_new)
     }

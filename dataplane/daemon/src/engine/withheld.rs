@@ -41,6 +41,10 @@ impl Withheld {
         is_withheld
     }
 
+    pub(super) fn demanded_count(&self) -> usize {
+        self.demanded.len()
+    }
+
     pub(super) fn allows_demand(&self, blob: &BlobId) -> bool {
         self.modes.get(blob) == Some(&Withholding::ExceptDemanded) && self.postponed.contains_key(blob)
     }

@@ -11,7 +11,7 @@ use velo_object::plural;
 use velo_object::{BlobId, NodeId, ObjectId, ObjectKind, Outboard, PIECE_BYTES};
 use velo_socket::{
     Attribute, BlobStat, Connection, Error, ErrorCode, FrameError, InPlaceFile, JobId, JobState, Location,
-    PROTOCOL_VERSION, Request, Response,
+    PROTOCOL_VERSION, Priority, Request, Response,
 };
 use velo_store::{Hold, OfferedFile, StageKind};
 
@@ -300,11 +300,10 @@ fn handle(
                 return Ok((Response::Done, None));
             }
             if !range.is_empty() {
-                let pieces = range.start / PIECE_BYTES..range.end.div_ceil(PIECE_BYTES);
-                context.engine.prioritize(blob, pieces);
                 if timeout_ms > 0 {
                     context.engine.demand(blob);
                 }
+                context.engine.prioritize(blob, pieces_of(&range));
             }
             stream::wait(context, connection, blob, range, timeout_ms)?
         }
@@ -362,6 +361,22 @@ fn handle(
             let job = context.jobs.defer(pull)?;
             state.track_sinks(job, sinks);
             Response::Job(job)
+        }
+        Request::PullOnDemand(blobs, sources) => {
+            let (roots, sizes) = blobs
+                .into_iter()
+                .map(|(blob, size)| (ObjectId { kind: ObjectKind::Blob, blob }, size))
+                .unzip();
+            let priority = Priority::Interactive;
+            let pull =
+                PullRequest { roots, on_demand: true, sources, priority, sizes, ..PullRequest::default() };
+            Response::Job(context.engine.pull(pull)?)
+        }
+        Request::Want(blob, ranges) => {
+            context
+                .engine
+                .want(blob, ranges.iter().filter(|range| !range.is_empty()).map(pieces_of).collect());
+            Response::Done
         }
         Request::ReportPreparation { job, progress } => {
             context.jobs.record_preparation(job, progress).map(|()| Response::Done)?
@@ -557,6 +572,10 @@ fn stat_blobs(context: &Context, blobs: &[BlobId]) -> Result<Vec<Option<BlobStat
     let stat_blob =
         |blob| context.store.stat(blob).map(|stat| stat.map(blob_stat)).map_err(|e| store_error(&e));
     blobs.iter().map(stat_blob).collect()
+}
+
+fn pieces_of(bytes: &std::ops::Range<u64>) -> std::ops::Range<u64> {
+    bytes.start / PIECE_BYTES..bytes.end.div_ceil(PIECE_BYTES)
 }
 
 fn pair_with_files(sinks: &[BlobId], fds: Vec<OwnedFd>) -> Vec<(BlobId, File)> {

@@ -29,6 +29,7 @@ pub(super) fn status(context: &Context) -> Status {
         ("store_scrub_bytes_total", store.scrub_bytes),
         ("store_reused_bytes_total", store.reused_bytes),
         ("store_shared_bytes_total", store.shared_bytes),
+        ("store_copied_bytes_total", store.copied_bytes),
         ("store_write_lock_microseconds_total", store.write_lock_us),
         ("store_change_lock_microseconds_total", store.change_lock_us),
         ("store_scrub_damaged_total", store.scrub_damaged),
@@ -65,6 +66,16 @@ pub(super) fn status(context: &Context) -> Status {
         ),
         Err(failure) => notes.push(failure.to_string()),
     }
+    let memory = context.store.memory_usage();
+    gauges.extend(
+        [
+            ("store_memory_capacity_bytes", memory.capacity_bytes),
+            ("store_memory_used_bytes", memory.used_bytes),
+            ("store_memory_unwritten_bytes", memory.unwritten_bytes),
+        ]
+        .map(|(name, value)| (name.to_owned(), value)),
+    );
+    notes.extend(memory.problem.map(|problem| format!("{}{problem}", Status::MEMORY_NOTE)));
     let disks = context.store.disks();
     let has_multiple_disks = disks.len() > 1;
     for (number, disk) in (1..).zip(disks) {

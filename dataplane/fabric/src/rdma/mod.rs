@@ -13,8 +13,8 @@
 //! while its queue pair exists. The plugin for libfabric presents a connectionless endpoint as such queue pairs.
 //!
 //! **Architecture invariants:**
-//! - No memory is remotely writable. Only the lease pool is remotely readable, and it only holds content that
-//!   every member may read.
+//! - No memory is remotely writable. Only the lease pool and requested segments of the memory tier are remotely
+//!   readable. They only hold content that every member may read.
 //! - Leased memory is reused only after the device has [`Revoked`](verbs::Event::Revoked) the lease or the
 //!   queue pair is [`Destroyed`](verbs::Event::Destroyed), never because time has passed. If a queue pair cannot be
 //!   destroyed, its memory is never reused.

@@ -9,12 +9,12 @@ use velo_object::NodeId;
 
 use super::limits::READS_PER_PATH;
 use super::message::{Grant, Message, ReadRequest};
-use super::verbs::{LeaseMode, QueuePair, Verbs};
+use super::verbs::{LeaseMode, QueuePair, Span, Verbs};
 use super::{RdmaCounters, RdmaOptions};
 use crate::bits::set_bits;
 use crate::pool::BUFFER_BYTES;
 use crate::source::{DataSource, LoadRequest, LoadResponse, Loaded, LoadedBytes, RequestId};
-use crate::{PathId, ProtocolError, Refusal};
+use crate::{Bytes, PathId, ProtocolError, Refusal};
 
 enum State {
     Vacant,
@@ -168,6 +168,10 @@ impl Server {
         }
         slot.ended = true;
         match slot.state {
+            // The memory tier has no window to revoke.
+            State::Leased(Loaded { bytes: LoadedBytes::Exposed(_), .. }) => {
+                self.free_slot(now, index, context)
+            }
             State::Leased(_) => self.start_revocation(now, index),
             // A later response of the data source is dropped.
             State::Loading | State::Loaded(_) => self.free_slot(now, index, context),
@@ -221,8 +225,8 @@ impl Server {
             return;
         }
         match response.result {
-            // Only pool buffers are registered with the device.
-            Ok(loaded) if matches!(loaded.bytes, LoadedBytes::Buffer(_)) => {
+            // Other memory is not registered with the device.
+            Ok(loaded) if !matches!(loaded.bytes, LoadedBytes::Shared(_)) => {
                 slot.state = State::Loaded(loaded);
                 self.pending_grant |= 1 << index;
             }
@@ -259,7 +263,11 @@ impl Server {
                 return Err("the device did not confirm that it revoked a memory lease");
             }
             counters.leases_expired += 1;
-            if self.lease_mode == LeaseMode::WholePool {
+            let is_exposed = matches!(
+                self.slots[index].state,
+                State::Leased(Loaded { bytes: LoadedBytes::Exposed(_), .. })
+            );
+            if is_exposed || self.lease_mode == LeaseMode::WholePool {
                 return Err("the peer held memory beyond the end of its lease");
             }
             self.start_revocation(now, index);
@@ -315,13 +323,15 @@ impl Server {
                 return;
             }
             let slot = &mut self.slots[index];
-            let State::Loaded(Loaded { bytes: LoadedBytes::Buffer(buffer), len, .. }) = &slot.state else {
-                continue;
+            let State::Loaded(Loaded { bytes, len, .. }) = &slot.state else { continue };
+            let span = match bytes {
+                LoadedBytes::Buffer(buffer) => verbs.grant_lease(qp, index as u32, buffer, *len),
+                LoadedBytes::Exposed(exposed) => {
+                    Some(Span { address: exposed.address, rkey: exposed.rkey, len: *len })
+                }
+                LoadedBytes::Shared(_) => continue,
             };
-            let Some(span) = verbs.grant_lease(qp, index as u32, buffer, *len) else { return };
-            *context.epoch += 1;
-            self.last_epoch = *context.epoch;
-            *context.leased.entry(context.peer).or_default() += 1;
+            let Some(span) = span else { return };
             // The REQUEST may have arrived after the start of this poll.
             let lease_start = now.max(slot.requested_at);
             let held = lease_start - slot.requested_at;
@@ -331,9 +341,15 @@ impl Server {
                 span,
                 lease_ms: self.lease.as_millis() as u32,
                 held_us: u32::try_from(held.as_micros()).unwrap_or(u32::MAX),
-                epoch: *context.epoch,
+                epoch: *context.epoch + 1,
             });
             let sent = verbs.send(qp, grant.encode().as_ref());
+            if !sent && matches!(bytes, LoadedBytes::Exposed(_)) {
+                return;
+            }
+            *context.epoch += 1;
+            self.last_epoch = *context.epoch;
+            *context.leased.entry(context.peer).or_default() += 1;
             let len = *len;
             slot.state = match std::mem::replace(&mut slot.state, State::Vacant) {
                 State::Loaded(loaded) => State::Leased(loaded),
@@ -366,16 +382,15 @@ impl Server {
         (self.pending_grant, self.pending_refuse, self.pending_revoke) = (0, 0, 0);
     }
 
-    /// Frees all slots after the queue pair was retired. If it could not be destroyed, the leased buffers are
-    /// leaked, because the peer can still read them.
+    /// Frees all slots after the queue pair was retired. If it could not be destroyed, the leased memory is
+    /// leaked, because the peer can still read it.
     pub(super) fn release_all(&mut self, now: Instant, leaked: bool, context: &mut Context<'_>) {
         for index in 0..READS_PER_PATH {
             self.slots[index].queued_request = None;
             if let State::Leased(loaded) | State::Revoking(loaded) = &mut self.slots[index].state
-                && let LoadedBytes::Buffer(buffer) = &mut loaded.bytes
                 && leaked
             {
-                buffer.leak();
+                std::mem::forget(std::mem::replace(&mut loaded.bytes, LoadedBytes::Shared(Bytes::new())));
             }
             self.free_slot(now, index, context);
         }

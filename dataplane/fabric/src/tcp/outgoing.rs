@@ -1,15 +1,13 @@
 //! The sending side of a path: local requests, and the responses to the peer's reads in order.
 
 use std::collections::VecDeque;
-use std::io;
 use std::ops::Range;
 
-use rustix::io::Errno;
 use velo_object::NodeId;
 
 use super::READS_PER_PATH;
 use super::frame::{Frame, Reason, Request};
-use crate::{FabricCounters, ProtocolError, Refusal, Serve, Served, ServedContent};
+use crate::{FabricCounters, ProtocolError, Refusal, Serve, Served};
 
 /// Frames are gathered up to about this many bytes before they are sent.
 const FRAME_BATCH_BYTES: usize = 4 << 10;
@@ -165,33 +163,5 @@ impl Outgoing {
 }
 
 fn covers_served_len(served: &Served) -> bool {
-    match &served.content {
-        ServedContent::File { .. } => true,
-        ServedContent::Bytes(bytes) => bytes.len() >= served.len as usize,
-    }
-}
-
-/// Fills `out` with the served bytes that start at offset `from`.
-pub(super) fn copy_served(served: &Served, from: u32, out: &mut [u8]) -> io::Result<()> {
-    match &served.content {
-        ServedContent::Bytes(bytes) => {
-            let from = from as usize;
-            let source = bytes.get(from..from + out.len()).ok_or(io::ErrorKind::UnexpectedEof)?;
-            out.copy_from_slice(source);
-            Ok(())
-        }
-        ServedContent::File { file, offset_bytes } => {
-            let mut filled = 0;
-            while filled < out.len() {
-                let at = offset_bytes + u64::from(from) + filled as u64;
-                match rustix::io::pread(file, &mut out[filled..], at) {
-                    Ok(0) => return Err(io::ErrorKind::UnexpectedEof.into()),
-                    Ok(count) => filled += count,
-                    Err(Errno::INTR) => {}
-                    Err(error) => return Err(error.into()),
-                }
-            }
-            Ok(())
-        }
-    }
+    served.content.memory().is_none_or(|memory| memory.len() >= served.len as usize)
 }

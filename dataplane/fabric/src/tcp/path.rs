@@ -10,12 +10,12 @@ use rustix::net::{SendFlags, send};
 use velo_object::NodeId;
 
 use super::incoming::{Event, Incoming};
-use super::outgoing::{NextOutput, Outgoing, copy_served};
+use super::outgoing::{NextOutput, Outgoing};
 use super::patience::Patience;
-use super::record::{self, HEADER_BYTES, MAX_PLAINTEXT_BYTES, OVERHEAD_BYTES, Opened};
+use super::record::{self, HEADER_BYTES, MAX_PLAINTEXT_BYTES, OVERHEAD_BYTES, Opened, TAG_BYTES};
 use super::sealed::{CARRY_BYTES, ChunkPool, RECORDS_PER_CHUNK, Tls};
 use super::{READS_PER_PATH, TcpOptions, TlsError, TlsKeys};
-use crate::{Completion, FabricCounters, PathError, PathId, ProtocolError, Serve, ServedContent};
+use crate::{Completion, FabricCounters, PathError, PathId, ProtocolError, Serve};
 
 /// Size of one socket read into the scratch buffer.
 const SCRATCH_BYTES: usize = 256 << 10;
@@ -258,20 +258,23 @@ impl Path {
                     let more = if more { SendFlags::MORE } else { SendFlags::empty() };
                     (send(&self.stream, bytes, more | SendFlags::NOSIGNAL), false)
                 }
-                NextOutput::Payload(served, range) => match &served.content {
-                    ServedContent::Bytes(bytes) => {
-                        let bytes = &bytes[range.start as usize..range.end as usize];
-                        (send(&self.stream, bytes, SendFlags::NOSIGNAL), true)
-                    }
-                    ServedContent::File { file, offset_bytes } => {
-                        let mut offset = offset_bytes + u64::from(range.start);
-                        let count = (range.end - range.start) as usize;
-                        match sendfile(&self.stream, file, Some(&mut offset), count) {
-                            Ok(0) => return Err(PathError::Source(io::ErrorKind::UnexpectedEof.into())),
-                            outcome => (outcome, true),
+                NextOutput::Payload(served, range) => {
+                    let (from, to) = (range.start as usize, range.end as usize);
+                    // The kernel does not copy what it sends from a file.
+                    let outcome = match served.content.file() {
+                        Some((file, offset_bytes)) => {
+                            sendfile(&self.stream, file, Some(&mut (offset_bytes + from as u64)), to - from)
                         }
+                        None => {
+                            let bytes = served.content.memory().unwrap_or_default();
+                            send(&self.stream, &bytes[from..to], SendFlags::NOSIGNAL)
+                        }
+                    };
+                    if outcome == Ok(0) {
+                        return Err(PathError::Source(io::ErrorKind::UnexpectedEof.into()));
                     }
-                },
+                    (outcome, true)
+                }
             };
             match outcome {
                 Ok(count) => {
@@ -316,7 +319,18 @@ impl Path {
                     break;
                 }
                 let Some(tls) = &mut self.tls else { break };
-                match tls.opener.open(&header, &mut context.scratch[begin..begin + body], 0)? {
+                let record = &mut context.scratch[begin..begin + body];
+                // A record that ends within the current payload is decrypted into the buffer of its read.
+                let place =
+                    self.incoming.payload().and_then(|(buffer, _)| buffer.get_mut(..body - TAG_BYTES));
+                let is_in_place = place.is_some();
+                let opened = match place {
+                    Some(place) => tls.opener.open_into(&header, record, place)?,
+                    None => tls.opener.open(&header, record, 0)?,
+                };
+                match opened {
+                    // The content type has taken the last byte, so the payload is not complete yet.
+                    Opened::Data(len) if is_in_place => drop(self.incoming.advance_payload(len)),
                     Opened::Data(len) => self.parse(begin, begin + len, context)?,
                     Opened::KeyUpdate => {}
                     Opened::Closed => return Err(PathError::ClosedByPeer),
@@ -375,10 +389,21 @@ impl Path {
     /// Fills `chunk` with sealed records of the pending output, and returns their length.
     fn seal(&mut self, chunk: &mut [u8], context: &mut PollContext<'_>) -> Result<usize, PathError> {
         let Some(tls) = &mut self.tls else { return Ok(0) };
-        let (mut end, mut payload_bytes) = (0, 0);
+        let (mut end, mut payload_bytes, mut copied_bytes) = (0, 0, 0);
         for _ in 0..RECORDS_PER_CHUNK {
             end += tls.sealer.rekey_if_due(&mut chunk[end..]);
             let record = &mut chunk[end..end + MAX_PLAINTEXT_BYTES + OVERHEAD_BYTES];
+            if let NextOutput::Payload(served, range) =
+                self.outgoing.next(MAX_PLAINTEXT_BYTES, self.peer, context.serve, context.counters)
+                && let Some(memory) = served.content.memory()
+            {
+                let content = &memory[range.start as usize..range.end as usize];
+                end += tls.sealer.seal_from(content, record);
+                let count = content.len();
+                payload_bytes += count as u64;
+                context.counters.reads_served += u64::from(self.outgoing.advance(count));
+                continue;
+            }
             let content = &mut record[HEADER_BYTES..HEADER_BYTES + MAX_PLAINTEXT_BYTES];
             let mut filled = 0;
             while filled < content.len() {
@@ -393,7 +418,11 @@ impl Path {
                     }
                     NextOutput::Payload(served, range) => {
                         let count = (range.end - range.start) as usize;
-                        copy_served(served, range.start, &mut buffer[..count]).map_err(PathError::Source)?;
+                        served
+                            .content
+                            .copy_to(range.start as usize, &mut buffer[..count])
+                            .map_err(PathError::Source)?;
+                        copied_bytes += count as u64;
                         payload_bytes += count as u64;
                         count
                     }
@@ -410,6 +439,7 @@ impl Path {
         if payload_bytes > 0 {
             context.counters.payload_bytes_out += payload_bytes;
             context.serve.sent(self.peer, payload_bytes);
+            context.serve.record_copy(copied_bytes);
         }
         Ok(end)
     }

@@ -1,5 +1,5 @@
 //! The TLS 1.3 record layer (RFC 8446, section 5) of data streams. rustls does the handshake, and this module
-//! seals and opens records in place with the resulting keys.
+//! seals and opens records with the resulting keys, in place or directly from and into the memory of a piece.
 //!
 //! A record has a header of 5 bytes (type 23, version 0x0303, length), the encrypted content and inner type,
 //! and a tag of 16 bytes.
@@ -47,6 +47,7 @@ pub(super) const MAX_BODY_BYTES: usize = MAX_PLAINTEXT_BYTES + 256;
 /// Records before a key update: 128 GiB of full records. This is well below the limit of 2^24.5 for AES-GCM.
 pub(super) const RECORDS_PER_KEY: u64 = 1 << 23;
 
+const DECRYPTION_FAILED: ProtocolError = ProtocolError::Record("decryption failed");
 const ALERT: u8 = 21;
 const HANDSHAKE: u8 = 22;
 const APPLICATION_DATA: u8 = 23;
@@ -135,6 +136,27 @@ impl Sealer {
         self.seal_as(APPLICATION_DATA, record, len)
     }
 
+    /// Like [`Self::seal`], but reads the content from elsewhere, which saves copying it.
+    pub(super) fn seal_from(&mut self, content: &[u8], record: &mut [u8]) -> usize {
+        let header = header_for(content.len());
+        let (head, body) = record[..content.len() + OVERHEAD_BYTES].split_at_mut(HEADER_BYTES);
+        head.copy_from_slice(&header);
+        let (sealed, kind_and_tag) = body.split_at_mut(content.len());
+        let nonce = self.generation.next_nonce();
+        self.generation
+            .key
+            .seal_out_of_place_scatter(
+                nonce,
+                Aad::from(header),
+                content,
+                sealed,
+                &[APPLICATION_DATA],
+                kind_and_tag,
+            )
+            .expect("a record is within the AEAD input limit");
+        content.len() + OVERHEAD_BYTES
+    }
+
     /// Seals an alert into `record`.
     pub(super) fn seal_alert(&mut self, record: &mut [u8], alert: [u8; 2]) -> usize {
         record[HEADER_BYTES..HEADER_BYTES + 2].copy_from_slice(&alert);
@@ -159,9 +181,7 @@ impl Sealer {
     }
 
     fn seal_as(&mut self, kind: u8, record: &mut [u8], len: usize) -> usize {
-        let body = len + 1 + TAG_BYTES;
-        let [high, low] = (body as u16).to_be_bytes();
-        let header = [APPLICATION_DATA, 3, 3, high, low];
+        let (header, body) = (header_for(len), len + 1 + TAG_BYTES);
         record[..HEADER_BYTES].copy_from_slice(&header);
         record[HEADER_BYTES + len] = kind;
         let (sealed, tag_space) = record[HEADER_BYTES..HEADER_BYTES + body].split_at_mut(len + 1);
@@ -174,6 +194,12 @@ impl Sealer {
         tag_space.copy_from_slice(tag.as_ref());
         HEADER_BYTES + body
     }
+}
+
+/// Returns the header of a record with `len` bytes of content.
+fn header_for(len: usize) -> [u8; HEADER_BYTES] {
+    let [high, low] = ((len + 1 + TAG_BYTES) as u16).to_be_bytes();
+    [APPLICATION_DATA, 3, 3, high, low]
 }
 
 /// The content of a decrypted record.
@@ -217,15 +243,33 @@ impl Opener {
         buffer: &mut [u8],
         from: usize,
     ) -> Result<Opened, ProtocolError> {
+        let nonce = self.next_nonce()?;
+        let plain = self.generation.key.open_within(nonce, Aad::from(header), buffer, from..);
+        self.interpret(plain.map_err(|_| DECRYPTION_FAILED)?)
+    }
+
+    /// Decrypts a record body into `plain`, which is as long as the body without its tag.
+    pub(super) fn open_into(
+        &mut self,
+        header: &[u8; HEADER_BYTES],
+        body: &[u8],
+        plain: &mut [u8],
+    ) -> Result<Opened, ProtocolError> {
+        let (nonce, (sealed, tag)) = (self.next_nonce()?, body.split_at(plain.len()));
+        let opened = self.generation.key.open_separate_gather(nonce, Aad::from(header), sealed, tag, plain);
+        opened.map_err(|_| DECRYPTION_FAILED)?;
+        self.interpret(plain)
+    }
+
+    fn next_nonce(&mut self) -> Result<Nonce, ProtocolError> {
         if self.generation.sequence > RECORDS_PER_KEY {
             return Err(ProtocolError::Record("record limit exceeded without KeyUpdate"));
         }
-        let nonce = self.generation.next_nonce();
-        let plain = self
-            .generation
-            .key
-            .open_within(nonce, Aad::from(header), buffer, from..)
-            .map_err(|_| ProtocolError::Record("decryption failed"))?;
+        Ok(self.generation.next_nonce())
+    }
+
+    /// Splits a decrypted record into its content and its type.
+    fn interpret(&mut self, plain: &[u8]) -> Result<Opened, ProtocolError> {
         let Some(last) = plain.iter().rposition(|&byte| byte != 0) else {
             return Err(ProtocolError::Record("missing inner content type"));
         };
@@ -290,6 +334,27 @@ mod tests {
         let mut opener = Opener::new(&keys(9 + 6)).unwrap();
         assert!(open(&mut opener, &first).is_ok());
         assert!(open(&mut opener, &first).is_err(), "replayed");
+    }
+
+    #[test]
+    fn both_ways_of_sealing_and_opening_agree() {
+        for len in [1, 15, 16, 17, MAX_PLAINTEXT_BYTES] {
+            let content: Vec<u8> = (0..len).map(|i| i as u8).collect();
+            let mut record = vec![0; len + OVERHEAD_BYTES];
+            assert_eq!(Sealer::new(&keys(0)).unwrap().seal_from(&content, &mut record), record.len());
+            assert_eq!(record, sealed(&mut Sealer::new(&keys(0)).unwrap(), &content));
+            let (header, mut plain) = (*record.first_chunk().unwrap(), vec![0; len + 1]);
+            let opened =
+                Opener::new(&keys(0)).unwrap().open_into(&header, &record[HEADER_BYTES..], &mut plain);
+            assert_eq!((opened, &plain[..len]), (Ok(Opened::Data(len)), &content[..]));
+            record[HEADER_BYTES] ^= 1;
+            assert!(
+                Opener::new(&keys(0))
+                    .unwrap()
+                    .open_into(&header, &record[HEADER_BYTES..], &mut plain)
+                    .is_err()
+            );
+        }
     }
 
     #[test]

@@ -7,7 +7,8 @@ use std::sync::Arc;
 use velo_object::{ArrayPair, BlobId, Delta};
 use velo_simd::ValueWidth;
 
-use super::safetensors::{Layout, Tensor, TensorFile};
+use super::file::TensorFile;
+use super::layout::{Layout, Tensor};
 
 /// A further base must cover this fraction of the file, because receivers cannot use the delta without it.
 const MIN_BASE_SHARE: u64 = 2048;
@@ -25,7 +26,9 @@ impl TensorIndex {
     pub fn new(files: Vec<Arc<TensorFile>>) -> Self {
         let mut locations = HashMap::new();
         for (file_index, file) in files.iter().enumerate() {
-            for (index, tensor) in file.tensors.iter().enumerate() {
+            for (index, tensor) in
+                file.tensors.iter().enumerate().filter(|(_, tensor)| !tensor.name.is_empty())
+            {
                 locations.entry((tensor.name.clone(), tensor.layout.clone())).or_insert((file_index, index));
             }
         }
@@ -39,7 +42,9 @@ impl TensorIndex {
 
     /// Returns whether it has a version of each tensor of `file`.
     pub fn covers(&self, file: &TensorFile) -> bool {
-        file.tensors.iter().all(|tensor| self.find(tensor).is_some())
+        file.tensors
+            .iter()
+            .all(|tensor| self.find(tensor).is_some() || tensor.name.is_empty() && !self.is_empty())
     }
 
     fn find(&self, tensor: &Tensor) -> Option<(&TensorFile, usize)> {

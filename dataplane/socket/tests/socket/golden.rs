@@ -139,6 +139,8 @@ fn requests() -> Vec<Request> {
         Request::EvictLast(vec![blob()]),
         Request::Erase(vec![blob()]),
         Request::UnpinOlder(root(), 5),
+        Request::PullOnDemand(vec![(blob(), Some(5))], vec![node()]),
+        Request::Want(blob(), vec![1..2, 3..4]),
     ]
 }
 

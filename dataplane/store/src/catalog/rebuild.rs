@@ -27,9 +27,13 @@ impl Catalog {
     /// Rebuilds the index, and hashes the files of the volumes in `suspect_volumes`. Returns the quarantined ids.
     pub fn rebuild_index(&self, suspect_volumes: &[u8]) -> Result<Vec<BlobId>, StoreError> {
         let (mut damaged, mut bases) = (Vec::new(), Bases::new());
-        let entries = self.shared.volumes.on_each_volume(|volume| {
+        let mut entries = self.shared.volumes.on_each_volume(|volume| {
+            if volume.is_memory() {
+                return Ok(Vec::new());
+            }
             self.scan(volume, suspect_volumes.contains(&volume.number), &mut damaged, &mut bases)
         })?;
+        entries.retain(|files| !files.is_empty());
         let entries = self.deduplicate(entries, suspect_volumes, &damaged, &bases);
         let thin =
             entries.iter().filter_map(|file| Some((file.id, bases.remove(&(file.id, file.record.volume))?)));

@@ -22,10 +22,13 @@ impl Staging {
         self.volume.clone()
     }
 
-    /// Makes sure that `bytes` more can be written.
+    /// Makes sure that `bytes` more can be written. A draft in memory always has the space for all its pieces.
     pub(crate) fn reserve(&self, bytes: u64) -> Result<(), StoreError> {
         let reserved_bytes = self.reservation.lock().as_ref().map_or(0, |held| held.unwritten_bytes());
-        let Some(volume) = self.volume.as_ref().filter(|_| bytes > reserved_bytes) else { return Ok(()) };
+        let Some(volume) = self.volume.as_ref().filter(|_| bytes > reserved_bytes && !self.is_in_memory())
+        else {
+            return Ok(());
+        };
         let additional =
             self.owner.upgrade().ok_or(StoreError::Closed)?.reserve(volume, bytes - reserved_bytes)?;
         if let Some(reservation) = &*self.reservation.lock() {
@@ -43,7 +46,9 @@ impl Staging {
             state.have.remove(*index);
             state.holes.remove(*index);
             // The piece is counted again when it is confirmed or replaced.
-            self.reservation.lock().iter().for_each(|held| held.uncount(self.pieces.len(*index)));
+            if let Some(held) = self.reservation.lock().as_ref().filter(|_| !self.is_in_memory()) {
+                held.uncount(self.pieces.len(*index));
+            }
         }
         self.map
             .as_ref()
@@ -58,7 +63,9 @@ impl Staging {
 
     /// Releases the space of the missing pieces. The others become cache.
     pub(crate) fn mark_idle(&self) {
-        self.reservation.lock().iter().for_each(|held| held.release(held.unwritten_bytes()));
+        if let Some(held) = self.reservation.lock().as_ref().filter(|_| !self.is_in_memory()) {
+            held.release(held.unwritten_bytes());
+        }
         *self.idle_since.lock() = Some(Instant::now());
     }
 

@@ -17,6 +17,9 @@ use crate::ingest::Ingester;
 use crate::ingest::spool::Spooler;
 use crate::lookup::Lookup;
 use crate::maintenance::scrub::Scrubber;
+use crate::memory::loader::Loader;
+use crate::memory::space::MemorySpace;
+use crate::memory::write_behind::WriteBehind;
 use crate::metadata::MetadataDb;
 use crate::notifier::Notifier;
 use crate::pins::Pins;
@@ -54,6 +57,9 @@ pub(crate) struct Parts {
     pub allocator: Arc<Allocator>,
     pub publisher: Arc<Publisher>,
     pub verifier: Arc<Verifier>,
+    pub memory_space: Arc<MemorySpace>,
+    pub write_behind: Arc<WriteBehind>,
+    pub loader: Arc<Loader>,
     pub committer: Arc<Committer>,
     pub transfers: Arc<Transfers>,
     pub drafts: Arc<Drafts>,
@@ -116,7 +122,14 @@ impl Parts {
         repacker.evictor.get_or_init(|| Arc::<Allocator>::downgrade(&allocator));
         let publisher =
             Publisher::new(&shared, &hasher, &catalog, &pins, &slots, &change_lock, &repacker, &remover);
-        let committer = Committer::new(&references, &hasher, &slots, &allocator, &publisher);
+        let spooler = Spooler::new(&shared, &hasher, &allocator);
+        let memory_space = MemorySpace::new(&shared, &catalog, &pins, &slots, &change_lock, &remover);
+        let write_behind = WriteBehind::new(
+            options, &shared, &hasher, &catalog, &pins, &slots, &allocator, &verifier, &publisher, &spooler,
+        );
+        let loader =
+            Loader::new(&shared, &hasher, &catalog, &change_lock, &verifier, &spooler, &memory_space);
+        let committer = Committer::new(&references, &hasher, &slots, &allocator, &publisher, &write_behind);
         let transfers = Transfers::new(
             options.direct_io,
             &shared,
@@ -125,10 +138,10 @@ impl Parts {
             &slots,
             &change_lock,
             &allocator,
+            &memory_space,
             &committer,
         );
         let drafts = Drafts::new(&shared, &references, &hasher, &slots, &committer, &transfers);
-        let spooler = Spooler::new(&shared, &hasher, &allocator);
         let ingester = Ingester::new(&shared, &spares, &change_lock, &publisher, &verifier, &spooler);
         let in_place = InPlace::new(&shared, &references, &hasher, &pins, &change_lock, &verifier, &ingester);
         let copier = Copier::new(
@@ -141,6 +154,7 @@ impl Parts {
             &change_lock,
             &transfers,
             &ingester,
+            &write_behind,
         );
         let put_context = PutContext::new(
             &shared,
@@ -153,6 +167,7 @@ impl Parts {
             &spooler,
             &in_place,
             &copier,
+            &write_behind,
         );
         let lookup = Lookup::new(&references, &catalog);
         let server = Server::new(&references, &catalog, &slots, &verifier, &lookup);
@@ -176,6 +191,9 @@ impl Parts {
             allocator,
             publisher,
             verifier,
+            memory_space,
+            write_behind,
+            loader,
             committer,
             transfers,
             drafts,

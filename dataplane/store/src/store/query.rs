@@ -282,6 +282,11 @@ impl Store {
         })
     }
 
+    /// The state of the memory tier.
+    pub fn memory_usage(&self) -> crate::MemoryUsage {
+        self.0.memory_space.usage()
+    }
+
     /// The state of each of [`crate::StoreOptions::content_dirs`], or of the store's own directory if there
     /// are none.
     pub fn disks(&self) -> Vec<DiskUsage> {

@@ -100,8 +100,10 @@ impl Store {
         }
         // The new pin has not lost what disappeared before it.
         self.0.incomplete.record_lost_references();
-        let _guard = self.0.change_lock.acquire()?;
-        self.0.pins.pin(root, owner)
+        self.0.change_lock.acquire().and_then(|_guard| self.0.pins.pin(root, owner))?;
+        // A transfer may have ended meanwhile.
+        self.0.write_behind.write_pinned();
+        Ok(())
     }
 
     /// Pins the version that `steps` (each a delta and its result) produce from `base`, and replaces its

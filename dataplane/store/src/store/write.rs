@@ -126,6 +126,8 @@ impl Store {
     /// # Errors
     /// [`StoreError::Pack`] if the blob is not a pack, [`StoreError::Database`], [`StoreError::Io`].
     pub fn index_pack(&self, id: &BlobId) -> Result<bool, StoreError> {
+        // Packs are only on disks.
+        self.0.write_behind.write(id)?;
         self.0.publisher.index_pack(id).or_else(|error| {
             self.verify_only(Some(&[*id]), |_| ControlFlow::Continue(()))?;
             if self.has_file(id)? { Err(error) } else { Ok(false) }

@@ -12,6 +12,7 @@ use crate::dir::{FileKind, Part, remove_file};
 use crate::error::At as _;
 use crate::flush::clone_io_error;
 use crate::hashing::Hasher;
+use crate::memory::write_behind::WriteBehind;
 use crate::publish::Publisher;
 use crate::references::References;
 use crate::slots::TransferSlots;
@@ -29,6 +30,7 @@ pub(crate) struct Committer {
     slots: Arc<TransferSlots>,
     allocator: Arc<Allocator>,
     publisher: Arc<Publisher>,
+    write_behind: Arc<WriteBehind>,
 }
 
 impl Committer {
@@ -38,6 +40,7 @@ impl Committer {
         slots: &Arc<TransferSlots>,
         allocator: &Arc<Allocator>,
         publisher: &Arc<Publisher>,
+        write_behind: &Arc<WriteBehind>,
     ) -> Arc<Self> {
         Arc::new(Self {
             references: references.clone(),
@@ -45,6 +48,7 @@ impl Committer {
             slots: slots.clone(),
             allocator: allocator.clone(),
             publisher: publisher.clone(),
+            write_behind: write_behind.clone(),
         })
     }
 
@@ -58,8 +62,9 @@ impl Committer {
             order.iter().map(|staging| staging.lock_phase()).collect();
         let (mut staged_files, mut ready) = (Vec::new(), Vec::new());
         for (staging, phase) in order.iter().zip(&mut phases) {
-            // A transfer that fails here is committed alone below, which reports its error.
+            // A transfer that fails here is committed alone below, which reports its error. So is one in memory.
             if let Ok(Some(staged)) = staging.staged_file(&self.hasher, **phase)
+                && !staging.is_in_memory()
                 && self.publisher.prepare(&staged).is_ok()
             {
                 staged_files.push(staged);
@@ -116,8 +121,9 @@ impl Committer {
                     outboard: Some(outboard.encode()),
                     contents: Vec::new(),
                     resumed: staging.is_dirty(),
+                    memory: staging.in_memory()?,
                 };
-                self.publisher.publish(&[staged], None)
+                self.write_behind.publish(staged)
             }
             None if !staging.sink_is_intact(&self.hasher, Some(outboard))? => sink_changed(staging),
             None => {
@@ -142,7 +148,9 @@ impl Committer {
         }
         if let Some(volume) = staging.volume() {
             // Delete before releasing the slot. Afterwards these paths may belong to a new transfer.
-            for part in [Part::Map, Part::Outboard] {
+            // Data in memory is left if a disk had the blob already.
+            let data = volume.is_memory().then_some(Part::Data);
+            for part in [Part::Map, Part::Outboard].into_iter().chain(data) {
                 if let Err(error) = remove_file(&volume.dir.staged_path(&staging.id(), part)) {
                     tracing::warn!(blob = %staging.id(), %error, "cannot delete the files of a committed transfer yet");
                     volume.delete_later(Leftover::Staged(staging.id()));
@@ -184,7 +192,7 @@ impl StagingOwner for Committer {
     fn commit(&self, staging: &Staging) -> Result<(), StoreError> {
         let mut phase = staging.lock_phase();
         if let Some(file) = staging.staged_file(&self.hasher, *phase)? {
-            self.publisher.publish(&[file], None).inspect_err(|error| {
+            self.write_behind.publish(file).inspect_err(|error| {
                 if error.is_lost_write() {
                     self.abandon_invalid(staging, &mut phase);
                 }
@@ -196,6 +204,9 @@ impl StagingOwner for Committer {
             return sink_changed(staging);
         }
         self.finish(staging, &mut phase);
+        drop(phase);
+        // The table of a pinned tree has made its blobs pinned.
+        self.write_behind.write_pinned();
         Ok(())
     }
 

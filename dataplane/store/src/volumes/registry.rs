@@ -13,18 +13,19 @@ use std::ffi::OsStr;
 use std::fs::{self, File};
 use std::io::{ErrorKind, Write as _};
 use std::os::unix::ffi::OsStrExt as _;
-use std::os::unix::fs::MetadataExt as _;
+use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
+use velo_files::stamp::is_on_tmpfs;
 use velo_object::BlobId;
 
 use crate::dir::{LastRun, boot_id};
 use crate::error::At as _;
 use crate::flush::flush_dir;
 use crate::metadata::MetadataDb;
-use crate::volumes::volume::Volume;
-use crate::{Durability, StoreError};
+use crate::volumes::volume::{MEMORY, Volume};
+use crate::{Durability, MemoryOptions, StoreError};
 
 const ID: &str = "store.id";
 const DISKS: &str = "store.disks";
@@ -100,6 +101,44 @@ pub(crate) fn open_extra_volume(
     }
     last_run.suspect |= metadata_db.get(FAILED, volume.id.as_bytes())?.is_some();
     Ok((volume, last_run))
+}
+
+/// Opens the memory volume, or only deletes an earlier one if the tier is off. The files of another store at the same
+/// path are deleted too.
+pub(crate) fn open_memory_volume(
+    metadata_db: &MetadataDb,
+    options: &MemoryOptions,
+) -> Result<Option<Volume>, StoreError> {
+    let (root, is_on) = (&options.dir, options.capacity_bytes > 0);
+    let refuse = |path: &Path, reason: &str| Err(std::io::Error::other(reason)).at(path);
+    if is_on {
+        let parent = root.parent().unwrap_or(root);
+        if !is_on_tmpfs(File::open(parent).at(parent)?) {
+            return refuse(parent, "this is no tmpfs: set `store.memory_dir` to a directory on one");
+        }
+        fs::DirBuilder::new().recursive(true).mode(0o700).create(root).at(root)?;
+    }
+    // Every user can create directories in /dev/shm.
+    let is_own =
+        |metadata: fs::Metadata| metadata.is_dir() && metadata.uid() == rustix::process::geteuid().as_raw();
+    if !fs::symlink_metadata(root).is_ok_and(is_own) {
+        return if is_on { refuse(root, "this belongs to another user: delete it") } else { Ok(None) };
+    }
+    let open = || Volume::open(MEMORY, root, Durability::Fsync).map(|(volume, _)| volume);
+    let (mut volume, store) = (open()?, store_id(metadata_db)?);
+    if !is_on {
+        return fs::remove_dir_all(root).at(root).map(|()| None);
+    }
+    if read_owner(root)?.is_none_or(|(owner, _)| owner != store) {
+        // The directory itself stays, so that no other user can take its name.
+        for entry in fs::read_dir(root).at(root)? {
+            let path = entry.at(root)?.path();
+            if path.is_dir() { fs::remove_dir_all(&path) } else { fs::remove_file(&path) }.at(&path)?;
+        }
+        volume = open()?;
+        write_owner(root, &store, &token())?;
+    }
+    Ok(Some(volume))
 }
 
 fn store_id(metadata_db: &MetadataDb) -> Result<String, StoreError> {

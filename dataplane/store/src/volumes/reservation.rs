@@ -35,6 +35,11 @@ impl Reservation {
         self.volume.space.unwritten_bytes.fetch_sub(deducted, Relaxed);
     }
 
+    /// Records that a piece has arrived. A hole takes no space, except in memory, where reading it fills it.
+    pub fn record_piece(&self, bytes: u64, is_hole: bool) {
+        if is_hole && !self.volume.is_memory() { self.release(bytes) } else { self.record_written(bytes) }
+    }
+
     /// Releases `bytes` that turned out to be a hole.
     pub fn release(&self, bytes: u64) {
         self.record_written(bytes);

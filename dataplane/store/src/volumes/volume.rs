@@ -22,6 +22,8 @@ use crate::{Durability, StoreError};
 
 /// The number of the home volume.
 pub(crate) const HOME: u8 = 0;
+/// The number of the memory volume: the highest that the index can record.
+pub(crate) const MEMORY: u8 = 127;
 /// Time for which new content avoids a volume after a write error.
 const WRITE_ERROR_BACKOFF: Duration = Duration::from_secs(600);
 /// Delay before a failed health check is repeated.
@@ -99,6 +101,10 @@ impl Volume {
         }
     }
 
+    pub fn is_memory(&self) -> bool {
+        self.number == MEMORY
+    }
+
     /// Its descriptors, unless it has failed or was closed.
     pub fn handles(&self) -> Result<Arc<VolumeHandles>, StoreError> {
         self.ensure_usable()?;
@@ -131,7 +137,8 @@ impl Volume {
     pub fn fail(&self, reason: String) {
         if self.failure.set(reason).is_ok() {
             let (dir, reason) = (self.dir.root().display(), self.failure());
-            tracing::error!(%dir, reason, "this disk is out of use until the node restarts");
+            let kind = if self.is_memory() { "the memory tier" } else { "this disk" };
+            tracing::error!(%dir, reason, "{kind} is out of use until the node restarts");
             self.close();
         }
     }

@@ -113,6 +113,7 @@ pub fn served_bytes(served: &ServedRange) -> Vec<u8> {
             bytes
         }
         ServedContent::Bytes(bytes) => bytes.to_vec(),
+        ServedContent::Mapped(range) => range.as_ref().to_vec(),
     }
 }
 

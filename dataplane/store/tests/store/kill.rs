@@ -8,19 +8,22 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use velo_object::{BlobId, EntryKind, ObjectId, ObjectKind, PieceSet, TreeBuilder};
-use velo_store::{StageKind, Store, StoreOptions};
+use velo_store::{MemoryOptions, StageKind, Store, StoreOptions};
 
 use crate::fixtures::*;
 
 const DIR: &str = "VELO_STORE_KILL_DIR";
 const ROUND: &str = "VELO_STORE_KILL_ROUND";
+/// A link in the store's directory that turns the memory tier on.
+const MEMORY_LINK: &str = "memory";
 
 /// The child process of the test below. It prints each acknowledged operation.
 #[test]
 fn victim() {
     let (Some(dir), Ok(round)) = (std::env::var_os(DIR), std::env::var(ROUND)) else { return };
     let round: u64 = round.parse().expect("a number");
-    let (store, _) = Store::open(StoreOptions { threads: 2, ..StoreOptions::new(dir) }).expect("opens");
+    let (store, _) = open_as_victim(dir.as_ref());
+    let _threads = store.start_maintenance(None, |_, _| {}).expect("threads");
     print_report("open");
     for step in 0.. {
         let seed = round * 1000 + step;
@@ -30,6 +33,9 @@ fn victim() {
         let staging = store
             .stage(id, content.len() as u64, outboard.clone(), None, StageKind::Blob)
             .expect("free space");
+        if step % 2 == 1 && round % 2 == 1 {
+            store.pin_for_policy(blob_root(id)).expect("open");
+        }
         for index in 0..3 {
             staging.write(&piece(&content, outboard.as_ref(), index)).expect("free space");
             print_report(&format!("piece {} {index}", id.to_hex()));
@@ -62,7 +68,17 @@ fn put_tree(store: &Store, seed: u64) -> ObjectId {
 
 #[test]
 fn acknowledged_content_survives_kills() {
-    let dir = tempdir();
+    survives_kills(&tempdir());
+}
+
+#[test]
+fn acknowledged_content_survives_kills_with_a_memory_tier() {
+    let (dir, memory) = (tempdir(), tempfile::tempdir_in("/dev/shm").expect("a directory"));
+    std::os::unix::fs::symlink(memory.path(), dir.path().join(MEMORY_LINK)).expect("a link");
+    survives_kills(&dir);
+}
+
+fn survives_kills(dir: &tempfile::TempDir) {
     let mut roots: Vec<BlobId> = Vec::new();
     let mut received: Vec<BlobId> = Vec::new();
     let mut acknowledged = 0;
@@ -99,7 +115,11 @@ fn acknowledged_content_survives_kills() {
 }
 
 fn open_as_victim(dir: &std::path::Path) -> (Store, velo_store::Recovery) {
-    Store::open(StoreOptions { threads: 2, ..StoreOptions::new(dir) }).expect("recovers by itself")
+    let memory = std::fs::read_link(dir.join(MEMORY_LINK)).ok().map(|memory| MemoryOptions {
+        write_delay: Duration::ZERO,
+        ..MemoryOptions::new(memory.join("store"), 16 << 20)
+    });
+    Store::open(StoreOptions { threads: 2, memory, ..StoreOptions::new(dir) }).expect("recovers by itself")
 }
 
 /// Returns the pieces that the victim reported as written.

@@ -6,6 +6,7 @@ mod faults;
 mod fixtures;
 mod in_place;
 mod kill;
+mod memory;
 mod put;
 mod recover;
 mod resume;

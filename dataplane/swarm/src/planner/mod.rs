@@ -43,8 +43,6 @@ pub struct Planner {
     requests: Requests,
     picker: Picker,
     urgent: UrgentPieces,
-    /// The few blobs of which only urgent pieces are read.
-    urgent_only: Vec<BlobId>,
     limiter: RateLimiter,
     credit: Credit,
     throughput: Throughput,
@@ -72,7 +70,6 @@ impl Planner {
             requests: Requests::default(),
             picker: Picker::new(&local_node, seed),
             urgent: UrgentPieces::default(),
-            urgent_only: Vec::new(),
             limiter: RateLimiter::new(limits.rates),
             credit: Credit::default(),
             throughput: Throughput::default(),
@@ -129,29 +126,42 @@ impl Planner {
         }
     }
 
-    /// Limits the reads of a blob to the pieces of [`Self::prioritize`], or lifts that limit. The blob may be
-    /// added later. Its removal lifts the limit too.
-    pub fn set_urgent_only(&mut self, now: u64, blob: &BlobId, urgent_only: bool) {
-        match self.urgent_only.iter().position(|other| other == blob) {
-            None if urgent_only => self.urgent_only.push(*blob),
-            Some(position) if !urgent_only => {
-                self.urgent_only.swap_remove(position);
-                if let Some(slot) = self.blobs.slot_of(blob) {
-                    self.wake_holders(now, slot);
-                }
+    /// Limits the reads of a blob to the pieces of [`Self::want`], or lifts that limit.
+    pub fn set_restricted(&mut self, now: u64, blob: &BlobId, is_restricted: bool) {
+        let Some(slot) = self.blobs.slot_of(blob) else { return };
+        match self.blobs.get_mut(slot) {
+            Some(blob) if is_restricted => blob.restrict(),
+            Some(blob) if blob.restriction.is_some() => {
+                blob.lift_restriction();
+                self.wake_holders(now, slot);
             }
             _ => {}
         }
     }
 
-    /// Returns the number of blobs that [`Self::set_urgent_only`] limits.
-    pub fn urgent_only_count(&self) -> usize {
-        self.urgent_only.len()
+    /// Allows reads of these pieces of a restricted blob.
+    pub fn want(&mut self, now: u64, blob: &BlobId, pieces: impl IntoIterator<Item = Range<u64>>) {
+        let Some(slot) = self.blobs.slot_of(blob) else { return };
+        let Some(blob) = self.blobs.get_mut(slot) else { return };
+        let before = blob.unrequested.count();
+        pieces.into_iter().for_each(|pieces| blob.want(pieces));
+        if blob.unrequested.count() > before {
+            self.wake_holders(now, slot);
+        }
+    }
+
+    /// Returns whether a restricted blob has all its wanted pieces.
+    pub fn has_wanted_pieces(&self, blob: &BlobId) -> bool {
+        self.blobs.slot_of(blob).and_then(|slot| self.blobs.get(slot)).is_some_and(|blob| {
+            blob.restriction.is_some()
+                && blob.phase == Phase::Open
+                && blob.in_flight == 0
+                && !blob.needs_reads()
+        })
     }
 
     /// Removes a blob that is committed or no longer wanted, and cancels its reads.
     pub fn remove_blob(&mut self, now: u64, blob: &BlobId) {
-        self.urgent_only.retain(|other| other != blob);
         if let Some(slot) = self.blobs.slot_of(blob) {
             self.cancel_blob_requests(now, slot);
             self.blobs.remove(now, slot, &mut self.sources);
@@ -337,7 +347,7 @@ impl Planner {
     fn pick_for(&mut self, now: u64, source: SourceSlot) -> Option<(BlobSlot, Pick)> {
         let parallel_blobs =
             self.throughput.parallel_blobs(self.sources.get(source)?.rate).min(self.limits.writers);
-        let Self { blobs, sources, picker, urgent, urgent_only, limiter, .. } = self;
+        let Self { blobs, sources, picker, urgent, limiter, .. } = self;
         if let Some(picked) = urgent.pick(now, source, blobs, sources, picker, limiter) {
             return Some(picked);
         }
@@ -345,9 +355,7 @@ impl Planner {
             let slot = sources.get(source)?.first_ready(limiter)?;
             let slot = blobs.least_busy(sources.get(source)?, slot, parallel_blobs);
             let blob = blobs.get_mut(slot)?;
-            let is_limited = blob.phase == Phase::Open && urgent_only.contains(&blob.id);
-            let pick = if is_limited { None } else { picker.pick(now, blob, source, sources) };
-            match pick {
+            match picker.pick(now, blob, source, sources) {
                 Some(pick) => return Some((slot, pick)),
                 None => blobs.park(now, slot, source, sources),
             }

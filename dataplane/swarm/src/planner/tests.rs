@@ -1,4 +1,4 @@
-//! Tests of the rules for sources in other zones.
+//! Tests of the rules for sources in other zones, and for restricted blobs.
 
 use velo_object::PieceSet;
 
@@ -79,4 +79,20 @@ fn only_the_expected_pieces_of_a_draft_are_read_and_each_once() {
     planner.expect(0, &blob(), 7..12);
     assert_eq!(read_all(&mut planner, 0, PIECE_BYTES).len(), 3);
     assert!(!planner.needs_reads(&blob()));
+}
+
+#[test]
+fn a_restricted_blob_reads_only_its_wanted_pieces() {
+    let mut planner = planner();
+    planner.set_restricted(0, &blob(), true);
+    add_holder(&mut planner, 1, &[], PieceSet::full(PIECES));
+    assert_eq!(read_all(&mut planner, 0, PIECE_BYTES), []);
+    planner.want(0, &blob(), [10..20, 15..25, PIECES - 1..u64::MAX]);
+    assert!(!planner.has_wanted_pieces(&blob()));
+    assert_eq!(read_all(&mut planner, 0, PIECE_BYTES).len(), 16);
+    assert!(planner.has_wanted_pieces(&blob()));
+    // A piece from another origin is not read when the restriction ends.
+    planner.handle_verified(0, &blob(), 500);
+    planner.set_restricted(0, &blob(), false);
+    assert_eq!(read_all(&mut planner, 0, PIECE_BYTES).len(), PIECES as usize - 17);
 }

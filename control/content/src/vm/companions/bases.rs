@@ -50,11 +50,9 @@ pub(super) struct Bases<'a> {
     velod: Client,
     limits: Limits<'a>,
     pub(super) files: Files,
-    /// The safetensors files of each directory.
-    shards: BTreeMap<Vec<u8>, Vec<BlobId>>,
     unavailable: HashSet<BlobId>,
-    /// The index of each directory, and under `None` that of all directories.
-    indexes: HashMap<Option<Vec<u8>>, Rc<TensorIndex>>,
+    /// The index of the shards of each directory and extension.
+    indexes: HashMap<(Vec<u8>, &'static str), Rc<TensorIndex>>,
 }
 
 impl<'a> Bases<'a> {
@@ -73,12 +71,8 @@ impl<'a> Bases<'a> {
             }
         }
         let Some(files) = warn_if_unavailable(node, large_files(&mut velod, id))? else { return Ok(None) };
-        let mut shards: BTreeMap<_, Vec<_>> = BTreeMap::new();
-        for (path, blob) in files.iter().filter(|(path, _)| path.ends_with(b".safetensors")) {
-            shards.entry(split(path).0.to_vec()).or_default().push(*blob);
-        }
         let (unavailable, indexes) = Default::default();
-        Ok(Some(Self { node, velod, limits, files, shards, unavailable, indexes }))
+        Ok(Some(Self { node, velod, limits, files, unavailable, indexes }))
     }
 
     /// Fetches the missing ones among these files. Each is requested only once.
@@ -104,7 +98,7 @@ impl<'a> Bases<'a> {
         Ok(version)
     }
 
-    /// Indexes the available safetensors files among `blobs`.
+    /// Indexes the available files of weights among `blobs`.
     pub(super) fn index(&mut self, blobs: &[BlobId], progress: &mut Progress) -> anyhow::Result<TensorIndex> {
         self.fetch(blobs, progress)?;
         let mut files = Vec::new();
@@ -116,23 +110,30 @@ impl<'a> Bases<'a> {
         Ok(TensorIndex::new(files))
     }
 
-    /// Indexes the shards in the directory of `path`, because other directories may hold other models with
+    /// Indexes the shards with the directory and extension of `path`, because other directories may hold other models with
     /// equal tensor names. If that directory has none, it was probably renamed, and all shards count.
     pub(super) fn shards_near(
         &mut self,
         path: &[u8],
         progress: &mut Progress,
     ) -> anyhow::Result<Rc<TensorIndex>> {
-        let directory = Some(split(path).0.to_vec()).filter(|directory| self.shards.contains_key(directory));
-        if let Some(index) = self.indexes.get(&directory) {
+        let (directory, extension) = (split(path).0, extension_of(path).unwrap_or(TensorFile::EXTENSIONS[0]));
+        if let Some(index) = self.indexes.get(&(directory.to_vec(), extension)) {
             return Ok(Rc::clone(index));
         }
-        let blobs = match &directory {
-            Some(directory) => self.shards[directory].clone(),
-            None => self.shards.values().flatten().copied().collect(),
-        };
+        let mut shards: Vec<_> =
+            self.files.iter().filter(|(path, _)| extension_of(path) == Some(extension)).collect();
+        if shards.iter().any(|(path, _)| split(path).0 == directory) {
+            shards.retain(|(path, _)| split(path).0 == directory);
+        }
+        let blobs: Vec<BlobId> = shards.into_iter().map(|(_, blob)| *blob).collect();
         let index = Rc::new(self.index(&blobs, progress)?);
-        self.indexes.insert(directory, Rc::clone(&index));
+        self.indexes.insert((directory.to_vec(), extension), Rc::clone(&index));
         Ok(index)
     }
+}
+
+fn extension_of(path: &[u8]) -> Option<&'static str> {
+    let extension = path.rsplit(|byte| *byte == b'.').next()?;
+    TensorFile::EXTENSIONS.into_iter().find(|known| known.as_bytes().eq_ignore_ascii_case(extension))
 }

@@ -1,6 +1,6 @@
 //! Companion deltas, which `velo put --base` stores in addition to the complete files.
 //!
-//! A safetensors file is compared tensor by tensor with the shards of the base. Any other large file is
+//! A safetensors, GGUF or PyTorch file is compared tensor by tensor with the shards of the base. Any other large file is
 //! compared page by page with the base's file at the same path. The fetch service of a node that has the base
 //! builds the files from the deltas.
 

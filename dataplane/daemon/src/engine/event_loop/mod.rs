@@ -22,6 +22,7 @@ use super::transport::Transport;
 use super::verifiers::Verifiers;
 use crate::coding::{Encoder, RequestPolicy};
 use crate::session::{PeerMessage, SessionEvent};
+use crate::verify::Report;
 use crate::wait_times::Wait;
 
 /// Maximum number of inputs, and of verdicts per verifier, in one iteration.
@@ -120,10 +121,13 @@ impl Engine {
         for event in self.transport.take_events() {
             self.handle_worker_event(now, event);
         }
-        for verdict in verdicts {
+        for report in verdicts {
             self.timers.coalesce_until = now + MAX_COALESCE_US;
             self.verifiers.check_finished();
-            self.transfers.handle_verdict(now, &mut self.swarm, verdict);
+            match report {
+                Report::Verdict(verdict) => self.transfers.handle_verdict(now, &mut self.swarm, verdict),
+                Report::Prepared(unposted) => self.post_prepared(now, *unposted),
+            }
         }
         for _ in 0..MAX_BATCH_SIZE {
             let Some(input) = self.shared.inbox.pop() else { break };
@@ -166,7 +170,11 @@ impl Engine {
             Input::End(job, state) => transfers.end_job(now, swarm, job, state),
             Input::Withhold(job, blobs) => transfers.narrow_withheld(now, swarm, job, blobs),
             Input::Demand(blob) => transfers.demand_withheld(now, swarm, blob),
-            Input::Prioritize(blob, pieces) => swarm.planner.prioritize(now, &blob, pieces),
+            Input::Want(blob, pieces) => transfers.want_pieces(now, swarm, blob, pieces),
+            Input::Prioritize(blob, pieces) => {
+                transfers.want_pieces(now, swarm, blob, vec![pieces.clone()]);
+                swarm.planner.prioritize(now, &blob, pieces);
+            }
             Input::ForceFabric(node, fabric, port) => {
                 transport.force_fabric(now, node, fabric, port.as_deref())
             }

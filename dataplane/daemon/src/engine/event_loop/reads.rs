@@ -11,8 +11,8 @@ use crate::coding::Conditions;
 use crate::engine::swarm::{OutstandingRead, ReadPurpose};
 use crate::engine::transport::{NextRead, Reservation};
 use crate::metrics::add;
-use crate::verify::Check;
-use crate::worker::{OnComplete, WorkerEvent};
+use crate::verify::{Check, OnComplete, UnpostedRead};
+use crate::worker::WorkerEvent;
 
 /// Outboards are held in memory. This is the size for a blob of 2 TiB.
 const MAX_OUTBOARD_BYTES: u64 = 64 << 20;
@@ -91,7 +91,7 @@ impl Engine {
             supports_coding: self.swarm.supports_coding(&node),
             verifier_backlog: self.verifiers.backlog(),
         };
-        let Some(outstanding) = self.swarm.reads.get_mut(tag) else { return };
+        let Some(outstanding) = self.swarm.reads.get(tag) else { return };
         let blob = outstanding.blob;
         let (read_kind, offset_bytes, len, on_complete) = match &outstanding.purpose {
             &ReadPurpose::Piece { index, len } => {
@@ -129,7 +129,37 @@ impl Engine {
             && read_kind != ReadKind::Outboard
             && self.transfers.wants().get(&blob).is_some_and(|want| want.priority == Priority::Background)
             && self.swarm.planner.progress(&blob).is_some_and(|progress| !progress.provisional);
+        let place = match &on_complete {
+            OnComplete::Verify { target, index, .. } => {
+                target.staging().and_then(|staging| staging.claim(*index))
+            }
+            OnComplete::Collect => None,
+        };
+        let place = place.filter(|place| place.as_ref().len() == len as usize);
+        let mut unposted = UnpostedRead { path, read, on_complete, is_background };
+        match place.and_then(|place| self.transport.preparation(path, place)) {
+            Some(preparation) if preparation.is_ready() => preparation.redirect(&mut unposted.read.buffer),
+            Some(preparation) => {
+                return self.verifiers.submit(Check::Prepare(Box::new(unposted), preparation));
+            }
+            None => {}
+        }
+        self.post_prepared(now, unposted);
+    }
+
+    /// Posts a read whose destination is ready. It may have lost its purpose or its path meanwhile.
+    pub(super) fn post_prepared(&mut self, now: u64, unposted: UnpostedRead) {
+        let UnpostedRead { path, read, on_complete, is_background } = unposted;
+        let tag = read.tag;
+        let Some(outstanding) = self.swarm.reads.get_mut(tag) else {
+            return self.transport.release_slot(path);
+        };
         outstanding.fabric = self.transport.post(path, read, on_complete, is_background);
+        match (outstanding.fabric, outstanding.node) {
+            (Some(_), _) => {}
+            (None, Some(node)) if self.swarm.is_up(&node) => self.transport.enqueue_front(node, tag),
+            (None, _) => self.swarm.fail_read(now, tag, Failure::PathClosed),
+        }
     }
 
     pub(super) fn handle_worker_event(&mut self, now: u64, event: WorkerEvent) {

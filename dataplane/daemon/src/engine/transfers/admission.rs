@@ -76,7 +76,9 @@ impl Admission {
         let sourceless = wants.admitted().filter_map(|blob| {
             let want = wants.get(blob).filter(|want| want.stage == Stage::Active)?;
             let progress = planner.progress(blob)?;
-            let no_source = progress.in_flight == 0 && progress.sources == 0;
+            // A blob that waits for its readers needs no slot either.
+            let no_source =
+                progress.in_flight == 0 && progress.sources == 0 || planner.has_wanted_pieces(blob);
             (no_source && now >= want.admitted_at + DISCOVERY_US).then_some((*blob, want.admitted_at))
         });
         self.sourceless = sourceless.collect();

@@ -14,7 +14,7 @@ use velo_swarm::{BlobSpec, Known};
 use super::Transfers;
 use crate::engine::store_tasks::{OpenOutcome, PendingCommit, Sink, StoreTask};
 use crate::engine::swarm::Swarm;
-use crate::engine::wants::{Demand, Stage};
+use crate::engine::wants::{Demand, Restriction, Stage};
 use crate::metrics::add;
 
 /// Maximum number of restarts of a blob on another disk. Without it, disks that fail in turn would keep a job
@@ -37,9 +37,13 @@ impl Transfers {
         if kind == StageKind::Blob && !is_table && job.withheld.postpone(blob, size) {
             return;
         }
-        swarm.planner.set_urgent_only(self.shared.clock.now(), &blob, false);
         let sink = self.sinks.remove(&(id, blob));
         let (want, is_new) = self.wants.get_or_insert(blob, kind, size, job.priority);
+        if job.on_demand && is_new {
+            want.restriction = Some(Restriction::new(self.shared.clock.now()));
+        } else if !job.on_demand && want.restriction.take().is_some() {
+            swarm.planner.set_restricted(self.shared.clock.now(), &blob, false);
+        }
         if kind == StageKind::Pack {
             want.kind = kind;
         }
@@ -232,8 +236,9 @@ impl Transfers {
             let message = "too many blobs are being received: try again when other jobs have ended".into();
             return self.fail_blob(now, swarm, blob, &Error { code: ErrorCode::Limit, message });
         }
-        if let Some(values) = draft_values {
-            swarm.planner.expect(now, &blob, values.into_iter().map(|(index, _)| index));
+        match draft_values {
+            Some(values) => swarm.planner.expect(now, &blob, values.into_iter().map(|(index, _)| index)),
+            None => self.wants.apply_restriction(now, swarm, blob),
         }
         swarm.start_fetching(now, blob, &self.jobs, &self.wants);
     }

@@ -5,15 +5,18 @@
 //!
 //! This file handles jobs. `blobs` takes a blob through its stages, and `pieces` handles the results of
 //! reads. `patches` reads only those parts of a pack that the store lacks. `space` parks jobs in a full store.
+//! `on_demand` leaves out the pieces that no reader wants.
 
 mod admission;
 mod blobs;
+mod on_demand;
 mod patches;
 mod pieces;
 mod space;
 
 use std::collections::HashMap;
 use std::fs::File;
+use std::ops::Range;
 use std::sync::Arc;
 
 use velo_object::{BlobId, NodeId, ObjectKind};
@@ -29,7 +32,7 @@ use super::store_tasks::{StoreResult, StoreTask, TreeChild};
 use super::swarm::Swarm;
 use super::task_queue::TaskQueue;
 use super::tree_packs::TreePacks;
-use super::wants::{Stage, Wants};
+use super::wants::{Restriction, Stage, Wants};
 use super::withheld::Withheld;
 
 /// Minimum time without progress before a job is reported as waiting.
@@ -87,9 +90,11 @@ impl Transfers {
     }
 
     pub(super) fn start_job(&mut self, now: u64, swarm: &mut Swarm, id: JobId, request: PullRequest) {
-        let PullRequest { roots, tables_only, sources, priority, sinks, sizes, withheld } = request;
+        let PullRequest { roots, tables_only, on_demand, sources, priority, sinks, sizes, withheld } =
+            request;
         let mut job = Job::new(id, roots.clone(), self.store.hold(), now);
         job.tables_only = tables_only;
+        job.on_demand = on_demand;
         job.priority = priority;
         job.has_sinks = !sinks.is_empty();
         // A blocked reader gets the error, because it can release its own holds.
@@ -128,7 +133,7 @@ impl Transfers {
     ) {
         let Some(job) = self.jobs.get_mut(id).filter(|job| job.is_running()) else { return };
         let released = job.withheld.narrow(blobs.into_iter().collect());
-        released.demanded.iter().for_each(|blob| swarm.planner.set_urgent_only(now, blob, false));
+        released.demanded.into_iter().for_each(|blob| self.wants.lift_restriction(now, swarm, blob));
         for (blob, size_bytes) in released.postponed {
             self.add_want(swarm, id, blob, StageKind::Blob, size_bytes, false);
         }
@@ -136,14 +141,45 @@ impl Transfers {
 
     /// Opens a withheld blob for the pieces that readers wait for.
     pub(super) fn demand_withheld(&mut self, now: u64, swarm: &mut Swarm, blob: BlobId) {
-        if self.wants.get(&blob).is_some() || swarm.planner.urgent_only_count() >= MAX_DEMANDED {
+        let open_count = || self.jobs.running().map(|job| job.withheld.demanded_count()).sum::<usize>();
+        if self.wants.get(&blob).is_some() || open_count() >= MAX_DEMANDED {
             return;
         }
         let jobs = self.jobs.running().filter(|job| job.withheld.allows_demand(&blob));
         let Some(id) = jobs.max_by_key(|job| job.priority).map(|job| job.id) else { return };
         let size_bytes = self.jobs.get_mut(id).and_then(|job| job.withheld.demand(blob));
         self.add_want(swarm, id, blob, StageKind::Blob, size_bytes, false);
-        swarm.planner.set_urgent_only(now, &blob, true);
+        if let Some(want) = self.wants.get_mut(&blob) {
+            want.restriction = Some(Restriction::new(now));
+        }
+    }
+
+    pub(super) fn want_pieces(&mut self, now: u64, swarm: &mut Swarm, blob: BlobId, pieces: Vec<Range<u64>>) {
+        self.wants.want_pieces(now, swarm, blob, pieces);
+    }
+
+    /// Detaches jobs on demand from the blobs that nobody has asked for lately.
+    fn release_unwanted(&mut self, now: u64, swarm: &mut Swarm) {
+        for blob in self.wants.no_longer_wanted(now, swarm) {
+            let unwanted_bytes = self
+                .wants
+                .get(&blob)
+                .map_or(0, |want| want.size_bytes.unwrap_or(0).saturating_sub(want.done_bytes));
+            let jobs: Vec<_> = self
+                .jobs
+                .get_many(self.wants.jobs_of(&blob))
+                .filter(|job| job.on_demand)
+                .map(|job| job.id)
+                .collect();
+            self.jobs.update_status(&jobs, |job| {
+                job.missing.remove(&blob);
+                job.total_bytes = job.total_bytes.saturating_sub(unwanted_bytes);
+            });
+            for id in jobs {
+                self.remove_want(now, swarm, id, blob);
+                self.end_if_complete(now, swarm, id);
+            }
+        }
     }
 
     /// Adds candidate sources to a job. `complete` means that they have all of its content.
@@ -282,6 +318,7 @@ impl Transfers {
 
     pub(super) fn tick(&mut self, now: u64, swarm: &mut Swarm) {
         self.find_sourceless(now, swarm);
+        self.release_unwanted(now, swarm);
         self.update_copy_progress(now);
         self.update_job_states(now, swarm);
         if let Some(id) = self.turns.next(&self.jobs) {
@@ -328,6 +365,7 @@ impl Transfers {
 
     fn can_blob_progress(&self, swarm: &Swarm, blob: &BlobId) -> bool {
         self.wants.stage(blob).is_some_and(|stage| stage != Stage::Active)
+            || swarm.planner.has_wanted_pieces(blob)
             // The rest of the draft is being downloaded from upstream.
             || self.wants.get(blob).is_some_and(|want| want.is_draft() && !swarm.planner.needs_reads(blob))
             || swarm

@@ -161,6 +161,7 @@ impl Transfers {
                     self.blame(now, swarm, blame);
                 }
             }
+            Verdict::Busy { tag } => swarm.fail_read(now, tag, Failure::Local),
             Verdict::NotStored { tag, target, error } => {
                 swarm.fail_read(now, tag, Failure::Local);
                 if self.wants.get(&target.blob()).is_some_and(|want| want.receives_into(&target)) {

@@ -39,6 +39,7 @@ use std::time::Instant;
 use velo_config::Fabric;
 use velo_fabric::pool::{Buffer, IdleWatch, Pool};
 use velo_fabric::{PathError, PathId, Read, ReadError};
+use velo_files::mapped::Place;
 use velo_object::NodeId;
 use velo_swarm::Tag;
 
@@ -52,10 +53,12 @@ pub(super) use self::rdma_setup::RdmaSetup;
 pub(super) use self::workers::Workers;
 use super::calibration::{CalibrationResult, Calibrator};
 use super::peers::Peers;
+use crate::landing::Preparation;
 use crate::metrics::{Metrics, add};
 use crate::session::paths::PathMessage;
 use crate::session::{DataStream, PathKeying};
-use crate::worker::{Command, OnComplete, WorkerEvent};
+use crate::verify::OnComplete;
+use crate::worker::{Command, WorkerEvent};
 
 /// A node with more sources than this opens paths only as its reads need them.
 const FEW_SOURCES: usize = 8;
@@ -197,6 +200,16 @@ impl Transport {
         self.connector.workers.send(route.worker, Command::Read(path, read, on_complete));
         self.posted_reads += 1;
         Some(route.fabric)
+    }
+
+    /// Returns what must happen before a path can write to a piece of the memory tier.
+    pub(super) fn preparation(&self, path: PathId, place: Place) -> Option<Preparation> {
+        let route = self.connector.workers.route(path)?;
+        let device = match route.fabric {
+            Fabric::Rdma => Some(self.connector.local.rdma.as_ref()?.files_of_worker(route.worker)?),
+            _ => None,
+        };
+        Some(Preparation { place, device })
     }
 
     /// Frees the slot that a read occupied on a path.

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::{fmt, io};
 
 use velo_config::Fabric;
-use velo_fabric::rdma::device::{Device, DevicePort, Queue};
+use velo_fabric::rdma::device::{Device, DevicePort, FileRegions, Queue};
 use velo_object::NodeId;
 
 use super::backoff::{is_stable, retry_at};
@@ -41,6 +41,7 @@ struct Port {
     numa: Option<usize>,
     /// `None` while the port is unusable.
     handles: Option<(Device, Arc<Queue>)>,
+    files: Option<FileRegions>,
     /// The last reason for that.
     problem: String,
     /// Number of queue pairs that exist or are reserved.
@@ -65,9 +66,9 @@ impl Port {
         metrics: &Metrics,
     ) -> Option<PortCarrier> {
         match result {
-            Some(Ok(RegisteredPort { carrier, device, queue, max_pairs })) => {
+            Some(Ok(RegisteredPort { carrier, device, queue, files, max_pairs })) => {
                 self.rate_bytes_per_s = device.rate_bytes_per_s();
-                self.handles = Some((device, queue));
+                (self.handles, self.files) = (Some((device, queue)), Some(files));
                 (self.max_pairs, self.opened_at, self.reopen_at) = (max_pairs, now, None);
                 return Some(carrier);
             }
@@ -98,7 +99,7 @@ enum DeviceTask {
     },
     Destroy(Vec<PendingPair>),
     /// Drop the handles, which closes the device if they are the last ones.
-    Close(Device, Arc<Queue>),
+    Close(Device, Arc<Queue>, Option<FileRegions>),
     Reopen {
         port: usize,
         device_port: DevicePort,
@@ -136,8 +137,8 @@ impl DeviceTask {
                 drop(pairs);
                 None
             }
-            Self::Close(device, queue) => {
-                drop((queue, device));
+            Self::Close(device, queue, files) => {
+                drop((files, queue, device));
                 None
             }
         }
@@ -163,6 +164,7 @@ impl RdmaFabric {
             numa: device_port.numa_node(),
             device_port,
             handles: None,
+            files: None,
             problem: String::new(),
             pair_count: 0,
             max_pairs: 0,
@@ -208,6 +210,10 @@ impl RdmaFabric {
 
     pub(super) fn worker_of(&self, port: usize) -> usize {
         self.ports[port].worker
+    }
+
+    pub(super) fn files_of_worker(&self, worker: usize) -> Option<FileRegions> {
+        self.ports.iter().find(|port| port.worker == worker)?.files.clone()
     }
 
     pub(super) fn device_port_of(&self, port: usize) -> &DevicePort {
@@ -275,7 +281,7 @@ impl RdmaFabric {
     ) -> Option<(String, usize)> {
         let port = self.ports.iter_mut().find(|port| port.worker == worker)?;
         let (device, queue) = port.handles.take()?;
-        self.tasks.push(DeviceTask::Close(device, queue));
+        self.tasks.push(DeviceTask::Close(device, queue, port.files.take()));
         let name = port.device_port.to_string();
         error.clone_into(&mut port.problem);
         self.publish_state(metrics);

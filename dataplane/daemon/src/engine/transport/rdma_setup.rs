@@ -8,7 +8,7 @@
 use std::sync::Arc;
 
 use velo_fabric::pool::{BUFFER_BYTES, Pool};
-use velo_fabric::rdma::device::{Device, DevicePort, Plugin, PortOptions, Purpose, Queue};
+use velo_fabric::rdma::device::{Device, DevicePort, FileRegions, Plugin, PortOptions, Purpose, Queue};
 use velo_fabric::rdma::verbs::LeaseMode;
 use velo_fabric::rdma::{Rdma, RdmaOptions, limits};
 use velo_fabric::source::ThreadedSource;
@@ -39,6 +39,7 @@ pub(super) struct RegisteredPort {
     pub(super) carrier: PortCarrier,
     pub(super) device: Device,
     pub(super) queue: Arc<Queue>,
+    pub(super) files: FileRegions,
     pub(super) max_pairs: usize,
 }
 
@@ -67,7 +68,8 @@ impl RdmaSetup {
             let completions = device.create_completion_queue(max_pairs)?;
             let queue = completions.queue().clone();
             let serve = Arc::new(AbortingServe(self.serve.clone()));
-            let source = ThreadedSource::copying_to_pool(serve, serve_pool, serve_threads)?;
+            let files = FileRegions::new(device.clone())?;
+            let source = ThreadedSource::sending(serve, serve_pool, serve_threads, &files.sendable())?;
             let carrier = Box::new(Rdma::new(completions, Box::new(source), self.options)?);
             let info = PortInfo {
                 name: device.port().label(),
@@ -84,7 +86,7 @@ impl RdmaSetup {
                 info.registered_us / 1_000
             );
             let carrier = PortCarrier { carrier, description, info };
-            Ok(RegisteredPort { carrier, device, queue, max_pairs })
+            Ok(RegisteredPort { carrier, device, queue, files, max_pairs })
         })
     }
 

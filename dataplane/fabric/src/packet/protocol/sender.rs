@@ -475,6 +475,7 @@ impl AsRef<[u8]> for LoadedBytes {
         match self {
             Self::Buffer(buffer) => buffer.as_ref(),
             Self::Shared(bytes) => bytes,
+            Self::Exposed(exposed) => exposed.range.as_ref(),
         }
     }
 }

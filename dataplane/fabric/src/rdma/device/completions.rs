@@ -366,7 +366,7 @@ impl Verbs for Completions {
     }
 
     fn is_registered(&self, buffer: &Buffer) -> bool {
-        regions::find_containing(&self.regions, buffer, Purpose::ReadTarget).is_some()
+        regions::local_key(&self.regions, buffer).is_some()
     }
 
     fn send(&mut self, qp: QueuePair, message: &[u8]) -> bool {
@@ -384,7 +384,7 @@ impl Verbs for Completions {
                 return false;
             };
             let Some(mut to) = buffer.take() else { return false };
-            let Some(region) = regions::find_containing(regions, &to, Purpose::ReadTarget) else {
+            let Some(lkey) = regions::local_key(regions, &to) else {
                 buffer = Some(to);
                 return false;
             };
@@ -393,7 +393,7 @@ impl Verbs for Completions {
                 kind: WORK_READ,
                 address: to.as_mut().as_mut_ptr().cast(),
                 len: from.len,
-                lkey: region.keys.lkey,
+                lkey,
                 remote: from.address,
                 rkey: from.rkey,
                 ..EMPTY_WORK

@@ -13,6 +13,7 @@ mod completions;
 mod error;
 #[cfg(test)]
 mod fake_table;
+mod file_regions;
 mod pair;
 mod plugin;
 mod ports;
@@ -23,6 +24,7 @@ mod route;
 
 pub use completions::Completions;
 pub use error::RdmaError;
+pub use file_regions::FileRegions;
 pub use pair::PreparedPair;
 pub use plugin::{EFA_PROVIDER, Plugin};
 pub use ports::{DevicePort, ports};

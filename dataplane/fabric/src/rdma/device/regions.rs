@@ -5,6 +5,7 @@
 //! for the read pool if `RLIMIT_MEMLOCK` is too low. That fallback was not tested on hardware.
 #![allow(unsafe_code)]
 
+use std::any::Any;
 use std::ffi::c_int;
 use std::ptr::NonNull;
 use std::sync::Arc;
@@ -23,7 +24,7 @@ use crate::rdma::table::{
 use crate::rdma::verbs::LeaseMode;
 
 /// The use of a registered pool.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Purpose {
     /// The destination of local READs. The device may write to it, and peers have no access.
     ReadTarget,
@@ -44,7 +45,7 @@ pub struct Registered {
     pub on_demand: bool,
 }
 
-/// A slice of a pool.
+/// A slice of a pool or of a file.
 pub(super) struct Region {
     table: &'static Table,
     pub(super) handle: NonNull<RegionHandle>,
@@ -53,11 +54,11 @@ pub(super) struct Region {
     start: usize,
     len: usize,
     /// Keeps the memory mapped.
-    pool: Pool,
+    owner: Arc<dyn Any + Send + Sync>,
     is_closed: bool,
 }
 
-// SAFETY: the plugin allows use from any thread, and the pool owns the memory.
+// SAFETY: the plugin allows use from any thread, and `owner` keeps the memory.
 unsafe impl Send for Region {}
 // SAFETY: as above.
 unsafe impl Sync for Region {}
@@ -131,7 +132,9 @@ impl Device {
                 let slices: Vec<_> = group
                     .iter()
                     .map(|(start, len)| {
-                        scope.spawn(move || register(shared, pool, (*start, *len), purpose, flags))
+                        scope.spawn(move || {
+                            register(shared, Arc::new(pool.clone()), (*start, *len), purpose, flags)
+                        })
                     })
                     .collect();
                 let join = |slice: thread::ScopedJoinHandle<'_, Result<Region, c_int>>| {
@@ -156,7 +159,7 @@ impl Device {
         let share = |region: &Arc<Region>| {
             register(
                 &self.shared,
-                &region.pool,
+                region.owner.clone(),
                 (region.start, region.len),
                 Purpose::Leased,
                 REGION_REMOTE_READ,
@@ -212,9 +215,9 @@ fn memlock_error(device: &str, required_bytes: u64, limit: Option<u64>, error: c
     })
 }
 
-fn register(
+pub(super) fn register(
     shared: &Shared,
-    pool: &Pool,
+    owner: Arc<dyn Any + Send + Sync>,
     (start, len): (usize, usize),
     purpose: Purpose,
     flags: u32,
@@ -222,20 +225,16 @@ fn register(
     let flags = flags | if shared.relaxed_ordering { REGION_RELAXED_ORDERING } else { 0 };
     let (mut keys, mut error) = (Keys::default(), 0);
     let device = shared.handle.as_ptr();
-    // SAFETY: the region holds a clone of the pool, which keeps the memory mapped.
+    // SAFETY: the region holds the owner, which keeps the memory mapped.
     let handle =
         unsafe { (shared.table.register)(device, start as *mut _, len, flags, &mut keys, &mut error) };
     let handle = NonNull::new(handle).ok_or(error)?;
-    Ok(Region {
-        table: shared.table,
-        handle,
-        keys,
-        purpose,
-        start,
-        len,
-        pool: pool.clone(),
-        is_closed: false,
-    })
+    Ok(Region { table: shared.table, handle, keys, purpose, start, len, owner, is_closed: false })
+}
+
+/// Returns the key by which the device writes to `buffer`.
+pub(super) fn local_key(regions: &[Arc<Region>], buffer: &Buffer) -> Option<u64> {
+    buffer.landing_key().or_else(|| Some(find_containing(regions, buffer, Purpose::ReadTarget)?.keys.lkey))
 }
 
 /// Returns the region with this purpose that contains `buffer`.
