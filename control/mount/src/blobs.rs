@@ -112,6 +112,14 @@ impl Blob {
         })
     }
 
+    /// Returns the number of confirmed pieces that directly precede a range, up to `limit`.
+    pub(crate) fn run_before(&self, range: &Range<u64>, limit: u64) -> u64 {
+        let opened = self.opened.lock();
+        let Some(ready) = opened.as_ref().and_then(|opened| opened.ready.as_ref()) else { return 0 };
+        let end = self.pieces(range).end.saturating_sub(1);
+        (end.saturating_sub(limit)..end).rev().take_while(|index| ready.contains(*index)).count() as u64
+    }
+
     /// Reads and hashes a small blob. Returns `None` if it is not confirmed yet.
     pub(crate) fn read_verified(&self) -> Option<std::io::Result<Vec<u8>>> {
         let position = self.confirmed_position(&(0..self.sized_blob.size_bytes))?;

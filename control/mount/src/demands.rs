@@ -4,15 +4,18 @@
 //! that is read gets its own interactive job. The job is started directly on velod, which works even while
 //! velo-control restarts. velo-control adds more sources asynchronously.
 //! Only a blob that can be built from deltas is requested through the control service.
+//!
+//! Of a large file, a lazy mount fetches only what is read, and a little more after a sequential run.
 
 use std::collections::{BTreeSet, HashMap, HashSet};
+use std::ops::Range;
 use std::sync::Arc;
 use std::sync::mpsc::{self, Receiver, SyncSender};
 use std::thread::Builder;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use velo_object::{BlobId, NodeId, ObjectId, ObjectKind, SizedBlob};
+use velo_object::{BlobId, NodeId, ObjectId, ObjectKind, PIECE_BYTES, SizedBlob};
 use velo_socket::{Client, ClientError, JobId, JobState, JobStatus, Priority, Pull};
 
 use crate::Control;
@@ -27,6 +30,12 @@ const LOOKUP_THREADS: usize = 2;
 const MAX_SOURCES: usize = 1024;
 /// Interval between searches for the holders of the tree, while small files are fetched singly.
 const SEARCH_INTERVAL: Duration = Duration::from_secs(10);
+/// A lazy mount fetches files up to this size completely.
+const MAX_WHOLE_BYTES: u64 = 32 << 20;
+/// The read-ahead is 1/n of the sequential run before it. That bounds what is fetched in vain.
+const READ_AHEAD_SHARE: u64 = 8;
+/// The longest run that counts.
+pub(crate) const MAX_RUN_PIECES: u64 = 256 * READ_AHEAD_SHARE;
 
 /// The transfers that readers wait for.
 pub(crate) struct Demands {
@@ -53,6 +62,8 @@ struct Demand {
     is_waiting: bool,
     /// False for a small file that was requested only from the connected peers.
     has_search: bool,
+    /// Whether the job fetches only the ranges that are wanted.
+    is_partial: bool,
 }
 
 impl Demand {
@@ -185,7 +196,11 @@ impl Demands {
             ..Pull::default()
         };
         let build = if is_small { None } else { self.control.build(sized_blob.blob) };
-        let job = build.map_or_else(|| client.pull(pull), Ok)?;
+        let may_be_partial =
+            self.is_lazy && build.is_none() && !with_tree && sized_blob.size_bytes > MAX_WHOLE_BYTES;
+        let partial =
+            if may_be_partial { client.pull_on_demand(sized_blob, pull.sources.clone())? } else { None };
+        let job = build.or(partial).map_or_else(|| client.pull(pull), Ok)?;
         self.jobs.lock().insert(
             sized_blob.blob,
             Demand {
@@ -193,6 +208,7 @@ impl Demands {
                 checked_at: Instant::now(),
                 is_build: build.is_some(),
                 has_search: needs_sources,
+                is_partial: partial.is_some(),
                 building_at: None,
                 is_waiting: false,
             },
@@ -201,6 +217,20 @@ impl Demands {
             self.request_sources(job);
         }
         Ok(())
+    }
+
+    /// Tells a partial job of a range, and of the read-ahead for the `run_pieces` that were read before it.
+    pub(crate) fn want(
+        &self,
+        client: &mut Client,
+        blob: BlobId,
+        range: &Range<u64>,
+        run_pieces: u64,
+    ) -> Result<(), ClientError> {
+        if !self.jobs.lock().get(&blob).is_some_and(|demand| demand.is_partial) {
+            return Ok(());
+        }
+        client.want(blob, range.start..range.end + run_pieces.div_ceil(READ_AHEAD_SHARE) * PIECE_BYTES)
     }
 
     /// Returns the time from which read timeouts count, if a build of the blob has postponed it.
@@ -258,6 +288,7 @@ mod tests {
             checked_at: start,
             is_build: false,
             has_search: true,
+            is_partial: false,
             building_at: None,
             is_waiting: false,
         };

@@ -23,7 +23,7 @@ use velo_socket::{Client, ClientError, ErrorCode};
 
 use crate::blobs::{Blob, Blobs};
 use crate::context::Context;
-use crate::demands::Demands;
+use crate::demands::{Demands, MAX_RUN_PIECES};
 use crate::failures::Failures;
 use crate::listing::{Content, Listing};
 use crate::page_cache::PageCache;
@@ -410,7 +410,8 @@ impl Shared {
                 blob.open(client)?;
             }
             if blob.confirmed_position(&range).is_none() {
-                let requested_file = blob.file();
+                let (requested_file, run_pieces) = (blob.file(), blob.run_before(&range, MAX_RUN_PIECES));
+                self.demands.want(client, sized_blob.blob, &range, run_pieces)?;
                 match client.demand(sized_blob.blob, range.clone(), Duration::ZERO) {
                     Err(error) if error.code() == Some(ErrorCode::TimedOut) => {
                         self.demands.ensure_job(client, sized_blob)?;
