@@ -26,3 +26,23 @@ pub struct TreeEntryView {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub id: Option<String>,
 }
+
+/// Request of `POST /v1/trees`.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct TreeRequest {
+    /// The files, in any order.
+    pub files: Vec<TreeFile>,
+}
+
+/// A file of a [`TreeRequest`]. Any node may have its content.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct TreeFile {
+    /// Its path in the tree.
+    pub path: String,
+    /// The id of its blob.
+    pub id: String,
+    /// Its size, which must be too large for a pack.
+    pub size_bytes: u64,
+}

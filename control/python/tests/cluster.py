@@ -42,11 +42,11 @@ def received_bytes(node: velo.Node) -> int:
 class Running:
     """A node and its process."""
 
-    def __init__(self, home: Path) -> None:
+    def __init__(self, home: Path, config: str = "") -> None:
         home.mkdir()
         self.home = home
         self.node = velo.Node(home / "data")
-        (home / "velo.toml").write_text(CONFIG)
+        (home / "velo.toml").write_text(CONFIG + config)
         self._process: Any = None
 
     def run(self, *arguments: str) -> Any:
@@ -66,8 +66,11 @@ class Running:
             self._process.wait(TIMEOUT_S)
             self._process = None
 
+    def peer_count(self) -> int:
+        return len(self.run("peers")["peers"])
+
     def knows_another(self) -> bool:
-        return len(self.run("peers")["peers"]) == 2
+        return self.peer_count() == 2
 
     def _is_running(self) -> bool:
         assert self._process.poll() is None, (self.home / "log").read_text()
@@ -78,16 +81,22 @@ class Running:
 
 
 @contextlib.contextmanager
+def cluster_of(nodes: List[Running]) -> Iterator[None]:
+    """Starts nodes, and waits until they know each other."""
+    with contextlib.ExitStack() as stack:
+        for running in nodes:
+            stack.callback(running.stop)
+        nodes[0].start("--init")
+        address = json.loads((nodes[0].node.data_dir / "run/velod.json").read_text())["listen"][0]
+        for running in nodes[1:]:
+            running.start("--join", address, "--token", nodes[0].run("cluster", "token")["token"])
+        wait_until("the nodes know each other", lambda: all(running.peer_count() == len(nodes) for running in nodes))
+        yield
+
+
+@contextlib.contextmanager
 def two_nodes(scratch: Path) -> Iterator[Tuple[Running, Running]]:
     """Two nodes that know each other."""
     first, second = Running(scratch / "first"), Running(scratch / "second")
-    with contextlib.ExitStack() as stack:
-        stack.callback(first.stop)
-        stack.callback(second.stop)
-        first.start("--init")
-        token = first.run("cluster", "token")["token"]
-        address = json.loads((first.node.data_dir / "run/velod.json").read_text())["listen"][0]
-        second.start("--join", address, "--token", token)
-        for running in (first, second):
-            wait_until("the nodes know each other", running.knows_another)
+    with cluster_of([first, second]):
         yield first, second

@@ -112,6 +112,6 @@ def test_what_nobody_has_is_waited_for(second: Node) -> None:
 def test_a_transfer_that_has_ended_can_be_cancelled(second: Node, name: str) -> None:
     """A job may finish while it is being cancelled."""
     source = transfers.Source(second)
-    job = transfers.Job(source, [transfers.resolve(second, name)])
+    job = transfers.Job.start(source, [transfers.resolve(second, name)])
     wait_until("it is complete", job.is_complete)
     job.cancel()

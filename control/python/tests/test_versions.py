@@ -76,7 +76,7 @@ def test_steps_are_deltas_and_old_versions_are_removed(
         wait_until("the name is known", lambda: ids[-1] in [ref["id"] for ref in second.ask("GET", "/v1/refs")])
         numpy.testing.assert_array_equal(velo.load_file(new_name, node=second)["layer"], layer)
     assert received_bytes(second) - received < 1.5 * layer.nbytes
-    assert [publishing._is_local_blob(first, id) for id in ids] == [True, False, True, True]
+    assert [publishing.is_local_blob(first, id) for id in ids] == [True, False, True, True]
 
     with pytest.raises(velo.NotFoundError, match="no/base"):
         velo.publish({"layer": layer}, new_name, base="no/base", node=first)

@@ -56,7 +56,7 @@ def generate(model: Path, load_format: str, node: Node, *more: str, **variables:
     words = [sys.executable, str(GENERATE), str(model), load_format, *more]
     done = subprocess.run(words, env=environment, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True)
     assert done.returncode == 0, done.stdout
-    answer: Any = json.loads(done.stdout.strip().splitlines()[-1])
+    answer: Any = json.loads([line for line in done.stdout.splitlines() if line.startswith(("[[", "[{"))][-1])
     return list(answer)
 
 

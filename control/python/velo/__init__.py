@@ -5,6 +5,7 @@ The functions use the node that runs on this machine, as the command ``velo`` do
 
 from . import aio, compiled
 from .contents import File, open
+from .distributed import publish_distributed
 from .errors import (
     CancelledError,
     DamagedError,
@@ -18,7 +19,7 @@ from .files import get, put
 from .node import Node
 from .progress import Progress
 from .publishing import publish
-from .tensors import load_file, stream_file
+from .tensors import load_file, load_into, stream_file
 from .versions import follow
 
 __all__ = [
@@ -37,8 +38,10 @@ __all__ = [
     "follow",
     "get",
     "load_file",
+    "load_into",
     "open",
     "publish",
+    "publish_distributed",
     "put",
     "stream_file",
 ]

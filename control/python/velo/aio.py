@@ -12,6 +12,7 @@ from typing import Any, Callable, Dict, Optional, TypeVar
 
 from . import contents, files, tensors
 from .contents import File
+from .incoming import Select
 from .node import Node, StrPath
 from .progress import OnProgress
 from .transfers import DEFAULT_WAIT_S
@@ -60,12 +61,13 @@ async def load_file(
     what: str,
     framework: str = "numpy",
     *,
+    select: Optional[Select] = None,
     wait: float = DEFAULT_WAIT_S,
     progress: Optional[OnProgress] = None,
     node: Optional[Node] = None,
 ) -> Dict[str, Any]:
     """As :func:`velo.load_file`."""
-    return await _run(tensors.load_file, what, framework, wait=wait, progress=progress, node=node)
+    return await _run(tensors.load_file, what, framework, select=select, wait=wait, progress=progress, node=node)
 
 
 async def _run(function: Callable[..., T], *arguments: Any, **options: Any) -> T:

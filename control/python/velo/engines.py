@@ -17,6 +17,7 @@ from typing import Any, BinaryIO, Dict, Iterator, NamedTuple, Optional, Sequence
 
 from . import contents, tensors, transfers
 from .errors import InvalidError, VeloError
+from .incoming import Select, read_header_bytes
 from .node import Node, StrPath
 from .safetensors import header_end
 from .shards import Layouts
@@ -53,15 +54,16 @@ class Checkpoint(NamedTuple):
         return cls(record["weights"], record.get("wait", DEFAULT_WAIT_S))
 
     def stream(
-        self, log: logging.Logger, *, prefer_mistral: bool = False, token: Optional[str] = None
+        self, log: logging.Logger, *, prefer_mistral: bool = False, token: Optional[str] = None, select: Optional[Select] = None
     ) -> Iterator[Tuple[str, Any]]:
         """Streams the tensors. They are mapped: a rank that needs a part of one reads only that.
 
         :param prefer_mistral: selects the layout of Mistral if the model has its weights twice.
         :param token: replaces the user's Hugging Face token.
+        :param select: the tensors that this rank needs.
         """
         started = time.monotonic()
-        stream = tensors.stream_in_order(Source(Node(), self.wait, token=token), self.what, "torch", prefer_mistral)
+        stream = tensors.stream_in_order(Source(Node(), self.wait, token=token), self.what, "torch", prefer_mistral, select)
 
         def timed() -> Iterator[Tuple[str, Any]]:
             yield from stream
@@ -70,13 +72,24 @@ class Checkpoint(NamedTuple):
         return timed()
 
 
+def is_partial(folder: StrPath) -> bool:
+    """Whether :func:`prepare` wrote this folder for ranks that fetch only their own tensors."""
+    return bool((_read_record(Path(folder)) or {}).get("partial"))
+
+
 def unsupported(model: str, reason: str = "selects its own weight files") -> InvalidError:
     """Returns the error for a model that needs the engine's own loader."""
     return InvalidError(f"{model} {reason}: write it with `velo get`, and use the default loader", "invalid")
 
 
 def prepare(
-    what: str, folder: StrPath, *, exclude: Sequence[str] = (), wait: float = DEFAULT_WAIT_S, node: Optional[Node] = None
+    what: str,
+    folder: StrPath,
+    *,
+    exclude: Sequence[str] = (),
+    wait: float = DEFAULT_WAIT_S,
+    partial: bool = False,
+    node: Optional[Node] = None,
 ) -> None:
     """Writes all files of a model, but only the headers of the shards that the loaders supply.
 
@@ -86,6 +99,7 @@ def prepare(
     :param what: a name or an id of a directory, or a URL.
     :param exclude: shell patterns for paths to leave out, such as ``original/*``. Headers are always written.
     :param wait: how many seconds to wait for a node that has the content, now and when the weights are loaded.
+    :param partial: fetches only the headers now, and lets each rank of vLLM fetch only its own layers and experts.
     """
     folder, source = Path(folder), Source(node or Node(), wait)
     resolved = transfers.find(source, what)
@@ -106,9 +120,10 @@ def prepare(
         if not is_same or not all((folder / path).is_file() for path in paths):
             _remove_files(folder, record)
             _write_record(folder, {"files": paths, "complete": sorted(complete)})
-            _write_files(source, tree, folder, shards, complete)
+            _write_files(source, tree, folder, shards, complete, partial)
         # The id, because the name may mean other weights later.
-        _write_record(folder, {"weights": resolved.id, "wait": wait, "files": paths, "complete": sorted(complete)})
+        options = {"wait": wait, "partial": partial}
+        _write_record(folder, {"weights": resolved.id, **options, "files": paths, "complete": sorted(complete)})
 
 
 def _matches(path: str, patterns: Sequence[str]) -> bool:
@@ -139,15 +154,17 @@ def _remove_files(folder: Path, record: Dict[str, Any]) -> None:
             file.unlink()
 
 
-def _write_files(source: Source, tree: Tree, folder: Path, shards: Set[str], complete: Set[str]) -> None:
+def _write_files(source: Source, tree: Tree, folder: Path, shards: Set[str], complete: Set[str], partial: bool) -> None:
     """Writes the files ``complete``, and the headers of ``shards``."""
     for path in sorted(complete):
         with contents.File(contents.open_in(source, tree, path)) as content, _create(folder / path) as written:
             shutil.copyfileobj(content, written)
     for path in sorted(shards):
-        size = header_end(memoryview(contents.read_start(source, tree, path, 8)))
+        header = read_header_bytes(source, contents.follow(source, tree, path)) if partial else None
+        if header is None:
+            header = contents.read_start(source, tree, path, header_end(memoryview(contents.read_start(source, tree, path, 8))))
         with _create(folder / path) as written:
-            written.write(contents.read_start(source, tree, path, size))
+            written.write(header)
 
 
 def _create(path: Path) -> BinaryIO:
@@ -201,8 +218,10 @@ def main(module: str) -> None:
     parser.add_argument("--exclude", action="append", default=[], metavar="PATTERN", help=exclude)
     wait = "how long this command and the engine wait for a node that has the content (default: %(default)g)"
     parser.add_argument("--wait", type=float, default=DEFAULT_WAIT_S, metavar="SECONDS", help=wait)
+    partial = "with pipeline or expert parallelism in vLLM, fetch only the tensors that the ranks of a host need"
+    parser.add_argument("--partial", action="store_true", help=partial)
     arguments = parser.parse_args()
     try:
-        prepare(arguments.model, arguments.folder, exclude=arguments.exclude, wait=arguments.wait)
+        prepare(arguments.model, arguments.folder, exclude=arguments.exclude, wait=arguments.wait, partial=arguments.partial)
     except (VeloError, OSError) as error:
         sys.exit(f"error: {error}")

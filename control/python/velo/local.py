@@ -1,6 +1,6 @@
-"""velod's local socket: opens blobs and waits for byte ranges.
+"""velod's local socket: opens blobs, and fetches and waits for byte ranges.
 
-The protocol belongs to one release of Velo (``dataplane/socket/src/message.rs``). This module knows two of its requests,
+The protocol belongs to one release of Velo (``dataplane/socket/src/message.rs``). This module knows four of its requests,
 for which HTTP has no counterpart. Callers need a fallback: :class:`ProtocolMismatch` means that velod speaks
 another version.
 """
@@ -19,8 +19,8 @@ from .errors import UnreachableError, VeloError, from_code
 PROTOCOL_VERSION = 4
 
 # Numbers of the messages, in the order of their declaration.
-_HELLO, _OPEN, _WAIT = 0, 10, 11
-_HELLO_REPLY, _DONE, _ERROR, _OPENED = 0, 1, 2, 9
+_HELLO, _OPEN, _WAIT, _PULL_ON_DEMAND, _WANT = 0, 10, 11, 77, 78
+_HELLO_REPLY, _DONE, _ERROR, _OPENED, _JOB = 0, 1, 2, 9, 10
 _CODES = (
     "not_found",
     "ambiguous",
@@ -37,6 +37,7 @@ _CODES = (
     "cancelled",
 )
 _HELLO_TIMEOUT_S = 10.0
+_RANGES_PER_REQUEST = 4096
 
 
 class ProtocolMismatch(Exception):
@@ -114,6 +115,23 @@ class Velod:
             raise _unexpected()
         return True
 
+    def pull_on_demand(self, blobs: List[Tuple[str, Optional[int]]]) -> int:
+        """Starts a job for blobs with their sizes, which fetches only the ranges of :meth:`want`.
+
+        :raises InvalidError: if velod runs release 0.15.0 or older. The connection is closed then.
+        """
+        entries = [_digest(blob) + (b"\0" if size is None else b"\1" + _varint(size)) for blob, size in blobs]
+        response, _ = self._call(bytes([_PULL_ON_DEMAND]) + _list(entries) + _list([]))
+        if response.kind != _JOB:
+            raise _unexpected()
+        return response.number()
+
+    def want(self, blob: str, ranges: List[Tuple[int, int]]) -> None:
+        """Adds byte ranges to a job of :meth:`pull_on_demand`."""
+        for at in range(0, len(ranges), _RANGES_PER_REQUEST):
+            batch = [_varint(start) + _varint(end) for start, end in ranges[at : at + _RANGES_PER_REQUEST]]
+            self._call(bytes([_WANT]) + _digest(blob) + _list(batch))
+
     def _call(self, request: bytes) -> Tuple[_Response, List[int]]:
         try:
             response, descriptors = self._exchange(request)
@@ -187,6 +205,10 @@ def _varint(value: int) -> bytes:
         value >>= 7
     out.append(value)
     return bytes(out)
+
+
+def _list(items: List[bytes]) -> bytes:
+    return _varint(len(items)) + b"".join(items)
 
 
 def _digest(blob: str) -> bytes:

@@ -8,7 +8,7 @@ import logging
 import os
 import shutil
 from concurrent.futures import ThreadPoolExecutor
-from typing import Any, Iterator, List, Mapping, Optional
+from typing import Any, Iterator, List, Mapping, Optional, Tuple
 
 from . import command, safetensors
 from .errors import InvalidError, NotFoundError, VeloError
@@ -42,29 +42,50 @@ def publish(
         default, all stay.
     :raises VeloError: its ``code`` identifies the cause.
     """
+    check_keep(keep)
+    if any(is_distributed(tensor) for tensor in tensors.values()):
+        raise InvalidError("the tensors are distributed: call velo.publish_distributed on every rank", "invalid")
+    node = node or Node()
+    if base is None:
+        base = next((id for id in history(node, name)[:1] if is_local_blob(node, id)), None)
+    id, _ = store(node, tensors, name, base)
+    remove_old_versions(node, name, keep)
+    return id
+
+
+def is_distributed(tensor: Any) -> bool:
+    """Whether it is a DTensor."""
+    return hasattr(tensor, "full_tensor")
+
+
+def check_keep(keep: Optional[int]) -> None:
+    """Refuses a number of versions that would keep nothing."""
     if keep is not None and keep < 1:
         raise InvalidError("keep must be 1 or more, or None for all versions", "invalid")
-    node = node or Node()
-    size, buffers = safetensors.serialize(tensors)
-    earlier = _history(node, name)
-    if base is None and earlier and _is_local_blob(node, earlier[0]):
-        base = earlier[0]
-    arguments = ["put", f"--stdin-bytes={size}", f"--name={name}", *([f"--base={base}"] if base else []), "/dev/stdin"]
+
+
+def store(node: Node, tensors: Mapping[str, Any], name: Optional[str], base: Optional[str], min_size: int = 0) -> Tuple[str, int]:
+    """Stores and pins tensors as one file, and returns its id and its size."""
+    size, buffers = safetensors.serialize(tensors, min_size)
+    options = [f"--{key}={value}" for key, value in (("name", name), ("base", base or None)) if value is not None]
+    arguments = ["put", f"--stdin-bytes={size}", *options, "/dev/stdin"]
     file = _create_in_store(node, size)
     if file is None:
-        id = _put_stream(node, arguments, buffers)
-    else:
-        with os.fdopen(_write_file(file, buffers), "rb") as written:
-            id = str(command.run(node, arguments, stdin=written)["id"])
+        return _put_stream(node, arguments, buffers), size
+    with os.fdopen(_write_file(file, buffers), "rb") as written:
+        return str(command.run(node, arguments, stdin=written)["id"]), size
+
+
+def remove_old_versions(node: Node, name: str, keep: Optional[int]) -> None:
+    """Removes all but ``keep`` versions from the node. A failure is only logged, because the new version exists."""
     if keep is not None:
         try:
             node.ask("POST", f"/v1/prune/{in_url(name)}", {"versions": keep})
         except VeloError as error:
             _log.warning("The old versions of %s stay until the next call: %s", name, error)
-    return id
 
 
-def _history(node: Node, name: str) -> List[str]:
+def history(node: Node, name: str) -> List[str]:
     """Returns the ids of a name, newest first."""
     try:
         return [version["id"] for version in node.ask("GET", f"/v1/refs/{in_url(name)}")["history"]]
@@ -72,7 +93,8 @@ def _history(node: Node, name: str) -> List[str]:
         return []
 
 
-def _is_local_blob(node: Node, id: str) -> bool:
+def is_local_blob(node: Node, id: str) -> bool:
+    """Whether the id names a file that the node has."""
     with contextlib.suppress(VeloError, ProtocolMismatch), Velod(node.socket) as velod:
         os.close(velod.open(id).descriptor)
         return id.startswith("blob:")

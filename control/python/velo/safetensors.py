@@ -107,10 +107,11 @@ def write(file: BinaryIO, tensors: Mapping[str, Any]) -> None:
     file.writelines(serialize(tensors)[1])
 
 
-def serialize(tensors: Mapping[str, Any]) -> Tuple[int, Iterator[memoryview]]:
+def serialize(tensors: Mapping[str, Any], min_size: int = 0) -> Tuple[int, Iterator[memoryview]]:
     """Returns the size and the bytes of a file. Tensors are copied from their device one at a time.
 
     Equal names, types and shapes give equal offsets, so that versions of the same weights can be compared.
+    Spaces in the header extend a file to ``min_size``.
     """
     names = {kind.name: name for name, kind in _TYPES.items()}
     header: Dict[str, Any] = {}
@@ -128,6 +129,7 @@ def serialize(tensors: Mapping[str, Any]) -> Tuple[int, Iterator[memoryview]]:
         header[name] = {"dtype": names[kind], "shape": shape, "data_offsets": [at, at + size]}
         at += size
     text = json.dumps(header).encode()
+    text += b" " * (min_size - 8 - len(text) - at)
     text += b" " * (-len(text) % 8)
     start = memoryview(len(text).to_bytes(8, "little") + text)
     return len(start) + at, itertools.chain([start], (_bytes_of(tensors[name]) for name in order))

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import contextlib
 import fnmatch
 import json
 import posixpath
 import re
-from typing import List, NamedTuple, Union
+from typing import Callable, Dict, List, NamedTuple, Union
 
 from . import contents
 from .errors import InvalidError, NotFoundError
@@ -82,14 +83,31 @@ def _select(source: Source, tree: Tree, files: List[str], stem: str) -> List[str
     return _indexed(source, tree, indexes[0]) if indexes else fnmatch.filter(files, "*.safetensors")
 
 
+def needed_paths(source: Source, tree: Tree, paths: List[str], select: Callable[[str], bool]) -> List[str]:
+    """Leaves out the files in which an index beside them lists no selected tensor, because each file takes space."""
+    is_needed: Dict[str, bool] = {}
+    for folder in {posixpath.dirname(path) for path in paths}:
+        for index in fnmatch.filter([entry.path for entry in tree.children(folder)], f"*{INDEX_SUFFIX}"):
+            # The files may not have come from this index.
+            with contextlib.suppress(InvalidError):
+                for name, path in _weight_map(source, tree, index).items():
+                    is_needed[path] = is_needed.get(path) or select(name)
+    return [path for path in paths if is_needed.get(path, True)]
+
+
 def _indexed(source: Source, tree: Tree, index: str) -> List[str]:
     """Returns the files that an index names."""
+    return sorted(set(_weight_map(source, tree, index).values()))
+
+
+def _weight_map(source: Source, tree: Tree, index: str) -> Dict[str, str]:
+    """Returns the path of the file of each tensor."""
     with contents.File(contents.open_in(source, tree, index)) as file:
         try:
-            names = set(json.load(file)["weight_map"].values())
+            files = json.load(file)["weight_map"].items()
         except (ValueError, KeyError, TypeError, AttributeError) as error:
             raise InvalidError(f"the index {index} cannot be read: {error!r}", "invalid") from error
-    return sorted(posixpath.normpath(posixpath.join(posixpath.dirname(index), str(name))) for name in names)
+    return {name: posixpath.normpath(posixpath.join(posixpath.dirname(index), str(file))) for name, file in files}
 
 
 def _natural_key(path: str) -> List[Union[str, int]]:

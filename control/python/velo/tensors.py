@@ -6,30 +6,26 @@ They are mapped from the store of the node, so all processes of a host share one
 from __future__ import annotations
 
 import contextlib
-import os
-import time
-from collections import deque
-from typing import TYPE_CHECKING, Any, Callable, Dict, Generator, Iterator, List, Literal, NamedTuple, Optional, Tuple, overload
+from typing import TYPE_CHECKING, Any, Callable, Dict, Iterator, List, Literal, Mapping, NamedTuple, Optional, Tuple, overload
 
 from . import contents, shards, transfers
 from .contents import Extent
-from .errors import CancelledError, InvalidError, NotFoundError
+from .errors import InvalidError, NotFoundError
 from .imports import Import
+from .incoming import IncomingFile, Select, incoming_tensors, is_selected
 from .local import ProtocolMismatch, Velod
 from .node import Node
 from .progress import OnProgress
-from .safetensors import MappedFile, TensorFactory, TensorInfo, header_end, read_header, tensor_factory
+from .publishing import is_distributed
+from .safetensors import TensorFactory, read_header, tensor_factory
 from .transfers import DEFAULT_WAIT_S, Source
 from .trees import Entry, Tree
-from .waiting import pause
 
 if TYPE_CHECKING:
     import numpy
     import torch
 
-_MIN_POLL_INTERVAL_S = 0.005
-
-_Select = Callable[[Source, Tree, str, str], List[str]]
+_FindFiles = Callable[[Source, Tree, str, str], List[str]]
 
 
 @overload
@@ -37,6 +33,7 @@ def load_file(
     what: str,
     framework: Literal["numpy"] = ...,
     *,
+    select: Optional[Select] = ...,
     wait: float = ...,
     progress: Optional[OnProgress] = ...,
     node: Optional[Node] = ...,
@@ -48,6 +45,7 @@ def load_file(
     what: str,
     framework: Literal["torch"],
     *,
+    select: Optional[Select] = ...,
     wait: float = ...,
     progress: Optional[OnProgress] = ...,
     node: Optional[Node] = ...,
@@ -58,6 +56,7 @@ def load_file(
     what: str,
     framework: str = "numpy",
     *,
+    select: Optional[Select] = None,
     wait: float = DEFAULT_WAIT_S,
     progress: Optional[OnProgress] = None,
     node: Optional[Node] = None,
@@ -69,12 +68,15 @@ def load_file(
 
     :param what: a name or an id, ``NAME/PATH`` for something in a directory, or a URL.
     :param framework: ``numpy`` or ``torch``.
+    :param select: says by its name whether a tensor is needed. Of content in the cluster, only these are fetched.
     :param wait: how many seconds to wait for a node that has the content.
     :param progress: a callback for progress updates.
     :raises VeloError: its ``code`` identifies the cause.
     """
     make = tensor_factory(framework)
     source = Source(node or Node(), wait, progress)
+    if select is not None:
+        return dict(_open_stream(source, what, shards.weight_paths, make, select, ordered=False))
     return dict(_unique(what, _complete(source, Weights.find(source, what), make)))
 
 
@@ -82,6 +84,7 @@ def stream_file(
     what: str,
     framework: str = "torch",
     *,
+    select: Optional[Select] = None,
     wait: float = DEFAULT_WAIT_S,
     progress: Optional[OnProgress] = None,
     node: Optional[Node] = None,
@@ -89,28 +92,82 @@ def stream_file(
     """Yields the same tensors as :func:`load_file` one by one with their names, each as soon as it has arrived."""
     make = tensor_factory(framework)
     source = Source(node or Node(), wait, progress)
-    yield from _open_stream(source, what, shards.weight_paths, make, ordered=False)
+    yield from _open_stream(source, what, shards.weight_paths, make, select, ordered=False)
 
 
-def stream_in_order(source: Source, what: str, framework: str, prefer_mistral: bool) -> Iterator[Tuple[str, Any]]:
+def load_into(
+    what: str,
+    buffers: Mapping[str, Any],
+    *,
+    wait: float = DEFAULT_WAIT_S,
+    progress: Optional[OnProgress] = None,
+    node: Optional[Node] = None,
+) -> None:
+    """Fills the caller's tensors, such as pinned ones, with those of the same names. Only these are fetched.
+
+    Each tensor is copied once, as soon as it has arrived. After an error, some of the buffers may have been filled.
+
+    :param buffers: tensors of torch on any device, or arrays of numpy. Shapes and types must be those of the stored ones.
+        A DTensor gets the shard of this rank.
+    :raises VeloError: its ``code`` identifies the cause.
+    """
+    is_torch = {hasattr(buffer, "copy_") for buffer in buffers.values()}
+    if len(is_torch) > 1:
+        raise InvalidError("the buffers mix torch and numpy: fill each kind with its own call", "invalid")
+    for name, buffer in buffers.items():
+        if getattr(buffer, "is_meta", False):
+            raise InvalidError(f"the buffer of {name} is on the device meta: call `to_empty` on its model first", "invalid")
+    framework, missing = "torch" if True in is_torch else "numpy", set(buffers)
+    for name, tensor in stream_file(what, framework, select=buffers.__contains__, wait=wait, progress=progress, node=node):
+        buffer = buffers[name]
+        if (buffer.shape, buffer.dtype) != (tensor.shape, tensor.dtype):
+            stored, given = (f"{array.dtype} {list(array.shape)}" for array in (tensor, buffer))
+            raise InvalidError(f"{name} of {what} is {stored}, but its buffer is {given}", "invalid")
+        if is_distributed(buffer):
+            from torch.distributed.tensor import distribute_tensor
+
+            # Every rank has the whole tensor, so no rank needs to send it.
+            tensor = distribute_tensor(tensor, buffer.device_mesh, buffer.placements, src_data_rank=None)
+        if framework == "torch":
+            buffer.detach().copy_(tensor)
+        else:
+            buffer[...] = tensor
+        missing.remove(name)
+    if missing:
+        raise NotFoundError(f"{what} lacks {len(missing)} of the tensors, the first is {min(missing)}", "not_found")
+
+
+def stream_in_order(
+    source: Source, what: str, framework: str, prefer_mistral: bool, select: Optional[Select] = None
+) -> Iterator[Tuple[str, Any]]:
     """Streams tensors in the order of the engines' own loaders: file by file, and by name within a file.
 
     Models rely on this order, for example to pair an FP8 weight with its scale. The files are selected
     before this returns, so that a wrong name fails before an engine discards its present weights.
     """
 
-    def select(source: Source, tree: Tree, path: str, what: str) -> List[str]:
+    def find_files(source: Source, tree: Tree, path: str, what: str) -> List[str]:
         return shards.Layouts.find(source, tree, path, what).choose(prefer_mistral)
 
-    return _open_stream(source, what, select, tensor_factory(framework), ordered=True)
+    return _open_stream(source, what, find_files, tensor_factory(framework), select, ordered=True)
 
 
-def _open_stream(source: Source, what: str, select: _Select, make: TensorFactory, ordered: bool) -> Iterator[Tuple[str, Any]]:
+def _open_stream(
+    source: Source, what: str, find_files: _FindFiles, make: TensorFactory, select: Optional[Select], ordered: bool
+) -> Iterator[Tuple[str, Any]]:
+    if select is not None and not callable(select):
+        raise InvalidError("select must be a function of a tensor's name, such as `lambda name: name in names`", "invalid")
+
+    def find_needed(source: Source, tree: Tree, path: str, what: str) -> List[str]:
+        paths = find_files(source, tree, path, what)
+        return paths if select is None else shards.needed_paths(source, tree, paths, select)
+
     content = transfers.with_credentials(source, what, Import.start) if transfers.is_url(what) else what
     if isinstance(content, str):
-        return _stream(source, what, Weights.find(source, content, select), make, ordered)
+        return _stream(source, what, Weights.find(source, content, find_needed), make, select, ordered)
     tree = content.tree()
-    return _unique(what, content.tensors(select(source, tree, "", what) if tree else [""], make))
+    tensors = content.tensors(find_files(source, tree, "", what) if tree else [""], make)
+    return _unique(what, ((name, tensor) for name, tensor in tensors if is_selected(select, name)))
 
 
 def _unique(what: str, tensors: Iterator[Tuple[str, Any]]) -> Iterator[Tuple[str, Any]]:
@@ -128,7 +185,9 @@ def _complete(source: Source, weights: Weights, make: TensorFactory) -> Iterator
             yield tensor.name, make(file, tensor)
 
 
-def _stream(source: Source, what: str, weights: Weights, make: TensorFactory, ordered: bool) -> Iterator[Tuple[str, Any]]:
+def _stream(
+    source: Source, what: str, weights: Weights, make: TensorFactory, select: Optional[Select], ordered: bool
+) -> Iterator[Tuple[str, Any]]:
     velod: Optional[Velod] = None
     with contextlib.suppress(ProtocolMismatch):
         velod = Velod(source.node.socket)
@@ -136,8 +195,8 @@ def _stream(source: Source, what: str, weights: Weights, make: TensorFactory, or
         # Small files are fetched at once, and so are all files from a node of another release.
         eager = [file for file in weights.files if not velod or (weights.tree and file.size <= contents.PACKED_BYTES)]
         mapped = dict(zip(eager, contents.map_private(weights._replace(files=eager).fetch(source))))
-        files = [_IncomingFile(velod, file, mapped.get(file)) for file in weights.files]
-        with contextlib.closing(_incoming_tensors(source, files, make, ordered)) as tensors:
+        files = [IncomingFile(velod, file, mapped.get(file), select) for file in weights.files]
+        with contextlib.closing(incoming_tensors(source, files, make, ordered, on_demand=select is not None)) as tensors:
             yield from _unique(what, tensors)
 
 
@@ -148,7 +207,7 @@ class Weights(NamedTuple):
     files: List[Entry]
 
     @classmethod
-    def find(cls, source: Source, what: str, select: _Select = shards.weight_paths) -> Weights:
+    def find(cls, source: Source, what: str, find_files: _FindFiles = shards.weight_paths) -> Weights:
         """Resolves a name, an id or a URL, and selects its files."""
         resolved = transfers.find(source, what)
         if resolved.id.startswith("blob:"):
@@ -156,7 +215,7 @@ class Weights(NamedTuple):
                 raise NotFoundError(f"{resolved.id} is a file and has no {resolved.path!r} in it", "not_found")
             return cls(None, [Entry(what, "file", 0, resolved.id, what)])
         tree = Tree.read(source, resolved.id)
-        paths = select(source, tree, resolved.path, what)
+        paths = find_files(source, tree, resolved.path, what)
         return cls(tree, [contents.follow(source, tree, path) for path in paths])
 
     def fetch(self, source: Source) -> List[Extent]:
@@ -164,124 +223,3 @@ class Weights(NamedTuple):
         if self.tree is None:
             return [contents.fetch(source, file.id or "") for file in self.files]
         return contents.fetch_entries(source, self.tree, self.files)
-
-
-def _incoming_tensors(
-    source: Source, files: List[_IncomingFile], make: TensorFactory, ordered: bool
-) -> Generator[Tuple[str, Any], None, None]:
-    job: Optional[transfers.Job] = None
-    try:
-        while files:
-            started = time.monotonic()
-            # The transfer of later files runs while the caller processes the first ones.
-            if job is None and not all(file.open() and file.is_complete for file in files):
-                job = transfers.Job(source, [file.entry.id or "" for file in files if not file.is_complete])
-            moved = False
-            for file in files:
-                for tensor in file.ready(ordered):
-                    moved = True
-                    assert file.mapped is not None
-                    yield tensor.name, make(file.mapped, tensor)
-                if ordered and not file.is_done:
-                    break
-            files = [file for file in files if not file.is_done]
-            if job is not None and not moved:
-                if job.is_complete():
-                    # Content that is still missing was evicted, and needs a new job.
-                    job = None
-                # Polling takes at most a fifth of the time.
-                pause(max(_MIN_POLL_INTERVAL_S, 4 * (time.monotonic() - started)))
-    except (GeneratorExit, CancelledError, KeyboardInterrupt):
-        if job is not None:
-            job.cancel()
-        raise
-    finally:
-        for file in files:
-            file.close()
-
-
-class _IncomingFile:
-    """A file whose tensors are yielded while it is being transferred."""
-
-    def __init__(self, velod: Optional[Velod], entry: Entry, complete: Optional[MappedFile]) -> None:
-        self.entry = entry
-        self.mapped = complete
-        self.is_complete = complete is not None
-        self._velod = velod
-        self._descriptor = -1
-        self._size = 0
-        self._remaining: Optional[deque[TensorInfo]] = None
-
-    @property
-    def is_done(self) -> bool:
-        """Whether all tensors have been yielded."""
-        return self._remaining is not None and not self._remaining
-
-    def close(self) -> None:
-        """Closes the file. Its mapping stays valid."""
-        if self._descriptor >= 0:
-            os.close(self._descriptor)
-            self._descriptor = -1
-
-    def ready(self, ordered: bool) -> Iterator[TensorInfo]:
-        """Yields the remaining tensors that have arrived. If ``ordered``, by name up to the first missing one."""
-        if not self.open():
-            return
-        assert self.mapped is not None
-        if self._remaining is None:
-            memory = self.mapped.memory
-            if not self._has(0, 8) or not self._has(0, header_end(memory)):
-                return
-            tensors = read_header(memory)
-            self._remaining = deque(sorted(tensors, key=lambda tensor: tensor.name) if ordered else tensors)
-        for _ in range(len(self._remaining)):
-            if self._has(self._remaining[0].start, self._remaining[0].end):
-                yield self._remaining.popleft()
-            elif ordered:
-                return
-            else:
-                self._remaining.rotate(-1)
-        if self.is_done:
-            self.close()
-            self.mapped = None
-
-    def open(self) -> bool:
-        """Maps the file if the node has at least a part of it. Returns whether it is mapped."""
-        if self.mapped is not None:
-            return True
-        assert self._velod is not None
-        try:
-            opened = self._velod.open(self.entry.id or "", partial=True)
-        except NotFoundError:
-            return False
-        self._descriptor, self._size, self.is_complete = opened.descriptor, opened.size, opened.complete
-        self.mapped = MappedFile(Extent(*opened[:3]).map(writable=True), opened.offset)
-        if self.is_complete:
-            self.close()
-        return True
-
-    def _is_current(self, velod: Velod) -> bool:
-        """Whether velod still uses the open file. Another transfer may have replaced it."""
-        try:
-            now = velod.open(self.entry.id or "", partial=True).descriptor
-        except NotFoundError:
-            return False
-        try:
-            return os.path.sameopenfile(self._descriptor, now)
-        finally:
-            os.close(now)
-
-    def _has(self, start: int, end: int) -> bool:
-        """Whether a range can be read."""
-        if self.mapped is None:
-            return False
-        if self.is_complete or start == end:
-            return True
-        assert self._velod is not None
-        if not self._velod.wait(self.entry.id or "", start, min(end, self._size), 0):
-            return False
-        if not self._is_current(self._velod):
-            self.close()
-            self.mapped = None
-            return False
-        return True

@@ -131,7 +131,7 @@ def wait_for_import(source: Source, url: str, view: Any) -> str:
 
 def pull(source: Source, ids: List[str], tables_only: bool = False) -> None:
     """Fetches content and waits for completion. ``tables_only`` fetches only the file tables of trees."""
-    job = Job(source, ids, tables_only)
+    job = Job.start(source, ids, tables_only)
     try:
         for _ in pauses(_MAX_POLL_INTERVAL_S):
             if job.is_complete():
@@ -144,11 +144,22 @@ def pull(source: Source, ids: List[str], tables_only: bool = False) -> None:
 class Job:
     """A transfer to this node. It ends if no other node has the content for too long."""
 
-    def __init__(self, source: Source, ids: List[str], tables_only: bool = False) -> None:
+    def __init__(self, source: Source, job: int) -> None:
         self._source = source
-        request = {"what": ids, "tables_only": tables_only, "priority": "interactive"}
-        self._job = int(source.node.ask("POST", "/v1/pull", request)["job"])
+        self._job = job
         self._waits_since: Optional[float] = None
+
+    @classmethod
+    def start(cls, source: Source, ids: List[str], tables_only: bool = False) -> Job:
+        """Starts to fetch content."""
+        request = {"what": ids, "tables_only": tables_only, "priority": "interactive"}
+        return cls(source, int(source.node.ask("POST", "/v1/pull", request)["job"]))
+
+    @classmethod
+    def adopt(cls, source: Source, job: int) -> Job:
+        """Lets the node find sources for a job that was started on velod."""
+        source.node.ask("POST", "/v1/sources", {"job": job})
+        return cls(source, job)
 
     def cancel(self) -> None:
         """Cancels the job if it is still active. Received data is kept."""

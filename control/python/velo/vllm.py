@@ -11,12 +11,13 @@ import functools
 import logging
 import os
 from pathlib import Path
-from typing import Any, Iterator, Mapping, Optional, Tuple
+from typing import Any, Iterator, Mapping, Optional, Set, Tuple
 
 from . import engines, vllm_compiled
 from .engines import Checkpoint
 from .engines import prepare as prepare
 from .errors import InvalidError
+from .incoming import Select
 from .shards import MISTRAL_PATTERN
 
 _log = logging.getLogger("vllm.velo")
@@ -32,16 +33,21 @@ def register() -> None:
     class VeloModelLoader(BaseModelLoader):  # type: ignore[misc]
         """Gives the weights to the model while they arrive."""
 
+        local_expert_ids: Optional[Set[int]] = None
+
         def download_model(self, model_config: Any) -> None:
             """Do nothing: weights are loaded while they arrive."""
 
         def get_all_weights(self, model_config: Any, model: Any) -> Iterator[Tuple[str, Any]]:
             """Stream all weights. vLLM also calls this to reload them."""
-            return _stream(self.load_config.model_loader_extra_config, model_config, model)
+            return _stream(self.load_config.model_loader_extra_config, model_config, model, self.local_expert_ids)
 
         def load_weights(self, model: Any, model_config: Any) -> None:
             """Load all weights."""
             model.velo_initial_path = model_config.model
+            # This sets `local_expert_ids` for `--enable-ep-weight-filter`, which older versions of vLLM lack.
+            if hasattr(DefaultModelLoader, "_init_ep_weight_filter"):
+                DefaultModelLoader._init_ep_weight_filter(self, model_config)
             loaded = model.load_weights(self.get_all_weights(model_config, model))
             # As vLLM does by default: parameters without a value would give wrong answers.
             if loaded is not None and model_config.quantization is None:
@@ -58,9 +64,11 @@ def register() -> None:
         vllm_compiled.install(names)
 
 
-def _stream(options: Mapping[str, Any], model_config: Any, model: Any) -> Iterator[Tuple[str, Any]]:
+def _stream(
+    options: Mapping[str, Any], model_config: Any, model: Any, local_experts: Optional[Set[int]] = None
+) -> Iterator[Tuple[str, Any]]:
     path = model_config.model
-    unknown = sorted(options.keys() - {"weights", "wait"})
+    unknown = sorted(options.keys() - {"weights", "wait", "partial"})
     if unknown:
         raise InvalidError(f"--model-loader-extra-config has the unknown keys {unknown}", "invalid")
     if getattr(model, "secondary_weights", ()) or getattr(model, "allow_patterns_overrides", None):
@@ -71,7 +79,23 @@ def _stream(options: Mapping[str, Any], model_config: Any, model: Any) -> Iterat
     named = options.get("weights") if getattr(model, "velo_initial_path", path) == path else None
     checkpoint = Checkpoint(named) if named else weights_of(path, model_config.revision)
     checkpoint = checkpoint._replace(wait=float(options.get("wait", checkpoint.wait)))
-    return checkpoint.stream(_log, prefer_mistral=_prefers_mistral(model_config), token=_token(model_config))
+    select = _needed_by(model, local_experts) if options.get("partial", not named and engines.is_partial(path)) else None
+    return checkpoint.stream(_log, prefer_mistral=_prefers_mistral(model_config), token=_token(model_config), select=select)
+
+
+def _needed_by(model: Any, local_experts: Optional[Set[int]]) -> Select:
+    """Leaves out the numbered layers of other stages, and the experts of other ranks.
+
+    Other missing modules stay: a stage without embeddings may still need them for a tied output layer.
+    """
+    from vllm.model_executor.models.utils import get_pp_missing_layer_names
+
+    missing = tuple(prefix for prefix in get_pp_missing_layer_names(model) if prefix[:-1].rpartition(".")[2].isdigit())
+    if local_experts is None:
+        return lambda name: not name.startswith(missing)
+    from vllm.model_executor.model_loader.ep_weight_filter import should_skip_weight
+
+    return lambda name: not name.startswith(missing) and not should_skip_weight(name, local_experts)
 
 
 def _is_torchao_checkpoint(model_config: Any) -> bool:

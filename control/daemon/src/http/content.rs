@@ -5,11 +5,11 @@ use axum::extract::rejection::PathRejection;
 use axum::extract::{Path, State};
 use axum::http::{HeaderMap, Method};
 use axum::response::Response;
-use velo_api::{TreeEntryView, TreeView};
-use velo_object::{ObjectId, ObjectKind};
+use velo_api::{TreeEntryView, TreeFile, TreeRequest, TreeView};
+use velo_object::{EntryKind, ObjectId, ObjectKind, PACKED_FILE_BYTES, SizedBlob, Tree, TreeBuilder};
 use velo_serving::content::{Content, content_response, escape_path, unescape_path};
 
-use super::api::resolve_reference;
+use super::api::{Body, resolve_reference};
 use super::{ApiError, App};
 
 async fn resolve_object(app: &App, text: &str, kind: ObjectKind) -> Result<ObjectId, ApiError> {
@@ -45,14 +45,41 @@ pub(super) async fn tree(
     let Path(text) = path?;
     let id = resolve_object(&app, &text, ObjectKind::Tree).await?;
     let table = app.content.load_table(id).await?;
-    let entries = table.tree().iter().map(|entry| TreeEntryView {
+    Ok(Json(view(id, table.tree())))
+}
+
+/// Makes a tree of blobs that may be on different nodes. Its pin keeps those that this node has.
+pub(super) async fn create_tree(
+    State(app): State<App>,
+    Body(request): Body<TreeRequest>,
+) -> Result<Json<TreeView>, ApiError> {
+    let mut builder = TreeBuilder::new();
+    for TreeFile { path, id, size_bytes } in request.files {
+        let id: ObjectId = id.parse().map_err(ApiError::invalid)?;
+        if id.kind != ObjectKind::Blob || size_bytes <= PACKED_FILE_BYTES {
+            let message = format!(
+                "{path} must be a blob of more than {PACKED_FILE_BYTES} bytes: store smaller files with `velo put`"
+            );
+            return Err(ApiError::invalid(message));
+        }
+        let content = SizedBlob { blob: id.blob, size_bytes };
+        builder.content(path.as_bytes(), EntryKind::File, content, 0).map_err(ApiError::invalid)?;
+    }
+    let tree = builder.finish(&[]).map_err(ApiError::invalid)?;
+    let id = ObjectId { kind: ObjectKind::Tree, blob: tree.id() };
+    app.services.velod.ingest_bytes(id.blob, tree.as_bytes().to_vec()).await?;
+    app.services.velod.pin(id, true).await?;
+    Ok(Json(view(id, &tree)))
+}
+
+fn view(id: ObjectId, tree: &Tree<impl AsRef<[u8]>>) -> TreeView {
+    let entries = tree.iter().map(|entry| TreeEntryView {
         path: escape_path(entry.path),
         kind: entry.kind.into(),
         size_bytes: entry.size_bytes,
         id: entry.has_content().then(|| entry.blob.to_string()),
     });
-    let entries = entries.collect();
-    Ok(Json(TreeView { id: id.to_string(), entries }))
+    TreeView { id: id.to_string(), entries: entries.collect() }
 }
 
 pub(super) async fn tree_path(

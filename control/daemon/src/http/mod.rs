@@ -143,6 +143,7 @@ pub(crate) fn router(services: Arc<Services>, token: &str, addresses: Addresses,
         .route("/v1/cluster/revoke", post(cluster::revoke))
         .route("/v1/cluster/authority", post(cluster::add_holder).delete(cluster::release_authority))
         .route("/v1/blobs/{id}", get(content::blob))
+        .route("/v1/trees", post(content::create_tree))
         .route("/v1/trees/{id}", get(content::tree))
         .route("/v1/trees/{id}/{*path}", get(content::tree_path))
         .route("/v1/drain", post(api::drain))
