@@ -51,6 +51,8 @@ VALUES = {
         "csi": {"enabled": True, "urls": True, "allow": {"team": ["models/*"]}, "resources": {"limits": {"memory": "1Gi"}}},
     },
     "with a device plugin": {"node": {"rdma": True, "rdmaResources": {"vpc.amazonaws.com/efa": 4}}},
+    "with a memory tier": {"node": {"memory": "1.5Ti"}},
+    "with a memory tier and no limit": {"node": {"memory": "200 GB", "resources": {"requests": None, "limits": None}}},
     "without the host's network": {"node": {"hostNetwork": False}, "networkPolicy": {"enabled": False}},
     # As `helm upgrade --reuse-values` renders it for an installation of 0.15.0.
     "without node.joinSecret": {"node": {"joinSecret": None}},
@@ -138,6 +140,14 @@ def incompatible() -> Iterator[str]:
                 yield f"the released value {'.'.join(path)} has no effect"
 
 
+def check_memory_tier(pod: dict[str, Any], tier_bytes: int, resources: dict[str, int]) -> None:
+    """Checks that the tier has a volume, and that the memory of the container includes it."""
+    container = pod["containers"][0]
+    assert {"name": "VELO_STORE_MEMORY", "value": str(tier_bytes)} in container["env"]
+    assert {"name": "memory-tier", "emptyDir": {"medium": "Memory", "sizeLimit": str(tier_bytes)}} in pod["volumes"]
+    assert {kind: int(amounts["memory"]) - tier_bytes for kind, amounts in container["resources"].items() if amounts} == resources
+
+
 def main():
     checked, failed = 0, 0
     for message in [*outdated(), *incompatible()]:
@@ -158,6 +168,10 @@ def main():
             container = manifest["spec"]["template"]["spec"]["containers"][0]
             assert container["resources"]["limits"]["vpc.amazonaws.com/efa"] == 4, what
             assert "privileged" not in container["securityContext"] and "infiniband" not in str(manifest), what
+        if what == "DaemonSet velo (with a memory tier)":
+            check_memory_tier(manifest["spec"]["template"]["spec"], 3 << 39, {"requests": 1 << 30, "limits": 2 << 30})
+        if what == "DaemonSet velo (with a memory tier and no limit)":
+            check_memory_tier(manifest["spec"]["template"]["spec"], 200 * 10**9, {"requests": 0})
         if manifest["metadata"]["name"] == "velo-csi":
             assert "--set=log.format=json" in manifest["spec"]["template"]["spec"]["containers"][0]["args"], what
         if manifest["kind"] == "ServiceMonitor":

@@ -34,6 +34,15 @@ livenessProbe:
 {{- define "velo.wildcard" -}}
 {{ ternary "[::]" "0.0.0.0" .Values.ipv6 }}
 {{- end }}
+{{- /* Converts a number, or a quantity such as 1.5Gi or "200 GB", to bytes. */}}
+{{- define "velo.bytes" -}}
+{{- $text := kindIs "string" . | ternary (toString .) (int64 . | toString) | nospace }}
+{{- if not (regexMatch "^[0-9]+([.][0-9]+)?([kKMGT]i?B?)?$" $text) }}
+{{- fail (printf "%q is no amount of memory: write node.memory and the memory of node.resources like 200Gi" $text) }}
+{{- end }}
+{{- $units := dict "" 1 "K" 1e3 "M" 1e6 "G" 1e9 "T" 1e12 "KI" 1024 "MI" 1048576 "GI" 1073741824 "TI" 1099511627776 }}
+{{- mulf (regexFind "^[0-9.]+" $text) (regexFind "[kKMGT]i?" $text | upper | get $units) | int64 }}
+{{- end }}
 {{- define "velo.account" -}}
 {{ .Values.serviceAccount.name | default .Release.Name }}
 {{- end }}

@@ -3,6 +3,17 @@
 {{- if and .Values.oci.enabled (not .Values.node.hostNetwork) }}
 {{- fail "oci.enabled needs node.hostNetwork: the container runtime reaches the mirror on the loopback interface" }}
 {{- end }}
+{{- $resources := deepCopy .Values.node.resources }}
+{{- $tier := include "velo.bytes" (.Values.node.memory | default 0) | int64 }}
+{{- if $tier }}
+{{- $_ := set $resources "requests" ($resources.requests | default dict) }}
+{{- $_ := set $resources.requests "memory" ($resources.requests.memory | default 0) }}
+{{- range $amounts := list $resources.requests ($resources.limits | default dict) }}
+{{- if hasKey $amounts "memory" }}
+{{- $_ := set $amounts "memory" (include "velo.bytes" $amounts.memory | int64 | add $tier | toString) }}
+{{- end }}
+{{- end }}
+{{- end }}
 {{- $containerd := and .Values.oci.enabled .Values.oci.containerdConfigPath }}
 apiVersion: apps/v1
 kind: DaemonSet
@@ -104,16 +115,20 @@ spec:
             {{- with .Values.node.disks }}
             - {name: VELO_STORE_DIRS, value: {{ join "," . | quote }}}
             {{- end }}
+            {{- with $tier }}
+            - {name: VELO_STORE_MEMORY, value: "{{ . }}"}
+            - {name: VELO_STORE_MEMORY_DIR, value: /var/lib/velo-memory}
+            {{- end }}
           ports: {{- include "velo.ports" . | nindent 12 }}
           {{- include "velo.probes" . | nindent 10 }}
           lifecycle:
             preStop: {exec: {command: [velo, drain, --timeout, "{{ .Values.node.drainSeconds }}s"]}}
           resources:
-            {{- with .Values.node.resources.requests }}
+            {{- with $resources.requests }}
             requests: {{- toYaml . | nindent 14 }}
             {{- end }}
             limits:
-              {{- with .Values.node.resources.limits }}
+              {{- with $resources.limits }}
               {{- toYaml . | nindent 14 }}
               {{- end }}
               {{- with .Values.node.hugePages }}
@@ -142,6 +157,9 @@ spec:
             - {name: content, mountPath: /etc/velo-content}
             {{- range $number, $disk := .Values.node.disks }}
             - {name: disk-{{ $number }}, mountPath: {{ quote $disk }}}
+            {{- end }}
+            {{- if $tier }}
+            - {name: memory-tier, mountPath: /var/lib/velo-memory}
             {{- end }}
             {{- if $mountsDevices }}
             - {name: infiniband, mountPath: /dev/infiniband}
@@ -179,6 +197,9 @@ spec:
         - {name: content, secret: {secretName: "{{ .Release.Name }}-content"}}
         {{- range $number, $disk := .Values.node.disks }}
         - {name: disk-{{ $number }}, hostPath: {path: {{ quote $disk }}, type: Directory}}
+        {{- end }}
+        {{- with $tier }}
+        - {name: memory-tier, emptyDir: {medium: Memory, sizeLimit: "{{ . }}"}}
         {{- end }}
         {{- if $mountsDevices }}
         - {name: infiniband, hostPath: {path: /dev/infiniband, type: Directory}}
