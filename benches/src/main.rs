@@ -15,6 +15,7 @@ mod kernels;
 mod links;
 mod load;
 mod machine;
+mod memory;
 mod mount;
 mod nodes;
 mod origin;
@@ -44,6 +45,8 @@ enum Area {
     Transfer,
     /// Processor and lock time of each stage of a transfer, and the computed rate and cores of a large host.
     Ceiling,
+    /// A large file between memory tiers, compared with an earlier release and with Mooncake.
+    Memory,
     /// A million files, 100,000 names, a sparse image of 100 GiB, and the memory of an idle node.
     Scale,
     /// XOR, scans and checksums, compared with memcpy and the memory bandwidth.
@@ -94,6 +97,7 @@ impl Area {
         match self {
             Self::Transfer => ("transfer", false, transfer::measure),
             Self::Ceiling => ("ceiling", false, ceiling::measure),
+            Self::Memory => ("memory", false, memory::measure),
             Self::Scale => ("scale", false, scale::measure),
             Self::Kernels => ("kernels", true, kernels::measure),
             Self::Fabrics => ("fabrics", true, fabrics::measure),
