@@ -111,7 +111,7 @@ pub struct Settings {
     pub trusted: bool,
     /// The preferred fabric, with TCP as the fallback. `None` keeps the default list.
     pub fabric: Option<&'static str>,
-    /// The size of the memory tier. The default is `VELO_TEST_MEMORY`, or none.
+    /// The size of the memory tier. The default is `VELO_TIER`, or none.
     pub memory: Option<&'static str>,
     /// Additional sections of the configuration file.
     pub extra: String,
@@ -162,7 +162,7 @@ impl Node {
         );
         fs::write(dir.join("velo.toml"), config).expect("its configuration");
         let mut environment = settings.environment.clone();
-        let memory = settings.memory.map(str::to_owned).or_else(|| std::env::var("VELO_TEST_MEMORY").ok());
+        let memory = settings.memory.map(str::to_owned).or_else(|| std::env::var("VELO_TIER").ok());
         let memory_dir = memory.map(|size| {
             let dir = tempfile::tempdir_in("/dev/shm").expect("a directory in memory");
             environment.extend([

@@ -426,7 +426,7 @@ pub enum Request {
     /// Like [`Request::Remove`], but leaves these files of the root as cache, and spares a root that was pinned after
     /// this time in milliseconds. Since 0.16.0.
     RemoveExcept(ObjectId, Vec<BlobId>, u64),
-    /// Deletes the drafts that nobody has open. [`Response::Removed`]. Since 0.16.0.
+    /// Deletes idle drafts, and idle transfers of blobs in place. [`Response::Removed`]. Since 0.16.0.
     EvictDrafts,
     /// Returns the file that contains each complete blob. [`Response::Files`]. Since 0.16.0.
     Locate(Vec<BlobId>),

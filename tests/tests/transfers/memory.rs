@@ -11,7 +11,7 @@ use velo_socket::{Client, JobState};
 use velo_tests::content::random_file;
 use velo_tests::local::{self, read};
 use velo_tests::rdma::{self, put, warm_up};
-use velo_tests::{Cluster, Node, Settings, TIMEOUT, skip, wait_until};
+use velo_tests::{Cluster, Node, Settings, TIMEOUT, skip, text, wait_until};
 
 const MIB: u64 = 1 << 20;
 /// More than one segment of a registration, and a short last piece.
@@ -158,4 +158,33 @@ fn a_job_on_demand_fetches_only_wanted_ranges_until_another_job_needs_all() {
     let job = start_job(&cluster, 1, root, 0);
     finish(reader, job, root);
     assert_eq!(local::job(&mut socket, job).received_bytes, SIZE - 4 * MIB);
+}
+
+#[test]
+fn link_copies_a_file_of_the_tier() {
+    let cluster = Cluster::start_with(1, &with_memory(Settings::default()));
+    let (root, linked) =
+        (put_in_memory(&cluster.nodes[0], &cluster.path("source"), 1), cluster.path("linked"));
+    cluster.nodes[0].ok(&["get", "--link", &root.to_string(), text(&linked)]);
+    assert_eq!(BlobId::of(&fs::read(linked).expect("readable")), root.blob);
+}
+
+#[test]
+fn prune_frees_a_partial_transfer_of_a_blob_that_is_in_place() {
+    let cluster = Cluster::start_with(2, &with_memory(Settings::default()));
+    let (source, reader) = (cluster.path("source"), &cluster.nodes[1]);
+    random_file(&source, 1, SIZE);
+    let root: ObjectId = put(&cluster.nodes[0], &source).parse().expect("an id");
+    let (mut socket, holder) = (socket(reader), cluster.nodes[0].id().parse().expect("an id"));
+    let job = socket.pull_on_demand(SizedBlob { blob: root.blob, size_bytes: SIZE }, vec![holder]);
+    socket.demand(root.blob, 0..1, TIMEOUT).expect("it arrives");
+    socket.cancel(job.expect("a job").expect("supported")).expect("cancelled");
+    drop(socket);
+    reader.ok(&["put", "--in-place", text(&source)]);
+    reader.ok(&["unpin", &root.to_string()]);
+    assert_eq!(reader.counter("store_memory_used_bytes"), SIZE);
+    wait_until("the memory is free", || {
+        reader.ok(&["prune", "--all"]);
+        reader.counter("store_memory_used_bytes") == 0
+    });
 }

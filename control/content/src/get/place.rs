@@ -109,8 +109,11 @@ impl Placement {
             return Ok(Placed::Written);
         }
         let permissions = Permissions::of(dir, &self.name, self.kind, self.readers);
-        if self.link && permissions.readers() == Readers::Everybody && self.can_hard_link()? {
-            self.hard_link(temporary)?;
+        if self.link
+            && permissions.readers() == Readers::Everybody
+            && self.can_hard_link()?
+            && self.hard_link(temporary)?
+        {
             verify(&self.content, self.blob, interrupt, &mut |_| {})?;
             return Ok(Placed::Linked);
         }
@@ -170,16 +173,18 @@ impl Placement {
         Ok(plain && *offset_bytes == 0 && file.metadata()?.len() == *size_bytes)
     }
 
-    fn hard_link(&self, temporary: &OsStr) -> anyhow::Result<()> {
+    /// Returns false for a file in the memory tier, which must be copied.
+    fn hard_link(&self, temporary: &OsStr) -> anyhow::Result<bool> {
         let file = &*self.content.file;
-        let linked = recreate(self.dir.as_fd(), temporary, || link_open_file(file, &self.dir, temporary));
-        linked.map_err(|error| match error {
-            Errno::XDEV => anyhow!("--link: the store is on another file system; omit --link"),
-            Errno::PERM | Errno::ACCESS => {
-                anyhow!("--link: this user may not link to the store's files ({error}); omit --link")
+        match recreate(self.dir.as_fd(), temporary, || link_open_file(file, &self.dir, temporary)) {
+            Ok(()) => Ok(true),
+            Err(Errno::XDEV) if velo_files::stamp::is_on_tmpfs(file) => Ok(false),
+            Err(Errno::XDEV) => Err(anyhow!("--link: the store is on another file system; omit --link")),
+            Err(error @ (Errno::PERM | Errno::ACCESS)) => {
+                Err(anyhow!("--link: this user may not link to the store's files ({error}); omit --link"))
             }
-            other => anyhow::Error::from(other).context("--link"),
-        })
+            Err(other) => Err(anyhow::Error::from(other).context("--link")),
+        }
     }
 }
 

@@ -54,7 +54,7 @@ pub(super) fn handle(store: &Store, request: Request) -> Result<Response, StoreE
         }
         Request::UnpinOlder(root, cutoff_ms) => store.unpin_older(root, cutoff_ms).map(drop).map(done)?,
         Request::Evict { blobs } => removed(store.remove_cached(&blobs)?),
-        Request::EvictDrafts => removed(store.remove_idle_drafts()?),
+        Request::EvictDrafts => removed(store.remove_unlisted()?),
         Request::Erase(blobs) => removed(store.erase(&blobs)?),
         Request::EvictLast(blobs) => store.evict_last(&blobs).map(done)?,
         Request::Locate(blobs) => {

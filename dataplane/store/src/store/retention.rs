@@ -252,17 +252,24 @@ impl Store {
         Ok(())
     }
 
-    /// Deletes the drafts that nobody has open.
+    /// Deletes the idle transfers that [`Store::list`] does not show: drafts, and those of blobs that are in place.
     ///
     /// # Errors
     /// [`StoreError::Io`].
-    pub fn remove_idle_drafts(&self) -> Result<RemovalStats, StoreError> {
+    pub fn remove_unlisted(&self) -> Result<RemovalStats, StoreError> {
         // A draft of an earlier process is known as such only after it was loaded.
         self.0.slots.ids(|_| true).iter().for_each(|id| drop(self.0.transfers.staging_unless_busy(id)));
         let mut removed = RemovalStats::default();
         for draft in self.0.slots.idle_drafts() {
             (removed.blobs, removed.bytes) = (removed.blobs + 1, removed.bytes + draft.stored_bytes());
             draft.abandon_if_idle()?;
+        }
+        let is_hidden =
+            |id: &&BlobId| !self.0.pins.protects(id) && self.0.references.find_usable(id).is_some();
+        for id in self.0.slots.ids(|_| true).iter().filter(is_hidden) {
+            if let Some(bytes) = self.0.slots.remove_if_idle(id)? {
+                (removed.blobs, removed.bytes) = (removed.blobs + 1, removed.bytes + bytes);
+            }
         }
         Ok(removed)
     }
