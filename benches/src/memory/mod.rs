@@ -11,9 +11,9 @@ use velo_object::ObjectId;
 use velo_tests::services::{add_torch, python_in};
 use velo_tests::{Cluster, Node, Settings, TIMEOUT, rdma, velo_executable, wait_at_most, wait_until};
 
-use crate::nodes::{node_id, pids, put, text, timed_pull};
+use crate::nodes::{node_id, pids, pull, put, text};
 use crate::report::{Report, Thresholds};
-use crate::timing::{median, processor_seconds};
+use crate::timing::{median, processor_seconds, timed};
 use crate::warm_memory::with_warm_memory;
 
 const PROGRAM: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/src/memory/weights.py");
@@ -105,7 +105,7 @@ impl Run {
         let holder = node_id(&nodes[0])?;
         let (before, seconds, after) = with_warm_memory(self.bytes, || {
             let before = [state(0)?, state(1)?];
-            let seconds = timed_pull(&nodes[1], pair.id.blob, holder, &[])?.seconds;
+            let seconds = timed(&[], || pull(&nodes[1], pair.id.blob, vec![holder]))?.seconds;
             anyhow::Ok((before, seconds, [state(0)?, state(1)?]))
         })??;
         pair.clear();
