@@ -97,8 +97,13 @@ fn a_get_of_missing_content_times_out() {
 
     let getting = Cluster::start_with(1, &settings);
     let dest = getting.path("dest");
-    let output = getting.nodes[0].run(&["get", "--wait", "4s", &id, text(&dest)]);
-    assert_eq!(output.status.code(), Some(4), "{output:?}");
+    let warning = format!("the origin has no blob:{digits}");
+    // On a busy machine the command may end before the node has asked the origin.
+    velo_tests::wait_until("the node has asked the origin", || {
+        let output = getting.nodes[0].run(&["get", "--wait", "4s", &id, text(&dest)]);
+        assert_eq!(output.status.code(), Some(4), "{output:?}");
+        getting.nodes[0].log().contains(&warning)
+    });
     let log = getting.nodes[0].log();
-    assert_eq!(log.matches(&format!("the origin has no blob:{digits}")).count(), 1, "{log}");
+    assert_eq!(log.matches(&warning).count(), 1, "{log}");
 }

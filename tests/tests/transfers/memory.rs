@@ -1,6 +1,7 @@
 //! Transfers between memory tiers, and transfers of only the ranges that a reader wants.
 
 use std::fs;
+use std::os::fd::AsRawFd as _;
 use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 use std::time::Duration;
@@ -36,8 +37,11 @@ fn finish(node: &Node, job: u64, root: ObjectId) {
 fn put_in_memory(node: &Node, path: &Path, seed: u64) -> ObjectId {
     random_file(path, seed, SIZE);
     let root: ObjectId = put(node, path).parse().expect("an id");
+    // The data directory may be on a tmpfs too.
+    let tier = node.memory_dir.as_ref().expect("a tier").path().canonicalize().expect("it exists");
     wait_until("the file is in memory", || {
-        socket(node).open(root.blob, false).is_ok_and(|(file, ..)| velo_files::stamp::is_on_tmpfs(file))
+        let (file, ..) = socket(node).open(root.blob, false).expect("it is stored");
+        fs::read_link(format!("/proc/self/fd/{}", file.as_raw_fd())).is_ok_and(|path| path.starts_with(&tier))
     });
     root
 }
