@@ -124,7 +124,8 @@ impl Remover {
         let mut removed = RemovalStats::default();
         let (mut files, mut absent) = (Vec::new(), Vec::new());
         for id in root_files.files {
-            if self.pins.protects(&id) || kept.contains(&id) {
+            // The image of another pinned version stays as cache, because its chain may be damaged.
+            if self.pins.protects(&id) || self.pins.relies_on_chain(&id) || kept.contains(&id) {
                 removed.kept += 1;
                 continue;
             }

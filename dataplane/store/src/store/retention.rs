@@ -220,7 +220,7 @@ impl Store {
         let removed = self.remove_cached(ids)?;
         let _guard = self.0.change_lock.acquire()?;
         for id in ids {
-            if !self.0.pins.protects(id) && !self.has_hold(id) {
+            if !self.0.pins.protects(id) && !self.0.pins.relies_on_chain(id) && !self.has_hold(id) {
                 self.0.references.remove_all(id);
             }
             for volume in self.0.shared.volumes.all().iter().filter(|volume| volume.ensure_usable().is_ok()) {

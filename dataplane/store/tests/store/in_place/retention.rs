@@ -100,6 +100,18 @@ fn saving_the_base_or_the_image_repairs_a_broken_chain() {
 }
 
 #[test]
+fn the_removal_of_a_tree_keeps_its_file_that_is_a_pinned_version() {
+    let dir = tempdir();
+    let (store, image) = (open_small(&dir), noise(1 << 20, 3));
+    let [base, delta] = [1, 2].map(|seed| cache_blob(&store, &noise(1 << 20, seed)));
+    store.pin_chain(base, &[(delta, BlobId::of(&image))], ChainPin::Caller).expect("complete");
+    let (version, tree) = (cache_blob(&store, &image), put_tree(&store, &image));
+    integrity::edit(&integrity::stored_path(&dir, &base), 5);
+    assert_eq!(store.remove(tree).expect("stored").kept, 1);
+    assert!(read(&store, &version) == image);
+}
+
+#[test]
 fn eviction_keeps_a_built_image_only_if_its_chain_is_damaged() {
     for damaged_part in [None, Some(0), Some(1)] {
         let dir = tempdir();
