@@ -257,6 +257,14 @@ pub struct Repositories {
     pub write_token: String,
     /// Secret of the forge's webhooks, or empty to refuse them.
     pub webhook_secret: String,
+    /// Time for which a fetch waits for data that a mirror lacks, before it passes on to the forge.
+    pub mirror_wait_s: u64,
+    /// Disk space for on-demand mirrors. 0 is a quarter of the store.
+    pub on_demand_cache: Bytes,
+    /// Secret that reads `outage_repositories` while their forge is down, or empty for none.
+    pub outage_secret: String,
+    /// The mirrors that `outage_secret` reads: names, or prefixes that end with a slash.
+    pub outage_repositories: Vec<String>,
     /// Disk space for packs that equal requests share. 0 disables sharing.
     pub pack_cache: Bytes,
     /// Address that serves clones and fetches, if enabled.
@@ -279,6 +287,10 @@ impl Default for Repositories {
             read_token: String::new(),
             write_token: String::new(),
             webhook_secret: String::new(),
+            mirror_wait_s: 3,
+            on_demand_cache: Bytes(0),
+            outage_secret: String::new(),
+            outage_repositories: Vec::new(),
             pack_cache: Bytes(4 << 30),
             listen: None,
         }

@@ -124,6 +124,11 @@ pub(crate) fn check(config: &Config, locations: &Locations) -> Result<(), Config
     check_range("replication.repair_after_s", replication.repair_after_s, 0..=604_800)?;
     check_range("repositories.ack_timeout_s", repositories.ack_timeout_s, 1..=600)?;
     check_range("repositories.failover_after_s", repositories.failover_after_s, 0..=86_400)?;
+    check_range("repositories.mirror_wait_s", repositories.mirror_wait_s, 0..=3600)?;
+    if repositories.outage_secret.is_empty() != repositories.outage_repositories.is_empty() {
+        let expected = "set together with repositories.outage_repositories".into();
+        return fail("repositories.outage_secret", expected, "only one of them".into());
+    }
     let is_url = |url: &String| url.starts_with("http://") || url.starts_with("https://");
     // Errors do not quote URLs, which may contain passwords.
     if !repositories.etcd.iter().all(is_url) {

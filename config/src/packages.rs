@@ -20,13 +20,18 @@ pub struct Packages {
     pub npm: Vec<String>,
     /// Sparse indexes of crates.
     pub crates: Vec<String>,
+    /// Names of the upstreams that never get credentials.
+    pub public: Vec<String>,
+    /// The upstream of each private npm scope, as `@SCOPE=NAME`.
+    pub npm_scopes: Vec<String>,
     /// Time for which an index is cached for callers without credentials.
     pub revalidate_s: u32,
 }
 
 impl Default for Packages {
     fn default() -> Self {
-        Self { listen: None, pypi: Vec::new(), npm: Vec::new(), crates: Vec::new(), revalidate_s: 60 }
+        let [pypi, npm, crates, public, npm_scopes] = Default::default();
+        Self { listen: None, pypi, npm, crates, public, npm_scopes, revalidate_s: 60 }
     }
 }
 
@@ -66,6 +71,12 @@ impl Packages {
         })
     }
 
+    /// Returns the npm scopes of an upstream, each with its `@`.
+    pub fn scopes_of(&self, upstream: &str) -> impl Iterator<Item = &str> {
+        let entries = self.npm_scopes.iter().filter_map(|entry| entry.split_once('='));
+        entries.filter(move |(_, name)| name.trim() == upstream).map(|(scope, _)| scope.trim())
+    }
+
     /// Returns the key, the expectation and the fault of the first invalid value. URLs are not quoted,
     /// because they may contain a password.
     pub(crate) fn find_fault(&self) -> Option<(&'static str, &'static str, String)> {
@@ -84,6 +95,24 @@ impl Packages {
                 let expected = "a list of HTTP URLs without query or credentials (clients send their own)";
                 return Some((ecosystem.key(), expected, format!("something else for {name:?}")));
             }
+        }
+        if let Some(name) = self.public.iter().find(|name| !names.contains(name.as_str())) {
+            return Some((
+                "packages.public",
+                "a list of names of upstreams",
+                format!("a list with {name:?}"),
+            ));
+        }
+        let is_registry =
+            |name: &str| self.upstreams().any(|other| (other.0, other.1) == (Ecosystem::Npm, name));
+        let is_scope = |entry: &&String| {
+            entry
+                .split_once('=')
+                .is_some_and(|(scope, name)| scope.starts_with('@') && is_registry(name.trim()))
+        };
+        if let Some(entry) = self.npm_scopes.iter().find(|entry| !is_scope(entry)) {
+            let expected = "a list of @SCOPE=NAME with names from packages.npm";
+            return Some(("packages.npm_scopes", expected, format!("a list with {entry:?}")));
         }
         let expected = "empty unless packages.pypi, packages.npm or packages.crates has an upstream";
         self.listen

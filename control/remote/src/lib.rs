@@ -13,6 +13,7 @@ mod concurrency;
 mod connector;
 mod credentials;
 mod digest;
+pub mod health;
 mod http;
 mod limit;
 mod link;

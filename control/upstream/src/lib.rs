@@ -4,6 +4,7 @@
 //! and trees, and records who may read them.
 #![forbid(unsafe_code)]
 
+pub mod access;
 pub mod hub;
 pub mod imports;
 pub mod mirror;

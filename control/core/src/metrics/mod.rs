@@ -105,6 +105,8 @@ pub struct Metrics {
     pub mirror_upstream_requests: IntCounter,
     /// Bytes of layers and packages that the mirrors have sent.
     pub mirror_served_bytes: IntCounter,
+    /// Requests that the mirrors for images and packages passed on to upstream.
+    pub mirror_passed_requests: IntCounter,
     /// Bytes written to the origin.
     pub origin_written_bytes: IntCounter,
     /// Cache entries with a hash mismatch.
@@ -280,6 +282,10 @@ impl Metrics {
             mirror_upstream_requests: counter(
                 "mirror_upstream_requests_total",
                 "Requests for documents that this node has sent upstream",
+            ),
+            mirror_passed_requests: counter(
+                "mirror_passed_requests_total",
+                "Requests for images and packages that were passed on to upstream",
             ),
             mirror_served_bytes: counter(
                 "mirror_served_bytes_total",

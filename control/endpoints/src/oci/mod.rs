@@ -99,7 +99,13 @@ async fn respond(
     let session = registries.session(&repository, token::credentials(headers));
     let (mut response, digest) = match resource {
         Resource::Manifest(reference) => {
-            let (digest, document) = session.manifest(&reference).await?;
+            // containerd sends its login only after a challenge. The login may have a quota or grants of its own.
+            let may_have_login =
+                !headers.contains_key(header::AUTHORIZATION) && token::parameter(query, "ns").is_some();
+            let (digest, document) = match may_have_login {
+                true => session.newest_manifest(&reference).await.map_err(ask_for_login)?,
+                false => session.manifest(&reference).await?,
+            };
             (document_response(&document), digest)
         }
         Resource::Blob(digest) => {
@@ -131,6 +137,15 @@ async fn respond(
     };
     set_header(&mut response, "docker-content-digest", &digest.to_string());
     Ok(response)
+}
+
+/// Some token servers refuse anonymous callers with 403, which is no challenge either.
+fn ask_for_login(error: MirrorError) -> MirrorError {
+    if error.is_outage() || error.status() == StatusCode::FORBIDDEN {
+        ApiError::new(StatusCode::UNAUTHORIZED, "denied", format!("request a token first: {error}")).into()
+    } else {
+        error
+    }
 }
 
 /// Returns the numbers of `Range: bytes=FIRST-LAST`.

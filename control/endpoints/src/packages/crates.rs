@@ -1,7 +1,7 @@
 //! The routes of cargo's sparse index: `config.json`, the index files at their upstream paths, and
 //! `crates/NAME/VERSION/download`. See "Registry Index" in the Cargo Book.
 
-use axum::http::{StatusCode, header};
+use axum::http::StatusCode;
 use axum::response::Response;
 use reqwest::Url;
 use serde::{Deserialize, Serialize};
@@ -60,7 +60,11 @@ async fn read_config(request: &Request<'_>) -> Result<RegistryConfig, MirrorErro
 async fn serve_config(request: &Request<'_>) -> Result<Response, MirrorError> {
     let mut config = match read_config(request).await {
         // Cargo sends its token only after a 401, which a private registry that is down cannot give.
-        Err(error) if error.status().is_server_error() && request.header(header::AUTHORIZATION).is_none() => {
+        Err(error)
+            if error.status().is_server_error()
+                && request.authorization.is_none()
+                && !request.upstream.is_public =>
+        {
             let message = format!("no public copy of this index is stored, and upstream fails: {error}");
             return Err(ApiError::new(StatusCode::UNAUTHORIZED, "denied", message).into());
         }
@@ -71,6 +75,9 @@ async fn serve_config(request: &Request<'_>) -> Result<Response, MirrorError> {
 }
 
 async fn serve_crate(request: &Request<'_>, name: &str, version: &str) -> Result<Response, MirrorError> {
+    if let Some(result) = request.serve_known_file().await {
+        return result;
+    }
     let (path, key) = (index_path(name), format!("{name} {version}"));
     let (config, artifact) =
         tokio::try_join!(read_config(request), request.find(&path, ACCEPT, list_files, &key))?;

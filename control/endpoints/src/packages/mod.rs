@@ -1,10 +1,14 @@
 //! The package mirror: Python's simple index, the npm registry and cargo's sparse index on one port.
 //!
 //! The first segment of a path selects a configured upstream. Each protocol maps the rest to an index
-//! document, or to a file in one. [`velo_upstream::mirror`] fetches, verifies and stores both.
+//! document, or to a file in one. [`velo_upstream::mirror`] fetches, verifies and stores both. Other requests pass
+//! through.
 //!
-//! **Invariant:** a file is served only if it is listed in an index that upstream gave to this caller. Its URL
-//! and digest come from that index, never from the request.
+//! **Invariants:**
+//!
+//! - A stored file is served only if upstream gave this caller an index that lists it, or the file's headers. Its URL
+//!   and digest come from an index, never from the request.
+//! - Credentials go only to the upstream for which the client has sent them (`tarballs.rs`).
 
 mod crates;
 mod listing;
@@ -12,34 +16,36 @@ mod npm;
 mod pypi;
 mod request;
 mod simple;
+mod tarballs;
 
 use std::sync::Arc;
 
 use anyhow::Context as _;
 use axum::Router;
+use axum::body::Body;
 use axum::extract::State;
 use axum::http::{HeaderMap, Method, StatusCode, Uri};
-use axum::response::{IntoResponse as _, Redirect, Response};
+use axum::response::Response;
+use reqwest::Url;
 use velo_config::Ecosystem;
 use velo_serving::ApiError;
 use velo_upstream::mirror::{Mirror, MirrorError};
 
 use self::listing::Listings;
-use self::request::{Request, Upstream, decode};
+use self::request::{Endpoint, Request, Upstream, decode};
 
-struct Endpoint {
-    mirror: Arc<Mirror>,
-    upstreams: Vec<Upstream>,
-    listings: Listings,
-    revalidate_s: u32,
-}
+/// The indexes that have no private packages.
+const PUBLIC_HOSTS: [&str; 4] = ["pypi.org", "test.pypi.org", "download.pytorch.org", "index.crates.io"];
 
 /// Returns the routes for `packages.listen`. Fails if the URL of an upstream is invalid.
 pub fn router(mirror: Arc<Mirror>, settings: &velo_config::Packages) -> anyhow::Result<Router> {
     let upstreams = settings.upstreams().map(|(ecosystem, name, url)| {
-        let url = format!("{}/", url.trim_end_matches('/')).parse();
+        let url = Url::parse(&format!("{}/", url.trim_end_matches('/')));
         let url = url.with_context(|| format!("{}: the URL of `{name}` is invalid", ecosystem.key()))?;
-        Ok(Upstream { ecosystem, name: name.to_owned(), url })
+        let is_public = settings.public.iter().any(|public| public == name)
+            || url.host_str().is_some_and(|host| PUBLIC_HOSTS.contains(&host));
+        let scopes = settings.scopes_of(name).map(str::to_owned).collect();
+        Ok(Upstream { ecosystem, name: name.to_owned(), url, is_public, scopes })
     });
     let upstreams = upstreams.collect::<anyhow::Result<_>>()?;
     let endpoint =
@@ -52,40 +58,33 @@ async fn handle(
     method: Method,
     uri: Uri,
     headers: HeaderMap,
+    body: Body,
 ) -> Result<Response, MirrorError> {
-    let Endpoint { mirror, upstreams, listings, revalidate_s } = &*endpoint;
-    let request = |upstream| Request {
-        mirror,
-        listings,
-        upstream,
-        revalidate_s: *revalidate_s,
-        method: &method,
-        headers: &headers,
-    };
     let (path, is_read) = (decode(uri.path()), method == Method::GET || method == Method::HEAD);
-    if let Some(tarball) = npm::Tarball::parse(&path).filter(|_| is_read) {
-        return tarball.serve(&request(tarball.upstream(upstreams, &headers)?)).await;
+    if is_read && tarballs::is_tarball(&path, &headers) {
+        return Box::pin(tarballs::serve(&endpoint, &method, &uri, &headers)).await;
     }
-    let (name, rest) = path.trim_start_matches('/').split_once('/').unwrap_or_default();
-    let upstream = upstreams.iter().find(|upstream| upstream.name == name).ok_or_else(|| {
-        let paths: Vec<_> = upstreams.iter().map(|upstream| format!("/{}/", upstream.name)).collect();
+    let (name, raw_rest) = uri.path().trim_start_matches('/').split_once('/').unwrap_or_default();
+    let upstream = endpoint.upstreams.iter().find(|upstream| upstream.name == name).ok_or_else(|| {
+        let paths: Vec<_> =
+            endpoint.upstreams.iter().map(|upstream| format!("/{}/", upstream.name)).collect();
         ApiError::not_found(format!("no upstream has this path: the mirror serves {}", paths.join(", ")))
     })?;
+    let (request, rest) = (Request::new(&endpoint, upstream, &method, &uri, &headers), decode(raw_rest));
     match upstream.ecosystem {
-        // Audits and searches cannot be cached.
-        Ecosystem::Npm if rest.starts_with("-/") => {
-            let mut url = upstream.url.clone();
-            url.set_path(&format!("{}{rest}", upstream.url.path()));
-            url.set_query(uri.query());
-            Ok(Redirect::temporary(url.as_str()).into_response())
-        }
+        Ecosystem::Npm => match npm::Metadata::parse(&rest).filter(|_| is_read && uri.query().is_none()) {
+            Some(metadata) => {
+                tarballs::note_owner(&request).await;
+                metadata.serve(&request).await
+            }
+            None => request.pass(raw_rest, body).await,
+        },
         _ if !is_read => {
-            let message = "the mirror is read-only: publish to the upstream registry";
+            let message = "this index is read-only: publish to the upstream registry";
             Err(ApiError::new(StatusCode::METHOD_NOT_ALLOWED, "invalid", message).into())
         }
-        Ecosystem::Pypi => pypi::serve(&request(upstream), rest).await,
-        Ecosystem::Npm => npm::serve_packument(&request(upstream), rest).await,
-        Ecosystem::Crates => crates::serve(&request(upstream), rest).await,
+        Ecosystem::Pypi => pypi::serve(&request, &rest, raw_rest).await,
+        Ecosystem::Crates => crates::serve(&request, &rest).await,
     }
 }
 

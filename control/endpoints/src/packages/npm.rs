@@ -1,27 +1,35 @@
-//! The routes of an npm registry: the package document ("packument") and `PACKAGE/-/FILE.tgz`.
+//! The routes of an npm registry: the package document ("packument"), `PACKAGE/VERSION` and `PACKAGE/-/FILE.tgz`.
 //!
-//! Packuments are passed on unchanged. npm copies their tarball URLs into the lock file, and replaces the host
-//! with that of its registry only for the download.
+//! Clients treat the tarball URLs in these documents differently, and lock files must not change:
+//!
+//! | client | its lock file has | it gets |
+//! |---|---|---|
+//! | npm | the URL, whose host it replaces only for the download | upstream's URLs |
+//! | Yarn 1, and unknown clients | the URL, which it then requests | upstream's URLs |
+//! | pnpm, later Yarns | only a URL that is not the usual one of its registry | the mirror's usual URLs |
+//! | Corepack, which reads versions | nothing | the mirror's usual URLs |
 
 use std::collections::HashMap;
 
-use axum::http::{HeaderMap, header};
+use axum::http::header;
 use axum::response::Response;
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use reqwest::Url;
 use serde::Deserialize;
 use serde_json::Value;
-use velo_config::Ecosystem;
-use velo_serving::ApiError;
+use velo_serving::base_url;
 use velo_upstream::mirror::{Checksum, MirrorError};
 
-use super::listing::{Artifact, Listing};
-use super::request::{Request, Upstream, decode, is_name};
+use super::listing::{self, Artifact, Listing};
+use super::request::{Request, decode, is_name};
 
-const FULL: &str = "application/json";
+pub(super) const FULL: &str = "application/json";
 const ABBREVIATED: &str = "application/vnd.npm.install-v1+json";
 const ACCEPT_ABBREVIATED: &str = "application/vnd.npm.install-v1+json; q=1.0, application/json; q=0.8, */*";
+
+/// The starts of the `User-Agent` of pnpm, and of the HTTP library of Yarn 2 and later.
+const AGENTS_WITH_USUAL_URLS: [&str; 2] = ["pnpm/", "got "];
 
 /// Returns the upstream path of a packument, or `None` for an invalid package name.
 pub(super) fn packument_path(package: &str) -> Option<String> {
@@ -31,18 +39,74 @@ pub(super) fn packument_path(package: &str) -> Option<String> {
     }
 }
 
-pub(super) async fn serve_packument(request: &Request<'_>, package: &str) -> Result<Response, MirrorError> {
-    let path = packument_path(package).ok_or_else(|| request.not_found(package))?;
-    let wants_abbreviated = request.header(header::ACCEPT).is_some_and(|accept| accept.contains(ABBREVIATED));
-    let document = request.index(&path, if wants_abbreviated { ACCEPT_ABBREVIATED } else { FULL }).await?;
-    let is_abbreviated = document.header("content-type").is_some_and(|kind| kind.starts_with(ABBREVIATED));
-    Ok(request.respond(if is_abbreviated { ABBREVIATED } else { FULL }, document.body))
+/// Moves the tarballs that have their usual URL in the folder `from` to the folder `to`. A packument can have tens of
+/// megabytes, so it is not parsed.
+pub(super) fn move_tarballs(text: &str, from: &str, to: &str) -> String {
+    const KEY: &str = "\"tarball\"";
+    let mut parts = text.split(KEY);
+    let mut moved = parts.next().unwrap_or_default().to_owned();
+    for part in parts {
+        let value =
+            part.trim_start().strip_prefix(':').and_then(|value| value.trim_start().strip_prefix('"'));
+        let rest = value.and_then(|url| url.strip_prefix(from));
+        match rest.filter(|rest| rest.split('"').next().is_some_and(|file| !file.contains(['/', '?']))) {
+            Some(rest) => moved.extend([KEY, ":\"", to, rest]),
+            None => moved.extend([KEY, part]),
+        }
+    }
+    moved
+}
+
+/// A packument, or the document of one version or tag.
+pub(super) struct Metadata<'a> {
+    package: &'a str,
+    upstream_path: String,
+    is_version: bool,
+}
+
+impl<'a> Metadata<'a> {
+    pub(super) fn parse(path: &'a str) -> Option<Self> {
+        if let Some(upstream_path) = packument_path(path) {
+            return Some(Self { package: path, upstream_path, is_version: false });
+        }
+        // The registry's other services are below `-/`.
+        let (package, version) =
+            path.rsplit_once('/').filter(|(package, version)| *package != "-" && is_name(version))?;
+        Some(Self {
+            package,
+            upstream_path: format!("{}/{version}", packument_path(package)?),
+            is_version: true,
+        })
+    }
+
+    pub(super) async fn serve(&self, request: &Request<'_>) -> Result<Response, MirrorError> {
+        let wants_abbreviated =
+            request.header(header::ACCEPT).is_some_and(|accept| accept.contains(ABBREVIATED));
+        let accept = if wants_abbreviated { ACCEPT_ABBREVIATED } else { FULL };
+        let document = request.index(&self.upstream_path, accept).await?;
+        let is_abbreviated =
+            document.header("content-type").is_some_and(|kind| kind.starts_with(ABBREVIATED));
+        let (kind, agent) = (
+            if is_abbreviated { ABBREVIATED } else { FULL },
+            request.header(header::USER_AGENT).unwrap_or_default(),
+        );
+        if !self.is_version && !AGENTS_WITH_USUAL_URLS.iter().any(|start| agent.starts_with(start)) {
+            return Ok(request.respond(kind, document.body));
+        }
+        let (upstream, base) = (request.upstream, base_url(request.headers).replace(['"', '\\'], ""));
+        let from = format!("{}{}/-/", upstream.url, self.package);
+        let to = format!("{base}/{}/{}/-/", upstream.name, self.package);
+        let rewrite =
+            move |body: &[u8], _: &Url| Ok(move_tarballs(&String::from_utf8_lossy(body), &from, &to));
+        let text = listing::parse(&document, rewrite).await?;
+        Ok(request.respond(kind, document.rewritten(text)))
+    }
 }
 
 /// The parts of a tarball's path.
 pub(super) struct Tarball<'a> {
     /// The part before the package, with slashes at both ends.
-    prefix: &'a str,
+    pub(super) prefix: &'a str,
     package: &'a str,
     file: &'a str,
 }
@@ -56,36 +120,10 @@ impl<'a> Tarball<'a> {
         Some(Self { prefix, package, file: file.rsplit('/').next()? })
     }
 
-    /// Selects the upstream. Depending on its version and settings, npm requests a tarball under the
-    /// mirror's path, under the upstream's own path, or under both.
-    pub(super) fn upstream<'u>(
-        &self,
-        upstreams: &'u [Upstream],
-        headers: &HeaderMap,
-    ) -> Result<&'u Upstream, ApiError> {
-        let mut candidates: Vec<_> =
-            upstreams.iter().filter(|upstream| upstream.ecosystem == Ecosystem::Npm).collect();
-        if candidates.len() > 1 {
-            candidates.retain(|Upstream { name, url, .. }| {
-                let path = decode(url.path());
-                [format!("/{name}/"), format!("/{name}{path}"), path]
-                    .iter()
-                    .any(|prefix| prefix == self.prefix)
-            });
-        }
-        // A guess could send the credentials for one registry to another.
-        if candidates.len() > 1 && headers.contains_key(header::AUTHORIZATION) {
-            return Err(ApiError::invalid(
-                "this path fits several upstreams of `packages.npm`: use a current npm",
-            ));
-        }
-        candidates
-            .first()
-            .copied()
-            .ok_or_else(|| ApiError::not_found("no upstream of `packages.npm` has this path"))
-    }
-
     pub(super) async fn serve(&self, request: &Request<'_>) -> Result<Response, MirrorError> {
+        if let Some(result) = request.serve_known_file().await {
+            return result;
+        }
         let path = packument_path(self.package).ok_or_else(|| request.not_found(self.package))?;
         let artifact = request.find(&path, ACCEPT_ABBREVIATED, list_files, self.file).await?;
         request.serve_file(artifact.ok_or_else(|| request.not_found(self.file))?, false).await

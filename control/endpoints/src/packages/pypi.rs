@@ -3,6 +3,7 @@
 //! uv converts between the URLs of a lock file and those of a mirror by replacing a prefix, and requests a
 //! locked file without its index. So the project of a file is derived from the file's name.
 
+use axum::body::Body;
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse as _, Redirect, Response};
 use reqwest::Url;
@@ -20,7 +21,12 @@ const ACCEPT: &str =
 /// Maximum number of projects that are tried for one file.
 const MAX_CANDIDATES: usize = 3;
 
-pub(super) async fn serve(request: &Request<'_>, path: &str) -> Result<Response, MirrorError> {
+/// `raw_path` is the encoded form of `path`.
+pub(super) async fn serve(
+    request: &Request<'_>,
+    path: &str,
+    raw_path: &str,
+) -> Result<Response, MirrorError> {
     match path.split_once('/') {
         Some(("files", path)) => serve_file(request, path).await,
         Some(("simple", name)) if is_name(name) => {
@@ -28,6 +34,9 @@ pub(super) async fn serve(request: &Request<'_>, path: &str) -> Result<Response,
         }
         Some(("simple", name)) if name.strip_suffix('/').is_some_and(is_name) => {
             serve_page(request, normalize(name.trim_end_matches('/'))).await
+        }
+        Some(("simple", _)) => {
+            request.pass(raw_path.split_once('/').unwrap_or_default().1, Body::empty()).await
         }
         _ => Err(ApiError::not_found(format!(
             "project pages are at /{}/simple/PROJECT/",
@@ -83,6 +92,9 @@ async fn serve_page(request: &Request<'_>, project: String) -> Result<Response, 
 }
 
 async fn serve_file(request: &Request<'_>, path: &str) -> Result<Response, MirrorError> {
+    if let Some(result) = request.serve_known_file().await {
+        return result;
+    }
     let mut failure = None;
     for project in candidate_projects(path) {
         match request.find(&format!("{project}/"), ACCEPT, list_files, &format!("/{path}")).await {

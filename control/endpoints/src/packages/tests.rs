@@ -1,7 +1,10 @@
 //! Formats and paths that the system tests with real clients do not produce.
 
+use aws_lc_rs::digest::{SHA1_FOR_LEGACY_USE_ONLY, digest};
+use axum::http::header::{AUTHORIZATION, ETAG, HOST, USER_AGENT};
+use axum::response::IntoResponse as _;
+use parking_lot::Mutex;
 use proptest::prelude::*;
-use reqwest::Url;
 use serde_json::json;
 use velo_remote::mock;
 use velo_upstream::mirror::Checksum;
@@ -13,39 +16,113 @@ fn page_url() -> Url {
     "https://index.example/simple/a/".parse().expect("a URL")
 }
 
-#[tokio::test]
-async fn a_listed_file_needs_its_own_permission() {
-    use axum::http::header::AUTHORIZATION;
+/// Starts a mirror with these settings, and returns its URL.
+async fn start(mirror: &Arc<Mirror>, settings: velo_config::Packages) -> String {
+    let routes = router(Arc::clone(mirror), &settings).expect("valid settings");
+    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("a free port");
+    let url = format!("http://{}", listener.local_addr().expect("an address"));
+    tokio::spawn(async move { axum::serve(listener, routes).await });
+    url
+}
 
-    let (nodes, _net) = crate::tests::cluster(1, None).await;
-    let server = mock::serve(|request| {
-        let mut response = mock::file(&request, b"wheel", &[]);
-        if request.header(AUTHORIZATION) != "alice" {
-            *response.status_mut() = StatusCode::FORBIDDEN;
-        }
-        response
-    })
-    .await;
-    let upstream =
-        Upstream { ecosystem: Ecosystem::Pypi, name: "pypi".to_owned(), url: server.parse().expect("a URL") };
-    for (caller, expected) in [(Some("alice"), 200), (Some("bob"), 403), (None, 403)] {
-        let mut headers = HeaderMap::new();
-        if let Some(caller) = caller {
-            headers.insert(AUTHORIZATION, caller.parse().expect("a valid header value"));
-        }
-        let request = Request {
-            mirror: &nodes[0].services.mirror,
-            listings: &Listings::default(),
-            upstream: &upstream,
-            revalidate_s: 60,
-            method: &Method::GET,
-            headers: &headers,
-        };
-        let (url, checksum) = (format!("{server}/a-1.whl"), Some(Checksum::of(b"wheel")));
-        let result = request.serve_file(listing::Artifact { url, checksum, size_bytes: None }, false).await;
-        let status = result.map_or_else(|error| error.status(), |response| response.status());
-        assert_eq!(status.as_u16(), expected, "{caller:?}");
+async fn get(url: String, token: &str, agent: &str) -> (u16, String) {
+    let mut request = velo_remote::client().get(url).header(USER_AGENT, agent);
+    if !token.is_empty() {
+        request = request.header(AUTHORIZATION, token);
     }
+    let response = request.send().await.expect("a response");
+    (response.status().as_u16(), response.text().await.expect("a body"))
+}
+
+/// The method, target and credentials of each request.
+type Log = Arc<Mutex<Vec<String>>>;
+
+/// Starts an npm registry with one package, whose tarball needs credentials that start with `owner`.
+async fn registry(package: &'static str, owner: &'static str) -> (String, Log) {
+    let log = Log::default();
+    let requests = Arc::clone(&log);
+    let url = mock::serve(move |request| {
+        let (token, path) = (request.header(AUTHORIZATION), decode(&request.target[1..]));
+        requests.lock().push(format!("{} {path} {token}", request.method));
+        let tarball = format!("{package}/-/tool-1.tgz");
+        let shasum = hex::encode(digest(&SHA1_FOR_LEGACY_USE_ONLY, package.as_bytes()));
+        let dist =
+            json!({ "tarball": format!("http://{}/{tarball}", request.header(HOST)), "shasum": shasum });
+        if path == package {
+            axum::Json(json!({ "versions": { "1": { "dist": dist } } })).into_response()
+        } else if path == "-/whoami" {
+            token.to_owned().into_response()
+        } else if path != tarball {
+            StatusCode::NOT_FOUND.into_response()
+        } else if token.starts_with(owner) {
+            mock::file(&request, package.as_bytes(), &[(ETAG, "\"1\"")])
+        } else {
+            StatusCode::FORBIDDEN.into_response()
+        }
+    });
+    (url.await, log)
+}
+
+#[tokio::test]
+async fn a_listed_file_needs_its_own_permission_and_costs_a_new_token_one_request() {
+    let (nodes, _net) = crate::tests::cluster(1, None).await;
+    let (upstream, log) = registry("tool", "job").await;
+    let mirror =
+        start(&nodes[0].services.mirror, velo_config::Packages { npm: vec![upstream], ..Default::default() })
+            .await;
+    for (token, expected) in [("job1", 200), ("stranger", 403), ("", 403), ("job2", 200)] {
+        log.lock().clear();
+        assert_eq!(
+            get(format!("{mirror}/npm/tool/-/tool-1.tgz"), token, "npm/11").await.0,
+            expected,
+            "{token}"
+        );
+    }
+    assert_eq!(*log.lock(), ["HEAD tool/-/tool-1.tgz job2"]);
+    assert_eq!(get(format!("{mirror}/npm/-/whoami"), "job3", "npm/11").await, (200, "job3".to_owned()));
+    for (agent, is_moved) in [("npm/11", false), ("yarn/1.22", false), ("pnpm/10 npm/?", true)] {
+        let (_, packument) = get(format!("{mirror}/npm/tool"), "", agent).await;
+        assert_eq!(packument.contains(&format!("{mirror}/npm/tool/-/tool-1.tgz")), is_moved, "{agent}");
+    }
+}
+
+#[tokio::test]
+async fn credentials_never_go_to_a_guessed_npm_upstream() {
+    let (nodes, _net) = crate::tests::cluster(1, None).await;
+    let ((public, public_log), (company, _)) =
+        (registry("@open/tool", "").await, registry("@team/tool", "secret").await);
+    let npm = vec![public, format!("company={company}")];
+    let settings = velo_config::Packages { npm, ..Default::default() };
+    let mirror = start(&nodes[0].services.mirror, settings.clone()).await;
+    let tarball = async |mirror: &str, prefix, scope, token| {
+        get(format!("{mirror}{prefix}/@{scope}/tool/-/tool-1.tgz"), token, "npm/11").await
+    };
+    // npm 11 puts the path of its default registry first, and npm 10 does not.
+    for prefix in ["/npm", ""] {
+        let (status, text) = tarball(&mirror, prefix, "team", "secret1").await;
+        assert!(status == 400 && text.contains("packages.npm_scopes"), "{status} {text}");
+        assert_eq!(tarball(&mirror, prefix, "open", "secret1").await.0, 200);
+        assert_eq!(get(format!("{mirror}/company/@team%2ftool"), "secret2", "npm/11").await.0, 200);
+        assert_eq!(tarball(&mirror, prefix, "team", "secret2").await, (200, "@team/tool".to_owned()));
+    }
+    assert_eq!(get(format!("{mirror}/npm/download/@team/tool/1"), "", "npm/11").await.0, 404);
+    let npm_scopes = vec!["@team=company".to_owned()];
+    let mirror =
+        start(&nodes[0].services.mirror, velo_config::Packages { npm_scopes, ..settings.clone() }).await;
+    assert_eq!(tarball(&mirror, "/npm", "team", "secret3").await.0, 200);
+    let mirror = start(
+        &nodes[0].services.mirror,
+        velo_config::Packages { public: vec!["npm".to_owned()], ..settings },
+    )
+    .await;
+    assert_eq!(get(format!("{mirror}/npm/@open%2ftool"), "secret4", "pip/25").await.0, 200);
+    assert!(public_log.lock().iter().all(|line| !line.contains("secret")), "{public_log:?}");
+}
+
+#[test]
+fn only_usual_tarball_urls_move() {
+    let text = r#"{"tarball" : "A/t-1.tgz", "readme": "\"tarball\":\"A/t\"", "x": {"tarball":"A/1/t.tgz"}}"#;
+    assert_eq!(npm::move_tarballs(text, "A/", "B/"), text.replace(r#" : "A/"#, r#":"B/"#));
 }
 
 #[test]
@@ -79,27 +156,6 @@ fn the_form_with_the_highest_quality_wins() {
     assert!(pypi::prefers_json("text/html; q=0.01, application/vnd.pypi.simple.v1+json"));
     assert!(!pypi::prefers_json("text/html, application/vnd.pypi.simple.v1+json;q=0.5"));
     assert!(!pypi::prefers_json("*/*"));
-}
-
-#[test]
-fn credentials_never_go_to_a_guessed_npm_upstream() {
-    let upstreams = [("npm", "a.example/"), ("second", "b.example/"), ("corp", "c.example/npm/repo/")].map(
-        |(name, url)| Upstream {
-            ecosystem: Ecosystem::Npm,
-            name: name.into(),
-            url: format!("https://{url}").parse().expect("a URL"),
-        },
-    );
-    let headers = HeaderMap::from_iter([(axum::http::header::AUTHORIZATION, 1.into())]);
-    for (path, expected) in [
-        ("/npm/@s/a/-/a-1.tgz", Some("npm")),
-        ("/npm/repo/a/-/a-1.tgz", Some("corp")),
-        ("/corp/npm/repo/@s/a/-/@s/a-1.tgz", Some("corp")),
-        ("/npm/-/npm-1.tgz", None),
-    ] {
-        let upstream = npm::Tarball::parse(path).expect("a tarball").upstream(&upstreams, &headers);
-        assert_eq!(upstream.ok().map(|upstream| upstream.name.as_str()), expected, "{path}");
-    }
 }
 
 #[test]

@@ -1,11 +1,8 @@
-//! Records of the access that the hub gave to each caller. They are used while the hub is unreachable.
+//! The hub's items and scopes in the record of access ([`crate::access`]).
 //!
-//! A *grant* covers one item of one commit, such as a file, and can hold the hub's response. A *right* covers
-//! a repository, but applies only to public commits: other callers can add commits to the cache after this
+//! A grant covers one item of one commit, such as a file, and a revocation covers a repository. A *right* also
+//! covers a repository, but applies only to public commits: other callers can add commits to the cache after this
 //! caller has lost its access. The records of the anonymous caller count for everybody.
-//!
-//! A *revocation* is the time of the caller's last refusal, and invalidates all its older grants for the
-//! repository. Times come from the clocks of the nodes that wrote the records.
 
 use std::sync::Arc;
 
@@ -14,8 +11,8 @@ use serde::de::DeserializeOwned;
 use velo_proto::readers::Key;
 use velo_runtime::now_ms;
 
-use super::records::{FILE_PREFIX, REVOCATION_PREFIX, RecordStore, key, timed_record};
 use super::{Repo, Upstream, View};
+use crate::access::{FILE_PREFIX, Permit, REVOCATION_PREFIX, RecordStore};
 
 /// A permission for a repository. The names are part of stored keys.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -43,6 +40,12 @@ pub(super) enum Item<'a> {
     Catalog(&'a str),
 }
 
+/// Returns the key of a record about a repository. It does not include the caller's token.
+pub(super) fn key(hub: &Upstream, repo: &Repo, subject: &str) -> Key {
+    let text = format!("{}\n{}/{}\n{subject}", hub.endpoint, repo.kind, repo.name);
+    *blake3::hash(text.as_bytes()).as_bytes()
+}
+
 fn caller_key(hub: &Upstream, repo: &Repo, subject: &str) -> Key {
     key(hub, repo, &format!("{subject}\n{}", hub.caller_id()))
 }
@@ -51,7 +54,7 @@ fn right_key(hub: &Upstream, repo: &Repo, right: Right) -> Key {
     caller_key(hub, repo, &format!("{right:?}"))
 }
 
-fn grant_key(View { hub, repo, commit }: View<'_>, item: Item<'_>) -> Key {
+fn permit(View { hub, repo, commit }: View<'_>, item: Item<'_>) -> Permit {
     let subject = match item {
         Item::Commit => "commit".to_owned(),
         Item::File(path) => format!("file {path}"),
@@ -64,7 +67,7 @@ fn grant_key(View { hub, repo, commit }: View<'_>, item: Item<'_>) -> Key {
     if matches!(item, Item::File(_)) {
         key[..FILE_PREFIX.len()].copy_from_slice(&FILE_PREFIX);
     }
-    key
+    Permit { grant: key, revocation: revocation_key(hub, repo) }
 }
 
 fn revocation_key(hub: &Upstream, repo: &Repo) -> Key {
@@ -98,15 +101,19 @@ impl RecordStore {
 
     /// Revokes all grants of a caller after a refusal. A gated repository stays visible.
     pub(super) async fn revoke(self: &Arc<Self>, hub: &Upstream, repo: &Repo, stays_visible: bool) {
-        // Also for a caller without local records: some may have been evicted, or be stored on other nodes.
-        self.put(revocation_key(hub, repo), now_ms().to_le_bytes().to_vec()).await;
+        self.set_revoked(revocation_key(hub, repo), now_ms()).await;
         self.set_right(hub, repo, Right::Reads, false).await;
         if !stays_visible {
             self.set_right(hub, repo, Right::Sees, false).await;
         }
     }
 
-    pub(super) async fn grant(self: &Arc<Self>, view: View<'_>, item: Item<'_>, response: impl Serialize) {
+    pub(super) async fn grant(
+        self: &Arc<Self>,
+        view: View<'_>,
+        item: Item<'_>,
+        response: impl Serialize + Send,
+    ) {
         self.grant_at(now_ms(), view, item, response).await;
     }
 
@@ -117,11 +124,10 @@ impl RecordStore {
         approved_ms: u64,
         view: View<'_>,
         item: Item<'_>,
-        response: impl Serialize,
+        response: impl Serialize + Send,
     ) {
-        let record = timed_record(approved_ms, response);
         self.set_right(view.hub, view.repo, Right::Sees, true).await;
-        self.put(grant_key(view, item), record).await;
+        self.set_response(permit(view, item), approved_ms, response).await;
     }
 
     /// The response in a grant that is newer than the caller's last refusal.
@@ -131,14 +137,8 @@ impl RecordStore {
         item: Item<'_>,
     ) -> Option<T> {
         for hub in &effective_callers(view.hub) {
-            let Some(record) = self.get_newest(&grant_key(View { hub, ..view }, item)).await else {
-                continue;
-            };
-            let revoked_ms = self.revoked_ms(&revocation_key(hub, view.repo)).await;
-            if let Ok((granted_ms, response)) = serde_json::from_slice::<(u64, T)>(&record)
-                && granted_ms > revoked_ms
-            {
-                return Some(response);
+            if let Some(grant) = self.newest_grant(permit(View { hub, ..view }, item)).await {
+                return Some(grant.response);
             }
         }
         None

@@ -3,6 +3,7 @@
 
 use reqwest::header::{HeaderMap, HeaderName, HeaderValue};
 use reqwest::{Response, StatusCode};
+use velo_remote::health::Signal;
 use velo_remote::{HttpFile, RemoteError};
 
 /// The headers of an error response that clients read.
@@ -55,6 +56,16 @@ impl HubError {
         match &self.response {
             Some(response) => response.status.is_server_error() || self.is_rate_limit(),
             None => self.error.is_transient(),
+        }
+    }
+
+    /// Returns the evidence about the hub's health.
+    pub(super) fn signal(&self) -> Signal {
+        match &self.response {
+            _ if !self.is_unavailable() => Signal::Up,
+            Some(response) => Signal::of(response.status, &response.headers),
+            None if self.is_rate_limit() => Signal::Limited(None),
+            None => Signal::NoResponse,
         }
     }
 

@@ -10,8 +10,7 @@ use std::time::Duration;
 use serde_json::Value;
 use velo_remote::RemoteError;
 
-use super::access::Item;
-use super::records::key;
+use super::access::{Item, key};
 use super::{HubClient, HubError, HubFile, HubTree, PERMISSION_TTL, Page, View, form_encoded};
 
 /// Entries on one page of the hub.
@@ -134,7 +133,9 @@ impl HubClient {
         if let Some(tree) = self.cached_tree(view, "") {
             return Some(tree);
         }
-        if self.is_down(hub) || self.is_large(hub, repo) || self.unlisted.get(name, PERMISSION_TTL).is_some()
+        if hub.health().is_down()
+            || self.is_large(hub, repo)
+            || self.unlisted.get(name, PERMISSION_TTL).is_some()
         {
             return None;
         }
@@ -161,7 +162,7 @@ impl HubClient {
             return Ok(tree);
         }
         // A listing can take minutes, so a slow response does not count as an outage here.
-        if self.is_down(hub)
+        if hub.health().is_down()
             && let Some(tree) = self.stored_tree(view, open, folder).await
         {
             return Ok(tree);

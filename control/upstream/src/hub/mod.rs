@@ -1,7 +1,7 @@
 //! The caching client for the Hugging Face hub.
 //!
 //! [`HubClient`] looks up revisions (`revisions.rs`), listings (`listings.rs`) and files (`files.rs`). It
-//! stores the responses (`records.rs`) and the callers that received them (`access.rs`) for offline use.
+//! stores the responses and the callers that received them (`access.rs`) for offline use.
 //! `catalog.rs` has the responses that belong to no commit, such as the list of branches.
 //!
 //! **Architecture invariant:** a caller gets a file only if the hub gave that caller this very file, or
@@ -16,26 +16,24 @@ mod files;
 mod head;
 mod listings;
 mod namespace;
-pub(crate) mod records;
 mod repo;
 mod revisions;
 mod tree;
 mod upstream;
 mod urls;
 
-use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
+use velo_remote::health::{Outage, Signal};
 use velo_runtime::bounded::BoundedCache;
 use velo_runtime::keyed_lock::KeyedLock;
 
 pub(crate) use budget::ClusterBudget;
 pub use error::{ERROR_HEADERS, HubError, NO_ENTRY, NO_REVISION};
 pub use listings::{ListRequest, PAGE_ENTRIES, Selection};
-pub(crate) use records::RecordStore;
 pub(crate) use repo::relative_path;
 pub use repo::{
     Repo, RevisionPath, form_encoded, is_commit, is_revision, kind, percent_decode, selects_fields,
@@ -46,11 +44,8 @@ pub use upstream::{HubFile, PUBLIC_HUB_URL, Page, ResolvedPath, Upstream};
 pub use urls::points_to;
 
 use self::namespace::Namespace;
+use crate::access::RecordStore;
 
-/// Time for which stored responses are preferred after the hub has failed.
-const OUTAGE_BACKOFF: Duration = Duration::from_secs(15);
-/// Time after which a stored response replaces a pending one. Clients wait for 10 s.
-const FALLBACK_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time for which a permission counts without a new request.
 const PERMISSION_TTL: Duration = Duration::from_secs(60);
 
@@ -73,7 +68,7 @@ impl View<'_> {
 }
 
 fn cache_key(hub: &Upstream, repo: &Repo, item: &str) -> blake3::Hash {
-    records::key(hub, repo, &format!("{} {item}", hub.caller_id())).into()
+    access::key(hub, repo, &format!("{} {item}", hub.caller_id())).into()
 }
 
 /// A memory cache that knows the age of its entries.
@@ -110,8 +105,6 @@ pub struct HubClient {
     pub namespace: Namespace,
     /// Time for which the commit of a branch counts as current.
     revalidate_after: Duration,
-    /// The time of the last outage of each hub.
-    outages: Mutex<HashMap<String, Instant>>,
     /// Descriptions of revisions, by name and query.
     descriptions: Cache<Revision, 16>,
     /// The commits of branches and tags.
@@ -140,7 +133,6 @@ impl HubClient {
             records: Arc::new(records),
             namespace: Namespace::new(config),
             revalidate_after: Duration::from_secs(config.revalidate_s),
-            outages: Mutex::default(),
             descriptions: Cache::new(),
             commits: Cache::new(),
             open_commits: Cache::new(),
@@ -152,14 +144,6 @@ impl HubClient {
             denials: Cache::new(),
             requests: KeyedLock::default(),
         }
-    }
-
-    fn is_down(&self, hub: &Upstream) -> bool {
-        self.outages.lock().get(&hub.endpoint).is_some_and(|since| since.elapsed() < OUTAGE_BACKOFF)
-    }
-
-    fn set_down(&self, hub: &Upstream) {
-        self.outages.lock().insert(hub.endpoint.clone(), Instant::now());
     }
 
     fn is_large(&self, hub: &Upstream, repo: &Repo) -> bool {
@@ -195,34 +179,17 @@ impl HubClient {
         &self,
         (hub, repo): (&Upstream, &Repo),
         despite_rate_limit: impl FnOnce(&T) -> bool,
-        mut request: BoxFuture<'_, Result<T, HubError>>,
+        request: BoxFuture<'_, Result<T, HubError>>,
         stored: BoxFuture<'_, Option<T>>,
     ) -> Result<T, HubError> {
-        let was_down = self.is_down(hub);
-        let early =
-            if was_down { None } else { tokio::time::timeout(FALLBACK_TIMEOUT, &mut request).await.ok() };
-        let result = match early {
-            Some(Err(error)) if error.is_rate_limit() => {
-                return stored.await.filter(despite_rate_limit).ok_or(error);
-            }
-            Some(Err(error)) if error.is_unavailable() => {
-                self.set_down(hub);
-                return stored.await.ok_or(error);
-            }
-            Some(result) => result,
-            None => match stored.await {
-                Some(response) => {
-                    if !was_down {
-                        self.set_down(hub);
-                    }
-                    return Ok(response);
-                }
-                None => request.await,
-            },
+        let classify =
+            |result: &Result<T, HubError>| result.as_ref().map_or_else(HubError::signal, |_| Signal::Up);
+        let stored = |outage| async move {
+            stored.await.filter(|response| outage == Outage::Down || despite_rate_limit(response)).map(Ok)
         };
-        match &result {
-            Ok(_) => _ = self.outages.lock().remove(&hub.endpoint),
-            Err(error) => self.revoke_if_denied(hub, repo, error).await,
+        let result = hub.health().ask_or_recall(request, classify, stored).await;
+        if let Err(error) = &result {
+            self.revoke_if_denied(hub, repo, error).await;
         }
         result
     }

@@ -3,12 +3,12 @@
 use velo_api::HubKind;
 use velo_remote::RemoteError;
 
-use super::access::{Item, Right};
-use super::records::{key, timed_record};
+use super::access::{Item, Right, key};
 use super::{
     HubClient, HubError, Repo, ResolvedPath, Revision, RevisionPath, Upstream, View, cache_key, is_commit,
     selects_fields,
 };
+use crate::access::timed_record;
 
 /// Maximum size of a small repository's description, which lists every file.
 const MAX_SMALL_BYTES: usize = 256 << 10;
@@ -274,7 +274,7 @@ impl HubClient {
     /// offline use.
     pub(crate) async fn prepare_offline(&self, view: View<'_>, is_whole: bool) {
         let View { hub, repo, commit } = view;
-        if self.is_down(hub) {
+        if hub.health().is_down() {
             return;
         }
         if is_whole && self.is_large(hub, repo) {

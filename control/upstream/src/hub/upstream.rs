@@ -7,6 +7,7 @@ use reqwest::header::{CONTENT_TYPE, HeaderMap, LINK, USER_AGENT};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use velo_proto::payloads::{SourceFile, Version};
+use velo_remote::health::Health;
 use velo_remote::{HttpFile, RemoteError, client, redact_url, request_failed, with_retries};
 
 use super::repo::{encode_segment, has_dot_part, selects_fields};
@@ -158,6 +159,10 @@ impl Upstream {
     pub(super) fn caller_id(&self) -> String {
         let token = self.token.as_deref().unwrap_or_default();
         blake3::hash(format!("{}\n{token}", self.endpoint).as_bytes()).to_hex().to_string()
+    }
+
+    pub(super) fn health(&self) -> Health {
+        Health::of(&self.endpoint, self.token.as_ref())
     }
 
     /// The same hub for a caller without a token.

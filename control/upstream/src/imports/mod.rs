@@ -95,7 +95,8 @@ use self::pull::Puller;
 use self::reader::ReadRequest;
 use self::wants::ALL_PIECES;
 use self::witnesses::Witnesses;
-use crate::hub::{ClusterBudget, HubClient, RecordStore};
+use crate::access::RecordStore;
+use crate::hub::{ClusterBudget, HubClient};
 
 /// Size above which a node of release 0.15.0 requests a file in parts, if its server supports ranges.
 const SEGMENTED_BYTES: u64 = 64 << 20;

@@ -10,9 +10,13 @@ use tokio::time::Instant;
 use velo_object::{BlobId, NodeId};
 use velo_pacing::Backoff;
 use velo_proto::messages::{PeerRequest, PeerResponse};
-use velo_proto::mirror::{DocumentOutcome, DocumentRecord, DocumentRequest, MirrorRequest, MirrorResponse};
+use velo_proto::mirror::{
+    DocumentMethod, DocumentOutcome, DocumentRecord, DocumentRequest, MirrorRequest, MirrorResponse,
+};
 use velo_proto::readers::{READER_TIMEOUT, rank_readers};
-use velo_remote::{redact_url, server};
+use velo_remote::health::{Health, Signal};
+use velo_remote::redact_url;
+use velo_runtime::now_ms;
 use velo_serving::ApiError;
 use velo_serving::buffer::{Buffer, BufferError};
 use velo_serving::content::{as_blob, chunks};
@@ -20,15 +24,10 @@ use velo_serving::error::code;
 use velo_socket::ErrorCode;
 
 use super::error::MirrorError;
-use super::upstream::find_header;
+use super::grants::is_fresh;
+use super::upstream::{failed, find_header, signal};
 use super::{Mirror, while_velod_responds};
 
-/// Time without a response after which the last known document is served.
-const STALE_AFTER: Duration = Duration::from_secs(5);
-/// The same for a server that was already silent.
-const STALE_AGAIN_AFTER: Duration = Duration::from_secs(1);
-/// Time for which a server counts as silent after it has missed [`STALE_AFTER`].
-const SILENT_PERIOD: Duration = Duration::from_secs(30);
 /// Number of nodes that are tried before this node sends the request itself.
 const MAX_READERS: usize = 2;
 /// Time after which a failed request is not repeated on another node.
@@ -65,6 +64,17 @@ impl AsRef<[u8]> for Rewritten {
 }
 
 impl Document {
+    fn new(DocumentRecord { url, headers, blob, .. }: DocumentRecord, body: Bytes) -> Self {
+        Self { body, id: blob, url, is_stale: false, headers }
+    }
+
+    /// Returns the size of the file whose headers [`Mirror::head`] has read.
+    pub fn file_bytes(&self) -> Option<u64> {
+        let total = self.header("content-range").and_then(|range| range.rsplit('/').next());
+        // Some servers report the length of the empty response.
+        total.or(self.header("content-length"))?.parse().ok().filter(|size| *size > 0)
+    }
+
     /// Returns another form of the body. The document counts against the budget until that is sent.
     pub fn rewritten(self, text: String) -> Bytes {
         Bytes::from_owner(Rewritten { text, _source: self.body })
@@ -86,52 +96,95 @@ impl Mirror {
         Ok(document)
     }
 
-    async fn find_document(&self, request: &DocumentRequest) -> Result<Document, MirrorError> {
-        if request.max_age_s > 0
-            && let Some(grant) = self.grants.local(request).await.filter(|grant| grant.is_fresh(request))
-            && let Ok(document) = self.load(grant.record).await
-        {
-            return Ok(document);
+    /// Returns the headers of a document or file, which proves the caller's access. The refusal of a HEAD has no
+    /// body, and some servers allow only GET, so a request of the kind `fallback` follows it.
+    pub async fn head(
+        &self,
+        request: &DocumentRequest,
+        fallback: DocumentMethod,
+    ) -> Result<Document, MirrorError> {
+        let [head, other] =
+            [DocumentMethod::Head, fallback].map(|method| DocumentRequest { method, ..request.clone() });
+        let refusal = match self.document(&head).await {
+            Err(error @ MirrorError::Failed(_)) => return self.last_known(&other).await.ok_or(error),
+            Err(refusal) => refusal,
+            found => return found,
+        };
+        let result = self.document(&other).await;
+        let is_decided = result.as_ref().map_or_else(MirrorError::is_decision, |document| !document.is_stale);
+        if is_decided || !refusal.is_decision() {
+            return result.map_err(|error| if error.is_outage() { refusal } else { error });
         }
-        let host = server(&request.url);
-        let was_silent = self.silent_servers.lock().get(&host).is_some_and(|until| Instant::now() < *until);
-        let after_timeout = async {
-            tokio::time::sleep(if was_silent { STALE_AGAIN_AFTER } else { STALE_AFTER }).await;
-            self.last_known(request).await
-        };
-        let outcome = tokio::select! {
-            outcome = self.revalidate(request) => outcome,
-            Some(document) = after_timeout => {
-                // A healthy server can miss the short timeout every time, so that must not extend the period.
-                if !was_silent {
-                    self.silent_servers.lock().insert(host, Instant::now() + SILENT_PERIOD);
-                }
-                return Ok(document);
-            }
-        };
-        self.silent_servers.lock().remove(&host);
-        let error = match outcome {
-            DocumentOutcome::Found(record) => return Ok(self.load(record).await?),
-            DocumentOutcome::Refused(refusal) => MirrorError::Upstream(Box::new(refusal)),
-            DocumentOutcome::Failed(kind, reason) => {
-                ApiError::new(StatusCode::BAD_GATEWAY, code(kind).1, reason).into()
-            }
-        };
-        match error.status().as_u16() {
-            408 | 429 | 500.. => self.last_known(request).await.ok_or(error),
-            _ => Err(error),
+        if matches!(refusal.status(), StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN) {
+            self.grants.revoke(request, now_ms()).await;
+        }
+        Err(refusal)
+    }
+
+    /// Makes the caller's document for `source` also the last known response to `target`, in the same scope.
+    pub async fn copy_grant(&self, source: &DocumentRequest, target: &DocumentRequest) {
+        if let Some(grant) = self.grants.local(source).await
+            && self.grants.local(target).await.is_none_or(|known| known.response.blob != grant.response.blob)
+        {
+            self.grants.update(target, grant.time_ms, &DocumentOutcome::Found(grant.response)).await;
         }
     }
 
-    async fn last_known(&self, request: &DocumentRequest) -> Option<Document> {
-        let document = self.load(self.grants.newest(request).await?.record).await.ok()?;
+    /// Returns the document that upstream last gave to this caller, or to everybody.
+    pub async fn last_known(&self, request: &DocumentRequest) -> Option<Document> {
+        let document = self.load(self.grants.newest(request).await?).await.ok()?;
         Some(Document { is_stale: true, ..document })
+    }
+
+    async fn find_document(&self, request: &DocumentRequest) -> Result<Document, MirrorError> {
+        if request.max_age_s > 0
+            && let Some(grant) = self.grants.local(request).await.filter(|grant| is_fresh(grant, request))
+            && let Ok(document) = self.load(grant.response).await
+        {
+            return Ok(document);
+        }
+        let stored = |_| async {
+            let result = match self.last_known(request).await {
+                Some(document) => Ok(document),
+                None => Err(MirrorError::repeated(self.grants.refusal(request).await?)),
+            };
+            Some((Signal::Unrelated, result))
+        };
+        let health = Health::of(&request.url, request.authorization.as_ref());
+        health.ask_or_recall(Box::pin(self.current(request)), |(signal, _)| *signal, stored).await.1
+    }
+
+    /// Returns upstream's present response. A document for which the store has no room is only passed on.
+    async fn current(&self, request: &DocumentRequest) -> (Signal, Result<Document, MirrorError>) {
+        let (mut outcome, mut body) = (self.revalidate(request).await, None);
+        if let DocumentOutcome::Found(record) = &outcome
+            && let Ok(document) = self.load(record.clone()).await
+        {
+            return (Signal::Up, Ok(document));
+        }
+        if matches!(outcome, DocumentOutcome::Found(_) | DocumentOutcome::Failed(ErrorCode::Full, _)) {
+            self.peers.metrics.mirror_passed_requests.inc();
+            let download = self.revalidator.upstream.download(request, None).await;
+            (outcome, body) = download.unwrap_or_else(|error| (failed(&error), None));
+        }
+        let signal = signal(&outcome);
+        let result = match outcome {
+            DocumentOutcome::Found(record) => {
+                Ok(Document::new(record, body.map(Bytes::from_owner).unwrap_or_default()))
+            }
+            DocumentOutcome::Refused(refusal) => Err(MirrorError::Upstream(Box::new(refusal))),
+            DocumentOutcome::Failed(kind, reason) => {
+                Err(ApiError::new(StatusCode::BAD_GATEWAY, code(kind).1, reason).into())
+            }
+        };
+        (signal, result)
     }
 
     /// Requests a revalidation from the responsible node. If that node fails, the next may have a route.
     async fn revalidate(&self, request: &DocumentRequest) -> DocumentOutcome {
         let started = Instant::now();
-        let mut nodes = rank_readers(&self.grants.key(request), self.imports.mirror_readers(&request.url));
+        let mut nodes =
+            rank_readers(&self.grants.permit(request).grant, self.imports.mirror_readers(&request.url));
         nodes.truncate(MAX_READERS);
         if !nodes.contains(&self.peers.node) {
             nodes.push(self.peers.node);
@@ -144,10 +197,8 @@ impl Mirror {
                 failure = outcome;
                 continue;
             }
-            if node != self.peers.node
-                && let Some((key, value)) = self.grants.update(request, time_ms, &outcome)
-            {
-                self.grants.records.put_local(&key, value).await;
+            if node != self.peers.node {
+                self.grants.update_local(request, time_ms, &outcome).await;
             }
             return outcome;
         }
@@ -181,8 +232,8 @@ impl Mirror {
     }
 
     /// Reads and verifies the body of a record.
-    async fn load(&self, record: DocumentRecord) -> Result<Document, ApiError> {
-        let DocumentRecord { url, headers, blob, size_bytes, text } = record;
+    async fn load(&self, mut record: DocumentRecord) -> Result<Document, ApiError> {
+        let (text, DocumentRecord { url, blob, size_bytes, .. }) = (record.text.take(), record.clone());
         let unreadable = |reason: String| {
             ApiError::new(
                 StatusCode::BAD_GATEWAY,
@@ -210,6 +261,6 @@ impl Mirror {
         if BlobId::of(&body) != blob {
             return Err(unreadable("it is damaged".to_owned()));
         }
-        Ok(Document { body, id: blob, url, is_stale: false, headers })
+        Ok(Document::new(record, body))
     }
 }

@@ -6,6 +6,9 @@ use axum::response::{IntoResponse, Response};
 use velo_proto::mirror::Refusal;
 use velo_serving::ApiError;
 
+/// Marks a refusal that is repeated in an outage.
+const STALE_HEADER: &str = "velo-stale";
+
 /// The reason why a document or file cannot be served.
 #[derive(Debug, thiserror::Error)]
 pub enum MirrorError {
@@ -24,6 +27,22 @@ fn excerpt(body: &[u8]) -> String {
 }
 
 impl MirrorError {
+    pub(super) fn repeated(mut refusal: Refusal) -> Self {
+        refusal.headers.push((STALE_HEADER.to_owned(), "upstream is unreachable".to_owned()));
+        Self::Upstream(Box::new(refusal))
+    }
+
+    /// Returns whether upstream has failed or limits the rate, and no earlier response is known.
+    pub fn is_outage(&self) -> bool {
+        matches!(self.status().as_u16(), 408 | 429 | 500..)
+    }
+
+    /// Returns whether upstream has refused this very request.
+    pub(super) fn is_decision(&self) -> bool {
+        let is_new = |refusal: &Refusal| refusal.headers.iter().all(|(name, _)| name != STALE_HEADER);
+        matches!(self, Self::Upstream(refusal) if is_new(refusal)) && !self.is_outage()
+    }
+
     /// Returns the status for the client.
     pub fn status(&self) -> StatusCode {
         match self {

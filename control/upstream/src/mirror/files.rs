@@ -9,7 +9,7 @@ use axum::http::{HeaderMap, Method, StatusCode, header};
 use axum::response::Response;
 use bytes::Bytes;
 use futures_util::TryStreamExt as _;
-use velo_object::BlobId;
+use velo_object::{BlobId, ErrorCode};
 use velo_proto::mirror::{Checksum, DocumentMethod, DocumentRequest};
 use velo_proto::payloads::{SourceFile, Version};
 use velo_serving::ApiError;
@@ -62,13 +62,34 @@ impl Mirror {
         source
     }
 
-    /// Responds to a GET or HEAD, with ranges. The endpoint must have checked the caller's access.
+    /// Returns whether this node knows the file's blob. The cluster may have evicted it since.
+    pub async fn knows_file(&self, file: &MirroredFile) -> bool {
+        self.imports.mappings.get(&file.source().key()).await.is_some()
+    }
+
+    /// Responds to a GET or HEAD, with ranges. The endpoint must have checked the caller's access. A file that the
+    /// cluster cannot store or download passes through, so that the client gets it or upstream's own error.
     pub async fn serve_file(
         &self,
         file: &MirroredFile,
         method: &Method,
         headers: &HeaderMap,
     ) -> Result<Response, MirrorError> {
+        let error = match Box::pin(self.serve_stored(file, method, headers)).await {
+            Err(error) if error.code != ErrorCode::Mismatch.name() => error,
+            result => return Ok(result?),
+        };
+        tracing::debug!(error = error.message, "a mirror passes a file through");
+        let target = (file.url.as_str(), file.authorization.as_deref());
+        self.pass_read(target, (method, headers), Some(&file.checksum)).await.map_err(|_| error.into())
+    }
+
+    async fn serve_stored(
+        &self,
+        file: &MirroredFile,
+        method: &Method,
+        headers: &HeaderMap,
+    ) -> Result<Response, ApiError> {
         // The ETag must not change when the blob's id becomes known.
         let head = |size_bytes| response_head(headers, BlobId::from_bytes(file.source().key()), size_bytes);
         let size_bytes = match file.size_bytes {

@@ -4,17 +4,20 @@
 //!   revalidates it for all that request it at the same time (`revalidator.rs`). The last response is served
 //!   while upstream is down (`documents.rs`, `grants.rs`).
 //! - A *file* has a digest. It is imported once for the cluster, and sent while it arrives (`files.rs`).
+//! - All other requests, and files that the cluster cannot store, *pass* through to upstream (`passage.rs`).
 //!
 //! **Architecture invariants:**
 //!
 //! - A caller gets only documents that upstream gave to the same credentials, or to everybody. The node has
 //!   no credentials of its own. An endpoint serves a file only after a document has proved the access.
-//! - The last byte of a response leaves only after all its bytes are known to match the digest.
+//! - The last byte of a file leaves only after all its bytes are known to match the digest. Only a range that passes
+//!   through is not checked.
 
 mod documents;
 mod error;
 mod files;
 mod grants;
+mod passage;
 mod revalidator;
 #[cfg(test)]
 mod tests;
@@ -24,15 +27,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::http::StatusCode;
-use parking_lot::Mutex;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
 use tokio::sync::Semaphore;
-use tokio::time::Instant;
 use velo_core::cluster::Cluster;
 use velo_core::peers::Peers;
 use velo_core::transfers::Transfers;
 use velo_core::velod::Velod;
 use velo_proto::mirror::{MirrorRequest, MirrorResponse};
-use velo_runtime::bounded::BoundedCache;
 use velo_serving::{ApiError, ContentReader};
 
 pub use documents::Document;
@@ -43,6 +45,7 @@ pub use velo_proto::mirror::{Checksum, DocumentMethod, DocumentRequest};
 use self::grants::Grants;
 use self::revalidator::Revalidator;
 use self::upstream::{BUDGET_BYTES, Upstream};
+use crate::access::DOCUMENT_PREFIX;
 use crate::imports::Imports;
 
 /// Interval at which a waiting request checks that velod responds.
@@ -59,14 +62,12 @@ pub struct Mirror {
     revalidator: Arc<Revalidator>,
     /// The budget of the documents that requests hold. Downloads have their own, because they cannot wait.
     budget: Arc<Semaphore>,
-    /// The servers that did not respond in time, and the time until which they get a shorter timeout.
-    silent_servers: Mutex<BoundedCache<String, Instant, 256>>,
 }
 
 impl Mirror {
     pub(crate) fn new(cluster: &Cluster, imports: Arc<Imports>, transfers: Arc<Transfers>) -> Arc<Self> {
         let peers = cluster.peers();
-        let grants = Grants { records: Arc::clone(&imports.hub_client.records), cluster: cluster.id };
+        let grants = Grants { records: Arc::clone(&imports.hub_client.records) };
         let upstream = Upstream {
             peers: peers.clone(),
             imports: Arc::clone(&imports),
@@ -77,11 +78,24 @@ impl Mirror {
             content: Arc::new(ContentReader::new(peers.velod.clone(), transfers)),
             revalidator: Revalidator::new(upstream),
             budget: Arc::new(Semaphore::new(BUDGET_BYTES)),
-            silent_servers: Mutex::default(),
             peers,
             imports,
             grants,
         })
+    }
+
+    /// Stores a fact for the cluster. It grants nothing, and may be evicted.
+    pub async fn note(&self, subject: &(impl Serialize + Sync), fact: &(impl Serialize + Sync)) {
+        let records = &self.grants.records;
+        let key = records.mirror_key(DOCUMENT_PREFIX, &("note", subject));
+        records.put(key, serde_json::to_vec(fact).expect("plain data")).await;
+    }
+
+    /// Returns a fact that any node has stored with [`Self::note`].
+    pub async fn noted<T: DeserializeOwned>(&self, subject: &(impl Serialize + Sync)) -> Option<T> {
+        let records = &self.grants.records;
+        serde_json::from_slice(&records.get(&records.mirror_key(DOCUMENT_PREFIX, &("note", subject))).await?)
+            .ok()
     }
 
     /// Handles a member's request.

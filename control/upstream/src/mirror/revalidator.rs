@@ -40,7 +40,7 @@ struct Slot {
 }
 
 pub(super) struct Revalidator {
-    upstream: Upstream,
+    pub(super) upstream: Upstream,
     epoch: Instant,
     /// By grant key and maximum age.
     slots: Mutex<HashMap<(Key, u32), Slot>>,
@@ -67,7 +67,7 @@ impl Revalidator {
     ) -> MirrorResponse {
         // A ticket from before a restart can be in the future.
         let ticket = ticket.unwrap_or(u64::MAX).min(self.now());
-        let key = (self.upstream.grants.key(request), request.max_age_s);
+        let key = (self.upstream.grants.permit(request).grant, request.max_age_s);
         let permit = (!is_local).then(|| self.waiting.try_acquire());
         let deadline = Instant::now() + WAIT;
         loop {

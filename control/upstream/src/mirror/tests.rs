@@ -54,7 +54,9 @@ async fn an_outage_keeps_only_the_access_that_upstream_last_gave() {
         (403, "b", Some("alice"), 403),
         (503, "a", Some("alice"), 503),
         (404, "public", None, 404),
-        (503, "public", None, 503),
+        (503, "public", None, 404),
+        (503, "public", Some("bob"), 503),
+        (503, "b", Some("alice"), 403),
     ];
     for step @ (upstream, path, caller, expected) in steps {
         status.store(upstream, Ordering::Relaxed);
@@ -141,20 +143,42 @@ async fn a_redirect_to_a_login_page_proves_no_access() {
 }
 
 #[tokio::test]
-async fn a_short_timeout_does_not_keep_a_server_silent() {
+async fn a_server_that_refuses_every_head_revokes_nothing() {
     let (nodes, _net) = cluster(1, None).await;
-    let mirror = &nodes[0].services.mirror;
-    let url = serve(|request| match request.index {
-        0 => "index".into_response(),
-        _ => Body::from_stream(futures_util::stream::pending::<std::io::Result<Vec<u8>>>()).into_response(),
+    let status = Arc::new(AtomicU16::new(200));
+    let current = Arc::clone(&status);
+    let server = serve(move |request| match (current.load(Ordering::Relaxed), &request.method) {
+        (200, &Method::HEAD) => StatusCode::UNAUTHORIZED.into_response(),
+        (200, _) => velo_remote::mock::file(&request, b"layer", &[]),
+        (status, _) => StatusCode::from_u16(status).expect("valid").into_response(),
     })
     .await;
-    let (host, request) = (velo_remote::server(&url), DocumentRequest { url, ..Default::default() });
-    mirror.document(&request).await.expect("a document");
-    let until = tokio::time::Instant::now() + std::time::Duration::from_secs(3600);
-    mirror.silent_servers.lock().insert(host.clone(), until);
-    assert!(mirror.document(&request).await.expect("the last document").is_stale);
-    assert_eq!(mirror.silent_servers.lock().get(&host), Some(&until));
+    let request = |path| DocumentRequest {
+        url: format!("{server}/{path}"),
+        scope: server.clone(),
+        ..Default::default()
+    };
+    for (upstream, expected) in [(200, Some(5)), (503, Some(5)), (401, None), (503, None)] {
+        status.store(upstream, Ordering::Relaxed);
+        for path in ["first", "second"] {
+            let head = nodes[0].services.mirror.head(&request(path), DocumentMethod::FirstByte).await;
+            assert_eq!(head.ok().and_then(|head| head.file_bytes()), expected, "{upstream} {path}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_file_that_passes_through_is_completed_only_if_it_is_right() {
+    let (nodes, _net) = cluster(1, None).await;
+    let url = serve(|_| "wheel".into_response()).await;
+    for content in [b"wheel", b"other"] {
+        let (headers, checksum) = (HeaderMap::new(), Checksum::of(content));
+        let response =
+            nodes[0].services.mirror.pass_read((&url, None), (&Method::GET, &headers), Some(&checksum)).await;
+        let chunks: Vec<_> = response.expect("a response").into_body().into_data_stream().collect().await;
+        let received: Vec<u8> = chunks.into_iter().flatten().flatten().collect();
+        assert_eq!(received == b"wheel", content == b"wheel");
+    }
 }
 
 #[tokio::test]

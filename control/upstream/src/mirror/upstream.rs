@@ -9,14 +9,16 @@ use reqwest::header::{
 };
 use reqwest::{Method, Response, StatusCode, Url};
 use tokio::sync::Semaphore;
+use tokio::time::Instant;
 use velo_core::peers::Peers;
-use velo_object::BlobId;
+use velo_object::{BlobId, ErrorCode, Failure, FailureCode};
 use velo_proto::mirror::{DocumentMethod, DocumentOutcome, DocumentRecord, DocumentRequest, Refusal};
+use velo_remote::health::{Health, Signal};
 use velo_remote::{RemoteError, redact_url, request_failed};
 use velo_runtime::now_ms;
 use velo_serving::buffer::{Buffer, BufferError};
 
-use super::grants::Grants;
+use super::grants::{Grants, is_fresh};
 use crate::imports::{ImportError, Imports};
 
 /// Maximum size of a document, before and after decompression.
@@ -28,7 +30,7 @@ const MAX_INLINE_BYTES: usize = 32 << 10;
 /// Maximum size of an error body that is passed on.
 const MAX_ERROR_BYTES: u32 = 64 << 10;
 /// Timeout for the start of a response, including a login.
-const RESPONSE_TIMEOUT: Duration = Duration::from_secs(20);
+pub(super) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(20);
 /// The headers that are kept with a document.
 const DOCUMENT_HEADERS: &[&str] = &[
     "content-length",
@@ -112,7 +114,13 @@ async fn decoded_body(
     max_bytes: u32,
 ) -> Result<Buffer, RemoteError> {
     let failed = |reason: String| RemoteError::Failed { url: url.to_owned(), reason };
-    let refused = |error: BufferError| failed(error.to_string());
+    let refused = |error: BufferError| match error {
+        BufferError::Invalid(_) => failed(error.to_string()),
+        _ => RemoteError::Reported(Failure::new(FailureCode::Other, failed(error.to_string()))),
+    };
+    if response.content_length() > Some(max_bytes.into()) {
+        return Err(refused(BufferError::TooLarge(max_bytes)));
+    }
     let is_gzip = response.headers().get(CONTENT_ENCODING).is_some_and(|coding| coding == "gzip");
     let mut body = Buffer::new(budget, max_bytes);
     while let Some(chunk) = response.chunk().await.map_err(|error| request_failed(url, &error))? {
@@ -126,25 +134,53 @@ async fn decoded_body(
     tokio::task::spawn_blocking(decode).await.map_err(|error| failed(error.to_string()))?.map_err(refused)
 }
 
+/// Returns the evidence of an outcome about upstream's health.
+pub(super) fn signal(outcome: &DocumentOutcome) -> Signal {
+    match outcome {
+        DocumentOutcome::Found(_) => Signal::Up,
+        DocumentOutcome::Refused(refusal) => {
+            // A 403 revokes access, so it must not count as an outage.
+            let retry_after = find_header(&refusal.headers, "retry-after").filter(|_| refusal.status != 403);
+            Signal::of_status(refusal.status, retry_after)
+        }
+        DocumentOutcome::Failed(ErrorCode::Unreachable, _) => Signal::NoResponse,
+        DocumentOutcome::Failed(..) => Signal::Unrelated,
+    }
+}
+
+pub(super) fn failed(error: &ImportError) -> DocumentOutcome {
+    DocumentOutcome::Failed(error.code(), error.to_string())
+}
+
 impl Upstream {
     /// Returns upstream's response and its time. Sends no request if the caller's grant is fresh.
     pub(super) async fn revalidate(&self, request: &DocumentRequest) -> (u64, DocumentOutcome) {
         let known = match self.grants.local(request).await {
-            Some(grant) if !self.has_body(&grant.record).await => None,
-            Some(grant) if grant.is_fresh(request) => {
-                return (grant.time_ms, DocumentOutcome::Found(grant.record));
+            Some(grant) if !self.has_body(&grant.response).await => None,
+            Some(grant) if is_fresh(&grant, request) => {
+                return (grant.time_ms, DocumentOutcome::Found(grant.response));
             }
-            grant => grant.map(|grant| grant.record),
+            grant => grant.map(|grant| grant.response),
         };
-        // The time of the request, so that a slow response cannot outlive a later refusal.
-        let time_ms = now_ms();
-        let outcome = self.request(request, known).await;
-        let outcome =
-            outcome.unwrap_or_else(|error| DocumentOutcome::Failed(error.code(), error.to_string()));
-        if let Some((key, value)) = self.grants.update(request, time_ms, &outcome) {
-            self.grants.records.put(key, value).await;
-        }
+        let (time_ms, started) = (now_ms(), Instant::now());
+        let outcome = self.download_and_store(request, known).await.unwrap_or_else(|error| failed(&error));
+        Health::of(&request.url, request.authorization.as_ref()).record(signal(&outcome), started);
+        self.grants.update(request, time_ms, &outcome).await;
         (time_ms, outcome)
+    }
+
+    async fn download_and_store(
+        &self,
+        request: &DocumentRequest,
+        known: Option<DocumentRecord>,
+    ) -> Result<DocumentOutcome, ImportError> {
+        let (outcome, body) = self.download(request, known).await?;
+        if let (DocumentOutcome::Found(record @ DocumentRecord { text: None, .. }), Some(mut body)) =
+            (&outcome, body)
+        {
+            self.peers.velod.ingest_bytes(record.blob, body.take_bytes()).await?;
+        }
+        Ok(outcome)
     }
 
     async fn has_body(&self, record: &DocumentRecord) -> bool {
@@ -154,11 +190,12 @@ impl Upstream {
         }
     }
 
-    async fn request(
+    /// Returns the outcome, and the body of a new document.
+    pub(super) async fn download(
         &self,
         request: &DocumentRequest,
         known: Option<DocumentRecord>,
-    ) -> Result<DocumentOutcome, ImportError> {
+    ) -> Result<(DocumentOutcome, Option<Buffer>), ImportError> {
         let (url, (method, headers)) = (&request.url, request_head(request, known.as_ref()));
         let file = self.imports.sources.logins.file(url, request.authorization.clone());
         self.peers.metrics.mirror_upstream_requests.inc();
@@ -167,47 +204,46 @@ impl Upstream {
             url: url.clone(),
             reason: format!("no data arrived for {} s", RESPONSE_TIMEOUT.as_secs()),
         })??;
+        let refused = |status: StatusCode, headers, body| {
+            (
+                DocumentOutcome::Refused(Refusal {
+                    url: redact_url(url),
+                    status: status.as_u16(),
+                    headers,
+                    body,
+                }),
+                None,
+            )
+        };
         if is_login_page(request, &response) {
-            return Ok(DocumentOutcome::Refused(Refusal {
-                url: redact_url(url),
-                status: StatusCode::UNAUTHORIZED.as_u16(),
-                headers: Vec::new(),
-                body: b"velo: upstream redirects to a web page: check your credentials\n".to_vec(),
-            }));
+            let body = b"velo: upstream redirects to a web page: check your credentials\n".to_vec();
+            return Ok(refused(StatusCode::UNAUTHORIZED, Vec::new(), body));
         }
         let status = response.status();
         let is_unchanged =
             status == StatusCode::NOT_MODIFIED || status.is_success() && request.checksum.is_some();
         if let Some(known) = known.filter(|_| is_unchanged) {
-            return Ok(DocumentOutcome::Found(known));
+            return Ok((DocumentOutcome::Found(known), None));
         }
         if !status.is_success() {
             let headers = select_headers(&response, ERROR_HEADERS);
             let buffer = decoded_body(url, response, &self.budget, MAX_ERROR_BYTES).await;
             let body = buffer.map(|mut buffer| buffer.take_bytes()).unwrap_or_default();
-            return Ok(DocumentOutcome::Refused(Refusal {
-                url: redact_url(url),
-                status: status.as_u16(),
-                headers,
-                body,
-            }));
+            return Ok(refused(status, headers, body));
         }
         let (headers, mut final_url) = (select_headers(&response, DOCUMENT_HEADERS), response.url().clone());
         final_url.set_query(None);
-        let mut buffer = match request.method {
+        let buffer = match request.method {
             DocumentMethod::Get => decoded_body(url, response, &self.budget, MAX_DOCUMENT_BYTES).await?,
             DocumentMethod::Head | DocumentMethod::FirstByte => Buffer::new(&self.budget, 0),
         };
-        let body = buffer.take_bytes();
-        if request.checksum.as_ref().is_some_and(|checksum| !checksum.matches(&body)) {
+        let body = buffer.as_ref();
+        if request.checksum.as_ref().is_some_and(|checksum| !checksum.matches(body)) {
             return Err(RemoteError::Damaged(url.clone()).into());
         }
-        let (blob, size_bytes) = (BlobId::of(&body), body.len() as u64);
-        let text = (body.len() <= MAX_INLINE_BYTES).then(|| String::from_utf8(body.clone()).ok()).flatten();
-        if text.is_none() {
-            self.peers.velod.ingest_bytes(blob, body).await?;
-        }
+        let (blob, size_bytes) = (BlobId::of(body), body.len() as u64);
+        let text = (body.len() <= MAX_INLINE_BYTES).then(|| String::from_utf8(body.to_vec()).ok()).flatten();
         let url = redact_url(final_url.as_str());
-        Ok(DocumentOutcome::Found(DocumentRecord { url, headers, blob, size_bytes, text }))
+        Ok((DocumentOutcome::Found(DocumentRecord { url, headers, blob, size_bytes, text }), Some(buffer)))
     }
 }

@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 
-use axum::http::StatusCode;
 use velo_proto::oci::{DOCKER_HUB, Reference, Repository, Resource, parse_digest};
 
 use super::manifest::MEDIA_TYPES;
@@ -63,40 +62,33 @@ impl Session<'_> {
         }
     }
 
-    /// Sends a HEAD. Its refusal has no body, so `fallback` then obtains the registry's explanation.
-    async fn head(
-        &self,
-        request: &DocumentRequest,
-        fallback: DocumentMethod,
-    ) -> Result<Document, MirrorError> {
-        let (mirror, with) =
-            (&self.registries.mirror, |method| DocumentRequest { method, ..request.clone() });
-        let result = mirror.document(&with(DocumentMethod::Head)).await;
-        if let Err(error @ MirrorError::Upstream(refusal)) = &result
-            && refusal.body.is_empty()
-            && matches!(
-                error.status(),
-                StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN | StatusCode::NOT_FOUND
-            )
-            && let Err(explained) = mirror.document(&with(fallback)).await
-            && explained.status() == error.status()
-        {
-            return Err(explained);
+    /// Returns a verified manifest or index, and its digest. If a tag has moved and the registry cannot supply its
+    /// new manifest, the result is the previous one.
+    pub async fn manifest(&self, reference: &Reference) -> Result<(Checksum, Document), MirrorError> {
+        match self.newest_manifest(reference).await {
+            Err(error) if error.is_outage() && !matches!(reference, Reference::Digest(_)) => {
+                let request = self.request(&Resource::Manifest(reference.clone()));
+                let document = self.registries.mirror.last_known(&request).await.ok_or(error)?;
+                Ok((Checksum::of(&document.body), document))
+            }
+            result => result,
         }
-        result
     }
 
-    /// Returns a verified manifest or index, and its digest.
-    pub async fn manifest(&self, reference: &Reference) -> Result<(Checksum, Document), MirrorError> {
+    /// Like [`Self::manifest`], without the previous one.
+    pub async fn newest_manifest(&self, reference: &Reference) -> Result<(Checksum, Document), MirrorError> {
         if let Reference::Digest(digest) = reference {
             return self.manifest_by_digest(digest.clone()).await;
         }
-        let request = self.request(&Resource::Manifest(reference.clone()));
-        let head = self.head(&request, DocumentMethod::Get).await?;
+        let (mirror, request) =
+            (&self.registries.mirror, self.request(&Resource::Manifest(reference.clone())));
+        let head = mirror.head(&request, DocumentMethod::Get).await?;
         if let Some(digest) = head.header("docker-content-digest").and_then(parse_digest) {
-            return self.manifest_by_digest(digest).await;
+            let manifest = self.manifest_by_digest(digest.clone()).await?;
+            mirror.copy_grant(&self.request_by_digest(digest), &request).await;
+            return Ok(manifest);
         }
-        let document = self.registries.mirror.document(&request).await?;
+        let document = mirror.document(&request).await?;
         let digest = Checksum::of(&document.body);
         // This prepares pulls by digest during an outage. It may fail, because a registry that names no digest
         // need not know it: ollama's serves manifests only by tag.
@@ -106,24 +98,23 @@ impl Session<'_> {
         Ok((digest, document))
     }
 
-    async fn manifest_by_digest(&self, digest: Checksum) -> Result<(Checksum, Document), MirrorError> {
+    fn request_by_digest(&self, digest: Checksum) -> DocumentRequest {
         let request = self.request(&Resource::Manifest(Reference::Digest(digest.clone())));
-        let request = DocumentRequest { checksum: Some(digest.clone()), ..request };
-        Ok((digest, self.registries.mirror.document(&request).await?))
+        DocumentRequest { checksum: Some(digest), ..request }
+    }
+
+    async fn manifest_by_digest(&self, digest: Checksum) -> Result<(Checksum, Document), MirrorError> {
+        Ok((digest.clone(), self.registries.mirror.document(&self.request_by_digest(digest)).await?))
     }
 
     /// Checks the caller's access to a blob. The repositories of a registry share equal blobs.
     pub async fn blob(&self, digest: &Checksum) -> Result<MirroredFile, MirrorError> {
         let request = self.request(&Resource::Blob(digest.clone()));
-        let head = self.head(&request, DocumentMethod::FirstByte).await?;
+        let head = self.registries.mirror.head(&request, DocumentMethod::FirstByte).await?;
         Ok(MirroredFile {
             url: request.url,
             checksum: digest.clone(),
-            // Some servers report the length of the empty response.
-            size_bytes: head
-                .header("content-length")
-                .and_then(|size| size.parse().ok())
-                .filter(|size| *size > 0),
+            size_bytes: head.file_bytes(),
             authorization: request.authorization,
             scope: self.server.clone(),
         })

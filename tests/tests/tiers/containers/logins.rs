@@ -96,13 +96,14 @@ fn a_private_image_is_served_only_to_callers_whom_the_registry_admits() {
 
     let by_digest = format!("private/manifests/{}", manifest["digest"].as_str().expect("a digest"));
     let [right, wrong] = [LOGIN, "alice:wrong"].map(|login| format!("Basic {}", STANDARD.encode(login)));
-    for refusal in [401, 502] {
+    // The second round repeats the refusals of the first.
+    for _ in 0..2 {
         for node in &cluster.nodes {
             for path in ["private/manifests/v1", &by_digest, &blob_path("private", &layer)] {
                 let callers = [&[("Authorization", &*right)][..], &[("Authorization", &wrong)], &[]];
                 assert_eq!(
                     callers.map(|headers| get(&registry, node, path, headers).0),
-                    [200, refusal, refusal],
+                    [200, 401, 401],
                     "{path}"
                 );
             }

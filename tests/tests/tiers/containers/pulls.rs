@@ -13,6 +13,9 @@ use velo_tests::{Cluster, Node, TIMEOUT, full, skip, text, wait_until};
 
 use super::clients::{Containerd, blob_path, fails_with, get};
 
+/// The header of a client that has requested a token without a login.
+const EMPTY_TOKEN: [(&str, &str); 1] = [("Authorization", "Bearer velo.")];
+
 #[test]
 fn four_nodes_read_an_image_once_and_serve_it_without_the_registry() {
     let Some(mut registry) = Registry::start() else { return };
@@ -40,7 +43,8 @@ fn four_nodes_read_an_image_once_and_serve_it_without_the_registry() {
     registry.stop();
     run_all([copy(&nodes[4])]);
     assert!(nodes[4].metric("velo_control_mirror_stale_documents_total") > 0);
-    assert_eq!(get(&registry, &nodes[4], "team/app/manifests/unknown", &[]).0, 502);
+    let unknown = |headers| get(&registry, &nodes[4], "team/app/manifests/unknown", headers).0;
+    assert_eq!([unknown(&[]), unknown(&EMPTY_TOKEN)], [401, 502], "containerd may have a login");
 
     // Without its node, containerd uses the registry.
     registry.restart(&json!(null));
@@ -163,7 +167,7 @@ fn only_a_lack_of_progress_ends_a_request() {
     registry.link.bytes_per_s.store(10_000, Relaxed);
     run_all(cluster.nodes.iter().map(|node| skopeo(&node.dir, &registry.at_node(node, "app:v1"))));
     registry.link.pause_after_bytes.store(1, Relaxed);
-    let status = |path: &str| get(&registry, &cluster.nodes[0], path, &[]).0;
+    let status = |path: &str| get(&registry, &cluster.nodes[0], path, &EMPTY_TOKEN).0;
     assert_eq!(
         ["app/manifests/v1", &blob_path("app", &layer), "app/manifests/v2"].map(status),
         [200, 200, 502]

@@ -1,5 +1,5 @@
-//! Persistent records for offline use of the hub: the commits of branches, listings, and permissions. The
-//! mirrors keep their documents here too.
+//! The store of small records that the hub and the mirrors need while upstream is down: responses, listings and
+//! permissions.
 //!
 //! Each record is a file on this node. It is also sent to two *witnesses*: members chosen by rendezvous
 //! hashing of its key, from which other nodes can fetch it.
@@ -19,8 +19,6 @@ use velo_proto::hub::{HubRequest, HubResponse};
 use velo_proto::messages::{PeerRequest, PeerResponse};
 use velo_proto::readers::{Key, READER_TIMEOUT, rank_readers};
 
-use super::{Repo, Upstream};
-
 /// Number of other members that store each record.
 const WITNESSES: usize = 2;
 /// Maximum size of a record that is sent to other members.
@@ -32,20 +30,22 @@ const WRITES_PER_EVICTION: usize = 500;
 
 /// The first bytes of keys that concern a single file. Such records have a limit of their own, so that one
 /// large dataset does not displace the listings of all other repositories.
-pub(super) const FILE_PREFIX: [u8; 4] = *b"file";
+pub(crate) const FILE_PREFIX: [u8; 4] = *b"file";
 /// The first bytes of the keys of mirrored documents, which have their own limit.
 pub(crate) const DOCUMENT_PREFIX: [u8; 4] = *b"docs";
+/// The first bytes of the keys of the grants of Git mirrors, which have their own limit.
+pub const GIT_PREFIX: [u8; 4] = *b"gits";
 /// The first bytes of the keys of revocations, which also have their own limit. The value is a time in
 /// milliseconds, and never decreases.
-pub(crate) const REVOCATION_PREFIX: [u8; 4] = *b"deny";
+pub const REVOCATION_PREFIX: [u8; 4] = *b"deny";
 /// The last bytes of all keys of the mirrors. Nodes of 0.14.0 are no witnesses for these: they have one limit
 /// for all records, and would evict listings.
-pub(crate) const MIRROR_SUFFIX: [u8; 4] = *b"mirr";
+const MIRROR_SUFFIX: [u8; 4] = *b"mirr";
 /// File with the time of the newest evicted revocation. It counts as a revocation for all callers, so that an
 /// eviction never restores a grant.
 const WATERMARK_FILE: &str = "evicted-revocations";
 
-/// The store of hub records.
+/// The records of this node, and the access to those of the witnesses.
 pub struct RecordStore {
     dir: PathBuf,
     cluster: Arc<Cluster>,
@@ -53,12 +53,6 @@ pub struct RecordStore {
     written: AtomicUsize,
     /// Serialises writes, so that an eviction cannot miss an update of a revocation.
     write_lock: Arc<Mutex<()>>,
-}
-
-/// Returns the key of a record about a repository. It does not include the caller's token.
-pub(super) fn key(hub: &Upstream, repo: &Repo, subject: &str) -> Key {
-    let text = format!("{}\n{}/{}\n{subject}", hub.endpoint, repo.kind, repo.name);
-    *blake3::hash(text.as_bytes()).as_bytes()
 }
 
 /// Encodes a record whose copies can differ between nodes, for [`RecordStore::get_newest`].
@@ -72,7 +66,8 @@ fn witness_timeout(key: &Key) -> Duration {
 }
 
 impl RecordStore {
-    pub(crate) fn new(cluster: Arc<Cluster>) -> Self {
+    /// Creates the store. A node must have only one.
+    pub fn new(cluster: Arc<Cluster>) -> Self {
         let dir = cluster.paths.hub_dir();
         Self {
             dir,
@@ -81,6 +76,15 @@ impl RecordStore {
             written: AtomicUsize::new(0),
             write_lock: Arc::default(),
         }
+    }
+
+    /// Returns the key of a mirror's record. It does not reveal the credentials in its subject.
+    pub fn mirror_key(&self, prefix: [u8; 4], subject: &impl Serialize) -> Key {
+        let subject = postcard::to_stdvec(subject).expect("plain data");
+        let mut key = *blake3::keyed_hash(&self.cluster.id, &subject).as_bytes();
+        key[..prefix.len()].copy_from_slice(&prefix);
+        key[size_of::<Key>() - MIRROR_SUFFIX.len()..].copy_from_slice(&MIRROR_SUFFIX);
+        key
     }
 
     fn witnesses(&self, key: &Key) -> Vec<NodeId> {
@@ -116,7 +120,7 @@ impl RecordStore {
                 written
             }
             Err(error) => {
-                tracing::warn!(%error, dir = %self.dir.display(), "cannot store a hub record");
+                tracing::warn!(%error, dir = %self.dir.display(), "cannot store a record for outages");
                 false
             }
         }
@@ -184,7 +188,7 @@ impl RecordStore {
     }
 
     /// Returns the time of a revocation, or 0. The witnesses may know a later refusal than this node.
-    pub(crate) async fn revoked_ms(&self, key: &Key) -> u64 {
+    pub(super) async fn revoked_ms(&self, key: &Key) -> u64 {
         let mut records = vec![self.get_local(key).await];
         for node in self.witnesses(key) {
             records.push(self.fetch(node, key).await);
@@ -193,7 +197,7 @@ impl RecordStore {
     }
 
     /// Returns the local record, or else that of a witness.
-    pub(super) async fn get(&self, key: &Key) -> Option<Vec<u8>> {
+    pub(crate) async fn get(&self, key: &Key) -> Option<Vec<u8>> {
         if let Some(value) = self.get_local(key).await {
             return Some(value);
         }
@@ -221,8 +225,13 @@ impl RecordStore {
     }
 }
 
+/// Encodes a revocation.
+pub(crate) fn revocation_record(time_ms: u64) -> Vec<u8> {
+    time_ms.to_le_bytes().to_vec()
+}
+
 /// Decodes a revocation.
-pub(crate) fn parse_time(record: &[u8]) -> Option<u64> {
+pub(super) fn parse_time(record: &[u8]) -> Option<u64> {
     record.try_into().ok().map(u64::from_le_bytes)
 }
 
@@ -239,34 +248,31 @@ fn replace_file(dir: &Path, path: &Path, value: &[u8]) -> std::io::Result<()> {
 
 /// Removes the oldest records of each class that has more than `max` records.
 fn evict_oldest(dir: &Path, max: usize) -> std::io::Result<()> {
-    let [file_prefix, revocation_prefix, document_prefix] =
-        [FILE_PREFIX, REVOCATION_PREFIX, DOCUMENT_PREFIX].map(hex::encode);
-    let [mut file_grants, mut revocations, mut documents, mut others] = [const { Vec::new() }; 4];
+    // The last class has all other records.
+    let prefixes =
+        [&REVOCATION_PREFIX[..], &FILE_PREFIX, &DOCUMENT_PREFIX, &GIT_PREFIX, &[]].map(hex::encode);
+    let mut classes = prefixes.each_ref().map(|_| Vec::new());
     for entry in std::fs::read_dir(dir)? {
         let entry = entry?;
-        let class = match &*entry.file_name().to_string_lossy() {
-            WATERMARK_FILE => continue,
-            name if name.starts_with(&file_prefix) => &mut file_grants,
-            name if name.starts_with(&revocation_prefix) => &mut revocations,
-            name if name.starts_with(&document_prefix) => &mut documents,
-            _ => &mut others,
-        };
-        let modified = entry.metadata().and_then(|metadata| metadata.modified());
-        class.push((modified.unwrap_or(SystemTime::UNIX_EPOCH), entry.path()));
+        let name = entry.file_name().to_string_lossy().into_owned();
+        if let Some(class) =
+            prefixes.iter().position(|prefix| name.starts_with(prefix) && name != WATERMARK_FILE)
+        {
+            let modified = entry.metadata().and_then(|metadata| metadata.modified());
+            classes[class].push((modified.unwrap_or(SystemTime::UNIX_EPOCH), entry.path()));
+        }
     }
-    for class in [&mut file_grants, &mut revocations, &mut documents, &mut others] {
+    for class in &mut classes {
         let excess = if class.len() > max { class.len() - max * 3 / 4 } else { 0 };
         class.sort();
         class.truncate(excess);
     }
+    let [revocations, ..] = &classes;
     if let Some(newest_ms) = revocations.iter().filter_map(|(_, path)| read_time(path)).max() {
         let path = dir.join(WATERMARK_FILE);
         replace_file(dir, &path, &newest_ms.max(read_time(&path).unwrap_or(0)).to_le_bytes())?;
     }
-    [file_grants, revocations, documents, others]
-        .iter()
-        .flatten()
-        .try_for_each(|(_, path)| std::fs::remove_file(path))
+    classes.iter().flatten().try_for_each(|(_, path)| std::fs::remove_file(path))
 }
 
 #[cfg(test)]
