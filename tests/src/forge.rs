@@ -20,6 +20,10 @@ pub struct State {
     pub is_down: bool,
     /// Whether the next request for a second page hits a rate limit.
     pub is_limited: bool,
+    /// The old and the new path of a renamed repository.
+    pub renamed: Option<[&'static str; 2]>,
+    /// Number of listings of all refs.
+    pub full_listings: u64,
     /// Number of packs sent.
     pub packs: u64,
     /// Number of Git LFS files sent.
@@ -82,8 +86,18 @@ impl Forge {
             return respond(stream, "503 Down", b"");
         }
         if !state.admitted.is_empty() && !state.admitted.contains(&header("authorization")) {
-            return respond(stream, "401 Refused\r\nWWW-Authenticate: Basic realm=\"forge\"", b"");
+            return respond(
+                stream,
+                "401 Refused\r\nWWW-Authenticate: Basic realm=\"forge\"",
+                b"the forge refuses\n",
+            );
         }
+        if let Some([old, new]) = state.renamed.filter(|[old, _]| path.starts_with(old)) {
+            return respond(stream, &format!("301 Moved\r\nLocation: {}", target.replacen(old, new, 1)), b"");
+        }
+        let command = String::from_utf8_lossy(&body);
+        state.full_listings +=
+            u64::from(command.contains("command=ls-refs") && !command.contains("ref-prefix"));
         if ["/api/v3/orgs/team/repos", "/api/v4/groups/team/projects"].contains(&path) {
             let page: usize = query.rsplit('=').next().and_then(|page| page.parse().ok()).expect("a page");
             if page == 2 && std::mem::take(&mut state.is_limited) {

@@ -163,6 +163,10 @@ pub struct FollowSettings {
     /// Access token for the forge.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub token: Option<String>,
+    /// File on this node with that token, which is read again when it changes. The response omits it if the node
+    /// cannot read it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub token_file: Option<std::path::PathBuf>,
     /// Zones that keep replicas. Empty means all zones.
     pub zones: Vec<String>,
     /// Interval between polls of the forge. 0 disables polling.

@@ -52,6 +52,7 @@ impl Services {
         let repositories = Arc::new(Repositories::new(
             setup.repositories,
             Arc::clone(cluster),
+            Arc::clone(&upstream.imports.hub_client.records),
             Arc::clone(transfers),
             Arc::clone(names),
             Arc::clone(sync),

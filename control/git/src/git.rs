@@ -124,7 +124,10 @@ impl Git {
     /// may make partial clones.
     pub fn server_command(&self, service: &str) -> Command {
         let mut command = self.clean_command();
-        command.args(["-c", "safe.directory=*"]).args(PARTIAL_CLONE_OPTIONS).arg(service);
+        command
+            .args(["-c", "safe.directory=*", "-c", "uploadpack.hideRefs=refs/velo/wanted"])
+            .args(PARTIAL_CLONE_OPTIONS)
+            .arg(service);
         command
     }
 

@@ -25,6 +25,7 @@ mod ref_update;
 mod refs;
 mod relay;
 mod remote;
+mod smart_http;
 mod transaction;
 
 pub use apply::{Applied, CONFLICTS, DesiredRefs};
@@ -44,4 +45,5 @@ pub use quarantine::Quarantine;
 pub use receive::{TransactionObserver, receive};
 pub use refs::{encode_hook_input, is_reserved, symbolic_refs, with_symbolic};
 pub use remote::{RemoteRefs, RemoteUrl, move_credentials, store_credentials};
+pub use smart_http::{common_capabilities, ls_refs_request, parse_listing};
 pub use velo_proto::repository::*;

@@ -83,6 +83,26 @@ impl<'a> ObjectStore<'a> {
         Ok(String::from_utf8_lossy(&output).lines().filter_map(|line| line.parse().ok()).collect())
     }
 
+    /// Writes the commit graph and the reachability bitmap, with which Git builds packs without walking the history.
+    /// Does nothing if no pack is newer than the bitmap.
+    ///
+    /// # Errors
+    /// [`GitError`], also with a Git before 2.34.
+    pub fn write_bitmap(&self) -> Result<(), GitError> {
+        let dir = self.dir.join("pack");
+        let files: Vec<_> = fs::read_dir(&dir).map_err(io_error(&dir))?.flatten().collect();
+        let newest = |start: &str, end: &str| {
+            let has_name = |name: &str| name.starts_with(start) && name.ends_with(end);
+            let files = files.iter().filter(|file| has_name(&file.file_name().to_string_lossy()));
+            files.filter_map(|file| file.metadata().ok()?.modified().ok()).max()
+        };
+        if newest("pack-", ".pack") > newest("multi-pack-index-", ".bitmap") {
+            self.git.run(&["commit-graph", "write", "--reachable", "--no-progress"], Input::Nothing)?;
+            self.git.run(&["multi-pack-index", "write", "--bitmap", "--no-progress"], Input::Nothing)?;
+        }
+        Ok(())
+    }
+
     /// Returns the ids of all loose objects, one on each line.
     fn loose_objects(&self) -> Result<Vec<u8>, GitError> {
         let objects = &self.dir;

@@ -12,7 +12,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::git::Input;
-use crate::{Git, GitError, ObjectFormat, Oid, RefChange, Refs, check_ref_name};
+use crate::{Git, GitError, ObjectFormat, Oid, RefChange, Refs, Selection, check_ref_name};
 
 const BYTES: &str = "refs/velo/bytes/";
 const SYMBOLIC: &str = "refs/velo/symbolic/";
@@ -202,6 +202,17 @@ impl Git {
             let names: BTreeSet<&str> = names.iter().copied().collect();
             refs.retain(|name, _| names.contains(name.as_str()));
         }
+        Ok(refs)
+    }
+
+    /// Returns the selected refs.
+    ///
+    /// # Errors
+    /// [`GitError`].
+    pub fn selected_refs(&self, selection: &Selection) -> Result<Refs, GitError> {
+        let names = selection.refs.iter().map(String::as_str).filter(|name| name.starts_with("refs/"));
+        let mut refs = self.read_stored_refs(Some(&Vec::from_iter(names)))?.into_log_refs();
+        refs.retain(|name, _| selection.covers(name));
         Ok(refs)
     }
 

@@ -107,17 +107,6 @@ impl RemoteRefs {
         remote.refs.retain(|name, _| check_ref_name(name).is_ok());
         remote
     }
-
-    /// Gives a repository the same default branch.
-    ///
-    /// # Errors
-    /// [`GitError`].
-    pub fn apply_head(&self, git: &Git) -> Result<(), GitError> {
-        self.head
-            .iter()
-            .filter(|head| **head != git.head())
-            .try_for_each(|head| git.set_symbolic("HEAD", head))
-    }
 }
 
 #[cfg(test)]

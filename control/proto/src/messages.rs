@@ -485,6 +485,7 @@ impl PeerRequest {
             Self::Mirror(MirrorRequest::Document { request, .. }) => request.url.len() <= MAX_URL_BYTES,
             Self::Mirror(MirrorRequest::Discard(keys)) => keys.len() <= MAX_IDS,
             Self::Mirror(MirrorRequest::Read { .. }) => true,
+            Self::Repository(RepositoryRequest::FetchSelection(_, selection)) => selection.within_limits(),
             Self::Network(request) => request.within_limits(),
             Self::Overview { others, .. } => others.len() <= MAX_OVERVIEW_GROUP,
             Self::Trees(ids) => ids.len() <= MAX_TREES,

@@ -5,7 +5,7 @@ use velo_object::{BlobId, Failure};
 
 use crate::mirror::Checksum;
 use crate::readers::Key;
-use crate::repository::{Acknowledgement, LfsPointer, Position, RepositoryName};
+use crate::repository::{Acknowledgement, LfsPointer, Position, RepositoryName, Selection};
 use crate::signed::Signed;
 
 /// Identifies one version of a remote file.
@@ -136,6 +136,12 @@ pub enum RepositoryRequest {
     Refresh(RepositoryName),
     /// Requests that the primary of a mirror download and log Git LFS files.
     FetchLfs(RepositoryName, Vec<LfsPointer>),
+    /// Like [`Self::Refresh`], for a part of the repository. 0.15.0 lacks this request and the later ones.
+    FetchSelection(RepositoryName, Selection),
+    /// Requests that the callee fetch the caller's new settings of forges.
+    LoadSources,
+    /// Reports that a client has read an on-demand mirror.
+    Used(RepositoryName),
 }
 
 /// The response to a [`RepositoryRequest`].
@@ -153,6 +159,8 @@ pub enum RepositoryResponse {
     Fetched(Result<Position, Failure>),
     /// The callee handles too many fetches. The caller retries.
     Busy,
+    /// The request has no result.
+    Done,
 }
 
 /// The status of one node's copy of a repository.

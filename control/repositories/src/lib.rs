@@ -72,6 +72,7 @@ use velo_core::transfers::Jobs;
 use velo_git::{Acknowledgement, CONFLICTS, LfsFile, LfsOid, ObjectIndex, Oid, RefChange, RepositoryName};
 use velo_object::NodeId;
 use velo_proto::payloads::{CopyStatus, RepositoryRequest, RepositoryResponse};
+use velo_upstream::access::RecordStore;
 
 pub use error::RepositoryError;
 pub use heads::SyncPeer;
@@ -128,6 +129,7 @@ impl Repositories {
     pub fn new(
         settings: velo_config::Repositories,
         cluster: Arc<Cluster>,
+        records: Arc<RecordStore>,
         transfers: impl Jobs + 'static,
         names: impl WriteNames + 'static,
         sync: impl SyncPeer + 'static,
@@ -256,7 +258,7 @@ impl Repositories {
             status: Arc::clone(&status),
         });
         let temporary_dir = cluster.paths.repositories_dir();
-        let mirrors = Arc::new(Mirrors::new(cluster, client, Arc::clone(&primary)));
+        let mirrors = Arc::new(Mirrors::new(&settings, cluster, records, Arc::clone(&takeovers)));
         Self {
             checkouts: Arc::new(Checkouts::new(velod.clone(), Arc::clone(&mirrors), temporary_dir)),
             mirrors,
@@ -293,8 +295,8 @@ impl Repositories {
     }
 
     /// Returns all repositories, each with its primary and the status of the local copy.
-    pub fn list(&self) -> Vec<(RepositoryName, NodeId, Option<CopyStatus>)> {
-        self.status.list()
+    pub async fn list(&self) -> Vec<(RepositoryName, NodeId, Option<CopyStatus>)> {
+        self.status.confirmed_list().await
     }
 
     /// Collects the status of a repository from all nodes, including those that are cut off.
@@ -313,7 +315,7 @@ impl Repositories {
     /// Returns the local copy of each repository. A primary adds the replicas that are cut off, which cannot
     /// report their lag themselves.
     pub fn known_copies(&self) -> impl Iterator<Item = (String, Vec<(NodeId, CopyStatus)>)> + '_ {
-        self.list().into_iter().map(|(name, primary, local)| {
+        self.status.list().into_iter().map(|(name, primary, local)| {
             let mut copies = Vec::from_iter(local.map(|copy| (self.node, copy)));
             if primary == self.node && !name.is_mirror() {
                 copies.extend(self.status.absent_copies(&name, primary));
@@ -344,7 +346,8 @@ impl Repositories {
 
     /// Returns the problems of the local repositories, each with its remedy.
     pub fn repository_problems(&self) -> Vec<(Severity, String)> {
-        self.status.repository_problems()
+        let of_mirrors = self.mirrors.problems().into_iter().map(|problem| (Severity::Warning, problem));
+        self.status.repository_problems().into_iter().chain(of_mirrors).collect()
     }
 
     /// Starts the log of a repository in this node's directory. This node becomes its primary.
@@ -484,11 +487,12 @@ impl Repositories {
     /// Handles a request of another node.
     pub async fn handle_request(&self, from: NodeId, request: RepositoryRequest) -> RepositoryResponse {
         let result = match request {
-            RepositoryRequest::Source(id) => self.mirrors.sources.read(id).map(RepositoryResponse::Source),
-            RepositoryRequest::Refresh(name) => self.mirrors.serve_peer(from, &name, None).await,
-            RepositoryRequest::FetchLfs(name, files) => {
-                self.mirrors.serve_peer(from, &name, Some(files)).await
-            }
+            RepositoryRequest::Source(_)
+            | RepositoryRequest::LoadSources
+            | RepositoryRequest::Refresh(_)
+            | RepositoryRequest::FetchSelection(..)
+            | RepositoryRequest::FetchLfs(..)
+            | RepositoryRequest::Used(_) => self.mirrors.serve_peer(from, request).await,
             RepositoryRequest::CopyStatus(name) => {
                 Ok(RepositoryResponse::CopyStatus(self.status.local_copy(&name)))
             }

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use velo_core::velod::Velod;
 use velo_git::{Acknowledgement, CONFLICTS, Fingerprint, Git, Position, RepositoryName};
-use velo_object::{BlobId, NodeId};
+use velo_object::{BlobId, Failure, NodeId};
 use velo_pacing::Backoff;
 
 use super::error::RepositoryError;
@@ -45,6 +45,13 @@ impl LocalRepository {
     /// Updates the status from the log, and wakes the tasks that wait for an update.
     pub(super) fn update_state(&self, log: &Log) {
         let Some(last) = &log.last else { return };
+        if self.name.is_mirror() {
+            let mut hasher = blake3::Hasher::new();
+            for (name, oid) in log.refs.range("refs/tags/".to_owned().."refs/tags0".to_owned()) {
+                hasher.update(name.as_bytes()).update(&[0]).update(oid.as_bytes());
+            }
+            self.state.lock().tags_digest = hasher.finalize().into();
+        }
         self.recent.send_replace(RecentUpdates::of(log));
         let mut state = self.state.lock();
         (state.sequence, state.newest_sequence) = (last.update.sequence, last.update.sequence);
@@ -101,9 +108,13 @@ pub(super) struct RepositoryState {
     /// The sequence number that each other node reported last.
     pub(super) confirmed: BTreeMap<NodeId, u64>,
     /// The reason why the last update of a mirror from its forge failed.
-    pub(super) forge_problem: Option<String>,
-    /// Start of the last successful update of a mirror.
+    pub(super) forge_problem: Option<Failure>,
+    /// Start of the last successful update of all refs of a mirror.
     pub(super) refreshed_at: Option<Instant>,
+    /// Time of the last push to the mirror's forge through this node.
+    pub(super) pushed_at: Option<Instant>,
+    /// Hash of the tags of a mirror.
+    pub(super) tags_digest: [u8; 32],
     /// The conflict refs in the log.
     pub(super) conflicts: Vec<String>,
 }

@@ -26,7 +26,7 @@ use super::removal::Cleanup;
 /// Prefix of the refs that only nodes write.
 const RESERVED_PREFIX: &str = "refs/velo/";
 /// Age at which a ref lock counts as stale. Only this process writes to a replica, one change at a time.
-const STALE_LOCK_AGE: Duration = Duration::from_secs(10);
+pub(super) const STALE_LOCK_AGE: Duration = Duration::from_secs(10);
 
 /// The steps from the local state to the head of the log.
 struct UpdatePlan {

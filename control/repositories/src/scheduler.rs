@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use tokio::sync::Notify;
 use velo_core::cluster::Cluster;
-use velo_git::{Fingerprint, ObjectIndex, RefLocks};
+use velo_git::{Fingerprint, Git, ObjectIndex, RefLocks};
 use velo_object::NodeId;
 use velo_pacing::Backoff;
 
@@ -217,11 +217,7 @@ impl Scheduler {
             }
             self.cleanup.release_former_logs(repository).await?;
             let git = repository.git.clone();
-            let is_mirror = repository.name.is_mirror();
             let removed = blocking(move || {
-                if is_mirror {
-                    git.repack_if_needed()?;
-                }
                 ObjectIndex::new(&git).refresh().map(|_| RefLocks::new(&git).unlock_abandoned())
             })
             .await?;
@@ -264,8 +260,10 @@ impl Scheduler {
         }
         if scan {
             self.cleanup.release_former_logs(repository).await?;
-            let git = repository.git.clone();
-            blocking(move || git.repack_if_needed().and_then(|()| ObjectIndex::new(&git).refresh())).await?;
+            // Mirrors are repacked together with their bitmaps.
+            let (git, is_mirror) = (repository.git.clone(), repository.name.is_mirror());
+            let repack = move |git: &Git| if is_mirror { Ok(()) } else { git.repack_if_needed() };
+            blocking(move || repack(&git).and_then(|()| ObjectIndex::new(&git).refresh())).await?;
         }
         Ok(())
     }

@@ -29,6 +29,17 @@ const MAX_CONFLICTS: usize = 100;
 /// Time that replicas get to apply an update before their progress is recorded.
 const CONFIRMATION_DELAY: Duration = Duration::from_secs(10);
 
+/// The start of the problem of a mirror whose last update has failed. Replicas recognise it, also from 0.15.0.
+const BEHIND_FORGE: &str = "possibly behind its forge: ";
+/// Time for which a list waits for the primaries of its mirrors.
+const LIST_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Gives a replica the problem of its primary if that cannot update the mirror.
+fn inherit_problem(replica: &mut CopyStatus, primary: &CopyStatus) {
+    let problem = primary.problem.as_ref().filter(|problem| problem.starts_with(BEHIND_FORGE));
+    replica.problem = replica.problem.take().or(problem.cloned());
+}
+
 fn elapsed_ms(since: Instant) -> u64 {
     u64::try_from(since.elapsed().as_millis()).unwrap_or(u64::MAX)
 }
@@ -128,7 +139,10 @@ impl StatusReporter {
                 .or_else(lost)
                 .or_else(|| state.problem.clone())
                 .or_else(cut_off)
-                .or_else(|| state.forge_problem.clone().filter(|_| primary == Some(self.node))),
+                .or_else(|| {
+                    let failure = state.forge_problem.as_ref().filter(|_| primary == Some(self.node))?;
+                    Some(format!("{BEHIND_FORGE}{}", failure.message))
+                }),
             conflicts: state.conflicts.iter().take(MAX_CONFLICTS).cloned().collect(),
         })
     }
@@ -137,6 +151,34 @@ impl StatusReporter {
     pub(super) fn list(&self) -> Vec<(RepositoryName, NodeId, Option<CopyStatus>)> {
         let heads = self.heads.all().into_iter();
         heads.map(|(name, head)| (name.clone(), head.primary, self.local_copy(&name))).collect()
+    }
+
+    /// Like [`Self::list`], and asks the primaries of mirrors whether they are current.
+    pub(super) async fn confirmed_list(&self) -> Vec<(RepositoryName, NodeId, Option<CopyStatus>)> {
+        let deadline = tokio::time::Instant::now() + LIST_TIMEOUT;
+        let confirm = |(name, primary, mut copy): (RepositoryName, NodeId, Option<CopyStatus>)| async move {
+            if let Some(copy) = copy
+                .as_mut()
+                .filter(|copy| name.is_mirror() && primary != self.node && copy.problem.is_none())
+            {
+                let request =
+                    self.client.request(primary, RepositoryRequest::CopyStatus(name.clone()), CALL_TIMEOUT);
+                let response = tokio::select! {
+                    biased;
+                    () = tokio::time::sleep_until(deadline) => None,
+                    response = request => response.ok(),
+                };
+                match response {
+                    Some(RepositoryResponse::CopyStatus(Some(status))) => inherit_problem(copy, &status),
+                    _ => {
+                        copy.problem =
+                            Some("possibly behind: the primary has not responded in time".to_owned())
+                    }
+                }
+            }
+            (name, primary, copy)
+        };
+        stream::iter(self.list()).map(confirm).buffered(MAX_CONCURRENT_REQUESTS).collect().await
     }
 
     /// Collects the status of a repository from all reachable nodes.
@@ -170,6 +212,12 @@ impl StatusReporter {
             repository.state.lock().confirmed.extend(sequences);
         }
         copies.sort_by_key(|(node, _)| (*node != primary, *node));
+        if let [(_, Ok(first)), others @ ..] = &mut copies[..] {
+            others
+                .iter_mut()
+                .filter_map(|(_, copy)| copy.as_mut().ok())
+                .for_each(|copy| inherit_problem(copy, first));
+        }
         Ok(ClusterStatus { primary, copies })
     }
 
@@ -203,7 +251,10 @@ impl StatusReporter {
                 ));
             }
             if let Some(problem) = state.forge_problem.as_ref().filter(|_| is_primary) {
-                problems.push((Severity::Warning, format!("the mirror `{}` is {problem}", name.base())));
+                problems.push((
+                    Severity::Warning,
+                    format!("the mirror `{}` is {BEHIND_FORGE}{}", name.base(), problem.message),
+                ));
             }
             let persists = state.failing_since.is_some_and(|since| since.elapsed() >= REPORT_DELAY);
             if let Some(damage) = &state.damage {

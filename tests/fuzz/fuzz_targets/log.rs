@@ -8,6 +8,12 @@ fuzz_target!(|bytes: &[u8]| {
     if let Some(request) = FetchRequest::parse(bytes) {
         assert!(request.wants.len() * 40 <= bytes.len());
     }
+    if let Some(remote) = velo_git::parse_listing(bytes) {
+        assert!(remote.refs.len() * 40 <= bytes.len());
+    }
+    if let Some(common) = velo_git::common_capabilities(bytes) {
+        assert!(common.starts_with(b"000eversion 2\n"));
+    }
     if let Ok(update) = Update::decode(bytes) {
         assert_eq!(Update::decode(&update.encode()).as_ref(), Ok(&update));
         let mut refs = Refs::new();

@@ -1,6 +1,7 @@
 //! Git repositories on real nodes.
 
 mod failures;
+mod jobs;
 mod mirrors;
 mod primaries;
 mod pushes;

@@ -15,7 +15,9 @@ impl Site {
     /// Starts nodes with these `[repositories]` keys, and creates `forge/team/app.git` with its clone `work`.
     /// `velo://` leads to the last node.
     pub fn start(nodes: usize, keys: &str) -> Self {
-        let extra = format!("[repositories]\nlisten = \"127.0.0.1:0\"\npack_cache = \"64MiB\"\n{keys}");
+        let extra = format!(
+            "[repositories]\nlisten = \"127.0.0.1:0\"\npack_cache = \"64MiB\"\nmirror_wait_s = 60\n{keys}"
+        );
         let site = Self { cluster: Cluster::start_with(nodes, &Settings { extra, ..Settings::default() }) };
         let (helper, data) =
             (site.cluster.path("git-remote-velo"), site.cluster.nodes[nodes - 1].dir.join("data"));

@@ -87,7 +87,7 @@ async fn view(
 pub(super) async fn list(State(app): State<App>) -> Json<Vec<RepositoryView>> {
     let services = &app.services;
     let mut views = Vec::new();
-    for (name, primary, copy) in services.repositories.list() {
+    for (name, primary, copy) in services.repositories.list().await {
         let copies = copy.map(|copy| (services.node, Ok(copy))).into_iter().collect();
         let view = view(services, &name, primary, copies).await;
         // A mirror without a source is about to be deleted.
@@ -151,11 +151,11 @@ pub(super) async fn run_action(
             mirrors.refresh(&upstream).await?;
         }
         RepositoryAction::Fetch { force: false } => {
-            reply.warnings.extend(refresh(services, upstream.as_ref()).await?);
+            reply.warnings.extend(refresh(services, upstream.as_ref(), None).await?);
             reply.path = Some(local_path(services, &name)?);
         }
         RepositoryAction::Checkout { revision, filter } => {
-            reply.warnings.extend(refresh(services, upstream.as_ref()).await?);
+            reply.warnings.extend(refresh(services, upstream.as_ref(), Some(&revision)).await?);
             let git = velo_git::Git::new(local_path(services, &name)?);
             let tree = services.repositories.checkouts.tree(git, upstream, revision.clone(), filter).await?;
             let tree = tree.ok_or_else(|| {
@@ -194,9 +194,13 @@ pub(super) async fn run_action(
 }
 
 /// Updates a mirror. If that fails and there is a local copy, returns a warning.
-async fn refresh(services: &Services, upstream: Option<&Upstream>) -> Result<Option<String>, ApiError> {
+async fn refresh(
+    services: &Services,
+    upstream: Option<&Upstream>,
+    revision: Option<&str>,
+) -> Result<Option<String>, ApiError> {
     let Some(upstream) = upstream else { return Ok(None) };
-    match services.repositories.mirrors.ensure_fresh(upstream).await {
+    match services.repositories.mirrors.ensure_fresh(upstream, revision).await {
         Ok(()) => Ok(None),
         Err(error) if local_path(services, &upstream.name).is_err() => Err(error.into()),
         Err(error) => Ok(Some(format!("`{}` may be behind its forge: {error}", upstream.name.base()))),

@@ -1,23 +1,22 @@
 //! Passes requests on to the forge, with the caller's credentials and never with those of the mirror.
 
-use std::time::Duration;
+use std::sync::Arc;
 
 use axum::body::Body;
-use axum::http::{HeaderMap, Method, StatusCode, header};
+use axum::http::request::Parts;
+use axum::http::{HeaderMap, HeaderValue, Method, StatusCode, header};
 use axum::response::{IntoResponse as _, Response};
 use prometheus::IntCounter;
-use reqwest::Client;
 use velo_core::metrics::Metrics;
-use velo_remote::request_failed;
-use velo_repositories::mirror::Upstream;
+use velo_repositories::mirror::{ForgeRequest, Mirrors, Reply};
 use velo_serving::ApiError;
 
-use super::request::GitRequest;
-
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+/// The header that says whether the mirror or the forge has produced a response.
+pub(super) const SOURCE_HEADER: &str = "velo-source";
 /// The headers that pass in either direction.
-const HEADERS: [&str; 13] = [
+const HEADERS: [&str; 14] = [
     "accept",
+    "accept-encoding",
     "authorization",
     "cache-control",
     "content-encoding",
@@ -32,47 +31,55 @@ const HEADERS: [&str; 13] = [
     "www-authenticate",
 ];
 
-fn select(headers: &HeaderMap) -> HeaderMap {
+pub(super) fn select(headers: &HeaderMap) -> HeaderMap {
     let selected = headers.iter().filter(|(name, _)| HEADERS.contains(&name.as_str()));
     selected.map(|(name, value)| (name.clone(), value.clone())).collect()
+}
+
+fn response_headers(headers: &HeaderMap) -> HeaderMap {
+    let mut headers = select(headers);
+    headers.insert(SOURCE_HEADER, HeaderValue::from_static("forge"));
+    headers
+}
+
+/// Returns a response of the forge to the client.
+pub(super) fn relay(reply: Reply) -> Response {
+    (reply.status, response_headers(&reply.headers), Body::from(reply.body)).into_response()
 }
 
 /// A reverse proxy for forges.
 #[derive(Clone)]
 pub(super) struct Forwarder {
-    /// It has no read timeout, because the response to a large push starts late.
-    client: Result<Client, String>,
+    mirrors: Arc<Mirrors>,
     requests: IntCounter,
 }
 
 impl Forwarder {
-    pub(super) fn new(metrics: &Metrics) -> Self {
-        let client = velo_remote::client_builder()
-            .connect_timeout(CONNECT_TIMEOUT)
-            .redirect(reqwest::redirect::Policy::none());
-        Self {
-            client: client.build().map_err(|error| error.to_string()),
-            requests: metrics.git_passed_requests.clone(),
-        }
+    pub(super) fn new(mirrors: Arc<Mirrors>, metrics: &Metrics) -> Self {
+        Self { mirrors, requests: metrics.git_passed_requests.clone() }
     }
 
+    /// Sends a request to a resource of the repository with this URL.
     pub(super) async fn send(
         &self,
-        upstream: &Upstream,
-        request: &GitRequest,
+        repository: &str,
+        resource: &str,
+        parts: &Parts,
         body: Body,
     ) -> Result<Response, ApiError> {
         self.requests.inc();
-        let failed = |reason: String| ApiError::new(StatusCode::BAD_GATEWAY, "unreachable", reason);
-        let query = request.parts.uri.query().map(|query| format!("?{query}")).unwrap_or_default();
-        let url = upstream.resource_url(&request.resource) + &query;
-        let mut forwarded = self.client.clone().map_err(failed)?.request(request.parts.method.clone(), url);
-        if request.parts.method != Method::GET {
-            forwarded = forwarded.body(reqwest::Body::wrap_stream(body.into_data_stream()));
-        }
-        let response = forwarded.headers(select(&request.parts.headers)).send().await;
-        let response = response.map_err(|error| failed(request_failed(&upstream.url, &error).to_string()))?;
-        let mut headers = select(response.headers());
+        let query = parts.uri.query().map(|query| format!("?{query}")).unwrap_or_default();
+        let request = ForgeRequest {
+            repository,
+            resource: &format!("{resource}{query}"),
+            method: parts.method.clone(),
+            headers: select(&parts.headers),
+            body: (parts.method != Method::GET).then(|| reqwest::Body::wrap_stream(body.into_data_stream())),
+        };
+        let response = self.mirrors.forges.send(request).await;
+        let response = response
+            .map_err(|failure| ApiError::new(StatusCode::BAD_GATEWAY, "unreachable", failure.message))?;
+        let mut headers = response_headers(response.headers());
         let location = response.headers().get(header::LOCATION);
         if let Some(target) =
             location.and_then(|target| response.url().join(target.to_str().ok()?).ok()?.as_str().parse().ok())

@@ -97,14 +97,18 @@ impl Batch {
     pub(super) fn fetch_and_respond(
         self,
         git: Git,
-        request: GitRequest,
+        mut request: GitRequest,
         upstream: Upstream,
         mirrors: Arc<Mirrors>,
         forwarder: Forwarder,
     ) -> Response {
+        // The forge's response would be sent without its headers.
+        request.parts.headers.remove(header::ACCEPT_ENCODING);
         let result = Box::pin(async move {
             if mirrors.fetch_lfs_files(&upstream, self.files.clone()).await.is_err()
-                && let Ok(response) = forwarder.send(&upstream, &request, self.body.clone().into()).await
+                && let Ok(response) = forwarder
+                    .send(&upstream.url, &request.resource, &request.parts, self.body.clone().into())
+                    .await
                 && response.status().is_success()
                 && let Ok(body) = read_body(response.into_body()).await
             {

@@ -19,12 +19,12 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 use velo_core::metrics::Metrics;
-use velo_git::{Git, RepositoryName};
-use velo_object::BlobId;
+use velo_git::{FetchRequest, Git, RepositoryName};
 use velo_serving::ApiError;
 use velo_serving::sendfile::SendfileQueue;
 
 use super::process::{Invocation, Processes};
+use super::request::GitRequest;
 
 /// Time for which a response is kept after its last request.
 const LIFETIME: Duration = Duration::from_secs(300);
@@ -37,11 +37,24 @@ const BATCH_DELAY: Duration = Duration::from_millis(20);
 /// Everything on which a response depends.
 #[derive(PartialEq, Eq, Hash)]
 pub(super) struct Key {
-    pub(super) repository: RepositoryName,
-    pub(super) head: Option<BlobId>,
-    pub(super) is_version_2: bool,
-    pub(super) is_offline: bool,
-    pub(super) request: [u8; 32],
+    repository: RepositoryName,
+    refs: [u8; 32],
+    is_version_2: bool,
+    notice: Option<&'static str>,
+    request: [u8; 32],
+}
+
+impl Key {
+    /// `refs` is a hash of the refs on which the pack depends.
+    pub(super) fn new(
+        repository: &RepositoryName,
+        refs: [u8; 32],
+        request: &GitRequest,
+        fetch: &FetchRequest,
+    ) -> Self {
+        let (repository, is_version_2) = (repository.clone(), request.is_version_2());
+        Self { repository, refs, is_version_2, notice: request.notice(), request: fetch.digest }
+    }
 }
 
 #[derive(Clone, Copy, Default)]

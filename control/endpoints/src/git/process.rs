@@ -20,7 +20,6 @@ use super::request::{GitRequest, Service, io_error};
 
 const MAX_PROCESSES: usize = 32;
 const CHUNK_BYTES: usize = 256 << 10;
-const OFFLINE_NOTICE: &str = "velo: the forge is unreachable, so this mirror may be out of date";
 
 fn packet(line: &str) -> String {
     format!("{:04x}{line}\n", line.len() + 5)
@@ -32,7 +31,7 @@ pub(super) struct Invocation {
     input: Body,
     /// Bytes that precede Git's output.
     prefix: String,
-    needs_notice: bool,
+    notice: Option<&'static str>,
     pub(super) headers: HeaderMap,
 }
 
@@ -49,7 +48,7 @@ impl Invocation {
         if request.is_offline {
             headers.insert("velo-stale", HeaderValue::from_static("the forge is unreachable"));
         }
-        Self { command, input, prefix: String::new(), needs_notice: request.is_offline, headers }
+        Self { command, input, prefix: String::new(), notice: request.notice(), headers }
     }
 
     pub(super) fn advertise(git: &Git, service: Service, request: &GitRequest) -> Self {
@@ -71,7 +70,7 @@ pub(super) struct Output {
     child: Child,
     stdout: ChildStdout,
     prefix: String,
-    needs_notice: bool,
+    notice: Option<&'static str>,
     _permit: OwnedSemaphorePermit,
 }
 
@@ -79,16 +78,16 @@ impl Output {
     /// Returns the next bytes, or `None` at the end.
     pub(super) async fn next(&mut self) -> io::Result<Option<Bytes>> {
         let mut chunk = std::mem::take(&mut self.prefix).into_bytes();
-        if self.needs_notice && chunk.is_empty() {
+        if let Some(notice) = self.notice.filter(|_| chunk.is_empty()) {
             // The notice is a progress message, which is valid only where the side band has started.
             (&mut self.stdout).take(4).read_to_end(&mut chunk).await?;
             let length = u64::from_str_radix(&String::from_utf8_lossy(&chunk), 16).ok();
             (&mut self.stdout).take(length.unwrap_or(0).saturating_sub(4)).read_to_end(&mut chunk).await?;
             let is_side_band = matches!(chunk.get(4), Some(1 | 2));
             if is_side_band {
-                chunk = [packet(&format!("\x02{OFFLINE_NOTICE}")).into_bytes(), chunk].concat();
+                chunk = [packet(&format!("\x02{notice}")).into_bytes(), chunk].concat();
             }
-            self.needs_notice = length.is_some() && !is_side_band;
+            self.notice.take_if(|_| length.is_none() || is_side_band);
         } else if chunk.is_empty() {
             chunk.reserve(CHUNK_BYTES);
             self.stdout.read_buf(&mut chunk).await?;
@@ -111,7 +110,7 @@ impl Processes {
     }
 
     pub(super) async fn start(&self, invocation: Invocation) -> io::Result<Output> {
-        let Invocation { mut command, input, prefix, needs_notice, .. } = invocation;
+        let Invocation { mut command, input, prefix, notice, .. } = invocation;
         let permit = Arc::clone(&self.0).acquire_owned().await.map_err(io::Error::other)?;
         command.arg(".").stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null());
         let mut child = command.kill_on_drop(true).spawn()?;
@@ -125,7 +124,7 @@ impl Processes {
                 && stdin.write_all(&chunk).await.is_ok()
             {}
         });
-        Ok(Output { child, stdout, prefix, needs_notice, _permit: permit })
+        Ok(Output { child, stdout, prefix, notice, _permit: permit })
     }
 
     /// Streams the output of a process while the client receives it.

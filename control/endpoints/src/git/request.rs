@@ -2,8 +2,9 @@
 
 use axum::body::{Body, Bytes};
 use axum::http::request::Parts;
-use axum::http::{StatusCode, header};
+use axum::http::{HeaderMap, StatusCode, header};
 use base64::Engine as _;
+use percent_encoding::percent_decode_str;
 use velo_git::{FetchRequest, LfsOid, RepositoryName};
 use velo_serving::ApiError;
 
@@ -49,7 +50,7 @@ impl Route {
 }
 
 /// Splits a path into the repository, the route and the resource.
-fn parse_route<'a>(method: &str, path: &'a str, query: &str) -> Option<(RepositoryName, Route, &'a str)> {
+fn parse_route<'a>(method: &str, path: &'a str, query: &str) -> Option<(&'a str, Route, &'a str)> {
     let (parent, last) = path.rsplit_once('/')?;
     let (name, route) = if let Some(name) = path.strip_suffix("/info/refs") {
         let service = query.split('&').find_map(|pair| pair.strip_prefix("service="))?;
@@ -71,8 +72,53 @@ fn parse_route<'a>(method: &str, path: &'a str, query: &str) -> Option<(Reposito
         (name, route)
     };
     // The internal name of a mirror would bypass its access check.
-    let repository = RepositoryName::from_url_path(name).ok().filter(|name| !name.is_mirror())?;
-    Some((repository, route, &path[name.len() + 1..]))
+    let decoded = percent_decode_str(name).decode_utf8_lossy();
+    let is_plain = |segment: &str| !matches!(segment, "." | "..") && !segment.contains(['@', '\\', ';']);
+    (!name.is_empty() && decoded.split('/').all(is_plain)).then(|| (name, route, &path[name.len() + 1..]))
+}
+
+/// Returns the bearer token or the password.
+fn token(headers: &HeaderMap) -> Option<Vec<u8>> {
+    let (scheme, value) = headers.get(header::AUTHORIZATION)?.to_str().ok()?.split_once(' ')?;
+    if scheme.eq_ignore_ascii_case("bearer") {
+        return Some(value.into());
+    }
+    let decoded = base64::engine::general_purpose::STANDARD.decode(value).ok()?;
+    decoded.splitn(2, |byte| *byte == b':').nth(1).map(<[u8]>::to_vec)
+}
+
+/// A request for any repository, which need not have a valid name in Velo.
+pub(super) struct Target {
+    pub(super) parts: Parts,
+    /// The path of the repository.
+    pub(super) path: String,
+    pub(super) route: Route,
+    /// The path below it.
+    pub(super) resource: String,
+}
+
+impl Target {
+    pub(super) fn parse(parts: Parts) -> Result<Self, ApiError> {
+        let parsed =
+            parse_route(parts.method.as_str(), parts.uri.path(), parts.uri.query().unwrap_or_default());
+        let (path, route, resource) = parsed.ok_or_else(|| Self::not_found(&parts))?;
+        Ok(Self { path: path.to_owned(), route, resource: resource.to_owned(), parts })
+    }
+
+    pub(super) fn not_found(parts: &Parts) -> ApiError {
+        ApiError::not_found(format!("no repository is served at {}", parts.uri.path()))
+    }
+
+    pub(super) fn name(&self) -> Option<RepositoryName> {
+        RepositoryName::from_url_path(&self.path).ok()
+    }
+
+    /// Returns whether a forge may see the request. One with a token of this node is meant for a repository in Velo.
+    pub(super) fn may_pass_on(&self, settings: &velo_config::Repositories) -> bool {
+        let token = token(&self.parts.headers).unwrap_or_default();
+        self.route != Route::Webhook
+            && ![&settings.read_token, &settings.write_token].iter().any(|own| matches_secret(&token, own))
+    }
 }
 
 /// Compares a secret in constant time. An empty one matches nothing.
@@ -96,12 +142,18 @@ pub(super) struct GitRequest {
 }
 
 impl GitRequest {
-    pub(super) fn parse(parts: Parts) -> Result<Self, ApiError> {
-        let path = parts.uri.path();
-        let (name, route, resource) =
-            parse_route(parts.method.as_str(), path, parts.uri.query().unwrap_or_default())
-                .ok_or_else(|| ApiError::not_found(format!("no repository is served at {path}")))?;
-        Ok(Self { name, route, resource: resource.to_owned(), is_offline: false, parts })
+    pub(super) fn new(Target { parts, route, resource, .. }: Target, name: RepositoryName) -> Self {
+        Self { parts, name, route, resource, is_offline: false }
+    }
+
+    /// Returns the line that Git prints with a pack.
+    pub(super) fn notice(&self) -> Option<&'static str> {
+        if self.is_offline {
+            return Some("velo: the forge is unreachable, so this mirror may be out of date");
+        }
+        let is_requested =
+            self.parts.headers.contains_key("velo-report") && self.route == Route::Rpc(Service::Upload);
+        is_requested.then_some("velo: this pack comes from the node's own copy")
     }
 
     pub(super) fn header(&self, name: &str) -> &str {
@@ -112,23 +164,13 @@ impl GitRequest {
         self.header("git-protocol").split(':').any(|parameter| parameter == "version=2")
     }
 
-    /// Returns the bearer token or the password.
-    fn token(&self) -> Option<Vec<u8>> {
-        let (scheme, value) = self.header("authorization").split_once(' ')?;
-        if scheme.eq_ignore_ascii_case("bearer") {
-            return Some(value.into());
-        }
-        let decoded = base64::engine::general_purpose::STANDARD.decode(value).ok()?;
-        decoded.splitn(2, |byte| *byte == b':').nth(1).map(<[u8]>::to_vec)
-    }
-
     /// Checks access to a repository whose primary is in Velo.
     pub(super) fn check_token(
         &self,
         settings: &velo_config::Repositories,
         is_write: bool,
     ) -> Result<(), ApiError> {
-        let token = self.token().unwrap_or_default();
+        let token = token(&self.parts.headers).unwrap_or_default();
         let has_read_token = matches_secret(&token, &settings.read_token);
         if matches_secret(&token, &settings.write_token)
             || !is_write && (has_read_token || settings.read_token.is_empty())
@@ -155,12 +197,9 @@ impl GitRequest {
         Ok(body)
     }
 
-    pub(super) async fn read_fetch(&mut self, body: Body) -> Result<(FetchRequest, Body), ApiError> {
+    pub(super) async fn read_fetch(&mut self, body: Body) -> Result<(FetchRequest, Bytes), ApiError> {
         let body = self.read_decoded(body).await?;
-        Ok((
-            FetchRequest::parse(&body).ok_or_else(|| ApiError::invalid("malformed packet lines"))?,
-            body.into(),
-        ))
+        Ok((FetchRequest::parse(&body).ok_or_else(|| ApiError::invalid("malformed packet lines"))?, body))
     }
 }
 
@@ -169,17 +208,18 @@ mod tests {
     use super::parse_route;
 
     #[test]
-    fn only_known_resources_of_valid_names_are_routed() {
+    fn only_known_resources_of_plain_paths_are_routed() {
         let route = |path| {
             parse_route("POST", path, "service=git-upload-pack")
                 .map(|(name, _, resource)| format!("{name} {resource}"))
         };
-        assert_eq!(route("/team/project.git/info/refs").as_deref(), Some("team/project info/refs"));
-        assert_eq!(route("/project/git-upload-pack").as_deref(), Some("project git-upload-pack"));
+        assert_eq!(route("/team/project.git/info/refs").as_deref(), Some("/team/project.git info/refs"));
+        assert_eq!(route("/project/git-upload-pack").as_deref(), Some("/project git-upload-pack"));
         for bad in [
             "/",
             "/info/refs",
             "/../x/info/refs",
+            "/a/%2e%2E/x/info/refs",
             "/project.git/config",
             "/a@0123456789ab.git/info/refs",
             "/a/info/lfs/../../b",

@@ -10,7 +10,7 @@ mod snapshot;
 mod update;
 
 pub use chain::{Ancestry, Chain, ChainError, Position, VerifiedUpdate};
-pub use fetch::FetchRequest;
+pub use fetch::{FetchRequest, Selection};
 pub use lfs::{LfsFile, LfsOid, LfsPointer};
 pub use name::{MAX_NAME_BYTES, RepositoryName, RepositoryNameError, check_ref_name};
 pub use oid::{ObjectFormat, Oid, OidError};

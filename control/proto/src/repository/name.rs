@@ -58,13 +58,13 @@ impl RepositoryName {
         self.0.contains('@')
     }
 
-    /// Returns the name of the mirror of `url`. It is in lower case, because forges ignore case.
+    /// Returns the name of the mirror of `url`.
     ///
     /// # Errors
     /// [`RepositoryNameError`] if the result is too long.
     pub fn mirror_of(&self, url: &str) -> Result<Self, RepositoryNameError> {
         let hash = blake3::hash(url.as_bytes()).to_hex();
-        format!("{}@{}", self.base().to_ascii_lowercase(), &hash[..MIRROR_DIGITS]).parse()
+        format!("{}@{}", self.base(), &hash[..MIRROR_DIGITS]).parse()
     }
 
     /// Returns `repositories/NAME:TAG`, unless it is too long. Parts that cannot start a name get a leading

@@ -1,35 +1,86 @@
 //! The primary of a mirror: fetches refs and Git LFS files from the forge, and logs them.
+//!
+//! An update lists refs, downloads the missing objects, and then changes the refs. Only the last step locks the log,
+//! so the updates of a mirror run concurrently.
 
+use std::collections::BTreeMap;
 use std::os::unix::fs::PermissionsExt;
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use futures_util::{StreamExt as _, stream};
-use tokio::sync::Semaphore;
+use parking_lot::Mutex;
 use velo_git::{
-    Acknowledgement, CommitFiles, Git, LfsPointer, LfsStore, Position, REPLICA_MODE, RemoteRefs,
-    RepositoryName, STAGING_PREFIX,
+    Acknowledgement, CommitFiles, DesiredRefs, Git, LfsPointer, LfsStore, ObjectFormat, Oid, Position,
+    REPLICA_MODE, RefChange, Refs, RemoteRefs, RepositoryName, STAGING_PREFIX, Selection,
 };
+use velo_object::{Failure, FailureCode};
+use velo_runtime::bounded::BoundedCache;
 use velo_runtime::keyed_lock::KeyedLock;
 
+use super::budget::Budget;
 use super::coalesce::Coalescer;
+use super::downloads::Downloads;
 use super::forge::{download_lfs_file, locate_lfs_files, run_git};
+use super::remote_refs::Lister;
 use super::sources::Upstream;
 use crate::error::{RepositoryError, blocking};
 use crate::primary::Primary;
 use crate::registry::LocalRepository;
+use crate::replica::STALE_LOCK_AGE;
 
-/// Maximum number of mirrors that are updated at once.
-const MAX_FETCHES: usize = 32;
+/// The refs of objects that clients have requested by id. They bring these to the replicas, and end with the next
+/// update of all refs.
+const WANTED: &str = "refs/velo/wanted/";
+/// Number of such refs at which they are deleted earlier.
+const MAX_WANTED: usize = 256;
+/// After a failed first copy, clients start no other for this multiple of its duration, and for this minimum.
+const RETRY_FACTOR: u32 = 10;
+const MIN_RETRY_DELAY: Duration = Duration::from_secs(30);
 /// Number of Git LFS files in one request, and of concurrent downloads. These are the defaults of `git lfs`.
 const LFS_BATCH: usize = 100;
 const LFS_DOWNLOADS: usize = 8;
 
+/// The part of a mirror that is fetched.
+#[derive(Clone, PartialEq, Eq, Hash)]
+pub(super) enum Part {
+    /// All refs, because a user or the forge has asked for it.
+    All,
+    /// All refs, because it is time.
+    Poll,
+    /// The refs and objects that a client misses.
+    Selected(Selection),
+}
+
 /// Updates the mirrors of which this node is the primary.
 pub(super) struct Fetcher {
     primary: Arc<Primary>,
-    fetches: Coalescer<RepositoryName, Result<Position, String>>,
-    permits: Semaphore,
+    lister: Lister,
+    budget: Arc<Budget>,
+    downloads: Downloads,
+    creations: Coalescer<RepositoryName, Result<bool, Failure>>,
+    /// The earliest time of the next attempt, and the reason.
+    failed_creations: Mutex<BoundedCache<RepositoryName, (Instant, Failure), 1024>>,
+    updates: Coalescer<(RepositoryName, Part), Result<Position, Failure>>,
     lfs_locks: KeyedLock,
+}
+
+/// Returns the changes that give `refs` the forge's values.
+fn plan(refs: &Refs, remote: &RemoteRefs, selection: Option<&Selection>) -> Vec<RefChange> {
+    let Some(selection) = selection else { return RefChange::between(refs, &remote.refs) };
+    let mut new = refs.clone();
+    let has_many_wanted = refs.keys().filter(|name| name.starts_with(WANTED)).count() >= MAX_WANTED;
+    new.retain(|name, _| !(selection.covers(name) || has_many_wanted && name.starts_with(WANTED)));
+    for (name, oid) in &remote.refs {
+        // The forge cannot have both `a` and `a/b`.
+        name.match_indices('/').for_each(|(end, _)| _ = new.remove(&name[..end]));
+        new.insert(name.clone(), *oid);
+    }
+    let mut tips: Vec<Oid> = new.values().copied().collect();
+    tips.sort();
+    let unnamed = selection.objects.iter().filter(|oid| tips.binary_search(oid).is_err());
+    new.extend(unnamed.map(|oid| (format!("{WANTED}{oid}"), *oid)));
+    RefChange::between(refs, &new)
 }
 
 async fn position(repository: &LocalRepository) -> Result<Position, RepositoryError> {
@@ -42,54 +93,181 @@ async fn position(repository: &LocalRepository) -> Result<Position, RepositoryEr
 }
 
 impl Fetcher {
-    pub(super) fn new(primary: Arc<Primary>) -> Self {
+    pub(super) fn new(primary: Arc<Primary>, lister: Lister, budget: Arc<Budget>) -> Self {
         Self {
             primary,
-            fetches: Coalescer::new(),
-            permits: Semaphore::new(MAX_FETCHES),
+            lister,
+            budget,
+            downloads: Downloads::new(),
+            creations: Coalescer::new(),
+            failed_creations: Mutex::default(),
+            updates: Coalescer::new(),
             lfs_locks: KeyedLock::default(),
         }
     }
 
-    /// Fetches these Git LFS files, or else the refs. Returns the update that has them.
-    pub(super) async fn run(
+    /// Fetches a part of a mirror, and creates the mirror if necessary. Returns the update that has it.
+    pub(super) async fn fetch(
         self: &Arc<Self>,
         upstream: &Upstream,
-        lfs_files: Option<Vec<LfsPointer>>,
-    ) -> Result<Position, String> {
-        let (this, upstream) = (Arc::clone(self), upstream.clone());
-        let Some(files) = lfs_files else {
-            return self.fetches.run(upstream.name.clone(), this.refresh(upstream)).await;
-        };
-        // A download continues if its client disconnects.
-        let download = tokio::spawn(async move { this.fetch_lfs_files(&upstream, files).await });
-        download.await.map_err(|error| error.to_string())?.map_err(|error| error.to_string())
-    }
-
-    async fn refresh(self: Arc<Self>, upstream: Upstream) -> Result<Position, String> {
-        let _permit = self.permits.acquire().await;
-        let changed = match self.primary.heads.get(&upstream.name) {
-            Ok(_) => self.fetch_refs(&upstream).await,
-            Err(_) => self.create(&upstream).await.map(|()| true),
-        };
-        let problem = changed.as_ref().err().map(|error| format!("possibly behind its forge: {error}"));
-        let repository = self.primary.registry.get_or_insert(&upstream.name);
-        let previous = std::mem::replace(&mut repository.state.lock().forge_problem, problem);
-        match changed {
-            Ok(false) => {}
-            Ok(true) => {
-                self.primary.metrics.git_forge_fetches.inc();
-                tokio::spawn(Arc::clone(&self).prefetch_lfs_files(upstream, repository.git.clone()));
-            }
-            Err(error) => {
-                self.primary.metrics.git_forge_errors.inc();
-                if previous.is_none() {
-                    tracing::warn!(repository = upstream.name.base(), %error, "cannot update a mirror");
-                }
-                return Err(error.to_string());
+        part: Part,
+    ) -> Result<Position, Failure> {
+        let name = &upstream.name;
+        if self.primary.heads.get(name).is_err() {
+            let create = Arc::clone(self).create_once(upstream.clone(), part == Part::All);
+            let has_objects = matches!(&part, Part::Selected(selection) if !selection.objects.is_empty());
+            if self.creations.run(name.clone(), create).await? && !has_objects {
+                return Ok(position(&self.primary.registry.get_or_insert(name)).await?);
             }
         }
-        position(&repository).await.map_err(|error| error.to_string())
+        self.updates.run((name.clone(), part.clone()), Arc::clone(self).update(upstream.clone(), part)).await
+    }
+
+    /// Fetches Git LFS files, also if the client disconnects. Returns the update that has them.
+    pub(super) async fn fetch_lfs(
+        self: &Arc<Self>,
+        upstream: &Upstream,
+        files: Vec<LfsPointer>,
+    ) -> Result<Position, Failure> {
+        let (this, upstream) = (Arc::clone(self), upstream.clone());
+        let download = tokio::spawn(async move { this.fetch_lfs_files(&upstream, files).await });
+        Ok(download.await.map_err(|error| Failure::new(FailureCode::Other, error))??)
+    }
+
+    /// Returns whether this node, which has a copy, could fetch the mirror.
+    pub(super) async fn reaches_forge(&self, upstream: &Upstream) -> bool {
+        let repository = self.primary.registry.get_or_insert(&upstream.name);
+        let Some(format) = repository.log.lock().await.last.as_ref().map(|last| last.update.format) else {
+            return false;
+        };
+        self.lister.check_welcome(upstream, false).is_ok()
+            && self
+                .lister
+                .list(upstream, (&repository.git, format), Some(&Selection::default()))
+                .await
+                .is_ok()
+    }
+
+    fn report(&self, repository: &LocalRepository, failure: &Failure) {
+        self.primary.metrics.git_forge_errors.inc();
+        if repository.state.lock().forge_problem.replace(failure.clone()).is_none() {
+            tracing::warn!(
+                repository = repository.name.base(),
+                error = failure.message,
+                "cannot update a mirror"
+            );
+        }
+    }
+
+    fn note_change(self: &Arc<Self>, upstream: &Upstream, repository: &LocalRepository) {
+        self.primary.metrics.git_forge_fetches.inc();
+        tokio::spawn(Arc::clone(self).prefetch_lfs_files(upstream.clone(), repository.git.clone()));
+    }
+
+    /// Returns false if the mirror exists already.
+    async fn create_once(self: Arc<Self>, upstream: Upstream, is_explicit: bool) -> Result<bool, Failure> {
+        let name = &upstream.name;
+        if self.primary.heads.get(name).is_ok() {
+            return Ok(false);
+        }
+        self.lister.check_welcome(&upstream, is_explicit)?;
+        if !is_explicit {
+            self.budget.check_room(&upstream)?;
+            if let Some((_, failure)) =
+                self.failed_creations.lock().get(name).filter(|(at, _)| Instant::now() < *at)
+            {
+                return Err(failure.clone());
+            }
+        }
+        self.lister.check_route(&upstream).await?;
+        let (_permit, started) = (self.downloads.permit().await, Instant::now());
+        let (result, repository) = (self.create(&upstream).await, self.primary.registry.get_or_insert(name));
+        if let Err(error) = result {
+            let (failure, delay) =
+                (Failure::from(error), MIN_RETRY_DELAY.max(started.elapsed() * RETRY_FACTOR));
+            self.report(&repository, &failure);
+            self.failed_creations.lock().insert(name.clone(), (Instant::now() + delay, failure.clone()));
+            return Err(failure);
+        }
+        repository.state.lock().forge_problem = None;
+        self.note_change(&upstream, &repository);
+        Ok(true)
+    }
+
+    async fn update(self: Arc<Self>, upstream: Upstream, part: Part) -> Result<Position, Failure> {
+        let repository = self.primary.registry.get_or_insert(&upstream.name);
+        self.lister
+            .check_welcome(&upstream, part == Part::All)
+            .inspect_err(|failure| self.report(&repository, failure))?;
+        let selection = if let Part::Selected(selection) = &part { Some(selection) } else { None };
+        let mut result = self.update_refs(&upstream, &repository, selection).await;
+        // The winner of a second race has listed its refs after the start of this update.
+        if let Ok(raced @ [_, ..]) = result.as_deref() {
+            result =
+                self.update_refs(&upstream, &repository, Selection::of_refs(raced.to_vec()).as_ref()).await;
+        }
+        // A selection says little about the whole mirror: its client may have asked for an unknown commit.
+        match &result {
+            Ok(_) if selection.is_none() => repository.state.lock().forge_problem = None,
+            Err(failure) if selection.is_none() => self.report(&repository, failure),
+            _ => {}
+        }
+        result?;
+        Ok(position(&repository).await?)
+    }
+
+    /// Returns the refs in the log, and their format.
+    async fn logged(&self, repository: &LocalRepository) -> Result<(Refs, ObjectFormat), RepositoryError> {
+        let mut log = repository.log.lock().await;
+        let head = self.primary.heads.head_as_primary(&repository.name)?;
+        self.primary.follower.ensure_loaded(repository, &mut log, head).await?;
+        let last = log.last.as_ref().ok_or_else(|| RepositoryError::NoLocalCopy(repository.name.clone()))?;
+        Ok((log.refs.clone(), last.update.format))
+    }
+
+    /// Returns the refs that were skipped because another update has changed them meanwhile.
+    async fn update_refs(
+        self: &Arc<Self>,
+        upstream: &Upstream,
+        repository: &Arc<LocalRepository>,
+        selection: Option<&Selection>,
+    ) -> Result<Vec<String>, Failure> {
+        let (before, format) = self.logged(repository).await?;
+        let listed = self.lister.list(upstream, (&repository.git, format), selection).await;
+        let remote =
+            listed.inspect_err(|failure| selection.iter().for_each(|_| self.report(repository, failure)))?;
+        let objects = plan(&before, &remote, selection).into_iter().filter_map(|change| change.new).collect();
+        self.downloads.ensure(upstream, &repository.git, objects).await?;
+
+        let mut log = repository.log.lock().await;
+        let head = self.primary.heads.head_as_primary(&upstream.name)?;
+        self.primary.follower.ensure_loaded(repository, &mut log, head).await?;
+        let (changes, mut raced): (Vec<_>, Vec<_>) = plan(&log.refs, &remote, selection)
+            .into_iter()
+            .partition(|change| before.get(&change.name) == change.old.as_ref());
+        raced.retain(|change| !change.name.starts_with(WANTED));
+        let logged_head = log.last.as_ref().map(|last| last.update.head.clone()).unwrap_or_default();
+        let target = remote.head.unwrap_or_else(|| logged_head.clone());
+        if !changes.is_empty() || target != logged_head {
+            let refs: BTreeMap<_, _> =
+                changes.iter().map(|change| (change.name.clone(), change.new)).collect();
+            let (git, head) = (repository.git.clone(), target.clone());
+            blocking(move || {
+                // With the present values as the baseline, none of them is kept as a conflict.
+                let baseline = &git.refs(Some(&Vec::from_iter(refs.keys().map(String::as_str))))?;
+                git.apply(&DesiredRefs {
+                    baseline,
+                    refs,
+                    head: &head,
+                    node: "",
+                    stale_lock_age: STALE_LOCK_AGE,
+                })
+            })
+            .await?;
+            self.primary.append_changes(repository, &mut log, changes, target).await?;
+            self.note_change(upstream, repository);
+        }
+        Ok(raced.into_iter().map(|change| change.name).collect())
     }
 
     async fn create(&self, upstream: &Upstream) -> Result<(), RepositoryError> {
@@ -103,7 +281,7 @@ impl Fetcher {
             .permissions(PermissionsExt::from_mode(REPLICA_MODE))
             .tempdir_in(parent)?;
         let clone = ["clone", "--quiet", "--mirror", "--template=", "--", &upstream.url, "."];
-        run_git(&Git::new(staging.path()), &upstream.source, &clone).await?;
+        run_git(&Git::new(staging.path()), &upstream.source, &clone, "").await?;
         let _adding = registry.begin_addition().await;
         // If another node was faster, the directory is its replica, and the addition below fails.
         if heads.get(&upstream.name).is_err() {
@@ -113,28 +291,6 @@ impl Fetcher {
         self.primary
             .add_repository(&upstream.name, upstream.source.settings.zones.clone(), Acknowledgement::Local)
             .await
-    }
-
-    /// Returns whether the forge had changed.
-    async fn fetch_refs(&self, upstream: &Upstream) -> Result<bool, RepositoryError> {
-        let repository = self.primary.registry.get_or_insert(&upstream.name);
-        let (git, url) = (repository.git.clone(), upstream.url.as_str());
-        let remote =
-            RemoteRefs::parse(&run_git(&git, &upstream.source, &["ls-remote", "--symref", url]).await?);
-        // The lock keeps a scan from logging half of the fetch.
-        let mut log = repository.log.lock().await;
-        let head = self.primary.heads.head_as_primary(&upstream.name)?;
-        self.primary.follower.ensure_loaded(&repository, &mut log, head).await?;
-        let logged_head = log.last.as_ref().map(|last| &last.update.head);
-        if log.refs == remote.refs && (remote.head.is_none() || remote.head.as_ref() == logged_head) {
-            return Ok(false);
-        }
-        let fetch =
-            ["fetch", "--quiet", "--prune", "--no-write-fetch-head", url, "+refs/*:refs/*", "^refs/velo/*"];
-        run_git(&git, &upstream.source, &fetch).await?;
-        blocking(move || remote.apply_head(&git)).await?;
-        drop(log);
-        self.primary.log_changes(&repository, true).await.map(|()| true)
     }
 
     /// Downloads the files of the default branch, so that it can be checked out while the forge is down.
@@ -170,5 +326,28 @@ impl Fetcher {
         }
         self.primary.log_lfs_files(&repository).await?;
         position(&repository).await
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_selection_changes_only_its_own_refs() {
+        let id = |digit: u8| -> Oid { digit.to_string().repeat(40).parse().expect("an id") };
+        let refs = |entries: &[(&str, u8)]| {
+            entries.iter().map(|(name, digit)| (format!("refs/{name}"), id(*digit))).collect()
+        };
+        let local: Refs = refs(&[("heads/a", 1), ("heads/other", 1), ("tags/gone", 1)]);
+        let remote = RemoteRefs { refs: refs(&[("heads/a/b", 2)]), head: None };
+        let names = ["refs/heads/a/b", "refs/tags/"].map(str::to_owned).into();
+        let changes = plan(&local, &remote, Some(&Selection { refs: names, objects: vec![id(2), id(3)] }));
+        let mut changes: Vec<_> = changes.into_iter().map(|change| (change.name, change.new)).collect();
+        changes.sort();
+        let wanted = format!("velo/wanted/{}", id(3));
+        let expected =
+            [("heads/a", None), ("heads/a/b", Some(id(2))), ("tags/gone", None), (&wanted, Some(id(3)))];
+        assert_eq!(changes, expected.map(|(name, new)| (format!("refs/{name}"), new)));
     }
 }

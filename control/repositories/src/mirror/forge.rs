@@ -12,7 +12,7 @@ use tokio::io::AsyncWriteExt as _;
 use velo_git::{Git, LfsPointer, LfsStore, RemoteUrl};
 use velo_remote::{client, redact_url, redact_urls_in, request_failed};
 
-use super::sources::{Source, Upstream};
+use super::sources::{Source, Upstream, resource_url};
 use crate::error::{RepositoryError, blocking};
 
 /// The media type of the Git LFS API.
@@ -40,6 +40,7 @@ pub(super) async fn run_git(
     git: &Git,
     source: &Source,
     arguments: &[&str],
+    input: &str,
 ) -> Result<Vec<u8>, RepositoryError> {
     let mut command = tokio::process::Command::from(git.command(&[]));
     command.envs(
@@ -56,7 +57,12 @@ pub(super) async fn run_git(
         command.env("FORGE_USER", user).env("FORGE_PASSWORD", password);
     }
     command.args(SETTINGS.iter().flat_map(|setting| ["-c", setting])).args(arguments);
-    let output = command.stdin(Stdio::null()).kill_on_drop(true).output().await?;
+    command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
+    let mut child = command.kill_on_drop(true).spawn()?;
+    let mut stdin = child.stdin.take().expect("a pipe");
+    // If Git stops reading, its exit status reports the reason.
+    let write = async move { stdin.write_all(input.as_bytes()).await };
+    let output = tokio::join!(write, child.wait_with_output()).1?;
     if output.status.success() {
         return Ok(output.stdout);
     }
@@ -111,7 +117,7 @@ pub(super) async fn locate_lfs_files(
         files.iter().map(|file| json!({ "oid": file.oid.to_string(), "size": file.size_bytes })).collect();
     let body = json!({ "operation": "download", "transfers": ["basic"], "objects": objects });
     let request =
-        authenticate(client().post(upstream.resource_url("info/lfs/objects/batch")), &upstream.source);
+        authenticate(client().post(resource_url(&upstream.url, "info/lfs/objects/batch")), &upstream.source);
     let request = request.header(ACCEPT, LFS_JSON).header(CONTENT_TYPE, LFS_JSON).body(body.to_string());
     let response: serde_json::Value = read_json(request.send().await.map_err(http_error)?).await?;
     let locate = |file: &LfsPointer| {

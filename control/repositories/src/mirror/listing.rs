@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use reqwest::Response;
 use reqwest::header::LINK;
+use reqwest::{Response, StatusCode};
 use serde_json::Value;
 use velo_api::ForgeKind;
 use velo_git::RemoteUrl;
@@ -72,6 +72,10 @@ pub(super) async fn list_repositories(
             tokio::time::sleep(delay).await;
             waits += 1;
             continue;
+        }
+        if response.status() == StatusCode::FORBIDDEN && kind == ForgeKind::Gitea {
+            let reason = format!("{url} responded with 403: the token needs the scope read:organization");
+            return Err(RepositoryError::Forge(reason));
         }
         let has_next = response
             .headers()

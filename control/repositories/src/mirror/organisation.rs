@@ -29,11 +29,14 @@ pub(super) async fn follow(
     let interval = Duration::from_secs(source.settings.interval_s);
     let mut unlisted = HashSet::new();
     loop {
+        let mut problem = None;
         for node in mirrors.sources.candidates(head.primary, |zone| source.includes_zone(zone)) {
             if node == mirrors.cluster.node {
-                if let Err(error) = reconcile(&mirrors, &name, &source, kind, &mut unlisted).await {
+                let result = reconcile(&mirrors, &name, &source, kind, &mut unlisted).await;
+                if let Err(error) = result {
                     mirrors.cluster.peers().metrics.git_forge_errors.inc();
                     tracing::warn!(organisation = %name, %error, "cannot update the list of mirrors");
+                    problem = Some(error.to_string());
                 }
                 break;
             }
@@ -41,6 +44,10 @@ pub(super) async fn follow(
                 break;
             }
         }
+        match problem {
+            Some(problem) => mirrors.listing_problems.lock().insert(name.clone(), problem),
+            None => mirrors.listing_problems.lock().remove(&name),
+        };
         tokio::time::sleep(if interval.is_zero() { FALLBACK_INTERVAL } else { interval }).await;
     }
 }
@@ -78,6 +85,13 @@ async fn reconcile(
                 .await?
                 .is_some_and(|other| other.source.settings.url == source.settings.url)
         {
+            // A renamed organisation and a token without rights look like one without repositories.
+            if listed.is_empty() {
+                return Err(RepositoryError::Forge(format!(
+                    "the forge lists none below {}, and their mirrors stay: follow the new URL if it was renamed, or check the token",
+                    source.settings.url
+                )));
+            }
             if previously_unlisted.contains(&name) {
                 mirrors.heads.remove_repository(&name).await?;
             }

@@ -1,4 +1,5 @@
-//! The background loop of mirrors: polls the forges, and removes the mirrors whose source is gone.
+//! The background loop of mirrors: polls the forges, renews tokens, maintains the local copies, and removes the
+//! mirrors that are unused or whose source is gone.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -6,83 +7,168 @@ use std::time::{Duration, Instant};
 
 use tokio::sync::Semaphore;
 use tokio::task::JoinHandle;
-use velo_git::RepositoryName;
+use velo_git::{Git, ObjectStore, RepositoryName};
 use velo_object::BlobId;
 
 use super::organisation;
 use super::service::Mirrors;
+use super::sources::Upstream;
+use crate::error::blocking;
+use crate::heads::Head;
 
 const TICK: Duration = Duration::from_secs(5);
 const GRANT_EXPIRY_INTERVAL: Duration = Duration::from_secs(3600);
+/// Interval between checks of the budget while the number of mirrors stays the same.
+const BUDGET_INTERVAL: Duration = Duration::from_secs(300);
+/// Interval between the polls of a mirror that has none of its own, while its updates fail.
+const RETRY_INTERVAL: Duration = Duration::from_secs(60);
+/// Minimum interval between two bitmaps of a mirror. Git walks the commits that are newer.
+const BITMAP_INTERVAL: Duration = Duration::from_secs(600);
 /// Maximum number of concurrent polls.
 const MAX_POLLS: usize = 8;
+
+/// Work that recurs, and never overlaps itself.
+#[derive(Default)]
+struct Recurring(Option<(JoinHandle<()>, Instant)>);
+
+impl Recurring {
+    /// Starts the work if the last run has ended, and began at least `interval` ago. Returns whether it did.
+    fn start_if_due(&mut self, interval: Duration, work: impl Future<Output = ()> + Send + 'static) -> bool {
+        let is_due = self.0.as_ref().is_none_or(|(task, at)| task.is_finished() && at.elapsed() >= interval);
+        if is_due {
+            self.0 = Some((tokio::spawn(work), Instant::now()));
+        }
+        is_due
+    }
+}
 
 /// The progress of one mirror.
 #[derive(Default)]
 struct Schedule {
-    /// The head at the last tick.
+    /// The head at the last tick, at the last repack, and at the last bitmap.
     head: Option<BlobId>,
-    /// The last poll and its start.
-    poll: Option<(JoinHandle<()>, Instant)>,
+    repacked: Option<BlobId>,
+    indexed: Option<BlobId>,
+    poll: Recurring,
+    repack: Recurring,
+    bitmap: Recurring,
+}
+
+struct Poller {
+    mirrors: Arc<Mirrors>,
+    poll_permits: Arc<Semaphore>,
+    /// Has one permit, because a bitmap must not be written during a repack.
+    maintenance: Arc<Semaphore>,
+    organisations: HashMap<BlobId, JoinHandle<()>>,
+}
+
+impl Poller {
+    async fn follow_sources(&mut self) {
+        let (mirrors, mut replaced) = (&self.mirrors, std::mem::take(&mut self.organisations));
+        mirrors.sources.delete_unused().await;
+        let heads = mirrors.sources.heads();
+        mirrors.listing_problems.lock().retain(|name, _| heads.iter().any(|(other, _)| other == name));
+        for (name, head) in heads {
+            // This also fetches the credentials, which a replica needs before the primary fails.
+            let Ok(source) = mirrors.sources.load(head).await else { continue };
+            if let Some(renewed) = source.renewed(mirrors.cluster.node) {
+                match mirrors.sources.set(&name, Some(&renewed)).await {
+                    Ok(()) => mirrors.sources.distribute().await,
+                    Err(error) => tracing::warn!(source = %name, %error, "cannot store a new token"),
+                }
+            } else if let Some(kind) = source.settings.organisation {
+                let start =
+                    || tokio::spawn(organisation::follow(Arc::clone(mirrors), name, head, source, kind));
+                self.organisations.insert(head.id, replaced.remove(&head.id).unwrap_or_else(start));
+            }
+        }
+        replaced.values().for_each(JoinHandle::abort);
+    }
+
+    fn maintain(
+        &self,
+        git: &Git,
+        work: fn(&Git) -> Result<(), velo_git::GitError>,
+    ) -> impl Future<Output = ()> + use<> {
+        let (git, permits) = (git.clone(), Arc::clone(&self.maintenance));
+        async move {
+            let (_permit, dir) = (permits.acquire().await, git.dir().to_owned());
+            if let Err(error) = blocking(move || work(&git)).await {
+                tracing::info!(dir = %dir.display(), %error, "cannot optimise a mirror");
+            }
+        }
+    }
+
+    fn schedule(&self, schedule: &mut Schedule, upstream: Upstream, head: Head) {
+        let (mirrors, id) = (Arc::clone(&self.mirrors), Some(head.id));
+        if std::mem::replace(&mut schedule.head, id) != id {
+            tokio::spawn(Arc::clone(&mirrors.access).renew_public(upstream.clone()));
+        }
+        let repository = mirrors.registry.get_or_insert(&upstream.name);
+        if repository.git.dir().is_dir() {
+            let repack = self.maintain(&repository.git, Git::repack_if_needed);
+            if schedule.repacked != id && schedule.repack.start_if_due(Duration::ZERO, repack) {
+                schedule.repacked = id;
+            }
+            let bitmap = self.maintain(&repository.git, |git| ObjectStore::new(git).write_bitmap());
+            if schedule.indexed != id && schedule.bitmap.start_if_due(BITMAP_INTERVAL, bitmap) {
+                schedule.indexed = id;
+            }
+        }
+        let interval = match Duration::from_secs(upstream.source.settings.interval_s) {
+            Duration::ZERO => repository.state.lock().forge_problem.as_ref().map(|_| RETRY_INTERVAL),
+            interval => Some(interval),
+        };
+        if let Some(interval) = interval.filter(|_| head.primary == mirrors.cluster.node) {
+            let permits = Arc::clone(&self.poll_permits);
+            schedule.poll.start_if_due(interval, async move {
+                let _permit = permits.acquire().await;
+                mirrors.poll(&upstream).await;
+            });
+        }
+    }
 }
 
 /// Runs for as long as the node runs.
 pub(crate) async fn poll(mirrors: Arc<Mirrors>) {
-    let permits = Arc::new(Semaphore::new(MAX_POLLS));
+    let (poll_permits, maintenance) = (Arc::new(Semaphore::new(MAX_POLLS)), Arc::new(Semaphore::new(1)));
+    let mut poller =
+        Poller { mirrors: Arc::clone(&mirrors), poll_permits, maintenance, organisations: HashMap::new() };
     let mut schedules: HashMap<RepositoryName, Schedule> = HashMap::new();
-    let mut organisations: HashMap<BlobId, JoinHandle<()>> = HashMap::new();
-    let mut grants_expired_at = Instant::now();
+    let (mut budget, mut budgeted_count, mut expiry) = (Recurring::default(), 0, Recurring::default());
     loop {
         tokio::time::sleep(TICK).await;
-        mirrors.sources.delete_unused().await;
-        let mut replaced = std::mem::take(&mut organisations);
-        for (name, head) in mirrors.sources.heads() {
-            // This also fetches the credentials, which a replica needs before the primary fails.
-            if let Ok(source) = mirrors.sources.load(head).await
-                && let Some(kind) = source.settings.organisation
-            {
-                let start =
-                    || tokio::spawn(organisation::follow(Arc::clone(&mirrors), name, head, source, kind));
-                organisations.insert(head.id, replaced.remove(&head.id).unwrap_or_else(start));
-            }
-        }
-        replaced.values().for_each(JoinHandle::abort);
-        let mut previous = std::mem::take(&mut schedules);
-        let mut heads = mirrors.heads.all();
-        heads.retain(|(name, _)| name.is_mirror());
-        for (name, head) in heads {
-            let is_primary = head.primary == mirrors.cluster.node;
-
+        poller.follow_sources().await;
+        let (mut previous, mut cached, node) =
+            (std::mem::take(&mut schedules), Vec::new(), mirrors.cluster.node);
+        // The first node is the same for all mirrors of a source.
+        let mut is_first = HashMap::new();
+        for (name, head) in mirrors.heads.all().into_iter().filter(|(name, _)| name.is_mirror()) {
             let Ok(upstream) = mirrors.sources.upstream(&name).await else { continue };
             let Some(upstream) = upstream else {
-                if is_primary && let Err(error) = mirrors.heads.remove_repository(&name).await {
+                if head.primary == node
+                    && let Err(error) = mirrors.heads.remove_repository(&name).await
+                {
                     tracing::warn!(repository = %name, %error, "cannot remove a mirror that is no longer followed");
                 }
                 continue;
             };
+            let find_first = || mirrors.sources.creators(&upstream).first() == Some(&node);
+            if upstream.source.is_cache() && *is_first.entry(upstream.source.salt).or_insert_with(find_first)
+            {
+                cached.push(name.clone());
+            }
             let mut schedule = previous.remove(&name).unwrap_or_default();
-            if schedule.head.replace(head.id) != Some(head.id) {
-                tokio::spawn(Arc::clone(&mirrors.access).renew_public(upstream.clone()));
-            }
-            let interval = Duration::from_secs(upstream.source.settings.interval_s);
-            let is_due = schedule
-                .poll
-                .as_ref()
-                .is_none_or(|(task, at)| task.is_finished() && at.elapsed() >= interval);
-            if is_primary && is_due && !interval.is_zero() {
-                let (mirrors, permits) = (Arc::clone(&mirrors), Arc::clone(&permits));
-                let task = tokio::spawn(async move {
-                    let _permit = permits.acquire().await;
-                    // The fetcher reports failures.
-                    let _ = mirrors.refresh(&upstream).await;
-                });
-                schedule.poll = Some((task, Instant::now()));
-            }
+            poller.schedule(&mut schedule, upstream, head);
             schedules.insert(name, schedule);
         }
-        if grants_expired_at.elapsed() >= GRANT_EXPIRY_INTERVAL {
-            mirrors.access.expire().await;
-            grants_expired_at = Instant::now();
+        let (count, access) = (cached.len(), Arc::clone(&mirrors.access));
+        let interval = if count == budgeted_count { BUDGET_INTERVAL } else { Duration::ZERO };
+        if count + budgeted_count > 0
+            && budget.start_if_due(interval, Arc::clone(&mirrors.budget).enforce(cached))
+        {
+            budgeted_count = count;
         }
+        expiry.start_if_due(GRANT_EXPIRY_INTERVAL, async move { access.expire().await });
     }
 }

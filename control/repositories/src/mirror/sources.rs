@@ -7,8 +7,12 @@ use std::collections::{HashMap, HashSet};
 use std::os::unix::fs::DirBuilderExt as _;
 use std::sync::Arc;
 
+use base64::Engine as _;
+use base64::prelude::BASE64_STANDARD;
+use futures_util::future::join_all;
 use parking_lot::Mutex;
 use percent_encoding::percent_decode_str;
+use reqwest::header::HeaderValue;
 use serde::{Deserialize, Serialize};
 use velo_api::{FollowSettings, FollowView};
 use velo_authority::replace;
@@ -19,26 +23,38 @@ use velo_object::{BlobId, NodeId};
 use velo_proto::payloads::{RepositoryRequest, RepositoryResponse};
 use velo_proto::refs::{Change, REPOSITORIES, RefName};
 
+use super::locate::{Place, locate};
+use super::token_file::TokenFile;
 use crate::client::Client;
 use crate::error::RepositoryError;
 use crate::heads::{Head, Heads, blob};
 
 const TAG: &str = "source";
+/// Number of other nodes that get a new record at once. The others fetch it within seconds.
+const FIRST_COPIES: usize = 8;
 
 /// A followed URL.
-#[derive(Serialize, Deserialize)]
+#[derive(Clone, Serialize, Deserialize)]
 pub struct Source {
     /// The settings, without credentials.
     pub settings: FollowSettings,
     /// User name and password.
     pub(super) credentials: Option<(String, String)>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) token_file: Option<TokenFile>,
     /// Keeps the public hash from confirming a guessed password.
-    salt: [u8; 16],
+    pub(super) salt: [u8; 16],
+}
+
+fn new_salt() -> Result<[u8; 16], RepositoryError> {
+    let mut salt = [0; 16];
+    getrandom::fill(&mut salt).map_err(|error| RepositoryError::Refused(error.to_string()))?;
+    Ok(salt)
 }
 
 impl Source {
     /// Normalises the URL, and separates the credentials.
-    pub(super) fn new(settings: FollowSettings) -> Result<Self, RepositoryError> {
+    pub(super) fn new(settings: FollowSettings, node: NodeId) -> Result<Self, RepositoryError> {
         let invalid = |reason: &str| RepositoryError::Refused(reason.to_owned());
         let url = RemoteUrl::parse(&settings.url);
         let url = url
@@ -59,13 +75,31 @@ impl Source {
         {
             return Err(invalid("the credentials contain a control character"));
         }
-        let mut salt = [0; 16];
-        getrandom::fill(&mut salt).map_err(|error| invalid(&error.to_string()))?;
+        let file = settings.token_file.clone().zip(settings.token.as_ref());
         Ok(Self {
-            settings: FollowSettings { url: url.public(), token: None, ..settings },
+            token_file: file.and_then(|(path, token)| TokenFile::open(node, path, token)),
+            settings: FollowSettings { url: url.public(), token: None, token_file: None, ..settings },
             credentials,
-            salt,
+            salt: new_salt()?,
         })
+    }
+
+    /// Returns the source with the new token, if its file is on this node and has changed.
+    pub(super) fn renewed(&self, node: NodeId) -> Option<Self> {
+        let (token, (user, password)) = (self.token_file.as_ref()?.token(node)?, self.credentials.as_ref()?);
+        let credentials = (token != *password).then(|| (user.clone(), token))?;
+        Some(Self { credentials: Some(credentials), salt: new_salt().ok()?, ..self.clone() })
+    }
+
+    /// Returns the credentials as the value of a header.
+    pub(super) fn authorization(&self) -> Option<HeaderValue> {
+        let (user, password) = self.credentials.as_ref()?;
+        format!("Basic {}", BASE64_STANDARD.encode(format!("{user}:{password}"))).parse().ok()
+    }
+
+    /// Returns whether only clients create its mirrors, so that unused ones may be removed.
+    pub(super) fn is_cache(&self) -> bool {
+        self.settings.on_demand && self.settings.organisation.is_none()
     }
 
     /// Returns the name of a repository below this prefix, given its description by the forge's API or in a
@@ -93,14 +127,14 @@ pub struct Upstream {
     pub source: Arc<Source>,
     /// The node on which the source was added.
     pub(super) added_by: NodeId,
+    /// The repository with the capital letters of the request, which a case-sensitive server needs.
+    pub exact: Option<Box<Self>>,
 }
 
-impl Upstream {
-    /// Returns the URL of a resource of the repository, such as `info/refs`.
-    pub fn resource_url(&self, resource: &str) -> String {
-        let needs_suffix = resource.starts_with("info/lfs") && !self.url.ends_with(".git");
-        format!("{}{}/{resource}", self.url, if needs_suffix { ".git" } else { "" })
-    }
+/// Returns the URL of a resource of a repository, such as `info/refs`.
+pub(super) fn resource_url(repository: &str, resource: &str) -> String {
+    let needs_suffix = resource.starts_with("info/lfs") && !repository.ends_with(".git");
+    format!("{repository}{}/{resource}", if needs_suffix { ".git" } else { "" })
 }
 
 fn record_name(name: &str) -> Option<RefName> {
@@ -144,6 +178,27 @@ impl Sources {
         let id =
             source.map(|source| self.write(&serde_json::to_vec(source).expect("plain data"))).transpose()?;
         Ok(self.heads.names().take_over_ref(&Change { name, id: id.map(blob), expect: None }).await?)
+    }
+
+    /// Makes some nodes, in as many zones as possible, fetch the records that they lack. Otherwise a failure of this
+    /// node would take a new record with it.
+    pub(super) async fn distribute(&self) {
+        let (mut nodes, mut zones) = (self.candidates(self.cluster.node, |_| true), HashSet::new());
+        nodes.retain(|node| *node != self.cluster.node);
+        {
+            let roster = self.cluster.roster();
+            nodes.sort_by_cached_key(|node| {
+                !zones.insert(roster.get(node).map(|entry| entry.member.record.zone.clone()))
+            });
+        }
+        let request =
+            |node: &NodeId| self.client.request(*node, RepositoryRequest::LoadSources, CALL_TIMEOUT);
+        join_all(nodes.iter().take(FIRST_COPIES).map(request)).await;
+    }
+
+    /// Returns the nodes that may create a mirror. The first one also removes it when it is unused.
+    pub(super) fn creators(&self, upstream: &Upstream) -> Vec<NodeId> {
+        self.candidates(upstream.added_by, |zone| upstream.source.includes_zone(zone))
     }
 
     /// Returns the active members that are in a wanted zone, in an order on which all nodes agree.
@@ -204,10 +259,6 @@ impl Sources {
         if !name.is_mirror() && self.heads.get(name).is_ok() {
             return Ok(None);
         }
-        let upstream = |url: String, source, added_by| {
-            let mirror = name.mirror_of(&url).ok().filter(|mirror| !name.is_mirror() || mirror == name)?;
-            Some(Upstream { name: mirror, url, source, added_by })
-        };
         // The longest prefix wins.
         let path = name.base().to_ascii_lowercase();
         for end in (0..=path.len()).rev() {
@@ -216,12 +267,33 @@ impl Sources {
                 && let Some((source, added_by)) = self.get(prefix).await?
                 && source.settings.is_prefix() != rest.is_empty()
             {
-                let url =
-                    format!("{}{rest}{}", source.settings.url, if rest.is_empty() { "" } else { ".git" });
-                return Ok(upstream(url, source, added_by));
+                let with = |rest: &str| {
+                    let url =
+                        format!("{}{rest}{}", source.settings.url, if rest.is_empty() { "" } else { ".git" });
+                    let name =
+                        format!("{prefix}{rest}").parse::<RepositoryName>().ok()?.mirror_of(&url).ok()?;
+                    Some(Upstream { name, url, source: Arc::clone(&source), added_by, exact: None })
+                };
+                let exact = Some(&name.base()[end..])
+                    .filter(|exact| *exact != rest && source.is_cache())
+                    .and_then(with);
+                let upstream = match exact {
+                    Some(exact) if name.is_mirror() || self.heads.get(&exact.name).is_ok() => Some(exact),
+                    exact => with(rest).map(|upstream| Upstream { exact: exact.map(Box::new), ..upstream }),
+                };
+                return Ok(upstream.filter(|upstream| !name.is_mirror() || upstream.name == *name));
             }
         }
         Ok(None)
+    }
+
+    /// Returns the place of a repository that no source covers. `path` is that of a request.
+    pub async fn locate(&self, path: &str) -> Option<Place> {
+        let mut sources = Vec::new();
+        for (name, head) in self.heads() {
+            sources.push((name.into(), self.load(head).await.ok()?.settings.url.clone()));
+        }
+        locate(path, &sources)
     }
 
     pub(super) fn heads(&self) -> Vec<(RepositoryName, Head)> {

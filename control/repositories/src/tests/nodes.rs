@@ -10,6 +10,7 @@ use velo_core::velod::fake::Net;
 use velo_core::{Core, Layer, Setup};
 use velo_object::{Failure, NodeId};
 use velo_proto::messages::{PeerRequest, PeerResponse};
+use velo_upstream::access::RecordStore;
 
 use crate::Repositories;
 
@@ -47,6 +48,7 @@ impl TestLayer for Services {
         let repositories = Repositories::new(
             setup.repositories,
             Arc::clone(&core.cluster),
+            Arc::new(RecordStore::new(Arc::clone(&core.cluster))),
             Arc::clone(&core.transfers),
             Arc::clone(&core.names),
             Arc::clone(&core.sync),

@@ -44,7 +44,7 @@ pub struct Add {
     /// Mirror each repository below the URL on its first clone
     #[arg(long, requires = "follow")]
     on_demand: bool,
-    /// File with the access token with which Velo fetches from the forge
+    /// File with the access token with which Velo fetches from the forge. The node reads it again when it changes
     #[arg(long, value_name = "FILE", requires = "follow")]
     token_file: Option<PathBuf>,
     /// Interval between polls of the forge; 0s leaves updates to clients and webhooks
@@ -78,6 +78,7 @@ impl Add {
             url: self.from,
             organisation: self.org,
             on_demand: self.on_demand,
+            token_file: self.token_file.as_ref().map(std::path::absolute).transpose()?,
             token: self
                 .token_file
                 .map(read)
@@ -89,6 +90,11 @@ impl Add {
         };
         node.output.note(format!("Fetching {}", redact_url(&settings.url)));
         let view: FollowView = control.put_long(&format!("/v1/forges/{name}"), &settings)?;
+        if settings.token_file.is_some() && view.settings.token_file.is_none() {
+            node.output.note(
+                "The node cannot read the token file itself: repeat this command when the token changes.",
+            );
+        }
         node.output.result(&json!({ "ok": true, "followed": view }), || {
             format!("`{name}` follows {}. `velo repo ls` shows the mirrors.", view.settings.url)
         })

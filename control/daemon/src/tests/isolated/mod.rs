@@ -401,7 +401,8 @@ async fn adding_a_repository_publishes_its_log() {
     let refs = Arc::new(Mutex::new(fixture.refs.take().expect("not yet taken")));
     let names = LocalNames { identity: fixture.cluster.identity.load_full(), refs: Arc::clone(&refs) };
     let (settings, jobs) = (velo_config::Repositories::default(), fixture.fake_jobs(&[]));
-    let repositories = Arc::new(Repositories::new(settings, fixture.cluster(), jobs, names, NoSync));
+    let records = Arc::new(velo_upstream::access::RecordStore::new(fixture.cluster()));
+    let repositories = Arc::new(Repositories::new(settings, fixture.cluster(), records, jobs, names, NoSync));
     let name = "x".parse().expect("a name");
     let path: PathBuf = repositories.repository_path(&name);
     let status = Command::new("git").args(["init", "-q", "--bare"]).arg(&path).status().expect("git runs");
