@@ -17,6 +17,7 @@ pub mod damage;
 pub mod disk;
 pub mod faulty_source;
 pub mod forge;
+pub mod gate;
 pub mod guest;
 pub mod local;
 pub mod network;

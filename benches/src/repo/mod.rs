@@ -3,6 +3,7 @@
 
 mod clones;
 mod first;
+mod jobs;
 mod pushes;
 
 use std::path::{Path, PathBuf};
@@ -20,6 +21,7 @@ const TIMEOUT: Duration = Duration::from_secs(300);
 pub fn measure(report: &mut Report, quick: bool) -> anyhow::Result<()> {
     first::measure(report, quick)?;
     clones::measure(report, quick)?;
+    jobs::measure(report, quick)?;
     pushes::measure(report, quick)
 }
 

@@ -5,6 +5,7 @@ mod cache;
 mod changing_bucket;
 mod containers;
 mod credentials;
+mod differential;
 mod drafts;
 mod failed_downloads;
 mod imports;
