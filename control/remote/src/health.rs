@@ -133,7 +133,7 @@ impl Health {
             Signal::Up => {
                 [None, Some(self.caller)]
                     .iter()
-                    .for_each(|caller| _ = state.pauses.remove(&(server.clone(), *caller)));
+                    .for_each(|caller| state.pauses.remove(&(server.clone(), *caller)));
                 (None, None)
             }
             Signal::Limited(pause) => (pause, Some(self.caller)),

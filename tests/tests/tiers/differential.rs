@@ -222,7 +222,7 @@ fn whatever_works_directly_works_through_a_mirror_and_nothing_more() {
                 let case = format!("{client}, {store} store, {condition:?}, {caller} caller, {kind} item");
                 // Git's mirror takes a rate limit on a login for a refusal.
                 let is_kept = store == "warm"
-                    && (condition != Condition::Limiting || *client != "git" || caller == "anonymous");
+                    && (condition != Condition::Limiting || *client != "git" || kind == "public");
                 assert_eq!(mirrored.is_none(), is_entitled && (is_up || is_kept), "{case}: {mirrored:?}");
                 if direct.is_none() {
                     assert!(store != "warm" || upstreams.sent_bytes() - before <= direct_bytes, "{case}");

@@ -11,7 +11,7 @@
 
 use std::collections::HashMap;
 
-use axum::http::header;
+use axum::http::{HeaderName, header};
 use axum::response::Response;
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
@@ -125,7 +125,12 @@ impl<'a> Tarball<'a> {
             return result;
         }
         let path = packument_path(self.package).ok_or_else(|| request.not_found(self.package))?;
-        let artifact = request.find(&path, ACCEPT_ABBREVIATED, list_files, self.file).await?;
+        let mut artifact = request.find(&path, ACCEPT_ABBREVIATED, list_files, self.file).await?;
+        // A private registry may let a version be replaced, and npm sends the digest from its lock file.
+        let locked = request.header(HeaderName::from_static("pacote-integrity")).and_then(integrity);
+        if locked.is_some() && artifact.as_ref().is_some_and(|listed| listed.checksum != locked) {
+            artifact = request.uncached().find(&path, ACCEPT_ABBREVIATED, list_files, self.file).await?;
+        }
         request.serve_file(artifact.ok_or_else(|| request.not_found(self.file))?, false).await
     }
 }
@@ -143,15 +148,21 @@ struct Version {
     dist: Value,
 }
 
-/// Returns the strongest digest of the Subresource Integrity string, or else the SHA-1 of old packages.
-fn checksum(dist: &Value) -> Option<Checksum> {
-    let integrity = dist["integrity"].as_str().unwrap_or_default();
-    let strongest = ["sha512", "sha256", "sha1"].into_iter().find_map(|algorithm| {
+/// Returns the strongest digest of a Subresource Integrity string.
+fn integrity(text: &str) -> Option<Checksum> {
+    ["sha512", "sha256", "sha1"].into_iter().find_map(|algorithm| {
         let encoded =
-            integrity.split_whitespace().find_map(|hash| hash.strip_prefix(algorithm)?.strip_prefix('-'))?;
+            text.split_whitespace().find_map(|hash| hash.strip_prefix(algorithm)?.strip_prefix('-'))?;
         Checksum::new(algorithm, &BASE64_STANDARD.decode(encoded.split('?').next()?).ok()?)
-    });
-    strongest.or_else(|| Checksum::from_hex("sha1", dist["shasum"].as_str()?))
+    })
+}
+
+/// Old packages have only a SHA-1.
+fn checksum(dist: &Value) -> Option<Checksum> {
+    dist["integrity"]
+        .as_str()
+        .and_then(integrity)
+        .or_else(|| Checksum::from_hex("sha1", dist["shasum"].as_str()?))
 }
 
 /// Lists tarballs by their file name.

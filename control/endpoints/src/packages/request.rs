@@ -63,6 +63,7 @@ pub(super) struct Request<'a> {
     pub(super) upstream: &'a Upstream,
     /// The credentials for that upstream.
     pub(super) authorization: Option<&'a str>,
+    revalidate_s: u32,
     method: &'a Method,
     uri: &'a Uri,
     pub(super) headers: &'a HeaderMap,
@@ -81,10 +82,16 @@ impl<'a> Request<'a> {
             endpoint,
             upstream,
             authorization: authorization.filter(|_| !upstream.is_public),
+            revalidate_s: endpoint.revalidate_s,
             method,
             uri,
             headers,
         }
+    }
+
+    /// Returns the same request without the use of cached responses.
+    pub(super) fn uncached(self) -> Self {
+        Self { revalidate_s: 0, ..self }
     }
 
     /// Returns the same request without its credentials.
@@ -106,7 +113,7 @@ impl<'a> Request<'a> {
         DocumentRequest {
             url: format!("{}{path}", self.upstream.url),
             accept: accept.to_owned(),
-            max_age_s: if authorization.is_some() { 0 } else { self.endpoint.revalidate_s },
+            max_age_s: if authorization.is_some() { 0 } else { self.revalidate_s },
             authorization,
             ..DocumentRequest::default()
         }

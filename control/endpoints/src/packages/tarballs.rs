@@ -4,8 +4,8 @@
 //! has no token for that path, it sends the token of the package's scope. So with several registries, the path does
 //! not always say for which one a token is meant. Such a token goes only to:
 //!
-//! 1. the registries from which it has requested metadata before, or else
-//! 2. the registry to which the operator has assigned the scope, or else
+//! 1. the registries from which the client has requested metadata with it, or else
+//! 2. the scope's registry, if the operator has named it and the client has no token for the path, or else
 //! 3. the registry of the path, if that admits nobody without a token. The client then has one for this path.
 //!
 //! The other registries are asked without credentials.
@@ -86,7 +86,13 @@ async fn owners<'a>(
         }
     }
     if owners.is_empty() {
-        owners.extend(requests.iter().find(|request| has_scope(request.upstream, scope)));
+        let private: Vec<_> = requests.iter().filter(|request| !request.upstream.is_public).collect();
+        let assigned =
+            private.iter().find(|request| private.len() == 1 || has_scope(request.upstream, scope));
+        let is_only_token = |request: &Request<'_>| {
+            named.is_none_or(|named| named.is_public || named.name == request.upstream.name)
+        };
+        owners.extend(assigned.copied().filter(|request| is_only_token(request)));
     }
     if owners.is_empty()
         && let Some(request) =
@@ -156,10 +162,8 @@ pub(super) async fn serve(
     let failure = first_failure.ok_or_else(|| ApiError::not_found("`packages.npm` has no upstream"))?;
     if owners.is_empty() && matches!(failure.status().as_u16(), 401 | 403 | 404) {
         // npm shows only this key of an error.
-        let error = format!(
-            "velo: no registry serves this tarball without a token, and the token's registry is unknown: add \"{}=NAME\" to `packages.npm_scopes`",
-            scope.unwrap_or("@SCOPE")
-        );
+        let error = "velo: no registry serves this tarball without a token, and the token's registry is unknown: \
+                     set `packages.public` and `packages.npm_scopes` as docs/packages.md describes";
         return Ok((StatusCode::BAD_REQUEST, Json(json!({ "error": error }))).into_response());
     }
     Ok(failure)

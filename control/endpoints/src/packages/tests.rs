@@ -106,16 +106,16 @@ async fn credentials_never_go_to_a_guessed_npm_upstream() {
         assert_eq!(tarball(&mirror, prefix, "team", "secret2").await, (200, "@team/tool".to_owned()));
     }
     assert_eq!(get(format!("{mirror}/npm/download/@team/tool/1"), "", "npm/11").await.0, 404);
+    // The token may still be that of the default registry.
     let npm_scopes = vec!["@team=company".to_owned()];
     let mirror =
         start(&nodes[0].services.mirror, velo_config::Packages { npm_scopes, ..settings.clone() }).await;
-    assert_eq!(tarball(&mirror, "/npm", "team", "secret3").await.0, 200);
-    let mirror = start(
-        &nodes[0].services.mirror,
-        velo_config::Packages { public: vec!["npm".to_owned()], ..settings },
-    )
-    .await;
-    assert_eq!(get(format!("{mirror}/npm/@open%2ftool"), "secret4", "pip/25").await.0, 200);
+    assert_eq!(tarball(&mirror, "/npm", "team", "secret3").await.0, 400);
+    assert_eq!(tarball(&mirror, "", "team", "secret3").await.0, 200);
+    let public = vec!["npm".to_owned()];
+    let mirror = start(&nodes[0].services.mirror, velo_config::Packages { public, ..settings }).await;
+    assert_eq!(tarball(&mirror, "/npm", "team", "secret4").await.0, 200);
+    assert_eq!(get(format!("{mirror}/npm/@open%2ftool"), "secret5", "pip/25").await.0, 200);
     assert!(public_log.lock().iter().all(|line| !line.contains("secret")), "{public_log:?}");
 }
 

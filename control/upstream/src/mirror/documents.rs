@@ -15,7 +15,7 @@ use velo_proto::mirror::{
 };
 use velo_proto::readers::{READER_TIMEOUT, rank_readers};
 use velo_remote::health::{Health, Signal};
-use velo_remote::redact_url;
+use velo_remote::{redact_url, server};
 use velo_runtime::now_ms;
 use velo_serving::ApiError;
 use velo_serving::buffer::{Buffer, BufferError};
@@ -105,6 +105,13 @@ impl Mirror {
     ) -> Result<Document, MirrorError> {
         let [head, other] =
             [DocumentMethod::Head, fallback].map(|method| DocumentRequest { method, ..request.clone() });
+        let (host, is_file) = (server(&request.url), fallback == DocumentMethod::FirstByte);
+        if is_file && self.servers_without_head.lock().get(&host).is_some() {
+            return match self.document(&other).await {
+                Err(error) if error.is_outage() => self.last_known(&head).await.ok_or(error),
+                result => result,
+            };
+        }
         let refusal = match self.document(&head).await {
             Err(error @ MirrorError::Failed(_)) => return self.last_known(&other).await.ok_or(error),
             Err(refusal) => refusal,
@@ -112,6 +119,9 @@ impl Mirror {
         };
         let result = self.document(&other).await;
         let is_decided = result.as_ref().map_or_else(MirrorError::is_decision, |document| !document.is_stale);
+        if is_file && is_decided && result.is_ok() && refusal.is_decision() {
+            self.servers_without_head.lock().insert(host, ());
+        }
         if is_decided || !refusal.is_decision() {
             return result.map_err(|error| if error.is_outage() { refusal } else { error });
         }

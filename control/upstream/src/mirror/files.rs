@@ -3,6 +3,7 @@
 use std::io;
 use std::ops::Range;
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use axum::body::Body;
 use axum::http::{HeaderMap, Method, StatusCode, header};
@@ -12,6 +13,8 @@ use futures_util::TryStreamExt as _;
 use velo_object::{BlobId, ErrorCode};
 use velo_proto::mirror::{Checksum, DocumentMethod, DocumentRequest};
 use velo_proto::payloads::{SourceFile, Version};
+use velo_remote::health::Health;
+use velo_remote::{current_delay, server};
 use velo_serving::ApiError;
 use velo_serving::content::response_head;
 
@@ -21,6 +24,10 @@ use crate::imports::{self, MIRROR_REQUEST_BYTES};
 
 /// Time for which a server's support of ranges is remembered.
 const RANGES_MAX_AGE_S: u32 = 86_400;
+/// Time for which a file passes through after the store had no room for it.
+const UNSTORABLE_TIME: Duration = Duration::from_secs(300);
+/// Interval between checks of whether a download is hopeless. A search for holders takes less.
+const FAILURE_CHECK_INTERVAL: Duration = Duration::from_secs(3);
 
 /// A file of a registry or an index.
 #[derive(Clone)]
@@ -75,13 +82,37 @@ impl Mirror {
         method: &Method,
         headers: &HeaderMap,
     ) -> Result<Response, MirrorError> {
-        let error = match Box::pin(self.serve_stored(file, method, headers)).await {
-            Err(error) if error.code != ErrorCode::Mismatch.name() => error,
-            result => return Ok(result?),
+        let (key, url) = (file.source().key(), file.url.as_str());
+        let pass =
+            || self.pass_read((url, file.authorization.as_deref()), (method, headers), Some(&file.checksum));
+        let is_unstorable = self.unstorable.lock().get(&key).is_some_and(|at| at.elapsed() < UNSTORABLE_TIME);
+        if is_unstorable {
+            return pass().await;
+        }
+        let error = tokio::select! {
+            result = Box::pin(self.serve_stored(file, method, headers)) => match result {
+                Err(error) if error.code != ErrorCode::Mismatch.name() => error,
+                result => return Ok(result?),
+            },
+            () = self.until_download_fails(file) => return pass().await,
         };
+        if error.code == ErrorCode::Full.name() {
+            self.unstorable.lock().insert(key, Instant::now());
+        }
         tracing::debug!(error = error.message, "a mirror passes a file through");
-        let target = (file.url.as_str(), file.authorization.as_deref());
-        self.pass_read(target, (method, headers), Some(&file.checksum)).await.map_err(|_| error.into())
+        pass().await.map_err(|_| error.into())
+    }
+
+    /// Returns when a file that no node has waits for retries at a server that is known to fail.
+    async fn until_download_fails(&self, file: &MirroredFile) {
+        let (health, host) = (Health::of(&file.url, file.authorization.as_ref()), server(&file.url));
+        loop {
+            tokio::time::sleep(FAILURE_CHECK_INTERVAL).await;
+            let is_failing = health.is_down() || health.pause().is_some();
+            if is_failing && current_delay(&host).is_some() && !self.knows_file(file).await {
+                return;
+            }
+        }
     }
 
     async fn serve_stored(

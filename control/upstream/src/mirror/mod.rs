@@ -24,9 +24,10 @@ mod tests;
 mod upstream;
 
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use axum::http::StatusCode;
+use parking_lot::Mutex;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::sync::Semaphore;
@@ -35,6 +36,8 @@ use velo_core::peers::Peers;
 use velo_core::transfers::Transfers;
 use velo_core::velod::Velod;
 use velo_proto::mirror::{MirrorRequest, MirrorResponse};
+use velo_proto::readers::Key;
+use velo_runtime::bounded::BoundedCache;
 use velo_serving::{ApiError, ContentReader};
 
 pub use documents::Document;
@@ -62,6 +65,10 @@ pub struct Mirror {
     revalidator: Arc<Revalidator>,
     /// The budget of the documents that requests hold. Downloads have their own, because they cannot wait.
     budget: Arc<Semaphore>,
+    /// The servers that serve files, but not their HEAD.
+    servers_without_head: Mutex<BoundedCache<String, (), 256>>,
+    /// The files for which the store had no room, each with the time of that failure.
+    unstorable: Mutex<BoundedCache<Key, Instant, 4096>>,
 }
 
 impl Mirror {
@@ -78,6 +85,8 @@ impl Mirror {
             content: Arc::new(ContentReader::new(peers.velod.clone(), transfers)),
             revalidator: Revalidator::new(upstream),
             budget: Arc::new(Semaphore::new(BUDGET_BYTES)),
+            servers_without_head: Mutex::default(),
+            unstorable: Mutex::default(),
             peers,
             imports,
             grants,

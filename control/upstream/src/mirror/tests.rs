@@ -158,6 +158,7 @@ async fn a_server_that_refuses_every_head_revokes_nothing() {
         scope: server.clone(),
         ..Default::default()
     };
+    let requests = &nodes[0].services.metrics.mirror_upstream_requests;
     for (upstream, expected) in [(200, Some(5)), (503, Some(5)), (401, None), (503, None)] {
         status.store(upstream, Ordering::Relaxed);
         for path in ["first", "second"] {
@@ -165,6 +166,7 @@ async fn a_server_that_refuses_every_head_revokes_nothing() {
             assert_eq!(head.ok().and_then(|head| head.file_bytes()), expected, "{upstream} {path}");
         }
     }
+    assert_eq!(requests.get(), 8 + 1, "only the first request is a HEAD");
 }
 
 #[tokio::test]
