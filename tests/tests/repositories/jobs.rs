@@ -105,7 +105,6 @@ fn names_and_refusals_are_those_of_the_forge() {
     let (status, _, body) = http("GET", &(url("", "app") + "/info/refs?service=git-upload-pack"), &[], b"");
     assert_eq!((status, &body[..]), (401, &b"the forge refuses\n"[..]));
     let elsewhere = url("", "app").replace("team", "other") + "/info/refs?service=git-upload-pack";
-    assert_eq!(http("GET", &elsewhere, &[], b"").0, 307);
     assert_eq!(
         http("GET", &elsewhere, &[("Authorization", USERS[1])], b"").0,
         404,
@@ -122,6 +121,8 @@ fn the_recipe_for_actions_checkout_finds_the_token_of_the_forge() {
     let recipe: String = manual.filter_map(|block| block.split("```").next()).collect();
     let node = format!("http://{}", site.cluster.nodes[0].git().expect("a Git port"));
     let recipe = recipe.replace("https://NODE:7445", &node).replace("https://forge.example", &forge.url);
+    let store = format!("[credential]\nhelper = store --file {}\n", site.path("stored"));
+    fs::write(site.path("gitconfig"), store).expect("written");
     let mut shell = git_command(site.cluster.scratch.path());
     shell.env("GIT_CONFIG_GLOBAL", site.path("gitconfig")).args([
         "-c",
@@ -140,6 +141,7 @@ fn the_recipe_for_actions_checkout_finds_the_token_of_the_forge() {
         forge.url
     ));
     assert!(log.contains("velo: this pack comes from"), "{log}");
+    assert!(!site.cluster.path("stored").exists(), "the next job would find the token");
 }
 
 #[test]
@@ -185,6 +187,9 @@ fn a_changed_token_file_is_read_again_and_a_full_budget_adds_no_mirror() {
     forge.state.lock().admitted = vec!["Basic bToy", USERS[1]];
     let fetch = || node.run(&["repo", "fetch", "team/app"]).status.success();
     assert!(!fetch());
+    wait_until("the failure is reported", || {
+        String::from_utf8_lossy(&node.run(&["status"]).stdout).contains("cannot be made")
+    });
     fs::write(&token, "2\n").expect("written");
     wait_until("the new token is used", fetch);
     wait_until("the budget is reported", || {

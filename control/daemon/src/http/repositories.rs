@@ -146,8 +146,11 @@ pub(super) async fn run_action(
     let mut reply = RepositoryActionReply::default();
     match action {
         RepositoryAction::Fetch { force: true } => {
-            let upstream =
-                upstream.ok_or_else(|| ApiError::not_found(format!("`{name}` follows no forge")))?;
+            let upstream = upstream.ok_or_else(|| {
+                ApiError::not_found(format!(
+                    "`{name}` is not the name of a mirror: `velo repo ls` lists them"
+                ))
+            })?;
             mirrors.refresh(&upstream).await?;
         }
         RepositoryAction::Fetch { force: false } => {

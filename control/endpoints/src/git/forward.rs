@@ -13,6 +13,8 @@ use velo_serving::ApiError;
 
 /// The header that says whether the mirror or the forge has produced a response.
 pub(super) const SOURCE_HEADER: &str = "velo-source";
+/// The header with `repositories.outage_secret`.
+pub(super) const SECRET_HEADER: &str = "velo-outage-secret";
 /// The headers that pass in either direction.
 const HEADERS: [&str; 14] = [
     "accept",
@@ -81,6 +83,11 @@ impl Forwarder {
             .map_err(|failure| ApiError::new(StatusCode::BAD_GATEWAY, "unreachable", failure.message))?;
         let mut headers = response_headers(response.headers());
         let location = response.headers().get(header::LOCATION);
+        // Git repeats its extra headers after a redirect.
+        if location.is_some() && parts.headers.contains_key(SECRET_HEADER) {
+            let reason = "the forge redirects to a server that would see the outage secret: use the repository's new URL";
+            return Err(ApiError::new(StatusCode::BAD_GATEWAY, "unreachable", reason));
+        }
         if let Some(target) =
             location.and_then(|target| response.url().join(target.to_str().ok()?).ok()?.as_str().parse().ok())
         {

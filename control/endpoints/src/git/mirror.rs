@@ -5,22 +5,19 @@ use std::sync::Arc;
 
 use axum::body::{Body, Bytes};
 use axum::http::{HeaderValue, StatusCode, header};
-use axum::response::{IntoResponse as _, Redirect, Response};
+use axum::response::{IntoResponse as _, Response};
 use futures_util::StreamExt as _;
 use velo_git::{FetchRequest, Git, common_capabilities};
 use velo_remote::health::Health;
-use velo_repositories::mirror::{Caller, Listing, ListingRequest, Place, Upstream, Verdict};
+use velo_repositories::mirror::{Caller, Listing, ListingRequest, Upstream, Verdict};
 use velo_serving::ApiError;
 
 use super::endpoint::Endpoint;
-use super::forward::{SOURCE_HEADER, relay, select};
+use super::forward::{SECRET_HEADER, SOURCE_HEADER, relay, select};
 use super::lfs;
 use super::packs::Key;
 use super::process::Invocation;
 use super::request::{GitRequest, Route, Service, Target, matches_secret};
-
-/// The header with `repositories.outage_secret`. It never passes on.
-const SECRET_HEADER: &str = "velo-outage-secret";
 
 /// One request for a mirror.
 struct Exchange<'a> {
@@ -60,22 +57,11 @@ pub(super) async fn serve_unknown(
     target: &Target,
     body: &mut Body,
 ) -> Option<Result<Response, ApiError>> {
-    let Target { parts, path, route, resource } = target;
     if !target.may_pass_on(&endpoint.repositories.settings) {
         return None;
     }
-    match endpoint.repositories.mirrors.sources.locate(path).await? {
-        Place::Beside(url) => {
-            Some(endpoint.forwarder.send(&url, resource, parts, std::mem::take(body)).await)
-        }
-        // After a redirect, Git looks up its credentials for that server.
-        Place::Guessed(url) => {
-            let is_first =
-                matches!(route, Route::Advertise(_)) && !parts.headers.contains_key(header::AUTHORIZATION);
-            let target = format!("{url}/{resource}?{}", parts.uri.query().filter(|_| is_first)?);
-            Some(Ok(Redirect::temporary(&target).into_response()))
-        }
-    }
+    let url = endpoint.repositories.mirrors.sources.locate(&target.path).await?;
+    Some(endpoint.forwarder.send(&url, &target.resource, &target.parts, std::mem::take(body)).await)
 }
 
 impl Exchange<'_> {

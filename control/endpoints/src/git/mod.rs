@@ -21,7 +21,7 @@ use axum::extract::{Request, State};
 use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse as _, Response};
 use velo_core::metrics::Metrics;
-use velo_git::Git;
+use velo_git::{Git, RepositoryName};
 use velo_repositories::{Repositories, RepositoryError};
 use velo_serving::ApiError;
 
@@ -80,7 +80,9 @@ impl Endpoint {
                 return mirror::serve(self, upstream, GitRequest::new(target, name.clone()), body).await;
             }
         }
-        let is_own = |name| repositories.head(name).is_some() || repositories.repository_path(name).is_dir();
+        let is_own = |name: &RepositoryName| {
+            repositories.head(name).is_some() || repositories.repository_path(name).is_dir()
+        };
         if !name.as_ref().is_some_and(is_own)
             && let Some(result) = mirror::serve_unknown(self, &target, &mut body).await
         {
@@ -90,6 +92,12 @@ impl Endpoint {
         let mut request = GitRequest::new(target, name);
         request.check_token(&repositories.settings, request.route.is_write())?;
         let git = Git::new(repositories.repository_path(&request.name));
+        if !is_own(&request.name) {
+            return Err(ApiError::not_found(format!(
+                "`{}` is not on this node, and no mirror is beside it: `velo repo add URL --follow --on-demand` covers a folder of a forge",
+                request.name
+            )));
+        }
         // Without hooks, a repository that was removed would accept pushes that no log records.
         if !git.dir().is_dir() || request.route.is_write() && repositories.head(&request.name).is_none() {
             return Err(RepositoryError::NoLocalCopy(request.name).into());

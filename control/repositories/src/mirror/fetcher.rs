@@ -37,6 +37,8 @@ const MAX_WANTED: usize = 256;
 /// After a failed first copy, clients start no other for this multiple of its duration, and for this minimum.
 const RETRY_FACTOR: u32 = 10;
 const MIN_RETRY_DELAY: Duration = Duration::from_secs(30);
+/// Time for which the status reports such a failure.
+const PROBLEM_LIFETIME: Duration = Duration::from_secs(600);
 /// Number of Git LFS files in one request, and of concurrent downloads. These are the defaults of `git lfs`.
 const LFS_BATCH: usize = 100;
 const LFS_DOWNLOADS: usize = 8;
@@ -61,6 +63,8 @@ pub(super) struct Fetcher {
     creations: Coalescer<RepositoryName, Result<bool, Failure>>,
     /// The earliest time of the next attempt, and the reason.
     failed_creations: Mutex<BoundedCache<RepositoryName, (Instant, Failure), 1024>>,
+    /// The mirror of the latest one, and its time.
+    last_failed_creation: Mutex<Option<(RepositoryName, Instant)>>,
     updates: Coalescer<(RepositoryName, Part), Result<Position, Failure>>,
     lfs_locks: KeyedLock,
 }
@@ -101,6 +105,7 @@ impl Fetcher {
             downloads: Downloads::new(),
             creations: Coalescer::new(),
             failed_creations: Mutex::default(),
+            last_failed_creation: Mutex::default(),
             updates: Coalescer::new(),
             lfs_locks: KeyedLock::default(),
         }
@@ -148,6 +153,14 @@ impl Fetcher {
                 .is_ok()
     }
 
+    /// Returns the problem of a mirror that could not be made. Its clients pass through, and do not notice it.
+    pub(super) fn problem(&self) -> Option<String> {
+        let (name, at) = self.last_failed_creation.lock().clone()?;
+        let is_open = at.elapsed() < PROBLEM_LIFETIME && self.primary.heads.get(&name).is_err();
+        let (_, failure) = self.failed_creations.lock().get(&name).filter(|_| is_open)?.clone();
+        Some(format!("the mirror `{}` cannot be made: {}", name.base(), failure.message))
+    }
+
     fn report(&self, repository: &LocalRepository, failure: &Failure) {
         self.primary.metrics.git_forge_errors.inc();
         if repository.state.lock().forge_problem.replace(failure.clone()).is_none() {
@@ -186,6 +199,7 @@ impl Fetcher {
             let (failure, delay) =
                 (Failure::from(error), MIN_RETRY_DELAY.max(started.elapsed() * RETRY_FACTOR));
             self.report(&repository, &failure);
+            *self.last_failed_creation.lock() = Some((name.clone(), Instant::now()));
             self.failed_creations.lock().insert(name.clone(), (Instant::now() + delay, failure.clone()));
             return Err(failure);
         }

@@ -152,7 +152,7 @@ impl Forges {
                 response.url().as_str().split('?').next().and_then(|url| url.strip_suffix(FIRST_RESOURCE));
             match url.filter(|url| *url != repository) {
                 Some(url) => self.moved.lock().insert(repository.to_owned(), url.to_owned()),
-                None => _ = self.moved.lock().remove(repository),
+                None => self.moved.lock().remove(repository),
             }
         }
         Ok(response)

@@ -28,7 +28,6 @@ pub use access::{Caller, Verdict};
 pub use clients::{Clients, Listing, ListingRequest};
 pub use forge::LFS_JSON;
 pub use http::{ForgeRequest, Reply};
-pub use locate::Place;
 pub(super) use poller::poll;
 pub use service::Mirrors;
 pub use sources::Upstream;

@@ -116,7 +116,7 @@ impl Mirrors {
         let listings = listings
             .iter()
             .map(|(name, problem)| format!("the repositories of `{name}` cannot be listed: {problem}"));
-        listings.chain(self.budget.problem().map(str::to_owned)).collect()
+        listings.chain(self.budget.problem().map(str::to_owned)).chain(self.fetcher.problem()).collect()
     }
 
     /// Starts to follow a URL, or replaces its settings and credentials.

@@ -23,7 +23,7 @@ use velo_object::{BlobId, NodeId};
 use velo_proto::payloads::{RepositoryRequest, RepositoryResponse};
 use velo_proto::refs::{Change, REPOSITORIES, RefName};
 
-use super::locate::{Place, locate};
+use super::locate::locate;
 use super::token_file::TokenFile;
 use crate::client::Client;
 use crate::error::RepositoryError;
@@ -287,8 +287,8 @@ impl Sources {
         Ok(None)
     }
 
-    /// Returns the place of a repository that no source covers. `path` is that of a request.
-    pub async fn locate(&self, path: &str) -> Option<Place> {
+    /// Returns the URL of a repository that no source covers. `path` is that of a request.
+    pub async fn locate(&self, path: &str) -> Option<String> {
         let mut sources = Vec::new();
         for (name, head) in self.heads() {
             sources.push((name.into(), self.load(head).await.ok()?.settings.url.clone()));
