@@ -128,9 +128,7 @@ impl Exporter {
             let stored = blocking(move || LfsStore::new(&git).open(oid)).await?;
             lfs_files.extend(self.store_lfs_files(&repository.name, stored.into_iter().collect()).await?);
         }
-        for file in &lfs_files {
-            self.velod.pin(blob(file.content.blob), true).await?;
-        }
+        self.store.lfs_pins.pin(&repository.name, &lfs_files).await?;
         Ok(lfs_files)
     }
 

@@ -10,6 +10,7 @@
 //! | part | responsibility |
 //! |---|---|
 //! | `Heads` | the names of the logs, and etcd |
+//! | `LfsPins` | the pins of Git LFS files |
 //! | `LogStore` | log entries in the store, and their signers |
 //! | `Registry` | the local repositories and their checkpoints |
 //! | `Journal` | stored intents of ref transactions |
@@ -46,6 +47,7 @@ mod integrity;
 mod intents;
 mod journal;
 mod lfs;
+mod lfs_pins;
 mod log;
 pub mod mirror;
 mod offer;

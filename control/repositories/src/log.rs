@@ -19,6 +19,7 @@ use velo_socket::Priority;
 
 use super::error::{RepositoryError, blocking};
 use super::heads::blob;
+use super::lfs_pins::LfsPins;
 
 /// The reason given for an entry whose signer is not in the roster.
 pub(super) const UNKNOWN_SIGNER: &str = "it is signed by a node that is not known as a member";
@@ -84,6 +85,7 @@ impl Log {
 
 /// Stores, fetches and verifies the blobs of logs.
 pub(super) struct LogStore {
+    pub(super) lfs_pins: LfsPins,
     node: NodeId,
     velod: Velod,
     cluster: Arc<Cluster>,
@@ -99,6 +101,7 @@ impl LogStore {
         let shared = Arc::clone(&signers);
         cluster.keep_signers(move |signers| signers.extend(shared.lock().iter()));
         Self {
+            lfs_pins: LfsPins::new(cluster.peers().velod),
             node: cluster.node,
             velod: cluster.peers().velod,
             cluster,

@@ -175,9 +175,10 @@ impl Primary {
         let entry = self.store.write_entry(&update).await?;
         let next_entry = Entry { primary: self.node, head: entry.blob };
         // Pin before publishing, so that the head is never evicted.
-        for sized_blob in std::iter::once(entry).chain(update.content()) {
+        for sized_blob in std::iter::once(entry).chain(update.pack) {
             self.store.pin(sized_blob.blob).await?;
         }
+        self.store.lfs_pins.pin(&repository.name, &update.lfs_files).await?;
         if let Some(etcd) = self.heads.etcd() {
             let expected = head.map(|head| Entry { primary: self.node, head: head.id });
             let mut result = etcd.compare_and_swap(&repository.name, expected, next_entry, None).await?;

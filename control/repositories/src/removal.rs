@@ -85,6 +85,9 @@ impl Cleanup {
         if let Some(last) = &log.last {
             self.release_log(&repository.name, last.id, &HashSet::new()).await;
         }
+        if repository.name.is_mirror() {
+            self.store.lfs_pins.release(&repository.name).await?;
+        }
         *log = Log::default();
         self.registry.remove_checkpoint(&repository.name).await?;
         result.await
@@ -180,7 +183,7 @@ impl Cleanup {
             }
             let Ok(verified) = self.store.read_update(name, id).await else { break };
             blobs.push(id);
-            // Git LFS files are left out: a user or another repository may have pinned the same file.
+            // Git LFS files are left to `LfsPins`.
             blobs.extend(verified.update.pack.map(|pack| pack.blob));
             if snapshot != Some(verified.update.snapshot.blob) {
                 let snapshot_id = verified.update.snapshot.blob;

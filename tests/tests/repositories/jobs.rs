@@ -199,3 +199,25 @@ fn a_changed_token_file_is_read_again_and_a_full_budget_adds_no_mirror() {
     site.git(&format!("clone {} other", site.url(0, "a:1@").replace("app", "other")));
     assert!(!node.ok(&["repo", "ls"]).contains("team/other"));
 }
+
+#[test]
+fn a_removed_mirror_frees_the_lfs_files_that_nobody_else_has_pinned() {
+    let site = Site::start(1, "");
+    if !site.track_lfs() {
+        return;
+    }
+    let (node, contents) = (&site.cluster.nodes[0], [1, 2, 3].map(|byte| vec![byte; 200_000]));
+    for (name, content) in ["before.bin", "after.bin", "own.bin"].into_iter().zip(&contents) {
+        site.push(name, content);
+    }
+    node.ok(&["put", &site.path("work/before.bin")]);
+    let _forge = follow(&site, "/team/app", &[]);
+    site.git(&format!("clone {} clone", site.url(0, "a:1@")));
+    node.ok(&["put", &site.path("work/after.bin")]);
+    let ids = contents.map(|content| format!("blob:{}", velo_object::BlobId::of(&content).to_hex()));
+    let pinned = || ids.each_ref().map(|id| node.json(&["stat", id])["here"]["pinned"] == true);
+    assert_eq!(pinned(), [true; 3]);
+    node.ok(&["repo", "remove", "team/app"]);
+    wait_until("the mirror's own file is cache", || !pinned()[2]);
+    assert_eq!(pinned(), [true, true, false]);
+}

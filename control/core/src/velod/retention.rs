@@ -60,7 +60,7 @@ impl Velod {
     }
 
     /// Releases a user's pin unless it was set after `cutoff_ms`.
-    pub(crate) async fn unpin_older(&self, root: ObjectId, cutoff_ms: u64) -> Result<(), VelodError> {
+    pub async fn unpin_older(&self, root: ObjectId, cutoff_ms: u64) -> Result<(), VelodError> {
         expect!(self.request(Request::UnpinOlder(root, cutoff_ms)), "unpin", Response::Done => ())
     }
 
