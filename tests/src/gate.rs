@@ -74,7 +74,27 @@ impl Request {
         request
             .body
             .resize(request.header("content-length").and_then(|text| text.parse().ok()).unwrap_or(0), 0);
-        from.read_exact(&mut request.body).map(|()| request)
+        from.read_exact(&mut request.body)?;
+        if request.header("transfer-encoding").is_some() {
+            request.read_chunks(from)?;
+        }
+        Ok(request)
+    }
+
+    /// Reads a chunked body, as Git sends it above 1 MiB, and gives the request a length instead.
+    fn read_chunks(&mut self, from: &mut BufReader<&TcpStream>) -> io::Result<()> {
+        loop {
+            let mut line = String::new();
+            from.read_line(&mut line)?;
+            let length = u64::from_str_radix(line.trim(), 16).map_err(io::Error::other)?;
+            from.by_ref().take(length).read_to_end(&mut self.body)?;
+            from.read_line(&mut line)?;
+            if length == 0 {
+                let header = format!("Content-Length: {}", self.body.len());
+                self.head = self.head.replace("Transfer-Encoding: chunked", &header);
+                return Ok(());
+            }
+        }
     }
 
     fn header(&self, name: &str) -> Option<&str> {
