@@ -26,6 +26,10 @@ fn fill(node: &mut Node, count: u32) {
         let path = node.dir.join("data/store/blobs").join(&hex[..2]).join(&hex);
         fs::write(path, number.to_le_bytes()).expect("free space");
     }
+    if full() {
+        // A file without allocated blocks is much cheaper to delete, which would favour the small store.
+        rustix::fs::syncfs(fs::File::open(&node.dir).expect("it exists")).expect("flushed");
+    }
     node.up(&[]);
 }
 
