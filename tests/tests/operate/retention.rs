@@ -1,8 +1,9 @@
 //! Old versions stay or leave as their rules say, and no routine command deletes the last copy of a name.
 
 use std::path::Path;
-use std::process::Command;
+use std::process::{Command, Stdio};
 
+use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value, json};
 use velo_tests::content::{assert_same, random_file, same_file};
 use velo_tests::{Cluster, Node, text, wait_until};
@@ -241,4 +242,39 @@ fn commands_find_a_version_that_is_stored_as_a_delta_and_name_the_files_of_git()
     let mut pinned =
         usage["items"].as_array().into_iter().flatten().filter(|item| item["reason"] == "pinned");
     assert!(pinned.all(|item| item["name"] == "vm" || item["name"] == "repositories/project"), "{usage}");
+}
+
+/// Interrupts `velo get` after some pieces, and returns its standard error.
+fn interrupt_get(node: &Node, arguments: &[&str]) -> String {
+    let pieces_before = node.counter("pieces_received_total");
+    let get = node.command(arguments).stderr(Stdio::piped()).spawn().expect("velo starts");
+    wait_until("pieces arrive", || node.counter("pieces_received_total") > pieces_before + 1);
+    kill_process(Pid::from_child(&get), Signal::INT).expect("it runs");
+    let output = get.wait_with_output().expect("it ends");
+    assert_eq!(output.status.code(), Some(130));
+    String::from_utf8_lossy(&output.stderr).into_owned()
+}
+
+#[test]
+fn the_remains_of_an_interrupted_get_are_shown_and_pruned() {
+    let mut cluster = Cluster::start(1);
+    let extra = "[net.limits]\ndownload = \"8Mbit/s\"\n".to_owned();
+    cluster.join(&velo_tests::Settings { extra, ..Default::default() });
+    cluster.wait_for_members();
+    let (file, dest) = (cluster.path("file"), cluster.path("dest"));
+    let [source, slow] = &cluster.nodes[..] else { unreachable!() };
+    random_file(&file, 1, 128 * MIB);
+    source.ok(&["put", text(&file), "--name", "model"]);
+    cluster.wait_for_names("model");
+
+    assert!(interrupt_get(slow, &["get", "model", text(&dest)]).contains(".velo-*.part"));
+    assert!(!interrupt_get(slow, &["get", "model", text(&dest), "--keep-copy"]).contains(".part"));
+    source.ok(&["rm", "model", "--force"]);
+    let places = source.run(&["where", "model"]);
+    let table = String::from_utf8_lossy(&places.stdout);
+    assert!(places.status.code() == Some(3) && table.contains("incomplete on "), "{table}");
+
+    assert_eq!(slow.json(&["du", "model"])["items"][0]["reason"], "partial");
+    wait_until("the idle transfer is pruned", || slow.json(&["prune"])["blobs"] == 1);
+    assert_eq!(slow.json(&["du"])["reasons"], json!({}));
 }

@@ -146,7 +146,18 @@ fn priority() -> impl TypedValueParser<Value = Priority> {
 }
 
 impl Get {
-    pub fn run(mut self, node: &Node) -> anyhow::Result<()> {
+    pub fn run(self, node: &Node) -> anyhow::Result<()> {
+        let has_files = self.dest.as_deref().is_some_and(|dest| !get::special::is_special(dest));
+        let receives_at_dest = has_files && !self.dry_run && self.keep(node) != Keep::InStore;
+        self.get(node).inspect_err(|error| {
+            if receives_at_dest && exit::status(error) == exit::INTERRUPTED {
+                node.output
+                    .note("Incomplete files stay at the destination as .velo-*.part. You may delete them.");
+            }
+        })
+    }
+
+    fn get(mut self, node: &Node) -> anyhow::Result<()> {
         if node.remote.is_some()
             && (self.hf_cache || self.link || self.in_place || self.keep_copy || self.explain)
         {

@@ -128,7 +128,7 @@ impl Collector {
             } else if (file.is_pinned && !is_only_old) || arriving.contains(blob) {
                 left.pinned_bytes += file.bytes;
                 left.policy_bytes += if file.has(Reason::Policy) { file.bytes } else { 0 };
-            } else if file.has(Reason::Named) && !request.all {
+            } else if file.is_complete && file.has(Reason::Named) && !request.all {
                 left.named_bytes += file.bytes;
             } else if spared.contains(blob) {
                 left.last_copy_bytes += file.bytes;

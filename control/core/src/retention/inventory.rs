@@ -282,11 +282,13 @@ impl Inventory {
 
     /// Describes an item. Only the selected files count.
     pub(super) fn view(&self, item: &Item, is_selected: impl Fn(&BlobId) -> bool) -> StoredItem {
+        let is_partial = item.reason >= Reason::Named
+            && item.files.iter().any(|blob| self.files[blob].reason() == Reason::Partial);
         StoredItem {
             id: item.id.to_string(),
             name: item.title().map(str::to_owned),
             version: item.label.as_ref().map(|label| label.version),
-            reason: item.reason,
+            reason: if is_partial { Reason::Partial } else { item.reason },
             pinned_ms: item.pinned_ms,
             used_ms: self.used_ms(item),
             bytes: self.bytes_of(item.files.iter().filter(|blob| is_selected(blob))),

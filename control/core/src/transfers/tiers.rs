@@ -1,6 +1,6 @@
 //! Reports the state of content in each tier, for `GET /v1/tiers`.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -65,12 +65,16 @@ impl Transfers {
         let started = Instant::now();
         let (mut responses, mut holders, mut unresponsive) =
             (self.directory.search(&[id.blob], Purpose::List), BTreeSet::new(), 0);
-        let mut first = None;
+        let (mut first, mut partial) = (None, BTreeMap::new());
         while let Some((node, holdings)) = responses.recv().await {
             unresponsive += usize::from(holdings.is_none());
-            if holdings.iter().flatten().flatten().any(|holding| holding.complete) {
-                first.get_or_insert_with(Instant::now);
-                holders.insert(node);
+            for holding in holdings.iter().flatten().flatten() {
+                if holding.complete {
+                    first.get_or_insert_with(Instant::now);
+                    holders.insert(node);
+                } else if holding.pieces > 0 {
+                    partial.insert(node, holding.pieces);
+                }
             }
         }
         holders.extend(chain_holders.iter().filter(|node| **node != self.node));
@@ -80,10 +84,10 @@ impl Transfers {
             Some(tree) => describe_partial(tree),
             None => is_tree.then(|| "files not counted".to_owned()),
         };
-        let describe = |node: &NodeId| {
+        let describe = |node: &NodeId, detail: Option<String>| {
             let name = self.cluster.name_of(node);
             let name = if name.is_empty() { node.short() } else { name };
-            shortfall(node).map(|detail| format!("{name} ({detail})")).unwrap_or(name)
+            detail.map(|detail| format!("{name} ({detail})")).unwrap_or(name)
         };
         let state = if holders.iter().any(|node| shortfall(node).is_none()) {
             TierState::Has
@@ -92,7 +96,8 @@ impl Transfers {
         };
         let mut peers = match (holders.is_empty(), unresponsive) {
             (false, _) => {
-                view("L3", started, state, holders.iter().map(describe).collect::<Vec<_>>().join(", "))
+                let names = Vec::from_iter(holders.iter().map(|node| describe(node, shortfall(node))));
+                view("L3", started, state, names.join(", "))
             }
             (true, 0) => view("L3", started, TierState::Lacks, self.describe_no_holder()),
             (true, unresponsive) => view(
@@ -102,6 +107,11 @@ impl Transfers {
                 format!("no reachable member has it; {unresponsive} did not answer"),
             ),
         };
+        if holders.is_empty() && !partial.is_empty() {
+            let names =
+                partial.iter().map(|(node, pieces)| describe(node, Some(plural::count(*pieces, "piece"))));
+            peers.detail += &format!("; incomplete on {}", Vec::from_iter(names).join(", "));
+        }
         // A transfer would start with the first holder.
         if let Some(first) = first {
             peers.micros = u64::try_from((first - started).as_micros()).unwrap_or(u64::MAX);
@@ -133,7 +143,7 @@ impl Transfers {
         let names: Vec<&str> =
             stopped.map(|entry| entry.member.record.name.as_str()).take(MAX_NAMES + 1).collect();
         match names.len() {
-            0 => "no other member".to_owned(),
+            0 => "no other member has it".to_owned(),
             1..=MAX_NAMES => format!("no running member has it; not running: {}", names.join(", ")),
             _ => "no running member has it; `velo peers` lists those that are not running".to_owned(),
         }
