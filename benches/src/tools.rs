@@ -61,10 +61,16 @@ impl Server {
             ensure!(started.elapsed() < Duration::from_secs(10), "{command:?} does not listen on {address}");
             std::thread::sleep(Duration::from_millis(20));
         }
-        let children = format!("/proc/{0}/task/{0}/children", server.child.id());
-        let workers = fs::read_to_string(children).unwrap_or_default();
-        server.pids.extend(workers.split_whitespace().filter_map(|pid| pid.parse::<i32>().ok()));
+        server.find_workers();
         Ok(server)
+    }
+
+    /// Updates [`Self::pids`].
+    pub fn find_workers(&mut self) {
+        let children = format!("/proc/{0}/task/{0}/children", self.child.id());
+        let workers = fs::read_to_string(children).unwrap_or_default();
+        self.pids.truncate(1);
+        self.pids.extend(workers.split_whitespace().filter_map(|pid| pid.parse::<i32>().ok()));
     }
 }
 

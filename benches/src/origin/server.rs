@@ -84,13 +84,14 @@ impl Origin {
         command.arg(tools::find("nginx").context("nginx is not installed")?);
         command.args(["-c", "nginx.conf", "-e", "error.log", "-p"]).arg(dir);
         command.stderr(File::create(dir.join("stderr"))?);
-        let server = Server::start(command, SocketAddr::from((Ipv4Addr::LOCALHOST, unlimited)))?;
+        let mut server = Server::start(command, SocketAddr::from((Ipv4Addr::LOCALHOST, unlimited)))?;
         let authority = dir.join("authority.pem");
         // The port is open before nginx has read its configuration.
         let mut probe = Command::new("curl");
         probe.env_clear().envs(std::env::var_os("PATH").map(|path| ("PATH", path)));
         probe.args(["-sSf", "--cacert"]).arg(&authority).arg(format!("{}/tree", Link::Unlimited.url()));
         tools::run(&mut probe).with_context(|| fs::read_to_string(dir.join("stderr")).unwrap_or_default())?;
+        server.find_workers();
         Ok(Self { content, authority, dir: dir.to_owned(), server })
     }
 
@@ -135,7 +136,7 @@ impl Origin {
 
     /// Waits until the server has stopped sending.
     pub fn wait_until_idle(&self) {
-        let output_bytes = || io_counter(self.server.pids[0], "wchar");
+        let output_bytes = || self.server.pids.iter().map(|pid| io_counter(*pid, "wchar")).sum::<u64>();
         loop {
             let before = output_bytes();
             std::thread::sleep(IDLE_AFTER);
@@ -178,8 +179,9 @@ fn configuration(dir: &Path, content: &Content) -> String {
     let large_path = content.large.url_path(0);
     let large_bytes = content.large.file_bytes;
     let sha256 = &content.large_sha256;
+    // With `master_process off`, nginx 1.22 crashes on inherited sockets.
     format!(
-        r#"daemon off; master_process off; pid {dir}/pid;
+        r#"daemon off; user root; worker_processes 1; pid {dir}/pid;
 events {{ worker_connections 4096; }}
 http {{
   client_body_temp_path {dir}/b; proxy_temp_path {dir}/p; fastcgi_temp_path {dir}/f;
