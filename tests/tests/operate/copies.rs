@@ -116,3 +116,27 @@ fn eviction_takes_the_last_copy_last() {
     names.iter().for_each(|name| _ = small.ok(&["warm", name, "--nodes", "small"]));
     assert_eq!(["last", "a", "e"].map(|name| stored_versions(small, name).len()), [1, 0, 1]);
 }
+
+#[test]
+fn a_copy_does_not_depend_on_files_in_place() {
+    let cluster = Cluster::start(2);
+    let [writer, holder] = &cluster.nodes[..] else { unreachable!() };
+    for (seed, name) in [(1, "by-policy"), (2, "by-put")] {
+        let (dir, own) = (cluster.path(name), cluster.path("own"));
+        std::fs::create_dir(&dir).expect("created");
+        random_file(&dir.join("weights"), seed, 2 << 20);
+        random_file(&own, seed, 2 << 20);
+        // The holder has the file, but not the table of the directory.
+        holder.ok(&["put", text(&own), "--in-place"]);
+        if name == "by-put" {
+            writer.ok(&["put", text(&dir), "--name", name, "--copies", "2"]);
+        } else {
+            writer.ok(&["put", text(&dir), "--name", name]);
+            writer.ok(&["replicate", name, "--copies", "2"]);
+        }
+        wait_until("the store has the file", || {
+            holder.json(&["du", name])["items"][0]["bytes"].as_u64() >= Some(2 << 20)
+        });
+        std::fs::remove_file(own).expect("removed");
+    }
+}

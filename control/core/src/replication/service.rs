@@ -349,7 +349,7 @@ impl Replication {
         }
     }
 
-    /// Pins and fetches a copy. Pinning comes first, so that no part is evicted during the fetch.
+    /// Pins and fetches a copy for a policy.
     pub(super) async fn pin_and_fetch(
         &self,
         id: ObjectId,
@@ -363,8 +363,29 @@ impl Replication {
         }
         // A release that is already under way must not overtake this pin.
         drop(self.claims.lock().await);
-        self.velod.set_policy_pin(&id, true).await.map_err(to_message)?;
-        self.fetch(id, priority, is_needed).await
+        self.fetch_pinned(id, priority, is_needed, || self.velod.set_policy_pin(&id, true)).await
+    }
+
+    /// Fetches content into the store. `pin` comes first, so that no part is evicted during the fetch.
+    pub(crate) async fn fetch_pinned<F: Future<Output = Result<(), VelodError>>>(
+        &self,
+        id: ObjectId,
+        priority: Priority,
+        is_needed: IsNeeded<'_>,
+        pin: impl Fn() -> F,
+    ) -> Result<(), String> {
+        let to_message = |error: VelodError| error.to_string();
+        pin().await.map_err(to_message)?;
+        self.fetch(id, priority, is_needed).await?;
+        if id.kind == ObjectKind::Tree {
+            // A fetch skips the files in place, and a pin copies them only if it can read the table.
+            pin().await.map_err(to_message)?;
+            // The copy may have found damage.
+            if !self.is_complete(id).await.map_err(to_message)? {
+                return self.fetch(id, priority, is_needed).await;
+            }
+        }
+        Ok(())
     }
 
     /// Fetches content while `is_needed` returns true.

@@ -226,10 +226,11 @@ impl Copies {
     async fn fetch(&self, id: ObjectId, pin: bool) -> Result<(), Failure> {
         let velod = &self.peers.velod;
         let adds_pin = pin && !velod.pins().await.map_err(Failure::unavailable)?.contains(&id);
-        if adds_pin {
-            velod.pin(id, true).await.map_err(Failure::unavailable)?;
-        }
-        let fetched = self.replication.fetch(id, Priority::Normal, &|_| true).await;
+        let fetched = if adds_pin {
+            self.replication.fetch_pinned(id, Priority::Normal, &|_| true, || velod.pin(id, true)).await
+        } else {
+            self.replication.fetch(id, Priority::Normal, &|_| true).await
+        };
         if fetched.is_err() && adds_pin {
             let _ = velod.pin(id, false).await;
         }
