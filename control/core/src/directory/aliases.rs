@@ -1,6 +1,6 @@
 //! The aliases of this node's blobs, which the directory announces like ids. The build cache makes and stores them.
 
-use std::collections::{BTreeMap, BTreeSet, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
 use velo_object::BlobId;
 use velo_proto::builds::{Alias, MAX_INLINE_BYTES};
@@ -20,6 +20,8 @@ pub struct Aliases {
     entries: BTreeMap<Alias, (BlobId, u64)>,
     /// The number of uses so far.
     clock: u64,
+    /// The number of writes that are about to store the blob of an alias.
+    writes: HashMap<Alias, usize>,
     /// The changes that are not stored yet.
     added: BTreeSet<Alias>,
     removed: BTreeSet<Alias>,
@@ -50,6 +52,19 @@ impl Aliases {
         self.entries.insert(alias, (blob, self.clock));
         self.removed.remove(&alias);
         self.added.insert(alias);
+    }
+
+    /// Lets an alias survive the listings that lack its blob, until [`Self::end_write`].
+    pub fn begin_write(&mut self, alias: Alias) {
+        *self.writes.entry(alias).or_default() += 1;
+    }
+
+    /// Undoes one [`Self::begin_write`]. Only listings that begin later can remove the alias.
+    pub fn end_write(&mut self, alias: Alias) {
+        if let Some(count @ 2..) = self.writes.remove(&alias) {
+            self.writes.insert(alias, count - 1);
+        }
+        self.get(alias);
     }
 
     /// Removes an alias.
@@ -94,7 +109,7 @@ impl Aliases {
         for (alias, (blob, used)) in &self.entries {
             match blobs.binary_search_by_key(blob, |(blob, _)| *blob) {
                 Ok(index) => is_hidden[index] = blobs[index].1,
-                Err(_) if *used <= started => lost.push(*alias),
+                Err(_) if *used <= started && !self.writes.contains_key(alias) => lost.push(*alias),
                 Err(_) => {}
             }
         }
@@ -127,5 +142,17 @@ mod tests {
         aliases.get(small.0);
         assert_eq!(aliases.keep_newest(2), [large.1], "a remaining alias has the other blob");
         assert_eq!([small, new].map(|(alias, _)| aliases.get(alias)), [Some(small.1), None]);
+    }
+
+    #[test]
+    fn an_alias_survives_the_listings_that_begin_before_its_blob_is_stored() {
+        let (mut aliases, alias) = (Aliases::default(), Alias::of("copy"));
+        aliases.begin_write(alias);
+        aliases.insert(alias, BlobId::of(b"copy"));
+        let started = aliases.clock();
+        assert_eq!(aliases.keys(Vec::new(), started), [alias.key()]);
+        aliases.end_write(alias);
+        assert_eq!(aliases.keys(Vec::new(), started), [alias.key()]);
+        assert_eq!(aliases.keys(Vec::new(), aliases.clock()), [], "the write has failed");
     }
 }

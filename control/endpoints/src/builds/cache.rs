@@ -186,9 +186,11 @@ impl BuildCache {
         if let Ok(permit) = Arc::clone(&self.copies).try_acquire_owned() {
             let (this, copy) = (Arc::clone(self), content.to_vec());
             // The alias comes first, so that a replacement finds it. Without its blob, it counts as absent.
+            self.directory.aliases.lock().begin_write(alias);
             keep(self);
             tokio::spawn(async move {
                 let _ = this.velod.ingest_bytes(blob, copy).await;
+                this.directory.aliases.lock().end_write(alias);
                 drop(permit);
             });
         }
