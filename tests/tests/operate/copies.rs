@@ -1,5 +1,6 @@
 //! Policies for prefixes, commands that wait for copies, and the reports of names that lack them.
 
+use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value, json};
 use velo_tests::content::random_file;
 use velo_tests::{Cluster, Node, Settings, has_program, skip, text, wait_until};
@@ -139,4 +140,30 @@ fn a_copy_does_not_depend_on_files_in_place() {
         });
         std::fs::remove_file(own).expect("removed");
     }
+}
+
+#[test]
+fn a_restored_copy_does_not_depend_on_files_in_place() {
+    let mut cluster = Cluster::start(2);
+    let (dir, own) = (cluster.path("model"), cluster.path("own"));
+    std::fs::create_dir(&dir).expect("created");
+    random_file(&dir.join("weights"), 1, 2 << 20);
+    random_file(&own, 1, 2 << 20);
+    let [writer, holder] = &mut cluster.nodes[..] else { unreachable!() };
+    writer.ok(&["put", text(&dir), "--name", "model"]);
+    writer.ok(&["replicate", "model", "--follow", "--copies", "2"]);
+    let has_file = |node: &Node| node.json(&["du", "model"])["items"][0]["bytes"].as_u64() >= Some(2 << 20);
+    wait_until("the holder has a copy", || has_file(holder) && has_policy_copy(holder, "model", 1));
+
+    // The holder loses the table and the file, and gets the file in place before the writer returns.
+    let signal =
+        |signal| kill_process(Pid::from_raw(writer.velod_pid()).expect("a pid"), signal).expect("sent");
+    holder.stop();
+    signal(Signal::STOP);
+    std::fs::remove_dir_all(holder.dir.join("data/store/blobs")).expect("removed");
+    holder.up(&[]);
+    holder.ok(&["put", text(&own), "--in-place"]);
+    assert!(!has_file(holder));
+    signal(Signal::CONT);
+    wait_until("the store has the file", || has_file(holder));
 }

@@ -120,7 +120,14 @@ impl Replication {
         if self.is_drained() || self.is_complete(id).await.unwrap_or(true) {
             return;
         }
-        match self.fetch(id, Priority::Background, &|_| !self.is_drained()).await {
+        let is_needed = |_| !self.is_drained();
+        let mut fetched = self.fetch(id, Priority::Background, &is_needed).await;
+        // A user's pin may rely on files in place, but a policy's copy must not.
+        if fetched.is_ok() && self.claim_if_needed(id).await {
+            fetched = self.pin_and_fetch(id, Priority::Background, &is_needed).await;
+            self.release_claim(id).await;
+        }
+        match fetched {
             Ok(()) => tracing::info!(%id, "fetched lost pinned content again"),
             Err(error) => {
                 tracing::warn!(%id, error, "cannot fetch lost pinned content; retrying")

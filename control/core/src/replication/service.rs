@@ -289,6 +289,16 @@ impl Replication {
         *self.claims.lock().await.entry(id).or_default() += 1;
     }
 
+    /// Like [`Self::claim`], but only if a policy or a followed name needs the pin. Returns whether one does.
+    pub(super) async fn claim_if_needed(&self, id: ObjectId) -> bool {
+        let mut claims = self.claims.lock().await;
+        let is_needed = claims.contains_key(&id) || self.keeper.lock().is_kept(&id).is_some();
+        if is_needed {
+            *claims.entry(id).or_default() += 1;
+        }
+        is_needed
+    }
+
     /// Undoes one [`Self::claim`].
     pub(super) async fn release_claim(&self, id: ObjectId) {
         let mut claims = self.claims.lock().await;
