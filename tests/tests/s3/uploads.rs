@@ -285,3 +285,20 @@ fn a_drain_moves_objects_that_another_node_publishes() {
     assert_eq!(get(&cluster.nodes[0], "run:1/large"), Some(content("large", 300_000)));
     expected.assert_on(&cluster.nodes[0]);
 }
+
+#[test]
+fn a_small_object_is_read_from_its_copy_when_its_pack_is_lost() {
+    let mut cluster = Cluster::start_with(3, &bucket::settings());
+    let expected = Expected(cluster.path("expected"));
+    let [writer, holder, reader] = &mut cluster.nodes[..] else { unreachable!() };
+    let bytes = expected.upload(writer, "copied", 20_000);
+    expected.upload(writer, "lost", 20_000);
+    assert_eq!(get(holder, "run:1/copied").as_ref(), Some(&bytes));
+    // The writer publishes the pack, and the holder gets only the table.
+    let id = writer.json(&["stat", "run:1"])["id"].as_str().expect("an id").replace("tree:", "blob:");
+    holder.ok(&["get", &id, text(&holder.dir.join("table"))]);
+    wait_until("the reader has the version", || reader.ok(&["ref", "ls"]).contains("run:1"));
+    writer.kill();
+    wait_until("the writer is down", || reader.json(&["peers"]).to_string().contains(r#""state":"down""#));
+    assert_eq!(get(reader, "run:1/copied"), Some(bytes));
+}

@@ -3,11 +3,13 @@
 //! A large object is an ordinary blob. A small one is on its writer, and after a publication also in a pack.
 //! The directory lists only the packs, so small objects are located through their writer or a tree.
 
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use axum::body::Bytes;
 use futures_util::TryStreamExt as _;
+use futures_util::future::{Either, select};
 use velo_core::transfers::{Jobs as _, Transfers, origin};
 use velo_object::{BlobId, NodeId, ObjectId, ObjectKind, PACKED_FILE_BYTES, SizedBlob};
 use velo_proto::refs::RefName;
@@ -22,6 +24,8 @@ use super::view::{Object, Source};
 /// Maximum wait without progress, and without a source.
 const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 const NO_SOURCE_TIMEOUT: Duration = Duration::from_secs(4);
+/// The wait for a pack before its object is also searched by itself.
+const PACK_HEAD_START: Duration = Duration::from_secs(1);
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
 
 fn unavailable(error: impl ToString) -> UploadError {
@@ -97,12 +101,29 @@ impl ObjectReader {
         trees.extend(name.and_then(|name| self.bases.current(name)?.id));
         trees.retain(|id| id.kind == ObjectKind::Tree);
         trees.dedup();
-        for tree in trees {
-            if let Some(bytes) = self.read_from_tree(tree, path, content.blob).await {
-                return Ok(bytes);
+        let mut from_packs = pin!(async {
+            for tree in trees {
+                if let Some(bytes) = self.read_from_tree(tree, path, content.blob).await {
+                    return Some(bytes);
+                }
             }
+            None
+        });
+        // A pack may be lost with its publisher, while other nodes have copies of its objects.
+        let search = pin!(self.search_small(content));
+        match tokio::time::timeout(PACK_HEAD_START, &mut from_packs).await {
+            Ok(Some(bytes)) => Ok(bytes),
+            Ok(None) => search.await,
+            Err(_) => match select(from_packs, search).await {
+                Either::Left((Some(bytes), _)) | Either::Right((Ok(bytes), _)) => Ok(bytes),
+                Either::Left((None, search)) => search.await,
+                Either::Right((Err(error), from_packs)) => from_packs.await.ok_or(error),
+            },
         }
-        // This search falls back to querying all members.
+    }
+
+    /// Reads and verifies a small blob of any member. The search falls back to querying all members.
+    async fn search_small(&self, content: SizedBlob) -> Result<Bytes, UploadError> {
         let opened = self.bases.content.open(as_blob(content.blob), Some(content.size_bytes)).await?;
         let parts: Vec<Bytes> =
             chunks(opened, 0..content.size_bytes, None).try_collect().await.map_err(unavailable)?;
