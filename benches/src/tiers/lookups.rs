@@ -10,7 +10,7 @@ use velo_tests::services::{Service, http, nginx, redis, redis_command};
 use velo_tests::{Cluster, Node, Settings};
 
 use super::text;
-use crate::report::{Report, Row};
+use crate::report::Report;
 
 const PASSWORD: &str = "measured";
 const BLOB_BYTES: u64 = 4096;
@@ -37,19 +37,11 @@ fn get(node: &Node, id: BlobId) -> anyhow::Result<f64> {
 }
 
 /// Reports the median and the 99th percentile in milliseconds.
-fn report_latency(report: &mut Report, tier: &str, paper: &str, mut seconds: Vec<f64>) {
+fn report_latency(report: &mut Report, tier: &str, mut seconds: Vec<f64>) {
     seconds.sort_by(f64::total_cmp);
     for (name, percentile) in [("median", 50), ("p99", 99)] {
-        report.push(Row {
-            name: format!("a blob of 4 KiB that only {tier} has, {name}"),
-            value: seconds[(seconds.len() - 1) * percentile / 100] * 1e3,
-            unit: "ms".to_owned(),
-            against: format!("{paper} in the paper"),
-            ratio: None,
-            bar: None,
-            goal: None,
-            ok: true,
-        });
+        let name = format!("a blob of 4 KiB that only {tier} has, {name}");
+        report.info(&name, seconds[(seconds.len() - 1) * percentile / 100] * 1e3, "ms");
     }
 }
 
@@ -84,14 +76,14 @@ pub(super) fn measure(report: &mut Report, quick: bool) -> anyhow::Result<()> {
         times.collect()
     };
     let local = times(&|_, _, path| _ = reader.ok(&["put", path]))?;
-    report_latency(report, "this host (L1)", "below 1 ms", local);
+    report_latency(report, "this host (L1)", local);
     let cached = times(&|id, content, _| put_into(&redis, id, content))?;
-    report_latency(report, "the cache (L2)", "1 to 5 ms", cached);
+    report_latency(report, "the cache (L2)", cached);
     let peers = times(&|_, _, path| _ = holder.ok(&["put", path]))?;
     let healthy_max = peers.iter().copied().fold(0.0, f64::max);
-    report_latency(report, "another member (L3)", "10 to 50 ms", peers);
+    report_latency(report, "another member (L3)", peers);
     let from_origin = times(&|_, _, path| _ = writer.nodes[0].ok(&["put", path, "--origin"]))?;
-    report_latency(report, "the origin (L4)", "50 to 200 ms", from_origin);
+    report_latency(report, "the origin (L4)", from_origin);
 
     // The worst failure of a tier: the cache accepts connections but never responds.
     let pid = Pid::from_raw(redis.pid()).expect("it runs");
