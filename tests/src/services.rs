@@ -3,10 +3,13 @@
 //! If a program is unavailable, its function reports a skip and returns `None`.
 
 use std::fs;
-use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::io;
+use std::net::{Ipv4Addr, SocketAddr, TcpStream};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
+
+use socket2::{Domain, Socket, Type};
 
 use crate::{Settings, TIMEOUT, has_program, skip};
 
@@ -15,31 +18,39 @@ pub struct Service {
     /// Address on which the server listens.
     pub address: SocketAddr,
     child: Child,
+    _reservation: Socket,
+}
+
+/// Binds a free port without listening. The kernel then assigns it to no other socket, but a server that sets
+/// `SO_REUSEADDR` can still ask for it by number.
+fn reserve_port() -> io::Result<(Socket, u16)> {
+    let socket = Socket::new(Domain::IPV4, Type::STREAM, None)?;
+    socket.set_reuse_address(true)?;
+    socket.bind(&SocketAddr::from((Ipv4Addr::UNSPECIFIED, 0)).into())?;
+    let port = socket.local_addr()?.as_socket().expect("an IP address").port();
+    Ok((socket, port))
 }
 
 impl Service {
-    /// Passes a free port of 127.0.0.1 to `command`, starts the server, and waits until it listens.
+    /// Passes a free port of 127.0.0.1 to `command`, starts the server, and waits until it listens. No other
+    /// test gets the port while the server starts, or after [`Self::kill`].
     ///
     /// # Panics
-    /// If the server does not listen in time.
-    pub fn start(command: impl Fn(u16) -> Command) -> Self {
+    /// If the server ends, or does not listen in time.
+    pub fn start(command: impl FnOnce(u16) -> Command) -> Self {
         let started_at = Instant::now();
-        loop {
-            let free = TcpListener::bind("127.0.0.1:0").and_then(|socket| socket.local_addr());
-            let address = free.expect("a free port");
-            let mut command = command(address.port());
-            let child = command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).spawn();
-            let mut service = Self { address, child: child.expect("the program starts") };
-            // The server exits if another process has taken the port meanwhile.
-            while service.child.try_wait().ok().flatten().is_none() {
-                if TcpStream::connect_timeout(&address, Duration::from_secs(1)).is_ok() {
-                    return service;
-                }
-                assert!(started_at.elapsed() < TIMEOUT, "{command:?} does not listen on {address}");
-                std::thread::sleep(Duration::from_millis(20));
-            }
-            assert!(started_at.elapsed() < TIMEOUT, "{command:?} ends at once");
+        let (reservation, port) = reserve_port().expect("a free port");
+        let address = SocketAddr::from((Ipv4Addr::LOCALHOST, port));
+        let mut command = command(port);
+        let child = command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).spawn();
+        let mut service =
+            Self { address, child: child.expect("the program starts"), _reservation: reservation };
+        while TcpStream::connect_timeout(&address, Duration::from_secs(1)).is_err() {
+            assert_eq!(service.child.try_wait().expect("a child"), None, "{command:?} has ended");
+            assert!(started_at.elapsed() < TIMEOUT, "{command:?} does not listen on {address}");
+            std::thread::sleep(Duration::from_millis(20));
         }
+        service
     }
 
     /// Base URL of the server.
@@ -298,11 +309,11 @@ pub fn redis(password: &str) -> Option<Service> {
 
 /// Starts a single etcd member with its data in `dir`.
 pub fn etcd(dir: &Path) -> Option<Service> {
-    etcd_on(dir, std::net::Ipv4Addr::LOCALHOST)
+    etcd_on(dir, Ipv4Addr::LOCALHOST)
 }
 
 /// Like [`etcd`], on an address that includes 127.0.0.1.
-pub fn etcd_on(dir: &Path, ip: std::net::Ipv4Addr) -> Option<Service> {
+pub fn etcd_on(dir: &Path, ip: Ipv4Addr) -> Option<Service> {
     if !has_program("etcd") {
         skip("etcd is missing (the Debian package etcd-server)");
         return None;

@@ -1,20 +1,19 @@
 //! A real Prometheus that scrapes a cluster and evaluates the shipped rules.
 
 use std::fmt::Write as _;
-use std::net::TcpListener;
 use std::path::Path;
-use std::process::{Child, Command, Stdio};
+use std::process::Command;
 use std::time::{Duration, Instant};
 
 use serde_json::Value;
+use velo_tests::services::Service;
 use velo_tests::{Cluster, wait_until};
 
 use crate::browser::http;
 
 /// A Prometheus process, killed on drop.
 pub struct Prometheus {
-    child: Child,
-    host: String,
+    service: Service,
     started_at: Instant,
 }
 
@@ -43,19 +42,15 @@ impl Prometheus {
             );
         }
         std::fs::write(dir.join("prometheus.yml"), config).expect("a configuration");
-        let free = TcpListener::bind("127.0.0.1:0").and_then(|listener| listener.local_addr());
-        let host = free.expect("a free port").to_string();
-        let log = std::fs::File::create(dir.join("log")).expect("a log");
-        let child = Command::new("prometheus")
-            .arg(format!("--config.file={}", dir.join("prometheus.yml").display()))
-            .arg(format!("--storage.tsdb.path={}", dir.join("data").display()))
-            .arg(format!("--web.listen-address={host}"))
-            .stdin(Stdio::null())
-            .stdout(Stdio::null())
-            .stderr(log)
-            .spawn()
-            .expect("prometheus starts");
-        let prometheus = Self { child, host, started_at: Instant::now() };
+        let service = Service::start(|port| {
+            let mut command = Command::new("prometheus");
+            command
+                .arg(format!("--config.file={}", dir.join("prometheus.yml").display()))
+                .arg(format!("--storage.tsdb.path={}", dir.join("data").display()))
+                .arg(format!("--web.listen-address=127.0.0.1:{port}"));
+            command
+        });
+        let prometheus = Self { service, started_at: Instant::now() };
         let up = || prometheus.query("count(up{job=\"velo\"} == 1)");
         let all = cluster.nodes.len().to_string();
         wait_until("prometheus reads all nodes", || up().is_some_and(|result| result[0]["value"][1] == *all));
@@ -76,7 +71,8 @@ impl Prometheus {
     /// Returns the result of a query, or `None` if Prometheus does not respond. Panics on an invalid query.
     fn query(&self, query: &str) -> Option<Value> {
         let escaped: String = query.bytes().map(|byte| format!("%{byte:02X}")).collect();
-        let response = http("GET", &self.host, &format!("/api/v1/query?query={escaped}"), "", "").ok()?;
+        let host = self.service.address.to_string();
+        let response = http("GET", &host, &format!("/api/v1/query?query={escaped}"), "", "").ok()?;
         let response: Value = serde_json::from_str(&response).ok()?;
         assert_ne!(response["status"], "error", "{query}: {response}");
         Some(response["data"]["result"].clone())
@@ -102,12 +98,5 @@ impl Prometheus {
             }
         }
         silent
-    }
-}
-
-impl Drop for Prometheus {
-    fn drop(&mut self) {
-        let _ = self.child.kill();
-        let _ = self.child.wait();
     }
 }

@@ -1,17 +1,18 @@
 //! Tests against a real etcd, if one is installed.
 
-use std::net::TcpListener;
 use std::path::Path;
-use std::process::{Child, Command, Stdio};
+use std::process::Command;
 
 use rcgen::{CertificateParams, CertifiedIssuer, KeyPair};
+use velo_tests::has_program;
+use velo_tests::services::Service;
 
 use super::*;
 
 /// A single-member etcd that is killed on drop.
 pub(crate) struct Server {
-    child: Child,
     pub(crate) url: String,
+    _service: Service,
     _dir: tempfile::TempDir,
 }
 
@@ -22,28 +23,22 @@ impl Server {
     }
 
     fn start_with(scheme: &str, extra_arguments: &[&str]) -> Option<Self> {
-        let address =
-            TcpListener::bind("127.0.0.1:0").and_then(|socket| socket.local_addr()).expect("a port");
-        let (url, dir) = (format!("{scheme}://{address}"), tempfile::tempdir().expect("a folder"));
-        let mut command = Command::new("etcd");
-        command.arg("--data-dir").arg(dir.path()).args(["--listen-client-urls", &url]).args(extra_arguments);
-        command.args(["--advertise-client-urls", &url, "--listen-peer-urls", "http://127.0.0.1:0"]);
-        let child = command.stdout(Stdio::null()).stderr(Stdio::null()).spawn().ok()?;
-        let server = Self { child, url, _dir: dir };
-        for _ in 0..500 {
-            if std::net::TcpStream::connect(address).is_ok() {
-                return Some(server);
-            }
-            std::thread::sleep(Duration::from_millis(20));
+        if !has_program("etcd") {
+            return None;
         }
-        panic!("etcd does not listen on {address}");
-    }
-}
-
-impl Drop for Server {
-    fn drop(&mut self) {
-        let _ = self.child.kill();
-        let _ = self.child.wait();
+        let dir = tempfile::tempdir().expect("a folder");
+        let service = Service::start(|port| {
+            let url = format!("{scheme}://127.0.0.1:{port}");
+            let mut command = Command::new("etcd");
+            command
+                .arg("--data-dir")
+                .arg(dir.path())
+                .args(["--listen-client-urls", &url])
+                .args(extra_arguments);
+            command.args(["--advertise-client-urls", &url, "--listen-peer-urls", "http://127.0.0.1:0"]);
+            command
+        });
+        Some(Self { url: format!("{scheme}://{}", service.address), _service: service, _dir: dir })
     }
 }
 
