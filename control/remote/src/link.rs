@@ -129,7 +129,12 @@ impl Link {
         self.update(|state, _| state.max_connections = max_connections);
         self.permits.acquire().await.expect("the semaphore is never closed").forget();
         self.update(|state, _| state.active += 1);
-        Connection { link: Arc::clone(self), started: Instant::now(), has_response: AtomicBool::new(false) }
+        Connection {
+            link: Arc::clone(self),
+            started: Instant::now(),
+            paused: Duration::ZERO,
+            has_response: AtomicBool::new(false),
+        }
     }
 
     /// Changes the state, and adapts the permits to it.
@@ -154,6 +159,7 @@ impl Link {
 pub(super) struct Connection {
     link: Arc<Link>,
     started: Instant,
+    paused: Duration,
     has_response: AtomicBool,
 }
 
@@ -170,6 +176,12 @@ impl Connection {
 
     pub(super) fn record_bytes(&self, bytes: usize) {
         self.link.update(|state, _| state.interval.bytes += bytes as u64);
+    }
+
+    /// Records a time in which this node did not read the response, for example because its disk was busy.
+    /// Another connection would not have been faster.
+    pub(super) fn record_pause(&mut self, time: Duration) {
+        self.paused += time;
     }
 
     /// Records that a response of this size is complete.
@@ -202,7 +214,7 @@ impl Connection {
     /// Returns whether a request for `bytes` is so much slower than the others that it should be repeated.
     pub(super) fn should_replace(&self, bytes: u64) -> bool {
         self.link.update(|state, now| {
-            let elapsed = now - self.started;
+            let elapsed = (now - self.started).saturating_sub(self.paused);
             let is_slow = elapsed >= MIN_SLOW_TIME
                 && state
                     .typical_rate()

@@ -84,7 +84,8 @@ struct Request {
 struct RangeRead {
     ranges: Arc<Ranges>,
     rest: Range<u64>,
-    request: Option<Request>,
+    /// The unfinished request, and the time at which the caller got its last chunk.
+    request: Option<(Request, Instant)>,
     retries: RetryBudget,
     replacements: u32,
 }
@@ -94,7 +95,10 @@ impl RangeRead {
         while !self.rest.is_empty() {
             let Ranges { remote, link, .. } = &*self.ranges;
             let mut request = match self.request.take() {
-                Some(request) => request,
+                Some((mut request, paused_at)) => {
+                    request.connection.record_pause(paused_at.elapsed());
+                    request
+                }
                 None => Request {
                     connection: link.connect(remote.limit.max_connections()).await,
                     bytes: self.rest.end - self.rest.start,
@@ -121,7 +125,7 @@ impl RangeRead {
                     if self.rest.is_empty() {
                         connection.record_complete(*bytes);
                     } else {
-                        self.request = Some(request);
+                        self.request = Some((request, Instant::now()));
                     }
                     return Ok(Some(chunk));
                 }

@@ -168,6 +168,28 @@ async fn a_slow_range_continues_on_another_connection() {
 }
 
 #[tokio::test]
+async fn a_range_keeps_its_connection_while_the_caller_is_slow() {
+    let requests = Arc::new(AtomicUsize::new(0));
+    let counted = Arc::clone(&requests);
+    let url = mock::serve(move |request| match counted.fetch_add(1, Ordering::Relaxed) {
+        0..4 => file(&request, b"aaa", &[]),
+        _ => trickle(&request, b"aaa"),
+    });
+    let ranges = Ranges::new(remote(&url.await), VersionCheck::Hash, Arc::default());
+    for _ in 0..4 {
+        ranges.read(0..3).try_collect::<Vec<Bytes>>().await.expect("read succeeds");
+    }
+    let mut chunks = ranges.read(0..3);
+    let first = chunks.try_next().await.expect("read succeeds").expect("a chunk");
+    tokio::time::pause();
+    tokio::time::advance(std::time::Duration::from_secs(10)).await;
+    tokio::time::resume();
+    let rest: Vec<Bytes> = chunks.try_collect().await.expect("read succeeds");
+    assert_eq!([first.to_vec(), rest.concat()].concat(), b"aaa");
+    assert_eq!(requests.load(Ordering::Relaxed), 5);
+}
+
+#[tokio::test]
 async fn files_share_the_connections_of_their_server() {
     let remote = remote("http://127.0.0.1:9/file");
     let [first, second] = [(); 2].map(|()| Ranges::new(remote.clone(), VersionCheck::Hash, Arc::default()));
