@@ -22,6 +22,7 @@ use velo_tests::{Cluster, Node, Settings, wait_until};
 use crate::report::{Report, Thresholds};
 use crate::timing::median;
 use crate::tools;
+use crate::warm_memory::with_warm_memory;
 
 const NAME: &str = "model";
 const FILES: u64 = 8;
@@ -157,26 +158,34 @@ fn read_all(report: &mut Report, quick: bool) -> anyhow::Result<()> {
         report.note("rclone, fusermount3 or nginx is not installed");
     }
     let (mut get_times, mut cold, mut first, mut other) = (Vec::new(), Vec::new(), Vec::new(), Vec::new());
+    let mut get_and_read_times = Vec::new();
     for round in 0..count {
         for mounts in [round % 2 == 1, round % 2 == 0] {
             evict_files(&cluster);
-            let started = Instant::now();
-            if mounts {
-                let mounted = MountGuard::begin(node, &dir, &["--no-profile"])?;
-                first.push(read_files(&mounted.dir, &source, size, round)?);
-                cold.push(started.elapsed().as_secs_f64());
-            } else {
-                node.ok(&["get", NAME, copy.to_str().context("a path in UTF-8")?]);
-                get_times.push(started.elapsed().as_secs_f64());
-                fs::remove_dir_all(&copy)?;
-            }
+            with_warm_memory(FILES * size, || {
+                let started = Instant::now();
+                if mounts {
+                    let mounted = MountGuard::begin(node, &dir, &["--no-profile"])?;
+                    first.push(read_files(&mounted.dir, &source, size, round)?);
+                    cold.push(started.elapsed().as_secs_f64());
+                } else {
+                    node.ok(&["get", NAME, copy.to_str().context("a path in UTF-8")?]);
+                    get_times.push(started.elapsed().as_secs_f64());
+                    read_files(&copy, &source, size, round)?;
+                    get_and_read_times.push(started.elapsed().as_secs_f64());
+                    fs::remove_dir_all(&copy)?;
+                }
+                anyhow::Ok(())
+            })??;
         }
         if let Some((rclone, nginx)) = &rclone {
             rustix::fs::sync();
             let mounted = with_rclone(rclone, &format!("http://{}", nginx.address), &dir)?;
-            let started = Instant::now();
-            let first = read_files(&mounted.dir, &source, size, round)?;
-            other.push((started.elapsed().as_secs_f64(), first));
+            other.push(with_warm_memory(FILES * size, || {
+                let started = Instant::now();
+                let first = read_files(&mounted.dir, &source, size, round)?;
+                anyhow::Ok((started.elapsed().as_secs_f64(), first))
+            })??);
         }
     }
     let slowest = first.iter().copied().fold(0.0, f64::max);
@@ -192,6 +201,9 @@ fn read_all(report: &mut Report, quick: bool) -> anyhow::Result<()> {
     let thresholds = Thresholds::new(1.0 / 1.1, 1.0);
     let name = format!("{name} of another node, mounted: read everything");
     report.ratio(&name, (own, "s"), format!("velo get {plain:.2} s"), plain / own, thresholds);
+    let get_and_read = median(get_and_read_times);
+    let against = format!("velo get and the same reads {get_and_read:.2} s");
+    report.ratio("the same", (own, "s"), against, get_and_read / own, Thresholds::NONE);
     if !other.is_empty() {
         let (seconds, until_first): (Vec<f64>, Vec<f64>) = other.into_iter().unzip();
         let other = median(seconds);
