@@ -5,7 +5,7 @@ use std::sync::{Arc, OnceLock};
 use reqwest::{Client, ClientBuilder};
 
 use super::resolver::SpreadingResolver;
-use super::{CONNECT_TIMEOUT, FIRST_BYTE_TIMEOUT, RemoteError, install_tls_provider};
+use super::{CONNECT_TIMEOUT, FIRST_BYTE_TIMEOUT, RemoteError, ca_bundle, install_tls_provider};
 
 /// Returns a builder with the settings of all HTTP clients for other servers.
 pub fn client_builder() -> ClientBuilder {
@@ -27,6 +27,14 @@ fn download_builder() -> ClientBuilder {
 pub fn client() -> &'static Client {
     static CLIENT: OnceLock<Client> = OnceLock::new();
     CLIENT.get_or_init(|| download_builder().build().expect("the default TLS configuration is valid"))
+}
+
+/// Returns the shared client for reads from S3.
+pub(super) fn s3_client() -> &'static Client {
+    static CLIENT: OnceLock<Client> = OnceLock::new();
+    CLIENT.get_or_init(|| {
+        ca_bundle::add_to_builder(download_builder()).build().expect("the bundle was checked")
+    })
 }
 
 /// Returns the shared client that does not follow redirects.

@@ -133,9 +133,11 @@ impl HttpFile {
         method: Method,
         headers: HeaderMap,
     ) -> Result<Response, RemoteError> {
+        let client =
+            if matches!(self.access, Access::Signed(_)) { crate::client::s3_client() } else { client() };
         // Compression would change the size and the ranges.
         let mut request =
-            client().request(method.clone(), address).header(ACCEPT_ENCODING, "identity").headers(headers);
+            client.request(method.clone(), address).header(ACCEPT_ENCODING, "identity").headers(headers);
         if let Some(token) = self.token() {
             request = request.header(AUTHORIZATION, format!("Bearer {token}"));
         }

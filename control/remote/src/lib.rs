@@ -5,6 +5,7 @@
 
 mod advice;
 mod bucket;
+mod ca_bundle;
 mod causes;
 pub mod checksum;
 mod client;

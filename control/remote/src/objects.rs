@@ -59,6 +59,9 @@ impl S3Account {
         let first =
             |values: &[Option<String>]| values.iter().flatten().find(|value| !value.is_empty()).cloned();
         let files = SharedFiles::of_this_process();
+        if let Some(path) = files.ca_bundle() {
+            crate::ca_bundle::load(&path);
+        }
         let ServiceSettings { region, endpoint } = files.service_settings();
         let region = first(&[Some(config.region.clone()), variable(AmazonS3ConfigKey::Region), region]);
         let region = region.unwrap_or_else(|| DEFAULT_REGION.to_owned());
@@ -235,7 +238,7 @@ impl ObjectStores {
             .with_bucket_name(bucket)
             .with_region(&account.region)
             .with_credentials(Arc::<Credentials>::clone(&account.credentials))
-            .with_client_options(client_options())
+            .with_client_options(crate::ca_bundle::add_to_options(client_options()))
             .with_retry(retry_config());
         let Some(endpoint) = account.endpoint.as_deref().map(|endpoint| endpoint.trim_end_matches('/'))
         else {

@@ -38,7 +38,11 @@ pub struct UploadBody {
 /// sent.
 fn client() -> &'static Client {
     static CLIENT: OnceLock<Client> = OnceLock::new();
-    CLIENT.get_or_init(|| client_builder().build().expect("the default TLS configuration is valid"))
+    CLIENT.get_or_init(|| {
+        crate::ca_bundle::add_to_builder(client_builder())
+            .build()
+            .expect("the default TLS configuration is valid")
+    })
 }
 
 impl UploadBody {

@@ -243,6 +243,12 @@ fn a_failing_source_names_its_cause_and_nothing_takes_its_place() {
         assert!(status == Some(1) && message.contains(phrase), "{profile}: {message}");
         assert!(!message.contains("top-secret"), "{message}");
     }
+    // Root can read every file, but no directory.
+    home.write(".aws/config", "");
+    std::fs::remove_file(home.0.path().join(".aws/credentials")).expect("removed");
+    home.write(".aws/credentials/file", "");
+    let (_, message) = failure(&cluster.nodes[0], "s3://bucket/model/0");
+    assert!(message.contains("cannot read") && message.contains(".aws/credentials"), "{message}");
     // Neither the bucket nor the disabled metadata service was asked.
     assert!(bucket.take_requests().iter().all(|request| request.target.starts_with("/sts")));
 }

@@ -14,6 +14,10 @@ pub(crate) enum CredentialError {
         "its environment and its profile `{0}` have none, and AWS_EC2_METADATA_DISABLED is set; {CONFIGURE}"
     )]
     Missing(String),
+    #[error(
+        "it cannot read {path} ({kind}): make that file readable for the node's user. Without it, {other}"
+    )]
+    Unreadable { path: String, kind: std::io::ErrorKind, other: Box<Self> },
     #[error("only one of {0} is set; set both")]
     Incomplete(&'static str),
     #[error("its key or session token contains a control character; correct it at its source")]
@@ -66,7 +70,10 @@ impl CredentialError {
 
     /// Whether another attempt may succeed.
     pub(super) fn is_transient(&self) -> bool {
-        matches!(self, Self::Source { is_transient: true, .. })
+        match self {
+            Self::Unreadable { other, .. } => other.is_transient(),
+            _ => matches!(self, Self::Source { is_transient: true, .. }),
+        }
     }
 
     /// Reports the failure as denied access, so that another node tries the download.

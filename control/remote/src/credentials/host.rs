@@ -12,7 +12,7 @@ use reqwest::Client;
 use reqwest::redirect::Policy;
 
 use crate::causes::error_chain;
-use crate::{CONNECT_TIMEOUT, STALL_TIMEOUT, client_builder};
+use crate::{CONNECT_TIMEOUT, STALL_TIMEOUT, ca_bundle, client_builder};
 
 /// Maximum size of a response with credentials.
 const MAX_RESPONSE_BYTES: usize = 1 << 20;
@@ -61,7 +61,7 @@ impl Http {
     fn client(&self) -> &Client {
         self.client.get_or_init(|| {
             // A redirect would carry the token of a request to another host.
-            let builder = client_builder().redirect(Policy::none());
+            let builder = ca_bundle::add_to_builder(client_builder()).redirect(Policy::none());
             let builder = builder.connect_timeout(self.connect_timeout).timeout(STALL_TIMEOUT);
             builder.build().expect("the default TLS configuration is valid")
         })

@@ -58,6 +58,22 @@ impl SharedFiles {
         })
     }
 
+    /// Names a file that exists but cannot be read as the cause of missing credentials.
+    pub(super) fn blame_unreadable(&self, error: CredentialError) -> CredentialError {
+        let paths = self.credentials.iter().chain(&self.config);
+        let mut failures = paths.filter_map(|path| Some((path.clone(), std::fs::read(path).err()?.kind())));
+        match failures.find(|(_, kind)| *kind != std::io::ErrorKind::NotFound) {
+            Some((path, kind)) => CredentialError::Unreadable { path, kind, other: Box::new(error) },
+            None => error,
+        }
+    }
+
+    /// Returns the path of the file with further certificate authorities.
+    pub(crate) fn ca_bundle(&self) -> Option<String> {
+        let of_profile = || self.option(&self.profile(&self.selected).ok()?, "ca_bundle");
+        self.context.expand_home_dir(&self.context.env_var("AWS_CA_BUNDLE").or_else(of_profile)?)
+    }
+
     /// Reads a profile. One that does not exist has no settings.
     pub(super) fn profile(&self, name: &str) -> Result<Profile, CredentialError> {
         self.read(SharedConfig::new().with_profile(name))

@@ -91,7 +91,7 @@ impl Sources {
         if let Some(credential) = self.container().await? {
             return Ok(credential);
         }
-        self.instance(&profile).await
+        self.instance(&profile).await.map_err(|error| self.files.blame_unreadable(error))
     }
 
     fn variable(&self, name: &str) -> Option<String> {
