@@ -441,6 +441,10 @@ pub enum Request {
     PullOnDemand(Vec<(BlobId, Option<u64>)>, Vec<NodeId>),
     /// Adds byte ranges to a running [`Request::PullOnDemand`]. [`Response::Done`]. Since 0.16.0.
     Want(BlobId, Vec<Range<u64>>),
+    /// Like [`Request::Stat`], but a blob whose stored file is missing or truncated is absent. Since 0.16.0.
+    StatPresent(Vec<BlobId>),
+    /// Lists the interrupted downloads in the store, by their keys. [`Response::List`]. Since 0.16.0.
+    IdleDrafts,
 }
 
 /// Describes a file that becomes a location of a blob.

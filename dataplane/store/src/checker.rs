@@ -81,6 +81,24 @@ impl Checker {
         Ok(())
     }
 
+    /// Whether the index has a blob whose file, or a base of that file, is missing or has another length.
+    pub fn lacks_file(&self, id: &BlobId) -> Result<bool, StoreError> {
+        let probe = || -> Result<bool, StoreError> {
+            let Some(BlobLocation { file, record, .. }) = self.catalog.locate(id)? else { return Ok(false) };
+            for file in self.catalog.ancestors(&file, &record)?.into_iter().chain([file]) {
+                let Some(record) = self.catalog.index.file(&file)? else { return Ok(true) };
+                let has_length =
+                    |stamp: Stamp| self.catalog.has_plausible_length(&file, &record, stamp.size_bytes);
+                if !self.stamp(&file, &record).is_some_and(has_length) {
+                    return Ok(true);
+                }
+            }
+            Ok(false)
+        };
+        // The store itself may have moved the file meanwhile.
+        Ok(probe()? && self.change_lock.acquire().and_then(|_guard| probe())?)
+    }
+
     /// Whether a stored file exists and appears unmodified.
     fn is_plausible(&self, id: &BlobId) -> Result<bool, StoreError> {
         let Some(record) = self.catalog.index.file(id)? else { return Ok(false) };

@@ -62,23 +62,20 @@ impl Dir {
     /// Creates the missing directories.
     pub fn create_layout(&self) -> Result<(), StoreError> {
         let root = self.root();
-        // This directory is created last, so all others exist too.
-        if self.folder("blobs").join("ff").is_dir() {
+        let blobs = self.folder("blobs");
+        let mut folders = ["packs", "staging", "quarantine", "blobs"].map(|name| self.folder(name)).to_vec();
+        folders.extend((0..=255u8).map(|first| blobs.join(format!("{first:02x}"))));
+        if folders.iter().all(|folder| folder.is_dir()) {
             return Ok(());
         }
         let make = |path: PathBuf| match fs::create_dir(&path) {
             Err(error) if error.kind() == std::io::ErrorKind::AlreadyExists => Ok(()),
             result => result.at(&path),
         };
-        for name in ["packs", "staging", "quarantine", "blobs"] {
-            make(self.folder(name))?;
-        }
-        for first in 0..=255u8 {
-            make(self.folder("blobs").join(format!("{first:02x}")))?;
-        }
-        if let Err(error) = flush_dir(&self.folder("blobs")).and_then(|()| flush_dir(root)) {
+        folders.into_iter().try_for_each(make)?;
+        if let Err(error) = flush_dir(&blobs).and_then(|()| flush_dir(root)) {
             // The next start must not assume that the directories are durable.
-            let _ = fs::remove_dir(self.folder("blobs").join("ff"));
+            let _ = fs::remove_dir(blobs.join("ff"));
             return Err(error);
         }
         if let Some(parent) = root.parent() {

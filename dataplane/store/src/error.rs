@@ -48,10 +48,11 @@ pub enum StoreError {
     },
     /// The disk or the configured capacity is full, and eviction cannot free enough.
     #[error(
-        "no room for {}: {} are used, with {} pinned and {} arriving; the capacity is {}, the disk has {} free: \
+        "no room for {} in the node's store: {} are used, with {} pinned and {} arriving; the capacity is {}, the disk has {} free{}: \
          remove or unpin something that `velo du` lists, or raise `store.capacity` if the disk has room",
         size::bytes(*needed_bytes), size::bytes(*used_bytes), size::bytes(*pinned_bytes), size::bytes(*staged_bytes),
-        size::bytes(*capacity_bytes), size::bytes(*disk_free_bytes)
+        size::bytes(*capacity_bytes), size::bytes(*disk_free_bytes),
+        if *lacks_inodes { " but no inodes" } else { " and needs 4 MiB for metadata" }
     )]
     Full {
         /// Bytes requested.
@@ -66,6 +67,8 @@ pub enum StoreError {
         capacity_bytes: u64,
         /// Bytes that the disk has free.
         disk_free_bytes: u64,
+        /// Whether a disk has no free inode.
+        lacks_inodes: bool,
     },
     /// A file changed while it was read.
     #[error(

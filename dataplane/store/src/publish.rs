@@ -106,8 +106,13 @@ impl Publisher {
         let write_error = |error, path: &Path, bytes| {
             self.shared.volumes.write_error(Some(&staged.volume), error, path, bytes)
         };
+        let dir = &staged.volume.dir;
+        // An operator may have deleted the folders to free space. The writes below report a disk that is gone.
+        if !dir.file(&staged.id, staged.kind).parent().is_some_and(Path::is_dir) && staged.path.exists() {
+            dir.create_layout()?;
+        }
         if let Some(bytes) = &staged.outboard {
-            let path = staged.volume.dir.outboard(&staged.id, staged.kind);
+            let path = dir.outboard(&staged.id, staged.kind);
             fs::write(&path, bytes).map_err(|error| write_error(error, &path, bytes.len() as u64))?;
         }
         let read_only = fs::Permissions::from_mode(0o444);

@@ -3,7 +3,6 @@
 use std::cmp::Reverse;
 use std::collections::HashSet;
 use std::fs::File;
-use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
@@ -235,7 +234,7 @@ impl Remover {
     fn delete_from(&self, volume: &Volume, removed_files: &[&IndexEntry]) -> (u64, Option<StoreError>) {
         let space = &volume.space;
         let free_before = space.free_and_total_bytes().map_or(0, |(free, _)| free);
-        let (mut freed, mut last_error, mut folder) = (0, None, None);
+        let (mut freed, mut last_error, mut last_path) = (0, None, None);
         // ext4 with `data=writeback` reuses the blocks of a deleted file before the deletion is durable.
         // After a power loss the file would be back with other bytes. An open file keeps its blocks, and the
         // flush of any folder commits the journal.
@@ -255,10 +254,10 @@ impl Remover {
                 Ok(()) => freed += record.stored_bytes,
                 Err(error) => last_error = Some(error),
             }
-            folder = path.parent().map(Path::to_owned);
+            last_path = Some(path);
         }
         last_error =
-            self.shared.volumes.flush_dirs(volume, folder.into_iter().collect()).err().or(last_error);
+            last_path.and_then(|path| self.shared.volumes.flush_removal(volume, &path).err()).or(last_error);
         drop(open_files);
         space.record_deletion(freed, free_before);
         (freed, last_error)

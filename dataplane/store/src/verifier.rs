@@ -400,8 +400,7 @@ impl Verifier {
             self.pins.handle_lost(&[id].into());
         }
         // The rename must survive a power loss.
-        let folder = self.catalog.path(&id, &record).parent().map(Into::into);
-        self.shared.volumes.flush_dirs(self.catalog.volume(&record), folder.into_iter().collect())?;
+        self.shared.volumes.flush_removal(self.catalog.volume(&record), &self.catalog.path(&id, &record))?;
         let contents = removed_files[0].contents.len() as u64;
         Ok(Some(Damage { blob: id, pieces, contents, pinned }))
     }

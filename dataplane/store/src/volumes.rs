@@ -235,6 +235,7 @@ impl Volumes {
             staged_bytes: self.sum(|space| &space.reserved_bytes),
             capacity_bytes: self.capacity_bytes.unwrap_or(systems.iter().map(|(_, all)| all).sum()),
             disk_free_bytes: systems.iter().map(|(free, _)| *free).max().unwrap_or(0),
+            lacks_inodes: self.working().any(|volume| volume.space.lacks_inodes()),
         }
     }
 
@@ -275,6 +276,12 @@ impl Volumes {
             }
         }
         Ok(results)
+    }
+
+    /// Makes the removal of a file durable. Another program may have deleted its whole folder.
+    pub fn flush_removal(&self, volume: &Volume, file: &Path) -> Result<(), StoreError> {
+        let folder = file.parent().filter(|folder| folder.try_exists().unwrap_or(true));
+        self.flush_dirs(volume, folder.map(Path::to_owned).into_iter().collect())
     }
 
     /// Flushes directories of one volume.

@@ -141,6 +141,22 @@ fn the_last_copy_survives_concurrent_prunes_and_a_drain() {
 }
 
 #[test]
+fn a_copy_that_was_deleted_by_hand_does_not_count_and_is_fetched_again() {
+    let cluster = Cluster::start(2);
+    let [owner, cache] = &cluster.nodes[..] else { unreachable!() };
+    put(&cluster, owner, "model", 1);
+    owner.ok(&["warm", "model", "--nodes", "all"]);
+    cluster.wait_for_names("model");
+    std::fs::remove_dir_all(owner.dir.join("data/store/blobs")).expect("removed");
+    assert_eq!(cache.json(&["prune", "--all"])["last_copies"], json!(["model"]));
+
+    assert_content(&cluster, owner, "model", 1);
+    wait_until("the owner has it again", || cache.json(&["prune", "--all"])["last_copies"] == json!([]));
+    assert_content(&cluster, cache, "model", 1);
+    owner.ok(&["verify"]);
+}
+
+#[test]
 fn removing_one_version_spares_the_files_of_a_cached_one() {
     let cluster = Cluster::start(1);
     let (node, model, copy) = (&cluster.nodes[0], cluster.path("model"), cluster.path("copy"));

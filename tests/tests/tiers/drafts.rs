@@ -62,6 +62,41 @@ fn a_download_resumes_after_the_node_was_killed() {
 }
 
 #[test]
+fn an_interrupted_download_is_shown_before_it_is_pruned() {
+    let (bucket, settings) = Bucket::start(2, 16 << 20);
+    bucket.held_from.store(12 * MIB, SeqCst);
+    let mut cluster = Cluster::start_with(1, &settings);
+    let dest = cluster.path("dest");
+    let node = &mut cluster.nodes[0];
+    let mut get = node.command(&["get", URL, text(&dest), "--keep-copy"]).spawn().unwrap();
+    wait_until("pieces are written", || node.metric("velo_control_origin_needed_bytes_total") >= 8 * MIB);
+    node.kill();
+    assert!(!get.wait().unwrap().success());
+    node.up(&[]);
+    let shown = node.json(&["du"])["reasons"]["partial"].clone();
+    assert!(shown.as_u64() >= Some(8 * MIB), "{shown}");
+    assert_eq!(node.json(&["prune", "--dry-run"])["bytes"], shown);
+    assert_eq!(node.json(&["prune"])["bytes"], shown);
+    assert_eq!(node.json(&["prune", "--dry-run"])["bytes"], 0);
+}
+
+#[test]
+fn a_large_file_arrives_on_another_disk_while_that_of_the_node_is_full() {
+    let scratch = tempfile::tempdir().unwrap();
+    let disk = match Disk::ext4(&scratch.path().join("disk"), 64 * MIB) {
+        Ok(disk) => disk,
+        Err(error) => return skip(&format!("a test of disks needs root and loop devices: {error}")),
+    };
+    let (bucket, mut settings) = Bucket::start(3, 8 << 20);
+    settings.within = Some(disk.dir().to_owned());
+    let cluster = Cluster::start_with(1, &settings);
+    disk.fill();
+    let dest = scratch.path().join("weights");
+    cluster.nodes[0].ok(&["get", URL, text(&dest)]);
+    assert!(fs::read(&dest).unwrap() == bucket.versions[0].content);
+}
+
+#[test]
 fn only_the_files_that_differ_at_the_destination_are_downloaded() {
     let Some(s3) = s3() else { return };
     let cluster = Cluster::start_with(1, &s3_endpoint(&s3, "any_signature = true"));

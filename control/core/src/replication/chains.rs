@@ -63,6 +63,8 @@ impl Replication {
         if let Some(local) = self.completeness(id).await?.filter(|local| local.complete) {
             return Ok(Some(local.total_bytes));
         }
+        // The store has counted no loss if another program deleted a file.
+        self.keeper.lock().set_verified(id, None);
         Ok(self.local_chain(id.blob, &self.links_to(id.blob), &HashSet::new()).await?.map(|_| 0))
     }
 
@@ -169,7 +171,7 @@ impl Replication {
             links.iter().flat_map(|link| [link.base, link.delta]).filter(|id| *id != target).collect();
         let mut costs = HashMap::new();
         for batch in ids.chunks(MAX_IDS) {
-            for (id, stat) in batch.iter().zip(self.velod.stat(batch.to_vec()).await?) {
+            for (id, stat) in batch.iter().zip(self.velod.stat_present(batch.to_vec()).await?) {
                 if stat.is_some_and(|stat| stat.complete) {
                     costs.insert(*id, 0);
                 } else if pins.contains(id) && self.recorded_chain(blob_object(*id)).await?.is_none() {

@@ -529,7 +529,7 @@ impl Replication {
         }
         let Some(chain) = self.recorded_chain(id).await? else { return Ok(stored) };
         let mut total = Completeness { complete: true, ..Completeness::default() };
-        for stat in self.velod.stat(chain.blobs().collect()).await? {
+        for stat in self.velod.stat_present(chain.blobs().collect()).await? {
             let part = stat.as_ref().map(Completeness::of).unwrap_or_default();
             total.complete &= part.complete;
             total.done_bytes += part.done_bytes;
@@ -540,7 +540,7 @@ impl Replication {
 
     /// Like [`Self::completeness`], but ignores delta chains.
     async fn stored_completeness(&self, id: ObjectId) -> Result<Option<Completeness>, VelodError> {
-        let stats = self.velod.stat(vec![id.blob]).await?;
+        let stats = self.velod.stat_present(vec![id.blob]).await?;
         let Some(stat) = stats.into_iter().flatten().next() else { return Ok(None) };
         let mut total = Completeness::of(&stat);
         if id.kind == ObjectKind::Blob || !stat.complete {
@@ -555,7 +555,8 @@ impl Replication {
         };
         let Some(parts) = parts else { return Ok(Some(Completeness { complete: false, ..total })) };
         for batch in parts.chunks(MAX_IDS) {
-            let stats = self.velod.stat(batch.iter().map(|sized_blob| sized_blob.blob).collect()).await?;
+            let stats =
+                self.velod.stat_present(batch.iter().map(|sized_blob| sized_blob.blob).collect()).await?;
             for (sized_blob, stat) in batch.iter().zip(stats) {
                 let part = stat.as_ref().map(Completeness::of).unwrap_or_default();
                 total.complete &= part.complete;

@@ -99,7 +99,10 @@ impl Collector {
     /// Deletes cache, and on request old versions.
     pub async fn prune(&self, request: PruneRequest) -> Result<Pruned, VelodError> {
         let _guard = self.pruning.lock().await;
-        let inventory = self.inventory().await?;
+        let mut inventory = self.inventory().await?;
+        if request.dry_run {
+            inventory.add_use_times(&self.velod).await?;
+        }
         let mut pruned = Pruned { dry_run: request.dry_run, ..Pruned::default() };
         let mut named: Vec<&Item> = inventory.items.iter().collect();
         named.retain(|item| {

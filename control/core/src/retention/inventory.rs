@@ -135,7 +135,8 @@ impl Inventory {
     /// `with_policy` is the content of all replication policies, which is never an old version.
     pub(super) async fn take(history: &History, with_policy: &HashSet<ObjectId>) -> Result<Self, VelodError> {
         let velod = &history.velod;
-        let files = velod.list_with(|blob, stat| (blob, File::new(&stat))).await?;
+        let mut files = velod.list_with(|blob, stat| (blob, File::new(&stat))).await?;
+        files.extend(velod.idle_drafts().await?.iter().map(|(key, stat)| (*key, File::new(stat))));
         let mut inventory =
             Self { files: files.into_iter().collect(), items: Vec::new(), packs: HashMap::new() };
         // Roots and names are read after the files, so that those of a concurrent put are not missed.

@@ -165,7 +165,8 @@ impl Fake {
                 state.metadata.extend(entries.into_iter().map(|(key, value)| ((table.clone(), key), value)));
                 Response::Done
             }
-            Request::Stat(blobs) | Request::Touch(blobs) => {
+            Request::IdleDrafts => Response::List(Vec::new()),
+            Request::Stat(blobs) | Request::StatPresent(blobs) | Request::Touch(blobs) => {
                 Response::Stats(blobs.iter().map(|blob| state.stat(blob)).collect())
             }
             Request::List { after, limit } => {

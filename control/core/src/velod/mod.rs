@@ -203,6 +203,16 @@ impl Velod {
         if stats.len() == count { Ok(stats) } else { Err(VelodError::Unexpected("stat")) }
     }
 
+    /// Like [`Self::stat`], for copies on which other nodes may rely. velod checks that their files exist.
+    pub(crate) async fn stat_present(&self, blobs: Vec<BlobId>) -> Result<Vec<Option<BlobStat>>, VelodError> {
+        expect!(self.request(Request::StatPresent(blobs)), "stat", Response::Stats(stats) => stats)
+    }
+
+    /// Returns the interrupted downloads in the store, by their keys.
+    pub(crate) async fn idle_drafts(&self) -> Result<Vec<(BlobId, BlobStat)>, VelodError> {
+        expect!(self.request(Request::IdleDrafts), "list", Response::List(drafts) => drafts)
+    }
+
     /// Like [`Self::stat`], for blobs that the caller reuses. They become part of its [`Hold::working_set`].
     pub async fn touch(&self, blobs: Vec<BlobId>) -> Result<Vec<Option<BlobStat>>, VelodError> {
         expect!(self.request(Request::Touch(blobs)), "touch", Response::Stats(stats) => stats)

@@ -22,7 +22,7 @@ const ERROR_COUNTERS: [(&str, Severity, &str); 4] = [
     (
         "store_full_total",
         Severity::Error,
-        "the store has no room, so transfers fail: free disk space, see `velo du` and run `velo prune`, or raise `store.capacity`",
+        "the store has no room, so transfers fail: free disk space, see `velo du` and run `velo prune`, or raise `store.capacity` if it is set",
     ),
     (
         "pieces_bad_total",
@@ -144,7 +144,7 @@ pub(super) fn find(
                 report(
                     Severity::Error,
                     format!(
-                        "the disk of the store is full ({} MB are free): free disk space, or set `store.capacity` so that old content is evicted in time",
+                        "the disk of the store is full ({} MB are free): free disk space; `velo du` shows what Velo can remove",
                         free_bytes / 1_000_000
                     ),
                 );

@@ -249,7 +249,11 @@ fn handle(
             store.metadata().put_many(&table, &entries).map_err(|e| store_error(&e))?;
             Response::Done
         }
-        Request::Stat(blobs) => Response::Stats(stat_blobs(context, &blobs)?),
+        Request::Stat(blobs) => Response::Stats(stat_blobs(&blobs, |blob| store.stat(blob))?),
+        Request::StatPresent(blobs) => Response::Stats(stat_blobs(&blobs, |blob| store.stat_present(blob))?),
+        Request::IdleDrafts => Response::List(
+            store.idle_drafts().into_iter().map(|(key, stat)| (key, blob_stat(stat))).collect(),
+        ),
         Request::List { after, limit } => {
             let list =
                 store.list(after.as_ref(), (limit as usize).min(MAX_LISTED)).map_err(|e| store_error(&e))?;
@@ -324,7 +328,7 @@ fn handle(
         }
         Request::Touch(blobs) => {
             store.touch(&blobs).map_err(|e| store_error(&e))?;
-            Response::Stats(stat_blobs(context, &blobs)?)
+            Response::Stats(stat_blobs(&blobs, |blob| store.stat(blob))?)
         }
         Request::ReleaseHold(blobs) => {
             blobs.iter().for_each(|blob| drop(state.holds.get_mut(blob).and_then(Vec::pop)));
@@ -565,12 +569,14 @@ fn blob_stat(stat: velo_store::BlobStat) -> BlobStat {
     }
 }
 
-fn stat_blobs(context: &Context, blobs: &[BlobId]) -> Result<Vec<Option<BlobStat>>, Error> {
+fn stat_blobs(
+    blobs: &[BlobId],
+    stat: impl Fn(&BlobId) -> Result<Option<velo_store::BlobStat>, velo_store::StoreError>,
+) -> Result<Vec<Option<BlobStat>>, Error> {
     if blobs.len() > MAX_STAT_IDS {
         return Err(error(ErrorCode::Limit, format!("at most {MAX_STAT_IDS} ids at a time")));
     }
-    let stat_blob =
-        |blob| context.store.stat(blob).map(|stat| stat.map(blob_stat)).map_err(|e| store_error(&e));
+    let stat_blob = |blob| stat(blob).map(|stat| stat.map(blob_stat)).map_err(|e| store_error(&e));
     blobs.iter().map(stat_blob).collect()
 }
 

@@ -141,6 +141,8 @@ fn requests() -> Vec<Request> {
         Request::UnpinOlder(root(), 5),
         Request::PullOnDemand(vec![(blob(), Some(5))], vec![node()]),
         Request::Want(blob(), vec![1..2, 3..4]),
+        Request::StatPresent(vec![blob()]),
+        Request::IdleDrafts,
     ]
 }
 

@@ -115,6 +115,7 @@ impl Catalog {
         damaged: &mut Vec<BlobId>,
         bases: &mut Bases,
     ) -> Result<Vec<IndexEntry>, StoreError> {
+        volume.dir.create_layout()?;
         let last_used = self.files.last_use_times();
         let (mut entries, mut rejected) = (Vec::new(), Vec::new());
         for (kind, folder) in folders(&volume.dir) {

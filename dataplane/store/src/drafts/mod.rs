@@ -118,6 +118,13 @@ impl Drafts {
         self.table.lock().open.get(key)?.upgrade()
     }
 
+    /// Returns the closed drafts.
+    pub fn idle(&self) -> Vec<Arc<Staging>> {
+        // A draft of an earlier process is known as such only after it was loaded.
+        self.slots.ids(|_| true).iter().for_each(|id| drop(self.transfers.staging_unless_busy(id)));
+        self.slots.idle_drafts()
+    }
+
     /// Returns the id of a draft that was committed recently.
     pub fn committed_id(&self, key: &BlobId) -> Option<BlobId> {
         self.table.lock().committed.get(key).map(|(id, _)| *id)
@@ -147,7 +154,8 @@ impl Drafts {
 
     fn start(&self, key: BlobId, spec: DraftSpec) -> Result<Draft, StoreError> {
         self.expire();
-        let saved = spec.is_resumable.then(|| ValuesFile::open(&self.folder, &key)).transpose()?;
+        let saved = spec.is_resumable.then(|| ValuesFile::open(&self.folder, &key)).transpose()?.flatten();
+        let spec = DraftSpec { is_resumable: saved.is_some(), ..spec };
         let offered = |offer: &Offer| {
             (offer.received.is_none() && spec.size_bytes.is_some()).then(|| offer.file.try_clone())
         };

@@ -2,10 +2,12 @@
 //!
 //! The file `drafts/<key>` has 32 bytes for each piece, at the piece's index. Zeros mean no value. The file is never
 //! flushed: after a reboot each piece is hashed again, and a wrong value then matches nothing.
+//!
+//! A full disk loses values, but does not fail the draft, whose sink may be on another disk.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File, OpenOptions};
-use std::io::{BufReader, Read as _};
+use std::io::{self, BufReader, ErrorKind, Read as _};
 use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -26,13 +28,15 @@ pub(super) struct ValuesFile {
 }
 
 impl ValuesFile {
-    pub fn open(folder: &Path, key: &BlobId) -> Result<Self, StoreError> {
-        fs::create_dir_all(folder).at(folder)?;
+    /// Returns `None` if the disk is full.
+    pub fn open(folder: &Path, key: &BlobId) -> Result<Option<Self>, StoreError> {
         let path = folder.join(key.to_hex());
         let mut options = OpenOptions::new();
-        let file =
-            options.read(true).write(true).create(true).truncate(false).mode(0o600).open(&path).at(&path)?;
-        Ok(Self { file, path })
+        options.read(true).write(true).create(true).truncate(false).mode(0o600);
+        match fs::create_dir_all(folder).and_then(|()| options.open(&path)) {
+            Err(error) if is_full(&error) => Ok(None),
+            opened => Ok(Some(Self { file: opened.at(&path)?, path })),
+        }
     }
 
     /// Returns the values of the first `count` pieces. An unreadable rest counts as absent.
@@ -47,12 +51,19 @@ impl ValuesFile {
 
     /// Sets or clears a value.
     pub fn set(&self, index: u64, value: Option<ChainingValue>) -> Result<(), StoreError> {
-        self.file.write_all_at(&value.unwrap_or(NO_VALUE), index * NO_VALUE.len() as u64).at(&self.path)
+        match self.file.write_all_at(&value.unwrap_or(NO_VALUE), index * NO_VALUE.len() as u64) {
+            Err(error) if value.is_some() && is_full(&error) => Ok(()),
+            written => written.at(&self.path),
+        }
     }
 
     pub fn remove(&self) -> Result<(), StoreError> {
         remove_file(&self.path)
     }
+}
+
+fn is_full(error: &io::Error) -> bool {
+    matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded)
 }
 
 /// Deletes the files that were not written for `max_age`. Those that stay are tried again next time.

@@ -72,6 +72,22 @@ impl Store {
         }))
     }
 
+    /// Like [`Store::stat`], but a stored file that is missing or truncated does not count. It reads no content.
+    ///
+    /// # Errors
+    /// [`StoreError::Closed`], [`StoreError::Database`], [`StoreError::Io`].
+    pub fn stat_present(&self, id: &BlobId) -> Result<Option<BlobStat>, StoreError> {
+        if self.0.checker.lacks_file(id)? {
+            return Ok(self.0.references.find_usable(id).map(|reference| self.stat_reference(&reference)));
+        }
+        self.stat(id)
+    }
+
+    /// Lists the closed drafts, by their keys.
+    pub fn idle_drafts(&self) -> Vec<(BlobId, BlobStat)> {
+        self.0.drafts.idle().iter().map(|draft| (draft.id(), self.stat_partial(draft))).collect()
+    }
+
     /// Lists up to `limit` loose, referenced and partial blobs and packs, in id order after `after`. Blobs
     /// inside packs and drafts are not listed.
     ///

@@ -257,10 +257,8 @@ impl Store {
     /// # Errors
     /// [`StoreError::Io`].
     pub fn remove_unlisted(&self) -> Result<RemovalStats, StoreError> {
-        // A draft of an earlier process is known as such only after it was loaded.
-        self.0.slots.ids(|_| true).iter().for_each(|id| drop(self.0.transfers.staging_unless_busy(id)));
         let mut removed = RemovalStats::default();
-        for draft in self.0.slots.idle_drafts() {
+        for draft in self.0.drafts.idle() {
             (removed.blobs, removed.bytes) = (removed.blobs + 1, removed.bytes + draft.stored_bytes());
             draft.abandon_if_idle()?;
         }

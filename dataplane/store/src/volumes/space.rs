@@ -72,6 +72,11 @@ impl Space {
         Ok((disk.f_blocks * disk.f_frsize, disk.f_bfree.saturating_sub(disk.f_bavail) * disk.f_frsize))
     }
 
+    /// Whether the disk has a fixed number of inodes, and all are in use.
+    pub fn lacks_inodes(&self) -> bool {
+        rustix::fs::statvfs(&self.root).is_ok_and(|disk| disk.f_files > 0 && disk.f_favail == 0)
+    }
+
     /// Returns the bytes that can be reserved without eviction.
     pub fn available_bytes(&self) -> u64 {
         let free = self.free_and_total_bytes().map_or(0, |(free, _)| free);
