@@ -20,6 +20,7 @@ mod oci;
 mod packages;
 mod paths;
 mod quantity;
+pub mod run_file;
 mod store;
 pub mod text;
 mod value;

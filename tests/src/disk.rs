@@ -6,7 +6,7 @@ use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
-use rustix::fs::{FallocateFlags, fallocate, statvfs, syncfs};
+use rustix::fs::{FallocateFlags, fallocate, major, minor, statvfs, syncfs};
 
 /// The file that takes the free space of a full disk.
 const BALLAST: &str = "ballast";
@@ -90,6 +90,18 @@ impl Disk {
                 end += step;
             }
         }
+    }
+
+    /// Makes an ext4 refuse new blocks, even after files were deleted. A user finds it so after root has filled it.
+    ///
+    /// # Errors
+    /// If sysfs is read-only.
+    pub fn withhold_all_blocks(&self) -> io::Result<()> {
+        self.flush();
+        let number = rustix::fs::stat(&self.dir)?.st_dev;
+        let device = fs::read_link(format!("/sys/dev/block/{}:{}", major(number), minor(number)))?;
+        let settings = Path::new("/sys/fs/ext4").join(device.file_name().unwrap_or_default());
+        fs::write(settings.join("reserved_clusters"), statvfs(&self.dir)?.f_blocks.to_string())
     }
 
     /// Releases the space that [`fill`](Self::fill) allocated.

@@ -12,6 +12,7 @@ use velo_api::ControlJson;
 use velo_client::exit::{FAILED, Failure, Reported};
 use velo_client::interrupt::Interrupt;
 use velo_client::node::Node;
+use velo_config::run_file;
 use velo_pacing::Backoff;
 
 /// Initial restart delay. It doubles with each crash that follows soon.
@@ -140,13 +141,8 @@ impl Daemon {
         // Remove the ready file of a dead process: it would look valid if the process id were reused.
         let recorded_pid = self.ready_pid().and_then(|pid| Pid::from_raw(pid as i32));
         if recorded_pid.is_none_or(|pid| rustix::process::test_kill_process(pid).is_err()) {
-            match std::fs::remove_file(&self.ready_file) {
-                Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
-                    return Err(error)
-                        .with_context(|| format!("cannot remove {}", self.ready_file.display()));
-                }
-                _ => {}
-            }
+            run_file::withdraw(&self.ready_file)
+                .with_context(|| format!("cannot remove {}", self.ready_file.display()))?;
         }
         let arguments: [OsString; 4] = [
             "daemon".into(),
@@ -211,7 +207,7 @@ fn stop(daemons: &mut [Daemon; 2]) {
         }
         // A killed daemon leaves its ready file behind.
         if daemon.ready_pid() == Some(pid) {
-            let _ = std::fs::remove_file(&daemon.ready_file);
+            let _ = run_file::withdraw(&daemon.ready_file);
         }
     }
 }

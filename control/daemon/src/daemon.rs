@@ -17,8 +17,7 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::{mpsc, watch};
 use velo_api::ControlJson;
 use velo_authority::identity::Identity;
-use velo_authority::replace;
-use velo_config::{Config, Paths, Reload};
+use velo_config::{Config, Paths, Reload, run_file};
 use velo_core::cluster::Profile;
 use velo_core::cluster::address::{self, AddressResolver};
 use velo_core::cluster::finder::DuplicateProber;
@@ -263,7 +262,7 @@ async fn serve(
         packages,
         builds,
     };
-    replace(&paths.control_ready(), &serde_json::to_vec(&ready)?, 0o644)?;
+    write_run_file(&paths.control_ready(), &serde_json::to_vec(&ready)?, 0o644)?;
     let _ = std::fs::remove_file(data_paths.run_dir().join(ERROR_FILE));
     tracing::info!(node = %services.node, http = %http_address, gossip = %gossip_address, "velo-control is ready");
     let _ = sd_notify::notify(&[NotifyState::Ready]);
@@ -274,13 +273,13 @@ async fn serve(
         () = notify_watchdog(&services) => {}
         // Do not announce a departure: the other process with this identity keeps running.
         duplicate = services.cluster.wait_for_older_duplicate() => {
-            let _ = std::fs::remove_file(paths.control_ready());
+            let _ = run_file::withdraw(&paths.control_ready());
             return Err(duplicate.into());
         }
     }
     tracing::info!("velo-control is stopping");
     let _ = sd_notify::notify(&[NotifyState::Stopping]);
-    let _ = std::fs::remove_file(paths.control_ready());
+    let _ = run_file::withdraw(&paths.control_ready());
     services.uploads.publish_own(SHUTDOWN_GRACE * 2).await;
     let _ = tokio::time::timeout(SHUTDOWN_GRACE, services.access.authors.flush()).await;
     let _ = tokio::time::timeout(SHUTDOWN_GRACE, services.builds.store_changes()).await;
@@ -313,7 +312,9 @@ fn lock_data_dir(paths: &Paths) -> anyhow::Result<File> {
             pid.trim()
         );
     }
-    file.set_len(0).and_then(|()| writeln!(file, "{}", std::process::id())).with_context(context)?;
+    // An emptied file might not get its block back from a full disk.
+    let line = format!("{}\n", std::process::id());
+    file.write_all(line.as_bytes()).and_then(|()| file.set_len(line.len() as u64)).with_context(context)?;
     Ok(file)
 }
 
@@ -368,12 +369,16 @@ fn read_seeds(paths: &Paths) -> Vec<Member> {
     })
 }
 
+fn write_run_file(path: &std::path::Path, bytes: &[u8], mode: u32) -> anyhow::Result<()> {
+    run_file::write(path, bytes, mode).with_context(|| format!("cannot write {}", path.display()))
+}
+
 /// Generates the API token for this run, and writes it to `run/token`.
 fn write_token(paths: &Paths) -> anyhow::Result<String> {
     let mut bytes = [0; 32];
     getrandom::fill(&mut bytes).map_err(|error| anyhow::anyhow!("cannot generate random bytes: {error}"))?;
     let token = hex::encode(bytes);
-    replace(&paths.run_dir().join("token"), token.as_bytes(), 0o640)?;
+    write_run_file(&paths.http_token(), token.as_bytes(), 0o640)?;
     Ok(token)
 }
 

@@ -1,15 +1,13 @@
 //! `run/velod.json`, which shows local programs that velod is ready and where it listens.
 
-use std::fs;
-use std::io::Write;
 use std::net::SocketAddr;
-use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
 use anyhow::Context;
+use velo_config::run_file;
 use velo_object::NodeId;
 
-/// Removes the file on drop.
+/// Withdraws the file on drop.
 #[derive(Debug)]
 pub(crate) struct ReadyFile {
     path: PathBuf,
@@ -23,16 +21,7 @@ impl ReadyFile {
             "node": node.to_hex(),
             "listen": listen.iter().map(ToString::to_string).collect::<Vec<_>>(),
         });
-        let temporary = path.with_extension("json.new");
-        let written = fs::OpenOptions::new()
-            .write(true)
-            .create(true)
-            .truncate(true)
-            .mode(0o644)
-            .open(&temporary)
-            .and_then(|mut file| file.write_all(json.to_string().as_bytes()))
-            .and_then(|()| fs::rename(&temporary, path));
-        written
+        run_file::write(path, json.to_string().as_bytes(), 0o644)
             .with_context(|| format!("cannot write {}: velod needs its data directory", path.display()))?;
         Ok(Self { path: path.to_owned() })
     }
@@ -40,7 +29,7 @@ impl ReadyFile {
 
 impl Drop for ReadyFile {
     fn drop(&mut self) {
-        let _ = fs::remove_file(&self.path);
+        let _ = run_file::withdraw(&self.path);
     }
 }
 
@@ -55,7 +44,7 @@ mod tests {
         let listen = ["127.0.0.1:7440".parse().expect("an address")];
         let ready = ReadyFile::write(&path, &NodeId::from_bytes([7; 32]), &listen).expect("written");
         let json: serde_json::Value =
-            serde_json::from_slice(&fs::read(&path).expect("exists")).expect("JSON");
+            serde_json::from_slice(&std::fs::read(&path).expect("exists")).expect("JSON");
         assert_eq!(json["pid"], std::process::id());
         assert_eq!(json["node"], "07".repeat(32));
         assert_eq!(json["listen"][0], "127.0.0.1:7440");

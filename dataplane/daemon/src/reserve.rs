@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use rustix::fs::{FallocateFlags, fallocate, statvfs};
 
-/// Enough for the files that the daemons write at their start.
+/// Enough for a new index, and for the files that the daemons write at their start.
 const RESERVE_BYTES: u64 = 256 << 10;
 /// The file is created only while this much is free.
 const MIN_FREE_BYTES: u64 = 16 << 20;
@@ -24,6 +24,17 @@ pub(crate) fn prepare(file: &Path) {
         );
     }
     restore(file);
+}
+
+/// Adds the remedy to the error of a start, if the disk is full.
+pub(crate) fn explain(file: &Path, error: anyhow::Error) -> anyhow::Error {
+    if free_bytes(file).is_none_or(|free| free >= RESERVE_BYTES) {
+        return error;
+    }
+    error.context(
+        "the disk is full: delete other programs' files until `df` shows available space, \
+         or release the blocks that ext4 reserves for root with `tune2fs -m 0 DEVICE`",
+    )
 }
 
 /// Creates the file again once there is space. Never returns.

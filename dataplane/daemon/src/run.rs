@@ -44,7 +44,7 @@ pub fn run(mut config: Config, started: impl FnOnce(&Config, Reload)) -> anyhow:
     make_run_dir(&paths.run_dir())?;
     let reserve_file = paths.run_dir().join("reserve");
     reserve::prepare(&reserve_file);
-    let store = open_store(&config)?;
+    let store = open_store(&config).map_err(|error| reserve::explain(&reserve_file, error))?;
     // A failed disk may have thin packs, so the format stays as it is then.
     let has_thin_packs = store.has_thin_packs()?;
     if has_thin_packs || store.disks().iter().all(|disk| disk.failure.is_none()) {

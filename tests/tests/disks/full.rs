@@ -3,7 +3,7 @@
 use std::fs;
 use std::io::Write as _;
 
-use velo_tests::{Cluster, Settings, wait_until};
+use velo_tests::{Cluster, Settings, skip, wait_until};
 
 use crate::fixtures::{Repository, Tree, resolve_name};
 use crate::{FAILED, Pair, UNAVAILABLE, assert_refused, ext4, text};
@@ -71,6 +71,24 @@ fn a_node_restarts_on_a_full_disk_and_serves_its_content() {
     own.assert_readable(node);
     disk.release_space();
     small.assert_readable(node);
+}
+
+#[test]
+fn a_stopped_node_starts_without_a_new_block_and_frees_space() {
+    let Some(Pair { disk, cluster }) = &mut Pair::start(256 << 20, &Settings::default()) else { return };
+    let own = Tree::put(cluster, 1, 1, 2 << 20, &[]);
+    let node = &mut cluster.nodes[1];
+    if let Err(error) = disk.withhold_all_blocks() {
+        return skip(&format!("the reserve of ext4 cannot be set: {error}"));
+    }
+    assert!(fs::write(disk.dir().join("file"), "text").is_err());
+    for _ in 0..2 {
+        node.stop();
+        node.up(&[]);
+        node.ok(&["du"]);
+    }
+    node.ok(&["rm", &own.id]);
+    assert!(!own.is_on(node));
 }
 
 #[test]
