@@ -30,6 +30,9 @@ pub enum ClientError {
     /// This data directory has no valid ready file or no token.
     #[error("no node runs with the data directory {}: start it with `velo up`", .0.display())]
     NotRunning(PathBuf),
+    /// This user may not enter this data directory.
+    #[error("this user may not read {}: run as its owner, or join its group (`adduser USER velo` for the service)", .0.display())]
+    Inaccessible(PathBuf),
     /// The token file at this path cannot be read.
     #[error("cannot read {}: only the owner of the node and members of its group have access", .0.display())]
     Token(PathBuf, #[source] io::Error),
@@ -63,9 +66,11 @@ impl ClientError {
     pub fn code(&self) -> Option<&str> {
         match self {
             Self::Server(error) => Some(&error.code),
-            Self::NotRunning(_) | Self::NoResponse(..) | Self::NoStream(..) | Self::Disconnected(..) => {
-                Some("unreachable")
-            }
+            Self::NotRunning(_)
+            | Self::Inaccessible(_)
+            | Self::NoResponse(..)
+            | Self::NoStream(..)
+            | Self::Disconnected(..) => Some("unreachable"),
             // A proxy reports that it has lost the node.
             Self::Status(_, status) if (502..=504).contains(&status.as_u16()) => Some("unreachable"),
             Self::Token(..) | Self::Status(..) | Self::Decode(..) | Self::Encode(_) => None,
@@ -89,7 +94,10 @@ impl Client {
     /// Reads the server's address and token from a data directory. Requests time out after a minute.
     pub fn find(paths: &Paths) -> Result<Self, ClientError> {
         let not_running = || ClientError::NotRunning(paths.data_dir().to_owned());
-        let ready = std::fs::read(paths.control_ready()).map_err(|_| not_running())?;
+        let ready = std::fs::read(paths.control_ready()).map_err(|error| match error.kind() {
+            io::ErrorKind::PermissionDenied => ClientError::Inaccessible(paths.data_dir().to_owned()),
+            _ => not_running(),
+        })?;
         let ready: ControlJson = serde_json::from_slice(&ready).map_err(|_| not_running())?;
         let token = std::fs::read_to_string(paths.http_token()).map_err(|error| match error.kind() {
             io::ErrorKind::NotFound => not_running(),

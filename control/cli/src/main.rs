@@ -66,7 +66,7 @@ fn main() -> ExitCode {
     let result = find_node(&cli, output).and_then(|mut node| {
         node.remote = find_server(&cli, &node, names_local_node)?;
         let reach = cli.command.reach();
-        cli.command.run(&node).inspect_err(|error| mention_login(&node, reach, error))
+        cli.command.run(&node).inspect_err(|error| explain_missing_node(&node, &cli.global, reach, error))
     });
     match result {
         Ok(()) => ExitCode::from(exit::DONE),
@@ -80,14 +80,20 @@ fn main() -> ExitCode {
     }
 }
 
-/// Loads the configuration. A running node can be inspected and stopped although its file has become invalid.
+/// Loads the configuration. A running node can be used although its file has become invalid.
 fn find_node(cli: &Cli, output: Output) -> anyhow::Result<Node> {
     Node::new(&cli.global, output).or_else(|error| {
         // A flag can make a line of the file invalid.
         let is_tolerated =
             cli.command.tolerates_invalid_file() && cli.global.set.is_empty() && settings::is_in_file(&error);
         let node = is_tolerated.then(|| Node::despite(&error, &cli.global, output));
-        node.and_then(Result::ok).filter(settings::runs_with_file).ok_or(error)
+        let mut node = node.and_then(Result::ok).filter(settings::runs_with_file).ok_or(error)?;
+        let settings = settings::Settings::of(&node);
+        settings.apply_to_command(&mut node.config)?;
+        if let Some(warning) = settings.warning().filter(|_| !cli.command.reports_invalid_file()) {
+            node.output.warn(warning);
+        }
+        Ok(node)
     })
 }
 
@@ -109,18 +115,32 @@ fn find_server(cli: &Cli, node: &Node, names_local_node: bool) -> anyhow::Result
     address.map(|address| Control::remote(&login::for_server(&address)?)).transpose()
 }
 
-/// Tells a user with a login why a command has looked for a local node.
-fn mention_login(node: &Node, reach: Reach, error: &anyhow::Error) {
-    let lacks_node =
-        node.remote.is_none() && exit::status(error) == exit::UNREACHABLE && !node.paths().socket().exists();
-    match (login::stored().ok().flatten().filter(|_| lacks_node), reach) {
+/// Names the remedy for a missing local node where it is not plain `velo up`.
+fn explain_missing_node(node: &Node, global: &Global, reach: Reach, error: &anyhow::Error) {
+    let login = login::stored().ok().flatten();
+    // Without access to the data directory, only a login is a remedy.
+    let has_socket = node.paths().socket().try_exists().unwrap_or(login.is_none());
+    if node.remote.is_some() || exit::status(error) != exit::UNREACHABLE || has_socket {
+        return;
+    }
+    match (login, reach) {
+        (_, Reach::NoNode) => {}
         (Some(login), Reach::Any) => node
             .output
             .note(format!("This host has had a node. To use the login, add --server {}.", login.url)),
         (Some(login), Reach::Local) => {
             node.output.note(format!("This command does not work with the server {}.", login.url))
         }
-        _ => {}
+        (None, _) if service::manages(node) => node.output.note(if node.paths().node_certificate().exists() {
+            "This node is a service: `sudo velo up --service` starts it, and `journalctl -u velod` shows why it stopped."
+        } else {
+            "This host has no node: create one with `sudo velo up --service`, or use another with `velo login`."
+        }),
+        (None, _) => {
+            if let Some(number) = global.instance {
+                node.output.note(format!("This instance starts with `velo --instance {number} up`."));
+            }
+        }
     }
 }
 

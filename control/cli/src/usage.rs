@@ -26,6 +26,8 @@ const SYNONYMS: &[(&[&str], &[&str])] = &[
     (&["speed", "speedtest", "iperf", "measure"], &["bench"]),
     (&["tag", "name", "alias"], &["ref", "set"]),
     (&["names", "refs", "tags"], &["ref"]),
+    (&["rollback", "revert", "undo"], &["ref", "rollback"]),
+    (&["history", "versions", "log"], &["ref", "log"]),
     (&["keep", "hold"], &["pin"]),
     (&["mirror", "copies", "distribute", "sync"], &["replicate", "update"]),
     (&["init", "create", "join", "invite", "revoke", "leave"], &["cluster", "init"]),

@@ -56,3 +56,32 @@ fn errors_name_the_proxy_and_the_certificate_authority() {
         assert!(message.contains(variable) && !message.contains("hunter2"), "{message}");
     }
 }
+
+#[test]
+fn the_ca_bundle_of_aws_is_trusted_only_for_s3() {
+    let scratch = tempfile::tempdir().expect("a directory");
+    let identity = rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()]).expect("a certificate");
+    let [pem, bundle, model, copy] =
+        ["tls.pem", "bundle.pem", "model", "copy"].map(|name| scratch.path().join(name));
+    fs::write(&pem, identity.cert.pem() + &identity.signing_key.serialize_pem()).expect("written");
+    fs::write(&bundle, as_on_windows(&identity.cert.pem())).expect("written");
+    fs::create_dir(&model).expect("a directory");
+    velo_tests::content::random_file(&model.join("weights"), 1, 5 << 20);
+    let extra = "[s3]\nlisten = \"127.0.0.1:0\"\nany_signature = true\n".to_owned();
+    let environment = vec![("VELO_HTTP_CERTIFICATE", text(&pem).to_owned())];
+    let server = Cluster::start_with(1, &Settings { extra, environment, ..Settings::default() });
+    server.nodes[0].ok(&["put", text(&model), "--name", "model"]);
+
+    let endpoint = format!("https://{}", server.nodes[0].s3().expect("an address"));
+    let environment = vec![
+        ("VELO_ORIGIN_ENDPOINT", endpoint.clone()),
+        ("AWS_CA_BUNDLE", text(&bundle).to_owned()),
+        ("AWS_ACCESS_KEY_ID", "any".to_owned()),
+        ("AWS_SECRET_ACCESS_KEY", "any".to_owned()),
+    ];
+    let client = Cluster::start_with(1, &Settings { environment, ..Settings::default() });
+    client.nodes[0].ok(&["get", "s3://velo/model", text(&copy)]);
+    assert!(velo_tests::content::same_file(&model.join("weights"), &copy.join("weights")));
+    let output = client.nodes[0].run(&["get", &format!("{endpoint}/velo/model/weights"), text(&copy)]);
+    assert!(String::from_utf8_lossy(&output.stderr).contains("SSL_CERT_FILE"), "{output:?}");
+}

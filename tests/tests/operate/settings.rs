@@ -117,13 +117,18 @@ fn down_stops_a_supervised_node_and_single_daemons() {
 }
 
 #[test]
-fn a_node_with_an_invalid_file_can_be_inspected_and_stopped() {
-    let cluster = Cluster::start(1);
+fn a_node_with_an_invalid_file_can_be_used_and_stopped() {
+    let extra = "[store]\nkeep_copy = true\ncapacity = \"3.84TB\"\n".to_owned();
+    let cluster = Cluster::start_with(2, &velo_tests::Settings { extra, ..Default::default() });
     let node = &cluster.nodes[0];
     edit(node, |file| file + "[net.limit\nupload = 2Gbit/s\n");
     assert!(node.ok(&["status"]).contains("cannot restart with this file"));
     assert_eq!(node.ok(&["config", "-q", "net.limits.upload"]).trim(), "0");
-    assert_eq!(node.run(&["ls"]).status.code(), Some(2));
+    assert_eq!(node.run(&["config", "--check"]).status.code(), Some(2));
+    crate::retention::put(&cluster, &cluster.nodes[1], "model", 1);
+    let warning = crate::retention::stderr(node, &["get", "model", text(&cluster.path("copy"))], 0);
+    assert!(warning.contains("cannot restart with this file"), "{warning}");
+    assert!(node.json(&["du", "model"])["items"][0]["bytes"].as_u64() >= Some(2 << 20), "it keeps a copy");
 
     // A file with a fault may have meant another node.
     let other = cluster.path("other.toml");

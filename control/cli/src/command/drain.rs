@@ -125,5 +125,6 @@ fn move_last_copies(node: &Node, control: &Control) -> anyhow::Result<()> {
         failures.is_empty(),
         "the node is not drained, because it still has the only copy of {names}"
     );
+    node.output.note("Earlier versions of names are not moved. To keep one, run `velo replicate NAME@VERSION --copies 2 --wait` before the drain.");
     Ok(())
 }

@@ -152,7 +152,7 @@ impl Get {
         self.get(node).inspect_err(|error| {
             if receives_at_dest && exit::status(error) == exit::INTERRUPTED {
                 node.output
-                    .note("Incomplete files stay at the destination as .velo-*.part. You may delete them.");
+                    .note("Incomplete files stay for the next attempt. To free them, delete any .velo-*.part at the destination, and run `velo prune`.");
             }
         })
     }

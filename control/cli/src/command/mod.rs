@@ -128,12 +128,19 @@ impl Command {
         }
     }
 
-    /// Returns whether the command needs no more of the configuration than the data directory of a running node.
+    /// Returns whether the command can take what it needs of the configuration from a running node.
     pub fn tolerates_invalid_file(&self) -> bool {
         match self {
             Self::Config(config) => !config.is_check(),
-            command => matches!(command, Self::Down(_) | Self::Status(_)),
+            Self::Doctor(_) | Self::Upgrade(_) | Self::Cluster(_) | Self::Dashboard(_) => false,
+            Self::Oci(_) | Self::Csi(_) | Self::Kubernetes(_) => false,
+            command => !matches!(command.reach(), Reach::NoNode),
         }
+    }
+
+    /// Returns whether an invalid file is part of the command's own output.
+    pub fn reports_invalid_file(&self) -> bool {
+        matches!(self, Self::Config(_) | Self::Down(_) | Self::Status(_))
     }
 
     pub fn run(self, node: &Node) -> anyhow::Result<()> {

@@ -119,7 +119,11 @@ impl Refs {
                     if view.id.is_empty() {
                         return format!("Removed the name {} and its unpublished uploads.", view.name);
                     }
-                    format!("Removed the name {}. Its content {} stays.", view.name, output::id(&view.id))
+                    format!(
+                        "Removed the name {}. Its content {} stays where it is stored.",
+                        view.name,
+                        output::id(&view.id)
+                    )
                 })
             }
             Self::Rollback(command) => command.run(node, &control),

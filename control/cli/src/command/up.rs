@@ -43,6 +43,7 @@ impl Up {
         node.paths().check_format()?;
         self.parent.exit_with_parent()?;
         if self.service {
+            service::prepare(node)?;
             let print_join_command = self.ensure_membership(node, service::create_cluster, service::join)?;
             supervise::check_identity(node)?;
             return announce(node, &service::start(node)?, print_join_command, " --service");
@@ -122,8 +123,9 @@ fn announce(node: &Node, ready: &Ready, print_join_command: bool, options: &str)
         "data_dir": node.data_dir(),
         "pids": { "velod": velod.pid, "velo_control": control.pid },
     });
+    let scheme = if node.config.http.certificate.as_os_str().is_empty() { "http" } else { "https" };
     let mut text = format!(
-        "velo is up: {} ({}) listens on {}, gossip {}, http://{}, data in {}",
+        "velo is up: {} ({}) listens on {}, gossip {}, {scheme}://{}, data in {}",
         node.config.node_name(),
         super::stat::short_node_id(&velod.node),
         velod.listen.join(" "),

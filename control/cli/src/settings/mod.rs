@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use velo_api::redact_url;
 use velo_client::node::Node;
-use velo_config::{ConfigError, Entry, Location, Paths};
+use velo_config::{Config, ConfigError, Entry, Location, Paths};
 
 pub use watch::watch;
 
@@ -143,6 +143,19 @@ impl Settings {
             }
         }
         dirs
+    }
+
+    /// Copies the sections that decide how commands write files, and which directories they must spare.
+    pub fn apply_to_command(&self, config: &mut Config) -> serde_json::Result<()> {
+        let section = |prefix: &str| {
+            let entry = |setting: &Setting| {
+                Some((setting.key.strip_prefix(prefix)?.to_owned(), setting.value.clone()))
+            };
+            Value::Object(self.effective.iter().filter_map(entry).collect())
+        };
+        config.store = serde_json::from_value(section("store."))?;
+        config.cache = serde_json::from_value(section("cache."))?;
+        Ok(())
     }
 
     /// Describes the edits of the file that are not in effect.

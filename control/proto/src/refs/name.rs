@@ -71,6 +71,9 @@ fn validation_error(name: &str) -> Option<&'static str> {
     if name.is_empty() || name.len() > MAX_NAME_BYTES {
         return Some("it must have 1 to 200 bytes");
     }
+    if name.contains("://") {
+        return Some("it is a URL; after `velo get`, use the id that `velo ls` shows beside it");
+    }
     if !path.split('/').all(part) || !tag.is_none_or(part) {
         return Some(
             "use letters, digits, `.`, `_` and `-`, with `/` between parts and at most one `:tag` at the end",

@@ -65,7 +65,7 @@ impl Rollback {
         };
         if !self.force && is_unavailable(control, &id) {
             return Err(Failure::unreachable(format!(
-                "no reachable node has all of {id}: choose another version from `velo ref log {name}`, or use --force"
+                "no reachable node has all of {id}: choose another version from `velo ref log {name}` that `velo where {name}@VERSION` finds, or use --force"
             )));
         }
         let view: RefView =

@@ -1,5 +1,7 @@
 //! Starts and stops the systemd services of the Debian package. They run as the owner of the data directory.
 
+mod data_dir;
+
 use std::fs::Metadata;
 use std::os::unix::fs::MetadataExt as _;
 use std::os::unix::process::CommandExt as _;
@@ -15,11 +17,22 @@ use crate::supervise::Ready;
 
 const UNITS: [&str; 2] = ["velod.service", "velo-control.service"];
 
-/// Checks that the caller is root, and returns the metadata of the data directory.
-fn require_root_and_data_dir(node: &Node) -> anyhow::Result<Metadata> {
+/// Checks that the caller is root, and gives the services their data directory.
+pub fn prepare(node: &Node) -> anyhow::Result<()> {
     if !rustix::process::geteuid().is_root() {
         return Err(Failure::usage("--service needs root: run `sudo velo up --service`"));
     }
+    data_dir::prepare(node, &UNITS)
+}
+
+/// Whether systemd has the services, and they use the data directory of this command.
+pub fn manages(node: &Node) -> bool {
+    Path::new("/run/systemd/system").is_dir()
+        && Path::new("/lib/systemd/system").join(UNITS[0]).exists()
+        && data_dir::is_configured(node.data_dir())
+}
+
+fn data_dir_metadata(node: &Node) -> anyhow::Result<Metadata> {
     let dir = node.data_dir();
     std::fs::metadata(dir)
         .with_context(|| format!("{} is missing: --service needs Velo's Debian package", dir.display()))
@@ -27,7 +40,7 @@ fn require_root_and_data_dir(node: &Node) -> anyhow::Result<Metadata> {
 
 /// Runs `velo` as the service user, so that this user owns the files that it creates.
 fn run_as_service_user(node: &Node, arguments: &[&str], token: &str) -> anyhow::Result<()> {
-    let owner = require_root_and_data_dir(node)?;
+    let owner = data_dir_metadata(node)?;
     let mut command = Command::new(std::env::current_exe().context("cannot find the velo executable")?);
     command.args(&node.flags).args(arguments).env("VELO_TOKEN", token).current_dir("/");
     command.uid(owner.uid()).gid(owner.gid()).stdin(Stdio::null()).stdout(Stdio::null());
@@ -52,7 +65,6 @@ pub fn join(node: &Node, address: &str, token: &str) -> anyhow::Result<()> {
 
 /// Starts both services, and returns when they are ready.
 pub fn start(node: &Node) -> anyhow::Result<Ready> {
-    require_root_and_data_dir(node)?;
     let status = Command::new("systemctl").arg("start").args(UNITS).status();
     if !status.context("cannot run systemctl: --service needs systemd")?.success() {
         bail!("the services failed to start: see `journalctl -u velod -u velo-control`");
