@@ -1,5 +1,7 @@
 //! Builds from deltas in the store: other work during a build, full stores, and built images as cache.
 
+use std::os::fd::AsFd as _;
+
 use velo_object::BlobId;
 use velo_tests::content::{assert_same, random_file};
 use velo_tests::{Settings, services, wait_until};
@@ -151,12 +153,38 @@ fn a_built_image_changes_neither_pins_nor_the_keys_of_get() {
     }
 }
 
+fn overwrite_stored(node: &Node, blob: BlobId) {
+    let hex = blob.to_hex();
+    let stored = node.dir.join("data/store/blobs").join(&hex[..2]).join(&hex);
+    fs::remove_file(&stored).and_then(|()| fs::write(stored, vec![1; 4 * MIB])).expect("replaced");
+}
+
+#[test]
+fn a_replaced_version_is_saved_if_its_chain_and_its_stored_copy_are_damaged() {
+    let cluster = Cluster::start(1);
+    let node = &cluster.nodes[0];
+    let mut image = Image::new(cluster.path("image"), 4);
+    let base = BlobId::of(&image.content);
+    node.ok(&["vm", "put", image.path(), "--name", "vm"]);
+    image.change();
+    let ((id, _), version) = (put(node, &image, "vm"), BlobId::of(&image.content));
+    let other = node.ok(&["put", Image::new(cluster.path("other"), 2).path()]);
+    node.ok(&["put", "--in-place", image.path()]);
+    let file = fs::File::open(image.path()).expect("the image");
+    node.socket().ingest(version, file.as_fd()).expect("a copy in the store");
+
+    overwrite_stored(node, base);
+    overwrite_stored(node, version);
+    node.ok(&["vm", "get", other.trim(), image.path()]);
+    assert!(node.run(&["get", &id, "-"]).stdout == image.content);
+}
+
 #[test]
 fn a_replaced_version_is_saved_only_if_its_chain_is_damaged() {
     let cluster = Cluster::start(1);
     let (node, dest) = (&cluster.nodes[0], cluster.path("dest"));
     let mut image = Image::new(cluster.path("image"), 4);
-    let base = BlobId::of(&image.content).to_hex();
+    let base = BlobId::of(&image.content);
     node.ok(&["vm", "put", image.path(), "--name", "vm"]);
     image.change();
     let ((id, _), version) = (put(node, &image, "vm"), BlobId::of(&image.content));
@@ -171,8 +199,7 @@ fn a_replaced_version_is_saved_only_if_its_chain_is_damaged() {
                 .is_some_and(|stat| stat.complete && stat.stored_bytes == 0)
         });
         if is_damaged {
-            let stored = node.dir.join("data/store/blobs").join(&base[..2]).join(&base);
-            fs::remove_file(&stored).and_then(|()| fs::write(stored, vec![1; 4 * MIB])).expect("replaced");
+            overwrite_stored(node, base);
         }
         node.ok(&["vm", "get", other.trim(), text(&dest)]);
         assert_eq!(has(node, version), is_damaged);

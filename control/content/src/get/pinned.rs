@@ -38,7 +38,7 @@ pub fn save_pinned<'p>(
     if large.peek().is_none() {
         return Ok(());
     }
-    let mut pinned = PinnedBlobs::load(velod)?;
+    let mut pinned = PinnedBlobs::load(node, velod)?;
     for (path, mut file, size) in large {
         if !pinned.may_include(node, size)? {
             continue;
@@ -78,29 +78,26 @@ struct PinnedBlobs {
     at_risk: HashMap<Option<u64>, HashSet<BlobId>>,
     /// Blobs with a protected copy in the store, whose other locations have not been queried yet.
     stored: HashMap<Option<u64>, HashSet<BlobId>>,
-    /// The chains of versions whose only complete copy is outside the store. That copy is saved if the chain
-    /// fails verification.
+    /// The chains of versions with a complete copy outside the store. That copy is saved if the chain fails
+    /// verification.
     chains: HashMap<BlobId, Vec<BlobId>>,
     /// Whether the table of a pinned tree is unreadable, so that any file kept in place may belong to it.
     has_unknown_files: bool,
 }
 
 impl PinnedBlobs {
-    fn load(velod: &mut Client) -> anyhow::Result<Self> {
+    fn load(node: &Node, velod: &mut Client) -> anyhow::Result<Self> {
         let (mut pinned, mut blobs) = (Self::default(), Vec::new());
         // A version with a complete chain of deltas needs no copy of its own.
-        let mut chained = HashSet::new();
+        let mut chained = HashMap::new();
         for chain in chains::load_all(velod)? {
             if all_local(velod, chain.blobs())? {
-                chained.insert(chain.target());
-                if velod.stat_one(chain.target())?.is_some_and(|stat| is_in_place(&stat)) {
-                    pinned.chains.insert(chain.target(), chain.blobs().collect());
-                }
+                chained.insert(chain.target(), chain.blobs().collect());
             }
             blobs.extend(chain.blobs().map(|blob| (blob, None)));
         }
         let roots = [velod.pins()?, policy_roots(velod)?, upload_roots(velod)?].concat();
-        for root in roots.into_iter().filter(|root| !chained.contains(&root.blob)) {
+        for root in roots.into_iter().filter(|root| !chained.contains_key(&root.blob)) {
             if root.kind == ObjectKind::Blob {
                 blobs.push((root.blob, None));
                 continue;
@@ -114,6 +111,8 @@ impl PinnedBlobs {
                 Err(error) => return Err(error),
             }
         }
+        let outside = with_locations(node, chained.keys().copied().collect())?;
+        pinned.chains = outside.iter().filter_map(|version| chained.remove_entry(version)).collect();
         // Another pin may need the complete version, as a base or as a file of a tree.
         for (blob, _) in &blobs {
             pinned.chains.remove(blob);
