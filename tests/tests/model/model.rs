@@ -241,12 +241,17 @@ impl Model {
         blobs
     }
 
-    /// Returns the blobs of an item, and for an image all deltas and bases that it could be built from.
+    /// Returns the blobs of an item, and for an image its sources.
     fn dependencies(&self, item: usize) -> BTreeSet<BlobId> {
         let (id, blobs) = &self.items[&item];
-        let (mut found, mut pending) = (BTreeSet::new(), blobs.clone());
+        if id.kind == ObjectKind::Blob { self.sources(id.blob) } else { blobs.iter().copied().collect() }
+    }
+
+    /// Returns a blob, and all deltas and bases that it could be built from.
+    pub fn sources(&self, blob: BlobId) -> BTreeSet<BlobId> {
+        let (mut found, mut pending) = (BTreeSet::new(), vec![blob]);
         while let Some(blob) = pending.pop() {
-            if found.insert(blob) && id.kind == ObjectKind::Blob {
+            if found.insert(blob) {
                 let edges = self.deltas.iter().filter(|edge| edge.target == blob);
                 pending.extend(edges.flat_map(|edge| [edge.delta, edge.base]));
             }

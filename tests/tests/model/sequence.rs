@@ -108,16 +108,20 @@ impl Sequence {
     ///
     /// A node may drop a copy that it made for a reader while any file outside the store has the blob. The
     /// model does not predict all of these files, so it gets their paths from the node and hashes them.
+    /// Such a file may also be the base of a chain.
     pub fn assert_pins_survived(&mut self) {
         for (index, node) in self.cluster.nodes.iter().enumerate() {
             let mut queried = Vec::new();
             while let Some((blob, loss)) = self.model.find_loss(index) {
                 assert!(!queried.contains(&blob), "PINNED CONTENT LOST: {loss}");
                 queried.push(blob);
-                let output = node.run(&["--json", "stat", &blob.to_string()]);
-                let stat: Value = serde_json::from_slice(&output.stdout).unwrap_or_default();
-                for location in stat["in_place"].as_array().into_iter().flatten() {
-                    self.model.add_location(index, blob, location["path"].as_str().expect("a path").into());
+                for source in self.model.sources(blob) {
+                    let output = node.run(&["--json", "stat", &source.to_string()]);
+                    let stat: Value = serde_json::from_slice(&output.stdout).unwrap_or_default();
+                    for location in stat["in_place"].as_array().into_iter().flatten() {
+                        let path = location["path"].as_str().expect("a path");
+                        self.model.add_location(index, source, path.into());
+                    }
                 }
             }
         }
