@@ -2,7 +2,7 @@
 
 use std::os::fd::AsFd as _;
 
-use velo_object::BlobId;
+use velo_object::{BlobId, ObjectId};
 use velo_tests::content::{assert_same, random_file};
 use velo_tests::{Settings, services, wait_until};
 
@@ -177,6 +177,23 @@ fn a_replaced_version_is_saved_if_its_chain_and_its_stored_copy_are_damaged() {
     overwrite_stored(node, version);
     node.ok(&["vm", "get", other.trim(), image.path()]);
     assert!(node.run(&["get", &id, "-"]).stdout == image.content);
+}
+
+#[test]
+fn a_replaced_version_is_saved_if_a_tree_with_a_damaged_table_may_need_it() {
+    let cluster = Cluster::start(1);
+    let (node, folder) = (&cluster.nodes[0], cluster.path("folder"));
+    fs::create_dir(&folder).expect("a directory");
+    let mut image = Image::new(folder.join("image"), 4);
+    node.ok(&["vm", "put", image.path(), "--name", "vm"]);
+    image.change();
+    put(node, &image, "vm");
+    let other = node.ok(&["put", Image::new(cluster.path("other"), 2).path()]);
+    let tree: ObjectId = node.ok(&["put", "--in-place", text(&folder)]).trim().parse().expect("an id");
+
+    overwrite_stored(node, tree.blob);
+    node.ok(&["vm", "get", other.trim(), image.path()]);
+    assert!(has(node, BlobId::of(&image.content)));
 }
 
 #[test]

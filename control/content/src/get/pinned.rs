@@ -117,6 +117,9 @@ impl PinnedBlobs {
         for (blob, _) in &blobs {
             pinned.chains.remove(blob);
         }
+        if pinned.has_unknown_files {
+            pinned.chains.clear();
+        }
         blobs.extend(pinned.chains.keys().map(|version| (*version, None)));
         for batch in blobs.chunks(4096) {
             let stats = velod.stat(batch.iter().map(|(blob, _)| *blob).collect())?;
