@@ -150,17 +150,19 @@ fn fetch_on_all_nodes(origin: &Origin<'_>, file: &Path, bytes: u64, kill: bool) 
         let (mut get, _) = gets.remove(victim);
         let _ = (get.kill(), get.wait());
     }
-    for (mut get, dest) in gets {
-        let done = get.wait()?.success();
+    // All destinations stay until the end, because the nodes serve their peers from them.
+    for (get, _) in &mut gets {
         ensure!(
-            done && same_file(file, &dest),
+            get.wait()?.success(),
             "{}: a node did not get the file: {}",
             origin.name,
             cluster.nodes[0].log_tail()
         );
-        std::fs::remove_file(dest)?;
     }
     let seconds = started.elapsed().as_secs_f64();
+    for (_, dest) in &gets {
+        ensure!(same_file(file, dest), "{}: {} differs from the source", origin.name, dest.display());
+    }
     let amplification = (read(&cluster) + lost) as f64 / bytes as f64;
     Ok(Read { amplification, seconds, before_kill })
 }
