@@ -151,7 +151,9 @@ impl Collector {
         for id in old_versions {
             unless_gone(self.velod.pin(id, false).await)?;
         }
-        let removable = Vec::from_iter(removable);
+        let mut removable = Vec::from_iter(removable);
+        // Neighbouring ids share a directory and a page of the index, so each flush writes few blocks.
+        removable.sort_unstable();
         let requests = removable.chunks(BATCH_FILES).map(|batch| Request::Evict { blobs: batch.to_vec() });
         for request in requests.chain([Request::EvictDrafts]).collect::<Vec<_>>() {
             let Removal { blobs, bytes, .. } = self.velod.delete(request).await?;

@@ -11,9 +11,11 @@
 //!
 //! Releases up to 0.14.0 ignore `verified`. An entry that they leave behind matches no file.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::ops::Bound;
 use std::path::Path;
+use std::sync::atomic::AtomicI64;
+use std::sync::atomic::Ordering::Relaxed;
 
 use heed::types::Bytes;
 use heed::{Database, DatabaseFlags, RoTxn, RwTxn};
@@ -121,7 +123,11 @@ struct Tables {
 }
 
 #[derive(Debug)]
-pub(crate) struct Index(Environment<Tables>);
+pub(crate) struct Index {
+    environment: Environment<Tables>,
+    /// The number of packs. Writers update it after their commits, in any order, so it can be negative briefly.
+    packs: AtomicI64,
+}
 
 fn database_error(error: heed::Error) -> StoreError {
     StoreError::Database { name: "index", error }
@@ -195,6 +201,11 @@ impl Tables {
         self.thin.put(txn, pack.as_bytes(), &value)
     }
 
+    fn packs_among(&self, txn: &RwTxn<'_>, ids: &BTreeSet<&BlobId>) -> heed::Result<i64> {
+        let records = ids.iter().map(|id| self.files.get(txn, id.as_bytes()));
+        records.map(|record| Ok(i64::from(record?.is_some_and(FileRecord::is_pack)))).sum()
+    }
+
     fn put(&self, txn: &mut RwTxn<'_>, added: &[IndexEntry]) -> heed::Result<()> {
         for IndexEntry { id, record, .. } in added {
             self.files.put(txn, id.as_bytes(), &record.encode())?;
@@ -205,24 +216,27 @@ impl Tables {
 
 impl Index {
     pub fn open(path: &Path) -> Result<Self, StoreError> {
-        Ok(Self(Environment::open("index", path, MAP_BYTES, Flush::OnClose, |env, _| {
+        let environment = Environment::open("index", path, MAP_BYTES, Flush::OnClose, |env, _| {
             Tables::create(env).map_err(database_error)
-        })?))
+        })?;
+        let index = Self { environment, packs: AtomicI64::new(0) };
+        index.recount_packs()?;
+        Ok(index)
     }
 
     fn read<T>(
         &self,
         operation: impl FnOnce(&Tables, &RoTxn<'_, heed::WithoutTls>) -> heed::Result<T>,
     ) -> Result<T, StoreError> {
-        self.0.run(|env, tables| operation(tables, &env.read_txn()?))
+        self.environment.run(|env, tables| operation(tables, &env.read_txn()?))
     }
 
     fn write(
         &self,
         operation: impl FnOnce(&Tables, &mut RwTxn<'_>) -> heed::Result<()>,
     ) -> Result<(), StoreError> {
-        self.0.run(|env, tables| {
-            self.0.renew_reserve(env);
+        self.environment.run(|env, tables| {
+            self.environment.renew_reserve(env);
             let mut txn = env.write_txn()?;
             operation(tables, &mut txn)?;
             txn.commit()
@@ -235,9 +249,18 @@ impl Index {
         changed: &[IndexEntry],
         operation: impl FnOnce(&Tables, &mut RwTxn<'_>) -> heed::Result<()>,
     ) -> Result<(), StoreError> {
-        let written = self.write(operation);
+        let (ids, mut added_packs) = (changed.iter().map(|entry| &entry.id).collect(), 0);
+        let written = self.write(|tables, txn| {
+            let before = tables.packs_among(txn, &ids)?;
+            operation(tables, txn)?;
+            added_packs = tables.packs_among(txn, &ids)? - before;
+            Ok(())
+        });
+        if written.is_ok() {
+            self.packs.fetch_add(added_packs, Relaxed);
+        }
         if changed.iter().map(|entry| 1 + entry.contents.len()).sum::<usize>() >= RELEASE_MEMORY_THRESHOLD {
-            self.0.release_memory();
+            self.environment.release_memory();
         }
         written
     }
@@ -303,16 +326,20 @@ impl Index {
         })
     }
 
-    /// Returns the number of files, and the number of packs among them. Called every few seconds; takes a few
-    /// milliseconds for 100,000 files.
+    /// Returns the number of files, and the number of packs among them. Every status request calls this, so it
+    /// must not scan.
     pub fn count(&self) -> Result<(u64, u64), StoreError> {
-        self.read(|tables, txn| {
-            let mut packs = 0;
-            for entry in tables.files.iter(txn)? {
-                packs += u64::from(FileRecord::is_pack(entry?.1));
-            }
-            Ok((tables.files.len(txn)?, packs))
-        })
+        let files = self.read(|tables, txn| tables.files.len(txn))?;
+        Ok((files, u64::try_from(self.packs.load(Relaxed)).unwrap_or(0).min(files)))
+    }
+
+    /// Counts the packs with a scan. No other thread may write meanwhile.
+    fn recount_packs(&self) -> Result<(), StoreError> {
+        let packs = self.read(|tables, txn| {
+            tables.files.iter(txn)?.map(|entry| Ok(i64::from(FileRecord::is_pack(entry?.1)))).sum()
+        })?;
+        self.packs.store(packs, Relaxed);
+        Ok(())
     }
 
     /// Returns up to `limit` ids of files and packed blobs, from `first` on while `matches` holds.
@@ -429,7 +456,8 @@ impl Index {
             tables.thin.clear(txn)?;
             thin.iter().try_for_each(|(pack, bases)| tables.set_bases(txn, pack, bases))?;
             tables.put(txn, all)
-        })
+        })?;
+        self.recount_packs()
     }
 
     /// Finds entries of `pack` in other packs. Returns one extent for each, grouped by the other pack.
@@ -501,6 +529,9 @@ impl Index {
     }
 
     pub fn flush(&self) -> Result<(), StoreError> {
-        self.0.run(|env, _| env.force_sync())
+        self.environment.run(|env, _| env.force_sync())
     }
 }
+
+#[cfg(test)]
+mod tests;
