@@ -87,7 +87,8 @@ pub struct NodeModel {
     /// The item of each key that this node has uploaded.
     pub uploads: BTreeMap<String, usize>,
     /// The items that were versions of its name with a rule, the newest last.
-    pub ruled_versions: Vec<usize>,
+    /// `None` is a put that failed or was killed, possibly after it had set the name.
+    pub ruled_versions: Vec<Option<usize>>,
 }
 
 impl NodeModel {

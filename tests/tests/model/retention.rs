@@ -26,11 +26,10 @@ pub fn put_with_rule(sequence: &mut Sequence) -> Option<Outcome> {
     let (node, name) = (sequence.node, format!("kept/node{}", sequence.node));
     let with_base = sequence.chance(0.3);
     let outcome = put_as(sequence, &["put"], with_base, name.clone())?;
-    let model = &mut sequence.model;
-    if let Some(&item) = model.nodes[node].names.get(&name) {
-        model.nodes[node].ruled_versions.retain(|version| *version != item);
-        model.nodes[node].ruled_versions.push(item);
-    }
+    let model = &mut sequence.model.nodes[node];
+    let item = model.names.get(&name).copied();
+    model.ruled_versions.retain(|version| version.is_none() || *version != item);
+    model.ruled_versions.push(item);
     Some(outcome)
 }
 
@@ -38,7 +37,7 @@ pub fn put_with_rule(sequence: &mut Sequence) -> Option<Outcome> {
 pub fn release_expired(sequence: &mut Sequence) {
     let versions =
         sequence.model.nodes.iter().flat_map(|node| node.ruled_versions.iter().rev().skip(KEPT_VERSIONS));
-    let expired: Vec<usize> = versions.copied().collect();
+    let expired: Vec<usize> = versions.flatten().copied().collect();
     for node in 0..2 {
         let current: Vec<usize> = sequence.model.nodes[node].names.values().copied().collect();
         sequence
