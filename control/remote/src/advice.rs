@@ -4,6 +4,11 @@
 /// proxy's variable but never its value, which may contain a password.
 pub(super) fn connection_advice(url: &str, reason: &str) -> String {
     let is_set = |name: &str| std::env::var_os(name).is_some_and(|value| !value.is_empty());
+    if reason.contains("UnknownIssuer") && crate::trust_store::is_empty() {
+        return "the node's trust store is empty: install the package ca-certificates, or set SSL_CERT_FILE to a \
+                readable PEM file, and restart the node"
+            .to_owned();
+    }
     if reason.contains("UnknownIssuer") {
         return "if a private certificate authority or a proxy issues the server's certificate, add that \
                 authority to the host's trust store, or start the node with SSL_CERT_FILE"

@@ -5,16 +5,17 @@ use std::sync::{Arc, OnceLock};
 use reqwest::{Client, ClientBuilder};
 
 use super::resolver::SpreadingResolver;
-use super::{CONNECT_TIMEOUT, FIRST_BYTE_TIMEOUT, RemoteError, ca_bundle, install_tls_provider};
+use super::{CONNECT_TIMEOUT, FIRST_BYTE_TIMEOUT, RemoteError, ca_bundle, install_tls_provider, trust_store};
 
 /// Returns a builder with the settings of all HTTP clients for other servers.
 pub fn client_builder() -> ClientBuilder {
     install_tls_provider();
     // A `Referer` would reveal the secrets of the URL to the target of a redirect.
-    Client::builder()
+    let builder = Client::builder()
         .connect_timeout(CONNECT_TIMEOUT)
         .referer(false)
-        .user_agent(concat!("velo/", env!("CARGO_PKG_VERSION")))
+        .user_agent(concat!("velo/", env!("CARGO_PKG_VERSION")));
+    if trust_store::is_empty() { builder.tls_certs_only([]) } else { builder }
 }
 
 /// Returns a builder for the shared clients. They use HTTP/1.1, because HTTP/2 would carry all requests to a

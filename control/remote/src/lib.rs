@@ -33,6 +33,7 @@ mod response;
 mod retry;
 mod sequential;
 mod store_error;
+mod trust_store;
 mod validator;
 mod write;
 mod xml;

@@ -258,6 +258,7 @@ fn client_options() -> ClientOptions {
         .with_connect_timeout(CONNECT_TIMEOUT)
         .with_timeout(REQUEST_TIMEOUT)
         .with_allow_http(true)
+        .with_no_system_certificates(crate::trust_store::is_empty())
 }
 
 /// Returns the limits for writes and for requests for tokens. Reads follow `retry.rs`.

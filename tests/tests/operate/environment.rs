@@ -85,3 +85,42 @@ fn the_ca_bundle_of_aws_is_trusted_only_for_s3() {
     let output = client.nodes[0].run(&["get", &format!("{endpoint}/velo/model/weights"), text(&copy)]);
     assert!(String::from_utf8_lossy(&output.stderr).contains("SSL_CERT_FILE"), "{output:?}");
 }
+
+#[test]
+fn a_node_without_a_trust_store_refuses_only_unknown_certificates() {
+    let scratch = tempfile::tempdir().expect("a directory");
+    let identity = rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()]).expect("a certificate");
+    let [pem, bundle, model, missing] =
+        ["tls.pem", "bundle.pem", "model", "missing"].map(|name| scratch.path().join(name));
+    fs::write(&pem, identity.cert.pem() + &identity.signing_key.serialize_pem()).expect("written");
+    fs::write(&bundle, identity.cert.pem()).expect("written");
+    fs::create_dir(&model).expect("a directory");
+    velo_tests::content::random_file(&model.join("weights"), 1, 1 << 20);
+
+    for (scheme, has_bundle) in [("http", false), ("https", true), ("https", false)] {
+        let extra = "[s3]\nlisten = \"127.0.0.1:0\"\nany_signature = true\n".to_owned();
+        let certificate = (scheme == "https").then(|| ("VELO_HTTP_CERTIFICATE", text(&pem).to_owned()));
+        let environment = certificate.into_iter().collect();
+        let server = Cluster::start_with(1, &Settings { extra, environment, ..Settings::default() });
+        server.nodes[0].ok(&["put", text(&model), "--name", "model"]);
+
+        let environment = vec![
+            ("SSL_CERT_FILE", text(&missing).to_owned()),
+            ("SSL_CERT_DIR", text(&missing).to_owned()),
+            ("AWS_CA_BUNDLE", text(if has_bundle { &bundle } else { &missing }).to_owned()),
+            ("VELO_ORIGIN_ENDPOINT", format!("{scheme}://{}", server.nodes[0].s3().expect("an address"))),
+            ("AWS_ACCESS_KEY_ID", "any".to_owned()),
+            ("AWS_SECRET_ACCESS_KEY", "any".to_owned()),
+        ];
+        let client = Cluster::start_with(1, &Settings { environment, ..Settings::default() });
+        let copy = client.path("copy");
+        let output = client.nodes[0].run(&["get", "s3://velo/model", text(&copy)]);
+        if scheme == "http" || has_bundle {
+            assert!(output.status.success(), "{output:?}");
+            assert!(velo_tests::content::same_file(&model.join("weights"), &copy.join("weights")));
+        } else {
+            assert!(!output.status.success() && !copy.exists(), "{output:?}");
+            assert!(String::from_utf8_lossy(&output.stderr).contains("ca-certificates"), "{output:?}");
+        }
+    }
+}
