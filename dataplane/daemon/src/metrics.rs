@@ -100,7 +100,7 @@ metric_group! { Gauges:
     calibration_udp_bytes_per_second,
     /// The measured rate of TCP within the zone; 0 until it is known.
     calibration_tcp_bytes_per_second,
-    /// 1 if TCP is used because it is faster.
+    /// 1 if the node keeps TCP within the zone after the comparison with UDP.
     calibration_prefers_tcp,
     /// Peers that can be read from.
     sources,

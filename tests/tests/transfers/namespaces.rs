@@ -159,7 +159,7 @@ fn tcp_replaces_udp_where_the_network_limits_udp() {
     // TCP is many times faster, unless the machine is overloaded. The choice must follow the rates either way.
     let tcp = node.counter("calibration_tcp_bytes_per_second");
     assert!(tcp > 0, "TCP was not measured");
-    let tcp_wins = tcp / 110 > udp / 100;
+    let tcp_wins = udp / 110 <= tcp / 100;
     assert_eq!(node.counter("calibration_prefers_tcp") == 1, tcp_wins, "TCP {tcp} B/s, UDP {udp} B/s");
     let doctor = String::from_utf8_lossy(&node.run(&["doctor"]).stdout).into_owned();
     assert_eq!(doctor.contains("TCP is used"), tcp_wins, "{doctor}");

@@ -3,8 +3,10 @@
 //!
 //! Networks differ: some limit the rate of UDP, and some cards offload segmentation only for TCP. So the two
 //! alternate, in pairs of short time slices. A slice pauses while no reads are outstanding, because on a fast
-//! network a transfer can be shorter than a slice. The result is UDP unless TCP is clearly faster. Until
-//! there is a result TCP is used, because it copies less, and nearly all cards offload it.
+//! network a transfer can be shorter than a slice.
+//!
+//! TCP is used unless UDP is clearly and repeatedly faster. A tie or noise must not select UDP, because it yields to
+//! the queues that TCP builds: on the full links of a swarm, a few nodes with UDP would finish long after the others.
 
 use velo_config::Fabric;
 use velo_object::PIECE_BYTES;
@@ -19,11 +21,13 @@ const SLICE_BYTES: u64 = 32 * PIECE_BYTES;
 /// After a pair that TCP has won, TCP carries as much as UDP would in this time. So the measurement costs a
 /// transfer only a few per cent.
 const REST_S: u64 = 10;
-const SLICE_PAIRS: usize = 5;
+/// The number of pairs that each fabric must win. One disturbed pair decides nothing.
+const UDP_WINS: usize = 4;
+const TCP_WINS: usize = 2;
 /// Measuring stops after this many consecutive slices on the wrong fabric: the peers lack one of the two.
 const MAX_INVALID_SLICES: u32 = 8;
-/// TCP is used if its rate is at least this percentage of UDP's.
-const TCP_PERCENT: u64 = 110;
+/// UDP wins a pair if its rate exceeds this percentage of TCP's.
+const UDP_PERCENT: u64 = 110;
 
 /// Measured throughput in bytes per second.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -34,15 +38,18 @@ pub(crate) struct Rates {
 
 impl Rates {
     pub(crate) fn preferred_fabric(self) -> Fabric {
-        if self.tcp / TCP_PERCENT > self.udp / 100 { Fabric::Tcp } else { Fabric::Udp }
+        if self.udp / UDP_PERCENT > self.tcp / 100 { Fabric::Udp } else { Fabric::Tcp }
     }
 }
 
 /// State of the measurement.
 #[derive(Debug)]
 pub(super) enum Calibration {
+    /// The configured order applies.
     Off,
     Measuring(Trial),
+    /// One fabric carried too little for a comparison.
+    Inconclusive,
     Done(Rates),
 }
 
@@ -70,13 +77,22 @@ struct Slice {
     other_fabric_bytes: u64,
 }
 
+impl Trial {
+    /// Returns the deciding pair, once a fabric has won enough of them.
+    fn result(&self) -> Option<Rates> {
+        let pairs = self.rates.as_chunks().0.iter().map(|&[udp, tcp]| Rates { udp: udp.max(1), tcp });
+        let (udp, tcp): (Vec<_>, Vec<_>) = pairs.partition(|pair| pair.preferred_fabric() == Fabric::Udp);
+        udp.get(UDP_WINS - 1).or(tcp.get(TCP_WINS - 1)).copied()
+    }
+}
+
 impl Calibration {
     /// Returns the fabric that reads within the zone should use now.
     pub(super) fn preferred_fabric(&self) -> Fabric {
         match self {
             Self::Measuring(Trial { slice: Some(slice), .. }) => slice.fabric,
             Self::Done(rates) => rates.preferred_fabric(),
-            Self::Measuring(_) => Fabric::Tcp,
+            Self::Measuring(_) | Self::Inconclusive => Fabric::Tcp,
             Self::Off => Fabric::Udp,
         }
     }
@@ -115,15 +131,12 @@ impl Calibration {
             }
         }
         if trial.invalid_slices == MAX_INVALID_SLICES {
-            *self = Self::Off;
+            *self = Self::Inconclusive;
             return None;
         }
-        if trial.rates.len() == 2 * SLICE_PAIRS {
-            let mut pairs: Vec<Rates> =
-                trial.rates.chunks(2).map(|pair| Rates { udp: pair[0].max(1), tcp: pair[1] }).collect();
-            pairs.sort_by_key(|pair| u128::from(pair.tcp) * 1000 / u128::from(pair.udp));
-            *self = Self::Done(pairs[SLICE_PAIRS / 2]);
-            return Some(pairs[SLICE_PAIRS / 2]);
+        if let Some(rates) = trial.result() {
+            *self = Self::Done(rates);
+            return Some(rates);
         }
         if let Some(Slice { fabric: Fabric::Tcp, .. }) = trial.slice.take()
             && let Some(&[udp, tcp]) = trial.rates.chunks(2).last()
@@ -168,11 +181,12 @@ mod tests {
     }
 
     #[test]
-    fn tcp_is_chosen_only_if_it_is_clearly_faster() {
+    fn udp_is_chosen_only_if_it_is_clearly_faster() {
         for (udp, tcp, choice) in [
             (100, 1000, Fabric::Tcp),
-            (1000, 1150, Fabric::Tcp),
-            (1000, 1050, Fabric::Udp),
+            (1000, 1000, Fabric::Tcp),
+            (1050, 1000, Fabric::Tcp),
+            (1150, 1000, Fabric::Udp),
             (1000, 300, Fabric::Udp),
         ] {
             let Calibration::Done(rates) = run(steady(udp, tcp)) else { panic!("no result") };
@@ -187,15 +201,26 @@ mod tests {
     fn pauses_and_brief_slowdowns_do_not_affect_the_result() {
         let paused = run(|tick, fabric| (fabric, if tick % 3 == 0 { 0 } else { 1000 }));
         assert!(matches!(paused, Calibration::Done(Rates { udp: 1_000_000_000, tcp: 1_000_000_000 })));
-        let disturbed =
-            run(|tick, fabric| (fabric, if tick < 10 && fabric == Fabric::Udp { 500 } else { 1000 }));
+        let disturbed = run(|tick, fabric| steady(if tick < 10 { 500 } else { 1500 }, 1000)(tick, fabric));
         assert!(matches!(disturbed, Calibration::Done(rates) if rates.preferred_fabric() == Fabric::Udp));
+    }
+
+    #[test]
+    fn three_lucky_pairs_do_not_select_udp() {
+        let result = |udp: [u64; 5]| {
+            let rates = udp.into_iter().flat_map(|udp| [udp, 1000]).collect();
+            Trial { rates, ..Trial::default() }.result().map(Rates::preferred_fabric)
+        };
+        assert_eq!(result([1500, 1500, 1500, 900, 1000]), Some(Fabric::Tcp));
+        assert_eq!(result([1500, 1500, 1500, 900, 1500]), Some(Fabric::Udp));
     }
 
     #[test]
     fn measuring_ends_if_one_fabric_carries_nothing() {
         for only in [Fabric::Udp, Fabric::Tcp] {
-            assert!(matches!(run(|_, _| (only, 1000)), Calibration::Off));
+            let calibration = run(|_, _| (only, 1000));
+            assert!(matches!(calibration, Calibration::Inconclusive));
+            assert_eq!(calibration.preferred_fabric(), Fabric::Tcp);
         }
     }
 

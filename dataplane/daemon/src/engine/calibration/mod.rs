@@ -80,7 +80,7 @@ impl Calibrator {
             if let Calibration::Done(rates) = self.calibration { rates } else { Rates { udp: 0, tcp: 0 } };
         gauges.calibration_udp_bytes_per_second.store(rates.udp, Relaxed);
         gauges.calibration_tcp_bytes_per_second.store(rates.tcp, Relaxed);
-        gauges.calibration_prefers_tcp.store(u64::from(rates.preferred_fabric() == Fabric::Tcp), Relaxed);
+        gauges.calibration_prefers_tcp.store(u64::from(!self.is_measuring() && self.prefers_tcp()), Relaxed);
         result
     }
 }
