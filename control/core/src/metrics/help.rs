@@ -5,7 +5,7 @@ const FAMILIES: &[(&str, &str)] = &[
     ("blobs_active", "Blobs that are being received now"),
     ("blobs_completed_total", "Blobs completed by transfers"),
     ("blobs_missing", "Blobs that running transfers still need"),
-    ("calibration_prefers_tcp", "1 if TCP replaces UDP within the zone because it was measured to be faster"),
+    ("calibration_prefers_tcp", "1 if the node keeps TCP within the zone after the comparison with UDP"),
     ("calibration_tcp_bytes_per_second", "Rate of TCP within the zone when it was compared with UDP, or 0"),
     ("calibration_udp_bytes_per_second", "Rate of UDP within the zone when it was compared with TCP, or 0"),
     ("coding_cache_bytes", "Coded pieces kept in memory for further peers"),
