@@ -103,7 +103,7 @@ pub struct DataPlaneOptions {
     pub stall_timeout: Duration,
     /// Enabled fabrics, best first.
     pub fabrics: FabricOptions,
-    /// Whether reads within the zone start with TCP, and then use the faster of TCP and UDP.
+    /// Whether reads within the zone start with TCP, and change to UDP if that is clearly faster.
     pub calibrate: bool,
     /// Whether content may be sent unencrypted.
     pub trusted: bool,
