@@ -29,8 +29,19 @@ use crate::{Log, LogFormat};
 const MAX_LINES: u32 = 20;
 const WINDOW: Duration = Duration::from_secs(10);
 /// The crates that `velo-control` is assembled from, without their prefix `velo-`.
-const CONTROL_CRATES: [&str; 7] =
-    ["authority", "remote", "core", "serving", "upstream", "repositories", "endpoints"];
+const CONTROL_CRATES: [&str; 8] =
+    ["authority", "runtime", "origin_client", "core", "http_server", "upstream", "repositories", "endpoints"];
+/// The targets that configurations for releases up to 0.16.0 can contain, with their current names.
+const RENAMED_TARGETS: [(&str, &str); 8] = [
+    ("velo_control::remote", "velo_origin_client"),
+    ("velo_control::serving", "velo_http_server"),
+    ("velo_remote", "velo_origin_client"),
+    ("velo_serving", "velo_http_server"),
+    ("velo_proto", "velo_peers"),
+    ("velo_names", "velo_paxos"),
+    ("velo_client", "velo_context"),
+    ("velo_content", "velo_copy"),
+];
 
 /// Replaces the filter of the global logger.
 static SET_FILTER: OnceLock<Box<dyn Fn(EnvFilter) + Send + Sync>> = OnceLock::new();
@@ -84,6 +95,14 @@ pub(crate) fn filter(level: &str) -> Result<EnvFilter, ParseError> {
                 let module = format!("::{name}");
                 directives.push(format!("velo_{name}{}", rest.strip_prefix(&module).unwrap_or(rest)));
             }
+        }
+        for (old, new) in RENAMED_TARGETS {
+            directives.extend(
+                directive
+                    .strip_prefix(old)
+                    .filter(|rest| !rest.contains('{'))
+                    .map(|rest| format!("{new}{rest}")),
+            );
         }
         directives.push(directive.to_owned());
     }
@@ -211,8 +230,18 @@ mod tests {
             assert!(tracing::event_enabled!(target: "velo_core::names", Level::INFO));
             assert!(!tracing::event_enabled!(target: "velo_core::names", Level::DEBUG));
             assert!(tracing::event_enabled!(target: "velo_upstream::imports::list", Level::DEBUG));
-            assert!(tracing::event_enabled!(target: "velo_remote::read", Level::DEBUG));
+            assert!(tracing::event_enabled!(target: "velo_origin_client::read", Level::DEBUG));
             assert!(!tracing::event_enabled!(target: "velod", Level::INFO));
+        });
+    }
+
+    #[test]
+    fn the_targets_of_earlier_releases_select_the_renamed_crates() {
+        let filter = filter("warn,velo_names=debug,velo_serving::guard=info").expect("a valid filter");
+        tracing::subscriber::with_default(Registry::default().with(filter), || {
+            assert!(tracing::event_enabled!(target: "velo_paxos::replica", Level::DEBUG));
+            assert!(tracing::event_enabled!(target: "velo_http_server::guard", Level::INFO));
+            assert!(!tracing::event_enabled!(target: "velo_http_server::content", Level::INFO));
         });
     }
 

@@ -43,10 +43,10 @@ python_client() {
   home=$(tests/tools/python "client${VELO_FULL:+-full}" -r $requirements.txt ${VELO_FULL:+-r $requirements-full.txt}) ||
     { skip "the Python package: the packages of $requirements.txt cannot be installed"; return 0; }
   export PATH=$home/bin:$PATH RUFF_NO_CACHE=true
-  ruff check --quiet --config control/python/pyproject.toml --ignore D benches/src control/env/src &&
-    ruff format --quiet --check --config control/python/pyproject.toml benches/src control/env/src &&
+  ruff check --quiet --config control/python/pyproject.toml --ignore D benches/src control/commands/env/src &&
+    ruff format --quiet --check --config control/python/pyproject.toml benches/src control/commands/env/src &&
     mypy --no-error-summary --strict --ignore-missing-imports --cache-dir "$home/mypy-scripts" \
-      benches/src/fabrics/engines.py benches/src/memory/weights.py control/env/src/python/extract.py || return
+      benches/src/fabrics/engines.py benches/src/memory/weights.py control/commands/env/src/python/extract.py || return
   cd control/python && ruff check --quiet . && ruff format --quiet --check . &&
     mypy --no-error-summary --cache-dir "$home/mypy-package" || return
   PYTHONPATH=. VELO_EXECUTABLE=$target/debug/velo timeout --kill-after=10 900 \

@@ -10,7 +10,7 @@ use std::time::Duration;
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use parking_lot::Mutex;
-use velo_proto::mirror::Checksum;
+use velo_peers::mirror::Checksum;
 
 /// Delay of each response of a slow server.
 const SLOW_DELAY: Duration = Duration::from_millis(300);

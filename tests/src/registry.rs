@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use serde_json::{Value, json};
-use velo_proto::mirror::Checksum;
+use velo_peers::mirror::Checksum;
 
 use crate::services::{Service, debian_program, http};
 use crate::{Node, Settings, has_program, skip, text};

@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use velo_object::NodeId;
-use velo_proto::membership::GossipKey;
+use velo_peers::membership::GossipKey;
 
 use super::Authority;
 

@@ -6,7 +6,7 @@ use rustls_pki_types::CertificateDer;
 use rustls_pki_types::pem::PemObject as _;
 use velo_config::Paths;
 use velo_object::NodeId;
-use velo_proto::signed::Signer;
+use velo_peers::signed::Signer;
 
 use crate::AuthorityError;
 

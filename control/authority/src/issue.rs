@@ -12,7 +12,7 @@ use rustls_pki_types::{CertificateDer, CertificateSigningRequestDer};
 use time::OffsetDateTime;
 use velo_config::Paths;
 use velo_object::NodeId;
-use velo_proto::signed::Signer;
+use velo_peers::signed::Signer;
 
 use super::{AuthorityError, files};
 

@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 
 use velo_config::Paths;
 use velo_object::{Failure, FailureCode, NodeId};
-use velo_proto::authority::AuthorityCopy;
+use velo_peers::authority::AuthorityCopy;
 use velo_socket::Member;
 use velo_socket::join::SEEDS_FILE;
 
@@ -29,7 +29,7 @@ pub use gossip_key::{is_rotation_due, next_epoch};
 pub use issue::{Authority, certificate_name, cluster_of, create_csr, pem, public_key, signed_by};
 pub use revocation::{MergeOutcome, RevocationList, Revocations, Revoked};
 pub use tokens::Tokens;
-pub use velo_proto::membership::CERTIFICATE_LIFETIME;
+pub use velo_peers::membership::CERTIFICATE_LIFETIME;
 
 /// A failed operation on the authority or an identity.
 #[derive(Debug, thiserror::Error)]

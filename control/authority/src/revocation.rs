@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 use velo_config::Paths;
 use velo_object::NodeId;
-use velo_proto::signed::{Signed, Statement};
+use velo_peers::signed::{Signed, Statement};
 
 use super::{AuthorityError, files};
 

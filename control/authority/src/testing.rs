@@ -1,6 +1,6 @@
 //! Keys for tests.
 
-use velo_proto::signed::Signer;
+use velo_peers::signed::Signer;
 
 /// A signer with a new key.
 pub fn signer() -> Signer {

@@ -14,7 +14,7 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use velo_config::Paths;
 use velo_object::NodeId;
-use velo_proto::authority::TokenShare;
+use velo_peers::authority::TokenShare;
 
 use super::{AuthorityError, files};
 

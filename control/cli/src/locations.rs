@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use velo_client::node::Node;
+use velo_context::node::Node;
 use velo_object::{BlobId, ObjectId, PIECE_BYTES, Tree};
 use velo_socket::{ErrorCode, Location};
 

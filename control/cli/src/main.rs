@@ -1,7 +1,7 @@
 //! `velo`: the one executable that users run, and the daemons that it starts.
 //!
 //! This file reads the command line, runs the command and turns its result into an exit status. Every command
-//! has a file of its own in `command`. The work on files is in the crate `velo-content`.
+//! has a file of its own in `command`. The work on files is in the crate `velo-copy`.
 #![forbid(unsafe_code)]
 
 mod command;
@@ -28,13 +28,13 @@ use clap::builder::TypedValueParser as _;
 use clap::error::ErrorKind;
 use clap::parser::ValueSource;
 use clap::{FromArgMatches as _, Parser};
-use velo_client::control::Control;
-use velo_client::exit::{self, Failure};
-use velo_client::global::{self, Global};
-use velo_client::login;
-use velo_client::node::Node;
-use velo_client::output::{self, Output};
-use velo_content::mount;
+use velo_context::control::Control;
+use velo_context::exit::{self, Failure};
+use velo_context::global::{self, Global};
+use velo_context::login;
+use velo_context::node::Node;
+use velo_context::output::{self, Output};
+use velo_copy::mount;
 
 use crate::command::Reach;
 

@@ -30,5 +30,5 @@ pub fn access_token() -> anyhow::Result<String> {
     let mut input = Vec::new();
     std::io::stdin().take(MAX_INPUT_BYTES).read_to_end(&mut input)?;
     let text = String::from_utf8_lossy(&input).into_owned();
-    Ok(velo_client::login::variable("VELO_ACCESS_TOKEN").filter(|_| input.is_empty()).unwrap_or(text))
+    Ok(velo_context::login::variable("VELO_ACCESS_TOKEN").filter(|_| input.is_empty()).unwrap_or(text))
 }

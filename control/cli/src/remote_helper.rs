@@ -7,8 +7,8 @@ use std::process::{Command, Stdio};
 
 use anyhow::Context;
 use velo_api::{RepositoryAction, RepositoryActionReply, RepositoryView};
-use velo_client::exit::{Failure, Reported};
-use velo_client::node::Node;
+use velo_context::exit::{Failure, Reported};
+use velo_context::node::Node;
 use velo_git::{HookNode, PARTIAL_CLONE_OPTIONS, RepositoryName, shell_quote};
 
 /// Variables that describe the client's repository. The server process must not inherit them.
@@ -114,7 +114,7 @@ fn run(service: &str, path: &Path) -> anyhow::Result<()> {
         .arg(service)
         .arg(path);
     let status = command.status().context("cannot run git: install the package `git`")?;
-    if status.success() { Ok(()) } else { Err(Reported(velo_client::exit::FAILED).into()) }
+    if status.success() { Ok(()) } else { Err(Reported(velo_context::exit::FAILED).into()) }
 }
 
 /// Relays the remaining commands to Git's HTTP helper. Git repeats `connect`, which that helper does not know.
@@ -127,5 +127,5 @@ fn push_to_forge(remote: &str, url: &str) -> anyhow::Result<()> {
             line => input.write_all(&[&line[..], b"\n"].concat()),
         })
     });
-    if helper.wait()?.success() { Ok(()) } else { Err(Reported(velo_client::exit::FAILED).into()) }
+    if helper.wait()?.success() { Ok(()) } else { Err(Reported(velo_context::exit::FAILED).into()) }
 }

@@ -9,10 +9,10 @@ use anyhow::{Context as _, bail, ensure};
 use rustix::fs::{MemfdFlags, memfd_create};
 use velo_api::ceiling::{Ceiling, Usage, Workload};
 use velo_api::{PeerState, PeerView, SpeedTestReply, SpeedTestRequest};
-use velo_client::control::Control;
-use velo_client::exit::Failure;
-use velo_client::interrupt::Interrupt;
-use velo_client::node::Node;
+use velo_context::control::Control;
+use velo_context::exit::Failure;
+use velo_context::interrupt::Interrupt;
+use velo_context::node::Node;
 use velo_object::{BlobId, NodeId, ObjectId, ObjectKind};
 use velo_socket::{Client, JobState, Pull, Response};
 

@@ -9,10 +9,10 @@ use anyhow::{Context, bail};
 use rustix::process::{Pid, Signal, kill_process};
 use serde::Deserialize;
 use velo_api::ControlJson;
-use velo_client::exit::{FAILED, Failure, Reported};
-use velo_client::interrupt::Interrupt;
-use velo_client::node::Node;
 use velo_config::run_file;
+use velo_context::exit::{FAILED, Failure, Reported};
+use velo_context::interrupt::Interrupt;
+use velo_context::node::Node;
 use velo_pacing::Backoff;
 
 /// Initial restart delay. It doubles with each crash that follows soon.

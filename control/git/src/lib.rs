@@ -1,7 +1,7 @@
 //! Operations on the Git repositories that Velo replicates.
 //!
 //! Commands run the real `git` ([`Git`]), in a clean environment and with bounded output. The formats of the
-//! log come from [`velo_proto::repository`]. velo-control decides when to call these operations.
+//! log come from [`velo_peers::repository`]. velo-control decides when to call these operations.
 #![forbid(unsafe_code)]
 
 mod apply;
@@ -46,4 +46,4 @@ pub use receive::{TransactionObserver, receive};
 pub use refs::{encode_hook_input, is_reserved, symbolic_refs, with_symbolic};
 pub use remote::{RemoteRefs, RemoteUrl, move_credentials, store_credentials};
 pub use smart_http::{common_capabilities, ls_refs_request, parse_listing};
-pub use velo_proto::repository::*;
+pub use velo_peers::repository::*;

@@ -17,7 +17,7 @@ from .trees import Entry, Tree
 
 Info = Dict[str, Any]
 
-# The rule of `velo_proto::refs::is_internal`.
+# The rule of `velo_peers::refs::is_internal`.
 _INTERNAL = re.compile("deltas/|repositories/|profiles/[0-9a-f]{64}$")
 
 

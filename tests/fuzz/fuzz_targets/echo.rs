@@ -3,8 +3,8 @@
 
 use std::sync::LazyLock;
 
-use velo_proto::membership::{Echo, EchoKind, GossipKey, Keyring};
-use velo_proto::signed::Signer;
+use velo_peers::membership::{Echo, EchoKind, GossipKey, Keyring};
+use velo_peers::signed::Signer;
 
 const KEY: [u8; 32] = [1; 32];
 

@@ -2,7 +2,7 @@
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
-use velo_proto::repository::{FetchRequest, Refs, Snapshot, Update};
+use velo_peers::repository::{FetchRequest, Refs, Snapshot, Update};
 
 fuzz_target!(|bytes: &[u8]| {
     if let Some(request) = FetchRequest::parse(bytes) {

@@ -1,7 +1,7 @@
 //! The parsers for container registries never panic, and accept no text that changes the meaning of a URL.
 #![no_main]
 
-use velo_proto::oci::{Challenge, ImageUrl, Route};
+use velo_peers::oci::{Challenge, ImageUrl, Route};
 
 libfuzzer_sys::fuzz_target!(|text: &str| {
     let _ = Challenge::parse_bearer(&format!("Bearer {text}"));

@@ -1,7 +1,7 @@
 //! Parses prefixes and secrets of access tokens. A token must not reach more through a prefix that it hands on.
 #![no_main]
 
-use velo_proto::access::{Scope, Secret};
+use velo_peers::access::{Scope, Secret};
 
 libfuzzer_sys::fuzz_target!(|text: &str| {
     assert!(Secret::find(&Secret::redact(text)).is_none());

@@ -11,8 +11,8 @@ use rand::rngs::StdRng;
 use rand::seq::index::sample;
 use rand::{RngExt as _, SeedableRng as _};
 use velo_object::{BlobId, NodeId};
-use velo_proto::directory::{Delivery, Directory, Indexer, Key, Lookup, Refusal, TableCounts};
-use velo_proto::signed::{Signed, Signer};
+use velo_peers::directory::{Delivery, Directory, Indexer, Key, Lookup, Refusal, TableCounts};
+use velo_peers::signed::{Signed, Signer};
 
 use super::members::signer;
 use super::queue::Queue;

@@ -9,11 +9,11 @@ use parking_lot::Mutex;
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 use velo_object::NodeId;
-use velo_proto::membership::{
+use velo_peers::membership::{
     CheckedMember, GossipCounts, GossipEvent, GossipKey, GossipOptions, Keyring, Liveness, Machine,
     MemberRecord, Reconnector, Roster, RosterEntry,
 };
-use velo_proto::signed::Signer;
+use velo_peers::signed::Signer;
 
 use super::queue::Queue;
 
@@ -376,7 +376,7 @@ impl World {
 }
 
 impl Member {
-    fn record(&self) -> velo_proto::signed::Signed {
+    fn record(&self) -> velo_peers::signed::Signed {
         self.signer.sign(&MemberRecord {
             cluster: CLUSTER,
             version: 1,

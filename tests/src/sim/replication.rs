@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 use velo_object::{BlobId, NodeId, ObjectId, ObjectKind};
-use velo_proto::replication::{Candidate, CopyRequirement, CopyState, Keeper, Policies, Reconciler, Step};
+use velo_peers::replication::{Candidate, CopyRequirement, CopyState, Keeper, Policies, Reconciler, Step};
 
 use super::members::signer;
 use super::queue::Queue;

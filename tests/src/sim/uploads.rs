@@ -10,8 +10,8 @@ use std::sync::Arc;
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 use velo_object::{BlobId, NodeId, SizedBlob};
-use velo_proto::refs::RefName;
-use velo_proto::uploads::{
+use velo_peers::refs::RefName;
+use velo_peers::uploads::{
     Attributes, Body, Hashed, Journals, KeyState, Record, Reservation, Reservations, Timestamp, Version,
     coordinator,
 };

@@ -242,16 +242,18 @@ fn serve(mut tcp: TcpStream, overview: &Overview) -> std::io::Result<()> {
     lines.map_while(Result::ok).take_while(|line| !line.is_empty()).for_each(drop);
     let encoded;
     let (kind, body) = match first.split(' ').nth(1) {
-        Some("/") => ("text/html", include_str!("../../../control/daemon/src/http/page/index.html")),
-        Some("/page.css") => ("text/css", include_str!("../../../control/daemon/src/http/page/page.css")),
+        Some("/") => ("text/html", include_str!("../../../control/service/daemon/src/http/page/index.html")),
+        Some("/page.css") => {
+            ("text/css", include_str!("../../../control/service/daemon/src/http/page/page.css"))
+        }
         Some("/page.js") => {
-            ("text/javascript", include_str!("../../../control/daemon/src/http/page/page.js"))
+            ("text/javascript", include_str!("../../../control/service/daemon/src/http/page/page.js"))
         }
         Some("/cluster.js") => {
-            ("text/javascript", include_str!("../../../control/daemon/src/http/page/cluster.js"))
+            ("text/javascript", include_str!("../../../control/service/daemon/src/http/page/cluster.js"))
         }
         Some("/names.js") => {
-            ("text/javascript", include_str!("../../../control/daemon/src/http/page/names.js"))
+            ("text/javascript", include_str!("../../../control/service/daemon/src/http/page/names.js"))
         }
         Some(path) if path.starts_with("/v1/overview") => {
             let mut overview = overview.clone();

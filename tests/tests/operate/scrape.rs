@@ -3,8 +3,8 @@
 use std::time::Instant;
 
 use rcgen::{KeyPair, PKCS_ED25519};
-use velo_proto::membership::MemberRecord;
-use velo_proto::signed::Signer;
+use velo_peers::membership::MemberRecord;
+use velo_peers::signed::Signer;
 use velo_tests::content::many_files;
 use velo_tests::{Node, Settings, services};
 

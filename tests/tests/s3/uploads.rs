@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, Signal, kill_process};
 use velo_object::BlobId;
-use velo_proto::uploads::coordinator;
+use velo_peers::uploads::coordinator;
 use velo_socket::{Request, Response};
 use velo_tests::bucket::{self, get, put};
 use velo_tests::content::{assert_same, many_files};

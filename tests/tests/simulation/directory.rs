@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use velo_object::{BlobId, NodeId};
-use velo_proto::directory::{Directory, Indexer, Key};
+use velo_peers::directory::{Directory, Indexer, Key};
 use velo_swarm::{Candidate, neighbours};
 use velo_tests::full;
 use velo_tests::sim::directory::{Results, Scenario, run};

@@ -6,7 +6,7 @@ use std::time::Duration;
 use foca::{Codec as _, Header, Incarnation, Member, Message, PostcardCodec, State};
 use serde::{Deserialize, Serialize};
 use velo_object::NodeId;
-use velo_proto::membership::{Liveness, MAX_MEMBERS, MAX_PACKET_BYTES, Sealer};
+use velo_peers::membership::{Liveness, MAX_MEMBERS, MAX_PACKET_BYTES, Sealer};
 use velo_tests::full;
 use velo_tests::sim::members::{Scenario, World, death, frozen, keyring, partition};
 
@@ -88,7 +88,7 @@ struct Liar {
     me: Peer,
     to: Peer,
     sealer: Sealer,
-    keyring: velo_proto::membership::Keyring,
+    keyring: velo_peers::membership::Keyring,
     invented: u64,
 }
 

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use velo_proto::replication::{CopyRequirement, STARTUP_GRACE};
+use velo_peers::replication::{CopyRequirement, STARTUP_GRACE};
 use velo_tests::full;
 use velo_tests::sim::replication::{Copies, Scenario, World, disk_and_zone};
 

@@ -14,10 +14,10 @@ fn source_folders() -> Vec<PathBuf> {
     // Cargo and tests/run start a test in the folder of its crate.
     let root = Path::new("..");
     let children = |name| root.join(name).read_dir().unwrap().map(|entry| entry.unwrap().path());
-    let crates =
-        children("control").chain(children("dataplane")).chain([root.join("config"), root.join("simd")]);
+    let groups = ["control", "control/protocol", "control/service", "control/commands", "dataplane"];
+    let crates = groups.into_iter().flat_map(children).chain([root.join("config"), root.join("simd")]);
     let folders: Vec<_> = crates.map(|path| path.join("src")).filter(|path| path.is_dir()).collect();
-    assert!(folders.len() > 15, "crates are missing: {folders:?}");
+    assert!(folders.len() > 30, "crates are missing: {folders:?}");
     folders
 }
 

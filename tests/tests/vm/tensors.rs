@@ -1,7 +1,7 @@
 //! Deltas between safetensors files: shards, chains, reports, and the release of old deltas.
 
 use serde_json::{Value, json};
-use velo_proto::versions::RETAINED_STEPS;
+use velo_peers::versions::RETAINED_STEPS;
 use velo_tests::content::{assert_same, same_file};
 use velo_tests::safetensors::{Tensor, write};
 

@@ -6,10 +6,10 @@ use std::time::Duration;
 
 use serde_json::json;
 use velo_api::ceiling::{Ceiling, LINKS_GBIT_PER_S};
-use velo_client::interrupt::Interrupt;
-use velo_client::node::Node;
-use velo_client::output;
 use velo_config::{Bytes, Fabric};
+use velo_context::interrupt::Interrupt;
+use velo_context::node::Node;
+use velo_context::output;
 
 use crate::speed_test::{SpeedTest, Throughput};
 

@@ -11,10 +11,10 @@ use velo_api::{
     AuthorityReply, AuthorityRequest, PeerView, RevokeReply, RevokeRequest, TokenReply, TokenRequest,
 };
 use velo_authority::AuthorityError;
-use velo_client::exit::Failure;
-use velo_client::node::Node;
-use velo_client::output;
 use velo_config::HostPort;
+use velo_context::exit::Failure;
+use velo_context::node::Node;
+use velo_context::output;
 use velo_socket::Member;
 use velo_socket::join::Token;
 

@@ -3,7 +3,7 @@
 use std::io::Write;
 
 use clap::CommandFactory;
-use velo_client::node::Node;
+use velo_context::node::Node;
 
 /// Print the completion script for a shell
 #[derive(Debug, clap::Args)]

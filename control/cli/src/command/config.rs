@@ -3,9 +3,9 @@
 use std::path::{Path, PathBuf};
 
 use serde_json::json;
-use velo_client::exit::Failure;
-use velo_client::node::Node;
-use velo_client::output;
+use velo_context::exit::Failure;
+use velo_context::node::Node;
+use velo_context::output;
 
 use crate::settings::{Setting, Settings};
 

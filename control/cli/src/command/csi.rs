@@ -8,8 +8,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context as _;
-use velo_client::interrupt::Interrupt;
-use velo_client::node::Node;
+use velo_context::interrupt::Interrupt;
+use velo_context::node::Node;
 use velo_csi::{Driver, NAME, PERSISTENT_NAME};
 use velo_kubernetes::volumes::processes::{self, Launcher};
 use velo_kubernetes::volumes::records::Records;

@@ -2,7 +2,7 @@
 
 use anyhow::Context;
 use rustix::process::{Pid, Signal};
-use velo_client::node::Node;
+use velo_context::node::Node;
 
 use crate::settings::{Role, watch};
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use serde_json::json;
 use velo_api::{AccessTokenView, Grant, Right};
-use velo_client::node::Node;
+use velo_context::node::Node;
 
 use super::token;
 

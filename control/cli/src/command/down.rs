@@ -9,8 +9,8 @@ use nix::sys::socket::{getsockopt, sockopt};
 use rustix::io::Errno;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::json;
-use velo_client::interrupt::Interrupt;
-use velo_client::node::Node;
+use velo_context::interrupt::Interrupt;
+use velo_context::node::Node;
 
 use crate::service;
 use crate::settings::Role;

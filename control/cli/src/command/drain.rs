@@ -5,11 +5,11 @@ use std::time::{Duration, Instant};
 use anyhow::Context as _;
 use serde_json::json;
 use velo_api::{Drain as Request, JobPhase, LiveSnapshot, Moved, Reason, StoredItem};
-use velo_client::control::Control;
-use velo_client::exit::FAILED;
-use velo_client::interrupt::Interrupt;
-use velo_client::node::Node;
-use velo_client::output;
+use velo_context::control::Control;
+use velo_context::exit::FAILED;
+use velo_context::interrupt::Interrupt;
+use velo_context::node::Node;
+use velo_context::output;
 
 /// Number of consecutive samples without traffic after which the node is idle. Samples are two seconds apart.
 const IDLE_SAMPLES: u32 = 2;

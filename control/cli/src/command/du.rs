@@ -3,8 +3,8 @@
 use serde::Serialize;
 use serde_json::json;
 use velo_api::{DiskUsage, MemberUsage, NameUsage, Reason, StoredItem};
-use velo_client::node::Node;
-use velo_client::output;
+use velo_context::node::Node;
+use velo_context::output;
 
 /// Number of rows that a table has without `--long`.
 const MAX_ROWS: usize = 40;

@@ -6,11 +6,11 @@ use std::time::{Duration, Instant};
 use anyhow::Result;
 use serde_json::json;
 use velo_api::RefView;
-use velo_client::interrupt::Interrupt;
-use velo_client::node::Node;
-use velo_client::output::{self, count};
+use velo_context::interrupt::Interrupt;
+use velo_context::node::Node;
+use velo_context::output::{self, count};
 use velo_env::{Cluster, Options, Project, Summary};
-use velo_proto::refs::{ENVIRONMENTS, is_package};
+use velo_peers::refs::{ENVIRONMENTS, is_package};
 
 use crate::environments::{NodeCluster, PoolOption};
 

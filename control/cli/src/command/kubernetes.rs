@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use velo_client::interrupt::Interrupt;
-use velo_client::node::Node;
+use velo_context::interrupt::Interrupt;
+use velo_context::node::Node;
 use velo_kubernetes::api::Api;
 use velo_kubernetes::authority::Authority;
 use velo_kubernetes::host::Host;

@@ -5,9 +5,9 @@ use std::path::PathBuf;
 use anyhow::Context as _;
 use serde_json::json;
 use velo_api::{AccessTokenView, Server};
-use velo_client::control::Control;
-use velo_client::node::Node;
-use velo_client::{login, output};
+use velo_context::control::Control;
+use velo_context::node::Node;
+use velo_context::{login, output};
 
 use super::token::format_rights;
 

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use anyhow::Context;
-use velo_client::node::Node;
+use velo_context::node::Node;
 
 use crate::{help, reference};
 

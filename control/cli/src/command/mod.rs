@@ -40,7 +40,7 @@ mod vm;
 mod warm;
 mod whereis;
 
-use velo_client::node::Node;
+use velo_context::node::Node;
 
 use crate::demo;
 use crate::doctor;

@@ -6,18 +6,18 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use serde::Serialize;
-use velo_client::exit::Failure;
-use velo_client::interrupt::Interrupt;
-use velo_client::job::{self, Limits};
-use velo_client::node::Node;
-use velo_client::output;
-use velo_client::progress::Progress;
-use velo_content::get::{self, import, naming};
-use velo_content::imported;
-use velo_content::mount::standby::{self, Standby};
-use velo_content::mount::url::UrlFiles;
-use velo_content::mount::{ControlClient, background, blobs_of, fetch_sized_blob};
-use velo_content::readers;
+use velo_context::exit::Failure;
+use velo_context::interrupt::Interrupt;
+use velo_context::job::{self, Limits};
+use velo_context::node::Node;
+use velo_context::output;
+use velo_context::progress::Progress;
+use velo_copy::get::{self, import, naming};
+use velo_copy::imported;
+use velo_copy::mount::standby::{self, Standby};
+use velo_copy::mount::url::UrlFiles;
+use velo_copy::mount::{ControlClient, background, blobs_of, fetch_sized_blob};
+use velo_copy::readers;
 use velo_mount::{FetchOptions, Mounted, Options, RemoteFiles as _, Subject};
 use velo_object::{ObjectId, ObjectKind};
 use velo_pacing::Backoff;
@@ -156,7 +156,7 @@ impl Mount {
 
     /// Runs as the standby: takes over the mount if the parent process is killed.
     fn take_over(&self, node: &Node) -> anyhow::Result<()> {
-        velo_content::mount::start_logging(node)?;
+        velo_copy::mount::start_logging(node)?;
         let Some(handover) = standby::wait(&self.dir)? else { return Ok(()) };
         let interrupt = Interrupt::catch()?;
         interrupt.catch_hangup()?;
@@ -250,7 +250,7 @@ impl Mount {
         };
         let options = self.options(&mut velod, id)?;
         drop(progress);
-        velo_content::mount::start_logging(node)?;
+        velo_copy::mount::start_logging(node)?;
         let (socket, store) = (node.paths().socket(), node.paths().store_dir());
         let control = Arc::new(ControlClient::new(node, id));
         let mounted = velo_mount::mount(&self.dir, subject, (&socket, &store), control, &options)?;

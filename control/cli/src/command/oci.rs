@@ -7,9 +7,9 @@ use std::path::{Path, PathBuf};
 use anyhow::Context as _;
 use serde_json::json;
 use velo_api::ControlJson;
-use velo_client::exit::Failure;
-use velo_client::node::Node;
-use velo_proto::oci::{canonical_registry, is_registry};
+use velo_context::exit::Failure;
+use velo_context::node::Node;
+use velo_peers::oci::{canonical_registry, is_registry};
 
 use crate::oci::change::{Change, Registry};
 use crate::oci::{containerd, docker, podman};

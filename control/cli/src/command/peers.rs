@@ -2,8 +2,8 @@
 
 use serde_json::json;
 use velo_api::PeerView;
-use velo_client::node::Node;
-use velo_client::output;
+use velo_context::node::Node;
+use velo_context::output;
 
 use super::stat::short_node_id;
 

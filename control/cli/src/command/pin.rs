@@ -1,12 +1,12 @@
 //! `velo pin` and `velo unpin`: whether content may be evicted here.
 
 use serde_json::json;
-use velo_client::interrupt::Interrupt;
-use velo_client::job::{self, Limits};
-use velo_client::node::Node;
-use velo_client::progress::Progress;
-use velo_content::get;
-use velo_content::vm;
+use velo_context::interrupt::Interrupt;
+use velo_context::job::{self, Limits};
+use velo_context::node::Node;
+use velo_context::progress::Progress;
+use velo_copy::get;
+use velo_copy::vm;
 use velo_socket::Priority;
 
 /// Protect content on this node from eviction, and fetch it first if it is missing

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use anyhow::Context;
 use serde_json::json;
-use velo_client::interrupt::Interrupt;
-use velo_client::node::Node;
+use velo_context::interrupt::Interrupt;
+use velo_context::node::Node;
 
 /// Record where velod spends its CPU time, and write a flame graph (SVG)
 ///

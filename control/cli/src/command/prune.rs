@@ -3,10 +3,10 @@
 use std::collections::BTreeSet;
 
 use velo_api::{Left, PruneRequest, Pruned};
-use velo_client::node::Node;
-use velo_client::output;
-use velo_content::get;
-use velo_content::vm;
+use velo_context::node::Node;
+use velo_context::output;
+use velo_copy::get;
+use velo_copy::vm;
 
 use super::du::{Success, format_items};
 

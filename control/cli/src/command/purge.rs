@@ -6,10 +6,10 @@ use std::time::{Duration, Instant};
 
 use serde_json::json;
 use velo_api::{PurgeNode, PurgeReply, PurgeRequest, PurgeState, PurgeView};
-use velo_client::control::Control;
-use velo_client::exit::{self, Failure};
-use velo_client::node::Node;
-use velo_client::output;
+use velo_context::control::Control;
+use velo_context::exit::{self, Failure};
+use velo_context::node::Node;
+use velo_context::output;
 
 use super::du::{Success, short_table};
 

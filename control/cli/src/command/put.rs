@@ -9,17 +9,17 @@ use velo_api::{
     AccessTokenView, OriginPut, OriginPutReply, PeerState, PeerView, RefPut, RefView, ReplicationPut,
     ReplicationView, Right, Scope, StatusView,
 };
-use velo_client::control::{Control, encode_path};
-use velo_client::exit::{self, Failure};
-use velo_client::interrupt::Interrupt;
-use velo_client::job::Limits;
-use velo_client::node::Node;
-use velo_client::output;
-use velo_client::progress::Progress;
-use velo_content::put;
-use velo_content::readers;
-use velo_content::vm;
-use velo_proto::refs::{RefName, is_internal, is_package};
+use velo_context::control::{Control, encode_path};
+use velo_context::exit::{self, Failure};
+use velo_context::interrupt::Interrupt;
+use velo_context::job::Limits;
+use velo_context::node::Node;
+use velo_context::output;
+use velo_context::progress::Progress;
+use velo_copy::put;
+use velo_copy::readers;
+use velo_copy::vm;
+use velo_peers::refs::{RefName, is_internal, is_package};
 use velo_socket::Priority;
 
 use super::replicate::Wait;

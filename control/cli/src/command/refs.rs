@@ -4,11 +4,11 @@ mod versions;
 
 use serde_json::json;
 use velo_api::{HistoryView, NameConflicts, RefLoserView, RefPut, RefView, VoterView};
-use velo_client::control::{Control, encode_path};
-use velo_client::exit::{self, Failure};
-use velo_client::node::{Node, suggest_names};
-use velo_client::output;
-use velo_proto::refs::is_internal;
+use velo_context::control::{Control, encode_path};
+use velo_context::exit::{self, Failure};
+use velo_context::node::{Node, suggest_names};
+use velo_context::output;
+use velo_peers::refs::is_internal;
 
 use super::stat::short_node_id;
 

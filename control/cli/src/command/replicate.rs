@@ -9,14 +9,14 @@ use std::time::Duration;
 
 use serde_json::json;
 use velo_api::{PeerState, PeerView, RefView, ReplicationPut, ReplicationView, RolloutTargets};
-use velo_client::control::{Control, encode_path};
-use velo_client::exit::{self, Failure};
-use velo_client::interrupt::Interrupt;
-use velo_client::node::Node;
-use velo_client::output;
-use velo_client::progress::Progress;
-use velo_proto::refs::is_internal;
-use velo_proto::replication::rollout::Placement;
+use velo_context::control::{Control, encode_path};
+use velo_context::exit::{self, Failure};
+use velo_context::interrupt::Interrupt;
+use velo_context::node::Node;
+use velo_context::output;
+use velo_context::progress::Progress;
+use velo_peers::refs::is_internal;
+use velo_peers::replication::rollout::Placement;
 
 pub(super) use self::wait::Wait;
 use super::refs;

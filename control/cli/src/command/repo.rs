@@ -12,10 +12,10 @@ use std::path::PathBuf;
 use anyhow::Context;
 use serde_json::json;
 use velo_api::{FollowView, RepositoryAction, RepositoryActionReply, RepositoryCopyView, RepositoryView};
-use velo_client::control::{Control, encode_path};
-use velo_client::exit::Failure;
-use velo_client::node::Node;
-use velo_client::output;
+use velo_context::control::{Control, encode_path};
+use velo_context::exit::Failure;
+use velo_context::node::Node;
+use velo_context::output;
 use velo_git::{
     Acknowledgement, Git, HookNode, ObjectIndex, ObjectLocation, Oid, RepositoryName, Watcher, install_hook,
     remove_hook,

@@ -4,15 +4,15 @@ use std::time::Duration;
 
 use serde_json::json;
 use velo_api::{Holder, Holders};
-use velo_client::control::Control;
-use velo_client::exit::Failure;
-use velo_client::interrupt::Interrupt;
-use velo_client::job::Limits;
-use velo_client::node::Node;
-use velo_client::output;
-use velo_content::get;
-use velo_content::get::remote::Download;
-use velo_content::vm;
+use velo_context::control::Control;
+use velo_context::exit::Failure;
+use velo_context::interrupt::Interrupt;
+use velo_context::job::Limits;
+use velo_context::node::Node;
+use velo_context::output;
+use velo_copy::get;
+use velo_copy::get::remote::Download;
+use velo_copy::vm;
 use velo_object::{BlobId, ObjectId, ObjectKind, Tree};
 use velo_socket::{BlobStat, Location, Priority};
 

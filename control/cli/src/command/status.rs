@@ -4,10 +4,10 @@ use std::collections::{HashMap, HashSet};
 
 use serde_json::json;
 use velo_api::{JobPhase, JobView, PeerView, RefView, SessionView, Severity, StatusView};
-use velo_client::control::Control;
-use velo_client::node::Node;
-use velo_client::output;
-use velo_proto::refs::is_internal;
+use velo_context::control::Control;
+use velo_context::node::Node;
+use velo_context::output;
+use velo_peers::refs::is_internal;
 
 use super::stat::short_node_id;
 use crate::settings::Settings;

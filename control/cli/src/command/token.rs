@@ -7,10 +7,10 @@ use serde_json::json;
 use velo_api::{
     AccessTokenRequest, AccessTokenView, CreatedToken, Grant, RevokedToken, Right, Scope, Validity,
 };
-use velo_client::control::{Control, encode_path};
-use velo_client::node::Node;
-use velo_client::output;
-use velo_proto::access::Secret;
+use velo_context::control::{Control, encode_path};
+use velo_context::node::Node;
+use velo_context::output;
+use velo_peers::access::Secret;
 
 /// Manage the access tokens of clients. `velo cluster token` admits nodes instead
 #[derive(Debug, clap::Subcommand)]
@@ -87,7 +87,7 @@ impl Token {
         let control = || node.control();
         match self {
             Self::Keys => {
-                let token = velo_client::login::parse_token(&crate::prompt::access_token()?)?;
+                let token = velo_context::login::parse_token(&crate::prompt::access_token()?)?;
                 let secret = Secret::find(&token).context("this is no access token")?;
                 let (access_key, secret_key) = (secret.id().access_key(), secret.verifier().s3_secret_key());
                 let result = json!({ "ok": true, "s3_access_key": access_key, "s3_secret_key": secret_key });

@@ -6,8 +6,8 @@ use std::io::{BufRead as _, IsTerminal as _};
 use anyhow::bail;
 use serde_json::json;
 use velo_api::{TokenReply, TokenRequest};
-use velo_client::interrupt::Interrupt;
-use velo_client::node::Node;
+use velo_context::interrupt::Interrupt;
+use velo_context::node::Node;
 use velo_socket::Client;
 
 use crate::service;

@@ -3,10 +3,10 @@
 use velo_api::{
     JobPhase, JobView, PeerState, PeerView, ReplicationView, RepositoryView, Severity, StatusView,
 };
-use velo_client::control::{Control, encode_path};
-use velo_client::exit::Failure;
-use velo_client::node::Node;
-use velo_client::output;
+use velo_context::control::{Control, encode_path};
+use velo_context::exit::Failure;
+use velo_context::node::Node;
+use velo_context::output;
 use velo_object::compat::Release;
 
 use crate::doctor::{self, Finding, Verdict};

@@ -5,13 +5,13 @@ use std::time::{Duration, Instant};
 
 use serde::Serialize;
 use serde_json::json;
-use velo_client::exit::INTEGRITY;
-use velo_client::interrupt::Interrupt;
-use velo_client::job;
-use velo_client::node::Node;
-use velo_client::output;
-use velo_client::progress::Progress;
-use velo_content::get;
+use velo_context::exit::INTEGRITY;
+use velo_context::interrupt::Interrupt;
+use velo_context::job;
+use velo_context::node::Node;
+use velo_context::output;
+use velo_context::progress::Progress;
+use velo_copy::get;
 use velo_object::{BlobId, ObjectKind};
 use velo_socket::{ErrorCode, Location};
 

@@ -6,12 +6,12 @@ use std::time::{Duration, Instant};
 use indicatif::{MultiProgress, ProgressBar, ProgressDrawTarget, ProgressStyle};
 use serde::Serialize;
 use velo_api::{JobPhase, WarmNode, WarmRequest, WarmView};
-use velo_client::control::Control;
-use velo_client::exit::{DONE, FAILED, Failure, status};
-use velo_client::interrupt::Interrupt;
-use velo_client::node::Node;
-use velo_client::output;
-use velo_content::get::import;
+use velo_context::control::Control;
+use velo_context::exit::{DONE, FAILED, Failure, status};
+use velo_context::interrupt::Interrupt;
+use velo_context::node::Node;
+use velo_context::output;
+use velo_copy::get::import;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Interval between progress lines without a terminal.

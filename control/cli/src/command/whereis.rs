@@ -1,9 +1,9 @@
 //! `velo where`: looks up an id in each tier.
 
 use velo_api::{TierState, TierView, TiersView};
-use velo_client::exit::NOT_FOUND;
-use velo_client::node::Node;
-use velo_client::output;
+use velo_context::exit::NOT_FOUND;
+use velo_context::node::Node;
+use velo_context::output;
 
 /// Show where `velo get` would find some content: this host, the shared cache, other nodes, the origin
 ///

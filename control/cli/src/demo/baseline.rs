@@ -7,7 +7,7 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail};
-use velo_client::interrupt::Interrupt;
+use velo_context::interrupt::Interrupt;
 
 const MAX_WRITE_BYTES: u64 = 256 << 20;
 const MAX_WRITE_TIME: Duration = Duration::from_secs(5);

@@ -8,7 +8,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
 use anyhow::Context;
-use velo_client::interrupt::Interrupt;
+use velo_context::interrupt::Interrupt;
 
 const MAX_DIFFERENCES: usize = 20;
 

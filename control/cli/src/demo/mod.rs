@@ -14,10 +14,10 @@ use compare::{Comparison, compare};
 use fleet::Fleet;
 use serde_json::{Value, json};
 use source::{Size, Source, measure};
-use velo_client::exit::FAILED;
-use velo_client::interrupt::Interrupt;
-use velo_client::node::Node;
-use velo_client::output::{self, Output};
+use velo_context::exit::FAILED;
+use velo_context::interrupt::Interrupt;
+use velo_context::node::Node;
+use velo_context::output::{self, Output};
 
 /// Content bytes that a node's velod has sent.
 const SENT_BYTES_COUNTER: &str = "fabric_sent_bytes_total";

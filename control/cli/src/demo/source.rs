@@ -7,8 +7,8 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use anyhow::Context;
-use velo_client::interrupt::Interrupt;
-use velo_client::output::Output;
+use velo_context::interrupt::Interrupt;
+use velo_context::output::Output;
 
 const MAX_TOOLCHAIN_BYTES: u64 = 2_000_000_000;
 /// Sizes of the generated large files.

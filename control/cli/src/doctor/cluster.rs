@@ -5,8 +5,8 @@ use std::net::{SocketAddr, TcpStream};
 use std::time::Duration;
 
 use velo_api::{ClocksView, PeerState, PeerView, Severity, StatusView, TierState, TierView, TiersView};
-use velo_client::node::Node;
-use velo_client::output;
+use velo_context::node::Node;
+use velo_context::output;
 use velo_object::{BlobId, ObjectId, ObjectKind};
 
 use super::{Finding, Verdict};

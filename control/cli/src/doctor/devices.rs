@@ -2,9 +2,9 @@
 
 use std::net::IpAddr;
 
-use velo_client::node::Node;
-use velo_client::output;
 use velo_config::Fabric;
+use velo_context::node::Node;
+use velo_context::output;
 use velod::host::{Device, DpdkError, HostInterface, Sharing, XdpSupport, reports_lost_writes, xdp_outlook};
 
 use super::{Finding, Verdict};

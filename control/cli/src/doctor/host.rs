@@ -5,9 +5,9 @@ use std::io::ErrorKind;
 use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
 
-use velo_client::node::Node;
-use velo_client::output;
 use velo_config::{Fabric, Poll};
+use velo_context::node::Node;
+use velo_context::output;
 
 use super::{Finding, Verdict};
 use crate::settings::Settings;

@@ -8,9 +8,9 @@ mod rdma;
 
 use serde::Serialize;
 use serde_json::json;
-use velo_client::exit::{FAILED, WARNED};
-use velo_client::node::Node;
-use velo_client::output::{self, Output};
+use velo_context::exit::{FAILED, WARNED};
+use velo_context::node::Node;
+use velo_context::output::{self, Output};
 
 use crate::speed_test::SpeedTest;
 

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use velo_api::{NetworkPathView, NetworkView};
-use velo_client::node::Node;
-use velo_client::output;
+use velo_context::node::Node;
+use velo_context::output;
 
 use super::{Finding, Verdict};
 

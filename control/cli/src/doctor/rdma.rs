@@ -2,7 +2,7 @@
 
 use std::net::{IpAddr, SocketAddr};
 
-use velo_client::output;
+use velo_context::output;
 use velod::rdma::{Address, AddressKind, addresses, enabled_devices, select_route};
 
 use super::{Finding, Verdict};

@@ -7,8 +7,8 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use toml::{Table, Value};
-use velo_client::exit::Failure;
-use velo_client::output::Output;
+use velo_context::exit::Failure;
+use velo_context::output::Output;
 
 use super::change::{Change, Registry, list, parse_toml, read};
 

@@ -7,9 +7,9 @@ use std::path::Path;
 use std::process::Command;
 
 use anyhow::{Context as _, ensure};
-use velo_client::exit::Failure;
-use velo_client::node::Node;
 use velo_config::Config;
+use velo_context::exit::Failure;
+use velo_context::node::Node;
 
 const DEFAULT_DIR: &str = "/var/lib/velo";
 const CONFIG_FILE: &str = "/etc/velo/velo.toml";

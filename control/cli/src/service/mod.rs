@@ -10,8 +10,8 @@ use std::process::{Command, Stdio};
 
 use anyhow::{Context, bail};
 use serde::de::DeserializeOwned;
-use velo_client::exit::{FAILED, Failure, Reported};
-use velo_client::node::Node;
+use velo_context::exit::{FAILED, Failure, Reported};
+use velo_context::node::Node;
 
 use crate::supervise::Ready;
 

@@ -12,8 +12,8 @@ use std::path::PathBuf;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use velo_api::redact_url;
-use velo_client::node::Node;
 use velo_config::{Config, ConfigError, Entry, Location, Paths};
+use velo_context::node::Node;
 
 pub use watch::watch;
 

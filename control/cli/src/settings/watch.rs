@@ -8,8 +8,8 @@ use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
 use std::time::Duration;
 
 use velo_api::redact_urls_in;
-use velo_client::node::Node;
 use velo_config::{Config, Reload, is_reloadable};
+use velo_context::node::Node;
 
 use super::{Record, Role, Setting, Settings};
 

@@ -12,7 +12,7 @@ use velo_authority::identity::Identity;
 use velo_config::Paths;
 use velo_files::extents::data_ranges;
 use velo_object::{BlobId, Expected, ObjectId, ObjectKind, Pieces, Verified};
-use velo_proto::refs::RefState;
+use velo_peers::refs::RefState;
 use velo_store::{BlobFile, BlobStat, Store, StoreOptions};
 use velo_tests::repository::try_git;
 

@@ -125,7 +125,7 @@ impl Allowed<'_> {
         for (subject, value) in found.iter().filter(|(subject, _)| !self.0.contains_key(subject)) {
             // A node pins and names the logs of repositories by itself.
             let own = match subject {
-                Subject::Name(name) => name.starts_with(velo_proto::refs::REPOSITORIES),
+                Subject::Name(name) => name.starts_with(velo_peers::refs::REPOSITORIES),
                 other => matches!(other, Subject::Pin(_)),
             };
             if !own {

@@ -1,6 +1,6 @@
 //! Simulates a cold start: all nodes request one large file that only the origin has.
 //!
-//! The product's `velo_proto::drafts` hands out runs of pieces, relays their values and replaces failed readers.
+//! The product's `velo_peers::drafts` hands out runs of pieces, relays their values and replaces failed readers.
 //! velod's planner distributes the pieces between nodes.
 //!
 //! The origin serves ranges one at a time, in request order. Each node has its own uplink and downlink, as in

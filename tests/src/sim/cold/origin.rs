@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use rand::RngExt as _;
 use velo_object::PIECE_BYTES;
-use velo_proto::drafts::{Board, Capacity, Note, PieceRanges, RUN_PIECES, Reply, Report, Source};
-use velo_proto::readers::{READER_TIMEOUT, rank_readers};
+use velo_peers::drafts::{Board, Capacity, Note, PieceRanges, RUN_PIECES, Reply, Report, Source};
+use velo_peers::readers::{READER_TIMEOUT, rank_readers};
 
 use super::world::{Event, LATENCY_NS, World};
 

@@ -7,8 +7,8 @@ use std::time::{Duration, Instant};
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 use velo_object::{BlobId, NodeId, PIECE_BYTES, PieceSet};
-use velo_proto::drafts::{Board, Participant, Peers, Reply, Report};
-use velo_proto::readers::SpotCheckSampler;
+use velo_peers::drafts::{Board, Participant, Peers, Reply, Report};
+use velo_peers::readers::SpotCheckSampler;
 use velo_swarm::{BlobSpec, Failure, Known, Limits, Planner};
 
 use super::distribution::Transfer;

@@ -5,11 +5,11 @@ use std::time::Instant;
 
 use rand::RngExt as _;
 use velo_object::{BlobId, NodeId, ObjectId, ObjectKind};
-use velo_proto::directory::{Indexer, Key, Placement};
-use velo_proto::mapping::Mapping;
-use velo_proto::payloads::{SourceFile, Version};
-use velo_proto::refs::{Change, RefName, Step};
-use velo_proto::replication::{Candidate, CopyRequirement, VerifiedCopy, place};
+use velo_peers::directory::{Indexer, Key, Placement};
+use velo_peers::mapping::Mapping;
+use velo_peers::payloads::{SourceFile, Version};
+use velo_peers::refs::{Change, RefName, Step};
+use velo_peers::replication::{Candidate, CopyRequirement, VerifiedCopy, place};
 
 use super::CLUSTER;
 use super::node::{Node, State};

@@ -5,8 +5,8 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use velo_object::NodeId;
-use velo_proto::membership::{CheckedMember, GossipEvent, GossipKey, GossipOptions, Keyring, Machine};
-use velo_proto::signed::Signer;
+use velo_peers::membership::{CheckedMember, GossipEvent, GossipKey, GossipOptions, Keyring, Machine};
+use velo_peers::signed::Signer;
 
 use super::CLUSTER;
 use super::node::Node;

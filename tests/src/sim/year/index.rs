@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use velo_object::NodeId;
-use velo_proto::directory::{Announcement, Delivery, Directory, Indexer, Key, RENEW_INTERVAL};
+use velo_peers::directory::{Announcement, Delivery, Directory, Indexer, Key, RENEW_INTERVAL};
 
 use super::CLUSTER;
 use super::node::Node;

@@ -3,7 +3,7 @@
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 use velo_object::BlobId;
-use velo_proto::directory::{Indexer, Key, Placement};
+use velo_peers::directory::{Indexer, Key, Placement};
 
 use super::BEGIN_MS;
 use super::index::Index;

@@ -4,9 +4,9 @@ use std::collections::VecDeque;
 use std::net::SocketAddr;
 
 use velo_object::NodeId;
-use velo_proto::directory::Indexer;
-use velo_proto::membership::{CheckedMember, MemberRecord};
-use velo_proto::signed::Signer;
+use velo_peers::directory::Indexer;
+use velo_peers::membership::{CheckedMember, MemberRecord};
+use velo_peers::signed::Signer;
 
 use super::CLUSTER;
 use crate::sim::members::signer;

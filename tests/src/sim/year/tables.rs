@@ -4,13 +4,13 @@ use std::collections::{BTreeMap, HashSet};
 
 use velo_authority::{MergeOutcome, Revocations};
 use velo_object::NodeId;
-use velo_proto::mapping;
-use velo_proto::membership::{CheckedMember, Liveness, PeerState, Roster, RosterEntry};
-use velo_proto::messages::PAGE_NAMES;
-use velo_proto::refs::{CheckedRef, Refs};
-use velo_proto::replication::{CopyRequirement, Policies};
-use velo_proto::signed::Signed;
-use velo_proto::table::{CheckedRecord, Page, Repair};
+use velo_peers::mapping;
+use velo_peers::membership::{CheckedMember, Liveness, PeerState, Roster, RosterEntry};
+use velo_peers::messages::PAGE_NAMES;
+use velo_peers::refs::{CheckedRef, Refs};
+use velo_peers::replication::{CopyRequirement, Policies};
+use velo_peers::signed::Signed;
+use velo_peers::table::{CheckedRecord, Page, Repair};
 
 use super::CLUSTER;
 use super::usage::Table;

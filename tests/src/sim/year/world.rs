@@ -6,9 +6,9 @@ use std::time::{Duration, Instant};
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 use velo_object::NodeId;
-use velo_proto::refs::TOMBSTONE_LIFETIME_MS;
-use velo_proto::replication::{Keeper, Reconciler};
-use velo_proto::signed::{Signed, Signer};
+use velo_peers::refs::TOMBSTONE_LIFETIME_MS;
+use velo_peers::replication::{Keeper, Reconciler};
+use velo_peers::signed::{Signed, Signer};
 
 use super::content::Catalogue;
 use super::gossip::Gossip;

@@ -4,7 +4,7 @@ use std::fs;
 use std::path::PathBuf;
 use std::process::Command;
 
-use velo_proto::mirror::Checksum;
+use velo_peers::mirror::Checksum;
 use velo_tests::registry::Registry;
 use velo_tests::services::{Service, debian_program, http};
 use velo_tests::{Node, skip, text, wait_until};

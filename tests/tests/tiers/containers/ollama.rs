@@ -6,7 +6,7 @@
 use std::fs;
 
 use serde_json::{Value, json};
-use velo_proto::mirror::Checksum;
+use velo_peers::mirror::Checksum;
 use velo_tests::registry::random_layer;
 use velo_tests::services::{Service, http, nginx};
 use velo_tests::{Cluster, Node, Settings, text};

@@ -6,7 +6,7 @@ use std::net::TcpStream;
 use std::sync::atomic::Ordering::Relaxed;
 
 use serde_json::json;
-use velo_proto::mirror::Checksum;
+use velo_peers::mirror::Checksum;
 use velo_tests::registry::{Registry, random_layer, run_all, skopeo};
 use velo_tests::services::http;
 use velo_tests::{Cluster, Node, TIMEOUT, full, skip, text, wait_until};

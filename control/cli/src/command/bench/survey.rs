@@ -2,11 +2,11 @@
 
 use serde::Serialize;
 use serde_json::json;
-use velo_client::exit::Failure;
-use velo_client::interrupt::Interrupt;
-use velo_client::node::Node;
-use velo_client::output;
 use velo_config::Fabric;
+use velo_context::exit::Failure;
+use velo_context::interrupt::Interrupt;
+use velo_context::node::Node;
+use velo_context::output;
 use velo_socket::Status;
 
 use crate::speed_test::{SpeedTest, Throughput};

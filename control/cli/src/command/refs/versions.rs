@@ -4,11 +4,11 @@ use std::time::Duration;
 
 use serde_json::json;
 use velo_api::{Availability, HistoryView, RefPut, RefView, RetentionRule, RetentionView};
-use velo_client::control::{Control, encode_path};
-use velo_client::exit::Failure;
-use velo_client::node::{Node, suggest_names};
-use velo_client::output;
-use velo_proto::retention::NamePattern;
+use velo_context::control::{Control, encode_path};
+use velo_context::exit::Failure;
+use velo_context::node::{Node, suggest_names};
+use velo_context::output;
+use velo_peers::retention::NamePattern;
 
 /// Point a name to one of its earlier versions, or restore a removed name
 #[derive(Debug, clap::Args)]

@@ -4,12 +4,12 @@ use serde_json::json;
 use velo_api::{
     RefView, RolloutNode, RolloutPolicyView, RolloutState, RolloutTargets, RolloutView, ServerView,
 };
-use velo_client::control::{Control, encode_path};
-use velo_client::exit;
-use velo_client::node::Node;
-use velo_client::output;
-use velo_proto::refs::RefName;
-use velo_proto::retention::NamePattern;
+use velo_context::control::{Control, encode_path};
+use velo_context::exit;
+use velo_context::node::Node;
+use velo_context::output;
+use velo_peers::refs::RefName;
+use velo_peers::retention::NamePattern;
 
 fn rollout_path(name: &str) -> String {
     format!("/v1/rollouts/{}", encode_path(name))
@@ -51,7 +51,7 @@ pub fn owns_policy(control: &Control, name: &str) -> anyhow::Result<bool> {
 pub fn names(control: &Control, pattern: &str) -> anyhow::Result<Vec<String>> {
     let Some(prefix) = pattern.strip_suffix('*') else { return Ok(vec![pattern.to_owned()]) };
     let refs: Vec<RefView> = control.get("/v1/refs", &[("prefix", prefix)])?;
-    Ok(refs.into_iter().map(|view| view.name).filter(|name| !velo_proto::refs::is_internal(name)).collect())
+    Ok(refs.into_iter().map(|view| view.name).filter(|name| !velo_peers::refs::is_internal(name)).collect())
 }
 
 pub fn set(

@@ -1,15 +1,15 @@
 //! Policies for `oci://` URLs. They keep the image layout, whose layers the mirror serves.
 
 use velo_api::{PathFilter, ReplicationView};
-use velo_client::control::Control;
-use velo_client::exit::Failure;
-use velo_client::interrupt::Interrupt;
-use velo_client::node::Node;
-use velo_client::progress::Progress;
-use velo_content::get::import::import;
-use velo_content::imported::{list_urls, record_url};
+use velo_context::control::Control;
+use velo_context::exit::Failure;
+use velo_context::interrupt::Interrupt;
+use velo_context::node::Node;
+use velo_context::progress::Progress;
+use velo_copy::get::import::import;
+use velo_copy::imported::{list_urls, record_url};
 use velo_object::ObjectId;
-use velo_proto::oci::ImageUrl;
+use velo_peers::oci::ImageUrl;
 
 pub fn is_image(content: &str) -> bool {
     content.starts_with("oci://")

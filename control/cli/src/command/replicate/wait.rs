@@ -4,11 +4,11 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use velo_api::{ReplicationView, RolloutState, RolloutView};
-use velo_client::control::{Control, encode_path};
-use velo_client::exit::Failure;
-use velo_client::interrupt::Interrupt;
-use velo_client::output;
-use velo_client::progress::Progress;
+use velo_context::control::{Control, encode_path};
+use velo_context::exit::Failure;
+use velo_context::interrupt::Interrupt;
+use velo_context::output;
+use velo_context::progress::Progress;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 

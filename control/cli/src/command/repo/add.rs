@@ -9,9 +9,9 @@ use std::time::Duration;
 use anyhow::Context as _;
 use serde_json::json;
 use velo_api::{FollowSettings, FollowView, ForgeKind, RepositoryPut, RepositoryView, redact_url};
-use velo_client::control::Control;
-use velo_client::exit::Failure;
-use velo_client::node::Node;
+use velo_context::control::Control;
+use velo_context::exit::Failure;
+use velo_context::node::Node;
 use velo_git::{
     Acknowledgement, CommitFiles, Git, RemoteUrl, RepositoryName, install_hook, store_credentials,
 };

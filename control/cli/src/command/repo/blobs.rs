@@ -4,10 +4,10 @@
 use std::collections::BTreeSet;
 use std::os::unix::fs::FileExt as _;
 
-use velo_content::get;
+use velo_copy::get;
 use velo_git::{Snapshot, Update};
 use velo_object::BlobId;
-use velo_proto::signed::{Signed, Statement};
+use velo_peers::signed::{Signed, Statement};
 use velo_socket::Client;
 
 /// Maximum size of an update or snapshot.

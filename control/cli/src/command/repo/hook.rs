@@ -8,10 +8,10 @@ use std::path::{Path, PathBuf};
 
 use anyhow::Context;
 use velo_api::{ChangePhase, RepositoryAction, RepositoryActionReply};
-use velo_client::control::Control;
-use velo_client::exit;
-use velo_client::output::Output;
 use velo_config::Paths;
+use velo_context::control::Control;
+use velo_context::exit;
+use velo_context::output::Output;
 use velo_git::{Location, TransactionObserver, Watcher, encode_hook_input, flush_changes, watchers};
 
 use super::api_path;

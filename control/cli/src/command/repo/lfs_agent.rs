@@ -8,7 +8,7 @@ use std::process::Command;
 use anyhow::{Context as _, ensure};
 use serde_json::{Value, json};
 use velo_api::{RepositoryAction, RepositoryActionReply, RepositoryView};
-use velo_client::control::Control;
+use velo_context::control::Control;
 use velo_git::{Git, LfsOid, LfsStore};
 
 use super::api_path;

@@ -6,12 +6,12 @@ use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
-use velo_client::exit::{self, Failure, Reported};
-use velo_client::node::Node;
 use velo_config::Bytes;
+use velo_context::exit::{self, Failure, Reported};
+use velo_context::node::Node;
 use velo_env::Runtime;
 use velo_object::ObjectKind;
-use velo_proto::refs::RefName;
+use velo_peers::refs::RefName;
 use velo_sandbox::{Access, Limits, Mount, Tenant};
 
 use self::content::Content;

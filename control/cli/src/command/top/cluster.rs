@@ -4,8 +4,8 @@
 use std::cmp::Reverse;
 
 use velo_api::{NodeList, Overview, OverviewState, RolloutProgress};
-use velo_client::output;
-use velo_client::table::{lay_out, wrap};
+use velo_context::output;
+use velo_context::table::{lay_out, wrap};
 
 use super::paint::{Colour, Paint};
 use super::view::{format_problem, format_rate, format_title, sparkline};

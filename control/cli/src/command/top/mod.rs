@@ -10,10 +10,10 @@ use std::sync::mpsc::{RecvTimeoutError, Sender, channel};
 use std::time::Duration;
 
 use velo_api::{LiveSnapshot, MemberSummary, Overview, Sample};
-use velo_client::control::Control;
-use velo_client::exit::Failure;
-use velo_client::interrupt::Interrupt;
-use velo_client::node::Node;
+use velo_context::control::Control;
+use velo_context::exit::Failure;
+use velo_context::interrupt::Interrupt;
+use velo_context::node::Node;
 
 use self::paint::Paint;
 use self::view::View;

@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 
 use velo_api::{JobPhase, LiveSnapshot, MemberSummary, Sample, Severity, Transfer};
-use velo_client::output;
-use velo_client::table::{lay_out, wrap};
-use velo_proto::refs::is_internal;
+use velo_context::output;
+use velo_context::table::{lay_out, wrap};
+use velo_peers::refs::is_internal;
 
 use super::paint::{Colour, Paint};
 use crate::command::stat::short_node_id;

@@ -8,7 +8,7 @@ use rand::rngs::StdRng;
 use rcgen::{CertificateParams, KeyPair};
 use velo_authority::Authority;
 use velo_config::Paths;
-use velo_proto::refs::DELTAS;
+use velo_peers::refs::DELTAS;
 use velo_tests::wait_until;
 
 use super::{Shape, Work, content, data_dir, flush_disk, now};

@@ -1,0 +1,193 @@
+//! `velo get --explain`: a breakdown of the elapsed time.
+//!
+//! The command times its phases, and velod attributes the time of transfers to their bottlenecks. Together
+//! these add up to the wall time. The work of verifiers overlaps with it and is reported separately.
+
+use std::time::Duration;
+
+use serde::Serialize;
+use velo_context::output;
+use velo_context::progress::Progress;
+use velo_socket::{Client, Status};
+
+use super::Traffic;
+
+/// Phases in which velod's transfers run.
+const TRANSFER_PHASES: [&str; 2] = ["finding", "getting"];
+
+/// The labels of velod's wait counters, and their display names.
+const WAITS: [(&str, &str); 4] = [
+    ("peers", "waiting for peers"),
+    ("wire", "wire"),
+    ("verify", "verifying the rest"),
+    ("disk", "store: opening, flushing"),
+];
+
+/// The breakdown of one command's time.
+#[derive(Debug, Serialize)]
+pub struct Explanation {
+    /// The sum of the parts.
+    seconds: f64,
+    parts: Vec<Part>,
+    /// The total time of all verifier threads.
+    verifiers: Verifiers,
+    /// Whether other transfers ran concurrently, which makes the breakdown an estimate.
+    others: bool,
+}
+
+#[derive(Debug, PartialEq, Serialize)]
+struct Part {
+    what: String,
+    seconds: f64,
+}
+
+#[derive(Debug, Serialize)]
+struct Verifiers {
+    threads: u64,
+    hash_seconds: f64,
+    write_seconds: f64,
+}
+
+/// velod's counters at the start of the command.
+pub struct Explain(Status);
+
+impl Explain {
+    /// Records the state before a transfer.
+    pub fn begin(velod: &mut Client) -> anyhow::Result<Self> {
+        Ok(Self(velod.status()?))
+    }
+
+    /// Explains the transfer since the start.
+    pub fn end(
+        self,
+        velod: &mut Client,
+        progress: &Progress,
+        traffic: &Traffic,
+    ) -> anyhow::Result<Explanation> {
+        Ok(explain(&self.0, &velod.status()?, progress.phase_times(), traffic))
+    }
+}
+
+fn metric_value(status: &Status, name: &str) -> u64 {
+    let mut all = status.counters.iter().chain(&status.gauges);
+    all.find(|(metric_name, _)| metric_name == name).map_or(0, |(_, value)| *value)
+}
+
+fn explain<'a>(
+    before: &Status,
+    after: &Status,
+    phases: impl Iterator<Item = (&'a str, Duration)>,
+    traffic: &Traffic,
+) -> Explanation {
+    let increase = |name: &str| metric_value(after, name).saturating_sub(metric_value(before, name));
+    let mut parts: Vec<Part> = Vec::new();
+    let mut add = |label: &str, seconds: f64| match parts.iter_mut().find(|part| part.what == label) {
+        Some(part) => part.seconds += seconds,
+        None => parts.push(Part { what: label.to_owned(), seconds }),
+    };
+    // velod's job times are in milliseconds and may exceed a phase, so they are capped below.
+    let mut transfers = traffic.jobs_ms as f64 / 1000.0;
+    let waits = WAITS.map(|(name, label)| {
+        (label, increase(&format!("transfer_microseconds_total{{waiting_for=\"{name}\"}}")) as f64)
+    });
+    let all_waits = waits.iter().map(|(_, us)| us).sum::<f64>();
+    for (phase, elapsed) in phases {
+        let elapsed = elapsed.as_secs_f64();
+        if !TRANSFER_PHASES.contains(&phase) {
+            add(phase, elapsed);
+            continue;
+        }
+        let transfer_seconds = if all_waits > 0.0 { transfers.min(elapsed) } else { 0.0 };
+        transfers -= transfer_seconds;
+        add("looking up: names, tiers, members", elapsed - transfer_seconds);
+        waits
+            .iter()
+            .filter(|(_, us)| *us > 0.0)
+            .for_each(|(label, us)| add(label, transfer_seconds * us / all_waits));
+    }
+    Explanation {
+        seconds: parts.iter().map(|part| part.seconds).sum(),
+        parts,
+        verifiers: Verifiers {
+            threads: metric_value(after, "verifiers"),
+            hash_seconds: increase("verifier_hash_microseconds_total") as f64 / 1e6,
+            write_seconds: increase("verifier_write_microseconds_total") as f64 / 1e6,
+        },
+        others: increase("jobs_started_total") > traffic.jobs || metric_value(before, "jobs_running") > 0,
+    }
+}
+
+impl Explanation {
+    /// Formats the breakdown as a table, followed by hints.
+    pub fn text(&self) -> String {
+        let row = |label: &str, seconds: f64| {
+            let share = 100.0 * seconds / self.seconds.max(f64::MIN_POSITIVE);
+            vec![label.to_owned(), output::seconds(seconds), format!("{share:.0} %")]
+        };
+        let mut rows: Vec<_> = self.parts.iter().map(|part| row(&part.what, part.seconds)).collect();
+        rows.push(row("in all", self.seconds));
+        let mut text = output::table(&["where the time went", "", ""], &[1, 2], &rows);
+        let Verifiers { threads, hash_seconds, write_seconds } = self.verifiers;
+        if hash_seconds + write_seconds > 0.0 {
+            text += &format!(
+                "while bytes came, {} hashed for {} and wrote to the disk for {}, all together",
+                output::count(threads, "thread"),
+                output::seconds(hash_seconds),
+                output::seconds(write_seconds),
+            );
+        }
+        let [peers, wire] = [0, 1].map(|wait| {
+            self.parts.iter().filter(|part| part.what == WAITS[wait].1).map(|part| part.seconds).sum::<f64>()
+        });
+        if peers + wire > 1.0 && peers + wire > self.seconds / 2.0 {
+            text += if peers > wire {
+                "\nThe sources were busy, or a rate limit set the speed.\nRun `velo doctor` here and on the sources: it shows the limits of a node."
+            } else {
+                "\nThe network, a slow source or a rate limit set the speed.\n`velo bench --peer NODE` measures a link, and `velo doctor` shows the limits of a node."
+            };
+        }
+        if self.others {
+            text += "\nother transfers ran at the same time: they are in these figures, too";
+        }
+        text
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn status(counters: &[(&str, u64)]) -> Status {
+        let counters = counters.iter().map(|(name, value)| ((*name).to_owned(), *value)).collect();
+        Status { counters, ..Status::default() }
+    }
+
+    #[test]
+    fn the_parts_add_up_to_the_total() {
+        let wait = |name: &str| format!("transfer_microseconds_total{{waiting_for=\"{name}\"}}");
+        let before = status(&[(&wait("wire"), 5_000_000), ("jobs_started_total", 7)]);
+        let after =
+            status(&[(&wait("wire"), 8_000_000), (&wait("peers"), 1_000_000), ("jobs_started_total", 8)]);
+        let phases = [("finding", 100), ("getting", 4_100), ("writing", 300), ("getting", 0)];
+        let phases = phases.map(|(label, ms)| (label, Duration::from_millis(ms)));
+        let traffic = Traffic { jobs: 1, jobs_ms: 4_000, ..Traffic::default() };
+        let explained = explain(&before, &after, phases.into_iter(), &traffic);
+        assert!((explained.seconds - 4.5).abs() < 1e-9, "{explained:?}");
+        let part = |label: &str| {
+            explained.parts.iter().find(|part| part.what == label).map_or(0.0, |part| part.seconds)
+        };
+        assert!((part("wire") - 3.0).abs() < 1e-9 && (part("waiting for peers") - 1.0).abs() < 1e-9);
+        assert!(
+            (part("looking up: names, tiers, members") - 0.2).abs() < 1e-9
+                && (part("writing") - 0.3).abs() < 1e-9
+        );
+        assert!(!explained.others);
+        assert!(explained.text().contains("velo bench"));
+        let limited = status(&[(&wait("wire"), 5_500_000), (&wait("peers"), 3_500_000)]);
+        assert!(
+            explain(&before, &limited, phases.into_iter(), &traffic).text().contains("sources were busy")
+        );
+        let without_transfers = explain(&before, &before, phases.into_iter(), &Traffic::default());
+        assert!((without_transfers.seconds - 4.5).abs() < 1e-9 && without_transfers.parts.len() == 2);
+    }
+}

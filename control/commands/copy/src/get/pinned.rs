@@ -1,0 +1,172 @@
+//! Saves pinned content into the store before `velo get` replaces or deletes the file that holds it.
+
+use std::collections::{HashMap, HashSet};
+use std::fs::File;
+use std::io::Seek as _;
+use std::os::fd::AsFd as _;
+
+use anyhow::Context;
+use velo_context::exit;
+use velo_context::interrupt::Interrupt;
+use velo_context::node::Node;
+use velo_context::progress::Progress;
+use velo_files::Version;
+use velo_object::{BlobId, ObjectKind, PIECE_BYTES};
+use velo_socket::{Client, ErrorCode};
+
+use super::destination::open_regular_file;
+use super::fetch::all_local;
+use super::{Destination, is_in_place, quarantine, table, threads};
+use crate::chains;
+use crate::policy_pins::{policy_roots, upload_roots};
+
+/// Saves the pinned content among the files at `paths`. Files are identified by their hash, because velod
+/// does not recognise one that was just renamed or given other permissions.
+pub fn save_pinned<'p>(
+    node: &Node,
+    velod: &mut Client,
+    destination: &Destination,
+    paths: impl IntoIterator<Item = &'p [u8]>,
+    interrupt: &Interrupt,
+    progress: &mut Progress,
+) -> anyhow::Result<()> {
+    let large = paths.into_iter().filter_map(|path| {
+        let (fd, stat) = open_regular_file(destination.fd(), path)?;
+        (stat.st_size as u64 > PIECE_BYTES).then(|| (path, File::from(fd), stat.st_size as u64))
+    });
+    let mut large = large.peekable();
+    if large.peek().is_none() {
+        return Ok(());
+    }
+    let mut pinned = PinnedBlobs::load(node, velod)?;
+    for (path, mut file, size) in large {
+        if !pinned.may_include(node, size)? {
+            continue;
+        }
+        progress.phase("saving");
+        progress.total(size);
+        let (name, reader) = (destination.display_path(path), file.try_clone()?);
+        let hashed =
+            progress.run_with_progress(interrupt, |step| Version::open_and_hash(reader, threads(), step))?;
+        let blob = hashed.with_context(|| format!("cannot read {name}"))?.sized_blob().blob;
+        if !pinned.take_if_at_risk(node, blob, size)? {
+            continue;
+        }
+        if let Some(chain) = pinned.chains.get(&blob) {
+            quarantine(node, chain, interrupt)?;
+            if all_local(velod, chain.iter().copied())? {
+                continue;
+            }
+        }
+        // The ingest keeps an existing stored copy, so that copy must be intact.
+        if velod.stat_one(blob)?.is_some_and(|stat| stat.complete && !is_in_place(&stat)) {
+            quarantine(node, &[blob], interrupt)?;
+        }
+        file.rewind()?;
+        velod.ingest(blob, file.as_fd()).with_context(|| {
+            format!("{name} is pinned content, and cannot be saved in the store before it is removed")
+        })?;
+        node.output.note(format!("the previous {name} is pinned, so it was saved in the store"));
+    }
+    Ok(())
+}
+
+/// The pinned blobs of this node, by their sizes where known.
+#[derive(Default)]
+struct PinnedBlobs {
+    /// Blobs whose only good copy may be outside the store.
+    at_risk: HashMap<Option<u64>, HashSet<BlobId>>,
+    /// Blobs with a protected copy in the store, whose other locations have not been queried yet.
+    stored: HashMap<Option<u64>, HashSet<BlobId>>,
+    /// The chains of versions with a complete copy outside the store. That copy is saved if the chain fails
+    /// verification.
+    chains: HashMap<BlobId, Vec<BlobId>>,
+    /// Whether the table of a pinned tree is unreadable, so that any file kept in place may belong to it.
+    has_unknown_files: bool,
+}
+
+impl PinnedBlobs {
+    fn load(node: &Node, velod: &mut Client) -> anyhow::Result<Self> {
+        let (mut pinned, mut blobs) = (Self::default(), Vec::new());
+        // A version with a complete chain of deltas needs no copy of its own.
+        let mut chained = HashMap::new();
+        for chain in chains::load_all(velod)? {
+            if all_local(velod, chain.blobs())? {
+                chained.insert(chain.target(), chain.blobs().collect());
+            }
+            blobs.extend(chain.blobs().map(|blob| (blob, None)));
+        }
+        let roots = [velod.pins()?, policy_roots(velod)?, upload_roots(velod)?].concat();
+        for root in roots.into_iter().filter(|root| !chained.contains_key(&root.blob)) {
+            if root.kind == ObjectKind::Blob {
+                blobs.push((root.blob, None));
+                continue;
+            }
+            match table(velod, root) {
+                Ok(tree) => blobs
+                    .extend(tree.blobs().map(|sized_blob| (sized_blob.blob, Some(sized_blob.size_bytes)))),
+                Err(error) if matches!(exit::status(&error), exit::NOT_FOUND | exit::INTEGRITY) => {
+                    pinned.has_unknown_files = true
+                }
+                Err(error) => return Err(error),
+            }
+        }
+        let outside = with_locations(node, chained.keys().copied().collect())?;
+        pinned.chains = outside.iter().filter_map(|version| chained.remove_entry(version)).collect();
+        // Another pin may need the complete version, as a base or as a file of a tree.
+        for (blob, _) in &blobs {
+            pinned.chains.remove(blob);
+        }
+        if pinned.has_unknown_files {
+            pinned.chains.clear();
+        }
+        blobs.extend(pinned.chains.keys().map(|version| (*version, None)));
+        for batch in blobs.chunks(4096) {
+            let stats = velod.stat(batch.iter().map(|(blob, _)| *blob).collect())?;
+            for ((blob, size), stat) in batch.iter().zip(stats) {
+                let stat = stat.filter(|stat| stat.complete);
+                // A copy that the store made for a reader is not pinned, and can be evicted.
+                let is_stored = stat.as_ref().is_some_and(|stat| stat.pinned && !is_in_place(stat));
+                let group = if is_stored { &mut pinned.stored } else { &mut pinned.at_risk };
+                group.entry(size.or(stat.and_then(|stat| stat.size_bytes))).or_default().insert(*blob);
+            }
+        }
+        Ok(pinned)
+    }
+
+    /// Returns whether a file of this size may have to be saved.
+    fn may_include(&mut self, node: &Node, size: u64) -> anyhow::Result<bool> {
+        // A stored copy may be damaged, which leaves the file outside as the only good one.
+        let in_place = with_locations(node, self.stored.remove(&Some(size)).unwrap_or_default())?;
+        self.at_risk.entry(Some(size)).or_default().extend(in_place);
+        Ok(self.has_unknown_files
+            || [Some(size), None]
+                .iter()
+                .any(|key| self.at_risk.get(key).is_some_and(|blobs| !blobs.is_empty())))
+    }
+
+    /// Returns whether a blob must be saved, and removes it from the list.
+    fn take_if_at_risk(&mut self, node: &Node, blob: BlobId, size: u64) -> anyhow::Result<bool> {
+        Ok([Some(size), None]
+            .iter()
+            .any(|key| self.at_risk.get_mut(key).is_some_and(|blobs| blobs.remove(&blob)))
+            || (self.has_unknown_files && !with_locations(node, [blob].into())?.is_empty()))
+    }
+}
+
+/// Returns the blobs that have a location outside the store.
+fn with_locations(node: &Node, blobs: HashSet<BlobId>) -> anyhow::Result<Vec<BlobId>> {
+    let mut in_place_blobs = Vec::new();
+    if blobs.is_empty() {
+        return Ok(in_place_blobs);
+    }
+    let mut velod = node.velod()?;
+    for blob in blobs {
+        match velod.locations(vec![blob]) {
+            // Release 0.14.0 rejects the request and closes the connection.
+            Err(error) if error.code() == Some(ErrorCode::Invalid) => break,
+            locations => in_place_blobs.extend(locations?.first().map(|_| blob)),
+        }
+    }
+    Ok(in_place_blobs)
+}

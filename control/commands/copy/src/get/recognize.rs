@@ -1,0 +1,103 @@
+//! Decides whether an existing file is the one that an import is about to download.
+
+use std::fs::File;
+use std::io::Read as _;
+
+use aws_lc_rs::digest::{Context, SHA1_FOR_LEGACY_USE_ONLY, SHA256};
+use md5::{Digest as _, Md5};
+use velo_api::PlannedFile;
+use velo_context::interrupt::Interrupt;
+use velo_context::progress::Progress;
+use velo_files::Version;
+use velo_object::{BlobId, PIECE_BYTES};
+
+use super::threads;
+
+/// A running hash of the kind that a server reports.
+enum Hasher {
+    Sha(Box<Context>),
+    Md5(Md5),
+}
+
+impl Hasher {
+    fn new(algorithm: &str, size_bytes: u64) -> Option<Self> {
+        let (algorithm, prefix) = match algorithm {
+            "md5" => return Some(Self::Md5(Md5::new())),
+            "sha256" => (&SHA256, String::new()),
+            "git" => (&SHA1_FOR_LEGACY_USE_ONLY, format!("blob {size_bytes}\0")),
+            _ => return None,
+        };
+        let mut hasher = Self::Sha(Box::new(Context::new(algorithm)));
+        hasher.update(prefix.as_bytes());
+        Some(hasher)
+    }
+
+    fn update(&mut self, bytes: &[u8]) {
+        match self {
+            Self::Sha(context) => context.update(bytes),
+            Self::Md5(hasher) => hasher.update(bytes),
+        }
+    }
+
+    fn finish(self) -> String {
+        match self {
+            Self::Sha(context) => hex::encode(context.finish()),
+            Self::Md5(hasher) => hex::encode(hasher.finalize()),
+        }
+    }
+}
+
+/// Returns the id of `file` if it is `id`, or else has the planned digest. An unreadable file has neither.
+pub fn identify(
+    file: &File,
+    id: Option<BlobId>,
+    planned: &PlannedFile,
+    interrupt: &Interrupt,
+    progress: &mut Progress,
+) -> anyhow::Result<Option<BlobId>> {
+    progress.phase("comparing");
+    progress.total(planned.size_bytes);
+    progress.run_with_progress(interrupt, |step| match id {
+        Some(id) => {
+            let blob =
+                Version::open_and_hash(file.try_clone().ok()?, threads(), step).ok()?.sized_blob().blob;
+            (blob == id).then_some(blob)
+        }
+        None => by_digest(file, planned.digest.as_deref()?, planned.size_bytes, step),
+    })
+}
+
+fn by_digest(mut file: &File, digest: &str, size_bytes: u64, step: &dyn Fn(u64) -> bool) -> Option<BlobId> {
+    let (algorithm, expected) = digest.split_once(':')?;
+    let (mut hasher, mut id) = (Hasher::new(algorithm, size_bytes)?, blake3::Hasher::new());
+    let mut buffer = vec![0; PIECE_BYTES as usize];
+    while let count @ 1.. = file.read(&mut buffer).ok()? {
+        hasher.update(&buffer[..count]);
+        id.update(&buffer[..count]);
+        step(count as u64).then_some(())?;
+    }
+    (hasher.finish() == expected).then(|| BlobId::from_bytes(*id.finalize().as_bytes()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_file_is_recognized_by_each_kind_of_digest() {
+        let dir = tempfile::tempdir().unwrap();
+        let identify = |content: &str, digest: &str| {
+            std::fs::write(dir.path().join("file"), content).unwrap();
+            by_digest(&File::open(dir.path().join("file")).unwrap(), digest, 3, &|_| true)
+        };
+        for digest in [
+            "md5:900150983cd24fb0d6963f7d28e17f72",
+            "git:f2ba8f84ab5c1bce84a7b441cb1959cfc7093b7f",
+            "sha256:ba7816bf8f01cfea414140de5dae2223b00361a396177a9cb410ff61f20015ad",
+        ] {
+            assert_eq!(identify("abc", digest), Some(BlobId::of(b"abc")), "{digest}");
+            assert_eq!(identify("abd", digest), None, "{digest}");
+        }
+        assert_eq!(identify("abc", "crc32:352441c2"), None);
+    }
+}

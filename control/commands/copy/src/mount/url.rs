@@ -1,0 +1,225 @@
+//! The files of a URL that is mounted before it is downloaded. An import on demand provides their ranges.
+//!
+//! A file that is read at length is downloaded completely, which is faster, and is then read from the store.
+
+use std::collections::HashMap;
+use std::ops::Range;
+use std::os::unix::fs::FileExt as _;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock, Weak};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use velo_api::{ImportRequest, ImportView, JobPhase, ListedFile, PartRequest, PartView, PathFilter};
+use velo_context::control::Control;
+use velo_context::exit::{self, Failure};
+use velo_context::interrupt::Interrupt;
+use velo_context::node::Node;
+use velo_mount::{RemoteError, RemoteFiles};
+use velo_object::{BlobId, ObjectId, SizedBlob};
+
+use crate::get::{self, import, naming};
+
+/// The number of bytes that programs read from a file before all of it is downloaded.
+const WHOLE_FILE_AFTER_BYTES: u64 = 32 << 20;
+const POLL_INTERVAL_MS: &str = "100";
+
+/// A running import on demand.
+#[derive(Debug)]
+struct Listed {
+    control: Control,
+    route: String,
+    files: Vec<ListedFile>,
+    /// The index of each version.
+    indexes: HashMap<BlobId, usize>,
+}
+
+impl Listed {
+    /// Returns `None` if the URL needs an ordinary import. With `unless_cached`, also if the node has all its files.
+    fn start(
+        node: &Node,
+        url: &str,
+        filter: &PathFilter,
+        unless_cached: bool,
+        interrupt: &Interrupt,
+    ) -> anyhow::Result<Option<Self>> {
+        let control = node.control()?;
+        let attempt = |hub, token| {
+            let request = ImportRequest { url: url.to_owned(), hub, token, filter: filter.clone() };
+            let mut view: ImportView = control
+                .post(&format!("/v1/imports?on_demand=true&unless_cached={unless_cached}"), &request)?;
+            let route = format!("/v1/imports/{}", view.import);
+            while view.state == JobPhase::Running && view.files == 0 && !interrupt.is_set() {
+                if let Some(files) = control.get::<Option<Vec<ListedFile>>>(&format!("{route}/files"), &[])? {
+                    let index = |(index, file)| Some((version(file)?, index));
+                    let Some(indexes) = files.iter().enumerate().map(index).collect() else { break };
+                    return Ok(Some(Self { control: control.clone(), route, files, indexes }));
+                }
+                view = control.get(&route, &[("wait_ms", POLL_INTERVAL_MS)])?;
+            }
+            control.delete::<ImportView>(&route)?;
+            interrupt.check()?;
+            view.error.map_or(Ok(None), |error| Err(Failure::from_code(&error.code, error.message)))
+        };
+        import::with_credentials(&control, url, |_| exit::DONE, attempt)
+    }
+
+    /// Whether the node still runs this import.
+    fn is_running(&self) -> bool {
+        let view = self.control.get::<ImportView>(&self.route, &[]);
+        let files = || self.control.get::<Vec<ListedFile>>(&format!("{}/files", self.route), &[]);
+        view.is_ok_and(|view| view.state == JobPhase::Running)
+            && files().is_ok_and(|files| files.iter().map(version).eq(self.files.iter().map(version)))
+    }
+
+    fn index(&self, key: BlobId) -> anyhow::Result<usize> {
+        let changed = || Failure::not_found("the file has changed at its server: mount the URL again");
+        self.indexes.get(&key).copied().ok_or_else(changed)
+    }
+}
+
+impl Drop for Listed {
+    fn drop(&mut self) {
+        if self.is_running() {
+            // The import also ends when nobody uses it.
+            let _ = self.control.delete::<ImportView>(&self.route);
+        }
+    }
+}
+
+fn version(file: &ListedFile) -> Option<BlobId> {
+    BlobId::from_hex(file.version.as_deref()?).ok()
+}
+
+#[derive(Debug, Default)]
+struct FileState {
+    read_bytes: AtomicU64,
+    /// The verified file, or the reason why it is damaged.
+    whole: OnceLock<Result<get::Content, String>>,
+}
+
+/// The files of one listing of a URL.
+#[derive(Debug)]
+pub struct UrlFiles {
+    this: Weak<Self>,
+    node: Node,
+    url: String,
+    filter: PathFilter,
+    interrupt: Interrupt,
+    files: Vec<(Vec<u8>, SizedBlob)>,
+    states: HashMap<BlobId, FileState>,
+    import: Mutex<Arc<Listed>>,
+}
+
+impl UrlFiles {
+    /// Lists a URL. Returns `None` if it should be imported instead.
+    pub fn list(
+        node: &Node,
+        url: &str,
+        filter: PathFilter,
+        unless_cached: bool,
+        interrupt: &Interrupt,
+    ) -> anyhow::Result<Option<Arc<Self>>> {
+        let Some(listed) = Listed::start(node, url, &filter, unless_cached, interrupt)? else {
+            return Ok(None);
+        };
+        let describe = |file: &ListedFile| {
+            let path = if file.path.is_empty() { naming::source_file_name(url)? } else { &file.path };
+            let blob = if file.size_bytes == 0 { BlobId::of(b"") } else { version(file)? };
+            Some((path.as_bytes().to_vec(), SizedBlob { blob, size_bytes: file.size_bytes }))
+        };
+        let Some(files) = listed.files.iter().map(describe).collect() else { return Ok(None) };
+        Ok(Some(Arc::new_cyclic(|this| Self {
+            this: this.clone(),
+            node: node.clone(),
+            url: url.to_owned(),
+            filter,
+            interrupt: interrupt.clone(),
+            files,
+            states: listed.indexes.keys().map(|key| (*key, FileState::default())).collect(),
+            import: Mutex::new(Arc::new(listed)),
+        })))
+    }
+
+    /// Sends a request to the import. If that has ended, for example with a restart of the node, starts another one.
+    fn request<T>(&self, request: impl Fn(&Listed) -> anyhow::Result<T>) -> anyhow::Result<T> {
+        let used = Arc::clone(&self.import.lock());
+        let error = match request(&used) {
+            Err(error) if !used.is_running() => error,
+            result => return result,
+        };
+        let mut current = self.import.lock();
+        if Arc::ptr_eq(&current, &used) {
+            *current = Arc::new(
+                Listed::start(&self.node, &self.url, &self.filter, false, &self.interrupt)?.ok_or(error)?,
+            );
+        }
+        let renewed = Arc::clone(&current);
+        drop(current);
+        request(&renewed)
+    }
+
+    /// Waits briefly for the whole file.
+    fn poll_whole(&self, key: BlobId) -> anyhow::Result<Option<get::Content>> {
+        let part: Option<PartView> = self.request(|listed| {
+            let path = format!("{}/files?version={}", listed.route, key.to_hex());
+            listed.control.post(&path, &PartRequest { file: listed.index(key)?, offset: 0 })
+        })?;
+        part.map(|part| get::open(&mut self.node.velod()?, part.id.parse::<ObjectId>()?.blob)).transpose()
+    }
+
+    /// Downloads a file. After an error other than damage, it is read in ranges as before.
+    fn download(this: &Weak<Self>, key: BlobId) {
+        while let Some(this) = this.upgrade() {
+            let whole = match this.poll_whole(key) {
+                Ok(None) => continue,
+                Ok(Some(content)) => Ok(content),
+                Err(error) if exit::status(&error) == exit::INTEGRITY => Err(format!("{error:#}")),
+                Err(_) => return,
+            };
+            return this.states.get(&key).into_iter().for_each(|state| _ = state.whole.set(whole.clone()));
+        }
+    }
+}
+
+impl RemoteFiles for UrlFiles {
+    fn key(&self) -> BlobId {
+        let mut hasher = blake3::Hasher::new();
+        for (path, file) in &self.files {
+            hasher.update(BlobId::of(path).as_bytes()).update(file.blob.as_bytes());
+        }
+        BlobId::from_bytes(*hasher.finalize().as_bytes())
+    }
+
+    fn list(&self) -> Vec<(Vec<u8>, SizedBlob)> {
+        self.files.clone()
+    }
+
+    fn read(&self, key: BlobId, range: Range<u64>, timeout: Duration) -> Result<Vec<u8>, RemoteError> {
+        let state =
+            self.states.get(&key).ok_or_else(|| RemoteError::Permanent(format!("{key} is not listed")))?;
+        let len = range.end - range.start;
+        if let Some(whole) = state.whole.get() {
+            let (content, mut bytes) = (
+                whole.as_ref().map_err(|reason| RemoteError::Permanent(reason.clone()))?,
+                vec![0; len as usize],
+            );
+            let read = content.file.read_exact_at(&mut bytes, content.offset_bytes + range.start);
+            return read.map(|()| bytes).map_err(|error| RemoteError::Permanent(error.to_string()));
+        }
+        let before = state.read_bytes.fetch_add(len, Ordering::Relaxed);
+        if (before + 1..=before + len).contains(&WHOLE_FILE_AFTER_BYTES) {
+            let this = self.this.clone();
+            // Without the thread, the file is read in ranges.
+            let _ = std::thread::Builder::new().spawn(move || Self::download(&this, key));
+        }
+        let read = self.request(|listed| {
+            let path = format!("{}/files/{}?version={}", listed.route, listed.index(key)?, key.to_hex());
+            listed.control.get_range(&path, range.clone(), timeout)
+        });
+        read.map_err(|error| match exit::status(&error) {
+            exit::INTEGRITY | exit::NOT_FOUND => RemoteError::Permanent(format!("{error:#}")),
+            _ => RemoteError::Transient(format!("{error:#}")),
+        })
+    }
+}

@@ -1,0 +1,59 @@
+//! Reads and writes the names that publish deltas.
+
+use velo_api::{RefPut, RefView};
+use velo_context::control::{Control, encode_path};
+use velo_context::exit;
+use velo_object::{BlobId, ObjectId};
+use velo_peers::refs::DELTAS;
+use velo_peers::versions::{self, ring_prefix, target_prefix};
+
+pub use velo_peers::versions::{Chain, Link, Name, cheapest, dependents};
+
+const _: () = assert!(versions::MAX_STEPS == velo_files::MAX_CHAIN_LENGTH);
+
+/// Publishes a delta to all members.
+pub fn publish(control: &Control, link: &Link) -> anyhow::Result<()> {
+    let history = matches!(link.name, Name::Ring { .. }).then_some([link.target, link.base]);
+    for id in history.into_iter().flatten().chain([link.delta]) {
+        let put = RefPut { id: id.to_string(), expect: None };
+        control.put::<RefView>(&format!("/v1/refs/{}", encode_path(&link.name())), &put)?;
+    }
+    Ok(())
+}
+
+/// The delta that a name publishes. The view must include the history.
+pub fn parse(view: &RefView) -> Option<Link> {
+    let values = view.history.iter().map(|past| Some((past.id.parse::<ObjectId>().ok()?.blob, past.version)));
+    Link::parse(&view.name, &values.collect::<Option<Vec<_>>>()?)
+}
+
+/// Returns the deltas whose names have this prefix.
+fn list_with_prefix(control: &Control, prefix: &str) -> anyhow::Result<Vec<Link>> {
+    let query = [("prefix", prefix), ("history", "true")];
+    let refs: Vec<RefView> = control.get("/v1/refs", &query)?;
+    Ok(refs.iter().filter_map(parse).collect())
+}
+
+/// All deltas that this node knows of.
+pub fn list_deltas(control: &Control) -> anyhow::Result<Vec<Link>> {
+    list_with_prefix(control, DELTAS)
+}
+
+/// Returns the names of a ring with their history.
+pub fn list_ring_refs(control: &Control, ring: u64) -> anyhow::Result<Vec<RefView>> {
+    let prefix = ring_prefix(ring);
+    control.get("/v1/refs", &[("prefix", prefix.as_str()), ("history", "true")])
+}
+
+/// Deletes a name in the cluster, unless a concurrent command has done so.
+pub fn unpublish(control: &Control, name: &str) -> anyhow::Result<()> {
+    match control.delete::<RefView>(&format!("/v1/refs/{}", encode_path(name))) {
+        Err(error) if exit::status(&error) == exit::NOT_FOUND => Ok(()),
+        result => result.map(drop),
+    }
+}
+
+/// Returns the deltas that produce `target`, except those in rings.
+pub fn deltas_producing(control: &Control, target: BlobId) -> anyhow::Result<Vec<Link>> {
+    list_with_prefix(control, &target_prefix(target))
+}

@@ -1,0 +1,441 @@
+//! Publishes the memory of a running guest as a series of deltas, for live migration.
+//!
+//! The memory is a file that QEMU maps (`-object memory-backend-file,share=on`). Each round compares it with
+//! a temporary copy of the last version, and updates that copy in the same pass. A piece is read once into a
+//! buffer, then compared, hashed and encoded, so the id is correct even while the guest writes. Only a
+//! version taken during a pause is consistent.
+//!
+//! A watch pins its last version and those with other names, each with its chain. Older deltas are cache for followers until they
+//! expire.
+
+use std::collections::HashSet;
+use std::fs::File;
+use std::os::unix::fs::FileExt;
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, bail};
+use serde::Serialize;
+use velo_api::{RefPut, RefView, ReplicationView};
+use velo_context::control::{Control, encode_path};
+use velo_context::exit::{self, Failure};
+use velo_context::interrupt::Interrupt;
+use velo_context::job::Limits;
+use velo_context::node::Node;
+use velo_context::output::{self, Output};
+use velo_context::progress::Progress;
+use velo_files::extents::{data_ranges, write_sparse};
+use velo_files::{EncodedDelta, Encoding, MAX_CHAIN_LENGTH, NewVersion, Version, encode};
+use velo_object::{BlobId, ObjectId, Outboard, PIECE_BYTES, SizedBlob};
+use velo_peers::refs::DELTAS;
+use velo_socket::{ChainPin, Client, Request};
+
+use super::chain::Loader;
+use super::links::{Chain, Link, list_deltas, publish, unpublish};
+use super::qmp::Qmp;
+use super::ring::Ring;
+use super::{DeltaOptions, chain, pins, verified, with_progress};
+use crate::get::threads;
+
+/// Interval, in versions, between deltas from the chain's start. They keep the chain short for new followers.
+const SHORTCUT_INTERVAL: usize = 16;
+/// Number of recent deltas that are kept for followers.
+const RETAINED_DELTAS: usize = 32;
+/// The guest is paused once a delta is at most this large.
+const FINAL_DELTA_BYTES: u64 = 1 << 20;
+/// The guest is paused after this many rounds even if the deltas stay large.
+const MAX_ROUNDS: u64 = 30;
+
+/// The report of one round.
+#[derive(Debug, Clone, Serialize)]
+pub struct Round {
+    pub ok: bool,
+    pub id: String,
+    /// Counted from 1.
+    pub round: u64,
+    /// Whether the guest was paused, so that it can resume from this version.
+    pub consistent: bool,
+    /// Bytes in pages that changed since the version before.
+    pub dirty_bytes: u64,
+    pub dirty_bytes_per_s: f64,
+    /// Size of the delta from the previous version.
+    pub delta_bytes: u64,
+    pub wire_bytes_per_s: f64,
+    /// Time from the start of the round until publication.
+    pub lag_seconds: f64,
+}
+
+impl Round {
+    fn text(&self) -> String {
+        let rate = |rate: f64| output::bytes(rate as u64);
+        let (dirty, wire) = (rate(self.dirty_bytes_per_s), rate(self.wire_bytes_per_s));
+        let (delta, lag) = (output::bytes(self.delta_bytes), output::seconds(self.lag_seconds));
+        let paused = if self.consistent { format!(", paused: {}", self.id) } else { String::new() };
+        format!("{:>4}  dirty {dirty}/s, delta {delta} ({wire}/s), {lag} behind{paused}", self.round)
+    }
+}
+
+/// One `velo vm watch`.
+pub struct Watch<'a> {
+    /// The local node.
+    pub node: &'a Node,
+    /// The encoding of deltas.
+    pub options: DeltaOptions,
+    /// The time from one round to the next.
+    pub every: Duration,
+    /// The name that refers to the newest version.
+    pub name: &'a str,
+    /// Take a last version of a paused guest, and end.
+    pub stop_and_copy: bool,
+    /// The QMP socket for pausing the guest.
+    pub qmp: Option<&'a Path>,
+    /// The limits of the jobs.
+    pub limits: Limits<'a>,
+    /// The progress display.
+    pub progress: Progress,
+}
+
+/// The newest version and its deltas.
+struct LatestVersion {
+    /// A temporary copy of the version.
+    copy: File,
+    sized_blob: SizedBlob,
+    outboard: Option<Outboard>,
+    /// Its pinned chain.
+    chain: Chain,
+    /// The names for new deltas.
+    ring: Ring,
+    /// The cumulative delta from the base of the chain to a later version.
+    shortcut: Option<Link>,
+    /// The deltas between consecutive versions, oldest first, including those of earlier runs.
+    steps: Vec<Link>,
+}
+
+impl Watch<'_> {
+    /// Takes versions of the memory at `path` until it is interrupted, or the last one was taken.
+    pub fn run(mut self, path: &Path) -> anyhow::Result<()> {
+        let memory = File::open(path).with_context(|| format!("cannot read {}", path.display()))?;
+        let qmp = self.qmp.map(Qmp::connect).transpose()?;
+        let (mut velod, control) = (self.node.velod()?, self.node.control()?);
+        let started = Instant::now();
+        let mut last = Loader::with_repair(self.node, self.limits, |loader| {
+            self.initial_version(loader, &mut velod, &control, &memory)
+        })?;
+        // Hide the progress bar, because each round prints its own line.
+        self.progress = Progress::begin(&Output { quiet: true, ..self.node.output }, "", 0);
+        let result = self.run_rounds(&mut velod, &control, &memory, &mut last, qmp, started);
+        // Versions may have got a name since the last compaction.
+        let interrupt = Interrupt::never();
+        let mut watch = Watch { limits: Limits { interrupt: &interrupt, ..self.limits }, ..self };
+        if let Err(error) = watch.pin_restore_points(&control, &last.steps, last.sized_blob.blob) {
+            watch.node.output.warn(format!("cannot keep the versions that have other names: {error:#}"));
+        }
+        result
+    }
+
+    fn run_rounds(
+        &mut self,
+        velod: &mut Client,
+        control: &Control,
+        memory: &File,
+        last: &mut LatestVersion,
+        mut qmp: Option<Qmp>,
+        mut started: Instant,
+    ) -> anyhow::Result<()> {
+        let (mut round, mut sent_bytes) = (0, u64::MAX);
+        loop {
+            round += 1;
+            let should_pause = sent_bytes <= FINAL_DELTA_BYTES || round > MAX_ROUNDS;
+            let is_last = self.stop_and_copy && (qmp.is_none() || should_pause);
+            if !is_last {
+                self.wait_for_round(started)?;
+            }
+            let paused = qmp.as_mut().filter(|_| is_last);
+            let previous_start = std::mem::replace(&mut started, Instant::now());
+            let result = match paused {
+                None => self.run_round(velod, control, memory, last),
+                Some(qmp) => qmp.while_paused(|| self.run_round(velod, control, memory, last)),
+            };
+            let encoded = result?;
+            if is_last && qmp.is_none() && self.run_round(velod, control, memory, last)?.pages > 0 {
+                return Err(Failure::usage(
+                    "the guest is still running: pause it (QMP `stop`), or give its socket with --qmp",
+                ));
+            }
+            sent_bytes = encoded.delta_bytes;
+            let (lag, seconds) = (started.elapsed().as_secs_f64(), (started - previous_start).as_secs_f64());
+            let dirty_bytes = encoded.pages * u64::from(self.options.page_bytes);
+            let report = Round {
+                ok: true,
+                id: last.sized_blob.blob.to_string(),
+                round,
+                consistent: is_last,
+                dirty_bytes,
+                dirty_bytes_per_s: dirty_bytes as f64 / seconds,
+                delta_bytes: encoded.delta_bytes,
+                wire_bytes_per_s: encoded.delta_bytes as f64 / seconds,
+                lag_seconds: lag,
+            };
+            self.node.output.result(&report, || report.text())?;
+            if is_last {
+                return Ok(());
+            }
+            if encoded.delta_bytes > 0 {
+                self.compact_chain(velod, control, last)?;
+            }
+        }
+    }
+
+    /// Waits for the next round.
+    fn wait_for_round(&self, started: Instant) -> anyhow::Result<()> {
+        loop {
+            self.limits.interrupt.check()?;
+            let remaining = self.every.saturating_sub(started.elapsed());
+            if remaining.is_zero() {
+                return Ok(());
+            }
+            std::thread::sleep(remaining.min(Duration::from_millis(50)));
+        }
+    }
+
+    /// Continues from the name's current version if it is available. Otherwise stores the complete memory.
+    fn initial_version(
+        &mut self,
+        loader: &mut Loader<'_>,
+        velod: &mut Client,
+        control: &Control,
+        memory: &File,
+    ) -> anyhow::Result<LatestVersion> {
+        let size_bytes = memory_size_bytes(memory)?;
+        let copy = tempfile::tempfile().context("cannot create a temporary file")?;
+        let (ring, mut steps) = Ring::open(control, self.name, &velod.node().to_hex())?;
+        let previous = super::resolve_image(self.node, self.name).ok();
+        if let Some(previous_id) = previous
+            && let Ok(plan) = loader.plan(previous_id, None)
+            && plan.chain.links.len() <= MAX_CHAIN_LENGTH - 2 * SHORTCUT_INTERVAL
+        {
+            let (version, _) = loader.open(velod, &plan, None, &mut self.progress)?;
+            if version.sized_blob().size_bytes == size_bytes {
+                verified::write(&version, &copy, &mut self.progress, self.limits.interrupt)?;
+                let (sized_blob, outboard) = (version.sized_blob(), version.outboard().cloned());
+                pins::pin_chain(velod, &plan.chain, ChainPin::Watch)?;
+                // The deltas of the current chain must expire last.
+                steps.sort_by_key(|step| plan.chain.links.iter().position(|link| link.delta == step.delta));
+                return Ok(LatestVersion {
+                    copy,
+                    sized_blob,
+                    outboard,
+                    chain: plan.chain,
+                    ring,
+                    shortcut: None,
+                    steps,
+                });
+            }
+        }
+        self.progress.phase("copying");
+        copy.set_len(size_bytes)?;
+        let mut buffer = vec![0; PIECE_BYTES as usize];
+        for range in data_ranges(memory, size_bytes)? {
+            for at in (range.start..range.end).step_by(PIECE_BYTES as usize) {
+                self.limits.interrupt.check()?;
+                let part = &mut buffer[..PIECE_BYTES.min(range.end - at) as usize];
+                memory.read_exact_at(part, at)?;
+                write_sparse(&copy, part, at)?;
+            }
+        }
+        self.progress.phase("putting");
+        let sized_blob = SizedBlob {
+            blob: pins::store_and_pin(velod, &copy, ChainPin::Watch, Chain::of_image)?,
+            size_bytes,
+        };
+        self.publish(control, sized_blob.blob)?;
+        let outboard = velod.outboard(sized_blob.blob)?;
+        if let Some(previous) = previous.filter(|previous| *previous != sized_blob.blob) {
+            self.pin_restore_points(control, &steps, previous)?;
+            velod.call(&Request::UnpinWatched(previous), &[])?;
+        }
+        Ok(LatestVersion {
+            copy,
+            sized_blob,
+            outboard,
+            chain: Chain::of_image(sized_blob.blob),
+            ring,
+            shortcut: None,
+            steps,
+        })
+    }
+
+    fn run_round(
+        &mut self,
+        velod: &mut Client,
+        control: &Control,
+        memory: &File,
+        last: &mut LatestVersion,
+    ) -> anyhow::Result<EncodedDelta> {
+        let base = last.version()?;
+        let mut delta_file = tempfile::tempfile().context("cannot create a temporary file for the delta")?;
+        let copy = last.copy.try_clone()?;
+        let size_bytes = memory_size_bytes(memory)?;
+        let encoding = self.encoding(&base, NewVersion::File(memory), size_bytes, Some(&copy));
+        let mut encoded = with_progress(&mut self.progress, self.limits.interrupt, |step| {
+            encode(&encoding, &mut delta_file, step)
+        })?;
+        copy.set_len(size_bytes)?;
+        if encoded.delta.target() == last.sized_blob {
+            // Nothing changed, and nothing has to be sent.
+            encoded.delta_bytes = 0;
+            return Ok(encoded);
+        }
+        let previous = last.chain.clone();
+        let link = last.append(velod, control, &encoded, &delta_file)?;
+        last.outboard = encoded.delta.outboard(last.outboard.as_ref())?;
+        last.sized_blob = encoded.delta.target();
+        last.steps.push(link);
+        self.publish(control, last.sized_blob.blob)?;
+        let names: Vec<RefView> = control.get("/v1/refs", &[("id", &link.base.to_string())])?;
+        if names.iter().any(|view| view.name != self.name && !view.name.starts_with(DELTAS)) {
+            pins::pin_chain(velod, &previous, ChainPin::Caller)?;
+            pins::publish_chain(control, &previous)?;
+        }
+        velod.call(&Request::UnpinWatched(link.base), &[])?;
+        Ok(encoded)
+    }
+
+    /// Shortens the chain periodically, and expires old deltas.
+    fn compact_chain(
+        &mut self,
+        velod: &mut Client,
+        control: &Control,
+        last: &mut LatestVersion,
+    ) -> anyhow::Result<()> {
+        if !last.steps.len().is_multiple_of(SHORTCUT_INTERVAL) {
+            return Ok(());
+        }
+        let (start, newest) = (last.chain.start, last.version()?);
+        let encoded = chain::open_stored(velod, start).and_then(|base| {
+            let encoding =
+                self.encoding(&base, NewVersion::Version(&newest), last.sized_blob.size_bytes, None);
+            verified::encode(&encoding, &mut self.progress, self.limits.interrupt)
+        });
+        let shortcut = match encoded {
+            Err(error) if chain::is_bad_data(&error) => None,
+            result => {
+                Some(result?).filter(|(encoded, _)| encoded.delta_bytes < last.sized_blob.size_bytes / 2)
+            }
+        };
+        self.pin_restore_points(control, &last.steps, last.chain.start)?;
+        let old_shortcut = last.shortcut.take();
+        if shortcut.is_none() {
+            // The chain's base is damaged or differs too much. Start a new chain from the newest version.
+            last.chain =
+                Chain::of_image(pins::store_and_pin(velod, &last.copy, ChainPin::Watch, Chain::of_image)?);
+            velod.evict(vec![start])?;
+        } else if let Some((encoded, delta_file)) = shortcut
+            && !last.chain.links.is_empty()
+        {
+            last.chain.links.clear();
+            last.shortcut = Some(last.append(velod, control, &encoded, &delta_file)?);
+        }
+        let expired = last.steps.len().saturating_sub(RETAINED_DELTAS);
+        let expired: Vec<Link> = old_shortcut.into_iter().chain(last.steps.drain(..expired)).collect();
+        for link in &expired {
+            unpublish(control, &link.name())?;
+            last.ring.release(link);
+        }
+        // If the memory returns to an earlier state, an expired delta can equal a retained one, so skip
+        // those. The store does not evict deltas that pinned versions need.
+        let deltas = expired.iter().map(|link| link.delta);
+        velod.evict(deltas.filter(|delta| last.steps.iter().all(|step| step.delta != *delta)).collect())?;
+        Ok(())
+    }
+
+    /// Pins the versions that must not expire. The candidates are `version` and the targets of `steps`. One
+    /// is pinned if it has another name or a replication policy.
+    ///
+    /// A target other than `version` is also pinned if a permanent delta is based on it, but no permanent
+    /// delta produces it. Release 0.14.0 causes this case, because it does not publish chains.
+    fn pin_restore_points(
+        &mut self,
+        control: &Control,
+        steps: &[Link],
+        version: BlobId,
+    ) -> anyhow::Result<()> {
+        let refs: Vec<RefView> = control.get("/v1/refs", &[])?;
+        let policies: Vec<ReplicationView> = control.get("/v1/replication", &[])?;
+        let other_refs = refs.iter().filter(|view| view.name != self.name && !view.name.starts_with(DELTAS));
+        let ids = other_refs.map(|view| &view.id).chain(policies.iter().map(|policy| &policy.id));
+        let mut needed_versions: HashSet<BlobId> =
+            ids.filter_map(|id| Some(id.parse::<ObjectId>().ok()?.blob)).collect();
+        let (bases, targets): (HashSet<_>, HashSet<_>) = list_deltas(control)?
+            .into_iter()
+            .filter(Link::is_permanent)
+            .map(|link| (link.base, link.target))
+            .unzip();
+        needed_versions.extend(bases.difference(&targets).filter(|base| **base != version));
+        for id in
+            steps.iter().map(|step| step.target).chain([version]).filter(|id| needed_versions.remove(id))
+        {
+            match pins::pin(self.node, id, self.limits, &mut self.progress) {
+                Err(error) if matches!(exit::status(&error), exit::NOT_FOUND | exit::UNREACHABLE) => {
+                    self.node.output.warn(format!("cannot keep an expired version: {error:#}"));
+                }
+                result => result?,
+            }
+        }
+        Ok(())
+    }
+
+    fn encoding<'a>(
+        &self,
+        base: &'a Version,
+        new: NewVersion<'a>,
+        size_bytes: u64,
+        update: Option<&'a File>,
+    ) -> Encoding<'a> {
+        Encoding {
+            base,
+            new,
+            size_bytes,
+            dirty: None,
+            page_bytes: self.options.page_bytes,
+            compression: self.options.compression(),
+            threads: threads(),
+            update,
+        }
+    }
+
+    fn publish(&self, control: &Control, version: BlobId) -> anyhow::Result<()> {
+        let put = RefPut { id: version.to_string(), expect: None };
+        control.put_long::<RefView>(&format!("/v1/refs/{}", encode_path(self.name)), &put)?;
+        Ok(())
+    }
+}
+
+/// Returns the current size of the memory file, which can change between rounds.
+fn memory_size_bytes(memory: &File) -> anyhow::Result<u64> {
+    match memory.metadata()?.len() {
+        0 => bail!("the memory is empty: is it a file that QEMU maps?"),
+        size_bytes => Ok(size_bytes),
+    }
+}
+
+impl LatestVersion {
+    fn version(&self) -> anyhow::Result<Version> {
+        Ok(Version::open_stored(self.copy.try_clone()?, 0, self.sized_blob, self.outboard.clone())?)
+    }
+
+    /// Appends a delta to the chain, pins its target, and publishes it in the ring.
+    fn append(
+        &mut self,
+        velod: &mut Client,
+        control: &Control,
+        encoded: &EncodedDelta,
+        file: &File,
+    ) -> anyhow::Result<Link> {
+        let link = pins::append_delta(velod, &mut self.chain, encoded, file, ChainPin::Watch)?;
+        let link = Link { name: self.ring.next_free_name(), ..link };
+        publish(control, &link)?;
+        self.ring.reserve(&link);
+        Ok(link)
+    }
+}

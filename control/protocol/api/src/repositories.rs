@@ -1,0 +1,216 @@
+//! Requests and responses of `/v1/repositories`.
+
+use serde::{Deserialize, Serialize};
+use velo_peers::repository::Acknowledgement;
+
+/// Request of `PUT /v1/repositories/NAME`. The repository, or a link to it, must be at
+/// `repositories/NAME.git` in the data directory.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct RepositoryPut {
+    /// Zones that keep replicas. Empty means all zones.
+    #[serde(default)]
+    pub zones: Vec<String>,
+    /// Copies that a push needs before it succeeds.
+    #[serde(default)]
+    pub acknowledgement: Acknowledgement,
+}
+
+/// Phase of a Git ref transaction.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum ChangePhase {
+    /// All refs are locked, and nothing has changed.
+    Prepared,
+    /// The refs were updated.
+    Committed,
+    /// The transaction was rolled back.
+    Aborted,
+}
+
+/// Request of `POST /v1/repositories/NAME`.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(tag = "action", rename_all = "snake_case", deny_unknown_fields)]
+pub enum RepositoryAction {
+    /// Reports a ref transaction. An error response rejects it.
+    Change {
+        /// Phase of the transaction.
+        phase: ChangePhase,
+        /// Process id of git.
+        process: u32,
+        /// `OLD NEW REF` in each line.
+        changes: String,
+    },
+    /// Makes this node the primary.
+    Promote {
+        /// Promotes even if the current primary does not respond.
+        #[serde(default)]
+        force: bool,
+    },
+    /// Sets the copies that a push needs before it succeeds.
+    Acknowledge {
+        /// The new level.
+        level: Acknowledgement,
+    },
+    /// Makes this node keep an index of all objects.
+    Index {},
+    /// Checks all refs and objects on this node.
+    Verify {},
+    /// Reports that a hook runs at another path than the one at which it was installed.
+    Moved {
+        /// The path of the repository, as the hook sees it.
+        path: std::path::PathBuf,
+    },
+    /// Brings the local copy of a mirror up to date with its forge.
+    Fetch {
+        /// Ignores the mirror's `max_age_s`, and fails if the repository is not a mirror.
+        #[serde(default)]
+        force: bool,
+    },
+    /// Stores the files of a commit as a tree, with Git LFS files resolved.
+    Checkout {
+        /// A branch, tag or commit id.
+        revision: String,
+        /// The files to include.
+        #[serde(default)]
+        filter: crate::PathFilter,
+    },
+    /// Makes a Git LFS file available in the local copy.
+    FetchLfs {
+        /// Its SHA-256.
+        oid: String,
+        /// Its size.
+        size_bytes: u64,
+    },
+    /// Sends a Git LFS file of the local copy to the primary.
+    PushLfs {
+        /// Its SHA-256.
+        oid: String,
+    },
+}
+
+/// Result of a [`RepositoryAction`].
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub struct RepositoryActionReply {
+    /// Id of the tree of [`RepositoryAction::Checkout`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub tree: Option<String>,
+    /// Findings that do not make the action fail.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub warnings: Vec<String>,
+    /// Path of the local copy, after a fetch.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub path: Option<std::path::PathBuf>,
+    /// Problems found by [`RepositoryAction::Verify`].
+    pub problems: Vec<String>,
+    /// Number of objects indexed by [`RepositoryAction::Index`].
+    #[serde(default)]
+    pub objects: u64,
+}
+
+/// Replication status of one copy of a repository.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct RepositoryCopyView {
+    /// Node id.
+    pub node: String,
+    /// Node name, if known.
+    pub name: String,
+    /// Zone of the node.
+    pub zone: String,
+    /// Whether the node is the primary.
+    pub primary: bool,
+    /// Sequence number of its latest update.
+    pub sequence: u64,
+    /// Number of updates that the node knows to be missing.
+    pub behind_updates: u64,
+    /// Time for which the copy has been behind.
+    pub behind_ms: u64,
+    /// Current problem, if any.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub problem: Option<String>,
+}
+
+/// A repository.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct RepositoryView {
+    /// Repository name.
+    pub name: String,
+    /// The URL that a mirror follows.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub follows: Option<String>,
+    /// Id of the node that accepts pushes.
+    pub primary: String,
+    /// Name of that node, if known.
+    pub primary_name: String,
+    /// Path of the local copy, if any.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub path: Option<String>,
+    /// Copies that a push needs before it succeeds. Absent if no node with a copy responds.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub acknowledgement: Option<Acknowledgement>,
+    /// Refs that preserve the losing side of updates made during a network partition.
+    pub conflicts: Vec<String>,
+    /// All copies. A list of repositories includes only the local copy.
+    pub copies: Vec<RepositoryCopyView>,
+}
+
+/// Request of `PUT /v1/forges/NAME`, and without credentials its response.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct FollowSettings {
+    /// URL of the repository, in any form that Git accepts. It may contain credentials.
+    pub url: String,
+    /// Access token for the forge.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub token: Option<String>,
+    /// File on this node with that token, which is read again when it changes. The response omits it if the node
+    /// cannot read it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub token_file: Option<std::path::PathBuf>,
+    /// Zones that keep replicas. Empty means all zones.
+    pub zones: Vec<String>,
+    /// Interval between polls of the forge. 0 disables polling.
+    pub interval_s: u64,
+    /// Time after a check of the forge during which clients are served without another one.
+    pub max_age_s: u64,
+    /// Makes the URL that of an organisation on this kind of forge. All its repositories are mirrored.
+    pub organisation: Option<ForgeKind>,
+    /// Makes the URL a prefix. Each repository below it is mirrored on its first clone.
+    pub on_demand: bool,
+}
+
+impl FollowSettings {
+    /// Returns whether the URL stands for the repositories below it.
+    pub fn is_prefix(&self) -> bool {
+        self.on_demand || self.organisation.is_some()
+    }
+}
+
+/// The API of a forge.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum ForgeKind {
+    /// GitHub and GitHub Enterprise.
+    GitHub,
+    /// GitLab.
+    GitLab,
+    /// Gitea and its forks.
+    Gitea,
+}
+
+impl std::str::FromStr for ForgeKind {
+    type Err = &'static str;
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        serde_json::from_value(text.into()).map_err(|_| "write `github`, `gitlab` or `gitea`")
+    }
+}
+
+/// An entry of `GET /v1/forges`.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct FollowView {
+    /// The name under which it is served.
+    pub name: String,
+    /// Its settings.
+    #[serde(flatten)]
+    pub settings: FollowSettings,
+}

@@ -1,0 +1,113 @@
+//! This node's copy of the cluster's access tokens.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use tokio::sync::watch;
+use velo_object::NodeId;
+use velo_object::compat::Release;
+use velo_peers::access::{AccessRequest, AccessResponse, Token, TokenId, Validity};
+use velo_peers::membership::{PeerState, rank_for};
+use velo_peers::messages::{PeerRequest, PeerResponse};
+use velo_runtime::now_ms;
+
+use crate::cluster::Cluster;
+use crate::table::{AnyTable as _, ReplicatedTable, TableError};
+use crate::velod::VelodError;
+
+/// The number of members whose tokens a starting node fetches, and the time that they have.
+const CATCH_UP_PEERS: usize = 3;
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(3);
+/// The time for which an expired token stays in listings.
+const KEPT_AFTER_EXPIRY_MS: u64 = 7 * 24 * 3600 * 1000;
+
+/// The access tokens.
+pub struct Tokens {
+    cluster: Arc<Cluster>,
+    pub(crate) table: ReplicatedTable<Token>,
+    /// Whether this node may have missed a revocation while it was stopped.
+    is_stale: watch::Sender<bool>,
+}
+
+impl Tokens {
+    pub(super) async fn open(cluster: Arc<Cluster>) -> Result<Self, VelodError> {
+        let table = ReplicatedTable::open(Arc::clone(&cluster)).await?;
+        Ok(Self { cluster, table, is_stale: watch::Sender::new(false) })
+    }
+
+    /// Makes [`Self::find`] wait for [`Self::catch_up`].
+    pub fn suspend(&self) {
+        self.is_stale.send_replace(true);
+    }
+
+    /// Fetches the tokens of a few members. The first synchronisation is not enough, because its partner may run 0.15.0.
+    pub async fn catch_up(&self) {
+        let mut members =
+            Vec::from_iter(self.cluster.downloading_members().into_iter().map(|(node, _)| node));
+        rank_for(self.cluster.node, &mut members);
+        let repairs = members.into_iter().take(CATCH_UP_PEERS).map(|node| self.table.repair(node));
+        let _ = tokio::time::timeout(CATCH_UP_TIMEOUT, join_all(repairs)).await;
+        self.is_stale.send_replace(false);
+    }
+
+    /// Looks up the token of a request.
+    pub async fn find(&self, id: TokenId) -> Option<(Token, Validity)> {
+        let _ = self.is_stale.subscribe().wait_for(|is_stale| !is_stale).await;
+        let table = self.table.lock();
+        table.get(&id).map(|token| (token.clone(), token.validity(&table, now_ms())))
+    }
+
+    /// Returns whether a token still works.
+    pub fn is_valid(&self, id: TokenId) -> bool {
+        let table = self.table.lock();
+        table.get(&id).is_some_and(|token| token.validity(&table, now_ms()) == Validity::Valid)
+    }
+
+    /// Returns whether the cluster has any token.
+    pub fn are_in_use(&self) -> bool {
+        self.table.lock().iter().next().is_some()
+    }
+
+    /// Returns all tokens.
+    pub fn list(&self) -> Vec<(TokenId, Token, Validity)> {
+        let (table, now_ms) = (self.table.lock(), now_ms());
+        table.iter().map(|(id, token, _)| (*id, token.clone(), token.validity(&table, now_ms))).collect()
+    }
+
+    /// Stores a new token, and sends it to all members.
+    pub async fn create(&self, id: TokenId, token: Token) -> Result<(), TableError> {
+        self.table.set(id, Some(token)).await
+    }
+
+    /// Revokes a token. Returns the members that may still accept it.
+    pub async fn revoke(&self, id: TokenId, token: Token) -> Result<Vec<NodeId>, TableError> {
+        self.table.set(id, Some(Token { is_revoked: true, ..token })).await?;
+        let mut members = Vec::from_iter(self.cluster.roster().iter().filter_map(|entry| {
+            let may_run = entry.state() != PeerState::Left && entry.member.node() != self.cluster.node;
+            (may_run && entry.member.record.runs_at_least(Release::V0_16)).then(|| entry.member.node())
+        }));
+        let reachable = self.cluster.downloading_members().into_iter().map(|(node, _)| node).collect();
+        let request = PeerRequest::Access(AccessRequest::IsRevoked(id));
+        for (node, reply) in self.cluster.request_each(reachable, &request).await {
+            if matches!(reply, Ok(PeerResponse::Access(AccessResponse::Revoked(true)))) {
+                members.retain(|other| *other != node);
+            }
+        }
+        Ok(members)
+    }
+
+    /// Removes the tokens that expired long ago.
+    pub async fn remove_expired(&self) {
+        let is_old = |token: &Token| token.expires_ms.saturating_add(KEPT_AFTER_EXPIRY_MS) < now_ms();
+        let old = Vec::from_iter(
+            self.table.lock().iter().filter(|(_, token, _)| is_old(token)).map(|(id, ..)| *id),
+        );
+        for id in old {
+            // Another member may have been faster. After a failure, the next pass tries again.
+            if self.table.lock().get(&id).is_some() {
+                let _ = self.table.set(id, None).await;
+            }
+        }
+    }
+}

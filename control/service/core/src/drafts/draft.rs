@@ -1,0 +1,304 @@
+//! The file of a draft, and the state of its pieces.
+
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::io::{self, ErrorKind};
+use std::ops::Range;
+use std::os::unix::fs::FileExt as _;
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::{Mutex, RwLock};
+use tokio::time::Instant;
+use velo_files::{PieceWriter, begin_writeback};
+use velo_object::{
+    BlobId, ChainingValue, NodeId, OutboardBuilder, PIECE_BYTES, PieceSet, SizedBlob, chaining_value,
+};
+use velo_peers::drafts::PieceRanges;
+use velo_socket::{DraftUpdate, ErrorCode, MAX_DRAFT_VALUES, PieceValues};
+
+use super::DraftError;
+use crate::velod::{DraftLink, Velod, VelodError};
+
+/// Maximum wait for the previous owner of a draft, whose last writes may be slow.
+const OPEN_TIMEOUT: Duration = Duration::from_secs(60);
+const OPEN_INTERVAL: Duration = Duration::from_millis(10);
+
+#[derive(Debug)]
+struct State {
+    /// The trusted values. That of a downloaded piece is set before the piece is written, so that no other bytes can
+    /// be written there.
+    values: BTreeMap<u64, ChainingValue>,
+    have: PieceSet,
+    /// The number of pieces that this node has downloaded, also in earlier runs.
+    own: u64,
+    /// The written pieces that velod does not know yet.
+    unreported: PieceValues,
+    /// The written pieces that [`Draft::take_downloaded`] has not returned yet.
+    downloaded: PieceValues,
+    /// The pieces of other nodes whose values velod does not know, because they are not wanted yet.
+    unexpected: PieceRanges,
+    reserved: PieceRanges,
+}
+
+/// The state of a draft after an update.
+#[derive(Debug)]
+pub struct Progress {
+    /// The pieces in the file.
+    pub have: PieceSet,
+    /// The number of those that came from peers.
+    pub from_peers: u64,
+    /// Whether no peer has a piece that is expected.
+    pub lacks_source: bool,
+}
+
+/// A blob that is being downloaded. It is closed when the last write has ended and the last reference is dropped.
+pub struct Draft {
+    link: tokio::sync::Mutex<DraftLink>,
+    /// Writers hold it shared. It is true once the draft is committed or discarded.
+    has_ended: RwLock<bool>,
+    file: File,
+    /// It uses the page cache, because velod writes the pieces from peers to the same file.
+    writer: PieceWriter,
+    size_bytes: Option<u64>,
+    is_sink: bool,
+    is_clean: bool,
+    state: Mutex<State>,
+}
+
+fn file_error(error: io::Error) -> VelodError {
+    let is_full = matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded);
+    let (code, remedy) = if is_full { (ErrorCode::Full, ": free space there") } else { (ErrorCode::Io, "") };
+    velo_socket::Error { code, message: format!("cannot use the file of a download: {error}{remedy}") }.into()
+}
+
+async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
+    match tokio::task::spawn_blocking(work).await.map_err(tokio::task::JoinError::try_into_panic) {
+        Ok(result) => result,
+        Err(Ok(panic)) => std::panic::resume_unwind(panic),
+        // The runtime is shutting down.
+        Err(Err(_)) => std::future::pending().await,
+    }
+}
+
+impl Draft {
+    /// Opens a draft of more than one piece. The pieces of a resumed one count as just downloaded.
+    pub async fn open(
+        velod: &Velod,
+        key: BlobId,
+        size_bytes: Option<u64>,
+        is_resumable: bool,
+    ) -> Result<Arc<Self>, VelodError> {
+        let deadline = Instant::now() + OPEN_TIMEOUT;
+        let (mut link, file, opened) = loop {
+            match DraftLink::open(velod, key, size_bytes, is_resumable).await {
+                Err(VelodError::Refused(error))
+                    if error.code == ErrorCode::InUse && Instant::now() < deadline =>
+                {
+                    tokio::time::sleep(OPEN_INTERVAL).await;
+                }
+                opened => break opened?,
+            }
+        };
+        let downloaded = if opened.have.is_empty() { Vec::new() } else { link.values().await? };
+        let state = State {
+            values: downloaded.iter().copied().collect(),
+            own: opened.have.count(),
+            have: opened.have,
+            unreported: Vec::new(),
+            downloaded,
+            unexpected: PieceRanges::new(),
+            reserved: PieceRanges::new(),
+        };
+        let (is_sink, is_clean, has_ended) = (opened.is_sink, opened.is_clean, RwLock::new(false));
+        Ok(Arc::new(Self {
+            link: link.into(),
+            has_ended,
+            writer: PieceWriter::new(&file, size_bytes.unwrap_or(0)),
+            file,
+            size_bytes,
+            is_sink,
+            is_clean,
+            state: state.into(),
+        }))
+    }
+
+    /// Whether the file belongs to a caller.
+    pub fn is_sink(&self) -> bool {
+        self.is_sink
+    }
+
+    /// Whether a piece can be read.
+    pub fn has(&self, index: u64) -> bool {
+        self.state.lock().have.contains(index)
+    }
+
+    /// Returns the pieces that can be read.
+    pub fn have(&self) -> PieceSet {
+        self.state.lock().have.clone()
+    }
+
+    /// Returns the number of pieces that can be read.
+    pub fn count(&self) -> u64 {
+        self.state.lock().have.count()
+    }
+
+    /// Returns the pieces that this node has downloaded since the last call.
+    pub fn take_downloaded(&self) -> PieceValues {
+        std::mem::take(&mut self.state.lock().downloaded)
+    }
+
+    /// Hashes and writes a downloaded piece. Returns the buffer.
+    pub(super) async fn write_piece(
+        self: &Arc<Self>,
+        index: u64,
+        bytes: Vec<u8>,
+    ) -> Result<Vec<u8>, DraftError> {
+        let this = Arc::clone(self);
+        blocking(move || this.write(index, &bytes).map(|()| bytes)).await
+    }
+
+    fn write(&self, index: u64, bytes: &[u8]) -> Result<(), DraftError> {
+        let (value, offset) = (chaining_value(index, bytes), index * PIECE_BYTES);
+        let has_ended = self.has_ended.read();
+        {
+            let mut state = self.state.lock();
+            if index >= state.have.len() {
+                let message = "a file whose server reports no size may have at most 1 TiB".to_owned();
+                return Err(VelodError::from(velo_socket::Error { code: ErrorCode::Limit, message }).into());
+            }
+            if *state.values.entry(index).or_insert(value) != value {
+                return Err(DraftError::Conflict);
+            }
+            if *has_ended || state.have.contains(index) {
+                return Ok(());
+            }
+        }
+        let write = if self.is_clean { PieceWriter::write } else { PieceWriter::overwrite };
+        write(&self.writer, &self.file, bytes, offset).map_err(file_error)?;
+        begin_writeback(&self.file, offset, bytes.len() as u64);
+        let mut state = self.state.lock();
+        state.own += u64::from(state.have.insert(index));
+        state.unexpected.remove(index..index + 1);
+        state.unreported.push((index, value));
+        state.downloaded.push((index, value));
+        Ok(())
+    }
+
+    /// Accepts the values of pieces that another node has downloaded. They are fetched once they are wanted.
+    pub fn expect(&self, values: &[(u64, ChainingValue)]) -> Result<(), DraftError> {
+        let mut state = self.state.lock();
+        for &(index, value) in values {
+            match state.values.get(&index) {
+                Some(known) if *known == value => {}
+                None if index < state.have.len() => {
+                    state.values.insert(index, value);
+                    state.unexpected.insert(index..index + 1);
+                }
+                _ => return Err(DraftError::Conflict),
+            }
+        }
+        Ok(())
+    }
+
+    /// Tells velod about the written pieces, reserves space for the wanted ones, and has it fetch those that other
+    /// nodes have. `sources` are further nodes with the draft.
+    pub async fn update(
+        &self,
+        wanted: &PieceRanges,
+        mut sources: Vec<NodeId>,
+    ) -> Result<Progress, VelodError> {
+        let mut link = self.link.lock().await;
+        loop {
+            let update = DraftUpdate { sources: std::mem::take(&mut sources), ..self.take_changes(wanted) };
+            let has_more = update.written.len().max(update.expected.len()) == MAX_DRAFT_VALUES;
+            let updated = link.update(update).await?;
+            let mut state = self.state.lock();
+            let words =
+                state.have.words().iter().zip(updated.have.words().iter()).map(|(a, b)| a | b).collect();
+            let have =
+                PieceSet::from_words(state.have.len(), words).map_err(|_| VelodError::Unexpected("draft"))?;
+            state.have = have.clone();
+            if !has_more {
+                return Ok(Progress {
+                    from_peers: have.count() - state.own,
+                    have,
+                    lacks_source: updated.lacks_source,
+                });
+            }
+        }
+    }
+
+    fn take_changes(&self, wanted: &PieceRanges) -> DraftUpdate {
+        let state = &mut *self.state.lock();
+        let due: Vec<u64> = state.unexpected.intersection(wanted).flatten().take(MAX_DRAFT_VALUES).collect();
+        due.iter().for_each(|index| state.unexpected.remove(*index..index + 1));
+        let mut reserve: Vec<Range<u64>> = Vec::new();
+        if wanted.iter().any(|range| state.reserved.gaps(range).next().is_some()) {
+            state.reserved = wanted.clone();
+            reserve.extend(wanted.iter().cloned());
+        }
+        DraftUpdate {
+            reserve,
+            written: state.unreported.drain(..state.unreported.len().min(MAX_DRAFT_VALUES)).collect(),
+            expected: due.into_iter().map(|index| (index, state.values[&index])).collect(),
+            sources: Vec::new(),
+        }
+    }
+
+    /// Reads a piece into `buffer`, and returns its value. Returns `None` if the piece is missing, or if the owner of
+    /// the file has changed it. It blocks.
+    pub fn read_into(&self, index: u64, buffer: &mut Vec<u8>) -> Result<Option<ChainingValue>, VelodError> {
+        let value = {
+            let state = self.state.lock();
+            state.values.get(&index).copied().filter(|_| state.have.contains(index))
+        };
+        let Some(value) = value else { return Ok(None) };
+        let rest = self.size_bytes.map_or(PIECE_BYTES, |size| size - index * PIECE_BYTES);
+        buffer.resize(rest.min(PIECE_BYTES) as usize, 0);
+        self.file.read_exact_at(buffer, index * PIECE_BYTES).map_err(file_error)?;
+        Ok((!self.is_sink || chaining_value(index, buffer) == value).then_some(value))
+    }
+
+    /// Like [`Self::read_into`], for the runtime's threads.
+    pub async fn read_piece(
+        self: &Arc<Self>,
+        index: u64,
+    ) -> Result<Option<(Vec<u8>, ChainingValue)>, VelodError> {
+        let (this, mut bytes) = (Arc::clone(self), Vec::new());
+        blocking(move || Ok(this.read_into(index, &mut bytes)?.map(|value| (bytes, value)))).await
+    }
+
+    /// Returns the id of the complete draft.
+    pub fn id(&self, size_bytes: u64) -> BlobId {
+        let mut builder = OutboardBuilder::new(size_bytes);
+        let count = size_bytes.div_ceil(PIECE_BYTES);
+        self.state.lock().values.range(..count).for_each(|(index, value)| builder.set(*index, *value));
+        builder.finish().id()
+    }
+
+    /// Waits for the running writes, and prevents further ones.
+    async fn end(self: &Arc<Self>) {
+        let this = Arc::clone(self);
+        blocking(move || *this.has_ended.write() = true).await;
+    }
+
+    /// Makes the complete draft a blob.
+    pub async fn commit(self: &Arc<Self>, size_bytes: u64) -> Result<SizedBlob, VelodError> {
+        self.end().await;
+        self.update(&PieceRanges::new(), Vec::new()).await?;
+        self.link.lock().await.commit(size_bytes).await
+    }
+
+    /// Deletes all pieces.
+    pub async fn discard(self: &Arc<Self>) {
+        self.end().await;
+        {
+            let mut state = self.state.lock();
+            (state.have, state.own) = (PieceSet::new(state.have.len()), 0);
+        }
+        if let Err(error) = self.link.lock().await.discard().await {
+            tracing::warn!(%error, "cannot delete a damaged download");
+        }
+    }
+}

@@ -1,0 +1,238 @@
+//! Divides responses into pieces and writes them to a draft. Local readers can follow them.
+
+use std::collections::HashMap;
+use std::ops::Range;
+use std::sync::Arc;
+
+use futures_util::TryStreamExt as _;
+use parking_lot::Mutex;
+use tokio::sync::watch;
+use velo_object::{BlobId, PIECE_BYTES, SizedBlob};
+use velo_origin_client::{Chunks, RemoteError};
+use velo_peers::drafts::PieceRanges;
+
+use super::{Draft, DraftError};
+use crate::velod::{Velod, VelodError};
+
+/// The number of pieces for which a download of unknown size reserves space at a time.
+const RESERVED_PIECES: u64 = 16;
+
+type Buffer = Arc<Mutex<Vec<u8>>>;
+
+/// The bytes of one download that have arrived: its draft, and the pieces that are not complete yet.
+#[derive(Default)]
+pub struct Arrivals {
+    draft: Mutex<Option<Arc<Draft>>>,
+    incomplete: Mutex<HashMap<u64, Buffer>>,
+    /// A new buffer would cost a page fault for each page.
+    spares: Mutex<Vec<Vec<u8>>>,
+    changed: watch::Sender<()>,
+}
+
+impl Arrivals {
+    /// Returns the draft, while it is open.
+    pub fn draft(&self) -> Option<Arc<Draft>> {
+        self.draft.lock().clone()
+    }
+
+    /// Offers a draft to readers, or withdraws it so that it can close.
+    pub fn set_draft(&self, draft: Option<Arc<Draft>>) {
+        *self.draft.lock() = draft;
+        self.spares.lock().clear();
+        self.notify();
+    }
+
+    /// Wakes the readers, because the draft has new pieces.
+    pub fn notify(&self) {
+        self.changed.send_replace(());
+    }
+
+    /// Returns a receiver for [`Self::notify`].
+    pub fn subscribe(&self) -> watch::Receiver<()> {
+        self.changed.subscribe()
+    }
+
+    /// Returns bytes of an incomplete piece, which have no hash yet. The newest byte is withheld, because it may be
+    /// the last of the file. Nothing is returned before the piece has `min_bytes`.
+    pub fn read_incomplete(&self, range: Range<u64>, min_bytes: usize) -> Vec<u8> {
+        let Some(buffer) = self.incomplete.lock().get(&(range.start / PIECE_BYTES)).cloned() else {
+            return Vec::new();
+        };
+        let (bytes, start) = (buffer.lock(), (range.start % PIECE_BYTES) as usize);
+        let end =
+            (start + (range.end - range.start).min(PIECE_BYTES) as usize).min(bytes.len().saturating_sub(1));
+        bytes.get(start..end).filter(|_| bytes.len() >= min_bytes).unwrap_or_default().to_vec()
+    }
+}
+
+/// The piece that one response is filling.
+struct Filler<'a> {
+    arrivals: &'a Arrivals,
+    index: u64,
+    buffer: Buffer,
+}
+
+impl<'a> Filler<'a> {
+    fn new(arrivals: &'a Arrivals, index: u64) -> Self {
+        let buffer = Buffer::default();
+        arrivals.incomplete.lock().insert(index, Arc::clone(&buffer));
+        Self { arrivals, index, buffer }
+    }
+
+    /// Moves bytes from the front of `chunk` into the piece. Returns whether it is full.
+    fn fill(&self, chunk: &mut &[u8]) -> bool {
+        let mut buffer = self.buffer.lock();
+        if buffer.capacity() == 0 {
+            *buffer =
+                self.arrivals.spares.lock().pop().unwrap_or_else(|| Vec::with_capacity(PIECE_BYTES as usize));
+        }
+        let (head, rest) = chunk.split_at(chunk.len().min(PIECE_BYTES as usize - buffer.len()));
+        buffer.extend_from_slice(head);
+        *chunk = rest;
+        buffer.len() == PIECE_BYTES as usize
+    }
+
+    fn position(&self) -> u64 {
+        self.index * PIECE_BYTES + self.buffer.lock().len() as u64
+    }
+
+    async fn write(&self, draft: &Arc<Draft>) -> Result<(), DraftError> {
+        let bytes = std::mem::take(&mut *self.buffer.lock());
+        let mut bytes = draft.write_piece(self.index, bytes).await?;
+        bytes.clear();
+        self.arrivals.spares.lock().push(bytes);
+        self.arrivals.notify();
+        Ok(())
+    }
+
+    async fn write_and_advance(&mut self, draft: &Arc<Draft>) -> Result<(), DraftError> {
+        self.write(draft).await?;
+        *self = Self::new(self.arrivals, self.index + 1);
+        Ok(())
+    }
+}
+
+impl Drop for Filler<'_> {
+    fn drop(&mut self) {
+        let mut incomplete = self.arrivals.incomplete.lock();
+        if incomplete.get(&self.index).is_some_and(|buffer| Arc::ptr_eq(buffer, &self.buffer)) {
+            incomplete.remove(&self.index);
+        }
+    }
+}
+
+/// Writes a range that begins at a piece, and ends at one or with the file. `chunks` must have exactly those bytes.
+pub async fn write_run(
+    draft: &Arc<Draft>,
+    arrivals: &Arrivals,
+    bytes: Range<u64>,
+    mut chunks: Chunks,
+) -> Result<(), DraftError> {
+    let mut filler = Filler::new(arrivals, bytes.start / PIECE_BYTES);
+    while let Some(chunk) = chunks.try_next().await? {
+        let mut rest = &chunk[..];
+        while !rest.is_empty() {
+            let is_full = filler.fill(&mut rest);
+            if filler.position() >= bytes.end {
+                return filler.write(draft).await;
+            } else if is_full {
+                filler.write_and_advance(draft).await?;
+            }
+        }
+    }
+    Ok(())
+}
+
+/// A download with one response.
+#[derive(Debug, Clone, Copy)]
+pub struct InOrder<'a> {
+    /// The URL, for errors.
+    pub url: &'a str,
+    /// The key of the draft.
+    pub key: BlobId,
+    /// The size that the file must have, if it is known.
+    pub size_bytes: Option<u64>,
+}
+
+/// A complete download that is not a blob yet.
+pub enum Written {
+    /// A file of one piece.
+    Memory(Vec<u8>),
+    /// A larger file, and its size.
+    Draft(Arc<Draft>, u64),
+}
+
+impl Written {
+    /// Returns the id that the blob will have.
+    pub fn id(&self) -> BlobId {
+        match self {
+            Self::Memory(content) => BlobId::of(content),
+            Self::Draft(draft, size_bytes) => draft.id(*size_bytes),
+        }
+    }
+
+    /// Deletes the download, even if it could be resumed.
+    pub async fn discard(self) {
+        if let Self::Draft(draft, _) = self {
+            draft.discard().await;
+        }
+    }
+
+    /// Makes the download a blob.
+    pub async fn commit(self, velod: &Velod) -> Result<SizedBlob, VelodError> {
+        match self {
+            Self::Memory(content) => {
+                let (blob, size_bytes) = (BlobId::of(&content), content.len() as u64);
+                velod.ingest_bytes(blob, content).await.map(|_| SizedBlob { blob, size_bytes })
+            }
+            Self::Draft(draft, size_bytes) => draft.commit(size_bytes).await,
+        }
+    }
+}
+
+/// Writes a complete file. Its last piece stays out of the draft until `chunks` has ended without an error, so a
+/// stream that checks a digest keeps readers from finishing.
+pub async fn write_in_order(
+    velod: &Velod,
+    arrivals: &Arrivals,
+    file: InOrder<'_>,
+    mut chunks: Chunks,
+) -> Result<Written, DraftError> {
+    let wrong_size = || DraftError::from(RemoteError::Damaged(file.url.to_owned()));
+    let (mut filler, mut draft, mut is_full) = (Filler::new(arrivals, 0), None, false);
+    while let Some(chunk) = chunks.try_next().await? {
+        if file.size_bytes.is_some_and(|size| filler.position() + chunk.len() as u64 > size) {
+            return Err(wrong_size());
+        }
+        let mut rest = &chunk[..];
+        while !rest.is_empty() {
+            if is_full {
+                let draft = match &draft {
+                    Some(draft) => draft,
+                    None => draft.insert(Draft::open(velod, file.key, file.size_bytes, false).await?),
+                };
+                if filler.index == 0 {
+                    arrivals.set_draft(Some(Arc::clone(draft)));
+                }
+                if filler.index % RESERVED_PIECES == 0 {
+                    let end = file
+                        .size_bytes
+                        .map_or(filler.index + RESERVED_PIECES, |size| size.div_ceil(PIECE_BYTES));
+                    draft.update(&PieceRanges::from_iter(std::iter::once(0..end)), Vec::new()).await?;
+                }
+                filler.write_and_advance(draft).await?;
+            }
+            is_full = filler.fill(&mut rest);
+        }
+    }
+    let size_bytes = filler.position();
+    if file.size_bytes.is_some_and(|size| size != size_bytes) {
+        return Err(wrong_size());
+    }
+    let last = std::mem::take(&mut *filler.buffer.lock());
+    let Some(draft) = draft else { return Ok(Written::Memory(last)) };
+    // Readers would take the short last piece of a file of unknown size for a full one.
+    arrivals.set_draft(None);
+    draft.write_piece(filler.index, last).await?;
+    Ok(Written::Draft(draft, size_bytes))
+}

@@ -1,0 +1,134 @@
+//! Exchanges names with other members. Nodes of release 0.14.0 get only the current record of each name.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::{StreamExt as _, stream};
+use velo_object::{Failure, NodeId};
+use velo_paxos::CallError;
+use velo_peers::messages::{PeerRequest, PeerResponse, SignedRecord};
+use velo_peers::refs::paxos::{Message, Request};
+use velo_peers::refs::{CheckedRef, Merged, RefError, RefState, SignedState};
+use velo_peers::signed::Signed;
+use velo_runtime::now_ms;
+
+use super::{Names, run_to_completion};
+use crate::peers::CALL_TIMEOUT;
+use crate::relay::{WRITE_TIMEOUT, relay};
+
+/// Maximum wait for the members to confirm a change.
+const BROADCAST_TIMEOUT: Duration = Duration::from_millis(500);
+/// Maximum number of concurrent requests in a broadcast.
+const MAX_CONCURRENT_REQUESTS: usize = 32;
+
+impl Names {
+    /// Sends a state to all members. It waits for them, so that a following read on another member sees the
+    /// change. The timeout keeps an unresponsive member from blocking the caller.
+    pub(super) async fn broadcast(self: &Arc<Self>, state: RefState) {
+        let voters = self.voters();
+        // The next writer waits until the voters have the state, so they get it directly.
+        let (voters, others): (Vec<NodeId>, Vec<NodeId>) =
+            self.cluster.reachable_members().into_iter().partition(|node| voters.contains(node));
+        let this = Arc::clone(self);
+        let broadcast = tokio::spawn(async move {
+            let message: Message<Request> = Message {
+                learned: vec![state.clone()],
+                voters: this.replica.voters(),
+                ..Request::Learn.into()
+            };
+            let request = PeerRequest::Paxos(Box::new(message.into_signed()));
+            let relayed = async {
+                let remaining = relay(&this.cluster, others, &request, WRITE_TIMEOUT).await;
+                this.push_each(remaining, &state).await;
+            };
+            tokio::join!(this.push_each(voters, &state), relayed);
+        });
+        let _ = tokio::time::timeout(BROADCAST_TIMEOUT, broadcast).await;
+    }
+
+    async fn push_each(&self, nodes: Vec<NodeId>, state: &RefState) {
+        stream::iter(nodes).for_each_concurrent(MAX_CONCURRENT_REQUESTS, |node| self.push(node, state)).await;
+    }
+
+    async fn push(&self, node: NodeId, state: &RefState) {
+        let error = if self.host.supports_paxos(node) {
+            let request = Message { learned: vec![state.clone()], ..Request::Learn.into() };
+            self.replica.call(node, request).await.err().map(|error| error.to_string())
+        } else {
+            let request = PeerRequest::Push(vec![SignedRecord::Ref(state.current.signed.clone())]);
+            self.peers.request(node, &request, CALL_TIMEOUT).await.err().map(|error| error.to_string())
+        };
+        if let Some(error) = error {
+            tracing::debug!(error, "a member will receive the name at the next synchronisation");
+        }
+    }
+
+    /// Handles a request of the protocol.
+    pub(crate) async fn handle_paxos(
+        &self,
+        from: NodeId,
+        request: Message<Request, SignedState>,
+    ) -> Result<PeerResponse, Failure> {
+        let request = self.host.check(request).await.map_err(Failure::invalid)?;
+        let response = self.replica.handle(from, request).await.map_err(Failure::unavailable)?;
+        Ok(PeerResponse::Paxos(Box::new(response.into_signed())))
+    }
+
+    /// Exchanges names and voters with a member whose roster has just been merged. Returns false, and does
+    /// nothing, if it has an earlier release.
+    pub async fn synchronise(&self, node: NodeId) -> Result<bool, CallError> {
+        self.host.knows_members.send_replace(true);
+        if !self.host.supports_paxos(node) {
+            return Ok(false);
+        }
+        // An exchange outlives a caller that times out, so the lock keeps exchanges from piling up.
+        let (guard, replica) = (self.sync_locks.lock(&node.to_hex()).await, Arc::clone(&self.replica));
+        run_to_completion(async move {
+            let _guard = guard;
+            velo_paxos::synchronise(&replica, node).await.map(|()| true)
+        })
+        .await
+    }
+
+    /// Merges records that come without their lineage. Returns for each whether it was new, or the reason for
+    /// its failure.
+    pub async fn apply_refs(&self, from: NodeId, signed: Vec<Signed>) -> Vec<Result<bool, String>> {
+        let (cluster, count) = (self.cluster.id, signed.len());
+        // Verifying a thousand signatures would block the runtime for too long.
+        let checked = tokio::task::spawn_blocking(move || CheckedRef::check_all(signed, &cluster)).await;
+        let checked = checked.unwrap_or_else(|error| vec![Err(error.to_string()); count]);
+        let mut states = Vec::new();
+        let admit = |record: Result<CheckedRef, String>| {
+            let record = record?;
+            let is_new = self.admit(from, &record)?;
+            states.extend(is_new.then(|| RefState::from(record)));
+            Ok(is_new)
+        };
+        let mut results: Vec<Result<bool, String>> = checked.into_iter().map(admit).collect();
+        if let Err(error) = self.learn(states).await {
+            results
+                .iter_mut()
+                .filter(|result| **result == Ok(true))
+                .for_each(|result| *result = Err(error.to_string()));
+        }
+        results
+    }
+
+    /// Checks that a record may be merged, and returns whether it changes the table.
+    fn admit(&self, from: NodeId, record: &CheckedRef) -> Result<bool, String> {
+        let writer = record.writer();
+        // A node with a session is a member, even if its record has not arrived yet.
+        if writer != from && !self.cluster.was_member(&writer) {
+            return Err(format!(
+                "`{}` is signed by {}, which was never a member as far as this node knows",
+                record.record.name,
+                writer.short()
+            ));
+        }
+        record.check_numbers(now_ms())?;
+        match self.refs().preview_merge(record, now_ms()) {
+            (Merged::Full, _) => Err(RefError::Full.to_string()),
+            (_, state) => Ok(state.is_some()),
+        }
+    }
+}

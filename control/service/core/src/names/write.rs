@@ -1,0 +1,185 @@
+//! Routes a change of a name to the voters, to etcd, or to the name's single writer.
+
+use std::sync::Arc;
+
+use velo_object::{Failure, NodeId};
+use velo_paxos::{Host as _, Write, WriteError};
+use velo_peers::messages::{PeerRequest, PeerResponse};
+use velo_peers::refs::{Change, CheckedRef, REPOSITORIES, RefError, RefState, Refs, Step, has_single_writer};
+use velo_peers::signed::Signed;
+use velo_runtime::now_ms;
+
+use super::error::ChangeError;
+use super::{Names, run_to_completion};
+use crate::peers::CALL_TIMEOUT;
+
+/// The written state, or the single writer to which the change must be forwarded.
+type Written = Result<RefState, NodeId>;
+
+/// Returns the ordinary form of a change, which needs a quorum only if it expects an existing version.
+fn ordinary(change: Change) -> Write {
+    Write { needs_quorum: change.expect.is_some_and(|version| version > 0), change, take_over_from: None }
+}
+
+impl Names {
+    fn writer_error(&self, change: &Change, writer: NodeId, reason: impl ToString) -> RefError {
+        let writer = self.cluster.describe(&writer);
+        RefError::Writer { name: change.name.to_string(), writer, reason: reason.to_string() }
+    }
+
+    /// Changes a name, and returns its new state.
+    ///
+    /// # Errors
+    /// [`ChangeError`].
+    pub async fn change_ref(self: &Arc<Self>, change: Change) -> Result<RefState, ChangeError> {
+        self.write_or_forward(ordinary(change)).await
+    }
+
+    /// Like [`Names::change_ref`], but without a quorum it compares `expect` with the version on this side of
+    /// the partition.
+    pub async fn update_ref(self: &Arc<Self>, change: Change) -> Result<RefState, ChangeError> {
+        self.write_or_forward(Write { needs_quorum: false, ..ordinary(change) }).await
+    }
+
+    async fn write_or_forward(self: &Arc<Self>, mut write: Write) -> Result<RefState, ChangeError> {
+        loop {
+            let writer = match self.write(write.clone()).await? {
+                Ok(state) => return Ok(state),
+                Err(writer) => writer,
+            };
+            let change = &write.change;
+            // A writer that is only cut off continues, so taking its name is a write without a quorum.
+            let has_left = self.cluster.roster().get(&writer).is_some_and(|entry| entry.member.record.left);
+            let may_take_over = write.take_over_from.is_none()
+                && !change.name.as_str().starts_with(REPOSITORIES)
+                && (has_left || !(write.needs_quorum || self.is_fenced(&change.name)));
+            if !may_take_over || self.host.is_active(writer) {
+                match self.peers.request(writer, &PeerRequest::ChangeRef(change.clone()), CALL_TIMEOUT).await
+                {
+                    Ok(PeerResponse::Changed(result)) => return self.accept_forwarded(change, result?).await,
+                    Ok(_) => {
+                        return Err(self
+                            .writer_error(change, writer, "the node sent an unexpected response")
+                            .into());
+                    }
+                    Err(error) if may_take_over && !error.is_busy() => {}
+                    Err(error) => return Err(self.writer_error(change, writer, error).into()),
+                }
+            }
+            write.take_over_from = Some(writer);
+        }
+    }
+
+    /// Stores the record with which a single writer has answered a change.
+    async fn accept_forwarded(&self, change: &Change, signed: Signed) -> Result<RefState, ChangeError> {
+        let record = CheckedRef::check(signed, &self.cluster.id).map_err(ChangeError::Record)?;
+        record.check_numbers(now_ms()).map_err(ChangeError::Record)?;
+        if record.record.name != change.name || record.id() != change.id {
+            let writer = self.cluster.describe(&record.writer());
+            return Err(ChangeError::Record(format!(
+                "node {writer} wrote a record that does not match the request"
+            )));
+        }
+        self.learn(vec![record.clone().into()]).await?;
+        Ok(record.into())
+    }
+
+    /// Handles a change from a member that regards this node as the name's single writer.
+    pub(crate) async fn handle_forwarded(self: &Arc<Self>, change: Change) -> Result<PeerResponse, Failure> {
+        let changed = match self.write(ordinary(change.clone())).await {
+            Ok(Ok(state)) => Ok(state.current.signed),
+            Ok(Err(writer)) => Err(self.writer_error(
+                &change,
+                writer,
+                format!("node {} is not its writer", self.cluster.describe(&self.cluster.node)),
+            )),
+            Err(ChangeError::Ref(error)) => Err(error),
+            Err(error) => return Err(error.into()),
+        };
+        Ok(PeerResponse::Changed(changed))
+    }
+
+    /// Changes a name without forwarding. If another node is its single writer, the inner error is that node.
+    pub async fn write_ref(self: &Arc<Self>, change: &Change) -> Result<Written, ChangeError> {
+        self.write(ordinary(change.clone())).await
+    }
+
+    /// Makes this node the writer of an internal name. The previous writer stops once it receives the record.
+    pub async fn take_over_ref(self: &Arc<Self>, change: &Change) -> Result<(), ChangeError> {
+        drop(self.change_gate.read().await);
+        let (this, change) = (Arc::clone(self), change.clone());
+        run_to_completion(async move { this.write_internal(&change, |_| true).await.map(drop) }).await
+    }
+
+    async fn write(self: &Arc<Self>, write: Write) -> Result<Written, ChangeError> {
+        drop(self.change_gate.read().await);
+        let this = Arc::clone(self);
+        if has_single_writer(write.change.name.as_str()) {
+            return run_to_completion(async move {
+                let may_replace =
+                    |node: &NodeId| write.take_over_from == Some(*node) || this.cluster.is_revoked(node);
+                this.write_internal(&write.change, may_replace).await
+            })
+            .await;
+        }
+        let guard = self.name_locks.lock(write.change.name.as_str()).await;
+        let permit = Arc::clone(&self.proposer_permits).acquire_owned().await;
+        run_to_completion(async move {
+            let written = this.write_shared(&write).await?;
+            drop((guard, permit));
+            if let Ok(state) = &written {
+                this.broadcast(state.clone()).await;
+            }
+            Ok(written)
+        })
+        .await
+    }
+
+    async fn write_shared(&self, write: &Write) -> Result<Written, ChangeError> {
+        let name = &write.change.name;
+        let writer = self.refs().live(name).map(|state| state.current.writer());
+        if let Some(writer) = writer
+            && self.host.is_single_writer(writer)
+            && write.take_over_from != Some(writer)
+        {
+            return Ok(Err(writer));
+        }
+        if let Some(fence) = self.fence.as_ref().filter(|fence| fence.covers(name)) {
+            return fence.write(&write.change, &*self.host, &self.replica, &self.refs).await.map(Ok);
+        }
+        match velo_paxos::write(&self.replica, write).await {
+            Ok(state) => {
+                self.peers
+                    .metrics
+                    .ref_writes_without_quorum
+                    .inc_by((!state.current.branch().has_quorum()).into());
+                Ok(Ok(state))
+            }
+            Err(WriteError::SingleWriter(writer)) => Ok(Err(writer)),
+            Err(error) => Err(ChangeError::from_write(name, error)),
+        }
+    }
+
+    /// Writes an internal name, which costs one flush and no vote.
+    async fn write_internal(
+        self: &Arc<Self>,
+        change: &Change,
+        may_replace_writer: impl Fn(&NodeId) -> bool,
+    ) -> Result<Written, ChangeError> {
+        let identity = self.cluster.identity.load_full();
+        let prepare =
+            |refs: &Refs| match refs.prepare_change(change, &identity.signer, now_ms(), may_replace_writer) {
+                Ok(Step::Write(record)) => Ok(RefState::from(*record)),
+                Ok(Step::Forward(writer)) => Err(WriteError::SingleWriter(writer)),
+                Err(error) => Err(error.into()),
+            };
+        match self.replica.change_locally(prepare).await.map_err(ChangeError::from_storage)? {
+            Ok(state) => {
+                self.broadcast(state.clone()).await;
+                Ok(Ok(state))
+            }
+            Err(WriteError::SingleWriter(writer)) => Ok(Err(writer)),
+            Err(error) => Err(ChangeError::from_write(&change.name, error)),
+        }
+    }
+}

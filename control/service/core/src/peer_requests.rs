@@ -1,0 +1,289 @@
+//! Dispatches the requests of other nodes. Members are identified by their certificates. Unauthenticated
+//! peers may only join, or renew an expired certificate.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use async_trait::async_trait;
+use tokio::sync::Semaphore;
+use velo_authority::CERTIFICATE_LIFETIME;
+use velo_object::{Failure, FailureCode, NodeId};
+use velo_peers::membership::NetworkRequest;
+use velo_peers::messages::{self, PeerRequest, PeerResponse, Relayed};
+use velo_runtime::now_ms;
+use velo_socket::Caller;
+
+use crate::cluster::survey::survey_members;
+use crate::relay;
+use crate::services::Core;
+use crate::velod::{Incoming, VelodError};
+
+/// Maximum number of concurrent requests from members.
+const MAX_MEMBER_REQUESTS: usize = 64;
+/// Maximum number of concurrent requests from unauthenticated peers.
+const MAX_UNAUTHENTICATED_REQUESTS: usize = 4;
+
+/// The services of one layer of the daemon, together with those below it.
+#[async_trait]
+pub trait Layer: Send + Sync + 'static {
+    /// Returns the lowest layer.
+    fn core(&self) -> &Core;
+
+    /// Serves a member's request, or passes it to the layer below.
+    async fn handle(&self, node: NodeId, request: PeerRequest) -> Result<PeerResponse, Failure>;
+}
+
+/// Serves the calls that velod delivers, and sends it the members and revocations after each reconnect.
+/// Signals `ready` after the first connection. Never returns.
+pub async fn serve_loop(layer: Arc<dyn Layer>, ready: tokio::sync::oneshot::Sender<()>) {
+    let core = layer.core();
+    let mut ready = Some(ready);
+    let member_permits = Arc::new(Semaphore::new(MAX_MEMBER_REQUESTS));
+    let unauthenticated_permits = Arc::new(Semaphore::new(MAX_UNAUTHENTICATED_REQUESTS));
+    loop {
+        match attach(core).await {
+            Ok(mut calls) => {
+                core.metrics.velod_up.set(1);
+                if let Some(ready) = ready.take() {
+                    let _ = ready.send(());
+                }
+                while let Some(call) = calls.recv().await {
+                    let permits = if matches!(call.from, Caller::Member(_)) {
+                        &member_permits
+                    } else {
+                        &unauthenticated_permits
+                    };
+                    let Ok(permit) = Arc::clone(permits).try_acquire_owned() else {
+                        core.metrics.calls_refused.inc();
+                        call.respond(Err(Failure::busy("busy"))).await;
+                        continue;
+                    };
+                    let layer = Arc::clone(&layer);
+                    tokio::spawn(async move {
+                        handle_call(&*layer, call).await;
+                        drop(permit);
+                    });
+                }
+                tracing::warn!("lost the connection to velod; waiting for it");
+            }
+            Err(error) => tracing::debug!(%error, "cannot connect to velod"),
+        }
+        core.metrics.velod_up.set(0);
+        tokio::time::sleep(Duration::from_millis(200)).await;
+    }
+}
+
+async fn attach(core: &Core) -> Result<tokio::sync::mpsc::Receiver<Incoming>, VelodError> {
+    let revoked = core.cluster.revocations().nodes();
+    core.velod.set_revoked(revoked).await?;
+    core.velod.set_members(core.cluster.members()).await?;
+    let calls = core.velod.serve().await?;
+    // Only a hint for peers, which a velod of an earlier release refuses.
+    let _ = core.velod.set_drained(core.cluster.drained.load(Ordering::Relaxed)).await;
+    core.cluster.refresh_addresses().await;
+    // Jobs of a previous control service still need sources.
+    tokio::spawn(Arc::clone(&core.transfers).adopt_all());
+    Ok(calls)
+}
+
+async fn handle_call(layer: &dyn Layer, mut call: Incoming) {
+    let core = layer.core();
+    let payload = std::mem::take(&mut call.payload);
+    let result = match call.from {
+        Caller::Member(node) => {
+            handle_member_request(layer, node, &payload).await.map(|reply| messages::encode(&reply))
+        }
+        Caller::Unauthenticated(address) => core.admission.handle_unauthenticated(address, &payload).await,
+    };
+    match &result {
+        Ok(_) => core.metrics.calls_answered.inc(),
+        Err(error) => {
+            core.metrics.calls_refused.inc();
+            tracing::info!(%error, code = ?error.code, from = ?call.from, "a call was refused");
+        }
+    }
+    call.respond(result).await;
+}
+
+/// Decodes and checks the request of a member, and passes it to `layer`.
+pub async fn handle_member_request(
+    layer: &dyn Layer,
+    node: NodeId,
+    payload: &[u8],
+) -> Result<PeerResponse, Failure> {
+    if layer.core().cluster.is_revoked(&node) {
+        return Err(Failure::denied("this node is revoked"));
+    }
+    match decode_request(payload)? {
+        PeerRequest::Relay(relayed) => handle_relayed(layer, node, relayed).await,
+        request => layer.handle(node, request).await,
+    }
+}
+
+fn decode_request(payload: &[u8]) -> Result<PeerRequest, Failure> {
+    let request: PeerRequest =
+        messages::decode(payload).map_err(|error| Failure::new(FailureCode::Unsupported, error))?;
+    if !request.within_limits() {
+        return Err(Failure::invalid("the request exceeds the size limits of this node"));
+    }
+    Ok(request)
+}
+
+/// Serves a request, and passes it to further members meanwhile.
+async fn handle_relayed(layer: &dyn Layer, from: NodeId, relayed: Relayed) -> Result<PeerResponse, Failure> {
+    let (request, core) = (decode_request(&relayed.request)?, layer.core());
+    if !request.may_be_relayed() {
+        return Err(Failure::invalid("this request cannot be relayed"));
+    }
+    let (peers, timeout) = (core.cluster.peers(), Duration::from_millis(relayed.timeout_ms.into()));
+    let (own, mut unacknowledged) = tokio::join!(
+        layer.handle(from, request.clone()),
+        relay::deliver(&peers, &relayed.others, &request, timeout)
+    );
+    if !own.is_ok_and(|response| response.is_acknowledgement()) {
+        unacknowledged.push(core.node);
+    }
+    Ok(PeerResponse::Unacknowledged(unacknowledged))
+}
+
+#[async_trait]
+impl Layer for Core {
+    fn core(&self) -> &Core {
+        self
+    }
+
+    async fn handle(&self, node: NodeId, peer_request: PeerRequest) -> Result<PeerResponse, Failure> {
+        match peer_request {
+            PeerRequest::Sync(peer_summary) => {
+                let local_summary = self.sync.summary();
+                if peer_summary.revoked_serial > local_summary.revoked_serial
+                    || peer_summary.gossip_epoch > local_summary.gossip_epoch
+                {
+                    self.cluster.sync_wanted.notify_one();
+                }
+                Ok(self.sync.handle_sync(&peer_summary))
+            }
+            PeerRequest::Names { .. } => self
+                .sync
+                .handle_names(&peer_request)
+                .ok_or_else(|| Failure::invalid("invalid request for names")),
+            PeerRequest::Push(records) => {
+                let mut refused = Vec::new();
+                for (index, result) in (0..).zip(self.sync.apply_records(node, records).await) {
+                    if let Err(error) = result {
+                        tracing::debug!(error, from = %node.short(), "rejected an update from another node");
+                        refused.push((index, Failure::other(error)));
+                    }
+                }
+                Ok(if refused.is_empty() { PeerResponse::Done } else { PeerResponse::Refused(refused) })
+            }
+            PeerRequest::ChangeRef(change) => self.names.handle_forwarded(change).await,
+            PeerRequest::Paxos(request) => self.names.handle_paxos(node, *request).await,
+            PeerRequest::Have { ids, pulling } => {
+                if pulling {
+                    self.transfers.add_fetching_peer(node, &ids).await;
+                    let mut directory = self.directory.index();
+                    ids.iter()
+                        .for_each(|id| directory.note_requester(velo_peers::directory::Key::of(id), node));
+                }
+                if self.cluster.drained.load(Ordering::Relaxed) {
+                    return Ok(PeerResponse::Drained);
+                }
+                self.transfers.holdings(&ids).await.map(PeerResponse::Have).map_err(Failure::from)
+            }
+            PeerRequest::Announce(signed) => self.directory.accept_announcement(node, signed).await,
+            PeerRequest::Find { keys, pulling, limit: max } => {
+                let max = usize::from(max).min(crate::directory::MAX_LISTED_HOLDERS);
+                Ok(PeerResponse::HolderLists(self.directory.lookup_local(node, &keys, pulling, max)))
+            }
+            PeerRequest::FindPrefix(key_prefix) => {
+                let mut holder_lists = messages::HolderLists::default();
+                holder_lists.push(&self.directory.index().find_prefix(std::time::Instant::now(), key_prefix));
+                Ok(PeerResponse::HolderLists(holder_lists))
+            }
+            PeerRequest::Invalidate { node: stale_holder, keys } => {
+                let mut directory = self.directory.index();
+                keys.iter().for_each(|key| _ = directory.invalidate(node, stale_holder, *key));
+                Ok(PeerResponse::Done)
+            }
+            PeerRequest::Policies(peer_summary) => {
+                let policies = self.replication.policies.lock();
+                let now_ms = velo_runtime::now_ms();
+                let differing = policies.page(&peer_summary, now_ms);
+                Ok(PeerResponse::Policies { policies: differing, digests: policies.digests(now_ms) })
+            }
+            PeerRequest::Copies(ids) => {
+                self.replication.copy_states(&ids).await.map(PeerResponse::Copies).map_err(Failure::from)
+            }
+            PeerRequest::Keep { keep, release } => {
+                self.replication.apply_order(node, &keep, &release).await;
+                Ok(PeerResponse::Done)
+            }
+            PeerRequest::Rollout(inner) => self.rollouts.handle(inner).await.map(PeerResponse::Rollout),
+            PeerRequest::Retention(inner) => self.retention.handle(inner).await,
+            PeerRequest::Access(inner) => Ok(self.access.handle(inner).await),
+            PeerRequest::Reports(ids) => Ok(PeerResponse::Reports(self.replication.reports(&ids))),
+            PeerRequest::Trees(ids) => Ok(PeerResponse::Trees(self.transfers.tree_holdings(&ids).await)),
+            PeerRequest::Resolve(prefix) => {
+                self.resolver.known_ids(&prefix).await.map(PeerResponse::Ids).map_err(Failure::from)
+            }
+            PeerRequest::HoldAuthority(copy) => {
+                let result = self.admission.store_authority_copy(&copy).await;
+                result.map(|()| PeerResponse::Done).map_err(Failure::from)
+            }
+            PeerRequest::ShareTokens(signed) => self
+                .admission
+                .accept_token_shares(&signed)
+                .map(|()| PeerResponse::Done)
+                .map_err(Failure::from),
+            PeerRequest::Summary(hash) => Ok(PeerResponse::Equal(hash == self.sync.summary().hash())),
+            PeerRequest::Sweep { ids, max_age_ms } => Ok(PeerResponse::Swept(
+                self.directory.sweeper.handle(&ids, Duration::from_millis(max_age_ms)).await,
+            )),
+            PeerRequest::Down => Ok(PeerResponse::Down(self.cluster.down_members())),
+            PeerRequest::Network(NetworkRequest::Gossip(datagrams)) => {
+                if let Some(gossip) = self.cluster.gossip.get() {
+                    gossip.deliver(node, datagrams);
+                }
+                Ok(PeerResponse::Done)
+            }
+            PeerRequest::Network(NetworkRequest::Survey(nodes)) => {
+                Ok(PeerResponse::Paths(survey_members(&self.cluster, &nodes).await))
+            }
+            PeerRequest::Admit(address, request) => {
+                Ok(PeerResponse::Admitted(self.admission.handle_as_authority(address, &request).await))
+            }
+            PeerRequest::Clock => Ok(PeerResponse::Clock(now_ms())),
+            PeerRequest::Renew { request } => {
+                let absent = || Failure::denied("the cluster's authority is not on this node");
+                let authority = self.admission.authority().ok_or_else(absent)?;
+                let issued = authority.0.issue(&request, CERTIFICATE_LIFETIME);
+                let (certified, certificate) = issued?;
+                if certified != node {
+                    return Err(Failure::denied("a node can renew only its own certificate"));
+                }
+                tracing::info!(node = %node.short(), "certificate renewed");
+                Ok(PeerResponse::Certificate(certificate.to_vec()))
+            }
+            // Higher layers serve these.
+            PeerRequest::Relay(_)
+            | PeerRequest::Mapped(_)
+            | PeerRequest::Fetch { .. }
+            | PeerRequest::SpotCheck { .. }
+            | PeerRequest::Warm(_)
+            | PeerRequest::Mirror(_)
+            | PeerRequest::Hub(_)
+            | PeerRequest::List(_)
+            | PeerRequest::Download(_)
+            | PeerRequest::Repository(_)
+            | PeerRequest::Upload(_)
+            | PeerRequest::Build(_)
+            | PeerRequest::Overview { .. }
+            | PeerRequest::Usage
+            | PeerRequest::TestContent { .. } => {
+                Err(Failure::new(FailureCode::Unsupported, "this node has no service for the request"))
+            }
+        }
+    }
+}

@@ -1,0 +1,135 @@
+//! The policies that follow names, from both of their tables.
+//!
+//! A policy is in the table that 0.15.0 knows whenever that table can express it. The policy of a name precedes that of a
+//! prefix, and a longer prefix a shorter one.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+use velo_peers::refs::{RefName, Refs, is_internal};
+use velo_peers::replication::rollout::{Placement, Targets};
+use velo_peers::retention::NamePattern;
+
+use crate::cluster::Cluster;
+use crate::table::{ReplicatedTable, TableError};
+use crate::velod::VelodError;
+
+/// A policy that follows a name, or all names with a prefix.
+#[derive(Debug, Clone)]
+pub struct Policy {
+    /// Its names.
+    pub names: NamePattern,
+    /// Its requirements.
+    pub placement: Placement,
+    pub(super) set_ms: u64,
+    /// Whether members of 0.15.0 follow it.
+    pub is_for_all_releases: bool,
+}
+
+/// This node's copy of the policies. Clones share it.
+#[derive(Clone)]
+pub struct Policies {
+    pub(crate) rollouts: ReplicatedTable<Targets>,
+    pub(crate) placements: ReplicatedTable<Placement>,
+}
+
+impl Policies {
+    pub(super) async fn open(cluster: &Arc<Cluster>) -> Result<Self, VelodError> {
+        Ok(Self {
+            rollouts: ReplicatedTable::open(Arc::clone(cluster)).await?,
+            placements: ReplicatedTable::open(Arc::clone(cluster)).await?,
+        })
+    }
+
+    /// Returns a counter that increases with every change, and is 0 if there has never been a policy.
+    pub(super) fn change_count(&self) -> u64 {
+        let count = self.rollouts.lock().change_count();
+        count + self.placements.lock().change_count()
+    }
+
+    /// Returns the policy that was set for exactly this pattern. If both tables have one, the newer counts.
+    pub fn get(&self, names: &NamePattern) -> Option<Policy> {
+        let policy = |placement, set_ms, is_for_all_releases| Policy {
+            names: names.clone(),
+            placement,
+            set_ms,
+            is_for_all_releases,
+        };
+        let rollout = names.name().and_then(|name| {
+            let table = self.rollouts.lock();
+            Some(policy(
+                Placement { targets: table.get(&name)?.clone(), ack: 0 },
+                table.version(&name)?,
+                true,
+            ))
+        });
+        let table = self.placements.lock();
+        let placement = table.get(names).zip(table.version(names));
+        let placement = placement.map(|(placement, set_ms)| policy(placement.clone(), set_ms, false));
+        rollout.into_iter().chain(placement).max_by_key(|policy| policy.set_ms)
+    }
+
+    /// Returns the policy that applies to a name.
+    pub fn of(&self, name: &RefName) -> Option<Policy> {
+        let patterns = if self.placements.lock().change_count() == 0 { 1 } else { usize::MAX };
+        NamePattern::matching(name).take(patterns).find_map(|names| self.get(&names))
+    }
+
+    fn patterns(&self) -> BTreeSet<NamePattern> {
+        let mut patterns: BTreeSet<NamePattern> =
+            self.rollouts.lock().iter().map(|(name, ..)| NamePattern::exactly(name)).collect();
+        patterns.extend(self.placements.lock().iter().map(|(names, ..)| names.clone()));
+        patterns
+    }
+
+    /// Returns all policies, in the order of their names.
+    pub fn list(&self) -> Vec<Policy> {
+        self.patterns().iter().filter_map(|names| self.get(names)).collect()
+    }
+
+    pub(super) fn has_prefixes(&self) -> bool {
+        self.placements.lock().iter().any(|(names, ..)| names.prefix().is_some())
+    }
+
+    /// Returns the names with a policy of their own, and the existing ones with that of a prefix.
+    pub(super) fn followed_names(&self, refs: &Mutex<Refs>) -> BTreeSet<RefName> {
+        let mut names = BTreeSet::new();
+        for pattern in self.patterns() {
+            names.extend(pattern.name());
+            if let Some(prefix) = pattern.prefix() {
+                let refs = refs.lock();
+                let states = refs
+                    .with_prefix(prefix)
+                    .filter(|state| state.is_live() && !is_internal(state.name().as_str()));
+                names.extend(states.map(|state| state.name().clone()));
+            }
+        }
+        names
+    }
+
+    /// Sets or removes a policy.
+    ///
+    /// # Errors
+    /// [`TableError`].
+    pub async fn set(&self, names: &NamePattern, placement: Option<Placement>) -> Result<(), TableError> {
+        let name = names.name();
+        let (rollout, placement) = match placement {
+            Some(Placement { targets, ack: 0 | 1 }) if name.is_some() => (Some(targets), None),
+            placement => (None, placement),
+        };
+        // The old record is removed last, so that the name is never without a policy.
+        let is_placement = placement.is_some();
+        if is_placement {
+            self.placements.set(names.clone(), placement).await?;
+        }
+        if let Some(name) = name.filter(|name| rollout.is_some() || self.rollouts.lock().get(name).is_some())
+        {
+            self.rollouts.set(name, rollout).await?;
+        }
+        if !is_placement && self.placements.lock().get(names).is_some() {
+            self.placements.set(names.clone(), None).await?;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,233 @@
+//! The versions of names, and the rules for them.
+//!
+//! The record of a name has its last ten versions. A node remembers an earlier version in its *archive* for as long as it
+//! has that content, so the cluster knows every version that it can supply.
+
+use std::collections::{BTreeMap, BTreeSet, HashSet};
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+use velo_object::{ObjectId, ObjectKind};
+use velo_peers::messages::{MAX_IDS, PeerRequest, PeerResponse};
+use velo_peers::refs::{HISTORY, RefName, Refs, Value};
+use velo_peers::retention::{RetentionRequest, RetentionResponse, Rule};
+use velo_runtime::now_ms;
+
+use crate::cluster::Cluster;
+use crate::names::{Names, ReplacedVersions};
+use crate::table::ReplicatedTable;
+use crate::velod::{Velod, VelodError};
+
+/// The table of the metadata database: a name with one of its values, by `NAME@VERSION`.
+const TABLE: &str = "versions";
+/// With this many versions of a name in the archive, a repetition of some content replaces its earlier version.
+const MAX_REPEATED_VERSIONS: usize = 1000;
+/// Maximum number of versions in the response to a member. They take 2.5 MB.
+const MAX_SENT_VERSIONS: usize = 50_000;
+
+fn key(name: &RefName, version: u64) -> Vec<u8> {
+    format!("{name}@{version}").into_bytes()
+}
+
+/// The versions of names, and their rules.
+pub struct History {
+    cluster: Arc<Cluster>,
+    pub(super) velod: Velod,
+    pub(super) refs: Arc<Mutex<Refs>>,
+    pub(super) replaced: Arc<ReplacedVersions>,
+    archive: Mutex<BTreeMap<RefName, BTreeMap<u64, Value>>>,
+    /// Serialises the changes of the archive.
+    writing: tokio::sync::Mutex<()>,
+    /// The rule of each name or prefix.
+    pub rules: ReplicatedTable<Rule>,
+}
+
+impl History {
+    pub(super) async fn open(cluster: Arc<Cluster>, names: &Names) -> Result<Self, VelodError> {
+        let (velod, mut archive) = (cluster.peers().velod, BTreeMap::<RefName, BTreeMap<u64, Value>>::new());
+        for (_, bytes) in velod.metadata_scan(TABLE).await? {
+            if let Ok((name, value)) = postcard::from_bytes::<(RefName, Value)>(&bytes) {
+                archive.entry(name).or_default().insert(value.version, value);
+            }
+        }
+        Ok(Self {
+            rules: ReplicatedTable::open(Arc::clone(&cluster)).await?,
+            cluster,
+            velod,
+            refs: names.table(),
+            replaced: names.replaced_versions(),
+            archive: Mutex::new(archive),
+            writing: tokio::sync::Mutex::default(),
+        })
+    }
+
+    pub(super) fn rule(&self, name: &RefName) -> Option<Rule> {
+        Rule::of(&self.rules.lock(), name)
+    }
+
+    /// Returns all names that have a record, including removed ones.
+    pub(super) fn names(&self) -> Vec<RefName> {
+        self.refs.lock().all().map(|state| state.name().clone()).collect()
+    }
+
+    /// Returns the versions of a name that this node knows, the newest first.
+    pub fn local(&self, name: &RefName) -> Vec<Value> {
+        let mut values =
+            self.refs.lock().get(name).map(|state| state.current.record.values.clone()).unwrap_or_default();
+        let oldest = values.last().map_or(0, |value| value.version);
+        if let Some(archived) = self.archive.lock().get(name) {
+            values.extend(archived.range(..oldest).rev().map(|(_, value)| value.clone()));
+        }
+        values
+    }
+
+    /// Returns the content that the rule of a name keeps. It is empty if the name has no rule, or was removed.
+    pub fn retained(&self, name: &RefName) -> HashSet<ObjectId> {
+        let Some(rule) = self.rule(name).filter(|_| self.refs.lock().live(name).is_some()) else {
+            return HashSet::new();
+        };
+        let mut versions = self.local(name);
+        let dropped = self.replaced.dropped.lock();
+        versions.extend(dropped.iter().filter(|(other, _)| other == name).map(|(_, value)| value.clone()));
+        versions.sort_by_key(|value| std::cmp::Reverse(value.version));
+        rule.retained(&versions, now_ms())
+    }
+
+    /// Returns each name whose current version, or a version that its rule keeps, is one of these ids.
+    pub fn keepers(&self, ids: &BTreeSet<ObjectId>, except: Option<&RefName>) -> Vec<(RefName, ObjectId)> {
+        let mut keepers = Vec::new();
+        for (name, value) in self.versions_among(ids, except) {
+            let current = self.refs.lock().live(&name).and_then(|state| state.current.id());
+            let kept = value.id.filter(|id| current == Some(*id) || self.retained(&name).contains(id));
+            keepers.extend(kept.map(|id| (name, id)));
+        }
+        keepers
+    }
+
+    /// Returns the versions of existing names whose content is one of these ids.
+    pub fn versions_among(
+        &self,
+        ids: &BTreeSet<ObjectId>,
+        except: Option<&RefName>,
+    ) -> Vec<(RefName, Value)> {
+        let mut found = Vec::new();
+        for name in self.names().into_iter().filter(|name| !ids.is_empty() && Some(name) != except) {
+            let mut values = self.local(&name);
+            if values.first().is_some_and(|current| current.id.is_some()) {
+                values.retain(|value| value.id.is_some_and(|id| ids.contains(&id)));
+                found.extend(values.into_iter().map(|value| (name.clone(), value)));
+            }
+        }
+        found
+    }
+
+    /// Returns the versions of a name that any reachable member knows, the newest first. The members are asked only if
+    /// this node lacks the `wanted` version, or with `None` any version.
+    pub async fn versions(&self, name: &RefName, wanted: Option<u64>) -> Result<Vec<Value>, VelodError> {
+        self.update().await?;
+        let local = self.local(name);
+        let is_whole = local.len() < HISTORY || local.len() as u64 == local[0].version;
+        if is_whole
+            || wanted.is_some_and(|wanted| {
+                wanted > local[0].version || local.iter().any(|value| value.version == wanted)
+            })
+        {
+            return Ok(local);
+        }
+        let (members, oldest) = (self.cluster.downloading_members(), local[HISTORY - 1].version);
+        let request = PeerRequest::Retention(RetentionRequest::History(name.clone()));
+        let mut all = BTreeMap::new();
+        for (_, reply) in
+            self.cluster.request_each(members.into_iter().map(|(node, _)| node).collect(), &request).await
+        {
+            if let Ok(PeerResponse::Retention(RetentionResponse::Versions(values))) = reply {
+                all.extend(
+                    values
+                        .into_iter()
+                        .filter(|value| value.version < oldest)
+                        .map(|value| (value.version, value)),
+                );
+            }
+        }
+        all.extend(local.into_iter().map(|value| (value.version, value)));
+        Ok(all.into_values().rev().collect())
+    }
+
+    pub(super) async fn handle_query(&self, name: &RefName) -> Result<Vec<Value>, VelodError> {
+        self.update().await?;
+        Ok(self.local(name).into_iter().take(MAX_SENT_VERSIONS).collect())
+    }
+
+    /// Moves the versions that have left their records into the archive, if their content is here.
+    pub(super) async fn update(&self) -> Result<(), VelodError> {
+        let _guard = self.writing.lock().await;
+        // They stay in the queue until they are stored, so that a failure or a cancellation loses nothing.
+        let dropped = self.replaced.dropped.lock().clone();
+        let present = self.present(dropped.iter().filter_map(|(_, value)| value.id).collect()).await?;
+        let mut changes = BTreeMap::new();
+        for (name, value) in
+            dropped.iter().filter(|(_, value)| value.id.is_some_and(|id| present.contains(&id)))
+        {
+            let mut archive = self.archive.lock();
+            let versions = archive.entry(name.clone()).or_default();
+            if versions.len() >= MAX_REPEATED_VERSIONS
+                && let Some(earlier) =
+                    versions.values().rfind(|earlier| earlier.id == value.id).map(|earlier| earlier.version)
+            {
+                versions.remove(&earlier);
+                changes.insert(key(name, earlier), None);
+            }
+            versions.insert(value.version, value.clone());
+            changes.insert(
+                key(name, value.version),
+                Some(postcard::to_stdvec(&(name, value)).expect("plain data")),
+            );
+        }
+        let results = self.velod.metadata_put_all(TABLE, changes.into_iter().collect()).await;
+        results.into_iter().collect::<Result<(), _>>()?;
+        self.replaced.dropped.lock().drain(..dropped.len());
+        Ok(())
+    }
+
+    /// Removes the versions whose content has left this node from the archive of one name, or of all.
+    pub(super) async fn forget_absent(&self, only: Option<&RefName>) -> Result<(), VelodError> {
+        let _guard = self.writing.lock().await;
+        let is_selected = |name: &RefName| only.is_none_or(|only| only == name);
+        let ids = |(_, versions): (_, &BTreeMap<u64, Value>)| {
+            Vec::from_iter(versions.values().filter_map(|value| value.id))
+        };
+        let archived =
+            self.archive.lock().iter().filter(|(name, _)| is_selected(name)).flat_map(ids).collect();
+        let (present, mut changes) = (self.present(archived).await?, Vec::new());
+        self.archive.lock().retain(|name, versions| {
+            let is_absent =
+                |value: &Value| is_selected(name) && !value.id.is_some_and(|id| present.contains(&id));
+            changes.extend(
+                versions
+                    .values()
+                    .filter(|value| is_absent(value))
+                    .map(|value| (key(name, value.version), None)),
+            );
+            versions.retain(|_, value| !is_absent(value));
+            !versions.is_empty()
+        });
+        self.velod.metadata_put_all(TABLE, changes).await.into_iter().collect()
+    }
+
+    /// Returns the ids of which this node has a part or a pinned chain.
+    async fn present(&self, ids: Vec<ObjectId>) -> Result<HashSet<ObjectId>, VelodError> {
+        let mut present = HashSet::new();
+        for batch in ids.chunks(MAX_IDS) {
+            for (id, stat) in
+                batch.iter().zip(self.velod.stat(batch.iter().map(|id| id.blob).collect()).await?)
+            {
+                if stat.is_some()
+                    || id.kind == ObjectKind::Blob && self.velod.recorded_chain(id.blob).await?.is_some()
+                {
+                    present.insert(*id);
+                }
+            }
+        }
+        Ok(present)
+    }
+}

@@ -1,0 +1,212 @@
+//! Finds out which members can supply all of some content. The directory only suggests whom to ask.
+
+use std::collections::{BTreeMap, HashMap, VecDeque};
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::{StreamExt as _, stream};
+use velo_object::compat::Release;
+use velo_object::{BlobId, Failure, FailureCode, NodeId, ObjectId, ObjectKind, Tree};
+use velo_peers::messages::{MAX_POLICY_IDS, PeerRequest, PeerResponse};
+use velo_peers::retention::{MAX_LISTED_FILES, RetentionRequest, RetentionResponse};
+
+use crate::cluster::Cluster;
+use crate::peers::{CALL_TIMEOUT, PUSH_TIMEOUT, Peers};
+use crate::relay::{MAX_DIRECT, WRITE_TIMEOUT, relay};
+use crate::replication::Replication;
+use crate::transfers::origin::{self, MAX_TABLE_BYTES};
+use crate::velod::VelodError;
+
+const CONCURRENT_QUERIES: usize = 16;
+/// The time that a member gets for each id, because it may have to read a table.
+const TIME_PER_ID: Duration = Duration::from_millis(50);
+
+/// The members that were found to have some content.
+#[derive(Debug, Clone, Default)]
+pub struct Holders {
+    /// The members. The search ends when it has enough of them.
+    pub nodes: Vec<NodeId>,
+    /// The size of the content, if one of them knows it.
+    pub size_bytes: Option<u64>,
+}
+
+/// The files of a tree.
+#[derive(Debug, Default)]
+pub(super) struct Parts {
+    /// Its packs and large files.
+    pub(super) files: Vec<BlobId>,
+    /// The files in its packs.
+    pub(super) packed: Vec<BlobId>,
+}
+
+pub(super) fn as_blob(blob: BlobId) -> ObjectId {
+    ObjectId { kind: ObjectKind::Blob, blob }
+}
+
+/// The search for one id.
+struct Search {
+    wanted: usize,
+    untried: VecDeque<NodeId>,
+    found: Holders,
+}
+
+/// Finds the holders of content.
+pub struct Locator {
+    cluster: Arc<Cluster>,
+    peers: Peers,
+    pub(super) replication: Arc<Replication>,
+}
+
+impl Locator {
+    pub(super) fn new(cluster: Arc<Cluster>, replication: Arc<Replication>) -> Self {
+        Self { peers: cluster.peers(), cluster, replication }
+    }
+
+    /// Searches for a number of holders of each id.
+    pub async fn holders(&self, wanted: &BTreeMap<ObjectId, usize>) -> HashMap<ObjectId, Holders> {
+        let mut holders = HashMap::new();
+        for ids in Vec::from_iter(wanted.keys().copied()).chunks(MAX_POLICY_IDS) {
+            let (mut searches, mut members) = (HashMap::new(), self.cluster.reachable_members());
+            members.sort_unstable();
+            let is_small = members.len() <= MAX_DIRECT;
+            for (id, listed) in ids.iter().zip(self.replication.listed_holders(ids).await) {
+                let unlisted = members.iter().filter(|node| is_small && !listed.contains(node));
+                let others = listed.iter().filter(|node| members.binary_search(node).is_ok()).chain(unlisted);
+                let untried =
+                    [self.cluster.node].iter().chain(others.take(wanted[id] + MAX_DIRECT)).copied().collect();
+                searches.insert(*id, Search { wanted: wanted[id], untried, found: Holders::default() });
+            }
+            self.run(&mut searches).await;
+            let is_unfound = |search: &Search| !is_small && search.found.nodes.is_empty();
+            let ids = Vec::from_iter(
+                searches.iter().filter(|(_, search)| is_unfound(search)).map(|(id, _)| id.blob),
+            );
+            if !ids.is_empty() {
+                // The directory lacks new content and the files in packs.
+                let request = PeerRequest::Have { ids, pulling: false };
+                let nodes = relay(&self.cluster, members, &request, WRITE_TIMEOUT).await;
+                searches
+                    .values_mut()
+                    .filter(|search| is_unfound(search))
+                    .for_each(|search| search.untried.extend(&nodes));
+                self.run(&mut searches).await;
+            }
+            holders.extend(searches.into_iter().map(|(id, search)| (id, search.found)));
+        }
+        holders
+    }
+
+    /// Returns some of the members that can supply a version that is published as a delta. It is empty for other content.
+    pub async fn chain_holders(&self, id: ObjectId) -> Vec<NodeId> {
+        if self.replication.links_to(id.blob).is_empty() {
+            return Vec::new();
+        }
+        self.holders(&[(id, MAX_DIRECT)].into()).await.remove(&id).unwrap_or_default().nodes
+    }
+
+    /// Asks more members in each round, until every search has enough holders or no candidate.
+    async fn run(&self, searches: &mut HashMap<ObjectId, Search>) {
+        for extra in (0..usize::BITS / 2).map(|round| (1 << round) - 1) {
+            let mut queries = HashMap::<NodeId, Vec<ObjectId>>::new();
+            for (id, search) in
+                searches.iter_mut().filter(|(_, search)| search.found.nodes.len() < search.wanted)
+            {
+                let count = (search.wanted - search.found.nodes.len() + extra).min(search.untried.len());
+                search.untried.drain(..count).for_each(|node| queries.entry(node).or_default().push(*id));
+            }
+            if queries.is_empty() {
+                return;
+            }
+            let query =
+                |(node, ids): (NodeId, Vec<ObjectId>)| async move { (node, self.query(node, ids).await) };
+            let mut replies = stream::iter(queries).map(query).buffer_unordered(CONCURRENT_QUERIES);
+            while let Some((node, held)) = replies.next().await {
+                for (id, bytes) in held {
+                    if let Some(Search { found, .. }) = searches.get_mut(&id) {
+                        found.nodes.push(node);
+                        found.size_bytes = found.size_bytes.or(Some(bytes).filter(|bytes| *bytes > 0));
+                    }
+                }
+            }
+        }
+    }
+
+    fn is_current(&self, node: &NodeId) -> bool {
+        self.cluster.roster().get(node).is_some_and(|entry| entry.member.record.runs_at_least(Release::V0_16))
+    }
+
+    async fn query(&self, node: NodeId, ids: Vec<ObjectId>) -> Vec<(ObjectId, u64)> {
+        if node == self.cluster.node {
+            return self.held_here(ids).await.unwrap_or_default();
+        }
+        let request = if self.is_current(&node) {
+            PeerRequest::Retention(RetentionRequest::Holds(ids.clone()))
+        } else {
+            PeerRequest::Copies(ids.clone())
+        };
+        match self.peers.request(node, &request, CALL_TIMEOUT + TIME_PER_ID * ids.len() as u32).await {
+            Ok(PeerResponse::Retention(RetentionResponse::Sizes(held))) => held,
+            Ok(PeerResponse::Copies(states)) => {
+                let states = ids.into_iter().zip(states).filter_map(|(id, state)| Some((id, state?)));
+                states
+                    .filter(|(_, state)| state.complete)
+                    .map(|(id, state)| (id, state.total_bytes))
+                    .collect()
+            }
+            _ => Vec::new(),
+        }
+    }
+
+    pub(super) async fn held_here(&self, ids: Vec<ObjectId>) -> Result<Vec<(ObjectId, u64)>, VelodError> {
+        let mut held = Vec::new();
+        for id in ids {
+            held.extend(self.replication.supplied_bytes(id).await?.map(|bytes| (id, bytes)));
+        }
+        Ok(held)
+    }
+
+    /// Returns the files of a tree whose table is on this node.
+    pub(super) async fn local_parts(&self, table: BlobId) -> Option<Parts> {
+        let tree = Tree::parse(origin::read(&self.peers.velod, table, MAX_TABLE_BYTES).await.ok()?).ok()?;
+        let packed = tree.packed().map(|packed| packed.entry).filter(|entry| entry.size_bytes > 0);
+        Some(Parts {
+            files: tree.packs().chain(tree.blobs()).map(|part| part.blob).collect(),
+            packed: packed.map(|entry| entry.blob).collect(),
+        })
+    }
+
+    pub(super) async fn handle_parts(&self, table: BlobId) -> Result<RetentionResponse, Failure> {
+        let absent = || Failure::new(FailureCode::NotFound, "this node lacks the table");
+        let Parts { mut files, mut packed } = self.local_parts(table).await.ok_or_else(absent)?;
+        files.truncate(MAX_LISTED_FILES);
+        packed.truncate(MAX_LISTED_FILES - files.len());
+        Ok(RetentionResponse::Parts { files, packed })
+    }
+
+    /// Returns the files of a tree if a reachable member has its table. The lists of another member may be cut.
+    pub(super) async fn parts(&self, table: BlobId) -> Option<Parts> {
+        if let Some(parts) = self.local_parts(table).await {
+            return Some(parts);
+        }
+        let request = PeerRequest::Retention(RetentionRequest::Parts(table));
+        let holders = self.holders(&[(as_blob(table), 3)].into()).await.into_values().next()?;
+        for node in holders.nodes.into_iter().filter(|node| self.is_current(node)) {
+            if let Ok(PeerResponse::Retention(RetentionResponse::Parts { files, packed })) =
+                self.peers.request(node, &request, PUSH_TIMEOUT).await
+            {
+                return Some(Parts { files, packed });
+            }
+        }
+        None
+    }
+
+    /// Returns whether this is a tree of which each file is on some reachable member, as after uploads.
+    pub async fn is_spread(&self, id: ObjectId) -> bool {
+        if id.kind != ObjectKind::Tree {
+            return false;
+        }
+        let Some(parts) = self.parts(id.blob).await else { return false };
+        let wanted = parts.files.into_iter().map(|blob| (as_blob(blob), 1)).collect();
+        self.holders(&wanted).await.values().all(|holders| !holders.nodes.is_empty())
+    }
+}

@@ -1,0 +1,211 @@
+//! Decides which content stays on this node.
+//!
+//! The store keeps the *roots* and everything that they need. All other content is cache. This service releases the roots
+//! of old versions, and chooses the cache that a command deletes.
+//!
+//! | part | task |
+//! |---|---|
+//! | `history` | the rules, and the versions of names beyond the ten in their records |
+//! | `inventory` | relates each file of the store to its roots and names |
+//! | `copies` | finds other copies of content, and makes them |
+//! | `locator`, `census` | find the holders of content, and count those of all names |
+//! | `purges`, `eraser` | order all members to erase content, and do so on this node |
+//! | `collector` | removes content: on request, and by the rules |
+//! | `usage` | sums up the inventory |
+//!
+//! **Invariant:** two nodes that prune at once do not both delete the last copies of a name.
+
+mod census;
+mod collector;
+mod copies;
+mod eraser;
+mod history;
+mod inventory;
+mod locator;
+mod purges;
+mod usage;
+
+use std::collections::HashMap;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::{StreamExt as _, stream};
+use velo_api::{DiskUsage, MemberUsage};
+use velo_config::Paths;
+use velo_object::{BlobId, Failure};
+use velo_peers::messages::{PeerRequest, PeerResponse};
+use velo_peers::retention::{RetentionRequest, RetentionResponse};
+use velo_runtime::now_ms;
+use velo_runtime::task::joined;
+
+pub use self::census::Census;
+pub use self::collector::Collector;
+pub use self::copies::Copies;
+pub use self::history::History;
+use self::inventory::Inventory;
+pub use self::locator::{Holders, Locator};
+pub use self::purges::{PurgePlan, Purges};
+use crate::cluster::Cluster;
+use crate::names::Names;
+use crate::replication::{Replication, Rollouts};
+use crate::table::TableError;
+use crate::transfers::Transfers;
+use crate::velod::VelodError;
+
+/// A member with millions of files needs this long for its inventory.
+const USAGE_TIMEOUT: Duration = Duration::from_secs(120);
+const CONCURRENT_QUERIES: usize = 32;
+
+/// The service for retention.
+pub struct Retention {
+    cluster: Arc<Cluster>,
+    paths: Paths,
+    /// The versions of names, and their rules.
+    pub history: Arc<History>,
+    /// The copies on other nodes.
+    pub copies: Arc<Copies>,
+    /// The removal of content.
+    pub collector: Collector,
+    /// The search for holders.
+    pub locator: Arc<Locator>,
+    /// The names that lack copies.
+    pub census: Census,
+    /// The removal of content from all members.
+    pub purges: Purges,
+}
+
+impl Retention {
+    pub(crate) async fn open(
+        cluster: &Arc<Cluster>,
+        names: &Names,
+        replication: &Arc<Replication>,
+        rollouts: &Arc<Rollouts>,
+        transfers: &Transfers,
+        data_dir: PathBuf,
+    ) -> Result<Self, VelodError> {
+        let history = Arc::new(History::open(Arc::clone(cluster), names).await?);
+        let (locator, origin) =
+            (Arc::new(Locator::new(Arc::clone(cluster), Arc::clone(replication))), &transfers.origin);
+        let copies = Arc::new(Copies::new(
+            Arc::clone(cluster),
+            Arc::clone(replication),
+            Arc::clone(&locator),
+            origin.clone(),
+        ));
+        let census = Census::new(
+            Arc::clone(cluster),
+            names.table(),
+            Arc::clone(replication),
+            rollouts.policies.clone(),
+            Arc::clone(&locator),
+            origin.clone(),
+        );
+        let purges =
+            Purges::open(Arc::clone(cluster), Arc::clone(&history), Arc::clone(&locator), transfers).await?;
+        let collector = Collector::new(
+            Arc::clone(&history),
+            Arc::clone(&copies),
+            Arc::clone(replication),
+            Arc::clone(rollouts),
+        );
+        Ok(Self {
+            cluster: Arc::clone(cluster),
+            paths: Paths::new(data_dir),
+            history,
+            copies,
+            collector,
+            locator,
+            census,
+            purges,
+        })
+    }
+
+    /// Applies the rules and the purges, and counts copies, for as long as the node runs.
+    pub async fn retention_loop(self: Arc<Self>) {
+        tokio::join!(
+            self.collector.expire_loop(),
+            self.census.census_loop(),
+            self.purges.eraser.erase_loop()
+        );
+    }
+
+    /// Returns what fills the disks of this node. `owners` names roots that have no name or URL.
+    pub async fn usage(
+        &self,
+        with_items: bool,
+        owners: &HashMap<BlobId, String>,
+    ) -> Result<DiskUsage, VelodError> {
+        let (mut inventory, paths) = (self.collector.inventory().await?, self.paths.clone());
+        inventory.add_owners(owners);
+        inventory.add_use_times(&self.history.velod).await?;
+        Ok(joined(tokio::task::spawn_blocking(move || usage::summarise(&inventory, &paths, with_items)))
+            .await)
+    }
+
+    /// Returns what fills the store of each reachable member.
+    pub async fn cluster_usage(&self) -> Vec<MemberUsage> {
+        let (peers, request) = (&self.cluster.peers(), &PeerRequest::Retention(RetentionRequest::Usage));
+        let query = |node| async move {
+            let reasons = if node == self.cluster.node {
+                self.collector.inventory().await.ok().as_ref().map(Inventory::bytes_by_reason)
+            } else if let Ok(PeerResponse::Retention(RetentionResponse::Usage(reasons))) =
+                peers.request(node, request, USAGE_TIMEOUT).await
+            {
+                Some(reasons.into_iter().collect())
+            } else {
+                None
+            };
+            MemberUsage { node: node.to_hex(), name: self.cluster.name_of(&node), reasons }
+        };
+        let members = self.cluster.reachable_members().into_iter().chain([self.cluster.node]);
+        let mut usage: Vec<MemberUsage> =
+            stream::iter(members).map(query).buffer_unordered(CONCURRENT_QUERIES).collect().await;
+        usage.sort_by(|a, b| a.name.cmp(&b.name));
+        usage
+    }
+
+    pub(crate) async fn handle(&self, request: RetentionRequest) -> Result<PeerResponse, Failure> {
+        let done = |merged: Vec<Result<bool, TableError>>| -> Result<PeerResponse, Failure> {
+            merged.into_iter().try_for_each(|merged| merged.map(drop))?;
+            Ok(PeerResponse::Done)
+        };
+        let response = match request {
+            RetentionRequest::Push(records) => return done(self.history.rules.merge(records).await),
+            RetentionRequest::PushPurges(records) => return done(self.purges.table.merge(records).await),
+            RetentionRequest::Shortage(shortage, valid_ms) => {
+                self.census.handle_shortage(shortage, valid_ms);
+                return Ok(PeerResponse::Done);
+            }
+            RetentionRequest::LastCopies(ids, valid_ms) => {
+                self.census.handle_last_copies(ids, valid_ms).await?;
+                return Ok(PeerResponse::Done);
+            }
+            RetentionRequest::Pull(digests) => {
+                RetentionResponse::Records(self.history.rules.lock().page(&digests, now_ms()))
+            }
+            RetentionRequest::PullPurges(digests) => {
+                RetentionResponse::Records(self.purges.table.lock().page(&digests, now_ms()))
+            }
+            RetentionRequest::Supplies(ids) => RetentionResponse::Ids(self.copies.supplied_here(ids).await?),
+            RetentionRequest::Holds(ids) => RetentionResponse::Sizes(self.locator.held_here(ids).await?),
+            RetentionRequest::Parts(table) => self.locator.handle_parts(table).await?,
+            RetentionRequest::History(name) => {
+                RetentionResponse::Versions(self.history.handle_query(&name).await?)
+            }
+            RetentionRequest::Usage => RetentionResponse::Usage(
+                self.collector.inventory().await?.bytes_by_reason().into_iter().collect(),
+            ),
+            RetentionRequest::Fetch { id, pin } => {
+                RetentionResponse::Fetched(self.copies.handle_fetch(id, pin).await?)
+            }
+            RetentionRequest::Preview(purge) => {
+                RetentionResponse::Outcomes(vec![Some(self.purges.eraser.preview(purge).await?)])
+            }
+            RetentionRequest::Outcomes(numbers) => {
+                RetentionResponse::Outcomes(self.purges.eraser.outcomes(&numbers))
+            }
+        };
+        Ok(PeerResponse::Retention(response))
+    }
+}

@@ -1,0 +1,81 @@
+//! Sums up what fills the disks of a node, by name and by reason.
+
+use std::collections::{BTreeMap, HashMap, HashSet};
+use std::os::unix::fs::MetadataExt as _;
+use std::path::PathBuf;
+
+use velo_api::{DiskUsage, NameUsage};
+use velo_config::Paths;
+use velo_object::BlobId;
+use velo_peers::retention::Reason;
+
+use super::inventory::Inventory;
+
+/// The versions of one name.
+#[derive(Default)]
+struct Group<'a> {
+    items: u64,
+    used_ms: Option<u64>,
+    files: HashSet<&'a BlobId>,
+}
+
+/// This reads directories, so it blocks.
+pub(super) fn summarise(inventory: &Inventory, paths: &Paths, with_items: bool) -> DiskUsage {
+    let mut folders = vec![paths.repositories_dir(), paths.forges_dir(), paths.hub_dir()];
+    folders.extend(["index", "book", "references", "quarantine"].map(|name| paths.store_dir().join(name)));
+    DiskUsage {
+        reasons: inventory.bytes_by_reason(),
+        other_bytes: disk_bytes(folders),
+        names: by_name(inventory),
+        items: if with_items { inventory.views(|_| true) } else { Vec::new() },
+    }
+}
+
+fn by_name(inventory: &Inventory) -> Vec<NameUsage> {
+    let mut groups = BTreeMap::<Option<&str>, Group<'_>>::new();
+    for item in &inventory.items {
+        let group = groups.entry(item.title()).or_default();
+        group.items += 1;
+        group.used_ms = group.used_ms.max(inventory.used_ms(item));
+        group.files.extend(&item.files);
+    }
+    for (blob, file) in inventory.loose_files() {
+        let group = groups.entry(None).or_default();
+        group.items += 1;
+        group.used_ms = group.used_ms.max(file.used_ms);
+        group.files.insert(blob);
+    }
+    let mut users = HashMap::<&BlobId, u32>::new();
+    groups.values().flat_map(|group| &group.files).for_each(|blob| *users.entry(blob).or_default() += 1);
+    let usage = |(name, group): (Option<&str>, Group<'_>)| {
+        let mut reasons = BTreeMap::<Reason, u64>::new();
+        for file in group.files.iter().map(|blob| &inventory.files[*blob]) {
+            *reasons.entry(file.reason()).or_default() += file.bytes;
+        }
+        Some(NameUsage {
+            name: name.map(str::to_owned),
+            items: group.items,
+            used_ms: group.used_ms,
+            reason: *reasons.iter().max_by_key(|(_, bytes)| **bytes)?.0,
+            bytes: reasons.values().sum(),
+            shared_bytes: inventory.bytes_of(group.files.iter().copied().filter(|blob| users[blob] > 1)),
+            reclaimable_bytes: reasons.range(Reason::OldVersion..).map(|(_, bytes)| bytes).sum(),
+        })
+    };
+    let mut names: Vec<NameUsage> = groups.into_iter().filter_map(usage).collect();
+    names.sort_by_key(|usage| std::cmp::Reverse(usage.bytes));
+    names
+}
+
+/// Returns the allocated bytes below these paths. Unreadable ones count as empty.
+fn disk_bytes(mut pending: Vec<PathBuf>) -> u64 {
+    let mut bytes = 0;
+    while let Some(path) = pending.pop() {
+        let Ok(metadata) = path.symlink_metadata() else { continue };
+        bytes += metadata.blocks() * 512;
+        if metadata.is_dir() {
+            pending.extend(path.read_dir().into_iter().flatten().flatten().map(|entry| entry.path()));
+        }
+    }
+    bytes
+}

@@ -1,0 +1,193 @@
+//! Clusters of control services on an in-memory network, for the tests of all layers.
+
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tempfile::TempDir;
+use tokio::task::AbortHandle;
+use velo_authority::identity::Identity;
+use velo_config::Paths;
+use velo_object::NodeId;
+use velo_origin_client::ObjectStores;
+use velo_peers::messages::SignedRecord;
+use velo_socket::join::{JOIN_VERSION, JoinRequest, Joined};
+
+use crate::cluster::Profile;
+use crate::peer_requests::{Layer, serve_loop};
+use crate::services::{Core, Setup};
+use crate::sync::AntiEntropy;
+use crate::transfers::origin::Origin;
+use crate::velod::Velod;
+use crate::velod::fake::{Fake, Net};
+
+/// A layer that a test can start.
+pub trait TestLayer: Layer {
+    /// Creates the layer on top of `core`.
+    fn start(core: Core, setup: Setup) -> impl Future<Output = Arc<Self>>;
+}
+
+impl TestLayer for Core {
+    async fn start(core: Core, _: Setup) -> Arc<Self> {
+        Arc::new(core)
+    }
+}
+
+/// A node whose highest layer is `L`.
+pub struct Node<L> {
+    /// The data directory.
+    pub dir: TempDir,
+    /// The data plane.
+    pub velod: Fake,
+    /// The running services.
+    pub services: Arc<L>,
+    /// The task that serves peer requests.
+    pub serving: AbortHandle,
+    /// The settings for a restart.
+    pub setup: Setup,
+}
+
+impl<L: TestLayer> Node<L> {
+    /// Returns the node's id.
+    pub fn id(&self) -> NodeId {
+        self.velod.node
+    }
+
+    /// Restarts the control service with the same disk and velod.
+    pub async fn restart(&mut self) {
+        self.setup.profile.seeds.clear();
+        // The old task would compete with the new one for calls.
+        self.serving.abort();
+        (self.services, self.serving) = start_services(self.setup.clone(), &self.velod, None).await;
+    }
+}
+
+impl AntiEntropy {
+    /// Merges one record.
+    pub async fn apply_record(&self, from: NodeId, record: SignedRecord) -> Result<bool, String> {
+        self.apply_records(from, vec![record]).await.pop().expect("one result")
+    }
+}
+
+/// Returns the profile of a node on loopback.
+pub fn profile(name: &str, port: u16) -> Profile {
+    Profile {
+        is_target: true,
+        is_ephemeral: false,
+        name: name.to_owned(),
+        zone: "z".to_owned(),
+        addresses: vec![([127, 0, 0, 1], port).into()],
+        gossip: ([127, 0, 0, 1], port).into(),
+        address_resolver: None,
+        fabrics: vec!["tcp".to_owned()],
+        seeds: Vec::new(),
+    }
+}
+
+/// Returns default settings with an unreachable hub.
+pub fn setup(dir: &TempDir, name: &str, port: u16) -> Setup {
+    Setup {
+        data_dir: dir.path().to_owned(),
+        profile: profile(name, port),
+        hub: "http://127.0.0.1:9".to_owned(),
+        early_ranges: true,
+        hub_config: velo_config::Hub { revalidate_s: 0, ..Default::default() },
+        oci: velo_config::Oci::default(),
+        names: velo_config::Names::default(),
+        repair_after: Duration::from_secs(1),
+        repositories: velo_config::Repositories::default(),
+        audit: velo_config::Audit::default(),
+        builds: Default::default(),
+        allows_anonymous: true,
+    }
+}
+
+async fn start_services<L: TestLayer>(
+    setup: Setup,
+    velod: &Fake,
+    origin: Option<Origin>,
+) -> (Arc<L>, AbortHandle) {
+    let core = Core::open(setup.clone(), Velod::new(velod.clone()), origin, None).await.expect("started");
+    let services = L::start(core, setup).await;
+    services.core().cluster.publish_own_record(false, true).await;
+    let (ready, ready_receiver) = tokio::sync::oneshot::channel();
+    let serving = tokio::spawn(serve_loop(Arc::clone(&services) as _, ready)).abort_handle();
+    ready_receiver.await.expect("the server starts");
+    (services, serving)
+}
+
+/// Joins a new data directory through the first node.
+pub async fn join(first: &Core, dir: &TempDir, secret: [u8; 16]) -> Result<Joined, String> {
+    let files = Paths::new(dir.path().to_owned());
+    std::fs::create_dir_all(files.identity_dir()).expect("a folder");
+    let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ED25519).expect("a key").serialize_pem();
+    std::fs::write(files.node_key(), &key).expect("written");
+    let request = velo_authority::create_csr(&key).expect("a request");
+    let request = JoinRequest { version: JOIN_VERSION, secret, request };
+    let payload = postcard::to_stdvec(&request).expect("serialisable");
+    let reply = first.admission.handle_unauthenticated(([127, 0, 0, 1], 9).into(), &payload).await;
+    let reply = reply.map_err(|refusal| refusal.message)?;
+    let joined: Joined = postcard::from_bytes(&reply).expect("a response");
+    std::fs::write(files.node_certificate(), velo_authority::pem(&joined.certificate)).expect("written");
+    std::fs::write(files.ca_certificate(), velo_authority::pem(&joined.authority)).expect("written");
+    Ok(joined)
+}
+
+/// Starts `count` synchronised nodes.
+pub async fn cluster<L: TestLayer>(count: u16, origin: Option<&Path>) -> (Vec<Node<L>>, Arc<Net>) {
+    cluster_with_setup(count, |_| origin, |_| ()).await
+}
+
+/// Like [`cluster`], with a separate origin for each node and a modified configuration.
+pub async fn cluster_with_setup<'a, L: TestLayer>(
+    count: u16,
+    origin: impl Fn(u16) -> Option<&'a Path>,
+    change: impl Fn(&mut Setup),
+) -> (Vec<Node<L>>, Arc<Net>) {
+    let setup = |dir: &TempDir, name: &str, port| {
+        let mut setup = setup(dir, name, port);
+        change(&mut setup);
+        setup
+    };
+    let net = Arc::new(Net::default());
+    let open = |node| {
+        origin(node).map(|path| {
+            let url = format!("file://{}", path.display());
+            Origin::open(&url, &ObjectStores::default()).expect("a folder")
+        })
+    };
+    let dir = tempfile::tempdir().expect("a directory");
+    let node = velo_authority::init(dir.path(), "test").expect("a cluster").node;
+    let velod = Fake::new(node, &net);
+    let first = setup(&dir, "n0", 7000);
+    let (services, serving) = start_services::<L>(first.clone(), &velod, open(0)).await;
+    let mut nodes = vec![Node { dir, velod, services, serving, setup: first }];
+    for n in 1..count {
+        let dir = tempfile::tempdir().expect("a directory");
+        let token =
+            nodes[0].services.core().admission.create_token(1, Duration::from_secs(60)).expect("a token");
+        let joined = join(nodes[0].services.core(), &dir, token.secret).await.expect("joined");
+        let velod = Fake::new(Identity::load(dir.path()).expect("an identity").node, &net);
+        let mut setup = setup(&dir, &format!("n{n}"), 7000 + n);
+        setup.profile.seeds = joined.members;
+        let (services, serving) = start_services(setup.clone(), &velod, open(n)).await;
+        nodes.push(Node { dir, velod, services, serving, setup });
+    }
+    for _ in 0..2 {
+        for node in &nodes[1..] {
+            node.services.core().sync.sync_with(nodes[0].id()).await.expect("synced");
+        }
+    }
+    (nodes, net)
+}
+
+/// Waits for a condition, for at most a minute.
+pub async fn until(description: &str, mut condition: impl FnMut() -> bool) {
+    for _ in 0..6000 {
+        if condition() {
+            return;
+        }
+        tokio::time::sleep(Duration::from_millis(10)).await;
+    }
+    panic!("{description}: timed out after one minute");
+}

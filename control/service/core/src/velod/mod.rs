@@ -1,0 +1,474 @@
+//! The client for velod: typed requests over its local socket.
+//!
+//! [`Velod`] hides the transport: the socket (`socket.rs`), or a velod for tests.
+
+mod draft;
+#[cfg(any(test, feature = "testing"))]
+pub mod fake;
+mod socket;
+
+use std::net::SocketAddr;
+use std::ops::Range;
+use std::os::fd::OwnedFd;
+use std::os::unix::fs::FileExt as _;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::BoxFuture;
+use tokio::sync::mpsc;
+use velo_object::{BlobId, ErrorCode, Failure, FailureCode, IdPrefix, NodeId, ObjectId};
+use velo_socket::{
+    BlobStat, Caller, Ingested, JobId, JobStatus, Member, Preparation, Priority, Request, Response, Status,
+    Withholding,
+};
+
+pub use draft::DraftLink;
+pub use metadata::MetadataChange;
+pub use socket::Socket;
+
+/// Failure of a request to velod.
+#[derive(Debug, Clone, thiserror::Error)]
+pub enum VelodError {
+    /// velod is unreachable, for example during a restart.
+    #[error("velod does not answer: {0}")]
+    Down(String),
+    /// velod returned an error.
+    #[error(transparent)]
+    Refused(#[from] velo_socket::Error),
+    /// The response does not match the request.
+    #[error("velod sent an unexpected answer to `{0}`: run the same release of velod and velo-control")]
+    Unexpected(&'static str),
+}
+
+impl VelodError {
+    /// Returns the refusal of the other node, if this is the error of a [`Velod::call`].
+    pub fn refusal(&self) -> Option<Failure> {
+        let Self::Refused(error) = self else { return None };
+        error.refusal()
+    }
+
+    /// Returns the code for another node. That node did not make the request to velod, so only the state of
+    /// the disk concerns it.
+    pub fn failure_code(&self) -> FailureCode {
+        match self {
+            Self::Refused(error) if error.code == ErrorCode::Full => FailureCode::Full,
+            Self::Refused(error) if error.code == ErrorCode::Io => FailureCode::Other,
+            _ => FailureCode::Unavailable,
+        }
+    }
+}
+
+impl From<VelodError> for Failure {
+    fn from(error: VelodError) -> Self {
+        Self::new(error.failure_code(), error)
+    }
+}
+
+/// A response with its descriptors.
+pub type Reply = (Response, Vec<OwnedFd>);
+
+/// A call from a member or a joining node, which waits for [`Incoming::respond`].
+#[derive(Debug)]
+pub struct Incoming {
+    /// The sender.
+    pub from: Caller,
+    /// The encoded request.
+    pub payload: Vec<u8>,
+    call: u64,
+    responses: mpsc::Sender<(u64, Result<Vec<u8>, Failure>)>,
+}
+
+impl Incoming {
+    /// Creates a call whose response is sent to the channel, together with the call's number.
+    pub fn new(
+        from: Caller,
+        payload: Vec<u8>,
+        call: u64,
+        responses: mpsc::Sender<(u64, Result<Vec<u8>, Failure>)>,
+    ) -> Self {
+        Self { from, payload, call, responses }
+    }
+
+    /// Sends the response.
+    pub async fn respond(self, reply: Result<Vec<u8>, Failure>) {
+        let _ = self.responses.send((self.call, reply)).await;
+    }
+}
+
+/// A transport to velod.
+pub trait Link: Send + Sync + 'static {
+    /// Sends a request and returns its last response.
+    fn request(
+        &self,
+        request: Request,
+        descriptors: Vec<OwnedFd>,
+    ) -> BoxFuture<'_, Result<Reply, VelodError>>;
+    /// Streams the status of a job until it ends.
+    fn watch(
+        &self,
+        job: JobId,
+        every_ms: u32,
+    ) -> BoxFuture<'_, Result<mpsc::Receiver<JobStatus>, VelodError>>;
+    /// Streams the calls of other nodes until the connection closes.
+    fn serve(&self) -> BoxFuture<'_, Result<mpsc::Receiver<Incoming>, VelodError>>;
+    /// Returns a transport with connections of its own, which close when it is dropped. Sequential requests
+    /// use the same connection.
+    fn dedicated(&self) -> Arc<dyn Link>;
+}
+
+/// Returns a gauge of velod, or 0 if it is absent.
+pub fn gauge(status: &Status, name: &str) -> u64 {
+    status.gauges.iter().find(|(gauge_name, _)| gauge_name == name).map_or(0, |(_, value)| *value)
+}
+
+/// Returns the free space of the store, limited by its capacity and its disks.
+pub fn store_free_bytes(status: &Status) -> u64 {
+    let disk = gauge(status, "store_disk_free_bytes");
+    match gauge(status, "store_capacity_bytes") {
+        0 => disk,
+        capacity => disk.min(capacity.saturating_sub(gauge(status, "store_used_bytes"))),
+    }
+}
+
+/// Returns the free space that the store would have after evicting all cached content.
+pub fn store_available_bytes(status: &Status) -> u64 {
+    let pinned = gauge(status, "store_pinned_bytes");
+    let evictable = gauge(status, "store_used_bytes").saturating_sub(pinned);
+    let disk = gauge(status, "store_disk_free_bytes").saturating_add(evictable);
+    match gauge(status, "store_capacity_bytes") {
+        0 => disk,
+        capacity => disk.min(capacity.saturating_sub(pinned)),
+    }
+}
+
+/// A typed client of velod.
+#[derive(Clone)]
+pub struct Velod(Arc<dyn Link>);
+
+macro_rules! expect {
+    ($asked:expr, $name:literal, $pattern:pat => $value:expr) => {
+        match $asked.await?.0 {
+            $pattern => Ok($value),
+            Response::Error(error) => Err(VelodError::Refused(error)),
+            _ => Err(VelodError::Unexpected($name)),
+        }
+    };
+}
+
+// This module uses the macro above.
+mod metadata;
+mod retention;
+
+/// Protects blobs from eviction until they are released, or this value is dropped.
+pub struct Hold(tokio::sync::Mutex<Velod>);
+
+impl Hold {
+    pub(crate) fn new(velod: &Velod) -> Self {
+        Self(Velod(velod.0.dedicated()).into())
+    }
+
+    /// Lets the blobs that are used from now on take the space of `store.min_free_percent`.
+    pub async fn working_set(velod: &Velod) -> Self {
+        let hold = Self::new(velod);
+        // If velod is down, the caller's next request reports it.
+        let _ = hold.add(Vec::new()).await;
+        hold
+    }
+
+    /// Adds blobs, which need not be stored yet. A blob is held until it was released as often as added.
+    pub async fn add(&self, blobs: Vec<BlobId>) -> Result<(), VelodError> {
+        expect!(self.0.lock().await.request(Request::Hold(blobs)), "hold", Response::Done => ())
+    }
+
+    /// Ends the hold on these blobs.
+    pub async fn release(&self, blobs: Vec<BlobId>) -> Result<(), VelodError> {
+        expect!(self.0.lock().await.request(Request::ReleaseHold(blobs)), "release", Response::Done => ())
+    }
+}
+
+impl Velod {
+    /// Creates a client that uses `link`.
+    pub fn new(link: impl Link) -> Self {
+        Self(Arc::new(link))
+    }
+
+    fn request(&self, request: Request) -> BoxFuture<'_, Result<Reply, VelodError>> {
+        self.0.request(request, Vec::new())
+    }
+
+    /// Returns the local state of each blob, in order.
+    pub async fn stat(&self, blobs: Vec<BlobId>) -> Result<Vec<Option<BlobStat>>, VelodError> {
+        let count = blobs.len();
+        let stats = expect!(self.request(Request::Stat(blobs)), "stat", Response::Stats(stats) => stats)?;
+        if stats.len() == count { Ok(stats) } else { Err(VelodError::Unexpected("stat")) }
+    }
+
+    /// Like [`Self::stat`], for copies on which other nodes may rely. velod checks that their files exist.
+    pub(crate) async fn stat_present(&self, blobs: Vec<BlobId>) -> Result<Vec<Option<BlobStat>>, VelodError> {
+        expect!(self.request(Request::StatPresent(blobs)), "stat", Response::Stats(stats) => stats)
+    }
+
+    /// Returns the interrupted downloads in the store, by their keys.
+    pub(crate) async fn idle_drafts(&self) -> Result<Vec<(BlobId, BlobStat)>, VelodError> {
+        expect!(self.request(Request::IdleDrafts), "list", Response::List(drafts) => drafts)
+    }
+
+    /// Like [`Self::stat`], for blobs that the caller reuses. They become part of its [`Hold::working_set`].
+    pub async fn touch(&self, blobs: Vec<BlobId>) -> Result<Vec<Option<BlobStat>>, VelodError> {
+        expect!(self.request(Request::Touch(blobs)), "touch", Response::Stats(stats) => stats)
+    }
+
+    /// Returns what `extract` makes of each complete or partial blob and its state.
+    pub(crate) async fn list_with<T>(
+        &self,
+        extract: impl Fn(BlobId, BlobStat) -> T,
+    ) -> Result<Vec<T>, VelodError> {
+        const PAGE: u32 = 1000;
+        let (mut blobs, mut after) = (Vec::new(), None);
+        loop {
+            let request = Request::List { after, limit: PAGE };
+            let page = expect!(self.request(request), "list", Response::List(list) => list)?;
+            if page.is_empty() {
+                return Ok(blobs);
+            }
+            after = page.last().map(|(blob, _)| *blob);
+            blobs.extend(page.into_iter().map(|(blob, stat)| extract(blob, stat)));
+        }
+    }
+
+    /// Returns the local ids with this prefix.
+    pub async fn resolve(&self, prefix: IdPrefix) -> Result<Vec<BlobId>, VelodError> {
+        expect!(self.request(Request::Resolve(prefix)), "resolve", Response::Ids(ids) => ids)
+    }
+
+    /// Opens a blob. Returns its file, offset, size, and whether it is complete.
+    pub async fn open(&self, blob: BlobId, partial: bool) -> Result<(OwnedFd, u64, u64, bool), VelodError> {
+        let (response, descriptors) = self.request(Request::Open { blob, partial }).await?;
+        match (response, descriptors.into_iter().next()) {
+            (Response::Opened { offset_bytes, size_bytes, complete }, Some(file)) => {
+                Ok((file, offset_bytes, size_bytes, complete))
+            }
+            (Response::Error(error), _) => Err(VelodError::Refused(error)),
+            _ => Err(VelodError::Unexpected("open")),
+        }
+    }
+
+    /// Returns the encoded outboard of a complete blob, or `None` if it has only one piece.
+    pub async fn outboard(&self, blob: BlobId) -> Result<Option<Vec<u8>>, VelodError> {
+        let (response, descriptors) = self.request(Request::Outboard { blob }).await?;
+        match (response, descriptors.into_iter().next()) {
+            (Response::Done, _) => Ok(None),
+            (Response::Opened { size_bytes, .. }, Some(file)) => {
+                // Reading a memory file does not block.
+                let mut bytes = vec![0; usize::try_from(size_bytes).unwrap_or(0)];
+                let read = std::fs::File::from(file).read_exact_at(&mut bytes, 0);
+                read.map_err(|error| VelodError::Down(error.to_string()))?;
+                Ok(Some(bytes))
+            }
+            (Response::Error(error), _) => Err(VelodError::Refused(error)),
+            _ => Err(VelodError::Unexpected("outboard")),
+        }
+    }
+
+    /// Supplies the outboard of a blob that a job will fetch. The size must be trusted.
+    pub async fn supply_outboard(
+        &self,
+        blob: BlobId,
+        size_bytes: u64,
+        outboard: Vec<u8>,
+    ) -> Result<(), VelodError> {
+        let file = velo_socket::memory_file("velo-outboard", &outboard);
+        let file = file.map_err(|error| {
+            VelodError::Down(format!("cannot create a memory file for an outboard: {error}"))
+        })?;
+        let pending = self.0.request(Request::SupplyOutboard { blob, size_bytes }, vec![file.into()]);
+        expect!(pending, "supply outboard", Response::Done => ())
+    }
+
+    /// Prioritises a range, and waits until it is verified.
+    pub async fn demand(&self, blob: BlobId, range: Range<u64>, timeout: Duration) -> Result<(), VelodError> {
+        let timeout_ms = u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX);
+        expect!(self.request(Request::Demand { blob, range, timeout_ms }), "demand", Response::Done => ())
+    }
+
+    /// Stores a blob with a known id from a pipe or file.
+    pub async fn ingest(&self, expected: BlobId, from: OwnedFd) -> Result<Ingested, VelodError> {
+        let pending = self.0.request(Request::Ingest { expected }, vec![from]);
+        let ingested = expect!(pending, "ingest", Response::Ingested(ingested) => ingested)?;
+        ingested.first().copied().ok_or(VelodError::Unexpected("ingest"))
+    }
+
+    /// Stores a blob from memory.
+    pub async fn ingest_bytes(&self, blob: BlobId, content: Vec<u8>) -> Result<Ingested, VelodError> {
+        let file = tokio::task::spawn_blocking(move || {
+            let mut file = velo_socket::memory_file("velo-copy", &content)?;
+            std::io::Seek::rewind(&mut file).map(|()| file)
+        });
+        let file = file.await.map_err(std::io::Error::other).and_then(|file| file);
+        let file = file
+            .map_err(|error| VelodError::Down(format!("cannot create a memory file for {blob}: {error}")))?;
+        self.ingest(blob, file.into()).await
+    }
+
+    /// Makes the small files of a stored pack available by their ids, and shares those that other packs have.
+    pub async fn index_pack(&self, pack: BlobId) -> Result<(), VelodError> {
+        let pending = self.0.request(Request::IndexPack(pack), Vec::new());
+        expect!(pending, "index a pack", Response::Done => ())
+    }
+
+    /// Stores a blob of known size and unknown id from a pipe or file.
+    pub async fn ingest_sized(&self, size_bytes: u64, from: OwnedFd) -> Result<Ingested, VelodError> {
+        let pending = self.0.request(Request::IngestSized { size_bytes }, vec![from]);
+        let ingested = expect!(pending, "ingest", Response::Ingested(ingested) => ingested)?;
+        ingested.first().copied().ok_or(VelodError::Unexpected("ingest"))
+    }
+
+    /// Stores an immutable file, as a hard link if possible.
+    ///
+    /// # Errors
+    /// [`VelodError`].
+    pub async fn adopt(&self, size_bytes: u64, file: OwnedFd) -> Result<Ingested, VelodError> {
+        let pending = self.0.request(Request::Adopt { size_bytes }, vec![file]);
+        let ingested = expect!(pending, "adopt", Response::Ingested(ingested) => ingested)?;
+        ingested.first().copied().ok_or(VelodError::Unexpected("adopt"))
+    }
+
+    /// Starts a job. `sizes` has the trusted size of each root, if known.
+    pub async fn pull(
+        &self,
+        roots: Vec<ObjectId>,
+        sizes: Vec<Option<u64>>,
+        tables_only: bool,
+        sources: Vec<NodeId>,
+        priority: Priority,
+    ) -> Result<JobId, VelodError> {
+        let request = Request::Pull { roots, tables_only, sources, priority, sinks: Vec::new(), sizes };
+        expect!(self.request(request), "pull", Response::Job(job) => job)
+    }
+
+    /// Creates a job that waits for [`Self::start`].
+    pub async fn pull_deferred(
+        &self,
+        roots: Vec<ObjectId>,
+        sizes: Vec<Option<u64>>,
+        tables_only: bool,
+        priority: Priority,
+    ) -> Result<JobId, VelodError> {
+        let request = Request::PullDeferred { roots, tables_only, priority, sinks: Vec::new(), sizes };
+        expect!(self.request(request), "pull", Response::Job(job) => job)
+    }
+
+    /// Reports work done for a job. Fails once the job has ended.
+    pub async fn report_preparation(&self, job: JobId, progress: Preparation) -> Result<(), VelodError> {
+        expect!(self.request(Request::ReportPreparation { job, progress }), "preparing", Response::Done => ())
+    }
+
+    /// Sets the blobs that a job leaves out.
+    pub async fn withhold(&self, job: JobId, blobs: Vec<(BlobId, Withholding)>) -> Result<(), VelodError> {
+        expect!(self.request(Request::Withhold(job, blobs)), "withhold", Response::Done => ())
+    }
+
+    /// Ends a job with an error.
+    pub async fn fail_job(&self, job: JobId, error: velo_socket::Error) -> Result<(), VelodError> {
+        expect!(self.request(Request::FailJob(job, error)), "fail job", Response::Done => ())
+    }
+
+    /// Starts a deferred job.
+    pub async fn start(&self, job: JobId, sources: Vec<NodeId>) -> Result<(), VelodError> {
+        expect!(self.request(Request::Start { job, sources }), "start", Response::Done => ())
+    }
+
+    /// Returns the status of a job, or `NotFound`.
+    pub async fn job(&self, job: JobId) -> Result<JobStatus, VelodError> {
+        self.jobs().await?.into_iter().find(|status| status.job == job).ok_or_else(|| {
+            velo_socket::Error {
+                code: velo_socket::ErrorCode::NotFound,
+                message: format!("there is no job {job}"),
+            }
+            .into()
+        })
+    }
+
+    /// Adds sources to a job.
+    pub async fn add_sources(&self, job: JobId, sources: Vec<NodeId>) -> Result<(), VelodError> {
+        let request = Request::AddSources { job, sources, complete: false };
+        expect!(self.request(request), "add sources", Response::Done => ())
+    }
+
+    /// Adds sources that report a complete copy.
+    pub async fn add_holders(&self, job: JobId, sources: Vec<NodeId>) -> Result<(), VelodError> {
+        let request = Request::AddSources { job, sources, complete: true };
+        expect!(self.request(request), "add sources", Response::Done => ())
+    }
+
+    /// Cancels a job.
+    pub async fn cancel(&self, job: JobId) -> Result<(), VelodError> {
+        expect!(self.request(Request::Cancel { job }), "cancel", Response::Done => ())
+    }
+
+    /// Returns the active and recently ended jobs.
+    pub async fn jobs(&self) -> Result<Vec<JobStatus>, VelodError> {
+        expect!(self.request(Request::Jobs), "jobs", Response::Jobs(jobs) => jobs)
+    }
+
+    /// Streams the status of a job until it ends.
+    pub async fn watch(&self, job: JobId, every_ms: u32) -> Result<mpsc::Receiver<JobStatus>, VelodError> {
+        self.0.watch(job, every_ms).await
+    }
+
+    /// Counters and state.
+    pub async fn status(&self) -> Result<Status, VelodError> {
+        expect!(self.request(Request::Status), "status", Response::Status(status) => *status)
+    }
+
+    /// Replaces the list of members.
+    pub async fn set_members(&self, members: Vec<Member>) -> Result<(), VelodError> {
+        expect!(self.request(Request::SetMembers(members)), "members", Response::Done => ())
+    }
+
+    /// Sets whether peers should avoid this node as a source.
+    pub async fn set_drained(&self, drained: bool) -> Result<(), VelodError> {
+        expect!(self.request(Request::SetDrained(drained)), "drain", Response::Done => ())
+    }
+
+    /// Replaces the list of revoked nodes.
+    pub async fn set_revoked(&self, nodes: Vec<NodeId>) -> Result<(), VelodError> {
+        expect!(self.request(Request::SetRevoked(nodes)), "revoked", Response::Done => ())
+    }
+
+    /// Returns the member that listens at an address.
+    pub async fn identify(&self, address: SocketAddr) -> Result<NodeId, VelodError> {
+        expect!(self.request(Request::Identify(address)), "identify", Response::Node(node) => node)
+    }
+
+    /// Makes velod read its certificate again.
+    pub async fn reload_identity(&self) -> Result<(), VelodError> {
+        expect!(self.request(Request::ReloadIdentity), "reload", Response::Done => ())
+    }
+
+    /// Calls the control service of another node.
+    pub async fn call(
+        &self,
+        node: NodeId,
+        payload: Vec<u8>,
+        timeout: Duration,
+    ) -> Result<Vec<u8>, VelodError> {
+        let timeout_ms = u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX);
+        expect!(self.request(Request::Call { node, payload, timeout_ms }), "call", Response::Reply(reply) => reply)
+    }
+
+    /// Streams the calls of other nodes until the connection closes.
+    pub async fn serve(&self) -> Result<mpsc::Receiver<Incoming>, VelodError> {
+        self.0.serve().await
+    }
+
+    /// Returns whether a blob is complete on this node.
+    pub async fn has(&self, blob: BlobId) -> Result<bool, VelodError> {
+        Ok(self.stat(vec![blob]).await?.iter().flatten().any(|stat| stat.complete))
+    }
+
+    /// Hashes the files of these blobs, and quarantines the damaged ones.
+    pub async fn verify(&self, blobs: Vec<BlobId>) -> Result<(), VelodError> {
+        expect!(self.request(Request::VerifyBlobs(blobs)), "verify", Response::Verifying { .. } => ())
+    }
+}

@@ -1,0 +1,96 @@
+//! Handlers for blobs, trees and the files in trees.
+
+use axum::Json;
+use axum::extract::Path;
+use axum::extract::rejection::PathRejection;
+use axum::http::{HeaderMap, Method};
+use axum::response::Response;
+use velo_api::{Right, TreeEntryView, TreeFile, TreeRequest, TreeView};
+use velo_http_server::content::{Content, content_response, escape_path, unescape_path};
+use velo_object::{EntryKind, ObjectId, ObjectKind, PACKED_FILE_BYTES, SizedBlob, Tree, TreeBuilder};
+
+use super::api::{Body, resolve_reference};
+use super::{ApiError, App};
+
+async fn resolve_object(app: &App, text: &str, kind: ObjectKind) -> Result<ObjectId, ApiError> {
+    let is_bare_hex = text.bytes().all(|byte| byte.is_ascii_hexdigit());
+    let id = match is_bare_hex {
+        false => resolve_reference(app, text).await?,
+        true => resolve_reference(app, &format!("{}:{text}", kind.as_str())).await?,
+    };
+    let id: ObjectId = id.id.parse().map_err(ApiError::invalid)?;
+    // A tree's table can be read as a blob, but a blob cannot be read as a tree.
+    if kind == ObjectKind::Tree && id.kind != kind {
+        return Err(ApiError::invalid(format!("{id} is a blob: use /v1/blobs/")));
+    }
+    Ok(id)
+}
+
+pub(super) async fn blob(
+    app: App,
+    method: Method,
+    headers: HeaderMap,
+    path: Result<Path<String>, PathRejection>,
+) -> Result<Response, ApiError> {
+    let Path(text) = path?;
+    let id = resolve_object(&app, &text, ObjectKind::Blob).await?;
+    let opened = app.content.open(id, None).await?;
+    Ok(content_response(&method, &headers, Content::Stored(opened)))
+}
+
+pub(super) async fn tree(
+    app: App,
+    path: Result<Path<String>, PathRejection>,
+) -> Result<Json<TreeView>, ApiError> {
+    let Path(text) = path?;
+    let id = resolve_object(&app, &text, ObjectKind::Tree).await?;
+    let table = app.content.load_table(id).await?;
+    Ok(Json(view(id, table.tree())))
+}
+
+/// Makes a tree of blobs that may be on different nodes. Its pin keeps those that this node has.
+pub(super) async fn create_tree(
+    app: App,
+    Body(request): Body<TreeRequest>,
+) -> Result<Json<TreeView>, ApiError> {
+    let mut builder = TreeBuilder::new();
+    for TreeFile { path, id, size_bytes } in request.files {
+        let id: ObjectId = id.parse().map_err(ApiError::invalid)?;
+        if id.kind != ObjectKind::Blob || size_bytes <= PACKED_FILE_BYTES {
+            let message = format!(
+                "{path} must be a blob of more than {PACKED_FILE_BYTES} bytes: store smaller files with `velo put`"
+            );
+            return Err(ApiError::invalid(message));
+        }
+        app.entitlements.require(&app.caller, id, Right::Read).await?;
+        let content = SizedBlob { blob: id.blob, size_bytes };
+        builder.content(path.as_bytes(), EntryKind::File, content, 0).map_err(ApiError::invalid)?;
+    }
+    let tree = builder.finish(&[]).map_err(ApiError::invalid)?;
+    let id = ObjectId { kind: ObjectKind::Tree, blob: tree.id() };
+    app.services.velod.ingest_bytes(id.blob, tree.as_bytes().to_vec()).await?;
+    app.services.velod.pin(id, true).await?;
+    app.entitlements.record_upload(&app.caller, id).await?;
+    Ok(Json(view(id, &tree)))
+}
+
+fn view(id: ObjectId, tree: &Tree<impl AsRef<[u8]>>) -> TreeView {
+    let entries = tree.iter().map(|entry| TreeEntryView {
+        path: escape_path(entry.path),
+        kind: entry.kind.into(),
+        size_bytes: entry.size_bytes,
+        id: entry.has_content().then(|| entry.blob.to_string()),
+    });
+    TreeView { id: id.to_string(), entries: entries.collect() }
+}
+
+pub(super) async fn tree_path(
+    app: App,
+    method: Method,
+    headers: HeaderMap,
+    path: Result<Path<(String, String)>, PathRejection>,
+) -> Result<Response, ApiError> {
+    let Path((text, path)) = path?;
+    let id = resolve_object(&app, &text, ObjectKind::Tree).await?;
+    Ok(content_response(&method, &headers, app.content.open_path(id, &unescape_path(&path)).await?))
+}

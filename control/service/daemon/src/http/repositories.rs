@@ -1,0 +1,255 @@
+//! The handlers for Git repositories.
+
+use axum::Json;
+use axum::extract::Path;
+use axum::extract::rejection::PathRejection;
+use velo_api::*;
+use velo_core::audit::Kind;
+use velo_git::{LfsOid, LfsPointer, RepositoryName};
+use velo_object::NodeId;
+use velo_peers::payloads::CopyStatus;
+use velo_repositories::mirror::Upstream;
+use velo_repositories::{RepositoryError, TakeoverMode, Transaction};
+
+use super::api::{Body, JsonResult};
+use super::{ApiError, App};
+use crate::services::Services;
+
+fn parse_name(path: Result<Path<String>, PathRejection>) -> Result<RepositoryName, ApiError> {
+    let Path(text) = path?;
+    RepositoryName::from_url_path(&text).map_err(ApiError::invalid)
+}
+
+/// Returns the name of the repository or mirror that a path stands for, and the mirror's upstream.
+async fn resolve(
+    services: &Services,
+    path: Result<Path<String>, PathRejection>,
+) -> Result<(RepositoryName, Option<Upstream>), ApiError> {
+    let name = parse_name(path)?;
+    let upstream = services.repositories.mirrors.sources.upstream(&name).await?;
+    Ok((upstream.as_ref().map_or(name, |upstream| upstream.name.clone()), upstream))
+}
+
+fn copy_view(
+    services: &Services,
+    primary: NodeId,
+    node: NodeId,
+    copy: Result<CopyStatus, String>,
+) -> RepositoryCopyView {
+    let zone = services
+        .cluster
+        .roster()
+        .get(&node)
+        .map(|entry| entry.member.record.zone.clone())
+        .unwrap_or_default();
+    let copy = copy.unwrap_or_else(|reason| CopyStatus { problem: Some(reason), ..CopyStatus::default() });
+    RepositoryCopyView {
+        node: node.to_hex(),
+        name: services.cluster.name_of(&node),
+        zone,
+        primary: node == primary,
+        sequence: copy.sequence,
+        behind_updates: copy.behind_updates,
+        behind_ms: copy.behind_ms,
+        problem: copy.problem,
+    }
+}
+
+async fn view(
+    services: &Services,
+    name: &RepositoryName,
+    primary: NodeId,
+    copies: Vec<(NodeId, Result<CopyStatus, String>)>,
+) -> RepositoryView {
+    let path = services.repositories.repository_path(name);
+    let mut conflicts: Vec<String> = copies
+        .iter()
+        .filter_map(|(_, copy)| copy.as_ref().ok())
+        .flat_map(|copy| copy.conflicts.clone())
+        .collect();
+    conflicts.sort();
+    conflicts.dedup();
+    // The primary comes first.
+    let acknowledgement =
+        copies.iter().find_map(|(_, copy)| copy.as_ref().ok()).map(|copy| copy.acknowledgement);
+    let upstream = services.repositories.mirrors.sources.upstream(name).await.ok().flatten();
+    RepositoryView {
+        name: name.base().to_owned(),
+        follows: upstream.map(|upstream| upstream.url),
+        primary: primary.to_hex(),
+        primary_name: services.cluster.name_of(&primary),
+        path: path.is_dir().then(|| path.to_string_lossy().into_owned()),
+        acknowledgement,
+        conflicts,
+        copies: copies.into_iter().map(|(node, copy)| copy_view(services, primary, node, copy)).collect(),
+    }
+}
+
+pub(super) async fn list(app: App) -> Json<Vec<RepositoryView>> {
+    let services = &app.services;
+    let mut views = Vec::new();
+    for (name, primary, copy) in services.repositories.list().await {
+        let copies = copy.map(|copy| (services.node, Ok(copy))).into_iter().collect();
+        let view = view(services, &name, primary, copies).await;
+        // A mirror without a source is about to be deleted.
+        if (!name.is_mirror() || view.follows.is_some()) && app.shows(name.base()) {
+            views.push(view);
+        }
+    }
+    Json(views)
+}
+
+pub(super) async fn status(
+    app: App,
+    path: Result<Path<String>, PathRejection>,
+) -> JsonResult<RepositoryView> {
+    let name = parse_name(path)?;
+    app.require(name.base())?;
+    let (name, _) = resolve(&app.services, Ok(Path(name.to_string()))).await?;
+    let report = app.services.repositories.repository_status(&name).await?;
+    Ok(Json(view(&app.services, &name, report.primary, report.copies).await))
+}
+
+pub(super) async fn add(
+    app: App,
+    path: Result<Path<String>, PathRejection>,
+    Body(request): Body<RepositoryPut>,
+) -> JsonResult<RepositoryView> {
+    let name = parse_name(path)?;
+    app.services.repositories.add_repository(&name, request.zones, request.acknowledgement).await?;
+    status(app, Ok(Path(name.to_string()))).await
+}
+
+pub(super) async fn remove(
+    app: App,
+    path: Result<Path<String>, PathRejection>,
+) -> JsonResult<RepositoryView> {
+    let (name, upstream) = resolve(&app.services, path).await?;
+    let last_status = status(app.clone(), Ok(Path(name.to_string()))).await?;
+    let repositories = &app.services.repositories;
+    if upstream.is_some() && repositories.mirrors.sources.get(name.base()).await?.is_some() {
+        repositories.mirrors.sources.set(&name, None).await?;
+    } else {
+        repositories.remove_repository(&name).await?;
+    }
+    Ok(last_status)
+}
+
+fn parse_lfs_oid(text: &str) -> Result<LfsOid, ApiError> {
+    LfsOid::parse(text).ok_or_else(|| ApiError::invalid("`oid` must be a SHA-256 in hexadecimal"))
+}
+
+pub(super) async fn run_action(
+    app: App,
+    path: Result<Path<String>, PathRejection>,
+    Body(action): Body<RepositoryAction>,
+) -> JsonResult<RepositoryActionReply> {
+    let services = &app.services;
+    let ((name, upstream), mirrors) = (resolve(services, path).await?, &services.repositories.mirrors);
+    let mut reply = RepositoryActionReply::default();
+    match &action {
+        RepositoryAction::Change { changes, .. } => {
+            app.caller.log_as(Kind::Upload);
+            app.caller.add_detail(velo_object::plural::count(changes.len() as u64, "ref"));
+        }
+        RepositoryAction::Promote { .. }
+        | RepositoryAction::Acknowledge { .. }
+        | RepositoryAction::Moved { .. } => {
+            app.caller.log_as(Kind::Change);
+            app.caller.add_detail(serde_json::to_string(&action).unwrap_or_default());
+        }
+        _ => {}
+    }
+    match action {
+        RepositoryAction::Fetch { force: true } => {
+            let upstream = upstream.ok_or_else(|| {
+                ApiError::not_found(format!(
+                    "`{name}` is not the name of a mirror: `velo repo ls` lists them"
+                ))
+            })?;
+            mirrors.refresh(&upstream).await?;
+        }
+        RepositoryAction::Fetch { force: false } => {
+            reply.warnings.extend(refresh(services, upstream.as_ref(), None).await?);
+            reply.path = Some(local_path(services, &name)?);
+        }
+        RepositoryAction::Checkout { revision, filter } => {
+            reply.warnings.extend(refresh(services, upstream.as_ref(), Some(&revision)).await?);
+            let git = velo_git::Git::new(local_path(services, &name)?);
+            let tree = services.repositories.checkouts.tree(git, upstream, revision.clone(), filter).await?;
+            let tree = tree.ok_or_else(|| {
+                ApiError::not_found(format!("`{}` has no commit `{revision}`", name.base()))
+            })?;
+            reply.tree = Some(tree.to_string());
+        }
+        RepositoryAction::FetchLfs { oid, size_bytes } => {
+            let oid = parse_lfs_oid(&oid)?;
+            reply.path = Some(local_path(services, &name)?);
+            if let Some(upstream) = &upstream {
+                mirrors.fetch_lfs_files(upstream, vec![LfsPointer { oid, size_bytes }]).await?;
+            }
+        }
+        RepositoryAction::PushLfs { oid } => {
+            services.repositories.forward_lfs_file(&name, parse_lfs_oid(&oid)?).await?;
+        }
+        RepositoryAction::Change { phase, process, changes } => {
+            services.repositories.handle_transaction(&name, Transaction { phase, process, changes }).await?;
+        }
+        RepositoryAction::Promote { force } => {
+            let mode = if force { TakeoverMode::Forced } else { TakeoverMode::Handover };
+            services.repositories.promote_repository(&name, mode).await?;
+        }
+        RepositoryAction::Acknowledge { level } => {
+            services.repositories.set_acknowledgement(&name, level).await?
+        }
+        RepositoryAction::Moved { path } => services.repositories.follow_move(&name, path).await?,
+        RepositoryAction::Index {} => reply.objects = services.repositories.index_repository(&name).await?,
+        RepositoryAction::Verify {} => {
+            reply.problems = services.repositories.verify_repository(&name).await?;
+            reply.warnings.extend(services.repositories.lfs_warning(&name).await);
+        }
+    }
+    Ok(Json(reply))
+}
+
+/// Updates a mirror. If that fails and there is a local copy, returns a warning.
+async fn refresh(
+    services: &Services,
+    upstream: Option<&Upstream>,
+    revision: Option<&str>,
+) -> Result<Option<String>, ApiError> {
+    let Some(upstream) = upstream else { return Ok(None) };
+    match services.repositories.mirrors.ensure_fresh(upstream, revision).await {
+        Ok(()) => Ok(None),
+        Err(error) if local_path(services, &upstream.name).is_err() => Err(error.into()),
+        Err(error) => Ok(Some(format!("`{}` may be behind its forge: {error}", upstream.name.base()))),
+    }
+}
+
+fn local_path(services: &Services, name: &RepositoryName) -> Result<std::path::PathBuf, RepositoryError> {
+    services.repositories.head(name).ok_or_else(|| RepositoryError::NotFound(name.clone()))?;
+    let path = services.repositories.repository_path(name);
+    if path.is_dir() { Ok(path) } else { Err(RepositoryError::NoLocalCopy(name.clone())) }
+}
+
+pub(super) async fn list_followed(app: App) -> Json<Vec<FollowView>> {
+    Json(app.services.repositories.mirrors.sources.list().await)
+}
+
+pub(super) async fn follow(
+    app: App,
+    path: Result<Path<String>, PathRejection>,
+    Body(settings): Body<FollowSettings>,
+) -> JsonResult<FollowView> {
+    let name = parse_name(path)?;
+    let settings = app.services.repositories.mirrors.follow(&name, settings).await?;
+    Ok(Json(FollowView { name: name.into(), settings }))
+}
+
+pub(super) async fn unfollow(app: App, path: Result<Path<String>, PathRejection>) -> JsonResult<FollowView> {
+    let (name, sources) = (parse_name(path)?, &app.services.repositories.mirrors.sources);
+    let (source, _) =
+        sources.get(name.base()).await?.ok_or_else(|| RepositoryError::NotFound(name.clone()))?;
+    sources.set(&name, None).await?;
+    Ok(Json(FollowView { name: name.into(), settings: source.settings.clone() }))
+}

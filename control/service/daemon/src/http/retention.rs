@@ -1,0 +1,190 @@
+//! Handlers for the versions of names, their rules, disk usage and the removal of content.
+
+use axum::Json;
+use axum::extract::Path;
+use axum::extract::rejection::PathRejection;
+use axum::http::StatusCode;
+use serde::Deserialize;
+use velo_api::{
+    Availability, DiskUsage, HistoryView, MemberUsage, Moved, PruneRequest, Pruned, RefVersionView, Removal,
+    RetentionRule, RetentionView, StoredItem,
+};
+use velo_core::replication::Policy;
+use velo_core::velod::VelodError;
+use velo_object::ObjectId;
+use velo_peers::refs::{RefName, Value};
+use velo_peers::retention::{NamePattern, Rule};
+use velo_peers::table::Schema as _;
+
+use super::api::{
+    Body, JsonResult, Query, no_such_name, parse_name, parse_pattern, remember_version, resolve_reference,
+};
+use super::{ApiError, App};
+
+type TextPath = Result<Path<String>, PathRejection>;
+
+async fn resolve(app: &App, path: TextPath) -> Result<ObjectId, ApiError> {
+    resolve_reference(app, &path?).await?.id.parse().map_err(ApiError::invalid)
+}
+
+fn parse_rule(RetentionRule { versions, age_ms }: RetentionRule) -> Result<Rule, ApiError> {
+    let rule = Rule { versions, age_ms };
+    rule.validate().map(|()| rule).map_err(ApiError::invalid)
+}
+
+fn rule_view(pattern: &NamePattern, Rule { versions, age_ms }: Rule) -> RetentionView {
+    RetentionView { names: pattern.to_string(), keep: RetentionRule { versions, age_ms } }
+}
+
+/// Returns the versions of a name that have not been purged, the newest first.
+pub(super) async fn remaining_versions(app: &App, name: &RefName) -> Result<Vec<Value>, ApiError> {
+    let mut versions = app.services.retention.history.versions(name, None).await?;
+    let purged = app.services.retention.purges.purged_versions(name, &versions);
+    versions.retain(|value| !purged.contains(&value.version));
+    match versions.iter().any(|value| value.id.is_some()) {
+        true => Ok(versions),
+        false if purged.is_empty() => Err(no_such_name(name.as_str())),
+        false => Err(ApiError::not_found(format!("`{name}` was purged: `velo purge --status` shows when"))),
+    }
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct HistoryQuery {
+    #[serde(default)]
+    authors: bool,
+}
+
+pub(super) async fn history(
+    app: App,
+    path: TextPath,
+    Query(query): Query<HistoryQuery>,
+) -> JsonResult<HistoryView> {
+    let name = parse_name(&app, &path?)?;
+    let values = remaining_versions(&app, &name).await?;
+    values.iter().rev().filter_map(|value| value.id).for_each(|id| remember_version(&app, name.as_str(), id));
+    let (removed_ms, mut versions) =
+        (values[0].id.is_none().then_some(values[0].written_ms), RefVersionView::of(&values));
+    let mut authors =
+        if query.authors { app.services.access.authors.of(&name, &values).await } else { Default::default() };
+    versions.iter_mut().for_each(|view| view.authors = authors.remove(&view.version).unwrap_or_default());
+    let removed_by = removed_ms.and_then(|_| authors.remove(&values[0].version)).unwrap_or_default();
+    Ok(Json(HistoryView { removed_ms, removed_by, versions }))
+}
+
+pub(super) async fn rules(app: App) -> Json<Vec<RetentionView>> {
+    let rules = app.services.retention.history.rules.lock();
+    Json(
+        rules
+            .iter()
+            .filter(|(pattern, ..)| app.shows(&pattern.to_string()))
+            .map(|(pattern, rule, _)| rule_view(pattern, *rule))
+            .collect(),
+    )
+}
+
+pub(super) async fn set_rule(
+    app: App,
+    path: TextPath,
+    Body(rule): Body<RetentionRule>,
+) -> JsonResult<RetentionView> {
+    let (pattern, rule) = (parse_pattern(&app, &path?)?, parse_rule(rule)?);
+    app.caller.add_detail(format_args!("{} versions, {} ms", rule.versions, rule.age_ms));
+    app.services.retention.history.rules.set(pattern.clone(), Some(rule)).await?;
+    Ok(Json(rule_view(&pattern, rule)))
+}
+
+pub(super) async fn remove_rule(app: App, path: TextPath) -> JsonResult<RetentionView> {
+    let (pattern, rules) = (parse_pattern(&app, &path?)?, &app.services.retention.history.rules);
+    let absent =
+        || ApiError::not_found(format!("there is no rule for `{pattern}`: `velo ref keep` lists them"));
+    let rule = rules.lock().get(&pattern).copied().ok_or_else(absent)?;
+    rules.set(pattern.clone(), None).await?;
+    Ok(Json(rule_view(&pattern, rule)))
+}
+
+pub(super) async fn prune(app: App, Body(request): Body<PruneRequest>) -> JsonResult<Pruned> {
+    // A client that disconnects must not end the protection of last copies while velod is still deleting.
+    let retention = app.services.retention.clone();
+    Ok(Json(
+        velo_runtime::task::run_to_completion(async move { retention.collector.prune(request).await })
+            .await?,
+    ))
+}
+
+pub(super) async fn prune_versions(
+    app: App,
+    path: TextPath,
+    Body(rule): Body<RetentionRule>,
+) -> JsonResult<Removal> {
+    Ok(Json(
+        app.services.retention.collector.expire(&[(parse_name(&app, &path?)?, parse_rule(rule)?)]).await?,
+    ))
+}
+
+pub(super) async fn remove(app: App, path: TextPath) -> JsonResult<Removal> {
+    let (id, rollouts) = (resolve(&app, path).await?, &app.services.rollouts);
+    let mut result = app.services.retention.collector.remove(id).await;
+    // The store cannot know which policy has pinned the content.
+    if let Err(VelodError::Refused(error)) = &mut result
+        && let Some(goal) = rollouts.follower.goals().into_iter().find(|goal| goal.id == id)
+        && let Some(Policy { names, .. }) = rollouts.policies.of(&goal.name)
+    {
+        error.message = format!(
+            "{} stays here because a policy follows it: `velo replicate rm '{names}'` removes the policy",
+            goal.name
+        );
+    }
+    Ok(Json(result?))
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct UsageQuery {
+    #[serde(default)]
+    items: bool,
+}
+
+pub(super) async fn usage(app: App, Query(query): Query<UsageQuery>) -> JsonResult<DiskUsage> {
+    Ok(Json(
+        app.services.retention.usage(query.items, &app.services.repositories.pinned_blobs().await).await?,
+    ))
+}
+
+pub(super) async fn cluster_usage(app: App) -> Json<Vec<MemberUsage>> {
+    Json(app.services.retention.cluster_usage().await)
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct IdQuery {
+    id: Option<String>,
+}
+
+pub(super) async fn last_copies(app: App, Query(query): Query<IdQuery>) -> JsonResult<Vec<StoredItem>> {
+    let only: Option<ObjectId> =
+        query.id.as_deref().map(str::parse).transpose().map_err(ApiError::invalid)?;
+    let handover = &app.services.uploads.handover;
+    let mut items = app.services.retention.collector.last_copies(only, &handover.bases()).await?;
+    if only.is_none() {
+        items.extend(handover.last_copies().await?);
+    }
+    Ok(Json(items))
+}
+
+pub(super) async fn move_uploads(app: App) -> JsonResult<Vec<Moved>> {
+    let nodes = app.services.uploads.handover.move_away().await?;
+    Ok(Json(nodes.iter().map(|node| Moved { node: app.services.cluster.name_of(node) }).collect()))
+}
+
+pub(super) async fn availability(app: App, path: TextPath) -> JsonResult<Availability> {
+    Ok(Json(Availability {
+        available: app.services.retention.copies.is_available(resolve(&app, path).await?).await?,
+    }))
+}
+
+pub(super) async fn move_away(app: App, path: TextPath) -> JsonResult<Moved> {
+    let moved = app.services.retention.copies.move_away(resolve(&app, path).await?).await;
+    let node = moved.map_err(|error| ApiError::new(StatusCode::BAD_GATEWAY, "unreachable", error))?;
+    Ok(Json(Moved { node: app.services.cluster.name_of(&node) }))
+}

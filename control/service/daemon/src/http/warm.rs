@@ -1,0 +1,91 @@
+//! Handlers for `/v1/warm`, which fetches content to nodes ahead of time.
+
+use axum::Json;
+use axum::extract::Path;
+use axum::extract::rejection::PathRejection;
+use velo_api::{ErrorView, JobPhase, WarmNode, WarmRequest, WarmView};
+use velo_object::NodeId;
+use velo_origin_client::redact_url;
+use velo_peers::oci::ImageUrl;
+use velo_peers::warming::{WarmContent, WarmEnd};
+use velo_upstream::warming::{Target, Warm};
+
+use super::api::{Body, JsonResult, resolve_reference};
+use super::error::code;
+use super::imports::require_url;
+use super::{ApiError, App};
+use crate::entitlements::Operation;
+
+fn view(app: &App, warm: &Warm) -> WarmView {
+    let name = |node: &NodeId| app.services.cluster.name_of(node);
+    let node = |target: Target| {
+        let Target { node, zone, state, .. } = target;
+        let error = |error_code, message| Some(ErrorView { code: code(error_code).1.to_owned(), message });
+        let (phase, id, error) = match state.ended {
+            None => (JobPhase::Running, None, None),
+            Some(WarmEnd::Complete { id, skipped_files: 0 }) => {
+                (JobPhase::Complete, Some(id.to_string()), None)
+            }
+            Some(WarmEnd::Complete { id, skipped_files }) => {
+                let reason = format!("{skipped_files} of its files could not be read: `velo get` names them");
+                (JobPhase::Failed, Some(id.to_string()), error(velo_socket::ErrorCode::Unreachable, reason))
+            }
+            Some(WarmEnd::Failed { code, reason }) => (JobPhase::Failed, None, error(code, reason)),
+        };
+        WarmNode {
+            node: node.to_hex(),
+            name: name(&node),
+            zone,
+            state: phase,
+            id,
+            error,
+            total_bytes: state.total_bytes,
+            done_bytes: state.done_bytes,
+            waiting: state.waiting.filter(|_| phase == JobPhase::Running),
+        }
+    };
+    WarmView {
+        warm: warm.number,
+        what: redact_url(&warm.reference),
+        nodes: warm.nodes().into_iter().map(node).collect(),
+        down: warm.down.iter().map(name).collect(),
+    }
+}
+
+pub(super) async fn begin(app: App, Body(request): Body<WarmRequest>) -> JsonResult<WarmView> {
+    if request.what.len() > velo_peers::messages::MAX_URL_BYTES {
+        return Err(ApiError::invalid("the URL is too long"));
+    }
+    let content = if request.what.contains("://") {
+        require_url(&app, &request.what, request.hub.as_deref())?;
+        WarmContent::Url {
+            url: ImageUrl::prefer_layout(&request.what),
+            hub: request.hub,
+            token: request.token,
+        }
+    } else {
+        WarmContent::Id(resolve_reference(&app, &request.what).await?.id.parse().map_err(ApiError::invalid)?)
+    };
+    let warm = app.services.warming.warm(request.what, content, &request.nodes).await?;
+    app.entitlements.set_owner(&app.caller, Operation::Warm(warm.number));
+    Ok(Json(view(&app, &warm)))
+}
+
+fn find(app: &App, path: Result<Path<u64>, PathRejection>) -> Result<std::sync::Arc<Warm>, ApiError> {
+    let Path(number) = path?;
+    app.entitlements.require_owner(&app.caller, Operation::Warm(number))?;
+    let warm = app.services.warming.find(number);
+    warm.ok_or_else(|| ApiError::not_found(format!("there is no warm request with the number {number}")))
+}
+
+pub(super) async fn status(app: App, path: Result<Path<u64>, PathRejection>) -> JsonResult<WarmView> {
+    let warm = find(&app, path)?;
+    app.services.warming.poll_nodes(&warm).await;
+    Ok(Json(view(&app, &warm)))
+}
+
+pub(super) async fn stop(app: App, path: Result<Path<u64>, PathRejection>) -> JsonResult<WarmView> {
+    let warm = find(&app, path)?;
+    app.services.warming.stop(&warm).await;
+    Ok(Json(view(&app, &warm)))
+}

@@ -1,0 +1,149 @@
+//! The problem reports of individual services.
+
+use velo_api::Severity;
+use velo_core::audit::Audit;
+use velo_core::cluster::admission::Admission;
+use velo_core::names::Names;
+use velo_core::replication::{Replication, Rollouts};
+use velo_core::retention::Retention;
+use velo_core::transfers::cache::Cache;
+use velo_endpoints::uploads::Uploads;
+use velo_peers::retention::NameList;
+use velo_repositories::Repositories;
+use velo_runtime::now_ms;
+
+/// Remaining validity below which automatic renewal has evidently failed.
+const EXPIRY_WARNING_MS: u64 = 7 * 24 * 3_600_000;
+
+/// A service that reports its problems.
+pub(crate) trait ReportProblems: Send + Sync {
+    /// Returns the current problems, each with a suggested fix.
+    fn problems(&self) -> Vec<(Severity, String)>;
+}
+
+impl ReportProblems for Admission {
+    fn problems(&self) -> Vec<(Severity, String)> {
+        let remaining_ms = self.cluster.identity.load().expires_ms.saturating_sub(now_ms());
+        if remaining_ms == 0 {
+            let reason = self.renewal_failure.lock().as_ref().map(|reason| format!(" ({reason})"));
+            let text = format!(
+                "the certificate of this node has expired, so other members refuse its connections: check that a node that holds the cluster's authority runs and can be reached{}",
+                reason.unwrap_or_default()
+            );
+            return vec![(Severity::Error, text)];
+        }
+        if !self.cluster.identity.load().is_valid(now_ms()) {
+            let text = "the certificate of this node is not yet valid, so a clock is or was wrong: `velo doctor` compares the clocks";
+            return vec![(Severity::Error, text.to_owned())];
+        }
+        if remaining_ms >= EXPIRY_WARNING_MS {
+            return Vec::new();
+        }
+        let text = format!(
+            "the certificate of this node expires in {} h and could not be renewed: check that a node that holds the cluster's authority runs and can be reached",
+            remaining_ms / 3_600_000
+        );
+        vec![(Severity::Warning, text)]
+    }
+}
+
+impl ReportProblems for Audit {
+    fn problems(&self) -> Vec<(Severity, String)> {
+        let text = "the audit log cannot be written, so lines are lost: the node's log has the cause";
+        Vec::from_iter(self.is_failing().then(|| (Severity::Error, text.to_owned())))
+    }
+}
+
+impl ReportProblems for Names {
+    fn problems(&self) -> Vec<(Severity, String)> {
+        const MAX_LISTED: usize = 3;
+        let mut problems = Vec::new();
+        if self.lacks_quorum() {
+            let text = "no majority of the voters for names is running, so changes with `--expect` fail: start the nodes that `velo ref voters` lists, or run `velo ref voters --reset` if they are lost for good";
+            problems.push((Severity::Warning, text.to_owned()));
+        }
+        let refs = self.refs();
+        let listed: Vec<String> =
+            refs.conflicted().take(MAX_LISTED).map(|state| format!("`{}`", state.name())).collect();
+        if !listed.is_empty() {
+            let others = match refs.conflicted().count() - listed.len() {
+                0 => String::new(),
+                count => format!(" and {count} more"),
+            };
+            let text = format!(
+                "conflict in {}{others}, which disconnected nodes changed concurrently: `velo ref conflicts` shows the changes that lost, and `velo ref resolve` ends this warning",
+                listed.join(", ")
+            );
+            problems.push((Severity::Warning, text));
+        }
+        problems
+    }
+}
+
+impl ReportProblems for Replication {
+    fn problems(&self) -> Vec<(Severity, String)> {
+        let under_replicated = self.replication_deficit();
+        let text = format!(
+            "the cluster has fewer copies than requested for {under_replicated} of its replication policies: `velo replicate status` gives the reasons"
+        );
+        (under_replicated > 0).then_some((Severity::Warning, text)).into_iter().collect()
+    }
+}
+
+impl ReportProblems for Retention {
+    fn problems(&self) -> Vec<(Severity, String)> {
+        let list = |names: &NameList| {
+            let listed = Vec::from_iter(names.first.iter().map(|name| format!("`{name}`"))).join(", ");
+            match names.count - names.first.len() as u64 {
+                0 => listed,
+                more => format!("{listed} and {more} more"),
+            }
+        };
+        let (shortage, mut problems) = (self.census.shortage(), Vec::new());
+        if shortage.without_copy.count > 0 {
+            let text = format!(
+                "no reachable node has all of {}: start the nodes that are down, put the content again, or run `velo ref rm`",
+                list(&shortage.without_copy)
+            );
+            problems.push((Severity::Warning, text));
+        }
+        if shortage.too_few.count > 0 {
+            let text = format!(
+                "there are too few copies of {}: `velo replicate status NAME` gives the reason",
+                list(&shortage.too_few)
+            );
+            problems.push((Severity::Warning, text));
+        }
+        problems
+    }
+}
+
+impl ReportProblems for Uploads {
+    fn problems(&self) -> Vec<(Severity, String)> {
+        self.failures().into_iter().map(|text| (Severity::Warning, text)).collect()
+    }
+}
+
+impl ReportProblems for Rollouts {
+    fn problems(&self) -> Vec<(Severity, String)> {
+        let problem = |(name, error)| {
+            (
+                Severity::Warning,
+                format!("this node cannot follow {name} ({error}): see `velo replicate status {name}`"),
+            )
+        };
+        self.follower.failures().into_iter().map(problem).collect()
+    }
+}
+
+impl ReportProblems for Cache {
+    fn problems(&self) -> Vec<(Severity, String)> {
+        self.problem().map(|text| (Severity::Warning, text)).into_iter().collect()
+    }
+}
+
+impl ReportProblems for Repositories {
+    fn problems(&self) -> Vec<(Severity, String)> {
+        self.repository_problems()
+    }
+}

@@ -1,0 +1,34 @@
+//! Dispatches the requests of other nodes to the services of the top layer.
+
+use async_trait::async_trait;
+use velo_core::{Core, Layer};
+use velo_object::{Failure, NodeId};
+use velo_peers::messages::{PeerRequest, PeerResponse};
+
+use crate::services::Services;
+
+#[async_trait]
+impl Layer for Services {
+    fn core(&self) -> &Core {
+        &self.upstream
+    }
+
+    async fn handle(&self, node: NodeId, request: PeerRequest) -> Result<PeerResponse, Failure> {
+        match request {
+            PeerRequest::Repository(inner) => {
+                Ok(PeerResponse::Repository(self.repositories.handle_request(node, inner).await))
+            }
+            PeerRequest::Upload(inner) => self.uploads.handle(node, inner).await.map(PeerResponse::Upload),
+            PeerRequest::Build(inner) => Ok(PeerResponse::Build(self.builds.handle(inner).await?)),
+            PeerRequest::Overview { others, samples } => {
+                let report = self.overviews.report(&others, samples).await;
+                serde_json::to_string(&report).map(PeerResponse::Overview).map_err(Failure::other)
+            }
+            PeerRequest::Usage => self.speed_tests.own_usage().await,
+            PeerRequest::TestContent { count, size_bytes } => {
+                self.speed_tests.make_test_content(count, size_bytes).await.map(PeerResponse::TestContent)
+            }
+            request => self.upstream.handle(node, request).await,
+        }
+    }
+}

@@ -1,0 +1,120 @@
+//! Constructs the services of the control daemon in dependency order.
+
+use std::ops::Deref;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use velo_core::cluster::StartError;
+use velo_core::cluster::service::LIVENESS_GRACE;
+use velo_core::transfers::cache::Cache;
+use velo_core::{Core, Setup};
+use velo_endpoints::builds::BuildCache;
+use velo_endpoints::uploads::Uploads;
+use velo_origin_client::ObjectStores;
+use velo_repositories::Repositories;
+use velo_upstream::UpstreamServices;
+
+use crate::observe::live::Live;
+use crate::observe::overview::{Overviews, Reporter};
+use crate::observe::reports::ReportProblems;
+use crate::observe::speed_test::SpeedTests;
+
+/// Interval between expiry passes.
+const EXPIRY_INTERVAL: Duration = Duration::from_secs(3600);
+/// Interval at which short-lived members expire, and the number of deleted names is checked. Too many of these
+/// trigger an early pass.
+const CHECK_INTERVAL: Duration = Duration::from_secs(4);
+
+/// All services, shared by the handlers of HTTP and peer requests. The value dereferences to the layer below.
+pub struct Services {
+    pub(crate) upstream: UpstreamServices,
+    pub(crate) uploads: Arc<Uploads>,
+    pub(crate) builds: Arc<BuildCache>,
+    pub(crate) repositories: Arc<Repositories>,
+    pub(crate) speed_tests: Arc<SpeedTests>,
+    pub(crate) live: Arc<Live>,
+    pub(crate) overviews: Overviews,
+}
+
+impl Services {
+    /// Loads the persisted state. Background tasks are not started.
+    ///
+    /// # Errors
+    /// [`StartError`].
+    pub(crate) async fn open(
+        core: Core,
+        setup: Setup,
+        cache: Option<Arc<Cache>>,
+        stores: ObjectStores,
+    ) -> Result<Arc<Self>, StartError> {
+        let upstream = UpstreamServices::new(core, setup.clone(), stores);
+        let Core { admission, cluster, names, replication, retention, rollouts, sync, transfers, .. } =
+            &*upstream;
+        let uploads = Uploads::load(&upstream).await?;
+        let builds = BuildCache::open(&upstream, setup.builds).await?;
+        let repositories = Arc::new(Repositories::new(
+            setup.repositories,
+            Arc::clone(cluster),
+            Arc::clone(&upstream.imports.hub_client.records),
+            Arc::clone(transfers),
+            Arc::clone(names),
+            Arc::clone(sync),
+        ));
+        let mut problem_reporters: Vec<Arc<dyn ReportProblems>> =
+            vec![Arc::clone(admission) as _, Arc::clone(replication) as _, Arc::clone(&repositories) as _];
+        problem_reporters.push(Arc::clone(names) as _);
+        problem_reporters.extend(cache.map(|cache| cache as Arc<dyn ReportProblems>));
+        problem_reporters.push(Arc::clone(&uploads) as _);
+        problem_reporters.push(Arc::clone(rollouts) as _);
+        problem_reporters.push(Arc::clone(retention) as _);
+        problem_reporters.push(Arc::clone(&upstream.access.audit) as _);
+        let live = Arc::new(Live::new(
+            Arc::clone(cluster),
+            names.table(),
+            Arc::clone(&upstream.imports.urls),
+            problem_reporters,
+        ));
+        let overviews = Overviews::new(Reporter {
+            cluster: Arc::clone(cluster),
+            live: Arc::clone(&live),
+            transfers: Arc::clone(transfers),
+            replication: Arc::clone(replication),
+            rollouts: Arc::clone(rollouts),
+            repositories: Arc::clone(&repositories),
+        });
+        let speed_tests = Arc::new(SpeedTests::new(Arc::clone(cluster)));
+        Ok(Arc::new(Self { upstream, uploads, builds, repositories, speed_tests, live, overviews }))
+    }
+
+    /// Expires old records for as long as the node runs.
+    pub(crate) async fn expiry_loop(self: Arc<Self>) {
+        // Absent members are known only after gossip has converged.
+        let mut interval = LIVENESS_GRACE;
+        loop {
+            self.names.expire_tombstones().await;
+            self.sync.expire_tables().await;
+            self.cluster.expire_absent_members().await;
+            self.imports.expire_mappings().await;
+            self.uploads.expire_tombstones();
+            self.access.tokens.remove_expired().await;
+            self.access.authors.expire();
+            let last_pass = Instant::now();
+            loop {
+                tokio::time::sleep(CHECK_INTERVAL).await;
+                self.cluster.expire_ephemeral_members(Instant::now()).await;
+                if last_pass.elapsed() >= interval || self.names.refs().has_excess_tombstones() {
+                    break;
+                }
+            }
+            interval = EXPIRY_INTERVAL;
+        }
+    }
+}
+
+impl Deref for Services {
+    type Target = UpstreamServices;
+
+    fn deref(&self) -> &UpstreamServices {
+        &self.upstream
+    }
+}

@@ -1,0 +1,140 @@
+//! Several nodes hold the cluster's authority.
+
+use std::time::Duration;
+
+use velo_config::Paths;
+use velo_peers::membership::GossipKey;
+
+use super::{Node, cluster, join};
+
+/// Synchronises all pairs of nodes.
+async fn sync_all(nodes: &[Node]) {
+    for one in nodes {
+        for other in nodes.iter().filter(|other| other.id() != one.id()) {
+            let _ = one.services.sync.sync_with(other.id()).await;
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_second_authority_holder_can_admit_renew_and_revoke() {
+    let (mut nodes, net) = cluster(4, None).await;
+    let error =
+        nodes[1].services.admission.add_holder(nodes[2].id()).await.expect_err("the caller is not a holder");
+    assert!(error.to_string().contains("run this on n0"), "{error}");
+    let error = nodes[0].services.admission.release_authority().await.expect_err("the last holder");
+    assert!(error.to_string().contains("velo cluster authority add"), "{error}");
+
+    nodes[0].services.admission.add_holder(nodes[1].id()).await.expect("accepted");
+    nodes[0].services.admission.add_holder(nodes[1].id()).await.expect("adding is idempotent");
+    sync_all(&nodes).await;
+    let holders = |node: &Node| {
+        let roster = node.services.cluster.roster();
+        roster.authority_holders().map(|entry| entry.member.record.name.clone()).collect::<Vec<_>>()
+    };
+    for node in &nodes {
+        let mut holders = holders(node);
+        holders.sort();
+        assert_eq!(holders, ["n0", "n1"]);
+    }
+
+    // The first holder fails, and the second restarts.
+    net.cut(nodes[0].id(), true);
+    nodes[1].restart().await;
+    let second = &nodes[1].services;
+    let token = second.admission.create_token(1, Duration::from_secs(60)).expect("a token");
+    join(second, &tempfile::tempdir().expect("a directory"), token.secret).await.expect("joined");
+    nodes[3].services.admission.renew().await.expect("renewed by the second holder");
+    second.admission.revoke(nodes[2].id()).await.expect("revoked");
+    assert!(nodes[3].services.cluster.is_revoked(&nodes[2].id()));
+
+    // The first holder returns, and the second releases the authority.
+    net.cut(nodes[0].id(), false);
+    sync_all(&nodes).await;
+    let alive = velo_peers::membership::Liveness::Alive;
+    nodes[1].services.cluster.roster().set_liveness(nodes[0].id(), alive);
+    nodes[1].services.admission.release_authority().await.expect("released");
+    assert!(!Paths::new(nodes[1].dir.path().to_owned()).authority_key().exists());
+    assert!(nodes[1].services.admission.revoke(nodes[3].id()).await.is_err());
+    sync_all(&nodes).await;
+    assert_eq!(holders(&nodes[3]), ["n0"]);
+}
+
+#[tokio::test]
+async fn revocations_on_both_sides_of_a_partition_are_merged() {
+    let (nodes, net) = cluster(6, None).await;
+    nodes[0].services.admission.add_holder(nodes[1].id()).await.expect("accepted");
+    sync_all(&nodes).await;
+    let (first, second, revoked) = (&nodes[0], &nodes[1], [nodes[2].id(), nodes[3].id()]);
+    // Partition the cluster so that each holder reaches a different ordinary member.
+    for isolated in [first, &nodes[4]] {
+        net.cut(isolated.id(), true);
+    }
+    second.services.admission.revoke(revoked[0]).await.expect("revoked");
+    for (node, isolated) in [(first, false), (&nodes[4], false), (second, true), (&nodes[5], true)] {
+        net.cut(node.id(), isolated);
+    }
+    first.services.admission.revoke(revoked[1]).await.expect("revoked");
+    assert!(
+        !first.services.cluster.is_revoked(&revoked[0]) && !second.services.cluster.is_revoked(&revoked[1])
+    );
+
+    // Two ordinary members synchronise first and detect the divergence. A holder then merges the lists.
+    let (one, other) = (&nodes[4], &nodes[5]);
+    net.cut(other.id(), false);
+    sync_all(&nodes[4..]).await;
+    assert!(
+        one.services.cluster.revocations().diverged().is_some()
+            || other.services.cluster.revocations().diverged().is_some()
+    );
+    net.cut(second.id(), false);
+    let loops: Vec<_> = [0, 1, 4, 5]
+        .map(|index| {
+            tokio::spawn(nodes[index].services.admission.clone().authority_maintenance_loop()).abort_handle()
+        })
+        .into();
+    let members = [first, second, one, other];
+    // Compare the keys and not their signed records: two holders may sign the same gossip key with different
+    // list serials.
+    let key = |node: &Node| {
+        let signed = node.services.cluster.keyring.lock().signed().cloned().expect("a key");
+        let key = signed.open::<GossipKey>().expect("signed");
+        (key.epoch, key.key)
+    };
+    let mut converged = false;
+    for _ in 0..600 {
+        sync_all(&nodes).await;
+        let serial = first.services.cluster.revocations().serial();
+        converged = members.iter().all(|node| {
+            let revocations = node.services.cluster.revocations();
+            revoked.iter().all(|revoked| revocations.contains(revoked))
+                && revocations.diverged().is_none()
+                && revocations.serial() == serial
+                && key(node) == key(first)
+        });
+        if converged {
+            break;
+        }
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    }
+    assert!(converged, "revocation lists and gossip keys should converge");
+    loops.iter().for_each(tokio::task::AbortHandle::abort);
+}
+
+#[tokio::test]
+async fn a_large_token_survives_its_maker_and_admits_no_more_than_its_uses() {
+    let (nodes, net) = cluster(3, None).await;
+    let admits = async |at: usize, secret| {
+        join(&nodes[at].services, &tempfile::tempdir().unwrap(), secret).await.is_ok()
+    };
+    let create = || nodes[0].services.admission.create_token(22, Duration::from_secs(600)).unwrap().secret;
+    let (spent, surviving) = (create(), create());
+    nodes[0].services.admission.add_holder(nodes[1].id()).await.expect("accepted");
+    sync_all(&nodes).await;
+    nodes[0].services.admission.share_tokens().await;
+    for number in 0..25 {
+        assert_eq!(admits(if number < 15 { 1 } else { number % 3 }, spent).await, number < 22, "{number}");
+    }
+    net.cut(nodes[0].id(), true);
+    assert!(admits(1, surviving).await && admits(2, surviving).await);
+}

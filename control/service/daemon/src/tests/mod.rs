@@ -1,0 +1,34 @@
+//! Tests of several control services on an in-memory network.
+
+mod absence;
+mod cluster;
+mod content;
+mod holders;
+mod hub;
+mod isolated;
+mod large;
+
+use std::path::Path;
+use std::sync::Arc;
+
+use velo_authority::testing::signer;
+use velo_core::testing::{self, TestLayer};
+use velo_core::velod::fake::Net;
+use velo_core::{Core, Setup};
+use velo_origin_client::ObjectStores;
+
+pub(crate) use velo_core::testing::{cluster_with_setup, join, profile, until};
+
+use crate::services::Services;
+
+impl TestLayer for Services {
+    async fn start(core: Core, setup: Setup) -> Arc<Self> {
+        Self::open(core, setup, None, ObjectStores::default()).await.expect("started")
+    }
+}
+
+pub(crate) type Node = testing::Node<Services>;
+
+pub(crate) async fn cluster(count: u16, origin: Option<&Path>) -> (Vec<Node>, Arc<Net>) {
+    testing::cluster(count, origin).await
+}

@@ -1,0 +1,148 @@
+//! Runs `git upload-pack` and `git receive-pack` for requests (gitprotocol-http(5)).
+
+use std::io;
+use std::process::Stdio;
+use std::sync::Arc;
+
+use axum::body::{Body, Bytes};
+use axum::http::{HeaderMap, HeaderValue, header};
+use axum::response::{IntoResponse as _, Response};
+use futures_util::StreamExt as _;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::process::{Child, ChildStdout, Command};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
+use tokio::time::timeout;
+use velo_git::Git;
+use velo_http_server::ApiError;
+
+use super::body::IDLE_TIMEOUT;
+use super::request::{GitRequest, Service, io_error};
+
+const MAX_PROCESSES: usize = 32;
+const CHUNK_BYTES: usize = 256 << 10;
+
+fn packet(line: &str) -> String {
+    format!("{:04x}{line}\n", line.len() + 5)
+}
+
+/// A Git process that has not started yet.
+pub(super) struct Invocation {
+    command: Command,
+    input: Body,
+    /// Bytes that precede Git's output.
+    prefix: String,
+    notice: Option<&'static str>,
+    pub(super) headers: HeaderMap,
+}
+
+impl Invocation {
+    fn new(git: &Git, service: Service, request: &GitRequest, kind: &str, input: Body) -> Self {
+        let mut command = Command::from(git.server_command(service.command()));
+        command
+            .arg("--stateless-rpc")
+            .env("GIT_PROTOCOL", if request.is_version_2() { "version=2" } else { "" });
+        let mut headers = HeaderMap::new();
+        let content_type = format!("application/x-git-{}-{kind}", service.command());
+        headers.insert(header::CONTENT_TYPE, content_type.parse().expect("ASCII"));
+        headers.insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
+        if request.is_offline {
+            headers.insert("velo-stale", HeaderValue::from_static("the forge is unreachable"));
+        }
+        Self { command, input, prefix: String::new(), notice: request.notice(), headers }
+    }
+
+    pub(super) fn advertise(git: &Git, service: Service, request: &GitRequest) -> Self {
+        let mut invocation = Self::new(git, service, request, "advertisement", Body::empty());
+        invocation.command.arg("--advertise-refs");
+        if service == Service::Receive || !request.is_version_2() {
+            invocation.prefix = packet(&format!("# service=git-{}", service.command())) + "0000";
+        }
+        invocation
+    }
+
+    pub(super) fn rpc(git: &Git, service: Service, request: &GitRequest, input: Body) -> Self {
+        Self::new(git, service, request, "result", input)
+    }
+}
+
+/// The output of a running process. Dropping it kills the process.
+pub(super) struct Output {
+    child: Child,
+    stdout: ChildStdout,
+    prefix: String,
+    notice: Option<&'static str>,
+    _permit: OwnedSemaphorePermit,
+}
+
+impl Output {
+    /// Returns the next bytes, or `None` at the end.
+    pub(super) async fn next(&mut self) -> io::Result<Option<Bytes>> {
+        let mut chunk = std::mem::take(&mut self.prefix).into_bytes();
+        if let Some(notice) = self.notice.filter(|_| chunk.is_empty()) {
+            // The notice is a progress message, which is valid only where the side band has started.
+            (&mut self.stdout).take(4).read_to_end(&mut chunk).await?;
+            let length = u64::from_str_radix(&String::from_utf8_lossy(&chunk), 16).ok();
+            (&mut self.stdout).take(length.unwrap_or(0).saturating_sub(4)).read_to_end(&mut chunk).await?;
+            let is_side_band = matches!(chunk.get(4), Some(1 | 2));
+            if is_side_band {
+                chunk = [packet(&format!("\x02{notice}")).into_bytes(), chunk].concat();
+            }
+            self.notice.take_if(|_| length.is_none() || is_side_band);
+        } else if chunk.is_empty() {
+            chunk.reserve(CHUNK_BYTES);
+            self.stdout.read_buf(&mut chunk).await?;
+        }
+        Ok((!chunk.is_empty()).then(|| chunk.into()))
+    }
+
+    pub(super) async fn succeeded(mut self) -> bool {
+        self.child.wait().await.is_ok_and(|status| status.success())
+    }
+}
+
+/// Starts a limited number of processes.
+#[derive(Clone)]
+pub(super) struct Processes(Arc<Semaphore>);
+
+impl Processes {
+    pub(super) fn new() -> Self {
+        Self(Arc::new(Semaphore::new(MAX_PROCESSES)))
+    }
+
+    pub(super) async fn start(&self, invocation: Invocation) -> io::Result<Output> {
+        let Invocation { mut command, input, prefix, notice, .. } = invocation;
+        let permit = Arc::clone(&self.0).acquire_owned().await.map_err(io::Error::other)?;
+        command.arg(".").stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null());
+        let mut child = command.kill_on_drop(true).spawn()?;
+        let (mut stdin, stdout) = (child.stdin.take().expect("a pipe"), child.stdout.take().expect("a pipe"));
+        // A larger pipe only saves context switches.
+        let _ = rustix::pipe::fcntl_setpipe_size(&stdout, CHUNK_BYTES);
+        let mut input = input.into_data_stream();
+        tokio::spawn(async move {
+            // If Git stops reading, its response gives the reason.
+            while let Ok(Some(Ok(chunk))) = timeout(IDLE_TIMEOUT, input.next()).await
+                && stdin.write_all(&chunk).await.is_ok()
+            {}
+        });
+        Ok(Output { child, stdout, prefix, notice, _permit: permit })
+    }
+
+    /// Streams the output of a process while the client receives it.
+    pub(super) async fn respond(&self, invocation: Invocation) -> Result<Response, ApiError> {
+        let headers = invocation.headers.clone();
+        let mut output =
+            self.start(invocation).await.map_err(|error| io_error(format!("cannot run Git: {error}")))?;
+        let (sender, mut receiver) = mpsc::channel(4);
+        tokio::spawn(async move {
+            while let Some(chunk) = output.next().await.transpose() {
+                if sender.send_timeout(chunk, IDLE_TIMEOUT).await.is_err() {
+                    return;
+                }
+            }
+            output.succeeded().await;
+        });
+        let body =
+            Body::from_stream(futures_util::stream::poll_fn(move |context| receiver.poll_recv(context)));
+        Ok((headers, body).into_response())
+    }
+}

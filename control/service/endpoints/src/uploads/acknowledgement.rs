@@ -1,0 +1,94 @@
+//! Delays the acknowledgement of a write until other nodes have it, if the policy of its name demands that.
+//!
+//! The content is copied before the record is committed. Otherwise the loss of the writer could replace an acknowledged
+//! object with one that nobody has. Afterwards the same nodes confirm the record and the content.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use velo_core::peers::{CALL_TIMEOUT, PeerError};
+use velo_core::replication::{Quorum, Rollouts};
+use velo_object::{Failure, NodeId, SizedBlob};
+use velo_peers::messages::{PeerRequest, PeerResponse};
+use velo_peers::refs::RefName;
+use velo_peers::uploads::{Record, UploadRequest, UploadResponse};
+
+use super::copier::RESPONSE_TIME;
+use super::error::UploadError;
+use super::replica::Replica;
+
+/// The pause after a member was too busy for a request.
+const BUSY_PAUSE: Duration = Duration::from_millis(50);
+
+/// The copies of one write.
+pub(super) struct Acknowledgement {
+    replica: Arc<Replica>,
+    quorum: Quorum,
+    content: Option<SizedBlob>,
+    /// The nodes that may make a copy, the best first.
+    nodes: Vec<NodeId>,
+}
+
+impl Acknowledgement {
+    /// Copies the content of a write that is not committed yet. Returns `None` if the name needs no copies.
+    pub(super) async fn prepare(
+        replica: &Arc<Replica>,
+        rollouts: &Rollouts,
+        name: &RefName,
+        content: Option<SizedBlob>,
+    ) -> Result<Option<Self>, UploadError> {
+        let Some(quorum) = rollouts.quorum(name) else { return Ok(None) };
+        // Any node keeps its copy while the object is current, so a target that is down does not stop the writers.
+        let (mut nodes, responsive) =
+            ([&quorum.targets[..], &quorum.spares[..]].concat(), replica.responsive());
+        nodes.sort_by_key(|node| !responsive.contains(node));
+        let content = content.filter(|content| content.size_bytes > 0);
+        let mut this = Self { replica: Arc::clone(replica), quorum, content, nodes };
+        let copies = this.quorum.reach(true, this.nodes.clone(), |node| this.copy(node)).await;
+        let copies = copies.map_err(|failure| UploadError::Unavailable(failure.message))?;
+        this.nodes.sort_by_key(|node| !copies.contains(node));
+        Ok(Some(this))
+    }
+
+    /// Returns once enough nodes have the content, and the record of the key or a later one.
+    pub(super) async fn confirm(&self, name: &RefName, key: &str) -> Result<(), UploadError> {
+        let records = &Vec::from_iter(
+            self.replica.storage.read(name, |journal| journal.get(key).map(|record| Record::clone(record))),
+        );
+        let confirm = |node| async move {
+            request_until_copied(&self.replica, node, UploadRequest::Push(records.clone())).await?;
+            self.copy(node).await
+        };
+        self.quorum
+            .reach(true, self.nodes.clone(), confirm)
+            .await
+            .map(drop)
+            .map_err(|failure| UploadError::Unavailable(failure.message))
+    }
+
+    async fn copy(&self, node: NodeId) -> Result<(), Failure> {
+        let Some(content) = self.content else { return Ok(()) };
+        request_until_copied(&self.replica, node, UploadRequest::Copy(content)).await
+    }
+}
+
+/// Repeats a request while the member is busy, or is still copying.
+pub(super) async fn request_until_copied(
+    replica: &Replica,
+    node: NodeId,
+    request: UploadRequest,
+) -> Result<(), Failure> {
+    let (peers, request) = (replica.cluster.peers(), PeerRequest::Upload(request));
+    loop {
+        match peers.request(node, &request, RESPONSE_TIME + CALL_TIMEOUT).await {
+            Ok(PeerResponse::Upload(UploadResponse::Done | UploadResponse::Copied(true))) => return Ok(()),
+            Ok(PeerResponse::Upload(UploadResponse::Copied(false))) => {}
+            Ok(_) => return Err(Failure::other(peers.unexpected(node))),
+            Err(error) if error.is_busy() => tokio::time::sleep(BUSY_PAUSE).await,
+            Err(PeerError::Refused(node, failure)) => {
+                return Err(Failure::new(failure.code, format!("node {node} cannot take a copy: {failure}")));
+            }
+            Err(error) => return Err(Failure::unavailable(error)),
+        }
+    }
+}

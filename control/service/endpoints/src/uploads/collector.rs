@@ -1,0 +1,292 @@
+//! A mark-and-sweep collector for the pins of uploads. It derives everything from durable state.
+//!
+//! A pin is needed by an object that this node wrote or copies, or by a *root*: the target of a name or a policy, the
+//! base of a journal, a version that a rule keeps, or a version of a name with a conflict. A small object needs no pin of its own while
+//! the local packs of a root contain it.
+//!
+//! Other pins are released after a grace period, unless a mount or a transfer on some member uses them.
+
+use std::collections::{BTreeSet, HashMap, HashSet};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use futures_util::{StreamExt as _, stream};
+use parking_lot::Mutex;
+use velo_core::Core;
+use velo_core::replication::{Role, Rollouts};
+use velo_core::retention::History;
+use velo_core::table::ReplicatedTable;
+use velo_object::{BlobId, Lookup, ObjectId, ObjectKind, PACKED_FILE_BYTES};
+use velo_peers::replication::CopyRequirement;
+use velo_peers::uploads::{MAX_BATCH_BLOBS, UploadRequest, UploadResponse};
+use velo_runtime::now_ms;
+
+use super::bases::Bases;
+use super::content::ObjectReader;
+use super::error::UploadError;
+use super::pins::Pins;
+use super::replica::FAN_OUT;
+
+const INTERVAL: Duration = Duration::from_secs(3);
+/// Time that a reader has between resolving a name or a key and starting its transfer.
+const GRACE: Duration = Duration::from_secs(15);
+/// The pause between passes, as a multiple of the duration of marking.
+const PAUSE_FACTOR: u32 = 10;
+const MAX_PAUSE: Duration = Duration::from_secs(60);
+/// Tables that are fetched concurrently, and the pause after no member has delivered one.
+const CONCURRENT_TABLES: usize = 8;
+const MISSING_TABLE_BACKOFF: Duration = Duration::from_secs(30);
+
+/// Releases superseded objects and intermediate versions.
+pub(super) struct Collector {
+    bases: Arc<Bases>,
+    reader: Arc<ObjectReader>,
+    pins: Arc<Pins>,
+    policies: ReplicatedTable<CopyRequirement>,
+    rollouts: Arc<Rollouts>,
+    history: Arc<History>,
+    /// Publications that need no check, either for good or until the given time.
+    skipped: Mutex<HashMap<ObjectId, Option<Instant>>>,
+}
+
+/// A snapshot of the references to content.
+#[derive(Default)]
+struct References {
+    /// The content of the objects that this node wrote or copies, and its small part.
+    objects: HashSet<BlobId>,
+    small: HashSet<BlobId>,
+    roots: BTreeSet<ObjectId>,
+    /// The bases of all journals with changes, and of those in which this node has objects.
+    bases: BTreeSet<ObjectId>,
+    own_bases: BTreeSet<ObjectId>,
+    /// The recent publications of all journals, and of those in which this node has objects.
+    published: BTreeSet<ObjectId>,
+    own_published: BTreeSet<ObjectId>,
+}
+
+impl Collector {
+    pub(super) fn new(reader: Arc<ObjectReader>, pins: Arc<Pins>, core: &Core) -> Self {
+        let (policies, rollouts) = (core.replication.policies.clone(), Arc::clone(&core.rollouts));
+        let history = Arc::clone(&core.retention.history);
+        Self {
+            bases: Arc::clone(&reader.bases),
+            reader,
+            pins,
+            policies,
+            rollouts,
+            history,
+            skipped: Mutex::default(),
+        }
+    }
+
+    /// Collects after each change, until no unused pin is left. Never returns.
+    pub(super) async fn collect_loop(&self) {
+        let (mut collected, mut pause) = (None, INTERVAL);
+        loop {
+            tokio::time::sleep(pause).await;
+            let (fingerprint, started) = (Some(self.fingerprint()), Instant::now());
+            pause = INTERVAL;
+            if fingerprint == collected {
+                continue;
+            }
+            let pass = async {
+                let needed = self.mark().await?;
+                pause = (started.elapsed() * PAUSE_FACTOR).clamp(INTERVAL, MAX_PAUSE);
+                self.sweep(&needed, GRACE).await
+            };
+            let result =
+                pass.await.inspect_err(|error| tracing::debug!(%error, "cannot release old uploads yet"));
+            collected = fingerprint.filter(|_| matches!(result, Ok(0)));
+        }
+    }
+
+    fn fingerprint(&self) -> impl PartialEq + use<> {
+        let (journals, pins) = (self.bases.replica.storage.journals().digest(), self.pins.idle_count());
+        let names = (pins > 0).then(|| self.bases.names.refs().digest(now_ms()));
+        let conflicts = self.bases.names.refs().conflicted().count();
+        let kept = (pins > 0).then(|| {
+            (
+                self.policies.lock().digest(now_ms()),
+                self.rollouts.follower.roles.generation(),
+                self.retained(),
+            )
+        });
+        (journals, pins, names, conflicts, kept)
+    }
+
+    /// Returns the versions of the names with uploads that retention rules keep.
+    fn retained(&self) -> BTreeSet<ObjectId> {
+        if self.history.rules.lock().iter().next().is_none() {
+            return BTreeSet::new();
+        }
+        let names: Vec<_> =
+            self.bases.replica.storage.journals().iter().map(|(name, _)| name.clone()).collect();
+        names.iter().flat_map(|name| self.history.retained(name)).collect()
+    }
+
+    fn references(&self) -> References {
+        let (node, mut found) = (self.bases.replica.cluster.node, References::default());
+        found.roots.extend(self.policies.lock().iter().map(|(id, ..)| *id));
+        found.roots.extend(self.bases.names.refs().iter_live().filter_map(|state| state.current.id()));
+        for state in self.bases.names.refs().conflicted() {
+            // Either side may have the only copy of an object that lost in the merge.
+            found.roots.extend(state.conflicts().iter().filter_map(|conflict| conflict.loser.id()));
+            found.roots.extend(state.current.record.values.iter().filter_map(|value| value.id));
+        }
+        found.roots.extend(self.retained());
+        for (name, journal) in self.bases.replica.storage.journals().iter() {
+            found.roots.extend(journal.base_id());
+            found.bases.extend(journal.base_id().filter(|id| !journal.equals_base(Some(*id))));
+            found.published.extend(journal.published_ids());
+            let role = self.rollouts.follower.roles.of(name);
+            let is_copied = role == Role::Copy;
+            if matches!(role, Role::Bystander | Role::Follower) {
+                // This node was a target or has stood in for one, and the present targets may lack these objects.
+                let contents = journal.objects_from("").filter_map(|record| Some(record.object()?.1.blob));
+                found.objects.extend(contents.filter(|blob| self.pins.contains(blob)));
+            }
+            if is_copied || journal.writers().any(|writer| writer == node) {
+                found.own_bases.extend(journal.base_id());
+                found.own_published.extend(journal.published_ids());
+                let own =
+                    journal.objects_from("").filter(|record| is_copied || record.timestamp.node == node);
+                for (_, content, _) in own.filter_map(|record| record.object()) {
+                    found.objects.insert(content.blob);
+                    found.small.extend((content.size_bytes <= PACKED_FILE_BYTES).then_some(content.blob));
+                }
+            }
+        }
+        found
+    }
+
+    /// Returns the blobs whose pins must stay, and adds the pins that are missing.
+    pub(super) async fn mark(&self) -> Result<HashSet<BlobId>, UploadError> {
+        // The record of a failed write must not return after its content is gone.
+        self.bases.replica.storage.collect_garbage().await?;
+        self.pins.load().await?;
+        let references = self.references();
+        self.pin_bases(&references).await?;
+        let References { objects: mut needed, small, roots, published, own_published, .. } = references;
+        let (mut packed, mut containers) =
+            (HashSet::new(), Vec::from_iter(roots.iter().map(|root| root.blob)));
+        let (pinned, unpinned): (Vec<ObjectId>, Vec<ObjectId>) = roots
+            .iter()
+            .filter(|root| root.kind == ObjectKind::Tree)
+            .partition(|root| self.pins.contains(&root.blob));
+        for root in pinned {
+            let table = self.bases.content.load_table(root).await?;
+            needed.extend(parts(&table));
+            let packs: Vec<BlobId> = table.tree().packs().map(|pack| pack.blob).collect();
+            if packs.iter().all(|pack| self.pins.contains(pack)) && self.pins.are_complete(&packs).await? {
+                packed.extend(table.tree().packed().map(|packed| packed.entry.blob));
+            }
+            containers.extend(packs);
+        }
+        // A small object is in the packs of an old version if another node has published the current one.
+        for blob in &small - &packed {
+            if !self.pins.contains(&blob) && self.bases.velod.has(blob).await? {
+                let bytes = self.reader.read_local(blob).await;
+                let bytes = bytes.ok_or_else(|| UploadError::Unavailable(format!("cannot read {blob}")))?;
+                self.bases.velod.ingest_bytes(blob, bytes.into()).await?;
+                self.pins.lease(vec![blob]).await?;
+            }
+        }
+        needed.extend(&containers);
+        self.skipped
+            .lock()
+            .retain(|root, until| roots.contains(root) && until.is_none_or(|until| Instant::now() < until));
+        // A node without objects in a name fetches its table only if that can save a pin.
+        let mut candidates = if self.pins.is_subset(&needed) { own_published } else { published };
+        candidates
+            .retain(|root| unpinned.binary_search(root).is_ok() && !self.skipped.lock().contains_key(root));
+        let mut adoptions =
+            stream::iter(candidates).map(|root| self.adopt(root)).buffer_unordered(CONCURRENT_TABLES);
+        while let Some(blobs) = adoptions.next().await {
+            needed.extend(blobs?);
+        }
+        // Any pin may be the only copy of a file in an unreadable table.
+        if let Some((root, _)) = self.skipped.lock().iter().find(|(_, until)| until.is_some()) {
+            return Err(UploadError::Unavailable(format!("no reachable node has the file table of {root}")));
+        }
+        needed.retain(|blob| !packed.contains(blob));
+        // A root or a pack can also occur as a small object.
+        needed.extend(containers);
+        Ok(needed)
+    }
+
+    /// Pins the table of another node's publication if it contains uploads of this node. The pin identifies
+    /// the root after the journal has forgotten it. Returns the pins that the root needs.
+    async fn adopt(&self, root: ObjectId) -> Result<Vec<BlobId>, UploadError> {
+        let Ok(table) = self.bases.content.load_table(root).await else {
+            self.skipped.lock().insert(root, Some(Instant::now() + MISSING_TABLE_BACKOFF));
+            return Ok(Vec::new());
+        };
+        let pinned: Vec<BlobId> = parts(&table).filter(|blob| self.pins.contains(blob)).collect();
+        if pinned.is_empty() {
+            self.skipped.lock().insert(root, None);
+        } else {
+            self.pins.lease(vec![root.blob]).await?;
+        }
+        Ok(pinned)
+    }
+
+    /// Pins the stored files of the bases that this node has pinned or uploaded to. `velo prune` regards a
+    /// base as an old version, although the name still needs its files.
+    async fn pin_bases(&self, references: &References) -> Result<(), UploadError> {
+        let velod = &self.bases.velod;
+        let bases: Vec<ObjectId> =
+            references.bases.iter().copied().filter(|base| !self.pins.contains(&base.blob)).collect();
+        if bases.is_empty() {
+            return Ok(());
+        }
+        let user_pins = BTreeSet::from_iter(velod.pins().await?);
+        for base in bases {
+            let is_kept = user_pins.contains(&base) || references.own_bases.contains(&base);
+            if !is_kept || base.kind != ObjectKind::Tree || !velod.has(base.blob).await? {
+                continue;
+            }
+            let table = self.bases.content.load_table(base).await?;
+            let files: Vec<BlobId> =
+                table.tree().packs().chain(table.tree().blobs()).map(|file| file.blob).collect();
+            for batch in files.chunks(MAX_BATCH_BLOBS) {
+                let (mut stats, mut stored) = (velod.stat(batch.to_vec()).await?.into_iter(), batch.to_vec());
+                // A pin would copy a file that is kept in place.
+                stored.retain(|_| {
+                    stats.next().flatten().is_some_and(|stat| stat.complete && stat.stored_bytes > 0)
+                });
+                self.pins.lease(stored).await?;
+            }
+            self.pins.lease(vec![base.blob]).await?;
+        }
+        Ok(())
+    }
+
+    /// Releases the pins that have been unused for `grace`. Returns the number of all unused pins.
+    pub(super) async fn sweep(
+        &self,
+        needed: &HashSet<BlobId>,
+        grace: Duration,
+    ) -> Result<usize, UploadError> {
+        let (unused, expired) = self.pins.mark_unused(needed, grace);
+        for batch in expired.chunks(MAX_BATCH_BLOBS) {
+            let mut held: HashSet<BlobId> =
+                self.bases.velod.held(batch.to_vec()).await?.into_iter().collect();
+            let query = |node| self.bases.replica.request(node, UploadRequest::Held(batch.to_vec()));
+            let mut responses =
+                stream::iter(self.bases.replica.responsive()).map(query).buffer_unordered(FAN_OUT);
+            while let Some(response) = responses.next().await {
+                if let UploadResponse::Held(blobs) = response? {
+                    held.extend(blobs);
+                }
+            }
+            self.pins.restart_grace(&held);
+            self.pins.release(batch.to_vec()).await?;
+        }
+        Ok(unused)
+    }
+}
+
+/// Returns the packs and all files of a tree.
+fn parts(table: &Lookup) -> impl Iterator<Item = BlobId> {
+    table.tree().packs().map(|pack| pack.blob).chain(table.tree().iter().map(|entry| entry.blob))
+}

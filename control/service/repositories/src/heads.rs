@@ -1,0 +1,213 @@
+//! The heads of the logs: the newest update and the primary of each repository, as recorded in the names and,
+//! if configured, in etcd.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use async_trait::async_trait;
+use tokio::time::Instant;
+use velo_core::cluster::Cluster;
+use velo_core::names::WriteNames;
+use velo_core::peers::PeerError;
+use velo_core::sync::AntiEntropy;
+use velo_git::RepositoryName;
+use velo_object::{BlobId, NodeId, ObjectId, ObjectKind};
+use velo_peers::refs::{Change, CheckedRef, REPOSITORIES};
+
+use super::error::RepositoryError;
+use super::etcd::Etcd;
+
+/// Time to wait for a pushed name update before synchronising with the primary.
+const PROPAGATION_TIMEOUT: Duration = Duration::from_millis(300);
+
+/// Runs anti-entropy with one member.
+#[async_trait]
+pub trait SyncPeer: Send + Sync {
+    /// [`AntiEntropy::sync_with`].
+    async fn sync_with(&self, node: NodeId) -> Result<(), PeerError>;
+}
+
+#[async_trait]
+impl SyncPeer for Arc<AntiEntropy> {
+    async fn sync_with(&self, node: NodeId) -> Result<(), PeerError> {
+        AntiEntropy::sync_with(self, node).await
+    }
+}
+
+/// The head of a log, as recorded in the name `repositories/NAME`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct Head {
+    /// The newest update.
+    pub(super) id: BlobId,
+    /// The version of the name.
+    pub(super) version: u64,
+    /// The primary.
+    pub(super) primary: NodeId,
+    /// Increases with each takeover.
+    pub(super) epoch: u64,
+}
+
+impl Head {
+    pub(super) fn from_record(record: &CheckedRef) -> Option<Self> {
+        let id = record.id().filter(|id| id.kind == ObjectKind::Blob)?.blob;
+        Some(Self {
+            id,
+            version: record.value().version,
+            primary: record.writer(),
+            epoch: record.record.epoch,
+        })
+    }
+}
+
+pub(super) fn blob(id: BlobId) -> ObjectId {
+    ObjectId { kind: ObjectKind::Blob, blob: id }
+}
+
+/// Reads and writes the heads of all logs.
+pub(super) struct Heads {
+    node: NodeId,
+    cluster: Arc<Cluster>,
+    names: Box<dyn WriteNames>,
+    sync: Box<dyn SyncPeer>,
+    etcd: Option<Etcd>,
+}
+
+impl Heads {
+    pub(super) fn new(
+        cluster: Arc<Cluster>,
+        names: impl WriteNames + 'static,
+        sync: impl SyncPeer + 'static,
+        etcd: Option<Etcd>,
+    ) -> Self {
+        Self { node: cluster.node, cluster, names: Box::new(names), sync: Box::new(sync), etcd }
+    }
+
+    /// Returns the current head of a repository's log.
+    pub(super) fn get(&self, name: &RepositoryName) -> Result<Head, RepositoryError> {
+        let refs = self.names.refs();
+        let head = refs.live(&name.log_name()).and_then(|state| Head::from_record(&state.current));
+        head.ok_or_else(|| RepositoryError::NotFound(name.clone()))
+    }
+
+    pub(super) fn head_as_primary(&self, name: &RepositoryName) -> Result<Head, RepositoryError> {
+        let head = self.get(name)?;
+        if head.primary != self.node {
+            return Err(self.not_primary(name, head.primary));
+        }
+        Ok(head)
+    }
+
+    pub(super) fn all(&self) -> Vec<(RepositoryName, Head)> {
+        let refs = self.names.refs();
+        let heads = refs.with_prefix(REPOSITORIES).filter_map(|state| {
+            let name = RepositoryName::from_log_name(&state.current.record.name)?;
+            Some((name, Head::from_record(&state.current)?))
+        });
+        heads.collect()
+    }
+
+    /// Returns the head and the primary. They disagree if etcd records a takeover that this node has not
+    /// seen.
+    pub(super) async fn current_primary(
+        &self,
+        name: &RepositoryName,
+    ) -> Result<(Head, NodeId), RepositoryError> {
+        let head = self.get(name)?;
+        let Some(etcd) = &self.etcd else { return Ok((head, head.primary)) };
+        let primary = etcd.read(name).await?.map_or(head.primary, |entry| entry.primary);
+        if primary == head.primary || primary == self.node {
+            return Ok((head, primary));
+        }
+        self.catch_up(primary).await;
+        Ok((self.get(name)?, primary))
+    }
+
+    /// Returns the names, for the records that are stored beside the heads.
+    pub(super) fn names(&self) -> &dyn WriteNames {
+        &*self.names
+    }
+
+    /// Fetches the names that this node has missed from another node.
+    pub(super) async fn catch_up(&self, node: NodeId) {
+        if let Err(error) = self.sync.sync_with(node).await {
+            tracing::debug!(%error, "cannot get the names from another node");
+        }
+    }
+
+    /// Returns the node that removed a repository, or `None` if it still exists or is unknown.
+    pub(super) fn removed_by(&self, name: &RepositoryName) -> Option<NodeId> {
+        let refs = self.names.refs();
+        let state = refs.get(&name.log_name())?;
+        state.current.id().is_none().then(|| state.current.writer())
+    }
+
+    /// Waits until the head is `last`. After a timeout, synchronises with the primary instead.
+    pub(super) async fn wait_for(
+        &self,
+        name: &RepositoryName,
+        last: BlobId,
+        primary: NodeId,
+    ) -> Result<(), RepositoryError> {
+        let start = Instant::now();
+        while start.elapsed() < PROPAGATION_TIMEOUT {
+            if self.get(name)?.id == last {
+                return Ok(());
+            }
+            tokio::time::sleep(Duration::from_millis(5)).await;
+        }
+        // The announcement of `last` was lost, or the head has already moved past it.
+        self.catch_up(primary).await;
+        Ok(())
+    }
+
+    /// Makes `update` the head, if this node is the primary and the name is at `version`.
+    pub(super) async fn publish(
+        &self,
+        name: &RepositoryName,
+        update: BlobId,
+        version: u64,
+    ) -> Result<(), RepositoryError> {
+        let change = Change { name: name.log_name(), id: Some(blob(update)), expect: Some(version) };
+        self.names.write_ref(&change).await?.map(drop).map_err(|writer| self.not_primary(name, writer))
+    }
+
+    /// Starts a new epoch with this node as primary and `update` as head, if the name is at `version`.
+    pub(super) async fn take_over(
+        &self,
+        name: &RepositoryName,
+        update: BlobId,
+        version: u64,
+    ) -> Result<(), RepositoryError> {
+        let change = Change { name: name.log_name(), id: Some(blob(update)), expect: Some(version) };
+        Ok(self.names.take_over_ref(&change).await?)
+    }
+
+    /// Removes a repository from replication. The primary keeps its copy; replicas are deleted.
+    pub(super) async fn remove_repository(&self, name: &RepositoryName) -> Result<(), RepositoryError> {
+        self.get(name)?;
+        // A leftover entry in etcd would prevent reuse of the name.
+        if let Some(etcd) = self.etcd() {
+            etcd.delete(name).await?;
+        }
+        self.names.change_ref(Change { name: name.log_name(), id: None, expect: None }).await?;
+        if let Some(etcd) = self.etcd() {
+            etcd.delete(name).await?;
+        }
+        self.names.changed().notify_one();
+        Ok(())
+    }
+
+    pub(super) fn etcd(&self) -> Option<&Etcd> {
+        self.etcd.as_ref()
+    }
+
+    /// Describes a node for messages.
+    pub(super) fn describe_node(&self, node: &NodeId) -> String {
+        format!("node {}", self.cluster.describe(node))
+    }
+
+    /// Returns the error for a write that only `primary` may make.
+    pub(super) fn not_primary(&self, name: &RepositoryName, primary: NodeId) -> RepositoryError {
+        RepositoryError::NotPrimary { name: name.clone(), primary: self.describe_node(&primary) }
+    }
+}

@@ -1,0 +1,520 @@
+//! Replicated Git repositories. One node, the primary, accepts pushes and writes a log; the others follow it.
+//!
+//! The name `repositories/NAME` refers to the newest entry of the log, its *head*. So the writer of that name
+//! is the primary, a takeover is a new epoch of the name, and a push is announced like a change of any name.
+//! Updates and packs are blobs. `velo_peers::repository` has the formats and rules of the log, and `velo-git`
+//! runs Git.
+//!
+//! Each part uses only parts above it in this table:
+//!
+//! | part | responsibility |
+//! |---|---|
+//! | `Heads` | the names of the logs, and etcd |
+//! | `LfsPins` | the pins of Git LFS files |
+//! | `LogStore` | log entries in the store, and their signers |
+//! | `Registry` | the local repositories and their checkpoints |
+//! | `Journal` | stored intents of ref transactions |
+//! | `Integrity` | results of `git fsck` |
+//! | `Client` | requests to other nodes |
+//! | `Hooks` | installation of the hooks |
+//! | `Exporter` | snapshots and packs |
+//! | `StatusReporter` | the status on all nodes |
+//! | `Cleanup` | removed repositories, and obsolete parts of logs |
+//! | `Follower` | loads and applies a log |
+//! | `Primary` | appends to a log |
+//! | `Acknowledgements` | pushes that wait for other nodes |
+//! | `Offers` | forwarded pushes and conflicts |
+//! | `Transactions` | calls from the hooks |
+//! | `Takeovers`, `Failover` | changes of the primary |
+//! | `Mirrors` | repositories that follow a forge |
+//! | `Checkouts` | commits as trees |
+//! | `Scheduler` | the background loop |
+//!
+//! **Architecture invariant:** the refs of a replica change only after everything that they need was checked
+//! and is in the repository.
+#![forbid(unsafe_code)]
+
+mod acknowledgement;
+mod checkout;
+mod client;
+mod error;
+mod etcd;
+mod export;
+mod failover;
+mod heads;
+mod hooks;
+mod integrity;
+mod intents;
+mod journal;
+mod lfs;
+mod lfs_pins;
+mod log;
+pub mod mirror;
+mod offer;
+mod primary;
+mod registry;
+mod removal;
+mod replica;
+mod scheduler;
+mod status;
+mod takeover;
+#[cfg(test)]
+mod tests;
+mod transaction;
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use velo_api::Severity;
+use velo_core::cluster::Cluster;
+use velo_core::names::WriteNames;
+use velo_core::transfers::Jobs;
+use velo_git::{Acknowledgement, CONFLICTS, LfsFile, LfsOid, ObjectIndex, Oid, RefChange, RepositoryName};
+use velo_object::NodeId;
+use velo_peers::payloads::{CopyStatus, RepositoryRequest, RepositoryResponse};
+use velo_upstream::access::RecordStore;
+
+pub use error::RepositoryError;
+pub use heads::SyncPeer;
+pub use takeover::TakeoverMode;
+pub use transaction::Transaction;
+
+use self::acknowledgement::Acknowledgements;
+use self::checkout::Checkouts;
+use self::client::Client;
+use self::error::blocking;
+use self::etcd::Etcd;
+use self::export::Exporter;
+use self::failover::Failover;
+use self::heads::Heads;
+use self::hooks::Hooks;
+use self::integrity::Integrity;
+use self::journal::Journal;
+use self::log::LogStore;
+use self::mirror::Mirrors;
+use self::offer::Offers;
+use self::primary::Primary;
+use self::registry::Registry;
+use self::removal::Cleanup;
+use self::replica::Follower;
+use self::scheduler::Scheduler;
+use self::status::{ClusterStatus, StatusReporter};
+use self::takeover::Takeovers;
+use self::transaction::Transactions;
+
+/// The repository service, as the rest of the node sees it.
+pub struct Repositories {
+    /// The section `[repositories]`.
+    pub settings: velo_config::Repositories,
+    /// The repositories that follow a forge.
+    pub mirrors: Arc<Mirrors>,
+    /// Commits as trees.
+    pub checkouts: Arc<Checkouts>,
+    node: NodeId,
+    heads: Arc<Heads>,
+    registry: Arc<Registry>,
+    integrity: Arc<Integrity>,
+    status: Arc<StatusReporter>,
+    follower: Arc<Follower>,
+    primary: Arc<Primary>,
+    acknowledgements: Arc<Acknowledgements>,
+    offers: Arc<Offers>,
+    transactions: Transactions,
+    takeovers: Arc<Takeovers>,
+    scheduler: Arc<Scheduler>,
+}
+
+impl Repositories {
+    /// Connects the parts. Each gets only parts that were created before it.
+    pub fn new(
+        settings: velo_config::Repositories,
+        cluster: Arc<Cluster>,
+        records: Arc<RecordStore>,
+        transfers: impl Jobs + 'static,
+        names: impl WriteNames + 'static,
+        sync: impl SyncPeer + 'static,
+    ) -> Self {
+        let (node, peers, wakeup) = (cluster.node, cluster.peers(), names.changed());
+        let velod = &peers.velod;
+        let heads =
+            Arc::new(Heads::new(Arc::clone(&cluster), names, sync, Etcd::new(&settings, &cluster.id)));
+        let store = Arc::new(LogStore::new(Arc::clone(&cluster), transfers));
+        let registry = Arc::new(Registry::new(cluster.paths.repositories_dir(), velod.clone()));
+        let journal = Arc::new(Journal::new(velod.clone()));
+        let integrity = Arc::new(Integrity::new(velod.clone()));
+        let client = Arc::new(Client::new(peers.clone()));
+        let hooks = Arc::new(Hooks::new(cluster.paths.data_dir().to_owned(), Arc::clone(&heads)));
+        let exporter = Arc::new(Exporter::new(velod.clone(), Arc::clone(&cluster), Arc::clone(&store)));
+        let status = Arc::new(StatusReporter {
+            node,
+            absent: Default::default(),
+            confirmations: Default::default(),
+            cluster: Arc::clone(&cluster),
+            heads: Arc::clone(&heads),
+            registry: Arc::clone(&registry),
+            client: Arc::clone(&client),
+        });
+        let cleanup = Arc::new(Cleanup {
+            node,
+            velod: velod.clone(),
+            heads: Arc::clone(&heads),
+            store: Arc::clone(&store),
+            registry: Arc::clone(&registry),
+            hooks: Arc::clone(&hooks),
+            status: Arc::clone(&status),
+        });
+        let follower = Arc::new(Follower {
+            node,
+            cluster_id: cluster.id,
+            check_first_copy: settings.check_first_copy,
+            heads: Arc::clone(&heads),
+            store: Arc::clone(&store),
+            registry: Arc::clone(&registry),
+            journal: Arc::clone(&journal),
+            integrity: Arc::clone(&integrity),
+            hooks: Arc::clone(&hooks),
+            cleanup: Arc::clone(&cleanup),
+        });
+        let primary = Arc::new(Primary {
+            node,
+            cluster_id: cluster.id,
+            metrics: Arc::clone(&peers.metrics),
+            heads: Arc::clone(&heads),
+            store: Arc::clone(&store),
+            registry: Arc::clone(&registry),
+            journal: Arc::clone(&journal),
+            exporter: Arc::clone(&exporter),
+            follower: Arc::clone(&follower),
+        });
+        let acknowledgements = Arc::new(Acknowledgements {
+            node,
+            timeout: Duration::from_secs(settings.ack_timeout_s),
+            cluster: Arc::clone(&cluster),
+            heads: Arc::clone(&heads),
+            registry: Arc::clone(&registry),
+            client: Arc::clone(&client),
+            follower: Arc::clone(&follower),
+            primary: Arc::clone(&primary),
+        });
+        let offers = Arc::new(Offers {
+            node,
+            cluster_id: cluster.id,
+            wakeup: Arc::clone(&wakeup),
+            heads: Arc::clone(&heads),
+            store: Arc::clone(&store),
+            registry: Arc::clone(&registry),
+            client: Arc::clone(&client),
+            exporter: Arc::clone(&exporter),
+            follower: Arc::clone(&follower),
+            primary: Arc::clone(&primary),
+            acknowledgements: Arc::clone(&acknowledgements),
+        });
+        let transactions = Transactions {
+            node,
+            forward_pushes: settings.forward_pushes,
+            wakeup: Arc::clone(&wakeup),
+            heads: Arc::clone(&heads),
+            registry: Arc::clone(&registry),
+            journal: Arc::clone(&journal),
+            acknowledgements: Arc::clone(&acknowledgements),
+            offers: Arc::clone(&offers),
+        };
+        let takeovers = Arc::new(Takeovers {
+            node,
+            wakeup: Arc::clone(&wakeup),
+            heads: Arc::clone(&heads),
+            store: Arc::clone(&store),
+            registry: Arc::clone(&registry),
+            journal: Arc::clone(&journal),
+            integrity: Arc::clone(&integrity),
+            client: Arc::clone(&client),
+            follower: Arc::clone(&follower),
+            primary: Arc::clone(&primary),
+        });
+        let failover = Arc::new(Failover {
+            node,
+            permits: tokio::sync::Semaphore::new(8),
+            delay: Duration::from_secs(settings.failover_after_s),
+            cluster: Arc::clone(&cluster),
+            status: Arc::clone(&status),
+            takeovers: Arc::clone(&takeovers),
+        });
+        let scheduler = Arc::new(Scheduler {
+            node,
+            cluster: Arc::clone(&cluster),
+            wakeup: Arc::clone(&wakeup),
+            heads: Arc::clone(&heads),
+            store: Arc::clone(&store),
+            registry: Arc::clone(&registry),
+            journal: Arc::clone(&journal),
+            integrity: Arc::clone(&integrity),
+            hooks: Arc::clone(&hooks),
+            cleanup: Arc::clone(&cleanup),
+            follower: Arc::clone(&follower),
+            primary: Arc::clone(&primary),
+            offers: Arc::clone(&offers),
+            takeovers: Arc::clone(&takeovers),
+            failover,
+            status: Arc::clone(&status),
+        });
+        let temporary_dir = cluster.paths.repositories_dir();
+        let mirrors = Arc::new(Mirrors::new(&settings, cluster, records, Arc::clone(&takeovers)));
+        Self {
+            checkouts: Arc::new(Checkouts::new(velod.clone(), Arc::clone(&mirrors), temporary_dir)),
+            mirrors,
+            settings,
+            node,
+            heads,
+            registry,
+            integrity,
+            status,
+            follower,
+            primary,
+            acknowledgements,
+            offers,
+            transactions,
+            takeovers,
+            scheduler,
+        }
+    }
+
+    /// Synchronises the repositories for as long as the node runs.
+    pub async fn repositories_loop(self: Arc<Self>) {
+        tokio::spawn(mirror::poll(Arc::clone(&self.mirrors)));
+        Arc::clone(&self.scheduler).run().await;
+    }
+
+    /// Returns the path of a repository on this node: a directory, or a symbolic link to one.
+    pub fn repository_path(&self, name: &RepositoryName) -> PathBuf {
+        self.registry.repository_path(name)
+    }
+
+    /// Returns the newest update of a repository, if it exists.
+    pub fn head(&self, name: &RepositoryName) -> Option<velo_object::BlobId> {
+        self.heads.get(name).ok().map(|head| head.id)
+    }
+
+    /// Returns all repositories, each with its primary and the status of the local copy.
+    pub async fn list(&self) -> Vec<(RepositoryName, NodeId, Option<CopyStatus>)> {
+        self.status.confirmed_list().await
+    }
+
+    /// Collects the status of a repository from all nodes, including those that are cut off.
+    ///
+    /// # Errors
+    /// [`RepositoryError::NotFound`].
+    pub async fn repository_status(&self, name: &RepositoryName) -> Result<ClusterStatus, RepositoryError> {
+        let mut status = self.status.repository_status(name).await?;
+        for (node, copy) in self.status.absent_copies(name, status.primary) {
+            status.copies.retain(|(other, _)| *other != node);
+            status.copies.push((node, Ok(copy)));
+        }
+        Ok(status)
+    }
+
+    /// Returns the local copy of each repository. A primary adds the replicas that are cut off, which cannot
+    /// report their lag themselves.
+    pub fn known_copies(&self) -> impl Iterator<Item = (String, Vec<(NodeId, CopyStatus)>)> + '_ {
+        self.status.list().into_iter().map(|(name, primary, local)| {
+            let mut copies = Vec::from_iter(local.map(|copy| (self.node, copy)));
+            if primary == self.node && !name.is_mirror() {
+                copies.extend(self.status.absent_copies(&name, primary));
+            }
+            (name.base().to_owned(), copies)
+        })
+    }
+
+    /// Returns the largest lag among the known copies of each repository, in updates and milliseconds.
+    pub fn lags(&self) -> impl Iterator<Item = (String, u64, u64)> + '_ {
+        self.known_copies().filter_map(|(name, copies)| {
+            let (updates, ms) = copies.iter().map(|(_, copy)| (copy.behind_updates, copy.behind_ms)).max()?;
+            Some((name, updates, ms))
+        })
+    }
+
+    /// Returns the blobs that this node has pinned for the logs of repositories, each with the name of its log.
+    pub async fn pinned_blobs(&self) -> std::collections::HashMap<velo_object::BlobId, String> {
+        let mut owners = std::collections::HashMap::new();
+        for (name, head) in self.heads.all() {
+            let blobs = self.scheduler.cleanup.pinned_blobs(&name, head.id).await;
+            owners.extend(
+                blobs.into_iter().map(|blob| (blob, format!("{}{name}", velo_peers::refs::REPOSITORIES))),
+            );
+        }
+        owners
+    }
+
+    /// Returns the problems of the local repositories, each with its remedy.
+    pub fn repository_problems(&self) -> Vec<(Severity, String)> {
+        let of_mirrors = self.mirrors.problems().into_iter().map(|problem| (Severity::Warning, problem));
+        self.status.repository_problems().into_iter().chain(of_mirrors).collect()
+    }
+
+    /// Starts the log of a repository in this node's directory. This node becomes its primary.
+    pub async fn add_repository(
+        &self,
+        name: &RepositoryName,
+        zones: Vec<String>,
+        acknowledgement: Acknowledgement,
+    ) -> Result<(), RepositoryError> {
+        if name.is_mirror() {
+            return Err(RepositoryError::Refused("only the names of mirrors contain `@`".to_owned()));
+        }
+        self.primary.add_repository(name, zones, acknowledgement).await
+    }
+
+    /// Removes a repository from replication. The primary keeps its copy; replicas are deleted.
+    pub async fn remove_repository(&self, name: &RepositoryName) -> Result<(), RepositoryError> {
+        self.heads.remove_repository(name).await
+    }
+
+    /// Makes this node the primary.
+    pub async fn promote_repository(
+        &self,
+        name: &RepositoryName,
+        mode: TakeoverMode,
+    ) -> Result<(), RepositoryError> {
+        self.takeovers.promote_repository(name, mode).await
+    }
+
+    /// Sets the acknowledgement level. A replica forwards the request to the primary, which logs it.
+    pub async fn set_acknowledgement(
+        &self,
+        name: &RepositoryName,
+        level: Acknowledgement,
+    ) -> Result<(), RepositoryError> {
+        self.acknowledgements.set_acknowledgement(name, level).await
+    }
+
+    /// Handles one phase of a ref transaction.
+    ///
+    /// # Errors
+    /// [`RepositoryError`] if Git must abort.
+    pub async fn handle_transaction(
+        &self,
+        name: &RepositoryName,
+        transaction: Transaction,
+    ) -> Result<(), RepositoryError> {
+        self.transactions.handle(name, transaction).await
+    }
+
+    /// Points the link of a renamed repository to its new path.
+    pub async fn follow_move(&self, name: &RepositoryName, reported: PathBuf) -> Result<(), RepositoryError> {
+        self.heads.get(name)?;
+        let link = self.registry.repository_path(name);
+        if blocking(move || hooks::relink(&link, &reported)).await? {
+            // This records the new location, against which the next rename is detected.
+            self.follower.hooks.refresh(&self.registry.get_or_insert(name)).await;
+        }
+        Ok(())
+    }
+
+    /// Enables the object index of the local copy. Returns the number of objects.
+    pub async fn index_repository(&self, name: &RepositoryName) -> Result<u64, RepositoryError> {
+        self.heads.get(name)?;
+        let git = self.registry.get_or_insert(name).git.clone();
+        if !git.dir().is_dir() {
+            return Err(RepositoryError::NoLocalCopy(name.clone()));
+        }
+        blocking(move || ObjectIndex::new(&git).enable()).await
+    }
+
+    /// Compares all local refs with the log and runs `git fsck`. Returns the problems found.
+    ///
+    /// # Errors
+    /// [`RepositoryError`] if the check could not run.
+    pub async fn verify_repository(&self, name: &RepositoryName) -> Result<Vec<String>, RepositoryError> {
+        let head = self.heads.get(name)?;
+        let repository = self.registry.get_or_insert(name);
+        if !repository.git.dir().is_dir() {
+            return Err(RepositoryError::NoLocalCopy(name.clone()));
+        }
+        if head.primary == self.node {
+            self.primary.log_changes(&repository, true).await?;
+            self.primary.log_lfs_files(&repository).await?;
+        }
+        let mut log = repository.log.lock().await;
+        self.follower.ensure_loaded(&repository, &mut log, head).await?;
+        // Refs with a transaction in progress may differ.
+        let mut pending_refs = repository.intents.lock().pending();
+        let (git, logged_refs, conflict_prefix) =
+            (repository.git.clone(), log.refs.clone(), format!("{CONFLICTS}{}/", self.node.short()));
+        let differing = blocking(move || Ok(RefChange::between(&logged_refs, &git.refs(None)?))).await?;
+        drop(log);
+        pending_refs.extend(repository.intents.lock().pending());
+        let value = |oid: Option<Oid>| oid.map_or("gone".to_owned(), |oid| oid.to_string());
+        let differing = differing.into_iter().filter(|change| {
+            !change.name.starts_with(&conflict_prefix) && !pending_refs.contains(&change.name)
+        });
+        let mut problems: Vec<String> = differing
+            .map(|change| {
+                format!("{} is {} here, and {} in the log", change.name, value(change.new), value(change.old))
+            })
+            .collect();
+        problems.extend(self.integrity.check_objects(&repository).await?);
+        problems.extend(lfs::verify(&self.follower.store, &repository, head.primary).await?);
+        Ok(problems)
+    }
+
+    /// Returns the Git LFS files that are replicated.
+    pub async fn logged_lfs_files(
+        &self,
+        name: &RepositoryName,
+    ) -> Result<BTreeMap<LfsOid, LfsFile>, RepositoryError> {
+        let (head, repository) = (self.heads.get(name)?, self.registry.get_or_insert(name));
+        let mut log = repository.log.lock().await;
+        self.follower.ensure_loaded(&repository, &mut log, head).await?;
+        self.follower.store.logged_lfs_files(&log).await
+    }
+
+    /// Makes sure that the primary has a Git LFS file that a client has uploaded to the local copy.
+    pub async fn forward_lfs_file(&self, name: &RepositoryName, oid: LfsOid) -> Result<(), RepositoryError> {
+        let head = self.heads.get(name)?;
+        if head.primary == self.node {
+            return Ok(());
+        }
+        if !self.settings.forward_pushes {
+            return Err(self.heads.not_primary(name, head.primary));
+        }
+        self.offers.forward_lfs_file(&self.registry.get_or_insert(name), head, oid).await
+    }
+
+    /// Returns a warning if a checkout of the default branch would lack Git LFS files.
+    pub async fn lfs_warning(&self, name: &RepositoryName) -> Option<String> {
+        lfs::warning(self.registry.find(name)?.git.clone()).await
+    }
+
+    /// Handles a request of another node.
+    pub async fn handle_request(&self, from: NodeId, request: RepositoryRequest) -> RepositoryResponse {
+        let result = match request {
+            RepositoryRequest::Source(_)
+            | RepositoryRequest::LoadSources
+            | RepositoryRequest::Refresh(_)
+            | RepositoryRequest::FetchSelection(..)
+            | RepositoryRequest::FetchLfs(..)
+            | RepositoryRequest::Used(_) => self.mirrors.serve_peer(from, request).await,
+            RepositoryRequest::CopyStatus(name) => {
+                Ok(RepositoryResponse::CopyStatus(self.status.local_copy(&name)))
+            }
+            RepositoryRequest::HandOver(name) => {
+                self.takeovers.hand_over(from, &name).await.map(RepositoryResponse::Head)
+            }
+            RepositoryRequest::OfferConflicts(name, id) => {
+                self.offers.apply_offer(from, &name, id, true).await.map(RepositoryResponse::Head)
+            }
+            RepositoryRequest::Push(name, id) => {
+                self.offers.apply_offer(from, &name, id, false).await.map(RepositoryResponse::Head)
+            }
+            RepositoryRequest::WaitForUpdate(name, update) => {
+                self.acknowledgements.wait_for_update(&name, update).await.map(RepositoryResponse::Head)
+            }
+            RepositoryRequest::SetAcknowledgement(name, level) => {
+                let set = self.acknowledgements.set_acknowledgement(&name, level).await;
+                set.and_then(|()| Ok(RepositoryResponse::Head(self.heads.get(&name)?.id)))
+            }
+        };
+        result.unwrap_or_else(|error| RepositoryResponse::Refused(error.into()))
+    }
+}

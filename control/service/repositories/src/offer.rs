@@ -1,0 +1,357 @@
+//! Offers: changes that a replica sends to the primary. They are forwarded pushes, Git LFS files or conflict
+//! refs.
+
+use std::collections::{HashMap, HashSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::Notify;
+use tokio::time::Instant;
+use velo_core::peers::CALL_TIMEOUT;
+use velo_git::{
+    CONFLICTS, LfsFile, LfsOid, LfsStore, Oid, Quarantine, RefChange, Refs, RepositoryName, Update,
+    VerifiedUpdate, is_reserved, symbolic_refs,
+};
+use velo_object::{BlobId, NodeId};
+use velo_peers::payloads::{RepositoryRequest, RepositoryResponse};
+use velo_runtime::now_ms;
+
+use super::acknowledgement::Acknowledgements;
+use super::client::{Client, LOG_WRITE_TIMEOUT};
+use super::error::{RepositoryError, blocking};
+use super::export::Exporter;
+use super::heads::{Head, Heads};
+use super::intents::IntentKey;
+use super::log::{Log, LogStore};
+use super::primary::Primary;
+use super::registry::{LocalRepository, Registry};
+use super::replica::Follower;
+
+/// Timeout of a forwarded push, including the transfer of its pack.
+const PUSH_TIMEOUT: Duration = Duration::from_secs(600);
+
+/// Keeps a replica from following the log while Git holds ref locks for a forwarded push.
+struct ForwardGuard<'a> {
+    repository: &'a LocalRepository,
+    key: IntentKey,
+    left_to_git: bool,
+}
+
+impl<'a> ForwardGuard<'a> {
+    fn new(repository: &'a LocalRepository, key: IntentKey, timeout: Duration) -> Self {
+        repository.intents.lock().forwarded.insert(key, Instant::now() + timeout);
+        Self { repository, key, left_to_git: false }
+    }
+
+    /// Keeps replication paused until Git reports the end of its transaction, or until the timeout.
+    fn leave_to_git(mut self, timeout: Duration) {
+        self.repository.intents.lock().forwarded.insert(self.key, Instant::now() + timeout);
+        self.left_to_git = true;
+    }
+}
+
+impl Drop for ForwardGuard<'_> {
+    /// Resumes replication if the push was refused or cancelled.
+    fn drop(&mut self) {
+        if !self.left_to_git {
+            self.repository.intents.lock().forwarded.remove(&self.key);
+        }
+    }
+}
+
+/// Registers the intent of an offer while the primary applies it. Dropping the guard ends the transaction, so
+/// that its refs are compared with the log.
+struct IntentGuard<'a> {
+    repository: &'a LocalRepository,
+    key: IntentKey,
+}
+
+impl<'a> IntentGuard<'a> {
+    fn new(
+        repository: &'a LocalRepository,
+        id: BlobId,
+        changes: &[(String, Option<Oid>, Option<Oid>)],
+    ) -> Result<Self, RepositoryError> {
+        let mut intents = repository.intents.lock();
+        if intents.is_closed() {
+            return Err(RepositoryError::HandoverInProgress(repository.name.clone()));
+        }
+        Ok(Self { repository, key: intents.begin_in_process(id, changes.to_vec()) })
+    }
+}
+
+impl Drop for IntentGuard<'_> {
+    fn drop(&mut self) {
+        self.repository.intents.lock().mark_ended(&self.key);
+    }
+}
+
+/// Converts changes of symbolic refs to changes of their targets. Git reports both if it knows that a ref is
+/// symbolic, but nodes of version 0.1.0 store such refs as ordinary ones.
+fn resolve_symbolic(refs: &Refs, mut changes: Vec<RefChange>) -> Vec<RefChange> {
+    let targets: HashMap<String, String> = symbolic_refs(refs).collect();
+    let changed: HashSet<String> = changes.iter().map(|change| change.name.clone()).collect();
+    changes.retain(|change| !targets.get(&change.name).is_some_and(|target| changed.contains(target)));
+    for change in changes.iter_mut().filter(|change| change.new.is_some()) {
+        if let Some(target) = targets.get(&change.name) {
+            change.name.clone_from(target);
+        }
+    }
+    changes.sort_by(|one, other| one.name.cmp(&other.name));
+    changes.dedup_by(|one, other| one.name == other.name);
+    changes
+}
+
+/// Sends offers on a replica, and applies them on the primary.
+pub(super) struct Offers {
+    pub(super) node: NodeId,
+    pub(super) cluster_id: [u8; 32],
+    /// Wakes the scheduler when a log or a repository has changed.
+    pub(super) wakeup: Arc<Notify>,
+    pub(super) heads: Arc<Heads>,
+    pub(super) store: Arc<LogStore>,
+    pub(super) registry: Arc<Registry>,
+    pub(super) client: Arc<Client>,
+    pub(super) exporter: Arc<Exporter>,
+    pub(super) follower: Arc<Follower>,
+    pub(super) primary: Arc<Primary>,
+    pub(super) acknowledgements: Arc<Acknowledgements>,
+}
+
+impl Offers {
+    /// Stores an offer, which is a proposed next update signed by this node. Returns its id.
+    async fn write_offer(
+        &self,
+        repository: &LocalRepository,
+        log: &Log,
+        head: Head,
+        changes: Vec<RefChange>,
+        uploads: Vec<LfsFile>,
+    ) -> Result<BlobId, RepositoryError> {
+        let last = log.last.as_ref().ok_or_else(|| RepositoryError::NoLocalCopy(repository.name.clone()))?;
+        let (pack, mut lfs_files) = self.exporter.pack_changes(repository, log, &changes).await?;
+        lfs_files.extend(uploads);
+        let (sequence, predecessors) = (last.update.sequence + 1, log.predecessors());
+        let update = Update {
+            epoch: head.epoch,
+            sequence,
+            predecessors,
+            written_ms: now_ms(),
+            pack,
+            lfs_files,
+            changes,
+            ..last.update.clone()
+        };
+        Ok(self.store.write_entry(&update).await?.blob)
+    }
+
+    /// Forwards a push to the primary before Git applies it here. Returns after the primary has logged it.
+    pub(super) async fn forward_push(
+        &self,
+        repository: &Arc<LocalRepository>,
+        head: Head,
+        key: IntentKey,
+        changes: &[(String, Option<Oid>, Option<Oid>)],
+    ) -> Result<(), RepositoryError> {
+        let name = &repository.name;
+        let offer = {
+            let mut log = repository.log.lock().await;
+            self.follower.ensure_loaded(repository, &mut log, head).await?;
+            let change = |(name, old, new): &(String, Option<Oid>, Option<Oid>)| RefChange {
+                name: name.clone(),
+                old: *old,
+                new: *new,
+            };
+            let mut changes: Vec<RefChange> =
+                changes.iter().map(change).filter(|change| change.old != change.new).collect();
+            changes.sort_by(|one, other| one.name.cmp(&other.name));
+            self.write_offer(repository, &log, head, resolve_symbolic(&log.refs, changes), Vec::new()).await?
+        };
+        let guard = ForwardGuard::new(repository, key, PUSH_TIMEOUT);
+        let last = self.push(name, head, offer).await?;
+        // With an outdated head, this node would revert the change that Git is about to make.
+        self.heads.wait_for(name, last, head.primary).await?;
+        // Git reports the outcome soon, unless it is killed.
+        guard.leave_to_git(CALL_TIMEOUT);
+        Ok(())
+    }
+
+    /// Sends the primary a Git LFS file, as a push that changes no ref. The primary logs it with the push
+    /// that needs it, or in its next scan.
+    pub(super) async fn forward_lfs_file(
+        &self,
+        repository: &LocalRepository,
+        head: Head,
+        oid: LfsOid,
+    ) -> Result<(), RepositoryError> {
+        let git = repository.git.clone();
+        let stored = blocking(move || LfsStore::new(&git).open(oid)).await?;
+        let uploads = self.exporter.store_lfs_files(&repository.name, stored.into_iter().collect()).await?;
+        if uploads.is_empty() {
+            return Err(RepositoryError::Refused(format!(
+                "the Git LFS file {oid} is missing or damaged on this node: run `velo repo verify`"
+            )));
+        }
+        let offer = {
+            let mut log = repository.log.lock().await;
+            self.follower.ensure_loaded(repository, &mut log, head).await?;
+            self.write_offer(repository, &log, head, Vec::new(), uploads).await?
+        };
+        self.push(&repository.name, head, offer).await.map(drop)
+    }
+
+    /// Has the primary apply an offer. Returns the id of its last update.
+    async fn push(
+        &self,
+        name: &RepositoryName,
+        head: Head,
+        offer: BlobId,
+    ) -> Result<BlobId, RepositoryError> {
+        let request = RepositoryRequest::Push(name.clone(), offer);
+        let result = self.client.request(head.primary, request, PUSH_TIMEOUT).await;
+        let refused = |reason| {
+            RepositoryError::Refused(format!(
+                "{}, the primary of `{name}`, did not accept the push: {reason}",
+                self.heads.describe_node(&head.primary)
+            ))
+        };
+        let RepositoryResponse::Head(last) = result.map_err(|failure| refused(failure.message))? else {
+            return Err(refused("unexpected response".to_owned()));
+        };
+        Ok(last)
+    }
+
+    /// Sends the primary the conflict refs of this node that are not in the log.
+    pub(super) async fn offer_conflicts(
+        &self,
+        repository: &Arc<LocalRepository>,
+    ) -> Result<(), RepositoryError> {
+        let head = self.heads.get(&repository.name)?;
+        let own_prefix = format!("{CONFLICTS}{}/", self.node.short());
+        let offer = {
+            let log = repository.log.lock().await;
+            let git = repository.git.clone();
+            let local: Refs = blocking(move || git.refs(None)).await?;
+            let kept: Refs = local.into_iter().filter(|(name, _)| name.starts_with(&own_prefix)).collect();
+            let logged = log.refs.iter().filter(|(name, _)| name.starts_with(&own_prefix));
+            let logged: Refs = logged.map(|(name, oid)| (name.clone(), *oid)).collect();
+            let mut changes = RefChange::between(&logged, &kept);
+            changes.retain(|change| change.new.is_some());
+            if changes.is_empty() {
+                return Ok(());
+            }
+            self.write_offer(repository, &log, head, changes, Vec::new()).await?
+        };
+        let kept = self
+            .client
+            .request(
+                head.primary,
+                RepositoryRequest::OfferConflicts(repository.name.clone(), offer),
+                LOG_WRITE_TIMEOUT,
+            )
+            .await;
+        let missing = |reason| RepositoryError::Missing {
+            name: repository.name.clone(),
+            what: "the primary's confirmation that it keeps a conflict".to_owned(),
+            reason,
+        };
+        kept.map(drop).map_err(|failure| missing(failure.message))
+    }
+
+    /// Applies an offer: the sender's conflict refs if `is_conflict_offer`, otherwise a forwarded push.
+    /// Returns the id of the new head.
+    pub(super) async fn apply_offer(
+        &self,
+        from: NodeId,
+        name: &RepositoryName,
+        id: BlobId,
+        is_conflict_offer: bool,
+    ) -> Result<BlobId, RepositoryError> {
+        let (head, repository) = (self.heads.get(name)?, self.registry.get_or_insert(name));
+        if head.primary != self.node {
+            return Err(self.heads.not_primary(name, head.primary));
+        }
+        if repository.intents.lock().is_closed() {
+            return Err(RepositoryError::HandoverInProgress(name.clone()));
+        }
+        self.store.fetch_blobs(name, "an update", &[(id, None)], &[from]).await?;
+        let VerifiedUpdate { signer, update, .. } = self.store.read_update(name, id).await?;
+        if signer != from || update.cluster != self.cluster_id || update.repository != *name {
+            return Err(RepositoryError::Refused(format!(
+                "update {id} was not written by {}",
+                self.heads.describe_node(&from)
+            )));
+        }
+        let own_prefix = format!("{CONFLICTS}{}/", from.short());
+        let is_allowed = |change: &&RefChange| match is_conflict_offer {
+            true => change.name.starts_with(&own_prefix) && change.new.is_some(),
+            false => !is_reserved(&change.name),
+        };
+        if let Some(change) = update.changes.iter().find(|change| !is_allowed(change)) {
+            return Err(RepositoryError::Refused(format!(
+                "{} may not write `{}`",
+                self.heads.describe_node(&from),
+                change.name
+            )));
+        }
+        self.store.fetch_content(name, "a pack", update.content(), &[from]).await?;
+        self.store.install_lfs_files(&repository.git, &update.lfs_files).await?;
+        if update.changes.is_empty() {
+            return Ok(self.heads.head_as_primary(name)?.id);
+        }
+        let pack = match update.pack {
+            Some(pack) => {
+                let (file, offset_bytes) = self.store.open_blob(pack.blob).await?;
+                Some((file, offset_bytes, pack.size_bytes))
+            }
+            None => None,
+        };
+        let log_ahead = !is_conflict_offer && self.acknowledgements.logs_ahead(&repository).await?;
+        let mut changes = {
+            let mut log = repository.log.lock().await;
+            self.follower.ensure_loaded(&repository, &mut log, head).await?;
+            resolve_symbolic(&log.refs, update.changes)
+        };
+        let git = repository.git.clone();
+        let result = blocking(move || {
+            let quarantine = Quarantine::new(&git)?;
+            if let Some((file, offset_bytes, size_bytes)) = &pack {
+                quarantine.index_pack(file, *offset_bytes, *size_bytes)?;
+            }
+            quarantine
+                .check_connected(&changes.iter().filter_map(|change| change.new).collect::<Vec<_>>())?;
+            if is_conflict_offer {
+                let names: Vec<&str> = changes.iter().map(|change| change.name.as_str()).collect();
+                let local = git.refs(Some(&names))?;
+                changes.iter_mut().for_each(|change| change.old = local.get(&change.name).copied());
+                changes.retain(|change| change.old != change.new);
+            }
+            let keep_guard = quarantine.migrate()?;
+            if log_ahead {
+                git.dry_run_changes(&changes)?;
+            }
+            Ok((keep_guard, changes))
+        });
+        let (keep_guard, changes) = result.await?;
+        let intended: Vec<_> =
+            changes.iter().map(|change| (change.name.clone(), change.old, change.new)).collect();
+        // From here on a handover waits for this change.
+        let intent = IntentGuard::new(&repository, id, &intended)?;
+        self.heads.head_as_primary(name)?;
+        if log_ahead {
+            self.acknowledgements.log_ahead(&repository, &intended, Some(from)).await?;
+        }
+        let git = repository.git.clone();
+        let changed = blocking(move || git.change_refs(&changes)).await;
+        drop(keep_guard);
+        // If the change was logged ahead and has failed, the next update reverts it.
+        drop(intent);
+        self.wakeup.notify_one();
+        changed?;
+        if is_conflict_offer {
+            tracing::warn!(repository = %name, node = %from.short(), "diverging changes are kept as conflicts");
+        }
+        self.primary.log_changes(&repository, false).await?;
+        Ok(self.heads.get(name)?.id)
+    }
+}

@@ -1,0 +1,400 @@
+//! Finds a member that can connect to a server when this node cannot, and has it list URLs.
+//!
+//! All nodes ask the members in the same order and in growing batches, so they usually settle on the same
+//! *reader*. The dispatcher then assigns the server's files to it. A member that lacks a route remembers that
+//! briefly, and refers callers to its own reader.
+
+use std::collections::hash_map::{Entry, HashMap};
+use std::collections::{HashSet, VecDeque};
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::stream::{FuturesUnordered, StreamExt as _};
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep, timeout};
+use velo_api::{PathFilter, SkippedFile, SnapshotView};
+use velo_core::cluster::Cluster;
+use velo_core::peers::PUSH_TIMEOUT;
+use velo_object::{BlobId, ErrorCode, Failure, FailureCode, NodeId, compat};
+use velo_origin_client::{RemoteError, server};
+use velo_peers::egress::{ListRequest, ListResponse, MAX_PAGE_BYTES};
+use velo_peers::messages::{PeerRequest, PeerResponse};
+use velo_peers::payloads::SourceFile;
+use velo_peers::readers::rank_readers;
+use velo_runtime::bounded::BoundedCache;
+
+use super::list::{Directory, Listing, Source, Sources};
+use crate::hub::Upstream;
+
+/// Size of the first batch of members, and the factor by which it grows.
+const BATCH_FACTOR: usize = 4;
+const MAX_BATCH: usize = 256;
+/// Head start of each batch over the next.
+const BATCH_INTERVAL: Duration = Duration::from_secs(1);
+/// Time for which a member holds a request before it reports that the listing is pending.
+const HOLD_TIME: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// Time after which a node tries a server itself again.
+const READER_TTL: Duration = Duration::from_secs(600);
+/// Time for which a node that could not connect refuses to list for others.
+const NO_ROUTE_TTL: Duration = Duration::from_secs(10);
+/// Time without a request after which a listing is dropped.
+const ABANDON_TIMEOUT: Duration = Duration::from_secs(10);
+/// Maximum number of concurrent listings for other nodes.
+const MAX_LISTINGS: usize = 32;
+const MAX_LISTING_BYTES: usize = 256 << 20;
+
+type Listed = Result<(Listing, Option<SnapshotView>), RemoteError>;
+
+/// The wire form of a [`Source`].
+#[derive(Serialize, Deserialize)]
+struct WireSource {
+    url: String,
+    hub: String,
+    token: Option<String>,
+    filter: PathFilter,
+}
+
+/// The wire form of a listing, or of the server's error.
+#[derive(Serialize, Deserialize)]
+enum WireListing {
+    File(SourceFile, Option<SnapshotView>),
+    Directory(Vec<(String, SourceFile)>, Vec<SkippedFile>, Option<SnapshotView>),
+    Content(Vec<u8>),
+    NotFound,
+    Denied(String),
+    Invalid(Failure),
+    Failed(Failure),
+}
+
+impl WireListing {
+    fn new(listed: Listed) -> Self {
+        match listed {
+            Ok((Listing::File(file), snapshot)) => Self::File(file, snapshot),
+            Ok((Listing::Directory(directory), snapshot)) => {
+                Self::Directory(directory.files, directory.skipped_files, snapshot)
+            }
+            Ok((Listing::Content(content), _)) => Self::Content(content.into()),
+            Err(RemoteError::NotFound(_)) => Self::NotFound,
+            Err(RemoteError::Denied { reason, .. }) => Self::Denied(reason),
+            Err(error) if error.code() == ErrorCode::Invalid => Self::Invalid(error.into()),
+            Err(error) => Self::Failed(error.into()),
+        }
+    }
+
+    fn into_listed(self, url: String, reader: &str) -> Listed {
+        let reported = |reason| format!("{reason} (reported by node {reader})");
+        match self {
+            Self::File(file, snapshot) => Ok((Listing::File(file), snapshot)),
+            Self::Directory(files, skipped_files, snapshot) => {
+                Ok((Listing::Directory(Directory { files, skipped_files }), snapshot))
+            }
+            Self::Content(content) => Ok((Listing::Content(content.into()), None)),
+            Self::NotFound => Err(RemoteError::NotFound(url)),
+            Self::Denied(reason) => Err(RemoteError::Denied { url, reason: reported(reason) }),
+            Self::Invalid(failure) => {
+                Err(RemoteError::Reported(compat::failed_download(failure, FailureCode::Invalid)))
+            }
+            Self::Failed(failure) => {
+                let Failure { code, message } = compat::failed_download(failure, FailureCode::Upstream);
+                Err(RemoteError::Reported(Failure::new(code, reported(message))))
+            }
+        }
+    }
+}
+
+/// A listing for another node.
+struct Task {
+    /// Receives the encoded listing. It closes without one if the server is unreachable.
+    result: watch::Receiver<Option<Bytes>>,
+    polled_at: Instant,
+}
+
+/// Lists URLs on this node or on another member, and for other members.
+pub(crate) struct Egress {
+    cluster: Arc<Cluster>,
+    sources: Arc<Sources>,
+    /// The reader of each server, and the time at which it was found.
+    readers: Mutex<BoundedCache<String, (NodeId, Instant), 1024>>,
+    /// The time at which this node last failed to connect to each server.
+    failures: Mutex<BoundedCache<String, Instant, 1024>>,
+    tasks: Mutex<HashMap<(NodeId, u64), Task>>,
+}
+
+impl Egress {
+    pub(super) fn new(cluster: Arc<Cluster>, sources: Arc<Sources>) -> Arc<Self> {
+        let (readers, failures, tasks) = Default::default();
+        Arc::new(Self { cluster, sources, readers, failures, tasks })
+    }
+
+    /// Returns the member that reads a server for this node, if any.
+    pub(super) fn reader(&self, server: &str) -> Option<NodeId> {
+        let (node, found_at) = *self.readers.lock().get(server)?;
+        (found_at.elapsed() < READER_TTL).then_some(node)
+    }
+
+    /// Lists a URL like [`Sources::list`], on another member if necessary.
+    pub(super) async fn list(self: &Arc<Self>, source: &Source) -> Listed {
+        let server = server_of(source);
+        if let Some(reader) = self.reader(&server) {
+            match self.list_at(reader, source).await {
+                Ok(listed) => return listed,
+                Err(_) => self.readers.lock().remove(&server),
+            };
+        }
+        let listed = self.sources.list(source).await;
+        if lacks_route(&listed) { self.search(source).await.unwrap_or(listed) } else { listed }
+    }
+
+    /// Finds the current version of one file, like [`Sources::probe`].
+    pub(super) async fn probe(
+        self: &Arc<Self>,
+        url: &str,
+        token: Option<String>,
+    ) -> Result<Listing, RemoteError> {
+        if self.reader(&server(url)).is_none() {
+            return self.sources.probe(url, token).await;
+        }
+        Ok(self.list(&file_source(url, token)).await?.0)
+    }
+
+    /// Searches for a new reader for the server of a file. Any response of a web server proves a route, so
+    /// the search needs no token.
+    pub(super) async fn find_reader(self: &Arc<Self>, url: &str) -> bool {
+        self.readers.lock().remove(&server(url));
+        self.search(&file_source(url, None)).await.is_some_and(|listed| !lacks_credentials(url, &listed))
+    }
+
+    /// Returns the listing of the first member that reaches the server. A member without credentials is no
+    /// reader, and its error is returned only if there is no other.
+    async fn search(self: &Arc<Self>, source: &Source) -> Option<Listed> {
+        let server = server_of(source);
+        if is_host_local(&server) {
+            return None;
+        }
+        let key = BlobId::of(server.as_bytes());
+        let mut members = self.cluster.reachable_members();
+        members.retain(|node| !self.cluster.predates_gateways(node));
+        let mut queue = VecDeque::from(rank_readers(key.as_bytes(), members));
+        let mut untried: HashSet<NodeId> = queue.iter().copied().collect();
+        let (mut running, mut batch) = (FuturesUnordered::new(), 1);
+        let mut denial = None;
+        let mut batches = tokio::time::interval(BATCH_INTERVAL);
+        let request = |node| async move { (node, self.list_at(node, source).await) };
+        while !(untried.is_empty() && running.is_empty()) {
+            tokio::select! {
+                _ = batches.tick() => {
+                    batch = MAX_BATCH.min(batch * BATCH_FACTOR);
+                    let nodes = queue.drain(..batch.min(queue.len()));
+                    running.extend(nodes.filter(|node| untried.remove(node)).map(request));
+                }
+                Some((node, result)) = running.next() => match result {
+                    Ok(listed) if lacks_credentials(&server, &listed) => denial = Some(listed),
+                    Ok(listed) => {
+                        let reader = self.cluster.describe(&node);
+                        tracing::info!(server, reader, "reading through a member");
+                        self.readers.lock().insert(server, (node, Instant::now()));
+                        tokio::spawn(Arc::clone(self).recheck_route(source.clone()));
+                        return Some(listed);
+                    }
+                    Err(referral) => running.extend(referral.filter(|node| untried.remove(node)).map(request)),
+                },
+            }
+        }
+        denial
+    }
+
+    /// Drops a new reader if this node reaches the server too. The search then only outlasted an outage.
+    async fn recheck_route(self: Arc<Self>, mut source: Source) {
+        let server = server_of(&source);
+        if source.url.starts_with("hf://") {
+            // A repository can be listed from offline records, which proves no route.
+            source = file_source(&source.hub.endpoint, None);
+        }
+        let listed = self.sources.list(&source).await;
+        if !lacks_route(&listed) && !lacks_credentials(&server, &listed) {
+            self.readers.lock().remove(&server);
+        }
+    }
+
+    /// Has one member list a URL. If it cannot, the error has the member that it refers to.
+    async fn list_at(&self, node: NodeId, source: &Source) -> Result<Listed, Option<NodeId>> {
+        let Source { url, hub, filter } = source.clone();
+        let wire = WireSource { url, hub: hub.endpoint, token: hub.token, filter };
+        let encoded = serde_json::to_string(&wire).map_err(|_| None)?;
+        let (ticket, mut received) = (getrandom::u64().map_err(|_| None)?, Vec::new());
+        while received.len() < MAX_LISTING_BYTES {
+            let request = ListRequest { ticket, source: encoded.clone(), offset: received.len() as u64 };
+            match self.cluster.peers().request(node, &PeerRequest::List(request), PUSH_TIMEOUT).await {
+                Ok(PeerResponse::List(ListResponse::Page { bytes, is_last })) if !bytes.is_empty() => {
+                    received.extend(bytes);
+                    if is_last {
+                        break;
+                    }
+                }
+                Ok(PeerResponse::List(ListResponse::NoRoute { reader })) => return Err(reader),
+                Ok(PeerResponse::List(ListResponse::Pending)) => sleep(POLL_INTERVAL).await,
+                Err(error) if error.is_busy() => sleep(POLL_INTERVAL).await,
+                Ok(_) | Err(_) => return Err(None),
+            }
+        }
+        let listing: WireListing = serde_json::from_slice(&received).map_err(|_| None)?;
+        Ok(listing.into_listed(wire.url, &self.cluster.describe(&node)))
+    }
+
+    /// Handles a member's request.
+    pub(crate) async fn handle(
+        self: &Arc<Self>,
+        caller: NodeId,
+        request: ListRequest,
+    ) -> Result<ListResponse, Failure> {
+        let WireSource { url, hub, token, filter } = serde_json::from_str(&request.source)
+            .map_err(|_| Failure::invalid("the source of the listing is malformed"))?;
+        let source = Source { url, hub: Upstream { endpoint: hub, token }, filter };
+        let (server, key) = (server_of(&source), (caller, request.ticket));
+        let reader = self.reader(&server);
+        let has_failed = self.failures.lock().get(&server).is_some_and(|at| at.elapsed() < NO_ROUTE_TTL);
+        if reader.is_some() || has_failed || is_host_local(&server) {
+            return Ok(ListResponse::NoRoute { reader });
+        }
+        let mut result = {
+            let mut tasks = self.tasks.lock();
+            let is_full = tasks.len() >= MAX_LISTINGS;
+            let task = match tasks.entry(key) {
+                Entry::Occupied(entry) => entry.into_mut(),
+                // Pages of two listings must not be mixed.
+                Entry::Vacant(_) if request.offset > 0 => {
+                    return Err(Failure::new(FailureCode::NotFound, "the listing has expired"));
+                }
+                Entry::Vacant(_) if is_full => return Ok(ListResponse::Pending),
+                Entry::Vacant(entry) => entry.insert(self.start(key, source)),
+            };
+            task.polled_at = Instant::now();
+            task.result.clone()
+        };
+        let listing = match timeout(HOLD_TIME, result.wait_for(Option::is_some)).await {
+            Ok(Ok(listing)) => listing.clone().unwrap_or_default(),
+            Ok(Err(_)) => return Ok(ListResponse::NoRoute { reader }),
+            Err(_) => return Ok(ListResponse::Pending),
+        };
+        let rest = listing
+            .get(request.offset as usize..)
+            .ok_or_else(|| Failure::invalid("the offset is beyond the listing"))?;
+        let is_last = rest.len() <= MAX_PAGE_BYTES;
+        if is_last {
+            self.tasks.lock().remove(&key);
+        }
+        Ok(ListResponse::Page { bytes: rest[..rest.len().min(MAX_PAGE_BYTES)].to_vec(), is_last })
+    }
+
+    fn start(self: &Arc<Self>, key: (NodeId, u64), source: Source) -> Task {
+        let ((sender, result), this) = (watch::channel(None), Arc::clone(self));
+        let listing = tokio::spawn(async move {
+            let listed = this.sources.list(&source).await;
+            if lacks_route(&listed) {
+                this.failures.lock().insert(server_of(&source), Instant::now());
+            } else {
+                sender.send_replace(serde_json::to_vec(&WireListing::new(listed)).ok().map(Bytes::from));
+            }
+        });
+        let this = Arc::clone(self);
+        tokio::spawn(async move {
+            while this.tasks.lock().get(&key).is_some_and(|task| task.polled_at.elapsed() < ABANDON_TIMEOUT) {
+                sleep(POLL_INTERVAL).await;
+            }
+            listing.abort();
+            this.tasks.lock().remove(&key);
+        });
+        Task { result, polled_at: Instant::now() }
+    }
+}
+
+fn file_source(url: &str, token: Option<String>) -> Source {
+    Source {
+        url: url.to_owned(),
+        hub: Upstream { endpoint: String::new(), token },
+        filter: PathFilter::default(),
+    }
+}
+
+fn server_of(source: &Source) -> String {
+    server(if source.url.starts_with("hf://") { &source.hub.endpoint } else { &source.url })
+}
+
+fn lacks_route(listed: &Listed) -> bool {
+    listed.as_ref().is_err_and(|error| error.failure_code() == FailureCode::NoRoute)
+}
+
+/// Returns whether a node has no access to a bucket. Other nodes may have, because each uses its own account.
+fn lacks_credentials(url: &str, listed: &Listed) -> bool {
+    let is_bucket = matches!(url.split_once("://"), Some(("s3" | "gs" | "az", _)));
+    let code = listed.as_ref().err().map(RemoteError::failure_code);
+    is_bucket && matches!(code, Some(FailureCode::Denied | FailureCode::Unconfigured))
+}
+
+/// Returns whether an address means a different server on each host.
+fn is_host_local(server: &str) -> bool {
+    let Ok(url) = reqwest::Url::parse(server) else { return false };
+    let host = url.host_str().unwrap_or_default().trim_matches(['[', ']', '.']);
+    match host.parse().map(|address: IpAddr| address.to_canonical()) {
+        Ok(IpAddr::V4(ip)) => ip.is_loopback() || ip.is_unspecified() || ip.is_link_local(),
+        Ok(IpAddr::V6(ip)) => ip.is_loopback() || ip.is_unspecified() || ip.is_unicast_link_local(),
+        Err(_) => host.rsplit('.').next() == Some("localhost"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_denial_of_a_bucket_depends_on_the_member() {
+        let is_skipped = |url: &str, response: WireListing| {
+            lacks_credentials(url, &response.into_listed(url.to_owned(), "member"))
+        };
+        assert!(is_skipped("s3://bucket", WireListing::Denied(String::new())));
+        assert!(!is_skipped("s3://bucket", WireListing::NotFound));
+        for (json, expected) in [
+            (r#"{"Invalid":"[unconfigured] no account"}"#, true),
+            (r#"{"Invalid":"`az://bucket` cannot be used: no account"}"#, true),
+            (r#"{"Invalid":"[invalid] `az://bucket` cannot be used: no account"}"#, false),
+        ] {
+            let listing: WireListing = serde_json::from_str(json).expect("a listing");
+            assert_eq!(serde_json::to_string(&listing).expect("plain data"), json);
+            assert_eq!(is_skipped("az://bucket", listing), expected, "{json}");
+        }
+        assert!(!is_skipped("https://hub.example", WireListing::Denied(String::new())));
+    }
+
+    #[tokio::test]
+    async fn a_reader_is_dropped_only_if_the_server_is_back() {
+        let (nodes, _net) = crate::tests::cluster(1, None).await;
+        let (egress, reader) = (&nodes[0].services.imports.egress, NodeId::from_bytes([1; 32]));
+        // The port refuses connections until the socket listens.
+        let socket = tokio::net::TcpSocket::new_v4().expect("a socket");
+        socket.bind(([127, 0, 0, 1], 0).into()).expect("a free port");
+        let origin = format!("http://{}", socket.local_addr().expect("a local address"));
+        let source = file_source(&format!("{origin}/file"), None);
+        egress.readers.lock().insert(origin.clone(), (reader, Instant::now()));
+        Arc::clone(egress).recheck_route(source.clone()).await;
+        assert_eq!(egress.reader(&origin), Some(reader));
+
+        let (listener, router): (_, axum::Router) =
+            (socket.listen(8).expect("listening"), axum::Router::new());
+        tokio::spawn(async move { axum::serve(listener, router).await });
+        Arc::clone(egress).recheck_route(source).await;
+        assert_eq!(egress.reader(&origin), None);
+    }
+
+    #[test]
+    fn local_addresses_are_recognised() {
+        for host in ["localhost:80", "a.localhost.", "127.1", "[::1]", "[::ffff:127.0.0.1]", "[fe80::1]"] {
+            assert!(is_host_local(&format!("http://{host}")), "{host}");
+        }
+        assert!(!is_host_local("https://localhost.example") && !is_host_local("s3://bucket"));
+    }
+}

@@ -1,0 +1,362 @@
+//! Downloads a file in ranges, together with the other nodes of the zone that want it.
+//!
+//! The node reports to the file's board ([`velo_peers::drafts`]), downloads the runs that it is given (`runs.rs`), and
+//! signs their chaining values (`notes.rs`). velod fetches the other pieces from peers, and verifies them by the values
+//! that their readers have signed. One node checks the server's digest (`digest.rs`) and signs the mapping. If it is
+//! late, any node that has all pieces does so.
+
+mod digest;
+mod notes;
+mod runs;
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use futures_util::FutureExt as _;
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep_until};
+use velo_core::drafts::{Draft, DraftError, Progress};
+use velo_object::{BlobId, Failure, FailureCode, PIECE_BYTES, Pieces};
+use velo_origin_client::{Remote, RemoteError, redact_url};
+use velo_peers::drafts::{Capacity, End, PieceRanges, Reply, Source};
+
+use self::notes::Notes;
+use self::runs::{Finished, Runs};
+use super::ImportError;
+use super::context::Context;
+use super::download::Download;
+use super::mapping::Mapped;
+use super::wants::Wanted;
+use super::witnesses::Reach;
+
+/// Time for which a node with all pieces waits for the mapping before it checks the digest itself.
+const VERIFIER_GRACE: Duration = Duration::from_secs(1);
+
+/// Downloads the wanted pieces of a file, and returns once a member has all of it. Without `reads`, the node only
+/// fetches the pieces that others download.
+pub(super) async fn download(
+    context: &Arc<Context>,
+    download: &Arc<Download>,
+    size_bytes: u64,
+    reads: bool,
+) -> Result<Mapped, ImportError> {
+    let _permit = context.draft_permits.acquire().await;
+    let access = &download.access;
+    let remote =
+        reads.then(|| context.sources.open_remote(&access.file, access.token.clone())).transpose()?;
+    let mut may_repeat = true;
+    loop {
+        let mut joint = Joint::open(context, download, size_bytes, remote.clone()).await?;
+        let is_resumed = joint.draft.count() > 0;
+        let result = joint.run().await;
+        // The damage may come from another node's path, or from before the server was repaired.
+        let is_foreign =
+            |error: &ImportError| is_resumed || !joint.notes.peers.is_empty() || !error.is_digest_mismatch();
+        let repeats = result.as_ref().is_err_and(|error| is_damage(error) && is_foreign(error));
+        joint.leave(&result).await;
+        if !(repeats && std::mem::take(&mut may_repeat)) {
+            return result;
+        }
+    }
+}
+
+fn is_damage(error: &ImportError) -> bool {
+    !matches!(error, ImportError::Velod(_))
+        && matches!(error.failure_code(), FailureCode::Mismatch | FailureCode::Conflict)
+}
+
+/// The state of the check of the server's digest.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Check {
+    NotStarted,
+    Running,
+    Passed,
+}
+
+enum Event {
+    Verified(Result<(), ImportError>),
+    Found(Option<Box<Mapped>>),
+}
+
+struct Joint {
+    context: Arc<Context>,
+    download: Arc<Download>,
+    key: BlobId,
+    pieces: Pieces,
+    draft: Arc<Draft>,
+    remote: Option<Remote>,
+    runs: Option<Runs>,
+    notes: Notes,
+    tasks: JoinSet<Event>,
+    check: Check,
+    started: Instant,
+    complete_since: Option<Instant>,
+    /// The mapping that another node has signed.
+    mapped: Option<Mapped>,
+    /// The end for the next report.
+    end: Option<End>,
+}
+
+impl Joint {
+    async fn open(
+        context: &Arc<Context>,
+        download: &Arc<Download>,
+        size_bytes: u64,
+        remote: Option<Remote>,
+    ) -> Result<Self, ImportError> {
+        let key = download.access.draft_key(&context.mappings);
+        let draft = Draft::open(&context.velod, key, Some(size_bytes), true).await?;
+        context.mappings.label(key, &download.access.file);
+        download.arrivals.set_draft(Some(Arc::clone(&draft)));
+        let mut notes = Notes::new(context, &download.access, key);
+        notes.add_downloaded(draft.take_downloaded());
+        Ok(Self {
+            context: Arc::clone(context),
+            download: Arc::clone(download),
+            key,
+            pieces: Pieces::new(size_bytes),
+            runs: remote.clone().map(|remote| Runs::new(download, &draft, size_bytes, remote)),
+            draft,
+            remote,
+            notes,
+            tasks: JoinSet::new(),
+            check: Check::NotStarted,
+            started: Instant::now(),
+            complete_since: None,
+            mapped: None,
+            end: None,
+        })
+    }
+
+    fn error(&self, error: DraftError) -> ImportError {
+        ImportError::of_draft(error, &self.download.access.file.url)
+    }
+
+    async fn run(&mut self) -> Result<Mapped, ImportError> {
+        let mut progress = None;
+        loop {
+            let reported_at = Instant::now();
+            let wanted = self.download.wants.lock().wanted(self.pieces.count());
+            self.publish_downloaded();
+            let mut reply = self.report(&wanted, progress.as_ref()).await;
+            if let Some(mapped) = self.handle_reply(&mut reply).await? {
+                return Ok(mapped);
+            }
+            // The update reserves the space, so it precedes the runs.
+            let updated = progress.insert(self.update(&wanted).await?);
+            let missing = reply
+                .granted
+                .into_iter()
+                .filter(|run| run.end <= updated.have.len() && !updated.have.contains_all(run.clone()));
+            if let Some(runs) = &mut self.runs {
+                missing.for_each(|run| runs.start(run));
+            }
+            if updated.have.is_full()
+                && let Some(mapped) = self.finish().await?
+            {
+                return Ok(mapped);
+            }
+            self.wait(reported_at).await?;
+        }
+    }
+
+    fn publish_downloaded(&mut self) {
+        let downloaded = self.draft.take_downloaded();
+        self.context
+            .metrics
+            .origin_needed_bytes
+            .inc_by(downloaded.iter().map(|(index, _)| self.pieces.len(*index)).sum());
+        self.notes.add_downloaded(downloaded);
+    }
+
+    async fn report(&mut self, wanted: &Wanted, progress: Option<&Progress>) -> Reply {
+        let urgent = wanted.ordered[..wanted.urgent]
+            .iter()
+            .filter(|range| !self.notes.participant.knows(range))
+            .count();
+        let capacity = self.runs.as_ref().map_or_else(Capacity::default, |runs| runs.capacity(urgent));
+        let reading = self.runs.iter().flat_map(Runs::running).chain(self.notes.unchecked()).collect();
+        let mut report = self.notes.participant.report(&wanted.ordered, reading, capacity);
+        if let Some(Progress { have, from_peers, lacks_source }) = progress {
+            let source = if self.notes.peers.is_empty() {
+                Source::None
+            } else if *lacks_source {
+                Source::Missing
+            } else {
+                Source::Found
+            };
+            let have = if have.is_full() { have } else { &self.draft.have() };
+            report.lost = self.notes.participant.lost(
+                Instant::now().into_std(),
+                &wanted.all,
+                (have, *from_peers),
+                source,
+            );
+        }
+        let is_all_wanted = wanted.all.gaps(&(0..self.pieces.count())).next().is_none();
+        // A node without access cannot ask S3 for the checksum.
+        report.wants_all = self.remote.is_some() && (is_all_wanted || self.complete_since.is_some());
+        report.end = self.end.take();
+        let reader =
+            self.context.delegator.reader(&self.download.access.file.url).filter(|_| self.remote.is_none());
+        self.context.hosts.report(*self.key.as_bytes(), reader, report).await
+    }
+
+    /// Returns a mapping if the rest of the file should be fetched by its id.
+    async fn handle_reply(&mut self, reply: &mut Reply) -> Result<Option<Mapped>, ImportError> {
+        if let Some(End::Damaged(failure)) = reply.end.take_if(|end| matches!(end, End::Damaged(_))) {
+            return Err(RemoteError::Reported(failure).into());
+        }
+        self.notes.participant.handle_reply(reply);
+        self.notes
+            .receive(std::mem::take(&mut reply.notes), &self.draft)
+            .map_err(|error| self.error(error))?;
+        let file_key = self.download.access.file.key();
+        if reply.is_verifier {
+            self.start_check();
+        }
+        if reply.is_first && self.context.hosts.members().len() > Reach::Near as usize {
+            let context = Arc::clone(&self.context);
+            self.tasks.spawn(async move {
+                Event::Found(
+                    context.find_mapping(&file_key, Reach::Cluster).await.ok().flatten().map(Box::new),
+                )
+            });
+        }
+        let Some(End::Mapped(signed)) = reply.end.take().filter(|_| self.mapped.is_none() && !reply.has_more)
+        else {
+            return Ok(None);
+        };
+        let mapped = self.context.mappings.open(signed, &file_key);
+        match mapped {
+            // The peers go on serving the pieces by the draft's key.
+            Some(_) if self.notes.participant.knows(&(0..self.pieces.count())) => self.mapped = mapped,
+            Some(mapped) if self.context.mappings.has_holder(&mapped.0).await => {
+                if !self.draft.is_sink() {
+                    self.draft.discard().await;
+                }
+                return Ok(Some(self.context.mappings.store(mapped).await?));
+            }
+            _ => self.end = Some(End::Lost),
+        }
+        Ok(None)
+    }
+
+    async fn update(&mut self, wanted: &Wanted) -> Result<Progress, ImportError> {
+        let progress = self.draft.update(&wanted.all, self.notes.peers.take_sources()).await?;
+        let have = &progress.have;
+        let done_bytes = (have.count() * PIECE_BYTES).min(self.pieces.size_bytes());
+        self.download.done_bytes.fetch_max(done_bytes, Ordering::Relaxed);
+        if progress.from_peers > 0 {
+            self.download.arrivals.notify();
+        }
+        // Another node has taken these runs over, and has delivered them.
+        if progress.from_peers > 0 {
+            self.runs.iter_mut().for_each(|runs| runs.stop(|run| have.contains_all(run.clone())));
+        }
+        let is_idle = self.runs.iter().flat_map(Runs::running).chain(self.notes.unchecked()).next().is_none();
+        let is_satisfied =
+            is_idle && !have.is_full() && wanted.all.iter().all(|range| have.contains_all(range.clone()));
+        self.download.is_satisfied.store(is_satisfied, Ordering::Relaxed);
+        Ok(progress)
+    }
+
+    fn start_check(&mut self) {
+        if self.check == Check::NotStarted {
+            self.check = Check::Running;
+            let (download, draft) = (Arc::clone(&self.download), Arc::clone(&self.draft));
+            self.tasks.spawn(
+                digest::verify(download, draft, self.pieces.size_bytes(), self.remote.clone())
+                    .map(Event::Verified),
+            );
+        }
+    }
+
+    /// Commits the complete draft, once it has matched the server's digest here or on another node.
+    async fn finish(&mut self) -> Result<Option<Mapped>, ImportError> {
+        let (context, size_bytes) = (Arc::clone(&self.context), self.pieces.size_bytes());
+        if let Some(mapped) = self.mapped.take() {
+            if self.draft.id(size_bytes) == mapped.0.blob {
+                self.draft.commit(size_bytes).await?;
+            } else {
+                self.draft.discard().await;
+            }
+            return Ok(Some(context.mappings.store(mapped).await?));
+        }
+        let can_check = self.remote.is_some() || self.download.access.file.version.is_digest();
+        if self.complete_since.get_or_insert_with(Instant::now).elapsed() >= VERIFIER_GRACE && can_check {
+            self.start_check();
+        }
+        // The other nodes need the last values now, and not after the commit.
+        self.publish_downloaded();
+        if self.check != Check::Passed
+            || self.notes.participant.is_behind()
+            || self.notes.unchecked().next().is_some()
+        {
+            return Ok(None);
+        }
+        let blob = self.draft.commit(size_bytes).await?.blob;
+        let file = &self.download.access.file;
+        let (url, ms) = (redact_url(&file.url), self.started.elapsed().as_millis() as u64);
+        tracing::info!(url, %blob, bytes = size_bytes, ms, "read for the cluster");
+        let mapped = context.mappings.sign(file, blob, size_bytes, self.notes.attestations());
+        context.witnesses.publish(vec![(file.key(), mapped.1.clone())]).await?;
+        self.end = Some(End::Mapped(mapped.1.clone()));
+        Ok(Some(mapped))
+    }
+
+    /// Waits until the next report is due.
+    async fn wait(&mut self, reported_at: Instant) -> Result<(), ImportError> {
+        let [soonest, mut due] = self.notes.participant.intervals().map(|interval| reported_at + interval);
+        loop {
+            let next_run = async {
+                match &mut self.runs {
+                    Some(runs) => runs.next().await,
+                    None => std::future::pending().await,
+                }
+            };
+            tokio::select! {
+                biased;
+                finished = next_run => self.handle_run(finished)?,
+                checked = self.notes.next_check() => checked?,
+                Some(joined) = self.tasks.join_next() => match joined.map_err(|_| ImportError::Cancelled(self.download.access.file.url.clone()))? {
+                    Event::Verified(result) => self.check = result.map(|()| Check::Passed)?,
+                    Event::Found(mapped) => self.end = mapped.map(|mapped| End::Mapped(mapped.1)).or(self.end.take()),
+                },
+                () = sleep_until(due) => return Ok(()),
+                () = self.download.wants_changed.notified() => {}
+            }
+            due = soonest;
+        }
+    }
+
+    fn handle_run(&mut self, finished: Finished) -> Result<(), ImportError> {
+        let (run, time) = finished.map_err(|error| self.error(error))?;
+        self.notes.participant.record_run(run.end - run.start, time);
+        Ok(())
+    }
+
+    /// Saves or deletes the pieces, and hands this node's runs back to the board.
+    async fn leave(mut self, result: &Result<Mapped, ImportError>) {
+        self.runs = None;
+        self.tasks.abort_all();
+        self.download.arrivals.set_draft(None);
+        match result {
+            Err(error) if is_damage(error) => {
+                self.draft.discard().await;
+                let node = self.context.cluster.describe(&self.context.cluster.node);
+                self.end = Some(End::Damaged(Failure::new(
+                    error.failure_code(),
+                    format!("{error} (reported by node {node})"),
+                )));
+            }
+            Err(error) if error.is_changed() => self.draft.discard().await,
+            // The error that ended the download matters more than one here.
+            Err(_) => drop(self.draft.update(&PieceRanges::new(), Vec::new()).await),
+            Ok(_) => {}
+        }
+        self.complete_since = None;
+        self.report(&Wanted::default(), None).await;
+    }
+}

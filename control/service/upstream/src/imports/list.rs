@@ -1,0 +1,368 @@
+//! Resolves a URL to one file or to the files of a directory, each with its version.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use reqwest::header::HeaderMap;
+use velo_api::{PathFilter, SkippedFile, SnapshotFile, SnapshotView};
+use velo_object::path_order;
+use velo_object::tree::{check_path, is_under};
+use velo_origin_client::{
+    Location, Logins, Metering, Object, ObjectStores, ProbeResult, Remote, RemoteError, Validator,
+    redact_url, with_retries,
+};
+use velo_peers::payloads::{SourceFile, Version};
+
+use super::{url_secrets, version};
+use crate::hub::{HubClient, HubFile, Repo, ResolvedPath, Upstream, View, relative_path};
+
+/// Maximum number of files in one import.
+const MAX_FILES: usize = 100_000;
+
+/// A URL to import, with its credentials and filter.
+#[derive(Debug, Clone)]
+pub struct Source {
+    /// `s3://BUCKET/KEY`, `gs://BUCKET/KEY`, `az://CONTAINER/KEY`, `http(s)://…`,
+    /// `hf://ORG/MODEL[@REVISION][/PATH]`.
+    pub url: String,
+    /// The hub behind `hf://`.
+    pub hub: Upstream,
+    /// The files of a directory to read.
+    pub filter: PathFilter,
+}
+
+/// The file or directory that a URL refers to.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum Listing {
+    /// A single file.
+    File(SourceFile),
+    /// The content of a small file whose server reports no version or no size.
+    Content(Bytes),
+    Directory(Directory),
+}
+
+/// The listing of an external directory.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) struct Directory {
+    /// The files with their relative paths, in no particular order.
+    pub(crate) files: Vec<(String, SourceFile)>,
+    /// Entries that cannot be imported.
+    pub(crate) skipped_files: Vec<SkippedFile>,
+}
+
+fn no_match(url: &str) -> RemoteError {
+    RemoteError::Url(format!("no file of {} matches the path and the patterns", redact_url(url)))
+}
+
+/// Lists and opens external files on web servers, in buckets and on the hub.
+pub struct Sources {
+    pub stores: ObjectStores,
+    pub(crate) logins: Logins,
+    metering: Metering,
+    hub_client: Arc<HubClient>,
+}
+
+impl Sources {
+    pub(super) fn new(stores: ObjectStores, metering: Metering, hub_client: Arc<HubClient>) -> Arc<Self> {
+        Arc::new(Self { stores, logins: Logins::default(), metering, hub_client })
+    }
+
+    /// Lists the current files of a URL. For a hub repository, also returns its commit and ETags.
+    pub(crate) async fn list(&self, source: &Source) -> Result<(Listing, Option<SnapshotView>), RemoteError> {
+        let (url, mut snapshot) = (source.url.as_str(), None);
+        let mut listing = match url.split_once("://") {
+            Some(("s3" | "gs" | "az", _)) => self.list_bucket(url).await?,
+            Some(("hf", rest)) => {
+                let (listing, hub_snapshot) =
+                    self.list_repository(&source.hub, url, rest, &source.filter).await?;
+                snapshot = Some(hub_snapshot);
+                listing
+            }
+            Some(("http" | "https", _)) => self.probe(url, source.hub.token.clone()).await?,
+            _ => {
+                let reason = "expected s3://BUCKET/PREFIX, gs://BUCKET/PREFIX, az://CONTAINER/PREFIX, https://HOST/PATH, oci://REGISTRY/REPOSITORY or hf://ORG/MODEL[@REVISION]";
+                return Err(RemoteError::Url(format!("`{url}` is not a usable URL: {reason}")));
+            }
+        };
+        if let Listing::Directory(Directory { files, .. }) = &mut listing
+            && !files.is_empty()
+        {
+            files.retain(|(path, _)| source.filter.selects(path.as_bytes(), false));
+            if files.is_empty() {
+                return Err(no_match(url));
+            }
+        }
+        match &listing {
+            Listing::Directory(entries) if entries.files.len() > MAX_FILES => Err(too_many_files(url)),
+            Listing::Directory(entries) if entries.files.is_empty() => {
+                Err(match entries.skipped_files.first() {
+                    Some(first) => {
+                        RemoteError::Failed { url: first.name.clone(), reason: first.reason.clone() }
+                    }
+                    None => RemoteError::NotFound(url.to_owned()),
+                })
+            }
+            _ => Ok((listing, snapshot)),
+        }
+    }
+
+    /// Returns a reader for an external file.
+    pub(super) fn open_remote(
+        &self,
+        file: &SourceFile,
+        token: Option<String>,
+    ) -> Result<Remote, RemoteError> {
+        let (url, token) = url_secrets::restore_secrets(&file.url, token);
+        let location = match self.stores.locate(&url, token.clone())? {
+            Location::Http(_) if file.version.is_mirrored() => Location::Http(self.logins.file(&url, token)),
+            // Other files with digests belong to the hub, and requests for them count against its rate limit.
+            Location::Http(location) if file.version.is_digest() => {
+                Location::Http(location.metered(&self.metering))
+            }
+            location => location,
+        };
+        Ok(Remote { location, limit: Arc::clone(&self.stores.limit) })
+    }
+
+    /// Finds the current version of one file on a web server or in a bucket.
+    pub(super) async fn probe(&self, url: &str, token: Option<String>) -> Result<Listing, RemoteError> {
+        let remote =
+            Remote { location: self.stores.locate(url, token)?, limit: Arc::clone(&self.stores.limit) };
+        Ok(match with_retries(|| remote.probe()).await? {
+            ProbeResult::Content(content) => Listing::Content(content),
+            ProbeResult::File { validator, ranges } => Listing::File(SourceFile {
+                url: url.to_owned(),
+                version: version::from_validator(&validator),
+                size_bytes: validator.size_bytes,
+                ranges,
+                part: None,
+            }),
+        })
+    }
+
+    async fn list_bucket(&self, url: &str) -> Result<Listing, RemoteError> {
+        let bucket = url.split('/').take(3).collect::<Vec<_>>().join("/");
+        let key = url.strip_prefix(&bucket).and_then(|key| key.strip_prefix('/')).unwrap_or_default();
+        let folder = if key.is_empty() || key.ends_with('/') { key.to_owned() } else { format!("{key}/") };
+        let list = || async {
+            let objects = self.stores.list(url, &folder, MAX_FILES).await?;
+            Ok::<_, RemoteError>(build_directory(&bucket, &folder, objects))
+        };
+        if folder == key {
+            return list().await.map(Listing::Directory);
+        }
+        let probed = match self.probe(url, None).await {
+            Err(RemoteError::NotFound(_)) => return list().await.map(Listing::Directory),
+            // Some programs mark a folder by an empty object with its name.
+            Ok(Listing::File(file)) if file.size_bytes == Some(0) => Ok(Listing::File(file)),
+            // S3 denies a missing key to those who may not list it, even if they may list the folder.
+            denied @ Err(RemoteError::Denied { .. }) => denied,
+            probed => return probed,
+        };
+        match list().await {
+            Ok(entries) if !entries.files.is_empty() => Ok(Listing::Directory(entries)),
+            // Reading one object needs no right to list.
+            Ok(_) | Err(RemoteError::Denied { .. }) => probed,
+            Err(error) => Err(error),
+        }
+    }
+}
+
+/// Converts the objects under a prefix into a directory. Keys that are not valid file paths are reported and
+/// skipped, so that they do not fail the import.
+fn build_directory(bucket: &str, prefix: &str, objects: Vec<Object>) -> Directory {
+    let mut listing = Directory::default();
+    let mut skip = |key: &str, reason: String| {
+        listing.skipped_files.push(SkippedFile {
+            name: redact_url(&format!("{bucket}/{key}")),
+            reason,
+            code: None,
+        });
+    };
+    let mut valid_objects = Vec::new();
+    for object in objects {
+        let Some(path) = object.key.strip_prefix(prefix) else { continue };
+        // Consoles mark folders by empty objects.
+        if path.is_empty() || (path.ends_with('/') && object.size_bytes == 0) {
+            continue;
+        }
+        match invalid_path_reason(path) {
+            None => valid_objects.push((path.to_owned(), object)),
+            Some(reason) => skip(&object.key, reason),
+        }
+    }
+    valid_objects.sort_by(|(a, _), (b, _)| path_order(a.as_bytes(), b.as_bytes()));
+    for (index, (path, object)) in valid_objects.iter().enumerate() {
+        // In this order, the entries below a path follow it directly.
+        if valid_objects.get(index + 1).is_some_and(|(next, _)| is_under(next.as_bytes(), path.as_bytes())) {
+            // Other programs mark a folder by an empty object without the slash.
+            if object.size_bytes > 0 {
+                skip(
+                    &object.key,
+                    "other objects have this name as their prefix: a directory cannot be a file, too"
+                        .to_owned(),
+                );
+            }
+            continue;
+        }
+        let version = match &object.etag {
+            Some(tag) => Version::Tag(tag.clone()),
+            None => Version::Weak(object.modified.clone()),
+        };
+        listing.files.push((
+            path.clone(),
+            SourceFile {
+                url: format!("{bucket}/{}", object.key),
+                version,
+                size_bytes: Some(object.size_bytes),
+                // Without an ETag, ranges could mix versions.
+                ranges: object.etag.is_some(),
+                part: None,
+            },
+        ));
+    }
+    listing
+}
+
+fn too_many_files(url: &str) -> RemoteError {
+    RemoteError::Url(format!("{url} has more than {MAX_FILES} files: use a more specific path"))
+}
+
+/// Returns the reason why a path is not allowed in a tree, if any.
+fn invalid_path_reason(path: &str) -> Option<String> {
+    check_path(path.as_bytes()).err().map(|reason| format!("the file name is not valid: {reason}"))
+}
+
+impl Sources {
+    /// Lists the selected files of a hub repository, and checks the caller's access to them.
+    async fn list_repository(
+        &self,
+        upstream: &Upstream,
+        url: &str,
+        rest: &str,
+        filter: &PathFilter,
+    ) -> Result<(Listing, SnapshotView), RemoteError> {
+        let invalid_url = || {
+            RemoteError::Url(format!(
+                "`{url}` is not a repository URL: expected hf://ORG/MODEL[@REVISION][/PATH]"
+            ))
+        };
+        let (repo, location) = Repo::parse(rest).ok_or_else(invalid_url)?;
+        let client = &self.hub_client;
+        // The real hub may have an unrelated repository with the same id.
+        if let Some(name) = client.namespace.name(&repo) {
+            let reason = format!(
+                "`{url}` is under hub.names_prefix: use the name `{name}` with its tag instead of a URL"
+            );
+            return Err(RemoteError::Url(reason));
+        }
+        let resolved =
+            with_retries(async || Ok(client.resolve_path(upstream, &repo, &location).await?)).await?;
+        let ResolvedPath { revision, commit, path } = resolved;
+        let view = View { hub: upstream, repo: &repo, commit: &commit };
+        let mut snapshot = SnapshotView {
+            kind: repo.kind,
+            name: repo.name.clone(),
+            revision,
+            commit: commit.clone(),
+            files: Vec::new(),
+        };
+        let snapshot_file = |path: &str, file: &HubFile| SnapshotFile {
+            path: path.to_owned(),
+            repository_path: file.path.clone(),
+            tag: file.tag.clone(),
+        };
+        if !path.is_empty()
+            && let Some(file) = with_retries(async || Ok(client.file(view, &path).await?)).await?
+        {
+            client.prepare_offline(view, false).await;
+            snapshot.files.push(snapshot_file("", &file));
+            return Ok((Listing::File(upstream.source(&repo, &commit, &file)), snapshot));
+        }
+        let tree = with_retries(async || Ok(client.tree(view, &path).await?)).await?;
+        let mut selected: Vec<_> =
+            tree.files.iter().filter_map(|file| Some((relative_path(&path, &file.path)?, file))).collect();
+        let listed_count = selected.len();
+        selected.retain(|(path, _)| filter.selects(path.as_bytes(), false));
+        if selected.is_empty() && listed_count > 0 {
+            return Err(no_match(url));
+        }
+        // Access to a subset of the files does not prove access to the whole repository.
+        let is_full_repository = path.is_empty() && selected.len() == listed_count;
+        let paths: Vec<String> = selected.iter().map(|(_, file)| file.path.clone()).collect();
+        if paths.len() > MAX_FILES {
+            return Err(too_many_files(url));
+        }
+        let mut unreadable = client.check_all(view, paths, is_full_repository).await?;
+        client.prepare_offline(view, is_full_repository).await;
+        let mut listing = Directory::default();
+        for (path, file) in selected {
+            let source = upstream.source(&repo, &commit, file);
+            match invalid_path_reason(path).or_else(|| unreadable.remove(&file.path)) {
+                None => {
+                    snapshot.files.push(snapshot_file(path, file));
+                    listing.files.push((path.to_owned(), source));
+                }
+                Some(problem) => listing.skipped_files.push(SkippedFile {
+                    name: redact_url(&source.url),
+                    reason: problem,
+                    code: None,
+                }),
+            }
+        }
+        Ok((Listing::Directory(listing), snapshot))
+    }
+}
+
+/// Describes an S3 object by its response headers. Returns `None` without a strong ETag and a size.
+pub fn s3_object(url: String, headers: &HeaderMap) -> Option<SourceFile> {
+    let reported = Validator::from_headers(headers);
+    let validator = Validator { modified: None, ..reported };
+    validator.strong_etag()?;
+    let version = version::from_validator(&validator);
+    Some(SourceFile { url, version, size_bytes: Some(validator.size_bytes?), ranges: true, part: None })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn invalid_keys_are_skipped_without_failing_the_listing() {
+        let object = |(key, size_bytes): (&str, u64)| Object {
+            key: key.to_owned(),
+            size_bytes,
+            etag: Some("\"a\"".to_owned()),
+            modified: String::new(),
+        };
+        let long = format!("m/{}", "x".repeat(300));
+        let objects = [
+            ("m/", 0),
+            ("m/sub/", 0),
+            ("m/sub/config.json", 2),
+            ("m/hadoop", 0),
+            ("m/hadoop/part", 1),
+            ("m/both", 5),
+            ("m/both/x", 1),
+            ("m//twice", 1),
+            ("m/../up", 1),
+            ("m/full/", 3),
+            (&long, 1),
+            ("m/\u{1}odd name?", 1),
+            ("m/empty", 0),
+        ];
+        let listing = build_directory("s3://b", "m/", objects.map(object).into());
+        let mut paths: Vec<_> = listing.files.iter().map(|(path, _)| path.as_str()).collect();
+        paths.sort_unstable();
+        assert_eq!(paths, ["\u{1}odd name?", "both/x", "empty", "hadoop/part", "sub/config.json"]);
+        let mut skipped: Vec<_> = listing.skipped_files.iter().map(|file| file.name.as_str()).collect();
+        skipped.sort_unstable();
+        let long = format!("s3://b/{long}");
+        assert_eq!(skipped, ["s3://b/m/../up", "s3://b/m//twice", "s3://b/m/both", "s3://b/m/full/", &long]);
+        assert!(
+            listing.skipped_files.iter().all(|file| !file.reason.is_empty()),
+            "{:?}",
+            listing.skipped_files
+        );
+    }
+}

@@ -1,0 +1,281 @@
+//! Reads a range of a remote file for a client, also while the file is being downloaded.
+//!
+//! A range is sent as soon as its pieces are here, because they all belong to one version. A response with the whole
+//! file keeps its last byte until the file has matched the server's digest. The bytes that were sent are then compared
+//! with the verified file, because they may come from a download that has failed since.
+//!
+//! The clients of the mirrors give up on a silent connection. So they also get the bytes of incomplete pieces, and a
+//! trickle from the node that has claimed their file. Their last byte always waits.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::ops::Range;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::stream::BoxStream;
+use futures_util::{StreamExt as _, TryStreamExt as _};
+use parking_lot::Mutex;
+use reqwest::StatusCode;
+use tokio::time::Instant;
+use velo_core::velod::Velod;
+use velo_http_server::content::{as_blob, chunks};
+use velo_http_server::reader::OpenBlob;
+use velo_http_server::sendfile::SendfileQueue;
+use velo_http_server::{ApiError, ContentReader, ImportFailure};
+use velo_object::{BlobId, ChainingValue, Outboard, PIECE_BYTES};
+use velo_origin_client::RemoteError;
+use velo_peers::messages::{PeerRequest, PeerResponse};
+use velo_peers::mirror::{Arrived, MirrorRequest, MirrorResponse};
+use velo_peers::readers::READER_TIMEOUT;
+
+use super::ImportError;
+use super::download::{Access, Download};
+use super::downloads::{Caller, Downloads, Want};
+use super::wants::ALL_PIECES;
+
+/// Time for which a response that needs the whole file waits for it. An earlier failure gets an error status.
+const STREAM_AFTER: Duration = Duration::from_secs(1);
+/// Bytes of the first piece that must arrive before any is sent. So the failure of a small file always gets an error
+/// response with its reason, and not a truncated body.
+const MIN_FIRST_BYTES: usize = 64 << 10;
+/// Size and interval of the reads from another node's download. Hundreds of nodes may wait for it, and the data plane
+/// brings them the rest once it is a blob.
+const TRICKLE_BYTES: u64 = 64 << 10;
+const TRICKLE_INTERVAL: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// Maximum number of further downloads of a file whose holders disappear.
+const MAX_RESTARTS: u32 = 3;
+
+/// The body of a response.
+pub type Body = BoxStream<'static, io::Result<Bytes>>;
+
+/// The pieces of a file that a client got before the file was verified.
+#[derive(Debug, Default)]
+pub(super) struct Served(Mutex<BTreeMap<u64, ChainingValue>>);
+
+impl Served {
+    /// Checks that they belong to the verified blob, which this node has or is fetching.
+    pub(super) async fn confirm(&self, velod: &Velod, blob: BlobId, url: &str) -> Result<(), ImportError> {
+        if self.0.lock().is_empty() {
+            return Ok(());
+        }
+        let outboard = velod.outboard(blob).await?.and_then(|encoded| Outboard::decode(blob, &encoded).ok());
+        let (values, mut served) = (outboard.as_ref().map_or(&[][..], Outboard::values), self.0.lock());
+        served.retain(|index, value| values.get(*index as usize) != Some(value));
+        if served.is_empty() { Ok(()) } else { Err(RemoteError::Damaged(url.to_owned()).into()) }
+    }
+}
+
+/// A request for bytes of a file.
+pub(super) struct ReadRequest {
+    pub(super) access: Access,
+    /// It is not empty. Its end is `u64::MAX` if the size is unknown.
+    pub(super) range: Range<u64>,
+    /// Whether any byte may be sent before the file is verified.
+    pub(super) is_early: bool,
+    pub(super) served: Arc<Served>,
+}
+
+enum Step {
+    Early(Bytes),
+    Verified(Arc<OpenBlob>),
+}
+
+struct Reader {
+    downloads: Arc<Downloads>,
+    content: Arc<ContentReader>,
+    request: ReadRequest,
+    want: Want,
+    position: u64,
+    /// The end of the bytes that may be sent before the file is verified, and the time from which they may.
+    early_end: u64,
+    early_from: Instant,
+    /// The size that the response announces.
+    size_bytes: Option<u64>,
+    /// The bytes that were sent without the value of their piece, and their hash.
+    unhashed: Vec<Range<u64>>,
+    hasher: blake3::Hasher,
+    restarts: u32,
+}
+
+/// Waits until the first byte can be sent. Returns the size of the file, if it is known by then, and the bytes.
+pub(super) async fn read(
+    downloads: &Arc<Downloads>,
+    content: &Arc<ContentReader>,
+    request: ReadRequest,
+) -> Result<(Option<u64>, Body), ImportFailure> {
+    let (context, file, range, queue) =
+        (&downloads.context, &request.access.file, request.range.clone(), SendfileQueue::current());
+    if let Some((mapping, _)) = context.mappings.get(&file.key()).await
+        && let Some(blob) = content.open_local(mapping.blob).await
+    {
+        request.served.confirm(&context.velod, blob.blob, &file.url).await?;
+        let size_bytes = blob.size;
+        return Ok((Some(size_bytes), chunks(blob, range.start..range.end.min(size_bytes), queue).boxed()));
+    }
+    let is_whole = range.start == 0 && Some(range.end) >= file.size_bytes;
+    let is_sparse =
+        request.is_early && !is_whole && !file.version.is_mirrored() && request.access.joint_size().is_some();
+    let pieces =
+        if is_sparse { range.start / PIECE_BYTES..range.end.div_ceil(PIECE_BYTES) } else { ALL_PIECES };
+    let mut reader = Reader {
+        downloads: Arc::clone(downloads),
+        content: Arc::clone(content),
+        want: downloads.want(request.access.clone(), pieces, Caller::Client),
+        position: range.start,
+        early_end: if request.is_early { range.end - u64::from(!is_sparse) } else { 0 },
+        early_from: Instant::now() + if is_sparse { Duration::ZERO } else { STREAM_AFTER },
+        size_bytes: file.size_bytes,
+        unhashed: Vec::new(),
+        hasher: blake3::Hasher::new(),
+        restarts: 0,
+        request,
+    };
+    let first = reader.next().await?;
+    let size_bytes = reader.size_bytes;
+    let parts = futures_util::stream::try_unfold(Some((reader, Some(first))), move |state| {
+        let queue = queue.clone();
+        async move {
+            let Some((mut reader, first)) = state else { return io::Result::Ok(None) };
+            let step = match first {
+                Some(first) => first,
+                None if reader.position >= reader.request.range.end => return Ok(None),
+                None => reader.next().await.map_err(|failure| io::Error::other(failure.error.message))?,
+            };
+            Ok(Some(match step {
+                Step::Early(bytes) => (futures_util::stream::iter([Ok(bytes)]).boxed(), Some((reader, None))),
+                Step::Verified(blob) => {
+                    let rest = reader.position..reader.request.range.end.min(blob.size);
+                    (chunks(blob, rest, queue).boxed(), None)
+                }
+            }))
+        }
+    });
+    Ok((size_bytes, parts.try_flatten().boxed()))
+}
+
+impl Reader {
+    async fn next(&mut self) -> Result<Step, ImportFailure> {
+        loop {
+            let download = Arc::clone(&self.want.download);
+            let mut changed = download.arrivals.subscribe();
+            let may_send = self.position < self.early_end && Instant::now() >= self.early_from;
+            if may_send
+                && download.result.borrow().is_none()
+                && let Some(bytes) = self.read_early(&download).await?
+            {
+                self.position += bytes.len() as u64;
+                return Ok(Step::Early(bytes));
+            }
+            let mapped = tokio::select! {
+                mapped = self.want.result() => mapped?,
+                _ = changed.changed(), if may_send => continue,
+                () = tokio::time::sleep(POLL_INTERVAL) => continue,
+            };
+            let (blob, size_bytes) = (mapped.0.blob, mapped.0.size_bytes);
+            match self.content.open_at(as_blob(blob), Some(size_bytes), self.position).await {
+                // The holders have left.
+                Err(error) if error.status == StatusCode::NOT_FOUND && self.restarts < MAX_RESTARTS => {
+                    self.restarts += 1;
+                    self.want.restart();
+                }
+                opened => return self.confirm(Arc::new(opened?)).await.map(Step::Verified),
+            }
+        }
+    }
+
+    async fn read_early(&mut self, download: &Download) -> Result<Option<Bytes>, ImportError> {
+        let (index, range) = (self.position / PIECE_BYTES, self.position..self.early_end);
+        self.size_bytes =
+            self.size_bytes.or(download.file_bytes.get().copied().filter(|_| self.is_at_start()));
+        if let Some(draft) = download.arrivals.draft().filter(|draft| draft.has(index))
+            && let Ok(Some((piece, value))) = draft.read_piece(index).await
+        {
+            if *self.request.served.0.lock().entry(index).or_insert(value) != value {
+                return Err(RemoteError::Damaged(self.request.access.file.url.clone()).into());
+            }
+            return Ok(Some(slice(piece, range)));
+        }
+        if !self.request.access.file.version.is_mirrored() {
+            return Ok(None);
+        }
+        let reader = *download.reader.lock();
+        let mut bytes = match reader {
+            None => read_incomplete(download, range.clone()),
+            Some(node) => {
+                self.early_from = Instant::now() + TRICKLE_INTERVAL;
+                let request = PeerRequest::Mirror(MirrorRequest::Read {
+                    key: download.access.source_key(),
+                    offset: self.position,
+                });
+                let response =
+                    self.downloads.context.cluster.peers().request(node, &request, READER_TIMEOUT).await;
+                let Ok(PeerResponse::Mirror(MirrorResponse::Arrived(arrived))) = response else {
+                    return Ok(None);
+                };
+                self.size_bytes = self.size_bytes.or(arrived.file_bytes.filter(|_| self.is_at_start()));
+                arrived.bytes
+            }
+        };
+        bytes.truncate(usize::try_from(range.end - range.start).unwrap_or(usize::MAX));
+        self.hasher.update(&bytes);
+        match self.unhashed.last_mut() {
+            Some(last) if last.end == range.start => last.end += bytes.len() as u64,
+            _ => self.unhashed.push(range.start..range.start + bytes.len() as u64),
+        }
+        Ok((!bytes.is_empty()).then(|| bytes.into()))
+    }
+
+    fn is_at_start(&self) -> bool {
+        self.position == self.request.range.start
+    }
+
+    /// Checks that the sent bytes belong to the verified file.
+    async fn confirm(&mut self, blob: Arc<OpenBlob>) -> Result<Arc<OpenBlob>, ImportFailure> {
+        let url = &self.request.access.file.url;
+        let damaged = || ImportError::from(RemoteError::Damaged(url.clone())).into();
+        if self.is_at_start() {
+            self.size_bytes = Some(blob.size);
+        } else if self.position > blob.size || self.size_bytes.is_some_and(|size| size != blob.size) {
+            return Err(damaged());
+        }
+        self.request.served.confirm(&self.downloads.context.velod, blob.blob, url).await?;
+        let mut hasher = blake3::Hasher::new();
+        for range in std::mem::take(&mut self.unhashed) {
+            let mut verified = chunks(Arc::clone(&blob), range, None).boxed();
+            let unreadable = |error| ApiError::new(StatusCode::INTERNAL_SERVER_ERROR, "io", error);
+            while let Some(chunk) = verified.try_next().await.map_err(unreadable)? {
+                hasher.update(&chunk);
+            }
+        }
+        if hasher.finalize() == self.hasher.finalize() { Ok(blob) } else { Err(damaged()) }
+    }
+}
+
+/// Returns the part of a piece that is in a range, which begins in the piece.
+fn slice(piece: Vec<u8>, range: Range<u64>) -> Bytes {
+    let start = (range.start % PIECE_BYTES) as usize;
+    let end = piece.len().min(start + (range.end - range.start).min(PIECE_BYTES) as usize);
+    Bytes::from(piece).slice(start.min(end)..end)
+}
+
+fn read_incomplete(download: &Download, range: Range<u64>) -> Vec<u8> {
+    let min_bytes = if range.start < PIECE_BYTES { MIN_FIRST_BYTES } else { 0 };
+    download.arrivals.read_incomplete(range, min_bytes)
+}
+
+/// Returns a few bytes of a mirror's download for another node.
+pub(super) async fn trickle(download: &Download, offset: u64) -> Arrived {
+    let range = offset..offset.saturating_add(TRICKLE_BYTES);
+    let piece = match download.arrivals.draft() {
+        Some(draft) => draft.read_piece(offset / PIECE_BYTES).await.ok().flatten(),
+        None => None,
+    };
+    let bytes = piece.map_or_else(
+        || read_incomplete(download, range.clone()),
+        |(piece, _)| slice(piece, range.clone()).into(),
+    );
+    Arrived { file_bytes: download.file_bytes.get().copied(), bytes }
+}

@@ -1,0 +1,129 @@
+//! The pieces of one file that callers on this node want.
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+use std::time::Duration;
+
+use tokio::time::Instant;
+use velo_peers::drafts::PieceRanges;
+
+/// Stands for all pieces of a file.
+pub(super) const ALL_PIECES: Range<u64> = 0..u64::MAX;
+/// Time for which the pieces of a client that has left stay wanted, because clients retry.
+const LINGER: Duration = Duration::from_secs(30);
+/// Time for which a download that has all wanted pieces stays open for the next request.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(2);
+/// Maximum number of pieces that are read ahead of a sequential reader.
+const MAX_READ_AHEAD: u64 = 256;
+
+/// The wanted pieces at one time.
+#[derive(Debug, Default)]
+pub(super) struct Wanted {
+    /// The most urgent first. The ranges do not overlap.
+    pub(super) ordered: Vec<Range<u64>>,
+    pub(super) all: PieceRanges,
+    /// The number of ranges at the front that readers are waiting for.
+    pub(super) urgent: usize,
+}
+
+#[derive(Debug)]
+pub(super) struct Wants {
+    active: BTreeMap<u64, Range<u64>>,
+    next_number: u64,
+    /// The pieces that readers have requested, which reveal a sequential reader.
+    requested: PieceRanges,
+    /// The pieces of departed clients and those that are read ahead.
+    lingering: PieceRanges,
+    linger_until: Instant,
+    left_at: Instant,
+}
+
+impl Wants {
+    pub(super) fn new() -> Self {
+        let (active, requested, lingering) = Default::default();
+        Self {
+            active,
+            next_number: 0,
+            requested,
+            lingering,
+            linger_until: Instant::now(),
+            left_at: Instant::now(),
+        }
+    }
+
+    /// Adds a caller's pieces. After a sequence of requests, as many pieces again are read ahead.
+    pub(super) fn add(&mut self, pieces: Range<u64>) -> u64 {
+        if pieces != ALL_PIECES {
+            self.requested.insert(pieces.clone());
+            let before =
+                self.requested.get(&pieces.start).map_or(0, |sequence| pieces.start - sequence.start);
+            if before > 0 {
+                self.linger(pieces.end..pieces.end + before.min(MAX_READ_AHEAD));
+            }
+        }
+        self.next_number += 1;
+        self.active.insert(self.next_number, pieces);
+        self.next_number
+    }
+
+    fn linger(&mut self, pieces: Range<u64>) {
+        if Instant::now() >= self.linger_until {
+            self.lingering.clear();
+        }
+        self.lingering.insert(pieces);
+        self.linger_until = Instant::now() + LINGER;
+    }
+
+    pub(super) fn remove(&mut self, number: u64, lingers: bool) {
+        self.left_at = Instant::now();
+        if let Some(pieces) = self.active.remove(&number).filter(|_| lingers) {
+            self.linger(pieces);
+        }
+    }
+
+    /// Whether the download should stop. `is_satisfied` means that it has all wanted pieces.
+    pub(super) fn is_abandoned(&self, is_satisfied: bool) -> bool {
+        let is_idle = is_satisfied && self.left_at.elapsed() >= IDLE_TIMEOUT;
+        self.active.is_empty() && (Instant::now() >= self.linger_until || is_idle)
+    }
+
+    /// Returns the wanted pieces of a file that has `count`.
+    pub(super) fn wanted(&self, count: u64) -> Wanted {
+        let mut wanted = Wanted::default();
+        let mut add = |ranges: &mut dyn Iterator<Item = &Range<u64>>| {
+            for range in
+                ranges.map(|range| range.start..range.end.min(count)).filter(|range| !range.is_empty())
+            {
+                wanted.ordered.extend(wanted.all.gaps(&range));
+                wanted.all.insert(range);
+            }
+            wanted.ordered.len()
+        };
+        let urgent = add(&mut self.active.values().filter(|range| **range != ALL_PIECES));
+        add(&mut self.lingering.iter().filter(|_| Instant::now() < self.linger_until));
+        add(&mut self.active.values());
+        Wanted { urgent, ..wanted }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn only_a_sequential_reader_is_read_ahead_of() {
+        let mut wants = Wants::new();
+        let numbers = [0..1, 50..52].map(|pieces| wants.add(pieces));
+        assert_eq!(wants.wanted(100).ordered, [0..1, 50..52]);
+        numbers.into_iter().for_each(|number| wants.remove(number, false));
+        let (all, next) = (wants.add(ALL_PIECES), wants.add(52..53));
+        let wanted = wants.wanted(100);
+        assert_eq!((wanted.ordered, wanted.urgent), (vec![52..53, 53..55, 0..52, 55..100], 1));
+        wants.remove(all, false);
+        wants.remove(next, true);
+        tokio::time::advance(IDLE_TIMEOUT).await;
+        assert!(wants.is_abandoned(true) && !wants.is_abandoned(false));
+        tokio::time::advance(LINGER).await;
+        assert!(wants.is_abandoned(false) && wants.wanted(100).ordered.is_empty());
+    }
+}

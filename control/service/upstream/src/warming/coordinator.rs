@@ -1,0 +1,321 @@
+//! The coordinator's side of a warm request: chooses the target nodes, starts their tasks, and polls them.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use parking_lot::Mutex;
+use tokio::time::Instant;
+use velo_core::directory::Purpose;
+use velo_core::peers::CALL_TIMEOUT;
+use velo_core::velod::VelodError;
+use velo_http_server::ApiError;
+use velo_object::{BlobId, FailureCode, NodeId, ObjectId, ObjectKind};
+use velo_peers::membership::MemberRecord;
+use velo_peers::messages::{Holding, PeerRequest, PeerResponse};
+use velo_peers::replication::{Candidate, CopyRequirement, CopyStage, place};
+use velo_peers::warming::{WarmContent, WarmEnd, WarmState, WarmingRequest};
+use velo_socket::ErrorCode;
+
+use super::Warming;
+
+/// A target fails after this time without a response.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
+/// Maximum number of remembered requests.
+const MAX_REQUESTS: usize = 256;
+
+/// An invalid choice of nodes.
+#[derive(Debug, thiserror::Error)]
+pub enum WarmError {
+    /// The zone has no available node.
+    #[error(
+        "no running node is in the zone {zone:?}: the zones are {zones}; write `all`, a number, or one of them"
+    )]
+    Zone {
+        /// The requested zone.
+        zone: String,
+        /// The zones that exist.
+        zones: String,
+    },
+    /// Fewer nodes are available than were requested.
+    #[error(
+        "{requested} nodes were requested, but the number of nodes that are up and take copies is {available}"
+    )]
+    TooFew {
+        /// The requested number.
+        requested: String,
+        /// The number of available nodes.
+        available: usize,
+    },
+}
+
+impl From<WarmError> for ApiError {
+    fn from(error: WarmError) -> Self {
+        Self::invalid(error)
+    }
+}
+
+/// A target node.
+#[derive(Debug, Clone)]
+pub struct Target {
+    /// The id of the node.
+    pub node: NodeId,
+    /// The node's zone.
+    pub zone: String,
+    /// The last reported progress.
+    pub state: WarmState,
+    /// Whether the node has acknowledged the task.
+    started: bool,
+    last_response: Instant,
+}
+
+/// A warm request that this node coordinates.
+#[derive(Debug)]
+pub struct Warm {
+    /// The number by which the API refers to the request.
+    pub number: u64,
+    /// The id, name or URL that the user gave.
+    pub reference: String,
+    /// Members that are down.
+    pub down: Vec<NodeId>,
+    content: WarmContent,
+    nodes: Mutex<Vec<Target>>,
+    /// Serialises the polling rounds.
+    polling: tokio::sync::Mutex<()>,
+}
+
+impl Warm {
+    /// Returns the targets with their last reported state.
+    pub fn nodes(&self) -> Vec<Target> {
+        self.nodes.lock().clone()
+    }
+}
+
+impl Warming {
+    /// Chooses `all` nodes, a number of them, or a zone. Returns the targets with their zones, and the
+    /// skipped nodes that are down.
+    async fn choose_targets(
+        &self,
+        content: &WarmContent,
+        selector: &str,
+    ) -> Result<(Vec<(NodeId, String)>, Vec<NodeId>), WarmError> {
+        let (mut candidates, mut down) = (Vec::new(), Vec::new());
+        let count = selector.parse::<u16>().ok();
+        let is_eligible =
+            |record: &MemberRecord| if count.is_some() { record.is_target() } else { record.takes_content() };
+        for entry in self
+            .cluster
+            .roster()
+            .iter()
+            .filter(|entry| !entry.has_left() && is_eligible(&entry.member.record))
+        {
+            let (node, record) = (entry.member.node(), &entry.member.record);
+            let candidate = Candidate { node, zone: record.zone.clone(), free_bytes: record.available_bytes };
+            if self.cluster.is_active(entry) {
+                candidates.push(candidate);
+            } else if !record.is_ephemeral() {
+                down.push(candidate);
+            }
+        }
+        if let Some(count) = count {
+            if usize::from(count) > candidates.len() || count == 0 {
+                return Err(WarmError::TooFew {
+                    requested: selector.to_owned(),
+                    available: candidates.len(),
+                });
+            }
+            let (subject, copies) = match content {
+                WarmContent::Url { url, .. } => (BlobId::of(url.as_bytes()), BTreeMap::new()),
+                WarmContent::Id(id) => (id.blob, self.find_complete_copies(*id).await),
+            };
+            let requirement = CopyRequirement { copies: count, zones: BTreeMap::new() };
+            let chosen = place(&subject, &requirement, &candidates, &copies, 0).chosen;
+            candidates.retain(|candidate| chosen.contains(&candidate.node));
+            down.clear();
+        } else if selector != "all" {
+            let zones: BTreeSet<&str> = candidates.iter().map(|candidate| candidate.zone.as_str()).collect();
+            if !zones.contains(selector) {
+                let zones = zones.into_iter().collect::<Vec<_>>().join(", ");
+                return Err(WarmError::Zone { zone: selector.to_owned(), zones });
+            }
+            candidates.retain(|candidate| candidate.zone == selector);
+            down.retain(|candidate| candidate.zone == selector);
+        }
+        let candidates = candidates.into_iter().map(|candidate| (candidate.node, candidate.zone)).collect();
+        Ok((candidates, down.into_iter().map(|candidate| candidate.node).collect()))
+    }
+
+    /// Finds the complete holders. Members are queried directly, because the directory learns of new content
+    /// with a delay.
+    async fn find_complete_copies(&self, id: ObjectId) -> BTreeMap<NodeId, CopyStage> {
+        let mut search = self.directory.search(&[id.blob], Purpose::List);
+        let mut responses = vec![(self.node, self.transfers.holdings(&[id.blob]).await.ok())];
+        while let Some(response) = search.recv().await {
+            responses.push(response);
+        }
+        let has_complete_copy = |holdings: Option<Vec<Option<Holding>>>| {
+            holdings.into_iter().flatten().flatten().any(|holding| holding.complete)
+        };
+        let mut holders: BTreeSet<NodeId> = responses
+            .into_iter()
+            .filter_map(|(node, holdings)| has_complete_copy(holdings).then_some(node))
+            .collect();
+        if id.kind == ObjectKind::Tree {
+            // These nodes have the table, but may lack files.
+            let trees = self.transfers.query_trees(&[id.blob], &holders).await;
+            holders.retain(|node| {
+                trees.get(&(*node, id.blob)).is_some_and(|parts| parts.complete == parts.total)
+            });
+        }
+        holders.into_iter().map(|node| (node, CopyStage::Complete)).collect()
+    }
+
+    /// Chooses the targets and starts their tasks.
+    pub async fn warm(
+        &self,
+        reference: String,
+        content: WarmContent,
+        nodes: &str,
+    ) -> Result<Arc<Warm>, WarmError> {
+        let (chosen, down) = self.choose_targets(&content, nodes).await?;
+        let state = WarmState { number: 0, done_bytes: 0, total_bytes: 0, waiting: None, ended: None };
+        let last_response = Instant::now();
+        let nodes = chosen.into_iter();
+        let nodes = nodes.map(|(node, zone)| Target {
+            node,
+            zone,
+            state: state.clone(),
+            started: false,
+            last_response,
+        });
+        let nodes = Mutex::new(nodes.collect());
+        let warm = {
+            let mut requests = self.requests.lock();
+            let number = requests.last_key_value().map_or(1, |(last, _)| last + 1);
+            if requests.len() >= MAX_REQUESTS {
+                requests.pop_first();
+            }
+            let warm =
+                Arc::new(Warm { number, reference, down, content, nodes, polling: Default::default() });
+            requests.insert(number, Arc::clone(&warm));
+            warm
+        };
+        self.poll_nodes(&warm).await;
+        Ok(warm)
+    }
+
+    /// Returns the request with this number.
+    pub fn find(&self, number: u64) -> Option<Arc<Warm>> {
+        self.requests.lock().get(&number).cloned()
+    }
+
+    /// Polls all unfinished targets, and drops the short-lived ones that have gone.
+    pub async fn poll_nodes(&self, warm: &Warm) {
+        let _guard = warm.polling.lock().await;
+        let unfinished =
+            warm.nodes().into_iter().enumerate().filter(|(_, target)| target.state.ended.is_none());
+        let requests =
+            unfinished.map(|(index, target)| async move { (index, self.poll_node(warm, target).await) });
+        for (index, target) in join_all(requests).await {
+            warm.nodes.lock()[index] = target;
+        }
+        let mut remaining = warm.nodes();
+        remaining.retain(|target| {
+            matches!(target.state.ended, Some(WarmEnd::Complete { .. })) || !self.has_gone(&target.node)
+        });
+        // Without any target, the request must fail.
+        if !remaining.is_empty() {
+            *warm.nodes.lock() = remaining;
+        }
+    }
+
+    /// Returns whether a node is short-lived, and has stopped or died.
+    fn has_gone(&self, node: &NodeId) -> bool {
+        self.cluster
+            .roster()
+            .get(node)
+            .is_some_and(|entry| entry.member.record.is_ephemeral() && !self.cluster.is_active(entry))
+    }
+
+    async fn poll_node(&self, warm: &Warm, mut target: Target) -> Target {
+        let request = match target.started {
+            true => WarmingRequest::Status(target.state.number),
+            false => WarmingRequest::Begin(warm.content.clone()),
+        };
+        let failed = |code, reason| Some(WarmEnd::Failed { code, reason });
+        match self.send(target.node, request).await {
+            Ok(Some(state)) => {
+                (target.state, target.started, target.last_response) = (state, true, Instant::now())
+            }
+            // The node has restarted and lost the task.
+            Ok(None) => target.started = false,
+            Err(Failure::Permanent(code, reason)) => target.state.ended = failed(code, reason),
+            Err(Failure::Transient(reason)) => {
+                target.state.waiting = Some("the node does not answer".to_owned());
+                if target.last_response.elapsed() >= RESPONSE_TIMEOUT {
+                    target.state.ended = failed(ErrorCode::Unreachable, reason);
+                }
+            }
+        }
+        target
+    }
+
+    async fn send(&self, node: NodeId, request: WarmingRequest) -> Result<Option<WarmState>, Failure> {
+        let to_failure = |error: VelodError| match error {
+            VelodError::Refused(error) => Failure::Permanent(error.code, error.message),
+            other => Failure::Transient(other.to_string()),
+        };
+        let drained = || {
+            Failure::Permanent(ErrorCode::Denied, "the node is drained and starts no transfers".to_owned())
+        };
+        if node == self.node {
+            if self.is_drained() && matches!(request, WarmingRequest::Begin(_)) {
+                return Err(drained());
+            }
+            return self.handle(request).await.map_err(to_failure);
+        }
+        match self.peers.request(node, &PeerRequest::Warm(request), CALL_TIMEOUT).await {
+            Ok(PeerResponse::Warm(state)) => Ok(state),
+            Ok(PeerResponse::Drained) => Err(drained()),
+            Ok(_) => Err(Failure::Transient("the node sent an unexpected response".to_owned())),
+            Err(error) if error.code() == FailureCode::Unsupported => {
+                let roster = self.cluster.roster();
+                let release =
+                    roster.get(&node).map(|entry| entry.member.record.software_version().to_owned());
+                let release = release.unwrap_or_default();
+                let reason = format!(
+                    "its release {release} does not support `velo warm`: upgrade it, or use `velo get` there"
+                );
+                Err(Failure::Permanent(ErrorCode::Invalid, reason))
+            }
+            Err(error) => Err(Failure::Transient(error.to_string())),
+        }
+    }
+
+    pub(crate) fn is_drained(&self) -> bool {
+        self.cluster.drained.load(std::sync::atomic::Ordering::Relaxed)
+    }
+
+    /// Cancels all tasks. Received data is kept.
+    pub async fn stop(&self, warm: &Warm) {
+        let _guard = warm.polling.lock().await;
+        let unfinished =
+            warm.nodes().into_iter().filter(|target| target.started && target.state.ended.is_none());
+        let stop_requests =
+            unfinished.map(|target| self.send(target.node, WarmingRequest::Stop(target.state.number)));
+        join_all(stop_requests).await;
+        for target in warm.nodes.lock().iter_mut().filter(|target| target.state.ended.is_none()) {
+            let (code, reason) = (ErrorCode::Cancelled, "the request was stopped".to_owned());
+            target.state.ended = Some(WarmEnd::Failed { code, reason });
+        }
+    }
+}
+
+/// A failed request to a target.
+enum Failure {
+    /// Another attempt would not help.
+    Permanent(ErrorCode, String),
+    /// The node may respond later.
+    Transient(String),
+}
