@@ -14,7 +14,7 @@ spec:
     seccompProfile: {type: RuntimeDefault}
   initContainers:
     - name: join
-      image: velo:0.16.0
+      image: velo:0.17.0
       args: [cluster, join, "$(AUTHORITY)"]
       env:
         - name: VELO_TOKEN
@@ -25,7 +25,7 @@ spec:
       volumeMounts:
         - {name: velo, mountPath: /var/lib/velo}
     - name: velo
-      image: velo:0.16.0
+      image: velo:0.17.0
       restartPolicy: Always
       args: [up, --set, node.ephemeral=true]
       startupProbe:
@@ -38,7 +38,7 @@ spec:
       volumeMounts:
         - {name: velo, mountPath: /var/lib/velo}
     - name: model
-      image: velo:0.16.0
+      image: velo:0.17.0
       # After a reboot this runs again. --delete removes the files of the version before.
       args: [get, --delete, "models/llama-3:prod", /models/llama-3]
       securityContext: {allowPrivilegeEscalation: false, capabilities: {drop: [ALL]}}
