@@ -28,6 +28,12 @@ groups:
         annotations:
           summary: velod is down on {{ $labels.instance }}
           description: The node moves nothing. `journalctl -u velod` says why it does not start.
+      - alert: VeloLoopFailed
+        expr: increase(velo_control_loop_failures_total{job="velo"}[15m]) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: The task {{ $labels.loop }} has failed on {{ $labels.instance }}
+          description: The node recovers by itself, but this is a bug. Report it with `journalctl -u velo-control`.
 
       - alert: VeloStoreFull
         expr: increase(velo_store_full_total{job="velo"}[5m]) > 0

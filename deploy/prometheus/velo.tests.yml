@@ -69,6 +69,21 @@ tests:
               summary: velod is down on c
               description: The node moves nothing. `journalctl -u velod` says why it does not start.
 
+  - name: a loop panics
+    interval: 1m
+    input_series:
+      - {series: 'velo_control_loop_failures_total{job="velo",instance="a",loop="sync"}', values: "0x5 1x30"}
+      - {series: 'velo_control_loop_failures_total{job="velo",instance="a",loop="live"}', values: "0x35"}
+    alert_rule_test:
+      - eval_time: 8m
+        alertname: VeloLoopFailed
+        exp_alerts:
+          - exp_labels: {severity: warning, job: velo, instance: a, loop: sync}
+            exp_annotations:
+              summary: The task sync has failed on a
+              description: The node recovers by itself, but this is a bug. Report it with `journalctl -u velo-control`.
+      - {eval_time: 30m, alertname: VeloLoopFailed}
+
   - name: a disk is full
     interval: 15s
     input_series:

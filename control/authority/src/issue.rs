@@ -84,7 +84,7 @@ impl Authority {
         let name = if name.is_empty() { "velo" } else { name };
         params.distinguished_name.push(DnType::CommonName, format!("{name} cluster authority"));
         params.serial_number = Some(random_serial()?);
-        let now = OffsetDateTime::now_utc();
+        let now = now();
         (params.not_before, params.not_after) = (now - CLOCK_SKEW, now + AUTHORITY_LIFETIME);
         let certificate =
             params.self_signed(&key).map_err(|e| malformed("the authority's certificate", e))?;
@@ -177,12 +177,16 @@ impl Authority {
             vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
         params.serial_number = Some(random_serial()?);
         params.use_authority_key_identifier_extension = true;
-        let now = OffsetDateTime::now_utc();
+        let now = now();
         (params.not_before, params.not_after) = (now - CLOCK_SKEW, now + lifetime);
         let certificate =
             params.signed_by(key, &self.issuer).map_err(|e| malformed("the node's certificate", e))?;
         Ok((node, certificate))
     }
+}
+
+fn now() -> OffsetDateTime {
+    OffsetDateTime::UNIX_EPOCH + Duration::from_millis(velo_runtime::now_ms())
 }
 
 /// Returns the ed25519 public key of a certificate.

@@ -4,6 +4,7 @@ mod harnesses;
 mod imports;
 mod methods;
 mod modules;
+mod tasks;
 
 use std::path::{Path, PathBuf};
 

@@ -8,7 +8,7 @@ use std::io::{self, Write as _};
 use std::net::IpAddr;
 use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, OpenOptionsExt as _};
 use std::path::PathBuf;
-use std::time::SystemTime;
+use std::time::{Duration, UNIX_EPOCH};
 
 use parking_lot::Mutex;
 use serde::Serialize;
@@ -117,7 +117,8 @@ impl Audit {
             *text = Secret::redact(text).chars().take(MAX_TEXT_CHARS).collect();
         }
         let mut output = self.outputs[kind as usize].lock();
-        let time = humantime::format_rfc3339_millis(SystemTime::now()).to_string();
+        let now = UNIX_EPOCH + Duration::from_millis(velo_runtime::now_ms());
+        let time = humantime::format_rfc3339_millis(now).to_string();
         let mut line = serde_json::to_vec(&Line { time, node: &self.node, event }).expect("plain data");
         line.push(b'\n');
         let result = self.append(kind, &mut output.file, &line);

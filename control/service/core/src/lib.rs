@@ -10,6 +10,7 @@ pub mod cluster;
 pub mod directory;
 pub mod drafts;
 pub mod etcd;
+pub mod loops;
 pub mod metadata;
 pub mod metrics;
 pub mod names;
@@ -20,6 +21,7 @@ pub mod replication;
 pub mod resolve;
 pub mod retention;
 mod services;
+pub mod start;
 pub mod sync;
 pub mod table;
 #[cfg(any(test, feature = "testing"))]

@@ -15,6 +15,7 @@ use velo_runtime::now_ms;
 use velo_socket::Caller;
 
 use crate::cluster::survey::survey_members;
+use crate::loops::Loops;
 use crate::relay;
 use crate::services::Core;
 use crate::velod::{Incoming, VelodError};
@@ -30,13 +31,16 @@ pub trait Layer: Send + Sync + 'static {
     /// Returns the lowest layer.
     fn core(&self) -> &Core;
 
+    /// Starts the loops of all layers above the core.
+    fn start_loops(self: Arc<Self>, _loops: &Loops) {}
+
     /// Serves a member's request, or passes it to the layer below.
     async fn handle(&self, node: NodeId, request: PeerRequest) -> Result<PeerResponse, Failure>;
 }
 
 /// Serves the calls that velod delivers, and sends it the members and revocations after each reconnect.
 /// Signals `ready` after the first connection. Never returns.
-pub async fn serve_loop(layer: Arc<dyn Layer>, ready: tokio::sync::oneshot::Sender<()>) {
+pub(crate) async fn serve_loop(layer: Arc<dyn Layer>, ready: tokio::sync::oneshot::Sender<()>) {
     let core = layer.core();
     let mut ready = Some(ready);
     let member_permits = Arc::new(Semaphore::new(MAX_MEMBER_REQUESTS));
@@ -60,7 +64,7 @@ pub async fn serve_loop(layer: Arc<dyn Layer>, ready: tokio::sync::oneshot::Send
                         continue;
                     };
                     let layer = Arc::clone(&layer);
-                    tokio::spawn(async move {
+                    velo_runtime::spawn(async move {
                         handle_call(&*layer, call).await;
                         drop(permit);
                     });
@@ -83,7 +87,7 @@ async fn attach(core: &Core) -> Result<tokio::sync::mpsc::Receiver<Incoming>, Ve
     let _ = core.velod.set_drained(core.cluster.drained.load(Ordering::Relaxed)).await;
     core.cluster.refresh_addresses().await;
     // Jobs of a previous control service still need sources.
-    tokio::spawn(Arc::clone(&core.transfers).adopt_all());
+    velo_runtime::spawn(Arc::clone(&core.transfers).adopt_all());
     Ok(calls)
 }
 

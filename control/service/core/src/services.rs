@@ -7,6 +7,8 @@ use std::time::Duration;
 use velo_authority::{Authority, AuthorityError, Tokens};
 use velo_config::Paths;
 use velo_object::NodeId;
+use velo_runtime::health::Health;
+use velo_runtime::scope::Scope;
 
 use crate::access::Access;
 use crate::audit::Audit;
@@ -63,6 +65,8 @@ pub struct Core {
     pub velod: Velod,
     /// The metrics of all layers.
     pub metrics: Arc<Metrics>,
+    /// The failures of background tasks.
+    pub health: Arc<Health>,
     /// The members.
     pub cluster: Arc<Cluster>,
     /// Joins and certificates.
@@ -88,7 +92,7 @@ pub struct Core {
 }
 
 impl Core {
-    /// Loads the persisted state. Background tasks are not started.
+    /// Loads the persisted state. Call it in the scope of the node's supervisor. Background tasks are not started.
     ///
     /// # Errors
     /// [`StartError`].
@@ -148,10 +152,13 @@ impl Core {
             ],
         ));
         metrics.set_identity(&cluster.profile.name, &cluster.profile.zone);
+        let health = Scope::current().health();
+        metrics.export_health(Arc::clone(&health));
         Ok(Self {
             node: cluster.node,
             velod,
             metrics,
+            health,
             cluster,
             admission,
             names,

@@ -5,21 +5,27 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tempfile::TempDir;
-use tokio::task::AbortHandle;
 use velo_authority::identity::Identity;
 use velo_config::Paths;
 use velo_object::NodeId;
 use velo_origin_client::ObjectStores;
 use velo_peers::messages::SignedRecord;
+use velo_runtime::clock::{Clock, SystemClock};
+use velo_runtime::supervisor::Supervisor;
 use velo_socket::join::{JOIN_VERSION, JoinRequest, Joined};
 
 use crate::cluster::Profile;
-use crate::peer_requests::{Layer, serve_loop};
+use crate::loops::Selection;
+use crate::peer_requests::Layer;
 use crate::services::{Core, Setup};
+use crate::start::start_node;
 use crate::sync::AntiEntropy;
 use crate::transfers::origin::Origin;
 use crate::velod::Velod;
 use crate::velod::fake::{Fake, Net};
+
+/// The selection for a node that only serves requests, so that the test decides on each step.
+const NO_LOOPS: Selection = Selection::Only(&["peer_requests"]);
 
 /// A layer that a test can start.
 pub trait TestLayer: Layer {
@@ -41,24 +47,52 @@ pub struct Node<L> {
     pub velod: Fake,
     /// The running services.
     pub services: Arc<L>,
-    /// The task that serves peer requests.
-    pub serving: AbortHandle,
+    /// The owner of the node's tasks, unless it has crashed. Direct calls of the services use the node's clock, and
+    /// their tasks end with the node, only inside its scope.
+    pub supervisor: Option<Supervisor>,
+    /// The clock for a restart.
+    pub clock: Arc<dyn Clock>,
     /// The settings for a restart.
     pub setup: Setup,
 }
 
 impl<L: TestLayer> Node<L> {
+    async fn start(dir: TempDir, velod: Fake, setup: Setup, origin: Option<Origin>) -> Self {
+        let clock: Arc<dyn Clock> = Arc::new(SystemClock);
+        let supervisor = Supervisor::new(Arc::clone(&clock));
+        let services = start_services(&supervisor, setup.clone(), &velod, origin, NO_LOOPS).await;
+        Self { dir, velod, services, supervisor: Some(supervisor), clock, setup }
+    }
+
     /// Returns the node's id.
     pub fn id(&self) -> NodeId {
         self.velod.node
     }
 
-    /// Restarts the control service with the same disk and velod.
+    /// Starts further loops.
+    pub async fn start_loops(&self, names: &'static [&'static str]) {
+        let supervisor = self.supervisor.as_ref().expect("the node runs");
+        start_node(Arc::clone(&self.services) as _, supervisor, None, Selection::Only(names))
+            .await
+            .expect("started");
+    }
+
+    /// Stops all tasks of the control service.
+    pub fn crash(&mut self) {
+        self.supervisor = None;
+    }
+
+    /// Restarts the control service with the same disk and velod, and without loops.
     pub async fn restart(&mut self) {
+        self.restart_with(NO_LOOPS).await;
+    }
+
+    /// Like [`Self::restart`], with these loops.
+    pub async fn restart_with(&mut self, loops: Selection) {
+        self.crash();
         self.setup.profile.seeds.clear();
-        // The old task would compete with the new one for calls.
-        self.serving.abort();
-        (self.services, self.serving) = start_services(self.setup.clone(), &self.velod, None).await;
+        let supervisor = self.supervisor.insert(Supervisor::new(Arc::clone(&self.clock)));
+        self.services = start_services(supervisor, self.setup.clone(), &self.velod, None, loops).await;
     }
 }
 
@@ -103,17 +137,19 @@ pub fn setup(dir: &TempDir, name: &str, port: u16) -> Setup {
 }
 
 async fn start_services<L: TestLayer>(
+    supervisor: &Supervisor,
     setup: Setup,
     velod: &Fake,
     origin: Option<Origin>,
-) -> (Arc<L>, AbortHandle) {
-    let core = Core::open(setup.clone(), Velod::new(velod.clone()), origin, None).await.expect("started");
-    let services = L::start(core, setup).await;
-    services.core().cluster.publish_own_record(false, true).await;
-    let (ready, ready_receiver) = tokio::sync::oneshot::channel();
-    let serving = tokio::spawn(serve_loop(Arc::clone(&services) as _, ready)).abort_handle();
-    ready_receiver.await.expect("the server starts");
-    (services, serving)
+    loops: Selection,
+) -> Arc<L> {
+    let open = async {
+        let core = Core::open(setup.clone(), Velod::new(velod.clone()), origin, None).await.expect("opened");
+        L::start(core, setup).await
+    };
+    let services = supervisor.scope().enter(Box::pin(open)).await;
+    start_node(Arc::clone(&services) as _, supervisor, None, loops).await.expect("started");
+    services
 }
 
 /// Joins a new data directory through the first node.
@@ -160,8 +196,7 @@ pub async fn cluster_with_setup<'a, L: TestLayer>(
     let node = velo_authority::init(dir.path(), "test").expect("a cluster").node;
     let velod = Fake::new(node, &net);
     let first = setup(&dir, "n0", 7000);
-    let (services, serving) = start_services::<L>(first.clone(), &velod, open(0)).await;
-    let mut nodes = vec![Node { dir, velod, services, serving, setup: first }];
+    let mut nodes = vec![Node::<L>::start(dir, velod, first, open(0)).await];
     for n in 1..count {
         let dir = tempfile::tempdir().expect("a directory");
         let token =
@@ -170,8 +205,7 @@ pub async fn cluster_with_setup<'a, L: TestLayer>(
         let velod = Fake::new(Identity::load(dir.path()).expect("an identity").node, &net);
         let mut setup = setup(&dir, &format!("n{n}"), 7000 + n);
         setup.profile.seeds = joined.members;
-        let (services, serving) = start_services(setup.clone(), &velod, open(n)).await;
-        nodes.push(Node { dir, velod, services, serving, setup });
+        nodes.push(Node::start(dir, velod, setup, open(n)).await);
     }
     for _ in 0..2 {
         for node in &nodes[1..] {

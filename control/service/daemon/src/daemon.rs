@@ -14,17 +14,16 @@ use anyhow::Context as _;
 use sd_notify::NotifyState;
 use tokio::net::{TcpListener, UdpSocket};
 use tokio::signal::unix::{SignalKind, signal};
-use tokio::sync::{mpsc, watch};
+use tokio::sync::{oneshot, watch};
 use velo_api::ControlJson;
 use velo_authority::identity::Identity;
 use velo_config::{Config, Paths, Reload, run_file};
 use velo_core::cluster::Profile;
 use velo_core::cluster::address::{self, AddressResolver};
 use velo_core::cluster::finder::DuplicateProber;
-use velo_core::cluster::gossip::Gossip;
+use velo_core::loops::Selection;
 use velo_core::names::RESIGN_TIMEOUT;
-use velo_core::peer_requests::serve_loop;
-use velo_core::sync::rejoin::rejoin_loop;
+use velo_core::start::{GossipPort, start_node};
 use velo_core::transfers::cache::Cache;
 use velo_core::transfers::origin::Origin;
 use velo_core::velod::{Socket, Velod, VelodError};
@@ -32,7 +31,10 @@ use velo_core::{Core, Setup};
 use velo_http_server::HostNames;
 use velo_object::NodeId;
 use velo_origin_client::ObjectStores;
-use velo_peers::membership::GossipOptions;
+use velo_runtime::clock::SystemClock;
+use velo_runtime::health::Health;
+use velo_runtime::supervisor::Supervisor;
+use velo_runtime::{spawn_critical, spawn_loop};
 use velo_socket::Member;
 use velo_socket::join::SEEDS_FILE;
 
@@ -44,16 +46,16 @@ use crate::services::Services;
 const VELOD_LOG_DELAY: Duration = Duration::from_secs(3);
 /// File in `run/` with the error that ended velo-control, for `velo status`.
 const ERROR_FILE: &str = "control.error";
+/// File in `run/` with the name of the task whose failure ended velo-control. The next process reports it.
+const FAILED_TASK_FILE: &str = "control.failed-task";
 /// Time that open requests get to finish after a stop signal.
 const SHUTDOWN_GRACE: Duration = Duration::from_secs(2);
-/// Capacity of the queue for gossip messages about popular content.
-const HINT_QUEUE_CAPACITY: usize = 1024;
 
 /// Runs velo-control until SIGTERM or SIGINT. Before it reports readiness, `on_start` gets the function that applies a
 /// changed configuration.
 ///
 /// # Errors
-/// The node has no identity, a port is in use, or the configuration is invalid.
+/// The node has no identity, a port is in use, the configuration is invalid, or a task has failed and cannot restart.
 pub fn run(config: Config, on_start: impl FnOnce(Reload)) -> anyhow::Result<()> {
     velo_config::logging::start("velo-control", &config.log).map_err(anyhow::Error::msg)?;
     let workers = velo_runtime::host::runtime_workers();
@@ -65,7 +67,9 @@ pub fn run(config: Config, on_start: impl FnOnce(Reload)) -> anyhow::Result<()> 
         .enable_all()
         .build()?;
     let error_file = config.paths().run_dir().join(ERROR_FILE);
-    let result = runtime.block_on(serve_until_signal(config, on_start));
+    let supervisor = Supervisor::new(Arc::new(SystemClock));
+    let serving = Box::pin(serve_until_signal(config, &supervisor, on_start));
+    let result = runtime.block_on(supervisor.scope().enter(serving));
     runtime.shutdown_timeout(Duration::from_secs(1));
     let _ = match &result {
         Ok(()) => std::fs::remove_file(error_file),
@@ -74,19 +78,30 @@ pub fn run(config: Config, on_start: impl FnOnce(Reload)) -> anyhow::Result<()> 
     result
 }
 
-async fn serve_until_signal(config: Config, on_start: impl FnOnce(Reload)) -> anyhow::Result<()> {
+async fn serve_until_signal(
+    config: Config,
+    supervisor: &Supervisor,
+    on_start: impl FnOnce(Reload),
+) -> anyhow::Result<()> {
     let (mut terminate, mut interrupt) = (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
     let (stop, stopped) = watch::channel(false);
-    tokio::spawn(async move {
+    spawn_critical("signals", async move {
         tokio::select! {
             _ = terminate.recv() => {}
             _ = interrupt.recv() => {}
         }
         let _ = stop.send(true);
     });
+    let paths = config.paths();
     let mut stopping = stopped.clone();
     tokio::select! {
-        result = serve(config, stopped, on_start) => result,
+        result = serve(config, supervisor, stopped, on_start) => result,
+        // No departure is announced, because `velo up` or systemd starts the next process at once.
+        failure = supervisor.fatal_failure() => {
+            let _ = run_file::withdraw(&paths.control_ready());
+            let _ = std::fs::write(paths.run_dir().join(FAILED_TASK_FILE), failure.name);
+            Err(failure.into())
+        }
         // Startup does not watch the stop signal at every step.
         () = async { let _ = stopping.wait_for(|&stop| stop).await; tokio::time::sleep(RESIGN_TIMEOUT + SHUTDOWN_GRACE * 5).await } => Ok(()),
     }
@@ -94,6 +109,7 @@ async fn serve_until_signal(config: Config, on_start: impl FnOnce(Reload)) -> an
 
 async fn serve(
     config: Config,
+    supervisor: &Supervisor,
     stopped: watch::Receiver<bool>,
     on_start: impl FnOnce(Reload),
 ) -> anyhow::Result<()> {
@@ -171,64 +187,15 @@ async fn serve(
         DuplicateProber::new(services.cluster.identity.load_full(), services.cluster.profile.gossip, started);
     let duplicate_prober = Arc::new(duplicate_prober.map_err(random_error)?);
     services.cluster.check_for_older_duplicate(Arc::clone(&duplicate_prober)).await?;
-    services.cluster.publish_own_record(false, true).await;
+    report_earlier_failure(&paths, &services.health);
 
-    let options = GossipOptions {
-        node: services.node,
-        cluster: services.cluster.id,
-        generation: services.cluster.started_ms,
-        advertised: services.cluster.profile.gossip,
-        keyring: Arc::clone(&services.cluster.keyring),
-    };
-    let (gossip, events) =
-        Gossip::start(gossip_socket, options, services.cluster.peers(), Some(duplicate_prober))
-            .map_err(random_error)?;
-    let revoked = services.cluster.revocations().nodes();
-    gossip.block(revoked).await;
-    let member_ids = services.cluster.roster().iter().map(|entry| entry.member.node()).collect();
-    gossip.mark_verified(member_ids);
-    let _ = services.cluster.gossip.set(gossip.clone());
-    // The preferred network must be known before the first dial, because sessions stay on theirs.
-    services.cluster.refresh_addresses().await;
-    let (hint_sender, hint_receiver) = mpsc::channel(HINT_QUEUE_CAPACITY);
-    tokio::spawn(Arc::clone(&services.cluster).gossip_loop(events, hint_sender));
-    tokio::spawn(Arc::clone(&services.directory).gossiped_holdings_loop(hint_receiver));
-    let changes_guard = services.names.pause_changes().await;
-    let (ready_sender, peer_service_ready) = tokio::sync::oneshot::channel();
-    tokio::spawn(serve_loop(Arc::clone(&services) as _, ready_sender));
-    tokio::spawn(Arc::clone(&services.cluster).push_members_loop());
-    let uploads_task = Arc::clone(&services.uploads).background_task();
-    let (sync, names) = (Arc::clone(&services.sync), Arc::clone(&services.names));
-    let access = Arc::clone(&services.access);
-    access.tokens.suspend();
-    tokio::spawn(async move {
-        // Sync before accepting changes. Otherwise a node that was restored from a backup would reuse version
-        // numbers of its names, and the existing records would override its changes.
-        sync.catch_up_after_start().await;
-        tokio::spawn(uploads_task);
-        tokio::spawn(names.maintenance_loop(changes_guard));
-        tokio::join!(access.tokens.catch_up(), access.authors.flush_loop(), sync.sync_loop());
-    });
-    tokio::spawn(Arc::clone(&services.admission).renewal_loop());
-    tokio::spawn(Arc::clone(&services.admission).authority_maintenance_loop());
-    tokio::spawn(Arc::clone(&services.cluster).refresh_record_loop());
-    tokio::spawn(Arc::clone(&services.cluster).refresh_addresses_loop());
-    tokio::spawn(Arc::clone(&services.directory).directory_loop());
-    tokio::spawn(Arc::clone(&services.replication).replication_loop());
-    tokio::spawn(Arc::clone(&services.rollouts).rollout_loop());
-    tokio::spawn(Arc::clone(&services.retention).retention_loop());
-    tokio::spawn(Arc::clone(&services.replication).refill_loop());
-    tokio::spawn(Arc::clone(&services.replication).publish_loop());
-    tokio::spawn(Arc::clone(&services.repositories).repositories_loop());
-    tokio::spawn(Arc::clone(&services.transfers).check_origin());
-    tokio::spawn(Arc::clone(&services.imports.limit_share).limit_loop());
-    tokio::spawn(Arc::clone(&services).expiry_loop());
-    tokio::spawn(Arc::clone(&services.builds).maintenance_loop());
-    tokio::spawn(trim_memory_loop());
-    if let Some(cache) = &services.transfers.cache {
-        tokio::spawn(Arc::clone(cache).check_loop());
+    // Other nodes may connect as soon as readiness is reported, so peer requests must be served first.
+    let gossip = GossipPort { socket: gossip_socket, duplicates: duplicate_prober };
+    tokio::select! {
+        result = start_node(Arc::clone(&services) as _, supervisor, Some(gossip), Selection::All) => result?,
+        _ = stop.wait_for(|&stop| stop) => return Ok(()),
     }
-    tokio::spawn(Arc::clone(&services.live).live_loop());
+    spawn_loop("heap_trim", &(), |()| trim_memory_loop());
 
     let EndpointAddresses { hub, oci, s3, git, packages, builds } =
         open_endpoints(&services, &config, tls.as_ref(), &stopped).await?;
@@ -239,23 +206,15 @@ async fn serve(
         tracing::warn!(%error, "cannot create run/api.sock; Git hooks use the TCP port of the API");
     }
     let mut stop_http = stopped.clone();
-    let api_server = tokio::spawn(velo_http_server::serve(
-        listener,
-        router,
-        tls,
-        velo_http_server::STALL_TIMEOUT,
-        async move {
+    let (api_closed, api_server) = oneshot::channel();
+    spawn_critical("http.listen", async move {
+        let stop = async move {
             let _ = stop_http.wait_for(|&stop| stop).await;
-        },
-    ));
+        };
+        velo_http_server::serve(listener, router, tls, velo_http_server::STALL_TIMEOUT, stop).await;
+        let _ = api_closed.send(());
+    });
 
-    // Other nodes may connect as soon as readiness is reported, so peer requests must be served first.
-    let mut stop = stopped.clone();
-    tokio::select! {
-        _ = peer_service_ready => {}
-        _ = stop.wait_for(|&stop| stop) => return Ok(()),
-    }
-    tokio::spawn(rejoin_loop(Arc::clone(&services.sync)));
     let ready = ControlJson {
         pid: std::process::id(),
         http: http_address,
@@ -292,12 +251,26 @@ async fn serve(
     let announce_departure = async {
         services.cluster.publish_own_record(true, true).await;
         services.directory.save_timestamp().await;
-        gossip.leave().await;
+        if let Some(gossip) = services.cluster.gossip.get() {
+            gossip.leave().await;
+        }
     };
     let _ = tokio::time::timeout(SHUTDOWN_GRACE, announce_departure).await;
     // Event streams and long downloads must not delay the exit.
     let _ = tokio::time::timeout(SHUTDOWN_GRACE, api_server).await;
     Ok(())
+}
+
+/// Counts the failure that ended the previous process, whose metrics and problem reports ended with it.
+fn report_earlier_failure(paths: &Paths, health: &Health) {
+    let path = paths.run_dir().join(FAILED_TASK_FILE);
+    // A full disk leaves the file empty.
+    if let Ok(name) = std::fs::read_to_string(&path)
+        && !name.is_empty()
+    {
+        health.record_failure(&name);
+    }
+    let _ = std::fs::remove_file(path);
 }
 
 /// Locks the data directory against other velo-control processes until the returned file is closed.

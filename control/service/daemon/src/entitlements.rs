@@ -261,7 +261,7 @@ impl Entitlements {
             return None;
         }
         let table = self.content.load_table(tree).await.ok()?;
-        let list = tokio::task::spawn_blocking(move || {
+        let list = velo_runtime::spawn_blocking(move || {
             let files = table.tree().iter().filter(|entry| entry.has_content()).map(|entry| entry.blob);
             let mut files = Vec::from_iter(files.chain(table.tree().packs().map(|pack| pack.blob)));
             files.sort_unstable();

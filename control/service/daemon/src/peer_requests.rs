@@ -1,16 +1,29 @@
-//! Dispatches the requests of other nodes to the services of the top layer.
+//! Dispatches the requests of other nodes to the services of the top layer, and starts their loops.
+
+use std::sync::Arc;
 
 use async_trait::async_trait;
+use velo_core::loops::Loops;
 use velo_core::{Core, Layer};
 use velo_object::{Failure, NodeId};
 use velo_peers::messages::{PeerRequest, PeerResponse};
 
+use crate::observe::live::Live;
 use crate::services::Services;
 
 #[async_trait]
 impl Layer for Services {
     fn core(&self) -> &Core {
         &self.upstream
+    }
+
+    fn start_loops(self: Arc<Self>, loops: &Loops) {
+        self.upstream.start_own_loops(loops);
+        self.repositories.start_loops(loops);
+        self.uploads.start_loops(loops);
+        self.builds.start_loops(loops);
+        loops.start("expiry", &self, Self::expiry_loop);
+        loops.start("live", &self.live, Live::live_loop);
     }
 
     async fn handle(&self, node: NodeId, request: PeerRequest) -> Result<PeerResponse, Failure> {

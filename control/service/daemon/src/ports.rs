@@ -59,7 +59,7 @@ pub(crate) async fn open_endpoints(
     tls: Option<&Arc<Tls>>,
     stop: &watch::Receiver<bool>,
 ) -> anyhow::Result<EndpointAddresses> {
-    let open = async |setting: &str,
+    let open = async |setting: &'static str,
                       listen: Option<SocketAddr>,
                       tls: Option<&Arc<Tls>>,
                       stall_timeout: Duration,
@@ -69,9 +69,12 @@ pub(crate) async fn open_endpoints(
         let listener = listener.with_context(|| format!("{setting}: cannot listen on {listen}"))?;
         let (address, mut stop) = (listener.local_addr()?, stop.clone());
         let router = router(Arc::clone(services), HostNames::new(config));
-        tokio::spawn(serve(listener, router, tls.cloned(), stall_timeout, async move {
-            let _ = stop.wait_for(|&stop| stop).await;
-        }));
+        velo_runtime::spawn_critical(
+            setting,
+            serve(listener, router, tls.cloned(), stall_timeout, async move {
+                let _ = stop.wait_for(|&stop| stop).await;
+            }),
+        );
         Ok(Some(address))
     };
     let s3_router = |services, names| s3_router(services, config.s3.clone(), names);
@@ -88,7 +91,7 @@ pub(crate) async fn open_endpoints(
     let routes = builds::router(Arc::clone(&services.builds));
     let builds_router = |_, names| protect(routes.clone(), services, names, "builds", builds::error_response);
     let builds = open("builds.listen", config.builds.listen, tls, STALL_TIMEOUT, &builds_router).await?;
-    open("`http.metrics`", config.http.metrics, None, STALL_TIMEOUT, &http::metrics_router).await?;
+    open("http.metrics", config.http.metrics, None, STALL_TIMEOUT, &http::metrics_router).await?;
 
     let scheme = if tls.is_some() { "https" } else { "http" };
     if let Some(address) = hub {

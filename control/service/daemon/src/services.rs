@@ -68,6 +68,7 @@ impl Services {
         problem_reporters.push(Arc::clone(rollouts) as _);
         problem_reporters.push(Arc::clone(retention) as _);
         problem_reporters.push(Arc::clone(&upstream.access.audit) as _);
+        problem_reporters.push(Arc::clone(&upstream.health) as _);
         let live = Arc::new(Live::new(
             Arc::clone(cluster),
             names.table(),

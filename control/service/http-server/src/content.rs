@@ -124,7 +124,7 @@ pub fn chunks(
             {
                 return Ok(Some((placeholder, chunk_end)));
             }
-            let read = tokio::task::spawn_blocking(move || {
+            let read = velo_runtime::spawn_blocking(move || {
                 let mut chunk = vec![0; usize::try_from(chunk_end - position).unwrap_or(0)];
                 file.read_exact_at(&mut chunk, offset + position).map(|()| Bytes::from(chunk))
             });
@@ -178,7 +178,7 @@ impl ContentReader {
         }
         open_blob.wait_for_range(range).await?;
         let size_bytes = usize::try_from(entry.size_bytes).unwrap_or(0);
-        let read = tokio::task::spawn_blocking(move || {
+        let read = velo_runtime::spawn_blocking(move || {
             let mut content = vec![0; size_bytes];
             let (file, offset) = open_blob.position();
             file.read_exact_at(&mut content, offset + position).map(|()| content)

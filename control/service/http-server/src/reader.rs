@@ -100,7 +100,7 @@ impl JobGuard {
         let (sender, receiver) = oneshot::channel();
         let (velod, transfers) = (blob.velod.clone(), Arc::clone(&blob.transfers));
         let roots = [(blob.root, size)].into_iter().chain(blob.tree.map(|tree| (tree, None))).collect();
-        tokio::spawn(async move {
+        velo_runtime::spawn(async move {
             let job = transfers.pull_sized(roots, true, Priority::Interactive).await;
             // If the caller is gone, the guard is dropped here and cancels the job.
             let _ = sender.send(job.map(|job| Self { velod, transfers, job, opened: false }));
@@ -111,10 +111,12 @@ impl JobGuard {
 
 impl Drop for JobGuard {
     fn drop(&mut self) {
-        let Ok(runtime) = tokio::runtime::Handle::try_current() else { return };
+        if tokio::runtime::Handle::try_current().is_err() {
+            return;
+        }
         let (velod, transfers) = (self.velod.clone(), Arc::clone(&self.transfers));
         let (job, opened) = (self.job, self.opened);
-        runtime.spawn(async move {
+        velo_runtime::spawn(async move {
             let keep_running =
                 opened && transfers.job(job).await.is_ok_and(|status| status.state != JobState::Waiting);
             if !keep_running {

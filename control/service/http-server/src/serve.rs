@@ -8,6 +8,7 @@ use std::time::Duration;
 use axum::Router;
 use axum::body::Body;
 use axum::http::{HeaderValue, Request, StatusCode};
+use axum::middleware::{Next, from_fn};
 use hyper::body::Incoming;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
@@ -17,6 +18,7 @@ use tokio::net::{TcpListener, TcpStream, UnixListener};
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 use tower::Service as _;
+use velo_runtime::scope::Scope;
 use velo_socket::set_tcp_options;
 
 use super::peer::{ConnectionAddresses, UnixPeer};
@@ -60,7 +62,7 @@ pub async fn serve(
             set_tcp_options(&stream);
             let connection =
                 serve_connection(stream, router.clone(), tls.clone(), stall_timeout, connections.watcher());
-            tokio::spawn(async move {
+            velo_runtime::spawn(async move {
                 // Clients may disconnect at any time.
                 let _ = connection.await;
                 drop(permit);
@@ -126,9 +128,13 @@ pub fn serve_unix(path: &Path, router: Router) -> std::io::Result<()> {
     let _ = std::fs::remove_file(path);
     let listener = UnixListener::bind(path)?;
     std::fs::set_permissions(path, PermissionsExt::from_mode(0o660))?;
-    tokio::spawn(
-        axum::serve(listener, router.into_make_service_with_connect_info::<UnixPeer>()).into_future(),
-    );
+    velo_runtime::spawn_critical("api.sock", async move {
+        // axum starts the tasks of the connections itself.
+        let scope = Scope::current();
+        let enter = move |request: Request<Body>, next: Next| scope.clone().enter(next.run(request));
+        let service = router.layer(from_fn(enter)).into_make_service_with_connect_info::<UnixPeer>();
+        axum::serve(listener, service).await.expect("axum retries after errors");
+    });
     Ok(())
 }
 

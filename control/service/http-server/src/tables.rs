@@ -83,7 +83,7 @@ impl TableCache {
             return Ok(table);
         }
         let bytes = read.await?;
-        let checked = tokio::task::spawn_blocking(move || verify_and_parse(id, bytes)).await;
+        let checked = velo_runtime::spawn_blocking(move || verify_and_parse(id, bytes)).await;
         let table =
             checked.map_err(|error| ApiError::new(StatusCode::INTERNAL_SERVER_ERROR, "io", error))??;
         self.insert(id.blob, Arc::clone(&table));
@@ -101,7 +101,7 @@ impl TableCache {
         let mut state = self.state.lock();
         // The expiry task ends when the cache is empty.
         if state.tables.is_empty() {
-            tokio::spawn(expire(Arc::downgrade(&self.state)));
+            velo_runtime::spawn(expire(Arc::downgrade(&self.state)));
         }
         state.bytes += entry_bytes(&table);
         if let Some((replaced, _)) = state.tables.put(id, (table, Instant::now())) {

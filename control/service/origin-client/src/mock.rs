@@ -48,7 +48,7 @@ pub async fn serve(respond: impl Fn(MockRequest) -> Response + Clone + Send + Sy
     };
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("a free port");
     let url = format!("http://{}", listener.local_addr().expect("a local address"));
-    tokio::spawn(async move { axum::serve(listener, Router::new().fallback(handler)).await });
+    velo_runtime::spawn(async move { axum::serve(listener, Router::new().fallback(handler)).await });
     url
 }
 

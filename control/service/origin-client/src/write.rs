@@ -54,7 +54,7 @@ impl UploadBody {
                 if offset == size_bytes {
                     return Ok(None);
                 }
-                let read = tokio::task::spawn_blocking(move || {
+                let read = velo_runtime::spawn_blocking(move || {
                     let mut chunk = vec![0; (size_bytes - offset).min(CHUNK_BYTES) as usize];
                     file.read_exact_at(&mut chunk, offset).map(|()| Bytes::from(chunk))
                 });

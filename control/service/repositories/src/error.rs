@@ -183,6 +183,6 @@ impl From<RepositoryError> for ApiError {
 pub(super) async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, GitError> + Send + 'static,
 ) -> Result<T, RepositoryError> {
-    let result = tokio::task::spawn_blocking(work).await;
+    let result = velo_runtime::spawn_blocking(work).await;
     result.map_err(|error| RepositoryError::Refused(error.to_string()))?.map_err(RepositoryError::from)
 }

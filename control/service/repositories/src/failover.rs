@@ -12,6 +12,7 @@ use velo_core::cluster::Cluster;
 use velo_object::NodeId;
 use velo_object::plural;
 use velo_peers::membership::Liveness;
+use velo_runtime::task::catch_panic;
 
 use super::error::RepositoryError;
 use super::heads::Head;
@@ -62,9 +63,9 @@ impl Failover {
         state.primary_down_since = Some(Instant::now());
         drop(state);
         let (this, repository) = (Arc::clone(self), Arc::clone(repository));
-        tokio::spawn(async move {
+        velo_runtime::spawn(async move {
             let _permit = this.permits.acquire().await;
-            if let Err(error) = this.fail_over(&repository, head.primary).await {
+            if let Ok(Err(error)) = catch_panic(Box::pin(this.fail_over(&repository, head.primary))).await {
                 tracing::warn!(repository = %repository.name, %error, "the primary is down, and this node does not take over");
             }
             repository.state.lock().taking_over = false;

@@ -86,7 +86,7 @@ impl Integrity {
             let damage = String::from_utf8_lossy(&damage).into_owned();
             repository.set_integrity(Some(&damage));
             if damage.is_empty() {
-                tokio::spawn(Arc::clone(self).check_in_background(repository));
+                velo_runtime::spawn(Arc::clone(self).check_in_background(repository));
             }
         }
         Ok(())

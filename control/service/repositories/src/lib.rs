@@ -69,6 +69,7 @@ use std::time::Duration;
 
 use velo_api::Severity;
 use velo_core::cluster::Cluster;
+use velo_core::loops::Loops;
 use velo_core::names::WriteNames;
 use velo_core::transfers::Jobs;
 use velo_git::{Acknowledgement, CONFLICTS, LfsFile, LfsOid, ObjectIndex, Oid, RefChange, RepositoryName};
@@ -281,9 +282,9 @@ impl Repositories {
     }
 
     /// Synchronises the repositories for as long as the node runs.
-    pub async fn repositories_loop(self: Arc<Self>) {
-        tokio::spawn(mirror::poll(Arc::clone(&self.mirrors)));
-        Arc::clone(&self.scheduler).run().await;
+    pub fn start_loops(&self, loops: &Loops) {
+        mirror::start_polling(&self.mirrors, loops);
+        loops.start_critical("repositories", Arc::clone(&self.scheduler).start());
     }
 
     /// Returns the path of a repository on this node: a directory, or a symbolic link to one.

@@ -203,7 +203,7 @@ impl LogStore {
             if progress.time_without_progress() > SEARCH_DELAY && !searching {
                 searching = true;
                 let this = Arc::clone(self);
-                tokio::spawn(async move { this.transfers.adopt_job(job).await });
+                velo_runtime::spawn(async move { this.transfers.adopt_job(job).await });
             }
             if progress.time_without_progress() > IDLE_TIMEOUT {
                 progress.cancel().await;

@@ -39,7 +39,7 @@ impl Cleanup {
         let removed = self.registry.take_removed(|name| self.heads.removed_by(name));
         for (writer, repository) in removed {
             let (this, no_additions) = (Arc::clone(self), Arc::clone(&no_additions));
-            tokio::spawn(async move {
+            velo_runtime::spawn(async move {
                 let _no_additions = no_additions;
                 if let Err(error) = this.clean_up(writer, &repository).await {
                     tracing::warn!(repository = %repository.name, %error, "cannot clean up a removed repository");

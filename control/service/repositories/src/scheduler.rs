@@ -8,6 +8,8 @@ use velo_core::cluster::Cluster;
 use velo_git::{Fingerprint, Git, ObjectIndex, RefLocks};
 use velo_object::NodeId;
 use velo_pacing::Backoff;
+use velo_runtime::spawn_loop;
+use velo_runtime::task::catch_panic;
 
 use super::error::{RepositoryError, blocking};
 use super::failover::Failover;
@@ -51,7 +53,7 @@ async fn watch_idle(registry: Arc<Registry>) {
                 }
             }
         };
-        let _ = tokio::task::spawn_blocking(check).await;
+        let _ = velo_runtime::spawn_blocking(check).await;
     }
 }
 
@@ -93,8 +95,8 @@ impl Scheduler {
         self.integrity.load(&self.registry).await
     }
 
-    /// Synchronises the repositories for as long as the node runs.
-    pub(super) async fn run(self: Arc<Self>) {
+    /// Loads the repositories, and starts the loops. A second call would remove the files of running work.
+    pub(super) async fn start(self: Arc<Self>) {
         while let Err(error) = self.load().await {
             tracing::debug!(%error, "cannot load the local repositories; retrying");
             tokio::time::sleep(POLL_INTERVAL).await;
@@ -104,14 +106,17 @@ impl Scheduler {
             tracing::warn!(%error, "cannot create the directory for repositories");
         }
         if self.heads.etcd().is_some() {
-            let this = Arc::clone(&self);
-            tokio::spawn(async move {
+            spawn_loop("etcd_lease", &self, |this| async move {
                 if let Some(etcd) = this.heads.etcd() {
                     etcd.keep_alive(this.node).await;
                 }
             });
         }
-        tokio::spawn(watch_idle(Arc::clone(&self.registry)));
+        spawn_loop("idle_repositories", &self.registry, watch_idle);
+        spawn_loop("repositories", &self, Self::schedule_loop);
+    }
+
+    async fn schedule_loop(self: Arc<Self>) {
         loop {
             self.status.track_absent_members();
             for (name, head) in self.heads.all() {
@@ -119,7 +124,7 @@ impl Scheduler {
                 self.failover.monitor_primary(&repository, head);
                 if self.claim_if_due(&repository, head) {
                     let this = Arc::clone(&self);
-                    tokio::spawn(async move { this.synchronise(repository, head).await });
+                    velo_runtime::spawn(async move { this.synchronise(repository, head).await });
                 }
             }
             self.cleanup.clean_up_removed();
@@ -152,20 +157,30 @@ impl Scheduler {
         due
     }
 
-    async fn synchronise(self: Arc<Self>, repository: Arc<LocalRepository>, head: Head) {
-        let scan = is_scan_due(&repository.state.lock(), head);
+    async fn sync_once(
+        &self,
+        repository: &Arc<LocalRepository>,
+        head: Head,
+        scan: bool,
+    ) -> Result<(), RepositoryError> {
         if scan {
             // The fingerprint precedes the scan, so that no change falls between them.
-            let (has_hooks, git) = (self.hooks.refresh(&repository).await, repository.git.clone());
+            let (has_hooks, git) = (self.hooks.refresh(repository).await, repository.git.clone());
             let fingerprint = blocking(move || Ok(Fingerprint::capture(git.dir()))).await.ok().flatten();
             repository.state.lock().idle =
                 fingerprint.filter(|_| has_hooks).map(|files| (head, Arc::new(files)));
         }
-        let result = if head.primary == self.node {
-            self.sync_primary(&repository, scan).await
+        if head.primary == self.node {
+            self.sync_primary(repository, scan).await
         } else {
-            self.sync_replica(&repository, scan).await
-        };
+            self.sync_replica(repository, scan).await
+        }
+    }
+
+    async fn synchronise(self: Arc<Self>, repository: Arc<LocalRepository>, head: Head) {
+        let scan = is_scan_due(&repository.state.lock(), head);
+        let result = catch_panic(Box::pin(self.sync_once(&repository, head, scan))).await;
+        let result = result.unwrap_or_else(|failure| Err(RepositoryError::Refused(failure.to_string())));
         // If the primary has changed meanwhile, the full scan must be repeated.
         let same_primary = self.heads.get(&repository.name).is_ok_and(|now| now.primary == head.primary);
         let mut state = repository.state.lock();
@@ -213,7 +228,7 @@ impl Scheduler {
             }
             // The replica of a mirror does not fall behind when it is cut off: it takes over.
             if !repository.name.is_mirror() {
-                tokio::spawn(Arc::clone(&self.status).confirm_replicas(repository.name.clone()));
+                velo_runtime::spawn(Arc::clone(&self.status).confirm_replicas(repository.name.clone()));
             }
             self.cleanup.release_former_logs(repository).await?;
             let git = repository.git.clone();
@@ -253,7 +268,7 @@ impl Scheduler {
             return Ok(());
         }
         if is_new {
-            tokio::spawn(Arc::clone(&self.integrity).check_in_background(Arc::clone(repository)));
+            velo_runtime::spawn(Arc::clone(&self.integrity).check_in_background(Arc::clone(repository)));
         }
         if (scan || has_conflicts) && !repository.name.is_mirror() {
             self.offers.offer_conflicts(repository).await?;

@@ -33,7 +33,7 @@ impl<K: Clone + Eq + Hash + Send + 'static, T: Clone + Send + Sync + 'static> Po
         let start = || {
             let ((sender, receiver), tasks, key) = (watch::channel(None), Arc::clone(&self.0), key.clone());
             let own = receiver.clone();
-            tokio::spawn(async move {
+            crate::task::spawn(async move {
                 sender.send_replace(Some(work.await));
                 tokio::time::sleep(RESULT_LIFETIME).await;
                 Self::forget(&tasks, &key, &own);

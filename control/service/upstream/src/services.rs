@@ -4,6 +4,7 @@ use std::ops::Deref;
 use std::sync::Arc;
 
 use async_trait::async_trait;
+use velo_core::loops::Loops;
 use velo_core::{Core, Layer, Setup};
 use velo_http_server::ContentReader;
 use velo_object::{Failure, NodeId};
@@ -59,6 +60,11 @@ impl UpstreamServices {
         );
         Self { core, imports, mirror, images, warming }
     }
+
+    /// Starts the loops of this layer.
+    pub fn start_own_loops(&self, loops: &Loops) {
+        loops.start("origin_limit", &self.imports.limit_share, |share| share.limit_loop());
+    }
 }
 
 impl Deref for UpstreamServices {
@@ -73,6 +79,10 @@ impl Deref for UpstreamServices {
 impl Layer for UpstreamServices {
     fn core(&self) -> &Core {
         &self.core
+    }
+
+    fn start_loops(self: Arc<Self>, loops: &Loops) {
+        self.start_own_loops(loops);
     }
 
     async fn handle(&self, node: NodeId, request: PeerRequest) -> Result<PeerResponse, Failure> {

@@ -201,7 +201,7 @@ impl Authors {
     }
 
     /// Calls [`Self::flush`] after each change. Never returns.
-    pub async fn flush_loop(&self) {
+    pub(crate) async fn flush_loop(&self) {
         loop {
             self.changed.notified().await;
             self.flush().await;

@@ -224,7 +224,7 @@ impl Admission {
             }
         }
         let this = Arc::clone(self);
-        let joined = tokio::task::spawn_blocking(move || this.admit(&request)).await;
+        let joined = velo_runtime::spawn_blocking(move || this.admit(&request)).await;
         let joined = joined.map_err(Failure::other)?;
         let (kind, result, detail) = match &joined {
             Ok((node, _)) => (Kind::Change, "ok", format!("node {node}")),
@@ -290,7 +290,7 @@ impl Admission {
 
     /// Renews this node's certificate after two thirds of its lifetime, or if it is not valid yet. Never
     /// returns.
-    pub async fn renewal_loop(self: Arc<Self>) {
+    pub(crate) async fn renewal_loop(self: Arc<Self>) {
         loop {
             let identity = self.cluster.identity.load_full();
             self.cluster

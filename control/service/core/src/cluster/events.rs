@@ -17,7 +17,7 @@ pub(crate) type HotHoldings = (NodeId, Box<Announcement>);
 
 impl Cluster {
     /// Handles gossip events, and reconnects to lost members.
-    pub async fn gossip_loop(
+    pub(crate) async fn gossip_loop(
         self: Arc<Self>,
         mut events: mpsc::Receiver<GossipEvent>,
         holdings: mpsc::Sender<HotHoldings>,
@@ -32,7 +32,7 @@ impl Cluster {
                 },
                 _ = ticker.tick() => {
                     if self.duplicates.has_foreign_record() {
-                        tokio::spawn(Arc::clone(&self).investigate_foreign_record());
+                        velo_runtime::spawn(Arc::clone(&self).investigate_foreign_record());
                     }
                     let lost = reconnector.tick(&self.roster(), self.node);
                     if !lost.is_empty() && let Some(gossip) = self.gossip.get() {
@@ -73,7 +73,7 @@ impl Cluster {
             }
             GossipEvent::Duplicate(duplicate) => {
                 let this = Arc::clone(self);
-                tokio::spawn(async move { this.duplicates.handle_probe(duplicate).await });
+                velo_runtime::spawn(async move { this.duplicates.handle_probe(duplicate).await });
             }
             GossipEvent::UnknownEpoch => self.sync_wanted.notify_one(),
             GossipEvent::RevokedSerial(serial) => {

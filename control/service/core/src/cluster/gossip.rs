@@ -58,7 +58,7 @@ impl Gossip {
         let (events, event_receiver) = mpsc::channel(QUEUE_CAPACITY);
         let tunnel = Tunnel::new(peers, &options);
         let task = Task { machine: Machine::new(options, seed), socket, tunnel, events, duplicates };
-        tokio::spawn(task.run(command_receiver));
+        velo_runtime::spawn_critical("gossip", task.run(command_receiver));
         Ok((Self { commands }, event_receiver))
     }
 

@@ -79,7 +79,7 @@ impl Admission {
     }
 
     /// Merges diverged revocation lists, and rotates the gossip key monthly. Never returns.
-    pub async fn authority_maintenance_loop(self: Arc<Self>) {
+    pub(crate) async fn authority_maintenance_loop(self: Arc<Self>) {
         let mut epoch_since = (None, Instant::now());
         loop {
             tokio::select! {

@@ -29,7 +29,7 @@ impl Cluster {
     }
 
     /// Keeps the advertised addresses up to date.
-    pub async fn refresh_addresses_loop(self: Arc<Self>) {
+    pub(crate) async fn refresh_addresses_loop(self: Arc<Self>) {
         loop {
             tokio::time::sleep(ADDRESS_CHECK_INTERVAL).await;
             self.refresh_addresses().await;
@@ -37,7 +37,7 @@ impl Cluster {
     }
 
     /// Keeps this node's record up to date.
-    pub async fn refresh_record_loop(self: Arc<Self>) {
+    pub(crate) async fn refresh_record_loop(self: Arc<Self>) {
         loop {
             let _ = tokio::time::timeout(RECORD_CHECK_INTERVAL, self.record_changed.notified()).await;
             self.publish_own_record(false, false).await;

@@ -466,7 +466,9 @@ impl Cluster {
     }
 
     /// Sends the member list to velod whenever it changes.
-    pub async fn push_members_loop(self: Arc<Self>) {
+    pub(crate) async fn push_members_loop(self: Arc<Self>) {
+        // A run that panicked may have taken the last notification.
+        self.members_changed.notify_one();
         loop {
             self.members_changed.notified().await;
             // Batch bursts of changes.

@@ -23,6 +23,7 @@ use velo_peers::membership::{
 };
 use velo_peers::messages::{self, PeerRequest};
 use velo_runtime::now_ms;
+use velo_runtime::task::scoped;
 use velo_socket::ErrorCode;
 
 use crate::peers::{CALL_TIMEOUT, Peers};
@@ -148,8 +149,9 @@ impl Tunnel {
         }
         while let Some((node, batch)) = self.outbox.poll_call() {
             let peers = self.peers.clone();
-            self.requests
-                .spawn(async move { Completion::Call { node, arrived: call(&peers, node, batch).await } });
+            self.requests.spawn(scoped(async move {
+                Completion::Call { node, arrived: call(&peers, node, batch).await }
+            }));
         }
         echoes
     }
@@ -221,12 +223,12 @@ impl Tunnel {
         if !self.is_listing_sessions && !self.needed_sessions().is_empty() {
             self.is_listing_sessions = true;
             let velod = self.peers.velod.clone();
-            self.requests.spawn(async move {
+            self.requests.spawn(scoped(async move {
                 let status = velod.status().await.ok();
                 Completion::Sessions(
                     status.map(|status| status.sessions.iter().map(|session| session.node).collect()),
                 )
-            });
+            }));
         }
     }
 

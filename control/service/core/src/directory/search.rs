@@ -69,7 +69,7 @@ impl DirectoryService {
             lacking: HashSet::new(),
             responses,
         };
-        tokio::spawn(search.run());
+        velo_runtime::spawn(search.run());
         receiver
     }
 

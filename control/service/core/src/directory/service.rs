@@ -99,8 +99,7 @@ impl DirectoryService {
     }
 
     /// Runs the timers and sends announcements. Never returns.
-    pub async fn directory_loop(self: Arc<Self>) {
-        tokio::spawn(Arc::clone(&self).holdings_loop());
+    pub(crate) async fn directory_loop(self: Arc<Self>) {
         loop {
             let due = {
                 let mut directory = self.index();
@@ -108,7 +107,7 @@ impl DirectoryService {
                 self.send_verdicts(&mut directory);
                 while let Some((node, announcement)) = directory.poll_transmit(Instant::now(), now_ms()) {
                     let signed = self.cluster.identity.load().signer.sign(&announcement);
-                    tokio::spawn(Arc::clone(&self).deliver(node, signed));
+                    velo_runtime::spawn(Arc::clone(&self).deliver(node, signed));
                 }
                 if let (Some(gossip), Some(hot)) =
                     (self.cluster.gossip.get(), directory.poll_hot(Instant::now(), now_ms()))
@@ -120,7 +119,7 @@ impl DirectoryService {
             // Wake up regularly to notice membership changes.
             let due = due.min(Instant::now() + POLL_INTERVAL).max(Instant::now() + Duration::from_millis(5));
             tokio::select! {
-                () = tokio::time::sleep_until(due.into()) => {}
+                () = tokio::time::sleep(due.saturating_duration_since(Instant::now())) => {}
                 () = self.wakeup.notified() => {}
             }
         }
@@ -179,7 +178,7 @@ impl DirectoryService {
     }
 
     /// Reports the local content to the state machine whenever it changes.
-    async fn holdings_loop(self: Arc<Self>) {
+    pub(crate) async fn holdings_loop(self: Arc<Self>) {
         let mut last_counters = None;
         loop {
             let start = Instant::now();
@@ -199,7 +198,7 @@ impl DirectoryService {
         let started = self.aliases.lock().clock();
         let (blobs, this) =
             (self.velod.list_with(|blob, stat| aliases::listed(blob, &stat)).await?, Arc::clone(self));
-        joined(tokio::task::spawn_blocking(move || {
+        joined(velo_runtime::spawn_blocking(move || {
             let mut aliases = this.aliases.lock();
             let keys = aliases.keys(blobs, started);
             let mut index = this.index();
@@ -258,7 +257,7 @@ impl DirectoryService {
         }
         for (indexer, keys) in by_indexer {
             let this = Arc::clone(self);
-            tokio::spawn(async move {
+            velo_runtime::spawn(async move {
                 // Best effort: index entries are only hints.
                 let _ =
                     this.peers.request(indexer, &PeerRequest::Invalidate { node, keys }, CALL_TIMEOUT).await;
@@ -267,7 +266,7 @@ impl DirectoryService {
     }
 
     /// Indexes gossiped announcements, and periodically saves the latest timestamp.
-    pub async fn gossiped_holdings_loop(self: Arc<Self>, mut holdings: mpsc::Receiver<HotHoldings>) {
+    pub(crate) async fn gossiped_holdings_loop(self: Arc<Self>, mut holdings: mpsc::Receiver<HotHoldings>) {
         let mut save_timer = tokio::time::interval(stamp::SAVE_INTERVAL);
         save_timer.tick().await;
         loop {

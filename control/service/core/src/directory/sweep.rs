@@ -151,7 +151,7 @@ impl Sweeper {
             }
             state.want(ids, since);
             if !std::mem::replace(&mut state.is_running, true) {
-                tokio::spawn(Arc::clone(self).run());
+                velo_runtime::spawn_critical("directory_sweep", Arc::clone(self).run());
             }
         }
         let _ = timeout(RESPONSE_TIME, finished).await;

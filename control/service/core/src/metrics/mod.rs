@@ -2,7 +2,9 @@
 
 mod dataplane;
 mod help;
+mod loops;
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use prometheus::{
@@ -10,6 +12,7 @@ use prometheus::{
     IntGaugeVec, Opts, Registry, TextEncoder,
 };
 use velo_peers::membership::PeerState;
+use velo_runtime::health::Health;
 use velo_socket::Status;
 
 /// A storage tier.
@@ -391,6 +394,9 @@ impl Metrics {
         // A family with labels is gathered only once it has a sample.
         let metrics = Self::new();
         metrics.set_identity("", "");
+        let health = Health::default();
+        health.register("");
+        metrics.export_health(Arc::new(health));
         metrics.set_members(std::iter::empty());
         metrics.record_lookup(Tier::L1, None, Duration::ZERO);
         let gathered = metrics.registry.gather().into_iter().chain(metrics.unlabelled.gather());
@@ -412,6 +418,11 @@ impl Metrics {
         let info = info.expect("a valid name");
         info.set(1);
         self.registry.register(Box::new(info)).expect("registered once");
+    }
+
+    /// Exports the failures of the node's loops. Call it once.
+    pub(crate) fn export_health(&self, health: Arc<Health>) {
+        self.registry.register(Box::new(loops::LoopFailures::new(health))).expect("registered once");
     }
 
     /// Records a lookup in a tier. `None` is a miss.

@@ -82,7 +82,7 @@ impl NodeHost {
         if message.learned.len() + message.proposals.len() <= MAX_INLINE_STATES {
             return message.check(&cluster, now_ms());
         }
-        let checked = tokio::task::spawn_blocking(move || message.check(&cluster, now_ms()));
+        let checked = velo_runtime::spawn_blocking(move || message.check(&cluster, now_ms()));
         checked.await.map_err(|error| error.to_string())?
     }
 }
@@ -173,7 +173,7 @@ impl Host for NodeHost {
         }
         let (peers, request) = (self.peers.clone(), PeerRequest::Paxos(Box::new(request.into_signed())));
         // Dropping a request would close its connection to velod.
-        let reply = tokio::spawn(async move { peers.request(node, &request, timeout).await });
+        let reply = velo_runtime::spawn(async move { peers.request(node, &request, timeout).await });
         match reply.await.map_err(|error| CallError::Failed(error.to_string()))? {
             Ok(PeerResponse::Paxos(response)) => self.check(*response).await.map_err(CallError::Failed),
             Ok(_) => Err(CallError::Failed(self.peers.unexpected(node).to_string())),

@@ -94,11 +94,15 @@ impl Names {
         Arc::clone(&self.change_gate).write_owned().await
     }
 
-    /// Ends the pause once this node can find the voters, and then maintains them. Never returns.
-    pub async fn maintenance_loop(self: Arc<Self>, pause: OwnedRwLockWriteGuard<()>) {
+    /// Ends the pause once this node can find the voters.
+    pub(crate) async fn resume_changes(&self, pause: OwnedRwLockWriteGuard<()>) {
         let mut knows_members = self.host.knows_members.subscribe();
         let _ = tokio::time::timeout(ROSTER_TIMEOUT, knows_members.wait_for(|known| *known)).await;
         drop(pause);
+    }
+
+    /// Maintains the voters. Never returns.
+    pub(crate) async fn maintenance_loop(self: Arc<Self>) {
         let mut maintenance = Maintenance::new(Arc::clone(&self.replica));
         loop {
             match maintenance.tick(|name| self.is_fenced(name)).await {

@@ -30,7 +30,7 @@ impl Names {
         let (voters, others): (Vec<NodeId>, Vec<NodeId>) =
             self.cluster.reachable_members().into_iter().partition(|node| voters.contains(node));
         let this = Arc::clone(self);
-        let broadcast = tokio::spawn(async move {
+        let broadcast = velo_runtime::spawn(async move {
             let message: Message<Request> = Message {
                 learned: vec![state.clone()],
                 voters: this.replica.voters(),
@@ -95,7 +95,7 @@ impl Names {
     pub async fn apply_refs(&self, from: NodeId, signed: Vec<Signed>) -> Vec<Result<bool, String>> {
         let (cluster, count) = (self.cluster.id, signed.len());
         // Verifying a thousand signatures would block the runtime for too long.
-        let checked = tokio::task::spawn_blocking(move || CheckedRef::check_all(signed, &cluster)).await;
+        let checked = velo_runtime::spawn_blocking(move || CheckedRef::check_all(signed, &cluster)).await;
         let checked = checked.unwrap_or_else(|error| vec![Err(error.to_string()); count]);
         let mut states = Vec::new();
         let admit = |record: Result<CheckedRef, String>| {

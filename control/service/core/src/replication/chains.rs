@@ -90,7 +90,7 @@ impl Replication {
 
     /// Republishes the deltas of pinned versions when their names are deleted. The member that deletes a name
     /// does not know which versions other members have pinned.
-    pub async fn publish_loop(self: Arc<Self>) {
+    pub(crate) async fn publish_loop(self: Arc<Self>) {
         let (mut last_digest, mut missing_before) = (None, HashMap::new());
         loop {
             tokio::time::sleep(PUBLISH_INTERVAL).await;

@@ -74,7 +74,7 @@ impl RetrySchedule {
 
 impl Replication {
     /// Refills the store for as long as the node runs.
-    pub async fn refill_loop(self: Arc<Self>) {
+    pub(crate) async fn refill_loop(self: Arc<Self>) {
         let mut attempts = RetrySchedule::new(Instant::now());
         loop {
             tokio::time::sleep(CHECK_INTERVAL).await;

@@ -15,6 +15,7 @@ use velo_peers::replication::{
     reconciler_of,
 };
 use velo_runtime::now_ms;
+use velo_runtime::task::{catch_panic, joined};
 use velo_socket::{BlobStat, ChainPin, Priority};
 
 use crate::cluster::Cluster;
@@ -118,7 +119,7 @@ impl Replication {
         loop {
             let this = Arc::clone(&self);
             // A membership change ranks all members for all policies, which can take long.
-            let steps = tokio::task::spawn_blocking(move || {
+            let steps = velo_runtime::spawn_blocking(move || {
                 let (live, absence) = (this.live_members(), this.shortest_absence());
                 let mut reconciler = this.reconciler.lock();
                 reconciler.handle_absent(Instant::now(), absence);
@@ -126,8 +127,8 @@ impl Replication {
                 reconciler.handle_timeout(Instant::now());
                 std::iter::from_fn(|| reconciler.poll_step()).collect::<Vec<Step>>()
             });
-            for step in steps.await.unwrap_or_default() {
-                tokio::spawn(Arc::clone(&self).execute(step));
+            for step in joined(steps).await {
+                velo_runtime::spawn_critical("replication", Arc::clone(&self).execute(step));
             }
             self.update_copies().await;
             tokio::select! {
@@ -344,9 +345,10 @@ impl Replication {
         loop {
             let Some(id) = self.keeper.lock().poll_fetch(Instant::now()) else { return };
             let this = Arc::clone(self);
-            tokio::spawn(async move {
+            velo_runtime::spawn(async move {
                 let is_needed = |_| this.keeper.lock().is_kept(&id).is_some();
-                let fetched = this.pin_and_fetch(id, Priority::Background, &is_needed).await;
+                let fetch = Box::pin(this.pin_and_fetch(id, Priority::Background, &is_needed));
+                let fetched = catch_panic(fetch).await.unwrap_or_else(|failure| Err(failure.to_string()));
                 if let Err(error) = &fetched {
                     tracing::warn!(%id, error, "cannot fetch a copy that a policy requires; retrying");
                 }

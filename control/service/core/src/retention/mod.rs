@@ -47,6 +47,7 @@ use self::inventory::Inventory;
 pub use self::locator::{Holders, Locator};
 pub use self::purges::{PurgePlan, Purges};
 use crate::cluster::Cluster;
+use crate::loops::Loops;
 use crate::names::Names;
 use crate::replication::{Replication, Rollouts};
 use crate::table::TableError;
@@ -122,12 +123,10 @@ impl Retention {
     }
 
     /// Applies the rules and the purges, and counts copies, for as long as the node runs.
-    pub async fn retention_loop(self: Arc<Self>) {
-        tokio::join!(
-            self.collector.expire_loop(),
-            self.census.census_loop(),
-            self.purges.eraser.erase_loop()
-        );
+    pub(crate) fn start_loops(self: &Arc<Self>, loops: &Loops) {
+        loops.start("retention", self, |this| async move { this.collector.expire_loop().await });
+        loops.start("census", self, |this| async move { this.census.census_loop().await });
+        loops.start("purges", self, |this| async move { this.purges.eraser.erase_loop().await });
     }
 
     /// Returns what fills the disks of this node. `owners` names roots that have no name or URL.
@@ -139,7 +138,7 @@ impl Retention {
         let (mut inventory, paths) = (self.collector.inventory().await?, self.paths.clone());
         inventory.add_owners(owners);
         inventory.add_use_times(&self.history.velod).await?;
-        Ok(joined(tokio::task::spawn_blocking(move || usage::summarise(&inventory, &paths, with_items)))
+        Ok(joined(velo_runtime::spawn_blocking(move || usage::summarise(&inventory, &paths, with_items)))
             .await)
     }
 

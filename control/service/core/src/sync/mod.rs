@@ -390,7 +390,7 @@ impl AntiEntropy {
 
     /// Synchronises with the next partner every few seconds. The delay is shorter while this node has no
     /// gossip key, and `sync_wanted` ends it early. Never returns.
-    pub async fn sync_loop(self: Arc<Self>) {
+    pub(crate) async fn sync_loop(self: Arc<Self>) {
         let (mut round, mut known_members, mut quick_rounds) = (0, 0, 0u32);
         loop {
             let lacks_gossip_key = self.cluster.keyring.lock().epoch().is_none();

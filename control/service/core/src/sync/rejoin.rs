@@ -27,7 +27,7 @@ const PARTITION_INTERVAL: Duration = Duration::from_secs(30);
 const ADDRESSES_PER_ATTEMPT: usize = 4;
 
 /// Contacts the join addresses when they are new, and while members are lost. Never returns.
-pub async fn rejoin_loop(sync: Arc<AntiEntropy>) {
+pub(crate) async fn rejoin_loop(sync: Arc<AntiEntropy>) {
     let cluster = &sync.cluster;
     let (mut last_attempt, mut attempts) = (Instant::now(), 0);
     loop {

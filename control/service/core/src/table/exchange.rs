@@ -73,7 +73,7 @@ impl<V: Messages> ReplicatedTable<V> {
         let mut members = self.cluster.reachable_members();
         members.retain(|node| self.is_supported_by(node));
         let this = self.clone();
-        let broadcast = tokio::spawn(async move {
+        let broadcast = velo_runtime::spawn(async move {
             for request in V::push_requests(vec![signed]) {
                 let remaining = relay(&this.cluster, members.clone(), &request, WRITE_TIMEOUT).await;
                 let push = |node| this.push(node, &request);

@@ -114,7 +114,7 @@ impl<V: Messages> ReplicatedTable<V> {
         let records = records.into_iter().zip(is_known).collect();
         let cluster = self.cluster.id;
         let checked =
-            joined(tokio::task::spawn_blocking(move || CheckedRecord::check_all(records, &cluster))).await;
+            joined(velo_runtime::spawn_blocking(move || CheckedRecord::check_all(records, &cluster))).await;
         let mut accepted = Vec::new();
         let accept = |record: Result<CheckedRecord<V>, RecordError>| {
             let record = record?;

@@ -216,7 +216,7 @@ impl Cache {
                 drop(state);
                 if !already_reported {
                     tracing::warn!(error, cache = ?self, "the cache is bypassed until it answers again: {reason}");
-                    tokio::spawn(Arc::clone(self).recover(key.to_owned()));
+                    velo_runtime::spawn_critical("cache_recovery", Arc::clone(self).recover(key.to_owned()));
                 }
             }
         }
@@ -265,7 +265,7 @@ impl Cache {
     }
 
     /// Runs health checks for as long as the node runs.
-    pub async fn check_loop(self: Arc<Self>) {
+    pub(crate) async fn check_loop(self: Arc<Self>) {
         loop {
             self.check().await;
             tokio::time::sleep(CHECK_INTERVAL).await;

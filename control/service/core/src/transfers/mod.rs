@@ -118,7 +118,7 @@ impl Transfers {
             Destination::Files { job, .. } => job,
             Destination::Store if is_plain => {
                 let job = self.sources.start(&fetch, None).await?;
-                tokio::spawn(self.delta_job(job, fetch.priority).build_stalled_blobs());
+                velo_runtime::spawn(self.delta_job(job, fetch.priority).build_stalled_blobs());
                 return Ok(job);
             }
             Destination::Store => {
@@ -127,7 +127,7 @@ impl Transfers {
         };
         self.pulls.register(job, &roots);
         let (sources, delta_job) = (Arc::clone(&self.sources), self.delta_job(job, fetch.priority));
-        tokio::spawn(async move {
+        velo_runtime::spawn(async move {
             let started = if is_plain {
                 sources.start(&fetch, Some(job)).await.map(drop)
             } else {
@@ -245,8 +245,8 @@ impl Transfers {
     /// Returns the task of the first search, unless the job is already registered.
     fn adopt(&self, status: JobStatus) -> Option<JoinHandle<()>> {
         self.pulls.register(status.job, &status.roots).then(|| {
-            tokio::spawn(self.delta_job(status.job, Priority::Normal).build_stalled_blobs());
-            tokio::spawn(Arc::clone(&self.sources).adopt(status.job, status.roots))
+            velo_runtime::spawn(self.delta_job(status.job, Priority::Normal).build_stalled_blobs());
+            velo_runtime::spawn(Arc::clone(&self.sources).adopt(status.job, status.roots))
         })
     }
 

@@ -10,6 +10,7 @@ use tokio::sync::mpsc::Receiver;
 use tokio::time::Instant;
 use velo_object::{BlobId, NodeId, ObjectId, ObjectKind};
 use velo_peers::directory::Key;
+use velo_runtime::task::scoped;
 use velo_socket::{BlobStat, JobId, JobState, JobStatus};
 
 use super::cache_tier::{CacheTier, Parts};
@@ -52,7 +53,7 @@ impl SourceFinder {
         let (roots, sizes): (Vec<_>, Vec<_>) = fetch.roots.iter().copied().unzip();
         let (this, tables_only, priority) = (Arc::clone(self), fetch.tables_only, fetch.priority);
         // A started job needs sources even if the caller drops this future, so a task does the rest.
-        let task = tokio::spawn(async move {
+        let task = velo_runtime::spawn(async move {
             let job = match deferred {
                 Some(job) => this.velod.start(job, round.sources()).await.map(|()| job)?,
                 None => this.velod.pull(roots.clone(), sizes, tables_only, round.sources(), priority).await?,
@@ -60,7 +61,7 @@ impl SourceFinder {
             if this.pulls.register(job, &roots) || deferred.is_some() {
                 this.pulls.add_sources(job, &round.sources());
                 this.add_pullers(job, &round.ids).await;
-                tokio::spawn(async move {
+                velo_runtime::spawn(async move {
                     this.finish_round(job, &mut responses, &mut round).await;
                     this.run(job, round).await;
                 });
@@ -76,7 +77,7 @@ impl SourceFinder {
         let (mut responses, mut round) = (self.directory.search(&ids, Purpose::Pull), Round::of(&ids));
         self.add_pullers(job, &ids).await;
         self.finish_round(job, &mut responses, &mut round).await;
-        tokio::spawn(self.run(job, round));
+        velo_runtime::spawn(self.run(job, round));
     }
 
     /// Queries the tiers before a job starts: loads small content from the cache, and waits for the first
@@ -275,12 +276,12 @@ impl SourceFinder {
                 state.origin_bytes_read = 0;
                 if !state.origin_task_blobs.is_empty() {
                     let (this, reads) = (Arc::clone(self), state.origin_task_blobs.clone());
-                    state.origin_task.spawn(async move {
+                    state.origin_task.spawn(scoped(async move {
                         match &this.origin {
                             Some(origin) => origin.fetch(&this.velod, &reads).await,
                             None => FetchResult::default(),
                         }
-                    });
+                    }));
                 }
             }
             let read = origin.read_bytes(&state.origin_task_blobs);

@@ -193,7 +193,7 @@ impl Fake {
             Request::Outboard { blob } => {
                 return Ok(drafts::outboard(state.blobs.get(&blob).map_or(&[], |content| content)));
             }
-            Request::IndexPack(_) => Response::Done,
+            Request::IndexPack(_) | Request::EvictLast(_) => Response::Done,
             Request::Ingest { expected } => {
                 let mut content = Vec::new();
                 let descriptor = descriptors.into_iter().next().expect("a descriptor");
@@ -346,7 +346,7 @@ impl Link for Fake {
                 }
                 request => {
                     let velod = self.clone();
-                    let pending = tokio::task::spawn_blocking(move || velod.handle(request, descriptors));
+                    let pending = velo_runtime::spawn_blocking(move || velod.handle(request, descriptors));
                     pending.await.expect("no panic")
                 }
             }

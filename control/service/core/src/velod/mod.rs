@@ -300,7 +300,7 @@ impl Velod {
 
     /// Stores a blob from memory.
     pub async fn ingest_bytes(&self, blob: BlobId, content: Vec<u8>) -> Result<Ingested, VelodError> {
-        let file = tokio::task::spawn_blocking(move || {
+        let file = velo_runtime::spawn_blocking(move || {
             let mut file = velo_socket::memory_file("velo-copy", &content)?;
             std::io::Seek::rewind(&mut file).map(|()| file)
         });

@@ -258,7 +258,7 @@ impl Link for Socket {
                 _ => return Err(VelodError::Unexpected("watch")),
             };
             let (statuses, receiver) = mpsc::channel(4);
-            tokio::spawn(async move {
+            velo_runtime::spawn(async move {
                 let mut status = first;
                 loop {
                     let is_active = matches!(status.state, JobState::Running | JobState::Waiting);
@@ -285,7 +285,7 @@ impl Link for Socket {
             let (calls, receiver) = mpsc::channel(64);
             let (responses, mut replies) = mpsc::channel::<(u64, Result<Vec<u8>, Failure>)>(64);
             let stream = Arc::clone(&connection.stream);
-            tokio::spawn(async move {
+            velo_runtime::spawn(async move {
                 while let Some((call, reply)) = replies.recv().await {
                     if let Err(error) = send(&stream, &Request::Respond { call, reply }, &[]).await {
                         tracing::debug!(%error, "cannot send the response to a call");
@@ -293,7 +293,7 @@ impl Link for Socket {
                     }
                 }
             });
-            tokio::spawn(async move {
+            velo_runtime::spawn(async move {
                 while let Ok((response, _)) = connection.receive().await {
                     let Response::Incoming { call, from, payload } = response else {
                         if let Response::Error(error) = response {

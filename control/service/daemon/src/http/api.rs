@@ -309,7 +309,7 @@ pub(super) async fn refs(app: App, Query(query): Query<RefsQuery>) -> JsonResult
     if let Some(typed) = query.similar {
         refs.retain(|entry| !is_internal(entry.name().as_str()));
         let rank = move || super::suggestions::similar(&typed, refs, |entry| entry.name().as_str());
-        refs = tokio::task::spawn_blocking(rank).await.unwrap_or_default();
+        refs = velo_runtime::spawn_blocking(rank).await.unwrap_or_default();
     }
     Ok(Json(refs.iter().filter_map(|entry| ref_view(&app.services, entry, query.history)).collect()))
 }

@@ -17,7 +17,7 @@ use crate::services::Services;
 
 pub(super) async fn create_token(app: App, Body(request): Body<TokenRequest>) -> JsonResult<TokenReply> {
     let services = app.services.clone();
-    let task = tokio::task::spawn_blocking(move || {
+    let task = velo_runtime::spawn_blocking(move || {
         services.admission.create_token(request.uses, Duration::from_secs(request.expires_s))
     });
     let token =

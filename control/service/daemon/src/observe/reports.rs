@@ -1,5 +1,7 @@
 //! The problem reports of individual services.
 
+use std::time::Duration;
+
 use velo_api::Severity;
 use velo_core::audit::Audit;
 use velo_core::cluster::admission::Admission;
@@ -10,10 +12,13 @@ use velo_core::transfers::cache::Cache;
 use velo_endpoints::uploads::Uploads;
 use velo_peers::retention::NameList;
 use velo_repositories::Repositories;
+use velo_runtime::health::Health;
 use velo_runtime::now_ms;
 
 /// Remaining validity below which automatic renewal has evidently failed.
 const EXPIRY_WARNING_MS: u64 = 7 * 24 * 3_600_000;
+/// Time for which the failure of a task is reported.
+const FAILURE_REPORT_TIME: Duration = Duration::from_secs(3600);
 
 /// A service that reports its problems.
 pub(crate) trait ReportProblems: Send + Sync {
@@ -51,6 +56,20 @@ impl ReportProblems for Audit {
     fn problems(&self) -> Vec<(Severity, String)> {
         let text = "the audit log cannot be written, so lines are lost: the node's log has the cause";
         Vec::from_iter(self.is_failing().then(|| (Severity::Error, text.to_owned())))
+    }
+}
+
+impl ReportProblems for Health {
+    fn problems(&self) -> Vec<(Severity, String)> {
+        // The message of a panic stays in the log, because it may contain names that the reader must not see.
+        let problem = |name| {
+            let text = format!(
+                "the task `{name}` of velo-control has failed in the last hour: the node recovers by itself, but this \
+                 is a bug, so please report it with the node's log"
+            );
+            (Severity::Warning, text)
+        };
+        self.failed_within(FAILURE_REPORT_TIME).into_iter().map(problem).collect()
     }
 }
 

@@ -71,7 +71,7 @@ impl SpeedTests {
             let (pipe_reader, pipe_writer) =
                 rustix::pipe::pipe_with(rustix::pipe::PipeFlags::CLOEXEC).map_err(Failure::other)?;
             let (report, receiver) = tokio::sync::oneshot::channel();
-            let write_task = tokio::task::spawn_blocking(move || {
+            let write_task = velo_runtime::spawn_blocking(move || {
                 hash_and_write(&seed, size_bytes, pipe_writer, |blob| _ = report.send(blob))
             });
             let blob = receiver.await.map_err(Failure::other)?;
@@ -81,7 +81,7 @@ impl SpeedTests {
             blobs.push(blob);
         }
         let (this, test_blobs) = (Arc::clone(self), blobs.clone());
-        tokio::spawn(async move {
+        velo_runtime::spawn(async move {
             tokio::time::sleep(CONTENT_LIFETIME).await;
             let _ = this.velod.evict(test_blobs).await;
         });

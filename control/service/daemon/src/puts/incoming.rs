@@ -18,11 +18,11 @@ use std::time::Duration;
 use axum::body::{Body, Bytes};
 use axum::http::StatusCode;
 use futures_util::StreamExt as _;
-use tokio::task::spawn_blocking;
 use velo_core::velod::Velod;
 use velo_files::extents::write_sparse;
 use velo_http_server::ApiError;
 use velo_object::{BlobId, PackEntry, PackReader, SizedBlob};
+use velo_runtime::spawn_blocking;
 use velo_runtime::task::joined;
 
 /// The time after which a silent client loses its file, so that its next connection can resume.

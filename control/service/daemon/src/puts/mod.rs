@@ -12,7 +12,7 @@ mod small_files;
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::path::PathBuf;
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use axum::body::{Body, Bytes};
@@ -75,10 +75,9 @@ pub(crate) struct Puts {
     builds: Semaphore,
 }
 
-async fn expiry_loop(puts: Weak<Puts>) {
+async fn expiry_loop(puts: Arc<Puts>) {
     for round in 0u64.. {
         tokio::time::sleep(EXPIRY_INTERVAL).await;
-        let Some(puts) = puts.upgrade() else { return };
         puts.sessions.lock().retain(|_, session| {
             if Arc::strong_count(session) > 1 {
                 *session.last_use.lock() = Instant::now();
@@ -88,7 +87,7 @@ async fn expiry_loop(puts: Weak<Puts>) {
         if round.is_multiple_of(INTERVALS_PER_SWEEP) {
             puts.entitlements.expire_uploads().await;
             let dir = puts.services.cluster.paths.incoming_dir();
-            joined(tokio::task::spawn_blocking(move || incoming::remove_abandoned(&dir))).await;
+            joined(velo_runtime::spawn_blocking(move || incoming::remove_abandoned(&dir))).await;
         }
     }
 }
@@ -103,7 +102,7 @@ impl Puts {
         let (sessions, files, builds) =
             (Mutex::default(), KeyedLock::default(), Semaphore::new(CONCURRENT_BUILDS));
         let puts = Arc::new(Self { services, content, entitlements, sessions, files, builds });
-        tokio::spawn(expiry_loop(Arc::downgrade(&puts)));
+        velo_runtime::spawn_loop("put_expiry", &puts, expiry_loop);
         puts
     }
 
@@ -149,7 +148,7 @@ impl Puts {
             let guard = self.files.lock(&path.to_string_lossy()).await;
             incoming::append(&path, offset, content.size_bytes, body).await?;
             // The client uploads its next file meanwhile. The next round waits for this, and repeats it after an error.
-            tokio::spawn(async move {
+            velo_runtime::spawn(async move {
                 let _ = self.store_if_complete(&caller, content).await;
                 drop((guard, session));
             });
@@ -166,7 +165,7 @@ impl Puts {
         pack: Bytes,
     ) -> Result<(), ApiError> {
         let (_session, dir) = (self.session(caller, root).await, self.path(caller, root));
-        joined(tokio::task::spawn_blocking(move || incoming::save_pack(&dir, &pack))).await
+        joined(velo_runtime::spawn_blocking(move || incoming::save_pack(&dir, &pack))).await
     }
 
     /// Moves the upload of a blob into the store if all of it has arrived. Otherwise returns the offset for the rest.
@@ -286,7 +285,7 @@ impl Puts {
         let dir = self.path(caller, id);
         self.sessions.lock().remove(&dir);
         state.small_files = SmallFiles::default();
-        let _ = joined(tokio::task::spawn_blocking(move || std::fs::remove_dir_all(dir))).await;
+        let _ = joined(velo_runtime::spawn_blocking(move || std::fs::remove_dir_all(dir))).await;
         Ok(PutView::default())
     }
 

@@ -54,7 +54,7 @@ impl SmallFiles {
     pub(super) async fn add_uploaded(&mut self, dir: PathBuf) {
         let known = Arc::clone(&self.uploaded_packs);
         let read = move || incoming::read_packs(&dir, |path| known.contains(path));
-        for (path, entries) in joined(tokio::task::spawn_blocking(read)).await {
+        for (path, entries) in joined(velo_runtime::spawn_blocking(read)).await {
             Arc::make_mut(&mut self.uploaded_packs).insert(path.clone());
             let container = Container::Upload(Arc::new(path));
             self.locations.extend(
@@ -97,7 +97,7 @@ impl SmallFiles {
             Some((Container::Upload(path), offset)) => {
                 let mut bytes = vec![0; entry.size_bytes as usize];
                 let read = move || File::open(&*path)?.read_exact_at(&mut bytes, offset).map(|()| bytes);
-                joined(tokio::task::spawn_blocking(read)).await.ok()?.into()
+                joined(velo_runtime::spawn_blocking(read)).await.ok()?.into()
             }
             Some((Container::Stored(version, _), _)) if version.kind == ObjectKind::Blob => {
                 let opened = content.open(version, Some(entry.size_bytes)).await.ok()?;

@@ -289,7 +289,7 @@ async fn a_drained_member_reports_new_copies_as_failed() {
     }
     until("the policies have arrived", || drained.replication.policies.lock().iter().count() == 2).await;
     drained.cluster.drained.store(true, Ordering::Relaxed);
-    tokio::spawn(Arc::clone(&drained.replication).replication_loop());
+    nodes[1].start_loops(&["replication"]).await;
     drained.replication.apply_order(nodes[0].id(), &[missing, local], &[]).await;
     until("both copies were processed", || {
         let keeper = drained.replication.keeper.lock();

@@ -455,14 +455,13 @@ async fn certificates_renew_themselves() {
     nodes[1].restart().await;
     assert!(nodes[1].services.cluster.identity.load().expires_ms < before.expires_ms);
     let reloads = nodes[1].velod.state.lock().reloads;
-    let renewing = tokio::spawn(nodes[1].services.admission.clone().renewal_loop());
+    nodes[1].start_loops(&["certificate_renewal"]).await;
     until("the certificate is renewed", || nodes[1].velod.state.lock().reloads == reloads + 1).await;
     let renewed = Identity::load(nodes[1].dir.path()).expect("a valid identity");
     assert!(renewed.expires_ms >= before.expires_ms && renewed.node == nodes[1].id());
     assert_eq!(nodes[1].services.cluster.identity.load().expires_ms, renewed.expires_ms);
     tokio::time::sleep(Duration::from_millis(100)).await;
     assert_eq!(nodes[1].velod.state.lock().reloads, reloads + 1, "only one renewal");
-    renewing.abort();
 
     let other = rcgen::KeyPair::generate_for(&rcgen::PKCS_ED25519).expect("a key").serialize_pem();
     let csr = velo_authority::create_csr(&other).expect("a request");

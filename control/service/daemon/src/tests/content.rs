@@ -49,10 +49,10 @@ async fn holders_and_other_pullers_become_sources() {
 
 #[tokio::test]
 async fn a_listing_waits_for_a_slow_holder_unless_it_is_down() {
-    let (nodes, _net) = cluster(2, None).await;
+    let (mut nodes, _net) = cluster(2, None).await;
     let (holder, asker) = (nodes[0].services.clone(), nodes[1].id());
     let id = nodes[0].velod.state.lock().store(b"weights");
-    nodes[0].serving.abort();
+    nodes[0].crash();
     let mut calls = Velod::new(nodes[0].velod.clone()).serve().await.expect("the server starts");
     tokio::spawn(async move {
         while let Some(call) = calls.recv().await {
@@ -83,7 +83,7 @@ async fn false_index_entries_are_invalidated() {
         nodes[one].services.sync.sync_with(nodes[other].id()).await.expect("synced");
     }
     for node in &nodes {
-        tokio::spawn(node.services.directory.clone().directory_loop());
+        node.start_loops(&["directory", "holdings"]).await;
     }
     let root = blob(b"weights");
     let key = velo_peers::directory::Key::of(&root.blob);

@@ -88,12 +88,10 @@ async fn revocations_on_both_sides_of_a_partition_are_merged() {
             || other.services.cluster.revocations().diverged().is_some()
     );
     net.cut(second.id(), false);
-    let loops: Vec<_> = [0, 1, 4, 5]
-        .map(|index| {
-            tokio::spawn(nodes[index].services.admission.clone().authority_maintenance_loop()).abort_handle()
-        })
-        .into();
     let members = [first, second, one, other];
+    for node in members {
+        node.start_loops(&["authority"]).await;
+    }
     // Compare the keys and not their signed records: two holders may sign the same gossip key with different
     // list serials.
     let key = |node: &Node| {
@@ -118,7 +116,6 @@ async fn revocations_on_both_sides_of_a_partition_are_merged() {
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
     assert!(converged, "revocation lists and gossip keys should converge");
-    loops.iter().for_each(tokio::task::AbortHandle::abort);
 }
 
 #[tokio::test]

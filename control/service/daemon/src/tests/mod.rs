@@ -7,6 +7,7 @@ mod holders;
 mod hub;
 mod isolated;
 mod large;
+mod supervision;
 
 use std::path::Path;
 use std::sync::Arc;

@@ -46,7 +46,7 @@ fn write_error(error: io::Error) -> ApiError {
 }
 
 async fn append(file: File, bytes: Vec<u8>) -> Result<File, ApiError> {
-    joined(tokio::task::spawn_blocking(move || (&file).write_all(&bytes).map(|()| file)))
+    joined(velo_runtime::spawn_blocking(move || (&file).write_all(&bytes).map(|()| file)))
         .await
         .map_err(write_error)
 }

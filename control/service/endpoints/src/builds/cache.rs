@@ -12,6 +12,7 @@ use axum::body::Bytes;
 use tokio::sync::{Notify, Semaphore};
 use velo_core::Core;
 use velo_core::directory::DirectoryService;
+use velo_core::loops::Loops;
 use velo_core::metrics::Metrics;
 use velo_core::velod::{Velod, VelodError};
 use velo_http_server::content::Content;
@@ -76,8 +77,13 @@ impl BuildCache {
         }))
     }
 
+    /// Starts the maintenance of the cache.
+    pub fn start_loops(self: &Arc<Self>, loops: &Loops) {
+        loops.start("build_cache", self, Self::maintenance_loop);
+    }
+
     /// Announces and stores the changes, and enforces `builds.entries`. Never returns.
-    pub async fn maintenance_loop(self: Arc<Self>) {
+    async fn maintenance_loop(self: Arc<Self>) {
         loop {
             let _ = tokio::time::timeout(IDLE_INTERVAL, self.changed.notified()).await;
             tokio::time::sleep(BATCH_DELAY).await;
@@ -85,9 +91,9 @@ impl BuildCache {
             let (limit, this) = (self.settings.entries as usize, Arc::clone(&self));
             if self.directory.aliases.lock().count() > limit {
                 let trim = move || this.directory.aliases.lock().keep_newest(limit - limit / 20);
-                let blobs = joined(tokio::task::spawn_blocking(trim)).await;
+                let blobs = joined(velo_runtime::spawn_blocking(trim)).await;
                 let velod = self.velod.clone();
-                tokio::spawn(async move {
+                velo_runtime::spawn(async move {
                     for batch in blobs.chunks(MAX_IDS) {
                         // After a failure, these blobs are evicted like other cache.
                         let _ = velod.evict(batch.to_vec()).await;
@@ -144,7 +150,7 @@ impl BuildCache {
         if with_content && opened.size <= MAX_INLINE_BYTES {
             let ((file, offset), mut bytes) = (opened.position(), vec![0; opened.size as usize]);
             let read = move || file.read_exact_at(&mut bytes, offset).map(|()| bytes);
-            entry.content = Some(joined(tokio::task::spawn_blocking(read)).await.ok()?);
+            entry.content = Some(joined(velo_runtime::spawn_blocking(read)).await.ok()?);
         }
         Some(entry)
     }
@@ -188,7 +194,7 @@ impl BuildCache {
             // The alias comes first, so that a replacement finds it. Without its blob, it counts as absent.
             self.directory.aliases.lock().begin_write(alias);
             keep(self);
-            tokio::spawn(async move {
+            velo_runtime::spawn(async move {
                 let _ = this.velod.ingest_bytes(blob, copy).await;
                 this.directory.aliases.lock().end_write(alias);
                 drop(permit);

@@ -165,6 +165,7 @@ pub(super) async fn upload(git: Git, oid: LfsOid, body: Body) -> Result<(), ApiE
     }
     file.flush().await.map_err(io_error)?;
     let file = file.into_std().await;
-    let inserted = tokio::task::spawn_blocking(move || LfsStore::new(&git).insert(oid, &file, 0, size_bytes));
+    let inserted =
+        velo_runtime::spawn_blocking(move || LfsStore::new(&git).insert(oid, &file, 0, size_bytes));
     inserted.await.map_err(io_error)?.map_err(ApiError::invalid)
 }

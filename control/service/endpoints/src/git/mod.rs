@@ -62,7 +62,7 @@ async fn handle(State(endpoint): State<Arc<Endpoint>>, caller: Caller, request: 
 /// Refuses a request that the repository's configuration forbids, as `git http-backend` does.
 async fn check_enabled(git: &Git, is_write: bool) -> Result<(), ApiError> {
     let (git, key) = (git.clone(), if is_write { "http.receivepack" } else { "http.uploadpack" });
-    if tokio::task::spawn_blocking(move || git.is_disabled(key)).await.unwrap_or(true) {
+    if velo_runtime::spawn_blocking(move || git.is_disabled(key)).await.unwrap_or(true) {
         return Err(ApiError::new(
             StatusCode::FORBIDDEN,
             "denied",

@@ -17,11 +17,11 @@ use axum::response::{IntoResponse as _, Response};
 use lru::LruCache;
 use parking_lot::Mutex;
 use tokio::sync::watch;
-use tokio::task::spawn_blocking;
 use velo_core::metrics::Metrics;
 use velo_git::{FetchRequest, Git, RepositoryName};
 use velo_http_server::ApiError;
 use velo_http_server::sendfile::SendfileQueue;
+use velo_runtime::spawn_blocking;
 
 use super::process::{Invocation, Processes};
 use super::request::GitRequest;
@@ -135,7 +135,7 @@ impl PackCache {
             entries: Mutex::new(LruCache::unbounded()),
         });
         let weak = Arc::downgrade(&cache);
-        tokio::spawn(async move {
+        velo_runtime::spawn(async move {
             while weak.upgrade().inspect(|cache| cache.evict()).is_some() {
                 tokio::time::sleep(LIFETIME / 10).await;
             }
@@ -201,7 +201,7 @@ impl PackCache {
         if let Some(sender) = sender {
             self.metrics.git_packs_built.inc();
             let (this, processes, file) = (Arc::clone(self), processes.clone(), Arc::clone(&entry.file));
-            tokio::spawn(async move {
+            velo_runtime::spawn(async move {
                 let succeeded =
                     this.fill(&processes, invocation, file, &sender).await.unwrap_or_else(|error| {
                         tracing::warn!(%error, "cannot build a shared pack");

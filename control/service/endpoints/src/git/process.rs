@@ -118,7 +118,7 @@ impl Processes {
         // A larger pipe only saves context switches.
         let _ = rustix::pipe::fcntl_setpipe_size(&stdout, CHUNK_BYTES);
         let mut input = input.into_data_stream();
-        tokio::spawn(async move {
+        velo_runtime::spawn(async move {
             // If Git stops reading, its response gives the reason.
             while let Ok(Some(Ok(chunk))) = timeout(IDLE_TIMEOUT, input.next()).await
                 && stdin.write_all(&chunk).await.is_ok()
@@ -133,7 +133,7 @@ impl Processes {
         let mut output =
             self.start(invocation).await.map_err(|error| io_error(format!("cannot run Git: {error}")))?;
         let (sender, mut receiver) = mpsc::channel(4);
-        tokio::spawn(async move {
+        velo_runtime::spawn(async move {
             while let Some(chunk) = output.next().await.transpose() {
                 if sender.send_timeout(chunk, IDLE_TIMEOUT).await.is_err() {
                     return;

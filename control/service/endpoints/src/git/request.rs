@@ -200,7 +200,7 @@ impl GitRequest {
     pub(super) async fn read_decoded(&mut self, body: Body) -> Result<Bytes, ApiError> {
         let mut body = read_body(body).await?;
         if self.parts.headers.remove(header::CONTENT_ENCODING).is_some_and(|coding| coding != "identity") {
-            body = tokio::task::spawn_blocking(move || gunzip(&body)).await.map_err(io_error)??;
+            body = velo_runtime::spawn_blocking(move || gunzip(&body)).await.map_err(io_error)??;
         }
         self.parts.headers.insert(header::CONTENT_LENGTH, body.len().into());
         Ok(body)

@@ -56,6 +56,6 @@ pub(super) async fn handle(
         return Ok(StatusCode::NO_CONTENT.into_response());
     }
     // Forges wait only a few seconds for the response.
-    tokio::spawn(async move { mirrors.refresh(&upstream).await });
+    velo_runtime::spawn(async move { mirrors.refresh(&upstream).await });
     Ok(StatusCode::ACCEPTED.into_response())
 }

@@ -86,11 +86,9 @@ impl MultipartUploads {
     /// Creates the table, and starts the task that removes abandoned uploads.
     pub(super) fn start() -> Arc<Self> {
         let uploads = Arc::<Self>::default();
-        let weak = Arc::downgrade(&uploads);
-        tokio::spawn(async move {
+        velo_runtime::spawn_loop("multipart_expiry", &uploads, |uploads| async move {
             loop {
                 tokio::time::sleep(EXPIRY_INTERVAL).await;
-                let Some(uploads) = weak.upgrade() else { return };
                 uploads.open.lock().retain(|_, upload| upload.last_used.lock().elapsed() < IDLE_TIMEOUT);
             }
         });

@@ -104,7 +104,7 @@ pub(super) async fn assemble(
     let shared = (file, Arc::clone(&hasher));
     let chunks = futures_util::stream::iter(ranges).then(move |range| {
         let (file, hasher) = shared.clone();
-        let read = tokio::task::spawn_blocking(move || {
+        let read = velo_runtime::spawn_blocking(move || {
             let mut bytes = vec![0; (range.end - range.start) as usize];
             file.read_exact_at(&mut bytes, range.start)?;
             if let Some(hasher) = &mut *hasher.lock() {

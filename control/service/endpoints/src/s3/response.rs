@@ -56,7 +56,7 @@ pub(super) fn proxy_response(upstream: reqwest::Response) -> Response {
 pub(super) async fn spawn_with_keep_alive(
     operation: impl Future<Output = Result<Response, S3Error>> + Send + 'static,
 ) -> Response {
-    let task = tokio::spawn(operation);
+    let task = velo_runtime::spawn(operation);
     let mut result = Box::pin(async { task.await.map_err(S3Error::internal).into_response() });
     if let Ok(response) = tokio::time::timeout(KEEP_ALIVE_INTERVAL, &mut result).await {
         return response;

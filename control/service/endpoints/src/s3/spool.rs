@@ -56,7 +56,7 @@ impl Spool {
         let mut hashers = (&mut self.pending).await.map_err(write_error)?;
         let (file, offset, bytes) = (Arc::clone(&self.file), self.offset, std::mem::take(&mut self.buffer));
         self.offset += bytes.len() as u64;
-        let task = tokio::task::spawn_blocking(move || {
+        let task = velo_runtime::spawn_blocking(move || {
             hashers.values_mut().for_each(|hasher| hasher.update(&bytes));
             file.write_all_at(&bytes, offset).map(|()| hashers)
         });

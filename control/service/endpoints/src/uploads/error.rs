@@ -82,5 +82,5 @@ impl From<UploadError> for ApiError {
 pub(super) async fn uninterrupted<T: Send + 'static>(
     operation: impl Future<Output = Result<T, UploadError>> + Send + 'static,
 ) -> Result<T, UploadError> {
-    tokio::spawn(operation).await.map_err(|error| UploadError::Unavailable(error.to_string()))?
+    velo_runtime::spawn(operation).await.map_err(|error| UploadError::Unavailable(error.to_string()))?
 }

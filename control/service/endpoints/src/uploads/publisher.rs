@@ -18,6 +18,7 @@ use velo_core::replication::Policies;
 use velo_object::{Failure, NodeId, ObjectId, ObjectKind};
 use velo_peers::refs::{Change, RefError, RefName, Value};
 use velo_peers::uploads::{Journal, Record, UploadRequest, UploadResponse, Version, coordinator};
+use velo_runtime::task::catch_panic;
 
 use super::bases::{Bases, history};
 use super::content::ObjectReader;
@@ -245,10 +246,11 @@ impl Publisher {
             return;
         }
         let (this, name) = (Arc::clone(self), name.clone());
-        tokio::spawn(async move {
+        velo_runtime::spawn(async move {
             let _permit = this.builds.acquire().await;
             let started = Instant::now();
-            let result = this.run(&name).await;
+            let result = catch_panic(Box::pin(this.run(&name))).await;
+            let result = result.unwrap_or_else(|failure| Err(UploadError::Unavailable(failure.to_string())));
             let result =
                 result.map_err(|error| format!("the uploads to `{name}` cannot be published: {error}"));
             let mut next = Instant::now() + started.elapsed() * PAUSE_FACTOR;

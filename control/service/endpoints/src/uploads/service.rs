@@ -7,6 +7,7 @@ use axum::http::StatusCode;
 use futures_util::{StreamExt as _, stream};
 use velo_api::PathFilter;
 use velo_core::Core;
+use velo_core::loops::Loops;
 use velo_core::replication::Rollouts;
 use velo_core::velod::VelodError;
 use velo_http_server::ContentReader;
@@ -82,23 +83,27 @@ impl Uploads {
         }))
     }
 
-    /// Pauses requests, and returns the background task that resumes them after it has caught up. Start the
-    /// task once the members are known.
-    pub fn background_task(self: Arc<Self>) -> impl Future<Output = ()> {
+    /// Pauses requests until the journals have caught up, and then starts the loops.
+    pub fn start_loops(self: &Arc<Self>, loops: &Loops) {
+        const NAME: &str = "upload_catch_up";
+        if !loops.includes(NAME) {
+            return;
+        }
         self.bases.replica.is_ready.send_replace(false);
-        async move {
-            let replica = &self.bases.replica;
+        let this = Arc::clone(self);
+        let loops = loops.clone();
+        velo_runtime::spawn_critical(NAME, async move {
+            loops.caught_up().await;
+            let replica = &this.bases.replica;
             replica.catch_up().await;
             replica.is_ready.send_replace(true);
-            tokio::join!(
-                replica.pull_loop(),
-                replica.repair_loop(),
-                self.publisher.publish_loop(),
-                self.collector.collect_loop(),
-                self.copier.copy_loop(),
-                self.copier.repair_loop()
-            );
-        }
+            loops.start("upload_pull", replica, |replica| async move { replica.pull_loop().await });
+            loops.start("upload_push", replica, |replica| async move { replica.repair_loop().await });
+            loops.start("upload_publisher", &this, |this| async move { this.publisher.publish_loop().await });
+            loops.start("upload_collector", &this, |this| async move { this.collector.collect_loop().await });
+            loops.start("upload_copies", &this, |this| async move { this.copier.copy_loop().await });
+            loops.start("upload_repair", &this, |this| async move { this.copier.repair_loop().await });
+        });
     }
 
     pub(super) async fn wait_until_ready(&self) -> Result<(), UploadError> {

@@ -116,7 +116,7 @@ impl Budget {
         self.record_use(name);
         if let Some(node) = first_node().filter(|node| *node != self.cluster.node) {
             let (client, request) = (Arc::clone(&self.client), RepositoryRequest::Used(name.clone()));
-            tokio::spawn(async move { client.request(node, request, CALL_TIMEOUT).await });
+            velo_runtime::spawn(async move { client.request(node, request, CALL_TIMEOUT).await });
         }
     }
 
@@ -149,7 +149,7 @@ impl Budget {
             let dir = repository.git.dir();
             Usage { name, size_bytes: size_bytes(dir), idle: idle_time(dir).min(uptime), is_deleted }
         };
-        let mirrors = tokio::task::spawn_blocking(move || names.into_iter().map(measure).collect()).await;
+        let mirrors = velo_runtime::spawn_blocking(move || names.into_iter().map(measure).collect()).await;
         let (Ok(mirrors), Some(budget_bytes)) = (mirrors, self.budget_bytes().await) else { return };
         let (removed, used_bytes) = select(mirrors, budget_bytes);
         self.is_exhausted.store(used_bytes >= budget_bytes.max(1), Relaxed);

@@ -124,7 +124,7 @@ impl Clients {
         };
         let body = reply.body.clone();
         // GitLab reports an overload as an error of Git.
-        let Ok(Some(remote)) = tokio::task::spawn_blocking(move || parse_listing(&body)).await else {
+        let Ok(Some(remote)) = velo_runtime::spawn_blocking(move || parse_listing(&body)).await else {
             return Listing::Unavailable;
         };
         self.find_lagging(&upstream, Selection::of_refs(prefixes), remote).await;
@@ -172,7 +172,7 @@ impl Clients {
         if !lagging.is_empty() {
             all.insert(upstream.name.clone(), lagging);
             let (this, upstream) = (Arc::clone(self), upstream.clone());
-            tokio::spawn(async move {
+            velo_runtime::spawn(async move {
                 this.catch_ups.run(upstream.name.clone(), Arc::clone(&this).catch_up(upstream)).await
             });
         }
@@ -225,7 +225,7 @@ impl Clients {
             since
         };
         let (this, upstream) = (Arc::clone(self), upstream.clone());
-        let update = tokio::spawn(async move {
+        let update = velo_runtime::spawn(async move {
             let is_updated = Arc::clone(&this).update(upstream, Part::Selected(selection)).await;
             this.waits.lock().remove(&key);
             is_updated

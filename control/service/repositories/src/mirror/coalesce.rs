@@ -30,7 +30,7 @@ impl<K: Hash + Eq, T: Clone + Send + 'static> Coalescer<K, T> {
         if let Some((_, result)) = last.as_ref().filter(|(started, _)| *started > called) {
             return result.clone();
         }
-        let task = tokio::spawn(async move {
+        let task = velo_runtime::spawn(async move {
             let run = (Instant::now(), work.await);
             last.insert(run).1.clone()
         });

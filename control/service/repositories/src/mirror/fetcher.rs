@@ -135,7 +135,7 @@ impl Fetcher {
         files: Vec<LfsPointer>,
     ) -> Result<Position, Failure> {
         let (this, upstream) = (Arc::clone(self), upstream.clone());
-        let download = tokio::spawn(async move { this.fetch_lfs_files(&upstream, files).await });
+        let download = velo_runtime::spawn(async move { this.fetch_lfs_files(&upstream, files).await });
         Ok(download.await.map_err(|error| Failure::new(FailureCode::Other, error))??)
     }
 
@@ -174,7 +174,7 @@ impl Fetcher {
 
     fn note_change(self: &Arc<Self>, upstream: &Upstream, repository: &LocalRepository) {
         self.primary.metrics.git_forge_fetches.inc();
-        tokio::spawn(Arc::clone(self).prefetch_lfs_files(upstream.clone(), repository.git.clone()));
+        velo_runtime::spawn(Arc::clone(self).prefetch_lfs_files(upstream.clone(), repository.git.clone()));
     }
 
     /// Returns false if the mirror exists already.

@@ -97,7 +97,7 @@ async fn read(url: &str, mut response: Response) -> Result<Reply, Failure> {
         let decoded = Buffer::new(&BUDGET, MAX_REPLY_BYTES);
         let decode = move || decoded.decompress(flate2::read::GzDecoder::<&[u8]>::new(buffer.as_ref()));
         buffer =
-            tokio::task::spawn_blocking(decode).await.map_err(Failure::unavailable)?.map_err(unreadable)?;
+            velo_runtime::spawn_blocking(decode).await.map_err(Failure::unavailable)?.map_err(unreadable)?;
     }
     Ok(Reply { status: response.status(), headers, body: Bytes::from_owner(buffer) })
 }

@@ -28,6 +28,6 @@ pub use access::{Caller, Verdict};
 pub use clients::{Clients, Listing, ListingRequest};
 pub use forge::LFS_JSON;
 pub use http::{ForgeRequest, Reply};
-pub(super) use poller::poll;
+pub(super) use poller::start_polling;
 pub use service::Mirrors;
 pub use sources::Upstream;

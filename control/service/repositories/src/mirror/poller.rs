@@ -6,7 +6,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use tokio::sync::Semaphore;
-use tokio::task::JoinHandle;
+use tokio::task::{AbortHandle, JoinHandle};
+use velo_core::loops::Loops;
 use velo_git::{Git, ObjectStore, RepositoryName};
 use velo_object::BlobId;
 
@@ -36,7 +37,7 @@ impl Recurring {
     fn start_if_due(&mut self, interval: Duration, work: impl Future<Output = ()> + Send + 'static) -> bool {
         let is_due = self.0.as_ref().is_none_or(|(task, at)| task.is_finished() && at.elapsed() >= interval);
         if is_due {
-            self.0 = Some((tokio::spawn(work), Instant::now()));
+            self.0 = Some((velo_runtime::spawn(work), Instant::now()));
         }
         is_due
     }
@@ -54,12 +55,21 @@ struct Schedule {
     bitmap: Recurring,
 }
 
+/// The loop that follows an organisation. It ends with this value, so a restarted poller does not run it twice.
+struct OrganisationLoop(AbortHandle);
+
+impl Drop for OrganisationLoop {
+    fn drop(&mut self) {
+        self.0.abort();
+    }
+}
+
 struct Poller {
     mirrors: Arc<Mirrors>,
     poll_permits: Arc<Semaphore>,
     /// Has one permit, because a bitmap must not be written during a repack.
     maintenance: Arc<Semaphore>,
-    organisations: HashMap<BlobId, JoinHandle<()>>,
+    organisations: HashMap<BlobId, OrganisationLoop>,
 }
 
 impl Poller {
@@ -77,12 +87,14 @@ impl Poller {
                     Err(error) => tracing::warn!(source = %name, %error, "cannot store a new token"),
                 }
             } else if let Some(kind) = source.settings.organisation {
+                let follow = move |mirrors| {
+                    organisation::follow(mirrors, name.clone(), head, Arc::clone(&source), kind)
+                };
                 let start =
-                    || tokio::spawn(organisation::follow(Arc::clone(mirrors), name, head, source, kind));
+                    || OrganisationLoop(velo_runtime::spawn_loop("git_organisation", mirrors, follow));
                 self.organisations.insert(head.id, replaced.remove(&head.id).unwrap_or_else(start));
             }
         }
-        replaced.values().for_each(JoinHandle::abort);
     }
 
     fn maintain(
@@ -102,7 +114,7 @@ impl Poller {
     fn schedule(&self, schedule: &mut Schedule, upstream: Upstream, head: Head) {
         let (mirrors, id) = (Arc::clone(&self.mirrors), Some(head.id));
         if std::mem::replace(&mut schedule.head, id) != id {
-            tokio::spawn(Arc::clone(&mirrors.access).renew_public(upstream.clone()));
+            velo_runtime::spawn(Arc::clone(&mirrors.access).renew_public(upstream.clone()));
         }
         let repository = mirrors.registry.get_or_insert(&upstream.name);
         if repository.git.dir().is_dir() {
@@ -129,9 +141,17 @@ impl Poller {
     }
 }
 
-/// Runs for as long as the node runs.
-pub(crate) async fn poll(mirrors: Arc<Mirrors>) {
-    let (poll_permits, maintenance) = (Arc::new(Semaphore::new(MAX_POLLS)), Arc::new(Semaphore::new(1)));
+/// Starts the loop.
+pub(crate) fn start_polling(mirrors: &Arc<Mirrors>, loops: &Loops) {
+    // The permits outlive a restart of the loop, as their holders do.
+    let polls = Arc::new(Semaphore::new(MAX_POLLS));
+    let maintenance = Arc::new(Semaphore::new(1));
+    loops.start("git_mirrors", mirrors, move |mirrors| {
+        poll(mirrors, Arc::clone(&polls), Arc::clone(&maintenance))
+    });
+}
+
+async fn poll(mirrors: Arc<Mirrors>, poll_permits: Arc<Semaphore>, maintenance: Arc<Semaphore>) {
     let mut poller =
         Poller { mirrors: Arc::clone(&mirrors), poll_permits, maintenance, organisations: HashMap::new() };
     let mut schedules: HashMap<RepositoryName, Schedule> = HashMap::new();

@@ -113,7 +113,7 @@ impl RecordStore {
             replace_file(&dir, &path, &value)?;
             Ok(true)
         };
-        let written = tokio::task::spawn_blocking(write).await.map_err(std::io::Error::other);
+        let written = velo_runtime::spawn_blocking(write).await.map_err(std::io::Error::other);
         match written.and_then(|written| written) {
             Ok(written) => {
                 self.written.fetch_add(usize::from(written), Ordering::Relaxed);
@@ -132,7 +132,7 @@ impl RecordStore {
             return;
         }
         let this = Arc::clone(self);
-        tokio::spawn(async move {
+        velo_runtime::spawn(async move {
             for node in this.witnesses(&key) {
                 let _ = this
                     .peers
@@ -157,7 +157,7 @@ impl RecordStore {
             let time_ms = read_time(&path).max(read_time(&path.with_file_name(WATERMARK_FILE)))?;
             Some(time_ms.to_le_bytes().to_vec())
         };
-        tokio::task::spawn_blocking(read).await.ok()?
+        velo_runtime::spawn_blocking(read).await.ok()?
     }
 
     async fn get_remote(&self, node: NodeId, key: &Key) -> Option<Vec<u8>> {

@@ -61,7 +61,7 @@ impl Downloads {
         let mut files = self.files.lock();
         let download = files.entry(access.source_key()).or_insert_with(|| {
             let download = Arc::new(Download::new(access.clone()));
-            tokio::spawn(Arc::clone(self).run(Arc::clone(&download)));
+            velo_runtime::spawn(Arc::clone(self).run(Arc::clone(&download)));
             download
         });
         let number = download.wants.lock().add(pieces.clone());

@@ -198,7 +198,7 @@ impl Egress {
                         let reader = self.cluster.describe(&node);
                         tracing::info!(server, reader, "reading through a member");
                         self.readers.lock().insert(server, (node, Instant::now()));
-                        tokio::spawn(Arc::clone(self).recheck_route(source.clone()));
+                        velo_runtime::spawn(Arc::clone(self).recheck_route(source.clone()));
                         return Some(listed);
                     }
                     Err(referral) => running.extend(referral.filter(|node| untried.remove(node)).map(request)),
@@ -293,7 +293,7 @@ impl Egress {
 
     fn start(self: &Arc<Self>, key: (NodeId, u64), source: Source) -> Task {
         let ((sender, result), this) = (watch::channel(None), Arc::clone(self));
-        let listing = tokio::spawn(async move {
+        let listing = velo_runtime::spawn(async move {
             let listed = this.sources.list(&source).await;
             if lacks_route(&listed) {
                 this.failures.lock().insert(server_of(&source), Instant::now());
@@ -302,7 +302,7 @@ impl Egress {
             }
         });
         let this = Arc::clone(self);
-        tokio::spawn(async move {
+        velo_runtime::spawn(async move {
             while this.tasks.lock().get(&key).is_some_and(|task| task.polled_at.elapsed() < ABANDON_TIMEOUT) {
                 sleep(POLL_INTERVAL).await;
             }

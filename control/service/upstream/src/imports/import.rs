@@ -56,7 +56,7 @@ impl Imports {
         imports.insert(number, Arc::clone(&import));
         drop(imports);
         let (this, running) = (Arc::clone(self), Arc::clone(&import));
-        tokio::spawn(async move {
+        velo_runtime::spawn(async move {
             tokio::select! {
                 finished = catch_panic(&source.url, this.run_import(&source, &running, mode)) => running.finish(finished),
                 () = running.wait_until_unwanted() => this.cancel(&running),

@@ -33,7 +33,7 @@ impl LimitShare {
     }
 
     /// Updates this node's share periodically. Never returns.
-    pub async fn limit_loop(self: Arc<Self>) {
+    pub(crate) async fn limit_loop(self: Arc<Self>) {
         loop {
             let members = self.cluster.reachable_members().len() + 1;
             // Without a count, assume that all members are downloading.

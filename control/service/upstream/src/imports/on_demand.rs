@@ -70,7 +70,7 @@ impl ListedFiles {
             }
             let start = || {
                 let (sender, receiver) = watch::channel(None);
-                tokio::spawn(async move { sender.send_replace(Some(fetch.await)) });
+                velo_runtime::spawn(async move { sender.send_replace(Some(fetch.await)) });
                 receiver
             };
             pending.entry(key).or_insert_with(start).clone()

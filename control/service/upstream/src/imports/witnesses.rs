@@ -88,7 +88,7 @@ impl Witnesses {
                 (node, positions.into_iter().map(|position| mappings[position].1.clone()).collect())
             })
             .collect();
-        tokio::spawn(async move {
+        velo_runtime::spawn(async move {
             let send =
                 |(node, mappings)| this.hosts.call(node, DownloadRequest::Store(mappings), READER_TIMEOUT);
             futures_util::stream::iter(requests).map(send).buffer_unordered(CONCURRENT_REQUESTS).count().await

@@ -169,7 +169,7 @@ impl Mirror {
             {
                 source = self.source(file).await;
                 let (imports, source, token) = (Arc::clone(&self.imports), source.clone(), token.clone());
-                tokio::spawn(async move { imports.fetch(&source, token.as_deref()).await });
+                velo_runtime::spawn(async move { imports.fetch(&source, token.as_deref()).await });
             }
             self.imports.read(&self.content, (&source, token.as_deref()), range).await
         };

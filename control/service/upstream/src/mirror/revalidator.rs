@@ -80,7 +80,7 @@ impl Revalidator {
                     return finished.response.clone();
                 }
                 if !std::mem::replace(&mut slot.is_running, true) {
-                    tokio::spawn(Arc::clone(self).run(key, request.clone()));
+                    velo_runtime::spawn(Arc::clone(self).run(key, request.clone()));
                 }
                 slot.finished.subscribe()
             };

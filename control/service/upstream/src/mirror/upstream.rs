@@ -131,7 +131,7 @@ async fn decoded_body(
     }
     let decoded = Buffer::new(budget, max_bytes);
     let decode = move || decoded.decompress(flate2::read::MultiGzDecoder::<&[u8]>::new(body.as_ref()));
-    tokio::task::spawn_blocking(decode).await.map_err(|error| failed(error.to_string()))?.map_err(refused)
+    velo_runtime::spawn_blocking(decode).await.map_err(|error| failed(error.to_string()))?.map_err(refused)
 }
 
 /// Returns the evidence of an outcome about upstream's health.

@@ -12,7 +12,6 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use futures_util::{StreamExt as _, TryStreamExt as _};
 use serde_json::json;
-use tokio::task::spawn_blocking;
 use velo_api::PathFilter;
 use velo_core::velod::{Hold, Velod, VelodError};
 use velo_http_server::ContentReader;
@@ -21,6 +20,7 @@ use velo_object::{ObjectId, SizedBlob};
 use velo_origin_client::RemoteError;
 use velo_peers::oci::{ImageUrl, Reference};
 use velo_peers::payloads::SourceFile;
+use velo_runtime::spawn_blocking;
 
 use super::filesystem::Kind;
 use super::manifest::{MEDIA_TYPES, Manifest, native_platform, select};

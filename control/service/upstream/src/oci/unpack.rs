@@ -124,7 +124,7 @@ impl Unpacker {
             return Ok(Kind::File(SizedBlob { blob: BlobId::of(&bytes), size_bytes }, Some(offset)));
         }
         let ((reader, mut writer), velod) = (io::pipe()?, self.velod.clone());
-        let ingest = self.runtime.spawn(async move { velod.ingest_sized(size_bytes, reader.into()).await });
+        let ingest = velo_runtime::spawn(async move { velod.ingest_sized(size_bytes, reader.into()).await });
         // If velod closes the pipe, its own error has the cause.
         if let Err(error) = io::copy(&mut BufReader::with_capacity(BUFFER_BYTES, content), &mut writer)
             && error.kind() != io::ErrorKind::BrokenPipe

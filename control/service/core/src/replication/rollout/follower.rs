@@ -16,6 +16,7 @@ use velo_object::ObjectId;
 use velo_peers::refs::{RefName, Refs};
 use velo_peers::replication::rollout::{MemberState, NameVersion};
 use velo_runtime::now_ms;
+use velo_runtime::task::{catch_panic, joined};
 use velo_socket::Priority;
 
 use super::members::Members;
@@ -165,7 +166,7 @@ impl Follower {
                 last_inputs = inputs;
                 let this = Arc::clone(self);
                 // Ranking all members for all names can take long.
-                let _ = tokio::task::spawn_blocking(move || this.update_targets()).await;
+                joined(velo_runtime::spawn_blocking(move || this.update_targets())).await;
             }
             tokio::select! {
                 () = tokio::time::sleep(PLACEMENT_INTERVAL.max(started.elapsed() * PAUSE_FACTOR)) => {}
@@ -215,16 +216,19 @@ impl Follower {
         due.sort_by_key(|(_, followed, _)| followed.last_step.map(|(_, time)| time));
         for (name, followed, wanted) in due.into_iter().take(MAX_CONCURRENT_STEPS - busy) {
             (followed.is_busy, followed.fetching) = (true, wanted);
-            tokio::spawn(Arc::clone(self).step(name.clone(), wanted));
+            velo_runtime::spawn(Arc::clone(self).step(name.clone(), wanted));
         }
     }
 
     async fn step(self: Arc<Self>, name: RefName, wanted: Option<NameVersion>) {
-        let result = match wanted {
-            Some(version) => self.advance(&name, version).await,
-            None if self.may_release(&name).await => self.replace_pinned(&name, None).await,
-            None => Ok(()),
+        let work = async {
+            match wanted {
+                Some(version) => self.advance(&name, version).await,
+                None if self.may_release(&name).await => self.replace_pinned(&name, None).await,
+                None => Ok(()),
+            }
         };
+        let result = catch_panic(Box::pin(work)).await.unwrap_or_else(|failure| Err(failure.to_string()));
         let mut names = self.names.lock();
         let Some(followed) = names.get_mut(&name) else { return };
         if let Some(error) = result.as_ref().err().filter(|error| followed.error.as_ref() != Some(*error)) {

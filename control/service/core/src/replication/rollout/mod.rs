@@ -68,7 +68,7 @@ impl Rollouts {
     }
 
     /// Runs for as long as the node does.
-    pub async fn rollout_loop(self: Arc<Self>) {
+    pub(crate) async fn rollout_loop(self: Arc<Self>) {
         self.follower.follow_loop().await;
     }
 

@@ -173,7 +173,7 @@ impl Builder {
 async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, BuildError> + Send + 'static,
 ) -> Result<T, BuildError> {
-    tokio::task::spawn_blocking(work).await.map_err(io::Error::other)?
+    velo_runtime::spawn_blocking(work).await.map_err(io::Error::other)?
 }
 
 fn write_file(
@@ -207,7 +207,7 @@ fn write_stream(
 pub(crate) async fn delta_sizes(velod: &Velod, delta: BlobId) -> Result<Option<(u64, u64)>, VelodError> {
     let (file, offset_bytes, size_bytes, _) = velod.open(delta, false).await?;
     let Some(at) = size_bytes.checked_sub(Delta::FOOTER_BYTES as u64) else { return Ok(None) };
-    let read = tokio::task::spawn_blocking(move || {
+    let read = velo_runtime::spawn_blocking(move || {
         let mut footer = [0; Delta::FOOTER_BYTES];
         File::from(file).read_exact_at(&mut footer, offset_bytes + at).ok()?;
         Delta::target_of(&footer).ok()

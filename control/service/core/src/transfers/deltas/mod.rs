@@ -91,7 +91,7 @@ impl Deltas {
                 return Ok(None);
             };
             // The main job reports an invalid table.
-            if let Ok(Ok(tree)) = tokio::task::spawn_blocking(|| Tree::parse(table)).await {
+            if let Ok(Ok(tree)) = velo_runtime::spawn_blocking(|| Tree::parse(table)).await {
                 blobs.extend(tree.blobs().map(|sized_blob| sized_blob.blob));
             }
         }
@@ -411,9 +411,9 @@ struct CancelOnDrop(Velod, JobId);
 
 impl Drop for CancelOnDrop {
     fn drop(&mut self) {
-        if let Ok(runtime) = tokio::runtime::Handle::try_current() {
+        if tokio::runtime::Handle::try_current().is_ok() {
             let (velod, job) = (self.0.clone(), self.1);
-            runtime.spawn(async move { velod.cancel(job).await });
+            velo_runtime::spawn(async move { velod.cancel(job).await });
         }
     }
 }

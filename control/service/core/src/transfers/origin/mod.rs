@@ -444,7 +444,7 @@ pub async fn read(velod: &Velod, blob: BlobId, max_bytes: u64) -> Result<Vec<u8>
     if size > max_bytes {
         return Err(OriginError::Tree { id: blob, reason: format!("it has {size} bytes") });
     }
-    let read = tokio::task::spawn_blocking(move || {
+    let read = velo_runtime::spawn_blocking(move || {
         let mut bytes = vec![0; usize::try_from(size).unwrap_or(0)];
         std::fs::File::from(file).read_exact_at(&mut bytes, offset)?;
         Ok::<_, std::io::Error>(bytes)

@@ -66,7 +66,7 @@ impl VerifyingReader {
         let len = max_bytes.min(self.size - self.position);
         let (file, mut hasher, at) =
             (Arc::clone(&self.file), self.hasher.clone(), self.offset + self.position);
-        let read = tokio::task::spawn_blocking(move || {
+        let read = velo_runtime::spawn_blocking(move || {
             let mut bytes = vec![0; usize::try_from(len).unwrap_or(0)];
             file.read_exact_at(&mut bytes, at)?;
             hasher.update(&bytes);
@@ -119,13 +119,12 @@ impl Upload {
 
 impl Drop for Upload {
     fn drop(&mut self) {
-        let Ok(runtime) = tokio::runtime::Handle::try_current() else { return };
-        if self.is_complete {
+        if self.is_complete || tokio::runtime::Handle::try_current().is_err() {
             return;
         }
         let (bucket, velod) = (Arc::clone(&self.bucket), self.velod.clone());
         let (path, id) = (std::mem::take(&mut self.path), std::mem::take(&mut self.id));
-        runtime.spawn(async move { abort(&bucket, &velod, &path, &id).await });
+        velo_runtime::spawn(async move { abort(&bucket, &velod, &path, &id).await });
     }
 }
 

@@ -315,7 +315,7 @@ async fn serve_file(
     let resolved = endpoint.client.resolve_path(upstream, repo, revision_path).await?;
     // The lookup needs a full listing if a mirror sends no digest headers. It runs in a task, so that it
     // continues if the client disconnects.
-    let lookup = tokio::spawn({
+    let lookup = velo_runtime::spawn({
         let (client, hub, repo, resolved) =
             (Arc::clone(&endpoint.client), upstream.clone(), repo.clone(), resolved.clone());
         async move { client.file(View { hub: &hub, repo: &repo, commit: &resolved.commit }, &resolved.path).await }

@@ -66,7 +66,7 @@ impl XorbStream {
                 return Ok(placeholder);
             }
             let file = Arc::clone(file);
-            let read = tokio::task::spawn_blocking(move || {
+            let read = velo_runtime::spawn_blocking(move || {
                 let mut piece = vec![0; usize::try_from(end - range.start).unwrap_or(0)];
                 file.read_exact_at(&mut piece, at).map(|()| Bytes::from(piece))
             });

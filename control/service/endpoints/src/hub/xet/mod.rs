@@ -298,7 +298,7 @@ async fn import_with_linger(
 ) -> Result<SizedBlob, ImportFailure> {
     loop {
         let (node, source, token) = (Arc::clone(&node), source.clone(), token.clone());
-        let import = tokio::spawn(async move {
+        let import = velo_runtime::spawn(async move {
             tokio::time::timeout(LINGER, node.import(&source, token.as_deref())).await
         });
         match import.await {

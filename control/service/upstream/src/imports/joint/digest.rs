@@ -78,5 +78,5 @@ async fn read_batch(
 }
 
 async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Result<T, VelodError> {
-    tokio::task::spawn_blocking(work).await.map_err(|error| VelodError::Down(error.to_string()))
+    velo_runtime::spawn_blocking(work).await.map_err(|error| VelodError::Down(error.to_string()))
 }

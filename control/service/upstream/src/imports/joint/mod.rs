@@ -20,6 +20,7 @@ use velo_core::drafts::{Draft, DraftError, Progress};
 use velo_object::{BlobId, Failure, FailureCode, PIECE_BYTES, Pieces};
 use velo_origin_client::{Remote, RemoteError, redact_url};
 use velo_peers::drafts::{Capacity, End, PieceRanges, Reply, Source};
+use velo_runtime::task::scoped;
 
 use self::notes::Notes;
 use self::runs::{Finished, Runs};
@@ -218,11 +219,11 @@ impl Joint {
         }
         if reply.is_first && self.context.hosts.members().len() > Reach::Near as usize {
             let context = Arc::clone(&self.context);
-            self.tasks.spawn(async move {
+            self.tasks.spawn(scoped(async move {
                 Event::Found(
                     context.find_mapping(&file_key, Reach::Cluster).await.ok().flatten().map(Box::new),
                 )
-            });
+            }));
         }
         let Some(End::Mapped(signed)) = reply.end.take().filter(|_| self.mapped.is_none() && !reply.has_more)
         else {
@@ -266,10 +267,10 @@ impl Joint {
         if self.check == Check::NotStarted {
             self.check = Check::Running;
             let (download, draft) = (Arc::clone(&self.download), Arc::clone(&self.draft));
-            self.tasks.spawn(
+            self.tasks.spawn(scoped(
                 digest::verify(download, draft, self.pieces.size_bytes(), self.remote.clone())
                     .map(Event::Verified),
-            );
+            ));
         }
     }
 

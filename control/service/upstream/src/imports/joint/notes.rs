@@ -10,6 +10,7 @@ use velo_object::{BlobId, ChainingValue, NodeId};
 use velo_peers::drafts::{MAX_NOTE_PIECES, Note, Participant, Peers, PieceRanges, PieceValues};
 use velo_peers::payloads::SourceFile;
 use velo_peers::signed::Signed;
+use velo_runtime::task::scoped;
 
 use super::super::ImportError;
 use super::super::context::Context;
@@ -63,9 +64,9 @@ impl Notes {
         {
             let (checker, access) = (Arc::clone(&self.context.cross_checker), self.access.clone());
             self.unchecked.push(piece.0);
-            self.checks.spawn(async move {
+            self.checks.spawn(scoped(async move {
                 Ok((piece, checker.request(&access.file, access.token.as_deref(), piece).await?))
-            });
+            }));
         }
         self.publish(&pieces);
     }

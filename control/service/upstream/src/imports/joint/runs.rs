@@ -10,6 +10,7 @@ use velo_core::drafts::{Draft, DraftError, write_run};
 use velo_object::PIECE_BYTES;
 use velo_origin_client::{Ranges, Remote};
 use velo_peers::drafts::{Capacity, RUN_PIECES};
+use velo_runtime::task::scoped;
 
 use super::super::download::Download;
 use super::super::version;
@@ -71,10 +72,10 @@ impl Runs {
             ),
             false => self.ranges.read(bytes.clone()),
         };
-        let task = self.tasks.spawn(async move {
+        let task = self.tasks.spawn(scoped(async move {
             let started = Instant::now();
             write_run(&draft, &download.arrivals, bytes, chunks).await.map(|()| (pieces, started.elapsed()))
-        });
+        }));
         self.running.push((run, task));
     }
 
