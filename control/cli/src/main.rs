@@ -9,6 +9,7 @@ mod demo;
 mod doctor;
 mod environments;
 mod help;
+mod link_expiry;
 mod locations;
 mod oci;
 mod patterns;

@@ -1,8 +1,8 @@
 //! A bucket whose objects all have the same content. It can replace that content, hold responses back, and damage them.
 
 use std::io::{self, BufRead as _, BufReader, Write as _};
-use std::net::{TcpListener, TcpStream};
-use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
+use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -20,6 +20,9 @@ pub struct Version {
 }
 
 pub struct Bucket {
+    pub address: SocketAddr,
+    /// Whether all requests are refused.
+    pub is_denied: AtomicBool,
     pub versions: [Version; 2],
     pub sent_bytes: AtomicU64,
     /// The value of `sent_bytes` from which the second version is served.
@@ -41,10 +44,19 @@ impl Bucket {
         });
         let [sent_bytes, replaced_at, held_from, fault_percent] =
             [0, u64::MAX, u64::MAX, 0].map(AtomicU64::new);
-        let bucket =
-            Arc::new(Self { versions, sent_bytes, replaced_at, held_from, fault_percent, rng: rng.into() });
         let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
-        let (address, served) = (listener.local_addr().expect("an address"), Arc::clone(&bucket));
+        let address = listener.local_addr().expect("an address");
+        let bucket = Arc::new(Self {
+            address,
+            is_denied: false.into(),
+            versions,
+            sent_bytes,
+            replaced_at,
+            held_from,
+            fault_percent,
+            rng: rng.into(),
+        });
+        let served = Arc::clone(&bucket);
         std::thread::spawn(move || {
             for stream in listener.incoming().flatten() {
                 let bucket = Arc::clone(&served);
@@ -57,6 +69,9 @@ impl Bucket {
     fn serve(&self, mut stream: TcpStream) -> io::Result<()> {
         let (mut reader, mut head) = (BufReader::new(&stream), String::new());
         while reader.read_line(&mut head)? > 2 {}
+        if self.is_denied.load(SeqCst) {
+            return write!(stream, "HTTP/1.1 403 -\r\nContent-Length: 0\r\nConnection: close\r\n\r\n");
+        }
         let head = head.to_lowercase();
         let header = |name: &str| head.lines().find_map(|line| line.strip_prefix(name));
         let number = usize::from(self.sent_bytes.load(SeqCst) >= self.replaced_at.load(SeqCst));

@@ -3,7 +3,7 @@
 use std::fs;
 use std::io::{BufRead as _, BufReader};
 use std::os::unix::fs::FileExt as _;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::sync::atomic::Ordering::SeqCst;
 
@@ -113,18 +113,24 @@ fn only_the_files_that_differ_at_the_destination_are_downloaded() {
     assert_eq!((result["written_entries"].as_u64(), read_bytes(&cluster.nodes[0])), (Some(1), 5 * MIB));
 }
 
-/// A lazy mount of [`URL`].
-struct Mount(Child);
+/// A lazy mount of a URL, and its directory. Its log is beside that.
+struct Mount(Child, PathBuf);
 
 impl Mount {
     fn start(node: &Node, dir: &Path) -> Option<Self> {
+        Self::with_arguments(node, dir, &[URL])
+    }
+
+    fn with_arguments(node: &Node, dir: &Path, arguments: &[&str]) -> Option<Self> {
         if fs::File::options().write(true).open("/dev/fuse").is_err() {
             skip("mounts: /dev/fuse cannot be opened");
             return None;
         }
         fs::create_dir(dir).unwrap();
-        let mut command = node.command(&["--json", "mount", "--lazy", "--no-id", URL, text(dir)]);
-        let (mut mount, mut line) = (Self(command.stdout(Stdio::piped()).spawn().unwrap()), String::new());
+        let mut command = node.command(&["--json", "mount", "--lazy", "--no-id"]);
+        command.args(arguments).arg(dir).stderr(fs::File::create(dir.with_extension("log")).unwrap());
+        let mut mount = Self(command.stdout(Stdio::piped()).spawn().unwrap(), dir.to_owned());
+        let mut line = String::new();
         BufReader::new(mount.0.stdout.as_mut().unwrap()).read_line(&mut line).unwrap();
         assert!(dir.join("weights").is_file(), "{line}");
         Some(mount)
@@ -135,6 +141,8 @@ impl Drop for Mount {
     fn drop(&mut self) {
         let _ = kill_process(Pid::from_child(&self.0), Signal::TERM);
         let _ = self.0.wait();
+        // The standby may have taken over.
+        let _ = Command::new("fusermount3").arg("-uzq").arg(&self.1).status();
     }
 }
 
@@ -155,6 +163,53 @@ fn a_lazy_mount_downloads_only_the_ranges_that_are_read_also_after_a_restart() {
     cluster.nodes[0].up(&[]);
     assert!(content[7..].starts_with(&read_range(&file, 7).unwrap()));
     assert!(fs::read(&file).unwrap() == *content);
+}
+
+#[test]
+fn a_lazy_mount_and_its_standby_outlive_a_presigned_link() {
+    let (bucket, settings) = Bucket::start(9, 24 << 20);
+    let content = &bucket.versions[0].content;
+    let cluster = Cluster::start_with(1, &settings);
+    let link = format!("http://{}/weights?Expires=1&Signature=x", bucket.address);
+    bucket.held_from.store(12 * MIB, SeqCst);
+    let Some(mut mount) = Mount::with_arguments(&cluster.nodes[0], &cluster.path("mount"), &[&link]) else {
+        return;
+    };
+    let file = cluster.path("mount/weights");
+    assert!(content.starts_with(&read_range(&file, 0).unwrap()), "reads do not wait for the download");
+    bucket.held_from.store(u64::MAX, SeqCst);
+    wait_until("the file is downloaded", || {
+        fs::read_to_string(cluster.path("mount.log")).unwrap().contains("no longer needs its link")
+    });
+    bucket.is_denied.store(true, SeqCst);
+    assert!(content[20_000_000..].starts_with(&read_range(&file, 20_000_000).unwrap()));
+
+    let children = fs::read_to_string(format!("/proc/{0}/task/{0}/children", mount.0.id()));
+    if children.unwrap_or_default().is_empty() {
+        return skip("velo mount: this kernel does not repeat requests to a process that takes over");
+    }
+    mount.0.kill().unwrap();
+    wait_until("the standby serves the file", || {
+        let status = fs::read_to_string(format!("/proc/{}/status", mount.0.id())).unwrap();
+        status.contains("zombie") && fs::read(&file).is_ok_and(|read| read == *content)
+    });
+}
+
+#[test]
+fn a_link_that_lasts_long_or_may_expire_is_read_only_in_ranges() {
+    for (expiry, flags) in [(u32::MAX, &[][..]), (1, &["--let-expire"])] {
+        let (bucket, settings) = Bucket::start(10, 48 << 20);
+        let cluster = Cluster::start_with(1, &settings);
+        let link = format!("http://{}/weights?Expires={expiry}&Signature=x", bucket.address);
+        let arguments = [flags, &[&link]].concat();
+        let Some(mount) = Mount::with_arguments(&cluster.nodes[0], &cluster.path("mount"), &arguments) else {
+            return;
+        };
+        let read = read_range(&cluster.path("mount/weights"), 47 << 20).unwrap();
+        assert!(bucket.versions[0].content[47 << 20..].starts_with(&read));
+        drop(mount);
+        assert!(bucket.sent_bytes.load(SeqCst) <= 16 * MIB, "{flags:?}: {:?}", bucket.sent_bytes);
+    }
 }
 
 #[test]

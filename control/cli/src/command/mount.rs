@@ -3,7 +3,7 @@
 use std::ffi::OsString;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 
 use serde::Serialize;
 use velo_context::exit::Failure;
@@ -23,6 +23,8 @@ use velo_object::{ObjectId, ObjectKind};
 use velo_pacing::Backoff;
 use velo_socket::{Client, Priority};
 
+use crate::link_expiry;
+
 /// Interval between checks for the end of the mount.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Delay of the standby process, so that its start does not slow down the first reads.
@@ -39,7 +41,8 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 /// SIGTERM or `umount DIR`.
 ///
 /// A URL is downloaded before it is mounted. With --lazy and without --writable it is only listed, and Velo
-/// downloads what programs read. With --json, this also needs --no-id.
+/// downloads what programs read. With --json, this also needs --no-id. A presigned link is downloaded in the
+/// background before it expires.
 #[derive(Debug, clap::Args)]
 pub struct Mount {
     /// Content: an id or its first 8 or more digits, a name, or a URL
@@ -56,6 +59,9 @@ pub struct Mount {
     /// With --lazy and --json: do not download a URL to learn its id. `id` may then be null
     #[arg(long, requires = "lazy")]
     no_id: bool,
+    /// With --lazy: do not download a presigned link before it expires. Later reads may then fail
+    #[arg(long, requires = "lazy")]
+    let_expire: bool,
     /// Time for which a read waits for its content before it fails
     #[arg(long, value_name = "TIME", default_value = "60s", value_parser = humantime::parse_duration)]
     timeout: Duration,
@@ -90,6 +96,16 @@ pub struct Mount {
     /// Takes over if the process at the other end of the standard input is killed
     #[arg(long, hide = true, conflicts_with_all = ["background", "detached"])]
     successor: bool,
+    /// Take over with this downloaded file, instead of its link
+    #[arg(long, hide = true, requires = "successor")]
+    downloaded: Option<ObjectId>,
+}
+
+/// A mount that this process serves.
+struct Served {
+    mounted: Mounted,
+    /// The file of a link that expires, until the standby knows its id.
+    link: Option<Arc<UrlFiles>>,
 }
 
 /// The command's result.
@@ -122,14 +138,14 @@ impl Mount {
         }
         let interrupt = Interrupt::catch()?;
         interrupt.catch_hangup()?;
-        let (mounted, summary) = self.mount(node, &interrupt)?;
+        let (served, summary) = self.mount(node, &interrupt)?;
         let text = || {
             let dir = self.dir.display();
             let (entries, bytes) = (output::count(summary.entries, "file"), output::bytes(summary.bytes));
             format!("{dir}: {entries}, {bytes}; end with Ctrl-C or `umount {dir}`")
         };
         node.output.announce(&summary, text)?;
-        self.serve(node, mounted, &interrupt)
+        self.serve(node, served, &interrupt)
     }
 
     /// Returns the arguments for another serving process, without the directory.
@@ -145,6 +161,7 @@ impl Mount {
         let flags = [
             (self.lazy, "--lazy"),
             (self.lazy && !self.reports_id(node), "--no-id"),
+            (self.let_expire, "--let-expire"),
             (self.no_exec, "--no-exec"),
             (self.no_passthrough, "--no-passthrough"),
             (self.no_profile, "--no-profile"),
@@ -161,23 +178,27 @@ impl Mount {
         let interrupt = Interrupt::catch()?;
         interrupt.catch_hangup()?;
         tracing::warn!(dir = %self.dir.display(), "the mount process was killed; the standby takes over");
-        let id: ObjectId = handover.id().parse()?;
+        let id = self.downloaded.map_or_else(|| handover.id().parse(), Ok)?;
         let deadline = Instant::now() + self.timeout;
         // Reads block until the takeover is complete.
-        let (subject, options) = loop {
+        let (subject, options, listed) = loop {
             let mut progress = Progress::begin(&node.output, "finding", 0);
             let attempt = node.velod().and_then(|mut velod| {
                 velod.set_timeout(Some(REQUEST_TIMEOUT));
                 // A mount of downloaded content does not need the server.
-                let listed = self.list_url(node, false, &interrupt).ok().flatten();
-                let subject = match listed.filter(|files| files.key() == id.blob) {
+                let listed = match id.kind {
+                    ObjectKind::Tree => self.list_url(node, false, &interrupt).ok().flatten(),
+                    ObjectKind::Blob => None,
+                };
+                let listed = listed.filter(|files| files.key() == id.blob);
+                let subject = match listed.clone() {
                     Some(files) => Subject::Remote(files),
                     None => self.load_subject(node, &mut velod, id, &interrupt, &mut progress)?,
                 };
                 let mut options = self.options(&mut velod, id)?;
                 // Do not record a profile after a takeover, because it would lack the mount's first reads.
                 options.fetching.profile = false;
-                Ok((subject, options))
+                Ok((subject, options, listed))
             });
             match attempt {
                 Ok(attempt) => break attempt,
@@ -195,10 +216,10 @@ impl Mount {
         let mounted =
             velo_mount::take_over(&self.dir, subject, (&socket, &store), control, &options, &handover)?;
         drop(handover);
-        self.serve(node, mounted, &interrupt)
+        self.serve(node, Served { mounted, link: self.outlive_link(listed)? }, &interrupt)
     }
 
-    fn mount(&self, node: &Node, interrupt: &Interrupt) -> anyhow::Result<(Mounted, Summary)> {
+    fn mount(&self, node: &Node, interrupt: &Interrupt) -> anyhow::Result<(Served, Summary)> {
         let started = Instant::now();
         velo_mount::remove_stale(&self.dir)?;
         if !std::fs::metadata(&self.dir).is_ok_and(|metadata| metadata.is_dir()) {
@@ -236,7 +257,7 @@ impl Mount {
             node.resolve(&self.what)?
         };
         let is_remote = listed.is_some();
-        let subject = match listed {
+        let subject = match listed.clone() {
             Some(files) => Subject::Remote(files),
             None => self.load_subject(node, &mut velod, id, interrupt, &mut progress)?,
         };
@@ -263,7 +284,23 @@ impl Mount {
             pid: std::process::id(),
             seconds: started.elapsed().as_secs_f64(),
         };
-        Ok((mounted, summary))
+        Ok((Served { mounted, link: self.outlive_link(listed)? }, summary))
+    }
+
+    /// Schedules the download of a link that expires. Returns its file in that case.
+    fn outlive_link(&self, listed: Option<Arc<UrlFiles>>) -> anyhow::Result<Option<Arc<UrlFiles>>> {
+        let Some(files) = listed.filter(|_| !self.let_expire) else { return Ok(None) };
+        let size_bytes = files.list().iter().map(|(_, file)| file.size_bytes).sum();
+        let Some(start) = link_expiry::download_time(&self.what, size_bytes, SystemTime::now()) else {
+            return Ok(None);
+        };
+        files.download_at(start, |error| {
+            tracing::warn!(
+                error = format!("{error:#}"),
+                "the link was not downloaded: mount a new one when it expires"
+            );
+        })?;
+        Ok(Some(files))
     }
 
     /// Whether the caller expects the id in the result.
@@ -323,10 +360,14 @@ impl Mount {
         })
     }
 
-    fn start_standby(&self, node: &Node, mounted: &Mounted) -> Option<Standby> {
+    fn start_standby(&self, node: &Node, mounted: &Mounted, downloaded: Option<ObjectId>) -> Option<Standby> {
         let has_log = self.detached || self.successor;
-        let start =
-            |handover_state| Standby::start(node, &self.dir, &self.arguments(node)?, handover_state, has_log);
+        let start = |handover_state| {
+            let mut arguments =
+                Vec::from_iter(downloaded.map(|id| OsString::from(format!("--downloaded={id}"))));
+            arguments.extend(self.arguments(node)?);
+            Standby::start(node, &self.dir, &arguments, handover_state, has_log)
+        };
         let started = mounted.handover_state().map(start).transpose();
         started.unwrap_or_else(|error| {
             tracing::warn!(
@@ -338,7 +379,9 @@ impl Mount {
     }
 
     /// Serves the mount until an interrupt or an unmount.
-    fn serve(&self, node: &Node, mut mounted: Mounted, interrupt: &Interrupt) -> anyhow::Result<()> {
+    fn serve(&self, node: &Node, served: Served, interrupt: &Interrupt) -> anyhow::Result<()> {
+        let Served { mut mounted, mut link } = served;
+        let mut downloaded = None;
         let mut backoff = Backoff::new(STANDBY_DELAY, Duration::MAX);
         let mut start_at = Instant::now() + backoff.next_delay();
         let mut successor = None;
@@ -347,8 +390,16 @@ impl Mount {
                 tracing::warn!("the standby process has exited; starting a new one");
                 successor = None;
             }
+            if let Some(id) = link.as_ref().and_then(|file| file.downloaded_id()) {
+                link = None;
+                downloaded = Some(id);
+                // The present standby would need the link. It ends first, so that only one can take over.
+                drop(successor.take());
+                successor = self.start_standby(node, &mounted, downloaded);
+                tracing::info!(%id, "the mount no longer needs its link");
+            }
             if successor.is_none() && Instant::now() >= start_at {
-                successor = self.start_standby(node, &mounted);
+                successor = self.start_standby(node, &mounted, downloaded);
                 start_at = Instant::now() + backoff.next_delay();
             }
             std::thread::sleep(POLL_INTERVAL);

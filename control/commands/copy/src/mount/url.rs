@@ -1,13 +1,14 @@
 //! The files of a URL that is mounted before it is downloaded. An import on demand provides their ranges.
 //!
 //! A file that is read at length is downloaded completely, which is faster, and is then read from the store.
+//! So is the file of a link that is about to expire.
 
 use std::collections::HashMap;
 use std::ops::Range;
 use std::os::unix::fs::FileExt as _;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use parking_lot::Mutex;
 use velo_api::{ImportRequest, ImportView, JobPhase, ListedFile, PartRequest, PartView, PathFilter};
@@ -17,12 +18,17 @@ use velo_context::interrupt::Interrupt;
 use velo_context::node::Node;
 use velo_mount::{RemoteError, RemoteFiles};
 use velo_object::{BlobId, ObjectId, SizedBlob};
+use velo_pacing::Backoff;
 
 use crate::get::{self, import, naming};
 
 /// The number of bytes that programs read from a file before all of it is downloaded.
 const WHOLE_FILE_AFTER_BYTES: u64 = 32 << 20;
 const POLL_INTERVAL_MS: &str = "100";
+/// Interval between looks at the wall clock, which also runs while a host is suspended.
+const CLOCK_INTERVAL: Duration = Duration::from_secs(1);
+/// Minimum and maximum delay before a failed download is repeated.
+const RETRY_DELAYS: [Duration; 2] = [Duration::from_secs(1), Duration::from_secs(600)];
 
 /// A running import on demand.
 #[derive(Debug)]
@@ -91,11 +97,18 @@ fn version(file: &ListedFile) -> Option<BlobId> {
     BlobId::from_hex(file.version.as_deref()?).ok()
 }
 
+/// A complete file in the store.
+#[derive(Debug)]
+struct Downloaded {
+    id: ObjectId,
+    content: get::Content,
+}
+
 #[derive(Debug, Default)]
 struct FileState {
     read_bytes: AtomicU64,
     /// The verified file, or the reason why it is damaged.
-    whole: OnceLock<Result<get::Content, String>>,
+    whole: OnceLock<Result<Downloaded, String>>,
 }
 
 /// The files of one listing of a URL.
@@ -160,25 +173,53 @@ impl UrlFiles {
     }
 
     /// Waits briefly for the whole file.
-    fn poll_whole(&self, key: BlobId) -> anyhow::Result<Option<get::Content>> {
+    fn poll_whole(&self, key: BlobId) -> anyhow::Result<Option<Downloaded>> {
         let part: Option<PartView> = self.request(|listed| {
             let path = format!("{}/files?version={}", listed.route, key.to_hex());
             listed.control.post(&path, &PartRequest { file: listed.index(key)?, offset: 0 })
         })?;
-        part.map(|part| get::open(&mut self.node.velod()?, part.id.parse::<ObjectId>()?.blob)).transpose()
+        let Some(part) = part else { return Ok(None) };
+        let id: ObjectId = part.id.parse()?;
+        Ok(Some(Downloaded { id, content: get::open(&mut self.node.velod()?, id.blob)? }))
     }
 
     /// Downloads a file. After an error other than damage, it is read in ranges as before.
-    fn download(this: &Weak<Self>, key: BlobId) {
-        while let Some(this) = this.upgrade() {
+    fn download(this: &Weak<Self>, key: BlobId) -> anyhow::Result<()> {
+        while let Some(this) = this.upgrade()
+            && let Some(state) = this.states.get(&key).filter(|state| state.whole.get().is_none())
+        {
             let whole = match this.poll_whole(key) {
                 Ok(None) => continue,
-                Ok(Some(content)) => Ok(content),
+                Ok(Some(downloaded)) => Ok(downloaded),
                 Err(error) if exit::status(&error) == exit::INTEGRITY => Err(format!("{error:#}")),
-                Err(_) => return,
+                Err(error) => return Err(error),
             };
-            return this.states.get(&key).into_iter().for_each(|state| _ = state.whole.set(whole.clone()));
+            state.whole.get_or_init(|| whole);
         }
+        Ok(())
+    }
+
+    /// Downloads all files in the background from `start` on, and retries for as long as they are mounted.
+    pub fn download_at(&self, start: SystemTime, report: fn(&anyhow::Error)) -> std::io::Result<()> {
+        let this = self.this.clone();
+        let keys: Vec<BlobId> = self.files.iter().map(|(_, file)| file.blob).collect();
+        let download = move || {
+            while SystemTime::now() < start && this.strong_count() > 0 {
+                std::thread::sleep(CLOCK_INTERVAL);
+            }
+            let mut backoff = Backoff::new(RETRY_DELAYS[0], RETRY_DELAYS[1]);
+            while let Err(error) = keys.iter().try_for_each(|key| Self::download(&this, *key)) {
+                report(&error);
+                std::thread::sleep(backoff.next_delay());
+            }
+        };
+        std::thread::Builder::new().spawn(download).map(drop)
+    }
+
+    /// Returns the id of the only file, once that is downloaded.
+    pub fn downloaded_id(&self) -> Option<ObjectId> {
+        let [(_, file)] = self.files.as_slice() else { return None };
+        Some(self.states.get(&file.blob)?.whole.get()?.as_ref().ok()?.id)
     }
 }
 
@@ -200,10 +241,8 @@ impl RemoteFiles for UrlFiles {
             self.states.get(&key).ok_or_else(|| RemoteError::Permanent(format!("{key} is not listed")))?;
         let len = range.end - range.start;
         if let Some(whole) = state.whole.get() {
-            let (content, mut bytes) = (
-                whole.as_ref().map_err(|reason| RemoteError::Permanent(reason.clone()))?,
-                vec![0; len as usize],
-            );
+            let content = &whole.as_ref().map_err(|reason| RemoteError::Permanent(reason.clone()))?.content;
+            let mut bytes = vec![0; len as usize];
             let read = content.file.read_exact_at(&mut bytes, content.offset_bytes + range.start);
             return read.map(|()| bytes).map_err(|error| RemoteError::Permanent(error.to_string()));
         }
