@@ -1,4 +1,5 @@
-//! Background tasks of a mount: protection from eviction, the transfer of the complete tree, and prefetching.
+//! Background tasks of a mount: protection from eviction, the transfer of the complete tree, prefetching, and
+//! keeping its files open.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -27,6 +28,10 @@ const PROFILE_TIMEOUT: Duration = Duration::from_secs(30);
 /// The content is protected again when the store has not been full for this long.
 const HOLD_BACKOFF: Duration = Duration::from_secs(60);
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
+/// Time for which the caller waits until the local files are open. The others follow in the background.
+const RETAIN_TIMEOUT: Duration = Duration::from_secs(3);
+/// The interval between checks of the open files grows by one [`POLL_INTERVAL`] for this many blobs.
+const BLOBS_PER_INTERVAL: usize = 2000;
 
 /// State shared by the threads.
 struct Shared {
@@ -76,12 +81,25 @@ impl Background {
         }
         Ok(background)
     }
+
+    /// Opens the files that the node has, and starts a thread that opens the others once they are complete.
+    pub(crate) fn retain_files(&mut self) -> std::io::Result<()> {
+        let shared = Arc::clone(&self.shared);
+        shared.retain(Some(Instant::now() + RETAIN_TIMEOUT));
+        let intervals = 1 + shared.context.listing.referenced_blobs().count() / BLOBS_PER_INTERVAL;
+        let repeat = move || {
+            while shared.sleep_unless_stopped(POLL_INTERVAL * intervals as u32) && shared.retain(None) {}
+        };
+        // Shutdown does not wait for this thread, because it starts no transfer.
+        Builder::new().name("velo-mount-open".to_owned()).spawn(repeat).map(drop)
+    }
 }
 
 impl Drop for Background {
     fn drop(&mut self) {
         *self.shared.stopping.lock() = true;
         self.shared.stop.notify_all();
+        self.shared.context.retained.release();
         let mut client = Client::connect_as(&self.shared.context.socket, "velo mount").ok();
         if let Some(client) = &mut client {
             client.set_timeout(Some(RESPONSE_TIMEOUT));
@@ -137,6 +155,7 @@ impl Shared {
                     tracing::warn!(tree = %self.context.tree, "the store has no room for all of the content: parts of it are evicted and fetched again");
                 }
                 hold_client = None;
+                self.context.retained.release();
             } else if last_full_at.is_none_or(|at| at.elapsed() >= HOLD_BACKOFF)
                 && hold_client.as_mut().is_none_or(|client| client.stat(Vec::new()).is_err())
             {
@@ -155,6 +174,18 @@ impl Shared {
                 return;
             }
         }
+    }
+
+    /// Opens further complete files. Returns false if the store has no room for a copy of a file in place.
+    fn retain(&self, deadline: Option<Instant>) -> bool {
+        let Context { socket, listing, retained, .. } = &self.context;
+        let extended = Client::connect_as(socket, "velo mount").and_then(|mut client| {
+            client.set_timeout(Some(RESPONSE_TIMEOUT));
+            retained.extend(&mut client, listing, deadline)
+        });
+        let Err(error) = extended else { return true };
+        tracing::debug!(%error, "some reads still need the node");
+        error.code() != Some(ErrorCode::Full)
     }
 
     fn prefetch(&self) {

@@ -7,9 +7,11 @@ use std::sync::atomic::AtomicBool;
 use velo_object::ObjectId;
 
 use crate::Control;
+use crate::blobs::Blobs;
 use crate::demands::Demands;
 use crate::listing::Listing;
 use crate::profile::Recorder;
+use crate::retained::Retained;
 
 /// State that the reads and background tasks of a mount share.
 pub(crate) struct Context {
@@ -17,6 +19,8 @@ pub(crate) struct Context {
     pub(crate) socket: PathBuf,
     pub(crate) tree: ObjectId,
     pub(crate) listing: Arc<Listing>,
+    pub(crate) blobs: Arc<Blobs>,
+    pub(crate) retained: Arc<Retained>,
     pub(crate) demands: Arc<Demands>,
     pub(crate) recorder: Arc<Recorder>,
     pub(crate) control: Arc<dyn Control>,

@@ -9,12 +9,14 @@ use std::sync::atomic::AtomicBool;
 use velo_object::ObjectId;
 
 use crate::background::Background;
+use crate::blobs::Blobs;
 use crate::context::Context;
 use crate::demands::Demands;
 use crate::listing::Listing;
 use crate::profile::Recorder;
 use crate::reads::{ReadCallback, Reads};
 use crate::remote::RemoteReads;
+use crate::retained::Retained;
 use crate::{Control, FetchOptions};
 
 /// The data source of a mount or of a guest's memory.
@@ -38,10 +40,13 @@ impl DataSource {
         if !fetching.profile {
             recorder.finish();
         }
+        let blobs = Arc::new(Blobs::new(listing.pack_ids()));
         let context = Context {
             socket,
             tree: id,
             listing,
+            retained: Arc::new(Retained::new(Arc::clone(&blobs))),
+            blobs,
             demands,
             recorder,
             control,

@@ -11,6 +11,7 @@
 //! | `reads` | serves reads, with a thread pool for those that must wait |
 //! | `remote` | serves reads of a URL that has not been downloaded |
 //! | `blobs` | caches descriptors from velod and tracks verified pieces |
+//! | `retained` | keeps complete files open, so that reads need no velod |
 //! | `page_cache` | decides whether the kernel's cached pages are still valid |
 //! | `demands` | starts on-demand transfers |
 //! | `small_files` | chooses between fetching a small file and fetching its pack; no I/O |
@@ -45,6 +46,7 @@ mod prefetch;
 mod profile;
 mod reads;
 mod remote;
+mod retained;
 mod session;
 mod small_files;
 mod stale;

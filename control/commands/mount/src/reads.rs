@@ -28,6 +28,7 @@ use crate::failures::Failures;
 use crate::listing::{Content, Listing};
 use crate::page_cache::PageCache;
 use crate::profile::Recorder;
+use crate::retained::Retained;
 use crate::small_files::is_small_pack;
 
 /// Size limit of the pool. Each thread uses one of the 512 connections that velod accepts.
@@ -98,7 +99,8 @@ pub(crate) struct Reads(Arc<Shared>);
 struct Shared {
     listing: Arc<Listing>,
     socket: PathBuf,
-    blobs: Blobs,
+    blobs: Arc<Blobs>,
+    retained: Arc<Retained>,
     page_cache: PageCache,
     demands: Arc<Demands>,
     recorder: Arc<Recorder>,
@@ -136,7 +138,8 @@ impl Reads {
             checked: (0..words).map(|_| AtomicU64::new(0)).collect(),
             listing: Arc::clone(listing),
             socket: socket.clone(),
-            blobs: Blobs::new(listing.pack_ids()),
+            blobs: Arc::clone(&context.blobs),
+            retained: Arc::clone(&context.retained),
             page_cache: PageCache::default(),
             demands: Arc::clone(demands),
             recorder: Arc::clone(recorder),
@@ -506,8 +509,12 @@ impl Shared {
         let blob = self.blobs.get(stored);
         let Some(position) = blob.confirmed_position(&needed) else {
             // Such a read does not count as a check of the pack.
-            let Some(Content::Packed { content, .. }) = self.listing.content(inode) else { return Ok(false) };
-            let bytes = self.blobs.existing(&content.blob).and_then(|single| single.read_verified());
+            let Some(Content::Packed { content, offset_bytes, .. }) = self.listing.content(inode) else {
+                return Ok(false);
+            };
+            let single = || self.blobs.existing(&content.blob)?.read_verified();
+            let bytes =
+                self.retained.read_packed(&stored.blob, offset_bytes, content).map(Ok).or_else(single);
             let bytes = bytes.transpose().map_err(|error| unreadable(&error, &content.blob))?;
             return bytes
                 .map_or(Ok(false), |bytes| complete(&bytes[range.start as usize..range.end as usize]));

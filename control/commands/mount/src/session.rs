@@ -299,6 +299,14 @@ impl Mounted {
         self.handover.as_ref()
     }
 
+    /// Keeps all complete files open from now on, so that they stay readable if the node stops.
+    ///
+    /// # Errors
+    /// Fails if no thread can be started.
+    pub fn retain_files(&mut self) -> io::Result<()> {
+        self.background.as_mut().map_or(Ok(()), Background::retain_files)
+    }
+
     /// Whether the mount has been removed externally.
     pub fn has_ended(&mut self) -> bool {
         self.overlay.as_mut().is_some_and(Overlay::has_ended) || self.session_has_ended()

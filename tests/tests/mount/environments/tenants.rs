@@ -8,7 +8,7 @@ use std::process::{Child, ChildStdout, Command, Stdio};
 
 use rustix::process::{Pid, Signal, kill_process};
 use tar::EntryType::{Regular, Symlink};
-use velo_tests::content::random_file;
+use velo_tests::content::{change_files, many_files, random_file};
 use velo_tests::registry::{Registry, archive};
 use velo_tests::{Cluster, has_program, skip, text, velo_executable, wait_until};
 
@@ -70,6 +70,62 @@ impl Drop for Running {
         let _ = self.0.kill();
         let _ = self.0.wait();
     }
+}
+
+#[test]
+fn a_tenant_reads_its_mounts_after_the_node_has_stopped() {
+    let Some(mut cluster) = can_run().then(|| Cluster::start(2)) else { return };
+    let model = cluster.path("model");
+    many_files(&model, 1, 300, 20_000);
+    // A mount otherwise keeps only 64 unused files open.
+    (0..70).for_each(|shard| random_file(&model.join(format!("shard-{shard}")), shard, 140_000));
+    let checksum = "find . -type f | LC_ALL=C sort | xargs cat | cksum";
+    let mut expected = String::new();
+    for (seed, name) in [(2, "old"), (3, "new")] {
+        change_files(&model, seed, [5, 200], 30_000);
+        cluster.nodes[1].ok(&["put", text(&model), "--name", name]);
+        cluster.wait_for_names("");
+        cluster.nodes[0].ok(&["pin", name]);
+        expected += &(stdout(&mut shell(&model, checksum)) + "\n");
+    }
+    wait_until("a pack is thin", || cluster.nodes[0].counter("store_shared_bytes_total") > 0);
+    let script = format!("echo /proc/$$/fd/*; read go; cd /old; {checksum}; cd /new; {checksum}");
+    let (mut tenant, descriptors) =
+        Running::start(run(&cluster, &["--mount=old:/old", "--mount=new:/new"], &script));
+    assert!(descriptors.split(' ').count() < 10, "the tenant has the store's files: {descriptors}");
+    cluster.nodes[0].stop();
+    writeln!(tenant.0.stdin.as_mut().unwrap()).unwrap();
+    wait_until("the tenant ends", || tenant.0.try_wait().unwrap().is_some());
+    assert_eq!(tenant.output(), expected);
+    assert!(tenant.0.wait().unwrap().success());
+}
+
+#[test]
+fn a_tenant_keeps_the_files_that_reach_the_store_after_its_start() {
+    let Some(mut cluster) = can_run().then(|| Cluster::start(2)) else { return };
+    if !Path::new("/dev/fuse").exists() {
+        return skip("mounts of velo run: there is no /dev/fuse");
+    }
+    let size_bytes = 20 << 20;
+    for (seed, name) in [(1, "remote"), (2, "placed")] {
+        fs::create_dir(cluster.path(name)).unwrap();
+        random_file(&cluster.path(name).join("weights"), seed, size_bytes);
+        cluster.nodes[1].ok(&["put", text(&cluster.path(name)), "--name", name]);
+    }
+    cluster.wait_for_names("");
+    cluster.nodes[0].ok(&["get", "placed", text(&cluster.path("dest"))]);
+    let checksum = "cksum remote/weights placed/weights";
+    let options = ["--mount=remote:/remote", "--mount=placed:/placed"];
+    let (mut tenant, _) = Running::start(run(&cluster, &options, &format!("echo; read go; {checksum}")));
+    wait_until("both stored files are open", || {
+        let descriptors = fs::read_dir(format!("/proc/{}/fd", tenant.0.id())).unwrap().flatten();
+        let files = descriptors.filter_map(|entry| fs::metadata(entry.path()).ok());
+        files.filter(|file| file.len() == size_bytes && file.permissions().readonly()).count() == 2
+    });
+    cluster.nodes[0].stop();
+    writeln!(tenant.0.stdin.as_mut().unwrap()).unwrap();
+    wait_until("the tenant ends", || tenant.0.try_wait().unwrap().is_some());
+    assert_eq!(tenant.output().trim(), stdout(&mut shell(cluster.scratch.path(), checksum)));
 }
 
 #[test]

@@ -134,7 +134,10 @@ impl<'a> Content<'a> {
         let (path, control) = (dir.path().join(MOUNT_DIR), Arc::new(ControlClient::new(node, id)));
         std::fs::create_dir(&path)?;
         match velo_mount::mount(&path, subject, (&socket, &store), control, &options) {
-            Ok(mounted) => self.held.mounts.push((mounted, dir)),
+            Ok(mut mounted) => {
+                mounted.retain_files()?;
+                self.held.mounts.push((mounted, dir));
+            }
             Err(error) => {
                 node.output.note(format!("{what} is copied first, because it cannot be mounted: {error}"));
                 return self.unpack_id(id);
