@@ -110,6 +110,36 @@ fn a_venv_is_built_once_behaves_like_any_other_and_is_repaired() {
 }
 
 #[test]
+fn a_moved_venv_keeps_its_commands_and_their_docstrings() {
+    let Some(f) = Fixture::start() else { return };
+    let handed_over = f.cluster.path("unpinned");
+    write(&handed_over.join("requirements.txt"), "alpha\nnative\n");
+    let [plain, quoted] = ["plain", "it's new"].map(|name| f.project(name, &["alpha", "native"]));
+    for project in [plain, quoted, handed_over] {
+        stdout(&mut f.env(0, "sync", &project));
+        let outside =
+            "cp .venv/bin/alpha copy; ./copy; PATH=/none .venv/bin/native; ln -s .venv/bin/alpha link";
+        assert_eq!(f.shell(&project, outside), "alpha 1\nnative 1");
+        assert_eq!(
+            f.shell(&project, ". .venv/bin/activate; echo $VIRTUAL_ENV"),
+            text(&project.join(".venv"))
+        );
+        let moved = project.with_extension("live");
+        fs::rename(&project, &moved).unwrap();
+        let script = "./link 2>&1; bash -ec '. .venv/bin/activate; native; alpha-usage; native-usage'";
+        assert_eq!(f.shell(&moved, script), "alpha 1\nnative 1\nusage 2\nusage 2", "{moved:?}");
+        let recorded = r#"grep "bin/native,.*,$(wc -c < .venv/bin/native)$" .venv/lib/*/*/native-*/RECORD"#;
+        f.shell(&moved, recorded);
+        stdout(&mut f.env(0, "sync", &moved));
+        assert_eq!(f.shell(&moved, ".venv/bin/alpha-usage"), "usage 2");
+    }
+
+    let fixed = f.project("fixed", &["alpha"]);
+    stdout(f.env(0, "sync", &fixed).env("UV_VENV_RELOCATABLE", "0"));
+    assert!(f.shell(&fixed, "head -n 1 .venv/bin/alpha").starts_with(&format!("#!{}", text(&fixed))));
+}
+
+#[test]
 fn velo_lock_is_stable_reproducible_and_checked() {
     let Some(mut f) = Fixture::start() else { return };
     let project = f.project("project", &["alpha"]);

@@ -6,6 +6,7 @@
 
 mod installed;
 pub mod requirements;
+mod scripts;
 mod uv;
 mod uv_files;
 
@@ -69,7 +70,9 @@ pub fn hand_over(place: &Place, file: &str, options: &Options) -> Result<String>
     }
     command.args(options.rebuild.then_some(["--reinstall", "--no-cache"]).into_iter().flatten());
     command.envs(std::env::vars_os().filter(|(name, _)| name == "UV_COMPILE_BYTECODE"));
-    Ok(tool::messages(&tool::run(&mut command)?))
+    let output = tool::run(&mut command)?;
+    scripts::convert_installed(&venv)?;
+    Ok(tool::messages(&output))
 }
 
 /// The parts of a lock file.
@@ -365,11 +368,9 @@ impl Ecosystem for Python<'_> {
             tool::run(self.uv.pip(venv).arg("uninstall").args(outdated))?;
         }
         let mut layout = Layout::default();
-        let is_relocatable = fs::read_to_string(venv.join("pyvenv.cfg"))?.contains("relocatable = true");
+        let style = scripts::Style::of(venv)?;
         for tree in trees.values() {
-            if !is_relocatable {
-                installed::add_scripts(&mut layout, tree, venv)?;
-            }
+            scripts::add(&mut layout, &tree.path(), venv, style)?;
             layout.add(tree, Path::new(""), Path::new(""));
         }
         layout.install(venv, Existing::Replace, options.copy, written)?;
@@ -392,6 +393,6 @@ impl Ecosystem for Python<'_> {
         if !self.is_new && (report.is_empty() || String::from_utf8_lossy(&report).contains("Uninstalled")) {
             layout.install(venv, Existing::Keep, options.copy, written)?;
         }
-        Ok(())
+        scripts::convert_installed(venv)
     }
 }

@@ -5,7 +5,9 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Result, ensure};
+use tempfile::TempDir;
 
+use super::scripts::{MOVABLE, Style, movable_activation};
 use crate::options::Options;
 use crate::place::Place;
 use crate::tool;
@@ -83,8 +85,47 @@ impl Uv<'_> {
         uv
     }
 
-    /// Has uv create or replace a venv where it would do so, and check the lock file if the user wants that. Installs nothing.
+    /// Provides a venv without installing anything. A new one of the project is movable, unless the user objects.
     pub fn prepare(&self, venv: &Path) -> Result<()> {
+        let written_at = || venv.join("pyvenv.cfg").metadata().and_then(|file| file.modified()).ok();
+        let before = written_at();
+        // uv creates the venv before it checks the lock file.
+        let result = self.ensure_venv(venv);
+        let is_new = written_at().is_some_and(|time| Some(time) != before);
+        let variable = std::env::var("UV_VENV_RELOCATABLE").unwrap_or_default().to_lowercase();
+        let is_refused = ["0", "false", "f", "no", "n", "off"].contains(&variable.as_str());
+        if is_new && !is_refused && venv == venv_of(&self.place.root) && Style::of(venv)? == Style::Fixed {
+            return result.and(self.make_movable(venv));
+        }
+        result
+    }
+
+    /// Marks an empty venv as movable, and gives it the activation scripts of a relocatable one.
+    fn make_movable(&self, venv: &Path) -> Result<()> {
+        let config = fs::read_to_string(venv.join("pyvenv.cfg"))?;
+        let prompt = config.lines().find_map(|line| line.strip_prefix("prompt = "));
+        let scratch = TempDir::new_in(venv)?;
+        let mut uv = self.command(scratch.path());
+        uv.args(["venv", "--relocatable"]).args(prompt.map(|prompt| format!("--prompt={prompt}")));
+        tool::run(uv.arg(scratch.path()).env("UV_PYTHON", venv.join("bin/python").canonicalize()?))?;
+        let activate = scratch.path().join("bin/activate");
+        let fixed = fs::read_to_string(venv.join("bin/activate"))?;
+        fs::write(&activate, movable_activation(&fixed, &fs::read_to_string(&activate)?).unwrap_or(fixed))?;
+        for entry in scratch.path().join("bin").read_dir()? {
+            let entry = entry?;
+            let name = entry.file_name();
+            // A script of csh cannot find its own path.
+            if name.as_encoded_bytes().starts_with(b"activate") && name != "activate.csh" {
+                fs::rename(entry.path(), venv.join("bin").join(name))?;
+            }
+        }
+        let marked = scratch.path().join("pyvenv.cfg");
+        fs::write(&marked, format!("{}\n{MOVABLE}\n", config.trim_end()))?;
+        Ok(fs::rename(marked, venv.join("pyvenv.cfg"))?)
+    }
+
+    /// Has uv create or replace a venv where it would do so, and check the lock file if the user wants that.
+    fn ensure_venv(&self, venv: &Path) -> Result<()> {
         let is_venv = venv.join("pyvenv.cfg").exists() && !self.place.root.starts_with(venv.canonicalize()?);
         let has_files = venv.read_dir().is_ok_and(|mut entries| entries.next().is_some());
         ensure!(
