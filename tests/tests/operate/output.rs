@@ -37,13 +37,21 @@ fn listed(node: &Node) -> Vec<String> {
     node.ok(&["ls"]).lines().skip(1).map(name).collect()
 }
 
-/// A `velo` command in a terminal of 80 columns without colours.
-fn in_terminal(node: &Node, arguments: &[&str]) -> Command {
-    let velo = node.command(arguments);
-    let words = std::iter::once(velo.get_program()).chain(velo.get_args());
+fn shell_line(command: &Command) -> String {
+    let words = std::iter::once(command.get_program()).chain(command.get_args());
     let words: Vec<String> = words.map(|word| format!("'{}'", word.to_str().expect("UTF-8"))).collect();
+    words.join(" ")
+}
+
+/// A `velo` command in a terminal.
+fn in_terminal(node: &Node, arguments: &[&str]) -> Command {
+    terminal(&format!("exec {}", shell_line(&node.command(arguments))))
+}
+
+/// A shell script in a terminal of 80 columns without colours.
+fn terminal(line: &str) -> Command {
     let mut script = Command::new("script");
-    script.args(["-qfec", &format!("stty cols {COLUMNS} rows 50; exec {}", words.join(" ")), "/dev/null"]);
+    script.args(["-qfec", &format!("stty cols {COLUMNS} rows 50; {line}"), "/dev/null"]);
     script.env("SHELL", "/bin/sh").env("TERM", "xterm").env("NO_COLOR", "1").stdin(Stdio::piped());
     script
 }
@@ -222,6 +230,43 @@ fn repo_names_a_working_tree_and_a_stopped_primary() {
     assert!(!status(&cluster.nodes[0]).contains("is down or reports no copy"));
     cluster.nodes[0].stop();
     wait_until("the primary is missed", || status(&cluster.nodes[1]).contains("is down or reports no copy"));
+}
+
+#[test]
+fn rm_asks_a_person_but_not_a_script() {
+    if !has_program("script") {
+        return skip("questions in a terminal: script is missing");
+    }
+    let cluster = Cluster::start(1);
+    let node = &cluster.nodes[0];
+    let file = cluster.path("file");
+    random_file(&file, 1, 1000);
+    let rm = shell_line(&node.command(&["rm", "model"]));
+    // `set -m` turns on the job control of an interactive shell.
+    for (start, answer, asks) in [
+        ("set -m;", "n", true),
+        ("set -m;", "y", true),
+        ("set -m; timeout 100", "n", true),
+        ("exec", "n", true),
+        ("VELO_ASK=terminal", "n", true),
+        ("", "n", false),
+        ("timeout 100", "n", false),
+        ("set -m; VELO_ASK=never", "n", false),
+    ] {
+        let id = put(node, &file, "model");
+        let mut script = terminal(&format!("{start} {rm}; exit $?"))
+            .stdout(Stdio::piped())
+            .spawn()
+            .expect("script starts");
+        let mut keyboard = script.stdin.take().expect("a pipe");
+        // A command that does not ask may have ended.
+        let _ = writeln!(keyboard, "{answer}");
+        let output = script.wait_with_output().expect("it ends");
+        assert_eq!(String::from_utf8_lossy(&output.stdout).contains("[y/N]"), asks, "{start} {output:?}");
+        let is_kept = asks && answer == "n";
+        assert_eq!(output.status.success(), !is_kept, "{start} {output:?}");
+        assert_eq!(node.run(&["rm", &id]).status.success(), is_kept, "{start}");
+    }
 }
 
 #[test]

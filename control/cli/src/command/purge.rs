@@ -1,7 +1,6 @@
 //! `velo purge`: erases content from all nodes.
 
 use std::collections::BTreeSet;
-use std::io::{IsTerminal as _, Write as _, stderr, stdin};
 use std::time::{Duration, Instant};
 
 use serde_json::json;
@@ -12,6 +11,7 @@ use velo_context::node::Node;
 use velo_context::output;
 
 use super::du::{Success, short_table};
+use crate::prompt;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
@@ -53,7 +53,7 @@ impl Purge {
             return node.output.result(&Success::of(&plan), || format_reply(&plan));
         }
         if !self.yes {
-            if !stdin().is_terminal() || !stderr().is_terminal() {
+            if !prompt::has_terminal() {
                 return Err(Failure::usage(
                     "a purge cannot be undone: add --yes, or --dry-run to see what it would erase",
                 ));
@@ -101,15 +101,9 @@ impl Purge {
 }
 
 fn confirm(plan: &PurgeReply) -> anyhow::Result<()> {
-    write!(
-        stderr(),
-        "{}Erase {} from all nodes? This cannot be undone. [y/N] ",
-        format_reply(plan),
-        plan.purge.what
-    )?;
-    let mut answer = String::new();
-    stdin().read_line(&mut answer)?;
-    if !["y", "yes"].contains(&answer.trim().to_lowercase().as_str()) {
+    let question =
+        format!("{}Erase {} from all nodes? This cannot be undone.", format_reply(plan), plan.purge.what);
+    if !prompt::confirm(&question)? {
         anyhow::bail!("nothing was erased");
     }
     Ok(())
@@ -177,7 +171,8 @@ fn format_reply(reply: &PurgeReply) -> String {
         text += "No node that has responded has any of this content.\n";
     }
     if *in_origin {
-        text += "The origin has the content, and nodes can fetch it from there again: delete it from the bucket.\n";
+        text += "The origin has the content, or cannot be checked. Nodes could fetch it from there again: \
+                 delete it from the bucket.\n";
     }
     for (node, path) in nodes.iter().flat_map(|node| node.user_files.iter().map(move |path| (node, path))) {
         text += &format!("Velo does not delete your file {path} on {}.\n", node.name);

@@ -1,7 +1,5 @@
 //! `velo rm`: removes content from this node, and reports the remaining copies and names.
 
-use std::io::{IsTerminal as _, Write as _, stderr, stdin};
-
 use serde::Serialize;
 use serde_json::json;
 use velo_api::{Holders, RefView, Removal, StoredItem};
@@ -15,10 +13,12 @@ use velo_copy::vm;
 use velo_object::{ObjectId, ObjectKind};
 use velo_socket::Client;
 
+use crate::prompt;
+
 /// Remove content from this node
 ///
 /// Other nodes keep their copies. Velo keeps the names, and the files that other content on this node needs.
-/// On a terminal, it asks before it removes the last copy of a name.
+/// If you type the command at a terminal, it asks before it removes the last copy of a name.
 #[derive(Debug, clap::Args)]
 pub struct Rm {
     /// Content: ids, at least 8 digits of them, or names
@@ -27,6 +27,29 @@ pub struct Rm {
     /// Remove the content even if VM images stored as deltas depend on it, and do not ask
     #[arg(long)]
     force: bool,
+    /// Condition for asking before the last copy of a name is removed
+    #[arg(long, value_enum, value_name = "WHEN", default_value = "typed", env = "VELO_ASK")]
+    ask: Ask,
+}
+
+#[derive(Debug, Clone, Copy, clap::ValueEnum)]
+enum Ask {
+    /// At a terminal, but not in a script
+    Typed,
+    /// At a terminal, also in a script
+    Terminal,
+    /// Never
+    Never,
+}
+
+impl Ask {
+    fn applies(self) -> bool {
+        match self {
+            Self::Typed => prompt::has_terminal() && !prompt::is_scripted(),
+            Self::Terminal => prompt::has_terminal(),
+            Self::Never => false,
+        }
+    }
 }
 
 #[derive(Serialize)]
@@ -62,7 +85,11 @@ impl Rm {
             let links = control.as_ref().and_then(|c| vm::list_deltas(c).ok()).unwrap_or_default();
             let names: Vec<String> =
                 refs.into_iter().flatten().filter(|view| view.id == text).map(|view| view.name).collect();
-            if let (Some(control), false) = (&control, self.force || names.is_empty()) {
+            if let Some(control) = &control
+                && !self.force
+                && !names.is_empty()
+                && self.ask.applies()
+            {
                 confirm_last_copy(control, &text)?;
             }
             self.release_dependents(&mut velod, id)?;
@@ -138,15 +165,9 @@ fn remove(velod: &mut Client, collector: Option<&Control>, id: ObjectId) -> anyh
 
 /// Asks a user at a terminal before the last copy of a name is removed.
 fn confirm_last_copy(control: &Control, id: &str) -> anyhow::Result<()> {
-    if !stdin().is_terminal() || !stderr().is_terminal() {
-        return Ok(());
-    }
     let last: Vec<StoredItem> = control.get_long("/v1/copies", &[("id", id)]).unwrap_or_default();
     let Some(name) = last.first().and_then(|item| item.name.as_ref()) else { return Ok(()) };
-    write!(stderr(), "No other reachable node has {name}. Remove its last copy? [y/N] ")?;
-    let mut answer = String::new();
-    stdin().read_line(&mut answer)?;
-    if !["y", "yes"].contains(&answer.trim().to_lowercase().as_str()) {
+    if !prompt::confirm(&format!("No other reachable node has {name}. Remove its last copy?"))? {
         anyhow::bail!("{name} was not removed: `velo replicate {name} --copies 2` makes another copy");
     }
     Ok(())

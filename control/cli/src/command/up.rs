@@ -1,8 +1,6 @@
 //! `velo up`: runs this node until it is interrupted, or starts its services. Before that, the node may
 //! create a cluster or join one.
 
-use std::io::{BufRead as _, IsTerminal as _};
-
 use anyhow::bail;
 use serde_json::json;
 use velo_api::{TokenReply, TokenRequest};
@@ -96,16 +94,12 @@ impl Up {
 
 /// Asks an interactive user whether to create a cluster.
 fn confirm_creation(node: &Node) -> anyhow::Result<bool> {
-    let stdin = std::io::stdin();
-    if node.output.json || node.output.quiet || !node.output.terminal || !stdin.is_terminal() {
+    if node.output.json || node.output.quiet || !crate::prompt::has_terminal() {
         return Ok(false);
     }
-    eprint!(
-        "This node belongs to no cluster. Create a new one here?\n(To join another node, answer no and use --join.) [y/N] "
-    );
-    let mut line = String::new();
-    stdin.lock().read_line(&mut line)?;
-    Ok(["y", "yes"].contains(&line.trim().to_ascii_lowercase().as_str()))
+    crate::prompt::confirm(
+        "This node belongs to no cluster. Create a new one here?\n(To join another node, answer no and use --join.)",
+    )
 }
 
 /// Prints the node's addresses and, if `print_join_command` is set, a `velo up --join` command with
