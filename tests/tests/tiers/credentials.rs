@@ -134,6 +134,35 @@ fn each_kind_of_profile_works_without_a_restart() {
 }
 
 #[test]
+fn a_role_comes_before_the_keys_for_the_endpoint_of_velo() {
+    let bucket = ScriptedBucket::start(issue);
+    let home = Home::new();
+    for has_role in [true, false] {
+        let mut settings = home.settings(&bucket);
+        settings.extra +=
+            "[s3]\nlisten = \"127.0.0.1:0\"\naccess_key = \"velo\"\nsecret_key = \"a-long-top-secret\"\n";
+        if has_role {
+            settings.environment.extend([
+                ("AWS_CONTAINER_CREDENTIALS_FULL_URI", format!("{}/container", bucket.url)),
+                ("AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE", text(&home.write("pod", "pod")).to_owned()),
+            ]);
+        }
+        let cluster = Cluster::start_with(1, &settings);
+        let own = format!("http://{}", cluster.nodes[0].s3().expect("an endpoint"));
+        for (endpoint, key, is_for_velo) in [
+            (&own, "velo", true),
+            (&own, "VELO0123456789ABCDEF", true),
+            (&own, "upstream", false),
+            (&bucket.url, "velo", false),
+        ] {
+            home.write(".aws/config", &format!("[profile models]\nendpoint_url = {endpoint}\n{}", keys(key)));
+            let expected = if has_role && is_for_velo { "container" } else { key };
+            assert_eq!(used_keys(&cluster.nodes[0], &bucket), [expected], "{key} for {endpoint}");
+        }
+    }
+}
+
+#[test]
 fn the_environment_comes_before_the_profile() {
     let bucket = ScriptedBucket::start(issue);
     let home = Home::new();

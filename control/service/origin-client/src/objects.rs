@@ -1,28 +1,25 @@
 //! Opens buckets and folders as the configuration and the environment describe: by `object_store`, or as a
 //! [`Bucket`] of S3 where possible.
 
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};
 use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use object_store::aws::{AmazonS3, AmazonS3Builder, AmazonS3ConfigKey};
-use object_store::list::PaginatedListOptions;
 use object_store::local::LocalFileSystem;
 use object_store::path::Path;
 use object_store::{BackoffConfig, ClientOptions, ObjectStore, RetryConfig};
 use parking_lot::Mutex;
 use velo_runtime::bounded::BoundedCache;
 
-use super::bucket::{Bucket, DEFAULT_REGION, Object};
+use super::bucket::{Bucket, DEFAULT_REGION};
 use super::causes::error_chain;
 use super::clouds::{self, Cloud, PagedStore};
 use super::connector::Connector;
-use super::credentials::{Credentials, ServiceSettings, SharedFiles};
-use super::{
-    CONNECT_TIMEOUT, HttpFile, Limit, Location, RemoteError, from_store_error, install_tls_provider,
-    with_retries,
-};
+use super::credentials::{Audiences, Credentials, ServiceSettings, SharedFiles};
+use super::listing::{Pages, Service};
+use super::{CONNECT_TIMEOUT, HttpFile, Limit, Location, RemoteError, install_tls_provider};
 
 /// Timeout of one `object_store` request, including its body.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(120);
@@ -37,6 +34,8 @@ pub struct ObjectStores {
     pub limit: Arc<Limit>,
     /// The address of this node's own S3 endpoint.
     own_endpoint: Option<SocketAddr>,
+    /// The access keys of that endpoint.
+    own_keys: Vec<String>,
     account: OnceLock<S3Account>,
     open: Mutex<BoundedCache<String, S3Clients, MAX_CLIENTS>>,
     clouds: Mutex<BoundedCache<(Cloud, String), Arc<dyn PagedStore>, MAX_CLIENTS>>,
@@ -53,7 +52,7 @@ struct S3Account {
 
 impl S3Account {
     /// Takes each setting from the configuration, else from the environment, else from the profile.
-    fn new(config: &velo_config::Origin, own_endpoint: Option<SocketAddr>) -> Self {
+    fn new(config: &velo_config::Origin, own_endpoint: Option<SocketAddr>, own_keys: &[String]) -> Self {
         let environment = AmazonS3Builder::from_env();
         let variable = |key| environment.get_config_value(&key);
         let first =
@@ -72,16 +71,21 @@ impl S3Account {
             // The user's programs share the profile, and may read through this node.
             endpoint.filter(|endpoint| !own_endpoint.is_some_and(|own| leads_to(endpoint, own))),
         ]);
-        Self { credentials: Arc::new(Credentials::new(files, region.clone())), region, endpoint }
+        let audiences = Audiences { upstream: endpoint.clone(), own_keys: own_keys.to_vec() };
+        Self { credentials: Arc::new(Credentials::new(files, region.clone(), audiences)), region, endpoint }
     }
 }
 
-/// Whether a URL names a listener of this host, by its address or through loopback.
+/// Whether a URL names a listener of this host, by one of its addresses or names.
 fn leads_to(url: &str, listener: SocketAddr) -> bool {
     let Ok(url) = reqwest::Url::parse(url) else { return false };
     let host = url.host_str().unwrap_or_default().trim_matches(['[', ']']);
-    let is_local = |ip: IpAddr| ip == listener.ip() || (ip.is_loopback() && listener.ip().is_unspecified());
-    url.port_or_known_default() == Some(listener.port()) && host.parse().map_or(host == "localhost", is_local)
+    // Only an address of this host can be bound.
+    let is_of_host = |ip: IpAddr| ip.is_loopback() || UdpSocket::bind((ip, 0)).is_ok();
+    let is_local = |ip: IpAddr| ip == listener.ip() || (listener.ip().is_unspecified() && is_of_host(ip));
+    let is_own_name = host == "localhost"
+        || host.as_bytes().eq_ignore_ascii_case(rustix::system::uname().nodename().to_bytes());
+    url.port_or_known_default() == Some(listener.port()) && host.parse().map_or(is_own_name, is_local)
 }
 
 /// The clients for one S3 bucket.
@@ -100,9 +104,10 @@ impl ObjectStores {
         Self { config, limit, ..Self::default() }
     }
 
-    /// Sets the address of this node's own S3 endpoint, from which it must not read.
-    pub fn with_own_endpoint(self, own_endpoint: Option<SocketAddr>) -> Self {
-        Self { own_endpoint, ..self }
+    /// Sets this node's own S3 endpoint, from which it must not read.
+    pub fn with_own_endpoint(self, s3: &velo_config::S3) -> Self {
+        let own_keys = vec![s3.access_key.clone(), s3.write_access_key.clone()];
+        Self { own_endpoint: s3.listen, own_keys, ..self }
     }
 
     /// Returns the store for a URL, and the path within it.
@@ -133,34 +138,13 @@ impl ObjectStores {
         Ok((store, path.map_err(|error| RemoteError::unconfigured(url, &error.to_string()))?))
     }
 
-    /// Lists the objects under a prefix in the bucket of a URL. Stops after the page that exceeds `max` objects.
-    pub async fn list(&self, url: &str, prefix: &str, max: usize) -> Result<Vec<Object>, RemoteError> {
-        if let (Some(bucket), _) = self.bucket(url)? {
-            return bucket.list(prefix, max).await;
-        }
-        let (store, _) = self.paged_store(url)?;
-        let prefix = Some(prefix).filter(|prefix| !prefix.is_empty());
-        let mut objects = Vec::new();
-        let mut page_token: Option<String> = None;
-        loop {
-            let page = with_retries(|| async {
-                let options = PaginatedListOptions { page_token: page_token.clone(), ..Default::default() };
-                store.list_paginated(prefix, options).await.map_err(|error| from_store_error(url, &error))
-            });
-            let page = page.await?;
-            objects.extend(page.result.objects.into_iter().map(|meta| Object {
-                key: meta.location.to_string(),
-                size_bytes: meta.size,
-                etag: meta.e_tag,
-                modified: meta.last_modified.to_rfc3339(),
-            }));
-            let next = page.page_token.filter(|token| !token.is_empty());
-            // A repeated token would loop forever.
-            if next.is_none() || next == page_token || objects.len() > max {
-                return Ok(objects);
-            }
-            page_token = next;
-        }
+    /// Starts a listing of the objects under a prefix in the bucket of a URL.
+    pub fn list<'a>(&self, url: &'a str, prefix: &'a str) -> Result<Pages<'a>, RemoteError> {
+        let service = match self.bucket(url)?.0 {
+            Some(bucket) => Service::S3(bucket),
+            None => Service::Store(self.paged_store(url)?.0),
+        };
+        Ok(Pages::new(service, url, prefix))
     }
 
     /// Returns the S3 bucket and the key of a URL. If there is no [`Bucket`] for it, use
@@ -221,7 +205,8 @@ impl ObjectStores {
         if let Some(clients) = self.open.lock().get(name) {
             return Ok((clients.clone(), key));
         }
-        let account = self.account.get_or_init(|| S3Account::new(&self.config, self.own_endpoint));
+        let account =
+            self.account.get_or_init(|| S3Account::new(&self.config, self.own_endpoint, &self.own_keys));
         let settings = self.s3_builder(account, name);
         let bucket = Bucket::new(&settings, name, Arc::clone(&account.credentials)).map(Arc::new);
         let store = settings.with_http_connector(Connector(bucket.clone())).build();
@@ -304,7 +289,9 @@ mod tests {
 
     #[test]
     fn the_own_endpoint_is_recognised() {
+        let by_name = format!("http://{}:7445", rustix::system::uname().nodename().to_string_lossy());
         for (url, listener, expected) in [
+            (by_name.as_str(), "0.0.0.0:7445", true),
             ("http://127.0.0.1:7445/", "127.0.0.1:7445", true),
             ("http://localhost:7445", "127.0.0.1:7445", true),
             ("http://[::1]:7445", "[::]:7445", true),

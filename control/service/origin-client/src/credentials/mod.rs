@@ -5,6 +5,7 @@
 //! **Architecture invariant:** only the environment and the files of this process select credentials. No request
 //! of a caller or a peer names a profile, and no error contains a key.
 
+mod audience;
 mod error;
 mod host;
 mod process;
@@ -19,6 +20,7 @@ use object_store::aws::AwsCredential;
 use object_store::client::CredentialProvider;
 use parking_lot::Mutex;
 
+pub(super) use audience::Audiences;
 pub(super) use error::CredentialError;
 use profile::FileVersions;
 pub(super) use profile::{ServiceSettings, SharedFiles};
@@ -74,8 +76,8 @@ impl std::fmt::Debug for Credentials {
 
 impl Credentials {
     /// Creates the credentials without loading them. `region` is the one of STS.
-    pub(super) fn new(files: SharedFiles, region: String) -> Self {
-        let sources = Sources::new(files.clone(), region);
+    pub(super) fn new(files: SharedFiles, region: String, audiences: Audiences) -> Self {
+        let sources = Sources::new(files.clone(), region, audiences);
         Self { files, sources, current: Mutex::default(), loading: tokio::sync::Mutex::default() }
     }
 
@@ -85,7 +87,7 @@ impl Credentials {
         let envs = [("AWS_ACCESS_KEY_ID", id), ("AWS_SECRET_ACCESS_KEY", secret)];
         let envs = envs.map(|(name, value)| (name.to_owned(), value.to_owned())).into();
         let context = reqsign_core::Context::new().with_env(reqsign_core::StaticEnv { home_dir: None, envs });
-        Self::new(SharedFiles::new(context), String::new())
+        Self::new(SharedFiles::new(context), String::new(), Audiences::default())
     }
 
     /// Returns the credential for the next request.

@@ -1,10 +1,11 @@
 //! Asks the sources of credentials in the order of the AWS command line: the environment, the profile, the
-//! container and the instance.
+//! container and the instance. A profile's keys for Velo's own endpoint come last.
 //!
 //! `reqsign` speaks to the services. Its own chain is not used, because it continues with the next identity
 //! when a source fails, and cannot assume a role with the credentials of a process, a container or an instance.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::{Duration, SystemTime};
 
 use object_store::aws::AwsCredential;
@@ -13,8 +14,10 @@ use reqsign_aws_v4::{
     ECSCredentialProvider, IMDSv2CredentialProvider, Profile, RequestSigner, SSOCredentialProvider,
     StaticCredentialProvider,
 };
+use reqsign_core::time::Timestamp;
 use reqsign_core::{Context, ProvideCredential, Signer, StaticEnv};
 
+use super::audience::Audiences;
 use super::error::CredentialError;
 use super::host::Http;
 use super::process;
@@ -22,6 +25,8 @@ use super::profile::{SharedFiles, setting};
 
 /// Timeout for connecting to the instance metadata service, which does not exist outside a cloud.
 const METADATA_CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
+/// Maximum time for which keys for Velo's endpoint are used before the node looks for a role again.
+const LAST_RESORT_LIFE: Duration = Duration::from_secs(120);
 /// Maximum number of roles in a chain of `source_profile`.
 const MAX_ROLES: usize = 8;
 /// The default name of a role's session.
@@ -44,19 +49,22 @@ pub(super) struct Sources {
     files: SharedFiles,
     /// The region of STS.
     region: String,
+    audiences: Audiences,
     /// Holds the tokens that it has refreshed.
     sso: SSOCredentialProvider,
     metadata_context: Context,
+    /// Whether the instance has ever provided credentials.
+    has_instance_role: AtomicBool,
 }
 
 impl Sources {
-    pub(super) fn new(files: SharedFiles, region: String) -> Self {
+    pub(super) fn new(files: SharedFiles, region: String, audiences: Audiences) -> Self {
         let mut sso = SSOCredentialProvider::new();
         if let Some(endpoint) = files.context.env_var("AWS_ENDPOINT_URL_SSO") {
             sso = sso.with_endpoint(format!("{}/federation/credentials", endpoint.trim_end_matches('/')));
         }
         let metadata_context = files.context.clone().with_http_send(Http::new(METADATA_CONNECT_TIMEOUT));
-        Self { files, region, sso, metadata_context }
+        Self { files, region, audiences, sso, metadata_context, has_instance_role: AtomicBool::new(false) }
     }
 
     /// Returns the credentials of the first source that is configured, or its failure.
@@ -85,13 +93,24 @@ impl Sources {
         {
             return Ok(credential);
         }
-        if let Some(credential) = self.profile(&profile, 0).await? {
-            return Ok(credential);
-        }
+        let endpoint = self.files.service_settings().endpoint;
+        let is_for_velo =
+            |keys: &Credential| self.audiences.is_for_velo(&keys.access_key_id, endpoint.as_deref());
+        let last_resort = match self.profile(&profile, 0).await? {
+            Some(credential) if !is_for_velo(&credential) => return Ok(credential),
+            // The instance's service may have failed only this once.
+            found => {
+                found.map(|keys| Credential { expires_in: Some(Timestamp::now() + LAST_RESORT_LIFE), ..keys })
+            }
+        };
         if let Some(credential) = self.container().await? {
             return Ok(credential);
         }
-        self.instance(&profile).await.map_err(|error| self.files.blame_unreadable(error))
+        let of_instance = self.instance(&profile).await;
+        let had_role = self.has_instance_role.fetch_or(of_instance.is_ok(), Relaxed);
+        of_instance.or_else(|error| {
+            last_resort.filter(|_| !had_role).ok_or_else(|| self.files.blame_unreadable(error))
+        })
     }
 
     fn variable(&self, name: &str) -> Option<String> {
