@@ -23,6 +23,7 @@ mod replication;
 mod retention;
 mod rollout;
 mod scrape;
+mod service_monitor;
 mod settings;
 mod targets;
 mod tls;

@@ -20,6 +20,11 @@ pub struct Prometheus {
 impl Prometheus {
     /// Starts Prometheus with a scrape interval of one second.
     pub fn start(cluster: &Cluster, deploy: &Path) -> Self {
+        Self::with_labels(cluster, deploy, &[], "[{target_label: job, replacement: velo}]")
+    }
+
+    /// Like [`Self::start`], with the discovered labels of each node, and relabelling rules in YAML.
+    pub fn with_labels(cluster: &Cluster, deploy: &Path, labels: &[Value], relabelling: &str) -> Self {
         let dir = cluster.path("prometheus");
         std::fs::create_dir(&dir).expect("a directory");
         let rules = std::fs::read_to_string(deploy.join("prometheus/velo.rules.yml")).expect("the rules");
@@ -35,10 +40,11 @@ impl Prometheus {
             // Each node has its own token and needs its own job. Relabelling gives the job name of the rules.
             let _ = writeln!(
                 config,
-                "  - job_name: node{at}\n    authorization: {{credentials_file: {}}}\n    static_configs: [{{targets: [\"{}\"]}}]\n\
-                 \x20   relabel_configs: [{{target_label: job, replacement: velo}}]",
+                "  - job_name: node{at}\n    authorization: {{credentials_file: {}}}\n\
+                 \x20   static_configs: [{{targets: [\"{}\"], labels: {}}}]\n    relabel_configs: {relabelling}",
                 node.dir.join("data/run/token").display(),
                 node.http().expect("an HTTP address"),
+                labels.get(at).unwrap_or(&Value::Null),
             );
         }
         std::fs::write(dir.join("prometheus.yml"), config).expect("a configuration");
@@ -69,7 +75,7 @@ impl Prometheus {
     }
 
     /// Returns the result of a query, or `None` if Prometheus does not respond. Panics on an invalid query.
-    fn query(&self, query: &str) -> Option<Value> {
+    pub fn query(&self, query: &str) -> Option<Value> {
         let escaped: String = query.bytes().map(|byte| format!("%{byte:02X}")).collect();
         let host = self.service.address.to_string();
         let response = http("GET", &host, &format!("/api/v1/query?query={escaped}"), "", "").ok()?;
@@ -80,23 +86,27 @@ impl Prometheus {
 
     /// Returns the panel queries without data.
     pub fn empty_panels(&self, dashboards: &Path) -> Vec<String> {
-        let mut silent = Vec::new();
-        for file in std::fs::read_dir(dashboards).expect("dashboards") {
-            let text = std::fs::read(file.expect("a file").path()).expect("a dashboard");
-            let dashboard: Value = serde_json::from_slice(&text).expect("JSON");
-            let panels = dashboard["panels"].as_array().expect("panels");
-            let queries = panels.iter().flat_map(|panel| {
-                let targets = panel["targets"].as_array().cloned().unwrap_or_default();
-                targets.into_iter().map(move |target| (panel["title"].clone(), target["expr"].clone()))
-            });
-            for (title, query) in queries {
-                let query = query.as_str().expect("a query");
+        let mut queries = panel_queries(dashboards);
+        queries.retain(|(_, query)| {
+            self.query(query).is_none_or(|result| result.as_array().is_none_or(Vec::is_empty))
+        });
+        queries.iter().map(|(title, query)| format!("{title}: {query}")).collect()
+    }
+}
+
+/// Returns the queries of all dashboards, each after the title of its panel.
+pub fn panel_queries(dashboards: &Path) -> Vec<(String, String)> {
+    let mut queries = Vec::new();
+    for file in std::fs::read_dir(dashboards).expect("dashboards") {
+        let text = std::fs::read(file.expect("a file").path()).expect("a dashboard");
+        let dashboard: Value = serde_json::from_slice(&text).expect("JSON");
+        for panel in dashboard["panels"].as_array().expect("panels") {
+            for target in panel["targets"].as_array().into_iter().flatten() {
+                let query = target["expr"].as_str().expect("a query");
                 let query = query.replace("$__rate_interval", "10s").replace("$instance", ".*");
-                if self.query(&query).is_none_or(|result| result.as_array().is_none_or(Vec::is_empty)) {
-                    silent.push(format!("{title}: {query}"));
-                }
+                queries.push((panel["title"].to_string(), query));
             }
         }
-        silent
     }
+    queries
 }

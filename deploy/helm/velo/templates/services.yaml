@@ -58,4 +58,8 @@ spec:
         # The rules and dashboards expect the job `velo`, and identify a node by its host.
         - {targetLabel: job, replacement: velo}
         - {sourceLabels: [__meta_kubernetes_pod_node_name], targetLabel: instance}
+        # The authority shares its host with a node, so the name of its pod identifies it.
+        - sourceLabels: [__meta_kubernetes_pod_label_app_kubernetes_io_component, __meta_kubernetes_pod_name]
+          regex: authority;(.+)
+          targetLabel: instance
 {{- end }}
