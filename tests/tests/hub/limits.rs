@@ -37,6 +37,17 @@ fn a_large_file_costs_a_cold_cluster_few_hub_requests() {
 }
 
 #[test]
+fn one_link_serves_all_ranges_of_a_file() {
+    let upstream = Hub::like_the_public_one();
+    upstream.put("large.bin", sparse(48 << 20));
+    let cluster = cluster(&upstream, 1);
+    let to = cluster.path("to");
+    cluster.nodes[0].ok(&["get", "hf://org/model", text(&to)]);
+    super::assert_has(&upstream.files("models/org/model"), &to);
+    assert_eq!(upstream.resolves.load(Ordering::Relaxed), 1);
+}
+
+#[test]
 fn a_rate_limit_fails_no_download() {
     // A mirror may serve large files itself instead of redirecting.
     for serves_files in [false, true] {

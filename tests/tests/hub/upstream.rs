@@ -269,7 +269,8 @@ impl Hub {
         let found = repositories
             .iter()
             .find_map(|(name, files)| files.get(path.strip_prefix(name)?.strip_prefix('/')?));
-        match found.filter(|_| request.query == "signature=good" && request.token.is_empty()) {
+        let is_signed = [signature(None), signature(request.range)].contains(&request.query);
+        match found.filter(|_| is_signed && request.token.is_empty()) {
             Some(content) => Response {
                 status: "200 OK",
                 headers: String::new(),
@@ -376,7 +377,9 @@ impl Hub {
             ),
             (false, "resolve") if is_revision(revision) => {
                 let mut response = match files.get(&path) {
-                    Some(content) => self.file(&format!("{name}/{}", path.replace(' ', "%20")), content),
+                    Some(content) => {
+                        self.file(request, &format!("{name}/{}", path.replace(' ', "%20")), content)
+                    }
                     None => Response::error("404 Not Found", "EntryNotFound"),
                 };
                 response.headers += &format!("X-Repo-Commit: {commit}\r\n");
@@ -386,13 +389,13 @@ impl Hub {
         }
     }
 
-    fn file(&self, path: &str, content: &Content) -> Response {
+    fn file(&self, request: &Request, path: &str, content: &Content) -> Response {
         let (tag, size) = (content.digest(), content.size);
         let if_public = |headers: String| if self.is_public { headers } else { String::new() };
         if let Some(storage) = self.storage.get().filter(|_| size > LFS_THRESHOLD_BYTES) {
             let linked = if_public(format!("X-Linked-Etag: \"{tag}\"\r\nX-Linked-Size: {size}\r\n"));
             // Clients distinguish the storage server from the hub by its host name.
-            let location = format!("http://localhost:{}/{path}?signature=good", storage.port());
+            let location = format!("http://localhost:{}/{path}?{}", storage.port(), signature(request.range));
             return Response::of("302 Found", &format!("Location: {location}\r\n{linked}"), "");
         }
         let headers = if_public(format!("ETag: \"{tag}\"\r\n"));
@@ -417,9 +420,20 @@ impl Hub {
         let mut response = Response::json(&json!(entries));
         if begin + page < all.len() {
             let next = format!("http://{host}{}?recursive={recursive}&cursor={}", request.path, begin + page);
+            if !self.is_public {
+                response.headers += "Link: </terms>; rel=\"license\"\r\n";
+            }
             response.headers += &format!("Link: <{next}>; rel=\"next\"\r\n");
         }
         response
+    }
+}
+
+/// Returns the query of a link to the storage. A request with a range gets a link for that range alone.
+fn signature(range: Option<(u64, Option<u64>)>) -> String {
+    match range {
+        Some((first, last)) => format!("signature={first}-{}", last.unwrap_or(u64::MAX)),
+        None => "signature=good".to_owned(),
     }
 }
 

@@ -1,6 +1,9 @@
 //! Downloads files within the rate limit of the Hugging Face hub. The hub redirects to a storage URL whose
 //! requests are not limited. So a file is resolved once, and all its ranges are read from that URL until it
 //! expires. The cluster shares one request budget ([`velo_peers::hub`]).
+//!
+//! The hub may sign a storage URL only for the `Range` of the request that it redirects. So only URLs from requests
+//! without `Range` are reused. Requests for content keep theirs: the storage refuses to send a very large file whole.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -9,7 +12,7 @@ use std::time::{Duration, SystemTime};
 
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
-use reqwest::header::{AUTHORIZATION, HeaderMap, LOCATION, RETRY_AFTER};
+use reqwest::header::{AUTHORIZATION, HeaderMap, LOCATION, RANGE, RETRY_AFTER};
 use reqwest::{Method, Response, StatusCode, Url};
 use velo_peers::hub::{HubLocation, HubRequest, HubResponse};
 use velo_peers::readers::Key;
@@ -74,7 +77,8 @@ impl Metering {
 
     pub(super) fn file(&self, url: &str, token: Option<&str>) -> MeteredFile {
         let account = hash(&format!("{}\n{}", super::server(url), token.unwrap_or_default()));
-        let file = hash(url);
+        // Release 0.16.0 shares its storage URLs under the hash of `url` alone, and they may be valid for one range.
+        let file = hash(&format!("all ranges\n{url}"));
         let mut locations = self.locations.lock();
         if locations.len() >= MAX_LOCATIONS {
             locations.retain(|_, location| Arc::strong_count(location) > 1);
@@ -124,7 +128,7 @@ impl MeteredFile {
             {
                 let address = address.clone();
                 drop(location);
-                let response = self.get(client(), &address, &headers).await?;
+                let response = self.request(client(), Method::GET, &address, &headers).await?;
                 attempts_left -= 1;
                 if attempts_left == 0 || !is_expired(response.status()) {
                     return Ok(response);
@@ -162,7 +166,11 @@ impl MeteredFile {
             } else {
                 Some(location)
             };
-            let result = self.resolve(&headers).await;
+            let result = if guard.is_some() && headers.contains_key(RANGE) {
+                self.resolve_by_head(&headers).await
+            } else {
+                self.follow(self.url.clone(), &headers).await
+            };
             let (resolved, quota) = match &result {
                 Ok((response, resolved)) => (resolved.clone(), remaining_quota(response)),
                 Err(_) => (HubLocation::Unknown, None),
@@ -180,35 +188,64 @@ impl MeteredFile {
         }
     }
 
-    /// Requests the file from the hub, follows redirects, and returns the final location.
-    async fn resolve(&self, headers: &HeaderMap) -> Result<(Response, HubLocation), RemoteError> {
-        let mut address = self.url.clone();
+    /// Finds the storage URL with HEAD, as the hub's own client does, and requests the range there. A GET without
+    /// `Range` would make a hub without separate storage send the whole file.
+    async fn resolve_by_head(&self, headers: &HeaderMap) -> Result<(Response, HubLocation), RemoteError> {
+        let head = self.request(no_redirect_client(), Method::HEAD, &self.url, &HeaderMap::new()).await?;
+        if head.status() == StatusCode::TOO_MANY_REQUESTS {
+            return Ok((head, HubLocation::Unknown));
+        }
+        if let Some(address) = redirect_target(&self.url, &head) {
+            let (response, location) = self.follow(address, headers).await?;
+            if !is_expired(response.status()) {
+                return Ok((response, location));
+            }
+        }
+        // A mirror may serve the file itself, lack HEAD, or sign its URLs for one method.
+        self.follow(self.url.clone(), headers).await
+    }
+
+    /// Sends a GET, and follows redirects. Returns the response, and the location for other ranges.
+    async fn follow(
+        &self,
+        mut address: String,
+        headers: &HeaderMap,
+    ) -> Result<(Response, HubLocation), RemoteError> {
+        let mut is_reusable = true;
         for _ in 0..MAX_REDIRECTS {
-            let response = self.get(no_redirect_client(), &address, headers).await?;
-            let next = response.headers().get(LOCATION).and_then(|next| next.to_str().ok());
-            let next = next.filter(|_| response.status().is_redirection());
-            let Some(next) = next.and_then(|next| Url::parse(&address).ok()?.join(next).ok()) else {
-                let location = match response.status().is_success() {
+            let response = self.request(no_redirect_client(), Method::GET, &address, headers).await?;
+            let Some(mut next) = redirect_target(&address, &response) else {
+                let location = match response.status().is_success() && is_reusable {
                     false => HubLocation::Unknown,
                     true if address == self.url => HubLocation::Hub,
                     true => HubLocation::Redirect(address),
                 };
                 return Ok((response, location));
             };
-            address = next.into();
+            if headers.contains_key(RANGE) {
+                // This address redirects, so a request without `Range` transfers no content.
+                let repeated =
+                    self.request(no_redirect_client(), Method::GET, &address, &HeaderMap::new()).await?;
+                match redirect_target(&address, &repeated) {
+                    Some(target) => next = target,
+                    None => is_reusable = false,
+                }
+            }
+            address = next;
         }
         let reason = format!("the request was redirected more than {MAX_REDIRECTS} times");
         Err(RemoteError::Failed { url: self.url.clone(), reason })
     }
 
     /// Sends one request. Only the hub itself receives the token.
-    async fn get(
+    async fn request(
         &self,
         client: &reqwest::Client,
+        method: Method,
         address: &str,
         headers: &HeaderMap,
     ) -> Result<Response, RemoteError> {
-        let mut request = client.request(Method::GET, address).headers(headers.clone());
+        let mut request = client.request(method, address).headers(headers.clone());
         request = request.header(reqwest::header::ACCEPT_ENCODING, "identity");
         let origin = |url: &str| Url::parse(url).map(|url| url.origin());
         if let (Some(token), Ok(hub), Ok(target)) = (&self.token, origin(&self.url), origin(address))
@@ -218,6 +255,12 @@ impl MeteredFile {
         }
         request.send().await.map_err(|error| failed(&self.url, &error))
     }
+}
+
+/// Returns the URL to which the response from `address` redirects, if any.
+fn redirect_target(address: &str, response: &Response) -> Option<String> {
+    let target = response.headers().get(LOCATION).filter(|_| response.status().is_redirection())?;
+    Some(Url::parse(address).ok()?.join(target.to_str().ok()?).ok()?.into())
 }
 
 /// Whether a status indicates that a storage URL has expired.
@@ -290,6 +333,39 @@ mod tests {
             assert!(read(&remote(&metering, &url)).await == vec![7; SIZE]);
         }
         assert_eq!(hub_requests.load(Ordering::Relaxed), 2);
+    }
+
+    #[tokio::test]
+    async fn no_url_that_is_signed_for_one_range_is_reused() {
+        let storage = serve(|request| {
+            let range = request.header(RANGE);
+            match !range.is_empty() && ["", range].contains(&&request.target[1..]) {
+                true => file(&request, &vec![7; SIZE], &[]),
+                false => StatusCode::FORBIDDEN.into_response(),
+            }
+        });
+        let storage = storage.await;
+        let hub_requests = Arc::new(AtomicUsize::new(0));
+        let count = Arc::clone(&hub_requests);
+        let hub = serve(move |request| {
+            count.fetch_add(1, Ordering::Relaxed);
+            let target = match (request.method.as_str(), request.target.as_str()) {
+                ("HEAD", "/lacks-head") => return StatusCode::METHOD_NOT_ALLOWED.into_response(),
+                ("HEAD", "/redirects-only-get") => return StatusCode::OK.into_response(),
+                ("HEAD", "/signs-method") => format!("{storage}/head"),
+                (_, "/renamed") => "/public".to_owned(),
+                _ => format!("{storage}/{}", request.header(RANGE)),
+            };
+            (StatusCode::FOUND, [(LOCATION, target)]).into_response()
+        });
+        let hub = hub.await;
+        let metering = Metering::new(Arc::new(LocalBudget::default()));
+        for (path, expected) in
+            [("public", 1), ("renamed", 3), ("lacks-head", 3), ("redirects-only-get", 3), ("signs-method", 3)]
+        {
+            assert!(read(&remote(&metering, &format!("{hub}/{path}"))).await == vec![7; SIZE], "{path}");
+            assert_eq!(hub_requests.swap(0, Ordering::Relaxed), expected, "{path}");
+        }
     }
 
     #[tokio::test]

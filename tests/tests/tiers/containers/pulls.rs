@@ -95,7 +95,8 @@ fn the_endpoint_follows_the_specification() {
 #[test]
 fn pages_of_referrers_lead_back_to_the_mirror() {
     let dir = tempfile::tempdir().expect("a directory");
-    let directives = "location /v2/ { add_header Link '</elsewhere?last=b>; rel=\"next\"'; \
+    let directives = "location /v2/ { add_header Link '</terms>; rel=license'; \
+                      add_header Link '</elsewhere?last=b>; rel=\"next\"'; \
                       add_header OCI-Filters-Applied artifactType; return 200 $request_uri; }";
     let Some(upstream) = velo_tests::services::nginx(dir.path(), dir.path(), directives) else { return };
     let extra = format!("[oci]\nlisten = '127.0.0.1:0'\nregistries = ['{}']\n", upstream.url());

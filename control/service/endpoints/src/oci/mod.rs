@@ -132,7 +132,7 @@ async fn respond(
                 query.split('&').partition(|pair| pair.starts_with("ns="));
             let page = session.list(&resource, &forwarded.join("&")).await?;
             let mut response = document_response(&page);
-            if let Some(next) = page.header("link").and_then(next_query) {
+            if let Some(next) = page.links().find_map(next_query) {
                 let query = [vec![next], own].concat().join("&");
                 set_header(&mut response, "link", &format!("<{}?{query}>; rel=\"next\"", uri.path()));
             }

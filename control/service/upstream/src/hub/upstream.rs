@@ -276,9 +276,11 @@ impl Upstream {
             self.send(url, request, MAX_RESPONSE_BYTES).await?.ok_or_else(|| too_long(url))?;
         let entries = serde_json::from_slice(&text)
             .map_err(|error| failed(url, format!("the response is not a list of files: {error}")))?;
-        let link = headers.get(LINK).and_then(|link| link.to_str().ok()).unwrap_or_default();
+        // A proxy may add its own header, and the name of a folder may not be ASCII.
+        let links = headers.get_all(LINK).iter().map(|link| String::from_utf8_lossy(link.as_bytes()));
+        let link = Vec::from_iter(links).join(", ");
         let foreign_link = |next: String| failed(url, format!("its next page is on another server: {next}"));
-        let next = urls::next_page(&self.endpoint, url, link).map_err(foreign_link)?;
+        let next = urls::next_page(&self.endpoint, url, &link).map_err(foreign_link)?;
         let query = |next: String| next.split_once('?').map(|(_, query)| query.to_owned()).ok_or(next);
         Ok(Page { entries, next: next.map(query).transpose().map_err(foreign_link)? })
     }

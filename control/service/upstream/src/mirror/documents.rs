@@ -84,6 +84,11 @@ impl Document {
     pub fn header(&self, name: &str) -> Option<&str> {
         find_header(&self.headers, name)
     }
+
+    /// Returns the values of all `Link` headers.
+    pub fn links(&self) -> impl Iterator<Item = &str> {
+        self.headers.iter().filter(|(name, _)| name == "link").map(|(_, value)| value.as_str())
+    }
 }
 
 impl Mirror {
