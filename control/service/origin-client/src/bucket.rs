@@ -21,11 +21,7 @@ use super::credentials::Credentials;
 use super::http::RequestSigner;
 use super::region::Region;
 use super::response::ErrorResponse;
-use super::xml::Element;
-use super::{HttpFile, RemoteError, from_store_error, with_retries};
-
-/// Maximum size of a listing page: 1,000 keys of 1,000 characters, each escaped as an XML entity.
-const MAX_PAGE_BYTES: usize = 16 << 20;
+use super::{HttpFile, RemoteError, from_store_error};
 
 /// Characters that S3 signatures percent-encode: all but letters, digits and `-._~`.
 const QUERY_ESCAPES: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
@@ -58,19 +54,6 @@ pub struct Bucket {
 pub(super) struct Signing {
     region: String,
     credential: Option<Arc<AwsCredential>>,
-}
-
-/// An entry of a bucket listing.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Object {
-    /// The complete key, including the listed prefix.
-    pub key: String,
-    /// The size in bytes.
-    pub size_bytes: u64,
-    /// The ETag, if the server reports one.
-    pub etag: Option<String>,
-    /// The unparsed modification time.
-    pub modified: String,
 }
 
 impl Bucket {
@@ -284,45 +267,13 @@ impl Bucket {
         Ok((address, headers))
     }
 
-    /// Lists the objects under a prefix in key order. Stops after the page that exceeds `max` objects.
-    pub async fn list(self: &Arc<Self>, prefix: &str, max: usize) -> Result<Vec<Object>, RemoteError> {
-        let (mut objects, mut continuation_token) = (Vec::new(), None::<String>);
-        loop {
-            let mut address = format!(
-                "{}?list-type=2&prefix={}",
-                self.base_url,
-                utf8_percent_encode(prefix, QUERY_ESCAPES)
-            );
-            if let Some(continuation_token) = &continuation_token {
-                let _ = write!(
-                    address,
-                    "&continuation-token={}",
-                    utf8_percent_encode(continuation_token, QUERY_ESCAPES)
-                );
-            }
-            let url = format!("s3://{}/{prefix}", self.name);
-            let page = HttpFile::signed(url, address, Arc::<Self>::clone(self));
-            let body = with_retries(|| page.read_text(MAX_PAGE_BYTES)).await?;
-            let invalid_listing = || {
-                RemoteError::Failed {
-                url: page.url().to_owned(),
-                reason: "the response is not a list of objects: check that origin.endpoint is an S3-compatible service".to_owned(),
-            }
-            };
-            let list = Element::parse(&body)
-                .filter(|list| list.name() == "ListBucketResult")
-                .ok_or_else(invalid_listing)?;
-            for object in list.children_named("Contents") {
-                objects.push(Object::parse(object).ok_or_else(invalid_listing)?);
-            }
-            let token =
-                list.get("NextContinuationToken").filter(|token| !token.is_empty()).map(str::to_owned);
-            // A repeated token would loop forever.
-            if token.is_none() || token == continuation_token || objects.len() > max {
-                return Ok(objects);
-            }
-            continuation_token = token;
-        }
+    /// Returns the request target for one page of the listing of a prefix.
+    pub(super) fn listing_page(self: &Arc<Self>, prefix: &str, parameters: &[(&str, &str)]) -> HttpFile {
+        let query = parameters
+            .iter()
+            .map(|(name, value)| format!("{name}={}", utf8_percent_encode(value, QUERY_ESCAPES)));
+        let address = format!("{}?{}", self.base_url, Vec::from_iter(query).join("&"));
+        HttpFile::signed(format!("s3://{}/{prefix}", self.name), address, Arc::<Self>::clone(self))
     }
 }
 
@@ -350,20 +301,6 @@ fn restore_response(ErrorResponse { status, mut headers, body, .. }: ErrorRespon
     response.into()
 }
 
-impl Object {
-    fn parse(object: &Element) -> Option<Self> {
-        // Some services omit the quotes of an ETag in listings.
-        let etag =
-            object.get("ETag").map(|etag| etag.trim().trim_matches('"')).filter(|etag| !etag.is_empty());
-        Some(Self {
-            key: object.get("Key")?.to_owned(),
-            size_bytes: object.get("Size")?.trim().parse().ok()?,
-            etag: etag.map(|etag| format!("\"{etag}\"")),
-            modified: object.get("LastModified").unwrap_or_default().to_owned(),
-        })
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use axum::Router;
@@ -371,6 +308,7 @@ mod tests {
     use parking_lot::Mutex;
 
     use super::*;
+    use crate::listing::{Pages, Service};
 
     fn bucket(endpoint: &str, change: impl FnOnce(AmazonS3Builder) -> AmazonS3Builder) -> Option<Bucket> {
         super::super::install_tls_provider();
@@ -423,7 +361,11 @@ mod tests {
         let endpoint = format!("http://{}", listener.local_addr().expect("a local address"));
         tokio::spawn(async move { axum::serve(listener, Router::new().fallback(handler)).await });
         let bucket = Arc::new(bucket(&endpoint, |settings| settings).expect("a bucket"));
-        let objects = bucket.list("m/", 100).await.expect("a list");
+        let mut pages = Pages::new(Service::S3(bucket), "s3://b/m/", "m/");
+        let mut objects = Vec::new();
+        while let Some(page) = pages.next_page().await.expect("a page") {
+            objects.extend(page);
+        }
         let keys: Vec<_> = objects.iter().map(|object| object.key.as_str()).collect();
         assert_eq!(keys, ["m/a&/", "m//b"]);
         assert_eq!((objects[0].size_bytes, objects[0].etag.as_deref()), (3, Some("\"t\"")));

@@ -18,6 +18,7 @@ pub mod health;
 mod http;
 mod limit;
 mod link;
+mod listing;
 mod login;
 mod metered;
 #[cfg(any(test, feature = "testing"))]
@@ -46,11 +47,12 @@ use object_store::ObjectStore;
 use object_store::path::Path;
 use velo_object::{ErrorCode, Failure, FailureCode};
 
-pub use bucket::{Bucket, Object};
+pub use bucket::Bucket;
 pub use client::{client, client_builder, failed as request_failed, no_redirect_client};
 pub use digest::Digest;
 pub use http::HttpFile;
 pub use limit::Limit;
+pub use listing::{Object, Pages};
 pub use login::Logins;
 pub use metered::{Metering, RequestBudget};
 pub use objects::ObjectStores;
@@ -297,30 +299,4 @@ pub fn install_tls_provider() {
     static ONCE: Once = Once::new();
     // A provider that is already installed is fine.
     ONCE.call_once(|| _ = rustls::crypto::aws_lc_rs::default_provider().install_default());
-}
-
-#[cfg(test)]
-mod tests {
-    use velo_object::compat;
-
-    use super::*;
-
-    #[test]
-    fn messages_keep_the_phrases_that_release_0_15_searches_for() {
-        let url = || "s3://bucket/key".to_owned();
-        for error in [
-            RemoteError::NotFound(url()),
-            RemoteError::Denied { url: url(), reason: String::new() },
-            RemoteError::Archived { url: url(), reason: String::new() },
-            RemoteError::Failed { url: url(), reason: String::new() },
-            RemoteError::Changed(url()),
-            RemoteError::Damaged(url()),
-            RemoteError::no_route(url(), "refused"),
-            RemoteError::unconfigured(&url(), "no account"),
-        ] {
-            let sent = Failure::from(error);
-            let as_text = Failure::new(FailureCode::Uncoded, sent.encode());
-            assert_eq!(compat::failed_download(as_text, FailureCode::Upstream).code, sent.code, "{sent}");
-        }
-    }
 }

@@ -1,12 +1,12 @@
 //! Resolves a URL to one file or to the files of a directory, each with its version.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use reqwest::header::HeaderMap;
 use velo_api::{PathFilter, SkippedFile, SnapshotFile, SnapshotView};
-use velo_object::path_order;
-use velo_object::tree::{check_path, is_under};
+use velo_object::tree::check_path;
 use velo_origin_client::{
     Location, Logins, Metering, Object, ObjectStores, ProbeResult, Remote, RemoteError, Validator,
     redact_url, with_retries,
@@ -16,7 +16,7 @@ use velo_peers::payloads::{SourceFile, Version};
 use super::{url_secrets, version};
 use crate::hub::{HubClient, HubFile, Repo, ResolvedPath, Upstream, View, relative_path};
 
-/// Maximum number of files in one import.
+/// Maximum number of selected files in one import.
 const MAX_FILES: usize = 100_000;
 
 /// A URL to import, with its credentials and filter.
@@ -70,8 +70,8 @@ impl Sources {
     /// Lists the current files of a URL. For a hub repository, also returns its commit and ETags.
     pub(crate) async fn list(&self, source: &Source) -> Result<(Listing, Option<SnapshotView>), RemoteError> {
         let (url, mut snapshot) = (source.url.as_str(), None);
-        let mut listing = match url.split_once("://") {
-            Some(("s3" | "gs" | "az", _)) => self.list_bucket(url).await?,
+        let listing = match url.split_once("://") {
+            Some(("s3" | "gs" | "az", _)) => self.list_bucket(url, &source.filter).await?,
             Some(("hf", rest)) => {
                 let (listing, hub_snapshot) =
                     self.list_repository(&source.hub, url, rest, &source.filter).await?;
@@ -84,16 +84,7 @@ impl Sources {
                 return Err(RemoteError::Url(format!("`{url}` is not a usable URL: {reason}")));
             }
         };
-        if let Listing::Directory(Directory { files, .. }) = &mut listing
-            && !files.is_empty()
-        {
-            files.retain(|(path, _)| source.filter.selects(path.as_bytes(), false));
-            if files.is_empty() {
-                return Err(no_match(url));
-            }
-        }
         match &listing {
-            Listing::Directory(entries) if entries.files.len() > MAX_FILES => Err(too_many_files(url)),
             Listing::Directory(entries) if entries.files.is_empty() => {
                 Err(match entries.skipped_files.first() {
                     Some(first) => {
@@ -140,13 +131,23 @@ impl Sources {
         })
     }
 
-    async fn list_bucket(&self, url: &str) -> Result<Listing, RemoteError> {
+    async fn list_bucket(&self, url: &str, filter: &PathFilter) -> Result<Listing, RemoteError> {
         let bucket = url.split('/').take(3).collect::<Vec<_>>().join("/");
         let key = url.strip_prefix(&bucket).and_then(|key| key.strip_prefix('/')).unwrap_or_default();
         let folder = if key.is_empty() || key.ends_with('/') { key.to_owned() } else { format!("{key}/") };
         let list = || async {
-            let objects = self.stores.list(url, &folder, MAX_FILES).await?;
-            Ok::<_, RemoteError>(build_directory(&bucket, &folder, objects))
+            let mut pages = self.stores.list(url, &folder)?;
+            let mut selection = Selection::new(&bucket, &folder, filter);
+            while let Some(objects) = pages.next_page().await? {
+                objects.into_iter().for_each(|object| selection.add(object));
+                if selection.files.len().max(selection.skipped_files.len()) > MAX_FILES {
+                    return Err(too_many_files(url));
+                }
+            }
+            if selection.files.is_empty() && selection.omits_files {
+                return Err(no_match(url));
+            }
+            Ok(selection.into_directory())
         };
         if folder == key {
             return list().await.map(Listing::Directory);
@@ -168,64 +169,89 @@ impl Sources {
     }
 }
 
-/// Converts the objects under a prefix into a directory. Keys that are not valid file paths are reported and
-/// skipped, so that they do not fail the import.
-fn build_directory(bucket: &str, prefix: &str, objects: Vec<Object>) -> Directory {
-    let mut listing = Directory::default();
-    let mut skip = |key: &str, reason: String| {
-        listing.skipped_files.push(SkippedFile {
-            name: redact_url(&format!("{bucket}/{key}")),
-            reason,
-            code: None,
-        });
-    };
-    let mut valid_objects = Vec::new();
-    for object in objects {
-        let Some(path) = object.key.strip_prefix(prefix) else { continue };
+/// The objects under a prefix that a filter selects. The others take no memory. Keys that are not valid file paths
+/// are reported and skipped, so that they do not fail the import.
+struct Selection<'a> {
+    bucket: &'a str,
+    prefix: &'a str,
+    filter: &'a PathFilter,
+    /// The objects by their relative paths.
+    files: BTreeMap<String, Object>,
+    skipped_files: Vec<SkippedFile>,
+    /// Whether the filter has rejected a file.
+    omits_files: bool,
+}
+
+impl<'a> Selection<'a> {
+    fn new(bucket: &'a str, prefix: &'a str, filter: &'a PathFilter) -> Self {
+        Self { bucket, prefix, filter, files: BTreeMap::new(), skipped_files: Vec::new(), omits_files: false }
+    }
+
+    fn add(&mut self, object: Object) {
+        let Some(path) = object.key.strip_prefix(self.prefix) else { return };
         // Consoles mark folders by empty objects.
         if path.is_empty() || (path.ends_with('/') && object.size_bytes == 0) {
-            continue;
+            return;
         }
-        match invalid_path_reason(path) {
-            None => valid_objects.push((path.to_owned(), object)),
-            Some(reason) => skip(&object.key, reason),
-        }
-    }
-    valid_objects.sort_by(|(a, _), (b, _)| path_order(a.as_bytes(), b.as_bytes()));
-    for (index, (path, object)) in valid_objects.iter().enumerate() {
-        // In this order, the entries below a path follow it directly.
-        if valid_objects.get(index + 1).is_some_and(|(next, _)| is_under(next.as_bytes(), path.as_bytes())) {
-            // Other programs mark a folder by an empty object without the slash.
-            if object.size_bytes > 0 {
-                skip(
-                    &object.key,
-                    "other objects have this name as their prefix: a directory cannot be a file, too"
-                        .to_owned(),
-                );
+        let is_selected = self.filter.selects(path.as_bytes(), false);
+        if let Some(reason) = invalid_path_reason(path) {
+            if is_selected {
+                self.skip(&object, reason);
             }
-            continue;
+            return;
         }
-        let version = match &object.etag {
-            Some(tag) => Version::Tag(tag.clone()),
-            None => Version::Weak(object.modified.clone()),
-        };
-        listing.files.push((
-            path.clone(),
-            SourceFile {
-                url: format!("{bucket}/{}", object.key),
-                version,
-                size_bytes: Some(object.size_bytes),
-                // Without an ETag, ranges could mix versions.
-                ranges: object.etag.is_some(),
-                part: None,
-            },
-        ));
+        // A file makes its ancestors directories, even if the filter rejects it.
+        for (end, _) in path.match_indices('/') {
+            if let Some(ancestor) = self.files.remove(&path[..end]) {
+                self.skip_directory(&ancestor);
+            }
+        }
+        if !is_selected {
+            self.omits_files = true;
+        } else if self.has_files_below(path) {
+            // S3 Express does not sort its keys.
+            self.skip_directory(&object);
+        } else {
+            self.files.insert(path.to_owned(), object);
+        }
     }
-    listing
+
+    fn has_files_below(&self, path: &str) -> bool {
+        let folder = format!("{path}/");
+        self.files.range(folder.clone()..).next().is_some_and(|(next, _)| next.starts_with(&folder))
+    }
+
+    /// Leaves out an object with the name of a directory. An empty one is a marker, and is not reported.
+    fn skip_directory(&mut self, object: &Object) {
+        if object.size_bytes > 0 {
+            let reason = "other objects have this name as their prefix: a directory cannot be a file, too";
+            self.skip(object, reason.to_owned());
+        }
+    }
+
+    fn skip(&mut self, object: &Object, reason: String) {
+        let name = redact_url(&format!("{}/{}", self.bucket, object.key));
+        self.skipped_files.push(SkippedFile { name, reason, code: None });
+    }
+
+    fn into_directory(self) -> Directory {
+        let source = |Object { key, size_bytes, etag, modified }| SourceFile {
+            url: format!("{}/{key}", self.bucket),
+            // Without an ETag, ranges could mix versions.
+            ranges: etag.is_some(),
+            version: etag.map_or(Version::Weak(modified), Version::Tag),
+            size_bytes: Some(size_bytes),
+            part: None,
+        };
+        let files = self.files.into_iter().map(|(path, object)| (path, source(object))).collect();
+        Directory { files, skipped_files: self.skipped_files }
+    }
 }
 
 fn too_many_files(url: &str) -> RemoteError {
-    RemoteError::Url(format!("{url} has more than {MAX_FILES} files: use a more specific path"))
+    RemoteError::Url(format!(
+        "{url} has more than {MAX_FILES} files: use a more specific path, or select fewer with --include"
+    ))
 }
 
 /// Returns the reason why a path is not allowed in a tree, if any.
@@ -350,8 +376,12 @@ mod tests {
             (&long, 1),
             ("m/\u{1}odd name?", 1),
             ("m/empty", 0),
+            ("m/sub", 0),
         ];
-        let listing = build_directory("s3://b", "m/", objects.map(object).into());
+        let filter = PathFilter::default();
+        let mut selection = Selection::new("s3://b", "m/", &filter);
+        objects.into_iter().for_each(|entry| selection.add(object(entry)));
+        let listing = selection.into_directory();
         let mut paths: Vec<_> = listing.files.iter().map(|(path, _)| path.as_str()).collect();
         paths.sort_unstable();
         assert_eq!(paths, ["\u{1}odd name?", "both/x", "empty", "hadoop/part", "sub/config.json"]);
