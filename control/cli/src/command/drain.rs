@@ -73,6 +73,9 @@ impl Drain {
         let mut failed = (!is_idle).then(|| (FAILED, busy_reason.clone()));
         let last_copies: Vec<StoredItem> = control.get("/v1/copies", &[]).unwrap_or_else(|error| {
             node.output.warn(format!("cannot check whether other nodes have all names: {error:#}"));
+            if self.moves {
+                failed.get_or_insert((FAILED, "the move is not confirmed: run the command again".to_owned()));
+            }
             Vec::new()
         });
         if !last_copies.is_empty() {

@@ -4,7 +4,7 @@ use std::collections::HashSet;
 
 use anyhow::bail;
 use serde::Serialize;
-use velo_api::{Holders, RefView, ReplicationView};
+use velo_api::{Holders, RefView, ReplicationView, StatusView};
 use velo_context::control::Control;
 use velo_context::exit::{self, Failure};
 use velo_context::node::Node;
@@ -119,12 +119,13 @@ pub fn remove_unused_deltas<'a>(
     Ok((count, bytes))
 }
 
-/// Returns whether no member and no origin has a complete copy. An unresponsive member may have one.
+/// Returns whether no member and no origin has a complete copy. One that does not respond may have it.
 fn has_no_complete_copy(control: &Control, id: &str) -> anyhow::Result<bool> {
     let locations: Vec<Holders> = control.get("/v1/where", &[("id", id)])?;
+    let status: StatusView = control.get("/v1/status", &[])?;
     Ok(locations.iter().all(|locations| {
         locations.unresponsive.is_empty()
-            && locations.origin != Some(true)
+            && (!status.origin || locations.origin == Some(false))
             && !locations.holders.iter().any(|holder| holder.complete)
     }))
 }

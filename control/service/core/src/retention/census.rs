@@ -10,7 +10,6 @@ use std::time::{Duration, Instant};
 
 use futures_util::{StreamExt as _, stream};
 use parking_lot::Mutex;
-use velo_object::compat::Release;
 use velo_object::{BlobId, NodeId, ObjectId, ObjectKind};
 use velo_peers::messages::PeerRequest;
 use velo_peers::refs::{RefName, Refs, is_internal};
@@ -57,7 +56,7 @@ struct Audit {
     /// The names that lacked copies, each with its content and whether it had none.
     suspects: HashSet<(RefName, ObjectId, bool)>,
     has_new_suspects: bool,
-    in_origin: HashMap<ObjectId, Instant>,
+    in_origin: HashMap<BlobId, Instant>,
 }
 
 /// The census of copies.
@@ -146,9 +145,7 @@ impl Census {
 
     fn auditor(&self) -> NodeId {
         let roster = self.cluster.roster();
-        let eligible = roster.iter().filter(|entry| {
-            self.cluster.is_active(entry) && entry.member.record.runs_at_least(Release::V0_16)
-        });
+        let eligible = roster.iter().filter(|entry| self.cluster.is_active(entry));
         let first = eligible.map(|entry| (entry.member.record.is_ephemeral(), entry.member.node())).min();
         first.map_or(self.cluster.node, |(_, node)| node)
     }
@@ -201,10 +198,13 @@ impl Census {
             *count = *required.max(count);
         }
         let (mut copies, mut last_copies) = (HashMap::new(), HashMap::<NodeId, Vec<ObjectId>>::new());
-        audit.in_origin.retain(|_, found| found.elapsed() < ORIGIN_INTERVAL);
-        for (id, holders) in BTreeMap::from_iter(self.locator.holders(&wanted).await) {
+        let located = BTreeMap::from_iter(self.locator.holders(&wanted).await);
+        let without_holder =
+            located.iter().filter(|(_, holders)| holders.nodes.is_empty()).map(|(id, _)| id.blob).collect();
+        self.find_in_origin(audit, without_holder).await;
+        for (id, holders) in located {
             let count = match holders.nodes[..] {
-                [] => usize::from(self.is_in_origin(audit, id).await || self.locator.is_spread(id).await),
+                [] => usize::from(audit.in_origin.contains_key(&id.blob) || self.locator.is_spread(id).await),
                 _ => holders.nodes.len(),
             };
             if let [holder] = holders.nodes[..] {
@@ -230,13 +230,13 @@ impl Census {
             .await;
     }
 
-    async fn is_in_origin(&self, audit: &mut Audit, id: ObjectId) -> bool {
-        if let Some(origin) = self.origin.as_ref().filter(|_| !audit.in_origin.contains_key(&id))
-            && !origin.probe(&[id.blob]).await.is_empty()
-        {
-            audit.in_origin.insert(id, Instant::now());
-        }
-        audit.in_origin.contains_key(&id)
+    /// Records which of these blobs the origin confirms.
+    async fn find_in_origin(&self, audit: &mut Audit, mut blobs: Vec<BlobId>) {
+        let Some(origin) = &self.origin else { return };
+        audit.in_origin.retain(|_, found| found.elapsed() < ORIGIN_INTERVAL);
+        blobs.retain(|blob| !audit.in_origin.contains_key(blob));
+        let present = origin.presence(blobs).await.present;
+        audit.in_origin.extend(present.into_iter().map(|blob| (blob, Instant::now())));
     }
 
     async fn send_reports(

@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use futures_util::{StreamExt as _, stream};
 use parking_lot::Mutex;
-use velo_object::compat::Release;
 use velo_object::{Failure, NodeId, ObjectId};
 use velo_peers::membership::RosterEntry;
 use velo_peers::messages::{MAX_POLICY_IDS, PeerRequest, PeerResponse};
@@ -95,9 +94,9 @@ impl Copies {
             || self.locator.is_spread(id).await)
     }
 
-    /// Returns the ids that neither another reachable member nor the origin can supply.
+    /// Returns the ids of which neither another member nor the origin confirms a copy.
     pub(super) async fn without_other_copy(&self, ids: &[ObjectId]) -> HashSet<ObjectId> {
-        let mut lacking = HashSet::new();
+        let mut lacking = HashSet::<ObjectId>::new();
         for batch in ids.chunks(MAX_POLICY_IDS) {
             let listed: HashSet<NodeId> =
                 self.replication.listed_holders(batch).await.into_iter().flatten().collect();
@@ -117,38 +116,22 @@ impl Copies {
                 }
             }
             drop(replies);
-            let mut remaining = remaining.into_inner();
-            if let Some(origin) = &self.origin {
-                // The table of a tree is written last.
-                let present = origin.probe(&Vec::from_iter(remaining.iter().map(|id| id.blob))).await;
-                remaining.retain(|id| !present.contains(&id.blob));
-            }
-            lacking.extend(remaining);
+            lacking.extend(remaining.into_inner());
+        }
+        if let Some(origin) = &self.origin {
+            // The table of a tree is written last.
+            let present = origin.presence(lacking.iter().map(|id| id.blob).collect()).await.present;
+            lacking.retain(|id| !present.contains(&id.blob));
         }
         lacking
     }
 
-    fn is_current(entry: &RosterEntry) -> bool {
-        entry.member.record.runs_at_least(Release::V0_16)
-    }
-
     /// Returns the ids that a member can supply.
     async fn query(&self, node: NodeId, ids: &[ObjectId]) -> Vec<ObjectId> {
-        let request = if self.cluster.roster().get(&node).is_some_and(Self::is_current) {
-            PeerRequest::Retention(RetentionRequest::Supplies(ids.to_vec()))
-        } else {
-            PeerRequest::Copies(ids.to_vec())
-        };
+        let request = PeerRequest::Retention(RetentionRequest::Supplies(ids.to_vec()));
         let timeout = if ids.len() == 1 { CALL_TIMEOUT } else { SLOW_TIMEOUT };
         match self.peers.request(node, &request, timeout).await {
             Ok(PeerResponse::Retention(RetentionResponse::Ids(supplied))) => supplied,
-            Ok(PeerResponse::Copies(states)) => {
-                let is_complete = states.into_iter().map(|state| state.is_some_and(|state| state.complete));
-                ids.iter()
-                    .zip(is_complete)
-                    .filter_map(|(id, is_complete)| is_complete.then_some(*id))
-                    .collect()
-            }
             _ => Vec::new(),
         }
     }
@@ -163,7 +146,6 @@ impl Copies {
             let record = &entry.member.record;
             entry.member.node() != self.cluster.node
                 && self.cluster.is_active(entry)
-                && Self::is_current(entry)
                 && record.is_target()
                 && record.available_bytes > 0
         };

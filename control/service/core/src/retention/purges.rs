@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use futures_util::{StreamExt as _, stream};
 use velo_api::{PurgeNode, PurgeState, PurgeView};
-use velo_object::compat::Release;
 use velo_object::{BlobId, Failure, NodeId, ObjectId, ObjectKind};
 use velo_peers::messages::{PeerRequest, PeerResponse};
 use velo_peers::refs::{DELTAS, RefName, Value};
@@ -43,7 +42,7 @@ pub struct PurgePlan {
     purge: Purge,
     /// The names of the deltas that it erases.
     pub delta_names: Vec<RefName>,
-    /// Whether the origin has some of the content.
+    /// Whether the origin has some of the content, or cannot be checked.
     pub in_origin: bool,
 }
 
@@ -109,7 +108,7 @@ impl Purges {
             )));
         }
         let in_origin = match &self.origin {
-            Some(origin) => !origin.probe(&Vec::from_iter(contents.iter().copied())).await.is_empty(),
+            Some(origin) => origin.presence(contents.iter().copied().collect()).await.absent != contents,
             None => false,
         };
         // Each member adds the files of the tables that it has.
@@ -252,7 +251,7 @@ impl Purges {
             let reply =
                 outcomes.get(&entry.member.node()).map(|outcomes| outcomes.get(index).cloned().flatten());
             let state = match &reply {
-                None if !entry.member.record.runs_at_least(Release::V0_16) => PurgeState::Unsupported,
+                None if entry.member.record.is_outdated() => PurgeState::Unsupported,
                 None if confirmed.contains(&entry.member.node()) => PurgeState::Erased,
                 None => PurgeState::Unreachable,
                 Some(Some(Outcome { obstacle: None, .. })) => PurgeState::Erased,

@@ -314,7 +314,7 @@ impl SourceFinder {
         if unprobed.is_empty() {
             return;
         }
-        if let Ok(present) = tokio::time::timeout(QUERY_TIMEOUT, origin.probe(&unprobed)).await {
+        if let Ok(present) = tokio::time::timeout(QUERY_TIMEOUT, origin.worth_reading(&unprobed)).await {
             state.at_origin.extend(present);
         }
         for id in unprobed.into_iter().filter(|id| origin.progress_if_readable(id).is_none()) {

@@ -8,7 +8,7 @@
 mod download;
 mod upload;
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::os::unix::fs::FileExt as _;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -101,6 +101,13 @@ pub struct FetchResult {
     pub elapsed: Duration,
     /// Bytes received, including those of failed reads.
     pub read_bytes: u64,
+}
+
+/// The origin's responses about some blobs. Nothing is known about a blob that is in neither set.
+#[derive(Debug, Default)]
+pub(crate) struct Presence {
+    pub(crate) present: HashSet<BlobId>,
+    pub(crate) absent: HashSet<BlobId>,
 }
 
 /// A read that concurrent requests for one blob share.
@@ -253,6 +260,38 @@ impl Origin {
         }
     }
 
+    /// Finds out which blobs the origin has. Stops at the first request that gets no response, so an outage costs
+    /// one timeout.
+    pub(crate) async fn presence(&self, blobs: Vec<BlobId>) -> Presence {
+        let mut responses = futures_util::stream::iter(blobs)
+            .map(|blob| async move {
+                (blob, tokio::time::timeout(STALL_TIMEOUT, self.remote(&blob).size()).await)
+            })
+            .buffer_unordered(MAX_READS);
+        let mut presence = Presence::default();
+        let mut failure = None;
+        while let Some((blob, response)) = responses.next().await {
+            match response.unwrap_or_else(|_| Err(RemoteError::Stalled(self.base.clone()))) {
+                Ok(_) => _ = presence.present.insert(blob),
+                Err(RemoteError::NotFound(_)) => _ = presence.absent.insert(blob),
+                Err(
+                    error @ (RemoteError::NoRoute { .. }
+                    | RemoteError::NoResponse(_)
+                    | RemoteError::Stalled(_)),
+                ) => {
+                    failure = Some(error);
+                    break;
+                }
+                // S3 denies a missing key to callers who may not list the bucket, and still confirms the others.
+                Err(error) => failure = Some(error),
+            }
+        }
+        if let Some(error) = failure {
+            tracing::warn!(%error, "the origin does not confirm some content, so it does not count as a copy");
+        }
+        presence
+    }
+
     /// Returns whether any read is running.
     pub fn is_reading(&self) -> bool {
         !self.shared_reads.lock().is_empty()
@@ -271,8 +310,9 @@ impl Origin {
         read.map(|shared_read| shared_read.read_bytes.load(Ordering::Relaxed)).sum()
     }
 
-    /// Returns the blobs that the origin may have, and starts a backoff for the others.
-    pub async fn probe(&self, blobs: &[BlobId]) -> Vec<BlobId> {
+    /// Returns the blobs that the origin may have, and starts a backoff for the others. The result proves no copy:
+    /// use [`Self::presence`] for that.
+    pub(super) async fn worth_reading(&self, blobs: &[BlobId]) -> Vec<BlobId> {
         let probes = futures_util::stream::iter(blobs.iter().copied())
             .map(|blob| async move { (blob, self.has(&blob).await) })
             .buffer_unordered(MAX_READS);

@@ -1,0 +1,99 @@
+//! An origin that fails or refuses proves neither that it has some content, nor that it lacks it.
+
+use std::fs;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU16, Ordering};
+
+use serde_json::json;
+use velo_tests::content::random_file;
+use velo_tests::{Cluster, text, wait_until};
+
+use crate::scripted_bucket::{Response, ScriptedBucket};
+
+/// Makes the origin accept requests, and never respond.
+const SILENT: u16 = 0;
+
+/// Starts nodes of which the first has put `checkpoint`. Also returns the status of all responses of their origin,
+/// which starts as the 403 that S3 gives for a missing key to callers who may not list.
+fn start(nodes: usize) -> (Cluster, Arc<AtomicU16>) {
+    let status = Arc::new(AtomicU16::new(403));
+    let current = Arc::clone(&status);
+    let bucket = ScriptedBucket::start(move |_| match current.load(Ordering::Relaxed) {
+        SILENT => loop {
+            std::thread::park();
+        },
+        status => Some(Response { status, ..Response::ok("") }),
+    });
+    let mut settings = bucket.settings("tests");
+    settings.extra += "url = \"s3://bucket/origin\"\n";
+    let cluster = Cluster::start_with(nodes, &settings);
+    let file = cluster.path("checkpoint");
+    random_file(&file, 1, 200_000);
+    cluster.nodes[0].ok(&["put", text(&file), "--name", "checkpoint"]);
+    fs::remove_file(file).expect("the file exists");
+    (cluster, status)
+}
+
+#[test]
+fn prune_keeps_the_last_copy_until_the_origin_confirms_its_own() {
+    let (cluster, origin) = start(1);
+    let node = &cluster.nodes[0];
+    node.ok(&["unpin", "checkpoint"]);
+    for status in [403, 404, 500, 503, SILENT] {
+        origin.store(status, Ordering::Relaxed);
+        let pruned = node.json(&["prune", "--all"]);
+        assert!(pruned["last_copies"] == json!(["checkpoint"]) && pruned["bytes"] == 0, "{status}: {pruned}");
+    }
+    origin.store(200, Ordering::Relaxed);
+    assert_eq!(node.json(&["prune", "--all"])["blobs"], 1);
+}
+
+#[test]
+fn drain_moves_the_last_copy() {
+    let (mut cluster, _) = start(2);
+    cluster.wait_for_names("checkpoint");
+    cluster.nodes[0].ok(&["drain", "--move"]);
+    cluster.nodes[0].stop();
+    cluster.nodes[1].ok(&["get", "checkpoint", text(&cluster.path("moved"))]);
+}
+
+#[test]
+fn a_lost_name_is_reported() {
+    let (cluster, _) = start(1);
+    let node = &cluster.nodes[0];
+    node.ok(&["rm", "checkpoint"]);
+    // A new name starts the next count.
+    random_file(&cluster.path("other"), 2, 100);
+    node.ok(&["put", text(&cluster.path("other")), "--name", "other"]);
+    wait_until("the name is reported", || node.metric("velo_control_names_without_copy") == 1);
+}
+
+#[test]
+fn a_purge_warns_unless_the_origin_lacks_the_content() {
+    let (cluster, origin) = start(1);
+    for (status, warns) in [(200, true), (503, true), (404, false)] {
+        origin.store(status, Ordering::Relaxed);
+        assert_eq!(
+            cluster.nodes[0].json(&["purge", "checkpoint", "--dry-run"])["in_origin"],
+            warns,
+            "{status}"
+        );
+    }
+}
+
+#[test]
+fn a_removed_image_keeps_its_name_unless_the_origin_lacks_it() {
+    let (cluster, origin) = start(1);
+    let node = &cluster.nodes[0];
+    let image = cluster.path("image");
+    random_file(&image, 2, 2 << 20);
+    node.ok(&["vm", "put", text(&image), "--name", "base"]);
+    for (status, list) in [(404, "names"), (503, "names_left")] {
+        let mut content = fs::read(&image).expect("the image");
+        content[usize::from(status)] ^= 1;
+        fs::write(&image, content).expect("the image");
+        node.ok(&["vm", "put", text(&image), "--base", "base", "--name", "version"]);
+        origin.store(status, Ordering::Relaxed);
+        assert_eq!(node.json(&["vm", "rm", "version"])[list], json!(["version"]), "{status}");
+    }
+}
