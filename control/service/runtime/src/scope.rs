@@ -73,6 +73,7 @@ impl Scope {
     pub(crate) fn new(clock: Arc<dyn Clock>) -> Self {
         let node =
             Node { clock, health: Arc::default(), tasks: Mutex::default(), fatal: watch::Sender::new(None) };
+        node.health.register(ROOT_NAME);
         Self { node: Arc::new(node), name: ROOT_NAME }
     }
 
