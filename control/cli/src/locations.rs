@@ -4,7 +4,7 @@ use std::path::Path;
 
 use velo_context::node::Node;
 use velo_object::{BlobId, ObjectId, PIECE_BYTES, Tree};
-use velo_socket::{ErrorCode, Location};
+use velo_socket::Location;
 
 /// Blobs in one request. Their paths must fit one frame.
 const BATCH_SIZE: usize = 32;
@@ -23,11 +23,7 @@ pub fn list(node: &Node, id: ObjectId, tree: Option<&Tree<Vec<u8>>>) -> anyhow::
     };
     let (mut velod, mut locations) = (node.velod()?, Vec::new());
     for batch in blobs.chunks(BATCH_SIZE) {
-        match velod.locations(batch.to_vec()) {
-            // An earlier release refuses the request and closes the connection.
-            Err(error) if error.code() == Some(ErrorCode::Invalid) => break,
-            result => locations.extend(result?),
-        }
+        locations.extend(velod.locations(batch.to_vec())?);
     }
     locations.sort();
     locations.dedup();

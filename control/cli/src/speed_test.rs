@@ -117,10 +117,9 @@ impl SpeedTest {
         reply.blobs.iter().map(|id| Ok(id.parse::<ObjectId>()?.blob)).collect()
     }
 
-    /// Returns the usage of the peer, unless its release has none or the request fails.
+    /// Returns the usage of the peer, unless the request fails.
     fn peer_usage(&self) -> Option<Usage> {
-        let is_supported = !self.peer.version.starts_with("0.14.");
-        is_supported.then(|| self.control.get(&format!("/v1/usage/{}", self.peer.node), &[]))?.ok()
+        self.control.get(&format!("/v1/usage/{}", self.peer.node), &[]).ok()
     }
 
     /// Receives and discards blobs of `size_bytes` each. Returns the elapsed time.

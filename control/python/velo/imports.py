@@ -57,16 +57,12 @@ class Import:
         route = f"/v1/imports/{view['import']}"
         try:
             for _ in pauses(_MAX_POLL_INTERVAL_S):
-                # An earlier release lacks this route.
-                with contextlib.suppress(NotFoundError):
-                    files = source.node.ask("GET", f"{route}/files")
-                    if files is not None and all("version" in file for file in files):
-                        return cls(source, url, route, files)
-                    if files is not None:
-                        # Release 0.15.0 serves no ranges.
+                files = source.node.ask("GET", f"{route}/files")
+                if files is not None:
+                    if not all("version" in file for file in files):
                         _cancel(source.node, route)
-                        view = transfers.start_import(source, url, on_demand=False)
-                        break
+                        raise InvalidError("the node runs a release before 0.16: upgrade it", "invalid")
+                    return cls(source, url, route, files)
                 view = source.node.ask("GET", route)
                 if view["state"] != "running" or view["files"]:
                     break

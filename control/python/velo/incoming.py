@@ -10,7 +10,7 @@ from typing import Any, Callable, Generator, Iterator, List, Optional, Tuple
 
 from . import transfers
 from .contents import PACKED_BYTES, Extent
-from .errors import CancelledError, InvalidError, NotFoundError
+from .errors import CancelledError, NotFoundError
 from .local import NoSocket, Velod
 from .safetensors import MappedFile, TensorFactory, TensorInfo, header_end, read_header
 from .transfers import Source
@@ -39,9 +39,10 @@ def incoming_tensors(
             # The transfer of later files runs while the caller processes the first ones.
             if job is None and not all(file.open() and file.is_complete for file in files):
                 missing = [file.entry for file in files if not file.is_complete]
-                job = _start_on_demand(source, missing) if on_demand else None
-                on_demand = job is not None
-                job = job or transfers.Job.start(source, [entry.id or "" for entry in missing])
+                if on_demand:
+                    job = _start_on_demand(source, missing)
+                else:
+                    job = transfers.Job.start(source, [entry.id or "" for entry in missing])
             if job is not None and on_demand:
                 for file in files:
                     file.request(job)
@@ -80,14 +81,10 @@ def read_header_bytes(source: Source, entry: Entry) -> Optional[bytes]:
     return None
 
 
-def _start_on_demand(source: Source, entries: List[Entry]) -> Optional[transfers.Job]:
-    """Returns None if the node runs a release that fetches only whole files."""
+def _start_on_demand(source: Source, entries: List[Entry]) -> transfers.Job:
     with Velod.of(source.node) as velod:
-        try:
-            # A file outside a tree has no known size.
-            job = velod.pull_on_demand([(entry.id or "", entry.size or None) for entry in entries])
-        except InvalidError:
-            return None
+        # A file outside a tree has no known size.
+        job = velod.pull_on_demand([(entry.id or "", entry.size or None) for entry in entries])
     return transfers.Job.adopt(source, job)
 
 

@@ -128,10 +128,7 @@ class Velod:
         return True
 
     def pull_on_demand(self, blobs: List[Tuple[str, Optional[int]]]) -> int:
-        """Starts a job for blobs with their sizes, which fetches only the ranges of :meth:`want`.
-
-        :raises InvalidError: if velod runs release 0.15.0 or older. The connection is closed then.
-        """
+        """Starts a job for blobs with their sizes, which fetches only the ranges of :meth:`want`."""
         entries = [_digest(blob) + (b"\0" if size is None else b"\1" + _varint(size)) for blob, size in blobs]
         response, _ = self._call(bytes([_PULL_ON_DEMAND]) + _list(entries) + _list([]))
         if response.kind != _JOB:

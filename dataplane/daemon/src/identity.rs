@@ -28,12 +28,10 @@ use velo_config::Paths;
 use velo_object::NodeId;
 
 /// ALPN of a session.
-pub const SESSION_ALPN: &[u8] = b"velo-session/1";
-/// ALPN of a session whose nodes also support coded reads, circuits and zone limits. It is preferred. The
-/// hello cannot carry this, because releases up to 0.14.0 reject any other version or length of it.
-pub(crate) const CODING_SESSION_ALPN: &[u8] = b"velo-session/2";
-/// ALPN of such a session whose nodes can also agree to end it when it is idle, and offer single RDMA ports. Since 0.16.0.
-pub(crate) const RETIRING_SESSION_ALPN: &[u8] = b"velo-session/3";
+pub const SESSION_ALPN: &[u8] = b"velo-session/3";
+/// ALPNs of the sessions of releases before 0.16.0. Their handshake succeeds, so that both nodes can report why
+/// they get no session. Also, 0.16.0 recognises a session only if the client offers one of them.
+pub(crate) const OUTDATED_SESSION_ALPNS: [&[u8]; 2] = [b"velo-session/2", b"velo-session/1"];
 /// ALPN of a data stream.
 pub const DATA_ALPN: &[u8] = b"velo-data/1";
 /// ALPN of a join request.
@@ -263,10 +261,8 @@ impl Identity {
             velo_fabric::tcp::prepare_client(&mut data_client);
             let (mut session_server, mut session_client) =
                 (server(SESSION_ALPN, true)?, client(SESSION_ALPN, true)?);
-            for preferred in [CODING_SESSION_ALPN, RETIRING_SESSION_ALPN] {
-                session_server.alpn_protocols.insert(0, preferred.to_vec());
-                session_client.alpn_protocols.insert(0, preferred.to_vec());
-            }
+            session_server.alpn_protocols.extend(OUTDATED_SESSION_ALPNS.map(Vec::from));
+            session_client.alpn_protocols.extend(OUTDATED_SESSION_ALPNS.map(Vec::from));
             Ok::<_, rustls::Error>(Self {
                 node: info.node,
                 cluster,

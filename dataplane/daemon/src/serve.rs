@@ -124,7 +124,7 @@ impl Serve for StoreServe {
         // The receiver decodes to the requested length, so a shorter range stays plain.
         let coding_key = file
             .filter(|_| read_kind.permits_coding() && served.len_bytes == bytes)
-            .and_then(|file| PieceKey::new((*blob, start), len, read_kind, file, served.foreign));
+            .and_then(|file| PieceKey::new((*blob, start), len, file, served.foreign));
         let content = match served.content {
             // Do not cache a caller's file, which may have changed.
             velo_store::ServedContent::File { file, offset_bytes } if served.foreign => {

@@ -27,20 +27,19 @@ pub enum ReadKind {
     Blob,
     /// The encoded outboard.
     Outboard,
-    /// The content, compressed if that is worthwhile. A response that is shorter than the request is one LZ4
-    /// block.
+    /// The content, as one LZ4 block or plain. Only earlier releases request it, and the response is always plain.
     Compressed,
     /// The content, coded if that is worthwhile. A response that is shorter than the request is a coded piece
-    /// of `velo_simd`. Releases up to 0.14.0 treat this kind as a protocol error.
+    /// of `velo_simd`.
     CodedFast,
     /// Like [`Self::CodedFast`], on a link that leaves time for slower codecs.
     CodedDense,
 }
 
 impl ReadKind {
-    /// Returns whether the response may be compressed or coded.
+    /// Returns whether the response may be coded.
     pub const fn permits_coding(self) -> bool {
-        !matches!(self, Self::Blob | Self::Outboard)
+        matches!(self, Self::CodedFast | Self::CodedDense)
     }
 
     /// Returns the wire encoding, which all fabrics share.

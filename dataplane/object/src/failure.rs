@@ -1,8 +1,7 @@
 //! A refused request or failed download, as nodes and daemons report it to each other.
 //!
 //! The wire form is one string: the name of the code in square brackets, a space, and the message. For
-//! example, `[denied] this node is revoked`. Release 0.15.0 has a plain string in the same fields, so it
-//! displays and forwards this form, and no negotiation is needed. A string that starts with no known code
+//! example, `[denied] this node is revoked`. A string that starts with no known code
 //! is [`FailureCode::Uncoded`], and is forwarded unchanged.
 
 use serde::{Deserialize, Serialize};
@@ -42,7 +41,7 @@ pub enum FailureCode {
     Upstream,
     /// A failure without a more specific code.
     Other,
-    /// The sender's release has no codes, or a code that this release lacks. See [`crate::compat`].
+    /// A code that only a later release has.
     Uncoded,
 }
 
@@ -97,7 +96,7 @@ impl Failure {
         Self { code, message: message.to_string() }
     }
 
-    /// Creates a failure with [`FailureCode::Busy`]. Release 0.15.0 recognises it by the appended advice.
+    /// Creates a failure with [`FailureCode::Busy`], and appends the advice to try again.
     pub fn busy(reason: &str) -> Self {
         Self::new(FailureCode::Busy, format!("{reason}: try again"))
     }

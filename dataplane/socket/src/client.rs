@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use velo_object::{NodeId, compat};
 
-use crate::FrameError;
 use crate::{ClientError, Connection, JobState, PROTOCOL_VERSION, Request, Response};
 
 /// Timeout of the handshake.
@@ -20,8 +19,6 @@ pub struct Client {
     timeout: Option<Duration>,
     node: NodeId,
     pid: u32,
-    /// Whether velod has rejected a request as unknown, which indicates release 0.14.0 or older.
-    is_old_release: bool,
 }
 
 impl Client {
@@ -72,7 +69,7 @@ impl Client {
             .send_request(&Request::Hello { version: PROTOCOL_VERSION, client: name.to_owned() }, &[])?;
         match connection.receive_response(Some(timeout))?.0 {
             Response::Hello { version: PROTOCOL_VERSION, node, pid } => {
-                Ok(Self { connection, timeout: None, node, pid, is_old_release: false })
+                Ok(Self { connection, timeout: None, node, pid })
             }
             Response::Hello { version, .. } => {
                 Err(ClientError::Version { velod: version, own: PROTOCOL_VERSION })
@@ -115,31 +112,14 @@ impl Client {
     ) -> Result<(Response, Vec<OwnedFd>), ClientError> {
         self.connection.send_request(request, fds)?;
         match self.connection.receive_response(self.timeout)? {
-            (Response::Error(error), _) => Err(ClientError::Velod(error)),
-            response => Ok(response),
-        }
-    }
-
-    /// Like [`Self::call`], for requests added after release 0.14.0. If velod does not know the request, it
-    /// closes the connection; this method then reconnects and returns `None`.
-    pub(crate) fn call_if_supported(
-        &mut self,
-        request: &Request,
-        fds: &[BorrowedFd<'_>],
-    ) -> Result<Option<(Response, Vec<OwnedFd>)>, ClientError> {
-        if self.is_old_release {
-            return Ok(None);
-        }
-        match self.call(request, fds) {
-            Err(ClientError::Velod(error))
-                if compat::is_unknown_local_request(error.code, &error.message) =>
-            {
-                let address = self.connection.stream().peer_addr().map_err(FrameError::Io)?;
-                self.connection = Self::connect(address.as_pathname().ok_or(error)?)?.connection;
-                self.is_old_release = true;
-                Ok(None)
+            (Response::Error(mut error), _) => {
+                if compat::is_unknown_local_request(error.code, &error.message) {
+                    error.message =
+                        "velod runs an earlier release: restart the node with this one".to_owned();
+                }
+                Err(ClientError::Velod(error))
             }
-            result => result.map(Some),
+            response => Ok(response),
         }
     }
 

@@ -1,7 +1,7 @@
 //! The error that velod returns for a request.
 
 use serde::{Deserialize, Serialize};
-use velo_object::{Failure, compat};
+use velo_object::Failure;
 
 pub use velo_object::ErrorCode;
 
@@ -24,6 +24,6 @@ impl Error {
     /// Unwraps the error of a [`Request::Call`](crate::Request::Call). Returns `None` if the error is velod's
     /// own, and not a refusal of the called node.
     pub fn refusal(&self) -> Option<Failure> {
-        (self.code == ErrorCode::Denied).then(|| compat::refused_call(Failure::decode(&self.message)))
+        (self.code == ErrorCode::Denied).then(|| Failure::decode(&self.message))
     }
 }

@@ -179,14 +179,7 @@ impl Client {
         offset_bytes: u64,
         partial: bool,
     ) -> Result<(OwnedFd, u64, u64, bool), ClientError> {
-        if let Some(response) =
-            self.call_if_supported(&Request::OpenRun { blob, offset_bytes, partial }, &[])?
-        {
-            return Self::opened(response);
-        }
-        let (file, start, size_bytes, complete) = self.open(blob, partial)?;
-        let skipped = offset_bytes.min(size_bytes);
-        Ok((file, start + skipped, size_bytes - skipped, complete))
+        Self::opened(self.call(&Request::OpenRun { blob, offset_bytes, partial }, &[])?)
     }
 
     fn opened(response: (Response, Vec<OwnedFd>)) -> Result<(OwnedFd, u64, u64, bool), ClientError> {
@@ -230,16 +223,10 @@ impl Client {
         expect!(self.call(&request, &[]), Response::Done => ())
     }
 
-    /// Starts a job that fetches only the ranges of [`Self::want`] and [`Self::demand`]. Returns `None` if velod runs
-    /// release 0.15.0 or older.
-    pub fn pull_on_demand(
-        &mut self,
-        blob: SizedBlob,
-        sources: Vec<NodeId>,
-    ) -> Result<Option<JobId>, ClientError> {
+    /// Starts a job that fetches only the ranges of [`Self::want`] and [`Self::demand`].
+    pub fn pull_on_demand(&mut self, blob: SizedBlob, sources: Vec<NodeId>) -> Result<JobId, ClientError> {
         let request = Request::PullOnDemand(vec![(blob.blob, Some(blob.size_bytes))], sources);
-        let Some(result) = self.call_if_supported(&request, &[]).transpose() else { return Ok(None) };
-        expect!(result, Response::Job(job) => Some(job))
+        expect!(self.call(&request, &[]), Response::Job(job) => job)
     }
 
     /// Adds a range to a job of [`Self::pull_on_demand`].
@@ -271,9 +258,8 @@ impl Client {
         expect!(self.call(&request, &fds), Response::Job(job) => job)
     }
 
-    /// Creates a job that the control service will start. `pull.sources` is ignored. Returns `None` if velod
-    /// runs release 0.14.0 or older.
-    pub fn pull_deferred(&mut self, pull: &Pull<'_>) -> Result<Option<JobId>, ClientError> {
+    /// Creates a job that the control service will start. `pull.sources` is ignored.
+    pub fn pull_deferred(&mut self, pull: &Pull<'_>) -> Result<JobId, ClientError> {
         let (sinks, fds): (Vec<_>, Vec<_>) = pull.sinks.iter().copied().unzip();
         let request = Request::PullDeferred {
             roots: pull.roots.clone(),
@@ -282,8 +268,7 @@ impl Client {
             sinks,
             sizes: pull.sizes.clone(),
         };
-        let Some(result) = self.call_if_supported(&request, &fds).transpose() else { return Ok(None) };
-        expect!(result, Response::Job(job) => Some(job))
+        expect!(self.call(&request, &fds), Response::Job(job) => job)
     }
 
     /// Adds sources to a job.
@@ -377,12 +362,10 @@ impl Client {
         expect!(self.call(&request, &[]), Response::Reply(reply) => reply)
     }
 
-    /// Reads an attribute. Like the next two methods, it accesses the table directly on release 0.14.0.
+    /// Reads an attribute.
     pub fn attribute(&mut self, attribute: Attribute, id: ObjectId) -> Result<Option<String>, ClientError> {
-        let value = match self.call_if_supported(&Request::GetAttribute(attribute, id), &[]).transpose() {
-            Some(result) => expect!(result, Response::MetadataValue(value) => value)?,
-            None => self.metadata_get(attribute.table(), id.to_string().as_bytes())?,
-        };
+        let request = Request::GetAttribute(attribute, id);
+        let value = expect!(self.call(&request, &[]), Response::MetadataValue(value) => value)?;
         Ok(value.map(|value| String::from_utf8_lossy(&value).into_owned()))
     }
 
@@ -394,12 +377,7 @@ impl Client {
         value: Option<&str>,
     ) -> Result<(), ClientError> {
         let request = Request::SetAttribute(attribute, id, value.map(Into::into));
-        match self.call_if_supported(&request, &[]).transpose() {
-            Some(result) => expect!(result, Response::Done => ()),
-            None => {
-                self.metadata_put(attribute.table(), id.to_string().as_bytes(), value.map(Into::into), None)
-            }
-        }
+        expect!(self.call(&request, &[]), Response::Done => ())
     }
 
     /// Returns all values of an attribute.
@@ -407,15 +385,8 @@ impl Client {
         let mut values: Vec<(ObjectId, String)> = Vec::new();
         loop {
             let (after, count) = (values.last().map(|(id, _)| *id), values.len());
-            let page =
-                match self.call_if_supported(&Request::ListAttribute(attribute, after), &[]).transpose() {
-                    Some(result) => expect!(result, Response::MetadataEntries(page) => page)?,
-                    None => self.metadata_scan(
-                        attribute.table(),
-                        after.map(|id| id.to_string().into()),
-                        Attribute::PAGE_SIZE,
-                    )?,
-                };
+            let request = Request::ListAttribute(attribute, after);
+            let page = expect!(self.call(&request, &[]), Response::MetadataEntries(page) => page)?;
             values.extend(page.into_iter().filter_map(|(key, value)| {
                 Some((str::from_utf8(&key).ok()?.parse().ok()?, String::from_utf8(value).ok()?))
             }));

@@ -138,10 +138,7 @@ fn a_job_on_demand_fetches_only_wanted_ranges_until_another_job_needs_all() {
     let root: ObjectId = put(&cluster.nodes[0], &source).parse().expect("an id");
     let (mut socket, holder) = (socket(reader), cluster.nodes[0].id().parse().expect("an id"));
     let start = |socket: &mut Client| {
-        socket
-            .pull_on_demand(SizedBlob { blob: root.blob, size_bytes: SIZE }, vec![holder])
-            .expect("a job")
-            .expect("supported")
+        socket.pull_on_demand(SizedBlob { blob: root.blob, size_bytes: SIZE }, vec![holder]).expect("a job")
     };
     let job = start(&mut socket);
     socket.want(root.blob, 3 * MIB + 1..6 * MIB).expect("accepted");
@@ -182,7 +179,7 @@ fn prune_frees_a_partial_transfer_of_a_blob_that_is_in_place() {
     let (mut socket, holder) = (socket(reader), cluster.nodes[0].id().parse().expect("an id"));
     let job = socket.pull_on_demand(SizedBlob { blob: root.blob, size_bytes: SIZE }, vec![holder]);
     socket.demand(root.blob, 0..1, TIMEOUT).expect("it arrives");
-    socket.cancel(job.expect("a job").expect("supported")).expect("cancelled");
+    socket.cancel(job.expect("a job")).expect("cancelled");
     drop(socket);
     reader.ok(&["put", "--in-place", text(&source)]);
     reader.ok(&["unpin", &root.to_string()]);

@@ -156,7 +156,7 @@ fn format_cluster(nodes: &[MemberUsage]) -> String {
     let headings = ["node", "policy", "upload", "pinned", "old version", "cache", "total"];
     let mut text = output::table(&headings, &[1, 2, 3, 4, 5, 6], &Vec::from_iter(nodes.iter().map(row)));
     if nodes.iter().any(|member| member.reasons.is_none()) {
-        text.push_str("A node with `?` did not respond, or runs an earlier release.\n");
+        text.push_str("A node with `?` did not respond.\n");
     }
     text
 }

@@ -159,7 +159,6 @@ impl Refs {
     }
 }
 
-/// A daemon of an earlier release ignores the query.
 fn history_with_authors(control: &Control, name: &str) -> anyhow::Result<HistoryView> {
     control.get(&format!("/v1/history/{}", encode_path(name)), &[("authors", "true")])
 }

@@ -12,7 +12,7 @@ use velo_object::compat::Release;
 use crate::doctor::{self, Finding, Verdict};
 
 /// All releases, oldest first. Only equal or adjacent releases work in one cluster.
-const RELEASES: [Release; 3] = [Release(0, 1), Release(0, 14), Release(0, 15)];
+const RELEASES: [Release; 4] = [Release(0, 1), Release(0, 14), Release(0, 15), Release(0, 16)];
 
 /// Check whether this node can be upgraded now, and list the steps to take first
 ///
@@ -207,7 +207,11 @@ mod tests {
         assert!(found(Release(0, 14), "0.1.0").is_empty());
         assert!(found(Release(0, 15), "0.14.3").is_empty());
         assert!(found(Release(0, 15), "0.15.0").is_empty());
-        assert!(found(Release(0, 16), "0.15.0").is_empty());
+        assert!(found(Release(0, 17), "0.16.0").is_empty());
+        assert_eq!(
+            found(Release(0, 17), "0.15.0"),
+            ["not compatible with 0.17: a; upgrade all nodes to 0.16 first"]
+        );
         assert_eq!(
             found(Release(0, 16), "0.14.0"),
             ["not compatible with 0.16: a; upgrade all nodes to 0.15 first"]
@@ -234,5 +238,9 @@ mod tests {
         let changelog = include_str!("../../../../CHANGELOG.md");
         let headings = changelog.lines().rev().filter_map(|line| line.strip_prefix("## "));
         assert_eq!(headings.filter_map(Release::parse).collect::<Vec<_>>(), RELEASES);
+        assert_eq!(
+            RELEASES.into_iter().rfind(|release| *release < Release::current()),
+            Some(Release::OLDEST_PEER)
+        );
     }
 }

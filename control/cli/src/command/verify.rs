@@ -13,7 +13,7 @@ use velo_context::output;
 use velo_context::progress::Progress;
 use velo_copy::get;
 use velo_object::{BlobId, ObjectKind};
-use velo_socket::{ErrorCode, Location};
+use velo_socket::Location;
 
 use crate::locations;
 
@@ -77,11 +77,7 @@ struct Incomplete {
 
 fn incomplete_pins(node: &Node) -> anyhow::Result<Vec<Incomplete>> {
     let mut velod = node.velod()?;
-    let roots = match velod.incomplete_pins() {
-        // An earlier release does not know the request.
-        Err(error) if error.code() == Some(ErrorCode::Invalid) => Vec::new(),
-        roots => roots?,
-    };
+    let roots = velod.incomplete_pins()?;
     let mut incomplete = Vec::new();
     for id in roots {
         let table = (id.kind == ObjectKind::Tree).then(|| get::table(&mut velod, id).ok()).flatten();

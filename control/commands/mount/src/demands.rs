@@ -199,7 +199,7 @@ impl Demands {
         let may_be_partial =
             self.is_lazy && build.is_none() && !with_tree && sized_blob.size_bytes > MAX_WHOLE_BYTES;
         let partial =
-            if may_be_partial { client.pull_on_demand(sized_blob, pull.sources.clone())? } else { None };
+            may_be_partial.then(|| client.pull_on_demand(sized_blob, pull.sources.clone())).transpose()?;
         let job = build.or(partial).map_or_else(|| client.pull(pull), Ok)?;
         self.jobs.lock().insert(
             sized_blob.blob,

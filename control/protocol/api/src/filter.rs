@@ -1,11 +1,10 @@
 //! Selection of files by path and by glob patterns, for imports and for the command line.
 
-use std::collections::HashSet;
 use std::str::FromStr;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
 
-use serde::{Deserialize, Serialize, Serializer};
+use serde::{Deserialize, Serialize};
 
 /// Maximum number of expansions of one pattern.
 const MAX_ALTERNATIVES: usize = 64;
@@ -76,13 +75,6 @@ fn split_at_braces(text: &str) -> Option<(&str, &str, &str)> {
     })
 }
 
-/// Writes each expansion as a pattern of its own, because nodes of 0.15.0 read braces as text.
-fn serialize_expanded<S: Serializer>(patterns: &[PathPattern], serializer: S) -> Result<S::Ok, S::Error> {
-    let mut seen = HashSet::new();
-    let texts = patterns.iter().flat_map(|pattern| &pattern.globs).map(|glob| glob.text.as_str());
-    texts.filter(|text| seen.insert(*text)).collect::<Vec<_>>().serialize(serializer)
-}
-
 impl TryFrom<String> for PathPattern {
     type Error = String;
 
@@ -123,10 +115,8 @@ pub struct PathFilter {
     /// A file or subdirectory, without slashes at its ends. The patterns are relative to it.
     pub path: String,
     /// A file must match one of these, unless the list is empty.
-    #[serde(serialize_with = "serialize_expanded")]
     pub include: Vec<PathPattern>,
     /// A file must match none of these.
-    #[serde(serialize_with = "serialize_expanded")]
     pub exclude: Vec<PathPattern>,
 }
 
@@ -205,7 +195,7 @@ mod tests {
             ["x/y.pt", "a", "x/a", "b", "x/b/c"].map(|path| filter.selects(path.as_bytes(), false));
         assert_eq!(selected, [false, false, true, true, false]);
         let sent = serde_json::to_value(&filter).unwrap();
-        assert_eq!(sent["exclude"], serde_json::json!(["{*.pt,{/a,b/}}", "*.pt", "/a", "b/"]));
+        assert_eq!(sent["exclude"], serde_json::json!(["{*.pt,{/a,b/}}"]));
         let received: PathFilter = serde_json::from_value(sent.clone()).unwrap();
         assert_eq!(serde_json::to_value(received).unwrap(), sent);
     }

@@ -90,9 +90,6 @@ pub trait Host: Send + Sync {
     /// Returns whether failure detection considers a node alive.
     fn is_active(&self, node: NodeId) -> bool;
 
-    /// Returns whether a member runs a release that is the single writer of its names.
-    fn is_single_writer(&self, node: NodeId) -> bool;
-
     /// Reports a stored change of a name. The table of names is locked during the call.
     fn on_change(&self, old: Option<&RefState>, new: &RefState);
 

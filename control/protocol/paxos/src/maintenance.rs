@@ -85,13 +85,12 @@ impl Maintenance {
             self.replace_voters(&voters).await?;
             let refs = replica.refs.lock();
             let ambiguous = refs.ambiguous().filter(|state| !is_excluded(state.name()));
-            let shared = ambiguous.filter(|state| !host.is_single_writer(state.current.writer()));
-            names.extend(shared.take(MAX_REPAIRS).map(|state| state.name().clone()));
+            names.extend(ambiguous.take(MAX_REPAIRS).map(|state| state.name().clone()));
         }
         for name in names.iter().take(MAX_REPAIRS) {
             match repair(&replica, name).await {
                 Ok(state) => repaired.push(state),
-                Err(WriteError::Refused(_) | WriteError::SingleWriter(_)) => {}
+                Err(WriteError::Refused(_)) => {}
                 Err(_) => {
                     self.pause();
                     break;

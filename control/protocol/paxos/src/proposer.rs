@@ -27,8 +27,6 @@ pub struct Write {
     pub change: Change,
     /// Whether it fails without a majority of the voters, instead of using a substitute.
     pub needs_quorum: bool,
-    /// A single writer from which the name may be taken.
-    pub take_over_from: Option<NodeId>,
 }
 
 /// A failed change. It has no effect, except with [`WriteError::Unknown`] and [`WriteError::Storage`].
@@ -304,12 +302,6 @@ impl<'a> Proposer<'a> {
             return Ok(propose(Proposal { ballot, ..proposal.clone() }));
         }
 
-        if let Some(writer) = refs.live(name).map(|state| state.current.writer())
-            && host.is_single_writer(writer)
-            && self.write.and_then(|write| write.take_over_from) != Some(writer)
-        {
-            return Err(WriteError::SingleWriter(writer));
-        }
         let successor = |id: Option<ObjectId>, written_ms: u64| {
             let state = refs.successor(name, id, written_ms, branch, |record| host.sign(record))?;
             let parent = base.map(|base| base.position(branch)).unwrap_or_default();

@@ -21,7 +21,7 @@ use crate::hub::{HubLocation, HubRequest, HubResponse};
 use crate::membership::{NetworkRequest, PathReport};
 pub use crate::message_limits::{MAX_IDS, MAX_MESSAGE_BYTES, MAX_POLICY_IDS, MAX_RECORDS, MAX_URL_BYTES};
 use crate::mirror::{MirrorRequest, MirrorResponse};
-use crate::payloads::{FetchStatus, RepositoryRequest, RepositoryResponse, SourceFile, SpotCheckResult};
+use crate::payloads::{FetchStatus, RepositoryRequest, RepositoryResponse, SourceFile};
 use crate::refs::{Change, RefDigest, RefError, RefName, SignedState, paxos};
 use crate::replication::rollout::{RolloutRequest, RolloutResponse};
 use crate::replication::{CopyState, PARTITIONS, Report};
@@ -43,8 +43,6 @@ pub const MAX_OVERVIEW_GROUP: usize = 32;
 pub const MAX_TEST_BYTES: u64 = 4 << 30;
 /// Maximum number of blobs in a speed test.
 pub const MAX_TEST_BLOBS: u32 = 1000;
-/// Maximum size of an outboard in a request, enough for one segment.
-const MAX_OUTBOARD_BYTES: usize = 16 << 10;
 
 /// A request to another control service. Each variant links to its response.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -52,6 +50,7 @@ pub enum PeerRequest {
     /// Starts anti-entropy with a summary of the caller's state. [`PeerResponse::Sync`].
     Sync(Box<SyncSummary>),
     /// Sends one page of the caller's name digests for comparison. [`PeerResponse::Names`].
+    /// Only 0.16.0 sends it, to a node whose member record it lacks.
     Names {
         /// Begin after this name.
         after: Option<RefName>,
@@ -124,6 +123,7 @@ pub enum PeerRequest {
     /// Queries the status of policies that the callee reconciles. [`PeerResponse::Reports`].
     Reports(Vec<ObjectId>),
     /// Requests that the callee read a remote file for the cluster. [`PeerResponse::Fetching`].
+    /// Only 0.16.0 sends it, to a node that it does not list as reachable.
     Fetch {
         /// The file and its version.
         file: SourceFile,
@@ -134,19 +134,8 @@ pub enum PeerRequest {
     Mapped(Signed),
     /// About a Git repository. [`PeerResponse::Repository`].
     Repository(RepositoryRequest),
-    /// Requests a spot check of a remote file without a digest, which the caller has read.
-    /// [`PeerResponse::SpotCheck`].
-    SpotCheck {
-        /// The file and its version.
-        file: SourceFile,
-        /// The bearer token for the origin.
-        token: Option<String>,
-        /// The content that the caller has read.
-        blob: BlobId,
-        /// Its outboard; empty if it has none.
-        #[serde(with = "serde_bytes")]
-        outboard: Vec<u8>,
-    },
+    /// Reserves the number of a request of releases before 0.16.0.
+    SpotCheck,
     /// A request about a Hugging Face rate limit that the callee tracks. [`PeerResponse::Hub`].
     Hub(HubRequest),
     /// Controls warming on the callee. [`PeerResponse::Warm`], or [`PeerResponse::Drained`].
@@ -240,7 +229,7 @@ impl SyncSummary {
 pub enum SignedRecord {
     /// A member's record.
     Member(Signed),
-    /// The state of a name.
+    /// The current record of a name. Only 0.16.0 sends it, to a node whose member record it lacks.
     Ref(Signed),
     /// A revocation list.
     Revoked(Signed),
@@ -378,8 +367,8 @@ pub enum PeerResponse {
     Fetching(FetchStatus),
     /// About a Git repository.
     Repository(RepositoryResponse),
-    /// The result of a spot check.
-    SpotCheck(SpotCheckResult),
+    /// Reserves the number of a response of releases before 0.16.0.
+    SpotCheck,
     /// About requests to the Hugging Face hub.
     Hub(HubResponse),
     /// The progress of warming, or `None` if the task is unknown.
@@ -503,9 +492,7 @@ impl PeerRequest {
             Self::Overview { others, .. } => others.len() <= MAX_OVERVIEW_GROUP,
             Self::Trees(ids) => ids.len() <= MAX_TREES,
             Self::Fetch { file, .. } => file.url.len() <= MAX_URL_BYTES,
-            Self::SpotCheck { file, outboard, .. } => {
-                file.url.len() <= MAX_URL_BYTES && outboard.len() <= MAX_OUTBOARD_BYTES
-            }
+            Self::SpotCheck => true,
             Self::Hub(HubRequest::Report { location: HubLocation::Redirect(url), .. })
             | Self::Warm(WarmingRequest::Begin(WarmContent::Url { url, .. })) => url.len() <= MAX_URL_BYTES,
             Self::TestContent { count, size_bytes } => {
@@ -549,7 +536,6 @@ mod tests {
             (PeerResponse::Fetching(FetchStatus::Failed(failure())), &[3, 17, 2]),
             (PeerResponse::Repository(RepositoryResponse::Refused(failure())), &[3, 18, 2]),
             (PeerResponse::Repository(RepositoryResponse::Fetched(Err(failure()))), &[3, 18, 4, 1]),
-            (PeerResponse::SpotCheck(SpotCheckResult::Unable(failure())), &[3, 19, 2]),
             (PeerResponse::Admitted(Err(failure())), &[3, 29, 1]),
         ] {
             assert_eq!(encode(&response), [head, b"\x0b[denied] no"].concat(), "{response:?}");

@@ -89,11 +89,11 @@ pub enum FetchStatus {
     Done(Signed),
     /// It cannot be read.
     Failed(Failure),
-    /// It has no mapping, and the requester must import the file in segments.
+    /// Reserves the number of a response to releases before 0.16.0.
     InSegments,
     /// The read is queued. The number counts the bytes of all reads on that node.
     Queued(u64),
-    /// The origin delays the read. Nodes of 0.1.0 treat this as no response, and try the next reader.
+    /// The origin delays the read.
     Waiting {
         /// Bytes read so far.
         read_bytes: u64,
@@ -136,7 +136,7 @@ pub enum RepositoryRequest {
     Refresh(RepositoryName),
     /// Requests that the primary of a mirror download and log Git LFS files.
     FetchLfs(RepositoryName, Vec<LfsPointer>),
-    /// Like [`Self::Refresh`], for a part of the repository. 0.15.0 lacks this request and the later ones.
+    /// Like [`Self::Refresh`], for a part of the repository.
     FetchSelection(RepositoryName, Selection),
     /// Requests that the callee fetch the caller's new settings of forges.
     LoadSources,

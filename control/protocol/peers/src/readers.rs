@@ -56,8 +56,6 @@ pub enum ReaderState {
     Refused,
     /// The origin has requested a delay. That counts as progress.
     Waiting,
-    /// It does not read this file as a single reader.
-    Declined,
     /// It did not respond.
     NoResponse,
 }
@@ -127,8 +125,8 @@ impl ReaderTracker {
                 self.refusals += 1;
                 return self.fail_over(now);
             }
-            ReaderState::Failed | ReaderState::Declined => {
-                self.failures += usize::from(state == ReaderState::Failed);
+            ReaderState::Failed => {
+                self.failures += 1;
                 return self.fail_over(now);
             }
         };
@@ -234,7 +232,7 @@ mod tests {
             assert_eq!(after(READER_STALL_TIMEOUT.as_secs() - 1, ReaderState::Reading(bytes)).1, order[1]);
         }
         assert_eq!(after(READER_STALL_TIMEOUT.as_secs(), ReaderState::Reading(9)).1, order[2]);
-        assert_eq!(after(0, ReaderState::Declined).1, order[3]);
+        assert_eq!(after(0, ReaderState::Refused).1, order[3]);
         assert_eq!(after(0, ReaderState::Failed).1, order[4]);
         assert_eq!(after(0, ReaderState::Failed), (Step::GiveUp, order[4]));
     }

@@ -1,7 +1,7 @@
 //! Retention: the rules for old versions of names, and the reasons for which a node keeps content.
 //!
 //! Any member can sign a rule, the newest one wins, and all members hold all of them. Each node applies them to its
-//! own store. Releases before 0.16.0 do not receive them.
+//! own store.
 
 mod messages;
 mod purge;

@@ -1,9 +1,6 @@
 //! Maps each replicated [table](crate::table) to its [messages](crate::messages).
 
-use velo_object::compat::Release;
-
 use crate::access::{AccessRequest, AccessResponse, Token};
-use crate::membership::MemberRecord;
 use crate::messages::{PeerRequest, PeerResponse, SignedRecord};
 use crate::replication::CopyRequirement;
 use crate::replication::rollout::{Placement, RolloutRequest, RolloutResponse, Targets};
@@ -13,9 +10,6 @@ use crate::table::{Digest, Page, Schema};
 
 /// The messages that carry a table.
 pub trait Messages: Schema {
-    /// Returns whether a node understands them. The member record of a seed may not have arrived yet.
-    fn is_supported(member: Option<&MemberRecord>) -> bool;
-
     /// Returns the request for the records that a member with these digests lacks.
     fn pull_request(digests: Vec<Digest>) -> PeerRequest;
 
@@ -27,10 +21,6 @@ pub trait Messages: Schema {
 }
 
 impl Messages for CopyRequirement {
-    fn is_supported(_: Option<&MemberRecord>) -> bool {
-        true
-    }
-
     fn pull_request(digests: Vec<Digest>) -> PeerRequest {
         PeerRequest::Policies(digests)
     }
@@ -46,10 +36,6 @@ impl Messages for CopyRequirement {
 }
 
 impl Messages for Targets {
-    fn is_supported(member: Option<&MemberRecord>) -> bool {
-        member.is_some_and(|member| member.runs_at_least(Release::V0_15))
-    }
-
     fn pull_request(digests: Vec<Digest>) -> PeerRequest {
         PeerRequest::Rollout(RolloutRequest::Pull(digests))
     }
@@ -65,10 +51,6 @@ impl Messages for Targets {
 }
 
 impl Messages for Rule {
-    fn is_supported(member: Option<&MemberRecord>) -> bool {
-        member.is_some_and(|member| member.runs_at_least(Release::V0_16))
-    }
-
     fn pull_request(digests: Vec<Digest>) -> PeerRequest {
         PeerRequest::Retention(RetentionRequest::Pull(digests))
     }
@@ -84,10 +66,6 @@ impl Messages for Rule {
 }
 
 impl Messages for PurgePart {
-    fn is_supported(member: Option<&MemberRecord>) -> bool {
-        Rule::is_supported(member)
-    }
-
     fn pull_request(digests: Vec<Digest>) -> PeerRequest {
         PeerRequest::Retention(RetentionRequest::PullPurges(digests))
     }
@@ -102,10 +80,6 @@ impl Messages for PurgePart {
 }
 
 impl Messages for Placement {
-    fn is_supported(member: Option<&MemberRecord>) -> bool {
-        member.is_some_and(|member| member.runs_at_least(Release::V0_16))
-    }
-
     fn pull_request(digests: Vec<Digest>) -> PeerRequest {
         PeerRequest::Rollout(RolloutRequest::PullPlacements(digests))
     }
@@ -120,10 +94,6 @@ impl Messages for Placement {
 }
 
 impl Messages for Token {
-    fn is_supported(member: Option<&MemberRecord>) -> bool {
-        Rule::is_supported(member)
-    }
-
     fn pull_request(digests: Vec<Digest>) -> PeerRequest {
         PeerRequest::Access(AccessRequest::Pull(digests))
     }

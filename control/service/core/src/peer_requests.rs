@@ -83,7 +83,7 @@ async fn attach(core: &Core) -> Result<tokio::sync::mpsc::Receiver<Incoming>, Ve
     core.velod.set_revoked(revoked).await?;
     core.velod.set_members(core.cluster.members()).await?;
     let calls = core.velod.serve().await?;
-    // Only a hint for peers, which a velod of an earlier release refuses.
+    // Only a hint for peers.
     let _ = core.velod.set_drained(core.cluster.drained.load(Ordering::Relaxed)).await;
     core.cluster.refresh_addresses().await;
     // Jobs of a previous control service still need sources.
@@ -274,7 +274,7 @@ impl Layer for Core {
             PeerRequest::Relay(_)
             | PeerRequest::Mapped(_)
             | PeerRequest::Fetch { .. }
-            | PeerRequest::SpotCheck { .. }
+            | PeerRequest::SpotCheck
             | PeerRequest::Warm(_)
             | PeerRequest::Mirror(_)
             | PeerRequest::Hub(_)

@@ -8,7 +8,6 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use velo_object::NodeId;
-use velo_object::compat::Release;
 use velo_peers::messages::{self, PeerRequest, PeerResponse, Relayed};
 
 use crate::cluster::Cluster;
@@ -25,27 +24,22 @@ pub const WRITE_TIMEOUT: Duration = Duration::from_secs(2);
 /// must still send it, which are all of them in a small cluster.
 pub async fn relay(
     cluster: &Cluster,
-    members: Vec<NodeId>,
+    mut members: Vec<NodeId>,
     request: &PeerRequest,
     timeout: Duration,
 ) -> Vec<NodeId> {
     if members.len() <= MAX_DIRECT {
         return members;
     }
-    let (tree, mut remaining) = {
+    {
         let roster = cluster.roster();
         let record = |node: &NodeId| roster.get(node).map(|entry| &entry.member.record);
-        let is_current =
-            |node: &NodeId| record(node).is_some_and(|record| record.runs_at_least(Release::V0_16));
-        let (mut tree, earlier): (Vec<NodeId>, Vec<NodeId>) = members.into_iter().partition(is_current);
         // A group rarely spans zones. Each sender begins with its successor, so that senders have different relays.
-        tree.sort_by_cached_key(|node| {
+        members.sort_by_cached_key(|node| {
             (record(node).map(|record| &record.zone), *node < cluster.node, *node)
         });
-        (tree, earlier)
-    };
-    remaining.extend(deliver(&cluster.peers(), &tree, request, timeout).await);
-    remaining
+    }
+    deliver(&cluster.peers(), &members, request, timeout).await
 }
 
 /// Sends a request to the first member of each group. Returns the members without an acknowledgement.

@@ -10,8 +10,8 @@ use velo_api::Severity;
 use velo_core::cluster::Cluster;
 use velo_core::peers::CALL_TIMEOUT;
 use velo_git::RepositoryName;
+use velo_object::NodeId;
 use velo_object::plural;
-use velo_object::{FailureCode, NodeId};
 use velo_peers::payloads::{CopyStatus, RepositoryRequest, RepositoryResponse};
 
 use super::client::Client;
@@ -29,7 +29,7 @@ const MAX_CONFLICTS: usize = 100;
 /// Time that replicas get to apply an update before their progress is recorded.
 const CONFIRMATION_DELAY: Duration = Duration::from_secs(10);
 
-/// The start of the problem of a mirror whose last update has failed. Replicas recognise it, also from 0.15.0.
+/// The start of the problem of a mirror whose last update has failed. Replicas recognise it.
 const BEHIND_FORGE: &str = "possibly behind its forge: ";
 /// Time for which a list waits for the primaries of its mirrors.
 const LIST_TIMEOUT: Duration = Duration::from_secs(5);
@@ -118,7 +118,7 @@ impl StatusReporter {
         if !repository.git.dir().is_dir() && state.problem.is_none() {
             return None;
         }
-        // A damaged copy reports sequence 0, so that failover skips it, even on nodes of version 0.1.0.
+        // A damaged copy reports sequence 0, so that failover skips it.
         let sequence = if state.damage.is_some() { 0 } else { state.sequence };
         let lost = || {
             let (missing, total) = state.lost_refs?;
@@ -197,8 +197,6 @@ impl StatusReporter {
             match copy {
                 Ok(RepositoryResponse::CopyStatus(copy)) => Some((node, Ok(copy?))),
                 Ok(_) => None,
-                // An earlier release cannot parse every name, and has no copy then.
-                Err(failure) if failure.code == FailureCode::Unsupported => None,
                 Err(failure) => Some((node, Err(failure.message))),
             }
         });

@@ -93,9 +93,6 @@ impl Layer for UpstreamServices {
             PeerRequest::Fetch { file, token } => {
                 Ok(PeerResponse::Fetching(self.imports.handle_fetch(file, token).await))
             }
-            PeerRequest::SpotCheck { file, token, blob, outboard } => Ok(PeerResponse::SpotCheck(
-                self.imports.handle_spot_check(&file, token, blob, &outboard).await,
-            )),
             PeerRequest::Warm(WarmingRequest::Begin(_)) if self.warming.is_drained() => {
                 Ok(PeerResponse::Drained)
             }

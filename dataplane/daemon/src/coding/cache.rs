@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use bytes::BytesMut;
 use parking_lot::RwLock;
-use velo_fabric::{Bytes, ReadKind};
+use velo_fabric::Bytes;
 use velo_object::{BlobId, PIECE_BYTES};
 use velo_simd::Codec;
 
@@ -26,27 +26,19 @@ pub(crate) struct PieceKey {
     blob: BlobId,
     start: u64,
     pub(super) len: u32,
-    is_bare_lz4: bool,
     inode: (u64, u64),
     changed_at: Option<(i64, i64)>,
 }
 
 impl PieceKey {
     /// Returns `None` if the file's metadata is unreadable. `foreign` marks a file outside the store.
-    pub(crate) fn new(
-        (blob, start): (BlobId, u64),
-        len: u32,
-        read_kind: ReadKind,
-        file: &File,
-        foreign: bool,
-    ) -> Option<Self> {
+    pub(crate) fn new((blob, start): (BlobId, u64), len: u32, file: &File, foreign: bool) -> Option<Self> {
         let metadata = file.metadata().ok()?;
         // A file that is still being received changes with every piece, but its verified pieces do not. The
         // commit makes it read-only.
         let is_complete = foreign || metadata.permissions().readonly();
         let changed_at = is_complete.then(|| (metadata.ctime(), metadata.ctime_nsec()));
-        let is_bare_lz4 = read_kind == ReadKind::Compressed;
-        Some(Self { blob, start, len, is_bare_lz4, inode: (metadata.dev(), metadata.ino()), changed_at })
+        Some(Self { blob, start, len, inode: (metadata.dev(), metadata.ino()), changed_at })
     }
 }
 
@@ -128,9 +120,7 @@ mod tests {
     #[test]
     fn entries_leave_by_size_and_by_age() {
         let file = tempfile::tempfile().expect("a file");
-        let key = |start| {
-            PieceKey::new((BlobId::of(b""), start), 9, ReadKind::CodedFast, &file, false).expect("metadata")
-        };
+        let key = |start| PieceKey::new((BlobId::of(b""), start), 9, &file, false).expect("metadata");
         let (cache, now) = (CodedCache::new(2 * PIECE_BYTES), Instant::now());
         let insert = |start| cache.insert(now, key(start), Codec::Lz4, &[start as u8; 5]);
         let first_address = insert(0).as_ptr();

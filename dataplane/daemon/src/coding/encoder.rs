@@ -162,8 +162,7 @@ mod tests {
         let kind = ReadKind::CodedFast;
         let check = |byte: u8| {
             let plain = vec![byte; LEN];
-            let key =
-                PieceKey::new((BlobId::of(&plain), 0), LEN as u32, kind, &file, true).expect("metadata");
+            let key = PieceKey::new((BlobId::of(&plain), 0), LEN as u32, &file, true).expect("metadata");
             let content = ServedContent::Bytes(plain.clone().into());
             let coded = encoder.encode(key, kind, &content).expect("compressible");
             let mut coder = PieceCoder::default();
@@ -182,15 +181,13 @@ mod tests {
     }
 
     #[test]
-    fn a_piece_is_cached_for_each_format_and_state_of_its_file() {
+    fn a_piece_is_cached_for_each_state_of_its_file() {
         let file = Arc::new(tempfile::tempfile().expect("a file"));
         file.write_all_at(&[1; 50_000], 0).expect("free space");
         let encoder = Encoder::new(1 << 20, &[], thread_time, Arc::default());
-        let key = |read_kind| {
-            PieceKey::new((BlobId::of(b""), 0), 50_000, read_kind, &file, true).expect("metadata")
-        };
+        let key = || PieceKey::new((BlobId::of(b""), 0), 50_000, &file, true).expect("metadata");
         let content = ServedContent::File { file: file.clone(), offset_bytes: 0 };
-        let encode = |read_kind| encoder.encode(key(read_kind), read_kind, &content);
+        let encode = |read_kind| encoder.encode(key(), read_kind, &content);
         encode(ReadKind::CodedFast).expect("compressible");
         std::thread::scope(|scope| {
             for _ in 0..3 {
@@ -201,11 +198,12 @@ mod tests {
 
         budget::spend(Duration::from_secs(1));
         let first = encode(ReadKind::CodedDense).expect("a cached piece needs no budget");
-        assert_eq!(encode(ReadKind::Compressed), None);
+        let uncached = PieceKey::new((BlobId::of(b"other"), 0), 50_000, &file, true).expect("metadata");
+        assert_eq!(encoder.encode(uncached, ReadKind::CodedFast, &content), None);
 
         budget::record_idle(Duration::from_secs(60));
-        let old_key = key(ReadKind::CodedFast);
-        while key(ReadKind::CodedFast) == old_key {
+        let old_key = key();
+        while key() == old_key {
             file.write_all_at(&[2], 0).expect("free space");
         }
         assert_ne!(encode(ReadKind::CodedFast).expect("compressible"), first);

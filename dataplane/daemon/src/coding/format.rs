@@ -1,5 +1,4 @@
-//! The formats of responses: the coded pieces of `velo_simd`, and the bare LZ4 blocks of releases up to
-//! 0.14.0.
+//! Encodes and decodes responses as the coded pieces of `velo_simd`.
 
 use std::borrow::Cow;
 
@@ -14,10 +13,6 @@ pub(super) fn encode<'a>(
     max_effort: Effort,
     plain: &[u8],
 ) -> Option<(Codec, Cow<'a, [u8]>)> {
-    if read_kind == ReadKind::Compressed {
-        let block = lz4_flex::block::compress(plain);
-        return (block.len() < plain.len() - plain.len() / 8).then(|| (Codec::Lz4, block.into()));
-    }
     let effort = if read_kind == ReadKind::CodedDense { max_effort } else { Effort::Fast };
     coder.encode(plain, effort).map(|(codec, coded)| (codec, coded.into()))
 }
@@ -46,13 +41,7 @@ impl Decoder {
         }
         buffer.as_ref()[..len].clone_into(&mut self.response);
         buffer.set_len(piece_len);
-        let is_decoded = if read_kind == ReadKind::Compressed {
-            lz4_flex::block::decompress_into(&self.response, buffer.as_mut())
-                .is_ok_and(|len| len == piece_len)
-        } else {
-            self.coder.decode(&self.response, buffer.as_mut()).is_ok()
-        };
-        if !is_decoded {
+        if self.coder.decode(&self.response, buffer.as_mut()).is_err() {
             buffer.set_len(len);
             buffer.as_mut().copy_from_slice(&self.response);
         }
@@ -72,7 +61,7 @@ mod tests {
         let mut noise = vec![0; 5000];
         blake3::Hasher::new().finalize_xof().fill(&mut noise);
         let pool = Pool::new(1 << 20).expect("memory");
-        for read_kind in [ReadKind::Compressed, ReadKind::CodedFast, ReadKind::CodedDense] {
+        for read_kind in [ReadKind::CodedFast, ReadKind::CodedDense] {
             let encode = |plain| {
                 encode(&mut PieceCoder::default(), read_kind, Effort::Dense, plain)
                     .map(|(_, coded)| coded.to_vec())

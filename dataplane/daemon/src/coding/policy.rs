@@ -20,7 +20,6 @@ pub(crate) struct Conditions {
     /// Plain bytes per second from the peer, or 0 if unknown.
     pub(crate) rate: u64,
     pub(crate) is_in_other_zone: bool,
-    pub(crate) supports_coding: bool,
     /// Unfinished checks for each verifier.
     pub(crate) verifier_backlog: usize,
 }
@@ -46,11 +45,7 @@ impl RequestPolicy {
 }
 
 fn choose(conditions: Conditions, has_free_core: bool) -> ReadKind {
-    let Conditions { rate, is_in_other_zone, supports_coding, verifier_backlog } = conditions;
-    if !supports_coding {
-        // Such a sender has no budget, and compresses whenever it is permitted to.
-        return if is_in_other_zone && rate < SLOW_RATE { ReadKind::Compressed } else { ReadKind::Blob };
-    }
+    let Conditions { rate, is_in_other_zone, verifier_backlog } = conditions;
     match rate {
         _ if verifier_backlog > MAX_VERIFIER_BACKLOG => ReadKind::Blob,
         0 if !is_in_other_zone => ReadKind::CodedFast,
@@ -65,12 +60,7 @@ mod tests {
     use super::*;
 
     fn at(mb_per_s: u64) -> Conditions {
-        Conditions {
-            rate: mb_per_s * 1_000_000,
-            is_in_other_zone: false,
-            supports_coding: true,
-            verifier_backlog: 0,
-        }
+        Conditions { rate: mb_per_s * 1_000_000, is_in_other_zone: false, verifier_backlog: 0 }
     }
 
     #[test]
@@ -80,12 +70,5 @@ mod tests {
         assert_eq!(choose(at(1200), true), ReadKind::CodedFast);
         assert_eq!(choose(at(1200), false), ReadKind::Blob);
         assert_eq!(choose(Conditions { verifier_backlog: 9, ..at(180) }, true), ReadKind::Blob);
-    }
-
-    #[test]
-    fn earlier_releases_get_only_requests_that_they_know() {
-        let old = Conditions { supports_coding: false, ..at(12) };
-        assert_eq!(choose(old, true), ReadKind::Blob);
-        assert_eq!(choose(Conditions { is_in_other_zone: true, ..old }, true), ReadKind::Compressed);
     }
 }

@@ -19,14 +19,6 @@ pub trait Peers: Send + Sync {
         let _ = node;
         1
     }
-    /// Returns whether a node serves coded reads, which releases up to 0.14.0 do not.
-    fn supports_coding(&self, _node: &NodeId) -> bool {
-        false
-    }
-    /// Returns whether a node negotiates single RDMA ports, which releases up to 0.15.0 do not.
-    fn supports_rails(&self, _node: &NodeId) -> bool {
-        false
-    }
     /// Returns whether a connected node is drained.
     fn is_drained(&self, _node: &NodeId) -> bool {
         false
@@ -70,14 +62,6 @@ impl Peers for Sessions {
 
     fn distance(&self, node: &NodeId) -> u8 {
         if self.is_in_other_zone(node) { 2 } else { 1 }
-    }
-
-    fn supports_coding(&self, node: &NodeId) -> bool {
-        Self::supports_coding(self, node)
-    }
-
-    fn supports_rails(&self, node: &NodeId) -> bool {
-        Self::supports_rails(self, node)
     }
 
     fn is_drained(&self, node: &NodeId) -> bool {

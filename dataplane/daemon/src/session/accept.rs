@@ -26,7 +26,7 @@ use super::connection::{self, Authenticated, EstablishError};
 use super::tcp::HANDSHAKE_TIMEOUT;
 use super::wire::{Token, read_bytes, write_bytes};
 use super::{CallReply, DataStream, SessionError, Shared};
-use crate::identity::{CODING_SESSION_ALPN, DATA_ALPN, JOIN_ALPN, SESSION_ALPN};
+use crate::identity::{DATA_ALPN, JOIN_ALPN, OUTDATED_SESSION_ALPNS, SESSION_ALPN};
 
 /// Maximum number of connections that are not authenticated yet.
 const MAX_HALF_OPEN: usize = 512;
@@ -257,7 +257,7 @@ async fn handshake(shared: &Shared, mut stream: TcpStream, address: SocketAddr) 
     let alpn: Vec<Vec<u8>> =
         start.client_hello().alpn().into_iter().flatten().take(4).map(<[u8]>::to_vec).collect();
     let offers = |wanted: &[u8]| alpn.iter().any(|protocol| protocol == wanted);
-    if offers(CODING_SESSION_ALPN) || offers(SESSION_ALPN) {
+    if offers(SESSION_ALPN) || OUTDATED_SESSION_ALPNS.into_iter().any(offers) {
         let stream = start.into_stream(identity.session_server()).await.map_err(error_text)?;
         let peer = Authenticated::new(TlsStream::Server(stream), address)?;
         Ok(Incoming::Session(Box::new(peer)))

@@ -12,6 +12,7 @@ use tokio::sync::{Semaphore, mpsc, watch};
 use tokio::time::{timeout, timeout_at};
 use tokio_rustls::TlsStream;
 use velo_fabric::packet::protocol::seal::PathSecret;
+use velo_object::compat::Release;
 use velo_object::{Failure, NodeId};
 use velo_socket::Caller;
 
@@ -21,7 +22,7 @@ use super::wire::{
     Frame, Hello, MAX_FRAME_BYTES, MAX_HELLO_BYTES, Refusal, VERSION, read_frame, write_frame,
 };
 use super::{PathKeying, PeerMessage, SessionEvent, Shared, idle};
-use crate::identity::{CODING_SESSION_ALPN, RETIRING_SESSION_ALPN, certificate_info};
+use crate::identity::{SESSION_ALPN, certificate_info};
 
 pub(super) const HELLO_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time that the node with the smaller id waits for its outgoing connection before it accepts an incoming
@@ -86,6 +87,7 @@ pub(super) async fn establish_outgoing(
     shared: &Arc<Shared>,
     mut peer: Authenticated,
 ) -> Result<(), EstablishError> {
+    check_release(shared, &peer)?;
     let hello = Frame::Hello(shared.hello());
     let response = timeout(HELLO_TIMEOUT, async {
         write_frame(&mut peer.stream, &hello).await?;
@@ -121,6 +123,10 @@ pub(super) async fn establish_incoming(
     let Frame::Hello(hello) = frame else {
         return Err(EstablishError::Failed("the peer's first message was not a hello".to_owned()));
     };
+    if let Err(error) = check_release(shared, &peer) {
+        send_final_frame(&mut peer.stream, Frame::Refuse(Refusal::Version)).await;
+        return Err(error);
+    }
     if hello.version != VERSION {
         // Respond with a hello instead of a refusal: every version can decode it, and it names this node's
         // version.
@@ -162,16 +168,33 @@ fn describe_refusal(refusal: Refusal) -> String {
     .to_owned()
 }
 
+/// Tells the operator that a peer is incompatible. Returns the reason.
+fn report_mismatch(shared: &Shared, peer: &Authenticated, reason: String) -> String {
+    let message = format!("no session with node {}: {reason}", shared.describe(&peer.node));
+    shared.emit_event(SessionEvent::VersionMismatch { message });
+    reason
+}
+
+fn check_release(shared: &Shared, peer: &Authenticated) -> Result<(), EstablishError> {
+    if peer.stream.get_ref().1.alpn_protocol() == Some(SESSION_ALPN) {
+        return Ok(());
+    }
+    let reason = format!(
+        "it runs a release before {}, which does not work with {}: upgrade it",
+        Release::OLDEST_PEER,
+        Release::current()
+    );
+    Err(EstablishError::Failed(report_mismatch(shared, peer, reason)))
+}
+
 fn check_hello(shared: &Shared, peer: &Authenticated, hello: &Hello) -> Result<(), EstablishError> {
     let reason = if hello.version != VERSION {
         let reason = format!(
-            "it speaks version {} of the session protocol, and this node version {VERSION}: run the same or consecutive releases on both",
+            "it speaks version {} of the session protocol, and this node version {VERSION}: \
+             run the same or consecutive releases on both",
             hello.version
         );
-        shared.emit_event(SessionEvent::VersionMismatch {
-            message: format!("no session with node {}: {reason}", shared.describe(&peer.node)),
-        });
-        reason
+        report_mismatch(shared, peer, reason)
     } else if hello.cluster != shared.identity().cluster() {
         "the peer belongs to another cluster".to_owned()
     } else if hello.node != peer.node {
@@ -223,7 +246,6 @@ fn register(
     };
     let (queue, receiver) = mpsc::channel(MAX_QUEUED_FRAMES);
     let (closing, closed) = watch::channel(None);
-    let alpn = peer.stream.get_ref().1.alpn_protocol();
     let session = Arc::new(Session {
         node: peer.node,
         id: exported.id,
@@ -239,8 +261,6 @@ fn register(
         is_drained: false.into(),
         circuit_permits: Semaphore::new(MAX_CIRCUIT_REQUESTS),
         health: Mutex::default(),
-        is_extended: matches!(alpn, Some(CODING_SESSION_ALPN | RETIRING_SESSION_ALPN)),
-        is_since_0_16: alpn == Some(RETIRING_SESSION_ALPN),
         is_retired: false.into(),
         users: Arc::default(),
         used_at: Mutex::new(Instant::now()),
@@ -277,7 +297,7 @@ fn register(
         }
     }
     shared.set_routes(peer.node, &[]);
-    if session.is_extended && shared.drained.load(Ordering::Relaxed) {
+    if shared.drained.load(Ordering::Relaxed) {
         let _ = session.send(&Frame::Drained(true));
     }
     let keying = PathKeying { secret: PathSecret(exported.path_secret), trusted: session.plain };
@@ -472,9 +492,8 @@ async fn receive(shared: &Arc<Shared>, session: &Arc<Session>, reader: ReadHalf<
                 session
                     .send(&Frame::Reply { seq, reply: Ok((delay.as_micros() as u64).to_le_bytes().into()) })
             }
-            Frame::Retire { seq } if session.is_since_0_16 => idle::handle_offer(shared, session, seq),
+            Frame::Retire { seq } => idle::handle_offer(shared, session, seq),
             Frame::Hello(_)
-            | Frame::Retire { .. }
             | Frame::Refuse(_)
             | Frame::Routes(_)
             | Frame::Circuit { .. }

@@ -31,7 +31,7 @@ pub(super) async fn retire_loop(shared: Arc<Shared>) {
     loop {
         sleep(idle_after / CHECKS_PER_PERIOD).await;
         let mut idle = shared.registry.all();
-        idle.retain(|session| session.is_since_0_16 && session.lock_if_idle(idle_after).is_some());
+        idle.retain(|session| session.lock_if_idle(idle_after).is_some());
         idle.sort_by_cached_key(|session| Reverse(*session.used_at.lock()));
         for session in idle.into_iter().skip(shared.options.idle_sessions) {
             tokio::spawn(offer(session, idle_after));

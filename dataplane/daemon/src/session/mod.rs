@@ -383,21 +383,11 @@ impl Sessions {
         self.shared.members.lock().get(node).is_some_and(|member| member.zone != self.shared.options.zone)
     }
 
-    /// Returns whether the session with a node has negotiated coded reads.
-    pub(crate) fn supports_coding(&self, node: &NodeId) -> bool {
-        self.shared.registry.get(node).is_some_and(|session| session.is_extended)
-    }
-
-    /// Returns whether the session with a node can negotiate single RDMA ports.
-    pub(crate) fn supports_rails(&self, node: &NodeId) -> bool {
-        self.shared.registry.get(node).is_some_and(|session| session.is_since_0_16)
-    }
-
     /// Tells present and future peers whether this node is drained.
     pub(crate) fn set_drained(&self, drained: bool) {
         let _order = self.shared.registry.event_order.lock();
         if self.shared.drained.swap(drained, Ordering::Relaxed) != drained {
-            for session in self.shared.registry.all().iter().filter(|session| session.is_extended) {
+            for session in self.shared.registry.all() {
                 let _ = session.send(&Frame::Drained(drained));
             }
         }

@@ -50,9 +50,9 @@ pub struct PathOffer {
 pub enum OfferedFabric {
     /// A packet fabric.
     Packets(OfferedPackets),
-    /// The form of [`Self::Rails`] for release 0.15.0: 1 to [`MAX_PATHS_PER_OFFER`] queue pairs, which replace all others.
+    /// The form of [`Self::Rails`] before release 0.16.0. It only reserves its number, and creates no path.
     Rdma(Vec<OfferedPair>),
-    /// RDMA ports that have no path to the peer. It needs the ALPN of 0.16.0.
+    /// RDMA ports that have no path to the peer.
     Rails(OfferedRails),
 }
 
@@ -83,7 +83,7 @@ pub struct PathAccept {
 pub enum AcceptedFabric {
     /// A packet fabric.
     Packets(AcceptedPackets),
-    /// The form of [`Self::Rails`] for release 0.15.0.
+    /// The form of [`Self::Rails`] before release 0.16.0. It only reserves its number, and creates no path.
     Rdma(Vec<AcceptedPair>),
     /// The accepted RDMA ports: at least one, and each offered port at most once.
     Rails(Vec<AcceptedPort>),
@@ -160,57 +160,13 @@ impl PathMessage {
             }
             Self::Accept(accept) => match &accept.fabric {
                 AcceptedFabric::Packets(packets) => check_ends(packets.datagram_max_bytes, &packets.ends),
-                AcceptedFabric::Rdma(pairs) => check_accepted(pairs.iter(), MAX_PATHS_PER_OFFER),
+                AcceptedFabric::Rdma(_) => Ok(()),
                 AcceptedFabric::Rails(ports) => {
-                    check_accepted(ports.iter().map(|port| &port.pair), MAX_RAILS)?;
+                    check_accepted(ports.iter().map(|port| &port.pair))?;
                     ports.iter().try_for_each(|port| rails::check_endpoint(&port.endpoint))
                 }
             },
             Self::Refuse { .. } => Ok(()),
-        }
-    }
-
-    /// Converts the RDMA forms of release 0.15.0 to the current ones.
-    pub(crate) fn upgrade(&mut self) {
-        match self {
-            Self::Offer(offer) => {
-                for fabric in &mut offer.fabrics {
-                    if let OfferedFabric::Rdma(pairs) = fabric {
-                        *fabric = OfferedFabric::Rails(std::mem::take(pairs).into());
-                    }
-                }
-            }
-            Self::Accept(PathAccept { fabric, .. }) => {
-                if let AcceptedFabric::Rdma(pairs) = fabric {
-                    let port = |pair: &AcceptedPair| AcceptedPort {
-                        pair: *pair,
-                        port: pair.offer_index,
-                        endpoint: Vec::new(),
-                    };
-                    *fabric = AcceptedFabric::Rails(pairs.iter().map(port).collect());
-                }
-            }
-            Self::Refuse { .. } => {}
-        }
-    }
-
-    /// The inverse of [`Self::upgrade`].
-    pub(crate) fn downgrade(&mut self) {
-        match self {
-            Self::Offer(offer) => {
-                for fabric in &mut offer.fabrics {
-                    if let OfferedFabric::Rails(rails) = fabric {
-                        let pairs = rails.ports.drain(..).take(MAX_PATHS_PER_OFFER).map(|port| port.pair);
-                        *fabric = OfferedFabric::Rdma(pairs.collect());
-                    }
-                }
-            }
-            Self::Accept(PathAccept { fabric, .. }) => {
-                if let AcceptedFabric::Rails(ports) = fabric {
-                    *fabric = AcceptedFabric::Rdma(ports.iter().map(|port| port.pair).collect());
-                }
-            }
-            Self::Refuse { .. } => {}
         }
     }
 }
@@ -232,13 +188,7 @@ impl OfferedFabric {
                 check_distinct(protections, 1..=MAX_PROTECTIONS, reason)?;
                 check_ends(packets.datagram_max_bytes, &packets.ends)
             }
-            Self::Rdma(pairs) => {
-                // Queue pairs of different devices may have the same number.
-                if !(1..=MAX_PATHS_PER_OFFER).contains(&pairs.len()) {
-                    return Err("invalid number of queue pairs");
-                }
-                pairs.iter().try_for_each(check_offered)
-            }
+            Self::Rdma(_) => Ok(()),
             Self::Rails(offered) => {
                 check_distinct(
                     offered.ports.iter().map(|port| port.port),
@@ -275,11 +225,10 @@ fn check_offered(pair: &OfferedPair) -> Result<(), &'static str> {
 
 fn check_accepted<'a>(
     mut pairs: impl ExactSizeIterator<Item = &'a AcceptedPair> + Clone,
-    max: usize,
 ) -> Result<(), &'static str> {
     check_distinct(
         pairs.clone().map(|pair| pair.offer_index),
-        1..=max,
+        1..=MAX_RAILS,
         "invalid list of accepted queue pairs",
     )?;
     pairs.try_for_each(|pair| pair.end.check())
@@ -337,7 +286,7 @@ impl From<PathProtection> for seal::Protection {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::session::rails::{MAX_PAIR_ADDRESSES, PairEnd};
+    use crate::session::rails::{MAX_PAIR_ADDRESSES, OfferedPort, PairEnd, PortTraits};
 
     fn end(number: u32, address: &str) -> PathEnd {
         PathEnd { number, address: address.parse().expect("an address") }
@@ -363,6 +312,12 @@ mod tests {
         PairEnd { number, sequence: 5, mtu: 3, lid: 0, reads_in: 16 }
     }
 
+    fn rails_of(pairs: Vec<OfferedPair>) -> OfferedRails {
+        let port =
+            |(port, pair)| OfferedPort { pair, port, traits: PortTraits::default(), endpoint: Vec::new() };
+        OfferedRails { provider: String::new(), ports: (0..=u8::MAX).zip(pairs).map(port).collect() }
+    }
+
     #[test]
     fn validates_queue_pair_limits() {
         let offered = |change: fn(&mut OfferedPair), count: u32| {
@@ -370,11 +325,12 @@ mod tests {
             let mut pairs: Vec<_> =
                 (0..count).map(|n| OfferedPair { end: pair(n), addresses: addresses.clone() }).collect();
             pairs.iter_mut().for_each(change);
-            PathMessage::Offer(PathOffer { offer: 1, fabrics: vec![OfferedFabric::Rdma(pairs)] }).check()
+            PathMessage::Offer(PathOffer { offer: 1, fabrics: vec![OfferedFabric::Rails(rails_of(pairs))] })
+                .check()
         };
         assert_eq!(offered(|_| {}, 1), Ok(()));
-        assert_eq!(offered(|_| {}, MAX_PATHS_PER_OFFER as u32), Ok(()));
-        assert!(offered(|_| {}, 0).is_err() && offered(|_| {}, MAX_PATHS_PER_OFFER as u32 + 1).is_err());
+        assert_eq!(offered(|_| {}, MAX_RAILS as u32), Ok(()));
+        assert!(offered(|_| {}, 0).is_err() && offered(|_| {}, MAX_RAILS as u32 + 1).is_err());
         let bad: [fn(&mut OfferedPair); 9] = [
             |pair| pair.end.number = 1 << 24,
             |pair| pair.end.sequence = 1 << 24,
@@ -390,8 +346,11 @@ mod tests {
             assert!(offered(change, 1).is_err(), "change {index}");
         }
         assert_eq!(offered(|pair| pair.end.number = 9, 2), Ok(()), "pairs of two devices");
-        let accepted =
-            |pairs| PathMessage::Accept(PathAccept { offer: 1, fabric: AcceptedFabric::Rdma(pairs) }).check();
+        let accepted = |pairs: Vec<AcceptedPair>| {
+            let ports = pairs.into_iter().map(|pair| AcceptedPort { pair, port: 0, endpoint: Vec::new() });
+            PathMessage::Accept(PathAccept { offer: 1, fabric: AcceptedFabric::Rails(ports.collect()) })
+                .check()
+        };
         let one = AcceptedPair { offer_index: 0, to: [1; 16], end: pair(7), from: [2; 16] };
         assert_eq!(accepted(vec![one]), Ok(()));
         assert!(accepted(vec![]).is_err() && accepted(vec![one, one]).is_err());
@@ -399,10 +358,10 @@ mod tests {
     }
 
     #[test]
-    fn rails_keep_their_bytes_and_convert_to_the_form_of_0_15() {
+    fn rails_keep_their_bytes() {
         let offer = |fabric| PathMessage::Offer(PathOffer { offer: 1, fabrics: vec![fabric] });
         let pairs = |count| vec![OfferedPair { end: pair(7), addresses: vec![[1; 16]] }; count];
-        let mut rails = OfferedRails::from(pairs(1));
+        let mut rails = rails_of(pairs(1));
         (rails.provider, rails.ports[0].endpoint, rails.ports[0].traits.megabits) =
             ("efa".into(), vec![9], 300);
         let bytes =
@@ -410,13 +369,6 @@ mod tests {
         assert_eq!(postcard::to_stdvec(&OfferedFabric::Rails(rails.clone())).unwrap(), bytes);
         rails.ports[0].endpoint = vec![9; 129];
         assert!(offer(OfferedFabric::Rails(rails)).check().is_err());
-        assert!(offer(OfferedFabric::Rails(pairs(MAX_RAILS + 1).into())).check().is_err());
-        let mut message = offer(OfferedFabric::Rails(pairs(MAX_RAILS).into()));
-        assert_eq!(message.check(), Ok(()));
-        message.downgrade();
-        assert_eq!(message, offer(OfferedFabric::Rdma(pairs(MAX_PATHS_PER_OFFER))));
-        message.upgrade();
-        assert_eq!(message, offer(OfferedFabric::Rails(pairs(MAX_PATHS_PER_OFFER).into())));
     }
 
     #[test]

@@ -92,19 +92,6 @@ pub struct AcceptedPair {
 /// An address of a port of an RDMA device, in network order.
 pub type Gid = [u8; 16];
 
-impl From<Vec<OfferedPair>> for OfferedRails {
-    /// Release 0.15.0 offers all its ports in order.
-    fn from(pairs: Vec<OfferedPair>) -> Self {
-        let ports = (0..=u8::MAX).zip(pairs).map(|(port, pair)| OfferedPort {
-            pair,
-            port,
-            traits: PortTraits { rail: port, ..PortTraits::default() },
-            endpoint: Vec::new(),
-        });
-        Self { provider: String::new(), ports: ports.collect() }
-    }
-}
-
 impl PairEnd {
     pub(super) fn check(&self) -> Result<(), &'static str> {
         let fits_24_bits = self.number.max(self.sequence) < 1 << 24;

@@ -55,10 +55,6 @@ pub(super) struct Session {
     pub(super) stream_addresses: Vec<SocketAddr>,
     /// Whether both sides declare their network trusted.
     pub(super) plain: bool,
-    /// Whether the peer supports coded reads, circuits and zone limits.
-    pub(super) is_extended: bool,
-    /// Whether the peer supports [`Frame::Retire`] and offers of single RDMA ports.
-    pub(super) is_since_0_16: bool,
     /// Whether the session ends because it is idle.
     pub(super) is_retired: AtomicBool,
     /// Shared by calls and circuits, and locked exclusively while the session may be retired.
@@ -93,7 +89,7 @@ impl Session {
     }
 
     pub(super) fn carries_circuits(&self) -> bool {
-        self.is_extended && !self.is_relayed()
+        !self.is_relayed()
     }
 
     pub(super) fn mark_used(&self) {

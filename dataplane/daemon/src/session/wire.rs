@@ -98,7 +98,7 @@ pub(super) enum Frame {
     },
     /// Whether the sender is about to stop, and should be a source only as a last resort.
     Drained(bool),
-    /// Offers to end the session because it is idle. An empty reply accepts. It needs the ALPN of 0.16.0.
+    /// Offers to end the session because it is idle. An empty reply accepts.
     Retire {
         seq: u64,
     },

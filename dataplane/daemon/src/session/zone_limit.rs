@@ -133,8 +133,7 @@ fn spawn_check(shared: &Arc<Shared>, node: NodeId, zone: &str) -> JoinHandle<boo
 
 async fn reserve_at(shared: &Arc<Shared>, node: NodeId, zone: &str, duration: Duration) -> Option<Duration> {
     let request = async {
-        let (session, _hold) =
-            dial::hold_session(shared, node).await.ok().filter(|(session, _)| session.is_extended)?;
+        let (session, _hold) = dial::hold_session(shared, node).await.ok()?;
         let duration_us = duration.as_micros() as u64;
         let reply = session.request(|seq| Frame::Reserve { seq, zone: zone.to_owned(), duration_us }).await;
         Some(Duration::from_micros(u64::from_le_bytes(reply.ok()?.try_into().ok()?)).min(MAX_DELAY))

@@ -105,11 +105,6 @@ impl Peers for FakeSessions {
         if there(node) == there(&self.node) { 1 } else { 2 }
     }
 
-    /// Nodes with numbers from 100 on also stand for an earlier release.
-    fn supports_coding(&self, node: &NodeId) -> bool {
-        node.as_bytes()[0].max(self.node.as_bytes()[0]) < 100
-    }
-
     fn open_streams(&self, node: NodeId, count: usize) {
         let (network, me) = (self.network.clone(), self.node);
         std::thread::spawn(move || {

@@ -4,8 +4,8 @@ use crate::pool::BUFFER_BYTES;
 
 /// Maximum outstanding reads on a path, in each direction. Each read occupies one slot. Part of the protocol.
 pub const READS_PER_PATH: usize = 512;
-/// The slots that every path has memory for from its start, and all that releases up to 0.14.0 accept. A
-/// reader takes the lowest free slot, so it uses no other while it has at most this many reads.
+/// The slots that every path has memory for from its start. A reader takes the lowest free slot, so it
+/// uses no other while it has at most this many reads.
 pub const BASE_READS_PER_PATH: usize = 64;
 /// Maximum datagram size of any port, without IP and UDP headers.
 pub const DATAGRAM_MAX_BYTES: usize = 65_487;

@@ -16,11 +16,7 @@ fn rollout_path(name: &str) -> String {
 }
 
 pub fn list(control: &Control) -> anyhow::Result<Vec<RolloutPolicyView>> {
-    match control.get("/v1/rollouts", &[]) {
-        // During an upgrade, the daemon may still be of an earlier release.
-        Err(error) if exit::status(&error) == exit::NOT_FOUND => Ok(Vec::new()),
-        result => result,
-    }
+    control.get("/v1/rollouts", &[])
 }
 
 pub fn is_prefix(text: &str) -> bool {

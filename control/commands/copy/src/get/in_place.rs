@@ -3,14 +3,13 @@
 
 use std::collections::HashMap;
 use std::fs::File;
-use std::io::Seek as _;
 use std::os::fd::AsFd as _;
 
 use anyhow::Context;
 use velo_context::interrupt::Interrupt;
 use velo_context::node::Node;
 use velo_object::{BlobId, Entry, PIECE_BYTES};
-use velo_socket::{Client, ClientError, ErrorCode, InPlaceFile, MAX_DESCRIPTORS};
+use velo_socket::{Client, InPlaceFile, MAX_DESCRIPTORS};
 
 use super::destination::{Destination, open_regular_file};
 use super::keep::is_in_place;
@@ -41,18 +40,8 @@ pub fn try_register(node: &Node, velod: &mut Client, files: &[CompleteFile<'_>])
                 (InPlaceFile { blob: complete.blob, mtime_ns: complete.mtime_ns }, complete.file.as_fd())
             })
             .collect();
-        // A velod of an earlier release closes the connection.
-        match node.velod()?.register_in_place(&descriptors, false) {
-            Err(ClientError::Velod(error)) if error.code == ErrorCode::Invalid => {
-                let mut velod = node.velod()?;
-                for CompleteFile { blob, file, .. } in batch {
-                    let mut file: &File = file;
-                    file.rewind().context(context)?;
-                    velod.ingest(*blob, file.as_fd()).context(context)?;
-                }
-            }
-            kept => super::evict(velod, kept.context(context)?),
-        }
+        let kept = node.velod()?.register_in_place(&descriptors, false).context(context)?;
+        super::evict(velod, kept);
     }
     Ok(())
 }

@@ -12,7 +12,7 @@ use velo_context::node::Node;
 use velo_context::progress::Progress;
 use velo_files::Version;
 use velo_object::{BlobId, ObjectKind, PIECE_BYTES};
-use velo_socket::{Client, ErrorCode};
+use velo_socket::Client;
 
 use super::destination::open_regular_file;
 use super::fetch::all_local;
@@ -162,11 +162,7 @@ fn with_locations(node: &Node, blobs: HashSet<BlobId>) -> anyhow::Result<Vec<Blo
     }
     let mut velod = node.velod()?;
     for blob in blobs {
-        match velod.locations(vec![blob]) {
-            // Release 0.14.0 rejects the request and closes the connection.
-            Err(error) if error.code() == Some(ErrorCode::Invalid) => break,
-            locations => in_place_blobs.extend(locations?.first().map(|_| blob)),
-        }
+        in_place_blobs.extend(velod.locations(vec![blob])?.first().map(|_| blob));
     }
     Ok(in_place_blobs)
 }

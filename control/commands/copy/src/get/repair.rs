@@ -4,7 +4,7 @@ use velo_context::exit::{self, Failure};
 use velo_context::interrupt::Interrupt;
 use velo_context::node::Node;
 use velo_object::BlobId;
-use velo_socket::{Client, ErrorCode, Response};
+use velo_socket::{Client, Response};
 
 use super::source::{Damaged, MAX_REPAIRS};
 use super::{Get, Request, import, missing_blobs};
@@ -14,10 +14,6 @@ pub fn quarantine(node: &Node, blobs: &[BlobId], interrupt: &Interrupt) -> anyho
     for batch in blobs.chunks(4096) {
         for response in node.velod()?.stream(&velo_socket::Request::VerifyBlobs(batch.to_vec()))? {
             interrupt.check()?;
-            // A daemon of an earlier release cannot do this. The error then points to `velo verify`.
-            if response.as_ref().is_err_and(|error| error.code() == Some(ErrorCode::Invalid)) {
-                return Ok(());
-            }
             let Response::Verifying { damaged, .. } = response? else { continue };
             for blob in damaged {
                 node.output.warn(format!("{}: fetching it again", Damaged(blob)));

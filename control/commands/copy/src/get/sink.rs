@@ -167,9 +167,8 @@ impl<'a> Job<'a> {
         let (tables_only, priority) = (self.tables_only, limits.priority);
         let sinks = self.sinks.iter().map(|sink| (sink.blob, sink.file().as_fd())).collect();
         let pull = Pull { roots, tables_only, sources: Vec::new(), priority, sinks, sizes };
-        if !self.is_local
-            && let Some(job) = velod.pull_deferred(&pull)?
-        {
+        if !self.is_local {
+            let job = velod.pull_deferred(&pull)?;
             let ids = pull.roots.iter().map(ToString::to_string).collect();
             let sinks = self.sinks.iter().map(|sink| sink.blob.to_string()).collect();
             // After an error, the job ends with this command's connection.
@@ -180,7 +179,7 @@ impl<'a> Job<'a> {
             return Ok(job);
         }
         // A local copy also works on a drained node and without the control service. It needs sources only if
-        // it turns out to be damaged. Daemons of release 0.14.0 take this path too.
+        // it turns out to be damaged.
         let job = velod.pull(pull)?;
         let adopted = node.control().and_then(|control| {
             control.post::<SourcesReply>("/v1/sources?new=true", &SourcesRequest { job })

@@ -14,7 +14,7 @@ use std::path::Path;
 use std::sync::mpsc::RecvTimeoutError;
 use std::time::Duration;
 
-use anyhow::{Context, anyhow, bail};
+use anyhow::{Context, bail};
 use batch::Batch;
 use rustix::fs::FileType;
 use velo_api::PathFilter;
@@ -25,7 +25,7 @@ use velo_files::Version;
 use velo_files::cores::{Buffers, parallel_map_ordered};
 use velo_object::tree::path_text;
 use velo_object::{BlobId, EntryKind, ObjectId, ObjectKind, PIECE_BYTES, Readers, SizedBlob, TreeBuilder};
-use velo_socket::{Client, ClientError, ErrorCode, Ingested, PutId};
+use velo_socket::{Client, Ingested, PutId};
 use walk::{Kind, Root, WalkEntry, points_outside};
 
 pub use remote::{RemotePut, Sent};
@@ -296,7 +296,8 @@ impl Descriptors<'_> {
     }
 
     fn send(&self, velod: &mut Client) -> anyhow::Result<Vec<Ingested>> {
-        if self.in_place { put_in_place(velod, self) } else { Ok(velod.put_files(self.put, self.files)?) }
+        let put = if self.in_place { Client::put_in_place } else { Client::put_files };
+        Ok(put(velod, self.put, self.files)?)
     }
 }
 
@@ -304,15 +305,6 @@ impl Descriptors<'_> {
 fn ingested_bytes(velod: &mut Client) -> Option<u64> {
     let counters = velod.status().ok()?.counters;
     counters.iter().find(|(name, _)| name == "store_ingested_bytes_total").map(|(_, bytes)| *bytes)
-}
-
-fn put_in_place(velod: &mut Client, batch: &Descriptors<'_>) -> anyhow::Result<Vec<Ingested>> {
-    velod.put_in_place(batch.put, batch.files).map_err(|error| match error {
-        ClientError::Velod(error) if error.code == ErrorCode::Invalid => {
-            anyhow!("the daemon runs an earlier release and cannot leave files in place: restart it, or omit --in-place")
-        }
-        error => error.into(),
-    })
 }
 
 /// Stores and pins a private temporary file.

@@ -63,8 +63,7 @@ pub fn is_stored_as_delta(node: &Node, id: ObjectId) -> anyhow::Result<bool> {
         return Ok(false);
     }
     let is_local = is_local(node, id)?;
-    // A daemon of release 0.14.0 refuses the request, and builds no images.
-    if is_local && !node.velod()?.attribute(Attribute::Built, id).is_ok_and(|value| value.is_some()) {
+    if is_local && node.velod()?.attribute(Attribute::Built, id)?.is_none() {
         return Ok(false);
     }
     let plan = fetch_plan(node, id, PlanDetail::Local);

@@ -145,8 +145,7 @@ impl Scenario {
 
         let needs_quorum =
             self.mode == Mode::QuorumOnly || (expect > Some(0) && !world.has_bug(Bug::ExpectWithoutQuorum));
-        let result =
-            velo_paxos::write(&process.replica, &Write { change, needs_quorum, take_over_from: None }).await;
+        let result = velo_paxos::write(&process.replica, &Write { change, needs_quorum }).await;
         if let Ok(state) = &result {
             world.history.lock().note_record(&state.current);
             self.broadcast(node, process, state);

@@ -237,10 +237,6 @@ impl Host for SimulatedHost {
         !self.world.machines.lock()[self.node].considers_down[index_of(node)]
     }
 
-    fn is_single_writer(&self, _: NodeId) -> bool {
-        false
-    }
-
     fn on_change(&self, _: Option<&RefState>, state: &RefState) {
         self.world.history.lock().note_state(state);
     }

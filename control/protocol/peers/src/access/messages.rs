@@ -1,4 +1,4 @@
-//! The messages about tokens and authors. Only members since release 0.16.0 receive them.
+//! The messages about tokens and authors.
 
 use serde::{Deserialize, Serialize};
 

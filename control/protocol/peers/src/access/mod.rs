@@ -1,7 +1,7 @@
 //! Access tokens: what callers of the HTTP ports may do, if they are not trusted like a member.
 //!
 //! Every member holds the [`Token`] of each [`Secret`] in a replicated table, so it checks requests alone. A revocation
-//! outranks the token's other records, and stays until the token has expired. Releases before 0.16.0 receive no tokens.
+//! outranks the token's other records, and stays until the token has expired.
 
 mod messages;
 mod scope;

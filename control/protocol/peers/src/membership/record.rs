@@ -77,7 +77,7 @@ pub struct MemberRecord {
 }
 
 impl MemberRecord {
-    /// The `available_bytes` of a member with `replication.target = false`. To 0.14.0 it looks full.
+    /// The `available_bytes` of a member with `replication.target = false`.
     pub const NO_TARGET: u64 = 1;
 
     /// Returns whether a number of copies may count on this member.
@@ -117,9 +117,9 @@ impl MemberRecord {
         Release::parse(&self.software) >= Some(release)
     }
 
-    /// Returns whether the member answers echoes and network requests.
-    pub fn supports_echo(&self) -> bool {
-        self.runs_at_least(Release::V0_15)
+    /// Returns whether the member's release is too old for a session with this node.
+    pub fn is_outdated(&self) -> bool {
+        !self.runs_at_least(Release::OLDEST_PEER)
     }
 
     /// Returns whether the record must be signed again although nothing has changed. Its age shows how long a

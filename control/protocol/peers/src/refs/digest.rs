@@ -11,7 +11,7 @@ use crate::signed::Signed;
 /// The part of each name that is compared.
 #[derive(Debug, Clone, Copy)]
 enum Scope {
-    /// The current record, which is all that release 0.14.0 knows.
+    /// The current record, which is all that a summary covers.
     Record,
     /// The current record and the lineage.
     State,

@@ -8,7 +8,7 @@
 //! millisecond. So every record can be superseded. The limit is above all clocks, because a record keeps its
 //! writer's times after a wrong clock is corrected.
 //!
-//! **Single writers.** Internal names, and names that a node of release 0.14.0 has created, are written by
+//! **Single writers.** Internal names are written by
 //! one node ([`Refs::prepare_change`]), to which the others forward their changes. The order ignores who held
 //! a name before, so any member can take it over.
 //!

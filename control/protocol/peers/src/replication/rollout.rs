@@ -4,8 +4,8 @@
 //! coordinator: each member computes whether it is a target, and fetches as soon as the name changes. The
 //! choice depends on the name and not on its content, so a target has the base of the next delta.
 //!
-//! Releases before 0.15.0 cannot read these records, so they have their own table and their own requests.
-//! Likewise, 0.15.0 cannot read a [`Placement`]: a policy for a prefix, or one that delays acknowledgements.
+//! These records have their own table and their own requests. So does a [`Placement`]: a policy for a prefix, or
+//! one that delays acknowledgements.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -90,7 +90,7 @@ impl Schema for Targets {
     }
 }
 
-/// A policy for a name or a prefix that only members since 0.16.0 follow.
+/// A policy for a name or a prefix, which can delay acknowledgements.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Placement {
     /// The members that keep the current version of each name.

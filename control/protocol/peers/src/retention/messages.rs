@@ -1,4 +1,4 @@
-//! The messages about retention. Only members since release 0.16.0 receive them.
+//! The messages about retention.
 
 use serde::{Deserialize, Serialize};
 use velo_object::{BlobId, ObjectId};

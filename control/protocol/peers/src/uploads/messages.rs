@@ -1,4 +1,4 @@
-//! The messages about journals. Only members since release 0.15.0 receive them.
+//! The messages about journals.
 
 use serde::{Deserialize, Serialize};
 use velo_object::tree::MAX_PATH_BYTES;

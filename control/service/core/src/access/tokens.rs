@@ -6,7 +6,6 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use tokio::sync::watch;
 use velo_object::NodeId;
-use velo_object::compat::Release;
 use velo_peers::access::{AccessRequest, AccessResponse, Token, TokenId, Validity};
 use velo_peers::membership::{PeerState, rank_for};
 use velo_peers::messages::{PeerRequest, PeerResponse};
@@ -41,7 +40,7 @@ impl Tokens {
         self.is_stale.send_replace(true);
     }
 
-    /// Fetches the tokens of a few members. The first synchronisation is not enough, because its partner may run 0.15.0.
+    /// Fetches the tokens of a few members. The partner of the first synchronisation may have been away too.
     pub async fn catch_up(&self) {
         let mut members =
             Vec::from_iter(self.cluster.downloading_members().into_iter().map(|(node, _)| node));
@@ -85,7 +84,7 @@ impl Tokens {
         self.table.set(id, Some(Token { is_revoked: true, ..token })).await?;
         let mut members = Vec::from_iter(self.cluster.roster().iter().filter_map(|entry| {
             let may_run = entry.state() != PeerState::Left && entry.member.node() != self.cluster.node;
-            (may_run && entry.member.record.runs_at_least(Release::V0_16)).then(|| entry.member.node())
+            may_run.then(|| entry.member.node())
         }));
         let reachable = self.cluster.downloading_members().into_iter().map(|(node, _)| node).collect();
         let request = PeerRequest::Access(AccessRequest::IsRevoked(id));

@@ -175,7 +175,6 @@ impl Admission {
         request: &PeerRequest,
         mut holders: Vec<NodeId>,
     ) -> Result<Vec<u8>, Option<Failure>> {
-        holders.retain(|node| !self.cluster.predates_gateways(node));
         holders.sort_by_cached_key(|node| !self.cluster.roster().is_alive(node));
         let mut refusal = None;
         for holder in holders {

@@ -164,16 +164,8 @@ impl Admission {
         }
         let request = PeerRequest::HoldAuthority(velo_authority::read_copy(&self.cluster.paths)?);
         let refused = |reason: String| {
-            let release = self
-                .cluster
-                .roster()
-                .get(&node)
-                .map(|entry| entry.member.record.software_version().to_owned());
-            let release = release.unwrap_or_default();
             let name = self.cluster.name_of(&node);
-            AuthorityError::Refused(format!(
-                "{name} (release {release}) did not take the authority; it must run, and release 0.1.0 cannot hold a copy: {reason}"
-            ))
+            AuthorityError::Refused(format!("{name} did not take the authority; it must run: {reason}"))
         };
         match self.cluster.peers.request(node, &request, CALL_TIMEOUT).await {
             Ok(PeerResponse::Done) => {

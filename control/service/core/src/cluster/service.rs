@@ -16,7 +16,6 @@ use velo_authority::identity::Identity;
 use velo_authority::{Authority, AuthorityError, Revocations};
 use velo_config::Paths;
 use velo_object::NodeId;
-use velo_object::compat::Release;
 use velo_peers::membership::{CheckedMember, Keyring, Liveness, MemberRecord, Role, Roster, RosterEntry};
 use velo_peers::messages::{PeerRequest, PeerResponse, SignedRecord};
 use velo_peers::refs::Refs;
@@ -326,34 +325,16 @@ impl Cluster {
         seeds.filter(|node| self.roster().get(node).is_none() && !self.is_revoked(node)).collect()
     }
 
-    /// Returns the other reachable members. For a mirror, it omits those of earlier releases.
-    pub fn capable_members(&self, is_mirrored: bool) -> Vec<NodeId> {
-        let mut nodes = self.reachable_members();
-        if is_mirrored {
-            let roster = self.roster();
-            nodes.retain(|node| {
-                roster.get(node).is_some_and(|entry| entry.member.record.runs_at_least(Release::V0_15))
-            });
-        }
-        nodes
-    }
-
-    /// Returns the other reachable members that take part in joint downloads, each with its zone.
+    /// Returns the other reachable members, each with its zone.
     pub fn downloading_members(&self) -> Vec<(NodeId, String)> {
         let (nodes, roster) = (self.reachable_members(), self.roster());
         let records = nodes.into_iter().filter_map(|node| Some((node, &roster.get(&node)?.member.record)));
-        let current = records.filter(|(_, record)| record.runs_at_least(Release::V0_16));
-        current.map(|(node, record)| (node, record.zone.clone())).collect()
+        records.map(|(node, record)| (node, record.zone.clone())).collect()
     }
 
     /// Returns whether the cluster may have a node fetch content.
     pub fn takes_content(&self, node: &NodeId) -> bool {
         self.roster().get(node).is_none_or(|entry| entry.member.record.takes_content())
-    }
-
-    /// Returns whether a member is known to run a release that forwards neither joins nor listings.
-    pub fn predates_gateways(&self, node: &NodeId) -> bool {
-        self.roster().get(node).is_some_and(|entry| !entry.member.record.runs_at_least(Release::V0_15))
     }
 
     /// Returns a node's display name, or an empty string.

@@ -69,10 +69,7 @@ pub async fn survey_zones(cluster: &Cluster) -> NetworkView {
 /// Returns the member that measures for each zone, and the targets, which are spread evenly over the zones.
 fn sample(cluster: &Cluster) -> (Vec<NodeId>, Vec<NodeId>) {
     let roster = cluster.roster();
-    let mut members: Vec<_> = roster
-        .iter()
-        .filter(|entry| cluster.is_active(entry) && entry.member.record.supports_echo())
-        .collect();
+    let mut members: Vec<_> = roster.iter().filter(|entry| cluster.is_active(entry)).collect();
     members
         .sort_by_key(|entry| (entry.member.node() != cluster.node, !roster.is_alive(&entry.member.node())));
     let (mut zone_sizes, mut ranked) = (BTreeMap::<&str, usize>::new(), Vec::new());

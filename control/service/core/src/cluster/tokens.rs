@@ -5,7 +5,6 @@
 
 use velo_authority::AuthorityError;
 use velo_object::NodeId;
-use velo_object::compat::Release;
 use velo_peers::authority::TokenShares;
 use velo_peers::messages::{PeerRequest, PeerResponse};
 use velo_peers::signed::Signed;
@@ -21,9 +20,7 @@ impl Admission {
         let (authority, tokens) = &*local_authority;
         let holders: Vec<NodeId> = {
             let roster = self.cluster.roster();
-            let running = roster.authority_holders().filter(|entry| {
-                self.cluster.is_active(entry) && entry.member.record.runs_at_least(Release::V0_16)
-            });
+            let running = roster.authority_holders().filter(|entry| self.cluster.is_active(entry));
             running.map(|entry| entry.member.node()).filter(|node| *node != self.node).collect()
         };
         if let Err(error) = tokens.divide(&holders, now_ms()) {

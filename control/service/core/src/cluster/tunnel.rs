@@ -103,7 +103,7 @@ impl Tunnel {
         let Some(entry) = roster.get(node) else { return self.outbox.has_called(node) };
         let record = &entry.member.record;
         let is_gone = record.left || entry.liveness == Liveness::Down;
-        record.supports_echo() && (!is_gone || record.zone != self.zone || self.outbox.has_called(node))
+        !is_gone || record.zone != self.zone || self.outbox.has_called(node)
     }
 
     /// Handles gossip that has arrived over a session.
@@ -180,9 +180,7 @@ impl Tunnel {
     }
 
     fn is_live_peer(&self, entry: &RosterEntry) -> bool {
-        entry.member.node() != self.peers.node
-            && recipient(entry).alive
-            && entry.member.record.supports_echo()
+        entry.member.node() != self.peers.node && recipient(entry).alive
     }
 
     /// Returns the members with which this node keeps a session.

@@ -11,7 +11,6 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
-use velo_object::compat::Release;
 use velo_object::{BlobId, NodeId};
 use velo_peers::directory::PER_ZONE;
 use velo_peers::messages::{MAX_IDS, PeerRequest, PeerResponse};
@@ -105,14 +104,7 @@ impl Sweeper {
         if members.len() <= MAX_DIRECT {
             return members;
         }
-        let is_current = |node: &&NodeId| {
-            self.cluster
-                .roster()
-                .get(node)
-                .is_some_and(|entry| entry.member.record.runs_at_least(Release::V0_16))
-        };
-        let hosts: Vec<NodeId> = indexers.iter().filter(is_current).take(PER_ZONE).copied().collect();
-        for host in hosts {
+        for &host in indexers.iter().take(PER_ZONE) {
             let max_age = if is_repeated { STALE_AGE } else { Duration::ZERO };
             if let Some(mut nodes) = self.request(host, &ids, max_age).await {
                 nodes.push(host);

@@ -29,9 +29,9 @@ const VOTER_STATE: &[u8] = b"voter";
 /// Maximum number of states whose signatures are verified on a thread of the runtime.
 const MAX_INLINE_STATES: usize = 8;
 
-/// Returns whether a member's release has the protocol.
+/// Returns whether a member can have voted. The stored roster may have records from before the protocol.
 fn supports_paxos(entry: &RosterEntry) -> bool {
-    entry.member.record.runs_at_least(Release::V0_15)
+    entry.member.record.runs_at_least(Release(0, 15))
 }
 
 /// The environment of the protocol in velo-control.
@@ -65,11 +65,6 @@ impl NodeHost {
         };
         let proposals = self.peers.velod.metadata_scan(PROPOSALS).await?;
         Ok((state.unwrap_or_default(), proposals.iter().filter_map(decode).collect()))
-    }
-
-    /// Returns whether a node is known to have the protocol.
-    pub(super) fn supports_paxos(&self, node: NodeId) -> bool {
-        self.cluster.roster().get(&node).is_some_and(supports_paxos)
     }
 
     /// Verifies a received message. Its records may be signed by a node whose member record has not arrived
@@ -133,10 +128,6 @@ impl Host for NodeHost {
         self.cluster.roster().get(&node).is_some_and(|entry| self.cluster.is_active(entry))
     }
 
-    fn is_single_writer(&self, node: NodeId) -> bool {
-        self.cluster.roster().get(&node).is_some_and(|entry| !supports_paxos(entry))
-    }
-
     fn on_change(&self, old: Option<&RefState>, new: &RefState) {
         // A node that was restored from a backup also receives records of its own.
         if new.current.writer() != self.node() || new.current.value().written_ms < self.cluster.started_ms {
@@ -168,9 +159,6 @@ impl Host for NodeHost {
         request: Message<Request>,
         timeout: Duration,
     ) -> Result<Message<Response>, CallError> {
-        if self.is_single_writer(node) {
-            return Err(CallError::Failed("the node has returned to an earlier release".to_owned()));
-        }
         let (peers, request) = (self.peers.clone(), PeerRequest::Paxos(Box::new(request.into_signed())));
         // Dropping a request would close its connection to velod.
         let reply = velo_runtime::spawn(async move { peers.request(node, &request, timeout).await });

@@ -1,7 +1,7 @@
 //! The names of the cluster. Every member holds all of them, and answers reads itself.
 //!
-//! The voters order the changes of a name (`velo-paxos`), or etcd does (`fence.rs`). Internal names, and
-//! names that a node of release 0.14.0 wrote last, have a single writer instead (`write.rs`).
+//! The voters order the changes of a name (`velo-paxos`), or etcd does (`fence.rs`). Internal names
+//! have a single writer instead (`write.rs`).
 //!
 //! Operations of `velo-paxos` must not be cancelled, so they use [`run_to_completion`].
 

@@ -1,19 +1,18 @@
-//! Exchanges names with other members. Nodes of release 0.14.0 get only the current record of each name.
+//! Exchanges names with other members.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::{StreamExt as _, stream};
 use velo_object::{Failure, NodeId};
-use velo_paxos::CallError;
-use velo_peers::messages::{PeerRequest, PeerResponse, SignedRecord};
+use velo_peers::messages::{PeerRequest, PeerResponse};
 use velo_peers::refs::paxos::{Message, Request};
 use velo_peers::refs::{CheckedRef, Merged, RefError, RefState, SignedState};
 use velo_peers::signed::Signed;
 use velo_runtime::now_ms;
 
 use super::{Names, run_to_completion};
-use crate::peers::CALL_TIMEOUT;
+use crate::peers::PeerError;
 use crate::relay::{WRITE_TIMEOUT, relay};
 
 /// Maximum wait for the members to confirm a change.
@@ -51,15 +50,9 @@ impl Names {
     }
 
     async fn push(&self, node: NodeId, state: &RefState) {
-        let error = if self.host.supports_paxos(node) {
-            let request = Message { learned: vec![state.clone()], ..Request::Learn.into() };
-            self.replica.call(node, request).await.err().map(|error| error.to_string())
-        } else {
-            let request = PeerRequest::Push(vec![SignedRecord::Ref(state.current.signed.clone())]);
-            self.peers.request(node, &request, CALL_TIMEOUT).await.err().map(|error| error.to_string())
-        };
-        if let Some(error) = error {
-            tracing::debug!(error, "a member will receive the name at the next synchronisation");
+        let request = Message { learned: vec![state.clone()], ..Request::Learn.into() };
+        if let Err(error) = self.replica.call(node, request).await {
+            tracing::debug!(%error, "a member will receive the name at the next synchronisation");
         }
     }
 
@@ -74,20 +67,17 @@ impl Names {
         Ok(PeerResponse::Paxos(Box::new(response.into_signed())))
     }
 
-    /// Exchanges names and voters with a member whose roster has just been merged. Returns false, and does
-    /// nothing, if it has an earlier release.
-    pub async fn synchronise(&self, node: NodeId) -> Result<bool, CallError> {
+    /// Exchanges names and voters with a member whose roster has just been merged.
+    pub async fn synchronise(&self, node: NodeId) -> Result<(), PeerError> {
         self.host.knows_members.send_replace(true);
-        if !self.host.supports_paxos(node) {
-            return Ok(false);
-        }
         // An exchange outlives a caller that times out, so the lock keeps exchanges from piling up.
         let (guard, replica) = (self.sync_locks.lock(&node.to_hex()).await, Arc::clone(&self.replica));
         run_to_completion(async move {
             let _guard = guard;
-            velo_paxos::synchronise(&replica, node).await.map(|()| true)
+            velo_paxos::synchronise(&replica, node).await
         })
         .await
+        .map_err(|error| PeerError::Names(self.cluster.describe(&node), error))
     }
 
     /// Merges records that come without their lineage. Returns for each whether it was new, or the reason for

@@ -18,7 +18,7 @@ type Written = Result<RefState, NodeId>;
 
 /// Returns the ordinary form of a change, which needs a quorum only if it expects an existing version.
 fn ordinary(change: Change) -> Write {
-    Write { needs_quorum: change.expect.is_some_and(|version| version > 0), change, take_over_from: None }
+    Write { needs_quorum: change.expect.is_some_and(|version| version > 0), change }
 }
 
 impl Names {
@@ -41,16 +41,17 @@ impl Names {
         self.write_or_forward(Write { needs_quorum: false, ..ordinary(change) }).await
     }
 
-    async fn write_or_forward(self: &Arc<Self>, mut write: Write) -> Result<RefState, ChangeError> {
+    async fn write_or_forward(self: &Arc<Self>, write: Write) -> Result<RefState, ChangeError> {
+        let mut take_over_from = None;
         loop {
-            let writer = match self.write(write.clone()).await? {
+            let writer = match self.write(write.clone(), take_over_from).await? {
                 Ok(state) => return Ok(state),
                 Err(writer) => writer,
             };
             let change = &write.change;
             // A writer that is only cut off continues, so taking its name is a write without a quorum.
             let has_left = self.cluster.roster().get(&writer).is_some_and(|entry| entry.member.record.left);
-            let may_take_over = write.take_over_from.is_none()
+            let may_take_over = take_over_from.is_none()
                 && !change.name.as_str().starts_with(REPOSITORIES)
                 && (has_left || !(write.needs_quorum || self.is_fenced(&change.name)));
             if !may_take_over || self.host.is_active(writer) {
@@ -66,7 +67,7 @@ impl Names {
                     Err(error) => return Err(self.writer_error(change, writer, error).into()),
                 }
             }
-            write.take_over_from = Some(writer);
+            take_over_from = Some(writer);
         }
     }
 
@@ -86,7 +87,7 @@ impl Names {
 
     /// Handles a change from a member that regards this node as the name's single writer.
     pub(crate) async fn handle_forwarded(self: &Arc<Self>, change: Change) -> Result<PeerResponse, Failure> {
-        let changed = match self.write(ordinary(change.clone())).await {
+        let changed = match self.write(ordinary(change.clone()), None).await {
             Ok(Ok(state)) => Ok(state.current.signed),
             Ok(Err(writer)) => Err(self.writer_error(
                 &change,
@@ -101,7 +102,7 @@ impl Names {
 
     /// Changes a name without forwarding. If another node is its single writer, the inner error is that node.
     pub async fn write_ref(self: &Arc<Self>, change: &Change) -> Result<Written, ChangeError> {
-        self.write(ordinary(change.clone())).await
+        self.write(ordinary(change.clone()), None).await
     }
 
     /// Makes this node the writer of an internal name. The previous writer stops once it receives the record.
@@ -111,13 +112,18 @@ impl Names {
         run_to_completion(async move { this.write_internal(&change, |_| true).await.map(drop) }).await
     }
 
-    async fn write(self: &Arc<Self>, write: Write) -> Result<Written, ChangeError> {
+    /// `take_over_from` is a single writer from which an internal name may be taken.
+    async fn write(
+        self: &Arc<Self>,
+        write: Write,
+        take_over_from: Option<NodeId>,
+    ) -> Result<Written, ChangeError> {
         drop(self.change_gate.read().await);
         let this = Arc::clone(self);
         if has_single_writer(write.change.name.as_str()) {
             return run_to_completion(async move {
                 let may_replace =
-                    |node: &NodeId| write.take_over_from == Some(*node) || this.cluster.is_revoked(node);
+                    |node: &NodeId| take_over_from == Some(*node) || this.cluster.is_revoked(node);
                 this.write_internal(&write.change, may_replace).await
             })
             .await;
@@ -125,27 +131,18 @@ impl Names {
         let guard = self.name_locks.lock(write.change.name.as_str()).await;
         let permit = Arc::clone(&self.proposer_permits).acquire_owned().await;
         run_to_completion(async move {
-            let written = this.write_shared(&write).await?;
+            let state = this.write_shared(&write).await?;
             drop((guard, permit));
-            if let Ok(state) = &written {
-                this.broadcast(state.clone()).await;
-            }
-            Ok(written)
+            this.broadcast(state.clone()).await;
+            Ok(Ok(state))
         })
         .await
     }
 
-    async fn write_shared(&self, write: &Write) -> Result<Written, ChangeError> {
+    async fn write_shared(&self, write: &Write) -> Result<RefState, ChangeError> {
         let name = &write.change.name;
-        let writer = self.refs().live(name).map(|state| state.current.writer());
-        if let Some(writer) = writer
-            && self.host.is_single_writer(writer)
-            && write.take_over_from != Some(writer)
-        {
-            return Ok(Err(writer));
-        }
         if let Some(fence) = self.fence.as_ref().filter(|fence| fence.covers(name)) {
-            return fence.write(&write.change, &*self.host, &self.replica, &self.refs).await.map(Ok);
+            return fence.write(&write.change, &*self.host, &self.replica, &self.refs).await;
         }
         match velo_paxos::write(&self.replica, write).await {
             Ok(state) => {
@@ -153,9 +150,8 @@ impl Names {
                     .metrics
                     .ref_writes_without_quorum
                     .inc_by((!state.current.branch().has_quorum()).into());
-                Ok(Ok(state))
+                Ok(state)
             }
-            Err(WriteError::SingleWriter(writer)) => Ok(Err(writer)),
             Err(error) => Err(ChangeError::from_write(name, error)),
         }
     }

@@ -5,7 +5,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::{StreamExt as _, stream};
-use velo_object::compat::Release;
 use velo_object::{BlobId, Failure, FailureCode, NodeId, ObjectId, ObjectKind, Tree};
 use velo_peers::messages::{MAX_POLICY_IDS, PeerRequest, PeerResponse};
 use velo_peers::retention::{MAX_LISTED_FILES, RetentionRequest, RetentionResponse};
@@ -131,28 +130,13 @@ impl Locator {
         }
     }
 
-    fn is_current(&self, node: &NodeId) -> bool {
-        self.cluster.roster().get(node).is_some_and(|entry| entry.member.record.runs_at_least(Release::V0_16))
-    }
-
     async fn query(&self, node: NodeId, ids: Vec<ObjectId>) -> Vec<(ObjectId, u64)> {
         if node == self.cluster.node {
             return self.held_here(ids).await.unwrap_or_default();
         }
-        let request = if self.is_current(&node) {
-            PeerRequest::Retention(RetentionRequest::Holds(ids.clone()))
-        } else {
-            PeerRequest::Copies(ids.clone())
-        };
+        let request = PeerRequest::Retention(RetentionRequest::Holds(ids.clone()));
         match self.peers.request(node, &request, CALL_TIMEOUT + TIME_PER_ID * ids.len() as u32).await {
             Ok(PeerResponse::Retention(RetentionResponse::Sizes(held))) => held,
-            Ok(PeerResponse::Copies(states)) => {
-                let states = ids.into_iter().zip(states).filter_map(|(id, state)| Some((id, state?)));
-                states
-                    .filter(|(_, state)| state.complete)
-                    .map(|(id, state)| (id, state.total_bytes))
-                    .collect()
-            }
             _ => Vec::new(),
         }
     }
@@ -190,7 +174,7 @@ impl Locator {
         }
         let request = PeerRequest::Retention(RetentionRequest::Parts(table));
         let holders = self.holders(&[(as_blob(table), 3)].into()).await.into_values().next()?;
-        for node in holders.nodes.into_iter().filter(|node| self.is_current(node)) {
+        for node in holders.nodes {
             if let Ok(PeerResponse::Retention(RetentionResponse::Parts { files, packed })) =
                 self.peers.request(node, &request, PUSH_TIMEOUT).await
             {

@@ -15,11 +15,9 @@ use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
 use parking_lot::Mutex;
 use velo_object::NodeId;
-use velo_object::compat::Release;
-use velo_paxos::CallError;
 use velo_peers::membership::{Liveness, PeerState, RosterEntry, rank_for, repair_partner};
-use velo_peers::messages::{MAX_RECORDS, PAGE_NAMES, PeerRequest, PeerResponse, SignedRecord, SyncSummary};
-use velo_peers::refs::{RefRecord, Refs};
+use velo_peers::messages::{MAX_RECORDS, PeerRequest, PeerResponse, SignedRecord, SyncSummary};
+use velo_peers::refs::Refs;
 use velo_peers::replication::CopyRequirement;
 use velo_peers::signed::Signed;
 use velo_runtime::now_ms;
@@ -62,10 +60,8 @@ pub trait RecordSink: Send + Sync {
     /// Returns for each record whether it was new, or the reason for its failure.
     async fn merge(&self, from: NodeId, records: Vec<Signed>) -> Vec<Result<bool, String>>;
 
-    /// Synchronises with a node by the service's own protocol. Returns false if they have none in common.
-    async fn synchronise(&self, _node: NodeId) -> Result<bool, CallError> {
-        Ok(false)
-    }
+    /// Synchronises with a node by the service's own protocol.
+    async fn synchronise(&self, node: NodeId) -> Result<(), PeerError>;
 }
 
 #[async_trait]
@@ -74,7 +70,7 @@ impl RecordSink for Arc<Names> {
         self.apply_refs(from, records).await
     }
 
-    async fn synchronise(&self, node: NodeId) -> Result<bool, CallError> {
+    async fn synchronise(&self, node: NodeId) -> Result<(), PeerError> {
         Names::synchronise(self, node).await
     }
 }
@@ -172,14 +168,14 @@ impl AntiEntropy {
     /// [`PeerError`].
     pub async fn sync_with(&self, node: NodeId) -> Result<(), PeerError> {
         let local = self.summary();
-        let (refs, policies) = if self.has_equal_summary(node, &local).await? {
+        let policies = if self.has_equal_summary(node, &local).await? {
             self.learn_deaths(node, &local, &[]).await;
-            (local.refs, local.policies)
+            local.policies
         } else {
             self.sync_members(node, &local).await?
         };
         // A failure of one exchange does not hold up the others.
-        let names = self.sync_names(node, refs).await;
+        let names = self.names.synchronise(node).await;
         let mut repairs: Vec<_> = self.tables.iter().map(|table| table.repair(node)).collect();
         if policies != self.policies.lock().digest(now_ms()) {
             repairs.push(self.policies.repair(node));
@@ -191,35 +187,19 @@ impl AntiEntropy {
 
     /// Returns whether a node is known to have the same summary.
     async fn has_equal_summary(&self, node: NodeId, local: &SyncSummary) -> Result<bool, PeerError> {
-        let is_current = |entry: &RosterEntry| entry.member.record.runs_at_least(Release::V0_16);
-        if local.members.len() < MIN_HASHED_MEMBERS
-            || !self.cluster.roster().get(&node).is_some_and(is_current)
-        {
+        if local.members.len() < MIN_HASHED_MEMBERS {
             return Ok(false);
         }
-        match self.peers.request(node, &PeerRequest::Summary(local.hash()), CALL_TIMEOUT).await {
-            Ok(response) => Ok(matches!(response, PeerResponse::Equal(true))),
-            // The node may have returned to an earlier release.
-            Err(PeerError::Refused(..)) => Ok(false),
-            Err(error) => Err(error),
-        }
+        let response = self.peers.request(node, &PeerRequest::Summary(local.hash()), CALL_TIMEOUT).await?;
+        Ok(matches!(response, PeerResponse::Equal(true)))
     }
 
-    /// Exchanges members and keys with a node. Returns its hashes of the names and of the policies.
-    async fn sync_members(
-        &self,
-        node: NodeId,
-        local: &SyncSummary,
-    ) -> Result<([u8; 32], [u8; 32]), PeerError> {
+    /// Exchanges members and keys with a node. Returns its hash of the policies.
+    async fn sync_members(&self, node: NodeId, local: &SyncSummary) -> Result<[u8; 32], PeerError> {
         let reply =
             self.peers.request(node, &PeerRequest::Sync(Box::new(local.clone())), CALL_TIMEOUT).await?;
         let PeerResponse::Sync {
-            records: updates,
-            want_members,
-            revoked_serial,
-            gossip_epoch,
-            refs,
-            policies,
+            records: updates, want_members, revoked_serial, gossip_epoch, policies, ..
         } = reply
         else {
             return Err(self.peers.unexpected(node));
@@ -243,51 +223,29 @@ impl AntiEntropy {
         if !outgoing.is_empty() {
             self.peers.request(node, &PeerRequest::Push(outgoing), PUSH_TIMEOUT).await?;
         }
-        Ok((refs, policies))
+        Ok(policies)
     }
 
     /// Asks a node which members are down, if this node may lack news of some. Gossip never reports those that died
     /// before this node started.
     async fn learn_deaths(&self, node: NodeId, local: &SyncSummary, updates: &[SignedRecord]) {
-        let records = || {
-            updates.iter().filter_map(|update| match update {
-                SignedRecord::Member(signed) => Some(signed),
-                _ => None,
-            })
-        };
+        let mut records = updates.iter().filter_map(|update| match update {
+            SignedRecord::Member(signed) => Some(signed),
+            _ => None,
+        });
         let is_new = |signed: &Signed| {
             local.members.binary_search_by_key(&signed.signer, |(member, _)| *member).is_err()
         };
         let is_unknown = |entry: &RosterEntry| {
             entry.state() == PeerState::Unknown && entry.member.node() != self.cluster.node
         };
-        let is_due = {
-            let roster = self.cluster.roster();
-            // A node that has just joined learns the peer's release from these updates.
-            let sent = records()
-                .find(|signed| signed.signer == node)
-                .and_then(|signed| signed.decode_unverified().ok());
-            let peer = sent.as_ref().or(roster.get(&node).map(|entry| &entry.member.record));
-            peer.is_some_and(|record| record.runs_at_least(Release::V0_16))
-                && (records().any(is_new) || roster.iter().any(is_unknown))
-        };
+        let is_due = records.any(is_new) || self.cluster.roster().iter().any(is_unknown);
         if is_due
             && let Ok(PeerResponse::Down(down)) =
                 self.peers.request(node, &PeerRequest::Down, CALL_TIMEOUT).await
         {
             self.cluster.roster().assume_down(down.into_iter().filter(|other| *other != self.cluster.node));
         }
-    }
-
-    /// Exchanges names with a node whose summary has the digest `refs`.
-    async fn sync_names(&self, node: NodeId, refs: [u8; 32]) -> Result<(), PeerError> {
-        let result = self.names.synchronise(node).await;
-        let is_synchronised =
-            result.map_err(|error| PeerError::Names(self.cluster.describe(&node), error))?;
-        if !is_synchronised && refs != self.refs.lock().digest(now_ms()) {
-            self.sync_name_records(node).await?;
-        }
-        Ok(())
     }
 
     /// Synchronises with a few members concurrently until `is_done` holds, in case this node has only just joined.
@@ -348,43 +306,6 @@ impl AntiEntropy {
         let one_success = attempts.buffer_unordered(concurrency).any(std::future::ready);
         if tokio::time::timeout(INITIAL_SYNC_TIMEOUT, one_success).await.is_err() {
             tracing::info!("initial synchronisation timed out; continuing with the stored names");
-        }
-    }
-
-    /// Exchanges the current records of names with a node of release 0.14.0.
-    async fn sync_name_records(&self, node: NodeId) -> Result<(), PeerError> {
-        let mut after = None;
-        loop {
-            let page = self.refs.lock().page(after.as_ref(), PAGE_NAMES, now_ms());
-            let last = page.len() < PAGE_NAMES;
-            let last_name = page.last().map(|digest| digest.name.clone());
-            let reply = self
-                .peers
-                .request(node, &PeerRequest::Names { after: after.clone(), page, last }, CALL_TIMEOUT)
-                .await?;
-            let PeerResponse::Names { records, want } = reply else {
-                return Err(self.peers.unexpected(node));
-            };
-            // If the response was truncated, continue after its last name.
-            let truncated_at = (records.len() >= MAX_RECORDS)
-                .then(|| records.last()?.decode_unverified::<RefRecord>().ok().map(|record| record.name))
-                .flatten()
-                .filter(|name| after.as_ref().is_none_or(|after| name > after));
-            let records = records.into_iter().take(MAX_RECORDS).map(SignedRecord::Ref).collect();
-            log_rejected(node, &self.apply_records(node, records).await);
-            let wanted: Vec<SignedRecord> = {
-                let refs = self.refs.lock();
-                let state = want.iter().take(MAX_RECORDS).filter_map(|name| refs.get(name));
-                state.map(|state| SignedRecord::Ref(state.current.signed.clone())).collect()
-            };
-            if !wanted.is_empty() {
-                self.peers.request(node, &PeerRequest::Push(wanted), PUSH_TIMEOUT).await?;
-            }
-            after = match truncated_at {
-                Some(name) => Some(name),
-                None if last => return Ok(()),
-                None => last_name,
-            };
         }
     }
 

@@ -36,9 +36,6 @@ pub trait AnyTable: Send + Sync {
 #[async_trait]
 impl<V: Messages> AnyTable for ReplicatedTable<V> {
     async fn repair(&self, node: NodeId) -> Result<(), PeerError> {
-        if !self.is_supported_by(&node) {
-            return Ok(());
-        }
         let mut repair = Repair::default();
         loop {
             let Some(digests) = repair.poll_pull(&self.lock(), now_ms()) else { break };
@@ -70,8 +67,7 @@ impl<V: Messages> ReplicatedTable<V> {
     /// Sends a record to all members. It waits for them, so that a following read on another member sees the
     /// change. The timeout keeps an unresponsive member from blocking the caller.
     pub(super) async fn broadcast(&self, signed: Signed) {
-        let mut members = self.cluster.reachable_members();
-        members.retain(|node| self.is_supported_by(node));
+        let members = self.cluster.reachable_members();
         let this = self.clone();
         let broadcast = velo_runtime::spawn(async move {
             for request in V::push_requests(vec![signed]) {
@@ -91,9 +87,5 @@ impl<V: Messages> ReplicatedTable<V> {
             Ok(_) => {}
             Err(error) => tracing::debug!(%error, "a member will receive the record in a repair"),
         }
-    }
-
-    fn is_supported_by(&self, node: &NodeId) -> bool {
-        V::is_supported(self.cluster.roster().get(node).map(|entry| &entry.member.record))
     }
 }

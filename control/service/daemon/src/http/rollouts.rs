@@ -59,18 +59,10 @@ fn targets_view(Placement { targets, ack }: Placement) -> RolloutTargets {
     RolloutTargets { nodes, ack, ..RolloutTargets::default() }
 }
 
-fn node_view(
-    app: &App,
-    current: Option<NameVersion>,
-    policy: Option<&Policy>,
-    status: MemberStatus,
-) -> RolloutNode {
+fn node_view(app: &App, current: Option<NameVersion>, status: MemberStatus) -> RolloutNode {
     let MemberStatus { member, is_target, state } = status;
     let progress = match &state {
-        None if !member.is_supported => RolloutState::Unsupported,
-        _ if !member.follows_placements && policy.is_some_and(|policy| !policy.is_for_all_releases) => {
-            RolloutState::Unsupported
-        }
+        None if member.is_outdated => RolloutState::Unsupported,
         None => RolloutState::Unreachable,
         Some(state) if current.is_some() && state.complete == current && (state.is_pinned || !is_target) => {
             RolloutState::Current
@@ -116,8 +108,7 @@ async fn view(app: &App, names: &NamePattern) -> JsonResult<RolloutView> {
         Some(name) => rollouts.status(&name, policy.as_ref()).await,
         None => (None, rollouts.eligible(policy.as_ref())),
     };
-    let mut nodes: Vec<_> =
-        statuses.into_iter().map(|status| node_view(app, current, policy.as_ref(), status)).collect();
+    let mut nodes: Vec<_> = statuses.into_iter().map(|status| node_view(app, current, status)).collect();
     nodes.sort_by(|a, b| (&a.zone, &a.name, &a.node).cmp(&(&b.zone, &b.name, &b.node)));
     Ok(Json(RolloutView {
         name: names.to_string(),

@@ -110,7 +110,7 @@ impl SpeedTests {
         Ok(PeerResponse::Usage(Usage::from_status(status).metrics.into_iter().collect()))
     }
 
-    /// Requests the processor and lock times of a member. Release 0.14.0 refuses this.
+    /// Requests the processor and lock times of a member.
     pub(crate) async fn request_usage(&self, node: NodeId) -> Result<Usage, PeerError> {
         match self.peers.request(node, &PeerRequest::Usage, QUERY_TIMEOUT).await? {
             PeerResponse::Usage(metrics) => Ok(Usage { metrics: metrics.into_iter().collect() }),

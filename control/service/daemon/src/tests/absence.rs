@@ -154,18 +154,12 @@ async fn an_expired_certificate_is_renewed_for_the_same_key() {
 }
 
 #[tokio::test]
-async fn joins_are_not_forwarded_to_an_older_release() {
+async fn joins_are_forwarded_to_a_holder() {
     let (nodes, _net) = cluster(2, None).await;
     let (holder, member) = (&nodes[0].services, &nodes[1].services);
     let token = holder.admission.create_token(2, Duration::from_secs(3600)).expect("a token");
     let dir = tempfile::tempdir().expect("a directory");
     super::join(member, &dir, token.secret).await.expect("forwarded");
-
-    let mut older = holder.cluster.local_member.lock().clone().expect("a record");
-    (older.record.software, older.record.version) = ("0.14.0".to_owned(), older.record.version + 1);
-    assert!(member.cluster.roster().merge(&older));
-    let refused = super::join(member, &dir, token.secret).await;
-    assert!(refused.is_err_and(|reason| reason.contains("where the token was made")));
 }
 
 #[tokio::test]

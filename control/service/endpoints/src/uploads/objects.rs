@@ -102,10 +102,6 @@ impl Uploads {
             if let Some(copies) = copies {
                 copies.confirm(&name, &key).await?;
             }
-            if this.bases.replica.has_legacy_members() {
-                // The write is durable anyway, and `velo status` reports a failed publication.
-                let _ = this.publisher.publish(&name).await;
-            }
             Ok(modified_ms)
         })
         .await

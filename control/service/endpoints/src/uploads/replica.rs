@@ -15,7 +15,6 @@ use velo_core::cluster::Cluster;
 use velo_core::peers::CALL_TIMEOUT;
 use velo_core::relay::{WRITE_TIMEOUT, relay};
 use velo_object::NodeId;
-use velo_object::compat::Release;
 use velo_peers::membership::{Liveness, RosterEntry, repair_partner};
 use velo_peers::messages::{PeerRequest, PeerResponse};
 use velo_peers::uploads::{
@@ -72,10 +71,6 @@ struct PeerStates {
     newcomers: HashMap<NodeId, Instant>,
 }
 
-fn has_journals(entry: &RosterEntry) -> bool {
-    entry.member.record.runs_at_least(Release::V0_15)
-}
-
 fn unexpected(cluster: &Cluster, node: NodeId) -> UploadError {
     UploadError::Unavailable(cluster.peers().unexpected(node).to_string())
 }
@@ -95,10 +90,10 @@ impl Replica {
         }
     }
 
-    /// Returns the other active members that replicate journals.
+    /// Returns the other active members.
     fn members(&self) -> BTreeSet<NodeId> {
         let roster = self.cluster.roster();
-        let members = roster.iter().filter(|entry| self.cluster.is_active(entry) && has_journals(entry));
+        let members = roster.iter().filter(|entry| self.cluster.is_active(entry));
         members.map(|entry| entry.member.node()).filter(|node| *node != self.cluster.node).collect()
     }
 
@@ -108,11 +103,6 @@ impl Replica {
         peers.newcomers.retain(|node, since| since.elapsed() < NEWCOMER_LIFETIME && !nodes.contains(node));
         nodes.extend(peers.newcomers.keys());
         &nodes - &peers.lagging
-    }
-
-    /// Returns whether an active member can read only published versions.
-    pub(super) fn has_legacy_members(&self) -> bool {
-        self.cluster.roster().iter().any(|entry| self.cluster.is_active(entry) && !has_journals(entry))
     }
 
     /// Sends a request. The member is lagging after a failure.

@@ -279,19 +279,13 @@ impl Mirrors {
     }
 
     async fn run_on(&self, node: NodeId, upstream: &Upstream, task: &Task) -> Result<Position, RequestError> {
-        let (name, refresh) = (upstream.name.clone(), RepositoryRequest::Refresh(upstream.name.clone()));
+        let name = upstream.name.clone();
         let request = match task.clone() {
             Task::Refs(Part::Selected(selection)) => RepositoryRequest::FetchSelection(name, selection),
-            Task::Refs(_) => return self.request(node, &refresh).await,
-            Task::Lfs(files) => return self.request(node, &RepositoryRequest::FetchLfs(name, files)).await,
+            Task::Refs(_) => RepositoryRequest::Refresh(name),
+            Task::Lfs(files) => RepositoryRequest::FetchLfs(name, files),
         };
-        match self.request(node, &request).await {
-            // 0.15.0 fetches only all refs.
-            Err(RequestError::Node(failure)) if failure.code == FailureCode::Unsupported => {
-                self.request(node, &refresh).await
-            }
-            result => result,
-        }
+        self.request(node, &request).await
     }
 
     async fn run(&self, upstream: &Upstream, task: Task) -> Result<(), Failure> {

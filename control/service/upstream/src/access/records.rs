@@ -38,8 +38,7 @@ pub const GIT_PREFIX: [u8; 4] = *b"gits";
 /// The first bytes of the keys of revocations, which also have their own limit. The value is a time in
 /// milliseconds, and never decreases.
 pub const REVOCATION_PREFIX: [u8; 4] = *b"deny";
-/// The last bytes of all keys of the mirrors. Nodes of 0.14.0 are no witnesses for these: they have one limit
-/// for all records, and would evict listings.
+/// The last bytes of all keys of the mirrors.
 const MIRROR_SUFFIX: [u8; 4] = *b"mirr";
 /// File with the time of the newest evicted revocation. It counts as a revocation for all callers, so that an
 /// eviction never restores a grant.
@@ -88,7 +87,7 @@ impl RecordStore {
     }
 
     fn witnesses(&self, key: &Key) -> Vec<NodeId> {
-        let mut nodes = rank_readers(key, self.cluster.capable_members(key.ends_with(&MIRROR_SUFFIX)));
+        let mut nodes = rank_readers(key, self.cluster.reachable_members());
         nodes.truncate(WITNESSES);
         nodes
     }
@@ -302,19 +301,6 @@ mod tests {
             newer.put_local(&key, timed_record(10, "new")).await;
             assert_eq!(local.get_newest(&key).await, Some(timed_record(10, "new")));
         }
-    }
-
-    #[tokio::test]
-    async fn earlier_releases_are_witnesses_only_for_the_hub() {
-        let (nodes, _net) = crate::tests::cluster(2, None).await;
-        let store = RecordStore::new(Arc::clone(&nodes[0].services.cluster));
-        let keys: [Key; 2] =
-            [REVOCATION_PREFIX, MIRROR_SUFFIX].map(|part| part.repeat(8).try_into().expect("32 bytes"));
-        assert_eq!(keys.map(|key| store.witnesses(&key).len()), [1, 1]);
-        let mut older = nodes[1].services.cluster.local_member.lock().clone().expect("a record");
-        (older.record.software, older.record.version) = ("0.14.0".to_owned(), older.record.version + 1);
-        assert!(store.cluster.roster().merge(&older));
-        assert_eq!(keys.map(|key| store.witnesses(&key).len()), [1, 0]);
     }
 
     #[test]

@@ -54,7 +54,7 @@ impl RequestBudget for ClusterBudget {
                     return response;
                 }
             }
-            // The responsible member is this node, runs an earlier release, or is unreachable.
+            // The responsible member is this node or is unreachable.
             self.handle(request)
         }
         .boxed()

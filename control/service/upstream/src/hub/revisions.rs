@@ -121,7 +121,7 @@ impl HubClient {
                     timed_record(velo_runtime::now_ms(), commit),
                 )
                 .await;
-            // Releases up to 0.14 read this record.
+            // A lookup falls back to this record, so an old one must not stay.
             records
                 .put(key(hub, repo, &revision_record_name(revision, query)), description.json.to_vec())
                 .await;

@@ -11,7 +11,7 @@ use futures_util::TryStreamExt as _;
 use parking_lot::Mutex;
 use velo_core::cluster::Cluster;
 use velo_core::metrics::Metrics;
-use velo_object::{BlobId, ChainingValue, Failure, Outboard, PieceHasher, Pieces};
+use velo_object::{BlobId, ChainingValue, Failure, PieceHasher, Pieces};
 use velo_origin_client::{Ranges, RemoteError, redact_url};
 use velo_peers::drafts::{DownloadRequest, DownloadResponse};
 use velo_peers::payloads::{SourceFile, SpotCheckResult};
@@ -128,35 +128,6 @@ impl CrossChecker {
         }
         let piece = SourceFile { part: Some((range.start, range.end)), ..file.clone() };
         SpotCheckResult::Same(Some(self.mappings.attest(&piece, value, 1)))
-    }
-
-    /// Checks a sample of a blob that a node of release 0.15.0 has downloaded.
-    pub(super) async fn check_blob(
-        &self,
-        file: &SourceFile,
-        token: Option<String>,
-        blob: BlobId,
-        outboard: &[u8],
-    ) -> SpotCheckResult {
-        let values = match Outboard::decode(blob, outboard) {
-            Ok(outboard) if Some(outboard.size_bytes()) == file.size_bytes => outboard.values().to_vec(),
-            _ if Pieces::new(file.size_bytes.unwrap_or(0)).count() == 1 => vec![*blob.as_bytes()],
-            _ => {
-                return SpotCheckResult::Unable(Failure::invalid(
-                    "the outboard in the request does not match the blob or its size",
-                ));
-            }
-        };
-        let sample = self.sample(values.len() as u64);
-        for index in &sample {
-            match self.check(file, token.clone(), *index, BlobId::from_bytes(values[*index as usize])).await {
-                SpotCheckResult::Same(_) => {}
-                other => return other,
-            }
-        }
-        SpotCheckResult::Same(
-            (!sample.is_empty()).then(|| self.mappings.attest(file, blob, sample.len() as u64)),
-        )
     }
 
     async fn read(

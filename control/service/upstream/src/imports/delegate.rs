@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 use velo_core::cluster::Cluster;
 use velo_core::peers::Peers;
-use velo_object::{Failure, FailureCode, NodeId, compat};
+use velo_object::{Failure, FailureCode, NodeId};
 use velo_origin_client::{record_delay, redact_url, server};
 use velo_peers::drafts::DownloadRequest;
 use velo_peers::messages::{PeerRequest, PeerResponse};
@@ -143,7 +143,7 @@ impl Delegator {
     }
 
     fn others(&self, file: &SourceFile) -> Vec<NodeId> {
-        let mut nodes = self.candidates(&file.url, file.version.is_mirrored());
+        let mut nodes = self.candidates(&file.url);
         nodes.retain(|node| *node != self.peers.node);
         nodes
     }
@@ -161,6 +161,8 @@ impl Delegator {
         let (key, mut refusing_nodes) = (file.key(), Vec::new());
         let mut failover =
             ReaderTracker::new(Instant::now().into_std(), &key, file.size_bytes.unwrap_or(0), nodes);
+        let request =
+            PeerRequest::Download(DownloadRequest::Delegate(file.clone(), token.map(str::to_owned)));
         loop {
             let node = failover.reader();
             let mut record_failure = |failure: Failure| {
@@ -169,36 +171,32 @@ impl Delegator {
                 failures.add(self.cluster.describe(&node), failure);
                 if is_refusal { ReaderState::Refused } else { ReaderState::Failed }
             };
-            let outcome =
-                match self.peers.request(node, &self.request(node, file, token), READER_TIMEOUT).await {
-                    Ok(PeerResponse::Fetching(FetchStatus::Done(signed))) => {
-                        match self.mappings.verify(&signed, &key) {
-                            Ok(mapping) => {
-                                refusing_nodes
-                                    .into_iter()
-                                    .for_each(|node| self.skipped.add(&server(&file.url), node));
-                                return Some((mapping, signed));
-                            }
-                            Err(reason) => record_failure(Failure::unavailable(reason)),
+            let outcome = match self.peers.request(node, &request, READER_TIMEOUT).await {
+                Ok(PeerResponse::Fetching(FetchStatus::Done(signed))) => {
+                    match self.mappings.verify(&signed, &key) {
+                        Ok(mapping) => {
+                            refusing_nodes
+                                .into_iter()
+                                .for_each(|node| self.skipped.add(&server(&file.url), node));
+                            return Some((mapping, signed));
                         }
+                        Err(reason) => record_failure(Failure::unavailable(reason)),
                     }
-                    Ok(PeerResponse::Fetching(FetchStatus::Failed(failure))) => {
-                        record_failure(compat::failed_download(failure, FailureCode::Upstream))
-                    }
-                    Ok(PeerResponse::Fetching(FetchStatus::InSegments)) => ReaderState::Declined,
-                    Ok(PeerResponse::Fetching(FetchStatus::Waiting { read_bytes, reason, seconds })) => {
-                        progress_bytes.fetch_max(read_bytes, Ordering::Relaxed);
-                        record_delay(&file.url, &reason, Duration::from_secs(seconds.into()));
-                        ReaderState::Waiting
-                    }
-                    Ok(PeerResponse::Fetching(FetchStatus::Queued(bytes))) => ReaderState::Queued(bytes),
-                    Ok(PeerResponse::Fetching(FetchStatus::Reading(bytes))) => {
-                        progress_bytes.fetch_max(bytes, Ordering::Relaxed);
-                        ReaderState::Reading(bytes)
-                    }
-                    Err(error) if error.is_busy() => ReaderState::Busy,
-                    Ok(_) | Err(_) => ReaderState::NoResponse,
-                };
+                }
+                Ok(PeerResponse::Fetching(FetchStatus::Failed(failure))) => record_failure(failure),
+                Ok(PeerResponse::Fetching(FetchStatus::Waiting { read_bytes, reason, seconds })) => {
+                    progress_bytes.fetch_max(read_bytes, Ordering::Relaxed);
+                    record_delay(&file.url, &reason, Duration::from_secs(seconds.into()));
+                    ReaderState::Waiting
+                }
+                Ok(PeerResponse::Fetching(FetchStatus::Queued(bytes))) => ReaderState::Queued(bytes),
+                Ok(PeerResponse::Fetching(FetchStatus::Reading(bytes))) => {
+                    progress_bytes.fetch_max(bytes, Ordering::Relaxed);
+                    ReaderState::Reading(bytes)
+                }
+                Err(error) if error.is_busy() => ReaderState::Busy,
+                Ok(_) | Err(_) => ReaderState::NoResponse,
+            };
             match failover.handle_state(Instant::now().into_std(), outcome) {
                 Step::Poll(delay) => tokio::time::sleep(delay).await,
                 Step::GiveUp => return None,
@@ -210,18 +208,9 @@ impl Delegator {
         }
     }
 
-    fn request(&self, node: NodeId, file: &SourceFile, token: Option<&str>) -> PeerRequest {
-        let token = token.map(str::to_owned);
-        if self.cluster.downloading_members().iter().any(|(member, _)| *member == node) {
-            return PeerRequest::Download(DownloadRequest::Delegate(file.clone(), token));
-        }
-        // Release 0.15.0 declines a large file whose server supports ranges.
-        PeerRequest::Fetch { file: SourceFile { ranges: false, ..file.clone() }, token }
-    }
-
     /// Returns the nodes that may read a URL. The list is never empty.
-    pub(super) fn candidates(&self, url: &str, is_mirrored: bool) -> Vec<NodeId> {
-        let (host, mut nodes) = (server(url), self.cluster.capable_members(is_mirrored));
+    pub(super) fn candidates(&self, url: &str) -> Vec<NodeId> {
+        let (host, mut nodes) = (server(url), self.cluster.reachable_members());
         if let Some(reader) = self.egress.reader(&host).filter(|reader| nodes.contains(reader)) {
             return vec![reader];
         }

@@ -19,7 +19,7 @@ use tokio::time::{Instant, sleep, timeout};
 use velo_api::{PathFilter, SkippedFile, SnapshotView};
 use velo_core::cluster::Cluster;
 use velo_core::peers::PUSH_TIMEOUT;
-use velo_object::{BlobId, ErrorCode, Failure, FailureCode, NodeId, compat};
+use velo_object::{BlobId, ErrorCode, Failure, FailureCode, NodeId};
 use velo_origin_client::{RemoteError, server};
 use velo_peers::egress::{ListRequest, ListResponse, MAX_PAGE_BYTES};
 use velo_peers::messages::{PeerRequest, PeerResponse};
@@ -96,11 +96,8 @@ impl WireListing {
             Self::Content(content) => Ok((Listing::Content(content.into()), None)),
             Self::NotFound => Err(RemoteError::NotFound(url)),
             Self::Denied(reason) => Err(RemoteError::Denied { url, reason: reported(reason) }),
-            Self::Invalid(failure) => {
-                Err(RemoteError::Reported(compat::failed_download(failure, FailureCode::Invalid)))
-            }
-            Self::Failed(failure) => {
-                let Failure { code, message } = compat::failed_download(failure, FailureCode::Upstream);
+            Self::Invalid(failure) => Err(RemoteError::Reported(failure)),
+            Self::Failed(Failure { code, message }) => {
                 Err(RemoteError::Reported(Failure::new(code, reported(message))))
             }
         }
@@ -177,8 +174,7 @@ impl Egress {
             return None;
         }
         let key = BlobId::of(server.as_bytes());
-        let mut members = self.cluster.reachable_members();
-        members.retain(|node| !self.cluster.predates_gateways(node));
+        let members = self.cluster.reachable_members();
         let mut queue = VecDeque::from(rank_readers(key.as_bytes(), members));
         let mut untried: HashSet<NodeId> = queue.iter().copied().collect();
         let (mut running, mut batch) = (FuturesUnordered::new(), 1);
@@ -360,7 +356,6 @@ mod tests {
         assert!(!is_skipped("s3://bucket", WireListing::NotFound));
         for (json, expected) in [
             (r#"{"Invalid":"[unconfigured] no account"}"#, true),
-            (r#"{"Invalid":"`az://bucket` cannot be used: no account"}"#, true),
             (r#"{"Invalid":"[invalid] `az://bucket` cannot be used: no account"}"#, false),
         ] {
             let listing: WireListing = serde_json::from_str(json).expect("a listing");

@@ -46,8 +46,6 @@ impl LimitShare {
 
     /// Counts the downloading nodes, including this one. Returns `None` if no index holder responds, or if
     /// its list may be truncated.
-    ///
-    /// This is an ordinary directory lookup, so index holders of earlier releases support it too.
     async fn count_downloaders(&self) -> Option<usize> {
         let keys = vec![Key::of(&BlobId::of(MARKER_BLOB))];
         let indexers = self.directory.indexers(keys[0]);

@@ -61,13 +61,13 @@ use velo_core::transfers::Jobs;
 use velo_core::velod::VelodError;
 use velo_http_server::error::code;
 use velo_http_server::{ApiError, ContentReader, ImportFailure};
-use velo_object::{BlobId, Failure, FailureCode, NodeId, SizedBlob};
+use velo_object::{Failure, FailureCode, NodeId, SizedBlob};
 use velo_origin_client::{Metering, ObjectStores, RemoteError, redact_url};
 use velo_peers::drafts::{DownloadRequest, DownloadResponse};
 use velo_peers::hub::{HubRequest, HubResponse};
 use velo_peers::messages::PeerResponse;
 use velo_peers::mirror::Arrived;
-use velo_peers::payloads::{FetchStatus, SourceFile, SpotCheckResult};
+use velo_peers::payloads::{FetchStatus, SourceFile};
 use velo_peers::readers::Key;
 use velo_socket::ErrorCode;
 
@@ -97,9 +97,6 @@ use self::wants::ALL_PIECES;
 use self::witnesses::Witnesses;
 use crate::access::RecordStore;
 use crate::hub::{ClusterBudget, HubClient};
-
-/// Size above which a node of release 0.15.0 requests a file in parts, if its server supports ranges.
-const SEGMENTED_BYTES: u64 = 64 << 20;
 
 /// The reason why an import failed.
 #[derive(Debug, Clone, thiserror::Error)]
@@ -394,13 +391,8 @@ impl Imports {
         }))
     }
 
-    /// Handles the request of a node of release 0.15.0 to download a file or a part. For a large file, it only asks
-    /// whether the cluster has it.
+    /// Handles the request of a node of release 0.16.0 to download a file.
     pub(crate) async fn handle_fetch(&self, file: SourceFile, token: Option<String>) -> FetchStatus {
-        if file.ranges && file.part.is_none() && file.size_bytes > Some(SEGMENTED_BYTES) {
-            let mapped = self.context.local_mapping(&file.key()).await;
-            return mapped.map_or(FetchStatus::InSegments, |(_, signed)| FetchStatus::Done(signed));
-        }
         self.downloads.poll_for_peer(Access { file, token, is_for_peer: true }).await
     }
 
@@ -414,18 +406,7 @@ impl Imports {
 
     /// Returns the nodes that may read a URL for a mirror.
     pub(crate) fn mirror_readers(&self, url: &str) -> Vec<NodeId> {
-        self.context.delegator.candidates(url, true)
-    }
-
-    /// Handles the request of a node of release 0.15.0 to cross-check its download.
-    pub(crate) async fn handle_spot_check(
-        &self,
-        file: &SourceFile,
-        token: Option<String>,
-        blob: BlobId,
-        outboard: &[u8],
-    ) -> SpotCheckResult {
-        self.context.cross_checker.check_blob(file, token, blob, outboard).await
+        self.context.delegator.candidates(url)
     }
 
     /// Removes untrusted and surplus mappings.

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 use velo_core::drafts::{InOrder, Written, write_in_order};
-use velo_object::{PIECE_BYTES, Pieces};
+use velo_object::PIECE_BYTES;
 use velo_origin_client::{Chunks, Digest, Ranges, redact_url, server};
 use velo_pacing::Backoff;
 use velo_peers::drafts::Turn;
@@ -79,16 +79,11 @@ async fn read(context: &Context, download: &Download) -> Result<Mapped, ImportEr
     let written = write_in_order(&context.velod, &download.arrivals, target, open(context, download)?).await;
     download.count_read_bytes(&context.metrics);
     let written = written.map_err(|error| ImportError::of_draft(error, &file.url))?;
-    let mut attestations = cross_check(context, &download.access, &written).await?;
+    let attestations = cross_check(context, &download.access, &written).await?;
     let content = written.commit(&context.velod).await?;
     context.metrics.origin_needed_bytes.inc_by(content.size_bytes);
     let (url, ms) = (redact_url(&file.url), started.elapsed().as_millis() as u64);
     tracing::info!(url, blob = %content.blob, bytes = content.size_bytes, ms, "read for the cluster");
-    // A node of release 0.15.0 joins the parts, and its mapping must name the nodes that downloaded them.
-    attestations.extend(
-        file.part
-            .map(|_| context.mappings.attest(file, content.blob, Pieces::new(content.size_bytes).count())),
-    );
     let mapped = context.mappings.sign(file, content.blob, content.size_bytes, attestations);
     context.witnesses.publish(vec![(file.key(), mapped.1.clone())]).await?;
     Ok(mapped)

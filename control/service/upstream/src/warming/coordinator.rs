@@ -11,7 +11,7 @@ use velo_core::directory::Purpose;
 use velo_core::peers::CALL_TIMEOUT;
 use velo_core::velod::VelodError;
 use velo_http_server::ApiError;
-use velo_object::{BlobId, FailureCode, NodeId, ObjectId, ObjectKind};
+use velo_object::{BlobId, NodeId, ObjectId, ObjectKind};
 use velo_peers::membership::MemberRecord;
 use velo_peers::messages::{Holding, PeerRequest, PeerResponse};
 use velo_peers::replication::{Candidate, CopyRequirement, CopyStage, place};
@@ -279,16 +279,6 @@ impl Warming {
             Ok(PeerResponse::Warm(state)) => Ok(state),
             Ok(PeerResponse::Drained) => Err(drained()),
             Ok(_) => Err(Failure::Transient("the node sent an unexpected response".to_owned())),
-            Err(error) if error.code() == FailureCode::Unsupported => {
-                let roster = self.cluster.roster();
-                let release =
-                    roster.get(&node).map(|entry| entry.member.record.software_version().to_owned());
-                let release = release.unwrap_or_default();
-                let reason = format!(
-                    "its release {release} does not support `velo warm`: upgrade it, or use `velo get` there"
-                );
-                Err(Failure::Permanent(ErrorCode::Invalid, reason))
-            }
             Err(error) => Err(Failure::Transient(error.to_string())),
         }
     }

@@ -88,7 +88,6 @@ impl Engine {
         let conditions = Conditions {
             rate: self.swarm.rate_of(&node),
             is_in_other_zone: self.swarm.is_in_other_zone(&node),
-            supports_coding: self.swarm.supports_coding(&node),
             verifier_backlog: self.verifiers.backlog(),
         };
         let Some(outstanding) = self.swarm.reads.get(tag) else { return };

@@ -79,10 +79,6 @@ impl Swarm {
         self.sessions.distance(node) > 1
     }
 
-    pub(super) fn supports_coding(&self, node: &NodeId) -> bool {
-        self.sessions.supports_coding(node)
-    }
-
     pub(super) fn is_quarantined(&self, node: &NodeId) -> bool {
         self.quarantine.get(node).is_some()
     }

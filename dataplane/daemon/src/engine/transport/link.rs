@@ -54,7 +54,7 @@ pub(super) struct Path {
     pub(super) id: PathId,
     /// Number of outstanding reads.
     pub(super) outstanding_reads: u32,
-    pub(super) max_reads: u32,
+    max_reads: u32,
     pub(super) fabric: Fabric,
     /// Whether the worker lets the path yield to other traffic.
     pub(super) is_background: bool,
@@ -86,7 +86,7 @@ impl Path {
         let max_reads = match fabric {
             Fabric::Rdma => rdma::limits::READS_PER_PATH,
             Fabric::Tcp => tcp::READS_PER_PATH,
-            Fabric::Udp | Fabric::Xdp | Fabric::Dpdk => packet::limits::BASE_READS_PER_PATH,
+            Fabric::Udp | Fabric::Xdp | Fabric::Dpdk => packet::limits::READS_PER_PATH,
         };
         let usable = fabric == Fabric::Tcp;
         Self {

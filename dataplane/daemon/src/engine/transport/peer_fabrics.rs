@@ -26,8 +26,6 @@ pub(super) struct SessionParams {
     pub(super) dialled: bool,
     /// Whether the session crosses gateways, which forward only TCP.
     pub(super) relayed: bool,
-    /// Whether the peer negotiates single RDMA ports. Otherwise each offer replaces all queue pairs.
-    pub(super) supports_rails: bool,
     /// The peer's address.
     pub(super) address: IpAddr,
     /// Serial number of the last packet path allocated before this session.
@@ -190,8 +188,7 @@ impl PeerFabrics {
 
     /// Returns whether the ports without a path should be offered now.
     pub(super) fn may_add_rails(&self, now: u64) -> bool {
-        let supports_rails = self.session.as_ref().is_some_and(|session| session.supports_rails);
-        supports_rails && now >= self.add_rails_at && self.is_validated(Fabric::Rdma)
+        now >= self.add_rails_at && self.is_validated(Fabric::Rdma)
     }
 
     pub(super) fn record_rail_attempt(&mut self, now: u64) {

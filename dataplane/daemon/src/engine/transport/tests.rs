@@ -24,7 +24,7 @@ fn only_a_fast_transfer_between_zones_uses_all_paths() {
     assert_eq!(spread(12, false), [3; 4]);
     assert_eq!(spread(12, true), [0, 0, 0, 12]);
     assert_eq!(spread(20, true), [8, 0, 0, 12]);
-    assert_eq!(spread(1_000, true), [64; 4], "by default, a path has the slots of release 0.14.0");
+    assert_eq!(spread(3_000, true), [512; 4], "a path has a limited number of slots");
 }
 
 #[test]

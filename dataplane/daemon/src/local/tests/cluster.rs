@@ -213,7 +213,7 @@ fn a_deferred_job_can_be_cancelled_and_starts_when_its_lease_expires() {
     let (a, b) = start_two_nodes(&Authority::new());
     let root = put(&a, &noise(300_000, 1));
     let (mut client, pull) = (b.client(), Pull { roots: vec![root], ..Pull::default() });
-    let [cancelled, job] = [(); 2].map(|()| client.pull_deferred(&pull).expect("a job").expect("supported"));
+    let [cancelled, job] = [(); 2].map(|()| client.pull_deferred(&pull).expect("a job"));
     let progress = velo_socket::Preparation { sources: [(a.node, 7)].into(), ..Default::default() };
     let report = |job| velo_socket::Request::ReportPreparation { job, progress: progress.clone() };
     client.cancel(cancelled).expect("cancelled");
@@ -232,7 +232,7 @@ fn a_withheld_blob_is_fetched_when_its_lease_expires() {
     let (a, b) = start_two_nodes(&Authority::new());
     let [withheld, other] = [1, 2].map(|seed| put(&a, &noise(300_000, seed)));
     let (mut client, pull) = (b.client(), Pull { roots: vec![withheld, other], ..Pull::default() });
-    let job = client.pull_deferred(&pull).expect("a job").expect("supported");
+    let job = client.pull_deferred(&pull).expect("a job");
     let jobs = &b.local.as_ref().expect("running").context.jobs;
     jobs.withhold(job, vec![(withheld.blob, velo_socket::Withholding::All)]).expect("withheld");
     jobs.start(job, vec![a.node]).expect("started");

@@ -10,9 +10,9 @@ use velo_object::{Failure, FailureCode, NodeId};
 use super::Node;
 use super::authority::{Authority, key, node_of};
 use super::unauthenticated::{client, dial};
-use crate::identity::{SESSION_ALPN, server_name};
+use crate::identity::{OUTDATED_SESSION_ALPNS, SESSION_ALPN, server_name};
 use crate::session::paths::{PathMessage, PathOffer};
-use crate::session::wire::{Frame, Hello, MAX_FRAME_BYTES, VERSION};
+use crate::session::wire::{Frame, Hello, MAX_FRAME_BYTES, Refusal, VERSION};
 use crate::session::{DataStream, PeerMessage, SessionEvent};
 
 type Tls = StreamOwned<ClientConnection, TcpStream>;
@@ -37,12 +37,16 @@ fn raw_session_advertising(authority: &Authority, target: &Node, listen: Vec<Soc
     (node, stream)
 }
 
+/// Reads the next frame, except for the routes that a node announces at any time.
 fn read(stream: &mut Tls) -> Frame {
     let mut len = [0; 4];
     stream.read_exact(&mut len).expect("a frame");
     let mut bytes = vec![0; u32::from_le_bytes(len) as usize];
     stream.read_exact(&mut bytes).expect("a frame");
-    postcard::from_bytes(&bytes).expect("a frame")
+    match postcard::from_bytes(&bytes).expect("a frame") {
+        Frame::Routes(_) => read(stream),
+        frame => frame,
+    }
 }
 
 #[test]
@@ -53,15 +57,46 @@ fn bad_frames_end_the_session() {
     let unknown = [&2u32.to_le_bytes()[..], &[99, 0]].concat();
     let trailing =
         [&2u32.to_le_bytes()[..], &postcard::to_stdvec(&Frame::Ping).expect("encode"), &[0]].concat();
-    let late_refusal = Frame::Refuse(crate::session::wire::Refusal::Full).encode().expect("encode");
+    let late_refusal = Frame::Refuse(Refusal::Full).encode().expect("encode");
     let paths = |message| Frame::Message(PeerMessage::Paths(message)).encode().expect("encode");
     let no_paths = paths(PathMessage::Offer(PathOffer { offer: 1, fabrics: Vec::new() }));
     for bad in [too_large, unknown, trailing, late_refusal, no_paths, vec![0; 4]] {
         let (node, mut stream) = raw_session(&authority, &target);
         stream.write_all(&bad).expect("sent");
         target.wait_down(node);
-        assert!(matches!(stream.read(&mut [0; 1]), Ok(0) | Err(_)));
+        let end = stream.read_to_end(&mut Vec::new());
+        assert!(!end.is_err_and(|error| error.kind() == std::io::ErrorKind::WouldBlock), "it stays open");
     }
+}
+
+#[test]
+fn both_nodes_learn_that_a_release_is_too_old() {
+    let authority = Authority::new();
+    let target = Node::new(&authority);
+    for alpn in OUTDATED_SESSION_ALPNS {
+        let key = key();
+        let node = node_of(&key);
+        let config = client(alpn, Some((&authority, &key, 60, 3600)));
+        let tls = ClientConnection::new(config, server_name(&target.node)).expect("a client");
+        let mut stream = StreamOwned::new(tls, dial(target.address()));
+        let hello = Hello {
+            version: VERSION,
+            cluster: authority.cluster(),
+            node,
+            boot: 1,
+            listen: Vec::new(),
+            trusted: false,
+        };
+        stream.write_all(&Frame::Hello(hello).encode().expect("encode")).expect("sent");
+        let mut received = Vec::new();
+        let _ = stream.read_to_end(&mut received);
+        assert_eq!(received, Frame::Refuse(Refusal::Version).encode().expect("encode"));
+        let SessionEvent::VersionMismatch { message } = target.next() else {
+            panic!("expected a VersionMismatch event")
+        };
+        assert!(message.contains(&node.short()) && message.ends_with("upgrade it"), "{message}");
+    }
+    assert!(target.sessions.status().is_empty());
 }
 
 #[test]

@@ -6,7 +6,6 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use velo_object::NodeId;
-use velo_object::compat::Release;
 use velo_peers::messages::{PeerRequest, PeerResponse};
 use velo_peers::refs::RefName;
 use velo_peers::replication::Candidate;
@@ -24,10 +23,8 @@ pub struct Member {
     pub node: NodeId,
     pub zone: String,
     pub(crate) is_up: bool,
-    /// False for an earlier release.
-    pub is_supported: bool,
-    /// False for 0.15.0 too.
-    pub follows_placements: bool,
+    /// Whether its release is too old for a session with this node.
+    pub is_outdated: bool,
     /// The time of a clean stop, in ms since the Unix epoch.
     left_ms: Option<u64>,
     is_ephemeral: bool,
@@ -39,7 +36,6 @@ struct Eligibility {
     candidate: Candidate,
     /// The time from which a new number of copies cannot count on it.
     left_ms: Option<u64>,
-    follows_placements: bool,
 }
 
 /// The possible targets.
@@ -50,16 +46,14 @@ impl Candidates {
     /// Returns the members among which a policy chooses. One that is away keeps its copies for a while, because it may
     /// only be restarting. One that had left before the policy has none to keep, and neither has a short-lived one.
     pub(super) fn eligible(&self, policy: &Policy) -> Vec<Candidate> {
-        let eligible = self.0.iter().filter(|Eligibility { candidate, left_ms, follows_placements }| {
-            (*follows_placements || policy.is_for_all_releases)
-                && match &policy.placement.targets {
-                    Targets::All => true,
-                    Targets::Listed { zones, nodes } => {
-                        zones.contains(&candidate.zone) || nodes.contains(&candidate.node)
-                    }
-                    Targets::Copies(_) => left_ms.is_none_or(|ms| ms > policy.set_ms),
+        let eligible =
+            self.0.iter().filter(|Eligibility { candidate, left_ms }| match &policy.placement.targets {
+                Targets::All => true,
+                Targets::Listed { zones, nodes } => {
+                    zones.contains(&candidate.zone) || nodes.contains(&candidate.node)
                 }
-        });
+                Targets::Copies(_) => left_ms.is_none_or(|ms| ms > policy.set_ms),
+            });
         eligible.map(|member| member.candidate.clone()).collect()
     }
 
@@ -91,8 +85,7 @@ impl Members {
                 node: entry.member.node(),
                 zone: entry.member.record.zone.clone(),
                 is_up: self.cluster.is_active(entry),
-                is_supported: entry.member.record.runs_at_least(Release::V0_15),
-                follows_placements: entry.member.record.runs_at_least(Release::V0_16),
+                is_outdated: entry.member.record.is_outdated(),
                 left_ms: entry.member.record.left.then_some(entry.member.record.version),
                 is_ephemeral: entry.member.record.is_ephemeral(),
             })
@@ -112,16 +105,12 @@ impl Members {
 
     /// Returns the possible targets. Free space is ignored, or the targets would change with each version.
     pub(super) fn candidates(&self) -> Candidates {
-        let supported = self
-            .all()
-            .into_iter()
-            .filter(|member| member.is_supported && self.cluster.takes_content(&member.node));
-        let candidate = |Member { node, zone, left_ms, is_ephemeral, follows_placements, .. }| Eligibility {
+        let members = self.all().into_iter().filter(|member| self.cluster.takes_content(&member.node));
+        let candidate = |Member { node, zone, left_ms, is_ephemeral, .. }| Eligibility {
             candidate: Candidate { node, zone, free_bytes: 0 },
             left_ms: if is_ephemeral { Some(0) } else { left_ms },
-            follows_placements,
         };
-        Candidates(supported.map(candidate).collect())
+        Candidates(members.map(candidate).collect())
     }
 
     pub(super) async fn query(&self, node: NodeId, name: &RefName) -> Option<MemberState> {
@@ -144,21 +133,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_member_gets_no_copy_if_it_left_before_the_policy_or_cannot_read_it() {
+    fn a_member_gets_no_copy_if_it_left_before_the_policy() {
         let node = |number| NodeId::from_bytes([number; 32]);
         let candidate = |(number, left_ms)| Eligibility {
             candidate: Candidate { node: node(number), zone: String::new(), free_bytes: 0 },
             left_ms,
-            follows_placements: number > 1,
         };
         let candidates = Candidates([(1, None), (2, Some(99)), (3, Some(101))].map(candidate).into());
-        for (is_for_all_releases, expected) in [(true, vec![node(1), node(3)]), (false, vec![node(3)])] {
-            let targets = Targets::Copies(CopyRequirement { copies: 3, zones: Default::default() });
-            let (names, placement) = ("a".parse().expect("a name"), Placement { targets, ack: 0 });
-            let policy = Policy { names, placement, set_ms: 100, is_for_all_releases };
-            let mut chosen = candidates.choose(&"a".parse().expect("a name"), &policy);
-            chosen.sort();
-            assert_eq!(chosen, expected);
-        }
+        let targets = Targets::Copies(CopyRequirement { copies: 3, zones: Default::default() });
+        let (names, placement) = ("a".parse().expect("a name"), Placement { targets, ack: 0 });
+        let policy = Policy { names, placement, set_ms: 100 };
+        let mut chosen = candidates.choose(&"a".parse().expect("a name"), &policy);
+        chosen.sort();
+        assert_eq!(chosen, [node(1), node(3)]);
     }
 }

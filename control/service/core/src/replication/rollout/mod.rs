@@ -132,7 +132,7 @@ impl Rollouts {
         let query = |member: Member| async move {
             let state = if member.node == self.members.cluster.node {
                 self.local_state(name).await.ok()
-            } else if member.is_up && member.is_supported {
+            } else if member.is_up {
                 self.members.query(member.node, name).await
             } else {
                 None

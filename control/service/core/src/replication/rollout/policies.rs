@@ -1,6 +1,6 @@
 //! The policies that follow names, from both of their tables.
 //!
-//! A policy is in the table that 0.15.0 knows whenever that table can express it. The policy of a name precedes that of a
+//! A policy is in the table of rollouts whenever that table can express it. The policy of a name precedes that of a
 //! prefix, and a longer prefix a shorter one.
 
 use std::collections::BTreeSet;
@@ -23,8 +23,6 @@ pub struct Policy {
     /// Its requirements.
     pub placement: Placement,
     pub(super) set_ms: u64,
-    /// Whether members of 0.15.0 follow it.
-    pub is_for_all_releases: bool,
 }
 
 /// This node's copy of the policies. Clones share it.
@@ -50,23 +48,14 @@ impl Policies {
 
     /// Returns the policy that was set for exactly this pattern. If both tables have one, the newer counts.
     pub fn get(&self, names: &NamePattern) -> Option<Policy> {
-        let policy = |placement, set_ms, is_for_all_releases| Policy {
-            names: names.clone(),
-            placement,
-            set_ms,
-            is_for_all_releases,
-        };
+        let policy = |placement, set_ms| Policy { names: names.clone(), placement, set_ms };
         let rollout = names.name().and_then(|name| {
             let table = self.rollouts.lock();
-            Some(policy(
-                Placement { targets: table.get(&name)?.clone(), ack: 0 },
-                table.version(&name)?,
-                true,
-            ))
+            Some(policy(Placement { targets: table.get(&name)?.clone(), ack: 0 }, table.version(&name)?))
         });
         let table = self.placements.lock();
         let placement = table.get(names).zip(table.version(names));
-        let placement = placement.map(|(placement, set_ms)| policy(placement.clone(), set_ms, false));
+        let placement = placement.map(|(placement, set_ms)| policy(placement.clone(), set_ms));
         rollout.into_iter().chain(placement).max_by_key(|policy| policy.set_ms)
     }
 

@@ -13,7 +13,6 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use tokio::time::Instant;
 use velo_api::{NodeOverview, Overview, OverviewState, RolloutProgress, Straggler};
-use velo_object::compat::Release;
 use velo_object::{NodeId, ObjectId};
 use velo_peers::messages::{MAX_OVERVIEW_GROUP, PeerRequest, PeerResponse};
 use velo_peers::refs::is_internal;
@@ -85,11 +84,10 @@ impl Overviews {
         let roster = cluster.roster();
         let members = roster.iter().filter(|entry| !entry.has_left()).map(|entry| {
             let (node, record) = (entry.member.node(), &entry.member.record);
-            // Overviews and rollouts came with the same release.
-            let state = match (cluster.is_active(entry), record.runs_at_least(Release::V0_15)) {
+            let state = match (cluster.is_active(entry), record.is_outdated()) {
                 (false, _) => OverviewState::Down,
-                (true, false) => OverviewState::Unsupported,
-                (true, true) => OverviewState::Unreachable,
+                (true, true) => OverviewState::Unsupported,
+                (true, false) => OverviewState::Unreachable,
             };
             let member = NodeOverview {
                 node: node.to_hex(),

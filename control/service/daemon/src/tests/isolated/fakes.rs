@@ -156,16 +156,19 @@ impl WriteNames for LocalNames {
     }
 }
 
-/// A sink that collects all received records.
+/// A sink that lists the nodes with which it has synchronised.
 #[derive(Clone, Default)]
-pub(super) struct RecordingSink(pub(super) Arc<Mutex<Vec<Signed>>>);
+pub(super) struct RecordingSink(pub(super) Arc<Mutex<Vec<NodeId>>>);
 
 #[async_trait]
 impl RecordSink for RecordingSink {
     async fn merge(&self, _: NodeId, records: Vec<Signed>) -> Vec<Result<bool, String>> {
-        let results = vec![Ok(true); records.len()];
-        self.0.lock().extend(records);
-        results
+        vec![Ok(true); records.len()]
+    }
+
+    async fn synchronise(&self, node: NodeId) -> Result<(), PeerError> {
+        self.0.lock().push(node);
+        Ok(())
     }
 }
 

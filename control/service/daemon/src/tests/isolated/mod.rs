@@ -217,9 +217,11 @@ async fn name_changes_are_broadcast_and_wake_subscribers() {
         |name: &str| Change { name: name.parse().expect("a name"), id: Some(blob(b"x")), expect: Some(0) };
     let state = names.change_ref(change("models/a:1")).await.expect("set");
     assert_eq!(state.current.id(), Some(blob(b"x")));
-    assert!(fixture.received(
-        |request| matches!(request, PeerRequest::Push(records) if matches!(records[..], [SignedRecord::Ref(_)]))
-    ));
+    assert!(
+        fixture.received(
+            |request| matches!(request, PeerRequest::Paxos(message) if !message.learned.is_empty())
+        )
+    );
     assert!(names.change_ref(change("models/a:1")).await.is_err(), "the name already exists");
 
     // A name from another member wakes the subscribers.
@@ -352,14 +354,7 @@ async fn a_policy_pins_local_content() {
 
 #[tokio::test]
 async fn anti_entropy_exchanges_records_in_both_directions() {
-    let (peer, cluster) = (signer(), [7; 32]);
-    let change =
-        Change { name: "models/b:1".parse().expect("a name"), id: Some(blob(b"x")), expect: Some(0) };
-    let peer_state = Refs::new(cluster).prepare_change(&change, &peer, now_ms(), |_| false);
-    let Ok(Step::Write(name)) = peer_state else {
-        panic!("the name should have no other writer: {peer_state:?}")
-    };
-    let signed_name = name.signed.clone();
+    let peer = signer();
     let peer_policies = Arc::new(Mutex::new(Policies::default()));
     let served_policies = Arc::clone(&peer_policies);
     let mut fixture = Fixture::with_peer(&peer, move |request| match request {
@@ -372,9 +367,6 @@ async fn anti_entropy_exchanges_records_in_both_directions() {
             refs: [1; 32],
             policies: [1; 32],
         },
-        PeerRequest::Names { .. } => {
-            PeerResponse::Names { records: vec![name.signed.clone()], want: Vec::new() }
-        }
         PeerRequest::Policies(digests) => {
             let table = served_policies.lock();
             PeerResponse::Policies {
@@ -395,7 +387,7 @@ async fn anti_entropy_exchanges_records_in_both_directions() {
     sync.sync_with(fixture.peer).await.expect("synced");
     let key_and_member = |request: &PeerRequest| matches!(request, PeerRequest::Push(records) if matches!(records[..], [SignedRecord::GossipKey(_), SignedRecord::Member(_)]));
     assert!(fixture.received(key_and_member));
-    assert_eq!(*names.0.lock(), [signed_name]);
+    assert_eq!(*names.0.lock(), [fixture.peer]);
     assert!(fixture.policies.lock().has(policy.signed()));
 }
 

@@ -115,7 +115,6 @@ impl Connector {
             keying,
             dialled: !incoming,
             relayed: self.sessions.is_relayed(&link.node),
-            supports_rails: self.sessions.supports_rails(&link.node),
             address: address.ip().to_canonical(),
             first_serial: self.path_serial,
         });

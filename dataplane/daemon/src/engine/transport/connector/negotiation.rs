@@ -6,11 +6,11 @@
 //! for a peer, so a peer cannot accumulate paths.
 
 use velo_config::Fabric;
-use velo_fabric::{PathId, packet};
+use velo_fabric::PathId;
 
 use super::Connector;
 use crate::carrier::{AnyPath, RdmaPath};
-use crate::engine::transport::link::{Link, Path, Rail, is_packet_fabric};
+use crate::engine::transport::link::{Link, Path, Rail};
 use crate::engine::transport::packets::{choose_protection, new_path, supported_protections};
 use crate::engine::transport::peer_fabrics::{LocalEndpoints, PathSet, PendingOffer};
 use crate::engine::transport::queue_pairs::{
@@ -52,10 +52,7 @@ impl Connector {
         }
         let improves = rdma.rank < link.fabrics.best_rank(self.local.tcp_rank);
         let is_due = improves && link.fabrics.may_offer(now, Fabric::Rdma) || link.fabrics.may_add_rails(now);
-        // Release 0.15.0 has only libibverbs.
-        let is_supported = rdma.provider().is_empty()
-            || link.fabrics.session.as_ref().is_some_and(|session| session.supports_rails);
-        if !is_due || !is_supported {
+        if !is_due {
             return false;
         }
         let slots = rdma.reserve(self.workers.remaining_path_capacity(), |port| !link.has_rail_on(port));
@@ -128,10 +125,7 @@ impl Connector {
         self.send(link, PathMessage::Offer(offer));
     }
 
-    fn send(&self, link: &Link, mut message: PathMessage) {
-        if link.fabrics.session.as_ref().is_some_and(|session| !session.supports_rails) {
-            message.downgrade();
-        }
+    fn send(&self, link: &Link, message: PathMessage) {
         self.sessions.send(link.node, PeerMessage::Paths(message));
     }
 
@@ -139,8 +133,7 @@ impl Connector {
         self.send(link, PathMessage::Refuse { offer, reason });
     }
 
-    pub(crate) fn handle_message(&mut self, now: u64, link: &mut Link, mut message: PathMessage) {
-        message.upgrade();
+    pub(crate) fn handle_message(&mut self, now: u64, link: &mut Link, message: PathMessage) {
         match message {
             PathMessage::Offer(offer) => match self.admit_offer(now, link) {
                 Ok(()) => self.respond(now, link, offer, None),
@@ -194,9 +187,7 @@ impl Connector {
                     if rdma_failure.is_none() && self.has_provider(link, offered) =>
                 {
                     // The peer offers only ports whose path it has lost.
-                    self.close_rails_to(link, |remote| {
-                        !session.supports_rails || offered.ports.iter().any(|port| port.port == remote)
-                    });
+                    self.close_rails_to(link, |remote| offered.ports.iter().any(|port| port.port == remote));
                     // Reserve on all free ports, because only the task finds out which ones reach the peer.
                     let capacity = self.workers.remaining_path_capacity();
                     let slots = self
@@ -460,10 +451,6 @@ impl Connector {
             set.paths.push(id);
             let mut path = Path::new(now, id, fabric, rank);
             path.rail = rail;
-            // The additional slots came in the same release as coding.
-            if is_packet_fabric(fabric) && self.sessions.supports_coding(&link.node) {
-                path.max_reads = packet::limits::READS_PER_PATH as u32;
-            }
             link.paths.push(path);
         }
         link.fabrics.sets.push(set);

@@ -16,7 +16,7 @@
 //!
 //! | bytes | field | |
 //! |---|---|---|
-//! | 16..18 | slot | of the read, 0 to 511; up to release 0.14.0, 0 to 63 |
+//! | 16..18 | slot | of the read, 0 to 511 |
 //! | 18..20 | segment | index: the payload begins at segment × segment_bytes of the read |
 //! | 20..24 | read | number of the read in its slot |
 //! | 24..28 | len | total length of the response, at most the requested length |
