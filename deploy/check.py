@@ -39,7 +39,7 @@ VALUES = {
         "networkPolicy": {"metricsFrom": [{"namespaceSelector": {}}]},
         "config": '[log]\nformat = "json"\n',
         "content": [{"name": "llama", "source": "hf://org/model", "nodeSelector": {"pool": "gpu"}}],
-        "endpoints": {name: {"enabled": True} for name in ["hub", "s3", "git", "packages"]},
+        "endpoints": {name: {"enabled": True} for name in ["hub", "s3", "git", "packages", "builds"]},
         "oci": {"enabled": True},
         "ipv6": True,
         "token": {"namespaces": ["team"]},
@@ -69,6 +69,7 @@ CHANGED = {
     ("csi", "allow"): {"other": ["*"]},
     ("csi", "updateStrategy"): "OnDelete",
     ("env",): [{"name": "OTHER", "value": "other"}],
+    ("node", "memory"): "1Gi",
 }
 
 
@@ -118,6 +119,9 @@ def another(value: Any) -> Any:
 def render_with(chart: Chart, path: tuple[str, ...], value: Any) -> dict[str, str]:
     """Renders the manifests with one value set, and with the feature that it belongs to turned on."""
     values = {key: copy.deepcopy(part) for key, part in VALUES["everything on"].items() if key == path[0]}
+    if path == ("etcd", "endpoints"):
+        # The chart refuses fenced names without endpoints.
+        del values["etcd"]["fenced"]
     parent = values
     for key in path[:-1]:
         parent = parent.setdefault(key, {})

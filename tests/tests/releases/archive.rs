@@ -33,7 +33,8 @@ fn settings(dir: &Path) -> Settings {
     settings
 }
 
-fn tar(arguments: &[&str]) {
+/// Runs `tar`.
+pub fn tar(arguments: &[&str]) {
     assert!(Command::new("tar").args(arguments).status().expect("tar starts").success());
 }
 

@@ -1,7 +1,7 @@
 //! Refusals and failed downloads keep their meaning between this tree and the last release.
 
 use std::io::{BufRead as _, BufReader, Write as _};
-use std::net::{TcpListener, TcpStream};
+use std::net::TcpListener;
 use std::process::Output;
 use std::sync::mpsc;
 
@@ -18,10 +18,6 @@ enum Fault {
     Missing,
     Damaged,
     Denied,
-    /// Only the requesting node has access.
-    DeniedToPeer,
-    /// Only the requesting node can connect to the storage.
-    NoRouteFromPeer,
 }
 
 /// Starts a hub with one file. Returns its URL, and for each download whether the peer made it.
@@ -29,12 +25,7 @@ fn start_hub(content: String, fault: Fault, peer_is_old: bool) -> (String, mpsc:
     let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
     let address = listener.local_addr().expect("an address");
     let (sender, downloads) = mpsc::channel();
-    // The client's end of a connection reserves a port that refuses connections.
-    let reserved = TcpStream::connect(address).expect("a connection");
-    let accepted = listener.accept().expect("a connection");
     std::thread::spawn(move || {
-        let _accepted = accepted;
-        let closed = reserved.local_addr().expect("an address");
         let hash = hex::encode(digest(&SHA256, content.as_bytes()));
         let commit = "1".repeat(40);
         let model =
@@ -56,22 +47,16 @@ fn start_hub(content: String, fault: Fault, peer_is_old: bool) -> (String, mpsc:
                 let is_peer = request.contains(&format!("velo/{}", LAST.version)) == peer_is_old;
                 let _ = sender.send(is_peer);
                 match (fault, is_peer) {
-                    // This tree passes a download on only if it has no access.
-                    (Fault::None | Fault::Missing | Fault::Damaged, false) if peer_is_old => {
-                        (403, String::new())
-                    }
+                    // A node passes a download on only if it has no access.
+                    (_, false) | (Fault::Denied, _) => (403, String::new()),
                     (Fault::Missing, _) => (404, String::new()),
                     (Fault::Damaged, _) => (200, content.to_lowercase()),
-                    (Fault::Denied, _) | (Fault::DeniedToPeer, true) => (403, String::new()),
-                    (Fault::NoRouteFromPeer, true) => (302, String::new()),
-                    _ => (200, content.clone()),
+                    (Fault::None, _) => (200, content.clone()),
                 }
             };
-            let location =
-                if status == 302 { format!("Location: http://{closed}/\r\n") } else { String::new() };
             let _ = write!(
                 stream,
-                "HTTP/1.1 {status} Mock\r\nETag: \"{hash}\"\r\nX-Repo-Commit: {commit}\r\n{location}\
+                "HTTP/1.1 {status} Mock\r\nETag: \"{hash}\"\r\nX-Repo-Commit: {commit}\r\n\
                  Content-Length: {}\r\nConnection: close\r\n\r\n{}",
                 body.len(),
                 if is_head { "" } else { &body }
@@ -87,61 +72,39 @@ fn assert_ends(output: &Output, status: i32, reason: &str) {
     assert!(String::from_utf8_lossy(&output.stderr).contains(reason), "{output:?}");
 }
 
-/// Lets a node request a file that the other release downloads. `statuses` has the exit status on the last
-/// release and on this tree.
-fn assert_download(fault: Fault, statuses: [i32; 2], reason: &str) {
+/// Lets a node request a file that the other release downloads.
+fn assert_download(fault: Fault, status: i32, reason: &str) {
     in_both_directions([&Settings::default(); 2], |cluster| {
-        let peer_is_old = cluster.nodes[1].executable.is_some();
-        let is_passed_on = !matches!(fault, Fault::DeniedToPeer | Fault::NoRouteFromPeer);
-        // In the last release a hash chooses the node that tries first, so half of all files start at the peer.
-        for attempt in 0..40 {
-            let content = format!("File {attempt}\n").repeat(100_000);
-            let (hub, downloads) = start_hub(content.clone(), fault, peer_is_old);
-            let dest = cluster.path(&format!("dest-{attempt}"));
-            let mut command = cluster.nodes[0].command(&["get", "hf://org/model", text(&dest)]);
-            let output =
-                command.env("HF_ENDPOINT", hub).env("HF_TOKEN", "test").output().expect("velo starts");
-            let by_peer: Vec<bool> = downloads.try_iter().collect();
-            if peer_is_old || by_peer.first() == Some(&true) {
-                assert!(!peer_is_old || by_peer.contains(&true) == is_passed_on, "{by_peer:?}");
-                assert_ends(&output, statuses[usize::from(peer_is_old)], reason);
-                let received = std::fs::read_to_string(dest.join("w")).ok();
-                assert!(received == output.status.success().then_some(content));
-                return;
-            }
-        }
-        panic!("the peer downloads nothing:\n{}", cluster.nodes[0].log_tail());
+        let content = "File\n".repeat(150_000);
+        let (hub, downloads) = start_hub(content.clone(), fault, cluster.nodes[1].executable.is_some());
+        let dest = cluster.path("dest");
+        let mut command = cluster.nodes[0].command(&["get", "hf://org/model", text(&dest)]);
+        let output = command.env("HF_ENDPOINT", hub).env("HF_TOKEN", "test").output().expect("velo starts");
+        assert_ends(&output, status, reason);
+        assert!(downloads.try_iter().any(|by_peer| by_peer), "{}", cluster.nodes[0].log_tail());
+        let received = std::fs::read_to_string(dest.join("w")).ok();
+        assert!(received == output.status.success().then_some(content));
     });
 }
 
 #[test]
 fn each_release_downloads_for_the_other() {
-    assert_download(Fault::None, [0, 0], "");
+    assert_download(Fault::None, 0, "");
 }
 
 #[test]
 fn a_missing_file_is_reported() {
-    assert_download(Fault::Missing, [4, 3], "there is nothing at");
+    assert_download(Fault::Missing, 3, "there is nothing at");
 }
 
 #[test]
 fn a_damaged_file_is_reported() {
-    assert_download(Fault::Damaged, [4, 5], "is damaged");
+    assert_download(Fault::Damaged, 5, "is damaged");
 }
 
 #[test]
 fn a_denial_is_reported() {
-    assert_download(Fault::Denied, [1, 1], "may not be read");
-}
-
-#[test]
-fn a_peer_without_access_passes_the_download_on() {
-    assert_download(Fault::DeniedToPeer, [0, 0], "");
-}
-
-#[test]
-fn a_peer_without_a_route_passes_the_download_on() {
-    assert_download(Fault::NoRouteFromPeer, [0, 0], "");
+    assert_download(Fault::Denied, 1, "may not be read");
 }
 
 #[test]

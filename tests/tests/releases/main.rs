@@ -16,6 +16,7 @@ mod mixed;
 mod names;
 mod packs;
 mod policies;
+mod records;
 mod released;
 mod responses;
 mod surface;

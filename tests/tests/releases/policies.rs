@@ -90,13 +90,12 @@ fn an_upgrade_keeps_the_pins_and_carries_out_the_purges_that_it_missed() {
         let kept: Vec<String> = (1..=12).map(|seed| put(earlier, "models/kept", seed)).collect();
         let leaked = put(earlier, "leaked", 20);
         cluster.wait_for_names("");
+        current.ok(&["ref", "rm", "leaked"]);
         current.ok(&["replicate", "models/", "--copies", "1", "--wait"]);
-        let output = current.run(&["purge", "leaked", "--yes"]);
-        assert!(String::from_utf8_lossy(&output.stdout).contains("earlier release"));
-        wait_for_pin(earlier, &leaked, true);
+        cluster.nodes[old].stop();
+        assert_eq!(cluster.nodes[1 - old].run(&["purge", &leaked, "--yes"]).status.code(), Some(4));
 
         let node = &mut cluster.nodes[old];
-        node.stop();
         node.executable = None;
         node.up(&[]);
         wait_for_pin(node, &leaked, false);
@@ -105,5 +104,24 @@ fn an_upgrade_keeps_the_pins_and_carries_out_the_purges_that_it_missed() {
         let usage = node.json(&["du", ""]);
         let items = usage["items"].as_array().expect("a list");
         assert!(items.len() == 12 && items.iter().all(|item| item["reason"] != "cache"), "{usage}");
+    });
+}
+
+#[test]
+fn rules_prefix_policies_and_purges_apply_on_both_releases() {
+    in_both_directions([&Settings::default(); 2], |cluster| {
+        let [first, second] = &cluster.nodes[..] else { panic!("two nodes") };
+        first.ok(&["ref", "keep", "runs/", "--versions", "1"]);
+        let [replaced, current] = [1, 2].map(|seed| put(second, "runs/a", seed));
+        wait_for_pin(second, &replaced, false);
+
+        first.ok(&["replicate", "models/", "--copies", "2", "--ack", "2"]);
+        let model = put(first, "models/a", 3);
+        wait_for_pin(second, &model, true);
+        wait_for_rollout(second, "models/a", 2);
+
+        first.ok(&["purge", "models/a", "--yes"]);
+        wait_for_pin(second, &model, false);
+        wait_for_pin(second, &current, true);
     });
 }

@@ -16,10 +16,11 @@ pub struct Release {
 /// The first release.
 pub const FIRST: Release = Release { version: "0.1.0", format: 1 };
 /// The last release. Only its nodes work in one cluster with those of this tree.
-pub const LAST: Release = Release { version: "0.15.0", format: 2 };
-const LAST_COMMIT: &str = "c1246de2ea1f1928becbe7341e37361841016086";
+pub const LAST: Release = Release { version: "0.16.0", format: 2 };
+const LAST_COMMIT: &str = "1be3dd65ad3aaf41549c7c828332b63745573f78";
 /// All releases, the newest first.
-pub const RELEASES: [Release; 3] = [LAST, Release { version: "0.14.0", format: 1 }, FIRST];
+pub const RELEASES: [Release; 4] =
+    [LAST, Release { version: "0.15.0", format: 2 }, Release { version: "0.14.0", format: 1 }, FIRST];
 
 fn workspace() -> &'static Path {
     Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("the workspace")

@@ -121,4 +121,5 @@ fn record() {
         std::fs::write(to.join(file), text).expect("written");
     }
     crate::archive::record(velo.to_owned(), &to.join("node.tar.gz"));
+    crate::records::record(velo.to_owned(), &to.join(crate::records::ARCHIVE));
 }
