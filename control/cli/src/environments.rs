@@ -6,8 +6,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use anyhow::Result;
 use velo_api::client::ClientError;
-use velo_api::{Holders, RefPut, RefView};
-use velo_context::control::{Control, encode_path};
+use velo_api::{ExpectQuery, HoldersQuery, RefPut, routes};
+use velo_context::control::Control;
 use velo_context::exit::{self, Failure};
 use velo_context::interrupt::Interrupt;
 use velo_context::job::{self, Limits};
@@ -87,17 +87,13 @@ impl<'a> NodeCluster<'a> {
     }
 }
 
-fn route(name: &str) -> String {
-    format!("/v1/refs/{}", encode_path(name))
-}
-
 fn has_code(error: &anyhow::Error, codes: &[&str]) -> bool {
     error.downcast_ref().and_then(ClientError::code).is_some_and(|code| codes.contains(&code))
 }
 
 impl Cluster for NodeCluster<'_> {
     fn name(&self, name: &str) -> Result<Option<NameState>> {
-        match self.control()?.get::<RefView>(&route(name), &[]) {
+        match self.control()?.send(routes::GetRef::request(name)) {
             Ok(view) => Ok(Some(NameState { id: view.id.parse()?, version: view.version })),
             Err(error) if has_code(&error, &["not_found"]) => Ok(None),
             Err(error) => Err(error),
@@ -105,7 +101,7 @@ impl Cluster for NodeCluster<'_> {
     }
 
     fn set_name(&self, name: &str, id: ObjectId, expect: Option<u64>) -> Result<bool> {
-        match self.control()?.put::<RefView>(&route(name), &RefPut { id: id.to_string(), expect }) {
+        match self.control()?.send(routes::SetRef::request(name, &RefPut { id: id.to_string(), expect })) {
             Err(error) if expect.is_some() && has_code(&error, &["conflict", "not_found"]) => Ok(false),
             // Compare-and-set needs a quorum. A duplicate build is better than none.
             Err(error) if expect.is_some() && exit::status(&error) == exit::UNREACHABLE => {
@@ -116,8 +112,7 @@ impl Cluster for NodeCluster<'_> {
     }
 
     fn remove_name(&self, name: &str, expect: Option<u64>) -> Result<()> {
-        let query = expect.map(|version| format!("?expect={version}")).unwrap_or_default();
-        match self.control()?.delete::<RefView>(&(route(name) + &query)) {
+        match self.control()?.send(routes::RemoveRef::request(name, &ExpectQuery { expect })) {
             Err(error) if has_code(&error, &["conflict", "not_found"]) => Ok(()),
             result => result.map(drop),
         }
@@ -126,9 +121,7 @@ impl Cluster for NodeCluster<'_> {
     fn available(&self, ids: &[ObjectId]) -> Result<Vec<bool>> {
         let mut available = Vec::new();
         for batch in ids.chunks(BATCH_IDS) {
-            let ids: Vec<_> = batch.iter().map(ToString::to_string).collect();
-            let query: Vec<_> = ids.iter().map(|id| ("id", id.as_str())).collect();
-            for found in self.control()?.get::<Vec<Holders>>("/v1/where", &query)? {
+            for found in self.control()?.send(routes::FindHolders::request(&HoldersQuery::new(batch)))? {
                 available
                     .push(found.origin == Some(true) || found.holders.iter().any(|holder| holder.complete));
             }

@@ -1,5 +1,7 @@
-//! The references of commands, configuration keys and metrics in Markdown. `tests/readme` compares them with the pages
-//! in `docs/reference`.
+//! The references of commands, configuration keys, metrics and the HTTP API. `tests/readme` compares them with the
+//! files in `docs/reference`.
+
+mod api;
 
 use clap::builder::StyledStr;
 use clap::{Arg, Command};
@@ -12,13 +14,17 @@ const NOTICE: &str =
 const COLUMNS: usize = 110;
 
 /// Returns the name and the text of each page.
-pub fn pages() -> [(&'static str, String); 3] {
+pub fn pages() -> [(&'static str, String); 6] {
+    let openapi = velo_api::openapi::document();
     let page =
         |title: &str, blocks: Vec<String>| format!("{NOTICE}\n\n# {title}\n\n{}\n", blocks.join("\n\n"));
     [
         ("commands.md", page("Commands", commands())),
         ("keys.md", page("Configuration keys", keys())),
         ("metrics.md", page("Metrics", metrics())),
+        ("api-routes.md", page("HTTP routes", api::routes(&openapi))),
+        ("api-types.md", page("HTTP response types", api::types(&openapi))),
+        ("openapi.json", format!("{openapi:#}\n")),
     ]
 }
 

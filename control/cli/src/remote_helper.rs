@@ -6,7 +6,7 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 
 use anyhow::Context;
-use velo_api::{RepositoryAction, RepositoryActionReply, RepositoryView};
+use velo_api::{RepositoryAction, routes};
 use velo_context::exit::{Failure, Reported};
 use velo_context::node::Node;
 use velo_git::{HookNode, PARTIAL_CLONE_OPTIONS, RepositoryName, shell_quote};
@@ -68,9 +68,10 @@ fn configure_lfs(node: &HookNode) {
 
 /// Runs the protocol of gitremote-helpers(7).
 pub fn serve(node: &Node, hook_node: &HookNode, remote: &str, url: &str) -> anyhow::Result<()> {
-    let (route, control) = (format!("/v1/repositories/{}", parse_name(url)?), node.control()?);
-    let fetched: RepositoryActionReply =
-        control.post_long(&route, &RepositoryAction::Fetch { force: false })?;
+    let name = parse_name(url)?;
+    let control = node.control()?;
+    let fetched = control
+        .send_long(routes::RunRepositoryAction::request(&name, &RepositoryAction::Fetch { force: false }))?;
     fetched.warnings.iter().for_each(|warning| node.output.warn(warning));
     let path = &fetched.path.context("velo-control returned no path")?;
     configure_lfs(hook_node);
@@ -88,7 +89,7 @@ pub fn serve(node: &Node, hook_node: &HookNode, remote: &str, url: &str) -> anyh
                 return run("upload-pack", path);
             }
             Some(("connect", "git-receive-pack")) => {
-                if let Some(forge) = control.get::<RepositoryView>(&route, &[])?.follows {
+                if let Some(forge) = control.send(routes::GetRepository::request(&name))?.follows {
                     reply("fallback\n")?;
                     return push_to_forge(remote, &forge);
                 }

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, bail, ensure};
 use rustix::fs::{MemfdFlags, memfd_create};
 use velo_api::ceiling::{Ceiling, Usage, Workload};
-use velo_api::{PeerState, PeerView, SpeedTestReply, SpeedTestRequest};
+use velo_api::{PeerState, PeerView, SpeedTestRequest, routes};
 use velo_context::control::Control;
 use velo_context::exit::Failure;
 use velo_context::interrupt::Interrupt;
@@ -66,7 +66,7 @@ impl SpeedTest {
     /// Prepares a test with the member that has this name or id.
     pub fn new(node: &Node, peer: &str) -> anyhow::Result<Self> {
         let control = node.control()?;
-        let peers: Vec<PeerView> = control.get("/v1/peers", &[])?;
+        let peers = control.send(routes::ListPeers::request())?;
         let is_match =
             |view: &PeerView| view.name == peer || (peer.len() >= 8 && view.node.starts_with(peer));
         // A running member wins against earlier ones with its name.
@@ -113,13 +113,13 @@ impl SpeedTest {
     /// Makes the peer generate `count` blobs of `size_bytes` each.
     fn generate_blobs(&self, count: u32, size_bytes: u64) -> anyhow::Result<Vec<BlobId>> {
         let request = SpeedTestRequest { node: self.peer.node.clone(), count, size_bytes };
-        let reply: SpeedTestReply = self.control.post_long("/v1/trial", &request)?;
+        let reply = self.control.send_long(routes::StartSpeedTest::request(&request))?;
         reply.blobs.iter().map(|id| Ok(id.parse::<ObjectId>()?.blob)).collect()
     }
 
     /// Returns the usage of the peer, unless the request fails.
     fn peer_usage(&self) -> Option<Usage> {
-        self.control.get(&format!("/v1/usage/{}", self.peer.node), &[]).ok()
+        self.control.send(routes::GetUsage::request(&self.peer.node)).ok()
     }
 
     /// Receives and discards blobs of `size_bytes` each. Returns the elapsed time.
@@ -169,7 +169,7 @@ impl SpeedTest {
         let receiver = Ceiling::new(&before, &Usage::from_status(self.velod.status()?), workload);
         let sender =
             peer_before.and_then(|before| Some(Ceiling::new(&before, &self.peer_usage()?, workload)));
-        let peers: Vec<PeerView> = self.control.get("/v1/peers", &[])?;
+        let peers = self.control.send(routes::ListPeers::request())?;
         let fabric = peers.into_iter().find(|peer| peer.node == self.peer.node).and_then(|peer| peer.fabric);
         let address = self.peer.addresses.iter().find_map(|address| address.parse().ok());
         Ok(Throughput {

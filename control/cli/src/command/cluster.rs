@@ -7,9 +7,7 @@ use std::time::Duration;
 
 use anyhow::{Context, bail};
 use serde_json::json;
-use velo_api::{
-    AuthorityReply, AuthorityRequest, PeerView, RevokeReply, RevokeRequest, TokenReply, TokenRequest,
-};
+use velo_api::{AuthorityRequest, PeerView, RevokeRequest, TokenRequest, routes};
 use velo_authority::AuthorityError;
 use velo_config::HostPort;
 use velo_context::exit::Failure;
@@ -125,7 +123,7 @@ fn init(node: &Node, name: &str) -> anyhow::Result<()> {
 
 fn token(node: &Node, expires: Duration, uses: u32) -> anyhow::Result<()> {
     let request = TokenRequest { expires_s: expires.as_secs(), uses };
-    let reply: TokenReply = node.control()?.post("/v1/cluster/token", &request)?;
+    let reply = node.control()?.send(routes::CreateJoinToken::request(&request))?;
     let mut result = serde_json::to_value(&reply)?;
     result["ok"] = json!(true);
     node.output.note(format!(
@@ -169,14 +167,19 @@ pub fn join(node: &Node, address: &str, token: &str) -> anyhow::Result<String> {
     let host_port = parse_address()?;
     let node_id = velod::join(node.data_dir(), address, &token, || {
         node.output.note(format!("{address} is busy; waiting"))
+    })
+    .map_err(|error| match error {
+        velod::JoinError::Unreachable { .. } => {
+            Failure::unreachable(format!("{:#}", anyhow::Error::new(error)))
+        }
+        error => error.into(),
     })?;
     velod::remember_join_address(&paths, &host_port)?;
     Ok(format!("Joined cluster {} as node {}.", hex::encode(&token.cluster[..6]), node_id.short()))
 }
 
 fn revoke(node: &Node, member: String) -> anyhow::Result<()> {
-    let reply: RevokeReply =
-        node.control()?.post_long("/v1/cluster/revoke", &RevokeRequest { node: member })?;
+    let reply = node.control()?.send_long(routes::RevokeNode::request(&RevokeRequest { node: member }))?;
     let mut result = serde_json::to_value(&reply)?;
     result["ok"] = json!(true);
     node.output.result(&result, || {
@@ -194,8 +197,8 @@ fn revoke(node: &Node, member: String) -> anyhow::Result<()> {
 }
 
 fn add_authority_holder(node: &Node, member: String) -> anyhow::Result<()> {
-    let reply: AuthorityReply =
-        node.control()?.post("/v1/cluster/authority", &AuthorityRequest { node: member })?;
+    let reply =
+        node.control()?.send(routes::AddAuthorityHolder::request(&AuthorityRequest { node: member }))?;
     let mut result = serde_json::to_value(&reply)?;
     result["ok"] = json!(true);
     node.output.result(&result, || {
@@ -208,7 +211,7 @@ fn add_authority_holder(node: &Node, member: String) -> anyhow::Result<()> {
 }
 
 fn list_authority_holders(node: &Node) -> anyhow::Result<()> {
-    let mut peers: Vec<PeerView> = node.control()?.get("/v1/peers", &[])?;
+    let mut peers = node.control()?.send(routes::ListPeers::request())?;
     peers.retain(|peer| peer.authority);
     let result: Vec<_> = peers
         .iter()
@@ -223,7 +226,7 @@ fn list_authority_holders(node: &Node) -> anyhow::Result<()> {
 }
 
 fn release_authority(node: &Node) -> anyhow::Result<()> {
-    let reply: AuthorityReply = node.control()?.delete("/v1/cluster/authority")?;
+    let reply = node.control()?.send(routes::ReleaseAuthority::request())?;
     let mut result = serde_json::to_value(&reply)?;
     result["ok"] = json!(true);
     node.output.result(&result, || "This node no longer holds the cluster's authority.".to_owned())
@@ -253,7 +256,7 @@ fn export(node: &Node, file: &Path, passphrase_file: Option<&Path>) -> anyhow::R
 
 /// Returns the members to include in a backup, so that a new machine that restores it can find the cluster.
 fn backup_members(node: &Node) -> Vec<Member> {
-    let peers = node.control().and_then(|control| control.get::<Vec<PeerView>>("/v1/peers", &[]));
+    let peers = node.control().and_then(|control| control.send(routes::ListPeers::request()));
     let peers = peers.unwrap_or_else(|error| {
         node.output.warn(format!(
             "{error:#}; the backup has no addresses of members, so it can be restored only on a member"

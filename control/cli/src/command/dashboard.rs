@@ -4,7 +4,7 @@ use std::io::IsTerminal as _;
 use std::time::Duration;
 
 use serde_json::json;
-use velo_api::{AccessTokenView, Grant, Right};
+use velo_api::{Grant, Right, routes};
 use velo_context::node::Node;
 
 use super::token;
@@ -25,8 +25,12 @@ impl Dashboard {
         let control = node.control()?;
         // Scripts of earlier releases take a token with all rights from the address.
         let is_for_person = std::io::stdout().is_terminal() && !node.output.json && node.remote.is_none();
-        let own =
-            node.remote.as_ref().map(|server| server.get::<AccessTokenView>("/v1/token", &[])).transpose()?;
+        let own = node
+            .remote
+            .as_ref()
+            .map(|server| server.send(routes::GetOwnToken::request()))
+            .transpose()?
+            .flatten();
         let mut grants = own.map(|own| own.grants).unwrap_or_default();
         grants.retain(|grant| grant.right == Right::Administer);
         grants.iter_mut().for_each(|grant| grant.right = Right::Observe);

@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
 use serde_json::json;
-use velo_api::{Drain as Request, JobPhase, LiveSnapshot, Moved, Reason, StoredItem};
+use velo_api::{Drain as Request, IdQuery, JobPhase, LiveSnapshot, Reason, routes};
 use velo_context::control::Control;
 use velo_context::exit::FAILED;
 use velo_context::interrupt::Interrupt;
@@ -39,7 +39,7 @@ impl Drain {
         if self.moves {
             move_last_copies(node, &control)?;
         }
-        let _: Request = control.post("/v1/drain", &Request { drained: !self.undo })?;
+        control.send(routes::SetDrained::request(&Request { drained: !self.undo }))?;
         if self.undo {
             return node.output.result(&json!({ "ok": true, "drained": false }), || {
                 "This node fetches and serves content again.".to_owned()
@@ -49,7 +49,7 @@ impl Drain {
         let (started, mut idle_samples, mut busy_reason) =
             (Instant::now(), 0, "the state of its transfers is not known yet".to_owned());
         let timeout = self.timeout.checked_add(GRACE);
-        let result = control.follow("/v1/live", timeout, |event, data| {
+        let result = control.follow(routes::WatchLive::request(), timeout, |event, data| {
             if event == "now" {
                 let snapshot: LiveSnapshot = serde_json::from_str(data)?;
                 let running =
@@ -71,13 +71,17 @@ impl Drain {
         interrupt.check()?;
         let is_idle = idle_samples >= IDLE_SAMPLES;
         let mut failed = (!is_idle).then(|| (FAILED, busy_reason.clone()));
-        let last_copies: Vec<StoredItem> = control.get("/v1/copies", &[]).unwrap_or_else(|error| {
-            node.output.warn(format!("cannot check whether other nodes have all names: {error:#}"));
-            if self.moves {
-                failed.get_or_insert((FAILED, "the move is not confirmed: run the command again".to_owned()));
-            }
-            Vec::new()
-        });
+        let last_copies =
+            control.send(routes::ListLastCopies::request(&IdQuery::default())).unwrap_or_else(|error| {
+                node.output.warn(format!("cannot check whether other nodes have all names: {error:#}"));
+                if self.moves {
+                    failed.get_or_insert((
+                        FAILED,
+                        "the move is not confirmed: run the command again".to_owned(),
+                    ));
+                }
+                Vec::new()
+            });
         if !last_copies.is_empty() {
             let names = output::name_list(last_copies.iter().filter_map(|item| item.name.as_deref()));
             if self.moves {
@@ -102,20 +106,20 @@ impl Drain {
 /// Gives each name that only this node has a pinned copy on another node.
 fn move_last_copies(node: &Node, control: &Control) -> anyhow::Result<()> {
     // Other nodes do not find the content of a drained node.
-    let _: Request = control.post("/v1/drain", &Request { drained: false })?;
+    control.send(routes::SetDrained::request(&Request { drained: false }))?;
     let mut failures = Vec::new();
-    let uploads = control.post_long::<Vec<Moved>>("/v1/copies", &json!({}));
+    let uploads = control.send_long(routes::MoveUploads::request());
     for moved in uploads.context("the node is not drained, because its uploads cannot be moved")? {
         node.output.note(format!("node {} has taken over uploads", moved.node));
     }
     for item in control
-        .get_long::<Vec<StoredItem>>("/v1/copies", &[])?
+        .send_long(routes::ListLastCopies::request(&IdQuery::default()))?
         .into_iter()
         .filter(|item| item.reason != Reason::Upload)
     {
         let name = item.name.unwrap_or_default();
         node.output.note(format!("moving {name} ({})", output::bytes(item.bytes)));
-        match control.post_long::<Moved>(&format!("/v1/copies/{}", item.id), &json!({})) {
+        match control.send_long(routes::MoveCopy::request(item.id)) {
             Ok(moved) => node.output.note(format!("node {} has pinned {name}", moved.node)),
             Err(error) => {
                 node.output.warn(format!("cannot move {name}: {error:#}"));

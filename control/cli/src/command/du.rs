@@ -2,7 +2,7 @@
 
 use serde::Serialize;
 use serde_json::json;
-use velo_api::{DiskUsage, MemberUsage, NameUsage, Reason, StoredItem};
+use velo_api::{DiskUsage, MemberUsage, NameUsage, Reason, StoredItem, UsageQuery, routes};
 use velo_context::node::Node;
 use velo_context::output;
 
@@ -51,11 +51,11 @@ impl Du {
     pub fn run(self, node: &Node) -> anyhow::Result<()> {
         let control = node.control()?;
         if self.cluster {
-            let nodes: Vec<MemberUsage> = control.get_long("/v1/du/cluster", &[])?;
+            let nodes = control.send_long(routes::GetClusterUsage::request())?;
             return node.output.result(&json!({ "ok": true, "nodes": nodes }), || format_cluster(&nodes));
         }
-        let mut usage: DiskUsage =
-            control.get_long("/v1/du", &[("items", &self.prefix.is_some().to_string())])?;
+        let mut usage =
+            control.send_long(routes::GetDiskUsage::request(&UsageQuery { items: self.prefix.is_some() }))?;
         let Some(prefix) = &self.prefix else {
             return node.output.result(&Success::of(&usage), || format_usage(&usage));
         };

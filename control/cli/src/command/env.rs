@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::Result;
 use serde_json::json;
-use velo_api::RefView;
+use velo_api::{RefsQuery, routes};
 use velo_context::interrupt::Interrupt;
 use velo_context::node::Node;
 use velo_context::output::{self, count};
@@ -195,7 +195,7 @@ impl Prune {
 /// Claims of running builds are removed too, which at worst repeats a build.
 fn remove_unused_names(node: &Node) -> Result<u64> {
     let cluster = NodeCluster::new(node, Interrupt::never());
-    let mut names: Vec<RefView> = node.control()?.get("/v1/refs", &[("prefix", ENVIRONMENTS)])?;
+    let mut names = node.control()?.send(routes::ListRefs::request(&RefsQuery::prefix(ENVIRONMENTS)))?;
     // Users may have names with the same prefix.
     names.retain(|view| is_package(&view.name));
     let ids = names.iter().map(|view| view.id.parse()).collect::<Result<Vec<_>, _>>()?;

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 use serde::Serialize;
-use velo_api::{SkippedFile, SnapshotView};
+use velo_api::{SkippedFile, routes};
 use velo_context::exit::{self, Failure};
 use velo_context::interrupt::Interrupt;
 use velo_context::job::{self, Limits};
@@ -129,9 +129,8 @@ fn resolve_part(
 ) -> anyhow::Result<velo_object::ObjectId> {
     node.resolve(what).or_else(|error| {
         let request = velo_api::PartOfName { name: what.to_owned(), filter: filter.clone() };
-        let part = node
-            .control()
-            .and_then(|control| control.post_long::<velo_api::Resolved>("/v1/resolve", &request));
+        let part =
+            node.control().and_then(|control| control.send_long(routes::ResolvePart::request(&request)));
         let Ok(part) = part else { return Err(error) };
         node.output.warn(format!("{error:#}. The requested files are not affected"));
         Ok(part.id.parse()?)
@@ -354,8 +353,7 @@ impl Get {
         let explain = self.explain.then(|| Explain::begin(&mut node.velod()?)).transpose()?;
         let imported = import::import(node, &self.what, &request.filter, &interrupt, &mut progress)?;
         imported::record_url(&mut node.velod()?, imported.id, &self.what)?;
-        let snapshot = format!("/v1/imports/{}/snapshot", imported.import);
-        let snapshot: SnapshotView = node.control()?.get(&snapshot, &[])?;
+        let snapshot = node.control()?.send(routes::GetImportSnapshot::request(imported.import))?;
         let timeout = self.wait.unwrap_or(job::SOURCE_TIMEOUT);
         let limits = Limits { priority: self.priority, interrupt: &interrupt, timeout };
         let options = get::Options { link: true, keep: Keep::Moved, force: self.force };

@@ -4,8 +4,9 @@ use std::path::PathBuf;
 
 use anyhow::Context as _;
 use serde_json::json;
-use velo_api::{AccessTokenView, Server};
+use velo_api::{Server, routes};
 use velo_context::control::Control;
+use velo_context::exit::Failure;
 use velo_context::node::Node;
 use velo_context::{login, output};
 
@@ -35,7 +36,10 @@ impl Login {
         let ca_file = self.ca_file.or(login::variable("VELO_CA_FILE").map(PathBuf::from));
         let ca_file = ca_file.map(std::path::absolute).transpose()?;
         let server = Server { url, ca_file, token: login::parse_token(&crate::prompt::access_token()?)? };
-        let token: AccessTokenView = Control::remote(&server)?.get("/v1/token", &[])?;
+        let token = Control::remote(&server)?.send(routes::GetOwnToken::request())?;
+        let token = token.ok_or_else(|| {
+            Failure::usage("this is not an access token: create one with `velo token create`")
+        })?;
         let (path, url) = (login::store(&server)?, &server.url);
         if node.paths().run_dir().exists() {
             node.output.note(format!("This host has its own node, so commands use the login only with --server {url} or VELO_SERVER."));

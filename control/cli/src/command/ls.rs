@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::Serialize;
 use serde_json::json;
-use velo_api::{RefView, TreeEntryKind};
+use velo_api::{RefsQuery, TreeEntryKind, routes};
 use velo_context::exit::Failure;
 use velo_context::interrupt::Interrupt;
 use velo_context::job::{self, Limits};
@@ -175,7 +175,7 @@ impl Catalog {
     fn load(node: &Node) -> anyhow::Result<Self> {
         let control = node.control()?;
         let mut catalog = Self::default();
-        for view in control.get::<Vec<RefView>>("/v1/refs", &[("history", "true")])? {
+        for view in control.send(routes::ListRefs::request(&RefsQuery::default().with_history()))? {
             let id: ObjectId = view.id.parse()?;
             if view.name.starts_with(REPOSITORIES) {
                 catalog.repositories.push(id.blob);
@@ -321,7 +321,7 @@ fn list_roots(node: &Node) -> anyhow::Result<()> {
 
 /// Lists the names of the cluster that the caller may observe.
 fn list_names(node: &Node, prefix: &str) -> anyhow::Result<()> {
-    let mut refs: Vec<RefView> = node.control()?.get("/v1/refs", &[("prefix", prefix)])?;
+    let mut refs = node.control()?.send(routes::ListRefs::request(&RefsQuery::prefix(prefix)))?;
     refs.retain(|view| !is_internal(&view.name));
     let items = Vec::from_iter(
         refs.iter().map(|view| json!({ "id": view.id, "names": [view.name], "version": view.version })),

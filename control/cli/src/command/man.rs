@@ -13,7 +13,7 @@ use crate::{help, reference};
 pub struct Man {
     /// Directory for the pages
     folder: PathBuf,
-    /// Write the references of commands, keys and metrics in Markdown instead
+    /// Write the references of commands, keys, metrics and routes in Markdown instead, and the OpenAPI file
     #[arg(long)]
     markdown: bool,
 }

@@ -1,7 +1,7 @@
 //! `velo peers`: the members of the cluster, as this node sees them.
 
 use serde_json::json;
-use velo_api::PeerView;
+use velo_api::{PeerView, routes};
 use velo_context::node::Node;
 use velo_context::output;
 
@@ -13,7 +13,7 @@ pub struct Peers {}
 
 impl Peers {
     pub fn run(self, node: &Node) -> anyhow::Result<()> {
-        let peers: Vec<PeerView> = node.control()?.get("/v1/peers", &[])?;
+        let peers = node.control()?.send(routes::ListPeers::request())?;
         node.output.result(&json!({ "ok": true, "peers": peers }), || {
             let row = |peer: &PeerView| {
                 vec![

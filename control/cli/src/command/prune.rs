@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use velo_api::{Left, PruneRequest, Pruned};
+use velo_api::{Left, PruneRequest, Pruned, routes};
 use velo_context::node::Node;
 use velo_context::output;
 use velo_copy::get;
@@ -38,7 +38,7 @@ impl Prune {
             BTreeSet::from_iter(get::missing_blobs(&mut velod, links.iter().map(|link| link.delta))?);
         links.retain(|link| !absent.contains(&link.delta));
         let request = PruneRequest { all: self.all, old_versions: self.old_versions, dry_run: self.dry_run };
-        let pruned: Pruned = control.post_long("/v1/prune", &request)?;
+        let pruned = control.send_long(routes::Prune::request(&request))?;
         if !self.dry_run {
             let removed =
                 BTreeSet::from_iter(get::missing_blobs(&mut velod, links.iter().map(|link| link.delta))?);

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use serde_json::json;
-use velo_api::{PurgeNode, PurgeReply, PurgeRequest, PurgeState, PurgeView};
+use velo_api::{PurgeNode, PurgeReply, PurgeRequest, PurgeState, PurgeView, routes};
 use velo_context::control::Control;
 use velo_context::exit::{self, Failure};
 use velo_context::node::Node;
@@ -42,11 +42,11 @@ impl Purge {
     pub fn run(self, node: &Node) -> anyhow::Result<()> {
         let control = node.control()?;
         let Some(what) = &self.what else {
-            let purges: Vec<PurgeView> = control.get_long("/v1/purges", &[])?;
+            let purges = control.send_long(routes::ListPurges::request())?;
             return node.output.result(&json!({ "ok": true, "purges": purges }), || format_list(&purges));
         };
         let post = |dry_run| {
-            control.post_long::<PurgeReply>("/v1/purges", &PurgeRequest { what: what.clone(), dry_run })
+            control.send_long(routes::StartPurge::request(&PurgeRequest { what: what.clone(), dry_run }))
         };
         if self.dry_run {
             let plan = post(true)?;
@@ -81,13 +81,14 @@ impl Purge {
     }
 
     fn wait_for_nodes(&self, node: &Node, control: &Control, purge: &mut PurgeView) -> anyhow::Result<()> {
-        let (started, path) = (Instant::now(), format!("/v1/purges/{}", purge.number.unwrap_or_default()));
+        let started = Instant::now();
+        let number = purge.number.unwrap_or_default();
         let mut noted = BTreeSet::new();
         while started.elapsed() < self.wait
             && purge.nodes.iter().any(|node| node.state == PurgeState::Pending)
         {
             std::thread::sleep(POLL_INTERVAL.max(started.elapsed() / 20));
-            *purge = control.get_long(&path, &[])?;
+            *purge = control.send_long(routes::GetPurge::request(number))?;
             for member in purge.nodes.iter().filter(|_| started.elapsed() > 8 * POLL_INTERVAL) {
                 if let Some(obstacle) =
                     member.obstacle.as_ref().filter(|obstacle| noted.insert((*obstacle).clone()))

@@ -6,10 +6,9 @@ use std::time::{Duration, Instant};
 use anyhow::Context as _;
 use serde_json::json;
 use velo_api::{
-    AccessTokenView, OriginPut, OriginPutReply, PeerState, PeerView, RefPut, RefView, ReplicationPut,
-    ReplicationView, Right, Scope, StatusView,
+    IdQuery, OriginPut, OriginPutReply, PeerState, RefPut, RefView, ReplicationPut, Right, Scope, routes,
 };
-use velo_context::control::{Control, encode_path};
+use velo_context::control::Control;
 use velo_context::exit::{self, Failure};
 use velo_context::interrupt::Interrupt;
 use velo_context::job::Limits;
@@ -85,7 +84,7 @@ impl Put {
             self.check_for_server(server)?;
         }
         if let (Some(copies), Some(control)) = (self.copies, &control) {
-            let mut members: Vec<PeerView> = control.get("/v1/peers", &[])?;
+            let mut members = control.send(routes::ListPeers::request())?;
             members.retain(|member| member.state != PeerState::Revoked);
             if members.len() < usize::from(copies) {
                 let members = output::count(members.len() as u64, "member");
@@ -95,7 +94,7 @@ impl Put {
             }
         }
         if let (true, Some(control)) = (self.origin, &control)
-            && !control.get::<StatusView>("/v1/status", &[])?.origin
+            && !control.send(routes::GetStatus::request())?.origin
         {
             return Err(Failure::usage(
                 "no origin is configured: set `origin.url` to s3://BUCKET/PREFIX or file:///… for this node",
@@ -154,21 +153,19 @@ impl Put {
             progress.phase("to origin");
             let put = OriginPut { id: summary.id.to_string() };
             let control = node.control()?;
-            origin = Some(
-                interrupt.wait_for::<OriginPutReply>(move || control.post_long("/v1/origin/put", &put))?,
-            );
+            origin =
+                Some(interrupt.wait_for::<OriginPutReply>(move || {
+                    control.send_long(routes::PutToOrigin::request(&put))
+                })?);
         }
         if let (Some(copies), Some(control)) = (self.copies, &control) {
             let (id, put) = (summary.id.to_string(), ReplicationPut { copies, ..ReplicationPut::default() });
             // A policy for more copies, or for zones, must not be weakened.
             let policies =
-                control.get::<Vec<ReplicationView>>("/v1/replication", &[("id", &id)]).unwrap_or_default();
+                control.send(routes::ListReplication::request(&IdQuery::only(&id))).unwrap_or_default();
             if policies.iter().all(|policy| policy.desired < copies) {
                 let zones = policies.into_iter().next().map(|policy| policy.zones).unwrap_or_default();
-                control.put::<ReplicationView>(
-                    &format!("/v1/replication/{id}"),
-                    &ReplicationPut { zones, ..put },
-                )?;
+                control.send(routes::SetReplication::request(&id, &ReplicationPut { zones, ..put }))?;
             }
             Wait { control, interrupt: &interrupt, progress: &mut progress, timeout: Wait::TIMEOUT }
                 .for_id(&id)
@@ -176,12 +173,13 @@ impl Put {
         }
         if let (Some(ref_name), Some(control)) = (&self.name, &control) {
             let put = RefPut { id: summary.id.to_string(), expect: None };
-            let (control, path) = (control.clone(), format!("/v1/refs/{}", encode_path(ref_name)));
+            let control = control.clone();
+            let ref_name = ref_name.clone();
             // A policy may delay this until other nodes have the content.
             progress.phase("naming");
             name = Some(
                 interrupt
-                    .wait_for::<RefView>(move || control.put_long(&path, &put))
+                    .wait_for::<RefView>(move || control.send_long(routes::SetRef::request(ref_name, &put)))
                     .with_context(|| format!("{} is stored on this node", summary.id))?,
             );
         }
@@ -272,7 +270,7 @@ impl Put {
                 "--in-place and --base need a node on this host. A server gets only the files that it lacks",
             ));
         }
-        let token: AccessTokenView = server.get("/v1/token", &[])?;
+        let Some(token) = server.send(routes::GetOwnToken::request())? else { return Ok(()) };
         let scopes =
             |right| token.grants.iter().filter(move |grant| grant.right >= right).map(|grant| &grant.on);
         let is_administrator = scopes(Right::Administer).any(Scope::is_all);
@@ -289,7 +287,7 @@ impl Put {
             // The server's refusal has the reason, and is in its audit log. No name has this version.
             Some(name) if !may_write(name) => {
                 let put = RefPut { id: format!("blob:{:064}", 0), expect: Some(u64::MAX) };
-                server.put::<RefView>(&format!("/v1/refs/{}", encode_path(name)), &put).map(drop)
+                server.send(routes::SetRef::request(name, &put)).map(drop)
             }
             _ => Ok(()),
         }

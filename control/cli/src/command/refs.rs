@@ -3,8 +3,11 @@
 mod versions;
 
 use serde_json::json;
-use velo_api::{HistoryView, NameConflicts, RefLoserView, RefPut, RefView, VoterView};
-use velo_context::control::{Control, encode_path};
+use velo_api::{
+    ConflictsQuery, ExpectQuery, HistoryQuery, HistoryView, NameConflicts, RefLoserView, RefPut, RefView,
+    RefsQuery, VoterView, routes,
+};
+use velo_context::control::Control;
 use velo_context::exit::{self, Failure};
 use velo_context::node::{Node, suggest_names};
 use velo_context::output;
@@ -71,25 +74,20 @@ pub enum Refs {
     },
 }
 
-/// The path of a name in the HTTP API.
-pub fn ref_path(name: &str) -> String {
-    format!("/v1/refs/{}", encode_path(name))
-}
-
 impl Refs {
     pub fn run(self, node: &Node) -> anyhow::Result<()> {
         let control = node.control()?;
         match self {
             Self::Ls { prefix } => {
                 let name_prefix = prefix.as_deref().unwrap_or_default();
-                let mut refs: Vec<RefView> = control.get("/v1/refs", &[("prefix", name_prefix)])?;
+                let mut refs = control.send(routes::ListRefs::request(&RefsQuery::prefix(name_prefix)))?;
                 // Internal names are listed only with an explicit prefix.
                 refs.retain(|view| prefix.is_some() || !is_internal(&view.name));
                 node.output.result(&json!({ "ok": true, "refs": refs }), || format_refs(&refs, name_prefix))
             }
             Self::Log { name } => {
-                let mut view: RefView = control
-                    .get(&ref_path(&name), &[])
+                let mut view = control
+                    .send(routes::GetRef::request(&name))
                     .map_err(|error| explain_absence(&control, &name, error))?;
                 if let Ok(history) = history_with_authors(&control, &name) {
                     view.history = history.versions;
@@ -99,7 +97,7 @@ impl Refs {
             }
             Self::Set { name, content, expect } => {
                 let id = node.resolve(&content)?.to_string();
-                let view: RefView = control.put_long(&ref_path(&name), &RefPut { id, expect })?;
+                let view = control.send_long(routes::SetRef::request(&name, &RefPut { id, expect }))?;
                 if versions::is_unavailable(&control, &view.id) {
                     node.output.warn(format!(
                         "no reachable node has all of {}: readers of {name} will wait or fail until one has",
@@ -111,9 +109,8 @@ impl Refs {
                 })
             }
             Self::Rm { name, expect } => {
-                let expect = expect.map_or_else(String::new, |version| format!("?expect={version}"));
-                let view: RefView = control
-                    .delete(&format!("{}{expect}", ref_path(&name)))
+                let view = control
+                    .send(routes::RemoveRef::request(&name, &ExpectQuery { expect }))
                     .map_err(|error| suggest_names(&control, &name, error))?;
                 node.output.result(&json!({ "ok": true, "removed": view }), || {
                     if view.id.is_empty() {
@@ -137,7 +134,7 @@ impl Refs {
                     names = list_conflicts(&control, "")?.into_iter().map(|view| view.name).collect();
                 }
                 for name in &names {
-                    control.delete::<NameConflicts>(&format!("/v1/conflicts/{}", encode_path(name)))?;
+                    control.send(routes::DismissConflicts::request(name))?;
                 }
                 node.output.result(&json!({ "ok": true, "resolved": names }), || match &names[..] {
                     [] => NO_CONFLICTS.to_owned(),
@@ -149,9 +146,9 @@ impl Refs {
             }
             Self::Voters { reset } => {
                 let voters: Vec<VoterView> = if reset {
-                    control.post("/v1/voters/reset", &json!({}))?
+                    control.send(routes::ResetVoters::request())?
                 } else {
-                    control.get("/v1/voters", &[])?
+                    control.send(routes::ListVoters::request())?
                 };
                 node.output.result(&json!({ "ok": true, "voters": voters }), || format_voters(&voters))
             }
@@ -160,11 +157,11 @@ impl Refs {
 }
 
 fn history_with_authors(control: &Control, name: &str) -> anyhow::Result<HistoryView> {
-    control.get(&format!("/v1/history/{}", encode_path(name)), &[("authors", "true")])
+    control.send(routes::GetHistory::request(name, &HistoryQuery { authors: true }))
 }
 
 fn list_conflicts(control: &Control, prefix: &str) -> anyhow::Result<Vec<NameConflicts>> {
-    control.get("/v1/conflicts", &[("prefix", prefix)])
+    control.send(routes::ListConflicts::request(&ConflictsQuery { prefix: prefix.to_owned() }))
 }
 
 /// Adds the last content and the losing changes to the error for a removed name.

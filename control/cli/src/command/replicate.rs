@@ -8,8 +8,10 @@ use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;
 
 use serde_json::json;
-use velo_api::{PeerState, PeerView, RefView, ReplicationPut, ReplicationView, RolloutTargets};
-use velo_context::control::{Control, encode_path};
+use velo_api::{
+    IdQuery, PeerState, PeerView, RefView, RefsQuery, ReplicationPut, ReplicationView, RolloutTargets, routes,
+};
+use velo_context::control::Control;
 use velo_context::exit::{self, Failure};
 use velo_context::interrupt::Interrupt;
 use velo_context::node::Node;
@@ -19,7 +21,6 @@ use velo_peers::refs::is_internal;
 use velo_peers::replication::rollout::Placement;
 
 pub(super) use self::wait::Wait;
-use super::refs;
 
 /// Keep a number of copies in the cluster, even when nodes fail
 ///
@@ -81,10 +82,6 @@ fn zone(text: &str) -> Result<(String, u16), String> {
     Ok((zone.to_owned(), copies))
 }
 
-fn policy_path(content: &str) -> String {
-    format!("/v1/replication/{}", encode_path(content))
-}
-
 impl Replicate {
     pub fn run(self, node: &Node) -> anyhow::Result<()> {
         let control = node.control()?;
@@ -108,8 +105,7 @@ impl Replicate {
                     .map(|content| image::resolve_replicated(node, &control, &content))
                     .transpose()?
                     .map(|id| id.to_string());
-                let query: Vec<(&str, &str)> = id.iter().map(|id| ("id", id.as_str())).collect();
-                let views: Vec<ReplicationView> = control.get("/v1/replication", &query)?;
+                let views = control.send(routes::ListReplication::request(&IdQuery { id }))?;
                 let names = if node.output.json { HashMap::new() } else { display_names(&control)? };
                 node.output.result(
                     &json!({ "ok": true, "policies": views, "followed": followed }),
@@ -124,7 +120,7 @@ impl Replicate {
             }
             (Some(Action::Rm { content }), _) => {
                 let (id, version) = resolve_policy_target(node, &control, &content)?;
-                let view: ReplicationView = control.delete(&policy_path(&id))?;
+                let view = control.send(routes::RemoveReplication::request(&id))?;
                 note_older_policies(node, &control, &content);
                 let result = json!({ "ok": true, "removed": view, "version": version });
                 node.output.result(&result, || {
@@ -176,8 +172,8 @@ impl Replicate {
                 }
                 let id = image::resolve_or_import(node, &content)?.to_string();
                 let put = ReplicationPut { copies: self.copies.unwrap_or_default(), zones };
-                let view: ReplicationView = control.put(&policy_path(&id), &put)?;
-                let peers: Vec<PeerView> = control.get("/v1/peers", &[])?;
+                let view = control.send(routes::SetReplication::request(&id, &put))?;
+                let peers = control.send(routes::ListPeers::request())?;
                 if let Some(reason) = too_few_members(&view, &peers) {
                     node.output.warn(reason);
                 }
@@ -185,7 +181,7 @@ impl Replicate {
                 wait(&|wait| wait.for_id(&id))?;
                 let view = match self.wait {
                     Some(_) => control
-                        .get::<Vec<ReplicationView>>("/v1/replication", &[("id", &id)])?
+                        .send(routes::ListReplication::request(&IdQuery::only(&id)))?
                         .pop()
                         .unwrap_or(view),
                     None => view,
@@ -236,12 +232,12 @@ fn resolve_policy_target(
     content: &str,
 ) -> anyhow::Result<(String, Option<u64>)> {
     let id = image::resolve_replicated(node, control, content)?.to_string();
-    let policies: Vec<ReplicationView> = control.get("/v1/replication", &[])?;
+    let policies = control.send(routes::ListReplication::request(&IdQuery::default()))?;
     let has_policy = |id: &str| policies.iter().any(|policy| policy.id == id);
     if has_policy(&id) {
         return Ok((id, None));
     }
-    let history = match control.get::<RefView>(&refs::ref_path(content), &[]) {
+    let history = match control.send(routes::GetRef::request(content)) {
         Ok(view) => view.history,
         // The argument is an id, which has no history.
         Err(error) if matches!(exit::status(&error), exit::NOT_FOUND | exit::USAGE) => Vec::new(),
@@ -258,8 +254,8 @@ fn resolve_policy_target(
 /// Reports earlier versions of a name that still have a policy, because their copies take space.
 fn note_older_policies(node: &Node, control: &Control, content: &str) {
     // Errors are ignored: the argument may be an id, and the command has already succeeded.
-    let Ok(name) = control.get::<RefView>(&refs::ref_path(content), &[]) else { return };
-    let Ok(policies) = control.get::<Vec<ReplicationView>>("/v1/replication", &[]) else { return };
+    let Ok(name) = control.send(routes::GetRef::request(content)) else { return };
+    let Ok(policies) = control.send(routes::ListReplication::request(&IdQuery::default())) else { return };
     for policy in policies.iter().filter(|policy| policy.id != name.id) {
         if let Some(past) = name.history.iter().find(|past| past.id == policy.id) {
             node.output.note(format!(
@@ -273,7 +269,7 @@ fn note_older_policies(node: &Node, control: &Control, content: &str) {
 
 /// Maps ids to display names: a current name, or else a former name with its version.
 fn display_names(control: &Control) -> anyhow::Result<HashMap<String, String>> {
-    let refs: Vec<RefView> = control.get("/v1/refs", &[("history", "true")])?;
+    let refs = control.send(routes::ListRefs::request(&RefsQuery::default().with_history()))?;
     let refs: Vec<RefView> = refs.into_iter().filter(|view| !is_internal(&view.name)).collect();
     let mut names = HashMap::new();
     for view in &refs {

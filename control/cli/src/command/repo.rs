@@ -11,8 +11,8 @@ use std::path::PathBuf;
 
 use anyhow::Context;
 use serde_json::json;
-use velo_api::{FollowView, RepositoryAction, RepositoryActionReply, RepositoryCopyView, RepositoryView};
-use velo_context::control::{Control, encode_path};
+use velo_api::{RepositoryAction, RepositoryCopyView, RepositoryView, routes};
+use velo_context::control::Control;
 use velo_context::exit::Failure;
 use velo_context::node::Node;
 use velo_context::output;
@@ -126,10 +126,6 @@ pub enum Repo {
     },
 }
 
-fn api_path(name: &RepositoryName) -> String {
-    format!("/v1/repositories/{}", encode_path(name.as_str()))
-}
-
 impl Repo {
     pub fn run(self, node: &Node) -> anyhow::Result<()> {
         match self {
@@ -148,21 +144,25 @@ impl Repo {
             Self::Add(add) => add.run(node),
             Self::LfsAgent => lfs_agent::run(&node.control()?),
             Self::Fetch { name } => {
-                let _: RepositoryActionReply =
-                    node.control()?.post_long(&api_path(&name), &RepositoryAction::Fetch { force: true })?;
+                node.control()?.send_long(routes::RunRepositoryAction::request(
+                    name.as_str(),
+                    &RepositoryAction::Fetch { force: true },
+                ))?;
                 node.output
                     .result(&json!({ "ok": true }), || format!("`{name}` is up to date with its forge."))
             }
             Self::Ack { name, level } => {
-                let _: RepositoryActionReply =
-                    node.control()?.post_long(&api_path(&name), &RepositoryAction::Acknowledge { level })?;
+                node.control()?.send_long(routes::RunRepositoryAction::request(
+                    name.as_str(),
+                    &RepositoryAction::Acknowledge { level },
+                ))?;
                 node.output.result(&json!({ "ok": true }), || {
                     format!("A push to `{name}` succeeds when {} it.", ack_phrase(level))
                 })
             }
             Self::Ls => {
-                let views: Vec<RepositoryView> = node.control()?.get("/v1/repositories", &[])?;
-                let followed: Vec<FollowView> = node.control()?.get("/v1/forges", &[]).unwrap_or_default();
+                let views = node.control()?.send(routes::ListRepositories::request())?;
+                let followed = node.control()?.send(routes::ListForges::request()).unwrap_or_default();
                 node.output.result(
                     &json!({ "ok": true, "repositories": views, "followed": followed }),
                     || {
@@ -175,18 +175,18 @@ impl Repo {
                 )
             }
             Self::Status { name } => {
-                let view: RepositoryView = node.control()?.get(&api_path(&name), &[])?;
+                let view = node.control()?.send(routes::GetRepository::request(name.as_str()))?;
                 node.output.result(&json!({ "ok": true, "repository": view }), || format_status(&view))
             }
             Self::Remove { name } => {
-                if let Ok(view) = node.control()?.delete::<FollowView>(&format!("/v1/forges/{name}")) {
+                if let Ok(view) = node.control()?.send(routes::UnfollowForge::request(&name)) {
                     return node.output.result(&json!({ "ok": true, "removed": view }), || {
                         format!("Velo no longer follows {}, and deletes its copies.", view.settings.url)
                     });
                 }
                 let link = repository(node, &name);
                 let link_target = fs::canonicalize(&link).ok().filter(|_| link.is_symlink());
-                let view: RepositoryView = node.control()?.delete(&api_path(&name))?;
+                let view = node.control()?.send(routes::RemoveRepository::request(name.as_str()))?;
                 if let Some(path) = &link_target {
                     // The user may have write access to the repository that the daemon lacks.
                     let _ = remove_hook(&Git::new(path), node.data_dir(), &name);
@@ -201,8 +201,10 @@ impl Repo {
                 })
             }
             Self::Verify { name } => {
-                let reply: RepositoryActionReply =
-                    node.control()?.post_long(&api_path(&name), &RepositoryAction::Verify {})?;
+                let reply = node.control()?.send_long(routes::RunRepositoryAction::request(
+                    name.as_str(),
+                    &RepositoryAction::Verify {},
+                ))?;
                 // The user may have write access to the repository that the daemon lacks.
                 let _ = install_hook(&Git::new(repository(node, &name)), &hook_node(node)?, &name);
                 reply.warnings.iter().for_each(|warning| node.output.warn(warning));
@@ -217,8 +219,10 @@ impl Repo {
                 })
             }
             Self::Index { name } => {
-                let reply: RepositoryActionReply =
-                    node.control()?.post_long(&api_path(&name), &RepositoryAction::Index {})?;
+                let reply = node.control()?.send_long(routes::RunRepositoryAction::request(
+                    name.as_str(),
+                    &RepositoryAction::Index {},
+                ))?;
                 node.output.result(&json!({ "ok": true, "objects": reply.objects }), || {
                     format!(
                         "Indexed {} of `{name}`. New ones will be indexed, too.",
@@ -228,8 +232,10 @@ impl Repo {
             }
             Self::Cat { oid, repo, stat } => cat(node, &node.control()?, &oid, repo.as_ref(), stat),
             Self::Promote { name, force } => {
-                let _: RepositoryActionReply =
-                    node.control()?.post_long(&api_path(&name), &RepositoryAction::Promote { force })?;
+                node.control()?.send_long(routes::RunRepositoryAction::request(
+                    name.as_str(),
+                    &RepositoryAction::Promote { force },
+                ))?;
                 node.output
                     .result(&json!({ "ok": true }), || format!("This node is now the primary of `{name}`."))
             }
@@ -267,7 +273,7 @@ fn cat(
     name_filter: Option<&RepositoryName>,
     stat: bool,
 ) -> anyhow::Result<()> {
-    let views: Vec<RepositoryView> = control.get("/v1/repositories", &[])?;
+    let views = control.send(routes::ListRepositories::request())?;
     let is_selected = |view: &&RepositoryView| name_filter.is_none_or(|name| name.as_str() == view.name);
     for view in views.iter().filter(is_selected) {
         let Some(path) = &view.path else { continue };

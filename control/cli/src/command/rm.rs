@@ -2,7 +2,7 @@
 
 use serde::Serialize;
 use serde_json::json;
-use velo_api::{Holders, RefView, Removal, StoredItem};
+use velo_api::{HoldersQuery, IdQuery, RefView, RefsQuery, Removal, routes};
 use velo_context::control::Control;
 use velo_context::exit::{self, Failure};
 use velo_context::node::Node;
@@ -74,9 +74,10 @@ impl Rm {
             let id = node.resolve(content)?;
             let text = id.to_string();
             // These queries are informational, so their failure does not prevent the removal.
-            let request = |path, query| control.as_ref().and_then(|control| control.get(path, query).ok());
-            let locations: Option<Vec<Holders>> = request("/v1/where", &[("id", text.as_str())]);
-            let refs: Option<Vec<RefView>> = control.as_ref().and_then(|c| c.get("/v1/refs", &[]).ok());
+            let request = routes::FindHolders::request(&HoldersQuery::new([&text]));
+            let locations = control.as_ref().and_then(|control| control.send(request).ok());
+            let refs: Option<Vec<RefView>> =
+                control.as_ref().and_then(|c| c.send(routes::ListRefs::request(&RefsQuery::default())).ok());
             let holders = locations.iter().flatten().flat_map(|lookup| &lookup.holders);
             let others: Vec<String> = holders
                 .filter(|holder| holder.node != local_node && holder.complete)
@@ -153,7 +154,7 @@ impl Rm {
 /// Removes content. Without the collector of velo-control, only the files of pinned content are spared.
 fn remove(velod: &mut Client, collector: Option<&Control>, id: ObjectId) -> anyhow::Result<Removal> {
     if let Some(control) = collector {
-        match control.post_long(&format!("/v1/remove/{id}"), &json!({})) {
+        match control.send_long(routes::RemoveContent::request(id)) {
             // velo-control may be down, or of an earlier release.
             Err(error) if matches!(exit::status(&error), exit::NOT_FOUND | exit::UNREACHABLE) => {}
             result => return result,
@@ -165,7 +166,7 @@ fn remove(velod: &mut Client, collector: Option<&Control>, id: ObjectId) -> anyh
 
 /// Asks a user at a terminal before the last copy of a name is removed.
 fn confirm_last_copy(control: &Control, id: &str) -> anyhow::Result<()> {
-    let last: Vec<StoredItem> = control.get_long("/v1/copies", &[("id", id)]).unwrap_or_default();
+    let last = control.send_long(routes::ListLastCopies::request(&IdQuery::only(id))).unwrap_or_default();
     let Some(name) = last.first().and_then(|item| item.name.as_ref()) else { return Ok(()) };
     if !prompt::confirm(&format!("No other reachable node has {name}. Remove its last copy?"))? {
         anyhow::bail!("{name} was not removed: `velo replicate {name} --copies 2` makes another copy");

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use serde_json::json;
-use velo_api::{Holder, Holders};
+use velo_api::{Holder, Holders, HoldersQuery, routes};
 use velo_context::control::Control;
 use velo_context::exit::Failure;
 use velo_context::interrupt::Interrupt;
@@ -110,7 +110,7 @@ impl ObjectInfo {
             tree = Some(table);
         }
         // The local state is available without velo-control.
-        let lookup = |control: Control| control.get("/v1/where", &[("id", &id.to_string())]);
+        let lookup = |control: Control| control.send(routes::FindHolders::request(&HoldersQuery::new([id])));
         let remote = node.control().and_then(lookup);
         if let Err(error) = &remote {
             node.output.warn(format!("{error:#}; showing only this node"));
@@ -123,7 +123,7 @@ impl ObjectInfo {
 
     /// Asks a node on another host. A token that only observes gets no table.
     fn load_from(server: &Control, id: ObjectId) -> anyhow::Result<Self> {
-        let remote: Vec<Holders> = server.get("/v1/where", &[("id", &id.to_string())])?;
+        let remote = server.send(routes::FindHolders::request(&HoldersQuery::new([id])))?;
         let has_table =
             id.kind == ObjectKind::Tree && remote.iter().any(|response| !response.holders.is_empty());
         let limits = Limits {

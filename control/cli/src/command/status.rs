@@ -3,7 +3,7 @@
 use std::collections::{HashMap, HashSet};
 
 use serde_json::json;
-use velo_api::{JobPhase, JobView, PeerView, RefView, SessionView, Severity, StatusView};
+use velo_api::{JobPhase, JobView, RefsQuery, SessionView, Severity, StatusView, routes};
 use velo_context::control::Control;
 use velo_context::node::Node;
 use velo_context::output;
@@ -31,8 +31,8 @@ struct Names {
 impl Names {
     /// Requests the names from velo-control. If that fails, ids are displayed instead.
     fn load(control: &Control) -> Self {
-        let peers: Vec<PeerView> = control.get("/v1/peers", &[]).unwrap_or_default();
-        let mut refs: Option<Vec<RefView>> = control.get("/v1/refs", &[]).ok();
+        let peers = control.send(routes::ListPeers::request()).unwrap_or_default();
+        let mut refs = control.send(routes::ListRefs::request(&RefsQuery::default())).ok();
         if let Some(refs) = &mut refs {
             refs.retain(|view| !is_internal(&view.name));
         }
@@ -54,7 +54,8 @@ impl Names {
 
 impl Status {
     pub fn run(self, node: &Node) -> anyhow::Result<()> {
-        let response = node.control().and_then(|control| Ok((control.get("/v1/status", &[])?, control)));
+        let response =
+            node.control().and_then(|control| Ok((control.send(routes::GetStatus::request())?, control)));
         let (status, control): (StatusView, _) = response.map_err(|error| {
             if node.remote.is_some() {
                 return error;
@@ -73,7 +74,7 @@ impl Status {
             }
         })?;
         let jobs: Vec<JobView> =
-            if status.velod_connected { control.get("/v1/jobs", &[])? } else { Vec::new() };
+            if status.velod_connected { control.send(routes::ListJobs::request())? } else { Vec::new() };
         let mut result = json!({ "ok": status.velod_connected, "status": status, "jobs": jobs });
         if !status.velod_connected {
             result["error"] = json!("velod does not answer");

@@ -4,10 +4,8 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use serde_json::json;
-use velo_api::{
-    AccessTokenRequest, AccessTokenView, CreatedToken, Grant, RevokedToken, Right, Scope, Validity,
-};
-use velo_context::control::{Control, encode_path};
+use velo_api::{AccessTokenRequest, AccessTokenView, CreatedToken, Grant, Right, Scope, Validity, routes};
+use velo_context::control::Control;
 use velo_context::node::Node;
 use velo_context::output;
 use velo_peers::access::Secret;
@@ -74,11 +72,15 @@ pub fn create(
     grants: Vec<Grant>,
     lifetime: Duration,
 ) -> anyhow::Result<CreatedToken> {
-    control.post("/v1/tokens", &AccessTokenRequest { label, grants, expires_s: lifetime.as_secs() })
+    control.send(routes::CreateToken::request(&AccessTokenRequest {
+        label,
+        grants,
+        expires_s: lifetime.as_secs(),
+    }))
 }
 
 fn valid_tokens(control: &Control) -> anyhow::Result<Vec<AccessTokenView>> {
-    let tokens: Vec<AccessTokenView> = control.get("/v1/tokens", &[])?;
+    let tokens = control.send(routes::ListTokens::request())?;
     Ok(tokens.into_iter().filter(|token| token.state == Validity::Valid).collect())
 }
 
@@ -129,15 +131,15 @@ impl Token {
                 })
             }
             Self::Ls { all } => {
-                let mut tokens: Vec<AccessTokenView> = control()?.get("/v1/tokens", &[])?;
+                let mut tokens = control()?.send(routes::ListTokens::request())?;
                 tokens.retain(|token| all || token.state == Validity::Valid);
                 node.output.result(&json!({ "ok": true, "tokens": tokens }), || format_tokens(&tokens))
             }
             Self::Revoke { token } => {
                 let token = Secret::find(&token).map_or(token, |secret| secret.id().to_string());
-                let (control, route) = (control()?, format!("/v1/tokens/{}", encode_path(&token)));
-                let (mut ended, revoked): (_, RevokedToken) =
-                    (valid_tokens(&control)?, control.delete(&route)?);
+                let control = control()?;
+                let mut ended = valid_tokens(&control)?;
+                let revoked = control.send(routes::RevokeToken::request(&token))?;
                 // The caller's own token may be among them.
                 let remaining = valid_tokens(&control).unwrap_or_else(|_| ended.clone());
                 ended.retain(|token| {

@@ -3,7 +3,7 @@
 
 use anyhow::bail;
 use serde_json::json;
-use velo_api::{TokenReply, TokenRequest};
+use velo_api::{TokenRequest, routes};
 use velo_context::interrupt::Interrupt;
 use velo_context::node::Node;
 use velo_socket::Client;
@@ -146,7 +146,7 @@ fn announce(node: &Node, ready: &Ready, print_join_command: bool, options: &str)
 
 /// Creates a join token. Returns an address of this node and the token.
 fn create_join_token(node: &Node) -> anyhow::Result<(String, String)> {
-    let reply: TokenReply = node.control()?.post("/v1/cluster/token", &INITIAL_TOKEN)?;
+    let reply = node.control()?.send(routes::CreateJoinToken::request(&INITIAL_TOKEN))?;
     let address = reply.addresses.into_iter().next().unwrap_or_else(|| "HOST:PORT".to_owned());
     Ok((address, reply.token))
 }

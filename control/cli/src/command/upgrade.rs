@@ -1,9 +1,9 @@
 //! `velo upgrade --check`: finds obstacles before a node is upgraded.
 
 use velo_api::{
-    JobPhase, JobView, PeerState, PeerView, ReplicationView, RepositoryView, Severity, StatusView,
+    IdQuery, JobPhase, PeerState, PeerView, ReplicationView, RepositoryView, Severity, StatusView, routes,
 };
-use velo_context::control::{Control, encode_path};
+use velo_context::control::Control;
 use velo_context::exit::Failure;
 use velo_context::node::Node;
 use velo_context::output;
@@ -50,7 +50,7 @@ impl Upgrade {
                 ),
             },
         ];
-        match node.control().and_then(|control| Ok((control.get("/v1/status", &[])?, control))) {
+        match node.control().and_then(|control| Ok((control.send(routes::GetStatus::request())?, control))) {
             Ok((status, control)) => findings.extend(check_running_node(&control, &status)?),
             Err(error) => findings.push(Finding::new(
                 Verdict::Warning,
@@ -80,22 +80,22 @@ fn check_running_node(control: &Control, status: &StatusView) -> anyhow::Result<
             "back it up with `velo cluster export FILE`, and upgrade this node first",
         ));
     }
-    let members = check_member_releases(Release::current(), &control.get::<Vec<PeerView>>("/v1/peers", &[])?);
+    let members = check_member_releases(Release::current(), &control.send(routes::ListPeers::request())?);
     if members.is_empty() {
         findings.push(Finding::good("members", "their releases are compatible with this one"));
     }
     findings.extend(
         members.into_iter().map(|(verdict, message, fix)| Finding::new(verdict, "members", message, fix)),
     );
-    findings.push(check_replication(&control.get::<Vec<ReplicationView>>("/v1/replication", &[])?));
+    findings.push(check_replication(&control.send(routes::ListReplication::request(&IdQuery::default()))?));
     let mut repositories = Vec::new();
-    for view in control.get::<Vec<RepositoryView>>("/v1/repositories", &[])? {
+    for view in control.send(routes::ListRepositories::request())? {
         if view.primary == status.node {
-            repositories.push(control.get(&format!("/v1/repositories/{}", encode_path(&view.name)), &[])?);
+            repositories.push(control.send(routes::GetRepository::request(&view.name))?);
         }
     }
     findings.extend(check_repositories(&repositories));
-    let jobs: Vec<JobView> = control.get("/v1/jobs", &[])?;
+    let jobs = control.send(routes::ListJobs::request())?;
     findings.push(match jobs.iter().filter(|job| job.state == JobPhase::Running).count() {
         0 => Finding::good("transfers", "no transfer to this node is running"),
         count => Finding::new(

@@ -4,8 +4,8 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use serde_json::json;
-use velo_api::{RefPut, RefView};
-use velo_context::control::{Control, encode_path};
+use velo_api::{RefPut, RefView, routes};
+use velo_context::control::Control;
 use velo_context::exit::{self, Failure};
 use velo_context::interrupt::Interrupt;
 use velo_context::job::{self, Limits};
@@ -304,5 +304,5 @@ fn prepare_naming(node: &Node, name: Option<&str>) -> anyhow::Result<Option<Cont
 fn set_ref(control: Option<Control>, name: Option<&str>, id: &str) -> anyhow::Result<Option<RefView>> {
     let (Some(control), Some(name)) = (control, name) else { return Ok(None) };
     let put = RefPut { id: id.to_owned(), expect: None };
-    control.put_long(&format!("/v1/refs/{}", encode_path(name)), &put).map(Some)
+    control.send_long(routes::SetRef::request(name, &put)).map(Some)
 }

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use indicatif::{MultiProgress, ProgressBar, ProgressDrawTarget, ProgressStyle};
 use serde::Serialize;
-use velo_api::{JobPhase, WarmNode, WarmRequest, WarmView};
+use velo_api::{JobPhase, WarmNode, WarmRequest, WarmView, routes};
 use velo_context::control::Control;
 use velo_context::exit::{DONE, FAILED, Failure, status};
 use velo_context::interrupt::Interrupt;
@@ -75,8 +75,7 @@ impl Warm {
         request: &WarmRequest,
         interrupt: &Interrupt,
     ) -> anyhow::Result<WarmView> {
-        let mut view: WarmView = control.post("/v1/warm", request)?;
-        let path = format!("/v1/warm/{}", view.warm);
+        let mut view = control.send(routes::StartWarm::request(request))?;
         if !view.down.is_empty() {
             node.output.warn(format_args!("skipped nodes that are down: {}", view.down.join(", ")));
         }
@@ -84,11 +83,11 @@ impl Warm {
         while view.nodes.iter().any(|node| node.state == JobPhase::Running) {
             bars.show(&view.nodes);
             if interrupt.is_set() {
-                let _ = control.delete::<WarmView>(&path);
+                let _ = control.send(routes::StopWarm::request(view.warm));
                 return Err(Failure::interrupted());
             }
             std::thread::sleep(POLL_INTERVAL);
-            view = control.get(&path, &[])?;
+            view = control.send(routes::GetWarm::request(view.warm))?;
         }
         bars.show(&view.nodes);
         Ok(view)

@@ -1,6 +1,6 @@
 //! `velo where`: looks up an id in each tier.
 
-use velo_api::{TierState, TierView, TiersView};
+use velo_api::{ReferenceQuery, TierState, TierView, routes};
 use velo_context::exit::NOT_FOUND;
 use velo_context::node::Node;
 use velo_context::output;
@@ -17,7 +17,7 @@ pub struct Where {
 
 impl Where {
     pub fn run(self, node: &Node) -> anyhow::Result<()> {
-        let lookup: TiersView = node.control()?.get("/v1/tiers", &[("what", &self.content)])?;
+        let lookup = node.control()?.send(routes::GetTiers::request(&ReferenceQuery::new(&self.content)))?;
         let is_available =
             lookup.tiers.iter().any(|tier| [TierState::Has, TierState::Part].contains(&tier.state));
         let failed =

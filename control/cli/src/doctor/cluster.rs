@@ -4,7 +4,10 @@ use std::collections::HashSet;
 use std::net::{SocketAddr, TcpStream};
 use std::time::Duration;
 
-use velo_api::{ClocksView, PeerState, PeerView, Severity, StatusView, TierState, TierView, TiersView};
+use velo_api::{
+    ClocksView, PeerState, PeerView, ReferenceQuery, Severity, StatusView, TierState, TierView, TiersView,
+    routes,
+};
 use velo_context::node::Node;
 use velo_context::output;
 use velo_object::{BlobId, ObjectId, ObjectKind};
@@ -18,7 +21,10 @@ const MAX_SKEW_MS: u64 = 5_000;
 
 pub(super) fn check(node: &Node) -> Vec<Finding> {
     let mut findings = Vec::new();
-    let status: StatusView = match node.control().and_then(|control| control.get("/v1/status", &[])) {
+    let status: StatusView = match node
+        .control()
+        .and_then(|control| control.send(routes::GetStatus::request()))
+    {
         Ok(status) => status,
         Err(error) => {
             let remedy =
@@ -58,7 +64,7 @@ pub(super) fn check(node: &Node) -> Vec<Finding> {
     ));
     findings.extend(check_calibration(node));
     findings.extend(check_cache_and_origin(node));
-    let peers = node.control().and_then(|control| control.get("/v1/peers", &[]));
+    let peers = node.control().and_then(|control| control.send(routes::ListPeers::request()));
     let peers: Vec<PeerView> = peers.unwrap_or_default();
     let others: Vec<&PeerView> = peers
         .iter()
@@ -73,7 +79,8 @@ pub(super) fn check(node: &Node) -> Vec<Finding> {
         findings.push(Finding::good("members", "this node is the only one"));
         return findings;
     }
-    let clocks: Option<ClocksView> = node.control().and_then(|control| control.get("/v1/clocks", &[])).ok();
+    let clocks: Option<ClocksView> =
+        node.control().and_then(|control| control.send(routes::GetClocks::request())).ok();
     let responders = clocks.iter().flat_map(|view| &view.clocks).map(|clock| clock.node.as_str());
     findings.push(check_reachability(&others, &responders.collect()));
     findings.extend(super::network::check(node));
@@ -95,7 +102,9 @@ fn check_calibration(node: &Node) -> Option<Finding> {
 /// Probes the cache and the origin by looking up an id that they do not have.
 fn check_cache_and_origin(node: &Node) -> Vec<Finding> {
     let probe_id = ObjectId { kind: ObjectKind::Blob, blob: BlobId::of(b"velo doctor") }.to_string();
-    let tiers = node.control().and_then(|control| control.get("/v1/tiers", &[("what", probe_id.as_str())]));
+    let tiers = node
+        .control()
+        .and_then(|control| control.send(routes::GetTiers::request(&ReferenceQuery::new(probe_id.as_str()))));
     let Ok(TiersView { tiers, .. }) = tiers else { return Vec::new() };
     let finding = |subject: &str, tier: &TierView, key: &str, remedy: &str| match tier.state {
         TierState::None => None,

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use velo_api::{NetworkPathView, NetworkView};
+use velo_api::{NetworkPathView, NetworkView, routes};
 use velo_context::node::Node;
 use velo_context::output;
 
@@ -12,7 +12,7 @@ use super::{Finding, Verdict};
 const ETHERNET_MTU: u16 = 1_500;
 
 pub(super) fn check(node: &Node) -> Vec<Finding> {
-    let paths = match node.control().and_then(|control| control.get("/v1/network", &[])) {
+    let paths = match node.control().and_then(|control| control.send(routes::TestNetwork::request())) {
         Ok(NetworkView { paths }) => paths,
         Err(error) => {
             return vec![Finding::new(

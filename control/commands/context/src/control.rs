@@ -1,19 +1,16 @@
 //! Adapts the API [`Client`] to commands: `anyhow` errors, and the timeouts of slow operations.
 
-use std::ops::Range;
 use std::time::Duration;
 
-use serde::Serialize;
 use serde::de::DeserializeOwned;
 use velo_api::Server;
 use velo_api::client::Client;
+use velo_api::routes::{Events, Json, Request, Route};
 use velo_config::Paths;
-
-pub use velo_api::client::encode_path;
 
 use crate::exit::Failure;
 
-/// Timeout of the `_long` requests, such as an upload to the origin. It only guards against a hung server.
+/// Timeout of slow operations, such as an upload to the origin. It only guards against a hung server.
 const LONG_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
 
 /// The velo-control of a node. See [`Client`] for the methods.
@@ -46,58 +43,29 @@ impl Control {
         self.0.is_hub(url)
     }
 
-    /// Sends a GET request.
-    pub fn get<T: DeserializeOwned>(&self, path: &str, query: &[(&str, &str)]) -> anyhow::Result<T> {
-        Ok(self.0.get(path, query)?)
+    /// Sends a request.
+    pub fn send<T: DeserializeOwned>(
+        &self,
+        request: Request<impl Route<Response = Json<T>>>,
+    ) -> anyhow::Result<T> {
+        Ok(self.0.send(request)?)
     }
 
-    /// Sends a GET request for a slow operation.
-    pub fn get_long<T: DeserializeOwned>(&self, path: &str, query: &[(&str, &str)]) -> anyhow::Result<T> {
-        Ok(self.0.with_timeout(Some(LONG_TIMEOUT)).get(path, query)?)
-    }
-
-    /// Sends a GET request, and returns the raw body.
-    pub fn get_bytes(&self, path: &str) -> anyhow::Result<Vec<u8>> {
-        Ok(self.0.bytes(path)?)
-    }
-
-    /// Sends a GET request for a range of the body.
-    pub fn get_range(&self, path: &str, range: Range<u64>, timeout: Duration) -> anyhow::Result<Vec<u8>> {
-        Ok(self.0.with_timeout(Some(timeout)).range(path, range)?)
-    }
-
-    /// Sends a DELETE request.
-    pub fn delete<T: DeserializeOwned>(&self, path: &str) -> anyhow::Result<T> {
-        Ok(self.0.delete(path)?)
-    }
-
-    /// Sends a PUT request.
-    pub fn put<T: DeserializeOwned>(&self, path: &str, body: &impl Serialize) -> anyhow::Result<T> {
-        Ok(self.0.put(path, body)?)
-    }
-
-    /// Sends a PUT request for a slow operation.
-    pub fn put_long<T: DeserializeOwned>(&self, path: &str, body: &impl Serialize) -> anyhow::Result<T> {
-        Ok(self.0.with_timeout(Some(LONG_TIMEOUT)).put(path, body)?)
-    }
-
-    /// Sends a POST request.
-    pub fn post<T: DeserializeOwned>(&self, path: &str, body: &impl Serialize) -> anyhow::Result<T> {
-        Ok(self.0.post(path, body)?)
-    }
-
-    /// Sends a POST request for a slow operation.
-    pub fn post_long<T: DeserializeOwned>(&self, path: &str, body: &impl Serialize) -> anyhow::Result<T> {
-        Ok(self.0.with_timeout(Some(LONG_TIMEOUT)).post(path, body)?)
+    /// Sends the request for a slow operation.
+    pub fn send_long<T: DeserializeOwned>(
+        &self,
+        request: Request<impl Route<Response = Json<T>>>,
+    ) -> anyhow::Result<T> {
+        Ok(self.0.with_timeout(Some(LONG_TIMEOUT)).send(request)?)
     }
 
     /// Reads a streamed response.
     pub fn follow(
         &self,
-        path: &str,
+        request: Request<impl Route<Response: Events>>,
         timeout: Option<Duration>,
         on_event: impl FnMut(&str, &str) -> anyhow::Result<bool>,
     ) -> anyhow::Result<()> {
-        self.0.with_timeout(timeout).follow(path, on_event)
+        self.0.with_timeout(timeout).follow(request, on_event)
     }
 }

@@ -4,7 +4,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::bail;
-use velo_api::{PeerState, PeerView};
+use velo_api::{PeerState, PeerView, routes};
 use velo_object::BlobId;
 use velo_socket::{Client, Error, JobId, JobState, JobStatus, Priority, Response, SourceOutcome};
 
@@ -75,7 +75,7 @@ pub fn follow(
 /// Formats one line for each tried source, or else names the members that could not be asked.
 fn format_outcomes(node: &Node, tried: &[SourceOutcome]) -> String {
     let peers: Vec<PeerView> =
-        node.control().and_then(|control| control.get("/v1/peers", &[])).unwrap_or_default();
+        node.control().and_then(|control| control.send(routes::ListPeers::request())).unwrap_or_default();
     let is_stopped =
         |peer: &&PeerView| [PeerState::Down, PeerState::Left].contains(&peer.state) && !peer.ephemeral;
     let stopped: Vec<&str> = peers.iter().filter(is_stopped).map(|peer| peer.name.as_str()).collect();

@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use anyhow::Context;
-use velo_api::{RefView, Resolved};
+use velo_api::{ReferenceQuery, RefsQuery, routes};
 use velo_config::{Config, Paths};
 use velo_object::ObjectId;
 use velo_socket::Client;
@@ -98,8 +98,8 @@ impl Node {
             return Ok(id);
         }
         let control = self.control()?;
-        let resolved: Resolved = control
-            .get("/v1/resolve", &[("what", content)])
+        let resolved = control
+            .send(routes::Resolve::request(&ReferenceQuery::new(content)))
             .map_err(|error| suggest_names(&control, content, error))?;
         resolved.id.parse().with_context(|| {
             format!("velo-control returned the invalid id `{}` for `{content}`", resolved.id)
@@ -118,7 +118,12 @@ pub fn suggest_names(control: &Control, content: &str, error: anyhow::Error) -> 
         return error;
     }
     let name = content.split_once('@').map_or(content, |(name, _)| name);
-    let similar: Vec<RefView> = control.get("/v1/refs", &[("similar", name)]).unwrap_or_default();
+    let similar = control
+        .send(routes::ListRefs::request(&RefsQuery {
+            similar: Some(name.to_owned()),
+            ..RefsQuery::default()
+        }))
+        .unwrap_or_default();
     if similar.iter().any(|view| view.name == name) {
         return error;
     }
@@ -140,6 +145,6 @@ pub fn suggest_names(control: &Control, content: &str, error: anyhow::Error) -> 
 fn split_at_name<'a>(control: &Control, text: &'a str) -> Option<(&'a str, &'a str)> {
     let mut splits = text.rmatch_indices('/').map(|(at, _)| (&text[..at], &text[at + 1..]));
     splits.find(|(name, path)| {
-        !path.is_empty() && control.get::<Resolved>("/v1/resolve", &[("what", *name)]).is_ok()
+        !path.is_empty() && control.send(routes::Resolve::request(&ReferenceQuery::new(*name))).is_ok()
     })
 }

@@ -5,7 +5,7 @@ use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
 use anyhow::ensure;
-use velo_api::{PeerState, PeerView, RevokeReply, RevokeRequest, TokenReply, TokenRequest};
+use velo_api::{PeerState, RevokeRequest, TokenRequest, routes};
 use velo_context::interrupt::Interrupt;
 use velo_context::node::Node;
 
@@ -83,7 +83,7 @@ impl Authority {
                     expires_s: interval.as_secs().saturating_mul(TOKEN_INTERVALS),
                     uses: u32::MAX,
                 };
-                let reply: TokenReply = node.control()?.post("/v1/cluster/token", &request)?;
+                let reply = node.control()?.send(routes::CreateJoinToken::request(&request))?;
                 current.insert((reply.token, Instant::now()))
             }
         };
@@ -99,7 +99,7 @@ impl Authority {
 /// Revokes absent members that have the name of a host whose label names another, live node.
 fn revoke_replaced(node: &Node, api: &Api) -> anyhow::Result<()> {
     let control = node.control()?;
-    let peers: Vec<PeerView> = control.get("/v1/peers", &[])?;
+    let peers = control.send(routes::ListPeers::request())?;
     let alive: HashMap<&str, &str> = peers
         .iter()
         .filter(|peer| peer.state == PeerState::Alive)
@@ -112,7 +112,7 @@ fn revoke_replaced(node: &Node, api: &Api) -> anyhow::Result<()> {
             && api.has_host_with(IDENTITY_LABEL, identity_label(new))?
             && !api.has_host_with(IDENTITY_LABEL, identity_label(&old.node))?
         {
-            control.post::<RevokeReply>("/v1/cluster/revoke", &RevokeRequest { node: old.node.clone() })?;
+            control.send(routes::RevokeNode::request(&RevokeRequest { node: old.node.clone() }))?;
             tracing::info!(host = old.name, "revoked the earlier identity of a host");
         }
     }

@@ -1,10 +1,11 @@
 //! Access tokens.
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 pub use velo_peers::access::{Grant, Right, Scope, Validity};
 
 /// Request of `POST /v1/tokens`.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct AccessTokenRequest {
     /// The name in listings and in the audit log.
@@ -16,7 +17,7 @@ pub struct AccessTokenRequest {
 }
 
 /// An access token without its secrets.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct AccessTokenView {
     /// Its id.
     pub id: String,
@@ -35,7 +36,7 @@ pub struct AccessTokenView {
 }
 
 /// Response of `POST /v1/tokens`. No later response has these secrets.
-#[derive(Clone, Serialize, Deserialize)]
+#[derive(Clone, Serialize, Deserialize, JsonSchema)]
 pub struct CreatedToken {
     /// The description.
     #[serde(flatten)]
@@ -49,7 +50,7 @@ pub struct CreatedToken {
 }
 
 /// Response of `DELETE /v1/tokens/ID`.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct RevokedToken {
     /// The description.
     #[serde(flatten)]
@@ -59,7 +60,7 @@ pub struct RevokedToken {
 }
 
 /// An entry of `GET /v1/routes`.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct RouteView {
     /// The method.
     pub method: String,

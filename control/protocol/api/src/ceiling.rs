@@ -5,6 +5,7 @@
 
 use std::collections::BTreeMap;
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use velo_socket::Status;
 
@@ -23,7 +24,7 @@ const SATURATED: f64 = 0.7;
 const STARVED: f64 = 0.25;
 
 /// Response of `GET /v1/usage/{node}`.
-#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
 pub struct Usage {
     /// Processor and lock times since the start of velod, and its number of cores.
     pub metrics: BTreeMap<String, u64>,

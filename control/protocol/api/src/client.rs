@@ -6,15 +6,13 @@ use std::ops::Range;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
-use serde::Serialize;
 use serde::de::DeserializeOwned;
-use ureq::http::{Response, StatusCode, Uri};
-use ureq::typestate::WithBody;
+use ureq::http::{Method, Response, StatusCode, Uri};
 use ureq::{Agent, Body, RequestBuilder, SendBody};
 use velo_config::Paths;
 
 use crate::error::{ErrorBody, ErrorView};
+use crate::routes::{ByteStream, Events, Json, Raw, Request, Route};
 use crate::server::{Server, ServerError, remedy};
 use crate::status::ControlJson;
 
@@ -157,19 +155,33 @@ impl Client {
         self.hub.is_some_and(|hub| points_to(url, hub))
     }
 
-    /// Sends a `GET` request and decodes the JSON response.
-    pub fn get<T: DeserializeOwned>(&self, path: &str, query: &[(&str, &str)]) -> Result<T, ClientError> {
-        let request = self.agent.get(self.url(path)).query_pairs(query.iter().copied());
-        self.read_json(path, self.prepare(request).call())
+    /// Sends a request and decodes the JSON response.
+    pub fn send<R, T>(&self, request: Request<R>) -> Result<T, ClientError>
+    where
+        R: Route<Response = Json<T>>,
+        T: DeserializeOwned,
+    {
+        let json = request.json.transpose().map_err(ClientError::Encode)?;
+        let body = self.exchange(R::DESCRIPTION.method, &request.target, json)?;
+        serde_json::from_slice(&body).map_err(|error| ClientError::Decode(request.target, error))
     }
 
-    /// Sends a `GET` request and returns the raw body, which may have up to 256 MiB.
-    pub fn bytes(&self, path: &str) -> Result<Vec<u8>, ClientError> {
+    /// Returns content, which may have up to 256 MiB.
+    pub fn bytes<R: Route<Response = ByteStream>>(
+        &self,
+        request: Request<R>,
+    ) -> Result<Vec<u8>, ClientError> {
+        let path = &request.target;
         self.read_body(path, self.prepare(self.agent.get(self.url(path))).call())
     }
 
     /// Like [`Client::bytes`], for a range that is not empty.
-    pub fn range(&self, path: &str, range: Range<u64>) -> Result<Vec<u8>, ClientError> {
+    pub fn range<R: Route<Response = ByteStream>>(
+        &self,
+        request: Request<R>,
+        range: Range<u64>,
+    ) -> Result<Vec<u8>, ClientError> {
+        let path = &request.target;
         let request = self
             .agent
             .get(self.url(path))
@@ -178,7 +190,12 @@ impl Client {
     }
 
     /// Streams a range that is not empty. There is no limit on the duration.
-    pub fn download(&self, path: &str, range: Range<u64>) -> Result<impl Read + use<>, ClientError> {
+    pub fn download<R: Route<Response = ByteStream>>(
+        &self,
+        request: Request<R>,
+        range: Range<u64>,
+    ) -> Result<impl Read + use<R>, ClientError> {
+        let path = &request.target;
         let request = self.agent.get(self.url(path));
         let request = request.header("Range", format!("bytes={}-{}", range.start, range.end - 1));
         let response = self.prepare_transfer(request).call();
@@ -189,8 +206,9 @@ impl Client {
         Ok(response.into_body().into_reader())
     }
 
-    /// Returns the size of the content at a path, which is not verified.
-    pub fn size(&self, path: &str) -> Result<u64, ClientError> {
+    /// Returns the size of content, which is not verified.
+    pub fn size<R: Route<Response = ByteStream>>(&self, request: Request<R>) -> Result<u64, ClientError> {
+        let path = &request.target;
         // Unlike that to HEAD, the response to GET explains an error.
         let response =
             self.prepare_transfer(self.agent.get(self.url(path)).header("Range", "bytes=0-0")).call();
@@ -208,7 +226,13 @@ impl Client {
     }
 
     /// Sends a `PUT` request whose body has `size_bytes`. There is no limit on the duration.
-    pub fn upload(&self, path: &str, size_bytes: u64, body: &mut dyn Read) -> Result<(), ClientError> {
+    pub fn upload<R: Route<Body: Raw, Response = Json<()>>>(
+        &self,
+        request: Request<R>,
+        size_bytes: u64,
+        body: &mut dyn Read,
+    ) -> Result<(), ClientError> {
+        let path = &request.target;
         // The server can then refuse before the body, and its reason is not lost in a reset.
         let request = self.agent.put(self.url(path)).header("Expect", "100-continue");
         let request = self.prepare_transfer(request.header("Content-Length", size_bytes));
@@ -220,28 +244,14 @@ impl Client {
         ClientError::Disconnected(self.base_url.clone(), error)
     }
 
-    /// Sends a `DELETE` request and decodes the JSON response.
-    pub fn delete<T: DeserializeOwned>(&self, path: &str) -> Result<T, ClientError> {
-        self.read_json(path, self.prepare(self.agent.delete(self.url(path))).call())
-    }
-
-    /// Sends a `PUT` request with a JSON body and decodes the JSON response.
-    pub fn put<T: DeserializeOwned>(&self, path: &str, body: &impl Serialize) -> Result<T, ClientError> {
-        self.send(self.agent.put(self.url(path)), path, body)
-    }
-
-    /// Sends a `POST` request with a JSON body and decodes the JSON response.
-    pub fn post<T: DeserializeOwned>(&self, path: &str, body: &impl Serialize) -> Result<T, ClientError> {
-        self.send(self.agent.post(self.url(path)), path, body)
-    }
-
     /// Passes the name and data of each server-sent event to `on_event`, until it returns false or the stream
     /// ends.
-    pub fn follow<E: From<ClientError>>(
+    pub fn follow<R: Route<Response: Events>, E: From<ClientError>>(
         &self,
-        path: &str,
+        request: Request<R>,
         mut on_event: impl FnMut(&str, &str) -> Result<bool, E>,
     ) -> Result<(), E> {
+        let path = &request.target;
         let response = self.prepare(self.agent.get(self.url(path))).call();
         let response =
             response.map_err(|error| ClientError::NoStream(self.base_url.clone(), error.into()))?;
@@ -274,23 +284,19 @@ impl Client {
         config.timeout_per_read(Some(STALL_TIMEOUT)).timeout_per_write(Some(STALL_TIMEOUT)).build()
     }
 
-    fn send<T: DeserializeOwned>(
-        &self,
-        request: RequestBuilder<WithBody>,
-        path: &str,
-        body: &impl Serialize,
-    ) -> Result<T, ClientError> {
-        let body = serde_json::to_vec(body).map_err(ClientError::Encode)?;
-        self.read_json(path, self.prepare(request).header("Content-Type", "application/json").send(body))
-    }
-
-    fn read_json<T: DeserializeOwned>(
-        &self,
-        path: &str,
-        response: Result<Response<Body>, ureq::Error>,
-    ) -> Result<T, ClientError> {
-        let body = self.read_body(path, response)?;
-        serde_json::from_slice(&body).map_err(|error| ClientError::Decode(path.to_owned(), error))
+    fn exchange(&self, method: Method, path: &str, json: Option<Vec<u8>>) -> Result<Vec<u8>, ClientError> {
+        let url = self.url(path);
+        let with_body = match method {
+            Method::PUT => self.prepare(self.agent.put(url)),
+            Method::POST => self.prepare(self.agent.post(url)),
+            Method::DELETE => return self.read_body(path, self.prepare(self.agent.delete(url)).call()),
+            _ => return self.read_body(path, self.prepare(self.agent.get(url)).call()),
+        };
+        let response = match json {
+            Some(json) => with_body.header("Content-Type", "application/json").send(json),
+            None => with_body.send_empty(),
+        };
+        self.read_body(path, response)
     }
 
     /// Returns the body of a successful response, and converts any other response into an error.
@@ -339,13 +345,6 @@ fn points_to(url: &str, address: SocketAddr) -> bool {
         && ["", "/"].contains(&url.path())
 }
 
-/// Percent-encodes a name or id for use in a URL path. Slashes, colons and `@` are preserved.
-pub fn encode_path(text: &str) -> String {
-    const RESERVED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
-    const ENCODED: &AsciiSet = &RESERVED.remove(b'/').remove(b':').remove(b'@');
-    utf8_percent_encode(text, ENCODED).to_string()
-}
-
 #[cfg(test)]
 mod tests {
     #[test]
@@ -364,11 +363,5 @@ mod tests {
         ] {
             assert!(!super::points_to(url, hub), "{url}");
         }
-    }
-
-    #[test]
-    fn names_are_percent_encoded() {
-        assert_eq!(super::encode_path("models/llama-3:prod"), "models/llama-3:prod");
-        assert_eq!(super::encode_path("a b?c#d%é"), "a%20b%3Fc%23d%25%C3%A9");
     }
 }

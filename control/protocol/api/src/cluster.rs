@@ -1,9 +1,10 @@
 //! Cluster administration: join tokens, revocation and copies of the certificate authority.
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 /// Request of `POST /v1/cluster/token`.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct TokenRequest {
     /// Lifetime of the token.
@@ -24,7 +25,7 @@ impl TokenRequest {
 }
 
 /// A new join token.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct TokenReply {
     /// The text to give to `velo up --join HOST:PORT --token`.
     pub token: String,
@@ -39,7 +40,7 @@ pub struct TokenReply {
 }
 
 /// Request of `POST /v1/cluster/revoke`.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct RevokeRequest {
     /// Node id, id prefix (at least 8 digits) or unique node name.
@@ -47,7 +48,7 @@ pub struct RevokeRequest {
 }
 
 /// Result of a revocation.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct RevokeReply {
     /// Id of the revoked node.
     pub node: String,
@@ -64,7 +65,7 @@ pub struct RevokeReply {
 }
 
 /// Request of `POST /v1/cluster/authority`.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct AuthorityRequest {
     /// Node id, id prefix (at least 8 digits) or unique node name.
@@ -72,7 +73,7 @@ pub struct AuthorityRequest {
 }
 
 /// The node that received or gave up a copy of the cluster's authority.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct AuthorityReply {
     /// Node id.
     pub node: String,

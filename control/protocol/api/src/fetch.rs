@@ -1,10 +1,11 @@
 //! Requests to the fetch service by callers that write files themselves.
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use velo_socket::Priority;
 
 /// Body of `POST /v1/fetch`: hands over a deferred job that holds the caller's open files.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct FetchRequest {
     /// The job, created on velod's socket.
@@ -22,7 +23,7 @@ pub struct FetchRequest {
 }
 
 /// Body of `POST /v1/plan`, which reports how content would be fetched.
-#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct PlanRequest {
     /// An id, prefix or name.
@@ -38,26 +39,26 @@ pub struct PlanRequest {
 }
 
 /// The optional parts of a [`PlanView`].
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum PlanDetail {
     /// Only the parts that need no network request.
     #[default]
     Local,
-    /// Also [`PlanView::size_bytes`]. [`PlanView::builds`] then omits blobs without a usable chain.
+    /// Also `size_bytes`. `builds` then omits blobs without a usable chain.
     Size,
-    /// Also [`PlanView::chain`].
+    /// Also `chain`.
     Chain,
-    /// Also the [`PlanView::chain`] that a pin should keep. It avoids images that were built for readers.
+    /// Also the `chain` that a pin should keep. It avoids images that were built for readers.
     Pin,
 }
 
 /// Response of `POST /v1/plan`.
-#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
 pub struct PlanView {
     /// The missing blobs that a fetch into the store would try to build from deltas.
     pub builds: Vec<String>,
-    /// The versions at which a [`PlanView::chain`] can start, starting with a direct base.
+    /// The versions at which a `chain` can start, starting with a direct base.
     pub bases: Vec<String>,
     /// Whether the blob was put as a delta, and not also completely on this node.
     #[serde(default)]
@@ -69,7 +70,7 @@ pub struct PlanView {
 }
 
 /// A complete version and the deltas that lead from it to the requested one.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct ChainView {
     /// The complete version. Without steps it is the requested one.
     pub start: String,

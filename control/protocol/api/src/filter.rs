@@ -4,6 +4,7 @@ use std::str::FromStr;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 /// Maximum number of expansions of one pattern.
@@ -12,7 +13,7 @@ const MAX_ALTERNATIVES: usize = 64;
 /// A glob pattern. A pattern without a slash matches a name at any depth. A pattern with a slash matches a
 /// path from the root. A trailing slash matches only directories. If a directory matches, so do all its
 /// contents. `{a,b}` stands for either text.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(try_from = "String", into = "String")]
 pub struct PathPattern {
     text: String,
@@ -109,7 +110,7 @@ impl Glob {
 }
 
 /// A part of a directory. The default selects everything.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct PathFilter {
     /// A file or subdirectory, without slashes at its ends. The patterns are relative to it.

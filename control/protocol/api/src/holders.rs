@@ -1,11 +1,12 @@
 //! Lookups of the members and tiers that have an object.
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::TierState;
 
 /// The holders of an id.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct Holders {
     /// The requested id.
     pub id: String,
@@ -23,7 +24,7 @@ pub struct Holders {
 }
 
 /// A member that has all or part of an object.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct Holder {
     /// Node id.
     pub node: String,
@@ -49,7 +50,7 @@ pub struct Holder {
 }
 
 /// Lookup results of all tiers for an id, in lookup order.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct TiersView {
     /// The id.
     pub id: String,
@@ -58,7 +59,7 @@ pub struct TiersView {
 }
 
 /// Lookup result of one tier.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct TierView {
     /// `L1` this host, `L2` the datacentre's cache, `L3` the members, `L4` the origin.
     pub tier: String,

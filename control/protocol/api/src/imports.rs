@@ -1,11 +1,12 @@
 //! Imports from URLs, and uploads to the origin.
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::{ErrorView, JobPhase, PathFilter};
 
 /// Request of `POST /v1/imports`.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct ImportRequest {
     /// `s3://…`, `https://…` or `hf://…`.
@@ -22,7 +23,7 @@ pub struct ImportRequest {
 }
 
 /// Status of an import. An import that is not polled for a minute is cancelled.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct ImportView {
     /// Import id.
     pub import: u64,
@@ -53,13 +54,13 @@ pub struct ImportView {
     /// Messages for the user about the import.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub notes: Vec<String>,
-    /// The large files, while an import with `?placed=true` waits for a [`FilePlacement`]. Since 0.16.0.
+    /// The large files, while an import with `?placed=true` waits for their placement. Since 0.16.0.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub plan: Option<Vec<PlannedFile>>,
 }
 
 /// A file that an import is about to fetch.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct PlannedFile {
     /// The path in the directory. It is empty for a single file.
     pub path: String,
@@ -74,7 +75,7 @@ pub struct PlannedFile {
 }
 
 /// The body of `POST /v1/imports/{import}/placement`. Files are named by their paths.
-#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct FilePlacement {
     /// Whether the caller itself fetches the large files that the cluster already has.
@@ -86,7 +87,7 @@ pub struct FilePlacement {
 }
 
 /// A file that an import could not read.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct SkippedFile {
     /// File name at the origin.
     pub name: String,
@@ -99,7 +100,7 @@ pub struct SkippedFile {
 }
 
 /// Request of `POST /v1/origin/put`.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct OriginPut {
     /// An id (or a name) that is complete on this node.
@@ -107,7 +108,7 @@ pub struct OriginPut {
 }
 
 /// Result of an upload to the origin.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct OriginPutReply {
     /// Id of the uploaded content.
     pub id: String,
@@ -120,7 +121,7 @@ pub struct OriginPutReply {
 }
 
 /// A file of an import on demand.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct ListedFile {
     /// Its path in the directory. It is empty if the URL is a file.
     pub path: String,
@@ -132,7 +133,7 @@ pub struct ListedFile {
 }
 
 /// Request of `POST /v1/imports/N/files`.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct PartRequest {
     /// The index of the file in the listing.
@@ -142,7 +143,7 @@ pub struct PartRequest {
 }
 
 /// A verified part of a file, which is a complete blob on this node. Since 0.16.0 it is the whole file.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct PartView {
     /// The blob.
     pub id: String,

@@ -6,12 +6,13 @@
 
 use std::collections::BTreeMap;
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::{JobPhase, PeerState, Problem};
 
 /// Content throughput with all peers, in bytes per second.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Sample {
     /// Time of the sample.
     pub at_ms: u64,
@@ -27,7 +28,7 @@ pub struct Sample {
 }
 
 /// Lookup statistics of one tier for the last 15 minutes.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct TierStats {
     /// `l1` (this host), `l2` (the cache), `l3` (the members) or `l4` (the origin).
     pub tier: String,
@@ -38,7 +39,7 @@ pub struct TierStats {
 }
 
 /// Snapshot of a node's activity.
-#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
 pub struct LiveSnapshot {
     /// Whether velod responded to this poll and the previous one. If not, zero rates and an empty transfer
     /// list do not mean that the node is idle.
@@ -77,7 +78,7 @@ pub struct LiveSnapshot {
 }
 
 /// A transfer to this node.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct Transfer {
     /// Job id.
     pub job: u64,
@@ -109,7 +110,7 @@ pub struct Transfer {
 }
 
 /// Traffic between this node and a peer.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct Link {
     /// Node id of the peer.
     pub node: String,
@@ -126,7 +127,7 @@ pub struct Link {
 }
 
 /// Summary of a member.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct MemberSummary {
     /// Node id.
     pub node: String,

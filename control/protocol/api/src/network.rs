@@ -1,16 +1,17 @@
 //! Measurements of the network between members.
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 /// The response of `GET /v1/network`.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct NetworkView {
     /// The paths from one member of each zone to a sample of the members of all zones.
     pub paths: Vec<NetworkPathView>,
 }
 
 /// The path from one member to another.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct NetworkPathView {
     /// The name of the member that has measured.
     pub from: String,

@@ -1,11 +1,12 @@
 //! The other members: their state, their clocks, and speed tests.
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::PeerState;
 
 /// A member of the cluster as this node sees it.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct PeerView {
     /// Node id.
     pub node: String,
@@ -47,7 +48,7 @@ pub struct PeerView {
 }
 
 /// Temporary exclusion of a member as a source.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct Quarantine {
     /// Human-readable reason.
     pub reason: String,
@@ -58,7 +59,7 @@ pub struct Quarantine {
 }
 
 /// Request of `POST /v1/trial`.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct SpeedTestRequest {
     /// Id, id prefix or name of the member that generates the test data.
@@ -70,7 +71,7 @@ pub struct SpeedTestRequest {
 }
 
 /// Generated test data, which only one member has and keeps for two minutes.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct SpeedTestReply {
     /// Node id.
     pub node: String,
@@ -79,14 +80,14 @@ pub struct SpeedTestReply {
 }
 
 /// Response of `GET /v1/clocks`.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct ClocksView {
     /// Clocks of the members that responded.
     pub clocks: Vec<ClockView>,
 }
 
 /// A member's clock.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct ClockView {
     /// Node id.
     pub node: String,

@@ -1,9 +1,10 @@
 //! The erasure of content from all nodes.
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 /// Request of `POST /v1/purges`.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct PurgeRequest {
     /// A name with all its versions, one version, or an id.
@@ -14,7 +15,7 @@ pub struct PurgeRequest {
 }
 
 /// Response of `POST /v1/purges`.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct PurgeReply {
     /// The content that is erased.
     pub ids: Vec<String>,
@@ -32,7 +33,7 @@ pub struct PurgeReply {
 }
 
 /// A purge.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct PurgeView {
     /// Its number, unless this is a dry run.
     pub number: Option<u64>,
@@ -45,7 +46,7 @@ pub struct PurgeView {
 }
 
 /// The state of a purge on one node.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum PurgeState {
     /// The node has responded to a dry run.
@@ -61,7 +62,7 @@ pub enum PurgeState {
 }
 
 /// A purge on one node.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct PurgeNode {
     /// Node id.
     pub node: String,

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 /// Maximum size of an uploaded pack.
@@ -10,7 +11,7 @@ pub const MAX_PUT_PACK_BYTES: usize = 16 << 20;
 pub const MAX_PUT_TABLE_BYTES: u64 = 256 << 20;
 
 /// Request of `POST /v1/puts/ID`.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct PutRequest {
     /// The size of the file, or of the tree's table.
@@ -18,7 +19,7 @@ pub struct PutRequest {
 }
 
 /// The state of a put. If it lacks nothing, the content is complete and pinned on the node.
-#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
 pub struct PutView {
     /// Whether it lacks the file, or the tree's table.
     pub lacks_root: bool,

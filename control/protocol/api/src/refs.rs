@@ -1,12 +1,13 @@
 //! Names, their history, and their resolution to ids.
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use velo_peers::refs::{Conflict, ConflictStatus, RefRecord, Value};
 
 use crate::PeerState;
 
 /// A name and its target.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct RefView {
     /// The name.
     pub name: String,
@@ -32,7 +33,7 @@ pub struct RefView {
 }
 
 /// One version in the history of a name.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct RefVersionView {
     /// Target of this version.
     pub id: String,
@@ -66,7 +67,7 @@ impl RefVersionView {
 }
 
 /// The last change on the losing side of a conflict.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct RefLoserView {
     /// Its target, or `None` for a deletion.
     pub id: Option<String>,
@@ -97,7 +98,7 @@ impl RefLoserView {
 }
 
 /// The conflicts of one name.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct NameConflicts {
     /// The name.
     pub name: String,
@@ -108,7 +109,7 @@ pub struct NameConflicts {
 }
 
 /// A member that orders the changes of names.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct VoterView {
     /// Its id.
     pub node: String,
@@ -119,7 +120,7 @@ pub struct VoterView {
 }
 
 /// A summary of the losing side of a conflict.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct RefConflictView {
     /// Target id.
     pub id: String,
@@ -130,7 +131,7 @@ pub struct RefConflictView {
 }
 
 /// Request of `PUT /v1/refs/NAME`.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct RefPut {
     /// New target: a full id with its kind.
@@ -141,7 +142,7 @@ pub struct RefPut {
 }
 
 /// Response of `GET /v1/resolve`.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct Resolved {
     /// Full id with its kind.
     pub id: String,

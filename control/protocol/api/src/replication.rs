@@ -1,9 +1,10 @@
 //! Replication policies.
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 /// Request of `PUT /v1/replication/ID`.
-#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct ReplicationPut {
     /// Total number of copies. The sum of `zones` applies if it is larger.
@@ -15,7 +16,7 @@ pub struct ReplicationPut {
 }
 
 /// A replication policy and its status.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct ReplicationView {
     /// Id of the replicated content.
     pub id: String,

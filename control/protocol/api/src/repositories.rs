@@ -1,11 +1,12 @@
 //! Requests and responses of `/v1/repositories`.
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use velo_peers::repository::Acknowledgement;
 
 /// Request of `PUT /v1/repositories/NAME`. The repository, or a link to it, must be at
 /// `repositories/NAME.git` in the data directory.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct RepositoryPut {
     /// Zones that keep replicas. Empty means all zones.
@@ -17,7 +18,7 @@ pub struct RepositoryPut {
 }
 
 /// Phase of a Git ref transaction.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum ChangePhase {
     /// All refs are locked, and nothing has changed.
@@ -29,7 +30,7 @@ pub enum ChangePhase {
 }
 
 /// Request of `POST /v1/repositories/NAME`.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 #[serde(tag = "action", rename_all = "snake_case", deny_unknown_fields)]
 pub enum RepositoryAction {
     /// Reports a ref transaction. An error response rejects it.
@@ -89,10 +90,10 @@ pub enum RepositoryAction {
     },
 }
 
-/// Result of a [`RepositoryAction`].
-#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+/// Result of an action on a repository.
+#[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
 pub struct RepositoryActionReply {
-    /// Id of the tree of [`RepositoryAction::Checkout`].
+    /// Id of the tree of the action `checkout`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tree: Option<String>,
     /// Findings that do not make the action fail.
@@ -101,15 +102,15 @@ pub struct RepositoryActionReply {
     /// Path of the local copy, after a fetch.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub path: Option<std::path::PathBuf>,
-    /// Problems found by [`RepositoryAction::Verify`].
+    /// Problems found by the action `verify`.
     pub problems: Vec<String>,
-    /// Number of objects indexed by [`RepositoryAction::Index`].
+    /// Number of objects indexed by the action `index`.
     #[serde(default)]
     pub objects: u64,
 }
 
 /// Replication status of one copy of a repository.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct RepositoryCopyView {
     /// Node id.
     pub node: String,
@@ -131,7 +132,7 @@ pub struct RepositoryCopyView {
 }
 
 /// A repository.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct RepositoryView {
     /// Repository name.
     pub name: String,
@@ -155,7 +156,7 @@ pub struct RepositoryView {
 }
 
 /// Request of `PUT /v1/forges/NAME`, and without credentials its response.
-#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct FollowSettings {
     /// URL of the repository, in any form that Git accepts. It may contain credentials.
@@ -187,7 +188,7 @@ impl FollowSettings {
 }
 
 /// The API of a forge.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum ForgeKind {
     /// GitHub and GitHub Enterprise.
@@ -206,7 +207,7 @@ impl std::str::FromStr for ForgeKind {
 }
 
 /// An entry of `GET /v1/forges`.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct FollowView {
     /// The name under which it is served.
     pub name: String,

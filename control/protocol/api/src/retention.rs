@@ -2,13 +2,14 @@
 
 use std::collections::BTreeMap;
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 pub use velo_peers::retention::Reason;
 
 use crate::{PathFilter, RefVersionView};
 
 /// A blob or tree on a node.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct StoredItem {
     /// Its id.
     pub id: String,
@@ -22,12 +23,12 @@ pub struct StoredItem {
     pub pinned_ms: Option<u64>,
     /// The last time at which one of its files was stored or read, if that is known.
     pub used_ms: Option<u64>,
-    /// The bytes of its files in the store, including shared ones. In [`Pruned::items`], those that are freed.
+    /// The bytes of its files in the store, including shared ones. In the result of a prune, those that are freed.
     pub bytes: u64,
 }
 
 /// The space that all versions of a name take on a node.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct NameUsage {
     /// The name or URL. `None` stands for all content without one.
     pub name: Option<String>,
@@ -46,7 +47,7 @@ pub struct NameUsage {
 }
 
 /// Response of `GET /v1/du`.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct DiskUsage {
     /// The bytes of content for each reason.
     pub reasons: BTreeMap<Reason, u64>,
@@ -60,7 +61,7 @@ pub struct DiskUsage {
 }
 
 /// One member in the response of `GET /v1/du/cluster`.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct MemberUsage {
     /// Its id.
     pub node: String,
@@ -71,7 +72,7 @@ pub struct MemberUsage {
 }
 
 /// Request of `POST /v1/prune`.
-#[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct PruneRequest {
     /// Also remove cache with a name, unless it is the last copy.
@@ -83,7 +84,7 @@ pub struct PruneRequest {
 }
 
 /// Response of `POST /v1/prune`.
-#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
 pub struct Pruned {
     /// As in the request.
     pub dry_run: bool,
@@ -102,7 +103,7 @@ pub struct Pruned {
 }
 
 /// The remaining bytes, by reason.
-#[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, Default, Serialize, Deserialize, JsonSchema)]
 pub struct Left {
     /// Pinned by a user or a policy, or in use.
     pub pinned_bytes: u64,
@@ -117,7 +118,7 @@ pub struct Left {
 }
 
 /// The result of a removal from one node.
-#[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, Default, Serialize, Deserialize, JsonSchema)]
 pub struct Removal {
     /// Files that were deleted.
     pub blobs: u64,
@@ -128,7 +129,7 @@ pub struct Removal {
 }
 
 /// The versions of a name that stay: those that meet either condition, and always the current one.
-#[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct RetentionRule {
     /// The number of the newest versions.
@@ -138,7 +139,7 @@ pub struct RetentionRule {
 }
 
 /// A rule with its names.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct RetentionView {
     /// A name, or a prefix followed by `*`.
     pub names: String,
@@ -147,7 +148,7 @@ pub struct RetentionView {
 }
 
 /// Response of `GET /v1/history/NAME`.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct HistoryView {
     /// The time at which the name was removed, if it does not exist any more.
     pub removed_ms: Option<u64>,
@@ -159,21 +160,21 @@ pub struct HistoryView {
 }
 
 /// Response of `GET /v1/copies/ID`.
-#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, Serialize, Deserialize, JsonSchema)]
 pub struct Availability {
     /// Whether this node, another reachable node or the origin can supply all of the content.
     pub available: bool,
 }
 
 /// Response of `POST /v1/copies/ID`.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct Moved {
     /// The name of the node that has pinned the content.
     pub node: String,
 }
 
 /// A version of a name, with its holders.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct CatalogEntry {
     /// The name.
     pub name: String,
@@ -196,7 +197,7 @@ pub struct CatalogEntry {
 }
 
 /// Response of `GET /v1/catalog`.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct Catalog {
     /// The number of matches.
     pub total: u64,
@@ -205,7 +206,7 @@ pub struct Catalog {
 }
 
 /// Request of `POST /v1/resolve`.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct PartOfName {
     /// A name with uploads.

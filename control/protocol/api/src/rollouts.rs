@@ -2,12 +2,13 @@
 
 use std::collections::BTreeMap;
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::RolloutState;
 
 /// Request of `PUT /v1/rollouts/NAME`: either `nodes`, or `copies` and `zones`.
-#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct RolloutTargets {
     /// `all`, zones, and names or ids of nodes.
@@ -22,7 +23,7 @@ pub struct RolloutTargets {
 }
 
 /// A followed name or prefix.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct RolloutPolicyView {
     /// The name, or a prefix followed by `*`.
     pub name: String,
@@ -31,7 +32,7 @@ pub struct RolloutPolicyView {
 }
 
 /// The versions of a name in the cluster.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct RolloutView {
     /// The name.
     pub name: String,
@@ -49,7 +50,7 @@ pub struct RolloutView {
 }
 
 /// The version of a name on one node.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct RolloutNode {
     /// Node id.
     pub node: String,
@@ -78,7 +79,7 @@ pub struct RolloutNode {
 }
 
 /// A program that serves a name. It sends this with `POST /v1/rollouts/NAME` at least every 30 seconds.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct ServerView {
     /// A label that is unique on its node.
     pub server: String,

@@ -1,11 +1,12 @@
 //! A revision of a Hugging Face repository, with the identifiers that its clients' cache uses.
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::HubKind;
 
 /// Response of `GET /v1/imports/N/snapshot`.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct SnapshotView {
     /// `models`, `datasets`, `spaces` or `kernels`.
     pub kind: HubKind,
@@ -20,7 +21,7 @@ pub struct SnapshotView {
 }
 
 /// A file of a repository.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct SnapshotFile {
     /// Path in the imported tree. Empty if a single file was imported.
     pub path: String,

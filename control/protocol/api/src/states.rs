@@ -2,6 +2,7 @@
 
 use std::fmt;
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use velo_object::EntryKind;
 use velo_socket::JobState;
@@ -9,7 +10,7 @@ use velo_socket::JobState;
 pub use velo_peers::membership::PeerState;
 
 /// The state of a job, of an import, or of warming on one node.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum JobPhase {
     /// It is in progress.
@@ -47,7 +48,7 @@ impl From<&JobState> for JobPhase {
 }
 
 /// The state of some content in one tier.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum TierState {
     /// The tier has all of it.
@@ -66,7 +67,7 @@ pub enum TierState {
 }
 
 /// The state of a member in an overview. Only a member that is alive has figures.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum OverviewState {
     /// It has reported its figures.
@@ -84,7 +85,7 @@ pub enum OverviewState {
 }
 
 /// The state of one member in a rollout.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum RolloutState {
     /// It has the current version.
@@ -107,7 +108,7 @@ pub enum RolloutState {
 }
 
 /// The kind of an entry of a tree.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum TreeEntryKind {
     /// A regular file.
@@ -132,7 +133,7 @@ impl From<EntryKind> for TreeEntryKind {
 }
 
 /// The kind of a repository of the Hugging Face hub.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum HubKind {
     /// A model.

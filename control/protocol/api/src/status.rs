@@ -1,5 +1,6 @@
 //! The status of the local node.
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 /// Contents of `run/control.json`, which velo-control writes when it is ready.
@@ -32,7 +33,7 @@ pub struct ControlJson {
 }
 
 /// Response of `GET /v1/status`.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct StatusView {
     /// Whether the node is drained and starts no transfers (`velo drain`).
     #[serde(default)]
@@ -82,7 +83,7 @@ pub struct StatusView {
 }
 
 /// A session of velod with a peer.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct SessionView {
     /// Node id of the peer.
     pub node: String,
@@ -105,7 +106,7 @@ pub struct SessionView {
 }
 
 /// A problem that the operator should know about.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
 pub struct Problem {
     /// Severity.
     pub severity: Severity,
@@ -114,7 +115,7 @@ pub struct Problem {
 }
 
 /// Severity of a problem. The most severe sorts first.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum Severity {
     /// A function of the node has failed.
@@ -126,7 +127,7 @@ pub enum Severity {
 }
 
 /// Request and response of `POST /v1/drain`.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Drain {
     /// A drained node starts no transfers and is not offered as a source.

@@ -1,12 +1,13 @@
 //! Transfer jobs: starting them, adding sources, and reading their status.
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::{ErrorView, JobPhase, Priority};
 
 /// Request of `POST /v1/pull`. A waiting job is cancelled if no client requests its state, events or sources
 /// for an hour.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct PullRequest {
     /// Ids, prefixes or names.
@@ -20,7 +21,7 @@ pub struct PullRequest {
 }
 
 /// Response of `POST /v1/pull`.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct PullReply {
     /// The job on velod.
     pub job: u64,
@@ -29,7 +30,7 @@ pub struct PullReply {
 }
 
 /// Response of `POST /v1/lookup`.
-#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
 pub struct LookupReply {
     /// The first nodes found that have or are fetching part of the content.
     pub sources: Vec<String>,
@@ -38,7 +39,7 @@ pub struct LookupReply {
 }
 
 /// Request of `POST /v1/sources`.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct SourcesRequest {
     /// A job that the caller started on velod.
@@ -46,14 +47,14 @@ pub struct SourcesRequest {
 }
 
 /// The sources added so far. velo-control keeps adding sources until the job ends.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct SourcesReply {
     /// Node ids.
     pub sources: Vec<String>,
 }
 
 /// Status of a transfer job.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct JobView {
     /// Job id.
     pub job: u64,
@@ -86,7 +87,7 @@ pub struct JobView {
 }
 
 /// Outcome of trying one source.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct JobSourceOutcome {
     /// Node id.
     pub node: String,
@@ -97,7 +98,7 @@ pub struct JobSourceOutcome {
 }
 
 /// Contribution of one source to a job.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct JobSource {
     /// Node id.
     pub node: String,

@@ -1,11 +1,12 @@
 //! The JSON form of a tree.
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::TreeEntryKind;
 
 /// Response of `GET /v1/trees/ID`.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct TreeView {
     /// Tree id.
     pub id: String,
@@ -14,7 +15,7 @@ pub struct TreeView {
 }
 
 /// One entry of a tree.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct TreeEntryView {
     /// Path, with invalid UTF-8 escaped as `\xHH` and a backslash as `\\`.
     pub path: String,
@@ -28,7 +29,7 @@ pub struct TreeEntryView {
 }
 
 /// Request of `POST /v1/trees`.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct TreeRequest {
     /// The files, in any order.
@@ -36,7 +37,7 @@ pub struct TreeRequest {
 }
 
 /// A file of a [`TreeRequest`]. Any node may have its content.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct TreeFile {
     /// Its path in the tree.

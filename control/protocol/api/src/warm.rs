@@ -1,5 +1,6 @@
 //! Warming: fetching content to nodes before they need it.
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::JobPhase;
@@ -7,7 +8,7 @@ use crate::JobPhase;
 use super::ErrorView;
 
 /// Request of `POST /v1/warm`.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct WarmRequest {
     /// An id, a prefix of one, a name, or a URL.
@@ -23,7 +24,7 @@ pub struct WarmRequest {
 }
 
 /// Status of a warming operation. A node cancels an import that is not polled for a minute.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct WarmView {
     /// Operation id.
     pub warm: u64,
@@ -37,7 +38,7 @@ pub struct WarmView {
 }
 
 /// Progress of one node.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct WarmNode {
     /// Node id.
     pub node: String,

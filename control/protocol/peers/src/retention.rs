@@ -10,6 +10,7 @@ use std::collections::HashSet;
 use std::fmt;
 use std::str::FromStr;
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use velo_object::ObjectId;
 
@@ -19,7 +20,7 @@ use crate::refs::{RefName, Value, is_internal};
 use crate::table::{Record, Schema, Table};
 
 /// The reason for which a file is on a node. Of several, the first counts.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum Reason {
     /// A replication policy keeps it.

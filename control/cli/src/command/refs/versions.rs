@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use serde_json::json;
-use velo_api::{Availability, HistoryView, RefPut, RefView, RetentionRule, RetentionView};
-use velo_context::control::{Control, encode_path};
+use velo_api::{HistoryQuery, HistoryView, RefPut, RefsQuery, RetentionRule, RetentionView, routes};
+use velo_context::control::Control;
 use velo_context::exit::Failure;
 use velo_context::node::{Node, suggest_names};
 use velo_context::output;
@@ -49,12 +49,12 @@ struct Rule {
 }
 
 pub(super) fn history(control: &Control, name: &str) -> anyhow::Result<HistoryView> {
-    control.get(&format!("/v1/history/{}", encode_path(name)), &[])
+    control.send(routes::GetHistory::request(name, &HistoryQuery::default()))
 }
 
 /// Returns whether it is known that nobody can supply some content.
 pub(super) fn is_unavailable(control: &Control, id: &str) -> bool {
-    control.get::<Availability>(&format!("/v1/copies/{id}"), &[]).is_ok_and(|copies| !copies.available)
+    control.send(routes::GetAvailability::request(id)).is_ok_and(|copies| !copies.available)
 }
 
 impl Rollback {
@@ -68,8 +68,7 @@ impl Rollback {
                 "no reachable node has all of {id}: choose another version from `velo ref log {name}` that `velo where {name}@VERSION` finds, or use --force"
             )));
         }
-        let view: RefView =
-            control.put_long(&format!("/v1/refs/{}", encode_path(name)), &RefPut { id, expect: None })?;
+        let view = control.send_long(routes::SetRef::request(name, &RefPut { id, expect: None }))?;
         node.output.result(&json!({ "ok": true, "ref": view }), || {
             format!("{} now refers to {} (version {})", view.name, view.id, view.version)
         })
@@ -88,26 +87,27 @@ fn previous_id(control: &Control, name: &str) -> anyhow::Result<String> {
 impl Keep {
     pub(super) fn run(self, node: &Node, control: &Control) -> anyhow::Result<()> {
         let Some(names) = &self.names else {
-            let rules: Vec<RetentionView> = control.get("/v1/retention", &[])?;
+            let rules = control.send(routes::ListRules::request())?;
             return node.output.result(&json!({ "ok": true, "rules": rules }), || format_rules(&rules));
         };
         let pattern: NamePattern = names.parse().map_err(Failure::usage)?;
-        let path = format!("/v1/retention/{}", encode_path(names));
         if self.rule.off {
-            let view: RetentionView = control.delete(&path)?;
+            let view = control.send(routes::RemoveRule::request(names))?;
             return node.output.result(&json!({ "ok": true, "removed": view }), || {
                 format!("Removed the rule for {}.", view.names)
             });
         }
         let age_ms =
             self.rule.younger_than.map_or(0, |age| u64::try_from(age.as_millis()).unwrap_or(u64::MAX));
-        let view: RetentionView =
-            control.put(&path, &RetentionRule { versions: self.rule.versions.unwrap_or(0), age_ms })?;
+        let view = control.send(routes::SetRule::request(
+            names,
+            &RetentionRule { versions: self.rule.versions.unwrap_or(0), age_ms },
+        ))?;
         if pattern.prefix().is_none() && history(control, names).is_err() {
             node.output.warn(format!("there is no name {names} yet: a prefix ends with `/`, `:` or `*`"));
         }
         if let Some(prefix) = pattern.prefix()
-            && control.get::<Vec<RefView>>("/v1/refs", &[("prefix", prefix)])?.is_empty()
+            && control.send(routes::ListRefs::request(&RefsQuery::prefix(prefix)))?.is_empty()
         {
             node.output.warn(format!("no name matches {pattern} yet"));
         }

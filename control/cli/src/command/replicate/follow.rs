@@ -2,21 +2,18 @@
 
 use serde_json::json;
 use velo_api::{
-    RefView, RolloutNode, RolloutPolicyView, RolloutState, RolloutTargets, RolloutView, ServerView,
+    IdQuery, RefsQuery, RolloutNode, RolloutPolicyView, RolloutState, RolloutTargets, RolloutView,
+    ServerView, routes,
 };
-use velo_context::control::{Control, encode_path};
+use velo_context::control::Control;
 use velo_context::exit;
 use velo_context::node::Node;
 use velo_context::output;
 use velo_peers::refs::RefName;
 use velo_peers::retention::NamePattern;
 
-fn rollout_path(name: &str) -> String {
-    format!("/v1/rollouts/{}", encode_path(name))
-}
-
 pub fn list(control: &Control) -> anyhow::Result<Vec<RolloutPolicyView>> {
-    control.get("/v1/rollouts", &[])
+    control.send(routes::ListRollouts::request())
 }
 
 pub fn is_prefix(text: &str) -> bool {
@@ -31,7 +28,7 @@ pub fn is_followed(control: &Control, name: &str) -> anyhow::Result<bool> {
     // A text that is no name may be an id.
     Ok(has_policy(NamePattern::exactly(&name))
         || NamePattern::matching(&name).any(has_policy)
-            && control.get::<RefView>(&super::refs::ref_path(name.as_str()), &[]).is_ok())
+            && control.send(routes::GetRef::request(name.as_str())).is_ok())
 }
 
 /// Returns whether `velo replicate rm` concerns a policy that follows this name, and not the policy of one version.
@@ -40,13 +37,13 @@ pub fn owns_policy(control: &Control, name: &str) -> anyhow::Result<bool> {
         return Ok(true);
     }
     Ok(is_followed(control, name)?
-        && control.get::<Vec<velo_api::ReplicationView>>("/v1/replication", &[("id", name)]).is_err())
+        && control.send(routes::ListReplication::request(&IdQuery::only(name))).is_err())
 }
 
 /// Returns the existing names of a prefix that ends with `*`, or else the name itself.
 pub fn names(control: &Control, pattern: &str) -> anyhow::Result<Vec<String>> {
     let Some(prefix) = pattern.strip_suffix('*') else { return Ok(vec![pattern.to_owned()]) };
-    let refs: Vec<RefView> = control.get("/v1/refs", &[("prefix", prefix)])?;
+    let refs = control.send(routes::ListRefs::request(&RefsQuery::prefix(prefix)))?;
     Ok(refs.into_iter().map(|view| view.name).filter(|name| !velo_peers::refs::is_internal(name)).collect())
 }
 
@@ -56,7 +53,7 @@ pub fn set(
     name: &str,
     targets: &RolloutTargets,
 ) -> anyhow::Result<RolloutView> {
-    let view: RolloutView = control.put(&rollout_path(name), targets)?;
+    let view = control.send(routes::SetRollout::request(name, targets))?;
     if view.id.is_none() && view.prefix.is_none() {
         node.output.warn(format!("there is no name {name} yet: the policy starts with its first version"));
     }
@@ -84,10 +81,10 @@ pub fn report(node: &Node, view: &RolloutView) -> anyhow::Result<()> {
 
 /// Shows each name of a followed prefix with its copies.
 pub fn prefix_status(node: &Node, control: &Control, prefix: &str) -> anyhow::Result<()> {
-    let policy: RolloutView = control.get(&rollout_path(prefix), &[])?;
+    let policy = control.send(routes::GetRollout::request(prefix))?;
     let views = names(control, &policy.name)?
         .into_iter()
-        .map(|name| control.get::<RolloutView>(&rollout_path(&name), &[]));
+        .map(|name| control.send(routes::GetRollout::request(&name)));
     // A name may have been removed meanwhile.
     let views =
         views.filter(|view| !view.as_ref().is_err_and(|error| exit::status(error) == exit::NOT_FOUND));
@@ -123,15 +120,15 @@ pub fn prefix_status(node: &Node, control: &Control, prefix: &str) -> anyhow::Re
 }
 
 pub fn remove(node: &Node, control: &Control, name: &str) -> anyhow::Result<()> {
-    let view: RolloutPolicyView = control.delete(&rollout_path(name))?;
+    let view = control.send(routes::RemoveRollout::request(name))?;
     node.output.result(&json!({ "ok": true, "unfollowed": view }), || {
         format!("No policy follows {name} any more.\nIts copies are cache now, unless a pin or another policy keeps them.")
     })
 }
 
 pub fn status(node: &Node, control: &Control, name: &str) -> anyhow::Result<()> {
-    let view: RolloutView = control.get(&rollout_path(name), &[])?;
-    let mut policies: Vec<velo_api::ReplicationView> = control.get("/v1/replication", &[])?;
+    let view = control.send(routes::GetRollout::request(name))?;
+    let mut policies = control.send(routes::ListReplication::request(&IdQuery::default()))?;
     policies.retain(|policy| Some(&policy.id) == view.id.as_ref());
     warn_of_missing_targets(node, &view);
     node.output

@@ -1,6 +1,6 @@
 //! Policies for `oci://` URLs. They keep the image layout, whose layers the mirror serves.
 
-use velo_api::{PathFilter, ReplicationView};
+use velo_api::{IdQuery, PathFilter, routes};
 use velo_context::control::Control;
 use velo_context::exit::Failure;
 use velo_context::interrupt::Interrupt;
@@ -33,7 +33,7 @@ pub fn resolve_replicated(node: &Node, control: &Control, content: &str) -> anyh
     if !is_image(content) {
         return node.resolve(content);
     }
-    let policies: Vec<ReplicationView> = control.get("/v1/replication", &[])?;
+    let policies = control.send(routes::ListReplication::request(&IdQuery::default()))?;
     let (wanted, mut urls) = (ImageUrl::prefer_layout(content), list_urls(&mut node.velod()?)?);
     urls.retain(|id, url| *url == wanted && policies.iter().any(|policy| policy.id == id.to_string()));
     let (content, advice) = (velo_api::redact_url(content), "use an id from `velo replicate status`");

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use anyhow::Context as _;
-use velo_api::{ReplicationView, RolloutState, RolloutView};
-use velo_context::control::{Control, encode_path};
+use velo_api::{IdQuery, RolloutState, routes};
+use velo_context::control::Control;
 use velo_context::exit::Failure;
 use velo_context::interrupt::Interrupt;
 use velo_context::output;
@@ -36,7 +36,7 @@ impl Wait<'_> {
     pub fn for_id(self, id: &str) -> anyhow::Result<()> {
         let (control, mut total_bytes) = (self.control, 0);
         self.until_met(|| {
-            let views: Vec<ReplicationView> = control.get("/v1/replication", &[("id", id)])?;
+            let views = control.send(routes::ListReplication::request(&IdQuery::only(id)))?;
             let mut unmet = views
                 .into_iter()
                 .filter(|view| view.present < Some(view.desired) || !view.deficit.is_empty());
@@ -52,7 +52,7 @@ impl Wait<'_> {
     pub fn for_name(self, name: &str) -> anyhow::Result<()> {
         let (control, mut wanted) = (self.control, None);
         self.until_met(|| {
-            let view: RolloutView = control.get(&format!("/v1/rollouts/{}", encode_path(name)), &[])?;
+            let view = control.send(routes::GetRollout::request(name))?;
             wanted = wanted.or(view.version);
             let targets = Vec::from_iter(view.nodes.iter().filter(|node| node.target));
             let (done, behind): (Vec<_>, Vec<_>) = targets.iter().copied().partition(|node| {

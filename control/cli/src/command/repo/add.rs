@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use serde_json::json;
-use velo_api::{FollowSettings, FollowView, ForgeKind, RepositoryPut, RepositoryView, redact_url};
+use velo_api::{FollowSettings, ForgeKind, RepositoryPut, redact_url, routes};
 use velo_context::control::Control;
 use velo_context::exit::Failure;
 use velo_context::node::Node;
@@ -16,7 +16,7 @@ use velo_git::{
     Acknowledgement, CommitFiles, Git, RemoteUrl, RepositoryName, install_hook, store_credentials,
 };
 
-use super::{api_path, hook_node, repository};
+use super::{hook_node, repository};
 
 #[derive(Debug, clap::Args)]
 pub struct Add {
@@ -89,7 +89,7 @@ impl Add {
             max_age_s: self.max_age.as_secs(),
         };
         node.output.note(format!("Fetching {}", redact_url(&settings.url)));
-        let view: FollowView = control.put_long(&format!("/v1/forges/{name}"), &settings)?;
+        let view = control.send_long(routes::FollowForge::request(&name, &settings))?;
         if settings.token_file.is_some() && view.settings.token_file.is_none() {
             node.output.note(
                 "The node cannot read the token file itself: repeat this command when the token changes.",
@@ -112,7 +112,7 @@ fn add(
     let parent = link.parent().unwrap_or(&link);
     fs::create_dir_all(parent).with_context(|| format!("cannot create {}", parent.display()))?;
     if link.symlink_metadata().is_ok() {
-        let existing: Result<RepositoryView, _> = control.get(&api_path(name), &[]);
+        let existing = control.send(routes::GetRepository::request(name));
         if existing.is_ok() || !link.is_symlink() {
             return Err(Failure::usage(format!("this node already has a repository `{name}`")));
         }
@@ -140,11 +140,11 @@ fn add(
     let git = Git::new(&path);
     // Roll back if the path is not a repository or the hooks cannot be installed.
     let undo = || _ = if mirrored { fs::remove_dir_all(&link) } else { fs::remove_file(&link) };
-    let added: anyhow::Result<RepositoryView> = control.put_long(&api_path(name), put);
+    let added = control.send_long(routes::AddRepository::request(name, put));
     let view = added.inspect_err(|_| undo())?;
     if let Err(error) = install_hook(&git, &hook_node(node)?, name) {
         // This call created the replication log, so it is safe to delete.
-        let _ = control.delete::<RepositoryView>(&api_path(name));
+        let _ = control.send(routes::RemoveRepository::request(name));
         undo();
         return Err(error.into());
     }

@@ -7,14 +7,12 @@ use std::os::unix::ffi::OsStrExt as _;
 use std::path::{Path, PathBuf};
 
 use anyhow::Context;
-use velo_api::{ChangePhase, RepositoryAction, RepositoryActionReply};
+use velo_api::{ChangePhase, RepositoryAction, routes};
 use velo_config::Paths;
 use velo_context::control::Control;
 use velo_context::exit;
 use velo_context::output::Output;
 use velo_git::{Location, TransactionObserver, Watcher, encode_hook_input, flush_changes, watchers};
-
-use super::api_path;
 
 /// Global Git options whose value is a separate argument.
 const OPTIONS_WITH_VALUE: [&[u8]; 7] =
@@ -40,7 +38,7 @@ impl Nodes {
     ) -> anyhow::Result<()> {
         let control = Control::over_socket(&Paths::new(watcher.data_dir.clone()))?;
         let change = RepositoryAction::Change { phase, process, changes: encode_hook_input(changes) };
-        control.post_long::<RepositoryActionReply>(&api_path(&watcher.name), &change).map(drop)
+        control.send_long(routes::RunRepositoryAction::request(&watcher.name, &change)).map(drop)
     }
 
     /// Requests approval of a transaction from all nodes.
@@ -134,7 +132,7 @@ pub fn nodes_of(repository: &Path, output: Output) -> anyhow::Result<Nodes> {
 fn report_move(watcher: &Watcher, repository: &Path) -> bool {
     let action = RepositoryAction::Moved { path: repository.to_owned() };
     let reply = Control::over_socket(&Paths::new(watcher.data_dir.clone()))
-        .and_then(|control| control.post::<RepositoryActionReply>(&api_path(&watcher.name), &action));
+        .and_then(|control| control.send(routes::RunRepositoryAction::request(&watcher.name, &action)));
     !reply.is_err_and(|error| exit::status(&error) == exit::NOT_FOUND)
 }
 

@@ -7,11 +7,10 @@ use std::process::Command;
 
 use anyhow::{Context as _, ensure};
 use serde_json::{Value, json};
-use velo_api::{RepositoryAction, RepositoryActionReply, RepositoryView};
+use velo_api::{RepositoryAction, routes};
 use velo_context::control::Control;
-use velo_git::{Git, LfsOid, LfsStore};
+use velo_git::{Git, LfsOid, LfsStore, RepositoryName};
 
-use super::api_path;
 use crate::remote_helper::parse_name;
 
 fn git(arguments: &[&str]) -> anyhow::Result<String> {
@@ -27,7 +26,7 @@ pub fn run(control: &Control) -> anyhow::Result<()> {
     let push_url =
         (init["operation"] == "upload").then(|| git(&["remote", "get-url", "--push", remote]).ok());
     let url = push_url.flatten().map_or_else(|| git(&["ls-remote", "--get-url", remote]), Ok)?;
-    let route = api_path(&parse_name(&url)?);
+    let name = parse_name(&url)?;
     // Git LFS renames a download, so it must be on the file system of the repository.
     let temporary_dir = std::path::absolute(git(&["rev-parse", "--git-common-dir"])?)?.join("lfs/tmp");
     println!("{{}}");
@@ -36,8 +35,8 @@ pub fn run(control: &Control) -> anyhow::Result<()> {
         let Some(oid) = event["oid"].as_str().and_then(LfsOid::parse) else { break };
         let size_bytes = event["size"].as_u64().unwrap_or(0);
         let result = match event["path"].as_str().filter(|_| event["event"] == "upload") {
-            Some(path) => upload(control, &route, oid, path).map(|()| json!({})),
-            None => download(control, &route, oid, size_bytes, &temporary_dir),
+            Some(path) => upload(control, &name, oid, path).map(|()| json!({})),
+            None => download(control, &name, oid, size_bytes, &temporary_dir),
         };
         let mut response =
             result.unwrap_or_else(|error| json!({ "error": { "code": 1, "message": format!("{error:#}") } }));
@@ -50,13 +49,15 @@ pub fn run(control: &Control) -> anyhow::Result<()> {
 
 fn download(
     control: &Control,
-    route: &str,
+    name: &RepositoryName,
     oid: LfsOid,
     size_bytes: u64,
     dir: &Path,
 ) -> anyhow::Result<Value> {
-    let reply: RepositoryActionReply =
-        control.post_long(route, &RepositoryAction::FetchLfs { oid: oid.to_string(), size_bytes })?;
+    let reply = control.send_long(routes::RunRepositoryAction::request(
+        name,
+        &RepositoryAction::FetchLfs { oid: oid.to_string(), size_bytes },
+    ))?;
     let git = Git::new(reply.path.context("velo-control returned no path")?);
     let mut stored = LfsStore::new(&git).open(oid)?.context("Velo does not have this file")?;
     fs::create_dir_all(dir)?;
@@ -65,8 +66,8 @@ fn download(
     Ok(json!({ "path": copy.keep()?.1.to_string_lossy() }))
 }
 
-fn upload(control: &Control, route: &str, oid: LfsOid, path: &str) -> anyhow::Result<()> {
-    let view: RepositoryView = control.get(route, &[])?;
+fn upload(control: &Control, name: &RepositoryName, oid: LfsOid, path: &str) -> anyhow::Result<()> {
+    let view = control.send(routes::GetRepository::request(name))?;
     if let Some(forge) = view.follows {
         // The longest `insteadOf` wins, so this one cancels a rule that leads back to Velo.
         let (rule, lfs_url) = (format!("url.{forge}.insteadOf={forge}"), format!("lfs.url={forge}/info/lfs"));
@@ -76,7 +77,10 @@ fn upload(control: &Control, route: &str, oid: LfsOid, path: &str) -> anyhow::Re
     let (git, file) =
         (Git::new(view.path.context("this node has no copy of the repository")?), File::open(path)?);
     LfsStore::new(&git).insert(oid, &file, 0, file.metadata()?.len())?;
-    let _: RepositoryActionReply =
-        control.post_long(route, &RepositoryAction::PushLfs { oid: oid.to_string() })?;
+
+    control.send_long(routes::RunRepositoryAction::request(
+        name,
+        &RepositoryAction::PushLfs { oid: oid.to_string() },
+    ))?;
     Ok(())
 }

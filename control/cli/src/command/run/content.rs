@@ -7,8 +7,7 @@ use std::time::Duration;
 
 use anyhow::Result;
 use tempfile::TempDir;
-use velo_api::{PathFilter, RefPut, RefView};
-use velo_context::control::encode_path;
+use velo_api::{PathFilter, RefPut, routes};
 use velo_context::exit::Failure;
 use velo_context::interrupt::Interrupt;
 use velo_context::job::{self, Limits};
@@ -158,11 +157,8 @@ pub(super) fn save(node: &Node, pool: &Pool, writes: &Writes, name: &RefName) ->
         &Interrupt::catch()?,
         &mut progress,
     )?;
-    let (route, put) = (
-        format!("/v1/refs/{}", encode_path(name.as_str())),
-        RefPut { id: summary.id.to_string(), expect: None },
-    );
-    let view: RefView = node.control()?.put_long(&route, &put)?;
+    let put = RefPut { id: summary.id.to_string(), expect: None };
+    let view = node.control()?.send_long(routes::SetRef::request(name.as_str(), &put))?;
     drop(progress);
     node.output.note(format!(
         "Saved {} of writes as {name} (version {}).",

@@ -9,7 +9,7 @@ use std::io::{IsTerminal, Write};
 use std::sync::mpsc::{RecvTimeoutError, Sender, channel};
 use std::time::Duration;
 
-use velo_api::{LiveSnapshot, MemberSummary, Overview, Sample};
+use velo_api::{LiveSnapshot, MemberSummary, Overview, OverviewQuery, Sample, routes};
 use velo_context::control::Control;
 use velo_context::exit::Failure;
 use velo_context::interrupt::Interrupt;
@@ -131,8 +131,9 @@ impl Top {
 
 /// Requests overviews until the receiver is dropped.
 fn poll(control: &Control, views: &Sender<Result<Frame, Option<anyhow::Error>>>) -> anyhow::Result<()> {
-    let query = || control.get("/v1/overview", &[("samples", &SAMPLES.to_string())]);
-    while views.send(Ok(Frame::Cluster(query()?))).is_ok() {
+    let query =
+        || control.send(routes::GetOverview::request(&OverviewQuery { samples: Some(SAMPLES as u16) }));
+    while views.send(Ok(Frame::Cluster(Box::new(query()?)))).is_ok() {
         std::thread::sleep(POLL_INTERVAL);
     }
     Ok(())
@@ -141,7 +142,7 @@ fn poll(control: &Control, views: &Sender<Result<Frame, Option<anyhow::Error>>>)
 /// Converts live events into views until the receiver is dropped.
 fn follow(control: &Control, views: &Sender<Result<Frame, Option<anyhow::Error>>>) -> anyhow::Result<()> {
     let (mut members, mut samples): (Vec<MemberSummary>, VecDeque<Sample>) = Default::default();
-    control.follow("/v1/live", None, |event, data| {
+    control.follow(routes::WatchLive::request(), None, |event, data| {
         match event {
             "history" => samples = serde_json::from_str(data)?,
             "members" => members = serde_json::from_str(data)?,

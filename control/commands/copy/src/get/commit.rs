@@ -4,7 +4,7 @@ use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::Duration;
 
 use anyhow::Context as _;
-use velo_api::{PathFilter, RepositoryAction, RepositoryActionReply};
+use velo_api::{PathFilter, RepositoryAction, RepositoryActionReply, routes};
 use velo_context::exit::Failure;
 use velo_context::interrupt::Interrupt;
 use velo_context::node::Node;
@@ -27,7 +27,7 @@ pub fn check_out(
     let action = RepositoryAction::Checkout { revision: revision.to_owned(), filter: filter.clone() };
     let (control, (sender, receiver)) = (node.control()?, mpsc::channel());
     std::thread::spawn(move || {
-        drop(sender.send(control.post_long(&format!("/v1/repositories/{name}"), &action)))
+        drop(sender.send(control.send_long(routes::RunRepositoryAction::request(name, &action))))
     });
     let reply: RepositoryActionReply = loop {
         match receiver.recv_timeout(INTERRUPT_INTERVAL) {

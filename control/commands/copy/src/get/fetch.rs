@@ -3,8 +3,8 @@
 use std::collections::HashSet;
 use std::time::{Duration, Instant};
 
-use velo_api::{PlanDetail, PlanRequest, PlanView};
-use velo_api::{PullReply, PullRequest, SourcesReply, SourcesRequest};
+use velo_api::{PlanDetail, PlanRequest, PlanView, SourcesQuery, routes};
+use velo_api::{PullRequest, SourcesRequest};
 use velo_context::exit;
 use velo_context::job::{self, Limits};
 use velo_context::node::Node;
@@ -105,7 +105,10 @@ pub fn tree_is_local(velod: &mut Client, tree: &Tree<Vec<u8>>) -> anyhow::Result
 /// Requests the plan for `id`. It is only advice, so a failure gives an empty plan; the fetch will report it.
 pub fn plan(node: &Node, id: ObjectId, detail: PlanDetail) -> PlanView {
     let request = PlanRequest { what: id.to_string(), detail, ..PlanRequest::default() };
-    node.control().ok().and_then(|control| control.post("/v1/plan", &request).ok()).unwrap_or_default()
+    node.control()
+        .ok()
+        .and_then(|control| control.send(routes::PlanFetch::request(&request)).ok())
+        .unwrap_or_default()
 }
 
 /// Returns the blobs of `id` that the fetch service would build from deltas.
@@ -134,7 +137,7 @@ pub fn fetch_available(
 ) -> anyhow::Result<Outcome> {
     let ids = ids.iter().map(ToString::to_string).collect();
     let request = PullRequest { what: ids, tables_only, priority: limits.priority };
-    let reply: PullReply = node.control()?.post("/v1/pull", &request)?;
+    let reply = node.control()?.send(routes::Pull::request(&request))?;
     watch(node, reply.job, limits, progress)
 }
 
@@ -149,9 +152,9 @@ pub fn watch(node: &Node, job: u64, limits: Limits<'_>, progress: &mut Progress)
         // The control service cancels a waiting job that no client queries.
         if last_query.elapsed() >= KEEP_ALIVE_INTERVAL {
             last_query = Instant::now();
-            let _ = node
-                .control()
-                .and_then(|control| control.post::<SourcesReply>("/v1/sources", &SourcesRequest { job }));
+            let _ = node.control().and_then(|control| {
+                control.send(routes::FindSources::request(&SourcesQuery::default(), &SourcesRequest { job }))
+            });
         }
     });
     let (status, stall) = match (result, waiting) {

@@ -1,7 +1,7 @@
 //! Imports a URL through the control service, which has the cluster read it once.
 
 use anyhow::Context as _;
-use velo_api::{ImportRequest, ImportView, PathFilter, SkippedFile};
+use velo_api::{ImportQuery, ImportRequest, PathFilter, SkippedFile, WaitQuery, routes};
 use velo_context::control::Control;
 use velo_context::exit::{self, FAILED, Failure, Reported};
 use velo_context::interrupt::Interrupt;
@@ -17,7 +17,7 @@ use super::hub_cache::{explicit_token, stored_token};
 pub use super::naming::is_url;
 
 /// Interval of the progress, in milliseconds. The end of an import is reported at once.
-const POLL_INTERVAL_MS: &str = "100";
+const POLL: WaitQuery = WaitQuery { wait_ms: 100 };
 /// Maximum number of unreadable files that are listed.
 const MAX_LISTED: usize = 20;
 
@@ -114,9 +114,8 @@ fn run_import(
     progress: &mut Progress,
 ) -> anyhow::Result<Imported> {
     let url = &request.url;
-    let mut view: ImportView =
-        control.post(&format!("/v1/imports?placed={}", downloads.is_some()), request)?;
-    let path = format!("/v1/imports/{}", view.import);
+    let mode = ImportQuery { placed: downloads.is_some(), ..ImportQuery::default() };
+    let mut view = control.send(routes::StartImport::request(&mode, request))?;
     progress.phase("reading");
     let mut wait_reported = false;
     loop {
@@ -148,15 +147,16 @@ fn run_import(
         }
         if let (Some(plan), Some(downloads)) = (&view.plan, &mut downloads) {
             let placement = downloads.place(node, plan, interrupt, progress);
-            let placement = placement.inspect_err(|_| _ = control.delete::<ImportView>(&path))?;
-            control.post::<ImportView>(&format!("{path}/placement"), &placement)?;
+            let placement =
+                placement.inspect_err(|_| _ = control.send(routes::CancelImport::request(view.import)))?;
+            control.send(routes::PlaceImport::request(view.import, &placement))?;
             progress.phase("reading");
         }
         if interrupt.is_set() {
-            let _ = control.delete::<ImportView>(&path);
+            let _ = control.send(routes::CancelImport::request(view.import));
             return Err(Failure::interrupted());
         }
-        view = control.get(&path, &[("wait_ms", POLL_INTERVAL_MS)])?;
+        view = control.send(routes::GetImport::request(view.import, &POLL))?;
     }
 }
 

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use anyhow::{Context, bail};
 use rustix::fs::{AtFlags, Mode};
-use velo_api::{FetchRequest, PullReply, SourcesReply, SourcesRequest};
+use velo_api::{FetchRequest, SourcesQuery, SourcesRequest, routes};
 use velo_context::exit::Failure;
 use velo_context::interrupt::Interrupt;
 use velo_context::job::Limits;
@@ -172,17 +172,20 @@ impl<'a> Job<'a> {
             let ids = pull.roots.iter().map(ToString::to_string).collect();
             let sinks = self.sinks.iter().map(|sink| sink.blob.to_string()).collect();
             // After an error, the job ends with this command's connection.
-            node.control()?.post::<PullReply>(
-                "/v1/fetch",
-                &FetchRequest { job, what: ids, sinks, tables_only, priority },
-            )?;
+            node.control()?.send(routes::FetchToFiles::request(&FetchRequest {
+                job,
+                what: ids,
+                sinks,
+                tables_only,
+                priority,
+            }))?;
             return Ok(job);
         }
         // A local copy also works on a drained node and without the control service. It needs sources only if
         // it turns out to be damaged.
         let job = velod.pull(pull)?;
         let adopted = node.control().and_then(|control| {
-            control.post::<SourcesReply>("/v1/sources?new=true", &SourcesRequest { job })
+            control.send(routes::FindSources::request(&SourcesQuery { new: true }, &SourcesRequest { job }))
         });
         if let Err(error) = adopted {
             node.output.warn(format!("{error:#}; no further sources will be found"));

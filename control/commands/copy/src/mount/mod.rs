@@ -10,7 +10,7 @@ use std::collections::HashSet;
 use std::sync::{OnceLock, mpsc};
 use std::time::{Duration, Instant};
 
-use velo_api::{PullReply, PullRequest, SourcesReply, SourcesRequest};
+use velo_api::{PullRequest, SourcesQuery, SourcesRequest, routes};
 use velo_context::exit::Failure;
 use velo_context::interrupt::Interrupt;
 use velo_context::job::SOURCE_TIMEOUT;
@@ -45,7 +45,7 @@ impl ControlClient {
 
     fn start_job(&self, id: ObjectId, priority: Priority) -> Result<JobId, String> {
         let request = PullRequest { what: vec![id.to_string()], tables_only: false, priority };
-        let reply = self.node.control().and_then(|control| control.post::<PullReply>("/v1/pull", &request));
+        let reply = self.node.control().and_then(|control| control.send(routes::Pull::request(&request)));
         reply.map(|reply| reply.job).map_err(|error| format!("{error:#}"))
     }
 
@@ -73,8 +73,9 @@ impl Control for ControlClient {
 
     fn add_sources(&self, job: JobId) -> Result<Vec<NodeId>, String> {
         let request = SourcesRequest { job };
-        let reply =
-            self.node.control().and_then(|control| control.post::<SourcesReply>("/v1/sources", &request));
+        let reply = self.node.control().and_then(|control| {
+            control.send(routes::FindSources::request(&SourcesQuery::default(), &request))
+        });
         let reply = reply.map_err(|error| format!("{error:#}"))?;
         Ok(reply.sources.iter().filter_map(|node| node.parse().ok()).collect())
     }

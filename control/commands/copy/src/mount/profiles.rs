@@ -3,8 +3,7 @@
 use std::io::Seek as _;
 use std::os::fd::AsFd as _;
 
-use velo_api::{RefPut, RefView};
-use velo_context::control::encode_path;
+use velo_api::{RefPut, RefsQuery, routes};
 use velo_context::node::Node;
 use velo_object::{BlobId, ObjectId, ObjectKind};
 use velo_peers::refs::PROFILES;
@@ -13,11 +12,11 @@ use velo_peers::refs::PROFILES;
 pub fn read(node: &Node, tree: ObjectId) -> anyhow::Result<Option<Vec<u8>>> {
     let control = node.control()?;
     let name = ref_name(tree);
-    let refs: Vec<RefView> = control.get("/v1/refs", &[("prefix", name.as_str())])?;
+    let refs = control.send(routes::ListRefs::request(&RefsQuery::prefix(name.as_str())))?;
     let Some(view) = refs.into_iter().find(|view| view.name == name) else { return Ok(None) };
     let id: ObjectId = view.id.parse()?;
     // The control service fetches the blob if necessary.
-    control.get_bytes(&format!("/v1/blobs/{}", id.blob.to_hex())).map(Some)
+    Ok(Some(control.client().bytes(routes::ReadBlob::request(id.blob.to_hex()))?))
 }
 
 /// Stores a profile as cache, and publishes its name.
@@ -27,10 +26,7 @@ pub fn publish(node: &Node, tree: ObjectId, profile: &[u8]) -> anyhow::Result<()
     file.rewind()?;
     node.velod()?.ingest(blob, file.as_fd())?;
     let id = ObjectId { kind: ObjectKind::Blob, blob }.to_string();
-    node.control()?.put::<RefView>(
-        &format!("/v1/refs/{}", encode_path(&ref_name(tree))),
-        &RefPut { id, expect: None },
-    )?;
+    node.control()?.send(routes::SetRef::request(ref_name(tree), &RefPut { id, expect: None }))?;
     Ok(())
 }
 

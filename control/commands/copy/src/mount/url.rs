@@ -11,7 +11,10 @@ use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, SystemTime};
 
 use parking_lot::Mutex;
-use velo_api::{ImportRequest, ImportView, JobPhase, ListedFile, PartRequest, PartView, PathFilter};
+use velo_api::{
+    ImportQuery, ImportRequest, JobPhase, ListedFile, PartRequest, PartView, PathFilter, VersionQuery,
+    WaitQuery, routes,
+};
 use velo_context::control::Control;
 use velo_context::exit::{self, Failure};
 use velo_context::interrupt::Interrupt;
@@ -24,7 +27,7 @@ use crate::get::{self, import, naming};
 
 /// The number of bytes that programs read from a file before all of it is downloaded.
 const WHOLE_FILE_AFTER_BYTES: u64 = 32 << 20;
-const POLL_INTERVAL_MS: &str = "100";
+const POLL: WaitQuery = WaitQuery { wait_ms: 100 };
 /// Interval between looks at the wall clock, which also runs while a host is suspended.
 const CLOCK_INTERVAL: Duration = Duration::from_secs(1);
 /// Minimum and maximum delay before a failed download is repeated.
@@ -34,7 +37,7 @@ const RETRY_DELAYS: [Duration; 2] = [Duration::from_secs(1), Duration::from_secs
 #[derive(Debug)]
 struct Listed {
     control: Control,
-    route: String,
+    number: u64,
     files: Vec<ListedFile>,
     /// The index of each version.
     indexes: HashMap<BlobId, usize>,
@@ -52,18 +55,18 @@ impl Listed {
         let control = node.control()?;
         let attempt = |hub, token| {
             let request = ImportRequest { url: url.to_owned(), hub, token, filter: filter.clone() };
-            let mut view: ImportView = control
-                .post(&format!("/v1/imports?on_demand=true&unless_cached={unless_cached}"), &request)?;
-            let route = format!("/v1/imports/{}", view.import);
+            let mode = ImportQuery { on_demand: true, unless_cached, ..ImportQuery::default() };
+            let mut view = control.send(routes::StartImport::request(&mode, &request))?;
+            let number = view.import;
             while view.state == JobPhase::Running && view.files == 0 && !interrupt.is_set() {
-                if let Some(files) = control.get::<Option<Vec<ListedFile>>>(&format!("{route}/files"), &[])? {
+                if let Some(files) = control.send(routes::ListImportFiles::request(number))? {
                     let index = |(index, file)| Some((version(file)?, index));
                     let Some(indexes) = files.iter().enumerate().map(index).collect() else { break };
-                    return Ok(Some(Self { control: control.clone(), route, files, indexes }));
+                    return Ok(Some(Self { control: control.clone(), number, files, indexes }));
                 }
-                view = control.get(&route, &[("wait_ms", POLL_INTERVAL_MS)])?;
+                view = control.send(routes::GetImport::request(number, &POLL))?;
             }
-            control.delete::<ImportView>(&route)?;
+            control.send(routes::CancelImport::request(number))?;
             interrupt.check()?;
             view.error.map_or(Ok(None), |error| Err(Failure::from_code(&error.code, error.message)))
         };
@@ -72,10 +75,10 @@ impl Listed {
 
     /// Whether the node still runs this import.
     fn is_running(&self) -> bool {
-        let view = self.control.get::<ImportView>(&self.route, &[]);
-        let files = || self.control.get::<Vec<ListedFile>>(&format!("{}/files", self.route), &[]);
+        let view = self.control.send(routes::GetImport::request(self.number, &WaitQuery::default()));
+        let files = || self.control.send(routes::ListImportFiles::request(self.number)).ok().flatten();
         view.is_ok_and(|view| view.state == JobPhase::Running)
-            && files().is_ok_and(|files| files.iter().map(version).eq(self.files.iter().map(version)))
+            && files().is_some_and(|files| files.iter().map(version).eq(self.files.iter().map(version)))
     }
 
     fn index(&self, key: BlobId) -> anyhow::Result<usize> {
@@ -88,7 +91,7 @@ impl Drop for Listed {
     fn drop(&mut self) {
         if self.is_running() {
             // The import also ends when nobody uses it.
-            let _ = self.control.delete::<ImportView>(&self.route);
+            let _ = self.control.send(routes::CancelImport::request(self.number));
         }
     }
 }
@@ -175,8 +178,9 @@ impl UrlFiles {
     /// Waits briefly for the whole file.
     fn poll_whole(&self, key: BlobId) -> anyhow::Result<Option<Downloaded>> {
         let part: Option<PartView> = self.request(|listed| {
-            let path = format!("{}/files?version={}", listed.route, key.to_hex());
-            listed.control.post(&path, &PartRequest { file: listed.index(key)?, offset: 0 })
+            let query = VersionQuery { version: Some(key.to_hex()) };
+            let part = PartRequest { file: listed.index(key)?, offset: 0 };
+            listed.control.send(routes::FetchImportFile::request(listed.number, &query, &part))
         })?;
         let Some(part) = part else { return Ok(None) };
         let id: ObjectId = part.id.parse()?;
@@ -253,8 +257,9 @@ impl RemoteFiles for UrlFiles {
             let _ = std::thread::Builder::new().spawn(move || Self::download(&this, key));
         }
         let read = self.request(|listed| {
-            let path = format!("{}/files/{}?version={}", listed.route, listed.index(key)?, key.to_hex());
-            listed.control.get_range(&path, range.clone(), timeout)
+            let query = VersionQuery { version: Some(key.to_hex()) };
+            let request = routes::ReadImportFile::request(listed.number, listed.index(key)?, &query);
+            Ok(listed.control.client().with_timeout(Some(timeout)).range(request, range.clone())?)
         });
         read.map_err(|error| match exit::status(&error) {
             exit::INTEGRITY | exit::NOT_FOUND => RemoteError::Permanent(format!("{error:#}")),

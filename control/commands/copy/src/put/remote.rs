@@ -9,7 +9,7 @@ use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 use anyhow::{Context as _, bail};
-use velo_api::{MAX_CONNECTIONS, MAX_PUT_TABLE_BYTES, PutRequest, PutView};
+use velo_api::{MAX_CONNECTIONS, MAX_PUT_TABLE_BYTES, PositionQuery, PutRequest, PutView, routes};
 use velo_context::control::Control;
 use velo_context::exit::Failure;
 use velo_context::interrupt::Interrupt;
@@ -275,7 +275,7 @@ impl RemotePut<'_> {
             let (control, request) = (self.control.clone(), PutRequest { size_bytes: root.size_bytes });
             let view = match self
                 .interrupt
-                .wait_for(move || control.post_long::<PutView>(&format!("/v1/puts/{id}"), &request))
+                .wait_for(move || control.send_long(routes::AdvancePut::request(id, &request)))
             {
                 Ok(view) if view.is_complete() => {
                     return Ok(Sent { files: sent[0].load(Relaxed), bytes: sent[1].load(Relaxed) });
@@ -333,8 +333,8 @@ impl RemotePut<'_> {
         step: Step<'_>,
     ) -> anyhow::Result<()> {
         let send = |SizedBlob { blob, size_bytes }, offset: u64, body: &mut dyn Read| {
-            let path = format!("/v1/puts/{id}/{blob}?size={size_bytes}&offset={offset}");
-            Ok(self.control.client().upload(&path, size_bytes.saturating_sub(offset), body)?)
+            let request = routes::UploadBlob::request(id, blob, &PositionQuery { size: size_bytes, offset });
+            Ok(self.control.client().upload(request, size_bytes.saturating_sub(offset), body)?)
         };
         let send_file = |content: SizedBlob, offset: u64, file: &File| {
             let (before, range) =
@@ -376,7 +376,7 @@ impl RemotePut<'_> {
                 }
                 let Ok(()) = builder.finish(append);
                 Ok(self.control.client().upload(
-                    &format!("/v1/puts/{id}"),
+                    routes::UploadPack::request(id),
                     pack.len() as u64,
                     &mut &pack[..],
                 )?)

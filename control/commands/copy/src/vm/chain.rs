@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use anyhow::Context;
-use velo_api::{PlanDetail, PlanRequest, PlanView};
+use velo_api::{PlanDetail, PlanRequest, PlanView, routes};
 use velo_context::exit::{self, Failure};
 use velo_context::job::Limits;
 use velo_context::node::Node;
@@ -112,7 +112,7 @@ impl<'a> Loader<'a> {
         let started = Instant::now();
         let (view, bases) = loop {
             if let PlanView { chain: Some(view), bases, .. } =
-                self.node.control()?.post("/v1/plan", &request)?
+                self.node.control()?.send(routes::PlanFetch::request(&request))?
             {
                 break (view, bases);
             }

@@ -1,7 +1,7 @@
 //! Reads and writes the names that publish deltas.
 
-use velo_api::{RefPut, RefView};
-use velo_context::control::{Control, encode_path};
+use velo_api::{ExpectQuery, RefPut, RefView, RefsQuery, routes};
+use velo_context::control::Control;
 use velo_context::exit;
 use velo_object::{BlobId, ObjectId};
 use velo_peers::refs::DELTAS;
@@ -16,7 +16,7 @@ pub fn publish(control: &Control, link: &Link) -> anyhow::Result<()> {
     let history = matches!(link.name, Name::Ring { .. }).then_some([link.target, link.base]);
     for id in history.into_iter().flatten().chain([link.delta]) {
         let put = RefPut { id: id.to_string(), expect: None };
-        control.put::<RefView>(&format!("/v1/refs/{}", encode_path(&link.name())), &put)?;
+        control.send(routes::SetRef::request(link.name(), &put))?;
     }
     Ok(())
 }
@@ -29,8 +29,7 @@ pub fn parse(view: &RefView) -> Option<Link> {
 
 /// Returns the deltas whose names have this prefix.
 fn list_with_prefix(control: &Control, prefix: &str) -> anyhow::Result<Vec<Link>> {
-    let query = [("prefix", prefix), ("history", "true")];
-    let refs: Vec<RefView> = control.get("/v1/refs", &query)?;
+    let refs = control.send(routes::ListRefs::request(&RefsQuery::prefix(prefix).with_history()))?;
     Ok(refs.iter().filter_map(parse).collect())
 }
 
@@ -42,12 +41,12 @@ pub fn list_deltas(control: &Control) -> anyhow::Result<Vec<Link>> {
 /// Returns the names of a ring with their history.
 pub fn list_ring_refs(control: &Control, ring: u64) -> anyhow::Result<Vec<RefView>> {
     let prefix = ring_prefix(ring);
-    control.get("/v1/refs", &[("prefix", prefix.as_str()), ("history", "true")])
+    control.send(routes::ListRefs::request(&RefsQuery::prefix(&prefix).with_history()))
 }
 
 /// Deletes a name in the cluster, unless a concurrent command has done so.
 pub fn unpublish(control: &Control, name: &str) -> anyhow::Result<()> {
-    match control.delete::<RefView>(&format!("/v1/refs/{}", encode_path(name))) {
+    match control.send(routes::RemoveRef::request(name, &ExpectQuery::default())) {
         Err(error) if exit::status(&error) == exit::NOT_FOUND => Ok(()),
         result => result.map(drop),
     }

@@ -4,7 +4,7 @@ use std::collections::HashSet;
 
 use anyhow::bail;
 use serde::Serialize;
-use velo_api::{Holders, RefView, ReplicationView, StatusView};
+use velo_api::{HoldersQuery, IdQuery, RefsQuery, routes};
 use velo_context::control::Control;
 use velo_context::exit::{self, Failure};
 use velo_context::node::Node;
@@ -48,7 +48,7 @@ pub fn remove(node: &Node, reference: &str) -> anyhow::Result<Removed> {
         )));
     }
     let id = target.to_string();
-    let refs: Vec<RefView> = control.get("/v1/refs", &[])?;
+    let refs = control.send(routes::ListRefs::request(&RefsQuery::default()))?;
     let names = refs.into_iter().filter(|view| view.id == id && !is_internal(&view.name));
     let names_left = names.map(|view| view.name).collect();
     let mut removed =
@@ -67,7 +67,7 @@ pub fn remove(node: &Node, reference: &str) -> anyhow::Result<Removed> {
             );
         }
     }
-    let policies: Vec<ReplicationView> = control.get("/v1/replication", &[])?;
+    let policies = control.send(routes::ListReplication::request(&IdQuery::default()))?;
     let is_complete = velod.stat_one(target)?.is_some_and(|stat| stat.complete);
     // An image that was built for a reader is removed with its version.
     let is_built = is_complete && velod.attribute(Attribute::Built, blob(target))?.is_some();
@@ -121,8 +121,8 @@ pub fn remove_unused_deltas<'a>(
 
 /// Returns whether no member and no origin has a complete copy. One that does not respond may have it.
 fn has_no_complete_copy(control: &Control, id: &str) -> anyhow::Result<bool> {
-    let locations: Vec<Holders> = control.get("/v1/where", &[("id", id)])?;
-    let status: StatusView = control.get("/v1/status", &[])?;
+    let locations = control.send(routes::FindHolders::request(&HoldersQuery::new([id])))?;
+    let status = control.send(routes::GetStatus::request())?;
     Ok(locations.iter().all(|locations| {
         locations.unresponsive.is_empty()
             && (!status.origin || locations.origin == Some(false))
@@ -133,7 +133,7 @@ fn has_no_complete_copy(control: &Control, id: &str) -> anyhow::Result<bool> {
 /// Returns whether another member may have a complete copy, including unresponsive ones.
 fn has_other_holder(velod: &Client, control: &Control, id: BlobId) -> anyhow::Result<bool> {
     let local_node = velod.node().to_hex();
-    let locations: Vec<Holders> = control.get("/v1/where", &[("id", &blob(id).to_string())])?;
+    let locations = control.send(routes::FindHolders::request(&HoldersQuery::new([blob(id)])))?;
     Ok(locations.iter().any(|locations| {
         !locations.unresponsive.is_empty()
             || locations.holders.iter().any(|holder| holder.complete && holder.node != local_node)

@@ -16,8 +16,8 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail};
 use serde::Serialize;
-use velo_api::{RefPut, RefView, ReplicationView};
-use velo_context::control::{Control, encode_path};
+use velo_api::{IdQuery, RefPut, RefsQuery, routes};
+use velo_context::control::Control;
 use velo_context::exit::{self, Failure};
 use velo_context::interrupt::Interrupt;
 use velo_context::job::Limits;
@@ -292,7 +292,7 @@ impl Watch<'_> {
         last.sized_blob = encoded.delta.target();
         last.steps.push(link);
         self.publish(control, last.sized_blob.blob)?;
-        let names: Vec<RefView> = control.get("/v1/refs", &[("id", &link.base.to_string())])?;
+        let names = control.send(routes::ListRefs::request(&RefsQuery::id(link.base)))?;
         if names.iter().any(|view| view.name != self.name && !view.name.starts_with(DELTAS)) {
             pins::pin_chain(velod, &previous, ChainPin::Caller)?;
             pins::publish_chain(control, &previous)?;
@@ -360,8 +360,8 @@ impl Watch<'_> {
         steps: &[Link],
         version: BlobId,
     ) -> anyhow::Result<()> {
-        let refs: Vec<RefView> = control.get("/v1/refs", &[])?;
-        let policies: Vec<ReplicationView> = control.get("/v1/replication", &[])?;
+        let refs = control.send(routes::ListRefs::request(&RefsQuery::default()))?;
+        let policies = control.send(routes::ListReplication::request(&IdQuery::default()))?;
         let other_refs = refs.iter().filter(|view| view.name != self.name && !view.name.starts_with(DELTAS));
         let ids = other_refs.map(|view| &view.id).chain(policies.iter().map(|policy| &policy.id));
         let mut needed_versions: HashSet<BlobId> =
@@ -406,7 +406,7 @@ impl Watch<'_> {
 
     fn publish(&self, control: &Control, version: BlobId) -> anyhow::Result<()> {
         let put = RefPut { id: version.to_string(), expect: None };
-        control.put_long::<RefView>(&format!("/v1/refs/{}", encode_path(self.name)), &put)?;
+        control.send_long(routes::SetRef::request(self.name, &put))?;
         Ok(())
     }
 }

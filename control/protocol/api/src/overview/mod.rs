@@ -7,12 +7,13 @@ mod merge;
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::{OverviewState, Severity};
 
 /// The state of a set of nodes.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct Overview {
     /// Time of the collection.
@@ -36,7 +37,7 @@ pub struct Overview {
 }
 
 /// The figures of one member.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct NodeOverview {
     /// Node id.
@@ -60,7 +61,7 @@ pub struct NodeOverview {
 }
 
 /// One direction of the traffic between two zones.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct ZoneTraffic {
     /// The sending zone.
@@ -76,7 +77,7 @@ pub struct ZoneTraffic {
 }
 
 /// The progress of one content on all nodes that fetch it.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct RolloutProgress {
     /// Id of the content.
@@ -120,7 +121,7 @@ pub struct RolloutProgress {
 }
 
 /// A node that has not finished a rollout.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct Straggler {
     /// Node name.
@@ -138,7 +139,7 @@ pub struct Straggler {
 }
 
 /// A policy that lacks copies.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct PolicyLag {
     /// Id of the content.
@@ -156,7 +157,7 @@ pub struct PolicyLag {
 }
 
 /// A repository with replicas that lack updates.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct RepositoryLag {
     /// Name of the repository.
@@ -170,7 +171,7 @@ pub struct RepositoryLag {
 }
 
 /// A problem that one or more nodes report.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct SharedProblem {
     /// Severity.
     pub severity: Severity,
@@ -181,7 +182,7 @@ pub struct SharedProblem {
 }
 
 /// A number of nodes, with the names of the first few.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct NodeList {
     /// Number of nodes.

@@ -7,6 +7,7 @@ mod messages;
 mod scope;
 mod secret;
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 pub use self::messages::{AccessRequest, AccessResponse, Author, MAX_AUTHORS};
@@ -23,7 +24,7 @@ const MAX_LABEL_BYTES: usize = 64;
 const MAX_ANCESTORS: usize = 4;
 
 /// A right on a [`Scope`]. Each includes the earlier ones.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum Right {
     /// See names, their versions and holders, and the state of the cluster.
@@ -48,7 +49,7 @@ impl std::fmt::Display for Right {
 }
 
 /// One right of a token.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Grant {
     /// The right.
@@ -79,7 +80,7 @@ pub struct Token {
 }
 
 /// The validity of a token.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum Validity {
     /// It works.

@@ -3,6 +3,7 @@
 use std::fmt;
 use std::str::FromStr;
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::refs::RefName;
@@ -20,7 +21,7 @@ pub struct ScopeError {
 
 /// `*` for all names, or a prefix of names or URLs. A prefix consists of whole parts: `team-a` covers `team-a/model` and
 /// `team-a:v1`, but not `team-ab`.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(try_from = "String", into = "String")]
 pub struct Scope(String);
 

@@ -4,6 +4,7 @@
 //! newest one. Each update lists the ids of its predecessors, so the newest one authenticates the entire log.
 //! It is encoded with `postcard` and starts with [`VERSION`].
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use velo_object::{BlobId, SizedBlob};
 
@@ -18,7 +19,7 @@ const MAX_ZONES: usize = 64;
 const MAX_ZONE_BYTES: usize = 64;
 
 /// The nodes that must have a push before it succeeds.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum Acknowledgement {
     /// The primary.

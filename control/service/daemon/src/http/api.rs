@@ -5,15 +5,11 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use axum::Json;
-use axum::extract::rejection::PathRejection;
-use axum::extract::{FromRequest, FromRequestParts, Path, Request, State};
-use axum::http::request::Parts;
+use axum::extract::State;
 use axum::http::{StatusCode, header};
 use axum::response::sse::{Event, KeepAlive, Sse};
 use axum::response::{IntoResponse, Response};
 use futures_util::Stream;
-use serde::Deserialize;
-use serde::de::DeserializeOwned;
 use velo_api::PeerState;
 use velo_api::*;
 use velo_core::audit::Kind;
@@ -24,31 +20,10 @@ use velo_peers::membership::{Liveness, RosterEntry};
 use velo_peers::refs::{Change, Conflict, Lost, REPOSITORIES, RefError, RefName, RefState, is_internal};
 use velo_peers::retention::NamePattern;
 
+use super::handler::{Input, JsonResult};
 use super::visibility::restrict_problems;
 use super::{ApiError, App};
 use crate::services::Services;
-
-/// Extractor for a JSON body that rejects with an [`ApiError`].
-pub(super) struct Body<T>(pub(super) T);
-
-impl<S: Send + Sync, T: DeserializeOwned> FromRequest<S> for Body<T> {
-    type Rejection = ApiError;
-    async fn from_request(request: Request, state: &S) -> Result<Self, ApiError> {
-        Ok(Self(Json::from_request(request, state).await?.0))
-    }
-}
-
-/// Extractor for a query that rejects with an [`ApiError`].
-pub(super) struct Query<T>(pub(super) T);
-
-impl<S: Send + Sync, T: DeserializeOwned> FromRequestParts<S> for Query<T> {
-    type Rejection = ApiError;
-    async fn from_request_parts(parts: &mut Parts, state: &S) -> Result<Self, ApiError> {
-        Ok(Self(axum::extract::Query::from_request_parts(parts, state).await?.0))
-    }
-}
-
-pub(super) type JsonResult<T> = Result<Json<T>, ApiError>;
 
 /// Returns a response with server-sent events. Its header keeps nginx from buffering them.
 pub(super) fn event_stream(
@@ -61,26 +36,39 @@ pub(super) async fn not_found() -> ApiError {
     ApiError::not_found("no route matches this path")
 }
 
-pub(super) async fn health() -> &'static str {
-    "ok\n"
+pub(super) async fn wrong_method() -> ApiError {
+    let message = "this path does not support the method: the header `Allow` lists its methods";
+    ApiError::new(StatusCode::METHOD_NOT_ALLOWED, "invalid", message)
 }
 
-pub(super) async fn ready(State(services): State<Arc<Services>>) -> Response {
+pub(super) async fn health(_: App, _: Input<routes::GetHealth>) -> Response {
+    open_health().await
+}
+
+pub(super) async fn open_health() -> Response {
+    "ok\n".into_response()
+}
+
+pub(super) async fn ready(app: App, _: Input<routes::GetReadiness>) -> Response {
+    open_ready(State(Arc::clone(&app.services))).await
+}
+
+pub(super) async fn open_ready(State(services): State<Arc<Services>>) -> Response {
     match services.velod.status().await {
         Ok(_) => "ready\n".into_response(),
         Err(error) => (StatusCode::SERVICE_UNAVAILABLE, format!("{error}\n")).into_response(),
     }
 }
 
-pub(super) async fn metrics(State(services): State<Arc<Services>>) -> impl IntoResponse {
-    render_metrics(&services, Audience::Trusted).await
+pub(super) async fn metrics(app: App, _: Input<routes::GetMetrics>) -> Response {
+    render_metrics(&app.services, Audience::Trusted).await
 }
 
-pub(super) async fn open_metrics(State(services): State<Arc<Services>>) -> impl IntoResponse {
+pub(super) async fn open_metrics(State(services): State<Arc<Services>>) -> Response {
     render_metrics(&services, Audience::Anonymous).await
 }
 
-async fn render_metrics(services: &Services, reader: Audience) -> impl IntoResponse + use<> {
+async fn render_metrics(services: &Services, reader: Audience) -> Response {
     services.metrics.set_members(services.cluster.roster().iter().map(RosterEntry::state));
     let holders = services
         .cluster
@@ -102,10 +90,10 @@ async fn render_metrics(services: &Services, reader: Audience) -> impl IntoRespo
     services.metrics.set_repositories(services.repositories.lags());
     let status = services.velod.status().await.ok();
     let text = services.metrics.render(status.as_ref(), reader);
-    ([(header::CONTENT_TYPE, "text/plain; version=0.0.4")], text)
+    ([(header::CONTENT_TYPE, "text/plain; version=0.0.4")], text).into_response()
 }
 
-pub(super) async fn status(app: App) -> JsonResult<StatusView> {
+pub(super) async fn status(app: App, _: Input<routes::GetStatus>) -> JsonResult<StatusView> {
     let services = &app.services;
     let velod = services.velod.status().await;
     let mut problems = services.live.problems(&velod);
@@ -150,7 +138,7 @@ pub(super) async fn status(app: App) -> JsonResult<StatusView> {
     }))
 }
 
-pub(super) async fn drain(app: App, Body(request): Body<Drain>) -> Json<Drain> {
+pub(super) async fn drain(app: App, Input { body: request, .. }: Input<routes::SetDrained>) -> Json<Drain> {
     app.caller.add_detail(format_args!("drained: {}", request.drained));
     tracing::info!(drained = request.drained, "drain");
     if request.drained {
@@ -164,7 +152,7 @@ pub(super) async fn drain(app: App, Body(request): Body<Drain>) -> Json<Drain> {
     Json(request)
 }
 
-pub(super) async fn peers(app: App) -> Json<Vec<PeerView>> {
+pub(super) async fn peers(app: App, _: Input<routes::ListPeers>) -> Json<Vec<PeerView>> {
     let services = &app.services;
     // A velod that is down has no sessions.
     let velod = services.velod.status().await.unwrap_or_default();
@@ -282,19 +270,7 @@ pub(super) fn no_such_name(name: &str) -> ApiError {
     velo_core::names::ChangeError::Ref(RefError::Absent(name.to_owned())).into()
 }
 
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-pub(super) struct RefsQuery {
-    #[serde(default)]
-    prefix: String,
-    #[serde(default)]
-    history: bool,
-    id: Option<String>,
-    /// A name that may be mistyped.
-    similar: Option<String>,
-}
-
-pub(super) async fn refs(app: App, Query(query): Query<RefsQuery>) -> JsonResult<Vec<RefView>> {
+pub(super) async fn refs(app: App, Input { query, .. }: Input<routes::ListRefs>) -> JsonResult<Vec<RefView>> {
     let id: Option<ObjectId> = query.id.as_deref().map(str::parse).transpose().map_err(ApiError::invalid)?;
     if id.is_none() && query.similar.is_none() {
         app.services.uploads.publish_new(&query.prefix).await;
@@ -314,8 +290,10 @@ pub(super) async fn refs(app: App, Query(query): Query<RefsQuery>) -> JsonResult
     Ok(Json(refs.iter().filter_map(|entry| ref_view(&app.services, entry, query.history)).collect()))
 }
 
-pub(super) async fn get_ref(app: App, path: Result<Path<String>, PathRejection>) -> JsonResult<RefView> {
-    let Path(text) = path?;
+pub(super) async fn get_ref(
+    app: App,
+    Input { path: text, .. }: Input<routes::GetRef>,
+) -> JsonResult<RefView> {
     // The history must stay readable if the uploads cannot be published.
     let _ = app.services.uploads.publish(&parse_name(&app, &text)?).await;
     let entry = app.services.names.refs().live(&parse_name(&app, &text)?).cloned();
@@ -330,10 +308,8 @@ fn record_change(app: &App, state: &RefState) {
 
 pub(super) async fn put_ref(
     app: App,
-    path: Result<Path<String>, PathRejection>,
-    Body(request): Body<RefPut>,
+    Input { path: text, body: request, .. }: Input<routes::SetRef>,
 ) -> JsonResult<RefView> {
-    let Path(text) = path?;
     let id: ObjectId = request.id.parse().map_err(ApiError::invalid)?;
     let (name, rollouts) = (parse_writable_name(&app, &text)?, &app.services.rollouts);
     app.entitlements.require(&app.caller, id, Right::Read).await?;
@@ -352,18 +328,10 @@ pub(super) async fn put_ref(
     ref_view(&app.services, &entry, true).map(Json).ok_or_else(|| no_such_name(&text))
 }
 
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-pub(super) struct ExpectQuery {
-    expect: Option<u64>,
-}
-
 pub(super) async fn delete_ref(
     app: App,
-    path: Result<Path<String>, PathRejection>,
-    Query(query): Query<ExpectQuery>,
+    Input { path: text, query, .. }: Input<routes::RemoveRef>,
 ) -> JsonResult<RefView> {
-    let Path(text) = path?;
     let change = Change { name: parse_writable_name(&app, &text)?, id: None, expect: query.expect };
     let Some(entry) = app.services.uploads.change_name(change).await? else {
         let cluster = &app.services.cluster;
@@ -408,7 +376,10 @@ async fn resolve_version(app: &App, text: &str, version: u64) -> Result<Resolved
     Ok(Resolved { id: id.to_string(), name: Some(text.to_owned()), version: Some(version) })
 }
 
-pub(super) async fn resolve_part(app: App, Body(request): Body<PartOfName>) -> JsonResult<Resolved> {
+pub(super) async fn resolve_part(
+    app: App,
+    Input { body: request, .. }: Input<routes::ResolvePart>,
+) -> JsonResult<Resolved> {
     let id = app.services.uploads.build_part(&parse_name(&app, &request.name)?, &request.filter).await?;
     let id = id.ok_or_else(|| ApiError::not_found(format!("`{}` has no uploads", request.name)))?;
     app.entitlements.remember(&app.caller, id, Right::Read);
@@ -493,13 +464,7 @@ async fn find_reference(app: &App, reference: &str) -> Result<Resolved, ApiError
     }
 }
 
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-pub(super) struct ReferenceQuery {
-    pub(super) what: String,
-}
-
-pub(super) async fn resolve(app: App, Query(query): Query<ReferenceQuery>) -> JsonResult<Resolved> {
+pub(super) async fn resolve(app: App, Input { query, .. }: Input<routes::Resolve>) -> JsonResult<Resolved> {
     resolve_reference(&app, &query.what).await.map(Json)
 }
 
@@ -527,19 +492,22 @@ pub(super) fn find_member(services: &Services, text: &str) -> Result<NodeId, Api
     }
 }
 
-pub(super) async fn clocks(app: App) -> Json<ClocksView> {
+pub(super) async fn clocks(app: App, _: Input<routes::GetClocks>) -> Json<ClocksView> {
     Json(app.services.speed_tests.clocks().await)
 }
 
-pub(super) async fn usage(app: App, path: Result<Path<String>, PathRejection>) -> JsonResult<ceiling::Usage> {
-    let node = find_running_member(&app.services, &path?)?;
+pub(super) async fn usage(
+    app: App,
+    Input { path, .. }: Input<routes::GetUsage>,
+) -> JsonResult<ceiling::Usage> {
+    let node = find_running_member(&app.services, &path)?;
     let result = app.services.speed_tests.request_usage(node).await;
     result.map(Json).map_err(|error| ApiError::new(StatusCode::BAD_GATEWAY, "unreachable", error))
 }
 
 pub(super) async fn speed_test(
     app: App,
-    Body(request): Body<SpeedTestRequest>,
+    Input { body: request, .. }: Input<routes::StartSpeedTest>,
 ) -> JsonResult<SpeedTestReply> {
     let node = find_running_member(&app.services, &request.node)?;
     let result = app.services.speed_tests.request_test_content(node, &request).await;

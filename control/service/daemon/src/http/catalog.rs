@@ -1,27 +1,18 @@
 //! Handlers for `/v1/catalog`: names and their versions, with sizes and holders.
 
 use axum::Json;
-use axum::extract::Path;
-use axum::extract::rejection::PathRejection;
-use serde::Deserialize;
-use velo_api::{Catalog, CatalogEntry};
+use velo_api::{Catalog, CatalogEntry, routes};
 use velo_object::ObjectId;
 use velo_peers::refs::{RefName, Value, is_internal};
 
 use super::App;
-use super::api::{JsonResult, Query, parse_name};
+use super::api::parse_name;
+use super::handler::{Input, JsonResult};
 use super::retention::remaining_versions;
 
 /// Maximum number of entries in a response, and of the holders of each. Every holder is asked.
 const MAX_ENTRIES: usize = 50;
 const MAX_HOLDERS: usize = 8;
-
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-pub(super) struct SearchQuery {
-    #[serde(default)]
-    search: String,
-}
 
 async fn catalog(app: &App, total: usize, versions: Vec<(RefName, Value)>) -> Catalog {
     let retention = &app.services.retention;
@@ -54,7 +45,7 @@ async fn catalog(app: &App, total: usize, versions: Vec<(RefName, Value)>) -> Ca
 }
 
 /// Lists the names that contain all words of the search. Those that lack copies are first.
-pub(super) async fn search(app: App, Query(query): Query<SearchQuery>) -> Json<Catalog> {
+pub(super) async fn search(app: App, Input { query, .. }: Input<routes::SearchCatalog>) -> Json<Catalog> {
     let (words, shortage) =
         (query.search.to_lowercase().replace('*', " "), app.services.retention.census.shortage());
     let (total, versions) = {
@@ -77,8 +68,11 @@ pub(super) async fn search(app: App, Query(query): Query<SearchQuery>) -> Json<C
     Json(catalog(&app, total, versions).await)
 }
 
-pub(super) async fn versions(app: App, path: Result<Path<String>, PathRejection>) -> JsonResult<Catalog> {
-    let name = parse_name(&app, &path?)?;
+pub(super) async fn versions(
+    app: App,
+    Input { path, .. }: Input<routes::GetCatalogVersions>,
+) -> JsonResult<Catalog> {
+    let name = parse_name(&app, &path)?;
     let mut values = remaining_versions(&app, &name).await?;
     values.retain(|value| value.id.is_some());
     Ok(Json(

@@ -4,18 +4,20 @@ use std::time::Duration;
 
 use axum::Json;
 use axum::http::StatusCode;
-use velo_api::{
-    AuthorityReply, AuthorityRequest, NetworkView, RevokeReply, RevokeRequest, TokenReply, TokenRequest,
-};
+use velo_api::{AuthorityReply, NetworkView, RevokeReply, TokenReply, routes};
 use velo_core::cluster::survey::survey_zones;
 use velo_object::NodeId;
 use velo_runtime::now_ms;
 
-use super::api::{Body, JsonResult, find_member, find_running_member};
+use super::api::{find_member, find_running_member};
+use super::handler::{Input, JsonResult};
 use super::{ApiError, App};
 use crate::services::Services;
 
-pub(super) async fn create_token(app: App, Body(request): Body<TokenRequest>) -> JsonResult<TokenReply> {
+pub(super) async fn create_token(
+    app: App,
+    Input { body: request, .. }: Input<routes::CreateJoinToken>,
+) -> JsonResult<TokenReply> {
     let services = app.services.clone();
     let task = velo_runtime::spawn_blocking(move || {
         services.admission.create_token(request.uses, Duration::from_secs(request.expires_s))
@@ -32,7 +34,10 @@ pub(super) async fn create_token(app: App, Body(request): Body<TokenRequest>) ->
     }))
 }
 
-pub(super) async fn revoke(app: App, Body(request): Body<RevokeRequest>) -> JsonResult<RevokeReply> {
+pub(super) async fn revoke(
+    app: App,
+    Input { body: request, .. }: Input<routes::RevokeNode>,
+) -> JsonResult<RevokeReply> {
     let services = &app.services;
     let node = find_member(services, &request.node)?;
     let name = services.cluster.name_of(&node);
@@ -48,7 +53,7 @@ pub(super) async fn revoke(app: App, Body(request): Body<RevokeRequest>) -> Json
     }))
 }
 
-pub(super) async fn network(app: App) -> Json<NetworkView> {
+pub(super) async fn network(app: App, _: Input<routes::TestNetwork>) -> Json<NetworkView> {
     Json(survey_zones(&app.services.cluster).await)
 }
 
@@ -58,7 +63,7 @@ fn authority_reply(services: &Services, node: &NodeId) -> AuthorityReply {
 
 pub(super) async fn add_holder(
     app: App,
-    Body(request): Body<AuthorityRequest>,
+    Input { body: request, .. }: Input<routes::AddAuthorityHolder>,
 ) -> JsonResult<AuthorityReply> {
     let node = find_running_member(&app.services, &request.node)?;
     app.caller.add_detail(format_args!("node {}", app.services.cluster.describe(&node)));
@@ -66,7 +71,10 @@ pub(super) async fn add_holder(
     Ok(Json(authority_reply(&app.services, &node)))
 }
 
-pub(super) async fn release_authority(app: App) -> JsonResult<AuthorityReply> {
+pub(super) async fn release_authority(
+    app: App,
+    _: Input<routes::ReleaseAuthority>,
+) -> JsonResult<AuthorityReply> {
     app.services.admission.release_authority().await?;
     Ok(Json(authority_reply(&app.services, &app.services.node)))
 }

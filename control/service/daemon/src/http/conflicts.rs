@@ -1,15 +1,13 @@
 //! Handlers for the conflicts of names, and for the voters.
 
 use axum::Json;
-use axum::extract::Path;
-use axum::extract::rejection::PathRejection;
 use axum::http::StatusCode;
-use serde::Deserialize;
-use velo_api::{NameConflicts, PeerState, RefLoserView, VoterView};
+use velo_api::{NameConflicts, PeerState, RefLoserView, VoterView, routes};
 use velo_peers::membership::RosterEntry;
 use velo_peers::refs::{Conflict, ConflictStatus, RefState};
 
-use super::api::{JsonResult, Query, parse_name};
+use super::api::parse_name;
+use super::handler::{Input, JsonResult};
 use super::{ApiError, App};
 use crate::services::Services;
 
@@ -23,14 +21,10 @@ fn view(services: &Services, state: &RefState) -> NameConflicts {
     }
 }
 
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-pub(super) struct ListQuery {
-    #[serde(default)]
-    prefix: String,
-}
-
-pub(super) async fn list(app: App, Query(query): Query<ListQuery>) -> Json<Vec<NameConflicts>> {
+pub(super) async fn list(
+    app: App,
+    Input { query, .. }: Input<routes::ListConflicts>,
+) -> Json<Vec<NameConflicts>> {
     let has_prefix = |state: &&RefState| {
         state.name().as_str().starts_with(&query.prefix) && app.shows(state.name().as_str())
     };
@@ -40,26 +34,30 @@ pub(super) async fn list(app: App, Query(query): Query<ListQuery>) -> Json<Vec<N
 
 pub(super) async fn dismiss(
     app: App,
-    path: Result<Path<String>, PathRejection>,
+    Input { path, .. }: Input<routes::DismissConflicts>,
 ) -> JsonResult<NameConflicts> {
-    let name = parse_name(&app, &path?)?;
+    let name = parse_name(&app, &path)?;
     let state = app.services.names.mark_conflicts(&name, ConflictStatus::Dismissed, |_| true).await?;
     Ok(Json(view(&app.services, &state)))
 }
 
-pub(super) async fn voters(app: App) -> Json<Vec<VoterView>> {
+pub(super) async fn voters(app: App, _: Input<routes::ListVoters>) -> Json<Vec<VoterView>> {
+    Json(voter_views(&app))
+}
+
+fn voter_views(app: &App) -> Vec<VoterView> {
     let cluster = &app.services.cluster;
     let voters = app.services.names.voters().into_iter().map(|node| {
         let state = cluster.roster().get(&node).map_or(PeerState::Unknown, RosterEntry::state);
         VoterView { node: node.to_hex(), name: cluster.name_of(&node), state }
     });
-    Json(voters.collect())
+    voters.collect()
 }
 
-pub(super) async fn reset_voters(app: App) -> JsonResult<Vec<VoterView>> {
+pub(super) async fn reset_voters(app: App, _: Input<routes::ResetVoters>) -> JsonResult<Vec<VoterView>> {
     if !app.services.names.reset_voters().await? {
         let message = "a majority of the voters responds, so they need no reset";
         return Err(ApiError::new(StatusCode::CONFLICT, "conflict", message));
     }
-    Ok(voters(app).await)
+    Ok(Json(voter_views(&app)))
 }

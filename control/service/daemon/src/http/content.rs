@@ -1,15 +1,13 @@
 //! Handlers for blobs, trees and the files in trees.
 
 use axum::Json;
-use axum::extract::Path;
-use axum::extract::rejection::PathRejection;
-use axum::http::{HeaderMap, Method};
 use axum::response::Response;
-use velo_api::{Right, TreeEntryView, TreeFile, TreeRequest, TreeView};
+use velo_api::{Right, TreeEntryView, TreeFile, TreeView, routes};
 use velo_http_server::content::{Content, content_response, escape_path, unescape_path};
 use velo_object::{EntryKind, ObjectId, ObjectKind, PACKED_FILE_BYTES, SizedBlob, Tree, TreeBuilder};
 
-use super::api::{Body, resolve_reference};
+use super::api::resolve_reference;
+use super::handler::Input;
 use super::{ApiError, App};
 
 async fn resolve_object(app: &App, text: &str, kind: ObjectKind) -> Result<ObjectId, ApiError> {
@@ -28,11 +26,8 @@ async fn resolve_object(app: &App, text: &str, kind: ObjectKind) -> Result<Objec
 
 pub(super) async fn blob(
     app: App,
-    method: Method,
-    headers: HeaderMap,
-    path: Result<Path<String>, PathRejection>,
+    Input { method, headers, path: text, .. }: Input<routes::ReadBlob>,
 ) -> Result<Response, ApiError> {
-    let Path(text) = path?;
     let id = resolve_object(&app, &text, ObjectKind::Blob).await?;
     let opened = app.content.open(id, None).await?;
     Ok(content_response(&method, &headers, Content::Stored(opened)))
@@ -40,9 +35,8 @@ pub(super) async fn blob(
 
 pub(super) async fn tree(
     app: App,
-    path: Result<Path<String>, PathRejection>,
+    Input { path: text, .. }: Input<routes::GetTree>,
 ) -> Result<Json<TreeView>, ApiError> {
-    let Path(text) = path?;
     let id = resolve_object(&app, &text, ObjectKind::Tree).await?;
     let table = app.content.load_table(id).await?;
     Ok(Json(view(id, table.tree())))
@@ -51,7 +45,7 @@ pub(super) async fn tree(
 /// Makes a tree of blobs that may be on different nodes. Its pin keeps those that this node has.
 pub(super) async fn create_tree(
     app: App,
-    Body(request): Body<TreeRequest>,
+    Input { body: request, .. }: Input<routes::CreateTree>,
 ) -> Result<Json<TreeView>, ApiError> {
     let mut builder = TreeBuilder::new();
     for TreeFile { path, id, size_bytes } in request.files {
@@ -86,11 +80,8 @@ fn view(id: ObjectId, tree: &Tree<impl AsRef<[u8]>>) -> TreeView {
 
 pub(super) async fn tree_path(
     app: App,
-    method: Method,
-    headers: HeaderMap,
-    path: Result<Path<(String, String)>, PathRejection>,
+    Input { method, headers, path: (text, path), .. }: Input<routes::ReadTreeFile>,
 ) -> Result<Response, ApiError> {
-    let Path((text, path)) = path?;
     let id = resolve_object(&app, &text, ObjectKind::Tree).await?;
     Ok(content_response(&method, &headers, app.content.open_path(id, &unescape_path(&path)).await?))
 }

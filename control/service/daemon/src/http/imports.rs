@@ -4,13 +4,11 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use axum::Json;
-use axum::extract::Path;
-use axum::extract::rejection::PathRejection;
-use axum::http::{HeaderMap, HeaderValue, Method, header};
+use axum::http::{HeaderValue, Method, header};
 use axum::response::Response;
 use velo_api::{
-    ErrorView, FilePlacement, ImportRequest, ImportView, JobPhase, ListedFile, PartRequest, PartView, Right,
-    SnapshotView,
+    ErrorView, ImportQuery, ImportRequest, ImportView, JobPhase, ListedFile, PartView, Right, SnapshotView,
+    VersionQuery, routes,
 };
 use velo_http_server::content::{as_blob, response_head};
 use velo_object::BlobId;
@@ -18,7 +16,7 @@ use velo_origin_client::redact_url;
 use velo_upstream::hub::Upstream;
 use velo_upstream::imports::{Import, Mode, Source};
 
-use super::api::{Body, JsonResult, Query};
+use super::handler::{Input, JsonResult};
 use super::transfers::refuse_drained;
 use super::{ApiError, App};
 use crate::entitlements::Operation;
@@ -56,37 +54,12 @@ fn view(app: &App, import: &Import) -> ImportView {
     }
 }
 
-#[derive(serde::Deserialize)]
-pub(super) struct StartQuery {
-    #[serde(default)]
-    on_demand: bool,
-    #[serde(default)]
-    placed: bool,
-    #[serde(default)]
-    unless_cached: bool,
-}
-
-#[derive(serde::Deserialize)]
-pub(super) struct StatusQuery {
-    /// The time for which the response may wait for the end of the import or for its plan.
-    #[serde(default)]
-    wait_ms: u16,
-}
-
-#[derive(serde::Deserialize)]
-pub(super) struct FileQuery {
-    /// The listed version. It guards against an import that got the same number after a restart.
-    version: Option<String>,
-}
-
-impl FileQuery {
-    /// Returns the version and the size of a listed file.
-    fn find(&self, import: &Import, index: usize) -> Option<(BlobId, u64)> {
-        let (_, file) = import.listed.get()?.files.get(index)?;
-        let version = BlobId::from_bytes(file.key());
-        let is_expected = self.version.as_ref().is_none_or(|expected| *expected == version.to_hex());
-        is_expected.then_some((version, file.size_bytes.unwrap_or(0)))
-    }
+/// Returns the version and the size of a listed file.
+fn find_file(query: &VersionQuery, import: &Import, index: usize) -> Option<(BlobId, u64)> {
+    let (_, file) = import.listed.get()?.files.get(index)?;
+    let version = BlobId::from_bytes(file.key());
+    let is_expected = query.version.as_ref().is_none_or(|expected| *expected == version.to_hex());
+    is_expected.then_some((version, file.size_bytes.unwrap_or(0)))
 }
 
 fn not_listed(import: &Import, index: usize) -> ApiError {
@@ -95,8 +68,7 @@ fn not_listed(import: &Import, index: usize) -> ApiError {
 
 pub(super) async fn start(
     app: App,
-    Query(query): Query<StartQuery>,
-    Body(request): Body<ImportRequest>,
+    Input { query, body: request, .. }: Input<routes::StartImport>,
 ) -> JsonResult<ImportView> {
     refuse_drained(&app)?;
     if request.url.len() > velo_peers::messages::MAX_URL_BYTES {
@@ -106,9 +78,9 @@ pub(super) async fn start(
     let hub = select_upstream(&request, &app.services.imports.hub_url, std::env::var("HF_TOKEN").ok());
     let source = Source { url: request.url, hub, filter: request.filter };
     let mode = match query {
-        StartQuery { on_demand: true, unless_cached, .. } => Mode::OnDemand { unless_cached },
-        StartQuery { placed: true, .. } => Mode::Placed,
-        StartQuery { .. } => Mode::Store,
+        ImportQuery { on_demand: true, unless_cached, .. } => Mode::OnDemand { unless_cached },
+        ImportQuery { placed: true, .. } => Mode::Placed,
+        ImportQuery { .. } => Mode::Store,
     };
     let import = app.services.imports.start(source, mode);
     app.entitlements.set_owner(&app.caller, Operation::Import(import.number));
@@ -148,8 +120,7 @@ fn select_upstream(request: &ImportRequest, configured: &str, daemon_token: Opti
     )
 }
 
-fn find(app: &App, path: Result<Path<u64>, PathRejection>) -> Result<std::sync::Arc<Import>, ApiError> {
-    let Path(number) = path?;
+fn find(app: &App, number: u64) -> Result<std::sync::Arc<Import>, ApiError> {
     app.entitlements.require_owner(&app.caller, Operation::Import(number))?;
     let import = app.services.imports.find(number);
     import.ok_or_else(|| ApiError::not_found(format!("there is no import {number}")))
@@ -157,20 +128,18 @@ fn find(app: &App, path: Result<Path<u64>, PathRejection>) -> Result<std::sync::
 
 pub(super) async fn status(
     app: App,
-    path: Result<Path<u64>, PathRejection>,
-    Query(query): Query<StatusQuery>,
+    Input { path: number, query, .. }: Input<routes::GetImport>,
 ) -> JsonResult<ImportView> {
-    let import = find(&app, path)?;
+    let import = find(&app, number)?;
     import.wait(Duration::from_millis(query.wait_ms.into())).await;
     Ok(Json(view(&app, &import)))
 }
 
 pub(super) async fn place(
     app: App,
-    path: Result<Path<u64>, PathRejection>,
-    Body(placement): Body<FilePlacement>,
+    Input { path: number, body: placement, .. }: Input<routes::PlaceImport>,
 ) -> JsonResult<ImportView> {
-    let import = find(&app, path)?;
+    let import = find(&app, number)?;
     import.place(placement.try_into().map_err(ApiError::invalid)?);
     Ok(Json(view(&app, &import)))
 }
@@ -178,13 +147,11 @@ pub(super) async fn place(
 /// Responds with a listed file or a range of it.
 pub(super) async fn content(
     app: App,
-    path: Result<Path<(u64, usize)>, PathRejection>,
-    Query(query): Query<FileQuery>,
-    (method, headers): (Method, HeaderMap),
+    Input { path: (number, index), query, method, headers, .. }: Input<routes::ReadImportFile>,
 ) -> Result<Response, ApiError> {
-    let Path((number, index)) = path?;
-    let import = find(&app, Ok(Path(number)))?;
-    let (version, size_bytes) = query.find(&import, index).ok_or_else(|| not_listed(&import, index))?;
+    let import = find(&app, number)?;
+    let (version, size_bytes) =
+        find_file(&query, &import, index).ok_or_else(|| not_listed(&import, index))?;
     let (mut response, range) = response_head(&headers, version, size_bytes);
     // The number of an import is used again after a restart.
     response.headers_mut().insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
@@ -200,8 +167,11 @@ pub(super) async fn content(
     Ok(response)
 }
 
-pub(super) async fn snapshot(app: App, path: Result<Path<u64>, PathRejection>) -> JsonResult<SnapshotView> {
-    let import = find(&app, path)?;
+pub(super) async fn snapshot(
+    app: App,
+    Input { path: number, .. }: Input<routes::GetImportSnapshot>,
+) -> JsonResult<SnapshotView> {
+    let import = find(&app, number)?;
     let not_found = || {
         let url = redact_url(&import.url);
         ApiError::not_found(format!("{url} is not a repository of the hub, or has not been listed yet"))
@@ -211,9 +181,9 @@ pub(super) async fn snapshot(app: App, path: Result<Path<u64>, PathRejection>) -
 
 pub(super) async fn files(
     app: App,
-    path: Result<Path<u64>, PathRejection>,
+    Input { path: number, .. }: Input<routes::ListImportFiles>,
 ) -> JsonResult<Option<Vec<ListedFile>>> {
-    Ok(Json(find(&app, path)?.listed.get().map(|listed| {
+    Ok(Json(find(&app, number)?.listed.get().map(|listed| {
         let files = listed.files.iter();
         files
             .map(|(path, file)| ListedFile {
@@ -227,12 +197,10 @@ pub(super) async fn files(
 
 pub(super) async fn part(
     app: App,
-    path: Result<Path<u64>, PathRejection>,
-    Query(query): Query<FileQuery>,
-    Body(request): Body<PartRequest>,
+    Input { path: number, query, body: request, .. }: Input<routes::FetchImportFile>,
 ) -> JsonResult<Option<PartView>> {
-    let import = find(&app, path)?;
-    if query.version.is_some() && query.find(&import, request.file).is_none() {
+    let import = find(&app, number)?;
+    if query.version.is_some() && find_file(&query, &import, request.file).is_none() {
         return Err(not_listed(&import, request.file));
     }
     let file = app.services.imports.poll_file(&import, request.file, request.offset).await?;
@@ -240,8 +208,11 @@ pub(super) async fn part(
     Ok(Json(file.map(|file| PartView { id: file.blob.to_string(), start: 0, end: file.size_bytes })))
 }
 
-pub(super) async fn cancel(app: App, path: Result<Path<u64>, PathRejection>) -> JsonResult<ImportView> {
-    let import = find(&app, path)?;
+pub(super) async fn cancel(
+    app: App,
+    Input { path: number, .. }: Input<routes::CancelImport>,
+) -> JsonResult<ImportView> {
+    let import = find(&app, number)?;
     app.services.imports.cancel(&import);
     Ok(Json(view(&app, &import)))
 }

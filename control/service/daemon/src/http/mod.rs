@@ -1,8 +1,9 @@
 //! The HTTP interface of a node: the API, content with ranges, health and metrics.
 //!
 //! It listens on loopback by default. All routes except health checks and the page's static files need a bearer token:
-//! an access token, or the one in `run/token`, which only the node's user and group can read. `routes.rs` declares the
-//! right that each route needs. Cross-origin browser requests are rejected (`velo_http_server::guard`).
+//! an access token, or the one in `run/token`, which only the node's user and group can read. `velo_api::routes`
+//! declares the right that each route needs.
+//! Cross-origin browser requests are rejected (`velo_http_server::guard`).
 //!
 //! `docs/development.md` explains how to add a route.
 
@@ -11,6 +12,7 @@ mod catalog;
 mod cluster;
 mod conflicts;
 mod content;
+mod handler;
 mod imports;
 mod page;
 mod purges;
@@ -29,26 +31,20 @@ mod warm;
 use std::sync::Arc;
 
 use axum::Router;
-use axum::extract::{DefaultBodyLimit, FromRef, FromRequestParts, Request, State};
-use axum::http::request::Parts;
+use axum::extract::{Request, State};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use tokio::sync::Semaphore;
-use velo_api::RouteView;
 use velo_http_server::caller::{Port, identify};
 use velo_http_server::{ApiError, Caller, ContentReader, HostNames, error, guard};
 use velo_peers::access::Right;
 
+use self::routes::PUBLIC_PATHS;
 use crate::entitlements::Entitlements;
 use crate::puts::Puts;
 use crate::services::Services;
 
-/// Maximum size of a request body.
-const MAX_BODY_BYTES: usize = 1 << 20;
-/// The paths that need no token.
-const PUBLIC_PATHS: [&str; 7] =
-    ["/healthz", "/readyz", "/", "/page.css", "/page.js", "/cluster.js", "/names.js"];
 /// Maximum number of open event streams.
 const MAX_STREAMS: usize = 64;
 /// Maximum number of concurrent API requests.
@@ -67,17 +63,6 @@ struct Shared {
     requests: Arc<Semaphore>,
     names: HostNames,
     addresses: Addresses,
-    routes: Vec<RouteView>,
-}
-
-/// The state of the router.
-#[derive(Clone)]
-struct AppState(Arc<Shared>);
-
-impl FromRef<AppState> for Arc<Services> {
-    fn from_ref(state: &AppState) -> Self {
-        Arc::clone(&state.0.services)
-    }
 }
 
 /// The context of a handler. It dereferences to the shared state.
@@ -94,19 +79,6 @@ impl std::ops::Deref for App {
 
     fn deref(&self) -> &Shared {
         &self.shared
-    }
-}
-
-impl FromRequestParts<AppState> for App {
-    type Rejection = ApiError;
-
-    async fn from_request_parts(parts: &mut Parts, state: &AppState) -> Result<Self, ApiError> {
-        let right = parts.extensions.get().copied().unwrap_or(Right::Administer);
-        Ok(Self {
-            shared: Arc::clone(&state.0),
-            caller: Caller::from_request_parts(parts, state).await?,
-            right,
-        })
     }
 }
 
@@ -133,8 +105,7 @@ pub(crate) struct Addresses {
 pub(crate) fn router(services: Arc<Services>, token: &str, addresses: Addresses, names: HostNames) -> Router {
     let content = Arc::new(ContentReader::new(services.velod.clone(), Arc::clone(&services.transfers)));
     let entitlements = Arc::new(Entitlements::new(Arc::clone(&services), Arc::clone(&content)));
-    let (router, routes) = routes::all();
-    let state = AppState(Arc::new(Shared {
+    let state = Arc::new(Shared {
         puts: Puts::start(Arc::clone(&services), Arc::clone(&content), Arc::clone(&entitlements)),
         services: Arc::clone(&services),
         token: token.into(),
@@ -144,11 +115,10 @@ pub(crate) fn router(services: Arc<Services>, token: &str, addresses: Addresses,
         entitlements,
         names,
         addresses,
-        routes,
-    }));
-    let router = router
+    });
+    let router = routes::all()
         .fallback(api::not_found)
-        .layer(DefaultBodyLimit::max(MAX_BODY_BYTES))
+        .method_not_allowed_fallback(api::wrong_method)
         .layer(axum::middleware::from_fn_with_state(state.clone(), authenticate))
         .with_state(state);
     identify(
@@ -160,7 +130,7 @@ pub(crate) fn router(services: Arc<Services>, token: &str, addresses: Addresses,
 
 /// Middleware that requires a token, except for health checks and the files of the live page.
 async fn authenticate(
-    State(AppState(app)): State<AppState>,
+    State(app): State<Arc<Shared>>,
     caller: Caller,
     request: Request,
     next: Next,
@@ -187,8 +157,8 @@ pub(crate) fn metrics_router(services: Arc<Services>, names: HostNames) -> Route
     let metrics = Arc::clone(&services);
     let router = Router::new()
         .route("/metrics", get(api::open_metrics))
-        .route("/healthz", get(api::health))
-        .route("/readyz", get(api::ready))
+        .route("/healthz", get(api::open_health))
+        .route("/readyz", get(api::open_ready))
         .fallback(api::not_found)
         .layer(axum::middleware::from_fn_with_state(permits, guard::limit_concurrency))
         .with_state(services);

@@ -7,14 +7,15 @@ use std::collections::VecDeque;
 use std::convert::Infallible;
 use std::sync::Arc;
 
+use axum::Json;
 use axum::http::header::{self, HeaderName};
 use axum::response::sse::Event;
 use axum::response::{IntoResponse, Response};
-use serde::{Deserialize, Serialize};
+use serde::Serialize;
 use tokio::sync::{OwnedSemaphorePermit, watch};
-use velo_api::{LiveSnapshot, MemberSummary};
+use velo_api::{LiveSnapshot, MemberSummary, Overview, routes};
 
-use super::api::Query;
+use super::handler::Input;
 use super::transfers::acquire_stream_permit;
 use super::visibility::{restrict_overview, restrict_snapshot};
 use super::{ApiError, App};
@@ -23,7 +24,7 @@ use super::{ApiError, App};
 const CONTENT_SECURITY_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; img-src data:; base-uri 'none'; \
                       form-action 'none'; frame-ancestors 'none'";
 
-fn static_response(content_type: &'static str, text: &'static str) -> impl IntoResponse {
+fn static_response(content_type: &'static str, text: &'static str) -> Response {
     let headers: [(HeaderName, &str); 5] = [
         (header::CONTENT_TYPE, content_type),
         (header::CONTENT_SECURITY_POLICY, CONTENT_SECURITY_POLICY),
@@ -31,38 +32,32 @@ fn static_response(content_type: &'static str, text: &'static str) -> impl IntoR
         (header::REFERRER_POLICY, "no-referrer"),
         (header::CACHE_CONTROL, "no-cache"),
     ];
-    (headers, text)
+    (headers, text).into_response()
 }
 
-pub(super) async fn html() -> impl IntoResponse {
+pub(super) async fn html(_: App, _: Input<routes::GetPage>) -> Response {
     static_response("text/html; charset=utf-8", include_str!("page/index.html"))
 }
 
-pub(super) async fn css() -> impl IntoResponse {
+pub(super) async fn css(_: App, _: Input<routes::GetPageStyle>) -> Response {
     static_response("text/css; charset=utf-8", include_str!("page/page.css"))
 }
 
-pub(super) async fn script() -> impl IntoResponse {
+pub(super) async fn script(_: App, _: Input<routes::GetPageScript>) -> Response {
     static_response("text/javascript; charset=utf-8", include_str!("page/page.js"))
 }
 
-pub(super) async fn cluster_script() -> impl IntoResponse {
+pub(super) async fn cluster_script(_: App, _: Input<routes::GetClusterScript>) -> Response {
     static_response("text/javascript; charset=utf-8", include_str!("page/cluster.js"))
 }
 
-pub(super) async fn names_script() -> impl IntoResponse {
+pub(super) async fn names_script(_: App, _: Input<routes::GetNamesScript>) -> Response {
     static_response("text/javascript; charset=utf-8", include_str!("page/names.js"))
 }
 
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-pub(super) struct OverviewQuery {
-    samples: Option<u16>,
-}
-
-pub(super) async fn overview(app: App, Query(query): Query<OverviewQuery>) -> Response {
+pub(super) async fn overview(app: App, Input { query, .. }: Input<routes::GetOverview>) -> Json<Overview> {
     let overview = app.services.overviews.get(query.samples.unwrap_or(1)).await;
-    axum::Json(restrict_overview(&app.caller, &overview)).into_response()
+    Json(restrict_overview(&app.caller, &overview))
 }
 
 /// The state of one client's event stream.
@@ -100,7 +95,7 @@ impl Subscriber {
     }
 }
 
-pub(super) async fn live(app: App) -> Result<Response, ApiError> {
+pub(super) async fn live(app: App, _: Input<routes::WatchLive>) -> Result<Response, ApiError> {
     let permit = acquire_stream_permit(&app)?;
     let services = &app.services;
     let (samples, history) = (services.live.subscribe(), services.live.history());

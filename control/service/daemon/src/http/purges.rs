@@ -3,17 +3,16 @@
 use std::collections::BTreeSet;
 
 use axum::Json;
-use axum::extract::Path;
-use axum::extract::rejection::PathRejection;
 use axum::http::StatusCode;
-use velo_api::{PurgeReply, PurgeRequest, PurgeView};
+use velo_api::{PurgeReply, PurgeRequest, PurgeView, routes};
 use velo_core::audit::Kind;
 use velo_core::names::WriteNames as _;
 use velo_core::replication::PolicyError;
 use velo_object::ObjectId;
 use velo_peers::refs::{Change, RefName, is_internal};
 
-use super::api::{Body, JsonResult, resolve_reference};
+use super::api::resolve_reference;
+use super::handler::{Input, JsonResult};
 use super::{ApiError, App};
 
 /// The content that a purge concerns.
@@ -122,7 +121,10 @@ async fn view(app: &App, number: u64) -> Result<PurgeView, ApiError> {
     })
 }
 
-pub(super) async fn start(app: App, Body(request): Body<PurgeRequest>) -> JsonResult<PurgeReply> {
+pub(super) async fn start(
+    app: App,
+    Input { body: request, .. }: Input<routes::StartPurge>,
+) -> JsonResult<PurgeReply> {
     app.caller.add_detail(&request.what);
     if request.dry_run {
         app.caller.log_as(Kind::Read);
@@ -130,10 +132,13 @@ pub(super) async fn start(app: App, Body(request): Body<PurgeRequest>) -> JsonRe
     velo_runtime::task::run_to_completion(async move { run(&app, request).await }).await.map(Json)
 }
 
-pub(super) async fn list(app: App) -> Json<Vec<PurgeView>> {
+pub(super) async fn list(app: App, _: Input<routes::ListPurges>) -> Json<Vec<PurgeView>> {
     Json(app.services.retention.purges.status(None).await)
 }
 
-pub(super) async fn status(app: App, path: Result<Path<u64>, PathRejection>) -> JsonResult<PurgeView> {
-    view(&app, path?.0).await.map(Json)
+pub(super) async fn status(
+    app: App,
+    Input { path: number, .. }: Input<routes::GetPurge>,
+) -> JsonResult<PurgeView> {
+    view(&app, number).await.map(Json)
 }

@@ -3,14 +3,10 @@
 use std::sync::Arc;
 
 use axum::Json;
-use axum::body::Bytes;
-use axum::extract::Path;
-use axum::extract::rejection::{BytesRejection, PathRejection};
-use serde::Deserialize;
-use velo_api::{PutRequest, PutView};
+use velo_api::{PositionQuery, PutView, routes};
 use velo_object::{ObjectId, ObjectKind, SizedBlob};
 
-use super::api::{Body, JsonResult, Query};
+use super::handler::{Input, JsonResult};
 use super::transfers::refuse_drained;
 use super::{ApiError, App};
 
@@ -20,28 +16,16 @@ fn parse_id(text: &str) -> Result<ObjectId, ApiError> {
 
 pub(super) async fn advance(
     app: App,
-    path: Result<Path<String>, PathRejection>,
-    Body(request): Body<PutRequest>,
+    Input { path, body: request, .. }: Input<routes::AdvancePut>,
 ) -> JsonResult<PutView> {
     refuse_drained(&app)?;
-    app.puts.advance(&app.caller, parse_id(&path?)?, request.size_bytes).await.map(Json)
-}
-
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-pub(super) struct Position {
-    size: u64,
-    #[serde(default)]
-    offset: u64,
+    app.puts.advance(&app.caller, parse_id(&path)?, request.size_bytes).await.map(Json)
 }
 
 pub(super) async fn receive(
     app: App,
-    path: Result<Path<(String, String)>, PathRejection>,
-    Query(Position { size, offset }): Query<Position>,
-    body: axum::body::Body,
+    Input { path: (root, blob), query: PositionQuery { size, offset }, body, .. }: Input<routes::UploadBlob>,
 ) -> JsonResult<()> {
-    let Path((root, blob)) = path?;
     if offset > size {
         return Err(ApiError::invalid("the offset is beyond the end of the file"));
     }
@@ -54,15 +38,11 @@ pub(super) async fn receive(
 
 pub(super) async fn receive_pack(
     app: App,
-    path: Result<Path<String>, PathRejection>,
-    body: Result<Bytes, BytesRejection>,
+    Input { path, body, .. }: Input<routes::UploadPack>,
 ) -> JsonResult<()> {
-    let (root, pack) = (
-        parse_id(&path?)?,
-        body.map_err(|error| ApiError::new(error.status(), "invalid", error.body_text()))?,
-    );
+    let root = parse_id(&path)?;
     if root.kind != ObjectKind::Tree {
         return Err(ApiError::invalid("only a tree has packs"));
     }
-    app.puts.receive_pack(&app.caller, root, pack).await.map(Json)
+    app.puts.receive_pack(&app.caller, root, body).await.map(Json)
 }

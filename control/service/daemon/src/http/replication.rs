@@ -1,15 +1,13 @@
 //! Handlers for replication policies.
 
 use axum::Json;
-use axum::extract::Path;
-use axum::extract::rejection::PathRejection;
-use serde::Deserialize;
 use velo_api::*;
 use velo_core::replication::PolicyError;
 use velo_object::ObjectId;
 use velo_peers::replication::{CopyRequirement, Report};
 
-use super::api::{Body, JsonResult, Query, resolve_reference};
+use super::api::resolve_reference;
+use super::handler::{Input, JsonResult};
 use super::{ApiError, App};
 
 fn view((id, requirement, report): (ObjectId, CopyRequirement, Option<Report>)) -> ReplicationView {
@@ -33,17 +31,14 @@ async fn policy_view(app: &App, id: ObjectId) -> Result<ReplicationView, ApiErro
     policy_status.map(view).ok_or_else(|| PolicyError::Absent(id).into())
 }
 
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-pub(super) struct StatusQuery {
-    id: Option<String>,
-}
-
 async fn resolve_id(app: &App, text: &str) -> Result<ObjectId, ApiError> {
     resolve_reference(app, text).await?.id.parse().map_err(ApiError::invalid)
 }
 
-pub(super) async fn status(app: App, Query(query): Query<StatusQuery>) -> JsonResult<Vec<ReplicationView>> {
+pub(super) async fn status(
+    app: App,
+    Input { query, .. }: Input<routes::ListReplication>,
+) -> JsonResult<Vec<ReplicationView>> {
     if let Some(text) = query.id {
         let id = resolve_id(&app, &text).await?;
         return Ok(Json(vec![policy_view(&app, id).await?]));
@@ -76,10 +71,8 @@ fn check_change(app: &App, id: ObjectId, new: Option<&CopyRequirement>) -> Resul
 
 pub(super) async fn set(
     app: App,
-    path: Result<Path<String>, PathRejection>,
-    Body(request): Body<ReplicationPut>,
+    Input { path: text, body: request, .. }: Input<routes::SetReplication>,
 ) -> JsonResult<ReplicationView> {
-    let Path(text) = path?;
     let requirement = CopyRequirement::new(request.copies, request.zones).map_err(ApiError::invalid)?;
     let id = resolve_id(&app, &text).await?;
     check_change(&app, id, Some(&requirement))?;
@@ -90,9 +83,8 @@ pub(super) async fn set(
 
 pub(super) async fn remove(
     app: App,
-    path: Result<Path<String>, PathRejection>,
+    Input { path: text, .. }: Input<routes::RemoveReplication>,
 ) -> JsonResult<ReplicationView> {
-    let Path(text) = path?;
     let id = resolve_id(&app, &text).await?;
     let removed_policy = policy_view(&app, id).await?;
     check_change(&app, id, None)?;

@@ -1,8 +1,6 @@
 //! The handlers for Git repositories.
 
 use axum::Json;
-use axum::extract::Path;
-use axum::extract::rejection::PathRejection;
 use velo_api::*;
 use velo_core::audit::Kind;
 use velo_git::{LfsOid, LfsPointer, RepositoryName};
@@ -11,20 +9,16 @@ use velo_peers::payloads::CopyStatus;
 use velo_repositories::mirror::Upstream;
 use velo_repositories::{RepositoryError, TakeoverMode, Transaction};
 
-use super::api::{Body, JsonResult};
+use super::handler::{Input, JsonResult};
 use super::{ApiError, App};
 use crate::services::Services;
 
-fn parse_name(path: Result<Path<String>, PathRejection>) -> Result<RepositoryName, ApiError> {
-    let Path(text) = path?;
-    RepositoryName::from_url_path(&text).map_err(ApiError::invalid)
+fn parse_name(path: &str) -> Result<RepositoryName, ApiError> {
+    RepositoryName::from_url_path(path).map_err(ApiError::invalid)
 }
 
 /// Returns the name of the repository or mirror that a path stands for, and the mirror's upstream.
-async fn resolve(
-    services: &Services,
-    path: Result<Path<String>, PathRejection>,
-) -> Result<(RepositoryName, Option<Upstream>), ApiError> {
+async fn resolve(services: &Services, path: &str) -> Result<(RepositoryName, Option<Upstream>), ApiError> {
     let name = parse_name(path)?;
     let upstream = services.repositories.mirrors.sources.upstream(&name).await?;
     Ok((upstream.as_ref().map_or(name, |upstream| upstream.name.clone()), upstream))
@@ -85,7 +79,7 @@ async fn view(
     }
 }
 
-pub(super) async fn list(app: App) -> Json<Vec<RepositoryView>> {
+pub(super) async fn list(app: App, _: Input<routes::ListRepositories>) -> Json<Vec<RepositoryView>> {
     let services = &app.services;
     let mut views = Vec::new();
     for (name, primary, copy) in services.repositories.list().await {
@@ -101,31 +95,35 @@ pub(super) async fn list(app: App) -> Json<Vec<RepositoryView>> {
 
 pub(super) async fn status(
     app: App,
-    path: Result<Path<String>, PathRejection>,
+    Input { path, .. }: Input<routes::GetRepository>,
 ) -> JsonResult<RepositoryView> {
+    full_view(&app, &path).await
+}
+
+/// Returns a repository with all its copies.
+async fn full_view(app: &App, path: &str) -> JsonResult<RepositoryView> {
     let name = parse_name(path)?;
     app.require(name.base())?;
-    let (name, _) = resolve(&app.services, Ok(Path(name.to_string()))).await?;
+    let (name, _) = resolve(&app.services, &name.to_string()).await?;
     let report = app.services.repositories.repository_status(&name).await?;
     Ok(Json(view(&app.services, &name, report.primary, report.copies).await))
 }
 
 pub(super) async fn add(
     app: App,
-    path: Result<Path<String>, PathRejection>,
-    Body(request): Body<RepositoryPut>,
+    Input { path, body: request, .. }: Input<routes::AddRepository>,
 ) -> JsonResult<RepositoryView> {
-    let name = parse_name(path)?;
+    let name = parse_name(&path)?;
     app.services.repositories.add_repository(&name, request.zones, request.acknowledgement).await?;
-    status(app, Ok(Path(name.to_string()))).await
+    full_view(&app, &name.to_string()).await
 }
 
 pub(super) async fn remove(
     app: App,
-    path: Result<Path<String>, PathRejection>,
+    Input { path, .. }: Input<routes::RemoveRepository>,
 ) -> JsonResult<RepositoryView> {
-    let (name, upstream) = resolve(&app.services, path).await?;
-    let last_status = status(app.clone(), Ok(Path(name.to_string()))).await?;
+    let (name, upstream) = resolve(&app.services, &path).await?;
+    let last_status = full_view(&app, &name.to_string()).await?;
     let repositories = &app.services.repositories;
     if upstream.is_some() && repositories.mirrors.sources.get(name.base()).await?.is_some() {
         repositories.mirrors.sources.set(&name, None).await?;
@@ -141,11 +139,10 @@ fn parse_lfs_oid(text: &str) -> Result<LfsOid, ApiError> {
 
 pub(super) async fn run_action(
     app: App,
-    path: Result<Path<String>, PathRejection>,
-    Body(action): Body<RepositoryAction>,
+    Input { path, body: action, .. }: Input<routes::RunRepositoryAction>,
 ) -> JsonResult<RepositoryActionReply> {
     let services = &app.services;
-    let ((name, upstream), mirrors) = (resolve(services, path).await?, &services.repositories.mirrors);
+    let ((name, upstream), mirrors) = (resolve(services, &path).await?, &services.repositories.mirrors);
     let mut reply = RepositoryActionReply::default();
     match &action {
         RepositoryAction::Change { changes, .. } => {
@@ -232,22 +229,24 @@ fn local_path(services: &Services, name: &RepositoryName) -> Result<std::path::P
     if path.is_dir() { Ok(path) } else { Err(RepositoryError::NoLocalCopy(name.clone())) }
 }
 
-pub(super) async fn list_followed(app: App) -> Json<Vec<FollowView>> {
+pub(super) async fn list_followed(app: App, _: Input<routes::ListForges>) -> Json<Vec<FollowView>> {
     Json(app.services.repositories.mirrors.sources.list().await)
 }
 
 pub(super) async fn follow(
     app: App,
-    path: Result<Path<String>, PathRejection>,
-    Body(settings): Body<FollowSettings>,
+    Input { path, body: settings, .. }: Input<routes::FollowForge>,
 ) -> JsonResult<FollowView> {
-    let name = parse_name(path)?;
+    let name = parse_name(&path)?;
     let settings = app.services.repositories.mirrors.follow(&name, settings).await?;
     Ok(Json(FollowView { name: name.into(), settings }))
 }
 
-pub(super) async fn unfollow(app: App, path: Result<Path<String>, PathRejection>) -> JsonResult<FollowView> {
-    let (name, sources) = (parse_name(path)?, &app.services.repositories.mirrors.sources);
+pub(super) async fn unfollow(
+    app: App,
+    Input { path, .. }: Input<routes::UnfollowForge>,
+) -> JsonResult<FollowView> {
+    let (name, sources) = (parse_name(&path)?, &app.services.repositories.mirrors.sources);
     let (source, _) =
         sources.get(name.base()).await?.ok_or_else(|| RepositoryError::NotFound(name.clone()))?;
     sources.set(&name, None).await?;

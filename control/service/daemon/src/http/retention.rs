@@ -1,13 +1,10 @@
 //! Handlers for the versions of names, their rules, disk usage and the removal of content.
 
 use axum::Json;
-use axum::extract::Path;
-use axum::extract::rejection::PathRejection;
 use axum::http::StatusCode;
-use serde::Deserialize;
 use velo_api::{
-    Availability, DiskUsage, HistoryView, MemberUsage, Moved, PruneRequest, Pruned, RefVersionView, Removal,
-    RetentionRule, RetentionView, StoredItem,
+    Availability, DiskUsage, HistoryView, MemberUsage, Moved, Pruned, RefVersionView, Removal, RetentionRule,
+    RetentionView, StoredItem, routes,
 };
 use velo_core::replication::Policy;
 use velo_core::velod::VelodError;
@@ -16,15 +13,12 @@ use velo_peers::refs::{RefName, Value};
 use velo_peers::retention::{NamePattern, Rule};
 use velo_peers::table::Schema as _;
 
-use super::api::{
-    Body, JsonResult, Query, no_such_name, parse_name, parse_pattern, remember_version, resolve_reference,
-};
+use super::api::{no_such_name, parse_name, parse_pattern, remember_version, resolve_reference};
+use super::handler::{Input, JsonResult};
 use super::{ApiError, App};
 
-type TextPath = Result<Path<String>, PathRejection>;
-
-async fn resolve(app: &App, path: TextPath) -> Result<ObjectId, ApiError> {
-    resolve_reference(app, &path?).await?.id.parse().map_err(ApiError::invalid)
+async fn resolve(app: &App, path: &str) -> Result<ObjectId, ApiError> {
+    resolve_reference(app, path).await?.id.parse().map_err(ApiError::invalid)
 }
 
 fn parse_rule(RetentionRule { versions, age_ms }: RetentionRule) -> Result<Rule, ApiError> {
@@ -48,19 +42,11 @@ pub(super) async fn remaining_versions(app: &App, name: &RefName) -> Result<Vec<
     }
 }
 
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-pub(super) struct HistoryQuery {
-    #[serde(default)]
-    authors: bool,
-}
-
 pub(super) async fn history(
     app: App,
-    path: TextPath,
-    Query(query): Query<HistoryQuery>,
+    Input { path, query, .. }: Input<routes::GetHistory>,
 ) -> JsonResult<HistoryView> {
-    let name = parse_name(&app, &path?)?;
+    let name = parse_name(&app, &path)?;
     let values = remaining_versions(&app, &name).await?;
     values.iter().rev().filter_map(|value| value.id).for_each(|id| remember_version(&app, name.as_str(), id));
     let (removed_ms, mut versions) =
@@ -72,7 +58,7 @@ pub(super) async fn history(
     Ok(Json(HistoryView { removed_ms, removed_by, versions }))
 }
 
-pub(super) async fn rules(app: App) -> Json<Vec<RetentionView>> {
+pub(super) async fn rules(app: App, _: Input<routes::ListRules>) -> Json<Vec<RetentionView>> {
     let rules = app.services.retention.history.rules.lock();
     Json(
         rules
@@ -85,17 +71,19 @@ pub(super) async fn rules(app: App) -> Json<Vec<RetentionView>> {
 
 pub(super) async fn set_rule(
     app: App,
-    path: TextPath,
-    Body(rule): Body<RetentionRule>,
+    Input { path, body: rule, .. }: Input<routes::SetRule>,
 ) -> JsonResult<RetentionView> {
-    let (pattern, rule) = (parse_pattern(&app, &path?)?, parse_rule(rule)?);
+    let (pattern, rule) = (parse_pattern(&app, &path)?, parse_rule(rule)?);
     app.caller.add_detail(format_args!("{} versions, {} ms", rule.versions, rule.age_ms));
     app.services.retention.history.rules.set(pattern.clone(), Some(rule)).await?;
     Ok(Json(rule_view(&pattern, rule)))
 }
 
-pub(super) async fn remove_rule(app: App, path: TextPath) -> JsonResult<RetentionView> {
-    let (pattern, rules) = (parse_pattern(&app, &path?)?, &app.services.retention.history.rules);
+pub(super) async fn remove_rule(
+    app: App,
+    Input { path, .. }: Input<routes::RemoveRule>,
+) -> JsonResult<RetentionView> {
+    let (pattern, rules) = (parse_pattern(&app, &path)?, &app.services.retention.history.rules);
     let absent =
         || ApiError::not_found(format!("there is no rule for `{pattern}`: `velo ref keep` lists them"));
     let rule = rules.lock().get(&pattern).copied().ok_or_else(absent)?;
@@ -103,7 +91,7 @@ pub(super) async fn remove_rule(app: App, path: TextPath) -> JsonResult<Retentio
     Ok(Json(rule_view(&pattern, rule)))
 }
 
-pub(super) async fn prune(app: App, Body(request): Body<PruneRequest>) -> JsonResult<Pruned> {
+pub(super) async fn prune(app: App, Input { body: request, .. }: Input<routes::Prune>) -> JsonResult<Pruned> {
     // A client that disconnects must not end the protection of last copies while velod is still deleting.
     let retention = app.services.retention.clone();
     Ok(Json(
@@ -114,16 +102,16 @@ pub(super) async fn prune(app: App, Body(request): Body<PruneRequest>) -> JsonRe
 
 pub(super) async fn prune_versions(
     app: App,
-    path: TextPath,
-    Body(rule): Body<RetentionRule>,
+    Input { path, body: rule, .. }: Input<routes::PruneVersions>,
 ) -> JsonResult<Removal> {
-    Ok(Json(
-        app.services.retention.collector.expire(&[(parse_name(&app, &path?)?, parse_rule(rule)?)]).await?,
-    ))
+    Ok(Json(app.services.retention.collector.expire(&[(parse_name(&app, &path)?, parse_rule(rule)?)]).await?))
 }
 
-pub(super) async fn remove(app: App, path: TextPath) -> JsonResult<Removal> {
-    let (id, rollouts) = (resolve(&app, path).await?, &app.services.rollouts);
+pub(super) async fn remove(
+    app: App,
+    Input { path, .. }: Input<routes::RemoveContent>,
+) -> JsonResult<Removal> {
+    let (id, rollouts) = (resolve(&app, &path).await?, &app.services.rollouts);
     let mut result = app.services.retention.collector.remove(id).await;
     // The store cannot know which policy has pinned the content.
     if let Err(VelodError::Refused(error)) = &mut result
@@ -138,30 +126,23 @@ pub(super) async fn remove(app: App, path: TextPath) -> JsonResult<Removal> {
     Ok(Json(result?))
 }
 
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-pub(super) struct UsageQuery {
-    #[serde(default)]
-    items: bool,
-}
-
-pub(super) async fn usage(app: App, Query(query): Query<UsageQuery>) -> JsonResult<DiskUsage> {
+pub(super) async fn usage(
+    app: App,
+    Input { query, .. }: Input<routes::GetDiskUsage>,
+) -> JsonResult<DiskUsage> {
     Ok(Json(
         app.services.retention.usage(query.items, &app.services.repositories.pinned_blobs().await).await?,
     ))
 }
 
-pub(super) async fn cluster_usage(app: App) -> Json<Vec<MemberUsage>> {
+pub(super) async fn cluster_usage(app: App, _: Input<routes::GetClusterUsage>) -> Json<Vec<MemberUsage>> {
     Json(app.services.retention.cluster_usage().await)
 }
 
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-pub(super) struct IdQuery {
-    id: Option<String>,
-}
-
-pub(super) async fn last_copies(app: App, Query(query): Query<IdQuery>) -> JsonResult<Vec<StoredItem>> {
+pub(super) async fn last_copies(
+    app: App,
+    Input { query, .. }: Input<routes::ListLastCopies>,
+) -> JsonResult<Vec<StoredItem>> {
     let only: Option<ObjectId> =
         query.id.as_deref().map(str::parse).transpose().map_err(ApiError::invalid)?;
     let handover = &app.services.uploads.handover;
@@ -172,19 +153,22 @@ pub(super) async fn last_copies(app: App, Query(query): Query<IdQuery>) -> JsonR
     Ok(Json(items))
 }
 
-pub(super) async fn move_uploads(app: App) -> JsonResult<Vec<Moved>> {
+pub(super) async fn move_uploads(app: App, _: Input<routes::MoveUploads>) -> JsonResult<Vec<Moved>> {
     let nodes = app.services.uploads.handover.move_away().await?;
     Ok(Json(nodes.iter().map(|node| Moved { node: app.services.cluster.name_of(node) }).collect()))
 }
 
-pub(super) async fn availability(app: App, path: TextPath) -> JsonResult<Availability> {
+pub(super) async fn availability(
+    app: App,
+    Input { path, .. }: Input<routes::GetAvailability>,
+) -> JsonResult<Availability> {
     Ok(Json(Availability {
-        available: app.services.retention.copies.is_available(resolve(&app, path).await?).await?,
+        available: app.services.retention.copies.is_available(resolve(&app, &path).await?).await?,
     }))
 }
 
-pub(super) async fn move_away(app: App, path: TextPath) -> JsonResult<Moved> {
-    let moved = app.services.retention.copies.move_away(resolve(&app, path).await?).await;
+pub(super) async fn move_away(app: App, Input { path, .. }: Input<routes::MoveCopy>) -> JsonResult<Moved> {
+    let moved = app.services.retention.copies.move_away(resolve(&app, &path).await?).await;
     let node = moved.map_err(|error| ApiError::new(StatusCode::BAD_GATEWAY, "unreachable", error))?;
     Ok(Json(Moved { node: app.services.cluster.name_of(&node) }))
 }

@@ -3,20 +3,19 @@
 use std::collections::BTreeSet;
 
 use axum::Json;
-use axum::extract::Path;
-use axum::extract::rejection::PathRejection;
 use axum::http::StatusCode;
-use velo_api::{RolloutNode, RolloutPolicyView, RolloutState, RolloutTargets, RolloutView, ServerView};
+use velo_api::{
+    RolloutNode, RolloutPolicyView, RolloutState, RolloutTargets, RolloutView, ServerView, routes,
+};
 use velo_core::replication::{MemberStatus, Policy};
 use velo_peers::replication::CopyRequirement;
 use velo_peers::replication::rollout::{NameVersion, Placement, ServerState, Targets};
 use velo_peers::retention::NamePattern;
 use velo_peers::table::Schema as _;
 
-use super::api::{Body, JsonResult, find_running_member, parse_name, parse_pattern};
+use super::api::{find_running_member, parse_name, parse_pattern};
+use super::handler::{Input, JsonResult};
 use super::{ApiError, App};
-
-type NamePath = Result<Path<String>, PathRejection>;
 
 fn parse_targets(app: &App, request: RolloutTargets) -> Result<Targets, ApiError> {
     if request.nodes.is_empty() {
@@ -127,21 +126,23 @@ fn policy_view(policy: Policy) -> RolloutPolicyView {
     RolloutPolicyView { name: policy.names.into(), targets: targets_view(policy.placement) }
 }
 
-pub(super) async fn list(app: App) -> Json<Vec<RolloutPolicyView>> {
+pub(super) async fn list(app: App, _: Input<routes::ListRollouts>) -> Json<Vec<RolloutPolicyView>> {
     let views = app.services.rollouts.policies.list().into_iter().map(policy_view);
     Json(views.filter(|view| app.shows(&view.name)).collect())
 }
 
-pub(super) async fn status(app: App, path: NamePath) -> JsonResult<RolloutView> {
-    view(&app, &parse_pattern(&app, &path?)?).await
+pub(super) async fn status(
+    app: App,
+    Input { path, .. }: Input<routes::GetRollout>,
+) -> JsonResult<RolloutView> {
+    view(&app, &parse_pattern(&app, &path)?).await
 }
 
 pub(super) async fn set(
     app: App,
-    path: NamePath,
-    Body(request): Body<RolloutTargets>,
+    Input { path, body: request, .. }: Input<routes::SetRollout>,
 ) -> JsonResult<RolloutView> {
-    let names = parse_pattern(&app, &path?)?;
+    let names = parse_pattern(&app, &path)?;
     app.caller.add_detail(serde_json::to_string(&request).unwrap_or_default());
     let placement =
         Placement { ack: request.ack.unwrap_or_default(), targets: parse_targets(&app, request)? };
@@ -150,8 +151,11 @@ pub(super) async fn set(
     view(&app, &names).await
 }
 
-pub(super) async fn remove(app: App, path: NamePath) -> JsonResult<RolloutPolicyView> {
-    let (names, policies) = (parse_pattern(&app, &path?)?, &app.services.rollouts.policies);
+pub(super) async fn remove(
+    app: App,
+    Input { path, .. }: Input<routes::RemoveRollout>,
+) -> JsonResult<RolloutPolicyView> {
+    let (names, policies) = (parse_pattern(&app, &path)?, &app.services.rollouts.policies);
     let policy = policies.get(&names).ok_or_else(|| {
         ApiError::not_found(match names.name().and_then(|name| policies.of(&name)) {
             Some(Policy { names: prefix, .. }) => format!(
@@ -166,8 +170,7 @@ pub(super) async fn remove(app: App, path: NamePath) -> JsonResult<RolloutPolicy
 
 pub(super) async fn report(
     app: App,
-    path: NamePath,
-    Body(report): Body<ServerView>,
+    Input { path, body: report, .. }: Input<routes::ReportServer>,
 ) -> JsonResult<ServerView> {
     let ServerView { server, id, version, pause_ms, error } = report.clone();
     let running = match (id, version) {
@@ -181,7 +184,7 @@ pub(super) async fn report(
         .services
         .rollouts
         .servers
-        .report(parse_name(&app, &path?)?, ServerState { server, running, pause_ms, error })
+        .report(parse_name(&app, &path)?, ServerState { server, running, pause_ms, error })
     {
         return Err(ApiError::new(StatusCode::CONFLICT, "limit", "too many servers report to this node"));
     }

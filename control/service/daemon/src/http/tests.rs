@@ -106,7 +106,7 @@ async fn a_token_is_needed_for_all_but_health() {
     assert_eq!(caller.send("GET", "/healthz", &[], "").await.status, 200);
     assert_eq!(caller.send("GET", "/readyz", &[], "").await.status, 200);
     assert_eq!(caller.get("/nothing").await.code(), (404, "not_found".to_owned()));
-    let large = format!("{{\"id\":\"{}\"}}", "x".repeat(MAX_BODY_BYTES));
+    let large = format!("{{\"id\":\"{}\"}}", "x".repeat(velo_api::routes::MAX_BODY_BYTES));
     assert_eq!(caller.request("PUT", "/v1/refs/a", &large).await.status, 413);
     assert_eq!(caller.request("PUT", "/v1/refs/a", "{\"id\":").await.code().1, "invalid");
     assert_eq!(caller.request("POST", "/v1/pull", "{\"what\":[],\"more\":1}").await.code().1, "invalid");

@@ -1,15 +1,13 @@
 //! Handlers for access tokens. A token can create, list and revoke only tokens within what it administers.
 
 use axum::Json;
-use axum::extract::Path;
-use axum::extract::rejection::PathRejection;
 use axum::http::StatusCode;
-use velo_api::{AccessTokenRequest, AccessTokenView, CreatedToken, RevokedToken};
+use velo_api::{AccessTokenRequest, AccessTokenView, CreatedToken, RevokedToken, routes};
 use velo_peers::access::{Grant, Secret, Token, TokenId, Validity};
 use velo_peers::table::Schema as _;
 use velo_runtime::now_ms;
 
-use super::api::{Body, JsonResult};
+use super::handler::{Input, JsonResult};
 use super::{ApiError, App};
 
 /// The longest lifetime: ten years.
@@ -31,15 +29,18 @@ fn administered(app: &App) -> Vec<(TokenId, Token, Validity)> {
     tokens
 }
 
-pub(super) async fn own(app: App) -> Json<Option<AccessTokenView>> {
+pub(super) async fn own(app: App, _: Input<routes::GetOwnToken>) -> Json<Option<AccessTokenView>> {
     Json(app.caller.token_id().zip(app.caller.token()).map(|(id, token)| view(id, token, Validity::Valid)))
 }
 
-pub(super) async fn list(app: App) -> Json<Vec<AccessTokenView>> {
+pub(super) async fn list(app: App, _: Input<routes::ListTokens>) -> Json<Vec<AccessTokenView>> {
     Json(administered(&app).iter().map(|(id, token, state)| view(*id, token, *state)).collect())
 }
 
-pub(super) async fn create(app: App, Body(request): Body<AccessTokenRequest>) -> JsonResult<CreatedToken> {
+pub(super) async fn create(
+    app: App,
+    Input { body: request, .. }: Input<routes::CreateToken>,
+) -> JsonResult<CreatedToken> {
     let (AccessTokenRequest { label, grants, expires_s }, caller) = (request, &app.caller);
     if !(1..=MAX_LIFETIME_S).contains(&expires_s) {
         return Err(ApiError::invalid("a token expires after 1 second to 10 years"));
@@ -79,8 +80,10 @@ pub(super) async fn create(app: App, Body(request): Body<AccessTokenRequest>) ->
 }
 
 /// Takes an id, an S3 access key, a label or the token itself.
-pub(super) async fn revoke(app: App, path: Result<Path<String>, PathRejection>) -> JsonResult<RevokedToken> {
-    let Path(text) = path?;
+pub(super) async fn revoke(
+    app: App,
+    Input { path: text, .. }: Input<routes::RevokeToken>,
+) -> JsonResult<RevokedToken> {
     let given = Secret::find(&text)
         .map(|secret| secret.id())
         .or(TokenId::parse(&text))

@@ -6,12 +6,9 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use axum::Json;
-use axum::extract::Path;
-use axum::extract::rejection::PathRejection;
 use axum::http::StatusCode;
 use axum::response::Response;
 use axum::response::sse::Event;
-use serde::Deserialize;
 use tokio::sync::OwnedSemaphorePermit;
 use velo_api::JobPhase;
 use velo_api::*;
@@ -20,7 +17,8 @@ use velo_core::transfers::{Destination, Fetch, Parts, Plan};
 use velo_object::{BlobId, NodeId, ObjectId, ObjectKind};
 use velo_socket::{JobState, JobStatus};
 
-use super::api::{Body, JsonResult, Query, ReferenceQuery, resolve_reference};
+use super::api::resolve_reference;
+use super::handler::{Input, JsonResult};
 use super::{ApiError, App};
 use crate::entitlements::Operation;
 use crate::services::Services;
@@ -30,14 +28,14 @@ const MAX_ROOTS: usize = 1024;
 
 pub(super) async fn holders(
     app: App,
-    Query(query): Query<Vec<(String, String)>>,
+    Input { query, .. }: Input<routes::FindHolders>,
 ) -> JsonResult<Vec<Holders>> {
     let allowed_count = 1..=MAX_ROOTS;
-    if !allowed_count.contains(&query.len()) || query.iter().any(|(key, _)| key != "id") {
+    if !allowed_count.contains(&query.id.len()) {
         return Err(ApiError::invalid("expected `?id=ID[&id=ID…]` with at most 1024 ids"));
     }
-    let mut ids: Vec<ObjectId> = Vec::with_capacity(query.len());
-    for (_, text) in &query {
+    let mut ids: Vec<ObjectId> = Vec::with_capacity(query.id.len());
+    for text in &query.id {
         ids.push(resolve_reference(&app, text).await?.id.parse().map_err(ApiError::invalid)?);
     }
     let services = &app.services;
@@ -105,7 +103,7 @@ pub(super) async fn holders(
     Ok(Json(results))
 }
 
-pub(super) async fn tiers(app: App, Query(query): Query<ReferenceQuery>) -> JsonResult<TiersView> {
+pub(super) async fn tiers(app: App, Input { query, .. }: Input<routes::GetTiers>) -> JsonResult<TiersView> {
     let id: ObjectId = resolve_reference(&app, &query.what).await?.id.parse().map_err(ApiError::invalid)?;
     let chain_holders = app.services.retention.locator.chain_holders(id).await;
     Ok(Json(TiersView { id: id.to_string(), tiers: app.services.transfers.tiers(id, &chain_holders).await }))
@@ -133,7 +131,10 @@ async fn resolve_roots(app: &App, request: &PullRequest) -> Result<Vec<ObjectId>
     Ok(roots)
 }
 
-pub(super) async fn pull(app: App, Body(request): Body<PullRequest>) -> JsonResult<PullReply> {
+pub(super) async fn pull(
+    app: App,
+    Input { body: request, .. }: Input<routes::Pull>,
+) -> JsonResult<PullReply> {
     let roots = resolve_roots(&app, &request).await?;
     let ids = roots.iter().map(ToString::to_string).collect();
     let job = app.services.transfers.pull(roots, request.tables_only, request.priority).await?;
@@ -145,7 +146,10 @@ fn parse_blob(text: impl AsRef<str>) -> Result<BlobId, ApiError> {
     Ok(text.as_ref().parse::<ObjectId>().map_err(ApiError::invalid)?.blob)
 }
 
-pub(super) async fn fetch(app: App, Body(request): Body<FetchRequest>) -> JsonResult<PullReply> {
+pub(super) async fn fetch(
+    app: App,
+    Input { body: request, .. }: Input<routes::FetchToFiles>,
+) -> JsonResult<PullReply> {
     let FetchRequest { job, what, sinks, tables_only, priority } = request;
     let roots = resolve_roots(&app, &PullRequest { what, tables_only, priority }).await?;
     let ids = roots.iter().map(ToString::to_string).collect();
@@ -158,7 +162,10 @@ pub(super) async fn fetch(app: App, Body(request): Body<FetchRequest>) -> JsonRe
     Ok(Json(PullReply { job, ids }))
 }
 
-pub(super) async fn plan(app: App, Body(request): Body<PlanRequest>) -> JsonResult<PlanView> {
+pub(super) async fn plan(
+    app: App,
+    Input { body: request, .. }: Input<routes::PlanFetch>,
+) -> JsonResult<PlanView> {
     let id: ObjectId = resolve_reference(&app, &request.what).await?.id.parse().map_err(ApiError::invalid)?;
     let have = request.have.map(parse_blob).transpose()?;
     let excluded: BTreeSet<BlobId> = request.exclude.iter().map(parse_blob).collect::<Result<_, _>>()?;
@@ -200,7 +207,10 @@ fn chain_view(plan: Plan) -> ChainView {
     }
 }
 
-pub(super) async fn look_up(app: App, Body(request): Body<PullRequest>) -> JsonResult<LookupReply> {
+pub(super) async fn look_up(
+    app: App,
+    Input { body: request, .. }: Input<routes::LookUp>,
+) -> JsonResult<LookupReply> {
     let roots: Vec<_> = resolve_roots(&app, &request).await?.into_iter().map(|root| (root, None)).collect();
     let parts = if request.tables_only { Parts::Tables } else { Parts::Small };
     let round = app.services.transfers.look_up(&roots, parts).await?;
@@ -209,16 +219,9 @@ pub(super) async fn look_up(app: App, Body(request): Body<PullRequest>) -> JsonR
     Ok(Json(LookupReply { sources, size_bytes: round.first_size_bytes() }))
 }
 
-#[derive(Deserialize)]
-pub(super) struct SourcesQuery {
-    #[serde(default)]
-    new: bool,
-}
-
 pub(super) async fn sources(
     app: App,
-    Query(query): Query<SourcesQuery>,
-    Body(request): Body<SourcesRequest>,
+    Input { query, body: request, .. }: Input<routes::FindSources>,
 ) -> JsonResult<SourcesReply> {
     // Allowed on a drained node too: the transfer is already running, and a read from a mount may be waiting
     // for it.
@@ -266,7 +269,7 @@ fn job_view(services: &Services, status: JobStatus) -> JobView {
     }
 }
 
-pub(super) async fn jobs(app: App) -> JsonResult<Vec<JobView>> {
+pub(super) async fn jobs(app: App, _: Input<routes::ListJobs>) -> JsonResult<Vec<JobView>> {
     let jobs = app.services.velod.jobs().await?;
     let shows = app.entitlements.listing_filter(&app.caller);
     let jobs = jobs.into_iter().filter(|status| status.roots.iter().all(|root| shows(*root)));
@@ -289,25 +292,20 @@ async fn require_job(app: &App, job: u64) -> Result<(), ApiError> {
     }
 }
 
-pub(super) async fn job(app: App, path: Result<Path<u64>, PathRejection>) -> JsonResult<JobView> {
-    let Path(job) = path?;
+pub(super) async fn job(app: App, Input { path: job, .. }: Input<routes::GetJob>) -> JsonResult<JobView> {
     require_job(&app, job).await?;
     app.services.transfers.pulls.touch(job);
     Ok(Json(job_view(&app.services, app.services.transfers.job(job).await?)))
 }
 
-pub(super) async fn cancel(app: App, path: Result<Path<u64>, PathRejection>) -> JsonResult<JobView> {
-    let Path(job) = path?;
+pub(super) async fn cancel(
+    app: App,
+    Input { path: job, .. }: Input<routes::CancelJob>,
+) -> JsonResult<JobView> {
     app.entitlements.require_owner(&app.caller, Operation::Job(job))?;
     require_job(&app, job).await?;
     app.services.velod.cancel(job).await?;
     Ok(Json(job_view(&app.services, app.services.transfers.job(job).await?)))
-}
-
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-pub(super) struct Every {
-    every_ms: Option<u32>,
 }
 
 /// Acquires a permit for an event stream.
@@ -320,10 +318,8 @@ pub(super) fn acquire_stream_permit(app: &App) -> Result<OwnedSemaphorePermit, A
 
 pub(super) async fn events(
     app: App,
-    path: Result<Path<u64>, PathRejection>,
-    Query(query): Query<Every>,
+    Input { path: job, query, .. }: Input<routes::WatchJob>,
 ) -> Result<Response, ApiError> {
-    let Path(job) = path?;
     require_job(&app, job).await?;
     let permit = acquire_stream_permit(&app)?;
     let every_ms = query.every_ms.unwrap_or(250).clamp(50, 60_000);
@@ -345,7 +341,10 @@ pub(super) async fn events(
     Ok(super::api::event_stream(stream))
 }
 
-pub(super) async fn origin_put(app: App, Body(request): Body<OriginPut>) -> JsonResult<OriginPutReply> {
+pub(super) async fn origin_put(
+    app: App,
+    Input { body: request, .. }: Input<routes::PutToOrigin>,
+) -> JsonResult<OriginPutReply> {
     let services = &app.services;
     let origin = services.transfers.origin.as_ref().ok_or_else(|| {
         ApiError::new(

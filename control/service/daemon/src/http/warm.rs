@@ -1,17 +1,16 @@
 //! Handlers for `/v1/warm`, which fetches content to nodes ahead of time.
 
 use axum::Json;
-use axum::extract::Path;
-use axum::extract::rejection::PathRejection;
-use velo_api::{ErrorView, JobPhase, WarmNode, WarmRequest, WarmView};
+use velo_api::{ErrorView, JobPhase, WarmNode, WarmView, routes};
 use velo_object::NodeId;
 use velo_origin_client::redact_url;
 use velo_peers::oci::ImageUrl;
 use velo_peers::warming::{WarmContent, WarmEnd};
 use velo_upstream::warming::{Target, Warm};
 
-use super::api::{Body, JsonResult, resolve_reference};
+use super::api::resolve_reference;
 use super::error::code;
+use super::handler::{Input, JsonResult};
 use super::imports::require_url;
 use super::{ApiError, App};
 use crate::entitlements::Operation;
@@ -52,7 +51,10 @@ fn view(app: &App, warm: &Warm) -> WarmView {
     }
 }
 
-pub(super) async fn begin(app: App, Body(request): Body<WarmRequest>) -> JsonResult<WarmView> {
+pub(super) async fn begin(
+    app: App,
+    Input { body: request, .. }: Input<routes::StartWarm>,
+) -> JsonResult<WarmView> {
     if request.what.len() > velo_peers::messages::MAX_URL_BYTES {
         return Err(ApiError::invalid("the URL is too long"));
     }
@@ -71,21 +73,26 @@ pub(super) async fn begin(app: App, Body(request): Body<WarmRequest>) -> JsonRes
     Ok(Json(view(&app, &warm)))
 }
 
-fn find(app: &App, path: Result<Path<u64>, PathRejection>) -> Result<std::sync::Arc<Warm>, ApiError> {
-    let Path(number) = path?;
+fn find(app: &App, number: u64) -> Result<std::sync::Arc<Warm>, ApiError> {
     app.entitlements.require_owner(&app.caller, Operation::Warm(number))?;
     let warm = app.services.warming.find(number);
     warm.ok_or_else(|| ApiError::not_found(format!("there is no warm request with the number {number}")))
 }
 
-pub(super) async fn status(app: App, path: Result<Path<u64>, PathRejection>) -> JsonResult<WarmView> {
-    let warm = find(&app, path)?;
+pub(super) async fn status(
+    app: App,
+    Input { path: number, .. }: Input<routes::GetWarm>,
+) -> JsonResult<WarmView> {
+    let warm = find(&app, number)?;
     app.services.warming.poll_nodes(&warm).await;
     Ok(Json(view(&app, &warm)))
 }
 
-pub(super) async fn stop(app: App, path: Result<Path<u64>, PathRejection>) -> JsonResult<WarmView> {
-    let warm = find(&app, path)?;
+pub(super) async fn stop(
+    app: App,
+    Input { path: number, .. }: Input<routes::StopWarm>,
+) -> JsonResult<WarmView> {
+    let warm = find(&app, number)?;
     app.services.warming.stop(&warm).await;
     Ok(Json(view(&app, &warm)))
 }

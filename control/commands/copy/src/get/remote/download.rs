@@ -12,7 +12,7 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use anyhow::Context as _;
 use parking_lot::Mutex;
 use velo_api::client::Client;
-use velo_api::{MAX_CONNECTIONS, MAX_PUT_TABLE_BYTES};
+use velo_api::{MAX_CONNECTIONS, MAX_PUT_TABLE_BYTES, routes};
 use velo_context::exit::Failure;
 use velo_context::job::Limits;
 use velo_files::cores::{Buffers, parallel_map};
@@ -43,10 +43,6 @@ pub struct Download<'a> {
     client: &'a Client,
     limits: Limits<'a>,
     received_bytes: AtomicU64,
-}
-
-fn path(blob: BlobId) -> String {
-    format!("/v1/blobs/{blob}")
 }
 
 pub(super) fn mismatch(blob: BlobId) -> anyhow::Error {
@@ -107,7 +103,7 @@ impl<'a> Download<'a> {
 
     /// Returns the size that the node states for a blob.
     pub fn size(&self, blob: BlobId) -> anyhow::Result<u64> {
-        self.retry().run(|| Ok(self.client.size(&path(blob))?))
+        self.retry().run(|| Ok(self.client.size(routes::ReadBlob::request(blob))?))
     }
 
     /// Returns a range of a blob, which is not verified.
@@ -115,7 +111,7 @@ impl<'a> Download<'a> {
         let mut bytes = vec![0; (range.end - range.start) as usize];
         if !bytes.is_empty() {
             self.retry().run(|| {
-                let mut body = self.client.download(&path(blob), range.clone())?;
+                let mut body = self.client.download(routes::ReadBlob::request(blob), range.clone())?;
                 body.read_exact(&mut bytes).map_err(|error| self.client.disconnected(error))?;
                 // The connection is reused only after the end of its body.
                 let _ = body.read(&mut [0]);
@@ -190,8 +186,9 @@ impl<'a> Download<'a> {
     ) -> anyhow::Result<()> {
         let (pieces, first) = (Pieces::new(content.size_bytes), run.pieces.start + values.len() as u64);
         let range = pieces.range(first).start..pieces.range(run.pieces.end - 1).end;
-        let mut body =
-            (!run.is_present).then(|| self.client.download(&path(content.blob), range)).transpose()?;
+        let mut body = (!run.is_present)
+            .then(|| self.client.download(routes::ReadBlob::request(content.blob), range))
+            .transpose()?;
         for index in first..run.pieces.end {
             let (range, mut hasher) = (pieces.range(index), PieceHasher::new(pieces, index));
             for offset in range.clone().step_by(PART_BYTES) {

@@ -1,0 +1,68 @@
+//! Retention rules, disk usage and the removal of content.
+
+use super::payload::Json;
+use crate::{
+    DiskUsage, IdQuery, MemberUsage, Moved, PruneRequest, Pruned, PurgeReply, PurgeRequest, PurgeView,
+    Removal, RetentionRule, RetentionView, StoredItem, UsageQuery,
+};
+
+routes! {
+    SPACE = "Versions and disk space";
+
+    /// Lists the rules for [old versions](../operation/retention.md).
+    ListRules: GET "/v1/retention", On(Observe), Reads -> Json<Vec<RetentionView>>;
+
+    /// Sets the rule of a name, or of a prefix that ends with `*`.
+    SetRule: PUT "/v1/retention/{*names}", On(Write), Changes,
+        path(names: String), json(RetentionRule) -> Json<RetentionView>;
+
+    /// Removes a rule, and returns it as it was.
+    ///
+    /// Errors: `not_found`.
+    RemoveRule: DELETE "/v1/retention/{*names}", On(Write), Changes,
+        path(names: String) -> Json<RetentionView>;
+
+    /// Applies a rule to a name once, on this node.
+    PruneVersions: POST "/v1/prune/{*name}", On(Write), Changes,
+        path(name: String), json(RetentionRule) -> Json<Removal>;
+
+    /// Returns the disk usage of this node, by reason and by name.
+    GetDiskUsage: GET "/v1/du", All(Observe), Reads, query(UsageQuery) -> Json<DiskUsage>;
+
+    /// Returns the disk usage of each member.
+    GetClusterUsage: GET "/v1/du/cluster", All(Observe), Reads -> Json<Vec<MemberUsage>>;
+
+    /// Lists the items of which this node has the last copy. `id` must be a full id.
+    ListLastCopies: GET "/v1/copies", All(Observe), Reads, query(IdQuery) -> Json<Vec<StoredItem>>;
+
+    /// Frees space on this node, as `velo prune` does.
+    Prune: POST "/v1/prune", All(Administer), Changes, json(PruneRequest) -> Json<Pruned>;
+
+    /// Removes content from this node.
+    ///
+    /// Errors: `not_found`.
+    RemoveContent: POST "/v1/remove/{id}", All(Administer), Changes, path(id: String) -> Json<Removal>;
+
+    /// Makes other members take over the uploads of this node, and lists them.
+    ///
+    /// Errors: `unreachable`.
+    MoveUploads: POST "/v1/copies", All(Administer), Changes -> Json<Vec<Moved>>;
+
+    /// Makes another member fetch and pin content.
+    ///
+    /// Errors: `unreachable`.
+    MoveCopy: POST "/v1/copies/{id}", All(Administer), Changes, path(id: String) -> Json<Moved>;
+
+    /// Starts to erase a name or an id from all nodes.
+    ///
+    /// Errors: `not_found`, `conflict`, `limit`.
+    StartPurge: POST "/v1/purges", All(Administer), Changes, json(PurgeRequest) -> Json<PurgeReply>;
+
+    /// Lists the last 20 purges.
+    ListPurges: GET "/v1/purges", All(Observe), Reads -> Json<Vec<PurgeView>>;
+
+    /// Returns the progress of a purge.
+    ///
+    /// Errors: `not_found`.
+    GetPurge: GET "/v1/purges/{number}", All(Observe), Reads, path(number: u64) -> Json<PurgeView>;
+}
