@@ -15,6 +15,7 @@ use reqwest::header::AUTHORIZATION;
 use reqwest::{Certificate, Client, Identity, StatusCode};
 use serde_json::{Value, json};
 use velo_origin_client::{client, redact_urls_in};
+use velo_runtime::boxed;
 
 /// Timeout of a request to one etcd member.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
@@ -136,6 +137,7 @@ impl EtcdClient {
     }
 
     /// Sends a request to the first member that accepts it. The error is the last member's reason.
+    #[boxed]
     pub async fn call(&self, path: &str, body: &Value) -> Result<Value, String> {
         let (first, mut reason) = (self.preferred.load(Ordering::Relaxed), String::new());
         for index in (0..self.urls.len()).map(|offset| (first + offset) % self.urls.len()) {

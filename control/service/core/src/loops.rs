@@ -1,7 +1,7 @@
 //! The interface through which each layer starts its background loops.
 
 use tokio::sync::watch;
-use velo_runtime::{spawn_critical, spawn_loop};
+use velo_runtime::{boxed, spawn_critical, spawn_loop};
 
 /// The loops to start.
 #[derive(Debug, Clone, Copy)]
@@ -50,6 +50,7 @@ impl Loops {
     }
 
     /// Waits until the first synchronisation with another member has succeeded or timed out.
+    #[boxed]
     pub async fn caught_up(&self) {
         if self.has_caught_up.clone().wait_for(|&done| done).await.is_err() {
             // The synchronisation has panicked, so the node is stopping.

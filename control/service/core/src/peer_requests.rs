@@ -11,7 +11,7 @@ use velo_authority::CERTIFICATE_LIFETIME;
 use velo_object::{Failure, FailureCode, NodeId};
 use velo_peers::membership::NetworkRequest;
 use velo_peers::messages::{self, PeerRequest, PeerResponse, Relayed};
-use velo_runtime::now_ms;
+use velo_runtime::{boxed, now_ms};
 use velo_socket::Caller;
 
 use crate::cluster::survey::survey_members;
@@ -111,6 +111,7 @@ async fn handle_call(layer: &dyn Layer, mut call: Incoming) {
 }
 
 /// Decodes and checks the request of a member, and passes it to `layer`.
+#[boxed]
 pub async fn handle_member_request(
     layer: &dyn Layer,
     node: NodeId,

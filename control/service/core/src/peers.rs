@@ -8,7 +8,7 @@ use parking_lot::Mutex;
 use velo_object::{ErrorCode, Failure, FailureCode, NodeId};
 use velo_peers::membership::Roster;
 use velo_peers::messages::{self, PeerRequest, PeerResponse};
-use velo_runtime::now_ms;
+use velo_runtime::{boxed, now_ms};
 
 use crate::metrics::Metrics;
 use crate::velod::{Velod, VelodError};
@@ -84,6 +84,7 @@ impl Peers {
     ///
     /// # Errors
     /// [`PeerError`].
+    #[boxed]
     pub async fn request(
         &self,
         node: NodeId,

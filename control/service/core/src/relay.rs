@@ -9,6 +9,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use velo_object::NodeId;
 use velo_peers::messages::{self, PeerRequest, PeerResponse, Relayed};
+use velo_runtime::boxed;
 
 use crate::cluster::Cluster;
 use crate::peers::Peers;
@@ -22,6 +23,7 @@ pub const WRITE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Delivers a request that [may be relayed](PeerRequest::may_be_relayed). Returns the members to which the caller
 /// must still send it, which are all of them in a small cluster.
+#[boxed]
 pub async fn relay(
     cluster: &Cluster,
     mut members: Vec<NodeId>,

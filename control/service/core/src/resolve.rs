@@ -8,6 +8,7 @@ use velo_object::{BlobId, IdPrefix, NodeId, ObjectId, ObjectKind};
 use velo_peers::directory::Key;
 use velo_peers::messages::{PeerRequest, PeerResponse};
 use velo_peers::refs::Refs;
+use velo_runtime::boxed;
 
 use crate::cluster::Cluster;
 use crate::directory::{Holders, MAX_LISTED_HOLDERS};
@@ -55,6 +56,7 @@ impl Resolver {
     ///
     /// # Errors
     /// [`ResolveError`].
+    #[boxed]
     pub async fn resolve_prefix(&self, prefix: &IdPrefix) -> Result<ObjectId, ResolveError> {
         let mut candidates: BTreeMap<BlobId, Option<ObjectId>> = BTreeMap::new();
         let mut merge = |ids: Vec<(BlobId, Option<ObjectId>)>| {

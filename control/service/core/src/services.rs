@@ -7,6 +7,7 @@ use std::time::Duration;
 use velo_authority::{Authority, AuthorityError, Tokens};
 use velo_config::Paths;
 use velo_object::NodeId;
+use velo_runtime::boxed;
 use velo_runtime::health::Health;
 use velo_runtime::scope::Scope;
 
@@ -96,6 +97,7 @@ impl Core {
     ///
     /// # Errors
     /// [`StartError`].
+    #[boxed]
     pub async fn open(
         setup: Setup,
         velod: Velod,

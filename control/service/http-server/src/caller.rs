@@ -24,6 +24,7 @@ use velo_core::Core;
 use velo_core::access::Access;
 use velo_core::audit::{Event, Kind};
 use velo_peers::access::{Right, Secret, Token, TokenId, Validity};
+use velo_runtime::boxed;
 
 use super::error::ApiError;
 use super::peer::{ConnectionAddresses, UnixPeer, user_name};
@@ -101,6 +102,7 @@ impl Caller {
     }
 
     /// Makes this the caller with a token whose possession it has proved. Fails if the token has ended.
+    #[boxed]
     pub async fn assume(&self, id: TokenId) -> Result<(), ApiError> {
         let (token, validity) = self.access().tokens.find(id).await.ok_or_else(|| self.unknown_token())?;
         let (_, token) = self.0.token.get_or_init(|| (id, Arc::new(token)));

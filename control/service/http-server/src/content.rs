@@ -13,6 +13,7 @@ use axum::http::{HeaderMap, Method, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use futures_util::Stream;
 use velo_object::{BlobId, Entry, EntryKind, ObjectId, ObjectKind, PIECE_BYTES, SizedBlob};
+use velo_runtime::boxed;
 
 use super::ApiError;
 use super::range::{RequestedRange, parse_range};
@@ -136,6 +137,7 @@ pub fn chunks(
 
 impl ContentReader {
     /// Opens the file at a path in a tree.
+    #[boxed]
     pub async fn open_path(&self, id: ObjectId, path: &[u8]) -> Result<Content, ApiError> {
         let table = self.load_table(id).await?;
         let not_found = || ApiError::not_found(format!("{id} has no file at `{}`", escape_path(path)));

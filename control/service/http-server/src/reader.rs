@@ -17,6 +17,7 @@ use velo_core::transfers::origin::{MAX_TABLE_BYTES, read};
 use velo_core::transfers::registry::is_active;
 use velo_core::velod::{Velod, VelodError};
 use velo_object::{BlobId, Lookup, ObjectId, ObjectKind};
+use velo_runtime::boxed;
 use velo_socket::{ErrorCode, JobId, JobState, JobStatus, Priority, check_current};
 
 use super::ApiError;
@@ -160,6 +161,7 @@ impl ContentReader {
     }
 
     /// Opens a blob only if this node has all of it.
+    #[boxed]
     pub async fn open_local(&self, blob: BlobId) -> Option<OpenBlob> {
         if let Some(opened) = self.reuse_open_file(blob) {
             return Some(opened);
@@ -177,11 +179,13 @@ impl ContentReader {
 
     /// Opens a blob or the table of a tree. If it is missing, starts a transfer and waits until a part can be
     /// read. `size` is the expected size, if known.
+    #[boxed]
     pub async fn open(&self, root: ObjectId, size: Option<u64>) -> Result<OpenBlob, ApiError> {
         self.open_at(root, size, 0).await
     }
 
     /// Like [`Self::open`], but fetches the piece at the given offset first.
+    #[boxed]
     pub async fn open_at(
         &self,
         root: ObjectId,
@@ -271,6 +275,7 @@ impl ContentReader {
     }
 
     /// Returns the table of a tree, and fetches it if necessary.
+    #[boxed]
     pub async fn load_table(&self, id: ObjectId) -> Result<Arc<Lookup>, ApiError> {
         // Open the blob even if its table is cached, because velod evicts blobs that are not opened.
         let opened = self.open(id, None).await?;

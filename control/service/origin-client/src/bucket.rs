@@ -16,6 +16,7 @@ use reqwest::header::{
     RANGE, TRANSFER_ENCODING,
 };
 use reqwest::{Method, Response, StatusCode};
+use velo_runtime::boxed;
 
 use super::credentials::Credentials;
 use super::http::RequestSigner;
@@ -128,6 +129,7 @@ impl Bucket {
 
     /// Forwards a client's read request for an object, or for the bucket if `key` is empty. Returns error
     /// responses too.
+    #[boxed]
     pub async fn forward_read(
         self: &Arc<Self>,
         method: &Method,

@@ -10,6 +10,7 @@ use reqwest::header::{
     TRANSFER_ENCODING,
 };
 use reqwest::{Method, Response, StatusCode, Version};
+use velo_runtime::boxed;
 
 use super::client::{client, failed};
 use super::metered::{MeteredFile, Metering};
@@ -116,6 +117,7 @@ impl HttpFile {
     }
 
     /// Sends one request. Returns error responses too.
+    #[boxed]
     pub async fn send(&self, method: Method, headers: HeaderMap) -> Result<Response, RemoteError> {
         if let Some(metered) = self.metered.as_ref().filter(|_| method == Method::GET) {
             return metered.send(headers).await;
@@ -159,11 +161,13 @@ impl HttpFile {
     }
 
     /// Classifies an error response.
+    #[boxed]
     pub async fn response_error(&self, response: Response) -> RemoteError {
         ErrorResponse::from_response(response).await.classify(&self.url)
     }
 
     /// Returns the size, if the server reports it. Falls back to a GET of the first byte if HEAD is rejected.
+    #[boxed]
     pub async fn size(&self) -> Result<Option<u64>, RemoteError> {
         let response = match self.send_checked(Method::HEAD, HeaderMap::new()).await {
             Err(RemoteError::Failed { .. } | RemoteError::Denied { .. }) => {

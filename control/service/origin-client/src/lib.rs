@@ -46,6 +46,7 @@ use futures_util::stream::BoxStream;
 use object_store::ObjectStore;
 use object_store::path::Path;
 use velo_object::{ErrorCode, Failure, FailureCode};
+use velo_runtime::boxed;
 
 pub use bucket::Bucket;
 pub use client::{client, client_builder, failed as request_failed, no_redirect_client};
@@ -260,6 +261,7 @@ impl Remote {
     }
 
     /// Finds the current version of the file.
+    #[boxed]
     pub async fn probe(&self) -> Result<ProbeResult, RemoteError> {
         use object_store::ObjectStoreExt as _;
         self.limit.acquire_request(self.url()).await;
@@ -274,6 +276,7 @@ impl Remote {
     }
 
     /// Downloads a small HTTP file without ranges, in any version. Returns `None` for other files.
+    #[boxed]
     pub async fn download_small(&self) -> Result<Option<bytes::Bytes>, RemoteError> {
         let Location::Http(file) = &self.location else { return Ok(None) };
         self.limit.acquire_request(self.url()).await;
@@ -281,6 +284,7 @@ impl Remote {
     }
 
     /// Returns the size, if the server reports it. Fails if the file is missing.
+    #[boxed]
     pub async fn size(&self) -> Result<Option<u64>, RemoteError> {
         match &self.location {
             Location::Object { store, path, url } => {

@@ -5,6 +5,7 @@ use std::collections::HashSet;
 use std::sync::Arc;
 
 use object_store::list::PaginatedListOptions;
+use velo_runtime::boxed;
 
 use super::bucket::Bucket;
 use super::clouds::PagedStore;
@@ -81,6 +82,7 @@ impl<'a> Pages<'a> {
     ///
     /// # Errors
     /// A request fails in spite of retries, or the service does not lead to the remaining objects.
+    #[boxed]
     pub async fn next_page(&mut self) -> Result<Option<Vec<Object>>, RemoteError> {
         let Some(cursor) = &self.cursor else { return Ok(None) };
         let Page { objects, next } = match &self.service {

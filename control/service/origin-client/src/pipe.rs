@@ -5,6 +5,7 @@ use std::os::fd::OwnedFd;
 use futures_util::TryStreamExt as _;
 use tokio::io::AsyncWriteExt as _;
 use tokio::net::unix::pipe;
+use velo_runtime::boxed;
 
 use super::{Chunks, RemoteError};
 
@@ -29,6 +30,7 @@ impl PipeWriter {
 
     /// Copies the stream, which must have its own timeouts. A closed pipe is not an error here, because the
     /// reader reports the cause.
+    #[boxed]
     pub async fn run(mut self) -> Result<(), RemoteError> {
         while let Some(chunk) = self.chunks.try_next().await? {
             if self.writer.write_all(&chunk).await.is_err() {

@@ -7,7 +7,7 @@ use bytes::{Bytes, BytesMut};
 use reqwest::header::{CONTENT_LENGTH, DATE, HeaderMap, RANGE};
 use reqwest::{Method, Response, StatusCode};
 use velo_peers::readers::RANGE_BYTES;
-use velo_runtime::now_ms;
+use velo_runtime::{boxed, now_ms};
 
 use super::client::failed;
 use super::http::{has_framing, range_starts_at};
@@ -43,6 +43,7 @@ pub enum ProbeResult {
 
 impl HttpFile {
     /// Finds the current version of the file.
+    #[boxed]
     pub async fn probe(&self) -> Result<ProbeResult, RemoteError> {
         match self.probe_once().await? {
             // Wait until the date is a usable validator. Otherwise a large file needs one slow request.

@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use bytes::Bytes;
 use futures_util::{StreamExt as _, TryStreamExt as _};
 use object_store::{GetOptions, GetRange};
+use velo_runtime::boxed;
 
 use super::http::ResponseBody;
 use super::retry::RetryBudget;
@@ -37,6 +38,7 @@ impl Remote {
 
     /// Like [`Self::read`], for one of many small files. It waits for one of the server's connections, whose number
     /// follows the rate. It stops early if the file has more than `max_bytes`.
+    #[boxed]
     pub async fn read_small(
         &self,
         expected: &VersionCheck,
@@ -63,6 +65,7 @@ impl Remote {
 
     /// Returns the checksum that S3 has for a version of the whole file. A failure means no checksum: the
     /// service may not know the request, or only other nodes may have access.
+    #[boxed]
     pub async fn checksum(&self, expected: &VersionCheck) -> Digest {
         let file = match &self.location {
             Location::Http(file) if file.may_have_checksum(expected) => file,

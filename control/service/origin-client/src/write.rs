@@ -8,6 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use reqwest::header::{CONTENT_LENGTH, HeaderMap};
 use reqwest::{Body, Client, Method, Response};
+use velo_runtime::boxed;
 
 use super::bucket::{PAYLOAD_HASH, Signing};
 use super::client::failed;
@@ -70,6 +71,7 @@ impl UploadBody {
 impl Bucket {
     /// Forwards a write request for an object, or for the bucket if `key` is empty. Returns error responses
     /// too.
+    #[boxed]
     pub async fn write(
         self: &Arc<Self>,
         method: Method,

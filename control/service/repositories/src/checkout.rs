@@ -23,6 +23,7 @@ use velo_object::tree::{MAX_TABLE_BYTES, PackLocation, path_text};
 use velo_object::{
     BlobId, Entry, EntryKind, ObjectId, PACKED_FILE_BYTES, Readers, SizedBlob, Tree, path_order,
 };
+use velo_runtime::boxed;
 use velo_runtime::keyed_lock::KeyedLock;
 
 use super::error::{RepositoryError, blocking};
@@ -66,6 +67,7 @@ impl Checkouts {
     }
 
     /// Returns the tree of the selected files, or `None` if the revision does not exist.
+    #[boxed]
     pub async fn tree(
         self: &Arc<Self>,
         git: Git,

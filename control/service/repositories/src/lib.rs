@@ -75,6 +75,7 @@ use velo_core::transfers::Jobs;
 use velo_git::{Acknowledgement, CONFLICTS, LfsFile, LfsOid, ObjectIndex, Oid, RefChange, RepositoryName};
 use velo_object::NodeId;
 use velo_peers::payloads::{CopyStatus, RepositoryRequest, RepositoryResponse};
+use velo_runtime::boxed;
 use velo_upstream::access::RecordStore;
 
 pub use error::RepositoryError;
@@ -298,6 +299,7 @@ impl Repositories {
     }
 
     /// Returns all repositories, each with its primary and the status of the local copy.
+    #[boxed]
     pub async fn list(&self) -> Vec<(RepositoryName, NodeId, Option<CopyStatus>)> {
         self.status.confirmed_list().await
     }
@@ -306,6 +308,7 @@ impl Repositories {
     ///
     /// # Errors
     /// [`RepositoryError::NotFound`].
+    #[boxed]
     pub async fn repository_status(&self, name: &RepositoryName) -> Result<ClusterStatus, RepositoryError> {
         let mut status = self.status.repository_status(name).await?;
         for (node, copy) in self.status.absent_copies(name, status.primary) {
@@ -336,6 +339,7 @@ impl Repositories {
     }
 
     /// Returns the blobs that this node has pinned for the logs of repositories, each with the name of its log.
+    #[boxed]
     pub async fn pinned_blobs(&self) -> std::collections::HashMap<velo_object::BlobId, String> {
         let mut owners = std::collections::HashMap::new();
         for (name, head) in self.heads.all() {
@@ -354,6 +358,7 @@ impl Repositories {
     }
 
     /// Starts the log of a repository in this node's directory. This node becomes its primary.
+    #[boxed]
     pub async fn add_repository(
         &self,
         name: &RepositoryName,
@@ -367,11 +372,13 @@ impl Repositories {
     }
 
     /// Removes a repository from replication. The primary keeps its copy; replicas are deleted.
+    #[boxed]
     pub async fn remove_repository(&self, name: &RepositoryName) -> Result<(), RepositoryError> {
         self.heads.remove_repository(name).await
     }
 
     /// Makes this node the primary.
+    #[boxed]
     pub async fn promote_repository(
         &self,
         name: &RepositoryName,
@@ -381,6 +388,7 @@ impl Repositories {
     }
 
     /// Sets the acknowledgement level. A replica forwards the request to the primary, which logs it.
+    #[boxed]
     pub async fn set_acknowledgement(
         &self,
         name: &RepositoryName,
@@ -393,6 +401,7 @@ impl Repositories {
     ///
     /// # Errors
     /// [`RepositoryError`] if Git must abort.
+    #[boxed]
     pub async fn handle_transaction(
         &self,
         name: &RepositoryName,
@@ -402,6 +411,7 @@ impl Repositories {
     }
 
     /// Points the link of a renamed repository to its new path.
+    #[boxed]
     pub async fn follow_move(&self, name: &RepositoryName, reported: PathBuf) -> Result<(), RepositoryError> {
         self.heads.get(name)?;
         let link = self.registry.repository_path(name);
@@ -413,6 +423,7 @@ impl Repositories {
     }
 
     /// Enables the object index of the local copy. Returns the number of objects.
+    #[boxed]
     pub async fn index_repository(&self, name: &RepositoryName) -> Result<u64, RepositoryError> {
         self.heads.get(name)?;
         let git = self.registry.get_or_insert(name).git.clone();
@@ -426,6 +437,7 @@ impl Repositories {
     ///
     /// # Errors
     /// [`RepositoryError`] if the check could not run.
+    #[boxed]
     pub async fn verify_repository(&self, name: &RepositoryName) -> Result<Vec<String>, RepositoryError> {
         let head = self.heads.get(name)?;
         let repository = self.registry.get_or_insert(name);
@@ -460,6 +472,7 @@ impl Repositories {
     }
 
     /// Returns the Git LFS files that are replicated.
+    #[boxed]
     pub async fn logged_lfs_files(
         &self,
         name: &RepositoryName,
@@ -471,6 +484,7 @@ impl Repositories {
     }
 
     /// Makes sure that the primary has a Git LFS file that a client has uploaded to the local copy.
+    #[boxed]
     pub async fn forward_lfs_file(&self, name: &RepositoryName, oid: LfsOid) -> Result<(), RepositoryError> {
         let head = self.heads.get(name)?;
         if head.primary == self.node {
@@ -483,11 +497,13 @@ impl Repositories {
     }
 
     /// Returns a warning if a checkout of the default branch would lack Git LFS files.
+    #[boxed]
     pub async fn lfs_warning(&self, name: &RepositoryName) -> Option<String> {
         lfs::warning(self.registry.find(name)?.git.clone()).await
     }
 
     /// Handles a request of another node.
+    #[boxed]
     pub async fn handle_request(&self, from: NodeId, request: RepositoryRequest) -> RepositoryResponse {
         let result = match request {
             RepositoryRequest::Source(_)

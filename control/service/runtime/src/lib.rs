@@ -14,3 +14,4 @@ pub mod task;
 pub use scope::now_ms;
 pub use supervisor::{spawn_critical, spawn_loop};
 pub use task::{spawn, spawn_blocking};
+pub use velo_boxed::boxed;

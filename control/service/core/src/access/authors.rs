@@ -14,7 +14,7 @@ use velo_object::NodeId;
 use velo_peers::access::{AccessRequest, AccessResponse, Author, MAX_AUTHORS};
 use velo_peers::messages::{PeerRequest, PeerResponse};
 use velo_peers::refs::{RefName, Value, is_internal};
-use velo_runtime::now_ms;
+use velo_runtime::{boxed, now_ms};
 
 use crate::cluster::Cluster;
 use crate::names::Names;
@@ -143,6 +143,7 @@ impl Authors {
     }
 
     /// Returns the known authors by version. Other members are asked only while some are missing.
+    #[boxed]
     pub async fn of(&self, name: &RefName, versions: &[Value]) -> BTreeMap<u64, Vec<String>> {
         let mut authors = BTreeSet::from_iter(self.local(name));
         let (request, mut attributed) =
@@ -182,6 +183,7 @@ impl Authors {
     }
 
     /// Stores the new authors, and sends them to the voters. A failure loses one of their copies.
+    #[boxed]
     pub async fn flush(&self) {
         let (changes, unsent) = {
             let state = &mut *self.state.lock();

@@ -9,7 +9,7 @@ use velo_object::NodeId;
 use velo_peers::access::{AccessRequest, AccessResponse, Token, TokenId, Validity};
 use velo_peers::membership::{PeerState, rank_for};
 use velo_peers::messages::{PeerRequest, PeerResponse};
-use velo_runtime::now_ms;
+use velo_runtime::{boxed, now_ms};
 
 use crate::cluster::Cluster;
 use crate::table::{AnyTable as _, ReplicatedTable, TableError};
@@ -41,6 +41,7 @@ impl Tokens {
     }
 
     /// Fetches the tokens of a few members. The partner of the first synchronisation may have been away too.
+    #[boxed]
     pub async fn catch_up(&self) {
         let mut members =
             Vec::from_iter(self.cluster.downloading_members().into_iter().map(|(node, _)| node));
@@ -75,11 +76,13 @@ impl Tokens {
     }
 
     /// Stores a new token, and sends it to all members.
+    #[boxed]
     pub async fn create(&self, id: TokenId, token: Token) -> Result<(), TableError> {
         self.table.set(id, Some(token)).await
     }
 
     /// Revokes a token. Returns the members that may still accept it.
+    #[boxed]
     pub async fn revoke(&self, id: TokenId, token: Token) -> Result<Vec<NodeId>, TableError> {
         self.table.set(id, Some(Token { is_revoked: true, ..token })).await?;
         let mut members = Vec::from_iter(self.cluster.roster().iter().filter_map(|entry| {
@@ -97,6 +100,7 @@ impl Tokens {
     }
 
     /// Removes the tokens that expired long ago.
+    #[boxed]
     pub async fn remove_expired(&self) {
         let is_old = |token: &Token| token.expires_ms.saturating_add(KEPT_AFTER_EXPIRY_MS) < now_ms();
         let old = Vec::from_iter(

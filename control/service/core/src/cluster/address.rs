@@ -10,6 +10,7 @@ use parking_lot::Mutex;
 use velo_config::{Config, HostPort, Paths};
 use velo_object::NodeId;
 use velo_peers::membership::MAX_ADDRESSES;
+use velo_runtime::boxed;
 use velo_socket::Member;
 
 use super::interfaces::{HostAddresses, Network};
@@ -78,6 +79,7 @@ impl AddressResolver {
     }
 
     /// Returns the current addresses for velod's `listeners`.
+    #[boxed]
     pub async fn advertised(&self, listeners: &[SocketAddr]) -> Advertised {
         let is_local = listeners.iter().all(|listener| listener.ip().is_loopback());
         let configured = self.configured.iter().map(|name| async move {

@@ -16,7 +16,7 @@ use velo_authority::identity::{Identity, own_certificate, validity_ms};
 use velo_authority::{Authority, AuthorityError, CERTIFICATE_LIFETIME, Tokens};
 use velo_object::{Failure, FailureCode, NodeId};
 use velo_peers::messages::{PeerRequest, PeerResponse};
-use velo_runtime::now_ms;
+use velo_runtime::{boxed, now_ms};
 use velo_socket::Member;
 use velo_socket::join::{JOIN_VERSION, JoinRequest, Joined, MAX_JOIN_BYTES, Token};
 
@@ -129,6 +129,7 @@ impl Admission {
     }
 
     /// Handles a request of an unauthenticated peer: a join, or the renewal of an expired certificate.
+    #[boxed]
     pub async fn handle_unauthenticated(
         self: &Arc<Self>,
         address: SocketAddr,
@@ -329,6 +330,7 @@ impl Admission {
     }
 
     /// Gets a new certificate for the same key, from the authority here or on another node.
+    #[boxed]
     pub async fn renew(&self) -> Result<(), String> {
         let key = velo_authority::read(&self.cluster.paths.node_key()).map_err(|error| error.to_string())?;
         let csr =

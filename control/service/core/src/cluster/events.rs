@@ -7,6 +7,7 @@ use tokio::sync::mpsc;
 use velo_object::NodeId;
 use velo_peers::directory::Announcement;
 use velo_peers::membership::{GossipEvent, Liveness, Reconnector};
+use velo_runtime::boxed;
 
 use super::duplicate::DuplicateIdentity;
 use super::finder::DuplicateProber;
@@ -85,6 +86,7 @@ impl Cluster {
     }
 
     /// Fails if an older process runs with this node's identity. Call it before gossip starts.
+    #[boxed]
     pub async fn check_for_older_duplicate(
         &self,
         prober: Arc<DuplicateProber>,
@@ -95,6 +97,7 @@ impl Cluster {
 
     /// Handles a record of this node that another process has signed. Stops this process if an older
     /// duplicate is running, and otherwise raises its gossip generation.
+    #[boxed]
     pub async fn investigate_foreign_record(self: Arc<Self>) {
         if let Some(generation) = self.duplicates.investigate_foreign_record().await
             && let Some(gossip) = self.gossip.get()
@@ -105,6 +108,7 @@ impl Cluster {
 
     /// Waits until an older duplicate is found. Then closes this node's sessions, because peers would use
     /// them instead of the duplicate's sessions.
+    #[boxed]
     pub async fn wait_for_older_duplicate(&self) -> DuplicateIdentity {
         let error = self.duplicates.wait_for_older().await;
         let members = self.members().into_iter().map(|member| member.node);

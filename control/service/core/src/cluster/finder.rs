@@ -18,6 +18,7 @@ use tokio::net::UdpSocket;
 use velo_authority::identity::Identity;
 use velo_peers::membership::Duplicate;
 use velo_peers::signed::{Signed, Statement};
+use velo_runtime::boxed;
 
 use crate::cluster::interfaces::unspecified_for;
 
@@ -130,6 +131,7 @@ impl DuplicateProber {
     }
 
     /// Probes an address. Returns `None` if no duplicate responds.
+    #[boxed]
     pub async fn probe(&self, address: SocketAddr) -> Option<Duplicate> {
         let socket = UdpSocket::bind(unspecified_for(address.ip())).await.ok()?;
         socket.connect(address).await.ok()?;

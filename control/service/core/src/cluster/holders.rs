@@ -12,7 +12,7 @@ use velo_object::NodeId;
 use velo_peers::authority::AuthorityCopy;
 use velo_peers::membership::Liveness;
 use velo_peers::messages::{PeerRequest, PeerResponse, SignedRecord};
-use velo_runtime::now_ms;
+use velo_runtime::{boxed, now_ms};
 
 use crate::cluster::admission::Admission;
 use crate::peers::CALL_TIMEOUT;
@@ -39,6 +39,7 @@ impl Admission {
     ///
     /// # Errors
     /// [`AuthorityError`].
+    #[boxed]
     pub async fn revoke(&self, node: NodeId) -> Result<RevocationOutcome, AuthorityError> {
         self.require_authority()?;
         if node == self.node {
@@ -151,6 +152,7 @@ impl Admission {
     ///
     /// # Errors
     /// [`AuthorityError`].
+    #[boxed]
     pub async fn add_holder(&self, node: NodeId) -> Result<(), AuthorityError> {
         self.require_authority()?;
         if node == self.node {
@@ -205,6 +207,7 @@ impl Admission {
     ///
     /// # Errors
     /// [`AuthorityError`].
+    #[boxed]
     pub async fn release_authority(&self) -> Result<(), AuthorityError> {
         self.require_authority()?;
         let others = {

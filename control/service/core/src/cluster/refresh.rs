@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use velo_peers::membership::RECORD_CHECK_INTERVAL;
+use velo_runtime::boxed;
 
 use super::{Cluster, address};
 
@@ -12,6 +13,7 @@ const ADDRESS_CHECK_INTERVAL: Duration = Duration::from_secs(3);
 
 impl Cluster {
     /// Publishes new addresses if those of the host have changed, or velod has restarted on another port.
+    #[boxed]
     pub async fn refresh_addresses(&self) {
         let Some(resolver) = &self.profile.address_resolver else { return };
         let Some(listeners) = address::listen_addresses(&self.paths.velod_ready(), self.node) else { return };

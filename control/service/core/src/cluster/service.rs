@@ -20,7 +20,7 @@ use velo_peers::membership::{CheckedMember, Keyring, Liveness, MemberRecord, Rol
 use velo_peers::messages::{PeerRequest, PeerResponse, SignedRecord};
 use velo_peers::refs::Refs;
 use velo_peers::signed::Signed;
-use velo_runtime::now_ms;
+use velo_runtime::{boxed, now_ms};
 use velo_socket::Member;
 
 use super::address::{AddressResolver, Advertised};
@@ -147,6 +147,7 @@ impl Cluster {
     ///
     /// # Errors
     /// [`StartError`].
+    #[boxed]
     pub async fn open(
         files: Paths,
         profile: Profile,
@@ -375,6 +376,7 @@ impl Cluster {
     }
 
     /// Signs, stores and gossips this node's record if it has changed, is old, or `force` is set.
+    #[boxed]
     pub async fn publish_own_record(&self, left: bool, force: bool) {
         let status = self.velod.status().await.unwrap_or_default();
         let free_bytes = velod::store_free_bytes(&status);
@@ -494,6 +496,7 @@ impl Cluster {
     }
 
     /// Pushes records to all reachable members. Returns those that confirmed all records, and the others.
+    #[boxed]
     pub async fn broadcast(&self, records: Vec<SignedRecord>) -> (Vec<NodeId>, Vec<NodeId>) {
         let request = PeerRequest::Push(records);
         let confirmed = self.reachable_members().into_iter().map(|node| {

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use velo_peers::refs::CLOCK_SKEW_MS;
-use velo_runtime::now_ms;
+use velo_runtime::{boxed, now_ms};
 
 use crate::metadata::CLUSTER;
 use crate::velod::{Velod, VelodError};
@@ -25,6 +25,7 @@ pub(crate) async fn next(velod: &Velod, known_ms: u64) -> Result<u64, VelodError
 }
 
 /// Stores the latest timestamp in use.
+#[boxed]
 pub async fn save(velod: &Velod, stamp_ms: u64) -> Result<(), VelodError> {
     velod.metadata_put(CLUSTER, TIMESTAMP_KEY, Some(stamp_ms.to_le_bytes().to_vec())).await
 }

@@ -15,7 +15,7 @@ use velo_api::{NetworkPathView, NetworkView};
 use velo_object::NodeId;
 use velo_peers::membership::{Echo, EchoKind, MAX_ECHO_BYTES, MAX_SURVEYED, NetworkRequest, PathReport};
 use velo_peers::messages::{PeerRequest, PeerResponse};
-use velo_runtime::now_ms;
+use velo_runtime::{boxed, now_ms};
 
 use super::Cluster;
 use super::interfaces::unspecified_for;
@@ -35,6 +35,7 @@ const MAX_IDLE_ROUNDS: usize = 3;
 const COMMON_SIZES: [u16; 4] = [576, 1280, 1500, MAX_ECHO_BYTES];
 
 /// Measures the paths between all zones.
+#[boxed]
 pub async fn survey_zones(cluster: &Cluster) -> NetworkView {
     let (sources, targets) = sample(cluster);
     let survey = |source: NodeId| {

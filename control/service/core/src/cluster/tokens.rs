@@ -8,13 +8,14 @@ use velo_object::NodeId;
 use velo_peers::authority::TokenShares;
 use velo_peers::messages::{PeerRequest, PeerResponse};
 use velo_peers::signed::Signed;
-use velo_runtime::now_ms;
+use velo_runtime::{boxed, now_ms};
 
 use super::admission::Admission;
 use crate::peers::CALL_TIMEOUT;
 
 impl Admission {
     /// Sends each running holder the shares that it has not confirmed. A failure is repaired by the next call.
+    #[boxed]
     pub async fn share_tokens(&self) {
         let Some(local_authority) = self.authority() else { return };
         let (authority, tokens) = &*local_authority;

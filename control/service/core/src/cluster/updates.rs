@@ -7,7 +7,7 @@ use velo_authority::MergeOutcome;
 use velo_object::NodeId;
 use velo_peers::membership::{CheckedMember, Keyring};
 use velo_peers::signed::Signed;
-use velo_runtime::now_ms;
+use velo_runtime::{boxed, now_ms};
 
 use crate::cluster::Cluster;
 use crate::cluster::service::{GOSSIP_KEY, RevocationGuard};
@@ -18,6 +18,7 @@ const MAX_EVICTIONS: usize = 500;
 
 impl Cluster {
     /// Verifies and merges member records. Returns whether each was new.
+    #[boxed]
     pub async fn apply_members(&self, signed: Vec<Signed>) -> Vec<Result<bool, String>> {
         let (mut results, mut new_members) = (Vec::with_capacity(signed.len()), Vec::new());
         for signed in signed {
@@ -117,6 +118,7 @@ impl Cluster {
     }
 
     /// Removes long absent members.
+    #[boxed]
     pub async fn expire_absent_members(&self) {
         let signers = self.signers();
         let expired = self.roster().expire_absent(now_ms(), |entry| self.is_active(entry), &signers);
@@ -127,6 +129,7 @@ impl Cluster {
     }
 
     /// Removes the short-lived members that have gone. Call it every few seconds.
+    #[boxed]
     pub async fn expire_ephemeral_members(&self, now: Instant) {
         if !self.roster().has_departures() {
             return;

@@ -11,8 +11,8 @@ use velo_object::{Failure, FailureCode, NodeId};
 use velo_peers::directory::{Delivery, Directory, Indexer, Key, Refusal};
 use velo_peers::messages::{HolderLists, PeerRequest, PeerResponse};
 use velo_peers::signed::Signed;
-use velo_runtime::now_ms;
 use velo_runtime::task::joined;
+use velo_runtime::{boxed, now_ms};
 
 use super::aliases::{self, Aliases};
 use super::sweep::Sweeper;
@@ -146,6 +146,7 @@ impl DirectoryService {
     }
 
     /// Verifies and indexes another node's announcement.
+    #[boxed]
     pub async fn accept_announcement(&self, from: NodeId, signed: Signed) -> Result<PeerResponse, Failure> {
         let (verdict, receiver) = oneshot::channel();
         let ticket = NEXT_TICKET.fetch_add(1, Ordering::Relaxed);
@@ -281,6 +282,7 @@ impl DirectoryService {
     }
 
     /// Saves the latest timestamp that this node has signed.
+    #[boxed]
     pub async fn save_timestamp(&self) {
         let latest_ms = self.index().last_ms().max(self.cluster.started_ms).max(now_ms());
         if let Err(error) = stamp::save(&self.velod, latest_ms).await {

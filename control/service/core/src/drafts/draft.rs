@@ -15,6 +15,7 @@ use velo_object::{
     BlobId, ChainingValue, NodeId, OutboardBuilder, PIECE_BYTES, PieceSet, SizedBlob, chaining_value,
 };
 use velo_peers::drafts::PieceRanges;
+use velo_runtime::boxed;
 use velo_socket::{DraftUpdate, ErrorCode, MAX_DRAFT_VALUES, PieceValues};
 
 use super::DraftError;
@@ -83,6 +84,7 @@ async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) 
 
 impl Draft {
     /// Opens a draft of more than one piece. The pieces of a resumed one count as just downloaded.
+    #[boxed]
     pub async fn open(
         velod: &Velod,
         key: BlobId,
@@ -284,6 +286,7 @@ impl Draft {
     }
 
     /// Makes the complete draft a blob.
+    #[boxed]
     pub async fn commit(self: &Arc<Self>, size_bytes: u64) -> Result<SizedBlob, VelodError> {
         self.end().await;
         self.update(&PieceRanges::new(), Vec::new()).await?;
@@ -291,6 +294,7 @@ impl Draft {
     }
 
     /// Deletes all pieces.
+    #[boxed]
     pub async fn discard(self: &Arc<Self>) {
         self.end().await;
         {

@@ -10,6 +10,7 @@ use tokio::sync::watch;
 use velo_object::{BlobId, PIECE_BYTES, SizedBlob};
 use velo_origin_client::{Chunks, RemoteError};
 use velo_peers::drafts::PieceRanges;
+use velo_runtime::boxed;
 
 use super::{Draft, DraftError};
 use crate::velod::{Velod, VelodError};
@@ -122,6 +123,7 @@ impl Drop for Filler<'_> {
 }
 
 /// Writes a range that begins at a piece, and ends at one or with the file. `chunks` must have exactly those bytes.
+#[boxed]
 pub async fn write_run(
     draft: &Arc<Draft>,
     arrivals: &Arrivals,
@@ -172,6 +174,7 @@ impl Written {
     }
 
     /// Deletes the download, even if it could be resumed.
+    #[boxed]
     pub async fn discard(self) {
         if let Self::Draft(draft, _) = self {
             draft.discard().await;
@@ -179,6 +182,7 @@ impl Written {
     }
 
     /// Makes the download a blob.
+    #[boxed]
     pub async fn commit(self, velod: &Velod) -> Result<SizedBlob, VelodError> {
         match self {
             Self::Memory(content) => {
@@ -192,6 +196,7 @@ impl Written {
 
 /// Writes a complete file. Its last piece stays out of the draft until `chunks` has ended without an error, so a
 /// stream that checks a digest keeps readers from finishing.
+#[boxed]
 pub async fn write_in_order(
     velod: &Velod,
     arrivals: &Arrivals,

@@ -22,6 +22,7 @@ use tokio::sync::{Notify, OwnedRwLockWriteGuard, RwLock, Semaphore};
 use velo_object::{NodeId, ObjectId};
 use velo_paxos::{Host as _, MAINTENANCE_INTERVAL, Maintenance, Replica, majority};
 use velo_peers::refs::{Change, CheckedRef, ConflictStatus, RefError, RefName, RefState, Refs};
+use velo_runtime::boxed;
 use velo_runtime::keyed_lock::KeyedLock;
 use velo_runtime::task::run_to_completion;
 
@@ -62,6 +63,7 @@ pub struct Names {
 
 impl Names {
     /// Creates the service with the stored names, and loads this node's votes.
+    #[boxed]
     pub async fn open(
         cluster: Arc<Cluster>,
         refs: Refs,
@@ -90,6 +92,7 @@ impl Names {
     }
 
     /// Pauses local changes until the guard is dropped. Records of other nodes are still merged.
+    #[boxed]
     pub async fn pause_changes(&self) -> OwnedRwLockWriteGuard<()> {
         Arc::clone(&self.change_gate).write_owned().await
     }
@@ -114,6 +117,7 @@ impl Names {
     }
 
     /// Hands this node's vote to other members before it stops.
+    #[boxed]
     pub async fn resign(&self) {
         let resignation = run_to_completion(Maintenance::new(Arc::clone(&self.replica)).resign());
         if !matches!(tokio::time::timeout(RESIGN_TIMEOUT, resignation).await, Ok(Ok(()))) {
@@ -134,6 +138,7 @@ impl Names {
     }
 
     /// Replaces voters that are lost for good. Returns false if a majority of them responds.
+    #[boxed]
     pub async fn reset_voters(&self) -> Result<bool, ChangeError> {
         let replica = Arc::clone(&self.replica);
         let reset = run_to_completion(async move { velo_paxos::reset_voters(&replica).await });
@@ -165,6 +170,7 @@ impl Names {
     }
 
     /// Removes expired tombstones.
+    #[boxed]
     pub async fn expire_tombstones(&self) {
         if let Err(error) = self.replica.expire_tombstones().await {
             tracing::debug!(%error, "cannot remove tombstones; retrying later");

@@ -9,7 +9,7 @@ use velo_peers::messages::{PeerRequest, PeerResponse};
 use velo_peers::refs::paxos::{Message, Request};
 use velo_peers::refs::{CheckedRef, Merged, RefError, RefState, SignedState};
 use velo_peers::signed::Signed;
-use velo_runtime::now_ms;
+use velo_runtime::{boxed, now_ms};
 
 use super::{Names, run_to_completion};
 use crate::peers::PeerError;
@@ -68,6 +68,7 @@ impl Names {
     }
 
     /// Exchanges names and voters with a member whose roster has just been merged.
+    #[boxed]
     pub async fn synchronise(&self, node: NodeId) -> Result<(), PeerError> {
         self.host.knows_members.send_replace(true);
         // An exchange outlives a caller that times out, so the lock keeps exchanges from piling up.
@@ -82,6 +83,7 @@ impl Names {
 
     /// Merges records that come without their lineage. Returns for each whether it was new, or the reason for
     /// its failure.
+    #[boxed]
     pub async fn apply_refs(&self, from: NodeId, signed: Vec<Signed>) -> Vec<Result<bool, String>> {
         let (cluster, count) = (self.cluster.id, signed.len());
         // Verifying a thousand signatures would block the runtime for too long.

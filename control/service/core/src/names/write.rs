@@ -7,7 +7,7 @@ use velo_paxos::{Host as _, Write, WriteError};
 use velo_peers::messages::{PeerRequest, PeerResponse};
 use velo_peers::refs::{Change, CheckedRef, REPOSITORIES, RefError, RefState, Refs, Step, has_single_writer};
 use velo_peers::signed::Signed;
-use velo_runtime::now_ms;
+use velo_runtime::{boxed, now_ms};
 
 use super::error::ChangeError;
 use super::{Names, run_to_completion};
@@ -31,12 +31,14 @@ impl Names {
     ///
     /// # Errors
     /// [`ChangeError`].
+    #[boxed]
     pub async fn change_ref(self: &Arc<Self>, change: Change) -> Result<RefState, ChangeError> {
         self.write_or_forward(ordinary(change)).await
     }
 
     /// Like [`Names::change_ref`], but without a quorum it compares `expect` with the version on this side of
     /// the partition.
+    #[boxed]
     pub async fn update_ref(self: &Arc<Self>, change: Change) -> Result<RefState, ChangeError> {
         self.write_or_forward(Write { needs_quorum: false, ..ordinary(change) }).await
     }
@@ -101,11 +103,13 @@ impl Names {
     }
 
     /// Changes a name without forwarding. If another node is its single writer, the inner error is that node.
+    #[boxed]
     pub async fn write_ref(self: &Arc<Self>, change: &Change) -> Result<Written, ChangeError> {
         self.write(ordinary(change.clone()), None).await
     }
 
     /// Makes this node the writer of an internal name. The previous writer stops once it receives the record.
+    #[boxed]
     pub async fn take_over_ref(self: &Arc<Self>, change: &Change) -> Result<(), ChangeError> {
         drop(self.change_gate.read().await);
         let (this, change) = (Arc::clone(self), change.clone());

@@ -14,8 +14,8 @@ use velo_peers::replication::{
     Candidate, CopyRequirement, CopyState, Keeper, Members, Reconciler, Report, Step, VerifiedCopy,
     reconciler_of,
 };
-use velo_runtime::now_ms;
 use velo_runtime::task::{catch_panic, joined};
+use velo_runtime::{boxed, now_ms};
 use velo_socket::{BlobStat, ChainPin, Priority};
 
 use crate::cluster::Cluster;
@@ -99,6 +99,7 @@ impl Replication {
     ///
     /// # Errors
     /// [`PolicyError`].
+    #[boxed]
     pub async fn set_policy(
         &self,
         id: ObjectId,
@@ -111,6 +112,7 @@ impl Replication {
     }
 
     /// Enforces policies for as long as the node runs.
+    #[boxed]
     pub async fn replication_loop(self: Arc<Self>) {
         while let Err(error) = self.load_pins().await {
             tracing::debug!(%error, "cannot list the copies that policies keep on this node yet");
@@ -208,6 +210,7 @@ impl Replication {
     }
 
     /// Returns the state of this node's copies.
+    #[boxed]
     pub async fn copy_states(&self, ids: &[ObjectId]) -> Result<Vec<Option<CopyState>>, VelodError> {
         let pinned: HashSet<ObjectId> = self.velod.policy_pins().await?.into_iter().collect();
         let losses = self.count_lost_blobs().await?;
@@ -255,6 +258,7 @@ impl Replication {
 
     /// Applies a coordinator's order. A copy is kept only for a known policy, and released only by that
     /// policy's coordinator.
+    #[boxed]
     pub async fn apply_order(&self, from: NodeId, keep: &[ObjectId], release: &[ObjectId]) {
         let members: Members = self.live_members().into_iter().map(|member| member.node).collect();
         let mut released = Vec::new();
@@ -444,6 +448,7 @@ impl Replication {
     }
 
     /// Collects the coordinators' reports for all policies, or for one.
+    #[boxed]
     pub async fn replication_status(
         &self,
         only: Option<ObjectId>,

@@ -12,7 +12,7 @@ use velo_object::{BlobId, ObjectId, ObjectKind};
 use velo_peers::messages::MAX_IDS;
 use velo_peers::refs::RefName;
 use velo_peers::retention::{Reason, Rule};
-use velo_runtime::now_ms;
+use velo_runtime::{boxed, now_ms};
 use velo_socket::{ErrorCode, Request};
 
 use super::copies::Copies;
@@ -74,6 +74,7 @@ impl Collector {
 
     /// Returns the current content of users' names that would be lost with this node, except uploads. `bases` are the
     /// directories to which they were added.
+    #[boxed]
     pub async fn last_copies(
         &self,
         only: Option<ObjectId>,
@@ -97,6 +98,7 @@ impl Collector {
     }
 
     /// Deletes cache, and on request old versions.
+    #[boxed]
     pub async fn prune(&self, request: PruneRequest) -> Result<Pruned, VelodError> {
         let _guard = self.pruning.lock().await;
         let mut inventory = self.inventory().await?;
@@ -165,6 +167,7 @@ impl Collector {
     }
 
     /// Unpins and deletes some content, except the files that other complete content needs.
+    #[boxed]
     pub async fn remove(&self, id: ObjectId) -> Result<Removal, VelodError> {
         let needed = self.needed_cache(&HashSet::from([id]), Standing::Removed).await?;
         self.remove_except(id, &needed, u64::MAX).await
@@ -213,6 +216,7 @@ impl Collector {
     }
 
     /// Removes the pinned versions of names that these rules do not keep.
+    #[boxed]
     pub async fn expire(&self, rules: &[(RefName, Rule)]) -> Result<Removal, VelodError> {
         // A full disk must not prevent the cleanup.
         let _ = self.history.update().await;

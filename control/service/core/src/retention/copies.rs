@@ -11,6 +11,7 @@ use velo_object::{Failure, NodeId, ObjectId};
 use velo_peers::membership::RosterEntry;
 use velo_peers::messages::{MAX_POLICY_IDS, PeerRequest, PeerResponse};
 use velo_peers::retention::{RetentionRequest, RetentionResponse};
+use velo_runtime::boxed;
 use velo_runtime::polled::PolledTasks;
 use velo_socket::Priority;
 
@@ -88,6 +89,7 @@ impl Copies {
     }
 
     /// Returns whether the reachable members together, or the origin, can supply all of some content.
+    #[boxed]
     pub async fn is_available(&self, id: ObjectId) -> Result<bool, VelodError> {
         Ok(self.replication.can_supply(id).await?
             || self.without_other_copy(&[id]).await.is_empty()
@@ -161,6 +163,7 @@ impl Copies {
     }
 
     /// Has another member fetch and pin some content. Returns that member.
+    #[boxed]
     pub async fn move_away(&self, id: ObjectId) -> Result<NodeId, Failure> {
         let target = self.successor(&[])?;
         self.copy_to(target, id, true).await.map(|()| target)
@@ -170,6 +173,7 @@ impl Copies {
     ///
     /// # Errors
     /// Too few other nodes take copies.
+    #[boxed]
     pub async fn distribute(&self, id: ObjectId, quorum: &Quorum) -> Result<Vec<NodeId>, Failure> {
         let has_local_copy = self.replication.can_supply(id).await.map_err(Failure::unavailable)?;
         quorum.reach(has_local_copy, quorum.targets.clone(), |node| self.copy_to(node, id, false)).await

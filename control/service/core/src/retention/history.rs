@@ -11,7 +11,7 @@ use velo_object::{ObjectId, ObjectKind};
 use velo_peers::messages::{MAX_IDS, PeerRequest, PeerResponse};
 use velo_peers::refs::{HISTORY, RefName, Refs, Value};
 use velo_peers::retention::{RetentionRequest, RetentionResponse, Rule};
-use velo_runtime::now_ms;
+use velo_runtime::{boxed, now_ms};
 
 use crate::cluster::Cluster;
 use crate::names::{Names, ReplacedVersions};
@@ -123,6 +123,7 @@ impl History {
 
     /// Returns the versions of a name that any reachable member knows, the newest first. The members are asked only if
     /// this node lacks the `wanted` version, or with `None` any version.
+    #[boxed]
     pub async fn versions(&self, name: &RefName, wanted: Option<u64>) -> Result<Vec<Value>, VelodError> {
         self.update().await?;
         let local = self.local(name);

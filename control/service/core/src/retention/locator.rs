@@ -8,6 +8,7 @@ use futures_util::{StreamExt as _, stream};
 use velo_object::{BlobId, Failure, FailureCode, NodeId, ObjectId, ObjectKind, Tree};
 use velo_peers::messages::{MAX_POLICY_IDS, PeerRequest, PeerResponse};
 use velo_peers::retention::{MAX_LISTED_FILES, RetentionRequest, RetentionResponse};
+use velo_runtime::boxed;
 
 use crate::cluster::Cluster;
 use crate::peers::{CALL_TIMEOUT, PUSH_TIMEOUT, Peers};
@@ -62,6 +63,7 @@ impl Locator {
     }
 
     /// Searches for a number of holders of each id.
+    #[boxed]
     pub async fn holders(&self, wanted: &BTreeMap<ObjectId, usize>) -> HashMap<ObjectId, Holders> {
         let mut holders = HashMap::new();
         for ids in Vec::from_iter(wanted.keys().copied()).chunks(MAX_POLICY_IDS) {
@@ -96,6 +98,7 @@ impl Locator {
     }
 
     /// Returns some of the members that can supply a version that is published as a delta. It is empty for other content.
+    #[boxed]
     pub async fn chain_holders(&self, id: ObjectId) -> Vec<NodeId> {
         if self.replication.links_to(id.blob).is_empty() {
             return Vec::new();
@@ -185,6 +188,7 @@ impl Locator {
     }
 
     /// Returns whether this is a tree of which each file is on some reachable member, as after uploads.
+    #[boxed]
     pub async fn is_spread(&self, id: ObjectId) -> bool {
         if id.kind != ObjectKind::Tree {
             return false;

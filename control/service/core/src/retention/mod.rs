@@ -36,8 +36,8 @@ use velo_config::Paths;
 use velo_object::{BlobId, Failure};
 use velo_peers::messages::{PeerRequest, PeerResponse};
 use velo_peers::retention::{RetentionRequest, RetentionResponse};
-use velo_runtime::now_ms;
 use velo_runtime::task::joined;
+use velo_runtime::{boxed, now_ms};
 
 pub use self::census::Census;
 pub use self::collector::Collector;
@@ -130,6 +130,7 @@ impl Retention {
     }
 
     /// Returns what fills the disks of this node. `owners` names roots that have no name or URL.
+    #[boxed]
     pub async fn usage(
         &self,
         with_items: bool,
@@ -143,6 +144,7 @@ impl Retention {
     }
 
     /// Returns what fills the store of each reachable member.
+    #[boxed]
     pub async fn cluster_usage(&self) -> Vec<MemberUsage> {
         let (peers, request) = (&self.cluster.peers(), &PeerRequest::Retention(RetentionRequest::Usage));
         let query = |node| async move {

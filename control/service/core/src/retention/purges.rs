@@ -13,7 +13,7 @@ use velo_peers::retention::{
     MAX_LISTED_FILES, Outcome, Purge, PurgePart, RetentionRequest, RetentionResponse,
 };
 use velo_peers::versions::{Link, Name, dependents, published};
-use velo_runtime::now_ms;
+use velo_runtime::{boxed, now_ms};
 
 use super::eraser::{CONFIRMATIONS, Eraser};
 use super::history::History;
@@ -74,6 +74,7 @@ impl Purges {
     ///
     /// # Errors
     /// The content exceeds the limits of a purge.
+    #[boxed]
     pub async fn plan(
         &self,
         subject: &str,
@@ -126,6 +127,7 @@ impl Purges {
 
     /// Asks all members what a purge would do. That also shows the times of the last puts, so no wrong clock can make one
     /// look like a put after the purge.
+    #[boxed]
     pub async fn preview(&self, plan: &mut PurgePlan) -> PurgeView {
         let own = self.eraser.preview(plan.purge.clone()).await.ok();
         let request = RetentionRequest::Preview(plan.purge.clone());
@@ -143,6 +145,7 @@ impl Purges {
     ///
     /// # Errors
     /// [`TableError`].
+    #[boxed]
     pub async fn start(&self, mut plan: PurgePlan) -> Result<u64, TableError> {
         plan.purge.cutoff_ms = plan.purge.cutoff_ms.max(now_ms());
         let number = now_ms() * NUMBERS_PER_MS + u64::from(self.cluster.node.as_bytes()[0]);
@@ -153,6 +156,7 @@ impl Purges {
     }
 
     /// Returns the state of one purge, or of the last ones. The newest is first.
+    #[boxed]
     pub async fn status(&self, only: Option<u64>) -> Vec<PurgeView> {
         let purges = Purge::assemble(&self.table.lock(), |number| only.is_none_or(|only| only == number));
         let purges = Vec::from_iter(purges.into_iter().rev().take(MAX_LISTED_PURGES));

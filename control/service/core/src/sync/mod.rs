@@ -20,7 +20,7 @@ use velo_peers::messages::{MAX_RECORDS, PeerRequest, PeerResponse, SignedRecord,
 use velo_peers::refs::Refs;
 use velo_peers::replication::CopyRequirement;
 use velo_peers::signed::Signed;
-use velo_runtime::now_ms;
+use velo_runtime::{boxed, now_ms};
 
 use crate::cluster::Cluster;
 use crate::metrics::Metrics;
@@ -113,6 +113,7 @@ impl AntiEntropy {
     }
 
     /// Removes the expired tombstones of all tables.
+    #[boxed]
     pub async fn expire_tables(&self) {
         self.policies.expire().await;
         join_all(self.tables.iter().map(|table| table.expire())).await;
@@ -166,6 +167,7 @@ impl AntiEntropy {
     ///
     /// # Errors
     /// [`PeerError`].
+    #[boxed]
     pub async fn sync_with(&self, node: NodeId) -> Result<(), PeerError> {
         let local = self.summary();
         let policies = if self.has_equal_summary(node, &local).await? {
@@ -278,6 +280,7 @@ impl AntiEntropy {
     /// Most stored members may be gone, and gossip is still discovering the live ones, so each attempt
     /// chooses a member anew. It takes the member with the fewest attempts. Ties go to live members, then to
     /// the newest record.
+    #[boxed]
     pub async fn catch_up_after_start(&self) {
         let mut members = self.cluster.other_members();
         members.extend(self.cluster.unknown_seeds());

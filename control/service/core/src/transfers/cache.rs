@@ -15,6 +15,7 @@ use redis::{AsyncConnectionConfig, Client, RedisError, RedisResult};
 use velo_object::{BlobId, Outboard};
 use velo_origin_client::{install_tls_provider, redact_urls_in};
 use velo_pacing::Backoff;
+use velo_runtime::boxed;
 
 /// First and maximum backoff between attempts to reach a failed cache.
 const RECONNECT_BACKOFF: [Duration; 2] = [Duration::from_millis(500), Duration::from_secs(30)];
@@ -286,6 +287,7 @@ impl Cache {
     }
 
     /// Reads and verifies an entry.
+    #[boxed]
     pub async fn get(self: &Arc<Self>, wanted: CacheKey) -> LookupResult {
         let key = wanted.key();
         // Reading one byte beyond the limit detects an oversized value.
@@ -307,6 +309,7 @@ impl Cache {
     }
 
     /// Returns the size of an entry: 0 if it is absent, `None` if the cache is down.
+    #[boxed]
     pub async fn size(self: &Arc<Self>, entry: CacheKey) -> Option<u64> {
         let key = entry.key();
         let mut command = redis::cmd("STRLEN");
@@ -315,6 +318,7 @@ impl Cache {
     }
 
     /// Deletes the bytes and the outboards of these blobs. Returns whether that succeeded.
+    #[boxed]
     pub async fn delete(self: &Arc<Self>, blobs: &[BlobId]) -> bool {
         for batch in blobs.chunks(DELETE_BATCH_BLOBS) {
             let mut command = redis::cmd("DEL");
@@ -329,6 +333,7 @@ impl Cache {
     }
 
     /// Stores a value that the caller has verified. Returns whether that succeeded.
+    #[boxed]
     pub async fn put(self: &Arc<Self>, kind: CacheKey, content: &[u8]) -> bool {
         if content.is_empty() || !self.accepts(content.len() as u64) {
             return false;

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use velo_object::{BlobId, NodeId};
 use velo_peers::messages::{Holding, MAX_IDS, MAX_TREES, PeerRequest, PeerResponse, TreeHolding};
+use velo_runtime::boxed;
 use velo_socket::{BlobStat, JobState};
 
 use super::{Transfers, origin};
@@ -15,6 +16,7 @@ const COUNTED_TABLE_BYTES: u64 = 64 << 20;
 
 impl Transfers {
     /// Returns this node's holdings of the blobs, in order.
+    #[boxed]
     pub async fn holdings(&self, ids: &[BlobId]) -> Result<Vec<Option<Holding>>, VelodError> {
         let stats = self.velod.stat(ids.to_vec()).await?;
         let pulling: HashSet<BlobId> = self
@@ -46,6 +48,7 @@ impl Transfers {
     }
 
     /// Counts the local parts of each tree.
+    #[boxed]
     pub async fn tree_holdings(&self, trees: &[BlobId]) -> Vec<Option<TreeHolding>> {
         let mut holdings = Vec::with_capacity(trees.len());
         for tree in trees {
@@ -67,6 +70,7 @@ impl Transfers {
     }
 
     /// Counts the parts of each tree on `members` and on this node.
+    #[boxed]
     pub async fn query_trees(
         self: &Arc<Self>,
         trees: &[BlobId],

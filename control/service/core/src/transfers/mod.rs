@@ -37,6 +37,7 @@ use tokio::task::JoinHandle;
 use velo_object::{BlobId, NodeId, ObjectId};
 use velo_peers::refs::{DELTAS, Refs};
 use velo_peers::versions::{Link, Name};
+use velo_runtime::boxed;
 use velo_socket::{JobId, JobStatus, Priority};
 
 pub use cache_tier::Parts;
@@ -109,6 +110,7 @@ impl Transfers {
     }
 
     /// Returns a job that delivers the requested content. Deltas are fetched and applied in the background.
+    #[boxed]
     pub async fn fetch(&self, fetch: Fetch) -> Result<JobId, VelodError> {
         let candidates = self.deltas.candidates(&fetch).await?;
         let is_plain = candidates.as_ref().is_some_and(Vec::is_empty);
@@ -145,6 +147,7 @@ impl Transfers {
     }
 
     /// Shorthand for a [`Self::fetch`] into the store.
+    #[boxed]
     pub async fn pull_sized(
         &self,
         roots: Vec<(ObjectId, Option<u64>)>,
@@ -155,6 +158,7 @@ impl Transfers {
     }
 
     /// Like [`Self::pull_sized`], for roots of unknown size.
+    #[boxed]
     pub async fn pull(
         &self,
         roots: Vec<ObjectId>,
@@ -169,6 +173,7 @@ impl Transfers {
     }
 
     /// Returns the status of a job, or `NotFound`.
+    #[boxed]
     pub async fn job(&self, job: JobId) -> Result<JobStatus, VelodError> {
         self.velod.job(job).await
     }
@@ -190,6 +195,7 @@ impl Transfers {
 
     /// Returns the blobs of `root` that a fetch into the store would try to build. A tree's table must be
     /// local.
+    #[boxed]
     pub async fn build_candidates(&self, root: ObjectId) -> Result<Vec<BlobId>, VelodError> {
         let fetch = Fetch {
             roots: vec![(root, None)],
@@ -201,6 +207,7 @@ impl Transfers {
     }
 
     /// Returns the unverified size of a copy in the cache or on a member.
+    #[boxed]
     pub async fn find_size(&self, blob: BlobId, accepts_partial: bool) -> Result<Option<u64>, VelodError> {
         if let Some(cache) = &self.cache
             && let Some(size_bytes @ 1..) = cache.size(CacheKey::Content(blob)).await
@@ -214,6 +221,7 @@ impl Transfers {
     }
 
     /// Queries the tiers for a job that the caller will start on velod.
+    #[boxed]
     pub async fn look_up(
         &self,
         roots: &[(ObjectId, Option<u64>)],
@@ -223,6 +231,7 @@ impl Transfers {
     }
 
     /// Adopts an active job that was started directly on velod. Returns its sources after the first search.
+    #[boxed]
     pub async fn adopt_job(self: &Arc<Self>, job: JobId) -> Result<Vec<NodeId>, VelodError> {
         let status = self.job(job).await?;
         self.pulls.touch(job);
@@ -237,6 +246,7 @@ impl Transfers {
 
     /// Adopts a new job without waiting for members. If it has already ended, it is still counted and fills
     /// the cache.
+    #[boxed]
     pub async fn adopt_new_job(&self, job: JobId) -> Result<(), VelodError> {
         self.adopt(self.job(job).await?);
         Ok(())
@@ -272,6 +282,7 @@ impl Transfers {
     }
 
     /// Counts the savings of a delta in the metrics, if `name` publishes one.
+    #[boxed]
     pub async fn count_delta(&self, name: &str, delta: BlobId) {
         // A delta with several bases has several names, but counts once.
         if Link::parse(name, &[(delta, 0)])

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use tokio::sync::mpsc;
 use tokio::time::Instant;
+use velo_runtime::boxed;
 use velo_socket::{JobId, JobState, JobStatus};
 
 use super::registry::JobRegistry;
@@ -45,6 +46,7 @@ impl Progress {
     ///
     /// # Errors
     /// [`VelodError`].
+    #[boxed]
     pub async fn subscribe(
         velod: Velod,
         pulls: Arc<JobRegistry>,
@@ -60,6 +62,7 @@ impl Progress {
     ///
     /// # Errors
     /// [`JobError`].
+    #[boxed]
     pub async fn poll(&mut self) -> Result<bool, JobError> {
         self.pulls.touch(self.job);
         let status = match tokio::time::timeout(POLL_INTERVAL, self.statuses.recv()).await {
@@ -97,6 +100,7 @@ impl Progress {
     }
 
     /// Cancels the job.
+    #[boxed]
     pub async fn cancel(self) {
         if let Err(error) = self.velod.cancel(self.job).await {
             tracing::debug!(%error, job = self.job, "cannot cancel a job");

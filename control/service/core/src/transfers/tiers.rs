@@ -9,6 +9,7 @@ use velo_object::plural;
 use velo_object::{NodeId, ObjectId, ObjectKind};
 use velo_peers::membership::PeerState;
 use velo_peers::messages::TreeHolding;
+use velo_runtime::boxed;
 
 use super::Transfers;
 use super::cache::CacheKey;
@@ -22,6 +23,7 @@ fn describe_partial(tree: &TreeHolding) -> Option<String> {
 
 impl Transfers {
     /// Queries each tier for `id`, and measures its latency. `chain_holders` can supply it, if necessary from deltas.
+    #[boxed]
     pub async fn tiers(self: &Arc<Self>, id: ObjectId, chain_holders: &[NodeId]) -> Vec<TierView> {
         let view = |tier: &str, started: Instant, state: TierState, detail: String| TierView {
             tier: tier.to_owned(),
@@ -150,6 +152,7 @@ impl Transfers {
     }
 
     /// Checks the origin at startup, because a misconfigured bucket looks empty, and aborts stale uploads.
+    #[boxed]
     pub async fn check_origin(self: Arc<Self>) {
         let Some(origin) = &self.origin else { return };
         if let Some(error) = origin.check().await {

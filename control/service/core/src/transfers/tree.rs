@@ -3,6 +3,7 @@
 use velo_object::{
     BlobId, Entry, EntryKind, ObjectId, ObjectKind, PackBuilder, PackStep, SizedBlob, TreeBuilder, TreeError,
 };
+use velo_runtime::boxed;
 
 use crate::velod::{Velod, VelodError};
 
@@ -33,6 +34,7 @@ impl<'a> PackWriter<'a> {
     }
 
     /// Adds the next file.
+    #[boxed]
     pub async fn add(&mut self, blob: BlobId, content: &[u8]) -> Result<(), VelodError> {
         let (open, closed) = (&mut self.open, &mut self.closed);
         self.builder.push(blob, content, |step| pack_step(open, closed, step)).unwrap_or_default();
@@ -49,6 +51,7 @@ impl<'a> PackWriter<'a> {
     }
 
     /// Stores the last pack, and returns all.
+    #[boxed]
     pub async fn finish(mut self) -> Result<Vec<SizedBlob>, VelodError> {
         let (open, closed) = (&mut self.open, &mut self.closed);
         std::mem::take(&mut self.builder).finish(|step| pack_step(open, closed, step)).unwrap_or_default();
@@ -75,6 +78,7 @@ impl<'a> TreeWriter<'a> {
     }
 
     /// Adds the next entry in tree order. `packed_content` is its content if it belongs in a pack.
+    #[boxed]
     pub async fn add(&mut self, entry: &Entry<'_>, packed_content: &[u8]) -> Result<(), TreeWriteError> {
         if entry.kind == EntryKind::Directory {
             self.builder.directory(entry.path, entry.mtime_ns)?;
@@ -90,6 +94,7 @@ impl<'a> TreeWriter<'a> {
     }
 
     /// Stores the last pack and the table, and returns the tree's id.
+    #[boxed]
     pub async fn finish(self) -> Result<ObjectId, TreeWriteError> {
         let velod = self.packs.velod;
         let tree = self.builder.finish(&self.packs.finish().await?)?;

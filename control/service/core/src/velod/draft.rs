@@ -3,6 +3,7 @@
 use std::fs::File;
 
 use velo_object::{BlobId, SizedBlob};
+use velo_runtime::boxed;
 use velo_socket::{DraftRequest, DraftState, DraftUpdate, MAX_DRAFT_VALUES, PieceValues, Request, Response};
 
 use super::{Velod, VelodError};
@@ -12,6 +13,7 @@ pub struct DraftLink(Velod);
 
 impl DraftLink {
     /// Opens a draft, and returns its file.
+    #[boxed]
     pub async fn open(
         velod: &Velod,
         key: BlobId,
@@ -59,6 +61,7 @@ impl DraftLink {
     }
 
     /// Makes the complete draft a blob.
+    #[boxed]
     pub async fn commit(&mut self, size_bytes: u64) -> Result<SizedBlob, VelodError> {
         match self.request(DraftRequest::Commit(size_bytes)).await? {
             Response::Ingested(blobs) if blobs.len() == 1 => {
@@ -69,6 +72,7 @@ impl DraftLink {
     }
 
     /// Deletes the pieces.
+    #[boxed]
     pub async fn discard(&mut self) -> Result<(), VelodError> {
         self.request(DraftRequest::Discard).await.map(drop)
     }

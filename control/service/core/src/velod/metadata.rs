@@ -3,6 +3,7 @@
 use futures_util::{StreamExt as _, stream};
 use velo_object::{BlobId, ObjectId};
 use velo_peers::versions::{CHAINS, Chain};
+use velo_runtime::boxed;
 use velo_socket::{Attribute, Request, Response};
 
 use super::{Velod, VelodError};
@@ -15,16 +16,19 @@ const CONCURRENT_WRITES: usize = 32;
 
 impl Velod {
     /// Returns the chain of a version that is pinned on this node.
+    #[boxed]
     pub async fn recorded_chain(&self, version: BlobId) -> Result<Option<Chain>, VelodError> {
         Ok(self.metadata_get(CHAINS, version.as_bytes()).await?.as_deref().and_then(Chain::decode))
     }
 
     /// Returns whether an attribute is set.
+    #[boxed]
     pub async fn has_attribute(&self, attribute: Attribute, id: ObjectId) -> Result<bool, VelodError> {
         expect!(self.request(Request::GetAttribute(attribute, id)), "attribute", Response::MetadataValue(value) => value.is_some())
     }
 
     /// Sets an attribute durably.
+    #[boxed]
     pub async fn set_attribute(
         &self,
         attribute: Attribute,
@@ -35,12 +39,14 @@ impl Velod {
     }
 
     /// Reads a value of the metadata database.
+    #[boxed]
     pub async fn metadata_get(&self, table: &str, key: &[u8]) -> Result<Option<Vec<u8>>, VelodError> {
         let request = Request::MetadataGet { table: table.to_owned(), key: key.to_owned() };
         expect!(self.request(request), "metadata", Response::MetadataValue(value) => value)
     }
 
     /// Writes or deletes a metadata value durably.
+    #[boxed]
     pub async fn metadata_put(
         &self,
         table: &str,
@@ -53,6 +59,7 @@ impl Velod {
     }
 
     /// Writes values durably, with one flush.
+    #[boxed]
     pub async fn metadata_put_many(
         &self,
         table: &str,
@@ -62,6 +69,7 @@ impl Velod {
     }
 
     /// Applies changes concurrently, so that they share flushes. Returns the results in order.
+    #[boxed]
     pub async fn metadata_put_all(
         &self,
         table: &str,
@@ -74,6 +82,7 @@ impl Velod {
     }
 
     /// Reads all entries of a metadata table.
+    #[boxed]
     pub async fn metadata_scan(&self, table: &str) -> Result<Vec<(Vec<u8>, Vec<u8>)>, VelodError> {
         let mut entries = Vec::new();
         self.metadata_visit(table, |page| entries.extend(page)).await?;

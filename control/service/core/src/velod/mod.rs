@@ -17,6 +17,7 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 use tokio::sync::mpsc;
 use velo_object::{BlobId, ErrorCode, Failure, FailureCode, IdPrefix, NodeId, ObjectId};
+use velo_runtime::boxed;
 use velo_socket::{
     BlobStat, Caller, Ingested, JobId, JobStatus, Member, Preparation, Priority, Request, Response, Status,
     Withholding,
@@ -90,6 +91,7 @@ impl Incoming {
     }
 
     /// Sends the response.
+    #[boxed]
     pub async fn respond(self, reply: Result<Vec<u8>, Failure>) {
         let _ = self.responses.send((self.call, reply)).await;
     }
@@ -168,6 +170,7 @@ impl Hold {
     }
 
     /// Lets the blobs that are used from now on take the space of `store.min_free_percent`.
+    #[boxed]
     pub async fn working_set(velod: &Velod) -> Self {
         let hold = Self::new(velod);
         // If velod is down, the caller's next request reports it.
@@ -176,11 +179,13 @@ impl Hold {
     }
 
     /// Adds blobs, which need not be stored yet. A blob is held until it was released as often as added.
+    #[boxed]
     pub async fn add(&self, blobs: Vec<BlobId>) -> Result<(), VelodError> {
         expect!(self.0.lock().await.request(Request::Hold(blobs)), "hold", Response::Done => ())
     }
 
     /// Ends the hold on these blobs.
+    #[boxed]
     pub async fn release(&self, blobs: Vec<BlobId>) -> Result<(), VelodError> {
         expect!(self.0.lock().await.request(Request::ReleaseHold(blobs)), "release", Response::Done => ())
     }
@@ -197,6 +202,7 @@ impl Velod {
     }
 
     /// Returns the local state of each blob, in order.
+    #[boxed]
     pub async fn stat(&self, blobs: Vec<BlobId>) -> Result<Vec<Option<BlobStat>>, VelodError> {
         let count = blobs.len();
         let stats = expect!(self.request(Request::Stat(blobs)), "stat", Response::Stats(stats) => stats)?;
@@ -214,6 +220,7 @@ impl Velod {
     }
 
     /// Like [`Self::stat`], for blobs that the caller reuses. They become part of its [`Hold::working_set`].
+    #[boxed]
     pub async fn touch(&self, blobs: Vec<BlobId>) -> Result<Vec<Option<BlobStat>>, VelodError> {
         expect!(self.request(Request::Touch(blobs)), "touch", Response::Stats(stats) => stats)
     }
@@ -237,11 +244,13 @@ impl Velod {
     }
 
     /// Returns the local ids with this prefix.
+    #[boxed]
     pub async fn resolve(&self, prefix: IdPrefix) -> Result<Vec<BlobId>, VelodError> {
         expect!(self.request(Request::Resolve(prefix)), "resolve", Response::Ids(ids) => ids)
     }
 
     /// Opens a blob. Returns its file, offset, size, and whether it is complete.
+    #[boxed]
     pub async fn open(&self, blob: BlobId, partial: bool) -> Result<(OwnedFd, u64, u64, bool), VelodError> {
         let (response, descriptors) = self.request(Request::Open { blob, partial }).await?;
         match (response, descriptors.into_iter().next()) {
@@ -254,6 +263,7 @@ impl Velod {
     }
 
     /// Returns the encoded outboard of a complete blob, or `None` if it has only one piece.
+    #[boxed]
     pub async fn outboard(&self, blob: BlobId) -> Result<Option<Vec<u8>>, VelodError> {
         let (response, descriptors) = self.request(Request::Outboard { blob }).await?;
         match (response, descriptors.into_iter().next()) {
@@ -271,6 +281,7 @@ impl Velod {
     }
 
     /// Supplies the outboard of a blob that a job will fetch. The size must be trusted.
+    #[boxed]
     pub async fn supply_outboard(
         &self,
         blob: BlobId,
@@ -292,6 +303,7 @@ impl Velod {
     }
 
     /// Stores a blob with a known id from a pipe or file.
+    #[boxed]
     pub async fn ingest(&self, expected: BlobId, from: OwnedFd) -> Result<Ingested, VelodError> {
         let pending = self.0.request(Request::Ingest { expected }, vec![from]);
         let ingested = expect!(pending, "ingest", Response::Ingested(ingested) => ingested)?;
@@ -299,6 +311,7 @@ impl Velod {
     }
 
     /// Stores a blob from memory.
+    #[boxed]
     pub async fn ingest_bytes(&self, blob: BlobId, content: Vec<u8>) -> Result<Ingested, VelodError> {
         let file = velo_runtime::spawn_blocking(move || {
             let mut file = velo_socket::memory_file("velo-copy", &content)?;
@@ -311,12 +324,14 @@ impl Velod {
     }
 
     /// Makes the small files of a stored pack available by their ids, and shares those that other packs have.
+    #[boxed]
     pub async fn index_pack(&self, pack: BlobId) -> Result<(), VelodError> {
         let pending = self.0.request(Request::IndexPack(pack), Vec::new());
         expect!(pending, "index a pack", Response::Done => ())
     }
 
     /// Stores a blob of known size and unknown id from a pipe or file.
+    #[boxed]
     pub async fn ingest_sized(&self, size_bytes: u64, from: OwnedFd) -> Result<Ingested, VelodError> {
         let pending = self.0.request(Request::IngestSized { size_bytes }, vec![from]);
         let ingested = expect!(pending, "ingest", Response::Ingested(ingested) => ingested)?;
@@ -327,6 +342,7 @@ impl Velod {
     ///
     /// # Errors
     /// [`VelodError`].
+    #[boxed]
     pub async fn adopt(&self, size_bytes: u64, file: OwnedFd) -> Result<Ingested, VelodError> {
         let pending = self.0.request(Request::Adopt { size_bytes }, vec![file]);
         let ingested = expect!(pending, "adopt", Response::Ingested(ingested) => ingested)?;
@@ -334,6 +350,7 @@ impl Velod {
     }
 
     /// Starts a job. `sizes` has the trusted size of each root, if known.
+    #[boxed]
     pub async fn pull(
         &self,
         roots: Vec<ObjectId>,
@@ -347,6 +364,7 @@ impl Velod {
     }
 
     /// Creates a job that waits for [`Self::start`].
+    #[boxed]
     pub async fn pull_deferred(
         &self,
         roots: Vec<ObjectId>,
@@ -359,26 +377,31 @@ impl Velod {
     }
 
     /// Reports work done for a job. Fails once the job has ended.
+    #[boxed]
     pub async fn report_preparation(&self, job: JobId, progress: Preparation) -> Result<(), VelodError> {
         expect!(self.request(Request::ReportPreparation { job, progress }), "preparing", Response::Done => ())
     }
 
     /// Sets the blobs that a job leaves out.
+    #[boxed]
     pub async fn withhold(&self, job: JobId, blobs: Vec<(BlobId, Withholding)>) -> Result<(), VelodError> {
         expect!(self.request(Request::Withhold(job, blobs)), "withhold", Response::Done => ())
     }
 
     /// Ends a job with an error.
+    #[boxed]
     pub async fn fail_job(&self, job: JobId, error: velo_socket::Error) -> Result<(), VelodError> {
         expect!(self.request(Request::FailJob(job, error)), "fail job", Response::Done => ())
     }
 
     /// Starts a deferred job.
+    #[boxed]
     pub async fn start(&self, job: JobId, sources: Vec<NodeId>) -> Result<(), VelodError> {
         expect!(self.request(Request::Start { job, sources }), "start", Response::Done => ())
     }
 
     /// Returns the status of a job, or `NotFound`.
+    #[boxed]
     pub async fn job(&self, job: JobId) -> Result<JobStatus, VelodError> {
         self.jobs().await?.into_iter().find(|status| status.job == job).ok_or_else(|| {
             velo_socket::Error {
@@ -390,63 +413,75 @@ impl Velod {
     }
 
     /// Adds sources to a job.
+    #[boxed]
     pub async fn add_sources(&self, job: JobId, sources: Vec<NodeId>) -> Result<(), VelodError> {
         let request = Request::AddSources { job, sources, complete: false };
         expect!(self.request(request), "add sources", Response::Done => ())
     }
 
     /// Adds sources that report a complete copy.
+    #[boxed]
     pub async fn add_holders(&self, job: JobId, sources: Vec<NodeId>) -> Result<(), VelodError> {
         let request = Request::AddSources { job, sources, complete: true };
         expect!(self.request(request), "add sources", Response::Done => ())
     }
 
     /// Cancels a job.
+    #[boxed]
     pub async fn cancel(&self, job: JobId) -> Result<(), VelodError> {
         expect!(self.request(Request::Cancel { job }), "cancel", Response::Done => ())
     }
 
     /// Returns the active and recently ended jobs.
+    #[boxed]
     pub async fn jobs(&self) -> Result<Vec<JobStatus>, VelodError> {
         expect!(self.request(Request::Jobs), "jobs", Response::Jobs(jobs) => jobs)
     }
 
     /// Streams the status of a job until it ends.
+    #[boxed]
     pub async fn watch(&self, job: JobId, every_ms: u32) -> Result<mpsc::Receiver<JobStatus>, VelodError> {
         self.0.watch(job, every_ms).await
     }
 
     /// Counters and state.
+    #[boxed]
     pub async fn status(&self) -> Result<Status, VelodError> {
         expect!(self.request(Request::Status), "status", Response::Status(status) => *status)
     }
 
     /// Replaces the list of members.
+    #[boxed]
     pub async fn set_members(&self, members: Vec<Member>) -> Result<(), VelodError> {
         expect!(self.request(Request::SetMembers(members)), "members", Response::Done => ())
     }
 
     /// Sets whether peers should avoid this node as a source.
+    #[boxed]
     pub async fn set_drained(&self, drained: bool) -> Result<(), VelodError> {
         expect!(self.request(Request::SetDrained(drained)), "drain", Response::Done => ())
     }
 
     /// Replaces the list of revoked nodes.
+    #[boxed]
     pub async fn set_revoked(&self, nodes: Vec<NodeId>) -> Result<(), VelodError> {
         expect!(self.request(Request::SetRevoked(nodes)), "revoked", Response::Done => ())
     }
 
     /// Returns the member that listens at an address.
+    #[boxed]
     pub async fn identify(&self, address: SocketAddr) -> Result<NodeId, VelodError> {
         expect!(self.request(Request::Identify(address)), "identify", Response::Node(node) => node)
     }
 
     /// Makes velod read its certificate again.
+    #[boxed]
     pub async fn reload_identity(&self) -> Result<(), VelodError> {
         expect!(self.request(Request::ReloadIdentity), "reload", Response::Done => ())
     }
 
     /// Calls the control service of another node.
+    #[boxed]
     pub async fn call(
         &self,
         node: NodeId,
@@ -458,16 +493,19 @@ impl Velod {
     }
 
     /// Streams the calls of other nodes until the connection closes.
+    #[boxed]
     pub async fn serve(&self) -> Result<mpsc::Receiver<Incoming>, VelodError> {
         self.0.serve().await
     }
 
     /// Returns whether a blob is complete on this node.
+    #[boxed]
     pub async fn has(&self, blob: BlobId) -> Result<bool, VelodError> {
         Ok(self.stat(vec![blob]).await?.iter().flatten().any(|stat| stat.complete))
     }
 
     /// Hashes the files of these blobs, and quarantines the damaged ones.
+    #[boxed]
     pub async fn verify(&self, blobs: Vec<BlobId>) -> Result<(), VelodError> {
         expect!(self.request(Request::VerifyBlobs(blobs)), "verify", Response::Verifying { .. } => ())
     }

@@ -1,12 +1,14 @@
 //! The requests that list, set and release pins, and those that delete content.
 
 use velo_object::{BlobId, ObjectId};
+use velo_runtime::boxed;
 use velo_socket::{Request, Response};
 
 use super::{Velod, VelodError};
 
 impl Velod {
     /// Evicts blobs, except those that are pinned or in use.
+    #[boxed]
     pub async fn evict(&self, blobs: Vec<BlobId>) -> Result<(), VelodError> {
         self.delete(Request::Evict { blobs }).await.map(drop)
     }
@@ -55,16 +57,19 @@ impl Velod {
     }
 
     /// Pins or unpins a root.
+    #[boxed]
     pub async fn pin(&self, root: ObjectId, pinned: bool) -> Result<(), VelodError> {
         expect!(self.request(Request::Pin { root, pinned }), "pin", Response::Done => ())
     }
 
     /// Releases a user's pin unless it was set after `cutoff_ms`.
+    #[boxed]
     pub async fn unpin_older(&self, root: ObjectId, cutoff_ms: u64) -> Result<(), VelodError> {
         expect!(self.request(Request::UnpinOlder(root, cutoff_ms)), "unpin", Response::Done => ())
     }
 
     /// Pins a version together with its chain of deltas.
+    #[boxed]
     pub async fn pin_chain(
         &self,
         chain: &velo_peers::versions::Chain,
@@ -75,26 +80,31 @@ impl Velod {
     }
 
     /// The pinned roots.
+    #[boxed]
     pub async fn pins(&self) -> Result<Vec<ObjectId>, VelodError> {
         expect!(self.request(Request::Pins), "pins", Response::Pins(pins) => pins)
     }
 
     /// Sets or releases the pin of a replication policy.
+    #[boxed]
     pub async fn set_policy_pin(&self, root: &ObjectId, kept: bool) -> Result<(), VelodError> {
         expect!(self.request(Request::SetPolicyPin { root: *root, kept }), "keep", Response::Done => ())
     }
 
     /// The roots that policies keep here.
+    #[boxed]
     pub async fn policy_pins(&self) -> Result<Vec<ObjectId>, VelodError> {
         expect!(self.request(Request::PolicyPins), "kept", Response::Pins(pins) => pins)
     }
 
     /// Sets or releases the pins of S3 uploads.
+    #[boxed]
     pub async fn set_upload_pins(&self, blobs: Vec<BlobId>, pinned: bool) -> Result<(), VelodError> {
         expect!(self.request(Request::SetUploadPins { blobs, pinned }), "pin", Response::Done => ())
     }
 
     /// Lists the pins of S3 uploads.
+    #[boxed]
     pub async fn upload_pins(&self) -> Result<Vec<BlobId>, VelodError> {
         const PAGE: u32 = 200_000;
         let mut blobs = Vec::new();
@@ -109,6 +119,7 @@ impl Velod {
     }
 
     /// Returns those of the blobs that a job or a mount uses.
+    #[boxed]
     pub async fn held(&self, blobs: Vec<BlobId>) -> Result<Vec<BlobId>, VelodError> {
         expect!(self.request(Request::Held(blobs)), "held", Response::Ids(ids) => ids)
     }

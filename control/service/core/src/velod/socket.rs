@@ -19,6 +19,7 @@ use tokio::io::Interest;
 use tokio::net::UnixStream;
 use tokio::sync::{Semaphore, mpsc};
 use velo_object::{Failure, NodeId};
+use velo_runtime::boxed;
 use velo_socket::{
     JobId, JobState, JobStatus, MAX_DESCRIPTORS, MAX_FRAME_BYTES, PROTOCOL_VERSION, Request, Response,
 };
@@ -89,6 +90,7 @@ impl Socket {
     ///
     /// # Errors
     /// [`VelodError`].
+    #[boxed]
     pub async fn hello(&self) -> Result<NodeId, VelodError> {
         let (connection, node) = self.connect().await?;
         self.return_to_pool(connection);

@@ -20,6 +20,7 @@ use velo_http_server::{ApiError, ContentReader};
 use velo_object::BlobId;
 use velo_peers::builds::{Alias, BuildEntry, BuildRequest, MAX_INLINE_BYTES};
 use velo_peers::messages::MAX_IDS;
+use velo_runtime::boxed;
 use velo_runtime::task::joined;
 
 use super::members::Members;
@@ -53,6 +54,7 @@ pub struct BuildCache {
 
 impl BuildCache {
     /// Loads the entries. This must precede the directory's first listing.
+    #[boxed]
     pub async fn open(core: &Core, settings: velo_config::Builds) -> Result<Arc<Self>, VelodError> {
         let restore = |page: Vec<(Vec<u8>, Vec<u8>)>| {
             let mut aliases = core.directory.aliases.lock();
@@ -105,6 +107,7 @@ impl BuildCache {
     }
 
     /// Announces and stores one batch of changes. After a failure, its entries last until the next restart.
+    #[boxed]
     pub async fn store_changes(&self) {
         let _order = self.storing.lock().await;
         let (added, removed) = {
@@ -156,6 +159,7 @@ impl BuildCache {
     }
 
     /// Serves the request of another member.
+    #[boxed]
     pub async fn handle(&self, request: BuildRequest) -> Result<Option<BuildEntry>, VelodError> {
         match request {
             BuildRequest::Describe(alias) => Ok(self.local_entry(alias, false).await),

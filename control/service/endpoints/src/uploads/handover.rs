@@ -15,6 +15,7 @@ use velo_peers::refs::RefName;
 use velo_peers::uploads::{
     MAX_BATCH_BLOBS, MAX_BATCH_RECORDS, Record, Reservation, Timestamp, UploadRequest,
 };
+use velo_runtime::boxed;
 use velo_runtime::polled::PolledTasks;
 
 use super::acknowledgement::request_until_copied;
@@ -95,6 +96,7 @@ impl Handover {
     ///
     /// # Errors
     /// velod does not respond.
+    #[boxed]
     pub async fn last_copies(&self) -> Result<Vec<StoredItem>, UploadError> {
         let mut items = BTreeMap::<RefName, StoredItem>::new();
         for Held { record, content, .. } in
@@ -119,6 +121,7 @@ impl Handover {
     ///
     /// # Errors
     /// No member takes the objects, or new ones keep arriving.
+    #[boxed]
     pub async fn move_away(&self) -> Result<BTreeSet<NodeId>, UploadError> {
         let (replica, mut receivers) = (&self.reader.bases.replica, BTreeSet::new());
         for _ in 0..MAX_PASSES {

@@ -6,6 +6,7 @@ use velo_http_server::content::Content;
 use velo_object::{ObjectKind, SizedBlob};
 use velo_peers::refs::{RefName, is_internal};
 use velo_peers::uploads::{Attributes, KeyState, MAX_ATTRIBUTE_BYTES};
+use velo_runtime::boxed;
 
 use super::acknowledgement::Acknowledgement;
 use super::bases::history;
@@ -26,6 +27,7 @@ pub(crate) struct ListedName {
 
 impl Uploads {
     /// Writes an object whose content is in the local store.
+    #[boxed]
     pub async fn put(
         self: &Arc<Self>,
         key: &str,
@@ -67,6 +69,7 @@ impl Uploads {
     }
 
     /// Deletes an object, if it exists.
+    #[boxed]
     pub async fn delete(self: &Arc<Self>, key: &str, condition: Condition) -> Result<(), UploadError> {
         match split_writable(key) {
             Ok(Some((name, key))) => {
@@ -108,6 +111,7 @@ impl Uploads {
     }
 
     /// Looks up an object without fetching its content.
+    #[boxed]
     pub async fn head(self: &Arc<Self>, key: &str) -> Result<Option<Object>, UploadError> {
         self.head_among(key, |_| true).await
     }
@@ -135,6 +139,7 @@ impl Uploads {
     }
 
     /// Opens the content of exactly this version of an object.
+    #[boxed]
     pub async fn open(&self, object: &Object) -> Result<Content, UploadError> {
         self.reader.open(object).await
     }

@@ -14,6 +14,7 @@ use velo_http_server::ContentReader;
 use velo_object::{Failure, NodeId, ObjectId};
 use velo_peers::refs::{Change, RefName, RefState};
 use velo_peers::uploads::{MAX_BATCH_RECORDS, UploadRequest, UploadResponse, Version};
+use velo_runtime::boxed;
 
 use super::bases::Bases;
 use super::collector::Collector;
@@ -52,6 +53,7 @@ pub struct Uploads {
 
 impl Uploads {
     /// Loads the stored journals.
+    #[boxed]
     pub async fn load(core: &Core) -> Result<Arc<Self>, VelodError> {
         let (cluster, names, transfers) =
             (Arc::clone(&core.cluster), Arc::clone(&core.names), Arc::clone(&core.transfers));
@@ -123,12 +125,14 @@ impl Uploads {
     }
 
     /// Makes the value of a name contain all acknowledged uploads. Call it before the name is resolved.
+    #[boxed]
     pub async fn publish(&self, name: &RefName) -> Result<(), UploadError> {
         if self.has_uploads(name).await? { self.publisher.publish(name).await } else { Ok(()) }
     }
 
     /// Builds a tree with the selected files of a name and all its large ones, without publishing it. It serves readers
     /// while a lost object prevents the publication.
+    #[boxed]
     pub async fn build_part(
         &self,
         name: &RefName,
@@ -147,11 +151,13 @@ impl Uploads {
     }
 
     /// Publishes the names with a prefix. Those that fail keep their last version.
+    #[boxed]
     pub async fn publish_prefix(&self, prefix: &str) {
         self.publish_each(self.publisher.outdated(|name, _| name.as_str().starts_with(prefix))).await;
     }
 
     /// Creates the names with a prefix that have only unpublished uploads, so that a listing shows them.
+    #[boxed]
     pub async fn publish_new(&self, prefix: &str) {
         let mut names = self.publisher.outdated(|name, _| name.as_str().starts_with(prefix));
         names.retain(|name| self.bases.names.resolve_name(name).is_none());
@@ -159,6 +165,7 @@ impl Uploads {
     }
 
     /// Publishes the names in which this node has objects, before it stops serving them.
+    #[boxed]
     pub async fn publish_own(&self, timeout: Duration) {
         let node = self.bases.replica.cluster.node;
         let names = self.publisher.outdated(|_, journal| journal.writers().any(|writer| writer == node));
@@ -172,6 +179,7 @@ impl Uploads {
 
     /// Changes a whole name for a user. See `bases.rs` for the effect on its uploads. Returns `None` after
     /// the removal of a name that had uploads but no version.
+    #[boxed]
     pub async fn change_name(self: &Arc<Self>, change: Change) -> Result<Option<RefState>, UploadError> {
         if !self.has_uploads(&change.name).await? {
             return Ok(Some(self.bases.names.change_ref(change).await?));
@@ -204,6 +212,7 @@ impl Uploads {
     }
 
     /// Handles the request of a member.
+    #[boxed]
     pub async fn handle(&self, from: NodeId, request: UploadRequest) -> Result<UploadResponse, Failure> {
         let replica = &self.bases.replica;
         Ok(match request {

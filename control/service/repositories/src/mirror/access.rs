@@ -19,7 +19,7 @@ use velo_object::BlobId;
 use velo_origin_client::health::{Health, Outage, Signal};
 use velo_peers::readers::Key;
 use velo_runtime::bounded::BoundedCache;
-use velo_runtime::now_ms;
+use velo_runtime::{boxed, now_ms};
 use velo_upstream::access::{GIT_PREFIX, Grant, Permit, REVOCATION_PREFIX, RecordStore};
 
 use super::coalesce::Coalescer;
@@ -145,6 +145,7 @@ impl Access {
     }
 
     /// Decides whether a caller may read. The first request of a Git command always goes to the forge.
+    #[boxed]
     pub async fn check(self: &Arc<Self>, upstream: &Upstream, caller: &Caller, is_first: bool) -> Verdict {
         let authorization = caller.authorization.as_ref();
         let (key, head) = (self.permit(upstream, authorization).grant, self.head(upstream));

@@ -18,6 +18,7 @@ use velo_git::{Git, Oid, RefChange, RemoteRefs, RepositoryName, Selection, parse
 use velo_object::FailureCode;
 use velo_origin_client::health::Signal;
 use velo_runtime::bounded::BoundedCache;
+use velo_runtime::boxed;
 
 use super::coalesce::Coalescer;
 use super::downloads::missing_objects;
@@ -99,6 +100,7 @@ impl Clients {
     }
 
     /// Returns refs that are at most as old as the mirror's settings allow. Equal requests share a listing.
+    #[boxed]
     pub async fn list(self: &Arc<Self>, upstream: &Upstream, request: ListingRequest) -> Listing {
         let (key, max_age) = (
             (upstream.name.clone(), request.digest),
@@ -234,6 +236,7 @@ impl Clients {
     }
 
     /// Tries to update refs that this node cannot list at the forge, because the primary may reach it.
+    #[boxed]
     pub async fn ask_primary(self: &Arc<Self>, upstream: &Upstream, prefixes: Vec<String>) {
         let usual = || Selection {
             refs: ["HEAD", "refs/heads/", TAGS].map(str::to_owned).into(),
@@ -250,6 +253,7 @@ impl Clients {
 
     /// Returns whether the local copy has these objects, and the forge's tags if they are needed. It waits briefly for
     /// them, and the mirror continues to fetch them afterwards.
+    #[boxed]
     pub async fn obtain(self: &Arc<Self>, upstream: &Upstream, wants: &[Oid], needs_tags: bool) -> bool {
         let git = self.git(upstream);
         let missing = async || missing_objects(&git, wants.to_vec()).await.unwrap_or_else(|_| wants.to_vec());

@@ -16,6 +16,7 @@ use velo_object::{Failure, FailureCode};
 use velo_origin_client::health::{Health, Signal};
 use velo_origin_client::{client_builder, request_failed};
 use velo_runtime::bounded::BoundedCache;
+use velo_runtime::boxed;
 
 use super::sources::resource_url;
 
@@ -129,6 +130,7 @@ impl Forges {
     }
 
     /// Sends a request, and returns any response. The failure has the code [`FailureCode::NoRoute`].
+    #[boxed]
     pub async fn send(&self, request: ForgeRequest<'_>) -> Result<Response, Failure> {
         let (health, started) = (request.health(), Instant::now());
         let ForgeRequest { repository, resource, method, headers, body } = request;

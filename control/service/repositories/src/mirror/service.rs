@@ -14,6 +14,7 @@ use velo_object::{Failure, FailureCode, NodeId};
 use velo_peers::messages::MAX_IDS;
 use velo_peers::payloads::{RepositoryRequest, RepositoryResponse};
 use velo_runtime::bounded::BoundedCache;
+use velo_runtime::boxed;
 use velo_upstream::access::RecordStore;
 
 use super::access::Access;
@@ -120,6 +121,7 @@ impl Mirrors {
     }
 
     /// Starts to follow a URL, or replaces its settings and credentials.
+    #[boxed]
     pub async fn follow(
         self: &Arc<Self>,
         name: &RepositoryName,
@@ -183,6 +185,7 @@ impl Mirrors {
     }
 
     /// Updates one revision of a mirror, or all its refs, unless the mirror is recent enough for its settings.
+    #[boxed]
     pub async fn ensure_fresh(
         self: &Arc<Self>,
         upstream: &Upstream,
@@ -215,6 +218,7 @@ impl Mirrors {
     }
 
     /// Returns when the local copy has everything that the forge had at the time of the call.
+    #[boxed]
     pub async fn refresh(self: &Arc<Self>, upstream: &Upstream) -> Result<(), RepositoryError> {
         self.update(upstream, Part::All).await.map_err(|failure| RepositoryError::Forge(failure.message))
     }
@@ -257,6 +261,7 @@ impl Mirrors {
     }
 
     /// Returns when the local copy has those of the files that the forge has.
+    #[boxed]
     pub async fn fetch_lfs_files(
         &self,
         upstream: &Upstream,

@@ -22,6 +22,7 @@ use velo_git::{RemoteUrl, RepositoryName};
 use velo_object::{BlobId, NodeId};
 use velo_peers::payloads::{RepositoryRequest, RepositoryResponse};
 use velo_peers::refs::{Change, REPOSITORIES, RefName};
+use velo_runtime::boxed;
 
 use super::locate::locate;
 use super::token_file::TokenFile;
@@ -171,6 +172,7 @@ impl Sources {
     }
 
     /// Sets or removes a source.
+    #[boxed]
     pub async fn set(&self, name: &RepositoryName, source: Option<&Source>) -> Result<(), RepositoryError> {
         let name = record_name(name.base())
             .ok_or_else(|| RepositoryError::Refused(format!("`{name}` is too long")))?;
@@ -247,6 +249,7 @@ impl Sources {
     }
 
     /// Returns the source with exactly this name, and the node on which it was added.
+    #[boxed]
     pub async fn get(&self, name: &str) -> Result<Option<(Arc<Source>, NodeId)>, RepositoryError> {
         let head = record_name(name)
             .and_then(|name| Head::from_record(&self.heads.names().refs().live(&name)?.current));
@@ -255,6 +258,7 @@ impl Sources {
     }
 
     /// Returns the repository on a forge that a name stands for. A repository in Velo takes precedence.
+    #[boxed]
     pub async fn upstream(&self, name: &RepositoryName) -> Result<Option<Upstream>, RepositoryError> {
         if !name.is_mirror() && self.heads.get(name).is_ok() {
             return Ok(None);
@@ -288,6 +292,7 @@ impl Sources {
     }
 
     /// Returns the URL of a repository that no source covers. `path` is that of a request.
+    #[boxed]
     pub async fn locate(&self, path: &str) -> Option<String> {
         let mut sources = Vec::new();
         for (name, head) in self.heads() {
@@ -310,6 +315,7 @@ impl Sources {
     }
 
     /// Lists the sources, and fetches those that this node lacks.
+    #[boxed]
     pub async fn list(&self) -> Vec<FollowView> {
         let mut views = Vec::new();
         for (name, head) in self.heads() {

@@ -12,6 +12,7 @@ use std::sync::Arc;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use velo_peers::readers::Key;
+use velo_runtime::boxed;
 
 pub(crate) use records::{DOCUMENT_PREFIX, FILE_PREFIX, revocation_record, timed_record};
 pub use records::{GIT_PREFIX, REVOCATION_PREFIX, RecordStore};
@@ -50,6 +51,7 @@ impl RecordStore {
 
     /// Ends all older grants in a scope. This is necessary even without local grants: some may have been evicted,
     /// or be on other nodes.
+    #[boxed]
     pub async fn set_revoked(self: &Arc<Self>, revocation: Key, time_ms: u64) {
         self.put(revocation, revocation_record(time_ms)).await;
     }

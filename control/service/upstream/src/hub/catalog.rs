@@ -3,6 +3,7 @@
 //! use. They belong to no commit, and each caller has its own copy.
 
 use serde_json::{Value, json};
+use velo_runtime::boxed;
 
 use super::access::Item;
 use super::repo::encode_segment;
@@ -17,6 +18,7 @@ const LLAMA_CPP_AGENT: &str = "llama-cpp";
 ///
 /// While the hub is unreachable, `main` has the same commit here as in every other route. It is listed even
 /// if nobody has requested the branches before, because an import does not.
+#[boxed]
 pub async fn refs(client: &HubClient, hub: &Upstream, repo: &Repo, query: &str) -> Result<Value, HubError> {
     let url = hub.api_url(repo, &if query.is_empty() { "refs".to_owned() } else { format!("refs?{query}") });
     let request = Box::pin(async {
@@ -40,11 +42,13 @@ pub async fn refs(client: &HubClient, hub: &Upstream, repo: &Repo, query: &str) 
 }
 
 /// Like [`refs`], with `main` alone. This tells no more than the description of the repository.
+#[boxed]
 pub async fn main_ref(client: &HubClient, hub: &Upstream, repo: &Repo) -> Result<Value, HubError> {
     Ok(only_main(&client.resolve_path(hub, repo, &RevisionPath::root(MAIN)).await?.commit))
 }
 
 /// Returns the manifest that names the GGUF file for a tag, such as `latest` or `Q4_K_M`.
+#[boxed]
 pub async fn gguf_manifest(
     client: &HubClient,
     hub: &Upstream,

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use futures_util::{StreamExt as _, stream};
 use velo_origin_client::{RemoteError, redact_urls_in, with_retries};
+use velo_runtime::boxed;
 
 use super::access::Item;
 use super::head::{Head, head};
@@ -22,6 +23,7 @@ impl HubClient {
     ///
     /// # Errors
     /// The caller may not read it, or that cannot be checked.
+    #[boxed]
     pub async fn file(&self, view: View<'_>, path: &str) -> Result<Option<HubFile>, HubError> {
         let open = self.is_open(view).await?;
         if has_dot_part(path) {
@@ -92,6 +94,7 @@ impl HubClient {
     }
 
     /// Like [`Self::file`], for a Xet hash.
+    #[boxed]
     pub async fn xet_file(&self, view: View<'_>, hash: &str) -> Result<Option<HubFile>, HubError> {
         let path = match self.files.get(view.cache_key(&format!("xet {hash}")), Duration::MAX) {
             Some(file) => Some(file.path.clone()),

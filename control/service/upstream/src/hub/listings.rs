@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use serde_json::Value;
 use velo_origin_client::RemoteError;
+use velo_runtime::boxed;
 
 use super::access::{Item, key};
 use super::{HubClient, HubError, HubFile, HubTree, PERMISSION_TTL, Page, View, form_encoded};
@@ -75,6 +76,7 @@ fn tree_record_name(commit: &str, folder: &str) -> String {
 
 impl HubClient {
     /// One page of a listing. None for a missing folder.
+    #[boxed]
     pub async fn page(&self, view: View<'_>, list: ListRequest<'_>) -> Result<Option<Page>, HubError> {
         let (View { hub, repo, commit }, expand) = (view, list.expand);
         let open = self.is_open(view).await?;
@@ -154,6 +156,7 @@ impl HubClient {
     }
 
     /// A listing with all files below a folder, however many pages that takes. It may have other files too.
+    #[boxed]
     pub async fn tree(&self, view: View<'_>, folder: &str) -> Result<Arc<HubTree>, HubError> {
         let View { hub, repo, commit } = view;
         let open = self.is_open(view).await?;

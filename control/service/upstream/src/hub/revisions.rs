@@ -2,6 +2,7 @@
 
 use velo_api::HubKind;
 use velo_origin_client::RemoteError;
+use velo_runtime::boxed;
 
 use super::access::{Item, Right, key};
 use super::{
@@ -39,6 +40,7 @@ fn is_public_commit(hub: &Upstream, revision: &str, description: &Revision) -> b
 
 impl HubClient {
     /// The description of a branch, tag or commit. The query selects its fields.
+    #[boxed]
     pub async fn revision(
         &self,
         hub: &Upstream,
@@ -200,6 +202,7 @@ impl HubClient {
     }
 
     /// Resolves the first split of a revision and path whose revision exists.
+    #[boxed]
     pub async fn resolve_path(
         &self,
         hub: &Upstream,
@@ -252,6 +255,7 @@ impl HubClient {
     ///
     /// # Errors
     /// The hub hides the repository from the caller.
+    #[boxed]
     pub async fn is_open(&self, view: View<'_>) -> Result<bool, HubError> {
         let (View { hub, repo, commit }, name) = (view, view.cache_key(""));
         let _guard = self.requests.lock(&format!("open {name}")).await;

@@ -8,6 +8,7 @@ use velo_http_server::{ContentReader, ImportFailure};
 use velo_object::{ObjectId, ObjectKind, SizedBlob};
 use velo_origin_client::{RemoteError, VersionCheck};
 use velo_peers::payloads::SourceFile;
+use velo_runtime::boxed;
 
 use super::download::Access;
 use super::file::FileFetch;
@@ -81,6 +82,7 @@ impl Imports {
 
     /// Fetches the listed file with this index, which has the byte `offset`. Returns `None` if it has not arrived yet.
     /// It fails if the file differs from the ranges that were read earlier.
+    #[boxed]
     pub async fn poll_file(
         self: &Arc<Self>,
         import: &Arc<Import>,
@@ -108,6 +110,7 @@ impl Imports {
     }
 
     /// Reads a range of the listed file with this index. The range must not be empty.
+    #[boxed]
     pub async fn read_listed(
         &self,
         import: &Import,

@@ -18,7 +18,7 @@ use velo_peers::payloads::SourceFile;
 use velo_peers::readers::Key;
 use velo_peers::signed::{Signed, Statement};
 use velo_runtime::bounded::BoundedCache;
-use velo_runtime::now_ms;
+use velo_runtime::{boxed, now_ms};
 
 pub(crate) use velo_peers::mapping::Mapping;
 
@@ -83,6 +83,7 @@ impl Mappings {
     }
 
     /// Returns the locally stored mapping of a file version, if it is still trusted.
+    #[boxed]
     pub async fn get(&self, key: &Key) -> Option<(Mapping, Signed)> {
         let cached = self.cache.0.lock().get(key).cloned();
         if let Some((mapping, signed)) = cached

@@ -69,6 +69,7 @@ use velo_peers::messages::PeerResponse;
 use velo_peers::mirror::Arrived;
 use velo_peers::payloads::{FetchStatus, SourceFile};
 use velo_peers::readers::Key;
+use velo_runtime::boxed;
 use velo_socket::ErrorCode;
 
 pub(crate) use download::MIRROR_REQUEST_BYTES;
@@ -332,6 +333,7 @@ impl Imports {
     }
 
     /// Waits until a member has a complete file. If the caller leaves, the download goes on for some time.
+    #[boxed]
     pub async fn fetch(&self, file: &SourceFile, token: Option<&str>) -> Result<SizedBlob, ImportError> {
         let (mapping, _) =
             self.downloads.want(Access::new(file, token), ALL_PIECES, Caller::Client).result().await?;
@@ -340,6 +342,7 @@ impl Imports {
 
     /// Reads a range that is not empty, and downloads what that needs. Returns once the first byte can be sent, with
     /// the size of the file if it is known by then.
+    #[boxed]
     pub async fn read(
         &self,
         content: &Arc<ContentReader>,
@@ -410,6 +413,7 @@ impl Imports {
     }
 
     /// Removes untrusted and surplus mappings.
+    #[boxed]
     pub async fn expire_mappings(&self) {
         self.mappings.expire().await;
     }

@@ -10,6 +10,7 @@ use tokio::time::Instant;
 use velo_api::{PlannedFile, SkippedFile, SnapshotView};
 use velo_object::ObjectId;
 use velo_origin_client::{current_delay, redact_url, server};
+use velo_runtime::boxed;
 
 use super::ImportError;
 use super::list::Source;
@@ -98,6 +99,7 @@ impl Import {
     }
 
     /// Waits until the import has ended or needs a decision, for at most `timeout`.
+    #[boxed]
     pub async fn wait(&self, timeout: Duration) {
         let changed = self.changed.notified();
         if !self.has_ended() && self.plan.lock().is_none() {

@@ -14,6 +14,7 @@ use velo_peers::drafts::{DownloadRequest, DownloadResponse};
 use velo_peers::payloads::SourceFile;
 use velo_peers::readers::{Key, READER_TIMEOUT, rank_readers};
 use velo_peers::signed::Signed;
+use velo_runtime::boxed;
 
 use super::hosts::Hosts;
 use super::mapping::{Mapped, Mappings};
@@ -97,6 +98,7 @@ impl Witnesses {
     }
 
     /// Signs and distributes the mapping of a file that was uploaded through this node.
+    #[boxed]
     pub async fn record_upload(
         self: &Arc<Self>,
         file: &SourceFile,

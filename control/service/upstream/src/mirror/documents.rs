@@ -20,7 +20,7 @@ use velo_peers::mirror::{
     DocumentMethod, DocumentOutcome, DocumentRecord, DocumentRequest, MirrorRequest, MirrorResponse,
 };
 use velo_peers::readers::{READER_TIMEOUT, rank_readers};
-use velo_runtime::now_ms;
+use velo_runtime::{boxed, now_ms};
 use velo_socket::ErrorCode;
 
 use super::error::MirrorError;
@@ -93,6 +93,7 @@ impl Document {
 
 impl Mirror {
     /// Returns a document if upstream gives it to this caller, or did so before it went down.
+    #[boxed]
     pub async fn document(&self, request: &DocumentRequest) -> Result<Document, MirrorError> {
         let document =
             while_velod_responds(&self.peers.velod, Box::pin(self.find_document(request))).await??;
@@ -103,6 +104,7 @@ impl Mirror {
 
     /// Returns the headers of a document or file, which proves the caller's access. The refusal of a HEAD has no
     /// body, and some servers allow only GET, so a request of the kind `fallback` follows it.
+    #[boxed]
     pub async fn head(
         &self,
         request: &DocumentRequest,
@@ -137,6 +139,7 @@ impl Mirror {
     }
 
     /// Makes the caller's document for `source` also the last known response to `target`, in the same scope.
+    #[boxed]
     pub async fn copy_grant(&self, source: &DocumentRequest, target: &DocumentRequest) {
         if let Some(grant) = self.grants.local(source).await
             && self.grants.local(target).await.is_none_or(|known| known.response.blob != grant.response.blob)
@@ -146,6 +149,7 @@ impl Mirror {
     }
 
     /// Returns the document that upstream last gave to this caller, or to everybody.
+    #[boxed]
     pub async fn last_known(&self, request: &DocumentRequest) -> Option<Document> {
         let document = self.load(self.grants.newest(request).await?).await.ok()?;
         Some(Document { is_stale: true, ..document })

@@ -17,6 +17,7 @@ use velo_origin_client::health::Health;
 use velo_origin_client::{current_delay, server};
 use velo_peers::mirror::{Checksum, DocumentMethod, DocumentRequest};
 use velo_peers::payloads::{SourceFile, Version};
+use velo_runtime::boxed;
 
 use super::error::MirrorError;
 use super::{Mirror, while_velod_responds};
@@ -53,6 +54,7 @@ impl MirroredFile {
 
 impl Mirror {
     /// Describes a file for an import. For a large file, it finds out whether nodes can share the download.
+    #[boxed]
     pub async fn source(&self, file: &MirroredFile) -> SourceFile {
         let mut source = file.source();
         if source.size_bytes > Some(MIRROR_REQUEST_BYTES) {
@@ -70,12 +72,14 @@ impl Mirror {
     }
 
     /// Returns whether this node knows the file's blob. The cluster may have evicted it since.
+    #[boxed]
     pub async fn knows_file(&self, file: &MirroredFile) -> bool {
         self.imports.mappings.get(&file.source().key()).await.is_some()
     }
 
     /// Responds to a GET or HEAD, with ranges. The endpoint must have checked the caller's access. A file that the
     /// cluster cannot store or download passes through, so that the client gets it or upstream's own error.
+    #[boxed]
     pub async fn serve_file(
         &self,
         file: &MirroredFile,

@@ -39,6 +39,7 @@ use velo_http_server::{ApiError, ContentReader};
 use velo_peers::mirror::{MirrorRequest, MirrorResponse};
 use velo_peers::readers::Key;
 use velo_runtime::bounded::BoundedCache;
+use velo_runtime::boxed;
 
 pub use documents::Document;
 pub use error::MirrorError;
@@ -108,6 +109,7 @@ impl Mirror {
     }
 
     /// Handles a member's request.
+    #[boxed]
     pub async fn handle(&self, request: MirrorRequest) -> MirrorResponse {
         match request {
             MirrorRequest::Document { request, ticket } => {

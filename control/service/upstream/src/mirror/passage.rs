@@ -8,6 +8,7 @@ use futures_util::{Stream, StreamExt as _, TryStreamExt as _};
 use velo_http_server::ApiError;
 use velo_origin_client::{Chunks, Digest, RemoteError, no_redirect_client, request_failed};
 use velo_peers::mirror::Checksum;
+use velo_runtime::boxed;
 
 use super::Mirror;
 use super::error::MirrorError;
@@ -74,6 +75,7 @@ fn relay(url: &str, response: reqwest::Response, checksum: Option<&Checksum>) ->
 
 impl Mirror {
     /// Passes on a GET or HEAD, and follows redirects. A whole file must match `checksum`.
+    #[boxed]
     pub async fn pass_read(
         &self,
         (url, authorization): (&str, Option<&str>),
@@ -98,6 +100,7 @@ impl Mirror {
     }
 
     /// Passes on a request with a body. The client gets any redirect.
+    #[boxed]
     pub async fn pass_write(
         &self,
         (url, authorization): (&str, Option<&str>),

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use velo_peers::oci::{DOCKER_HUB, Reference, Repository, Resource, parse_digest};
+use velo_runtime::boxed;
 
 use super::manifest::MEDIA_TYPES;
 use crate::mirror::{Checksum, Document, DocumentMethod, DocumentRequest, Mirror, MirrorError, MirroredFile};
@@ -64,6 +65,7 @@ impl Session<'_> {
 
     /// Returns a verified manifest or index, and its digest. If a tag has moved and the registry cannot supply its
     /// new manifest, the result is the previous one.
+    #[boxed]
     pub async fn manifest(&self, reference: &Reference) -> Result<(Checksum, Document), MirrorError> {
         match self.newest_manifest(reference).await {
             Err(error) if error.is_outage() && !matches!(reference, Reference::Digest(_)) => {
@@ -76,6 +78,7 @@ impl Session<'_> {
     }
 
     /// Like [`Self::manifest`], without the previous one.
+    #[boxed]
     pub async fn newest_manifest(&self, reference: &Reference) -> Result<(Checksum, Document), MirrorError> {
         if let Reference::Digest(digest) = reference {
             return self.manifest_by_digest(digest.clone()).await;
@@ -108,6 +111,7 @@ impl Session<'_> {
     }
 
     /// Checks the caller's access to a blob. The repositories of a registry share equal blobs.
+    #[boxed]
     pub async fn blob(&self, digest: &Checksum) -> Result<MirroredFile, MirrorError> {
         let request = self.request(&Resource::Blob(digest.clone()));
         let head = self.registries.mirror.head(&request, DocumentMethod::FirstByte).await?;
@@ -121,6 +125,7 @@ impl Session<'_> {
     }
 
     /// Returns a page of tags or referrers. `query` is already percent-encoded.
+    #[boxed]
     pub async fn list(&self, resource: &Resource, query: &str) -> Result<Document, MirrorError> {
         let mut request = self.request(resource);
         if !query.is_empty() {

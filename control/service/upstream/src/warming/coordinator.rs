@@ -16,6 +16,7 @@ use velo_peers::membership::MemberRecord;
 use velo_peers::messages::{Holding, PeerRequest, PeerResponse};
 use velo_peers::replication::{Candidate, CopyRequirement, CopyStage, place};
 use velo_peers::warming::{WarmContent, WarmEnd, WarmState, WarmingRequest};
+use velo_runtime::boxed;
 use velo_socket::ErrorCode;
 
 use super::Warming;
@@ -172,6 +173,7 @@ impl Warming {
     }
 
     /// Chooses the targets and starts their tasks.
+    #[boxed]
     pub async fn warm(
         &self,
         reference: String,
@@ -211,6 +213,7 @@ impl Warming {
     }
 
     /// Polls all unfinished targets, and drops the short-lived ones that have gone.
+    #[boxed]
     pub async fn poll_nodes(&self, warm: &Warm) {
         let _guard = warm.polling.lock().await;
         let unfinished =
@@ -288,6 +291,7 @@ impl Warming {
     }
 
     /// Cancels all tasks. Received data is kept.
+    #[boxed]
     pub async fn stop(&self, warm: &Warm) {
         let _guard = warm.polling.lock().await;
         let unfinished =

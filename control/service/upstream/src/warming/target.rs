@@ -10,6 +10,7 @@ use velo_core::velod::VelodError;
 use velo_object::ObjectId;
 use velo_origin_client::redact_url;
 use velo_peers::warming::{WarmContent, WarmEnd, WarmState, WarmingRequest};
+use velo_runtime::boxed;
 use velo_socket::{Attribute, ErrorCode, JobId, JobState, Priority};
 
 use super::Warming;
@@ -37,6 +38,7 @@ enum Work {
 
 impl Warming {
     /// Handles a request of the coordinator. Returns `None` for an unknown or stopped task.
+    #[boxed]
     pub async fn handle(&self, request: WarmingRequest) -> Result<Option<WarmState>, VelodError> {
         let number = match request {
             WarmingRequest::Begin(content) => self.start_task(content).await?,

@@ -20,7 +20,7 @@ use parking_lot::Mutex;
 use velo_object::{Failure, NodeId, ObjectId};
 use velo_peers::refs::{RefName, Refs};
 use velo_peers::replication::rollout::{MemberState, NameVersion, RolloutRequest, RolloutResponse};
-use velo_runtime::now_ms;
+use velo_runtime::{boxed, now_ms};
 
 pub(crate) use members::Member;
 pub use policies::{Policies, Policy};
@@ -56,6 +56,7 @@ pub struct Rollouts {
 
 impl Rollouts {
     /// Loads the stored state. This must precede the replication loop, which releases unclaimed pins.
+    #[boxed]
     pub async fn open(
         replication: Arc<Replication>,
         refs: Arc<Mutex<Refs>>,
@@ -73,6 +74,7 @@ impl Rollouts {
     }
 
     /// Handles the request of another member.
+    #[boxed]
     pub async fn handle(&self, request: RolloutRequest) -> Result<RolloutResponse, Failure> {
         Ok(match request {
             RolloutRequest::Push(signed) => {
@@ -122,6 +124,7 @@ impl Rollouts {
     }
 
     /// Returns the current version of a name, and the state of each member.
+    #[boxed]
     pub async fn status(
         &self,
         name: &RefName,

@@ -10,6 +10,7 @@ use parking_lot::Mutex;
 use velo_peers::refs::{RefName, Refs, is_internal};
 use velo_peers::replication::rollout::{Placement, Targets};
 use velo_peers::retention::NamePattern;
+use velo_runtime::boxed;
 
 use crate::cluster::Cluster;
 use crate::table::{ReplicatedTable, TableError};
@@ -101,6 +102,7 @@ impl Policies {
     ///
     /// # Errors
     /// [`TableError`].
+    #[boxed]
     pub async fn set(&self, names: &NamePattern, placement: Option<Placement>) -> Result<(), TableError> {
         let name = names.name();
         let (rollout, placement) = match placement {

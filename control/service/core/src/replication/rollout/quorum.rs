@@ -7,6 +7,7 @@ use futures_util::future::try_join_all;
 use futures_util::stream::FuturesUnordered;
 use velo_object::{BlobId, Failure, NodeId};
 use velo_peers::refs::RefName;
+use velo_runtime::boxed;
 
 use super::Rollouts;
 
@@ -92,6 +93,7 @@ impl Rollouts {
     ///
     /// # Errors
     /// Too few nodes have a copy.
+    #[boxed]
     pub async fn wait_until_pinned(
         &self,
         name: &RefName,

@@ -12,6 +12,7 @@ use velo_peers::refs::{DELTAS, Refs};
 use velo_peers::versions::{
     Chain, Link, RINGS, Recipe, by_target, cheapest, published, target_prefix, walk_links,
 };
+use velo_runtime::boxed;
 use velo_socket::Attribute;
 
 use super::graph::{Costs, Graph, local_costs};
@@ -133,6 +134,7 @@ impl Planner {
     }
 
     /// Returns the deltas that a [`Plan`] for `target` can use.
+    #[boxed]
     pub async fn links_to(&self, target: BlobId) -> Result<Vec<Link>, VelodError> {
         let mut index = self.index();
         index.add(self.velod.recorded_chain(target).await?);
@@ -187,6 +189,7 @@ impl Planner {
     }
 
     /// Selects the candidates for which a caller with files of its own should wait for a build.
+    #[boxed]
     pub async fn buildable(&self, candidates: &[BlobId]) -> Result<Vec<BlobId>, VelodError> {
         if candidates.is_empty() {
             return Ok(Vec::new());
@@ -203,6 +206,7 @@ impl Planner {
     }
 
     /// Returns the cheapest available chain over `links`. `have` is a version that the caller has in a file.
+    #[boxed]
     pub async fn plan(
         &self,
         target: BlobId,
@@ -218,6 +222,7 @@ impl Planner {
 
     /// Returns the chain to pin. It starts at an image that was put, if possible. Otherwise each image that
     /// some node has built for a reader would become a complete copy on all nodes that pin its version.
+    #[boxed]
     pub async fn plan_pin(&self, target: BlobId, links: &[Link]) -> Result<Option<Plan>, VelodError> {
         let costs = local_costs(&self.velod, &Vec::from_iter(blobs_of(target, links))).await?;
         let pinned_start = self.velod.recorded_chain(target).await?.map(|chain| chain.start);
@@ -254,6 +259,7 @@ impl Planner {
     }
 
     /// Returns whether a pin of `target` keeps a chain. The answer does not depend on any node's cache.
+    #[boxed]
     pub async fn is_kept_as_delta(&self, target: BlobId, links: &[Link]) -> Result<bool, VelodError> {
         Ok(is_derived(target, links) && (!self.velod.has(target).await? || self.is_built(target).await?))
     }

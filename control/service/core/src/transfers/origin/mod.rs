@@ -26,7 +26,7 @@ use velo_origin_client::{
 };
 use velo_pacing::Backoff;
 use velo_runtime::bounded::BoundedCache;
-use velo_runtime::host;
+use velo_runtime::{boxed, host};
 
 use self::upload::{Target, Uploads};
 use crate::velod::{Velod, VelodError};
@@ -223,6 +223,7 @@ impl Origin {
     }
 
     /// Returns the error if the origin cannot be listed. Such an origin appears to lack every blob.
+    #[boxed]
     pub async fn check(&self) -> Option<RemoteError> {
         let Backend::Objects { store, prefix, .. } = &self.backend else { return None };
         let first = async { store.list(Some(&prefix.clone().join("velo-1"))).next().await };
@@ -252,6 +253,7 @@ impl Origin {
     ///
     /// # Errors
     /// [`OriginError::Remote`].
+    #[boxed]
     pub async fn has(&self, blob: &BlobId) -> Result<bool, OriginError> {
         match self.remote(blob).size().await {
             Ok(_) => Ok(true),
@@ -343,6 +345,7 @@ impl Origin {
     ///
     /// # Errors
     /// [`OriginError`].
+    #[boxed]
     pub async fn put(&self, velod: &Velod, root: ObjectId) -> Result<TransferTotals, OriginError> {
         let mut totals = TransferTotals::default();
         if root.kind == ObjectKind::Tree {
@@ -384,6 +387,7 @@ impl Origin {
     }
 
     /// Reads blobs into the store, except those in backoff.
+    #[boxed]
     pub async fn fetch(&self, velod: &Velod, blobs: &[BlobId]) -> FetchResult {
         let (started, mut fetched) = (Instant::now(), FetchResult::default());
         let offered = blobs.iter().copied().filter(|blob| self.progress_if_readable(blob).is_some());
@@ -476,6 +480,7 @@ pub(crate) fn parts(id: BlobId, table: Vec<u8>) -> Result<Vec<BlobId>, OriginErr
 }
 
 /// Reads a complete local blob into memory.
+#[boxed]
 pub async fn read(velod: &Velod, blob: BlobId, max_bytes: u64) -> Result<Vec<u8>, OriginError> {
     let (file, offset, size, complete) = velod.open(blob, false).await?;
     if !complete {
