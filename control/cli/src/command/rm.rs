@@ -1,5 +1,6 @@
 //! `velo rm`: removes content from this node, and reports the remaining copies and names.
 
+use anyhow::Context as _;
 use serde::Serialize;
 use serde_json::json;
 use velo_api::{HoldersQuery, IdQuery, RefView, RefsQuery, Removal, routes};
@@ -166,7 +167,9 @@ fn remove(velod: &mut Client, collector: Option<&Control>, id: ObjectId) -> anyh
 
 /// Asks a user at a terminal before the last copy of a name is removed.
 fn confirm_last_copy(control: &Control, id: &str) -> anyhow::Result<()> {
-    let last = control.send_long(routes::ListLastCopies::request(&IdQuery::only(id))).unwrap_or_default();
+    let last = control
+        .send_long(routes::ListLastCopies::request(&IdQuery::only(id)))
+        .context("cannot check whether this is the last copy; `--ask never` removes it without that check")?;
     let Some(name) = last.first().and_then(|item| item.name.as_ref()) else { return Ok(()) };
     if !prompt::confirm(&format!("No other reachable node has {name}. Remove its last copy?"))? {
         anyhow::bail!("{name} was not removed: `velo replicate {name} --copies 2` makes another copy");

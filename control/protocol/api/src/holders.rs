@@ -18,7 +18,7 @@ pub struct Holders {
     /// Members that did not respond in time, or are drained. They may have the content.
     #[serde(rename = "silent")]
     pub unresponsive: Vec<String>,
-    /// Whether the origin has the content. Absent if no origin is configured.
+    /// Whether the origin has the content. Absent if no origin is configured, or if it cannot be checked.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub origin: Option<bool>,
 }

@@ -25,7 +25,7 @@ pub struct PurgeReply {
     pub spared_for: Vec<String>,
     /// The other versions that have the same content, and are erased with it.
     pub equal_versions: Vec<String>,
-    /// Whether the origin has some of the content. Velo does not delete it there.
+    /// Whether the origin has some of the content, or cannot be checked. Velo does not delete it there.
     pub in_origin: bool,
     /// The state of the nodes.
     #[serde(flatten)]
