@@ -224,7 +224,7 @@ def test_generated_requests(route, mode):
 
     @hypothesis.seed(int(os.environ.get("VELO_SEED", 1)))
     @hypothesis.settings(
-        max_examples=100 if os.environ.get("VELO_FULL") else 5,
+        max_examples=200 if os.environ.get("VELO_FULL") else 20,
         deadline=None,
         database=None,
         suppress_health_check=list(hypothesis.HealthCheck),
