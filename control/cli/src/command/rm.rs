@@ -156,8 +156,8 @@ impl Rm {
 fn remove(velod: &mut Client, collector: Option<&Control>, id: ObjectId) -> anyhow::Result<Removal> {
     if let Some(control) = collector {
         match control.send_long(routes::RemoveContent::request(id)) {
-            // velo-control may be down, or of an earlier release.
-            Err(error) if matches!(exit::status(&error), exit::NOT_FOUND | exit::UNREACHABLE) => {}
+            // velo-control may be down.
+            Err(error) if exit::status(&error) == exit::UNREACHABLE => {}
             result => return result,
         }
     }

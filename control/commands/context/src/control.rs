@@ -23,7 +23,7 @@ impl Control {
         Ok(Self(Client::find(paths)?))
     }
 
-    /// Connects through the Unix socket only.
+    /// Connects through the Unix socket if possible.
     pub fn over_socket(paths: &Paths) -> anyhow::Result<Self> {
         Ok(Self(Client::over_socket(paths)?))
     }

@@ -120,7 +120,7 @@ impl Client {
     }
 
     /// Like [`Client::find`], but connects to the API's Unix socket, which also works from another network
-    /// namespace. Falls back to TCP, because a server of 0.14.0 has no such socket.
+    /// namespace. Falls back to TCP, because the server also runs if it cannot create that socket.
     pub fn over_socket(paths: &Paths) -> Result<Self, ClientError> {
         let mut client = Self::find(paths)?;
         if std::os::unix::net::UnixStream::connect(paths.api_socket()).is_ok() {
