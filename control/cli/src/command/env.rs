@@ -63,6 +63,9 @@ pub struct ProjectOptions {
     /// Fail if uv.lock does not match pyproject.toml
     #[arg(long)]
     locked: bool,
+    /// Make a venv that can be moved. Its commands then start through /bin/sh
+    #[arg(long, env = "UV_VENV_RELOCATABLE", value_parser = clap::builder::FalseyValueParser::new())]
+    relocatable: bool,
     /// Also share builds from source and the results of install scripts. They run outside the project
     #[arg(long)]
     share_builds: bool,
@@ -130,6 +133,7 @@ impl ProjectOptions {
             packages: self.package,
             no_install_project: self.no_install_project,
             locked: self.locked,
+            relocatable: self.relocatable,
             share_builds: self.share_builds || self.variant.is_some(),
             build_variables: self.build_env,
             rebuild: self.rebuild,

@@ -23,6 +23,8 @@ pub struct Options {
     pub no_install_project: bool,
     /// Fail if `uv.lock` is outdated.
     pub locked: bool,
+    /// Make the venv relocatable.
+    pub relocatable: bool,
     /// Share builds from source and the results of install scripts.
     pub share_builds: bool,
     /// Further environment variables that shared builds get.

@@ -14,18 +14,16 @@ from pathlib import Path
 
 VARIABLES = ["CFLAGS", "SECRET"]
 BUILD_SYSTEM = '[build-system]\nrequires = []\nbuild-backend = "index"\nbackend-path = ["."]\n'
-SCRIPT = '#!python\n# coding: latin-1\n"usage"\nfrom __future__ import annotations\nprint(__doc__, len("é"))\n'
 
 
 def wheel(directory: Path, name: str, version: str, extra_files: dict[str, str]) -> str:
-    """Write a wheel with one module and two programs, and return its file name."""
+    """Write a wheel with one module and one program, and return its file name."""
     info = f"{name}-{version}.dist-info"
     files = {
         f"{name}/__init__.py": f"def main():\n    print('{name} {version}')\n",
         f"{info}/METADATA": f"Metadata-Version: 2.1\nName: {name}\nVersion: {version}\n",
         f"{info}/WHEEL": "Wheel-Version: 1.0\nRoot-Is-Purelib: true\nTag: py3-none-any\n",
         f"{info}/entry_points.txt": f"[console_scripts]\n{name} = {name}:main\n",
-        f"{name}-{version}.data/scripts/{name}-usage": SCRIPT,
         **extra_files,
     }
     record = f"{info}/RECORD,,\n"
@@ -35,7 +33,7 @@ def wheel(directory: Path, name: str, version: str, extra_files: dict[str, str])
         for file, text in files.items():
             archive.writestr(file, text)
             digest = base64.urlsafe_b64encode(hashlib.sha256(text.encode()).digest()).decode().rstrip("=")
-            record += f"{file},sha256={digest},{len(text.encode())}\n"
+            record += f"{file},sha256={digest},{len(text)}\n"
         archive.writestr(f"{info}/RECORD", record)
     return path.name
 

@@ -110,36 +110,6 @@ fn a_venv_is_built_once_behaves_like_any_other_and_is_repaired() {
 }
 
 #[test]
-fn a_moved_venv_keeps_its_commands_and_their_docstrings() {
-    let Some(f) = Fixture::start() else { return };
-    let handed_over = f.cluster.path("unpinned");
-    write(&handed_over.join("requirements.txt"), "alpha\nnative\n");
-    let [plain, quoted] = ["plain", "it's new"].map(|name| f.project(name, &["alpha", "native"]));
-    for project in [plain, quoted, handed_over] {
-        stdout(&mut f.env(0, "sync", &project));
-        let outside =
-            "cp .venv/bin/alpha copy; ./copy; PATH=/none .venv/bin/native; ln -s .venv/bin/alpha link";
-        assert_eq!(f.shell(&project, outside), "alpha 1\nnative 1");
-        assert_eq!(
-            f.shell(&project, ". .venv/bin/activate; echo $VIRTUAL_ENV"),
-            text(&project.join(".venv"))
-        );
-        let moved = project.with_extension("live");
-        fs::rename(&project, &moved).unwrap();
-        let script = "./link 2>&1; bash -ec '. .venv/bin/activate; native; alpha-usage; native-usage'";
-        assert_eq!(f.shell(&moved, script), "alpha 1\nnative 1\nusage 2\nusage 2", "{moved:?}");
-        let recorded = r#"grep "bin/native,.*,$(wc -c < .venv/bin/native)$" .venv/lib/*/*/native-*/RECORD"#;
-        f.shell(&moved, recorded);
-        stdout(&mut f.env(0, "sync", &moved));
-        assert_eq!(f.shell(&moved, ".venv/bin/alpha-usage"), "usage 2");
-    }
-
-    let fixed = f.project("fixed", &["alpha"]);
-    stdout(f.env(0, "sync", &fixed).env("UV_VENV_RELOCATABLE", "0"));
-    assert!(f.shell(&fixed, "head -n 1 .venv/bin/alpha").starts_with(&format!("#!{}", text(&fixed))));
-}
-
-#[test]
 fn velo_lock_is_stable_reproducible_and_checked() {
     let Some(mut f) = Fixture::start() else { return };
     let project = f.project("project", &["alpha"]);
@@ -281,4 +251,24 @@ fn a_sync_follows_the_venv_and_the_settings_as_uv_does() {
     let result = json(&mut f.env(0, "sync", &project));
     assert!(result["environments"][0]["handed_over"].to_string().contains("exact version"), "{result}");
     assert_eq!(f.shell(&project, ".venv/bin/beta; test ! -e .venv/bin/alpha"), "beta 1");
+}
+
+#[test]
+fn a_relocatable_venv_keeps_its_commands_after_a_move() {
+    let Some(f) = Fixture::start() else { return };
+    let handed_over = f.cluster.path("unpinned");
+    write(&handed_over.join("requirements.txt"), "alpha\nnative\n");
+    let [new, existing] = ["it's new", "existing"].map(|name| f.project(name, &["alpha", "native"]));
+    stdout(&mut f.env(0, "sync", &existing));
+    assert_eq!(f.shell(&existing, "cp .venv/bin/alpha copy; ./copy"), "alpha 1", "the default has the path");
+    stdout(f.env(0, "sync", &new).env("UV_VENV_RELOCATABLE", "1"));
+    stdout(f.env(0, "sync", &existing).arg("--relocatable"));
+    stdout(f.env(0, "sync", &handed_over).arg("--relocatable"));
+    for project in [new, existing, handed_over] {
+        stdout(&mut f.env(0, "sync", &project));
+        let moved = project.with_extension("live");
+        fs::rename(&project, &moved).unwrap();
+        let script = ".venv/bin/alpha; bash -ec '. .venv/bin/activate; native'";
+        assert_eq!(f.shell(&moved, script), "alpha 1\nnative 1", "{moved:?}");
+    }
 }

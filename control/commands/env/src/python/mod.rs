@@ -6,7 +6,6 @@
 
 mod installed;
 pub mod requirements;
-mod scripts;
 mod uv;
 mod uv_files;
 
@@ -70,9 +69,7 @@ pub fn hand_over(place: &Place, file: &str, options: &Options) -> Result<String>
     }
     command.args(options.rebuild.then_some(["--reinstall", "--no-cache"]).into_iter().flatten());
     command.envs(std::env::vars_os().filter(|(name, _)| name == "UV_COMPILE_BYTECODE"));
-    let output = tool::run(&mut command)?;
-    scripts::convert_installed(&venv)?;
-    Ok(tool::messages(&output))
+    Ok(tool::messages(&tool::run(&mut command)?))
 }
 
 /// The parts of a lock file.
@@ -368,9 +365,11 @@ impl Ecosystem for Python<'_> {
             tool::run(self.uv.pip(venv).arg("uninstall").args(outdated))?;
         }
         let mut layout = Layout::default();
-        let style = scripts::Style::of(venv)?;
+        let is_relocatable = uv::is_relocatable(venv)?;
         for tree in trees.values() {
-            scripts::add(&mut layout, &tree.path(), venv, style)?;
+            if !is_relocatable {
+                installed::add_scripts(&mut layout, tree, venv)?;
+            }
             layout.add(tree, Path::new(""), Path::new(""));
         }
         layout.install(venv, Existing::Replace, options.copy, written)?;
@@ -393,6 +392,6 @@ impl Ecosystem for Python<'_> {
         if !self.is_new && (report.is_empty() || String::from_utf8_lossy(&report).contains("Uninstalled")) {
             layout.install(venv, Existing::Keep, options.copy, written)?;
         }
-        scripts::convert_installed(venv)
+        Ok(())
     }
 }

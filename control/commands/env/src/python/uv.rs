@@ -5,9 +5,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Result, ensure};
-use tempfile::TempDir;
 
-use super::scripts::{MOVABLE, Style, movable_activation};
 use crate::options::Options;
 use crate::place::Place;
 use crate::tool;
@@ -20,6 +18,11 @@ pub const PYLOCK: &str = "pylock.toml";
 pub fn venv_of(project: &Path) -> PathBuf {
     let configured = std::env::var_os("UV_PROJECT_ENVIRONMENT").filter(|path| !path.is_empty());
     project.join(configured.unwrap_or_else(|| ".venv".into()))
+}
+
+/// Returns whether the scripts of a venv find its interpreter relative to their own path.
+pub fn is_relocatable(venv: &Path) -> Result<bool> {
+    Ok(fs::read_to_string(venv.join("pyvenv.cfg"))?.contains("relocatable = true"))
 }
 
 /// Returns whether an error of `--no-build` says that a package has no wheel for this platform.
@@ -85,43 +88,20 @@ impl Uv<'_> {
         uv
     }
 
-    /// Provides a venv without installing anything. A new one of the project is movable, unless the user objects.
+    /// Provides a venv of the kind that the user wants. Installs nothing.
     pub fn prepare(&self, venv: &Path) -> Result<()> {
-        let written_at = || venv.join("pyvenv.cfg").metadata().and_then(|file| file.modified()).ok();
-        let before = written_at();
-        // uv creates the venv before it checks the lock file.
-        let result = self.ensure_venv(venv);
-        let is_new = written_at().is_some_and(|time| Some(time) != before);
-        let variable = std::env::var("UV_VENV_RELOCATABLE").unwrap_or_default().to_lowercase();
-        let is_refused = ["0", "false", "f", "no", "n", "off"].contains(&variable.as_str());
-        if is_new && !is_refused && venv == venv_of(&self.place.root) && Style::of(venv)? == Style::Fixed {
-            return result.and(self.make_movable(venv));
+        self.ensure_venv(venv)?;
+        if !self.options.relocatable || is_relocatable(venv)? {
+            return Ok(());
         }
-        result
-    }
-
-    /// Marks an empty venv as movable, and gives it the activation scripts of a relocatable one.
-    fn make_movable(&self, venv: &Path) -> Result<()> {
+        // `uv sync` has no such option, and installed scripts would keep the venv's path.
         let config = fs::read_to_string(venv.join("pyvenv.cfg"))?;
         let prompt = config.lines().find_map(|line| line.strip_prefix("prompt = "));
-        let scratch = TempDir::new_in(venv)?;
-        let mut uv = self.command(scratch.path());
+        let sees_system = config.contains("include-system-site-packages = true");
+        let mut uv = self.command(venv);
+        uv.env("UV_VENV_CLEAR", "1").env("UV_PYTHON", venv.join("bin/python").canonicalize()?);
         uv.args(["venv", "--relocatable"]).args(prompt.map(|prompt| format!("--prompt={prompt}")));
-        tool::run(uv.arg(scratch.path()).env("UV_PYTHON", venv.join("bin/python").canonicalize()?))?;
-        let activate = scratch.path().join("bin/activate");
-        let fixed = fs::read_to_string(venv.join("bin/activate"))?;
-        fs::write(&activate, movable_activation(&fixed, &fs::read_to_string(&activate)?).unwrap_or(fixed))?;
-        for entry in scratch.path().join("bin").read_dir()? {
-            let entry = entry?;
-            let name = entry.file_name();
-            // A script of csh cannot find its own path.
-            if name.as_encoded_bytes().starts_with(b"activate") && name != "activate.csh" {
-                fs::rename(entry.path(), venv.join("bin").join(name))?;
-            }
-        }
-        let marked = scratch.path().join("pyvenv.cfg");
-        fs::write(&marked, format!("{}\n{MOVABLE}\n", config.trim_end()))?;
-        Ok(fs::rename(marked, venv.join("pyvenv.cfg"))?)
+        tool::run(uv.args(sees_system.then_some("--system-site-packages")).arg(venv)).map(drop)
     }
 
     /// Has uv create or replace a venv where it would do so, and check the lock file if the user wants that.
