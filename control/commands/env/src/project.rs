@@ -62,6 +62,14 @@ impl<'a> Project<'a> {
             Place::find(&dir, &[&python::SOURCES[..], &npm::SOURCES].concat()).with_context(absent)?;
         let sources = Vec::from_iter(python::find_source(&place).into_iter().chain(npm::find_source(&place)));
         ensure!(!sources.is_empty(), absent());
+        // A project without a lock file does not belong to an outer project of the other language.
+        let is_own_language =
+            match ["pyproject.toml", "package.json"].map(|file| place.member(file).is_some()) {
+                [true, false] => python::find_source(&place).is_some(),
+                [false, true] => npm::find_source(&place).is_some(),
+                _ => true,
+            };
+        ensure!(is_own_language, absent());
         let lock = File::open(&place.root)?;
         // Some network file systems cannot lock a directory.
         let _ = lock.lock();

@@ -272,3 +272,16 @@ fn a_relocatable_venv_keeps_its_commands_after_a_move() {
         assert_eq!(f.shell(&moved, script), "alpha 1\nnative 1", "{moved:?}");
     }
 }
+
+#[test]
+fn a_project_without_a_lock_file_leaves_an_outer_node_project_alone() {
+    let Some(f) = Fixture::start() else { return };
+    let outer = f.cluster.path("outer");
+    write(&outer.join("package.json"), "{}");
+    write(&outer.join("package-lock.json"), r#"{"lockfileVersion":3,"packages":{"":{}}}"#);
+    write(&outer.join("node_modules/own/file"), "");
+    write(&outer.join("inner/pyproject.toml"), "[project]\nname = 'inner'\nversion = '1'\n");
+    let output = f.env(0, "sync", &outer.join("inner")).output().unwrap();
+    assert!(String::from_utf8_lossy(&output.stderr).contains("uv lock"), "{output:?}");
+    assert!(!output.status.success() && outer.join("node_modules/own/file").exists());
+}
