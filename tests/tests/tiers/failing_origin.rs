@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicU16, Ordering};
 
 use serde_json::json;
 use velo_tests::content::random_file;
-use velo_tests::{Cluster, text, wait_until};
+use velo_tests::{Cluster, Settings, text, wait_until};
 
 use crate::scripted_bucket::{Response, ScriptedBucket};
 
@@ -35,17 +35,43 @@ fn start(nodes: usize) -> (Cluster, Arc<AtomicU16>) {
 }
 
 #[test]
-fn prune_keeps_the_last_copy_until_the_origin_confirms_its_own() {
+fn prune_keeps_the_last_copy_while_the_origin_fails() {
     let (cluster, origin) = start(1);
     let node = &cluster.nodes[0];
     node.ok(&["unpin", "checkpoint"]);
-    for status in [403, 404, 500, 503, SILENT] {
+    // A maintenance page can have the status 200.
+    for status in [200, 403, 404, 500, 503, SILENT] {
         origin.store(status, Ordering::Relaxed);
         let pruned = node.json(&["prune", "--all"]);
         assert!(pruned["last_copies"] == json!(["checkpoint"]) && pruned["bytes"] == 0, "{status}: {pruned}");
     }
-    origin.store(200, Ordering::Relaxed);
-    assert_eq!(node.json(&["prune", "--all"])["blobs"], 1);
+}
+
+#[test]
+fn prune_keeps_the_last_copy_until_the_origin_has_every_file() {
+    let origin = tempfile::tempdir().expect("a directory");
+    let extra = format!("[origin]\nurl = \"file://{}\"\n", text(origin.path()));
+    let cluster = Cluster::start_with(1, &Settings { extra, ..Settings::default() });
+    let node = &cluster.nodes[0];
+    let file = cluster.path("model/weights");
+    fs::create_dir(cluster.path("model")).expect("a directory");
+    random_file(&file, 1, 200_000);
+    let digits = velo_object::BlobId::of(&fs::read(&file).expect("the file")).to_hex();
+    let object = origin.path().join(format!("velo-1/{}/{digits}", &digits[..2]));
+    for source in [&cluster.path("model"), &file] {
+        node.ok(&["put", text(source), "--name", "model", "--origin"]);
+        fs::remove_file(&object).expect("the origin has the file");
+        assert_eq!(node.json(&["prune", "--all"])["last_copies"], json!(["model"]), "a missing file");
+        fs::write(&object, "").expect("free space");
+        assert_eq!(node.json(&["prune", "--all"])["last_copies"], json!(["model"]), "a truncated file");
+        fs::copy(&file, &object).expect("free space");
+        assert!(node.json(&["prune", "--all"])["bytes"].as_u64() >= Some(200_000));
+    }
+    // Only the origin has the table of the first version.
+    fs::remove_file(&object).expect("the origin has the file");
+    assert_eq!(node.run(&["ref", "rollback", "model"]).status.code(), Some(4));
+    fs::copy(&file, &object).expect("free space");
+    node.ok(&["ref", "rollback", "model"]);
 }
 
 #[test]

@@ -236,7 +236,7 @@ impl Census {
         audit.in_origin.retain(|_, found| found.elapsed() < ORIGIN_INTERVAL);
         blobs.retain(|blob| !audit.in_origin.contains_key(blob));
         let present = origin.presence(blobs).await.present;
-        audit.in_origin.extend(present.into_iter().map(|blob| (blob, Instant::now())));
+        audit.in_origin.extend(present.into_keys().map(|blob| (blob, Instant::now())));
     }
 
     async fn send_reports(

@@ -121,9 +121,8 @@ impl Copies {
             lacking.extend(remaining.into_inner());
         }
         if let Some(origin) = &self.origin {
-            // The table of a tree is written last.
-            let present = origin.presence(lacking.iter().map(|id| id.blob).collect()).await.present;
-            lacking.retain(|id| !present.contains(&id.blob));
+            let complete = origin.complete_copies(&self.peers.velod, lacking.iter().copied().collect()).await;
+            lacking.retain(|id| !complete.contains(id));
         }
         lacking
     }

@@ -2,13 +2,14 @@
 //! everything that is read is checked.
 //!
 //! Layout, version 1: `velo-1/<first 2 hex>/<64 hex>`, each the plain bytes of one blob (files, packs and
-//! tree tables alike). The table of a tree is written after everything that it names, so a table that exists
-//! belongs to a complete tree.
+//! tree tables alike). The table of a tree is written after everything that it names, so an interrupted
+//! upload leaves no table.
 
 mod download;
+mod presence;
 mod upload;
 
-use std::collections::{HashMap, HashSet};
+use std::collections::HashMap;
 use std::os::unix::fs::FileExt as _;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -101,13 +102,6 @@ pub struct FetchResult {
     pub elapsed: Duration,
     /// Bytes received, including those of failed reads.
     pub read_bytes: u64,
-}
-
-/// The origin's responses about some blobs. Nothing is known about a blob that is in neither set.
-#[derive(Debug, Default)]
-pub(crate) struct Presence {
-    pub(crate) present: HashSet<BlobId>,
-    pub(crate) absent: HashSet<BlobId>,
 }
 
 /// A read that concurrent requests for one blob share.
@@ -262,38 +256,6 @@ impl Origin {
         }
     }
 
-    /// Finds out which blobs the origin has. Stops at the first request that gets no response, so an outage costs
-    /// one timeout.
-    pub(crate) async fn presence(&self, blobs: Vec<BlobId>) -> Presence {
-        let mut responses = futures_util::stream::iter(blobs)
-            .map(|blob| async move {
-                (blob, tokio::time::timeout(STALL_TIMEOUT, self.remote(&blob).size()).await)
-            })
-            .buffer_unordered(MAX_READS);
-        let mut presence = Presence::default();
-        let mut failure = None;
-        while let Some((blob, response)) = responses.next().await {
-            match response.unwrap_or_else(|_| Err(RemoteError::Stalled(self.base.clone()))) {
-                Ok(_) => _ = presence.present.insert(blob),
-                Err(RemoteError::NotFound(_)) => _ = presence.absent.insert(blob),
-                Err(
-                    error @ (RemoteError::NoRoute { .. }
-                    | RemoteError::NoResponse(_)
-                    | RemoteError::Stalled(_)),
-                ) => {
-                    failure = Some(error);
-                    break;
-                }
-                // S3 denies a missing key to callers who may not list the bucket, and still confirms the others.
-                Err(error) => failure = Some(error),
-            }
-        }
-        if let Some(error) = failure {
-            tracing::warn!(%error, "the origin does not confirm some content, so it does not count as a copy");
-        }
-        presence
-    }
-
     /// Returns whether any read is running.
     pub fn is_reading(&self) -> bool {
         !self.shared_reads.lock().is_empty()
@@ -313,7 +275,7 @@ impl Origin {
     }
 
     /// Returns the blobs that the origin may have, and starts a backoff for the others. The result proves no copy:
-    /// use [`Self::presence`] for that.
+    /// use [`Self::complete_copies`] for that.
     pub(super) async fn worth_reading(&self, blobs: &[BlobId]) -> Vec<BlobId> {
         let probes = futures_util::stream::iter(blobs.iter().copied())
             .map(|blob| async move { (blob, self.has(&blob).await) })

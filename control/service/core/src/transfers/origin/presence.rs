@@ -1,0 +1,112 @@
+//! Finds out what the origin has. A failure proves neither that it has a blob, nor that it lacks one.
+
+use std::collections::{HashMap, HashSet};
+
+use futures_util::{StreamExt as _, stream};
+use tokio::time::timeout;
+use velo_object::{BlobId, ObjectId, ObjectKind, SizedBlob, Tree};
+use velo_origin_client::{RemoteError, STALL_TIMEOUT, VersionCheck};
+
+use super::{MAX_READS, MAX_TABLE_BYTES, Origin};
+use crate::velod::Velod;
+
+/// The origin's responses about some blobs. Nothing is known about a blob that is in neither field.
+#[derive(Debug, Default)]
+pub(crate) struct Presence {
+    /// The blobs that exist, each with its size if the server states one.
+    pub(crate) present: HashMap<BlobId, Option<u64>>,
+    pub(crate) absent: HashSet<BlobId>,
+    /// Whether the origin has stopped responding.
+    is_down: bool,
+}
+
+impl Origin {
+    /// Finds out which blobs the origin has. Stops at the first request that gets no response, so an outage costs
+    /// one timeout.
+    pub(crate) async fn presence(&self, blobs: Vec<BlobId>) -> Presence {
+        let mut responses = stream::iter(blobs)
+            .map(|blob| async move { (blob, timeout(STALL_TIMEOUT, self.remote(&blob).size()).await) })
+            .buffer_unordered(MAX_READS);
+        let mut presence = Presence::default();
+        let mut failure = None;
+        while !presence.is_down
+            && let Some((blob, response)) = responses.next().await
+        {
+            match response.unwrap_or_else(|_| Err(RemoteError::Stalled(self.base.clone()))) {
+                Ok(size_bytes) => _ = presence.present.insert(blob, size_bytes),
+                Err(RemoteError::NotFound(_)) => _ = presence.absent.insert(blob),
+                // S3 denies a missing key to callers who may not list the bucket, and still confirms the others.
+                Err(error) => {
+                    presence.is_down = matches!(
+                        error,
+                        RemoteError::NoRoute { .. } | RemoteError::NoResponse(_) | RemoteError::Stalled(_)
+                    );
+                    failure = Some(error);
+                }
+            }
+        }
+        if let Some(error) = failure {
+            tracing::warn!(%error, "the origin does not confirm some content, so it does not count as a copy");
+        }
+        presence
+    }
+
+    /// Returns the ids of which the origin confirms every blob with its size. A table alone proves nothing, because
+    /// a lifecycle rule can delete an old file that a new tree shares.
+    pub(crate) async fn complete_copies(&self, velod: &Velod, ids: Vec<ObjectId>) -> HashSet<ObjectId> {
+        let mut complete = HashSet::new();
+        let mut found = self.presence(ids.iter().map(|id| id.blob).collect()).await.present;
+        if found.is_empty() || self.confirms_anything().await {
+            return complete;
+        }
+        for id in ids {
+            let Some(&Some(size_bytes)) = found.get(&id.blob) else { continue };
+            let Some(parts) = self.required_parts(velod, id, size_bytes).await else { continue };
+            let unchecked = parts.iter().map(|part| part.blob).filter(|blob| !found.contains_key(blob));
+            let presence = self.presence(unchecked.collect()).await;
+            if presence.is_down {
+                break;
+            }
+            found.extend(presence.present);
+            match parts.iter().find(|part| found.get(&part.blob) != Some(&Some(part.size_bytes))) {
+                Some(part) => tracing::warn!(%id, blob = %part.blob, "the origin's copy is incomplete"),
+                None => _ = complete.insert(id),
+            }
+        }
+        complete
+    }
+
+    /// Returns whether the server confirms an id that no content has, as one with a maintenance page does.
+    async fn confirms_anything(&self) -> bool {
+        let remote = self.remote(&BlobId::from_bytes([0; 32]));
+        let confirms = matches!(timeout(STALL_TIMEOUT, remote.size()).await, Ok(Ok(_)));
+        if confirms {
+            tracing::warn!("the origin confirms an object that cannot exist, so it does not count as a copy");
+        }
+        confirms
+    }
+
+    /// Returns the blobs of a copy whose sizes are known, or `None` if they cannot be listed. `size_bytes` is the
+    /// size of the root in the origin.
+    async fn required_parts(&self, velod: &Velod, id: ObjectId, size_bytes: u64) -> Option<Vec<SizedBlob>> {
+        let root = |size_bytes| SizedBlob { blob: id.blob, size_bytes };
+        if id.kind == ObjectKind::Blob {
+            let local = velod.stat(vec![id.blob]).await.ok()?.pop().flatten().filter(|stat| stat.complete);
+            return Some(Vec::from_iter(local.and_then(|stat| stat.size_bytes).map(root)));
+        }
+        let table = match super::read(velod, id.blob, MAX_TABLE_BYTES).await {
+            Ok(table) => table,
+            Err(_) if size_bytes > MAX_TABLE_BYTES => return None,
+            Err(_) => {
+                let remote = self.remote(&id.blob);
+                remote.read_small(&VersionCheck::Hash, size_bytes, &0.into()).await.ok()?
+            }
+        };
+        let root = root(table.len() as u64);
+        let list = move || {
+            let tree = Tree::parse(table).ok().filter(|tree| tree.id() == id.blob)?;
+            Some(tree.packs().chain(tree.blobs()).chain([root]).collect())
+        };
+        velo_runtime::spawn_blocking(list).await.ok()?
+    }
+}
