@@ -109,3 +109,20 @@ fn a_listing_that_does_not_advance_fails() {
         assert_eq!(names(&dest), ["1"], "{bucket}");
     }
 }
+
+#[test]
+fn a_hub_that_repeats_a_page_fails_at_once() {
+    let hub = ScriptedBucket::start(|request| {
+        let path = request.target.split('?').next()?;
+        Some(match path.contains("/tree/") {
+            true => {
+                Response { headers: format!("Link: <{path}?cursor=a>; rel=next\r\n"), ..Response::ok("[]") }
+            }
+            false => Response::ok(format!(r#"{{"sha": "{:040}"}}"#, 1)),
+        })
+    });
+    let cluster = Cluster::start(1);
+    let mut get = cluster.nodes[0].command(&["get", "hf://org/model", text(&cluster.path("model"))]);
+    let output = get.env("HF_ENDPOINT", &hub.url).output().expect("velo runs");
+    assert!(String::from_utf8_lossy(&output.stderr).contains("repeats a page"), "{output:?}");
+}

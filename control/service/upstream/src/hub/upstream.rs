@@ -1,5 +1,7 @@
 //! Requests to the hub: the commit of a revision, and its files.
 
+use std::collections::HashSet;
+
 use bytes::Bytes;
 use parking_lot::Mutex;
 use reqwest::RequestBuilder;
@@ -308,10 +310,16 @@ impl Upstream {
     ) -> Result<Page, HubError> {
         let url = self.tree_url(repo, commit, folder, "recursive=true")?;
         let mut all = self.page(&url, None).await?;
+        let mut visited = HashSet::new();
         for _ in 0..MAX_PAGES {
             let Some(query) = all.next.as_ref().filter(|_| all.entries.len() < min_entries) else {
                 return Ok(all);
             };
+            if !visited.insert(query.clone()) {
+                let reason =
+                    "the list of files repeats a page: check that no proxy drops the query of requests";
+                return Err(failed(&url, reason.to_owned()).into());
+            }
             let page = self.page_with_retries(&self.tree_url(repo, commit, folder, query)?).await?;
             all.entries.extend(page.entries);
             all.next = page.next;
