@@ -182,6 +182,7 @@ fn a_lazy_mount_and_its_standby_outlive_a_presigned_link() {
         fs::read_to_string(cluster.path("mount.log")).unwrap().contains("no longer needs its link")
     });
     bucket.is_denied.store(true, SeqCst);
+    cluster.nodes[0].ok(&["prune", "--all"]);
     assert!(content[20_000_000..].starts_with(&read_range(&file, 20_000_000).unwrap()));
 
     let children = fs::read_to_string(format!("/proc/{0}/task/{0}/children", mount.0.id()));

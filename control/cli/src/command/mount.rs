@@ -382,6 +382,7 @@ impl Mount {
     fn serve(&self, node: &Node, served: Served, interrupt: &Interrupt) -> anyhow::Result<()> {
         let Served { mut mounted, mut link } = served;
         let mut downloaded = None;
+        let mut hold = None;
         let mut backoff = Backoff::new(STANDBY_DELAY, Duration::MAX);
         let mut start_at = Instant::now() + backoff.next_delay();
         let mut successor = None;
@@ -393,6 +394,11 @@ impl Mount {
             if let Some(id) = link.as_ref().and_then(|file| file.downloaded_id()) {
                 link = None;
                 downloaded = Some(id);
+                // The standby reads the file from the store, and the link cannot supply it again.
+                hold = node
+                    .velod()
+                    .ok()
+                    .and_then(|mut velod| velod.hold(vec![id.blob]).is_ok().then_some(velod));
                 // The present standby would need the link. It ends first, so that only one can take over.
                 drop(successor.take());
                 successor = self.start_standby(node, &mounted, downloaded);
@@ -407,6 +413,7 @@ impl Mount {
         let has_ended = mounted.unmount();
         // The standby must outlast the unmount, because a second signal ends this process at once.
         drop(successor);
+        drop(hold);
         if !has_ended? {
             let dir = self.dir.display();
             node.output.warn(format!("programs still had files of {dir} open: their reads fail from now on"));
