@@ -6,6 +6,8 @@ use rustix::termios::{LocalModes, OptionalActions, tcgetattr, tcsetattr};
 
 /// Programs that run their arguments as a command, and wait for it.
 const WRAPPERS: [&str; 6] = ["sudo", "doas", "su", "runuser", "time", "timeout"];
+/// The flag of a process that has forked but not called `exec`, from `linux/sched.h`.
+const PF_FORKNOEXEC: u32 = 0x40;
 
 /// Whether a question can be shown and answered.
 pub fn has_terminal() -> bool {
@@ -19,7 +21,7 @@ pub fn has_terminal() -> bool {
 pub fn is_scripted() -> bool {
     let Some(mut command) = Process::read("self") else { return false };
     while let Some(parent) = Process::read(&command.parent) {
-        if !WRAPPERS.contains(&parent.name.as_str()) {
+        if !parent.is_subshell && !WRAPPERS.contains(&parent.name.as_str()) {
             // `timeout` makes a new group, but leaves the terminal to the script.
             return parent.group == command.group || (command.name == "timeout" && parent.is_in_foreground);
         }
@@ -34,6 +36,8 @@ struct Process {
     parent: String,
     group: String,
     is_in_foreground: bool,
+    /// Whether it still runs the program of its parent.
+    is_subshell: bool,
 }
 
 impl Process {
@@ -41,12 +45,15 @@ impl Process {
         let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
         let (name, rest) = stat.split_once('(')?.1.rsplit_once(") ")?;
         let fields: Vec<&str> = rest.split(' ').collect();
-        let [_state, parent, group, _session, _terminal, foreground, ..] = fields[..] else { return None };
+        let [_state, parent, group, _session, _terminal, foreground, flags, ..] = fields[..] else {
+            return None;
+        };
         Some(Self {
             name: name.into(),
             parent: parent.into(),
             group: group.into(),
             is_in_foreground: group == foreground,
+            is_subshell: flags.parse::<u32>().ok()? & PF_FORKNOEXEC != 0,
         })
     }
 }

@@ -36,6 +36,7 @@ pub struct Rm {
 #[derive(Debug, Clone, Copy, clap::ValueEnum)]
 enum Ask {
     /// At a terminal, but not in a script
+    #[value(alias = "")]
     Typed,
     /// At a terminal, also in a script
     Terminal,
