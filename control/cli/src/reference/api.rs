@@ -65,12 +65,13 @@ fn describe_members(schema: &Value, depth: usize) -> Vec<String> {
         lines.push(bullet(&format!("{}: {}", label(name, field, is_required), description(field)), depth));
         lines.extend(describe_members(field, depth + 1));
     }
+    for (value, meaning) in items(&schema["enum"]).iter().zip(items(&schema["x-enum-descriptions"])) {
+        lines.push(bullet(&format!("`{value}`: {}", text(meaning)), depth));
+    }
     for variant in items(&schema["oneOf"]) {
-        let value = match fields(&variant["properties"]).find(|(_, field)| !field["const"].is_null()) {
-            Some((tag, field)) => format!("\"{tag}\": {}", field["const"]),
-            None => variant["const"].to_string(),
-        };
-        lines.push(bullet(&format!("`{value}`: {}", description(variant)), depth));
+        for (tag, field) in fields(&variant["properties"]).filter(|(_, field)| !field["const"].is_null()) {
+            lines.push(bullet(&format!("`\"{tag}\": {}`: {}", field["const"], description(variant)), depth));
+        }
         lines.extend(describe_members(variant, depth + 1));
     }
     for inner in items(&schema["anyOf"]).iter().chain(schema.get("items")) {

@@ -13,8 +13,7 @@ pub struct ErrorBody {
 /// An error with its code and message.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct ErrorView {
-    /// For programs: `not_found`, `ambiguous`, `invalid`, `conflict`, `denied`, `unreachable`, `timed_out`,
-    /// `limit`, `full`, `mismatch`, `in_use`, `unavailable`, `cancelled`, `io`.
+    /// The [code](./api.md#errors) for programs, such as `not_found`.
     pub code: String,
     /// Human-readable cause and remedy.
     pub message: String,

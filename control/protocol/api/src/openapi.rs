@@ -53,7 +53,7 @@ pub fn document() -> Value {
             "schemas": schemas.responses.take_definitions(true),
         },
     });
-    tidy_descriptions(&mut document);
+    tidy(&mut document);
     document
 }
 
@@ -157,14 +157,26 @@ fn allow_new_fields(schema: &mut Schema) {
     }
 }
 
-/// Joins the lines of doc comments, and turns rustdoc's links into code spans.
-fn tidy_descriptions(value: &mut Value) {
+/// Turns alternatives of constant strings into an `enum`, because code generators mishandle them.
+fn merge_constants(schema: &mut Value) -> Option<()> {
+    let variants = schema.get("oneOf")?.as_array()?;
+    let values: Value = variants.iter().map(|variant| variant["const"].as_str()).collect::<Option<_>>()?;
+    schema["x-enum-descriptions"] = variants.iter().map(|variant| variant["description"].clone()).collect();
+    schema["enum"] = values;
+    schema["type"] = "string".into();
+    schema.as_object_mut()?.remove("oneOf").map(drop)
+}
+
+/// Rewrites doc comments for readers who see JSON instead of Rust, and simplifies enumerations.
+fn tidy(value: &mut Value) {
     if let Some(Value::String(text)) = value.get_mut("description") {
-        *text = Vec::from_iter(text.split_whitespace()).join(" ").replace("[`", "`").replace("`]", "`");
+        *text = Vec::from_iter(text.split_whitespace()).join(" ");
+        *text = text.replace("[`", "`").replace("`]", "`").replace("`None`", "`null`");
     }
     match value {
-        Value::Object(fields) => fields.values_mut().for_each(tidy_descriptions),
-        Value::Array(items) => items.iter_mut().for_each(tidy_descriptions),
+        Value::Object(fields) => fields.values_mut().for_each(tidy),
+        Value::Array(items) => items.iter_mut().for_each(tidy),
         _ => {}
     }
+    merge_constants(value);
 }

@@ -62,7 +62,7 @@ pub enum RepositoryAction {
         /// The path of the repository, as the hook sees it.
         path: std::path::PathBuf,
     },
-    /// Brings the local copy of a mirror up to date with its forge.
+    /// Brings the local copy of a mirror up to date with its forge. Without `force`, a failure is only a warning.
     Fetch {
         /// Ignores the mirror's `max_age_s`, and fails if the repository is not a mirror.
         #[serde(default)]

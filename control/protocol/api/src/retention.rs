@@ -67,7 +67,7 @@ pub struct MemberUsage {
     pub node: String,
     /// Its name.
     pub name: String,
-    /// The bytes of content for each reason. `None` if it did not respond, or runs an earlier release.
+    /// The bytes of content for each reason. `None` if it did not respond.
     pub reasons: Option<BTreeMap<Reason, u64>>,
 }
 
@@ -201,7 +201,7 @@ pub struct CatalogEntry {
 pub struct Catalog {
     /// The number of matches.
     pub total: u64,
-    /// The first of them.
+    /// The first 50 of the matching names or versions.
     pub entries: Vec<CatalogEntry>,
 }
 

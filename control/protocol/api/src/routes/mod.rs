@@ -9,6 +9,7 @@ mod define;
 
 mod administration;
 mod content;
+mod description;
 mod imports;
 mod names;
 mod node;
@@ -21,7 +22,7 @@ mod transfers;
 
 pub use administration::*;
 pub use content::*;
-pub use define::{Description, Effect, Group, MAX_BODY_BYTES, Need, Route};
+pub use description::{Description, Effect, Group, MAX_BODY_BYTES, Need, Route};
 pub use imports::*;
 pub use names::*;
 pub use node::*;

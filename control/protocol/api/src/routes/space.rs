@@ -40,7 +40,7 @@ routes! {
 
     /// Removes content from this node.
     ///
-    /// Errors: `not_found`.
+    /// Errors: `not_found`, `in_use`.
     RemoveContent: POST "/v1/remove/{id}", All(Administer), Changes, path(id: String) -> Json<Removal>;
 
     /// Makes other members take over the uploads of this node, and lists them.
