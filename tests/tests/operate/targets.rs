@@ -18,6 +18,21 @@ fn warming_all_nodes_skips_a_node_that_is_no_target() {
 }
 
 #[test]
+fn warming_all_nodes_skips_those_that_gossip_has_never_seen() {
+    let mut cluster = Cluster::start(2);
+    cluster.join(&Settings::default()).stop();
+    cluster.nodes[1].kill();
+    cluster.nodes[0].kill();
+    cluster.nodes[0].up(&[]);
+    let model = cluster.path("model");
+    random_file(&model, 1, 1000);
+    let put = cluster.nodes[0].json(&["put", text(&model)]);
+    let warmed = cluster.nodes[0].json(&["warm", put["id"].as_str().expect("an id"), "--nodes", "all"]);
+    assert_eq!(warmed["nodes"].as_array().map(Vec::len), Some(1), "{warmed}");
+    assert_eq!(warmed["down"].as_array().map(Vec::len), Some(1), "{warmed}");
+}
+
+#[test]
 fn an_ephemeral_node_follows_rollouts_but_is_not_missed() {
     let mut cluster = Cluster::start(1);
     let spot = cluster

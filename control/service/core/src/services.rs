@@ -112,8 +112,15 @@ impl Core {
         };
         let metrics = Arc::new(Metrics::new());
         let local_authority = authority.as_ref().map(|(authority, _)| authority);
-        let (cluster, refs) =
-            Cluster::open(files, setup.profile, local_authority, velod.clone(), Arc::clone(&metrics)).await?;
+        let (cluster, refs) = Cluster::open(
+            files,
+            setup.profile,
+            setup.repair_after,
+            local_authority,
+            velod.clone(),
+            Arc::clone(&metrics),
+        )
+        .await?;
         let audit =
             Arc::new(Audit::new(cluster.paths.audit_dir(), cluster.profile.name.clone(), setup.audit));
         let admission = Arc::new(Admission::new(Arc::clone(&cluster), authority, Arc::clone(&audit)));

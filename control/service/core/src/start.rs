@@ -125,6 +125,7 @@ fn start_core_loops(core: &Core, loops: &Loops) {
     let Core { admission, cluster, directory, replication, retention, rollouts, transfers, .. } = core;
     loops.start("members", cluster, Cluster::push_members_loop);
     loops.start("member_record", cluster, Cluster::refresh_record_loop);
+    loops.start("absences", cluster, Cluster::absence_loop);
     loops.start("addresses", cluster, Cluster::refresh_addresses_loop);
     loops.start("certificate_renewal", admission, Admission::renewal_loop);
     loops.start("authority", admission, Admission::authority_maintenance_loop);

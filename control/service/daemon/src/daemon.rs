@@ -249,7 +249,7 @@ async fn serve(
     let _ = tokio::time::timeout(SHUTDOWN_GRACE, services.builds.store_changes()).await;
     services.names.resign().await;
     let announce_departure = async {
-        services.cluster.publish_own_record(true, true).await;
+        services.cluster.announce_stop().await;
         services.directory.save_timestamp().await;
         if let Some(gossip) = services.cluster.gossip.get() {
             gossip.leave().await;

@@ -17,6 +17,7 @@ mod roster;
 mod routes;
 mod seal;
 mod suspicion;
+mod tenure;
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -35,6 +36,7 @@ pub use record::{CheckedMember, MAX_ADDRESSES, MemberRecord, RECORD_CHECK_INTERV
 pub use roster::Roster;
 pub use routes::{RouteAction, Routes};
 pub use seal::{GossipKey, Keyring, MAX_SEALED_OVERHEAD_BYTES, OpenError, Sealer};
+pub use tenure::{Absences, Tenure};
 
 /// Validity period of a member's certificate.
 pub const CERTIFICATE_LIFETIME: Duration = Duration::from_secs(30 * 24 * 3600);

@@ -22,6 +22,8 @@ const MAX_RECORD_BYTES: usize = 900;
 const REFRESH_MS: u64 = 7 * 24 * 3600 * 1000;
 /// Interval at which a member checks whether its record is up to date.
 pub const RECORD_CHECK_INTERVAL: Duration = Duration::from_secs(15);
+/// The mark of a leaving member in [`MemberRecord::software`]. It precedes the role, which 0.16.0 expects at the end.
+const LEAVING: &str = "+leaving";
 
 /// The expected lifetime of a member.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -64,7 +66,7 @@ pub struct MemberRecord {
     pub free_bytes: u64,
     /// The fabrics that it supports.
     pub fabrics: Vec<String>,
-    /// Its version of Velo, followed by [`Role::suffix`].
+    /// Its version of Velo, with the marks of [`Self::software_text`].
     pub software: String,
     /// Whether it holds the cluster's authority.
     pub authority: bool,
@@ -77,8 +79,18 @@ pub struct MemberRecord {
 }
 
 impl MemberRecord {
-    /// The `available_bytes` of a member with `replication.target = false`.
+    /// The `available_bytes` of a member that is leaving, or has `replication.target = false`.
     pub const NO_TARGET: u64 = 1;
+
+    /// Returns the value of [`Self::software`].
+    pub fn software_text(version: &str, role: Role, is_leaving: bool) -> String {
+        [version, if is_leaving { LEAVING } else { "" }, role.suffix()].concat()
+    }
+
+    /// Returns whether the member hands over its content and roles, or has done so.
+    pub fn is_leaving(&self) -> bool {
+        self.software.contains(LEAVING)
+    }
 
     /// Returns whether a number of copies may count on this member.
     pub fn is_target(&self) -> bool {
@@ -87,7 +99,7 @@ impl MemberRecord {
 
     /// Returns whether the cluster may have this member fetch content.
     pub fn takes_content(&self) -> bool {
-        self.is_target() || self.is_ephemeral()
+        self.is_target() || self.is_ephemeral() && !self.is_leaving()
     }
 
     /// Returns the member's role.
@@ -109,7 +121,7 @@ impl MemberRecord {
 
     /// Returns the member's version of Velo.
     pub fn software_version(&self) -> &str {
-        self.software.strip_suffix(self.role().suffix()).unwrap_or(&self.software)
+        self.software.split_once('+').map_or(&self.software, |(version, _)| version)
     }
 
     /// Returns whether the member runs this release or a later one.

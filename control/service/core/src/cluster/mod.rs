@@ -4,7 +4,7 @@
 //! |---|---|
 //! | `service.rs` | the roster and this node's record |
 //! | `events.rs` | gossip events |
-//! | `refresh.rs` | changes of this node's record and addresses |
+//! | `refresh.rs` | changes of this node's record and addresses, and the absences of others |
 //! | `updates.rs` | records, revocations and keys from other members |
 //! | `admission.rs` | joins and certificate renewal |
 //! | `holders.rs` | revocation, key rotation, and copies of the authority |

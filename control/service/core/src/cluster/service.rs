@@ -16,7 +16,9 @@ use velo_authority::identity::Identity;
 use velo_authority::{Authority, AuthorityError, Revocations};
 use velo_config::Paths;
 use velo_object::NodeId;
-use velo_peers::membership::{CheckedMember, Keyring, Liveness, MemberRecord, Role, Roster, RosterEntry};
+use velo_peers::membership::{
+    Absences, CheckedMember, Keyring, Liveness, MemberRecord, Role, Roster, RosterEntry, Tenure,
+};
 use velo_peers::messages::{PeerRequest, PeerResponse, SignedRecord};
 use velo_peers::refs::Refs;
 use velo_peers::signed::Signed;
@@ -35,6 +37,10 @@ use crate::velod::{self, Velod, VelodError};
 
 /// Key in [`CLUSTER`]: the signed gossip key.
 pub(crate) const GOSSIP_KEY: &[u8] = b"gossip-key";
+/// Key in [`CLUSTER`]: the id of the cluster that this node is leaving.
+pub(super) const LEAVING: &[u8] = b"leaving";
+/// Key in [`CLUSTER`]: [`Absences::departed`].
+pub(super) const DEPARTED: &[u8] = b"departed";
 
 /// Time after the start for which members of unknown liveness count as live.
 pub const LIVENESS_GRACE: Duration = Duration::from_secs(60);
@@ -114,6 +120,9 @@ pub struct Cluster {
     pub started_ms: u64,
     /// Whether this node is drained for shutdown: it starts no transfers, and peers avoid it as a source.
     pub drained: AtomicBool,
+    pub(super) is_leaving: AtomicBool,
+    /// It is locked after the roster.
+    pub(super) absences: Mutex<Absences>,
     /// The detection of other processes with this identity.
     pub duplicates: DuplicateMonitor,
     /// Cursor for sending member records in rotation.
@@ -151,6 +160,7 @@ impl Cluster {
     pub async fn open(
         files: Paths,
         profile: Profile,
+        repair_after: Duration,
         authority: Option<&Authority>,
         velod: Velod,
         metrics: Arc<Metrics>,
@@ -184,6 +194,9 @@ impl Cluster {
                 .await?;
             keyring.merge(&key, &id, authority_key, revocations.serial(), now_ms());
         }
+        let is_leaving = velod.metadata_get(CLUSTER, LEAVING).await?.is_some_and(|cluster| cluster == id);
+        let departed = velod.metadata_get(CLUSTER, DEPARTED).await?.unwrap_or_default();
+        let absences = Absences::new(repair_after, &postcard::from_bytes(&departed).unwrap_or_default());
         let identity = ArcSwap::from_pointee(identity);
         let expires_ms = Arc::new(AtomicU64::new(identity.load().expires_ms));
         let roster = Arc::new(Mutex::new(roster));
@@ -208,6 +221,8 @@ impl Cluster {
             started: Instant::now(),
             started_ms,
             drained: AtomicBool::new(false),
+            is_leaving: AtomicBool::new(is_leaving),
+            absences: Mutex::new(absences),
             duplicates,
             member_cursor: AtomicUsize::new(0),
             gossip: OnceLock::new(),
@@ -298,6 +313,33 @@ impl Cluster {
                 }
     }
 
+    /// Returns whether a member is expected to stay or to return.
+    pub fn tenure(&self, entry: &RosterEntry) -> Tenure {
+        if entry.member.node() == self.node {
+            return self.tenure_of(&self.node);
+        }
+        let now = tokio::time::Instant::now().into_std();
+        self.absences.lock().observe(now, now_ms(), entry, self.is_active(entry))
+    }
+
+    /// Like [`Self::tenure`], for any node. It locks the roster, except for this node.
+    pub fn tenure_of(&self, node: &NodeId) -> Tenure {
+        if *node != self.node {
+            self.roster().get(node).map_or(Tenure::Departed, |entry| self.tenure(entry))
+        } else if self.is_leaving() {
+            Tenure::Leaving
+        } else if self.profile.is_ephemeral {
+            Tenure::ShortLived
+        } else {
+            Tenure::Permanent
+        }
+    }
+
+    /// Returns whether this node hands over its content and roles, or has done so.
+    pub fn is_leaving(&self) -> bool {
+        self.is_leaving.load(Ordering::SeqCst)
+    }
+
     fn members_where(&self, condition: impl Fn(&RosterEntry) -> bool) -> Vec<NodeId> {
         let roster = self.roster();
         let others = roster.iter().filter(|entry| entry.member.node() != self.node && condition(entry));
@@ -381,8 +423,9 @@ impl Cluster {
         let status = self.velod.status().await.unwrap_or_default();
         let free_bytes = velod::store_free_bytes(&status);
         let drained = self.drained.load(Ordering::Relaxed);
+        let is_leaving = self.is_leaving();
         let available_bytes = match velod::store_available_bytes(&status) {
-            _ if !self.profile.is_target => MemberRecord::NO_TARGET,
+            _ if !self.profile.is_target || is_leaving => MemberRecord::NO_TARGET,
             bytes if drained || bytes == MemberRecord::NO_TARGET => 0,
             bytes => bytes,
         };
@@ -400,7 +443,7 @@ impl Cluster {
                 zone: self.profile.zone.clone(),
                 free_bytes,
                 fabrics: self.profile.fabrics.clone(),
-                software: [env!("CARGO_PKG_VERSION"), self.role().suffix()].concat(),
+                software: MemberRecord::software_text(env!("CARGO_PKG_VERSION"), self.role(), is_leaving),
                 authority: self.has_authority.load(Ordering::Relaxed),
                 started_ms: self.started_ms,
                 available_bytes,
@@ -467,6 +510,17 @@ impl Cluster {
     pub fn query_timeout(&self, node: &NodeId) -> Duration {
         let is_active = self.roster().get(node).is_some_and(|entry| self.is_active(entry));
         if is_active { CALL_TIMEOUT } else { QUERY_TIMEOUT }
+    }
+
+    /// Returns the members that count as active only because gossip has not reported on them yet, and do not respond.
+    #[boxed]
+    pub async fn silent_members(&self) -> HashSet<NodeId> {
+        let unknown =
+            self.members_where(|entry| entry.liveness == Liveness::Unknown && self.tenure(entry).is_up());
+        let replies = self.request_each(unknown, &PeerRequest::Down).await;
+        let silent =
+            replies.into_iter().filter(|(_, reply)| reply.as_ref().is_err_and(|error| !error.is_busy()));
+        silent.map(|(node, _)| node).collect()
     }
 
     /// Sends one request to each of these members. The replies are in the order of their arrival.

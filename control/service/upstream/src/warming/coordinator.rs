@@ -102,6 +102,7 @@ impl Warming {
         selector: &str,
     ) -> Result<(Vec<(NodeId, String)>, Vec<NodeId>), WarmError> {
         let (mut candidates, mut down) = (Vec::new(), Vec::new());
+        let silent = self.cluster.silent_members().await;
         let count = selector.parse::<u16>().ok();
         let is_eligible =
             |record: &MemberRecord| if count.is_some() { record.is_target() } else { record.takes_content() };
@@ -113,7 +114,7 @@ impl Warming {
         {
             let (node, record) = (entry.member.node(), &entry.member.record);
             let candidate = Candidate { node, zone: record.zone.clone(), free_bytes: record.available_bytes };
-            if self.cluster.is_active(entry) {
+            if self.cluster.tenure(entry).is_up() && !silent.contains(&node) {
                 candidates.push(candidate);
             } else if !record.is_ephemeral() {
                 down.push(candidate);

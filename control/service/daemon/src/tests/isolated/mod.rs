@@ -95,6 +95,7 @@ impl Fixture {
         let opened = Cluster::open(
             files,
             profile,
+            Duration::from_secs(1),
             Some(&authority),
             Velod::new(velod.clone()),
             Arc::new(Metrics::new()),
