@@ -83,6 +83,18 @@ fn writes_are_serialised_while_the_voters_leave() {
 }
 
 #[test]
+fn the_voters_survive_the_zone_that_was_installed_first() {
+    let zone = |zone: &str| Settings { extra: format!("[node]\nzone = \"{zone}\"\n"), ..Settings::default() };
+    let mut cluster = Cluster::start_with(2, &zone("eu"));
+    cluster.join(&zone("us"));
+    cluster.join(&zone("asia"));
+    let spread = [0, 2, 3].map(|index| cluster.nodes[index].id());
+    wait_until("each zone has a voter", || cluster.nodes[2..].iter().all(|node| voters(node) == spread));
+    cluster.nodes[..2].iter_mut().for_each(Node::kill);
+    assert_eq!(compare_and_set(&cluster.nodes[2], "m", 0), Some(0));
+}
+
+#[test]
 fn lost_voters_block_only_compare_and_set_until_they_are_reset() {
     let mut cluster = Cluster::start(1);
     let settings = Settings { extra: "[names]\nvoter = false\n".to_owned(), ..Settings::default() };

@@ -21,6 +21,12 @@ pub struct Member {
     pub started_ms: u64,
     /// The result of failure detection. Safety never depends on it.
     pub is_active: bool,
+    /// Whether it may go at any time.
+    pub is_short_lived: bool,
+    /// Whether it hands over its roles.
+    pub is_leaving: bool,
+    /// A number that it shares with the members of its zone in the same list.
+    pub zone: usize,
 }
 
 /// A request without a response. It may still be executed.
@@ -83,6 +89,9 @@ pub trait Host: Send + Sync {
     /// Returns the members including this node, most senior first. The list is empty while a new node does
     /// not know them yet.
     fn members(&self) -> Vec<Member>;
+
+    /// Returns whether this node hands over its roles.
+    fn is_leaving(&self) -> bool;
 
     /// Returns whether a node that supports the protocol has left.
     fn has_former_members(&self) -> bool;

@@ -31,6 +31,7 @@ mod host;
 mod maintenance;
 mod proposer;
 mod replica;
+mod selection;
 
 pub use exchange::{discover_voters, synchronise};
 pub use handover::reset_voters;

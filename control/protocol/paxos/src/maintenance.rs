@@ -1,4 +1,4 @@
-//! Background work of the voters: keeps the most senior members in office, and completes the handovers and
+//! Background work of the voters: keeps the preferred members in office, and completes the handovers and
 //! proposals that other nodes have abandoned.
 
 use std::cmp::Reverse;
@@ -16,6 +16,7 @@ use crate::handover::hand_over;
 use crate::host::{Member, StorageError};
 use crate::proposer::{WriteError, repair};
 use crate::replica::{Replica, majority};
+use crate::selection;
 
 /// Interval between calls of [`Maintenance::tick`].
 pub const MAINTENANCE_INTERVAL: Duration = Duration::from_millis(500);
@@ -31,7 +32,7 @@ const MAX_REPAIRS: usize = 64;
 /// The state of the background work.
 pub struct Maintenance {
     replica: Arc<Replica>,
-    /// Members that are not eligible, with their start time. Only a restart makes them eligible.
+    /// Members that are not eligible, with their start time. A restart or the end of leaving may make them eligible.
     ineligible: BTreeMap<NodeId, u64>,
     degraded_since: Option<Duration>,
     paused_until: Duration,
@@ -107,7 +108,7 @@ impl Maintenance {
     /// Starts a handover if other members should be the voters.
     async fn replace_voters(&mut self, voters: &Voters) -> Result<(), StorageError> {
         let members = self.members();
-        if odd_prefix(self.candidates(&members)) == voters.nodes {
+        if selection::seat(&members, self.candidates(&members)) == voters.nodes {
             self.degraded_since = None;
             return Ok(());
         }
@@ -130,21 +131,21 @@ impl Maintenance {
     /// Returns the members, and drops the entries of `ineligible` that are outdated.
     fn members(&mut self) -> Vec<Member> {
         let members = self.replica.host.members();
-        let ineligible = members.iter().filter(|member| !self.is_eligible(member));
+        let ineligible = members.iter().filter(|member| !member.is_leaving && !self.is_eligible(member));
         self.ineligible = ineligible.map(|member| (member.node, member.started_ms)).collect();
         members
     }
 
     fn is_eligible(&self, member: &Member) -> bool {
         if member.node == self.replica.host.node() {
-            return self.replica.is_eligible.load(Ordering::Relaxed);
+            return self.replica.may_be_elected();
         }
-        self.ineligible.get(&member.node) != Some(&member.started_ms)
+        !member.is_leaving && self.ineligible.get(&member.node) != Some(&member.started_ms)
     }
 
     fn candidates(&self, members: &[Member]) -> Vec<NodeId> {
         let candidates = members.iter().filter(|member| member.is_active && self.is_eligible(member));
-        candidates.map(|member| member.node).filter(|node| !self.replica.is_suspected(*node)).collect()
+        selection::rank(candidates.filter(|member| !self.replica.is_suspected(member.node)))
     }
 
     /// Returns the first candidates that respond and are eligible.
@@ -166,7 +167,7 @@ impl Maintenance {
                 break;
             }
         }
-        odd_prefix(chosen)
+        selection::seat(members, chosen)
     }
 
     /// Hands this node's vote to other members before it stops, if there are any and a majority responds.
@@ -202,7 +203,7 @@ impl Maintenance {
             let mut members = self.members();
             members.sort_by_key(|member| (!member.is_active).then_some(Reverse(member.started_ms)));
             let eligible = members.iter().filter(|member| self.is_eligible(member));
-            let candidates = eligible.map(|member| member.node).collect();
+            let candidates = selection::rank(eligible);
             let wanted = if responses.len() < quorum {
                 Vec::new()
             } else {
@@ -219,13 +220,4 @@ impl Maintenance {
         }
         Ok(())
     }
-}
-
-/// Keeps the first 1, 3 or 5 nodes. An even number would survive no more failures.
-fn odd_prefix(mut nodes: Vec<NodeId>) -> Vec<NodeId> {
-    nodes.truncate(MAX_VOTERS);
-    if nodes.len().is_multiple_of(2) {
-        nodes.pop();
-    }
-    nodes
 }

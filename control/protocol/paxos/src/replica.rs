@@ -86,6 +86,11 @@ impl Replica {
         }
     }
 
+    /// Returns whether this node accepts a seat among the next voters.
+    pub(crate) fn may_be_elected(&self) -> bool {
+        self.is_eligible.load(Ordering::Relaxed) && !self.host.is_leaving()
+    }
+
     /// Returns the newest known voters.
     pub fn voters(&self) -> Option<Voters> {
         self.voters.lock().clone()
@@ -178,7 +183,7 @@ impl Replica {
         mut request: Message<Request>,
     ) -> Result<Message<Response>, StorageError> {
         self.absorb(from, &mut request).await?;
-        let is_eligible = || self.is_eligible.load(Ordering::Relaxed);
+        let is_eligible = || self.may_be_elected();
         let response: Message<Response> = match request.body {
             Request::Learn => Response::Done.into(),
             Request::Status => {

@@ -216,12 +216,19 @@ impl Host for SimulatedHost {
         SIGNERS[self.node].sign(record)
     }
 
+    fn is_leaving(&self) -> bool {
+        false
+    }
+
     fn members(&self) -> Vec<Member> {
         let machines = self.world.machines.lock();
         let member = |node: usize| Member {
             node: IDS[node],
             started_ms: machines[node].started_ms,
             is_active: !machines[self.node].considers_down[node],
+            is_short_lived: false,
+            is_leaving: false,
+            zone: node / 3,
         };
         let mut members: Vec<Member> =
             (0..MAX_NODES).filter(|node| machines[*node].is_member).map(member).collect();

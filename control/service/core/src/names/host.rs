@@ -1,5 +1,6 @@
 //! Connects the protocol of `velo-paxos` to the roster, to velod's sessions and to the metadata database.
 
+use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -112,12 +113,21 @@ impl Host for NodeHost {
         let mut entries: Vec<&RosterEntry> =
             roster.iter().filter(|entry| !entry.has_left() && supports_paxos(entry)).collect();
         entries.sort_by_key(|entry| entry.member.record.seniority());
+        let zones: HashMap<&String, usize> =
+            entries.iter().map(|entry| &entry.member.record.zone).zip(0..).collect();
         let member = |entry: &RosterEntry| Member {
             node: entry.member.node(),
             started_ms: entry.member.record.started_ms,
             is_active: self.cluster.is_active(entry),
+            is_short_lived: entry.member.record.is_ephemeral(),
+            is_leaving: entry.member.record.is_leaving(),
+            zone: zones[&entry.member.record.zone],
         };
         entries.into_iter().map(member).collect()
+    }
+
+    fn is_leaving(&self) -> bool {
+        self.cluster.is_leaving()
     }
 
     fn has_former_members(&self) -> bool {

@@ -130,6 +130,11 @@ impl Names {
         self.replica.voters().map(|voters| voters.nodes).unwrap_or_default()
     }
 
+    /// Returns whether this node is a voter. A leaving node hands its vote over, if another member can take it.
+    pub fn is_voter(&self) -> bool {
+        self.voters().contains(&self.cluster.node)
+    }
+
     /// Returns whether gossip reports too many voters as gone for a majority, or none could be found.
     pub fn lacks_quorum(&self) -> bool {
         let voters = self.voters();
