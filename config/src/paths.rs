@@ -65,6 +65,8 @@ files! {
     repositories_dir = "repositories";
     /// URLs and credentials of the forges that mirrors follow (0700).
     forges_dir = "forges";
+    /// An empty file that exists while a leaving node must pass each write on.
+    leaving_marker = "leaving";
     /// The audit log (0750).
     audit_dir = "audit";
     /// The files that remote clients are uploading (0700).

@@ -162,6 +162,7 @@ def test_transfers():
 
 def test_uploads_and_removal():
     blob = velo("put", random_file("upload"))["id"]
+    call("DiscardCache", {"ids": [blob]})
     call("RemoveContent", id=blob)
     assert call("AdvancePut", {"size_bytes": 300_000}, id=blob)["lacks_root"]
     call("UploadBlob", Path("upload").read_bytes(), query={"size": 300_000}, id=blob, blob=blob)
@@ -210,6 +211,10 @@ def test_tokens_and_members():
     call("GetUsage", node=other_node())
     call("StartSpeedTest", {"node": other_node(), "count": 1, "size_bytes": 1 << 20})
     call("CreateJoinToken", {})
+    call("StartLeaving", {})
+    assert call("GetLeaving")["state"] != "staying"
+    call("StopLeaving")
+    call("FlushLeaving")
     call("SetDrained", {"drained": False})
     call("RevokeNode", {"node": "2" * 64})
 

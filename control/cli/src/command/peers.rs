@@ -19,7 +19,12 @@ impl Peers {
                 vec![
                     if peer.this { format!("{} (this)", peer.name) } else { peer.name.clone() },
                     output::id(&peer.node),
-                    format!("{}{}", peer.state, if peer.ephemeral { ", ephemeral" } else { "" }),
+                    format!(
+                        "{}{}{}",
+                        peer.state,
+                        if peer.ephemeral { ", ephemeral" } else { "" },
+                        if peer.leaving { ", leaving" } else { "" }
+                    ),
                     peer.zone.clone(),
                     if peer.addresses.is_empty() { "-".to_owned() } else { output::bytes(peer.free_bytes) },
                     peer.fabric.as_ref().map_or("-".to_owned(), |fabric| {

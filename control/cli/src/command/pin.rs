@@ -1,13 +1,14 @@
 //! `velo pin` and `velo unpin`: whether content may be evicted here.
 
 use serde_json::json;
+use velo_context::exit::Failure;
 use velo_context::interrupt::Interrupt;
 use velo_context::job::{self, Limits};
 use velo_context::node::Node;
 use velo_context::progress::Progress;
 use velo_copy::get;
 use velo_copy::vm;
-use velo_socket::Priority;
+use velo_socket::{Owner, Priority};
 
 /// Protect content on this node from eviction, and fetch it first if it is missing
 #[derive(Debug, clap::Args)]
@@ -18,6 +19,8 @@ pub struct Pin {
 }
 
 /// Allow the eviction of content from this node
+///
+/// This undoes `velo pin`, or else the put. The content stays pinned while it has another owner.
 #[derive(Debug, clap::Args)]
 pub struct Unpin {
     /// Content: an id, at least 8 digits of one, or a name
@@ -36,7 +39,7 @@ impl Pin {
             let (priority, interrupt) = (Priority::Normal, &Interrupt::catch()?);
             let limits = Limits { priority, interrupt, timeout: job::SOURCE_TIMEOUT };
             if vm::is_stored_as_delta(node, id)? {
-                vm::pin(node, id.blob, limits, &mut progress)?;
+                vm::pin(node, id.blob, Owner::Pin, limits, &mut progress)?;
             } else {
                 get::fetch(node, &[id], false, limits, &mut progress)?;
                 // Pinning copies in-place files into the store and drops damaged ones, so fetch again
@@ -46,6 +49,7 @@ impl Pin {
             }
         }
         velod.pin(id, true)?;
+        node.hand_over_writes()?;
         node.output.result(&json!({ "ok": true, "id": id.to_string(), "pinned": true }), || {
             format!("{} stays on this node until `velo unpin`.", self.what)
         })
@@ -54,10 +58,30 @@ impl Pin {
 
 impl Unpin {
     pub fn run(self, node: &Node) -> anyhow::Result<()> {
-        let id = node.resolve(&self.what)?;
-        node.velod()?.pin(id, false)?;
-        node.output.result(&json!({ "ok": true, "id": id.to_string(), "pinned": false }), || {
-            format!("{} is cache now and can be evicted.", self.what)
+        let (id, name) = node.resolve_with_name(&self.what)?;
+        let mut velod = node.velod()?;
+        let mut kept_by = Vec::new();
+        if let Some(root) = node.owners_of(&[id])?.pop() {
+            if root.owners().all(|owner| matches!(owner, Owner::Policy | Owner::Upload)) {
+                return Err(Failure::not_found(format!("{id} is not pinned here")));
+            }
+            let own = root.claims_to_unpin(name.as_deref());
+            for claim in root.claims {
+                if own.contains(&claim) {
+                    velod.release_owner(id, claim.owner)?;
+                } else {
+                    kept_by.push(claim.owner.to_string());
+                }
+            }
+        } else {
+            velod.pin(id, false)?;
+        }
+        let result = json!({ "ok": true, "id": id.to_string(), "pinned": false, "kept_by": kept_by });
+        node.output.result(&result, || match &kept_by[..] {
+            [] => format!("{} is cache now and can be evicted.", self.what),
+            owners => {
+                format!("{} stays on this node for its other owners: {}.", self.what, owners.join(", "))
+            }
         })
     }
 }

@@ -6,7 +6,8 @@ use std::time::{Duration, Instant};
 use anyhow::Context as _;
 use serde_json::json;
 use velo_api::{
-    IdQuery, OriginPut, OriginPutReply, PeerState, RefPut, RefView, ReplicationPut, Right, Scope, routes,
+    IdQuery, OriginPut, OriginPutReply, PeerState, RefPut, RefView, ReferenceQuery, ReplicationPut, Right,
+    Scope, TierState, routes,
 };
 use velo_context::control::Control;
 use velo_context::exit::{self, Failure};
@@ -19,7 +20,7 @@ use velo_copy::put;
 use velo_copy::readers;
 use velo_copy::vm;
 use velo_peers::refs::{RefName, is_internal, is_package};
-use velo_socket::Priority;
+use velo_socket::{Owner, Priority, Request};
 
 use super::replicate::Wait;
 use crate::patterns::Patterns;
@@ -48,6 +49,9 @@ pub struct Put {
     /// Set a policy for this many copies, and wait for them before the name changes
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..))]
     copies: Option<u16>,
+    /// End the policy of --copies when the rule of the name no longer keeps this version (`velo ref keep`)
+    #[arg(long, requires_all = ["copies", "name"])]
+    while_kept: bool,
     /// Store the targets of links inside the directory instead of the links. A snapshot in the Hugging Face
     /// cache contains only links to files outside the snapshot
     #[arg(short = 'L', long)]
@@ -70,7 +74,8 @@ impl Put {
     pub fn run(self, node: &Node) -> anyhow::Result<()> {
         let started = Instant::now();
         let interrupt = Interrupt::catch()?;
-        let mut velod = node.remote.is_none().then(|| node.velod()).transpose()?;
+        let mut velod =
+            node.remote.is_none().then(|| node.velod_as(Owner::of_put(self.name.as_deref()))).transpose()?;
         // Fail early if a later step needs the control service.
         let control = if self.name.is_some() || self.origin || self.base.is_some() || self.copies.is_some() {
             Some(node.control()?)
@@ -125,6 +130,11 @@ impl Put {
                 (summary, Some(sent))
             }
         };
+        // No rule releases held content, however long the steps before the write take.
+        let mut hold = velod.filter(|_| self.name.is_some());
+        if let Some(velod) = &mut hold {
+            velod.hold(vec![summary.id.blob])?;
+        }
         let mut deltas = None;
         if let Some(base) = base {
             let limits = Limits { priority: Priority::Normal, interrupt: &interrupt, timeout: BASE_TIMEOUT };
@@ -159,16 +169,12 @@ impl Put {
                 })?);
         }
         if let (Some(copies), Some(control)) = (self.copies, &control) {
-            let (id, put) = (summary.id.to_string(), ReplicationPut { copies, ..ReplicationPut::default() });
-            // A policy for more copies, or for zones, must not be weakened.
-            let policies =
-                control.send(routes::ListReplication::request(&IdQuery::only(&id))).unwrap_or_default();
-            if policies.iter().all(|policy| policy.desired < copies) {
-                let zones = policies.into_iter().next().map(|policy| policy.zones).unwrap_or_default();
-                control.send(routes::SetReplication::request(&id, &ReplicationPut { zones, ..put }))?;
-            }
+            let id = summary.id.to_string();
+            let ends_with = self.name.clone().filter(|_| self.while_kept);
+            let put = ReplicationPut { copies, ends_with, ..ReplicationPut::default() };
+            control.send(routes::SetReplication::request(&id, &at_least(control, &id, put.clone())?))?;
             Wait { control, interrupt: &interrupt, progress: &mut progress, timeout: Wait::TIMEOUT }
-                .for_id(&id)
+                .for_id(&id, &put)
                 .with_context(|| format!("{id} is stored on this node, but has not got a name"))?;
         }
         if let (Some(ref_name), Some(control)) = (&self.name, &control) {
@@ -183,9 +189,14 @@ impl Put {
                     .with_context(|| format!("{} is stored on this node", summary.id))?,
             );
         }
+        if let Some(velod) = &mut hold {
+            // If velod has restarted, the hold has ended already.
+            let _ = velod.call(&Request::ReleaseHold(vec![summary.id.blob]), &[]);
+        }
         if let Some(deltas) = &deltas {
             vm::release_old_deltas(node, &deltas.targets());
         }
+        node.hand_over_writes()?;
         drop(progress);
         let mut response = json!({
             "ok": true,
@@ -259,6 +270,9 @@ impl Put {
                 "`{name}` is below a prefix of Velo's own names, which listings omit: choose another"
             ));
         }
+        if let Some(control) = control.as_ref().filter(|_| self.name.is_some() || self.copies.is_some()) {
+            warn_if_short_lived(node, control, &summary.id.to_string());
+        }
         readers::note_if_restricted(&node.output, &self.path, summary.readers);
         node.output.result(&response, || summary.id.to_string())
     }
@@ -291,5 +305,36 @@ impl Put {
             }
             _ => Ok(()),
         }
+    }
+}
+
+/// Raises a request to the caller's earlier one for the same content, which it replaces.
+fn at_least(control: &Control, id: &str, put: ReplicationPut) -> anyhow::Result<ReplicationPut> {
+    let policy = match control.send(routes::ListReplication::request(&IdQuery::only(id))) {
+        Err(error) if exit::status(&error) == exit::NOT_FOUND => None,
+        policies => policies?.pop(),
+    };
+    let Some(policy) = policy.filter(|_| put.ends_with.is_none()) else { return Ok(put) };
+    let own =
+        policy.own.unwrap_or(ReplicationPut { copies: policy.desired, zones: policy.zones, ends_with: None });
+    Ok(ReplicationPut { copies: own.copies.max(put.copies), ..own })
+}
+
+/// Warns if new content would end with a short-lived node. The put has succeeded, so errors are ignored.
+fn warn_if_short_lived(node: &Node, control: &Control, id: &str) {
+    let peers = control.send(routes::ListPeers::request()).unwrap_or_default();
+    if !peers.iter().any(|peer| peer.this && peer.ephemeral) {
+        return;
+    }
+    let Ok(found) = control.send(routes::GetTiers::request(&ReferenceQuery::new(id))) else { return };
+    if found.tiers.iter().any(|tier| tier.tier == "L4" && tier.state == TierState::Has) {
+        return;
+    }
+    if found.only_short_lived {
+        node.output
+            .warn("all nodes are short-lived, so the content ends with them: --origin stores it for good");
+    } else if found.counted.is_some_and(|nodes| nodes.is_empty()) {
+        node.output
+            .warn("this node is short-lived, and no permanent node has a copy yet: --copies 1 waits for one");
     }
 }

@@ -17,7 +17,7 @@ use velo_copy::put;
 use velo_copy::readers;
 use velo_copy::vm;
 use velo_peers::refs::RefName;
-use velo_socket::Priority;
+use velo_socket::{Owner, Priority};
 
 /// Interval at which `--follow` resolves the name.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -150,11 +150,19 @@ impl Vm {
                 let (path, permissions) = (image.clone(), readers::of(&image));
                 let image = format.to_raw(&image, &interrupt, &mut progress)?;
                 let limits = limits(None);
-                let put = vm::Put { node, options, diff, limits, progress: &mut progress };
+                let put = vm::Put {
+                    node,
+                    options,
+                    diff,
+                    owner: Owner::of_put(name.as_deref()),
+                    limits,
+                    progress: &mut progress,
+                };
                 let summary = put.run(&image, &base)?;
                 readers::store(&mut node.velod()?, summary.id.parse()?, permissions)?;
                 drop(progress);
                 let view = set_ref(control, name.as_deref(), &summary.id)?;
+                node.hand_over_writes()?;
                 let mut note = match &summary.delta {
                     Some(_) => format!(
                         "{} stored as a delta of {} to {} in {}",
@@ -177,7 +185,7 @@ impl Vm {
                 // Use the original's read permissions, because the raw image may be a temporary file.
                 let (path, permissions) = (image.clone(), readers::of(&image));
                 let image = format.to_raw(&image, &interrupt, &mut progress)?;
-                let mut velod = node.velod()?;
+                let mut velod = node.velod_as(Owner::of_put(name.as_deref()))?;
                 let (id, bytes) = if vm::Device::is_block_device(image.path()) {
                     let device = vm::Device::open_source(image.path())?;
                     (device.put(&mut velod, &mut progress, &interrupt)?, device.size_bytes)
@@ -198,6 +206,7 @@ impl Vm {
                 drop(progress);
                 let id = id.to_string();
                 set_ref(control, name.as_deref(), &id)?;
+                node.hand_over_writes()?;
                 node.output.note(format!("{} stored", output::bytes(bytes)));
                 readers::note_if_restricted(&node.output, &path, permissions);
                 node.output.result(&json!({ "ok": true, "id": id, "bytes": bytes }), || id.clone())

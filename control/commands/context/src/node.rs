@@ -6,13 +6,16 @@ use anyhow::Context;
 use velo_api::{ReferenceQuery, RefsQuery, routes};
 use velo_config::{Config, Paths};
 use velo_object::ObjectId;
-use velo_socket::Client;
+use velo_socket::{Client, ClientError, ErrorCode, OwnedRoot, Owner};
 
 use crate::control::Control;
 use crate::exit::{self, Failure};
 use crate::global::Global;
 use crate::output::Output;
 use crate::sources::Sources;
+
+/// Number of ids in one request to discard them.
+const DISCARD_BATCH: usize = 256;
 
 /// The node that a command operates on.
 #[derive(Debug, Clone)]
@@ -68,6 +71,45 @@ impl Node {
         Ok(Client::connect(&self.paths().socket())?)
     }
 
+    /// Connects to velod, for puts and pins that belong to `owner`.
+    pub fn velod_as(&self, owner: Owner) -> anyhow::Result<Client> {
+        self.velod_with(|velod| velod.pin_as(owner))
+    }
+
+    /// Connects to velod with a temporary root, through which a job frees the files that it has added.
+    pub fn velod_for_job(&self) -> anyhow::Result<Client> {
+        self.velod_with(Client::begin_temporary_root)
+    }
+
+    /// Returns those of the roots that have owners. The velod of an earlier release reports none.
+    pub fn owners_of(&self, ids: &[ObjectId]) -> anyhow::Result<Vec<OwnedRoot>> {
+        match self.velod()?.owners_of(ids) {
+            Err(error) if error.code() == Some(ErrorCode::Invalid) => Ok(Vec::new()),
+            result => Ok(result?),
+        }
+    }
+
+    fn velod_with(
+        &self,
+        prepare: impl FnOnce(&mut Client) -> Result<(), ClientError>,
+    ) -> anyhow::Result<Client> {
+        let mut velod = self.velod()?;
+        match prepare(&mut velod) {
+            // The node has not been restarted since its upgrade, and has closed the connection.
+            Err(error) if error.code() == Some(ErrorCode::Invalid) => self.velod(),
+            result => Ok(result.map(|()| velod)?),
+        }
+    }
+
+    /// Asks the collector to delete cached files. Errors are ignored, because cache is evicted eventually.
+    pub fn discard(&self, blobs: &[velo_object::BlobId]) {
+        for batch in blobs.chunks(DISCARD_BATCH) {
+            let request = velo_api::DiscardRequest { ids: batch.iter().map(ToString::to_string).collect() };
+            let _ =
+                self.control().and_then(|control| control.send_long(routes::DiscardCache::request(&request)));
+        }
+    }
+
     /// Exempts content from `store.min_free_percent` until the result is dropped. Errors are ignored: an older
     /// velod has no such limit, and the caller's next request reports a stopped one.
     #[must_use]
@@ -75,6 +117,18 @@ impl Node {
         let mut velod = self.velod().ok()?;
         velod.soft_hold(roots).ok()?;
         Some(velod)
+    }
+
+    /// Waits until another node has what was just put or pinned, if this one has finished leaving.
+    pub fn hand_over_writes(&self) -> anyhow::Result<()> {
+        if self.remote.is_some() || !self.paths().leaving_marker().exists() {
+            return Ok(());
+        }
+        let flushed =
+            self.control().and_then(|control| control.send_long(velo_api::routes::FlushLeaving::request()));
+        flushed
+            .map(drop)
+            .map_err(|error| error.context("the content is only on this node, which is about to be removed"))
     }
 
     /// Returns a client for velo-control.
@@ -91,19 +145,25 @@ impl Node {
 
     /// Resolves an id, id prefix or name. A full id needs no local daemon.
     pub fn resolve(&self, content: &str) -> anyhow::Result<ObjectId> {
+        Ok(self.resolve_with_name(content)?.0)
+    }
+
+    /// Like [`Self::resolve`], and returns the name if `content` is one, or a version of one.
+    pub fn resolve_with_name(&self, content: &str) -> anyhow::Result<(ObjectId, Option<String>)> {
         if content.contains(':')
             && self.remote.is_none()
             && let Ok(id) = content.parse()
         {
-            return Ok(id);
+            return Ok((id, None));
         }
         let control = self.control()?;
         let resolved = control
             .send(routes::Resolve::request(&ReferenceQuery::new(content)))
             .map_err(|error| suggest_names(&control, content, error))?;
-        resolved.id.parse().with_context(|| {
+        let id = resolved.id.parse().with_context(|| {
             format!("velo-control returned the invalid id `{}` for `{content}`", resolved.id)
-        })
+        })?;
+        Ok((id, resolved.name))
     }
 }
 

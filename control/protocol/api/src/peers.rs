@@ -41,6 +41,9 @@ pub struct PeerView {
     /// Whether it is short-lived.
     #[serde(default)]
     pub ephemeral: bool,
+    /// Whether it hands over its content and roles, or has done so.
+    #[serde(default)]
+    pub leaving: bool,
     /// Its version of Velo.
     pub version: String,
     /// Time at which its membership record was signed.

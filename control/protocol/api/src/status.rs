@@ -3,6 +3,8 @@
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+use crate::LeavingState;
+
 /// Contents of `run/control.json`, which velo-control writes when it is ready.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct ControlJson {
@@ -38,6 +40,9 @@ pub struct StatusView {
     /// Whether the node is drained and starts no transfers (`velo drain`).
     #[serde(default)]
     pub drained: bool,
+    /// The phase of `velo drain --move`.
+    #[serde(default)]
+    pub leaving: LeavingState,
     /// Node id.
     pub node: String,
     /// Node name.

@@ -10,6 +10,7 @@
 //! | [`authority`] | the transfer of the certificate authority to another member |
 //! | [`access`] | access tokens, their rights, and the authors of versions |
 //! | [`membership`] | member records, gossip and its keys |
+//! | [`leaving`] | the requests of a node that leaves |
 //! | [`table`] | the replicated table: signed records, their expiry and their repair |
 //! | [`refs`] | names, and how their changes are merged |
 //! | [`uploads`] | the objects that S3 clients write below names |
@@ -35,6 +36,7 @@ pub mod directory;
 pub mod drafts;
 pub mod egress;
 pub mod hub;
+pub mod leaving;
 mod limits;
 pub mod mapping;
 pub mod membership;

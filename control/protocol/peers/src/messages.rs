@@ -18,13 +18,14 @@ use crate::directory::Key;
 use crate::drafts::{DownloadRequest, DownloadResponse};
 use crate::egress::{ListRequest, ListResponse, MAX_PAGE_BYTES};
 use crate::hub::{HubLocation, HubRequest, HubResponse};
+use crate::leaving::LeavingRequest;
 use crate::membership::{NetworkRequest, PathReport};
 pub use crate::message_limits::{MAX_IDS, MAX_MESSAGE_BYTES, MAX_POLICY_IDS, MAX_RECORDS, MAX_URL_BYTES};
 use crate::mirror::{MirrorRequest, MirrorResponse};
 use crate::payloads::{FetchStatus, RepositoryRequest, RepositoryResponse, SourceFile};
 use crate::refs::{Change, RefDigest, RefError, RefName, SignedState, paxos};
 use crate::replication::rollout::{RolloutRequest, RolloutResponse};
-use crate::replication::{CopyState, PARTITIONS, Report};
+use crate::replication::{CopyRequest, CopyResponse, CopyState, PARTITIONS, Report};
 use crate::retention::{RetentionRequest, RetentionResponse};
 use crate::signed::Signed;
 use crate::uploads::{UploadRequest, UploadResponse};
@@ -113,14 +114,14 @@ pub enum PeerRequest {
     Policies(Vec<[u8; 8]>),
     /// Queries the state of the callee's copies. [`PeerResponse::Copies`].
     Copies(Vec<ObjectId>),
-    /// A reconciler's order to keep or release copies. [`PeerResponse::Done`].
+    /// An order to keep or release copies, from or to 0.16.0. [`PeerResponse::Done`].
     Keep {
         /// The copies to fetch and pin.
         keep: Vec<ObjectId>,
         /// The surplus copies.
         release: Vec<ObjectId>,
     },
-    /// Queries the status of policies that the callee reconciles. [`PeerResponse::Reports`].
+    /// Queries the status of policies. Only 0.16.0 sends it. [`PeerResponse::Reports`].
     Reports(Vec<ObjectId>),
     /// Requests that the callee read a remote file for the cluster. [`PeerResponse::Fetching`].
     /// Only 0.16.0 sends it, to a node that it does not list as reachable.
@@ -188,6 +189,10 @@ pub enum PeerRequest {
     Access(AccessRequest),
     /// About an entry of the build cache. [`PeerResponse::Build`]. Since 0.16.0.
     Build(BuildRequest),
+    /// Counts and orders copies. [`PeerResponse::Copy`]. Since 0.17.0.
+    Copy(CopyRequest),
+    /// Hands something over to the callee. [`PeerResponse::TakenOver`]. Since 0.17.0.
+    Leaving(LeavingRequest),
 }
 
 /// A request for several members.
@@ -361,7 +366,7 @@ pub enum PeerResponse {
     },
     /// One entry for each id, or `None` if the callee has nothing of it.
     Copies(Vec<Option<CopyState>>),
-    /// One entry for each id, or `None` if the callee has not reconciled it yet.
+    /// One entry for each id, or `None` if the callee knows no such policy.
     Reports(Vec<Option<Report>>),
     /// The progress of reading a remote file.
     Fetching(FetchStatus),
@@ -407,6 +412,10 @@ pub enum PeerResponse {
     Access(AccessResponse),
     /// To [`PeerRequest::Build`].
     Build(Option<BuildEntry>),
+    /// To [`PeerRequest::Copy`].
+    Copy(CopyResponse),
+    /// To [`PeerRequest::Leaving`]: false while the callee is still at work.
+    TakenOver(bool),
 }
 
 impl PeerResponse {
@@ -466,6 +475,7 @@ impl PeerRequest {
             }
             Self::Retention(request) => request.may_be_relayed(),
             Self::Paxos(message) => matches!(message.body, paxos::Request::Learn),
+            Self::Copy(request) => matches!(request, CopyRequest::PushShares(_)),
             Self::Have { pulling, .. } => !pulling,
             _ => false,
         }
@@ -483,6 +493,7 @@ impl PeerRequest {
             Self::Renew { request } | Self::Admit(_, request) => request.len() <= 16 << 10,
             Self::Access(request) => request.within_limits(),
             Self::Download(request) => request.within_limits(),
+            Self::Leaving(request) => request.within_limits(),
             Self::Upload(request) => request.within_limits(),
             Self::Mirror(MirrorRequest::Document { request, .. }) => request.url.len() <= MAX_URL_BYTES,
             Self::Mirror(MirrorRequest::Discard(keys)) => keys.len() <= MAX_IDS,
@@ -503,6 +514,7 @@ impl PeerRequest {
             Self::Policies(digests) => digests.len() <= PARTITIONS,
             Self::Rollout(request) => request.within_limits(),
             Self::Retention(request) => request.within_limits(),
+            Self::Copy(request) => request.within_limits(),
             Self::Copies(ids) | Self::Reports(ids) => ids.len() <= MAX_POLICY_IDS,
             Self::Keep { keep, release } => keep.len().max(release.len()) <= MAX_POLICY_IDS,
             Self::Paxos(message) => message.within_limits(),

@@ -10,6 +10,7 @@ pub mod cluster;
 pub mod directory;
 pub mod drafts;
 pub mod etcd;
+pub mod leaving;
 pub mod loops;
 pub mod metadata;
 pub mod metrics;

@@ -9,7 +9,7 @@ use async_trait::async_trait;
 use tokio::sync::Semaphore;
 use velo_authority::CERTIFICATE_LIFETIME;
 use velo_object::{Failure, FailureCode, NodeId};
-use velo_peers::membership::NetworkRequest;
+use velo_peers::membership::{NetworkRequest, Tenure};
 use velo_peers::messages::{self, PeerRequest, PeerResponse, Relayed};
 use velo_runtime::{boxed, now_ms};
 use velo_socket::Caller;
@@ -192,7 +192,9 @@ impl Layer for Core {
                     ids.iter()
                         .for_each(|id| directory.note_requester(velo_peers::directory::Key::of(id), node));
                 }
-                if self.cluster.drained.load(Ordering::Relaxed) {
+                // The successors of a node that goes away must find its content.
+                let stays = self.cluster.tenure_of(&self.node) == Tenure::Permanent;
+                if stays && self.cluster.drained.load(Ordering::Relaxed) {
                     return Ok(PeerResponse::Drained);
                 }
                 self.transfers.holdings(&ids).await.map(PeerResponse::Have).map_err(Failure::from)
@@ -222,13 +224,14 @@ impl Layer for Core {
                 self.replication.copy_states(&ids).await.map(PeerResponse::Copies).map_err(Failure::from)
             }
             PeerRequest::Keep { keep, release } => {
-                self.replication.apply_order(node, &keep, &release).await;
+                self.placer.handle_earlier_order(&keep, &release);
                 Ok(PeerResponse::Done)
             }
+            PeerRequest::Copy(inner) => self.placer.handle(inner).await,
             PeerRequest::Rollout(inner) => self.rollouts.handle(inner).await.map(PeerResponse::Rollout),
             PeerRequest::Retention(inner) => self.retention.handle(inner).await,
             PeerRequest::Access(inner) => Ok(self.access.handle(inner).await),
-            PeerRequest::Reports(ids) => Ok(PeerResponse::Reports(self.replication.reports(&ids))),
+            PeerRequest::Reports(ids) => Ok(PeerResponse::Reports(self.placer.reports(&ids).await)),
             PeerRequest::Trees(ids) => Ok(PeerResponse::Trees(self.transfers.tree_holdings(&ids).await)),
             PeerRequest::Resolve(prefix) => {
                 self.resolver.known_ids(&prefix).await.map(PeerResponse::Ids).map_err(Failure::from)
@@ -284,6 +287,7 @@ impl Layer for Core {
             | PeerRequest::Repository(_)
             | PeerRequest::Upload(_)
             | PeerRequest::Build(_)
+            | PeerRequest::Leaving(_)
             | PeerRequest::Overview { .. }
             | PeerRequest::Usage
             | PeerRequest::TestContent { .. } => {

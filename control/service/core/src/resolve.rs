@@ -35,19 +35,20 @@ pub enum ResolveError {
 }
 
 /// Resolves id prefixes.
+#[derive(Clone)]
 pub struct Resolver {
     node: NodeId,
     velod: Velod,
     peers: Peers,
     cluster: Arc<Cluster>,
     names: Arc<Mutex<Refs>>,
-    directory: Box<dyn Holders>,
+    directory: Arc<dyn Holders>,
 }
 
 impl Resolver {
     /// Creates a resolver over these names and this directory.
     pub fn new(cluster: Arc<Cluster>, names: Arc<Mutex<Refs>>, directory: impl Holders + 'static) -> Self {
-        let (peers, directory) = (cluster.peers(), Box::new(directory));
+        let (peers, directory) = (cluster.peers(), Arc::new(directory));
         Self { node: cluster.node, velod: peers.velod.clone(), peers, cluster, names, directory }
     }
 

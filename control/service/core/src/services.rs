@@ -19,11 +19,10 @@ use crate::directory::DirectoryService;
 use crate::etcd::EtcdClient;
 use crate::metrics::Metrics;
 use crate::names::Names;
-use crate::replication::{Replication, Rollouts};
+use crate::replication::{Counter, Placer, Replication, Rollouts};
 use crate::resolve::Resolver;
-use crate::retention::Retention;
+use crate::retention::{Copies, Retention};
 use crate::sync::AntiEntropy;
-use crate::table::ReplicatedTable;
 use crate::transfers::Transfers;
 use crate::transfers::cache::Cache;
 use crate::transfers::origin::Origin;
@@ -48,6 +47,8 @@ pub struct Setup {
     pub names: velo_config::Names,
     /// Time after which the copies of a member that is down are replaced.
     pub repair_after: Duration,
+    /// The setting `replication.kept_versions`.
+    pub copies_kept_versions: bool,
     /// Git repositories.
     pub repositories: velo_config::Repositories,
     /// Settings of the build cache.
@@ -59,6 +60,7 @@ pub struct Setup {
 }
 
 /// The services of the core.
+#[derive(Clone)]
 pub struct Core {
     /// The id of this node.
     pub node: NodeId,
@@ -84,6 +86,10 @@ pub struct Core {
     pub replication: Arc<Replication>,
     /// The policies that follow names.
     pub rollouts: Arc<Rollouts>,
+    /// The placement of copies, for all policies.
+    pub placer: Arc<Placer>,
+    /// The copies of content on other nodes.
+    pub copies: Arc<Copies>,
     /// The decisions to keep or delete content.
     pub retention: Arc<Retention>,
     /// Tokens, authors and the audit log.
@@ -132,20 +138,27 @@ impl Core {
         let transfers =
             Transfers::new(Arc::clone(&cluster), Arc::clone(&directory), names.table(), origin, cache);
         let transfers = Arc::new(transfers);
-        let replication = Arc::new(Replication::new(
+        let replication = Replication::open(
             Arc::clone(&cluster),
             Arc::clone(&directory),
             Arc::clone(&transfers),
             Arc::clone(&names),
-            ReplicatedTable::open(Arc::clone(&cluster)).await?,
-            setup.repair_after,
-        ));
+        );
+        let replication = Arc::new(replication.await?);
         replication.convert_delta_pins().await;
-        let rollouts =
-            Arc::new(Rollouts::open(Arc::clone(&replication), names.table(), setup.repair_after).await?);
+        let rollouts = Arc::new(Rollouts::open(Arc::clone(&replication), names.table()).await?);
         let retention =
             Retention::open(&cluster, &names, &replication, &rollouts, &transfers, setup.data_dir).await?;
         let retention = Arc::new(retention);
+        let placer = Placer::open(
+            Counter { replication: Arc::clone(&replication), origin: transfers.origin.clone() },
+            Arc::clone(&rollouts),
+            Arc::clone(&retention),
+            names.replaced_versions(),
+            setup.repair_after,
+            setup.copies_kept_versions,
+        );
+        let placer = Arc::new(placer.await?);
         let access = Arc::new(Access::open(&cluster, &names, audit, setup.allows_anonymous).await?);
         let sync = Arc::new(AntiEntropy::new(
             Arc::clone(&cluster),
@@ -153,10 +166,12 @@ impl Core {
             Arc::clone(&names),
             replication.policies.clone(),
             vec![
+                Box::new(replication.id_policies.shares.clone()),
                 Box::new(rollouts.policies.rollouts.clone()),
                 Box::new(rollouts.policies.placements.clone()),
                 Box::new(retention.history.rules.clone()),
-                Box::new(retention.purges.table.clone()),
+                Box::new(retention.purges.log().orders.clone()),
+                Box::new(retention.purges.log().timed.clone()),
                 Box::new(access.tokens.table.clone()),
             ],
         ));
@@ -176,6 +191,8 @@ impl Core {
             transfers,
             replication,
             rollouts,
+            placer,
+            copies: Arc::clone(&retention.copies),
             retention,
             access,
             sync,

@@ -174,6 +174,7 @@ async fn serve(
             voter: config.names.voter && !config.node.ephemeral,
             ..config.names.clone()
         },
+        copies_kept_versions: config.replication.kept_versions,
         repair_after: Duration::from_secs(config.replication.repair_after_s),
         repositories: config.repositories.clone(),
         audit: config.audit,
@@ -244,6 +245,7 @@ async fn serve(
     tracing::info!("velo-control is stopping");
     let _ = sd_notify::notify(&[NotifyState::Stopping]);
     let _ = run_file::withdraw(&paths.control_ready());
+    services.leaving.before_stop().await;
     services.uploads.publish_own(SHUTDOWN_GRACE * 2).await;
     let _ = tokio::time::timeout(SHUTDOWN_GRACE, services.access.authors.flush()).await;
     let _ = tokio::time::timeout(SHUTDOWN_GRACE, services.builds.store_changes()).await;

@@ -9,6 +9,7 @@
 mod daemon;
 mod entitlements;
 mod http;
+mod leaving;
 mod observe;
 mod peer_requests;
 mod ports;

@@ -22,6 +22,10 @@ impl Layer for Services {
         self.repositories.start_loops(loops);
         self.uploads.start_loops(loops);
         self.builds.start_loops(loops);
+        loops.start("leaving", &(Arc::clone(&self.leaving), loops.clone()), |(leaving, loops)| async move {
+            loops.caught_up().await;
+            leaving.leaving_loop().await;
+        });
         loops.start("expiry", &self, Self::expiry_loop);
         loops.start("live", &self.live, Live::live_loop);
     }
@@ -36,6 +40,9 @@ impl Layer for Services {
             PeerRequest::Overview { others, samples } => {
                 let report = self.overviews.report(&others, samples).await;
                 serde_json::to_string(&report).map(PeerResponse::Overview).map_err(Failure::other)
+            }
+            PeerRequest::Leaving(inner) => {
+                self.leaving.handle(node, inner).await.map(PeerResponse::TakenOver)
             }
             PeerRequest::Usage => self.speed_tests.own_usage().await,
             PeerRequest::TestContent { count, size_bytes } => {

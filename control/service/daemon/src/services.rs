@@ -14,6 +14,7 @@ use velo_origin_client::ObjectStores;
 use velo_repositories::Repositories;
 use velo_upstream::UpstreamServices;
 
+use crate::leaving::Leaving;
 use crate::observe::live::Live;
 use crate::observe::overview::{Overviews, Reporter};
 use crate::observe::reports::ReportProblems;
@@ -31,6 +32,7 @@ pub struct Services {
     pub(crate) uploads: Arc<Uploads>,
     pub(crate) builds: Arc<BuildCache>,
     pub(crate) repositories: Arc<Repositories>,
+    pub(crate) leaving: Arc<Leaving>,
     pub(crate) speed_tests: Arc<SpeedTests>,
     pub(crate) live: Arc<Live>,
     pub(crate) overviews: Overviews,
@@ -48,8 +50,7 @@ impl Services {
         stores: ObjectStores,
     ) -> Result<Arc<Self>, StartError> {
         let upstream = UpstreamServices::new(core, setup.clone(), stores);
-        let Core { admission, cluster, names, replication, retention, rollouts, sync, transfers, .. } =
-            &*upstream;
+        let Core { admission, cluster, names, placer, retention, rollouts, sync, transfers, .. } = &*upstream;
         let uploads = Uploads::load(&upstream).await?;
         let builds = BuildCache::open(&upstream, setup.builds).await?;
         let repositories = Arc::new(Repositories::new(
@@ -60,8 +61,9 @@ impl Services {
             Arc::clone(names),
             Arc::clone(sync),
         ));
+        let leaving = Leaving::open(&upstream, Arc::clone(&uploads), Arc::clone(&repositories)).await?;
         let mut problem_reporters: Vec<Arc<dyn ReportProblems>> =
-            vec![Arc::clone(admission) as _, Arc::clone(replication) as _, Arc::clone(&repositories) as _];
+            vec![Arc::clone(admission) as _, Arc::clone(placer) as _, Arc::clone(&repositories) as _];
         problem_reporters.push(Arc::clone(names) as _);
         problem_reporters.extend(cache.map(|cache| cache as Arc<dyn ReportProblems>));
         problem_reporters.push(Arc::clone(&uploads) as _);
@@ -69,6 +71,7 @@ impl Services {
         problem_reporters.push(Arc::clone(retention) as _);
         problem_reporters.push(Arc::clone(&upstream.access.audit) as _);
         problem_reporters.push(Arc::clone(&upstream.health) as _);
+        problem_reporters.push(Arc::clone(&leaving) as _);
         let live = Arc::new(Live::new(
             Arc::clone(cluster),
             names.table(),
@@ -79,12 +82,12 @@ impl Services {
             cluster: Arc::clone(cluster),
             live: Arc::clone(&live),
             transfers: Arc::clone(transfers),
-            replication: Arc::clone(replication),
+            placer: Arc::clone(placer),
             rollouts: Arc::clone(rollouts),
             repositories: Arc::clone(&repositories),
         });
         let speed_tests = Arc::new(SpeedTests::new(Arc::clone(cluster)));
-        Ok(Arc::new(Self { upstream, uploads, builds, repositories, speed_tests, live, overviews }))
+        Ok(Arc::new(Self { upstream, uploads, builds, repositories, leaving, speed_tests, live, overviews }))
     }
 
     /// Expires old records for as long as the node runs.
@@ -92,13 +95,16 @@ impl Services {
         // Absent members are known only after gossip has converged.
         let mut interval = LIVENESS_GRACE;
         loop {
-            self.names.expire_tombstones().await;
-            self.sync.expire_tables().await;
+            // A clock that is ahead would end removed names, purges and tokens early.
+            if velo_core::sync::confirm::is_clock_confirmed(&self.cluster, &self.names).await {
+                self.names.expire_tombstones().await;
+                self.sync.expire_tables().await;
+                self.imports.expire_mappings().await;
+                self.uploads.expire_tombstones();
+                self.access.tokens.remove_expired().await;
+                self.access.authors.expire();
+            }
             self.cluster.expire_absent_members().await;
-            self.imports.expire_mappings().await;
-            self.uploads.expire_tombstones();
-            self.access.tokens.remove_expired().await;
-            self.access.authors.expire();
             let last_pass = Instant::now();
             loop {
                 tokio::time::sleep(CHECK_INTERVAL).await;

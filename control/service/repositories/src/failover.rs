@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use velo_core::cluster::Cluster;
 use velo_object::NodeId;
 use velo_object::plural;
-use velo_peers::membership::Liveness;
+use velo_peers::membership::{Liveness, Tenure};
 use velo_runtime::task::catch_panic;
 
 use super::error::RepositoryError;
@@ -96,9 +96,11 @@ impl Failover {
         }
         let copies = status.copies.into_iter();
         let copies = copies.filter(|(node, _)| *node != old_primary);
-        let copies = copies.filter_map(|(node, copy)| Some((copy.ok()?.sequence, Reverse(node))));
+        let stays = |node| self.cluster.tenure_of(&node) != Tenure::Leaving;
+        let copies =
+            copies.filter_map(|(node, copy)| Some((copy.ok()?.sequence, stays(node), Reverse(node))));
         match copies.max() {
-            Some((sequence, Reverse(node))) if node == self.node && sequence > 0 => {
+            Some((sequence, _, Reverse(node))) if node == self.node && sequence > 0 => {
                 self.takeovers.promote_repository(&repository.name, TakeoverMode::Failover).await
             }
             // Another node has a better copy, or none has a usable one.

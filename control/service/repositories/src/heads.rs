@@ -2,6 +2,7 @@
 //! if configured, in etcd.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -95,6 +96,15 @@ impl Heads {
             return Err(self.not_primary(name, head.primary));
         }
         Ok(head)
+    }
+
+    /// Fails on a node that has finished leaving, with which new pushes would be lost.
+    pub(super) fn check_may_be_primary(&self) -> Result<(), RepositoryError> {
+        if self.cluster.writes_through.load(Ordering::SeqCst) {
+            let reason = "this node is leaving: use another one, or run `velo drain --undo`";
+            return Err(RepositoryError::Refused(reason.to_owned()));
+        }
+        Ok(())
     }
 
     pub(super) fn all(&self) -> Vec<(RepositoryName, Head)> {

@@ -27,6 +27,7 @@
 //! | `Transactions` | calls from the hooks |
 //! | `Takeovers`, `Failover` | changes of the primary |
 //! | `Mirrors` | repositories that follow a forge |
+//! | `Succession` | the handover of a node that leaves |
 //! | `Checkouts` | commits as trees |
 //! | `Scheduler` | the background loop |
 //!
@@ -57,6 +58,7 @@ mod removal;
 mod replica;
 mod scheduler;
 mod status;
+mod succession;
 mod takeover;
 #[cfg(test)]
 mod tests;
@@ -80,6 +82,7 @@ use velo_upstream::access::RecordStore;
 
 pub use error::RepositoryError;
 pub use heads::SyncPeer;
+pub use succession::Succession;
 pub use takeover::TakeoverMode;
 pub use transaction::Transaction;
 
@@ -114,6 +117,8 @@ pub struct Repositories {
     pub mirrors: Arc<Mirrors>,
     /// Commits as trees.
     pub checkouts: Arc<Checkouts>,
+    /// The handover of a node that leaves.
+    pub succession: Succession,
     node: NodeId,
     heads: Arc<Heads>,
     registry: Arc<Registry>,
@@ -262,9 +267,19 @@ impl Repositories {
             status: Arc::clone(&status),
         });
         let temporary_dir = cluster.paths.repositories_dir();
-        let mirrors = Arc::new(Mirrors::new(&settings, cluster, records, Arc::clone(&takeovers)));
+        let mirrors =
+            Arc::new(Mirrors::new(&settings, Arc::clone(&cluster), records, Arc::clone(&takeovers)));
         Self {
             checkouts: Arc::new(Checkouts::new(velod.clone(), Arc::clone(&mirrors), temporary_dir)),
+            succession: Succession {
+                cluster,
+                heads: Arc::clone(&heads),
+                client,
+                status: Arc::clone(&status),
+                takeovers: Arc::clone(&takeovers),
+                mirrors: Arc::clone(&mirrors),
+                promotions: Default::default(),
+            },
             mirrors,
             settings,
             node,
@@ -368,6 +383,7 @@ impl Repositories {
         if name.is_mirror() {
             return Err(RepositoryError::Refused("only the names of mirrors contain `@`".to_owned()));
         }
+        self.heads.check_may_be_primary()?;
         self.primary.add_repository(name, zones, acknowledgement).await
     }
 

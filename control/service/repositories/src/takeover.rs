@@ -130,6 +130,7 @@ impl Takeovers {
         if initial_head.primary == self.node && primary == self.node {
             return Ok(());
         }
+        self.heads.check_may_be_primary()?;
         let repository = self.registry.get_or_insert(name);
         if !repository.git.dir().is_dir() {
             return Err(RepositoryError::NoLocalCopy(name.clone()));

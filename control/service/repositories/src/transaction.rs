@@ -79,6 +79,7 @@ impl Transactions {
                 if head.primary != self.node {
                     return Err(self.heads.not_primary(name, head.primary));
                 }
+                self.heads.check_may_be_primary()?;
                 if let Some((name, reason)) = changes.iter().find_map(|(name, _, new)| {
                     Some((name, check_ref_name(name).err().filter(|_| new.is_some())?))
                 }) {

@@ -2,8 +2,9 @@
 
 use super::payload::Json;
 use crate::{
-    AccessTokenRequest, AccessTokenView, AuthorityReply, AuthorityRequest, CreatedToken, Drain, RevokeReply,
-    RevokeRequest, RevokedToken, SpeedTestReply, SpeedTestRequest, TokenReply, TokenRequest, VoterView,
+    AccessTokenRequest, AccessTokenView, AuthorityReply, AuthorityRequest, CreatedToken, Drain,
+    LeavingOptions, LeavingView, RevokeReply, RevokeRequest, RevokedToken, SpeedTestReply, SpeedTestRequest,
+    TokenReply, TokenRequest, VoterView,
 };
 
 routes! {
@@ -36,8 +37,23 @@ routes! {
     /// Errors: `not_found`, `ambiguous`, `unreachable`.
     StartSpeedTest: POST "/v1/trial", All(Administer), Reads, json(SpeedTestRequest) -> Json<SpeedTestReply>;
 
-    /// Sets whether this node refuses to start transfers.
+    /// Sets whether this node refuses to start transfers. `false` also ends leaving.
     SetDrained: POST "/v1/drain", All(Administer), Changes, json(Drain) -> Json<Drain>;
+
+    /// Makes this node [hand over its content and roles](../operation/cluster.md#remove-a-node). A repeated request
+    /// checks everything again. It replaces `strict`, but cannot take `for_good` back.
+    StartLeaving: PUT "/v1/leaving", All(Administer), Changes, json(LeavingOptions) -> Json<LeavingView>;
+
+    /// Returns the progress of leaving.
+    GetLeaving: GET "/v1/leaving", All(Observe), Reads -> Json<LeavingView>;
+
+    /// Ends leaving. Content that has moved stays on its new nodes too.
+    StopLeaving: DELETE "/v1/leaving", All(Administer), Changes -> Json<LeavingView>;
+
+    /// Hands over what was put or pinned through the local socket, if this node has finished leaving.
+    ///
+    /// Errors: `unreachable`.
+    FlushLeaving: POST "/v1/leaving/flush", All(Administer), Uploads -> Json<LeavingView>;
 
     /// Chooses new [voters](../concepts/names.md#voters) after the loss of their majority.
     ///

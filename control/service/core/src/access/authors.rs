@@ -18,6 +18,7 @@ use velo_runtime::{boxed, now_ms};
 
 use crate::cluster::Cluster;
 use crate::names::Names;
+use crate::peers::{CALL_TIMEOUT, PeerError};
 use crate::velod::{Velod, VelodError};
 
 /// The table of the metadata database: a name with its authors, by name.
@@ -200,6 +201,20 @@ impl Authors {
             let ([voters, _], request) = (self.members(), AccessRequest::PushAuthors(authors.to_vec()));
             self.cluster.request_each(voters, &PeerRequest::Access(request)).await;
         }
+    }
+
+    /// Sends all authors to a member, before this node leaves.
+    #[boxed]
+    pub async fn copy_to(&self, node: NodeId) -> Result<(), PeerError> {
+        let mut all = Vec::new();
+        for (name, authors) in &self.state.lock().authors {
+            all.extend(authors.iter().map(|author| (name.clone(), author.clone())));
+        }
+        for batch in all.chunks(MAX_AUTHORS) {
+            let request = PeerRequest::Access(AccessRequest::PushAuthors(batch.to_vec()));
+            self.cluster.peers().request(node, &request, CALL_TIMEOUT).await?;
+        }
+        Ok(())
     }
 
     /// Calls [`Self::flush`] after each change. Never returns.

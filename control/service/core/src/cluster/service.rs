@@ -44,8 +44,6 @@ pub(super) const DEPARTED: &[u8] = b"departed";
 
 /// Time after the start for which members of unknown liveness count as live.
 pub const LIVENESS_GRACE: Duration = Duration::from_secs(60);
-// Otherwise a starting node would replace the copies of members whose liveness is still unknown.
-const _: () = assert!(LIVENESS_GRACE.as_secs() < velo_peers::replication::STARTUP_GRACE.as_secs());
 /// Maximum number of concurrent requests in a broadcast.
 const MAX_CONCURRENT_REQUESTS: usize = 32;
 
@@ -120,6 +118,8 @@ pub struct Cluster {
     pub started_ms: u64,
     /// Whether this node is drained for shutdown: it starts no transfers, and peers avoid it as a source.
     pub drained: AtomicBool,
+    /// Whether this node may be removed at any moment, so that it acknowledges only writes that another node has.
+    pub writes_through: AtomicBool,
     pub(super) is_leaving: AtomicBool,
     /// It is locked after the roster.
     pub(super) absences: Mutex<Absences>,
@@ -221,6 +221,7 @@ impl Cluster {
             started: Instant::now(),
             started_ms,
             drained: AtomicBool::new(false),
+            writes_through: AtomicBool::new(false),
             is_leaving: AtomicBool::new(is_leaving),
             absences: Mutex::new(absences),
             duplicates,

@@ -11,11 +11,14 @@ use velo_object::{ObjectId, ObjectKind};
 use velo_peers::messages::{MAX_IDS, PeerRequest, PeerResponse};
 use velo_peers::refs::{HISTORY, RefName, Refs, Value};
 use velo_peers::retention::{RetentionRequest, RetentionResponse, Rule};
-use velo_runtime::{boxed, now_ms};
+use velo_runtime::boxed;
+use velo_socket::Claim;
 
+use super::ages::{Ages, Event};
 use crate::cluster::Cluster;
 use crate::names::{Names, ReplacedVersions};
-use crate::table::ReplicatedTable;
+use crate::sync::confirm::{Unconfirmed, confirm, confirm_time};
+use crate::table::{AnyTable, ReplicatedTable};
 use crate::velod::{Velod, VelodError};
 
 /// The table of the metadata database: a name with one of its values, by `NAME@VERSION`.
@@ -24,6 +27,8 @@ const TABLE: &str = "versions";
 const MAX_REPEATED_VERSIONS: usize = 1000;
 /// Maximum number of versions in the response to a member. They take 2.5 MB.
 const MAX_SENT_VERSIONS: usize = 50_000;
+/// Time for which content that was pinned for a name waits for its write. Copies may have to be made first.
+const WRITE_GRACE_MS: u64 = 24 * 3_600_000;
 
 fn key(name: &RefName, version: u64) -> Vec<u8> {
     format!("{name}@{version}").into_bytes()
@@ -32,6 +37,8 @@ fn key(name: &RefName, version: u64) -> Vec<u8> {
 /// The versions of names, and their rules.
 pub struct History {
     cluster: Arc<Cluster>,
+    names: Arc<Names>,
+    pub(super) ages: Ages,
     pub(super) velod: Velod,
     pub(super) refs: Arc<Mutex<Refs>>,
     pub(super) replaced: Arc<ReplacedVersions>,
@@ -43,7 +50,7 @@ pub struct History {
 }
 
 impl History {
-    pub(super) async fn open(cluster: Arc<Cluster>, names: &Names) -> Result<Self, VelodError> {
+    pub(super) async fn open(cluster: Arc<Cluster>, names: &Arc<Names>) -> Result<Self, VelodError> {
         let (velod, mut archive) = (cluster.peers().velod, BTreeMap::<RefName, BTreeMap<u64, Value>>::new());
         for (_, bytes) in velod.metadata_scan(TABLE).await? {
             if let Ok((name, value)) = postcard::from_bytes::<(RefName, Value)>(&bytes) {
@@ -51,6 +58,8 @@ impl History {
             }
         }
         Ok(Self {
+            names: Arc::clone(names),
+            ages: Ages::open(velod.clone()).await?,
             rules: ReplicatedTable::open(Arc::clone(&cluster)).await?,
             cluster,
             velod,
@@ -61,7 +70,8 @@ impl History {
         })
     }
 
-    pub(super) fn rule(&self, name: &RefName) -> Option<Rule> {
+    /// Returns the rule that applies to a name.
+    pub fn rule(&self, name: &RefName) -> Option<Rule> {
         Rule::of(&self.rules.lock(), name)
     }
 
@@ -86,22 +96,68 @@ impl History {
         let Some(rule) = self.rule(name).filter(|_| self.refs.lock().live(name).is_some()) else {
             return HashSet::new();
         };
+        self.retained_by(name, rule)
+    }
+
+    /// Returns the content that a rule keeps of a name. A version whose age is not confirmed counts as young.
+    pub(super) fn retained_by(&self, name: &RefName, rule: Rule) -> HashSet<ObjectId> {
         let mut versions = self.local(name);
         let dropped = self.replaced.dropped.lock();
         versions.extend(dropped.iter().filter(|(other, _)| other == name).map(|(_, value)| value.clone()));
         versions.sort_by_key(|value| std::cmp::Reverse(value.version));
-        rule.retained(&versions, now_ms())
+        if rule.age_ms > 0 {
+            versions.iter_mut().for_each(|value| value.written_ms = self.ages.written_by_ms(name, value));
+        }
+        rule.retained(&versions, self.ages.now_ms().unwrap_or(0))
     }
 
-    /// Returns each name whose current version, or a version that its rule keeps, is one of these ids.
-    pub fn keepers(&self, ids: &BTreeSet<ObjectId>, except: Option<&RefName>) -> Vec<(RefName, ObjectId)> {
-        let mut keepers = Vec::new();
-        for (name, value) in self.versions_among(ids, except) {
-            let current = self.refs.lock().live(&name).and_then(|state| state.current.id());
-            let kept = value.id.filter(|id| current == Some(*id) || self.retained(&name).contains(id));
-            keepers.extend(kept.map(|id| (name, id)));
+    /// Catches up with the cluster's names, rules, time and further `tables`. Call it before each release of content, and
+    /// decide afterwards.
+    ///
+    /// # Errors
+    /// [`Unconfirmed`]: nothing may be released.
+    #[boxed]
+    pub async fn confirm(&self, tables: &[&dyn AnyTable]) -> Result<(), Unconfirmed> {
+        let mut tables = tables.to_vec();
+        tables.push(&self.rules);
+        if let Some(time) = confirm(&self.cluster, &self.names, &tables).await? {
+            self.ages.set_time(time);
         }
-        keepers
+        Ok(())
+    }
+
+    /// Like [`Self::confirm`], but only for the time. Returns whether it succeeded.
+    pub(super) async fn confirm_time(&self) -> bool {
+        confirm_time(&self.cluster, &self.names).await.map(|time| self.ages.set_time(time)).is_some()
+    }
+
+    /// Returns whether a claim is later than the last change of a name, so that its write may be yet to come.
+    pub(super) fn is_after_last_change(&self, name: &RefName, claim: &Claim) -> bool {
+        let arrival_ms = self.replaced.arrivals.lock().get(name).map(|(_, time_ms)| *time_ms);
+        Some(claim.since_ms)
+            > arrival_ms.or_else(|| Some(self.refs.lock().get(name)?.current.value().written_ms))
+    }
+
+    /// Returns whether content that was pinned for a name has waited in vain for its write. It may also be a version
+    /// that this node has missed, so the rule must not keep any of those.
+    pub(super) fn is_abandoned(&self, name: &RefName, id: ObjectId, claim: &Claim, rule: Rule) -> bool {
+        let Some(sighting) = self.ages.sighting(&(name.clone(), id)) else { return false };
+        let age_ms = self.ages.now_ms().unwrap_or(0).saturating_sub(sighting.seen_ms);
+        if sighting.event != (Event::Pinned { since_ms: claim.since_ms })
+            || age_ms < WRITE_GRACE_MS.max(rule.age_ms)
+            || self.refs.lock().get(name).is_some_and(|state| !state.conflicts().is_empty())
+        {
+            return false;
+        }
+        let versions = self.local(name);
+        let newest = versions.first().map_or(0, |value| value.version);
+        let gapless =
+            versions.iter().zip((1..=newest).rev()).take_while(|(value, number)| value.version == *number);
+        let newer: HashSet<ObjectId> = gapless.filter_map(|(value, _)| value.id).collect();
+        let was_never_written = versions.len() as u64 == newest && !sighting.was_written;
+        let is_live = versions.first().is_some_and(|current| current.id.is_some());
+        versions.iter().all(|value| value.id != Some(id))
+            && (was_never_written || is_live && newer.len() >= rule.versions as usize)
     }
 
     /// Returns the versions of existing names whose content is one of these ids.
@@ -157,6 +213,27 @@ impl History {
     pub(super) async fn handle_query(&self, name: &RefName) -> Result<Vec<Value>, VelodError> {
         self.update().await?;
         Ok(self.local(name).into_iter().take(MAX_SENT_VERSIONS).collect())
+    }
+
+    /// Returns all versions of the archive.
+    pub(crate) async fn archived(&self) -> Vec<(RefName, Value)> {
+        // After a failure, as on a full disk, the new versions are in memory or in the queue.
+        let _ = self.update().await;
+        let mut all = self.replaced.dropped.lock().clone();
+        for (name, versions) in self.archive.lock().iter() {
+            all.extend(versions.values().map(|value| (name.clone(), value.clone())));
+        }
+        all
+    }
+
+    /// Archives the versions of a node that leaves, if their content is here.
+    #[boxed]
+    pub async fn adopt(&self, mut versions: Vec<(RefName, Value)>) -> Result<(), VelodError> {
+        versions.retain(|(name, value)| {
+            self.archive.lock().get(name).is_none_or(|known| !known.contains_key(&value.version))
+        });
+        self.replaced.dropped.lock().extend(versions);
+        self.update().await
     }
 
     /// Moves the versions that have left their records into the archive, if their content is here.
@@ -215,7 +292,7 @@ impl History {
         self.velod.metadata_put_all(TABLE, changes).await.into_iter().collect()
     }
 
-    /// Returns the ids of which this node has a part or a pinned chain.
+    /// Returns the ids of which this node has a part, a pinned chain, or the remains of a retired one.
     async fn present(&self, ids: Vec<ObjectId>) -> Result<HashSet<ObjectId>, VelodError> {
         let mut present = HashSet::new();
         for batch in ids.chunks(MAX_IDS) {
@@ -229,6 +306,9 @@ impl History {
                 }
             }
         }
+        let absent = Vec::from_iter(ids.into_iter().filter(|id| !present.contains(id)));
+        let roots = self.velod.owners_of(&absent).await?;
+        present.extend(roots.iter().filter(|root| !root.retired.is_empty()).map(|root| root.id));
         Ok(present)
     }
 }

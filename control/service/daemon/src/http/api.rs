@@ -15,7 +15,7 @@ use velo_api::*;
 use velo_core::audit::Kind;
 use velo_core::metrics::Audience;
 use velo_core::resolve::ResolveError;
-use velo_object::{IdPrefix, NodeId, ObjectId, ObjectKind};
+use velo_object::{Failure, FailureCode, IdPrefix, NodeId, ObjectId, ObjectKind};
 use velo_peers::membership::{Liveness, RosterEntry};
 use velo_peers::refs::{Change, Conflict, Lost, REPOSITORIES, RefError, RefName, RefState, is_internal};
 use velo_peers::retention::NamePattern;
@@ -79,7 +79,9 @@ async fn render_metrics(services: &Services, reader: Audience) -> Response {
     services.metrics.authority_holders.set(i64::try_from(holders).unwrap_or(i64::MAX));
     let names = services.names.refs().iter_live().count();
     services.metrics.refs.set(i64::try_from(names).unwrap_or(i64::MAX));
-    services.metrics.replication_deficit.set(services.replication.replication_deficit());
+    services.metrics.replication_deficit.set(services.placer.deficit());
+    let behind = services.rollouts.goals().iter().filter(|goal| !goal.is_reached).count();
+    services.metrics.rollouts_behind.set(i64::try_from(behind).unwrap_or(i64::MAX));
     let shortage = services.retention.census.shortage();
     services.metrics.names_without_copy.set(shortage.without_copy.count.cast_signed());
     services.metrics.names_under_replicated.set(shortage.too_few.count.cast_signed());
@@ -114,6 +116,7 @@ pub(super) async fn status(app: App, _: Input<routes::GetStatus>) -> JsonResult<
     });
     Ok(Json(StatusView {
         drained: services.cluster.drained.load(Ordering::Relaxed),
+        leaving: services.leaving.view().state,
         node: services.node.to_hex(),
         name: services.cluster.profile.name.clone(),
         zone: services.cluster.profile.zone.clone(),
@@ -136,20 +139,6 @@ pub(super) async fn status(app: App, _: Input<routes::GetStatus>) -> JsonResult<
         notes: problems.iter().map(|problem| problem.text.clone()).collect(),
         problems,
     }))
-}
-
-pub(super) async fn drain(app: App, Input { body: request, .. }: Input<routes::SetDrained>) -> Json<Drain> {
-    app.caller.add_detail(format_args!("drained: {}", request.drained));
-    tracing::info!(drained = request.drained, "drain");
-    if request.drained {
-        app.services.uploads.publish_own(velo_core::peers::CALL_TIMEOUT).await;
-    }
-    app.services.cluster.drained.store(request.drained, Ordering::Relaxed);
-    // If velod is down, it is told when it reconnects.
-    let _ = app.services.velod.set_drained(request.drained).await;
-    // Other members place no replicas on a drained node.
-    app.services.cluster.publish_own_record(false, true).await;
-    Json(request)
 }
 
 pub(super) async fn peers(app: App, _: Input<routes::ListPeers>) -> Json<Vec<PeerView>> {
@@ -184,12 +173,14 @@ pub(super) async fn peers(app: App, _: Input<routes::ListPeers>) -> Json<Vec<Pee
             }),
             authority: record.authority,
             ephemeral: record.is_ephemeral(),
+            leaving: record.is_leaving(),
             version: record.software_version().to_owned(),
             updated_ms: record.version,
         }
     });
     let revoked = services.cluster.revocations().nodes().into_iter().map(|node| PeerView {
         ephemeral: false,
+        leaving: false,
         node: node.to_hex(),
         name: String::new(),
         zone: String::new(),
@@ -301,6 +292,16 @@ pub(super) async fn get_ref(
     view.map(Json).ok_or_else(|| no_such_name(&text))
 }
 
+/// Converts the failure of a purge, or of a write of purged content.
+pub(super) fn refusal(failure: Failure) -> ApiError {
+    match failure.code {
+        FailureCode::Invalid => ApiError::invalid(failure),
+        FailureCode::NotFound => ApiError::not_found(failure),
+        FailureCode::Conflict => ApiError::new(StatusCode::CONFLICT, "conflict", failure),
+        _ => ApiError::new(StatusCode::BAD_GATEWAY, "unreachable", failure),
+    }
+}
+
 fn record_change(app: &App, state: &RefState) {
     app.caller.add_detail(format_args!("version {}", state.current.value().version));
     app.services.access.authors.record(state.name(), state.current.value(), app.caller.who());
@@ -311,19 +312,26 @@ pub(super) async fn put_ref(
     Input { path: text, body: request, .. }: Input<routes::SetRef>,
 ) -> JsonResult<RefView> {
     let id: ObjectId = request.id.parse().map_err(ApiError::invalid)?;
-    let (name, rollouts) = (parse_writable_name(&app, &text)?, &app.services.rollouts);
+    let name = parse_writable_name(&app, &text)?;
     app.entitlements.require(&app.caller, id, Right::Read).await?;
     app.caller.add_detail(id);
     let unreachable = |error| ApiError::new(StatusCode::BAD_GATEWAY, "unreachable", error);
+    let _admission = app.services.retention.purges.admit(&name, id).await.map_err(refusal)?;
     // The copies come first, so that the loss of this node cannot leave the name without content.
-    let copies = match rollouts.quorum(&name) {
-        Some(quorum) => app.services.retention.copies.distribute(id, &quorum).await.map_err(unreachable)?,
-        None => Vec::new(),
-    };
+    let quorum = app.services.placer.prepare_write(&name, id).await.map_err(unreachable)?;
+    app.services.leaving.before_naming(&name, id).await.map_err(super::leaving::not_handed_over)?;
     let change = Change { name: name.clone(), id: Some(id), expect: request.expect };
     let entry = app.services.uploads.change_name(change).await?.ok_or_else(|| no_such_name(&text))?;
     record_change(&app, &entry);
-    rollouts.wait_until_pinned(&name, entry.current.value().version, &copies).await.map_err(unreachable)?;
+    let put = crate::entitlements::put_owner(&app.caller);
+    app.services.retention.collector.rules.handle_written(&name, id, &put).await;
+    if let Some(quorum) = quorum {
+        app.services
+            .placer
+            .confirm_write(quorum, id, entry.current.value().version)
+            .await
+            .map_err(unreachable)?;
+    }
     app.services.transfers.count_delta(&text, id.blob).await;
     ref_view(&app.services, &entry, true).map(Json).ok_or_else(|| no_such_name(&text))
 }

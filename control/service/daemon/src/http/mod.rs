@@ -14,6 +14,7 @@ mod conflicts;
 mod content;
 mod handler;
 mod imports;
+mod leaving;
 mod page;
 mod purges;
 mod puts;

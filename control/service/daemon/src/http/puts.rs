@@ -19,7 +19,11 @@ pub(super) async fn advance(
     Input { path, body: request, .. }: Input<routes::AdvancePut>,
 ) -> JsonResult<PutView> {
     refuse_drained(&app)?;
-    app.puts.advance(&app.caller, parse_id(&path)?, request.size_bytes).await.map(Json)
+    let view = app.puts.advance(&app.caller, parse_id(&path)?, request.size_bytes).await?;
+    if view.is_complete() {
+        app.services.leaving.after_write().await.map_err(super::leaving::not_handed_over)?;
+    }
+    Ok(Json(view))
 }
 
 pub(super) async fn receive(

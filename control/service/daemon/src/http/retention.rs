@@ -104,18 +104,36 @@ pub(super) async fn prune_versions(
     app: App,
     Input { path, body: rule, .. }: Input<routes::PruneVersions>,
 ) -> JsonResult<Removal> {
-    Ok(Json(app.services.retention.collector.expire(&[(parse_name(&app, &path)?, parse_rule(rule)?)]).await?))
+    let name = parse_name(&app, &path)?;
+    let put = crate::entitlements::put_owner(&app.caller);
+    Ok(Json(app.services.retention.collector.expire(&name, parse_rule(rule)?, &put).await?))
+}
+
+pub(super) async fn discard(
+    app: App,
+    Input { body: request, .. }: Input<routes::DiscardCache>,
+) -> JsonResult<Removal> {
+    let blobs = request.ids.iter().map(|id| id.parse().map(|id: ObjectId| id.blob));
+    let blobs = blobs.collect::<Result<_, _>>().map_err(ApiError::invalid)?;
+    let retention = app.services.retention.clone();
+    Ok(Json(
+        velo_runtime::task::run_to_completion(async move { retention.collector.discard(blobs).await })
+            .await?,
+    ))
 }
 
 pub(super) async fn remove(
     app: App,
-    Input { path, .. }: Input<routes::RemoveContent>,
+    Input { path, query, .. }: Input<routes::RemoveContent>,
 ) -> JsonResult<Removal> {
-    let (id, rollouts) = (resolve(&app, &path).await?, &app.services.rollouts);
-    let mut result = app.services.retention.collector.remove(id).await;
+    let resolved = resolve_reference(&app, &path).await?;
+    let id: ObjectId = resolved.id.parse().map_err(ApiError::invalid)?;
+    let rollouts = &app.services.rollouts;
+    let mut result =
+        app.services.retention.collector.remove(id, query.name.or(resolved.name).as_deref()).await;
     // The store cannot know which policy has pinned the content.
     if let Err(VelodError::Refused(error)) = &mut result
-        && let Some(goal) = rollouts.follower.goals().into_iter().find(|goal| goal.id == id)
+        && let Some(goal) = rollouts.goals().into_iter().find(|goal| goal.id == id)
         && let Some(Policy { names, .. }) = rollouts.policies.of(&goal.name)
     {
         error.message = format!(
@@ -154,7 +172,11 @@ pub(super) async fn last_copies(
 }
 
 pub(super) async fn move_uploads(app: App, _: Input<routes::MoveUploads>) -> JsonResult<Vec<Moved>> {
-    let nodes = app.services.uploads.handover.move_away().await?;
+    let mut outcome = velo_core::leaving::Outcome::default();
+    let nodes = app.services.uploads.handover.move_objects(&mut outcome).await?;
+    if let Some(first) = outcome.remaining.first() {
+        return Err(ApiError::new(StatusCode::BAD_GATEWAY, "unreachable", first));
+    }
     Ok(Json(nodes.iter().map(|node| Moved { node: app.services.cluster.name_of(node) }).collect()))
 }
 
@@ -168,7 +190,7 @@ pub(super) async fn availability(
 }
 
 pub(super) async fn move_away(app: App, Input { path, .. }: Input<routes::MoveCopy>) -> JsonResult<Moved> {
-    let moved = app.services.retention.copies.move_away(resolve(&app, &path).await?).await;
+    let moved = app.services.leaving.pin_elsewhere(resolve(&app, &path).await?).await;
     let node = moved.map_err(|error| ApiError::new(StatusCode::BAD_GATEWAY, "unreachable", error))?;
     Ok(Json(Moved { node: app.services.cluster.name_of(&node) }))
 }

@@ -6,13 +6,13 @@ use std::sync::{Arc, LazyLock};
 use axum::extract::{DefaultBodyLimit, Request, State};
 use axum::response::Response;
 use axum::{Json, Router};
-use velo_api::routes::{self, Description, Effect, Need};
+use velo_api::routes::{self, Description, Effect, Need, Route as _};
 use velo_api::{Right, RouteView};
 use velo_core::audit::Kind;
 use velo_http_server::{ApiError, Caller};
 
 use super::handler::{Handler, Input, bind};
-use super::{App, Shared, api, catalog, cluster, conflicts, content, imports, page, purges, puts};
+use super::{App, Shared, api, catalog, cluster, conflicts, content, imports, leaving, page, purges, puts};
 use super::{replication, repositories, retention, rollouts, tokens, transfers, warm};
 
 /// The paths that need no token.
@@ -25,7 +25,6 @@ fn handlers() -> HashMap<&'static str, Handler> {
     HashMap::from([
         bind(api::clocks),
         bind(api::delete_ref),
-        bind(api::drain),
         bind(api::get_ref),
         bind(api::health),
         bind(api::metrics),
@@ -62,6 +61,11 @@ fn handlers() -> HashMap<&'static str, Handler> {
         bind(imports::start),
         bind(imports::status),
         bind(list),
+        bind(leaving::drain),
+        bind(leaving::flush),
+        bind(leaving::progress),
+        bind(leaving::start),
+        bind(leaving::stop),
         bind(page::cluster_script),
         bind(page::css),
         bind(page::html),
@@ -94,6 +98,7 @@ fn handlers() -> HashMap<&'static str, Handler> {
         bind(retention::move_uploads),
         bind(retention::prune),
         bind(retention::prune_versions),
+        bind(retention::discard),
         bind(retention::remove),
         bind(retention::remove_rule),
         bind(retention::rules),
@@ -161,7 +166,23 @@ async fn serve(
     });
     DefaultBodyLimit::max(route.max_body_bytes).apply(&mut request);
     let right = route.need.right().unwrap_or(Right::Administer);
-    handler(App { shared, caller, right }, request).await
+    let leaving = is_write(route).then(|| Arc::clone(&shared.services.leaving));
+    let response = handler(App { shared, caller, right }, request).await?;
+    if let Some(leaving) = leaving.filter(|_| response.status().is_success()) {
+        leaving.after_write().await.map_err(leaving::not_handed_over)?;
+    }
+    Ok(response)
+}
+
+/// Returns whether a route makes a record or a root, which a node that has finished leaving must hand over.
+fn is_write(route: &Description) -> bool {
+    let others = [
+        routes::CreateTree::DESCRIPTION.name,
+        routes::FollowForge::DESCRIPTION.name,
+        routes::UnfollowForge::DESCRIPTION.name,
+        routes::RemoveRepository::DESCRIPTION.name,
+    ];
+    route.effect == Effect::Changes && matches!(route.need, Need::On(_)) || others.contains(&route.name)
 }
 
 async fn list(_: App, _: Input<routes::ListRoutes>) -> Json<Vec<RouteView>> {

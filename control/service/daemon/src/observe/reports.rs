@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
-use velo_api::Severity;
+use velo_api::{LeavingState, Severity};
 use velo_core::audit::Audit;
 use velo_core::cluster::admission::Admission;
 use velo_core::names::Names;
-use velo_core::replication::{Replication, Rollouts};
+use velo_core::replication::{Placer, Rollouts};
 use velo_core::retention::Retention;
 use velo_core::transfers::cache::Cache;
 use velo_endpoints::uploads::Uploads;
@@ -14,6 +14,8 @@ use velo_peers::retention::NameList;
 use velo_repositories::Repositories;
 use velo_runtime::health::Health;
 use velo_runtime::now_ms;
+
+use crate::leaving::Leaving;
 
 /// Remaining validity below which automatic renewal has evidently failed.
 const EXPIRY_WARNING_MS: u64 = 7 * 24 * 3_600_000;
@@ -73,6 +75,22 @@ impl ReportProblems for Health {
     }
 }
 
+impl ReportProblems for Leaving {
+    fn problems(&self) -> Vec<(Severity, String)> {
+        let view = self.view();
+        let text = match view.state {
+            LeavingState::Staying => return Vec::new(),
+            LeavingState::Moving => format!("this node is leaving: {}", view.summary()),
+            LeavingState::Finished => "this node has finished leaving, and can be removed".to_owned(),
+        };
+        let is_blocked = view.remaining.first().is_some_and(|first| first.blocked);
+        let severity = if is_blocked { Severity::Warning } else { Severity::Note };
+        let mut problems = vec![(severity, format!("{text}; `velo drain --undo` ends this"))];
+        problems.extend(view.warnings.into_iter().take(3).map(|text| (Severity::Warning, text)));
+        problems
+    }
+}
+
 impl ReportProblems for Names {
     fn problems(&self) -> Vec<(Severity, String)> {
         const MAX_LISTED: usize = 3;
@@ -99,13 +117,24 @@ impl ReportProblems for Names {
     }
 }
 
-impl ReportProblems for Replication {
+impl ReportProblems for Placer {
     fn problems(&self) -> Vec<(Severity, String)> {
-        let under_replicated = self.replication_deficit();
+        let under_replicated = self.deficit();
         let text = format!(
             "the cluster has fewer copies than requested for {under_replicated} of its replication policies: `velo replicate status` gives the reasons"
         );
-        (under_replicated > 0).then_some((Severity::Warning, text)).into_iter().collect()
+        let mut problems = Vec::from_iter((under_replicated > 0).then_some(text));
+        if self.relies_on_short_lived_members() {
+            let text =
+                "all copies are on short-lived nodes, and end with them: add a node without `node.ephemeral`";
+            problems.push(text.to_owned());
+        }
+        if let versions @ 1.. = self.versions_without_space() {
+            problems.push(format!(
+                "this node has no space for {versions} of the versions that rules keep: see `velo du`, or keep fewer"
+            ));
+        }
+        problems.into_iter().map(|text| (Severity::Warning, text)).collect()
     }
 }
 
@@ -151,7 +180,7 @@ impl ReportProblems for Rollouts {
                 format!("this node cannot follow {name} ({error}): see `velo replicate status {name}`"),
             )
         };
-        self.follower.failures().into_iter().map(problem).collect()
+        self.goals().into_iter().filter_map(|goal| Some((goal.name, goal.error?))).map(problem).collect()
     }
 }
 

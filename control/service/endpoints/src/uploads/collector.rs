@@ -4,7 +4,9 @@
 //! base of a journal, a version that a rule keeps, or a version of a name with a conflict. A small object needs no pin of its own while
 //! the local packs of a root contain it.
 //!
-//! Other pins are released after a grace period, unless a mount or a transfer on some member uses them.
+//! Other pins are released after a grace period, unless a mount or a transfer on some member uses them. Other members
+//! first confirm the names and rules. The files of a version that a rule has kept stay as cache, and the service for
+//! retention deletes the others.
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
@@ -14,12 +16,14 @@ use futures_util::{StreamExt as _, stream};
 use parking_lot::Mutex;
 use velo_core::Core;
 use velo_core::replication::{Role, Rollouts};
-use velo_core::retention::History;
+use velo_core::retention::{History, Retention};
 use velo_core::table::ReplicatedTable;
 use velo_object::{BlobId, Lookup, ObjectId, ObjectKind, PACKED_FILE_BYTES};
+use velo_peers::refs::RefName;
 use velo_peers::replication::CopyRequirement;
 use velo_peers::uploads::{MAX_BATCH_BLOBS, UploadRequest, UploadResponse};
 use velo_runtime::now_ms;
+use velo_socket::Owner;
 
 use super::bases::Bases;
 use super::content::ObjectReader;
@@ -45,6 +49,7 @@ pub(super) struct Collector {
     policies: ReplicatedTable<CopyRequirement>,
     rollouts: Arc<Rollouts>,
     history: Arc<History>,
+    retention: Arc<Retention>,
     /// Publications that need no check, either for good or until the given time.
     skipped: Mutex<HashMap<ObjectId, Option<Instant>>>,
 }
@@ -75,6 +80,7 @@ impl Collector {
             policies,
             rollouts,
             history,
+            retention: Arc::clone(&core.retention),
             skipped: Mutex::default(),
         }
     }
@@ -84,15 +90,18 @@ impl Collector {
         let (mut collected, mut pause) = (None, INTERVAL);
         loop {
             tokio::time::sleep(pause).await;
-            let (fingerprint, started) = (Some(self.fingerprint()), Instant::now());
+            let fingerprint = Some(self.fingerprint());
             pause = INTERVAL;
             if fingerprint == collected {
                 continue;
             }
             let pass = async {
+                let may_release =
+                    self.pins.has_expired(GRACE) && self.retention.collector.rules.confirm().await.is_ok();
+                let started = Instant::now();
                 let needed = self.mark().await?;
                 pause = (started.elapsed() * PAUSE_FACTOR).clamp(INTERVAL, MAX_PAUSE);
-                self.sweep(&needed, GRACE).await
+                self.sweep(&needed, if may_release { GRACE } else { Duration::MAX }).await
             };
             let result =
                 pass.await.inspect_err(|error| tracing::debug!(%error, "cannot release old uploads yet"));
@@ -102,16 +111,14 @@ impl Collector {
 
     fn fingerprint(&self) -> impl PartialEq + use<> {
         let (journals, pins) = (self.bases.replica.storage.journals().digest(), self.pins.idle_count());
-        let names = (pins > 0).then(|| self.bases.names.refs().digest(now_ms()));
+        let names = self.bases.names.refs().digest(now_ms());
         let conflicts = self.bases.names.refs().conflicted().count();
-        let kept = (pins > 0).then(|| {
-            (
-                self.policies.lock().digest(now_ms()),
-                self.rollouts.follower.roles.generation(),
-                self.retained(),
-            )
-        });
-        (journals, pins, names, conflicts, kept)
+        let retained = self.retained();
+        // A node without pins may have to restore some.
+        let names = (pins > 0 || !retained.is_empty()).then_some((names, retained));
+        let kept =
+            (pins > 0).then(|| (self.policies.lock().digest(now_ms()), self.rollouts.roles.generation()));
+        (journals, pins, names, conflicts, kept, self.retention.purges.released_count())
     }
 
     /// Returns the versions of the names with uploads that retention rules keep.
@@ -121,24 +128,44 @@ impl Collector {
         }
         let names: Vec<_> =
             self.bases.replica.storage.journals().iter().map(|(name, _)| name.clone()).collect();
-        names.iter().flat_map(|name| self.history.retained(name)).collect()
+        let kept = |name| &self.history.retained(name) - &self.purged(name);
+        names.iter().flat_map(kept).collect()
+    }
+
+    /// Returns the content that occurs only in purged versions of a name.
+    fn purged(&self, name: &RefName) -> HashSet<ObjectId> {
+        let values = self.history.local(name);
+        let numbers = self.retention.purges.purged_versions(name, &values);
+        let ids = |is_purged| {
+            let selected = values.iter().filter(|value| numbers.contains(&value.version) == is_purged);
+            selected.filter_map(|value| value.id).collect::<HashSet<_>>()
+        };
+        &ids(true) - &ids(false)
+    }
+
+    /// Returns the versions whose files stay pinned.
+    pub(super) fn roots(&self) -> BTreeSet<ObjectId> {
+        self.references().roots
     }
 
     fn references(&self) -> References {
         let (node, mut found) = (self.bases.replica.cluster.node, References::default());
         found.roots.extend(self.policies.lock().iter().map(|(id, ..)| *id));
         found.roots.extend(self.bases.names.refs().iter_live().filter_map(|state| state.current.id()));
-        for state in self.bases.names.refs().conflicted() {
+        let conflicted = Vec::from_iter(self.bases.names.refs().conflicted().cloned());
+        for state in conflicted {
             // Either side may have the only copy of an object that lost in the merge.
             found.roots.extend(state.conflicts().iter().filter_map(|conflict| conflict.loser.id()));
-            found.roots.extend(state.current.record.values.iter().filter_map(|value| value.id));
+            let purged = self.purged(state.name());
+            let ids = state.current.record.values.iter().filter_map(|value| value.id);
+            found.roots.extend(ids.filter(|id| !purged.contains(id)));
         }
         found.roots.extend(self.retained());
         for (name, journal) in self.bases.replica.storage.journals().iter() {
             found.roots.extend(journal.base_id());
             found.bases.extend(journal.base_id().filter(|id| !journal.equals_base(Some(*id))));
             found.published.extend(journal.published_ids());
-            let role = self.rollouts.follower.roles.of(name);
+            let role = self.rollouts.roles.of(name);
             let is_copied = role == Role::Copy;
             if matches!(role, Role::Bystander | Role::Follower) {
                 // This node was a target or has stood in for one, and the present targets may lack these objects.
@@ -166,6 +193,7 @@ impl Collector {
         self.pins.load().await?;
         let references = self.references();
         self.pin_bases(&references).await?;
+        self.restore(&references.roots).await?;
         let References { objects: mut needed, small, roots, published, own_published, .. } = references;
         let (mut packed, mut containers) =
             (HashSet::new(), Vec::from_iter(roots.iter().map(|root| root.blob)));
@@ -245,20 +273,63 @@ impl Collector {
             if !is_kept || base.kind != ObjectKind::Tree || !velod.has(base.blob).await? {
                 continue;
             }
-            let table = self.bases.content.load_table(base).await?;
-            let files: Vec<BlobId> =
-                table.tree().packs().chain(table.tree().blobs()).map(|file| file.blob).collect();
-            for batch in files.chunks(MAX_BATCH_BLOBS) {
-                let (mut stats, mut stored) = (velod.stat(batch.to_vec()).await?.into_iter(), batch.to_vec());
-                // A pin would copy a file that is kept in place.
-                stored.retain(|_| {
-                    stats.next().flatten().is_some_and(|stat| stat.complete && stat.stored_bytes > 0)
-                });
-                self.pins.lease(stored).await?;
-            }
-            self.pins.lease(vec![base.blob]).await?;
+            self.pin_stored(self.files_of(base).await?).await?;
         }
         Ok(())
+    }
+
+    async fn pin_stored(&self, files: Vec<BlobId>) -> Result<(), UploadError> {
+        for batch in files.chunks(MAX_BATCH_BLOBS) {
+            let mut stats = self.bases.velod.stat(batch.to_vec()).await?.into_iter();
+            let mut stored = batch.to_vec();
+            // A pin would copy a file that is kept in place.
+            stored.retain(|_| {
+                stats.next().flatten().is_some_and(|stat| stat.complete && stat.stored_bytes > 0)
+            });
+            self.pins.lease(stored).await?;
+        }
+        Ok(())
+    }
+
+    /// Returns the packs and large files of a version with a local table, followed by its own blob.
+    async fn files_of(&self, id: ObjectId) -> Result<Vec<BlobId>, UploadError> {
+        if id.kind == ObjectKind::Blob {
+            return Ok(vec![id.blob]);
+        }
+        let table = self.bases.content.load_table(id).await?;
+        Ok(table.tree().packs().chain(table.tree().blobs()).map(|file| file.blob).chain([id.blob]).collect())
+    }
+
+    /// Pins the versions again that a rule has released, and that are roots once more.
+    async fn restore(&self, roots: &BTreeSet<ObjectId>) -> Result<(), UploadError> {
+        let unpinned = roots.iter().filter(|root| !self.pins.contains(&root.blob));
+        let by_file: HashMap<ObjectId, ObjectId> =
+            unpinned.map(|root| (ObjectId { kind: ObjectKind::Blob, ..*root }, *root)).collect();
+        for file in self.bases.velod.owners_of(&Vec::from_iter(by_file.keys().copied())).await? {
+            if file.retired.contains(&Owner::Upload) {
+                self.pin_stored(self.files_of(by_file[&file.id]).await?).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the files of the pinned versions that a rule for earlier versions no longer keeps.
+    async fn files_past_rules(&self, needed: &HashSet<BlobId>) -> HashSet<BlobId> {
+        let mut names =
+            Vec::from_iter(self.bases.replica.storage.journals().iter().map(|(name, _)| name.clone()));
+        names.retain(|name| {
+            self.history.rule(name).is_some_and(|rule| rule.versions > 1 || rule.age_ms > 0)
+                && self.bases.names.resolve_name(name).is_some()
+        });
+        let mut files = HashSet::new();
+        for id in Vec::from_iter(
+            names.iter().flat_map(|name| self.history.local(name)).filter_map(|value| value.id),
+        ) {
+            if self.pins.contains(&id.blob) && !needed.contains(&id.blob) {
+                files.extend(self.files_of(id).await.unwrap_or_default());
+            }
+        }
+        files
     }
 
     /// Releases the pins that have been unused for `grace`. Returns the number of all unused pins.
@@ -268,6 +339,10 @@ impl Collector {
         grace: Duration,
     ) -> Result<usize, UploadError> {
         let (unused, expired) = self.pins.mark_unused(needed, grace);
+        if expired.is_empty() {
+            return Ok(unused);
+        }
+        let retired = self.files_past_rules(needed).await;
         for batch in expired.chunks(MAX_BATCH_BLOBS) {
             let mut held: HashSet<BlobId> =
                 self.bases.velod.held(batch.to_vec()).await?.into_iter().collect();
@@ -280,7 +355,8 @@ impl Collector {
                 }
             }
             self.pins.restart_grace(&held);
-            self.pins.release(batch.to_vec()).await?;
+            let released = self.pins.release(batch.to_vec(), &retired).await?;
+            self.retention.collector.discard(released).await?;
         }
         Ok(unused)
     }

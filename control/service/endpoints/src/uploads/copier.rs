@@ -47,7 +47,7 @@ impl Copier {
     fn names(&self) -> Vec<RefName> {
         let journals = self.bases.replica.storage.journals();
         let names = journals.iter().map(|(name, _)| name).filter(|_| !self.is_drained());
-        names.filter(|name| self.rollouts.follower.roles.of(name) == Role::Copy).cloned().collect()
+        names.filter(|name| self.rollouts.roles.of(name) == Role::Copy).cloned().collect()
     }
 
     fn is_drained(&self) -> bool {
@@ -63,6 +63,9 @@ impl Copier {
         if self.is_drained() {
             return Err(Failure::unavailable("it is drained"));
         }
+        if self.bases.replica.cluster.is_leaving() {
+            return Err(Failure::unavailable("it is leaving"));
+        }
         let this = Arc::clone(self);
         let copy = async move {
             if this.bases.velod.has(content.blob).await? && this.pins.lease(vec![content.blob]).await.is_ok()
@@ -71,7 +74,9 @@ impl Copier {
             }
             Ok(this.copy_from(writer, &[content]).await?)
         };
-        Ok(self.requested.poll(content.blob, RESPONSE_TIME, copy).await.transpose()?.is_some())
+        let is_copied = self.requested.poll(content.blob, RESPONSE_TIME, copy).await.transpose()?.is_some();
+        // A node that has begun to leave meanwhile refuses the next request.
+        Ok(is_copied && !self.bases.replica.cluster.is_leaving())
     }
 
     /// Fetches new objects from their writers. Never returns.

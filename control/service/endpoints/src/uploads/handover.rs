@@ -1,19 +1,24 @@
 //! Hands the objects of a node over to other members before it leaves.
 //!
 //! The receiver fetches an object, and writes it again with the next timestamp. It is then its writer in every respect, and
-//! any write of a user since the first one still wins.
+//! any write of a user since the first one still wins. The files of published versions move as plain copies, which the
+//! receiver's collector keeps for as long as this node's would have.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use velo_api::{Reason, StoredItem};
+use velo_core::Core;
+use velo_core::leaving::{Outcome, Successors, ensure_staying};
+use velo_core::replication::Rollouts;
 use velo_core::retention::Retention;
 use velo_http_server::content::as_blob;
-use velo_object::{BlobId, Failure, NodeId, ObjectId, SizedBlob};
+use velo_object::{BlobId, Failure, NodeId, ObjectId, ObjectKind, SizedBlob};
 use velo_peers::refs::RefName;
 use velo_peers::uploads::{
-    MAX_BATCH_BLOBS, MAX_BATCH_RECORDS, Record, Reservation, Timestamp, UploadRequest,
+    MAX_BATCH_BLOBS, MAX_BATCH_RECORDS, Record, Reservation, Timestamp, UploadRequest, UploadResponse,
 };
 use velo_runtime::boxed;
 use velo_runtime::polled::PolledTasks;
@@ -24,8 +29,7 @@ use super::copier::RESPONSE_TIME;
 use super::error::UploadError;
 use super::pins::Pins;
 
-/// Maximum number of passes, each of which moves the objects that were written during the one before.
-const MAX_PASSES: usize = 8;
+const CONCURRENT_COPIES: usize = 8;
 const CONCURRENT_RESERVATIONS: usize = 8;
 
 /// An object that this node is responsible for.
@@ -41,13 +45,20 @@ pub struct Handover {
     reader: Arc<ObjectReader>,
     pins: Arc<Pins>,
     retention: Arc<Retention>,
+    rollouts: Arc<Rollouts>,
     /// The running adoptions, by the hash of their records.
     adoptions: PolledTasks<BlobId, Result<(), Failure>>,
 }
 
 impl Handover {
-    pub(super) fn new(reader: Arc<ObjectReader>, pins: Arc<Pins>, retention: Arc<Retention>) -> Self {
-        Self { reader, pins, retention, adoptions: PolledTasks::default() }
+    pub(super) fn new(reader: Arc<ObjectReader>, pins: Arc<Pins>, core: &Core) -> Self {
+        Self {
+            reader,
+            pins,
+            retention: Arc::clone(&core.retention),
+            rollouts: Arc::clone(&core.rollouts),
+            adoptions: PolledTasks::default(),
+        }
     }
 
     /// Returns the directories that were put, and that uploads have changed since.
@@ -62,11 +73,13 @@ impl Handover {
             .collect()
     }
 
-    /// Returns the objects that this node has written, and those of absent writers of which it has the only copy.
+    /// Returns the objects that this node has written, and those of absent writers that it has pinned or alone.
     async fn held(&self) -> Result<Vec<Held>, UploadError> {
+        self.pins.load().await?;
         let bases = &self.reader.bases;
-        let (node, responsive, mut records) =
-            (bases.replica.cluster.node, bases.replica.responsive(), Vec::new());
+        let node = bases.replica.cluster.node;
+        let responsive = bases.replica.responsive();
+        let mut records = Vec::new();
         for (_, journal) in bases.replica.storage.journals().iter() {
             let unattended =
                 journal.objects_from("").filter(|record| !responsive.contains(&record.timestamp.node));
@@ -84,7 +97,7 @@ impl Handover {
                 let holders = Vec::from_iter(
                     found[&as_blob(content.blob)].nodes.iter().copied().filter(|holder| *holder != node),
                 );
-                if record.timestamp.node == node || holders.is_empty() {
+                if record.timestamp.node == node || holders.is_empty() || self.pins.contains(&content.blob) {
                     held.push(Held { record, content, holders });
                 }
             }
@@ -104,6 +117,7 @@ impl Handover {
         {
             let current = self.reader.bases.current(&record.name);
             let item = items.entry(record.name.clone()).or_insert_with(|| StoredItem {
+                owners: vec![velo_socket::Owner::Upload.to_string()],
                 id: current.as_ref().and_then(|value| value.id).unwrap_or(as_blob(content.blob)).to_string(),
                 name: Some(record.name.into()),
                 version: current.map(|value| value.version),
@@ -120,34 +134,173 @@ impl Handover {
     /// Makes other members the writers of this node's objects, also if they are cached somewhere. Returns these members.
     ///
     /// # Errors
-    /// No member takes the objects, or new ones keep arriving.
+    /// velod does not respond.
     #[boxed]
-    pub async fn move_away(&self) -> Result<BTreeSet<NodeId>, UploadError> {
-        let (replica, mut receivers) = (&self.reader.bases.replica, BTreeSet::new());
-        for _ in 0..MAX_PASSES {
-            let mut batches = BTreeMap::<NodeId, Vec<Record>>::new();
-            for Held { record, holders, .. } in self.held().await? {
-                let receiver = self
-                    .retention
-                    .copies
-                    .successor(&holders)
-                    .map_err(|failure| UploadError::Unavailable(failure.message))?;
-                batches.entry(receiver).or_default().push(record);
-            }
-            if batches.is_empty() {
-                return Ok(receivers);
-            }
-            for (receiver, records) in batches {
-                for batch in records.chunks(MAX_BATCH_RECORDS) {
-                    let request = UploadRequest::Adopt(batch.to_vec());
-                    request_until_copied(replica, receiver, request)
-                        .await
-                        .map_err(|failure| UploadError::Unavailable(failure.message))?;
-                }
-                receivers.insert(receiver);
+    pub async fn move_objects(&self, outcome: &mut Outcome) -> Result<BTreeSet<NodeId>, UploadError> {
+        let successors = Successors::of(&self.reader.bases.replica.cluster);
+        let mut groups = BTreeMap::<(RefName, Vec<NodeId>), Vec<Record>>::new();
+        for Held { record, holders, .. } in self.held().await? {
+            groups.entry((record.name.clone(), holders)).or_default().push(record);
+        }
+        let mut receivers = BTreeSet::new();
+        for ((name, holders), records) in groups {
+            for batch in records.chunks(MAX_BATCH_RECORDS) {
+                let nodes = successors.ranked(name.as_str(), &holders);
+                let result = Successors::first(nodes, |node| self.give(node, batch)).await;
+                receivers.extend(result.as_ref().ok());
+                outcome.record(format_args!("uploads to {name}"), batch.len(), result);
             }
         }
-        Err(UploadError::Unavailable("clients keep uploading through this node: stop them first".to_owned()))
+        Ok(receivers)
+    }
+
+    /// Returns once a member or a user has written each of these objects again.
+    async fn give(&self, node: NodeId, records: &[Record]) -> Result<(), Failure> {
+        let replica = &self.reader.bases.replica;
+        request_until_copied(replica, node, UploadRequest::Adopt(records.to_vec())).await?;
+        let is_current = |record: &Record| {
+            let current = record.object().and_then(|(key, ..)| self.record(&record.name, key));
+            current.is_some_and(|current| current.timestamp == record.timestamp)
+        };
+        if records.iter().any(is_current) {
+            replica.pull(node).await?;
+        }
+        if records.iter().any(is_current) {
+            return Err(Failure::unavailable("another write of an object is in progress: try again"));
+        }
+        Ok(())
+    }
+
+    fn record(&self, name: &RefName, key: &str) -> Option<Record> {
+        self.reader
+            .bases
+            .replica
+            .storage
+            .read(name, |journal| journal.get(key).map(|record| Record::clone(record)))
+    }
+
+    /// Has the nodes of each policy confirm the objects that are pinned here. The policy itself covers only versions.
+    pub(super) async fn confirm_policies(&self, outcome: &mut Outcome) {
+        let successors = Successors::of(&self.reader.bases.replica.cluster);
+        let storage = &self.reader.bases.replica.storage;
+        let names = Vec::from_iter(storage.journals().iter().map(|(name, _)| name.clone()));
+        for name in names {
+            let mut blobs = storage.read(&name, |journal| {
+                Vec::from_iter(journal.objects_from("").filter_map(|record| Some(record.object()?.1.blob)))
+            });
+            blobs.retain(|blob| self.pins.contains(blob));
+            let targets = self.rollouts.roles.copy_nodes(&name);
+            // Other nodes stand in for the targets that are down or full.
+            let mut nodes =
+                if targets.is_empty() { Vec::new() } else { successors.ranked(name.as_str(), &[]) };
+            nodes.sort_by_key(|node| !targets.contains(node));
+            for _ in 0..targets.len().min(nodes.len()) {
+                let result = Successors::first(nodes.clone(), |node| self.copy(node, &blobs)).await;
+                nodes.retain(|node| result.as_ref().ok() != Some(node));
+                outcome.record(format_args!("a copy of the uploads to {name}"), 0, result);
+            }
+        }
+    }
+
+    /// Copies the files that uploads have pinned here for these versions.
+    pub(super) async fn move_versions(
+        &self,
+        mut roots: BTreeSet<ObjectId>,
+        outcome: &mut Outcome,
+    ) -> Result<(), UploadError> {
+        let bases = &self.reader.bases;
+        let successors = Successors::of(&bases.replica.cluster);
+        roots.retain(|root| self.pins.contains(&root.blob));
+        let mut names = BTreeMap::new();
+        for (name, journal) in bases.replica.storage.journals().iter() {
+            names.extend(journal.published_ids().chain(journal.base_id()).map(|id| (id, name.to_string())));
+        }
+        for root in roots {
+            let mut files = BTreeSet::new();
+            if root.kind == ObjectKind::Tree {
+                let table = bases.content.load_table(root).await?;
+                files.extend(table.tree().packs().chain(table.tree().blobs()).map(|file| file.blob));
+            }
+            // The table comes first, because the receiver keeps the other files for its sake.
+            let blobs =
+                Vec::from_iter([root.blob].into_iter().chain(files).filter(|blob| self.pins.contains(blob)));
+            let nodes = successors.ranked(names.get(&root).map_or("", String::as_str), &[]);
+            outcome.record(root, 0, Successors::first(nodes, |node| self.copy(node, &blobs)).await);
+        }
+        Ok(())
+    }
+
+    /// Has a member pin those of the blobs that are here.
+    async fn copy(&self, node: NodeId, blobs: &[BlobId]) -> Result<(), Failure> {
+        let bases = &self.reader.bases;
+        for batch in blobs.chunks(MAX_BATCH_BLOBS) {
+            let stats = bases.velod.stat(batch.to_vec()).await?;
+            let contents = Vec::from_iter(batch.iter().zip(stats).filter_map(|(blob, stat)| {
+                Some(SizedBlob { blob: *blob, size_bytes: stat.filter(|stat| stat.complete)?.size_bytes? })
+            }));
+            let copy = |content| request_until_copied(&bases.replica, node, UploadRequest::Copy(content));
+            stream::iter(contents).map(Ok).try_for_each_concurrent(CONCURRENT_COPIES, copy).await?;
+        }
+        Ok(())
+    }
+
+    /// Makes sure that a member has all records of this node's journals.
+    #[boxed]
+    pub async fn push_journals(&self, node: NodeId) -> Result<(), Failure> {
+        let replica = &self.reader.bases.replica;
+        let digest = replica.storage.journals().digest();
+        let UploadResponse::Buckets(buckets) = replica.request(node, UploadRequest::Compare(digest)).await?
+        else {
+            return Err(replica.cluster.peers().unexpected(node).into());
+        };
+        // `differing` would skip the buckets that are empty there.
+        let buckets = Vec::from_iter(buckets.into_iter().map(|hash| hash.max(1)));
+        let mut pages = replica.storage.journals().differing(&buckets);
+        while let Some(from) = pages.pop() {
+            let (records, next) = replica.storage.journals().missing(from, &[], MAX_BATCH_RECORDS);
+            pages.extend(next);
+            if !records.is_empty() {
+                request_until_copied(replica, node, UploadRequest::Push(records)).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Runs `attempt` with a successor for a name, if this node may be removed at any moment.
+    async fn write_through<F: Future<Output = Result<(), Failure>>>(
+        &self,
+        name: &RefName,
+        attempt: impl Fn(NodeId) -> F,
+    ) -> Result<(), UploadError> {
+        let cluster = &self.reader.bases.replica.cluster;
+        if !cluster.writes_through.load(Ordering::SeqCst) {
+            return Ok(());
+        }
+        let result = Successors::first(Successors::of(cluster).ranked(name.as_str(), &[]), attempt).await;
+        result
+            .map(drop)
+            .map_err(|failure| UploadError::Unavailable(format!("this node is leaving, and {failure}")))
+    }
+
+    /// Copies files before a record or a version refers to them, if this node has finished leaving.
+    pub(super) async fn before_write(&self, name: &RefName, blobs: &[BlobId]) -> Result<(), UploadError> {
+        self.write_through(name, |node| self.copy(node, blobs)).await
+    }
+
+    /// Hands a committed write over, if this node has finished leaving.
+    pub(super) async fn after_write(&self, name: &RefName, key: &str) -> Result<(), UploadError> {
+        let own = self.reader.bases.replica.cluster.node;
+        let attempt = |node| async move {
+            self.push_journals(node).await?;
+            match self
+                .record(name, key)
+                .filter(|record| record.timestamp.node == own && record.object().is_some())
+            {
+                Some(record) => self.give(node, &[record]).await,
+                None => Ok(()),
+            }
+        };
+        self.write_through(name, attempt).await
     }
 
     /// Handles [`UploadRequest::Adopt`]. Returns false if that takes long, and continues meanwhile.
@@ -156,8 +309,13 @@ impl Handover {
         from: NodeId,
         records: Vec<Record>,
     ) -> Result<bool, Failure> {
-        let (this, key) = (Arc::clone(self), BlobId::of(&velo_peers::messages::encode(&records)));
-        let adopt = async move { Ok(this.adopt(from, records).await?) };
+        ensure_staying(&self.reader.bases.replica.cluster)?;
+        let this = Arc::clone(self);
+        let key = BlobId::of(&velo_peers::messages::encode(&records));
+        let adopt = async move {
+            this.adopt(from, records).await?;
+            ensure_staying(&this.reader.bases.replica.cluster)
+        };
         Ok(self.adoptions.poll(key, RESPONSE_TIME, adopt).await.transpose()?.is_some())
     }
 

@@ -101,10 +101,12 @@ impl Uploads {
             this.wait_until_ready().await?;
             let copies =
                 Acknowledgement::prepare(&this.bases.replica, &this.rollouts, &name, content).await?;
+            this.handover.before_write(&name, content.map(|content| content.blob).as_slice()).await?;
             let modified_ms = this.writer.write(&name, &key, state, &condition).await?;
             if let Some(copies) = copies {
                 copies.confirm(&name, &key).await?;
             }
+            this.handover.after_write(&name, &key).await?;
             Ok(modified_ms)
         })
         .await

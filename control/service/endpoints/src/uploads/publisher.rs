@@ -23,6 +23,7 @@ use velo_runtime::task::catch_panic;
 use super::bases::{Bases, history};
 use super::content::ObjectReader;
 use super::error::UploadError;
+use super::handover::Handover;
 use super::pins::{Lease, Pins};
 use super::tree;
 
@@ -79,6 +80,7 @@ pub(super) struct Publisher {
     pins: Arc<Pins>,
     policies: Policies,
     access: Arc<Access>,
+    handover: Arc<Handover>,
     runs: Mutex<HashMap<RefName, Runs>>,
     finished: Notify,
     builds: Semaphore,
@@ -95,6 +97,7 @@ impl Publisher {
         pins: Arc<Pins>,
         policies: Policies,
         access: Arc<Access>,
+        handover: Arc<Handover>,
     ) -> Self {
         let (bases, builds) = (Arc::clone(&reader.bases), Semaphore::new(CONCURRENT_BUILDS));
         Self {
@@ -103,6 +106,7 @@ impl Publisher {
             pins,
             policies,
             access,
+            handover,
             runs: Mutex::default(),
             finished: Notify::new(),
             builds,
@@ -297,7 +301,7 @@ impl Publisher {
                     &Default::default(),
                 )
                 .await?;
-                lease = self.pin_tree(id).await?;
+                lease = self.pin_tree(name, id).await?;
             }
             let version = Version { id, number: current.number };
             let body =
@@ -323,11 +327,12 @@ impl Publisher {
     }
 
     /// Pins the table and the packs. Large files stay on their writers.
-    async fn pin_tree(&self, id: Option<ObjectId>) -> Result<Option<Lease>, UploadError> {
+    async fn pin_tree(&self, name: &RefName, id: Option<ObjectId>) -> Result<Option<Lease>, UploadError> {
         let Some(id) = id.filter(|id| id.kind == ObjectKind::Tree) else { return Ok(None) };
         let table = self.bases.content.load_table(id).await?;
-        let files = table.tree().packs().map(|pack| pack.blob).chain([id.blob]).collect();
-        self.pins.lease(files).await.map(Some)
+        let files = Vec::from_iter(table.tree().packs().map(|pack| pack.blob).chain([id.blob]));
+        let lease = self.pins.lease(files.clone()).await?;
+        self.handover.before_write(name, &files).await.map(|()| Some(lease))
     }
 
     /// Returns the errors of the names that are still outdated.

@@ -7,6 +7,7 @@ use axum::http::StatusCode;
 use futures_util::{StreamExt as _, stream};
 use velo_api::PathFilter;
 use velo_core::Core;
+use velo_core::leaving::Outcome;
 use velo_core::loops::Loops;
 use velo_core::replication::Rollouts;
 use velo_core::velod::VelodError;
@@ -24,6 +25,7 @@ use super::error::{UploadError, uninterrupted};
 use super::handover::Handover;
 use super::pins::Pins;
 use super::publisher::Publisher;
+use super::purger::Purger;
 use super::replica::Replica;
 use super::storage::Storage;
 use super::tree;
@@ -44,7 +46,8 @@ pub struct Uploads {
     pub(super) pins: Arc<Pins>,
     pub(super) writer: Writer,
     pub(super) publisher: Arc<Publisher>,
-    pub(super) collector: Collector,
+    pub(super) collector: Arc<Collector>,
+    pub(crate) purger: Arc<Purger>,
     pub(super) rollouts: Arc<Rollouts>,
     copier: Arc<Copier>,
     /// The objects of a node that leaves.
@@ -63,21 +66,23 @@ impl Uploads {
             Arc::new(Bases::new(replica, names, ContentReader::new(velod.clone(), Arc::clone(&transfers))));
         let reader = Arc::new(ObjectReader { bases: Arc::clone(&bases), transfers });
         let pins = Arc::new(Pins::new(velod));
+        let collector = Arc::new(Collector::new(Arc::clone(&reader), Arc::clone(&pins), core));
+        let purger = Arc::new(Purger::new(Arc::clone(&bases), Arc::clone(&collector)));
+        core.retention.purges.attach(Arc::<Purger>::downgrade(&purger));
+        let handover = Arc::new(Handover::new(Arc::clone(&reader), Arc::clone(&pins), core));
         Ok(Arc::new(Self {
+            purger,
             writer: Writer::new(Arc::clone(&bases)),
             publisher: Arc::new(Publisher::new(
                 Arc::clone(&reader),
                 Arc::clone(&pins),
                 core.rollouts.policies.clone(),
                 Arc::clone(&core.access),
+                Arc::clone(&handover),
             )),
-            collector: Collector::new(Arc::clone(&reader), Arc::clone(&pins), core),
+            collector,
             copier: Arc::new(Copier::new(Arc::clone(&reader), Arc::clone(&pins), Arc::clone(&core.rollouts))),
-            handover: Arc::new(Handover::new(
-                Arc::clone(&reader),
-                Arc::clone(&pins),
-                Arc::clone(&core.retention),
-            )),
+            handover,
             rollouts: Arc::clone(&core.rollouts),
             bases,
             reader,
@@ -170,6 +175,21 @@ impl Uploads {
         let node = self.bases.replica.cluster.node;
         let names = self.publisher.outdated(|_, journal| journal.writers().any(|writer| writer == node));
         let _ = tokio::time::timeout(timeout, self.publish_each(names)).await;
+    }
+
+    /// Gives everything that this node keeps for uploads to other members.
+    #[boxed]
+    pub async fn hand_over(&self) -> Result<Outcome, UploadError> {
+        self.wait_until_ready().await?;
+        let mut outcome = Outcome::default();
+        // This pins the tables of the versions that other nodes have published. Its failure means that one is lost.
+        if let Err(error) = self.collector.mark().await {
+            outcome.warnings.push(format!("earlier versions of uploads may stay behind: {error}"));
+        }
+        self.handover.confirm_policies(&mut outcome).await;
+        self.handover.move_objects(&mut outcome).await?;
+        self.handover.move_versions(self.collector.roots(), &mut outcome).await?;
+        Ok(outcome)
     }
 
     async fn publish_each(&self, names: Vec<RefName>) {

@@ -20,6 +20,7 @@ use velo_core::cluster::Cluster;
 use velo_core::peers::CALL_TIMEOUT;
 use velo_git::{RemoteUrl, RepositoryName};
 use velo_object::{BlobId, NodeId};
+use velo_peers::membership::Tenure;
 use velo_peers::payloads::{RepositoryRequest, RepositoryResponse};
 use velo_peers::refs::{Change, REPOSITORIES, RefName};
 use velo_runtime::boxed;
@@ -198,6 +199,22 @@ impl Sources {
         join_all(nodes.iter().take(FIRST_COPIES).map(request)).await;
     }
 
+    /// Makes sure that a member has the records that this node has.
+    pub(crate) async fn copy_to(&self, node: NodeId) -> Result<(), velo_object::Failure> {
+        for (name, head) in self.heads() {
+            if self.read(head.id).is_ok() && self.request(node, head.id).await.is_none() {
+                self.client.request(node, RepositoryRequest::LoadSources, CALL_TIMEOUT).await?;
+                let missing = || {
+                    RepositoryError::Refused(format!(
+                        "the settings of the mirror `{name}` have not arrived yet"
+                    ))
+                };
+                self.request(node, head.id).await.ok_or_else(missing)?;
+            }
+        }
+        Ok(())
+    }
+
     /// Returns the nodes that may create a mirror. The first one also removes it when it is unused.
     pub(super) fn creators(&self, upstream: &Upstream) -> Vec<NodeId> {
         self.candidates(upstream.added_by, |zone| upstream.source.includes_zone(zone))
@@ -229,7 +246,15 @@ impl Sources {
             return Ok(Arc::clone(source));
         }
         let mut record = self.read(head.id).ok().filter(|record| BlobId::of(record) == head.id);
-        for node in self.candidates(head.primary, |_| true) {
+        let mut nodes = self.candidates(head.primary, |_| true);
+        // A member that is leaving may have the last copy.
+        nodes.extend(
+            self.cluster
+                .reachable_members()
+                .into_iter()
+                .filter(|node| self.cluster.tenure_of(node) == Tenure::Leaving),
+        );
+        for node in nodes {
             if record.is_none() && node != self.cluster.node {
                 record = self.request(node, head.id).await;
                 record.as_deref().map(|record| self.write(record)).transpose()?;

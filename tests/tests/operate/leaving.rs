@@ -1,0 +1,153 @@
+//! A node that leaves takes nothing with it.
+
+use std::path::Path;
+
+use serde_json::{Value, json};
+use velo_tests::content::{random_file, same_file};
+use velo_tests::repository::{Author, git, refs};
+use velo_tests::{Cluster, Node, Settings, bucket, text, wait_until};
+
+use super::retention::{assert_content, put, stderr, stored_versions};
+
+fn state(node: &Node) -> Value {
+    node.json(&["status"])["status"]["leaving"].clone()
+}
+
+fn put_unnamed(cluster: &Cluster, node: &Node, seed: u64) -> String {
+    let file = cluster.path("file");
+    random_file(&file, seed, 2 << 20);
+    node.ok(&["put", text(&file)]).trim().to_owned()
+}
+
+#[test]
+fn two_nodes_leave_at_once_with_all_kinds_of_content() {
+    let mut cluster = Cluster::start_with(3, &bucket::settings());
+    let [stays, a, b] = &cluster.nodes[..] else { unreachable!() };
+    (1..=12).for_each(|seed| _ = put(&cluster, a, "model", seed));
+    let unnamed = put_unnamed(&cluster, a, 20);
+    put(&cluster, b, "replicated", 21);
+    b.ok(&["replicate", "replicated", "--copies", "2", "--wait"]);
+    put(&cluster, b, "cached", 22);
+    b.ok(&["unpin", "cached"]);
+    let image = cluster.path("image");
+    random_file(&image, 23, 2 << 20);
+    b.ok(&["vm", "put", text(&image), "--name", "image"]);
+    let mut bytes = std::fs::read(&image).expect("read");
+    bytes[..100].fill(7);
+    std::fs::write(&image, bytes).expect("written");
+    b.ok(&["vm", "put", text(&image), "--name", "image", "--base", "image"]);
+    b.ok(&["ref", "keep", "run:1", "--versions", "9"]);
+    for byte in [1, 2] {
+        bucket::put(b, "run:1/object", &vec![byte; 200_000]);
+        b.ok(&["stat", "run:1"]);
+    }
+
+    let messages = std::thread::scope(|scope| {
+        let drains = [a, b].map(|node| scope.spawn(|| stderr(node, &["drain", "--move"], 0)));
+        drains.map(|drain| drain.join().expect("it succeeds")).concat()
+    });
+    assert!(messages.contains("1 of 2 copies"), "{messages}");
+    assert_eq!(stays.ok(&["peers"]).matches("leaving").count(), 2);
+    put(&cluster, a, "late", 30);
+    let late = put_unnamed(&cluster, a, 31);
+    bucket::put(b, "run:1/late", b"late");
+    cluster.nodes[1..].iter_mut().for_each(Node::kill);
+
+    let stays = &cluster.nodes[0];
+    stays.ok(&["prune", "--all"]);
+    for (what, seed) in
+        [("model@1", 1), (&unnamed, 20), ("replicated", 21), ("cached", 22), ("late", 30), (&late, 31)]
+    {
+        assert_content(&cluster, stays, what, seed);
+    }
+    stays.ok(&["vm", "get", "image", text(&cluster.path("built"))]);
+    assert!(same_file(&image, &cluster.path("built")));
+    assert_eq!(bucket::get(stays, "run:1/late").as_deref(), Some(&b"late"[..]));
+    stays.ok(&["get", "run:1@1", text(&cluster.path("first"))]);
+    assert!(std::fs::read(cluster.path("first/object")).expect("read") == vec![1; 200_000]);
+
+    stays.ok(&["ref", "keep", "model", "--versions", "2"]);
+    put(&cluster, stays, "model", 13);
+    wait_until("the rule releases the versions that have moved", || {
+        stays.ok(&["prune"]);
+        stored_versions(stays, "model") == [13, 12]
+    });
+}
+
+#[test]
+fn leaving_waits_for_space_and_outlasts_the_command_and_a_restart() {
+    let full = Settings { extra: "[store]\ncapacity = \"1MiB\"\n".to_owned(), ..Settings::default() };
+    let mut cluster = Cluster::start_with(1, &full);
+    cluster.join(&Settings::default());
+    cluster.wait_for_members();
+    let node = &cluster.nodes[1];
+    put(&cluster, node, "model", 1);
+    let mut command = node.command(&["-q", "drain", "--move", "--for-good"]).spawn().expect("it starts");
+    wait_until("the status has the reason", || node.json(&["status"]).to_string().contains("cannot take it"));
+    command.kill().and_then(|()| command.wait()).expect("it ends");
+    put(&cluster, node, "model", 2);
+    cluster.nodes[1].kill();
+    cluster.nodes[1].up(&[]);
+    assert_eq!(state(&cluster.nodes[1]), "moving");
+
+    cluster.join(&Settings::default());
+    wait_until("it has finished", || state(&cluster.nodes[1]) == "finished");
+    assert_eq!(stored_versions(&cluster.nodes[2], "model"), [2, 1]);
+    cluster.nodes[1..].iter_mut().for_each(Node::stop);
+    cluster.nodes[1].up(&[]);
+    let node = &cluster.nodes[1];
+    let file = cluster.path("file");
+    assert!(stderr(node, &["put", text(&file), "--name", "late"], 4).contains("leaving"));
+    node.ok(&["drain", "--undo"]);
+    put(&cluster, node, "late", 3);
+}
+
+#[test]
+fn roles_move_and_a_restart_brings_the_node_back() {
+    let mut cluster = Cluster::start(2);
+    let [node, other] = &cluster.nodes[..] else { unreachable!() };
+    let origin = cluster.path("origin.git");
+    let replica = other.dir.join("data/repositories/project.git");
+    let mut author = Author::new(&cluster.path("work.git"), 5);
+    author.write("main", 2);
+    git(author.dir(), &["clone", "--quiet", "--mirror", text(author.dir()), text(&origin)]);
+    node.ok(&["repo", "add", text(&origin), "--name", "project"]);
+    let mut push = |to: &Path| {
+        author.write("main", 1);
+        git(author.dir(), &["push", "--quiet", text(to), "main"]);
+    };
+
+    let result = node.json(&["drain", "--move"]);
+    assert_eq!(result["leaving"]["remaining"], json!([]));
+    assert!(result["leaving"]["warnings"].to_string().contains("velo cluster authority add"), "{result}");
+    assert_eq!(other.json(&["status"])["status"]["authority"], false);
+    let id = node.id();
+    assert!(!node.json(&["ref", "voters"]).to_string().contains(&id));
+    cluster.nodes[0].stop();
+    push(&replica);
+
+    cluster.nodes[0].up(&[]);
+    assert_eq!(state(&cluster.nodes[0]), "staying");
+    wait_until("it is the primary again", || {
+        cluster.nodes[0]
+            .json(&["repo", "status", "project"])
+            .to_string()
+            .contains(&format!("\"primary\":\"{id}\""))
+    });
+    push(&origin);
+    wait_until("the replica follows", || refs(&replica) == refs(&origin));
+}
+
+#[test]
+fn only_a_short_lived_node_hands_over_when_it_stops() {
+    let mut cluster = Cluster::start(2);
+    cluster.join(&Settings { extra: "[node]\nephemeral = true\n".to_owned(), ..Settings::default() });
+    cluster.wait_for_members();
+    put(&cluster, &cluster.nodes[1], "stays", 1);
+    put(&cluster, &cluster.nodes[2], "output", 2);
+    cluster.nodes[1].stop();
+    wait_until("the stop is known", || cluster.nodes[2].ok(&["peers"]).contains("left"));
+    cluster.nodes[2].stop();
+    assert_content(&cluster, &cluster.nodes[0], "output", 2);
+    assert!(!cluster.nodes[0].ok(&["du"]).contains("stays"));
+}
