@@ -42,6 +42,7 @@ VALUES = {
         "endpoints": {name: {"enabled": True} for name in ["hub", "s3", "git", "packages", "builds"]},
         "oci": {"enabled": True},
         "ipv6": True,
+        "leaving": {"budget": True, "strict": False},
         "token": {"namespaces": ["team"]},
         "env": [{"name": "AWS_REGION", "value": "eu-west-1"}],
         "envFrom": [{"secretRef": {"name": "credentials"}}],
@@ -56,6 +57,8 @@ VALUES = {
     "without the host's network": {"node": {"hostNetwork": False}, "networkPolicy": {"enabled": False}},
     # As `helm upgrade --reuse-values` renders it for an installation of 0.15.0.
     "without node.joinSecret": {"node": {"joinSecret": None}},
+    "without the values for leaving": {"leaving": None},
+    "with leaving turned off": {"leaving": {"enabled": False}},
     "with the chart's Secret as node.joinSecret": {"node": {"joinSecret": "velo-token"}},
 }
 RELEASED = {

@@ -6,6 +6,7 @@ use velo_context::interrupt::Interrupt;
 use velo_context::node::Node;
 use velo_kubernetes::api::Api;
 use velo_kubernetes::authority::Authority;
+use velo_kubernetes::hold::Hold;
 use velo_kubernetes::host::Host;
 
 use crate::supervise;
@@ -16,6 +17,15 @@ const MAX_NAME_CHARS: usize = 64;
 /// Run this node in a pod, as the Helm chart does
 #[derive(Debug, clap::Subcommand)]
 pub enum Kubernetes {
+    #[command(flatten)]
+    Member(Member),
+    /// Wait until the node of a host that goes away has handed over its content
+    Hold(Hold),
+}
+
+/// The pods that run a node.
+#[derive(Debug, clap::Subcommand)]
+pub enum Member {
     /// Create the cluster, run its authority, and keep a join token in a Secret
     Authority {
         #[command(flatten)]
@@ -77,6 +87,15 @@ impl Kubernetes {
     pub fn run(self, node: &Node) -> anyhow::Result<()> {
         let api = Api::in_cluster()?;
         velo_config::logging::start("velo-kubernetes", &node.config.log).map_err(anyhow::Error::msg)?;
+        match self {
+            Self::Member(member) => member.run(node, api),
+            Self::Hold(hold) => Interrupt::catch().map(|interrupt| hold.run(&api, &interrupt)),
+        }
+    }
+}
+
+impl Member {
+    fn run(self, node: &Node, api: Api) -> anyhow::Result<()> {
         node.paths().check_format()?;
         let (mut node, interrupt) = (node.clone(), Interrupt::catch()?);
         let placement = match &self {
@@ -103,9 +122,7 @@ impl Kubernetes {
                 agent.run(&node, &api, &interrupt);
                 Ok(())
             }
-            Self::Node { agent, .. } => {
-                agent.run(&node, &api, &placement.host, &interrupt).inspect_err(|_| interrupt.set())
-            }
+            Self::Node { agent, .. } => agent.run(&node, &api, &placement.host, &interrupt),
         };
         std::thread::scope(|scope| {
             let mut agent = None;

@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::Duration;
 
-use anyhow::{Context as _, bail};
+use anyhow::Context as _;
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use reqwest::header::{ACCEPT, CONTENT_TYPE};
-use reqwest::{Certificate, Client, RequestBuilder, Url};
+use reqwest::{Certificate, Client, RequestBuilder, StatusCode, Url};
 use serde::Deserialize;
 use serde_json::{Value, json};
 use velo_context::exit::Failure;
@@ -26,6 +26,19 @@ pub struct Metadata {
     pub labels: BTreeMap<String, String>,
     /// The object's annotations.
     pub annotations: BTreeMap<String, String>,
+}
+
+/// An error status of the API server.
+#[derive(Debug, thiserror::Error)]
+#[error("Kubernetes answered {status}: {message}")]
+struct Refusal {
+    status: StatusCode,
+    message: String,
+}
+
+/// Returns the status with which the API server has refused a request.
+pub(crate) fn refusal(error: &anyhow::Error) -> Option<StatusCode> {
+    error.downcast_ref::<Refusal>().map(|refusal| refusal.status)
 }
 
 /// The API server of the pod's cluster.
@@ -84,7 +97,8 @@ impl Api {
             let body = serde_json::from_slice::<Value>(&response.bytes().await?);
             if !status.is_success() {
                 let body = body.unwrap_or_default();
-                bail!("Kubernetes answered {status}: {}", body["message"].as_str().unwrap_or_default());
+                let message = body["message"].as_str().unwrap_or_default().to_owned();
+                return Err(Refusal { status, message }.into());
             }
             Ok(body?)
         })
@@ -106,9 +120,30 @@ impl Api {
 
     /// Returns whether any Kubernetes node has this label.
     pub fn has_host_with(&self, label: &str, value: &str) -> anyhow::Result<bool> {
-        let mut url = self.url(&["nodes"]);
-        url.query_pairs_mut().append_pair("labelSelector", &format!("{label}={value}"));
-        Ok(self.send(self.client.get(url))?["items"].as_array().is_some_and(|items| !items.is_empty()))
+        Ok(!self.list(&["nodes"], &format!("{label}={value}"))?.is_empty())
+    }
+
+    /// Returns an object of the core API.
+    pub(crate) fn get(&self, path: &[&str]) -> anyhow::Result<Value> {
+        self.send(self.client.get(self.url(path)))
+    }
+
+    /// Returns the objects that match a label selector.
+    pub(crate) fn list(&self, path: &[&str], selector: &str) -> anyhow::Result<Vec<Value>> {
+        let mut url = self.url(path);
+        url.query_pairs_mut().append_pair("labelSelector", selector);
+        let items: Option<Vec<Value>> =
+            serde_json::from_value(self.send(self.client.get(url))?["items"].take())?;
+        Ok(items.unwrap_or_default())
+    }
+
+    pub(crate) fn create(&self, path: &[&str], object: &Value) -> anyhow::Result<()> {
+        let request = self.client.post(self.url(path)).header(CONTENT_TYPE, "application/json");
+        self.send(request.body(object.to_string())).map(drop)
+    }
+
+    pub(crate) fn delete(&self, path: &[&str]) -> anyhow::Result<()> {
+        self.send(self.client.delete(self.url(path))).map(drop)
     }
 
     /// Returns the join token in a Secret, if it has one.

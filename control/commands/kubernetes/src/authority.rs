@@ -10,6 +10,7 @@ use velo_context::interrupt::Interrupt;
 use velo_context::node::Node;
 
 use super::api::Api;
+use super::guards::Guards;
 use super::{FailureLog, IDENTITY_LABEL, identity, identity_label};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(10);
@@ -32,6 +33,9 @@ pub struct Authority {
     /// Display name of a new cluster
     #[arg(long, default_value = "")]
     name: String,
+    /// The PodTemplate of the pods that delay the drain of a host
+    #[arg(long, value_name = "NAME", env = "GUARD_TEMPLATE")]
+    guard_template: Option<String>,
 }
 
 impl Authority {
@@ -57,11 +61,19 @@ impl Authority {
 
     /// Runs until the interrupt.
     pub fn run(&self, node: &Node, api: &Api, interrupt: &Interrupt) {
-        let (mut token, mut token_failures, mut revoke_failures) =
-            (None, FailureLog::default(), FailureLog::default());
+        let mut token = None;
+        let mut guards = Guards::default();
+        let [mut token_failures, mut revoke_failures, mut guard_failures] = <[FailureLog; 3]>::default();
         loop {
             token_failures.check("publish the join token", self.publish_token(node, api, &mut token));
             revoke_failures.check("revoke replaced nodes", revoke_replaced(node, api));
+            if let Some(template) = &self.guard_template {
+                let peers = node.control().and_then(|control| control.send(routes::ListPeers::request()));
+                guard_failures.check(
+                    "guard the hosts",
+                    peers.and_then(|peers| guards.reconcile(api, template, &peers)),
+                );
+            }
             if !interrupt.sleep(POLL_INTERVAL) {
                 return;
             }

@@ -14,6 +14,7 @@ use velo_socket::join::Token;
 
 use super::api::{Api, Metadata};
 use super::content::Keeper;
+use super::leaving::{Mode, follow_host};
 use super::{FailureLog, IDENTITY_LABEL, identity, identity_label};
 
 /// Prefix of the label and the annotation of each declared content.
@@ -37,6 +38,9 @@ pub struct Host {
     /// The chart's value `content` as JSON. Changes need no restart
     #[arg(long, value_name = "FILE")]
     content: PathBuf,
+    /// The reaction to a host that is cordoned or about to be removed
+    #[arg(long, value_name = "MODE", env = "HOST_LEAVING", default_value = "off")]
+    leaving: Mode,
 }
 
 /// An entry of the chart's value `content`.
@@ -117,6 +121,13 @@ impl Host {
 
     /// Runs until the interrupt, or until the node must restart to join another cluster.
     pub fn run(&self, node: &Node, api: &Api, host: &str, interrupt: &Interrupt) -> anyhow::Result<()> {
+        std::thread::scope(|scope| {
+            scope.spawn(|| follow_host(node, api, host, self.leaving, interrupt));
+            self.keep_content(node, api, host, interrupt).inspect_err(|_| interrupt.set())
+        })
+    }
+
+    fn keep_content(&self, node: &Node, api: &Api, host: &str, interrupt: &Interrupt) -> anyhow::Result<()> {
         let identity = identity(node)?.context("this node belongs to no cluster")?;
         let (mut keepers, mut metadata, mut refresh_at) = (BTreeMap::new(), None, Instant::now());
         let [mut read_failures, mut list_failures, mut label_failures] = <[FailureLog; 3]>::default();

@@ -6,6 +6,8 @@
 //! | `authority` | creates the cluster, rotates the join token, and revokes replaced identities |
 //! | `host` | joins, and reports the host's identity and content as labels |
 //! | `content` | keeps one declared name or URL on the host |
+//! | `leaving` | makes the node leave while its host is about to go away |
+//! | `guards`, `hold` | keep a pod on each host whose eviction lasts until the node has left |
 //! | `volumes` | mounts the volumes of the CSI driver |
 //!
 //! **Invariant:** a member starts and runs while the API server is down.
@@ -14,7 +16,10 @@
 pub mod api;
 pub mod authority;
 mod content;
+mod guards;
+pub mod hold;
 pub mod host;
+mod leaving;
 pub mod volumes;
 
 use velo_authority::identity::Identity;

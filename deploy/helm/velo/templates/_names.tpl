@@ -43,6 +43,15 @@ livenessProbe:
 {{- $units := dict "" 1 "K" 1e3 "M" 1e6 "G" 1e9 "T" 1e12 "KI" 1024 "MI" 1048576 "GI" 1073741824 "TI" 1099511627776 }}
 {{- mulf (regexFind "^[0-9.]+" $text) (regexFind "[kKMGT]i?" $text | upper | get $units) | int64 }}
 {{- end }}
+{{- /* The value `leaving` as JSON. It repeats the defaults, which `--reuse-values` lacks after 0.16.0. */}}
+{{- define "velo.leaving" -}}
+{{- $leaving := dict "enabled" true "strict" true "holdSeconds" 3600 "guard" true "budget" false }}
+{{- range $key, $value := .Values.leaving }}
+{{- $_ := set $leaving $key $value }}
+{{- end }}
+{{- $hasPolicies := semverCompare ">=1.30.0-0" .Capabilities.KubeVersion.Version }}
+{{- set $leaving "guard" (and $leaving.enabled $leaving.guard $hasPolicies) | toJson }}
+{{- end }}
 {{- define "velo.account" -}}
 {{ .Values.serviceAccount.name | default .Release.Name }}
 {{- end }}

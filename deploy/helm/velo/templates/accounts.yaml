@@ -23,6 +23,7 @@ metadata:
   labels: {{- include "velo.labels" . | nindent 4 }}
 rules:
   - {apiGroups: [""], resources: [secrets], resourceNames: ["{{ .Release.Name }}-token"], verbs: [get]}
+  - {apiGroups: [""], resources: [namespaces], resourceNames: ["{{ .Release.Namespace }}"], verbs: [get]}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding
@@ -77,7 +78,7 @@ spec:
     - message: Velo may change only its own {{ . }}
       expression: >-
         [object, oldObject].all(host, host.metadata.?{{ . }}.orValue({}).all(key,
-        key.startsWith("content.velo/") || key == "identity.velo/node" ||
+        key.startsWith("content.velo/") || key in ["identity.velo/node", "leaving.velo/state"] ||
         object.metadata.?{{ . }}[?key] == oldObject.metadata.?{{ . }}[?key]))
     {{- end }}
 ---

@@ -57,6 +57,9 @@ spec:
             - --set=replication.target=false
           workingDir: /tmp
           {{- include "velo.environment" . | nindent 10 }}
+            {{- if (include "velo.leaving" . | fromJson).guard }}
+            - {name: GUARD_TEMPLATE, value: "{{ .Release.Name }}-guard"}
+            {{- end }}
           ports: {{- include "velo.ports" . | nindent 12 }}
           {{- include "velo.probes" . | nindent 10 }}
           lifecycle:

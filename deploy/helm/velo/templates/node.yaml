@@ -15,6 +15,7 @@
 {{- end }}
 {{- end }}
 {{- $containerd := and .Values.oci.enabled .Values.oci.containerdConfigPath }}
+{{- $leaving := include "velo.leaving" . | fromJson }}
 apiVersion: apps/v1
 kind: DaemonSet
 metadata:
@@ -45,7 +46,7 @@ spec:
       hostNetwork: true
       dnsPolicy: ClusterFirstWithHostNet
       {{- end }}
-      terminationGracePeriodSeconds: {{ add .Values.node.drainSeconds 30 }}
+      terminationGracePeriodSeconds: {{ add .Values.node.drainSeconds 30 (ternary $leaving.holdSeconds 0 $leaving.enabled) }}
       {{- with .Values.node.priorityClassName }}
       priorityClassName: {{ . }}
       {{- end }}
@@ -108,6 +109,9 @@ spec:
             {{- end }}
           workingDir: /tmp
           {{- include "velo.environment" . | nindent 10 }}
+            {{- if $leaving.enabled }}
+            - {name: HOST_LEAVING, value: {{ ternary "strict" "lenient" $leaving.strict }}}
+            {{- end }}
             {{- with .Values.node.joinSecret }}
             - name: VELO_TOKEN
               valueFrom: {secretKeyRef: {name: {{ quote . }}, key: token, optional: true}}
@@ -122,7 +126,8 @@ spec:
           ports: {{- include "velo.ports" . | nindent 12 }}
           {{- include "velo.probes" . | nindent 10 }}
           lifecycle:
-            preStop: {exec: {command: [velo, drain, --timeout, "{{ .Values.node.drainSeconds }}s"]}}
+            {{- $hold := ternary "velo kubernetes hold; " "" $leaving.enabled }}
+            preStop: {exec: {command: [sh, -c, "{{ $hold }}exec velo drain --timeout {{ .Values.node.drainSeconds }}s"]}}
           resources:
             {{- with $resources.requests }}
             requests: {{- toYaml . | nindent 14 }}
