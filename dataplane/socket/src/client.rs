@@ -16,6 +16,7 @@ const HELLO_TIMEOUT: Duration = Duration::from_secs(10);
 #[derive(Debug)]
 pub struct Client {
     pub(crate) connection: Connection,
+    pub(crate) has_temporary_root: bool,
     timeout: Option<Duration>,
     node: NodeId,
     pid: u32,
@@ -69,7 +70,7 @@ impl Client {
             .send_request(&Request::Hello { version: PROTOCOL_VERSION, client: name.to_owned() }, &[])?;
         match connection.receive_response(Some(timeout))?.0 {
             Response::Hello { version: PROTOCOL_VERSION, node, pid } => {
-                Ok(Self { connection, timeout: None, node, pid })
+                Ok(Self { connection, has_temporary_root: false, timeout: None, node, pid })
             }
             Response::Hello { version, .. } => {
                 Err(ClientError::Version { velod: version, own: PROTOCOL_VERSION })

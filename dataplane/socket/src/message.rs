@@ -7,18 +7,20 @@
 //! New variants go at the end, with a line in `tests/golden/messages.v4`. An earlier release responds to them
 //! with [`ErrorCode::Invalid`] and closes the connection.
 
+mod response;
+
 use std::net::SocketAddr;
 use std::ops::Range;
 
 use serde::{Deserialize, Serialize};
-use velo_object::{BlobId, Failure, NodeId, ObjectId, PieceSet};
+use velo_object::{BlobId, Failure, NodeId, ObjectId};
 
-use crate::{
-    Attribute, ChainPin, DraftRequest, DraftState, Error, JobId, JobStatus, Location, PieceValues,
-    Preparation, Priority, Root, Status, StoredFile, Withholding,
-};
 #[cfg(doc)]
-use crate::{ErrorCode, JobState};
+use crate::ErrorCode;
+use crate::{
+    Attribute, ChainPin, Claim, DraftRequest, Error, JobId, Owner, Preparation, Priority, Withholding,
+};
+pub use response::{BlobStat, Caller, Ingested, Response};
 
 /// Protocol version. Both sides reject a mismatch.
 pub const PROTOCOL_VERSION: u32 = 4;
@@ -152,7 +154,7 @@ pub enum Request {
     /// Lists running and recently ended jobs. [`Response::Jobs`].
     Jobs,
 
-    /// Pins (or unpins) roots. [`Response::Done`].
+    /// Pins a root as `velo pin` does, or unpins it as `velo unpin ID` does. [`Response::Done`].
     Pin {
         /// The blob or tree.
         root: ObjectId,
@@ -162,6 +164,7 @@ pub enum Request {
     /// The pinned roots. [`Response::Pins`].
     Pins,
     /// Removes a root and the parts that no other root needs. [`Response::Removed`].
+    #[non_exhaustive]
     Remove {
         /// The blob or tree.
         root: ObjectId,
@@ -229,6 +232,7 @@ pub enum Request {
         limit: u32,
     },
     /// Evicts blobs and idle transfers, except those that are pinned or in use. [`Response::Removed`].
+    #[non_exhaustive]
     Evict {
         /// The blobs to evict.
         blobs: Vec<BlobId>,
@@ -425,15 +429,28 @@ pub enum Request {
     Roots(Option<ObjectId>),
     /// Like [`Request::Remove`], but leaves these files of the root as cache, and spares a root that was pinned after
     /// this time in milliseconds. Since 0.16.0.
-    RemoveExcept(ObjectId, Vec<BlobId>, u64),
+    #[non_exhaustive]
+    RemoveExcept {
+        /// The blob or tree.
+        root: ObjectId,
+        /// The files.
+        kept: Vec<BlobId>,
+        /// The time.
+        cutoff_ms: u64,
+    },
     /// Deletes idle drafts, and idle transfers of blobs in place. [`Response::Removed`]. Since 0.16.0.
-    EvictDrafts,
+    #[non_exhaustive]
+    EvictDrafts {},
     /// Returns the file that contains each complete blob. [`Response::Files`]. Since 0.16.0.
     Locate(Vec<BlobId>),
     /// From control: replaces the set of blobs that are evicted after all others. [`Response::Done`]. Since 0.16.0.
     EvictLast(Vec<BlobId>),
     /// Like [`Request::Evict`], but also deletes quarantined copies, and forgets the files in place. Since 0.16.0.
-    Erase(Vec<BlobId>),
+    #[non_exhaustive]
+    Erase {
+        /// The blobs to erase.
+        blobs: Vec<BlobId>,
+    },
     /// Releases a user's pin unless it was set after this time in milliseconds. [`Response::Done`]. Since 0.16.0.
     UnpinOlder(ObjectId, u64),
     /// Starts an interactive job for blobs with their trusted sizes, and for sources. It fetches only the ranges of
@@ -445,6 +462,50 @@ pub enum Request {
     StatPresent(Vec<BlobId>),
     /// Lists the interrupted downloads in the store, by their keys. [`Response::List`]. Since 0.16.0.
     IdleDrafts,
+
+    /// Sets the owner of this connection's later puts, pins and chains. [`Response::Done`]. This request and the
+    /// following ones exist since 0.17.0.
+    PinAs(Owner),
+    /// Pins a root for an owner. Files in place are copied into the store. [`Response::Done`].
+    AddOwner(ObjectId, Owner),
+    /// Releases an owner, if the root has it. [`Response::Done`].
+    ReleaseOwner(ObjectId, Owner),
+    /// Atomically replaces a claim, if the root still has it, by any number of owners. [`Response::Done`].
+    PassClaim(ObjectId, Claim, Vec<Owner>),
+    /// Releases claims for a rule. Their content becomes the first cache to be evicted. [`Response::Done`].
+    Retire(Vec<(ObjectId, Claim)>),
+    /// Undoes a [`Request::Retire`], unless a part of the content has left since. [`Response::Done`].
+    Restore {
+        /// The blob or tree.
+        root: ObjectId,
+        /// The owner that was released.
+        retired: Owner,
+        /// The new owner.
+        owner: Owner,
+    },
+    /// Lists a page of the pinned roots after the given one. [`Response::Owned`].
+    OwnedRoots(Option<ObjectId>),
+    /// Lists a page of the retired roots after the given one. [`Response::Owned`].
+    RetiredRoots(Option<ObjectId>),
+    /// Returns those of the roots that are pinned or retired. [`Response::Owned`].
+    OwnersOf(Vec<ObjectId>),
+    /// Releases claims, and deletes the files of the root that no owner needs. [`Response::Removed`].
+    #[non_exhaustive]
+    Free {
+        /// The blob or tree.
+        root: ObjectId,
+        /// The claims to release.
+        claims: Vec<Claim>,
+        /// The files that stay as cache.
+        kept: Vec<BlobId>,
+    },
+    /// Gives this connection a temporary root, which covers the files that enter the store from now on. They stay as
+    /// cache when the connection ends. [`Response::Done`].
+    BeginTemporaryRoot,
+    /// Returns those of the blobs that the temporary root covers. [`Response::Ids`].
+    Added(Vec<BlobId>),
+    /// Frees those of the blobs that the temporary root covers, and that nobody else needs. [`Response::Removed`].
+    ReleaseAdded(Vec<BlobId>),
 }
 
 /// Describes a file that becomes a location of a blob.
@@ -454,138 +515,6 @@ pub struct InPlaceFile {
     pub blob: BlobId,
     /// The modification time that the caller set after a job wrote the file, in ns since 1970, or 0.
     pub mtime_ns: u64,
-}
-
-/// A response of velod.
-#[derive(Debug, Clone, Serialize, Deserialize)]
-pub enum Response {
-    /// To [`Request::Hello`].
-    Hello {
-        /// velod's [`PROTOCOL_VERSION`].
-        version: u32,
-        /// Its node.
-        node: NodeId,
-        /// Its process id.
-        pid: u32,
-    },
-    /// Success without a value.
-    Done,
-    /// Failure.
-    Error(Error),
-    /// To [`Request::Stat`].
-    Stats(Vec<Option<BlobStat>>),
-    /// To [`Request::List`].
-    List(Vec<(BlobId, BlobStat)>),
-    /// To [`Request::Resolve`].
-    Ids(Vec<BlobId>),
-    /// To [`Request::PutBegin`].
-    Put(PutId),
-    /// To the requests that ingest.
-    Ingested(Vec<Ingested>),
-    /// To [`Request::PutPacks`].
-    Packs(Vec<Ingested>),
-    /// To [`Request::Open`], with the descriptor attached.
-    Opened {
-        /// Offset of the blob in the file.
-        offset_bytes: u64,
-        /// Its size.
-        size_bytes: u64,
-        /// Whether the blob is complete and verified.
-        complete: bool,
-    },
-    /// To [`Request::Pull`].
-    Job(JobId),
-    /// To [`Request::Watch`]; the last has a state that is not [`JobState::Running`].
-    Progress(JobStatus),
-    /// To [`Request::Jobs`].
-    Jobs(Vec<JobStatus>),
-    /// To [`Request::Pins`] and [`Request::PolicyPins`].
-    Pins(Vec<ObjectId>),
-    /// To [`Request::Remove`] and [`Request::Evict`].
-    Removed {
-        /// Blobs removed.
-        blobs: u64,
-        /// Bytes freed.
-        bytes: u64,
-        /// Blobs kept because other roots reference them.
-        kept: u64,
-    },
-    /// To [`Request::Verify`], several times.
-    Verifying {
-        /// Blobs hashed.
-        blobs: u64,
-        /// Bytes hashed.
-        bytes: u64,
-        /// Total bytes to hash.
-        total_bytes: u64,
-        /// Damaged blobs found since the previous response.
-        damaged: Vec<BlobId>,
-        /// Whether this is the final response.
-        last: bool,
-    },
-    /// To [`Request::Status`].
-    Status(Box<Status>),
-    /// To [`Request::Call`].
-    Reply(#[serde(with = "serde_bytes")] Vec<u8>),
-    /// A call from another node, after [`Request::Serve`].
-    Incoming {
-        /// The call id to pass to [`Request::Respond`].
-        call: u64,
-        /// The sender.
-        from: Caller,
-        /// The encoded request.
-        #[serde(with = "serde_bytes")]
-        payload: Vec<u8>,
-    },
-    /// To [`Request::MetadataGet`].
-    MetadataValue(#[serde(with = "serde_bytes")] Option<Vec<u8>>),
-    /// To [`Request::MetadataScan`].
-    MetadataEntries(#[serde(with = "crate::bulk::pairs")] Vec<(Vec<u8>, Vec<u8>)>),
-    /// To [`Request::Locations`].
-    Locations(Vec<Location>),
-    /// To [`Request::Identify`].
-    Node(NodeId),
-    /// To [`DraftRequest::Open`] and [`DraftRequest::Update`].
-    Draft(DraftState),
-    /// To [`DraftRequest::Values`].
-    Values(PieceValues),
-    /// To [`Request::Roots`]. It is empty after the last page.
-    Roots(Vec<Root>),
-    /// To [`Request::Locate`].
-    Files(Vec<Option<StoredFile>>),
-}
-
-/// The sender of a call.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Caller {
-    /// A member, by its certificate.
-    Member(NodeId),
-    /// An unauthenticated peer, which may only request to join.
-    Unauthenticated(SocketAddr),
-}
-
-/// An ingested blob.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Ingested {
-    /// Its id.
-    pub blob: BlobId,
-    /// Its size.
-    pub size_bytes: u64,
-}
-
-/// The local state of a blob.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct BlobStat {
-    /// Its size, if known.
-    pub size_bytes: Option<u64>,
-    /// Whether the blob is complete.
-    pub complete: bool,
-    /// Verified local pieces, including holes.
-    pub have: PieceSet,
-    /// Whether the blob is pinned.
-    pub pinned: bool,
-    /// Disk usage in bytes.
-    pub stored_bytes: u64,
 }
 
 /// A cluster member and its addresses.

@@ -10,7 +10,8 @@ use velo_object::{BlobId, IdPrefix, NodeId, ObjectId, Outboard, SizedBlob};
 use crate::client::unexpected;
 use crate::{
     Attribute, BlobStat, Client, ClientError, InPlaceFile, Ingested, JobId, JobStatus, Location,
-    MAX_DESCRIPTORS, Member, MetadataEntry, Priority, PutId, Request, Response, Responses, Status,
+    MAX_DESCRIPTORS, Member, MetadataEntry, OwnedRoot, Owner, Priority, PutId, Request, Response, Responses,
+    Status,
 };
 
 macro_rules! expect {
@@ -21,6 +22,9 @@ macro_rules! expect {
         }
     };
 }
+
+/// Number of ids in one request about roots.
+const BATCH_IDS: usize = 1000;
 
 /// Parameters of a job.
 #[derive(Debug, Default)]
@@ -303,16 +307,49 @@ impl Client {
         expect!(self.call(&Request::Pins, &[]), Response::Pins(pins) => pins)
     }
 
-    /// Removes a root. Returns three counts: blobs removed, bytes freed, and blobs kept for other roots.
-    pub fn remove(&mut self, root: ObjectId) -> Result<(u64, u64, u64), ClientError> {
-        let response = self.call(&Request::Remove { root }, &[]);
-        expect!(response, Response::Removed { blobs, bytes, kept } => (blobs, bytes, kept))
+    /// Sets the owner of this connection's later puts, pins and chains.
+    pub fn pin_as(&mut self, owner: Owner) -> Result<(), ClientError> {
+        expect!(self.call(&Request::PinAs(owner), &[]), Response::Done => ())
     }
 
-    /// Evicts cached blobs. Returns three counts: blobs removed, bytes freed, and blobs kept.
-    pub fn evict(&mut self, blobs: Vec<BlobId>) -> Result<(u64, u64, u64), ClientError> {
-        let response = self.call(&Request::Evict { blobs }, &[]);
-        expect!(response, Response::Removed { blobs, bytes, kept } => (blobs, bytes, kept))
+    /// Releases an owner, if the root has it.
+    pub fn release_owner(&mut self, root: ObjectId, owner: Owner) -> Result<(), ClientError> {
+        expect!(self.call(&Request::ReleaseOwner(root, owner), &[]), Response::Done => ())
+    }
+
+    /// Returns those of the roots that are pinned or retired.
+    pub fn owners_of(&mut self, roots: &[ObjectId]) -> Result<Vec<OwnedRoot>, ClientError> {
+        let mut owned = Vec::new();
+        for batch in roots.chunks(BATCH_IDS) {
+            let response = self.call(&Request::OwnersOf(batch.to_vec()), &[]);
+            owned.extend(expect!(response, Response::Owned(roots) => roots)?);
+        }
+        Ok(owned)
+    }
+
+    /// Gives this connection a temporary root, which covers the files that enter the store from now on.
+    pub fn begin_temporary_root(&mut self) -> Result<(), ClientError> {
+        expect!(self.call(&Request::BeginTemporaryRoot, &[]), Response::Done => ())?;
+        self.has_temporary_root = true;
+        Ok(())
+    }
+
+    /// Returns whether this connection has a temporary root that covers a blob.
+    pub fn has_added(&mut self, blob: BlobId) -> Result<bool, ClientError> {
+        if !self.has_temporary_root {
+            return Ok(false);
+        }
+        expect!(self.call(&Request::Added(vec![blob]), &[]), Response::Ids(added) => !added.is_empty())
+    }
+
+    /// Frees those of the blobs that the temporary root covers, and that nobody else needs.
+    pub fn release_added(&mut self, blobs: &[BlobId]) -> Result<(), ClientError> {
+        if self.has_temporary_root {
+            for batch in blobs.chunks(BATCH_IDS) {
+                self.call(&Request::ReleaseAdded(batch.to_vec()), &[])?;
+            }
+        }
+        Ok(())
     }
 
     /// A stream of [`Response::Verifying`].

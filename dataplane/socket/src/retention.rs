@@ -23,7 +23,7 @@ pub struct Root {
 /// The pin that is set together with a chain.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ChainPin {
-    /// The same pin as the request `Pin`.
+    /// The same pin as that of a put.
     Caller,
     /// The pin of `velo vm watch`, which it can release without affecting a pin of the user.
     Watch,

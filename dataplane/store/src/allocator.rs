@@ -441,8 +441,8 @@ impl Allocator {
         candidates.retain(|(id, record)| *last_used.get(id).unwrap_or(&record.last_used) < used_before);
     }
 
-    /// Returns the files on disks that no pin needs, least recently used first, and last copies at the end. A base follows
-    /// its dependents.
+    /// Returns the files on disks that no pin needs: those of retired roots, then the least recently used, and last
+    /// copies at the end. A base follows its dependents.
     fn evictable(&self) -> Result<Vec<(BlobId, FileRecord)>, StoreError> {
         let last_used = self.catalog.files.last_use_times();
         let mut files = self.pins.unprotected_files()?;
@@ -450,9 +450,15 @@ impl Allocator {
         let graph = self.catalog.index.dependencies()?;
         let pinned_bases = self.pinned_bases(&graph);
         files.retain(|(id, record)| !pinned_bases.contains(id) && record.volume != MEMORY);
-        let own_use =
-            |(id, record): &(BlobId, FileRecord)| last_used.get(id).copied().unwrap_or(record.last_used);
-        let mut dependent_use: HashMap<BlobId, u64> = HashMap::new();
+        let recorded_use = |id: &BlobId| Some(self.catalog.index.file(id).ok()??.last_used);
+        let retired = self
+            .pins
+            .retired_files(|id| last_used.get(id).copied().or_else(|| recorded_use(id)).unwrap_or(0))?;
+        let own_use = |(id, record): &(BlobId, FileRecord)| match retired.get(id) {
+            Some(rank) => (false, *rank),
+            None => (true, last_used.get(id).copied().unwrap_or(record.last_used)),
+        };
+        let mut dependent_use: HashMap<BlobId, (bool, u64)> = HashMap::new();
         for file in files.iter().filter(|(id, _)| graph.rank(id) > 0) {
             for base in graph.ancestors([file.0]) {
                 let time = dependent_use.entry(base).or_default();
@@ -462,7 +468,7 @@ impl Allocator {
         let last_copies = self.last_copies.lock();
         let last_bases = graph.ancestors(graph.thin_packs().filter(|pack| last_copies.contains(pack)));
         files.sort_by_cached_key(|file @ (id, _)| {
-            let used = own_use(file).max(dependent_use.get(id).copied().unwrap_or(0));
+            let used = own_use(file).max(dependent_use.get(id).copied().unwrap_or_default());
             (last_copies.contains(id) || last_bases.contains(id), used, Reverse(graph.rank(id)), *id)
         });
         Ok(files)

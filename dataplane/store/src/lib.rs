@@ -133,8 +133,7 @@ pub use in_place::OfferedFile;
 pub use maintenance::Maintenance;
 pub use metadata::{Entries, MetadataDb};
 pub use patch::PackPatch;
-pub use pins::Root;
-pub use pins::chains::ChainPin;
+pub use pins::temporary::TemporaryRoot;
 pub use put::Put;
 pub use staging::Staging;
 pub use store::Store;
@@ -143,6 +142,7 @@ pub use types::{
     Ingested, Lease, Location, MemoryOptions, MemoryUsage, Recovery, RemovalStats, ScrubOptions,
     ServedContent, ServedRange, StageKind, StoreOptions, Usage, Verification,
 };
+pub use velo_socket::{Claim, OwnedRoot, Owner, Root};
 
 /// Maximum number of content directories.
 pub const MAX_DIRS: usize = 64;

@@ -4,81 +4,52 @@
 //! stored in the metadata database. Their file lists are computed at the start and kept in memory. The list
 //! of a tree is stored too, so that its files stay protected while its table is damaged or missing.
 //!
-//! A user, a policy, an upload and `vm watch` can pin the same root. It stays until all have released it.
+//! Several owners can pin the same root. They are stored with the pin, which stays until all have released it.
 
 pub(crate) mod chains;
 pub(crate) mod incomplete;
+pub(crate) mod record;
+mod retired;
 pub(crate) mod set;
 pub(crate) mod spare;
+pub(crate) mod temporary;
 mod uploads;
 
 use std::collections::HashSet;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
-use std::time::UNIX_EPOCH;
 
 use parking_lot::Mutex;
 use velo_object::{BlobId, ObjectId, ObjectKind};
+use velo_socket::{Claim, Owner, Root};
 
 use crate::StoreError;
 use crate::catalog::Catalog;
 use crate::catalog::index::{FileRecord, IndexEntry};
 use crate::metadata::MetadataDb;
+use crate::pins::record::{BY_USER, PinRecord};
 use crate::pins::set::{PinSet, ProtectionChange, RootFiles};
+use crate::pins::temporary::TemporaryRoots;
 use crate::shared::Shared;
 
 const TABLE: &str = "store.pins";
 /// Maps a pinned tree to the concatenated ids of its files. Versions with a delta chain have a list too:
 /// release 0.14.0 knows no chains, but protects the listed files.
 const FILE_LISTS: &str = "store.named";
-/// Pin owners, as bits of the first byte of the stored value. An empty value means [`BY_CALLER`]. Since 0.16.0,
-/// [`Root::since_ms`] follows as eight little-endian bytes.
-pub(crate) const BY_CALLER: u8 = 1;
-pub(crate) const BY_POLICY: u8 = 2;
-pub(crate) const BY_WATCH: u8 = 4;
-pub(crate) const BY_UPLOAD: u8 = 8;
-/// The pins that users can list and remove.
-pub(crate) const BY_USER: u8 = BY_CALLER | BY_WATCH;
 
 fn key(root: &ObjectId) -> Vec<u8> {
     root.to_string().into_bytes()
 }
 
-/// Pinned content, with the creators of its pins.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Root {
-    /// The blob or tree.
-    pub id: ObjectId,
-    /// The time of its last pin by a user, or else of its first pin, in milliseconds since 1970. Releases up to 0.15.0 recorded none.
-    pub since_ms: Option<u64>,
-    /// Whether it was put or pinned.
-    pub by_user: bool,
-    /// Whether a replication policy keeps it.
-    pub by_policy: bool,
-    /// Whether it is the newest version of a watch.
-    pub by_watch: bool,
-    /// Whether it belongs to S3 uploads.
-    pub by_upload: bool,
-}
-
-impl Root {
-    fn decode(key: &[u8], value: &[u8]) -> Option<Self> {
-        let (owners, time) = value.split_first().map_or((BY_CALLER, value), |(owners, time)| (*owners, time));
-        Some(Self {
-            id: std::str::from_utf8(key).ok()?.parse().ok()?,
-            since_ms: time.first_chunk().map(|bytes| u64::from_le_bytes(*bytes)),
-            by_user: owners & BY_CALLER != 0,
-            by_policy: owners & BY_POLICY != 0,
-            by_watch: owners & BY_WATCH != 0,
-            by_upload: owners & BY_UPLOAD != 0,
-        })
-    }
+fn parse_key(key: &[u8]) -> Option<ObjectId> {
+    std::str::from_utf8(key).ok()?.parse().ok()
 }
 
 /// The pins of a store. Callers hold the change lock for all methods that modify them.
 #[derive(Debug)]
 pub(crate) struct Pins {
     set: Mutex<PinSet>,
+    pub temporary: TemporaryRoots,
     shared: Arc<Shared>,
     metadata_db: Arc<MetadataDb>,
     catalog: Arc<Catalog>,
@@ -88,6 +59,7 @@ impl Pins {
     pub fn new(shared: &Arc<Shared>, metadata_db: &Arc<MetadataDb>, catalog: &Arc<Catalog>) -> Arc<Self> {
         Arc::new(Self {
             set: Mutex::default(),
+            temporary: TemporaryRoots::default(),
             shared: shared.clone(),
             metadata_db: metadata_db.clone(),
             catalog: catalog.clone(),
@@ -115,22 +87,23 @@ impl Pins {
     /// Implements [`crate::Store::roots`].
     pub fn roots(&self, after: Option<ObjectId>, limit: usize) -> Result<Vec<Root>, StoreError> {
         let entries = self.metadata_db.scan(TABLE, after.as_ref().map(key).as_deref(), limit)?;
-        Ok(entries.iter().filter_map(|(key, value)| Root::decode(key, value)).collect())
+        Ok(entries
+            .iter()
+            .filter_map(|(key, value)| Some(PinRecord::decode(value).summary(parse_key(key)?)))
+            .collect())
     }
 
     /// Whether a user has pinned this root after a time.
     pub fn is_pinned_after(&self, root: &ObjectId, time_ms: u64) -> Result<bool, StoreError> {
-        let pin = self.metadata_db.get(TABLE, &key(root))?.and_then(|value| Root::decode(&key(root), &value));
-        Ok(pin.is_some_and(|pin| (pin.by_user || pin.by_watch) && pin.since_ms > Some(time_ms)))
+        Ok(self.is_pinned_by(root, BY_USER) && self.record(root)?.since_ms > time_ms)
     }
 
-    /// Returns the stored value for a root with these owners.
-    fn encode(&self, root: &ObjectId, owners: u8, keeps_time: bool) -> Result<Vec<u8>, StoreError> {
-        let time = match self.metadata_db.get(TABLE, &key(root))?.filter(|_| keeps_time) {
-            Some(value) => value.get(1..).unwrap_or_default().to_vec(),
-            None => (UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as u64).to_le_bytes().to_vec(),
+    /// Returns the claims on a root. The classes in memory decide, because a failed write may have reached the disk.
+    pub fn record(&self, root: &ObjectId) -> Result<PinRecord, StoreError> {
+        let Some(classes) = self.set.lock().owners.get(root).copied() else {
+            return Ok(PinRecord::default());
         };
-        Ok([&[owners], &time[..]].concat())
+        Ok(PinRecord::with_classes(classes, &self.metadata_db.get(TABLE, &key(root))?.unwrap_or_default()))
     }
 
     /// Returns the stored files that no pin protects.
@@ -207,32 +180,42 @@ impl Pins {
         Ok(root_files)
     }
 
-    pub fn pin(&self, root: ObjectId, owners: u8) -> Result<(), StoreError> {
-        let (root_files, keeps_time) = (self.save_root_files(root)?, owners & BY_USER == 0);
-        let owners = owners | self.set.lock().owners.get(&root).copied().unwrap_or_default();
-        self.metadata_db.put_if(TABLE, &key(&root), Some(&self.encode(&root, owners, keeps_time)?), None)?;
+    pub fn pin(&self, root: ObjectId, owner: Owner) -> Result<(), StoreError> {
+        let mut record = self.record(&root)?;
+        record.add(owner);
+        self.save(root, &record)
+    }
+
+    fn save(&self, root: ObjectId, record: &PinRecord) -> Result<(), StoreError> {
+        let root_files = self.save_root_files(root)?;
+        self.metadata_db.put_if(TABLE, &key(&root), Some(&record.encode()), None)?;
         let changed = {
             let mut pins = self.set.lock();
-            pins.owners.insert(root, owners);
+            pins.owners.insert(root, record.classes());
             pins.insert(root, root_files)
         };
         self.update_pinned_bytes(&changed)
     }
 
-    pub fn unpin(&self, root: ObjectId, owners: u8) -> Result<bool, StoreError> {
-        let previous_owners = self.set.lock().owners.get(&root).copied().unwrap_or_default();
-        let remaining_owners = previous_owners & !owners;
-        if remaining_owners == previous_owners {
-            return Ok(false);
-        }
-        if remaining_owners != 0 {
-            self.metadata_db.put_if(
-                TABLE,
-                &key(&root),
-                Some(&self.encode(&root, remaining_owners, true)?),
-                None,
-            )?;
-            self.set.lock().owners.insert(root, remaining_owners);
+    /// Releases the selected claims, and returns whether there were any.
+    pub fn release(&self, root: ObjectId, is_selected: impl Fn(&Claim) -> bool) -> Result<bool, StoreError> {
+        self.pass(root, is_selected, &[])
+    }
+
+    /// Like [`Self::release`], but `heirs` take the place and the time of those claims.
+    pub fn pass(
+        &self,
+        root: ObjectId,
+        is_selected: impl Fn(&Claim) -> bool,
+        heirs: &[Owner],
+    ) -> Result<bool, StoreError> {
+        let mut record = self.record(&root)?;
+        let released = record.claims.extract_if(.., |claim| is_selected(claim));
+        let Some(since_ms) = released.map(|claim| claim.since_ms).max() else { return Ok(false) };
+        heirs.iter().for_each(|heir| record.insert(Claim { owner: heir.clone(), since_ms }));
+        if !record.claims.is_empty() {
+            self.metadata_db.put_if(TABLE, &key(&root), Some(&record.encode()), None)?;
+            self.set.lock().owners.insert(root, record.classes());
             return Ok(true);
         }
         // Delete the list first: the next start writes it again if the pin still exists.
@@ -253,13 +236,17 @@ impl Pins {
         Ok(true)
     }
 
-    /// Loads the pins from the metadata database.
+    /// Loads the pins from the metadata database, and releases those of jobs.
     pub fn load(&self) -> Result<(), StoreError> {
         let mut pins = PinSet::default();
-        for (key, owners) in self.metadata_db.scan(TABLE, None, usize::MAX)? {
-            match std::str::from_utf8(&key).ok().and_then(|text| text.parse().ok()) {
+        let mut of_jobs = Vec::new();
+        for (key, value) in self.metadata_db.scan(TABLE, None, usize::MAX)? {
+            match parse_key(&key) {
                 Some(root) => {
-                    pins.owners.insert(root, owners.first().copied().unwrap_or(BY_CALLER));
+                    let record = PinRecord::decode(&value);
+                    of_jobs
+                        .extend(record.claims.iter().any(|claim| claim.owner == Owner::Job).then_some(root));
+                    pins.owners.insert(root, record.classes());
                     // A full disk must not keep the store from starting.
                     drop(pins.insert(root, self.save_root_files(root).or_else(|_| self.root_files(root))?));
                 }
@@ -272,7 +259,12 @@ impl Pins {
             tracing::warn!(%error, "cannot delete the chains of unpinned versions");
         }
         self.shared.volumes.all().iter().for_each(|volume| volume.space.pinned_bytes.store(0, Relaxed));
-        self.update_pinned_bytes(&protected)
+        self.update_pinned_bytes(&protected)?;
+        for root in of_jobs {
+            // After a failure, the next start tries again.
+            let _ = self.release(root, |claim| claim.owner == Owner::Job);
+        }
+        Ok(())
     }
 
     /// Accounts for new files that are pinned, and resolves the pinned roots among them.

@@ -31,7 +31,7 @@ use crate::dir::{FileKind, Part, remove_file};
 use crate::error::At as _;
 use crate::flush::SYNCFS_THRESHOLD;
 use crate::hashing::Hasher;
-use crate::pins::{BY_CALLER, Pins};
+use crate::pins::Pins;
 use crate::remove::Remover;
 use crate::repack::Repacker;
 use crate::shared::Shared;
@@ -44,6 +44,7 @@ use crate::{Durability, StoreError};
 #[derive(Debug)]
 pub(crate) struct RootPin<'a> {
     pub root: ObjectId,
+    pub owner: velo_socket::Owner,
     /// Blobs of the root that must already be stored.
     pub existing: &'a [BlobId],
 }
@@ -164,7 +165,7 @@ impl Publisher {
         }
         let guard = self.change_lock.acquire()?;
         staged_files.iter().try_for_each(|staged| staged.volume.ensure_usable())?;
-        if let Some(RootPin { root, existing: known }) = &pinned {
+        if let Some(RootPin { root, existing: known, .. }) = &pinned {
             self.check_stored(*root, known)?;
         }
         let (mut added, mut moved) = (Vec::with_capacity(staged_files.len()), Vec::new());
@@ -195,8 +196,9 @@ impl Publisher {
         for staged in staged_files.iter().filter(|staged| added_ids.contains(&staged.id)) {
             self.add_to_memory(staged);
         }
+        self.pins.temporary.record(&(&added_ids - &moved.iter().map(|(id, _)| *id).collect()));
         self.pins.handle_added(&added);
-        if let Some(Err(error)) = pinned.map(|pinned| self.pins.pin(pinned.root, BY_CALLER)) {
+        if let Some(Err(error)) = pinned.map(|pinned| self.pins.pin(pinned.root, pinned.owner)) {
             self.remover.unpublish(&added)?;
             return Err(self.map_storage_full(error));
         }

@@ -10,6 +10,7 @@ use velo_object::{
     BlobId, ObjectId, ObjectKind, Outboard, PACKED_FILE_BYTES, PIECE_BYTES, PackBuilder, PackEntry, PackStep,
     Tree,
 };
+use velo_socket::Owner;
 
 use crate::catalog::Catalog;
 use crate::copier::Copier;
@@ -284,7 +285,15 @@ impl Put {
     /// # Errors
     /// [`StoreError::Missing`], [`StoreError::Mismatch`] if `table` does not hash to `root`,
     /// [`StoreError::Tree`], [`StoreError::Full`], [`StoreError::Io`]. Nothing becomes visible then.
-    pub fn commit(mut self, root: ObjectId, table: Option<&[u8]>) -> Result<(), StoreError> {
+    pub fn commit(self, root: ObjectId, table: Option<&[u8]>) -> Result<(), StoreError> {
+        self.commit_as(Owner::Put(None), root, table)
+    }
+
+    /// Like [`Put::commit`], for another owner than a put without a name.
+    ///
+    /// # Errors
+    /// As for [`Put::commit`].
+    pub fn commit_as(mut self, owner: Owner, root: ObjectId, table: Option<&[u8]>) -> Result<(), StoreError> {
         self.finish_packs()?;
         if root.kind == ObjectKind::Tree {
             self.check_tree(root, table)?;
@@ -296,10 +305,10 @@ impl Put {
         let in_place = self.context.in_place.commit(std::mem::take(&mut self.in_place))?;
         self.context
             .publisher
-            .publish(&self.staged_files, Some(RootPin { root, existing: &known }))
+            .publish(&self.staged_files, Some(RootPin { root, owner, existing: &known }))
             .inspect_err(|_| {
-                in_place.iter().for_each(|reference| self.context.references.remove(reference));
-            })?;
+            in_place.iter().for_each(|reference| self.context.references.remove(reference));
+        })?;
         self.staged_files.clear();
         Ok(())
     }

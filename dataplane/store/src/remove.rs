@@ -12,13 +12,14 @@ use crate::catalog::Catalog;
 use crate::catalog::index::IndexEntry;
 use crate::change_lock::ChangeLock;
 use crate::dir::remove_file;
+use crate::pins::Pins;
+use crate::pins::record::BY_POLICY;
 use crate::pins::spare::Spares;
-use crate::pins::{BY_POLICY, BY_USER, Pins};
 use crate::references::References;
 use crate::repack::Repacker;
 use crate::shared::Shared;
 use crate::volumes::volume::Volume;
-use crate::{RemovalStats, StoreError};
+use crate::{Claim, RemovalStats, StoreError};
 
 /// Number of files deleted per flush. Each needs a descriptor until the flush.
 pub(crate) const DELETE_BATCH_SIZE: usize = 128;
@@ -94,19 +95,14 @@ impl Remover {
         Ok(removed)
     }
 
-    /// Unpins a root and deletes its complete files, except `kept` and those that another pin needs.
-    /// A root that was pinned after `cutoff_ms` stays.
+    /// Releases claims on a root and deletes its complete files, except `kept` and those that another pin needs.
     pub fn remove_root(
         &self,
         root: ObjectId,
+        claims: &[Claim],
         kept: &HashSet<BlobId>,
-        cutoff_ms: u64,
     ) -> Result<RootRemoval, StoreError> {
         let guard = self.change_lock.acquire()?;
-        if self.pins.is_pinned_after(&root, cutoff_ms)? {
-            let removed = RemovalStats { kept: 1, ..RemovalStats::default() };
-            return Ok(RootRemoval { removed, was_pinned: true, absent: Vec::new() });
-        }
         self.pins.retry_unreadable();
         if self.pins.is_pinned_by(&root, BY_POLICY) {
             return Err(StoreError::PinnedByPolicy(root));
@@ -119,7 +115,8 @@ impl Remover {
         if !root_files.files.contains(&root.blob) && self.catalog.index.file(&root.blob)?.is_some() {
             root_files.files.push(root.blob);
         }
-        let was_pinned = self.pins.unpin(root, BY_USER)?;
+        self.pins.forget_retired(&root)?;
+        let was_pinned = self.pins.release(root, |claim| claims.contains(claim))?;
         let mut removed = RemovalStats::default();
         let (mut files, mut absent) = (Vec::new(), Vec::new());
         for id in root_files.files {

@@ -463,7 +463,7 @@ mod tests {
         let ((_dir, store), base) = (silently_damaged(b"base"), BlobId::of(b"base"));
         let (delta, version) = (BlobId::of(b"delta"), BlobId::of(b"image"));
         store.ingest_expected(&mut &b"delta"[..], delta).expect("free space");
-        store.pin_chain(base, &[(delta, version)], crate::ChainPin::Caller).expect("complete");
+        store.pin_chain(base, &[(delta, version)], Some(crate::Owner::Pin)).expect("complete");
         let result = store.0.verifier.verify_chain(version, &mut HashSet::new(), &ScanControl::default());
         assert!(!result.expect("readable"));
         assert_eq!(store.incomplete_pins(), [blob_root(version)]);

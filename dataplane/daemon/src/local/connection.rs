@@ -11,15 +11,16 @@ use velo_object::plural;
 use velo_object::{BlobId, NodeId, ObjectId, ObjectKind, Outboard, PIECE_BYTES};
 use velo_socket::{
     Attribute, BlobStat, Connection, Error, ErrorCode, FrameError, InPlaceFile, JobId, JobState, Location,
-    PROTOCOL_VERSION, Priority, Request, Response,
+    Owner, PROTOCOL_VERSION, Priority, Request, Response,
 };
 use velo_store::{Hold, OfferedFile, StageKind};
 
 use super::drafts::{self, OwnedDraft};
 use super::peer::Credentials;
 use super::put::{Puts, to_protocol_ingested};
+use super::roots::RootRequests;
 use super::status::status;
-use super::{Context, attributes, error, roots, serve, stream};
+use super::{Context, attributes, error, serve, stream};
 use crate::engine::PullRequest;
 use crate::error::store_error;
 
@@ -67,6 +68,7 @@ pub(super) fn serve_client(context: &Context, mut connection: Connection, creden
         forced_fabric_peer: None,
         credentials,
         draft: None,
+        roots: RootRequests::new(context.store.clone()),
         offered_sinks: Vec::new(),
     };
     loop {
@@ -113,6 +115,7 @@ struct ClientState<'a> {
     forced_fabric_peer: Option<NodeId>,
     credentials: Credentials,
     draft: Option<OwnedDraft>,
+    roots: RootRequests,
     offered_sinks: Vec<velo_store::OfferedSink>,
 }
 
@@ -273,7 +276,7 @@ fn handle(
         Request::PutCommit { put, root } => {
             // This comes first, because the pin of a chain does not protect a built image.
             attributes::set(store, Attribute::Built, root, None).map_err(|e| store_error(&e))?;
-            puts.commit(put, root, fds.into_iter().next())?;
+            puts.commit(put, root, state.roots.owner_for(root, Owner::Put(None)), fds.into_iter().next())?;
             announce_put(context, root);
             Response::Done
         }
@@ -410,25 +413,6 @@ fn handle(
             state.force_fabric(node, fabric.as_deref())?;
             Response::Done
         }
-        request @ (Request::Pin { .. }
-        | Request::SetPolicyPin { .. }
-        | Request::SetUploadPins { .. }
-        | Request::UploadPins { .. }
-        | Request::Held(_)
-        | Request::IncompletePins
-        | Request::PinChain { .. }
-        | Request::UnpinWatched(_)
-        | Request::PolicyPins
-        | Request::Pins
-        | Request::Roots(_)
-        | Request::Remove { .. }
-        | Request::RemoveExcept(..)
-        | Request::Evict { .. }
-        | Request::Locate(_)
-        | Request::EvictLast(_)
-        | Request::Erase(_)
-        | Request::UnpinOlder(..)
-        | Request::EvictDrafts) => roots::handle(store, request).map_err(|e| store_error(&e))?,
         Request::Locations(blobs) => {
             let locations = blobs.iter().flat_map(|blob| store.locations(blob));
             Response::Locations(
@@ -484,6 +468,7 @@ fn handle(
         Request::Serve | Request::Watch { .. } | Request::Verify | Request::VerifyBlobs(_) => {
             return Err(error(ErrorCode::Invalid, "unexpected streaming request"));
         }
+        request => state.roots.handle(request).map_err(|e| store_error(&e))?,
     };
     Ok((response, None))
 }

@@ -36,6 +36,7 @@ use velo_store::Store;
 use crate::engine::EngineHandle;
 use crate::session::Sessions;
 use jobs::Jobs;
+pub use roots::RootRequests;
 use serve::CallForwarder;
 
 /// Maximum number of connections. velo-control keeps about a hundred.

@@ -7,7 +7,7 @@ use std::os::unix::fs::FileExt;
 
 use velo_object::ObjectId;
 use velo_object::tree::MAX_TABLE_BYTES;
-use velo_socket::{Error, ErrorCode, Ingested, PutId};
+use velo_socket::{Error, ErrorCode, Ingested, Owner, PutId};
 use velo_store::{Put, Store};
 
 use super::error;
@@ -74,10 +74,16 @@ impl Puts {
         Ok(packs.into_iter().map(to_protocol_ingested).collect())
     }
 
-    pub(super) fn commit(&mut self, put: PutId, root: ObjectId, table: Option<OwnedFd>) -> Result<(), Error> {
+    pub(super) fn commit(
+        &mut self,
+        put: PutId,
+        root: ObjectId,
+        owner: Owner,
+        table: Option<OwnedFd>,
+    ) -> Result<(), Error> {
         let table = table.map(|table| read_table(&File::from(table))).transpose()?;
         let put = self.open.remove(&put).ok_or_else(|| unknown_put_error(put))?;
-        put.commit(root, table.as_deref()).map_err(|e| store_error(&e))
+        put.commit_as(owner, root, table.as_deref()).map_err(|e| store_error(&e))
     }
 }
 

@@ -7,10 +7,11 @@ use std::path::Path;
 
 use serde::{Serialize, de::DeserializeOwned};
 use velo_object::{BlobId, Failure, NodeId, ObjectId, ObjectKind, PieceSet};
+use velo_socket::collector::Deletion;
 use velo_socket::{
-    Attribute, BlobStat, Caller, DraftRequest, DraftState, Error, ErrorCode, InPlaceFile, Ingested, JobState,
-    JobStatus, Member, PROTOCOL_VERSION, Preparation, Priority, Quarantined, Request, Response,
-    SessionStatus, SourceOutcome, Status,
+    Attribute, BlobStat, Caller, Claim, DraftRequest, DraftState, Error, ErrorCode, InPlaceFile, Ingested,
+    JobState, JobStatus, Member, OwnedRoot, Owner, PROTOCOL_VERSION, Preparation, Priority, Quarantined,
+    Request, Response, SessionStatus, SourceOutcome, Status,
 };
 
 fn blob() -> BlobId {
@@ -23,6 +24,33 @@ fn node() -> NodeId {
 
 fn root() -> ObjectId {
     ObjectId { kind: ObjectKind::Tree, blob: blob() }
+}
+
+fn claim() -> Claim {
+    Claim { owner: Owner::Pin, since_ms: 5 }
+}
+
+fn owners() -> Vec<Owner> {
+    let name = || "a".to_owned();
+    vec![
+        Owner::Unknown,
+        Owner::Version(name()),
+        Owner::Put(Some(name())),
+        Owner::Pin,
+        Owner::Repository(name()),
+        Owner::Watch(name()),
+        Owner::Job,
+        Owner::Policy,
+        Owner::Upload,
+    ]
+}
+
+/// Returns a request that other crates cannot construct, from its number and fields.
+fn decoded(variant: &str, number: u8, fields: impl Serialize) -> Request {
+    let request = postcard::from_bytes(&postcard::to_stdvec(&(number, fields)).expect("plain data"))
+        .expect("a request");
+    assert!(format!("{request:?}").starts_with(&format!("{variant} ")), "{request:?}");
+    request
 }
 
 fn requests() -> Vec<Request> {
@@ -54,7 +82,7 @@ fn requests() -> Vec<Request> {
         Request::Jobs,
         Request::Pin { root: root(), pinned: true },
         Request::Pins,
-        Request::Remove { root: root() },
+        decoded("Remove", 19, root()),
         Request::Verify,
         Request::Status,
         Request::SetMembers(vec![Member {
@@ -76,7 +104,7 @@ fn requests() -> Vec<Request> {
             expect: Some(None),
         },
         Request::MetadataScan { table: "refs".to_owned(), after: Some(b"k".to_vec()), limit: 10 },
-        Request::Evict { blobs: vec![blob()] },
+        Deletion::Cache(vec![blob()]).into_request(),
         Request::SetPolicyPin { root: root(), kept: true },
         Request::PolicyPins,
         Request::IngestSized { size_bytes: 1 << 33 },
@@ -133,16 +161,29 @@ fn requests() -> Vec<Request> {
         Request::OfferSink(blob()),
         Request::MetadataPutMany("t".to_owned(), vec![(b"k".to_vec(), b"v".to_vec())]),
         Request::Roots(None),
-        Request::RemoveExcept(root(), vec![blob()], 5),
-        Request::EvictDrafts,
+        decoded("RemoveExcept", 71, (root(), vec![blob()], 5_u64)),
+        Deletion::Drafts.into_request(),
         Request::Locate(vec![blob()]),
         Request::EvictLast(vec![blob()]),
-        Request::Erase(vec![blob()]),
+        Deletion::Traces(vec![blob()]).into_request(),
         Request::UnpinOlder(root(), 5),
         Request::PullOnDemand(vec![(blob(), Some(5))], vec![node()]),
         Request::Want(blob(), vec![1..2, 3..4]),
         Request::StatPresent(vec![blob()]),
         Request::IdleDrafts,
+        Request::PinAs(Owner::Pin),
+        Request::AddOwner(root(), Owner::Pin),
+        Request::ReleaseOwner(root(), Owner::Pin),
+        Request::PassClaim(root(), claim(), owners()),
+        Request::Retire(vec![(root(), claim())]),
+        Request::Restore { root: root(), retired: Owner::Pin, owner: Owner::Job },
+        Request::OwnedRoots(None),
+        Request::RetiredRoots(None),
+        Request::OwnersOf(vec![root()]),
+        Deletion::Root { root: root(), claims: vec![claim()], kept: vec![blob()] }.into_request(),
+        Request::BeginTemporaryRoot,
+        Request::Added(vec![blob()]),
+        Request::ReleaseAdded(vec![blob()]),
     ]
 }
 
@@ -234,6 +275,7 @@ fn responses() -> Vec<Response> {
             by_upload: true,
         }]),
         Response::Files(vec![None, Some(velo_socket::StoredFile { file: blob(), used_ms: Some(5) })]),
+        Response::Owned(vec![OwnedRoot { id: root(), claims: vec![claim()], retired: vec![Owner::Job] }]),
     ]
 }
 

@@ -10,7 +10,7 @@ use tempfile::TempDir;
 use velo_object::{BlobId, EntryKind, ObjectId, ObjectKind, SizedBlob, TreeBuilder};
 
 use crate::headroom::{ClockHistory, GRACE, Headroom};
-use crate::{ChainPin, Store, StoreError, StoreOptions};
+use crate::{Owner, Store, StoreError, StoreOptions};
 
 /// Larger than the cache that may always stay, so that exactly the newest blob does.
 const BLOB_BYTES: usize = 3 << 20;
@@ -147,7 +147,7 @@ fn a_built_image_is_evicted_in_the_background_if_its_chain_is_intact() {
         let store = disks.open();
         let [base, delta] = [1, 2].map(|byte| cache(&store, byte));
         let content = vec![3; BLOB_BYTES];
-        store.pin_chain(base, &[(delta, BlobId::of(&content))], ChainPin::Caller).expect("complete");
+        store.pin_chain(base, &[(delta, BlobId::of(&content))], Some(Owner::Pin)).expect("complete");
         let blobs = [3, 4, 5].map(|byte| cache(&store, byte));
         if is_damaged {
             let record = store.0.catalog.index.file(&base).expect("index").expect("stored");

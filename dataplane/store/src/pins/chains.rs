@@ -6,27 +6,18 @@
 //! another. The record, the file list and the pin are written in one transaction.
 
 use velo_object::{BlobId, ObjectId, ObjectKind};
+use velo_socket::Owner;
 
 use super::{FILE_LISTS, TABLE, key};
 use crate::StoreError;
+use crate::pins::Pins;
+use crate::pins::record::PinRecord;
 use crate::pins::set::RootFiles;
-use crate::pins::{BY_CALLER, BY_WATCH, Pins};
 
 /// Clients read this table, too.
 const CHAINS: &str = "store.chains";
 /// velod's table of the images that were built for readers.
 const BUILT: &str = "built";
-
-/// The pin that is set together with a chain.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum ChainPin {
-    /// The same pin as [`crate::Store::pin`].
-    Caller,
-    /// A pin that [`crate::Store::unpin_watched`] releases without affecting the others.
-    Watch,
-    /// No new pin. The chain is recorded only if the version is pinned already.
-    Existing,
-}
 
 pub(crate) fn blob_root(blob: BlobId) -> ObjectId {
     ObjectId { kind: ObjectKind::Blob, blob }
@@ -38,7 +29,7 @@ impl Pins {
         &self,
         base: BlobId,
         steps: &[(BlobId, BlobId)],
-        pin: ChainPin,
+        owner: Option<Owner>,
     ) -> Result<(), StoreError> {
         let version = blob_root(steps.last().map_or(base, |(_, target)| *target));
         for id in steps.iter().map(|(delta, _)| *delta).chain([base]) {
@@ -46,29 +37,36 @@ impl Pins {
                 return Err(StoreError::NotFound(id));
             }
         }
-        let previous_owners = self.set.lock().owners.get(&version).copied();
-        let owners = previous_owners.unwrap_or_default()
-            | match pin {
-                ChainPin::Caller => BY_CALLER,
-                ChainPin::Watch => BY_WATCH,
-                ChainPin::Existing if previous_owners.is_some() => 0,
-                ChainPin::Existing => return Ok(()),
-            };
+        let mut pin = self.record(&version)?;
+        match owner {
+            Some(owner) => pin.add(owner),
+            None if pin.claims.is_empty() => return Ok(()),
+            None => {}
+        }
         let ids = std::iter::once(base).chain(steps.iter().flat_map(|(delta, target)| [*delta, *target]));
         let record: Vec<u8> = ids.flat_map(|id| *id.as_bytes()).collect();
-        let mut root_files = self.files_in_record(version, &record)?;
+        self.save_with_chain(version, &record, &pin)
+    }
+
+    pub(super) fn save_with_chain(
+        &self,
+        version: ObjectId,
+        record: &[u8],
+        pin: &PinRecord,
+    ) -> Result<(), StoreError> {
+        let mut root_files = self.files_in_record(version, record)?;
         let list: Vec<u8> = root_files.files.iter().flat_map(|id| *id.as_bytes()).collect();
-        let has_deltas = !steps.is_empty();
+        let has_deltas = record.len() > size_of::<BlobId>();
         let written = self.metadata_db.put_all(&[
-            (CHAINS, version.blob.as_bytes(), has_deltas.then_some(&record)),
+            (CHAINS, version.blob.as_bytes(), has_deltas.then_some(record)),
             (FILE_LISTS, &key(&version), has_deltas.then_some(&list)),
-            (TABLE, &key(&version), Some(&self.encode(&version, owners, matches!(pin, ChainPin::Existing))?)),
+            (TABLE, &key(&version), Some(&pin.encode())),
         ]);
         let changed = {
             let mut pins = self.set.lock();
             if written.is_ok() {
-                pins.owners.insert(version, owners);
-            } else if previous_owners.is_some() {
+                pins.owners.insert(version, pin.classes());
+            } else if pins.owners.contains_key(&version) {
                 // A commit can take effect although it reports an error. Protect both chains until the next
                 // eviction reads the record again.
                 (root_files.is_complete, root_files.unreadable) = (false, true);
@@ -89,18 +87,18 @@ impl Pins {
     /// Returns the files of a version with a recorded chain: its complete image if needed, its deltas from
     /// last to first, and its base.
     pub(super) fn chain_files(&self, root: ObjectId) -> Result<Option<RootFiles>, StoreError> {
+        self.chain(root)?.map(|record| self.files_in_record(root, &record)).transpose()
+    }
+
+    pub(super) fn chain(&self, root: ObjectId) -> Result<Option<Vec<u8>>, StoreError> {
         if root.kind != ObjectKind::Blob {
             return Ok(None);
         }
-        let record = self.metadata_db.get(CHAINS, root.blob.as_bytes())?;
-        record
-            .filter(|record| record.len() >= 32)
-            .map(|record| self.files_in_record(root, &record))
-            .transpose()
+        Ok(self.metadata_db.get(CHAINS, root.blob.as_bytes())?.filter(|record| record.len() >= 32))
     }
 
     /// Resolves a record, which contains at least the base, to the files that hold its blobs.
-    fn files_in_record(&self, root: ObjectId, record: &[u8]) -> Result<RootFiles, StoreError> {
+    pub(super) fn files_in_record(&self, root: ObjectId, record: &[u8]) -> Result<RootFiles, StoreError> {
         let (base, steps) = record.as_chunks::<32>().0.split_at(1);
         // Without steps, the image is the base.
         let image = if steps.is_empty() { None } else { self.catalog.locate(&root.blob)? };

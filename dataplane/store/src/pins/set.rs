@@ -25,6 +25,11 @@ impl PinSet {
         self.counts.contains_key(file)
     }
 
+    /// The number of pinned roots that need this file.
+    pub fn count(&self, file: &BlobId) -> u32 {
+        self.counts.get(file).copied().unwrap_or(0)
+    }
+
     /// All pinned roots.
     pub fn roots(&self) -> Vec<ObjectId> {
         self.owners.keys().copied().collect()

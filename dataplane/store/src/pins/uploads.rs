@@ -1,8 +1,10 @@
 //! The pins of S3 uploads. There is one for each object, so they are listed in pages and released in batches.
 
 use velo_object::BlobId;
+use velo_socket::Owner;
 
-use super::{BY_UPLOAD, Pins, TABLE, key};
+use super::record::BY_UPLOAD;
+use super::{Pins, TABLE, key};
 use crate::StoreError;
 use crate::pins::chains::blob_root;
 
@@ -19,7 +21,9 @@ impl Pins {
             .iter()
             .map(|blob| blob_root(*blob))
             .partition(|root| self.set.lock().owners.get(root) == Some(&BY_UPLOAD));
-        shared.into_iter().try_for_each(|root| self.unpin(root, BY_UPLOAD).map(drop))?;
+        shared
+            .into_iter()
+            .try_for_each(|root| self.release(root, |claim| claim.owner == Owner::Upload).map(drop))?;
         let keys: Vec<Vec<u8>> = exclusive.iter().map(key).collect();
         self.metadata_db
             .put_all(&keys.iter().map(|key| (TABLE, key.as_slice(), None)).collect::<Vec<_>>())?;

@@ -7,11 +7,11 @@ use velo_object::{BlobId, ObjectId, ObjectKind};
 use crate::dir::remove_file;
 use crate::hashing::ScanControl;
 use crate::hold::Hold;
-use crate::pins::chains::{ChainPin, blob_root};
-use crate::pins::{BY_CALLER, BY_POLICY, BY_UPLOAD, BY_USER, BY_WATCH};
+use crate::pins::chains::blob_root;
+use crate::pins::record::{BY_POLICY, BY_USER, is_of_user};
 use crate::remove::RootRemoval;
 use crate::store::Store;
-use crate::{RemovalStats, Root, StoreError};
+use crate::{Claim, OwnedRoot, Owner, RemovalStats, Root, StoreError, TemporaryRoot};
 
 impl Store {
     /// Returns an empty hold.
@@ -58,7 +58,7 @@ impl Store {
     /// [`StoreError::Tree`] if the root is a stored tree with an invalid table; [`StoreError::Full`],
     /// [`StoreError::Closed`], [`StoreError::Database`], [`StoreError::Io`].
     pub fn pin(&self, root: ObjectId) -> Result<(), StoreError> {
-        self.pin_by(root, BY_CALLER)
+        self.add_owner(root, Owner::Pin)
     }
 
     /// Pins a root for a replication policy. [`Store::unpin`] and [`Store::remove`] do not remove this pin.
@@ -66,7 +66,7 @@ impl Store {
     /// # Errors
     /// As for [`Store::pin`].
     pub fn pin_for_policy(&self, root: ObjectId) -> Result<(), StoreError> {
-        self.pin_by(root, BY_POLICY)
+        self.add_owner(root, Owner::Policy)
     }
 
     /// Sets or releases the pins of S3 uploads. [`Store::unpin`] and [`Store::remove`] do not remove them.
@@ -75,7 +75,7 @@ impl Store {
     /// As for [`Store::pin`].
     pub fn set_upload_pins(&self, blobs: &[BlobId], pinned: bool) -> Result<(), StoreError> {
         if pinned {
-            return blobs.iter().try_for_each(|blob| self.pin_by(blob_root(*blob), BY_UPLOAD));
+            return blobs.iter().try_for_each(|blob| self.add_owner(blob_root(*blob), Owner::Upload));
         }
         let _guard = self.0.change_lock.acquire()?;
         self.0.pins.unpin_uploads(blobs)
@@ -91,7 +91,11 @@ impl Store {
         self.0.catalog.files.has_hold(blob)
     }
 
-    fn pin_by(&self, root: ObjectId, owner: u8) -> Result<(), StoreError> {
+    /// Like [`Store::pin`], for any owner.
+    ///
+    /// # Errors
+    /// As for [`Store::pin`].
+    pub fn add_owner(&self, root: ObjectId, owner: Owner) -> Result<(), StoreError> {
         // A file outside the store may disappear at any time.
         let mut hold = self.hold();
         self.0.copier.copy_root_to_store(root, &mut hold)?;
@@ -107,7 +111,8 @@ impl Store {
     }
 
     /// Pins the version that `steps` (each a delta and its result) produce from `base`, and replaces its
-    /// chain. Without steps the version is `base` itself, and has no dependencies.
+    /// chain. Without steps the version is `base` itself, and has no dependencies. Without an owner, the chain is
+    /// recorded only if the version is pinned already.
     ///
     /// # Errors
     /// [`StoreError::NotFound`] if the base or a delta is neither here nor pinned; nothing changes then.
@@ -116,23 +121,23 @@ impl Store {
         &self,
         base: BlobId,
         steps: &[(BlobId, BlobId)],
-        pin: ChainPin,
+        owner: Option<Owner>,
     ) -> Result<(), StoreError> {
         let mut hold = self.hold();
         for id in steps.iter().map(|(delta, _)| *delta).chain([base]) {
             self.0.copier.copy_blob_to_store(id, &mut hold)?;
         }
         let _guard = self.0.change_lock.acquire()?;
-        self.0.pins.pin_chain(base, steps, pin)
+        self.0.pins.pin_chain(base, steps, owner)
     }
 
-    /// Removes a user's pin, and returns whether there was one. Files without another pin become evictable.
+    /// Releases all owners but policies and uploads, and returns whether there was one. Files without another pin
+    /// become evictable.
     ///
     /// # Errors
     /// [`StoreError::Closed`], [`StoreError::Database`].
     pub fn unpin(&self, root: ObjectId) -> Result<bool, StoreError> {
-        let _guard = self.0.change_lock.acquire()?;
-        self.0.pins.unpin(root, BY_USER)
+        self.unpin_older(root, u64::MAX)
     }
 
     /// Like [`Store::unpin`], unless the pin was set after `cutoff_ms`.
@@ -141,25 +146,103 @@ impl Store {
     /// [`StoreError::Closed`], [`StoreError::Database`].
     pub fn unpin_older(&self, root: ObjectId, cutoff_ms: u64) -> Result<bool, StoreError> {
         let _guard = self.0.change_lock.acquire()?;
-        Ok(!self.0.pins.is_pinned_after(&root, cutoff_ms)? && self.0.pins.unpin(root, BY_USER)?)
+        self.0.pins.forget_retired(&root)?;
+        Ok(!self.0.pins.is_pinned_after(&root, cutoff_ms)?
+            && self.0.pins.release(root, |claim| is_of_user(&claim.owner))?)
     }
 
-    /// Removes a policy's pin, and returns whether there was one.
+    /// Releases one owner, and returns whether the root had it.
     ///
     /// # Errors
     /// [`StoreError::Closed`], [`StoreError::Database`].
-    pub fn unpin_for_policy(&self, root: ObjectId) -> Result<bool, StoreError> {
+    pub fn release_owner(&self, root: ObjectId, owner: &Owner) -> Result<bool, StoreError> {
         let _guard = self.0.change_lock.acquire()?;
-        self.0.pins.unpin(root, BY_POLICY)
+        if matches!(owner, Owner::Version(_)) {
+            self.0.pins.forget_retired(&root)?;
+        }
+        self.0.pins.release(root, |claim| claim.owner == *owner)
     }
 
-    /// Releases a [`ChainPin::Watch`], if the version has one.
+    /// Atomically replaces a claim, if the root still has it, by other owners. Files in place stay there.
     ///
     /// # Errors
     /// [`StoreError::Closed`], [`StoreError::Database`].
-    pub fn unpin_watched(&self, version: BlobId) -> Result<(), StoreError> {
+    pub fn pass_claim(&self, root: ObjectId, claim: &Claim, heirs: &[Owner]) -> Result<(), StoreError> {
         let _guard = self.0.change_lock.acquire()?;
-        self.0.pins.unpin(blob_root(version), BY_WATCH).map(drop)
+        if heirs.is_empty() {
+            self.0.pins.forget_retired(&root)?;
+        }
+        self.0.pins.pass(root, |other| other == claim, heirs).map(drop)
+    }
+
+    /// Releases claims for a rule. The files that lose their last pin are evicted before all other cache.
+    ///
+    /// # Errors
+    /// [`StoreError::Closed`], [`StoreError::Database`].
+    pub fn retire(&self, claims: &[(ObjectId, Claim)]) -> Result<(), StoreError> {
+        let _guard = self.0.change_lock.acquire()?;
+        self.0.pins.retire(claims, &|file| self.is_present(file))
+    }
+
+    /// Gives the claim of a `retired` owner to `owner`, unless a part of the content has left since its release.
+    ///
+    /// # Errors
+    /// [`StoreError::Closed`], [`StoreError::Database`].
+    pub fn restore(&self, root: ObjectId, retired: &Owner, owner: Owner) -> Result<(), StoreError> {
+        let guard = self.0.change_lock.acquire()?;
+        self.0.pins.restore(root, retired, owner, &|file| self.is_present(file))?;
+        drop(guard);
+        self.0.write_behind.write_pinned();
+        Ok(())
+    }
+
+    /// Returns the present and the retired owners of a root.
+    ///
+    /// # Errors
+    /// [`StoreError::Closed`], [`StoreError::Database`].
+    pub fn owners_of(&self, root: ObjectId) -> Result<OwnedRoot, StoreError> {
+        self.0.pins.owners_of(root, &|file| self.is_present(file))
+    }
+
+    /// Returns a page of the pinned roots after `after`.
+    ///
+    /// # Errors
+    /// [`StoreError::Closed`], [`StoreError::Database`].
+    pub fn owned_roots(&self, after: Option<ObjectId>) -> Result<Vec<OwnedRoot>, StoreError> {
+        self.0.pins.owned_roots(after, &|file| self.is_present(file))
+    }
+
+    /// Returns a page of the retired roots after `after`, and forgets those whose files have left.
+    ///
+    /// # Errors
+    /// [`StoreError::Closed`], [`StoreError::Database`].
+    pub fn retired_roots(&self, after: Option<ObjectId>) -> Result<Vec<OwnedRoot>, StoreError> {
+        let _guard = self.0.change_lock.acquire()?;
+        self.0.pins.retired_roots(after, &|file| self.is_present(file))
+    }
+
+    fn is_present(&self, file: &BlobId) -> bool {
+        !matches!(self.0.catalog.locate(file), Ok(None)) || self.0.references.is_available(file)
+    }
+
+    /// Begins a [`TemporaryRoot`].
+    pub fn temporary_root(&self) -> TemporaryRoot {
+        self.0.pins.temporary.begin()
+    }
+
+    /// Like [`Store::remove_cached`], but spares the files that were stored before `root` began, and last copies.
+    ///
+    /// # Errors
+    /// As for [`Store::remove_cached`].
+    pub fn release_added(&self, root: &TemporaryRoot, ids: &[BlobId]) -> Result<RemovalStats, StoreError> {
+        let mut removable = Vec::new();
+        for id in ids {
+            let is_last_copy = self.0.allocator.last_copies.lock().contains(id);
+            if root.covers(id) && !is_last_copy || !self.has_file(id)? {
+                removable.push(*id);
+            }
+        }
+        self.remove_cached(&removable)
     }
 
     /// The roots that callers have pinned, in order.
@@ -279,22 +362,20 @@ impl Store {
     /// [`StoreError::NotFound`] if the root is neither pinned, stored nor being received;
     /// [`StoreError::PinnedByPolicy`] if a policy pins it; [`StoreError::Database`], [`StoreError::Io`].
     pub fn remove(&self, root: ObjectId) -> Result<RemovalStats, StoreError> {
-        self.remove_except(root, &HashSet::new(), u64::MAX)
+        self.free(root, &self.owners_of(root)?.claims_to_remove(None), &HashSet::new())
     }
 
-    /// Like [`Store::remove`], but leaves the files in `kept` as cache, and does nothing if a user has pinned the root
-    /// after `cutoff_ms`.
+    /// Like [`Store::remove`], but releases only these claims, and leaves the files in `kept` as cache.
     ///
     /// # Errors
     /// As for [`Store::remove`].
-    pub fn remove_except(
+    pub fn free(
         &self,
         root: ObjectId,
+        claims: &[Claim],
         kept: &HashSet<BlobId>,
-        cutoff_ms: u64,
     ) -> Result<RemovalStats, StoreError> {
-        let RootRemoval { removed, was_pinned, absent } =
-            self.0.remover.remove_root(root, kept, cutoff_ms)?;
+        let RootRemoval { removed, was_pinned, absent } = self.0.remover.remove_root(root, claims, kept)?;
         let mut abandoned = false;
         for id in absent {
             if let Some(staging) = self.staging(&id).filter(|staging| !staging.is_sink()) {

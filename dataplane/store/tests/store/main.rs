@@ -7,6 +7,7 @@ mod fixtures;
 mod in_place;
 mod kill;
 mod memory;
+mod owners;
 mod put;
 mod recover;
 mod resume;

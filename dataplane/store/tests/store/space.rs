@@ -241,7 +241,8 @@ fn callers_cannot_remove_a_policy_pin() {
     assert_eq!(read(&store, &root.blob), content);
     store.pin(root).expect("stored");
     assert!(
-        store.unpin_for_policy(root).expect("metadata") && !store.unpin_for_policy(root).expect("metadata")
+        store.release_owner(root, &velo_store::Owner::Policy).expect("metadata")
+            && !store.release_owner(root, &velo_store::Owner::Policy).expect("metadata")
     );
     assert_eq!(store.pins().expect("metadata"), [root]);
     assert!(store.unpin(root).expect("metadata"));

@@ -108,7 +108,9 @@ fn pull_into_a_sink_bypasses_the_store() {
     sink.read_exact_at(&mut received, 0).expect("read");
     assert!(received == content);
     // Peers can read the sink until its owner disconnects or releases it.
-    assert_eq!(client.evict(vec![root.blob]).expect("a response").0, 0, "the store had a copy");
+    let evict = velo_socket::collector::Deletion::Cache(vec![root.blob]).into_request();
+    let (response, _) = client.call(&evict, &[]).expect("a response");
+    assert!(matches!(response, velo_socket::Response::Removed { blobs: 0, .. }), "the store had a copy");
     assert_eq!(error_code(client.open(root.blob, false)), ErrorCode::NotFound);
 }
 

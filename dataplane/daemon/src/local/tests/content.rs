@@ -61,7 +61,7 @@ fn a_put_stays_pinned_until_it_is_removed() {
     assert_eq!(listed.len(), 2);
     assert_eq!(client.list(Some(listed[0].0), 10).expect("the rest"), listed[1..]);
     for (id, _) in listed {
-        let (blobs, bytes, _) = client.remove(blob(id)).expect("removed");
+        let (blobs, bytes, _) = velo_socket::collector::remove(&mut client, blob(id)).expect("removed");
         assert!(blobs >= 1 && bytes > 0);
         assert_eq!(error_code(client.open(id, true)), ErrorCode::NotFound);
         assert_eq!(client.stat_one(id).expect("a stat"), None);

@@ -11,7 +11,7 @@ use std::path::Path;
 
 use rustix::fs::SeekFrom;
 use velo_object::{BlobId, EntryKind, Expected, ObjectId, ObjectKind, Outboard, TreeBuilder, Verified};
-use velo_store::{BlobPart, ChainPin, ServedContent, StageKind, Store, StoreError, StoreOptions};
+use velo_store::{BlobPart, Owner, ServedContent, StageKind, Store, StoreError, StoreOptions};
 
 use crate::fixtures::*;
 
@@ -280,7 +280,7 @@ pub fn run_chains(dir: &Path) {
         let [base, delta] =
             contents.map(|content| retry_once("caching", || store.ingest_sized(&mut &content[..], 5)).blob);
         retry_once("pinning a chain", || {
-            let pinned = store.pin_chain(base, &[(delta, version)], ChainPin::Caller);
+            let pinned = store.pin_chain(base, &[(delta, version)], Some(Owner::Pin));
             let record = store.metadata().get("store.chains", version.as_bytes())?.unwrap_or_default();
             for id in record.as_chunks::<32>().0.iter().take(2) {
                 assert!(store.stat(&BlobId::from_bytes(*id))?.is_some_and(|stat| stat.pinned), "{pinned:?}");

@@ -3,7 +3,7 @@
 //! The store does not parse deltas, so any blob can stand for one.
 
 use rustix::mm::{MapFlags, ProtFlags, mmap, munmap};
-use velo_store::{ChainPin, StoreOptions};
+use velo_store::{Owner, StoreOptions};
 
 use super::*;
 
@@ -32,11 +32,11 @@ fn eviction_keeps_the_chain_of_a_pinned_version() {
     let [base, loose_delta, packed_delta] = contents.each_ref().map(|content| put_blob(&store, content));
     let [first, second] = [b"1", b"2"].map(|version| BlobId::of(version));
     let steps = [(loose_delta, first), (packed_delta, second)];
-    store.pin_chain(base, &steps[..1], ChainPin::Watch).expect("complete");
-    store.pin_chain(base, &steps, ChainPin::Caller).expect("complete");
+    store.pin_chain(base, &steps[..1], Some(Owner::Watch("live".into()))).expect("complete");
+    store.pin_chain(base, &steps, Some(Owner::Pin)).expect("complete");
     // Only the policy pin of the last version remains.
     store.pin_for_policy(blob_root(second)).expect("metadata");
-    store.unpin_watched(first).expect("metadata");
+    store.release_owner(blob_root(first), &Owner::Watch("live".into())).expect("metadata");
     for id in [base, loose_delta, packed_delta, second] {
         assert!(store.unpin(blob_root(id)).expect("metadata"));
     }
@@ -47,7 +47,7 @@ fn eviction_keeps_the_chain_of_a_pinned_version() {
         drop(store);
         store = open_small(&dir);
     }
-    assert!(store.unpin_for_policy(blob_root(second)).expect("metadata"));
+    assert!(store.release_owner(blob_root(second), &Owner::Policy).expect("metadata"));
     evict_all(&store, 2);
     assert!([base, loose_delta, packed_delta].iter().all(|id| !store.has(id).expect("index")));
     assert_eq!(store.usage().expect("usage").pinned_bytes, 0);
@@ -65,7 +65,7 @@ fn a_spare_copy_becomes_permanent_when_it_is_saved_or_a_chain_needs_it() {
         assert!(!is_pinned(&store, &id), "callers must see that the copy is evictable");
         if is_chain_base {
             let steps = [(cache_blob(&store, b"delta"), BlobId::of(b"version"))];
-            store.pin_chain(id, &steps, ChainPin::Caller).expect("complete");
+            store.pin_chain(id, &steps, Some(Owner::Pin)).expect("complete");
             store.unpin(blob_root(id)).expect("metadata");
         } else {
             assert!(store.ingest_expected(&mut &content[..], id).expect("stored").known);
@@ -86,8 +86,10 @@ fn a_base_that_has_a_chain_of_its_own_is_copied_too() {
     let path = write(&user_dir, "image", &content);
     let id = put_in_place(&store, &path);
     let [base, first, second] = [b"base!", b"first", b"other"].map(|bytes| cache_blob(&store, bytes));
-    store.pin_chain(base, &[(first, id)], ChainPin::Caller).expect("complete");
-    store.pin_chain(id, &[(second, BlobId::of(b"version"))], ChainPin::Watch).expect("complete");
+    store.pin_chain(base, &[(first, id)], Some(Owner::Pin)).expect("complete");
+    store
+        .pin_chain(id, &[(second, BlobId::of(b"version"))], Some(Owner::Watch("live".into())))
+        .expect("complete");
     evict_all(&store, 0);
     fs::write(path, b"overwritten").expect("writable");
     assert!(read(&store, &id) == content);
@@ -101,7 +103,7 @@ fn saving_the_base_or_the_image_repairs_a_broken_chain() {
         let store = open_small(&dir);
         let (base, version) = (cache_blob(&store, &base), BlobId::of(&image));
         store
-            .pin_chain(base, &[(cache_blob(&store, b"delta"), version)], ChainPin::Caller)
+            .pin_chain(base, &[(cache_blob(&store, b"delta"), version)], Some(Owner::Pin))
             .expect("complete");
         integrity::edit(&integrity::stored_path(&dir, &base), 5);
         assert!(store.open_blob(&base, false).is_err());
@@ -118,7 +120,7 @@ fn the_removal_of_a_tree_keeps_its_file_that_is_a_pinned_version() {
     let dir = tempdir();
     let (store, image) = (open_small(&dir), noise(1 << 20, 3));
     let [base, delta] = [1, 2].map(|seed| cache_blob(&store, &noise(1 << 20, seed)));
-    store.pin_chain(base, &[(delta, BlobId::of(&image))], ChainPin::Caller).expect("complete");
+    store.pin_chain(base, &[(delta, BlobId::of(&image))], Some(Owner::Pin)).expect("complete");
     let (version, tree) = (cache_blob(&store, &image), put_tree(&store, &image));
     integrity::edit(&integrity::stored_path(&dir, &base), 5);
     assert_eq!(store.remove(tree).expect("stored").kept, 1);
@@ -131,7 +133,7 @@ fn eviction_keeps_a_built_image_only_if_its_chain_is_damaged() {
         let dir = tempdir();
         let (store, image) = (open_small(&dir), noise(1 << 20, 3));
         let chain = [1, 2].map(|seed| cache_blob(&store, &noise(1 << 20, seed)));
-        store.pin_chain(chain[0], &[(chain[1], BlobId::of(&image))], ChainPin::Caller).expect("complete");
+        store.pin_chain(chain[0], &[(chain[1], BlobId::of(&image))], Some(Owner::Pin)).expect("complete");
         let version = cache_blob(&store, &image);
         assert!(!is_pinned(&store, &version));
         if let Some(part) = damaged_part {
