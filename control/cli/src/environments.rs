@@ -18,7 +18,7 @@ use velo_copy::get;
 use velo_copy::put;
 use velo_env::{Cluster, NameState, Pool};
 use velo_object::ObjectId;
-use velo_socket::{ErrorCode, Priority};
+use velo_socket::{Owner, Priority};
 
 /// Ids in one request.
 const BATCH_IDS: usize = 256;
@@ -47,8 +47,6 @@ pub struct NodeCluster<'a> {
     node: &'a Node,
     interrupt: Interrupt,
     control: OnceLock<Control>,
-    /// The pins from before the first put.
-    pins: OnceLock<Vec<ObjectId>>,
     received_bytes: AtomicU64,
     /// Soft holds on the fetched trees, which are unpacked later.
     holds: parking_lot::Mutex<Vec<velo_socket::Client>>,
@@ -60,7 +58,6 @@ impl<'a> NodeCluster<'a> {
             node,
             interrupt,
             control: OnceLock::new(),
-            pins: OnceLock::new(),
             received_bytes: AtomicU64::new(0),
             holds: Default::default(),
         }
@@ -130,19 +127,13 @@ impl Cluster for NodeCluster<'_> {
     }
 
     fn put(&self, dir: &Path) -> Result<ObjectId> {
-        let mut velod = self.node.velod()?;
-        let pins = match self.pins.get() {
-            Some(pins) => pins,
-            None => velod.pins().map(|pins| self.pins.get_or_init(|| pins))?,
-        };
+        let mut velod = self.node.velod_as(Owner::Job)?;
         let id =
             put::put(&mut velod, dir, put::Options::default(), &self.interrupt, &mut self.hidden_progress())?
                 .id;
-        // Another key can give a tree that the user has pinned, or that another thread has just released.
-        match if pins.contains(&id) { Ok(()) } else { velod.pin(id, false) } {
-            Err(error) if error.code() != Some(ErrorCode::NotFound) => Err(error.into()),
-            _ => Ok(id),
-        }
+        // After a failure, the pin ends with the connection.
+        let _ = velod.release_owner(id, Owner::Job);
+        Ok(id)
     }
 
     fn fetch(&self, ids: &[ObjectId]) -> Result<()> {

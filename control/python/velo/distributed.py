@@ -88,7 +88,8 @@ def publish_distributed(
 
     try:
         request = {"files": [file for stored in _on_all_ranks(group, store) for file in stored]}
-        id = _on_all_ranks(group, lambda: str(own_node.ask("POST", "/v1/trees", request)["id"]))[0]
+        route = f"/v1/trees?name={in_url(name)}"
+        id = _on_all_ranks(group, lambda: str(own_node.ask("POST", route, request)["id"]))[0]
     finally:
         # The pin of the version keeps the file from now on.
         for file in files:

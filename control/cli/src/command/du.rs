@@ -140,7 +140,15 @@ fn format_usage(usage: &DiskUsage) -> String {
     let rows: Vec<_> = reasons
         .chain([row("Git and databases", usage.other_bytes, ""), row("total", total_bytes, "")])
         .collect();
-    names + &output::table(&["reason", "size", "freed by"], &[1], &rows)
+    let mut text = names + &output::table(&["reason", "size", "freed by"], &[1], &rows);
+    if usage.unknown_owner_bytes > 0 {
+        text.push_str(&format!(
+            "\nNo rule releases the {} that Velo 0.16.0 or earlier has pinned.\n\
+            `velo prune --old-versions` frees the old versions among them.\n",
+            output::bytes(usage.unknown_owner_bytes)
+        ));
+    }
+    text
 }
 
 fn format_cluster(nodes: &[MemberUsage]) -> String {

@@ -85,7 +85,8 @@ pub struct Get {
     /// Write directly to DEST and keep nothing in the store
     #[arg(long)]
     no_keep: bool,
-    /// Also move large files that are already cached in the store to DEST, so that they are stored only once
+    /// Also move large files that are already cached in the store to DEST, so that they are stored only once.
+    /// The last copy of a name stays in the store
     #[arg(long, conflicts_with_all = ["link", "no_keep"])]
     in_place: bool,
     /// Keep a copy in the store, so that the node still has the content after DEST is changed or deleted
@@ -187,8 +188,9 @@ impl Get {
         let (mut resolved_id, mut skipped_files) = (None, Vec::new());
         let mut keep = self.keep(node);
         let mut downloads = get::Downloads::new(&dest, &request, keep);
+        let mut import_root = None;
         if import::is_url(&self.what) {
-            let committed_before = committed_count(node)?;
+            import_root = Some(node.velod_for_job()?);
             let imported = import::import_into(
                 node,
                 &self.what,
@@ -199,11 +201,8 @@ impl Get {
             )?;
             // Some files pass through the store. Move them out only if they were not stored before.
             // The files of a commit stay, for the next one.
-            if keep == Keep::Received
-                && !self.what.starts_with(get::commit::SCHEME)
-                && committed_count(node)? != committed_before
-            {
-                keep = Keep::Moved;
+            if keep == Keep::Received && !self.what.starts_with(get::commit::SCHEME) {
+                keep = Keep::Imported;
             }
             if !self.no_keep {
                 imported::record_url(&mut node.velod()?, imported.id, &self.what)?;
@@ -259,10 +258,8 @@ impl Get {
         let options = get::Options { link: self.link, keep, force: self.force };
         let mut get = get::Get::new(node, options, limits, &mut progress);
         get.downloads = downloads;
+        get.import_root = import_root;
         let mut done = get.run_with(&self.what, &dest, &request)?;
-        if let Some(id) = imported.filter(|_| self.no_keep) {
-            get::evict_import(&mut node.velod()?, id);
-        }
         done.seconds = started.elapsed().as_secs_f64();
         if imported.is_some() {
             done.transfer_seconds += import_seconds;
@@ -385,12 +382,6 @@ fn describe(node: &Node, dest: &Path, done: &get::Summary) -> String {
         return String::new();
     }
     summary
-}
-
-/// Returns the number of files that velod has committed since its start.
-fn committed_count(node: &Node) -> anyhow::Result<Option<u64>> {
-    let counters = node.velod()?.status()?.counters;
-    Ok(counters.into_iter().find(|(name, _)| name == "store_committed_total").map(|(_, count)| count))
 }
 
 fn format_summary(dest: &Path, summary: &get::Summary) -> String {

@@ -100,6 +100,7 @@ struct Root {
     #[serde(skip_serializing_if = "Vec::is_empty")]
     former_names: Vec<FormerName>,
     pinned: bool,
+    owners: Vec<String>,
     complete: bool,
     /// Whether it is stored only as a delta.
     delta: bool,
@@ -252,6 +253,11 @@ fn list_roots(node: &Node) -> anyhow::Result<()> {
     let all: BTreeSet<ObjectId> = catalog.former_names.keys().chain(&current).copied().collect();
     let all: Vec<ObjectId> = all.into_iter().collect();
     let local = stat_blobs(&mut velod, &all.iter().map(|id| id.blob).collect::<Vec<_>>())?;
+    let owners = node
+        .owners_of(&all)?
+        .into_iter()
+        .map(|root| (root.id, Vec::from_iter(root.owners().map(ToString::to_string))));
+    let mut owners = BTreeMap::from_iter(owners);
     let mut items = Vec::new();
     for (id, local) in all.into_iter().zip(local) {
         let local = local.filter(|stat| stat.complete);
@@ -284,6 +290,7 @@ fn list_roots(node: &Node) -> anyhow::Result<()> {
             if is_in_place { locations::list(node, id, table.as_ref())? } else { Vec::new() };
         items.push(Root {
             id: id.to_string(),
+            owners: owners.remove(&id).unwrap_or_default(),
             bytes,
             entries,
             names: catalog.names.remove(&id).unwrap_or_default(),

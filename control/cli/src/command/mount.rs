@@ -381,8 +381,8 @@ impl Mount {
     /// Serves the mount until an interrupt or an unmount.
     fn serve(&self, node: &Node, served: Served, interrupt: &Interrupt) -> anyhow::Result<()> {
         let Served { mut mounted, mut link } = served;
-        let mut downloaded = None;
-        let mut hold = None;
+        let mut downloaded = self.downloaded;
+        let mut hold: Option<Client> = None;
         let mut backoff = Backoff::new(STANDBY_DELAY, Duration::MAX);
         let mut start_at = Instant::now() + backoff.next_delay();
         let mut successor = None;
@@ -394,15 +394,17 @@ impl Mount {
             if let Some(id) = link.as_ref().and_then(|file| file.downloaded_id()) {
                 link = None;
                 downloaded = Some(id);
-                // The standby reads the file from the store, and the link cannot supply it again.
-                hold = node
-                    .velod()
-                    .ok()
-                    .and_then(|mut velod| velod.hold(vec![id.blob]).is_ok().then_some(velod));
+                hold = hold_file(node, id);
                 // The present standby would need the link. It ends first, so that only one can take over.
                 drop(successor.take());
                 successor = self.start_standby(node, &mounted, downloaded);
                 tracing::info!(%id, "the mount no longer needs its link");
+            }
+            // A hold ends with velod.
+            if let Some(id) = downloaded
+                && hold.as_mut().is_none_or(|velod| velod.stat(Vec::new()).is_err())
+            {
+                hold = hold_file(node, id);
             }
             if successor.is_none() && Instant::now() >= start_at {
                 successor = self.start_standby(node, &mounted, downloaded);
@@ -420,4 +422,11 @@ impl Mount {
         }
         Ok(())
     }
+}
+
+/// Keeps a downloaded file in the store, because its link cannot supply it again.
+fn hold_file(node: &Node, id: ObjectId) -> Option<Client> {
+    let mut velod = node.velod().ok()?;
+    velod.set_timeout(Some(job::SOURCE_TIMEOUT));
+    velod.hold(vec![id.blob]).is_ok().then_some(velod)
 }

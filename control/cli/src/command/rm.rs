@@ -3,7 +3,7 @@
 use anyhow::Context as _;
 use serde::Serialize;
 use serde_json::json;
-use velo_api::{HoldersQuery, IdQuery, RefView, RefsQuery, Removal, routes};
+use velo_api::{HoldersQuery, IdQuery, OwnerQuery, RefView, RefsQuery, Removal, routes};
 use velo_context::control::Control;
 use velo_context::exit::{self, Failure};
 use velo_context::node::Node;
@@ -12,13 +12,14 @@ use velo_copy::chains;
 use velo_copy::policy_pins::policy_roots;
 use velo_copy::vm;
 use velo_object::{ObjectId, ObjectKind};
-use velo_socket::Client;
+use velo_socket::{Client, Request, collector};
 
 use crate::prompt;
 
 /// Remove content from this node
 ///
 /// Other nodes keep their copies. Velo keeps the names, and the files that other content on this node needs.
+/// With a name, the content stays if it was also pinned, or put with another name or without one.
 /// If you type the command at a terminal, it asks before it removes the last copy of a name.
 #[derive(Debug, clap::Args)]
 pub struct Rm {
@@ -64,6 +65,8 @@ struct Removed {
     asked: bool,
     other_holders: Vec<String>,
     names: Vec<String>,
+    /// The remaining owners.
+    kept_by: Vec<String>,
 }
 
 impl Rm {
@@ -73,7 +76,7 @@ impl Rm {
         let local_node = velod.node().to_hex();
         let mut removed = Vec::new();
         for content in &self.what {
-            let id = node.resolve(content)?;
+            let (id, name) = node.resolve_with_name(content)?;
             let text = id.to_string();
             // These queries are informational, so their failure does not prevent the removal.
             let request = routes::FindHolders::request(&HoldersQuery::new([&text]));
@@ -96,7 +99,7 @@ impl Rm {
                 confirm_last_copy(control, &text)?;
             }
             self.release_dependents(&mut velod, id)?;
-            let Removal { blobs, bytes, kept_blobs } = match remove(&mut velod, control.as_ref(), id) {
+            let Removal { blobs, bytes, kept_blobs } = match remove(&mut velod, control.as_ref(), id, name) {
                 Err(error) if exit::status(&error) == exit::NOT_FOUND => {
                     return Err(Failure::not_found(not_found_message(&id, &others)));
                 }
@@ -114,7 +117,9 @@ impl Rm {
                     )?;
                 }
             }
+            let roots = node.owners_of(&[id])?;
             removed.push(Removed {
+                kept_by: roots.iter().flat_map(|root| root.owners()).map(ToString::to_string).collect(),
                 blobs,
                 bytes,
                 kept_blobs,
@@ -149,20 +154,28 @@ impl Rm {
         if let Some(root) = policy_roots(velod)?.iter().find(|root| **root == id || versions.contains(root)) {
             anyhow::bail!("a replication policy needs {id}: run `velo replicate rm {root}` first");
         }
-        Ok(versions.into_iter().try_for_each(|version| velod.pin(version, false))?)
+        Ok(versions
+            .into_iter()
+            .try_for_each(|version| velod.call(&Request::UnpinOlder(version, u64::MAX), &[]).map(drop))?)
     }
 }
 
 /// Removes content. Without the collector of velo-control, only the files of pinned content are spared.
-fn remove(velod: &mut Client, collector: Option<&Control>, id: ObjectId) -> anyhow::Result<Removal> {
-    if let Some(control) = collector {
-        match control.send_long(routes::RemoveContent::request(id)) {
-            // velo-control may be down.
-            Err(error) if exit::status(&error) == exit::UNREACHABLE => {}
+fn remove(
+    velod: &mut Client,
+    control: Option<&Control>,
+    id: ObjectId,
+    name: Option<String>,
+) -> anyhow::Result<Removal> {
+    let query = OwnerQuery { name };
+    if let Some(control) = control {
+        match control.send_long(routes::RemoveContent::request(id, &query)) {
+            // velo-control may be down. Only it resolves names.
+            Err(error) if query.name.is_none() && exit::status(&error) == exit::UNREACHABLE => {}
             result => return result,
         }
     }
-    let (blobs, bytes, kept_blobs) = velod.remove(id)?;
+    let (blobs, bytes, kept_blobs) = collector::remove(velod, id)?;
     Ok(Removal { blobs, bytes, kept_blobs })
 }
 
@@ -187,6 +200,10 @@ fn not_found_message(id: &ObjectId, others: &[String]) -> String {
 
 impl Removed {
     fn text(&self) -> String {
+        if !self.kept_by.is_empty() {
+            let owners = self.kept_by.join(", ");
+            return format!("{} stays on this node for its other owners: {owners}.\n", output::id(&self.id));
+        }
         let (blobs, bytes) = (output::count(self.blobs, "file"), output::bytes(self.bytes));
         let mut text = format!("Removed {} from this node: {bytes} freed ({blobs}).\n", output::id(&self.id));
         if self.kept_blobs > 0 {

@@ -21,6 +21,10 @@ pub struct StoredItem {
     pub reason: Reason,
     /// The time of its last pin by a user, or else of its first pin, if that is known.
     pub pinned_ms: Option<u64>,
+    /// The owners of its pins: `version:NAME`, `put`, `put:TOKEN`, `pin`, `repository:NAME`, `watch:NAME`, `job`,
+    /// `policy`, `upload`, or `unknown` for a pin of 0.16.0 or earlier.
+    #[serde(default)]
+    pub owners: Vec<String>,
     /// The last time at which one of its files was stored or read, if that is known.
     pub used_ms: Option<u64>,
     /// The bytes of its files in the store, including shared ones. In the result of a prune, those that are freed.
@@ -53,6 +57,9 @@ pub struct DiskUsage {
     pub reasons: BTreeMap<Reason, u64>,
     /// The bytes of Git repositories, databases and quarantined files.
     pub other_bytes: u64,
+    /// The bytes with a pin of 0.16.0 or earlier, which no rule releases.
+    #[serde(default)]
+    pub unknown_owner_bytes: u64,
     /// The names, the largest first.
     pub names: Vec<NameUsage>,
     /// The items, if they were requested.
@@ -126,6 +133,30 @@ pub struct Removal {
     pub bytes: u64,
     /// Files that other content needs.
     pub kept_blobs: u64,
+}
+
+impl std::ops::AddAssign for Removal {
+    fn add_assign(&mut self, other: Self) {
+        self.blobs += other.blobs;
+        self.bytes += other.bytes;
+        self.kept_blobs += other.kept_blobs;
+    }
+}
+
+/// Request of `POST /v1/discard`.
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct DiscardRequest {
+    /// The full ids of the files.
+    pub ids: Vec<String>,
+}
+
+/// The name for which a request pins or releases content.
+#[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
+pub struct OwnerQuery {
+    /// The name of which the content is a version, or is about to become one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub name: Option<String>,
 }
 
 /// The versions of a name that stay: those that meet either condition, and always the current one.

@@ -64,6 +64,11 @@ fn limited_token(caller: &Caller) -> Option<TokenId> {
     caller.token_id().filter(|_| !caller.may_all(Right::Administer))
 }
 
+/// Returns the owner of a caller's puts without a name. Callers with all rights count as the node's operator.
+pub(crate) fn put_owner(caller: &Caller) -> velo_socket::Owner {
+    velo_socket::Owner::Put(limited_token(caller).map(|token| token.to_string()))
+}
+
 fn upload_key(token: TokenId, id: ObjectId) -> Vec<u8> {
     format!("{token}/{id}").into_bytes()
 }

@@ -17,7 +17,6 @@ use velo_git::{
 use velo_object::SizedBlob;
 
 use super::error::{RepositoryError, blocking};
-use super::heads::blob;
 use super::log::{Log, LogStore};
 use super::registry::LocalRepository;
 
@@ -59,7 +58,8 @@ impl Exporter {
         let packs: HashMap<&str, SizedBlob> =
             previous_files.iter().map(|file| (file.path.as_str(), file.content)).collect();
         // Concurrency lets small files finish during the large pack, and lets the disk combine flushes.
-        let files = futures_util::stream::iter(object_files).map(|file| self.store_file(file, &packs));
+        let files = futures_util::stream::iter(object_files)
+            .map(|file| self.store_file(&repository.name, file, &packs));
         let files: Vec<FileBlob> = files.buffered(MAX_CONCURRENT_FILES).try_collect().await?;
         let lfs_files = self.snapshot_lfs_files(repository, lfs_files, previous).await?;
         let snapshot = Snapshot {
@@ -78,13 +78,14 @@ impl Exporter {
             RepositoryError::Refused(format!("`{}` cannot be replicated: {error}", repository.name))
         })?;
         let entry = self.store.write_entry(&snapshot).await?;
-        self.velod.pin(blob(entry.blob), true).await?;
+        self.store.pin(&repository.name, entry.blob).await?;
         Ok(entry)
     }
 
     /// Stores and pins a file of Git's object store.
     async fn store_file(
         &self,
+        name: &velo_git::RepositoryName,
         file: ObjectFile,
         previous: &HashMap<&str, SizedBlob>,
     ) -> Result<FileBlob, RepositoryError> {
@@ -98,7 +99,7 @@ impl Exporter {
                 SizedBlob { blob: ingested.blob, size_bytes: ingested.size_bytes }
             }
         };
-        self.velod.pin(blob(content.blob), true).await?;
+        self.store.pin(name, content.blob).await?;
         Ok(FileBlob { path: file.path, content })
     }
 

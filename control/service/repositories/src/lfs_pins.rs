@@ -1,6 +1,5 @@
-//! The pins of Git LFS files. Users and other repositories can pin the same file, and the store has only one pin for
-//! all of them. So this node records the pins that only mirrors have set, and releases one with its last mirror. All
-//! others stay.
+//! The pins of Git LFS files. Those of a mirror end with it. Those of other repositories stay, because no forge has
+//! the files.
 
 use std::collections::BTreeSet;
 
@@ -8,15 +7,15 @@ use serde::{Deserialize, Serialize};
 use velo_core::velod::Velod;
 use velo_git::{LfsFile, RepositoryName};
 use velo_object::BlobId;
-use velo_runtime::now_ms;
+use velo_socket::Owner;
 
 use super::error::RepositoryError;
 use super::heads::blob;
 
-/// Metadata table: blob → [`Record`].
+/// Metadata table: blob → [`Record`]. Release 0.16.0 had no owners, and listed the pins of mirrors here.
 const TABLE: &str = "repository-lfs-pins";
 
-#[derive(Default, Serialize, Deserialize)]
+#[derive(Serialize, Deserialize)]
 struct Record {
     mirrors: BTreeSet<RepositoryName>,
     /// The time of their pin. A later one is somebody else's.
@@ -42,23 +41,7 @@ impl LfsPins {
     /// Pins the files of a repository.
     pub(super) async fn pin(&self, name: &RepositoryName, files: &[LfsFile]) -> Result<(), RepositoryError> {
         for id in files.iter().map(|file| file.content.blob) {
-            let _guard = self.lock.lock().await;
-            let stored = self.velod.metadata_get(TABLE, id.as_bytes()).await?;
-            let stored: Option<Record> = stored.and_then(|value| postcard::from_bytes(&value).ok());
-            let is_pinned = self.velod.stat(vec![id]).await?.into_iter().flatten().any(|stat| stat.pinned);
-            if !name.is_mirror() || is_pinned && stored.is_none() {
-                self.velod.pin(blob(id), true).await?;
-                continue;
-            }
-            let mut record = stored.unwrap_or_default();
-            // A second pin would hide one that a user has set meanwhile.
-            if !is_pinned {
-                self.velod.pin(blob(id), true).await?;
-                record.pinned_ms = now_ms();
-            }
-            if record.mirrors.insert(name.clone()) || !is_pinned {
-                self.save(id, &record).await?;
-            }
+            self.velod.add_owner(blob(id), Owner::Repository(name.to_string())).await?;
         }
         Ok(())
     }
@@ -66,13 +49,22 @@ impl LfsPins {
     /// Releases the files that only this mirror needs.
     pub(super) async fn release(&self, name: &RepositoryName) -> Result<(), RepositoryError> {
         let _guard = self.lock.lock().await;
+        let owner = Owner::Repository(name.to_string());
+        for root in self.velod.owned_roots().await? {
+            if root.has(&owner) {
+                self.velod.release_owner(root.id, owner.clone()).await?;
+            }
+        }
         for (key, value) in self.velod.metadata_scan(TABLE).await? {
             if let (Ok(id), Ok(mut record)) = (key.try_into(), postcard::from_bytes::<Record>(&value))
                 && record.mirrors.remove(name)
             {
                 let id = BlobId::from_bytes(id);
-                if record.mirrors.is_empty() {
-                    self.velod.unpin_older(blob(id), record.pinned_ms).await?;
+                if record.mirrors.is_empty()
+                    && let Some(root) = self.velod.owners_of(&[blob(id)]).await?.pop()
+                    && root.claim(&Owner::Unknown).is_some_and(|claim| claim.since_ms <= record.pinned_ms)
+                {
+                    self.velod.release_owner(root.id, Owner::Unknown).await?;
                 }
                 self.save(id, &record).await?;
             }

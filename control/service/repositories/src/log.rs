@@ -291,8 +291,8 @@ impl LogStore {
         Ok(log)
     }
 
-    pub(super) async fn pin(&self, id: BlobId) -> Result<(), RepositoryError> {
-        self.velod.pin(blob(id), true).await?;
+    pub(super) async fn pin(&self, name: &RepositoryName, id: BlobId) -> Result<(), RepositoryError> {
+        self.velod.add_owner(blob(id), velo_socket::Owner::Repository(name.to_string())).await?;
         Ok(())
     }
 

@@ -176,7 +176,7 @@ impl Primary {
         let next_entry = Entry { primary: self.node, head: entry.blob };
         // Pin before publishing, so that the head is never evicted.
         for sized_blob in std::iter::once(entry).chain(update.pack) {
-            self.store.pin(sized_blob.blob).await?;
+            self.store.pin(&repository.name, sized_blob.blob).await?;
         }
         self.store.lfs_pins.pin(&repository.name, &update.lfs_files).await?;
         if let Some(etcd) = self.heads.etcd() {

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use velo_core::velod::Velod;
 use velo_git::{GitError, RepositoryName, remove_hook};
 use velo_object::{BlobId, NodeId};
+use velo_socket::Owner;
 
 use super::error::{RepositoryError, blocking};
 use super::heads::{Heads, blob};
@@ -167,8 +168,11 @@ impl Cleanup {
     /// Unpins the blobs of a log, except `retained`.
     async fn release_log(&self, name: &RepositoryName, last: BlobId, retained: &HashSet<BlobId>) {
         for id in self.pinned_blobs(name, last).await.into_iter().filter(|id| !retained.contains(id)) {
-            // A failure only wastes space.
-            let _ = self.velod.pin(blob(id), false).await;
+            // Earlier releases recorded no owner for the blobs of a log.
+            for owner in [Owner::Repository(name.to_string()), Owner::Unknown] {
+                // A failure only wastes space.
+                let _ = self.velod.release_owner(blob(id), owner).await;
+            }
         }
     }
 

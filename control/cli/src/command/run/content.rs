@@ -151,7 +151,7 @@ pub(super) fn save(node: &Node, pool: &Pool, writes: &Writes, name: &RefName) ->
     let (dir, mut progress) = (pool.scratch()?, Progress::begin(&node.output, "saving", 0));
     writes.save(dir.path())?;
     let summary = put::put(
-        &mut node.velod()?,
+        &mut node.velod_as(velo_socket::Owner::Version(name.to_string()))?,
         dir.path(),
         put::Options::default(),
         &Interrupt::catch()?,

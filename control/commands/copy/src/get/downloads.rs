@@ -144,7 +144,7 @@ impl Downloads {
         is_in_place: bool,
     ) -> anyhow::Result<()> {
         if is_in_place && file.metadata()?.len() > PIECE_BYTES {
-            in_place::try_register(node, velod, &[CompleteFile { blob, file, mtime_ns: 0 }])?;
+            in_place::try_register(node, velod, self.keep, &[CompleteFile { blob, file, mtime_ns: 0 }])?;
         } else if self.keep != Keep::Nothing {
             file.rewind()?;
             velod.ingest(blob, file.as_fd())?;

@@ -22,7 +22,7 @@ use super::source::Content;
 use super::source::Damaged;
 use super::{Destination, Get, Keep, Request, SPARE_BYTES, Sink, Summary, Traffic};
 use super::{
-    compare, ensure_free_space, evict, fetch, image_lock, naming, save_pinned, sink, special, temporary,
+    compare, ensure_free_space, fetch, image_lock, naming, release, save_pinned, sink, special, temporary,
 };
 use crate::readers;
 
@@ -123,6 +123,7 @@ impl Get<'_> {
                     in_place::register(
                         self.node,
                         velod,
+                        keep,
                         &[CompleteFile { blob: id.blob, file: &file, mtime_ns: 0 }],
                     );
                 }
@@ -146,7 +147,7 @@ impl Get<'_> {
         }
         let mut traffic = Traffic::default();
         let stat = velod.stat_one(id.blob)?;
-        if keep.writes_directly(stat.as_ref()) {
+        if keep.writes_directly(velod, id.blob)? {
             self.progress.phase("getting");
             let stat = stat.filter(|stat| stat.complete);
             let plan = if stat.is_some() {
@@ -185,10 +186,10 @@ impl Get<'_> {
                 }
                 let size = sinks[0].finish()?.size_bytes;
                 if keep.is_in_place() {
-                    in_place::register(self.node, velod, &[sinks[0].as_complete()]);
+                    in_place::register(self.node, velod, keep, &[sinks[0].as_complete()]);
                 } else {
                     // Content from the origin passes through the store.
-                    evict(velod, vec![id.blob]);
+                    release(velod, &[id.blob]);
                 }
                 let transfer_seconds = started.elapsed().as_secs_f64();
                 return Ok(Summary { traffic, transfer_seconds, ..summary(id, size, Some(Placed::Written)) });
@@ -247,7 +248,7 @@ impl Get<'_> {
         let mut opener = BlobOpener::new(self.node, self.limits);
         let summary = self.stream(id.blob, dest, request, || opener.open(velod, id.blob))?;
         if self.options.keep == Keep::Nothing && !was_local {
-            evict(velod, vec![id.blob]);
+            release(velod, &[id.blob]);
         }
         Ok(Summary { traffic, transfer_seconds, ..summary })
     }

@@ -297,7 +297,7 @@ impl Repository<'_> {
             sink::pull(self.node, &mut velod, &sinks, self.limits, progress)?;
             sinks.iter().try_for_each(|sink| sink.finish().map(drop))?;
             let complete_files: Vec<_> = sinks.iter().map(Sink::as_complete).collect();
-            in_place::try_register(self.node, &mut velod, &complete_files)?;
+            in_place::try_register(self.node, &mut velod, super::Keep::Moved, &complete_files)?;
         }
         Ok(())
     }
@@ -362,7 +362,7 @@ impl Repository<'_> {
         if is_stored
             && content.size_bytes > PIECE_BYTES
             && in_place::is_possible(self.node, &self.blobs)
-            && super::Keep::Moved.writes_directly(velod.stat_one(blob)?.as_ref())
+            && super::Keep::Moved.writes_directly(velod, blob)?
         {
             self.pending_moves.push((blob, tag.to_owned()));
             return Ok(Some(Placed::Written));

@@ -12,7 +12,7 @@ use velo_object::{BlobId, Entry, PIECE_BYTES};
 use velo_socket::{Client, InPlaceFile, MAX_DESCRIPTORS};
 
 use super::destination::{Destination, open_regular_file};
-use super::keep::is_in_place;
+use super::keep::{Keep, is_in_place};
 
 /// A complete file under its final name.
 #[derive(Debug)]
@@ -30,8 +30,14 @@ pub fn is_possible(node: &Node, destination: &Destination) -> bool {
         && velo_files::stamp::has_precise_timestamps(destination.fd())
 }
 
-/// Registers the files as locations, and evicts the store's cached copies.
-pub fn try_register(node: &Node, velod: &mut Client, files: &[CompleteFile<'_>]) -> anyhow::Result<()> {
+/// Registers the files as locations, and frees the copies that this command has added to the store. With
+/// [`Keep::Moved`], the collector gets the other cached copies.
+pub fn try_register(
+    node: &Node,
+    velod: &mut Client,
+    keep: Keep,
+    files: &[CompleteFile<'_>],
+) -> anyhow::Result<()> {
     let context = "the files are complete, but this node cannot serve them to peers";
     for batch in files.chunks(MAX_DESCRIPTORS) {
         let descriptors: Vec<_> = batch
@@ -40,15 +46,20 @@ pub fn try_register(node: &Node, velod: &mut Client, files: &[CompleteFile<'_>])
                 (InPlaceFile { blob: complete.blob, mtime_ns: complete.mtime_ns }, complete.file.as_fd())
             })
             .collect();
-        let kept = node.velod()?.register_in_place(&descriptors, false).context(context)?;
-        super::evict(velod, kept);
+        let mut kept = node.velod()?.register_in_place(&descriptors, false).context(context)?;
+        super::release(velod, &kept);
+        if keep == Keep::Moved {
+            let mut stats = velod.stat(kept.clone())?.into_iter();
+            kept.retain(|_| stats.next().flatten().is_some_and(|stat| !is_in_place(&stat)));
+            node.discard(&kept);
+        }
     }
     Ok(())
 }
 
 /// Like [`try_register`]. The user has the files in any case, so a failure is only a warning.
-pub fn register(node: &Node, velod: &mut Client, files: &[CompleteFile<'_>]) {
-    if let Err(error) = try_register(node, velod, files) {
+pub fn register(node: &Node, velod: &mut Client, keep: Keep, files: &[CompleteFile<'_>]) {
+    if let Err(error) = try_register(node, velod, keep, files) {
         node.output.warn(format!("{error:#}"));
     }
 }
@@ -96,7 +107,7 @@ pub fn register_entries<'a>(
         let files: Vec<(BlobId, File)> = batch.iter().filter_map(open).collect();
         let files: Vec<_> =
             files.iter().map(|(blob, file)| CompleteFile { blob: *blob, file, mtime_ns: 0 }).collect();
-        register(node, velod, &files);
+        register(node, velod, Keep::Received, &files);
     }
     Ok(())
 }

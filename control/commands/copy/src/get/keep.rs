@@ -1,7 +1,7 @@
 //! Chooses where the node keeps the content that `velo get` writes.
 
-use velo_object::{Entry, PIECE_BYTES};
-use velo_socket::BlobStat;
+use velo_object::{BlobId, Entry, PIECE_BYTES};
+use velo_socket::{BlobStat, Client};
 
 /// The location of the node's copy of each large file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -12,7 +12,9 @@ pub enum Keep {
     InStore,
     /// Newly received files are kept in place. Stored copies remain.
     Received,
-    /// All files are kept in place, and cached copies leave the store.
+    /// Like `Received`, and the files that the command's import has added leave the store.
+    Imported,
+    /// All files are kept in place, and cached copies leave the store, except the last copy of a name.
     Moved,
 }
 
@@ -24,7 +26,7 @@ impl Keep {
 
     /// Whether files at the destination become the node's copies.
     pub fn is_in_place(self) -> bool {
-        matches!(self, Self::Received | Self::Moved)
+        matches!(self, Self::Received | Self::Imported | Self::Moved)
     }
 
     /// Whether an entry is large enough to bypass the store.
@@ -32,13 +34,18 @@ impl Keep {
         entry.has_content() && !entry.is_packed() && (self == Self::Nothing || entry.size_bytes > PIECE_BYTES)
     }
 
-    /// Returns whether a large blob with this local state goes to a sink.
-    pub fn writes_directly(self, stat: Option<&BlobStat>) -> bool {
-        self.is_direct()
-            && stat.is_none_or(|stat| match stat.complete {
-                true => is_in_place(stat) || (self == Self::Moved && !stat.pinned),
+    /// Returns whether a large blob goes to a sink.
+    pub fn writes_directly(self, velod: &mut Client, blob: BlobId) -> anyhow::Result<bool> {
+        Ok(self.is_direct()
+            && match velod.stat_one(blob)? {
+                None => true,
                 // Resume a partial blob in the store.
-                false => self == Self::Nothing || stat.stored_bytes == 0,
+                Some(stat) if !stat.complete => self == Self::Nothing || stat.stored_bytes == 0,
+                Some(stat) if is_in_place(&stat) => true,
+                Some(stat) => {
+                    !stat.pinned
+                        && (self == Self::Moved || self == Self::Imported && velod.has_added(blob)?)
+                }
             })
     }
 }

@@ -173,13 +173,23 @@ pub struct Get<'a> {
     pub progress: &'a mut Progress,
     /// The files that an import has downloaded into the destination.
     pub downloads: Option<Downloads>,
+    /// The connection with the temporary root of that import.
+    pub import_root: Option<Client>,
     unusable_copies: repair::UnusableCopies,
 }
 
 impl<'a> Get<'a> {
     /// Prepares a run of the command.
     pub fn new(node: &'a Node, options: Options, limits: Limits<'a>, progress: &'a mut Progress) -> Self {
-        Self { node, options, limits, progress, downloads: None, unusable_copies: Default::default() }
+        Self {
+            node,
+            options,
+            limits,
+            progress,
+            downloads: None,
+            import_root: None,
+            unusable_copies: Default::default(),
+        }
     }
 
     /// Gets `what` into `dest`.
@@ -190,7 +200,10 @@ impl<'a> Get<'a> {
     /// Gets the requested part of `what` into `dest`.
     pub fn run_with(mut self, what: &str, dest: &Path, request: &Request) -> anyhow::Result<Summary> {
         let started = Instant::now();
-        let mut velod = self.node.velod()?;
+        // velod may have restarted during the import.
+        let import_root =
+            self.import_root.take().and_then(|mut velod| velod.stat(Vec::new()).is_ok().then_some(velod));
+        let mut velod = import_root.map_or_else(|| self.node.velod_for_job(), Ok)?;
         let id = self.node.resolve(what)?;
         let _hold = self.node.soft_hold(vec![id]);
         let quarantined = repair::quarantined_files(&mut velod)?;
@@ -221,6 +234,9 @@ impl<'a> Get<'a> {
             _ => self.unusable_copies.explain(error, &mut velod, quarantined),
         })?;
         self.downloads.iter().for_each(Downloads::remove_unused);
+        if request.url.is_some() && self.options.keep == Keep::Nothing {
+            release_import(&mut velod, id);
+        }
         Ok(Summary { seconds: started.elapsed().as_secs_f64(), ..summary })
     }
 
@@ -272,23 +288,21 @@ pub fn missing_blobs(
     Ok(absent)
 }
 
-/// Evicts imported content after `--no-keep`.
-pub fn evict_import(velod: &mut Client, id: ObjectId) {
+/// Frees what an import has added to the store.
+fn release_import(velod: &mut Client, id: ObjectId) {
     let mut blobs = vec![id.blob];
     if id.kind == ObjectKind::Tree
         && let Ok(tree) = table(velod, id)
     {
         blobs.extend(tree.packs().chain(tree.blobs()).map(|sized_blob| sized_blob.blob));
     }
-    evict(velod, blobs);
+    release(velod, &blobs);
 }
 
-/// Evicts blobs that are neither pinned nor in use. Errors are ignored, because cached blobs are evicted
+/// Frees those of the blobs that this command has added to the store. Errors are ignored, because cache is evicted
 /// eventually.
-fn evict(velod: &mut Client, blobs: Vec<BlobId>) {
-    for batch in blobs.chunks(4096) {
-        let _ = velod.evict(batch.to_vec());
-    }
+fn release(velod: &mut Client, blobs: &[BlobId]) {
+    let _ = velod.release_added(blobs);
 }
 
 /// The first paths of a list, for a message. `--long` shows all.

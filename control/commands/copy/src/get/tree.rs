@@ -20,7 +20,9 @@ use super::staging::Slot;
 use super::survey::{ExistingEntry, Survey};
 use super::update::{Plan, Update};
 use super::{Destination, Get, Keep, Request, SPARE_BYTES, Summary, Traffic};
-use super::{compare, ensure_free_space, evict, fetch, folding, is_in_place, missing_blobs, naming, special};
+use super::{
+    compare, ensure_free_space, fetch, folding, is_in_place, missing_blobs, naming, release, special,
+};
 use super::{image_lock, save_pinned};
 use crate::beneath;
 use crate::readers;
@@ -89,7 +91,7 @@ impl Get<'_> {
         };
         if self.options.keep == Keep::Nothing {
             fetched.extend(opener.refetched());
-            evict(velod, fetched);
+            release(velod, &fetched);
         } else if !request.dry_run {
             // Ignore errors, because the destination is already complete.
             let _ = self.index_packs(velod, id, &tree);

@@ -17,7 +17,7 @@ use super::source::{Damaged, MAX_REPAIRS};
 use super::staging::{Replacement, Slot, Staging};
 use super::survey::{ExistingEntry, Survey};
 use super::write::Writer;
-use super::{Destination, Get, Keep, Request, Sink, Summary, Traffic, evict, list_paths, missing_blobs};
+use super::{Destination, Get, Keep, Request, Sink, Summary, Traffic, list_paths, missing_blobs, release};
 
 /// The limit for descriptors in one job, below that of the socket.
 const MAX_SINKS: usize = 200;
@@ -108,6 +108,7 @@ impl<'a, 'g> Update<'a, 'g> {
             in_place::register(
                 self.get.node,
                 self.velod,
+                keep,
                 &sinks.map(|(_, sink)| sink.as_complete()).collect::<Vec<_>>(),
             );
             // Register duplicates and unchanged files too, so that the node keeps the content if one of
@@ -144,7 +145,7 @@ impl<'a, 'g> Update<'a, 'g> {
         for &index in indexes {
             let entry = selection.entry(index);
             let is_direct = keep.is_large(&entry)
-                && keep.writes_directly(self.velod.stat_one(entry.blob)?.as_ref())
+                && keep.writes_directly(self.velod, entry.blob)?
                 && !builds.contains(&entry.blob)
                 && direct_blobs.insert(entry.blob);
             if is_direct { direct.push(index) } else { copied.push(index) }
@@ -230,6 +231,7 @@ impl<'a, 'g> Update<'a, 'g> {
             in_place::register(
                 self.get.node,
                 self.velod,
+                keep,
                 &finished.iter().map(|(_, sink)| sink.as_complete()).collect::<Vec<_>>(),
             );
         }
@@ -276,7 +278,7 @@ impl<'a, 'g> Update<'a, 'g> {
             refetched.extend(blobs);
         }
         if keep == Keep::Nothing {
-            evict(self.velod, refetched);
+            release(self.velod, &refetched);
         }
         Ok(())
     }

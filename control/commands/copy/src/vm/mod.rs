@@ -73,7 +73,8 @@ pub fn is_stored_as_delta(node: &Node, id: ObjectId) -> anyhow::Result<bool> {
 /// Returns whether `velo get` should write a version that is stored as a delta like `velo vm get`. That needs no
 /// complete image in the store, but cannot follow options about copies in the store.
 pub fn should_get_by_chain(node: &Node, id: ObjectId, keep: Keep) -> anyhow::Result<bool> {
-    Ok(!is_local(node, id)? && (keep == Keep::Received || !has_complete_copy(node, id)))
+    Ok(!is_local(node, id)?
+        && (matches!(keep, Keep::Received | Keep::Imported) || !has_complete_copy(node, id)))
 }
 
 fn is_local(node: &Node, id: ObjectId) -> anyhow::Result<bool> {

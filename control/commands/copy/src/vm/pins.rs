@@ -11,14 +11,20 @@ use velo_context::node::Node;
 use velo_context::progress::Progress;
 use velo_files::EncodedDelta;
 use velo_object::BlobId;
-use velo_socket::{ChainPin, Client, ErrorCode};
+use velo_socket::{ChainPin, Client, ErrorCode, Owner};
 
 use super::chain::Loader;
 use super::links::{Chain, Link, Name, deltas_producing, publish};
 
 /// Fetches the cheapest chain of a version and pins it.
-pub fn pin(node: &Node, version: BlobId, limits: Limits<'_>, progress: &mut Progress) -> anyhow::Result<()> {
-    let mut velod = node.velod()?;
+pub fn pin(
+    node: &Node,
+    version: BlobId,
+    owner: Owner,
+    limits: Limits<'_>,
+    progress: &mut Progress,
+) -> anyhow::Result<()> {
+    let mut velod = node.velod_as(owner)?;
     Loader::with_repair(node, limits, |loader| {
         let plan = loader.plan(version, None)?;
         velod.hold(plan.chain.blobs().collect())?;

@@ -19,7 +19,7 @@ use velo_context::progress::Progress;
 use velo_files::extents::written_ranges;
 use velo_files::{Encoding, MAX_CHAIN_LENGTH, NewVersion, Version};
 use velo_object::PIECE_BYTES;
-use velo_socket::ChainPin;
+use velo_socket::{ChainPin, Owner};
 
 use super::chain::Loader;
 use super::{DeltaOptions, Device, RawImage, chain, pins, verified};
@@ -49,6 +49,8 @@ pub struct Put<'a> {
     pub options: DeltaOptions,
     /// Treat holes as unchanged from the base.
     pub diff: bool,
+    /// The owner of the new version.
+    pub owner: Owner,
     /// The limits of the jobs.
     pub limits: Limits<'a>,
     /// The progress display.
@@ -79,7 +81,7 @@ impl Put<'_> {
         let before = rustix::fs::fstat(&file).with_context(context)?;
         let size_bytes = capacity_bytes.unwrap_or(before.st_size as u64);
         let control = self.node.control()?;
-        let mut velod = self.node.velod()?;
+        let mut velod = self.node.velod_as(self.owner.clone())?;
         let base = super::resolve_image(self.node, base)?;
         self.progress.phase("finding");
         let mut plan = loader.plan(base, None)?;

@@ -11,7 +11,7 @@ use velo_context::node::Node;
 use velo_object::BlobId;
 use velo_peers::refs::is_internal;
 use velo_socket::Attribute;
-use velo_socket::{ChainPin, Client, ClientError, ErrorCode};
+use velo_socket::{ChainPin, Client, ClientError, ErrorCode, collector};
 
 use super::links::{Chain, Link, cheapest, dependents, list_deltas, unpublish};
 use super::{blob, pins, resolve_image};
@@ -76,7 +76,7 @@ pub fn remove(node: &Node, reference: &str) -> anyhow::Result<Removed> {
     } else if policies.iter().any(|policy| policy.id == removed.id) {
         bail!("a replication policy keeps {target}: run `velo replicate rm {reference}` first");
     } else if recorded.is_some() || is_built {
-        removed.bytes = velod.remove(blob(target))?.1;
+        removed.bytes = collector::remove(&mut velod, blob(target))?.1;
     }
     let outgoing: Vec<_> = links.iter().filter(|link| link.base == target && !link.is_companion()).collect();
     let (retired, bytes) = remove_unused_deltas(&mut velod, &control, outgoing.iter().copied())?;
@@ -162,7 +162,7 @@ fn can_build_without(
 /// Unpublishes a delta and removes its local copy. Returns the freed bytes.
 pub fn remove_delta(velod: &mut Client, control: &Control, link: &Link) -> anyhow::Result<u64> {
     unpublish(control, &link.name())?;
-    match velod.remove(blob(link.delta)) {
+    match collector::remove(velod, blob(link.delta)) {
         Ok((_, bytes, _)) => Ok(bytes),
         // A cached delta may have been evicted.
         Err(ClientError::Velod(error)) if error.code == ErrorCode::NotFound => Ok(0),

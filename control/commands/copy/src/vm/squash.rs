@@ -7,7 +7,7 @@ use velo_context::node::Node;
 use velo_context::progress::Progress;
 use velo_files::{Encoding, NewVersion};
 use velo_object::BlobId;
-use velo_socket::ChainPin;
+use velo_socket::{ChainPin, Owner};
 
 use super::chain::Loader;
 use super::links::{Chain, dependents, list_deltas};
@@ -39,18 +39,23 @@ pub fn squash(
     progress: &mut Progress,
 ) -> anyhow::Result<Squashed> {
     let target = resolve_image(node, reference)?;
-    Loader::with_repair(node, limits, |loader| attempt(node, loader, target, options, limits, progress))
+    let owner = Owner::of_put(node.resolve_with_name(reference)?.1.as_deref());
+    Loader::with_repair(node, limits, |loader| {
+        attempt(node, loader, target, &owner, options, limits, progress)
+    })
 }
 
 fn attempt(
     node: &Node,
     loader: &mut Loader<'_>,
     target: BlobId,
+    owner: &Owner,
     options: DeltaOptions,
     limits: Limits<'_>,
     progress: &mut Progress,
 ) -> anyhow::Result<Squashed> {
-    let (mut velod, control) = (node.velod()?, node.control()?);
+    let mut velod = node.velod_as(owner.clone())?;
+    let control = node.control()?;
     let plan = loader.plan(target, None)?;
     let (version, _) = loader.open(&mut velod, &plan, None, progress)?;
     let base = chain::open_stored(&mut velod, plan.chain.start)?;
@@ -82,7 +87,12 @@ fn attempt(
     result.push_delta(delta_file.try_clone().context("too many files are open")?, 0, encoded.delta_bytes)?;
     verified::check(&result, &|_| true, progress, limits.interrupt)?;
     let mut squashed_chain = Chain::of_image(plan.chain.start);
-    pins::append_delta(&mut velod, &mut squashed_chain, &encoded, &delta_file, ChainPin::Caller)?;
+    // A further owner would outlast the rule of the present one.
+    let is_lasting =
+        |owner: &Owner| matches!(owner, Owner::Version(_) | Owner::Put(_) | Owner::Pin | Owner::Unknown);
+    let is_owned = node.owners_of(&[super::blob(target)])?.iter().any(|root| root.owners().any(is_lasting));
+    let pin = if is_owned { ChainPin::Existing } else { ChainPin::Caller };
+    pins::append_delta(&mut velod, &mut squashed_chain, &encoded, &delta_file, pin)?;
     pins::publish_chain(&control, &squashed_chain)?;
     squashed.delta_bytes = encoded.delta_bytes;
     // Later versions on this node take the short chain, too.

@@ -8,7 +8,7 @@
 //! A watch pins its last version and those with other names, each with its chain. Older deltas are cache for followers until they
 //! expire.
 
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 use std::fs::File;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
@@ -28,7 +28,7 @@ use velo_files::extents::{data_ranges, write_sparse};
 use velo_files::{EncodedDelta, Encoding, MAX_CHAIN_LENGTH, NewVersion, Version, encode};
 use velo_object::{BlobId, ObjectId, Outboard, PIECE_BYTES, SizedBlob};
 use velo_peers::refs::DELTAS;
-use velo_socket::{ChainPin, Client, Request};
+use velo_socket::{ChainPin, Client, Owner, Request};
 
 use super::chain::Loader;
 use super::links::{Chain, Link, list_deltas, publish, unpublish};
@@ -116,7 +116,8 @@ impl Watch<'_> {
     pub fn run(mut self, path: &Path) -> anyhow::Result<()> {
         let memory = File::open(path).with_context(|| format!("cannot read {}", path.display()))?;
         let qmp = self.qmp.map(Qmp::connect).transpose()?;
-        let (mut velod, control) = (self.node.velod()?, self.node.control()?);
+        let mut velod = self.node.velod_as(Owner::Watch(self.name.to_owned()))?;
+        let control = self.node.control()?;
         let started = Instant::now();
         let mut last = Loader::with_repair(self.node, self.limits, |loader| {
             self.initial_version(loader, &mut velod, &control, &memory)
@@ -293,8 +294,13 @@ impl Watch<'_> {
         last.steps.push(link);
         self.publish(control, last.sized_blob.blob)?;
         let names = control.send(routes::ListRefs::request(&RefsQuery::id(link.base)))?;
-        if names.iter().any(|view| view.name != self.name && !view.name.starts_with(DELTAS)) {
-            pins::pin_chain(velod, &previous, ChainPin::Caller)?;
+        for view in names.into_iter().filter(|view| view.name != self.name && !view.name.starts_with(DELTAS))
+        {
+            pins::pin_chain(
+                &mut self.node.velod_as(Owner::Version(view.name))?,
+                &previous,
+                ChainPin::Caller,
+            )?;
             pins::publish_chain(control, &previous)?;
         }
         velod.call(&Request::UnpinWatched(link.base), &[])?;
@@ -325,11 +331,13 @@ impl Watch<'_> {
         };
         self.pin_restore_points(control, &last.steps, last.chain.start)?;
         let old_shortcut = last.shortcut.take();
+        let mut unused = Vec::new();
         if shortcut.is_none() {
             // The chain's base is damaged or differs too much. Start a new chain from the newest version.
             last.chain =
                 Chain::of_image(pins::store_and_pin(velod, &last.copy, ChainPin::Watch, Chain::of_image)?);
-            velod.evict(vec![start])?;
+
+            unused.push(start);
         } else if let Some((encoded, delta_file)) = shortcut
             && !last.chain.links.is_empty()
         {
@@ -345,7 +353,8 @@ impl Watch<'_> {
         // If the memory returns to an earlier state, an expired delta can equal a retained one, so skip
         // those. The store does not evict deltas that pinned versions need.
         let deltas = expired.iter().map(|link| link.delta);
-        velod.evict(deltas.filter(|delta| last.steps.iter().all(|step| step.delta != *delta)).collect())?;
+        unused.extend(deltas.filter(|delta| last.steps.iter().all(|step| step.delta != *delta)));
+        self.node.discard(&unused);
         Ok(())
     }
 
@@ -363,19 +372,23 @@ impl Watch<'_> {
         let refs = control.send(routes::ListRefs::request(&RefsQuery::default()))?;
         let policies = control.send(routes::ListReplication::request(&IdQuery::default()))?;
         let other_refs = refs.iter().filter(|view| view.name != self.name && !view.name.starts_with(DELTAS));
-        let ids = other_refs.map(|view| &view.id).chain(policies.iter().map(|policy| &policy.id));
-        let mut needed_versions: HashSet<BlobId> =
-            ids.filter_map(|id| Some(id.parse::<ObjectId>().ok()?.blob)).collect();
+        let owners = policies
+            .iter()
+            .map(|policy| (&policy.id, Owner::Put(None)))
+            .chain(other_refs.map(|view| (&view.id, Owner::Version(view.name.clone()))));
+        let mut needed_versions: HashMap<BlobId, Owner> =
+            owners.filter_map(|(id, owner)| Some((id.parse::<ObjectId>().ok()?.blob, owner))).collect();
         let (bases, targets): (HashSet<_>, HashSet<_>) = list_deltas(control)?
             .into_iter()
             .filter(Link::is_permanent)
             .map(|link| (link.base, link.target))
             .unzip();
-        needed_versions.extend(bases.difference(&targets).filter(|base| **base != version));
-        for id in
-            steps.iter().map(|step| step.target).chain([version]).filter(|id| needed_versions.remove(id))
-        {
-            match pins::pin(self.node, id, self.limits, &mut self.progress) {
+        for base in bases.difference(&targets).filter(|base| **base != version) {
+            needed_versions.entry(*base).or_insert(Owner::Put(None));
+        }
+        for id in steps.iter().map(|step| step.target).chain([version]) {
+            let Some(owner) = needed_versions.remove(&id) else { continue };
+            match pins::pin(self.node, id, owner, self.limits, &mut self.progress) {
                 Err(error) if matches!(exit::status(&error), exit::NOT_FOUND | exit::UNREACHABLE) => {
                     self.node.output.warn(format!("cannot keep an expired version: {error:#}"));
                 }

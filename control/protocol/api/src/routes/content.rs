@@ -2,7 +2,7 @@
 
 use super::payload::{ByteBuffer, ByteStream, Json};
 use crate::{
-    Availability, Holders, HoldersQuery, MAX_PUT_PACK_BYTES, PositionQuery, PutRequest, PutView,
+    Availability, Holders, HoldersQuery, MAX_PUT_PACK_BYTES, OwnerQuery, PositionQuery, PutRequest, PutView,
     ReferenceQuery, TiersView, TreeRequest, TreeView,
 };
 
@@ -38,8 +38,8 @@ routes! {
     ReadTreeFile: GET "/v1/trees/{id}/{*path}", On(Read), Reads, path(id: String, path: String) -> ByteStream;
 
     /// Makes a tree of existing blobs. Each has more than 128 KiB, and can be on any node. This node pins the
-    /// tree, which keeps the files that it has.
-    CreateTree: POST "/v1/trees", On(Write), Uploads, json(TreeRequest) -> Json<TreeView>;
+    /// tree, which keeps the files that it has. With `name`, that name's rule releases the pin.
+    CreateTree: POST "/v1/trees", On(Write), Uploads, query(OwnerQuery), json(TreeRequest) -> Json<TreeView>;
 
     /// Lists what an [upload](./api.md#upload-content) lacks. If that is nothing, the node has pinned the
     /// content.

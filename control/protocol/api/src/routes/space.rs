@@ -2,8 +2,8 @@
 
 use super::payload::Json;
 use crate::{
-    DiskUsage, IdQuery, MemberUsage, Moved, PruneRequest, Pruned, PurgeReply, PurgeRequest, PurgeView,
-    Removal, RetentionRule, RetentionView, StoredItem, UsageQuery,
+    DiscardRequest, DiskUsage, IdQuery, MemberUsage, Moved, OwnerQuery, PruneRequest, Pruned, PurgeReply,
+    PurgeRequest, PurgeView, Removal, RetentionRule, RetentionView, StoredItem, UsageQuery,
 };
 
 routes! {
@@ -38,10 +38,14 @@ routes! {
     /// Frees space on this node, as `velo prune` does.
     Prune: POST "/v1/prune", All(Administer), Changes, json(PruneRequest) -> Json<Pruned>;
 
-    /// Removes content from this node.
+    /// Removes content from this node. With `name`, it stays if it has another owner than that name.
     ///
     /// Errors: `not_found`, `in_use`.
-    RemoveContent: POST "/v1/remove/{id}", All(Administer), Changes, path(id: String) -> Json<Removal>;
+    RemoveContent: POST "/v1/remove/{id}", All(Administer), Changes,
+        path(id: String), query(OwnerQuery) -> Json<Removal>;
+
+    /// Deletes cached files from this node, except those that are in use or belong to the last copy of a name.
+    DiscardCache: POST "/v1/discard", All(Administer), Changes, json(DiscardRequest) -> Json<Removal>;
 
     /// Makes other members take over the uploads of this node, and lists them.
     ///
@@ -53,9 +57,9 @@ routes! {
     /// Errors: `unreachable`.
     MoveCopy: POST "/v1/copies/{id}", All(Administer), Changes, path(id: String) -> Json<Moved>;
 
-    /// Starts to erase a name or an id from all nodes.
+    /// Starts to [erase](../operation/purges.md) a name or an id from all nodes.
     ///
-    /// Errors: `not_found`, `conflict`, `limit`.
+    /// Errors: `not_found`, `conflict`, `limit`, `unreachable`.
     StartPurge: POST "/v1/purges", All(Administer), Changes, json(PurgeRequest) -> Json<PurgeReply>;
 
     /// Lists the last 20 purges.

@@ -1,36 +1,28 @@
-//! Removes content from this node: one root, the cache, or the versions that a rule no longer keeps.
+//! Removes content from this node: one root, the cache, old versions, or files that a service no longer needs.
 //!
 //! The store refuses to delete what a root or a running reader needs. The collector also spares the cache that other
 //! content needs, and the last copy of a name.
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
 
 use velo_api::{PruneRequest, Pruned, Removal, StoredItem};
 use velo_object::{BlobId, ObjectId, ObjectKind};
 use velo_peers::messages::MAX_IDS;
-use velo_peers::refs::RefName;
+use velo_peers::refs::{DELTAS, RefName};
 use velo_peers::retention::{Reason, Rule};
-use velo_runtime::{boxed, now_ms};
-use velo_socket::{ErrorCode, Request};
+use velo_peers::versions::{by_target, published, walk_links};
+use velo_runtime::boxed;
+use velo_socket::collector::Deletion;
+use velo_socket::{Claim, Owner};
 
 use super::copies::Copies;
+use super::deleter::Deleter;
 use super::history::History;
 use super::inventory::{Inventory, Item, Standing, labels, tree_parts};
+use super::rules::Rules;
 use crate::replication::{Replication, Rollouts};
 use crate::velod::{Velod, VelodError};
-
-/// Interval at which all rules are applied, because versions age and policies end.
-const RULE_INTERVAL: Duration = Duration::from_secs(30);
-/// Interval at which the archive of versions is compared with the store.
-const ARCHIVE_INTERVAL: Duration = Duration::from_secs(3600);
-/// The pause after a pass, as a multiple of its duration.
-const PAUSE_FACTOR: u32 = 4;
-/// Time for which an old version stays after it was put again. It is probably about to become the next version.
-const NAMING_GRACE_MS: u64 = 3_600_000;
-/// Number of files in one request to delete them.
-const BATCH_FILES: usize = 4096;
 
 /// Removes content from this node.
 pub struct Collector {
@@ -38,16 +30,10 @@ pub struct Collector {
     history: Arc<History>,
     copies: Arc<Copies>,
     replication: Arc<Replication>,
-    rollouts: Arc<Rollouts>,
+    deleter: Deleter,
+    /// The owners of versions.
+    pub rules: Rules,
     pruning: tokio::sync::Mutex<()>,
-}
-
-/// Treats content that another command has just removed as a success.
-fn unless_gone<T: Default>(result: Result<T, VelodError>) -> Result<T, VelodError> {
-    match result {
-        Err(VelodError::Refused(error)) if error.code == ErrorCode::NotFound => Ok(T::default()),
-        result => result,
-    }
 }
 
 impl Collector {
@@ -59,10 +45,11 @@ impl Collector {
     ) -> Self {
         Self {
             velod: history.velod.clone(),
+            deleter: Deleter::new(&history.velod),
+            rules: Rules::new(Arc::clone(&history), Arc::clone(&replication), rollouts),
             history,
             copies,
             replication,
-            rollouts,
             pruning: tokio::sync::Mutex::default(),
         }
     }
@@ -101,6 +88,10 @@ impl Collector {
     #[boxed]
     pub async fn prune(&self, request: PruneRequest) -> Result<Pruned, VelodError> {
         let _guard = self.pruning.lock().await;
+        if request.old_versions {
+            // The command must also free space on a node that is cut off.
+            let _ = self.history.confirm(&[]).await;
+        }
         let mut inventory = self.inventory().await?;
         if request.dry_run {
             inventory.add_use_times(&self.velod).await?;
@@ -150,40 +141,43 @@ impl Collector {
             pruned.items = inventory.views(|blob| removable.contains(blob));
             return Ok(pruned);
         }
-        for id in old_versions {
-            unless_gone(self.velod.pin(id, false).await)?;
+        for item in Vec::from_iter(inventory.items.iter().filter(is_old)) {
+            for claim in &item.claims {
+                if claim.owner != Owner::Upload {
+                    self.velod.pass_claim(item.id, claim.clone(), Vec::new()).await?;
+                }
+            }
         }
-        let mut removable = Vec::from_iter(removable);
-        // Neighbouring ids share a directory and a page of the index, so each flush writes few blocks.
-        removable.sort_unstable();
-        let requests = removable.chunks(BATCH_FILES).map(|batch| Request::Evict { blobs: batch.to_vec() });
-        for request in requests.chain([Request::EvictDrafts]).collect::<Vec<_>>() {
-            let Removal { blobs, bytes, .. } = self.velod.delete(request).await?;
-            (pruned.blobs, pruned.bytes) = (pruned.blobs + blobs, pruned.bytes + bytes);
-        }
+        let mut removal = self.deleter.evict(Vec::from_iter(removable)).await?;
+        removal += self.deleter.delete(Deletion::Drafts).await?;
+        pruned.blobs = removal.blobs;
+        pruned.bytes = removal.bytes;
         // The next pass repeats it.
         let _ = self.history.forget_absent(None).await;
         Ok(pruned)
     }
 
-    /// Unpins and deletes some content, except the files that other complete content needs.
+    /// Releases the owners that a name or an id denotes, and deletes the files that no owner and no other complete
+    /// content needs.
     #[boxed]
-    pub async fn remove(&self, id: ObjectId) -> Result<Removal, VelodError> {
+    pub async fn remove(&self, id: ObjectId, name: Option<&str>) -> Result<Removal, VelodError> {
+        let claims =
+            self.velod.owners_of(&[id]).await?.iter().flat_map(|root| root.claims_to_remove(name)).collect();
         let needed = self.needed_cache(&HashSet::from([id]), Standing::Removed).await?;
-        self.remove_except(id, &needed, u64::MAX).await
+        self.free(id, claims, &needed).await
     }
 
-    async fn remove_except(
+    async fn free(
         &self,
         id: ObjectId,
+        claims: Vec<Claim>,
         needed: &HashSet<BlobId>,
-        cutoff_ms: u64,
     ) -> Result<Removal, VelodError> {
         let has_parts = id.kind == ObjectKind::Tree && !needed.is_empty();
         let mut kept =
             if has_parts { tree_parts(&self.velod, id.blob).await.unwrap_or_default() } else { Vec::new() };
         kept.retain(|blob| needed.contains(blob));
-        self.velod.delete(Request::RemoveExcept(id, kept, cutoff_ms)).await
+        self.deleter.delete(Deletion::Root { root: id, claims, kept }).await
     }
 
     /// Returns the files of the complete, unpinned versions up to a standing, if a removed tree may share them.
@@ -205,7 +199,8 @@ impl Collector {
                 batch.iter().zip(self.velod.stat(batch.iter().map(|id| id.blob).collect()).await?)
             {
                 if stat.is_some() && self.replication.can_supply(*id).await? {
-                    needed.insert(id.blob);
+                    let stored = self.velod.locate(&[id.blob]).await?.pop().flatten();
+                    needed.insert(stored.map_or(id.blob, |stored| stored.file));
                     if id.kind == ObjectKind::Tree {
                         needed.extend(tree_parts(&self.velod, id.blob).await.unwrap_or_default());
                     }
@@ -215,118 +210,90 @@ impl Collector {
         Ok(needed)
     }
 
-    /// Removes the pinned versions of names that these rules do not keep.
+    /// Applies a rule to a name once, and frees the space at once. `put` is the owner of the caller's puts.
     #[boxed]
-    pub async fn expire(&self, rules: &[(RefName, Rule)]) -> Result<Removal, VelodError> {
-        // A full disk must not prevent the cleanup.
-        let _ = self.history.update().await;
-        let mut cutoffs = HashMap::new();
-        for (name, rule) in rules {
-            let changed_ms =
-                self.history.refs.lock().get(name).map_or(0, |state| state.current.value().written_ms);
-            let cutoff_ms = changed_ms.max(now_ms().saturating_sub(NAMING_GRACE_MS));
-            cutoffs.extend(self.expired_versions(name, *rule).into_iter().map(|id| (id, cutoff_ms)));
+    pub async fn expire(&self, name: &RefName, rule: Rule, put: &Owner) -> Result<Removal, VelodError> {
+        let mut expired = HashMap::<ObjectId, Vec<Claim>>::new();
+        for (id, claim) in self.rules.select_once(name, rule, put).await? {
+            expired.entry(id).or_default().push(claim);
         }
-        let mut expired: HashSet<ObjectId> = cutoffs.keys().copied().collect();
-        if !expired.is_empty() {
-            let pins: HashSet<ObjectId> = self.velod.pins().await?.into_iter().collect();
-            expired.retain(|id| pins.contains(id) && self.replication.policies.lock().get(id).is_none());
-        }
+        let needed = self.needed_cache(&expired.keys().copied().collect(), Standing::Retained).await?;
         let mut total = Removal::default();
-        if expired.is_empty() {
-            return Ok(total);
-        }
-        self.spare_versions_in_use(rules, &mut expired).await;
-        let needed = self.needed_cache(&expired, Standing::Retained).await?;
-        for id in expired {
-            tracing::info!(%id, "removing a version that no rule keeps");
-            // A followed name may still pin it. It then becomes cache when the follower moves on.
-            self.velod.unpin_older(id, cutoffs[&id]).await?;
-            match self.remove_except(id, &needed, cutoffs[&id]).await {
-                Ok(removal) => {
-                    (total.blobs, total.bytes) = (total.blobs + removal.blobs, total.bytes + removal.bytes);
-                    total.kept_blobs += removal.kept_blobs;
+        for (id, claims) in expired {
+            match self.free(id, claims.clone(), &needed).await {
+                Ok(removal) => total += removal,
+                // A followed name still pins it. It becomes cache when the follower moves on.
+                Err(VelodError::Refused(_)) => {
+                    for claim in claims {
+                        self.velod.pass_claim(id, claim, Vec::new()).await?;
+                    }
                 }
-                Err(VelodError::Refused(error)) => tracing::debug!(%id, %error, "the version stays"),
                 Err(error) => return Err(error),
             }
         }
-        if let [(name, _)] = rules {
-            self.history.forget_absent(Some(name)).await?;
-        }
+        self.history.forget_absent(Some(name)).await?;
         Ok(total)
     }
 
-    fn expired_versions(&self, name: &RefName, rule: Rule) -> Vec<ObjectId> {
-        let versions = self.history.local(name);
-        if versions.first().is_none_or(|current| current.id.is_none()) {
-            return Vec::new();
+    /// Deletes cached files that their user no longer needs, except those of the last copy of a current or kept version.
+    #[boxed]
+    pub async fn discard(&self, blobs: Vec<BlobId>) -> Result<Removal, VelodError> {
+        let mut removable = HashSet::new();
+        for batch in blobs.chunks(MAX_IDS) {
+            let stats = batch.iter().zip(self.velod.stat(batch.to_vec()).await?);
+            removable.extend(stats.filter(|(_, stat)| stat.is_some()).map(|(blob, _)| *blob));
         }
-        let retained = rule.retained(&versions, now_ms());
-        versions.iter().filter_map(|value| value.id).filter(|id| !retained.contains(id)).collect()
+        if removable.is_empty() {
+            return Ok(Removal::default());
+        }
+        let users = self.cached_users(&removable).await?;
+        let ids = Vec::from_iter(users.keys().copied());
+        let _leaving = self.copies.mark_leaving(&ids);
+        let last = self.copies.without_other_copy(&ids).await;
+        let kept_blobs =
+            last.iter().flat_map(|id| &users[id]).filter(|blob| removable.remove(blob)).count() as u64;
+        let mut removal = self.deleter.evict(Vec::from_iter(removable)).await?;
+        removal.kept_blobs += kept_blobs;
+        Ok(removal)
     }
 
-    /// Takes the versions out of `expired` that any name still keeps, or that a follower is fetching.
-    async fn spare_versions_in_use(&self, rules: &[(RefName, Rule)], expired: &mut HashSet<ObjectId>) {
-        for (name, _) in rules {
-            let is_affected =
-                self.history.local(name).iter().any(|value| value.id.is_some_and(|id| expired.contains(&id)));
-            if is_affected && self.rollouts.policies.of(name).is_some() {
-                for member in self.rollouts.status(name, None).await.1 {
-                    member.state.and_then(|state| state.fetching).map(|version| expired.remove(&version.id));
+    /// Returns the current and kept versions that are only cache and use some of these files, each with those files.
+    async fn cached_users(
+        &self,
+        files: &HashSet<BlobId>,
+    ) -> Result<HashMap<ObjectId, Vec<BlobId>>, VelodError> {
+        let producing =
+            by_target(published(&self.history.refs.lock(), DELTAS).filter(|link| !link.is_companion()));
+        let mut versions = labels(&self.history, |_| true);
+        versions.retain(|_, label| matches!(label.standing, Standing::Current | Standing::Retained));
+        let mut users = HashMap::new();
+        for batch in Vec::from_iter(versions.into_keys()).chunks(MAX_IDS) {
+            let roots = self.velod.owners_of(batch).await?;
+            let pinned: HashSet<ObjectId> =
+                roots.iter().filter(|root| !root.claims.is_empty()).map(|root| root.id).collect();
+            for (id, stored) in
+                batch.iter().zip(self.velod.locate(&Vec::from_iter(batch.iter().map(|id| id.blob))).await?)
+            {
+                if pinned.contains(id) {
+                    continue;
+                }
+                let links =
+                    walk_links(id.blob, |version| producing.get(&version).cloned().unwrap_or_default());
+                let mut parts = Vec::from_iter(
+                    links
+                        .iter()
+                        .flat_map(|link| [link.base, link.delta])
+                        .chain(stored.map(|stored| stored.file)),
+                );
+                if id.kind == ObjectKind::Tree && stored.is_some() {
+                    parts.extend(tree_parts(&self.velod, id.blob).await.unwrap_or_default());
+                }
+                parts.retain(|blob| files.contains(blob));
+                if !parts.is_empty() {
+                    users.insert(*id, parts);
                 }
             }
         }
-        // This is last, so that it sees a rollback during the queries.
-        for name in self.history.names() {
-            let versions = self.history.local(&name);
-            let ids: Vec<ObjectId> =
-                versions.iter().filter_map(|value| value.id).filter(|id| expired.contains(id)).collect();
-            if ids.is_empty()
-                || versions[0].id.is_none()
-                || name.as_str().starts_with(velo_peers::refs::DELTAS)
-            {
-                continue;
-            }
-            let rule = rules
-                .iter()
-                .find(|(other, _)| *other == name)
-                .map(|(_, rule)| *rule)
-                .or_else(|| self.history.rule(&name));
-            let retained = rule.map(|rule| rule.retained(&versions, now_ms()));
-            for id in ids.iter().filter(|id| retained.as_ref().is_none_or(|retained| retained.contains(id))) {
-                expired.remove(id);
-            }
-        }
-    }
-
-    /// Applies the rules after each change, and keeps the archive of versions current. Never returns.
-    pub(super) async fn expire_loop(&self) {
-        let (mut applied_at, mut compared_at) = (Instant::now(), Instant::now());
-        loop {
-            let mut applies_all = tokio::select! {
-                () = self.history.replaced.changed.notified() => false,
-                () = self.history.rules.changed() => true,
-                () = tokio::time::sleep(RULE_INTERVAL) => true,
-            };
-            let started = Instant::now();
-            applies_all |= applied_at.elapsed() >= RULE_INTERVAL;
-            let mut names = Vec::from_iter(std::mem::take(&mut *self.history.replaced.names.lock()));
-            if applies_all && self.history.rules.lock().iter().next().is_some() {
-                (names, applied_at) = (self.history.names(), started);
-            }
-            let rules: Vec<_> = names
-                .into_iter()
-                .filter_map(|name| self.history.rule(&name).map(|rule| (name, rule)))
-                .collect();
-            let mut result = self.expire(&rules).await.map(drop);
-            if compared_at.elapsed() >= ARCHIVE_INTERVAL {
-                (result, compared_at) = (result.and(self.history.forget_absent(None).await), started);
-            }
-            if let Err(error) = result {
-                tracing::debug!(%error, "cannot apply the retention rules; retrying later");
-            }
-            tokio::time::sleep((started.elapsed() * PAUSE_FACTOR).min(RULE_INTERVAL)).await;
-        }
+        Ok(users)
     }
 }

@@ -5,9 +5,9 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 use velo_api::StoredItem;
 use velo_object::{BlobId, ObjectId, ObjectKind};
 use velo_peers::refs::{DELTAS, RefName, is_internal, is_package};
-use velo_peers::retention::Reason;
+use velo_peers::retention::{Reason, Rule};
 use velo_peers::versions::{CHAINS, Chain, Link, by_target, cheapest, published, walk_links};
-use velo_socket::{Attribute, BlobStat, Root};
+use velo_socket::{Attribute, BlobStat, Claim, Owner, Root};
 
 use super::history::History;
 use crate::transfers::origin::{self, MAX_TABLE_BYTES};
@@ -96,6 +96,8 @@ pub(super) struct Item {
     /// The URL from which it was imported, or the repository that needs it.
     source: Option<String>,
     pinned_ms: Option<u64>,
+    /// Its pins.
+    pub(super) claims: Vec<Claim>,
     /// Its local files.
     pub(super) files: Vec<BlobId>,
     /// Whether they suffice to supply it.
@@ -127,7 +129,7 @@ impl Item {
 pub(super) struct Inventory {
     pub(super) files: HashMap<BlobId, File>,
     pub(super) items: Vec<Item>,
-    /// The pack of each pinned blob without a file of its own.
+    /// The pack of each pinned or named blob without a file of its own.
     packs: HashMap<BlobId, BlobId>,
 }
 
@@ -142,8 +144,12 @@ impl Inventory {
         // Roots and names are read after the files, so that those of a concurrent put are not missed.
         let mut roots: HashMap<ObjectId, Root> =
             velod.roots().await?.into_iter().map(|root| (root.id, root)).collect();
-        let absent =
-            Vec::from_iter(roots.keys().map(|id| id.blob).filter(|blob| !inventory.files.contains_key(blob)));
+        // A full disk must not prevent the cleanup.
+        let _ = history.update().await;
+        let mut named = labels(history, |id| id.kind == ObjectKind::Blob);
+        named.retain(|_, label| matches!(label.standing, Standing::Current | Standing::Retained));
+        let mut absent = Vec::from_iter(roots.keys().chain(named.keys()).map(|id| id.blob));
+        absent.retain(|blob| !inventory.files.contains_key(blob));
         let located = absent.iter().zip(velod.locate(&absent).await?);
         inventory.packs.extend(located.filter_map(|(blob, stored)| Some((*blob, stored?.file))));
         for root in roots.values().filter(|root| root.by_upload) {
@@ -153,6 +159,8 @@ impl Inventory {
                 .and_modify(|file| file.claim(Reason::Upload));
         }
         roots.retain(|_, root| root.by_user || root.by_watch || root.by_policy);
+        let owned = velod.owners_of(&Vec::from_iter(roots.keys().copied())).await?;
+        let mut claims: HashMap<_, _> = owned.into_iter().map(|root| (root.id, root.claims)).collect();
         let chains =
             velod.metadata_scan(CHAINS).await?.into_iter().filter_map(|(_, record)| Chain::decode(&record));
         let chains: HashMap<BlobId, Chain> = chains.map(|chain| (chain.target(), chain)).collect();
@@ -160,23 +168,22 @@ impl Inventory {
         links.retain(|link| inventory.files.get(&link.delta).is_some_and(|file| file.is_complete));
         let producing = by_target(links.iter().copied().filter(|link| !link.is_companion()));
         let is_local = |id: &ObjectId| {
-            inventory.files.contains_key(&id.blob)
+            inventory.files.contains_key(&inventory.file_of(id.blob))
                 || roots.contains_key(id)
                 || producing.contains_key(&id.blob)
         };
-        // A full disk must not prevent the cleanup.
-        let _ = history.update().await;
         let (mut labels, mut urls) = (labels(history, is_local), urls(velod, is_local).await?);
         let ids: HashSet<ObjectId> = roots.keys().chain(labels.keys()).chain(urls.keys()).copied().collect();
         for id in ids {
             let (root, label) = (roots.get(&id), labels.remove(&id));
             let standing = label.as_ref().map(|label| label.standing);
             let is_named = standing.is_some_and(|standing| standing <= Standing::Retained);
+            let claims = claims.remove(&id).unwrap_or_default();
+            let is_old =
+                root.is_some() && !is_named && is_old_version(history, id, label.as_ref(), &claims).await?;
             let reason = match root {
                 Some(root) if root.by_policy => Reason::Policy,
-                Some(_) if standing == Some(Standing::Old) && !with_policy.contains(&id) => {
-                    Reason::OldVersion
-                }
+                Some(_) if is_old && !with_policy.contains(&id) => Reason::OldVersion,
                 Some(_) => Reason::Pinned,
                 None if is_named => Reason::Named,
                 None => Reason::Cache,
@@ -196,6 +203,7 @@ impl Inventory {
                 label,
                 source: urls.remove(&id),
                 pinned_ms,
+                claims,
                 files,
                 is_complete,
             });
@@ -291,6 +299,7 @@ impl Inventory {
             version: item.label.as_ref().map(|label| label.version),
             reason: if is_partial { Reason::Partial } else { item.reason },
             pinned_ms: item.pinned_ms,
+            owners: item.claims.iter().map(|claim| claim.owner.to_string()).collect(),
             used_ms: self.used_ms(item),
             bytes: self.bytes_of(item.files.iter().filter(|blob| is_selected(blob))),
         }
@@ -306,6 +315,7 @@ impl Inventory {
             version: None,
             reason: file.reason(),
             pinned_ms: None,
+            owners: Vec::new(),
             used_ms: file.used_ms,
             bytes: file.bytes,
         });
@@ -313,6 +323,42 @@ impl Inventory {
         views.sort_unstable_by(|a, b| (b.bytes, &a.id).cmp(&(a.bytes, &b.id)));
         views
     }
+}
+
+/// Returns whether `velo prune --old-versions` may release all claims on content that no name keeps.
+async fn is_old_version(
+    history: &History,
+    id: ObjectId,
+    label: Option<&Label>,
+    claims: &[Claim],
+) -> Result<bool, VelodError> {
+    let old_of = label.filter(|label| label.standing == Standing::Old).map(|label| &label.name);
+    let has_version = claims.iter().any(|claim| matches!(claim.owner, Owner::Version(_)));
+    for claim in claims {
+        let is_old = match &claim.owner {
+            Owner::Version(name) => {
+                let Ok(name) = name.parse::<RefName>() else { return Ok(false) };
+                let is_live = history.refs.lock().live(&name).is_some();
+                let rule = history.rule(&name).unwrap_or(Rule { versions: 1, age_ms: 0 });
+                let is_past = old_of == Some(&name)
+                    || old_of.is_some()
+                        && is_live
+                        && history.local(&name).iter().any(|value| value.id == Some(id))
+                    || history.is_abandoned(&name, id, claim, rule);
+                // A put holds its content until the name has changed.
+                is_past
+                    && (!history.is_after_last_change(&name, claim)
+                        || history.velod.held(vec![id.blob]).await?.is_empty())
+            }
+            Owner::Put(None) => old_of.is_some() && !has_version,
+            Owner::Unknown | Owner::Pin | Owner::Watch(_) | Owner::Upload => old_of.is_some(),
+            Owner::Put(Some(_)) | Owner::Repository(_) | Owner::Job | Owner::Policy => false,
+        };
+        if !is_old {
+            return Ok(false);
+        }
+    }
+    Ok(!claims.is_empty())
 }
 
 /// Returns the packs and large files of a tree, or `None` if its table cannot be read.

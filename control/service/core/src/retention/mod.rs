@@ -9,21 +9,33 @@
 //! | `inventory` | relates each file of the store to its roots and names |
 //! | `copies` | finds other copies of content, and makes them |
 //! | `locator`, `census` | find the holders of content, and count those of all names |
-//! | `purges`, `eraser` | order all members to erase content, and do so on this node |
-//! | `collector` | removes content: on request, and by the rules |
+//! | `purges` | orders all members to erase content, and does so on this node |
+//! | `rules`, `ages` | release and restore the owners of versions, by a time that other members confirm |
+//! | `collector`, `deleter` | choose the content to delete, and hold the capability for that |
+//! | `versions` | tells replication which versions the rules keep |
 //! | `usage` | sums up the inventory |
 //!
 //! **Invariant:** two nodes that prune at once do not both delete the last copies of a name.
+//!
+//! **Invariant:** no other service can delete content. It releases its owner or its
+//! [`TemporaryRoot`](crate::velod::TemporaryRoot), or passes its files to [`Collector::discard`].
+//!
+//! ```compile_fail,E0624
+//! let delete = velo_core::velod::Velod::delete;
+//! ```
 
+mod ages;
 mod census;
 mod collector;
 mod copies;
-mod eraser;
+mod deleter;
 mod history;
 mod inventory;
 mod locator;
 mod purges;
+mod rules;
 mod usage;
+mod versions;
 
 use std::collections::HashMap;
 use std::path::PathBuf;
@@ -45,7 +57,8 @@ pub use self::copies::Copies;
 pub use self::history::History;
 use self::inventory::Inventory;
 pub use self::locator::{Holders, Locator};
-pub use self::purges::{PurgePlan, Purges};
+pub use self::purges::{PurgeError, PurgePlan, PurgeSubject, PurgeUploads, Purges, WriteGuard};
+pub use self::rules::Rules;
 use crate::cluster::Cluster;
 use crate::loops::Loops;
 use crate::names::Names;
@@ -79,10 +92,10 @@ pub struct Retention {
 impl Retention {
     pub(crate) async fn open(
         cluster: &Arc<Cluster>,
-        names: &Names,
+        names: &Arc<Names>,
         replication: &Arc<Replication>,
         rollouts: &Arc<Rollouts>,
-        transfers: &Transfers,
+        transfers: &Arc<Transfers>,
         data_dir: PathBuf,
     ) -> Result<Self, VelodError> {
         let history = Arc::new(History::open(Arc::clone(cluster), names).await?);
@@ -102,8 +115,7 @@ impl Retention {
             Arc::clone(&locator),
             origin.clone(),
         );
-        let purges =
-            Purges::open(Arc::clone(cluster), Arc::clone(&history), Arc::clone(&locator), transfers).await?;
+        let purges = Purges::open(cluster, names, &history, &locator, replication, transfers).await?;
         let collector = Collector::new(
             Arc::clone(&history),
             Arc::clone(&copies),
@@ -124,9 +136,12 @@ impl Retention {
 
     /// Applies the rules and the purges, and counts copies, for as long as the node runs.
     pub(crate) fn start_loops(self: &Arc<Self>, loops: &Loops) {
-        loops.start("retention", self, |this| async move { this.collector.expire_loop().await });
+        loops.start("retention", &(Arc::clone(self), loops.clone()), |(this, loops)| async move {
+            loops.caught_up().await;
+            this.collector.rules.apply_loop().await;
+        });
         loops.start("census", self, |this| async move { this.census.census_loop().await });
-        loops.start("purges", self, |this| async move { this.purges.eraser.erase_loop().await });
+        loops.start("purges", self, |this| async move { this.purges.run().await });
     }
 
     /// Returns what fills the disks of this node. `owners` names roots that have no name or URL.
@@ -173,7 +188,10 @@ impl Retention {
         };
         let response = match request {
             RetentionRequest::Push(records) => return done(self.history.rules.merge(records).await),
-            RetentionRequest::PushPurges(records) => return done(self.purges.table.merge(records).await),
+            RetentionRequest::Order(request) => return self.purges.handle(request).await,
+            RetentionRequest::PushPurges(records) => {
+                return done(self.purges.log().timed.merge(records).await);
+            }
             RetentionRequest::Shortage(shortage, valid_ms) => {
                 self.census.handle_shortage(shortage, valid_ms);
                 return Ok(PeerResponse::Done);
@@ -186,7 +204,7 @@ impl Retention {
                 RetentionResponse::Records(self.history.rules.lock().page(&digests, now_ms()))
             }
             RetentionRequest::PullPurges(digests) => {
-                RetentionResponse::Records(self.purges.table.lock().page(&digests, now_ms()))
+                RetentionResponse::Records(self.purges.log().timed.lock().page(&digests, now_ms()))
             }
             RetentionRequest::Supplies(ids) => RetentionResponse::Ids(self.copies.supplied_here(ids).await?),
             RetentionRequest::Holds(ids) => RetentionResponse::Sizes(self.locator.held_here(ids).await?),
@@ -201,10 +219,10 @@ impl Retention {
                 RetentionResponse::Fetched(self.copies.handle_fetch(id, pin).await?)
             }
             RetentionRequest::Preview(purge) => {
-                RetentionResponse::Outcomes(vec![Some(self.purges.eraser.preview(purge).await?)])
+                RetentionResponse::Outcomes(vec![Some(self.purges.handle_preview(purge).await?)])
             }
             RetentionRequest::Outcomes(numbers) => {
-                RetentionResponse::Outcomes(self.purges.eraser.outcomes(&numbers))
+                RetentionResponse::Outcomes(self.purges.handle_outcomes(&numbers).await?)
             }
         };
         Ok(PeerResponse::Retention(response))

@@ -23,7 +23,10 @@ struct Group<'a> {
 pub(super) fn summarise(inventory: &Inventory, paths: &Paths, with_items: bool) -> DiskUsage {
     let mut folders = vec![paths.repositories_dir(), paths.forges_dir(), paths.hub_dir()];
     folders.extend(["index", "book", "references", "quarantine"].map(|name| paths.store_dir().join(name)));
+    let unknown =
+        inventory.items.iter().filter(|item| item.claims.iter().any(|claim| claim.owner.is_unknown()));
     DiskUsage {
+        unknown_owner_bytes: inventory.bytes_of(unknown.flat_map(|item| &item.files).collect::<HashSet<_>>()),
         reasons: inventory.bytes_by_reason(),
         other_bytes: disk_bytes(folders),
         names: by_name(inventory),

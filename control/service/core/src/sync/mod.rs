@@ -1,6 +1,7 @@
 //! Anti-entropy: two nodes compare their members, keys, names and tables, and exchange the differences.
 //! Changes are pushed at once; this repairs missed pushes.
 
+pub mod confirm;
 pub mod rejoin;
 
 use std::cmp::Reverse;

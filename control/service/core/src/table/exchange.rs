@@ -5,6 +5,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use futures_util::{StreamExt as _, stream};
 use velo_object::NodeId;
+use velo_object::compat::Release;
 use velo_peers::messages::{PeerRequest, PeerResponse};
 use velo_peers::signed::Signed;
 use velo_peers::table::Repair;
@@ -29,6 +30,12 @@ pub trait AnyTable: Send + Sync {
     /// [`PeerError`].
     async fn repair(&self, node: NodeId) -> Result<(), PeerError>;
 
+    /// Like [`Self::repair`], and returns whether this node has stored every newer record of the member.
+    ///
+    /// # Errors
+    /// [`PeerError`].
+    async fn catch_up(&self, node: NodeId) -> Result<bool, PeerError>;
+
     /// Removes expired tombstones from memory and from the database.
     async fn expire(&self);
 }
@@ -36,6 +43,14 @@ pub trait AnyTable: Send + Sync {
 #[async_trait]
 impl<V: Messages> AnyTable for ReplicatedTable<V> {
     async fn repair(&self, node: NodeId) -> Result<(), PeerError> {
+        self.catch_up(node).await.map(drop)
+    }
+
+    async fn catch_up(&self, node: NodeId) -> Result<bool, PeerError> {
+        if self.is_unknown_to(&node) {
+            return Ok(true);
+        }
+        let mut has_all = true;
         let mut repair = Repair::default();
         loop {
             let Some(digests) = repair.poll_pull(&self.lock(), now_ms()) else { break };
@@ -43,6 +58,7 @@ impl<V: Messages> AnyTable for ReplicatedTable<V> {
             let page = V::page(response).ok_or_else(|| self.peers.unexpected(node))?;
             for error in self.merge(repair.handle_page(page)).await.into_iter().filter_map(Result::err) {
                 tracing::debug!(table = V::NAME, %error, from = %node.short(), "rejected a record");
+                has_all = false;
             }
         }
         let outgoing = repair.finish(&self.lock(), now_ms());
@@ -51,7 +67,7 @@ impl<V: Messages> AnyTable for ReplicatedTable<V> {
                 self.peers.request(node, &request, PUSH_TIMEOUT).await?;
             }
         }
-        Ok(())
+        Ok(has_all)
     }
 
     async fn expire(&self) {
@@ -64,10 +80,21 @@ impl<V: Messages> AnyTable for ReplicatedTable<V> {
 }
 
 impl<V: Messages> ReplicatedTable<V> {
+    /// Returns whether the release of a member lacks the table.
+    fn is_unknown_to(&self, node: &NodeId) -> bool {
+        V::SINCE > Release::OLDEST_PEER
+            && self
+                .cluster
+                .roster()
+                .get(node)
+                .is_some_and(|entry| !entry.member.record.runs_at_least(V::SINCE))
+    }
+
     /// Sends a record to all members. It waits for them, so that a following read on another member sees the
     /// change. The timeout keeps an unresponsive member from blocking the caller.
     pub(super) async fn broadcast(&self, signed: Signed) {
-        let members = self.cluster.reachable_members();
+        let mut members = self.cluster.reachable_members();
+        members.retain(|node| !self.is_unknown_to(node));
         let this = self.clone();
         let broadcast = velo_runtime::spawn(async move {
             for request in V::push_requests(vec![signed]) {

@@ -121,7 +121,8 @@ impl State {
             size_bytes: Some(size),
             complete: true,
             have: PieceSet::full(Pieces::new(size).count()),
-            pinned: self.pins.contains(&ObjectId { kind: ObjectKind::Blob, blob: *blob }),
+            pinned: self.pins.iter().chain(&self.kept).any(|root| root.blob == *blob)
+                || self.upload_pins.contains(blob),
             stored_bytes: size,
         })
     }
@@ -272,7 +273,25 @@ impl Fake {
             Request::Held(blobs) => {
                 Response::Ids(blobs.into_iter().filter(|blob| state.held.contains(blob)).collect())
             }
-            Request::Evict { blobs } => {
+            Request::AddOwner(root, _) => {
+                state.pins.insert(root);
+                Response::Done
+            }
+            Request::ReleaseOwner(root, _) => {
+                state.pins.remove(&root);
+                Response::Done
+            }
+            Request::OwnersOf(_) | Request::OwnedRoots(_) | Request::RetiredRoots(_) => {
+                Response::Owned(Vec::new())
+            }
+            Request::Locate(blobs) => {
+                let locate = |file| {
+                    state.blobs.contains_key(&file).then_some(velo_socket::StoredFile { file, used_ms: None })
+                };
+                Response::Files(blobs.into_iter().map(locate).collect())
+            }
+            Request::BeginTemporaryRoot => Response::Done,
+            Request::Evict { blobs, .. } | Request::ReleaseAdded(blobs) => {
                 let State { blobs: stored, upload_pins, .. } = &mut *state;
                 stored.retain(|blob, _| !blobs.contains(blob) || upload_pins.contains(blob));
                 Response::Removed { blobs: 0, bytes: 0, kept: 0 }

@@ -25,6 +25,8 @@ use velo_socket::{
 
 pub use draft::DraftLink;
 pub use metadata::MetadataChange;
+pub(crate) use retention::Deletes;
+pub use retention::TemporaryRoot;
 pub use socket::Socket;
 
 /// Failure of a request to velod.

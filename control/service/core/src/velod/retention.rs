@@ -2,20 +2,132 @@
 
 use velo_object::{BlobId, ObjectId};
 use velo_runtime::boxed;
-use velo_socket::{Request, Response};
+use velo_socket::collector::Deletion;
+use velo_socket::{Claim, OwnedRoot, Owner, Request, Response};
 
 use super::{Velod, VelodError};
 
-impl Velod {
-    /// Evicts blobs, except those that are pinned or in use.
+/// Number of ids in one request about roots.
+const BATCH_IDS: usize = 1000;
+
+/// Names the capability to delete content. The collector has the only implementation for [`Velod`], and keeps the
+/// constructor of its permit private.
+pub(crate) trait Deletes {
+    type Permit;
+}
+
+/// The files that enter the store while a job runs. Without a release they stay as cache.
+pub struct TemporaryRoot(Velod);
+
+impl TemporaryRoot {
+    /// Begins the root of a job.
     #[boxed]
-    pub async fn evict(&self, blobs: Vec<BlobId>) -> Result<(), VelodError> {
-        self.delete(Request::Evict { blobs }).await.map(drop)
+    pub async fn begin(velod: &Velod) -> Result<Self, VelodError> {
+        let connection = Velod(velod.0.dedicated());
+        expect!(connection.request(Request::BeginTemporaryRoot), "begin", Response::Done => ())?;
+        Ok(Self(connection))
     }
 
-    /// Sends a request that deletes content.
-    pub(crate) async fn delete(&self, request: Request) -> Result<velo_api::Removal, VelodError> {
-        expect!(self.request(request), "delete", Response::Removed { blobs, bytes, kept } => velo_api::Removal { blobs, bytes, kept_blobs: kept })
+    /// Frees those of the job's blobs that were not stored before it, and that nobody else needs.
+    #[boxed]
+    pub async fn release(&self, blobs: &[BlobId]) -> Result<(), VelodError> {
+        for batch in blobs.chunks(BATCH_IDS) {
+            let request = Request::ReleaseAdded(batch.to_vec());
+            expect!(self.0.request(request), "release", Response::Removed { .. } => ())?;
+        }
+        Ok(())
+    }
+}
+
+impl Velod {
+    /// Deletes content for the collector.
+    pub(crate) async fn delete(
+        &self,
+        _: <Self as Deletes>::Permit,
+        deletion: Deletion,
+    ) -> Result<velo_api::Removal, VelodError> {
+        let removal = |blobs, bytes, kept_blobs| velo_api::Removal { blobs, bytes, kept_blobs };
+        let response = self.request(deletion.into_request());
+        expect!(response, "delete", Response::Removed { blobs, bytes, kept } => removal(blobs, bytes, kept))
+    }
+
+    /// Pins a root for an owner. Absent content is protected once it arrives.
+    #[boxed]
+    pub async fn add_owner(&self, root: ObjectId, owner: Owner) -> Result<(), VelodError> {
+        expect!(self.request(Request::AddOwner(root, owner)), "pin", Response::Done => ())
+    }
+
+    /// Releases an owner, if the root has it. Content without an owner stays as cache.
+    #[boxed]
+    pub async fn release_owner(&self, root: ObjectId, owner: Owner) -> Result<(), VelodError> {
+        expect!(self.request(Request::ReleaseOwner(root, owner)), "unpin", Response::Done => ())
+    }
+
+    /// Atomically replaces a claim, if the root still has it, by any number of owners.
+    #[boxed]
+    pub async fn pass_claim(
+        &self,
+        root: ObjectId,
+        claim: Claim,
+        heirs: Vec<Owner>,
+    ) -> Result<(), VelodError> {
+        expect!(self.request(Request::PassClaim(root, claim, heirs)), "pass", Response::Done => ())
+    }
+
+    /// Releases claims for a rule. Their content becomes the first cache to be evicted.
+    #[boxed]
+    pub async fn retire(&self, claims: &[(ObjectId, Claim)]) -> Result<(), VelodError> {
+        for batch in claims.chunks(BATCH_IDS) {
+            expect!(self.request(Request::Retire(batch.to_vec())), "retire", Response::Done => ())?;
+        }
+        Ok(())
+    }
+
+    /// Gives the claim of a `retired` owner to `owner`, unless a part of the content has left since its release.
+    pub(crate) async fn restore(
+        &self,
+        root: ObjectId,
+        retired: Owner,
+        owner: Owner,
+    ) -> Result<(), VelodError> {
+        expect!(self.request(Request::Restore { root, retired, owner }), "restore", Response::Done => ())
+    }
+
+    /// Returns those of the roots that are pinned or retired.
+    #[boxed]
+    pub async fn owners_of(&self, ids: &[ObjectId]) -> Result<Vec<OwnedRoot>, VelodError> {
+        let mut roots = Vec::new();
+        for batch in ids.chunks(BATCH_IDS) {
+            let request = Request::OwnersOf(batch.to_vec());
+            roots.extend(expect!(self.request(request), "owners", Response::Owned(page) => page)?);
+        }
+        Ok(roots)
+    }
+
+    /// Lists the pinned roots with their owners.
+    #[boxed]
+    pub async fn owned_roots(&self) -> Result<Vec<OwnedRoot>, VelodError> {
+        self.list_owned(Request::OwnedRoots).await
+    }
+
+    /// Lists the roots that a rule has released, and of which files remain.
+    pub(crate) async fn retired_roots(&self) -> Result<Vec<OwnedRoot>, VelodError> {
+        self.list_owned(Request::RetiredRoots).await
+    }
+
+    async fn list_owned(
+        &self,
+        page_after: fn(Option<ObjectId>) -> Request,
+    ) -> Result<Vec<OwnedRoot>, VelodError> {
+        let mut roots: Vec<OwnedRoot> = Vec::new();
+        loop {
+            let request = page_after(roots.last().map(|root| root.id));
+            let page = expect!(self.request(request), "owners", Response::Owned(page) => page)?;
+            if page.is_empty() {
+                return Ok(roots);
+            }
+            roots.extend(page);
+        }
     }
 
     /// Returns the file that contains each blob.

@@ -45,8 +45,12 @@ pub(super) async fn tree(
 /// Makes a tree of blobs that may be on different nodes. Its pin keeps those that this node has.
 pub(super) async fn create_tree(
     app: App,
-    Input { body: request, .. }: Input<routes::CreateTree>,
+    Input { query, body: request, .. }: Input<routes::CreateTree>,
 ) -> Result<Json<TreeView>, ApiError> {
+    let owner = match &query.name {
+        Some(name) => velo_socket::Owner::Version(super::api::parse_name(&app, name)?.into()),
+        None => crate::entitlements::put_owner(&app.caller),
+    };
     let mut builder = TreeBuilder::new();
     for TreeFile { path, id, size_bytes } in request.files {
         let id: ObjectId = id.parse().map_err(ApiError::invalid)?;
@@ -63,7 +67,7 @@ pub(super) async fn create_tree(
     let tree = builder.finish(&[]).map_err(ApiError::invalid)?;
     let id = ObjectId { kind: ObjectKind::Tree, blob: tree.id() };
     app.services.velod.ingest_bytes(id.blob, tree.as_bytes().to_vec()).await?;
-    app.services.velod.pin(id, true).await?;
+    app.services.velod.add_owner(id, owner).await?;
     app.entitlements.record_upload(&app.caller, id).await?;
     Ok(Json(view(id, &tree)))
 }

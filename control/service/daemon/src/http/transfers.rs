@@ -15,7 +15,7 @@ use velo_api::*;
 use velo_core::directory::Purpose;
 use velo_core::transfers::{Destination, Fetch, Parts, Plan};
 use velo_object::{BlobId, NodeId, ObjectId, ObjectKind};
-use velo_socket::{JobState, JobStatus};
+use velo_socket::{JobState, JobStatus, Owner};
 
 use super::api::resolve_reference;
 use super::handler::{Input, JsonResult};
@@ -84,7 +84,7 @@ pub(super) async fn holders(
         let origin = match &services.transfers.origin {
             // A failed origin must not hide the holders.
             Some(origin) => match origin.has(&id.blob).await {
-                Ok(has) => Some(has),
+                Ok(has) => Some(has && origin.has_all(&services.velod, *id).await),
                 Err(error) => {
                     tracing::warn!(%error, %id, "cannot check whether the origin has the content");
                     None
@@ -106,7 +106,14 @@ pub(super) async fn holders(
 pub(super) async fn tiers(app: App, Input { query, .. }: Input<routes::GetTiers>) -> JsonResult<TiersView> {
     let id: ObjectId = resolve_reference(&app, &query.what).await?.id.parse().map_err(ApiError::invalid)?;
     let chain_holders = app.services.retention.locator.chain_holders(id).await;
-    Ok(Json(TiersView { id: id.to_string(), tiers: app.services.transfers.tiers(id, &chain_holders).await }))
+    let (tiers, holders) = app.services.transfers.tiers(id, &chain_holders).await;
+    let count = app.services.copies.count_on(id, holders).await;
+    Ok(Json(TiersView {
+        id: id.to_string(),
+        tiers,
+        counted: Some(count.counted().map(|node| app.services.cluster.name_of(&node)).collect()),
+        only_short_lived: count.members.are_all_short_lived(),
+    }))
 }
 
 /// Fails on a drained node, which starts no transfers.
@@ -357,8 +364,12 @@ pub(super) async fn origin_put(
     let uploaded = origin.put(&services.velod, id).await?;
     services.metrics.origin_written_bytes.inc_by(uploaded.bytes);
     // The origin has a durable copy, so the local one may be evicted.
-    if services.velod.pins().await?.contains(&id) {
-        services.velod.pin(id, false).await?;
+    for root in services.velod.owners_of(&[id]).await? {
+        for claim in root.claims {
+            if matches!(claim.owner, Owner::Version(_) | Owner::Put(None) | Owner::Unknown) {
+                services.velod.pass_claim(id, claim, Vec::new()).await?;
+            }
+        }
     }
     Ok(Json(OriginPutReply {
         id: id.to_string(),

@@ -64,6 +64,7 @@ impl SpeedTests {
     ) -> Result<Vec<BlobId>, Failure> {
         let _guard =
             self.generation_lock.try_lock().map_err(|_| Failure::busy("another speed test is running"))?;
+        let root = velo_core::velod::TemporaryRoot::begin(&self.velod).await?;
         let mut blobs = Vec::with_capacity(count as usize);
         for _ in 0..count {
             let mut seed = [0; 32];
@@ -80,10 +81,10 @@ impl SpeedTests {
             ingested?;
             blobs.push(blob);
         }
-        let (this, test_blobs) = (Arc::clone(self), blobs.clone());
+        let test_blobs = blobs.clone();
         velo_runtime::spawn(async move {
             tokio::time::sleep(CONTENT_LIFETIME).await;
-            let _ = this.velod.evict(test_blobs).await;
+            let _ = root.release(&test_blobs).await;
         });
         Ok(blobs)
     }

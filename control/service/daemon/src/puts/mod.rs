@@ -84,7 +84,10 @@ async fn expiry_loop(puts: Arc<Puts>) {
             }
             session.last_use.lock().elapsed() < SESSION_LIFETIME
         });
-        if round.is_multiple_of(INTERVALS_PER_SWEEP) {
+        if round.is_multiple_of(INTERVALS_PER_SWEEP)
+            && velo_core::sync::confirm::is_clock_confirmed(&puts.services.cluster, &puts.services.names)
+                .await
+        {
             puts.entitlements.expire_uploads().await;
             let dir = puts.services.cluster.paths.incoming_dir();
             joined(velo_runtime::spawn_blocking(move || incoming::remove_abandoned(&dir))).await;
@@ -280,7 +283,7 @@ impl Puts {
             }
         }
         self.fetch(id).await?;
-        self.services.velod.pin(id, true).await?;
+        self.services.velod.add_owner(id, crate::entitlements::put_owner(caller)).await?;
         self.entitlements.record_upload(caller, id).await?;
         let dir = self.path(caller, id);
         self.sessions.lock().remove(&dir);

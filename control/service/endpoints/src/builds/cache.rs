@@ -14,12 +14,12 @@ use velo_core::Core;
 use velo_core::directory::DirectoryService;
 use velo_core::loops::Loops;
 use velo_core::metrics::Metrics;
+use velo_core::retention::Retention;
 use velo_core::velod::{Velod, VelodError};
 use velo_http_server::content::Content;
 use velo_http_server::{ApiError, ContentReader};
 use velo_object::BlobId;
 use velo_peers::builds::{Alias, BuildEntry, BuildRequest, MAX_INLINE_BYTES};
-use velo_peers::messages::MAX_IDS;
 use velo_runtime::boxed;
 use velo_runtime::task::joined;
 
@@ -42,6 +42,7 @@ pub struct BuildCache {
     pub(super) settings: velo_config::Builds,
     pub(super) metrics: Arc<Metrics>,
     pub(super) velod: Velod,
+    retention: Arc<Retention>,
     pub(super) temporary_dir: PathBuf,
     directory: Arc<DirectoryService>,
     content: ContentReader,
@@ -69,6 +70,7 @@ impl BuildCache {
             settings,
             metrics: Arc::clone(&core.metrics),
             velod: core.velod.clone(),
+            retention: Arc::clone(&core.retention),
             temporary_dir: core.cluster.paths.data_dir().to_owned(),
             directory: Arc::clone(&core.directory),
             content: ContentReader::new(core.velod.clone(), Arc::clone(&core.transfers)),
@@ -94,13 +96,9 @@ impl BuildCache {
             if self.directory.aliases.lock().count() > limit {
                 let trim = move || this.directory.aliases.lock().keep_newest(limit - limit / 20);
                 let blobs = joined(velo_runtime::spawn_blocking(trim)).await;
-                let velod = self.velod.clone();
-                velo_runtime::spawn(async move {
-                    for batch in blobs.chunks(MAX_IDS) {
-                        // After a failure, these blobs are evicted like other cache.
-                        let _ = velod.evict(batch.to_vec()).await;
-                    }
-                });
+                let retention = Arc::clone(&self.retention);
+                // After a failure, these blobs are evicted like other cache.
+                velo_runtime::spawn(async move { drop(retention.collector.discard(blobs).await) });
                 self.changed.notify_one();
             }
         }

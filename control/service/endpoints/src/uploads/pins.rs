@@ -10,8 +10,9 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use tokio::sync::{OnceCell, RwLock};
 use velo_core::velod::{Velod, VelodError};
-use velo_object::BlobId;
+use velo_object::{BlobId, ObjectId, ObjectKind};
 use velo_peers::uploads::MAX_BATCH_BLOBS;
+use velo_socket::{Claim, Owner};
 
 use super::error::UploadError;
 
@@ -128,17 +129,33 @@ impl Pins {
         }
     }
 
-    /// Unpins marked blobs, and deletes those that no other pin protects.
-    pub(super) async fn release(&self, mut blobs: Vec<BlobId>) -> Result<(), VelodError> {
-        let guard = self.releasing.write().await;
+    /// Returns whether a pin has been marked for at least `grace`.
+    pub(super) fn has_expired(&self, grace: Duration) -> bool {
+        self.states
+            .lock()
+            .values()
+            .any(|state| state.unused_since.is_some_and(|since| since.elapsed() >= grace))
+    }
+
+    /// Unpins marked blobs. Those in `retired` become the first cache to be evicted. Returns the others.
+    pub(super) async fn release(
+        &self,
+        mut blobs: Vec<BlobId>,
+        retired: &HashSet<BlobId>,
+    ) -> Result<Vec<BlobId>, VelodError> {
+        let _guard = self.releasing.write().await;
         blobs.retain(|blob| {
             let mut states = self.states.lock();
             let unused = states.get_mut(blob).filter(|state| state.unused_since.is_some());
             unused.map(|state| state.is_confirmed = false).is_some()
         });
-        self.velod.set_upload_pins(blobs.clone(), false).await?;
+        let (cached, others): (Vec<BlobId>, Vec<BlobId>) =
+            blobs.iter().partition(|blob| retired.contains(blob));
+        let claim =
+            |blob| (ObjectId { kind: ObjectKind::Blob, blob }, Claim { owner: Owner::Upload, since_ms: 0 });
+        self.velod.retire(&Vec::from_iter(cached.into_iter().map(claim))).await?;
+        self.velod.set_upload_pins(others.clone(), false).await?;
         blobs.iter().for_each(|blob| _ = self.states.lock().remove(blob));
-        drop(guard);
-        self.velod.evict(blobs).await
+        Ok(others)
     }
 }

@@ -11,7 +11,7 @@ use velo_http_server::content::as_blob;
 use velo_object::tree::{is_under, path_text};
 use velo_object::{BlobId, Entry, EntryKind, NodeId, ObjectId, Readers, SizedBlob, path_order};
 use velo_peers::refs::RefName;
-use velo_peers::uploads::{Body, Hashed, MAX_BATCH_BLOBS, key_path};
+use velo_peers::uploads::{Body, Hashed, key_path};
 
 use super::content::ObjectReader;
 use super::error::UploadError;
@@ -49,6 +49,7 @@ pub(super) async fn build(
     }
     entries.retain(|(entry, _)| !entry.is_packed() || filter.is_empty() || filter.selects(entry.path, false));
     let _working_set = Hold::working_set(&reader.bases.velod).await;
+    let root = velo_core::velod::TemporaryRoot::begin(&reader.bases.velod).await?;
     let fetched = prefetch(reader, &entries).await?;
     let mut writer = TreeWriter::new(&reader.bases.velod);
     for batch in entries.chunks(CONCURRENT_READS) {
@@ -59,9 +60,7 @@ pub(super) async fn build(
         }
     }
     let id = writer.finish().await?;
-    for batch in fetched.chunks(MAX_BATCH_BLOBS) {
-        reader.bases.velod.evict(batch.to_vec()).await?;
-    }
+    root.release(&fetched).await?;
     Ok(Some(id))
 }
 

@@ -112,6 +112,7 @@ impl Builder {
                 .map(|progress| progress.done_bytes.fetch_add(bytes, Ordering::Relaxed))
                 .is_some()
         };
+        let root = crate::velod::TemporaryRoot::begin(&self.velod).await?;
         let stored = match self.temporary_file(size_bytes) {
             Some(file) => {
                 let file = blocking(move || write_file(&version, file, &on_progress)).await?;
@@ -128,7 +129,7 @@ impl Builder {
             }
         };
         if stored.blob != target {
-            self.velod.evict(vec![stored.blob]).await?;
+            root.release(&[stored.blob]).await?;
             return Err(BuildError::WrongResult(stored.blob));
         }
         Ok(())

@@ -1,0 +1,410 @@
+//! Applies the rules to the versions that are pinned on this node.
+//!
+//! A rule releases only the owner [`Owner::Version`] of its name, and deletes nothing: the content becomes the first
+//! cache to be evicted. It is pinned again if a name or a rule comes to keep it.
+//!
+//! **Invariant:** each release is decided after other members have confirmed the names, the rules and the time.
+
+use std::collections::{BTreeMap, HashMap, HashSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::time::Instant;
+use velo_object::ObjectId;
+use velo_peers::messages::MAX_IDS;
+use velo_peers::refs::{DELTAS, RefName, is_internal};
+use velo_peers::retention::Rule;
+use velo_runtime::boxed;
+use velo_socket::{Claim, OwnedRoot, Owner};
+
+use super::ages::{Event, Key};
+use super::history::History;
+use crate::replication::{Replication, Rollouts};
+use crate::sync::confirm::Unconfirmed;
+use crate::velod::{Velod, VelodError};
+
+/// Interval at which all rules are applied, because versions age and policies end.
+const RULE_INTERVAL: Duration = Duration::from_secs(30);
+/// The same after a pass that has failed.
+const RETRY_INTERVAL: Duration = Duration::from_secs(5);
+/// Interval at which the archive of versions is compared with the store.
+const ARCHIVE_INTERVAL: Duration = Duration::from_secs(3600);
+/// The pause after a pass, as a multiple of its duration.
+const PAUSE_FACTOR: u32 = 4;
+/// Time for which an old version stays after it was put again. It is probably about to become the next version.
+const NAMING_GRACE: Duration = Duration::from_secs(3600);
+
+type Roots = HashMap<ObjectId, OwnedRoot>;
+
+#[derive(Debug, thiserror::Error)]
+enum PassError {
+    #[error(transparent)]
+    Unconfirmed(#[from] Unconfirmed),
+    #[error(transparent)]
+    Velod(#[from] VelodError),
+}
+
+/// A claim on some content that was made for a name.
+#[derive(Debug, Clone)]
+struct Candidate {
+    name: RefName,
+    id: ObjectId,
+    claim: Claim,
+}
+
+fn version_of(name: &RefName) -> Owner {
+    Owner::Version(name.to_string())
+}
+
+fn by_id(roots: impl IntoIterator<Item = OwnedRoot>) -> Roots {
+    roots.into_iter().map(|root| (root.id, root)).collect()
+}
+
+fn version_claims(roots: &Roots) -> Vec<Candidate> {
+    let mut candidates = Vec::new();
+    for root in roots.values() {
+        for claim in &root.claims {
+            if let Owner::Version(name) = &claim.owner
+                && let Ok(name) = name.parse()
+            {
+                candidates.push(Candidate { name, id: root.id, claim: claim.clone() });
+            }
+        }
+    }
+    // The store evicts in the order of the releases.
+    candidates.sort_by_key(|candidate| (candidate.claim.since_ms, candidate.id));
+    candidates
+}
+
+/// Sets and releases the owners of versions.
+pub struct Rules {
+    velod: Velod,
+    history: Arc<History>,
+    replication: Arc<Replication>,
+    rollouts: Arc<Rollouts>,
+    /// The start of the grace of each old version that was put again.
+    graces: Mutex<HashMap<(ObjectId, Claim), Instant>>,
+}
+
+impl Rules {
+    pub(super) fn new(history: Arc<History>, replication: Arc<Replication>, rollouts: Arc<Rollouts>) -> Self {
+        Self { velod: history.velod.clone(), history, replication, rollouts, graces: Mutex::default() }
+    }
+
+    /// Catches up with the cluster's names, rules, policies and time.
+    ///
+    /// # Errors
+    /// [`Unconfirmed`]: nothing may be released.
+    #[boxed]
+    pub async fn confirm(&self) -> Result<(), Unconfirmed> {
+        let of_names = &self.rollouts.policies;
+        self.history.confirm(&[&self.replication.policies, &of_names.rollouts, &of_names.placements]).await
+    }
+
+    /// Gives a new version the pin of its writer's `put`, or the one that a rule has released. A failure is only logged,
+    /// because the name has changed already.
+    #[boxed]
+    pub async fn handle_written(&self, name: &RefName, id: ObjectId, put: &Owner) {
+        let adopt = async {
+            let roots = by_id(self.velod.owners_of(&[id]).await?);
+            let Some(root) = roots.get(&id) else { return Ok(()) };
+            // A later put with the name shows that the one without a name had another purpose.
+            let named_ms = root.claim(&version_of(name)).map(|claim| claim.since_ms);
+            if let Some(claim) = root.claim(put).filter(|claim| Some(claim.since_ms) > named_ms) {
+                self.velod.pass_claim(id, claim.clone(), vec![version_of(name)]).await?;
+            }
+            self.restore(std::slice::from_ref(name), &roots).await
+        };
+        if !is_internal(name.as_str())
+            && let Err(error) = adopt.await
+        {
+            tracing::warn!(%name, %id, %error, "cannot make the name the owner of its version");
+        }
+    }
+
+    /// Returns the claims that a rule ends when a caller applies it once. A version without the name's own pin loses
+    /// the caller's `put` instead. The operator also releases the pins of earlier releases.
+    pub(super) async fn select_once(
+        &self,
+        name: &RefName,
+        rule: Rule,
+        put: &Owner,
+    ) -> Result<Vec<(ObjectId, Claim)>, VelodError> {
+        // A full disk must not prevent the cleanup.
+        let _ = self.history.update().await;
+        let names = std::slice::from_ref(name);
+        let roots = self.roots_of(names).await?;
+        if rule.age_ms > 0 {
+            let mut events = HashMap::new();
+            self.add_writes(name, |_| true, &mut events);
+            self.sight(&events).await;
+        }
+        let mut candidates = Vec::new();
+        for root in roots.values() {
+            let own = root.claim(&version_of(name)).or(root.claim(put));
+            let unknown =
+                root.claims.iter().filter(|claim| claim.owner.is_unknown() && *put == Owner::Put(None));
+            candidates.extend(unknown.chain(own).map(|claim| Candidate {
+                name: name.clone(),
+                id: root.id,
+                claim: claim.clone(),
+            }));
+        }
+        let rule_of = |other: &RefName| if other == name { Some(rule) } else { self.history.rule(other) };
+        let expired = self.without_used(self.expired(candidates, rule_of)).await?;
+        self.pass_to_heirs(expired, &roots, rule_of).await
+    }
+
+    /// Returns the roots among the versions of these names.
+    async fn roots_of(&self, names: &[RefName]) -> Result<Roots, VelodError> {
+        let ids = Vec::from_iter(names.iter().flat_map(|name| self.known(name)));
+        Ok(by_id(self.velod.owners_of(&ids).await?))
+    }
+
+    /// Returns the content of the known versions of a name, unless it was removed.
+    fn known(&self, name: &RefName) -> HashSet<ObjectId> {
+        let versions = self.history.local(name);
+        let is_live = versions.first().is_some_and(|current| current.id.is_some());
+        versions.iter().filter_map(|value| value.id).filter(|_| is_live).collect()
+    }
+
+    /// Returns the candidates that the rules of their names do not keep.
+    fn expired(
+        &self,
+        mut candidates: Vec<Candidate>,
+        rule_of: impl Fn(&RefName) -> Option<Rule>,
+    ) -> Vec<Candidate> {
+        let mut views = HashMap::new();
+        candidates.retain(|Candidate { name, id, claim }| {
+            let view = views.entry(name.clone()).or_insert_with(|| {
+                rule_of(name).map(|rule| (rule, self.known(name), self.history.retained_by(name, rule)))
+            });
+            let Some((rule, known, retained)) = view else { return false };
+            if retained.contains(id) || self.replication.policies.lock().get(id).is_some() {
+                return false;
+            }
+            if !known.contains(id) {
+                return self.history.is_abandoned(name, *id, claim, *rule);
+            }
+            !self.history.is_after_last_change(name, claim)
+                || self.graces.lock().entry((*id, claim.clone())).or_insert_with(Instant::now).elapsed()
+                    >= NAMING_GRACE
+        });
+        candidates
+    }
+
+    /// Leaves out the content that a command holds, such as a put before its write, or that a follower is fetching.
+    async fn without_used(&self, mut expired: Vec<Candidate>) -> Result<Vec<Candidate>, VelodError> {
+        let mut used = HashSet::new();
+        for batch in expired.chunks(MAX_IDS) {
+            used.extend(self.velod.held(batch.iter().map(|candidate| candidate.id.blob).collect()).await?);
+        }
+        let names: HashSet<RefName> = expired.iter().map(|candidate| candidate.name.clone()).collect();
+        for name in &names {
+            if self.rollouts.policies.of(name).is_some() {
+                let members = self.rollouts.status(name, None).await.1;
+                used.extend(members.into_iter().filter_map(|member| Some(member.state?.fetching?.id.blob)));
+            }
+        }
+        expired.retain(|candidate| !used.contains(&candidate.id.blob));
+        Ok(expired)
+    }
+
+    /// Passes claims to the other names that keep their content. Returns the claims that nobody needs.
+    async fn pass_to_heirs(
+        &self,
+        expired: Vec<Candidate>,
+        roots: &Roots,
+        rule_of: impl Fn(&RefName) -> Option<Rule>,
+    ) -> Result<Vec<(ObjectId, Claim)>, VelodError> {
+        if expired.is_empty() {
+            return Ok(Vec::new());
+        }
+        let mut keepers = BTreeMap::from_iter(expired.iter().map(|candidate| (candidate.id, Vec::new())));
+        for name in self.history.names().into_iter().filter(|name| !name.as_str().starts_with(DELTAS)) {
+            let mut ids = self.known(&name);
+            ids.retain(|id| keepers.contains_key(id));
+            if !ids.is_empty()
+                && let Some(rule) = rule_of(&name)
+            {
+                ids = &ids & &self.history.retained_by(&name, rule);
+            }
+            ids.into_iter().for_each(|id| keepers.entry(id).or_default().push(name.clone()));
+        }
+        let mut unneeded = Vec::new();
+        for Candidate { name, id, claim } in expired {
+            // Velo's own names have no rule that would ever release an owner.
+            if keepers[&id].iter().any(|keeper| *keeper == name || is_internal(keeper.as_str())) {
+                continue;
+            }
+            let heirs =
+                Vec::from_iter(keepers[&id].iter().map(version_of).filter(|heir| !roots[&id].has(heir)));
+            if heirs.is_empty() {
+                tracing::info!(%name, %id, "releasing a version that no rule keeps");
+                unneeded.push((id, claim));
+            } else {
+                self.velod.pass_claim(id, claim, heirs).await?;
+            }
+        }
+        Ok(unneeded)
+    }
+
+    /// Pins the released content again that these names keep.
+    async fn restore(&self, names: &[RefName], roots: &Roots) -> Result<(), VelodError> {
+        if roots.values().all(|root| root.retired.is_empty()) {
+            return Ok(());
+        }
+        let is_version = |owner: &&Owner| matches!(owner, Owner::Version(_));
+        for name in names {
+            let known = self.known(name);
+            let retired = Vec::from_iter(
+                known.iter().filter_map(|id| roots.get(id)).filter(|root| !root.retired.is_empty()),
+            );
+            if retired.is_empty() || is_internal(name.as_str()) {
+                continue;
+            }
+            let rule = self.history.rule(name);
+            // Without a confirmed time, every version would count as young.
+            let age_ms = self.history.ages.now_ms().and(rule).map_or(0, |rule| rule.age_ms);
+            let kept = self
+                .history
+                .retained_by(name, Rule { versions: rule.map_or(1, |rule| rule.versions), age_ms });
+            let owner = version_of(name);
+            for root in retired {
+                let is_kept = kept.contains(&root.id);
+                let former = if root.retired.contains(&owner) {
+                    (is_kept || rule.is_none()).then_some(&owner)
+                } else {
+                    root.retired.iter().find(is_version).filter(|_| is_kept && !root.has(&owner))
+                };
+                if let Some(former) = former {
+                    self.velod.restore(root.id, former.clone(), owner.clone()).await?;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Adds the last write of each selected content of a name.
+    fn add_writes(
+        &self,
+        name: &RefName,
+        is_selected: impl Fn(&ObjectId) -> bool,
+        events: &mut HashMap<Key, (Event, Instant)>,
+    ) {
+        let versions = self.history.local(name);
+        let known_at =
+            self.history.replaced.arrivals.lock().get(name).map_or_else(Instant::now, |(at, _)| *at);
+        for value in &versions {
+            if let Some(id) = value.id.filter(&is_selected) {
+                events.entry((name.clone(), id)).or_insert((Event::of(value), known_at));
+            }
+        }
+    }
+
+    async fn sight(&self, events: &HashMap<Key, (Event, Instant)>) {
+        if self.history.confirm_time().await {
+            // After a failure, the ages begin again with the next start.
+            let _ = self.history.ages.record(events).await;
+        }
+    }
+
+    /// Keeps the ages of the versions that are pinned here, or whose rule has an age.
+    async fn update_ages(&self, names: &[RefName], roots: &Roots) {
+        let mut events = HashMap::new();
+        let mut needs_time = false;
+        for name in names.iter().filter(|name| !is_internal(name.as_str())) {
+            let has_age = self.history.rule(name).is_some_and(|rule| rule.age_ms > 0);
+            needs_time |= has_age;
+            self.add_writes(name, |id| has_age || roots.contains_key(id), &mut events);
+        }
+        for Candidate { name, id, claim } in version_claims(roots) {
+            if !is_internal(name.as_str()) {
+                events.entry((name, id)).or_insert_with(|| {
+                    needs_time = true;
+                    (Event::Pinned { since_ms: claim.since_ms }, Instant::now())
+                });
+            }
+        }
+        if needs_time || events.iter().any(|(key, (event, _))| !self.history.ages.has_seen(key, *event)) {
+            self.sight(&events).await;
+        }
+        // A record that stays is removed after the next start.
+        let _ = self.history.ages.retain(&events).await;
+    }
+
+    /// Applies the rules to the names that have changed, or to all.
+    async fn apply(&self, changed: Option<Vec<RefName>>) -> Result<(), PassError> {
+        // A full disk must not prevent the cleanup.
+        let _ = self.history.update().await;
+        let (roots, names) = if let Some(names) = changed {
+            (self.roots_of(&names).await?, names)
+        } else {
+            let retired = self.velod.retired_roots().await?;
+            let roots = by_id(retired.into_iter().chain(self.velod.owned_roots().await?));
+            let names = self.history.names();
+            self.update_ages(&names, &roots).await;
+            self.graces
+                .lock()
+                .retain(|(id, claim), _| roots.get(id).is_some_and(|root| root.claims.contains(claim)));
+            (roots, names)
+        };
+        let restored = self.restore(&names, &roots).await;
+        let rule_of = |name: &RefName| self.history.rule(name);
+        let expired = self.without_used(self.expired(version_claims(&roots), rule_of)).await?;
+        if !expired.is_empty() {
+            self.confirm().await?;
+            let _ = self.history.update().await;
+            let unneeded = self.pass_to_heirs(self.expired(expired, rule_of), &roots, rule_of).await?;
+            self.velod.retire(&unneeded).await?;
+        }
+        Ok(restored?)
+    }
+
+    /// Applies the rules after each change, and keeps the archive of versions current. Never returns.
+    pub(super) async fn apply_loop(&self) {
+        let replaced = &self.history.replaced;
+        let mut due_at = Instant::now();
+        let mut compared_at = Instant::now();
+        let mut has_changes = true;
+        let mut has_failed = false;
+        loop {
+            tokio::select! {
+                () = replaced.changed.notified() => has_changes = true,
+                () = self.history.rules.changed() => {
+                    has_changes = true;
+                    due_at = Instant::now();
+                }
+                () = tokio::time::sleep_until(due_at) => {}
+            }
+            let started = Instant::now();
+            if compared_at.elapsed() >= ARCHIVE_INTERVAL {
+                compared_at = started;
+                has_changes = true;
+                replaced.arrivals.lock().retain(|_, (at, _)| at.elapsed() < NAMING_GRACE);
+                // The next comparison repeats it.
+                let _ = self.history.forget_absent(None).await;
+            }
+            let mut changed = Some(Vec::from_iter(std::mem::take(&mut *replaced.names.lock())));
+            if started >= due_at {
+                due_at = started + RULE_INTERVAL;
+                if std::mem::take(&mut has_changes) || self.history.rules.lock().iter().next().is_some() {
+                    changed = None;
+                }
+            }
+            let is_whole = changed.is_none();
+            match self.apply(changed).await {
+                Ok(()) => has_failed &= !is_whole,
+                Err(error) => {
+                    if !std::mem::replace(&mut has_failed, true) {
+                        tracing::info!(%error, "old versions stay until the rules can be applied");
+                    }
+                    has_changes = true;
+                    due_at = due_at.min(started + RETRY_INTERVAL);
+                }
+            }
+            tokio::time::sleep((started.elapsed() * PAUSE_FACTOR).min(RULE_INTERVAL)).await;
+        }
+    }
+}
