@@ -17,6 +17,7 @@ use rand::seq::SliceRandom as _;
 use rand::{RngExt as _, SeedableRng as _};
 use velo_object::{BlobId, ObjectId, ObjectKind};
 use velo_tests::content::random_file;
+use velo_tests::eviction::Evict as _;
 use velo_tests::{Cluster, Node, Settings, wait_until};
 
 use crate::report::{Report, Thresholds};
@@ -109,7 +110,11 @@ fn evict_files(cluster: &Cluster) {
         for (blob, stat) in &all {
             // An incomplete blob is removed as soon as no transfer needs it.
             let root = ObjectId { kind: ObjectKind::Blob, blob: *blob };
-            let _ = if stat.complete { velod.evict(vec![*blob]) } else { velod.remove(root) };
+            let _ = if stat.complete {
+                velod.evict(vec![*blob])
+            } else {
+                velo_socket::collector::remove(&mut velod, root)
+            };
         }
         all.is_empty()
     });

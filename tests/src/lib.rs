@@ -15,6 +15,7 @@ pub mod bucket;
 pub mod content;
 pub mod damage;
 pub mod disk;
+pub mod eviction;
 pub mod faulty_source;
 pub mod forge;
 pub mod gate;
@@ -143,7 +144,8 @@ pub struct Node {
     wrapper: Vec<String>,
     /// Command prefix that enters the node's network namespace.
     enter: Vec<String>,
-    environment: Vec<(&'static str, String)>,
+    /// The additional environment variables of later commands and starts.
+    pub environment: Vec<(&'static str, String)>,
     /// Overrides the `velo` executable.
     pub executable: Option<PathBuf>,
 }

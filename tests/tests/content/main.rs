@@ -14,6 +14,7 @@ use std::os::unix::fs::{FileExt as _, MetadataExt as _, PermissionsExt as _, sym
 use std::path::Path;
 
 use velo_tests::content::{assert_same, many_files, random_file, same_file};
+use velo_tests::eviction::Evict as _;
 use velo_tests::{Cluster, Node, text};
 
 velo_tests::over_each_fabric!(

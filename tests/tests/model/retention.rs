@@ -171,7 +171,8 @@ pub fn empty_the_stores(sequence: &mut Sequence) {
             sequence.run(&["ref", "rm", &name]);
         }
         for id in sequence.current_node().socket().pins().expect("velod responds") {
-            sequence.run(&["unpin", &id.to_string()]);
+            // Each call releases one kind of owner.
+            while sequence.run(&["unpin", &id.to_string()]).status.success() {}
         }
     }
     // Uploads and policies are released in the background.

@@ -16,6 +16,7 @@ use std::time::Duration;
 
 use rustix::process::{Pid, Signal, kill_process};
 use velo_tests::content::{assert_same, many_files, random_file, same_file};
+use velo_tests::eviction::Evict as _;
 use velo_tests::services::python;
 use velo_tests::{Cluster, Node, Settings, full, has_program, skip, wait_until};
 

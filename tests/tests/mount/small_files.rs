@@ -73,7 +73,7 @@ fn a_lazy_mount_fetches_the_pack_if_no_source_offers_single_files() {
     let table = local::read(&mut holder, root.blob);
     let pack =
         local::read(&mut holder, Tree::parse(&table).expect("a tree").packs().next().expect("a pack").blob);
-    holder.remove(root).expect("removed");
+    velo_socket::collector::remove(&mut holder, root).expect("removed");
     for bytes in [table, pack] {
         fs::write(cluster.path("blob"), bytes).expect("free space");
         cluster.nodes[0].ok(&["put", text(&cluster.path("blob"))]);

@@ -31,6 +31,14 @@ pub fn stored_versions(node: &Node, name: &str) -> Vec<u64> {
     items.filter_map(|item| item["version"].as_u64()).collect()
 }
 
+/// Returns the versions of a name that have an owner on a node.
+pub fn owned_versions(node: &Node, name: &str) -> Vec<u64> {
+    let usage = node.json(&["du", name]);
+    let items = usage["items"].as_array().into_iter().flatten();
+    let owned = items.filter(|item| item["name"] == name && item["owners"] != json!([]));
+    owned.filter_map(|item| item["version"].as_u64()).collect()
+}
+
 pub fn stderr(node: &Node, arguments: &[&str], status: i32) -> String {
     let output = node.run(arguments);
     let message = String::from_utf8_lossy(&output.stderr).into_owned();
@@ -105,14 +113,14 @@ fn a_rule_keeps_the_last_versions_and_those_with_other_names() {
     let count = if velo_tests::full() { 200 } else { 14 };
     (2..=count).chain([count; 11]).for_each(|seed| _ = put(&cluster, a, "runs/1", seed));
     let expected = [count + 11, count - 1, count - 2];
-    wait_until("three versions are left", || stored_versions(a, "runs/1") == expected);
+    wait_until("three versions are left", || owned_versions(a, "runs/1") == expected);
     a.ok(&["prune", "--all", "--old-versions"]);
     assert_eq!(a.json(&["ls", "--all"])["items"].as_array().map(Vec::len), Some(5 + 1 + 3));
     assert_content(&cluster, b, &format!("runs/1@{}", count - 2), count - 2);
     assert_content(&cluster, b, "best", 1);
 
     a.ok(&["ref", "keep", "runs/all", "--off"]);
-    wait_until("the rule of the prefix applies", || stored_versions(a, "runs/all") == [5, 4, 3]);
+    wait_until("the rule of the prefix applies", || owned_versions(a, "runs/all") == [5, 4, 3]);
 }
 
 #[test]
@@ -181,14 +189,14 @@ fn an_expired_version_that_is_put_again_stays_until_it_has_its_name() {
     let node = &cluster.nodes[0];
     let first = put(&cluster, node, "model", 1);
     put(&cluster, node, "model", 2);
-    node.ok(&["pin", &first]);
+    crate::owners::pin_for_write(node, "model", &first);
     put(&cluster, node, "witness", 3);
     put(&cluster, node, "witness", 4);
     node.ok(&["ref", "keep", "*", "--versions", "1"]);
-    wait_until("the rule has been applied", || stored_versions(node, "witness") == [2]);
-    assert_eq!(stored_versions(node, "model"), [2, 1]);
+    wait_until("the rule has been applied", || owned_versions(node, "witness") == [2]);
+    assert_eq!(owned_versions(node, "model"), [2, 1]);
     put(&cluster, node, "model", 5);
-    wait_until("the next version ends that", || stored_versions(node, "model") == [3]);
+    wait_until("the next version ends that", || owned_versions(node, "model") == [3]);
 }
 
 #[test]

@@ -125,3 +125,51 @@ fn rules_prefix_policies_and_purges_apply_on_both_releases() {
         wait_for_pin(second, &current, true);
     });
 }
+
+#[test]
+fn an_upgrade_and_a_return_delete_nothing() {
+    in_both_directions([&Settings::default(); 2], |cluster| {
+        let old = cluster.nodes.iter().position(|node| node.executable.is_some()).expect("one node");
+        let earlier = &cluster.nodes[old];
+        let current = &cluster.nodes[1 - old];
+        earlier.ok(&["ref", "keep", "runs/", "--versions", "2"]);
+        let mut kept = vec![put(earlier, "runs/a", 1), put(earlier, "runs/a", 2), put(earlier, "removed", 3)];
+        earlier.ok(&["ref", "rm", "removed"]);
+        kept.extend([put(current, "copied", 4), put(current, "pinned", 5)]);
+        current.ok(&["replicate", "copied", "--copies", "2", "--wait"]);
+        earlier.ok(&["pin", &kept[4]]);
+
+        // The nodes exchange their releases, so the cluster stays mixed.
+        let release = cluster.nodes[old].executable.clone();
+        for (index, executable) in [(old, None), (1 - old, release)] {
+            cluster.nodes[index].stop();
+            cluster.nodes[index].executable = executable;
+            cluster.nodes[index].up(&[]);
+        }
+        cluster.wait_for_members();
+        let upgraded = &cluster.nodes[old];
+        let [replaced, ..] = [6, 7, 8].map(|seed| put(upgraded, "runs/a", seed));
+        wait_for_pin(upgraded, &replaced, false);
+        cluster.nodes.iter().for_each(|node| _ = node.ok(&["prune", "--all"]));
+        kept.iter().for_each(|id| wait_for_pin(upgraded, id, true));
+        kept[3..].iter().for_each(|id| wait_for_pin(&cluster.nodes[1 - old], id, true));
+        assert!(upgraded.ok(&["du"]).contains("0.16.0 or earlier"));
+
+        upgraded.ok(&["prune", "--old-versions"]);
+        kept.iter().enumerate().for_each(|(index, id)| wait_for_pin(upgraded, id, index >= 2));
+    });
+}
+
+#[test]
+fn the_upgrade_check_estimates_the_space_of_kept_versions() {
+    in_both_directions([&Settings::default(); 2], |cluster| {
+        let node = &mut cluster.nodes[0];
+        node.ok(&["ref", "keep", "runs/", "--versions", "3"]);
+        node.ok(&["replicate", "runs/", "--copies", "2"]);
+        (1..=4).for_each(|seed| _ = put(node, "runs/a", seed));
+        let release = node.executable.take();
+        let report = String::from_utf8(node.run(&["upgrade", "--check", "--json"]).stdout).expect("UTF-8");
+        assert_eq!(report.contains("up to 1.20 MB for 1 name"), release.is_some(), "{report}");
+        node.executable = release;
+    });
+}

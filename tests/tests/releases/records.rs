@@ -179,7 +179,9 @@ fn assert_audit_log_continues(node: &Node) {
 fn assert_rule_applies(node: &Node) {
     assert!(is_stored(node, "runs/a@1"));
     put(node, "runs/a", 3);
-    wait_until("the oldest version is removed", || !is_stored(node, "runs/a@1"));
+    // The pins of that release have no owner, so only a command applies the rule to them.
+    node.ok(&["prune", "--old-versions"]);
+    assert!(!is_stored(node, "runs/a@1"));
     assert_eq!(node.ok(&["get", "runs/a@2", "-"]), "runs/a@2");
 }
 

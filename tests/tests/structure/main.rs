@@ -42,6 +42,26 @@ fn no_type_has_methods_in_more_than_four_files() {
     assert_no_violations(|code| methods::scattered_types(code, 4));
 }
 
+/// Rust cannot make an item visible to only one other crate, so this completes the compiler's check.
+#[test]
+fn only_the_collector_and_the_commands_for_removal_import_deletions() {
+    const ALLOWED: [&str; 5] =
+        ["core/src/retention/", "core/src/velod/retention.rs", "command/rm.rs", "vm/remove.rs", "/tests/"];
+    let mut pending = source_folders();
+    while let Some(path) = pending.pop() {
+        if path.is_dir() {
+            pending.extend(path.read_dir().unwrap().map(|entry| entry.unwrap().path()));
+        } else if !ALLOWED.iter().any(|allowed| path.to_string_lossy().contains(allowed)) {
+            let source = std::fs::read_to_string(&path).unwrap_or_default();
+            let imports_deletions = |rest: &str| {
+                rest.starts_with("collector")
+                    || rest.starts_with('{') && rest.split(';').next().unwrap().contains("collector")
+            };
+            assert!(!source.split("velo_socket::").skip(1).any(imports_deletions), "{}", path.display());
+        }
+    }
+}
+
 fn example(files: &[(&str, &str)]) -> Crate {
     let folder = tempfile::tempdir().unwrap();
     for (name, source) in files {

@@ -77,7 +77,7 @@ fn the_origin_fills_what_a_member_lacks() {
         .map(|named| format!("blob:{}", named.blob.to_hex()).parse().expect("an id"))
         .collect();
     for part in parts {
-        cluster.nodes[0].socket().remove(part).expect("it is only cache");
+        velo_socket::collector::remove(&mut cluster.nodes[0].socket(), part).expect("it is only cache");
     }
     let dest = cluster.path("dest");
     cluster.nodes[1].ok(&["get", &id.to_string(), text(&dest)]);

@@ -4,6 +4,7 @@ use std::os::fd::AsFd as _;
 
 use velo_object::{BlobId, ObjectId};
 use velo_tests::content::{assert_same, random_file};
+use velo_tests::eviction::Evict as _;
 use velo_tests::{Settings, services, wait_until};
 
 use super::fetch::{http_get, wait_for_deltas, with_mount};
@@ -37,7 +38,8 @@ fn a_slow_build_keeps_its_base_and_delays_neither_readers_nor_other_files() {
     fs::write(&path, &content).expect("free space");
     let target = BlobId::of(&content);
     slow.ok(&["put", text(&path), "--base", &base.to_string()]);
-    slow.socket().remove(target.to_string().parse().expect("an id")).expect("removed");
+    velo_socket::collector::remove(&mut slow.socket(), target.to_string().parse().expect("an id"))
+        .expect("removed");
     let other = Image::new(model.join("other"), 1);
     let tree = holder.ok(&["put", text(&model)]).trim().to_owned();
     wait_for_deltas(reader, 1);

@@ -114,3 +114,53 @@ fn no_token_with_a_scope_writes_internal_names_or_widens_itself() {
         super::call(node.http(), child["token"].as_str().expect("a token"), "GET /v1/status", "");
     assert_eq!(status, 401, "a token ends with its creator");
 }
+
+#[test]
+fn a_token_never_releases_the_put_of_another_team() {
+    let cluster = velo_tests::Cluster::start(1);
+    let node = &cluster.nodes[0];
+    let [first, second] = ["a --write team-a", "b --write team-b"].map(|rights| Token::create(node, rights));
+    let upload = |token: &Token, content: &[u8]| {
+        let id = velo_object::BlobId::of(content).to_string();
+        let size = content.len();
+        assert_eq!(token.api(node, &format!("PUT /v1/puts/{id}/{id}?size={size}"), content).0, 200);
+        token.json(node, &format!("POST /v1/puts/{id}"), &json!({ "size_bytes": size }));
+        id
+    };
+    let shared = upload(&first, b"shared");
+    for content in [&b"shared"[..], b"old", b"current"] {
+        second.json(node, "PUT /v1/refs/team-b/model", &json!({ "id": upload(&second, content) }));
+    }
+    for freed in [1, 0] {
+        assert_eq!(
+            second.json(node, "POST /v1/prune/team-b/model", &json!({ "versions": 1 }))["blobs"],
+            freed
+        );
+    }
+    node.ok(&["prune", "--all", "--old-versions"]);
+    assert_eq!(node.ok(&["get", &shared, "-"]), "shared");
+}
+
+#[test]
+fn each_token_changes_only_its_share_of_a_policy() {
+    let cluster = Cluster::start(1);
+    let node = &cluster.nodes[0];
+    let id = put_model(&cluster);
+    let owner = Token::create(node, "a --write team-a");
+    let reader = Token::create(node, "b --write team-b --read team-a");
+    reader.json(node, "PUT /v1/refs/team-b/base", &json!({ "id": id }));
+    let set = |token: &Token, copies: u16| {
+        token.json(node, &format!("PUT /v1/replication/{id}"), &json!({ "copies": copies }))["desired"]
+            .clone()
+    };
+    let remove = |token: &Token| token.api(node, &format!("DELETE /v1/replication/{id}"), "").0;
+    let desired = || node.json(&["replicate", "status"])["policies"][0]["desired"].clone();
+    node.ok(&["replicate", &id, "--copies", "2"]);
+    assert_eq!([set(&reader, 5), set(&owner, 3), set(&reader, 1)], [5, 5, 3]);
+    assert_eq!([remove(&reader), remove(&reader)], [200, 403]);
+    assert_eq!(desired(), 3);
+    assert_eq!(remove(&owner), 200);
+    assert_eq!(desired(), 2);
+    let foreign = json!({ "copies": 1, "ends_with": NAME }).to_string();
+    assert_eq!(reader.api(node, &format!("PUT /v1/replication/{id}"), foreign).0, 403);
+}
