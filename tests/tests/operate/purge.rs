@@ -1,10 +1,12 @@
 //! `velo purge` leaves no byte of its content in any store or cache, and spares what others need.
 
+use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 use std::process::Command;
 
 use serde_json::{Value, json};
-use velo_tests::content::{assert_same, random_file};
+use velo_tests::content::{assert_same, random_file, same_file};
+use velo_tests::namespaces::Hub;
 use velo_tests::services::{redis, redis_command};
 use velo_tests::{Cluster, Node, Settings, bucket, skip, text, wait_until};
 
@@ -160,9 +162,21 @@ fn uploads_small_files_and_held_content_are_erased() {
         bucket::put(a, key, &secret(size_bytes));
         assert_eq!(bucket::get(b, key), Some(secret(size_bytes)));
     }
+    // The reader keeps an object that no version has ever had.
+    bucket::put(a, "run:1/large", b"its replacement");
+    assert_eq!(
+        bucket::request_as(a, bucket::WRITE_KEYS, "POST", "/velo/run%3A1/open?uploads=", &[], b"").0,
+        200
+    );
+    let has_open_upload = || {
+        let listing = bucket::request_as(a, bucket::WRITE_KEYS, "GET", "/velo?uploads=", &[], b"").2;
+        String::from_utf8_lossy(&listing).contains("<Upload>")
+    };
+    assert!(has_open_upload());
     purge(b, &["small", "--yes"], 0);
     purge(b, &["run:1", "--yes"], 0);
     assert_eq!(bucket::get(a, "run:1/small"), None);
+    assert!(!has_open_upload());
     wait_until("no node has the secret", || !has_secret(a) && !has_secret(b));
 }
 
@@ -179,4 +193,90 @@ fn versions_of_other_names_are_spared_or_listed() {
     assert_eq!((&reply["spared_for"], &reply["equal_versions"]), (&json!(["kept"]), &json!(["plain@1"])));
     assert_content(&cluster, node, "kept@1", 1);
     assert!(stderr(node, &["get", "plain@1", "-"], 3).contains("was purged"));
+
+    let erased = reply["ids"][0].as_str().expect("an id");
+    assert!(stderr(node, &["ref", "set", "late", erased], 3).contains("was purged"));
+    put(&cluster, node, "scratch", 3);
+    assert_content(&cluster, node, "scratch", 3);
+
+    // A small file with a name of its own shares its pack with the secret.
+    let folder = cluster.path("folder");
+    write_version(&folder, true);
+    node.ok(&["put", text(&folder), "--name", "tree"]);
+    let small = std::fs::read(folder.join("small-0")).expect("read");
+    node.ok(&["ref", "set", "small", &velo_object::BlobId::of(&small).to_string()]);
+    node.ok(&["pin", "small"]);
+    purge(node, &["tree", "--yes"], 0);
+    assert!(!has_secret(node) && node.run(&["get", "small", "-"]).stdout == small);
+}
+
+fn is_confirmed(node: &Node) -> bool {
+    let status = node.json(&["purge", "--status"]);
+    status["purges"][0]["nodes"].as_array().expect("a purge").iter().all(|node| node["state"] == "erased")
+}
+
+#[test]
+fn a_purge_needs_a_majority_and_spares_what_a_minority_has_acknowledged() {
+    let hub = match Hub::new(3) {
+        Ok(hub) => hub,
+        Err(error) => {
+            return skip(&format!("a purge in a partition: there are no network namespaces: {error}"));
+        }
+    };
+    let cluster = Cluster::within(&hub.ends, &Settings::default());
+    let [majority, _, minority] = &cluster.nodes[..] else { unreachable!() };
+    let voter_count = |node: &Node| node.json(&["ref", "voters"])["voters"].as_array().map(Vec::len);
+    wait_until("all nodes vote", || cluster.nodes.iter().all(|node| voter_count(node) == Some(3)));
+    let ids = [1, 2, 3].map(|seed| put(&cluster, majority, "model", seed));
+    cluster.wait_for_names("");
+
+    hub.set_disconnected(2, true).expect("disconnected");
+    assert!(stderr(minority, &["purge", "model", "--yes"], 4).contains("no majority"));
+    minority.ok(&["ref", "set", "best", "model"]);
+    std::fs::write(cluster.path("loser"), secret(300_000)).expect("written");
+    minority.ok(&["put", text(&cluster.path("loser")), "--name", "model"]);
+    purge(majority, &["model", "--yes", "--wait-for-absent", "--wait", "0s"], 4);
+    random_file(&cluster.path("again"), 2, 2 << 20);
+    minority.ok(&["put", text(&cluster.path("again"))]);
+    hub.set_disconnected(2, false).expect("connected");
+
+    wait_until("all nodes have confirmed", || is_confirmed(majority));
+    assert!(!has_secret(minority) && !majority.json(&["ls", "--all"]).to_string().contains(&ids[0]));
+    assert_content(&cluster, minority, "best", 3);
+    assert_content(&cluster, minority, &ids[1], 2);
+}
+
+#[test]
+fn dependent_images_are_rebuilt_before_their_base_is_erased() {
+    let mut cluster = Cluster::start(1);
+    cluster.join(&Settings { extra: "[store]\ncapacity = \"16MiB\"\n".to_owned(), ..Settings::default() });
+    let [large, small] = &cluster.nodes[..] else { unreachable!() };
+    let disk = cluster.path("disk");
+    random_file(&disk, 1, 4 << 20);
+    let file = std::fs::File::options().write(true).open(&disk).expect("opened");
+    file.write_all_at(&secret(4096), 0).expect("written");
+    large.ok(&["vm", "put", text(&disk), "--name", "base"]);
+    for (base, offset) in [("base", 0), ("fork", 1 << 20)] {
+        file.write_all_at(&[7; 4096], offset).expect("written");
+        large.ok(&["vm", "put", text(&disk), "--name", "fork", "--base", base]);
+    }
+    cluster.wait_for_names("deltas/");
+    cluster.wait_for_names("");
+    small.ok(&["pin", "fork"]);
+    random_file(&cluster.path("filler"), 2, 10 << 20);
+    small.ok(&["put", text(&cluster.path("filler")), "--name", "filler"]);
+
+    purge(large, &["base", "--yes", "--wait", "0s"], 4);
+    wait_until("only the full node waits", || {
+        let status = &large.json(&["purge", "--status"])["purges"][0];
+        on(status, large)["state"] == "erased" && on(status, small).to_string().contains("cannot be rebuilt")
+    });
+    assert!(!has_secret(large) && has_secret(small));
+    small.ok(&["rm", "filler"]);
+    wait_until("all nodes have confirmed", || is_confirmed(large));
+    assert!(!has_secret(small));
+    small.ok(&["prune", "--all"]);
+    cluster.nodes[0].stop();
+    cluster.nodes[1].ok(&["vm", "get", "fork", text(&cluster.path("copy"))]);
+    assert!(same_file(&disk, &cluster.path("copy")));
 }

@@ -17,8 +17,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Erase content from every node and from the datacentre caches
 ///
-/// A name is removed, and all its versions are erased, except those that other names keep. Nodes that are away erase their copies when they return. Files
-/// that other content needs stay, and so does content that is put again later. This cannot be undone.
+/// A name is removed, and all its versions are erased, except those that other names keep. It needs a majority of
+/// the voters. Nodes that are away erase their copies when they return. Files that other content needs stay, and
+/// so does content that is put again later. This cannot be undone.
 #[derive(Debug, clap::Args)]
 pub struct Purge {
     /// A name, one version as NAME@7, or an id
@@ -30,11 +31,14 @@ pub struct Purge {
     /// Only show what would be erased
     #[arg(long)]
     dry_run: bool,
+    /// Erase nothing while a node is cut off or has crashed, because it may have given the content a name
+    #[arg(long)]
+    wait_for_absent: bool,
     /// Maximum time to wait for the nodes that are up. They continue afterwards
     #[arg(long, value_name = "TIME", default_value = "60s", value_parser = humantime::parse_duration)]
     wait: Duration,
     /// Show the last purges, and the nodes that have not confirmed them
-    #[arg(long, conflicts_with_all = ["what", "yes", "dry_run"])]
+    #[arg(long, conflicts_with_all = ["what", "yes", "dry_run", "wait_for_absent"])]
     status: bool,
 }
 
@@ -46,7 +50,11 @@ impl Purge {
             return node.output.result(&json!({ "ok": true, "purges": purges }), || format_list(&purges));
         };
         let post = |dry_run| {
-            control.send_long(routes::StartPurge::request(&PurgeRequest { what: what.clone(), dry_run }))
+            control.send_long(routes::StartPurge::request(&PurgeRequest {
+                what: what.clone(),
+                dry_run,
+                wait_for_absent: self.wait_for_absent,
+            }))
         };
         if self.dry_run {
             let plan = post(true)?;
@@ -168,7 +176,9 @@ fn format_reply(reply: &PurgeReply) -> String {
         let versions = output::name_list(equal_versions.iter().map(String::as_str));
         text += &format!("Other versions have the same content, and lose it too: {versions}.\n");
     }
-    if nodes.iter().all(|node| node.bytes == 0 && node.kept_files == 0 && node.user_files.is_empty()) {
+    let has_nothing =
+        |node: &PurgeNode| node.bytes == 0 && node.kept_files == 0 && node.user_files.is_empty();
+    if nodes.iter().all(|node| node.state != PurgeState::Pending && has_nothing(node)) {
         text += "No node that has responded has any of this content.\n";
     }
     if *in_origin {

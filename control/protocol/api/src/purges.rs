@@ -12,6 +12,9 @@ pub struct PurgeRequest {
     /// Erase nothing.
     #[serde(default)]
     pub dry_run: bool,
+    /// Erase nothing while a node is cut off or has crashed, because it may have given the content a name.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub wait_for_absent: bool,
 }
 
 /// Response of `POST /v1/purges`.
@@ -57,7 +60,7 @@ pub enum PurgeState {
     Erased,
     /// The node does not respond.
     Unreachable,
-    /// The node runs a release before 0.16.0.
+    /// The node runs an earlier release, which cannot erase or find all of the content.
     Unsupported,
 }
 

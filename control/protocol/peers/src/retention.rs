@@ -4,6 +4,7 @@
 //! own store.
 
 mod messages;
+pub mod order;
 mod purge;
 
 use std::collections::HashSet;

@@ -1,15 +1,21 @@
 //! Maps each replicated [table](crate::table) to its [messages](crate::messages).
 
+use velo_object::compat::Release;
+
 use crate::access::{AccessRequest, AccessResponse, Token};
 use crate::messages::{PeerRequest, PeerResponse, SignedRecord};
-use crate::replication::CopyRequirement;
 use crate::replication::rollout::{Placement, RolloutRequest, RolloutResponse, Targets};
+use crate::replication::{CopyRequest, CopyRequirement, CopyResponse, Share};
+use crate::retention::order::{OrderPart, OrderRequest};
 use crate::retention::{PurgePart, RetentionRequest, RetentionResponse, Rule};
 use crate::signed::Signed;
 use crate::table::{Digest, Page, Schema};
 
 /// The messages that carry a table.
 pub trait Messages: Schema {
+    /// The first release with the table. Members with an earlier one get no messages about it.
+    const SINCE: Release = Release::OLDEST_PEER;
+
     /// Returns the request for the records that a member with these digests lacks.
     fn pull_request(digests: Vec<Digest>) -> PeerRequest;
 
@@ -32,6 +38,23 @@ impl Messages for CopyRequirement {
 
     fn push_requests(records: Vec<Signed>) -> Vec<PeerRequest> {
         vec![PeerRequest::Push(records.into_iter().map(SignedRecord::Policy).collect())]
+    }
+}
+
+impl Messages for Share {
+    const SINCE: Release = CopyRequest::SINCE;
+
+    fn pull_request(digests: Vec<Digest>) -> PeerRequest {
+        PeerRequest::Copy(CopyRequest::PullShares(digests))
+    }
+
+    fn page(response: PeerResponse) -> Option<Page> {
+        let PeerResponse::Copy(CopyResponse::Shares(records)) = response else { return None };
+        Some(Page { records, digests: None })
+    }
+
+    fn push_requests(records: Vec<Signed>) -> Vec<PeerRequest> {
+        vec![PeerRequest::Copy(CopyRequest::PushShares(records))]
     }
 }
 
@@ -76,6 +99,22 @@ impl Messages for PurgePart {
 
     fn push_requests(records: Vec<Signed>) -> Vec<PeerRequest> {
         vec![PeerRequest::Retention(RetentionRequest::PushPurges(records))]
+    }
+}
+
+impl Messages for OrderPart {
+    const SINCE: Release = Release(0, 17);
+
+    fn pull_request(digests: Vec<Digest>) -> PeerRequest {
+        PeerRequest::Retention(RetentionRequest::Order(OrderRequest::Pull(digests)))
+    }
+
+    fn page(response: PeerResponse) -> Option<Page> {
+        Rule::page(response)
+    }
+
+    fn push_requests(records: Vec<Signed>) -> Vec<PeerRequest> {
+        vec![PeerRequest::Retention(RetentionRequest::Order(OrderRequest::Push(records)))]
     }
 }
 

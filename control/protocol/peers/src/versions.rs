@@ -258,6 +258,12 @@ pub fn cheapest(target: BlobId, links: &[Link], cost: impl Fn(&BlobId) -> Option
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Recipe(Vec<Chain>);
 
+impl From<Chain> for Recipe {
+    fn from(chain: Chain) -> Self {
+        Self(vec![chain])
+    }
+}
+
 /// A delta with the link of its first base, and its further bases.
 type Edge = (Link, Vec<BlobId>);
 /// For each version: the bytes and the length of its best chain, and the last delta.

@@ -8,7 +8,7 @@ use velo_object::{NodeId, ObjectId};
 use super::internal::has_single_writer;
 use super::lineage::{self, Conflict, ConflictStatus, Lineage};
 use super::name::RefName;
-use super::record::{Branch, CheckedRef, Position};
+use super::record::{Branch, CheckedRef, Position, RefRecord};
 use crate::signed::{self, Signed};
 
 /// Precedes the lineage in a stored value. Release 0.14.0 ignores both.
@@ -104,6 +104,11 @@ impl RefState {
     /// Returns the writes that lost against concurrent ones, newest first.
     pub fn conflicts(&self) -> Vec<Conflict> {
         self.lineage.conflicts(&self.current)
+    }
+
+    /// Returns the last record of each side that has lost, even if it ended with the current value.
+    pub fn losers(&self) -> Vec<RefRecord> {
+        self.lineage.records().map(|loser| loser.record.clone()).collect()
     }
 
     /// Returns this state with the status of the selected conflicts raised.

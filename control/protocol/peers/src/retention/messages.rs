@@ -3,6 +3,7 @@
 use serde::{Deserialize, Serialize};
 use velo_object::{BlobId, ObjectId};
 
+use super::order::{OrderRequest, OrderResponse};
 use super::{Outcome, Purge, PurgePart, Reason, Rule};
 use crate::message_limits::MAX_POLICY_IDS;
 use crate::refs::{RefName, Value};
@@ -79,11 +80,16 @@ pub enum RetentionRequest {
     Preview(Purge),
     /// Queries what the purges with these numbers have done. [`RetentionResponse::Outcomes`].
     Outcomes(Vec<u64>),
+    /// Prepares or delivers the order of a purge.
+    Order(OrderRequest),
 }
 
 impl RetentionRequest {
     pub(crate) fn may_be_relayed(&self) -> bool {
-        matches!(self, Self::Push(_) | Self::PushPurges(_) | Self::Shortage(..))
+        matches!(
+            self,
+            Self::Push(_) | Self::PushPurges(_) | Self::Shortage(..) | Self::Order(OrderRequest::Push(_))
+        )
     }
 
     pub(crate) fn within_limits(&self) -> bool {
@@ -92,6 +98,7 @@ impl RetentionRequest {
             Self::Pull(digests) => digests.len() <= Rule::MAX_RECORDS,
             Self::PullPurges(digests) => digests.len() <= PurgePart::MAX_RECORDS,
             Self::Supplies(ids) | Self::Holds(ids) => ids.len() <= MAX_POLICY_IDS,
+            Self::Order(request) => request.within_limits(),
             Self::Outcomes(numbers) => numbers.len() <= MAX_POLICY_IDS,
             Self::LastCopies(ids, _) => ids.len() <= MAX_LISTED_FILES,
             Self::Shortage(Shortage { without_copy, too_few }, _) => {
@@ -126,4 +133,6 @@ pub enum RetentionResponse {
     },
     /// One entry for each purge. It is `None` if the callee has not begun that one.
     Outcomes(Vec<Option<Outcome>>),
+    /// The response to an [`OrderRequest`].
+    Order(OrderResponse),
 }

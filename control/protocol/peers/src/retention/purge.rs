@@ -1,7 +1,8 @@
-//! Purges: orders to erase content, which every member carries out, also if it returns much later.
+//! Purges in the form of release 0.16.0, and their outcomes. Later releases wrap them in an [order](super::order).
 //!
-//! A purge lists the files of its content, because a member may have some of them without the table of their tree. A long
-//! list is divided among several records, and a member acts when it has all of them. The records expire like tombstones.
+//! A purge lists the files of its content, because a member may have some of them without the table of their tree.
+//! A long list is divided among several records, and a member acts when it has all of them. The records expire like
+//! tombstones.
 
 use std::collections::BTreeMap;
 use std::fmt;

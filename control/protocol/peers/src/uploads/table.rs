@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
 
-use velo_object::NodeId;
+use velo_object::{BlobId, NodeId};
 
 use super::journal::Journal;
 use super::record::{Hashed, Record, Timestamp};
@@ -69,6 +69,14 @@ impl Journals {
         let empty = Journal::default();
         let journal = self.get(&record.name).unwrap_or(&empty);
         journal.is_new(record) && !journal.is_expired(record, now_ms)
+    }
+
+    /// Returns the content of the objects that lose when a record is merged, which may include its own.
+    pub fn objects_lost_to(&self, record: &Arc<Hashed>) -> Vec<BlobId> {
+        let Some(journal) = self.get(&record.name) else { return Vec::new() };
+        let lost =
+            if journal.is_new(record) { journal.superseded_by(record) } else { vec![Arc::clone(record)] };
+        lost.iter().filter_map(|record| Some(record.object()?.1.blob)).collect()
     }
 
     /// Merges a stored record. Returns the hashes of the records that lost, which may include this one.

@@ -125,6 +125,12 @@ impl Names {
         }
     }
 
+    /// Asks other members for newer voters.
+    pub(crate) async fn discover_voters(&self) {
+        let replica = Arc::clone(&self.replica);
+        run_to_completion(async move { velo_paxos::discover_voters(&replica).await }).await;
+    }
+
     /// Returns the voters, most senior first.
     pub fn voters(&self) -> Vec<NodeId> {
         self.replica.voters().map(|voters| voters.nodes).unwrap_or_default()

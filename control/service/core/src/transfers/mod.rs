@@ -34,9 +34,9 @@ use std::sync::Arc;
 use futures_util::{StreamExt as _, stream};
 use parking_lot::Mutex;
 use tokio::task::JoinHandle;
-use velo_object::{BlobId, NodeId, ObjectId};
+use velo_object::{BlobId, Failure, NodeId, ObjectId};
 use velo_peers::refs::{DELTAS, Refs};
-use velo_peers::versions::{Link, Name};
+use velo_peers::versions::{Chain, Link, Name};
 use velo_runtime::boxed;
 use velo_socket::{JobId, JobStatus, Priority};
 
@@ -176,6 +176,11 @@ impl Transfers {
     #[boxed]
     pub async fn job(&self, job: JobId) -> Result<JobStatus, VelodError> {
         self.velod.job(job).await
+    }
+
+    /// Stores the target of a local chain as cache, unless it is stored already.
+    pub(crate) async fn build(&self, chain: Chain) -> Result<(), Failure> {
+        self.deltas.build(chain).await
     }
 
     /// Returns whether deltas are being fetched or applied for a job.

@@ -38,6 +38,15 @@ impl Velod {
         expect!(self.request(Request::SetAttribute(attribute, id, Some(value))), "attribute", Response::Done => ())
     }
 
+    /// Removes an attribute durably.
+    pub(crate) async fn remove_attribute(
+        &self,
+        attribute: Attribute,
+        id: ObjectId,
+    ) -> Result<(), VelodError> {
+        expect!(self.request(Request::SetAttribute(attribute, id, None)), "attribute", Response::Done => ())
+    }
+
     /// Reads a value of the metadata database.
     #[boxed]
     pub async fn metadata_get(&self, table: &str, key: &[u8]) -> Result<Option<Vec<u8>>, VelodError> {

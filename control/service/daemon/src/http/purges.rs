@@ -1,117 +1,85 @@
 //! Handlers for `/v1/purges`: the erasure of content from all nodes.
 
-use std::collections::BTreeSet;
-
 use axum::Json;
-use axum::http::StatusCode;
 use velo_api::{PurgeReply, PurgeRequest, PurgeView, routes};
 use velo_core::audit::Kind;
-use velo_core::names::WriteNames as _;
-use velo_core::replication::PolicyError;
-use velo_object::ObjectId;
-use velo_peers::refs::{Change, RefName, is_internal};
+use velo_core::retention::{PurgeError, PurgePlan, PurgeSubject};
+use velo_object::{Failure, FailureCode};
+use velo_peers::refs::{RefName, is_internal};
 
-use super::api::resolve_reference;
+use super::api::{refusal, resolve_reference};
 use super::handler::{Input, JsonResult};
 use super::{ApiError, App};
 
-/// The content that a purge concerns.
-struct Subject {
-    ids: BTreeSet<ObjectId>,
-    /// The name that is purged with all its versions, and the number of the last one.
-    versions: Option<(RefName, u64)>,
-    /// The other names that keep some of these versions.
-    spared_for: BTreeSet<RefName>,
-}
-
-fn conflict(message: String) -> ApiError {
-    ApiError::new(StatusCode::CONFLICT, "conflict", message)
-}
-
-async fn find_subject(app: &App, what: &str) -> Result<Subject, ApiError> {
-    let history = &app.services.retention.history;
+async fn plan(app: &App, request: &PurgeRequest) -> Result<PurgePlan, ApiError> {
+    let PurgeRequest { what, dry_run, .. } = request;
+    let purges = &app.services.retention.purges;
     if what.contains("://") || what.ends_with(['*', '/']) {
         return Err(ApiError::invalid(format!(
             "a purge takes one name or id: `velo du '{what}'` lists the ids of a URL or a prefix"
         )));
     }
-    if let Ok(name) = what.parse::<RefName>() {
-        if is_internal(name.as_str()) {
-            return Err(ApiError::invalid(format!(
-                "`{name}` is one of Velo's own names, and cannot be purged"
-            )));
-        }
-        // Objects that cannot be published are deleted with the name.
+    let name = what.parse::<RefName>().ok();
+    if name.is_some() && is_internal(what) {
+        return Err(ApiError::invalid(format!("`{what}` is one of Velo's own names, and cannot be purged")));
+    }
+    if !dry_run {
+        purges.require_quorum().await.map_err(refusal)?;
+    }
+    if let Some(name) = name {
+        // Objects that cannot be published are erased too.
         let _ = app.services.uploads.publish(&name).await;
-        let values = history.versions(&name, None).await?;
-        let mut ids: BTreeSet<ObjectId> = values.iter().filter_map(|value| value.id).collect();
-        let keepers = history.keepers(&ids, Some(&name));
-        keepers.iter().for_each(|(_, id)| _ = ids.remove(id));
-        if let Some((user, _)) = keepers.first().filter(|_| ids.is_empty()) {
-            return Err(conflict(format!(
-                "`{user}` keeps the same content as `{name}`: to erase it, run `velo ref rm {user}` first"
-            )));
-        }
-        if let Some(last) = values.first() {
-            let spared_for = keepers.into_iter().map(|(user, _)| user).collect();
-            return Ok(Subject { ids, versions: Some((name, last.version)), spared_for });
+        match purges.plan(what, PurgeSubject::Name(name), *dry_run).await {
+            // It may be the start of an id.
+            Err(Failure { code: FailureCode::NotFound, .. }) => {}
+            result => return result.map_err(refusal),
         }
     }
-    let id = resolve_reference(app, what).await?.id.parse().map_err(ApiError::invalid)?;
-    if let Some(user) = app
-        .services
-        .names
-        .refs()
-        .iter_live()
-        .find(|state| state.current.id() == Some(id))
-        .map(|state| state.name())
-    {
-        return Err(conflict(format!(
-            "`{what}` is the current content of `{user}`: first give that name other content with `velo ref rollback` or `velo put`, or remove it with `velo ref rm`"
-        )));
-    }
-    Ok(Subject { ids: [id].into(), versions: None, spared_for: BTreeSet::new() })
+    let subject = match numbered_version(app, what).await? {
+        Some(subject) => subject,
+        None => PurgeSubject::Content(
+            resolve_reference(app, what).await?.id.parse().map_err(ApiError::invalid)?,
+            None,
+        ),
+    };
+    purges.plan(what, subject, *dry_run).await.map_err(refusal)
+}
+
+/// Resolves `NAME@VERSION` even if it was purged, so that an unconfirmed purge can be repeated.
+async fn numbered_version(app: &App, what: &str) -> Result<Option<PurgeSubject>, ApiError> {
+    let parse = |(name, version): (&str, &str)| name.parse::<RefName>().ok().zip(version.parse().ok());
+    let Some((name, version)) = what.rsplit_once('@').and_then(parse) else { return Ok(None) };
+    let values = app.services.retention.history.versions(&name, Some(version)).await?;
+    let id = values.iter().find(|value| value.version == version).and_then(|value| value.id);
+    Ok(id.map(|id| PurgeSubject::Content(id, Some(name))))
 }
 
 async fn run(app: &App, request: PurgeRequest) -> Result<PurgeReply, ApiError> {
-    let (services, Subject { ids, versions, spared_for }) =
-        (&app.services, find_subject(app, &request.what).await?);
-    let name = versions.as_ref().map(|(name, _)| name.clone());
-    let equal_versions = services.retention.history.versions_among(&ids, name.as_ref()).into_iter();
-    let equal_versions = equal_versions
-        .filter(|(name, _)| !is_internal(name.as_str()))
-        .map(|(name, value)| format!("{name}@{}", value.version));
-    let equal_versions = equal_versions.filter(|version| *version != request.what).collect();
-    let name = name.filter(|name| services.names.resolve_name(name).is_some());
-    let (ids, purges) = (Vec::from_iter(ids), &services.retention.purges);
-    let mut plan = purges.plan(&request.what, &ids, versions).await.map_err(ApiError::invalid)?;
-    let in_origin = plan.in_origin;
-    let mut purge = purges.preview(&mut plan).await;
-    if !request.dry_run {
-        // The order comes last. If a step fails, the same command can be repeated.
-        if let Some(name) = name.clone() {
-            services.uploads.change_name(Change { name, id: None, expect: None }).await?;
-        }
-        for id in &ids {
-            match services.replication.set_policy(*id, None).await {
-                Err(PolicyError::Absent(_)) => {}
-                result => result?,
-            }
-        }
-        for name in std::mem::take(&mut plan.delta_names) {
-            // A name that stays only costs its readers a failed attempt.
-            let _ = services.names.change_ref(Change { name, id: None, expect: None }).await;
-        }
-        purge = view(app, purges.start(plan).await?).await?;
+    let purges = &app.services.retention.purges;
+    let mut plan = plan(app, &request).await?;
+    if request.wait_for_absent {
+        plan.wait_for_absent();
     }
+    let is_name = request.what.parse().is_ok_and(|name| app.services.names.resolve_name(&name).is_some());
     Ok(PurgeReply {
-        ids: ids.iter().map(ToString::to_string).collect(),
-        removed_name: name.map(Into::into),
-        spared_for: spared_for.into_iter().map(Into::into).collect(),
-        equal_versions,
-        in_origin,
-        purge,
+        ids: plan.ids.iter().map(ToString::to_string).collect(),
+        removed_name: is_name.then_some(request.what),
+        spared_for: plan.spared_for.iter().map(ToString::to_string).collect(),
+        equal_versions: plan.equal_versions.iter().cloned().collect(),
+        in_origin: plan.in_origin,
+        purge: match request.dry_run {
+            true => purges.preview(&plan).await,
+            false => view(app, purges.start(plan).await.map_err(start_error)?).await?,
+        },
     })
+}
+
+fn start_error(error: PurgeError) -> ApiError {
+    match error {
+        PurgeError::Failed(failure) => refusal(failure),
+        PurgeError::Name(error) => error.into(),
+        PurgeError::Table(error) => error.into(),
+    }
 }
 
 async fn view(app: &App, number: u64) -> Result<PurgeView, ApiError> {

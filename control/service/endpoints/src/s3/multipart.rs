@@ -7,12 +7,14 @@ use std::collections::BTreeMap;
 use std::fs::File;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse as _, Response};
 use parking_lot::Mutex;
 use rustix::process::{Resource, getrlimit};
+use tokio::time::Instant;
+use velo_peers::refs::RefName;
 use velo_runtime::bounded::BoundedCache;
 use velo_runtime::now_ms;
 
@@ -26,7 +28,7 @@ use super::put::write_condition;
 use super::response::{document, element, header_map, quoted};
 use super::spool::temporary_file;
 use super::{NAMES_BUCKET, Request, metadata};
-use crate::uploads::{Attributes, check_key};
+use crate::uploads::{Attributes, OpenUploads, check_key, writable_name};
 
 /// Maximum number of open uploads, and of remembered results.
 const MAX_UPLOADS: usize = 10_000;
@@ -45,6 +47,7 @@ struct Upload {
     metadata: Vec<(String, String)>,
     checksum: Option<(Algorithm, ChecksumType)>,
     created_ms: u64,
+    created: Instant,
     last_used: Mutex<Instant>,
     file: Arc<File>,
     /// End of the ranges that were given to parts. A range is never reused, so a part can be sent again
@@ -82,6 +85,19 @@ fn location_elements(key: &str) -> String {
     element("Bucket", NAMES_BUCKET) + &element("Key", key)
 }
 
+impl OpenUploads for MultipartUploads {
+    fn contains(&self, name: &RefName) -> bool {
+        self.open.lock().keys().any(|(key, _)| writable_name(key).as_ref() == Some(name))
+    }
+
+    fn abort_older(&self, name: &RefName, age: Duration) {
+        let mut open = self.open.lock();
+        open.retain(|(key, _), upload| {
+            upload.created.elapsed() < age || writable_name(key).as_ref() != Some(name)
+        });
+    }
+}
+
 impl MultipartUploads {
     /// Creates the table, and starts the task that removes abandoned uploads.
     pub(super) fn start() -> Arc<Self> {
@@ -109,6 +125,7 @@ impl MultipartUploads {
             metadata: metadata::extract(&request.headers)?,
             checksum,
             created_ms: now_ms(),
+            created: Instant::now(),
             last_used: Mutex::new(Instant::now()),
             file: temporary_file(node.temporary_dir())?,
             end: AtomicU64::new(0),

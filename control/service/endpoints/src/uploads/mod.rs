@@ -9,6 +9,7 @@
 //! | `copier` | copy the objects of names with a policy as they arrive |
 //! | `acknowledgement` | wait for such copies before a write is acknowledged |
 //! | `handover` | move the objects of a node that leaves |
+//! | `purger`, `replaced` | find all that a name has had, for a purge |
 //! | `pins`, `collector` | keep the content that is needed, and delete the rest |
 //!
 //! **Invariants:**
@@ -28,6 +29,8 @@ mod key;
 mod objects;
 mod pins;
 mod publisher;
+mod purger;
+mod replaced;
 mod replica;
 mod service;
 mod storage;
@@ -41,6 +44,7 @@ pub(crate) use error::UploadError;
 pub use handover::Handover;
 pub(crate) use key::{check_key, writable_name};
 pub(crate) use objects::ListedName;
+pub(crate) use purger::OpenUploads;
 pub use service::Uploads;
 pub(crate) use velo_peers::uploads::Attributes;
 pub(crate) use view::Object;

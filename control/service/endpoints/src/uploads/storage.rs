@@ -11,6 +11,8 @@ use velo_peers::refs::RefName;
 use velo_peers::uploads::{Hashed, Journal, Journals, Record};
 use velo_runtime::now_ms;
 
+use super::replaced::Replaced;
+
 const TABLE: &str = "uploads";
 
 /// The durable journals of this node.
@@ -19,18 +21,27 @@ pub(super) struct Storage {
     journals: Mutex<Journals>,
     /// The hashes of records that may be in the database, but are not in `journals`.
     garbage: Mutex<Vec<u128>>,
+    pub(super) replaced: Replaced,
 }
 
 impl Storage {
     pub(super) async fn load(velod: Velod) -> Result<Self, VelodError> {
-        let (mut journals, mut garbage) = (Journals::default(), Vec::new());
-        for (key, value) in velod.metadata_scan(TABLE).await? {
+        let replaced = Replaced::new(velod.clone());
+        let storage = Self { velod, journals: Mutex::default(), garbage: Mutex::default(), replaced };
+        for (key, value) in storage.velod.metadata_scan(TABLE).await? {
             match postcard::from_bytes(&value).map(Hashed::new) {
-                Ok(record) if key == record.hash.to_be_bytes() => garbage.extend(journals.merge(record)),
+                Ok(record) if key == record.hash.to_be_bytes() => storage.insert(record),
                 _ => tracing::warn!(key = hex::encode(key), "skipped a damaged record of an upload"),
             }
         }
-        Ok(Self { velod, journals: Mutex::new(journals), garbage: Mutex::new(garbage) })
+        Ok(storage)
+    }
+
+    /// Makes a stored record visible.
+    fn insert(&self, record: Arc<Hashed>) {
+        let mut journals = self.journals();
+        self.replaced.add(&record.name, journals.objects_lost_to(&record));
+        self.garbage.lock().extend(journals.merge(record));
     }
 
     /// Locks the journals for reading. Lock the names afterwards, if both are needed.
@@ -52,9 +63,11 @@ impl Storage {
         let entries = records.iter().map(|record| (record.hash.to_be_bytes().into(), Some(record.encode())));
         let results = self.velod.metadata_put_all(TABLE, entries.collect()).await;
         for (record, result) in records.into_iter().zip(&results) {
-            // A failed write may have reached the disk.
-            let garbage = if result.is_ok() { self.journals().merge(record) } else { vec![record.hash] };
-            self.garbage.lock().extend(garbage);
+            match result {
+                Ok(()) => self.insert(record),
+                // A failed write may have reached the disk.
+                Err(_) => self.garbage.lock().push(record.hash),
+            }
         }
         results.into_iter().collect()
     }
@@ -67,6 +80,8 @@ impl Storage {
     /// Deletes superseded, expired and failed records from the database.
     pub(super) async fn collect_garbage(&self) -> Result<(), VelodError> {
         let mut garbage = std::mem::take(&mut *self.garbage.lock());
+        // A full disk must not prevent the cleanup. The next call tries again.
+        let _ = self.replaced.flush().await;
         garbage.retain(|hash| !self.journals().contains(*hash));
         let entries = garbage.iter().map(|hash| (hash.to_be_bytes().into(), None)).collect();
         let result: Result<(), _> = self.velod.metadata_put_all(TABLE, entries).await.into_iter().collect();

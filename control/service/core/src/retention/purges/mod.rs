@@ -9,8 +9,8 @@
 //! | `eraser`, `rebuild`, `survey` | rebuild the dependent versions, release the owners, and erase the files |
 //! | `status`, `upkeep` | collect the confirmations, and complete a purge |
 //!
-//! **Invariant:** a node erases only after it has the names of a majority of the voters, and of each member that may
-//! have written without them.
+//! **Invariant:** a node erases only after it has the names of a majority of the voters, and of each member that the
+//! order awaits.
 
 mod claims;
 mod context;

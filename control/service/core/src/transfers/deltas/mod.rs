@@ -19,7 +19,8 @@ use std::time::Duration;
 use futures_util::{StreamExt as _, stream};
 use parking_lot::Mutex;
 use tokio::time::Instant;
-use velo_object::{BlobId, ObjectId, ObjectKind, Tree};
+use velo_object::{BlobId, Failure, ObjectId, ObjectKind, Tree};
+use velo_peers::versions::Chain;
 use velo_socket::{Attribute, ErrorCode, JobId, JobState, JobStatus, Preparation, Priority, Withholding};
 
 pub(super) use build::delta_sizes;
@@ -97,6 +98,14 @@ impl Deltas {
         }
         blobs.retain(|blob| fetch.goes_to_store(blob));
         self.planner.candidates(blobs).await.map(Some)
+    }
+
+    pub(super) async fn build(&self, chain: Chain) -> Result<(), Failure> {
+        let progress = Arc::default();
+        self.builder
+            .build(chain.target(), &chain.into(), Priority::Background, &progress)
+            .await
+            .map_err(Failure::other)
     }
 
     pub(super) fn is_building(&self, job: JobId) -> bool {
