@@ -236,11 +236,13 @@ pub struct Replication {
     pub repair_after_s: u64,
     /// Whether the cluster may place content on this node.
     pub target: bool,
+    /// Whether this node takes copies of the earlier versions that rules keep.
+    pub kept_versions: bool,
 }
 
 impl Default for Replication {
     fn default() -> Self {
-        Self { repair_after_s: 300, target: true }
+        Self { repair_after_s: 300, target: true, kept_versions: true }
     }
 }
 

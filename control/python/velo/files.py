@@ -52,6 +52,8 @@ def put(
     base: Optional[str] = None,
     follow_links: bool = False,
     in_place: bool = False,
+    copies: Optional[int] = None,
+    while_kept: bool = False,
     node: Optional[Node] = None,
 ) -> str:
     """Stores a file or a directory on the node, as ``velo put`` does, and returns its id.
@@ -60,10 +62,14 @@ def put(
     :param base: an earlier version. Nodes that have it fetch only what differs.
     :param follow_links: store what links point to instead of the links.
     :param in_place: leave large files where they are instead of copying them.
+    :param copies: set a policy for this many copies, and wait for them before the name changes.
+    :param while_kept: end that policy when the rule of the name no longer keeps this version.
     :raises VeloError: its ``code`` identifies the cause.
     """
     arguments = ["put"] + ["--follow-links"] * follow_links + ["--in-place"] * in_place
     arguments += ["--name", name] if name is not None else []
+    arguments += ["--copies", str(copies)] if copies is not None else []
+    arguments += ["--while-kept"] * while_kept
     arguments += ["--base", base] if base is not None else []
     return str(command.run(node or Node(), [*arguments, "--", os.fspath(path)])["id"])
 

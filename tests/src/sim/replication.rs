@@ -1,18 +1,21 @@
 //! Simulates replication under lost disks, zone outages, partitions and constant eviction.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
-use velo_object::{BlobId, NodeId, ObjectId, ObjectKind};
-use velo_peers::replication::{Candidate, CopyRequirement, CopyState, Keeper, Policies, Reconciler, Step};
+use velo_object::{BlobId, Failure, NodeId, ObjectId, ObjectKind};
+use velo_peers::membership::Tenure;
+use velo_peers::replication::{
+    CopyCount, CopyReport, CopyRequirement, Demand, Duty, Keeper, Member, Members, Presence, Purpose,
+    Reviews, Urgency,
+};
 
 use super::members::signer;
 use super::queue::Queue;
 
-const CLUSTER: [u8; 32] = [7; 32];
-const BEGIN_MS: u64 = 1_800_000_000_000;
 /// Interval at which a node checks its members and its store.
 const TICK: Duration = Duration::from_secs(1);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
@@ -51,9 +54,10 @@ struct Node {
     zone: usize,
     alive: bool,
     side: u8,
-    /// Members that this node considers alive.
-    live_members: BTreeSet<usize>,
-    reconciler: Reconciler,
+    /// The members that this node considers down, with the times at which it learned that.
+    down: BTreeMap<usize, Instant>,
+    members: Arc<Members>,
+    reviews: Reviews,
     keeper: Keeper,
     store: BTreeMap<ObjectId, StoredCopy>,
     next_eviction: Instant,
@@ -69,10 +73,9 @@ enum Event {
     Tick(usize),
     /// The first node learns whether the second is alive.
     Learn(usize, usize, bool),
-    Found(usize, BTreeMap<ObjectId, Vec<NodeId>>),
-    StatusRequest(usize, usize, Vec<ObjectId>),
-    StatusResponse(usize, usize, Option<Vec<Option<CopyState>>>),
-    Order(usize, Vec<ObjectId>, Vec<ObjectId>),
+    /// A count has ended. The flag tells whether the node had withdrawn its copy before it.
+    Counted(usize, ObjectId, CopyCount, bool),
+    Order(usize, ObjectId),
     Fetched(usize, ObjectId),
 }
 
@@ -92,7 +95,7 @@ pub struct World {
     rng: StdRng,
     nodes: Vec<Node>,
     indexes: BTreeMap<NodeId, usize>,
-    policies: Policies,
+    demand: Demand,
     sizes: BTreeMap<ObjectId, u64>,
     moved_bytes: u64,
     /// Number of evictions that took an id below the copies that its policy requires.
@@ -110,7 +113,7 @@ impl World {
             rng: StdRng::seed_from_u64(scenario.seed),
             nodes: Vec::new(),
             indexes: BTreeMap::new(),
-            policies: Policies::default(),
+            demand: Demand::of_id(wanted.clone(), Purpose::Policy),
             sizes: BTreeMap::new(),
             moved_bytes: 0,
             policy_violations: 0,
@@ -125,8 +128,9 @@ impl World {
                 zone: node_index % 3,
                 alive: true,
                 side: 0,
-                live_members: (0..count).collect(),
-                reconciler: Reconciler::new(base, BEGIN_MS, id, GRACE_PERIOD),
+                down: BTreeMap::new(),
+                members: Arc::default(),
+                reviews: Reviews::new(id, GRACE_PERIOD),
                 keeper: Keeper::default(),
                 store: BTreeMap::new(),
                 next_eviction: base,
@@ -137,18 +141,13 @@ impl World {
             let after = world.rng.random_range(Duration::ZERO..TICK);
             world.queue.push(after, Event::Tick(node_index));
         }
-        let writer = signer(scenario.seed, u64::MAX);
         for _ in 0..scenario.ids {
             let id = ObjectId { kind: ObjectKind::Blob, blob: BlobId::from_bytes(world.rng.random()) };
             let size = world.rng.random_range(100_000_000..1_000_000_000);
             world.sizes.insert(id, size);
             let node_index = world.rng.random_range(0..count);
             world.nodes[node_index].store.insert(id, StoredCopy { done_bytes: size, put: true });
-            let policy = world
-                .policies
-                .sign(CLUSTER, id, Some(wanted.clone()), &writer, BEGIN_MS + 5000)
-                .expect("there is room");
-            world.policies.insert(policy);
+            world.nodes[node_index].reviews.hurry(base, id);
         }
         world
     }
@@ -160,10 +159,6 @@ impl World {
 
     fn instant(&self) -> Instant {
         self.base + self.queue.now()
-    }
-
-    fn wall_ms(&self) -> u64 {
-        BEGIN_MS + self.queue.now().as_millis() as u64
     }
 
     /// Bytes that were moved so far.
@@ -188,7 +183,7 @@ impl World {
     /// Returns whether a node's copy is complete and protected from eviction.
     fn is_pinned(&self, node_index: usize, id: &ObjectId) -> bool {
         let node = &self.nodes[node_index];
-        self.is_complete(node_index, id) && (node.keeper.is_kept(id) == Some(true) || node.store[id].put)
+        self.is_complete(node_index, id) && (node.keeper.duty(id) == Some(Duty::Kept) || node.store[id].put)
     }
 
     /// Counts the copies that live nodes keep for policies.
@@ -196,7 +191,7 @@ impl World {
         let of = |id: &ObjectId| {
             let keeps = |node_index: &usize| {
                 self.nodes[*node_index].alive
-                    && self.nodes[*node_index].keeper.is_kept(id) == Some(true)
+                    && self.nodes[*node_index].keeper.duty(id) == Some(Duty::Kept)
                     && self.is_complete(*node_index, id)
             };
             (0..self.nodes.len()).filter(keeps).count()
@@ -207,19 +202,16 @@ impl World {
 
     /// Returns the number of ids with a reported deficit, and one of the reports.
     pub fn deficits(&self) -> (usize, Option<String>) {
-        let lacking = |id: &ObjectId| {
-            let reports =
-                self.nodes.iter().filter(|node| node.alive).filter_map(|node| node.reconciler.report(id));
-            reports.filter(|report| !report.deficit.is_empty()).map(|report| report.deficit.join("; ")).next()
-        };
-        let found: Vec<String> = self.sizes.keys().filter_map(lacking).collect();
-        (found.len(), found.into_iter().next())
+        let unmet = self.nodes.iter().filter(|node| node.alive).flat_map(|node| node.reviews.unmet());
+        let lacking = unmet.filter(|(.., report)| !report.deficit.is_empty());
+        let found = BTreeMap::from_iter(lacking.map(|(id, _, report)| (id, report.deficit.join("; "))));
+        (found.len(), found.into_values().next())
     }
 
     /// Bytes of the copies that a node keeps.
     pub fn kept_bytes(&self, node_index: usize) -> u64 {
         let kept = self.sizes.iter().filter(|(id, _)| self.is_complete(node_index, id));
-        kept.filter(|(id, _)| self.nodes[node_index].keeper.is_kept(id) == Some(true))
+        kept.filter(|(id, _)| self.nodes[node_index].keeper.duty(id) == Some(Duty::Kept))
             .map(|(_, size)| size)
             .sum()
     }
@@ -231,11 +223,18 @@ impl World {
 
     /// Erases the store of a running node.
     pub fn lose_disk(&mut self, node_index: usize) {
-        let (now, wall_ms) = (self.instant(), self.wall_ms());
+        self.nodes[node_index].store.clear();
+        self.restart(node_index);
+    }
+
+    /// Forgets everything but the store and its pins.
+    fn restart(&mut self, node_index: usize) {
         let node = &mut self.nodes[node_index];
-        node.store.clear();
-        node.keeper = Keeper::default();
-        node.reconciler = Reconciler::new(now, wall_ms, node.id, GRACE_PERIOD);
+        let before = std::mem::take(&mut node.keeper);
+        let kept = node.store.keys().filter(|id| before.duty(id) == Some(Duty::Kept));
+        kept.for_each(|id| node.keeper.restore(*id));
+        node.reviews = Reviews::new(node.id, GRACE_PERIOD);
+        node.members = Arc::default();
     }
 
     /// Sets a node's free space to zero.
@@ -262,13 +261,7 @@ impl World {
     pub fn set_alive(&mut self, node_index: usize, alive: bool) {
         self.nodes[node_index].alive = alive;
         if alive {
-            let (now, wall_ms) = (self.instant(), self.wall_ms());
-            let node = &mut self.nodes[node_index];
-            node.reconciler = Reconciler::new(now, wall_ms, node.id, GRACE_PERIOD);
-            let kept: Vec<ObjectId> =
-                node.keeper.ids().filter(|id| node.keeper.is_kept(id) == Some(true)).copied().collect();
-            node.keeper = Keeper::default();
-            kept.into_iter().for_each(|id| node.keeper.restore(id));
+            self.restart(node_index);
             self.queue.push(TICK, Event::Tick(node_index));
         }
         self.schedule_detection();
@@ -287,9 +280,7 @@ impl World {
         for node_index in 0..self.nodes.len() {
             for other in 0..self.nodes.len() {
                 let alive = node_index == other || self.reaches(node_index, other);
-                if self.nodes[node_index].alive
-                    && alive != self.nodes[node_index].live_members.contains(&other)
-                {
+                if self.nodes[node_index].alive && alive == self.nodes[node_index].down.contains_key(&other) {
                     let after = self.rng.random_range(DETECTION_TIME);
                     self.queue.push(after, Event::Learn(node_index, other, alive));
                 }
@@ -333,47 +324,33 @@ impl World {
             Event::Tick(_) => {}
             Event::Learn(node_index, other, alive) => {
                 if alive == self.reaches(node_index, other) {
-                    let knows = &mut self.nodes[node_index].live_members;
+                    let down = &mut self.nodes[node_index].down;
                     if alive {
-                        knows.insert(other)
+                        down.remove(&other);
                     } else {
-                        knows.remove(&other)
-                    };
+                        down.entry(other).or_insert(now);
+                    }
                 }
             }
-            Event::Found(node_index, found) => {
-                self.nodes[node_index].reconciler.handle_found(now, &found);
-                self.drain_outputs(node_index);
+            Event::Counted(node_index, id, count, was_withdrawn) => {
+                self.decide(node_index, id, &count, was_withdrawn)
             }
-            Event::StatusRequest(from, to, ids) => {
-                let replicas = ids.iter().map(|id| self.copy_status(to, id)).collect();
-                self.queue.push(DELAY, Event::StatusResponse(from, to, Some(replicas)));
-            }
-            Event::StatusResponse(node_index, of, replicas) => {
-                let of = self.nodes[of].id;
-                self.nodes[node_index].reconciler.handle_copy_states(now, of, replicas.as_deref());
-                self.drain_outputs(node_index);
-            }
-            Event::Order(node_index, keep, release) => {
+            Event::Order(node_index, id) => {
                 let node = &mut self.nodes[node_index];
-                keep.into_iter().for_each(|id| _ = node.keeper.keep(now, id));
-                release.iter().for_each(|id| _ = node.keeper.release(id));
+                node.keeper.keep(now, id, Urgency::Background, 0);
+                node.reviews.schedule(now + TICK, id);
             }
             Event::Fetched(node_index, id) => self.fetched(node_index, id),
         }
     }
 
     fn tick(&mut self, node_index: usize) {
-        let (now, wall_ms) = (self.instant(), self.wall_ms());
-        let alive = self.nodes[node_index].live_members.iter().map(|other| &self.nodes[*other]);
-        let candidates: Vec<Candidate> = alive
-            .map(|node| Candidate { node: node.id, zone: Self::zone(node.zone), free_bytes: node.free_bytes })
-            .collect();
-        let node = &mut self.nodes[node_index];
-        node.reconciler.handle_members(now, wall_ms, candidates, &self.policies);
-        node.reconciler.handle_timeout(now);
-        self.drain_outputs(node_index);
-        while let Some(id) = self.nodes[node_index].keeper.poll_fetch(now) {
+        let now = self.instant();
+        self.update_members(node_index);
+        for id in self.nodes[node_index].reviews.poll_due(now, usize::MAX) {
+            self.count(node_index, id, false);
+        }
+        while let Some((id, _)) = self.nodes[node_index].keeper.poll_fetch(now) {
             let left = if self.is_complete(node_index, &id) { 0 } else { self.sizes[&id] };
             self.nodes[node_index].store.entry(id).or_default();
             self.queue
@@ -390,7 +367,7 @@ impl World {
         let is_evictable = |id: &ObjectId| {
             self.is_complete(node_index, id)
                 && !self.is_pinned(node_index, id)
-                && self.nodes[node_index].keeper.is_kept(id).is_none()
+                && self.nodes[node_index].keeper.duty(id).is_none()
         };
         let ids: Vec<ObjectId> =
             self.nodes[node_index].store.keys().filter(|id| is_evictable(id)).copied().collect();
@@ -399,9 +376,7 @@ impl World {
                 let living = (0..self.nodes.len())
                     .filter(|node_index| self.nodes[*node_index].alive && self.is_complete(*node_index, &id));
                 let before = living.count();
-                let wanted = self.policies.get(&id);
-                self.policy_violations +=
-                    usize::from(wanted.is_some_and(|wanted| before == usize::from(wanted.copies)));
+                self.policy_violations += usize::from(before == usize::from(self.demand.required()));
                 self.evicted += 1;
                 self.nodes[node_index].store.remove(&id);
             }
@@ -418,53 +393,94 @@ impl World {
             self.moved_bytes += self.sizes[&id];
             self.nodes[node_index].store.entry(id).or_default().done_bytes = self.sizes[&id];
         }
-        self.nodes[node_index].keeper.handle_done(now, &id, done);
+        let outcome = if done { Ok(()) } else { Err(Failure::other("the fetch has failed")) };
+        self.nodes[node_index].keeper.handle_done(now, &id, outcome);
     }
 
-    fn copy_status(&self, node_index: usize, id: &ObjectId) -> Option<CopyState> {
-        let node = &self.nodes[node_index];
-        let (stored, kept) = (node.store.get(id), node.keeper.is_kept(id));
-        let complete = self.is_complete(node_index, id);
-        (complete || kept.is_some()).then(|| CopyState {
-            complete,
-            kept: complete && kept == Some(true),
-            moving: kept == Some(false) && !node.keeper.is_failing(id),
-            failed: node.keeper.is_failing(id),
-            done_bytes: stored.map_or(0, |stored| stored.done_bytes),
-            total_bytes: self.sizes[id],
-        })
+    fn update_members(&mut self, node_index: usize) {
+        let now = self.instant();
+        let member = |(index, other): (usize, &Node)| Member {
+            tenure: match self.nodes[node_index].down.get(&index) {
+                None => Tenure::Permanent,
+                Some(since) if now - *since < GRACE_PERIOD => Tenure::Away,
+                Some(_) => Tenure::Departed,
+            },
+            ..Member::permanent(other.id, Self::zone(other.zone), other.free_bytes)
+        };
+        let members = Arc::new(self.nodes.iter().enumerate().map(member).collect());
+        let node = &mut self.nodes[node_index];
+        let before = std::mem::replace(&mut node.members, members);
+        node.reviews.handle_members(now, &before, &node.members);
+        if !node.members.changed_since(&before).is_empty() {
+            self.sizes.keys().for_each(|id| node.assign(now, *id));
+        }
     }
 
-    /// Executes the steps of a node's reconciler.
-    fn drain_outputs(&mut self, node_index: usize) {
-        while let Some(step) = self.nodes[node_index].reconciler.poll_step() {
-            match step {
-                Step::Find(ids) => {
-                    // The directory lists all nodes with any part of the id, including undetected failed
-                    // ones.
-                    let has = |id: &ObjectId| {
-                        let names = |other: &usize| self.nodes[*other].store.contains_key(id);
-                        let known = self.nodes[node_index].live_members.iter().copied().filter(names);
-                        (*id, known.map(|other| self.nodes[other].id).collect())
-                    };
-                    let found = ids.iter().map(has).collect();
-                    self.queue.push(DELAY * 2, Event::Found(node_index, found));
-                }
-                Step::Query(node, ids) => {
-                    let to = self.indexes[&node];
-                    if self.reaches(node_index, to) && !self.nodes[to].unresponsive {
-                        self.queue.push(DELAY, Event::StatusRequest(node_index, to, ids));
-                    } else {
-                        self.queue.push(REQUEST_TIMEOUT, Event::StatusResponse(node_index, to, None));
-                    }
-                }
-                Step::Order { node, keep, release } => {
-                    let to = self.indexes[&node];
-                    if self.reaches(node_index, to) && !self.nodes[to].unresponsive {
-                        self.queue.push(DELAY, Event::Order(to, keep, release));
-                    }
-                }
+    /// Asks the holders and the contacts, as in a large cluster. The directory also lists undetected failed nodes.
+    fn count(&mut self, node_index: usize, id: ObjectId, was_withdrawn: bool) {
+        let own = &self.nodes[node_index];
+        let mut count = CopyCount { members: Arc::clone(&own.members), ..CopyCount::default() };
+        let contacts = own.reviews.contacts(&id);
+        for (index, node) in self.nodes.iter().enumerate().filter(|(index, _)| !own.down.contains_key(index))
+        {
+            if !node.store.contains_key(&id) && contacts.is_some_and(|nodes| !nodes.contains(&node.id)) {
+                continue;
             }
+            if !self.answers(node_index, index) {
+                count.unanswered.insert(node.id);
+                continue;
+            }
+            let presence = match self.is_complete(index, &id) {
+                true if self.is_pinned(index, &id) => Presence::Pinned,
+                true => Presence::Cached,
+                false => Presence::Partial,
+            };
+            let report = CopyReport {
+                presence,
+                duty: node.keeper.duty(&id),
+                is_withdrawn: node.keeper.is_withdrawn(&id),
+                total_bytes: self.sizes[&id],
+                ..CopyReport::default()
+            };
+            count.reports.insert(node.id, report);
+        }
+        let duration = if count.unanswered.is_empty() { DELAY * 4 } else { REQUEST_TIMEOUT };
+        self.queue.push(duration, Event::Counted(node_index, id, count, was_withdrawn));
+    }
+
+    fn answers(&self, from: usize, to: usize) -> bool {
+        self.reaches(from, to) && !self.nodes[to].unresponsive
+    }
+
+    fn decide(&mut self, node_index: usize, id: ObjectId, count: &CopyCount, was_withdrawn: bool) {
+        let now = self.instant();
+        let node = &mut self.nodes[node_index];
+        let decision = node.reviews.handle_count(now, id, std::slice::from_ref(&self.demand), count);
+        let withdraws = decision.is_surplus && !was_withdrawn && node.keeper.duty(&id).is_some();
+        if decision.is_surplus && was_withdrawn && node.keeper.is_withdrawn(&id) {
+            node.keeper.release(&id);
+        }
+        node.keeper.set_withdrawn(&id, withdraws);
+        node.assign(now, id);
+        if withdraws {
+            self.count(node_index, id, true);
+        }
+        for to in decision.orders.iter().map(|node| self.indexes[node]) {
+            if self.answers(node_index, to) {
+                self.queue.push(DELAY, Event::Order(to, id));
+            }
+        }
+    }
+}
+
+impl Node {
+    /// Reviews an id while this node holds or audits it.
+    fn assign(&mut self, now: Instant, id: ObjectId) {
+        let has_part = self.keeper.duty(&id).is_some() || self.members.auditor(&id) == Some(self.id);
+        if !has_part && !self.reviews.is_urgent(&id) {
+            self.reviews.remove(&id);
+        } else if !self.reviews.contains(&id) {
+            self.reviews.schedule(now + TICK, id);
         }
     }
 }

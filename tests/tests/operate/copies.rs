@@ -38,7 +38,8 @@ fn a_prefix_covers_future_names_and_its_writes_wait_for_copies() {
     put(&cluster, writer, "models/new", 2);
     put(&cluster, writer, "other", 3);
     wait_until("the new name has its copies", || copies("models/new", 1) == 2);
-    assert_eq!((copies("other", 1), copies("models/prod/a", 1)), (0, 0));
+    wait_until("the replaced version is released", || copies("models/prod/a", 1) == 0);
+    assert_eq!(copies("other", 1), 0);
     assert_eq!(nodes[1].json(&["replicate", "status", "models/"])["names"].as_array().map(Vec::len), Some(3));
     assert!(stderr(writer, &["replicate", "rm", "models/new"], 3).contains("policy of `models/*`"));
     writer.ok(&["replicate", "rm", "models/"]);

@@ -39,7 +39,7 @@ fn wait_for_version(cluster: &Cluster, index: usize, id: &str) {
     });
 }
 
-fn policy_pins(node: &Node) -> Vec<String> {
+pub fn policy_pins(node: &Node) -> Vec<String> {
     match node.socket().call(&velo_socket::Request::PolicyPins, &[]).expect("a response").0 {
         velo_socket::Response::Pins(pins) => pins.iter().map(ToString::to_string).collect(),
         other => panic!("{other:?}"),
@@ -59,7 +59,7 @@ fn targets_follow_a_name_and_release_old_versions() {
     wait_for_version(&cluster, 1, &publish(&cluster, 1));
     let second = publish(&cluster, 2);
     wait_for_version(&cluster, 1, &second);
-    assert_eq!(policy_pins(&cluster.nodes[1]), [second.as_str()]);
+    wait_until("the first version is released", || policy_pins(&cluster.nodes[1]) == [second.as_str()]);
     assert!(cluster.nodes[1].counter("fabric_received_bytes_total") < BYTES * 3 / 2, "a delta was used");
     assert!(policy_pins(&cluster.nodes[0]).is_empty());
 

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use velo_peers::replication::{CopyRequirement, STARTUP_GRACE};
+use velo_peers::replication::CopyRequirement;
 use velo_tests::full;
 use velo_tests::sim::replication::{Copies, Scenario, World, disk_and_zone};
 
@@ -104,8 +104,7 @@ fn full_failing_and_unresponsive_members_are_skipped() {
     println!("the copies of an unresponsive node were replaced in {elapsed:?}");
 }
 
-/// Three full nodes, each of which must keep a copy of one id. The wait for members that may be starting is
-/// over.
+/// Three full nodes, each of which must keep a copy of one id.
 fn three_full_nodes() -> World {
     let scenario = Scenario { per_zone: 1, ids: 1, seed: 4 };
     let mut world = World::new(scenario, &CopyRequirement::new(3, BTreeMap::new()).expect("a valid policy"));
@@ -140,7 +139,7 @@ fn copies_are_made_as_soon_as_a_silent_member_answers_again() {
 }
 
 #[test]
-fn a_member_that_restarts_with_free_space_gets_its_copy_within_the_grace_period() {
+fn a_member_that_restarts_with_free_space_gets_its_copy_at_once() {
     for restarted in 0..3 {
         let mut world = three_full_nodes();
         world.set_alive(restarted, false);
@@ -148,6 +147,6 @@ fn a_member_that_restarts_with_free_space_gets_its_copy_within_the_grace_period(
         (0..3).for_each(|index| world.restore_space(index));
         world.set_alive(restarted, true);
         let elapsed = world.run_until(Copies { min: 3, max: 3 });
-        assert!(elapsed <= STARTUP_GRACE + Duration::from_secs(15), "node {restarted}: {elapsed:?}");
+        assert!(elapsed <= Duration::from_secs(15), "node {restarted}: {elapsed:?}");
     }
 }

@@ -62,6 +62,7 @@ fn prune_keeps_the_last_copy_until_the_origin_has_every_file() {
         node.ok(&["put", text(source), "--name", "model", "--origin"]);
         fs::remove_file(&object).expect("the origin has the file");
         assert_eq!(node.json(&["prune", "--all"])["last_copies"], json!(["model"]), "a missing file");
+        assert_ne!(node.json(&["where", "model"])["tiers"][3]["state"], "has");
         fs::write(&object, "").expect("free space");
         assert_eq!(node.json(&["prune", "--all"])["last_copies"], json!(["model"]), "a truncated file");
         fs::copy(&file, &object).expect("free space");
@@ -122,4 +123,28 @@ fn a_removed_image_keeps_its_name_unless_the_origin_lacks_it() {
         origin.store(status, Ordering::Relaxed);
         assert_eq!(node.json(&["vm", "rm", "version"])[list], json!(["version"]), "{status}");
     }
+}
+
+#[test]
+fn an_archived_object_is_no_copy() {
+    let bucket = ScriptedBucket::start(|request| {
+        let is_requested =
+            |class: &&str| request.target.ends_with(&*velo_object::BlobId::of(class.as_bytes()).to_hex());
+        Some(match ["GLACIER", "GLACIER_IR"].into_iter().find(is_requested) {
+            Some(class) => {
+                Response { headers: format!("x-amz-storage-class: {class}\r\n"), ..Response::ok(class) }
+            }
+            None => Response::error(404, "NoSuchKey"),
+        })
+    });
+    let mut settings = bucket.settings("tests");
+    settings.extra += "url = \"s3://bucket/origin\"\n";
+    let cluster = Cluster::start_with(1, &settings);
+    let node = &cluster.nodes[0];
+    for (name, class) in [("archived", "GLACIER"), ("instant", "GLACIER_IR")] {
+        fs::write(cluster.path(name), class).expect("free space");
+        node.ok(&["put", text(&cluster.path(name)), "--name", name]);
+        node.ok(&["unpin", name]);
+    }
+    assert_eq!(node.json(&["prune", "--all"])["last_copies"], json!(["archived"]));
 }

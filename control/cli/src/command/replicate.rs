@@ -49,7 +49,7 @@ pub struct Replicate {
     /// The nodes that follow: `all`, or zones and nodes separated by commas
     #[arg(long, value_name = "NODES", value_delimiter = ',', conflicts_with_all = ["copies", "zone"])]
     nodes: Vec<String>,
-    /// Let puts and S3 uploads to the followed names succeed only when this many nodes have the content
+    /// Let puts and S3 uploads to the followed names succeed only when this many permanent nodes have pinned the content
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=i64::from(Placement::MAX_ACK)))]
     ack: Option<u16>,
     /// Return when the copies exist. Fail if they make no progress for this time
@@ -171,14 +171,14 @@ impl Replicate {
                     return follow::report(node, &view);
                 }
                 let id = image::resolve_or_import(node, &content)?.to_string();
-                let put = ReplicationPut { copies: self.copies.unwrap_or_default(), zones };
+                let put = ReplicationPut { copies: self.copies.unwrap_or_default(), zones, ends_with: None };
                 let view = control.send(routes::SetReplication::request(&id, &put))?;
                 let peers = control.send(routes::ListPeers::request())?;
                 if let Some(reason) = too_few_members(&view, &peers) {
                     node.output.warn(reason);
                 }
                 note_older_policies(node, &control, &content);
-                wait(&|wait| wait.for_id(&id))?;
+                wait(&|wait| wait.for_id(&id, &put))?;
                 let view = match self.wait {
                     Some(_) => control
                         .send(routes::ListReplication::request(&IdQuery::only(&id)))?
@@ -187,7 +187,8 @@ impl Replicate {
                     None => view,
                 };
                 node.output.result(&json!({ "ok": true, "policy": view }), || {
-                    let copies = output::count(view.desired.into(), "copy");
+                    let copies = view.present.filter(|_| self.wait.is_some()).unwrap_or(view.desired);
+                    let copies = output::count(copies.into(), "copy");
                     if self.wait.is_some() {
                         return format!("The cluster has {copies} of {content}.");
                     }
@@ -203,8 +204,11 @@ impl Replicate {
 
 /// Returns a warning if the policy needs more nodes than are up.
 fn too_few_members(view: &ReplicationView, peers: &[PeerView]) -> Option<String> {
+    if peers.iter().all(|peer| peer.ephemeral) {
+        return Some("all nodes are short-lived, so the copies end with them".to_owned());
+    }
     let members = |zone: Option<&str>| {
-        let up = peers.iter().filter(|peer| peer.state == PeerState::Alive);
+        let up = peers.iter().filter(|peer| peer.state == PeerState::Alive && !peer.ephemeral);
         up.filter(|peer| zone.is_none_or(|zone| peer.zone == zone)).count()
     };
     let required = view.zones.iter().map(|(zone, copies)| (Some(zone.as_str()), *copies));
@@ -215,7 +219,8 @@ fn too_few_members(view: &ReplicationView, peers: &[PeerView]) -> Option<String>
         Some(zone) => (members(Some(zone)), format!("zone {zone}")),
         None => (members(None), "the cluster".to_owned()),
     };
-    let available = output::count(available as u64, "node");
+    let kind = if peers.iter().any(|peer| peer.ephemeral) { "permanent node" } else { "node" };
+    let available = output::count(available as u64, kind);
     let copies = u64::from(copies);
     let (need, nodes) = (output::agree(copies, "needs", "need"), output::count(copies, "node"));
     let copies = output::count(copies, "copy");

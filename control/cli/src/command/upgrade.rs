@@ -1,5 +1,7 @@
 //! `velo upgrade --check`: finds obstacles before a node is upgraded.
 
+mod kept_versions;
+
 use velo_api::{
     IdQuery, JobPhase, PeerState, PeerView, ReplicationView, RepositoryView, Severity, StatusView, routes,
 };
@@ -88,6 +90,10 @@ fn check_running_node(control: &Control, status: &StatusView) -> anyhow::Result<
         members.into_iter().map(|(verdict, message, fix)| Finding::new(verdict, "members", message, fix)),
     );
     findings.push(check_replication(&control.send(routes::ListReplication::request(&IdQuery::default()))?));
+    // Release 0.16.0 is the only one with rules that does not copy their versions.
+    if Release::parse(&status.version) == Some(Release(0, 16)) {
+        findings.extend(kept_versions::check(control)?);
+    }
     let mut repositories = Vec::new();
     for view in control.send(routes::ListRepositories::request())? {
         if view.primary == status.node {

@@ -51,7 +51,15 @@ impl Where {
                 ]
             };
             let rows: Vec<Vec<String>> = lookup.tiers.iter().map(row).collect();
-            format!("{}\n{}", lookup.id, output::table(&["place", "content", "time", "details"], &[2], &rows))
+            let table = output::table(&["place", "content", "time", "details"], &[2], &rows);
+            let counted = match lookup.counted.as_deref().filter(|_| is_available) {
+                None => String::new(),
+                Some([]) => "\nNo permanent node has a pinned copy in its store.".to_owned(),
+                Some(nodes) => {
+                    format!("\nCopies that count: {}", output::name_list(nodes.iter().map(String::as_str)))
+                }
+            };
+            format!("{}\n{table}{counted}", lookup.id)
         })
     }
 }

@@ -13,6 +13,9 @@ pub struct ReplicationPut {
     /// Minimum number of copies by zone.
     #[serde(default)]
     pub zones: std::collections::BTreeMap<String, u16>,
+    /// A name whose next version this content is about to be. The copies end when its rule no longer keeps that version.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ends_with: Option<String>,
 }
 
 /// A replication policy and its status.
@@ -24,8 +27,10 @@ pub struct ReplicationView {
     pub desired: u16,
     /// Minimum number of copies by zone.
     pub zones: std::collections::BTreeMap<String, u16>,
-    /// Complete copies on their assigned nodes. Absent if the node responsible for the policy has not checked
-    /// yet or does not respond.
+    /// The caller's own share of the policy, if one id was requested. The largest share applies.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub own: Option<ReplicationPut>,
+    /// The copies that count. Releases before 0.17.0 omit it until they have checked.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub present: Option<u16>,
     /// Copies in progress.

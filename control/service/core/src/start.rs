@@ -17,7 +17,7 @@ use crate::directory::DirectoryService;
 use crate::loops::{Loops, Selection};
 use crate::names::Names;
 use crate::peer_requests::{Layer, serve_loop};
-use crate::replication::{Replication, Rollouts};
+use crate::replication::Replication;
 use crate::services::Core;
 use crate::sync::AntiEntropy;
 use crate::sync::rejoin::rejoin_loop;
@@ -122,7 +122,7 @@ async fn start_catch_up(core: &Core, loops: &Loops, caught_up: watch::Sender<boo
 }
 
 fn start_core_loops(core: &Core, loops: &Loops) {
-    let Core { admission, cluster, directory, replication, retention, rollouts, transfers, .. } = core;
+    let Core { admission, cluster, directory, replication, retention, placer, transfers, .. } = core;
     loops.start("members", cluster, Cluster::push_members_loop);
     loops.start("member_record", cluster, Cluster::refresh_record_loop);
     loops.start("absences", cluster, Cluster::absence_loop);
@@ -131,11 +131,10 @@ fn start_core_loops(core: &Core, loops: &Loops) {
     loops.start("authority", admission, Admission::authority_maintenance_loop);
     loops.start("directory", directory, DirectoryService::directory_loop);
     loops.start("holdings", directory, DirectoryService::holdings_loop);
-    // The reconciler releases copies, so it must not continue from a half-changed state.
-    loops.start_critical("replication", Arc::clone(replication).replication_loop());
+    // The placer releases copies, so it must not continue from a half-changed state.
+    loops.start_critical("replication", Arc::clone(placer).run());
     loops.start("refill", replication, Replication::refill_loop);
     loops.start("delta_names", replication, Replication::publish_loop);
-    loops.start("rollouts", rollouts, Rollouts::rollout_loop);
     retention.start_loops(loops);
     if let Some(cache) = &transfers.cache {
         loops.start("cache_check", cache, Cache::check_loop);

@@ -128,6 +128,7 @@ pub fn setup(dir: &TempDir, name: &str, port: u16) -> Setup {
         hub_config: velo_config::Hub { revalidate_s: 0, ..Default::default() },
         oci: velo_config::Oci::default(),
         names: velo_config::Names::default(),
+        copies_kept_versions: true,
         repair_after: Duration::from_secs(1),
         repositories: velo_config::Repositories::default(),
         audit: velo_config::Audit::default(),

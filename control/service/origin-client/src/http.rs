@@ -19,6 +19,10 @@ use super::{
     Chunks, Digest, FIRST_BYTE_TIMEOUT, RemoteError, STALL_TIMEOUT, Validator, VersionCheck, redact_url,
 };
 
+/// The storage classes of S3 and Azure whose objects must be restored before a read.
+const ARCHIVE_CLASSES: [&str; 5] =
+    ["GLACIER", "DEEP_ARCHIVE", "ARCHIVE_ACCESS", "DEEP_ARCHIVE_ACCESS", "Archive"];
+
 /// The body of a response.
 pub(super) struct ResponseBody {
     pub(super) chunks: Chunks,
@@ -169,15 +173,31 @@ impl HttpFile {
     /// Returns the size, if the server reports it. Falls back to a GET of the first byte if HEAD is rejected.
     #[boxed]
     pub async fn size(&self) -> Result<Option<u64>, RemoteError> {
-        let response = match self.send_checked(Method::HEAD, HeaderMap::new()).await {
+        Ok(Validator::from_headers(self.describe().await?.headers()).size_bytes)
+    }
+
+    /// Like [`Self::size`], but fails for an archived object, even while it is restored.
+    pub(super) async fn readable_size(&self) -> Result<Option<u64>, RemoteError> {
+        let response = self.describe().await?;
+        let classes = ["x-amz-storage-class", "x-amz-archive-status", "x-ms-access-tier"];
+        let mut classes = classes.iter().filter_map(|name| response.headers().get(*name)?.to_str().ok());
+        match classes.find(|class| ARCHIVE_CLASSES.contains(class)) {
+            Some(class) => {
+                Err(RemoteError::Archived { url: self.url.clone(), reason: format!("storage class {class}") })
+            }
+            None => Ok(Validator::from_headers(response.headers()).size_bytes),
+        }
+    }
+
+    async fn describe(&self) -> Result<Response, RemoteError> {
+        match self.send_checked(Method::HEAD, HeaderMap::new()).await {
             Err(RemoteError::Failed { .. } | RemoteError::Denied { .. }) => {
                 let first_byte =
                     HeaderMap::from_iter([(RANGE, "bytes=0-0".parse().expect("a valid header value"))]);
-                self.send_checked(Method::GET, first_byte).await?
+                self.send_checked(Method::GET, first_byte).await
             }
-            response => response?,
-        };
-        Ok(Validator::from_headers(response.headers()).size_bytes)
+            response => response,
+        }
     }
 
     /// Starts downloading the file or a range. Fails for an unexpected version. The server may send less than

@@ -283,6 +283,15 @@ impl Remote {
         file.download_small().await
     }
 
+    /// Like [`Self::size`], but also fails if an HTTP or S3 server reports the file as archived.
+    #[boxed]
+    pub async fn readable_size(&self) -> Result<Option<u64>, RemoteError> {
+        match &self.location {
+            Location::Object { .. } => self.size().await,
+            Location::Http(file) => file.readable_size().await,
+        }
+    }
+
     /// Returns the size, if the server reports it. Fails if the file is missing.
     #[boxed]
     pub async fn size(&self) -> Result<Option<u64>, RemoteError> {

@@ -9,7 +9,7 @@ use velo_peers::directory::{Indexer, Key, Placement};
 use velo_peers::mapping::Mapping;
 use velo_peers::payloads::{SourceFile, Version};
 use velo_peers::refs::{Change, RefName, Step};
-use velo_peers::replication::{Candidate, CopyRequirement, VerifiedCopy, place};
+use velo_peers::replication::{Candidate, CopyRequirement, Urgency, place};
 
 use super::CLUSTER;
 use super::node::{Node, State};
@@ -217,18 +217,20 @@ impl World {
             .collect();
         let policies = &self.first.policies;
         charge(Account::Policies, || {
-            self.reconciler.handle_members(now, now_ms, candidates.clone(), policies);
             for (&id, wanted, _) in policies.iter().filter(|(_, _, set_ms)| *set_ms >= now_ms) {
                 if place(&id.blob, wanted, &candidates, &BTreeMap::new(), VERSION_BYTES).chosen.contains(&me)
                 {
-                    self.keeper.keep(now, id);
+                    self.keeper.keep(now, id, Urgency::Background, VERSION_BYTES);
+                    self.reviews.schedule(now, id);
                 }
             }
-            while let Some(id) = self.keeper.poll_fetch(now) {
-                self.keeper.handle_done(now, &id, true);
-                self.keeper.set_verified(id, Some(VerifiedCopy { losses: 0, bytes: VERSION_BYTES }));
+            while let Some((id, _)) = self.keeper.poll_fetch(now) {
+                self.keeper.handle_done(now, &id, Ok(()));
             }
-            self.keeper.release_unwanted(policies);
+            for id in Vec::from_iter(self.keeper.ids().filter(|id| policies.get(id).is_none())) {
+                self.keeper.release(&id);
+                self.reviews.remove(&id);
+            }
         });
     }
 }

@@ -5,7 +5,7 @@
 //! are signed by their nodes.
 //!
 //! **Real parts.** Observers hold the product's tables and apply its rules: `Roster`, `Revocations`, `Refs`,
-//! `Policies`, `Reconciler`, `Keeper`, `Directory`, the gossip `Machine` and `mapping::forgettable`.
+//! `Policies`, `Reviews`, `Keeper`, `Directory`, the gossip `Machine` and `mapping::forgettable`.
 //! `tables.rs` calls them in the same way as the services of velo-control.
 //!
 //! | observer | role |
@@ -25,7 +25,7 @@
 //!   senders only.
 //! - The metadata database is a map with the keys and values that velo-control stores. The pages of LMDB are
 //!   not counted.
-//! - The reconciler only chooses its policies. Its rounds, transfers, the store, tokens and repositories are
+//! - Reviews are only scheduled. Their counts, transfers, the store, tokens and repositories are
 //!   left out.
 
 mod content;

@@ -15,7 +15,7 @@ pub enum Table {
     Directory,
     /// Names and their tombstones.
     Names,
-    /// Policies and their tombstones. The heap includes the reconciler and the keeper.
+    /// Policies and their tombstones. The heap includes the reviews and the keeper.
     Policies,
     /// Mappings of URLs, and the trees of listings. They are in the metadata database only.
     Urls,

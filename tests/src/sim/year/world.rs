@@ -1,13 +1,13 @@
 //! The cluster and the course of a day. `members.rs` and `content.rs` have the events.
 
 use std::collections::HashMap;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 use velo_object::NodeId;
 use velo_peers::refs::TOMBSTONE_LIFETIME_MS;
-use velo_peers::replication::{Keeper, Reconciler};
+use velo_peers::replication::{Keeper, Reviews};
 use velo_peers::signed::{Signed, Signer};
 
 use super::content::Catalogue;
@@ -17,7 +17,7 @@ use super::node::{Node, State};
 use super::tables::Tables;
 use super::usage::{self, Month, Table, Usage};
 use super::{BEGIN_MS, DAY_MS};
-use crate::sim::heap::{self, Account, charge};
+use crate::sim::heap::{self, Account};
 use crate::sim::members::signer;
 
 const DAYS: u64 = 365;
@@ -95,7 +95,7 @@ pub(super) struct World {
     second: Tables,
     pub gossip: Gossip,
     pub index: Index,
-    pub reconciler: Reconciler,
+    pub reviews: Reviews,
     pub keeper: Keeper,
 }
 
@@ -103,7 +103,7 @@ impl World {
     fn new(scenario: Scenario) -> Self {
         let authority = signer(scenario.seed, u64::MAX);
         let [first, second] = [0, 1].map(|node_index| Node::new(scenario.seed, node_index, BEGIN_MS));
-        let reconciler = || Reconciler::new(Instant::now(), BEGIN_MS, first.id, Duration::ZERO);
+        let reviews = Reviews::new(first.id, Duration::ZERO);
         Self {
             scenario,
             rng: StdRng::seed_from_u64(scenario.seed),
@@ -116,7 +116,7 @@ impl World {
             second: Tables::new(second.id, authority.public(), false),
             gossip: Gossip::new(&first),
             index: Index::new(&first),
-            reconciler: charge(Account::Policies, reconciler),
+            reviews,
             keeper: Keeper::default(),
             authority,
         }

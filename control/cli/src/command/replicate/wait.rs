@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use anyhow::Context as _;
-use velo_api::{IdQuery, RolloutState, routes};
+use velo_api::{IdQuery, ReplicationPut, RolloutState, routes};
 use velo_context::control::Control;
 use velo_context::exit::Failure;
 use velo_context::interrupt::Interrupt;
@@ -32,14 +32,14 @@ impl Wait<'_> {
     /// The timeout unless the user gives one.
     pub const TIMEOUT: Duration = Duration::from_secs(30);
 
-    /// Waits for the policy of an id.
-    pub fn for_id(self, id: &str) -> anyhow::Result<()> {
+    /// Waits for the copies of an id that this caller has asked for. Another may have asked for more.
+    pub fn for_id(self, id: &str, own: &ReplicationPut) -> anyhow::Result<()> {
         let (control, mut total_bytes) = (self.control, 0);
         self.until_met(|| {
             let views = control.send(routes::ListReplication::request(&IdQuery::only(id)))?;
-            let mut unmet = views
-                .into_iter()
-                .filter(|view| view.present < Some(view.desired) || !view.deficit.is_empty());
+            let mut unmet = views.into_iter().filter(|view| {
+                view.present < Some(if own.zones.is_empty() { own.copies } else { view.desired })
+            });
             Ok(unmet.next().map(|view| {
                 total_bytes = view.left_bytes.max(total_bytes);
                 let copies = format!("{} of {}", view.present.unwrap_or_default(), view.desired);

@@ -39,13 +39,13 @@ routes! {
     /// Errors: `not_found`.
     ListReplication: GET "/v1/replication", On(Observe), Reads, query(IdQuery) -> Json<Vec<ReplicationView>>;
 
-    /// Sets the number of copies of content. The body needs at least one of its fields.
+    /// Sets the caller's number of copies of content. The largest of all callers applies.
     ///
     /// Errors: `not_found`, `limit`.
     SetReplication: PUT "/v1/replication/{id}", On(Write), Changes,
         path(id: String), json(ReplicationPut) -> Json<ReplicationView>;
 
-    /// Removes the policy of content, and returns it as it was.
+    /// Removes the policy of content, or only a token's own share of it. Returns the policy as it was.
     ///
     /// Errors: `not_found`.
     RemoveReplication: DELETE "/v1/replication/{id}", On(Write), Changes,

@@ -1,27 +1,37 @@
-//! Replication: keeps as many copies of content as a policy requires, in the zones that it names.
+//! Replication: keeps as many copies of content as its policies require, spread over the zones.
 //!
-//! All members know all policies ([`Policies`]). For each policy, rendezvous hashing chooses one live member
-//! that enforces it ([`Reconciler`]). That member decides who keeps a copy ([`place`]), and those members
-//! fetch and pin it ([`Keeper`]).
+//! All members know all policies. Those of ids, names and prefixes become [`Demand`]s for ids. There is no
+//! coordinator: each member that has a part in a demand counts its copies ([`CopyCount`]), chooses their members
+//! ([`Plan`]) and orders the missing ones ([`Reviews`]). The members fetch and pin them ([`Keeper`]).
 //!
-//! **Architecture invariant:** a copy that a policy requires has its own pin, so callers can neither unpin
-//! nor remove it. It is released only after all remaining copies were confirmed in the same round, or when
-//! the policy is removed.
+//! **Architecture invariant:** only [`CopyReport::counts`] decides whether a member's copy counts.
 //!
-//! Members that do not respond, lack space or fail to fetch are skipped. A member's report of its own copies
-//! is trusted, so a false report can cause another copy to be released.
+//! **Architecture invariant:** only its holder releases a copy that is still demanded. It first withdraws the copy from
+//! all counts, and then confirms the remaining ones, so two holders cannot rely on each other.
 //!
-//! This module has no I/O; `velo-control` performs it.
+//! A member's report of its own copies is trusted. This module has no I/O; `velo-control` performs it.
 
-mod grace_period;
+mod count;
+mod demand;
 mod keeper;
+mod members;
+mod messages;
 mod placing;
+mod plan;
 mod policy;
-mod reconciler;
+mod reviews;
 pub mod rollout;
+mod share;
+#[cfg(test)]
+mod tests;
 
-pub use grace_period::STARTUP_GRACE;
-pub use keeper::{Keeper, MAX_POLICY_FETCHES, VerifiedCopy};
+pub use count::{CopyCount, CopyReport, Duty, Presence};
+pub use demand::{Demand, Purpose};
+pub use keeper::{Keeper, Urgency};
+pub use members::{Member, Members};
+pub use messages::{CopyRequest, CopyResponse, CopyState, Order, Report};
 pub use placing::{Candidate, CopyPlacement, CopyStage, place};
+pub use plan::Plan;
 pub use policy::{CopyRequirement, CopyRequirementError, MAX_COPIES, PARTITIONS, Policies};
-pub use reconciler::{CopyState, Members, Reconciler, Report, Step, reconciler_of};
+pub use reviews::{Decision, Reviews};
+pub use share::{Requester, Share, ShareKey};

@@ -1,5 +1,5 @@
-//! Chooses the members that keep a copy, from the policy, the live members and the existing copies. Existing
-//! copies stay where they are if possible.
+//! Chooses the members that keep a copy, from the policy, the live members and the existing copies. They are
+//! spread over the zones, and within a zone an existing copy stays where it is.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -26,6 +26,8 @@ pub enum CopyStage {
     Fetching,
     /// Complete, but evictable.
     Complete,
+    /// Possibly pinned, on a member that does not answer.
+    Absent,
     /// Complete, and pinned for its policy.
     Pinned,
 }
@@ -39,6 +41,12 @@ pub struct CopyPlacement {
     pub unplaced: BTreeMap<Option<String>, u16>,
 }
 
+/// Returns the seed with which an id ranks the members.
+pub(super) fn seed(id: &BlobId) -> u64 {
+    let [a, b, c, d, e, f, g, h, ..] = *id.as_bytes();
+    u64::from_le_bytes([a, b, c, d, e, f, g, h])
+}
+
 /// Chooses the holders. `copies` are those of live members. A new holder needs `size_bytes` of space.
 pub fn place(
     id: &BlobId,
@@ -47,14 +55,12 @@ pub fn place(
     copies: &BTreeMap<NodeId, CopyStage>,
     size_bytes: u64,
 ) -> CopyPlacement {
-    let [a, b, c, d, e, f, g, h, ..] = *id.as_bytes();
-    let seed = u64::from_le_bytes([a, b, c, d, e, f, g, h]);
+    let seed = seed(id);
     let mut remaining: Vec<&Candidate> = candidates.iter().collect();
     remaining.sort_by_cached_key(|candidate| std::cmp::Reverse(weight(seed, node_key(&candidate.node))));
     let mut placement = CopyPlacement::default();
     let mut in_zone: HashMap<&str, u16> = HashMap::new();
-    // Prefer existing and complete copies, then the zone with the fewest, then pinned copies, then rendezvous
-    // weight.
+    // Prefer the zone with the fewest copies, then the best existing copy, then rendezvous weight.
     let mut choose = |zone: Option<&str>, placement: &mut CopyPlacement| {
         let fits = |candidate: &Candidate| {
             copies.contains_key(&candidate.node) || candidate.free_bytes >= size_bytes
@@ -66,12 +72,7 @@ pub fn place(
         let best = eligible.min_by_key(|(_, candidate)| {
             let copy = copies.get(&candidate.node);
             let zone_copies = in_zone.get(candidate.zone.as_str()).copied().unwrap_or_default();
-            (
-                copy.is_none(),
-                copy.is_some_and(|copy| *copy < CopyStage::Complete),
-                zone_copies,
-                std::cmp::Reverse(copy),
-            )
+            (zone_copies, std::cmp::Reverse(copy))
         });
         let Some((index, _)) = best else {
             *placement.unplaced.entry(zone.map(str::to_owned)).or_default() += 1;
@@ -139,7 +140,7 @@ mod tests {
         );
         let existing = [(0, CopyStage::Pinned), (1, CopyStage::Pinned), (2, CopyStage::Pinned)];
         let placement = place_copies(&wanted(3, &[]), &candidates(), &existing);
-        assert_eq!(zones(&placement), [0, 0, 0], "existing copies are not rebalanced");
+        assert_eq!(zones(&placement), [0, 1, 2], "copies in one zone are spread");
         // The surplus copy is one that shares its zone.
         let existing =
             [(0, CopyStage::Pinned), (1, CopyStage::Pinned), (3, CopyStage::Pinned), (8, CopyStage::Pinned)];

@@ -63,6 +63,17 @@ impl CopyRequirement {
             _ => Err(CopyRequirementError::Copies(total)),
         }
     }
+
+    /// Returns the least requirement that includes both. If that exceeds a limit, it is the one with more copies.
+    pub fn union(self, other: Self) -> Self {
+        let mut zones = self.zones.clone();
+        for (zone, copies) in &other.zones {
+            let most = zones.entry(zone.clone()).or_default();
+            *most = *copies.max(most);
+        }
+        let larger = if other.copies > self.copies { other } else { self };
+        Self::new(larger.copies, zones).unwrap_or(larger)
+    }
 }
 
 /// All policies that this node knows, by the id of their content.

@@ -7,12 +7,11 @@
 //! These records have their own table and their own requests. So does a [`Placement`]: a policy for a prefix, or
 //! one that delays acknowledgements.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
-use velo_object::{BlobId, NodeId, ObjectId};
+use velo_object::{NodeId, ObjectId};
 
-use super::placing::{Candidate, place};
 use super::policy::CopyRequirement;
 use crate::refs::RefName;
 use crate::retention::NamePattern;
@@ -36,24 +35,6 @@ pub enum Targets {
     },
     /// A number of members, chosen by rendezvous hashing of the name.
     Copies(CopyRequirement),
-}
-
-impl Targets {
-    /// Returns the targets among `candidates`.
-    pub fn choose(&self, name: &RefName, candidates: &[Candidate]) -> Vec<NodeId> {
-        match self {
-            Self::All => candidates.iter().map(|candidate| candidate.node).collect(),
-            Self::Listed { zones, nodes } => candidates
-                .iter()
-                .filter(|candidate| zones.contains(&candidate.zone) || nodes.contains(&candidate.node))
-                .map(|candidate| candidate.node)
-                .collect(),
-            Self::Copies(requirement) => {
-                let seed = BlobId::of(name.as_str().as_bytes());
-                place(&seed, requirement, candidates, &BTreeMap::new(), 0).chosen
-            }
-        }
-    }
 }
 
 impl Schema for Targets {
@@ -95,7 +76,7 @@ impl Schema for Targets {
 pub struct Placement {
     /// The members that keep the current version of each name.
     pub targets: Targets,
-    /// The number of nodes that must have new content before its write is acknowledged. Its writer counts.
+    /// The number of copies that must count before a write is acknowledged. One may be on the writer.
     pub ack: u16,
 }
 
@@ -212,6 +193,8 @@ pub enum RolloutResponse {
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeMap;
+
     use super::*;
 
     #[test]

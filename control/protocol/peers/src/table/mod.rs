@@ -73,6 +73,11 @@ impl<V: Schema> Table<V> {
         self.records.iter().filter_map(|(key, record)| Some((key, record.value.as_ref()?, record.version)))
     }
 
+    /// Returns the keys from this one on, each with its value unless it is removed.
+    pub fn range(&self, keys: std::ops::RangeFrom<V::Key>) -> impl Iterator<Item = (&V::Key, Option<&V>)> {
+        self.records.range(keys).map(|(key, record)| (key, record.value.as_ref()))
+    }
+
     /// Returns the signers of all records, including tombstones.
     pub fn writers(&self) -> impl Iterator<Item = NodeId> {
         self.records.values().map(CheckedRecord::writer)

@@ -53,21 +53,6 @@ impl Replication {
             .collect()
     }
 
-    /// Returns whether this node can supply all of some content: from the store, from files in place, or from deltas.
-    pub(crate) async fn can_supply(&self, id: ObjectId) -> Result<bool, VelodError> {
-        Ok(self.supplied_bytes(id).await?.is_some())
-    }
-
-    /// Like [`Self::can_supply`], but returns the size of the local files. It is 0 for a chain without a pin.
-    pub(crate) async fn supplied_bytes(&self, id: ObjectId) -> Result<Option<u64>, VelodError> {
-        if let Some(local) = self.completeness(id).await?.filter(|local| local.complete) {
-            return Ok(Some(local.total_bytes));
-        }
-        // The store has counted no loss if another program deleted a file.
-        self.keeper.lock().set_verified(id, None);
-        Ok(self.local_chain(id.blob, &self.links_to(id.blob), &HashSet::new()).await?.map(|_| 0))
-    }
-
     /// Returns the recorded delta chain of a pinned version.
     pub(super) async fn recorded_chain(&self, id: ObjectId) -> Result<Option<Chain>, VelodError> {
         if id.kind != ObjectKind::Blob {
@@ -161,7 +146,7 @@ impl Replication {
 
     /// Finds a non-empty delta chain whose blobs are local. Missing blobs qualify too if they are pinned,
     /// because their disk may be only temporarily unavailable.
-    async fn local_chain(
+    pub(super) async fn local_chain(
         &self,
         target: BlobId,
         links: &[Link],

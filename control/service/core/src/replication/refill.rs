@@ -2,7 +2,6 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use futures_util::{StreamExt as _, stream};
@@ -96,13 +95,12 @@ impl Replication {
     async fn refill_conditions(&self) -> Option<Conditions> {
         let status = self.velod.status().await.ok()?;
         let incomplete = gauge(&status, "store_incomplete_pins");
-        let live = if incomplete == 0 { Vec::new() } else { self.live_members() };
-        let members = live.iter().map(|member| member.node).collect();
+        let members = if incomplete == 0 {
+            BTreeSet::new()
+        } else {
+            self.cluster.reachable_members().into_iter().collect()
+        };
         Some(Conditions { incomplete, free_bytes: store_available_bytes(&status), members })
-    }
-
-    fn is_drained(&self) -> bool {
-        self.cluster.drained.load(Ordering::Relaxed)
     }
 
     async fn refill(&self) -> Result<(), VelodError> {
@@ -121,16 +119,14 @@ impl Replication {
             return;
         }
         let is_needed = |_| !self.is_drained();
-        let mut fetched = self.fetch(id, Priority::Background, &is_needed).await;
-        // A user's pin may rely on files in place, but a policy's copy must not.
-        if fetched.is_ok() && self.claim_if_needed(id).await {
-            fetched = self.pin_and_fetch(id, Priority::Background, &is_needed).await;
-            self.release_claim(id).await;
-        }
+        let fetched = self.fetch(id, Priority::Background, &is_needed).await;
+        // A user's pin may rely on files in place, but a policy's copy must not. The placer checks it.
+        self.damaged.lock().insert(id);
+        self.changed.notify_one();
         match fetched {
             Ok(()) => tracing::info!(%id, "fetched lost pinned content again"),
             Err(error) => {
-                tracing::warn!(%id, error, "cannot fetch lost pinned content; retrying")
+                tracing::warn!(%id, %error, "cannot fetch lost pinned content; retrying")
             }
         }
     }

@@ -13,6 +13,7 @@ use parking_lot::Mutex;
 use velo_object::{BlobId, NodeId, ObjectId, ObjectKind};
 use velo_peers::messages::PeerRequest;
 use velo_peers::refs::{RefName, Refs, is_internal};
+use velo_peers::replication::CopyCount;
 use velo_peers::replication::rollout::Targets;
 use velo_peers::retention::{MAX_LISTED_FILES, RetentionRequest, Shortage};
 use velo_runtime::now_ms;
@@ -22,7 +23,7 @@ use super::locator::Locator;
 use crate::cluster::Cluster;
 use crate::peers::CALL_TIMEOUT;
 use crate::relay::{WRITE_TIMEOUT, relay};
-use crate::replication::{Policies, Replication};
+use crate::replication::{Counter, Mode, Policies, Reach, Replication, Wanted};
 use crate::transfers::origin::Origin;
 use crate::velod::VelodError;
 
@@ -56,7 +57,7 @@ struct Audit {
     /// The names that lacked copies, each with its content and whether it had none.
     suspects: HashSet<(RefName, ObjectId, bool)>,
     has_new_suspects: bool,
-    in_origin: HashMap<BlobId, Instant>,
+    in_origin: HashMap<ObjectId, Instant>,
 }
 
 /// The census of copies.
@@ -105,7 +106,7 @@ impl Census {
             Targets::Copies(requirement) => requirement.copies,
             Targets::All | Targets::Listed { .. } => policy.placement.ack,
         });
-        followed.max(self.replication.policies.lock().get(&id).map_or(0, |requirement| requirement.copies))
+        followed.max(self.replication.id_policies.requirement(id).map_or(0, |requirement| requirement.copies))
     }
 
     pub(super) fn handle_shortage(&self, shortage: Shortage, valid_ms: u32) {
@@ -191,35 +192,22 @@ impl Census {
         };
         let required =
             Vec::from_iter(names.iter().map(|(name, id)| usize::from(self.required_copies(name, *id))));
-        let mut wanted = BTreeMap::new();
-        for ((_, id), required) in names.iter().zip(&required) {
-            // The second holder shows that the first does not have the last copy.
-            let count = wanted.entry(*id).or_insert(2);
-            *count = *required.max(count);
-        }
-        let (mut copies, mut last_copies) = (HashMap::new(), HashMap::<NodeId, Vec<ObjectId>>::new());
-        let located = BTreeMap::from_iter(self.locator.holders(&wanted).await);
-        let without_holder =
-            located.iter().filter(|(_, holders)| holders.nodes.is_empty()).map(|(id, _)| id.blob).collect();
-        self.find_in_origin(audit, without_holder).await;
-        for (id, holders) in located {
-            let count = match holders.nodes[..] {
-                [] => usize::from(audit.in_origin.contains_key(&id.blob) || self.locator.is_spread(id).await),
-                _ => holders.nodes.len(),
-            };
-            if let [holder] = holders.nodes[..] {
-                last_copies.entry(holder).or_default().push(id);
+        let counts = self.find_copies(audit, &names, &required).await;
+        let mut last_copies = HashMap::<NodeId, Vec<ObjectId>>::new();
+        for (id, count) in &counts {
+            for holder in count.complete().filter(|holder| !count.can_spare(holder)) {
+                last_copies.entry(holder).or_default().push(*id);
             }
-            copies.insert(id, count);
         }
         let (mut shortage, previous) = (Shortage::default(), std::mem::take(&mut audit.suspects));
         for ((name, id), required) in names.iter().zip(required) {
-            let suspect = (name.clone(), *id, copies[id] == 0);
-            if copies[id] >= required.max(1) {
+            let is_lost = !counts[id].has_source();
+            let suspect = (name.clone(), *id, is_lost);
+            if !is_lost && counts[id].counted().count() >= required {
                 continue;
             }
             if previous.contains(&suspect) {
-                if copies[id] == 0 { shortage.without_copy.push(name) } else { shortage.too_few.push(name) }
+                if is_lost { shortage.without_copy.push(name) } else { shortage.too_few.push(name) }
             }
             audit.suspects.insert(suspect);
         }
@@ -230,13 +218,56 @@ impl Census {
             .await;
     }
 
-    /// Records which of these blobs the origin confirms.
-    async fn find_in_origin(&self, audit: &mut Audit, mut blobs: Vec<BlobId>) {
-        let Some(origin) = &self.origin else { return };
+    async fn find_copies(
+        &self,
+        audit: &mut Audit,
+        names: &[(RefName, ObjectId)],
+        required: &[usize],
+    ) -> BTreeMap<ObjectId, CopyCount> {
+        let mut most = BTreeMap::<ObjectId, usize>::new();
+        for ((_, id), required) in names.iter().zip(required) {
+            let copies = most.entry(*id).or_default();
+            *copies = *required.max(copies);
+        }
+        let reach = |copies| if copies > 0 { Reach::All } else { Reach::Listed };
+        let wanted = Vec::from_iter(most.iter().map(|(&id, &copies)| Wanted {
+            id,
+            contacts: Vec::new(),
+            reach: reach(copies),
+        }));
+        let is_enough = |id: &ObjectId, count: &CopyCount| {
+            count.counted().count() >= most[id].max(1)
+                || most[id] == 0
+                    && count.has_source()
+                    && count.complete().all(|holder| count.can_spare(&holder))
+        };
+        let counter = Counter { replication: Arc::clone(&self.replication), origin: self.origin.clone() };
+        let mut counts = counter.count(&wanted, Mode::Sample, &is_enough).await;
+        // In a large cluster, the locator also finds what the directory lacks.
+        let unfound =
+            counts.iter().filter(|(_, count)| !count.has_source()).map(|(id, _)| (*id, 2)).collect();
+        let mut located = self.locator.holders(&unfound).await;
+        located.retain(|_, holders| !holders.nodes.is_empty());
+        let wanted = Vec::from_iter(located.into_iter().map(|(id, holders)| Wanted {
+            id,
+            contacts: holders.nodes,
+            reach: Reach::Contacts,
+        }));
+        counts.extend(counter.count(&wanted, Mode::Sample, &is_enough).await);
+
         audit.in_origin.retain(|_, found| found.elapsed() < ORIGIN_INTERVAL);
-        blobs.retain(|blob| !audit.in_origin.contains_key(blob));
-        let present = origin.presence(blobs).await.present;
-        audit.in_origin.extend(present.into_keys().map(|blob| (blob, Instant::now())));
+        counter
+            .add_origin(&mut counts, &|id, count| count.has_source() || audit.in_origin.contains_key(id))
+            .await;
+        for (id, count) in &mut counts {
+            if count.in_origin {
+                audit.in_origin.insert(*id, Instant::now());
+            } else if !count.has_source() {
+                count.in_origin = audit.in_origin.contains_key(id);
+                count.is_spread = !count.in_origin && self.locator.is_spread(*id).await;
+            }
+        }
+        counts.into_iter().collect()
     }
 
     async fn send_reports(

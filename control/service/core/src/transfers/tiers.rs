@@ -23,8 +23,13 @@ fn describe_partial(tree: &TreeHolding) -> Option<String> {
 
 impl Transfers {
     /// Queries each tier for `id`, and measures its latency. `chain_holders` can supply it, if necessary from deltas.
+    /// Also returns the other members that may have all of it.
     #[boxed]
-    pub async fn tiers(self: &Arc<Self>, id: ObjectId, chain_holders: &[NodeId]) -> Vec<TierView> {
+    pub async fn tiers(
+        self: &Arc<Self>,
+        id: ObjectId,
+        chain_holders: &[NodeId],
+    ) -> (Vec<TierView>, Vec<NodeId>) {
         let view = |tier: &str, started: Instant, state: TierState, detail: String| TierView {
             tier: tier.to_owned(),
             state,
@@ -128,12 +133,16 @@ impl Transfers {
                 "no origin is configured (the key origin.url)".to_owned(),
             ),
             Some(origin) => match origin.has(&id.blob).await {
+                Ok(true) if !origin.has_all(&self.velod, id).await => {
+                    let detail = format!("{}: a file is missing, archived or not confirmed", origin.url());
+                    view("L4", started, TierState::Part, detail)
+                }
                 Ok(true) => view("L4", started, TierState::Has, origin.url().to_owned()),
                 Ok(false) => view("L4", started, TierState::Lacks, origin.url().to_owned()),
                 Err(error) => view("L4", started, TierState::Down, error.to_string()),
             },
         });
-        tiers
+        (tiers, holders.into_iter().collect())
     }
 
     /// Names the stopped members, because one of them may be the only holder.

@@ -4,21 +4,41 @@ use axum::Json;
 use velo_api::*;
 use velo_core::replication::PolicyError;
 use velo_object::ObjectId;
-use velo_peers::replication::{CopyRequirement, Report};
+use velo_peers::replication::{CopyRequirement, Report, Requester, ShareKey};
 
-use super::api::resolve_reference;
+use super::api::{parse_name, resolve_reference};
 use super::handler::{Input, JsonResult};
 use super::{ApiError, App};
 
-fn view((id, requirement, report): (ObjectId, CopyRequirement, Option<Report>)) -> ReplicationView {
-    let present = report.as_ref().map(|report| report.present);
-    let report =
-        report.unwrap_or(Report { present: 0, moving: 0, deficit: Vec::new(), left_bytes: 0, left_ms: None });
+fn requester(app: &App) -> Requester {
+    let token = app.caller.token_id().filter(|_| !app.caller.may_all(Right::Write));
+    token.map_or(Requester::Operator, Requester::Token)
+}
+
+/// Returns whether no other team can depend on some content. Any reader can give it a name of its own.
+fn writes_all_names(app: &App, id: ObjectId) -> bool {
+    app.caller.may_all(Right::Write) || {
+        let versions = app.services.retention.history.versions_among(&[id].into(), None);
+        versions.iter().all(|(name, _)| app.caller.may(Right::Write, name.as_str()))
+    }
+}
+
+/// Returns the part of a policy that the caller's next request replaces.
+fn own_share(app: &App, id: ObjectId) -> ReplicationPut {
+    let policies = &app.services.replication.id_policies;
+    let own = policies.unattributed(id).filter(|_| writes_all_names(app, id));
+    let own = own.or_else(|| policies.shares_of(id).remove(&requester(app)));
+    own.map(|CopyRequirement { copies, zones }| ReplicationPut { copies, zones, ends_with: None })
+        .unwrap_or_default()
+}
+
+fn view((id, requirement, report): (ObjectId, CopyRequirement, Report)) -> ReplicationView {
     ReplicationView {
         id: id.to_string(),
         desired: requirement.copies,
         zones: requirement.zones,
-        present,
+        own: None,
+        present: Some(report.present),
         moving: report.moving,
         deficit: report.deficit,
         left_bytes: report.left_bytes,
@@ -27,8 +47,8 @@ fn view((id, requirement, report): (ObjectId, CopyRequirement, Option<Report>)) 
 }
 
 async fn policy_view(app: &App, id: ObjectId) -> Result<ReplicationView, ApiError> {
-    let policy_status = app.services.replication.replication_status(Some(id)).await.into_iter().next();
-    policy_status.map(view).ok_or_else(|| PolicyError::Absent(id).into())
+    let status = app.services.placer.status(Some(id)).await.pop().ok_or(PolicyError::Absent(id))?;
+    Ok(ReplicationView { own: Some(own_share(app, id)), ..view(status) })
 }
 
 async fn resolve_id(app: &App, text: &str) -> Result<ObjectId, ApiError> {
@@ -43,30 +63,9 @@ pub(super) async fn status(
         let id = resolve_id(&app, &text).await?;
         return Ok(Json(vec![policy_view(&app, id).await?]));
     }
-    let policies = app.services.replication.replication_status(None).await;
+    let policies = app.services.placer.status(None).await;
     let shows = app.entitlements.listing_filter(&app.caller);
     Ok(Json(policies.into_iter().filter(|(id, ..)| shows(*id)).map(view).collect()))
-}
-
-/// Refuses to weaken a policy that another team may depend on. Any reader can give the same content a name of its own.
-fn check_change(app: &App, id: ObjectId, new: Option<&CopyRequirement>) -> Result<(), ApiError> {
-    let old = app.services.replication.policies.lock().get(&id).cloned();
-    let is_weaker = |old: CopyRequirement| {
-        new.is_none_or(|new| {
-            new.copies < old.copies
-                || old.zones.iter().any(|(zone, copies)| new.zones.get(zone) < Some(copies))
-        })
-    };
-    if app.caller.may_all(Right::Write) || !old.is_some_and(is_weaker) {
-        return Ok(());
-    }
-    let versions = app.services.retention.history.versions_among(&[id].into(), None);
-    match versions.iter().all(|(name, _)| app.caller.may(Right::Write, name.as_str())) {
-        true => Ok(()),
-        false => {
-            Err(app.caller.refuse(format_args!("weaken the policy of {id}, which other names have too")))
-        }
-    }
 }
 
 pub(super) async fn set(
@@ -75,9 +74,20 @@ pub(super) async fn set(
 ) -> JsonResult<ReplicationView> {
     let requirement = CopyRequirement::new(request.copies, request.zones).map_err(ApiError::invalid)?;
     let id = resolve_id(&app, &text).await?;
-    check_change(&app, id, Some(&requirement))?;
+    let requester = match request.ends_with {
+        Some(text) => {
+            let name = parse_name(&app, &text)?;
+            app.caller.require(Right::Write, name.as_str())?;
+            let after = app.services.names.refs().get(&name).map_or(0, |state| state.current.value().version);
+            Requester::Version { name, after }
+        }
+        None => requester(&app),
+    };
     app.caller.add_detail(format_args!("{id}, {} copies", requirement.copies));
-    app.services.replication.set_policy(id, Some(requirement)).await?;
+    let policies = &app.services.replication.id_policies;
+    let replaces_total = policies.unattributed(id).is_some() && writes_all_names(&app, id);
+    policies.set_share(ShareKey { id, requester }, Some(requirement), replaces_total).await?;
+    app.services.placer.hurry(id);
     policy_view(&app, id).await.map(Json)
 }
 
@@ -87,7 +97,23 @@ pub(super) async fn remove(
 ) -> JsonResult<ReplicationView> {
     let id = resolve_id(&app, &text).await?;
     let removed_policy = policy_view(&app, id).await?;
-    check_change(&app, id, None)?;
-    app.services.replication.set_policy(id, None).await?;
+    let policies = &app.services.replication.id_policies;
+    let mut own = policies.shares_of(id);
+    own.retain(|owner, _| match owner {
+        _ if app.caller.may_all(Right::Write) => false,
+        Requester::Version { name, .. } => app.caller.may(Right::Write, name.as_str()),
+        owner => *owner == requester(&app),
+    });
+    if own.is_empty() {
+        if !writes_all_names(&app, id) {
+            return Err(app
+                .caller
+                .refuse(format_args!("weaken the policy of {id}, which other names have too")));
+        }
+        app.services.replication.set_policy(id, None).await?;
+    }
+    for requester in own.into_keys() {
+        policies.set_share(ShareKey { id, requester }, None, false).await?;
+    }
     Ok(Json(removed_policy))
 }

@@ -60,8 +60,14 @@ fn targets_view(Placement { targets, ack }: Placement) -> RolloutTargets {
 
 fn node_view(app: &App, current: Option<NameVersion>, status: MemberStatus) -> RolloutNode {
     let MemberStatus { member, is_target, state } = status;
+    let is_outdated = app
+        .services
+        .cluster
+        .roster()
+        .get(&member.node)
+        .is_some_and(|entry| entry.member.record.is_outdated());
     let progress = match &state {
-        None if member.is_outdated => RolloutState::Unsupported,
+        None if is_outdated => RolloutState::Unsupported,
         None => RolloutState::Unreachable,
         Some(state) if current.is_some() && state.complete == current && (state.is_pinned || !is_target) => {
             RolloutState::Current

@@ -284,13 +284,14 @@ async fn a_drained_member_reports_new_copies_as_failed() {
     until("the policies have arrived", || drained.replication.policies.lock().iter().count() == 2).await;
     drained.cluster.drained.store(true, Ordering::Relaxed);
     nodes[1].start_loops(&["replication"]).await;
-    drained.replication.apply_order(nodes[0].id(), &[missing, local], &[]).await;
-    until("both copies were processed", || {
-        let keeper = drained.replication.keeper.lock();
-        keeper.is_failing(&missing) && keeper.is_kept(&local) == Some(true)
-    })
-    .await;
-    let copies = drained.replication.copy_states(&[missing, local]).await.expect("the request succeeds");
+    drained.placer.handle_earlier_order(&[missing, local], &[]);
+    let copies = loop {
+        let copies = drained.replication.copy_states(&[missing, local]).await.expect("the request succeeds");
+        if copies.iter().flatten().all(|copy| copy.failed || copy.kept) {
+            break copies;
+        }
+        tokio::time::sleep(Duration::from_millis(10)).await;
+    };
     assert!(
         matches!(copies[0], Some(CopyState { moving: false, failed: true, complete: false, .. })),
         "{copies:?}"

@@ -25,8 +25,6 @@ pub(super) struct Acknowledgement {
     replica: Arc<Replica>,
     quorum: Quorum,
     content: Option<SizedBlob>,
-    /// The nodes that may make a copy, the best first.
-    nodes: Vec<NodeId>,
 }
 
 impl Acknowledgement {
@@ -37,38 +35,43 @@ impl Acknowledgement {
         name: &RefName,
         content: Option<SizedBlob>,
     ) -> Result<Option<Self>, UploadError> {
-        let Some(quorum) = rollouts.quorum(name) else { return Ok(None) };
-        // Any node keeps its copy while the object is current, so a target that is down does not stop the writers.
-        let (mut nodes, responsive) =
-            ([&quorum.targets[..], &quorum.spares[..]].concat(), replica.responsive());
-        nodes.sort_by_key(|node| !responsive.contains(node));
         let content = content.filter(|content| content.size_bytes > 0);
-        let mut this = Self { replica: Arc::clone(replica), quorum, content, nodes };
-        let copies = this.quorum.reach(true, this.nodes.clone(), |node| this.copy(node)).await;
-        let copies = copies.map_err(|failure| UploadError::Unavailable(failure.message))?;
-        this.nodes.sort_by_key(|node| !copies.contains(node));
-        Ok(Some(this))
+        let size_bytes = content.map_or(0, |content| content.size_bytes);
+        let Some(mut quorum) = rollouts.quorum(name, Some(size_bytes)) else { return Ok(None) };
+        // Any node keeps its copy while the object is current, so a target that is down does not stop the writers.
+        let responsive = replica.responsive();
+        quorum.nodes.sort_by_key(|node| *node != replica.cluster.node && !responsive.contains(node));
+        let copies = quorum.reach(|node| copy(replica, node, content)).await;
+        copies.map_err(|failure| UploadError::Unavailable(failure.message))?;
+        Ok(Some(Self { replica: Arc::clone(replica), quorum, content }))
     }
 
     /// Returns once enough nodes have the content, and the record of the key or a later one.
-    pub(super) async fn confirm(&self, name: &RefName, key: &str) -> Result<(), UploadError> {
+    pub(super) async fn confirm(mut self, name: &RefName, key: &str) -> Result<(), UploadError> {
         let records = &Vec::from_iter(
             self.replica.storage.read(name, |journal| journal.get(key).map(|record| Record::clone(record))),
         );
+        let replica = &self.replica;
+        let content = self.content;
         let confirm = |node| async move {
-            request_until_copied(&self.replica, node, UploadRequest::Push(records.clone())).await?;
-            self.copy(node).await
+            if node != replica.cluster.node {
+                request_until_copied(replica, node, UploadRequest::Push(records.clone())).await?;
+            }
+            copy(replica, node, content).await
         };
-        self.quorum
-            .reach(true, self.nodes.clone(), confirm)
-            .await
-            .map(drop)
-            .map_err(|failure| UploadError::Unavailable(failure.message))
+        self.quorum.reach(confirm).await.map_err(|failure| UploadError::Unavailable(failure.message))
     }
+}
 
-    async fn copy(&self, node: NodeId) -> Result<(), Failure> {
-        let Some(content) = self.content else { return Ok(()) };
-        request_until_copied(&self.replica, node, UploadRequest::Copy(content)).await
+/// Has a node pin the content of a write. The writer has done so already.
+async fn copy(replica: &Replica, node: NodeId, content: Option<SizedBlob>) -> Result<(), Failure> {
+    let is_writer = node == replica.cluster.node;
+    match content {
+        _ if is_writer && replica.cluster.is_leaving() => Err(Failure::unavailable("this node is leaving")),
+        Some(content) if !is_writer => {
+            request_until_copied(replica, node, UploadRequest::Copy(content)).await
+        }
+        _ => Ok(()),
     }
 }
 

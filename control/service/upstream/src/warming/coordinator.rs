@@ -131,6 +131,12 @@ impl Warming {
                 WarmContent::Url { url, .. } => (BlobId::of(url.as_bytes()), BTreeMap::new()),
                 WarmContent::Id(id) => (id.blob, self.find_complete_copies(*id).await),
             };
+            // Enough nodes are warm already, in whichever zones.
+            if candidates.iter().filter(|candidate| copies.contains_key(&candidate.node)).count()
+                >= count.into()
+            {
+                candidates.retain(|candidate| copies.contains_key(&candidate.node));
+            }
             let requirement = CopyRequirement { copies: count, zones: BTreeMap::new() };
             let chosen = place(&subject, &requirement, &candidates, &copies, 0).chosen;
             candidates.retain(|candidate| chosen.contains(&candidate.node));

@@ -1,37 +1,37 @@
-//! The service for policies that follow a name ([`velo_peers::replication::rollout`]).
+//! The policies that follow a name ([`velo_peers::replication::rollout`]), and their status.
 //!
-//! `policies.rs` has the policies, and `roles.rs` what they ask of this node. `members.rs` lists and queries the
-//! possible targets. `follower.rs` keeps versions on this node. `quorum.rs` delays writes until they have copies.
-//! `servers.rs` has the reports of the programs that serve the versions.
+//! `policies.rs` has the policies, and `roles.rs` what they ask of this node. `quorum.rs` chooses the copies that a
+//! write waits for. `servers.rs` has the reports of the programs that serve the versions.
 
-mod follower;
-mod members;
 mod policies;
 mod quorum;
 mod roles;
 mod servers;
 
-use std::collections::HashSet;
+use std::collections::{BTreeSet, HashSet};
 use std::sync::Arc;
-use std::time::Duration;
 
 use futures_util::{StreamExt as _, stream};
 use parking_lot::Mutex;
 use velo_object::{Failure, NodeId, ObjectId};
+use velo_peers::messages::{PeerRequest, PeerResponse};
 use velo_peers::refs::{RefName, Refs};
-use velo_peers::replication::rollout::{MemberState, NameVersion, RolloutRequest, RolloutResponse};
+use velo_peers::replication::rollout::{MemberState, NameVersion, RolloutRequest, RolloutResponse, Targets};
+use velo_peers::replication::{Duty, Member, Members, Presence, Urgency};
 use velo_runtime::{boxed, now_ms};
 
-pub(crate) use members::Member;
 pub use policies::{Policies, Policy};
 pub use quorum::Quorum;
 pub use roles::Role;
 
-use self::follower::Follower;
-use self::members::{CONCURRENT_REQUESTS, Members};
+use self::roles::Roles;
 use self::servers::Servers;
 use super::service::Replication;
+use crate::peers::CALL_TIMEOUT;
 use crate::velod::VelodError;
+
+/// Maximum number of members that one operation calls at a time.
+const CONCURRENT_REQUESTS: usize = 32;
 
 /// One member's part in a rollout.
 pub struct MemberStatus {
@@ -43,34 +43,35 @@ pub struct MemberStatus {
     pub state: Option<MemberState>,
 }
 
+/// The current content of a name that this node must keep.
+pub struct Goal {
+    pub name: RefName,
+    pub id: ObjectId,
+    pub is_reached: bool,
+    /// The cause of the last failure.
+    pub error: Option<String>,
+}
+
 /// The rollout service.
 pub struct Rollouts {
-    members: Arc<Members>,
-    /// The task that keeps the current versions on this node.
-    pub follower: Arc<Follower>,
+    replication: Arc<Replication>,
+    pub(super) refs: Arc<Mutex<Refs>>,
     /// The policies.
     pub policies: Policies,
+    /// The part of this node in each.
+    pub roles: Roles,
     /// The reports of local inference servers.
     pub servers: Servers,
 }
 
 impl Rollouts {
-    /// Loads the stored state. This must precede the replication loop, which releases unclaimed pins.
-    #[boxed]
-    pub async fn open(
+    pub(crate) async fn open(
         replication: Arc<Replication>,
         refs: Arc<Mutex<Refs>>,
-        repair_after: Duration,
     ) -> Result<Self, VelodError> {
-        let members = Arc::new(Members::new(Arc::clone(&replication.cluster), repair_after));
-        let policies = Policies::open(&members.cluster).await?;
-        let follower = Follower::open(replication, policies.clone(), Arc::clone(&members), refs).await?;
-        Ok(Self { members, follower: Arc::new(follower), policies, servers: Servers::default() })
-    }
-
-    /// Runs for as long as the node does.
-    pub(crate) async fn rollout_loop(self: Arc<Self>) {
-        self.follower.follow_loop().await;
+        let policies = Policies::open(&replication.cluster).await?;
+        let roles = Roles::new(replication.node, policies.clone(), &replication.members());
+        Ok(Self { replication, refs, policies, roles, servers: Servers::default() })
     }
 
     /// Handles the request of another member.
@@ -95,17 +96,92 @@ impl Rollouts {
         })
     }
 
+    /// Returns the recent versions of a name, the newest first. A removed name has none.
+    pub(super) fn history(&self, name: &RefName) -> Vec<NameVersion> {
+        let refs = self.refs.lock();
+        let values = refs.live(name).into_iter().flat_map(|state| &state.current.record.values);
+        values.filter_map(|value| Some(NameVersion { id: value.id?, version: value.version })).collect()
+    }
+
+    /// Checks which version is in the store. The name needs no policy.
     async fn local_state(&self, name: &RefName) -> Result<MemberState, VelodError> {
-        let state = self.follower.state(name).await?;
-        Ok(MemberState { servers: self.servers.list(name), ..state })
+        let history = self.history(name);
+        let followed = self.replication.demands.lock().names.get(name).cloned().unwrap_or_default();
+        let mut state = MemberState { servers: self.servers.list(name), ..MemberState::default() };
+        {
+            let keeper = self.replication.keeper.lock();
+            let is_fetching =
+                |id: &&ObjectId| keeper.running(id).is_some_and(|(urgency, _)| urgency <= Urgency::Rollout);
+            state.fetching = followed.ids.iter().find(is_fetching).map(|&id| {
+                history.iter().copied().find(|known| known.id == id).unwrap_or(NameVersion { id, version: 0 })
+            });
+            state.error =
+                history.first().and_then(|current| keeper.failure(&current.id)).map(Failure::to_string);
+        }
+        for (index, version) in history.into_iter().chain(followed.pinned).enumerate() {
+            let local = self.replication.inspect(version.id).await?.unwrap_or_default();
+            if index == 0 {
+                state.done_bytes = local.done_bytes;
+                state.total_bytes = local.total_bytes;
+            }
+            if local.is_complete() {
+                state.complete = Some(version);
+                state.is_pinned = local.presence == Presence::Pinned
+                    && !self.replication.is_withdrawn(&version.id)
+                    && self.replication.keeper.lock().duty(&version.id) == Some(Duty::Kept);
+                break;
+            }
+        }
+        Ok(state)
+    }
+
+    pub(super) async fn query(&self, node: NodeId, name: &RefName) -> Option<MemberState> {
+        if node == self.replication.node {
+            return self.local_state(name).await.ok();
+        }
+        let request = PeerRequest::Rollout(RolloutRequest::State(name.clone()));
+        match self.replication.peers.request(node, &request, CALL_TIMEOUT).await {
+            Ok(PeerResponse::Rollout(RolloutResponse::State(state))) => Some(state),
+            result => {
+                tracing::debug!(error = ?result.err(), node = %node.short(), "cannot query a rollout");
+                None
+            }
+        }
+    }
+
+    /// Returns the current versions that this node must keep.
+    pub fn goals(&self) -> Vec<Goal> {
+        let mut goals = Vec::new();
+        {
+            let demands = self.replication.demands.lock();
+            let keeper = self.replication.keeper.lock();
+            let names = keeper.ids().flat_map(|id| demands.of(id)).filter_map(|demand| demand.name.as_ref());
+            for name in BTreeSet::from_iter(names) {
+                goals.extend(demands.current(name).map(|id| Goal {
+                    name: name.clone(),
+                    id,
+                    is_reached: keeper.duty(&id) == Some(Duty::Kept),
+                    error: keeper.failure(&id).map(Failure::to_string),
+                }));
+            }
+        }
+        goals.retain(|goal| self.roles.is_preferred(&goal.name));
+        goals
+    }
+
+    /// Returns the copies that a write of a name waits for, if its policy demands any. `local_bytes` is the size of
+    /// the content, if this node has it.
+    pub fn quorum(&self, name: &RefName, local_bytes: Option<u64>) -> Option<Quorum> {
+        let policy = self.policies.of(name).filter(|policy| policy.placement.ack > 0)?;
+        Some(Quorum::new(&self.replication.cluster, &self.replication.members(), name, &policy, local_bytes))
     }
 
     /// Returns each followed name with its current content and its targets.
     pub fn targets(&self) -> Vec<(RefName, ObjectId, Vec<NodeId>)> {
-        let candidates = self.members.candidates();
-        let followed = self.policies.followed_names(&self.follower.refs).into_iter().filter_map(|name| {
-            let (id, nodes) =
-                (self.follower.current(&name)?.id, candidates.choose(&name, &self.policies.of(&name)?));
+        let members = self.replication.members();
+        let followed = self.policies.followed_names(&self.refs).into_iter().filter_map(|name| {
+            let id = self.history(&name).first()?.id;
+            let nodes = self.policies.of(&name)?.preferred(&name, &members);
             Some((name, id, nodes))
         });
         followed.collect()
@@ -113,14 +189,16 @@ impl Rollouts {
 
     /// Returns all members. Those that a policy may select for some name count as targets.
     pub fn eligible(&self, policy: Option<&Policy>) -> Vec<MemberStatus> {
-        let eligible = policy.map(|policy| self.members.candidates().eligible(policy)).unwrap_or_default();
-        let eligible: HashSet<NodeId> = eligible.into_iter().map(|candidate| candidate.node).collect();
-        let status = |member: Member| MemberStatus {
+        let members = self.replication.members();
+        let eligible =
+            policy.into_iter().flat_map(|policy| policy.placement.eligible(policy.set_ms, &members));
+        let eligible: HashSet<NodeId> = eligible.map(|member| member.node).collect();
+        let status = |member: &Member| MemberStatus {
             is_target: eligible.contains(&member.node),
-            state: member.is_up.then(MemberState::default),
-            member,
+            state: member.tenure.is_up().then(MemberState::default),
+            member: member.clone(),
         };
-        self.members.all().into_iter().map(status).collect()
+        members.iter().map(status).collect()
     }
 
     /// Returns the current version of a name, and the state of each member.
@@ -130,20 +208,48 @@ impl Rollouts {
         name: &RefName,
         policy: Option<&Policy>,
     ) -> (Option<NameVersion>, Vec<MemberStatus>) {
-        let chosen = policy.map(|policy| self.members.candidates().choose(name, policy));
-        let chosen: &HashSet<NodeId> = &chosen.into_iter().flatten().collect();
+        let members = self.replication.members();
+        let chosen: &HashSet<NodeId> =
+            &policy.into_iter().flat_map(|policy| policy.preferred(name, &members)).collect();
         let query = |member: Member| async move {
-            let state = if member.node == self.members.cluster.node {
-                self.local_state(name).await.ok()
-            } else if member.is_up {
-                self.members.query(member.node, name).await
-            } else {
-                None
-            };
+            let state = if member.tenure.is_up() { self.query(member.node, name).await } else { None };
             MemberStatus { is_target: chosen.contains(&member.node), member, state }
         };
-        let statuses =
-            stream::iter(self.members.all()).map(query).buffer_unordered(CONCURRENT_REQUESTS).collect().await;
-        (self.follower.current(name), statuses)
+        let queries = stream::iter(Vec::from_iter(members.iter().cloned())).map(query);
+        let mut statuses: Vec<_> = queries.buffer_unordered(CONCURRENT_REQUESTS).collect().await;
+        let current = self.history(name).first().copied();
+        if let Some(Targets::Copies(requirement)) = policy.map(|policy| &policy.placement.targets) {
+            show_stand_ins(&mut statuses, &members, current, |zone| requirement.zones.contains_key(zone));
+        }
+        (current, statuses)
+    }
+}
+
+/// Replaces each target that has failed by a member that keeps or fetches its copy.
+fn show_stand_ins(
+    statuses: &mut [MemberStatus],
+    members: &Members,
+    current: Option<NameVersion>,
+    is_required_zone: impl Fn(&str) -> bool,
+) {
+    let has_copy = |state: &MemberState| {
+        state.error.is_none() && (state.is_pinned && state.complete == current || state.fetching == current)
+    };
+    for index in 0..statuses.len() {
+        let MemberStatus { member: failed, is_target: true, state: Some(MemberState { error: Some(_), .. }) } =
+            &statuses[index]
+        else {
+            continue;
+        };
+        let stands_in = |other: &MemberStatus| {
+            !other.is_target
+                && members.counts(&other.member.node)
+                && (other.member.zone == failed.zone || !is_required_zone(&failed.zone))
+                && other.state.as_ref().is_some_and(has_copy)
+        };
+        if let Some(stand_in) = statuses.iter().position(stands_in) {
+            statuses[stand_in].is_target = true;
+            statuses[index].is_target = false;
+        }
     }
 }

@@ -7,7 +7,9 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
+use velo_object::NodeId;
 use velo_peers::refs::{RefName, Refs, is_internal};
+use velo_peers::replication::Members;
 use velo_peers::replication::rollout::{Placement, Targets};
 use velo_peers::retention::NamePattern;
 use velo_runtime::boxed;
@@ -23,7 +25,13 @@ pub struct Policy {
     pub names: NamePattern,
     /// Its requirements.
     pub placement: Placement,
-    pub(super) set_ms: u64,
+    pub(crate) set_ms: u64,
+}
+
+impl Policy {
+    pub(crate) fn preferred(&self, name: &RefName, members: &Members) -> Vec<NodeId> {
+        self.placement.preferred(name, self.set_ms, members)
+    }
 }
 
 /// This node's copy of the policies. Clones share it.
@@ -78,12 +86,8 @@ impl Policies {
         self.patterns().iter().filter_map(|names| self.get(names)).collect()
     }
 
-    pub(super) fn has_prefixes(&self) -> bool {
-        self.placements.lock().iter().any(|(names, ..)| names.prefix().is_some())
-    }
-
     /// Returns the names with a policy of their own, and the existing ones with that of a prefix.
-    pub(super) fn followed_names(&self, refs: &Mutex<Refs>) -> BTreeSet<RefName> {
+    pub(crate) fn followed_names(&self, refs: &Mutex<Refs>) -> BTreeSet<RefName> {
         let mut names = BTreeSet::new();
         for pattern in self.patterns() {
             names.extend(pattern.name());
@@ -106,7 +110,7 @@ impl Policies {
     pub async fn set(&self, names: &NamePattern, placement: Option<Placement>) -> Result<(), TableError> {
         let name = names.name();
         let (rollout, placement) = match placement {
-            Some(Placement { targets, ack: 0 | 1 }) if name.is_some() => (Some(targets), None),
+            Some(Placement { targets, ack: 0 }) if name.is_some() => (Some(targets), None),
             placement => (None, placement),
         };
         // The old record is removed last, so that the name is never without a policy.

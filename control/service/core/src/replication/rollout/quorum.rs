@@ -1,121 +1,109 @@
 //! Finds the nodes that must have new content of a name before its write is acknowledged.
 
-use std::time::Duration;
+use std::collections::HashMap;
+use std::sync::Arc;
 
 use futures_util::StreamExt as _;
-use futures_util::future::try_join_all;
 use futures_util::stream::FuturesUnordered;
-use velo_object::{BlobId, Failure, NodeId};
+use velo_object::{BlobId, Failure, FailureCode, NodeId};
 use velo_peers::refs::RefName;
-use velo_runtime::boxed;
+use velo_peers::replication::{Member, Members};
 
-use super::Rollouts;
-
-/// Number of nodes that may fail before a write gives up.
-const MAX_FAILURES: usize = 8;
-/// Maximum wait for a target that has the content to pin it as the new version.
-const PIN_TIMEOUT: Duration = Duration::from_secs(20);
-const POLL_INTERVAL: Duration = Duration::from_millis(25);
+use super::policies::Policy;
+use crate::cluster::Cluster;
 
 /// The copies that a write of one name waits for.
-#[derive(Debug, Clone)]
+#[derive(Clone)]
 pub struct Quorum {
-    name: RefName,
-    /// The number of copies, including the writer's.
+    cluster: Arc<Cluster>,
+    pub(crate) name: RefName,
     ack: usize,
-    /// The other targets that are up.
-    pub targets: Vec<NodeId>,
-    /// The other members that are up and take copies.
-    pub spares: Vec<NodeId>,
+    /// The members on which a copy would count, the best first. The writer may be one of them.
+    pub nodes: Vec<NodeId>,
+    /// The members that the name prefers.
+    pub(crate) preferred: Vec<NodeId>,
 }
 
 impl Quorum {
-    /// Runs `copy` for as many of the nodes as are needed, and for the next one after a failure. Returns those that
-    /// have succeeded.
+    /// `local_bytes` is the size of the content, if this node has it.
+    pub(super) fn new(
+        cluster: &Arc<Cluster>,
+        members: &Members,
+        name: &RefName,
+        policy: &Policy,
+        local_bytes: Option<u64>,
+    ) -> Self {
+        let preferred = policy.preferred(name, members);
+        let has_copy = |member: &Member| member.node == cluster.node && local_bytes.is_some();
+        let mut able = Vec::from_iter(members.iter());
+        able.retain(|member| members.counts(&member.node) && (member.takes_content || has_copy(member)));
+        // Each name has its own order, so that the load is spread.
+        let rank = |member: &Member| BlobId::of(&[name.as_str().as_bytes(), member.node.as_bytes()].concat());
+        able.sort_by_cached_key(|member| {
+            (!has_copy(member), !preferred.contains(&member.node), rank(member))
+        });
+        let mut in_zone = HashMap::<&str, usize>::new();
+        let mut ranked = Vec::new();
+        for member in able {
+            let position = *in_zone.entry(&member.zone).and_modify(|count| *count += 1).or_default();
+            // A member that announces too little space may still make room.
+            let is_full = member.free_bytes <= local_bytes.unwrap_or_default();
+            ranked.push((
+                (!has_copy(member), is_full, !preferred.contains(&member.node), position),
+                member.node,
+            ));
+        }
+        ranked.sort_by_key(|(key, _)| *key);
+        Self {
+            cluster: Arc::clone(cluster),
+            name: name.clone(),
+            ack: policy.placement.ack.into(),
+            nodes: ranked.into_iter().map(|(_, node)| node).collect(),
+            preferred,
+        }
+    }
+
+    /// Runs `copy` for as many of the nodes as are needed, and for the next one after a failure. Those that have
+    /// succeeded become the first of [`Self::nodes`].
     ///
     /// # Errors
     /// Too few nodes have a copy.
     pub async fn reach<F: Future<Output = Result<(), Failure>>>(
-        &self,
-        has_local_copy: bool,
-        nodes: Vec<NodeId>,
+        &mut self,
         copy: impl Fn(NodeId) -> F,
-    ) -> Result<Vec<NodeId>, Failure> {
-        let needed = self.ack - usize::from(has_local_copy);
-        let mut cause =
-            format!("only {} of the nodes that take them are up", nodes.len() + usize::from(has_local_copy));
-        let usable = if nodes.len() < needed { 0 } else { needed + MAX_FAILURES };
-        let start = |node| {
-            let copying = copy(node);
-            async move { copying.await.map(|()| node) }
-        };
-        let (mut nodes, mut done) = (nodes.into_iter().take(usable), Vec::new());
-        let mut running: FuturesUnordered<_> = nodes.by_ref().take(needed).map(&start).collect();
-        while let Some(result) = running.next().await {
-            match result {
-                Ok(node) => done.push(node),
-                Err(error) => {
-                    cause = error.message;
-                    running.extend(nodes.next().map(&start));
+    ) -> Result<(), Failure> {
+        let mut cause = format!("only {} of the nodes on which they count are up", self.nodes.len());
+        let mut untried =
+            if self.nodes.len() < self.ack { Vec::new() } else { self.nodes.clone() }.into_iter();
+        let mut running = FuturesUnordered::new();
+        let mut done = Vec::new();
+        // Content that nobody has must not cost a timeout on each member.
+        let mut without_source = 0;
+        loop {
+            while done.len() + running.len() < self.ack
+                && without_source < self.ack.max(2)
+                && let Some(node) = untried.find(|node| self.cluster.tenure_of(node).is_up())
+            {
+                let copying = copy(node);
+                running.push(async move { copying.await.map(|()| node) });
+            }
+            match running.next().await {
+                Some(Ok(node)) => done.push(node),
+                Some(Err(failure)) => {
+                    without_source += usize::from(failure.code == FailureCode::NotFound);
+                    cause = failure.message;
                 }
+                None => break,
             }
         }
-        if done.len() < needed {
-            let (name, ack) = (&self.name, self.ack);
+        self.nodes.sort_by_key(|node| !done.contains(node));
+        if done.len() < self.ack {
+            let copies = velo_object::plural::count(self.ack as u64, "copy");
             return Err(Failure::unavailable(format!(
-                "a write of `{name}` must wait for {ack} copies, but {cause}: check `velo peers`, and try again"
+                "a write of `{}` must wait for {copies}, but {cause}: check `velo peers`, and try again",
+                self.name
             )));
         }
-        Ok(done)
-    }
-}
-
-impl Rollouts {
-    /// Returns the copies that a write of a name waits for, if its policy demands any.
-    pub fn quorum(&self, name: &RefName) -> Option<Quorum> {
-        let policy = self.policies.of(name).filter(|policy| policy.placement.ack > 1)?;
-        let chosen = self.members.candidates().choose(name, &policy);
-        let cluster = &self.members.cluster;
-        let mut nodes: Vec<NodeId> =
-            cluster.downloading_members().into_iter().map(|(node, _)| node).collect();
-        nodes.retain(|node| cluster.takes_content(node));
-        // Each name has its own order, so that the load is spread. A spot instance is the last resort.
-        nodes.sort_by_cached_key(|node| {
-            let is_ephemeral =
-                cluster.roster().get(node).is_some_and(|entry| entry.member.record.is_ephemeral());
-            (is_ephemeral, BlobId::of(&[name.as_str().as_bytes(), node.as_bytes()].concat()))
-        });
-        let (targets, spares) = nodes.into_iter().partition(|node| chosen.contains(node));
-        Some(Quorum { name: name.clone(), ack: policy.placement.ack.into(), targets, spares })
-    }
-
-    /// Waits until these targets have stored and pinned a version of a name, or a later one.
-    ///
-    /// # Errors
-    /// Too few nodes have a copy.
-    #[boxed]
-    pub async fn wait_until_pinned(
-        &self,
-        name: &RefName,
-        version: u64,
-        nodes: &[NodeId],
-    ) -> Result<(), Failure> {
-        let wait = |node: NodeId| async move {
-            let poll = async {
-                loop {
-                    let state = self.members.query(node, name).await.filter(|state| state.is_pinned);
-                    if state.and_then(|state| state.complete).is_some_and(|pinned| pinned.version >= version)
-                    {
-                        return;
-                    }
-                    tokio::time::sleep(POLL_INTERVAL).await;
-                }
-            };
-            tokio::time::timeout(PIN_TIMEOUT, poll).await.map_err(|_| {
-                let node = self.members.cluster.describe(&node);
-                Failure::unavailable(format!("`{name}` has its new version, but node {node} has not confirmed its copy: see `velo replicate status {name}`"))
-            })
-        };
-        try_join_all(nodes.iter().copied().map(wait)).await.map(drop)
+        Ok(())
     }
 }

@@ -4,10 +4,11 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
+use velo_object::NodeId;
 use velo_peers::refs::{MAX_REFS, RefName};
+use velo_peers::replication::Members;
 use velo_peers::replication::rollout::Targets;
 
-use super::members::{Candidates, Members};
 use super::policies::Policies;
 
 /// The duty of this node under the policy of a name.
@@ -26,36 +27,37 @@ pub enum Role {
 #[derive(Default)]
 struct State {
     policy_changes: u64,
-    candidates: Candidates,
+    members: Arc<Members>,
     generation: u64,
     roles: HashMap<RefName, Role>,
 }
 
-/// This node's roles. They lag behind the policies and the members by up to a second.
+/// This node's roles. They lag behind the members by about a second.
 pub struct Roles {
+    node: NodeId,
     policies: Policies,
-    members: Arc<Members>,
     state: Mutex<State>,
 }
 
 impl Roles {
-    pub(super) fn new(policies: Policies, members: Arc<Members>) -> Self {
-        let roles = Self { policies, members, state: Mutex::default() };
-        roles.refresh();
+    pub(super) fn new(node: NodeId, policies: Policies, members: &Arc<Members>) -> Self {
+        let roles = Self { node, policies, state: Mutex::default() };
+        roles.refresh(members);
         roles
     }
 
     /// Forgets the roles if the policies or the members have changed.
-    pub(super) fn refresh(&self) {
+    pub(crate) fn refresh(&self, members: &Arc<Members>) {
         let policy_changes = self.policies.change_count();
-        let candidates = if policy_changes == 0 { Candidates::default() } else { self.members.candidates() };
         let mut state = self.state.lock();
         // The names that no longer exist must not accumulate.
-        if (policy_changes, &candidates) != (state.policy_changes, &state.candidates)
+        if policy_changes != state.policy_changes
+            || policy_changes > 0 && !members.changed_since(&state.members).is_empty()
             || state.roles.len() > 2 * MAX_REFS
         {
+            let generation = state.generation + 1;
             *state =
-                State { policy_changes, candidates, generation: state.generation + 1, roles: HashMap::new() };
+                State { policy_changes, members: Arc::clone(members), generation, roles: HashMap::new() };
         }
     }
 
@@ -72,13 +74,23 @@ impl Roles {
         }
         let role = match self.policies.of(name) {
             None => return Role::Unfollowed,
-            Some(policy) if !state.candidates.choose(name, &policy).contains(&self.members.cluster.node) => {
-                Role::Bystander
-            }
+            Some(policy) if !policy.preferred(name, &state.members).contains(&self.node) => Role::Bystander,
             Some(policy) if matches!(policy.placement.targets, Targets::Copies(_)) => Role::Copy,
             Some(_) => Role::Follower,
         };
         state.roles.insert(name.clone(), role);
         role
+    }
+
+    /// Returns the members whose role for a name is [`Role::Copy`].
+    pub fn copy_nodes(&self, name: &RefName) -> Vec<NodeId> {
+        let policy =
+            self.policies.of(name).filter(|policy| matches!(policy.placement.targets, Targets::Copies(_)));
+        policy.map(|policy| policy.preferred(name, &self.state.lock().members)).unwrap_or_default()
+    }
+
+    /// Returns whether the policy of a name prefers this node.
+    pub(crate) fn is_preferred(&self, name: &RefName) -> bool {
+        matches!(self.of(name), Role::Follower | Role::Copy)
     }
 }

@@ -24,9 +24,12 @@ impl Origin {
     /// Finds out which blobs the origin has. Stops at the first request that gets no response, so an outage costs
     /// one timeout.
     pub(crate) async fn presence(&self, blobs: Vec<BlobId>) -> Presence {
-        let mut responses = stream::iter(blobs)
-            .map(|blob| async move { (blob, timeout(STALL_TIMEOUT, self.remote(&blob).size()).await) })
-            .buffer_unordered(MAX_READS);
+        let mut responses =
+            stream::iter(blobs)
+                .map(|blob| async move {
+                    (blob, timeout(STALL_TIMEOUT, self.remote(&blob).readable_size()).await)
+                })
+                .buffer_unordered(MAX_READS);
         let mut presence = Presence::default();
         let mut failure = None;
         while !presence.is_down
@@ -74,6 +77,12 @@ impl Origin {
             }
         }
         complete
+    }
+
+    /// Returns whether the origin confirms every blob of some content.
+    #[velo_runtime::boxed]
+    pub async fn has_all(&self, velod: &Velod, id: ObjectId) -> bool {
+        self.complete_copies(velod, vec![id]).await.contains(&id)
     }
 
     /// Returns whether the server confirms an id that no content has, as one with a maintenance page does.

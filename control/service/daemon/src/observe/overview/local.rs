@@ -8,7 +8,7 @@ use velo_api::{
     SharedProblem, Straggler, ZoneTraffic,
 };
 use velo_core::cluster::Cluster;
-use velo_core::replication::{Replication, Rollouts};
+use velo_core::replication::{Placer, Rollouts};
 use velo_core::transfers::Transfers;
 use velo_object::{NodeId, ObjectId};
 use velo_repositories::Repositories;
@@ -25,7 +25,7 @@ pub(crate) struct Reporter {
     pub(crate) cluster: Arc<Cluster>,
     pub(crate) live: Arc<Live>,
     pub(crate) transfers: Arc<Transfers>,
-    pub(crate) replication: Arc<Replication>,
+    pub(crate) placer: Arc<Placer>,
     pub(crate) rollouts: Arc<Rollouts>,
     pub(crate) repositories: Arc<Repositories>,
 }
@@ -85,7 +85,7 @@ impl Reporter {
             text: for_other_nodes(&problem.text),
             nodes: NodeList::of(&profile.name),
         });
-        let policies = self.replication.unmet_policies().into_iter().map(|(id, desired, report)| PolicyLag {
+        let policies = self.placer.unmet_policies().into_iter().map(|(id, desired, report)| PolicyLag {
             id: id.to_string(),
             name: None,
             desired,
@@ -144,7 +144,7 @@ impl Reporter {
         let jobs = representative_jobs(jobs);
         let mut rollouts: HashMap<_, _> =
             jobs.iter().map(|(id, job)| (*id, self.job_progress(*id, job, snapshot))).collect();
-        for goal in self.rollouts.follower.goals() {
+        for goal in self.rollouts.goals() {
             let rollout = rollouts.entry(goal.id).or_default();
             (rollout.id, rollout.name) = (goal.id.to_string(), Some(goal.name.to_string()));
             (rollout.followed, rollout.nodes) = (true, 1);

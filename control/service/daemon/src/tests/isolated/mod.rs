@@ -21,7 +21,6 @@ use velo_core::directory::{DirectoryService, Purpose};
 use velo_core::metrics::Metrics;
 use velo_core::names::Names;
 use velo_core::peers::{PeerError, QUERY_TIMEOUT};
-use velo_core::replication::Replication;
 use velo_core::resolve::Resolver;
 use velo_core::sync::AntiEntropy;
 use velo_core::table::ReplicatedTable;
@@ -331,26 +330,6 @@ async fn warming_fetches_locally_and_starts_peer_tasks() {
     assert!(fixture.received(|request| matches!(request, PeerRequest::Warm(WarmingRequest::Begin(_)))));
     let error = warming.warm("file".to_owned(), content, "9").await.expect_err("too few nodes");
     assert!(error.to_string().contains("9 nodes were requested"), "{error}");
-}
-
-#[tokio::test]
-async fn a_policy_pins_local_content() {
-    let mut fixture = Fixture::new(respond_as_holder).await;
-    let policies = fixture.policies.clone();
-    let jobs = fixture.fake_jobs(&[]);
-    let (holder, repair_after) = (OneHolder(fixture.cluster.node), Duration::from_secs(1));
-    let refs = Arc::new(Mutex::new(fixture.refs.take().expect("not yet taken")));
-    let names = LocalNames { identity: fixture.cluster.identity.load_full(), refs };
-    let replication =
-        Arc::new(Replication::new(fixture.cluster(), holder, jobs, names, policies, repair_after));
-    let root = blob(b"x");
-    fixture.velod.state.lock().store(b"x");
-    let requirement = CopyRequirement::new(1, Default::default()).expect("a valid requirement");
-    replication.set_policy(root, Some(requirement)).await.expect("set");
-    assert!(fixture.received(|request| matches!(request, PeerRequest::Push(_))));
-    tokio::spawn(Arc::clone(&replication).replication_loop());
-    until("the copy is pinned", || fixture.velod.state.lock().kept.contains(&root)).await;
-    assert_eq!(replication.replication_status(None).await.len(), 1);
 }
 
 #[tokio::test]

@@ -1,0 +1,232 @@
+//! Counts the copies of content by asking the members. The directory only suggests whom to ask.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::{StreamExt as _, stream};
+use velo_object::{NodeId, ObjectId};
+use velo_peers::messages::{MAX_POLICY_IDS, PeerRequest, PeerResponse};
+use velo_peers::replication::rollout::{RolloutRequest, RolloutResponse};
+use velo_peers::replication::{CopyCount, CopyReport, CopyRequest, CopyResponse, Duty, Members, Presence};
+use velo_peers::retention::{RetentionRequest, RetentionResponse};
+
+use super::service::Replication;
+use crate::peers::CALL_TIMEOUT;
+use crate::relay::MAX_DIRECT;
+use crate::transfers::origin::Origin;
+
+const CONCURRENT_QUERIES: usize = 32;
+/// Number of listed holders with which a sample begins.
+const SAMPLED_HOLDERS: usize = 4;
+/// The time that a member gets for each id, because it may have to read a table.
+const TIME_PER_ID: Duration = Duration::from_millis(50);
+
+/// The members that a count asks.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Reach {
+    /// The contacts.
+    Contacts,
+    /// Also those that the directory lists. In a small cluster, this equals [`Self::All`].
+    Listed,
+    /// Also all others, until it has found enough.
+    All,
+}
+
+/// The use of a count.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Mode {
+    /// No deletion or acknowledgement depends on it.
+    Routine,
+    /// The members check their files.
+    Verified,
+    /// Like [`Self::Verified`], but it begins with a few listed holders, and ends as soon as it has found enough.
+    Sample,
+    /// Like [`Self::Verified`], but it omits this node, and ends as soon as it has found enough.
+    Others,
+}
+
+/// The search for the copies of one id.
+pub(crate) struct Wanted {
+    pub id: ObjectId,
+    pub contacts: Vec<NodeId>,
+    pub reach: Reach,
+}
+
+/// Decides whether the search for an id may end.
+type IsEnough<'a> = &'a (dyn Fn(&ObjectId, &CopyCount) -> bool + Sync);
+
+/// Counts copies.
+#[derive(Clone)]
+pub(crate) struct Counter {
+    pub replication: Arc<Replication>,
+    pub origin: Option<Arc<Origin>>,
+}
+
+impl Counter {
+    /// Returns the copies of each id on members.
+    pub async fn count(
+        &self,
+        wanted: &[Wanted],
+        mode: Mode,
+        is_enough: IsEnough<'_>,
+    ) -> HashMap<ObjectId, CopyCount> {
+        let mut counts = HashMap::new();
+        // A member that does not answer costs one timeout, whatever the number of ids.
+        let mut silent = BTreeSet::new();
+        for batch in wanted.chunks(MAX_POLICY_IDS) {
+            counts.extend(self.count_batch(batch, mode, is_enough, &mut silent).await);
+        }
+        counts
+    }
+
+    /// Asks all other members, until each id has enough copies.
+    pub async fn count_others(
+        &self,
+        ids: &[ObjectId],
+        is_enough: IsEnough<'_>,
+    ) -> HashMap<ObjectId, CopyCount> {
+        let wanted =
+            Vec::from_iter(ids.iter().map(|&id| Wanted { id, contacts: Vec::new(), reach: Reach::All }));
+        self.count(&wanted, Mode::Others, is_enough).await
+    }
+
+    /// Asks the origin for each blob of the ids that do not have enough copies.
+    pub async fn add_origin(&self, counts: &mut HashMap<ObjectId, CopyCount>, is_enough: IsEnough<'_>) {
+        let Some(origin) = &self.origin else { return };
+        let ids = counts.iter().filter(|(id, count)| !is_enough(id, count)).map(|(id, _)| *id).collect();
+        for id in origin.complete_copies(&self.replication.velod, ids).await {
+            counts.entry(id).and_modify(|count| count.in_origin = true);
+        }
+    }
+
+    async fn count_batch(
+        &self,
+        wanted: &[Wanted],
+        mode: Mode,
+        is_enough: IsEnough<'_>,
+        silent: &mut BTreeSet<NodeId>,
+    ) -> HashMap<ObjectId, CopyCount> {
+        let own = self.replication.node;
+        let members = &self.replication.members();
+        let up = members.iter().filter(|member| member.tenure.is_up()).map(|member| member.node);
+        let up = BTreeSet::from_iter(up.filter(|node| mode != Mode::Others || *node != own));
+        let searched = wanted.iter().filter(|wanted| wanted.reach != Reach::Contacts);
+        let searched = Vec::from_iter(searched.map(|wanted| wanted.id));
+        let listed = self.replication.listed_holders(&searched).await;
+        let mut likely: HashMap<_, _> = searched.into_iter().zip(listed).collect();
+        let mut counts = HashMap::new();
+        for Wanted { id, contacts, .. } in wanted {
+            likely.entry(*id).or_default().extend(contacts.iter().chain([&own]));
+            counts.insert(*id, CopyCount { members: Arc::clone(members), ..CopyCount::default() });
+        }
+        let ends_early = matches!(mode, Mode::Sample | Mode::Others);
+        let sampled = if mode == Mode::Sample { SAMPLED_HOLDERS } else { usize::MAX };
+        for wave in 0..3 {
+            let mut queries = BTreeMap::<NodeId, Vec<ObjectId>>::new();
+            let mut open = BTreeSet::new();
+            for Wanted { id, reach, .. } in wanted {
+                let asks_all = *reach == Reach::All || *reach == Reach::Listed && up.len() <= MAX_DIRECT;
+                let listed = likely[id].iter().filter(|node| up.contains(node)).copied();
+                let nodes = match wave {
+                    0 => listed.take(sampled).collect(),
+                    _ if is_enough(id, &counts[id]) => continue,
+                    1 => listed.skip(sampled).collect(),
+                    _ if asks_all => &up - &likely[id],
+                    _ => continue,
+                };
+                open.insert(*id);
+                nodes.into_iter().for_each(|node| queries.entry(node).or_default().push(*id));
+            }
+            let skipped = &silent.clone();
+            let query = |(node, ids): (NodeId, Vec<ObjectId>)| async move {
+                let reports =
+                    if skipped.contains(&node) { None } else { self.query(node, &ids, mode, members).await };
+                (node, reports.filter(|reports| reports.len() == ids.len()), ids)
+            };
+            let mut replies = stream::iter(queries).map(query).buffer_unordered(CONCURRENT_QUERIES);
+            while let Some((node, reports, ids)) = replies.next().await {
+                silent.extend(reports.is_none().then_some(node));
+                for (index, id) in ids.iter().enumerate() {
+                    let count = counts.entry(*id).or_default();
+                    match &reports {
+                        Some(reports) => count.reports.extend(reports[index].map(|report| (node, report))),
+                        None => _ = count.unanswered.insert(node),
+                    }
+                    if is_enough(id, count) {
+                        open.remove(id);
+                    }
+                }
+                if open.is_empty() && (ends_early || wave > 0) {
+                    break;
+                }
+            }
+        }
+        counts
+    }
+
+    async fn request(&self, node: NodeId, request: PeerRequest, ids: usize) -> Option<PeerResponse> {
+        self.replication.peers.request(node, &request, CALL_TIMEOUT + TIME_PER_ID * ids as u32).await.ok()
+    }
+
+    async fn query(
+        &self,
+        node: NodeId,
+        ids: &[ObjectId],
+        mode: Mode,
+        members: &Members,
+    ) -> Option<Vec<Option<CopyReport>>> {
+        let is_routine = mode == Mode::Routine;
+        if node == self.replication.node {
+            return self.replication.reports(ids, is_routine).await.ok();
+        }
+        if members.get(&node)?.is_earlier_release {
+            return self.query_earlier_release(node, ids, mode).await;
+        }
+        let request = PeerRequest::Copy(CopyRequest::Count { ids: ids.to_vec(), is_routine });
+        match self.request(node, request, ids.len()).await? {
+            PeerResponse::Copy(CopyResponse::Reports(reports)) => Some(reports),
+            _ => None,
+        }
+    }
+
+    /// Assembles reports from the requests of 0.16.0. They show only the pins of policies.
+    async fn query_earlier_release(
+        &self,
+        node: NodeId,
+        ids: &[ObjectId],
+        mode: Mode,
+    ) -> Option<Vec<Option<CopyReport>>> {
+        let PeerResponse::Copies(states) =
+            self.request(node, PeerRequest::Copies(ids.to_vec()), ids.len()).await?
+        else {
+            return None;
+        };
+        let mut supplied = ids.to_vec();
+        if mode == Mode::Others {
+            let request = PeerRequest::Retention(RetentionRequest::Supplies(supplied));
+            supplied = match self.request(node, request, ids.len()).await? {
+                PeerResponse::Retention(RetentionResponse::Ids(ids)) => ids,
+                _ => return None,
+            };
+        }
+        let mut reports = Vec::from_iter(states.into_iter().map(|state| state.map(CopyReport::from)));
+        for (id, report) in ids.iter().zip(&mut reports) {
+            let Some(report) = report else { continue };
+            report.is_withdrawn = !supplied.contains(id);
+            let names = Vec::from_iter(self.replication.demands.lock().current_names(*id).cloned());
+            for name in names {
+                if report.presence == Presence::Cached
+                    && let PeerResponse::Rollout(RolloutResponse::State(state)) =
+                        self.request(node, PeerRequest::Rollout(RolloutRequest::State(name)), 1).await?
+                    && state.is_pinned
+                    && state.complete.is_some_and(|version| version.id == *id)
+                {
+                    report.presence = Presence::Pinned;
+                    report.duty = Some(Duty::Kept);
+                }
+            }
+        }
+        Some(reports)
+    }
+}

@@ -1,0 +1,63 @@
+//! Tells replication which versions the rules keep.
+
+use std::collections::HashSet;
+use std::sync::Arc;
+
+use async_trait::async_trait;
+use velo_object::ObjectId;
+use velo_peers::refs::{RefName, Value};
+use velo_runtime::now_ms;
+
+use super::Retention;
+use crate::replication::Versions;
+use crate::table::AnyTable;
+use crate::velod::VelodError;
+
+#[async_trait]
+impl Versions for Arc<Retention> {
+    fn known(&self, name: &RefName) -> Vec<Value> {
+        self.history.local(name)
+    }
+
+    fn retained(&self, name: &RefName) -> HashSet<ObjectId> {
+        let mut retained = self.history.retained(name);
+        if retained.len() > 1 {
+            let versions = self.known(name);
+            let purged = self.purges.purged_versions(name, &versions);
+            let mut seen = HashSet::new();
+            // Content that was written again after its purge has a newer version.
+            for value in
+                versions.iter().filter(|value| seen.insert(value.id) && purged.contains(&value.version))
+            {
+                retained.retain(|id| value.id != Some(*id));
+            }
+        }
+        retained
+    }
+
+    fn unexpired(&self, name: &RefName) -> HashSet<ObjectId> {
+        match self.history.rule(name).filter(|rule| rule.age_ms > 0) {
+            Some(rule) => rule.retained(&self.known(name), self.history.ages.now_ms().unwrap_or_else(now_ms)),
+            None => self.history.retained(name),
+        }
+    }
+
+    fn rule_changes(&self) -> u64 {
+        let rules = self.history.rules.lock().change_count();
+        let orders = self.purges.log().orders.lock().change_count();
+        if rules == 0 { 0 } else { rules + orders + self.purges.log().timed.lock().change_count() }
+    }
+
+    async fn remember(&self, name: RefName, value: Value) -> Result<(), VelodError> {
+        self.history.replaced.dropped.lock().push((name, value));
+        self.history.update().await
+    }
+
+    async fn catch_up(&self, tables: &[&dyn AnyTable]) -> bool {
+        self.history.confirm(tables).await.is_ok()
+    }
+
+    async fn is_spread(&self, id: ObjectId) -> bool {
+        self.locator.is_spread(id).await
+    }
+}
