@@ -5,7 +5,7 @@ use std::path::Path;
 use serde_json::{Value, json};
 use velo_socket::{Owner, Request};
 use velo_tests::content::random_file;
-use velo_tests::{Cluster, Node, text, wait_until};
+use velo_tests::{Cluster, Node, bucket, text, wait_until};
 
 use crate::retention::{assert_content, owned_versions, put, stored_versions};
 
@@ -89,6 +89,7 @@ fn commands_release_only_their_own_owner_and_spare_the_last_copy() {
     node.ok(&["pin", "first"]);
     assert_eq!(node.json(&["rm", "first"])["removed"][0]["kept_by"], json!(["version:second", "pin"]));
     assert_eq!(node.json(&["unpin", "second"])["kept_by"], json!(["version:second"]));
+    assert_eq!(node.run(&["rm", "first"]).status.code(), Some(3));
     assert_eq!(node.json(&["unpin", "second"])["kept_by"], json!([]));
 
     let dest = cluster.path("dest");
@@ -100,7 +101,7 @@ fn commands_release_only_their_own_owner_and_spare_the_last_copy() {
     std::fs::write(&packed, "small").expect("written");
     node.ok(&["put", text(&packed), "--name", "small"]);
     node.ok(&["unpin", "small"]);
-    assert_eq!(node.json(&["prune", "--all"])["last_copies"], json!(["second", "small"]));
+    assert_eq!(node.json(&["prune", "--all"])["last_copies"], json!(["first", "small"]));
     assert_eq!(node.ok(&["get", "small", "-"]), "small");
 }
 
@@ -154,4 +155,21 @@ fn a_version_whose_write_never_came_is_released_after_a_day() {
         wait_until("it is released", || owners(node, &id) == json!([]));
         node.stop();
     }
+}
+
+#[test]
+fn an_upload_that_a_rule_releases_stays_as_cache_and_is_pinned_again() {
+    let cluster = Cluster::start_with(1, &bucket::settings());
+    let node = &cluster.nodes[0];
+    node.ok(&["ref", "keep", "run:1", "--versions", "2"]);
+    let [first, ..] = [1, 2, 3].map(|byte| {
+        let content = vec![byte; 300_000];
+        bucket::put(node, "run:1/weights", &content);
+        node.ok(&["stat", "run:1"]);
+        velo_object::BlobId::of(&content)
+    });
+    let is_pinned = || node.socket().stat_one(first).expect("velod responds").expect("it stays").pinned;
+    wait_until("the rule releases it", || !is_pinned());
+    node.ok(&["ref", "keep", "run:1", "--versions", "3"]);
+    wait_until("the raised rule pins it", is_pinned);
 }

@@ -145,8 +145,8 @@ fn an_upgrade_and_a_return_delete_nothing() {
             cluster.nodes[index].stop();
             cluster.nodes[index].executable = executable;
             cluster.nodes[index].up(&[]);
+            cluster.wait_for_members();
         }
-        cluster.wait_for_members();
         let upgraded = &cluster.nodes[old];
         let [replaced, ..] = [6, 7, 8].map(|seed| put(upgraded, "runs/a", seed));
         wait_for_pin(upgraded, &replaced, false);

@@ -179,9 +179,13 @@ fn assert_audit_log_continues(node: &Node) {
 fn assert_rule_applies(node: &Node) {
     assert!(is_stored(node, "runs/a@1"));
     put(node, "runs/a", 3);
-    // The pins of that release have no owner, so only a command applies the rule to them.
-    node.ok(&["prune", "--old-versions"]);
-    assert!(!is_stored(node, "runs/a@1"));
+    if node.executable.is_none() {
+        // The pins of that release have no owner, so only a command releases them.
+        assert!(is_stored(node, "runs/a@1"));
+        assert_eq!(node.json(&["du", "runs/a"])["items"][2]["reason"], "old_version");
+        node.ok(&["rm", "runs/a@1"]);
+    }
+    wait_until("the oldest version is removed", || !is_stored(node, "runs/a@1"));
     assert_eq!(node.ok(&["get", "runs/a@2", "-"]), "runs/a@2");
 }
 

@@ -169,7 +169,7 @@ fn a_lazy_mount_downloads_only_the_ranges_that_are_read_also_after_a_restart() {
 fn a_lazy_mount_and_its_standby_outlive_a_presigned_link() {
     let (bucket, settings) = Bucket::start(9, 24 << 20);
     let content = &bucket.versions[0].content;
-    let cluster = Cluster::start_with(1, &settings);
+    let mut cluster = Cluster::start_with(1, &settings);
     let link = format!("http://{}/weights?Expires=1&Signature=x", bucket.address);
     bucket.held_from.store(12 * MIB, SeqCst);
     let Some(mut mount) = Mount::with_arguments(&cluster.nodes[0], &cluster.path("mount"), &[&link]) else {
@@ -182,6 +182,13 @@ fn a_lazy_mount_and_its_standby_outlive_a_presigned_link() {
         fs::read_to_string(cluster.path("mount.log")).unwrap().contains("no longer needs its link")
     });
     bucket.is_denied.store(true, SeqCst);
+    cluster.nodes[0].stop();
+    cluster.nodes[0].up(&[]);
+    let held = velo_socket::Request::Held(vec![velo_object::BlobId::of(content)]);
+    wait_until("the mount holds its file again", || {
+        let (response, _) = cluster.nodes[0].socket().call(&held, &[]).unwrap();
+        matches!(response, velo_socket::Response::Ids(ids) if !ids.is_empty())
+    });
     cluster.nodes[0].ok(&["prune", "--all"]);
     assert!(content[20_000_000..].starts_with(&read_range(&file, 20_000_000).unwrap()));
 

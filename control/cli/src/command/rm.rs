@@ -100,7 +100,9 @@ impl Rm {
             }
             self.release_dependents(&mut velod, id)?;
             let Removal { blobs, bytes, kept_blobs } = match remove(&mut velod, control.as_ref(), id, name) {
-                Err(error) if exit::status(&error) == exit::NOT_FOUND => {
+                Err(error)
+                    if exit::status(&error) == exit::NOT_FOUND && node.owners_of(&[id])?.is_empty() =>
+                {
                     return Err(Failure::not_found(not_found_message(&id, &others)));
                 }
                 result => result?,

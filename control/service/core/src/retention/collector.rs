@@ -14,7 +14,7 @@ use velo_peers::retention::{Reason, Rule};
 use velo_peers::versions::{by_target, published, walk_links};
 use velo_runtime::boxed;
 use velo_socket::collector::Deletion;
-use velo_socket::{Claim, Owner};
+use velo_socket::{Claim, ErrorCode, Owner};
 
 use super::copies::Copies;
 use super::deleter::Deleter;
@@ -23,6 +23,9 @@ use super::inventory::{Inventory, Item, Standing, labels, tree_parts};
 use super::rules::Rules;
 use crate::replication::{Replication, Rollouts};
 use crate::velod::{Velod, VelodError};
+
+/// Number of removals that are remembered because other owners kept the content.
+const MAX_SPARED: usize = 10_000;
 
 /// Removes content from this node.
 pub struct Collector {
@@ -34,6 +37,8 @@ pub struct Collector {
     /// The owners of versions.
     pub rules: Rules,
     pruning: tokio::sync::Mutex<()>,
+    /// The names that were removed from this node while other owners kept their content.
+    spared: parking_lot::Mutex<HashSet<(ObjectId, String)>>,
 }
 
 impl Collector {
@@ -51,6 +56,7 @@ impl Collector {
             copies,
             replication,
             pruning: tokio::sync::Mutex::default(),
+            spared: parking_lot::Mutex::default(),
         }
     }
 
@@ -161,10 +167,25 @@ impl Collector {
     /// content needs.
     #[boxed]
     pub async fn remove(&self, id: ObjectId, name: Option<&str>) -> Result<Removal, VelodError> {
-        let claims =
-            self.velod.owners_of(&[id]).await?.iter().flat_map(|root| root.claims_to_remove(name)).collect();
+        let root = self.velod.owners_of(&[id]).await?.pop();
+        let claims = Vec::from_iter(root.iter().flat_map(|root| root.claims_to_remove(name)));
+        let has_other_owner = root.is_some_and(|root| root.claims.len() > claims.len());
+        let has_own_claim = !claims.is_empty();
         let needed = self.needed_cache(&HashSet::from([id]), Standing::Removed).await?;
-        self.free(id, claims, &needed).await
+        let removal = self.free(id, claims, &needed).await?;
+        // Scripts rely on the first removal of a name succeeding, and on a repeated one finding nothing.
+        if let Some(name) = name.filter(|_| has_other_owner) {
+            let mut spared = self.spared.lock();
+            if spared.len() >= MAX_SPARED {
+                spared.clear();
+            }
+            if !spared.insert((id, name.to_owned())) && !has_own_claim {
+                let message =
+                    format!("`{name}` was removed already: `velo rm {id}` releases its other owners");
+                return Err(velo_socket::Error { code: ErrorCode::NotFound, message }.into());
+            }
+        }
+        Ok(removal)
     }
 
     async fn free(
