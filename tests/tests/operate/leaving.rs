@@ -36,8 +36,8 @@ fn two_nodes_leave_at_once_with_all_kinds_of_content() {
     bytes[..100].fill(7);
     std::fs::write(&image, bytes).expect("written");
     b.ok(&["vm", "put", text(&image), "--name", "image", "--base", "image"]);
-    b.ok(&["ref", "keep", "run:1", "--versions", "9"]);
-    for byte in [1, 2] {
+    b.ok(&["ref", "keep", "run:1", "--versions", "99"]);
+    for byte in 1..=12 {
         bucket::put(b, "run:1/object", &vec![byte; 200_000]);
         b.ok(&["stat", "run:1"]);
     }

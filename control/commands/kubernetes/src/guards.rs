@@ -1,6 +1,6 @@
 //! Keeps a guard pod on each permanent host, because `kubectl drain` does not wait for the pods of a DaemonSet.
 //!
-//! No other controller of Kubernetes runs one pod for each host, so the authority's agent creates them from a PodTemplate.
+//! No other controller runs one pod for each host, so the authority's agent creates them from a PodTemplate.
 //! The template owns them: they go with the chart, and a drain needs no `--force`.
 
 use std::collections::{BTreeSet, HashMap};

@@ -1,4 +1,4 @@
-//! Delays the end of a pod until the node of its host has left. Drains and autoscalers wait for the pods that they evict.
+//! Delays the end of a pod until the node of its host has left. Drains and autoscalers wait for evicted pods.
 
 use std::time::{Duration, Instant};
 

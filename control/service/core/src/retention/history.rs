@@ -216,7 +216,8 @@ impl History {
     }
 
     /// Returns all versions of the archive.
-    pub(crate) async fn archived(&self) -> Vec<(RefName, Value)> {
+    #[boxed]
+    pub async fn archived(&self) -> Vec<(RefName, Value)> {
         // After a failure, as on a full disk, the new versions are in memory or in the queue.
         let _ = self.update().await;
         let mut all = self.replaced.dropped.lock().clone();

@@ -1,8 +1,8 @@
 //! Takes this node out of the cluster without a loss.
 //!
-//! The node announces that it is leaving, so that policies and voters replace it. It then repeats a pass over its content
-//! and roles, and accepts writes as usual. After a pass that leaves nothing, it begins to *write through*: it hands each
-//! write over before it acknowledges it. One more pass covers the writes before that, however busy the node is.
+//! The node announces that it is leaving, so that policies and voters replace it. It then repeats a pass over its
+//! content and roles, and accepts writes as usual. After a pass that leaves nothing, it begins to *write through*: it
+//! hands each write over before it acknowledges it. One more pass covers the earlier writes, however busy the node is.
 //!
 //! **Invariant:** the node has finished only after a clean pass that began while it wrote through.
 

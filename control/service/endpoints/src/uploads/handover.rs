@@ -1,8 +1,8 @@
 //! Hands the objects of a node over to other members before it leaves.
 //!
-//! The receiver fetches an object, and writes it again with the next timestamp. It is then its writer in every respect, and
-//! any write of a user since the first one still wins. The files of published versions move as plain copies, which the
-//! receiver's collector keeps for as long as this node's would have.
+//! The receiver fetches an object, and writes it again with the next timestamp. It is then its writer in every
+//! respect, and any write of a user since the first one still wins. The files of published versions move as plain
+//! copies, which the receiver's collector keeps for as long as this node's would have.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::sync::Arc;
@@ -16,6 +16,8 @@ use velo_core::replication::Rollouts;
 use velo_core::retention::Retention;
 use velo_http_server::content::as_blob;
 use velo_object::{BlobId, Failure, NodeId, ObjectId, ObjectKind, SizedBlob};
+use velo_peers::leaving::{LeavingRequest, MAX_VERSIONS};
+use velo_peers::messages::PeerRequest;
 use velo_peers::refs::RefName;
 use velo_peers::uploads::{
     MAX_BATCH_BLOBS, MAX_BATCH_RECORDS, Record, Reservation, Timestamp, UploadRequest, UploadResponse,
@@ -131,7 +133,7 @@ impl Handover {
         Ok(items.into_values().collect())
     }
 
-    /// Makes other members the writers of this node's objects, also if they are cached somewhere. Returns these members.
+    /// Makes other members the writers of this node's objects, even of cached ones. Returns these members.
     ///
     /// # Errors
     /// velod does not respond.
@@ -209,11 +211,15 @@ impl Handover {
         outcome: &mut Outcome,
     ) -> Result<(), UploadError> {
         let bases = &self.reader.bases;
-        let successors = Successors::of(&bases.replica.cluster);
+        let successors = &Successors::of(&bases.replica.cluster);
         roots.retain(|root| self.pins.contains(&root.blob));
         let mut names = BTreeMap::new();
         for (name, journal) in bases.replica.storage.journals().iter() {
             names.extend(journal.published_ids().chain(journal.base_id()).map(|id| (id, name.to_string())));
+        }
+        let mut archived = BTreeMap::<_, Vec<_>>::new();
+        for (name, value) in self.retention.history.archived().await {
+            archived.entry(value.id).or_default().push((name, value));
         }
         for root in roots {
             let mut files = BTreeSet::new();
@@ -221,11 +227,21 @@ impl Handover {
                 let table = bases.content.load_table(root).await?;
                 files.extend(table.tree().packs().chain(table.tree().blobs()).map(|file| file.blob));
             }
-            // The table comes first, because the receiver keeps the other files for its sake.
-            let blobs =
-                Vec::from_iter([root.blob].into_iter().chain(files).filter(|blob| self.pins.contains(blob)));
+            let files = &Vec::from_iter(files.into_iter().filter(|blob| self.pins.contains(blob)));
+            let versions = &archived.remove(&Some(root)).unwrap_or_default();
+            // The receiver soon releases files unless it has their table, and knows a version that needs them.
+            let attempt = |node| async move {
+                self.copy(node, &[root.blob]).await?;
+                let versions = if successors.is_upgraded(&node) { &versions[..] } else { &[] };
+                for batch in versions.chunks(MAX_VERSIONS) {
+                    successors
+                        .ask(node, PeerRequest::Leaving(LeavingRequest::Versions(batch.to_vec())))
+                        .await?;
+                }
+                self.copy(node, files).await
+            };
             let nodes = successors.ranked(names.get(&root).map_or("", String::as_str), &[]);
-            outcome.record(root, 0, Successors::first(nodes, |node| self.copy(node, &blobs)).await);
+            outcome.record(root, 0, Successors::first(nodes, attempt).await);
         }
         Ok(())
     }
