@@ -63,3 +63,18 @@ fn uploads_are_repaired_after_a_node_was_down() {
         expect(cluster, "removed:1/file", None);
     });
 }
+
+#[test]
+fn a_node_moves_its_content_to_one_of_the_other_release() {
+    in_both_directions([&bucket::settings(); 2], |cluster| {
+        let file = cluster.path("file");
+        std::fs::write(&file, "put").expect("written");
+        cluster.nodes[1].ok(&["put", crate::text(&file), "--name", "model"]);
+        put(&cluster.nodes[1], "a:1/object", b"uploaded");
+        cluster.nodes[1].ok(&["drain", "--move"]);
+        cluster.nodes[1].stop();
+        cluster.nodes[0].ok(&["prune", "--all"]);
+        assert_eq!(cluster.nodes[0].ok(&["get", "model", "-"]), "put");
+        assert_eq!(cluster.nodes[0].ok(&["get", "a:1", "--path", "object", "-"]), "uploaded");
+    });
+}
