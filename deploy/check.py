@@ -42,7 +42,7 @@ VALUES = {
         "endpoints": {name: {"enabled": True} for name in ["hub", "s3", "git", "packages", "builds"]},
         "oci": {"enabled": True},
         "ipv6": True,
-        "leaving": {"budget": True, "strict": False},
+        "leaving": {"budget": True, "strict": True},
         "token": {"namespaces": ["team"]},
         "env": [{"name": "AWS_REGION", "value": "eu-west-1"}],
         "envFrom": [{"secretRef": {"name": "credentials"}}],

@@ -45,7 +45,7 @@ livenessProbe:
 {{- end }}
 {{- /* The value `leaving` as JSON. It repeats the defaults, which `--reuse-values` lacks after 0.16.0. */}}
 {{- define "velo.leaving" -}}
-{{- $leaving := dict "enabled" true "strict" true "holdSeconds" 3600 "guard" true "budget" false }}
+{{- $leaving := dict "enabled" true "strict" false "holdSeconds" 3600 "guard" true "budget" false }}
 {{- range $key, $value := .Values.leaving }}
 {{- $_ := set $leaving $key $value }}
 {{- end }}
