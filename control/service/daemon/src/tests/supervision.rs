@@ -34,7 +34,8 @@ impl Clock for FaultyClock {
 }
 
 async fn node_with(loops: &'static [&'static str]) -> (Node, Arc<FaultyClock>) {
-    let mut node = cluster(1, None).await.0.remove(0);
+    // Replication reads the clock for the tenure of the other member.
+    let mut node = cluster(2, None).await.0.remove(0);
     let clock = Arc::new(FaultyClock::default());
     node.clock = Arc::clone(&clock) as _;
     node.restart_with(Selection::Only(loops)).await;
