@@ -100,6 +100,23 @@ fn the_oldest_versions_give_way_except_for_last_copies() {
 }
 
 #[test]
+fn kept_versions_make_room_for_a_larger_put() {
+    let cluster = start(&["", "[store]\ncapacity = \"11MiB\"\n"]);
+    let [writer, small] = &cluster.nodes[..] else { unreachable!() };
+    writer.ok(&["replicate", "runs/", "--copies", "2", "--ack", "2"]);
+    writer.ok(&["ref", "keep", "runs/", "--versions", "9"]);
+    let ids = Vec::from_iter((0..4).map(|seed| put(&cluster, writer, "runs/a", seed)));
+    wait_for_pins(small, &ids);
+    let file = cluster.path("large");
+    random_file(&file, 9, 10 << 20);
+    assert!(!small.run(&["put", text(&file)]).status.success());
+    assert_eq!(policy_pins(small).len(), 4, "nothing gives way to a put that cannot fit");
+    random_file(&file, 9, 6 << 20);
+    small.ok(&["put", text(&file), "--name", "runs/a"]);
+    assert!(!policy_pins(small).contains(&ids[0]));
+}
+
+#[test]
 fn copies_can_end_with_their_version() {
     let cluster = Cluster::start(2);
     let [writer, holder] = &cluster.nodes[..] else { unreachable!() };

@@ -74,8 +74,8 @@ impl Put {
     pub fn run(self, node: &Node) -> anyhow::Result<()> {
         let started = Instant::now();
         let interrupt = Interrupt::catch()?;
-        let mut velod =
-            node.remote.is_none().then(|| node.velod_as(Owner::of_put(self.name.as_deref()))).transpose()?;
+        let owner = Owner::of_put(self.name.as_deref());
+        let mut velod = node.remote.is_none().then(|| node.velod_as(owner.clone())).transpose()?;
         // Fail early if a later step needs the control service.
         let control = if self.name.is_some() || self.origin || self.base.is_some() || self.copies.is_some() {
             Some(node.control()?)
@@ -119,8 +119,19 @@ impl Put {
             filter: self.patterns.to_filter(""),
         };
         let (summary, sent) = match (&mut velod, self.stdin_bytes) {
-            (Some(velod), Some(size_bytes)) => (put::put_stdin(velod, size_bytes)?, None),
-            (Some(velod), None) => (put::put(velod, &self.path, options, &interrupt, &mut progress)?, None),
+            (Some(velod), Some(size_bytes)) => {
+                // The input cannot be read twice.
+                if control.is_some() {
+                    put::make_room(node, size_bytes);
+                }
+                (put::put_stdin(velod, size_bytes)?, None)
+            }
+            (Some(velod), None) => {
+                let summary = put::with_room(node, velod, owner, &mut progress, |velod, progress| {
+                    put::put(velod, &self.path, options.clone(), &interrupt, progress)
+                });
+                (summary?, None)
+            }
             (None, stdin_bytes) => {
                 let remote = put::RemotePut { control: &node.control()?, interrupt: &interrupt };
                 let (summary, sent) = match stdin_bytes {

@@ -185,18 +185,19 @@ impl Vm {
                 // Use the original's read permissions, because the raw image may be a temporary file.
                 let (path, permissions) = (image.clone(), readers::of(&image));
                 let image = format.to_raw(&image, &interrupt, &mut progress)?;
-                let mut velod = node.velod_as(Owner::of_put(name.as_deref()))?;
+                let owner = Owner::of_put(name.as_deref());
+                let mut velod = node.velod_as(owner.clone())?;
                 let (id, bytes) = if vm::Device::is_block_device(image.path()) {
                     let device = vm::Device::open_source(image.path())?;
-                    (device.put(&mut velod, &mut progress, &interrupt)?, device.size_bytes)
+                    let id = put::with_room(node, &mut velod, owner, &mut progress, |velod, progress| {
+                        device.put(velod, progress, &interrupt)
+                    })?;
+                    (id, device.size_bytes)
                 } else if image.path().is_file() {
-                    let summary = put::put(
-                        &mut velod,
-                        image.path(),
-                        put::Options::default(),
-                        &interrupt,
-                        &mut progress,
-                    )?;
+                    let summary =
+                        put::with_room(node, &mut velod, owner, &mut progress, |velod, progress| {
+                            put::put(velod, image.path(), put::Options::default(), &interrupt, progress)
+                        })?;
                     (summary.id, summary.bytes)
                 } else {
                     let image = image.path().display();

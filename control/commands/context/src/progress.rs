@@ -96,6 +96,11 @@ impl Progress {
         self.phase_times.iter().map(|(phase, elapsed)| (phase.as_str(), *elapsed)).chain([now])
     }
 
+    /// Returns the total number of bytes, or 0 if it is unknown.
+    pub fn total_bytes(&self) -> u64 {
+        self.total
+    }
+
     /// Sets the total number of bytes.
     pub fn total(&mut self, total: u64) {
         if total != self.total {

@@ -151,6 +151,21 @@ pub struct DiscardRequest {
     pub ids: Vec<String>,
 }
 
+/// Request of `POST /v1/space`.
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct SpaceRequest {
+    /// The size of the content that is about to be written.
+    pub bytes: u64,
+}
+
+/// Response of `POST /v1/space`.
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
+pub struct SpaceReply {
+    /// Whether the node has released copies.
+    pub gained: bool,
+}
+
 /// The name for which a request pins or releases content.
 #[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
 pub struct OwnerQuery {

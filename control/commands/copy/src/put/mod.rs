@@ -3,6 +3,7 @@
 
 mod batch;
 mod remote;
+mod room;
 mod stdin;
 mod walk;
 
@@ -32,6 +33,7 @@ pub use remote::{RemotePut, Sent};
 pub use stdin::put_stdin;
 pub use walk::Stamp;
 
+pub use self::room::{make_room, with_room};
 use crate::get::{is_in_place, threads};
 use crate::readers;
 

@@ -3,7 +3,8 @@
 use super::payload::Json;
 use crate::{
     DiscardRequest, DiskUsage, IdQuery, MemberUsage, Moved, OwnerQuery, PruneRequest, Pruned, PurgeReply,
-    PurgeRequest, PurgeView, Removal, RetentionRule, RetentionView, StoredItem, UsageQuery,
+    PurgeRequest, PurgeView, Removal, RetentionRule, RetentionView, SpaceReply, SpaceRequest, StoredItem,
+    UsageQuery,
 };
 
 routes! {
@@ -46,6 +47,9 @@ routes! {
 
     /// Deletes cached files from this node, except those that are in use or belong to the last copy of a name.
     DiscardCache: POST "/v1/discard", All(Administer), Changes, json(DiscardRequest) -> Json<Removal>;
+
+    /// Makes space for a write, by releasing this node's copies of earlier versions that other nodes keep.
+    MakeSpace: POST "/v1/space", All(Administer), Changes, json(SpaceRequest) -> Json<SpaceReply>;
 
     /// Makes other members take over the uploads of this node, and lists them.
     ///

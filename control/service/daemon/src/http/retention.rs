@@ -4,7 +4,7 @@ use axum::Json;
 use axum::http::StatusCode;
 use velo_api::{
     Availability, DiskUsage, HistoryView, MemberUsage, Moved, Pruned, RefVersionView, Removal, RetentionRule,
-    RetentionView, StoredItem, routes,
+    RetentionView, SpaceReply, StoredItem, routes,
 };
 use velo_core::replication::Policy;
 use velo_core::velod::VelodError;
@@ -120,6 +120,13 @@ pub(super) async fn discard(
         velo_runtime::task::run_to_completion(async move { retention.collector.discard(blobs).await })
             .await?,
     ))
+}
+
+pub(super) async fn make_space(
+    app: App,
+    Input { body, .. }: Input<routes::MakeSpace>,
+) -> JsonResult<SpaceReply> {
+    Ok(Json(SpaceReply { gained: app.services.placer.make_room_for_write(body.bytes).await? }))
 }
 
 pub(super) async fn remove(

@@ -99,6 +99,7 @@ fn handlers() -> HashMap<&'static str, Handler> {
         bind(retention::prune),
         bind(retention::prune_versions),
         bind(retention::discard),
+        bind(retention::make_space),
         bind(retention::remove),
         bind(retention::remove_rule),
         bind(retention::rules),

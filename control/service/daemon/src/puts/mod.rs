@@ -239,6 +239,7 @@ impl Puts {
         if needed_bytes == 0 {
             return Ok(());
         }
+        self.services.placer.make_room_for_write(needed_bytes).await?;
         let available_bytes = store_available_bytes(&self.services.velod.status().await?);
         if needed_bytes > available_bytes {
             let reason = format!(

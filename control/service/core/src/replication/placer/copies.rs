@@ -1,7 +1,7 @@
 //! Fetches, pins and releases the copies on this node.
 //!
 //! The versions that only a rule keeps get spare space. They leave a reserve for the next version, and the oldest give
-//! way if that shrinks or another fetch finds the store full. The last copy that counts never does.
+//! way if that shrinks or a write or fetch finds the store full. The last copy that counts never does.
 
 use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
@@ -11,7 +11,8 @@ use velo_object::rendezvous::node_key;
 use velo_object::{Failure, FailureCode, ObjectId};
 use velo_peers::messages::MAX_POLICY_IDS;
 use velo_peers::replication::{CopyCount, Demand, Duty, Presence, Purpose, Requester, ShareKey, Urgency};
-use velo_runtime::task::catch_panic;
+use velo_runtime::boxed;
+use velo_runtime::task::{catch_panic, run_to_completion};
 use velo_socket::Priority;
 
 use super::{PAUSE_FACTOR, Placer, SWEEP_INTERVAL, TABLE, TICK};
@@ -24,6 +25,8 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(2);
 const CATCH_UP_PAUSE: Duration = Duration::from_secs(3);
 /// The reserve is at least the store divided by this.
 const RESERVE_DIVISOR: u64 = 10;
+/// The store needs up to the size of some content divided by this for its hashes and tables.
+const OVERHEAD_DIVISOR: u64 = 100;
 /// The attempts to give up a copy that its other holders are withdrawing too, and the longest pause between them.
 const GIVE_WAY_ATTEMPTS: u32 = 3;
 const MAX_GIVE_WAY_PAUSE_MS: u64 = 200;
@@ -270,11 +273,29 @@ impl Placer {
         let available_bytes = self.available_bytes().await?;
         let size_bytes = self.replication.keeper.lock().size_bytes(&id).max(local.total_bytes);
         let needed_bytes = size_bytes.saturating_sub(local.done_bytes).max(available_bytes + 1);
-        let spare_bytes: u64 = {
-            let keeper = self.replication.keeper.lock();
-            keeper.spares().map(|spare| keeper.size_bytes(&spare)).sum()
-        };
-        Ok(needed_bytes - available_bytes <= spare_bytes && self.make_room(needed_bytes).await?)
+        Ok(needed_bytes - available_bytes <= self.spare_bytes() && self.make_room(needed_bytes).await?)
+    }
+
+    /// Makes room for a write of this size, unless that cannot be enough. Returns whether it has gained any.
+    #[boxed]
+    pub async fn make_room_for_write(self: &Arc<Self>, size_bytes: u64) -> Result<bool, VelodError> {
+        let spare_bytes = self.spare_bytes();
+        if spare_bytes == 0 {
+            return Ok(false);
+        }
+        let available_bytes = self.available_bytes().await?;
+        let needed_bytes = size_bytes.saturating_add(size_bytes / OVERHEAD_DIVISOR);
+        if needed_bytes <= available_bytes || size_bytes.saturating_sub(available_bytes) > spare_bytes {
+            return Ok(false);
+        }
+        // A caller that goes away must not leave a copy withdrawn.
+        let this = Arc::clone(self);
+        run_to_completion(async move { this.make_room(needed_bytes).await }).await
+    }
+
+    fn spare_bytes(&self) -> u64 {
+        let keeper = self.replication.keeper.lock();
+        keeper.spares().map(|spare| keeper.size_bytes(&spare)).sum()
     }
 
     /// Gives up the oldest kept versions until this much space is available. Returns whether it has gained any.

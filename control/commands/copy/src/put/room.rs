@@ -1,0 +1,39 @@
+//! Repeats a put after the copies of earlier versions have made room for it.
+
+use velo_api::{SpaceRequest, routes};
+use velo_context::node::Node;
+use velo_context::progress::Progress;
+use velo_socket::{Client, ClientError, ErrorCode, Owner};
+
+/// Asks the node for space. Returns whether it has gained any.
+pub fn make_room(node: &Node, bytes: u64) -> bool {
+    let request = routes::MakeSpace::request(&SpaceRequest { bytes });
+    node.control().and_then(|control| control.send_long(request)).is_ok_and(|space| space.gained)
+}
+
+/// Runs `put` on a connection whose pins belong to `owner`, and once more if a full store can gain space. `put` must
+/// report its size to the progress.
+pub fn with_room<T>(
+    node: &Node,
+    velod: &mut Client,
+    owner: Owner,
+    progress: &mut Progress,
+    put: impl Fn(&mut Client, &mut Progress) -> anyhow::Result<T>,
+) -> anyhow::Result<T> {
+    let is_full = |cause: &(dyn std::error::Error + 'static)| {
+        let code = cause.downcast_ref::<velo_socket::Error>().map(|error| error.code);
+        code.or_else(|| cause.downcast_ref().and_then(ClientError::code)) == Some(ErrorCode::Full)
+    };
+    match put(velod, progress) {
+        Err(error) if error.chain().any(is_full) => {
+            // The files of the failed put take space until its connection ends.
+            *velod = node.velod_as(owner)?;
+            if !make_room(node, progress.total_bytes()) {
+                return Err(error);
+            }
+            progress.set(0, "");
+            put(velod, progress)
+        }
+        result => result,
+    }
+}
