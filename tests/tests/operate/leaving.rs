@@ -151,3 +151,21 @@ fn only_a_short_lived_node_hands_over_when_it_stops() {
     assert_content(&cluster, &cluster.nodes[0], "output", 2);
     assert!(!cluster.nodes[0].ok(&["du"]).contains("stays"));
 }
+
+#[test]
+fn a_node_stays_for_the_intact_files_of_a_damaged_directory() {
+    let cluster = Cluster::start(2);
+    let node = &cluster.nodes[1];
+    let dir = cluster.path("dir");
+    std::fs::create_dir(&dir).expect("created");
+    random_file(&dir.join("intact"), 1, 2 << 20);
+    random_file(&dir.join("damaged"), 2, 2 << 20);
+    node.ok(&["put", text(&dir), "--name", "data"]);
+    let blob = velo_object::BlobId::of(&std::fs::read(dir.join("damaged")).expect("read"));
+    velo_tests::damage::damage_silently(node, blob, 0);
+    node.run(&["verify"]);
+    assert!(!node.run(&["drain", "--move", "--timeout", "1s"]).status.success());
+    wait_until("the status names the obstacle", || state(node).to_string().contains("the intact ones"));
+    node.ok(&["put", text(&dir), "--name", "data"]);
+    node.ok(&["drain", "--move"]);
+}

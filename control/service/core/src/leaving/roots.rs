@@ -133,7 +133,14 @@ impl RootHandover {
                 Ok(true) => {
                     self.give(successors, id, owners, counts[&id].complete().collect()).await.map(Some)
                 }
-                Ok(false) => Ok(None),
+                Ok(false) => match self.retention.locator.has_local_files(id).await {
+                    Ok(false) => Ok(None),
+                    Ok(true) => Err(Failure::unavailable(format!(
+                        "no reachable node has all of its files, and the intact ones would go with this node: put it \
+                         again, or save them with `velo get --include` and run `velo rm {id}`"
+                    ))),
+                    Err(error) => Err(error.into()),
+                },
                 Err(error) => Err(error.into()),
             };
             (id, result)

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use futures_util::{StreamExt as _, stream};
 use velo_object::{BlobId, Failure, FailureCode, NodeId, ObjectId, ObjectKind, Tree};
-use velo_peers::messages::{MAX_POLICY_IDS, PeerRequest, PeerResponse};
+use velo_peers::messages::{MAX_IDS, MAX_POLICY_IDS, PeerRequest, PeerResponse};
 use velo_peers::retention::{MAX_LISTED_FILES, RetentionRequest, RetentionResponse};
 use velo_runtime::boxed;
 
@@ -160,6 +160,18 @@ impl Locator {
             files: tree.packs().chain(tree.blobs()).map(|part| part.blob).collect(),
             packed: packed.map(|entry| entry.blob).collect(),
         })
+    }
+
+    /// Returns whether this is a tree of which this node has at least one complete file.
+    pub(crate) async fn has_local_files(&self, id: ObjectId) -> Result<bool, VelodError> {
+        let parts = if id.kind == ObjectKind::Tree { self.local_parts(id.blob).await } else { None };
+        for batch in parts.unwrap_or_default().files.chunks(MAX_IDS) {
+            if self.peers.velod.stat_present(batch.to_vec()).await?.iter().flatten().any(|stat| stat.complete)
+            {
+                return Ok(true);
+            }
+        }
+        Ok(false)
     }
 
     pub(super) async fn handle_parts(&self, table: BlobId) -> Result<RetentionResponse, Failure> {

@@ -75,7 +75,7 @@ impl Steps {
             }
             let shortage = Remainder::blocked(
                 what,
-                format!("{copies}, and too few nodes with space remain: add one, or change the policy"),
+                format!("{copies}, and too few nodes remain ({reason}): add one, or change the policy"),
             );
             if is_strict {
                 outcome.remaining.push(shortage);
