@@ -122,6 +122,7 @@ impl Replicate {
                 let (id, version) = resolve_policy_target(node, &control, &content)?;
                 let view = control.send(routes::RemoveReplication::request(&id))?;
                 note_older_policies(node, &control, &content);
+                warn_of_other_names(node, &control, &id, &content);
                 let result = json!({ "ok": true, "removed": view, "version": version });
                 node.output.result(&result, || {
                     let subject = match version {
@@ -269,6 +270,19 @@ fn note_older_policies(node: &Node, control: &Control, content: &str) {
                 output::id(&past.id)
             ));
         }
+    }
+}
+
+/// Lists the other names of content whose policy was removed.
+fn warn_of_other_names(node: &Node, control: &Control, id: &str, content: &str) {
+    let Ok(refs) = control.send(routes::ListRefs::request(&RefsQuery::default())) else { return };
+    let is_affected = |view: &&RefView| view.id == id && view.name != content && !is_internal(&view.name);
+    let names = Vec::from_iter(refs.iter().filter(is_affected).map(|view| view.name.as_str()));
+    if let Some(first) = names.first() {
+        node.output.warn(format!(
+            "the policy also covered {}, with the same content: `velo replicate {first} --copies N` sets it again",
+            names.join(", ")
+        ));
     }
 }
 
