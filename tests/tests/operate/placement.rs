@@ -117,6 +117,14 @@ fn kept_versions_make_room_for_a_larger_put() {
 }
 
 #[test]
+fn a_put_does_not_wait_for_the_next_pass_of_its_rule() {
+    let cluster = start(&["[store]\ncapacity = \"7MiB\"\n", ""]);
+    cluster.nodes[0].ok(&["ref", "keep", "run", "--versions", "2"]);
+    (0..12).for_each(|seed| _ = put(&cluster, &cluster.nodes[0], "run", seed));
+    assert_content(&cluster, &cluster.nodes[1], "run@11", 10);
+}
+
+#[test]
 fn copies_can_end_with_their_version() {
     let cluster = Cluster::start(2);
     let [writer, holder] = &cluster.nodes[..] else { unreachable!() };

@@ -162,8 +162,8 @@ pub struct SpaceRequest {
 /// Response of `POST /v1/space`.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct SpaceReply {
-    /// Whether the node has released copies.
-    pub gained: bool,
+    /// The free and evictable space afterwards.
+    pub available_bytes: u64,
 }
 
 /// The name for which a request pins or releases content.

@@ -1,14 +1,16 @@
-//! Repeats a put after the copies of earlier versions have made room for it.
+//! Repeats a put after earlier versions have made room for it.
 
 use velo_api::{SpaceRequest, routes};
 use velo_context::node::Node;
 use velo_context::progress::Progress;
 use velo_socket::{Client, ClientError, ErrorCode, Owner};
 
-/// Asks the node for space. Returns whether it has gained any.
+/// Asks the node for space. Returns whether it has that much now.
 pub fn make_room(node: &Node, bytes: u64) -> bool {
     let request = routes::MakeSpace::request(&SpaceRequest { bytes });
-    node.control().and_then(|control| control.send_long(request)).is_ok_and(|space| space.gained)
+    node.control()
+        .and_then(|control| control.send_long(request))
+        .is_ok_and(|space| space.available_bytes >= bytes)
 }
 
 /// Runs `put` on a connection whose pins belong to `owner`, and once more if a full store can gain space. `put` must

@@ -48,7 +48,7 @@ routes! {
     /// Deletes cached files from this node, except those that are in use or belong to the last copy of a name.
     DiscardCache: POST "/v1/discard", All(Administer), Changes, json(DiscardRequest) -> Json<Removal>;
 
-    /// Makes space for a write, by releasing this node's copies of earlier versions that other nodes keep.
+    /// Makes space for a write: applies the rules, and releases copies of earlier versions that other nodes keep.
     MakeSpace: POST "/v1/space", All(Administer), Changes, json(SpaceRequest) -> Json<SpaceReply>;
 
     /// Makes other members take over the uploads of this node, and lists them.

@@ -362,6 +362,16 @@ impl Rules {
         Ok(restored?)
     }
 
+    /// Applies all rules without waiting for the next pass, which also repeats whatever fails.
+    #[boxed]
+    pub async fn apply_now(&self) {
+        let mut names = self.history.names();
+        names.retain(|name| self.history.rule(name).is_some());
+        if let Err(error) = self.apply(Some(names)).await {
+            tracing::debug!(%error, "cannot apply the rules now");
+        }
+    }
+
     /// Applies the rules after each change, and keeps the archive of versions current. Never returns.
     pub(super) async fn apply_loop(&self) {
         let replaced = &self.history.replaced;

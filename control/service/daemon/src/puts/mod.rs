@@ -8,6 +8,7 @@
 //! **Architecture invariant:** a caller gets a right on a tree only after it has supplied, or may read, each file of it.
 
 mod incoming;
+mod room;
 mod small_files;
 
 use std::collections::{BTreeMap, HashMap, HashSet};
@@ -21,7 +22,7 @@ use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 use velo_api::{MAX_PUT_TABLE_BYTES, PutView};
 use velo_core::transfers::Jobs as _;
-use velo_core::velod::{Hold, store_available_bytes};
+use velo_core::velod::Hold;
 use velo_http_server::content::as_blob;
 use velo_http_server::{ApiError, Caller, ContentReader};
 use velo_object::{BlobId, Lookup, ObjectId, ObjectKind, SizedBlob};
@@ -31,6 +32,7 @@ use velo_runtime::keyed_lock::KeyedLock;
 use velo_runtime::task::{joined, run_to_completion};
 use velo_socket::Priority;
 
+pub(crate) use self::room::make_room;
 use self::small_files::SmallFiles;
 use crate::entitlements::Entitlements;
 use crate::services::Services;
@@ -239,8 +241,7 @@ impl Puts {
         if needed_bytes == 0 {
             return Ok(());
         }
-        self.services.placer.make_room_for_write(needed_bytes).await?;
-        let available_bytes = store_available_bytes(&self.services.velod.status().await?);
+        let available_bytes = make_room(&self.services, needed_bytes).await?;
         if needed_bytes > available_bytes {
             let reason = format!(
                 "the node has room for {available_bytes} bytes, and the put needs {needed_bytes}: use another node, or ask its operator to free space"

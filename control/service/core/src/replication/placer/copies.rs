@@ -276,21 +276,21 @@ impl Placer {
         Ok(needed_bytes - available_bytes <= self.spare_bytes() && self.make_room(needed_bytes).await?)
     }
 
-    /// Makes room for a write of this size, unless that cannot be enough. Returns whether it has gained any.
+    /// Makes room for a write of this size, unless that cannot be enough.
     #[boxed]
-    pub async fn make_room_for_write(self: &Arc<Self>, size_bytes: u64) -> Result<bool, VelodError> {
+    pub async fn make_room_for_write(self: &Arc<Self>, size_bytes: u64) -> Result<(), VelodError> {
         let spare_bytes = self.spare_bytes();
         if spare_bytes == 0 {
-            return Ok(false);
+            return Ok(());
         }
         let available_bytes = self.available_bytes().await?;
         let needed_bytes = size_bytes.saturating_add(size_bytes / OVERHEAD_DIVISOR);
         if needed_bytes <= available_bytes || size_bytes.saturating_sub(available_bytes) > spare_bytes {
-            return Ok(false);
+            return Ok(());
         }
         // A caller that goes away must not leave a copy withdrawn.
         let this = Arc::clone(self);
-        run_to_completion(async move { this.make_room(needed_bytes).await }).await
+        run_to_completion(async move { this.make_room(needed_bytes).await.map(drop) }).await
     }
 
     fn spare_bytes(&self) -> u64 {
