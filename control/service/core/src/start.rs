@@ -3,7 +3,6 @@
 use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
-use tokio::net::UdpSocket;
 use tokio::sync::{mpsc, oneshot, watch};
 use velo_peers::membership::GossipOptions;
 use velo_runtime::spawn_critical;
@@ -11,7 +10,7 @@ use velo_runtime::supervisor::Supervisor;
 
 use crate::cluster::admission::Admission;
 use crate::cluster::finder::DuplicateProber;
-use crate::cluster::gossip::Gossip;
+use crate::cluster::gossip::{Datagrams, Gossip};
 use crate::cluster::{Cluster, StartError};
 use crate::directory::DirectoryService;
 use crate::loops::{Loops, Selection};
@@ -29,9 +28,9 @@ const HINT_QUEUE_CAPACITY: usize = 1024;
 /// The UDP port of gossip.
 pub struct GossipPort {
     /// The bound socket.
-    pub socket: UdpSocket,
+    pub socket: Box<dyn Datagrams>,
     /// The responder to other processes with this node's identity.
-    pub duplicates: Arc<DuplicateProber>,
+    pub duplicates: Option<Arc<DuplicateProber>>,
 }
 
 /// Publishes the node's record, and starts the loops of all layers with the supervisor's clock. Completes when the
@@ -78,7 +77,7 @@ async fn start_gossip(core: &Core, port: GossipPort) -> Result<(), StartError> {
         advertised: cluster.profile.gossip,
         keyring: Arc::clone(&cluster.keyring),
     };
-    let (gossip, events) = Gossip::start(port.socket, options, cluster.peers(), Some(port.duplicates))
+    let (gossip, events) = Gossip::start(port.socket, options, cluster.peers(), port.duplicates)
         .map_err(StartError::Randomness)?;
     let revoked = cluster.revocations().nodes();
     gossip.block(revoked).await;

@@ -152,34 +152,8 @@ async fn serve(
 
     let address_resolver = Arc::new(AddressResolver::new(&config, gossip_socket.local_addr()?, &seeds));
     let advertised = address_resolver.advertised(&velod_addresses).await;
-    let profile = Profile {
-        is_target: config.replication.target && !config.node.ephemeral,
-        is_ephemeral: config.node.ephemeral,
-        name: config.node_name(),
-        zone: config.node.zone.clone(),
-        addresses: advertised.addresses,
-        gossip: advertised.gossip,
-        address_resolver: Some(address_resolver),
-        fabrics: config.fabrics_with_device().map(|fabric| fabric.to_string()).collect(),
-        seeds,
-    };
-    let setup = Setup {
-        data_dir: data_dir.clone(),
-        profile,
-        hub: velo_endpoints::hub::upstream_url(&config.hub, config.hub.listen)?,
-        early_ranges: config.origin.early_ranges,
-        hub_config: config.hub.clone(),
-        oci: config.oci.clone(),
-        names: velo_config::Names {
-            voter: config.names.voter && !config.node.ephemeral,
-            ..config.names.clone()
-        },
-        repair_after: Duration::from_secs(config.replication.repair_after_s),
-        repositories: config.repositories.clone(),
-        audit: config.audit,
-        builds: config.builds,
-        allows_anonymous: config.http.anonymous,
-    };
+    let mut setup = setup(&config, advertised.addresses, advertised.gossip, seeds)?;
+    setup.profile.address_resolver = Some(address_resolver);
     let core = Core::open(setup.clone(), velod, origin, cache.clone()).await?;
     let services = Services::open(core, setup, cache, stores).await?;
     let random_error = |error| anyhow::anyhow!("cannot generate random bytes: {error}");
@@ -190,7 +164,7 @@ async fn serve(
     report_earlier_failure(&paths, &services.health);
 
     // Other nodes may connect as soon as readiness is reported, so peer requests must be served first.
-    let gossip = GossipPort { socket: gossip_socket, duplicates: duplicate_prober };
+    let gossip = GossipPort { socket: Box::new(gossip_socket), duplicates: Some(duplicate_prober) };
     tokio::select! {
         result = start_node(Arc::clone(&services) as _, supervisor, Some(gossip), Selection::All) => result?,
         _ = stop.wait_for(|&stop| stop) => return Ok(()),
@@ -244,6 +218,51 @@ async fn serve(
     tracing::info!("velo-control is stopping");
     let _ = sd_notify::notify(&[NotifyState::Stopping]);
     let _ = run_file::withdraw(&paths.control_ready());
+    prepare_stop(&services).await;
+    // Event streams and long downloads must not delay the exit.
+    let _ = tokio::time::timeout(SHUTDOWN_GRACE, api_server).await;
+    Ok(())
+}
+
+/// Derives the settings of the services from the configuration and the node's advertised addresses.
+pub(crate) fn setup(
+    config: &Config,
+    addresses: Vec<SocketAddr>,
+    gossip: SocketAddr,
+    seeds: Vec<Member>,
+) -> anyhow::Result<Setup> {
+    let profile = Profile {
+        is_target: config.replication.target && !config.node.ephemeral,
+        is_ephemeral: config.node.ephemeral,
+        name: config.node_name(),
+        zone: config.node.zone.clone(),
+        addresses,
+        gossip,
+        address_resolver: None,
+        fabrics: config.fabrics_with_device().map(|fabric| fabric.to_string()).collect(),
+        seeds,
+    };
+    Ok(Setup {
+        data_dir: config.paths().data_dir().to_owned(),
+        profile,
+        hub: velo_endpoints::hub::upstream_url(&config.hub, config.hub.listen)?,
+        early_ranges: config.origin.early_ranges,
+        hub_config: config.hub.clone(),
+        oci: config.oci.clone(),
+        names: velo_config::Names {
+            voter: config.names.voter && !config.node.ephemeral,
+            ..config.names.clone()
+        },
+        repair_after: Duration::from_secs(config.replication.repair_after_s),
+        repositories: config.repositories.clone(),
+        audit: config.audit,
+        builds: config.builds,
+        allows_anonymous: config.http.anonymous,
+    })
+}
+
+/// Saves pending changes, and tells the other members that this node stops.
+pub(crate) async fn prepare_stop(services: &Services) {
     services.uploads.publish_own(SHUTDOWN_GRACE * 2).await;
     let _ = tokio::time::timeout(SHUTDOWN_GRACE, services.access.authors.flush()).await;
     let _ = tokio::time::timeout(SHUTDOWN_GRACE, services.builds.store_changes()).await;
@@ -256,9 +275,6 @@ async fn serve(
         }
     };
     let _ = tokio::time::timeout(SHUTDOWN_GRACE, announce_departure).await;
-    // Event streams and long downloads must not delay the exit.
-    let _ = tokio::time::timeout(SHUTDOWN_GRACE, api_server).await;
-    Ok(())
 }
 
 /// Counts the failure that ended the previous process, whose metrics and problem reports ended with it.
@@ -338,7 +354,7 @@ async fn notify_watchdog(services: &Services) {
 }
 
 /// Reads the member list that this node received when it joined.
-fn read_seeds(paths: &Paths) -> Vec<Member> {
+pub(crate) fn read_seeds(paths: &Paths) -> Vec<Member> {
     let path = paths.identity_dir().join(SEEDS_FILE);
     let Ok(bytes) = std::fs::read(&path) else { return Vec::new() };
     postcard::from_bytes(&bytes).unwrap_or_else(|error| {

@@ -7,6 +7,7 @@
 #![forbid(unsafe_code)]
 
 mod daemon;
+mod embedded;
 mod entitlements;
 mod http;
 mod observe;
@@ -18,3 +19,4 @@ mod services;
 mod tests;
 
 pub use daemon::run;
+pub use embedded::Embedded;

@@ -42,9 +42,17 @@ struct Tasks {
     running: HashMap<u64, Option<AbortHandle>>,
 }
 
+/// The thread that runs a node's blocking work.
+#[derive(Clone, Copy)]
+pub(crate) enum Blocking {
+    Pool,
+    Runtime,
+}
+
 /// The state that all tasks of a node share.
 struct Node {
     clock: Arc<dyn Clock>,
+    blocking: Blocking,
     health: Arc<Health>,
     tasks: Mutex<Tasks>,
     fatal: watch::Sender<Option<TaskFailure>>,
@@ -70,16 +78,21 @@ pub struct Scope {
 }
 
 impl Scope {
-    pub(crate) fn new(clock: Arc<dyn Clock>) -> Self {
-        let node =
-            Node { clock, health: Arc::default(), tasks: Mutex::default(), fatal: watch::Sender::new(None) };
+    pub(crate) fn new(clock: Arc<dyn Clock>, blocking: Blocking) -> Self {
+        let node = Node {
+            clock,
+            blocking,
+            health: Arc::default(),
+            tasks: Mutex::default(),
+            fatal: watch::Sender::new(None),
+        };
         node.health.register(ROOT_NAME);
         Self { node: Arc::new(node), name: ROOT_NAME }
     }
 
     /// Returns the caller's scope. Without a supervisor, it is a new one with the host's clock, which never stops.
     pub fn current() -> Self {
-        CURRENT.try_with(Self::clone).unwrap_or_else(|_| Self::new(Arc::new(SystemClock)))
+        CURRENT.try_with(Self::clone).unwrap_or_else(|_| Self::new(Arc::new(SystemClock), Blocking::Pool))
     }
 
     /// Makes a future run in this scope, whichever task polls it.
@@ -87,8 +100,14 @@ impl Scope {
         CURRENT.scope(self, future)
     }
 
-    pub(crate) fn enter_blocking<T>(self, work: impl FnOnce() -> T) -> T {
-        CURRENT.sync_scope(self, work)
+    pub(crate) fn spawn_blocking<T: Send + 'static>(
+        self,
+        work: Box<dyn FnOnce() -> T + Send>,
+    ) -> JoinHandle<T> {
+        match self.node.blocking {
+            Blocking::Pool => tokio::task::spawn_blocking(|| CURRENT.sync_scope(self, work)),
+            Blocking::Runtime => self.spawn(Box::pin(async { work() })),
+        }
     }
 
     /// Returns the failures of the node's tasks.

@@ -16,8 +16,7 @@ pub fn spawn<T: Send + 'static>(future: impl Future<Output = T> + Send + 'static
 
 /// Runs blocking work on another thread. Nothing can stop it.
 pub fn spawn_blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> JoinHandle<T> {
-    let scope = Scope::current();
-    tokio::task::spawn_blocking(|| scope.enter_blocking(|| pass_on(catch_unwind(AssertUnwindSafe(work)))))
+    Scope::current().spawn_blocking(Box::new(|| pass_on(catch_unwind(AssertUnwindSafe(work)))))
 }
 
 /// Prepares a future for a `JoinSet`, which stops its tasks itself.

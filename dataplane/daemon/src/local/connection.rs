@@ -1,39 +1,26 @@
 //! Serves one connection: the handshake, then one request after another.
 
-use std::collections::HashMap;
 use std::fs::File;
 use std::os::fd::{AsFd, OwnedFd};
-use std::os::unix::fs::FileExt as _;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use velo_object::plural;
-use velo_object::{BlobId, NodeId, ObjectId, ObjectKind, Outboard, PIECE_BYTES};
+use velo_object::{BlobId, NodeId, ObjectId, ObjectKind, PIECE_BYTES};
 use velo_socket::{
-    Attribute, BlobStat, Connection, Error, ErrorCode, FrameError, InPlaceFile, JobId, JobState, Location,
-    PROTOCOL_VERSION, Priority, Request, Response,
+    Connection, Error, ErrorCode, FrameError, JobId, JobState, PROTOCOL_VERSION, Priority, Request, Response,
 };
-use velo_store::{Hold, OfferedFile, StageKind};
 
 use super::drafts::{self, OwnedDraft};
 use super::peer::Credentials;
-use super::put::{Puts, to_protocol_ingested};
 use super::status::status;
-use super::{Context, attributes, error, roots, serve, stream};
+use super::store_client::{Reply, StoreClient};
+use super::{Context, error, serve, stream};
 use crate::engine::PullRequest;
-use crate::error::store_error;
 
 const HELLO_TIMEOUT: Duration = Duration::from_secs(10);
-/// Maximum number of ids returned for a prefix.
-const MAX_RESOLVED: usize = 16;
-/// Maximum number of entries in a list or scan.
-const MAX_LISTED: usize = 10_000;
 /// Once a connection has this many jobs with sinks, the sinks of expired jobs are released.
 const MAX_SINK_JOBS: usize = 256;
-/// Maximum size of an accepted outboard, that of a 2 TiB blob.
-const MAX_OUTBOARD_BYTES: u64 = 64 << 20;
-/// Maximum number of ids in one stat request.
-const MAX_STAT_IDS: usize = 100_000;
 
 /// Handles requests until the client disconnects or violates the protocol.
 pub(super) fn serve_client(context: &Context, mut connection: Connection, credentials: Credentials) {
@@ -57,17 +44,13 @@ pub(super) fn serve_client(context: &Context, mut connection: Connection, creden
         Err(_) => return,
     };
     tracing::debug!(%client, pid = credentials.pid, uid = credentials.uid, "local connection");
-    let mut puts = Puts::default();
     let mut state = ClientState {
         context,
         jobs: Vec::new(),
-        holds: HashMap::new(),
-        soft_holds: Vec::new(),
-        working_set: None,
+        store_client: context.store_service.connect(),
         forced_fabric_peer: None,
         credentials,
         draft: None,
-        offered_sinks: Vec::new(),
     };
     loop {
         let (request, fds) = match connection.receive_request(None) {
@@ -88,7 +71,7 @@ pub(super) fn serve_client(context: &Context, mut connection: Connection, creden
             Request::Verify => stream::verify(context, &mut connection, None),
             Request::VerifyBlobs(blobs) => stream::verify(context, &mut connection, Some(&blobs)),
             request => {
-                let result = handle(context, &connection, &mut puts, &mut state, request, fds);
+                let result = handle(context, &connection, &mut state, request, fds);
                 let (response, file) = result.unwrap_or_else(|failure| (Response::Error(failure), None));
                 send(&mut connection, &response, file.as_ref())
             }
@@ -105,15 +88,11 @@ struct ClientState<'a> {
     /// Jobs that write to the client's files. They end with the connection, because only the client can
     /// rename the files into place.
     jobs: Vec<(JobId, Vec<BlobId>)>,
-    /// Blobs that the client protects from eviction.
-    holds: HashMap<BlobId, Vec<Hold>>,
-    soft_holds: Vec<velo_store::SoftHold>,
-    working_set: Option<velo_store::WorkingSet>,
+    store_client: StoreClient,
     /// The node whose reads are restricted to one fabric.
     forced_fabric_peer: Option<NodeId>,
     credentials: Credentials,
     draft: Option<OwnedDraft>,
-    offered_sinks: Vec<velo_store::OfferedSink>,
 }
 
 impl ClientState<'_> {
@@ -156,10 +135,6 @@ impl Drop for ClientState<'_> {
         if let Some(node) = self.forced_fabric_peer {
             drop(self.context.engine.force_fabric(node, None, None));
         }
-        self.holds.retain(|_, holds| !holds.is_empty());
-        if !self.holds.is_empty() {
-            self.context.store.expect_hold_renewal(self.holds.keys().copied());
-        }
     }
 }
 
@@ -174,27 +149,10 @@ fn send(connection: &mut Connection, response: &Response, file: Option<&File>) -
     }
 }
 
-/// Notifies the jobs and peers that wait for the content of a put.
-fn announce_put(context: &Context, root: ObjectId) {
-    if let Ok(Some(stat)) = context.store.stat(&root.blob) {
-        context.engine.notify_stored(root.blob, stat.size_bytes);
-    }
-    if root.kind == ObjectKind::Tree
-        && let Ok(tree) = context.store.tree(&root.blob)
-    {
-        for sized_blob in tree.packs().chain(tree.blobs()) {
-            context.engine.notify_stored(sized_blob.blob, sized_blob.size_bytes);
-        }
-    }
-}
-
-type Reply = Result<(Response, Option<File>), Error>;
-
 /// Handles a request with a single response. Unused descriptors are closed.
 fn handle(
     context: &Context,
     connection: &Connection,
-    puts: &mut Puts,
     state: &mut ClientState<'_>,
     request: Request,
     fds: Vec<OwnedFd>,
@@ -227,74 +185,8 @@ fn handle(
         Request::Hello { .. } => {
             return Err(error(ErrorCode::Invalid, "the handshake was already completed"));
         }
-        Request::Open { blob, partial } => return opened(store.open_blob(&blob, partial)),
-        Request::OpenRun { blob, offset_bytes, partial } => {
-            return opened(store.open_run(&blob, offset_bytes, partial));
-        }
-        Request::IndexPack(pack) => match store.index_pack(&pack).map_err(|e| store_error(&e))? {
-            true => Response::Done,
-            false => return Err(store_error(&velo_store::StoreError::NotFound(pack))),
-        },
-        Request::Outboard { blob } => return open_outboard(context, blob),
         Request::Draft(request) => {
             return drafts::handle(context, state.credentials, &mut state.draft, request);
-        }
-        Request::OfferSink(key) => {
-            for sink in fds {
-                state.offered_sinks.push(store.offer_sink(key, sink.into()).map_err(|e| store_error(&e))?);
-            }
-            Response::Done
-        }
-        Request::MetadataPutMany(table, entries) => {
-            store.metadata().put_many(&table, &entries).map_err(|e| store_error(&e))?;
-            Response::Done
-        }
-        Request::Stat(blobs) => Response::Stats(stat_blobs(&blobs, |blob| store.stat(blob))?),
-        Request::StatPresent(blobs) => Response::Stats(stat_blobs(&blobs, |blob| store.stat_present(blob))?),
-        Request::IdleDrafts => Response::List(
-            store.idle_drafts().into_iter().map(|(key, stat)| (key, blob_stat(stat))).collect(),
-        ),
-        Request::List { after, limit } => {
-            let list =
-                store.list(after.as_ref(), (limit as usize).min(MAX_LISTED)).map_err(|e| store_error(&e))?;
-            Response::List(list.into_iter().map(|(blob, stat)| (blob, blob_stat(stat))).collect())
-        }
-        Request::Resolve(prefix) => {
-            Response::Ids(store.resolve(&prefix, MAX_RESOLVED).map_err(|e| store_error(&e))?)
-        }
-        Request::PutBegin => Response::Put(puts.begin(store)?),
-        Request::PutFiles { put, .. } => Response::Ingested(puts.add_files(put, fds)?),
-        Request::PutInPlace { put, .. } => Response::Ingested(puts.add_files_in_place(put, fds)?),
-        Request::RegisterInPlace { files, known_only } => {
-            Response::Ids(register_in_place(context, &files, known_only, fds)?)
-        }
-        Request::PutSmall { put, contents } => Response::Ingested(puts.add_small(put, &contents)?),
-        Request::PutPacks { put } => Response::Packs(puts.finish_packs(put)?),
-        Request::PutCommit { put, root } => {
-            // This comes first, because the pin of a chain does not protect a built image.
-            attributes::set(store, Attribute::Built, root, None).map_err(|e| store_error(&e))?;
-            puts.commit(put, root, fds.into_iter().next())?;
-            announce_put(context, root);
-            Response::Done
-        }
-        request @ (Request::Ingest { .. } | Request::IngestSized { .. } | Request::Adopt { .. }) => {
-            let mut attached_files = fds.into_iter().map(File::from);
-            let mut file = attached_files
-                .next()
-                .ok_or_else(|| error(ErrorCode::Invalid, "the request needs a descriptor"))?;
-            let result = match request {
-                Request::IngestSized { size_bytes } => store.ingest_sized(&mut file, size_bytes),
-                Request::Adopt { size_bytes } => store.adopt(&file, size_bytes),
-                Request::Ingest { expected } => store.ingest_expected(&mut file, expected),
-                _ => return Err(error(ErrorCode::Invalid, "nothing to ingest")),
-            };
-            let result = result.map_err(|e| store_error(&e))?;
-            context.engine.notify_stored(result.blob, result.size_bytes);
-            Response::Ingested(vec![to_protocol_ingested(result)])
-        }
-        Request::SupplyOutboard { blob, size_bytes } => {
-            import_outboard(context, blob, size_bytes, fds)?;
-            Response::Done
         }
         Request::Wait { blob, range, timeout_ms } => {
             stream::wait(context, connection, blob, range, timeout_ms)?
@@ -310,29 +202,6 @@ fn handle(
                 context.engine.prioritize(blob, pieces_of(&range));
             }
             stream::wait(context, connection, blob, range, timeout_ms)?
-        }
-        Request::Hold(blobs) => {
-            if blobs.is_empty() {
-                state.working_set.get_or_insert_with(|| store.working_set());
-            }
-            for blob in blobs {
-                let mut hold = store.hold();
-                hold.add(blob);
-                state.holds.entry(blob).or_default().push(hold);
-            }
-            Response::Done
-        }
-        Request::SoftHold(roots) => {
-            state.soft_holds.push(store.soft_hold(roots));
-            Response::Done
-        }
-        Request::Touch(blobs) => {
-            store.touch(&blobs).map_err(|e| store_error(&e))?;
-            Response::Stats(stat_blobs(&blobs, |blob| store.stat(blob))?)
-        }
-        Request::ReleaseHold(blobs) => {
-            blobs.iter().for_each(|blob| drop(state.holds.get_mut(blob).and_then(Vec::pop)));
-            Response::Done
         }
         Request::Withhold(job, blobs) => context.jobs.withhold(job, blobs).map(|()| Response::Done)?,
         Request::FailJob(job, error) => {
@@ -386,17 +255,6 @@ fn handle(
             context.jobs.record_preparation(job, progress).map(|()| Response::Done)?
         }
         Request::Start { job, sources } => context.jobs.start(job, sources).map(|()| Response::Done)?,
-        Request::GetAttribute(attribute, id) => {
-            Response::MetadataValue(attributes::get(store, attribute, id).map_err(|e| store_error(&e))?)
-        }
-        Request::SetAttribute(attribute, id, value) => {
-            context.attribute_expiry.before_write(store, attribute).map_err(|e| store_error(&e))?;
-            attributes::set(store, attribute, id, value.as_deref()).map_err(|e| store_error(&e))?;
-            Response::Done
-        }
-        Request::ListAttribute(attribute, after) => {
-            Response::MetadataEntries(attributes::list(store, attribute, after).map_err(|e| store_error(&e))?)
-        }
         Request::AddSources { job, sources, complete } => {
             context.jobs.add_sources(job, sources, complete)?;
             Response::Done
@@ -409,36 +267,6 @@ fn handle(
         Request::ForceFabric { node, fabric } => {
             state.force_fabric(node, fabric.as_deref())?;
             Response::Done
-        }
-        request @ (Request::Pin { .. }
-        | Request::SetPolicyPin { .. }
-        | Request::SetUploadPins { .. }
-        | Request::UploadPins { .. }
-        | Request::Held(_)
-        | Request::IncompletePins
-        | Request::PinChain { .. }
-        | Request::UnpinWatched(_)
-        | Request::PolicyPins
-        | Request::Pins
-        | Request::Roots(_)
-        | Request::Remove { .. }
-        | Request::RemoveExcept(..)
-        | Request::Evict { .. }
-        | Request::Locate(_)
-        | Request::EvictLast(_)
-        | Request::Erase(_)
-        | Request::UnpinOlder(..)
-        | Request::EvictDrafts) => roots::handle(store, request).map_err(|e| store_error(&e))?,
-        Request::Locations(blobs) => {
-            let locations = blobs.iter().flat_map(|blob| store.locations(blob));
-            Response::Locations(
-                locations
-                    .map(|location| Location {
-                        path: location.path.display().to_string(),
-                        available: location.available,
-                    })
-                    .collect(),
-            )
         }
         Request::Status => Response::Status(Box::new(status(context))),
         Request::Profile { seconds } => stream::profile(context, connection, seconds, fds)?,
@@ -464,120 +292,15 @@ fn handle(
             let timeout = Duration::from_millis(timeout_ms.min(3_600_000));
             Response::Reply(context.sessions.call(node, payload, timeout)?)
         }
-        Request::MetadataGet { table, key } => {
-            Response::MetadataValue(store.metadata().get(&table, &key).map_err(|e| store_error(&e))?)
-        }
-        Request::MetadataPut { table, key, value, expect } => {
-            let expect = expect.as_ref().map(|expect| expect.as_deref());
-            let put = store.metadata().put_if(&table, &key, value.as_deref(), expect);
-            put.map_err(|e| store_error(&e))?;
-            Response::Done
-        }
-        Request::MetadataScan { table, after, limit } => {
-            let limit = (limit as usize).min(MAX_LISTED);
-            let entries = store.metadata().scan(&table, after.as_deref(), limit);
-            Response::MetadataEntries(entries.map_err(|e| store_error(&e))?)
-        }
         Request::Respond { .. } => {
             return Err(error(ErrorCode::Invalid, "`Respond` is valid only after `Serve`"));
         }
         Request::Serve | Request::Watch { .. } | Request::Verify | Request::VerifyBlobs(_) => {
             return Err(error(ErrorCode::Invalid, "unexpected streaming request"));
         }
+        request => return state.store_client.handle(request, fds),
     };
     Ok((response, None))
-}
-
-/// Registers the client's files as locations, and notifies waiting jobs and peers.
-fn register_in_place(
-    context: &Context,
-    files: &[InPlaceFile],
-    known_only: bool,
-    fds: Vec<OwnedFd>,
-) -> Result<Vec<BlobId>, Error> {
-    let offered = files.iter().zip(fds);
-    let offered = offered.map(|(InPlaceFile { blob, mtime_ns }, file)| OfferedFile {
-        file: file.into(),
-        blob: *blob,
-        mtime_ns: *mtime_ns,
-    });
-    let offered: Vec<OfferedFile> = offered.collect();
-    if known_only {
-        return Ok(context.store.find_in_place(&offered));
-    }
-    let in_place = context.store.register_in_place(offered).map_err(|e| store_error(&e))?;
-    for InPlaceFile { blob, .. } in files {
-        if let Ok(Some(stat)) = context.store.stat(blob) {
-            context.engine.notify_stored(*blob, stat.size_bytes);
-        }
-    }
-    Ok(in_place)
-}
-
-fn opened(result: Result<velo_store::BlobFile, velo_store::StoreError>) -> Reply {
-    let opened = result.map_err(|e| store_error(&e))?;
-    let response = Response::Opened {
-        offset_bytes: opened.offset_bytes,
-        size_bytes: opened.size_bytes,
-        complete: opened.complete,
-    };
-    Ok((response, Some(opened.file)))
-}
-
-fn open_outboard(context: &Context, blob: BlobId) -> Reply {
-    let Some(outboard) = context.store.outboard(&blob).map_err(|e| store_error(&e))? else {
-        return Ok((Response::Done, None));
-    };
-    let bytes = outboard.encode();
-    let file = velo_socket::memory_file("velo-outboard", &bytes).map_err(|failure| {
-        error(ErrorCode::Io, format!("no memory for the outboard of {blob}: {failure}"))
-    })?;
-    let size_bytes = bytes.len() as u64;
-    Ok((Response::Opened { offset_bytes: 0, size_bytes, complete: true }, Some(file)))
-}
-
-fn import_outboard(context: &Context, blob: BlobId, size_bytes: u64, fds: Vec<OwnedFd>) -> Result<(), Error> {
-    let file = fds.into_iter().next().map(File::from);
-    let file = file.ok_or_else(|| error(ErrorCode::Invalid, "the request needs a descriptor"))?;
-    let bytes = Outboard::encoded_bytes(size_bytes);
-    if !(1..=MAX_OUTBOARD_BYTES).contains(&bytes) {
-        let message = format!("an outboard is not accepted for a blob of {size_bytes} bytes");
-        return Err(error(ErrorCode::Limit, message));
-    }
-    let mut encoded = vec![0; bytes as usize];
-    let read = file.read_exact_at(&mut encoded, 0);
-    let outboard = read.ok().and_then(|()| Outboard::decode(blob, &encoded).ok());
-    let size_matches = |outboard: &Outboard| outboard.size_bytes() == size_bytes;
-    let Some(mut outboard) = outboard.filter(size_matches) else {
-        return Err(error(ErrorCode::Mismatch, format!("the received data is not the outboard of {blob}")));
-    };
-    outboard.confirm();
-    if !context.store.has(&blob).map_err(|e| store_error(&e))? {
-        let staged = context.store.stage(blob, size_bytes, Some(outboard), None, StageKind::Blob);
-        staged.map_err(|e| store_error(&e))?;
-    }
-    Ok(())
-}
-
-fn blob_stat(stat: velo_store::BlobStat) -> BlobStat {
-    BlobStat {
-        size_bytes: Some(stat.size_bytes),
-        complete: stat.complete,
-        have: stat.have,
-        pinned: stat.pinned,
-        stored_bytes: stat.stored_bytes,
-    }
-}
-
-fn stat_blobs(
-    blobs: &[BlobId],
-    stat: impl Fn(&BlobId) -> Result<Option<velo_store::BlobStat>, velo_store::StoreError>,
-) -> Result<Vec<Option<BlobStat>>, Error> {
-    if blobs.len() > MAX_STAT_IDS {
-        return Err(error(ErrorCode::Limit, format!("at most {MAX_STAT_IDS} ids at a time")));
-    }
-    let stat_blob = |blob| stat(blob).map(|stat| stat.map(blob_stat)).map_err(|e| store_error(&e));
-    blobs.iter().map(stat_blob).collect()
 }
 
 fn pieces_of(bytes: &std::ops::Range<u64>) -> std::ops::Range<u64> {

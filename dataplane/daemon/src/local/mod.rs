@@ -13,6 +13,7 @@ mod put;
 mod roots;
 mod serve;
 mod status;
+mod store_client;
 mod stream;
 mod zones;
 
@@ -37,6 +38,7 @@ use crate::engine::EngineHandle;
 use crate::session::Sessions;
 use jobs::Jobs;
 use serve::CallForwarder;
+pub use store_client::{StoreClient, StoreService};
 
 /// Maximum number of connections. velo-control keeps about a hundred.
 const MAX_CONNECTIONS: usize = 512;
@@ -77,7 +79,7 @@ pub(crate) struct Context {
     pub(crate) sessions: Sessions,
     pub(crate) engine: EngineHandle,
     pub(crate) jobs: Jobs,
-    attribute_expiry: attributes::Expiry,
+    store_service: Arc<StoreService>,
     zone_traffic: parking_lot::Mutex<zones::ZoneTraffic>,
     pub(crate) call_forwarder: CallForwarder,
     pub(crate) stopping: AtomicBool,
@@ -126,11 +128,14 @@ impl LocalSocket {
         let listener = listen(path)?;
         let io = |error| LocalError::Io { path: path.to_owned(), error };
         let group = std::fs::metadata(path).map_err(io)?.gid();
+        let notified = engine.clone();
+        let store_service =
+            StoreService::new(store.clone(), move |blob, bytes| notified.notify_stored(blob, bytes));
         let context = Arc::new(Context {
             store,
             sessions,
             jobs: Jobs::new(engine.clone()),
-            attribute_expiry: attributes::Expiry::default(),
+            store_service,
             engine,
             zone_traffic: parking_lot::Mutex::default(),
             call_forwarder: CallForwarder::default(),

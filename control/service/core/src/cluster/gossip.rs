@@ -1,9 +1,11 @@
 //! The gossip task: sends and receives datagrams for [`Machine`], over UDP and through the `Tunnel`.
 
+use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use futures_util::future::BoxFuture;
 use tokio::net::UdpSocket;
 use tokio::sync::{mpsc, oneshot};
 use velo_object::NodeId;
@@ -19,6 +21,24 @@ use crate::peers::Peers;
 const QUEUE_CAPACITY: usize = 1024;
 /// Time that the last datagrams get to pass through the tunnel.
 const LEAVE_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// A UDP socket, or a simulated one.
+pub trait Datagrams: Send + Sync {
+    /// Sends a datagram, and returns its length.
+    fn send<'a>(&'a self, datagram: &'a [u8], to: SocketAddr) -> BoxFuture<'a, io::Result<usize>>;
+    /// Waits for a datagram, and returns its length and sender. It is safe to cancel.
+    fn receive<'a>(&'a mut self, buffer: &'a mut [u8]) -> BoxFuture<'a, io::Result<(usize, SocketAddr)>>;
+}
+
+impl Datagrams for UdpSocket {
+    fn send<'a>(&'a self, datagram: &'a [u8], to: SocketAddr) -> BoxFuture<'a, io::Result<usize>> {
+        Box::pin(self.send_to(datagram, to))
+    }
+
+    fn receive<'a>(&'a mut self, buffer: &'a mut [u8]) -> BoxFuture<'a, io::Result<(usize, SocketAddr)>> {
+        Box::pin(self.recv_from(buffer))
+    }
+}
 
 enum Command {
     Deliver(NodeId, Vec<Vec<u8>>),
@@ -47,7 +67,7 @@ impl Gossip {
     /// # Errors
     /// Fails if the system has no randomness.
     pub fn start(
-        socket: UdpSocket,
+        socket: Box<dyn Datagrams>,
         options: GossipOptions,
         peers: Peers,
         duplicates: Option<Arc<DuplicateProber>>,
@@ -125,7 +145,7 @@ impl Gossip {
 
 struct Task {
     machine: Machine,
-    socket: UdpSocket,
+    socket: Box<dyn Datagrams>,
     tunnel: Tunnel,
     events: mpsc::Sender<GossipEvent>,
     duplicates: Option<Arc<DuplicateProber>>,
@@ -139,7 +159,7 @@ impl Task {
             let sleep =
                 tokio::time::sleep_until(due.unwrap_or(Instant::now() + Duration::from_secs(60)).into());
             tokio::select! {
-                received = self.socket.recv_from(&mut buffer) => match received {
+                received = self.socket.receive(&mut buffer) => match received {
                     Ok((len, from)) => self.handle_datagram(from, &buffer[..len]).await,
                     // An ICMP error from an earlier send. Failure detection handles the unreachable peer.
                     Err(error) => tracing::debug!(%error, "cannot receive on the gossip socket"),
@@ -183,7 +203,7 @@ impl Task {
 
     /// Sends a datagram. Linux accepts IPv4 destinations on a dual-stack socket.
     async fn send(&self, to: SocketAddr, datagram: &[u8]) {
-        if let Err(error) = self.socket.send_to(datagram, to).await {
+        if let Err(error) = self.socket.send(datagram, to).await {
             tracing::debug!(%error, %to, "cannot send a gossip datagram");
         }
     }
@@ -284,7 +304,7 @@ mod tests {
             velod: Velod::new(Fake::new(options.node, &Arc::default())),
             metrics: Arc::new(Metrics::new()),
         };
-        let (gossip, events) = Gossip::start(socket, options, peers, None).expect("started");
+        let (gossip, events) = Gossip::start(Box::new(socket), options, peers, None).expect("started");
         Node { signer, gossip, events, address }
     }
 

@@ -18,7 +18,7 @@ use tokio::time::Instant;
 use velo_pacing::Backoff;
 
 use crate::clock::Clock;
-use crate::scope::{Scope, TaskFailure};
+use crate::scope::{Blocking, Scope, TaskFailure};
 use crate::task::catch_panic;
 
 const RESTART_DELAYS: Backoff = Backoff::new(Duration::from_millis(250), Duration::from_secs(30));
@@ -33,7 +33,13 @@ pub struct Supervisor(Scope);
 impl Supervisor {
     /// Creates a supervisor whose tasks read wall time from `clock`.
     pub fn new(clock: Arc<dyn Clock>) -> Self {
-        Self(Scope::new(clock))
+        Self(Scope::new(clock, Blocking::Pool))
+    }
+
+    /// Like [`Self::new`], but blocking work runs as an ordinary task, so that a simulation is repeatable. That work
+    /// must not wait for other tasks.
+    pub fn without_threads(clock: Arc<dyn Clock>) -> Self {
+        Self(Scope::new(clock, Blocking::Runtime))
     }
 
     /// Returns the scope in which the node's services must be opened and started.
