@@ -1,5 +1,7 @@
 //! A minimal S3 client for the bucket `velo`. It never retries, and adds little to the time of a request.
 
+use std::time::SystemTime;
+
 use aws_lc_rs::{digest, hmac};
 
 use crate::services::http;
@@ -42,16 +44,30 @@ pub fn request_with(
 /// Sends a request with these keys to any bucket. `target` is a path and a query in their canonical form.
 pub fn request_as(
     node: &Node,
-    (access_key, secret_key): (&str, &str),
+    keys: (&str, &str),
     method: &str,
     target: &str,
     further: &[(&str, &str)],
     body: &[u8],
 ) -> (u16, String, Vec<u8>) {
+    let host = node.s3().expect("the endpoint is enabled").to_string();
+    let signature = sign(keys, SystemTime::now(), &host, method, target, further);
+    let headers = signature.each_ref().map(|(name, value)| (*name, value.as_str()));
+    http(method, &format!("http://{host}{target}"), &[&headers, further].concat(), body)
+}
+
+/// Returns the headers that sign a request at the time `now`.
+pub fn sign(
+    (access_key, secret_key): (&str, &str),
+    now: SystemTime,
+    host: &str,
+    method: &str,
+    target: &str,
+    further: &[(&str, &str)],
+) -> [(&'static str, String); 3] {
     const PAYLOAD: &str = "UNSIGNED-PAYLOAD";
-    let host = node.s3().expect("the endpoint is enabled");
     let (path, query) = target.split_once('?').unwrap_or((target, ""));
-    let now = time::OffsetDateTime::now_utc();
+    let now = time::OffsetDateTime::from(now);
     let day = format!("{}{:02}{:02}", now.year(), u8::from(now.month()), now.day());
     let date = format!("{day}T{:02}{:02}{:02}Z", now.hour(), now.minute(), now.second());
     let scope = format!("{day}/us-east-1/s3/aws4_request");
@@ -70,9 +86,7 @@ pub fn request_as(
     let authorization = format!(
         "AWS4-HMAC-SHA256 Credential={access_key}/{scope}, SignedHeaders={signed}, Signature={signature}"
     );
-    let headers =
-        [("authorization", &*authorization), ("x-amz-content-sha256", PAYLOAD), ("x-amz-date", &date)];
-    http(method, &format!("http://{host}{target}"), &[&headers, further].concat(), body)
+    [("authorization", authorization), ("x-amz-content-sha256", PAYLOAD.to_owned()), ("x-amz-date", date)]
 }
 
 /// Uploads an object. Panics on failure.

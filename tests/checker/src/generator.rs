@@ -1,0 +1,509 @@
+//! Chooses the cluster and the operations of a seed.
+//!
+//! Each seed enables a random subset of the operations and options, and uses few names. Short runs thus reach
+//! states that a uniform mix would rarely reach (swarm testing).
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use rand::rngs::StdRng;
+use rand::seq::{IndexedRandom, SliceRandom};
+use rand::{RngExt, SeedableRng};
+
+use crate::content::{Bytes, Content, Item, PAGE_BYTES, Shape, chunk};
+use crate::disks::Presence;
+use crate::model::Model;
+use crate::model::fleet::AMPLE_BYTES;
+use crate::operation::{
+    Action, Call, Caller, IMAGE_NAME, KEYS, NAMES, Name, Operation, PREFIXES, Policy, Rule, TEAMS,
+    UPLOAD_NAME, team_of,
+};
+use crate::world::{NodeIndex, NodeSettings};
+
+const DAY_MS: i64 = 86_400_000;
+const SMALL_FILE_BYTES: usize = 2000;
+const IMAGE_PAGES: usize = 12;
+/// A number of versions that exceeds the history in a name's record.
+const LONG_HISTORY: usize = 13;
+
+/// The sizes that suit a world.
+pub struct Scale {
+    /// The numbers of nodes at the start, each with its weight.
+    pub nodes: &'static [(usize, u32)],
+    /// The limit for all nodes that ever join.
+    pub max_nodes: usize,
+    pub large_file_bytes: usize,
+    /// Whether the outside server can list a folder.
+    pub imports_trees: bool,
+    /// The number of choices, of which some are several operations.
+    pub steps: usize,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Kind {
+    Put,
+    UnnamedPut,
+    Image,
+    Import,
+    Upload,
+    Burst,
+    SetName,
+    Rollback,
+    RemoveName,
+    Get,
+    Warm,
+    Pin,
+    Remove,
+    Keep,
+    Follow,
+    Replicate,
+    Prune,
+    Purge,
+    Fill,
+    Origin,
+    Join,
+    Job,
+    Retire,
+    ReplaceAll,
+    Restart,
+    Outage,
+    CrashDuring,
+    LoseDisk,
+    LoseZone,
+    Snapshot,
+    Partition,
+    Clock,
+    Wait,
+    Settle,
+}
+
+/// Each kind with the probability that a seed enables it, and with its weight.
+const KINDS: [(Kind, f64, u32); 34] = [
+    (Kind::Put, 0.85, 12),
+    (Kind::UnnamedPut, 0.4, 4),
+    (Kind::Image, 0.3, 10),
+    (Kind::Import, 0.25, 6),
+    (Kind::Upload, 0.3, 12),
+    (Kind::Burst, 0.25, 1),
+    (Kind::SetName, 0.5, 5),
+    (Kind::Rollback, 0.4, 3),
+    (Kind::RemoveName, 0.3, 2),
+    (Kind::Get, 0.5, 4),
+    (Kind::Warm, 0.25, 2),
+    (Kind::Pin, 0.3, 3),
+    (Kind::Remove, 0.4, 4),
+    (Kind::Keep, 0.6, 4),
+    (Kind::Follow, 0.55, 2),
+    (Kind::Replicate, 0.4, 4),
+    (Kind::Prune, 0.5, 4),
+    (Kind::Purge, 0.35, 3),
+    (Kind::Fill, 0.2, 3),
+    (Kind::Origin, 0.2, 3),
+    (Kind::Join, 0.3, 1),
+    (Kind::Job, 0.2, 2),
+    (Kind::Retire, 0.3, 2),
+    (Kind::ReplaceAll, 0.15, 1),
+    (Kind::Restart, 0.35, 2),
+    (Kind::Outage, 0.35, 4),
+    (Kind::CrashDuring, 0.2, 2),
+    (Kind::LoseDisk, 0.3, 2),
+    (Kind::LoseZone, 0.3, 1),
+    (Kind::Snapshot, 0.2, 3),
+    (Kind::Partition, 0.3, 3),
+    (Kind::Clock, 0.25, 2),
+    (Kind::Wait, 1.0, 3),
+    (Kind::Settle, 1.0, 3),
+];
+
+pub struct Generator {
+    rng: StdRng,
+    scale: &'static Scale,
+    kinds: Vec<(Kind, u32)>,
+    names: &'static [Name],
+    zones: usize,
+    /// The probabilities that a node is short-lived, that a team calls, that a put has `--copies`, and that it
+    /// repeats earlier content.
+    short_lived_share: f64,
+    team_share: f64,
+    copies_share: f64,
+    repeat_share: f64,
+    /// The node of the last call, which the next one prefers.
+    last_node: NodeIndex,
+    agenda: VecDeque<Kind>,
+}
+
+impl Generator {
+    pub fn new(seed: u64, scale: &'static Scale) -> Self {
+        let mut rng = StdRng::seed_from_u64(seed);
+        let enabled = KINDS.iter().filter(|(_, probability, _)| rng.random_bool(*probability));
+        let mut kinds = Vec::from_iter(enabled.map(|&(kind, _, weight)| (kind, weight)));
+        if !kinds
+            .iter()
+            .any(|(kind, _)| matches!(kind, Kind::Put | Kind::Image | Kind::Import | Kind::Upload))
+        {
+            kinds.push((Kind::Put, 12));
+        }
+        let settings =
+            kinds.iter().map(|(kind, _)| *kind).filter(|kind| matches!(kind, Kind::Keep | Kind::Follow));
+        let mut agenda = VecDeque::from_iter(settings);
+        agenda.extend((0..scale.steps).map(|_| weighted(&mut rng, &kinds)));
+        Self {
+            names: &NAMES[..rng.random_range(1..=NAMES.len())],
+            zones: weighted(&mut rng, &[(1, 2), (2, 1), (3, 2)]),
+            short_lived_share: weighted(&mut rng, &[(0.0, 20), (0.5, 10), (1.0, 1)]),
+            team_share: weighted(&mut rng, &[(0.0, 2), (0.7, 1)]),
+            copies_share: weighted(&mut rng, &[(0.0, 3), (0.4, 2)]),
+            repeat_share: weighted(&mut rng, &[(0.0, 1), (0.35, 2)]),
+            last_node: 0,
+            rng,
+            scale,
+            kinds,
+            agenda,
+        }
+    }
+
+    /// Returns the first nodes, which are installed zone by zone.
+    pub fn founders(&mut self) -> Vec<NodeSettings> {
+        let count = weighted(&mut self.rng, self.scale.nodes);
+        (0..count).map(|node| self.settings(node, node * self.zones / count)).collect()
+    }
+
+    /// Returns the next operations, or `None` at the end of the run.
+    pub fn next(&mut self, model: &mut Model) -> Option<Vec<Operation>> {
+        let kind = self.agenda.pop_front()?;
+        Some(self.operations(kind, model).unwrap_or_default())
+    }
+
+    /// Returns a file of which a few fill a small store.
+    pub fn ballast(&mut self) -> Content {
+        Content::blob(Shape::Ballast, chunk(self.rng.random(), 2 * self.scale.large_file_bytes))
+    }
+
+    pub fn pick<T: Copy>(&mut self, choices: &[T]) -> Option<T> {
+        choices.choose(&mut self.rng).copied()
+    }
+
+    fn chance(&mut self, probability: f64) -> bool {
+        self.rng.random_bool(probability)
+    }
+
+    fn has(&self, kind: Kind) -> bool {
+        self.kinds.iter().any(|(enabled, _)| *enabled == kind)
+    }
+
+    fn pick_enabled(&mut self, kinds: &[Kind]) -> Option<Kind> {
+        self.pick(&Vec::from_iter(kinds.iter().copied().filter(|&kind| self.has(kind))))
+    }
+
+    fn settings(&mut self, node: NodeIndex, zone: usize) -> NodeSettings {
+        let is_small = self.has(Kind::Fill) && self.chance(0.5);
+        NodeSettings {
+            name: format!("n{node}"),
+            zone: format!("z{zone}"),
+            is_short_lived: self.short_lived_share == 1.0 || node >= 2 && self.chance(self.short_lived_share),
+            capacity_bytes: if is_small { 16 * self.scale.large_file_bytes as u64 } else { AMPLE_BYTES },
+            has_origin: self.has(Kind::Origin),
+        }
+    }
+
+    /// Returns `None` if the kind is impossible in this state.
+    fn operations(&mut self, kind: Kind, model: &mut Model) -> Option<Vec<Operation>> {
+        let fleet = &model.fleet;
+        let Some(node) = self.pick(&fleet.up()) else { return Some(vec![Operation::Settle]) };
+        let flag = self.chance(0.5);
+        let operation = match kind {
+            Kind::Join | Kind::Job | Kind::ReplaceAll => return self.arrivals(kind, model),
+            Kind::Burst => {
+                let write = self.pick_enabled(&[Kind::Put, Kind::Image])?;
+                (0..LONG_HISTORY).for_each(|_| self.agenda.push_front(write));
+                return None;
+            }
+            Kind::Restart => {
+                let settle = self.chance(0.5).then_some(Operation::Settle);
+                return Some(settle.into_iter().chain([Operation::Restart { node, drains: flag }]).collect());
+            }
+            Kind::LoseZone => {
+                let zone = fleet.members[&node].settings.zone.clone();
+                return (self.zones > 2).then(|| vec![Operation::Settle, Operation::LoseZone(zone)]);
+            }
+            Kind::Prune if self.chance(0.3) => Operation::PruneEverywhere,
+            Kind::Fill => {
+                let small =
+                    fleet.select(|member| member.is_up && member.settings.capacity_bytes < AMPLE_BYTES);
+                Operation::Fill { node: self.pick(&small)?, stays_full: flag }
+            }
+            Kind::Origin if self.chance(0.3) => Operation::FailOrigin,
+            Kind::Origin => {
+                let item = self.recent(model, |content| model.disks.is_in_origin(content))?;
+                Operation::ExpireInOrigin {
+                    item,
+                    blob: self.rng.random_range(0..model.catalog[item].blobs.len()),
+                }
+            }
+            Kind::Retire => Operation::Retire { node, revokes: flag },
+            Kind::LoseDisk => Operation::LoseDisk { node, revokes: flag },
+            Kind::Outage => match self.pick(&fleet.select(|member| !member.is_up)) {
+                Some(down) if self.chance(0.6) => Operation::Start(down),
+                _ if flag => Operation::Stop(node),
+                _ => Operation::Crash(node),
+            },
+            Kind::CrashDuring => {
+                let kinds = [Kind::Put, Kind::Image, Kind::Upload, Kind::Purge, Kind::Prune, Kind::Retire];
+                let kind = self.pick_enabled(&kinds)?;
+                let delay = Duration::from_millis(1 << self.rng.random_range(0..9));
+                Operation::CrashDuring(self.call(kind, model)?, delay)
+            }
+            Kind::Snapshot => match self.pick(&fleet.select(|member| member.is_up && member.has_snapshot)) {
+                Some(node) if self.chance(0.7) => Operation::Restore(node),
+                _ => Operation::Snapshot(node),
+            },
+            Kind::Partition if fleet.is_partitioned => Operation::Heal,
+            Kind::Partition => {
+                let mut side = fleet.select(|_| true);
+                side.shuffle(&mut self.rng);
+                side.truncate(self.rng.random_range(1..=side.len() / 2));
+                Operation::Partition(side)
+            }
+            Kind::Clock => {
+                let ahead_ms =
+                    self.pick(&[8 * DAY_MS, 8 * DAY_MS, 100 * DAY_MS, 600_000, -600_000, -8 * DAY_MS])?;
+                // Nothing can detect that most clocks have the same error.
+                let node = self.pick(&fleet.select(|member| member.ahead_ms != 0)).unwrap_or(node);
+                Operation::SetClock { node, ahead_ms }
+            }
+            Kind::Wait => Operation::Wait(Duration::from_secs(self.pick(&[1, 3, 16, 35])?)),
+            Kind::Settle => Operation::Settle,
+            _ => Operation::Call(self.call(kind, model)?),
+        };
+        Some(vec![operation])
+    }
+
+    /// Returns operations in which nodes join.
+    fn arrivals(&mut self, kind: Kind, model: &mut Model) -> Option<Vec<Operation>> {
+        let next = model.fleet.joined;
+        let members = model.fleet.select(|_| true);
+        if next + if kind == Kind::ReplaceAll { members.len() } else { 1 } > self.scale.max_nodes {
+            return None;
+        }
+        let zone = self.rng.random_range(0..self.zones);
+        let settings = self.settings(next, zone);
+        let mut operations = Vec::from_iter((!model.fleet.is_calm()).then_some(Operation::Settle));
+        match kind {
+            Kind::Job => {
+                let write = self.pick_enabled(&[Kind::Put, Kind::Image, Kind::Upload])?;
+                operations.extend([
+                    Operation::Join(NodeSettings { is_short_lived: true, ..settings }),
+                    Operation::Call(Call { node: next, ..self.call(write, model)? }),
+                    Operation::LoseDisk { node: next, revokes: false },
+                ]);
+            }
+            Kind::ReplaceAll => {
+                let revokes = self.chance(0.5);
+                for (new, node) in (next..).zip(members) {
+                    let settings = model.fleet.members[&node].settings.clone();
+                    operations.push(Operation::Join(NodeSettings { name: format!("n{new}"), ..settings }));
+                    operations.push(Operation::Retire { node, revokes });
+                }
+            }
+            _ => operations.push(Operation::Join(settings)),
+        }
+        Some(operations)
+    }
+
+    fn call(&mut self, kind: Kind, model: &mut Model) -> Option<Call> {
+        let action = self.action(kind, model)?;
+        let mut nodes = model.fleet.up();
+        if let Action::Remove { item } | Action::Unpin { item } = action {
+            let holders = model.disks.holders(&model.catalog[item], Presence::Cached);
+            nodes.retain(|node| holders.contains(node));
+        }
+        if !nodes.contains(&self.last_node) || self.chance(0.6) {
+            self.last_node = self.pick(&nodes)?;
+        }
+        let team = match action {
+            Action::Put { name: Some(name), to_origin: false, .. }
+            | Action::SetName { name, .. }
+            | Action::Rollback { name, .. }
+            | Action::RemoveName { name }
+            | Action::Keep { names: name, .. }
+            | Action::Follow { names: name, .. } => Some(team_of(name)),
+            Action::Put { to_origin: false, .. } => Some(self.rng.random_range(0..TEAMS.len())),
+            Action::Replicate { item, .. } => model.names.of(item).pop_last().map(team_of),
+            _ => None,
+        };
+        let caller = team.filter(|_| self.chance(self.team_share)).map_or(Caller::Local, Caller::Team);
+        Some(Call { node: self.last_node, caller, action })
+    }
+
+    fn action(&mut self, kind: Kind, model: &mut Model) -> Option<Action> {
+        let name = self.pick(self.names)?;
+        let flag = self.chance(0.5);
+        let nodes = model.fleet.counting().len();
+        let copies = weighted(&mut self.rng, &[(1, 1), (2, 3), (3, 2)]).min(nodes);
+        let existing = self.recent(model, |content| !matches!(content.shape, Shape::Object | Shape::Ballast));
+        Some(match kind {
+            Kind::Put | Kind::UnnamedPut => Action::Put {
+                item: self.file_or_tree(model),
+                name: (kind == Kind::Put).then_some(name),
+                copies: self.chance(self.copies_share).then_some(copies),
+                to_origin: self.has(Kind::Origin) && flag,
+            },
+            Kind::Image => self.image(model),
+            Kind::Import => {
+                let item =
+                    if self.scale.imports_trees { self.tree(model) } else { self.blob(model, Shape::File) };
+                Action::Import { item, name: flag.then_some(name) }
+            }
+            Kind::Upload => self.object(model)?,
+            Kind::SetName if self.chance(0.2) => Action::SwapName { item: existing?, name },
+            Kind::SetName => Action::SetName { item: existing?, name },
+            Kind::Rollback => self.old_version(model).map(|(name, item)| Action::Rollback { item, name })?,
+            Kind::RemoveName => Action::RemoveName { name: self.used_name(model)? },
+            Kind::Get => Action::Get { item: existing?, keeps_copy: flag },
+            Kind::Warm => Action::WarmAll { item: existing? },
+            Kind::Pin => Action::Pin { item: existing? },
+            Kind::Remove if flag || model.catalog[existing?].shape == Shape::Image => {
+                Action::Unpin { item: existing? }
+            }
+            Kind::Remove => Action::Remove { item: existing? },
+            Kind::Keep => {
+                let names = self.pattern(model);
+                let week_ms = 7 * DAY_MS as u64;
+                let rules =
+                    [(1, 0), (1, 0), (2, 0), (3, 0), (100, 0), (0, week_ms), (0, week_ms), (2, 60_000)];
+                let (versions, age_ms) = self.pick(&rules)?;
+                let removes = model.names.rules.certain(names).is_some() && self.chance(0.2);
+                Action::Keep { names, rule: (!removes).then_some(Rule { versions, age_ms }) }
+            }
+            Kind::Follow => {
+                let names = self.pattern(model);
+                // `--ack 1` is the default, which confirms no copy.
+                let ack = Some(self.rng.random_range(1..=copies)).filter(|&ack| ack > 1).unwrap_or(0);
+                let removes = model.names.policies.certain(names).is_some() && self.chance(0.3);
+                Action::Follow { names, policy: (!removes).then_some(Policy { copies, ack }) }
+            }
+            Kind::Replicate => match existing? {
+                item if flag && model.id_policies.certain(item).is_some() => {
+                    Action::Replicate { item, copies: None, waits: false }
+                }
+                item if self.chance(0.15) => {
+                    Action::Replicate { item, copies: Some(nodes + 1), waits: false }
+                }
+                item => Action::Replicate { item, copies: Some(copies), waits: self.chance(0.7) },
+            },
+            Kind::Prune => Action::Prune { all: self.chance(0.8), old_versions: self.chance(0.25) },
+            Kind::Purge if flag => Action::PurgeName { name: self.used_name(model)? },
+            Kind::Purge => self.old_version(model).map(|(name, item)| Action::PurgeVersion { item, name })?,
+            Kind::Retire => Action::Leave,
+            _ => unreachable!("{kind:?} is not the action of a user"),
+        })
+    }
+
+    /// Picks one of the last contents that still exist and meet a condition.
+    fn recent(&mut self, model: &Model, condition: impl Fn(&Content) -> bool) -> Option<Item> {
+        let items = model.written.iter().rev().copied().filter(|item| {
+            let content = &model.catalog[*item];
+            !model.doomed.contains(item) && condition(content) && model.disks.has_complete_copy(content)
+        });
+        let count = self.rng.random_range(1..=6);
+        self.pick(&Vec::from_iter(items.take(count)))
+    }
+
+    fn used_name(&mut self, model: &Model) -> Option<Name> {
+        let mut names = model.names.current.keys();
+        names.retain(|name| model.names.current.possible(name) != [None] || self.chance(0.2));
+        names.extend((!model.uploaded.is_subset(&model.erased)).then_some(UPLOAD_NAME));
+        self.pick(&names)
+    }
+
+    fn pattern(&mut self, model: &Model) -> Name {
+        match self.used_name(model) {
+            Some(name) if self.chance(0.3) => name,
+            name => PREFIXES[name.map_or(0, team_of)],
+        }
+    }
+
+    fn old_version(&mut self, model: &Model) -> Option<(Name, Item)> {
+        let versions = model.names.versions.iter().rev().map(|version| (version.name, version.item));
+        let old = versions.filter(|(name, item)| {
+            model.names.current.certain(name) != Some(*item) && !model.doomed.contains(item)
+        });
+        self.pick(&Vec::from_iter(old.take(4)))
+    }
+
+    fn file(&mut self, is_large: bool) -> Bytes {
+        chunk(self.rng.random(), if is_large { self.scale.large_file_bytes } else { SMALL_FILE_BYTES })
+    }
+
+    /// Picks one of the last contents of these shapes, even if it was lost or purged.
+    fn earlier(&mut self, model: &Model, shapes: &[Shape]) -> Option<Item> {
+        let items = model.catalog.items().rev().filter(|&item| shapes.contains(&model.catalog[item].shape));
+        self.pick(&Vec::from_iter(items.take(3)))
+    }
+
+    fn file_or_tree(&mut self, model: &mut Model) -> Item {
+        match self.earlier(model, &[Shape::File, Shape::Tree]) {
+            Some(item) if self.chance(self.repeat_share) => item,
+            _ if self.chance(0.5) => self.tree(model),
+            _ => self.blob(model, Shape::File),
+        }
+    }
+
+    fn blob(&mut self, model: &mut Model, shape: Shape) -> Item {
+        let is_large = self.chance(0.4);
+        model.catalog.add(Content::blob(shape, self.file(is_large)))
+    }
+
+    /// Makes a tree that shares some files with an earlier one.
+    fn tree(&mut self, model: &mut Model) -> Item {
+        const FILES: [(&str, bool); 4] =
+            [("config", false), ("encoder", true), ("head", true), ("words", false)];
+        let earlier = self.earlier(model, &[Shape::Tree]);
+        let changed = self.rng.random_range(0..FILES.len());
+        let files = FILES.into_iter().enumerate().map(|(index, (path, is_large))| match earlier {
+            Some(item) if index != changed && self.chance(0.7) => model.catalog[item].files[index].clone(),
+            _ => (path, self.file(is_large)),
+        });
+        let tree = Content::tree(files.collect());
+        model.catalog.add(tree)
+    }
+
+    /// Changes a page of the image. Half of the changes overwrite the same page.
+    fn image(&mut self, model: &mut Model) -> Action {
+        let last = model.names.history(IMAGE_NAME).map(|version| version.item).next_back();
+        let exists = |item: &Item| {
+            !model.doomed.contains(item) && model.disks.has_complete_copy(&model.catalog[*item])
+        };
+        let Some(base) = last.filter(exists) else {
+            let pages = Vec::from_iter((0..IMAGE_PAGES).map(|_| chunk(self.rng.random(), PAGE_BYTES)));
+            let item = model.catalog.add(Content::blob(Shape::Image, pages.concat().into()));
+            return Action::Put { item, name: Some(IMAGE_NAME), copies: None, to_origin: false };
+        };
+        let page = if self.chance(0.5) { 0 } else { self.rng.random_range(1..IMAGE_PAGES) };
+        let mut bytes = model.catalog[base].root.to_vec();
+        bytes[page * PAGE_BYTES..][..PAGE_BYTES].copy_from_slice(&chunk(self.rng.random(), PAGE_BYTES));
+        Action::PutImage { item: model.catalog.add(Content::blob(Shape::Image, bytes.into())), base }
+    }
+
+    fn object(&mut self, model: &mut Model) -> Option<Action> {
+        let key = self.pick(&KEYS)?;
+        match model.objects.certain(key) {
+            Some(_) if self.chance(0.2) => return Some(Action::DeleteObject { key }),
+            Some(item) if self.chance(0.3) => return Some(Action::GetObject { item, key }),
+            _ => {}
+        }
+        let item = match self.earlier(model, &[Shape::Object]) {
+            Some(item) if self.chance(self.repeat_share / 2.0) => item,
+            _ => self.blob(model, Shape::Object),
+        };
+        Some(if self.chance(0.15) {
+            Action::BeginUpload { item, key }
+        } else {
+            Action::Upload { item, key, in_parts: self.chance(0.25) }
+        })
+    }
+}
+
+fn weighted<T: Copy>(rng: &mut StdRng, choices: &[(T, u32)]) -> T {
+    choices.choose_weighted(rng, |(_, weight)| *weight).expect("a choice has a weight").0
+}

@@ -1,0 +1,211 @@
+//! The effect of each action on the model.
+
+use std::collections::BTreeSet;
+use std::ops::Range;
+
+use super::names::Version;
+use super::register::Outcome;
+use super::{Claim, Model, Owner, Place};
+use crate::content::{Item, Shape};
+use crate::operation::{Action, Call, IMAGE_NAME, KEYS, Key, Name, UPLOAD_NAME};
+use crate::world::NodeIndex;
+
+impl Model {
+    /// Records an attempt. `disks` must still have the state from before it.
+    pub fn apply(&mut self, call: Call, has_succeeded: bool, time_ms: Range<u64>) {
+        let node = call.node;
+        let now_ms = time_ms.end;
+        let outcome = match (has_succeeded, self.fleet.is_informed(node)) {
+            (true, true) => Outcome::Ordered,
+            (true, false) => Outcome::Concurrent,
+            (false, _) => Outcome::Unknown,
+        };
+        if let Some(item) = call.action.input() {
+            self.written.insert(item);
+            self.erased.remove(&item);
+            if outcome == Outcome::Ordered && self.purging.is_empty() {
+                self.doomed.remove(&item);
+            }
+        }
+        if let Some((name, item)) = call.action.version() {
+            self.add_version(
+                call,
+                Version { name, item, writer: node, outcome, written_ms: time_ms, period: self.period },
+            );
+        }
+        match call.action {
+            Action::Put { item, name, copies, .. } => {
+                self.store(node, item, name.map_or(Owner::UnnamedPut(call.caller), Owner::Version), outcome);
+                if copies.is_some() {
+                    // A put never lowers a policy that its node knows.
+                    let earlier = self.id_policies.certain(item).filter(|_| outcome == Outcome::Ordered);
+                    self.id_policies.write(item, copies.max(earlier), outcome);
+                }
+            }
+            Action::PutImage { item, .. } => self.store(node, item, Owner::Version(IMAGE_NAME), outcome),
+            Action::Pin { item } => self.store(node, item, Owner::Pin, outcome),
+            Action::Unpin { item } | Action::Remove { item } => {
+                self.release(node, |_, claim| claim.item == item);
+                if has_succeeded {
+                    self.possible_pins.remove(&(item, Some(node)));
+                }
+            }
+            Action::Prune { old_versions: true, .. } => {
+                self.release(node, |model, claim| match claim.owner {
+                    Owner::Version(name) | Owner::NamePolicy(name) => {
+                        !model.fleet.is_informed(node) || !model.names.keeps(name, claim.item, now_ms)
+                    }
+                    _ => !model.names.of(claim.item).is_empty(),
+                })
+            }
+            Action::Upload { item, key, .. } => self.write_object(key, Some(item), outcome),
+            Action::BeginUpload { item, .. } => {
+                self.possible_pins.insert((item, None));
+                self.uploaded.extend(has_succeeded.then_some(item));
+            }
+            Action::DeleteObject { key } => self.write_object(key, None, outcome),
+            Action::RemoveName { name } => self.remove_name(name, outcome),
+            Action::Keep { names, rule } => self.names.rules.write(names, rule, outcome),
+            Action::Follow { names, policy } => self.names.policies.write(names, policy, outcome),
+            Action::Replicate { item, copies, .. } => self.id_policies.write(item, copies, outcome),
+            Action::PurgeName { name } => self.purge_name(name, outcome, now_ms),
+            Action::PurgeVersion { item, name } => self.purge_version(name, item, outcome),
+            Action::Leave => self.duplicate_pins(node),
+            _ => {}
+        }
+        for (item, owner, copies) in self.confirmations(call).into_iter().filter(|_| has_succeeded) {
+            self.claim(item, owner, Place::Copies(copies));
+        }
+        self.claims.retain(|claim| !self.doomed.contains(&claim.item));
+        self.expire_claims(now_ms);
+    }
+
+    /// Lists the numbers of copies that the success of a call confirms.
+    pub fn confirmations(&self, call: Call) -> Vec<(Item, Owner, usize)> {
+        let ack = |name| {
+            let least = self.names.policy_values(name, |policy| policy.ack).min();
+            least.filter(|&ack| ack > 0 && self.fleet.is_informed(call.node))
+        };
+        let of_action = match call.action {
+            Action::Put { item, copies, .. } | Action::Replicate { item, copies, waits: true } => {
+                copies.map(|copies| (item, Owner::IdPolicy, copies))
+            }
+            Action::Upload { item, key, .. } => {
+                ack(UPLOAD_NAME).map(|ack| (item, Owner::UploadPolicy(key), ack))
+            }
+            _ => None,
+        };
+        let of_name =
+            call.action.version().and_then(|(name, item)| Some((item, Owner::NamePolicy(name), ack(name)?)));
+        of_action.into_iter().chain(of_name).collect()
+    }
+
+    fn store(&mut self, node: NodeIndex, item: Item, owner: Owner, outcome: Outcome) {
+        if outcome != Outcome::Unknown {
+            self.claim(item, owner, Place::Node(node));
+        }
+        if outcome == Outcome::Unknown || !matches!(owner, Owner::Version(_)) {
+            self.possible_pins.insert((item, Some(node)));
+        }
+    }
+
+    /// Records a user's removal of pins. A confirmed copy may have depended on one of them.
+    fn release(&mut self, node: NodeIndex, affected: impl Fn(&Self, &Claim) -> bool) {
+        self.excuse(node, |model, claim| {
+            (claim.owner.is_removable() || matches!(claim.place, Place::Copies(_))) && affected(model, claim)
+        });
+    }
+
+    fn add_version(&mut self, call: Call, version: Version) {
+        let Version { name, item, outcome, .. } = version;
+        self.names.versions.push(version);
+        self.names.current.write(name, Some(item), outcome);
+        if !self.fleet.is_informed(call.node) {
+            self.names.contested.insert(name);
+            // The write may be ordered before the purge.
+            self.doomed.extend(self.purging.contains(name).then_some(item));
+        }
+        let mut inherited = Vec::new();
+        self.claims.retain(|claim| {
+            let is_converted = claim.item == item
+                && claim.owner == Owner::UnnamedPut(call.caller)
+                && [Place::Node(call.node), Place::Anywhere].contains(&claim.place);
+            let is_shared = claim.item == item && matches!(claim.owner, Owner::Version(_));
+            if is_converted && outcome != Outcome::Unknown {
+                inherited.push(claim.place);
+            } else if is_shared && outcome == Outcome::Ordered {
+                inherited.push(Place::Anywhere);
+            }
+            !is_converted
+        });
+        inherited.into_iter().for_each(|place| self.claim(item, Owner::Version(name), place));
+    }
+
+    fn write_object(&mut self, key: Key, item: Option<Item>, outcome: Outcome) {
+        let is_first = !self.objects.was_written(key);
+        self.objects.write(key, item, outcome);
+        self.claims.retain(|claim| claim.owner != Owner::Upload(key));
+        if !self.fleet.is_calm() {
+            self.names.contested.insert(UPLOAD_NAME);
+        }
+        if let Some(item) = item.filter(|_| outcome != Outcome::Unknown) {
+            self.uploaded.insert(item);
+            if is_first || self.objects.certain(key) == Some(item) {
+                self.claim(item, Owner::Upload(key), Place::Anywhere);
+            }
+        }
+    }
+
+    fn remove_name(&mut self, name: Name, outcome: Outcome) {
+        if name == UPLOAD_NAME {
+            return KEYS.into_iter().for_each(|key| self.write_object(key, None, outcome));
+        }
+        self.names.current.write(name, None, outcome);
+        if outcome != Outcome::Ordered {
+            self.names.contested.insert(name);
+        }
+    }
+
+    fn purge_name(&mut self, name: Name, outcome: Outcome, now_ms: u64) {
+        let mut possible = BTreeSet::from_iter(self.names.history(name).map(|version| version.item));
+        let acknowledged = self.names.history(name).filter(|version| version.outcome != Outcome::Unknown);
+        let mut certain = BTreeSet::from_iter(acknowledged.map(|version| version.item));
+        if name == UPLOAD_NAME {
+            possible.extend(self.written.iter().filter(|&&item| self.catalog[item].shape == Shape::Object));
+            certain.clone_from(&self.uploaded);
+        }
+        for item in possible {
+            let mut others = self.names.of(item);
+            others.remove(name);
+            if !others.iter().any(|other| self.names.keeps(other, item, now_ms)) {
+                self.doom(item, outcome != Outcome::Unknown && others.is_empty() && certain.contains(&item));
+            }
+        }
+        self.claims.retain(|claim| claim.owner != Owner::Version(name));
+        self.remove_name(name, outcome);
+        self.names.policies.write(name, None, Outcome::Unknown);
+        self.purging.extend((outcome == Outcome::Unknown).then_some(name));
+        // The versions may have left the history, so the name neither surely keeps nor surely purges them.
+        for version in self.names.versions.iter_mut().filter(|version| version.name == name) {
+            version.outcome = Outcome::Unknown;
+            self.possible_pins.insert((version.item, None));
+        }
+    }
+
+    fn purge_version(&mut self, name: Name, item: Item, outcome: Outcome) {
+        let names = self.names.of(item);
+        if !names.iter().any(|name| self.names.current.certain(name) == Some(item)) {
+            self.doom(item, outcome != Outcome::Unknown && names.len() == 1);
+            self.purging.extend((outcome == Outcome::Unknown).then_some(name));
+        }
+    }
+
+    fn doom(&mut self, item: Item, is_erased: bool) {
+        self.doomed.insert(item);
+        self.id_policies.write(item, None, Outcome::Unknown);
+        if is_erased {
+            self.written.remove(&item);
+            self.erased.insert(item);
+        }
+    }
+}

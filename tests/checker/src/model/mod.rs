@@ -1,0 +1,204 @@
+//! The consequences of the promises, given the operations of a run and their results.
+//!
+//! The model has two bounds. A [`Claim`] is content that must stay: only a success makes one, and any attempt
+//! that may release it ends it. Content must go only if every attempt that may have given it an owner was
+//! surely undone. Between the bounds the cluster is free, so the model knows nothing about placement.
+
+mod actions;
+pub mod fleet;
+pub mod names;
+pub mod register;
+
+use std::collections::BTreeSet;
+
+use self::fleet::Fleet;
+use self::names::Names;
+use self::register::{Outcome, Registers};
+use crate::content::{Catalog, Item, Mark};
+use crate::disks::{Disks, Presence};
+use crate::operation::{Caller, Key, Name, UPLOAD_NAME};
+use crate::world::NodeIndex;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Owner {
+    UnnamedPut(Caller),
+    Pin,
+    Version(Name),
+    Upload(Key),
+    IdPolicy,
+    NamePolicy(Name),
+    UploadPolicy(Key),
+}
+
+impl Owner {
+    /// Returns whether `velo rm` and `velo unpin` release it.
+    fn is_removable(self) -> bool {
+        matches!(self, Self::UnnamedPut(_) | Self::Pin | Self::Version(_))
+    }
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Place {
+    Node(NodeIndex),
+    /// Any one node.
+    Anywhere,
+    /// This many copies that count: those that were confirmed, less the losses since.
+    Copies(usize),
+}
+
+/// Content that must be complete and pinned.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Claim {
+    pub item: Item,
+    pub owner: Owner,
+    pub place: Place,
+}
+
+#[derive(Default)]
+pub struct Model {
+    pub catalog: Catalog,
+    pub fleet: Fleet,
+    pub disks: Disks,
+    pub names: Names,
+    pub objects: Registers<Key, Item>,
+    pub id_policies: Registers<Item, usize>,
+    pub claims: Vec<Claim>,
+    /// The pins that may exist and that no rule releases. Their node is unknown after they may have moved.
+    pub possible_pins: BTreeSet<(Item, Option<NodeIndex>)>,
+    /// The content that may be in the cluster: all that was written, and not surely purged since.
+    pub written: BTreeSet<Item>,
+    /// The objects and parts that were acknowledged.
+    pub uploaded: BTreeSet<Item>,
+    /// The content that a purge may erase.
+    pub doomed: BTreeSet<Item>,
+    /// The content that a confirmed purge has erased.
+    pub erased: BTreeSet<Item>,
+    /// The names with an unconfirmed purge since the cluster last settled.
+    pub purging: BTreeSet<Name>,
+    /// The number of times that the cluster has settled.
+    pub period: usize,
+}
+
+impl Model {
+    pub fn claim(&mut self, item: Item, owner: Owner, place: Place) {
+        let claim = Claim { item, owner, place };
+        if !self.claims.contains(&claim) {
+            self.claims.push(claim);
+        }
+    }
+
+    /// Returns the number of copies that a policy surely requires of some content.
+    pub fn required_copies(&self, item: Item, owner: Owner, now_ms: u64) -> usize {
+        let of_name = |name| self.names.policy_values(name, |policy| policy.copies).min();
+        let copies = match owner {
+            Owner::IdPolicy => self.id_policies.possible(item).into_iter().min().flatten(),
+            Owner::NamePolicy(name) if self.names.current.certain(name) == Some(item) => of_name(name),
+            Owner::NamePolicy(name)
+                if self.fleet.has_ample_space() && self.names.keeps(name, item, now_ms) =>
+            {
+                of_name(name)
+            }
+            Owner::UploadPolicy(key) if self.objects.certain(key) == Some(item) => of_name(UPLOAD_NAME),
+            _ => None,
+        };
+        copies.unwrap_or(0).min(self.fleet.counting().len())
+    }
+
+    /// Ends or lowers the claims that the present rules and policies may no longer support.
+    pub fn expire_claims(&mut self, now_ms: u64) {
+        let mut claims = std::mem::take(&mut self.claims);
+        claims.retain_mut(|claim| match (claim.owner, &mut claim.place) {
+            (Owner::Version(name), _) => self.names.is_safe_from_rules(name, claim.item, now_ms),
+            (owner, Place::Copies(copies)) => {
+                *copies = self.required_copies(claim.item, owner, now_ms).min(*copies);
+                *copies > 0
+            }
+            _ => true,
+        });
+        self.claims = claims;
+    }
+
+    /// Records that a node loses its disk, or returns to a snapshot.
+    pub fn lose_disk(&mut self, node: NodeIndex) {
+        self.excuse(node, |_, _| true);
+        // It may have been the only node that knew of these writes.
+        for version in &mut self.names.versions {
+            if version.outcome == Outcome::Concurrent
+                && version.period == self.period
+                && version.writer == node
+            {
+                version.outcome = Outcome::Unknown;
+            }
+        }
+    }
+
+    /// Records that a node loses its copies for the `affected` claims, through no fault of Velo.
+    fn excuse(&mut self, node: NodeIndex, affected: impl Fn(&Self, &Claim) -> bool) {
+        let counts = self.fleet.counting().contains(&node);
+        let mut claims = std::mem::take(&mut self.claims);
+        claims.retain_mut(|claim| {
+            if !affected(self, claim) {
+                return true;
+            }
+            let is_holder = self.disks.presence(node, &self.catalog[claim.item]) == Presence::Pinned;
+            match &mut claim.place {
+                Place::Node(holder) => *holder != node,
+                Place::Anywhere => !is_holder,
+                Place::Copies(copies) => {
+                    *copies = copies.saturating_sub(usize::from(is_holder && counts));
+                    *copies > 0
+                }
+            }
+        });
+        self.claims = claims;
+    }
+
+    /// Records that the origin loses its copy of some content.
+    pub fn excuse_origin(&mut self, item: Item) {
+        self.claims.retain_mut(|claim| match &mut claim.place {
+            Place::Copies(copies) if claim.item == item => {
+                *copies = copies.saturating_sub(1);
+                *copies > 0
+            }
+            place => claim.item != item || *place != Place::Anywhere,
+        });
+    }
+
+    /// Records that the pins of a node may appear on other nodes, or again after their removal.
+    pub fn duplicate_pins(&mut self, node: NodeIndex) {
+        let pins = self.possible_pins.iter().filter(|(_, holder)| *holder == Some(node));
+        self.possible_pins.extend(Vec::from_iter(pins.map(|(item, _)| (*item, None))));
+    }
+
+    /// Removes a node. The claims that were not excused must hold without it.
+    pub fn remove_node(&mut self, node: NodeIndex) {
+        for claim in self.claims.iter_mut().filter(|claim| claim.place == Place::Node(node)) {
+            claim.place = Place::Anywhere;
+        }
+        self.fleet.members.remove(&node);
+        self.disks.forget(node);
+    }
+
+    /// Lists the nodes with a copy that counts.
+    pub fn counted_holders(&self, item: Item) -> Vec<NodeIndex> {
+        let mut nodes = self.fleet.counting();
+        nodes.retain(|&node| self.disks.presence(node, &self.catalog[item]) == Presence::Pinned);
+        nodes
+    }
+
+    pub fn counted_copies(&self, item: Item) -> usize {
+        self.counted_holders(item).len() + usize::from(self.disks.is_in_origin(&self.catalog[item]))
+    }
+
+    /// Returns the marks that only erased content had.
+    pub fn erased_marks(&self) -> BTreeSet<Mark> {
+        let marks = |items: &BTreeSet<Item>| {
+            BTreeSet::from_iter(items.iter().flat_map(|&item| &self.catalog[item].marks).copied())
+        };
+        &marks(&self.erased) - &marks(&self.written)
+    }
+
+    pub fn describe(&self, item: Item) -> String {
+        format!("{item:?} = {}", self.disks.describe(&self.catalog[item]))
+    }
+}

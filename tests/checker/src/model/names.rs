@@ -1,0 +1,99 @@
+//! The versions of names, and the rules and policies that apply to them.
+
+use std::collections::BTreeSet;
+use std::ops::Range;
+
+use super::register::{Outcome, Registers};
+use crate::content::Item;
+use crate::operation::{Name, PREFIXES, Policy, Rule, team_of};
+use crate::world::NodeIndex;
+
+/// The time by which a check may lag behind its reading of the clock.
+const AGE_MARGIN_MS: u64 = 5000;
+
+/// An attempt to write a version.
+pub struct Version {
+    pub name: Name,
+    pub item: Item,
+    pub writer: NodeIndex,
+    pub outcome: Outcome,
+    /// The right time of the attempt's start and end.
+    pub written_ms: Range<u64>,
+    /// The number of times that the cluster had settled before.
+    pub period: usize,
+}
+
+#[derive(Default)]
+pub struct Names {
+    /// All attempts, the oldest first.
+    pub versions: Vec<Version>,
+    pub current: Registers<Name, Item>,
+    pub rules: Registers<Name, Rule>,
+    pub policies: Registers<Name, Policy>,
+    /// The names that may have had a conflict, whose losers are not in the history but stay.
+    pub contested: BTreeSet<Name>,
+}
+
+impl Names {
+    pub fn history(&self, name: Name) -> impl DoubleEndedIterator<Item = &Version> {
+        self.versions.iter().filter(move |version| version.name == name)
+    }
+
+    /// Returns the names that may ever have had this content.
+    pub fn of(&self, item: Item) -> BTreeSet<Name> {
+        self.versions.iter().filter(|version| version.item == item).map(|version| version.name).collect()
+    }
+
+    pub fn possible_rules(&self, name: Name) -> Vec<Option<Rule>> {
+        self.rules.possible_or(name, PREFIXES[team_of(name)])
+    }
+
+    /// Returns the possible values of a field of a name's policy, with zero for no policy.
+    pub fn policy_values(&self, name: Name, field: fn(Policy) -> usize) -> impl Iterator<Item = usize> {
+        let policies = self.policies.possible_or(name, PREFIXES[team_of(name)]);
+        policies.into_iter().map(move |policy| policy.map_or(0, field))
+    }
+
+    /// Returns whether no rule can release this version, however the uncertain writes turn out.
+    pub fn is_safe_from_rules(&self, name: Name, item: Item, now_ms: u64) -> bool {
+        let history = Vec::from_iter(self.history(name));
+        let is_acknowledged =
+            |version: &&Version| version.item == item && version.outcome != Outcome::Unknown;
+        let Some(position) = history.iter().rposition(is_acknowledged) else { return false };
+        let version = history[position];
+        let may_be_newer = |other: &&&Version| {
+            // A node that was restored from a snapshot can be unaware of any earlier write.
+            version.outcome != Outcome::Ordered
+                || other.period == version.period && other.outcome != Outcome::Ordered
+        };
+        let newer = history[..position].iter().filter(may_be_newer).chain(&history[position..]);
+        let rank = BTreeSet::from_iter(newer.map(|other| other.item)).len();
+        self.current.certain(name) == Some(item)
+            || self.possible_rules(name).into_iter().flatten().all(|rule| {
+                rank <= rule.versions.max(1)
+                    || now_ms + AGE_MARGIN_MS < version.written_ms.start + rule.age_ms
+            })
+    }
+
+    /// Returns whether this is surely the current version, or a version of the history that a rule keeps.
+    pub fn keeps(&self, name: Name, item: Item, now_ms: u64) -> bool {
+        self.current.certain(name) == Some(item)
+            || !self.contested.contains(name)
+                && !self.current.possible(name).contains(&None)
+                && !self.possible_rules(name).contains(&None)
+                && self.is_safe_from_rules(name, item, now_ms)
+    }
+
+    /// Returns whether a rule surely releases this version.
+    pub fn releases(&self, name: Name, item: Item, now_ms: u64) -> bool {
+        let Some(version) = self.history(name).rfind(|version| version.item == item) else { return true };
+        let newer = self.history(name).rev().take_while(|other| other.item != item);
+        let newer = newer.filter(|other| other.outcome == Outcome::Ordered).map(|other| other.item);
+        let newer = BTreeSet::from_iter(newer).len();
+        let releases =
+            |rule: Rule| newer >= rule.versions.max(1) && now_ms >= version.written_ms.end + rule.age_ms;
+        !self.contested.contains(name)
+            && self.current.certain(name).is_some_and(|current| current != item)
+            && self.possible_rules(name).into_iter().all(|rule| rule.is_some_and(releases))
+    }
+}

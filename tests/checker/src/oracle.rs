@@ -1,0 +1,255 @@
+//! The checks of the promises. Each compares the model with the observed disks.
+
+use std::collections::BTreeSet;
+
+use crate::content::{Item, Shape};
+use crate::disks::{self, Disks, Presence};
+use crate::model::fleet::AMPLE_BYTES;
+use crate::model::{Claim, Model, Owner, Place};
+use crate::operation::{Action, Call, Caller, KEYS, UPLOAD_NAME};
+use crate::report::{Promise, Verdict, variant_name};
+use crate::world::{NodeIndex, World};
+
+/// The time that the cluster gets to notice that a node is unreachable. Requests may fail meanwhile.
+pub const DETECTION_MS: u64 = 15_000;
+
+/// Checks the copies that a successful call has confirmed.
+pub fn confirmed_copies(model: &Model, call: Call) -> Vec<Verdict> {
+    let check = |(item, owner, copies)| {
+        let kind = format!("{} confirms too much for {}", variant_name(&call.action), variant_name(&owner));
+        let details = || format!("{copies} copies were confirmed, but {}", model.describe(item));
+        Promise::ConfirmedCopies.requires(model.counted_copies(item) >= copies, kind, details)
+    };
+    model
+        .confirmations(call)
+        .into_iter()
+        .filter(|(item, ..)| !model.doomed.contains(item))
+        .map(check)
+        .collect()
+}
+
+pub fn holds(model: &Model, claim: &Claim) -> bool {
+    let content = &model.catalog[claim.item];
+    match claim.place {
+        Place::Node(node) => model.disks.presence(node, content) == Presence::Pinned,
+        Place::Anywhere => {
+            model.disks.is_in_origin(content) || !model.disks.holders(content, Presence::Pinned).is_empty()
+        }
+        Place::Copies(copies) => model.counted_copies(claim.item) >= copies,
+    }
+}
+
+/// Checks all claims. Several promises protect each, so `occasion` names the one that the last operation tested.
+pub fn claims(model: &Model, occasion: Option<Promise>) -> Vec<Verdict> {
+    let check = |claim: &Claim| {
+        let promise = occasion.unwrap_or(match (claim.owner, claim.place) {
+            (Owner::NamePolicy(name), _) if model.names.current.certain(name) != Some(claim.item) => {
+                Promise::Rules
+            }
+            (_, Place::Copies(_)) => Promise::Survival,
+            _ if !model.fleet.is_calm() => Promise::Faults,
+            (Owner::Version(name), _) if model.names.possible_rules(name) != [None] => Promise::Rules,
+            _ => Promise::Owners,
+        });
+        let kind = format!("{} loses a copy", variant_name(&claim.owner));
+        promise
+            .requires(holds(model, claim), kind, || format!("{claim:?}, but {}", model.describe(claim.item)))
+    };
+    model.claims.iter().map(check).collect()
+}
+
+/// Checks that the `current` versions which had a complete copy `before` an action still have one.
+pub fn last_copies(model: &Model, before: &Disks, current: &[Item], action: Action) -> Vec<Verdict> {
+    let check = |&item: &Item| {
+        let content = &model.catalog[item];
+        let kind = format!("{} removes a last copy", variant_name(&action));
+        let details = || format!("{item:?} is gone; before, {}", before.describe(content));
+        Promise::LastCopy.requires(model.disks.has_complete_copy(content), kind, details)
+    };
+    let existed =
+        |item: &&Item| !model.doomed.contains(item) && before.has_complete_copy(&model.catalog[**item]);
+    current.iter().filter(existed).map(check).collect()
+}
+
+/// Checks that no node has pinned anything since `before`.
+pub fn nothing_moved(model: &Model, before: &Disks) -> Vec<Verdict> {
+    let check = |&item: &Item| {
+        let content = &model.catalog[item];
+        let earlier = before.holders(content, Presence::Pinned);
+        let holds = model.disks.holders(content, Presence::Pinned).iter().all(|node| earlier.contains(node));
+        let details = || format!("{}, but was pinned on {earlier:?}", model.describe(item));
+        Promise::Leaving.requires(holds, "a restart moves content", details)
+    };
+    model.written.iter().map(check).collect()
+}
+
+/// Checks that no running node can build erased content, or has any bytes that only this content had.
+pub fn erasure(model: &Model, world: &impl World) -> Vec<Verdict> {
+    let marks = model.erased_marks();
+    let mut verdicts = Vec::new();
+    for node in model.fleet.up().into_iter().filter(|_| !model.erased.is_empty()) {
+        let found = disks::search(&world.data_dir(node), &marks);
+        for &item in &model.erased {
+            let content = &model.catalog[item];
+            let is_complete = model.disks.presence(node, content) > Presence::Incomplete;
+            let file = found.as_ref().filter(|(_, mark)| content.marks.contains(mark)).map(|(path, _)| path);
+            let kind = format!(
+                "a purged {:?} stays {}",
+                content.shape,
+                if is_complete { "whole" } else { "in part" }
+            );
+            let details = || format!("node {node} has it (file: {file:?}); {}", model.describe(item));
+            verdicts.push(Promise::Purges.requires(!is_complete && file.is_none(), kind, details));
+        }
+    }
+    verdicts
+}
+
+/// Lists the copies that the policies must reach in a healthy cluster. Lost content needs none.
+pub fn policy_goals(model: &Model, now_ms: u64) -> Vec<(Item, Owner, usize)> {
+    let spacious = spacious_nodes(model).len();
+    let mut goals = Vec::new();
+    for &item in model.written.difference(&model.doomed) {
+        if model.disks.holders(&model.catalog[item], Presence::Cached).is_empty() {
+            continue;
+        }
+        let of_names = model.names.of(item).into_iter().map(Owner::NamePolicy);
+        for owner in of_names.chain(KEYS.map(Owner::UploadPolicy)).chain([Owner::IdPolicy]) {
+            let copies = model.required_copies(item, owner, now_ms).min(spacious);
+            goals.extend((copies > 0).then_some((item, owner, copies)));
+        }
+    }
+    goals
+}
+
+fn spacious_nodes(model: &Model) -> Vec<NodeIndex> {
+    let mut nodes = model.fleet.counting();
+    nodes.retain(|node| model.fleet.members[node].settings.capacity_bytes == AMPLE_BYTES);
+    nodes
+}
+
+/// Checks that the policies have their copies, in as many zones as possible.
+pub fn repair(model: &Model, now_ms: u64) -> Vec<Verdict> {
+    let zones = model.fleet.zones(&spacious_nodes(model)).len();
+    let check = |(item, owner, copies): (Item, Owner, usize)| {
+        let promise = match owner {
+            Owner::NamePolicy(name) if model.names.current.certain(name) != Some(item) => Promise::Rules,
+            _ => Promise::Survival,
+        };
+        let in_origin = usize::from(model.disks.is_in_origin(&model.catalog[item]));
+        let is_spread =
+            model.fleet.zones(&model.counted_holders(item)).len() + in_origin >= copies.min(zones);
+        let has_copies = model.counted_copies(item) >= copies;
+        let kind =
+            format!("{} gets too few {}", variant_name(&owner), if has_copies { "zones" } else { "copies" });
+        let details = || format!("{owner:?} needs {copies} copies, but {}", model.describe(item));
+        promise.requires(has_copies && is_spread, kind, details)
+    };
+    policy_goals(model, now_ms).into_iter().map(check).collect()
+}
+
+/// Checks that content without an owner is no longer pinned, so that a node can evict it.
+pub fn release(model: &Model, now_ms: u64) -> Vec<Verdict> {
+    let check = |&item: &Item| {
+        let content = &model.catalog[item];
+        let is_pinned = |node| model.disks.stored(node, content.id.blob) == Presence::Pinned;
+        let kind = format!("a {:?} without an owner stays pinned", content.shape);
+        Promise::Space.requires(!model.fleet.up().into_iter().any(is_pinned), kind, || model.describe(item))
+    };
+    model.written.iter().filter(|&&item| !may_have_owner(model, item, now_ms)).map(check).collect()
+}
+
+fn may_have_owner(model: &Model, item: Item, now_ms: u64) -> bool {
+    let by_shape = match model.catalog[item].shape {
+        // Later versions may be built from it.
+        Shape::Image => true,
+        Shape::Object => {
+            !model.uploaded.contains(&item)
+                || model.names.contested.contains(UPLOAD_NAME)
+                || model.names.possible_rules(UPLOAD_NAME) != [None]
+                || KEYS.iter().any(|key| model.objects.possible(key).contains(&Some(item)))
+                || has_lost_object(model)
+        }
+        _ => false,
+    };
+    // A follower keeps its version until it has the next one.
+    let awaits_successor = |name| {
+        let current = model.names.current.certain(name);
+        model.names.policy_values(name, |policy| policy.copies).any(|copies| copies > 0)
+            && current.is_some_and(|current| model.counted_holders(current).is_empty())
+    };
+    by_shape
+        || model.possible_pins.iter().any(|(pinned, _)| *pinned == item)
+        || model.id_policies.possible(item) != [None]
+        || model
+            .names
+            .of(item)
+            .into_iter()
+            .any(|name| !model.names.releases(name, item, now_ms) || awaits_successor(name))
+}
+
+/// Returns whether the uploads may be impossible to publish, so that their last version stays current.
+fn has_lost_object(model: &Model) -> bool {
+    let mut objects = KEYS.iter().flat_map(|key| model.objects.possible(key)).flatten();
+    objects.any(|item| !model.disks.has_complete_copy(&model.catalog[item]))
+}
+
+/// Returns whether a node has space for some content once it has evicted all that has no owner.
+fn has_space(model: &Model, node: NodeIndex, item: Item) -> bool {
+    let names = &model.names.current;
+    let current = names.keys().into_iter().flat_map(|name| names.possible(name)).flatten();
+    let protected = BTreeSet::from_iter(current.flat_map(|item| &model.catalog[item].blobs).copied());
+    // The rest is for transfers that run meanwhile.
+    let usable_bytes = model.fleet.members[&node].settings.capacity_bytes / 4 * 3;
+    model.disks.needed_bytes(node, &protected) + model.catalog[item].size_bytes() <= usable_bytes
+}
+
+/// Returns whether content must stay, and is on a healthy node.
+pub fn is_readable(model: &Model, item: Item) -> bool {
+    let holders = model.disks.holders(&model.catalog[item], Presence::Pinned);
+    model.claims.iter().any(|claim| claim.item == item)
+        && holders.iter().any(|&node| model.fleet.is_informed(node))
+}
+
+/// Returns the promise by which a call must succeed in the present state, if there is one.
+pub fn success_promised(model: &Model, call: Call, now_ms: u64) -> Option<Promise> {
+    let fleet = &model.fleet;
+    if !fleet.is_informed(call.node)
+        || now_ms < fleet.last_fault_ms + DETECTION_MS
+        || !model.purging.is_empty()
+    {
+        return None;
+    }
+    let healthy = spacious_nodes(model).into_iter().filter(|&node| fleet.is_informed(node)).count();
+    let can_acknowledge =
+        |name| model.names.policy_values(name, |policy| policy.ack).all(|ack| ack <= healthy);
+    let fits = |item| has_space(model, call.node, item);
+    let is_possible = match call.action {
+        Action::Put { item, .. } if model.catalog[item].shape == Shape::Ballast => {
+            return fits(item).then_some(Promise::Space);
+        }
+        Action::Get { item, .. } | Action::Pin { item } => {
+            return (is_readable(model, item) && fits(item)).then_some(Promise::Owners);
+        }
+        Action::GetObject { item, key } => {
+            let is_current = model.objects.certain(key) == Some(item);
+            return (is_current && is_readable(model, item) && fits(item)).then_some(Promise::Owners);
+        }
+        Action::Put { item, copies, to_origin, .. } => {
+            fits(item) && copies <= Some(healthy) && !(to_origin && fleet.is_origin_down)
+        }
+        Action::PutImage { item, base } => fits(item) && is_readable(model, base),
+        Action::Upload { item, .. } => fits(item) && can_acknowledge(UPLOAD_NAME),
+        Action::Import { .. } => fleet.has_ample_space(),
+        Action::SetName { item, .. } => call.caller == Caller::Local && is_readable(model, item),
+        Action::Rollback { item, name } => model.names.keeps(name, item, now_ms) && is_readable(model, item),
+        Action::WarmAll { item } => fleet.is_calm() && fleet.has_ample_space() && is_readable(model, item),
+        Action::Leave => {
+            let has_successors = policy_goals(model, now_ms).iter().all(|(.., copies)| *copies < healthy);
+            fleet.is_calm() && fleet.has_ample_space() && fleet.recent_losses == 0 && has_successors
+        }
+        _ => false,
+    };
+    (is_possible && call.action.version().is_none_or(|(name, _)| can_acknowledge(name)))
+        .then_some(Promise::Progress)
+}

@@ -1,0 +1,283 @@
+//! Faults, and the changes that an operator makes to the cluster.
+
+use std::fs;
+use std::time::Duration;
+
+use anyhow::{Context, Result};
+use serde_json::json;
+use tokio::time::sleep;
+
+use super::Run;
+use crate::content::Item;
+use crate::disks::files_below;
+use crate::operation::{Action, Call, Operation};
+use crate::oracle::{self, DETECTION_MS};
+use crate::report::Promise;
+use crate::world::{NodeIndex, REPAIR_AFTER, World};
+
+/// The number of nodes with copies that count, below which no run shrinks.
+const MIN_NODES: usize = 2;
+/// The time that the voters get to spread over the zones.
+const VOTER_DELAY: Duration = Duration::from_secs(30);
+
+impl<W: World> Run<'_, W> {
+    /// Performs an operation, and returns whether it was possible.
+    pub(super) async fn event(&mut self, operation: Operation) -> Result<bool> {
+        match operation {
+            Operation::Call(call) => return self.call(call).await,
+            Operation::CrashDuring(call, delay) => {
+                let is_interrupted = self.attempt(call, delay).await.is_err();
+                self.take_down(call.node, false).await?;
+                if call.action == Action::Leave {
+                    self.start(call.node).await?;
+                    self.call(Call::local(call.node, Action::UndoDrain)).await?;
+                }
+                return Ok(is_interrupted);
+            }
+            Operation::PruneEverywhere => return self.prune_everywhere().await,
+            Operation::Fill { node, stays_full } => {
+                self.fill(node).await?;
+                if !stays_full {
+                    self.remove_ballast().await?;
+                }
+            }
+            Operation::Join(settings) => {
+                let sponsor = self.model.fleet.authority;
+                self.world.add_node(&settings, Some(sponsor)).await.context("a node cannot join")?;
+                let node = self.model.fleet.add(settings);
+                self.wait_for_agreement().await?;
+                self.model.fleet.member(node).is_informed = self.model.fleet.is_informed(sponsor);
+            }
+            Operation::Retire { node, revokes } => return self.retire(node, revokes).await,
+            Operation::Restart { node, drains } => self.restart(node, drains).await?,
+            Operation::Stop(node) => self.take_down(node, true).await?,
+            Operation::Crash(node) => self.take_down(node, false).await?,
+            Operation::Start(node) => self.start(node).await?,
+            Operation::LoseDisk { node, revokes } => return self.lose_disk(node, revokes).await,
+            Operation::LoseZone(zone) => return self.lose_zone(&zone).await,
+            Operation::Snapshot(node) => {
+                self.take_down(node, false).await?;
+                self.world.snapshot(node)?;
+                self.model.fleet.member(node).has_snapshot = true;
+                self.model.duplicate_pins(node);
+                self.start(node).await?;
+            }
+            Operation::Restore(node) => {
+                self.take_down(node, false).await?;
+                self.model.lose_disk(node);
+                self.world.restore(node)?;
+                self.start(node).await?;
+            }
+            Operation::Partition(side) => {
+                self.world.partition(&side);
+                self.model.fleet.is_partitioned = true;
+                self.model.fleet.isolate(&side, self.world.now_ms());
+            }
+            Operation::Heal => self.heal(),
+            Operation::SetClock { node, ahead_ms } => self.set_clock(node, ahead_ms),
+            Operation::FailOrigin if self.model.fleet.is_origin_down => self.restore_origin()?,
+            Operation::FailOrigin => {
+                fs::rename(self.world.origin_dir(), self.hidden_origin())?;
+                fs::write(self.world.origin_dir(), [])?;
+                self.model.fleet.is_origin_down = true;
+            }
+            Operation::ExpireInOrigin { item, blob } => self.expire_in_origin(item, blob)?,
+            Operation::Wait(duration) => sleep(duration).await,
+            Operation::Settle if self.is_settled => {}
+            Operation::Settle => self.settle().await?,
+        }
+        Ok(true)
+    }
+
+    pub(super) async fn end_faults(&mut self) -> Result<()> {
+        self.heal();
+        self.restore_origin()?;
+        for node in self.model.fleet.select(|member| member.ahead_ms != 0) {
+            self.set_clock(node, 0);
+        }
+        for node in self.model.fleet.select(|member| !member.is_up) {
+            self.start(node).await?;
+        }
+        self.remove_ballast().await
+    }
+
+    fn heal(&mut self) {
+        if std::mem::take(&mut self.model.fleet.is_partitioned) {
+            self.world.partition(&[]);
+            self.model.fleet.last_fault_ms = self.world.now_ms();
+        }
+    }
+
+    fn set_clock(&mut self, node: NodeIndex, ahead_ms: i64) {
+        self.world.set_clock(node, ahead_ms);
+        self.model.fleet.member(node).ahead_ms = ahead_ms;
+        self.model.fleet.isolate(&[node], self.world.now_ms());
+    }
+
+    fn restore_origin(&mut self) -> Result<()> {
+        if std::mem::take(&mut self.model.fleet.is_origin_down) {
+            fs::remove_file(self.world.origin_dir())?;
+            fs::rename(self.hidden_origin(), self.world.origin_dir())?;
+        }
+        Ok(())
+    }
+
+    fn expire_in_origin(&mut self, item: Item, index: usize) -> Result<()> {
+        let blob = self.model.catalog[item].blobs[index];
+        for item in self.model.catalog.items() {
+            let content = &self.model.catalog[item];
+            if content.blobs.contains(&blob) && self.model.disks.is_in_origin(content) {
+                self.model.excuse_origin(item);
+            }
+        }
+        let files = files_below(&self.origin_files());
+        Ok(files.iter().filter(|path| path.ends_with(blob.to_hex())).try_for_each(fs::remove_file)?)
+    }
+
+    async fn start(&mut self, node: NodeIndex) -> Result<()> {
+        // A node refuses to start while its certificate seems invalid.
+        self.world.set_clock(node, 0);
+        self.world.start(node).await.context("a node does not start")?;
+        let member = self.model.fleet.member(node);
+        member.is_up = true;
+        self.world.set_clock(node, member.ahead_ms);
+        Ok(())
+    }
+
+    async fn halt(&mut self, node: NodeIndex, is_orderly: bool) -> Result<()> {
+        self.observe().await?;
+        if is_orderly {
+            // A short-lived node hands its content over.
+            if self.model.fleet.members[&node].settings.is_short_lived {
+                self.model.duplicate_pins(node);
+            }
+            self.world.stop(node).await;
+        } else {
+            self.world.crash(node).await;
+        }
+        self.model.fleet.member(node).is_up = false;
+        Ok(())
+    }
+
+    async fn take_down(&mut self, node: NodeIndex, is_orderly: bool) -> Result<()> {
+        self.halt(node, is_orderly).await?;
+        self.model.fleet.isolate(&[node], self.world.now_ms());
+        Ok(())
+    }
+
+    async fn restart(&mut self, node: NodeIndex, drains: bool) -> Result<()> {
+        let before = self.model.disks.clone();
+        if drains {
+            self.call(Call::local(node, Action::Drain)).await?;
+        }
+        let stopped_at = tokio::time::Instant::now();
+        self.halt(node, true).await?;
+        self.start(node).await?;
+        if drains {
+            self.call(Call::local(node, Action::UndoDrain)).await?;
+        }
+        if !self.model.fleet.is_calm() {
+            self.model.fleet.isolate(&[node], self.world.now_ms());
+            return Ok(());
+        }
+        self.wait_for_agreement().await?;
+        let fleet = &self.model.fleet;
+        let keeps_place =
+            !fleet.members[&node].settings.is_short_lived && stopped_at.elapsed() < REPAIR_AFTER / 2;
+        if self.is_settled && keeps_place && fleet.has_ample_space() {
+            sleep(Duration::from_secs(2)).await;
+            self.check(|model| oracle::nothing_moved(model, &before)).await?;
+        }
+        Ok(())
+    }
+
+    /// Returns whether the cluster can do without a node, after the operator has copied its authority.
+    async fn can_spare(&mut self, node: NodeIndex) -> bool {
+        let mut others = self.model.fleet.counting();
+        others.retain(|&other| other != node);
+        if others.len() < MIN_NODES {
+            return false;
+        }
+        if node == self.model.fleet.authority {
+            let heir = others[others.len() - 1];
+            if let Err(error) =
+                self.api(node).post("cluster/authority", json!({ "node": format!("n{heir}") })).await
+            {
+                self.log(format!("  the authority stays: {error}"));
+                return false;
+            }
+            self.model.fleet.authority = heir;
+            self.model.fleet.member(heir).has_snapshot = false;
+        }
+        true
+    }
+
+    async fn retire(&mut self, node: NodeIndex, revokes: bool) -> Result<bool> {
+        if !self.can_spare(node).await {
+            return Ok(false);
+        }
+        let current = self.current_versions(&[node]).await?;
+        let before = self.model.disks.clone();
+        if !self.call(Call::local(node, Action::Leave)).await? {
+            self.call(Call::local(node, Action::UndoDrain)).await?;
+            return Ok(false);
+        }
+        self.halt(node, true).await?;
+        self.dispose(node, revokes).await;
+        self.check(|model| oracle::last_copies(model, &before, &current, Action::Leave)).await?;
+        self.check_claims(Some(Promise::Leaving)).await?;
+        Ok(true)
+    }
+
+    async fn lose_disk(&mut self, node: NodeIndex, revokes: bool) -> Result<bool> {
+        if !self.can_spare(node).await {
+            return Ok(false);
+        }
+        let counts = self.model.fleet.counting().contains(&node);
+        self.halt(node, !counts).await?;
+        self.model.lose_disk(node);
+        self.model.fleet.recent_losses += usize::from(counts);
+        self.dispose(node, revokes).await;
+        Ok(true)
+    }
+
+    async fn dispose(&mut self, node: NodeIndex, revokes: bool) {
+        self.world.destroy(node);
+        self.model.remove_node(node);
+        self.model.fleet.isolate(&[], self.world.now_ms());
+        let authority = self.model.fleet.authority;
+        if revokes
+            && self.model.fleet.members[&authority].is_up
+            && let Err(error) =
+                self.api(authority).post("cluster/revoke", json!({ "node": format!("n{node}") })).await
+        {
+            self.log(format!("  not revoked: {error}"));
+        }
+    }
+
+    async fn lose_zone(&mut self, zone: &str) -> Result<bool> {
+        let fleet = &self.model.fleet;
+        let permanent = fleet.select(|member| !member.settings.is_short_lived);
+        let lost = fleet.select(|member| member.settings.zone == zone);
+        let survivors = Vec::from_iter(permanent.iter().copied().filter(|node| !lost.contains(node)));
+        let names = &self.model.names;
+        let unconstrained = names.current.keys().into_iter().find_map(|name| {
+            let has_ack = names.policy_values(name, |policy| policy.ack).any(|ack| ack > 0);
+            let item =
+                names.current.certain(name).filter(|item| !has_ack && !self.model.doomed.contains(item))?;
+            Some(Action::SwapName { item, name })
+        });
+        let has_majority = fleet.zones(&survivors).len() >= 2 && 2 * survivors.len() > permanent.len();
+        let Some(action) = unconstrained.filter(|_| has_majority) else { return Ok(false) };
+        sleep(VOTER_DELAY).await;
+        for node in lost {
+            self.take_down(node, false).await?;
+        }
+        sleep(Duration::from_millis(DETECTION_MS)).await;
+        let has_succeeded = self.call(Call::local(survivors[0], action)).await?;
+        let kind = "a conditional write fails after the loss of a zone";
+        self.report
+            .record([Promise::Progress.requires(has_succeeded, kind, || format!("{survivors:?} are up"))]);
+        Ok(true)
+    }
+}

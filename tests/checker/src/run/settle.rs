@@ -1,0 +1,154 @@
+//! Lets the cluster recover, and checks what is promised to happen eventually.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use serde_json::Value;
+use tokio::time::{Instant, sleep};
+use velo_api::{PeerState, PeerView, RefView, ReplicationView, RetentionView, RolloutPolicyView, VoterView};
+
+use super::Run;
+use crate::client::api::{Api, retry};
+use crate::client::bucket::{Bucket, has_etag};
+use crate::content::Shape;
+use crate::model::{Model, Owner, Place};
+use crate::operation::{Policy, Rule};
+use crate::oracle;
+use crate::report::Promise;
+use crate::world::{REPAIR_AFTER, World};
+
+/// The time within which a healthy cluster must do what it promises to do eventually.
+const DEADLINE: Duration = Duration::from_secs(180);
+/// The time after the last fault at which all nodes have noticed it, and may have begun the repair.
+const RECOVERY_MS: u64 = REPAIR_AFTER.as_millis() as u64 + oracle::DETECTION_MS;
+
+/// The settings that one node lists. They show which of several uncertain writes has won.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct Listing {
+    names: BTreeMap<String, String>,
+    rules: BTreeMap<String, Rule>,
+    policies: BTreeMap<String, Policy>,
+    id_policies: BTreeMap<String, usize>,
+    /// `None` if the node cannot list the objects, because their published tree is lost.
+    etags: Option<BTreeMap<String, String>>,
+}
+
+impl Listing {
+    async fn read(api: Api<'_, impl World>) -> Result<Self> {
+        let name = |view: RefView| (view.name, view.id);
+        let rule = |RetentionView { names, keep, .. }| {
+            (names, Rule { versions: keep.versions as usize, age_ms: keep.age_ms })
+        };
+        let policy = |RolloutPolicyView { name, targets, .. }| {
+            (name, Policy { copies: targets.copies.into(), ack: targets.ack.unwrap_or(0).into() })
+        };
+        let id_policy = |view: ReplicationView| (view.id, view.desired.into());
+        Ok(Self {
+            names: api.get::<Vec<_>>("refs").await?.into_iter().map(name).collect(),
+            rules: api.get::<Vec<_>>("retention").await?.into_iter().map(rule).collect(),
+            policies: api.get::<Vec<_>>("rollouts").await?.into_iter().map(policy).collect(),
+            id_policies: api.get::<Vec<_>>("replication").await?.into_iter().map(id_policy).collect(),
+            etags: Bucket(api).etags().await.ok().map(BTreeMap::from_iter),
+        })
+    }
+
+    /// Ends the model's uncertainty, and returns the names and keys whose acknowledged write is lost.
+    fn resolve(&self, model: &mut Model) -> Vec<&'static str> {
+        let Model { catalog, names, objects, id_policies, claims, .. } = model;
+        id_policies.resolve(|item| self.id_policies.get(&catalog[item].id.to_string()).copied());
+        let mut lost = names.current.resolve(|name| catalog.find(self.names.get(name)?));
+        lost.extend(names.rules.resolve(|names| self.rules.get(names).copied()));
+        lost.extend(names.policies.resolve(|names| self.policies.get(names).copied()));
+        if let Some(etags) = &self.etags {
+            lost.extend(objects.resolve(|key| {
+                let etag = etags.get(key)?;
+                let mut objects = catalog.items().rev().filter(|&item| catalog[item].shape == Shape::Object);
+                objects.find(|&item| has_etag(&catalog[item].root, etag))
+            }));
+            claims.retain(|claim| !matches!(claim.owner, Owner::Upload(key) if lost.contains(&key)));
+        }
+        lost
+    }
+}
+
+impl<W: World> Run<'_, W> {
+    pub(super) async fn settle(&mut self) -> Result<()> {
+        let occasion = (!self.model.fleet.is_calm()).then_some(Promise::Faults);
+        self.end_faults().await?;
+        let recovered_ms = self.model.fleet.last_fault_ms + RECOVERY_MS;
+        sleep(Duration::from_millis(recovered_ms.saturating_sub(self.world.now_ms()).max(1000))).await;
+        let listing = self.wait_for_agreement().await?;
+        self.replace_lost_voters().await?;
+        self.check_claims(occasion).await?;
+
+        let lost = listing.resolve(&mut self.model);
+        let details = || format!("{lost:?} in {listing:?}");
+        self.report.record([Promise::Faults.requires(
+            lost.is_empty(),
+            "an acknowledged write is undone",
+            details,
+        )]);
+        self.model.fleet.members.values_mut().for_each(|member| member.is_informed = true);
+        self.model.fleet.recent_losses = 0;
+        self.model.purging.clear();
+        self.model.period += 1;
+
+        self.wait_for_goals().await?;
+        for (item, owner, copies) in oracle::policy_goals(&self.model, self.world.now_ms()) {
+            self.model.claim(item, owner, Place::Copies(copies));
+        }
+        self.forget_broken_claims();
+        Ok(())
+    }
+
+    /// Waits until all nodes see each other, and list the same settings.
+    pub(super) async fn wait_for_agreement(&self) -> Result<Listing> {
+        let fleet = &self.model.fleet;
+        let names = BTreeSet::from_iter(fleet.members.values().map(|member| member.settings.name.clone()));
+        let compare = async || {
+            let first = Listing::read(self.api(fleet.authority)).await?;
+            for node in fleet.up().into_iter().rev() {
+                let mut peers: Vec<PeerView> = self.api(node).get("peers").await?;
+                peers.retain(|peer| peer.state == PeerState::Alive);
+                let missing = &names - &peers.into_iter().map(|peer| peer.name).collect();
+                ensure!(missing.is_empty(), "n{node} does not see {missing:?}");
+                let listing = Listing::read(self.api(node)).await?;
+                ensure!(listing == first, "n{node} has {listing:?}, and n{} has {first:?}", fleet.authority);
+            }
+            Ok(first)
+        };
+        Box::pin(retry(DEADLINE, compare)).await.context("the nodes do not agree")
+    }
+
+    /// Runs `velo ref voters --reset` if most voters are lost for good.
+    async fn replace_lost_voters(&mut self) -> Result<()> {
+        let api = self.api(self.model.fleet.authority);
+        let voters: Vec<VoterView> = api.get("voters").await?;
+        if 2 * voters.iter().filter(|voter| voter.state == PeerState::Alive).count() <= voters.len() {
+            let result = api.post("voters/reset", Value::Null).await;
+            self.log(format!("  the voters are reset: {result:?}"));
+        }
+        Ok(())
+    }
+
+    async fn wait_for_goals(&mut self) -> Result<()> {
+        let started_at = Instant::now();
+        let started_ms = self.world.now_ms();
+        loop {
+            self.check_claims(None).await?;
+            let mut verdicts = oracle::repair(&self.model, self.world.now_ms());
+            verdicts.extend(oracle::release(&self.model, started_ms));
+            verdicts.extend(oracle::erasure(&self.model, self.world));
+            let is_met = verdicts
+                .iter()
+                .flat_map(|verdict| &verdict.failure)
+                .all(|failure| self.report.has(&failure.title));
+            if is_met || started_at.elapsed() >= DEADLINE {
+                self.report.record(verdicts);
+                return Ok(());
+            }
+            sleep(Duration::from_secs(1) + started_at.elapsed() / 3).await;
+        }
+    }
+}
