@@ -63,6 +63,8 @@ power() {
   VELO_BUILT=1 VELO_EXECUTABLE=$target/debug/velo tests/guest/power-loss "${VELO_IMAGES:-$images}"
 }
 
+checker() { "$target/debug/velo-checker" simulated --seeds 0..20 --jobs "$(nproc)"; }
+
 openapi() { tests/openapi/run "$target/debug/velo"; }
 
 readme() { tests/readme "$target/debug/velo"; }

@@ -115,6 +115,30 @@ const KINDS: [(Kind, f64, u32); 34] = [
     (Kind::Settle, 1.0, 3),
 ];
 
+/// Kinds that act on each other. Most seeds concentrate on one of these groups and one of the [`FAULTS`].
+const SUBJECTS: [&[Kind]; 9] = [
+    &[Kind::Put, Kind::Keep],
+    &[Kind::Put, Kind::Keep, Kind::SetName, Kind::UnnamedPut],
+    &[Kind::Put, Kind::SetName, Kind::Purge],
+    &[Kind::Put, Kind::Follow, Kind::Replicate],
+    &[Kind::Put, Kind::Origin, Kind::Prune],
+    &[Kind::Put, Kind::Job, Kind::Warm],
+    &[Kind::Image, Kind::Keep, Kind::Follow, Kind::Purge],
+    &[Kind::Upload, Kind::Follow, Kind::Purge],
+    &[Kind::Import, Kind::Get, Kind::Prune],
+];
+const FAULTS: [Kind; 9] = [
+    Kind::Outage,
+    Kind::Outage,
+    Kind::Partition,
+    Kind::Partition,
+    Kind::Clock,
+    Kind::Snapshot,
+    Kind::LoseDisk,
+    Kind::Retire,
+    Kind::Fill,
+];
+
 pub struct Generator {
     rng: StdRng,
     scale: &'static Scale,
@@ -135,14 +159,7 @@ pub struct Generator {
 impl Generator {
     pub fn new(seed: u64, scale: &'static Scale) -> Self {
         let mut rng = StdRng::seed_from_u64(seed);
-        let enabled = KINDS.iter().filter(|(_, probability, _)| rng.random_bool(*probability));
-        let mut kinds = Vec::from_iter(enabled.map(|&(kind, _, weight)| (kind, weight)));
-        if !kinds
-            .iter()
-            .any(|(kind, _)| matches!(kind, Kind::Put | Kind::Image | Kind::Import | Kind::Upload))
-        {
-            kinds.push((Kind::Put, 12));
-        }
+        let kinds = choose_kinds(&mut rng);
         let settings =
             kinds.iter().map(|(kind, _)| *kind).filter(|kind| matches!(kind, Kind::Keep | Kind::Follow));
         let mut agenda = VecDeque::from_iter(settings);
@@ -243,21 +260,21 @@ impl Generator {
             Kind::Retire => Operation::Retire { node, revokes: flag },
             Kind::LoseDisk => Operation::LoseDisk { node, revokes: flag },
             Kind::Outage => match self.pick(&fleet.select(|member| !member.is_up)) {
-                Some(down) if self.chance(0.6) => Operation::Start(down),
+                Some(down) if self.chance(0.85) => flag.then_some(Operation::Start(down))?,
                 _ if flag => Operation::Stop(node),
                 _ => Operation::Crash(node),
             },
             Kind::CrashDuring => {
                 let kinds = [Kind::Put, Kind::Image, Kind::Upload, Kind::Purge, Kind::Prune, Kind::Retire];
                 let kind = self.pick_enabled(&kinds)?;
-                let delay = Duration::from_millis(1 << self.rng.random_range(0..9));
+                let delay = Duration::from_millis(1 << self.rng.random_range(0..7));
                 Operation::CrashDuring(self.call(kind, model)?, delay)
             }
             Kind::Snapshot => match self.pick(&fleet.select(|member| member.is_up && member.has_snapshot)) {
                 Some(node) if self.chance(0.7) => Operation::Restore(node),
                 _ => Operation::Snapshot(node),
             },
-            Kind::Partition if fleet.is_partitioned => Operation::Heal,
+            Kind::Partition if fleet.is_partitioned => flag.then_some(Operation::Heal)?,
             Kind::Partition => {
                 let mut side = fleet.select(|_| true);
                 side.shuffle(&mut self.rng);
@@ -506,4 +523,25 @@ impl Generator {
 
 fn weighted<T: Copy>(rng: &mut StdRng, choices: &[(T, u32)]) -> T {
     choices.choose_weighted(rng, |(_, weight)| *weight).expect("a choice has a weight").0
+}
+
+/// Returns the kinds of one seed, with their weights.
+fn choose_kinds(rng: &mut StdRng) -> Vec<(Kind, u32)> {
+    let mut focus = Vec::new();
+    if rng.random_bool(0.6) {
+        focus.extend(SUBJECTS[rng.random_range(0..SUBJECTS.len())]);
+        focus.extend(FAULTS.choose(rng));
+    }
+    let mut kinds = Vec::new();
+    for (kind, probability, weight) in KINDS {
+        if focus.contains(&kind) {
+            kinds.push((kind, weight + 6));
+        } else if rng.random_bool(if focus.is_empty() { probability } else { probability * probability }) {
+            kinds.push((kind, weight));
+        }
+    }
+    if !kinds.iter().any(|(kind, _)| matches!(kind, Kind::Put | Kind::Image | Kind::Import | Kind::Upload)) {
+        kinds.push((Kind::Put, 12));
+    }
+    kinds
 }

@@ -51,9 +51,13 @@ pub fn claims(model: &Model, occasion: Option<Promise>) -> Vec<Verdict> {
             (Owner::Version(name), _) if model.names.possible_rules(name) != [None] => Promise::Rules,
             _ => Promise::Owners,
         });
-        let kind = format!("{} loses a copy", variant_name(&claim.owner));
-        promise
-            .requires(holds(model, claim), kind, || format!("{claim:?}, but {}", model.describe(claim.item)))
+        if holds(model, claim) {
+            return Verdict { promise, failure: None };
+        }
+        let loss =
+            if model.disks.has_complete_copy(&model.catalog[claim.item]) { "a copy" } else { "all copies" };
+        let kind = format!("{} loses {loss}", variant_name(&claim.owner));
+        promise.requires(false, kind, || format!("{claim:?}, but {}", model.describe(claim.item)))
     };
     model.claims.iter().map(check).collect()
 }

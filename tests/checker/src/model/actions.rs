@@ -34,8 +34,14 @@ impl Model {
             );
         }
         match call.action {
-            Action::Put { item, name, copies, .. } => {
+            Action::Put { item, name, copies, to_origin } => {
                 self.store(node, item, name.map_or(Owner::UnnamedPut(call.caller), Owner::Version), outcome);
+                // The copy in the origin may take the place of the node's own.
+                for claim in &mut self.claims {
+                    if to_origin && claim.item == item && claim.place == Place::Node(node) {
+                        claim.place = Place::Anywhere;
+                    }
+                }
                 if copies.is_some() {
                     // A put never lowers a policy that its node knows.
                     let earlier = self.id_policies.certain(item).filter(|_| outcome == Outcome::Ordered);
