@@ -253,6 +253,7 @@ pub(crate) fn setup(
             voter: config.names.voter && !config.node.ephemeral,
             ..config.names.clone()
         },
+        copies_kept_versions: config.replication.kept_versions,
         repair_after: Duration::from_secs(config.replication.repair_after_s),
         repositories: config.repositories.clone(),
         audit: config.audit,
@@ -263,12 +264,13 @@ pub(crate) fn setup(
 
 /// Saves pending changes, and tells the other members that this node stops.
 pub(crate) async fn prepare_stop(services: &Services) {
+    services.leaving.before_stop().await;
     services.uploads.publish_own(SHUTDOWN_GRACE * 2).await;
     let _ = tokio::time::timeout(SHUTDOWN_GRACE, services.access.authors.flush()).await;
     let _ = tokio::time::timeout(SHUTDOWN_GRACE, services.builds.store_changes()).await;
     services.names.resign().await;
     let announce_departure = async {
-        services.cluster.publish_own_record(true, true).await;
+        services.cluster.announce_stop().await;
         services.directory.save_timestamp().await;
         if let Some(gossip) = services.cluster.gossip.get() {
             gossip.leave().await;

@@ -10,6 +10,7 @@ mod daemon;
 mod embedded;
 mod entitlements;
 mod http;
+mod leaving;
 mod observe;
 mod peer_requests;
 mod ports;

@@ -7,12 +7,15 @@ use std::os::unix::fs::FileExt as _;
 use std::sync::Arc;
 
 use velo_object::{BlobId, ObjectId, ObjectKind, Outboard};
-use velo_socket::{Attribute, BlobStat, Error, ErrorCode, InPlaceFile, Location, Request, Response, Status};
+use velo_socket::{
+    Attribute, BlobStat, Error, ErrorCode, InPlaceFile, Location, Owner, Request, Response, Status,
+};
 use velo_store::{Hold, OfferedFile, StageKind, Store};
 
 use super::put::{Puts, to_protocol_ingested};
+use super::roots::RootRequests;
 use super::status::store_status;
-use super::{attributes, error, roots};
+use super::{attributes, error};
 use crate::error::store_error;
 
 /// Maximum number of ids returned for a prefix.
@@ -48,6 +51,7 @@ impl StoreService {
         StoreClient {
             service: Arc::clone(self),
             puts: Puts::default(),
+            roots: RootRequests::new(self.store.clone()),
             holds: HashMap::new(),
             soft_holds: Vec::new(),
             working_set: None,
@@ -65,6 +69,7 @@ impl StoreService {
 pub struct StoreClient {
     service: Arc<StoreService>,
     puts: Puts,
+    roots: RootRequests,
     /// Blobs that the client protects from eviction.
     holds: HashMap<BlobId, Vec<Hold>>,
     soft_holds: Vec<velo_store::SoftHold>,
@@ -128,7 +133,7 @@ impl StoreClient {
             Request::PutCommit { put, root } => {
                 // This comes first, because the pin of a chain does not protect a built image.
                 attributes::set(store, Attribute::Built, root, None).map_err(|e| store_error(&e))?;
-                puts.commit(put, root, fds.into_iter().next())?;
+                puts.commit(put, root, self.roots.owner_for(root, Owner::Put(None)), fds.into_iter().next())?;
                 announce_put(service, root);
                 Response::Done
             }
@@ -210,7 +215,7 @@ impl StoreClient {
                 let entries = store.metadata().scan(&table, after.as_deref(), limit);
                 Response::MetadataEntries(entries.map_err(|e| store_error(&e))?)
             }
-            request => roots::handle(store, request).map_err(|e| store_error(&e))?,
+            request => self.roots.handle(request).map_err(|e| store_error(&e))?,
         };
         Ok((response, None))
     }

@@ -125,9 +125,20 @@ impl Names {
         }
     }
 
+    /// Asks other members for newer voters.
+    pub(crate) async fn discover_voters(&self) {
+        let replica = Arc::clone(&self.replica);
+        run_to_completion(async move { velo_paxos::discover_voters(&replica).await }).await;
+    }
+
     /// Returns the voters, most senior first.
     pub fn voters(&self) -> Vec<NodeId> {
         self.replica.voters().map(|voters| voters.nodes).unwrap_or_default()
+    }
+
+    /// Returns whether this node is a voter. A leaving node hands its vote over, if another member can take it.
+    pub fn is_voter(&self) -> bool {
+        self.voters().contains(&self.cluster.node)
     }
 
     /// Returns whether gossip reports too many voters as gone for a majority, or none could be found.
