@@ -58,8 +58,8 @@ pub enum GossipEvent {
     Liveness(NodeId, Liveness),
     /// The authority has signed a revocation list with this number.
     RevokedSerial(u64),
-    /// A datagram uses an unknown key.
-    UnknownEpoch,
+    /// A datagram uses an unknown key, and claims to come from this node.
+    UnknownEpoch(NodeId),
     /// A member announces hot content.
     Holds(NodeId, Box<Announcement>),
     /// Another process runs with this node's identity.
@@ -285,11 +285,12 @@ impl Machine {
                     self.evidence.record_reply(now, sender);
                 }
             }
-            Err(OpenError::Epoch(epoch)) => {
+            Err(OpenError::Epoch(_, sender)) if self.blocked.contains(&sender) => {}
+            Err(OpenError::Epoch(epoch, sender)) => {
                 if self.last_warning.is_none_or(|at| now.saturating_duration_since(at) > WARNING_INTERVAL) {
                     self.last_warning = Some(now);
                     tracing::debug!(epoch, "the gossip message uses an unknown key");
-                    self.events.push_back(GossipEvent::UnknownEpoch);
+                    self.events.push_back(GossipEvent::UnknownEpoch(sender));
                 }
             }
             Err(_) => {}

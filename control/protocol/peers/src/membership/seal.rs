@@ -134,8 +134,8 @@ impl Keyring {
 pub enum OpenError {
     /// It is malformed or has another version.
     Format,
-    /// The key of its epoch is unknown or has expired.
-    Epoch(u32),
+    /// The key of its epoch is unknown or has expired. The sender is the one that its header claims.
+    Epoch(u32, NodeId),
     /// Authentication failed.
     Seal,
     /// It was replayed, or is older than the replay window.
@@ -256,7 +256,7 @@ impl Sealer {
         if sender == self.node {
             return Err(OpenError::Own);
         }
-        let key = keyring.by_epoch(epoch, now_ms).ok_or(OpenError::Epoch(epoch))?;
+        let key = keyring.by_epoch(epoch, now_ms).ok_or(OpenError::Epoch(epoch, sender))?;
         // A derived key is cached only after successful authentication.
         let is_cached = self.keys.get(&sender).is_some_and(|(key_id, _)| *key_id == (epoch, generation));
         let derived_key = (!is_cached).then(|| sender_key(key, &sender, generation));
@@ -370,9 +370,9 @@ mod tests {
         let datagram = from.seal(&old, b"x").expect("a key");
         assert!(to.open(&new, &datagram, 101).is_ok(), "accepted during the grace period");
         let datagram = from.seal(&old, b"x").expect("a key");
-        assert_eq!(to.open(&new, &datagram, 100 + GRACE_MS), Err(OpenError::Epoch(1)));
+        assert_eq!(to.open(&new, &datagram, 100 + GRACE_MS), Err(OpenError::Epoch(1, a)));
         let datagram = from.seal(&new, b"x").expect("a key");
-        assert_eq!(to.open(&old, &datagram, 0), Err(OpenError::Epoch(2)));
+        assert_eq!(to.open(&old, &datagram, 0), Err(OpenError::Epoch(2, a)));
         assert!(Sealer::new(a, 1).seal(&Keyring::default(), b"x").is_none());
     }
 }

@@ -76,7 +76,10 @@ impl Cluster {
                 let this = Arc::clone(self);
                 velo_runtime::spawn(async move { this.duplicates.handle_probe(duplicate).await });
             }
-            GossipEvent::UnknownEpoch => self.sync_wanted.notify_one(),
+            GossipEvent::UnknownEpoch(sender) => {
+                *self.sender_with_other_key.lock() = Some(sender);
+                self.sync_wanted.notify_one();
+            }
             GossipEvent::RevokedSerial(serial) => {
                 if serial > self.revocations().serial() {
                     self.sync_wanted.notify_one();

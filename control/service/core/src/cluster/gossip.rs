@@ -370,7 +370,11 @@ mod tests {
         let outsider = UdpSocket::bind("127.0.0.1:0").await.expect("a socket");
         let outdated = node(&authority, 0).await;
         outdated.gossip.announce(vec![(a.signer.public(), a.address)]).await;
-        until(&mut a, |event| matches!(event, GossipEvent::UnknownEpoch)).await;
+        until(
+            &mut a,
+            |event| matches!(event, GossipEvent::UnknownEpoch(node) if *node == outdated.signer.public()),
+        )
+        .await;
         for datagram in
             [&b""[..], b"hello", &[0; 200], b"VG\x01\x00 and not much more than that, is it, or is it?...."]
         {

@@ -139,6 +139,8 @@ pub struct Cluster {
     pub members_changed: Notify,
     /// Notified when a peer has newer state.
     pub(crate) sync_wanted: Notify,
+    /// The claimed sender of the last datagram whose gossip key was unknown.
+    pub(crate) sender_with_other_key: Mutex<Option<NodeId>>,
     signers: Mutex<Vec<SignerSource>>,
     revocations: Mutex<Revocations>,
     /// This node's own record, after it was published.
@@ -232,6 +234,7 @@ impl Cluster {
             revocations_diverged: Notify::new(),
             members_changed: Notify::new(),
             sync_wanted: Notify::new(),
+            sender_with_other_key: Mutex::default(),
             signers: Mutex::default(),
             revocations: Mutex::new(revocations),
             local_member: Mutex::new(None),

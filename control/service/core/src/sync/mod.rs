@@ -334,6 +334,7 @@ impl AntiEntropy {
                     delay = delay.min(Duration::from_secs(1));
                 }
             }
+            self.exchange_keys().await;
             // Gossip carries few records in a datagram, so those of a burst of joins spread faster this way.
             let (members, lacks_records) = {
                 let roster = self.cluster.roster();
@@ -353,6 +354,17 @@ impl AntiEntropy {
                 () = tokio::time::sleep(delay + jitter) => {}
                 () = self.cluster.sync_wanted.notified() => tokio::time::sleep(Duration::from_millis(50)).await,
             }
+        }
+    }
+
+    /// Contacts a member that seems down because it gossips with another key. After a revocation during a partition,
+    /// each side would otherwise synchronise only with itself, for ever.
+    async fn exchange_keys(&self) {
+        let Some(node) = self.cluster.sender_with_other_key.lock().take() else { return };
+        let seems_down =
+            self.cluster.roster().get(&node).is_some_and(|entry| entry.liveness != Liveness::Alive);
+        if seems_down && let Err(error) = self.sync_members(node, &self.summary()).await {
+            tracing::debug!(%error, "cannot exchange gossip keys with a member");
         }
     }
 
