@@ -7,6 +7,7 @@ use rand::rngs::StdRng;
 use rand::{Rng as _, RngExt as _, SeedableRng as _};
 use velo_core::velod::Link;
 use velo_object::{BlobId, EntryKind, NodeId, ObjectId, ObjectKind, SizedBlob, TreeBuilder};
+use velo_socket::collector::Deletion;
 use velo_socket::{Error, ErrorCode, Ingested, JobId, JobState, Priority, Request, Response, Withholding};
 use velo_tests::{Cluster, Settings};
 
@@ -120,8 +121,11 @@ impl Receiver<'_> {
             let root = roots[random.random_range(0..roots.len())];
             match random.random_range(0..6) {
                 0 => self.send(Request::Pin { root, pinned: random.random() }).await,
-                1 => self.send(Request::Remove { root }).await,
-                2 => self.send(Request::Evict { blobs: vec![root.blob] }).await,
+                1 => {
+                    self.send(Deletion::Root { root, claims: Vec::new(), kept: Vec::new() }.into_request())
+                        .await
+                }
+                2 => self.send(Deletion::Cache(vec![root.blob]).into_request()).await,
                 kind => {
                     let job = self.pull(root, kind == 3).await;
                     self.finish(job).await;

@@ -46,5 +46,6 @@ pub async fn join(paths: &Paths, sponsor: &Sessions, token: &Token) -> Result<()
     fs::write(paths.node_certificate(), velo_authority::pem(&joined.certificate))?;
     fs::write(paths.ca_certificate(), velo_authority::pem(&joined.authority))?;
     fs::write(paths.identity_dir().join(SEEDS_FILE), postcard::to_stdvec(&joined.members)?)?;
+    fs::write(paths.join_addresses(), format!("{}\n", sponsor.address))?;
     Ok(())
 }
