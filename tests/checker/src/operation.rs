@@ -22,13 +22,15 @@ pub fn team_of(name: Name) -> usize {
     TEAMS.iter().position(|team| name.starts_with(team)).expect("each name has a team")
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Caller {
     /// A user on the node's host.
     Local,
     /// A remote client whose token administers this team's names, and reads all others.
     Team(usize),
 }
+
+pub const CALLERS: [Caller; 3] = [Caller::Local, Caller::Team(0), Caller::Team(1)];
 
 /// The arguments of `velo ref keep`. Zero stands for an absent one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -51,6 +53,7 @@ pub enum Action {
         item: Item,
         name: Option<Name>,
         copies: Option<usize>,
+        while_kept: bool,
         to_origin: bool,
     },
     PutImage {
@@ -131,6 +134,7 @@ pub enum Action {
     },
     PurgeName {
         name: Name,
+        waits_for_absent: bool,
     },
     PurgeVersion {
         item: Item,
@@ -143,6 +147,11 @@ pub enum Action {
 }
 
 impl Action {
+    /// Returns a put without further options.
+    pub fn put(item: Item, name: Option<Name>) -> Self {
+        Self::Put { item, name, copies: None, while_kept: false, to_origin: false }
+    }
+
     /// Returns the new version of a name that this action writes.
     pub fn version(self) -> Option<(Name, Item)> {
         match self {

@@ -38,11 +38,12 @@ async fn arguments(api: Api<'_, impl World>, catalog: &Catalog, action: Action, 
     let wait_s = FETCH_TIMEOUT.as_secs();
     let purge = |what: &str| format!("purge {what} --yes --wait {}s", PURGE_TIMEOUT.as_secs());
     Ok(match action {
-        Action::Put { name, copies, to_origin, .. } => {
+        Action::Put { name, copies, while_kept, to_origin, .. } => {
             let name = name.map(|name| format!("--name {name}")).unwrap_or_default();
             format!(
-                "put input {name} {} {}",
+                "put input {name} {} {} {}",
                 number("--copies", copies.unwrap_or(0)),
+                flag("--while-kept", while_kept),
                 flag("--origin", to_origin)
             )
         }
@@ -82,7 +83,9 @@ async fn arguments(api: Api<'_, impl World>, catalog: &Catalog, action: Action, 
         Action::Prune { all, old_versions } => {
             format!("prune {} {}", flag("--all", all), flag("--old-versions", old_versions))
         }
-        Action::PurgeName { name } => purge(name),
+        Action::PurgeName { name, waits_for_absent } => {
+            purge(name) + flag(" --wait-for-absent", waits_for_absent)
+        }
         Action::PurgeVersion { item, name } => purge(&api.find_version(name, id(item)).await?),
         Action::Drain => "drain --timeout 10s".to_owned(),
         Action::Leave => format!("drain --move --timeout {}s", LEAVE_TIMEOUT.as_secs()),

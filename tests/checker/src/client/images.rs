@@ -6,14 +6,16 @@ use velo_api::{PlanView, RefView};
 use velo_files::{Encoding, NewVersion, Version};
 use velo_object::{BlobId, Compression, ObjectId, SizedBlob};
 use velo_peers::versions::{Chain, Link, Name};
-use velo_socket::{ChainPin, Request, memory_file};
+use velo_socket::{ChainPin, Owner, Request, memory_file};
 
 use super::api::Api;
 use crate::content::{Content, PAGE_BYTES};
+use crate::operation::IMAGE_NAME;
 use crate::world::{Connection, World};
 
 pub async fn put(api: Api<'_, impl World>, image: &Content, base: &Content) -> Result<()> {
     let mut velod = api.world.connect(api.node).await?;
+    velod.call(Request::PinAs(Owner::of_put(Some(IMAGE_NAME))), &[]).await?;
     let chain = fetch_chain(api, &mut velod, base).await?;
     let delta = encode(image, base)?;
     velod.call(Request::Adopt { size_bytes: delta.len() as u64 }, &[&delta]).await?;
@@ -23,6 +25,7 @@ pub async fn put(api: Api<'_, impl World>, image: &Content, base: &Content) -> R
 
 pub async fn pin(api: Api<'_, impl World>, image: &Content) -> Result<()> {
     let mut velod = api.world.connect(api.node).await?;
+    velod.call(Request::PinAs(Owner::Pin), &[]).await?;
     let chain = fetch_chain(api, &mut velod, image).await?;
     pin_chain(api, &mut velod, &chain).await
 }

@@ -5,15 +5,16 @@ use std::time::Duration;
 use anyhow::{Result, bail, ensure};
 use serde_json::{Value, json};
 use velo_api::{
-    Availability, ImportView, JobPhase, PurgeReply, PurgeState, PurgeView, PutView, ReplicationView, WarmView,
+    Availability, ImportView, JobPhase, LeavingState, LeavingView, PurgeReply, PurgeState, PurgeView,
+    PutView, ReplicationView, WarmView,
 };
 use velo_object::{BlobId, ObjectId};
-use velo_socket::{Request, Response};
+use velo_socket::{Owner, Request, Response};
 
-use super::api::{Api, FETCH_TIMEOUT, PURGE_TIMEOUT, retry};
+use super::api::{Api, FETCH_TIMEOUT, LEAVE_TIMEOUT, PURGE_TIMEOUT, retry};
 use super::images;
 use crate::content::{Catalog, Content, Shape, is_packed, pack};
-use crate::operation::{Action, IMAGE_NAME};
+use crate::operation::{Action, IMAGE_NAME, Name};
 use crate::world::{Connection, World};
 
 /// The time for which `--copies` and `--wait` wait.
@@ -21,20 +22,22 @@ const COPIES_TIMEOUT: Duration = Duration::from_secs(30);
 
 pub async fn perform(api: Api<'_, impl World>, catalog: &Catalog, action: Action, url: &str) -> Result<()> {
     match action {
-        Action::Put { item, name, copies, to_origin } => {
+        Action::Put { item, name, copies, while_kept, to_origin } => {
             let content = &catalog[item];
+            let mut velod = api.world.connect(api.node).await?;
             match api.token {
                 Some(_) => put_remotely(api, content).await?,
-                None => put(api, content).await?,
+                None => put(&mut velod, content, name).await?,
             }
             if to_origin {
                 api.post("origin/put", json!({ "id": content.id.to_string() })).await?;
             }
             if let Some(copies) = copies {
-                require_copies(api, content.id, copies).await?;
+                require_copies(api, content.id, copies, name.filter(|_| while_kept)).await?;
             }
             match name {
                 Some(name) => api.set_name(name, content.id).await,
+                None if api.token.is_none() => api.post("leaving/flush", Value::Null).await,
                 None => Ok(()),
             }
         }
@@ -84,14 +87,15 @@ pub async fn perform(api: Api<'_, impl World>, catalog: &Catalog, action: Action
         Action::Replicate { item, copies, waits } => {
             let id = catalog[item].id;
             api.set(&format!("replication/{id}"), copies.map(|copies| json!({ "copies": copies }))).await?;
-            if waits { wait_for_copies(api, id).await } else { Ok(()) }
+            let Some(copies) = copies.filter(|_| waits) else { return Ok(()) };
+            wait_for_copies(api, id, copies).await
         }
         Action::Prune { all, old_versions } => {
             api.post("prune", json!({ "all": all, "old_versions": old_versions })).await
         }
-        Action::PurgeName { name } => purge(api, name).await,
+        Action::PurgeName { name, waits_for_absent } => purge(api, name, waits_for_absent).await,
         Action::PurgeVersion { item, name } => {
-            purge(api, &api.find_version(name, catalog[item].id).await?).await
+            purge(api, &api.find_version(name, catalog[item].id).await?, false).await
         }
         Action::Drain => api.post("drain", json!({ "drained": true })).await,
         Action::UndoDrain => api.post("drain", json!({ "drained": false })).await,
@@ -100,8 +104,8 @@ pub async fn perform(api: Api<'_, impl World>, catalog: &Catalog, action: Action
     }
 }
 
-async fn put(api: Api<'_, impl World>, content: &Content) -> Result<()> {
-    let mut velod = api.world.connect(api.node).await?;
+async fn put(velod: &mut impl Connection, content: &Content, name: Option<Name>) -> Result<()> {
+    velod.call(Request::PinAs(Owner::of_put(name)), &[]).await?;
     let Response::Put(put) = velod.call(Request::PutBegin, &[]).await? else { bail!("velod begins no put") };
     let root = vec![&*content.root];
     let (files, table) = match content.shape {
@@ -110,7 +114,8 @@ async fn put(api: Api<'_, impl World>, content: &Content) -> Result<()> {
     };
     velod.call(Request::PutFiles { put, count: files.len() as u32 }, &files).await?;
     velod.call(Request::PutPacks { put }, &[]).await?;
-    velod.call(Request::PutCommit { put, root: content.id }, &table).await.map(drop)
+    velod.call(Request::PutCommit { put, root: content.id }, &table).await?;
+    velod.call(Request::Hold(vec![content.id.blob]), &[]).await.map(drop)
 }
 
 async fn put_remotely(api: Api<'_, impl World>, content: &Content) -> Result<()> {
@@ -139,22 +144,26 @@ async fn put_remotely(api: Api<'_, impl World>, content: &Content) -> Result<()>
     bail!("the node still lacks files after {MAX_ROUNDS} rounds")
 }
 
-async fn require_copies(api: Api<'_, impl World>, id: ObjectId, copies: usize) -> Result<()> {
-    let policies: Vec<ReplicationView> = api.get(&format!("replication?id={id}")).await.unwrap_or_default();
-    if policies.iter().all(|policy| usize::from(policy.desired) < copies) {
-        api.set(&format!("replication/{id}"), Some(json!({ "copies": copies }))).await?;
-    }
-    wait_for_copies(api, id).await
+async fn require_copies(
+    api: Api<'_, impl World>,
+    id: ObjectId,
+    copies: usize,
+    ends_with: Option<Name>,
+) -> Result<()> {
+    let mut policies: Vec<ReplicationView> =
+        api.get(&format!("replication?id={id}")).await.unwrap_or_default();
+    let earlier = policies.pop().and_then(|policy| policy.own).filter(|_| ends_with.is_none());
+    let body =
+        json!({ "copies": copies.max(earlier.map_or(0, |own| own.copies.into())), "ends_with": ends_with });
+    api.set(&format!("replication/{id}"), Some(body)).await?;
+    wait_for_copies(api, id, copies).await
 }
 
-async fn wait_for_copies(api: Api<'_, impl World>, id: ObjectId) -> Result<()> {
+async fn wait_for_copies(api: Api<'_, impl World>, id: ObjectId, copies: usize) -> Result<()> {
     retry(COPIES_TIMEOUT, async || {
         for view in api.get::<Vec<ReplicationView>>(&format!("replication?id={id}")).await? {
-            let ReplicationView { present, desired, deficit, .. } = view;
-            ensure!(
-                present >= Some(desired) && deficit.is_empty(),
-                "{present:?} of {desired} copies: {deficit:?}"
-            );
+            let present = view.present.map_or(0, usize::from);
+            ensure!(present >= copies, "{present} of {copies} copies: {:?}", view.deficit);
         }
         Ok(())
     })
@@ -202,8 +211,9 @@ async fn warm(api: Api<'_, impl World>, id: ObjectId) -> Result<()> {
     result
 }
 
-async fn purge(api: Api<'_, impl World>, what: &str) -> Result<()> {
-    let reply: PurgeReply = api.send("POST", "purges", json!({ "what": what })).await?;
+async fn purge(api: Api<'_, impl World>, what: &str, waits_for_absent: bool) -> Result<()> {
+    let reply: PurgeReply =
+        api.send("POST", "purges", json!({ "what": what, "wait_for_absent": waits_for_absent })).await?;
     let path = format!("purges/{}", reply.purge.number.unwrap_or_default());
     let view = retry(PURGE_TIMEOUT, async || {
         let view: PurgeView = api.get(&path).await?;
@@ -220,14 +230,12 @@ async fn purge(api: Api<'_, impl World>, what: &str) -> Result<()> {
 }
 
 async fn leave(api: Api<'_, impl World>) -> Result<()> {
-    api.post("copies", Value::Null).await?;
-    for item in api.get::<Vec<velo_api::StoredItem>>("copies").await? {
-        if item.reason != velo_api::Reason::Upload {
-            api.post(&format!("copies/{}", item.id), Value::Null).await?;
-        }
-    }
-    api.post("drain", json!({ "drained": true })).await?;
-    tokio::time::sleep(Duration::from_secs(4)).await;
-    ensure!(api.get::<Vec<Value>>("copies").await?.is_empty(), "last copies remain");
-    Ok(())
+    api.set("leaving", Some(json!({}))).await?;
+    retry(LEAVE_TIMEOUT, async || {
+        let view: LeavingView = api.get("leaving").await?;
+        ensure!(view.state == LeavingState::Finished, "{}", view.summary());
+        Ok(())
+    })
+    .await?;
+    api.post("drain", json!({ "drained": true })).await
 }

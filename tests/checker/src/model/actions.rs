@@ -7,7 +7,7 @@ use super::names::Version;
 use super::register::Outcome;
 use super::{Claim, Model, Owner, Place};
 use crate::content::{Item, Shape};
-use crate::operation::{Action, Call, IMAGE_NAME, KEYS, Key, Name, UPLOAD_NAME};
+use crate::operation::{Action, CALLERS, Call, Caller, IMAGE_NAME, KEYS, Key, Name, UPLOAD_NAME};
 use crate::world::NodeIndex;
 
 impl Model {
@@ -34,23 +34,31 @@ impl Model {
             );
         }
         match call.action {
-            Action::Put { item, name, copies, to_origin } => {
+            Action::Put { item, name, copies, while_kept, to_origin } => {
                 self.store(node, item, name.map_or(Owner::UnnamedPut(call.caller), Owner::Version), outcome);
                 // The copy in the origin may take the place of the node's own.
                 for claim in &mut self.claims {
-                    if to_origin && claim.item == item && claim.place == Place::Node(node) {
+                    if to_origin
+                        && claim.item == item
+                        && claim.place == Place::Node(node)
+                        && claim.owner != Owner::Pin
+                    {
                         claim.place = Place::Anywhere;
                     }
                 }
-                if copies.is_some() {
-                    // A put never lowers a policy that its node knows.
-                    let earlier = self.id_policies.certain(item).filter(|_| outcome == Outcome::Ordered);
-                    self.id_policies.write(item, copies.max(earlier), outcome);
+                if let Some(copies) = copies {
+                    self.request_copies(call.caller, item, copies, name.filter(|_| while_kept), outcome);
                 }
             }
             Action::PutImage { item, .. } => self.store(node, item, Owner::Version(IMAGE_NAME), outcome),
             Action::Pin { item } => self.store(node, item, Owner::Pin, outcome),
-            Action::Unpin { item } | Action::Remove { item } => {
+            Action::Unpin { item } => {
+                let has_pin =
+                    self.claims.contains(&Claim { item, owner: Owner::Pin, place: Place::Node(node) });
+                let stays = |owner| has_pin && matches!(owner, Owner::UnnamedPut(_) | Owner::Version(_));
+                self.release(node, |_, claim| claim.item == item && !stays(claim.owner));
+            }
+            Action::Remove { item } => {
                 self.release(node, |_, claim| claim.item == item);
                 if has_succeeded {
                     self.possible_pins.remove(&(item, Some(node)));
@@ -73,8 +81,21 @@ impl Model {
             Action::RemoveName { name } => self.remove_name(name, outcome),
             Action::Keep { names, rule } => self.names.rules.write(names, rule, outcome),
             Action::Follow { names, policy } => self.names.policies.write(names, policy, outcome),
-            Action::Replicate { item, copies, .. } => self.id_policies.write(item, copies, outcome),
-            Action::PurgeName { name } => self.purge_name(name, outcome, now_ms),
+            Action::Replicate { item, copies: None, .. } => {
+                self.version_policies.retain(|(kept, ..)| *kept != item);
+                // The operator removes the requests of all callers.
+                for caller in
+                    CALLERS.into_iter().filter(|&caller| [caller, Caller::Local].contains(&call.caller))
+                {
+                    self.id_policies.write((item, caller), None, outcome);
+                }
+            }
+            Action::Replicate { item, copies, .. } => {
+                self.id_policies.write((item, call.caller), copies, outcome)
+            }
+            Action::PurgeName { name, waits_for_absent } => {
+                self.purge_name(name, waits_for_absent, outcome, now_ms)
+            }
             Action::PurgeVersion { item, name } => self.purge_version(name, item, outcome),
             Action::Leave => self.duplicate_pins(node),
             _ => {}
@@ -82,7 +103,7 @@ impl Model {
         for (item, owner, copies) in self.confirmations(call).into_iter().filter(|_| has_succeeded) {
             self.claim(item, owner, Place::Copies(copies));
         }
-        self.claims.retain(|claim| !self.doomed.contains(&claim.item));
+
         self.expire_claims(now_ms);
     }
 
@@ -104,6 +125,27 @@ impl Model {
         let of_name =
             call.action.version().and_then(|(name, item)| Some((item, Owner::NamePolicy(name), ack(name)?)));
         of_action.into_iter().chain(of_name).collect()
+    }
+
+    fn request_copies(
+        &mut self,
+        caller: Caller,
+        item: Item,
+        copies: usize,
+        ends_with: Option<Name>,
+        outcome: Outcome,
+    ) {
+        let Some(name) = ends_with else {
+            // A put never lowers a policy that its node knows.
+            let earlier = self.id_policies.certain((item, caller)).filter(|_| outcome == Outcome::Ordered);
+            return self.id_policies.write((item, caller), earlier.max(Some(copies)), outcome);
+        };
+        self.version_policies.retain(|&(other, of, _)| other != item || of != name);
+        if outcome == Outcome::Ordered && !self.names.contested.contains(name) {
+            self.version_policies.push((item, name, copies));
+        } else {
+            self.possible_pins.insert((item, None));
+        }
     }
 
     fn store(&mut self, node: NodeIndex, item: Item, owner: Owner, outcome: Outcome) {
@@ -172,7 +214,24 @@ impl Model {
         }
     }
 
-    fn purge_name(&mut self, name: Name, outcome: Outcome, now_ms: u64) {
+    /// Returns whether a purge must leave some content, because a name keeps it.
+    pub(super) fn is_spared(&self, item: Item, waits_for_absent: bool, now_ms: u64) -> bool {
+        // A write without a quorum wins if it is the only one since the cluster has settled.
+        let wins_later = |name| {
+            let mut recent = self.names.history(name).filter(|version| version.period == self.period);
+            recent
+                .next()
+                .is_some_and(|version| version.item == item && version.outcome == Outcome::Concurrent)
+                && recent.next().is_none()
+                && !self.names.current.possible(name).contains(&None)
+        };
+        self.names
+            .of(item)
+            .into_iter()
+            .any(|name| self.names.keeps(name, item, now_ms) || waits_for_absent && wins_later(name))
+    }
+
+    fn purge_name(&mut self, name: Name, waits_for_absent: bool, outcome: Outcome, now_ms: u64) {
         let mut possible = BTreeSet::from_iter(self.names.history(name).map(|version| version.item));
         let acknowledged = self.names.history(name).filter(|version| version.outcome != Outcome::Unknown);
         let mut certain = BTreeSet::from_iter(acknowledged.map(|version| version.item));
@@ -180,15 +239,16 @@ impl Model {
             possible.extend(self.written.iter().filter(|&&item| self.catalog[item].shape == Shape::Object));
             certain.clone_from(&self.uploaded);
         }
+        self.remove_name(name, outcome);
         for item in possible {
-            let mut others = self.names.of(item);
-            others.remove(name);
-            if !others.iter().any(|other| self.names.keeps(other, item, now_ms)) {
-                self.doom(item, outcome != Outcome::Unknown && others.is_empty() && certain.contains(&item));
+            if self.is_spared(item, waits_for_absent, now_ms) {
+                self.spared.extend((outcome == Outcome::Unknown).then_some((item, waits_for_absent)));
+            } else {
+                let is_exclusive = self.names.of(item).len() <= 1;
+                self.doom(item, outcome != Outcome::Unknown && is_exclusive && certain.contains(&item));
             }
         }
         self.claims.retain(|claim| claim.owner != Owner::Version(name));
-        self.remove_name(name, outcome);
         self.names.policies.write(name, None, Outcome::Unknown);
         self.purging.extend((outcome == Outcome::Unknown).then_some(name));
         // The versions may have left the history, so the name neither surely keeps nor surely purges them.
@@ -206,9 +266,11 @@ impl Model {
         }
     }
 
-    fn doom(&mut self, item: Item, is_erased: bool) {
+    pub(super) fn doom(&mut self, item: Item, is_erased: bool) {
         self.doomed.insert(item);
-        self.id_policies.write(item, None, Outcome::Unknown);
+        for caller in CALLERS {
+            self.id_policies.write((item, caller), None, Outcome::Unknown);
+        }
         if is_erased {
             self.written.remove(&item);
             self.erased.insert(item);

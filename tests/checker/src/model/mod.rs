@@ -16,7 +16,7 @@ use self::names::Names;
 use self::register::{Outcome, Registers};
 use crate::content::{Catalog, Item, Mark};
 use crate::disks::{Disks, Presence};
-use crate::operation::{Caller, Key, Name, UPLOAD_NAME};
+use crate::operation::{CALLERS, Caller, Key, Name, UPLOAD_NAME};
 use crate::world::NodeIndex;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -61,7 +61,12 @@ pub struct Model {
     pub disks: Disks,
     pub names: Names,
     pub objects: Registers<Key, Item>,
-    pub id_policies: Registers<Item, usize>,
+    /// The copies of an id that each caller has asked for.
+    pub id_policies: Registers<(Item, Caller), usize>,
+    /// The copies of `--while-kept` that have surely not ended.
+    pub version_policies: Vec<(Item, Name, usize)>,
+    /// The content that an unconfirmed purge spares only while a name keeps it, and whether it waits for absent nodes.
+    pub spared: Vec<(Item, bool)>,
     pub claims: Vec<Claim>,
     /// The pins that may exist and that no rule releases. Their node is unknown after they may have moved.
     pub possible_pins: BTreeSet<(Item, Option<NodeIndex>)>,
@@ -91,7 +96,12 @@ impl Model {
     pub fn required_copies(&self, item: Item, owner: Owner, now_ms: u64) -> usize {
         let of_name = |name| self.names.policy_values(name, |policy| policy.copies).min();
         let copies = match owner {
-            Owner::IdPolicy => self.id_policies.possible(item).into_iter().min().flatten(),
+            Owner::IdPolicy => {
+                let of_callers =
+                    CALLERS.map(|caller| self.id_policies.possible((item, caller)).into_iter().min()?);
+                let of_versions = self.version_policies.iter().filter(|(kept, ..)| *kept == item);
+                of_versions.map(|(.., copies)| *copies).chain(of_callers.into_iter().flatten()).max()
+            }
             Owner::NamePolicy(name) if self.names.current.certain(name) == Some(item) => of_name(name),
             Owner::NamePolicy(name)
                 if self.fleet.has_ample_space() && self.names.keeps(name, item, now_ms) =>
@@ -104,8 +114,24 @@ impl Model {
         copies.unwrap_or(0).min(self.fleet.counting().len())
     }
 
+    pub fn may_have_id_policy(&self, item: Item) -> bool {
+        CALLERS
+            .iter()
+            .flat_map(|&caller| self.id_policies.possible((item, caller)))
+            .any(|copies| copies.is_some())
+    }
+
     /// Ends or lowers the claims that the present rules and policies may no longer support.
     pub fn expire_claims(&mut self, now_ms: u64) {
+        for (item, waits_for_absent) in self.spared.clone() {
+            if !self.is_spared(item, waits_for_absent, now_ms) && !self.doomed.contains(&item) {
+                self.doom(item, false);
+            }
+        }
+        self.claims.retain(|claim| !self.doomed.contains(&claim.item));
+        self.version_policies.retain(|&(item, name, _)| {
+            !self.doomed.contains(&item) && self.names.is_safe_from_rules(name, item, now_ms)
+        });
         let mut claims = std::mem::take(&mut self.claims);
         claims.retain_mut(|claim| match (claim.owner, &mut claim.place) {
             (Owner::Version(name), _) => self.names.is_safe_from_rules(name, claim.item, now_ms),

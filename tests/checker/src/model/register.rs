@@ -55,6 +55,11 @@ impl<K: Ord + Copy, V: Copy + PartialEq> Registers<K, V> {
         self.possible(key).into_iter().reduce(|a, b| a.filter(|_| a == b)).flatten()
     }
 
+    /// Forgets the keys that turn out to be absent, unless that is impossible.
+    pub fn forget(&mut self, is_absent: impl Fn(K) -> bool) {
+        self.0.retain(|key, writes| !is_absent(*key) || writes.iter().all(|(value, _)| value.is_some()));
+    }
+
     /// Takes the values on which the nodes have agreed. Returns the keys for which that value was impossible.
     pub fn resolve(&mut self, agreed: impl Fn(K) -> Option<V>) -> Vec<K> {
         let mut wrong = self.keys();

@@ -113,10 +113,7 @@ impl<W: World> Run<'_, W> {
     pub(super) async fn fill(&mut self, node: NodeIndex) -> Result<()> {
         loop {
             let item = self.model.catalog.add(self.generator.ballast());
-            if !self
-                .call(Call::local(node, Action::Put { item, name: None, copies: None, to_origin: false }))
-                .await?
-            {
+            if !self.call(Call::local(node, Action::put(item, None))).await? {
                 return Ok(());
             }
             self.ballast.push((node, item));

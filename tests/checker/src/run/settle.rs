@@ -30,6 +30,7 @@ pub(super) struct Listing {
     rules: BTreeMap<String, Rule>,
     policies: BTreeMap<String, Policy>,
     id_policies: BTreeMap<String, usize>,
+    tokens: usize,
     /// `None` if the node cannot list the objects, because their published tree is lost.
     etags: Option<BTreeMap<String, String>>,
 }
@@ -49,6 +50,7 @@ impl Listing {
             rules: api.get::<Vec<_>>("retention").await?.into_iter().map(rule).collect(),
             policies: api.get::<Vec<_>>("rollouts").await?.into_iter().map(policy).collect(),
             id_policies: api.get::<Vec<_>>("replication").await?.into_iter().map(id_policy).collect(),
+            tokens: api.get::<Vec<Value>>("tokens").await?.len(),
             etags: Bucket(api).etags().await.ok().map(BTreeMap::from_iter),
         })
     }
@@ -56,7 +58,7 @@ impl Listing {
     /// Ends the model's uncertainty, and returns the names and keys whose acknowledged write is lost.
     fn resolve(&self, model: &mut Model) -> Vec<&'static str> {
         let Model { catalog, names, objects, id_policies, claims, .. } = model;
-        id_policies.resolve(|item| self.id_policies.get(&catalog[item].id.to_string()).copied());
+        id_policies.forget(|(item, _)| !self.id_policies.contains_key(&catalog[item].id.to_string()));
         let mut lost = names.current.resolve(|name| catalog.find(self.names.get(name)?));
         lost.extend(names.rules.resolve(|names| self.rules.get(names).copied()));
         lost.extend(names.policies.resolve(|names| self.policies.get(names).copied()));
@@ -92,6 +94,7 @@ impl<W: World> Run<'_, W> {
         self.model.fleet.members.values_mut().for_each(|member| member.is_informed = true);
         self.model.fleet.recent_losses = 0;
         self.model.purging.clear();
+        self.model.spared.clear();
         self.model.period += 1;
 
         self.wait_for_goals().await?;

@@ -3,6 +3,9 @@
 //! Each seed enables a random subset of the operations and options, and uses few names. Short runs thus reach
 //! states that a uniform mix would rarely reach (swarm testing).
 
+mod inputs;
+mod kinds;
+
 use std::collections::VecDeque;
 use std::time::Duration;
 
@@ -10,19 +13,17 @@ use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom, SliceRandom};
 use rand::{RngExt, SeedableRng};
 
-use crate::content::{Bytes, Content, Item, PAGE_BYTES, Shape, chunk};
+use self::kinds::{Kind, choose_kinds};
+use crate::content::{Content, Item, Shape, chunk};
 use crate::disks::Presence;
 use crate::model::Model;
 use crate::model::fleet::AMPLE_BYTES;
 use crate::operation::{
-    Action, Call, Caller, IMAGE_NAME, KEYS, NAMES, Name, Operation, PREFIXES, Policy, Rule, TEAMS,
-    UPLOAD_NAME, team_of,
+    Action, Call, Caller, NAMES, Name, Operation, PREFIXES, Policy, Rule, TEAMS, UPLOAD_NAME, team_of,
 };
 use crate::world::{NodeIndex, NodeSettings};
 
 const DAY_MS: i64 = 86_400_000;
-const SMALL_FILE_BYTES: usize = 2000;
-const IMAGE_PAGES: usize = 12;
 /// A number of versions that exceeds the history in a name's record.
 const LONG_HISTORY: usize = 13;
 
@@ -38,106 +39,6 @@ pub struct Scale {
     /// The number of choices, of which some are several operations.
     pub steps: usize,
 }
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Kind {
-    Put,
-    UnnamedPut,
-    Image,
-    Import,
-    Upload,
-    Burst,
-    SetName,
-    Rollback,
-    RemoveName,
-    Get,
-    Warm,
-    Pin,
-    Remove,
-    Keep,
-    Follow,
-    Replicate,
-    Prune,
-    Purge,
-    Fill,
-    Origin,
-    Join,
-    Job,
-    Retire,
-    ReplaceAll,
-    Restart,
-    Outage,
-    CrashDuring,
-    LoseDisk,
-    LoseZone,
-    Snapshot,
-    Partition,
-    Clock,
-    Wait,
-    Settle,
-}
-
-/// Each kind with the probability that a seed enables it, and with its weight.
-const KINDS: [(Kind, f64, u32); 34] = [
-    (Kind::Put, 0.85, 12),
-    (Kind::UnnamedPut, 0.4, 4),
-    (Kind::Image, 0.3, 10),
-    (Kind::Import, 0.25, 6),
-    (Kind::Upload, 0.3, 12),
-    (Kind::Burst, 0.25, 1),
-    (Kind::SetName, 0.5, 5),
-    (Kind::Rollback, 0.4, 3),
-    (Kind::RemoveName, 0.3, 2),
-    (Kind::Get, 0.5, 4),
-    (Kind::Warm, 0.25, 2),
-    (Kind::Pin, 0.3, 3),
-    (Kind::Remove, 0.4, 4),
-    (Kind::Keep, 0.6, 4),
-    (Kind::Follow, 0.55, 2),
-    (Kind::Replicate, 0.4, 4),
-    (Kind::Prune, 0.5, 4),
-    (Kind::Purge, 0.35, 3),
-    (Kind::Fill, 0.2, 3),
-    (Kind::Origin, 0.2, 3),
-    (Kind::Join, 0.3, 1),
-    (Kind::Job, 0.2, 2),
-    (Kind::Retire, 0.3, 2),
-    (Kind::ReplaceAll, 0.15, 1),
-    (Kind::Restart, 0.35, 2),
-    (Kind::Outage, 0.35, 4),
-    (Kind::CrashDuring, 0.2, 2),
-    (Kind::LoseDisk, 0.3, 2),
-    (Kind::LoseZone, 0.3, 1),
-    (Kind::Snapshot, 0.2, 3),
-    (Kind::Partition, 0.3, 3),
-    (Kind::Clock, 0.25, 2),
-    (Kind::Wait, 1.0, 3),
-    (Kind::Settle, 1.0, 3),
-];
-
-/// Kinds that act on each other. Most seeds concentrate on one of these groups and one of the [`FAULTS`].
-const SUBJECTS: [&[Kind]; 9] = [
-    &[Kind::Put, Kind::Keep],
-    &[Kind::Put, Kind::Keep, Kind::SetName, Kind::UnnamedPut],
-    &[Kind::Put, Kind::SetName, Kind::Purge],
-    &[Kind::Put, Kind::Follow, Kind::Replicate],
-    &[Kind::Put, Kind::Origin, Kind::Prune],
-    &[Kind::Put, Kind::Job, Kind::Warm],
-    &[Kind::Image, Kind::Keep, Kind::Follow, Kind::Purge],
-    &[Kind::Upload, Kind::Follow, Kind::Purge],
-    &[Kind::Import, Kind::Get, Kind::Prune],
-];
-const FAULTS: [Kind; 9] = [
-    Kind::Outage,
-    Kind::Outage,
-    Kind::Partition,
-    Kind::Partition,
-    Kind::Clock,
-    Kind::Snapshot,
-    Kind::LoseDisk,
-    Kind::Retire,
-    Kind::Fill,
-];
 
 pub struct Generator {
     rng: StdRng,
@@ -334,6 +235,16 @@ impl Generator {
             let holders = model.disks.holders(&model.catalog[item], Presence::Cached);
             nodes.retain(|node| holders.contains(node));
         }
+        // Settings change on the side of the majority, and deletions begin on the nodes that have missed them.
+        let prefers_informed = match kind {
+            Kind::Keep | Kind::SetName => Some(true),
+            Kind::Purge | Kind::Prune => Some(false),
+            _ => None,
+        };
+        let is_preferred = |node: &NodeIndex| Some(model.fleet.is_informed(*node)) == prefers_informed;
+        if nodes.iter().any(is_preferred) && self.chance(0.5) {
+            nodes.retain(is_preferred);
+        }
         if !nodes.contains(&self.last_node) || self.chance(0.6) {
             self.last_node = self.pick(&nodes)?;
         }
@@ -359,12 +270,16 @@ impl Generator {
         let copies = weighted(&mut self.rng, &[(1, 1), (2, 3), (3, 2)]).min(nodes);
         let existing = self.recent(model, |content| !matches!(content.shape, Shape::Object | Shape::Ballast));
         Some(match kind {
-            Kind::Put | Kind::UnnamedPut => Action::Put {
-                item: self.file_or_tree(model),
-                name: (kind == Kind::Put).then_some(name),
-                copies: self.chance(self.copies_share).then_some(copies),
-                to_origin: self.has(Kind::Origin) && flag,
-            },
+            Kind::Put | Kind::UnnamedPut => {
+                let has_copies = self.chance(self.copies_share);
+                Action::Put {
+                    item: self.file_or_tree(model),
+                    name: (kind == Kind::Put).then_some(name),
+                    copies: has_copies.then_some(copies),
+                    while_kept: has_copies && kind == Kind::Put && self.chance(0.4),
+                    to_origin: self.has(Kind::Origin) && flag,
+                }
+            }
             Kind::Image => self.image(model),
             Kind::Import => {
                 let item =
@@ -388,19 +303,19 @@ impl Generator {
                 let week_ms = 7 * DAY_MS as u64;
                 let rules =
                     [(1, 0), (1, 0), (2, 0), (3, 0), (100, 0), (0, week_ms), (0, week_ms), (2, 60_000)];
-                let (versions, age_ms) = self.pick(&rules)?;
+                let raises = flag && !model.fleet.is_calm();
+                let (versions, age_ms) = if raises { (100, 0) } else { self.pick(&rules)? };
                 let removes = model.names.rules.certain(names).is_some() && self.chance(0.2);
                 Action::Keep { names, rule: (!removes).then_some(Rule { versions, age_ms }) }
             }
             Kind::Follow => {
                 let names = self.pattern(model);
-                // `--ack 1` is the default, which confirms no copy.
-                let ack = Some(self.rng.random_range(1..=copies)).filter(|&ack| ack > 1).unwrap_or(0);
+                let ack = self.rng.random_range(0..=copies);
                 let removes = model.names.policies.certain(names).is_some() && self.chance(0.3);
                 Action::Follow { names, policy: (!removes).then_some(Policy { copies, ack }) }
             }
             Kind::Replicate => match existing? {
-                item if flag && model.id_policies.certain(item).is_some() => {
+                item if flag && model.may_have_id_policy(item) => {
                     Action::Replicate { item, copies: None, waits: false }
                 }
                 item if self.chance(0.15) => {
@@ -409,7 +324,9 @@ impl Generator {
                 item => Action::Replicate { item, copies: Some(copies), waits: self.chance(0.7) },
             },
             Kind::Prune => Action::Prune { all: self.chance(0.8), old_versions: self.chance(0.25) },
-            Kind::Purge if flag => Action::PurgeName { name: self.used_name(model)? },
+            Kind::Purge if flag => {
+                Action::PurgeName { name: self.used_name(model)?, waits_for_absent: self.chance(0.4) }
+            }
             Kind::Purge => self.old_version(model).map(|(name, item)| Action::PurgeVersion { item, name })?,
             Kind::Retire => Action::Leave,
             _ => unreachable!("{kind:?} is not the action of a user"),
@@ -447,101 +364,8 @@ impl Generator {
         });
         self.pick(&Vec::from_iter(old.take(4)))
     }
-
-    fn file(&mut self, is_large: bool) -> Bytes {
-        chunk(self.rng.random(), if is_large { self.scale.large_file_bytes } else { SMALL_FILE_BYTES })
-    }
-
-    /// Picks one of the last contents of these shapes, even if it was lost or purged.
-    fn earlier(&mut self, model: &Model, shapes: &[Shape]) -> Option<Item> {
-        let items = model.catalog.items().rev().filter(|&item| shapes.contains(&model.catalog[item].shape));
-        self.pick(&Vec::from_iter(items.take(3)))
-    }
-
-    fn file_or_tree(&mut self, model: &mut Model) -> Item {
-        match self.earlier(model, &[Shape::File, Shape::Tree]) {
-            Some(item) if self.chance(self.repeat_share) => item,
-            _ if self.chance(0.5) => self.tree(model),
-            _ => self.blob(model, Shape::File),
-        }
-    }
-
-    fn blob(&mut self, model: &mut Model, shape: Shape) -> Item {
-        let is_large = self.chance(0.4);
-        model.catalog.add(Content::blob(shape, self.file(is_large)))
-    }
-
-    /// Makes a tree that shares some files with an earlier one.
-    fn tree(&mut self, model: &mut Model) -> Item {
-        const FILES: [(&str, bool); 4] =
-            [("config", false), ("encoder", true), ("head", true), ("words", false)];
-        let earlier = self.earlier(model, &[Shape::Tree]);
-        let changed = self.rng.random_range(0..FILES.len());
-        let files = FILES.into_iter().enumerate().map(|(index, (path, is_large))| match earlier {
-            Some(item) if index != changed && self.chance(0.7) => model.catalog[item].files[index].clone(),
-            _ => (path, self.file(is_large)),
-        });
-        let tree = Content::tree(files.collect());
-        model.catalog.add(tree)
-    }
-
-    /// Changes a page of the image. Half of the changes overwrite the same page.
-    fn image(&mut self, model: &mut Model) -> Action {
-        let last = model.names.history(IMAGE_NAME).map(|version| version.item).next_back();
-        let exists = |item: &Item| {
-            !model.doomed.contains(item) && model.disks.has_complete_copy(&model.catalog[*item])
-        };
-        let Some(base) = last.filter(exists) else {
-            let pages = Vec::from_iter((0..IMAGE_PAGES).map(|_| chunk(self.rng.random(), PAGE_BYTES)));
-            let item = model.catalog.add(Content::blob(Shape::Image, pages.concat().into()));
-            return Action::Put { item, name: Some(IMAGE_NAME), copies: None, to_origin: false };
-        };
-        let page = if self.chance(0.5) { 0 } else { self.rng.random_range(1..IMAGE_PAGES) };
-        let mut bytes = model.catalog[base].root.to_vec();
-        bytes[page * PAGE_BYTES..][..PAGE_BYTES].copy_from_slice(&chunk(self.rng.random(), PAGE_BYTES));
-        Action::PutImage { item: model.catalog.add(Content::blob(Shape::Image, bytes.into())), base }
-    }
-
-    fn object(&mut self, model: &mut Model) -> Option<Action> {
-        let key = self.pick(&KEYS)?;
-        match model.objects.certain(key) {
-            Some(_) if self.chance(0.2) => return Some(Action::DeleteObject { key }),
-            Some(item) if self.chance(0.3) => return Some(Action::GetObject { item, key }),
-            _ => {}
-        }
-        let item = match self.earlier(model, &[Shape::Object]) {
-            Some(item) if self.chance(self.repeat_share / 2.0) => item,
-            _ => self.blob(model, Shape::Object),
-        };
-        Some(if self.chance(0.15) {
-            Action::BeginUpload { item, key }
-        } else {
-            Action::Upload { item, key, in_parts: self.chance(0.25) }
-        })
-    }
 }
 
 fn weighted<T: Copy>(rng: &mut StdRng, choices: &[(T, u32)]) -> T {
     choices.choose_weighted(rng, |(_, weight)| *weight).expect("a choice has a weight").0
-}
-
-/// Returns the kinds of one seed, with their weights.
-fn choose_kinds(rng: &mut StdRng) -> Vec<(Kind, u32)> {
-    let mut focus = Vec::new();
-    if rng.random_bool(0.6) {
-        focus.extend(SUBJECTS[rng.random_range(0..SUBJECTS.len())]);
-        focus.extend(FAULTS.choose(rng));
-    }
-    let mut kinds = Vec::new();
-    for (kind, probability, weight) in KINDS {
-        if focus.contains(&kind) {
-            kinds.push((kind, weight + 6));
-        } else if rng.random_bool(if focus.is_empty() { probability } else { probability * probability }) {
-            kinds.push((kind, weight));
-        }
-    }
-    if !kinds.iter().any(|(kind, _)| matches!(kind, Kind::Put | Kind::Image | Kind::Import | Kind::Upload)) {
-        kinds.push((Kind::Put, 12));
-    }
-    kinds
 }

@@ -1,0 +1,85 @@
+//! Chooses what users write.
+
+use rand::RngExt;
+
+use super::Generator;
+use crate::content::{Bytes, Content, Item, PAGE_BYTES, Shape, chunk};
+use crate::model::Model;
+use crate::operation::{Action, IMAGE_NAME, KEYS};
+
+const SMALL_FILE_BYTES: usize = 2000;
+const IMAGE_PAGES: usize = 12;
+
+impl Generator {
+    fn file(&mut self, is_large: bool) -> Bytes {
+        chunk(self.rng.random(), if is_large { self.scale.large_file_bytes } else { SMALL_FILE_BYTES })
+    }
+
+    /// Picks one of the last contents of these shapes, even if it was lost or purged.
+    fn earlier(&mut self, model: &Model, shapes: &[Shape]) -> Option<Item> {
+        let items = model.catalog.items().rev().filter(|&item| shapes.contains(&model.catalog[item].shape));
+        self.pick(&Vec::from_iter(items.take(3)))
+    }
+
+    pub(super) fn file_or_tree(&mut self, model: &mut Model) -> Item {
+        match self.earlier(model, &[Shape::File, Shape::Tree]) {
+            Some(item) if self.chance(self.repeat_share) => item,
+            _ if self.chance(0.5) => self.tree(model),
+            _ => self.blob(model, Shape::File),
+        }
+    }
+
+    pub(super) fn blob(&mut self, model: &mut Model, shape: Shape) -> Item {
+        let is_large = self.chance(0.4);
+        model.catalog.add(Content::blob(shape, self.file(is_large)))
+    }
+
+    /// Makes a tree that shares some files with an earlier one.
+    pub(super) fn tree(&mut self, model: &mut Model) -> Item {
+        const FILES: [(&str, bool); 4] =
+            [("config", false), ("encoder", true), ("head", true), ("words", false)];
+        let earlier = self.earlier(model, &[Shape::Tree]);
+        let changed = self.rng.random_range(0..FILES.len());
+        let files = FILES.into_iter().enumerate().map(|(index, (path, is_large))| match earlier {
+            Some(item) if index != changed && self.chance(0.7) => model.catalog[item].files[index].clone(),
+            _ => (path, self.file(is_large)),
+        });
+        let tree = Content::tree(files.collect());
+        model.catalog.add(tree)
+    }
+
+    /// Changes a page of the image. Half of the changes overwrite the same page.
+    pub(super) fn image(&mut self, model: &mut Model) -> Action {
+        let last = model.names.history(IMAGE_NAME).map(|version| version.item).next_back();
+        let exists = |item: &Item| {
+            !model.doomed.contains(item) && model.disks.has_complete_copy(&model.catalog[*item])
+        };
+        let Some(base) = last.filter(exists) else {
+            let pages = Vec::from_iter((0..IMAGE_PAGES).map(|_| chunk(self.rng.random(), PAGE_BYTES)));
+            let item = model.catalog.add(Content::blob(Shape::Image, pages.concat().into()));
+            return Action::put(item, Some(IMAGE_NAME));
+        };
+        let page = if self.chance(0.5) { 0 } else { self.rng.random_range(1..IMAGE_PAGES) };
+        let mut bytes = model.catalog[base].root.to_vec();
+        bytes[page * PAGE_BYTES..][..PAGE_BYTES].copy_from_slice(&chunk(self.rng.random(), PAGE_BYTES));
+        Action::PutImage { item: model.catalog.add(Content::blob(Shape::Image, bytes.into())), base }
+    }
+
+    pub(super) fn object(&mut self, model: &mut Model) -> Option<Action> {
+        let key = self.pick(&KEYS)?;
+        match model.objects.certain(key) {
+            Some(_) if self.chance(0.2) => return Some(Action::DeleteObject { key }),
+            Some(item) if self.chance(0.3) => return Some(Action::GetObject { item, key }),
+            _ => {}
+        }
+        let item = match self.earlier(model, &[Shape::Object]) {
+            Some(item) if self.chance(self.repeat_share / 2.0) => item,
+            _ => self.blob(model, Shape::Object),
+        };
+        Some(if self.chance(0.15) {
+            Action::BeginUpload { item, key }
+        } else {
+            Action::Upload { item, key, in_parts: self.chance(0.25) }
+        })
+    }
+}
