@@ -45,7 +45,7 @@ fn parse_targets(app: &App, request: RolloutTargets) -> Result<Targets, ApiError
 }
 
 fn targets_view(Placement { targets, ack }: Placement) -> RolloutTargets {
-    let ack = (ack > 1).then_some(ack);
+    let ack = (ack > 0).then_some(ack);
     let nodes = match targets {
         Targets::All => vec!["all".to_owned()],
         Targets::Listed { zones, nodes } => {
