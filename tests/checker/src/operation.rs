@@ -142,7 +142,9 @@ pub enum Action {
     },
     Drain,
     /// `velo drain --move`.
-    Leave,
+    Leave {
+        is_strict: bool,
+    },
     UndoDrain,
 }
 

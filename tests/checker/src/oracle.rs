@@ -248,7 +248,7 @@ pub fn success_promised(model: &Model, call: Call, now_ms: u64) -> Option<Promis
         Action::SetName { item, .. } => call.caller == Caller::Local && is_readable(model, item),
         Action::Rollback { item, name } => model.names.keeps(name, item, now_ms) && is_readable(model, item),
         Action::WarmAll { item } => fleet.is_calm() && fleet.has_ample_space() && is_readable(model, item),
-        Action::Leave => {
+        Action::Leave { .. } if fleet.members.values().any(|member| !member.settings.is_short_lived) => {
             let has_successors = policy_goals(model, now_ms).iter().all(|(.., copies)| *copies < healthy);
             fleet.is_calm() && fleet.has_ample_space() && fleet.recent_losses == 0 && has_successors
         }

@@ -88,7 +88,9 @@ async fn arguments(api: Api<'_, impl World>, catalog: &Catalog, action: Action, 
         }
         Action::PurgeVersion { item, name } => purge(&api.find_version(name, id(item)).await?),
         Action::Drain => "drain --timeout 10s".to_owned(),
-        Action::Leave => format!("drain --move --timeout {}s", LEAVE_TIMEOUT.as_secs()),
+        Action::Leave { is_strict } => {
+            format!("drain --move --timeout {}s {}", LEAVE_TIMEOUT.as_secs(), flag("--strict", is_strict))
+        }
         Action::UndoDrain => "drain --undo".to_owned(),
         _ => unreachable!("{action:?} is an S3 request"),
     })

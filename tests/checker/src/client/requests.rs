@@ -99,7 +99,7 @@ pub async fn perform(api: Api<'_, impl World>, catalog: &Catalog, action: Action
         }
         Action::Drain => api.post("drain", json!({ "drained": true })).await,
         Action::UndoDrain => api.post("drain", json!({ "drained": false })).await,
-        Action::Leave => leave(api).await,
+        Action::Leave { is_strict } => leave(api, is_strict).await,
         _ => unreachable!("{action:?} is an S3 request"),
     }
 }
@@ -229,8 +229,8 @@ async fn purge(api: Api<'_, impl World>, what: &str, waits_for_absent: bool) -> 
     Ok(())
 }
 
-async fn leave(api: Api<'_, impl World>) -> Result<()> {
-    api.set("leaving", Some(json!({}))).await?;
+async fn leave(api: Api<'_, impl World>, is_strict: bool) -> Result<()> {
+    api.set("leaving", Some(json!({ "strict": is_strict }))).await?;
     retry(LEAVE_TIMEOUT, async || {
         let view: LeavingView = api.get("leaving").await?;
         ensure!(view.state == LeavingState::Finished, "{}", view.summary());

@@ -328,7 +328,7 @@ impl Generator {
                 Action::PurgeName { name: self.used_name(model)?, waits_for_absent: self.chance(0.4) }
             }
             Kind::Purge => self.old_version(model).map(|(name, item)| Action::PurgeVersion { item, name })?,
-            Kind::Retire => Action::Leave,
+            Kind::Retire => Action::Leave { is_strict: flag },
             _ => unreachable!("{kind:?} is not the action of a user"),
         })
     }

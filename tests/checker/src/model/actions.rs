@@ -66,7 +66,7 @@ impl Model {
             }
             Action::Prune { old_versions: true, .. } => {
                 self.release(node, |model, claim| match claim.owner {
-                    Owner::Version(name) | Owner::NamePolicy(name) => {
+                    Owner::Version(name) | Owner::Alias(name) | Owner::NamePolicy(name) => {
                         !model.fleet.is_informed(node) || !model.names.keeps(name, claim.item, now_ms)
                     }
                     _ => !model.names.of(claim.item).is_empty(),
@@ -97,7 +97,7 @@ impl Model {
                 self.purge_name(name, waits_for_absent, outcome, now_ms)
             }
             Action::PurgeVersion { item, name } => self.purge_version(name, item, outcome),
-            Action::Leave => self.duplicate_pins(node),
+            Action::Leave { .. } => self.duplicate_pins(node),
             _ => {}
         }
         for (item, owner, copies) in self.confirmations(call).into_iter().filter(|_| has_succeeded) {
@@ -178,15 +178,15 @@ impl Model {
             let is_converted = claim.item == item
                 && claim.owner == Owner::UnnamedPut(call.caller)
                 && [Place::Node(call.node), Place::Anywhere].contains(&claim.place);
-            let is_shared = claim.item == item && matches!(claim.owner, Owner::Version(_));
+            let is_shared = claim.item == item && matches!(claim.owner, Owner::Version(_) | Owner::Alias(_));
             if is_converted && outcome != Outcome::Unknown {
-                inherited.push(claim.place);
+                inherited.push((Owner::Version(name), claim.place));
             } else if is_shared && outcome == Outcome::Ordered {
-                inherited.push(Place::Anywhere);
+                inherited.push((Owner::Alias(name), Place::Anywhere));
             }
             !is_converted
         });
-        inherited.into_iter().for_each(|place| self.claim(item, Owner::Version(name), place));
+        inherited.into_iter().for_each(|(owner, place)| self.claim(item, owner, place));
     }
 
     fn write_object(&mut self, key: Key, item: Option<Item>, outcome: Outcome) {
@@ -209,6 +209,7 @@ impl Model {
             return KEYS.into_iter().for_each(|key| self.write_object(key, None, outcome));
         }
         self.names.current.write(name, None, outcome);
+        self.claims.retain(|claim| claim.owner != Owner::Alias(name));
         if outcome != Outcome::Ordered {
             self.names.contested.insert(name);
         }

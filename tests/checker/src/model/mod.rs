@@ -24,6 +24,8 @@ pub enum Owner {
     UnnamedPut(Caller),
     Pin,
     Version(Name),
+    /// A version whose content was put for another name. It has no pin of its own, so it ends with `ref rm`.
+    Alias(Name),
     Upload(Key),
     IdPolicy,
     NamePolicy(Name),
@@ -33,7 +35,7 @@ pub enum Owner {
 impl Owner {
     /// Returns whether `velo rm` and `velo unpin` release it.
     fn is_removable(self) -> bool {
-        matches!(self, Self::UnnamedPut(_) | Self::Pin | Self::Version(_))
+        matches!(self, Self::UnnamedPut(_) | Self::Pin | Self::Version(_) | Self::Alias(_))
     }
 }
 
@@ -134,7 +136,9 @@ impl Model {
         });
         let mut claims = std::mem::take(&mut self.claims);
         claims.retain_mut(|claim| match (claim.owner, &mut claim.place) {
-            (Owner::Version(name), _) => self.names.is_safe_from_rules(name, claim.item, now_ms),
+            (Owner::Version(name) | Owner::Alias(name), _) => {
+                self.names.is_safe_from_rules(name, claim.item, now_ms)
+            }
             (owner, Place::Copies(copies)) => {
                 *copies = self.required_copies(claim.item, owner, now_ms).min(*copies);
                 *copies > 0

@@ -28,7 +28,7 @@ impl<W: World> Run<'_, W> {
             Operation::CrashDuring(call, delay) => {
                 let is_interrupted = self.attempt(call, delay).await.is_err();
                 self.take_down(call.node, false).await?;
-                if call.action == Action::Leave {
+                if let Action::Leave { .. } = call.action {
                     self.start(call.node).await?;
                     self.call(Call::local(call.node, Action::UndoDrain)).await?;
                 }
@@ -218,13 +218,15 @@ impl<W: World> Run<'_, W> {
         }
         let current = self.current_versions(&[node]).await?;
         let before = self.model.disks.clone();
-        if !self.call(Call::local(node, Action::Leave)).await? {
+        // Without `--strict`, a node leaves with a warning if too few nodes are up for a policy.
+        let action = Action::Leave { is_strict: !self.model.fleet.is_calm() };
+        if !self.call(Call::local(node, action)).await? {
             self.call(Call::local(node, Action::UndoDrain)).await?;
             return Ok(false);
         }
         self.halt(node, true).await?;
         self.dispose(node, revokes).await;
-        self.check(|model| oracle::last_copies(model, &before, &current, Action::Leave)).await?;
+        self.check(|model| oracle::last_copies(model, &before, &current, action)).await?;
         self.check_claims(Some(Promise::Leaving)).await?;
         Ok(true)
     }
