@@ -218,6 +218,11 @@ impl Inventory {
         self.packs.get(&blob).copied().unwrap_or(blob)
     }
 
+    /// Returns whether a blob is complete, in a file of its own or in a known pack.
+    pub(super) fn has_complete(&self, blob: &BlobId) -> bool {
+        self.files.get(&self.file_of(*blob)).is_some_and(|file| file.is_complete)
+    }
+
     pub(super) fn add_owners(&mut self, owners: &HashMap<BlobId, String>) {
         for item in self.items.iter_mut().filter(|item| item.source.is_none()) {
             item.source = owners.get(&item.id.blob).cloned();
@@ -250,8 +255,7 @@ impl Inventory {
         pinned_chain: Option<&Chain>,
         links: &[Link],
     ) -> (Vec<BlobId>, bool) {
-        let is_complete =
-            |blob: &BlobId| self.files.get(&self.file_of(*blob)).is_some_and(|file| file.is_complete);
+        let is_complete = |blob: &BlobId| self.has_complete(blob);
         let mut files = vec![id.blob];
         let is_whole = if id.kind == ObjectKind::Tree {
             let parts = if is_complete(&id.blob) { tree_parts(velod, id.blob).await } else { None };

@@ -55,7 +55,7 @@ impl Survey {
     }
 
     pub(super) fn has_file(&self, blob: &BlobId) -> bool {
-        self.inventory.files.get(blob).is_some_and(|file| file.is_complete)
+        self.inventory.has_complete(blob)
     }
 
     /// Returns the files of a purge that can go, with the packs that contain them. Notes the others in its outcome.
