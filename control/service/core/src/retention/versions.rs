@@ -19,18 +19,20 @@ impl Versions for Arc<Retention> {
         self.history.local(name)
     }
 
+    fn purged(&self, name: &RefName) -> HashSet<ObjectId> {
+        let versions = self.known(name);
+        let purged = self.purges.purged_versions(name, &versions);
+        let mut seen = HashSet::new();
+        // Content that was written again after its purge has a newer version.
+        let newest = versions.iter().filter(|value| seen.insert(value.id));
+        newest.filter(|value| purged.contains(&value.version)).filter_map(|value| value.id).collect()
+    }
+
     fn retained(&self, name: &RefName) -> HashSet<ObjectId> {
         let mut retained = self.history.retained(name);
         if retained.len() > 1 {
-            let versions = self.known(name);
-            let purged = self.purges.purged_versions(name, &versions);
-            let mut seen = HashSet::new();
-            // Content that was written again after its purge has a newer version.
-            for value in
-                versions.iter().filter(|value| seen.insert(value.id) && purged.contains(&value.version))
-            {
-                retained.retain(|id| value.id != Some(*id));
-            }
+            let purged = self.purged(name);
+            retained.retain(|id| !purged.contains(id));
         }
         retained
     }
@@ -45,7 +47,7 @@ impl Versions for Arc<Retention> {
     fn rule_changes(&self) -> u64 {
         let rules = self.history.rules.lock().change_count();
         let orders = self.purges.log().orders.lock().change_count();
-        if rules == 0 { 0 } else { rules + orders + self.purges.log().timed.lock().change_count() }
+        rules + orders + self.purges.log().timed.lock().change_count()
     }
 
     async fn remember(&self, name: RefName, value: Value) -> Result<(), VelodError> {

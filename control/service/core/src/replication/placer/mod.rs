@@ -48,6 +48,9 @@ pub(crate) trait Versions: Send + Sync {
     /// Returns the versions of a name that this node knows, the newest first.
     fn known(&self, name: &RefName) -> Vec<Value>;
 
+    /// Returns the content of the earlier versions that were purged.
+    fn purged(&self, name: &RefName) -> HashSet<ObjectId>;
+
     /// Returns the content that the rule of a name keeps. It is empty if the name has no rule, or was removed.
     fn retained(&self, name: &RefName) -> HashSet<ObjectId>;
 
@@ -55,7 +58,7 @@ pub(crate) trait Versions: Send + Sync {
     /// holder measures their age from its start.
     fn unexpired(&self, name: &RefName) -> HashSet<ObjectId>;
 
-    /// Returns a number that changes with the rules, and is 0 if there has never been one.
+    /// Returns a number that changes with the rules and purges, and is 0 if there has never been one.
     fn rule_changes(&self) -> u64;
 
     /// Records a version that this node has fetched, and that has left the record of its name.
@@ -326,6 +329,8 @@ impl Placer {
             for (id, written_ms) in self.kept_versions(name, current.id) {
                 add(id, Purpose::Kept { written_ms });
             }
+            let purged =
+                if self.versions.rule_changes() > 0 { self.versions.purged(name) } else { HashSet::new() };
             let keeper = self.replication.keeper.lock();
             let is_kept = |id: &ObjectId| keeper.duty(id) == Some(Duty::Kept);
             let versions = || history.iter().copied().chain(followed.pinned);
@@ -334,7 +339,7 @@ impl Placer {
             let is_replaced = demand.requirement().is_none() && is_kept(&current.id);
             if !is_replaced && followed.established != Some(current.id) {
                 let earlier = versions().map(|version| version.id).chain(followed.ids.iter().copied());
-                let earlier = earlier.filter(|id| *id != current.id);
+                let earlier = earlier.filter(|id| *id != current.id && !purged.contains(id));
                 // A fetch is finished, or a node that is slower than the writer would never complete a version.
                 let is_running = |id: &ObjectId| matches!(keeper.running(id), Some((Urgency::Rollout, _)));
                 for id in earlier.clone().find(is_running).into_iter().chain(earlier.clone().find(is_kept)) {
