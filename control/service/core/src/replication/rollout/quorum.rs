@@ -1,16 +1,18 @@
 //! Finds the nodes that must have new content of a name before its write is acknowledged.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet, VecDeque};
 use std::sync::Arc;
 
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
+use tokio::time::Instant;
 use velo_object::{BlobId, Failure, FailureCode, NodeId};
 use velo_peers::refs::RefName;
 use velo_peers::replication::{Member, Members};
 
 use super::policies::Policy;
 use crate::cluster::Cluster;
+use crate::peers::CALL_TIMEOUT;
 
 /// The copies that a write of one name waits for.
 #[derive(Clone)]
@@ -74,22 +76,32 @@ impl Quorum {
     ) -> Result<(), Failure> {
         let mut cause = format!("only {} of the nodes on which they count are up", self.nodes.len());
         let mut untried =
-            if self.nodes.len() < self.ack { Vec::new() } else { self.nodes.clone() }.into_iter();
+            if self.nodes.len() < self.ack { VecDeque::new() } else { self.nodes.clone().into() };
         let mut running = FuturesUnordered::new();
+        // A session can break although its node is healthy, so such a node is asked once more if no other is left.
+        let mut interrupted = HashSet::new();
         let mut done = Vec::new();
         // Content that nobody has must not cost a timeout on each member.
         let mut without_source = 0;
         loop {
             while done.len() + running.len() < self.ack
                 && without_source < self.ack.max(2)
-                && let Some(node) = untried.find(|node| self.cluster.tenure_of(node).is_up())
+                && let Some(node) = std::iter::from_fn(|| untried.pop_front())
+                    .find(|node| self.cluster.tenure_of(node).is_up())
             {
                 let copying = copy(node);
-                running.push(async move { copying.await.map(|()| node) });
+                let started = Instant::now();
+                running.push(async move { (node, started, copying.await) });
             }
             match running.next().await {
-                Some(Ok(node)) => done.push(node),
-                Some(Err(failure)) => {
+                Some((node, _, Ok(()))) => done.push(node),
+                Some((node, started, Err(failure))) => {
+                    if failure.code == FailureCode::Unavailable
+                        && started.elapsed() < CALL_TIMEOUT
+                        && interrupted.insert(node)
+                    {
+                        untried.push_back(node);
+                    }
                     without_source += usize::from(failure.code == FailureCode::NotFound);
                     cause = failure.message;
                 }
