@@ -276,6 +276,8 @@ impl Publisher {
             self.bases.rebase(name).await?;
             let (nodes, history) = (self.nodes(), history(&names.refs(), name).to_vec());
             let current = history.first().map_or(Version { id: None, number: 0 }, Version::from);
+            let base_time = || replica.storage.read(name, |journal| Some(journal.base()?.timestamp));
+            let based_at = base_time();
             let snapshot = replica.storage.read(name, |journal| {
                 (!journal.needs_rebase(&history)).then(|| {
                     let changes: Vec<_> = journal.changes().cloned().collect();
@@ -311,6 +313,12 @@ impl Publisher {
                 .await?;
             if id == current.id {
                 return Ok(current.number);
+            }
+            // The condition below accepts any absent name, also one that was removed or purged meanwhile.
+            if base_time() != based_at
+                || self.bases.current(name).map_or(0, |value| value.version) != current.number
+            {
+                continue;
             }
             let expect = Some(current.id.map_or(0, |_| current.number));
             let result = names.update_ref(Change { name: name.clone(), id, expect }).await;
