@@ -91,7 +91,8 @@ impl Campaign {
 
     fn run_child(&self, seed: u64) -> Result<Report> {
         let mut command = Command::new("timeout");
-        command.args(["--foreground", SEED_TIMEOUT]).arg(std::env::current_exe()?);
+        // This path leads to the same program even if a build has replaced its file.
+        command.args(["--foreground", SEED_TIMEOUT, &format!("/proc/{}/exe", std::process::id())]);
         command.args([&self.world_name(), "--child", &seed.to_string()]);
         if self.trace {
             command.arg("--trace").stderr(Stdio::inherit());

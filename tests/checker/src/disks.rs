@@ -10,7 +10,7 @@ use velo_object::{BlobId, PIECE_BYTES};
 use velo_peers::versions::{CHAINS, Chain};
 use velo_socket::{BlobStat, Request, Response};
 
-use crate::content::{Catalog, Content, Mark, is_packed, marks_in};
+use crate::content::{Catalog, Content, Mark, Shape, is_packed, marks_in};
 use crate::world::{Connection, NodeIndex};
 
 /// More entries than a store of a run has.
@@ -66,9 +66,28 @@ impl Disks {
         Ok(())
     }
 
+    /// Finds the small objects that are in a pinned pack. The store reports only the first pack of each.
+    pub fn read_packs(&mut self, node: NodeIndex, data_dir: &Path, catalog: &Catalog) {
+        let mut cached = Vec::from_iter(catalog.items().map(|item| &catalog[item]));
+        cached.retain(|content| {
+            content.shape == Shape::Object
+                && is_packed(&content.root)
+                && self.stored(node, content.id.blob) == Presence::Cached
+        });
+        if cached.is_empty() {
+            return;
+        }
+        let mut packs = files_below(&data_dir.join("store/packs"));
+        packs.retain(|path| blob_of(path).is_some_and(|pack| self.stored(node, pack) == Presence::Pinned));
+        let bytes = Vec::from_iter(packs.iter().filter_map(|path| fs::read(path).ok())).concat();
+        let marks = BTreeSet::from_iter(marks_in(&bytes));
+        for content in cached.into_iter().filter(|content| content.marks.is_subset(&marks)) {
+            self.stores.entry(node).or_default().entry(content.id.blob).and_modify(|stat| stat.pinned = true);
+        }
+    }
+
     pub fn read_origin(&mut self, dir: &Path) {
-        let blob = |path: &PathBuf| BlobId::from_hex(path.file_name()?.to_str()?).ok();
-        self.origin = files_below(dir).iter().filter_map(blob).collect();
+        self.origin = files_below(dir).iter().filter_map(|path| blob_of(path)).collect();
     }
 
     pub fn forget(&mut self, node: NodeIndex) {
@@ -133,6 +152,10 @@ impl Disks {
         let origin = if self.is_in_origin(content) { ", and in the origin" } else { "" };
         format!("{:.13} is pinned on {pinned:?}, cached on {cached:?}{origin}", content.id.to_string())
     }
+}
+
+fn blob_of(path: &Path) -> Option<BlobId> {
+    BlobId::from_hex(path.file_name()?.to_str()?).ok()
 }
 
 /// Lists the regular files in a directory and its subdirectories, in order.

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use crate::content::{Item, Shape};
+use crate::content::{Content, Item, Shape, is_packed};
 use crate::disks::{self, Disks, Presence};
 use crate::model::fleet::AMPLE_BYTES;
 use crate::model::{Claim, Model, Owner, Place};
@@ -84,7 +84,9 @@ pub fn nothing_moved(model: &Model, before: &Disks) -> Vec<Verdict> {
         let details = || format!("{}, but was pinned on {earlier:?}", model.describe(item));
         Promise::Leaving.requires(holds, "a restart moves content", details)
     };
-    model.written.iter().map(check).collect()
+    // The publication of uploads, which may be due, copies the small ones into a pack.
+    let is_published = |content: &Content| content.shape == Shape::Object && is_packed(&content.root);
+    model.written.iter().filter(|&&item| !is_published(&model.catalog[item])).map(check).collect()
 }
 
 /// Checks that no running node can build erased content, or has any bytes that only this content had.
@@ -247,6 +249,11 @@ pub fn success_promised(model: &Model, call: Call, now_ms: u64) -> Option<Promis
         Action::Import { .. } => fleet.has_ample_space(),
         Action::SetName { item, .. } => call.caller == Caller::Local && is_readable(model, item),
         Action::Rollback { item, name } => model.names.keeps(name, item, now_ms) && is_readable(model, item),
+        Action::PurgeName { name, .. } => {
+            let is_exclusive =
+                model.names.current.certain(name).is_some_and(|item| model.names.of(item).len() == 1);
+            is_exclusive && fleet.is_calm() && fleet.has_ample_space() && fleet.members.len() == fleet.joined
+        }
         Action::WarmAll { item } => fleet.is_calm() && fleet.has_ample_space() && is_readable(model, item),
         Action::Leave { .. } if fleet.members.values().any(|member| !member.settings.is_short_lived) => {
             let has_successors = policy_goals(model, now_ms).iter().all(|(.., copies)| *copies < healthy);

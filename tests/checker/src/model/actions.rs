@@ -7,7 +7,7 @@ use super::names::Version;
 use super::register::Outcome;
 use super::{Claim, Model, Owner, Place};
 use crate::content::{Item, Shape};
-use crate::operation::{Action, CALLERS, Call, Caller, IMAGE_NAME, KEYS, Key, Name, UPLOAD_NAME};
+use crate::operation::{Action, CALLERS, Call, Caller, IMAGE_NAME, KEYS, Key, Name, UPLOAD_NAME, team_of};
 use crate::world::NodeIndex;
 
 impl Model {
@@ -23,6 +23,7 @@ impl Model {
         if let Some(item) = call.action.input() {
             self.written.insert(item);
             self.erased.remove(&item);
+            self.racing.retain(|(_, racing)| *racing != item);
             if outcome == Outcome::Ordered && self.purging.is_empty() {
                 self.doomed.remove(&item);
             }
@@ -81,18 +82,7 @@ impl Model {
             Action::RemoveName { name } => self.remove_name(name, outcome),
             Action::Keep { names, rule } => self.names.rules.write(names, rule, outcome),
             Action::Follow { names, policy } => self.names.policies.write(names, policy, outcome),
-            Action::Replicate { item, copies: None, .. } => {
-                self.version_policies.retain(|(kept, ..)| *kept != item);
-                // The operator removes the requests of all callers.
-                for caller in
-                    CALLERS.into_iter().filter(|&caller| [caller, Caller::Local].contains(&call.caller))
-                {
-                    self.id_policies.write((item, caller), None, outcome);
-                }
-            }
-            Action::Replicate { item, copies, .. } => {
-                self.id_policies.write((item, call.caller), copies, outcome)
-            }
+            Action::Replicate { item, copies, .. } => self.replicate(call, item, copies, outcome),
             Action::PurgeName { name, waits_for_absent } => {
                 self.purge_name(name, waits_for_absent, outcome, now_ms)
             }
@@ -125,6 +115,25 @@ impl Model {
         let of_name =
             call.action.version().and_then(|(name, item)| Some((item, Owner::NamePolicy(name), ack(name)?)));
         of_action.into_iter().chain(of_name).collect()
+    }
+
+    fn replicate(&mut self, call: Call, item: Item, copies: Option<usize>, outcome: Outcome) {
+        self.version_policies.retain(|(kept, ..)| *kept != item || copies.is_some());
+        for caller in CALLERS {
+            if caller == call.caller || call.caller == Caller::Local && copies.is_none() {
+                self.id_policies.write((item, caller), copies, outcome);
+            } else if (caller == Caller::Local || copies.is_none()) && self.may_write_all_names(call, item) {
+                self.id_policies.write((item, caller), None, Outcome::Unknown);
+            }
+        }
+    }
+
+    /// Returns whether a team may have all names of some content. It can then replace the operator's policy.
+    fn may_write_all_names(&self, call: Call, item: Item) -> bool {
+        let is_foreign = |name| {
+            call.caller != Caller::Team(team_of(name)) && self.names.current.certain(name) == Some(item)
+        };
+        !self.fleet.is_informed(call.node) || !self.names.of(item).into_iter().any(is_foreign)
     }
 
     fn request_copies(
@@ -167,6 +176,7 @@ impl Model {
     fn add_version(&mut self, call: Call, version: Version) {
         let Version { name, item, outcome, .. } = version;
         self.names.versions.push(version);
+        self.racing.retain(|(_, racing)| *racing != item);
         self.names.current.write(name, Some(item), outcome);
         if !self.fleet.is_informed(call.node) {
             self.names.contested.insert(name);
@@ -209,6 +219,7 @@ impl Model {
             return KEYS.into_iter().for_each(|key| self.write_object(key, None, outcome));
         }
         self.names.current.write(name, None, outcome);
+        self.racing.retain(|(racing, _)| *racing != name);
         self.claims.retain(|claim| claim.owner != Owner::Alias(name));
         if outcome != Outcome::Ordered {
             self.names.contested.insert(name);
@@ -246,7 +257,14 @@ impl Model {
                 self.spared.extend((outcome == Outcome::Unknown).then_some((item, waits_for_absent)));
             } else {
                 let is_exclusive = self.names.of(item).len() <= 1;
-                self.doom(item, outcome != Outcome::Unknown && is_exclusive && certain.contains(&item));
+                let is_covered = outcome != Outcome::Unknown && is_exclusive && certain.contains(&item);
+                let may_win = self.names.history(name).any(|version| {
+                    version.item == item
+                        && version.period == self.period
+                        && version.outcome != Outcome::Ordered
+                });
+                self.racing.extend((is_covered && may_win).then_some((name, item)));
+                self.doom(item, is_covered && !may_win);
             }
         }
         self.claims.retain(|claim| claim.owner != Owner::Version(name));

@@ -80,6 +80,8 @@ pub struct Model {
     pub doomed: BTreeSet<Item>,
     /// The content that a confirmed purge has erased.
     pub erased: BTreeSet<Item>,
+    /// The versions without a quorum that a confirmed purge of their name must erase, unless they win against it.
+    pub racing: Vec<(Name, Item)>,
     /// The names with an unconfirmed purge since the cluster last settled.
     pub purging: BTreeSet<Name>,
     /// The number of times that the cluster has settled.
@@ -146,6 +148,18 @@ impl Model {
             _ => true,
         });
         self.claims = claims;
+    }
+
+    /// Records that all nodes agree again.
+    pub fn end_period(&mut self) {
+        for (name, item) in std::mem::take(&mut self.racing) {
+            self.doom(item, self.names.current.possible(name) == [None]);
+        }
+        self.fleet.members.values_mut().for_each(|member| member.is_informed = true);
+        self.fleet.recent_losses = 0;
+        self.purging.clear();
+        self.spared.clear();
+        self.period += 1;
     }
 
     /// Records that a node loses its disk, or returns to a snapshot.

@@ -126,6 +126,7 @@ impl<W: World> Run<'_, W> {
         for node in self.model.fleet.up() {
             let velod = self.world.connect(node).await.context("a node has ended")?;
             self.model.disks.read_store(node, velod, &self.model.catalog).await?;
+            self.model.disks.read_packs(node, &self.world.data_dir(node), &self.model.catalog);
         }
         self.model.disks.read_origin(&self.origin_files());
         self.model.expire_claims(self.world.now_ms());

@@ -91,11 +91,7 @@ impl<W: World> Run<'_, W> {
             "an acknowledged write is undone",
             details,
         )]);
-        self.model.fleet.members.values_mut().for_each(|member| member.is_informed = true);
-        self.model.fleet.recent_losses = 0;
-        self.model.purging.clear();
-        self.model.spared.clear();
-        self.model.period += 1;
+        self.model.end_period();
 
         self.wait_for_goals().await?;
         for (item, owner, copies) in oracle::policy_goals(&self.model, self.world.now_ms()) {
