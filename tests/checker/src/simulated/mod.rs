@@ -10,6 +10,8 @@ mod identity;
 mod logs;
 mod network;
 mod node;
+#[cfg(test)]
+mod tests;
 mod velod;
 mod web;
 
@@ -43,7 +45,11 @@ pub fn run<T: Send>(seed: u64, body: impl AsyncFnOnce(&mut Simulated) -> T + Sen
     let simulate = || {
         host::block_on(seed, async {
             let mut world = Simulated::new(dir.path()).await.expect("an empty world");
-            body(&mut world).await
+            let output = body(&mut world).await;
+            if std::env::var_os("VELO_LOG").is_some() {
+                world.print_owners().await;
+            }
+            output
         })
     };
     std::thread::scope(|scope| {
@@ -123,6 +129,15 @@ impl Simulated {
             config.origin.url = format!("file://{}", self.origin_dir.display());
         }
         config
+    }
+
+    async fn print_owners(&self) {
+        for (index, machine) in self.machines.iter().enumerate() {
+            let Some(node) = &machine.node else { continue };
+            for root in node.velod_client().owned_roots().await.unwrap_or_default() {
+                eprintln!("n{index} ends with {}: {:?}", root.id, root.claims);
+            }
+        }
     }
 
     async fn join_token(&self, sponsor: NodeIndex) -> Result<Token> {

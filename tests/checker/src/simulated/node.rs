@@ -104,6 +104,10 @@ impl Node {
         task.join_next().await.expect("a task")?
     }
 
+    pub fn velod_client(&self) -> Velod {
+        Velod::new(Socket::connect(Arc::downgrade(&self.velod)))
+    }
+
     pub fn connect(&self) -> LocalConnection {
         LocalConnection {
             socket: Socket::connect(Arc::downgrade(&self.velod)),
