@@ -51,7 +51,9 @@ fn main() -> Result<ExitCode> {
     let Some(seed) = campaign.child else { return campaign.run() };
     let is_live = campaign.trace;
     let report = match campaign.world {
-        WorldKind::Simulated => simulated::run(seed, async move |world| run::run(world, seed, &SIMULATED, is_live).await),
+        WorldKind::Simulated => {
+            simulated::run(seed, async move |world| run::run(world, seed, &SIMULATED, is_live).await)
+        }
         WorldKind::Processes => run_processes(seed, is_live)?,
     };
     println!("{}", serde_json::to_string(&report)?);
