@@ -7,6 +7,7 @@
 #![forbid(unsafe_code)]
 
 mod daemon;
+mod embedded;
 mod entitlements;
 mod http;
 mod leaving;
@@ -19,3 +20,4 @@ mod services;
 mod tests;
 
 pub use daemon::run;
+pub use embedded::Embedded;

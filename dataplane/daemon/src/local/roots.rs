@@ -19,7 +19,7 @@ fn blob_root(blob: BlobId) -> ObjectId {
 
 /// The handler of one connection's requests about roots.
 #[derive(Debug)]
-pub struct RootRequests {
+pub(super) struct RootRequests {
     store: Store,
     /// The owner from [`Request::PinAs`].
     owner: Option<Owner>,
@@ -30,12 +30,12 @@ pub struct RootRequests {
 
 impl RootRequests {
     /// Creates the handler for a new connection.
-    pub fn new(store: Store) -> Self {
+    pub(super) fn new(store: Store) -> Self {
         Self { store, owner: None, temporary_root: TemporaryRoot::default(), job_roots: Vec::new() }
     }
 
     /// Returns the owner for a pin that this connection is about to set.
-    pub fn owner_for(&mut self, root: ObjectId, default: Owner) -> Owner {
+    pub(super) fn owner_for(&mut self, root: ObjectId, default: Owner) -> Owner {
         let owner = self.owner.clone().unwrap_or(default);
         self.job_roots.extend((owner == Owner::Job).then_some(root));
         owner
@@ -45,7 +45,7 @@ impl RootRequests {
     ///
     /// # Errors
     /// [`StoreError`].
-    pub fn handle(&mut self, request: Request) -> Result<Response, StoreError> {
+    pub(super) fn handle(&mut self, request: Request) -> Result<Response, StoreError> {
         let store = self.store.clone();
         match request {
             Request::PinAs(owner) => self.owner = Some(owner),
