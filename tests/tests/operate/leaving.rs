@@ -165,7 +165,9 @@ fn a_node_stays_for_the_intact_files_of_a_damaged_directory() {
     velo_tests::damage::damage_silently(node, blob, 0);
     node.run(&["verify"]);
     assert!(!node.run(&["drain", "--move", "--timeout", "1s"]).status.success());
-    wait_until("the status names the obstacle", || state(node).to_string().contains("the intact ones"));
+    wait_until("the status names the obstacle", || {
+        node.json(&["status"]).to_string().contains("the intact ones")
+    });
     node.ok(&["put", text(&dir), "--name", "data"]);
     node.ok(&["drain", "--move"]);
 }

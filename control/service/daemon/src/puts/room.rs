@@ -10,7 +10,7 @@ pub(crate) async fn make_room(services: &Services, size_bytes: u64) -> Result<u6
     let available_bytes =
         || async { services.velod.status().await.map(|status| store_available_bytes(&status)) };
     if available_bytes().await? < size_bytes {
-        services.retention.rules.apply_now().await;
+        services.retention.collector.rules.apply_now().await;
     }
     services.placer.make_room_for_write(size_bytes).await?;
     available_bytes().await
