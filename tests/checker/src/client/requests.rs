@@ -211,18 +211,26 @@ async fn warm(api: Api<'_, impl World>, id: ObjectId) -> Result<()> {
     result
 }
 
+/// The time for which the copies of a failed write stay pinned. A purge of their content is pending meanwhile.
+const WRITE_LEASE: Duration = Duration::from_secs(120);
+
 async fn purge(api: Api<'_, impl World>, what: &str, waits_for_absent: bool) -> Result<()> {
     let reply: PurgeReply =
         api.send("POST", "purges", json!({ "what": what, "wait_for_absent": waits_for_absent })).await?;
     let path = format!("purges/{}", reply.purge.number.unwrap_or_default());
-    let view = retry(PURGE_TIMEOUT, async || {
+    let poll = async || {
         let view: PurgeView = api.get(&path).await?;
         for node in &view.nodes {
             ensure!(node.state != PurgeState::Pending, "{} waits: {:?}", node.name, node.obstacle);
         }
         Ok(view)
-    })
-    .await?;
+    };
+    let view = match retry(PURGE_TIMEOUT, &poll).await {
+        Err(error) if format!("{error:#}").contains("a policy has not released") => {
+            retry(WRITE_LEASE, &poll).await?
+        }
+        result => result?,
+    };
     for node in view.nodes {
         ensure!(node.state == PurgeState::Erased, "{} is {:?}", node.name, node.state);
     }

@@ -18,7 +18,7 @@ use crate::report::{Promise, variant_name};
 use crate::world::{NodeIndex, World};
 
 /// The time after which a user gives up.
-const TIMEOUT: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_secs(180);
 
 impl<W: World> Run<'_, W> {
     /// Performs and checks a call, and returns whether it has succeeded.
