@@ -2,6 +2,7 @@
 
 use std::future::pending;
 
+use futures_util::FutureExt as _;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
@@ -21,7 +22,7 @@ impl Clock for FixedClock {
 
 fn supervise<T>(start: impl FnOnce() -> T) -> Supervisor {
     let supervisor = Supervisor::new(Arc::new(FixedClock(0)));
-    supervisor.scope().enter_blocking(start);
+    supervisor.scope().enter(async { start() }).now_or_never().expect("it does not wait");
     supervisor
 }
 
