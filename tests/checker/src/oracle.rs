@@ -93,7 +93,10 @@ pub fn nothing_moved(model: &Model, before: &Disks) -> Vec<Verdict> {
 pub fn erasure(model: &Model, world: &impl World) -> Vec<Verdict> {
     let marks = model.erased_marks();
     let mut verdicts = Vec::new();
-    for node in model.fleet.up().into_iter().filter(|_| !model.erased.is_empty()) {
+    // The cluster cannot tell a short-lived node that is cut off from one that has ended.
+    // It must erase when it is back.
+    let nodes = model.fleet.select(|node| node.is_up && (node.is_informed || !node.settings.is_short_lived));
+    for node in nodes.into_iter().filter(|_| !model.erased.is_empty()) {
         let found = disks::search(&world.data_dir(node), &marks);
         for &item in &model.erased {
             let content = &model.catalog[item];
