@@ -150,13 +150,7 @@ impl Request {
 pub fn router(node: Arc<dyn S3Node>, settings: velo_config::S3, hosts: HostNames) -> Router {
     let multipart = MultipartUploads::start();
     node.uploads().purger.attach(Arc::<MultipartUploads>::downgrade(&multipart));
-    let state = Endpoint {
-        node,
-        settings: Arc::new(settings),
-        hosts,
-        heads: Arc::default(),
-        multipart,
-    };
+    let state = Endpoint { node, settings: Arc::new(settings), hosts, heads: Arc::default(), multipart };
     Router::new().fallback(handle).with_state(state)
 }
 
