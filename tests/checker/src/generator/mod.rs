@@ -187,7 +187,10 @@ impl Generator {
                     self.pick(&[8 * DAY_MS, 8 * DAY_MS, 100 * DAY_MS, 600_000, -600_000, -8 * DAY_MS])?;
                 // Nothing can detect that most clocks have the same error.
                 let node = self.pick(&fleet.select(|member| member.ahead_ms != 0)).unwrap_or(node);
-                Operation::SetClock { node, ahead_ms }
+                // Periodic work must run before and after the step, or nothing would notice it.
+                let period = || Operation::Wait(Duration::from_secs(35));
+                let step = Operation::SetClock { node, ahead_ms };
+                return Some(if flag { vec![period(), step, period()] } else { vec![step] });
             }
             Kind::Wait => Operation::Wait(Duration::from_secs(self.pick(&[1, 3, 16, 35])?)),
             Kind::Settle => Operation::Settle,
