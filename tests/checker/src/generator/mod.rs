@@ -82,7 +82,13 @@ impl Generator {
 
     /// Returns the first nodes, which are installed zone by zone.
     pub fn founders(&mut self) -> Vec<NodeSettings> {
-        let count = weighted(&mut self.rng, self.scale.nodes);
+        let mut count = weighted(&mut self.rng, self.scale.nodes);
+        // The loss of a zone tests little unless there are three, and more nodes than voters.
+        if self.agenda.contains(&Kind::LoseZone) {
+            let larger = self.scale.nodes.iter().map(|(nodes, _)| *nodes).find(|nodes| *nodes >= 7);
+            count = count.max(larger.unwrap_or_default());
+            self.zones = 3;
+        }
         (0..count).map(|node| self.settings(node, node * self.zones / count)).collect()
     }
 
