@@ -48,7 +48,8 @@ pub struct Resolver {
 impl Resolver {
     /// Creates a resolver over these names and this directory.
     pub fn new(cluster: Arc<Cluster>, names: Arc<Mutex<Refs>>, directory: impl Holders + 'static) -> Self {
-        let (peers, directory) = (cluster.peers(), Arc::new(directory));
+        let peers = cluster.peers();
+        let directory = Arc::new(directory);
         Self { node: cluster.node, velod: peers.velod.clone(), peers, cluster, names, directory }
     }
 
