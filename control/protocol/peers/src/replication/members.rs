@@ -31,6 +31,8 @@ pub struct Member {
     pub is_earlier_release: bool,
     /// The time of its clean stop, in ms since the Unix epoch.
     pub left_ms: Option<u64>,
+    /// The time of its last start. It may have lost copies in a restart that gossip has not noticed.
+    pub started_ms: u64,
 }
 
 impl Member {
@@ -46,6 +48,7 @@ impl Member {
             free_bytes: if record.is_ephemeral() { u64::MAX } else { record.available_bytes },
             is_earlier_release: !record.runs_at_least(FIRST_RELEASE),
             left_ms: record.left.then_some(record.version),
+            started_ms: record.started_ms,
         }
     }
 
@@ -60,6 +63,7 @@ impl Member {
             free_bytes,
             is_earlier_release: false,
             left_ms: None,
+            started_ms: 0,
         }
     }
 
@@ -68,7 +72,7 @@ impl Member {
     }
 
     fn standing(&self) -> impl PartialEq {
-        (&self.zone, self.tenure, self.takes_content, self.is_earlier_release, self.left_ms)
+        (&self.zone, self.tenure, self.takes_content, self.is_earlier_release, self.left_ms, self.started_ms)
     }
 }
 
@@ -146,7 +150,7 @@ impl Members {
         best.map(|(member, _)| member.node)
     }
 
-    /// Returns the nodes that have come, gone or changed in anything but their free space.
+    /// Returns the nodes that have come, gone, restarted or changed in anything but their free space.
     pub fn changed_since(&self, before: &Self) -> Vec<NodeId> {
         let has_changed = |member: &&Member| {
             self.are_all_short_lived != before.are_all_short_lived

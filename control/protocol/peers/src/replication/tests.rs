@@ -80,6 +80,24 @@ fn only_the_absence_of_a_holder_delays_a_repair() {
 }
 
 #[test]
+fn the_restart_of_a_holder_starts_a_review() {
+    let now = Instant::now();
+    let before = count(&[Permanent; 3], &[0, 1]);
+    for (restarted, due) in [(2, vec![]), (1, vec![id(0)])] {
+        let mut reviews = Reviews::new(node(0), Duration::MAX);
+        reviews.schedule(now, id(0));
+        reviews.poll_due(now, 1);
+        reviews.handle_count(now, id(0), &[copies(2)], &before);
+        let restart = |member: &Member| Member {
+            started_ms: (member.node == node(restarted)).into(),
+            ..member.clone()
+        };
+        reviews.handle_members(now, &before.members, &before.members.iter().map(restart).collect());
+        assert_eq!(reviews.poll_due(now, 1), due);
+    }
+}
+
+#[test]
 fn two_holders_cannot_rely_on_each_other_or_on_the_origin() {
     let mut count = CopyCount { in_origin: true, ..count(&[Permanent; 3], &[0, 1, 2]) };
     let surplus =
