@@ -79,6 +79,16 @@ fn a_new_node_gets_all_versions_that_a_rule_keeps() {
 }
 
 #[test]
+fn a_new_policy_copies_the_versions_that_only_their_writer_knows() {
+    let cluster = start(&["", SHORT_LIVED]);
+    let [target, writer] = &cluster.nodes[..] else { unreachable!() };
+    let ids = Vec::from_iter((0..12).map(|seed| put(&cluster, writer, "runs/a", seed)));
+    writer.ok(&["ref", "keep", "runs/", "--versions", "12"]);
+    writer.ok(&["replicate", "runs/", "--copies", "1"]);
+    wait_for_pins(target, &ids);
+}
+
+#[test]
 fn the_oldest_versions_give_way_except_for_last_copies() {
     let cluster = start(&["[replication]\ntarget = false\n", "[store]\ncapacity = \"9MiB\"\n"]);
     let [writer, small] = &cluster.nodes[..] else { unreachable!() };

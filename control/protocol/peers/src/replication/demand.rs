@@ -26,6 +26,8 @@ pub enum Purpose {
     Kept {
         /// The time at which it was written.
         written_ms: u64,
+        /// Whether it has left the record of its name, so that only the members with its content know it.
+        is_archived: bool,
     },
     /// It is the last version that this node has of a followed name. It stays until its successor has its copies.
     Previous {
@@ -148,6 +150,7 @@ impl Demand {
             Purpose::Previous { .. } if is_responsible && !is_numbered => false,
             Purpose::Current | Purpose::Previous { .. } => duty.is_some(),
             Purpose::Kept { .. } if !is_numbered => duty.is_some() != is_responsible,
+            Purpose::Kept { is_archived: true, .. } => true,
             Purpose::Policy | Purpose::Bound | Purpose::Kept { .. } => duty.is_some() || is_responsible,
         }
     }

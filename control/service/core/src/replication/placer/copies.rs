@@ -310,7 +310,7 @@ impl Placer {
         let mut spares =
             Vec::from_iter(self.replication.keeper.lock().spares().filter(|id| !owned.contains(id)));
         let written_ms = |demand: Demand| match demand.purpose {
-            Purpose::Kept { written_ms } => written_ms,
+            Purpose::Kept { written_ms, .. } => written_ms,
             _ => u64::MAX,
         };
         spares.sort_by_cached_key(|id| self.replication.demands_of(*id).into_iter().map(written_ms).max());

@@ -327,7 +327,8 @@ impl Placer {
                 |id, purpose| demands.entry(id).or_default().push(Demand { purpose, ..demand.clone() });
             add(current.id, Purpose::Current);
             for (id, written_ms) in self.kept_versions(name, current.id) {
-                add(id, Purpose::Kept { written_ms });
+                let is_archived = history.iter().all(|version| version.id != id);
+                add(id, Purpose::Kept { written_ms, is_archived });
             }
             let purged =
                 if self.versions.rule_changes() > 0 { self.versions.purged(name) } else { HashSet::new() };
