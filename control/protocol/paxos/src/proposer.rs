@@ -27,6 +27,8 @@ pub struct Write {
     pub change: Change,
     /// Whether it fails without a majority of the voters, instead of using a substitute.
     pub needs_quorum: bool,
+    /// The number that the last version must have. Unlike [`Change::expect`], it tells removals apart.
+    pub last_version: Option<u64>,
 }
 
 /// A failed change. It has no effect, except with [`WriteError::Unknown`] and [`WriteError::Storage`].
@@ -314,7 +316,7 @@ impl<'a> Proposer<'a> {
             // against later writes of a third side.
             return Ok(propose(successor(base.current.id(), base.current.value().written_ms)?));
         }
-        let Some(Write { change, .. }) = self.write else {
+        let Some(Write { change, last_version, .. }) = self.write else {
             return base
                 .cloned()
                 .map(Box::new)
@@ -322,6 +324,10 @@ impl<'a> Proposer<'a> {
                 .ok_or_else(|| RefError::Absent(name.to_string()).into());
         };
         refs.check_change(change)?;
+        let found = base.map_or(0, |base| base.current.value().version);
+        if let Some(expected) = last_version.filter(|expected| *expected != found) {
+            return Err(RefError::Conflict { name: name.to_string(), found, expected }.into());
+        }
         // With equal times, two copies of this change on different branches are recognised as one.
         let earlier_ms = self.outstanding.first().map(|own| own.state.current.value().written_ms);
         let proposal = successor(change.id, earlier_ms.unwrap_or_else(|| host.now_ms()))?;

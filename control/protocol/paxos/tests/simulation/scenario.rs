@@ -145,7 +145,8 @@ impl Scenario {
 
         let needs_quorum =
             self.mode == Mode::QuorumOnly || (expect > Some(0) && !world.has_bug(Bug::ExpectWithoutQuorum));
-        let result = velo_paxos::write(&process.replica, &Write { change, needs_quorum }).await;
+        let write = Write { change, needs_quorum, last_version: None };
+        let result = velo_paxos::write(&process.replica, &write).await;
         if let Ok(state) = &result {
             world.history.lock().note_record(&state.current);
             self.broadcast(node, process, state);

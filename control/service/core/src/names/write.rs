@@ -18,7 +18,7 @@ type Written = Result<RefState, NodeId>;
 
 /// Returns the ordinary form of a change, which needs a quorum only if it expects an existing version.
 fn ordinary(change: Change) -> Write {
-    Write { needs_quorum: change.expect.is_some_and(|version| version > 0), change }
+    Write { needs_quorum: change.expect.is_some_and(|version| version > 0), change, last_version: None }
 }
 
 impl Names {
@@ -36,11 +36,15 @@ impl Names {
         self.write_or_forward(ordinary(change)).await
     }
 
-    /// Like [`Names::change_ref`], but without a quorum it compares `expect` with the version on this side of
-    /// the partition.
+    /// Like [`Names::change_ref`], but fails unless `last_version` is the number of the last version or removal.
+    /// Without a quorum, it compares the conditions with the name on this side of the partition.
     #[boxed]
-    pub async fn update_ref(self: &Arc<Self>, change: Change) -> Result<RefState, ChangeError> {
-        self.write_or_forward(Write { needs_quorum: false, ..ordinary(change) }).await
+    pub async fn update_ref(
+        self: &Arc<Self>,
+        change: Change,
+        last_version: u64,
+    ) -> Result<RefState, ChangeError> {
+        self.write_or_forward(Write { change, needs_quorum: false, last_version: Some(last_version) }).await
     }
 
     async fn write_or_forward(self: &Arc<Self>, write: Write) -> Result<RefState, ChangeError> {

@@ -155,11 +155,23 @@ async fn the_side_without_a_quorum_serialises_its_updates() {
     net.cut(nodes[0].id(), true);
     let strict = nodes[1].services.names.change_ref(set("x", 2, Some(1))).await;
     assert!(matches!(strict, Err(ChangeError::Unavailable(_))), "{strict:?}");
-    let update = |node: u8| nodes[usize::from(node)].services.names.update_ref(set("x", 10 + node, Some(1)));
+    let update =
+        |node: u8| nodes[usize::from(node)].services.names.update_ref(set("x", 10 + node, Some(1)), 1);
     let ((Ok(_), Err(error)) | (Err(error), Ok(_))) = tokio::join!(update(1), update(2)) else {
         panic!("exactly one update must succeed")
     };
     assert!(matches!(error, ChangeError::Ref(RefError::Conflict { found: 2, .. })), "{error:?}");
+}
+
+#[tokio::test]
+async fn a_late_update_does_not_restore_a_removed_name() {
+    let (nodes, _net) = cluster(2, None).await;
+    let names = &nodes[0].services.names;
+    names.change_ref(set("x", 1, None)).await.expect("created");
+    names.change_ref(Change { id: None, ..set("x", 1, None) }).await.expect("removed");
+    let late = nodes[1].services.names.update_ref(set("x", 2, Some(0)), 0).await;
+    assert!(matches!(late, Err(ChangeError::Ref(RefError::Conflict { found: 2, .. }))), "{late:?}");
+    nodes[1].services.names.update_ref(set("x", 2, Some(0)), 2).await.expect("it has seen the removal");
 }
 
 #[tokio::test]

@@ -314,14 +314,12 @@ impl Publisher {
             if id == current.id {
                 return Ok(current.number);
             }
-            // The condition below accepts any absent name, also one that was removed or purged meanwhile.
-            if base_time() != based_at
-                || self.bases.current(name).map_or(0, |value| value.version) != current.number
-            {
+            // The removal of a name that was never published changes only its journal.
+            if base_time() != based_at {
                 continue;
             }
             let expect = Some(current.id.map_or(0, |_| current.number));
-            let result = names.update_ref(Change { name: name.clone(), id, expect }).await;
+            let result = names.update_ref(Change { name: name.clone(), id, expect }, current.number).await;
             drop(lease);
             if !matches!(result, Err(ChangeError::Ref(RefError::Conflict { .. }))) {
                 let state = result?;
