@@ -387,6 +387,52 @@ mod tests {
     }
 
     #[test]
+    fn the_encoding_is_stable() {
+        let name: RefName = "n".parse().expect("a name");
+        let file = |byte| BlobId::from_bytes([byte; 32]);
+        let tree = |byte| ObjectId { kind: ObjectKind::Tree, blob: file(byte) };
+        let order = Order {
+            purge: Purge {
+                subject: "n".to_owned(),
+                cutoff_ms: 1,
+                versions: Some((name.clone(), 2)),
+                roots: vec![tree(0xa1)],
+                files: vec![file(0xa2)],
+            },
+            target: Target::Name(name.clone()),
+            started_ms: 3,
+            marks: [(name, Mark { version: 4, epoch: 5 })].into(),
+            policies: [(tree(0xa3), 6)].into(),
+            spared: [tree(0xa4)].into(),
+            inferred: [tree(0xa5)].into(),
+            awaited: vec![NodeId::from_bytes([0xa6; 32])],
+            needs_search: true,
+            is_timed: false,
+        };
+        let golden = [
+            &b"\x01n\x01\x01\x01n\x02\x01\x01"[..],
+            &[0xa1; 32],
+            b"\x01",
+            &[0xa2; 32],
+            b"\x02\x01n\x03\x01\x01n\x04\x05\x01\x01",
+            &[0xa3; 32],
+            b"\x06\x01\x01",
+            &[0xa4; 32],
+            b"\x01\x01",
+            &[0xa5; 32],
+            b"\x01",
+            &[0xa6; 32],
+            b"\x01\x00",
+        ]
+        .concat();
+        let [part] = &order.split(7)[..] else { panic!("a small order has one record") };
+        // The key, the number of parts, and the length of this one.
+        let header = b"\x07\x00\x01\xdd\x01";
+        assert_eq!(postcard::to_stdvec(part).expect("plain data"), [header, &golden[..]].concat());
+        assert_eq!(postcard::from_bytes(&golden), Ok(order));
+    }
+
+    #[test]
     fn an_order_counts_only_with_all_its_records_and_no_clock_expires_it() {
         let files = (0..3000u32).map(|number| BlobId::of(&number.to_le_bytes())).collect();
         let order = Order { purge: Purge { files, ..Purge::default() }, ..Order::default() };
