@@ -2,7 +2,7 @@
 
 use serde_json::json;
 use velo_tests::content::random_file;
-use velo_tests::{Cluster, Node, Settings, text, wait_until};
+use velo_tests::{Cluster, Node, Settings, bucket, text, wait_until};
 
 use crate::retention::{assert_content, put, stderr};
 use crate::rollout::policy_pins;
@@ -109,14 +109,42 @@ fn the_oldest_versions_give_way_except_for_last_copies() {
     assert!(small.json(&["status"]).to_string().contains("of the versions that rules keep"));
 }
 
-#[test]
-fn kept_versions_make_room_for_a_larger_put() {
-    let cluster = start(&["", "[store]\ncapacity = \"11MiB\"\n"]);
+/// Starts a writer, and a node whose 11 MiB hold four versions of 2 MiB.
+fn fill_with_kept_versions() -> (Cluster, Vec<String>) {
+    let s3 = bucket::settings().extra;
+    let cluster = start(&[&s3, &format!("{s3}\n[store]\ncapacity = \"11MiB\"\n")]);
     let [writer, small] = &cluster.nodes[..] else { unreachable!() };
     writer.ok(&["replicate", "runs/", "--copies", "2", "--ack", "2"]);
     writer.ok(&["ref", "keep", "runs/", "--versions", "9"]);
     let ids = Vec::from_iter((0..4).map(|seed| put(&cluster, writer, "runs/a", seed)));
     wait_for_pins(small, &ids);
+    (cluster, ids)
+}
+
+#[test]
+fn kept_versions_make_room_for_an_upload_and_for_its_copy() {
+    for writer in 0..2 {
+        let (cluster, ids) = fill_with_kept_versions();
+        bucket::put(&cluster.nodes[writer], "runs/b:1/weights", &vec![7; 6 << 20]);
+        assert!(!policy_pins(&cluster.nodes[1]).contains(&ids[0]));
+    }
+}
+
+#[test]
+fn kept_versions_make_room_for_a_fetch() {
+    let (cluster, ids) = fill_with_kept_versions();
+    let [writer, small] = &cluster.nodes[..] else { unreachable!() };
+    let file = cluster.path("large");
+    random_file(&file, 9, 6 << 20);
+    writer.ok(&["put", text(&file), "--name", "other"]);
+    small.ok(&["pin", "other"]);
+    assert!(!policy_pins(small).contains(&ids[0]));
+}
+
+#[test]
+fn kept_versions_make_room_for_a_larger_put() {
+    let (cluster, ids) = fill_with_kept_versions();
+    let small = &cluster.nodes[1];
     let file = cluster.path("large");
     random_file(&file, 9, 10 << 20);
     assert!(!small.run(&["put", text(&file)]).status.success());

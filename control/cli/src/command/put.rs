@@ -18,6 +18,7 @@ use velo_context::output;
 use velo_context::progress::Progress;
 use velo_copy::put;
 use velo_copy::readers;
+use velo_copy::room;
 use velo_copy::vm;
 use velo_peers::refs::{RefName, is_internal, is_package};
 use velo_socket::{Owner, Priority, Request};
@@ -122,12 +123,12 @@ impl Put {
             (Some(velod), Some(size_bytes)) => {
                 // The input cannot be read twice.
                 if control.is_some() {
-                    put::make_room(node, size_bytes);
+                    room::make_room(node, size_bytes);
                 }
                 (put::put_stdin(velod, size_bytes)?, None)
             }
             (Some(velod), None) => {
-                let summary = put::with_room(node, velod, owner, &mut progress, |velod, progress| {
+                let summary = room::with_room(node, velod, owner, &mut progress, |velod, progress| {
                     put::put(velod, &self.path, options.clone(), &interrupt, progress)
                 });
                 (summary?, None)

@@ -15,6 +15,7 @@ use velo_context::progress::Progress;
 use velo_copy::get::naming;
 use velo_copy::put;
 use velo_copy::readers;
+use velo_copy::room;
 use velo_copy::vm;
 use velo_peers::refs::RefName;
 use velo_socket::{Owner, Priority};
@@ -189,13 +190,13 @@ impl Vm {
                 let mut velod = node.velod_as(owner.clone())?;
                 let (id, bytes) = if vm::Device::is_block_device(image.path()) {
                     let device = vm::Device::open_source(image.path())?;
-                    let id = put::with_room(node, &mut velod, owner, &mut progress, |velod, progress| {
+                    let id = room::with_room(node, &mut velod, owner, &mut progress, |velod, progress| {
                         device.put(velod, progress, &interrupt)
                     })?;
                     (id, device.size_bytes)
                 } else if image.path().is_file() {
                     let summary =
-                        put::with_room(node, &mut velod, owner, &mut progress, |velod, progress| {
+                        room::with_room(node, &mut velod, owner, &mut progress, |velod, progress| {
                             put::put(velod, image.path(), put::Options::default(), &interrupt, progress)
                         })?;
                     (summary.id, summary.bytes)

@@ -10,4 +10,5 @@ pub mod policy_pins;
 pub mod put;
 pub mod readers;
 mod retry;
+pub mod room;
 pub mod vm;

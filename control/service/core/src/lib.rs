@@ -21,6 +21,7 @@ pub mod relay;
 pub mod replication;
 pub mod resolve;
 pub mod retention;
+pub mod room;
 mod services;
 pub mod start;
 pub mod sync;

@@ -22,6 +22,7 @@ use crate::names::Names;
 use crate::replication::{Counter, Placer, Replication, Rollouts};
 use crate::resolve::Resolver;
 use crate::retention::{Copies, Retention};
+use crate::room::Room;
 use crate::sync::AntiEntropy;
 use crate::transfers::Transfers;
 use crate::transfers::cache::Cache;
@@ -92,6 +93,8 @@ pub struct Core {
     pub copies: Arc<Copies>,
     /// The decisions to keep or delete content.
     pub retention: Arc<Retention>,
+    /// The space for writes.
+    pub room: Room,
     /// Tokens, authors and the audit log.
     pub access: Arc<Access>,
     /// The repair of missed updates.
@@ -180,6 +183,11 @@ impl Core {
         metrics.export_health(Arc::clone(&health));
         Ok(Self {
             node: cluster.node,
+            room: Room {
+                velod: velod.clone(),
+                retention: Arc::clone(&retention),
+                placer: Arc::clone(&placer),
+            },
             velod,
             metrics,
             health,

@@ -13,6 +13,8 @@ use velo_context::progress::Progress;
 use velo_object::{BlobId, ObjectId, Tree};
 use velo_socket::{Client, JobState, JobStatus, TransferCounter};
 
+use crate::room::{is_full, make_room};
+
 /// Interval between keep-alive requests for a job.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(300);
 
@@ -137,8 +139,14 @@ pub fn fetch_available(
 ) -> anyhow::Result<Outcome> {
     let ids = ids.iter().map(ToString::to_string).collect();
     let request = PullRequest { what: ids, tables_only, priority: limits.priority };
-    let reply = node.control()?.send(routes::Pull::request(&request))?;
-    watch(node, reply.job, limits, progress)
+    let pull = |progress: &mut Progress| {
+        let reply = node.control()?.send(routes::Pull::request(&request))?;
+        watch(node, reply.job, limits, progress)
+    };
+    match pull(progress) {
+        Err(error) if is_full(&error) && make_room(node, progress.total_bytes()) => pull(progress),
+        result => result,
+    }
 }
 
 /// Waits for a job.

@@ -3,7 +3,6 @@
 
 mod batch;
 mod remote;
-mod room;
 mod stdin;
 mod walk;
 
@@ -33,7 +32,6 @@ pub use remote::{RemotePut, Sent};
 pub use stdin::put_stdin;
 pub use walk::Stamp;
 
-pub use self::room::{make_room, with_room};
 use crate::get::{is_in_place, threads};
 use crate::readers;
 

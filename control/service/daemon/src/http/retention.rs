@@ -126,7 +126,7 @@ pub(super) async fn make_space(
     app: App,
     Input { body, .. }: Input<routes::MakeSpace>,
 ) -> JsonResult<SpaceReply> {
-    Ok(Json(SpaceReply { available_bytes: crate::puts::make_room(&app.services, body.bytes).await? }))
+    Ok(Json(SpaceReply { available_bytes: app.services.room.make(body.bytes).await? }))
 }
 
 pub(super) async fn remove(

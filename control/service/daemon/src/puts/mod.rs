@@ -8,7 +8,6 @@
 //! **Architecture invariant:** a caller gets a right on a tree only after it has supplied, or may read, each file of it.
 
 mod incoming;
-mod room;
 mod small_files;
 
 use std::collections::{BTreeMap, HashMap, HashSet};
@@ -32,7 +31,6 @@ use velo_runtime::keyed_lock::KeyedLock;
 use velo_runtime::task::{joined, run_to_completion};
 use velo_socket::Priority;
 
-pub(crate) use self::room::make_room;
 use self::small_files::SmallFiles;
 use crate::entitlements::Entitlements;
 use crate::services::Services;
@@ -241,7 +239,7 @@ impl Puts {
         if needed_bytes == 0 {
             return Ok(());
         }
-        let available_bytes = make_room(&self.services, needed_bytes).await?;
+        let available_bytes = self.services.room.make(needed_bytes).await?;
         if needed_bytes > available_bytes {
             let reason = format!(
                 "the node has room for {available_bytes} bytes, and the put needs {needed_bytes}: use another node, or ask its operator to free space"

@@ -313,7 +313,8 @@ impl Upload {
                 ChecksumType::Composite => (None, Some(composite_checksum(algorithm, &parts)?)),
             },
         };
-        let (content, checksum) = assemble(node.velod(), Arc::clone(&self.file), parts, full_object).await?;
+        let store = || assemble(node.velod(), Arc::clone(&self.file), parts.clone(), full_object);
+        let (content, checksum) = node.uploads().room.write(size_bytes, store).await?;
         let checksum = checksum.or(composite);
         // Clients may omit the number of parts from a composite checksum.
         if let (Some(expected), Some(actual)) = (&expected, &checksum)

@@ -36,9 +36,12 @@ pub(super) async fn put(node: &dyn S3Node, request: &Request, payload: Payload) 
 
 /// Adds a temporary file to the store.
 pub(super) async fn store(node: &dyn S3Node, file: &File, size_bytes: u64) -> Result<SizedBlob, S3Error> {
-    let file = file.try_clone().map_err(S3Error::internal)?;
-    let ingested = node.velod().adopt(size_bytes, file.into()).await.map_err(ApiError::from)?;
-    Ok(SizedBlob { blob: ingested.blob, size_bytes })
+    let adopt = || async {
+        let file = file.try_clone().map_err(S3Error::internal)?;
+        let ingested = node.velod().adopt(size_bytes, file.into()).await.map_err(ApiError::from)?;
+        Ok(SizedBlob { blob: ingested.blob, size_bytes })
+    };
+    node.uploads().room.write(size_bytes, adopt).await
 }
 
 /// Parses `If-Match` and `If-None-Match` of a write.

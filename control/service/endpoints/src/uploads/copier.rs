@@ -7,7 +7,9 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use futures_util::{StreamExt as _, stream};
+use velo_core::Core;
 use velo_core::replication::{Role, Rollouts};
+use velo_core::room::Room;
 use velo_object::{BlobId, Failure, NodeId, PACKED_FILE_BYTES, SizedBlob};
 use velo_peers::refs::RefName;
 use velo_peers::uploads::Journal;
@@ -35,13 +37,21 @@ pub(super) struct Copier {
     reader: Arc<ObjectReader>,
     pins: Arc<Pins>,
     rollouts: Arc<Rollouts>,
+    room: Room,
     /// The copies that writers wait for.
     requested: PolledTasks<BlobId, Result<(), Failure>>,
 }
 
 impl Copier {
-    pub(super) fn new(reader: Arc<ObjectReader>, pins: Arc<Pins>, rollouts: Arc<Rollouts>) -> Self {
-        Self { bases: Arc::clone(&reader.bases), reader, pins, rollouts, requested: PolledTasks::default() }
+    pub(super) fn new(reader: Arc<ObjectReader>, pins: Arc<Pins>, core: &Core) -> Self {
+        Self {
+            bases: Arc::clone(&reader.bases),
+            reader,
+            pins,
+            rollouts: Arc::clone(&core.rollouts),
+            room: core.room.clone(),
+            requested: PolledTasks::default(),
+        }
     }
 
     fn names(&self) -> Vec<RefName> {
@@ -107,7 +117,8 @@ impl Copier {
 
     async fn copy_from(&self, writer: NodeId, contents: &[SizedBlob]) -> Result<(), UploadError> {
         for batch in contents.chunks(BATCH_OBJECTS) {
-            self.reader.fetch_from(writer, batch).await?;
+            let size_bytes = batch.iter().map(|content| content.size_bytes).fold(0, u64::saturating_add);
+            self.room.write(size_bytes, || self.reader.fetch_from(writer, batch)).await?;
             self.pins.lease(batch.iter().map(|content| content.blob).collect()).await?;
         }
         Ok(())

@@ -10,6 +10,7 @@ use velo_core::Core;
 use velo_core::leaving::Outcome;
 use velo_core::loops::Loops;
 use velo_core::replication::Rollouts;
+use velo_core::room::Room;
 use velo_core::velod::VelodError;
 use velo_http_server::ContentReader;
 use velo_object::{Failure, NodeId, ObjectId};
@@ -50,6 +51,7 @@ pub struct Uploads {
     pub(crate) purger: Arc<Purger>,
     pub(super) rollouts: Arc<Rollouts>,
     copier: Arc<Copier>,
+    pub(crate) room: Room,
     /// The objects of a node that leaves.
     pub handover: Arc<Handover>,
 }
@@ -81,7 +83,8 @@ impl Uploads {
                 Arc::clone(&handover),
             )),
             collector,
-            copier: Arc::new(Copier::new(Arc::clone(&reader), Arc::clone(&pins), Arc::clone(&core.rollouts))),
+            copier: Arc::new(Copier::new(Arc::clone(&reader), Arc::clone(&pins), core)),
+            room: core.room.clone(),
             handover,
             rollouts: Arc::clone(&core.rollouts),
             bases,

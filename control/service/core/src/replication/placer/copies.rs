@@ -11,7 +11,6 @@ use velo_object::rendezvous::node_key;
 use velo_object::{Failure, FailureCode, ObjectId};
 use velo_peers::messages::MAX_POLICY_IDS;
 use velo_peers::replication::{CopyCount, Demand, Duty, Presence, Purpose, Requester, ShareKey, Urgency};
-use velo_runtime::boxed;
 use velo_runtime::task::{catch_panic, run_to_completion};
 use velo_socket::Priority;
 
@@ -25,8 +24,6 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(2);
 const CATCH_UP_PAUSE: Duration = Duration::from_secs(3);
 /// The reserve is at least the store divided by this.
 const RESERVE_DIVISOR: u64 = 10;
-/// The store needs up to the size of some content divided by this for its hashes and tables.
-const OVERHEAD_DIVISOR: u64 = 100;
 /// The attempts to give up a copy that its other holders are withdrawing too, and the longest pause between them.
 const GIVE_WAY_ATTEMPTS: u32 = 3;
 const MAX_GIVE_WAY_PAUSE_MS: u64 = 200;
@@ -276,15 +273,17 @@ impl Placer {
         Ok(needed_bytes - available_bytes <= self.spare_bytes() && self.make_room(needed_bytes).await?)
     }
 
-    /// Makes room for a write of this size, unless that cannot be enough.
-    #[boxed]
-    pub async fn make_room_for_write(self: &Arc<Self>, size_bytes: u64) -> Result<(), VelodError> {
+    /// Makes `needed_bytes` available for a write, unless not even its size could fit.
+    pub(crate) async fn make_room_for_write(
+        self: &Arc<Self>,
+        size_bytes: u64,
+        needed_bytes: u64,
+    ) -> Result<(), VelodError> {
         let spare_bytes = self.spare_bytes();
         if spare_bytes == 0 {
             return Ok(());
         }
         let available_bytes = self.available_bytes().await?;
-        let needed_bytes = size_bytes.saturating_add(size_bytes / OVERHEAD_DIVISOR);
         if needed_bytes <= available_bytes || size_bytes.saturating_sub(available_bytes) > spare_bytes {
             return Ok(());
         }

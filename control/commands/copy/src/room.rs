@@ -1,9 +1,17 @@
-//! Repeats a put after earlier versions have made room for it.
+//! Lets earlier versions make room for a put or a fetch that has found the store full.
 
 use velo_api::{SpaceRequest, routes};
 use velo_context::node::Node;
 use velo_context::progress::Progress;
 use velo_socket::{Client, ClientError, ErrorCode, Owner};
+
+/// Returns whether a lack of space has caused an error.
+pub(crate) fn is_full(error: &anyhow::Error) -> bool {
+    error.chain().any(|cause| {
+        let code = cause.downcast_ref::<velo_socket::Error>().map(|error| error.code);
+        code.or_else(|| cause.downcast_ref().and_then(ClientError::code)) == Some(ErrorCode::Full)
+    })
+}
 
 /// Asks the node for space. Returns whether it has that much now.
 pub fn make_room(node: &Node, bytes: u64) -> bool {
@@ -22,12 +30,8 @@ pub fn with_room<T>(
     progress: &mut Progress,
     put: impl Fn(&mut Client, &mut Progress) -> anyhow::Result<T>,
 ) -> anyhow::Result<T> {
-    let is_full = |cause: &(dyn std::error::Error + 'static)| {
-        let code = cause.downcast_ref::<velo_socket::Error>().map(|error| error.code);
-        code.or_else(|| cause.downcast_ref().and_then(ClientError::code)) == Some(ErrorCode::Full)
-    };
     match put(velod, progress) {
-        Err(error) if error.chain().any(is_full) => {
+        Err(error) if is_full(&error) => {
             // The files of the failed put take space until its connection ends.
             *velod = node.velod_as(owner)?;
             if !make_room(node, progress.total_bytes()) {
