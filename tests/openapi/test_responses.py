@@ -163,6 +163,7 @@ def test_transfers():
 def test_uploads_and_removal():
     blob = velo("put", random_file("upload"))["id"]
     call("MakeSpace", {"bytes": 1})
+    call("FindLastFiles", {"sizes_bytes": [300_000]})
     call("DiscardCache", {"ids": [blob]})
     call("RemoveContent", id=blob)
     assert call("AdvancePut", {"size_bytes": 300_000}, id=blob)["lacks_root"]

@@ -120,6 +120,30 @@ fn eviction_takes_the_last_copy_last() {
 }
 
 #[test]
+fn a_get_saves_the_last_copy_that_it_replaces() {
+    let mut cluster = Cluster::start(1);
+    cluster.join(&Settings { extra: "[store]\ncapacity = \"3MiB\"\n".to_owned(), ..Settings::default() });
+    cluster.wait_for_members();
+    let [writer, reader] = &cluster.nodes[..] else { unreachable!() };
+    let dest = cluster.path("dest");
+    let get = |name| ["get", name, text(&dest), "--in-place"];
+    (1..)
+        .zip(["shared", "last", "large", "next"])
+        .for_each(|(seed, name)| _ = put(&cluster, writer, name, seed));
+    reader.ok(&get("shared"));
+    assert!(!stderr(reader, &get("last"), 0).contains("saved"), "the writer has a copy");
+    writer.ok(&["rm", "last"]);
+    assert!(stderr(reader, &get("large"), 0).contains("the last copy of last, so it was saved"));
+    assert_content(&cluster, writer, "last", 2);
+
+    reader.ok(&["pin", "last"]);
+    writer.ok(&["rm", "large"]);
+    assert!(stderr(reader, &get("next"), 1).contains("the last copy of large, and cannot be saved"));
+    assert_content(&cluster, writer, "large", 3);
+    assert!(stderr(reader, &[&get("next")[..], &["--force"]].concat(), 0).contains("without a copy"));
+}
+
+#[test]
 fn a_copy_does_not_depend_on_files_in_place() {
     let cluster = Cluster::start(2);
     let [writer, holder] = &cluster.nodes[..] else { unreachable!() };

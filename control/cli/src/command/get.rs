@@ -108,7 +108,7 @@ pub struct Get {
     #[arg(long, conflicts_with = "hf_cache")]
     checksum: bool,
     /// Skip the check for free space, for example for sparse content. If both versions do not fit, files are
-    /// replaced one at a time
+    /// replaced one at a time. The last copy of a name is replaced even if the store cannot save it
     #[arg(long)]
     force: bool,
     /// Priority among the transfers to this node

@@ -68,7 +68,8 @@ pub enum Vm {
         /// Keep running, and get every new version of the name
         #[arg(long)]
         follow: bool,
-        /// Start even if the image does not seem to fit on the disk (it may be sparse)
+        /// Start even if the image does not seem to fit on the disk (it may be sparse). The last copy of a name is
+        /// replaced even if the store cannot save it
         #[arg(long)]
         force: bool,
         /// Time to wait for a node that has missing content, such as 10min [default: 30s]

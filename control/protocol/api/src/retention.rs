@@ -151,6 +151,25 @@ pub struct DiscardRequest {
     pub ids: Vec<String>,
 }
 
+/// Request of `POST /v1/last-files`.
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct LastFilesRequest {
+    /// The sizes of the files that the caller is about to replace or delete.
+    pub sizes_bytes: Vec<u64>,
+}
+
+/// A file in place that the current version of a name needs, and of which no other node has a safe copy.
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
+pub struct LastFile {
+    /// The id of the file.
+    pub id: String,
+    /// Its size.
+    pub size_bytes: u64,
+    /// One of the names that need it.
+    pub name: String,
+}
+
 /// Request of `POST /v1/space`.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]

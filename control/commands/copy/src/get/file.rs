@@ -21,9 +21,7 @@ use super::place::{Placed, Placement};
 use super::source::Content;
 use super::source::Damaged;
 use super::{Destination, Get, Keep, Request, SPARE_BYTES, Sink, Summary, Traffic};
-use super::{
-    compare, ensure_free_space, fetch, image_lock, naming, release, save_pinned, sink, special, temporary,
-};
+use super::{compare, ensure_free_space, fetch, image_lock, naming, release, sink, special, temporary};
 use crate::readers;
 
 impl Get<'_> {
@@ -133,14 +131,7 @@ impl Get<'_> {
             image_lock::deny_qemu(&file, dest)?;
             _locked = file;
             self.discard(&comparison.stale, request)?;
-            save_pinned(
-                self.node,
-                velod,
-                &destination,
-                [name.as_bytes()],
-                self.limits.interrupt,
-                self.progress,
-            )?;
+            self.rescue(velod, &destination, [name.as_bytes()])?;
             if metadata.permissions().mode() & 0o100 != 0 {
                 kind = EntryKind::Executable;
             }

@@ -28,6 +28,7 @@ mod recognize;
 mod registry_login;
 pub mod remote;
 mod repair;
+mod rescue;
 mod selection;
 mod sink;
 mod source;
@@ -62,9 +63,9 @@ pub use explain::{Explain, Explanation};
 pub use fetch::{Traffic, all_local, blobs_built_from_deltas, fetch, fetch_available, plan as fetch_plan};
 pub use keep::Keep;
 pub use keep::is_in_place;
-pub use pinned::save_pinned;
 pub use place::mtime_ns;
 pub use repair::quarantine;
+pub use rescue::Rescue;
 pub use selection::warn_of_mistakes;
 pub use sink::{Sink, pull as pull_into};
 pub use source::Content;
@@ -82,7 +83,7 @@ pub struct Options {
     pub link: bool,
     /// The preferred location of the node's copies.
     pub keep: Keep,
-    /// Skip the check for free space.
+    /// Skip the check for free space, and give up a last copy that cannot be saved.
     pub force: bool,
 }
 
@@ -251,6 +252,17 @@ impl<'a> Get<'a> {
             ObjectKind::Tree => self.get_tree(velod, id, dest, request),
             ObjectKind::Blob => self.get_blob(velod, id, dest, request),
         }
+    }
+
+    /// Saves the files at `paths` that must outlive their replacement.
+    fn rescue<'p>(
+        &mut self,
+        velod: &mut Client,
+        destination: &Destination,
+        paths: impl IntoIterator<Item = &'p [u8]>,
+    ) -> anyhow::Result<()> {
+        Rescue { node: self.node, destination, force: self.options.force, interrupt: self.limits.interrupt }
+            .run(velod, paths, self.progress)
     }
 
     fn take_download(&mut self, blob: &BlobId) -> Option<sink::SinkFile> {

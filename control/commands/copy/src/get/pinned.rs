@@ -1,92 +1,33 @@
-//! Saves pinned content into the store before `velo get` replaces or deletes the file that holds it.
+//! Finds the pinned content whose only good copy may be a file outside the store.
 
 use std::collections::{HashMap, HashSet};
-use std::fs::File;
-use std::io::Seek as _;
-use std::os::fd::AsFd as _;
 
-use anyhow::Context;
 use velo_context::exit;
-use velo_context::interrupt::Interrupt;
 use velo_context::node::Node;
-use velo_context::progress::Progress;
-use velo_files::Version;
-use velo_object::{BlobId, ObjectKind, PIECE_BYTES};
+use velo_object::{BlobId, ObjectKind};
 use velo_socket::Client;
 
-use super::destination::open_regular_file;
 use super::fetch::all_local;
-use super::{Destination, is_in_place, quarantine, table, threads};
+use super::{is_in_place, table};
 use crate::chains;
 use crate::policy_pins::{policy_roots, upload_roots};
 
-/// Saves the pinned content among the files at `paths`. Files are identified by their hash, because velod
-/// does not recognise one that was just renamed or given other permissions.
-pub fn save_pinned<'p>(
-    node: &Node,
-    velod: &mut Client,
-    destination: &Destination,
-    paths: impl IntoIterator<Item = &'p [u8]>,
-    interrupt: &Interrupt,
-    progress: &mut Progress,
-) -> anyhow::Result<()> {
-    let large = paths.into_iter().filter_map(|path| {
-        let (fd, stat) = open_regular_file(destination.fd(), path)?;
-        (stat.st_size as u64 > PIECE_BYTES).then(|| (path, File::from(fd), stat.st_size as u64))
-    });
-    let mut large = large.peekable();
-    if large.peek().is_none() {
-        return Ok(());
-    }
-    let mut pinned = PinnedBlobs::load(node, velod)?;
-    for (path, mut file, size) in large {
-        if !pinned.may_include(node, size)? {
-            continue;
-        }
-        progress.phase("saving");
-        progress.total(size);
-        let (name, reader) = (destination.display_path(path), file.try_clone()?);
-        let hashed =
-            progress.run_with_progress(interrupt, |step| Version::open_and_hash(reader, threads(), step))?;
-        let blob = hashed.with_context(|| format!("cannot read {name}"))?.sized_blob().blob;
-        if !pinned.take_if_at_risk(node, blob, size)? {
-            continue;
-        }
-        if let Some(chain) = pinned.chains.get(&blob) {
-            quarantine(node, chain, interrupt)?;
-            if all_local(velod, chain.iter().copied())? {
-                continue;
-            }
-        }
-        // The ingest keeps an existing stored copy, so that copy must be intact.
-        if velod.stat_one(blob)?.is_some_and(|stat| stat.complete && !is_in_place(&stat)) {
-            quarantine(node, &[blob], interrupt)?;
-        }
-        file.rewind()?;
-        velod.ingest(blob, file.as_fd()).with_context(|| {
-            format!("{name} is pinned content, and cannot be saved in the store before it is removed")
-        })?;
-        node.output.note(format!("the previous {name} is pinned, so it was saved in the store"));
-    }
-    Ok(())
-}
-
 /// The pinned blobs of this node, by their sizes where known.
 #[derive(Default)]
-struct PinnedBlobs {
+pub struct PinnedBlobs {
     /// Blobs whose only good copy may be outside the store.
     at_risk: HashMap<Option<u64>, HashSet<BlobId>>,
     /// Blobs with a protected copy in the store, whose other locations have not been queried yet.
     stored: HashMap<Option<u64>, HashSet<BlobId>>,
     /// The chains of versions with a complete copy outside the store. That copy is saved if the chain fails
     /// verification.
-    chains: HashMap<BlobId, Vec<BlobId>>,
+    pub chains: HashMap<BlobId, Vec<BlobId>>,
     /// Whether the table of a pinned tree is unreadable, so that any file kept in place may belong to it.
     has_unknown_files: bool,
 }
 
 impl PinnedBlobs {
-    fn load(node: &Node, velod: &mut Client) -> anyhow::Result<Self> {
+    pub fn load(node: &Node, velod: &mut Client) -> anyhow::Result<Self> {
         let (mut pinned, mut blobs) = (Self::default(), Vec::new());
         // A version with a complete chain of deltas needs no copy of its own.
         let mut chained = HashMap::new();
@@ -135,7 +76,7 @@ impl PinnedBlobs {
     }
 
     /// Returns whether a file of this size may have to be saved.
-    fn may_include(&mut self, node: &Node, size: u64) -> anyhow::Result<bool> {
+    pub fn may_include(&mut self, node: &Node, size: u64) -> anyhow::Result<bool> {
         // A stored copy may be damaged, which leaves the file outside as the only good one.
         let in_place = with_locations(node, self.stored.remove(&Some(size)).unwrap_or_default())?;
         self.at_risk.entry(Some(size)).or_default().extend(in_place);
@@ -146,7 +87,7 @@ impl PinnedBlobs {
     }
 
     /// Returns whether a blob must be saved, and removes it from the list.
-    fn take_if_at_risk(&mut self, node: &Node, blob: BlobId, size: u64) -> anyhow::Result<bool> {
+    pub fn take_if_at_risk(&mut self, node: &Node, blob: BlobId, size: u64) -> anyhow::Result<bool> {
         Ok([Some(size), None]
             .iter()
             .any(|key| self.at_risk.get_mut(key).is_some_and(|blobs| blobs.remove(&blob)))
@@ -155,7 +96,7 @@ impl PinnedBlobs {
 }
 
 /// Returns the blobs that have a location outside the store.
-fn with_locations(node: &Node, blobs: HashSet<BlobId>) -> anyhow::Result<Vec<BlobId>> {
+pub fn with_locations(node: &Node, blobs: HashSet<BlobId>) -> anyhow::Result<Vec<BlobId>> {
     let mut in_place_blobs = Vec::new();
     if blobs.is_empty() {
         return Ok(in_place_blobs);

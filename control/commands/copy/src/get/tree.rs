@@ -14,6 +14,7 @@ use velo_socket::Client;
 use super::content::{BlobOpener, Contents};
 use super::destination::RestrictedDirs;
 use super::destination::open_regular_file;
+use super::image_lock;
 use super::selection::Selection;
 use super::staging::Replacement;
 use super::staging::Slot;
@@ -23,7 +24,6 @@ use super::{Destination, Get, Keep, Request, SPARE_BYTES, Summary, Traffic};
 use super::{
     compare, ensure_free_space, fetch, folding, is_in_place, missing_blobs, naming, release, special,
 };
-use super::{image_lock, save_pinned};
 use crate::beneath;
 use crate::readers;
 
@@ -164,7 +164,7 @@ impl Get<'_> {
                     image_lock::deny_qemu(&file.into(), Path::new(&destination.display_path(path)))?;
                 }
             }
-            save_pinned(self.node, velod, &destination, removed, self.limits.interrupt, self.progress)?;
+            self.rescue(velod, &destination, removed)?;
         }
         let plan = Plan { id, selection, indexes: &indexes, survey: &survey, request, keep, replacement };
         let result = Update::new(self, velod, &mut destination, plan).run(&mut summary, started);

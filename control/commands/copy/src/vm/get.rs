@@ -26,7 +26,7 @@ use velo_socket::Client;
 use super::chain::{self, Loader, Plan};
 use super::{Device, blob, resolve_image, verified, with_progress};
 use crate::get::{self, Destination, Sink, Traffic, ensure_free_space, threads};
-use crate::get::{image_lock, save_pinned};
+use crate::get::{Rescue, image_lock};
 use crate::put::Stamp;
 use crate::readers;
 
@@ -304,14 +304,13 @@ impl Get<'_> {
         if !self.force && !shared {
             ensure_free_space(bytes, destination.free_bytes()?, &destination.display_path(b""))?;
         }
-        save_pinned(
-            self.node,
-            velod,
-            &destination,
-            [name.as_encoded_bytes()],
-            self.limits.interrupt,
-            self.progress,
-        )?;
+        Rescue {
+            node: self.node,
+            destination: &destination,
+            force: self.force,
+            interrupt: self.limits.interrupt,
+        }
+        .run(velod, [name.as_encoded_bytes()], self.progress)?;
         let readers = readers::load(velod, blob(target))?;
         let folder = destination.directory(b"")?;
         let sink = Sink::open(readers, folder, name, EntryKind::File, target, None, 0)?;

@@ -2,9 +2,9 @@
 
 use super::payload::Json;
 use crate::{
-    DiscardRequest, DiskUsage, IdQuery, MemberUsage, Moved, OwnerQuery, PruneRequest, Pruned, PurgeReply,
-    PurgeRequest, PurgeView, Removal, RetentionRule, RetentionView, SpaceReply, SpaceRequest, StoredItem,
-    UsageQuery,
+    DiscardRequest, DiskUsage, IdQuery, LastFile, LastFilesRequest, MemberUsage, Moved, OwnerQuery,
+    PruneRequest, Pruned, PurgeReply, PurgeRequest, PurgeView, Removal, RetentionRule, RetentionView,
+    SpaceReply, SpaceRequest, StoredItem, UsageQuery,
 };
 
 routes! {
@@ -35,6 +35,9 @@ routes! {
 
     /// Lists the items of which this node has the last copy. `id` must be a full id.
     ListLastCopies: GET "/v1/copies", All(Observe), Reads, query(IdQuery) -> Json<Vec<StoredItem>>;
+
+    /// Lists the files in place that have one of some sizes, and belong to the last copy of a name.
+    FindLastFiles: POST "/v1/last-files", All(Observe), Reads, json(LastFilesRequest) -> Json<Vec<LastFile>>;
 
     /// Frees space on this node, as `velo prune` does.
     Prune: POST "/v1/prune", All(Administer), Changes, json(PruneRequest) -> Json<Pruned>;

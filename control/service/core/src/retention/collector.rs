@@ -6,7 +6,7 @@
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
 
-use velo_api::{PruneRequest, Pruned, Removal, StoredItem};
+use velo_api::{LastFile, PruneRequest, Pruned, Removal, StoredItem};
 use velo_object::{BlobId, ObjectId, ObjectKind};
 use velo_peers::messages::MAX_IDS;
 use velo_peers::refs::{DELTAS, RefName};
@@ -19,13 +19,20 @@ use velo_socket::{Claim, ErrorCode, Owner};
 use super::copies::Copies;
 use super::deleter::Deleter;
 use super::history::History;
-use super::inventory::{Inventory, Item, Standing, labels, tree_parts};
+use super::inventory::{Inventory, Item, Standing, is_in_place, labels, tree_parts};
+use super::locator::as_blob;
 use super::rules::Rules;
 use crate::replication::{Replication, Rollouts};
 use crate::velod::{Velod, VelodError};
 
 /// Number of removals that are remembered because other owners kept the content.
 const MAX_SPARED: usize = 10_000;
+
+/// A version that uses some files.
+struct User {
+    name: RefName,
+    files: Vec<BlobId>,
+}
 
 /// Removes content from this node.
 pub struct Collector {
@@ -88,6 +95,34 @@ impl Collector {
         items.retain(|item| last.contains(&item.id));
         items.sort_by_key(|item| item.title());
         Ok(items.into_iter().map(|item| inventory.view(item, |_| true)).collect())
+    }
+
+    /// Returns the files in place that have one of these sizes, and without which a current version would be lost.
+    #[boxed]
+    pub async fn last_files(&self, sizes: &HashSet<u64>) -> Result<Vec<LastFile>, VelodError> {
+        let mut users = self.cached_users(Standing::Current, &|_| true).await?;
+        let parts = Vec::from_iter(BTreeSet::from_iter(users.values().flat_map(|user| &user.files).copied()));
+        let mut in_place = HashMap::new();
+        for batch in parts.chunks(MAX_IDS) {
+            for (blob, stat) in batch.iter().zip(self.velod.stat(batch.to_vec()).await?) {
+                let size_bytes = stat.filter(is_in_place).and_then(|stat| stat.size_bytes);
+                in_place.extend(size_bytes.filter(|size| sizes.contains(size)).map(|size| (*blob, size)));
+            }
+        }
+        users.retain(|_, user| user.files.iter().any(|blob| in_place.contains_key(blob)));
+        let mut last = HashMap::new();
+        for id in self.copies.without_other_copy(&Vec::from_iter(users.keys().copied())).await {
+            let files = users[&id].files.iter().filter(|blob| in_place.contains_key(blob));
+            last.extend(files.map(|blob| (as_blob(*blob), &users[&id].name)));
+        }
+        // Other versions may share a file, and no member has all of a tree that was uploaded through several.
+        let files = self.copies.without_other_copy(&Vec::from_iter(last.keys().copied())).await;
+        let describe = |id: ObjectId| LastFile {
+            id: id.to_string(),
+            size_bytes: in_place[&id.blob],
+            name: last[&id].to_string(),
+        };
+        Ok(files.into_iter().map(describe).collect())
     }
 
     /// Deletes cache, and on request old versions.
@@ -267,28 +302,29 @@ impl Collector {
         if removable.is_empty() {
             return Ok(Removal::default());
         }
-        let users = self.cached_users(&removable).await?;
+        let users = self.cached_users(Standing::Retained, &|blob| removable.contains(blob)).await?;
         let ids = Vec::from_iter(users.keys().copied());
         let _leaving = self.copies.mark_leaving(&ids);
         let last = self.copies.without_other_copy(&ids).await;
         let kept_blobs =
-            last.iter().flat_map(|id| &users[id]).filter(|blob| removable.remove(blob)).count() as u64;
+            last.iter().flat_map(|id| &users[id].files).filter(|blob| removable.remove(blob)).count() as u64;
         let mut removal = self.deleter.evict(Vec::from_iter(removable)).await?;
         removal.kept_blobs += kept_blobs;
         Ok(removal)
     }
 
-    /// Returns the current and kept versions that are only cache and use some of these files, each with those files.
+    /// Returns the versions of users' names up to a standing that have no pin here, and use a selected file.
     async fn cached_users(
         &self,
-        files: &HashSet<BlobId>,
-    ) -> Result<HashMap<ObjectId, Vec<BlobId>>, VelodError> {
+        up_to: Standing,
+        is_selected: &(dyn Fn(&BlobId) -> bool + Sync),
+    ) -> Result<HashMap<ObjectId, User>, VelodError> {
         let producing =
             by_target(published(&self.history.refs.lock(), DELTAS).filter(|link| !link.is_companion()));
         let mut versions = labels(&self.history, |_| true);
-        versions.retain(|_, label| matches!(label.standing, Standing::Current | Standing::Retained));
+        versions.retain(|_, label| label.standing <= up_to && label.standing != Standing::Internal);
         let mut users = HashMap::new();
-        for batch in Vec::from_iter(versions.into_keys()).chunks(MAX_IDS) {
+        for batch in Vec::from_iter(versions.keys().copied()).chunks(MAX_IDS) {
             let roots = self.velod.owners_of(batch).await?;
             let pinned: HashSet<ObjectId> =
                 roots.iter().filter(|root| !root.claims.is_empty()).map(|root| root.id).collect();
@@ -304,14 +340,14 @@ impl Collector {
                     links
                         .iter()
                         .flat_map(|link| [link.base, link.delta])
-                        .chain(stored.map(|stored| stored.file)),
+                        .chain([stored.map_or(id.blob, |stored| stored.file)]),
                 );
                 if id.kind == ObjectKind::Tree && stored.is_some() {
                     parts.extend(tree_parts(&self.velod, id.blob).await.unwrap_or_default());
                 }
-                parts.retain(|blob| files.contains(blob));
+                parts.retain(is_selected);
                 if !parts.is_empty() {
-                    users.insert(*id, parts);
+                    users.insert(*id, User { name: versions[id].name.clone(), files: parts });
                 }
             }
         }

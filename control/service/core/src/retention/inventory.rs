@@ -13,6 +13,11 @@ use super::history::History;
 use crate::transfers::origin::{self, MAX_TABLE_BYTES};
 use crate::velod::{Velod, VelodError};
 
+/// Returns whether the node has a blob only in a file outside its store.
+pub(super) fn is_in_place(stat: &BlobStat) -> bool {
+    stat.complete && stat.stored_bytes == 0 && stat.size_bytes != Some(0)
+}
+
 /// A file of the store, or a file in place.
 #[derive(Debug)]
 pub(super) struct File {
@@ -29,11 +34,10 @@ pub(super) struct File {
 
 impl File {
     fn new(stat: &BlobStat) -> Self {
-        let is_in_place = stat.complete && stat.stored_bytes == 0 && stat.size_bytes != Some(0);
         Self {
             bytes: stat.stored_bytes,
             is_complete: stat.complete,
-            is_in_place,
+            is_in_place: is_in_place(stat),
             is_pinned: stat.pinned,
             used_ms: None,
             claims: 0,

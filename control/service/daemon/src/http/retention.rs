@@ -3,8 +3,8 @@
 use axum::Json;
 use axum::http::StatusCode;
 use velo_api::{
-    Availability, DiskUsage, HistoryView, MemberUsage, Moved, Pruned, RefVersionView, Removal, RetentionRule,
-    RetentionView, SpaceReply, StoredItem, routes,
+    Availability, DiskUsage, HistoryView, LastFile, MemberUsage, Moved, Pruned, RefVersionView, Removal,
+    RetentionRule, RetentionView, SpaceReply, StoredItem, routes,
 };
 use velo_core::replication::Policy;
 use velo_core::velod::VelodError;
@@ -176,6 +176,13 @@ pub(super) async fn last_copies(
         items.extend(handover.last_copies().await?);
     }
     Ok(Json(items))
+}
+
+pub(super) async fn last_files(
+    app: App,
+    Input { body, .. }: Input<routes::FindLastFiles>,
+) -> JsonResult<Vec<LastFile>> {
+    Ok(Json(app.services.retention.collector.last_files(&body.sizes_bytes.into_iter().collect()).await?))
 }
 
 pub(super) async fn move_uploads(app: App, _: Input<routes::MoveUploads>) -> JsonResult<Vec<Moved>> {

@@ -94,6 +94,7 @@ fn handlers() -> HashMap<&'static str, Handler> {
         bind(retention::cluster_usage),
         bind(retention::history),
         bind(retention::last_copies),
+        bind(retention::last_files),
         bind(retention::move_away),
         bind(retention::move_uploads),
         bind(retention::prune),
