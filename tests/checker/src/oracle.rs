@@ -91,14 +91,13 @@ pub fn nothing_moved(model: &Model, before: &Disks) -> Vec<Verdict> {
 
 /// Checks that no running node can build erased content, or has any bytes that only this content had.
 pub fn erasure(model: &Model, world: &impl World) -> Vec<Verdict> {
-    let marks = model.erased_marks();
     let mut verdicts = Vec::new();
     // The cluster cannot tell a short-lived node that is cut off from one that has ended.
     // It must erase when it is back.
     let nodes = model.fleet.select(|node| node.is_up && (node.is_informed || !node.settings.is_short_lived));
     for node in nodes.into_iter().filter(|_| !model.erased.is_empty()) {
-        let found = disks::search(&world.data_dir(node), &marks);
-        for &item in &model.erased {
+        let found = disks::search(&world.data_dir(node), &model.erased_marks(node));
+        for &item in model.erased.difference(&model.fleet.members[&node].restored) {
             let content = &model.catalog[item];
             let is_complete = model.disks.presence(node, content) > Presence::Incomplete;
             let file = found.as_ref().filter(|(_, mark)| content.marks.contains(mark)).map(|(path, _)| path);

@@ -23,6 +23,7 @@ impl Model {
         if let Some(item) = call.action.input() {
             self.written.insert(item);
             self.erased.remove(&item);
+            self.fleet.members.values_mut().for_each(|member| _ = member.restored.remove(&item));
             self.racing.retain(|(_, racing)| *racing != item);
             if outcome == Outcome::Ordered && self.purging.is_empty() {
                 self.doomed.remove(&item);

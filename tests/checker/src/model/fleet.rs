@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use crate::content::Item;
 use crate::world::{NodeIndex, NodeSettings};
 
 /// The capacity of a store that no run fills.
@@ -14,6 +15,8 @@ pub struct Member {
     pub is_informed: bool,
     pub ahead_ms: i64,
     pub has_snapshot: bool,
+    /// The erased content that a snapshot may have brought back. The node must erase it until the cluster settles.
+    pub restored: BTreeSet<Item>,
 }
 
 #[derive(Default)]
@@ -34,7 +37,14 @@ pub struct Fleet {
 
 impl Fleet {
     pub fn add(&mut self, settings: NodeSettings) -> NodeIndex {
-        let member = Member { settings, is_up: true, is_informed: false, ahead_ms: 0, has_snapshot: false };
+        let member = Member {
+            settings,
+            is_up: true,
+            is_informed: false,
+            ahead_ms: 0,
+            has_snapshot: false,
+            restored: BTreeSet::new(),
+        };
         self.members.insert(self.joined, member);
         self.joined += 1;
         self.joined - 1

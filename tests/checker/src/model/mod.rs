@@ -155,7 +155,10 @@ impl Model {
         for (name, item) in std::mem::take(&mut self.racing) {
             self.doom(item, self.names.current.possible(name) == [None]);
         }
-        self.fleet.members.values_mut().for_each(|member| member.is_informed = true);
+        for member in self.fleet.members.values_mut() {
+            member.is_informed = true;
+            member.restored.clear();
+        }
         self.fleet.recent_losses = 0;
         self.purging.clear();
         self.spared.clear();
@@ -214,6 +217,14 @@ impl Model {
         self.possible_pins.extend(Vec::from_iter(pins.map(|(item, _)| (*item, None))));
     }
 
+    /// Records that the clock of a node goes back. Its pins then seem later than the next versions of their names, which
+    /// delays their release for longer than a run lasts.
+    pub fn delay_releases(&mut self, node: NodeIndex) {
+        let is_here = |item: &Item| self.disks.presence(node, &self.catalog[*item]) == Presence::Pinned;
+        let items = self.names.versions.iter().map(|version| version.item).filter(is_here);
+        self.possible_pins.extend(items.map(|item| (item, Some(node))));
+    }
+
     /// Removes a node. The claims that were not excused must hold without it.
     pub fn remove_node(&mut self, node: NodeIndex) {
         for claim in self.claims.iter_mut().filter(|claim| claim.place == Place::Node(node)) {
@@ -234,12 +245,12 @@ impl Model {
         self.counted_holders(item).len() + usize::from(self.disks.is_in_origin(&self.catalog[item]))
     }
 
-    /// Returns the marks that only erased content had.
-    pub fn erased_marks(&self) -> BTreeSet<Mark> {
+    /// Returns the marks that only erased content had, and that no snapshot may have brought back to a node.
+    pub fn erased_marks(&self, node: NodeIndex) -> BTreeSet<Mark> {
         let marks = |items: &BTreeSet<Item>| {
             BTreeSet::from_iter(items.iter().flat_map(|&item| &self.catalog[item].marks).copied())
         };
-        &marks(&self.erased) - &marks(&self.written)
+        &marks(&self.erased) - &marks(&(&self.written | &self.fleet.members[&node].restored))
     }
 
     pub fn describe(&self, item: Item) -> String {

@@ -6,6 +6,7 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use serde_json::json;
 use tokio::time::sleep;
+use velo_api::VoterView;
 
 use super::Run;
 use crate::content::Item;
@@ -19,6 +20,8 @@ use crate::world::{NodeIndex, REPAIR_AFTER, World};
 const MIN_NODES: usize = 2;
 /// The time that the voters get to spread over the zones.
 const VOTER_DELAY: Duration = Duration::from_secs(30);
+/// The time that a settled cluster gets for the copies that the model cannot require, such as those of a failed call.
+const COPY_DELAY: Duration = Duration::from_secs(20);
 
 impl<W: World> Run<'_, W> {
     /// Performs an operation, and returns whether it was possible.
@@ -65,14 +68,11 @@ impl<W: World> Run<'_, W> {
             Operation::Restore(node) => {
                 self.take_down(node, false).await?;
                 self.model.lose_disk(node);
+                self.model.fleet.member(node).restored.clone_from(&self.model.erased);
                 self.world.restore(node)?;
                 self.start(node).await?;
             }
-            Operation::Partition(side) => {
-                self.world.partition(&side);
-                self.model.fleet.is_partitioned = true;
-                self.model.fleet.isolate(&side, self.world.now_ms());
-            }
+            Operation::Partition(side) => self.partition(&side).await?,
             Operation::Heal => self.heal(),
             Operation::SetClock { node, ahead_ms } => self.set_clock(node, ahead_ms),
             Operation::FailOrigin if self.model.fleet.is_origin_down => self.restore_origin()?,
@@ -101,6 +101,24 @@ impl<W: World> Run<'_, W> {
         self.remove_ballast().await
     }
 
+    async fn partition(&mut self, side: &[NodeIndex]) -> Result<()> {
+        let mut voters = Vec::<VoterView>::new();
+        if let Some(&node) = self.model.fleet.select(|member| member.is_informed).first() {
+            voters = self.api(node).get("voters").await?;
+        }
+        self.world.partition(side);
+        let fleet = &mut self.model.fleet;
+        fleet.is_partitioned = true;
+        fleet.isolate(side, self.world.now_ms());
+        // The smaller side may have most of the voters.
+        let is_voter = |name: &str| voters.iter().any(|voter| voter.name == name);
+        let informed = fleet.select(|member| member.is_informed && is_voter(&member.settings.name));
+        if !voters.is_empty() && 2 * informed.len() <= voters.len() {
+            fleet.isolate(&fleet.select(|_| true), self.world.now_ms());
+        }
+        Ok(())
+    }
+
     fn heal(&mut self) {
         if std::mem::take(&mut self.model.fleet.is_partitioned) {
             self.world.partition(&[]);
@@ -110,7 +128,9 @@ impl<W: World> Run<'_, W> {
 
     fn set_clock(&mut self, node: NodeIndex, ahead_ms: i64) {
         self.world.set_clock(node, ahead_ms);
-        self.model.fleet.member(node).ahead_ms = ahead_ms;
+        if ahead_ms < std::mem::replace(&mut self.model.fleet.member(node).ahead_ms, ahead_ms) {
+            self.model.delay_releases(node);
+        }
         self.model.fleet.isolate(&[node], self.world.now_ms());
     }
 
@@ -166,6 +186,10 @@ impl<W: World> Run<'_, W> {
     }
 
     async fn restart(&mut self, node: NodeIndex, drains: bool) -> Result<()> {
+        if self.is_settled {
+            sleep(COPY_DELAY).await;
+            self.observe().await?;
+        }
         let before = self.model.disks.clone();
         if drains {
             self.call(Call::local(node, Action::Drain)).await?;
