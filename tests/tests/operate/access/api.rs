@@ -112,7 +112,7 @@ fn least_right(route: &RouteView) -> Option<Right> {
         (_, None) => (route.path == "/metrics").then_some(Right::Observe),
         (_, Some("tokens" | "cluster" | "forges")) => Some(Right::Administer),
         ("GET", Some("blobs" | "trees" | "imports")) => Some(Right::Read),
-        ("GET", _) => Some(Right::Observe),
+        ("GET", _) | ("POST", Some("last-files")) => Some(Right::Observe),
         (_, Some("resolve" | "pull" | "jobs" | "imports" | "warm")) | ("POST", Some("rollouts")) => {
             Some(Right::Read)
         }
