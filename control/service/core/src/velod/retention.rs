@@ -131,10 +131,7 @@ impl Velod {
     }
 
     /// Returns the file that contains each blob.
-    pub(crate) async fn locate(
-        &self,
-        blobs: &[BlobId],
-    ) -> Result<Vec<Option<velo_socket::StoredFile>>, VelodError> {
+    pub async fn locate(&self, blobs: &[BlobId]) -> Result<Vec<Option<velo_socket::StoredFile>>, VelodError> {
         let mut files = Vec::with_capacity(blobs.len());
         for batch in blobs.chunks(velo_peers::messages::MAX_IDS) {
             files.extend(expect!(self.request(Request::Locate(batch.to_vec())), "locate", Response::Files(files) => files)?);

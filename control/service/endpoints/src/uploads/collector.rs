@@ -101,7 +101,9 @@ impl Collector {
                 let started = Instant::now();
                 let needed = self.mark().await?;
                 pause = (started.elapsed() * PAUSE_FACTOR).clamp(INTERVAL, MAX_PAUSE);
-                self.sweep(&needed, if may_release { GRACE } else { Duration::MAX }).await
+                // The sweep comes first, because a full store has no room for the unpacked objects.
+                let unused = self.sweep(&needed, if may_release { GRACE } else { Duration::MAX }).await?;
+                self.leave_old_packs(&needed).await.map(|()| unused)
             };
             let result =
                 pass.await.inspect_err(|error| tracing::debug!(%error, "cannot release old uploads yet"));
@@ -213,9 +215,7 @@ impl Collector {
         // A small object is in the packs of an old version if another node has published the current one.
         for blob in &small - &packed {
             if !self.pins.contains(&blob) && self.bases.velod.has(blob).await? {
-                let bytes = self.reader.read_local(blob).await;
-                let bytes = bytes.ok_or_else(|| UploadError::Unavailable(format!("cannot read {blob}")))?;
-                self.bases.velod.ingest_bytes(blob, bytes.into()).await?;
+                self.unpack(blob).await?;
                 self.pins.lease(vec![blob]).await?;
             }
         }
@@ -240,6 +240,25 @@ impl Collector {
         // A root or a pack can also occur as a small object.
         needed.extend(containers);
         Ok(needed)
+    }
+
+    /// Gives a small object a file of its own.
+    async fn unpack(&self, blob: BlobId) -> Result<(), UploadError> {
+        let bytes = self.reader.read_local(blob).await;
+        let bytes = bytes.ok_or_else(|| UploadError::Unavailable(format!("cannot read {blob}")))?;
+        self.bases.velod.ingest_bytes(blob, bytes.into()).await?;
+        Ok(())
+    }
+
+    /// Unpacks the objects whose pins keep a pack that is not needed, and with it the deleted objects in it.
+    async fn leave_old_packs(&self, needed: &HashSet<BlobId>) -> Result<(), UploadError> {
+        let pinned = Vec::from_iter(needed.iter().copied().filter(|blob| self.pins.contains(blob)));
+        for (&blob, stored) in pinned.iter().zip(self.bases.velod.locate(&pinned).await?) {
+            if stored.is_some_and(|stored| !needed.contains(&stored.file)) {
+                self.unpack(blob).await?;
+            }
+        }
+        Ok(())
     }
 
     /// Pins the table of another node's publication if it contains uploads of this node. The pin identifies
