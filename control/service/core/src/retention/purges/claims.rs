@@ -30,17 +30,23 @@ pub(super) async fn admit<'a>(
     let write = Write { name: name.clone(), id, after_version };
     // This comes first: a fence that the next line misses sees the write.
     let guard = context.writes.begin(write.clone());
-    if !is_threatened(context, id) || secure(context, &write).await? {
+    let is_fenced = context.writes.is_fenced(&id);
+    if !is_fenced && !is_purged(context, id) || secure(context, &write).await? {
         return Ok(Some(guard));
+    }
+    if !is_purged(context, id) {
+        return Err(Failure::unavailable(format!(
+            "no reachable node has {id}, which a purge may be erasing: start a node that has it, put it again, or \
+             wait ten minutes"
+        )));
     }
     Err(Failure::new(FailureCode::NotFound, format!("{id} was purged, and no node has it: put it again")))
 }
 
-fn is_threatened(context: &Context, id: ObjectId) -> bool {
+fn is_purged(context: &Context, id: ObjectId) -> bool {
     let listing = context.log.concerning(id, None);
     let ledger = context.ledger.lock();
-    context.writes.is_fenced(&id)
-        || listing.iter().any(|(number, _)| !ledger.contains_key(number))
+    listing.iter().any(|(number, _)| !ledger.contains_key(number))
         || ledger.values().any(|progress| progress.roots.contains(&id))
 }
 
