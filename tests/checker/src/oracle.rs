@@ -188,6 +188,7 @@ fn may_have_owner(model: &Model, item: Item, now_ms: u64) -> bool {
     };
     by_shape
         || model.possible_pins.iter().any(|(pinned, _)| *pinned == item)
+        || model.moved.iter().any(|(_, moved)| *moved == item)
         || model.may_have_id_policy(item)
         || model
             .names

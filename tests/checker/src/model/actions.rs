@@ -35,6 +35,7 @@ impl Model {
                 Version { name, item, writer: node, outcome, written_ms: time_ms, period: self.period },
             );
         }
+        self.has_purged |= matches!(call.action, Action::PurgeName { .. } | Action::PurgeVersion { .. });
         match call.action {
             Action::Put { item, name, copies, while_kept, to_origin } => {
                 self.store(node, item, name.map_or(Owner::UnnamedPut(call.caller), Owner::Version), outcome);
@@ -88,7 +89,7 @@ impl Model {
                 self.purge_name(name, waits_for_absent, outcome, now_ms)
             }
             Action::PurgeVersion { item, name } => self.purge_version(name, item, outcome),
-            Action::Leave { .. } => self.duplicate_pins(node),
+            Action::Leave { .. } => self.hand_over(node),
             _ => {}
         }
         for (item, owner, copies) in self.confirmations(call).into_iter().filter(|_| has_succeeded) {
@@ -178,6 +179,9 @@ impl Model {
         let Version { name, item, outcome, .. } = version;
         self.names.versions.push(version);
         self.racing.retain(|(_, racing)| *racing != item);
+        let has_changed =
+            outcome == Outcome::Ordered && !self.names.current.possible(name).contains(&Some(item));
+        self.moved.retain(|(moved, _)| *moved != name || !has_changed);
         self.names.current.write(name, Some(item), outcome);
         if !self.fleet.is_informed(call.node) {
             self.names.contested.insert(name);

@@ -72,6 +72,10 @@ pub struct Model {
     pub claims: Vec<Claim>,
     /// The pins that may exist and that no rule releases. Their node is unknown after they may have moved.
     pub possible_pins: BTreeSet<(Item, Option<NodeIndex>)>,
+    /// The versions that a leaving node may have moved. They stay for an hour, or until their name changes.
+    pub moved: BTreeSet<(Name, Item)>,
+    /// Whether any purge was attempted.
+    pub has_purged: bool,
     /// The content that may be in the cluster: all that was written, and not surely purged since.
     pub written: BTreeSet<Item>,
     /// The objects and parts that were acknowledged.
@@ -217,12 +221,23 @@ impl Model {
         self.possible_pins.extend(Vec::from_iter(pins.map(|(item, _)| (*item, None))));
     }
 
+    /// Records that a node may give its pins to other nodes.
+    pub fn hand_over(&mut self, node: NodeIndex) {
+        self.duplicate_pins(node);
+        self.moved.extend(self.versions_on(node));
+    }
+
+    fn versions_on(&self, node: NodeIndex) -> Vec<(Name, Item)> {
+        let versions = self.names.versions.iter().map(|version| (version.name, version.item));
+        versions
+            .filter(|(_, item)| self.disks.presence(node, &self.catalog[*item]) == Presence::Pinned)
+            .collect()
+    }
+
     /// Records that the clock of a node goes back. Its pins then seem later than the next versions of their names, which
     /// delays their release for longer than a run lasts.
     pub fn delay_releases(&mut self, node: NodeIndex) {
-        let is_here = |item: &Item| self.disks.presence(node, &self.catalog[*item]) == Presence::Pinned;
-        let items = self.names.versions.iter().map(|version| version.item).filter(is_here);
-        self.possible_pins.extend(items.map(|item| (item, Some(node))));
+        self.possible_pins.extend(self.versions_on(node).into_iter().map(|(_, item)| (item, Some(node))));
     }
 
     /// Removes a node. The claims that were not excused must hold without it.

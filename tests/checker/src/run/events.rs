@@ -10,7 +10,7 @@ use velo_api::VoterView;
 
 use super::Run;
 use crate::content::Item;
-use crate::disks::files_below;
+use crate::disks::{Presence, files_below};
 use crate::operation::{Action, Call, Operation};
 use crate::oracle::{self, DETECTION_MS};
 use crate::report::Promise;
@@ -169,7 +169,7 @@ impl<W: World> Run<'_, W> {
         if is_orderly {
             // A short-lived node hands its content over.
             if self.model.fleet.members[&node].settings.is_short_lived {
-                self.model.duplicate_pins(node);
+                self.model.hand_over(node);
             }
             self.world.stop(node).await;
         } else {
@@ -291,7 +291,10 @@ impl<W: World> Run<'_, W> {
             let has_ack = names.policy_values(name, |policy| policy.ack).any(|ack| ack > 0);
             let item =
                 names.current.certain(name).filter(|item| !has_ack && !self.model.doomed.contains(item))?;
-            Some(Action::SwapName { item, name })
+            // Near a purge, a name can be pointed only to content that a reachable node has.
+            let holders = self.model.disks.holders(&self.model.catalog[item], Presence::Pinned);
+            let is_accepted = !self.model.has_purged || holders.iter().any(|node| survivors.contains(node));
+            is_accepted.then_some(Action::SwapName { item, name })
         });
         let has_majority = fleet.zones(&survivors).len() >= 2 && 2 * survivors.len() > permanent.len();
         let Some(action) = unconstrained.filter(|_| has_majority) else { return Ok(false) };
