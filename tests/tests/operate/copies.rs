@@ -144,6 +144,29 @@ fn a_get_saves_the_last_copy_that_it_replaces() {
 }
 
 #[test]
+fn a_get_saves_a_moved_last_copy_and_evicts_no_other() {
+    let mut cluster = Cluster::start(1);
+    cluster.join(&Settings { extra: "[store]\ncapacity = \"3MiB\"\n".to_owned(), ..Settings::default() });
+    cluster.wait_for_members();
+    let [writer, reader] = &cluster.nodes[..] else { unreachable!() };
+    put(&cluster, writer, "next", 9);
+    for (seed, name) in [(1, "first"), (2, "second")] {
+        put(&cluster, writer, name, seed);
+        reader.ok(&["get", name, text(&cluster.path(name)), "--in-place"]);
+        writer.ok(&["rm", name]);
+    }
+    let moved = cluster.path("moved");
+    std::fs::rename(cluster.path("first"), &moved).expect("renamed");
+    assert!(
+        stderr(reader, &["get", "next", text(&moved), "--in-place"], 0).contains("of first, so it was saved")
+    );
+    let refusal = stderr(reader, &["get", "next", text(&cluster.path("second")), "--in-place"], 1);
+    assert!(refusal.contains("of second, and cannot be saved"), "{refusal}");
+    assert_content(&cluster, writer, "first", 1);
+    assert_content(&cluster, writer, "second", 2);
+}
+
+#[test]
 fn a_copy_does_not_depend_on_files_in_place() {
     let cluster = Cluster::start(2);
     let [writer, holder] = &cluster.nodes[..] else { unreachable!() };

@@ -131,14 +131,26 @@ fn kept_versions_make_room_for_an_upload_and_for_its_copy() {
 }
 
 #[test]
-fn kept_versions_make_room_for_a_fetch() {
-    let (cluster, ids) = fill_with_kept_versions();
-    let [writer, small] = &cluster.nodes[..] else { unreachable!() };
-    let file = cluster.path("large");
-    random_file(&file, 9, 6 << 20);
-    writer.ok(&["put", text(&file), "--name", "other"]);
-    small.ok(&["pin", "other"]);
-    assert!(!policy_pins(small).contains(&ids[0]));
+fn kept_versions_make_room_for_a_pin_and_for_a_last_copy() {
+    for commands in [&["pin"][..], &["get", "pin"], &["get", "replace"]] {
+        let (cluster, ids) = fill_with_kept_versions();
+        let [writer, small] = &cluster.nodes[..] else { unreachable!() };
+        let file = cluster.path("large");
+        random_file(&file, 9, 6 << 20);
+        writer.ok(&["put", text(&file), "--name", "other"]);
+        let dest = cluster.path("dest");
+        for &command in commands {
+            match command {
+                "pin" => small.ok(&["pin", "other"]),
+                "get" => small.ok(&["get", "other", text(&dest), "--in-place"]),
+                _ => {
+                    writer.ok(&["rm", "other"]);
+                    small.ok(&["get", "runs/a", text(&dest), "--no-keep"])
+                }
+            };
+        }
+        assert!(!policy_pins(small).contains(&ids[0]), "{commands:?}");
+    }
 }
 
 #[test]

@@ -7,8 +7,10 @@ use velo_context::job::{self, Limits};
 use velo_context::node::Node;
 use velo_context::progress::Progress;
 use velo_copy::get;
+use velo_copy::room;
 use velo_copy::vm;
-use velo_socket::{Owner, Priority};
+use velo_object::{ObjectId, ObjectKind};
+use velo_socket::{Client, Owner, Priority};
 
 /// Protect content on this node from eviction, and fetch it first if it is missing
 #[derive(Debug, clap::Args)]
@@ -44,7 +46,8 @@ impl Pin {
                 get::fetch(node, &[id], false, limits, &mut progress)?;
                 // Pinning copies in-place files into the store and drops damaged ones, so fetch again
                 // afterwards.
-                velod.pin(id, true)?;
+                let pin = |velod: &mut Client| Ok(velod.pin(id, true)?);
+                room::retry_if_full(node, &mut velod, pin, |velod| bytes_in_place(velod, id).unwrap_or(0))?;
                 get::fetch(node, &[id], false, limits, &mut progress)?;
             }
         }
@@ -54,6 +57,19 @@ impl Pin {
             format!("{} stays on this node until `velo unpin`.", self.what)
         })
     }
+}
+
+/// Returns the size of the files that a pin must copy into the store.
+fn bytes_in_place(velod: &mut Client, id: ObjectId) -> anyhow::Result<u64> {
+    let blobs = match id.kind {
+        ObjectKind::Blob => vec![id.blob],
+        ObjectKind::Tree => get::table(velod, id)?.blobs().map(|file| file.blob).collect(),
+    };
+    let mut bytes = 0;
+    for blob in blobs {
+        bytes += velod.stat_one(blob)?.filter(get::is_in_place).and_then(|stat| stat.size_bytes).unwrap_or(0);
+    }
+    Ok(bytes)
 }
 
 impl Unpin {

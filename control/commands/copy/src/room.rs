@@ -6,7 +6,7 @@ use velo_context::progress::Progress;
 use velo_socket::{Client, ClientError, ErrorCode, Owner};
 
 /// Returns whether a lack of space has caused an error.
-pub(crate) fn is_full(error: &anyhow::Error) -> bool {
+fn is_full(error: &anyhow::Error) -> bool {
     error.chain().any(|cause| {
         let code = cause.downcast_ref::<velo_socket::Error>().map(|error| error.code);
         code.or_else(|| cause.downcast_ref().and_then(ClientError::code)) == Some(ErrorCode::Full)
@@ -19,6 +19,19 @@ pub fn make_room(node: &Node, bytes: u64) -> bool {
     node.control()
         .and_then(|control| control.send_long(request))
         .is_ok_and(|space| space.available_bytes >= bytes)
+}
+
+/// Runs `write`, and once more if it has found the store full and the node can make room for `size_bytes`.
+pub fn retry_if_full<S, T>(
+    node: &Node,
+    state: &mut S,
+    mut write: impl FnMut(&mut S) -> anyhow::Result<T>,
+    size_bytes: impl FnOnce(&mut S) -> u64,
+) -> anyhow::Result<T> {
+    match write(state) {
+        Err(error) if is_full(&error) && make_room(node, size_bytes(state)) => write(state),
+        result => result,
+    }
 }
 
 /// Runs `put` on a connection whose pins belong to `owner`, and once more if a full store can gain space. `put` must

@@ -164,10 +164,19 @@ pub struct LastFilesRequest {
 pub struct LastFile {
     /// The id of the file.
     pub id: String,
-    /// Its size.
-    pub size_bytes: u64,
+    /// Its size. That of a file that was moved or touched is unknown.
+    pub size_bytes: Option<u64>,
     /// One of the names that need it.
     pub name: String,
+}
+
+/// Response of `POST /v1/last-files`.
+#[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
+pub struct LastFiles {
+    /// The files that must be saved before they are replaced.
+    pub in_place: Vec<LastFile>,
+    /// If there are any: the ids of the cached files of all last copies, which a save must not evict.
+    pub cached: Vec<String>,
 }
 
 /// Request of `POST /v1/space`.

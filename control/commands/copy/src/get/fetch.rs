@@ -13,7 +13,7 @@ use velo_context::progress::Progress;
 use velo_object::{BlobId, ObjectId, Tree};
 use velo_socket::{Client, JobState, JobStatus, TransferCounter};
 
-use crate::room::{is_full, make_room};
+use crate::room;
 
 /// Interval between keep-alive requests for a job.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(300);
@@ -143,10 +143,7 @@ pub fn fetch_available(
         let reply = node.control()?.send(routes::Pull::request(&request))?;
         watch(node, reply.job, limits, progress)
     };
-    match pull(progress) {
-        Err(error) if is_full(&error) && make_room(node, progress.total_bytes()) => pull(progress),
-        result => result,
-    }
+    room::retry_if_full(node, progress, pull, |progress| progress.total_bytes())
 }
 
 /// Waits for a job.

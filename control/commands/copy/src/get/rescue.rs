@@ -19,44 +19,52 @@ use super::destination::open_regular_file;
 use super::fetch::all_local;
 use super::pinned::{PinnedBlobs, with_locations};
 use super::{Destination, is_in_place, quarantine, threads};
+use crate::room;
+
+/// Maximum number of blobs in one request to hold them.
+const HOLD_BATCH: usize = 4096;
 
 /// The files in place that the last copies of names need.
 enum LastFiles {
-    /// The name of each file, by its size.
-    Known(HashMap<u64, HashMap<BlobId, String>>),
+    /// The name of each file, by its size where that is known.
+    Known(HashMap<Option<u64>, HashMap<BlobId, String>>),
     /// velo-control does not respond, so any file in place may be one.
     Unknown,
 }
 
 impl LastFiles {
-    fn find(node: &Node, sizes: BTreeSet<u64>) -> anyhow::Result<Self> {
+    /// Queries the node. If there are such files, `velod` also holds the cached last copies from then on.
+    fn find(node: &Node, velod: &mut Client, sizes: BTreeSet<u64>) -> anyhow::Result<Self> {
         let request =
             routes::FindLastFiles::request(&LastFilesRequest { sizes_bytes: Vec::from_iter(sizes) });
         let files = match node.control().and_then(|control| control.send_long(request)) {
             Ok(files) => files,
             // A node of 0.16.0 lacks the route.
-            Err(error) if exit::status(&error) == exit::NOT_FOUND => Vec::new(),
+            Err(error) if exit::status(&error) == exit::NOT_FOUND => velo_api::LastFiles::default(),
             Err(_) => return Ok(Self::Unknown),
         };
-        let mut by_size = HashMap::<u64, HashMap<BlobId, String>>::new();
-        for LastFile { id, size_bytes, name } in files {
-            by_size.entry(size_bytes).or_default().insert(id.parse::<ObjectId>()?.blob, name);
+        let parse = |id: &String| id.parse().map(|id: ObjectId| id.blob);
+        for batch in files.cached.chunks(HOLD_BATCH) {
+            velod.hold(batch.iter().map(parse).collect::<Result<_, _>>()?)?;
+        }
+        let mut by_size = HashMap::<Option<u64>, HashMap<BlobId, String>>::new();
+        for LastFile { id, size_bytes, name } in files.in_place {
+            by_size.entry(size_bytes).or_default().insert(parse(&id)?, name);
         }
         Ok(Self::Known(by_size))
     }
 
     fn may_include(&self, size_bytes: u64) -> bool {
-        match self {
-            Self::Known(files) => files.get(&size_bytes).is_some_and(|blobs| !blobs.is_empty()),
-            Self::Unknown => true,
-        }
+        let Self::Known(files) = self else { return true };
+        [Some(size_bytes), None].iter().any(|size| files.get(size).is_some_and(|blobs| !blobs.is_empty()))
     }
 
     /// Removes a blob from the list. Returns the reason for saving it, if there is one.
     fn take(&mut self, node: &Node, blob: BlobId, size_bytes: u64) -> anyhow::Result<Option<String>> {
         Ok(match self {
             Self::Known(files) => {
-                let name = files.get_mut(&size_bytes).and_then(|blobs| blobs.remove(&blob));
+                let name =
+                    [Some(size_bytes), None].iter().find_map(|size| files.get_mut(size)?.remove(&blob));
                 name.map(|name| format!("belongs to the last copy of {name}"))
             }
             Self::Unknown => (!with_locations(node, [blob].into())?.is_empty())
@@ -96,7 +104,7 @@ impl Rescue<'_> {
             return Ok(());
         }
         let mut pinned = PinnedBlobs::load(node, velod)?;
-        let mut last = LastFiles::find(node, large.iter().map(|(_, size)| *size).collect())?;
+        let mut last = LastFiles::find(node, velod, large.iter().map(|(_, size)| *size).collect())?;
         for (path, _) in large {
             let Some((file, size)) = open(path) else { continue };
             if !pinned.may_include(node, size)? && !last.may_include(size) {
@@ -160,8 +168,12 @@ impl Rescue<'_> {
         if velod.stat_one(blob)?.is_some_and(|stat| stat.complete && !is_in_place(&stat)) {
             quarantine(self.node, &[blob], self.interrupt)?;
         }
-        file.rewind()?;
-        velod.ingest(blob, file.as_fd())?;
-        Ok(())
+        let size_bytes = file.metadata()?.len();
+        let ingest = |velod: &mut Client| {
+            file.rewind()?;
+            velod.ingest(blob, file.as_fd())?;
+            Ok(())
+        };
+        room::retry_if_full(self.node, velod, ingest, |_| size_bytes)
     }
 }

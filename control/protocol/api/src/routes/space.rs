@@ -2,7 +2,7 @@
 
 use super::payload::Json;
 use crate::{
-    DiscardRequest, DiskUsage, IdQuery, LastFile, LastFilesRequest, MemberUsage, Moved, OwnerQuery,
+    DiscardRequest, DiskUsage, IdQuery, LastFiles, LastFilesRequest, MemberUsage, Moved, OwnerQuery,
     PruneRequest, Pruned, PurgeReply, PurgeRequest, PurgeView, Removal, RetentionRule, RetentionView,
     SpaceReply, SpaceRequest, StoredItem, UsageQuery,
 };
@@ -37,7 +37,7 @@ routes! {
     ListLastCopies: GET "/v1/copies", All(Observe), Reads, query(IdQuery) -> Json<Vec<StoredItem>>;
 
     /// Lists the files in place that have one of some sizes, and belong to the last copy of a name.
-    FindLastFiles: POST "/v1/last-files", All(Observe), Reads, json(LastFilesRequest) -> Json<Vec<LastFile>>;
+    FindLastFiles: POST "/v1/last-files", All(Observe), Reads, json(LastFilesRequest) -> Json<LastFiles>;
 
     /// Frees space on this node, as `velo prune` does.
     Prune: POST "/v1/prune", All(Administer), Changes, json(PruneRequest) -> Json<Pruned>;

@@ -6,7 +6,7 @@
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
 
-use velo_api::{LastFile, PruneRequest, Pruned, Removal, StoredItem};
+use velo_api::{LastFiles, PruneRequest, Pruned, Removal, StoredItem};
 use velo_object::{BlobId, ObjectId, ObjectKind};
 use velo_peers::messages::MAX_IDS;
 use velo_peers::refs::{DELTAS, RefName};
@@ -19,20 +19,14 @@ use velo_socket::{Claim, ErrorCode, Owner};
 use super::copies::Copies;
 use super::deleter::Deleter;
 use super::history::History;
-use super::inventory::{Inventory, Item, Standing, is_in_place, labels, tree_parts};
-use super::locator::as_blob;
+use super::inventory::{Inventory, Item, Standing, User, labels, tree_parts};
+use super::last_files;
 use super::rules::Rules;
 use crate::replication::{Replication, Rollouts};
 use crate::velod::{Velod, VelodError};
 
 /// Number of removals that are remembered because other owners kept the content.
 const MAX_SPARED: usize = 10_000;
-
-/// A version that uses some files.
-struct User {
-    name: RefName,
-    files: Vec<BlobId>,
-}
 
 /// Removes content from this node.
 pub struct Collector {
@@ -99,30 +93,9 @@ impl Collector {
 
     /// Returns the files in place that have one of these sizes, and without which a current version would be lost.
     #[boxed]
-    pub async fn last_files(&self, sizes: &HashSet<u64>) -> Result<Vec<LastFile>, VelodError> {
-        let mut users = self.cached_users(Standing::Current, &|_| true).await?;
-        let parts = Vec::from_iter(BTreeSet::from_iter(users.values().flat_map(|user| &user.files).copied()));
-        let mut in_place = HashMap::new();
-        for batch in parts.chunks(MAX_IDS) {
-            for (blob, stat) in batch.iter().zip(self.velod.stat(batch.to_vec()).await?) {
-                let size_bytes = stat.filter(is_in_place).and_then(|stat| stat.size_bytes);
-                in_place.extend(size_bytes.filter(|size| sizes.contains(size)).map(|size| (*blob, size)));
-            }
-        }
-        users.retain(|_, user| user.files.iter().any(|blob| in_place.contains_key(blob)));
-        let mut last = HashMap::new();
-        for id in self.copies.without_other_copy(&Vec::from_iter(users.keys().copied())).await {
-            let files = users[&id].files.iter().filter(|blob| in_place.contains_key(blob));
-            last.extend(files.map(|blob| (as_blob(*blob), &users[&id].name)));
-        }
-        // Other versions may share a file, and no member has all of a tree that was uploaded through several.
-        let files = self.copies.without_other_copy(&Vec::from_iter(last.keys().copied())).await;
-        let describe = |id: ObjectId| LastFile {
-            id: id.to_string(),
-            size_bytes: in_place[&id.blob],
-            name: last[&id].to_string(),
-        };
-        Ok(files.into_iter().map(describe).collect())
+    pub async fn last_files(&self, sizes: &HashSet<u64>) -> Result<LastFiles, VelodError> {
+        let users = self.cached_users(Standing::Current, &|_| true).await?;
+        last_files::find(&self.velod, &self.copies, &users, sizes).await
     }
 
     /// Deletes cache, and on request old versions.

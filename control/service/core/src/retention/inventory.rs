@@ -90,6 +90,12 @@ pub(super) struct Label {
     pub(super) standing: Standing,
 }
 
+/// A version that uses some files.
+pub(super) struct User {
+    pub(super) name: RefName,
+    pub(super) files: Vec<BlobId>,
+}
+
 /// A blob or tree with a root, a name or a URL.
 #[derive(Debug)]
 pub(super) struct Item {

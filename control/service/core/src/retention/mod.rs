@@ -8,6 +8,7 @@
 //! | `history` | the rules, and the versions of names beyond the ten in their records |
 //! | `inventory` | relates each file of the store to its roots and names |
 //! | `copies` | finds other copies of content, and makes them |
+//! | `last_files` | finds the last copies among the files that a command is about to replace |
 //! | `locator`, `census` | find the holders of content, and count those of all names |
 //! | `purges` | orders all members to erase content, and does so on this node |
 //! | `rules`, `ages` | release and restore the owners of versions, by a time that other members confirm |
@@ -31,6 +32,7 @@ mod copies;
 mod deleter;
 mod history;
 mod inventory;
+mod last_files;
 mod locator;
 mod purges;
 mod rules;

@@ -3,7 +3,7 @@
 use axum::Json;
 use axum::http::StatusCode;
 use velo_api::{
-    Availability, DiskUsage, HistoryView, LastFile, MemberUsage, Moved, Pruned, RefVersionView, Removal,
+    Availability, DiskUsage, HistoryView, LastFiles, MemberUsage, Moved, Pruned, RefVersionView, Removal,
     RetentionRule, RetentionView, SpaceReply, StoredItem, routes,
 };
 use velo_core::replication::Policy;
@@ -181,7 +181,7 @@ pub(super) async fn last_copies(
 pub(super) async fn last_files(
     app: App,
     Input { body, .. }: Input<routes::FindLastFiles>,
-) -> JsonResult<Vec<LastFile>> {
+) -> JsonResult<LastFiles> {
     Ok(Json(app.services.retention.collector.last_files(&body.sizes_bytes.into_iter().collect()).await?))
 }
 
