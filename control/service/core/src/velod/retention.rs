@@ -131,6 +131,7 @@ impl Velod {
     }
 
     /// Returns the file that contains each blob.
+    #[boxed]
     pub async fn locate(&self, blobs: &[BlobId]) -> Result<Vec<Option<velo_socket::StoredFile>>, VelodError> {
         let mut files = Vec::with_capacity(blobs.len());
         for batch in blobs.chunks(velo_peers::messages::MAX_IDS) {

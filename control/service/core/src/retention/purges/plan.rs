@@ -182,6 +182,11 @@ pub(super) async fn prepare(
         heard: context.cluster.reachable_members().into_iter().collect(),
         ..PurgePlan::default()
     };
+    // After a partition, gossip may still regard the voters as down. They know the policies that this node has missed.
+    if context.names.voters().iter().any(|node| *node != context.cluster.node && !plan.heard.contains(node)) {
+        plan.heard.extend(context.read_quorum().await.unwrap_or_default());
+        plan.heard.remove(&context.cluster.node);
+    }
     plan.order.purge.subject = what.to_owned();
     plan.gather(|node| async move { context.synchronise(node).await.then_some(()) }, drop).await;
     let mut remains = Remains::default();
