@@ -35,6 +35,9 @@ impl Model {
                 Version { name, item, writer: node, outcome, written_ms: time_ms, period: self.period },
             );
         }
+        if let Action::Keep { .. } | Action::Follow { .. } = call.action {
+            self.last_setting_ms = now_ms;
+        }
         self.has_purged |= matches!(call.action, Action::PurgeName { .. } | Action::PurgeVersion { .. });
         match call.action {
             Action::Put { item, name, copies, while_kept, to_origin } => {

@@ -22,6 +22,8 @@ use crate::world::{REPAIR_AFTER, World};
 const DEADLINE: Duration = Duration::from_secs(180);
 /// The time after the last fault at which all nodes have noticed it, and may have begun the repair.
 const RECOVERY_MS: u64 = REPAIR_AFTER.as_millis() as u64 + oracle::DETECTION_MS;
+/// The time that a new rule or policy gets to pin its copies. Until then, the pins of other owners can pass for them.
+const PLACEMENT_MS: u64 = 5000;
 
 /// The settings that one node lists. They show which of several uncertain writes has won.
 #[derive(Debug, PartialEq, Eq)]
@@ -79,6 +81,7 @@ impl<W: World> Run<'_, W> {
         let occasion = (!self.model.fleet.is_calm()).then_some(Promise::Faults);
         self.end_faults().await?;
         let recovered_ms = self.model.fleet.last_fault_ms + RECOVERY_MS;
+        let recovered_ms = recovered_ms.max(self.model.last_setting_ms + PLACEMENT_MS);
         sleep(Duration::from_millis(recovered_ms.saturating_sub(self.world.now_ms()).max(1000))).await;
         let listing = self.wait_for_agreement().await?;
         self.replace_lost_voters().await?;
