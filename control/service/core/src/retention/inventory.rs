@@ -139,7 +139,7 @@ impl Item {
 pub(super) struct Inventory {
     pub(super) files: HashMap<BlobId, File>,
     pub(super) items: Vec<Item>,
-    /// The pack of each pinned or named blob without a file of its own.
+    /// The pack of each blob that is pinned, named or the base of a delta, and has no file of its own.
     packs: HashMap<BlobId, BlobId>,
 }
 
@@ -158,7 +158,10 @@ impl Inventory {
         let _ = history.update().await;
         let mut named = labels(history, |id| id.kind == ObjectKind::Blob);
         named.retain(|_, label| matches!(label.standing, Standing::Current | Standing::Retained));
+        let mut links: Vec<Link> = published(&history.refs.lock(), DELTAS).collect();
+        links.retain(|link| inventory.files.get(&link.delta).is_some_and(|file| file.is_complete));
         let mut absent = Vec::from_iter(roots.keys().chain(named.keys()).map(|id| id.blob));
+        absent.extend(links.iter().map(|link| link.base));
         absent.retain(|blob| !inventory.files.contains_key(blob));
         let located = absent.iter().zip(velod.locate(&absent).await?);
         inventory.packs.extend(located.filter_map(|(blob, stored)| Some((*blob, stored?.file))));
@@ -174,8 +177,6 @@ impl Inventory {
         let chains =
             velod.metadata_scan(CHAINS).await?.into_iter().filter_map(|(_, record)| Chain::decode(&record));
         let chains: HashMap<BlobId, Chain> = chains.map(|chain| (chain.target(), chain)).collect();
-        let mut links: Vec<Link> = published(&history.refs.lock(), DELTAS).collect();
-        links.retain(|link| inventory.files.get(&link.delta).is_some_and(|file| file.is_complete));
         let producing = by_target(links.iter().copied().filter(|link| !link.is_companion()));
         let is_local = |id: &ObjectId| {
             inventory.files.contains_key(&inventory.file_of(id.blob))
