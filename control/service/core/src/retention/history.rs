@@ -131,6 +131,20 @@ impl History {
         confirm_time(&self.cluster, &self.names).await.map(|time| self.ages.set_time(time)).is_some()
     }
 
+    /// Returns the content of the versions that only the losing side of a conflict has. It may also be that of an
+    /// earlier version, but no rule releases it.
+    pub(super) fn losers(&self, name: &RefName) -> HashSet<ObjectId> {
+        let conflicts = self.refs.lock().get(name).map(|state| state.conflicts()).unwrap_or_default();
+        if conflicts.is_empty() {
+            return HashSet::new();
+        }
+        let known: HashSet<_> = self.local(name).iter().map(|value| (value.id, value.written_ms)).collect();
+        let lost = conflicts.iter().flat_map(|conflict| &conflict.loser.record.values);
+        lost.filter(|value| !known.contains(&(value.id, value.written_ms)))
+            .filter_map(|value| value.id)
+            .collect()
+    }
+
     /// Returns whether a claim is later than the last change of a name, so that its write may be yet to come.
     pub(super) fn is_after_last_change(&self, name: &RefName, claim: &Claim) -> bool {
         let arrival_ms = self.replaced.arrivals.lock().get(name).map(|(_, time_ms)| *time_ms);

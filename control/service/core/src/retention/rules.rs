@@ -178,7 +178,9 @@ impl Rules {
         let mut views = HashMap::new();
         candidates.retain(|Candidate { name, id, claim }| {
             let view = views.entry(name.clone()).or_insert_with(|| {
-                rule_of(name).map(|rule| (rule, self.known(name), self.history.retained_by(name, rule)))
+                let rule = rule_of(name)?;
+                let retained = &self.history.retained_by(name, rule) | &self.history.losers(name);
+                Some((rule, self.known(name), retained))
             });
             let Some((rule, known, retained)) = view else { return false };
             if retained.contains(id) || self.replication.policies.lock().get(id).is_some() {
