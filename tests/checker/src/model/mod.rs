@@ -74,7 +74,7 @@ pub struct Model {
     pub possible_pins: BTreeSet<(Item, Option<NodeIndex>)>,
     /// The versions that a leaving node may have moved. They stay for an hour, or until their name changes.
     pub moved: BTreeSet<(Name, Item)>,
-    /// The time of the last attempt to change a rule or the policy of a name.
+    /// The time of the last join, or attempt to change a rule or the policy of a name. Each can move copies.
     pub last_setting_ms: u64,
     /// Whether any purge was attempted.
     pub has_purged: bool,

@@ -48,6 +48,7 @@ impl<W: World> Run<'_, W> {
                 let sponsor = self.model.fleet.authority;
                 self.world.add_node(&settings, Some(sponsor)).await.context("a node cannot join")?;
                 let node = self.model.fleet.add(settings);
+                self.model.last_setting_ms = self.world.now_ms();
                 self.wait_for_agreement().await?;
                 self.model.fleet.member(node).is_informed = self.model.fleet.is_informed(sponsor);
             }

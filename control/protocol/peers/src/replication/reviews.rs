@@ -11,7 +11,7 @@ use velo_object::{NodeId, ObjectId};
 use super::count::CopyCount;
 use super::demand::{Demand, Purpose};
 use super::keeper::Urgency;
-use super::members::Members;
+use super::members::{Member, Members};
 use super::messages::Report;
 use super::plan::Plan;
 use crate::membership::Tenure;
@@ -154,8 +154,16 @@ impl Reviews {
             return;
         }
         let fits_now = |bytes| gains.iter().any(|(before, after)| *before < bytes && bytes <= *after);
+        // Copies are spread over the zones, so the first target in a zone concerns every id.
+        let is_target = |member: &&Member| member.takes_content && !member.is_short_lived;
+        let has_new_zone = changed
+            .iter()
+            .filter_map(|node| members.get(node))
+            .filter(is_target)
+            .any(|new| !before.iter().filter(is_target).any(|member| member.zone == new.zone));
         let concerned = self.reviews.iter().filter(|(_, review)| {
-            review.is_short && !changed.is_empty()
+            has_new_zone
+                || review.is_short && !changed.is_empty()
                 || review.contacts.iter().any(|node| changed.contains(node))
                 || review.unplaced_bytes.is_some_and(fits_now)
         });

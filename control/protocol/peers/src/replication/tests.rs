@@ -98,6 +98,27 @@ fn the_restart_of_a_holder_starts_a_review() {
 }
 
 #[test]
+fn the_first_permanent_member_of_a_zone_starts_a_review() {
+    let now = Instant::now();
+    let before = count(&[Permanent; 2], &[0, 1]);
+    for (zone, is_short_lived, due) in
+        [("", false, vec![]), ("new", true, vec![]), ("new", false, vec![id(0)])]
+    {
+        let mut reviews = Reviews::new(node(0), Duration::MAX);
+        reviews.schedule(now, id(0));
+        reviews.poll_due(now, 1);
+        reviews.handle_count(now, id(0), &[copies(2)], &before);
+        let joined = Member { is_short_lived, ..Member::permanent(node(2), zone.to_owned(), 10) };
+        reviews.handle_members(
+            now,
+            &before.members,
+            &before.members.iter().cloned().chain([joined]).collect(),
+        );
+        assert_eq!(reviews.poll_due(now, 1), due);
+    }
+}
+
+#[test]
 fn two_holders_cannot_rely_on_each_other_or_on_the_origin() {
     let mut count = CopyCount { in_origin: true, ..count(&[Permanent; 3], &[0, 1, 2]) };
     let surplus =
