@@ -10,6 +10,7 @@ use velo_api::RefView;
 use super::Run;
 use crate::client::{self, api::Api};
 use crate::content::{Item, Shape};
+use crate::disks::Presence;
 use crate::model::Owner;
 use crate::model::fleet::AMPLE_BYTES;
 use crate::operation::{Action, Call, Caller};
@@ -27,7 +28,16 @@ impl<W: World> Run<'_, W> {
         let promise = oracle::success_promised(&self.model, call, self.world.now_ms());
         let protected = match action {
             Action::Prune { .. } | Action::Get { .. } | Action::Import { name: None, .. } | Action::Drain => {
-                Some((self.current_versions(&[node]).await?, self.model.disks.clone()))
+                let mut current = self.current_versions(&[node]).await?;
+                // A small store evicts its cache for a fetch, and a last copy without an owner is cache.
+                let may_evict = matches!(action, Action::Get { .. } | Action::Import { .. })
+                    && self.model.fleet.members[&node].settings.capacity_bytes != AMPLE_BYTES;
+                let holders = |item: Item, least| self.model.disks.holders(&self.model.catalog[item], least);
+                let is_cache = |item| {
+                    holders(item, Presence::Cached) == [node] && holders(item, Presence::Pinned).is_empty()
+                };
+                current.retain(|&item| !(may_evict && is_cache(item)));
+                Some((current, self.model.disks.clone()))
             }
             _ => None,
         };
