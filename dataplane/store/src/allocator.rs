@@ -1,7 +1,11 @@
 //! Space allocation: chooses the volume for a new file, reserves space on it, and evicts in LRU order.
 //!
+//! The pieces of an idle transfer are evicted like a file. Those that have served no reader go first.
+//!
 //! The built image of a pinned version is evicted only after its chain has been hashed. Writes wait for that
 //! if they lack space. Eviction for headroom defers it to the background check.
+
+mod placement;
 
 use std::cmp::Reverse;
 use std::collections::{HashMap, HashSet};
@@ -18,6 +22,7 @@ use crate::catalog::Catalog;
 use crate::catalog::dependencies::Dependencies;
 use crate::catalog::index::{FileRecord, IndexEntry};
 use crate::change_lock::ChangeLock;
+use crate::dir::FileKind;
 use crate::hashing::ScanControl;
 use crate::hashing::pacer::Pacer;
 use crate::headroom::{self, ClockHistory, Headroom, Limits};
@@ -26,7 +31,7 @@ use crate::pins::spare::Spares;
 use crate::remove::{DELETE_BATCH_SIZE, Remover};
 use crate::repack::Evictor;
 use crate::shared::Shared;
-use crate::slots::TransferSlots;
+use crate::slots::{IdleTransfer, TransferSlots};
 use crate::verifier::Verifier;
 use crate::volumes::reservation::Reservation;
 use crate::volumes::volume::{MEMORY, Volume};
@@ -114,8 +119,20 @@ impl Allocator {
 
     fn evictable_bytes(&self, volume: &Volume) -> u64 {
         let number = Some(volume.number);
-        (volume.space.unpinned_bytes() + self.spares.spare_bytes(number))
+        (volume.space.unpinned_bytes() + self.spares.spare_bytes(number) + self.idle_bytes(number))
             .saturating_sub(self.pinned_base_bytes(number))
+    }
+
+    /// Returns the idle transfers on disks that no pin needs.
+    fn idle_transfers(&self) -> impl Iterator<Item = IdleTransfer> {
+        self.slots.idle().into_iter().filter(|idle| idle.volume != MEMORY && !self.pins.protects(&idle.id))
+    }
+
+    /// Returns the bytes of [`Self::idle_transfers`] on one volume, or on all.
+    fn idle_bytes(&self, volume: Option<u8>) -> u64 {
+        let on_volume =
+            self.idle_transfers().filter(|idle| volume.is_none_or(|volume| idle.volume == volume));
+        on_volume.map(|idle| idle.stored_bytes).sum()
     }
 
     /// Returns the packs that have no pin of their own, but that pinned thin packs need.
@@ -188,71 +205,12 @@ impl Allocator {
         Ok(Reservation::new(volume, bytes))
     }
 
-    /// Chooses among the volumes with enough free space by their headroom. If none has enough, chooses the one
-    /// with the oldest evictable file, among those where eviction frees enough. Volumes with a recent write
-    /// error are used only if no other has `min_bytes`.
-    fn choose_volume(&self, bytes: u64, min_bytes: u64) -> Result<Arc<Volume>, StoreError> {
-        let volumes: Vec<&Arc<Volume>> = self.shared.volumes.accepting().collect();
-        if let [only] = volumes[..] {
-            return Ok(only.clone());
-        }
-        let mut free: Vec<(u64, &Arc<Volume>)> =
-            volumes.into_iter().map(|volume| (volume.space.available_bytes(), volume)).collect();
-        let attainable = |(free, volume): &&(u64, &Arc<Volume>)| free + self.evictable_bytes(volume);
-        if free.iter().any(|candidate| {
-            candidate.1.recent_write_error().is_none()
-                && (candidate.0 >= min_bytes || attainable(&candidate) >= min_bytes)
-        }) {
-            free.retain(|(_, volume)| volume.recent_write_error().is_none());
-        }
-        if let Some(volume) = self.choose_by_headroom(&free, bytes) {
-            return Ok(volume);
-        }
-        let (_, emptiest) = *free.iter().max_by_key(|(free, _)| *free).ok_or(StoreError::NoDisk)?;
-        let sufficient: Vec<_> = free.iter().filter(|candidate| attainable(candidate) >= bytes).collect();
-        let find_volume =
-            |record: &FileRecord| sufficient.iter().find(|(_, volume)| volume.number == record.volume);
-        let oldest = self.evictable()?.iter().find_map(|(_, record)| find_volume(record)).copied();
-        Ok(oldest
-            .or_else(|| free.iter().max_by_key(attainable))
-            .map_or(emptiest, |(_, volume)| volume)
-            .clone())
-    }
-
-    /// Chooses the volume with the most space beyond its headroom. If `bytes` exceed that space, prefers the
-    /// one with the oldest cache, among those where eviction restores the headroom. Returns `None` if no
-    /// volume has `bytes` free.
-    fn choose_by_headroom(&self, free: &[(u64, &Arc<Volume>)], bytes: u64) -> Option<Arc<Volume>> {
-        let mut shortfalls: Vec<(i128, &Arc<Volume>)> = Vec::new();
-        for &(free, volume) in free.iter().filter(|(free, _)| *free >= bytes) {
-            shortfalls.push((i128::from(self.limits(volume).free_bytes) - i128::from(free - bytes), volume));
-        }
-        let (least_shortfall, emptiest) = *shortfalls.iter().max_by_key(|(shortfall, _)| -*shortfall)?;
-        shortfalls.retain(|(_, volume)| least_shortfall > 0 && self.may_scan(volume));
-        if shortfalls.is_empty() {
-            return Some(emptiest.clone());
-        }
-        let (started, mut oldest_files) = (Instant::now(), HashMap::<BlobId, &Arc<Volume>>::new());
-        let evictable = self.evictable().unwrap_or_default();
-        for (shortfall, volume) in shortfalls {
-            let mut files = evictable.clone();
-            self.remove_exempt(&mut files, volume, u64::MAX);
-            if files.iter().map(|(_, record)| i128::from(record.stored_bytes)).sum::<i128>() >= shortfall {
-                oldest_files.extend(files.first().map(|(id, _)| (*id, volume)));
-            } else if files.is_empty() {
-                self.delay_scan(volume, started);
-            } else {
-                // Evict what there is, or every further file would repeat this scan.
-                self.restore_headroom(volume, 0, u64::MAX);
-            }
-        }
-        Some(evictable.iter().find_map(|(id, _)| oldest_files.get(id).copied()).unwrap_or(emptiest).clone())
-    }
-
     fn make_space(&self, volume: &Volume, bytes: u64, unwritten_bytes: u64) -> Result<(), StoreError> {
         let volumes = &self.shared.volumes;
         let commit = || self.shared.volumes.commit_fs_transaction(volume);
-        self.evict_idle_transfers(volume, bytes, unwritten_bytes)?;
+        if volumes.bytes_over_capacity(bytes) > 0 || volume.space.available_bytes() < unwritten_bytes {
+            self.idle_transfers().for_each(|idle| self.slots.release_if_idle(&idle.id));
+        }
         for evictions in 0..=MAX_EVICTION_ROUNDS {
             let excess = volumes.bytes_over_capacity(bytes);
             let shortfall = volume.space.shortfall(unwritten_bytes, (excess == 0).then_some(&commit))?;
@@ -261,7 +219,7 @@ impl Allocator {
             }
             // Evict nothing for a request that cannot fit anyway.
             let can_fit = excess + self.pinned_base_bytes(None)
-                <= volumes.unpinned_bytes() + self.spares.spare_bytes(None)
+                <= volumes.unpinned_bytes() + self.spares.spare_bytes(None) + self.idle_bytes(None)
                 && shortfall <= self.evictable_bytes(volume);
             if evictions == MAX_EVICTION_ROUNDS
                 || !can_fit
@@ -271,32 +229,6 @@ impl Allocator {
             }
         }
         Err(volumes.full_error(bytes))
-    }
-
-    /// Deletes idle transfers until `bytes` fit the capacity and `unwritten_bytes` fit the disk. They go before other
-    /// cache, because they serve no reader, and reserve the space of their missing pieces.
-    fn evict_idle_transfers(
-        &self,
-        volume: &Volume,
-        bytes: u64,
-        unwritten_bytes: u64,
-    ) -> Result<(), StoreError> {
-        let lacks_capacity = || self.shared.volumes.bytes_over_capacity(bytes) > 0;
-        let lacks_space = || volume.space.available_bytes() < unwritten_bytes;
-        if !lacks_capacity() && !lacks_space() {
-            return Ok(());
-        }
-        let is_in_the_way = |id: &BlobId| {
-            let number = self.slots.volume_of(id);
-            number != Some(MEMORY) && lacks_capacity() || number == Some(volume.number) && lacks_space()
-        };
-        for draft in self.slots.idle_drafts().iter().filter(|draft| is_in_the_way(&draft.id())) {
-            draft.abandon_if_idle()?;
-        }
-        for id in self.slots.ids(|_| true).iter().filter(|id| is_in_the_way(id) && !self.pins.protects(id)) {
-            self.slots.remove_if_idle(id)?;
-        }
-        Ok(())
     }
 
     /// Restores the headroom that other programs take, until the background threads end.
@@ -341,7 +273,8 @@ impl Allocator {
             return false;
         }
         let limits = self.limits(volume);
-        volume.space.unpinned_bytes() > limits.min_cache_bytes + limits.slack_bytes
+        volume.space.unpinned_bytes() + volume.space.partial_bytes()
+            > limits.min_cache_bytes + limits.slack_bytes
     }
 
     /// Backs off after a scan that began at `started` and found too little.
@@ -421,12 +354,16 @@ impl Allocator {
                 blobs.extend(tree.packs().chain(tree.blobs()).map(|part| part.blob));
             }
         }
-        blobs.iter().filter_map(|blob| Some(self.catalog.locate(blob).ok()??.file)).collect()
+        let file_of =
+            |blob: BlobId| self.catalog.locate(&blob).ok().flatten().map_or(blob, |located| located.file);
+        blobs.into_iter().map(file_of).collect()
     }
 
     /// Reduces the result of [`Self::evictable`] to the files that may be evicted for a volume's headroom.
     fn remove_exempt(&self, candidates: &mut Vec<(BlobId, FileRecord)>, volume: &Volume, used_before: u64) {
-        let exempt = self.exempt_files();
+        let mut exempt = self.exempt_files();
+        // An interrupted transfer is kept for its caller's next attempt.
+        exempt.extend(self.idle_transfers().filter(|idle| idle.last_used == 0).map(|idle| idle.id));
         candidates.retain(|(id, record)| {
             record.volume == volume.number && !exempt.contains(id) && self.catalog.files.is_idle(id)
         });
@@ -441,8 +378,8 @@ impl Allocator {
         candidates.retain(|(id, record)| *last_used.get(id).unwrap_or(&record.last_used) < used_before);
     }
 
-    /// Returns the files on disks that no pin needs: those of retired roots, then the least recently used, and last
-    /// copies at the end. A base follows its dependents.
+    /// Returns the files and idle transfers on disks that no pin needs: unread transfers, the files of retired roots, then
+    /// the least recently used, and last copies at the end. A base follows its dependents.
     fn evictable(&self) -> Result<Vec<(BlobId, FileRecord)>, StoreError> {
         let last_used = self.catalog.files.last_use_times();
         let mut files = self.pins.unprotected_files()?;
@@ -451,9 +388,14 @@ impl Allocator {
         let pinned_bases = self.pinned_bases(&graph);
         files.retain(|(id, record)| !pinned_bases.contains(id) && record.volume != MEMORY);
         let recorded_use = |id: &BlobId| Some(self.catalog.index.file(id).ok()??.last_used);
-        let retired = self
+        let mut retired = self
             .pins
             .retired_files(|id| last_used.get(id).copied().or_else(|| recorded_use(id)).unwrap_or(0))?;
+        for IdleTransfer { id, volume, stored_bytes, last_used } in self.idle_transfers() {
+            let kind = FileKind::Loose;
+            files.push((id, FileRecord { kind, volume, size_bytes: stored_bytes, stored_bytes, last_used }));
+            retired.extend((last_used == 0).then_some((id, 0)));
+        }
         let own_use = |(id, record): &(BlobId, FileRecord)| match retired.get(id) {
             Some(rank) => (false, *rank),
             None => (true, last_used.get(id).copied().unwrap_or(record.last_used)),
@@ -500,6 +442,7 @@ impl Allocator {
             candidates.retain(|(id, _)| originals.get(id) != Some(&false));
             let is_unproven = |id: &BlobId| {
                 !originals.contains_key(id)
+                    && self.slots.volume_of(id).is_none()
                     && (self.spares.has_unverified_original(id) || self.pins.relies_on_chain(id))
             };
 
@@ -546,6 +489,9 @@ impl Allocator {
         graph: &mut Dependencies,
         removed_files: &mut Vec<IndexEntry>,
     ) -> Result<u64, StoreError> {
+        if self.catalog.index.file(&id)?.is_none() {
+            return Ok(self.slots.remove_if_idle(&id)?.unwrap_or(0));
+        }
         // Read the pack index before locking the open files, which blocks all readers.
         let file = [self.catalog.index_entry(id, record)?];
         if !self.catalog.files.remove_if_idle(&id, || self.catalog.index.remove(&file))? {

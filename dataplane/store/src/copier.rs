@@ -2,7 +2,7 @@
 //!
 //! Local readers never get a referenced file, because its owner can change it. The reader of a large blob
 //! gets the incomplete copy at once, as during a transfer. The pieces that it waits for are copied first, and
-//! a background thread copies the rest. Every piece is verified.
+//! a background thread copies the rest, if it fits. Every piece is verified.
 
 use std::collections::VecDeque;
 use std::io::ErrorKind;
@@ -26,9 +26,9 @@ use crate::pins::Pins;
 use crate::pins::spare::Spares;
 use crate::references::References;
 use crate::references::reference::Reference;
-use crate::slots::TransferSlots;
+
 use crate::staging::Staging;
-use crate::transfers::Transfers;
+use crate::transfers::{Destination, Transfers};
 use crate::verifier::MAX_EAGER_BYTES;
 use crate::{StageKind, StoreError};
 
@@ -48,7 +48,7 @@ pub(crate) struct Copier {
     catalog: Arc<Catalog>,
     pins: Arc<Pins>,
     spares: Arc<Spares>,
-    slots: Arc<TransferSlots>,
+
     change_lock: Arc<ChangeLock>,
     transfers: Arc<Transfers>,
     ingester: Arc<Ingester>,
@@ -63,7 +63,7 @@ impl Copier {
         catalog: &Arc<Catalog>,
         pins: &Arc<Pins>,
         spares: &Arc<Spares>,
-        slots: &Arc<TransferSlots>,
+
         change_lock: &Arc<ChangeLock>,
         transfers: &Arc<Transfers>,
         ingester: &Arc<Ingester>,
@@ -77,7 +77,7 @@ impl Copier {
             catalog: catalog.clone(),
             pins: pins.clone(),
             spares: spares.clone(),
-            slots: slots.clone(),
+
             change_lock: change_lock.clone(),
             transfers: transfers.clone(),
             ingester: ingester.clone(),
@@ -122,7 +122,13 @@ impl Copier {
     pub fn copy_reference(&self, reference: &Reference) -> Result<bool, StoreError> {
         let (id, guard) = (&reference.id, self.copy_lock.lock());
         // Finish any partial copy instead of replacing it, because readers may have it open.
-        self.copy_range(id, 0..u64::MAX, None)?;
+        match self.copy_range(id, 0..u64::MAX, None) {
+            // The copy below may still succeed: it reserves no space for holes.
+            Err(error) if error.is_full() => {
+                drop(self.transfers.staging(id).map(|partial| partial.abandon()))
+            }
+            copied => copied?,
+        }
         if self.catalog.index.file(id)?.is_some() {
             return Ok(true);
         }
@@ -152,15 +158,20 @@ impl Copier {
             return Ok(None);
         }
         let outboard = self.references.required_outboard(reference)?;
-        let staging = match self.transfers.stage(id, size_bytes, outboard, None, StageKind::Blob) {
+        let stage = |destination| {
+            self.transfers.stage(id, size_bytes, outboard.clone(), destination, StageKind::Blob)
+        };
+        let whole = self.transfers.has_room_for(size_bytes).then(|| stage(Destination::Whole));
+        let whole = whole.filter(|staged| !staged.as_ref().is_err_and(StoreError::is_full));
+        let is_whole = whole.is_some();
+        let staging = match whole.unwrap_or_else(|| stage(Destination::Pieces)) {
             Ok(staging) if staging.reader().is_some() && staging.is_size_confirmed() => staging,
-            // After `Full`, a synchronous copy may still succeed: it reserves no space for holes.
-            Ok(_) | Err(StoreError::InUse(_) | StoreError::Full { .. }) => return Ok(None),
+            Ok(_) | Err(StoreError::InUse(_)) => return Ok(None),
             Err(error) => return Err(error),
         };
         staging.use_page_cache();
         let mut copies = self.copies.lock();
-        if copies.contains(&id) {
+        if !is_whole || copies.contains(&id) {
             return Ok(Some(staging));
         }
         tracing::info!(blob = %id, path = %reference.path().display(), "copying a file into the store");
@@ -194,7 +205,8 @@ impl Copier {
         range: Range<u64>,
         deadline: Option<Instant>,
     ) -> Result<(), StoreError> {
-        let Some(staging) = self.slots.active(id).filter(|staging| !staging.is_sink()) else {
+        let Some(staging) = self.transfers.staging_if_verified(id).filter(|staging| !staging.is_sink())
+        else {
             return Ok(());
         };
         let Some(reference) = self.references.find_usable(id).or_else(|| self.references.held(id)) else {
@@ -209,6 +221,20 @@ impl Copier {
             match self.copy_batch(&reference, &staging, batch, holes.as_ref()) {
                 Err(StoreError::Damaged(_)) => {
                     self.references.remove(&reference);
+                    return self.copy_range(id, range, deadline);
+                }
+                // A new file drops the pieces of earlier reads.
+                Err(error) if error.is_full() && deadline.is_some() && has_other_pieces(&staging, &range) => {
+                    staging.abandon()?;
+                    let (size_bytes, outboard) = (staging.size_bytes(), staging.outboard());
+                    let next = self.transfers.stage(
+                        *id,
+                        size_bytes,
+                        outboard,
+                        Destination::Pieces,
+                        StageKind::Blob,
+                    )?;
+                    next.use_page_cache();
                     return self.copy_range(id, range, deadline);
                 }
                 Err(StoreError::NotFound(_) | StoreError::Ended(_)) => return Ok(()),
@@ -262,4 +288,10 @@ impl Copier {
         };
         parallel_map(batch.len() as u64, self.hasher.threads, &self.hasher.buffers, &copy).map(drop)
     }
+}
+
+/// Whether a transfer has pieces outside a range.
+fn has_other_pieces(staging: &Staging, range: &Range<u64>) -> bool {
+    let needed = Pieces::new(staging.size_bytes()).covering(range.clone());
+    staging.have().iter().any(|index| !needed.contains(&index))
 }

@@ -21,7 +21,7 @@
 //! | `Catalog` | the index, the open files, leases, holds, the LRU clock and the files in memory |
 //! | `References` | the locations of blobs outside the store |
 //! | `Pins`, `Spares`, `IncompletePins` | protected files; evictable copies of them; pins that lost content |
-//! | `TransferSlots` | the table of transfers |
+//! | `TransferSlots` | the table of transfers, and the space of parked ones |
 //! | `ChangeLock` | the writer lock, the volumes in use and the closed flag |
 //! | `Repacker` | the rewrite lock; it makes packs thin, and detaches them from their bases |
 //! | `Allocator` | the reservation lock; it chooses volumes and evicts |
@@ -46,7 +46,7 @@
 //! # Lock order
 //!
 //! 1. The copy lock of the `Copier`, or the `checking` lock of one reference.
-//! 2. The phase of a [`Staging`] (several in id order), or its unreserved size.
+//! 2. The phase of a [`Staging`] (several in id order).
 //! 3. A disk copy of `WriteBehind`, or the claim of a transfer slot and then the budget lock of `MemorySpace`.
 //! 4. The rewrite lock of the `Repacker`, then the reservation lock of the `Allocator`.
 //! 5. The `ChangeLock`.

@@ -22,7 +22,7 @@ const MAX_OPEN_FILES: usize = 512;
 /// Times below this are counts of releases up to 0.15.0, or the zero of a rebuilt index.
 const MIN_WALL_TIME_US: u64 = 1_000_000_000_000_000;
 
-fn wall_time_us() -> u64 {
+pub(crate) fn wall_time_us() -> u64 {
     UNIX_EPOCH.elapsed().unwrap_or_default().as_micros() as u64
 }
 

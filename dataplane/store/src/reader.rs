@@ -102,6 +102,7 @@ impl Reader {
             return Err(StoreError::NotFound(*id));
         };
         staging.note_reader();
+        staging.record_use();
         let file = reopen(&reader)?;
         if file.metadata().at(staging.path())?.nlink() == 0 {
             // The transfer just ended, possibly because the blob was stored from another source.

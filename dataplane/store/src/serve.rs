@@ -13,8 +13,8 @@ use crate::open_files::OpenFile;
 use crate::references::References;
 use crate::references::reference::Reference;
 use crate::serve::outboard_cache::OutboardCache;
-use crate::slots::TransferSlots;
 use crate::staging::Staging;
+use crate::transfers::Transfers;
 use crate::verifier::Verifier;
 use crate::{BlobPart, Lease, ServedContent, ServedRange, StageKind, StoreError};
 
@@ -24,7 +24,7 @@ pub(crate) struct Server {
     outboards: OutboardCache,
     references: Arc<References>,
     catalog: Arc<Catalog>,
-    slots: Arc<TransferSlots>,
+    transfers: Arc<Transfers>,
     verifier: Arc<Verifier>,
     lookup: Arc<Lookup>,
 }
@@ -33,7 +33,7 @@ impl Server {
     pub fn new(
         references: &Arc<References>,
         catalog: &Arc<Catalog>,
-        slots: &Arc<TransferSlots>,
+        transfers: &Arc<Transfers>,
         verifier: &Arc<Verifier>,
         lookup: &Arc<Lookup>,
     ) -> Arc<Self> {
@@ -41,7 +41,7 @@ impl Server {
             outboards: OutboardCache::default(),
             references: references.clone(),
             catalog: catalog.clone(),
-            slots: slots.clone(),
+            transfers: transfers.clone(),
             verifier: verifier.clone(),
             lookup: lookup.clone(),
         })
@@ -79,7 +79,7 @@ impl Server {
     fn encoded_outboard(&self, id: &BlobId) -> Result<Arc<[u8]>, StoreError> {
         let encode =
             |outboard: Option<Outboard>| outboard.map(|o| o.encode()).ok_or(StoreError::NotFound(*id));
-        match self.lookup.find(id, || self.slots.active(id))? {
+        match self.lookup.find(id, || self.transfers.staging_if_verified(id))? {
             Some(BlobSource::Complete(located)) => {
                 self.outboards.get_or_insert_with(id, located.size_bytes, || {
                     let stored = self.catalog.stored_outboard(id, &located);
@@ -130,7 +130,7 @@ impl Server {
                 let size_bytes = open.size_bytes;
                 (*id, open, 0, size_bytes)
             }
-            None => match self.lookup.find(id, || self.slots.active(id))? {
+            None => match self.lookup.find(id, || self.transfers.staging_if_verified(id))? {
                 Some(BlobSource::Complete(located)) => (
                     located.file,
                     self.catalog.open_located(&located)?,

@@ -2,28 +2,72 @@
 //!
 //! Creating or loading a transfer can take minutes, because existing data is hashed. A thread therefore marks
 //! the slot as busy and unlocks the table, so that only threads that need the same transfer wait.
+//!
+//! A transfer is *idle* if only this table refers to it. Its pieces are then cache. Old idle transfers are *parked*: they
+//! keep their pieces, but no descriptors.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, VecDeque};
 use std::os::unix::fs::MetadataExt as _;
 use std::sync::Arc;
+use std::time::Duration;
 
 use parking_lot::{Condvar, Mutex};
 use velo_object::BlobId;
 
+use crate::StoreError;
 use crate::catalog::Catalog;
 use crate::dir::{Part, staged_ids};
 use crate::shared::Shared;
 use crate::staging::Staging;
+use crate::volumes::reservation::Reservation;
 use crate::volumes::volume::{Volume, remove_staged};
-use crate::{StageKind, StoreError};
 
-/// The state of a transfer. `Parked` is on disk but not loaded, and has the volume number. `Busy` is claimed
-/// by one thread. `Active` is open.
+/// Number of recently opened transfers that are not parked. Each keeps up to four descriptors open.
+const MAX_RECENT: usize = 256;
+
+/// The state of a transfer. `Parked` is on disk but not loaded. `Busy` is claimed by one thread. `Active` is open.
 #[derive(Debug, Clone)]
 pub(crate) enum Slot {
-    Parked(u8),
+    Parked(Arc<Parked>),
     Busy,
     Active(Arc<Staging>),
+}
+
+/// A transfer without descriptors.
+#[derive(Debug)]
+pub(crate) struct Parked {
+    /// The space of its pieces.
+    pub reservation: Reservation,
+    /// See [`Staging::last_used`].
+    pub last_used: u64,
+    /// Whether this process has had it open, so that loading it hashes nothing.
+    pub is_verified: bool,
+}
+
+/// An idle transfer in the store.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct IdleTransfer {
+    pub id: BlobId,
+    pub volume: u8,
+    pub stored_bytes: u64,
+    /// See [`Staging::last_used`].
+    pub last_used: u64,
+}
+
+impl Slot {
+    fn as_idle(&self, id: BlobId) -> Option<IdleTransfer> {
+        let (volume, stored_bytes, last_used) = match self {
+            Self::Parked(parked) => {
+                (parked.reservation.volume.number, parked.reservation.written_bytes(), parked.last_used)
+            }
+            // Further references come only from the table.
+            Self::Active(staging) if Arc::strong_count(staging) == 1 => {
+                (staging.volume()?.number, staging.written_bytes(), staging.last_used())
+            }
+            Self::Active(_) | Self::Busy => return None,
+        };
+        Some(IdleTransfer { id, volume, stored_bytes, last_used })
+    }
 }
 
 /// Exclusive access to a slot. Dropping it sets the slot to `next`, or removes it.
@@ -43,9 +87,9 @@ pub(crate) enum ClaimResult<'a> {
 }
 
 impl Claim<'_> {
-    /// Returns the number of the volume that has a parked transfer of this blob.
-    pub fn parked_on(&self) -> Option<u8> {
-        if let Some(Slot::Parked(volume)) = self.next { Some(volume) } else { None }
+    /// Returns the parked transfer of this blob.
+    pub fn parked(&self) -> Option<Arc<Parked>> {
+        if let Some(Slot::Parked(parked)) = &self.next { Some(parked.clone()) } else { None }
     }
 
     /// Records that the parked transfer no longer exists.
@@ -56,6 +100,7 @@ impl Claim<'_> {
     /// Releases the claim and stores the transfer in the slot.
     pub fn activate(mut self, staging: &Arc<Staging>) {
         self.next = Some(Slot::Active(staging.clone()));
+        self.slots.park_oldest(self.id);
     }
 }
 
@@ -76,6 +121,8 @@ impl Drop for Claim<'_> {
 #[derive(Debug)]
 pub(crate) struct TransferSlots {
     table: Mutex<HashMap<BlobId, Slot>>,
+    /// The ids that were opened, the oldest first. Their transfers may have ended.
+    recent: Mutex<VecDeque<BlobId>>,
     /// Notified when a slot is no longer busy.
     released: Condvar,
     shared: Arc<Shared>,
@@ -86,6 +133,7 @@ impl TransferSlots {
     pub fn new(shared: &Arc<Shared>, catalog: &Arc<Catalog>) -> Arc<Self> {
         Arc::new(Self {
             table: Mutex::default(),
+            recent: Mutex::default(),
             released: Condvar::new(),
             shared: shared.clone(),
             catalog: catalog.clone(),
@@ -103,7 +151,14 @@ impl TransferSlots {
                     remove_staged(volume, &id)?;
                     continue;
                 }
-                slots.insert(id, Slot::Parked(volume.number));
+                let data = volume.dir.staged_path(&id, Part::Data).metadata().ok();
+                let reservation = Reservation::new(volume, 0);
+                reservation.record_piece(data.as_ref().map_or(0, |data| data.blocks() * 512), false);
+                let last_used = data.map_or(0, |data| data.mtime().max(0) as u64 * 1_000_000);
+                slots.insert(
+                    id,
+                    Slot::Parked(Arc::new(Parked { reservation, last_used, is_verified: false })),
+                );
             }
             Ok(())
         })?;
@@ -119,51 +174,65 @@ impl TransferSlots {
         self.table.lock().keys().copied().filter(matches).collect()
     }
 
-    /// Returns the drafts that nobody has open, the longest idle first.
-    pub fn idle_drafts(&self) -> Vec<Arc<Staging>> {
-        let is_draft = |slot: &Slot| match slot {
-            Slot::Active(staging) if staging.kind() == StageKind::Draft => Some(staging.clone()),
-            _ => None,
-        };
-        let drafts: Vec<Arc<Staging>> = self.table.lock().values().filter_map(is_draft).collect();
-        let mut idle: Vec<_> =
-            drafts.into_iter().filter_map(|draft| Some((draft.idle_since()?, draft))).collect();
-        idle.sort_by_key(|(since, _)| *since);
-        idle.into_iter().map(|(_, draft)| draft).collect()
+    /// Records that a transfer is opened, and parks old idle ones. Checking two for each new one shortens the queue.
+    fn park_oldest(&self, opened: BlobId) {
+        let (mut slots, mut recent) = (self.table.lock(), self.recent.lock());
+        recent.push_back(opened);
+        for _ in 0..recent.len().saturating_sub(MAX_RECENT).min(2) {
+            let Some(id) = recent.pop_front() else { return };
+            let Some(slot @ Slot::Active(staging)) = slots.get(&id) else { continue };
+            if slot.as_idle(id).is_none() || staging.is_in_memory() {
+                recent.push_back(id);
+            } else if let Some(reservation) = staging.take_reservation() {
+                reservation.release_unwritten();
+                let parked = Parked { reservation, last_used: staging.last_used(), is_verified: true };
+                slots.insert(id, Slot::Parked(Arc::new(parked)));
+            }
+        }
     }
 
-    /// Deletes the transfer of `id` if no job or reader uses it, and returns the bytes of its pieces. Drafts have their
-    /// own notion of use. This never waits for a transfer, so the caller may hold the reservation lock.
+    /// Returns the idle transfers without a hold.
+    pub fn idle(&self) -> Vec<IdleTransfer> {
+        let mut idle: Vec<_> = self.table.lock().iter().filter_map(|(id, slot)| slot.as_idle(*id)).collect();
+        idle.retain(|transfer| self.catalog.files.is_idle(&transfer.id));
+        idle
+    }
+
+    /// Returns the open drafts that have had no owner for `age`.
+    pub fn old_drafts(&self, age: Duration) -> Vec<BlobId> {
+        let is_old = |staging: &Staging| staging.idle_since().is_some_and(|since| since.elapsed() > age);
+        let slots = self.table.lock();
+        let old = slots.iter().filter(|(_, slot)| matches!(slot, Slot::Active(staging) if is_old(staging)));
+        old.map(|(id, _)| *id).collect()
+    }
+
+    /// Releases the space of the missing pieces of a transfer, if it is idle.
+    pub fn release_if_idle(&self, id: &BlobId) {
+        if let Some(slot @ Slot::Active(staging)) = self.table.lock().get(id)
+            && slot.as_idle(*id).is_some()
+        {
+            staging.release_unwritten();
+        }
+    }
+
+    /// Deletes the transfer of `id` if it is idle and has no hold, and returns the bytes of its pieces. This never waits
+    /// for a transfer, so the caller may hold the reservation lock.
     pub fn remove_if_idle(&self, id: &BlobId) -> Result<Option<u64>, StoreError> {
         if !self.catalog.files.is_idle(id) {
             return Ok(None);
         }
         let mut slots = self.table.lock();
-        let number = match slots.get(id) {
-            Some(Slot::Parked(number)) => Some(*number),
-            // Further references come only from this table.
-            Some(Slot::Active(staging))
-                if Arc::strong_count(staging) == 1 && staging.kind() != StageKind::Draft =>
-            {
-                staging.volume().map(|volume| volume.number)
-            }
-            _ => None,
-        };
-        let Some(volume) = number.map(|number| self.shared.volumes.get(number)) else { return Ok(None) };
+        let Some(idle) = slots.get(id).and_then(|slot| slot.as_idle(*id)) else { return Ok(None) };
         let removed = slots.insert(*id, Slot::Busy);
-        drop(slots);
+        drop((slots, removed));
         let _claim = Claim { slots: self, id: *id, next: None };
-        let bytes = match removed {
-            Some(Slot::Active(staging)) => staging.stored_bytes(),
-            _ => volume.dir.staged_path(id, Part::Data).metadata().map_or(0, |data| data.blocks() * 512),
-        };
-        remove_staged(volume, id).map(|()| Some(bytes))
+        remove_staged(self.shared.volumes.get(idle.volume), id).map(|()| Some(idle.stored_bytes))
     }
 
     /// Returns the number of the volume that has the transfer of `id`.
     pub fn volume_of(&self, id: &BlobId) -> Option<u8> {
         self.with_slot(id, |slot| match slot? {
-            Slot::Parked(number) => Some(*number),
+            Slot::Parked(parked) => Some(parked.reservation.volume.number),
             Slot::Active(staging) => Some(staging.volume()?.number),
             Slot::Busy => None,
         })
@@ -190,7 +259,7 @@ impl TransferSlots {
                 Some(Slot::Active(staging)) if staging.has_failed_disk() => break None,
                 Some(Slot::Active(staging)) => return ClaimResult::Present(staging.clone()),
                 Some(Slot::Busy) => self.released.wait(&mut slots),
-                Some(Slot::Parked(volume)) => break Some(*volume),
+                Some(Slot::Parked(parked)) => break Some(parked.clone()),
                 None => break None,
             }
         };
@@ -207,11 +276,11 @@ impl TransferSlots {
                 drop(slots);
                 staging.supersede()
             }
-            Some(Slot::Parked(volume)) => {
+            Some(Slot::Parked(parked)) => {
                 slots.insert(*id, Slot::Busy);
                 drop(slots);
                 let _claim = Claim { slots: self, id: *id, next: None };
-                remove_staged(self.shared.volumes.get(volume), id)
+                remove_staged(&parked.reservation.volume, id)
             }
             Some(Slot::Busy) | None => Ok(()),
         }
@@ -233,7 +302,7 @@ impl TransferSlots {
     /// Drops the transfers of a failed volume.
     pub fn remove_volume(&self, volume: &Volume) {
         self.table.lock().retain(|_, slot| match slot {
-            Slot::Parked(number) => *number != volume.number,
+            Slot::Parked(parked) => parked.reservation.volume.number != volume.number,
             Slot::Active(staging) => !staging.has_failed_disk(),
             Slot::Busy => true,
         });

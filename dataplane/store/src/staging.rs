@@ -1,14 +1,14 @@
 //! One open transfer: a blob that many threads write piece by piece, and that can be read meanwhile.
 
-mod draft;
 pub(crate) mod have_map;
 mod in_memory;
 pub(crate) mod open_watch;
+mod space;
 
 use std::fs::File;
 use std::path::PathBuf;
-use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Arc, Weak};
 use std::time::Instant;
 
@@ -83,8 +83,10 @@ pub struct Staging {
     state: Mutex<ReceivedPieces>,
     phase: Mutex<Phase>,
     reservation: Mutex<Option<Reservation>>,
-    /// Space to reserve once the size is proven.
-    unreserved_bytes: Mutex<u64>,
+    /// Whether the space of all pieces is reserved when the last piece proves the size.
+    awaits_size: AtomicBool,
+    /// See [`Self::last_used`].
+    last_used: AtomicU64,
     owner: Weak<dyn StagingOwner>,
     shared: Arc<Shared>,
 }
@@ -103,7 +105,7 @@ pub(crate) struct StagingInit {
     pub state: ReceivedPieces,
     /// Also determines the volume of the files.
     pub reservation: Option<Reservation>,
-    pub unreserved_bytes: u64,
+    pub awaits_size: bool,
 }
 
 impl Staging {
@@ -144,7 +146,8 @@ impl Staging {
             state: Mutex::new(init.state),
             phase: Mutex::new(if committed { Phase::Committed } else { Phase::Open }),
             reservation: Mutex::new(init.reservation),
-            unreserved_bytes: Mutex::new(init.unreserved_bytes),
+            awaits_size: AtomicBool::new(init.awaits_size),
+            last_used: AtomicU64::new(0),
             owner,
             shared: shared.clone(),
         })
@@ -218,9 +221,12 @@ impl Staging {
         self.state.lock().have.contains_all(self.pieces.covering(range))
     }
 
-    /// Whether the outboard was confirmed from the start, or the last piece has proven the size.
+    /// Whether the outboard was confirmed from the start, or the last piece has proven the size. The owner of a draft
+    /// states its size.
     pub(crate) fn is_size_confirmed(&self) -> bool {
-        self.outboard.as_ref().is_some_and(Outboard::is_confirmed) || self.has(self.pieces.last())
+        self.kind == StageKind::Draft
+            || self.outboard.as_ref().is_some_and(Outboard::is_confirmed)
+            || self.has(self.pieces.last())
     }
 
     /// Turns direct I/O off, for pieces that are read as soon as they are written.
@@ -264,8 +270,11 @@ impl Staging {
             }
             _ => return Err(StoreError::Ended(self.id)),
         };
-        if index == self.pieces.last() {
-            self.reserve_remaining()?;
+        if index == self.pieces.last() && self.awaits_size.load(Relaxed) {
+            self.reserve_all()?;
+        }
+        if !piece.is_hole() {
+            self.reserve_piece(len)?;
         }
         if let Some(mapped) = &self.mapped {
             return self.write_mapped(mapped, index, piece.bytes());
@@ -302,9 +311,7 @@ impl Staging {
             .as_ref()
             .map_or(Ok(()), |map| map.set(index, hole))
             .map_err(|error| self.write_error(error, len))?;
-        if let Some(reservation) = &*self.reservation.lock() {
-            reservation.record_piece(len, hole);
-        }
+
         let is_new = {
             let mut state = self.state.lock();
             if hole {
@@ -312,6 +319,9 @@ impl Staging {
             }
             state.have.insert(index)
         };
+        if is_new && let Some(reservation) = &*self.reservation.lock() {
+            reservation.record_piece(len, hole);
+        }
         let counter =
             if is_new { &self.shared.counts.received_pieces } else { &self.shared.counts.duplicate_pieces };
         counter.fetch_add(1, Relaxed);
@@ -319,18 +329,37 @@ impl Staging {
         Ok(is_new)
     }
 
-    /// Reserves the remaining space once the size is proven.
-    fn reserve_remaining(&self) -> Result<(), StoreError> {
-        let mut unreserved = self.unreserved_bytes.lock();
-        if let Some(volume) = self.volume.as_ref().filter(|_| *unreserved > 0) {
-            let owner = self.owner.upgrade().ok_or(StoreError::Closed)?;
-            let additional = owner.reserve(volume, *unreserved).inspect_err(|_| _ = volume.check_health())?;
-            if let Some(reservation) = &*self.reservation.lock() {
-                reservation.merge(additional);
+    /// Marks all pieces of a draft but `kept` as missing. Their data stays in the file.
+    pub(crate) fn retain(&self, kept: &PieceSet) -> Result<(), StoreError> {
+        self.dirty.store(true, Relaxed);
+        let mut state = self.state.lock();
+        let dropped: Vec<u64> = state.have.iter().filter(|index| !kept.contains(*index)).collect();
+        for index in &dropped {
+            state.have.remove(*index);
+            state.holes.remove(*index);
+            // The piece is counted again when it is confirmed or replaced.
+            if let Some(held) = &*self.reservation.lock() {
+                held.uncount(self.pieces.len(*index));
+                // A draft in memory always has the space for all its pieces.
+                if self.is_in_memory() {
+                    held.merge(Reservation::new(&held.volume, self.pieces.len(*index)));
+                }
             }
-            *unreserved = 0;
         }
-        Ok(())
+        self.map
+            .as_ref()
+            .map_or(Ok(()), |map| map.clear(&dropped))
+            .map_err(|error| self.write_error(error, 0))
+    }
+
+    /// Returns the writable file. Fails if the transfer has ended or its disk has failed.
+    pub(crate) fn writable_file(&self) -> Result<&File, StoreError> {
+        self.volume.as_ref().map_or(Ok(()), |volume| volume.ensure_usable())?;
+        self.file.as_ref().filter(|_| *self.phase.lock() == Phase::Open).ok_or(StoreError::Ended(self.id))
+    }
+
+    pub(crate) fn shared_volume(&self) -> Option<Arc<Volume>> {
+        self.volume.clone()
     }
 
     /// Makes the blob durable, then visible. The entries of a pack are verified and indexed. A sink is not
@@ -351,10 +380,6 @@ impl Staging {
 
     pub(crate) fn volume(&self) -> Option<&Volume> {
         self.volume.as_deref()
-    }
-
-    pub(crate) fn release_space(&self) {
-        self.reservation.lock().take();
     }
 
     /// Marks all pieces as missing. This includes the have-map on disk, so that the next start distrusts the

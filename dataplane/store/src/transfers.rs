@@ -33,6 +33,17 @@ use crate::volumes::reservation::Reservation;
 use crate::volumes::volume::{Volume, remove_staged};
 use crate::{StageKind, StoreError};
 
+/// The place and the space of a transfer.
+#[derive(Debug)]
+pub(crate) enum Destination {
+    /// The store, with space for all pieces.
+    Whole,
+    /// The store, with space for each piece as it arrives.
+    Pieces,
+    /// A caller's file.
+    Sink(File),
+}
+
 /// Creates and loads [`Staging`]s.
 #[derive(Debug)]
 pub(crate) struct Transfers {
@@ -75,16 +86,18 @@ impl Transfers {
         })
     }
 
-    /// Implements [`crate::Store::stage`].
+    /// Implements [`crate::Store::stage`] and [`crate::Store::stage_pieces`].
     pub fn stage(
         &self,
         id: BlobId,
         size_bytes: u64,
         outboard: Option<Outboard>,
-        sink: Option<File>,
+        destination: Destination,
         kind: StageKind,
     ) -> Result<Arc<Staging>, StoreError> {
         self.change_lock.ensure_open()?;
+        let is_whole = matches!(destination, Destination::Whole);
+        let sink = if let Destination::Sink(sink) = destination { Some(sink) } else { None };
         let outboard = outboard.filter(|outboard| outboard.id() == id && outboard.size_bytes() == size_bytes);
         let claim = loop {
             let claimed = self.claim(&id)?;
@@ -106,6 +119,9 @@ impl Transfers {
                 return Err(StoreError::InUse(id));
             }
             if existing.size_bytes() == size_bytes && existing.kind() == kind {
+                if is_whole && existing.is_size_confirmed() {
+                    existing.reserve_all()?;
+                }
                 return Ok(existing);
             }
             if proven && existing.size_bytes() != size_bytes {
@@ -126,7 +142,8 @@ impl Transfers {
             Some(sink) => self.stage_sink(id, size_bytes, outboard, sink, kind)?,
             None => {
                 let proven = outboard.as_ref().is_none_or(Outboard::is_confirmed);
-                let reserved_bytes = if proven { size_bytes } else { size_bytes.min(PIECE_BYTES) };
+                let reserved_bytes =
+                    if proven && is_whole { size_bytes } else { size_bytes.min(PIECE_BYTES) };
                 let stage = |reservation: Reservation| {
                     let volume = Arc::clone(&reservation.volume);
                     let init = self.stage_file(id, size_bytes, outboard.clone(), kind, reservation);
@@ -135,15 +152,25 @@ impl Transfers {
                 match self.stage_in_memory(kind == StageKind::Blob, size_bytes, stage) {
                     Some(init) => init,
                     None => {
+                        // The volume should have room for the whole blob, which a later job may want.
                         let init = self.allocator.allocate(size_bytes, reserved_bytes, stage)?;
-                        StagingInit { unreserved_bytes: size_bytes - reserved_bytes, ..init }
+                        StagingInit { awaits_size: is_whole && !proven, ..init }
                     }
                 }
             }
         };
         let staging = self.new_staging(init);
+        if !is_whole {
+            staging.record_use();
+        }
         claim.activate(&staging);
         Ok(staging)
+    }
+
+    /// Whether a blob can be complete in the store, once other cache is evicted.
+    pub fn has_room_for(&self, size_bytes: u64) -> bool {
+        let volumes = &self.shared.volumes;
+        volumes.accepting().any(|volume| size_bytes <= volumes.room_bytes(volume))
     }
 
     /// Starts an empty draft without reserving space, in a caller's file or in the store. It replaces an earlier
@@ -215,15 +242,23 @@ impl Transfers {
         }
     }
 
+    /// Like [`Self::staging_unless_busy`], but loads no transfer of an earlier process, which may need hashing.
+    pub fn staging_if_verified(&self, id: &BlobId) -> Option<Arc<Staging>> {
+        match self.slots.with_slot(id, |slot| slot.cloned())? {
+            Slot::Active(staging) => Some(staging),
+            Slot::Parked(parked) if parked.is_verified => self.staging(id),
+            Slot::Parked(_) | Slot::Busy => None,
+        }
+    }
+
     /// Returns the transfer of `id`, loading it if it is parked. Claims the slot if there is none.
     fn claim(&self, id: &BlobId) -> Result<ClaimResult<'_>, StoreError> {
         let mut claim = match self.slots.claim(id) {
             ClaimResult::Vacant(claim) => claim,
             existing => return Ok(existing),
         };
-        let Some(volume) = claim.parked_on().map(|number| self.shared.volumes.get(number)) else {
-            return Ok(ClaimResult::Vacant(claim));
-        };
+        let Some(parked) = claim.parked() else { return Ok(ClaimResult::Vacant(claim)) };
+        let volume = &parked.reservation.volume;
         let loaded = match volume.ensure_usable().and_then(|()| self.load_staging(volume, *id)) {
             Err(_) if volume.check_health().is_err() => None,
             loaded => loaded?,
@@ -233,6 +268,7 @@ impl Transfers {
             return Ok(ClaimResult::Vacant(claim));
         };
         let staging = self.new_staging(init);
+        staging.set_last_used(parked.last_used);
         claim.activate(&staging);
         Ok(ClaimResult::Present(staging))
     }
@@ -264,7 +300,7 @@ impl Transfers {
             dirty: false,
             state,
             reservation: None,
-            unreserved_bytes: 0,
+            awaits_size: false,
         }))
     }
 
@@ -305,7 +341,7 @@ impl Transfers {
             dirty: false,
             state: ReceivedPieces { have: PieceSet::new(count), holes: PieceSet::new(count) },
             reservation: Some(reservation),
-            unreserved_bytes: 0,
+            awaits_size: false,
         })
     }
 
@@ -352,7 +388,7 @@ impl Transfers {
             dirty,
             state,
             reservation: None,
-            unreserved_bytes: 0,
+            awaits_size: false,
         })
     }
 
@@ -425,13 +461,11 @@ impl Transfers {
             saved_map.have = valid;
         }
         let pieces = Pieces::new(size_bytes);
-        let reservation = Reservation::new(volume, size_bytes);
+        let reservation = Reservation::new(volume, if volume.is_memory() { size_bytes } else { 0 });
         for index in saved_map.have.iter() {
             reservation.record_piece(pieces.len(index), saved_map.holes.contains(index));
         }
-        if is_draft && !volume.is_memory() {
-            reservation.release(reservation.unwritten_bytes());
-        }
+
         let (reader, mapped) = open_views(volume, &file, &path, saved_map.kind, &saved_map.have).at(&path)?;
         Ok(Some(StagingInit {
             id,
@@ -445,7 +479,7 @@ impl Transfers {
             dirty: true,
             state: ReceivedPieces { have: saved_map.have, holes: saved_map.holes },
             reservation: Some(reservation),
-            unreserved_bytes: 0,
+            awaits_size: false,
         }))
     }
 }

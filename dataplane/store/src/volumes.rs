@@ -196,6 +196,14 @@ impl Volumes {
         self.capacity_bytes.map_or(0, |capacity| committed_bytes().saturating_sub(capacity))
     }
 
+    /// Returns the size of the largest file that a volume could take if it had only its pinned files.
+    pub fn room_bytes(&self, volume: &Volume) -> u64 {
+        let free_bytes = volume.space.free_and_total_bytes().map_or(0, |(free, _)| free);
+        let disk_bytes = free_bytes + volume.space.unpinned_bytes() + volume.space.partial_bytes();
+        let unpinned = |capacity: u64| capacity.saturating_sub(self.sum(|space| &space.pinned_bytes));
+        self.capacity_bytes.map_or(disk_bytes, |capacity| disk_bytes.min(unpinned(capacity)))
+    }
+
     /// Free bytes and size of each file system that takes new content.
     fn file_systems(&self) -> Vec<(u64, u64)> {
         let mut seen = HashSet::new();

@@ -34,6 +34,8 @@ pub(super) enum StoreTask {
         blob: BlobId,
         kind: StageKind,
         trusted_bytes: Option<u64>,
+        /// Whether to reserve the space of all pieces.
+        is_whole: bool,
         sink: Option<Sink>,
         trees: Vec<Arc<TreePacks>>,
     },
@@ -76,6 +78,8 @@ pub(super) struct UncheckedOutboard {
     pub(super) size_bytes: u64,
     pub(super) trusted_bytes: Option<u64>,
     pub(super) kind: StageKind,
+    /// Whether to reserve the space of all pieces.
+    pub(super) is_whole: bool,
     pub(super) sink: Option<File>,
     pub(super) patch: Option<Arc<PackPatch>>,
 }
@@ -189,7 +193,7 @@ fn group_commits(mut batch: Vec<PendingCommit>, tasks: &mut VecDeque<StoreTask>)
 /// Runs a task. Returns false if the engine has stopped.
 fn run(store: &Store, task: StoreTask, send: &dyn Fn(StoreResult) -> bool) -> bool {
     match task {
-        StoreTask::Open { serial, blob, kind, trusted_bytes, sink, trees } => {
+        StoreTask::Open { serial, blob, kind, trusted_bytes, is_whole, sink, trees } => {
             let is_needed = !trees.is_empty() && !store.has_pack(&blob).unwrap_or(false);
             let pack = trees
                 .iter()
@@ -197,7 +201,15 @@ fn run(store: &Store, task: StoreTask, send: &dyn Fn(StoreResult) -> bool) -> bo
                 .find_map(|tree| tree.look_up(store, &blob))
                 .unwrap_or_default();
             let kind = if pack.size_bytes.is_some() { StageKind::Pack } else { kind };
-            let opened = open(store, blob, kind, trusted_bytes.or(pack.size_bytes), sink);
+            let mut opened = open(store, blob, kind, trusted_bytes.or(pack.size_bytes), sink);
+            // The owner of a draft reserves its space.
+            if let Ok(OpenOutcome::Partial { staging, target }) = &opened
+                && is_whole
+                && target.draft().is_none()
+                && let Err(error) = staging.reserve_all()
+            {
+                opened = Err(store_error(&error));
+            }
             if let (Some(patch), Ok(OpenOutcome::Partial { staging, .. })) = (&pack.patch, &opened) {
                 patch.seed(staging);
             }
@@ -324,7 +336,7 @@ fn open(
 
 /// Checks an outboard that a peer sent and stages the blob under it.
 fn stage_with_outboard(store: &Store, outboard: UncheckedOutboard) -> Result<Arc<Target>, OutboardError> {
-    let UncheckedOutboard { blob, bytes, size_bytes, trusted_bytes, kind, sink, patch } = outboard;
+    let UncheckedOutboard { blob, bytes, size_bytes, trusted_bytes, kind, is_whole, sink, patch } = outboard;
     let mut outboard = Outboard::decode(blob, &bytes).map_err(|_| OutboardError::Invalid)?;
     if outboard.size_bytes() != size_bytes {
         return Err(OutboardError::Invalid);
@@ -333,9 +345,11 @@ fn stage_with_outboard(store: &Store, outboard: UncheckedOutboard) -> Result<Arc
         outboard.confirm();
     }
     let is_confirmed = outboard.is_confirmed();
-    let staging = store
-        .stage(blob, size_bytes, Some(outboard.clone()), sink, kind)
-        .map_err(|error| OutboardError::Store(store_error(&error)))?;
+    let staging = match is_whole {
+        true => store.stage(blob, size_bytes, Some(outboard.clone()), sink, kind),
+        false => store.stage_pieces(outboard.clone(), kind),
+    };
+    let staging = staging.map_err(|error| OutboardError::Store(store_error(&error)))?;
     if let Some(patch) = patch.filter(|_| is_confirmed) {
         patch.seed(&staging);
     }
@@ -416,6 +430,7 @@ mod tests {
                     size_bytes,
                     trusted_bytes: trusted.then_some(size_bytes),
                     kind: StageKind::Blob,
+                    is_whole: true,
                     sink: None,
                 };
                 let target = stage_with_outboard(&store_in(&dir), unchecked).expect("free space");

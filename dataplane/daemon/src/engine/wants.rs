@@ -1,6 +1,6 @@
 //! The want list: one entry for each blob that at least one job still needs.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::{HashMap, HashSet, VecDeque};
 use std::fs::File;
 use std::ops::Range;
 use std::sync::Arc;
@@ -74,12 +74,14 @@ pub(super) struct Want {
 pub(super) struct Restriction {
     /// The pieces that were wanted before the first one arrived.
     pub(super) early: Vec<Range<u64>>,
+    /// The latest requests, which a new file of the blob takes over.
+    pub(super) recent: VecDeque<Range<u64>>,
     pub(super) wanted_at: u64,
 }
 
 impl Restriction {
     pub(super) fn new(now: u64) -> Self {
-        Self { early: Vec::new(), wanted_at: now }
+        Self { early: Vec::new(), recent: VecDeque::new(), wanted_at: now }
     }
 }
 

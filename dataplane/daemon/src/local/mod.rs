@@ -40,8 +40,8 @@ use jobs::Jobs;
 use serve::CallForwarder;
 pub use store_client::{StoreClient, StoreService};
 
-/// Maximum number of connections. velo-control keeps about a hundred.
-const MAX_CONNECTIONS: usize = 512;
+/// Maximum number of connections. velo-control keeps about a hundred, and one for each download.
+const MAX_CONNECTIONS: usize = 2048;
 /// Interval at which the accepting thread checks for shutdown and for expired job leases.
 const STOP_POLL: Timespec = Timespec { tv_sec: 0, tv_nsec: 200_000_000 };
 /// Grace period for connections at shutdown.

@@ -70,7 +70,8 @@ impl Draft {
 
     /// Copies the pieces of an earlier draft with the same key into this one's file, for [`Self::resume`].
     pub(super) fn copy_pieces(earlier: &Staging, to: &File) -> Result<(), StoreError> {
-        let (from, pieces) = (earlier.writable_file()?, Pieces::new(earlier.size_bytes()));
+        let from = earlier.reader().ok_or(StoreError::Ended(earlier.id()))?;
+        let pieces = Pieces::new(earlier.size_bytes());
         let mut buffer = vec![0; PIECE_BYTES as usize];
         for index in earlier.have().iter() {
             let bytes = &mut buffer[..pieces.len(index) as usize];
@@ -120,6 +121,9 @@ impl Draft {
     pub fn reserve(&self, wanted: &[Range<u64>]) -> Result<(), StoreError> {
         let (pieces, have) = (self.pieces(), self.staging.have());
         let indexes = wanted.iter().flat_map(|range| range.start..range.end.min(pieces.count()));
+        if (indexes.clone().count() as u64) < pieces.count() {
+            self.staging.record_use();
+        }
         self.staging
             .reserve(indexes.filter(|index| !have.contains(*index)).map(|index| pieces.len(index)).sum())
     }

@@ -35,8 +35,7 @@ use crate::{StageKind, StoreError};
 const MAX_UNSIZED_BYTES: u64 = 1 << 40;
 /// Assumed size of such a draft, for choosing its volume.
 const ASSUMED_BYTES: u64 = 1 << 30;
-/// Maximum number of closed drafts. Each keeps three descriptors open.
-const MAX_IDLE: usize = 256;
+
 /// Time after which a closed draft can no longer be resumed.
 const MAX_AGE: Duration = Duration::from_secs(7 * 86_400);
 const EXPIRY_INTERVAL: Duration = Duration::from_secs(3600);
@@ -118,11 +117,12 @@ impl Drafts {
         self.table.lock().open.get(key)?.upgrade()
     }
 
-    /// Returns the closed drafts.
-    pub fn idle(&self) -> Vec<Arc<Staging>> {
-        // A draft of an earlier process is known as such only after it was loaded.
-        self.slots.ids(|_| true).iter().for_each(|id| drop(self.transfers.staging_unless_busy(id)));
-        self.slots.idle_drafts()
+    /// Returns the closed drafts. A parked transfer is known as a draft only after it was loaded, so they are loaded one
+    /// at a time.
+    pub fn closed(&self) -> impl Iterator<Item = Arc<Staging>> {
+        let transfers =
+            self.slots.ids(|_| true).into_iter().filter_map(|id| self.transfers.staging_unless_busy(&id));
+        transfers.filter(|staging| staging.idle_since().is_some())
     }
 
     /// Returns the id of a draft that was committed recently.
@@ -168,6 +168,7 @@ impl Drafts {
         earlier.iter().for_each(|earlier| earlier.mark_in_use());
         let earlier = earlier.filter(|earlier| earlier.writable_file().is_ok());
         let staging = match (earlier, &sink) {
+            (Some(earlier), None) if earlier.lacks_memory() => self.spill(&earlier)?,
             (Some(earlier), None) => earlier,
             (earlier, _) => {
                 match (&earlier, &sink) {
@@ -184,22 +185,26 @@ impl Drafts {
         Ok(Draft::new(staging, self.hasher.clone(), saved))
     }
 
-    /// Deletes the closed drafts that are too old or too many. A failure leaves them for the next time.
+    /// Moves a draft from memory to a disk.
+    fn spill(&self, earlier: &Staging) -> Result<Arc<Staging>, StoreError> {
+        let (size_bytes, have) = (earlier.size_bytes(), earlier.have());
+        let staging = self.transfers.stage_draft(earlier.id(), (size_bytes, size_bytes), None)?;
+        let copied = staging
+            .reserve(have.count() * PIECE_BYTES)
+            .and_then(|()| Draft::copy_pieces(earlier, staging.writable_file()?))
+            .and_then(|()| staging.retain(&have));
+        copied.inspect_err(|_| _ = staging.abandon()).map(|()| staging)
+    }
+
+    /// Deletes the closed drafts that are too old. A failure leaves them for the next time.
     fn expire(&self) {
-        let idle = self.slots.idle_drafts();
-        for (position, draft) in idle.iter().enumerate() {
-            if idle.len() - position > MAX_IDLE
-                || draft.idle_since().is_some_and(|since| since.elapsed() > MAX_AGE)
-            {
-                let _ = draft.abandon_if_idle();
-            }
-        }
         let mut table = self.table.lock();
         if table.expired_at.is_none_or(|at| at.elapsed() >= EXPIRY_INTERVAL) {
             table.expired_at = Some(Instant::now());
             table.committed.retain(|_, (_, at)| at.elapsed() < ALIAS_TTL);
             drop(table);
             values::remove_old(&self.folder, MAX_AGE);
+            self.slots.old_drafts(MAX_AGE).iter().for_each(|key| _ = self.slots.remove_if_idle(key));
         }
     }
 

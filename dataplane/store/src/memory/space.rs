@@ -16,7 +16,7 @@ use crate::shared::Shared;
 use crate::slots::TransferSlots;
 use crate::volumes::reservation::Reservation;
 use crate::volumes::volume::{MEMORY, Volume};
-use crate::{MemoryUsage, StageKind, StoreError};
+use crate::{MemoryUsage, StoreError};
 
 /// Maximum number of complete files. Each has a descriptor and a mapping.
 const MAX_FILES: usize = 4096;
@@ -157,12 +157,8 @@ impl MemorySpace {
             .filter(|id| self.slots.volume_of(id) == Some(MEMORY))
         {
             let Some(staging) = self.slots.active(&id) else { continue };
-            let is_idle = if staging.kind() == StageKind::Draft {
-                staging.idle_since().is_some()
-            } else {
-                // Only the slot and this loop refer to it.
-                Arc::strong_count(&staging) == 2 && files.is_idle(&id) && !self.pins.protects(&id)
-            };
+            // Only the slot and this loop refer to it.
+            let is_idle = Arc::strong_count(&staging) == 2 && files.is_idle(&id) && !self.pins.protects(&id);
             if is_idle && !staging.has_local_reader() {
                 // Reading only the header of a file reserves all of it. Evicting that loses almost nothing.
                 let is_sparse = staging.have().iter().count() <= MAX_HEADER_PIECES;
@@ -179,12 +175,7 @@ impl MemorySpace {
                 self.remover.remove_cached(&[*id]).map(drop)
             }
             Victim::File(id) => self.drop_copy(id),
-            Victim::Transfer(id) => {
-                match self.slots.active(id).filter(|staging| staging.kind() == StageKind::Draft) {
-                    Some(draft) => draft.abandon_if_idle(),
-                    None => self.slots.remove_if_idle(id).map(drop),
-                }
-            }
+            Victim::Transfer(id) => self.slots.remove_if_idle(id).map(drop),
         }
     }
 

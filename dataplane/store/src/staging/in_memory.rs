@@ -28,6 +28,12 @@ impl Staging {
         self.volume().is_some_and(Volume::is_memory)
     }
 
+    /// Whether another program has taken the memory that the missing pieces need.
+    pub(crate) fn lacks_memory(&self) -> bool {
+        let volume = self.volume().filter(|volume| volume.is_memory());
+        volume.is_some_and(|volume| volume.space.shortfall(0, None::<&fn()>).is_ok_and(|bytes| bytes > 0))
+    }
+
     /// Whether a local process has the file open or mapped.
     pub(crate) fn has_local_reader(&self) -> bool {
         self.file.as_ref().is_some_and(is_open_elsewhere)

@@ -150,7 +150,6 @@ impl Parts {
             &catalog,
             &pins,
             &spares,
-            &slots,
             &change_lock,
             &transfers,
             &ingester,
@@ -170,7 +169,7 @@ impl Parts {
             &write_behind,
         );
         let lookup = Lookup::new(&references, &catalog);
-        let server = Server::new(&references, &catalog, &slots, &verifier, &lookup);
+        let server = Server::new(&references, &catalog, &transfers, &verifier, &lookup);
         let reader = Reader::new(&shared, &catalog, &spares, &slots, &verifier, &transfers, &copier, &lookup);
         let exporter = Exporter::new(&references, &hasher, &catalog, &verifier, &reader);
         let checker = Checker::new(&shared, &references, &catalog, &change_lock, &verifier, &in_place);

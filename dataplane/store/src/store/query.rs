@@ -85,7 +85,7 @@ impl Store {
 
     /// Lists the closed drafts, by their keys.
     pub fn idle_drafts(&self) -> Vec<(BlobId, BlobStat)> {
-        self.0.drafts.idle().iter().map(|draft| (draft.id(), self.stat_partial(draft))).collect()
+        self.0.drafts.closed().map(|draft| (draft.id(), self.stat_partial(&draft))).collect()
     }
 
     /// Lists up to `limit` loose, referenced and partial blobs and packs, in id order after `after`. Blobs

@@ -341,13 +341,10 @@ impl Store {
     /// [`StoreError::Io`].
     pub fn remove_unlisted(&self) -> Result<RemovalStats, StoreError> {
         let mut removed = RemovalStats::default();
-        for draft in self.0.drafts.idle() {
-            (removed.blobs, removed.bytes) = (removed.blobs + 1, removed.bytes + draft.stored_bytes());
-            draft.abandon_if_idle()?;
-        }
-        let is_hidden =
-            |id: &&BlobId| !self.0.pins.protects(id) && self.0.references.find_usable(id).is_some();
-        for id in self.0.slots.ids(|_| true).iter().filter(is_hidden) {
+        let mut ids = self.0.slots.ids(|_| true);
+        ids.retain(|id| !self.0.pins.protects(id) && self.0.references.find_usable(id).is_some());
+        ids.extend(self.0.drafts.closed().map(|draft| draft.id()));
+        for id in &ids {
             if let Some(bytes) = self.0.slots.remove_if_idle(id)? {
                 (removed.blobs, removed.bytes) = (removed.blobs + 1, removed.bytes + bytes);
             }

@@ -13,6 +13,7 @@ use crate::patch::{self, PackPatch};
 use crate::put::Put;
 use crate::staging::Staging;
 use crate::store::Store;
+use crate::transfers::Destination;
 use crate::{Ingested, StageKind, StoreError};
 
 impl Store {
@@ -84,7 +85,29 @@ impl Store {
         sink: Option<File>,
         kind: StageKind,
     ) -> Result<Arc<Staging>, StoreError> {
-        self.0.transfers.stage(id, size_bytes, outboard, sink, kind)
+        self.0.transfers.stage(
+            id,
+            size_bytes,
+            outboard,
+            sink.map_or(Destination::Whole, Destination::Sink),
+            kind,
+        )
+    }
+
+    /// Like [`Store::stage`], for a reader of some pieces. A disk reserves each piece as it arrives, so the blob need not
+    /// fit. If it does not, [`Staging::write`] fails once the pieces take half of the room: the caller then abandons the
+    /// transfer and starts another.
+    ///
+    /// # Errors
+    /// Those of [`Store::stage`].
+    pub fn stage_pieces(&self, outboard: Outboard, kind: StageKind) -> Result<Arc<Staging>, StoreError> {
+        self.0.transfers.stage(
+            outboard.id(),
+            outboard.size_bytes(),
+            Some(outboard),
+            Destination::Pieces,
+            kind,
+        )
     }
 
     /// Returns the running or resumable transfer of `id`. Loading one from disk can be slow after a reboot.

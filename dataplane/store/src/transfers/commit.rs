@@ -165,7 +165,7 @@ impl Committer {
             self.references.hold(staging.id(), file, staging.outboard().as_ref());
         }
         *phase = Phase::Committed;
-        staging.release_space();
+        staging.take_reservation();
         drop(self.slots.claim_for_removal(staging));
     }
 
@@ -211,7 +211,7 @@ impl StagingOwner for Committer {
     }
 
     fn discard(&self, staging: &Staging) -> Result<(), StoreError> {
-        staging.release_space();
+        staging.take_reservation();
         // Delete while the slot is claimed. Afterwards these paths may belong to a new transfer.
         let Some(_claim) = self.slots.claim_for_removal(staging) else { return Ok(()) };
         staging.volume().map_or(Ok(()), |volume| remove_staged(volume, &staging.id()))

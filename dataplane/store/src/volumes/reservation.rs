@@ -27,23 +27,35 @@ impl Reservation {
         self.unwritten.load(Relaxed)
     }
 
-    /// Records that `bytes` were written.
-    pub fn record_written(&self, bytes: u64) {
+    /// Returns the bytes that are written.
+    pub fn written_bytes(&self) -> u64 {
+        self.bytes.load(Relaxed).saturating_sub(self.unwritten_bytes())
+    }
+
+    /// Records that `bytes` were written, and returns how many of them were reserved.
+    pub fn record_written(&self, bytes: u64) -> u64 {
         let before =
             self.unwritten.fetch_update(Relaxed, Relaxed, |remaining| Some(remaining.saturating_sub(bytes)));
         let deducted = before.unwrap_or(0).min(bytes);
         self.volume.space.unwritten_bytes.fetch_sub(deducted, Relaxed);
+        deducted
     }
 
-    /// Records that a piece has arrived. A hole takes no space, except in memory, where reading it fills it.
+    /// Records that a new piece has arrived, even beyond the reservation. A hole takes no space, except in memory,
+    /// where reading it fills it.
     pub fn record_piece(&self, bytes: u64, is_hole: bool) {
-        if is_hole && !self.volume.is_memory() { self.release(bytes) } else { self.record_written(bytes) }
+        let covered_bytes = self.record_written(bytes);
+        if is_hole && !self.volume.is_memory() {
+            self.uncount(covered_bytes);
+        } else {
+            self.bytes.fetch_add(bytes - covered_bytes, Relaxed);
+            self.volume.space.reserved_bytes.fetch_add(bytes - covered_bytes, Relaxed);
+        }
     }
 
-    /// Releases `bytes` that turned out to be a hole.
-    pub fn release(&self, bytes: u64) {
-        self.record_written(bytes);
-        self.uncount(bytes);
+    /// Releases the space that is not written yet.
+    pub fn release_unwritten(&self) {
+        self.uncount(self.record_written(u64::MAX));
     }
 
     /// Releases `bytes` that were written.

@@ -123,6 +123,11 @@ impl Space {
         Ok(())
     }
 
+    /// Returns the bytes that transfers and puts have written.
+    pub fn partial_bytes(&self) -> u64 {
+        self.reserved_bytes.load(Relaxed).saturating_sub(self.unwritten_bytes.load(Relaxed))
+    }
+
     /// Returns the bytes of unpinned files.
     pub fn unpinned_bytes(&self) -> u64 {
         self.used_bytes.load(Relaxed).saturating_sub(self.pinned_bytes.load(Relaxed))

@@ -8,6 +8,7 @@ mod in_place;
 mod kill;
 mod memory;
 mod owners;
+mod pieces;
 mod put;
 mod recover;
 mod resume;

@@ -35,8 +35,9 @@ fn a_kill_loses_no_verified_piece() {
     let have = store.available_pieces(&id).expect("index").expect("partial");
     assert_eq!(have.have.iter().collect::<Vec<_>>(), [0, 2, 5, 6]);
     assert_eq!(have.holes.iter().collect::<Vec<_>>(), [2]);
-    assert_eq!(store.usage().expect("usage").staged_bytes, (5 << 20) + 5, "all but the hole");
+    assert_eq!(store.usage().expect("usage").staged_bytes, (2 << 20) + 5, "the pieces but the hole");
     let staging = store.stage(id, content.len() as u64, None, None, BLOB).expect("its outboard is here");
+    assert_eq!(store.usage().expect("usage").staged_bytes, (5 << 20) + 5, "all but the hole");
     assert_eq!(staging.outboard().map(|outboard| outboard.encode()), outboard.as_ref().map(|o| o.encode()));
     for index in [1, 3, 4] {
         assert!(staging.write(&piece(&content, outboard.as_ref(), index)).expect("free space"));

@@ -410,7 +410,7 @@ fn an_idle_transfer_is_cache_unless_a_job_holds_it() {
         let staging = store.stage(BlobId::of(&content), 4 << 20, outboard.clone(), None, StageKind::Blob)?;
         staging.write(&piece(&content, outboard.as_ref(), 0)).map(|_| staging.id())
     };
-    let store = small_store(&dir, 6 << 20);
+    let store = small_store(&dir, 9 << 19);
     let (first, mut hold) = (stage(&store, 1).expect("free space"), store.hold());
     hold.add(first);
     assert!(matches!(stage(&store, 2), Err(StoreError::Full { .. })));

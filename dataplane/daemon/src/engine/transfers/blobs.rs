@@ -167,7 +167,7 @@ impl Transfers {
 
     /// Starts the task that finds the stored part of a blob, or copies it locally.
     fn open(&mut self, blob: BlobId) {
-        let trees = self.trees_of(&blob);
+        let (trees, is_whole) = (self.trees_of(&blob), !self.is_on_demand(&blob));
         let Some(want) = self.wants.get_mut(&blob) else { return };
         want.stage = Stage::Opening;
         let sink = want.clone_sink();
@@ -177,7 +177,7 @@ impl Transfers {
         want.copied = Arc::default();
         let (serial, kind, trusted_bytes) = (want.serial, want.kind, want.trusted_bytes);
         let sink = sink.map(|file| Sink { file, copied: Arc::downgrade(&want.copied) });
-        tasks.push(StoreTask::Open { serial, blob, kind, trusted_bytes, sink, trees });
+        tasks.push(StoreTask::Open { serial, blob, kind, trusted_bytes, is_whole, sink, trees });
     }
 
     pub(super) fn handle_opened(
@@ -388,6 +388,9 @@ impl Transfers {
 
     /// Handles a failed write or commit. If the disk is at fault, the blob restarts on another one.
     pub(crate) fn handle_write_error(&mut self, now: u64, swarm: &mut Swarm, blob: BlobId, error: Error) {
+        if error.code == ErrorCode::Full && self.roll_over(now, swarm, blob) {
+            return;
+        }
         let Some(want) = self.wants.get(&blob) else { return };
         let job = want.jobs.first().and_then(|id| self.jobs.get_mut(*id));
         let moves = job.map(|job| job.disk_moves.entry(blob).or_default());
@@ -413,7 +416,7 @@ impl Transfers {
         if swarm.reads.has_outboard_of(blob) || !matches!(want.stage, Stage::Queued | Stage::Active) {
             return;
         }
-        // If the blob does not fit, the reader would fail, and each retry would interrupt the transfer.
+        // If the blob does not fit, the sink could not get a copy, and each read would interrupt the transfer.
         if want.size_bytes.is_some_and(|bytes| !self.store.may_fit(bytes)) {
             return;
         }
@@ -422,7 +425,7 @@ impl Transfers {
 
     /// Abandons a blob's transfer and queues it again. `first` is the index of a deferred job that goes
     /// first.
-    fn restart(&mut self, now: u64, swarm: &mut Swarm, blob: BlobId, first: Option<usize>) {
+    pub(super) fn restart(&mut self, now: u64, swarm: &mut Swarm, blob: BlobId, first: Option<usize>) {
         self.reset_progress(now, swarm, blob);
         self.set_size(blob, None);
         self.deactivate(now, swarm, blob);

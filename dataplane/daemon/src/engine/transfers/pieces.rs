@@ -26,6 +26,7 @@ impl Transfers {
             size_bytes,
             trusted_bytes,
             kind,
+            is_whole: !self.is_on_demand(&blob),
             sink,
             patch: want.patch.clone(),
         };
