@@ -123,6 +123,8 @@ def test_names_content_and_policies():
     call("ReadBlob", id=file["id"])
     call("ReadBlob", id=file["id"], headers={"If-None-Match": "*"}, status=304)
     call("ReadBlob", id=file["id"], headers={"Range": "bytes=999999-"}, status=416)
+    call("ReadOutboard", id=file["id"])
+    assert call("PlanRead", {"files": [{"id": file["id"], "ranges": [[0, 8]]}]}, reader="test")["ready"]
     call("ReadTreeFile", id=tree, path="weights", headers={"Range": "bytes=0-9"}, status=206)
     call("CreateTree", {"files": [{"path": "other", "id": file["id"], "size_bytes": file["size_bytes"]}]})
     call("FindHolders", query={"id": [tree, file["id"]]})

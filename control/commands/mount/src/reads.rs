@@ -31,7 +31,7 @@ use crate::profile::Recorder;
 use crate::retained::Retained;
 use crate::small_files::is_small_pack;
 
-/// Size limit of the pool. Each thread uses one of the 512 connections that velod accepts.
+/// Size limit of the pool. Each thread uses one of the connections that velod accepts.
 const MAX_THREADS: usize = 24;
 /// An idle thread exits after this time.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);

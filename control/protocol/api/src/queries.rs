@@ -164,6 +164,9 @@ pub struct ImportQuery {
     /// With `on_demand`, runs an ordinary import if this node has all the files.
     #[serde(default, skip_serializing_if = "is_default")]
     pub unless_cached: bool,
+    /// With `on_demand`, accepts a listing that leaves out files, which `left_out` then names.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub incomplete: bool,
     /// Waits with a `plan` of the large files until the client has sent their placement.
     #[serde(default, skip_serializing_if = "is_default")]
     pub placed: bool,

@@ -12,7 +12,7 @@ use axum::body::{Body, Bytes};
 use axum::http::{HeaderMap, Method, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use futures_util::Stream;
-use velo_object::{BlobId, Entry, EntryKind, ObjectId, ObjectKind, PIECE_BYTES, SizedBlob};
+use velo_object::{BlobId, Entry, EntryKind, MAX_BLOB_BYTES, ObjectId, ObjectKind, PIECE_BYTES, SizedBlob};
 use velo_runtime::boxed;
 
 use super::ApiError;
@@ -31,6 +31,19 @@ pub enum Content {
 /// Returns the object id of a blob.
 pub fn as_blob(blob: BlobId) -> ObjectId {
     ObjectId { kind: ObjectKind::Blob, blob }
+}
+
+/// Returns the bytes to fetch for a request. One byte is enough to learn the size.
+pub fn needed_range(method: &Method, headers: &HeaderMap, size: Option<u64>) -> Range<u64> {
+    let header = headers.get(header::RANGE).and_then(|value| value.to_str().ok());
+    match parse_range(header, size.unwrap_or(u64::MAX)) {
+        _ if method == Method::HEAD => 0..1,
+        RequestedRange::Full => 0..u64::MAX,
+        // The position of a suffix depends on the size.
+        RequestedRange::Partial(range) if size.is_none() && range.start > MAX_BLOB_BYTES => 0..1,
+        RequestedRange::Partial(range) => range,
+        RequestedRange::Unsatisfiable => 0..1,
+    }
 }
 
 /// Builds the response for a blob, honouring `Range` and conditional headers.
@@ -136,9 +149,14 @@ pub fn chunks(
 }
 
 impl ContentReader {
-    /// Opens the file at a path in a tree.
+    /// Opens the file at a path in a tree, for the request with this method and these headers.
     #[boxed]
-    pub async fn open_path(&self, id: ObjectId, path: &[u8]) -> Result<Content, ApiError> {
+    pub async fn open_path(
+        &self,
+        id: ObjectId,
+        path: &[u8],
+        (method, headers): (&Method, &HeaderMap),
+    ) -> Result<Content, ApiError> {
         let table = self.load_table(id).await?;
         let not_found = || ApiError::not_found(format!("{id} has no file at `{}`", escape_path(path)));
         let (entry, packed) = table.find(path).ok_or_else(not_found)?;
@@ -147,7 +165,11 @@ impl ContentReader {
         }
         Ok(match packed {
             Some((pack, offset_bytes)) => self.read_packed(id, pack, offset_bytes, entry).await?,
-            None => Content::Stored(self.open(as_blob(entry.blob), Some(entry.size_bytes)).await?),
+            None => {
+                let (size, range) =
+                    (Some(entry.size_bytes), needed_range(method, headers, Some(entry.size_bytes)));
+                Content::Stored(self.open_range(as_blob(entry.blob), size, range).await?)
+            }
         })
     }
 
@@ -163,7 +185,7 @@ impl ContentReader {
         let (open_blob, position) = match self.open_local(entry.blob).await {
             Some(local) => (local, 0),
             None => (
-                self.open_in(Some(tree), as_blob(pack.blob), Some(pack.size_bytes), position).await?,
+                self.open_in(Some(tree), as_blob(pack.blob), Some(pack.size_bytes), position, None).await?,
                 position,
             ),
         };

@@ -12,6 +12,7 @@ pub mod error;
 pub mod guard;
 mod open_files;
 mod peer;
+pub mod pending;
 pub mod range;
 pub mod reader;
 pub mod sendfile;

@@ -11,17 +11,17 @@ use std::time::{Duration, Instant, SystemTime};
 
 use axum::http::StatusCode;
 use parking_lot::Mutex;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
+use tokio::sync::Semaphore;
 use velo_core::transfers::Transfers;
 use velo_core::transfers::origin::{MAX_TABLE_BYTES, read};
-use velo_core::transfers::registry::is_active;
-use velo_core::velod::{Velod, VelodError};
-use velo_object::{BlobId, Lookup, ObjectId, ObjectKind};
+use velo_core::velod::{Velod, VelodError, store_room_bytes};
+use velo_object::{BlobId, Lookup, ObjectId, ObjectKind, PIECE_BYTES};
 use velo_runtime::boxed;
-use velo_socket::{ErrorCode, JobId, JobState, JobStatus, Priority, check_current};
+use velo_socket::{ErrorCode, JobState, check_current};
 
 use super::ApiError;
 use super::open_files::OpenFiles;
+use super::pending::{Extent, JobList, PendingBlob};
 use super::tables::TableCache;
 
 /// Maximum wait without progress when a source is known.
@@ -38,8 +38,10 @@ const OPEN_TIMEOUT: Duration = Duration::from_secs(300);
 const READ_AHEAD_BYTES: u64 = 32 << 20;
 /// Initial and maximum polling interval while opening. Small blobs arrive within milliseconds.
 const POLL_INTERVALS: [Duration; 2] = [Duration::from_millis(1), Duration::from_millis(250)];
-/// Interval between checks for the end of a build.
-const BUILD_POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// Bytes of a file that are fetched only on request. A file of which readers want more is fetched whole, if it fits.
+const MAX_PARTIAL_BYTES: u64 = 32 << 20;
+/// Time for which the room of the store is not queried again.
+const ROOM_TTL: Duration = Duration::from_secs(1);
 
 /// Maximum number of incomplete blobs that are read at once, each by any number of requests.
 pub const MAX_PENDING_BLOBS: usize = 256;
@@ -59,7 +61,7 @@ pub struct OpenBlob {
     /// Whether all bytes have arrived.
     pub complete: bool,
     /// Keeps the transfer of an incomplete blob running.
-    pending: Option<Arc<PendingBlob>>,
+    pending: Option<(Arc<PendingBlob>, Extent)>,
     /// End of the range that has been prioritised.
     read_ahead_end: AtomicU64,
 }
@@ -72,59 +74,7 @@ pub struct ContentReader {
     open_files: OpenFiles,
     permits: Arc<Semaphore>,
     pending: Mutex<HashMap<BlobId, Weak<PendingBlob>>>,
-}
-
-/// An incomplete blob that is being read. All its readers share one job.
-struct PendingBlob {
-    velod: Velod,
-    transfers: Arc<Transfers>,
-    root: ObjectId,
-    /// The tree of which `root` is a pack.
-    tree: Option<ObjectId>,
-    /// The job, if a reader started it.
-    job: tokio::sync::Mutex<Option<JobGuard>>,
-    _permit: OwnedSemaphorePermit,
-}
-
-/// A job that was started for readers. Dropping the guard cancels the job if the blob was never opened, or if
-/// the job is waiting for a source.
-struct JobGuard {
-    velod: Velod,
-    transfers: Arc<Transfers>,
-    job: JobId,
-    opened: bool,
-}
-
-impl JobGuard {
-    /// Starts a job. It is cleaned up even if this future is dropped.
-    async fn start(blob: &PendingBlob, size: Option<u64>) -> Result<Self, VelodError> {
-        let (sender, receiver) = oneshot::channel();
-        let (velod, transfers) = (blob.velod.clone(), Arc::clone(&blob.transfers));
-        let roots = [(blob.root, size)].into_iter().chain(blob.tree.map(|tree| (tree, None))).collect();
-        velo_runtime::spawn(async move {
-            let job = transfers.pull_sized(roots, true, Priority::Interactive).await;
-            // If the caller is gone, the guard is dropped here and cancels the job.
-            let _ = sender.send(job.map(|job| Self { velod, transfers, job, opened: false }));
-        });
-        receiver.await.map_err(|error| VelodError::Down(error.to_string()))?
-    }
-}
-
-impl Drop for JobGuard {
-    fn drop(&mut self) {
-        if tokio::runtime::Handle::try_current().is_err() {
-            return;
-        }
-        let (velod, transfers) = (self.velod.clone(), Arc::clone(&self.transfers));
-        let (job, opened) = (self.job, self.opened);
-        velo_runtime::spawn(async move {
-            let keep_running =
-                opened && transfers.job(job).await.is_ok_and(|status| status.state != JobState::Waiting);
-            if !keep_running {
-                let _ = velod.cancel(job).await;
-            }
-        });
-    }
+    room: Mutex<Option<(Instant, u64)>>,
 }
 
 /// Counters whose change indicates progress.
@@ -134,17 +84,6 @@ struct ProgressSnapshot {
     origin_bytes: u64,
     /// Bytes received by all jobs, because this job may be queued behind others.
     received_bytes: u64,
-}
-
-/// A fallible version of [`Option::get_or_insert_with`].
-fn get_or_try_insert<T>(
-    option: &mut Option<T>,
-    make: impl FnOnce() -> Result<T, ApiError>,
-) -> Result<&mut T, ApiError> {
-    match option {
-        Some(existing) => Ok(existing),
-        None => Ok(option.insert(make()?)),
-    }
 }
 
 impl ContentReader {
@@ -157,6 +96,7 @@ impl ContentReader {
             open_files: OpenFiles::default(),
             permits: Arc::new(Semaphore::new(MAX_PENDING_BLOBS)),
             pending: Mutex::default(),
+            room: Mutex::default(),
         }
     }
 
@@ -181,67 +121,120 @@ impl ContentReader {
     /// read. `size` is the expected size, if known.
     #[boxed]
     pub async fn open(&self, root: ObjectId, size: Option<u64>) -> Result<OpenBlob, ApiError> {
-        self.open_at(root, size, 0).await
+        self.open_in(None, root, size, 0, None).await
     }
 
-    /// Like [`Self::open`], but fetches the piece at the given offset first.
+    /// Like [`Self::open`], for a reader that streams a range, whose end may exceed the size. Of a large blob, only
+    /// what is read is fetched at first. The blob need not fit the store.
     #[boxed]
-    pub async fn open_at(
+    pub async fn open_range(
         &self,
         root: ObjectId,
         size: Option<u64>,
-        offset: u64,
+        range: Range<u64>,
     ) -> Result<OpenBlob, ApiError> {
-        self.open_in(None, root, size, offset).await
+        self.open_in(None, root, size, range.start, Some(range.end)).await
     }
 
-    /// Like [`Self::open_at`]. For a pack, its `tree` lets velod fetch only the files that the store lacks.
+    /// Returns the size of the largest file that the store could hold.
+    #[boxed]
+    pub async fn room_bytes(&self) -> Result<u64, VelodError> {
+        let known = *self.room.lock();
+        if let Some((_, bytes)) = known.filter(|(at, _)| at.elapsed() < ROOM_TTL) {
+            return Ok(bytes);
+        }
+        let bytes = store_room_bytes(&self.velod.status().await?);
+        *self.room.lock() = Some((Instant::now(), bytes));
+        Ok(bytes)
+    }
+
+    /// Chooses the extent of the job for a range. Also returns whether such a job has anything to fetch.
+    async fn choose_extent(
+        &self,
+        root: ObjectId,
+        size: Option<u64>,
+        range: Range<u64>,
+    ) -> Result<(Extent, bool), VelodError> {
+        let stat = self.velod.stat(vec![root.blob]).await?.pop().flatten();
+        let size = match size.or(stat.as_ref().and_then(|stat| stat.size_bytes)) {
+            None if range.end != u64::MAX => self.transfers.find_size(root.blob, false).await?,
+            size => size,
+        };
+        let Some(size) = size.filter(|size| *size > PIECE_BYTES) else { return Ok((Extent::Whole, true)) };
+        let range = range.start.min(size)..range.end.min(size);
+        let pieces = range.start / PIECE_BYTES..range.end.div_ceil(PIECE_BYTES);
+        let is_present =
+            stat.as_ref().is_some_and(|stat| pieces.end <= stat.have.len() && stat.have.contains_all(pieces));
+        let wanted_bytes =
+            stat.map_or(0, |stat| stat.stored_bytes) + if is_present { 0 } else { range.end - range.start };
+        let is_partial = size > self.room_bytes().await?
+            || size > MAX_PARTIAL_BYTES
+                && wanted_bytes <= MAX_PARTIAL_BYTES
+                && self.transfers.build_candidates(root).await?.is_empty();
+        Ok(if is_partial { (Extent::Pieces, !is_present) } else { (Extent::Whole, true) })
+    }
+
+    /// Opens a blob, and fetches the piece at `offset` first. Without an `end`, all of the blob is needed at once. For a
+    /// pack, its `tree` lets velod fetch only the files that the store lacks.
     pub(super) async fn open_in(
         &self,
         tree: Option<ObjectId>,
         root: ObjectId,
         size: Option<u64>,
         offset: u64,
+        end: Option<u64>,
     ) -> Result<OpenBlob, ApiError> {
         if let Some(opened) = self.reuse_open_file(root.blob) {
             return Ok(opened);
         }
         let mut started = Instant::now();
         let (mut progressed_at, mut last_progress, mut delay) = (started, None, POLL_INTERVALS[0]);
-        let mut pending: Option<Arc<PendingBlob>> = None;
+        let mut chosen = None;
         loop {
-            match self.velod.open(root.blob, true).await {
-                Ok(opened) => {
-                    if opened.3 {
-                        pending = None;
-                    } else {
-                        let pending = get_or_try_insert(&mut pending, || self.pending_blob(root, tree))?;
-                        pending.mark_opened().await?;
-                    }
-                    let opened = OpenBlob::new(root.blob, opened, pending);
+            let opened = match self.velod.open(root.blob, true).await {
+                Ok(opened @ (.., true)) => {
+                    let opened = OpenBlob::new(root.blob, opened, None);
                     self.cache_open_file(&opened);
                     return Ok(opened);
                 }
-                Err(VelodError::Refused(error)) if error.code == ErrorCode::NotFound => {}
+                Ok(opened) => Some(opened),
+                Err(VelodError::Refused(error)) if error.code == ErrorCode::NotFound => None,
                 Err(error) => return Err(error.into()),
+            };
+            let is_first = chosen.is_none();
+            let (pending, (extent, needs_job)) = match &chosen {
+                Some(chosen) => chosen,
+                None => {
+                    let extent = match end {
+                        Some(end) => self.choose_extent(root, size, offset..end).await?,
+                        None => (Extent::Whole, true),
+                    };
+                    chosen.insert((self.pending_blob(root, tree)?, extent))
+                }
+            };
+            if let Some(opened) = opened {
+                pending.keep().await;
+                if *needs_job {
+                    pending.ensure_job(Some(opened.2), *extent).await?;
+                }
+                return Ok(OpenBlob::new(root.blob, opened, Some((Arc::clone(pending), *extent))));
             }
-            if pending.is_none() {
+            if is_first {
                 // Set the priority before the transfer starts, so that this piece is requested first.
                 let _ = self.velod.demand(root.blob, offset..offset + 1, Duration::ZERO).await;
             }
-            let pending = get_or_try_insert(&mut pending, || self.pending_blob(root, tree))?;
-            let id = pending.job(size).await?;
-            let jobs = self.velod.jobs().await?;
-            let status = jobs.iter().find(|status| status.job == id);
-            match status.map(|status| &status.state) {
-                Some(JobState::Failed(error)) => return Err(VelodError::Refused(error.clone()).into()),
-                Some(JobState::Cancelled) => {
+            let jobs = JobList::of(&self.velod).await?;
+            let id = match pending.drive(&jobs, size, *extent).await? {
+                (_, JobState::Failed(error)) => return Err(VelodError::Refused(error).into()),
+                (_, JobState::Cancelled) => {
                     return Err(ApiError::new(StatusCode::CONFLICT, "cancelled", "the pull was cancelled"));
                 }
-                Some(JobState::Running | JobState::Waiting | JobState::Complete) => {}
-                // velod has restarted and lost the job.
-                None => pending.discard_job(id).await,
+                (id, _) => id,
+            };
+            if *extent == Extent::Pieces {
+                self.velod.want(root.blob, std::iter::once(offset..offset + 1).collect()).await?;
             }
+            let (status, jobs) = (jobs.find(id), &jobs.jobs);
             let is_reading_origin = self.transfers.origin.as_ref().is_some_and(|origin| origin.is_reading());
             let has_source = !self.transfers.pulls.sources(id).is_empty() || is_reading_origin;
             let latest = ProgressSnapshot {
@@ -312,8 +305,8 @@ impl ContentReader {
         }
     }
 
-    /// Returns the state that all readers of an incomplete blob share.
-    fn pending_blob(&self, root: ObjectId, tree: Option<ObjectId>) -> Result<Arc<PendingBlob>, ApiError> {
+    /// Returns the state that all readers of an incomplete blob share. For a pack, `tree` is the tree that has it.
+    pub fn pending_blob(&self, root: ObjectId, tree: Option<ObjectId>) -> Result<Arc<PendingBlob>, ApiError> {
         let mut pending = self.pending.lock();
         if let Some(existing) = pending.get(&root.blob).and_then(Weak::upgrade) {
             return Ok(existing);
@@ -324,72 +317,10 @@ impl ContentReader {
                 "too many objects are being read during their transfer: try again when one is complete";
             ApiError::new(StatusCode::TOO_MANY_REQUESTS, "limit", reason)
         })?;
-        let pending_blob = PendingBlob {
-            velod: self.velod.clone(),
-            transfers: Arc::clone(&self.transfers),
-            root,
-            tree,
-            job: tokio::sync::Mutex::default(),
-            _permit: permit,
-        };
-        let pending_blob = Arc::new(pending_blob);
+        let pending_blob =
+            Arc::new(PendingBlob::new(self.velod.clone(), Arc::clone(&self.transfers), (root, tree), permit));
         pending.insert(root.blob, Arc::downgrade(&pending_blob));
         Ok(pending_blob)
-    }
-}
-
-impl PendingBlob {
-    /// Returns the job that fetches the blob, and starts it if necessary.
-    async fn job(&self, size: Option<u64>) -> Result<JobId, VelodError> {
-        let mut job = self.job.lock().await;
-        match &*job {
-            Some(guard) => Ok(guard.job),
-            None => Ok(job.insert(JobGuard::start(self, size).await?).job),
-        }
-    }
-
-    /// Waits until the readers' job no longer builds the blob from deltas.
-    async fn wait_for_build(&self) {
-        let Some(job) = self.job.lock().await.as_ref().map(|guard| guard.job) else { return };
-        while self.transfers.is_building(job) {
-            tokio::time::sleep(BUILD_POLL_INTERVAL).await;
-        }
-    }
-
-    /// Discards a job that velod no longer knows.
-    async fn discard_job(&self, id: JobId) {
-        let mut job = self.job.lock().await;
-        if job.as_ref().is_some_and(|guard| guard.job == id) {
-            *job = None;
-        }
-    }
-
-    /// Records that the blob has been opened, and makes sure that the rest is fetched.
-    async fn mark_opened(&self) -> Result<(), VelodError> {
-        if let Some(job) = &mut *self.job.lock().await {
-            job.opened = true;
-        }
-        self.ensure_job().await
-    }
-
-    /// Starts a job unless one is already fetching the blob.
-    async fn ensure_job(&self) -> Result<(), VelodError> {
-        let mut job = self.job.lock().await;
-        let jobs = self.velod.jobs().await?;
-        let fetches_blob =
-            |job: &JobStatus| is_active(job) && job.roots.iter().any(|other| other.blob == self.root.blob);
-        if jobs.iter().any(fetches_blob) {
-            return Ok(());
-        }
-        // Start no job for a complete blob that is only being copied or verified. A drained node would refuse
-        // the job.
-        let stats = self.velod.stat(vec![self.root.blob]).await?;
-        if !stats.iter().flatten().any(|stat| stat.complete) {
-            let mut guard = JobGuard::start(self, None).await?;
-            guard.opened = true;
-            *job = Some(guard);
-        }
-        Ok(())
     }
 }
 
@@ -402,7 +333,7 @@ impl OpenBlob {
     fn new(
         blob: BlobId,
         (file, offset, size, complete): (OwnedFd, u64, u64, bool),
-        pending: Option<Arc<PendingBlob>>,
+        pending: Option<(Arc<PendingBlob>, Extent)>,
     ) -> Self {
         Self::from_file(blob, (Arc::new(file.into()), offset, size, complete), pending)
     }
@@ -410,7 +341,7 @@ impl OpenBlob {
     fn from_file(
         blob: BlobId,
         (file, offset, size, complete): (Arc<File>, u64, u64, bool),
-        pending: Option<Arc<PendingBlob>>,
+        pending: Option<(Arc<PendingBlob>, Extent)>,
     ) -> Self {
         let (modified, position) = (modified(&file), (file, offset).into());
         Self { blob, position, modified, size, complete, pending, read_ahead_end: AtomicU64::new(0) }
@@ -434,7 +365,9 @@ impl OpenBlob {
             let message = format!("the stored file of {} was modified: repeat the request", self.blob);
             return Err(VelodError::Refused(velo_socket::Error { code: ErrorCode::Conflict, message }));
         }
-        let Some(pending) = self.pending.as_ref().filter(|_| !range.is_empty()) else { return Ok(()) };
+        let Some((pending, extent)) = self.pending.as_ref().filter(|_| !range.is_empty()) else {
+            return Ok(());
+        };
         let velod = &pending.velod;
         // A read of most of the file waits for the build, because it would forfeit the savings of the delta.
         if end.saturating_sub(range.start) > self.size / 2 {
@@ -467,7 +400,9 @@ impl OpenBlob {
                 },
             }
             // The job may have belonged to another reader that has disconnected.
-            pending.ensure_job().await?;
+            pending.ensure_job(Some(self.size), *extent).await?;
+            // A new job or file does not know the read-ahead.
+            self.read_ahead_end.store(0, Ordering::Relaxed);
         }
     }
 

@@ -9,6 +9,7 @@ pub mod hub;
 pub mod imports;
 pub mod mirror;
 pub mod oci;
+pub mod reads;
 mod services;
 #[cfg(test)]
 mod tests;

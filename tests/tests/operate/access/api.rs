@@ -65,7 +65,8 @@ impl Subjects {
             }
             _ => ("", Value::Null),
         };
-        let is_blob = route.path.starts_with("/v1/blobs/") || route.path.starts_with("/v1/remove/");
+        let is_blob =
+            ["/v1/blobs/", "/v1/outboards/", "/v1/remove/"].iter().any(|start| route.path.starts_with(start));
         let values = [
             ("{*name}", NAME),
             ("{*names}", NAME),
@@ -73,6 +74,7 @@ impl Subjects {
             ("{blob}", blob),
             ("{*path}", "small"),
             ("{job}", job),
+            ("{reader}", "reader"),
             ("{import}", import),
             ("{warm}", warm),
             ("{file}", "0"),
@@ -111,7 +113,7 @@ fn least_right(route: &RouteView) -> Option<Right> {
     match (route.method.as_str(), group) {
         (_, None) => (route.path == "/metrics").then_some(Right::Observe),
         (_, Some("tokens" | "cluster" | "forges")) => Some(Right::Administer),
-        ("GET", Some("blobs" | "trees" | "imports")) => Some(Right::Read),
+        ("GET", Some("blobs" | "outboards" | "trees" | "imports")) => Some(Right::Read),
         ("GET", _) | ("POST", Some("last-files")) => Some(Right::Observe),
         (_, Some("resolve" | "pull" | "jobs" | "imports" | "warm")) | ("POST", Some("rollouts")) => {
             Some(Right::Read)

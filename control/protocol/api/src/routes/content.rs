@@ -27,6 +27,11 @@ routes! {
     /// Errors: `not_found`, `ambiguous`, `limit`.
     ReadBlob: GET "/v1/blobs/{id}", On(Read), Reads, path(id: String) -> ByteStream;
 
+    /// Returns the outboard of a blob, which has the hash of each piece. It is empty for a blob of one piece.
+    ///
+    /// Errors: `not_found`, `ambiguous`, `limit`.
+    ReadOutboard: GET "/v1/outboards/{id}", On(Read), Reads, path(id: String) -> ByteStream;
+
     /// Lists the entries of a tree.
     ///
     /// Errors: `not_found`, `invalid` for a blob or a table of more than 256 MiB, `mismatch`.

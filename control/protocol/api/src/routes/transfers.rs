@@ -3,7 +3,8 @@
 use super::payload::{JobEvents, Json};
 use crate::{
     FetchRequest, IntervalQuery, JobView, LookupReply, OriginPut, OriginPutReply, PlanRequest, PlanView,
-    PullReply, PullRequest, SourcesQuery, SourcesReply, SourcesRequest, WarmRequest, WarmView,
+    PullReply, PullRequest, ReadPlan, ReadView, SourcesQuery, SourcesReply, SourcesRequest, WarmRequest,
+    WarmView,
 };
 
 routes! {
@@ -69,6 +70,12 @@ routes! {
     ///
     /// Errors: `not_found`, `ambiguous`.
     PlanFetch: POST "/v1/plan", All(Administer), Reads, json(PlanRequest) -> Json<PlanView>;
+
+    /// States the [plan](./api.md#read-with-a-plan) of a reader, which chooses its own unique name. The response
+    /// waits up to 0.2 s for the first range.
+    ///
+    /// Errors: `not_found`, `full`, `cancelled`, and those of the import.
+    PlanRead: PUT "/v1/reads/{reader}", All(Administer), Reads, path(reader: String), json(ReadPlan) -> Json<ReadView>;
 
     /// Finds the first holders for a job that the caller will begin on the local socket of `velod`. It also
     /// reads small content from the cache.

@@ -135,6 +135,17 @@ impl Draft {
         self.state.lock().have.contains(index)
     }
 
+    /// Returns the value of a piece that can be read.
+    pub fn value(&self, index: u64) -> Option<ChainingValue> {
+        let state = self.state.lock();
+        state.values.get(&index).copied().filter(|_| state.have.contains(index))
+    }
+
+    /// Returns the file that has the pieces.
+    pub fn file(&self) -> &File {
+        &self.file
+    }
+
     /// Returns the pieces that can be read.
     pub fn have(&self) -> PieceSet {
         self.state.lock().have.clone()
@@ -251,11 +262,7 @@ impl Draft {
     /// Reads a piece into `buffer`, and returns its value. Returns `None` if the piece is missing, or if the owner of
     /// the file has changed it. It blocks.
     pub fn read_into(&self, index: u64, buffer: &mut Vec<u8>) -> Result<Option<ChainingValue>, VelodError> {
-        let value = {
-            let state = self.state.lock();
-            state.values.get(&index).copied().filter(|_| state.have.contains(index))
-        };
-        let Some(value) = value else { return Ok(None) };
+        let Some(value) = self.value(index) else { return Ok(None) };
         let rest = self.size_bytes.map_or(PIECE_BYTES, |size| size - index * PIECE_BYTES);
         buffer.resize(rest.min(PIECE_BYTES) as usize, 0);
         self.file.read_exact_at(buffer, index * PIECE_BYTES).map_err(file_error)?;

@@ -112,18 +112,21 @@ impl Transfers {
     /// Returns a job that delivers the requested content. Deltas are fetched and applied in the background.
     #[boxed]
     pub async fn fetch(&self, fetch: Fetch) -> Result<JobId, VelodError> {
-        let candidates = self.deltas.candidates(&fetch).await?;
+        let candidates = match fetch.destination {
+            Destination::Pieces => Some(Vec::new()),
+            _ => self.deltas.candidates(&fetch).await?,
+        };
         let is_plain = candidates.as_ref().is_some_and(Vec::is_empty);
         let (roots, sizes): (Vec<_>, Vec<_>) = fetch.roots.iter().copied().unzip();
         self.metrics.pulls.inc();
         let job = match fetch.destination {
             Destination::Files { job, .. } => job,
-            Destination::Store if is_plain => {
+            Destination::Store | Destination::Pieces if is_plain => {
                 let job = self.sources.start(&fetch, None).await?;
                 velo_runtime::spawn(self.delta_job(job, fetch.priority).build_stalled_blobs());
                 return Ok(job);
             }
-            Destination::Store => {
+            Destination::Store | Destination::Pieces => {
                 self.velod.pull_deferred(roots.clone(), sizes, fetch.tables_only, fetch.priority).await?
             }
         };

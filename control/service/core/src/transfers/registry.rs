@@ -40,6 +40,8 @@ struct ActiveJob {
     stalled: Vec<BlobId>,
     /// Bytes that auxiliary jobs received for this job. Those jobs add them to the metrics themselves.
     auxiliary_bytes: u64,
+    /// Whether it fetches only the pieces that readers want.
+    is_on_demand: bool,
 }
 
 impl JobRegistry {
@@ -116,9 +118,21 @@ impl JobRegistry {
                 last_query: Instant::now(),
                 stalled: Vec::new(),
                 auxiliary_bytes: 0,
+                is_on_demand: false,
             },
         );
         true
+    }
+
+    pub(super) fn set_on_demand(&self, job: JobId, is_on_demand: bool) {
+        if let Some(active) = self.jobs.lock().get_mut(&job) {
+            active.is_on_demand = is_on_demand;
+        }
+    }
+
+    /// Returns whether this service has started a job for only the pieces that readers want.
+    pub fn is_on_demand(&self, job: JobId) -> bool {
+        self.jobs.lock().get(&job).is_some_and(|active| active.is_on_demand)
     }
 
     pub(super) fn set_stalled(&self, job: JobId, blobs: Vec<BlobId>) {

@@ -25,6 +25,8 @@ pub struct Fetch {
 pub enum Destination {
     /// This node's store, as cache.
     Store,
+    /// The same, for only the pieces that readers want. No deltas are used.
+    Pieces,
     /// The blobs `sinks` go to files that the caller has passed to velod with the deferred `job`. The rest
     /// goes to the store.
     Files {
@@ -40,7 +42,7 @@ impl Fetch {
         match self.destination {
             _ if self.tables_only => Parts::Tables,
             Destination::Files { .. } => Parts::Small,
-            Destination::Store => Parts::All,
+            Destination::Store | Destination::Pieces => Parts::All,
         }
     }
 

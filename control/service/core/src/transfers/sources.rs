@@ -17,7 +17,7 @@ use super::cache_tier::{CacheTier, Parts};
 use super::origin::{FetchResult, Origin, OriginError};
 use super::probes::Probes;
 use super::registry::{JobRegistry, is_active};
-use super::request::Fetch;
+use super::request::{Destination, Fetch};
 use super::round::{FIRST_HOLDER_TIMEOUT, Round};
 use super::search_state::SearchState;
 use crate::cluster::Cluster;
@@ -52,13 +52,19 @@ impl SourceFinder {
         let (mut round, mut responses) = self.look_up(&fetch.roots, fetch.parts()).await?;
         let (roots, sizes): (Vec<_>, Vec<_>) = fetch.roots.iter().copied().unzip();
         let (this, tables_only, priority) = (Arc::clone(self), fetch.tables_only, fetch.priority);
+        let is_on_demand = matches!(fetch.destination, Destination::Pieces);
         // A started job needs sources even if the caller drops this future, so a task does the rest.
         let task = velo_runtime::spawn(async move {
             let job = match deferred {
                 Some(job) => this.velod.start(job, round.sources()).await.map(|()| job)?,
+                None if is_on_demand => {
+                    let blobs = roots.iter().map(|root| root.blob).zip(sizes).collect();
+                    this.velod.pull_on_demand(blobs, round.sources()).await?
+                }
                 None => this.velod.pull(roots.clone(), sizes, tables_only, round.sources(), priority).await?,
             };
             if this.pulls.register(job, &roots) || deferred.is_some() {
+                this.pulls.set_on_demand(job, is_on_demand);
                 this.pulls.add_sources(job, &round.sources());
                 this.add_pullers(job, &round.ids).await;
                 velo_runtime::spawn(async move {

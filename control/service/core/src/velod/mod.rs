@@ -145,6 +145,19 @@ pub fn store_available_bytes(status: &Status) -> u64 {
     }
 }
 
+/// Returns the size of the largest file that the store could hold for a reader, on its disks or in memory.
+pub fn store_room_bytes(status: &Status) -> u64 {
+    let pinned = gauge(status, "store_pinned_bytes");
+    let cache =
+        gauge(status, "store_used_bytes").saturating_sub(pinned) + gauge(status, "store_staged_bytes");
+    let disk = gauge(status, "store_disk_free_bytes").saturating_add(cache);
+    let on_disks = match gauge(status, "store_capacity_bytes") {
+        0 => disk,
+        capacity => disk.min(capacity.saturating_sub(pinned)),
+    };
+    on_disks.max(gauge(status, "store_memory_capacity_bytes"))
+}
+
 /// A typed client of velod.
 #[derive(Clone)]
 pub struct Velod(Arc<dyn Link>);
@@ -302,6 +315,28 @@ impl Velod {
     pub async fn demand(&self, blob: BlobId, range: Range<u64>, timeout: Duration) -> Result<(), VelodError> {
         let timeout_ms = u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX);
         expect!(self.request(Request::Demand { blob, range, timeout_ms }), "demand", Response::Done => ())
+    }
+
+    /// Waits until a range is verified.
+    #[boxed]
+    pub async fn wait(&self, blob: BlobId, range: Range<u64>, timeout: Duration) -> Result<(), VelodError> {
+        let timeout_ms = u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX);
+        expect!(self.request(Request::Wait { blob, range, timeout_ms }), "wait", Response::Done => ())
+    }
+
+    /// Adds byte ranges to the jobs on demand for a blob.
+    #[boxed]
+    pub async fn want(&self, blob: BlobId, ranges: Vec<Range<u64>>) -> Result<(), VelodError> {
+        expect!(self.request(Request::Want(blob, ranges)), "want", Response::Done => ())
+    }
+
+    /// Starts a job that fetches only the ranges of [`Self::want`] and [`Self::demand`].
+    pub(crate) async fn pull_on_demand(
+        &self,
+        blobs: Vec<(BlobId, Option<u64>)>,
+        sources: Vec<NodeId>,
+    ) -> Result<JobId, VelodError> {
+        expect!(self.request(Request::PullOnDemand(blobs, sources)), "pull", Response::Job(job) => job)
     }
 
     /// Stores a blob with a known id from a pipe or file.

@@ -60,7 +60,7 @@ impl Limits {
 
     fn for_request(&self, request: &Request) -> &Semaphore {
         match request {
-            Request::Demand { .. } => &self.waits,
+            Request::Demand { .. } | Request::Wait { .. } => &self.waits,
             Request::Ingest { .. }
             | Request::IngestSized { .. }
             | Request::Adopt { .. }

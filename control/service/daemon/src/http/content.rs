@@ -2,12 +2,13 @@
 
 use axum::Json;
 use axum::response::Response;
-use velo_api::{Right, TreeEntryView, TreeFile, TreeView, routes};
-use velo_http_server::content::{Content, content_response, escape_path, unescape_path};
-use velo_object::{EntryKind, ObjectId, ObjectKind, PACKED_FILE_BYTES, SizedBlob, Tree, TreeBuilder};
+use velo_api::{ReadView, Right, TreeEntryView, TreeFile, TreeView, routes};
+use velo_http_server::content::{Content, content_response, escape_path, needed_range, unescape_path};
+use velo_object::{BlobId, EntryKind, ObjectId, ObjectKind, PACKED_FILE_BYTES, SizedBlob, Tree, TreeBuilder};
 
 use super::api::resolve_reference;
-use super::handler::Input;
+use super::handler::{Input, JsonResult};
+use super::transfers::refuse_drained;
 use super::{ApiError, App};
 
 async fn resolve_object(app: &App, text: &str, kind: ObjectKind) -> Result<ObjectId, ApiError> {
@@ -29,8 +30,25 @@ pub(super) async fn blob(
     Input { method, headers, path: text, .. }: Input<routes::ReadBlob>,
 ) -> Result<Response, ApiError> {
     let id = resolve_object(&app, &text, ObjectKind::Blob).await?;
-    let opened = app.content.open(id, None).await?;
+    let opened = app.content.open_range(id, None, needed_range(&method, &headers, None)).await?;
     Ok(content_response(&method, &headers, Content::Stored(opened)))
+}
+
+pub(super) async fn outboard(
+    app: App,
+    Input { method, headers, path: text, .. }: Input<routes::ReadOutboard>,
+) -> Result<Response, ApiError> {
+    let id = resolve_object(&app, &text, ObjectKind::Blob).await?;
+    let _opened = app.content.open_range(id, None, 0..1).await?;
+    let outboard = app.services.velod.outboard(id.blob).await?.unwrap_or_default();
+    Ok(content_response(&method, &headers, Content::Packed(BlobId::of(&outboard), outboard.into())))
+}
+
+pub(super) async fn plan_read(
+    app: App,
+    Input { path: reader, body: plan, .. }: Input<routes::PlanRead>,
+) -> JsonResult<ReadView> {
+    Ok(Json(app.reads.update(reader, plan, &|| refuse_drained(&app)).await?))
 }
 
 pub(super) async fn tree(
@@ -87,5 +105,6 @@ pub(super) async fn tree_path(
     Input { method, headers, path: (text, path), .. }: Input<routes::ReadTreeFile>,
 ) -> Result<Response, ApiError> {
     let id = resolve_object(&app, &text, ObjectKind::Tree).await?;
-    Ok(content_response(&method, &headers, app.content.open_path(id, &unescape_path(&path)).await?))
+    let content = app.content.open_path(id, &unescape_path(&path), (&method, &headers)).await?;
+    Ok(content_response(&method, &headers, content))
 }

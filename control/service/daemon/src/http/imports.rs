@@ -22,10 +22,13 @@ use super::{ApiError, App};
 use crate::entitlements::Operation;
 
 fn view(app: &App, import: &Import) -> ImportView {
-    // Both lists can be long, so only the final state includes them.
-    let (mut skipped_files, mut notes) = Default::default();
+    // Both lists can be long, so only the final state includes them. An import on demand has no other.
+    let (mut skipped_files, mut notes) = (Vec::new(), Vec::new());
     let (state, id, error) = match import.result() {
-        None => (JobPhase::Running, None, None),
+        None => {
+            skipped_files = import.listed.get().map(|_| import.skipped_files()).unwrap_or_default();
+            (JobPhase::Running, None, None)
+        }
         Some(Ok(id)) => {
             app.entitlements.remember(&app.caller, id, Right::Read);
             (skipped_files, notes) = (import.skipped_files(), import.notes());
@@ -78,7 +81,9 @@ pub(super) async fn start(
     let hub = select_upstream(&request, &app.services.imports.hub_url, std::env::var("HF_TOKEN").ok());
     let source = Source { url: request.url, hub, filter: request.filter };
     let mode = match query {
-        ImportQuery { on_demand: true, unless_cached, .. } => Mode::OnDemand { unless_cached },
+        ImportQuery { on_demand: true, unless_cached, incomplete, .. } => {
+            Mode::OnDemand { unless_cached, incomplete }
+        }
         ImportQuery { placed: true, .. } => Mode::Placed,
         ImportQuery { .. } => Mode::Store,
     };

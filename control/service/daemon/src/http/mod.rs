@@ -40,6 +40,7 @@ use tokio::sync::Semaphore;
 use velo_http_server::caller::{Port, identify};
 use velo_http_server::{ApiError, Caller, ContentReader, HostNames, error, guard};
 use velo_peers::access::Right;
+use velo_upstream::reads::Reads;
 
 use self::routes::PUBLIC_PATHS;
 use crate::entitlements::Entitlements;
@@ -59,6 +60,7 @@ struct Shared {
     token: String,
     streams: Arc<Semaphore>,
     content: Arc<ContentReader>,
+    reads: Arc<Reads>,
     entitlements: Arc<Entitlements>,
     puts: Arc<Puts>,
     requests: Arc<Semaphore>,
@@ -108,6 +110,12 @@ pub(crate) fn router(services: Arc<Services>, token: &str, addresses: Addresses,
     let entitlements = Arc::new(Entitlements::new(Arc::clone(&services), Arc::clone(&content)));
     let state = Arc::new(Shared {
         puts: Puts::start(Arc::clone(&services), Arc::clone(&content), Arc::clone(&entitlements)),
+        reads: Reads::new(
+            services.velod.clone(),
+            Arc::clone(&services.transfers),
+            Arc::clone(&content),
+            Arc::clone(&services.imports),
+        ),
         services: Arc::clone(&services),
         token: token.into(),
         streams: Arc::new(Semaphore::new(MAX_STREAMS)),

@@ -50,6 +50,8 @@ fn handlers() -> HashMap<&'static str, Handler> {
         bind(conflicts::voters),
         bind(content::blob),
         bind(content::create_tree),
+        bind(content::outboard),
+        bind(content::plan_read),
         bind(content::tree),
         bind(content::tree_path),
         bind(imports::cancel),

@@ -5,7 +5,7 @@
 
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, header};
 use axum::response::{IntoResponse as _, Response};
-use velo_http_server::content::{content_response, response_head};
+use velo_http_server::content::{content_response, needed_range, response_head};
 use velo_http_server::range::{RequestedRange, parse_range};
 
 use super::Request;
@@ -142,7 +142,10 @@ pub(super) async fn get(node: &dyn S3Node, request: &Request) -> Result<Response
     let range = range.map(|range| (header::RANGE, range.clone())).into_iter().collect();
     let mut response = match request.method {
         Method::HEAD => response_head(&range, object.content.blob, size).0,
-        _ => content_response(&request.method, &range, node.uploads().open(&object).await?),
+        _ => {
+            let needed = needed_range(&request.method, &range, Some(size));
+            content_response(&request.method, &range, node.uploads().open(&object, needed).await?)
+        }
     };
     // Unlike an id, a name can change.
     response.headers_mut().remove(header::CACHE_CONTROL);

@@ -3,6 +3,7 @@
 //! A large object is an ordinary blob. A small one is on its writer, and after a publication also in a pack.
 //! The directory lists only the packs, so small objects are located through their writer or a tree.
 
+use std::ops::Range;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -39,11 +40,11 @@ pub(super) struct ObjectReader {
 }
 
 impl ObjectReader {
-    pub(super) async fn open(&self, object: &Object) -> Result<Content, UploadError> {
+    pub(super) async fn open(&self, object: &Object, range: Range<u64>) -> Result<Content, UploadError> {
         let Object { content, name, key, source, .. } = object;
         if content.size_bytes > PACKED_FILE_BYTES {
             return Ok(Content::Stored(
-                self.bases.content.open(as_blob(content.blob), Some(content.size_bytes)).await?,
+                self.bases.content.open_range(as_blob(content.blob), Some(content.size_bytes), range).await?,
             ));
         }
         Ok(Content::Packed(

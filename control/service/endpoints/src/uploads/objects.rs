@@ -140,10 +140,10 @@ impl Uploads {
         Ok(None)
     }
 
-    /// Opens the content of exactly this version of an object.
+    /// Opens the content of exactly this version of an object, to read a range.
     #[boxed]
-    pub async fn open(&self, object: &Object) -> Result<Content, UploadError> {
-        self.reader.open(object).await
+    pub async fn open(&self, object: &Object, range: std::ops::Range<u64>) -> Result<Content, UploadError> {
+        self.reader.open(object, range).await
     }
 
     /// Returns the objects of a name.

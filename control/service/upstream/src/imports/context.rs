@@ -17,7 +17,7 @@ use super::mapping::{Mapped, Mappings};
 use super::witnesses::{Reach, Witnesses};
 
 /// Maximum number of open drafts. Each needs one of velod's connections.
-pub(super) const MAX_DRAFTS: usize = 128;
+pub(super) const MAX_DRAFTS: usize = 512;
 
 pub(super) struct Context {
     pub(super) velod: Velod,

@@ -39,6 +39,8 @@ pub(super) enum Caller {
     Sink,
     /// The client of an endpoint, or another node. It may return after a timeout.
     Client,
+    /// A reader with a plan, which states its own read-ahead.
+    Plan,
 }
 
 /// The running downloads.
@@ -64,7 +66,10 @@ impl Downloads {
             velo_runtime::spawn(Arc::clone(self).run(Arc::clone(&download)));
             download
         });
-        let number = download.wants.lock().add(pieces.clone());
+        let number = match caller {
+            Caller::Plan => download.wants.lock().add_exactly(pieces.clone()),
+            _ => download.wants.lock().add(pieces.clone()),
+        };
         download.is_satisfied.store(false, Ordering::Relaxed);
         download.wants_changed.notify_one();
         Want {
@@ -93,8 +98,13 @@ impl Downloads {
         // The first caller holds the lock until it has added its pieces.
         drop(self.files.lock());
         let abandoned = async {
-            let is_abandoned =
-                || download.wants.lock().is_abandoned(download.is_satisfied.load(Ordering::Relaxed));
+            let is_abandoned = || {
+                let (wants, is_satisfied) =
+                    (download.wants.lock(), download.is_satisfied.load(Ordering::Relaxed));
+                // An idle draft must not keep the reader of another file waiting.
+                let is_in_the_way = is_satisfied && self.context.draft_permits.available_permits() == 0;
+                wants.is_abandoned(is_satisfied) || is_in_the_way && wants.is_unused()
+            };
             while !self.remove_if(&download, is_abandoned) {
                 tokio::time::sleep(POLL_INTERVAL).await;
                 download.count_read_bytes(&self.context.metrics);

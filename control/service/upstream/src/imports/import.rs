@@ -154,10 +154,14 @@ impl Imports {
         let token = source.hub.token.as_deref();
         let (listing, snapshot) = self.egress.list(source).await?;
         import.set_snapshot(snapshot);
-        if let Mode::OnDemand { unless_cached } = mode
+        let skipped_files =
+            if let Listing::Directory(directory) = &listing { &directory.skipped_files[..] } else { &[] };
+        if let Mode::OnDemand { unless_cached, incomplete } = mode
+            && (incomplete || skipped_files.is_empty())
             && !(unless_cached && self.is_cached(&listing).await)
             && let Some(listed) = ListedFiles::new(&listing, token)
         {
+            import.add_skipped_files(skipped_files.to_vec());
             import.set_listed(listed);
             return std::future::pending().await;
         }

@@ -1,7 +1,8 @@
 //! Imports of content by URL. The id of such content is unknown until it has been read.
 //!
 //! 1. `list.rs` resolves the URL to files and versions. `directory.rs` and `file.rs` fetch them for an import, and
-//!    `reader.rs` reads ranges for the endpoints. `downloads.rs` combines the requests for one file.
+//!    `reader.rs` reads ranges for the endpoints, and `planned.rs` for local processes. `downloads.rs` combines the
+//!    requests for one file.
 //! 2. `strategy.rs` looks for a signed record of the blob that this version contained (`mapping.rs`, `witnesses.rs`).
 //!    If a member has that blob, it is fetched like any other (`pull.rs`).
 //! 3. Otherwise the nodes of a zone that want the file download it: together in ranges (`joint/`), or one of them with
@@ -33,6 +34,7 @@ mod list;
 mod mapping;
 mod on_demand;
 mod placement;
+mod planned;
 mod pull;
 mod reader;
 mod single;
@@ -77,6 +79,7 @@ pub(crate) use file::FileFetch;
 pub(crate) use import::ImageImporter;
 pub use list::{Source, s3_object};
 pub use placement::Placement;
+pub(crate) use planned::PlannedDownload;
 pub use reader::Body;
 pub use state::{Import, Mode};
 pub use urls::Urls;

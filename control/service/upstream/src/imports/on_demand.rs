@@ -35,14 +35,12 @@ pub struct ListedFiles {
 }
 
 impl ListedFiles {
-    /// Returns `None` for a listing that is incomplete or lacks sizes, which needs an ordinary import.
+    /// Returns `None` for a listing that lacks sizes, which needs an ordinary import.
     pub(super) fn new(listing: &Listing, token: Option<&str>) -> Option<Self> {
         let files = match listing {
             Listing::File(file) => vec![(String::new(), file.clone())],
-            Listing::Directory(Directory { files, skipped_files }) if skipped_files.is_empty() => {
-                files.clone()
-            }
-            Listing::Directory(_) | Listing::Content(_) => return None,
+            Listing::Directory(Directory { files, .. }) => files.clone(),
+            Listing::Content(_) => return None,
         };
         files.iter().all(|(_, file)| file.size_bytes.is_some()).then(|| Self {
             files,

@@ -53,7 +53,7 @@ pub type Body = BoxStream<'static, io::Result<Bytes>>;
 
 /// The pieces of a file that a client got before the file was verified.
 #[derive(Debug, Default)]
-pub(super) struct Served(Mutex<BTreeMap<u64, ChainingValue>>);
+pub(super) struct Served(pub(super) Mutex<BTreeMap<u64, ChainingValue>>);
 
 impl Served {
     /// Checks that they belong to the verified blob, which this node has or is fetching.
@@ -175,7 +175,11 @@ impl Reader {
                 () = tokio::time::sleep(POLL_INTERVAL) => continue,
             };
             let (blob, size_bytes) = (mapped.0.blob, mapped.0.size_bytes);
-            match self.content.open_at(as_blob(blob), Some(size_bytes), self.position).await {
+            match self
+                .content
+                .open_range(as_blob(blob), Some(size_bytes), self.position..self.request.range.end)
+                .await
+            {
                 // The holders have left.
                 Err(error) if error.status == StatusCode::NOT_FOUND && self.restarts < MAX_RESTARTS => {
                     self.restarts += 1;

@@ -35,6 +35,8 @@ pub enum Mode {
     OnDemand {
         /// Whether an ordinary import is preferred if this node has all files.
         unless_cached: bool,
+        /// Whether the listing may leave out files.
+        incomplete: bool,
     },
 }
 

@@ -61,6 +61,11 @@ impl Wants {
                 self.linger(pieces.end..pieces.end + before.min(MAX_READ_AHEAD));
             }
         }
+        self.add_exactly(pieces)
+    }
+
+    /// Adds a caller's pieces without reading ahead.
+    pub(super) fn add_exactly(&mut self, pieces: Range<u64>) -> u64 {
         self.next_number += 1;
         self.active.insert(self.next_number, pieces);
         self.next_number
@@ -79,6 +84,17 @@ impl Wants {
         if let Some(pieces) = self.active.remove(&number).filter(|_| lingers) {
             self.linger(pieces);
         }
+    }
+
+    /// Whether no caller is waiting.
+    pub(super) fn is_unused(&self) -> bool {
+        self.active.is_empty()
+    }
+
+    /// Forgets the pieces that no caller is waiting for.
+    pub(super) fn stop_lingering(&mut self) {
+        self.lingering.clear();
+        self.requested.clear();
     }
 
     /// Whether the download should stop. `is_satisfied` means that it has all wanted pieces.

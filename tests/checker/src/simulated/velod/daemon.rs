@@ -60,8 +60,18 @@ impl Daemon {
             Request::PullDeferred { roots, tables_only, sinks, .. } if sinks.is_empty() => {
                 return respond(Response::Job(jobs.defer(roots, tables_only)?));
             }
-            Request::Pull { .. } | Request::PullDeferred { .. } | Request::PullOnDemand(..) => {
-                panic!("jobs with sinks and jobs on demand are not simulated")
+            // The simulated job fetches all pieces.
+            Request::PullOnDemand(blobs, sources) => {
+                let roots = blobs
+                    .into_iter()
+                    .map(|(blob, _)| velo_object::ObjectId { kind: velo_object::ObjectKind::Blob, blob });
+                let id = jobs.defer(roots.collect(), false)?;
+                jobs.update(id, |job| job.start(sources))?;
+                return respond(Response::Job(id));
+            }
+            Request::Want(..) => {}
+            Request::Pull { .. } | Request::PullDeferred { .. } => {
+                panic!("jobs with sinks are not simulated")
             }
             Request::Start { job, sources } => jobs.update(job, |job| job.start(sources))?,
             Request::AddSources { job, sources, .. } => jobs.update(job, |job| job.add_sources(sources))?,

@@ -168,7 +168,11 @@ async fn serve_tree(
                 content_response(
                     &request.method,
                     &request.headers,
-                    endpoint.node.content().open_path(tree, path.as_bytes()).await?,
+                    endpoint
+                        .node
+                        .content()
+                        .open_path(tree, path.as_bytes(), (&request.method, &request.headers))
+                        .await?,
                 ),
                 headers,
             )

@@ -394,8 +394,12 @@ async fn serve_xorb(
         RequestedRange::Unsatisfiable => return Ok(StatusCode::RANGE_NOT_SATISFIABLE.into_response()),
     };
     let at = layout.file_offset(xorb, range.start);
-    let opened =
-        endpoint.node.content().open_at(as_blob(blob), Some(size_bytes), at).await.map_err(retryable)?;
+    let opened = endpoint
+        .node
+        .content()
+        .open_range(as_blob(blob), Some(size_bytes), at..size_bytes)
+        .await
+        .map_err(retryable)?;
     let response_headers = [
         (header::CONTENT_TYPE, "application/octet-stream".to_owned()),
         (header::CONTENT_LENGTH, (range.end - range.start).to_string()),

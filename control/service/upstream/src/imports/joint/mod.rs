@@ -46,7 +46,7 @@ pub(super) async fn download(
     let access = &download.access;
     let remote =
         reads.then(|| context.sources.open_remote(&access.file, access.token.clone())).transpose()?;
-    let mut may_repeat = true;
+    let (mut may_repeat, mut may_reopen) = (true, true);
     loop {
         let mut joint = Joint::open(context, download, size_bytes, remote.clone()).await?;
         let is_resumed = joint.draft.count() > 0;
@@ -55,8 +55,12 @@ pub(super) async fn download(
         let is_foreign =
             |error: &ImportError| is_resumed || !joint.notes.peers.is_empty() || !error.is_digest_mismatch();
         let repeats = result.as_ref().is_err_and(|error| is_damage(error) && is_foreign(error));
+        let is_full = matches!(&result, Err(error @ ImportError::Velod(_)) if error.failure_code() == FailureCode::Full);
+        // A draft in memory moves to a disk when it is opened again.
+        let retries = is_full
+            && (joint.drop_unwanted().await || joint.draft.count() > 0 && std::mem::take(&mut may_reopen));
         joint.leave(&result).await;
-        if !(repeats && std::mem::take(&mut may_repeat)) {
+        if !(retries || repeats && std::mem::take(&mut may_repeat)) {
             return result;
         }
     }
@@ -336,6 +340,19 @@ impl Joint {
         let (run, time) = finished.map_err(|error| self.error(error))?;
         self.notes.participant.record_run(run.end - run.start, time);
         Ok(())
+    }
+
+    /// Deletes a draft that has the pieces of earlier reads, to make space for the present ones. Returns whether it did.
+    async fn drop_unwanted(&mut self) -> bool {
+        self.download.wants.lock().stop_lingering();
+        let wanted = self.download.wants.lock().wanted(self.pieces.count()).all;
+        let has_unwanted =
+            !self.draft.is_sink() && self.draft.have().iter().any(|index| !wanted.contains(&index));
+        if has_unwanted {
+            self.runs = None;
+            self.draft.discard().await;
+        }
+        has_unwanted
     }
 
     /// Saves or deletes the pieces, and hands this node's runs back to the board.

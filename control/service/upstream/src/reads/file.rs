@@ -1,0 +1,204 @@
+//! Fetches the share of one file of a plan, and reports what can be read.
+
+use std::fs::File;
+use std::ops::Range;
+use std::os::unix::fs::MetadataExt as _;
+use std::sync::Arc;
+use std::time::Duration;
+
+use velo_api::ReadView;
+use velo_core::velod::VelodError;
+use velo_http_server::content::as_blob;
+use velo_http_server::pending::{Extent, JobList, PendingBlob};
+use velo_object::{BlobId, PIECE_BYTES, size};
+use velo_peers::drafts::PieceRanges;
+use velo_socket::{BlobStat, ErrorCode, JobId, JobState};
+
+use super::plan::{Planned, pieces_of};
+use super::window::{Share, Window};
+use super::{ReadError, Reads};
+use crate::imports::PlannedDownload;
+
+/// Maximum wait of one request for the first range.
+const WAIT: Duration = Duration::from_millis(200);
+/// Number of jobs in a row that may lack space. Those of other callers may have held it.
+const MAX_FULL_JOBS: u32 = 4;
+
+/// The transfers of one file for one reader.
+#[derive(Default)]
+pub(super) struct FileRead {
+    pub(super) download: Option<PlannedDownload>,
+    pending: Option<Arc<PendingBlob>>,
+    /// The job, while it has no source.
+    waiting_job: Option<JobId>,
+    is_buildable: Option<bool>,
+    lacks_room: bool,
+    full_jobs: u32,
+    /// Whether fetching it ahead has failed. It is tried again when the reader needs it.
+    pub(super) is_deferred: bool,
+}
+
+impl FileRead {
+    /// Returns the id of the content, once that is known.
+    pub(super) fn blob(&self, planned: &Planned) -> Option<BlobId> {
+        self.download.as_ref().map_or(Some(planned.key), PlannedDownload::blob)
+    }
+
+    /// Lets the job of a file that was read go on.
+    pub(super) async fn keep(&self) {
+        if let Some(pending) = &self.pending {
+            pending.keep().await;
+        }
+    }
+
+    /// Forgets a failed job.
+    pub(super) fn defer(&mut self) {
+        (self.pending, self.waiting_job, self.is_deferred) = (None, None, true);
+    }
+
+    /// Requests the share of a listed file that no member has. Returns whether anything is wanted.
+    pub(super) fn download(&mut self, planned: &Planned, share: &Share, window: &mut Window) -> bool {
+        let Some(download) = self.download.as_mut().filter(|download| download.blob().is_none()) else {
+            return false;
+        };
+        let is_whole = (planned.is_whole || !download.has_ranges() && !share.ranges.is_empty())
+            && window.admit_download(share, download.size_bytes(), download.is_running());
+        let mut pieces: Vec<Range<u64>> = share.ranges.iter().map(pieces_of).collect();
+        // A whole file waits for its turn, and then needs an order only for what is read next.
+        if planned.is_whole {
+            pieces.truncate(if is_whole { 2 } else { 0 });
+        }
+        download.want(pieces, is_whole);
+        download.is_running()
+    }
+
+    /// Makes a job fetch the share of a blob.
+    pub(super) async fn fetch(
+        &mut self,
+        reads: &Reads,
+        (blob, planned, share): (BlobId, &Planned, &Share),
+        (room_bytes, jobs): (u64, &JobList),
+    ) -> Result<(), ReadError> {
+        let fits =
+            |bytes: u64| planned.is_whole && !self.lacks_room && planned.size_bytes.unwrap_or(0) <= bytes;
+        if fits(room_bytes) && self.is_buildable.is_none() {
+            self.is_buildable = Some(!reads.transfers.build_candidates(as_blob(blob)).await?.is_empty());
+        }
+        let is_due = share.is_all && planned.size_bytes.is_some();
+        let is_whole = fits(room_bytes) && self.is_buildable == Some(true) || fits(room_bytes / 2) && is_due;
+        let pending = match &self.pending {
+            Some(pending) => pending,
+            None => self.pending.insert(reads.content.pending_blob(as_blob(blob), None)?),
+        };
+        let extent = if is_whole { Extent::Whole } else { Extent::Pieces };
+        let (job, state) = pending.drive(jobs, planned.size_bytes, extent).await?;
+        self.waiting_job = (state == JobState::Waiting).then_some(job);
+        match state {
+            JobState::Failed(error) if error.code == ErrorCode::Full && self.full_jobs < MAX_FULL_JOBS => {
+                (self.lacks_room, self.full_jobs) = (true, self.full_jobs + 1);
+                Ok(())
+            }
+            JobState::Failed(error) => Err(VelodError::Refused(error).into()),
+            JobState::Cancelled => Err(ReadError::cancelled(job)),
+            JobState::Running | JobState::Waiting | JobState::Complete => {
+                Ok(reads.velod.want(blob, share.ranges.clone()).await?)
+            }
+        }
+    }
+
+    /// Waits briefly for the first range of a share, and describes the file.
+    pub(super) async fn view(
+        &mut self,
+        reads: &Reads,
+        planned: &Planned,
+        share: &Share,
+    ) -> Result<ReadView, ReadError> {
+        if let Some(download) = self.download.as_mut().filter(|download| download.blob().is_none()) {
+            // Seen pieces can be confirmed only at the end of the download.
+            download.wait(planned.seen.is_empty().then(|| pieces_of(&share.ranges[0])), WAIT).await;
+            download.poll()?;
+            // The next request starts the job for a blob that another member has.
+            return Ok(draft_view(download, share));
+        }
+        let Some(blob) = self.blob(planned) else { return Ok(ReadView::default()) };
+        let awaited = share.ranges[0].clone();
+        match reads.velod.wait(blob, awaited.clone(), WAIT).await {
+            Err(VelodError::Refused(error)) if error.code == ErrorCode::TimedOut => {
+                return self.view_without_range(reads, planned, &awaited).await;
+            }
+            waited => waited?,
+        }
+        let stat = reads.velod.stat(vec![blob]).await?.pop().flatten();
+        // The reader has kept its file open since before the wait. If that is this file, it was current throughout.
+        let (file, _, size_bytes, is_complete) = match reads.velod.open(blob, true).await {
+            Err(VelodError::Refused(error)) if error.code == ErrorCode::NotFound => {
+                return Ok(ReadView::default());
+            }
+            opened => opened?,
+        };
+        if let Some(download) = &self.download {
+            download.confirm(blob, &planned.seen).await?;
+        }
+        self.full_jobs = 0;
+        let ready = match stat {
+            _ if is_complete => vec![(0, size_bytes)],
+            Some(BlobStat { complete: false, have, .. }) => {
+                as_bytes(&leading_pieces(share, |index| index >= have.len() || have.contains(index)))
+            }
+            // The node copies or verifies the pieces of such a file when they are awaited.
+            _ => vec![(awaited.start, awaited.end)],
+        };
+        let (key, inode) = (Some(blob.to_string()), inode(&file.into()));
+        Ok(ReadView { key, inode, verified: true, ready, ..ReadView::default() })
+    }
+
+    async fn view_without_range(
+        &mut self,
+        reads: &Reads,
+        planned: &Planned,
+        awaited: &Range<u64>,
+    ) -> Result<ReadView, ReadError> {
+        let (room_bytes, len) = (reads.content.room_bytes().await?, awaited.end - awaited.start);
+        if planned.size_bytes > Some(room_bytes) && len + 2 * PIECE_BYTES > room_bytes / 2 {
+            let message = format!(
+                "the node's store has room for {}, but a range of {} from a larger file needs twice its size: \
+                 remove or unpin something that `velo du` lists, or raise `store.capacity`",
+                size::bytes(room_bytes),
+                size::bytes(len),
+            );
+            return Err(VelodError::Refused(velo_socket::Error { code: ErrorCode::Full, message }).into());
+        }
+        let Some(job) = self.waiting_job else { return Ok(ReadView::default()) };
+        if let Some(download) = &mut self.download {
+            download.check_holders().await;
+            self.pending.take_if(|_| download.blob().is_none());
+        }
+        Ok(ReadView { job: Some(job), ..ReadView::stalled("a node that has the content") })
+    }
+}
+
+fn draft_view(download: &PlannedDownload, share: &Share) -> ReadView {
+    let Some((key, draft)) = download.draft() else { return ReadView::default() };
+    let mut values = Vec::new();
+    let pieces = leading_pieces(share, |index| {
+        let value = draft.value(index);
+        values.extend(value.map(|value| (index, BlobId::from_bytes(value).to_hex())));
+        value.is_some()
+    });
+    let (key, inode) = (Some(key.to_string()), inode(draft.file()));
+    ReadView { key, inode, ready: as_bytes(&pieces), values, ..ReadView::default() }
+}
+
+/// Returns the pieces of a share before the first missing one.
+fn leading_pieces(share: &Share, mut is_present: impl FnMut(u64) -> bool) -> PieceRanges {
+    let pieces = share.ranges.iter().flat_map(pieces_of);
+    pieces.take_while(|index| is_present(*index)).map(|index| index..index + 1).collect()
+}
+
+fn as_bytes(pieces: &PieceRanges) -> Vec<(u64, u64)> {
+    pieces.iter().map(|range| (range.start * PIECE_BYTES, range.end * PIECE_BYTES)).collect()
+}
+
+fn inode(file: &File) -> Option<(u64, u64)> {
+    file.metadata().ok().map(|metadata| (metadata.dev(), metadata.ino()))
+}
