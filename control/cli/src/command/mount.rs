@@ -87,6 +87,9 @@ pub struct Mount {
     /// Mount this earlier version of the name or URL
     #[arg(long, hide = true, conflicts_with = "background")]
     id: Option<ObjectId>,
+    /// Fail unless the URL still has the files of this earlier listing
+    #[arg(long, hide = true, requires = "no_id", conflicts_with_all = ["background", "id"])]
+    listing: Option<String>,
     /// Fail if a file of the URL cannot be read
     #[arg(long, hide = true, conflicts_with = "background")]
     complete: bool,
@@ -114,6 +117,9 @@ struct Summary {
     ok: bool,
     /// It is unknown for a URL that has not been downloaded.
     id: Option<String>,
+    /// Identifies the files and versions of such a URL.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    listing: Option<String>,
     dir: PathBuf,
     /// Entries of the tree.
     entries: u64,
@@ -230,8 +236,15 @@ impl Mount {
         }
         let mut progress = Progress::begin(&node.output, "finding", 0);
         let mut velod = node.velod()?;
-        let listed = self.list_url(node, true, interrupt)?;
+        let listed = self.list_url(node, self.listing.is_none(), interrupt)?;
+        let listing = listed.as_ref().map(|files| files.key().to_hex());
+        if self.listing.is_some() && self.listing != listing {
+            return Err(Failure::not_found(
+                "the files of the URL have changed since its first mount: recreate the pod",
+            ));
+        }
         let id = if let Some(files) = &listed {
+            self.report_left_out(node, &files.left_out())?;
             ObjectId { kind: ObjectKind::Tree, blob: files.key() }
         } else if let Some(id) = self.id {
             let is_local = blobs_of(&mut velod, id).and_then(|blobs| get::all_local(&mut velod, blobs));
@@ -243,11 +256,7 @@ impl Mount {
         } else if import::is_url(&self.what) {
             let imported = import::import(node, &self.what, &self.filter(), interrupt, &mut progress)?;
             imported::record_url(&mut velod, imported.id, &self.what)?;
-            if let Some(file) = imported.left_out.first().filter(|_| self.complete) {
-                anyhow::bail!("cannot read {}: {}", file.name, file.reason);
-            }
-            // Skipped files only cause a warning, because the other files can still be mounted.
-            let _ = import::report_skipped(node, &imported.left_out);
+            self.report_left_out(node, &imported.left_out)?;
             imported.id
         } else if !self.include.is_empty() {
             return Err(Failure::usage(
@@ -256,7 +265,7 @@ impl Mount {
         } else {
             node.resolve(&self.what)?
         };
-        let is_remote = listed.is_some();
+
         let subject = match listed.clone() {
             Some(files) => Subject::Remote(files),
             None => self.load_subject(node, &mut velod, id, interrupt, &mut progress)?,
@@ -277,7 +286,8 @@ impl Mount {
         let mounted = velo_mount::mount(&self.dir, subject, (&socket, &store), control, &options)?;
         let summary = Summary {
             ok: true,
-            id: (!is_remote).then(|| id.to_string()),
+            id: listing.is_none().then(|| id.to_string()),
+            listing,
             dir: std::path::absolute(&self.dir)?,
             entries,
             bytes,
@@ -285,6 +295,15 @@ impl Mount {
             seconds: started.elapsed().as_secs_f64(),
         };
         Ok((Served { mounted, link: self.outlive_link(listed)? }, summary))
+    }
+
+    fn report_left_out(&self, node: &Node, left_out: &[velo_api::SkippedFile]) -> anyhow::Result<()> {
+        if let Some(file) = left_out.first().filter(|_| self.complete) {
+            anyhow::bail!("cannot read {}: {}", file.name, file.reason);
+        }
+        // Skipped files only cause a warning, because the other files can still be mounted.
+        let _ = import::report_skipped(node, left_out);
+        Ok(())
     }
 
     /// Schedules the download of a link that expires. Returns its file in that case.
@@ -312,14 +331,14 @@ impl Mount {
         velo_api::PathFilter { include: self.include.clone(), ..Default::default() }
     }
 
-    /// Lists a URL that can be mounted without its id. Changes and volumes are bound to an id.
+    /// Lists a URL that can be mounted without its id. Changes are bound to an id.
     fn list_url(
         &self,
         node: &Node,
         unless_cached: bool,
         interrupt: &Interrupt,
     ) -> anyhow::Result<Option<Arc<UrlFiles>>> {
-        let needs_id = self.reports_id(node) || self.id.is_some() || self.complete || self.writable.is_some();
+        let needs_id = self.reports_id(node) || self.id.is_some() || self.writable.is_some();
         let is_built = [get::commit::SCHEME, "oci://"].iter().any(|scheme| self.what.starts_with(scheme));
         if !self.lazy || !import::is_url(&self.what) || needs_id || is_built {
             return Ok(None);

@@ -12,8 +12,8 @@ use std::time::{Duration, SystemTime};
 
 use parking_lot::Mutex;
 use velo_api::{
-    ImportQuery, ImportRequest, JobPhase, ListedFile, PartRequest, PartView, PathFilter, VersionQuery,
-    WaitQuery, routes,
+    ImportQuery, ImportRequest, JobPhase, ListedFile, PartRequest, PartView, PathFilter, SkippedFile,
+    VersionQuery, WaitQuery, routes,
 };
 use velo_context::control::Control;
 use velo_context::exit::{self, Failure};
@@ -39,6 +39,7 @@ struct Listed {
     control: Control,
     number: u64,
     files: Vec<ListedFile>,
+    left_out: Vec<SkippedFile>,
     /// The index of each version.
     indexes: HashMap<BlobId, usize>,
 }
@@ -55,14 +56,17 @@ impl Listed {
         let control = node.control()?;
         let attempt = |hub, token| {
             let request = ImportRequest { url: url.to_owned(), hub, token, filter: filter.clone() };
-            let mode = ImportQuery { on_demand: true, unless_cached, ..ImportQuery::default() };
+            let mode =
+                ImportQuery { on_demand: true, unless_cached, incomplete: true, ..ImportQuery::default() };
             let mut view = control.send(routes::StartImport::request(&mode, &request))?;
             let number = view.import;
             while view.state == JobPhase::Running && view.files == 0 && !interrupt.is_set() {
                 if let Some(files) = control.send(routes::ListImportFiles::request(number))? {
                     let index = |(index, file)| Some((version(file)?, index));
                     let Some(indexes) = files.iter().enumerate().map(index).collect() else { break };
-                    return Ok(Some(Self { control: control.clone(), number, files, indexes }));
+                    let left_out =
+                        control.send(routes::GetImport::request(number, &WaitQuery::default()))?.left_out;
+                    return Ok(Some(Self { control: control.clone(), number, files, left_out, indexes }));
                 }
                 view = control.send(routes::GetImport::request(number, &POLL))?;
             }
@@ -155,6 +159,11 @@ impl UrlFiles {
             states: listed.indexes.keys().map(|key| (*key, FileState::default())).collect(),
             import: Mutex::new(Arc::new(listed)),
         })))
+    }
+
+    /// Returns the files of the URL that cannot be mounted.
+    pub fn left_out(&self) -> Vec<SkippedFile> {
+        self.import.lock().left_out.clone()
     }
 
     /// Sends a request to the import. If that has ended, for example with a restart of the node, starts another one.

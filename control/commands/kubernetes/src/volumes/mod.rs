@@ -23,7 +23,7 @@ use velo_copy::get::import;
 use velo_csi::{AccessRule, Code, Status, Volume, Volumes};
 
 use self::processes::Launcher;
-use self::records::{LockedRecord, Record, Records};
+use self::records::{LISTING, LockedRecord, Record, Records};
 
 /// The options for new volumes.
 #[derive(Debug, Clone, clap::Args)]
@@ -90,15 +90,18 @@ impl Mounts {
         }
     }
 
-    /// Starts the process that serves a volume, and waits until it is mounted. Returns the id of the content.
+    /// Starts the process that serves a volume, and waits until it is mounted. Returns the version of the content.
     fn mount(&self, volume: &Volume, id: Option<&str>, lock: &LockedRecord) -> Result<String, Status> {
         let timeout = volume.timeout.clone().unwrap_or(format!("{}ms", self.policy.timeout.as_millis()));
         let mut command = self.launcher.command();
         // A pod would keep an incomplete version for its whole life.
         command.args(["--json", "mount", "--detached", "--complete", &format!("--timeout={timeout}")]);
-        command.args(volume.lazy.then_some("--lazy"));
+        command.args(["--lazy", "--no-id"].into_iter().filter(|_| volume.lazy));
         command.args(volume.group.map(|group| format!("--group={group}")));
-        command.args(id.map(|id| format!("--id={id}")));
+        command.args(id.map(|id| match id.strip_prefix(LISTING) {
+            Some(listing) => format!("--listing={listing}"),
+            None => format!("--id={id}"),
+        }));
         command.args(["--", &volume.content]).arg(&volume.target);
         command.stdin(lock.share().map_err(internal_error)?).stdout(Stdio::piped());
         let mut child = self.launcher.spawn(command).map_err(internal_error)?;
@@ -110,6 +113,9 @@ impl Mounts {
         let result: Value = serde_json::from_str(&result).unwrap_or_default();
         if let Some(id) = result["id"].as_str() {
             return Ok(id.to_owned());
+        }
+        if let Some(listing) = result["listing"].as_str() {
+            return Ok(format!("{LISTING}{listing}"));
         }
         let reason = result["error"].as_str().unwrap_or("the mount process exited");
         let code = match result["status"].as_u64().and_then(|status| u8::try_from(status).ok()) {

@@ -11,6 +11,9 @@ use std::path::{Path, PathBuf};
 use serde::{Deserialize, Serialize};
 use velo_csi::Volume;
 
+/// The prefix of the version of a lazy volume whose URL is only listed.
+pub const LISTING: &str = "listing:";
+
 /// The state of a volume.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub struct Record {
@@ -18,7 +21,7 @@ pub struct Record {
     /// Hash of the attribute `content`, which can be a URL with a secret.
     content: String,
     group: Option<u32>,
-    /// The id of the content.
+    /// The id of the content, or [`LISTING`] and the key of its files.
     pub id: Option<String>,
 }
 
