@@ -1,5 +1,6 @@
 //! `velo get`: fetches content, and writes the files that differ to DEST.
 
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
@@ -62,9 +63,10 @@ use crate::patterns::Patterns;
 /// until they are changed or deleted.
 ///
 /// A file appears under its name only when it is complete. After Ctrl-C, the same
-/// command resumes. Several commands can write to one DEST at the same time. No
-/// file gets wider read permissions than its source. A replaced file keeps its
-/// owner and permissions.
+/// command resumes. Several commands can write to one DEST at the same time. Those
+/// for the same content take turns, so that it is written once. No file gets wider
+/// read permissions than its source. A replaced file keeps its owner and
+/// permissions.
 #[derive(Debug, clap::Args)]
 #[command(verbatim_doc_comment)]
 pub struct Get {
@@ -120,6 +122,14 @@ pub struct Get {
     /// Show the time spent on lookup, waiting for peers, network transfer, verification and disk
     #[arg(long)]
     explain: bool,
+    /// With --server, write only these bytes of a file, at their offsets in DEST
+    #[arg(long, hide = true, value_name = "START-END", value_delimiter = ',', value_parser = byte_range)]
+    ranges: Vec<Range<u64>>,
+}
+
+fn byte_range(text: &str) -> Result<Range<u64>, &'static str> {
+    let range = text.split_once('-').and_then(|(start, end)| Some(start.parse().ok()?..end.parse().ok()?));
+    range.ok_or("a range is two offsets, such as 0-4096")
 }
 
 /// Resolves content of which only some files are needed. They may be readable although other uploads of the name are lost.
@@ -165,6 +175,9 @@ impl Get {
                 "--hf-cache, --link, --in-place, --keep-copy and --explain need a node on this host",
             ));
         }
+        if node.remote.is_none() && !self.ranges.is_empty() {
+            return Err(Failure::usage("--ranges needs --server"));
+        }
         if self.hf_cache {
             return self.into_hub_cache(node);
         }
@@ -182,6 +195,10 @@ impl Get {
         let explain = self.explain.then(|| Explain::begin(&mut node.velod()?)).transpose()?;
         let timeout = self.wait.unwrap_or(job::SOURCE_TIMEOUT);
         let limits = Limits { priority: self.priority, interrupt: &interrupt, timeout };
+        let is_shared = !self.dry_run && self.ranges.is_empty() && !get::special::is_special(&dest);
+        let _turn = is_shared
+            .then(|| get::Turn::wait(&self.what, &request, &dest, &interrupt, &mut progress))
+            .transpose()?;
         if let Some(server) = &node.remote {
             return self.download(node, Download::new(server.client(), limits), dest, &interrupt, progress);
         }
@@ -303,11 +320,11 @@ impl Get {
         if id.kind == ObjectKind::Blob && naming::is_folder(&dest) {
             dest = naming::in_folder(&dest, &self.what, id)?;
         }
-        let mut done = RemoteGet { node, download, request: &request, force: self.force, interrupt }.run(
-            id,
-            &dest,
-            &mut progress,
-        )?;
+        let get = RemoteGet { node, download, request: &request, force: self.force, interrupt };
+        let mut done = match self.ranges.is_empty() {
+            true => get.run(id, &dest, &mut progress)?,
+            false => get.ranges(id, &self.ranges, &dest)?,
+        };
         done.seconds = started.elapsed().as_secs_f64();
         done.transfer_seconds = done.seconds;
         print_result(node, None, progress, &done.traffic, (&done, skipped_files.as_slice()), || {

@@ -37,6 +37,7 @@ mod staging;
 mod survey;
 mod temporary;
 mod tree;
+mod turn;
 mod update;
 mod write;
 
@@ -70,6 +71,7 @@ pub use selection::warn_of_mistakes;
 pub use sink::{Sink, pull as pull_into};
 pub use source::Content;
 pub use temporary::is_temporary;
+pub use turn::Turn;
 
 /// Free space that must remain in the destination.
 const SPARE_BYTES: u64 = 1 << 20;

@@ -1,24 +1,27 @@
 //! Downloads blobs from the API of a node over several connections, and verifies them.
 //!
-//! The pieces of a file are hashed as they arrive, and their values must merge into its id. A resumed file has no record
-//! of its state: a piece without holes counts as received, and is hashed from the disk.
+//! The pieces of a file are hashed as they arrive, and their values must merge into its id. Its outboard tells which of
+//! them this host has already (`local_pieces.rs`), so a resumed file needs no record of its state.
 
 use std::fs::File;
 use std::io::Read as _;
 use std::ops::Range;
-use std::os::unix::fs::{FileExt as _, MetadataExt as _};
+
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 use anyhow::Context as _;
-use parking_lot::Mutex;
+
 use velo_api::client::Client;
 use velo_api::{MAX_CONNECTIONS, MAX_PUT_TABLE_BYTES, routes};
 use velo_context::exit::Failure;
 use velo_context::job::Limits;
 use velo_files::cores::{Buffers, parallel_map};
-use velo_files::extents::{punch, write_sparse, written_ranges};
-use velo_object::{BlobId, ObjectId, OutboardBuilder, PieceHasher, Pieces, SizedBlob, Tree};
 
+use velo_object::{
+    BlobId, ChainingValue, ObjectId, Outboard, OutboardBuilder, PIECE_BYTES, PieceHasher, SizedBlob, Tree,
+};
+
+use super::local_pieces::LocalPieces;
 use crate::retry::Retry;
 
 /// The number of pieces in one request.
@@ -31,11 +34,21 @@ const MAX_TABLE_BYTES: u64 = 16 * MAX_PUT_TABLE_BYTES;
 /// Progress callback. It receives a byte count, and returns false to cancel.
 pub(super) type Step<'a> = &'a (dyn Fn(u64) -> bool + Sync);
 
-/// Neighbouring pieces of one file, which are all present or all missing.
-struct Run {
-    file: usize,
-    pieces: Range<u64>,
-    is_present: bool,
+/// A file to complete.
+#[derive(Clone, Copy)]
+pub(super) struct Target<'a> {
+    pub(super) content: SizedBlob,
+    pub(super) file: &'a File,
+    /// The file that it replaces.
+    pub(super) old: Option<&'a File>,
+    /// The only bytes that are needed.
+    pub(super) ranges: Option<&'a [Range<u64>]>,
+}
+
+impl<'a> Target<'a> {
+    pub(super) fn new(content: SizedBlob, file: &'a File, old: Option<&'a File>) -> Self {
+        Self { content, file, old, ranges: None }
+    }
 }
 
 /// The downloads of one command.
@@ -51,27 +64,21 @@ pub(super) fn mismatch(blob: BlobId) -> anyhow::Error {
     ))
 }
 
-/// Divides a file into runs, and clears its incomplete pieces.
-fn plan(index: usize, size_bytes: u64, file: &File) -> std::io::Result<Vec<Run>> {
-    let (pieces, mut runs) = (Pieces::new(size_bytes), Vec::<Run>::new());
-    let is_resumed = file.metadata()?.blocks() > 0;
-    file.set_len(size_bytes)?;
-    let data = if is_resumed { written_ranges(file, size_bytes).unwrap_or_default() } else { Vec::new() };
-    for piece in (0..pieces.count()).filter(|_| size_bytes > 0) {
-        let range = pieces.range(piece);
-        let extent = data.get(data.partition_point(|extent| extent.end < range.end));
-        let is_present = extent.is_some_and(|extent| extent.start <= range.start);
-        if is_resumed && !is_present {
-            punch(file, range.start, range.end - range.start)?;
-        }
+/// Divides the needed pieces of a file into requests.
+fn runs(local: &LocalPieces<'_>, ranges: Option<&[Range<u64>]>) -> Vec<Range<u64>> {
+    let size_bytes = local.pieces.size_bytes();
+    let is_needed = |piece: Range<u64>| {
+        let overlaps = |range: &Range<u64>| range.start < piece.end && piece.start < range.end;
+        ranges.is_none_or(|ranges| ranges.iter().any(overlaps))
+    };
+    let mut runs = Vec::<Range<u64>>::new();
+    for index in (0..size_bytes.div_ceil(PIECE_BYTES)).filter(|index| is_needed(local.pieces.range(*index))) {
         match runs.last_mut() {
-            Some(run) if run.is_present == is_present && piece - run.pieces.start < PIECES_PER_REQUEST => {
-                run.pieces.end += 1
-            }
-            _ => runs.push(Run { file: index, pieces: piece..piece + 1, is_present }),
+            Some(run) if run.end == index && index - run.start < PIECES_PER_REQUEST => run.end += 1,
+            _ => runs.push(index..index + 1),
         }
     }
-    Ok(runs)
+    runs
 }
 
 /// Returns the id of a file whose pieces have these values.
@@ -131,82 +138,116 @@ impl<'a> Download<'a> {
         Tree::parse(bytes).with_context(|| format!("{id} cannot be used"))
     }
 
+    /// Returns the verified outboard of a blob, unless the node cannot send one.
+    fn outboard(&self, content: SizedBlob) -> anyhow::Result<Option<Outboard>> {
+        if content.size_bytes <= PIECE_BYTES {
+            return Ok(None);
+        }
+        let (request, size_bytes) =
+            (routes::ReadOutboard::request(content.blob), Outboard::encoded_bytes(content.size_bytes));
+        // The requests for the pieces wait for the node and report its errors.
+        let Ok(bytes) = self.client.range(request, 0..size_bytes) else { return Ok(None) };
+        let outboard = Outboard::decode(content.blob, &bytes).ok();
+        Ok(Some(
+            outboard
+                .filter(|outboard| outboard.size_bytes() == content.size_bytes)
+                .ok_or_else(|| mismatch(content.blob))?,
+        ))
+    }
+
     /// Completes and verifies files. One that does not match its id is emptied.
-    pub(super) fn files(&self, files: &[(SizedBlob, &File)], step: Step<'_>) -> anyhow::Result<()> {
-        let mut runs = Vec::new();
-        for (index, (content, file)) in files.iter().enumerate() {
-            runs.extend(plan(index, content.size_bytes, file)?);
-        }
-        // The kernel serialises writes to one file, and threads that wait there spin.
-        let writers = Vec::from_iter(files.iter().map(|(_, file)| Mutex::new(*file)));
-        let job = |buffer: &mut [u8], index: u64| {
-            let (run, mut retry, mut values) = (&runs[index as usize], self.retry(), Vec::new());
-            loop {
-                let before = values.len();
-                match self.complete_run(files[run.file], &writers[run.file], run, (buffer, &mut values), step)
-                {
-                    Ok(()) => return anyhow::Ok(values),
-                    Err(error) => {
-                        if values.len() > before {
-                            retry.reset();
-                        }
-                        retry.after(error)?;
-                    }
-                }
-            }
+    pub(super) fn files(&self, targets: &[Target<'_>], step: Step<'_>) -> anyhow::Result<()> {
+        let buffers = Buffers::default();
+        let prepare = |_: &mut [u8], index: u64| {
+            let Target { content, file, old, .. } = targets[index as usize];
+            anyhow::Ok(LocalPieces::new(content.size_bytes, (file, old), self.outboard(content)?)?)
         };
-        let (mut values, mut was_resumed) = (vec![Vec::new(); files.len()], vec![false; files.len()]);
-        for (index, run_values) in
-            parallel_map(runs.len() as u64, MAX_CONNECTIONS, &Buffers::default(), &job)?
-        {
-            let run = &runs[index as usize];
-            values[run.file].extend(run_values);
-            was_resumed[run.file] |= run.is_present;
+        let locals = parallel_map(targets.len() as u64, MAX_CONNECTIONS, &buffers, &prepare)?;
+        let locals = Vec::from_iter(locals.into_iter().map(|(_, local)| local));
+        // Without an outboard, only the whole file can be verified.
+        let ranges = |file: usize| targets[file].ranges.filter(|_| locals[file].outboard.is_some());
+        let runs_of = |file: usize| runs(&locals[file], ranges(file)).into_iter().map(move |run| (file, run));
+        let runs = Vec::from_iter((0..targets.len()).flat_map(runs_of));
+        let job = |buffer: &mut [u8], index: u64| {
+            let (file, run) = &runs[index as usize];
+            self.complete_run((targets[*file].content.blob, &locals[*file]), run.clone(), buffer, step)
+        };
+        let mut values = vec![Vec::new(); targets.len()];
+        for (index, run_values) in parallel_map(runs.len() as u64, MAX_CONNECTIONS, &buffers, &job)? {
+            let (file, run) = &runs[index as usize];
+            values[*file].extend(run.clone().zip(run_values));
         }
-        for (((content, file), values), was_resumed) in files.iter().zip(values).zip(was_resumed) {
-            if merge(content.size_bytes, &values) != content.blob {
-                file.set_len(0)?;
-                if !was_resumed {
-                    return Err(mismatch(content.blob));
+        for ((target, local), values) in targets.iter().zip(&locals).zip(values) {
+            if local.outboard.is_none() && merge(target.content.size_bytes, &values) != target.content.blob {
+                target.file.set_len(0)?;
+                if !local.is_resumed {
+                    return Err(mismatch(target.content.blob));
                 }
-                self.files(&[(*content, file)], &|_| step(0))?;
+                self.files(&[*target], &|_| step(0))?;
             }
         }
         Ok(())
     }
 
-    /// Adds the values of the pieces of a run that `values` lacks.
+    /// Completes the pieces of a run, and returns their values.
     fn complete_run(
         &self,
-        (content, file): (SizedBlob, &File),
-        writer: &Mutex<&File>,
-        run: &Run,
-        (buffer, values): (&mut [u8], &mut Vec<(u64, [u8; 32])>),
+        (blob, local): (BlobId, &LocalPieces<'_>),
+        run: Range<u64>,
+        buffer: &mut [u8],
+        step: Step<'_>,
+    ) -> anyhow::Result<Vec<ChainingValue>> {
+        self.limits.interrupt.check()?;
+        let (mut values, mut retry) = (local.complete(run.clone(), buffer)?, self.retry());
+        step(
+            run.clone()
+                .zip(&values)
+                .filter(|(_, value)| value.is_some())
+                .map(|(index, _)| local.pieces.len(index))
+                .sum(),
+        );
+        while let Some(first) = values.iter().position(Option::is_none) {
+            let count = values[first..].iter().take_while(|value| value.is_none()).count();
+            let missing = (run.start + first as u64, &mut values[first..first + count]);
+            if let Err(error) = self.receive((blob, local), missing, buffer, step) {
+                if values[first].is_some() {
+                    retry.reset();
+                }
+                retry.after(error)?;
+            }
+        }
+        Ok(values.into_iter().flatten().collect())
+    }
+
+    /// Downloads neighbouring pieces from `first` on, and sets their values.
+    fn receive(
+        &self,
+        (blob, local): (BlobId, &LocalPieces<'_>),
+        (first, values): (u64, &mut [Option<ChainingValue>]),
+        buffer: &mut [u8],
         step: Step<'_>,
     ) -> anyhow::Result<()> {
-        let (pieces, first) = (Pieces::new(content.size_bytes), run.pieces.start + values.len() as u64);
-        let range = pieces.range(first).start..pieces.range(run.pieces.end - 1).end;
-        let mut body = (!run.is_present)
-            .then(|| self.client.download(routes::ReadBlob::request(content.blob), range))
-            .transpose()?;
-        for index in first..run.pieces.end {
+        let pieces = local.pieces;
+        let range = pieces.range(first).start..pieces.range(first + values.len() as u64 - 1).end;
+        let mut body = self.client.download(routes::ReadBlob::request(blob), range)?;
+        for (index, value) in (first..).zip(values) {
             let (range, mut hasher) = (pieces.range(index), PieceHasher::new(pieces, index));
             for offset in range.clone().step_by(PART_BYTES) {
                 let part = &mut buffer[..PART_BYTES.min((range.end - offset) as usize)];
-                if let Some(body) = &mut body {
-                    body.read_exact(part).map_err(|error| self.client.disconnected(error))?;
-                    self.received_bytes.fetch_add(part.len() as u64, Relaxed);
-                    write_sparse(&writer.lock(), part, offset)?;
-                } else {
-                    file.read_exact_at(part, offset)?;
-                }
+                body.read_exact(part).map_err(|error| self.client.disconnected(error))?;
+                self.received_bytes.fetch_add(part.len() as u64, Relaxed);
+                local.write(part, offset)?;
                 hasher.update(part);
                 self.limits.interrupt.check()?;
             }
-            values.push((index, hasher.value()));
+            if local.expected(index).is_some_and(|expected| expected != hasher.value()) {
+                return Err(mismatch(blob));
+            }
+            *value = Some(hasher.value());
             step(pieces.len(index));
         }
-        let _ = body.map(|mut body| body.read(&mut [0]));
+        // The connection is reused only after the end of its body.
+        let _ = body.read(&mut [0]);
         Ok(())
     }
 }

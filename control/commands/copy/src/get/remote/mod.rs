@@ -1,6 +1,7 @@
 //! Writes a tree or a blob from a node on another host, by the same rules as from the local node.
 
 mod download;
+mod local_pieces;
 
 use std::collections::{BTreeMap, HashMap};
 use std::fs::File;
@@ -22,7 +23,7 @@ use velo_files::cores::{Buffers, parallel_map};
 use velo_object::{BlobId, Entry, EntryKind, ObjectId, ObjectKind, PIECE_BYTES, Readers, SizedBlob, Tree};
 
 pub use self::download::Download;
-use self::download::{Step, mismatch};
+use self::download::{Step, Target, mismatch};
 use super::compare::{self, Comparison};
 use super::destination::{RestrictedDirs, open_regular_file};
 use super::place::{Placed, Placement, set_mtime};
@@ -114,6 +115,16 @@ impl RemoteGet<'_> {
         Ok(summary)
     }
 
+    /// Writes the pieces of a blob that have these ranges into `dest`, at their offsets. Its other bytes stay.
+    pub fn ranges(&self, id: ObjectId, ranges: &[Range<u64>], dest: &Path) -> anyhow::Result<Summary> {
+        let content = SizedBlob { blob: id.blob, size_bytes: self.download.size(id.blob)? };
+        let file = File::options().read(true).write(true).create(true).truncate(false).open(dest);
+        let file = file.with_context(|| dest.display().to_string())?;
+        self.download
+            .files(&[Target { ranges: Some(ranges), ..Target::new(content, &file, None) }], &|_| true)?;
+        Ok(file::summary(id, content.size_bytes, Some(Placed::Written)))
+    }
+
     fn get_tree(
         &self,
         id: ObjectId,
@@ -149,10 +160,10 @@ impl RemoteGet<'_> {
         }
     }
 
-    fn receive(&self, content: SizedBlob, file: &File, progress: &mut Progress) -> anyhow::Result<()> {
+    fn receive(&self, target: Target<'_>, progress: &mut Progress) -> anyhow::Result<()> {
         progress.phase("getting");
-        progress.total(content.size_bytes);
-        progress.run_with_progress(self.interrupt, |step| self.download.files(&[(content, file)], step))?
+        progress.total(target.content.size_bytes);
+        progress.run_with_progress(self.interrupt, |step| self.download.files(&[target], step))?
     }
 
     /// Writes into a device or a pipe. That cannot be taken back, so the content is verified in a temporary file first.
@@ -164,7 +175,8 @@ impl RemoteGet<'_> {
         progress: &mut Progress,
     ) -> anyhow::Result<Summary> {
         let file = tempfile::tempfile().context("cannot create a temporary file: set TMPDIR")?;
-        self.receive(content, &file, progress).context("cannot download into a temporary file")?;
+        self.receive(Target::new(content, &file, None), progress)
+            .context("cannot download into a temporary file")?;
         let read = |index, piece: &mut [u8]| Ok(file.read_exact_at(piece, index * PIECE_BYTES)?);
         special::write_into(dest, content.size_bytes, self.interrupt, read)?;
         Ok(file::summary(id, content.size_bytes, Some(Placed::Written)))
@@ -222,7 +234,7 @@ impl RemoteGet<'_> {
         let is_executable = metadata.is_some_and(|metadata| metadata.permissions().mode() & 0o100 != 0);
         let kind = if is_executable { EntryKind::Executable } else { EntryKind::File };
         let sink = Sink::open(readers, dir, name, kind, id.blob, Some(content.size_bytes), 0)?;
-        self.receive(content, sink.file(), progress)
+        self.receive(Target::new(content, sink.file(), old.as_ref()), progress)
             .with_context(|| format!("cannot get {}", dest.display()))?;
         sink.finish()?;
         Ok(summary)
@@ -364,15 +376,14 @@ impl Writer<'_> {
         for &index in indexes {
             let Entry { path, readers, kind, blob, size_bytes, mtime_ns } = self.selection.entry(index);
             let Slot { dir, name, .. } = Slot::of(destination, path, staging.is_some())?;
-            sinks.push((
-                SizedBlob { blob, size_bytes },
-                Sink::open(readers, dir, &name, kind, blob, Some(size_bytes), mtime_ns)?,
-            ));
+            let sink = Sink::open(readers, dir, &name, kind, blob, Some(size_bytes), mtime_ns)?;
+            let old = open_regular_file(destination.fd(), path).map(|(old, _)| File::from(old));
+            sinks.push((SizedBlob { blob, size_bytes }, sink, old));
         }
-        self.get
-            .download
-            .files(&Vec::from_iter(sinks.iter().map(|(content, sink)| (*content, sink.file()))), step)?;
-        let mut sinks = sinks.into_iter().map(|(_, sink)| sink);
+        let targets =
+            sinks.iter().map(|(content, sink, old)| Target::new(*content, sink.file(), old.as_ref()));
+        self.get.download.files(&Vec::from_iter(targets), step)?;
+        let mut sinks = sinks.into_iter().map(|(_, sink, _)| sink);
         match staging {
             Some(staging) => staging.sinks.extend(indexes.iter().copied().zip(sinks)),
             None => sinks.try_for_each(|sink| sink.finish().map(drop))?,
