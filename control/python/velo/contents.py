@@ -8,7 +8,7 @@ import mmap
 import os
 import shutil
 import tempfile
-from typing import Any, Dict, List, NamedTuple, Optional
+from typing import Any, Dict, List, NamedTuple, Optional, Union
 from urllib.parse import quote
 
 from . import command, transfers
@@ -56,51 +56,68 @@ def map_private(extents: List[Extent]) -> List[MappedFile]:
             os.close(extent.descriptor)
 
 
+class Raw(io.RawIOBase):
+    """The position in a read-only file."""
+
+    def __init__(self, size: int) -> None:
+        self.size = size
+        self._position = 0
+
+    def readable(self) -> bool:
+        """Returns true."""
+        return True
+
+    def seekable(self) -> bool:
+        """Returns true."""
+        return True
+
+    def seek(self, offset: int, whence: int = io.SEEK_SET) -> int:
+        """Moves the position."""
+        start = {io.SEEK_SET: 0, io.SEEK_CUR: self._position, io.SEEK_END: self.size}[whence]
+        if start + offset < 0:
+            raise ValueError("a position before the beginning of the file")
+        self._position = start + offset
+        return self._position
+
+    def map(self) -> memoryview:
+        """Maps the whole content."""
+        raise NotImplementedError
+
+
 class File(io.BufferedReader):
     """A read-only file object, which :meth:`mmap` can map into memory."""
 
-    def __init__(self, extent: Extent) -> None:
-        self._extent = extent
-        super().__init__(_Raw(extent), _BUFFER_BYTES)
+    def __init__(self, extent: Union[Extent, Raw]) -> None:
+        self._content = _Stored(extent) if isinstance(extent, Extent) else extent
+        super().__init__(self._content, _BUFFER_BYTES)
 
     @property
     def size(self) -> int:
         """Its size in bytes."""
-        return self._extent.size
+        return self._content.size
 
     def mmap(self) -> memoryview:
         """The whole content as read-only memory, without a copy. It stays valid when the file is closed."""
         if self.closed:
             raise ValueError("the file is closed")
-        return self._extent.map()
+        return self._content.map()
 
 
-class _Raw(io.RawIOBase):
+class _Stored(Raw):
     def __init__(self, extent: Extent) -> None:
+        super().__init__(extent.size)
         self._extent = extent
-        self._position = 0
-
-    def readable(self) -> bool:
-        return True
-
-    def seekable(self) -> bool:
-        return True
 
     def readinto(self, buffer: Any) -> int:
-        left = max(self._extent.size - self._position, 0)
-        into = memoryview(buffer).cast("B")[:left]
+        into = memoryview(buffer).cast("B")[: max(self.size - self._position, 0)]
         if not into:
             return 0
         read = os.preadv(self._extent.descriptor, [into], self._extent.offset + self._position)
         self._position += read
         return read
 
-    def seek(self, offset: int, whence: int = io.SEEK_SET) -> int:
-        start = {io.SEEK_SET: 0, io.SEEK_CUR: self._position, io.SEEK_END: self._extent.size}[whence]
-        if start + offset < 0:
-            raise ValueError("a position before the beginning of the file")
-        self._position = start + offset
-        return self._position
+    def map(self) -> memoryview:
+        return self._extent.map()
 
     def close(self) -> None:
         if not self.closed:
@@ -136,18 +153,6 @@ def open(
 def open_in(source: Source, tree: Tree, path: str) -> Extent:
     """Opens a file of a tree, fetching it first if necessary."""
     return fetch_entries(source, tree, [follow(source, tree, path)])[0]
-
-
-def read_start(source: Source, tree: Tree, path: str, size: int) -> bytes:
-    """The first bytes of a file of a tree, if possible without waiting for the rest."""
-    target = f"/v1/trees/{in_url(tree.id)}/{quote(follow(source, tree, path).escaped_path)}"
-    try:
-        extent = _copy(source.node, target, {"Range": f"bytes=0-{size - 1}"})
-    except NotFoundError:
-        # This route waits only briefly for other nodes.
-        extent = open_in(source, tree, path)
-    with File(extent) as file:
-        return file.read(size)
 
 
 def follow(source: Source, tree: Tree, path: str) -> Entry:
@@ -237,9 +242,9 @@ def _download(source: Source, id: str, path: str = "", before: int = 0, total: i
         return Extent(os.open(file, os.O_RDONLY), 0, size)
 
 
-def _copy(node: Node, target: str, headers: Optional[Dict[str, str]] = None) -> Extent:
+def _copy(node: Node, target: str) -> Extent:
     """Downloads content into an anonymous file, for cases in which velod provides no descriptor."""
-    connection, response = node.request("GET", target, headers=headers)
+    connection, response = node.request("GET", target)
     try:
         size = int(response.headers["Content-Length"])
         with tempfile.TemporaryFile() as file:

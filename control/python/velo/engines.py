@@ -17,9 +17,9 @@ from typing import Any, BinaryIO, Dict, Iterator, NamedTuple, Optional, Sequence
 
 from . import contents, tensors, transfers
 from .errors import InvalidError, VeloError
-from .incoming import Select, read_header_bytes
+from .incoming import Select, read_headers
 from .node import Node, StrPath
-from .safetensors import header_end
+from .reads import Reader
 from .shards import Layouts
 from .transfers import DEFAULT_WAIT_S, Source
 from .trees import Tree
@@ -99,7 +99,7 @@ def prepare(
     :param what: a name or an id of a directory, or a URL.
     :param exclude: shell patterns for paths to leave out, such as ``original/*``. Headers are always written.
     :param wait: how many seconds to wait for a node that has the content, now and when the weights are loaded.
-    :param partial: fetches only the headers now, and lets each rank of vLLM fetch only its own layers and experts.
+    :param partial: lets each rank of vLLM fetch only its own layers and experts.
     """
     folder, source = Path(folder), Source(node or Node(), wait)
     resolved = transfers.find(source, what)
@@ -120,7 +120,7 @@ def prepare(
         if not is_same or not all((folder / path).is_file() for path in paths):
             _remove_files(folder, record)
             _write_record(folder, {"files": paths, "complete": sorted(complete)})
-            _write_files(source, tree, folder, shards, complete, partial)
+            _write_files(source, tree, folder, shards, complete)
         # The id, because the name may mean other weights later.
         options = {"wait": wait, "partial": partial}
         _write_record(folder, {"weights": resolved.id, **options, "files": paths, "complete": sorted(complete)})
@@ -154,15 +154,14 @@ def _remove_files(folder: Path, record: Dict[str, Any]) -> None:
             file.unlink()
 
 
-def _write_files(source: Source, tree: Tree, folder: Path, shards: Set[str], complete: Set[str], partial: bool) -> None:
+def _write_files(source: Source, tree: Tree, folder: Path, shards: Set[str], complete: Set[str]) -> None:
     """Writes the files ``complete``, and the headers of ``shards``."""
     for path in sorted(complete):
         with contents.File(contents.open_in(source, tree, path)) as content, _create(folder / path) as written:
             shutil.copyfileobj(content, written)
-    for path in sorted(shards):
-        header = read_header_bytes(source, contents.follow(source, tree, path)) if partial else None
-        if header is None:
-            header = contents.read_start(source, tree, path, header_end(memoryview(contents.read_start(source, tree, path, 8))))
+    with Reader(source, tree) as reader:
+        headers = read_headers(reader, [contents.follow(source, tree, path) for path in sorted(shards)])
+    for path, (header, _) in zip(sorted(shards), headers):
         with _create(folder / path) as written:
             written.write(header)
 

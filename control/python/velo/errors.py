@@ -36,6 +36,10 @@ class UnreachableError(VeloError, ConnectionError):
     """The node does not run, or no node that can be reached has the content."""
 
 
+class NodeDownError(UnreachableError):
+    """The node itself does not answer, as during its restart."""
+
+
 class DamagedError(VeloError):
     """Content does not match its id."""
 

@@ -11,12 +11,16 @@ from fsspec.spec import AbstractFileSystem
 
 from . import contents, transfers
 from .errors import InvalidError, NotFoundError, VeloError
+from .lazy import LazyRaw
 from .node import Node, StrPath
 from .transfers import DEFAULT_WAIT_S, Source, in_url
 from .trees import Entry, Tree
 
 Info = Dict[str, Any]
 
+# Files up to these sizes are fetched whole. Without a node on this host, no cache keeps them for the next read.
+_MAX_LOCAL_BYTES = 32 << 20
+_MAX_REMOTE_BYTES = 4 << 20
 # The rule of `velo_peers::refs::is_internal`.
 _INTERNAL = re.compile("deltas/|repositories/|profiles/[0-9a-f]{64}$")
 
@@ -140,10 +144,17 @@ class VeloFileSystem(AbstractFileSystem):  # type: ignore[misc]
         if mode != "rb":
             raise InvalidError("velo:// only reads: store files with velo.put", "invalid")
         resolved = transfers.find(self._source, path)
-        if resolved.id.startswith("blob:") or not resolved.path:
-            return contents.open(path, node=self._source.node, wait=self._source.wait)
-        tree = Tree.for_file(self._source, resolved.id, resolved.path)
-        return contents.File(contents.open_in(self._source, tree, resolved.path))
+        tree, entry = None, None
+        if resolved.id.startswith("blob:") and not resolved.path:
+            entry = Entry(path, "file", self._blob_size(resolved.id), resolved.id, path)
+        elif resolved.path and not resolved.id.startswith("blob:"):
+            tree = Tree.for_file(self._source, resolved.id, resolved.path)
+            entry = contents.follow(self._source, tree, resolved.path)
+        if entry is not None and entry.size > (_MAX_REMOTE_BYTES if self._source.node.server else _MAX_LOCAL_BYTES):
+            return contents.File(LazyRaw(self._source, tree, entry))
+        if tree is not None:
+            return contents.File(contents.open_in(self._source, tree, resolved.path))
+        return contents.open(entry.id or "" if entry else path, node=self._source.node, wait=self._source.wait)
 
     def _refs_below(self, path: str) -> List[Dict[str, Any]]:
         """Returns the names below a path, without those that Velo keeps for itself."""

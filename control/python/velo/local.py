@@ -1,6 +1,6 @@
-"""velod's local socket: opens blobs, and fetches and waits for byte ranges.
+"""velod's local socket: opens blobs.
 
-The protocol belongs to one release of Velo (``dataplane/socket/src/message.rs``). This module knows four of its requests,
+The protocol belongs to one release of Velo (``dataplane/socket/src/message.rs``). This module knows one of its requests,
 for which HTTP has no counterpart. Callers need a fallback: :class:`NoSocket` means that velod is on another
 host, or speaks another version.
 """
@@ -14,14 +14,14 @@ from pathlib import Path
 from types import TracebackType
 from typing import List, NamedTuple, Optional, Tuple, Type
 
-from .errors import UnreachableError, VeloError, from_code
+from .errors import NodeDownError, VeloError, from_code
 from .node import Node
 
 PROTOCOL_VERSION = 4
 
 # Numbers of the messages, in the order of their declaration.
-_HELLO, _OPEN, _WAIT, _PULL_ON_DEMAND, _WANT = 0, 10, 11, 77, 78
-_HELLO_REPLY, _DONE, _ERROR, _OPENED, _JOB = 0, 1, 2, 9, 10
+_HELLO, _OPEN = 0, 10
+_HELLO_REPLY, _ERROR, _OPENED = 0, 2, 9
 _CODES = (
     "not_found",
     "ambiguous",
@@ -38,7 +38,6 @@ _CODES = (
     "cancelled",
 )
 _HELLO_TIMEOUT_S = 10.0
-_RANGES_PER_REQUEST = 4096
 
 
 class NoSocket(Exception):
@@ -78,7 +77,7 @@ class Velod:
         except OSError as error:
             self.close()
             message = f"velod does not answer at {path}: {error}; start the node with `velo up`"
-            raise UnreachableError(message, "unreachable") from error
+            raise NodeDownError(message, "unreachable") from error
         except BaseException:
             self.close()
             raise
@@ -105,7 +104,7 @@ class Velod:
     def open(self, blob: str, partial: bool = False) -> Opened:
         """Opens a blob. With ``partial``, the blob may be incomplete.
 
-        In that case, only ranges that :meth:`wait` has confirmed may be read.
+        In that case, only ranges that the node has reported as ready may be read.
 
         :raises NotFoundError: if the store does not have it, or not enough of it.
         """
@@ -114,39 +113,12 @@ class Velod:
             raise _unexpected()
         return Opened(descriptors[0], response.number(), response.number(), bool(response.number()))
 
-    def wait(self, blob: str, start: int, end: int, timeout_s: float) -> bool:
-        """Waits until these bytes of a blob are verified and readable. Returns false on timeout."""
-        request = bytes([_WAIT]) + _digest(blob) + _varint(start) + _varint(end) + _varint(int(timeout_s * 1000))
-        try:
-            response, _ = self._call(request)
-        except VeloError as error:
-            if error.code == "timed_out":
-                return False
-            raise
-        if response.kind != _DONE:
-            raise _unexpected()
-        return True
-
-    def pull_on_demand(self, blobs: List[Tuple[str, Optional[int]]]) -> int:
-        """Starts a job for blobs with their sizes, which fetches only the ranges of :meth:`want`."""
-        entries = [_digest(blob) + (b"\0" if size is None else b"\1" + _varint(size)) for blob, size in blobs]
-        response, _ = self._call(bytes([_PULL_ON_DEMAND]) + _list(entries) + _list([]))
-        if response.kind != _JOB:
-            raise _unexpected()
-        return response.number()
-
-    def want(self, blob: str, ranges: List[Tuple[int, int]]) -> None:
-        """Adds byte ranges to a job of :meth:`pull_on_demand`."""
-        for at in range(0, len(ranges), _RANGES_PER_REQUEST):
-            batch = [_varint(start) + _varint(end) for start, end in ranges[at : at + _RANGES_PER_REQUEST]]
-            self._call(bytes([_WANT]) + _digest(blob) + _list(batch))
-
     def _call(self, request: bytes) -> Tuple[_Response, List[int]]:
         try:
             response, descriptors = self._exchange(request)
         except OSError as error:
             message = f"the connection to velod was lost: {error}; see the log of the node"
-            raise UnreachableError(message, "unreachable") from error
+            raise NodeDownError(message, "unreachable") from error
         response.kind = response.number()
         if response.kind == _ERROR:
             code = response.number()
@@ -214,10 +186,6 @@ def _varint(value: int) -> bytes:
         value >>= 7
     out.append(value)
     return bytes(out)
-
-
-def _list(items: List[bytes]) -> bytes:
-    return _varint(len(items)) + b"".join(items)
 
 
 def _digest(blob: str) -> bytes:

@@ -12,7 +12,7 @@ from typing import Any, Dict, Mapping, Optional, Tuple, Union
 from urllib.parse import urlencode, urlsplit
 
 from . import location
-from .errors import InvalidError, NotFoundError, UnreachableError, from_code
+from .errors import InvalidError, NodeDownError, NotFoundError, from_code
 from .server import Server, remedy, stored_login, variable
 
 StrPath = Union[str, "os.PathLike[str]"]
@@ -133,13 +133,13 @@ class Node:
             raise from_code("denied", message) from error
         except (OSError, ValueError, KeyError) as error:
             message = f"no node runs with the data directory {self.data_dir}: start it with `velo up`"
-            raise UnreachableError(message, "unreachable") from error
+            raise NodeDownError(message, "unreachable") from error
 
-    def _unreachable(self, error: Exception) -> UnreachableError:
+    def _unreachable(self, error: Exception) -> NodeDownError:
         if self.server:
-            return UnreachableError(f"{self.server.url} does not answer: {error}; {remedy(error)}", "unreachable")
+            return NodeDownError(f"{self.server.url} does not answer: {error}; {remedy(error)}", "unreachable")
         message = f"the node with the data directory {self.data_dir} does not answer: {error or type(error).__name__}"
-        return UnreachableError(f"{message}; start it with `velo up`, or see its log", "unreachable")
+        return NodeDownError(f"{message}; start it with `velo up`, or see its log", "unreachable")
 
 
 def executable() -> str:

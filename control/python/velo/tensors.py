@@ -5,19 +5,18 @@ They are mapped from the store of the node, so all processes of a host share one
 
 from __future__ import annotations
 
-import contextlib
 from typing import TYPE_CHECKING, Any, Callable, Dict, Iterator, List, Literal, Mapping, NamedTuple, Optional, Tuple, overload
 
 from . import contents, shards, transfers
 from .contents import Extent
 from .errors import InvalidError, NotFoundError
 from .imports import Import
-from .incoming import IncomingFile, Select, incoming_tensors, is_selected
-from .local import NoSocket, Velod
+from .incoming import Narrow, Select, incoming_tensors
 from .node import Node
 from .progress import OnProgress
 from .publishing import is_distributed
-from .safetensors import TensorFactory, read_header, tensor_factory
+from .reads import Reader, takes_plans
+from .safetensors import TensorFactory, TensorInfo, read_header, tensor_factory
 from .transfers import DEFAULT_WAIT_S, Source
 from .trees import Entry, Tree
 
@@ -68,7 +67,7 @@ def load_file(
 
     :param what: a name or an id, ``NAME/PATH`` for something in a directory, or a URL.
     :param framework: ``numpy`` or ``torch``.
-    :param select: says by its name whether a tensor is needed. Of content in the cluster, only these are fetched.
+    :param select: says by its name whether a tensor is needed. Only these are fetched.
     :param wait: how many seconds to wait for a node that has the content.
     :param progress: a callback for progress updates.
     :raises VeloError: its ``code`` identifies the cause.
@@ -108,7 +107,7 @@ def load_into(
     Each tensor is copied once, as soon as it has arrived. After an error, some of the buffers may have been filled.
 
     :param buffers: tensors of torch on any device, or arrays of numpy. Shapes and types must be those of the stored ones.
-        A DTensor gets the shard of this rank.
+        A DTensor gets the shard of this rank, and only the rows of that shard are fetched.
     :raises VeloError: its ``code`` identifies the cause.
     """
     is_torch = {hasattr(buffer, "copy_") for buffer in buffers.values()}
@@ -118,23 +117,60 @@ def load_into(
         if getattr(buffer, "is_meta", False):
             raise InvalidError(f"the buffer of {name} is on the device meta: call `to_empty` on its model first", "invalid")
     framework, missing = "torch" if True in is_torch else "numpy", set(buffers)
-    for name, tensor in stream_file(what, framework, select=buffers.__contains__, wait=wait, progress=progress, node=node):
-        buffer = buffers[name]
-        if (buffer.shape, buffer.dtype) != (tensor.shape, tensor.dtype):
-            stored, given = (f"{array.dtype} {list(array.shape)}" for array in (tensor, buffer))
+    shards_of_rank: Dict[str, List[slice]] = {}
+
+    def narrow(tensor: TensorInfo) -> Optional[TensorInfo]:
+        buffer = buffers.get(tensor.name)
+        if buffer is None:
+            return None
+        slices = _local_slices(buffer) if is_distributed(buffer) and tuple(buffer.shape) == tensor.shape else None
+        if not slices or tensor.start == tensor.end:
+            return tensor
+        shards_of_rank[tensor.name] = slices
+        rows, row_bytes = slices[0], (tensor.end - tensor.start) // tensor.shape[0]
+        start, end = (tensor.start + row * row_bytes for row in (rows.start, rows.stop))
+        return tensor._replace(shape=(rows.stop - rows.start, *tensor.shape[1:]), start=start, end=end)
+
+    source, make = Source(node or Node(), wait, progress), tensor_factory(framework)
+    for name, tensor in _open_stream(source, what, shards.weight_paths, make, buffers.__contains__, False, narrow):
+        buffer, slices = buffers[name], shards_of_rank.get(name)
+        shape = buffer.shape if slices else tensor.shape
+        if (buffer.shape, buffer.dtype) != (shape, tensor.dtype):
+            stored, given = f"{tensor.dtype} {list(shape)}", f"{buffer.dtype} {list(buffer.shape)}"
             raise InvalidError(f"{name} of {what} is {stored}, but its buffer is {given}", "invalid")
-        if is_distributed(buffer):
+        if slices:
+            part = (slice(None), *slices[1:])
+            buffer.detach().to_local().copy_(tensor[part])
+        elif is_distributed(buffer):
             from torch.distributed.tensor import distribute_tensor
 
             # Every rank has the whole tensor, so no rank needs to send it.
-            tensor = distribute_tensor(tensor, buffer.device_mesh, buffer.placements, src_data_rank=None)
-        if framework == "torch":
+            buffer.detach().copy_(distribute_tensor(tensor, buffer.device_mesh, buffer.placements, src_data_rank=None))
+        elif framework == "torch":
             buffer.detach().copy_(tensor)
         else:
             buffer[...] = tensor
         missing.remove(name)
     if missing:
         raise NotFoundError(f"{what} lacks {len(missing)} of the tensors, the first is {min(missing)}", "not_found")
+
+
+def _local_slices(buffer: Any) -> Optional[List[slice]]:
+    """Returns the part of each dimension that this rank has of a DTensor. None if that is not one block."""
+    from torch.distributed.tensor import Replicate, Shard
+
+    mesh, slices = buffer.device_mesh, [slice(0, length) for length in buffer.shape]
+    coordinates = mesh.get_coordinate()
+    if coordinates is None or any(type(placement) not in (Replicate, Shard) for placement in buffer.placements):
+        return None
+    for at, placement in enumerate(buffer.placements):
+        if isinstance(placement, Shard):
+            # The rule of `torch.chunk`: the last shards may be shorter, or empty.
+            whole = slices[placement.dim]
+            length = -((whole.start - whole.stop) // mesh.size(at))
+            start = min(whole.start + coordinates[at] * length, whole.stop)
+            slices[placement.dim] = slice(start, min(start + length, whole.stop))
+    return slices if tuple(part.stop - part.start for part in slices) == tuple(buffer.to_local().shape) else None
 
 
 def stream_in_order(
@@ -153,7 +189,13 @@ def stream_in_order(
 
 
 def _open_stream(
-    source: Source, what: str, find_files: _FindFiles, make: TensorFactory, select: Optional[Select], ordered: bool
+    source: Source,
+    what: str,
+    find_files: _FindFiles,
+    make: TensorFactory,
+    select: Optional[Select],
+    ordered: bool,
+    narrow: Optional[Narrow] = None,
 ) -> Iterator[Tuple[str, Any]]:
     if select is not None and not callable(select):
         raise InvalidError("select must be a function of a tensor's name, such as `lambda name: name in names`", "invalid")
@@ -162,14 +204,24 @@ def _open_stream(
         paths = find_files(source, tree, path, what)
         return paths if select is None else shards.needed_paths(source, tree, paths, select)
 
+    def selected(tensor: TensorInfo) -> Optional[TensorInfo]:
+        return tensor if select is not None and select(tensor.name) else None
+
+    def stream() -> Iterator[Tuple[str, Any]]:
+        with Reader(source, weights.tree, listing) as reader:
+            parts = None if select is None else narrow or selected
+            yield from _unique(what, incoming_tensors(reader, weights.files, make, parts, by_name=ordered))
+
     # The ranges of a running import have no id yet, with which the client of a server could verify them.
-    is_import = transfers.is_url(what) and not source.node.server
-    content = transfers.with_credentials(source, what, Import.start) if is_import else what
+    is_listed = transfers.is_url(what) and takes_plans(source.node)
+    content = transfers.with_credentials(source, what, Import.start) if is_listed else what
     if isinstance(content, str):
-        return _stream(source, what, Weights.find(source, content, find_needed), make, select, ordered)
-    tree = content.tree()
-    tensors = content.tensors(find_files(source, tree, "", what) if tree else [""], make)
-    return _unique(what, ((name, tensor) for name, tensor in tensors if is_selected(select, name)))
+        listing, weights = None, Weights.find(source, content, find_needed)
+    elif tree := content.tree():
+        listing, weights = content, Weights.of_tree(source, tree, find_needed(source, tree, "", what))
+    else:
+        listing, weights = content, Weights(None, [content.file()])
+    return stream()
 
 
 def _unique(what: str, tensors: Iterator[Tuple[str, Any]]) -> Iterator[Tuple[str, Any]]:
@@ -187,21 +239,6 @@ def _complete(source: Source, weights: Weights, make: TensorFactory) -> Iterator
             yield tensor.name, make(file, tensor)
 
 
-def _stream(
-    source: Source, what: str, weights: Weights, make: TensorFactory, select: Optional[Select], ordered: bool
-) -> Iterator[Tuple[str, Any]]:
-    velod: Optional[Velod] = None
-    with contextlib.suppress(NoSocket):
-        velod = Velod.of(source.node)
-    with velod or contextlib.nullcontext():
-        # Small files are fetched at once, and so are all files from a node without a usable socket.
-        eager = [file for file in weights.files if not velod or (weights.tree and file.size <= contents.PACKED_BYTES)]
-        mapped = dict(zip(eager, contents.map_private(weights._replace(files=eager).fetch(source))))
-        files = [IncomingFile(velod, file, mapped.get(file), select) for file in weights.files]
-        with contextlib.closing(incoming_tensors(source, files, make, ordered, on_demand=select is not None)) as tensors:
-            yield from _unique(what, tensors)
-
-
 class Weights(NamedTuple):
     """The safetensors files of a model, and the tree that contains them, if any."""
 
@@ -217,7 +254,11 @@ class Weights(NamedTuple):
                 raise NotFoundError(f"{resolved.id} is a file and has no {resolved.path!r} in it", "not_found")
             return cls(None, [Entry(what, "file", 0, resolved.id, what)])
         tree = Tree.read(source, resolved.id)
-        paths = find_files(source, tree, resolved.path, what)
+        return cls.of_tree(source, tree, find_files(source, tree, resolved.path, what))
+
+    @classmethod
+    def of_tree(cls, source: Source, tree: Tree, paths: List[str]) -> Weights:
+        """Selects these files of a tree."""
         return cls(tree, [contents.follow(source, tree, path) for path in paths])
 
     def fetch(self, source: Source) -> List[Extent]:

@@ -158,12 +158,6 @@ class Job:
         request = {"what": ids, "tables_only": tables_only, "priority": "interactive"}
         return cls(source, int(source.node.ask("POST", "/v1/pull", request)["job"]))
 
-    @classmethod
-    def adopt(cls, source: Source, job: int) -> Job:
-        """Lets the node find sources for a job that was started on velod."""
-        source.node.ask("POST", "/v1/sources", {"job": job})
-        return cls(source, job)
-
     def cancel(self) -> None:
         """Cancels the job if it is still active. Received data is kept."""
         _cancel(self._source.node, f"/v1/jobs/{self._job}")
@@ -189,10 +183,15 @@ class Job:
         self._waits_since = self._waits_since or time.monotonic()
         if time.monotonic() - self._waits_since >= self._source.wait:
             self.cancel()
-            missing = f" ({job['missing'][0]})" if job["missing"] else ""
-            message = f"no reachable node has the missing content{missing}: try again, or wait longer; received data is kept"
-            raise UnreachableError(message + _tried(job), "unreachable")
+            raise no_source(job)
         return False
+
+
+def no_source(job: Any) -> UnreachableError:
+    """Returns the error for a job that has waited too long."""
+    missing = f" ({job['missing'][0]})" if job["missing"] else ""
+    message = f"no reachable node has the missing content{missing}: try again, or wait longer; received data is kept"
+    return UnreachableError(message + _tried(job), "unreachable")
 
 
 def _cancel(node: Node, path: str) -> None:

@@ -91,7 +91,7 @@ class Tree:
     def for_file(cls, source: Source, id: str, path: str) -> Tree:
         """Returns enough of a tree to open one path: for a regular file, only its entry.
 
-        The lookup makes the node start a transfer of the file, which the caller cannot cancel.
+        The lookup makes the node fetch the file, or the start of a large one, which the caller cannot cancel.
         """
         path = posixpath.normpath(path)
         escaped = _escaped(path)

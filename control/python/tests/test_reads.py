@@ -1,0 +1,116 @@
+"""Reads by a plan, in situations that the table of reads does not have."""
+
+import json
+import threading
+from pathlib import Path
+from typing import Any, Dict, Iterator, Tuple
+
+import fsspec
+import numpy
+import pytest
+from cluster import Running, cluster_of, received_bytes, wait_until
+from conftest import Put
+from safetensors.numpy import save_file
+from upstream import Upstream
+
+import velo
+from velo import Node, engines
+
+MIB = 1 << 20
+
+
+def write_shard(path: Path, count: int, size: int, seed: int = 0) -> Dict[str, Any]:
+    random = numpy.random.default_rng(seed)
+    tensors = {f"{path.stem}.{at:02}": numpy.frombuffer(random.bytes(size), "uint8") for at in range(count)}
+    path.parent.mkdir(exist_ok=True)
+    save_file(tensors, path)
+    return tensors
+
+
+@pytest.fixture
+def small(tmp_path: Path) -> Iterator[Tuple[Node, Node]]:
+    """A node, and another with a store of 24 MiB."""
+    nodes = [Running(tmp_path / "large"), Running(tmp_path / "small", '[store]\ncapacity = "24MiB"\n')]
+    with cluster_of(nodes):
+        yield nodes[0].node, nodes[1].node
+
+
+def test_one_file_may_be_larger_than_the_store(small: Tuple[Node, Node], tmp_path: Path) -> None:
+    tensors = write_shard(tmp_path / "model/model.safetensors", 32, 2 * MIB)
+    id = velo.put(tmp_path / "model", node=small[0])
+    # The tensors stay valid after the node has dropped their pieces.
+    numpy.testing.assert_equal(dict(velo.stream_file(id, "numpy", node=small[1])), tensors)
+    assert received_bytes(small[1]) < 2 * 64 * MIB
+    connection, response = small[1].request("GET", f"/v1/trees/{id}/model.safetensors")
+    is_right = response.read() == (tmp_path / "model/model.safetensors").read_bytes()
+    connection.close()
+    assert is_right
+
+
+def test_a_tensor_that_cannot_fit_names_the_remedy(small: Tuple[Node, Node], tmp_path: Path) -> None:
+    write_shard(tmp_path / "model/model.safetensors", 2, 20 * MIB)
+    with pytest.raises(velo.VeloError, match=r"store\.capacity") as failure:
+        list(velo.stream_file(velo.put(tmp_path / "model", node=small[0]), "numpy", node=small[1]))
+    assert failure.value.code == "full"
+
+
+def test_all_tensors_of_a_url_must_match_its_digest(monkeypatch: pytest.MonkeyPatch, second: Node, tmp_path: Path) -> None:
+    write_shard(tmp_path / "model/model.safetensors", 8, MIB, seed=1)
+    with Upstream(tmp_path / "model") as upstream:
+        monkeypatch.setenv("HF_ENDPOINT", upstream.url)
+        served = write_shard(tmp_path / "model/model.safetensors", 8, MIB, seed=2)
+        part = velo.load_file("hf://org/model", select="model.03".__eq__, node=second)
+        numpy.testing.assert_equal(part, {"model.03": served["model.03"]})
+        for select in (None, lambda name: True):
+            with pytest.raises(velo.DamagedError):
+                list(velo.stream_file("hf://org/model", "numpy", select=select, node=second))
+
+
+def test_a_load_waits_for_its_node_but_not_for_ever(tmp_path: Path) -> None:
+    tensors = {**write_shard(tmp_path / "model/a.safetensors", 2, MIB), **write_shard(tmp_path / "model/b.safetensors", 2, MIB)}
+    running = Running(tmp_path / "node")
+    with cluster_of([running]):
+        id = velo.put(tmp_path / "model", node=running.node)
+        patient, hasty = (velo.stream_file(id, "numpy", wait=wait, node=running.node) for wait in (60, 0.1))
+        first, _ = next(patient), next(hasty)
+        running.stop()
+        with pytest.raises(velo.UnreachableError):
+            list(hasty)
+        restart = threading.Thread(target=running.start)
+        restart.start()
+        numpy.testing.assert_equal(dict([first, *patient]), tensors)
+        restart.join()
+
+
+def test_fsspec_and_engine_folders_fetch_only_what_they_read(put: Put, second: Node, tmp_path: Path, new_name: str) -> None:
+    write_shard(tmp_path / "model/model.safetensors", 10, 4 * MIB, seed=3)
+    content = (tmp_path / "model/model.safetensors").read_bytes()
+    put(tmp_path / "model", new_name)
+    before, files = received_bytes(second), fsspec.filesystem("velo", data_dir=str(second.data_dir))
+    engines.prepare(new_name, tmp_path / "served", node=second)
+    assert content.startswith((tmp_path / "served/model.safetensors").read_bytes())
+    path = f"{new_name}/model.safetensors"
+    assert files.cat_file(path, 20 * MIB, 20 * MIB + 8) == content[20 * MIB : 20 * MIB + 8]
+    assert files.cat_file(path, -8) == content[-8:]
+    wait_until("the jobs end", lambda: all(job["state"] != "running" for job in second.ask("GET", "/v1/jobs")))
+    assert received_bytes(second) - before < 5 * MIB
+    with files.open(path) as file:
+        is_right = file.read() == content and file.mmap() == content
+    assert is_right
+
+
+def test_a_client_of_a_server_fetches_only_its_ranges(tmp_path: Path) -> None:
+    tensors, running = write_shard(tmp_path / "model/model.safetensors", 8, 2 * MIB), Running(tmp_path / "node")
+    content = (tmp_path / "model/model.safetensors").read_bytes()
+    with cluster_of([running]):
+        velo.put(tmp_path / "model", "team/model", node=running.node)
+        address = json.loads((running.node.data_dir / "run/control.json").read_text())["http"]
+        options = {"server": f"http://{address}", "token": running.run("token", "create", "ci", "--read", "team")["token"]}
+        part = velo.load_file("team/model", select="model.05".__eq__, node=Node(**options))
+        numpy.testing.assert_equal(part, {"model.05": tensors["model.05"]})
+        with fsspec.filesystem("velo", **options).open("team/model/model.safetensors") as file:
+            file.seek(9 * MIB)
+            assert file.read(8) == content[9 * MIB : 9 * MIB + 8]
+            assert file.raw._file.has(9 * MIB, 10 * MIB) and not file.raw._file.has(0, 1)
+            is_right = file.mmap() == content
+        assert is_right

@@ -1,0 +1,89 @@
+"""A file of a plan: the ranges that are still needed, and those that can be read."""
+
+from __future__ import annotations
+
+import bisect
+import itertools
+import os
+from collections import deque
+from typing import Dict, Iterable, List, Optional, Tuple
+
+from .contents import Extent
+from .safetensors import MappedFile
+from .trees import Entry
+
+Range = Tuple[int, int]
+"""The start and the end of some bytes."""
+
+PIECE_BYTES = 1 << 20
+# The limit of the node for the ranges of one file (`velo_api::MAX_PLANNED_RANGES`).
+MAX_RANGES = 1024
+_UNKNOWN_SIZE = 1 << 40
+
+
+class PlannedFile:
+    """One file, and the mapping of what has arrived of it."""
+
+    def __init__(self, entry: Entry, ranges: Optional[Iterable[Range]] = None, whole: bool = False) -> None:
+        """Without ``ranges``, all of the file is needed."""
+        self.entry = entry
+        # A file outside a tree has no known size until it is opened.
+        self.size: Optional[int] = None if entry.id and not entry.size else entry.size
+        self.whole = whole or ranges is None
+        self.ranges = deque([(0, 8), (8, _UNKNOWN_SIZE)] if ranges is None else ranges)
+        self.mapped = MappedFile(memoryview(b""), 0)
+        self.is_complete = self.size == 0
+        self.descriptor: Optional[int] = None
+        self.seen: Dict[int, str] = {}
+        """The hashes of the pieces that were ready before the file was verified."""
+        self._ready: List[Range] = []
+
+    def clamp(self, start: int, end: int) -> Range:
+        """Returns the part of a range that is within the file."""
+        size = _UNKNOWN_SIZE if self.size is None else self.size
+        return min(start, size), min(end, size)
+
+    def next_ranges(self, awaited: Optional[Range] = None) -> List[Range]:
+        """Returns the next ranges in their order. Those after the first are joined where they touch."""
+        ranges: List[Range] = []
+        planned = itertools.chain([awaited] if awaited else [], itertools.islice(self.ranges, 4 * MAX_RANGES))
+        for start, end in itertools.starmap(self.clamp, planned):
+            if len(ranges) > 1 and ranges[-1][1] == start:
+                ranges[-1] = (ranges[-1][0], end)
+            elif start < end:
+                ranges.append((start, end))
+        return ranges[:MAX_RANGES]
+
+    def has(self, start: int, end: int) -> bool:
+        """Whether a range can be read from :attr:`mapped`."""
+        start, end = self.clamp(start, end)
+        at = bisect.bisect_right(self._ready, (start, 2 * _UNKNOWN_SIZE))
+        return self.is_complete or start == end or (at > 0 and end <= self._ready[at - 1][1])
+
+    def add_ready(self, ranges: Iterable[Range]) -> None:
+        """Records that ranges of the open file can be read."""
+        joined: List[Range] = []
+        for start, end in sorted([*self._ready, *ranges]):
+            if joined and start <= joined[-1][1]:
+                joined[-1] = (joined[-1][0], max(joined[-1][1], end))
+            else:
+                joined.append((start, end))
+        self._ready = joined
+
+    def has_inode(self, inode: List[int]) -> bool:
+        """Whether the open file has this device and inode."""
+        return self.descriptor is not None and [(status := os.fstat(self.descriptor)).st_dev, status.st_ino] == inode
+
+    def replace(self, extent: Extent, is_complete: bool) -> None:
+        """Maps another file, and owns its descriptor. Earlier mappings stay valid."""
+        self.close()
+        self.descriptor, self.size, self._ready = extent.descriptor, extent.size, []
+        # torch does not support read-only memory.
+        self.mapped = MappedFile(extent.map(writable=True), extent.offset)
+        self.is_complete = is_complete
+
+    def close(self) -> None:
+        """Closes the file, so that the node can free its space when the tensors are gone."""
+        if self.descriptor is not None:
+            os.close(self.descriptor)
+        self.descriptor, self.mapped = None, MappedFile(memoryview(b""), 0)
