@@ -39,7 +39,9 @@ pub(super) async fn outboard(
     Input { method, headers, path: text, .. }: Input<routes::ReadOutboard>,
 ) -> Result<Response, ApiError> {
     let id = resolve_object(&app, &text, ObjectKind::Blob).await?;
-    let _opened = app.content.open_range(id, None, 0..1).await?;
+    let opened = app.content.open_range(id, None, 0..1).await?;
+    // The client's ranges would otherwise fetch the pieces that the deltas save.
+    opened.wait_for_build().await;
     let outboard = app.services.velod.outboard(id.blob).await?.unwrap_or_default();
     Ok(content_response(&method, &headers, Content::Packed(BlobId::of(&outboard), outboard.into())))
 }

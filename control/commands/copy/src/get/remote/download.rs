@@ -162,7 +162,8 @@ impl<'a> Download<'a> {
             let Target { content, file, old, .. } = targets[index as usize];
             anyhow::Ok(LocalPieces::new(content.size_bytes, (file, old), self.outboard(content)?)?)
         };
-        let locals = parallel_map(targets.len() as u64, MAX_CONNECTIONS, &buffers, &prepare)?;
+        let mut locals = parallel_map(targets.len() as u64, MAX_CONNECTIONS, &buffers, &prepare)?;
+        locals.sort_by_key(|(index, _)| *index);
         let locals = Vec::from_iter(locals.into_iter().map(|(_, local)| local));
         // Without an outboard, only the whole file can be verified.
         let ranges = |file: usize| targets[file].ranges.filter(|_| locals[file].outboard.is_some());
