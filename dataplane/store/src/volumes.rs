@@ -235,6 +235,11 @@ impl Volumes {
     /// span disks.
     pub fn full_error(&self, needed_bytes: u64) -> StoreError {
         self.refused.fetch_add(1, Relaxed);
+        self.uncounted_full_error(needed_bytes)
+    }
+
+    /// Like [`Self::full_error`], for a refusal that its caller expects.
+    pub fn uncounted_full_error(&self, needed_bytes: u64) -> StoreError {
         let systems = self.file_systems();
         StoreError::Full {
             needed_bytes,

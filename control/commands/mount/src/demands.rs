@@ -5,7 +5,8 @@
 //! velo-control restarts. velo-control adds more sources asynchronously.
 //! Only a blob that can be built from deltas is requested through the control service.
 //!
-//! Of a large file, a lazy mount fetches only what is read, and a little more after a sequential run.
+//! Of a large file, a lazy mount fetches only what is read, and a little more after a sequential run. So does any mount
+//! if the file does not fit the store.
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::ops::Range;
@@ -16,7 +17,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use velo_object::{BlobId, NodeId, ObjectId, ObjectKind, PIECE_BYTES, SizedBlob};
-use velo_socket::{Client, ClientError, JobId, JobState, JobStatus, Priority, Pull};
+use velo_socket::{Client, ClientError, ErrorCode, JobId, JobState, JobStatus, Priority, Pull};
 
 use crate::Control;
 use crate::small_files::SmallFiles;
@@ -46,6 +47,8 @@ pub(crate) struct Demands {
     tree: ObjectId,
     packs: HashSet<BlobId>,
     is_lazy: bool,
+    /// The blobs for which a job has lacked space.
+    too_large: Mutex<HashSet<BlobId>>,
     pub(crate) small_files: Mutex<SmallFiles>,
     searched_at: Mutex<Option<Instant>>,
 }
@@ -108,6 +111,7 @@ impl Demands {
             tree,
             packs,
             is_lazy,
+            too_large: Mutex::default(),
             small_files: Mutex::default(),
             searched_at: Mutex::default(),
         })
@@ -171,6 +175,10 @@ impl Demands {
                         .insert(sized_blob.blob, demand.after_check(&status.state, Instant::now()));
                     return Ok(());
                 }
+                Some(JobStatus { state: JobState::Failed(error), .. })
+                    if error.code == ErrorCode::Full
+                        && sized_blob.size_bytes > MAX_WHOLE_BYTES
+                        && self.too_large.lock().insert(sized_blob.blob) => {}
                 Some(JobStatus { state: JobState::Failed(error), .. }) => {
                     self.jobs.lock().remove(&sized_blob.blob);
                     return Err(ClientError::Velod(error));
@@ -195,9 +203,12 @@ impl Demands {
             sizes: vec![Some(sized_blob.size_bytes)],
             ..Pull::default()
         };
-        let build = if is_small { None } else { self.control.build(sized_blob.blob) };
-        let may_be_partial =
-            self.is_lazy && build.is_none() && !with_tree && sized_blob.size_bytes > MAX_WHOLE_BYTES;
+        let is_too_large = self.too_large.lock().contains(&sized_blob.blob);
+        let build = if is_small || is_too_large { None } else { self.control.build(sized_blob.blob) };
+        let may_be_partial = (self.is_lazy || is_too_large)
+            && build.is_none()
+            && !with_tree
+            && sized_blob.size_bytes > MAX_WHOLE_BYTES;
         let partial =
             may_be_partial.then(|| client.pull_on_demand(sized_blob, pull.sources.clone())).transpose()?;
         let job = build.or(partial).map_or_else(|| client.pull(pull), Ok)?;

@@ -40,6 +40,8 @@ const READ_AHEAD_BYTES: u64 = 32 << 20;
 const POLL_INTERVALS: [Duration; 2] = [Duration::from_millis(1), Duration::from_millis(250)];
 /// Bytes of a file that are fetched only on request. A file of which readers want more is fetched whole, if it fits.
 const MAX_PARTIAL_BYTES: u64 = 32 << 20;
+/// The part of the store that is fetched ahead in a file that does not fit. Those pieces are lost with each new file.
+pub const OVERSIZED_WINDOW_DIVISOR: u64 = 16;
 /// Time for which the room of the store is not queried again.
 const ROOM_TTL: Duration = Duration::from_secs(1);
 
@@ -62,6 +64,8 @@ pub struct OpenBlob {
     pub complete: bool,
     /// Keeps the transfer of an incomplete blob running.
     pending: Option<(Arc<PendingBlob>, Extent)>,
+    /// Bytes ahead of the reader that are requested.
+    read_ahead_bytes: u64,
     /// End of the range that has been prioritised.
     read_ahead_end: AtomicU64,
 }
@@ -217,7 +221,12 @@ impl ContentReader {
                 if *needs_job {
                     pending.ensure_job(Some(opened.2), *extent).await?;
                 }
-                return Ok(OpenBlob::new(root.blob, opened, Some((Arc::clone(pending), *extent))));
+                let mut opened = OpenBlob::new(root.blob, opened, Some((Arc::clone(pending), *extent)));
+                if *extent == Extent::Pieces {
+                    opened.read_ahead_bytes =
+                        READ_AHEAD_BYTES.min(self.room_bytes().await? / OVERSIZED_WINDOW_DIVISOR);
+                }
+                return Ok(opened);
             }
             if is_first {
                 // Set the priority before the transfer starts, so that this piece is requested first.
@@ -344,13 +353,30 @@ impl OpenBlob {
         pending: Option<(Arc<PendingBlob>, Extent)>,
     ) -> Self {
         let (modified, position) = (modified(&file), (file, offset).into());
-        Self { blob, position, modified, size, complete, pending, read_ahead_end: AtomicU64::new(0) }
+        Self {
+            blob,
+            position,
+            modified,
+            size,
+            complete,
+            pending,
+            read_ahead_bytes: READ_AHEAD_BYTES,
+            read_ahead_end: AtomicU64::new(0),
+        }
     }
 
     /// Returns the file, and the offset of the blob in it. Both may change during a wait, if velod replaces a
     /// damaged file.
     pub fn position(&self) -> (Arc<File>, u64) {
         self.position.lock().clone()
+    }
+
+    /// Waits until the reader's job no longer builds the blob from deltas.
+    #[boxed]
+    pub async fn wait_for_build(&self) {
+        if let Some((pending, _)) = &self.pending {
+            pending.wait_for_build().await;
+        }
     }
 
     /// Waits until a range can be read, for [`PIECE_TIMEOUT`] at most.
@@ -373,11 +399,11 @@ impl OpenBlob {
         if end.saturating_sub(range.start) > self.size / 2 {
             pending.wait_for_build().await;
         }
-        let window_end = end.min(range.end + READ_AHEAD_BYTES);
+        let window_end = end.min(range.end + self.read_ahead_bytes);
         // Extend the read-ahead by half a window at a time, to save requests.
         let requested_end = self.read_ahead_end.load(Ordering::Relaxed).max(range.end);
         if requested_end < window_end
-            && (window_end == end || window_end - requested_end >= READ_AHEAD_BYTES / 2)
+            && (window_end == end || window_end - requested_end >= self.read_ahead_bytes / 2)
         {
             self.read_ahead_end.store(window_end, Ordering::Relaxed);
             // A zero timeout only sets the priority.

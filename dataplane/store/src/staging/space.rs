@@ -40,7 +40,7 @@ impl Staging {
         let Some(volume) = self.volume().filter(|_| self.lacking_bytes(bytes) > 0) else { return Ok(()) };
         let room_bytes = self.shared.volumes.room_bytes(volume);
         if self.size_bytes() > room_bytes && self.written_bytes() + bytes > room_bytes / 2 {
-            return Err(self.shared.volumes.full_error(self.size_bytes()));
+            return Err(self.shared.volumes.uncounted_full_error(self.size_bytes()));
         }
         self.record_use();
         self.reserve(bytes)

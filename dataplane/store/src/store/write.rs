@@ -60,6 +60,11 @@ impl Store {
         self.0.ingester.adopt(file, size_bytes)
     }
 
+    /// Whether a blob of this size would fit if the store had only its pinned files.
+    pub fn has_room_for(&self, size_bytes: u64) -> bool {
+        self.0.transfers.has_room_for(size_bytes)
+    }
+
     /// Whether `bytes` would fit after eviction. Does not wait for space.
     pub fn may_fit(&self, bytes: u64) -> bool {
         self.0.allocator.may_fit(bytes)

@@ -5,6 +5,8 @@
 
 use std::ops::Range;
 
+use velo_http_server::reader::OVERSIZED_WINDOW_DIVISOR;
+
 const INITIAL_BYTES: u64 = 32 << 20;
 const MAX_BYTES: u64 = 16 << 30;
 /// The number of files that are downloaded from upstream at once. More would delay the first, and each already has
@@ -37,6 +39,13 @@ impl Window {
     pub(super) fn new(position_bytes: u64, room_bytes: u64) -> Self {
         let size_bytes = INITIAL_BYTES.saturating_add(position_bytes).min(MAX_BYTES).min(room_bytes / 4);
         Self { room_bytes, size_bytes, offset_bytes: 0, downloads: 0, download_bytes: 0 }
+    }
+
+    /// Narrows the window if the file that is read now cannot fit the store.
+    pub(super) fn fit_to(&mut self, file_bytes: u64) {
+        if file_bytes > self.room_bytes {
+            self.size_bytes = self.size_bytes.min(self.room_bytes / OVERSIZED_WINDOW_DIVISOR);
+        }
     }
 
     /// Takes the share of the next file. The reader waits for the first range of the plan, so that is never cut.

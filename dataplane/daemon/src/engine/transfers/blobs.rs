@@ -39,9 +39,14 @@ impl Transfers {
         }
         let sink = self.sinks.remove(&(id, blob));
         let (want, is_new) = self.wants.get_or_insert(blob, kind, size, job.priority);
+        // A job for all of a blob that cannot fit would make its readers fail too.
+        let follows_readers = !job.on_demand
+            && want.restriction.is_some()
+            && !want.jobs.contains(&id)
+            && want.size_bytes.is_some_and(|bytes| !self.store.has_room_for(bytes));
         if job.on_demand && is_new {
             want.restriction = Some(Restriction::new(self.shared.clock.now()));
-        } else if !job.on_demand && want.restriction.take().is_some() {
+        } else if !job.on_demand && !follows_readers && want.restriction.take().is_some() {
             swarm.planner.set_restricted(self.shared.clock.now(), &blob, false);
         }
         if kind == StageKind::Pack {
@@ -61,7 +66,7 @@ impl Transfers {
         }
         if is_new {
             want.sink = sink;
-        } else if !want.jobs.contains(&id) && (want.sink.is_some() || sink.is_some()) {
+        } else if follows_readers || !want.jobs.contains(&id) && (want.sink.is_some() || sink.is_some()) {
             if job.missing.insert(blob) {
                 want.deferred.push(Demand { job: id, sink, is_table });
             }
@@ -80,6 +85,12 @@ impl Transfers {
         if !queued {
             job.neighbours().iter().for_each(|node| swarm.subscribe(*node, blob, &self.wants));
         }
+    }
+
+    /// Whether only readers of some pieces need a blob.
+    pub(super) fn is_on_demand(&self, blob: &BlobId) -> bool {
+        self.wants.get(blob).is_some_and(|want| want.restriction.is_some())
+            && self.jobs.get_many(self.wants.jobs_of(blob)).all(|job| job.on_demand)
     }
 
     /// Detaches an ended job from a blob, and stops the transfer if no job is left.
@@ -386,9 +397,18 @@ impl Transfers {
         self.fail_jobs(now, swarm, self.wants.jobs_of(&blob).to_vec(), error);
     }
 
-    /// Handles a failed write or commit. If the disk is at fault, the blob restarts on another one.
+    /// Handles a failed write or commit. If the disk is at fault, the blob restarts on another one. In a full store, a
+    /// blob on demand restarts in a new file.
     pub(crate) fn handle_write_error(&mut self, now: u64, swarm: &mut Swarm, blob: BlobId, error: Error) {
-        if error.code == ErrorCode::Full && self.roll_over(now, swarm, blob) {
+        if error.code == ErrorCode::Full
+            && self.is_on_demand(&blob)
+            && let Some(unfinished) = self.wants.drop_pieces(&blob)
+        {
+            tracing::debug!(%blob, "the store is full: dropping the pieces of earlier reads");
+            self.restart(now, swarm, blob, None);
+            if let Some(restriction) = self.wants.get_mut(&blob).and_then(|want| want.restriction.as_mut()) {
+                restriction.early = unfinished;
+            }
             return;
         }
         let Some(want) = self.wants.get(&blob) else { return };
@@ -425,7 +445,7 @@ impl Transfers {
 
     /// Abandons a blob's transfer and queues it again. `first` is the index of a deferred job that goes
     /// first.
-    pub(super) fn restart(&mut self, now: u64, swarm: &mut Swarm, blob: BlobId, first: Option<usize>) {
+    fn restart(&mut self, now: u64, swarm: &mut Swarm, blob: BlobId, first: Option<usize>) {
         self.reset_progress(now, swarm, blob);
         self.set_size(blob, None);
         self.deactivate(now, swarm, blob);

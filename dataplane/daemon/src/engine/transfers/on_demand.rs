@@ -10,7 +10,6 @@ use std::ops::Range;
 
 use velo_object::BlobId;
 
-use super::Transfers;
 use crate::engine::swarm::Swarm;
 use crate::engine::wants::{Stage, Wants};
 
@@ -22,37 +21,20 @@ const MAX_EARLY_RANGES: usize = 1 << 16;
 /// Number of requested ranges that are remembered for a rollover. Readers repeat any others.
 const MAX_RECENT_RANGES: usize = 256;
 
-impl Transfers {
-    /// Whether only readers of some pieces need a blob.
-    pub(super) fn is_on_demand(&self, blob: &BlobId) -> bool {
-        self.wants.get(blob).is_some_and(|want| want.restriction.is_some())
-            && self.jobs.get_many(self.wants.jobs_of(blob)).all(|job| job.on_demand)
-    }
-
-    /// Continues the unfinished requests for a blob in a new file. Returns false if that would free nothing.
-    pub(super) fn roll_over(&mut self, now: u64, swarm: &mut Swarm, blob: BlobId) -> bool {
-        let Some(want) = self.wants.get(&blob).filter(|_| self.is_on_demand(&blob)) else { return false };
-        let Some((staging, restriction)) = want.staging().zip(want.restriction.as_ref()) else {
-            return false;
-        };
+impl Wants {
+    /// Deletes the file of a restricted blob, and returns the requests that its next file takes over. Returns `None` if
+    /// that would free nothing.
+    pub(super) fn drop_pieces(&self, blob: &BlobId) -> Option<Vec<Range<u64>>> {
+        let want = self.get(blob)?;
+        let (staging, restriction) = want.staging().zip(want.restriction.as_ref())?;
         let have = staging.have();
         let clamped = restriction.recent.iter().map(|range| range.start..range.end.min(have.len()));
         let unfinished: Vec<_> =
             clamped.filter(|range| !range.is_empty() && !have.contains_all(range.clone())).collect();
         let is_finished = |index: u64| !unfinished.iter().any(|range| range.contains(&index));
-        if !have.iter().any(is_finished) || staging.abandon().is_err() {
-            return false;
-        }
-        tracing::debug!(%blob, "the store is full: dropping the pieces of earlier reads");
-        self.restart(now, swarm, blob, None);
-        if let Some(restriction) = self.wants.get_mut(&blob).and_then(|want| want.restriction.as_mut()) {
-            restriction.early = unfinished;
-        }
-        true
+        (have.iter().any(is_finished) && staging.abandon().is_ok()).then_some(unfinished)
     }
-}
 
-impl Wants {
     /// Adds to the wanted pieces of a blob, if it is restricted.
     pub(super) fn want_pieces(&mut self, now: u64, swarm: &mut Swarm, blob: BlobId, pieces: Vec<Range<u64>>) {
         let Some(want) = self.get_mut(&blob) else { return };
