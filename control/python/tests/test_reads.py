@@ -99,6 +99,24 @@ def test_fsspec_and_engine_folders_fetch_only_what_they_read(put: Put, second: N
     assert is_right
 
 
+def test_a_lazy_folder_is_bound_to_the_listing_of_a_url(monkeypatch: pytest.MonkeyPatch, second: Node, tmp_path: Path) -> None:
+    tensors = write_shard(tmp_path / "model/model.safetensors", 8, MIB, seed=4)
+    (tmp_path / "model/config.json").write_text("{}")
+    (tmp_path / "model/other.bin").write_bytes(bytes(4 * MIB))
+    with Upstream(tmp_path / "model") as upstream:
+        monkeypatch.setenv("HF_ENDPOINT", upstream.url)
+        engines.prepare("hf://org/model", tmp_path / "served", exclude=["*.bin"], lazy=True, node=second)
+        assert (tmp_path / "served/config.json").read_text() == "{}" and upstream.sent_bytes < 3 * MIB
+        checkpoint = engines.Checkpoint.of_folder(tmp_path / "served")
+        assert checkpoint is not None
+        numpy.testing.assert_equal(dict(velo.stream_file(checkpoint.what, "numpy", node=second)), tensors)
+        record = json.loads((tmp_path / "served/velo.json").read_text())
+        record["versions"]["config.json"] = "0" * 64
+        (tmp_path / "served/velo.json").write_text(json.dumps(record))
+        with pytest.raises(velo.NotFoundError, match="has changed since its folder was written"):
+            next(velo.stream_file((engines.Checkpoint.of_folder(tmp_path / "served") or [""])[0], "numpy", node=second))
+
+
 def test_a_client_of_a_server_fetches_only_its_ranges(tmp_path: Path) -> None:
     tensors, running = write_shard(tmp_path / "model/model.safetensors", 8, 2 * MIB), Running(tmp_path / "node")
     content = (tmp_path / "model/model.safetensors").read_bytes()

@@ -9,7 +9,6 @@ import fnmatch
 import json
 import logging
 import os
-import shutil
 import sys
 import time
 from pathlib import Path
@@ -17,19 +16,23 @@ from typing import Any, BinaryIO, Dict, Iterator, NamedTuple, Optional, Sequence
 
 from . import contents, tensors, transfers
 from .errors import InvalidError, VeloError
+from .imports import Import, ListedUrl
 from .incoming import Select, read_headers
 from .node import Node, StrPath
-from .reads import Reader
+from .planned import PlannedFile
+from .reads import Reader, takes_plans
 from .shards import Layouts
 from .transfers import DEFAULT_WAIT_S, Source
-from .trees import Tree
+from .trees import Entry, Tree
 
-# Records the id of the model (`weights`), the `files` that `prepare` wrote, and those that are `complete`.
+# Records the id of the model (`weights`) or its URL and `versions`, the `files` that `prepare` wrote,
+# and those that are `complete`.
 _FILE = "velo.json"
 # Files of the user with these names are never overwritten.
 _WEIGHTS = ("*.safetensors", "*.bin", "*.pt", "*.pth", "*.gguf", "*.h5", "*.msgpack", "*.onnx", "*.onnx_data")
 # Weight files that engines load besides safetensors files.
 _OTHER_WEIGHTS = ("pytorch_model*.bin", "consolidated*.pt*", "*.gguf")
+_COPY_BYTES = 4 << 20
 
 _log = logging.getLogger("velo")
 
@@ -51,7 +54,8 @@ class Checkpoint(NamedTuple):
         _refuse_own_weights(Path(folder), record)
         if "complete" not in record:
             _log.warning("%s is from an older Velo and may lack layers of the model: repeat the command that wrote it", folder)
-        return cls(record["weights"], record.get("wait", DEFAULT_WAIT_S))
+        what = ListedUrl.of(record["weights"], record["versions"]) if "versions" in record else record["weights"]
+        return cls(what, record.get("wait", DEFAULT_WAIT_S))
 
     def stream(
         self, log: logging.Logger, *, prefer_mistral: bool = False, token: Optional[str] = None, select: Optional[Select] = None
@@ -89,6 +93,7 @@ def prepare(
     exclude: Sequence[str] = (),
     wait: float = DEFAULT_WAIT_S,
     partial: bool = False,
+    lazy: bool = False,
     node: Optional[Node] = None,
 ) -> None:
     """Writes all files of a model, but only the headers of the shards that the loaders supply.
@@ -100,30 +105,36 @@ def prepare(
     :param exclude: shell patterns for paths to leave out, such as ``original/*``. Headers are always written.
     :param wait: how many seconds to wait for a node that has the content, now and when the weights are loaded.
     :param partial: lets each rank of vLLM fetch only its own layers and experts.
+    :param lazy: does not import a URL first. The engine then needs access to it, and fails if it has changed.
     """
     folder, source = Path(folder), Source(node or Node(), wait)
-    resolved = transfers.find(source, what)
-    if resolved.id.startswith("blob:") or resolved.path:
+    is_listed = lazy and transfers.is_url(what) and takes_plans(source.node)
+    content = transfers.with_credentials(source, what, Import.start) if is_listed else what
+    if isinstance(content, str):
+        listing, resolved = None, transfers.find(source, content)
+        tree = None if resolved.id.startswith("blob:") or resolved.path else Tree.read(source, resolved.id)
+    else:
+        listing, tree = content, content.tree()
+    if tree is None:
         raise InvalidError(f"{what} is not a model: name its directory", "invalid")
-    tree = Tree.read(source, resolved.id)
     shards = {path for layout in Layouts.find(source, tree, "", what) for path in layout}
     patterns = [_FILE, *([exclude] if isinstance(exclude, str) else exclude)]
     complete = {
         path for path, entry in tree.entries.items() if entry.kind != "directory" and not _matches(path, patterns)
     } - shards
     paths = sorted(shards | complete)
-    with _locked(folder):
+    # An id or the versions of a listing, because the name or URL may mean other weights later.
+    weights: Dict[str, Any] = {"weights": tree.id, "files": paths, **({"versions": listing.versions(paths)} if listing else {})}
+    with _locked(folder), Reader(source, tree, listing) as reader:
         record = _read_record(folder) or {}
         _refuse_own_weights(folder, record, sorted(complete))
         # An engine may be starting from the folder, so the same model is not written again.
-        is_same = record.get("weights") == resolved.id and record.get("files") == paths
+        is_same = all(record.get(key) == value for key, value in weights.items())
         if not is_same or not all((folder / path).is_file() for path in paths):
             _remove_files(folder, record)
             _write_record(folder, {"files": paths, "complete": sorted(complete)})
-            _write_files(source, tree, folder, shards, complete)
-        # The id, because the name may mean other weights later.
-        options = {"wait": wait, "partial": partial}
-        _write_record(folder, {"weights": resolved.id, **options, "files": paths, "complete": sorted(complete)})
+            _write_files(reader, folder, {path: contents.follow(source, tree, path) for path in paths}, shards)
+        _write_record(folder, {**weights, "wait": wait, "partial": partial, "complete": sorted(complete)})
 
 
 def _matches(path: str, patterns: Sequence[str]) -> bool:
@@ -154,14 +165,16 @@ def _remove_files(folder: Path, record: Dict[str, Any]) -> None:
             file.unlink()
 
 
-def _write_files(source: Source, tree: Tree, folder: Path, shards: Set[str], complete: Set[str]) -> None:
-    """Writes the files ``complete``, and the headers of ``shards``."""
-    for path in sorted(complete):
-        with contents.File(contents.open_in(source, tree, path)) as content, _create(folder / path) as written:
-            shutil.copyfileobj(content, written)
-    with Reader(source, tree) as reader:
-        headers = read_headers(reader, [contents.follow(source, tree, path) for path in sorted(shards)])
-    for path, (header, _) in zip(sorted(shards), headers):
+def _write_files(reader: Reader, folder: Path, entries: Dict[str, Entry], shards: Set[str]) -> None:
+    """Writes files, but of ``shards`` only the headers."""
+    complete = {path: entry for path, entry in entries.items() if path not in shards}
+    reader.plan(map(PlannedFile, complete.values()))
+    for path, entry in complete.items():
+        with _create(folder / path) as written:
+            for start in range(0, entry.size, _COPY_BYTES):
+                written.write(reader.read(start, start + _COPY_BYTES).memory[start : start + _COPY_BYTES])
+        reader.finish()
+    for path, (header, _) in zip(sorted(shards), read_headers(reader, [entries[path] for path in sorted(shards)])):
         with _create(folder / path) as written:
             written.write(header)
 
@@ -219,8 +232,17 @@ def main(module: str) -> None:
     parser.add_argument("--wait", type=float, default=DEFAULT_WAIT_S, metavar="SECONDS", help=wait)
     partial = "with pipeline or expert parallelism in vLLM, fetch only the tensors that the ranks of a host need"
     parser.add_argument("--partial", action="store_true", help=partial)
+    lazy = "fetch no weights of a URL now; the engine then needs access to it, and fails if it has changed"
+    parser.add_argument("--lazy", action="store_true", help=lazy)
     arguments = parser.parse_args()
     try:
-        prepare(arguments.model, arguments.folder, exclude=arguments.exclude, wait=arguments.wait, partial=arguments.partial)
+        prepare(
+            arguments.model,
+            arguments.folder,
+            exclude=arguments.exclude,
+            wait=arguments.wait,
+            partial=arguments.partial,
+            lazy=arguments.lazy,
+        )
     except (VeloError, OSError) as error:
         sys.exit(f"error: {error}")

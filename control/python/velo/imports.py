@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import weakref
-from typing import Any, Dict, List, Optional, Union
+from typing import Any, Dict, Iterable, List, Optional, Union
 
 from . import transfers
 from .errors import CancelledError, NotFoundError, VeloError
@@ -15,6 +15,19 @@ from .trees import Entry, Tree
 from .waiting import pause, pauses
 
 _MAX_POLL_INTERVAL_S = 0.1
+
+
+class ListedUrl(str):
+    """A URL whose files must have the versions of an earlier listing."""
+
+    versions: Dict[str, str]
+
+    @classmethod
+    def of(cls, url: str, versions: Dict[str, str]) -> ListedUrl:
+        """Binds a URL to the versions of its paths."""
+        listed = cls(url)
+        listed.versions = versions
+        return listed
 
 
 class Import:
@@ -51,10 +64,14 @@ class Import:
         self._cancel.detach()
         other = Import.start(self._source._replace(progress=None), self._url)
         if isinstance(other, Import):
-            if all(other._files.get(path, {}).get("version") == self._files[path]["version"] for path in paths):
+            if other.versions(paths) == self.versions(paths):
                 return other
             other.close()
         raise NotFoundError(f"{self._url} has changed at its server while it was read: load it again", "not_found")
+
+    def versions(self, paths: Iterable[str]) -> Dict[str, str]:
+        """Returns the version of each of these files that is listed."""
+        return {path: self._files[path]["version"] for path in paths if path in self._files}
 
     def close(self) -> None:
         """Ends the import."""

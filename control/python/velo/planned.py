@@ -43,6 +43,15 @@ class PlannedFile:
         size = _UNKNOWN_SIZE if self.size is None else self.size
         return min(start, size), min(end, size)
 
+    def consume(self, start: int, end: int) -> None:
+        """Removes a range that is read now from the front of the plan."""
+        while self.ranges and start <= self.ranges[0][0] <= end:
+            if self.ranges[0][1] > end:
+                self.ranges[0] = (end, self.ranges[0][1])
+                return
+            if self.ranges.popleft()[1] == end:
+                return
+
     def next_ranges(self, awaited: Optional[Range] = None) -> List[Range]:
         """Returns the next ranges in their order. Those after the first are joined where they touch."""
         ranges: List[Range] = []

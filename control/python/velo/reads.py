@@ -93,8 +93,7 @@ class Reader:
     def read(self, start: int, end: int) -> MappedFile:
         """Waits for a range of the first file, and returns the mapping of that file, in which only such ranges are valid."""
         file = self._files[0]
-        if file.ranges and file.ranges[0] == (start, end):
-            file.ranges.popleft()
+        file.consume(start, end)
         if not file.has(start, end):
             self._fetch(file, (start, end))
         if self._takes_plans and time.monotonic() >= self._next_update:

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, Callable, Dict, Iterator, List, Literal, 
 from . import contents, shards, transfers
 from .contents import Extent
 from .errors import InvalidError, NotFoundError
-from .imports import Import
+from .imports import Import, ListedUrl
 from .incoming import Narrow, Select, incoming_tensors
 from .node import Node
 from .progress import OnProgress
@@ -215,6 +215,8 @@ def _open_stream(
     # The ranges of a running import have no id yet, with which the client of a server could verify them.
     is_listed = transfers.is_url(what) and takes_plans(source.node)
     content = transfers.with_credentials(source, what, Import.start) if is_listed else what
+    if isinstance(what, ListedUrl) and (isinstance(content, str) or content.versions(what.versions) != what.versions):
+        raise NotFoundError(f"{what} has changed since its folder was written: repeat the command that wrote it", "not_found")
     if isinstance(content, str):
         listing, weights = None, Weights.find(source, content, find_needed)
     elif tree := content.tree():
