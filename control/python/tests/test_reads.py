@@ -1,5 +1,6 @@
 """Reads by a plan, in situations that the table of reads does not have."""
 
+import filecmp
 import json
 import threading
 from pathlib import Path
@@ -14,7 +15,7 @@ from safetensors.numpy import save_file
 from upstream import Upstream
 
 import velo
-from velo import Node, engines
+from velo import Node, command, engines
 
 MIB = 1 << 20
 
@@ -115,6 +116,30 @@ def test_a_lazy_folder_is_bound_to_the_listing_of_a_url(monkeypatch: pytest.Monk
         (tmp_path / "served/velo.json").write_text(json.dumps(record))
         with pytest.raises(velo.NotFoundError, match="has changed since its folder was written"):
             next(velo.stream_file((engines.Checkpoint.of_folder(tmp_path / "served") or [""])[0], "numpy", node=second))
+
+
+def test_a_server_exchanges_neither_holes_nor_unchanged_pieces(tmp_path: Path) -> None:
+    def loopback_bytes() -> int:
+        return next(int(line.split()[1]) for line in Path("/proc/net/dev").read_text().splitlines() if "lo:" in line)
+
+    image, copy, running = tmp_path / "image", tmp_path / "copy", Running(tmp_path / "node")
+    with image.open("wb") as file:
+        file.seek(64 * MIB)
+        file.write(numpy.random.default_rng(5).bytes(8 * MIB))
+        file.truncate(256 * MIB)
+    with cluster_of([running]):
+        address = json.loads((running.node.data_dir / "run/control.json").read_text())["http"]
+        node = Node(server=f"http://{address}", token=running.run("token", "create", "ci", "--write", "team")["token"])
+        for changed_bytes in (8 * MIB, MIB):
+            before = loopback_bytes()
+            velo.put(image, "team/image", node=node)
+            # Other programs share the interface.
+            assert loopback_bytes() - before < 128 * MIB
+            assert command.run(node, ["get", "team/image", str(copy)])["received_bytes"] == changed_bytes
+            assert filecmp.cmp(image, copy, shallow=False)
+            with image.open("r+b") as file:
+                file.seek(66 * MIB)
+                file.write(b"changed")
 
 
 def test_a_client_of_a_server_fetches_only_its_ranges(tmp_path: Path) -> None:

@@ -140,9 +140,12 @@ pub struct IntervalQuery {
 pub struct PositionQuery {
     /// The size of the whole blob in bytes.
     pub size: u64,
-    /// The position of the body's first byte.
+    /// The position at which the upload continues.
     #[serde(default, skip_serializing_if = "is_default")]
     pub offset: u64,
+    /// The number of zeros at that position, which the body follows. It needs a node that `takes_zeros`.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub zeros: u64,
 }
 
 /// The kind of a search for sources.

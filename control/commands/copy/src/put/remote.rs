@@ -4,6 +4,7 @@
 use std::convert::Infallible;
 use std::fs::File;
 use std::io::{self, Read, Seek as _};
+use std::ops::Range;
 use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
@@ -17,6 +18,7 @@ use velo_context::job::SOURCE_TIMEOUT;
 use velo_context::progress::Progress;
 use velo_files::Version;
 use velo_files::cores::{Buffers, parallel_map, parallel_map_ordered};
+use velo_files::extents::data_ranges;
 use velo_object::{
     BlobId, ObjectId, ObjectKind, PACKED_FILE_BYTES, PackBuilder, PackStep, SizedBlob, Tree, TreeBuilder,
     path_order,
@@ -30,6 +32,8 @@ use crate::retry::Retry;
 /// An uploaded pack ends after this many bytes. Each file also counts with its entry in the index.
 const PACK_BYTES: u64 = 4 << 20;
 const INDEX_ENTRY_BYTES: u64 = 36;
+/// A shorter hole is sent, because skipping it takes another request.
+const MIN_HOLE_BYTES: u64 = 1 << 20;
 /// The number of uploads in a row that may leave the node lacking as much as before.
 const MAX_FUTILE_ROUNDS: usize = 3;
 
@@ -61,7 +65,7 @@ enum Upload<'a> {
 /// The bytes of a file from an offset, which must not shrink. Reading reports the progress.
 struct Body<'a> {
     file: &'a File,
-    range: std::ops::Range<u64>,
+    range: Range<u64>,
     step: Step<'a>,
 }
 
@@ -159,6 +163,23 @@ fn build_tree(
     summary.id.blob = tree.id();
     summary.needs_mtimes = !mtimes && entries.iter().any(|entry| is_timestamp_bytecode(root, entry));
     Ok((tree, summary))
+}
+
+/// Returns the bodies that upload the `rest` of a file with these `data` extents. Zeros are between them, and the last
+/// one ends the file.
+fn bodies(data: &[Range<u64>], rest: Range<u64>) -> Vec<Range<u64>> {
+    let (mut bodies, mut body) = (Vec::new(), rest.start..rest.start);
+    let extents = data.iter().filter(|extent| extent.end > rest.start).cloned();
+    for extent in extents.chain(std::iter::once(rest.end..rest.end)) {
+        if extent.start >= body.end + MIN_HOLE_BYTES {
+            bodies.extend((!body.is_empty()).then_some(body));
+            body = extent;
+        } else {
+            body.end = extent.end;
+        }
+    }
+    bodies.push(body);
+    bodies
 }
 
 /// Divides what the node lacks into requests.
@@ -313,7 +334,7 @@ impl RemotePut<'_> {
                 };
                 let job = |_: &mut [u8], index: u64| {
                     let upload = &uploads[index as usize];
-                    self.upload(source, (id, root), upload, &step)?;
+                    self.upload(source, (id, root), upload, view.takes_zeros, &step)?;
                     anyhow::Ok(sent[0].fetch_add(if is_table { 0 } else { size(upload).0 }, Relaxed))
                 };
                 parallel_map(uploads.len() as u64, MAX_CONNECTIONS, &Buffers::default(), &job)
@@ -330,17 +351,29 @@ impl RemotePut<'_> {
         source: &Source<'_>,
         (id, root): (ObjectId, SizedBlob),
         upload: &Upload<'_>,
+        takes_zeros: bool,
         step: Step<'_>,
     ) -> anyhow::Result<()> {
-        let send = |SizedBlob { blob, size_bytes }, offset: u64, body: &mut dyn Read| {
-            let request = routes::UploadBlob::request(id, blob, &PositionQuery { size: size_bytes, offset });
-            Ok(self.control.client().upload(request, size_bytes.saturating_sub(offset), body)?)
+        let send = |SizedBlob { blob, size_bytes }, offset: u64, bytes: Range<u64>, body: &mut dyn Read| {
+            let position = PositionQuery { size: size_bytes, offset, zeros: bytes.start - offset };
+            let request = routes::UploadBlob::request(id, blob, &position);
+            anyhow::Ok(self.control.client().upload(request, bytes.end.saturating_sub(bytes.start), body)?)
+        };
+        let send_rest = |content: SizedBlob, rest: Range<u64>, file: &File| {
+            let data = if takes_zeros { data_ranges(file, rest.end)? } else { vec![rest.clone()] };
+            let mut offset = rest.start;
+            for range in bodies(&data, rest) {
+                step(range.start - offset);
+                send(content, offset, range.clone(), &mut Body { file, range: range.clone(), step })?;
+                offset = range.end;
+            }
+            anyhow::Ok(())
         };
         let send_file = |content: SizedBlob, offset: u64, file: &File| {
             let (before, range) =
                 (Stamp::of(&rustix::fs::fstat(file)?), offset.min(content.size_bytes)..content.size_bytes);
-            let result = (file.metadata()?.len() == content.size_bytes)
-                .then(|| send(content, offset, &mut Body { file, range, step }));
+            let result =
+                (file.metadata()?.len() == content.size_bytes).then(|| send_rest(content, range, file));
             let is_unchanged = Stamp::of(&rustix::fs::fstat(file)?).has_size_and_mtime_of(&before);
             result.filter(|_| is_unchanged).context(
                 "the file changed while it was read: put it again when no program is writing to it",
@@ -349,9 +382,12 @@ impl RemotePut<'_> {
         match (source, upload) {
             (Source::File(file), Upload::Root(offset)) => send_file(root, *offset, file),
             (Source::File(_), _) => bail!("the server asks for a part of a single file"),
-            (Source::Directory { tree, .. }, Upload::Root(offset)) => {
-                send(root, *offset, &mut tree.as_bytes().get(*offset as usize..).unwrap_or_default())
-            }
+            (Source::Directory { tree, .. }, Upload::Root(offset)) => send(
+                root,
+                *offset,
+                *offset..root.size_bytes,
+                &mut tree.as_bytes().get(*offset as usize..).unwrap_or_default(),
+            ),
             (Source::Directory { root, .. }, Upload::Large(entry, blob, offset)) => {
                 let content = SizedBlob { blob: *blob, size_bytes: entry.size_bytes };
                 send_file(content, *offset, &root.open_file(entry)?.0.into())
@@ -395,5 +431,14 @@ mod tests {
         file.set_len(3).unwrap();
         let read = |range| Body { file: &file, range, step: &|_| true }.read_to_end(&mut Vec::new()).ok();
         assert_eq!((read(1..3), read(1..4)), (Some(2), None));
+    }
+
+    #[test]
+    fn long_holes_are_left_out() {
+        const MIB: u64 = 1 << 20;
+        let data = [2 * MIB..3 * MIB, 3 * MIB + 4096..4 * MIB, 8 * MIB..9 * MIB];
+        assert_eq!(bodies(&data, 0..16 * MIB), [2 * MIB..4 * MIB, 8 * MIB..9 * MIB, 16 * MIB..16 * MIB]);
+        assert_eq!(bodies(&data, 3 * MIB..9 * MIB + 1), [3 * MIB..4 * MIB, 8 * MIB..9 * MIB + 1]);
+        assert_eq!(bodies(&[], 0..0).len(), 1);
     }
 }

@@ -23,19 +23,21 @@ pub(super) async fn advance(
     if view.is_complete() {
         app.services.leaving.after_write().await.map_err(super::leaving::not_handed_over)?;
     }
-    Ok(Json(view))
+    Ok(Json(PutView { takes_zeros: true, ..view }))
 }
 
 pub(super) async fn receive(
     app: App,
-    Input { path: (root, blob), query: PositionQuery { size, offset }, body, .. }: Input<routes::UploadBlob>,
+    Input { path: (root, blob), query: PositionQuery { size, offset, zeros }, body, .. }: Input<
+        routes::UploadBlob,
+    >,
 ) -> JsonResult<()> {
-    if offset > size {
+    if offset.saturating_add(zeros) > size {
         return Err(ApiError::invalid("the offset is beyond the end of the file"));
     }
     let content = SizedBlob { blob: parse_id(&blob)?.blob, size_bytes: size };
     Arc::clone(&app.puts)
-        .receive(app.caller.clone(), parse_id(&root)?, (content, offset), body)
+        .receive(app.caller.clone(), parse_id(&root)?, (content, offset..offset + zeros), body)
         .await
         .map(Json)
 }

@@ -10,6 +10,7 @@
 
 use std::fs::{DirBuilder, File, Permissions};
 use std::io;
+use std::ops::Range;
 use std::os::unix::fs::{DirBuilderExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -65,14 +66,14 @@ fn open_at(path: &Path, offset: u64, size_bytes: u64) -> Result<File, ApiError> 
     File::options().write(true).create(true).truncate(false).open(path).map_err(io_error)
 }
 
-/// Appends a body to the file of a blob. The bytes before an error stay.
+/// Appends zeros and a body to the file of a blob. The bytes before an error stay.
 pub(super) async fn append(
     path: &Path,
-    mut offset: u64,
+    zeros: Range<u64>,
     size_bytes: u64,
     body: Body,
 ) -> Result<(), ApiError> {
-    let file = Arc::new(open_at(path, offset, size_bytes)?);
+    let (file, mut offset) = (Arc::new(open_at(path, zeros.start, size_bytes)?), zeros.end);
     let (mut chunks, mut buffer, mut writing) = (body.into_data_stream(), Vec::new(), None);
     loop {
         let end = match tokio::time::timeout(IDLE_TIMEOUT, chunks.next()).await {

@@ -11,6 +11,7 @@ mod incoming;
 mod small_files;
 
 use std::collections::{BTreeMap, HashMap, HashSet};
+use std::ops::Range;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -136,12 +137,12 @@ impl Puts {
         Arc::clone(sessions.entry(key).or_insert(session))
     }
 
-    /// Receives a blob from `offset` on.
+    /// Continues the upload of a blob with a range of zeros, and then with the body.
     pub(crate) async fn receive(
         self: Arc<Self>,
         caller: Caller,
         root: ObjectId,
-        (content, offset): (SizedBlob, u64),
+        (content, zeros): (SizedBlob, Range<u64>),
         body: Body,
     ) -> Result<(), ApiError> {
         // A write must end before the next upload of this file reads its length.
@@ -149,7 +150,7 @@ impl Puts {
             let (session, path) =
                 (self.session(&caller, root).await, self.path(&caller, as_blob(content.blob)));
             let guard = self.files.lock(&path.to_string_lossy()).await;
-            incoming::append(&path, offset, content.size_bytes, body).await?;
+            incoming::append(&path, zeros, content.size_bytes, body).await?;
             // The client uploads its next file meanwhile. The next round waits for this, and repeats it after an error.
             velo_runtime::spawn(async move {
                 let _ = self.store_if_complete(&caller, content).await;
@@ -312,7 +313,7 @@ impl Puts {
         let begun = lacking.iter().filter(|(_, offset)| **offset > 0);
         let received = begun.map(|(blob, offset)| (blob.to_string(), *offset)).collect();
         lacking.extend(small_files.lacking(&table).map(|blob| (blob, 0)));
-        Ok(PutView { lacks_root: false, lacks_entries: first_entries(&table, lacking), received })
+        Ok(PutView { lacks_entries: first_entries(&table, lacking), received, ..PutView::default() })
     }
 
     /// Waits until this node has all of the content.
