@@ -8,6 +8,7 @@ mod builds;
 mod ceiling;
 mod chart;
 mod containers;
+mod engine;
 mod env;
 mod fabrics;
 mod fleet;
@@ -77,6 +78,8 @@ enum Area {
     S3,
     /// Loading and updating weights in Python, compared with safetensors and huggingface_hub.
     Load,
+    /// A cold model from a bucket into the tensors of an engine, compared with the Run:ai streamer and s5cmd.
+    Engine,
     /// Model downloads from a node with the Hugging Face client, compared with nginx.
     Hub,
     /// First pulls of a container image on four nodes, compared with direct pulls and an nginx cache.
@@ -115,6 +118,7 @@ impl Area {
             Self::Origin => ("origin", false, origin::measure),
             Self::S3 => ("s3", false, s3::measure),
             Self::Load => ("load", false, load::measure),
+            Self::Engine => ("engine", false, engine::measure),
             Self::Hub => ("hub", false, hub::measure),
             Self::Containers => ("containers", false, containers::measure),
             Self::Builds => ("builds", false, builds::measure),

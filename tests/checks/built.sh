@@ -47,7 +47,7 @@ python_client() {
     ruff check --quiet --config control/python/pyproject.toml --ignore D,ANN tests/openapi &&
     ruff format --quiet --check --config control/python/pyproject.toml benches/src control/commands/env/src tests/openapi &&
     mypy --no-error-summary --strict --ignore-missing-imports --cache-dir "$home/mypy-scripts" \
-      benches/src/fabrics/engines.py benches/src/memory/weights.py control/commands/env/src/python/extract.py || return
+      benches/src/fabrics/engines.py benches/src/memory/weights.py benches/src/engine/*.py control/commands/env/src/python/extract.py || return
   cd control/python && ruff check --quiet . && ruff format --quiet --check . &&
     mypy --no-error-summary --cache-dir "$home/mypy-package" || return
   PYTHONPATH=. VELO_EXECUTABLE=$target/debug/velo timeout --kill-after=10 900 \
