@@ -21,7 +21,11 @@ from schemathesis.specs.openapi import checks
 
 FILE = Path(__file__).parents[2] / "docs/reference/openapi.json"
 DOCUMENT = json.loads(FILE.read_text())
-SCHEMA = schemathesis.openapi.from_path(FILE)
+# Schemathesis turns the tuples of a response without references into an invalid schema. The scenario checks these.
+RELAXED = json.loads(FILE.read_text())
+for field in ("ready", "values"):
+    del RELAXED["components"]["schemas"]["ReadView"]["properties"][field]["items"]["prefixItems"]
+SCHEMA = schemathesis.openapi.from_dict(RELAXED)
 OPERATIONS = {
     definition["operationId"]: SCHEMA[path][method]
     for path, methods in DOCUMENT["paths"].items()
@@ -124,7 +128,9 @@ def test_names_content_and_policies():
     call("ReadBlob", id=file["id"], headers={"If-None-Match": "*"}, status=304)
     call("ReadBlob", id=file["id"], headers={"Range": "bytes=999999-"}, status=416)
     call("ReadOutboard", id=file["id"])
-    assert call("PlanRead", {"files": [{"id": file["id"], "ranges": [[0, 8]]}]}, reader="test")["ready"]
+    view = call("PlanRead", {"files": [{"id": file["id"], "ranges": [[0, 8]]}]}, reader="test")
+    validate(view, {"$ref": "#/components/schemas/ReadView"})
+    assert view["ready"]
     call("ReadTreeFile", id=tree, path="weights", headers={"Range": "bytes=0-9"}, status=206)
     call("CreateTree", {"files": [{"path": "other", "id": file["id"], "size_bytes": file["size_bytes"]}]})
     call("FindHolders", query={"id": [tree, file["id"]]})

@@ -48,7 +48,7 @@ pub struct ReadView {
     /// The id with which the local socket of `velod` opens the file.
     pub key: Option<String>,
     /// The device and the inode of that file.
-    pub inode: Option<(u64, u64)>,
+    pub inode: Option<[u64; 2]>,
     /// Whether `key` is the id of the content. Otherwise the file is a running download.
     pub verified: bool,
     /// Sorted ranges that can be read, from a descriptor of this inode that was open before the request.

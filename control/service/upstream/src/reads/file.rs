@@ -199,6 +199,6 @@ fn as_bytes(pieces: &PieceRanges) -> Vec<(u64, u64)> {
     pieces.iter().map(|range| (range.start * PIECE_BYTES, range.end * PIECE_BYTES)).collect()
 }
 
-fn inode(file: &File) -> Option<(u64, u64)> {
-    file.metadata().ok().map(|metadata| (metadata.dev(), metadata.ino()))
+fn inode(file: &File) -> Option<[u64; 2]> {
+    file.metadata().ok().map(|metadata| [metadata.dev(), metadata.ino()])
 }
