@@ -137,9 +137,9 @@ def test_a_server_exchanges_neither_holes_nor_unchanged_pieces(tmp_path: Path) -
             assert loopback_bytes() - before < 128 * MIB
             assert command.run(node, ["get", "team/image", str(copy)])["received_bytes"] == changed_bytes
             assert filecmp.cmp(image, copy, shallow=False)
-            with image.open("r+b") as file:
-                file.seek(66 * MIB)
-                file.write(b"changed")
+            with image.open("r+b") as edited:
+                edited.seek(66 * MIB)
+                edited.write(b"changed")
 
 
 def test_a_client_of_a_server_fetches_only_its_ranges(tmp_path: Path) -> None:
