@@ -57,7 +57,7 @@ pub struct ReadView {
     pub values: Vec<(u64, String)>,
     /// Whether all files of the plan are complete on this node.
     pub local: bool,
-    /// What the transfer is waiting for, for the user.
+    /// The reason for a wait, as a message for the user.
     pub waiting: Option<String>,
     /// Whether the transfer makes no progress, and may never do so.
     pub stalled: bool,
