@@ -76,7 +76,8 @@ impl Run<'_> {
         if let Some(settings) = self.rivals {
             return Ok(settings);
         }
-        let (bucket, mut best) = (self.model.serve(0)?, [(f64::MAX, ""); 2]);
+        let bucket = self.model.serve(0)?;
+        let mut best = [(f64::MAX, ""); 2];
         for ((way, _, settings), best) in RIVALS.iter().zip(&mut best) {
             for setting in settings.iter().take(if self.rounds == 1 { 1 } else { usize::MAX }) {
                 let seconds = bucket.load([way, URL, setting], &[None])?.seconds;
@@ -96,7 +97,8 @@ impl Run<'_> {
         if !self.report.is_selected(name) {
             return Ok(());
         }
-        let (settings, mut samples) = (self.tune_rivals()?, [Vec::new(), Vec::new(), Vec::new()]);
+        let settings = self.tune_rivals()?;
+        let mut samples = [Vec::new(), Vec::new(), Vec::new()];
         for _ in 0..self.rounds {
             samples[0].push(bucket.load_on_new_nodes("velo", (hosts, 1))?);
             for ((rival, setting), samples) in RIVALS.iter().zip(settings).zip(&mut samples[1..]) {
@@ -160,7 +162,8 @@ impl Run<'_> {
         }
         let name = "from a peer, a model of four times the store";
         if self.report.is_selected(name) {
-            let (large, mut small) = (bucket.settings(None), bucket.settings(None));
+            let large = bucket.settings(None);
+            let mut small = bucket.settings(None);
             small.extra += &format!("[store]\ncapacity = {}\n", self.model.bytes / 4);
             let mut samples = [Vec::new(), Vec::new()];
             for _ in 0..self.rounds {
