@@ -181,7 +181,7 @@ impl TransferSlots {
         for _ in 0..recent.len().saturating_sub(MAX_RECENT).min(2) {
             let Some(id) = recent.pop_front() else { return };
             let Some(slot @ Slot::Active(staging)) = slots.get(&id) else { continue };
-            if slot.as_idle(id).is_none() || staging.is_in_memory() {
+            if slot.as_idle(id).is_none() || staging.has_pages_in_use() {
                 recent.push_back(id);
             } else if let Some(reservation) = staging.take_reservation() {
                 reservation.release_unwritten();

@@ -85,6 +85,8 @@ pub struct Staging {
     reservation: Mutex<Option<Reservation>>,
     /// Whether the space of all pieces is reserved when the last piece proves the size.
     awaits_size: AtomicBool,
+    /// Whether the memory tier has refused it space.
+    has_outgrown_memory: AtomicBool,
     /// See [`Self::last_used`].
     last_used: AtomicU64,
     owner: Weak<dyn StagingOwner>,
@@ -147,6 +149,7 @@ impl Staging {
             phase: Mutex::new(if committed { Phase::Committed } else { Phase::Open }),
             reservation: Mutex::new(init.reservation),
             awaits_size: AtomicBool::new(init.awaits_size),
+            has_outgrown_memory: AtomicBool::new(false),
             last_used: AtomicU64::new(0),
             owner,
             shared: shared.clone(),
@@ -273,7 +276,7 @@ impl Staging {
         if index == self.pieces.last() && self.awaits_size.load(Relaxed) {
             self.reserve_all()?;
         }
-        if !piece.is_hole() {
+        if !piece.is_hole() || self.is_in_memory() {
             self.reserve_piece(len)?;
         }
         if let Some(mapped) = &self.mapped {
@@ -319,7 +322,9 @@ impl Staging {
             }
             state.have.insert(index)
         };
-        if is_new && let Some(reservation) = &*self.reservation.lock() {
+        if self.is_in_memory() {
+            self.count_memory();
+        } else if is_new && let Some(reservation) = &*self.reservation.lock() {
             reservation.record_piece(len, hole);
         }
         let counter =
@@ -338,12 +343,8 @@ impl Staging {
             state.have.remove(*index);
             state.holes.remove(*index);
             // The piece is counted again when it is confirmed or replaced.
-            if let Some(held) = &*self.reservation.lock() {
+            if let Some(held) = self.reservation.lock().as_ref().filter(|_| !self.is_in_memory()) {
                 held.uncount(self.pieces.len(*index));
-                // A draft in memory always has the space for all its pieces.
-                if self.is_in_memory() {
-                    held.merge(Reservation::new(&held.volume, self.pieces.len(*index)));
-                }
             }
         }
         self.map

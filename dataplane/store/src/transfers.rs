@@ -1,6 +1,7 @@
 //! Starts transfers, and resumes those of an earlier process.
 
 pub(crate) mod commit;
+pub(crate) mod spill;
 
 use std::fs::{self, File, OpenOptions};
 use std::io::ErrorKind;
@@ -119,10 +120,8 @@ impl Transfers {
                 return Err(StoreError::InUse(id));
             }
             if existing.size_bytes() == size_bytes && existing.kind() == kind {
-                if is_whole && existing.is_size_confirmed() {
-                    existing.reserve_all()?;
-                }
-                return Ok(existing);
+                let is_whole = is_whole && existing.is_size_confirmed();
+                return self.resume(existing, is_whole);
             }
             if proven && existing.size_bytes() != size_bytes {
                 return Err(StoreError::SizeConflict {
@@ -144,12 +143,10 @@ impl Transfers {
                 let proven = outboard.as_ref().is_none_or(Outboard::is_confirmed);
                 let reserved_bytes =
                     if proven && is_whole { size_bytes } else { size_bytes.min(PIECE_BYTES) };
-                let stage = |reservation: Reservation| {
-                    let volume = Arc::clone(&reservation.volume);
-                    let init = self.stage_file(id, size_bytes, outboard.clone(), kind, reservation);
-                    init.inspect_err(|_| _ = volume.discard_staged(&id))
-                };
-                match self.stage_in_memory(kind == StageKind::Blob, size_bytes, stage) {
+                let stage =
+                    |reservation| self.stage_file(id, size_bytes, outboard.clone(), kind, reservation);
+                let in_memory_bytes = if is_whole { size_bytes } else { reserved_bytes };
+                match self.stage_in_memory(kind == StageKind::Blob, (size_bytes, in_memory_bytes), stage) {
                     Some(init) => init,
                     None => {
                         // The volume should have room for the whole blob, which a later job may want.
@@ -173,12 +170,13 @@ impl Transfers {
         volumes.accepting().any(|volume| size_bytes <= volumes.room_bytes(volume))
     }
 
-    /// Starts an empty draft without reserving space, in a caller's file or in the store. It replaces an earlier
-    /// one. `expected_bytes` chooses the volume.
+    /// Starts an empty draft in a caller's file or in the store. It replaces an earlier one. `expected_bytes` chooses the
+    /// volume. It reserves space only in memory, if it cannot be resumed on a disk.
     pub fn stage_draft(
         &self,
         key: BlobId,
         (size_bytes, expected_bytes): (u64, u64),
+        is_resumable: bool,
         sink: Option<File>,
     ) -> Result<Arc<Staging>, StoreError> {
         self.change_lock.ensure_open()?;
@@ -194,12 +192,11 @@ impl Transfers {
         let init = match sink {
             Some(sink) => self.stage_sink(key, size_bytes, None, sink, StageKind::Draft)?,
             None => {
-                let stage = |reservation: Reservation| {
-                    let volume = Arc::clone(&reservation.volume);
-                    let init = self.stage_file(key, size_bytes, None, StageKind::Draft, reservation);
-                    init.inspect_err(|_| _ = volume.discard_staged(&key))
-                };
-                let in_memory = self.stage_in_memory(expected_bytes == size_bytes, size_bytes, stage);
+                let stage =
+                    |reservation| self.stage_file(key, size_bytes, None, StageKind::Draft, reservation);
+                let reserved_bytes = if is_resumable { 0 } else { size_bytes };
+                let in_memory =
+                    self.stage_in_memory(expected_bytes == size_bytes, (size_bytes, reserved_bytes), stage);
                 in_memory.map_or_else(|| self.allocator.allocate(expected_bytes, 0, stage), Ok)?
             }
         };
@@ -213,10 +210,11 @@ impl Transfers {
     fn stage_in_memory(
         &self,
         is_eligible: bool,
-        size_bytes: u64,
+        (size_bytes, reserved_bytes): (u64, u64),
         stage: impl FnOnce(Reservation) -> Result<StagingInit, StoreError>,
     ) -> Option<StagingInit> {
-        let reservation = is_eligible.then(|| self.memory_space.reserve(size_bytes, Duration::ZERO))??;
+        let reservation = is_eligible
+            .then(|| self.memory_space.reserve_start(size_bytes, reserved_bytes, Duration::ZERO))??;
         stage(reservation).inspect_err(|error| tracing::warn!(%error, "cannot use the memory tier")).ok()
     }
 
@@ -269,6 +267,7 @@ impl Transfers {
         };
         let staging = self.new_staging(init);
         staging.set_last_used(parked.last_used);
+        staging.count_memory();
         claim.activate(&staging);
         Ok(ClaimResult::Present(staging))
     }
@@ -305,6 +304,19 @@ impl Transfers {
     }
 
     fn stage_file(
+        &self,
+        id: BlobId,
+        size_bytes: u64,
+        outboard: Option<Outboard>,
+        kind: StageKind,
+        reservation: Reservation,
+    ) -> Result<StagingInit, StoreError> {
+        let volume = Arc::clone(&reservation.volume);
+        self.create_files(id, size_bytes, outboard, kind, reservation)
+            .inspect_err(|_| _ = volume.discard_staged(&id))
+    }
+
+    fn create_files(
         &self,
         id: BlobId,
         size_bytes: u64,
@@ -461,7 +473,7 @@ impl Transfers {
             saved_map.have = valid;
         }
         let pieces = Pieces::new(size_bytes);
-        let reservation = Reservation::new(volume, if volume.is_memory() { size_bytes } else { 0 });
+        let reservation = Reservation::new(volume, 0);
         for index in saved_map.have.iter() {
             reservation.record_piece(pieces.len(index), saved_map.holes.contains(index));
         }

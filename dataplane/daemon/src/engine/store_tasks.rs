@@ -201,15 +201,7 @@ fn run(store: &Store, task: StoreTask, send: &dyn Fn(StoreResult) -> bool) -> bo
                 .find_map(|tree| tree.look_up(store, &blob))
                 .unwrap_or_default();
             let kind = if pack.size_bytes.is_some() { StageKind::Pack } else { kind };
-            let mut opened = open(store, blob, kind, trusted_bytes.or(pack.size_bytes), sink);
-            // The owner of a draft reserves its space.
-            if let Ok(OpenOutcome::Partial { staging, target }) = &opened
-                && is_whole
-                && target.draft().is_none()
-                && let Err(error) = staging.reserve_all()
-            {
-                opened = Err(store_error(&error));
-            }
+            let opened = open(store, blob, (kind, is_whole), trusted_bytes.or(pack.size_bytes), sink);
             if let (Some(patch), Ok(OpenOutcome::Partial { staging, .. })) = (&pack.patch, &opened) {
                 patch.seed(staging);
             }
@@ -265,7 +257,7 @@ fn run(store: &Store, task: StoreTask, send: &dyn Fn(StoreResult) -> bool) -> bo
 fn open(
     store: &Store,
     blob: BlobId,
-    kind: StageKind,
+    (kind, is_whole): (StageKind, bool),
     trusted_bytes: Option<u64>,
     sink: Option<Sink>,
 ) -> Result<OpenOutcome, Error> {
@@ -317,6 +309,7 @@ fn open(
                 outboard.confirm();
             }
             if outboard.is_confirmed() {
+                let staging = store.resume(staging, is_whole).map_err(convert)?;
                 let target = Arc::new(Target::with_outboard(outboard, staging.clone()));
                 return Ok(OpenOutcome::Partial { target, staging });
             }

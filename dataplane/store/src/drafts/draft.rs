@@ -68,19 +68,6 @@ impl Draft {
         Ok(())
     }
 
-    /// Copies the pieces of an earlier draft with the same key into this one's file, for [`Self::resume`].
-    pub(super) fn copy_pieces(earlier: &Staging, to: &File) -> Result<(), StoreError> {
-        let from = earlier.reader().ok_or(StoreError::Ended(earlier.id()))?;
-        let pieces = Pieces::new(earlier.size_bytes());
-        let mut buffer = vec![0; PIECE_BYTES as usize];
-        for index in earlier.have().iter() {
-            let bytes = &mut buffer[..pieces.len(index) as usize];
-            from.read_exact_at(bytes, index * PIECE_BYTES).at(earlier.path())?;
-            to.write_all_at(bytes, index * PIECE_BYTES).at("the destination")?;
-        }
-        Ok(())
-    }
-
     /// The transfer that holds the pieces.
     pub fn staging(&self) -> &Arc<Staging> {
         &self.staging
@@ -124,8 +111,13 @@ impl Draft {
         if (indexes.clone().count() as u64) < pieces.count() {
             self.staging.record_use();
         }
-        self.staging
-            .reserve(indexes.filter(|index| !have.contains(*index)).map(|index| pieces.len(index)).sum())
+        let (present, missing): (Vec<u64>, Vec<u64>) = indexes.partition(|index| have.contains(*index));
+        let bytes = missing.into_iter().map(|index| pieces.len(index)).sum();
+        // The owner can make space by dropping the pieces of earlier reads.
+        if bytes > 0 && (present.len() as u64) < have.count() {
+            self.staging.check_share(bytes)?;
+        }
+        self.staging.reserve(bytes)
     }
 
     fn set_values(&self, new: &[(u64, ChainingValue)]) -> Result<(), StoreError> {

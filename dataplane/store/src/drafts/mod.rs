@@ -29,6 +29,7 @@ use crate::slots::TransferSlots;
 use crate::staging::Staging;
 use crate::transfers::Transfers;
 use crate::transfers::commit::Committer;
+use crate::transfers::spill::copy_pieces;
 use crate::{StageKind, StoreError};
 
 /// Maximum size of a draft whose size is unknown at first. It is the size of the sparse file until the commit.
@@ -168,32 +169,22 @@ impl Drafts {
         earlier.iter().for_each(|earlier| earlier.mark_in_use());
         let earlier = earlier.filter(|earlier| earlier.writable_file().is_ok());
         let staging = match (earlier, &sink) {
-            (Some(earlier), None) if earlier.lacks_memory() => self.spill(&earlier)?,
-            (Some(earlier), None) => earlier,
+            (Some(earlier), None) => {
+                self.transfers.resume(earlier, false).inspect(|resumed| resumed.mark_in_use())?
+            }
             (earlier, _) => {
                 match (&earlier, &sink) {
                     (Some(earlier), Some(sink)) => {
-                        Draft::copy_pieces(earlier, sink).inspect_err(|_| earlier.mark_idle())?
+                        copy_pieces(earlier, &earlier.have(), sink).inspect_err(|_| earlier.mark_idle())?
                     }
                     (_, Some(sink)) if !spec.is_resumable => sink.set_len(0).at("the destination")?,
                     _ => {}
                 }
                 let sizes = spec.size_bytes.map_or((MAX_UNSIZED_BYTES, ASSUMED_BYTES), |size| (size, size));
-                self.transfers.stage_draft(key, sizes, sink)?
+                self.transfers.stage_draft(key, sizes, spec.is_resumable, sink)?
             }
         };
         Ok(Draft::new(staging, self.hasher.clone(), saved))
-    }
-
-    /// Moves a draft from memory to a disk.
-    fn spill(&self, earlier: &Staging) -> Result<Arc<Staging>, StoreError> {
-        let (size_bytes, have) = (earlier.size_bytes(), earlier.have());
-        let staging = self.transfers.stage_draft(earlier.id(), (size_bytes, size_bytes), None)?;
-        let copied = staging
-            .reserve(have.count() * PIECE_BYTES)
-            .and_then(|()| Draft::copy_pieces(earlier, staging.writable_file()?))
-            .and_then(|()| staging.retain(&have));
-        copied.inspect_err(|_| _ = staging.abandon()).map(|()| staging)
     }
 
     /// Deletes the closed drafts that are too old. A failure leaves them for the next time.
@@ -296,7 +287,7 @@ impl Drop for OpenDraft {
         let (staging, is_empty) = (self.staging(), self.staging().have().is_empty() && self.is_clean());
         let closed = match &self.saved {
             Some(_) if staging.is_sink() && !is_empty => staging.abandon(),
-            Some(_) if !is_empty => {
+            Some(_) if !is_empty || staging.lacks_memory() => {
                 staging.mark_idle();
                 Ok(())
             }

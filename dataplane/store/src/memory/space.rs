@@ -13,15 +13,13 @@ use crate::change_lock::ChangeLock;
 use crate::pins::Pins;
 use crate::remove::Remover;
 use crate::shared::Shared;
-use crate::slots::TransferSlots;
+use crate::slots::{IdleTransfer, TransferSlots};
 use crate::volumes::reservation::Reservation;
 use crate::volumes::volume::{MEMORY, Volume};
 use crate::{MemoryUsage, StoreError};
 
 /// Maximum number of complete files. Each has a descriptor and a mapping.
 const MAX_FILES: usize = 4096;
-/// An idle transfer with so few pieces is evicted first.
-const MAX_HEADER_PIECES: usize = 2;
 
 /// Grants reservations on the memory volume.
 #[derive(Debug)]
@@ -83,17 +81,37 @@ impl MemorySpace {
 
     /// Reserves the space for a file, by evicting only what was unused for `min_idle`. Returns `None` if it does not fit.
     pub fn reserve(&self, bytes: u64, min_idle: Duration) -> Option<Reservation> {
-        let volume = self.shared.volumes.memory().filter(|_| Pieces::new(bytes).count() > 1)?;
+        self.reserve_start(bytes, bytes, min_idle)
+    }
+
+    /// Reserves the first `bytes` of a file, if all of it could fit now.
+    pub fn reserve_start(&self, size_bytes: u64, bytes: u64, min_idle: Duration) -> Option<Reservation> {
+        let volume = self.shared.volumes.memory().filter(|_| Pieces::new(size_bytes).count() > 1)?;
         if volume.failure().is_some() || volume.recent_write_error().is_some() {
             return None;
         }
+        self.reserve_part(volume, size_bytes, bytes, min_idle)
+    }
+
+    /// Reserves more space for a transfer.
+    pub fn extend(&self, volume: &Arc<Volume>, bytes: u64) -> Result<Reservation, StoreError> {
+        self.reserve_part(volume, bytes, bytes, Duration::ZERO)
+            .ok_or_else(|| self.shared.volumes.uncounted_full_error(bytes))
+    }
+
+    fn reserve_part(
+        &self,
+        volume: &Arc<Volume>,
+        size_bytes: u64,
+        bytes: u64,
+        min_idle: Duration,
+    ) -> Option<Reservation> {
         let _reserving = self.budget_lock.lock();
-        let mut victims = self.victims_for(volume, bytes, min_idle);
+        let victims = self.victims_for(volume, size_bytes, min_idle);
         // Evict nothing for a file that cannot fit anyway.
-        if victims.iter().map(|(_, bytes)| bytes).sum::<u64>() < self.shortfall(volume, bytes) {
-            victims.clear();
-        }
-        self.evict(volume, bytes, victims).then(|| Reservation::new(volume, bytes))
+        let can_fit =
+            victims.iter().map(|(_, bytes)| bytes).sum::<u64>() >= self.shortfall(volume, size_bytes);
+        (can_fit && self.evict(volume, bytes, victims)).then(|| Reservation::new(volume, bytes))
     }
 
     /// Frees the pages of deleted files, and evicts what exceeds a budget that was lowered.
@@ -123,7 +141,8 @@ impl MemorySpace {
         self.shortfall(volume, bytes) == 0
     }
 
-    /// Returns what can be evicted, with its size, if anything must be. Copies go first, because they are no loss.
+    /// Returns what can be evicted, with its size, if anything must be. Copies and the pieces of reads go first, in LRU
+    /// order, because they are little loss.
     fn victims_for(&self, volume: &Volume, bytes: u64, min_idle: Duration) -> Vec<(Victim, u64)> {
         if bytes > self.shared.volumes.memory_bytes || self.shortfall(volume, bytes) == 0 {
             return Vec::new();
@@ -144,29 +163,22 @@ impl MemorySpace {
             };
             // The store itself keeps a file open that is no copy.
             if if file.is_copy { !is_open_elsewhere(file.mapped.file()) } else { !self.pins.protects(&id) } {
-                unused.push((!file.is_copy, used, id, bytes));
+                unused.push((!file.is_copy, used, Victim::File(id), bytes));
             }
         }
-        unused.sort_unstable();
-        let mut victims: Vec<_> =
-            unused.into_iter().map(|(_, _, id, bytes)| (Victim::File(id), bytes)).collect();
-        for id in self
-            .slots
-            .ids(|_| min_idle.is_zero())
-            .into_iter()
-            .filter(|id| self.slots.volume_of(id) == Some(MEMORY))
+        let transfers = if min_idle.is_zero() { self.slots.idle() } else { Vec::new() };
+        for IdleTransfer { id, stored_bytes, last_used, .. } in
+            transfers.into_iter().filter(|transfer| transfer.volume == MEMORY)
         {
-            let Some(staging) = self.slots.active(&id) else { continue };
-            // Only the slot and this loop refer to it.
-            let is_idle = Arc::strong_count(&staging) == 2 && files.is_idle(&id) && !self.pins.protects(&id);
-            if is_idle && !staging.has_local_reader() {
-                // Reading only the header of a file reserves all of it. Evicting that loses almost nothing.
-                let is_sparse = staging.have().iter().count() <= MAX_HEADER_PIECES;
-                let position = if is_sparse { 0 } else { victims.len() };
-                victims.insert(position, (Victim::Transfer(id), staging.size_bytes()));
+            self.slots.release_if_idle(&id);
+            if !self.pins.protects(&id)
+                && self.slots.active(&id).is_none_or(|staging| !staging.has_local_reader())
+            {
+                unused.push((last_used == 0, last_used, Victim::Transfer(id), stored_bytes));
             }
         }
-        victims
+        unused.sort_unstable_by_key(|(is_loss, used, ..)| (*is_loss, *used));
+        unused.into_iter().map(|(.., victim, bytes)| (victim, bytes)).collect()
     }
 
     fn evict_one(&self, victim: &Victim) -> Result<(), StoreError> {

@@ -1,10 +1,12 @@
 //! The operations of a [`Staging`] on the memory volume, where pieces arrive in their final place.
 
+use std::os::unix::fs::MetadataExt as _;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
 use velo_files::mapped::{MappedFile, Place, Stored};
 use velo_files::stamp::is_open_elsewhere;
+use velo_object::PIECE_BYTES;
 
 use super::Staging;
 use crate::StoreError;
@@ -28,10 +30,30 @@ impl Staging {
         self.volume().is_some_and(Volume::is_memory)
     }
 
-    /// Whether another program has taken the memory that the missing pieces need.
-    pub(crate) fn lacks_memory(&self) -> bool {
+    /// Whether the tier has no space for more pieces, or another program has taken it. [`crate::Store::resume`] then
+    /// moves the transfer to a disk.
+    pub fn lacks_memory(&self) -> bool {
         let volume = self.volume().filter(|volume| volume.is_memory());
-        volume.is_some_and(|volume| volume.space.shortfall(0, None::<&fn()>).is_ok_and(|bytes| bytes > 0))
+        self.has_outgrown_memory.load(Relaxed)
+            || volume
+                .is_some_and(|volume| volume.space.shortfall(0, None::<&fn()>).is_ok_and(|bytes| bytes > 0))
+    }
+
+    /// Counts the pages of a file in memory. Huge pages and RDMA regions exceed its pieces, and reading fills its holes.
+    pub(crate) fn count_memory(&self) {
+        let Some(file) = self.file.as_ref().filter(|_| self.is_in_memory()) else { return };
+        let allocated_bytes = file.metadata().map_or(0, |metadata| metadata.blocks() * 512);
+        let bytes = allocated_bytes.max(self.state.lock().have.count() * PIECE_BYTES).min(self.size_bytes());
+        if let Some(held) = &*self.reservation.lock() {
+            held.record_piece(bytes.saturating_sub(held.written_bytes()), false);
+        }
+    }
+
+    /// Whether the file is in memory, and a device, a peer's read or a local process uses its pages.
+    pub(crate) fn has_pages_in_use(&self) -> bool {
+        self.is_in_memory()
+            && (self.mapped.as_ref().is_some_and(|mapped| Arc::strong_count(mapped) > 1)
+                || self.has_local_reader())
     }
 
     /// Whether a local process has the file open or mapped.

@@ -22,34 +22,47 @@ impl Staging {
         self.reserve(self.size_bytes() - present_bytes)
     }
 
-    /// Makes sure that `bytes` more can be written. A transfer in memory always has the space for all its pieces.
+    /// Makes sure that `bytes` more can be written.
     pub(crate) fn reserve(&self, bytes: u64) -> Result<(), StoreError> {
         let lacking_bytes = self.lacking_bytes(bytes);
         let Some(volume) = self.volume.as_ref().filter(|_| lacking_bytes > 0) else { return Ok(()) };
         let owner = self.owner.upgrade().ok_or(StoreError::Closed)?;
-        let additional = owner.reserve(volume, lacking_bytes).inspect_err(|_| _ = volume.check_health())?;
+        let additional = owner.reserve(volume, lacking_bytes).inspect_err(|_| {
+            self.has_outgrown_memory.store(volume.is_memory(), Relaxed);
+            let _ = volume.check_health();
+        })?;
         if let Some(reservation) = &*self.reservation.lock() {
             reservation.merge(additional);
         }
         Ok(())
     }
 
-    /// Reserves one piece. A blob that can never be complete gets only half of the room. It then spares other cache,
-    /// and its next file fits while readers still have this one open.
     pub(super) fn reserve_piece(&self, bytes: u64) -> Result<(), StoreError> {
-        let Some(volume) = self.volume().filter(|_| self.lacking_bytes(bytes) > 0) else { return Ok(()) };
-        let room_bytes = self.shared.volumes.room_bytes(volume);
-        if self.size_bytes() > room_bytes && self.written_bytes() + bytes > room_bytes / 2 {
-            return Err(self.shared.volumes.uncounted_full_error(self.size_bytes()));
+        if self.lacking_bytes(bytes) == 0 {
+            return Ok(());
         }
+        self.check_share(bytes)?;
         self.record_use();
         self.reserve(bytes)
     }
 
+    /// Limits a blob that can never be complete to half of the room. It then spares other cache, and its next file fits
+    /// while readers still have this one open.
+    pub(crate) fn check_share(&self, more_bytes: u64) -> Result<(), StoreError> {
+        let Some(volume) = self.volume().filter(|volume| !volume.is_memory()) else { return Ok(()) };
+        let room_bytes = self.shared.volumes.room_bytes(volume);
+        if self.size_bytes() > room_bytes && self.written_bytes() + more_bytes > room_bytes / 2 {
+            return Err(self.shared.volumes.uncounted_full_error(self.size_bytes()));
+        }
+        Ok(())
+    }
+
     fn lacking_bytes(&self, bytes: u64) -> u64 {
-        let reservation = self.reservation.lock();
-        let on_disk = reservation.as_ref().filter(|_| !self.is_in_memory());
-        on_disk.map_or(0, |held| bytes.saturating_sub(held.unwritten_bytes()))
+        self.reservation.lock().as_ref().map_or(0, |held| {
+            // Missing pieces in memory may have their pages already.
+            let needed_bytes = bytes.min(self.size_bytes().saturating_sub(held.written_bytes()));
+            needed_bytes.saturating_sub(held.unwritten_bytes())
+        })
     }
 
     /// Returns the space that the pieces take on the volume.
@@ -57,9 +70,9 @@ impl Staging {
         self.reservation.lock().as_ref().map_or(0, Reservation::written_bytes)
     }
 
-    /// Releases the space of the missing pieces on a disk.
+    /// Releases the space of the missing pieces.
     pub(crate) fn release_unwritten(&self) {
-        if let Some(held) = self.reservation.lock().as_ref().filter(|_| !self.is_in_memory()) {
+        if let Some(held) = &*self.reservation.lock() {
             held.release_unwritten();
         }
     }

@@ -129,7 +129,15 @@ impl Parts {
         );
         let loader =
             Loader::new(&shared, &hasher, &catalog, &change_lock, &verifier, &spooler, &memory_space);
-        let committer = Committer::new(&references, &hasher, &slots, &allocator, &publisher, &write_behind);
+        let committer = Committer::new(
+            &references,
+            &hasher,
+            &slots,
+            &allocator,
+            &memory_space,
+            &publisher,
+            &write_behind,
+        );
         let transfers = Transfers::new(
             options.direct_io,
             &shared,

@@ -115,6 +115,15 @@ impl Store {
         )
     }
 
+    /// Continues a transfer, on a disk if it has outgrown the memory tier. With `is_whole`, it reserves the space of all
+    /// missing pieces.
+    ///
+    /// # Errors
+    /// Those of [`Store::stage`].
+    pub fn resume(&self, staging: Arc<Staging>, is_whole: bool) -> Result<Arc<Staging>, StoreError> {
+        self.0.transfers.resume(staging, is_whole)
+    }
+
     /// Returns the running or resumable transfer of `id`. Loading one from disk can be slow after a reboot.
     /// An unreadable transfer is logged and treated as absent.
     pub fn staging(&self, id: &BlobId) -> Option<Arc<Staging>> {

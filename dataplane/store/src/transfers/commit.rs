@@ -12,6 +12,7 @@ use crate::dir::{FileKind, Part, remove_file};
 use crate::error::At as _;
 use crate::flush::clone_io_error;
 use crate::hashing::Hasher;
+use crate::memory::space::MemorySpace;
 use crate::memory::write_behind::WriteBehind;
 use crate::publish::Publisher;
 use crate::references::References;
@@ -29,6 +30,7 @@ pub(crate) struct Committer {
     hasher: Arc<Hasher>,
     slots: Arc<TransferSlots>,
     allocator: Arc<Allocator>,
+    memory_space: Arc<MemorySpace>,
     publisher: Arc<Publisher>,
     write_behind: Arc<WriteBehind>,
 }
@@ -39,6 +41,7 @@ impl Committer {
         hasher: &Arc<Hasher>,
         slots: &Arc<TransferSlots>,
         allocator: &Arc<Allocator>,
+        memory_space: &Arc<MemorySpace>,
         publisher: &Arc<Publisher>,
         write_behind: &Arc<WriteBehind>,
     ) -> Arc<Self> {
@@ -47,6 +50,7 @@ impl Committer {
             hasher: hasher.clone(),
             slots: slots.clone(),
             allocator: allocator.clone(),
+            memory_space: memory_space.clone(),
             publisher: publisher.clone(),
             write_behind: write_behind.clone(),
         })
@@ -186,7 +190,11 @@ fn sink_changed(staging: &Staging) -> Result<(), StoreError> {
 
 impl StagingOwner for Committer {
     fn reserve(&self, volume: &Arc<Volume>, bytes: u64) -> Result<Reservation, StoreError> {
-        self.allocator.reserve(volume, bytes)
+        if volume.is_memory() {
+            self.memory_space.extend(volume, bytes)
+        } else {
+            self.allocator.reserve(volume, bytes)
+        }
     }
 
     fn commit(&self, staging: &Staging) -> Result<(), StoreError> {

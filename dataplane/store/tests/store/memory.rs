@@ -15,6 +15,7 @@ use velo_store::{
 };
 
 use crate::fixtures::*;
+use crate::pieces::read_pieces;
 
 const MIB: usize = 1 << 20;
 
@@ -267,4 +268,24 @@ fn memory_that_is_off_foreign_or_no_tmpfs_has_no_content() {
         assert!(store.memory_usage().problem.unwrap().contains("store.memory_dir"));
     }
     assert!(read(&store, &stage_all(&store, &content, StageKind::Blob)) == content);
+}
+
+#[test]
+fn a_partial_file_costs_its_pages_and_takes_its_pieces_to_a_disk() {
+    let host = Host::new();
+    let store = host.open(16);
+    let contents = [1, 2, 3].map(|seed| noise(12 * MIB, seed));
+    let [first, second, third] =
+        contents.each_ref().map(|content| read_pieces(&store, content, 0..2).unwrap());
+    assert_eq!(store.memory_usage().used_bytes, 6 << 20);
+    let first = store.resume(first, true).unwrap();
+    assert!(is_served_from_memory(&store, &first.id()));
+    assert!(matches!(read_pieces(&store, &contents[2], 2..3), Err(StoreError::Full { .. })));
+    for (staging, content, is_whole) in [(second, &contents[1], true), (third, &contents[2], false)] {
+        let id = store.resume(staging, is_whole).unwrap().id();
+        assert!(!is_served_from_memory(&store, &id));
+        read_pieces(&store, content, 2..12).unwrap().commit().unwrap();
+        assert!(served_bytes(&store.serve(&id, BlobPart::Blob, 0..1 << 20).unwrap()) == content[..MIB]);
+    }
+    assert_eq!(store.memory_usage().used_bytes, 12 << 20);
 }

@@ -12,7 +12,11 @@ use crate::space::small_store;
 const MIB: u64 = 1 << 20;
 
 /// Writes some pieces of a blob, as for a reader of a range.
-fn read_pieces(store: &Store, content: &[u8], pieces: Range<u64>) -> Result<Arc<Staging>, StoreError> {
+pub(crate) fn read_pieces(
+    store: &Store,
+    content: &[u8],
+    pieces: Range<u64>,
+) -> Result<Arc<Staging>, StoreError> {
     let mut outboard = outboard_of(content).expect("several pieces");
     outboard.confirm();
     let staging = store.stage_pieces(outboard.clone(), StageKind::Blob)?;

@@ -401,10 +401,9 @@ impl Transfers {
     /// blob on demand restarts in a new file.
     pub(crate) fn handle_write_error(&mut self, now: u64, swarm: &mut Swarm, blob: BlobId, error: Error) {
         if error.code == ErrorCode::Full
-            && self.is_on_demand(&blob)
-            && let Some(unfinished) = self.wants.drop_pieces(&blob)
+            && let Some(unfinished) = self.wants.make_space(&blob, self.is_on_demand(&blob))
         {
-            tracing::debug!(%blob, "the store is full: dropping the pieces of earlier reads");
+            tracing::debug!(%blob, "a partial file has run out of space: continuing in another");
             self.restart(now, swarm, blob, None);
             if let Some(restriction) = self.wants.get_mut(&blob).and_then(|want| want.restriction.as_mut()) {
                 restriction.early = unfinished;

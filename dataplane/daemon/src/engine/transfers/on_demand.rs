@@ -9,6 +9,7 @@
 use std::ops::Range;
 
 use velo_object::BlobId;
+use velo_store::StageKind;
 
 use crate::engine::swarm::Swarm;
 use crate::engine::wants::{Stage, Wants};
@@ -22,17 +23,21 @@ const MAX_EARLY_RANGES: usize = 1 << 16;
 const MAX_RECENT_RANGES: usize = 256;
 
 impl Wants {
-    /// Deletes the file of a restricted blob, and returns the requests that its next file takes over. Returns `None` if
-    /// that would free nothing.
-    pub(super) fn drop_pieces(&self, blob: &BlobId) -> Option<Vec<Range<u64>>> {
+    /// Prepares the restart of a blob that lacks space, and returns the requests that its next file takes over. A file in
+    /// memory then moves to a disk. Another is deleted with `may_drop`. Returns `None` if a restart would not help.
+    pub(super) fn make_space(&self, blob: &BlobId, may_drop: bool) -> Option<Vec<Range<u64>>> {
         let want = self.get(blob)?;
-        let (staging, restriction) = want.staging().zip(want.restriction.as_ref())?;
+        let staging = want.staging()?;
         let have = staging.have();
-        let clamped = restriction.recent.iter().map(|range| range.start..range.end.min(have.len()));
+        let recent = want.restriction.iter().flat_map(|restriction| &restriction.recent);
+        let clamped = recent.map(|range| range.start..range.end.min(have.len()));
         let unfinished: Vec<_> =
             clamped.filter(|range| !range.is_empty() && !have.contains_all(range.clone())).collect();
         let is_finished = |index: u64| !unfinished.iter().any(|range| range.contains(&index));
-        (have.iter().any(is_finished) && staging.abandon().is_ok()).then_some(unfinished)
+        // The owner of a draft moves it.
+        let spills = staging.kind() == StageKind::Blob && !have.is_full() && staging.lacks_memory();
+        let drops = may_drop && want.restriction.is_some() && have.iter().any(is_finished);
+        (spills || drops && staging.abandon().is_ok()).then_some(unfinished)
     }
 
     /// Adds to the wanted pieces of a blob, if it is restricted.

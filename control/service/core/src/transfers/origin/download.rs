@@ -75,9 +75,19 @@ async fn read_ranges(
             .try_collect::<Vec<_>>()
             .await?;
     }
-    let (draft, arrivals) = (Draft::open(velod, key, Some(size_bytes), true).await?, Arrivals::default());
+    let arrivals = Arrivals::default();
     let all = PieceRanges::from_iter(std::iter::once(0..Pieces::new(size_bytes).count()));
-    let have = draft.update(&all, Vec::new()).await?.have;
+    let open = || async {
+        let draft = Draft::open(velod, key, Some(size_bytes), true).await?;
+        draft.update(&all, Vec::new()).await.map(|progress| (draft, progress.have))
+    };
+    let (draft, have) = match open().await {
+        // A draft in memory moves to a disk when it is opened again.
+        Err(crate::velod::VelodError::Refused(error)) if error.code == velo_socket::ErrorCode::Full => {
+            open().await?
+        }
+        opened => opened?,
+    };
     let missing = (0..have.len()).filter(|index| !have.contains(*index));
     let mut missing: PieceRanges = missing.map(|index| index..index + 1).collect();
     let ranges = Ranges::new(remote.clone(), VersionCheck::Hash, Arc::clone(read_bytes));

@@ -57,8 +57,7 @@ pub(super) async fn download(
         let repeats = result.as_ref().is_err_and(|error| is_damage(error) && is_foreign(error));
         let is_full = matches!(&result, Err(error @ ImportError::Velod(_)) if error.failure_code() == FailureCode::Full);
         // A draft in memory moves to a disk when it is opened again.
-        let retries = is_full
-            && (joint.drop_unwanted().await || joint.draft.count() > 0 && std::mem::take(&mut may_reopen));
+        let retries = is_full && (std::mem::take(&mut may_reopen) || joint.drop_unwanted().await);
         joint.leave(&result).await;
         if !(retries || repeats && std::mem::take(&mut may_repeat)) {
             return result;
