@@ -1,140 +1,35 @@
-//! Gets a single file.
+//! Writes a single file from the node of this host.
 
-use std::io::Seek as _;
 use std::os::fd::AsFd;
-use std::os::unix::ffi::OsStrExt;
-use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::time::Instant;
 
-use anyhow::Context;
 use velo_api::PlanDetail;
-use velo_context::exit::Failure;
-use velo_object::{BlobId, EntryKind, Expected, ObjectId, ObjectKind, PIECE_BYTES, Verified};
+
+use velo_object::{BlobId, Expected, ObjectId, ObjectKind, PIECE_BYTES, Verified};
 use velo_socket::{Client, ErrorCode};
 
 use super::content::BlobOpener;
 use super::copy::read_at;
-use super::in_place::{self, CompleteFile, RegisterScope};
+use super::driver::{FilePlan, file_summary as summary};
 use super::keep::is_in_place;
 use super::place::{Placed, Placement};
 use super::source::Content;
 use super::source::Damaged;
-use super::{Destination, Get, Keep, Request, SPARE_BYTES, Sink, Summary, Traffic};
-use super::{compare, ensure_free_space, fetch, image_lock, naming, release, sink, special, temporary};
-use crate::readers;
+use super::{Get, Keep, Request, SPARE_BYTES, Summary, Traffic};
+use super::{ensure_free_space, fetch, in_place, release, sink, special};
 
 impl Get<'_> {
-    pub(super) fn get_blob(
+    pub(super) fn write_file(
         &mut self,
         velod: &mut Client,
-        id: ObjectId,
-        dest: &Path,
-        request: &Request,
-    ) -> anyhow::Result<Summary> {
-        let started = Instant::now();
-        request.check_for_file()?;
-        if !request.filter.path.is_empty() {
-            return Err(Failure::usage("this is a single file: omit --path"));
-        }
-        if naming::is_folder(dest) {
-            let dest = dest.display();
-            return Err(Failure::usage(format!("{dest} is a directory and {id} is a file: name the file")));
-        }
-        if special::is_special(dest) {
-            return self.stream_blob(velod, id, dest, request, started);
-        }
-        let dest = &special::resolve_link(dest);
-        self.downloads.iter_mut().for_each(|downloads| downloads.identify(|_| Some(id.blob)));
-        if request.dry_run {
-            return self.preview(velod, id, dest, request);
-        }
-        self.with_repair(request, |get| get.get_file(velod, id, dest, request, started))
-    }
-
-    /// Reports whether the file would be written. Its size counts as 0 if this node does not know it.
-    fn preview(
-        &mut self,
-        velod: &mut Client,
-        id: ObjectId,
-        dest: &Path,
-        request: &Request,
-    ) -> anyhow::Result<Summary> {
-        if dest.is_file() {
-            let file = std::fs::File::open(dest).with_context(|| dest.display().to_string())?;
-            let mut comparison = compare::Comparison::new(velod, request);
-            if comparison.is_unchanged(
-                &file,
-                id.blob,
-                Default::default(),
-                self.limits.interrupt,
-                self.progress,
-            )? {
-                return Ok(Summary {
-                    would_write: Some(Vec::new()),
-                    ..summary(id, file.metadata()?.len(), None)
-                });
-            }
-        }
-        let size = velod.stat_one(id.blob)?.and_then(|stat| stat.size_bytes).unwrap_or(0);
-        let would_write = Some(vec![naming::split(dest)?.1.display().to_string()]);
-        Ok(Summary { would_write, ..summary(id, size, Some(Placed::Written)) })
-    }
-
-    fn get_file(
-        &mut self,
-        velod: &mut Client,
-        id: ObjectId,
-        dest: &Path,
+        file: &FilePlan<'_>,
         request: &Request,
         started: Instant,
     ) -> anyhow::Result<Summary> {
-        let readers = readers::load(velod, id)?;
-        let (parent, name) = naming::split(dest)?;
-        let mut destination = Destination::open(parent)?;
-        let keep = self.effective_keep(&destination);
+        let FilePlan { id, dest, ref destination, ref dir, name, kind, readers, keep, .. } = *file;
         if self.options.keep == Keep::InStore {
             in_place::copy_into_store(velod, vec![id.blob], self.limits.interrupt)?;
-        }
-        let dir = destination.directory(b"")?;
-        let sweep = |keep_resumable: bool| {
-            temporary::sweep(dir.as_fd(), |leftover| {
-                leftover.is_for(name.as_bytes())
-                    && !(keep_resumable && leftover.shared && leftover.holds(&id.blob))
-            })
-        };
-        sweep(keep.is_direct())?;
-        // A blob has no mode, so it is executable if the replaced file was.
-        let mut kind = EntryKind::File;
-        // Keeps QEMU from opening the old file until it is replaced.
-        let _locked;
-        if let Some(metadata) = dest.symlink_metadata().ok().filter(std::fs::Metadata::is_file) {
-            let mut file = std::fs::File::open(dest).with_context(|| dest.display().to_string())?;
-            self.progress.phase("comparing");
-            let mut comparison = compare::Comparison::new(velod, request);
-            if comparison.is_unchanged(&file, id.blob, readers, self.limits.interrupt, self.progress)? {
-                sweep(false)?;
-                if self.options.keep == Keep::InStore && !fetch::all_local(velod, [id.blob])? {
-                    file.rewind()?;
-                    velod.ingest(id.blob, file.as_fd()).context("cannot keep a copy in the store")?;
-                } else if keep.is_in_place() && RegisterScope::All.selects(velod, id.blob, metadata.len())? {
-                    in_place::register(
-                        self.node,
-                        velod,
-                        keep,
-                        &[CompleteFile { blob: id.blob, file: &file, mtime_ns: 0 }],
-                    );
-                }
-                let transfer_seconds = started.elapsed().as_secs_f64();
-                return Ok(Summary { transfer_seconds, ..summary(id, metadata.len(), None) });
-            }
-            image_lock::deny_qemu(&file, dest)?;
-            _locked = file;
-            self.discard(&comparison.stale, request)?;
-            self.rescue(velod, &destination, [name.as_bytes()])?;
-            if metadata.permissions().mode() & 0o100 != 0 {
-                kind = EntryKind::Executable;
-            }
         }
         let mut traffic = Traffic::default();
         let stat = velod.stat_one(id.blob)?;
@@ -169,8 +64,7 @@ impl Get<'_> {
                 || size.is_some_and(|size| size <= self.small_file_limit_bytes());
             if keep == Keep::Nothing || !via_store {
                 space_check?;
-                let sink = Sink::open(readers, dir.clone(), name, kind, id.blob, None, 0)?;
-                let sinks = [sink.or_download(self.take_download(&id.blob))];
+                let sinks = [file.open_sink(None)?.or_download(self.take_download(&id.blob))];
                 traffic.merge(&sink::pull(self.node, velod, &sinks, self.limits, self.progress)?);
                 if request.checksum {
                     sinks[0].verify(self.limits.interrupt)?;
@@ -190,7 +84,7 @@ impl Get<'_> {
             self.progress.phase("getting");
             traffic.merge(&fetch(self.node, &[id], false, self.limits, self.progress)?);
         }
-        sweep(false)?;
+        file.sweep(false)?;
         let transfer_seconds = started.elapsed().as_secs_f64();
         let content = BlobOpener::new(self.node, self.limits).open(velod, id.blob)?;
         let size = content.size_bytes;
@@ -207,7 +101,7 @@ impl Get<'_> {
         self.progress.total(size);
         self.progress.set(0, "");
         let placement = Placement {
-            dir,
+            dir: dir.clone(),
             name: name.to_owned(),
             display_name: dest.display().to_string(),
             kind,
@@ -221,7 +115,7 @@ impl Get<'_> {
         Ok(Summary { traffic, transfer_seconds, ..summary(id, size, Some(placed)) })
     }
 
-    fn stream_blob(
+    pub(super) fn stream_blob(
         &mut self,
         velod: &mut Client,
         id: ObjectId,
@@ -283,18 +177,5 @@ impl Get<'_> {
     fn small_file_limit_bytes(&self) -> u64 {
         let cache = &self.node.config.cache;
         if cache.url.is_empty() { PIECE_BYTES } else { PIECE_BYTES.max(cache.limit.0) }
-    }
-}
-
-/// The result for one file. `placed` is None if it was unchanged.
-pub(super) fn summary(id: ObjectId, bytes: u64, placed: Option<Placed>) -> Summary {
-    Summary {
-        entries: 1,
-        bytes,
-        written_entries: u64::from(placed == Some(Placed::Written)),
-        written_bytes: placed.map_or(0, |_| bytes),
-        linked_entries: u64::from(placed == Some(Placed::Linked)),
-        unchanged_entries: u64::from(placed.is_none()),
-        ..Summary::of(id)
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! If the destination can share extents with the store, files are cloned from there. Otherwise the command
 //! opens the large files and passes their descriptors to velod, which receives into them. An update is
-//! planned before anything is written (`tree.rs`), copies from the store are hashed (`copy.rs`), and all new
+//! planned before anything is written (`driver/`), copies from the store are hashed (`copy.rs`), and all new
 //! files are renamed at the end (`staging.rs`).
 
 pub mod commit;
@@ -11,6 +11,7 @@ mod content;
 mod copy;
 mod destination;
 mod downloads;
+mod driver;
 mod explain;
 mod fetch;
 mod file;
@@ -20,6 +21,7 @@ pub mod image_lock;
 pub mod import;
 mod in_place;
 mod keep;
+mod local;
 pub mod naming;
 mod permissions;
 mod pinned;
@@ -36,7 +38,6 @@ pub mod special;
 mod staging;
 mod survey;
 mod temporary;
-mod tree;
 mod turn;
 mod update;
 mod write;
@@ -215,7 +216,7 @@ impl<'a> Get<'a> {
         if url.is_some() {
             self.limits.timeout = limits.timeout.min(HOLDER_TIMEOUT);
         }
-        let mut result = self.get(&mut velod, id, dest, request);
+        let mut result = local::Local::new(&mut self, &mut velod, request).run(id, dest);
         if let (Some(url), Err(exit::UNREACHABLE)) = (url, result.as_ref().map_err(exit::status)) {
             self.limits = limits;
             let downloads = self.downloads.as_mut();
@@ -227,7 +228,7 @@ impl<'a> Get<'a> {
                 limits.interrupt,
                 self.progress,
             )?;
-            result = self.get(&mut velod, imported.id, dest, request);
+            result = local::Local::new(&mut self, &mut velod, request).run(imported.id, dest);
         }
         // velod has only descriptors, so its message lacks the path.
         let summary = result.map_err(|error| match error.downcast_ref() {
@@ -243,30 +244,6 @@ impl<'a> Get<'a> {
         Ok(Summary { seconds: started.elapsed().as_secs_f64(), ..summary })
     }
 
-    fn get(
-        &mut self,
-        velod: &mut Client,
-        id: ObjectId,
-        dest: &Path,
-        request: &Request,
-    ) -> anyhow::Result<Summary> {
-        match id.kind {
-            ObjectKind::Tree => self.get_tree(velod, id, dest, request),
-            ObjectKind::Blob => self.get_blob(velod, id, dest, request),
-        }
-    }
-
-    /// Saves the files at `paths` that must outlive their replacement.
-    fn rescue<'p>(
-        &mut self,
-        velod: &mut Client,
-        destination: &Destination,
-        paths: impl IntoIterator<Item = &'p [u8]>,
-    ) -> anyhow::Result<()> {
-        Rescue { node: self.node, destination, force: self.options.force, interrupt: self.limits.interrupt }
-            .run(velod, paths, self.progress)
-    }
-
     fn take_download(&mut self, blob: &BlobId) -> Option<sink::SinkFile> {
         self.downloads.as_mut()?.take(blob)
     }
@@ -275,14 +252,6 @@ impl<'a> Get<'a> {
     fn received_bytes(&self, dir: BorrowedFd<'_>, name: &OsStr, blob: &BlobId) -> u64 {
         let downloaded = self.downloads.as_ref().map_or(0, |downloads| downloads.received_bytes(blob));
         downloaded.max(temporary::received_bytes(dir, name, blob))
-    }
-
-    /// Returns the effective [`Keep`] for a destination.
-    fn effective_keep(&self, destination: &Destination) -> Keep {
-        match self.options.keep {
-            keep if keep.is_in_place() && !in_place::is_possible(self.node, destination) => Keep::InStore,
-            keep => keep,
-        }
     }
 }
 

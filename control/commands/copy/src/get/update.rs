@@ -1,4 +1,4 @@
-//! Carries out the planned update of a directory: fetches the content, writes it, and replaces the old files.
+//! Writes the new files of a directory from the node of this host.
 
 use std::collections::{HashMap, HashSet};
 use std::time::{Duration, Instant};
@@ -8,16 +8,16 @@ use velo_object::{BlobId, Entry, ObjectId, ObjectKind};
 use velo_socket::Client;
 
 use super::content::{BlobOpener, Contents};
+use super::driver::Plan;
 use super::fetch::{self, Outcome};
 use super::in_place::{self, RegisterScope};
-use super::selection::Selection;
 use super::sink::{Job, are_local};
 use super::source::Content;
 use super::source::{Damaged, MAX_REPAIRS};
 use super::staging::{Replacement, Slot, Staging};
-use super::survey::{ExistingEntry, Survey};
+
 use super::write::Writer;
-use super::{Destination, Get, Keep, Request, Sink, Summary, Traffic, list_paths, missing_blobs, release};
+use super::{Destination, Get, Keep, Sink, Summary, Traffic, list_paths, missing_blobs, release};
 
 /// The limit for descriptors in one job, below that of the socket.
 const MAX_SINKS: usize = 200;
@@ -26,26 +26,13 @@ const MAX_ROOTS: usize = 1024;
 /// Timeout of further jobs after one has timed out.
 const SHORT_WAIT: Duration = Duration::from_secs(3);
 
-/// The decisions that precede the first write.
-#[derive(Debug, Clone, Copy)]
-pub struct Plan<'a> {
-    pub id: ObjectId,
-    pub selection: &'a Selection<'a>,
-    /// The entries to write.
-    pub indexes: &'a [usize],
-    pub survey: &'a Survey,
-    pub request: &'a Request,
-    pub keep: Keep,
-    pub replacement: Replacement,
-}
-
 /// An update in progress.
 pub struct Update<'a, 'g> {
     get: &'a mut Get<'g>,
     velod: &'a mut Client,
     destination: &'a mut Destination,
     plan: Plan<'a>,
-    staging: Option<Staging>,
+    staging: Option<&'a mut Staging>,
     /// Received files from which entries with equal content are copied.
     received: HashMap<BlobId, Content>,
     /// The entries that no node could supply.
@@ -61,15 +48,15 @@ impl<'a, 'g> Update<'a, 'g> {
         velod: &'a mut Client,
         destination: &'a mut Destination,
         plan: Plan<'a>,
+        staging: Option<&'a mut Staging>,
     ) -> Self {
-        let is_staged = plan.replacement == Replacement::Together && !plan.indexes.is_empty();
-        let staging = is_staged.then(|| Staging::begin(destination));
         let (received, unavailable, traffic) = Default::default();
         Self { get, velod, destination, plan, staging, received, unavailable, timeout_error: None, traffic }
     }
 
-    pub fn run(mut self, summary: &mut Summary, started: Instant) -> anyhow::Result<()> {
-        let Plan { selection, indexes, survey, request, keep, .. } = self.plan;
+    /// Returns the entries that velod has received into the destination.
+    pub fn run(mut self, summary: &mut Summary, started: Instant) -> anyhow::Result<HashSet<usize>> {
+        let Plan { selection, indexes, keep, .. } = self.plan;
         let changed: HashSet<usize> = indexes.iter().copied().collect();
         if keep.is_in_place() {
             // Register unchanged files first, so that their content is not fetched.
@@ -87,47 +74,14 @@ impl<'a, 'g> Update<'a, 'g> {
         if self.get.options.keep == Keep::InStore {
             in_place::copy_into_store(self.velod, large, self.get.limits.interrupt)?;
         }
-        if self.staging.is_none() {
-            self.delete(&survey.obstacles)?;
-        }
         let copied = self.transfer()?;
         summary.transfer_seconds = started.elapsed().as_secs_f64();
         let received = &changed - &copied.iter().copied().collect();
         self.copy(copied, summary)?;
         self.check_available()?;
 
-        if let Some(staging) = &self.staging {
-            // This comes last, because a file with another owner or mode cannot be resumed.
-            staging.sinks.iter().try_for_each(|(_, sink)| sink.apply_metadata().map(drop))?;
-            self.delete(&survey.obstacles)?;
-            staging.commit(selection, self.destination)?;
-        }
-        let deleted = if request.delete { self.delete(&survey.extra) } else { Ok(()) };
-        if keep.is_in_place() {
-            let sinks = self.staging.iter().flat_map(|staging| &staging.sinks);
-            in_place::register(
-                self.get.node,
-                self.velod,
-                keep,
-                &sinks.map(|(_, sink)| sink.as_complete()).collect::<Vec<_>>(),
-            );
-            // Register duplicates and unchanged files too, so that the node keeps the content if one of
-            // several equal files is deleted.
-            let others = (0..selection.len()).filter(|index| !received.contains(index));
-            in_place::register_entries(
-                self.get.node,
-                self.velod,
-                self.destination,
-                others.map(|index| selection.entry(index)),
-                RegisterScope::All,
-            )?;
-        }
         summary.traffic = self.traffic;
-        deleted
-    }
-
-    fn delete(&self, entries: &[ExistingEntry]) -> anyhow::Result<()> {
-        entries.iter().try_for_each(|entry| entry.delete(self.destination))
+        Ok(received)
     }
 
     /// Fetches large files into the destination and the rest into the store. Returns the entries to copy.

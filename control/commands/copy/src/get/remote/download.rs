@@ -139,7 +139,7 @@ impl<'a> Download<'a> {
     }
 
     /// Returns the verified outboard of a blob, unless the node cannot send one.
-    fn outboard(&self, content: SizedBlob) -> anyhow::Result<Option<Outboard>> {
+    pub(crate) fn outboard(&self, content: SizedBlob) -> anyhow::Result<Option<Outboard>> {
         if content.size_bytes <= PIECE_BYTES {
             return Ok(None);
         }
