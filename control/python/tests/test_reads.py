@@ -1,6 +1,8 @@
 """Reads by a plan, in situations that the table of reads does not have."""
 
+import contextlib
 import filecmp
+import http.client
 import json
 import threading
 from pathlib import Path
@@ -65,6 +67,38 @@ def test_all_tensors_of_a_url_must_match_its_digest(monkeypatch: pytest.MonkeyPa
         for select in (None, lambda name: True):
             with pytest.raises(velo.DamagedError):
                 list(velo.stream_file("hf://org/model", "numpy", select=select, node=second))
+
+
+@pytest.mark.parametrize("is_intact", [True, False])
+def test_a_download_larger_than_the_store_must_match(is_intact: bool, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    monkeypatch.delenv("HF_ENDPOINT", raising=False)
+    path = tmp_path / "model/model.safetensors"
+    tensors = write_shard(path, 32, 2 * MIB)
+    with Upstream(path.parent) as upstream:
+        write_shard(path, 32, 2 * MIB, seed=0 if is_intact else 1)
+        running = Running(
+            tmp_path / "node", f'[store]\ncapacity = "40MiB"\n[hub]\nlisten = "127.0.0.1:0"\nupstream = "{upstream.url}"\n'
+        )
+
+        def outcome(error: Any) -> Any:
+            return contextlib.nullcontext() if is_intact else pytest.raises(error)
+
+        with cluster_of([running]):
+            with outcome(velo.DamagedError):
+                numpy.testing.assert_equal(velo.load_file("hf://org/model", node=running.node), tensors)
+            assert upstream.sent_bytes < 1.5 * 64 * MIB
+            # A restart loses the state of the digest, which then needs the first pieces again.
+            stream = velo.stream_file("hf://org/model", "numpy", node=running.node)
+            first = [next(stream) for _ in range(20)]
+            running.stop()
+            running.start()
+            with outcome(velo.DamagedError):
+                numpy.testing.assert_equal(dict([*first, *stream]), tensors)
+            address = json.loads((running.node.data_dir / "run/control.json").read_text())["hub"]
+            with contextlib.closing(http.client.HTTPConnection(address)) as connection, outcome(http.client.IncompleteRead):
+                connection.request("GET", "/org/model/resolve/main/model.safetensors")
+                is_right = connection.getresponse().read() == path.read_bytes()
+                assert is_right
 
 
 def test_a_load_waits_for_its_node_but_not_for_ever(tmp_path: Path) -> None:

@@ -16,7 +16,6 @@ from .errors import InvalidError, NotFoundError, UnreachableError
 from .local import NoSocket, Velod
 from .node import Node
 from .progress import OnProgress, Progress
-from .safetensors import MappedFile
 from .transfers import DEFAULT_WAIT_S, Source, in_url
 from .trees import Entry, Tree
 
@@ -44,16 +43,6 @@ class Extent(NamedTuple):
         protection = mmap.PROT_READ | mmap.PROT_WRITE if writable else mmap.PROT_READ
         mapped = mmap.mmap(self.descriptor, before + self.size, flags=flags, prot=protection, offset=self.offset - before)
         return memoryview(mapped)[before:]
-
-
-def map_private(extents: List[Extent]) -> List[MappedFile]:
-    """Maps files and closes their descriptors."""
-    try:
-        # torch does not support read-only memory.
-        return [MappedFile(extent.map(writable=True), extent.offset) for extent in extents]
-    finally:
-        for extent in extents:
-            os.close(extent.descriptor)
 
 
 class Raw(io.RawIOBase):

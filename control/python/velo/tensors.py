@@ -16,7 +16,7 @@ from .node import Node
 from .progress import OnProgress
 from .publishing import is_distributed
 from .reads import Reader, takes_plans
-from .safetensors import TensorFactory, TensorInfo, read_header, tensor_factory
+from .safetensors import TensorFactory, TensorInfo, tensor_factory
 from .transfers import DEFAULT_WAIT_S, Source
 from .trees import Entry, Tree
 
@@ -74,9 +74,7 @@ def load_file(
     """
     make = tensor_factory(framework)
     source = Source(node or Node(), wait, progress)
-    if select is not None:
-        return dict(_open_stream(source, what, shards.weight_paths, make, select, ordered=False))
-    return dict(_unique(what, _complete(source, Weights.find(source, what), make)))
+    return dict(_open_stream(source, what, shards.weight_paths, make, select, ordered=False))
 
 
 def stream_file(
@@ -233,12 +231,6 @@ def _unique(what: str, tensors: Iterator[Tuple[str, Any]]) -> Iterator[Tuple[str
             raise InvalidError(f"several files of {what} have the tensor {name}: load one of them", "invalid")
         seen.add(name)
         yield name, tensor
-
-
-def _complete(source: Source, weights: Weights, make: TensorFactory) -> Iterator[Tuple[str, Any]]:
-    for file in contents.map_private(weights.fetch(source)):
-        for tensor in read_header(file.memory):
-            yield tensor.name, make(file, tensor)
 
 
 class Weights(NamedTuple):

@@ -22,6 +22,8 @@ pub struct ReadPlan {
     pub ahead: bool,
     /// Whether the transfers of the files that have left the plan are cancelled.
     pub cancel: bool,
+    /// Whether the planned ranges of listed files that have left the plan are downloaded for up to 30 more seconds.
+    pub linger: bool,
 }
 
 /// The ranges that a reader needs of one file.
@@ -49,12 +51,17 @@ pub struct ReadView {
     pub key: Option<String>,
     /// The device and the inode of that file.
     pub inode: Option<[u64; 2]>,
-    /// Whether `key` is the id of the content. Otherwise the file is a running download.
+    /// Whether the `seen` pieces are confirmed, and any `key` is the id of the content. Otherwise the file is a running
+    /// download.
     pub verified: bool,
     /// Sorted ranges that can be read, from a descriptor of this inode that was open before the request.
     pub ready: Vec<(u64, u64)>,
     /// The index and the hash of each ready piece of a running download.
     pub values: Vec<(u64, String)>,
+    /// The progress of a running download.
+    pub downloaded_bytes: u64,
+    /// Whether a running download is larger than the store, so that it never becomes a blob.
+    pub oversized: bool,
     /// Whether all files of the plan are complete on this node.
     pub local: bool,
     /// The reason for a wait, as a message for the user.

@@ -8,7 +8,7 @@ use tokio::sync::{Notify, watch};
 use velo_core::drafts::Arrivals;
 use velo_core::metrics::Metrics;
 use velo_object::{BlobId, NodeId};
-use velo_origin_client::VersionCheck;
+use velo_origin_client::{Digest, Remote, VersionCheck};
 use velo_peers::payloads::SourceFile;
 use velo_peers::readers::{Key, RANGE_BYTES};
 
@@ -49,6 +49,17 @@ impl Access {
     pub(super) fn draft_key(&self, mappings: &Mappings) -> BlobId {
         let size_bytes = self.file.size_bytes.unwrap_or(0).to_le_bytes();
         BlobId::from_bytes(mappings.recipe_key(&[&b"draft"[..], &self.source_key(), &size_bytes].concat()))
+    }
+
+    /// Returns the digest that the server has for the file. `remote` asks S3 for its checksum.
+    pub(super) async fn expected_digest(&self, remote: Option<Remote>) -> Digest {
+        let SourceFile { version, size_bytes, .. } = &self.file;
+        match remote {
+            Some(remote) if !version.is_digest() => {
+                remote.checksum(&version::consistency_check(version)).await
+            }
+            _ => version::digest(version, size_bytes.unwrap_or(0)),
+        }
     }
 
     /// Returns the size of a file that nodes download together, in ranges.

@@ -211,6 +211,11 @@ impl Want {
         self.reopenings = reopenings;
     }
 
+    /// Leaves the pieces wanted for a while, for a reader that will return.
+    pub(super) fn linger(mut self) {
+        self.caller = Caller::Client;
+    }
+
     /// Like [`Self::result`]. `done_bytes` receives the progress.
     pub(super) async fn follow(mut self, done_bytes: &AtomicU64) -> Result<Mapped, ImportError> {
         loop {

@@ -37,6 +37,7 @@ mod placement;
 mod planned;
 mod pull;
 mod reader;
+mod served;
 mod single;
 mod state;
 mod strategy;
@@ -81,6 +82,7 @@ pub use list::{Source, s3_object};
 pub use placement::Placement;
 pub(crate) use planned::PlannedDownload;
 pub use reader::Body;
+pub(crate) use served::Passage;
 pub use state::{Import, Mode};
 pub use urls::Urls;
 

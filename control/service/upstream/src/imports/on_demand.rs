@@ -12,7 +12,7 @@ use velo_peers::payloads::SourceFile;
 
 use super::ImportError;
 use super::list::{Directory, Listing};
-use super::reader::Served;
+use super::served::Served;
 
 /// Maximum time for which one request waits for a file.
 const WAIT: Duration = Duration::from_secs(1);

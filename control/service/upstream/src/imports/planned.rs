@@ -11,7 +11,7 @@ use velo_object::{BlobId, ChainingValue};
 use super::download::Access;
 use super::downloads::{Caller, Downloads, Want};
 use super::mapping::Mapped;
-use super::reader::Served;
+use super::served::{Passage, Served};
 use super::wants::ALL_PIECES;
 use super::{Import, ImportError, Imports};
 
@@ -24,6 +24,7 @@ pub(crate) struct PlannedDownload {
     pieces: Vec<Range<u64>>,
     wants: Vec<Want>,
     mapped: Option<Mapped>,
+    served: Arc<Served>,
 }
 
 impl PlannedDownload {
@@ -34,7 +35,15 @@ impl PlannedDownload {
         let access = Access::new(file, listed.token.as_deref());
         let is_early = imports.reads_early && access.joint_size().is_some();
         let downloads = Arc::clone(&imports.downloads);
-        Some(Self { downloads, access, is_early, pieces: Vec::new(), wants: Vec::new(), mapped: None })
+        Some(Self {
+            downloads,
+            access,
+            is_early,
+            pieces: Vec::new(),
+            wants: Vec::new(),
+            mapped: None,
+            served: listed.served(index),
+        })
     }
 
     pub(crate) fn size_bytes(&self) -> u64 {
@@ -108,13 +117,29 @@ impl PlannedDownload {
         }
     }
 
-    /// Checks that the pieces that were read from drafts belong to the verified blob, which this node has or is fetching.
-    pub(crate) async fn confirm(
-        &self,
-        blob: BlobId,
-        seen: &[(u64, ChainingValue)],
-    ) -> Result<(), ImportError> {
-        let served = Served(seen.iter().copied().collect::<std::collections::BTreeMap<_, _>>().into());
-        served.confirm(&self.downloads.context.velod, blob, &self.access.file.url).await
+    /// Returns the bytes of the file that have arrived.
+    pub(crate) fn progress_bytes(&self) -> u64 {
+        self.wants.first().map_or(0, |want| want.download.progress_bytes())
+    }
+
+    /// Lets the download go on for a while.
+    pub(crate) fn linger(self) {
+        self.wants.into_iter().for_each(Want::linger);
+    }
+
+    /// Records pieces that the reader gets from a draft.
+    pub(crate) fn record(&self, pieces: &[(u64, ChainingValue)]) -> Result<(), ImportError> {
+        self.served.record(pieces, &self.access.file.url)
+    }
+
+    /// Checks that the recorded pieces belong to the verified blob, which this node has or is fetching.
+    pub(crate) async fn confirm(&self, blob: BlobId) -> Result<(), ImportError> {
+        self.served.confirm(&self.downloads.context.velod, blob, &self.access.file.url).await
+    }
+
+    /// Advances the digest of a file that is larger than the store.
+    pub(crate) async fn pass(&self) -> Result<Passage, ImportError> {
+        let draft = self.wants.first().and_then(|want| want.download.arrivals.draft());
+        self.served.pass(&self.downloads.context, &self.access, draft).await
     }
 }

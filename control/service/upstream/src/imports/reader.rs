@@ -2,12 +2,12 @@
 //!
 //! A range is sent as soon as its pieces are here, because they all belong to one version. A response with the whole
 //! file keeps its last byte until the file has matched the server's digest. The bytes that were sent are then compared
-//! with the verified file, because they may come from a download that has failed since.
+//! with the verified file, because they may come from a download that has failed since. A file that is larger than
+//! the store is downloaded a window at a time.
 //!
 //! The clients of the mirrors give up on a silent connection. So they also get the bytes of incomplete pieces, and a
 //! trickle from the node that has claimed their file. Their last byte always waits.
 
-use std::collections::BTreeMap;
 use std::io;
 use std::ops::Range;
 use std::sync::Arc;
@@ -16,15 +16,13 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::stream::BoxStream;
 use futures_util::{StreamExt as _, TryStreamExt as _};
-use parking_lot::Mutex;
 use reqwest::StatusCode;
 use tokio::time::Instant;
-use velo_core::velod::Velod;
 use velo_http_server::content::{as_blob, chunks};
-use velo_http_server::reader::OpenBlob;
+use velo_http_server::reader::{OVERSIZED_WINDOW_DIVISOR, OpenBlob};
 use velo_http_server::sendfile::SendfileQueue;
 use velo_http_server::{ApiError, ContentReader, ImportFailure};
-use velo_object::{BlobId, ChainingValue, Outboard, PIECE_BYTES};
+use velo_object::PIECE_BYTES;
 use velo_origin_client::RemoteError;
 use velo_peers::messages::{PeerRequest, PeerResponse};
 use velo_peers::mirror::{Arrived, MirrorRequest, MirrorResponse};
@@ -33,6 +31,7 @@ use velo_peers::readers::READER_TIMEOUT;
 use super::ImportError;
 use super::download::{Access, Download};
 use super::downloads::{Caller, Downloads, Want};
+use super::served::{Passage, Served};
 use super::wants::ALL_PIECES;
 
 /// Time for which a response that needs the whole file waits for it. An earlier failure gets an error status.
@@ -50,23 +49,6 @@ const MAX_RESTARTS: u32 = 3;
 
 /// The body of a response.
 pub type Body = BoxStream<'static, io::Result<Bytes>>;
-
-/// The pieces of a file that a client got before the file was verified.
-#[derive(Debug, Default)]
-pub(super) struct Served(pub(super) Mutex<BTreeMap<u64, ChainingValue>>);
-
-impl Served {
-    /// Checks that they belong to the verified blob, which this node has or is fetching.
-    pub(super) async fn confirm(&self, velod: &Velod, blob: BlobId, url: &str) -> Result<(), ImportError> {
-        if self.0.lock().is_empty() {
-            return Ok(());
-        }
-        let outboard = velod.outboard(blob).await?.and_then(|encoded| Outboard::decode(blob, &encoded).ok());
-        let (values, mut served) = (outboard.as_ref().map_or(&[][..], Outboard::values), self.0.lock());
-        served.retain(|index, value| values.get(*index as usize) != Some(value));
-        if served.is_empty() { Ok(()) } else { Err(RemoteError::Damaged(url.to_owned()).into()) }
-    }
-}
 
 /// A request for bytes of a file.
 pub(super) struct ReadRequest {
@@ -88,6 +70,9 @@ struct Reader {
     content: Arc<ContentReader>,
     request: ReadRequest,
     want: Want,
+    /// The wanted pieces of a file that is larger than the store. They may exceed the range.
+    window: Option<Range<u64>>,
+    is_whole: bool,
     position: u64,
     /// The end of the bytes that may be sent before the file is verified, and the time from which they may.
     early_end: u64,
@@ -116,14 +101,23 @@ pub(super) async fn read(
         return Ok((Some(size_bytes), chunks(blob, range.start..range.end.min(size_bytes), queue).boxed()));
     }
     let is_whole = range.start == 0 && Some(range.end) >= file.size_bytes;
-    let is_sparse =
-        request.is_early && !is_whole && !file.version.is_mirrored() && request.access.joint_size().is_some();
-    let pieces =
-        if is_sparse { range.start / PIECE_BYTES..range.end.div_ceil(PIECE_BYTES) } else { ALL_PIECES };
+    let ranged_bytes =
+        request.access.joint_size().filter(|_| request.is_early && !file.version.is_mirrored());
+    let pieces = range.start / PIECE_BYTES..range.end.div_ceil(PIECE_BYTES);
+    let room_bytes = content.room_bytes().await.map_err(ImportError::from)?;
+    let window = pieces.start..pieces.start + (room_bytes / OVERSIZED_WINDOW_DIVISOR / PIECE_BYTES).max(1);
+    let window = (ranged_bytes > Some(room_bytes) && window.end < pieces.end).then_some(window);
+    let is_sparse = window.is_some() || ranged_bytes.is_some() && !is_whole;
+    let (pieces, caller) = match window.clone() {
+        Some(window) => (window, Caller::Plan),
+        None => (if is_sparse { pieces } else { ALL_PIECES }, Caller::Client),
+    };
     let mut reader = Reader {
         downloads: Arc::clone(downloads),
         content: Arc::clone(content),
-        want: downloads.want(request.access.clone(), pieces, Caller::Client),
+        want: downloads.want(request.access.clone(), pieces, caller),
+        window,
+        is_whole,
         position: range.start,
         early_end: if request.is_early { range.end - u64::from(!is_sparse) } else { 0 },
         early_from: Instant::now() + if is_sparse { Duration::ZERO } else { STREAM_AFTER },
@@ -158,6 +152,7 @@ pub(super) async fn read(
 
 impl Reader {
     async fn next(&mut self) -> Result<Step, ImportFailure> {
+        self.move_window();
         loop {
             let download = Arc::clone(&self.want.download);
             let mut changed = download.arrivals.subscribe();
@@ -190,6 +185,15 @@ impl Reader {
         }
     }
 
+    fn move_window(&mut self) {
+        let index = self.position / PIECE_BYTES;
+        if let Some(window) = self.window.as_mut().filter(|window| 2 * index >= window.start + window.end) {
+            *window = index..index + (window.end - window.start);
+            let pieces = index..window.end.min(self.request.range.end.div_ceil(PIECE_BYTES));
+            self.want = self.downloads.want(self.request.access.clone(), pieces, Caller::Plan);
+        }
+    }
+
     async fn read_early(&mut self, download: &Download) -> Result<Option<Bytes>, ImportError> {
         let (index, range) = (self.position / PIECE_BYTES, self.position..self.early_end);
         self.size_bytes =
@@ -197,8 +201,15 @@ impl Reader {
         if let Some(draft) = download.arrivals.draft().filter(|draft| draft.has(index))
             && let Ok(Some((piece, value))) = draft.read_piece(index).await
         {
-            if *self.request.served.0.lock().entry(index).or_insert(value) != value {
-                return Err(RemoteError::Damaged(self.request.access.file.url.clone()).into());
+            let ReadRequest { served, access, .. } = &self.request;
+            served.record(&[(index, value)], &access.file.url)?;
+            if self.is_whole
+                && self.window.is_some()
+                && let Passage::Needs(next) =
+                    served.pass(&self.downloads.context, access, Some(draft)).await?
+                && next <= index
+            {
+                return Ok(None);
             }
             return Ok(Some(slice(piece, range)));
         }

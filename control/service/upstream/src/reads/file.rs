@@ -17,7 +17,7 @@ use velo_socket::{BlobStat, ErrorCode, JobId, JobState};
 use super::plan::{Planned, pieces_of};
 use super::window::{Share, Window};
 use super::{ReadError, Reads};
-use crate::imports::PlannedDownload;
+use crate::imports::{ImportError, Passage, PlannedDownload};
 
 /// Maximum wait of one request for the first range.
 const WAIT: Duration = Duration::from_millis(200);
@@ -33,6 +33,9 @@ pub(super) struct FileRead {
     waiting_job: Option<JobId>,
     is_buildable: Option<bool>,
     lacks_room: bool,
+    /// Whether a listed file is larger than the store, and the piece that its digest needs next.
+    is_oversized: bool,
+    undigested: Option<u64>,
     full_jobs: u32,
     /// Whether fetching it ahead has failed. It is tried again when the reader needs it.
     pub(super) is_deferred: bool,
@@ -44,8 +47,9 @@ impl FileRead {
         self.download.as_ref().map_or(Some(planned.key), PlannedDownload::blob)
     }
 
-    /// Lets the job of a file that was read go on.
-    pub(super) async fn keep(&self) {
+    /// Lets the job of a file that was read go on, and with `lingers` also its download.
+    pub(super) async fn keep(self, lingers: bool) {
+        self.download.into_iter().filter(|_| lingers).for_each(PlannedDownload::linger);
         if let Some(pending) = &self.pending {
             pending.keep().await;
         }
@@ -56,20 +60,27 @@ impl FileRead {
         (self.pending, self.waiting_job, self.is_deferred) = (None, None, true);
     }
 
-    /// Requests the share of a listed file that no member has. Returns whether anything is wanted.
-    pub(super) fn download(&mut self, planned: &Planned, share: &Share, window: &mut Window) -> bool {
+    /// Requests the share of a listed file that no member has.
+    pub(super) fn download(&mut self, planned: &Planned, share: &Share, window: &mut Window) {
         let Some(download) = self.download.as_mut().filter(|download| download.blob().is_none()) else {
-            return false;
+            return;
         };
+        let mut pieces: Vec<Range<u64>> = share.ranges.iter().map(pieces_of).collect();
+        self.is_oversized |= download.has_ranges() && download.size_bytes() > window.room_bytes;
+        if self.is_oversized {
+            // A reader that has finished waits for the pieces that the digest has missed.
+            if !planned.seen.is_empty() {
+                pieces = Vec::from_iter(self.undigested.map(|next| next..next + window.pieces()));
+            }
+            return download.want(pieces, false);
+        }
         let is_whole = (planned.is_whole || !download.has_ranges() && !share.ranges.is_empty())
             && window.admit_download(share, download.size_bytes(), download.is_running());
-        let mut pieces: Vec<Range<u64>> = share.ranges.iter().map(pieces_of).collect();
         // A whole file waits for its turn, and then needs an order only for what is read next.
         if planned.is_whole {
             pieces.truncate(if is_whole { 2 } else { 0 });
         }
         download.want(pieces, is_whole);
-        download.is_running()
     }
 
     /// Makes a job fetch the share of a blob.
@@ -113,12 +124,35 @@ impl FileRead {
         planned: &Planned,
         share: &Share,
     ) -> Result<ReadView, ReadError> {
+        self.download.iter().try_for_each(|download| download.record(&planned.seen))?;
         if let Some(download) = self.download.as_mut().filter(|download| download.blob().is_none()) {
-            // Seen pieces can be confirmed only at the end of the download.
-            download.wait(planned.seen.is_empty().then(|| pieces_of(&share.ranges[0])), WAIT).await;
-            download.poll()?;
+            // Seen pieces can be confirmed only when the digest has all pieces.
+            let awaited = match planned.seen.is_empty() {
+                true => Some(pieces_of(&share.ranges[0])),
+                false => self.undigested.map(|next| next..next + 1),
+            };
+            download.wait(awaited, WAIT).await;
             // The next request starts the job for a blob that another member has.
-            return Ok(draft_view(download, share));
+            download.poll()?;
+            let mut view = draft_view(download, share)?;
+            if self.is_oversized {
+                match download.pass().await? {
+                    Passage::Needs(next) => {
+                        self.undigested = Some(next);
+                        // The draft was dropped before the digest had read it.
+                        if view.values.iter().any(|(index, _)| *index == next) {
+                            view = ReadView::default();
+                        }
+                    }
+                    Passage::Matched if planned.seen.is_empty() => {}
+                    Passage::Matched => view = ReadView { verified: true, ..ReadView::default() },
+                }
+            }
+            return Ok(ReadView {
+                oversized: self.is_oversized,
+                downloaded_bytes: download.progress_bytes(),
+                ..view
+            });
         }
         let Some(blob) = self.blob(planned) else { return Ok(ReadView::default()) };
         let awaited = share.ranges[0].clone();
@@ -137,7 +171,7 @@ impl FileRead {
             opened => opened?,
         };
         if let Some(download) = &self.download {
-            download.confirm(blob, &planned.seen).await?;
+            download.confirm(blob).await?;
         }
         self.full_jobs = 0;
         let ready = match stat {
@@ -177,16 +211,22 @@ impl FileRead {
     }
 }
 
-fn draft_view(download: &PlannedDownload, share: &Share) -> ReadView {
-    let Some((key, draft)) = download.draft() else { return ReadView::default() };
+fn draft_view(download: &PlannedDownload, share: &Share) -> Result<ReadView, ImportError> {
+    let Some((key, draft)) = download.draft() else { return Ok(ReadView::default()) };
     let mut values = Vec::new();
-    let pieces = leading_pieces(share, |index| {
-        let value = draft.value(index);
-        values.extend(value.map(|value| (index, BlobId::from_bytes(value).to_hex())));
-        value.is_some()
-    });
-    let (key, inode) = (Some(key.to_string()), inode(draft.file()));
-    ReadView { key, inode, ready: as_bytes(&pieces), values, ..ReadView::default() }
+    let pieces =
+        leading_pieces(share, |index| draft.value(index).map(|value| values.push((index, value))).is_some());
+    download.record(&values)?;
+    Ok(ReadView {
+        key: Some(key.to_string()),
+        inode: inode(draft.file()),
+        ready: as_bytes(&pieces),
+        values: values
+            .into_iter()
+            .map(|(index, value)| (index, BlobId::from_bytes(value).to_hex()))
+            .collect(),
+        ..ReadView::default()
+    })
 }
 
 /// Returns the pieces of a share before the first missing one.

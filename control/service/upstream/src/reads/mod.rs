@@ -134,7 +134,7 @@ impl Reads {
         let mut files = session.lock().await;
         let ended: Vec<_> = files.extract_if(|key, _| planned.iter().all(|file| file.key != *key)).collect();
         for (_, file) in ended.into_iter().filter(|_| !plan.cancel) {
-            file.keep().await;
+            file.keep(plan.linger).await;
         }
         if planned.is_empty() {
             return Ok(ReadView::default());
@@ -208,16 +208,16 @@ impl Reads {
                 file.is_deferred = false;
                 file.download.iter_mut().try_for_each(PlannedDownload::poll)?;
                 let Some(blob) = file.blob(planned) else {
-                    return Ok(file
-                        .download(planned, &share, &mut window)
-                        .then(may_fetch)
-                        .transpose()
-                        .map(|_| false)?);
+                    file.download(planned, &share, &mut window);
+                    return Ok(false);
                 };
                 // The use keeps a file that was fetched ahead from being evicted before those that were read.
                 let stat = self.velod.touch(vec![blob]).await?.pop().flatten();
                 if is_missing(stat.as_ref(), planned, &share) {
-                    may_fetch()?;
+                    // A listing has been admitted with all its files.
+                    if planned.listed.is_none() {
+                        may_fetch()?;
+                    }
                     let jobs = match &jobs {
                         Some(jobs) => jobs,
                         None => jobs.insert(JobList::of(&self.velod).await?),

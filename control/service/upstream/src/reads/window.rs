@@ -6,6 +6,7 @@
 use std::ops::Range;
 
 use velo_http_server::reader::OVERSIZED_WINDOW_DIVISOR;
+use velo_object::PIECE_BYTES;
 
 const INITIAL_BYTES: u64 = 32 << 20;
 const MAX_BYTES: u64 = 16 << 30;
@@ -46,6 +47,10 @@ impl Window {
         if file_bytes > self.room_bytes {
             self.size_bytes = self.size_bytes.min(self.room_bytes / OVERSIZED_WINDOW_DIVISOR);
         }
+    }
+
+    pub(super) fn pieces(&self) -> u64 {
+        (self.size_bytes / PIECE_BYTES).max(1)
     }
 
     /// Takes the share of the next file. The reader waits for the first range of the plan, so that is never cut.

@@ -9,8 +9,8 @@ use velo_object::Pieces;
 use velo_origin_client::{Remote, RemoteError};
 use velo_socket::ErrorCode;
 
+use super::super::ImportError;
 use super::super::download::Download;
-use super::super::{ImportError, version};
 
 /// Maximum number of pieces that one blocking task reads or hashes.
 const BATCH_PIECES: usize = 4;
@@ -30,12 +30,7 @@ pub(super) async fn verify(
     remote: Option<Remote>,
 ) -> Result<(), ImportError> {
     let file = &download.access.file;
-    let mut digest = match remote {
-        Some(remote) if !file.version.is_digest() => {
-            remote.checksum(&version::consistency_check(&file.version)).await
-        }
-        _ => version::digest(&file.version, size_bytes),
-    };
+    let mut digest = download.access.expected_digest(remote).await;
     let (count, mut next) = (Pieces::new(size_bytes).count(), 0);
     let (mut ready, mut spare) = (Batch::default(), Batch::default());
     // A digest is serial and limits a fast download. So another thread reads the next pieces meanwhile.
