@@ -12,6 +12,7 @@ use velo_object::{BlobId, PieceSet, Pieces, SizedBlob};
 use velo_socket::{Client, ClientError, ErrorCode};
 
 use crate::page_cache::SourceFile;
+use crate::pattern::Pattern;
 
 /// Number of unused blobs that stay open. This mainly helps packs, from which many small files are read in a
 /// row.
@@ -21,6 +22,9 @@ const MAX_RECENT: usize = 64;
 #[derive(Debug)]
 pub(crate) struct Blob {
     pub(crate) sized_blob: SizedBlob,
+    /// The id with which velod opens it. That of a URL's file changes when its download ends.
+    pub(crate) key: Mutex<BlobId>,
+    pub(crate) pattern: Mutex<Pattern>,
     opened: Mutex<Option<OpenFile>>,
     is_pack: bool,
     /// Whether the last open found a thin pack. Its files are read by their own ids.
@@ -43,6 +47,10 @@ struct OpenFile {
 /// Whether a file is still in staging. velod makes a file read-only when it commits it.
 fn is_staged(metadata: &Metadata) -> bool {
     metadata.mode() & 0o777 == 0o600 && metadata.nlink() <= 1
+}
+
+pub(crate) fn inode(file: &File) -> Option<[u64; 2]> {
+    file.metadata().ok().map(|metadata| [metadata.dev(), metadata.ino()])
 }
 
 impl OpenFile {
@@ -69,7 +77,14 @@ pub(crate) struct FilePosition {
 
 impl Blob {
     fn new(sized_blob: SizedBlob) -> Self {
-        Self { sized_blob, opened: Mutex::default(), is_pack: false, is_thin: AtomicBool::new(false) }
+        Self {
+            sized_blob,
+            key: Mutex::new(sized_blob.blob),
+            pattern: Mutex::default(),
+            opened: Mutex::default(),
+            is_pack: false,
+            is_thin: AtomicBool::new(false),
+        }
     }
 
     pub(crate) fn is_thin(&self) -> bool {
@@ -112,14 +127,6 @@ impl Blob {
         })
     }
 
-    /// Returns the number of confirmed pieces that directly precede a range, up to `limit`.
-    pub(crate) fn run_before(&self, range: &Range<u64>, limit: u64) -> u64 {
-        let opened = self.opened.lock();
-        let Some(ready) = opened.as_ref().and_then(|opened| opened.ready.as_ref()) else { return 0 };
-        let end = self.pieces(range).end.saturating_sub(1);
-        (end.saturating_sub(limit)..end).rev().take_while(|index| ready.contains(*index)).count() as u64
-    }
-
     /// Reads and hashes a small blob. Returns `None` if it is not confirmed yet.
     pub(crate) fn read_verified(&self) -> Option<std::io::Result<Vec<u8>>> {
         let position = self.confirmed_position(&(0..self.sized_blob.size_bytes))?;
@@ -150,7 +157,8 @@ impl Blob {
     /// Requests the file from velod. Returns false if the node has no part of the blob yet, or only a
     /// thin pack.
     pub(crate) fn open(&self, client: &mut Client) -> Result<bool, ClientError> {
-        let SizedBlob { blob, size_bytes } = self.sized_blob;
+        let blob = *self.key.lock();
+        let size_bytes = self.sized_blob.size_bytes;
         let opened = if self.is_pack { client.open_run(blob, 0, true) } else { client.open(blob, true) };
         self.is_thin.store(false, Relaxed);
         let (file, offset_bytes, size, complete) = match opened {
@@ -174,7 +182,6 @@ impl Blob {
 
     /// Records the file that velod currently uses for the blob.
     fn set_file(&self, file: Arc<File>, offset_bytes: u64, complete: bool) {
-        let inode = |file: &File| file.metadata().map(|metadata| (metadata.dev(), metadata.ino())).ok();
         let mut opened = self.lock_current();
         // Confirmed pieces stay valid if the inode is the same.
         let previous = opened.take().filter(|before| inode(&before.file) == inode(&file));
@@ -196,7 +203,7 @@ impl Blob {
         &self,
         client: &mut Client,
         requested_file: &Arc<File>,
-        pieces: Range<u64>,
+        pieces: impl Iterator<Item = u64>,
     ) -> Result<bool, ClientError> {
         // This keeps the open file only if velod still uses it.
         if !self.open(client)? {
@@ -205,7 +212,8 @@ impl Blob {
         Ok(self.confirm(requested_file, pieces))
     }
 
-    fn confirm(&self, requested_file: &Arc<File>, pieces: Range<u64>) -> bool {
+    /// Like [`Self::record_arrival`], if the node has stated that it still uses the file.
+    pub(crate) fn confirm(&self, requested_file: &Arc<File>, pieces: impl Iterator<Item = u64>) -> bool {
         let mut opened = self.lock_current();
         let Some(OpenFile { file, ready, .. }) = opened.as_mut() else { return false };
         let Some(confirmed) = ready else { return true };

@@ -6,12 +6,12 @@ use std::sync::atomic::AtomicBool;
 
 use velo_object::ObjectId;
 
-use crate::Control;
 use crate::blobs::Blobs;
 use crate::demands::Demands;
 use crate::listing::Listing;
 use crate::profile::Recorder;
 use crate::retained::Retained;
+use crate::{Control, RemoteFiles};
 
 /// State that the reads and background tasks of a mount share.
 pub(crate) struct Context {
@@ -24,6 +24,8 @@ pub(crate) struct Context {
     pub(crate) demands: Arc<Demands>,
     pub(crate) recorder: Arc<Recorder>,
     pub(crate) control: Arc<dyn Control>,
+    /// Set if the listing has the versions of a URL's files instead of ids.
+    pub(crate) remote: Option<Arc<dyn RemoteFiles>>,
     /// Set when the store has run out of space.
     pub(crate) store_full: Arc<AtomicBool>,
 }

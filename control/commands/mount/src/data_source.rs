@@ -1,7 +1,6 @@
 //! Sets up the reads and background tasks that provide the data of a listing.
 
 use std::io;
-use std::ops::Range;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
@@ -14,10 +13,9 @@ use crate::context::Context;
 use crate::demands::Demands;
 use crate::listing::Listing;
 use crate::profile::Recorder;
-use crate::reads::{ReadCallback, Reads};
-use crate::remote::RemoteReads;
+use crate::reads::Reads;
 use crate::retained::Retained;
-use crate::{Control, FetchOptions};
+use crate::{Control, FetchOptions, RemoteFiles};
 
 /// The data source of a mount or of a guest's memory.
 pub(crate) struct DataSource {
@@ -31,13 +29,14 @@ impl DataSource {
     pub(crate) fn new(
         id: ObjectId,
         listing: Arc<Listing>,
+        remote: Option<Arc<dyn RemoteFiles>>,
         socket: PathBuf,
         control: Arc<dyn Control>,
         fetching: FetchOptions,
     ) -> io::Result<Self> {
         let demands = Arc::new(Demands::new(&control, id, listing.pack_ids(), fetching.lazy)?);
         let recorder = Arc::new(Recorder::default());
-        if !fetching.profile {
+        if !fetching.profile || remote.is_some() {
             recorder.finish();
         }
         let blobs = Arc::new(Blobs::new(listing.pack_ids()));
@@ -50,6 +49,7 @@ impl DataSource {
             demands,
             recorder,
             control,
+            remote,
             store_full: Arc::new(AtomicBool::new(false)),
         };
         Ok(Self { reads: Reads::new(&context, fetching.timeout), context, fetching })
@@ -58,28 +58,5 @@ impl DataSource {
     /// Starts the tasks that fetch the content and protect it from eviction.
     pub(crate) fn start_background(self) -> io::Result<Background> {
         Background::start(self.context, !self.fetching.lazy)
-    }
-}
-
-/// The origin of the bytes of a mount's files.
-#[derive(Clone)]
-pub(crate) enum FileReads {
-    Stored(Reads),
-    Remote(RemoteReads),
-}
-
-impl FileReads {
-    pub(crate) fn read(&self, inode: u64, range: Range<u64>, callback: ReadCallback) {
-        match self {
-            Self::Stored(reads) => reads.read(inode, range, callback),
-            Self::Remote(reads) => reads.read(inode, range, callback),
-        }
-    }
-
-    pub(crate) fn stop(&self) {
-        match self {
-            Self::Stored(reads) => reads.stop(),
-            Self::Remote(reads) => reads.stop(),
-        }
     }
 }

@@ -16,7 +16,7 @@ use std::thread::Builder;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use velo_object::{BlobId, NodeId, ObjectId, ObjectKind, PIECE_BYTES, SizedBlob};
+use velo_object::{BlobId, NodeId, ObjectId, ObjectKind, SizedBlob};
 use velo_socket::{Client, ClientError, ErrorCode, JobId, JobState, JobStatus, Priority, Pull};
 
 use crate::Control;
@@ -33,10 +33,6 @@ const MAX_SOURCES: usize = 1024;
 const SEARCH_INTERVAL: Duration = Duration::from_secs(10);
 /// A lazy mount fetches files up to this size completely.
 const MAX_WHOLE_BYTES: u64 = 32 << 20;
-/// The read-ahead is 1/n of the sequential run before it. That bounds what is fetched in vain.
-const READ_AHEAD_SHARE: u64 = 8;
-/// The longest run that counts.
-pub(crate) const MAX_RUN_PIECES: u64 = 256 * READ_AHEAD_SHARE;
 
 /// The transfers that readers wait for.
 pub(crate) struct Demands {
@@ -230,18 +226,18 @@ impl Demands {
         Ok(())
     }
 
-    /// Tells a partial job of a range, and of the read-ahead for the `run_pieces` that were read before it.
+    /// Tells a partial job of a range. Returns whether the blob has such a job.
     pub(crate) fn want(
         &self,
         client: &mut Client,
         blob: BlobId,
-        range: &Range<u64>,
-        run_pieces: u64,
-    ) -> Result<(), ClientError> {
-        if !self.jobs.lock().get(&blob).is_some_and(|demand| demand.is_partial) {
-            return Ok(());
+        range: Range<u64>,
+    ) -> Result<bool, ClientError> {
+        let is_partial = self.jobs.lock().get(&blob).is_some_and(|demand| demand.is_partial);
+        if is_partial {
+            client.want(blob, range)?;
         }
-        client.want(blob, range.start..range.end + run_pieces.div_ceil(READ_AHEAD_SHARE) * PIECE_BYTES)
+        Ok(is_partial)
     }
 
     /// Returns the time from which read timeouts count, if a build of the blob has postponed it.

@@ -1,4 +1,4 @@
-//! The FUSE operations. Metadata comes from the [`Listing`], and data from [`FileReads`] or by passthrough.
+//! The FUSE operations. Metadata comes from the [`Listing`], and data from [`Reads`] or by passthrough.
 
 use std::ffi::OsStr;
 use std::fs::File;
@@ -17,10 +17,10 @@ use fuser::{
 use parking_lot::Mutex;
 use velo_object::PIECE_BYTES;
 
-use crate::data_source::FileReads;
 use crate::handover::KernelInit;
 use crate::listing::{Attributes, Child, Content, Kind, Listing};
 use crate::open_files::{Backing, OpenFiles, SharedOpenTable};
+use crate::reads::Reads;
 
 /// Lifetime of the kernel's cached entries and attributes. A mounted tree never changes.
 const CACHE_TTL: Duration = Duration::from_secs(365 * 24 * 3600);
@@ -34,7 +34,7 @@ const INVALIDATE_BYTES: u64 = 16 << 20;
 /// A mounted tree.
 pub(crate) struct TreeFilesystem {
     listing: Arc<Listing>,
-    reads: FileReads,
+    reads: Reads,
     owner: (u32, u32),
     /// Timestamp of entries for which the tree stores none.
     default_time: SystemTime,
@@ -82,7 +82,7 @@ impl TreeFilesystem {
     /// Creates the file system. All files belong to `owner` (user id and group id).
     pub(crate) fn new(
         listing: Arc<Listing>,
-        reads: FileReads,
+        reads: Reads,
         owner: (u32, u32),
         default_time: SystemTime,
         passthrough: Passthrough,
@@ -116,9 +116,7 @@ impl TreeFilesystem {
                 let _ = thread.spawn(move || passthrough.drop_cached(inode, sized_blob.size_bytes));
             }
         };
-        if let FileReads::Stored(reads) = &self.reads {
-            reads.probe(sized_blob, Box::new(on_probed));
-        }
+        self.reads.probe(sized_blob, Box::new(on_probed));
     }
 
     fn attributes(&self, inode: u64) -> Option<FileAttr> {
@@ -324,11 +322,7 @@ impl Filesystem for TreeFilesystem {
             Some(Content::Packed { pack, .. }) => (pack, false),
             None => return reply.error(Errno::EISDIR),
         };
-        let FileReads::Stored(reads) = &self.reads else {
-            // A later open must notice a file that has turned out to be damaged.
-            return passthrough.reply_open(inode.0, None, false, reply);
-        };
-        reads.open(inode.0, stored, wants_passthrough, move |file, keep_cache| {
+        self.reads.open(inode.0, stored, wants_passthrough, move |file, keep_cache| {
             passthrough.reply_open(inode.0, file, keep_cache, reply);
         });
     }

@@ -9,7 +9,8 @@
 //! | `open_files` | tracks open files and their I/O mode |
 //! | `data_source` | sets up `reads` and `background` with their shared `context` |
 //! | `reads` | serves reads, with a thread pool for those that must wait |
-//! | `remote` | serves reads of a URL that has not been downloaded |
+//! | `pattern` | derives a plan from the reads so far; no I/O |
+//! | `supply` | fetches a plan: from velod by its id, or from velo-control for a URL |
 //! | `blobs` | caches descriptors from velod and tracks verified pieces |
 //! | `retained` | keeps complete files open, so that reads need no velod |
 //! | `page_cache` | decides whether the kernel's cached pages are still valid |
@@ -24,7 +25,7 @@
 //! | `memory` | handles the page faults of a Firecracker guest |
 //!
 //! The crate reaches velod only through its local socket, and reads only ranges that velod has verified.
-//! The exception is a [`Subject::Remote`], whose ranges velo-control provides.
+//! The exception is a [`Subject::Remote`], whose ranges velo-control reports.
 //! Packed files are also checked against their own hash, because a tree may refer to any pack.
 #![deny(unsafe_code)]
 
@@ -42,14 +43,15 @@ mod memory;
 mod open_files;
 mod overlay;
 mod page_cache;
+mod pattern;
 mod prefetch;
 mod profile;
 mod reads;
-mod remote;
 mod retained;
 mod session;
 mod small_files;
 mod stale;
+mod supply;
 
 use std::ops::Range;
 use std::path::PathBuf;
@@ -97,7 +99,7 @@ pub trait Control: Send + Sync + 'static {
     fn build(&self, blob: BlobId) -> Option<JobId>;
 }
 
-/// The failure of a [`RemoteFiles::read`], with a message for the log.
+/// The failure of a [`RemoteRead`], with a message for the log.
 #[derive(Debug, Clone)]
 pub enum RemoteError {
     /// A retry may succeed.
@@ -114,11 +116,34 @@ pub trait RemoteFiles: std::fmt::Debug + Send + Sync + 'static {
     /// Returns the paths, with their keys and sizes.
     fn list(&self) -> Vec<(Vec<u8>, SizedBlob)>;
 
-    /// Reads a range that lies within a file.
+    /// Returns the id of a file that has been downloaded and verified.
+    ///
+    /// # Errors
+    /// Fails if the file has turned out to be damaged.
+    fn verified(&self, key: BlobId) -> Result<Option<BlobId>, RemoteError>;
+
+    /// Begins a read of a file, of which programs have read `read_bytes` so far.
+    fn read(self: Arc<Self>, file: SizedBlob, read_bytes: u64) -> Box<dyn RemoteRead>;
+}
+
+/// One read of [`RemoteFiles`]. Its planned ranges are still fetched for a while after it is dropped.
+pub trait RemoteRead: Send {
+    /// States the plan, and waits briefly for its first range.
     ///
     /// # Errors
     /// [`RemoteError`].
-    fn read(&self, key: BlobId, range: Range<u64>, timeout: Duration) -> Result<Vec<u8>, RemoteError>;
+    fn advance(&mut self, ranges: &[Range<u64>]) -> Result<Arrived, RemoteError>;
+}
+
+/// The state of a file of [`RemoteFiles`] in the store.
+#[derive(Debug)]
+pub struct Arrived {
+    /// The id with which velod opens the file, and its device and inode.
+    pub file: Option<(BlobId, [u64; 2])>,
+    /// The ranges that can be read from a descriptor of that inode that was open before the request.
+    pub ready: Vec<Range<u64>>,
+    /// The progress of its download.
+    pub downloaded_bytes: u64,
 }
 
 /// The content to mount.

@@ -130,7 +130,7 @@ impl Prefetch<'_> {
             match client.demand(blob.blob, range.clone(), Duration::ZERO) {
                 Err(error) if error.code() == Some(ErrorCode::TimedOut) => {
                     self.demands.ensure_job(&mut client, blob)?;
-                    self.demands.want(&mut client, blob.blob, &range, 0)?;
+                    self.demands.want(&mut client, blob.blob, range.clone())?;
                     in_flight.push_back(Step { blob, range, pack: single_of });
                 }
                 result => result?,

@@ -21,15 +21,17 @@ use velo_object::tree::path_text;
 use velo_object::{BlobId, Pieces, SizedBlob};
 use velo_socket::{Client, ClientError, ErrorCode};
 
+use crate::RemoteFiles;
 use crate::blobs::{Blob, Blobs};
 use crate::context::Context;
-use crate::demands::{Demands, MAX_RUN_PIECES};
+use crate::demands::Demands;
 use crate::failures::Failures;
 use crate::listing::{Content, Listing};
 use crate::page_cache::PageCache;
 use crate::profile::Recorder;
 use crate::retained::Retained;
 use crate::small_files::is_small_pack;
+use crate::supply::{ReadError, RemoteSupply, fetch_by_id};
 
 /// Size limit of the pool. Each thread uses one of the connections that velod accepts.
 const MAX_THREADS: usize = 24;
@@ -69,27 +71,7 @@ struct PendingRead {
     is_retry: bool,
     /// The latest error other than a timeout.
     last_error: Option<String>,
-}
-
-/// Failure of one read attempt.
-#[derive(Debug)]
-enum ReadError {
-    /// The content has not arrived yet.
-    TimedOut,
-    /// A retry may succeed.
-    Transient(String),
-    /// A retry cannot succeed.
-    Permanent(String),
-}
-
-impl From<ClientError> for ReadError {
-    fn from(error: ClientError) -> Self {
-        match error.code() {
-            Some(ErrorCode::Mismatch) => Self::Permanent(error.to_string()),
-            Some(ErrorCode::TimedOut) => Self::TimedOut,
-            _ => Self::Transient(error.to_string()),
-        }
-    }
+    remote: Option<RemoteSupply>,
 }
 
 /// Handle for submitting reads.
@@ -103,6 +85,7 @@ struct Shared {
     retained: Arc<Retained>,
     page_cache: PageCache,
     demands: Arc<Demands>,
+    remote: Option<Arc<dyn RemoteFiles>>,
     recorder: Arc<Recorder>,
     timeout: Duration,
     /// Bitmap of the packed files whose hash has been verified, by inode.
@@ -142,6 +125,7 @@ impl Reads {
             retained: Arc::clone(&context.retained),
             page_cache: PageCache::default(),
             demands: Arc::clone(demands),
+            remote: context.remote.clone(),
             recorder: Arc::clone(recorder),
             timeout,
             failures: Mutex::default(),
@@ -172,6 +156,11 @@ impl Reads {
     /// Reads a range without recording it in the profile.
     pub(crate) fn read_unrecorded(&self, inode: u64, range: Range<u64>, callback: ReadCallback) {
         let shared = &self.0;
+        if let Some((sized_blob, needed)) =
+            shared.locate(inode, &range).filter(|(_, range)| !range.is_empty())
+        {
+            shared.blobs.get(sized_blob).pattern.lock().record(&needed);
+        }
         let mut callback = Some(callback);
         match shared.try_read(inode, &range, &mut callback) {
             Ok(true) => {}
@@ -184,7 +173,14 @@ impl Reads {
                 let is_retry = shared.failures.lock().is_retry(now, inode, range.start);
                 let deadline = if is_retry { now } else { now + shared.timeout };
                 self.submit(Task::Read(
-                    PendingRead { inode, range, deadline, is_retry, last_error: None },
+                    PendingRead {
+                        inode,
+                        range,
+                        deadline,
+                        is_retry,
+                        last_error: None,
+                        remote: shared.remote.clone().map(RemoteSupply::new),
+                    },
                     callback,
                 ));
             }
@@ -210,6 +206,11 @@ impl Reads {
         callback: impl FnOnce(Option<Arc<File>>, bool) + Send + 'static,
     ) {
         self.0.blobs.close_if_deleted(&stored.blob);
+        if let Some(files) = &self.0.remote {
+            // A later open must notice a file that has turned out to be damaged.
+            let Ok(Some(id)) = files.verified(stored.blob) else { return callback(None, false) };
+            *self.0.blobs.get(stored).key.lock() = id;
+        }
         let is_cache_valid = self.0.page_cache.is_valid(inode);
         if is_cache_valid && !wants_passthrough {
             return callback(None, true);
@@ -331,7 +332,7 @@ impl Shared {
         let mut callback = Some(callback);
         // Send no request for a read that expired in the queue, because velod may be hung.
         let fetched = if started < deadline + RESPONSE_TIMEOUT {
-            self.fetch(client, inode, &range, timeout)
+            self.fetch(client, &mut read, timeout)
         } else {
             Ok(())
         };
@@ -343,7 +344,10 @@ impl Shared {
         }
         if !read.is_retry
             && let Some((sized_blob, _)) = self.locate(inode, &range)
-            && let Some(start) = self.demands.timeout_start(&sized_blob.blob)
+            && let Some(start) = read
+                .remote
+                .as_ref()
+                .map_or_else(|| self.demands.timeout_start(&sized_blob.blob), |remote| remote.progressed_at)
         {
             read.deadline = deadline.max(start + self.timeout);
         }
@@ -394,11 +398,11 @@ impl Shared {
     fn fetch(
         &self,
         client: &mut Option<Client>,
-        inode: u64,
-        range: &Range<u64>,
+        read: &mut PendingRead,
         timeout: Duration,
     ) -> Result<(), ReadError> {
-        let Some((sized_blob, range)) = self.locate(inode, range) else { return Ok(()) };
+        let inode = read.inode;
+        let Some((sized_blob, range)) = self.locate(inode, &read.range) else { return Ok(()) };
         let fetched = self.with_connection(client, |client| {
             let (sized_blob, range) = match self.listing.content(inode) {
                 Some(Content::Packed { pack, content, .. })
@@ -409,41 +413,17 @@ impl Shared {
                 _ => (sized_blob, range),
             };
             let blob = self.blobs.get(sized_blob);
-            if blob.file().is_none() {
-                blob.open(client)?;
+            let plan = blob.pattern.lock().plan(range, sized_blob.size_bytes);
+            match &mut read.remote {
+                Some(remote) => remote.fetch(client, &blob, &plan, timeout),
+                None => fetch_by_id(client, &self.demands, &blob, &plan, timeout).map(Ok),
             }
-            if blob.confirmed_position(&range).is_none() {
-                let (requested_file, run_pieces) = (blob.file(), blob.run_before(&range, MAX_RUN_PIECES));
-                self.demands.want(client, sized_blob.blob, &range, run_pieces)?;
-                match client.demand(sized_blob.blob, range.clone(), Duration::ZERO) {
-                    Err(error) if error.code() == Some(ErrorCode::TimedOut) => {
-                        self.demands.ensure_job(client, sized_blob)?;
-                        client.demand(sized_blob.blob, range.clone(), timeout)?;
-                    }
-                    result => result?,
-                }
-                // If the file was replaced or not yet open, open it and confirm the range again.
-                let arrived = requested_file.map_or(Ok(false), |requested_file| {
-                    blob.record_arrival(client, &requested_file, blob.pieces(&range))
-                })?;
-                if !arrived
-                    && blob.open(client)?
-                    && let Some(requested_file) = blob.file()
-                {
-                    client.demand(sized_blob.blob, range.clone(), timeout)?;
-                    blob.record_arrival(client, &requested_file, blob.pieces(&range))?;
-                }
-            }
-            if blob.is_complete() {
-                self.demands.mark_complete(&sized_blob.blob);
-            }
-            Ok(())
         });
         if fetched.as_ref().is_err_and(|error| error.code() == Some(ErrorCode::Full)) {
             self.store_full.store(true, Ordering::Release);
             self.blobs.close_unused();
         }
-        Ok(fetched?)
+        Ok(fetched??)
     }
 
     /// Whether a packed file is read by its own id: the node has it but not the full pack, or will fetch it
@@ -506,6 +486,7 @@ impl Shared {
         let Some((stored, needed)) = self.locate(inode, &wanted).filter(|_| !range.is_empty()) else {
             return complete(&[]);
         };
+        self.remote.as_ref().map(|files| files.verified(stored.blob)).transpose()?;
         let blob = self.blobs.get(stored);
         let Some(position) = blob.confirmed_position(&needed) else {
             // Such a read does not count as a check of the pack.

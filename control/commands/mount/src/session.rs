@@ -14,12 +14,12 @@ use nix::errno::Errno;
 use velo_object::{ObjectId, ObjectKind, TreeError};
 
 use crate::background::Background;
-use crate::data_source::{DataSource, FileReads};
+use crate::data_source::DataSource;
 use crate::filesystem::{Passthrough, TreeFilesystem};
 use crate::handover::{HandoverState, KernelInit};
 use crate::listing::Listing;
 use crate::overlay::{Changes, Overlay};
-use crate::remote::RemoteReads;
+use crate::reads::Reads;
 use crate::stale::remove_stale;
 use crate::{Control, MountError, Options, RemoteFiles, Subject};
 
@@ -41,7 +41,7 @@ pub struct Mounted {
     /// `None` if the mount was inherited from a predecessor.
     unmounter: Option<SessionUnmounter>,
     handover: Option<HandoverState>,
-    reads: FileReads,
+    reads: Reads,
     /// Must be dropped after the session.
     background: Option<Background>,
 }
@@ -161,7 +161,7 @@ impl ListedContent {
 /// The parts of a mount before its session starts.
 struct MountParts {
     filesystem: TreeFilesystem,
-    reads: FileReads,
+    reads: Reads,
     source: Option<DataSource>,
     open_table: File,
 }
@@ -176,15 +176,13 @@ impl MountParts {
     ) -> Result<Self, MountError> {
         listing.is_group_readable = options.group.is_some();
         let listing = Arc::new(listing);
-        let (reads, source) = if let Some(files) = remote {
-            let reads = RemoteReads::new(Arc::clone(&listing), files, options.fetching.timeout);
-            (FileReads::Remote(reads.map_err(MountError::Serve)?), None)
-        } else {
-            let source =
-                DataSource::new(id, Arc::clone(&listing), socket.to_owned(), control, options.fetching);
-            let source = source.map_err(MountError::Serve)?;
-            (FileReads::Stored(source.reads.clone()), Some(source))
-        };
+        // The background tasks need ids.
+        let has_ids = remote.is_none();
+        let source =
+            DataSource::new(id, Arc::clone(&listing), remote, socket.to_owned(), control, options.fetching)
+                .map_err(MountError::Serve)?;
+        let reads = source.reads.clone();
+        let source = has_ids.then_some(source);
         let owner = (
             rustix::process::geteuid().as_raw(),
             options.group.unwrap_or(rustix::process::getegid().as_raw()),
@@ -275,7 +273,7 @@ impl Mounted {
         session: Session<TreeFilesystem>,
         unmounter: Option<SessionUnmounter>,
         handover: Option<HandoverState>,
-        (reads, source): (FileReads, Option<DataSource>),
+        (reads, source): (Reads, Option<DataSource>),
     ) -> Result<Self, MountError> {
         let thread = Builder::new().name("velo-mount".to_owned()).spawn(move || session.run());
         let thread = thread.map_err(MountError::Serve)?;

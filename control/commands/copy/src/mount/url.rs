@@ -1,33 +1,35 @@
-//! The files of a URL that is mounted before it is downloaded. An import on demand provides their ranges.
+//! The files of a URL that is mounted before it is downloaded. Each read states a plan to an import on demand.
 //!
-//! A file that is read at length is downloaded completely, which is faster, and is then read from the store.
+//! A file that is read at length is downloaded completely, which checks its digest, if it fits the store.
 //! So is the file of a link that is about to expire.
 
 use std::collections::HashMap;
+use std::hash::{BuildHasher as _, RandomState};
 use std::ops::Range;
-use std::os::unix::fs::FileExt as _;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, SystemTime};
 
 use parking_lot::Mutex;
 use velo_api::{
-    ImportQuery, ImportRequest, JobPhase, ListedFile, PartRequest, PartView, PathFilter, SkippedFile,
-    VersionQuery, WaitQuery, routes,
+    ImportQuery, ImportRequest, JobPhase, ListedFile, PartRequest, PartView, PathFilter, PlannedRead,
+    ReadPlan, SkippedFile, VersionQuery, WaitQuery, routes,
 };
 use velo_context::control::Control;
 use velo_context::exit::{self, Failure};
 use velo_context::interrupt::Interrupt;
 use velo_context::node::Node;
-use velo_mount::{RemoteError, RemoteFiles};
+use velo_mount::{Arrived, RemoteError, RemoteFiles, RemoteRead};
 use velo_object::{BlobId, ObjectId, SizedBlob};
 use velo_pacing::Backoff;
 
-use crate::get::{self, import, naming};
+use crate::get::{import, naming};
 
 /// The number of bytes that programs read from a file before all of it is downloaded.
 const WHOLE_FILE_AFTER_BYTES: u64 = 32 << 20;
 const POLL: WaitQuery = WaitQuery { wait_ms: 100 };
+/// Time after which a plan is sent again. The node responds much sooner unless it hangs.
+const PLAN_TIMEOUT: Duration = Duration::from_secs(10);
 /// Interval between looks at the wall clock, which also runs while a host is suspended.
 const CLOCK_INTERVAL: Duration = Duration::from_secs(1);
 /// Minimum and maximum delay before a failed download is repeated.
@@ -54,6 +56,13 @@ impl Listed {
         interrupt: &Interrupt,
     ) -> anyhow::Result<Option<Self>> {
         let control = node.control()?;
+        // A node of release 0.16.0 takes no plans.
+        if control
+            .send(routes::PlanRead::request("probe", &ReadPlan::default()))
+            .is_err_and(|error| exit::status(&error) == exit::NOT_FOUND)
+        {
+            return Ok(None);
+        }
         let attempt = |hub, token| {
             let request = ImportRequest { url: url.to_owned(), hub, token, filter: filter.clone() };
             let mode =
@@ -104,18 +113,11 @@ fn version(file: &ListedFile) -> Option<BlobId> {
     BlobId::from_hex(file.version.as_deref()?).ok()
 }
 
-/// A complete file in the store.
-#[derive(Debug)]
-struct Downloaded {
-    id: ObjectId,
-    content: get::Content,
-}
-
 #[derive(Debug, Default)]
 struct FileState {
-    read_bytes: AtomicU64,
+    is_downloading: AtomicBool,
     /// The verified file, or the reason why it is damaged.
-    whole: OnceLock<Result<Downloaded, String>>,
+    whole: OnceLock<Result<ObjectId, String>>,
 }
 
 /// The files of one listing of a URL.
@@ -185,15 +187,13 @@ impl UrlFiles {
     }
 
     /// Waits briefly for the whole file.
-    fn poll_whole(&self, key: BlobId) -> anyhow::Result<Option<Downloaded>> {
+    fn poll_whole(&self, key: BlobId) -> anyhow::Result<Option<ObjectId>> {
         let part: Option<PartView> = self.request(|listed| {
             let query = VersionQuery { version: Some(key.to_hex()) };
             let part = PartRequest { file: listed.index(key)?, offset: 0 };
             listed.control.send(routes::FetchImportFile::request(listed.number, &query, &part))
         })?;
-        let Some(part) = part else { return Ok(None) };
-        let id: ObjectId = part.id.parse()?;
-        Ok(Some(Downloaded { id, content: get::open(&mut self.node.velod()?, id.blob)? }))
+        Ok(part.map(|part| part.id.parse()).transpose()?)
     }
 
     /// Downloads a file. After an error other than damage, it is read in ranges as before.
@@ -232,7 +232,7 @@ impl UrlFiles {
     /// Returns the id of the only file, once that is downloaded.
     pub fn downloaded_id(&self) -> Option<ObjectId> {
         let [(_, file)] = self.files.as_slice() else { return None };
-        Some(self.states.get(&file.blob)?.whole.get()?.as_ref().ok()?.id)
+        self.states.get(&file.blob)?.whole.get()?.clone().ok()
     }
 }
 
@@ -249,30 +249,96 @@ impl RemoteFiles for UrlFiles {
         self.files.clone()
     }
 
-    fn read(&self, key: BlobId, range: Range<u64>, timeout: Duration) -> Result<Vec<u8>, RemoteError> {
-        let state =
-            self.states.get(&key).ok_or_else(|| RemoteError::Permanent(format!("{key} is not listed")))?;
-        let len = range.end - range.start;
-        if let Some(whole) = state.whole.get() {
-            let content = &whole.as_ref().map_err(|reason| RemoteError::Permanent(reason.clone()))?.content;
-            let mut bytes = vec![0; len as usize];
-            let read = content.file.read_exact_at(&mut bytes, content.offset_bytes + range.start);
-            return read.map(|()| bytes).map_err(|error| RemoteError::Permanent(error.to_string()));
-        }
-        let before = state.read_bytes.fetch_add(len, Ordering::Relaxed);
-        if (before + 1..=before + len).contains(&WHOLE_FILE_AFTER_BYTES) {
-            let this = self.this.clone();
+    fn verified(&self, key: BlobId) -> Result<Option<BlobId>, RemoteError> {
+        let whole = self.states.get(&key).and_then(|state| state.whole.get().cloned());
+        Ok(whole.transpose().map_err(RemoteError::Permanent)?.map(|id| id.blob))
+    }
+
+    fn read(self: Arc<Self>, file: SizedBlob, read_bytes: u64) -> Box<dyn RemoteRead> {
+        // Process ids repeat among containers.
+        let name = format!("mount-{:x}", RandomState::new().hash_one(file.blob));
+        Box::new(UrlRead { files: self, file, read_bytes, name })
+    }
+}
+
+/// One read with a plan.
+struct UrlRead {
+    files: Arc<UrlFiles>,
+    file: SizedBlob,
+    read_bytes: u64,
+    name: String,
+}
+
+impl UrlRead {
+    fn send(&self, listed: &Listed, plan: &ReadPlan) -> anyhow::Result<velo_api::ReadView> {
+        Ok(listed
+            .control
+            .client()
+            .with_timeout(Some(PLAN_TIMEOUT))
+            .send(routes::PlanRead::request(&self.name, plan))?)
+    }
+
+    fn start_download(&self) {
+        let key = self.file.blob;
+        if self
+            .files
+            .states
+            .get(&key)
+            .is_some_and(|state| !state.is_downloading.swap(true, Ordering::Relaxed))
+        {
+            let files = Arc::downgrade(&self.files);
             // Without the thread, the file is read in ranges.
-            let _ = std::thread::Builder::new().spawn(move || Self::download(&this, key));
+            let _ = std::thread::Builder::new().spawn(move || UrlFiles::download(&files, key));
         }
-        let read = self.request(|listed| {
-            let query = VersionQuery { version: Some(key.to_hex()) };
-            let request = routes::ReadImportFile::request(listed.number, listed.index(key)?, &query);
-            Ok(listed.control.client().with_timeout(Some(timeout)).range(request, range.clone())?)
+    }
+}
+
+impl RemoteRead for UrlRead {
+    fn advance(&mut self, ranges: &[Range<u64>]) -> Result<Arrived, RemoteError> {
+        let view = self.files.request(|listed| {
+            let files = vec![PlannedRead {
+                id: self.file.blob.to_hex(),
+                listed: Some(listed.index(self.file.blob)?),
+                size_bytes: Some(self.file.size_bytes),
+                ranges: ranges.iter().map(|range| (range.start, range.end)).collect(),
+                ..PlannedRead::default()
+            }];
+            self.send(
+                listed,
+                &ReadPlan {
+                    import: Some(listed.number),
+                    position_bytes: self.read_bytes,
+                    files,
+                    ..ReadPlan::default()
+                },
+            )
         });
-        read.map_err(|error| match exit::status(&error) {
+        let view = view.map_err(|error| match exit::status(&error) {
             exit::INTEGRITY | exit::NOT_FOUND => RemoteError::Permanent(format!("{error:#}")),
             _ => RemoteError::Transient(format!("{error:#}")),
+        })?;
+        if let Some(cause) = view.waiting.filter(|_| view.stalled || view.ready.is_empty()) {
+            return Err(RemoteError::Transient(if view.stalled {
+                format!("waiting for {cause}")
+            } else {
+                cause
+            }));
+        }
+        if self.read_bytes >= WHOLE_FILE_AFTER_BYTES && !view.oversized {
+            self.start_download();
+        }
+        Ok(Arrived {
+            file: view.key.and_then(|key| key.parse::<ObjectId>().ok()).map(|id| id.blob).zip(view.inode),
+            ready: view.ready.into_iter().map(|(start, end)| start..end).collect(),
+            downloaded_bytes: view.downloaded_bytes,
         })
+    }
+}
+
+impl Drop for UrlRead {
+    fn drop(&mut self) {
+        let listed = Arc::clone(&self.files.import.lock());
+        // The plan also expires.
+        let _ = self.send(&listed, &ReadPlan { linger: true, ..ReadPlan::default() });
     }
 }

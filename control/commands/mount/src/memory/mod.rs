@@ -118,7 +118,7 @@ impl Memory {
         let listing = Listing::of_file(b"memory", content, 0, Readers::Owner).map_err(io::Error::other)?;
         let id = ObjectId { kind: ObjectKind::Blob, blob: content.blob };
         let inode = listing.lookup(ROOT, b"memory").ok_or_else(|| io::Error::other("it has no file"))?;
-        let source = DataSource::new(id, Arc::new(listing), socket.to_owned(), control, fetching)?;
+        let source = DataSource::new(id, Arc::new(listing), None, socket.to_owned(), control, fetching)?;
         let shared = Arc::new(Shared {
             userfault: Userfault::new(guest.userfault)?,
             process: guest.process,
